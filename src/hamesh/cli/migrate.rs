@@ -202,7 +202,7 @@ impl MigrateArgs {
         if directors.count() == 1 {
             let client = Client::new(config.admin.socket.clone());
             let token = provision::create_token(&client, Role::Director)?;
-            println!("\nOn the next keepalived host, run:\n\n  hamesh migrate {token}");
+            print_next_command(status, &token);
         } else {
             println!(
                 "\nFor any further keepalived host, run `hamesh token` here and `hamesh migrate \
@@ -274,6 +274,16 @@ impl MigrateArgs {
         let host = Host::inspect(token.map_or(&[], |token| &token.addresses));
         let detected = host.detect_links(&overrides, &transient, token)?;
         NodeFile::draft(&detected, vip_source(keepalived))
+    }
+}
+
+/// Prints the command that migrates the second director. With a witness, it needs no `--pair`.
+fn print_next_command(status: &Status, token: &str) {
+    if status.nodes.len() == 1 {
+        let advice = "If a third director follows, choose `none`";
+        pair::print_second_command("migrate", token, advice);
+    } else {
+        println!("\nOn the next keepalived host, run:\n\n  hamesh migrate {token}");
     }
 }
 

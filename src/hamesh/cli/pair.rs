@@ -210,6 +210,16 @@ pub fn print_offer() {
     println!("\n{CHOICES}\n\nRun `hamesh pair CHOICE` on either director, once both are running.");
 }
 
+/// Prints the choices, and the `command` that adds the second node with one of them.
+///
+/// `advice_for_more` applies to a larger cluster. The `token` is the last word, so that the whole
+/// output can be passed to the command.
+pub fn print_second_command(command: &str, token: &str, advice_for_more: &str) {
+    println!("\nTwo directors survive the failure of either with one of these:\n\n{CHOICES}\n");
+    println!("On the next host, run this with your choice. {advice_for_more}.\n");
+    println!("  hamesh {command} --pair CHOICE {token}");
+}
+
 /// The value of `--pair` in `hamesh join` and `hamesh migrate`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Choice {

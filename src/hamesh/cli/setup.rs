@@ -210,7 +210,8 @@ fn print_join_command(config: &Config) -> Result<(), Failure> {
     println!(
         "\nFailover needs a second director. A token admits one node and expires after an hour;"
     );
-    println!("`hamesh token` creates another. On the next node, run:\n\n  hamesh join {token}");
+    println!("`hamesh token` creates another.");
+    pair::print_second_command("join", &token, "If a third director follows, omit --pair");
     Ok(())
 }
 

@@ -30,7 +30,8 @@ pub fn cases() -> Vec<TestCase> {
     ]
 }
 
-/// Runs a command that ends by printing the command for the next node, and returns that.
+/// Runs a command that ends by printing the command for the next node, and returns that without
+/// the placeholder for `--pair`.
 pub fn next_command(node: &Container, command: &str) -> Result<String> {
     Ok(node
         .bash(command)?
@@ -38,7 +39,7 @@ pub fn next_command(node: &Container, command: &str) -> Result<String> {
         .last()
         .context("the command printed nothing")?
         .trim()
-        .to_owned())
+        .replace(" --pair CHOICE", ""))
 }
 
 /// Requires `command` to exit with `code` and to print all of `messages`.
@@ -188,6 +189,7 @@ fn repeated_setup_changes_nothing(lab: &Fixture) -> Result<()> {
         0,
         &["created cluster", "hamesh run --config"],
     )?;
+    ensure_exit(&other, other_init, 0, &["hamesh join --pair CHOICE hm1."])?;
     let foreign_join = next_command(&other, other_init)?;
 
     let fingerprint = |node: &Container| {
