@@ -1,10 +1,10 @@
 //! The recipes for HAProxy and nginx.
 
 use super::{Fixture, create_cluster, renumber, run_section};
-use crate::package::setup::next_command;
+use crate::package::setup::{ensure_exit, next_command};
 use crate::recipe::{VIP, WEB_SERVERS};
 use crate::testbed::ensure_contains;
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use hamesh_lab::container::Container;
 use hamesh_lab::wait::wait_for;
 use std::net::Ipv4Addr;
@@ -42,6 +42,11 @@ pub fn haproxy_pair(lab: &Fixture) -> Result<()> {
         ))?;
     }
 
+    // The tutorial replaces the recipe's cluster.toml, and only on the first host.
+    lb1.write("/etc/hamesh/cluster.toml", tutorial_cluster_file()?)?;
+    lb2.bash("rm /etc/hamesh/cluster.toml")?;
+    ensure_exit(lb1, "hamesh init --node-name proxy1", 1, &["names proxy1"])?;
+
     let join = next_command(lb1, "hamesh init")?;
     ensure_contains(
         &lb2.bash(&format!("{join} --pair tie-breaker"))?,
@@ -63,6 +68,13 @@ pub fn haproxy_pair(lab: &Fixture) -> Result<()> {
     wait_served_by(lab, VIP, "lb2")?;
     lb1.bash("systemctl kill --signal CONT hamesh")?;
     wait_served_by(lab, VIP, "lb1")
+}
+
+fn tutorial_cluster_file() -> Result<&'static str> {
+    let page = include_str!("../../../../deploy/docs/tutorials/two-haproxy-hosts.md");
+    let (_, rest) = page.split_once("```toml\n").context("no TOML block")?;
+    let (file, _) = rest.split_once("```").context("an unclosed block")?;
+    Ok(file)
 }
 
 pub fn nginx(lab: &Fixture) -> Result<()> {
