@@ -13,6 +13,7 @@ use hamesh_mesh::pki::identity::{Identity, IdentityError};
 use hamesh_mesh::wall_now;
 use hamesh_model::digest::sha256;
 use hamesh_node::admin::api::command::AdminCommand;
+use hamesh_node::admin::status::connection::join_advice;
 use hamesh_node::admin::status::report::{Status, VipState, VipStatus};
 use hamesh_node::process::daemon::data_dir::DataDir;
 use hamesh_state::command::Role;
@@ -279,6 +280,11 @@ fn joiner(config: &Config, lease_port: LeasePort) -> Joiner {
 }
 
 fn join_failure(error: JoinError) -> Failure {
+    if let JoinError::Unreachable(failures) = &error {
+        let advice = join_advice(failures);
+        return Failure::new(ErrorCode::Failed, format!("{error}\n{advice}"));
+    }
+
     let code = if matches!(error, JoinError::Refused(_)) {
         ErrorCode::Refused
     } else {

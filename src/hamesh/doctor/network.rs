@@ -4,7 +4,8 @@
 
 use super::finding::{Finding, abbreviate, or_ok};
 use chrono::TimeDelta;
-use hamesh_mesh::transport::{FailureCause, lease_address, probe};
+use hamesh_mesh::transport::{ConnectFailure, FailureCause, lease_address, probe};
+use hamesh_node::admin::status::connection;
 use hamesh_node::admin::status::report::{NodeStatus, Status};
 use hamesh_node::admin::status::survey::Survey;
 use hamesh_node::cluster::history::Problem;
@@ -52,7 +53,7 @@ pub fn check_paths(status: &Status, survey: &Survey) -> Vec<Finding> {
         } else if matches!(cause, FailureCause::SmallMtu { .. }) {
             // An idle connection sends only small packets, but a new one would fail.
             let message = format!("{} cannot reconnect: {cause}", path.node.name);
-            findings.push(Finding::failed(message, cause.advice(None)));
+            findings.push(Finding::failed(message, advice(path, &cause)));
         }
     }
 
@@ -78,6 +79,13 @@ pub fn check_paths(status: &Status, survey: &Survey) -> Vec<Finding> {
             format!("all {count} members reach each other on both ports"),
         ),
     }
+}
+
+fn advice(path: ProbePath<'_>, cause: &FailureCause) -> String {
+    connection::advice(&ConnectFailure {
+        address: path.destination.to_string(),
+        cause: cause.clone(),
+    })
 }
 
 /// Returns the daemon's diagnosis if it blames this host for the loss of all peers.
@@ -286,7 +294,7 @@ fn diagnose_unreachable(
     }
 
     let message = format!("{subject}: {cause}");
-    let advice = cause.advice(Some(address));
+    let advice = advice(path, cause);
     let filtering_host = if matches!(
         cause,
         FailureCause::Silent | FailureCause::Dropped | FailureCause::Rejected

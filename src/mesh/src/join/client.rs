@@ -16,7 +16,9 @@ use crate::pki::tls::{self, TlsError};
 use crate::transport::frame::{self, JOIN_KIND, JOIN_RESPONSE_LIMIT};
 use crate::transport::probe::{probe, unspecified_for};
 use crate::transport::quic::{self, describe};
-use crate::transport::{ConnectionTiming, FailureCause, LinkBindError, bind_links, lease_address};
+use crate::transport::{
+    ConnectFailure, ConnectionTiming, FailureCause, LinkBindError, bind_links, lease_address,
+};
 use hamesh_kernel::files::write_atomically;
 use hamesh_model::digest::sha256;
 use hamesh_state::address::MeshAddress;
@@ -101,8 +103,8 @@ pub enum JoinError {
         address: SocketAddr,
         is_other_cluster: bool,
     },
-    #[error("{}", format_attempts(.0))]
-    Unreachable(Vec<FailedAttempt>),
+    #[error("{}", format_failures(.0))]
+    Unreachable(Vec<ConnectFailure>),
     #[error("the response from {address} is not for this cluster and node: {reason}")]
     WrongCluster { address: SocketAddr, reason: String },
     #[error(
@@ -134,41 +136,13 @@ pub enum JoinError {
     Tls(#[from] TlsError),
 }
 
-/// A director's address that could not be used, with the reason.
-#[derive(Debug)]
-pub struct FailedAttempt {
-    address: SocketAddr,
-    cause: FailureCause,
-}
-
 /// Formats one line per cause.
-fn format_attempts(tried: &[FailedAttempt]) -> String {
+fn format_failures(failures: &[ConnectFailure]) -> String {
     let mut lines = Vec::new();
-    for attempts in tried.chunk_by(|a, b| a.cause == b.cause) {
-        let FailedAttempt { address, cause } = &attempts[0];
-        let addresses: Vec<_> = attempts
-            .iter()
-            .map(|attempt| attempt.address.to_string())
-            .collect();
-        lines.push(format!(
-            "cannot reach {}: {cause}. {}",
-            addresses.join(", "),
-            cause.advice(Some(*address))
-        ));
-    }
-
-    // Silence looks the same from both ends of a broken path.
-    let is_silent = |attempt: &FailedAttempt| {
-        matches!(
-            attempt.cause,
-            FailureCause::HostDown | FailureCause::Silent | FailureCause::Dropped
-        )
-    };
-    if tried.iter().all(is_silent) {
-        lines.push(
-            "If the members reach each other, check the cable and the firewall of this host first"
-                .to_owned(),
-        );
+    for alike in failures.chunk_by(|a, b| a.cause == b.cause) {
+        let addresses: Vec<_> = alike.iter().map(|failure| &*failure.address).collect();
+        let cause = &alike[0].cause;
+        lines.push(format!("cannot reach {}: {cause}", addresses.join(", ")));
     }
 
     lines.join("\n")
@@ -418,8 +392,8 @@ async fn query_directors<T>(
             Ok(JoinResponse::Refused(refusal)) => return Err(JoinError::Refused(refusal)),
             Ok(response) => match accept(response) {
                 Some(value) => return Ok(DirectorReply { address, value }),
-                None => unreachable.push(FailedAttempt {
-                    address,
+                None => unreachable.push(ConnectFailure {
+                    address: address.to_string(),
                     cause: FailureCause::OtherVersion("unexpected response".into()),
                 }),
             },
@@ -480,7 +454,10 @@ async fn connect(
 
     // Use an ephemeral port. If the request came from the `listen` port, a stateful firewall would
     // take the director's probe for a reply and let it pass.
-    let unreachable = |cause| JoinError::Unreachable(vec![FailedAttempt { address, cause }]);
+    let unreachable = |cause| {
+        let address = address.to_string();
+        JoinError::Unreachable(vec![ConnectFailure { address, cause }])
+    };
     let endpoint = Endpoint::client((unspecified_for(address), 0).into())
         .map_err(|error| unreachable(FailureCause::Other(error.to_string())))?;
     let connecting = endpoint

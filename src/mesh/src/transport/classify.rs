@@ -103,7 +103,7 @@ mod tests {
         for cause in [no_protocol, other_quic] {
             let message = cause.to_string();
             assert!(message.contains("another version of hamesh"), "{message}");
-            assert_eq!(cause.advice(None), "Install the same version on both nodes");
+            assert!(matches!(cause, FailureCause::OtherVersion(_)));
         }
     }
 }

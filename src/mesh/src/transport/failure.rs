@@ -1,8 +1,7 @@
-//! The reasons why there is no connection to a node, each with the operator's next step.
+//! The reasons why there is no connection to a node.
 //!
 //! `classify` derives the reason from a failed handshake. After a timeout, `probe` finds it.
 
-use super::ports::lease_address;
 use std::net::SocketAddr;
 
 /// Why the connection to a node has failed.
@@ -13,14 +12,6 @@ pub struct ConnectFailure {
     pub address: String,
     /// The reason.
     pub cause: FailureCause,
-}
-
-impl ConnectFailure {
-    /// The next step for the operator.
-    pub fn advice(&self) -> String {
-        // An unresolved host name does not parse, but its advice needs no port.
-        self.cause.advice(self.address.parse().ok())
-    }
 }
 
 /// The reason for a [`ConnectFailure`]. In the messages, "it" is the other node.
@@ -74,69 +65,6 @@ pub enum FailureCause {
 }
 
 impl FailureCause {
-    /// The next step for the operator. `address` is the mesh address of the node, if it is known.
-    pub fn advice(&self, address: Option<SocketAddr>) -> String {
-        let ports = match address {
-            Some(address) => format!(
-                "UDP ports {} and {}",
-                address.port(),
-                lease_address(address).port()
-            ),
-            None => "its UDP ports".to_owned(),
-        };
-
-        let advice = match self {
-            Self::TimedOut | Self::Silent => {
-                &format!("Check that the host is up, and allow {ports} in its firewall")
-            }
-            Self::Unresolved => "Check its DNS records, and /etc/resolv.conf on this host",
-            Self::PortClosed => &format!(
-                "Run `systemctl start hamesh` there. If it runs, a firewall rejects {ports}"
-            ),
-            Self::HostDown => "Check its power and its network cable, and that it has this address",
-            Self::Dropped | Self::Rejected => {
-                &format!("Allow {ports} in the firewall there, and in those on the path")
-            }
-            Self::BlockedLocally | Self::OneWay => {
-                &format!("Allow {ports} in both directions, first in the local firewall")
-            }
-            Self::NoRoute => "Check `ip address` and `ip route`",
-            Self::SmallMtu { required } => {
-                &format!("Raise the MTU of every link between the nodes to at least {required}")
-            }
-            Self::Moved(_) => &format!(
-                "A new address is registered as soon as there is a quorum. Behind NAT, forward \
-                 {ports} and set node.advertise there"
-            ),
-            Self::PeerCertificateExpired => {
-                "Check `date` here first. If it is right, restart hamesh there, or rejoin a witness"
-            }
-            Self::OwnCertificateExpired => {
-                "Check `date` here. If it is right, restart hamesh, or rejoin a witness"
-            }
-            Self::PeerClockAhead => "Run `timedatectl set-ntp true` there",
-            Self::OtherMember | Self::OtherCluster => {
-                "Start the member at its new address, or run `hamesh node remove` if it is gone"
-            }
-            Self::OtherVersion(_) => "Install the same version on both nodes",
-            Self::Other(_) => "See `journalctl -u hamesh` on both nodes",
-        };
-        advice.to_owned()
-    }
-
-    /// Whether the fault is on this host if the connections to all its `peers` fail for this reason.
-    pub fn is_local(&self, peers: usize) -> bool {
-        let is_always_local = matches!(
-            self,
-            Self::BlockedLocally | Self::NoRoute | Self::OwnCertificateExpired
-        );
-        let is_local_if_shared = matches!(
-            self,
-            Self::OneWay | Self::SmallMtu { .. } | Self::PeerCertificateExpired
-        );
-        is_always_local || (is_local_if_shared && peers > 1)
-    }
-
     /// Whether the node does not respond at all, so that only a probe can find the reason.
     pub(super) fn is_on_path(&self) -> bool {
         matches!(

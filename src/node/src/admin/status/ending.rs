@@ -125,8 +125,9 @@ impl Ending {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::admin::status::fixtures::{LB2, LB3, TestCluster, VIP};
+    use crate::admin::status::fixtures::{LB2, LB3, TestCluster, VIP, failure};
     use crate::admin::status::problem_kind::ProblemSet;
+    use hamesh_mesh::transport::FailureCause;
 
     fn occurrence(kind: ProblemKind, vips: &[&str]) -> Occurrence {
         let mut problems = ProblemSet::default();
@@ -141,7 +142,7 @@ mod tests {
     fn unreachable(node: &str) -> ProblemKind {
         ProblemKind::NodeUnreachable {
             node: node.to_owned(),
-            failure: None,
+            failure: failure(FailureCause::TimedOut),
             is_joining: false,
         }
     }

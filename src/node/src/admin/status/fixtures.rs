@@ -3,7 +3,7 @@
 use super::snapshot::{MeshStatus, Snapshot};
 use crate::failover::FailoverStatus;
 use hamesh_config::{ClusterConfig, Config, NodeConfig};
-use hamesh_mesh::transport::{ConnectionInfo, PeerConnectivity};
+use hamesh_mesh::transport::{ConnectFailure, ConnectionInfo, FailureCause, PeerConnectivity};
 use hamesh_raft::RaftStatus;
 use hamesh_state::ClusterView;
 use hamesh_state::address::MeshAddress;
@@ -223,6 +223,14 @@ impl TestCluster {
             panic!("no session was opened: {outcome:?}");
         };
         self.sessions.insert(node, sid);
+    }
+}
+
+/// A failed connection to the default port of another host.
+pub(super) fn failure(cause: FailureCause) -> ConnectFailure {
+    ConnectFailure {
+        address: "10.0.0.12:7112".to_owned(),
+        cause,
     }
 }
 

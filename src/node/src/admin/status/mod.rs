@@ -5,6 +5,7 @@
 //! repeats the diagnosis in the background, and records when each problem begins and ends.
 
 pub(crate) mod collector;
+pub mod connection;
 pub(crate) mod counters;
 mod diagnosis;
 mod ending;

@@ -373,8 +373,10 @@ fn kind_of(problem: &Problem) -> EventKind {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::admin::status::fixtures::failure;
     use crate::checks::track::{TrackState, TrackStatus};
     use crate::cluster::history::{EventFilter, History};
+    use hamesh_mesh::transport::FailureCause;
 
     /// Feeds one sample per entry, with its time in milliseconds. Returns the messages of all
     /// events.
@@ -413,7 +415,7 @@ mod tests {
         vec![(
             ProblemKind::NodeUnreachable {
                 node,
-                failure: None,
+                failure: failure(FailureCause::TimedOut),
                 is_joining,
             },
             "",

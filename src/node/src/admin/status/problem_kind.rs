@@ -3,6 +3,7 @@
 //! The diagnosis adds each [`ProblemKind`] that it finds to a [`ProblemSet`]. The set merges equal
 //! ones, and converts them to the [`Problem`]s that appear in the status.
 
+use super::connection;
 use super::host_check::HostFinding;
 use crate::checks::track::{TrackState, TrackStatus};
 use crate::cluster::history::{Problem, Severity, summarize_names};
@@ -91,7 +92,7 @@ pub enum ProblemKind {
     #[error(
         "is unreachable{}{}",
         if *is_partial { format!(" from {}", reporters.join(", ")) } else { String::new() },
-        format_cause(failure.as_ref())
+        format_cause(failure)
     )]
     Unreachable {
         node: String,
@@ -100,7 +101,7 @@ pub enum ProblemKind {
         /// Whether some other member has one.
         is_partial: bool,
         /// The error of the local node.
-        failure: Option<ConnectFailure>,
+        failure: ConnectFailure,
     },
     #[error("the CA certificate expires at {}", format_time(.0))]
     CaExpiring(WallTime),
@@ -218,10 +219,10 @@ pub enum ProblemKind {
     NoMeshAddress,
     #[error("no interface has the address {0} of node.listen")]
     ListenAddressMissing(IpAddr),
-    #[error("cannot reach {node}{}", format_cause(failure.as_ref()))]
+    #[error("cannot reach {node}{}", format_cause(failure))]
     NodeUnreachable {
         node: String,
-        failure: Option<ConnectFailure>,
+        failure: ConnectFailure,
         /// Whether that member or the local node has joined and not registered yet.
         is_joining: bool,
     },
@@ -645,9 +646,10 @@ impl ProblemKind {
             Self::CutOff(LocalFault::ClockAhead(_)) => {
                 "Correct its clock, for example with `timedatectl set-ntp true`"
             }
-            Self::CutOff(LocalFault::Connections(failure)) => {
-                &format!("{}. The other nodes may be serving", failure.advice())
-            }
+            Self::CutOff(LocalFault::Connections(failure)) => &format!(
+                "{}. The other nodes may be serving",
+                connection::advice(failure)
+            ),
             Self::NoQuorum { unreachable, .. } => &format!(
                 "Start or reconnect {}. If a majority is lost for good, run `hamesh recover` on \
                  one director",
@@ -658,10 +660,7 @@ impl ProblemKind {
                  director"
             ),
             Self::NodeUnreachable { failure, .. } | Self::Unreachable { failure, .. } => {
-                &match failure {
-                    Some(failure) => failure.advice(),
-                    None => FailureCause::TimedOut.advice(None),
-                }
+                &connection::advice(failure)
             }
             Self::LeasePortBlocked { port, .. } => &format!("Open UDP {port} in both directions"),
             Self::LinkDown { address, .. } => &format!(
@@ -1020,10 +1019,11 @@ pub fn forwarding_problem(config: &Config) -> Option<ProblemKind> {
 }
 
 /// Returns `: CAUSE`, or nothing while the cause is unknown.
-fn format_cause(failure: Option<&ConnectFailure>) -> String {
-    match failure {
-        Some(failure) if failure.cause != FailureCause::TimedOut => format!(": {}", failure.cause),
-        Some(_) | None => String::new(),
+fn format_cause(failure: &ConnectFailure) -> String {
+    if failure.cause == FailureCause::TimedOut {
+        String::new()
+    } else {
+        format!(": {}", failure.cause)
     }
 }
 

@@ -12,12 +12,12 @@ use hamesh_config::{Config, VipMode};
 use hamesh_director::PeerLinks;
 use hamesh_fencing::tie_breaker::{self, Stage};
 use hamesh_gossip::{NodeFacts, live_facts};
-use hamesh_mesh::transport::{ConnectFailure, Mesh, PeerConnectivity};
+use hamesh_mesh::transport::{ConnectFailure, FailureCause, Mesh, PeerConnectivity};
 use hamesh_raft::RaftStatus;
 use hamesh_state::command::{GroupName, NodeId, SessionId, anycast_group, public_name};
 use hamesh_state::membership::{Membership, VoterSummary};
 use hamesh_state::paths::LinkState;
-use hamesh_state::state::{CommandError, State};
+use hamesh_state::state::{CommandError, Member, State};
 use hamesh_state::{ClusterView, LogFault};
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -224,6 +224,17 @@ impl Snapshot {
     /// Why there is no connection to `node` on the mesh port.
     pub(super) fn last_error(&self, node: NodeId) -> Option<&ConnectFailure> {
         self.connectivity.get(&node)?.last_error.as_ref()
+    }
+
+    /// Like [`Self::last_error`] for `member`, but a timeout until an attempt has ended.
+    pub(super) fn failure_of(&self, node: NodeId, member: &Member) -> ConnectFailure {
+        match self.last_error(node) {
+            Some(failure) => failure.clone(),
+            None => ConnectFailure {
+                address: member.address.first().listen.to_string(),
+                cause: FailureCause::TimedOut,
+            },
+        }
     }
 
     /// Whether `node` is connected on neither port.

@@ -83,7 +83,7 @@ fn merge_unreachable(snapshot: &Snapshot, local: &str, problems: &mut Vec<Proble
             node: member.name.clone(),
             is_partial: reporters.len() < snapshot.reachable.len(),
             reporters,
-            failure: snapshot.last_error(*id).cloned(),
+            failure: snapshot.failure_of(*id, member),
         });
     }
 

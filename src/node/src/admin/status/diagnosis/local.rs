@@ -1,5 +1,6 @@
 //! Finds the problems of the local node, which are also sent to its peers.
 
+use crate::admin::status::connection;
 use crate::admin::status::problem_kind::{LocalFault, ProblemKind, ProblemSet};
 use crate::admin::status::snapshot::Snapshot;
 use crate::checks::pools::LookupErrors;
@@ -97,7 +98,7 @@ fn check_members(snapshot: &Snapshot, problems: &mut ProblemSet) {
         if !snapshot.reachable.contains(node) {
             problems.add(ProblemKind::NodeUnreachable {
                 node: member.name.clone(),
-                failure: snapshot.last_error(*node).cloned(),
+                failure: snapshot.failure_of(*node, member),
                 is_joining: is_joining(node) || is_joining(&snapshot.local),
             });
         }
@@ -178,7 +179,7 @@ pub(super) fn find_local_fault(snapshot: &Snapshot) -> Option<LocalFault> {
 
     let first = *failures.first()?;
     let is_shared = failures.iter().all(|other| other.cause == first.cause);
-    if !is_shared || !first.cause.is_local(failures.len()) {
+    if !is_shared || !connection::is_local(&first.cause, failures.len()) {
         return None;
     }
 

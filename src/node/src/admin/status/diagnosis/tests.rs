@@ -3,12 +3,12 @@
 use super::causes::arrange;
 use super::cluster::{check_vips, check_voters};
 use super::local::{check_connections, check_power_fencing, check_tie_breaker};
-use crate::admin::status::fixtures::{LB1, LB2, LB3, TestCluster, VIP};
+use crate::admin::status::fixtures::{LB1, LB2, LB3, TestCluster, VIP, failure};
 use crate::admin::status::problem_kind::{ProblemKind, ProblemSet};
 use crate::admin::status::snapshot::Snapshot;
 use crate::admin::status::standing::Standings;
 use crate::cluster::history::Problem;
-use hamesh_mesh::transport::{ConnectFailure, FailureCause, PeerConnectivity};
+use hamesh_mesh::transport::{FailureCause, PeerConnectivity};
 use hamesh_state::command::Command;
 
 /// Runs the checks that need only a snapshot. Returns the problems ordered by code.
@@ -172,7 +172,7 @@ fn listed_causes(snapshot: &Snapshot, received: Vec<(&str, ProblemKind)>) -> Vec
 fn cannot_reach(node: &str) -> ProblemKind {
     ProblemKind::NodeUnreachable {
         node: node.to_owned(),
-        failure: None,
+        failure: failure(FailureCause::TimedOut),
         is_joining: false,
     }
 }
@@ -183,10 +183,7 @@ fn stopped_node_is_one_problem_of_that_node() {
     cluster.disconnect(LB3);
     let mut snapshot = cluster.snapshot();
     let stopped = PeerConnectivity {
-        last_error: Some(ConnectFailure {
-            address: "10.0.0.13:7112".to_owned(),
-            cause: FailureCause::PortClosed,
-        }),
+        last_error: Some(failure(FailureCause::PortClosed)),
         ..PeerConnectivity::default()
     };
     snapshot.connectivity.insert(LB3, stopped);
@@ -274,10 +271,7 @@ fn cut_off(cause: &FailureCause) -> Snapshot {
     let mut snapshot = cluster.snapshot();
     for peer in [LB2, LB3] {
         let failed = PeerConnectivity {
-            last_error: Some(ConnectFailure {
-                address: "10.0.0.12:7112".to_owned(),
-                cause: cause.clone(),
-            }),
+            last_error: Some(failure(cause.clone())),
             ..PeerConnectivity::default()
         };
         snapshot.connectivity.insert(peer, failed);

@@ -1,0 +1,94 @@
+//! Interprets a failed connection: where its cause probably is, and what the operator should do.
+//!
+//! `status`, `doctor` and `join` all use these functions.
+
+use hamesh_mesh::transport::{ConnectFailure, FailureCause, lease_address};
+use std::net::SocketAddr;
+
+/// The next step for the operator after `failure`.
+pub fn advice(failure: &ConnectFailure) -> String {
+    // The address is a host name if that did not resolve.
+    let ports = match failure.address.parse::<SocketAddr>() {
+        Ok(address) => format!(
+            "UDP ports {} and {}",
+            address.port(),
+            lease_address(address).port()
+        ),
+        Err(_) => "its UDP ports".to_owned(),
+    };
+
+    let advice = match &failure.cause {
+        FailureCause::TimedOut | FailureCause::Silent => {
+            &format!("Check that the host is up, and allow {ports} in its firewall")
+        }
+        FailureCause::Unresolved => "Check its DNS records, and /etc/resolv.conf on this host",
+        FailureCause::PortClosed => {
+            &format!("Run `systemctl start hamesh` there. If it runs, a firewall rejects {ports}")
+        }
+        FailureCause::HostDown => {
+            "Check its power and its network cable, and that it has this address"
+        }
+        FailureCause::Dropped | FailureCause::Rejected => {
+            &format!("Allow {ports} in the firewall there, and in those on the path")
+        }
+        FailureCause::BlockedLocally | FailureCause::OneWay => {
+            &format!("Allow {ports} in both directions, first in the local firewall")
+        }
+        FailureCause::NoRoute => "Check `ip address` and `ip route`",
+        FailureCause::SmallMtu { required } => {
+            &format!("Raise the MTU of every link between the nodes to at least {required}")
+        }
+        FailureCause::Moved(_) => &format!(
+            "A new address is registered as soon as there is a quorum. Behind NAT, forward \
+                 {ports} and set node.advertise there"
+        ),
+        FailureCause::PeerCertificateExpired => {
+            "Check `date` here first. If it is right, restart hamesh there, or rejoin a witness"
+        }
+        FailureCause::OwnCertificateExpired => {
+            "Check `date` here. If it is right, restart hamesh, or rejoin a witness"
+        }
+        FailureCause::PeerClockAhead => "Run `timedatectl set-ntp true` there",
+        FailureCause::OtherMember | FailureCause::OtherCluster => {
+            "Start the member at its new address, or run `hamesh node remove` if it is gone"
+        }
+        FailureCause::OtherVersion(_) => "Install the same version on both nodes",
+        FailureCause::Other(_) => "See `journalctl -u hamesh` on both nodes",
+    };
+    advice.to_owned()
+}
+
+/// The next steps for a joining node that has reached no director, one per line.
+pub fn join_advice(failures: &[ConnectFailure]) -> String {
+    let mut lines: Vec<_> = failures.iter().map(advice).collect();
+    lines.dedup();
+
+    // Silence looks the same from both ends of a broken path.
+    let is_silent = |failure: &ConnectFailure| {
+        matches!(
+            failure.cause,
+            FailureCause::HostDown | FailureCause::Silent | FailureCause::Dropped
+        )
+    };
+    if failures.iter().all(is_silent) {
+        lines.push(
+            "If the members reach each other, check the cable and the firewall of this host first"
+                .to_owned(),
+        );
+    }
+
+    lines.join("\n")
+}
+
+/// Whether the fault is on this host if the connections to all its `peers` fail with `cause`.
+pub(super) fn is_local(cause: &FailureCause, peers: usize) -> bool {
+    let is_always_local = matches!(
+        cause,
+        FailureCause::BlockedLocally | FailureCause::NoRoute | FailureCause::OwnCertificateExpired
+    );
+    let is_local_if_shared = matches!(
+        cause,
+        FailureCause::OneWay | FailureCause::SmallMtu { .. } | FailureCause::PeerCertificateExpired
+    );
+    is_always_local || (is_local_if_shared && peers > 1)
+}
