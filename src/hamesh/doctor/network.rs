@@ -295,10 +295,7 @@ fn diagnose_unreachable(
 
     let message = format!("{subject}: {cause}");
     let advice = advice(path, cause);
-    let filtering_host = if matches!(
-        cause,
-        FailureCause::Silent | FailureCause::Dropped | FailureCause::Rejected
-    ) {
+    let filtering_host = if matches!(cause, FailureCause::Dropped | FailureCause::Rejected) {
         node
     } else if *cause == FailureCause::OneWay {
         local

@@ -12,7 +12,7 @@ use netlink_packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourMessage, NeighbourState,
 };
 use std::collections::BTreeMap;
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
 use std::net::{IpAddr, Ipv6Addr};
 
@@ -200,6 +200,37 @@ fn parse_entry(message: &NeighbourMessage) -> Option<NeighbourEntry> {
     })
 }
 
+/// Whether the kernel has sent ARP requests for `address`, and has received no reply.
+///
+/// This is false for an address behind a router, and for IPv6. It sends nothing, and uses procfs,
+/// because an rtnetlink dump can wait for the RTNL lock.
+pub fn is_arp_unanswered(address: IpAddr) -> bool {
+    let table = fs::read_to_string("/proc/thread-self/net/arp").unwrap_or_default();
+    has_only_incomplete_entries(&table, address)
+}
+
+/// Whether the ARP `table` lists `address`, and has no MAC address for it on any device.
+fn has_only_incomplete_entries(table: &str, address: IpAddr) -> bool {
+    /// The flags of an entry without `ATF_COM`.
+    const INCOMPLETE: &str = "0x0";
+
+    let address = address.to_string();
+    let mut is_listed = false;
+    for line in table.lines() {
+        let fields: Vec<_> = line.split_whitespace().collect();
+        if let [host, _hardware_type, flags, ..] = fields[..]
+            && host == address
+        {
+            if flags != INCOMPLETE {
+                return false;
+            }
+            is_listed = true;
+        }
+    }
+
+    is_listed
+}
+
 /// Reads the gateways of the first [`MAX_ROUTES`] routes of each family.
 ///
 /// This uses procfs, because an rtnetlink dump cannot be cut short. A missing file is skipped,
@@ -276,5 +307,22 @@ mod tests {
             0, 1
         );
         assert_eq!(parse_gateway(Family::V6, &ipv6), on_eth0("fe80::1"));
+    }
+
+    #[test]
+    fn arp_is_unanswered_only_if_no_device_has_resolved_the_address() {
+        let table = "\
+IP address       HW type     Flags       HW address            Mask     Device
+10.0.0.1         0x1         0x2         02:00:00:00:00:01     *        eth0
+10.0.0.11        0x1         0x0         02:00:00:00:00:0b     *        eth0
+10.0.0.12        0x1         0x0         00:00:00:00:00:00     *        eth0
+10.0.0.12        0x1         0x2         02:00:00:00:00:0c     *        eth1
+";
+        let is_unanswered = |host: [u8; 4]| has_only_incomplete_entries(table, host.into());
+
+        assert!(is_unanswered([10, 0, 0, 11]));
+        assert!(!is_unanswered([10, 0, 0, 1]));
+        assert!(!is_unanswered([10, 0, 0, 12]));
+        assert!(!is_unanswered([10, 0, 1, 11]), "it is behind a router");
     }
 }

@@ -228,7 +228,7 @@ fn status_names_the_cause_of_an_unreachable_node(dir: &Path) -> Result<()> {
             "udp dport 7112-7113 reject with icmpx admin-prohibited",
             "a firewall rejects the packets",
         ),
-        ("iifname eth1 drop", "a firewall drops the packets, or"),
+        ("iifname eth1 drop", "nothing responds"),
     ] {
         let chain = format!("chain input {{ type filter hook input priority 0; {rule}; }}");
         lb3.bash(&format!("nft 'table inet test {{ {chain}; }}'"))?;
@@ -242,7 +242,7 @@ fn status_names_the_cause_of_an_unreachable_node(dir: &Path) -> Result<()> {
 
     lb3.bash("ip link set eth1 down")?;
     lb1.bash("ip neighbour flush dev eth1")?;
-    expect_cause("its host is down")?;
+    expect_cause("its host does not answer ARP")?;
     lb3.bash("ip link set eth1 up")?;
 
     // Certificates are valid for ten years.

@@ -27,9 +27,15 @@ pub enum FailureCause {
     Unresolved,
     #[error("nothing listens on its port")]
     PortClosed,
-    #[error("its host is down or disconnected")]
+    /// The host is on a local subnet, and the kernel cannot resolve its address.
+    #[error("its host does not answer ARP, so it is off or unplugged")]
+    NoArpReply,
+    /// A router or IPv6 neighbour discovery has reported this.
+    #[error("the network reports its host as unreachable, so it is probably off or unplugged")]
     HostDown,
-    #[error("a firewall drops the packets, or its host is down")]
+    /// Nothing responds. The kernel keeps a host's MAC address for up to a minute after the host
+    /// has failed, so this precedes [`Self::NoArpReply`].
+    #[error("nothing responds, so its host is probably off or unplugged")]
     Silent,
     #[error("its host is up, but a firewall drops the packets or hamesh is frozen")]
     Dropped,
@@ -71,6 +77,7 @@ impl FailureCause {
             self,
             Self::TimedOut
                 | Self::PortClosed
+                | Self::NoArpReply
                 | Self::HostDown
                 | Self::Silent
                 | Self::Dropped

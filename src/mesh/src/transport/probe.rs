@@ -5,6 +5,7 @@
 //! which receives the ICMP errors that QUIC ignores.
 
 use super::failure::FailureCause;
+use hamesh_kernel::neighbour::is_arp_unanswered;
 use nix::errno::Errno;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -64,7 +65,11 @@ pub async fn probe(source: Option<IpAddr>, peer: SocketAddr) -> FailureCause {
         return cause;
     }
 
-    host.await.unwrap_or(FailureCause::Silent)
+    let cause = host.await.unwrap_or(FailureCause::Silent);
+    if cause != FailureCause::Dropped && is_arp_unanswered(peer.ip()) {
+        return FailureCause::NoArpReply;
+    }
+    cause
 }
 
 /// The wildcard address in the family of `peer`.

@@ -18,14 +18,15 @@ pub fn advice(failure: &ConnectFailure) -> String {
     };
 
     let advice = match &failure.cause {
-        FailureCause::TimedOut | FailureCause::Silent => {
-            &format!("Check that the host is up, and allow {ports} in its firewall")
-        }
+        FailureCause::TimedOut | FailureCause::Silent => &format!(
+            "Check its power and its network cable. If the host is up, allow {ports} in its \
+                 firewall"
+        ),
         FailureCause::Unresolved => "Check its DNS records, and /etc/resolv.conf on this host",
         FailureCause::PortClosed => {
             &format!("Run `systemctl start hamesh` there. If it runs, a firewall rejects {ports}")
         }
-        FailureCause::HostDown => {
+        FailureCause::NoArpReply | FailureCause::HostDown => {
             "Check its power and its network cable, and that it has this address"
         }
         FailureCause::Dropped | FailureCause::Rejected => {
@@ -67,7 +68,10 @@ pub fn join_advice(failures: &[ConnectFailure]) -> String {
     let is_silent = |failure: &ConnectFailure| {
         matches!(
             failure.cause,
-            FailureCause::HostDown | FailureCause::Silent | FailureCause::Dropped
+            FailureCause::NoArpReply
+                | FailureCause::HostDown
+                | FailureCause::Silent
+                | FailureCause::Dropped
         )
     };
     if failures.iter().all(is_silent) {

@@ -201,6 +201,41 @@ fn stopped_node_is_one_problem_of_that_node() {
 }
 
 #[test]
+fn firewall_is_blamed_only_with_evidence() {
+    let describe = |cause| {
+        let mut cluster = TestCluster::with_holder(LB2);
+        cluster.disconnect(LB3);
+        let mut snapshot = cluster.snapshot();
+        let lost = PeerConnectivity {
+            last_error: Some(failure(cause)),
+            ..PeerConnectivity::default()
+        };
+        snapshot.connectivity.insert(LB3, lost);
+        listed_causes(&snapshot, vec![("lb2", cannot_reach("lb3"))]).concat()
+    };
+
+    assert_eq!(
+        describe(FailureCause::NoArpReply),
+        "lb3: is unreachable: its host does not answer ARP, so it is off or unplugged. \
+         Check its power and its network cable, and that it has this address"
+    );
+
+    let behind_router = describe(FailureCause::HostDown);
+    assert!(behind_router.contains("probably off"), "{behind_router}");
+    assert!(!behind_router.contains("firewall"), "{behind_router}");
+
+    for cause in [FailureCause::TimedOut, FailureCause::Silent] {
+        let text = describe(cause);
+        let (first_step, _) = text.split_once("If the host is up").unwrap();
+        assert!(first_step.contains("Check its power"), "{text}");
+        assert!(!first_step.contains("firewall"), "{text}");
+    }
+
+    let filtered = describe(FailureCause::Dropped);
+    assert!(filtered.contains("its host is up, but a firewall drops"));
+}
+
+#[test]
 fn broken_path_between_two_peers_is_one_problem() {
     let snapshot = TestCluster::with_holder(LB2).snapshot();
     let received = vec![("lb2", cannot_reach("lb3")), ("lb3", cannot_reach("lb2"))];
