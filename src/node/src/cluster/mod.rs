@@ -20,6 +20,7 @@ pub(crate) mod log_observer;
 pub(crate) mod membership;
 pub mod power_fencing;
 pub(crate) mod proposer;
+pub(crate) mod quorum;
 pub(crate) mod refusals;
 pub(crate) mod registration;
 pub mod report;

@@ -925,7 +925,7 @@ impl CommandHandler {
         }
 
         if let Some(peer) = snapshot.state.peer_of(snapshot.local)
-            && !snapshot.participating.contains(&peer)
+            && !snapshot.participants.nodes.contains(&peer)
             && !force
         {
             return Err(AdminError::PeerUnreachable(snapshot.state.node_name(peer)));

@@ -7,6 +7,7 @@ use super::context::Rollout;
 use super::harm::Baseline;
 use super::store::{Store, check_writable, write_cluster_file};
 use crate::cluster::history::Severity;
+use crate::cluster::quorum::Participants;
 use crate::cluster::rpc::GetRunningText;
 use hamesh_director::rollout::message::RunningText;
 use hamesh_director::rollout::progress::Progress;
@@ -110,9 +111,11 @@ fn is_registered(rollout: &Rollout, view: &ClusterView) -> bool {
 
 /// Whether the members that this node can reach form a quorum.
 fn has_quorum(rollout: &Rollout, view: &ClusterView) -> bool {
-    let members = view.state.members.keys().copied();
-    let reachable = members.filter(|node| rollout.inputs.proposer.is_running(*node));
-    view.effective.is_quorum(&reachable.collect())
+    let cluster = &rollout.inputs.cluster;
+    let log_fault = cluster.mesh.log().fault;
+    let peers = cluster.mesh.connectivity().borrow().clone();
+
+    Participants::new(cluster.node, log_fault, view.effective.clone(), &peers).have_majority()
 }
 
 /// Sets or clears the reason why this node is behind the current revision.

@@ -15,7 +15,7 @@ use super::standing::{RankedMember, Standings};
 use crate::admin::rollout::LocalStatus;
 use crate::admin::status::report::{
     CandidateStatus, ClusterFormats, ClusterStatus, FaultStatus, GateState, Health, LinkStatus,
-    LocalMetrics, NodeFormats, NodeStatus, Status, VipState, VipStatus,
+    LocalMetrics, NodeFormats, NodeStatus, QuorumObstacle, Status, VipState, VipStatus,
 };
 use crate::checks::bfd::SessionStatus;
 use crate::checks::health::{
@@ -126,11 +126,12 @@ impl StatusCollector {
     /// Checks that this node has a quorum, and that every VIP has a holder or an external MASTER.
     pub async fn check_readiness(&self) -> Result<(), String> {
         let snapshot = self.snapshot().await;
-        if !snapshot.quorum {
-            return Err("this node has no quorum".to_owned());
-        }
-        if !snapshot.has_lease_quorum() {
-            return Err("this node reaches no quorum on the lease port".to_owned());
+        match snapshot.quorum_obstacle() {
+            None => {}
+            Some(QuorumObstacle::LeasePortBlocked) => {
+                return Err("this node reaches no quorum on the lease port".to_owned());
+            }
+            Some(_) => return Err("this node has no quorum".to_owned()),
         }
 
         let unserved = self
@@ -420,7 +421,7 @@ impl<'a> StatusBuilder<'a> {
             name: record.cluster_name.clone(),
             id: record.cluster.to_string(),
             epoch: record.current_epoch(&snapshot.state).counter,
-            quorum: snapshot.quorum,
+            quorum: snapshot.has_quorum(),
             guarantee: snapshot.guarantee(),
             tie_breaker: snapshot.state.tie_breaker,
             leader: snapshot.leader.map(|node| snapshot.state.node_name(node)),
@@ -559,7 +560,7 @@ impl<'a> StatusBuilder<'a> {
             .filter(RankedMember::is_standby)
             .map(|member| member.id)
             .collect();
-        let single_points = if snapshot.quorum {
+        let single_points = if snapshot.has_quorum() {
             self.redundancy
                 .single_points_of_failure(&holder_ids, &standbys)
         } else {
@@ -576,7 +577,9 @@ impl<'a> StatusBuilder<'a> {
             holder,
             announced_by,
             external_master,
-            served: snapshot.quorum.then_some(has_holder_or_master && !is_down),
+            served: snapshot
+                .has_quorum()
+                .then_some(has_holder_or_master && !is_down),
             pinned: group
                 .and_then(|group| group.pinned)
                 .map(|node| state.node_name(node)),
@@ -608,7 +611,7 @@ impl<'a> StatusBuilder<'a> {
 
     fn vip_health(&self, vip: &str) -> Health {
         let health = Health::of(self.problems_of(vip));
-        if self.snapshot.quorum {
+        if self.snapshot.has_quorum() {
             health
         } else if self.snapshot.takeover_obstacle() == Some(TakeoverObstacle::PeerActive) {
             health.max(Health::Degraded)

@@ -46,8 +46,10 @@ impl Ending {
             | ProblemKind::CutOff(_)
             | ProblemKind::SoleVoterAbsent(_)
             | ProblemKind::NoMeshAddress
-            | ProblemKind::NoAdverts(_) => Self::resolved_if(snapshot.quorum),
-            ProblemKind::NoLeaseQuorum { .. } => Self::resolved_if(snapshot.has_lease_quorum()),
+            | ProblemKind::NoAdverts(_) => Self::resolved_if(snapshot.has_quorum()),
+            ProblemKind::NoLeaseQuorum { .. } => {
+                Self::resolved_if(snapshot.quorum_obstacle().is_none())
+            }
             ProblemKind::WaitingForPeer { .. } | ProblemKind::NoTakeover { .. } => {
                 Self::resolved_if(!snapshot.waits_for_peer())
             }

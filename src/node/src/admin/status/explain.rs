@@ -104,7 +104,7 @@ pub(super) fn explain(
     });
     sort_by_time(&mut events, Utc::now());
 
-    let successor = if snapshot.quorum {
+    let successor = if snapshot.has_quorum() {
         vip.standbys.first().cloned()
     } else {
         None
@@ -142,7 +142,7 @@ struct Explainer<'a> {
 impl Explainer<'_> {
     /// Why the holder has the VIP, or why no node has it.
     fn placement(&self, history: &History) -> String {
-        if !self.snapshot.quorum {
+        if !self.snapshot.has_quorum() {
             return "this node has no quorum, so this is the last state that it received"
                 .to_owned();
         }
@@ -183,7 +183,7 @@ impl Explainer<'_> {
             .peekable();
         let is_drained = self.snapshot.state.is_drained(holder.id);
 
-        if !self.snapshot.quorum {
+        if !self.snapshot.has_quorum() {
             "was the holder when this node last had a quorum"
         } else if self.vip.mode == VipMode::Anycast {
             if is_drained {

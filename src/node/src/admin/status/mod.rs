@@ -16,6 +16,7 @@ pub(crate) mod full;
 pub mod host_check;
 pub(crate) mod maintenance;
 pub(crate) mod monitor;
+mod pair;
 pub mod problem_kind;
 pub mod recovery;
 mod redundancy;

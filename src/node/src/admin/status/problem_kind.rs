@@ -204,10 +204,15 @@ pub enum ProblemKind {
     // One node's connections and identity.
     #[error("has no quorum: no leader has been elected")]
     NoLeader,
-    #[error("has no quorum: it reaches {} of {voters} voters", voters - unreachable.len())]
+    #[error(
+        "has no quorum: it reaches {} of {voters} voters{}",
+        voters - unreachable.len(),
+        if lagging.is_empty() { "" } else { ", and not all of those follow the Raft log" }
+    )]
     NoQuorum {
         voters: usize,
         unreachable: Vec<String>,
+        lagging: Vec<String>,
     },
     #[error("has no quorum: {0}")]
     CutOff(LocalFault),
@@ -650,10 +655,18 @@ impl ProblemKind {
                 "{}. The other nodes may be serving",
                 connection::advice(failure)
             ),
-            Self::NoQuorum { unreachable, .. } => &format!(
-                "Start or reconnect {}. If a majority is lost for good, run `hamesh recover` on \
-                 one director",
-                unreachable.join(", ")
+            Self::NoQuorum {
+                unreachable,
+                lagging,
+                ..
+            } => &format!(
+                "{} {}. If a majority is lost for good, run `hamesh recover` on one director",
+                if lagging.is_empty() {
+                    "Start or reconnect"
+                } else {
+                    "Start or repair"
+                },
+                [&unreachable[..], lagging].concat().join(", ")
             ),
             Self::SoleVoterAbsent(voter) => &format!(
                 "Start or reconnect {voter}. If it is lost for good, run `hamesh recover` on one \

@@ -69,7 +69,7 @@ fn find_obstacle(snapshot: &Snapshot, force: bool) -> Option<Obstacle> {
     if snapshot.config.node.role == Role::Witness {
         return Some(Obstacle::Witness);
     }
-    if snapshot.reaches_quorum() {
+    if has_working_majority(snapshot) {
         return Some(Obstacle::HasQuorum);
     }
     if force {
@@ -88,6 +88,12 @@ fn find_obstacle(snapshot: &Snapshot, force: bool) -> Option<Obstacle> {
         .iter()
         .find(|(name, instance)| is_advertised(snapshot, name, instance))?;
     Some(Obstacle::StillAdvertised(name.clone()))
+}
+
+/// Whether the cluster could continue without a recovery, even if it has no leader at present.
+fn has_working_majority(snapshot: &Snapshot) -> bool {
+    let waits_alone = snapshot.waits_for_peer() && snapshot.reachable.len() == 1;
+    !waits_alone && snapshot.is_quorum(&snapshot.followers())
 }
 
 /// Whether another router seems to be sending advertisements for the instance `name`.

@@ -90,6 +90,37 @@ pub struct ClusterStatus {
     pub formats: ClusterFormats,
 }
 
+/// The first condition that keeps a node from taking part in a quorum.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum QuorumObstacle {
+    /// Its own log is damaged or reverted.
+    Rejoining,
+    /// It is a director of a pair, and may not serve alone yet.
+    WaitingForPeer,
+    /// It is connected to too few voters that follow the Raft log.
+    VotersMissing,
+    /// The voters are connected, but have not elected a leader.
+    NoLeader,
+    /// It has a quorum on the mesh port only. Raft then still grants leases, but those of this
+    /// node never become valid.
+    LeasePortBlocked,
+}
+
+/// The state of a director whose pair uses a tie-breaker or power fencing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum PairState {
+    /// It reaches its peer.
+    Connected,
+    /// It does not reach its peer, and the mechanism does not keep it from serving.
+    Alone,
+    /// It must not serve, because its peer may have taken over.
+    Waiting,
+    /// It has decided to take over, and does not serve yet.
+    TakingOver,
+}
+
 /// The mechanism that keeps two nodes from serving one VIP.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]

@@ -1,21 +1,21 @@
 //! One consistent copy of the inputs of the status, the problems and the explanations.
 
+use crate::admin::status::pair;
 use crate::admin::status::problem_kind::TakeoverObstacle;
-use crate::admin::status::report::Guarantee;
+use crate::admin::status::report::{Guarantee, PairState, QuorumObstacle};
 use crate::cluster::facts::{LAGGING, peer_links};
 use crate::cluster::formats::{SupportedLevels, supported_levels};
 use crate::cluster::leases::{anycast_holders, lease_mode};
 use crate::cluster::power_fencing::task::PowerStatus;
+use crate::cluster::quorum::Participants;
 use crate::cluster::settings::published_mode;
 use crate::failover::FailoverStatus;
 use hamesh_config::{Config, VipMode};
 use hamesh_director::PeerLinks;
-use hamesh_fencing::tie_breaker::{self, Stage};
 use hamesh_gossip::{NodeFacts, live_facts};
 use hamesh_mesh::transport::{ConnectFailure, FailureCause, Mesh, PeerConnectivity};
 use hamesh_raft::RaftStatus;
 use hamesh_state::command::{GroupName, NodeId, SessionId, anycast_group, public_name};
-use hamesh_state::membership::{Membership, VoterSummary};
 use hamesh_state::paths::LinkState;
 use hamesh_state::state::{CommandError, Member, State};
 use hamesh_state::{ClusterView, LogFault};
@@ -34,17 +34,12 @@ pub struct Snapshot {
     pub term: u64,
     /// The Raft leader, if there is one and it is reachable.
     pub leader: Option<NodeId>,
-    /// Whether this node takes part in a majority of the voters, and has a leader or a valid lease.
-    pub quorum: bool,
     pub voters: BTreeSet<NodeId>,
     /// The members that are connected on the mesh port, including the local node.
     pub reachable: BTreeSet<NodeId>,
     /// The reachable members that do not follow the Raft log, by the leader's or their own report.
     pub lagging: BTreeSet<NodeId>,
-    /// The reachable nodes that are not rejoining.
-    pub participating: BTreeSet<NodeId>,
-    /// The only voter, if it is not participating.
-    pub absent_sole_voter: Option<NodeId>,
+    pub participants: Participants,
     /// Why the local node is rejoining, during which it neither votes nor serves.
     pub log_fault: Option<LogFault>,
     pub connectivity: BTreeMap<NodeId, PeerConnectivity>,
@@ -56,7 +51,6 @@ pub struct Snapshot {
     pub facts: BTreeMap<NodeId, NodeFacts>,
     pub failover: Arc<FailoverStatus>,
     pub power: PowerStatus,
-    membership: Membership,
     /// Caches [`Self::peer_links`].
     peer_links: OnceLock<PeerLinks>,
     /// Caches the index behind [`Self::group_holding`].
@@ -91,20 +85,6 @@ impl Snapshot {
         reachable.retain(|node| state.members.contains_key(node));
         let lagging = find_lagging(&reachable, &facts);
 
-        let mut participating = PeerConnectivity::participating_peers(&connectivity);
-        if log_fault.is_none() {
-            participating.insert(local);
-        }
-        let absent_sole_voter = find_sole_voter(&effective, &connectivity)
-            .filter(|voter| *voter != local && !participating.contains(voter));
-        let has_majority = effective.is_quorum(&participating) && absent_sole_voter.is_none();
-
-        // A node that is cut off only from the leader still renews its lease with the other voters.
-        let has_lease = failover
-            .director
-            .lease_remaining
-            .is_some_and(|remaining| !remaining.is_zero());
-
         Self {
             local,
             levels: supported_levels(local, &connectivity),
@@ -113,39 +93,86 @@ impl Snapshot {
             applied,
             term: raft.term,
             leader,
-            quorum: (leader.is_some() || has_lease) && has_majority && log_fault.is_none(),
             voters: effective.voters(),
             lagging,
             reachable,
-            participating,
-            absent_sole_voter,
+            participants: Participants::new(local, log_fault, effective, &connectivity),
             log_fault,
             connectivity,
             links,
             facts,
             failover,
             power: PowerStatus::default(),
-            membership: effective,
             peer_links: OnceLock::new(),
             held_addresses: OnceLock::new(),
         }
     }
 
     /// Adds the state of power fencing.
-    ///
-    /// A node that waits for its peer then has no quorum, even if it has the only vote.
-    pub(super) fn with_power(mut self, power: PowerStatus) -> Self {
-        self.power = power;
-        self.quorum = self.quorum && !self.waits_for_peer();
-        self
+    pub(super) fn with_power(self, power: PowerStatus) -> Self {
+        Self { power, ..self }
     }
 
-    /// Whether this node of a pair must not serve, because its peer may have taken over.
+    /// Why this node cannot obtain and renew leases. `None` if it can.
+    pub fn quorum_obstacle(&self) -> Option<QuorumObstacle> {
+        if self.log_fault.is_some() {
+            return Some(QuorumObstacle::Rejoining);
+        }
+        // This applies even to a node that has the only vote.
+        if self.waits_for_peer() {
+            return Some(QuorumObstacle::WaitingForPeer);
+        }
+        if !self.participants.have_majority() {
+            return Some(QuorumObstacle::VotersMissing);
+        }
+
+        // A node that is cut off only from the leader still renews its lease with the other voters.
+        let remaining = self.failover.director.lease_remaining.unwrap_or_default();
+        if self.leader.is_none() && remaining.is_zero() {
+            return Some(if self.participants.is_quorum(&self.followers()) {
+                QuorumObstacle::NoLeader
+            } else {
+                QuorumObstacle::VotersMissing
+            });
+        }
+
+        let mut lease_peers = self.failover.lease_peers.clone();
+        lease_peers.insert(self.local);
+        if !self.participants.is_quorum(&lease_peers) {
+            return Some(QuorumObstacle::LeasePortBlocked);
+        }
+
+        None
+    }
+
+    /// Whether the replicated state is current. A blocked lease port does not change that.
+    pub(super) fn has_quorum(&self) -> bool {
+        matches!(
+            self.quorum_obstacle(),
+            None | Some(QuorumObstacle::LeasePortBlocked)
+        )
+    }
+
+    /// The participants that follow the Raft log.
+    pub(super) fn followers(&self) -> BTreeSet<NodeId> {
+        &self.participants.nodes - &self.lagging
+    }
+
+    /// `None` unless this node is a director of a pair with a tie-breaker or power fencing.
+    pub(super) fn pair_state(&self) -> Option<PairState> {
+        pair::summarize(
+            self.failover.tie_breaker.map(|status| status.stage),
+            self.power.record.map(|record| record.stage),
+            self.reachable.len() > 1,
+        )
+    }
+
+    /// Whether this node of a pair does not serve until it has reached or replaced its peer.
     pub(super) fn waits_for_peer(&self) -> bool {
-        let lacks_mandate = |status: tie_breaker::Status| {
-            matches!(status.stage, Stage::Waiting | Stage::TakingOver(_))
-        };
-        self.power.is_waiting() || self.failover.tie_breaker.is_some_and(lacks_mandate)
+        matches!(
+            self.pair_state(),
+            Some(PairState::Waiting | PairState::TakingOver)
+        )
     }
 
     /// Why this director of a pair with a tie-breaker does not take over from its peer.
@@ -153,7 +180,7 @@ impl Snapshot {
     /// `None` if it does not wait for the peer, or if its damaged log is the reason.
     pub(super) fn takeover_obstacle(&self) -> Option<TakeoverObstacle> {
         let tie_breaker = self.failover.tie_breaker?;
-        if !self.waits_for_peer() || self.log_fault.is_some() {
+        if self.quorum_obstacle() != Some(QuorumObstacle::WaitingForPeer) {
             return None;
         }
 
@@ -177,25 +204,6 @@ impl Snapshot {
         }
     }
 
-    /// Whether a majority of the voters is connected on the mesh port and follows the log, even if
-    /// they have no leader.
-    pub(super) fn reaches_quorum(&self) -> bool {
-        let waits_alone = self.waits_for_peer() && self.reachable.len() == 1;
-        let is_majority = self
-            .membership
-            .is_quorum(&(&self.participating - &self.lagging));
-        is_majority && !waits_alone && self.absent_sole_voter.is_none()
-    }
-
-    /// Whether a majority of the voters is connected on the lease port.
-    ///
-    /// Without that majority, Raft still grants leases, but they never become valid.
-    pub(super) fn has_lease_quorum(&self) -> bool {
-        let mut connected = self.failover.lease_peers.clone();
-        connected.insert(self.local);
-        self.membership.is_quorum(&connected)
-    }
-
     /// The voters that cannot help to complete a failover.
     pub(super) fn unusable_voters(&self) -> BTreeSet<NodeId> {
         let is_usable = |voter: &NodeId| {
@@ -212,13 +220,13 @@ impl Snapshot {
     /// How many more voters can fail without ending the quorum. `None` if the usable ones are no
     /// quorum.
     pub(super) fn failure_margin(&self) -> Option<usize> {
-        self.membership
+        self.participants
             .failure_margin(&(&self.voters - &self.unusable_voters()))
     }
 
     /// Whether `nodes` include a quorum of the voters.
     pub(super) fn is_quorum(&self, nodes: &BTreeSet<NodeId>) -> bool {
-        self.membership.is_quorum(nodes)
+        self.participants.is_quorum(nodes)
     }
 
     /// Why there is no connection to `node` on the mesh port.
@@ -398,18 +406,4 @@ fn find_lagging(
         .copied()
         .filter(|node| reachable.contains(node))
         .collect()
-}
-
-/// Returns the voter, if there is only one according to the latest known membership.
-///
-/// A peer that stopped later than this node may know a later membership than the `local` one.
-fn find_sole_voter(
-    local: &Membership,
-    peers: &BTreeMap<NodeId, PeerConnectivity>,
-) -> Option<NodeId> {
-    let known = peers.values().filter_map(|peer| peer.outgoing?.voters);
-    let later = known
-        .filter(|voters| voters.position() > (local.leadership, local.index))
-        .max_by_key(VoterSummary::position);
-    later.or(local.summary())?.sole_voter
 }

@@ -233,7 +233,7 @@ impl<'a> Standings<'a> {
 
         if member.role == Role::Witness {
             Some(Standing::Witness)
-        } else if !is_reachable && !snapshot.quorum {
+        } else if !is_reachable && !snapshot.has_quorum() {
             Some(Standing::Unknown)
         } else if !is_reachable && !has_session {
             Some(Standing::Unreachable)

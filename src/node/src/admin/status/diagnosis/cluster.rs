@@ -113,7 +113,7 @@ pub(super) fn check_voters(snapshot: &Snapshot, problems: &mut ProblemSet) {
     }
 
     // The lack of a quorum on either port is a problem of its own.
-    if !snapshot.quorum || !snapshot.has_lease_quorum() {
+    if snapshot.quorum_obstacle().is_some() {
         return;
     }
 
@@ -135,7 +135,7 @@ pub fn check_vips(
     problems: &mut ProblemSet,
 ) {
     // Without a quorum, the replicated state is too old to judge the VIPs by.
-    if !snapshot.quorum {
+    if !snapshot.has_quorum() {
         return;
     }
 

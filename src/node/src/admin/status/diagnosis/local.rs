@@ -2,6 +2,7 @@
 
 use crate::admin::status::connection;
 use crate::admin::status::problem_kind::{LocalFault, ProblemKind, ProblemSet};
+use crate::admin::status::report::QuorumObstacle;
 use crate::admin::status::snapshot::Snapshot;
 use crate::checks::pools::LookupErrors;
 use crate::checks::track::{TrackHandle, TrackState};
@@ -42,47 +43,50 @@ pub fn check_connections(snapshot: &Snapshot, problems: &mut ProblemSet) {
             .copied()
             .map(ProblemKind::ListenAddressMissing),
     );
-    if !snapshot.quorum && missing.len() == snapshot.config.node.address.listen().count() {
+    if !snapshot.has_quorum() && missing.len() == snapshot.config.node.address.listen().count() {
         // Without any address of its own, the node would report every peer as unreachable.
         problems.add(ProblemKind::NoMeshAddress);
         return;
     }
 
-    check_quorum(snapshot, problems);
+    problems.extend(find_quorum_problem(snapshot));
     check_members(snapshot, problems);
     check_lease_port(snapshot, problems);
     check_links(snapshot, problems);
 }
 
-/// Adds the most specific reason why the local node has no quorum.
-fn check_quorum(snapshot: &Snapshot, problems: &mut ProblemSet) {
-    let Snapshot { state, voters, .. } = snapshot;
-    if let Some(fault) = snapshot.log_fault {
-        problems.add(ProblemKind::Rejoining(fault));
-        return;
-    }
-    if snapshot.quorum {
-        return;
-    }
-    if let Some(fault) = find_local_fault(snapshot) {
-        problems.add(ProblemKind::CutOff(fault));
-        return;
-    }
-    // The checks of power fencing and of the tie-breaker report a node that waits for its peer.
-    if snapshot.waits_for_peer() {
-        return;
-    }
+/// Returns the most specific reason why the local node has no quorum.
+fn find_quorum_problem(snapshot: &Snapshot) -> Option<ProblemKind> {
+    let problem = match snapshot.quorum_obstacle()? {
+        QuorumObstacle::Rejoining => return snapshot.log_fault.map(ProblemKind::Rejoining),
+        // `check_lease_port` reports this.
+        QuorumObstacle::LeasePortBlocked => return None,
+        // The checks of power fencing and of the tie-breaker report this.
+        QuorumObstacle::WaitingForPeer => None,
+        QuorumObstacle::VotersMissing => Some(describe_missing_voters(snapshot)),
+        QuorumObstacle::NoLeader => Some(ProblemKind::NoLeader),
+    };
 
-    let unreachable = snapshot.node_names(voters.difference(&snapshot.participating));
-    if let Some(voter) = snapshot.absent_sole_voter {
-        problems.add(ProblemKind::SoleVoterAbsent(state.node_name(voter)));
-    } else if unreachable.is_empty() {
-        problems.add(ProblemKind::NoLeader);
-    } else {
-        problems.add(ProblemKind::NoQuorum {
+    let local_fault = find_local_fault(snapshot).map(ProblemKind::CutOff);
+    local_fault.or(problem)
+}
+
+fn describe_missing_voters(snapshot: &Snapshot) -> ProblemKind {
+    let Snapshot {
+        state,
+        voters,
+        participants,
+        lagging,
+        ..
+    } = snapshot;
+
+    match participants.absent_sole_voter {
+        Some(voter) => ProblemKind::SoleVoterAbsent(state.node_name(voter)),
+        None => ProblemKind::NoQuorum {
             voters: voters.len(),
-            unreachable,
-        });
+            unreachable: snapshot.node_names(voters.difference(&participants.nodes)),
+            lagging: snapshot.node_names(voters.intersection(lagging)),
+        },
     }
 }
 
@@ -130,7 +134,7 @@ fn check_lease_port(snapshot: &Snapshot, problems: &mut ProblemSet) {
         port,
     });
 
-    if snapshot.quorum && !snapshot.has_lease_quorum() {
+    if snapshot.quorum_obstacle() == Some(QuorumObstacle::LeasePortBlocked) {
         problems.add(ProblemKind::NoLeaseQuorum { port });
     }
 }
@@ -472,7 +476,7 @@ fn instance_problems(
 
     // The end of a lease cannot be committed without a quorum, so the state still names this node
     // as the holder. Only this problem records when service stopped.
-    if !snapshot.quorum && !instance.gate_open && holder == Some(snapshot.local) {
+    if !snapshot.has_quorum() && !instance.gate_open && holder == Some(snapshot.local) {
         problems.push(ProblemKind::LeaseExpired);
     }
 
@@ -482,7 +486,7 @@ fn instance_problems(
     // A standby that requests a held lease has missed the holder's advertisements.
     if let Some(holder) = holder
         && holder != snapshot.local
-        && snapshot.quorum
+        && snapshot.has_quorum()
         && instance.vrrp.state.kind() == StateKind::Claiming
         && snapshot.mode_of(name) == VipMode::Vrrp
     {
@@ -584,7 +588,8 @@ fn check_packets(
         });
     }
 
-    let has_holder = snapshot.quorum && snapshot.state.holder(&snapshot.group_of(name)).is_some();
+    let has_holder =
+        snapshot.has_quorum() && snapshot.state.holder(&snapshot.group_of(name)).is_some();
     let senders = instance
         .external_masters
         .within(now, PACKET_WARNING_DURATION);
@@ -616,7 +621,8 @@ fn find_unidentified_directors(snapshot: &Snapshot, vip: &str) -> Vec<String> {
     let mut names = Vec::new();
     for (&node, member) in &snapshot.state.members {
         // Without a quorum, the replicated state may not show the current holder.
-        let may_hold = member.role == Role::Director && (!snapshot.quorum || holder == Some(node));
+        let may_hold =
+            member.role == Role::Director && (!snapshot.has_quorum() || holder == Some(node));
         if may_hold && node != snapshot.local && !snapshot.facts.contains_key(&node) {
             names.push(member.name.clone());
         }

@@ -84,6 +84,23 @@ fn connected_voters_without_leader_have_no_quorum() {
 }
 
 #[test]
+fn election_after_the_loss_of_one_voter_needs_no_recovery_unless_another_lags() {
+    let mut cluster = TestCluster::with_holder(LB2);
+    cluster.leader = None;
+    cluster.disconnect(LB2);
+    let mut snapshot = cluster.snapshot();
+
+    let causes = listed_causes(&snapshot, Vec::new());
+    assert!(causes[0].contains("no leader"), "{causes:?}");
+    assert!(!causes.concat().contains("recover"), "{causes:?}");
+
+    snapshot.lagging.insert(LB3);
+    let causes = listed_causes(&snapshot, Vec::new());
+    assert!(causes[0].contains("Start or repair lb2, lb3"), "{causes:?}");
+    assert!(causes[0].contains("`hamesh recover`"), "{causes:?}");
+}
+
+#[test]
 fn lease_port_blocked_to_all_peers_ends_the_lease_quorum() {
     let mut cluster = TestCluster::with_holder(LB2);
     cluster.block_lease_port(LB2);

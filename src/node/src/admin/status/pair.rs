@@ -1,0 +1,44 @@
+//! Summarises the states of the tie-breaker and of power fencing.
+
+use super::report::PairState;
+use hamesh_fencing::{power, tie_breaker};
+
+/// Returns `None` if neither mechanism is active.
+///
+/// Both are active for a moment while the operator replaces one with the other. The state that
+/// permits less then applies.
+pub(super) fn summarize(
+    tie_breaker: Option<tie_breaker::Stage>,
+    power: Option<power::Stage>,
+    reaches_peer: bool,
+) -> Option<PairState> {
+    let by_tie_breaker = tie_breaker.map(|stage| match stage {
+        tie_breaker::Stage::Connected => PairState::Connected,
+        tie_breaker::Stage::Alone => PairState::Alone,
+        tie_breaker::Stage::Waiting => PairState::Waiting,
+        tie_breaker::Stage::TakingOver(_) => PairState::TakingOver,
+    });
+    let by_power = power.map(|stage| match stage {
+        power::Stage::Cleared if reaches_peer => PairState::Connected,
+        power::Stage::Cleared => PairState::Alone,
+        power::Stage::Booted => PairState::Waiting,
+        power::Stage::PoweringOff { .. } | power::Stage::PeerOff => PairState::TakingOver,
+    });
+
+    by_tie_breaker.max(by_power)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stricter_mechanism_decides() {
+        let alone = Some(tie_breaker::Stage::Alone);
+        let booted = Some(power::Stage::Booted);
+
+        assert_eq!(summarize(None, None, true), None);
+        assert_eq!(summarize(alone, None, false), Some(PairState::Alone));
+        assert_eq!(summarize(alone, booted, false), Some(PairState::Waiting));
+    }
+}
