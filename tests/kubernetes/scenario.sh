@@ -141,7 +141,7 @@ END
 
 # expect_service_warnings COUNT
 expect_service_warnings() {
-    wait_for status_is cp1 "[.problems[] | select(.code == \"kubernetes_service\") | .node] | unique | length == $1"
+    wait_for status_is cp1 "[.problems[] | select(.code == \"host_setting\" and .severity == \"warning\") | .node] | unique | length == $1"
 }
 
 service_on_vip_is_reported() {

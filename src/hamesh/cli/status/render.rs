@@ -7,7 +7,6 @@ use crate::cli::output::{BAD, HEADING, PLAIN, WARNING, health_style, paint, seve
 use crate::cli::table::{or_dash, styled_table, yes_no};
 use anstyle::Style;
 use hamesh_config::VipMode;
-use hamesh_node::admin::status::problem_kind::NO_LEASE_QUORUM;
 use hamesh_node::admin::status::report::{
     ClusterFormats, ClusterStatus, Guarantee, Health, NodeStatus, Status, VipStatus,
 };
@@ -110,9 +109,10 @@ fn headline(status: &Status) -> String {
 
 /// Whether the local node reaches no quorum on the lease port.
 fn lacks_lease_quorum(status: &Status) -> bool {
-    status.problems.iter().any(|problem| {
-        problem.code == NO_LEASE_QUORUM && problem.node.as_ref() == Some(&status.node)
-    })
+    status
+        .problems
+        .iter()
+        .any(|problem| problem.prevents_renewal() && problem.node.as_ref() == Some(&status.node))
 }
 
 /// Returns the line that stands for the items beyond `limit`.

@@ -4,7 +4,7 @@
 //! the history, and [`LagTracker`] selects the members that are reported as lagging.
 
 use super::ending::Ending;
-use super::problem_kind::{LEASE_EXPIRED, Occurrence, ProblemKind, ProblemSet, RELOAD_REJECTED};
+use super::problem_kind::{Occurrence, ProblemKind, ProblemSet};
 use super::snapshot::Snapshot;
 use crate::admin::status::collector::StatusCollector;
 use crate::cluster::facts::LAGGING;
@@ -263,7 +263,7 @@ impl ProblemTracker {
         let mut events = Vec::new();
 
         for occurrence in problems.by_summary() {
-            if !is_notable(&occurrence.problem) {
+            if !is_notable(&occurrence) {
                 continue;
             }
 
@@ -332,13 +332,16 @@ fn confirmation_time(occurrence: &Occurrence) -> Duration {
     }
 }
 
-/// Whether `problem` belongs in the history.
+/// Whether a problem belongs in the history.
 ///
 /// Most informational problems are permanent properties of the host, and would be repeated at every
 /// start. An expired lease and a rejected reload have events of their own.
-fn is_notable(problem: &Problem) -> bool {
+fn is_notable(Occurrence { kind, problem }: &Occurrence) -> bool {
     (problem.severity > Severity::Info || problem.code == Problem::EXTERNAL_MASTER)
-        && ![LEASE_EXPIRED, RELOAD_REJECTED].contains(&problem.code.as_str())
+        && !matches!(
+            kind,
+            ProblemKind::LeaseExpired | ProblemKind::ReloadRejected
+        )
 }
 
 /// Builds the event for the start of `problem` on `node`.

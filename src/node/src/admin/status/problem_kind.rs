@@ -35,12 +35,10 @@ const MAX_LISTED_SETTINGS: usize = 8;
 pub const DISK_FAILED: &str = "disk_failed";
 /// The code of a node whose disk delays failovers.
 pub const DISK_SLOW: &str = "disk_slow";
-/// The code of a node that reaches no quorum on the lease port.
-pub const NO_LEASE_QUORUM: &str = "no_lease_quorum";
-/// The code of a holder that has stopped serving, because it cannot renew its lease.
-pub(super) const LEASE_EXPIRED: &str = "lease_expired";
-/// The code of a node whose last reload failed.
-pub(super) const RELOAD_REJECTED: &str = "reload_rejected";
+/// The code of a node whose disk has little free space.
+pub const DISK_NEARLY_FULL: &str = "disk_nearly_full";
+/// The code of nodes whose configurations differ.
+pub const CONFIG_DRIFT: &str = "config_drift";
 /// The code of a healthy node that a tracker with `role` keeps in FAULT.
 pub(super) const OTHER_ROLE: &str = "other_role";
 /// The code of a node without a quorum.
@@ -49,23 +47,25 @@ pub(super) const NO_QUORUM: &str = "no_quorum";
 pub(super) const NO_HOLDER: &str = "no_holder";
 /// The code of a node that does not follow the Raft log.
 pub(super) const NODE_LAGGING: &str = "node_lagging";
-/// The code of a cluster whose CA certificate expires soon.
-pub(super) const CA_EXPIRING: &str = "ca_expiring";
-/// The code of a cluster that cannot lose a voter, because it has fewer than three.
+/// The code of a CA that expires soon, or whose rotation is incomplete.
+pub(super) const CA_ROTATION_NEEDED: &str = "ca_rotation_needed";
+/// The code of a cluster that cannot lose a voter.
 pub(super) const TOO_FEW_VOTERS: &str = "too_few_voters";
+/// The code of a node that does not vote, because its log is damaged or reverted.
+pub(super) const REJOINING: &str = "rejoining";
+/// The code of a redundant link that has failed.
+pub const LINK_DOWN: &str = "link_down";
 /// The code of a node whose Raft task has failed.
 pub(super) const RAFT_STOPPED: &str = "raft_stopped";
 /// The code of a node with an interface that is down or missing.
 pub(super) const INTERFACE_DOWN: &str = "interface_down";
-/// The code of a standby that receives no advertisements.
-pub(super) const NO_ADVERTS: &str = "no_adverts";
+/// The code of a standby that receives no advertisements or probe replies from the holder.
+pub(super) const HOLDER_UNREACHABLE: &str = "holder_unreachable";
 /// The code of a director of a pair that does not serve without its peer.
 pub(super) const WAITING_FOR_PEER: &str = "waiting_for_peer";
 /// The code of a director of a pair that receives no replies from the tie-breaker.
 pub(super) const TIE_BREAKER_SILENT: &str = "tie_breaker_silent";
-/// The code of a director of a pair whose fence agent fails.
-pub(super) const POWER_FENCING_FAILED: &str = "power_fencing_failed";
-/// The code of a director of a pair that may not power off its peer yet.
+/// The code of a director of a pair that could not power off its peer.
 pub(super) const POWER_FENCING_NOT_READY: &str = "power_fencing_not_ready";
 
 /// Something that is wrong, with the details for its message. Nodes are identified by name.
@@ -437,90 +437,75 @@ pub enum TakeoverObstacle {
 
 impl ProblemKind {
     /// Returns the problem's code and severity. The codes are stable, and listed in the manual.
+    ///
+    /// Kinds that share a cause and a remedy share a code.
     fn code_and_severity(&self) -> (&'static str, Severity) {
         use Severity::{Critical, Info, Warning};
         match self {
-            Self::RaftStopped { .. } => (RAFT_STOPPED, Warning),
-            Self::TooFewVoters { .. } => (TOO_FEW_VOTERS, Warning),
-            Self::NoFailureMargin { .. } | Self::NoFailover { .. } => {
-                ("no_failure_margin", Warning)
+            // The quorum.
+            Self::NoLeader
+            | Self::NoQuorum { .. }
+            | Self::CutOff(_)
+            | Self::SoleVoterAbsent(_)
+            | Self::NoMeshAddress
+            | Self::LeaseExpired => (NO_QUORUM, Critical),
+            Self::TooFewVoters { .. } | Self::NoFailureMargin { .. } | Self::NoFailover { .. } => {
+                (TOO_FEW_VOTERS, Warning)
             }
+            Self::RaftStopped { .. } => (RAFT_STOPPED, Warning),
             Self::NodeLagging(_) => (NODE_LAGGING, Warning),
-            Self::DiskFailed(_) | Self::DataDirUnwritable(_) => (DISK_FAILED, Warning),
-            Self::DiskSlow(_) => (DISK_SLOW, Warning),
-            Self::DiskNearlyFull => ("disk_nearly_full", Warning),
+            Self::Rejoining(_) => (REJOINING, Warning),
+            Self::LeaseLengthened { .. } => ("lease_lengthened", Warning),
+
+            // Pairs.
+            Self::NoTakeover {
+                cause: TakeoverObstacle::PeerActive,
+                ..
+            } => (WAITING_FOR_PEER, Warning),
+            Self::WaitingForPeer { .. } | Self::NoTakeover { .. } | Self::PoweringOff(_) => {
+                (WAITING_FOR_PEER, Critical)
+            }
+            Self::TieBreakerSilent(_) => (TIE_BREAKER_SILENT, Warning),
+            Self::PowerFencingFailed(_)
+            | Self::PeerWithoutPowerFencing(_)
+            | Self::AgentUnverified(_) => (POWER_FENCING_NOT_READY, Warning),
+
+            // Connections and identities.
+            Self::NodeUnreachable { .. } | Self::Unreachable { .. } => {
+                (Problem::NODE_UNREACHABLE, Warning)
+            }
+            Self::LeasePortBlocked { .. } | Self::NoLeaseQuorum { .. } => {
+                (Problem::LEASE_PORT_BLOCKED, Warning)
+            }
+            Self::LinkDown { .. } => (LINK_DOWN, Warning),
             Self::ListenAddressMissing(_) => ("listen_address_missing", Warning),
-            Self::Drained(_) => ("node_drained", Info),
-            Self::CaExpiring(_) => (CA_EXPIRING, Warning),
-            Self::ConfigDrift { .. } | Self::FileDrift { .. } => ("config_drift", Warning),
-            Self::RevisionPending(_) => ("config_pending", Info),
-            Self::UpgradeNotFinalized { .. } => ("upgrade_not_finalized", Info),
-            Self::FormatUnsupported { .. } => ("format_unsupported", Warning),
-            Self::SupervisorUnresponsive => ("supervisor_unresponsive", Warning),
-            Self::NotReloaded(_) | Self::EditIgnored(_) => ("config_not_reloaded", Warning),
-            Self::RevisionBehind(_) => ("config_behind", Warning),
+            Self::CloneRefused { .. } => ("clone_refused", Warning),
+            Self::RoleMismatch(_) => ("identity_mismatch", Warning),
+            Self::CertificateExpiring(_) | Self::CertificateExpired(_) => {
+                ("certificate_expiring", Warning)
+            }
+            Self::CaExpiring(_) | Self::CaRotationIncomplete => (CA_ROTATION_NEEDED, Warning),
+
+            // VIPs.
             Self::NoHolder
             | Self::FailoverBlocked { .. }
             | Self::HolderCannotRenew(_)
             | Self::NotAnnounced => (NO_HOLDER, Critical),
             Self::NoStandby | Self::SingleAnnouncer => ("no_standby", Warning),
-            Self::NameMismatch { .. } | Self::DefinitionMismatch { .. } => {
-                ("vip_mismatch", Warning)
-            }
-            Self::HolderUnreachable { .. } => ("holder_unreachable", Warning),
-            Self::ResourcesDown => ("resources_down", Critical),
-            Self::ServiceDown { .. } => ("service_down", Critical),
-            Self::ServersDown { .. } => ("servers_down", Warning),
-            Self::NoLeader
-            | Self::NoQuorum { .. }
-            | Self::CutOff(_)
-            | Self::SoleVoterAbsent(_)
-            | Self::NoMeshAddress => (NO_QUORUM, Critical),
-            Self::NodeUnreachable { .. } | Self::Unreachable { .. } => {
-                (Problem::NODE_UNREACHABLE, Warning)
-            }
-            Self::LeasePortBlocked { .. } => (Problem::LEASE_PORT_BLOCKED, Warning),
-            Self::LinkDown { .. } => ("link_down", Warning),
-            Self::NoLeaseQuorum { .. } => (NO_LEASE_QUORUM, Warning),
-            Self::LeaseLengthened { .. } => ("lease_lengthened", Warning),
-            Self::ReloadRejected => (RELOAD_REJECTED, Warning),
-            Self::NoAdverts(_) => (NO_ADVERTS, Warning),
-            Self::CloneRefused { .. } => ("clone_refused", Warning),
-            Self::CertificateExpiring(_) | Self::CertificateExpired(_) => {
-                ("certificate_expiring", Warning)
-            }
-            Self::CaRotationIncomplete => ("ca_rotation_incomplete", Warning),
-            Self::RoleMismatch(_) => ("identity_mismatch", Warning),
-            Self::Rejoining(_) => ("rejoining", Warning),
-            Self::NoTakeover {
-                cause: TakeoverObstacle::PeerActive,
-                ..
-            } => (WAITING_FOR_PEER, Warning),
-            Self::WaitingForPeer { .. } | Self::NoTakeover { .. } => (WAITING_FOR_PEER, Critical),
-            Self::TieBreakerSilent(_) => (TIE_BREAKER_SILENT, Warning),
-            Self::PoweringOff(_) => ("powering_off_peer", Critical),
-            Self::PowerFencingFailed(_) => (POWER_FENCING_FAILED, Warning),
-            Self::PowerFencingInactive(_) => ("power_fencing_inactive", Info),
-            Self::PeerWithoutPowerFencing(_) | Self::AgentUnverified(_) => {
-                (POWER_FENCING_NOT_READY, Warning)
-            }
-            Self::LeaseExpired => (LEASE_EXPIRED, Critical),
+            Self::Drained(_) | Self::OutOfService => ("out_of_service", Info),
+            Self::Tracker(_) => (Problem::TRACKER_DOWN, Warning),
+            Self::OtherRole(_) => (OTHER_ROLE, Info),
+            Self::TrackerPending(_) => ("tracker_pending", Info),
+            Self::ResourceError(_) => ("resource_error", Warning),
+            Self::ResourceFailed(_) => (Problem::RESOURCE_FAILED, Warning),
+            Self::ResourcesDown => (Problem::RESOURCE_FAILED, Critical),
+
+            // The LAN.
             Self::InterfaceDown { .. }
             | Self::InterfaceMissing(_)
             | Self::SecondaryInterfaceDown(_) => (INTERFACE_DOWN, Warning),
             Self::OffLan { .. } => ("off_lan", Warning),
-            Self::Tracker(_) => (Problem::TRACKER_DOWN, Warning),
-            Self::OtherRole(_) => (OTHER_ROLE, Info),
-            Self::TrackerPending(_) => ("tracker_pending", Info),
-            Self::PathDegraded => (Problem::PATH_DEGRADED, Warning),
-            Self::OutOfService => ("out_of_service", Info),
-            Self::NoPriority => ("no_priority", Warning),
-            Self::ResourceError(_) => ("resource_error", Warning),
-            Self::ResourceFailed(_) => (Problem::RESOURCE_FAILED, Warning),
-            Self::LookupFailed { .. } => ("lookup_failed", Warning),
-            Self::ServersIgnored { .. } => ("servers_ignored", Warning),
-            Self::ClaimFailed(_) => (Problem::CLAIM_FAILED, Warning),
-            Self::RemovalFailed | Self::Director(_) => ("director_error", Warning),
+            Self::NoAdverts(_) | Self::HolderUnreachable { .. } => (HOLDER_UNREACHABLE, Warning),
             Self::AdvertsDiscarded { .. } => ("adverts_discarded", Warning),
             Self::AddressConflict { .. } => ("address_conflict", Critical),
             Self::ExternalMaster {
@@ -530,14 +515,44 @@ impl ProblemKind {
                 has_holder: false, ..
             } => (Problem::EXTERNAL_MASTER, Info),
             Self::UnidentifiedMaster { .. } => ("unidentified_master", Info),
+
+            // Services.
+            Self::ServiceDown { .. } => ("servers_down", Critical),
+            Self::ServersDown { .. } => ("servers_down", Warning),
+            Self::PathDegraded => (Problem::PATH_DEGRADED, Warning),
+            Self::LookupFailed { .. } => ("lookup_failed", Warning),
+            Self::ServersIgnored { .. } => ("servers_ignored", Warning),
+            Self::ForwardingDisabled(_) => ("forwarding_disabled", Warning),
+            Self::IpvsDisabled => ("ipvs_disabled", Info),
+
+            // Configurations and versions.
+            Self::ConfigDrift { .. }
+            | Self::FileDrift { .. }
+            | Self::NameMismatch { .. }
+            | Self::DefinitionMismatch { .. }
+            | Self::Director(DirectorProblem::AddressInUse { .. }) => (CONFIG_DRIFT, Warning),
+            Self::NotReloaded(_)
+            | Self::EditIgnored(_)
+            | Self::ReloadRejected
+            | Self::RevisionBehind(_) => ("config_not_applied", Warning),
+            Self::RevisionPending(_) => ("config_pending", Info),
+            Self::Config(_) | Self::PowerFencingInactive(_) => ("config_warning", Info),
+            Self::NoPriority => ("no_priority", Warning),
+            Self::FormatUnsupported { .. } => ("upgrade_incomplete", Warning),
+            Self::UpgradeNotFinalized { .. } => ("upgrade_incomplete", Info),
+
+            // The host.
+            Self::DiskFailed(_) | Self::DataDirUnwritable(_) => (DISK_FAILED, Warning),
+            Self::DiskSlow(_) => (DISK_SLOW, Warning),
+            Self::DiskNearlyFull => (DISK_NEARLY_FULL, Warning),
+            Self::SupervisorUnresponsive => ("supervisor_unresponsive", Warning),
+            Self::ClaimFailed(_) | Self::RemovalFailed | Self::Director(_) | Self::Ipvs(_) => {
+                (Problem::KERNEL_ERROR, Warning)
+            }
             Self::GateDisabled => ("gate_disabled", Warning),
             Self::GateFlushable | Self::AnnouncementsNotGated => ("old_kernel", Info),
-            Self::IpvsDisabled => ("ipvs_disabled", Info),
-            Self::Ipvs(_) => ("ipvs_error", Warning),
-            Self::ForwardingDisabled(_) => ("forwarding_disabled", Warning),
-            Self::Config(_) => ("config_warning", Info),
             Self::Host(HostFinding::KeepalivedRunning) => ("keepalived_running", Warning),
-            Self::Host(HostFinding::KubernetesService { .. }) => ("kubernetes_service", Warning),
+            Self::Host(HostFinding::KubernetesService { .. }) => ("host_setting", Warning),
             Self::Host(_) => ("host_setting", Info),
         }
     }
@@ -786,6 +801,7 @@ impl ProblemKind {
                 | Self::NoFailover { .. }
                 | Self::HolderCannotRenew(_)
                 | Self::NoMeshAddress
+                | Self::LeaseExpired
                 | Self::NoLeaseQuorum { .. }
         )
     }

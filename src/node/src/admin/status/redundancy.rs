@@ -1,8 +1,6 @@
 //! Finds the nodes whose failure would take a VIP down.
 
-use super::problem_kind::{
-    DISK_FAILED, POWER_FENCING_FAILED, POWER_FENCING_NOT_READY, TIE_BREAKER_SILENT,
-};
+use super::problem_kind::{DISK_FAILED, POWER_FENCING_NOT_READY, TIE_BREAKER_SILENT};
 use super::report::Guarantee;
 use super::snapshot::Snapshot;
 use crate::cluster::history::Problem;
@@ -141,9 +139,7 @@ fn continues_alone(snapshot: &Snapshot, failed: NodeId, problems: &[Problem]) ->
         Guarantee::TieBreaker | Guarantee::PowerFencing if has_problem(DISK_FAILED) => None,
         Guarantee::TieBreaker => Some(true),
         Guarantee::PowerFencing => {
-            let is_broken =
-                has_problem(POWER_FENCING_FAILED) || has_problem(POWER_FENCING_NOT_READY);
-            (is_running && !is_broken).then_some(true)
+            (is_running && !has_problem(POWER_FENCING_NOT_READY)).then_some(true)
         }
     }
 }

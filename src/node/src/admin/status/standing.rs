@@ -1,6 +1,5 @@
 //! Whether each member could take over a VIP.
 
-use super::problem_kind::NO_LEASE_QUORUM;
 use super::snapshot::Snapshot;
 use crate::cluster::history::Problem;
 use hamesh_config::VipMode;
@@ -88,7 +87,7 @@ impl<'a> Standings<'a> {
 
         let blocked = problems
             .iter()
-            .filter(|problem| problem.code == NO_LEASE_QUORUM)
+            .filter(|problem| problem.prevents_renewal())
             .filter_map(|problem| Some((problem.node.as_deref()?, &*problem.message)))
             .collect();
 

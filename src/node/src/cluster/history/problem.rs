@@ -34,8 +34,8 @@ pub struct Problem {
 impl Problem {
     /// The code of a tracker that causes FAULT or lowers a priority.
     pub const TRACKER_DOWN: &str = "tracker_down";
-    /// The code of a VIP that could not be brought up after it was granted.
-    pub const CLAIM_FAILED: &str = "claim_failed";
+    /// The code of a change to addresses, the gate or IPVS that has failed.
+    pub const KERNEL_ERROR: &str = "kernel_error";
     /// The code of a director that cannot reach real servers that others reach.
     pub const PATH_DEGRADED: &str = "path_degraded";
     /// The message of [`Self::PATH_DEGRADED`].
@@ -54,6 +54,12 @@ impl Problem {
     /// Whether the problem lists `vip`.
     pub fn concerns(&self, vip: &str) -> bool {
         self.vips.iter().any(|name| name == vip)
+    }
+
+    /// Whether `node` reaches no quorum on the lease port. The problems that name the members to
+    /// which that port is blocked have the same code.
+    pub fn prevents_renewal(&self) -> bool {
+        self.code == Self::LEASE_PORT_BLOCKED && self.peers.is_empty()
     }
 
     /// Attributes a received problem to its sender, and makes its texts safe to print.

@@ -191,7 +191,7 @@ impl Release<'_> {
                 format!("keepalived.service was stopped on {holder}"),
             ),
             ReleaseCause::Fault(fault) => (TransferCause::Fault, self.describe_fault(fault)),
-            ReleaseCause::ClaimFailed => match self.find_problem(Problem::CLAIM_FAILED) {
+            ReleaseCause::ClaimFailed => match self.find_problem(Problem::KERNEL_ERROR) {
                 Some(failure) => (
                     TransferCause::Fault,
                     format!("{holder} {}", failure.message),

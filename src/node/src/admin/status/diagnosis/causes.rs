@@ -6,7 +6,7 @@
 use super::cluster::MIN_REDUNDANT_VOTERS;
 use super::local::find_local_fault;
 use crate::admin::status::problem_kind::{
-    CA_EXPIRING, DISK_FAILED, INTERFACE_DOWN, LEASE_EXPIRED, LocalFault, NO_ADVERTS, NO_QUORUM,
+    CA_ROTATION_NEEDED, DISK_FAILED, HOLDER_UNREACHABLE, INTERFACE_DOWN, LocalFault, NO_QUORUM,
     NODE_LAGGING, ProblemKind, ProblemSet, RAFT_STOPPED, TIE_BREAKER_SILENT, TOO_FEW_VOTERS,
     WAITING_FOR_PEER,
 };
@@ -16,10 +16,8 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 /// The code of a cause, and that of its consequence on the same node.
-const EXPLAINS: [(&str, &str); 5] = [
-    (NO_QUORUM, LEASE_EXPIRED),
-    (WAITING_FOR_PEER, LEASE_EXPIRED),
-    (INTERFACE_DOWN, NO_ADVERTS),
+const EXPLAINS: [(&str, &str); 3] = [
+    (INTERFACE_DOWN, HOLDER_UNREACHABLE),
     (DISK_FAILED, NODE_LAGGING),
     (RAFT_STOPPED, NODE_LAGGING),
 ];
@@ -156,7 +154,7 @@ fn mark_symptoms_of_lost_members(snapshot: &Snapshot, problems: &mut [Problem]) 
 
     for problem in problems {
         let is_symptom = match problem.code.as_str() {
-            NO_ADVERTS => problem.vips.iter().all(has_lost_holder),
+            HOLDER_UNREACHABLE => problem.vips.iter().all(has_lost_holder),
             TOO_FEW_VOTERS => members >= MIN_REDUNDANT_VOTERS && snapshot.reachable.len() < members,
             _ => false,
         };
@@ -177,7 +175,7 @@ fn mark_symptoms_of_local_fault(fault: &LocalFault, problems: &mut [Problem]) {
             Problem::NODE_UNREACHABLE | WAITING_FOR_PEER => is_stated || is_link_down,
             TIE_BREAKER_SILENT => is_link_down,
             INTERFACE_DOWN => is_stated && is_link_down,
-            CA_EXPIRING => matches!(fault, LocalFault::ClockAhead(_)),
+            CA_ROTATION_NEEDED => matches!(fault, LocalFault::ClockAhead(_)),
             _ => false,
         };
         problem.consequence |= is_symptom;

@@ -180,16 +180,10 @@ fn check_standbys(
     let Some(grant) = snapshot.state.holder(&group) else {
         return;
     };
-    let holder = snapshot.state.holder_node(&group);
-    let is_holder_lost = holder.is_some_and(|holder| !snapshot.reachable.contains(&holder));
 
     for member in ranking {
-        match find_standby_problem(snapshot, vip, member, grant) {
-            Some(kind @ ProblemKind::HolderUnreachable { .. }) if is_holder_lost => {
-                problems.add_consequence(vip, kind);
-            }
-            Some(kind) => problems.add_for([vip.to_owned()], kind),
-            None => {}
+        if let Some(kind) = find_standby_problem(snapshot, vip, member, grant) {
+            problems.add_for([vip.to_owned()], kind);
         }
     }
 }

@@ -49,8 +49,8 @@ fn unreachable_voter_ends_the_failure_margin() {
     cluster.disconnect(LB3);
 
     let problems = diagnose(&cluster.snapshot());
-    assert_eq!(codes(&problems), ["no_failure_margin", "node_unreachable"]);
-    assert_eq!(problems[1].message, "cannot reach lb3");
+    assert_eq!(codes(&problems), ["node_unreachable", "too_few_voters"]);
+    assert_eq!(problems[0].message, "cannot reach lb3");
 }
 
 #[test]
@@ -107,11 +107,12 @@ fn lease_port_blocked_to_all_peers_ends_the_lease_quorum() {
     cluster.block_lease_port(LB3);
 
     let problems = diagnose(&cluster.snapshot());
-    assert_eq!(codes(&problems), ["lease_port_blocked", "no_lease_quorum"]);
+    assert_eq!(codes(&problems), ["lease_port_blocked"; 2]);
     assert_eq!(
         problems[0].message,
         "cannot reach the lease port of lb2, lb3"
     );
+    assert!(!problems[0].prevents_renewal() && problems[1].prevents_renewal());
 }
 
 #[test]
@@ -160,14 +161,14 @@ fn lagging_voter_blocks_the_failover_from_an_unreachable_holder() {
     assert_eq!(
         codes(&problems),
         [
-            "no_failure_margin",
             "no_holder",
             "node_lagging",
-            "node_unreachable"
+            "node_unreachable",
+            "too_few_voters"
         ]
     );
     assert_eq!(
-        problems[1].message,
+        problems[0].message,
         "its holder lb2 is unreachable, and too few voters are in service for a failover"
     );
 }
