@@ -350,9 +350,10 @@ fn shows_faults_with_their_causes(dir: &Path) -> Result<()> {
     browser.wait_text("[data-node=lb1]", &["Unreachable"])?;
     bed.cluster.kill(LB2)?;
     bed.cluster.kill(WITNESS)?;
-    browser.wait_text("#banner", &["lb3 has no quorum"])?;
+    browser.wait_text("#banner", &["lb3 has no quorum", "No node serves web"])?;
+    browser.wait_text(".verdict", &["web is down"])?;
     browser.wait_text("#health", &["Critical"])?;
-    browser.wait_text(NEXT_FAILURE, &["unknown"])?;
+    browser.wait_text(NEXT_FAILURE, &["–"])?;
     browser.wait_absent(".serving")?;
     browser.save_screenshots("no-quorum")?;
     browser.click("nav a[href='#/details']")?;

@@ -42,7 +42,10 @@ fn trio() -> Value {
     json!({
         "version": "", "node": "lb1", "incarnation": 1, "nodes": nodes,
         "vips": [vip], "services": [], "bfd": [], "warnings": [], "health": "ok", "problems": [],
-        "cluster": { "name": "", "id": "", "epoch": 1, "quorum": true, "term": 1, "applied": 1 },
+        "cluster": {
+            "name": "", "id": "", "epoch": 1, "quorum": true, "failure_margin": 1, "term": 1,
+            "applied": 1,
+        },
     })
 }
 

@@ -8,7 +8,8 @@ use crate::cli::table::{or_dash, styled_table, yes_no};
 use anstyle::Style;
 use hamesh_config::VipMode;
 use hamesh_node::admin::status::report::{
-    ClusterFormats, ClusterStatus, Guarantee, Health, NodeStatus, Status, VipStatus,
+    ClusterFormats, ClusterStatus, Guarantee, Health, NodeState, NodeStatus, QuorumObstacle,
+    Status, VipStatus,
 };
 use hamesh_node::checks::bfd::SessionStatus;
 use hamesh_node::checks::health::ServiceStatus;
@@ -36,7 +37,6 @@ pub struct Detail {
 
 pub fn render(status: &Status, detail: Detail) -> String {
     let limit = if detail.all { usize::MAX } else { MAX_ROWS };
-    let quorum = status.cluster.quorum && !lacks_lease_quorum(status);
 
     let mut vips: Vec<_> = status.vips.iter().collect();
     vips.sort_by_key(|vip| (Reverse(vip.health), vip.single_points_of_failure.is_empty()));
@@ -44,7 +44,7 @@ pub fn render(status: &Status, detail: Detail) -> String {
 
     let mut sections = vec![headline(status)];
     if !vips.is_empty() {
-        sections.push(vip_table(&vips, quorum) + &vip_totals(&status.vips, limit));
+        sections.push(vip_table(&vips) + &vip_totals(&status.vips, limit));
     }
 
     let mut problems = status.problems.clone();
@@ -97,22 +97,16 @@ fn headline(status: &Status) -> String {
     );
     let mut parts = vec![format!("cluster {}: {health}", cluster.name)];
 
-    if !cluster.quorum {
-        parts.push(paint(BAD, "NO QUORUM"));
-    } else if lacks_lease_quorum(status) {
-        parts.push(paint(BAD, "no quorum on the lease port"));
+    match cluster.quorum_obstacle {
+        None => {}
+        Some(QuorumObstacle::LeasePortBlocked) => {
+            parts.push(paint(BAD, "no quorum on the lease port"));
+        }
+        Some(_) => parts.push(paint(BAD, "NO QUORUM")),
     }
 
     parts.push(format!("seen from {node}"));
     parts.join("   ")
-}
-
-/// Whether the local node reaches no quorum on the lease port.
-fn lacks_lease_quorum(status: &Status) -> bool {
-    status
-        .problems
-        .iter()
-        .any(|problem| problem.prevents_renewal() && problem.node.as_ref() == Some(&status.node))
 }
 
 /// Returns the line that stands for the items beyond `limit`.
@@ -141,14 +135,13 @@ pub fn problem_list(problems: &[Problem], limit: usize) -> String {
 /// The short table of members. A guarantee other than the usual one follows it.
 fn node_table(status: &Status) -> String {
     let rows = status.nodes.iter().map(|node| {
-        let (style, state) = node_state(node, status);
         let cells = [
             node_label(node, status),
-            state.to_owned(),
+            node.state.to_string(),
             node.role.to_string(),
             node.address.to_string(),
         ];
-        (style, cells)
+        (node_style(node), cells)
     });
     let table = styled_table(["NODE", "STATE", "ROLE", "ADDRESS"], rows);
 
@@ -163,17 +156,16 @@ fn node_table(status: &Status) -> String {
 /// The full table of members, followed by their notes.
 fn member_table(status: &Status) -> String {
     let rows = status.nodes.iter().map(|node| {
-        let (style, state) = node_state(node, status);
         let cells = [
             node_label(node, status),
-            state.to_owned(),
+            node.state.to_string(),
             node.role.to_string(),
             node.rack.clone(),
             node.address.to_string(),
             yes_no(node.voter),
             or_dash(node.version.as_ref()),
         ];
-        (style, cells)
+        (node_style(node), cells)
     });
     let header = [
         "NODE", "STATE", "ROLE", "RACK", "ADDRESS", "VOTER", "VERSION",
@@ -217,27 +209,15 @@ fn node_notes(node: &NodeStatus) -> String {
     text
 }
 
-/// The style of the row of `node`, and its most serious condition for the STATE column.
-fn node_state(node: &NodeStatus, status: &Status) -> (Style, &'static str) {
-    // A node that reaches too few lease ports probably has the blocked port itself.
-    let is_blocked = if lacks_lease_quorum(status) {
-        node.name == status.node
-    } else {
-        !node.lease_port_reachable
-    };
-
-    if !node.reachable {
-        (BAD, "unreachable")
-    } else if !node.faults.is_empty() {
-        (WARNING, "FAULT")
-    } else if is_blocked {
-        (WARNING, "no lease port")
-    } else if node.lagging {
-        (WARNING, "lagging")
-    } else if node.drained {
-        (WARNING, "drained")
-    } else {
-        (PLAIN, "up")
+fn node_style(node: &NodeStatus) -> Style {
+    match node.state {
+        NodeState::Up => PLAIN,
+        NodeState::Unreachable => BAD,
+        NodeState::Fault
+        | NodeState::NoLeasePort
+        | NodeState::Lagging
+        | NodeState::Drained
+        | NodeState::Degraded => WARNING,
     }
 }
 
@@ -304,15 +284,15 @@ fn link_table(nodes: &[NodeStatus]) -> String {
 }
 
 /// The table that shows who serves each VIP, and what the next failure would do to it.
-fn vip_table(vips: &[&VipStatus], quorum: bool) -> String {
+fn vip_table(vips: &[&VipStatus]) -> String {
     let rows = vips.iter().map(|vip| {
         let cells = [
             vip_label(vip),
             or_dash(shorten(&vip.addresses, 1)),
             vip.health.to_string(),
-            holder_cell(vip, quorum),
+            holder_cell(vip),
             standby_cell(vip, &vip.standbys),
-            next_failure_cell(vip, quorum),
+            next_failure_cell(vip),
         ];
         (vip_style(vip), cells)
     });
@@ -402,8 +382,8 @@ fn vip_label(vip: &VipStatus) -> String {
     }
 }
 
-/// The SERVED BY cell. Without a `quorum`, the holder may have changed unnoticed.
-fn holder_cell(vip: &VipStatus, quorum: bool) -> String {
+/// The SERVED BY cell. Without a quorum, the holder may have changed unnoticed.
+fn holder_cell(vip: &VipStatus) -> String {
     let Some(holders) = shorten(vip.holders(), MAX_ANNOUNCERS) else {
         return match vip.external_master {
             Some(router) => format!("{router} (external)"),
@@ -411,11 +391,10 @@ fn holder_cell(vip: &VipStatus, quorum: bool) -> String {
         };
     };
 
-    if !quorum {
-        return format!("{holders} (last known)");
-    }
-    if vip.served == Some(false) {
-        return format!("{holders} (not serving)");
+    match vip.served {
+        None => return format!("{holders} (last known)"),
+        Some(false) => return format!("{holders} (not serving)"),
+        Some(true) => {}
     }
 
     match &vip.pinned {
@@ -434,9 +413,9 @@ fn standby_cell(vip: &VipStatus, standbys: &[String]) -> String {
     }
 }
 
-/// The NEXT FAILURE cell. It is `-` without a quorum or a holder, and if the VIP is critical.
-fn next_failure_cell(vip: &VipStatus, quorum: bool) -> String {
-    if !quorum || vip.health == Health::Critical || vip.holders().is_empty() {
+/// The NEXT FAILURE cell.
+fn next_failure_cell(vip: &VipStatus) -> String {
+    if vip.survives_next_failure.is_none() {
         return "-".to_owned();
     }
 

@@ -6,12 +6,14 @@
 use super::diagnosis::{causes, cluster, local};
 use super::explain::{Explanation, explain};
 use super::host_check::HostFinding;
+use super::maintenance::check_drain;
 use super::problem_kind::{
     NO_HOLDER, NO_QUORUM, ProblemKind, ProblemSet, TakeoverObstacle, forwarding_problem,
 };
-use super::redundancy::Redundancy;
+use super::redundancy::{Redundancy, find_critical_racks};
 use super::snapshot::{MeshStatus, Snapshot};
 use super::standing::{RankedMember, Standings};
+use super::verdict;
 use crate::admin::rollout::LocalStatus;
 use crate::admin::status::report::{
     CandidateStatus, ClusterFormats, ClusterStatus, FaultStatus, GateState, Health, LinkStatus,
@@ -82,18 +84,13 @@ impl StatusCollector {
         let problems = self.collect_problems(&snapshot, &services);
         let builder = StatusBuilder::new(self, &snapshot, &problems);
 
-        Status {
+        let mut status = Status {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             node: self.identity.record.name.clone(),
             incarnation: self.cluster.incarnation,
             health: Health::of(&problems),
             cluster: builder.cluster(),
-            nodes: snapshot
-                .state
-                .members
-                .iter()
-                .map(|(id, member)| builder.node(*id, member))
-                .collect(),
+            nodes: builder.nodes(),
             vips: snapshot
                 .vip_names()
                 .into_iter()
@@ -104,7 +101,17 @@ impl StatusCollector {
             warnings: problems.iter().map(Problem::to_string).collect(),
             metrics: self.collect_metrics(&snapshot),
             problems,
+        };
+
+        // Without a quorum, the status is too old to judge a drain by.
+        if status.cluster.quorum {
+            for index in 0..status.nodes.len() {
+                let risk = check_drain(&status, &status.nodes[index].name).err();
+                status.nodes[index].drain_risk = risk.map(|risk| risk.to_string());
+            }
         }
+
+        status
     }
 
     /// Explains who holds `vip` and why. Returns `None` if no node has a VIP of this name.
@@ -417,12 +424,29 @@ impl<'a> StatusBuilder<'a> {
         let record = &self.collector.identity.record;
         let level = snapshot.state.format_level();
 
+        let quorum_obstacle = snapshot.quorum_obstacle();
+        let single_points = match quorum_obstacle {
+            None => self.redundancy.single_points_of_quorum(),
+            Some(_) => BTreeSet::new(),
+        };
+        let quorum_problem = if quorum_obstacle.is_some() || !single_points.is_empty() {
+            verdict::find_quorum_problem(snapshot, self.problems)
+        } else {
+            None
+        };
+
         ClusterStatus {
             name: record.cluster_name.clone(),
             id: record.cluster.to_string(),
             epoch: record.current_epoch(&snapshot.state).counter,
             quorum: snapshot.has_quorum(),
+            quorum_obstacle,
+            failure_margin: snapshot.failure_margin(),
+            single_points_of_failure: snapshot.node_names(&single_points),
+            critical_racks: find_critical_racks(snapshot),
+            quorum_problem: quorum_problem.cloned(),
             guarantee: snapshot.guarantee(),
+            pair: snapshot.pair_state(),
             tie_breaker: snapshot.state.tie_breaker,
             leader: snapshot.leader.map(|node| snapshot.state.node_name(node)),
             term: snapshot.term,
@@ -433,6 +457,13 @@ impl<'a> StatusBuilder<'a> {
                 lease_record: RECORD.version_at(level),
             },
         }
+    }
+
+    fn nodes(&self) -> Vec<NodeStatus> {
+        let members = self.snapshot.state.members.iter();
+        let mut nodes: Vec<_> = members.map(|(id, member)| self.node(*id, member)).collect();
+        nodes.sort_by(|a, b| a.name.cmp(&b.name));
+        nodes
     }
 
     fn node(&self, id: NodeId, member: &Member) -> NodeStatus {
@@ -457,6 +488,7 @@ impl<'a> StatusBuilder<'a> {
         NodeStatus {
             name: member.name.clone(),
             id: id.0,
+            state: verdict::node_state(snapshot, id, self.problems),
             role: member.role,
             rack: member.rack.clone(),
             address: if id == snapshot.local {
@@ -477,6 +509,9 @@ impl<'a> StatusBuilder<'a> {
             voter: snapshot.voters.contains(&id),
             drained: member.drained,
             reason: self.unavailability_reason(id),
+            blocked_by: verdict::find_firewall(snapshot, id)
+                .map(|node| snapshot.state.node_name(node)),
+            drain_risk: None,
             version: VERSION.read(&facts).cloned(),
             formats: snapshot.levels.get(&id).map(|levels| NodeFormats {
                 oldest_level: levels.oldest,
@@ -549,9 +584,6 @@ impl<'a> StatusBuilder<'a> {
 
         let external_master = local.and_then(|local| local.vrrp.state.followed_master());
         let has_holder_or_master = !holder_ids.is_empty() || external_master.is_some();
-        let is_down = self
-            .problems_of(name)
-            .any(|problem| problem.code == NO_HOLDER);
 
         let standbys: Vec<_> = self
             .standings
@@ -560,7 +592,12 @@ impl<'a> StatusBuilder<'a> {
             .filter(RankedMember::is_standby)
             .map(|member| member.id)
             .collect();
-        let single_points = if snapshot.has_quorum() {
+
+        let health = self.vip_health(name);
+        let has_outlook = snapshot.quorum_obstacle().is_none()
+            && !holder_ids.is_empty()
+            && health != Health::Critical;
+        let single_points = if has_outlook {
             self.redundancy
                 .single_points_of_failure(&holder_ids, &standbys)
         } else {
@@ -577,9 +614,7 @@ impl<'a> StatusBuilder<'a> {
             holder,
             announced_by,
             external_master,
-            served: snapshot
-                .has_quorum()
-                .then_some(has_holder_or_master && !is_down),
+            served: self.is_served(name, has_holder_or_master),
             pinned: group
                 .and_then(|group| group.pinned)
                 .map(|node| state.node_name(node)),
@@ -598,8 +633,9 @@ impl<'a> StatusBuilder<'a> {
                 None => Vec::new(),
             },
             candidates,
-            health: self.vip_health(name),
+            health,
             standbys: snapshot.node_names(&standbys),
+            survives_next_failure: has_outlook.then_some(single_points.is_empty()),
             single_points_of_failure: snapshot.node_names(&single_points),
             faults: self.faults(name),
             since: groups
@@ -607,6 +643,18 @@ impl<'a> StatusBuilder<'a> {
                 .filter_map(|group| self.last_change(group, state.holder(group)))
                 .max(),
         }
+    }
+
+    /// See [`VipStatus::served`].
+    fn is_served(&self, vip: &str, has_holder_or_master: bool) -> Option<bool> {
+        if !self.snapshot.has_quorum() {
+            return verdict::is_evidently_down(self.snapshot, vip).then_some(false);
+        }
+
+        let is_down = self
+            .problems_of(vip)
+            .any(|problem| problem.code == NO_HOLDER);
+        Some(has_holder_or_master && !is_down)
     }
 
     fn vip_health(&self, vip: &str) -> Health {

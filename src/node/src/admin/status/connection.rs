@@ -5,6 +5,12 @@
 use hamesh_mesh::transport::{ConnectFailure, FailureCause, lease_address};
 use std::net::SocketAddr;
 
+/// One end of a connection.
+pub(super) enum End {
+    Local,
+    Remote,
+}
+
 /// The next step for the operator after `failure`.
 pub fn advice(failure: &ConnectFailure) -> String {
     // The address is a host name if that did not resolve.
@@ -82,6 +88,17 @@ pub fn join_advice(failures: &[ConnectFailure]) -> String {
     }
 
     lines.join("\n")
+}
+
+/// The end at which an accept rule is missing. `None` unless `cause` is evidence of a firewall.
+pub(super) fn locate_firewall(cause: &FailureCause) -> Option<End> {
+    if matches!(cause, FailureCause::Dropped | FailureCause::Rejected) {
+        Some(End::Remote)
+    } else if *cause == FailureCause::OneWay {
+        Some(End::Local)
+    } else {
+        None
+    }
 }
 
 /// Whether the fault is on this host if the connections to all its `peers` fail with `cause`.

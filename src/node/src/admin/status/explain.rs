@@ -325,6 +325,7 @@ mod tests {
             candidates: Vec::new(),
             health: Health::Ok,
             standbys: Vec::new(),
+            survives_next_failure: None,
             single_points_of_failure: Vec::new(),
             faults: Vec::new(),
             since: None,

@@ -3,6 +3,7 @@
 use super::snapshot::{MeshStatus, Snapshot};
 use crate::failover::FailoverStatus;
 use hamesh_config::{ClusterConfig, Config, NodeConfig};
+use hamesh_fencing::tie_breaker;
 use hamesh_mesh::transport::{ConnectFailure, ConnectionInfo, FailureCause, PeerConnectivity};
 use hamesh_raft::RaftStatus;
 use hamesh_state::ClusterView;
@@ -43,6 +44,7 @@ addresses = ["203.0.113.10/24"]
 /// priority 100. There are no gossip facts, and the local director reports no VRRP instance.
 pub(super) struct TestCluster {
     pub(super) leader: Option<NodeId>,
+    pub(super) tie_breaker: Option<tie_breaker::Status>,
     config: Arc<Config>,
     state: State,
     applied: u64,
@@ -50,6 +52,7 @@ pub(super) struct TestCluster {
     mesh_peers: BTreeSet<NodeId>,
     lease_peers: BTreeSet<NodeId>,
     voters: BTreeSet<NodeId>,
+    failures: BTreeMap<NodeId, ConnectFailure>,
 }
 
 impl TestCluster {
@@ -62,6 +65,7 @@ impl TestCluster {
 
         let mut cluster = Self {
             leader: Some(LB1),
+            tie_breaker: None,
             config: Arc::new(config),
             state: State::default(),
             applied: 0,
@@ -69,6 +73,7 @@ impl TestCluster {
             mesh_peers: [LB2, LB3].into(),
             lease_peers: [LB2, LB3].into(),
             voters: NODES.into(),
+            failures: BTreeMap::new(),
         };
 
         cluster.add_members();
@@ -136,6 +141,12 @@ impl TestCluster {
         self.block_lease_port(peer);
     }
 
+    /// Disconnects `peer`, with `cause` as the result of the last attempt to connect.
+    pub(super) fn fail(&mut self, peer: NodeId, cause: FailureCause) {
+        self.disconnect(peer);
+        self.failures.insert(peer, failure(cause));
+    }
+
     /// Disconnects `peer` on the lease port only.
     pub(super) fn block_lease_port(&mut self, peer: NodeId) {
         self.lease_peers.remove(&peer);
@@ -161,13 +172,19 @@ impl TestCluster {
         };
 
         let peers = self.mesh_peers.iter();
+        let mut connectivity: BTreeMap<_, _> = peers.map(|peer| (*peer, connected())).collect();
+        for (peer, failure) in &self.failures {
+            connectivity.entry(*peer).or_default().last_error = Some(failure.clone());
+        }
+
         let mesh = MeshStatus {
-            connectivity: peers.map(|peer| (*peer, connected())).collect(),
+            connectivity,
             links: BTreeMap::new(),
             log_fault: None,
         };
         let failover = FailoverStatus {
             lease_peers: self.lease_peers.clone(),
+            tie_breaker: self.tie_breaker,
             ..FailoverStatus::default()
         };
 

@@ -70,9 +70,11 @@ fn check_votes(status: &Status, name: &str) -> Result<(), Risk> {
         };
     }
 
-    let available = voters.iter().filter(|voter| is_available(voter)).count();
-    let majority = voters.len() / 2 + 1;
-    if available < majority {
+    let stopping = voters
+        .iter()
+        .filter(|voter| is_running(voter) && !is_available(voter))
+        .count();
+    if stopping > status.cluster.failure_margin.unwrap_or(0) {
         let unavailable = voters
             .iter()
             .filter(|voter| voter.name != name && !is_available(voter))
@@ -177,6 +179,9 @@ mod tests {
         for fault in faults {
             let mut status: Status = healthy_trio();
             fault(&mut status.nodes[LB3]);
+            if !is_running(&status.nodes[LB3]) {
+                status.cluster.failure_margin = Some(0);
+            }
             assert_eq!(
                 check_drain(&status, "lb2"),
                 Err(Risk::Quorum {

@@ -3,6 +3,9 @@
 //! `collector` takes a `snapshot` of the daemon's components. `diagnosis` searches it for the
 //! problems that `problem_kind` lists, and the result is the status defined in `report`. `monitor`
 //! repeats the diagnosis in the background, and records when each problem begins and ends.
+//!
+//! The status contains every verdict and all advice. `hamesh status`, `doctor`, `explain` and the
+//! dashboard only format them, so that they cannot disagree.
 
 pub(crate) mod collector;
 pub mod connection;
@@ -24,3 +27,4 @@ pub mod report;
 pub(crate) mod snapshot;
 mod standing;
 pub mod survey;
+mod verdict;

@@ -1,16 +1,14 @@
 //! Decides whether a forced recovery may proceed on this node, and exports the state for backups.
 
 use super::snapshot::Snapshot;
+use super::verdict::is_advertised;
 use crate::admin::status::collector::StatusCollector;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use hamesh_config::VipMode;
-use hamesh_director::InstanceStatus;
-use hamesh_gate::lease_now;
 use hamesh_state::codec::{LEVELS, LOG};
 use hamesh_state::command::Role;
 use hamesh_state::state::State;
-use hamesh_vrrp::router::{State as RouterState, StateKind};
+use hamesh_vrrp::router::StateKind;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -21,8 +19,6 @@ const SETTLING_TIME: Duration = Duration::from_secs(5);
 /// started. This covers VRRP's default interval.
 const LISTENING_TIME: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// A router counts as advertising for this many advertisement intervals after its last packet.
-const ADVERT_TIMEOUT_INTERVALS: u32 = 3;
 
 /// Why a forced recovery is refused.
 #[derive(Debug, thiserror::Error)]
@@ -94,27 +90,6 @@ fn find_obstacle(snapshot: &Snapshot, force: bool) -> Option<Obstacle> {
 fn has_working_majority(snapshot: &Snapshot) -> bool {
     let waits_alone = snapshot.waits_for_peer() && snapshot.reachable.len() == 1;
     !waits_alone && snapshot.is_quorum(&snapshot.followers())
-}
-
-/// Whether another router seems to be sending advertisements for the instance `name`.
-fn is_advertised(snapshot: &Snapshot, name: &str, instance: &InstanceStatus) -> bool {
-    // The other modes send nothing that this node could receive.
-    if snapshot.mode_of(name) != VipMode::Vrrp {
-        return false;
-    }
-
-    // A router stays in BACKUP only while it receives advertisements.
-    if matches!(instance.vrrp.state, RouterState::Backup { .. }) {
-        return true;
-    }
-
-    // It also leaves BACKUP if it ignores the sender. Any sender counts here, because a node that
-    // has restarted without a quorum takes the other members for external routers.
-    let config = snapshot.config.instances.get(name);
-    let interval = config.map(|config| config.interval).unwrap_or_default();
-    let timeout = interval * ADVERT_TIMEOUT_INTERVALS;
-    let mut senders = instance.external_masters.within(lease_now(), timeout);
-    senders.next().is_some()
 }
 
 /// Encodes `state`, and the `index` of the last log entry that it includes, as base64.

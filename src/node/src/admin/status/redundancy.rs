@@ -68,6 +68,16 @@ impl Redundancy {
         }
     }
 
+    /// Returns the running members after whose failure no other could obtain a lease.
+    pub(super) fn single_points_of_quorum(&self) -> BTreeSet<NodeId> {
+        let is_survived = |failed| {
+            let continues = |&survivor| self.can_take_over.contains(&Failure { failed, survivor });
+            self.running.iter().any(continues)
+        };
+        let nodes = self.running.iter().copied();
+        nodes.filter(|node| !is_survived(*node)).collect()
+    }
+
     /// Returns the single points of failure of a VIP. Only an anycast VIP has several `holders`.
     pub(super) fn single_points_of_failure(
         &self,
@@ -86,6 +96,30 @@ impl Redundancy {
         let nodes = self.running.iter().chain(holders).copied();
         nodes.filter(|node| !is_survived(*node)).collect()
     }
+}
+
+/// Returns the racks outside which the voters are no quorum.
+pub(super) fn find_critical_racks(snapshot: &Snapshot) -> Vec<String> {
+    let members = &snapshot.state.members;
+    let racks: BTreeSet<_> = members.values().map(|member| &member.rack).collect();
+
+    // A cluster in one rack is not meant to survive the loss of that rack, and the survivor of a
+    // pair needs no other voter.
+    if racks.len() <= 1 || snapshot.guarantee() != Guarantee::Quorum {
+        return Vec::new();
+    }
+
+    let mut critical = Vec::new();
+    for rack in racks {
+        let outside = members
+            .iter()
+            .filter(|(_, member)| member.rack != *rack)
+            .map(|(node, _)| *node);
+        if !snapshot.is_quorum(&outside.collect()) {
+            critical.push(rack.clone());
+        }
+    }
+    critical
 }
 
 /// Returns `node`, and the running members to which it is connected on both ports.
@@ -149,6 +183,7 @@ mod tests {
     use super::*;
     use crate::admin::status::fixtures::{LB1, LB2, LB3, TestCluster};
     use crate::admin::status::problem_kind::{ProblemKind, ProblemSet};
+    use std::sync::Arc;
 
     fn single_points(snapshot: &Snapshot, holders: &[NodeId], standbys: &[NodeId]) -> Vec<NodeId> {
         let nodes = Redundancy::new(snapshot, &[]).single_points_of_failure(holders, standbys);
@@ -170,6 +205,35 @@ mod tests {
         let snapshot = cluster.snapshot();
         assert_eq!(single_points(&snapshot, &[LB2], &[LB1]), [LB1, LB2]);
         assert_eq!(single_points(&snapshot, &[], &[LB1]), []);
+    }
+
+    #[test]
+    fn pair_with_a_tie_breaker_survives_a_failure_only_while_the_survivor_reaches_it() {
+        let quorum_points = |snapshot: &Snapshot, problems: &[Problem]| {
+            Redundancy::new(snapshot, problems).single_points_of_quorum()
+        };
+        let mut snapshot = TestCluster::tie_breaker_pair().snapshot();
+        assert_eq!(quorum_points(&snapshot, &[]), [].into());
+
+        let mut report = ProblemSet::default();
+        report.add(ProblemKind::TieBreakerSilent([10, 0, 0, 1].into()));
+        let problems: Vec<_> = report.problems(Some("lb2")).collect();
+        assert_eq!(quorum_points(&snapshot, &problems), [LB1].into());
+
+        snapshot.reachable.remove(&LB2);
+        assert_eq!(quorum_points(&snapshot, &[]), [LB1].into());
+    }
+
+    #[test]
+    fn rack_with_a_majority_is_critical_unless_it_is_the_only_one() {
+        let mut snapshot = TestCluster::with_holder(LB1).snapshot();
+        assert!(find_critical_racks(&snapshot).is_empty());
+
+        let members = &mut Arc::make_mut(&mut snapshot.state).members;
+        for (node, rack) in [(LB1, "a"), (LB2, "a"), (LB3, "b")] {
+            members.get_mut(&node).unwrap().rack = rack.to_owned();
+        }
+        assert_eq!(find_critical_racks(&snapshot), ["a"]);
     }
 
     #[test]

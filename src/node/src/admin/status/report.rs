@@ -29,6 +29,7 @@ pub struct Status {
     pub incarnation: u64,
     pub health: Health,
     pub cluster: ClusterStatus,
+    /// Ordered by name.
     pub nodes: Vec<NodeStatus>,
     pub vips: Vec<VipStatus>,
     pub services: Vec<ServiceStatus>,
@@ -76,8 +77,24 @@ pub struct ClusterStatus {
     pub epoch: u32,
     /// Whether the local node reaches a quorum.
     pub quorum: bool,
+    /// Why it does not. With `lease_port_blocked`, `quorum` is still true.
+    pub quorum_obstacle: Option<QuorumObstacle>,
+    /// How many more voters can fail while the others remain a majority. Null if too few of them
+    /// are in service already.
+    pub failure_margin: Option<usize>,
+    /// The nodes whose failure would end the quorum, allowing for a tie-breaker or power fencing.
+    /// Empty while there is a `quorum_obstacle`.
+    #[serde(default)]
+    pub single_points_of_failure: Vec<String>,
+    /// The racks whose loss would end the quorum. Empty if all nodes are in one rack.
+    #[serde(default)]
+    pub critical_racks: Vec<String>,
+    /// The entry of `problems` that explains `quorum_obstacle` or `single_points_of_failure`.
+    pub quorum_problem: Option<Problem>,
     #[serde(default)]
     pub guarantee: Guarantee,
+    /// Null unless the local node's pair uses a tie-breaker or power fencing.
+    pub pair: Option<PairState>,
     /// The chosen tie-breaker. It is in force only in a pair.
     #[serde(default)]
     #[schema(value_type = Option<String>)]
@@ -161,6 +178,8 @@ pub struct NodeFormats {
 pub struct NodeStatus {
     pub name: String,
     pub id: u64,
+    #[serde(default)]
+    pub state: NodeState,
     /// `director` or `witness`.
     #[schema(value_type = String)]
     pub role: Role,
@@ -184,6 +203,10 @@ pub struct NodeStatus {
     pub drained: bool,
     /// Why it is unreachable, or why it is not a voter.
     pub reason: Option<String>,
+    /// The node whose firewall makes it unreachable, if the probes have found one.
+    pub blocked_by: Option<String>,
+    /// Why `hamesh node drain` would refuse to take it out of service.
+    pub drain_risk: Option<String>,
     pub version: Option<String>,
     /// Null while it is not connected.
     pub formats: Option<NodeFormats>,
@@ -194,6 +217,27 @@ pub struct NodeStatus {
     pub faults: Vec<String>,
     /// Increases with each start of the node.
     pub incarnation: u64,
+}
+
+/// The most serious condition of a member.
+#[derive(Clone, Copy, Debug, Default, Display, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+#[display(rename_all = "lowercase")]
+pub enum NodeState {
+    Unreachable,
+    /// A tracker or an interface keeps it from serving some VIP.
+    #[display("FAULT")]
+    Fault,
+    /// It is connected on the mesh port only.
+    #[display("no lease port")]
+    NoLeasePort,
+    /// It does not follow the Raft log.
+    Lagging,
+    Drained,
+    /// It has some other problem.
+    Degraded,
+    #[default]
+    Up,
 }
 
 /// One network path to a member.
@@ -231,7 +275,7 @@ pub struct VipStatus {
     #[schema(value_type = Option<String>)]
     pub external_master: Option<IpAddr>,
     /// Whether a node or `external_master` serves it. A holder that cannot renew its lease does
-    /// not. Null while the local node has no quorum.
+    /// not. Null while the local node has no quorum, unless it has evidence of an outage.
     pub served: Option<bool>,
     /// The target of `hamesh vip move`.
     pub pinned: Option<String>,
@@ -256,8 +300,10 @@ pub struct VipStatus {
     pub health: Health,
     /// The nodes that can take over, in the order in which they would.
     pub standbys: Vec<String>,
-    /// The nodes whose failure would take it down. Empty if it survives the failure of any one
-    /// node, or if the cluster does not serve it.
+    /// Whether it would survive the failure of any one node. Null if no member serves it, if it is
+    /// critical already, or if the local node cannot determine that.
+    pub survives_next_failure: Option<bool>,
+    /// The nodes whose failure would take it down. Empty unless `survives_next_failure` is false.
     #[serde(default)]
     pub single_points_of_failure: Vec<String>,
     /// The reachable nodes on which it is in FAULT.

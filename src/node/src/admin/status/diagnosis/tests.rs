@@ -8,7 +8,7 @@ use crate::admin::status::problem_kind::{ProblemKind, ProblemSet};
 use crate::admin::status::snapshot::Snapshot;
 use crate::admin::status::standing::Standings;
 use crate::cluster::history::Problem;
-use hamesh_mesh::transport::{FailureCause, PeerConnectivity};
+use hamesh_mesh::transport::FailureCause;
 use hamesh_state::command::Command;
 
 /// Runs the checks that need only a snapshot. Returns the problems ordered by code.
@@ -198,13 +198,8 @@ fn cannot_reach(node: &str) -> ProblemKind {
 #[test]
 fn stopped_node_is_one_problem_of_that_node() {
     let mut cluster = TestCluster::with_holder(LB2);
-    cluster.disconnect(LB3);
-    let mut snapshot = cluster.snapshot();
-    let stopped = PeerConnectivity {
-        last_error: Some(failure(FailureCause::PortClosed)),
-        ..PeerConnectivity::default()
-    };
-    snapshot.connectivity.insert(LB3, stopped);
+    cluster.fail(LB3, FailureCause::PortClosed);
+    let snapshot = cluster.snapshot();
 
     assert_eq!(
         listed_causes(&snapshot, vec![("lb2", cannot_reach("lb3"))]),
@@ -222,13 +217,8 @@ fn stopped_node_is_one_problem_of_that_node() {
 fn firewall_is_blamed_only_with_evidence() {
     let describe = |cause| {
         let mut cluster = TestCluster::with_holder(LB2);
-        cluster.disconnect(LB3);
-        let mut snapshot = cluster.snapshot();
-        let lost = PeerConnectivity {
-            last_error: Some(failure(cause)),
-            ..PeerConnectivity::default()
-        };
-        snapshot.connectivity.insert(LB3, lost);
+        cluster.fail(LB3, cause);
+        let snapshot = cluster.snapshot();
         listed_causes(&snapshot, vec![("lb2", cannot_reach("lb3"))]).concat()
     };
 
@@ -318,18 +308,9 @@ fn tie_breaker_that_is_silent_for_both_directors_is_one_problem() {
 /// The snapshot of a node whose connections all fail with `cause`.
 fn cut_off(cause: &FailureCause) -> Snapshot {
     let mut cluster = TestCluster::with_holder(LB2);
-    cluster.disconnect(LB2);
-    cluster.disconnect(LB3);
-
-    let mut snapshot = cluster.snapshot();
-    for peer in [LB2, LB3] {
-        let failed = PeerConnectivity {
-            last_error: Some(failure(cause.clone())),
-            ..PeerConnectivity::default()
-        };
-        snapshot.connectivity.insert(peer, failed);
-    }
-    snapshot
+    cluster.fail(LB2, cause.clone());
+    cluster.fail(LB3, cause.clone());
+    cluster.snapshot()
 }
 
 #[test]

@@ -8,9 +8,10 @@ import { configurationPage, revisionPage } from "./configuration.js";
 import { detailsPage } from "./details.js";
 import { h, render } from "./dom.js";
 import { eventsPage } from "./events.js";
-import { formatDuration, formatTime } from "./format.js";
+import { formatDuration, formatList, formatTime } from "./format.js";
 import { LiveData } from "./live.js";
 import { overviewPage } from "./overview.js";
+import { isDown } from "./placement.js";
 import { currentRoute, href } from "./route.js";
 import { hasServices, servicePage, servicesPage } from "./services.js";
 import { timelinePage } from "./timeline.js";
@@ -90,7 +91,10 @@ function banner(status, isStale) {
     return show("Stale data.", `The last update from ${status.node} was at ${time} (${cause}). ${advice}`);
   }
   if (status.cluster.quorum) return null;
-  return show(`${status.node} has no quorum.`, "The VIPs are shown as last known. Try another node's dashboard.");
+
+  const down = status.vips.filter(isDown).map((vip) => vip.name);
+  const text = down.length > 0 ? `No node serves ${formatList(down)}.` : "The VIPs are shown as last known.";
+  return show(`${status.node} has no quorum.`, text);
 }
 
 addEventListener("hashchange", navigate);

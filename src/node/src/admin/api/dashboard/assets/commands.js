@@ -3,7 +3,7 @@
 import { get, sendCommand } from "./api.js";
 import { h, render } from "./dom.js";
 import { formatCount, formatList } from "./format.js";
-import { eligibleNodes, isAnycast, isRedundant } from "./placement.js";
+import { isAnycast } from "./placement.js";
 import { currentToken, saveToken, tokenField, tokenSetupHelp } from "./token.js";
 import { callout } from "./widgets.js";
 
@@ -51,10 +51,6 @@ export function confirmDrain(node, status) {
   const names = (vips) => formatList(vips.map((vip) => vip.name));
   const held = status.vips.filter((vip) => vip.holder === node.name);
   const announced = status.vips.filter((vip) => isAnycast(vip) && vip.announced_by.includes(node.name));
-  const stranded = [...held, ...announced].filter((vip) => !isRedundant(vip));
-  const exposed = status.vips.filter(
-    (vip) => eligibleNodes(vip).length === 2 && eligibleNodes(vip).includes(node.name),
-  );
   openDialog({
     title: `Drain ${node.name}`,
     action: "Drain",
@@ -64,9 +60,7 @@ export function confirmDrain(node, status) {
       held.length + announced.length === 0 && `${node.name} serves no VIP.`,
       `${node.name} stays drained until you undrain it.`,
     ],
-    warning:
-      (stranded.length > 0 && `No other node can take ${names(stranded)}.`) ||
-      (exposed.length > 0 && `${names(exposed)} will have no redundancy.`),
+    warning: node.drain_risk && `This will be refused, because ${node.drain_risk}.`,
     command: () => ({ drain_node: { node: node.name } }),
     cli: () => `hamesh node drain ${node.name}`,
   });

@@ -28,13 +28,14 @@ export const detailsPage = {
 function clusterFacts({ cluster, nodes }) {
   const voters = nodes.filter((node) => node.voter);
   const reachable = voters.filter((node) => node.lease_port_reachable).length;
-  const majority = Math.floor(voters.length / 2) + 1;
+  const margin = cluster.failure_margin === null ? "too few are in service" : `${cluster.failure_margin} more may fail`;
   const { level, log, lease_record: leaseRecord } = cluster.formats;
   return facts([
     ["Name", cluster.name],
-    ["Quorum", cluster.quorum ? "yes" : h("span.bad", "no")],
-    ["Voters", `${reachable} of ${voters.length} reachable, ${majority} needed`],
+    ["Quorum", cluster.quorum_obstacle ? h("span.bad", `no: ${words(cluster.quorum_obstacle)}`) : "yes"],
+    ["Voters", `${reachable} of ${voters.length} reachable, ${margin}`],
     ["Guarantee", GUARANTEES[cluster.guarantee]],
+    cluster.pair && ["State in the pair", words(cluster.pair)],
     cluster.tie_breaker && ["Tie-breaker", h("span.mono", cluster.tie_breaker)],
     ["Raft leader", cluster.leader ?? h("span.bad", "none")],
     ["Raft term", formatNumber(cluster.term)],
@@ -43,6 +44,11 @@ function clusterFacts({ cluster, nodes }) {
     ["Epoch", cluster.epoch],
     ["ID", h("span.mono", cluster.id)],
   ]);
+}
+
+/** "no_leader" becomes "no leader". */
+function words(identifier) {
+  return identifier.replaceAll("_", " ");
 }
 
 function memberTable(status) {

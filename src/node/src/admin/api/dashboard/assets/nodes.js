@@ -4,48 +4,46 @@ import { confirmDrain, confirmUndrain } from "./commands.js";
 import { h } from "./dom.js";
 import { formatCount, formatList } from "./format.js";
 import { holders } from "./placement.js";
-import { causes } from "./problems.js";
 import { href } from "./route.js";
 import { badge, servingBadge, table, tag } from "./widgets.js";
 
 const MAX_NAMED_VIPS = 2;
+const STATES = {
+  unreachable: { tone: "critical", label: "Unreachable" },
+  fault: { tone: "critical", label: "Fault" },
+  no_lease_port: { tone: "warning", label: "No lease port" },
+  lagging: { tone: "warning", label: "Lagging" },
+  drained: { tone: "info", label: "Drained" },
+  degraded: { tone: "warning", label: "Degraded" },
+  up: { tone: "ok", label: "Up" },
+};
 
 export function nodeTable(status) {
   const hasRacks = new Set(status.nodes.map((node) => node.rack)).size > 1;
-  const row = (node) => {
-    const state = nodeState(node, status);
-    return h(
+  const row = (node) =>
+    h(
       "tr",
       { key: node.name, "data-node": node.name },
       h("th", { scope: "row" }, node.name),
-      h("td.bare", badge(state), node.drained && state.label !== "Drained" && tag("drained")),
+      h("td.bare", badge(STATES[node.state]), node.drained && node.state !== "drained" && tag("drained")),
       h("td.bare", servedVips(node, status)),
       h("td.unlabelled", node.role),
       hasRacks && h("td.rack.unlabelled", node.rack),
       h("td.mono.unlabelled", node.address),
       h("td.actions", drainButton(node, status)),
     );
-  };
   const headers = ["Node", "State", "VIPs", "Role", hasRacks && "Rack", "Address", h("span.hidden", "Actions")];
   return table(headers, status.nodes.map(row), "This node has not received the list of members yet.");
 }
 
-function nodeState(node, status) {
-  if (!node.reachable) return { tone: "critical", label: "Unreachable" };
-  if (node.faults.length > 0) return { tone: "critical", label: "Fault" };
-  if (node.drained) return { tone: "info", label: "Drained" };
-
-  const isOwnProblem = (problem) => problem.node === node.name && problem.severity !== "info";
-  const isDegraded = causes(status.problems).some(isOwnProblem) || node.lagging || !node.lease_port_reachable;
-  return isDegraded ? { tone: "warning", label: "Degraded" } : { tone: "ok", label: "Up" };
-}
-
 function servedVips(node, status) {
-  const names = status.vips.filter((vip) => holders(vip).includes(node.name)).map((vip) => vip.name);
-  if (names.length === 0) return null;
+  const held = status.vips.filter((vip) => holders(vip).includes(node.name));
+  if (held.length === 0) return null;
 
+  const served = held.filter((vip) => vip.served);
+  const names = (served.length > 0 ? served : held).map((vip) => vip.name);
   const vips = names.length > MAX_NAMED_VIPS ? formatCount(names.length, "VIP") : formatList(names);
-  const label = status.cluster.quorum ? servingBadge(`Serves ${vips}`) : `Last served ${vips}`;
+  const label = served.length > 0 ? servingBadge(`Serves ${vips}`) : `Last served ${vips}`;
   return h("a", { href: href(["vips"], { holder: node.name }) }, label);
 }
 

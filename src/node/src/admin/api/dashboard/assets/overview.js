@@ -3,7 +3,7 @@
 import { h } from "./dom.js";
 import { formatCount, formatNumber } from "./format.js";
 import { nodeTable } from "./nodes.js";
-import { holders, isExposed } from "./placement.js";
+import { isDown, isExposed } from "./placement.js";
 import { causes, problemSection } from "./problems.js";
 import { href } from "./route.js";
 import { serviceTable, sortServices } from "./services.js";
@@ -60,16 +60,19 @@ function verdict({ status, isStale }) {
 /** Covers all VIPs, also those for which the table has no room. */
 function summarizeVips({ node, health, cluster, vips }) {
   if (vips.length === 0) return "No VIP is configured.";
-  if (!cluster.quorum) return `${node} cannot determine who serves the VIPs.`;
 
-  const down = vips.filter((vip) => !vip.served);
+  const down = vips.filter(isDown);
+  if (!cluster.quorum && down.length === 0) {
+    return `The VIPs may be down: ${node} cannot determine whether another node serves them.`;
+  }
+
   const exposed = vips.filter(isExposed);
   const present = down.length > 0 ? stateOf(down, vips, "down") : stateOf(vips, vips, "served");
   if (health === "critical" && down.length === 0) return `${present}, but there is a critical problem.`;
   if (exposed.length === vips.length) return `${present}, but the next failure can cause an outage.`;
   if (exposed.length === 1) return `${present}. The next failure can take down ${exposed[0].name}.`;
   if (exposed.length > 1) return `${present}. The next failure can take down ${formatCount(exposed.length, "VIP")}.`;
-  if (vips.some((vip) => holders(vip).length === 0)) return `${present}.`;
+  if (vips.some((vip) => vip.survives_next_failure === null)) return `${present}.`;
   return `${present}, and would survive the failure of any one node.`;
 }
 

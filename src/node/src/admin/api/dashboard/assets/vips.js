@@ -5,7 +5,7 @@ import { confirmMove, confirmUnpin } from "./commands.js";
 import { h } from "./dom.js";
 import { eventTable, newestFirst } from "./events.js";
 import { formatAlternatives, formatList, formatNumber } from "./format.js";
-import { holders, isAnycast, isExposed } from "./placement.js";
+import { holders, isAnycast, isDown, isExposed } from "./placement.js";
 import { problemSection } from "./problems.js";
 import { href } from "./route.js";
 import { serviceTable, sortServices } from "./services.js";
@@ -83,7 +83,7 @@ export const vipPage = {
     const ownership = ({ events }) => timeline(context, [vip], events);
     const events = (explanation) => eventTable(newestFirst(explanation.events));
     return [
-      pageTitle(name, healthBadge(vip, status), h("div.controls", actions(vip, status))),
+      pageTitle(name, healthBadge(vip), h("div.controls", actions(vip, status))),
       section(
         "explanation",
         "Placement",
@@ -127,10 +127,10 @@ export function vipTable(vips, status) {
       { key: vip.name, "data-vip": vip.name },
       h("th", { scope: "row" }, vipLink(vip.name), vip.mode !== "vrrp" && tag(vip.mode)),
       h("td.mono.line", formatList(vip.addresses, 2)),
-      h("td.bare", healthBadge(vip, status)),
-      h("td.holder", servedBy(vip, status)),
+      h("td.bare", healthBadge(vip)),
+      h("td.holder", servedBy(vip)),
       h("td", formatList(vip.standbys) || (isAnycast(vip) ? "–" : h("span.bad", "none"))),
-      h("td.outlook", nextFailure(vip, status)),
+      h("td.outlook", nextFailure(vip)),
       h("td.actions", actions(vip, status)),
     );
   const headers = ["VIP", "Address", "Health", "Served by", "Standbys", "Next failure"];
@@ -141,23 +141,23 @@ export function vipTable(vips, status) {
   );
 }
 
-function healthBadge(vip, status) {
-  if (status.cluster.quorum && !vip.served) return badge({ tone: "critical", label: "Down" });
+function healthBadge(vip) {
+  if (isDown(vip)) return badge({ tone: "critical", label: "Down" });
   if (vip.health === "ok" && isExposed(vip)) return badge({ tone: "warning", label: "At risk" });
   return badge(HEALTH[vip.health]);
 }
 
-function servedBy(vip, status) {
+function servedBy(vip) {
   const pin = vip.pinned && tag(vip.pinned === vip.holder ? "pinned" : `pinned to ${vip.pinned}`);
   const names = formatList(holders(vip), MAX_LISTED_HOLDERS);
   if (!names) return [vip.external_master ? `${vip.external_master} (external)` : h("span.bad", "none"), pin];
-  if (!status.cluster.quorum) return [names, tag("last known"), pin];
+  if (vip.served === null) return [names, tag("last known"), pin];
   return [vip.served ? servingBadge(names) : [names, tag("not serving")], pin];
 }
 
-function nextFailure(vip, status) {
-  if (!status.cluster.quorum) return "unknown";
-  if (holders(vip).length === 0 || !vip.served) return "–";
+function nextFailure(vip) {
+  if (vip.served === null) return "unknown";
+  if (vip.survives_next_failure === null) return "–";
   if (!isExposed(vip)) return h("span.finding.ok", icon("ok"), "Survived");
 
   const text = `Outage if ${formatAlternatives(vip.single_points_of_failure)} fails`;
@@ -176,8 +176,8 @@ function explain(explanation, vip, status) {
   const standingBadge = (node, standing) => {
     if (isWitness(node)) return badge({ tone: "unknown", label: "Witness" });
     if (standing !== "holder") return badge(STANDINGS[standing]);
-    if (!status.cluster.quorum) return badge({ tone: "unknown", label: "Last served" });
-    if (!vip.served) return badge({ tone: "critical", label: "Not serving" });
+    if (vip.served === null) return badge({ tone: "unknown", label: "Last served" });
+    if (isDown(vip)) return badge({ tone: "critical", label: "Not serving" });
     return servingBadge(isAnycast(vip) ? "Announces" : "Serves");
   };
   const row = ({ node, standing, priority, reason }) =>
@@ -192,10 +192,10 @@ function explain(explanation, vip, status) {
   return [
     h("p.lead.message", `${explanation.reason}.`),
     facts([
-      ["Served by", servedBy(vip, status)],
+      ["Served by", servedBy(vip)],
       ["Since", explanation.since ? timestamp(explanation.since) : "–"],
       !isAnycast(vip) && ["Next in line", explanation.successor ?? h("span.bad", "none")],
-      ["Next failure", nextFailure(vip, status)],
+      ["Next failure", nextFailure(vip)],
       ["Addresses", h("span.mono", formatList(vip.addresses, 20))],
       ["Mode", vip.mode],
       vip.mode === "vrrp" && ["VRID", vip.vrid ?? "–"],
