@@ -2,7 +2,11 @@
 
 use derive_more::Display;
 use hamesh_model::text::list_first;
+use hamesh_node::cluster::history::Problem;
 use serde::Serialize;
+
+/// The fix for a finding that has no more specific one.
+pub const SEE_STATUS: &str = "Run `hamesh status` to list all problems";
 
 /// The subject of a finding, in the order of the output.
 #[derive(Clone, Copy, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -84,6 +88,15 @@ impl Finding {
         Self {
             outcome: Outcome::Failed,
             ..Self::warning(message, fix)
+        }
+    }
+
+    /// A problem that the daemon has found, with its advice.
+    pub fn of_problem(outcome: Outcome, problem: &Problem) -> Self {
+        let fix = problem.advice.as_deref().unwrap_or(SEE_STATUS);
+        Self {
+            outcome,
+            ..Self::warning(problem.description(), fix)
         }
     }
 

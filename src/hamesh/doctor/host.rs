@@ -1,16 +1,17 @@
 //! Checks the host's interfaces and disk, and looks for other software that interferes with hamesh.
 
-use super::finding::{Finding, abbreviate, or_ok, quote};
+use super::finding::{Finding, Outcome, abbreviate, or_ok, quote};
 use crate::setup::stand_in;
 use crate::setup::systemd::KEEPALIVED;
 use hamesh_config::Config;
 use hamesh_gate::Gate;
 use hamesh_kernel::address::find_unassigned;
 use hamesh_node::admin::status::host_check;
-use hamesh_node::admin::status::problem_kind::{DISK_FAILED, DISK_SLOW};
+use hamesh_node::admin::status::problem_kind::{ASSIGN_ADDRESS, DISK_FAILED, DISK_SLOW, MAKE_ROOM};
 use hamesh_node::admin::status::report::Status;
 use hamesh_node::host::keepalived::Keepalived;
 use hamesh_state::command::Role;
+use hamesh_state::disk::DiskSpace;
 use nix::ifaddrs::getifaddrs;
 use nix::net::if_::{InterfaceFlags, if_nametoindex};
 use nix::sys::statfs::{TMPFS_MAGIC, statfs};
@@ -24,8 +25,6 @@ use tokio::runtime::Builder;
 const MIB: u64 = 1 << 20;
 /// Less free space is a failure. The Raft log reserves 8 MiB, and more as it grows.
 const MIN_FREE_BYTES: u64 = 16 * MIB;
-/// Less free space is a warning.
-const LOW_FREE_BYTES: u64 = 128 * MIB;
 
 /// Checks the node's listen addresses, and the interfaces that its VIPs require.
 pub fn check_interfaces(config: &Config) -> Vec<Finding> {
@@ -83,11 +82,9 @@ fn check_listen_addresses(config: &Config) -> Vec<Finding> {
             Ok(_) => continue,
         };
 
-        let fix =
-            "Assign the address to an interface, or correct `node.listen` and run `hamesh reload`";
         findings.push(Finding::failed(
             format!("cannot listen on {listen}: {cause}"),
-            fix,
+            ASSIGN_ADDRESS,
         ));
     }
 
@@ -130,17 +127,15 @@ pub fn check_disk(data_dir: &Path, status: Option<&Status>) -> Finding {
 
 /// Returns the daemon's report of a failed or slow local disk. Only the daemon measures writes.
 fn reported_disk_problem(status: &Status) -> Option<Finding> {
-    for problem in &status.problems {
-        if problem.node.as_ref() != Some(&status.node) {
-            continue;
-        }
-
-        let fix = problem.advice.as_deref().unwrap_or_default();
-        if problem.code == DISK_FAILED {
-            return Some(Finding::failed(&problem.message, fix));
-        }
-        if problem.code == DISK_SLOW {
-            return Some(Finding::warning(&problem.message, fix));
+    let outcomes = [
+        (DISK_FAILED, Outcome::Failed),
+        (DISK_SLOW, Outcome::Warning),
+    ];
+    for (code, outcome) in outcomes {
+        for problem in &status.problems {
+            if problem.code == code && problem.node.as_ref() == Some(&status.node) {
+                return Some(Finding::of_problem(outcome, problem));
+            }
         }
     }
 
@@ -161,11 +156,13 @@ fn check_file_system(data_dir: &Path) -> Finding {
         Err(error) => return Finding::skipped(format!("cannot inspect {name}: {error}")),
     };
 
-    let free = disk
-        .blocks_available()
-        .saturating_mul(u64::try_from(disk.block_size()).unwrap_or(0));
+    let block_size = u64::try_from(disk.block_size()).unwrap_or(0);
+    let free = disk.blocks_available().saturating_mul(block_size);
+    let capacity = DiskSpace {
+        available: free,
+        size: disk.blocks().saturating_mul(block_size),
+    };
     let space = format!("{name} has {} MiB free", free / MIB);
-    let make_room = "Free space on its file system. Only the Raft log has reserved space";
     // A file system without a fixed number of inodes reports a total of 0.
     let lacks_inodes = disk.files() > 0 && disk.files_free() == 0;
 
@@ -174,14 +171,14 @@ fn check_file_system(data_dir: &Path) -> Finding {
                    and restart hamesh";
         Finding::failed(format!("{name} is on a read-only file system"), fix)
     } else if free < MIN_FREE_BYTES {
-        Finding::failed(space, make_room)
+        Finding::failed(space, MAKE_ROOM)
     } else if lacks_inodes {
         Finding::failed(
             format!("{name} has no free inodes"),
             "Delete unused files on its file system",
         )
-    } else if free < LOW_FREE_BYTES {
-        Finding::warning(space, make_room)
+    } else if capacity.is_nearly_full() {
+        Finding::warning(space, MAKE_ROOM)
     } else if disk.filesystem_type() == TMPFS_MAGIC {
         let fix = "Stop hamesh, move the directory to a disk, and set `node.data_dir`";
         Finding::warning(

@@ -1,8 +1,9 @@
 //! The checks of `hamesh doctor`.
 //!
-//! The cluster checks compare the reports that the local daemon collects from all members. The host
-//! checks need only the configuration, so they also run while the daemon is stopped. No check
-//! changes a setting or runs a script. The fence agent is run to read the power state.
+//! The cluster checks repeat the daemon's verdicts and advice, and add the tests that are too
+//! costly for it. The host checks need only the configuration, so they also run while the daemon is
+//! stopped. No check changes a setting or runs a script. The fence agent is run to read the power
+//! state.
 
 mod finding;
 mod host;
@@ -17,6 +18,7 @@ mod vrrp;
 
 pub use finding::{Check, Finding, Outcome};
 
+use finding::SEE_STATUS;
 use hamesh_config::Config;
 use hamesh_kernel::netns;
 use hamesh_node::admin::status::report::{Health, Status};
@@ -41,16 +43,15 @@ pub type Findings = BTreeMap<Check, Vec<Finding>>;
 /// `survey` makes the daemon collect a new report from every member. It is called several times.
 pub fn check_cluster(status: &Status, survey: impl Fn() -> Result<Survey, String>) -> Findings {
     let mut findings = Findings::from([(Check::Health, vec![check_health(status)])]);
-    findings.insert(Check::Quorum, quorum::check(status));
+    findings.insert(Check::Quorum, quorum::check(&status.cluster));
+    findings.insert(Check::Network, network::check_paths(status));
 
     match survey() {
         Ok(first) => {
-            let paths = network::check_paths(status, &first);
-            findings.insert(Check::Network, paths);
             findings.insert(Check::Clocks, network::check_clocks(&status.node, &first));
-            findings.insert(Check::Vrrp, vrrp::check(&first, survey));
+            findings.insert(Check::Vrrp, vrrp::check(status, &first, survey));
         }
-        Err(error) => findings.extend(skip(&[Check::Network, Check::Clocks, Check::Vrrp], &error)),
+        Err(error) => findings.extend(skip(&[Check::Clocks, Check::Vrrp], &error)),
     }
 
     findings
@@ -126,11 +127,10 @@ fn check_health(status: &Status) -> Finding {
         status.health,
         worst.map(ToString::to_string).unwrap_or_default()
     );
-    let fix = "Run `hamesh status` to list all problems";
 
     match status.health {
         Health::Ok => Finding::ok("the daemon reports no problem"),
-        Health::Degraded => Finding::warning(message, fix),
-        Health::Critical => Finding::failed(message, fix),
+        Health::Degraded => Finding::warning(message, SEE_STATUS),
+        Health::Critical => Finding::failed(message, SEE_STATUS),
     }
 }

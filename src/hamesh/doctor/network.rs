@@ -1,11 +1,13 @@
 //! Checks the network paths between all pairs of members, and compares their clocks.
 //!
-//! Both checks use a [`Survey`], which has each member's own report of its connections and time.
+//! The daemon diagnoses the broken connections. This module adds the nftables commands, and probes
+//! for the faults that break no connection yet.
 
-use super::finding::{Finding, abbreviate, or_ok};
+use super::finding::{Finding, Outcome, abbreviate, or_ok};
 use chrono::TimeDelta;
 use hamesh_mesh::transport::{ConnectFailure, FailureCause, lease_address, probe};
 use hamesh_node::admin::status::connection;
+use hamesh_node::admin::status::problem_kind::LINK_DOWN;
 use hamesh_node::admin::status::report::{NodeStatus, Status};
 use hamesh_node::admin::status::survey::Survey;
 use hamesh_node::cluster::history::Problem;
@@ -16,137 +18,117 @@ use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 /// puts the events of a failover out of order.
 const MAX_CLOCK_SKEW: TimeDelta = TimeDelta::seconds(1);
 
-/// Checks the mesh port and the lease port between all members, and probes the paths to them.
-pub fn check_paths(status: &Status, survey: &Survey) -> Vec<Finding> {
-    let nodes = &status.nodes;
-    let Some(local) = nodes.iter().find(|node| node.name == status.node) else {
+/// Reports the broken connections between all members, and probes the paths to them.
+pub fn check_paths(status: &Status) -> Vec<Finding> {
+    let Some(local) = find_node(status, &status.node) else {
         return vec![Finding::skipped(
             "this node has not received the list of members yet",
         )];
     };
+    let count = status.nodes.len();
+    if count == 1 {
+        return vec![Finding::skipped("the cluster has no other member")];
+    }
 
-    let connections = Connections { nodes, survey };
-    let lost_peers = connections.broken_peers(local, Port::Mesh);
-    let reachable: Vec<_> = nodes
+    let mut findings = report_connections(status);
+    match probe_peers(status, local) {
+        Ok(found) => findings.extend(found),
+        Err(error) => findings.push(Finding::skipped(format!("cannot send probes: {error}"))),
+    }
+
+    or_ok(
+        findings,
+        format!("all {count} members reach each other on both ports"),
+    )
+}
+
+fn find_node<'a>(status: &'a Status, name: &str) -> Option<&'a NodeStatus> {
+    status.nodes.iter().find(|node| node.name == name)
+}
+
+/// Returns a finding for each cause of a broken connection that the daemon reports.
+fn report_connections(status: &Status) -> Vec<Finding> {
+    let broken: Vec<_> = status
+        .problems
         .iter()
-        .filter(|node| !lost_peers.contains(&node.name.as_str()))
+        .filter(|problem| !problem.peers.is_empty())
         .collect();
 
-    if reachable.len() == 1
-        && let Some(finding) = find_local_fault(status)
-    {
-        return vec![finding];
+    let mut findings = Vec::new();
+    for problem in broken.iter().filter(|problem| !problem.consequence) {
+        findings.push(report_connection(status, problem));
     }
 
-    let peers = nodes.iter().filter(|node| node.name != local.name);
-    let paths: Vec<_> = peers.flat_map(|node| probe_paths(local, node)).collect();
-    let causes = match probe_all(&paths) {
-        Ok(causes) => causes,
-        Err(error) => return vec![Finding::skipped(format!("cannot send probes: {error}"))],
+    // If all are consequences, the first problem is the fault that has cut this host off.
+    if findings.is_empty()
+        && !broken.is_empty()
+        && let Some(cause) = status.problems.first()
+    {
+        findings.push(Finding::of_problem(Outcome::Failed, cause));
+    }
+
+    findings
+}
+
+/// Converts `problem` to a finding, with a command if a firewall is the likely cause.
+fn report_connection(status: &Status, problem: &Problem) -> Finding {
+    if problem.code == LINK_DOWN {
+        return Finding::of_problem(Outcome::Warning, problem);
+    }
+
+    let finding = Finding::of_problem(Outcome::Failed, problem);
+    let Some(node) = problem
+        .node
+        .as_ref()
+        .and_then(|name| find_node(status, name))
+    else {
+        return finding;
     };
 
+    let is_running = |name: &String| find_node(status, name).is_some_and(|node| node.reachable);
+    let hosts = if node.reachable && problem.peers.iter().all(is_running) {
+        abbreviate([&node.name].into_iter().chain(&problem.peers))
+    } else if let Some(host) = &node.blocked_by {
+        host.clone()
+    } else {
+        return finding;
+    };
+
+    let fix = finding
+        .fix
+        .map(|fix| format!("{fix}. With nftables, on {hosts}"));
+    Finding { fix, ..finding }.with_command(accept_ports(node))
+}
+
+/// Probes the links on which the daemon's connections do not show a fault.
+fn probe_peers(status: &Status, local: &NodeStatus) -> io::Result<Vec<Finding>> {
+    let mut paths = Vec::new();
+    for node in status.nodes.iter().filter(|node| node.name != local.name) {
+        // The daemon probes the first link of an unreachable member.
+        let diagnosed = usize::from(!node.reachable);
+        paths.extend(probe_paths(local, node).into_iter().skip(diagnosed));
+    }
+
     let mut findings = Vec::new();
-    for (path, cause) in paths.into_iter().zip(causes) {
-        if lost_peers.contains(&path.node.name.as_str()) {
-            let cut_off = connections.broken_peers(path.node, Port::Mesh);
-            findings.push(diagnose_unreachable(status, local, path, &cut_off, &cause));
+    for (path, cause) in paths.iter().zip(probe_all(&paths)?) {
+        let name = &path.node.name;
+        let address = path.destination.to_string();
+
+        // `OneWay` is the result for a path that works.
+        let message = if !path.node.reachable && cause != FailureCause::OneWay {
+            format!("{name}: is unreachable at {address} too: {cause}")
         } else if matches!(cause, FailureCause::SmallMtu { .. }) {
             // An idle connection sends only small packets, but a new one would fail.
-            let message = format!("{} cannot reconnect: {cause}", path.node.name);
-            findings.push(Finding::failed(message, advice(path, &cause)));
-        }
-    }
-
-    // Among the remaining nodes, a broken path can only be located from their reports.
-    for port in [Port::Mesh, Port::Lease] {
-        for group in group_broken_paths(&reachable, &connections, port) {
-            findings.push(blocked_port(port, &group));
-        }
-    }
-
-    for node in &survey.nodes {
-        if let Some(error) = &node.error
-            && !lost_peers.contains(&node.name.as_str())
-        {
-            findings.push(Finding::skipped(format!("{}: {error}", node.name)));
-        }
-    }
-
-    match nodes.len() {
-        1 => vec![Finding::skipped("the cluster has no other member")],
-        count => or_ok(
-            findings,
-            format!("all {count} members reach each other on both ports"),
-        ),
-    }
-}
-
-fn advice(path: ProbePath<'_>, cause: &FailureCause) -> String {
-    connection::advice(&ConnectFailure {
-        address: path.destination.to_string(),
-        cause: cause.clone(),
-    })
-}
-
-/// Returns the daemon's diagnosis if it blames this host for the loss of all peers.
-fn find_local_fault(status: &Status) -> Option<Finding> {
-    let is_symptom =
-        |problem: &Problem| problem.code == Problem::NODE_UNREACHABLE && problem.consequence;
-    if !status.problems.iter().any(is_symptom) {
-        return None;
-    }
-
-    let cause = status.problems.first()?;
-    let fix = cause.advice.as_deref().unwrap_or("Reconnect this host");
-    Some(Finding::failed(
-        format!("{}: {}", status.node, cause.message),
-        fix,
-    ))
-}
-
-/// One of the two UDP ports on which members connect.
-#[derive(Clone, Copy)]
-enum Port {
-    Mesh,
-    Lease,
-}
-
-/// The connections between `nodes`, according to their reports in `survey`.
-struct Connections<'a> {
-    nodes: &'a [NodeStatus],
-    survey: &'a Survey,
-}
-
-impl<'a> Connections<'a> {
-    /// The members whose connection to `node` on `port` is down, according to either end.
-    fn broken_peers(&self, node: &NodeStatus, port: Port) -> Vec<&'a str> {
-        let mut peers = Vec::new();
-        for peer in self.nodes {
-            if self.is_down(&node.name, &peer.name, port)
-                || self.is_down(&peer.name, &node.name, port)
-            {
-                peers.push(peer.name.as_str());
-            }
-        }
-
-        peers
-    }
-
-    /// Whether the node `from` reports that its connection to the node `to` on `port` is down.
-    fn is_down(&self, from: &str, to: &str, port: Port) -> bool {
-        let Some(report) = self.survey.report(from) else {
-            return false;
-        };
-        let Some(peer) = report.peers.get(to) else {
-            return false;
+            format!("{name} cannot reconnect: {cause}")
+        } else {
+            continue;
         };
 
-        match port {
-            Port::Mesh => !peer.mesh,
-            // If both ports are down, only the mesh port is reported.
-            Port::Lease => peer.mesh && !peer.lease,
-        }
+        let advice = connection::advice(&ConnectFailure { address, cause });
+        findings.push(Finding::failed(message, advice));
     }
+
+    Ok(findings)
 }
 
 /// Probes all `paths` at once, and returns the results in the same order.
@@ -196,61 +178,6 @@ fn probe_paths<'a>(local: &NodeStatus, node: &'a NodeStatus) -> Vec<ProbePath<'a
     [first].into_iter().chain(others).collect()
 }
 
-/// A node, and the peers to which its paths are broken.
-struct BrokenPaths<'a> {
-    node: &'a NodeStatus,
-    peers: Vec<&'a str>,
-}
-
-/// Groups the broken paths on `port` among `nodes`, so that each is reported once.
-///
-/// A path is assigned to the end with more broken paths, which is the likely cause.
-fn group_broken_paths<'a>(
-    nodes: &[&'a NodeStatus],
-    connections: &Connections<'a>,
-    port: Port,
-) -> Vec<BrokenPaths<'a>> {
-    let mut remaining = nodes.to_vec();
-    let mut groups = Vec::new();
-
-    loop {
-        let candidates = remaining.iter().map(|&node| {
-            let mut peers = connections.broken_peers(node, port);
-            peers.retain(|peer| remaining.iter().any(|node| node.name == *peer));
-            BrokenPaths { node, peers }
-        });
-
-        // `max_by_key` returns the last maximum, so reversing makes the first node win a tie.
-        let Some(worst) = candidates.rev().max_by_key(|group| group.peers.len()) else {
-            return groups;
-        };
-        if worst.peers.is_empty() {
-            return groups;
-        }
-
-        remaining.retain(|node| node.name != worst.node.name);
-        groups.push(worst);
-    }
-}
-
-/// Returns the finding for a group of broken paths on `port`.
-fn blocked_port(port: Port, BrokenPaths { node, peers }: &BrokenPaths<'_>) -> Finding {
-    let (kind, number) = match port {
-        Port::Mesh => ("mesh", node.address.port()),
-        Port::Lease => ("lease", lease_address(node.address).port()),
-    };
-
-    let message = format!(
-        "the {kind} port is blocked between {} and {}",
-        node.name,
-        abbreviate(peers)
-    );
-    let fix = format!(
-        "Allow UDP {number} in both directions, on these nodes and between them. With nftables"
-    );
-    Finding::failed(message, fix).with_command(accept_ports(node))
-}
-
 /// Returns the nftables command that opens the mesh port and the lease port of `node`.
 fn accept_ports(node: &NodeStatus) -> String {
     let ports = format!(
@@ -259,52 +186,6 @@ fn accept_ports(node: &NodeStatus) -> String {
         lease_address(node.address).port()
     );
     format!("nft insert rule inet filter input udp dport {ports} accept")
-}
-
-/// Explains why a node is unreachable over `path`, given the `cause` that a probe has found.
-///
-/// `cut_off` lists the members that have no connection to it.
-fn diagnose_unreachable(
-    status: &Status,
-    local: &NodeStatus,
-    path: ProbePath<'_>,
-    cut_off: &[&str],
-    cause: &FailureCause,
-) -> Finding {
-    let node = path.node;
-    let address = path.destination;
-    let subject = format!(
-        "{} ({address}) is unreachable from {}",
-        node.name,
-        abbreviate(cut_off)
-    );
-
-    // If the path works, only the daemon's handshake shows the reason, such as a wrong clock.
-    let reported = status.problems.iter().find(|problem| {
-        problem.code == Problem::NODE_UNREACHABLE && problem.node.as_ref() == Some(&node.name)
-    });
-    if *cause == FailureCause::OneWay
-        && let Some(reason) = &node.reason
-        && let Some(advice) = reported.and_then(|problem| problem.advice.as_ref())
-    {
-        let reason = reason
-            .strip_prefix(&format!("{address}: "))
-            .unwrap_or(reason);
-        return Finding::failed(format!("{subject}: {reason}"), advice);
-    }
-
-    let message = format!("{subject}: {cause}");
-    let advice = advice(path, cause);
-    let filtering_host = if matches!(cause, FailureCause::Dropped | FailureCause::Rejected) {
-        node
-    } else if *cause == FailureCause::OneWay {
-        local
-    } else {
-        return Finding::failed(message, advice);
-    };
-
-    let fix = format!("{advice}. With nftables, on {}", filtering_host.name);
-    Finding::failed(message, fix).with_command(accept_ports(filtering_host))
 }
 
 /// Compares each member's clock with that of the `local` node.
@@ -371,5 +252,38 @@ fn format_skew(skew: TimeDelta) -> String {
         format!("{} minutes", skew.num_minutes())
     } else {
         format!("{:.1} s", skew.as_seconds_f64())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use hamesh_testing::status::healthy_trio;
+    use serde_json::json;
+
+    /// The status of lb1 while it cannot reach lb3.
+    fn without_lb3() -> Status {
+        let problem = json!({
+            "code": "node_unreachable", "severity": "warning", "node": "lb3", "peers": ["lb1"],
+            "vips": [], "fault": false, "message": "is unreachable", "advice": "Check it",
+        });
+        let mut status: Status = healthy_trio();
+        status.nodes[2].reachable = false;
+        status.problems = vec![serde_json::from_value(problem).unwrap()];
+        status
+    }
+
+    #[test]
+    fn unreachable_node_gets_a_firewall_rule_only_if_the_daemon_has_found_a_firewall() {
+        let mut status = without_lb3();
+        assert_eq!(
+            report_connections(&status),
+            [Finding::failed("lb3: is unreachable", "Check it")]
+        );
+
+        status.nodes[2].blocked_by = Some("lb3".to_owned());
+        let expected = Finding::failed("lb3: is unreachable", "Check it. With nftables, on lb3")
+            .with_command("nft insert rule inet filter input udp dport 7112-7113 accept");
+        assert_eq!(report_connections(&status), [expected]);
     }
 }

@@ -1,106 +1,76 @@
-//! Checks how many further failures the quorum survives.
+//! Reports whether the quorum survives the next failure, according to the daemon.
 
-use super::finding::{Finding, or_ok};
-use hamesh_node::admin::status::report::{Guarantee, NodeStatus, Status};
-use std::collections::BTreeSet;
+use super::finding::{Finding, Outcome, SEE_STATUS, or_ok};
+use hamesh_node::admin::status::report::{ClusterStatus, Guarantee};
 
-const ADD_NODE: &str = "with `hamesh token` and `hamesh join`";
-
-/// Compares the usable voters with the majority that a quorum needs.
-pub fn check(status: &Status) -> Vec<Finding> {
-    let Status { cluster, nodes, .. } = status;
-    let mechanism = match cluster.guarantee {
-        Guarantee::Quorum => None,
-        Guarantee::PowerFencing => Some("power fencing"),
-        Guarantee::TieBreaker => Some("the tie-breaker"),
-    };
-    if let Some(mechanism) = mechanism
-        && nodes.iter().all(|node| node.lease_port_reachable)
-    {
-        return vec![Finding::ok(format!(
-            "both directors are reachable, and {mechanism} lets either continue alone"
-        ))];
+pub fn check(cluster: &ClusterStatus) -> Vec<Finding> {
+    if cluster.quorum_obstacle.is_some() {
+        let message = "this node has no quorum";
+        return vec![explain(cluster, Outcome::Failed, message)];
     }
 
-    check_voters(nodes)
-}
-
-/// Reports how many more voters may fail. A voter is usable if it is reachable on the lease port,
-/// and is not lagging behind the Raft log.
-fn check_voters(nodes: &[NodeStatus]) -> Vec<Finding> {
-    let voters: Vec<_> = nodes.iter().filter(|node| node.voter).collect();
-    let (usable, lost): (Vec<&NodeStatus>, Vec<_>) = voters
-        .iter()
-        .partition(|node| node.lease_port_reachable && !node.lagging);
-    let majority = voters.len() / 2 + 1;
-
-    let has_lagging = lost.iter().any(|node| node.lagging);
-    let summary = format!(
-        "{} of {} voters are {}",
-        usable.len(),
-        voters.len(),
-        if has_lagging { "usable" } else { "reachable" }
-    );
-
-    let Some(margin) = usable.len().checked_sub(majority) else {
-        return vec![Finding::failed(
-            format!("{summary}, but a quorum needs {majority}"),
-            recovery_advice(&lost),
-        )];
-    };
-
-    if margin == 0 {
-        let absent: Vec<_> = nodes.iter().filter(|node| !node.reachable).collect();
-        let fix = match nodes.len() {
-            _ if !lost.is_empty() => recovery_advice(&lost),
-            3.. if !absent.is_empty() => recovery_advice(&absent),
-            2 => "Choose a witness, a tie-breaker or power fencing with `hamesh pair`".to_owned(),
-            _ => format!("Add nodes {ADD_NODE}, until there are three"),
-        };
-        return vec![Finding::warning(
-            format!("{summary}: the loss of one more takes all VIPs down"),
-            fix,
-        )];
-    }
-
-    let findings = check_racks(nodes, &voters, majority);
-    or_ok(findings, format!("{summary}; {margin} more may fail"))
-}
-
-/// The next step for an operator to make the `lost` voters usable again.
-fn recovery_advice(lost: &[&NodeStatus]) -> String {
-    let action = if lost.iter().any(|node| node.lagging) {
-        "Run `hamesh status` for the problems of"
-    } else if lost.iter().all(|node| node.reachable) {
-        "Open the lease port to"
-    } else {
-        "Start or reconnect"
-    };
-
-    let names: Vec<_> = lost.iter().map(|node| &*node.name).collect();
-    format!("{action} {}", names.join(", "))
-}
-
-/// Warns about each rack whose loss would leave fewer than `majority` voters.
-fn check_racks(nodes: &[NodeStatus], voters: &[&NodeStatus], majority: usize) -> Vec<Finding> {
-    // A cluster in one rack is not meant to survive the loss of that rack.
-    let racks: BTreeSet<_> = nodes.iter().map(|node| &node.rack).collect();
-    if racks.len() <= 1 {
-        return Vec::new();
+    if !cluster.single_points_of_failure.is_empty() {
+        let nodes = cluster.single_points_of_failure.join(" or ");
+        let message = format!("the quorum ends if {nodes} fails");
+        return vec![explain(cluster, Outcome::Warning, &message)];
     }
 
     let mut findings = Vec::new();
-    for rack in racks {
-        let count = voters.iter().filter(|node| node.rack == *rack).count();
-        if voters.len() - count < majority {
-            let message = format!(
-                "rack {rack} has {count} of {} voters: its loss takes all VIPs down",
-                voters.len()
-            );
-            let fix = format!("Add a witness in a third rack {ADD_NODE}");
-            findings.push(Finding::warning(message, fix));
-        }
+    for rack in &cluster.critical_racks {
+        findings.push(Finding::warning(
+            format!("the quorum ends if rack {rack} fails"),
+            "Add a witness in a third rack with `hamesh token` and `hamesh join`",
+        ));
     }
 
-    findings
+    let summary = match (cluster.guarantee, cluster.failure_margin) {
+        (Guarantee::TieBreaker, _) => "the tie-breaker lets either director continue alone",
+        (Guarantee::PowerFencing, _) => "power fencing lets either director continue alone",
+        (Guarantee::Quorum, Some(margin @ 2..)) => &format!("any {margin} nodes may fail"),
+        (Guarantee::Quorum, _) => "any one node may fail",
+    };
+    or_ok(findings, summary)
+}
+
+/// Returns a finding with `message`, and with the cause and the advice of the daemon.
+fn explain(cluster: &ClusterStatus, outcome: Outcome, message: &str) -> Finding {
+    let Some(problem) = &cluster.quorum_problem else {
+        return Finding {
+            outcome,
+            ..Finding::warning(message, SEE_STATUS)
+        };
+    };
+
+    Finding {
+        message: format!("{message}\nCause: {}", problem.description()),
+        ..Finding::of_problem(outcome, problem)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use hamesh_node::admin::status::report::Status;
+    use hamesh_testing::status::healthy_trio;
+    use serde_json::json;
+
+    #[test]
+    fn pair_without_its_peer_gets_the_advice_of_the_status() {
+        let Status { mut cluster, .. } = healthy_trio();
+        cluster.guarantee = Guarantee::TieBreaker;
+        assert_eq!(check(&cluster)[0].outcome, Outcome::Ok);
+
+        let problem = json!({
+            "code": "node_unreachable", "severity": "warning", "node": "lb2", "vips": [],
+            "fault": false, "message": "is unreachable", "advice": "Check its power",
+        });
+        cluster.quorum_problem = Some(serde_json::from_value(problem).unwrap());
+        cluster.single_points_of_failure = vec!["lb1".to_owned()];
+
+        let message = "the quorum ends if lb1 fails\nCause: lb2: is unreachable";
+        assert_eq!(
+            check(&cluster),
+            [Finding::warning(message, "Check its power")]
+        );
+    }
 }

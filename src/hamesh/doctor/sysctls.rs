@@ -4,7 +4,7 @@
 use super::finding::{Finding, abbreviate, or_ok, quote};
 use crate::setup::host::source_address;
 use hamesh_config::{Config, Disk, FileSource, InstanceConfig, InterfaceAddress};
-use hamesh_kernel::sysctl;
+use hamesh_node::admin::status::problem_kind::unforwarded_services;
 use hamesh_state::command::Family;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -108,15 +108,8 @@ fn check_forwarding(config: &Config) -> Vec<Finding> {
 
     let mut findings = Vec::new();
     for (family, setting) in settings {
-        if sysctl::is_forwarding_enabled(family) {
-            continue;
-        }
-
-        let affected = config
-            .services
-            .iter()
-            .filter(|(_, service)| service.uses_nat(family));
-        let services = abbreviate(affected.map(|(name, _)| format!("service.{name}")));
+        let affected = unforwarded_services(config, family);
+        let services = abbreviate(affected.iter().map(|name| format!("service.{name}")));
         if !services.is_empty() {
             let message =
                 format!("IP forwarding is disabled, which drops the replies of NAT for {services}");

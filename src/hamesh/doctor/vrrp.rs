@@ -3,8 +3,11 @@
 //! A *survey* collects a report from each node, with a count of the advertisements that each
 //! instance has received. The check repeats the survey, and expects the standbys' counts to rise.
 
-use super::finding::{Finding, abbreviate, or_ok};
+use super::finding::{Finding, Outcome, abbreviate, or_ok};
+use hamesh_node::admin::status::problem_kind::CONFIG_DRIFT;
+use hamesh_node::admin::status::report::Status;
 use hamesh_node::admin::status::survey::Survey;
+use hamesh_node::cluster::history::Problem;
 use hamesh_node::cluster::report::InstanceReport;
 use hamesh_vrrp::PROTOCOL;
 use std::collections::BTreeMap;
@@ -59,6 +62,15 @@ impl AdvertPath<'_> {
         } else {
             None
         }
+    }
+
+    /// Returns the daemon's report that the standby defines the VIP differently than the holder.
+    fn find_mismatch<'s>(&self, status: &'s Status) -> Option<&'s Problem> {
+        status.problems.iter().find(|problem| {
+            problem.code == CONFIG_DRIFT
+                && problem.node.as_deref() == Some(self.standby)
+                && problem.concerns(self.vip)
+        })
     }
 
     /// Whether the VIP is in the subnet of only one of the two nodes. A VIP outside both is routed
@@ -176,12 +188,26 @@ struct FindingKey<'a> {
 
 /// Repeats the survey until each standby has received an advertisement since `first`, or has missed
 /// [`MISSED_ADVERTS`].
-pub fn check(first: &Survey, survey: impl Fn() -> Result<Survey, String>) -> Vec<Finding> {
-    let mut pending = list_paths(first);
-    if pending.is_empty() {
+pub fn check(
+    status: &Status,
+    first: &Survey,
+    survey: impl Fn() -> Result<Survey, String>,
+) -> Vec<Finding> {
+    let paths = list_paths(first);
+    if paths.is_empty() {
         return vec![Finding::skipped(
             "no VRRP VIP has both a holder and a standby",
         )];
+    }
+
+    // A standby with another VRID ignores the advertisements, so its counter proves nothing.
+    let mut findings = Vec::new();
+    let mut pending = Vec::new();
+    for path in paths {
+        match path.find_mismatch(status) {
+            Some(problem) => findings.push(Finding::of_problem(Outcome::Failed, problem)),
+            None => pending.push(path),
+        }
     }
 
     let mut results = Vec::new();
@@ -202,8 +228,9 @@ pub fn check(first: &Survey, survey: impl Fn() -> Result<Survey, String>) -> Vec
         }
     }
 
+    findings.extend(diagnose_paths(&results));
     or_ok(
-        diagnose_paths(&results),
+        findings,
         "every standby receives its holder's advertisements",
     )
 }

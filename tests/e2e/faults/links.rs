@@ -219,8 +219,8 @@ fn rejoin_on_second_link(fixture: &mut Fixture, _: &mut [Port; 4]) -> Result<()>
             ensure_contains(
                 &output,
                 &[
-                    "lb3 (10.78.0.13:7112) is unreachable",
-                    "lb3 (10.77.0.13:7112) is unreachable",
+                    "lb3: is unreachable: ",
+                    "lb3: is unreachable at 10.77.0.13:7112",
                 ],
             )
         })?;

@@ -739,6 +739,15 @@ fn ca_key(cluster: &Cluster, node: usize) -> PathBuf {
     cluster.data_dir(node).join("ca.key")
 }
 
+/// The output of `hamesh doctor` on `node`, whether or not its checks pass.
+fn doctor(bed: &Testbed, node: usize) -> Result<String> {
+    bed.host(node).bash(&format!(
+        "{} doctor --config {} || true",
+        hamesh().display(),
+        bed.cluster.config_file(node).display()
+    ))
+}
+
 fn voters(status: &Status) -> Vec<&str> {
     status
         .nodes

@@ -3,8 +3,8 @@
 //! The agent keeps each machine's power state in a file. When the file says `off`, the test kills
 //! the machine's processes and ends its boot. A wrapper holds back the agent's result until then.
 
-use super::{start_pair, voters, wait_candidates, wait_pair_ready};
-use crate::harness::{TestCase, hamesh, report_latency};
+use super::{doctor, start_pair, voters, wait_candidates, wait_pair_ready};
+use crate::harness::{TestCase, report_latency};
 use crate::testbed::{LB1, LB2, Testbed, base_config, ensure_contains, ensure_fails};
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::LAN_NIC;
@@ -305,21 +305,11 @@ impl Pair {
         );
         Ok(())
     }
-
-    /// The output of `hamesh doctor`, whether or not it passes.
-    fn doctor(&self, node: usize) -> Result<String> {
-        let (program, config) = (hamesh(), self.bed.cluster.config_file(node));
-        self.bed.host(node).bash(&format!(
-            "{} doctor --config {} || true",
-            program.display(),
-            config.display()
-        ))
-    }
 }
 
 fn pair_survives_crash_of_either_node(pair: &mut Pair) -> Result<()> {
     ensure_contains(
-        &pair.doctor(LB1)?,
+        &doctor(&pair.bed, LB1)?,
         &["reports lb2 as on", "lets either continue alone"],
     )?;
     let start = Instant::now();
@@ -426,7 +416,7 @@ fn failing_agent_prevents_takeover(pair: &mut Pair) -> Result<()> {
     )?;
     pair.wait_warning(LB2, "cannot take over from lb1 until")?;
     ensure_contains(
-        &pair.doctor(LB2)?,
+        &doctor(&pair.bed, LB2)?,
         &["reports lb1 as off, but it is running"],
     )?;
     pair.configure(LB2, &pair.power_file(LB1), Device::Working)?;
@@ -444,7 +434,7 @@ fn failing_agent_prevents_takeover(pair: &mut Pair) -> Result<()> {
     )?;
     let _blocked = pair.block_adverts();
     pair.wait_warning(LB2, "failed for action=off")?;
-    let (cluster, doctor) = (&pair.bed.cluster, pair.doctor(LB2)?);
+    let (cluster, doctor) = (&pair.bed.cluster, doctor(&pair.bed, LB2)?);
     ensure_contains(&doctor, &["Ignoring unknown option ***"])?;
     let texts = [
         doctor,

@@ -1,6 +1,6 @@
 //! A pair with a tie-breaker, which is a host on the LAN and the directors' gateway.
 
-use super::{voters, wait_candidates};
+use super::{doctor, voters, wait_candidates};
 use crate::harness::{TestCase, hamesh};
 use crate::testbed::{FAILOVER_WINDOW, LB1, LB2, Testbed, ensure_contains, ensure_fails, ip};
 use anyhow::{Context, Result, ensure};
@@ -213,6 +213,18 @@ impl Pair {
 fn either_node_survives_the_other(pair: &mut Pair) -> Result<()> {
     pair.bed.cluster.kill(LB1)?;
     pair.expect_takeover(LB2, "takeover from a killed holder")?;
+    let report = wait_for("the diagnosis of lb1", || {
+        let report = doctor(&pair.bed, LB2)?;
+        let phrases = [
+            "the quorum ends if lb2 fails",
+            "Cause: lb1: is unreachable: nothing listens",
+        ];
+        ensure_contains(&report, &phrases).map(|()| report)
+    })?;
+    ensure!(
+        !report.contains("Choose a") && !report.contains("nft insert"),
+        "wrong advice:\n{report}"
+    );
     pair.bed.cluster.start(LB1, &[])?;
     pair.wait_protected()?;
 

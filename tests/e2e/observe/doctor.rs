@@ -254,16 +254,13 @@ fn finds_blocked_paths(dir: &Path) -> Result<()> {
     for (rule, phrase) in [
         (
             "ip saddr 10.78.0.12 udp dport 7112",
-            "the mesh port is blocked between lb2 and lb3",
+            "lb2: cannot reach lb3",
         ),
         (
             "udp dport 7113",
-            "the lease port is blocked between lb3 and lb1, lb2, witness",
+            "lb3: cannot reach the lease port of lb1, lb2, witness",
         ),
-        (
-            "udp dport 7112",
-            "lb3 (10.78.0.13:7112) is unreachable from lb1, lb2, witness: its host is up",
-        ),
+        ("udp dport 7112", "lb3: is unreachable: its host is up"),
     ] {
         lb3.bash(&format!(
             "nft flush chain inet filter input; nft add rule inet filter input {rule} drop"
@@ -300,7 +297,7 @@ fn finds_blocked_paths(dir: &Path) -> Result<()> {
         .find(|node| status.nodes[*node].voter)
         .context("no standby is a voter")?;
     bed.cluster.kill(voter)?;
-    wait_finding(&lb1, "quorum", "warning", "2 of 3 voters are reachable")?;
+    wait_finding(&lb1, "quorum", "warning", "the quorum ends if")?;
     wait_finding(&lb1, "network", "failed", "nothing listens on its port")?;
     show(&lb1).map(drop)
 }
@@ -322,6 +319,10 @@ fn finds_lost_advertisements(dir: &Path) -> Result<()> {
     show(lb3)?;
     finding.apply(lb2)?;
     wait_finding(witness, "vrrp", "ok", "")?;
+
+    bed.reload(LB2, &config.replace("vrid = 51", "vrid = 52"))?;
+    let finding = wait_finding(witness, "vrrp", "failed", "it has VRID 52")?;
+    ensure!(finding.command.is_none(), "{finding:?} blames a firewall");
 
     bed.reload(
         LB2,
@@ -381,7 +382,7 @@ fn finds_conflicts_on_running_nodes(dir: &Path) -> Result<()> {
     ];
     bed.cluster.start(LB3, &faketime)?;
     wait_finding(&lb1, "clocks", "warning", "s ahead of that of lb1")?;
-    wait_finding(&lb1, "quorum", "warning", "rack a has")?;
+    wait_finding(&lb1, "quorum", "warning", "rack a fails")?;
 
     fs::write(lb1.dir().join("run/fail"), "")?;
     wait_finding(
@@ -447,7 +448,7 @@ fn skips_what_needs_root(dir: &Path) -> Result<()> {
         cluster.socket(LB1).display()
     ))?;
     let report = as_nobody()?;
-    report.find("quorum", "warning", "1 of 1 voters")?;
+    report.find("quorum", "warning", "the quorum ends if lb1 fails")?;
     report.find("kernel", "ok", "nf_tables")?;
     report.find("fencing", "skipped", "needs root")?;
     report.find("scripts", "skipped", "/run/private/a")?;

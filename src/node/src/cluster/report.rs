@@ -11,21 +11,8 @@ use utoipa::ToSchema;
 pub struct NodeReport {
     /// The node's wall clock.
     pub time: DateTime<Utc>,
-    /// Its connections to the other members, by node name.
-    pub peers: BTreeMap<String, PeerReport>,
     /// Its VRRP instances that are not in FAULT, by name.
     pub instances: BTreeMap<String, InstanceReport>,
-}
-
-/// The connections between two members.
-#[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
-pub struct PeerReport {
-    /// Whether the mesh port is connected in both directions.
-    pub mesh: bool,
-    /// Whether the lease port is connected in both directions.
-    pub lease: bool,
-    /// The last connection error on the mesh port.
-    pub error: Option<String>,
 }
 
 /// A VRRP instance on one node.

@@ -31,12 +31,17 @@ use std::time::{Duration, UNIX_EPOCH};
 /// The most differing settings that one message names.
 const MAX_LISTED_SETTINGS: usize = 8;
 
+/// The advice for a missing listen address. `hamesh doctor` gives it while the daemon is stopped.
+pub const ASSIGN_ADDRESS: &str =
+    "Assign the address again, or correct node.listen in hamesh.toml and run `hamesh reload` there";
+/// The advice for a nearly full disk. `hamesh doctor` gives it while the daemon is stopped.
+pub const MAKE_ROOM: &str =
+    "Free some space. Until then, events and configuration changes may not be saved";
+
 /// The code of a node that cannot write its Raft log.
 pub const DISK_FAILED: &str = "disk_failed";
 /// The code of a node whose disk delays failovers.
 pub const DISK_SLOW: &str = "disk_slow";
-/// The code of a node whose disk has little free space.
-pub const DISK_NEARLY_FULL: &str = "disk_nearly_full";
 /// The code of nodes whose configurations differ.
 pub const CONFIG_DRIFT: &str = "config_drift";
 /// The code of a healthy node that a tracker with `role` keeps in FAULT.
@@ -544,7 +549,7 @@ impl ProblemKind {
             // The host.
             Self::DiskFailed(_) | Self::DataDirUnwritable(_) => (DISK_FAILED, Warning),
             Self::DiskSlow(_) => (DISK_SLOW, Warning),
-            Self::DiskNearlyFull => (DISK_NEARLY_FULL, Warning),
+            Self::DiskNearlyFull => ("disk_nearly_full", Warning),
             Self::SupervisorUnresponsive => ("supervisor_unresponsive", Warning),
             Self::ClaimFailed(_) | Self::RemovalFailed | Self::Director(_) | Self::Ipvs(_) => {
                 (Problem::KERNEL_ERROR, Warning)
@@ -600,13 +605,8 @@ impl ProblemKind {
             Self::DiskSlow(_) => {
                 "Reduce the load on that disk, or move node.data_dir to a faster one"
             }
-            Self::DiskNearlyFull => {
-                "Free some space. Until then, events and configuration changes may not be saved"
-            }
-            Self::ListenAddressMissing(_) => {
-                "Assign the address again, or correct node.listen in hamesh.toml and run `hamesh \
-                 reload` there"
-            }
+            Self::DiskNearlyFull => MAKE_ROOM,
+            Self::ListenAddressMissing(_) => ASSIGN_ADDRESS,
             Self::Drained(node) => {
                 &format!("Run `hamesh node undrain {node}` to return it to service")
             }
@@ -1030,21 +1030,30 @@ impl Extend<ProblemKind> for ProblemSet {
 ///
 /// Health checks do not reveal this, because their packets are not forwarded.
 pub fn forwarding_problem(config: &Config) -> Option<ProblemKind> {
-    let disabled: Vec<_> = Family::ALL
+    let mut names: Vec<_> = Family::ALL
         .into_iter()
-        .filter(|family| !sysctl::is_forwarding_enabled(*family))
+        .flat_map(|family| unforwarded_services(config, family))
         .collect();
-    let names: Vec<_> = config
-        .services
-        .iter()
-        .filter(|(_, service)| disabled.iter().any(|family| service.uses_nat(*family)))
-        .map(|(name, _)| name.clone())
-        .collect();
+    names.sort();
+    names.dedup();
     if config.node.role != Role::Director || names.is_empty() {
         return None;
     }
 
     Some(ProblemKind::ForwardingDisabled(summarize_names(&names)))
+}
+
+/// The names of the services that use NAT in `family`, if IP forwarding is off for it.
+pub fn unforwarded_services(config: &Config, family: Family) -> Vec<String> {
+    if sysctl::is_forwarding_enabled(family) {
+        return Vec::new();
+    }
+
+    let services = config.services.iter();
+    services
+        .filter(|(_, service)| service.uses_nat(family))
+        .map(|(name, _)| name.clone())
+        .collect()
 }
 
 /// Returns `: CAUSE`, or nothing while the cause is unknown.

@@ -1,7 +1,7 @@
 //! `GET /v1/survey`: collects the [`NodeReport`] of every member over the mesh.
 
 use crate::admin::status::collector::StatusCollector;
-use crate::cluster::report::{InstanceReport, NodeReport, PeerReport};
+use crate::cluster::report::{InstanceReport, NodeReport};
 use crate::cluster::rpc::{self, GetReport, RpcError};
 use chrono::{DateTime, Utc};
 use futures_util::future::join_all;
@@ -103,29 +103,16 @@ pub async fn respond(
     Ok(local_report(&sources).await)
 }
 
-/// Describes this node's connections to its peers, and its VRRP instances.
+/// Describes this node's clock and VRRP instances.
 async fn local_report(sources: &StatusCollector) -> NodeReport {
     let failover = sources.failover.status().await;
     let config = sources.config.borrow().clone();
-    let state = sources.cluster.state();
-    let connectivity = sources.cluster.mesh.connectivity().borrow().clone();
-
-    let peers = connectivity.into_iter().map(|(node, peer)| {
-        let report = PeerReport {
-            mesh: peer.is_up(),
-            lease: failover.lease_peers.contains(&node),
-            error: peer.last_error.map(|error| error.to_string()),
-        };
-        (state.node_name(node), report)
-    });
-    let peers = peers.collect();
 
     // Listing the addresses can wait for the kernel's RTNL lock.
     let instances = spawn_blocking(move || instance_reports(&config, &failover.director));
 
     NodeReport {
         instances: instances.await.unwrap_or_default(),
-        peers,
         time: Utc::now(),
     }
 }

@@ -62,6 +62,22 @@ impl Problem {
         self.code == Self::LEASE_PORT_BLOCKED && self.peers.is_empty()
     }
 
+    /// The message, preceded by the node and the VIPs.
+    pub fn description(&self) -> String {
+        let mut text = String::new();
+        if let Some(node) = &self.node {
+            text += &format!("{node}: ");
+        }
+        if !self.vips.is_empty() {
+            text += &format!("vip.{}: ", summarize_names(&self.vips));
+        }
+        if self.fault {
+            text += "FAULT, ";
+        }
+
+        text + &self.message
+    }
+
     /// Attributes a received problem to its sender, and makes its texts safe to print.
     pub(super) fn received_from(self, node: &str) -> Self {
         Self {
@@ -95,17 +111,7 @@ impl Problem {
 
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if let Some(node) = &self.node {
-            write!(f, "{node}: ")?;
-        }
-        if !self.vips.is_empty() {
-            write!(f, "vip.{}: ", summarize_names(&self.vips))?;
-        }
-        if self.fault {
-            f.write_str("FAULT, ")?;
-        }
-
-        f.write_str(&self.message)?;
+        f.write_str(&self.description())?;
         if let Some(advice) = &self.advice {
             write!(f, ". {advice}")?;
         }

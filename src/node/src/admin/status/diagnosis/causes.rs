@@ -6,17 +6,18 @@
 use super::cluster::MIN_REDUNDANT_VOTERS;
 use super::local::find_local_fault;
 use crate::admin::status::problem_kind::{
-    CA_ROTATION_NEEDED, DISK_FAILED, HOLDER_UNREACHABLE, INTERFACE_DOWN, LocalFault, NO_QUORUM,
-    NODE_LAGGING, ProblemKind, ProblemSet, RAFT_STOPPED, TIE_BREAKER_SILENT, TOO_FEW_VOTERS,
-    WAITING_FOR_PEER,
+    CA_ROTATION_NEEDED, CONFIG_DRIFT, DISK_FAILED, HOLDER_UNREACHABLE, INTERFACE_DOWN, LocalFault,
+    NO_QUORUM, NODE_LAGGING, ProblemKind, ProblemSet, RAFT_STOPPED, TIE_BREAKER_SILENT,
+    TOO_FEW_VOTERS, WAITING_FOR_PEER,
 };
 use crate::admin::status::snapshot::Snapshot;
 use crate::cluster::history::{Problem, Severity};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-/// The code of a cause, and that of its consequence on the same node.
-const EXPLAINS: [(&str, &str); 3] = [
+/// The code of a cause, and that of its consequence for the same node and VIPs.
+const EXPLAINS: [(&str, &str); 4] = [
+    (CONFIG_DRIFT, HOLDER_UNREACHABLE),
     (INTERFACE_DOWN, HOLDER_UNREACHABLE),
     (DISK_FAILED, NODE_LAGGING),
     (RAFT_STOPPED, NODE_LAGGING),
@@ -131,15 +132,26 @@ fn mark_repeated_tie_breaker(local: &str, problems: &mut [Problem]) {
 /// Applies [`EXPLAINS`].
 fn mark_known_consequences(problems: &mut [Problem]) {
     for (cause, consequence) in EXPLAINS {
-        let nodes: BTreeSet<_> = problems
+        let causes: Vec<_> = problems
             .iter()
-            .filter(|problem| problem.code == cause)
-            .map(|problem| problem.node.clone())
+            .filter(|problem| problem.code == cause && problem.node.is_some())
+            .cloned()
             .collect();
         for problem in problems.iter_mut() {
-            problem.consequence |= problem.code == consequence && nodes.contains(&problem.node);
+            problem.consequence |= problem.code == consequence && is_explained_by(problem, &causes);
         }
     }
+}
+
+/// Whether the node of `problem` has some of `causes`, and these cover all VIPs of `problem`.
+fn is_explained_by(problem: &Problem, causes: &[Problem]) -> bool {
+    let own: Vec<_> = causes
+        .iter()
+        .filter(|cause| cause.node == problem.node)
+        .collect();
+    let is_covered = |vip: &String| own.iter().any(|cause| cause.concerns(vip));
+
+    !own.is_empty() && problem.vips.iter().all(is_covered)
 }
 
 /// An unreachable member sends no advertisements, and cannot get a vote.

@@ -9,7 +9,7 @@ use crate::admin::status::snapshot::Snapshot;
 use crate::admin::status::standing::Standings;
 use crate::cluster::history::Problem;
 use hamesh_mesh::transport::FailureCause;
-use hamesh_state::command::Command;
+use hamesh_state::command::{Command, GroupDefinition};
 
 /// Runs the checks that need only a snapshot. Returns the problems ordered by code.
 fn diagnose(snapshot: &Snapshot) -> Vec<Problem> {
@@ -290,6 +290,33 @@ fn local_cause_comes_first_and_lack_of_standbys_follows_from_drains() {
     ];
     let causes = listed_causes(&cluster.snapshot(), received);
     assert!(causes[0].starts_with("lb1: "), "{causes:?}");
+}
+
+#[test]
+fn other_vrid_explains_the_missing_advertisements_of_that_vip_only() {
+    let snapshot = TestCluster::with_holder(LB2).snapshot();
+    let holder = snapshot.config.instances[VIP].definition();
+    let mismatch = ProblemKind::DefinitionMismatch {
+        node: "lb3".to_owned(),
+        candidate: GroupDefinition {
+            vrid: 2,
+            ..holder.clone()
+        },
+        holder,
+    };
+
+    let causes_without_adverts = |vip: &str| {
+        let mut report = ProblemSet::default();
+        report.add_for([VIP.to_owned()], mismatch.clone());
+        report.add_for([vip.to_owned()], ProblemKind::NoAdverts("lb2".to_owned()));
+        let mut problems: Vec<_> = report.problems(Some("lb3")).collect();
+        arrange(&snapshot, "lb1", &mut problems);
+        problems.retain(|problem| !problem.consequence);
+        codes(&problems).join(" ")
+    };
+
+    assert_eq!(causes_without_adverts(VIP), "config_drift");
+    assert!(causes_without_adverts("mail").contains("holder_unreachable"));
 }
 
 #[test]
