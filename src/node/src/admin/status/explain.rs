@@ -104,19 +104,13 @@ pub(super) fn explain(
     });
     sort_by_time(&mut events, Utc::now());
 
-    let successor = if snapshot.has_quorum() {
-        vip.standbys.first().cloned()
-    } else {
-        None
-    };
-
     Explanation {
         reason: explainer.placement(history),
         nodes: ranking
             .iter()
             .map(|member| explainer.node(member))
             .collect(),
-        successor,
+        successor: find_successor(&vip),
         events: events.split_off(events.len().saturating_sub(RECENT_EVENTS)),
         health: vip.health,
         token: vip.token,
@@ -128,6 +122,15 @@ pub(super) fn explain(
         vip: vip.name.clone(),
         problems,
     }
+}
+
+/// Returns the first standby, unless the holder's failure would also end the quorum.
+fn find_successor(vip: &VipStatus) -> Option<String> {
+    let is_irreplaceable = |holder| vip.single_points_of_failure.contains(holder);
+    if vip.holders().iter().any(is_irreplaceable) {
+        return None;
+    }
+    vip.standbys.first().cloned()
 }
 
 /// Writes the sentences of one [`Explanation`].
@@ -383,6 +386,19 @@ mod tests {
                 "lb2: priority 100 equals that of lb1, and only a higher priority preempts",
             ]
         );
+    }
+
+    #[test]
+    fn holder_that_the_quorum_needs_has_no_successor() {
+        let mut vip = VipStatus {
+            holder: Some("lb1".to_owned()),
+            standbys: vec!["lb2".to_owned()],
+            ..vip_status(None)
+        };
+        assert_eq!(find_successor(&vip).as_deref(), Some("lb2"));
+
+        vip.single_points_of_failure = vec!["lb1".to_owned()];
+        assert_eq!(find_successor(&vip), None);
     }
 
     #[test]

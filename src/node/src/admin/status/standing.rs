@@ -19,8 +19,10 @@ pub(super) enum Standing<'a> {
     Witness,
     #[error("unreachable, and not renewing its lease")]
     Unreachable,
-    #[error("unknown: unreachable from this node, which has no quorum")]
+    #[error("unknown, because this node has no quorum")]
     Unknown,
+    #[error("cannot take over without a quorum")]
+    NoQuorum,
     #[error("{0}")]
     CannotRenew(&'a str),
     #[error(
@@ -244,6 +246,10 @@ impl<'a> Standings<'a> {
             Some(Standing::Drained)
         } else if snapshot.lagging.contains(&id) {
             Some(Standing::Lagging)
+        } else if !snapshot.has_quorum() && id == snapshot.local {
+            Some(Standing::NoQuorum)
+        } else if !snapshot.has_quorum() {
+            Some(Standing::Unknown)
         } else if !has_session {
             Some(Standing::NoSession)
         } else {
@@ -286,6 +292,16 @@ mod tests {
                 (LB1, "can take over".into(), Some(Reason::EqualPriority)),
             ]
         );
+    }
+
+    #[test]
+    fn no_member_is_a_standby_without_a_quorum() {
+        let mut cluster = TestCluster::with_holder(LB2);
+        cluster.leader = None;
+
+        let ranking = ranking(&cluster);
+        assert_eq!(ranking[1].1, "cannot take over without a quorum");
+        assert_eq!(ranking[2].1, "unknown, because this node has no quorum");
     }
 
     #[test]

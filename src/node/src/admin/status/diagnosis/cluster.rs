@@ -204,6 +204,7 @@ fn is_explained_by_nodes(ranking: &[RankedMember<'_>]) -> bool {
             | Standing::DefinitionMismatch => has_problem = true,
             Standing::Standby
             | Standing::Unknown
+            | Standing::NoQuorum
             | Standing::NoSession
             | Standing::NotCandidate
             | Standing::Refused(_) => return false,
