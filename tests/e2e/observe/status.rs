@@ -190,6 +190,12 @@ fn status_fails_while_no_node_serves(dir: &Path) -> Result<()> {
         &["CRITICAL", "NO QUORUM", "lb2: is unreachable"],
     )?;
     wait_result(&lb1, "status --json", 4, &[r#""served": null"#])?;
+    ensure_result(
+        &lb1,
+        "node remove lb2",
+        4,
+        &["cannot remove lb2 without a quorum", "`hamesh recover`"],
+    )?;
     drop(cut);
 
     bed.cluster.freeze(LB1)?;

@@ -7,7 +7,7 @@ use super::command::{AdminCommand, CommandResponse, PoolServer};
 use super::error::NotFound;
 use crate::admin::rollout::Rollout;
 use crate::admin::status::collector::StatusCollector;
-use crate::admin::status::maintenance::{Risk, check_drain, check_removal};
+use crate::admin::status::maintenance::{Risk, check_drain, check_removal, find_lost_quorum};
 use crate::admin::status::recovery::{self, Obstacle};
 use crate::admin::status::report::Status;
 use crate::admin::status::snapshot::Snapshot;
@@ -145,6 +145,8 @@ pub enum AdminError {
     RestartRejected(String),
     #[error("the daemon is stopping or restarting")]
     Stopping,
+    #[error("cannot remove {node} without a quorum. {problem}")]
+    NoQuorum { node: String, problem: String },
     #[error("it is not safe to take {node} out of service: {risk}. To accept that, add --force")]
     Unsafe { node: String, risk: Risk },
     #[error(
@@ -197,9 +199,10 @@ impl AdminError {
             | Self::Token(_)
             | Self::KeyRotation(KeyRotationError::Certificate(_))
             | Self::CaRotation(_) => StatusCode::CONFLICT,
-            Self::Proposal(_) | Self::PoolChangeUnconfirmed(_) | Self::KeyRotation(_) => {
-                StatusCode::SERVICE_UNAVAILABLE
-            }
+            Self::Proposal(_)
+            | Self::NoQuorum { .. }
+            | Self::PoolChangeUnconfirmed(_)
+            | Self::KeyRotation(_) => StatusCode::SERVICE_UNAVAILABLE,
             Self::Stopping => StatusCode::INTERNAL_SERVER_ERROR,
             Self::Relocation(_)
             | Self::MoveTimedOut { .. }
@@ -822,6 +825,14 @@ impl CommandHandler {
         if node == self.cluster.node {
             let reason = format!("{name} is running; drain and stop it before removing it");
             return Err(ProposalError::Refused(reason).into());
+        }
+
+        let cluster = self.collector.collect().await.cluster;
+        if let Some(problem) = find_lost_quorum(cluster) {
+            return Err(AdminError::NoQuorum {
+                node: name,
+                problem: problem.to_string(),
+            });
         }
 
         if !self.proposer.is_running(node) {

@@ -1,7 +1,7 @@
 //! Decides whether a node can be drained or removed without putting the service at risk.
 
-use crate::admin::status::report::{NodeStatus, Status, VipStatus};
-use crate::cluster::history::summarize_names;
+use crate::admin::status::report::{ClusterStatus, NodeStatus, QuorumObstacle, Status, VipStatus};
+use crate::cluster::history::{Problem, summarize_names};
 use hamesh_config::VipMode;
 use hamesh_state::command::Role;
 
@@ -127,6 +127,17 @@ pub fn check_removal(status: &Status, name: &str) -> Result<(), Risk> {
     require_none(status, Risk::LastStandby, |vip| {
         vip.holders().len() <= 1 && vip.standbys.iter().all(|standby| standby == name)
     })
+}
+
+/// Returns the reason why a removal cannot be committed. An election is no reason, because it ends
+/// by itself.
+pub fn find_lost_quorum(cluster: ClusterStatus) -> Option<Problem> {
+    match cluster.quorum_obstacle? {
+        QuorumObstacle::NoLeader | QuorumObstacle::LeasePortBlocked => None,
+        QuorumObstacle::Rejoining
+        | QuorumObstacle::WaitingForPeer
+        | QuorumObstacle::VotersMissing => cluster.quorum_problem,
+    }
 }
 
 /// Fails with `risk`, built from the names of the affected VIPs, if there are any.
