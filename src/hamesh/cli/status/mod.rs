@@ -42,7 +42,7 @@ pub struct StatusArgs {
     /// Print the status again whenever it changes, until interrupted.
     #[arg(long, conflicts_with_all = ["check", "wait"])]
     watch: bool,
-    /// List all VIPs, services and problems, instead of the 20 most urgent of each.
+    /// List all VIPs, services and problems instead of the 20 most urgent, and all addresses.
     #[arg(long)]
     all: bool,
     /// Also show priorities, votes, Raft, fencing tokens, the gate, and the problems that follow

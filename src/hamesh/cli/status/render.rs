@@ -19,6 +19,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The length of each list without `--all`.
 const MAX_ROWS: usize = 20;
+/// The number of lines that the addresses of one VIP take without `--all`.
+const MAX_ADDRESS_LINES: usize = 10;
 /// The number of standbys that are named for a VIP. Further ones are only counted.
 const MAX_STANDBYS: usize = 2;
 /// The number of announcing directors that are named for a VIP. `hamesh explain` lists all.
@@ -44,7 +46,7 @@ pub fn render(status: &Status, detail: Detail) -> String {
 
     let mut sections = vec![headline(status)];
     if !vips.is_empty() {
-        sections.push(vip_table(&vips) + &vip_totals(&status.vips, limit));
+        sections.push(vip_table(&vips, detail) + &vip_totals(&status.vips, limit));
     }
 
     let mut problems = status.problems.clone();
@@ -284,18 +286,25 @@ fn link_table(nodes: &[NodeStatus]) -> String {
 }
 
 /// The table that shows who serves each VIP, and what the next failure would do to it.
-fn vip_table(vips: &[&VipStatus]) -> String {
-    let rows = vips.iter().map(|vip| {
+fn vip_table(vips: &[&VipStatus], detail: Detail) -> String {
+    let mut rows = Vec::new();
+    for vip in vips {
+        let mut addresses = address_lines(vip, detail).into_iter();
         let cells = [
             vip_label(vip),
-            or_dash(shorten(&vip.addresses, 1)),
+            or_dash(addresses.next()),
             vip.health.to_string(),
             holder_cell(vip),
             standby_cell(vip, &vip.standbys),
             next_failure_cell(vip),
         ];
-        (vip_style(vip), cells)
-    });
+        rows.push((vip_style(vip), cells));
+
+        for address in addresses {
+            let cells = ["", &address, "", "", "", ""].map(str::to_owned);
+            rows.push((vip_style(vip), cells));
+        }
+    }
 
     let header = [
         "VIP",
@@ -305,7 +314,17 @@ fn vip_table(vips: &[&VipStatus]) -> String {
         "STANDBYS",
         "NEXT FAILURE",
     ];
-    styled_table(header, rows)
+    styled_table(header, rows.into_iter())
+}
+
+/// The lines of the ADDRESS cell: one per address, up to [`MAX_ADDRESS_LINES`].
+fn address_lines(vip: &VipStatus, detail: Detail) -> Vec<String> {
+    let mut lines: Vec<_> = vip.addresses.iter().map(ToString::to_string).collect();
+    if !detail.all && lines.len() > MAX_ADDRESS_LINES {
+        let omitted = lines.split_off(MAX_ADDRESS_LINES - 1);
+        lines.push(format!("and {} more", omitted.len()));
+    }
+    lines
 }
 
 /// The table of leases and priorities, with the local node's VRRP state and gate.
@@ -515,4 +534,38 @@ fn bfd_table(sessions: &[SessionStatus]) -> String {
         (PLAIN, cells)
     });
     styled_table(["BFD", "NEIGHBOUR", "STATE", "DETECTION", "REASON"], rows)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use hamesh_testing::status::healthy_trio;
+
+    /// The lines below the header, for a VIP with `count` addresses.
+    fn vip_lines(count: u8, detail: Detail) -> Vec<String> {
+        let Status { mut vips, .. } = healthy_trio();
+        vips[0].addresses = (1..=count).map(|host| [10, 0, 0, host].into()).collect();
+
+        let table = vip_table(&[&vips[0]], detail);
+        table.lines().skip(1).map(str::to_owned).collect()
+    }
+
+    #[test]
+    fn each_address_has_a_line() {
+        let lines = vip_lines(2, Detail::default());
+        assert!(lines[0].starts_with("web  10.0.0.1  ok"), "{lines:?}");
+        assert_eq!(lines[1..], ["     10.0.0.2"]);
+    }
+
+    #[test]
+    fn long_list_of_addresses_is_cut_unless_all_are_requested() {
+        let lines = vip_lines(30, Detail::default());
+        assert_eq!(lines[9..], ["     and 21 more"]);
+
+        let all = Detail {
+            all: true,
+            verbose: false,
+        };
+        assert_eq!(vip_lines(30, all).len(), 30);
+    }
 }
