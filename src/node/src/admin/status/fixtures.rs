@@ -98,6 +98,10 @@ impl TestCluster {
         let mut cluster = Self::with_holder(LB1);
         cluster.disconnect(LB3);
         cluster.voters = [LB1].into();
+        cluster.apply(&Command::CloseSession {
+            sid: cluster.session(LB3),
+            grants: Vec::new(),
+        });
         cluster.apply(&Command::Remove { node: LB3 });
 
         let address = Some(Ipv4Addr::new(203, 0, 113, 1).into());
