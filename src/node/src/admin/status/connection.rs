@@ -26,7 +26,7 @@ pub fn advice(failure: &ConnectFailure) -> String {
     let advice = match &failure.cause {
         FailureCause::TimedOut | FailureCause::Silent => &format!(
             "Check its power and its network cable. If the host is up, allow {ports} in its \
-                 firewall"
+             firewall"
         ),
         FailureCause::Unresolved => "Check its DNS records, and /etc/resolv.conf on this host",
         FailureCause::PortClosed => {
@@ -47,7 +47,7 @@ pub fn advice(failure: &ConnectFailure) -> String {
         }
         FailureCause::Moved(_) => &format!(
             "A new address is registered as soon as there is a quorum. Behind NAT, forward \
-                 {ports} and set node.advertise there"
+             {ports} and set node.advertise there"
         ),
         FailureCause::PeerCertificateExpired => {
             "Check `date` here first. If it is right, restart hamesh there, or rejoin a witness"
