@@ -310,7 +310,7 @@ impl Pair {
 fn pair_survives_crash_of_either_node(pair: &mut Pair) -> Result<()> {
     ensure_contains(
         &doctor(&pair.bed, LB1)?,
-        &["reports lb2 as on", "lets either continue alone"],
+        &["reports lb2 as on", "lets either director continue alone"],
     )?;
     let start = Instant::now();
     pair.bed.cluster.kill(LB2)?;
