@@ -11,7 +11,7 @@ const IDLE_TIMING: Timing = Timing {
     election_max: Duration::from_secs(1),
 };
 
-/// Three voters, of which the first is an idle leader.
+/// Three voters, of which the first is an idle leader. The second has received its announcement.
 async fn idle_cluster(dir: &Path) -> (Arc<TestNetwork>, Vec<TestNode>) {
     let network = Arc::new(TestNetwork::default());
     let mut members = Vec::new();
@@ -21,7 +21,11 @@ async fn idle_cluster(dir: &Path) -> (Arc<TestNetwork>, Vec<TestNode>) {
     }
     form_cluster(&members).await;
 
-    wait_until_idle(&members[0], true).await;
+    // Only an idle leader has a lease that is longer than `election_max`.
+    let follower = &members[1].raft;
+    wait_until(|| follower.leader_lease_end() > Some(Instant::now() + IDLE_TIMING.election_max))
+        .await;
+
     (network, members)
 }
 
@@ -35,11 +39,6 @@ async fn idle_leader_keeps_its_role_and_commits() {
     let (_network, members) = idle_cluster(dir.path()).await;
     let leader = &members[0];
     let leadership = leader.wait_until_leader().await;
-
-    // Only an idle leader has a lease that is longer than `election_max`.
-    let follower = &members[1].raft;
-    wait_until(|| follower.leader_lease_end() > Some(Instant::now() + IDLE_TIMING.election_max))
-        .await;
 
     sleep(IDLE_TIMING.election_max * 3).await;
     leader
