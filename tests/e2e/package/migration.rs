@@ -250,7 +250,7 @@ fn pair_with_nopreempt_is_migrated_master_first(lab: &Fixture) -> Result<()> {
     })?;
     ensure_exit(
         &lb1,
-        "hamesh status --verbose",
+        "hamesh status --verbose --wait=50s --check",
         0,
         &["lb1 150", "lb2 100", "guarantee: tie-breaker"],
     )?;
