@@ -22,11 +22,9 @@ use std::{env, fs, process, thread};
 const PID_FILE: &str = "/run/keepalived.pid";
 /// How often the main process checks that hamesh still runs.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The exit code of the main process once hamesh has stopped. The node stays in service.
+/// The exit code of the main process once hamesh has stopped. Any other exit takes the node out of
+/// service.
 const HAMESH_GONE: ErrorCode = ErrorCode::DaemonUnreachable;
-/// The exit code that reports an edit which hamesh ignores. The node stays in service, and systemd
-/// starts the unit again.
-const EDIT_IGNORED: ErrorCode = ErrorCode::Refused;
 
 #[derive(clap::Subcommand)]
 pub enum StandInCommand {
@@ -90,14 +88,13 @@ fn run(node: &Node) -> Result<(), Failure> {
     signals.thread_block()?;
     rustix::thread::set_name(c"keepalived")?;
 
-    let was_in_service = node.data_dir.is_in_service();
     upgrade::reload(&node.client)?;
     node.set_in_service(true)?;
 
-    // The operator's start must fail, but systemd's next one must succeed, so that a check script
-    // can still stop the unit.
-    if !was_in_service {
-        ensure_no_ignored_edit()?;
+    // The start must succeed. A role restarts the unit on every host, and a failed unit is out of
+    // service.
+    if let Err(failure) = ensure_no_ignored_edit() {
+        failure.report();
     }
 
     files::write(PID_FILE.as_ref(), &format!("{}\n", process::id()))?;
@@ -118,7 +115,7 @@ fn ensure_no_ignored_edit() -> Result<(), Failure> {
     let config = hamesh_config::load(NODE_FILE.as_ref())?;
     match find_ignored_edit(NODE_FILE.as_ref(), &config) {
         Some(file) => {
-            let failure = Failure::new(EDIT_IGNORED, ProblemKind::EditIgnored(file));
+            let failure = Failure::new(ErrorCode::Refused, ProblemKind::EditIgnored(file));
             Err(failure.with_advice(IGNORED_EDIT_ADVICE))
         }
         None => Ok(()),
@@ -157,8 +154,7 @@ fn on_stopped(node: &Node) -> Result<(), Failure> {
 
     // systemd passes the exit code, or the name of a signal; see systemd.exec(5).
     let status = env::var("EXIT_STATUS").unwrap_or_default();
-    let is_status = |code: ErrorCode| status.parse() == Ok(code as u8);
-    if is_status(HAMESH_GONE) || is_status(EDIT_IGNORED) {
+    if status.parse() == Ok(HAMESH_GONE as u8) {
         return Ok(());
     }
 

@@ -292,11 +292,13 @@ fn report_edit_of_the_unused_file(site: &Site) -> Result<()> {
     lb2.bash(&format!("echo '# edited' >>{KEEPALIVED_CONF}"))?;
     wait_output(lb2, "hamesh status", &["reads only cluster.toml"])?;
 
-    for verb in ["reload", "restart"] {
-        ensure_exit(lb2, &format!("systemctl {verb} keepalived"), 1, &[])?;
+    for (verb, code) in [("reload", 1), ("restart", 0)] {
+        ensure_exit(lb2, &format!("systemctl {verb} keepalived"), code, &[])?;
         wait_unit(lb2, "active enabled")?;
         client.wait_reply_from("lb2")?;
     }
+
+    wait_output(lb2, "hamesh status", &["reads only cluster.toml"])?;
 
     lb2.bash("touch /etc/hamesh/cluster.toml; systemctl reload keepalived")?;
     lb2.bash("hamesh status --wait=50s --check").map(drop)
