@@ -5,8 +5,9 @@ use anyhow::{Result, bail};
 use hamesh_config::{Config, keepalived_files};
 use hamesh_kernel::process::network_namespace;
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 /// The command of hamesh that runs under the name `keepalived`, as the main process of that unit.
 pub const STAND_IN_COMMAND: &str = "stand-in";
@@ -130,7 +131,7 @@ impl Keepalived {
     fn find_file_newer_than(&self, time: SystemTime) -> Option<PathBuf> {
         keepalived_files(&self.config_file, self.config_id.as_deref())
             .into_iter()
-            .find(|file| modification_time(file).is_some_and(|modified| modified > time))
+            .find(|file| change_time(file).is_some_and(|changed| changed > time))
     }
 }
 
@@ -145,12 +146,16 @@ pub fn find_ignored_edit(node_file: &Path, config: &Config) -> Option<PathBuf> {
     }
 
     let cluster_file = &config.cluster_file.as_ref()?.path;
-    let last_change = modification_time(node_file).max(modification_time(cluster_file))?;
+    let last_change = change_time(node_file).max(change_time(cluster_file))?;
     Keepalived::parse(configured_options()).find_file_newer_than(last_change)
 }
 
-fn modification_time(path: &Path) -> Option<SystemTime> {
-    path.metadata().ok()?.modified().ok()
+/// The file's ctime. Unlike its modification time, `cp -p` and `rsync -t` cannot set that back.
+fn change_time(path: &Path) -> Option<SystemTime> {
+    let metadata = path.metadata().ok()?;
+    let seconds = metadata.ctime().try_into().ok()?;
+    let nanoseconds = metadata.ctime_nsec().try_into().ok()?;
+    Some(SystemTime::UNIX_EPOCH + Duration::new(seconds, nanoseconds))
 }
 
 /// One option on keepalived's command line.
@@ -275,7 +280,6 @@ fn read_keepalived_process(entry: &fs::DirEntry) -> Option<Process> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::time::Duration;
 
     fn parse(arguments: &str) -> Keepalived {
         Keepalived::parse(arguments.split(' ').map(str::to_owned))
@@ -310,30 +314,29 @@ mod tests {
     #[test]
     fn edit_is_found_in_the_file_and_its_includes_but_not_in_scripts() {
         let dir = tempfile::tempdir().unwrap();
-        let merged = SystemTime::UNIX_EPOCH + Duration::from_hours(1);
-        let write = |name: &str, time| {
-            let path = dir.path().join(name);
-            let text = if name == "k.conf" {
-                "include *.vrrp"
-            } else {
-                ""
-            };
-            fs::write(&path, text).unwrap();
-            fs::File::open(&path).unwrap().set_modified(time).unwrap();
-            path
-        };
+        let path = |name: &str| dir.path().join(name);
         let keepalived = Keepalived {
-            config_file: write("k.conf", merged),
+            config_file: path("k.conf"),
             ..Keepalived::default()
         };
-        let later = merged + Duration::from_secs(1);
+        fs::write(path("k.conf"), "include *.vrrp").unwrap();
+        let merged = change_time(&path("k.conf")).unwrap();
 
-        write("check.sh", later);
+        // The kernel's clock for files advances in ticks.
+        let write_after_merge = |name, text| {
+            while change_time(&path(name)) <= Some(merged) {
+                fs::write(path(name), text).unwrap();
+            }
+            let file = fs::File::open(path(name)).unwrap();
+            file.set_modified(SystemTime::UNIX_EPOCH).unwrap();
+        };
+
+        write_after_merge("check.sh", "");
         assert_eq!(keepalived.find_file_newer_than(merged), None);
 
-        for name in ["web.vrrp", "k.conf"] {
-            let edited = write(name, later);
-            assert_eq!(keepalived.find_file_newer_than(merged), Some(edited));
+        for (name, text) in [("web.vrrp", ""), ("k.conf", "include *.vrrp")] {
+            write_after_merge(name, text);
+            assert_eq!(keepalived.find_file_newer_than(merged), Some(path(name)));
         }
     }
 
