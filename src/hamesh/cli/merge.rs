@@ -18,6 +18,8 @@ use toml_edit::DocumentMut;
 /// The name of the new file, which is placed beside `hamesh.toml`.
 const CLUSTER_FILE_NAME: &str = "cluster.toml";
 const SECRET_MODE: u32 = 0o600;
+/// The route that returns the running configuration of every director.
+const MEMBERS_PATH: &str = "/v1/config/members";
 
 #[derive(clap::Args)]
 pub struct MergeArgs {
@@ -48,7 +50,7 @@ impl MergeArgs {
 /// Merges the configurations that the directors run. If one of them has already switched to a
 /// `cluster.toml`, that file is the result.
 fn fetch_merged(client: &Client) -> Result<Merged, Failure> {
-    let members: MemberConfigs = client.get("/v1/config/members")?;
+    let members: MemberConfigs = client.get(MEMBERS_PATH)?;
     match members.cluster_files.into_values().next() {
         Some(text) => Ok(Merged {
             text,
@@ -70,6 +72,7 @@ fn install(client: &Client, node_file: &Path) -> Result<(), Failure> {
 
     let is_new = !cluster_file.exists();
     if is_new {
+        ensure_reloaded(client, &config)?;
         let merged = fetch_merged(client)?;
         ensure_no_differences(&merged, &cluster_file)?;
         files::write(&cluster_file, &merged.text)?;
@@ -110,6 +113,22 @@ fn ensure_convertible(config: &Config) -> Result<(), Failure> {
 
     let message = format!("cannot switch this node, because {obstacle}");
     Err(Failure::new(ErrorCode::Refused, message))
+}
+
+/// Fails unless the daemon runs `config`. A merge uses the running configurations, so it would lose
+/// an edit that has not been reloaded.
+fn ensure_reloaded(client: &Client, config: &Config) -> Result<(), Failure> {
+    let members: MemberConfigs = client.get(MEMBERS_PATH)?;
+    let running = members.conversions.get(&config.node.name);
+    if running == Some(&hamesh_config::convert_loaded(config)) {
+        return Ok(());
+    }
+
+    Err(Failure::new(
+        ErrorCode::Refused,
+        "keepalived.conf was edited but not reloaded, and nothing was changed. Run `hamesh \
+         reload`, or undo the edit",
+    ))
 }
 
 fn ensure_no_differences(merged: &Merged, cluster_file: &Path) -> Result<(), Failure> {

@@ -236,8 +236,9 @@ fn files_are_merged(lab: &Fixture) -> Result<()> {
 
     let conf = lb2.read(KEEPALIVED_CONF)?;
     lb2.write(KEEPALIVED_CONF, conf.replace("interval 1", "interval 2"))?;
-    lb2.bash("systemctl reload keepalived")?;
     let install = "hamesh config merge --install";
+    ensure_exit(lb2, install, 7, &["edited but not reloaded"])?;
+    lb2.bash("systemctl reload keepalived")?;
     ensure_exit(
         lb1,
         install,
