@@ -545,7 +545,7 @@ fn roll_back(force: bool) -> Result<(), Failure> {
         && let Ok(current) = hamesh_config::load(path)
         && current.cluster_file.is_some()
     {
-        check_return(&current, config, force)?;
+        check_return(&current, config, status.as_ref(), force)?;
     }
 
     let namespace = config
@@ -573,14 +573,25 @@ fn roll_back(force: bool) -> Result<(), Failure> {
 
 /// Prints what a node that uses a `cluster.toml` loses by returning to the file of `keepalived`.
 /// Fails on a risk, unless `force` is set.
-fn check_return(current: &Config, keepalived: &Config, force: bool) -> Result<(), Failure> {
+fn check_return(
+    current: &Config,
+    keepalived: &Config,
+    status: Option<&Status>,
+    force: bool,
+) -> Result<(), Failure> {
     // The settings of hamesh.toml have no counterpart, and are no part of the comparison.
     let next = Config {
         admin: current.admin.clone(),
         power_fencing: current.power_fencing.clone(),
         ..keepalived.clone()
     };
-    let plan = Plan::for_replacement(current, &next);
+    let mut plan = Plan::for_replacement(current, &next);
+
+    let is_other_director =
+        |node: &NodeStatus| node.role == Role::Director && node.name != current.node.name;
+    if status.is_none_or(|status| status.nodes.iter().any(is_other_director)) {
+        plan.forecast_second_owners(current, &next);
+    }
 
     println!("keepalived does not read cluster.toml. With its own file:");
     print_forecast(&plan)?;

@@ -276,7 +276,11 @@ fn files_are_merged(lab: &Fixture) -> Result<()> {
         lb2,
         "hamesh migrate --rollback",
         7,
-        &["risk: 10.77.0.101 would no longer be served", "--force"],
+        &[
+            "risk: 10.77.0.101 would no longer be served",
+            "would have two owners",
+            "--force",
+        ],
     )?;
     lb2.bash("hamesh migrate --rollback --force")?;
     ensure_unit(lb2, "keepalived", "active enabled")?;

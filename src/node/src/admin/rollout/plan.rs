@@ -1,12 +1,13 @@
 //! Combines the directors' checks of a text into a forecast for the cluster, without I/O.
 
 use super::check::check_outages;
-use hamesh_config::Config;
+use hamesh_config::{Config, InstanceConfig};
 use hamesh_director::rollout::message::{NodeCheck, VipCheck};
 use hamesh_fencing::placement::{self, Director, LanFailover, LanReachability, Reason};
 use hamesh_model::text::list_first;
 use hamesh_state::command::{NodeId, Role, Trial, split_anycast_group};
 use hamesh_state::state::State;
+use hamesh_vrrp::Version;
 use hamesh_vrrp::neighbour::format_mac;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -113,6 +114,27 @@ impl Plan {
             .push(format!("{}: {}", old.node.name, check.changes));
         plan.forecast_outages(&[&check], false);
         plan
+    }
+
+    /// Adds a risk for each VIP that would have two owners, because a router with the configuration
+    /// `new` and the directors with `old` would ignore each other's advertisements.
+    pub fn forecast_second_owners(&mut self, old: &Config, new: &Config) {
+        for (name, ours) in &old.instances {
+            let shares_address = |other: &&InstanceConfig| {
+                let mut addresses = other.all_addresses();
+                addresses
+                    .any(|address| ours.all_addresses().any(|own| own.addr() == address.addr()))
+            };
+
+            for theirs in new.instances.values().filter(shares_address) {
+                if let Some(setting) = find_incompatible_setting(ours, theirs) {
+                    self.risks.push(format!(
+                        "vip.{name} would have two owners, because the other directors use \
+                         another {setting}"
+                    ));
+                }
+            }
+        }
     }
 
     /// Whether the text may be applied.
@@ -390,6 +412,36 @@ fn successful_checks(checks: &Checks) -> impl Iterator<Item = (NodeId, &NodeChec
         .filter_map(|(node, check)| Some((*node, check.as_ref().ok()?)))
 }
 
+/// Names a setting in which two routers must agree to hold an election, but do not.
+fn find_incompatible_setting(
+    first: &InstanceConfig,
+    second: &InstanceConfig,
+) -> Option<&'static str> {
+    let advertised = |instance: &InstanceConfig| -> BTreeSet<IpAddr> {
+        instance.addresses.iter().map(|net| net.addr()).collect()
+    };
+
+    if first.mode != second.mode {
+        Some("mode")
+    } else if first.vrid != second.vrid {
+        Some("VRID")
+    } else if first.version != second.version {
+        Some("VRRP version")
+    } else if first.auth != second.auth || first.hmac != second.hmac {
+        Some("authentication")
+    } else if first.version == Version::V2 && first.interval != second.interval {
+        Some("advertisement interval")
+    } else if first.unicast.is_some() != second.unicast.is_some()
+        || first.multicast != second.multicast
+    {
+        Some("destination for advertisements")
+    } else if advertised(first) != advertised(second) {
+        Some("list of addresses")
+    } else {
+        None
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -508,6 +560,27 @@ mod tests {
             ["10.7.0.2 would no longer be served"]
         );
         assert!(risks(&config(2, "'10.7.0.1/24'"))[1].starts_with("10.7.0.1 would be down"));
+    }
+
+    #[test]
+    fn router_that_cannot_join_the_election_is_a_second_owner() {
+        let config = |name, settings| {
+            resolve_config(&format!(
+                "[vip.{name}]\ninterface = 'eth0'\naddresses = ['10.7.0.1/24']\n{settings}"
+            ))
+        };
+        let risks = |settings| {
+            let mut plan = Plan::default();
+            let old = config("web", "vrid = 1\nversion = 2");
+            plan.forecast_second_owners(&old, &config("other", settings));
+            plan.risks.concat()
+        };
+
+        assert_eq!(risks("vrid = 1\nversion = 2\npriority = 50"), "");
+        assert!(risks("vrid = 2\nversion = 2").ends_with("VRID"));
+        assert!(risks("vrid = 1").ends_with("VRRP version"));
+        let slower = "vrid = 1\nversion = 2\nadvertisement_interval = '2s'";
+        assert!(risks(slower).ends_with("advertisement interval"));
     }
 
     #[test]
