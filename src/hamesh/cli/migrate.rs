@@ -542,8 +542,7 @@ fn roll_back(force: bool) -> Result<(), Failure> {
         Err(_) => None,
     };
     if let Some(config) = &config
-        && let Ok(current) = hamesh_config::load(path)
-        && current.cluster_file.is_some()
+        && let Some(current) = load_merged_config(path, force)?
     {
         check_return(&current, config, status.as_ref(), force)?;
     }
@@ -569,6 +568,23 @@ fn roll_back(force: bool) -> Result<(), Failure> {
     thread::sleep(config.as_ref().map(election_time).unwrap_or_default());
     print_departure(&node, &departure, status.as_ref());
     Ok(())
+}
+
+/// Loads the node file at `path`, if it exists and names a `cluster.toml`.
+///
+/// Fails if the configuration has errors, unless `force` is set.
+fn load_merged_config(path: &Path, force: bool) -> Result<Option<Config>, Failure> {
+    match hamesh_config::load(path) {
+        Ok(config) if config.cluster_file.is_some() => Ok(Some(config)),
+        Err(errors) if path.exists() && !force => {
+            let message = format!(
+                "cannot compare keepalived.conf with this node's configuration, so nothing was \
+                 changed:\n{errors}\nCorrect the file, or add --force"
+            );
+            Err(Failure::new(ErrorCode::Refused, message))
+        }
+        Ok(_) | Err(_) => Ok(None),
+    }
 }
 
 /// Prints what a node that uses a `cluster.toml` loses by returning to the file of `keepalived`.

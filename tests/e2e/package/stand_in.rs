@@ -282,6 +282,8 @@ fn files_are_merged(lab: &Fixture) -> Result<()> {
             "--force",
         ],
     )?;
+    lb2.bash("echo typo >>/etc/hamesh/cluster.toml")?;
+    ensure_exit(lb2, "hamesh migrate --rollback", 7, &["cannot compare"])?;
     lb2.bash("hamesh migrate --rollback --force")?;
     ensure_unit(lb2, "keepalived", "active enabled")?;
     let left = lb2.bash("touch /etc/hamesh/own.pass; dpkg --purge hamesh >&2; ls /etc/hamesh")?;
