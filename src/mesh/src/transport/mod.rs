@@ -35,5 +35,6 @@ pub use lease::{DATAGRAM_LIMIT, Datagram, LeaseEndpoint, ReplyPath, SendError};
 pub use manager::ConnectError;
 pub use ports::lease_address;
 pub use probe::probe;
+pub use resolver::resolve;
 pub use rpc::{CallError, CertifiedPeer, HandlerError, Mesh, MeshHandler};
 pub use socket::{BindError, LinkBindError, bind_links};

@@ -85,7 +85,7 @@ async fn refresh(link: LinkAddress, names: watch::Sender<ResolvedNames>) {
 ///
 /// # Errors
 /// The system's resolver fails, or finds no address of that family.
-pub(crate) async fn resolve(link: &LinkAddress) -> io::Result<SocketAddr> {
+pub async fn resolve(link: &LinkAddress) -> io::Result<SocketAddr> {
     let name = match &link.advertise {
         DialAddress::Ip(address) => return Ok(*address),
         DialAddress::Name(host, port) => (host.clone(), *port),

@@ -19,8 +19,8 @@ use crate::host::privsep::{self, FailedCheck, ReloadStep, Request};
 use hamesh_config::diff::{self, DisruptiveChange};
 use hamesh_config::{Config, ConfigErrors};
 use hamesh_director::{InstanceChange, lease_definition};
-use hamesh_mesh::transport::{bind_links, lease_address};
-use hamesh_state::address::MeshAddress;
+use hamesh_mesh::transport::{bind_links, lease_address, resolve};
+use hamesh_state::address::{DialAddress, MeshAddress};
 use hamesh_state::command::{GroupName, Role};
 use std::net::SocketAddr;
 use std::{env, io};
@@ -50,6 +50,10 @@ pub enum RestartError {
     Disruptive(#[from] DisruptiveChange),
     #[error("cannot bind {0} for node.listen: {1}. Free the port, or choose another address")]
     Bind(SocketAddr, io::Error),
+    #[error("cannot resolve {0} for node.advertise: {1}. Correct the name, or add it to DNS")]
+    Unresolved(DialAddress, io::Error),
+    #[error("other hosts cannot reach {0}. Set node.listen to an address on their network")]
+    Loopback(SocketAddr),
     #[error(transparent)]
     Listen(#[from] ListenError),
     #[error(transparent)]
@@ -179,6 +183,7 @@ async fn validate(reloader: &Reloader) -> Result<(), RestartError> {
     }
 
     check_mesh_addresses(&old.node.address, &new.node.address)?;
+    check_reachable(&old.node.address, &new.node.address).await?;
     let socket_check = candidate.perform(ReloadStep::CheckAdminSocket).await;
     socket_check.map_err(|error| ListenError::Admin(new.admin.socket.clone(), error))?;
     check_tcp_listener(&old.admin, &new.admin)?;
@@ -203,6 +208,27 @@ fn check_mesh_addresses(old: &MeshAddress, new: &MeshAddress) -> Result<(), Rest
 
     check_can_bind(new.listen().collect(), &own)?;
     check_can_bind(new.listen().map(lease_address).collect(), &own)
+}
+
+/// Checks that the other members could connect to the links of `new` that `old` lacks.
+async fn check_reachable(old: &MeshAddress, new: &MeshAddress) -> Result<(), RestartError> {
+    // A whole cluster can run on one host, as in a test.
+    let has_remote_members = old.listen().any(|address| !address.ip().is_loopback());
+
+    for link in new.links() {
+        if old.links().contains(link) {
+            continue;
+        }
+
+        if has_remote_members && link.listen.ip().is_loopback() {
+            return Err(RestartError::Loopback(link.listen));
+        }
+        resolve(link)
+            .await
+            .map_err(|error| RestartError::Unresolved(link.advertise.clone(), error))?;
+    }
+
+    Ok(())
 }
 
 /// Binds `addresses` and closes them again.
@@ -276,7 +302,27 @@ pub fn is_restarted_in_place() -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use hamesh_state::address::LinkAddress;
     use std::net::UdpSocket;
+
+    #[tokio::test]
+    async fn address_that_members_cannot_dial_prevents_a_restart() {
+        let lan = MeshAddress::from(([192, 0, 2, 1], 7112));
+        let loopback = MeshAddress::from(([127, 0, 0, 1], 7112));
+        let error = check_reachable(&lan, &loopback).await.unwrap_err();
+        assert!(matches!(error, RestartError::Loopback(_)));
+        check_reachable(&loopback, &lan).await.unwrap();
+
+        // This name fails without a DNS query.
+        let misnamed = MeshAddress::try_from(vec![LinkAddress {
+            listen: lan.first().listen,
+            advertise: DialAddress::Name("\0".to_owned(), 7112),
+        }])
+        .unwrap();
+        let error = check_reachable(&lan, &misnamed).await.unwrap_err();
+        assert!(matches!(error, RestartError::Unresolved(..)));
+        check_reachable(&misnamed, &misnamed).await.unwrap();
+    }
 
     #[test]
     fn port_that_is_taken_on_the_new_address_prevents_a_restart() {
