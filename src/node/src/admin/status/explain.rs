@@ -2,6 +2,7 @@
 
 use super::snapshot::Snapshot;
 use super::standing::{RankedMember, Standing, Standings};
+use super::verdict::find_quorum_problem;
 use crate::admin::status::report::{Health, VipStatus};
 use crate::cluster::history::{Event, EventFilter, History, Problem, TransferCause, sort_by_time};
 use crate::host::resources::ResourceStatus;
@@ -42,7 +43,7 @@ pub struct Explanation {
     /// The resources on the local node, in the order in which they start.
     #[serde(default)]
     pub resources: Vec<ResourceStatus>,
-    /// The current problems that list this VIP.
+    /// The current problems that list this VIP, or that would prevent its failover.
     pub problems: Vec<Problem>,
     /// The latest events of this VIP, oldest first.
     pub events: Vec<Arc<Event>>,
@@ -85,11 +86,7 @@ pub(super) fn explain(
     let holder = ranking
         .iter()
         .find(|member| vip.holder.as_deref() == Some(member.name));
-    let problems: Vec<_> = problems
-        .iter()
-        .filter(|problem| problem.concerns(&vip.name))
-        .cloned()
-        .collect();
+    let problems = select_problems(snapshot, &vip, problems);
     let explainer = Explainer {
         snapshot,
         vip: &vip,
@@ -122,6 +119,24 @@ pub(super) fn explain(
         vip: vip.name.clone(),
         problems,
     }
+}
+
+/// Returns the problems that list `vip`, and the reason why it would not survive the next failure.
+fn select_problems(snapshot: &Snapshot, vip: &VipStatus, problems: &[Problem]) -> Vec<Problem> {
+    let mut selected: Vec<_> = problems
+        .iter()
+        .filter(|problem| problem.concerns(&vip.name))
+        .cloned()
+        .collect();
+
+    if !vip.single_points_of_failure.is_empty()
+        && let Some(cause) = find_quorum_problem(snapshot, problems)
+        && !cause.concerns(&vip.name)
+    {
+        selected.push(cause.clone());
+    }
+
+    selected
 }
 
 /// Returns the first standby, unless the holder's failure would also end the quorum.
@@ -302,6 +317,7 @@ fn lowers_priority(problem: &Problem) -> bool {
 mod tests {
     use super::*;
     use crate::admin::status::fixtures::{LB1, LB2, LB3, TestCluster, VIP};
+    use crate::admin::status::problem_kind::{ProblemKind, ProblemSet};
     use crate::admin::status::report::{GateState, VipState};
     use hamesh_state::command::Command;
 
@@ -354,6 +370,20 @@ mod tests {
         nodes
             .map(|node| format!("{}: {}", node.node, node.reason))
             .collect()
+    }
+
+    #[test]
+    fn problem_of_a_node_is_shown_if_it_prevents_the_failover() {
+        let snapshot = TestCluster::tie_breaker_pair().snapshot();
+        let mut report = ProblemSet::default();
+        report.add(ProblemKind::DataDirUnwritable("denied".to_owned()));
+        let problems: Vec<_> = report.problems(Some("lb2")).collect();
+
+        let mut vip = vip_status(None);
+        assert!(select_problems(&snapshot, &vip, &problems).is_empty());
+
+        vip.single_points_of_failure = vec!["lb1".to_owned()];
+        assert_eq!(select_problems(&snapshot, &vip, &problems).len(), 1);
     }
 
     #[test]
