@@ -33,7 +33,7 @@ pub enum DisruptiveChange {
     /// A reload of the node's own files applies these settings by restarting in place. A rollout
     /// cannot, because it would restart all nodes at once, and again to roll back.
     #[error(
-        "{} cannot change in a revision. Edit each node's own file, and run `hamesh reload` there",
+        "{} cannot change in a revision. Edit cluster.toml on each node, and run `hamesh reload` there",
         .0.join(", ")
     )]
     Restart(Vec<&'static str>),

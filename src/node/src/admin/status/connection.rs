@@ -70,7 +70,7 @@ pub fn join_advice(failures: &[ConnectFailure]) -> String {
     let mut lines: Vec<_> = failures.iter().map(advice).collect();
     lines.dedup();
 
-    // Silence looks the same from both ends of a broken path.
+    // Without any response, the fault can be at either end of the path.
     let is_silent = |failure: &ConnectFailure| {
         matches!(
             failure.cause,
