@@ -434,7 +434,8 @@ fn failing_agent_prevents_takeover(pair: &mut Pair) -> Result<()> {
     )?;
     let _blocked = pair.block_adverts();
     pair.wait_warning(LB2, "failed for action=off")?;
-    let (cluster, doctor) = (&pair.bed.cluster, doctor(&pair.bed, LB2)?);
+    let cluster = &pair.bed.cluster;
+    let doctor = doctor(&pair.bed, LB2)?;
     ensure_contains(&doctor, &["Ignoring unknown option ***"])?;
     let texts = [
         doctor,
