@@ -138,15 +138,18 @@ fn resources_move_in_order_and_are_repaired(dir: &Path) -> Result<()> {
     site.bed.host(LB2).bash("rm /run/app")?;
     site.expect(&["lb2 start app"])?;
 
-    // A revision with a resource that cannot start is rolled back.
+    // A revision with a resource that cannot start is refused, and rolled back if it is forced.
     let text = fs::read_to_string(cluster.cluster_file(LB1))?;
     let file = dir.join("typo.toml");
     fs::write(
         &file,
         text.replace("'app'] }]", "'app'] }, { ocf = 'Typo' }]"),
     )?;
-    let apply = cluster.command(LB1, &["config", "apply", &file.display().to_string()]);
-    ensure_fails(apply, &["keeps failing with resource Typo"])?;
+    let file = file.display().to_string();
+    let refused = cluster.command(LB1, &["config", "apply", &file]);
+    ensure_fails(refused, &["nothing was changed"])?;
+    let forced = cluster.command(LB1, &["config", "apply", "--force", &file]);
+    ensure_fails(forced, &["keeps failing with resource Typo"])?;
     cluster.command(LB1, &["vip", "move", "web", "--to", "lb2"])?;
     site.wait_running_on("lb2")?;
 
