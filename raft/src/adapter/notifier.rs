@@ -2,7 +2,7 @@
 
 use crate::observer::LogObserver;
 use hamesh_state::ClusterView;
-use hamesh_state::entry::{EntryPayload, LogEntry};
+use hamesh_state::entry::{EntryPayload, LogEntry, Snapshot};
 use hamesh_state::membership::Membership;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
@@ -97,19 +97,24 @@ impl LogNotifier {
         self.observer.votes_from(index);
     }
 
-    /// Reports and publishes a new applied state. Its effective membership is filled in here.
-    pub(crate) fn applied(&self, applied: ClusterView) {
+    /// Reports and publishes a new applied state.
+    pub(crate) fn applied(&self, applied: &Snapshot) {
         let mut inner = self.inner();
+
         // This also drops uncommitted memberships that a snapshot has replaced.
-        inner
-            .unapplied_memberships
-            .retain(|membership| membership.index > applied.applied);
-        inner.view = applied;
-        inner.view.effective = inner
-            .unapplied_memberships
-            .last()
-            .unwrap_or(&inner.view.membership)
-            .clone();
+        if let Some(last) = applied.last {
+            inner
+                .unapplied_memberships
+                .retain(|membership| membership.index > last.index);
+        }
+
+        let effective = inner.unapplied_memberships.last();
+        inner.view = ClusterView {
+            state: applied.state.clone(),
+            applied: applied.last.map_or(0, |last| last.index),
+            membership: applied.membership.clone(),
+            effective: effective.unwrap_or(&applied.membership).clone(),
+        };
 
         self.observer.applied(&inner.view);
         self.views.send_replace(inner.view.clone());
@@ -185,12 +190,12 @@ mod tests {
             voter_sets: vec![[NodeId(node)].into()],
             ..Membership::default()
         };
-        let applied = ClusterView {
-            applied: 1,
+        let applied = Snapshot {
+            last: Some(blank(1).log_id()),
             membership: voters(1, 1),
-            ..ClusterView::default()
+            ..Snapshot::default()
         };
-        notifier.applied(applied.clone());
+        notifier.applied(&applied);
         for index in [2, 3] {
             notifier.appended(&[LogEntry {
                 payload: EntryPayload::Membership(voters(index, index)),
@@ -208,8 +213,8 @@ mod tests {
             payload: EntryPayload::Membership(voters(2, 2)),
             ..blank(2)
         }]);
-        notifier.applied(ClusterView {
-            applied: 9,
+        notifier.applied(&Snapshot {
+            last: Some(blank(9).log_id()),
             ..applied.clone()
         });
         assert_eq!(views.borrow().effective, applied.membership);

@@ -5,7 +5,6 @@ use super::types::TypeConfig;
 use super::{from_openraft, to_openraft};
 use crate::store::{Store, wait_for_flush};
 use futures_util::{Stream, TryStreamExt};
-use hamesh_state::ClusterView;
 use hamesh_state::command::Outcome;
 use hamesh_state::entry::{EntryPayload, LogEntry, Snapshot};
 use hamesh_state::state::State;
@@ -97,12 +96,7 @@ impl StateMachine {
 
     /// Passes the current state to the observer and to the watchers of the view.
     fn publish(&self) {
-        self.notifier.applied(ClusterView {
-            state: self.current.state.clone(),
-            applied: self.current.last.map_or(0, |last| last.index),
-            membership: self.current.membership.clone(),
-            effective: Default::default(), // set by the notifier
-        });
+        self.notifier.applied(&self.current);
     }
 }
 

@@ -1,8 +1,8 @@
 //! Durability when the process is killed at a random time.
 
-use super::{NoopObserver, SINGLE_NODE_TIMING, TestTransport, invite};
+use super::{NoopObserver, SINGLE_NODE_TIMING, TestTransport, invite, start_on};
 use crate::Raft;
-use crate::store::Store;
+use crate::store::{Store, wait_for_flush};
 use hamesh_state::command::NodeId;
 use hamesh_state::entry::{EntryPayload, Vote};
 use std::collections::BTreeMap;
@@ -103,6 +103,37 @@ fn run_and_kill(dir: &Path, lifetime: Duration) -> Vec<(String, u64, u64)> {
     killer.join().unwrap();
     reports.pop();
     reports
+}
+
+/// A crash can end a bootstrap after any of its writes, and before the first commit is stored.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn interrupted_bootstrap_is_completed_after_restart() {
+    let dir = tempfile::tempdir().unwrap();
+    let network = Arc::default();
+    let complete = Store::open(&dir.path().join("complete")).unwrap();
+    let node = start_on(&network, 1, complete.clone(), SINGLE_NODE_TIMING).await;
+    node.raft.bootstrap().await.unwrap();
+    node.wait_until_leader().await;
+    node.stop(&network).await;
+
+    let log = complete.entries(..);
+    for stored in 1..=log.len() {
+        let store = Store::open(&dir.path().join(stored.to_string())).unwrap();
+        let entries = log[..stored].to_vec();
+        let vote = Vote {
+            leadership: entries[stored - 1].leadership,
+            committed: true,
+        };
+        store.append(entries, Box::new(drop)).unwrap();
+        wait_for_flush(|done| store.save_vote(vote, done))
+            .await
+            .unwrap();
+
+        let node = start_on(&network, 1, store, SINGLE_NODE_TIMING).await;
+        node.wait_until_leader().await;
+        node.raft.propose(invite(1)).await.unwrap();
+        node.stop(&network).await;
+    }
 }
 
 #[test]

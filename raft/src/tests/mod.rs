@@ -209,7 +209,7 @@ impl LogObserver for Recorder {
         });
         let effective = memberships
             .next_back()
-            .filter(|last| last.index > view.applied)
+            .filter(|last| last.index > view.applied || view.applied == 0)
             .unwrap_or(&view.membership);
         assert_eq!(&view.effective, effective);
         self.push(Event::Applied(view.clone()));
