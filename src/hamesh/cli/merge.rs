@@ -38,7 +38,7 @@ impl MergeArgs {
             return install(&client, &self.config.path);
         }
 
-        let merged = fetch_merged(&client)?;
+        let merged = merge_members(client.get(MEMBERS_PATH)?)?;
         print!("{}", merged.text);
         for difference in merged.differences {
             eprintln!("warning: {difference}");
@@ -49,8 +49,7 @@ impl MergeArgs {
 
 /// Merges the configurations that the directors run. If one of them has already switched to a
 /// `cluster.toml`, that file is the result.
-fn fetch_merged(client: &Client) -> Result<Merged, Failure> {
-    let members: MemberConfigs = client.get(MEMBERS_PATH)?;
+fn merge_members(members: MemberConfigs) -> Result<Merged, Failure> {
     match members.cluster_files.into_values().next() {
         Some(text) => Ok(Merged {
             text,
@@ -72,8 +71,9 @@ fn install(client: &Client, node_file: &Path) -> Result<(), Failure> {
 
     let is_new = !cluster_file.exists();
     if is_new {
-        ensure_reloaded(client, &config)?;
-        let merged = fetch_merged(client)?;
+        let members = client.get(MEMBERS_PATH)?;
+        ensure_reloaded(&members, &config)?;
+        let merged = merge_members(members)?;
         ensure_no_differences(&merged, &cluster_file)?;
         files::write(&cluster_file, &merged.text)?;
     }
@@ -117,8 +117,7 @@ fn ensure_convertible(config: &Config) -> Result<(), Failure> {
 
 /// Fails unless the daemon runs `config`. A merge uses the running configurations, so it would lose
 /// an edit that has not been reloaded.
-fn ensure_reloaded(client: &Client, config: &Config) -> Result<(), Failure> {
-    let members: MemberConfigs = client.get(MEMBERS_PATH)?;
+fn ensure_reloaded(members: &MemberConfigs, config: &Config) -> Result<(), Failure> {
     let running = members.conversions.get(&config.node.name);
     if running == Some(&hamesh_config::convert_loaded(config)) {
         return Ok(());
