@@ -109,6 +109,13 @@ impl DataDir {
         &self.path
     }
 
+    /// Whether the directory is known not to belong to a member.
+    ///
+    /// A lack of permission does not count, because a start gives the directory back to the daemon.
+    pub(super) fn lacks_identity(&self) -> bool {
+        matches!(self.path.join(RECORD_FILE).try_exists(), Ok(false))
+    }
+
     /// Makes the directory private, and reserves space for the markers.
     ///
     /// Another user could otherwise lock the Raft store, and so prevent the next start.
@@ -371,4 +378,19 @@ fn refusal_error(reason: impl Display) -> DaemonError {
         "{reason}. To return as a new node, run `hamesh join` with a token from a member. If the \
          cluster has lost its quorum for good, run `hamesh recover` on a director"
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn emptied_directory_lacks_identity() {
+        let dir = tempfile::tempdir().unwrap();
+        let data_dir = DataDir::new(dir.path());
+        assert!(data_dir.lacks_identity());
+
+        fs::write(dir.path().join(RECORD_FILE), "").unwrap();
+        assert!(!data_dir.lacks_identity());
+    }
 }

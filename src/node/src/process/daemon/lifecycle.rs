@@ -41,7 +41,7 @@ use hamesh_director::StartMode;
 use hamesh_gate::lease_now;
 use hamesh_kernel::watchdog::Watchdog;
 use hamesh_kernel::{main_thread, memory, thread};
-use hamesh_mesh::pki::identity::{Identity, IdentityError, RECORD_FILE};
+use hamesh_mesh::pki::identity::{Identity, IdentityError};
 use hamesh_state::command::Role;
 use std::collections::BTreeSet;
 use std::future::pending;
@@ -168,7 +168,7 @@ fn give_up_privileges(startup: &Startup) -> Result<Confinement> {
     let data_dir = Path::new(&startup.data_dir);
 
     // A mistyped data_dir must not give some other directory to the daemon.
-    if !data_dir.join(RECORD_FILE).try_exists().unwrap_or(true) {
+    if DataDir::new(data_dir).lacks_identity() {
         return Err(IdentityError::NotAMember(data_dir.to_owned()).into());
     }
 

@@ -24,7 +24,7 @@ use hamesh_mesh::transport::{bind_links, lease_address, resolve};
 use hamesh_state::address::{DialAddress, MeshAddress};
 use hamesh_state::command::{GroupName, Role};
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::{env, io};
 use tokio::sync::mpsc;
 use tokio::task::JoinError;
@@ -186,7 +186,11 @@ async fn validate(reloader: &Reloader) -> Result<(), RestartError> {
         Some(change) => return Err(change.into()),
     }
 
-    check_identity_exists(&new.node.data_dir)?;
+    let data_dir = &new.node.data_dir;
+    if DataDir::new(data_dir).lacks_identity() {
+        return Err(RestartError::IdentityMissing(data_dir.join(RECORD_FILE)));
+    }
+
     check_mesh_addresses(&old.node.address, &new.node.address)?;
     check_reachable(&old.node.address, &new.node.address).await?;
     let socket_check = candidate.perform(ReloadStep::CheckAdminSocket).await;
@@ -202,17 +206,6 @@ async fn validate(reloader: &Reloader) -> Result<(), RestartError> {
         reloader.start_ipvs(&new).await??;
     }
     Ok(())
-}
-
-/// Checks that `data_dir` still belongs to a member.
-///
-/// A lack of permission is accepted, because the restart gives the directory back to the daemon.
-fn check_identity_exists(data_dir: &Path) -> Result<(), RestartError> {
-    let record = data_dir.join(RECORD_FILE);
-    match record.try_exists() {
-        Ok(false) => Err(RestartError::IdentityMissing(record)),
-        Ok(true) | Err(_) => Ok(()),
-    }
 }
 
 /// Checks that the next process could bind the mesh port and the lease port.
@@ -338,15 +331,6 @@ mod tests {
         let error = check_reachable(&lan, &misnamed).await.unwrap_err();
         assert!(matches!(error, RestartError::Unresolved(..)));
         check_reachable(&misnamed, &misnamed).await.unwrap();
-    }
-
-    #[test]
-    fn lost_data_directory_prevents_a_restart() {
-        let dir = tempfile::tempdir().unwrap();
-        check_identity_exists(dir.path()).unwrap_err();
-
-        std::fs::write(dir.path().join(RECORD_FILE), "").unwrap();
-        check_identity_exists(dir.path()).unwrap();
     }
 
     #[test]
