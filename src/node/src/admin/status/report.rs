@@ -111,16 +111,16 @@ pub struct ClusterStatus {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum QuorumObstacle {
-    /// Its own log is damaged or reverted.
+    /// The node's own log is damaged or reverted.
     Rejoining,
-    /// It is a director of a pair, and may not serve alone yet.
+    /// The node is a director of a pair, and may not serve alone yet.
     WaitingForPeer,
-    /// It is connected to too few voters that follow the Raft log.
+    /// The node is connected to too few voters that follow the Raft log.
     VotersMissing,
     /// The voters are connected, but have not elected a leader.
     NoLeader,
-    /// It has a quorum on the mesh port only. Raft then still grants leases, but those of this
-    /// node never become valid.
+    /// The node has a quorum on the mesh port only. Raft then still grants leases, but those of
+    /// this node never become valid.
     LeasePortBlocked,
 }
 

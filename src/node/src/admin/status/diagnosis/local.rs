@@ -49,14 +49,14 @@ pub fn check_connections(snapshot: &Snapshot, problems: &mut ProblemSet) {
         return;
     }
 
-    problems.extend(find_quorum_problem(snapshot));
+    problems.extend(diagnose_missing_quorum(snapshot));
     check_members(snapshot, problems);
     check_lease_port(snapshot, problems);
     check_links(snapshot, problems);
 }
 
 /// Returns the most specific reason why the local node has no quorum.
-fn find_quorum_problem(snapshot: &Snapshot) -> Option<ProblemKind> {
+fn diagnose_missing_quorum(snapshot: &Snapshot) -> Option<ProblemKind> {
     let problem = match snapshot.quorum_obstacle()? {
         QuorumObstacle::Rejoining => return snapshot.log_fault.map(ProblemKind::Rejoining),
         // `check_lease_port` reports this.
