@@ -155,7 +155,6 @@ fn join(node: &Container, member: &Container, role: &str, options: &str) -> Resu
         .map(drop)
 }
 
-/// The sequences.
 impl Site<'_> {
     /// Performs every operation at least once, in a random order and on random nodes.
     fn run_random_sequences(mut self) -> Result<()> {
@@ -250,7 +249,6 @@ impl Site<'_> {
     }
 }
 
-/// The operations.
 impl Site<'_> {
     fn perform(&mut self, operation: Operation, index: usize) -> Result<()> {
         let node = &mut self.nodes[index];
