@@ -291,6 +291,7 @@ fn failed_join_names_its_cause_and_can_be_retried(lab: &Fixture) -> Result<()> {
     lb1.bash("systemctl stop hamesh")?;
     ensure_exit(&witness, join, 1, &["nothing listens"])?;
     lb1.bash("systemctl start hamesh")?;
+    lab.wait_owner("lb1")?;
     ensure!(
         witness.bash("ls /etc/hamesh")?.is_empty(),
         "a failed join wrote a configuration"
