@@ -118,7 +118,7 @@ impl LogArgs {
 }
 
 /// Opens the existing Raft log in `data_dir`. Fails while the daemon has it open.
-fn open_store(data_dir: &Path) -> Result<Store, Failure> {
+pub(super) fn open_store(data_dir: &Path) -> Result<Store, Failure> {
     // `Store::open` would create a missing log.
     if let Err(error) = data_dir.join(hamesh_raft::store::FILE).metadata() {
         let denied = error.kind() == ErrorKind::PermissionDenied;

@@ -6,6 +6,7 @@
 
 use super::client::Client;
 use super::exit::{ErrorCode, Failure};
+use super::log::open_store;
 use super::options::ConfigOption;
 use super::provision::{print_ready, wait_until_ready};
 use super::upgrade::{RestartGoal, wait_for_restart};
@@ -157,6 +158,7 @@ impl RecoverArgs {
 
         warn_of_host_routes(&config);
         warn_of_tie_breaker(&members);
+        warn_of_lost_log(&config, running.as_ref());
         self.epoch.confirm(name, &members)?;
 
         // A running daemon recovers by restarting. Otherwise, the next start finds the request in
@@ -226,6 +228,22 @@ fn known_members(config: &Config, running: Option<&Status>) -> Result<BTreeSet<S
     Identity::load(&config.node.data_dir)?;
     let members = read_members(&config.node.data_dir)?;
     Ok(members.into_values().map(|member| member.name).collect())
+}
+
+/// States what a recovery loses if this node has no log to continue.
+fn warn_of_lost_log(config: &Config, running: Option<&Status>) {
+    let has_log = match running {
+        Some(status) => !status.nodes.is_empty(),
+        None => open_store(&config.node.data_dir)
+            .is_ok_and(|store| !store.latest_state().1.members.is_empty()),
+    };
+
+    if !has_log {
+        println!(
+            "LOSS: this node has no log, so the cluster continues without its drains, added \
+             servers, overrides and revisions. Prefer a director that has its log."
+        );
+    }
 }
 
 /// Fails if the LAN suggests that other members still serve the VIPs.

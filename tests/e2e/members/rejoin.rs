@@ -301,7 +301,8 @@ fn only_node_recovers_from_damaged_log(dir: &Path) -> Result<()> {
         status.warnings.concat().contains("`hamesh recover`")
     })?;
 
-    cluster.command(LB1, &["recover", "--yes"])?;
+    let output = cluster.command(LB1, &["recover", "--yes"])?;
+    ensure!(output.contains("this node has no log"), "{output}");
     ensure!(
         fs::read(cluster.data_dir(LB1).join("raft.redb.damaged"))? == b"damaged",
         "the damaged log was not kept"
