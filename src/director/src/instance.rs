@@ -924,6 +924,7 @@ impl Instance {
             recent_discards: self.received.recent_discards.clone(),
             external_masters: self.received.external_masters.clone(),
             gate_open: false,
+            is_isolated: false,
             conflict: None,
             failed_removals: 0,
         }

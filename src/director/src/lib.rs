@@ -73,6 +73,7 @@ use hamesh_config::Config;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::holder::{self, Holder, LeaseTiming};
 use hamesh_fencing::message::Message;
+use hamesh_fencing::placement::LanReachability;
 use hamesh_fencing::record::LeaseRecord;
 use hamesh_model::InstanceName;
 use hamesh_model::link::Link;
@@ -384,7 +385,9 @@ impl Director {
         let instances = self.instances.iter().map(|instance| {
             let name = instance.name();
             let open = self.activations.is_open(instance.group());
+            let reachability = self.peers.reachability(now, instance, &self.cluster);
             let status = InstanceStatus {
+                is_isolated: reachability == LanReachability::Isolated,
                 gate_open: open && (lease_valid || instance.config().serves_without_quorum),
                 conflict: self.conflicts.last_conflict(name),
                 failed_removals: self.addresses.failed_removals(name),

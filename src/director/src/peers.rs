@@ -368,8 +368,8 @@ impl Peers {
         }
     }
 
-    /// Rates which hosts this director reaches on the instance's LAN, for its link state.
-    fn reachability(
+    /// Rates which hosts this director reaches on the instance's LAN.
+    pub(super) fn reachability(
         &self,
         now: LeaseInstant,
         instance: &Instance,

@@ -36,7 +36,7 @@ pub struct DirectorStatus {
 
 impl DirectorStatus {
     /// Whether this director could end an outage: it is a standby for an instance that no other
-    /// router has advertised for two intervals.
+    /// router has advertised for two intervals, and it reaches some host on that LAN.
     pub fn could_restore_vip(&self, now: LeaseInstant, config: &Config) -> bool {
         self.instances.iter().any(|(name, status)| {
             let vrrp = &status.vrrp;
@@ -49,7 +49,7 @@ impl DirectorStatus {
             let is_served = vrrp
                 .advertised_at
                 .is_some_and(|time| now.since(time) < interval * UNSERVED_AFTER_INTERVALS);
-            is_standby && !is_served
+            is_standby && !is_served && !status.is_isolated
         })
     }
 }
@@ -81,6 +81,8 @@ pub struct InstanceStatus {
     pub transitions: TransitionCounts,
     /// True if the gate passes the instance's traffic.
     pub gate_open: bool,
+    /// True if no host on the instance's LAN replies to this director's probes.
+    pub is_isolated: bool,
     /// True if this director fails to reach real servers that other directors reach.
     pub path_degraded: bool,
     /// True while an anycast instance is in FAULT because it awaits the first check results.
