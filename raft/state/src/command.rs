@@ -86,6 +86,9 @@ pub struct ClusterEpoch {
 }
 
 impl ClusterEpoch {
+    /// A clock that is further behind the tokens counts as wrong.
+    const MAX_CLOCK_LAG: Duration = Duration::from_secs(60);
+
     /// The epoch of a new cluster.
     pub const FIRST: Self = Self {
         counter: 1,
@@ -102,7 +105,6 @@ impl ClusterEpoch {
     #[must_use]
     pub fn next(self, last_token: u64, now: WallTime) -> Self {
         const MICROS_PER_SECOND: u64 = 1_000_000;
-        const MAX_CLOCK_LAG: u64 = 60 * MICROS_PER_SECOND;
         // An epoch that began far ahead of a correct clock would supersede later ones that do not
         // know it.
         const MIN_GAP: u64 = 1_000_000;
@@ -110,7 +112,7 @@ impl ClusterEpoch {
 
         let clock = now.as_secs() * MICROS_PER_SECOND + u64::from(now.subsec_micros());
         let last_token = last_token.max(self.first_token);
-        let is_clock_wrong = last_token.saturating_sub(clock) > MAX_CLOCK_LAG;
+        let is_clock_wrong = Duration::from_micros(last_token) > now + Self::MAX_CLOCK_LAG;
         let gap = if is_clock_wrong {
             WRONG_CLOCK_GAP
         } else {
@@ -121,6 +123,16 @@ impl ClusterEpoch {
             counter: self.counter.saturating_add(1),
             first_token: clock.max(last_token.saturating_add(gap)),
         }
+    }
+
+    /// The time at which the epoch began, according to its first token.
+    pub fn start_time(self) -> WallTime {
+        Duration::from_micros(self.first_token)
+    }
+
+    /// Whether the epoch began more than a minute after `now`, so that one of two clocks is wrong.
+    pub fn is_ahead_of(self, now: WallTime) -> bool {
+        self.start_time() >= now + Self::MAX_CLOCK_LAG
     }
 
     /// Whether this epoch began after `other`.

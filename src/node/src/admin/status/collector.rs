@@ -267,6 +267,7 @@ impl StatusCollector {
         local::check_power_fencing(snapshot, &mut problems);
         local::check_tie_breaker(snapshot, &mut problems);
         local::check_identity(snapshot, &self.identity, &mut problems);
+        local::check_tokens(snapshot, hamesh_mesh::wall_now(), &mut problems);
         local::check_director(snapshot, &self.trackers, &mut problems);
         local::check_resources(&self.resources.borrow(), &mut problems);
 

@@ -279,6 +279,12 @@ pub enum ProblemKind {
     CertificateExpiring(WallTime),
     #[error("its certificate expired at {}", format_time(.0))]
     CertificateExpired(WallTime),
+    #[error(
+        "its clock is behind the fencing tokens, which could fall in a takeover or a recovery \
+         before {}",
+        format_time(.0)
+    )]
+    TokensAhead(WallTime),
     #[error("still trusts the old CA, because a CA rotation is incomplete")]
     CaRotationIncomplete,
     #[error("node.role differs from the role that the node joined with ({0})")]
@@ -489,6 +495,7 @@ impl ProblemKind {
             Self::CertificateExpiring(_) | Self::CertificateExpired(_) => {
                 ("certificate_expiring", Warning)
             }
+            Self::TokensAhead(_) => ("tokens_ahead", Warning),
             Self::CaExpiring(_) | Self::CaRotationIncomplete => (CA_ROTATION_NEEDED, Warning),
 
             // VIPs.
@@ -697,6 +704,9 @@ impl ProblemKind {
                 lease_address(*address).port()
             ),
             Self::CloneRefused { .. } => "Stop hamesh on that machine and erase its data directory",
+            Self::TokensAhead(_) => {
+                "Correct the clocks of all nodes. If they are correct, the problem ends by itself"
+            }
             Self::CertificateExpiring(_) => "See its log for renewal errors",
             Self::CertificateExpired(_) => {
                 "Stop it, move its data directory aside, and run `hamesh join` with a new token"

@@ -19,6 +19,7 @@ use hamesh_mesh::pki::identity::Identity;
 use hamesh_mesh::transport::{FailureCause, lease_address};
 use hamesh_mesh::wall_now;
 use hamesh_model::text::list_first;
+use hamesh_state::command::WallTime;
 use hamesh_state::command::{NodeId, Role};
 use hamesh_state::disk::DiskHealth;
 use hamesh_state::pool::ServerList;
@@ -292,6 +293,17 @@ pub fn check_tie_breaker(snapshot: &Snapshot, problems: &mut ProblemSet) {
             peer: state.node_name(peer),
             cause,
         });
+    }
+}
+
+/// Reports an epoch that began by a clock that was ahead of the local one.
+///
+/// A new log continues at the clock, unless its node knows a higher token.
+pub fn check_tokens(snapshot: &Snapshot, now: WallTime, problems: &mut ProblemSet) {
+    if let Some(cluster) = &snapshot.state.cluster
+        && cluster.epoch.is_ahead_of(now)
+    {
+        problems.add(ProblemKind::TokensAhead(cluster.epoch.start_time()));
     }
 }
 
