@@ -551,6 +551,9 @@ impl Holder {
         if self.live_session().is_some() && self.has_lapsed(now) {
             self.deferral.on_lapse(now, self.identity.node, &self.state);
         }
+        if is_other_log(&self.state, &state) {
+            self.handle_takeover();
+        }
 
         self.applied = index;
         self.state = state;
@@ -576,6 +579,14 @@ impl Holder {
             if peer_is_waiting {
                 *timeout = RETRY_INTERVAL;
             }
+        }
+    }
+
+    /// Ends the waits that assume another director, or a leader that is slow to commit.
+    fn handle_takeover(&mut self) {
+        self.deferral = Deferral::default();
+        if let Phase::Opening { .. } = self.phase {
+            self.phase = Phase::UNOPENED;
         }
     }
 
@@ -1178,6 +1189,14 @@ impl Holder {
             grants: BTreeSet::new(),
             applied: self.applied,
         }
+    }
+}
+
+/// Whether the states belong to different logs. Within one process, only a takeover causes that.
+fn is_other_log(previous: &State, next: &State) -> bool {
+    match (&previous.cluster, &next.cluster) {
+        (Some(previous), Some(next)) => previous.log_origin != next.log_origin,
+        (None, _) | (_, None) => false,
     }
 }
 

@@ -10,6 +10,7 @@ pub mod grantor;
 pub mod holder;
 pub mod message;
 pub mod pace;
+pub mod pair;
 pub mod placement;
 pub mod power;
 pub mod record;

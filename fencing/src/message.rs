@@ -29,8 +29,8 @@ pub enum Message {
     /// Director to its peer, in a pair with a tie-breaker: requests confirmation that the peer is
     /// not taking over.
     Ping(Ping),
-    /// Reply to [`Self::Ping`], with the same contents.
-    Pong(Ping),
+    /// Reply to [`Self::Ping`].
+    Pong(Pong),
 }
 
 /// Identifies one transmission of a [`Message::Ping`].
@@ -40,6 +40,16 @@ pub struct Ping {
     pub incarnation: u64,
     /// The sender's clock.
     pub sent_at: LeaseInstant,
+}
+
+/// The contents of a [`Message::Pong`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Pong {
+    /// The ping that this answers.
+    pub ping: Ping,
+    /// Whether the sender has a mandate for its current epoch. Neither director can then have
+    /// served in a later one.
+    pub has_mandate: bool,
 }
 
 /// A proposal about one grant, in a form that fits a datagram.

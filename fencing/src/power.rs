@@ -6,11 +6,13 @@
 //!
 //! The caller sends one heartbeat at a time, at most one per [`HEARTBEAT_INTERVAL`], and reports
 //! each result. After each call it stores the [`Record`], and starts or kills the agent to match
-//! [`PowerFencing::agent_task`]. Time is counted in heartbeats, so a node that was paused does not
-//! blame its peer.
+//! [`PowerFencing::agent_task`].
+//! It also carries out any [`PowerFencing::epoch_change`]. Time is counted in heartbeats, so a node
+//! that was paused does not blame its peer.
 
-use hamesh_state::command::{ClusterEpoch, NodeId, WallTime};
-use hamesh_state::membership::Membership;
+use crate::pair::{EpochChange, PairLog, Suffrage};
+use hamesh_state::LogStatus;
+use hamesh_state::command::{ClusterEpoch, LogOrigin};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
@@ -35,8 +37,8 @@ pub enum Stage {
         /// The log index of the membership under which it decided.
         membership: u64,
     },
-    /// The agent has confirmed that the peer is off. The node must begin a new epoch, and is then
-    /// `Cleared`.
+    /// The agent has confirmed that the peer is off, or the peer has confirmed that it cannot
+    /// serve. The node must begin a new log, and is `Cleared` once that is stored.
     PeerOff,
 }
 
@@ -68,6 +70,30 @@ impl Record {
         }
     }
 
+    /// The record once the node has decided to follow another log. The director of that log was
+    /// running after any confirmation.
+    #[must_use]
+    pub fn after_following(self) -> Self {
+        if self.stage == Stage::PeerOff {
+            self.after_boot()
+        } else {
+            self
+        }
+    }
+
+    /// The record to keep on disk, or `None` to leave the previous one there.
+    ///
+    /// It omits the progress of a takeover, which must neither wait for the disk nor outlast a
+    /// later change that has not reached the disk.
+    pub fn for_disk(self) -> Option<Self> {
+        let stage = match self.stage {
+            Stage::Booted => Stage::Booted,
+            Stage::Cleared | Stage::PoweringOff { .. } => Stage::Cleared,
+            Stage::PeerOff => return None,
+        };
+        Some(Self { stage, ..self })
+    }
+
     /// Whether the node could take over from its peer.
     pub fn is_ready(self) -> bool {
         self.peer_waits && self.agent_verified
@@ -76,13 +102,41 @@ impl Record {
 
 /// The reply to a heartbeat.
 ///
-/// By sending either variant, a node gives up taking over on the basis of an earlier agent run.
+/// By sending it, a node gives up taking over on the basis of an earlier agent run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Answer {
-    /// The sender has stored a [`Record`].
-    Active,
-    /// The sender does not use power fencing.
-    Inactive,
+pub struct Answer {
+    /// Whether the sender has stored a [`Record`], and therefore does not serve alone after a boot.
+    pub waits_after_boot: bool,
+    /// Whether the sender is a quorum by itself, and therefore powers nothing off.
+    pub is_sole_voter: bool,
+    /// Whether the sender may serve.
+    pub readiness: Readiness,
+}
+
+/// Whether the sender of an [`Answer`] may serve.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Readiness {
+    /// The sender may serve. Neither director has then served in a later epoch than the sender's.
+    Cleared,
+    /// The sender has booted. Before that, it may have served from a log that it never stored.
+    Booted,
+    /// The sender's log is unusable. It stays so until the recipient leads a log, or is off.
+    UnusableLog,
+}
+
+impl Answer {
+    /// The answer of a node on which power fencing is not active, and whose log has `status`.
+    pub fn inactive(status: LogStatus) -> Self {
+        Self {
+            waits_after_boot: false,
+            is_sole_voter: false,
+            readiness: if status.is_usable() {
+                Readiness::Cleared
+            } else {
+                Readiness::UnusableLog
+            },
+        }
+    }
 }
 
 /// The purpose of a run of the fence agent.
@@ -107,14 +161,20 @@ pub enum Power {
 /// One node's part in power fencing.
 #[derive(Clone, Debug)]
 pub struct PowerFencing {
-    node: NodeId,
     record: Record,
-    /// The log index of the membership under which the peer last answered [`Answer::Active`]. This
-    /// node powers off its peer only while that membership is still the effective one.
+    log: PairLog,
+    /// The log index of the membership under which the peer's last answer has allowed this node to
+    /// power it off. That applies only while the membership is still the effective one.
     armed_under: Option<u64>,
+    /// In [`Stage::PeerOff`]: the log that the takeover must replace.
+    replaced_log: LogOrigin,
+    /// In [`Stage::Booted`], once a booted peer has answered: the epoch that clears this node.
+    clearing_epoch: Option<ClusterEpoch>,
     agent_task: Option<AgentTask>,
     /// The number of consecutive heartbeats without an answer.
     missed: u32,
+    /// The number of consecutive answers in which the peer's log was unusable.
+    unusable_answers: u32,
     /// The number of answers before the next test of the agent.
     answers_until_test: u32,
     /// The number of answers that would still be needed to prove the agent wrong. It is set when a
@@ -124,7 +184,7 @@ pub struct PowerFencing {
 
 impl PowerFencing {
     /// Continues from `record`; see [`Record::NEW`] and [`Record::after_boot`].
-    pub fn new(node: NodeId, record: Record) -> Self {
+    pub fn new(record: Record, log: PairLog) -> Self {
         let armed_under = if let Stage::PoweringOff { membership } = record.stage {
             Some(membership)
         } else {
@@ -132,17 +192,61 @@ impl PowerFencing {
         };
 
         Self {
-            node,
             record,
+            log,
             armed_under,
+            replaced_log: log.origin,
+            clearing_epoch: None,
             agent_task: None,
             missed: 0,
+            unusable_answers: 0,
             answers_until_test: 0,
             answers_until_refuted: None,
         }
     }
 
-    /// The record that must be on disk.
+    /// Updates the facts about the log. Call this before each other event, and when they change.
+    pub fn set_log(&mut self, log: PairLog) {
+        self.log = log;
+
+        let is_cleared = match self.record.stage {
+            Stage::Booted => self
+                .clearing_epoch
+                .is_some_and(|epoch| log.has_reached(epoch)),
+            Stage::PeerOff => self.has_taken_over() && log.status == LogStatus::Intact,
+            Stage::Cleared | Stage::PoweringOff { .. } => false,
+        };
+        if is_cleared {
+            self.record.stage = Stage::Cleared;
+        }
+    }
+
+    /// The epoch that this node must begin before it may serve.
+    pub fn epoch_change(&self) -> Option<EpochChange> {
+        match self.record.stage {
+            Stage::Booted => self.log.advance_to(self.clearing_epoch?),
+            Stage::PeerOff if !self.has_taken_over() && self.log.status.allows_takeover() => {
+                Some(self.log.take_over_in(self.log.next_epoch))
+            }
+            Stage::Cleared | Stage::PoweringOff { .. } | Stage::PeerOff => None,
+        }
+    }
+
+    /// Whether this node may register, and so open a session.
+    pub fn may_serve(&self) -> bool {
+        match self.record.stage {
+            Stage::Booted => false,
+            Stage::Cleared | Stage::PoweringOff { .. } => true,
+            Stage::PeerOff => self.has_taken_over(),
+        }
+    }
+
+    /// In [`Stage::PeerOff`]: whether this process has begun its new log.
+    fn has_taken_over(&self) -> bool {
+        self.log.origin != self.replaced_log
+    }
+
+    /// The record that the next process of this boot must find.
     pub fn record(&self) -> Record {
         self.record
     }
@@ -158,31 +262,78 @@ impl PowerFencing {
         self.answers_until_test = 0;
     }
 
-    /// Handles a heartbeat from the peer. Returns whether to answer it, which allows the peer to
-    /// serve.
-    pub fn on_heartbeat(&mut self) -> bool {
+    /// Handles a heartbeat from the peer, and returns the answer to send, which allows the peer to
+    /// serve. `is_on_disk` is whether the data directory has a [`Record`].
+    pub fn on_heartbeat(&mut self, is_on_disk: bool) -> Option<Answer> {
         if self.record.stage == Stage::PeerOff {
-            return false;
+            return None;
         }
 
         self.cancel_takeover();
-        true
+        let readiness = if !self.log.status.is_usable() {
+            Readiness::UnusableLog
+        } else if self.record.stage == Stage::Booted {
+            Readiness::Booted
+        } else {
+            Readiness::Cleared
+        };
+
+        Some(Answer {
+            waits_after_boot: is_on_disk,
+            is_sole_voter: self.log.is_sole_voter(),
+            readiness,
+        })
     }
 
-    /// Handles the answer to a heartbeat. `membership_index` identifies the membership that was
-    /// effective when the heartbeat was sent.
-    pub fn on_answer(&mut self, answer: Answer, membership_index: u64) {
+    /// Handles the answer to a heartbeat. `membership` is the log index of the membership that was
+    /// effective when the heartbeat was sent. For `failure_timeout`, see [`Self::on_missed`].
+    pub fn on_answer(&mut self, answer: Answer, membership: u64, failure_timeout: Duration) {
         if self.record.stage == Stage::PeerOff {
             return;
         }
 
         self.cancel_takeover();
-        self.record.stage = Stage::Cleared;
-        self.record.peer_waits = answer == Answer::Active;
-        self.armed_under = (answer == Answer::Active).then_some(membership_index);
-
+        self.record.peer_waits = answer.waits_after_boot;
         self.check_off_report();
         self.schedule_test();
+
+        // An unusable log does not show who has the vote.
+        let lacks_vote = if self.log.status.is_usable() {
+            self.log.suffrage == Suffrage::NonVoter
+        } else {
+            answer.is_sole_voter
+        };
+        self.armed_under = (answer.waits_after_boot && lacks_vote).then_some(membership);
+
+        if answer.readiness == Readiness::Cleared {
+            self.record.stage = Stage::Cleared;
+        } else if self.record.stage == Stage::Booted {
+            self.clearing_epoch.get_or_insert(self.log.next_epoch);
+        }
+
+        self.replace_unusable_peer(answer.readiness, failure_timeout);
+    }
+
+    /// Takes over from a peer that runs, but whose vote is lost with its log.
+    ///
+    /// The wait is twice the failure timeout, which outlasts the peer's last promise.
+    fn replace_unusable_peer(&mut self, peer: Readiness, failure_timeout: Duration) {
+        let is_blocked = self.log.status.is_usable() && !self.log.is_sole_voter();
+        if peer != Readiness::UnusableLog || !is_blocked {
+            self.unusable_answers = 0;
+            return;
+        }
+
+        if HEARTBEAT_INTERVAL * self.unusable_answers > failure_timeout * 2 {
+            self.begin_takeover();
+        }
+        self.unusable_answers += 1;
+    }
+
+    fn begin_takeover(&mut self) {
+        self.record.stage = Stage::PeerOff;
+        self.replaced_log = self.log.origin;
+        self.agent_task = None;
     }
 
     /// Restarts the failure timeout because the peer is alive, and cancels any agent run that could
@@ -228,14 +379,8 @@ impl PowerFencing {
     /// Handles a heartbeat without an answer. The peer counts as failed once it has not answered
     /// for `failure_timeout`.
     ///
-    /// `membership` is the effective one. Unless a takeover `would_restore_vip`, the agent only
-    /// reads the power state.
-    pub fn on_missed(
-        &mut self,
-        failure_timeout: Duration,
-        membership: &Membership,
-        would_restore_vip: bool,
-    ) {
+    /// Unless a takeover `would_restore_vip`, the agent only reads the power state.
+    pub fn on_missed(&mut self, failure_timeout: Duration, would_restore_vip: bool) {
         self.postpone_test();
 
         if !would_restore_vip && self.agent_task == Some(AgentTask::PowerOff) {
@@ -243,17 +388,16 @@ impl PowerFencing {
         }
 
         self.missed = self.missed.saturating_add(1);
-        let needs_peer = self.needs_peer(membership);
+        let needs_peer = self.needs_peer();
         let has_failed = HEARTBEAT_INTERVAL * self.missed > failure_timeout;
         if !has_failed || !needs_peer || !self.record.is_ready() || self.agent_task.is_some() {
             return;
         }
 
-        let is_armed = self.armed_under == Some(membership.index);
-        if is_armed && !membership.is_voter(self.node) && would_restore_vip {
-            self.record.stage = Stage::PoweringOff {
-                membership: membership.index,
-            };
+        let membership = self.log.membership;
+        let is_armed = self.armed_under == Some(membership) && self.record.stage != Stage::Booted;
+        if is_armed && would_restore_vip && self.log.status.allows_takeover() {
+            self.record.stage = Stage::PoweringOff { membership };
             self.agent_task = Some(AgentTask::PowerOff);
         } else {
             self.agent_task = Some(AgentTask::Query);
@@ -261,12 +405,10 @@ impl PowerFencing {
     }
 
     /// Whether this node cannot serve until the peer answers or is known to be off.
-    fn needs_peer(&self, membership: &Membership) -> bool {
+    fn needs_peer(&self) -> bool {
         match self.record.stage {
             Stage::Booted => true,
-            Stage::Cleared | Stage::PoweringOff { .. } => {
-                !membership.is_quorum(&[self.node].into())
-            }
+            Stage::Cleared | Stage::PoweringOff { .. } => !self.log.is_sole_voter(),
             Stage::PeerOff => false,
         }
     }
@@ -291,7 +433,7 @@ impl PowerFencing {
                 self.answers_until_refuted = Some(REFUTING_ANSWERS);
             }
             (Some(AgentTask::Query | AgentTask::PowerOff), Some(Power::Off)) => {
-                self.record.stage = Stage::PeerOff;
+                self.begin_takeover();
             }
             // The peer is not known to be off, so the failure timeout starts again.
             (Some(AgentTask::Query | AgentTask::PowerOff), _) => {
@@ -300,25 +442,6 @@ impl PowerFencing {
             }
             (Some(AgentTask::Test), None) | (None, _) => {}
         }
-    }
-}
-
-/// Returns the epoch in which `node` takes over from `peer`; see [`ClusterEpoch::next`].
-///
-/// The two nodes never choose the same epoch, even with equal logs and wrong clocks.
-pub fn takeover_epoch(
-    current: ClusterEpoch,
-    last_token: u64,
-    now: WallTime,
-    node: NodeId,
-    peer: NodeId,
-) -> ClusterEpoch {
-    let epoch = current.next(last_token, now);
-
-    // The node with the lower ID takes an even first token, and the other node an odd one.
-    ClusterEpoch {
-        first_token: epoch.first_token.next_multiple_of(2) + u64::from(node > peer),
-        ..epoch
     }
 }
 

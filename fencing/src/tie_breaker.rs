@@ -5,11 +5,14 @@
 //! keep confirming. Without the peer, each probe of the tie-breaker is also a broadcast [`Beacon`].
 //! A director that has no mandate, or no vote, takes over once the tie-breaker has answered for
 //! longer than the peer's mandate and lease can last, and the peer has been silent meanwhile. It
-//! then begins a new epoch, as with [power fencing](crate::power). The argument is under
+//! then begins a new log, as with [power fencing](crate::power). The argument is under
 //! "Tie-breaker" in the [crate documentation](crate).
 
 use crate::clock::LeaseInstant;
-use hamesh_state::command::{ClusterEpoch, ClusterId};
+use crate::message::{Ping, Pong};
+use crate::pair::{EpochChange, PairLog};
+use hamesh_state::LogStatus;
+use hamesh_state::command::{ClusterEpoch, ClusterId, LogOrigin};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
@@ -27,6 +30,8 @@ const PEER_TIMEOUT: Duration = PING_INTERVAL.saturating_add(PROBE_INTERVAL);
 const IDLE_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// The tie-breaker and the peer are reported as silent after this long.
 const SILENCE_TIMEOUT: Duration = Duration::from_millis(3500);
+/// Stands for a log that was never stored. No node ever reaches it.
+const LOST_LOG: LogOrigin = LogOrigin(u64::MAX);
 
 /// A director's permission to serve.
 ///
@@ -36,8 +41,23 @@ const SILENCE_TIMEOUT: Duration = Duration::from_millis(3500);
 pub struct Mandate {
     /// The time of the last confirmation. The peer's wait for a takeover cannot have begun earlier.
     pub confirmed_at: LeaseInstant,
-    /// After a takeover: the epoch that the log must reach before the mandate is used.
-    pub pending_epoch: Option<ClusterEpoch>,
+    /// The log for which the mandate is valid. During a takeover, that log has not begun yet.
+    pub log: LogOrigin,
+    /// The epoch that the log must reach before the mandate is used.
+    pub epoch: ClusterEpoch,
+    /// Whether that log is on disk, so that another process could continue under the mandate.
+    pub is_log_stored: bool,
+}
+
+/// How useful a director would be without its peer, from the least to the most useful.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Fitness {
+    /// The director could serve no VIP. It does not take over.
+    Faulty,
+    /// The director is drained. It takes over if it is alone, so that the operator can undrain it.
+    Drained,
+    /// The director serves a VIP, or could serve one.
+    Ready,
 }
 
 /// The state that a director broadcasts while it does not reach its peer.
@@ -46,11 +66,15 @@ pub struct Mandate {
 /// fields are compared in the order of their declaration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Beacon {
+    /// [`Fitness::Faulty`] also for a director that waits in vain for the tie-breaker's answers.
+    fitness: Fitness,
     /// Whether the sender has a mandate. Otherwise it is waiting to take over.
     has_mandate: bool,
+    /// Whether the sender's log is usable. An unusable one may lack the latest changes.
+    has_usable_log: bool,
     /// The low byte of the epoch's counter. The later epoch wins, as it does when the mesh returns.
     epoch: u8,
-    /// Whether the sender is the only voter, and so can take over without a new log.
+    /// Whether the sender is the only voter, and so has every committed entry.
     is_sole_voter: bool,
     /// Whether the sender has the lower node ID, which decides if all else is equal.
     has_lower_id: bool,
@@ -59,6 +83,9 @@ pub struct Beacon {
 impl Beacon {
     /// Always set in the flags byte.
     const MARKER: u8 = 0x80;
+    const IS_READY: u8 = 0x20;
+    const IS_DRAINED: u8 = 0x10;
+    const HAS_USABLE_LOG: u8 = 0x08;
     const HAS_MANDATE: u8 = 0x04;
     const IS_SOLE_VOTER: u8 = 0x02;
     const HAS_LOWER_ID: u8 = 0x01;
@@ -67,7 +94,10 @@ impl Beacon {
     pub fn encode(self, cluster: ClusterId) -> [u8; 6] {
         let [a, b, c, d, ..] = cluster.0.to_le_bytes();
         let flag = |is_set, bit| if is_set { bit } else { 0 };
-        let flags = flag(self.has_mandate, Self::HAS_MANDATE)
+        let flags = flag(self.fitness == Fitness::Ready, Self::IS_READY)
+            | flag(self.fitness == Fitness::Drained, Self::IS_DRAINED)
+            | flag(self.has_usable_log, Self::HAS_USABLE_LOG)
+            | flag(self.has_mandate, Self::HAS_MANDATE)
             | flag(self.is_sole_voter, Self::IS_SOLE_VOTER)
             | flag(self.has_lower_id, Self::HAS_LOWER_ID);
 
@@ -77,36 +107,43 @@ impl Beacon {
     /// Returns `None` unless `bytes` are a beacon of `cluster`.
     pub fn decode(bytes: [u8; 6], cluster: ClusterId) -> Option<Self> {
         let [.., flags, epoch] = bytes;
-        let beacon = Self {
-            has_mandate: flags & Self::HAS_MANDATE != 0,
-            epoch,
-            is_sole_voter: flags & Self::IS_SOLE_VOTER != 0,
-            has_lower_id: flags & Self::HAS_LOWER_ID != 0,
+        let has = |bit| flags & bit != 0;
+        let fitness = if has(Self::IS_READY) {
+            Fitness::Ready
+        } else if has(Self::IS_DRAINED) {
+            Fitness::Drained
+        } else {
+            Fitness::Faulty
         };
 
+        let beacon = Self {
+            fitness,
+            has_mandate: has(Self::HAS_MANDATE),
+            has_usable_log: has(Self::HAS_USABLE_LOG),
+            epoch,
+            is_sole_voter: has(Self::IS_SOLE_VOTER),
+            has_lower_id: has(Self::HAS_LOWER_ID),
+        };
         (beacon.encode(cluster) == bytes).then_some(beacon)
     }
 }
 
 #[derive(Clone, Copy, Debug)]
 struct SentBeacon {
-    beacon: Beacon,
     sent_at: LeaseInstant,
+    /// Whether an answer counts towards a takeover.
+    is_waiting: bool,
 }
 
 /// The inputs that come from the rest of the node.
 #[derive(Clone, Copy, Debug)]
 pub struct Conditions {
-    /// The current epoch.
-    pub epoch: ClusterEpoch,
-    /// The epoch that a takeover would begin; see [`crate::power::takeover_epoch`].
-    pub next_epoch: ClusterEpoch,
-    /// Whether this node's ID is lower than its peer's.
-    pub has_lower_id: bool,
-    /// Whether this node is a quorum by itself, in its latest membership.
-    pub is_sole_voter: bool,
-    /// Whether this node serves a VIP, or could after a takeover.
-    pub can_serve: bool,
+    /// This node's log.
+    pub log: PairLog,
+    /// This node's use to the clients.
+    pub fitness: Fitness,
+    /// Whether the peer is connected on the mesh port, and has a usable log.
+    pub has_usable_peer: bool,
     /// This node's lease duration.
     pub ttl: Duration,
     /// The longest promise that either node can make; see [`crate::holder::longest_promise`].
@@ -142,8 +179,8 @@ pub enum Stage {
     Alone,
     /// The peer does not answer, and this director does not serve.
     Waiting,
-    /// This director has completed the wait, and must begin this epoch.
-    TakingOver(ClusterEpoch),
+    /// This director has completed the wait, and must begin a new log.
+    TakingOver,
 }
 
 /// The state for `hamesh status`.
@@ -155,6 +192,8 @@ pub struct Status {
     pub is_answering: bool,
     /// Whether there has been a sign of the peer within the last few seconds.
     pub is_peer_active: bool,
+    /// Whether the peer's beacons show that it may serve, and is able to.
+    pub is_peer_serving: bool,
 }
 
 /// One director's part in a pair with a tie-breaker.
@@ -169,14 +208,18 @@ pub struct TieBreaker {
 
     /// The send time of the last ping that the peer has answered.
     confirmed_by_peer_at: Option<LeaseInstant>,
-    /// The beacon of the last round, and its send time.
+    /// The beacon of the last round.
     beacon: Option<SentBeacon>,
     /// Since when the tie-breaker has answered this node's beacons, and the peer has been silent.
     waiting_since: Option<LeaseInstant>,
     /// When the tie-breaker last answered.
     answered_at: Option<LeaseInstant>,
+    /// The send time of the first beacon since that answer.
+    unanswered_since: Option<LeaseInstant>,
     /// The time of the last evidence that the peer is running. See [`Self::on_peer_sign`].
     peer_sign_at: Option<LeaseInstant>,
+    /// When the peer last sent a beacon that shows it to be serving.
+    peer_serving_at: Option<LeaseInstant>,
 
     next_round: LeaseInstant,
     next_ping: LeaseInstant,
@@ -195,36 +238,58 @@ impl TieBreaker {
             beacon: None,
             waiting_since: None,
             answered_at: None,
+            unanswered_since: None,
             peer_sign_at: None,
+            peer_serving_at: None,
             next_round: now,
             next_ping: now,
             next_idle_probe: now,
         };
 
-        // The log may have reached the epoch that a stored mandate is waiting for.
+        // The previous process may have served from a log that is lost. Its mandate must lapse
+        // before either director serves again.
+        if let Some(mandate) = &mut tie_breaker.mandate
+            && (!mandate.is_log_stored || mandate.log > conditions.log.origin)
+        {
+            mandate.log = LOST_LOG;
+            tie_breaker.is_yielding = true;
+        }
+
         tie_breaker.set_conditions(conditions);
         tie_breaker
     }
 
-    /// Updates the conditions. Call this before each [`Self::poll`], and when the
-    /// epoch has changed.
+    /// Updates the conditions. Call this before each [`Self::poll`], and when the log has changed.
     pub fn set_conditions(&mut self, conditions: Conditions) {
         self.conditions = conditions;
+        let log = conditions.log;
+        let Some(mandate) = &mut self.mandate else {
+            return;
+        };
 
-        if let Some(mandate) = &mut self.mandate
-            && let Some(pending) = mandate.pending_epoch
-            && !pending.supersedes(conditions.epoch)
-        {
-            mandate.pending_epoch = None;
+        if mandate.log == log.origin {
+            mandate.is_log_stored = log.status == LogStatus::Intact;
+        } else if mandate.log < log.origin {
+            // The node has begun its new log too late, and the peer may serve in the old one.
+            self.drop_mandate();
         }
     }
 
     /// The time before which the voter may acknowledge renewals.
     pub fn promises_until(&self) -> Option<LeaseInstant> {
-        let mandate = self
-            .mandate
-            .filter(|mandate| mandate.pending_epoch.is_none())?;
-        Some(mandate.confirmed_at + MANDATE_DURATION)
+        Some(self.current_mandate()?.confirmed_at + MANDATE_DURATION)
+    }
+
+    /// The epoch that this node must begin before it can use its mandate.
+    pub fn epoch_change(&self, now: LeaseInstant) -> Option<EpochChange> {
+        let mandate = self.mandate?;
+        if self.is_yielding || self.has_lapsed(now, mandate) {
+            None
+        } else if self.is_taking_over() {
+            Some(self.conditions.log.take_over_in(mandate.epoch))
+        } else {
+            self.conditions.log.advance_to(mandate.epoch)
+        }
     }
 
     /// The mandate to store for the next process.
@@ -237,17 +302,17 @@ impl TieBreaker {
 
     /// The current state.
     pub fn status(&self, now: LeaseInstant) -> Status {
-        let mandate = self
+        let may_serve = self
             .serving_mandate()
-            .filter(|mandate| !self.has_lapsed(now, *mandate));
-        let stage = match mandate {
-            Some(Mandate {
-                pending_epoch: Some(epoch),
-                ..
-            }) => Stage::TakingOver(epoch),
-            _ if self.is_connected(now) => Stage::Connected,
-            Some(_) => Stage::Alone,
-            None => Stage::Waiting,
+            .is_some_and(|mandate| !self.has_lapsed(now, mandate));
+        let stage = if let Some(EpochChange::TakeOver(_)) = self.epoch_change(now) {
+            Stage::TakingOver
+        } else if self.is_connected(now) {
+            Stage::Connected
+        } else if may_serve && !self.is_taking_over() {
+            Stage::Alone
+        } else {
+            Stage::Waiting
         };
 
         let is_recent = |time| now.since(time) < SILENCE_TIMEOUT;
@@ -255,6 +320,9 @@ impl TieBreaker {
             stage,
             is_answering: is_recent(self.answered_at.unwrap_or(self.started_at)),
             is_peer_active: self.peer_sign_at.is_some_and(is_recent),
+            is_peer_serving: self
+                .peer_serving_at
+                .is_some_and(|time| now.since(time) < MANDATE_DURATION),
         }
     }
 
@@ -281,13 +349,16 @@ impl TieBreaker {
         let beacon = if is_connected {
             None
         } else {
-            self.own_beacon()
+            self.own_beacon(now)
         };
-        self.beacon = beacon.map(|beacon| SentBeacon {
-            beacon,
+        let is_waiting = beacon.is_some() && self.needs_takeover();
+        self.beacon = beacon.map(|_| SentBeacon {
             sent_at: now,
+            is_waiting,
         });
-        let is_waiting = beacon.is_some_and(|beacon| !beacon.has_mandate);
+        if beacon.is_some() {
+            self.unanswered_since.get_or_insert(now);
+        }
         if !is_waiting {
             self.waiting_since = None;
         }
@@ -304,49 +375,72 @@ impl TieBreaker {
         Round {
             ping,
             probe,
-            probe_vip: is_waiting,
+            probe_vip: is_waiting && self.serving_mandate().is_none(),
         }
     }
 
-    /// Handles a ping from the peer, and returns whether to answer it.
-    ///
-    /// An answer confirms the peer's mandate.
-    pub fn on_ping(&mut self, now: LeaseInstant) -> bool {
+    /// Handles a ping from the peer, and returns the answer to send. An answer confirms the peer's
+    /// mandate.
+    pub fn on_ping(&mut self, now: LeaseInstant, ping: Ping) -> Option<Pong> {
         self.on_peer_sign(now);
         self.expire(now);
 
-        // A takeover cannot simply be cancelled, because the next process may still find it in the
-        // stored mandate. The ping stays unanswered until that mandate has lapsed.
-        let is_taking_over = self.is_taking_over();
-        self.is_yielding |= is_taking_over;
-        !is_taking_over
+        // The new log may have begun already. If it never does, the peer is answered once the
+        // mandate has lapsed.
+        if self.is_taking_over() {
+            self.is_yielding = true;
+            return None;
+        }
+
+        Some(Pong {
+            ping,
+            has_mandate: self.current_mandate().is_some(),
+        })
     }
 
-    /// Handles the answer to the ping that this process sent at `sent_at`.
-    pub fn on_pong(&mut self, now: LeaseInstant, sent_at: LeaseInstant) {
+    /// Handles the answer to a ping that this process has sent.
+    pub fn on_pong(&mut self, now: LeaseInstant, pong: Pong) {
         self.on_peer_sign(now);
         self.expire(now);
         if self.is_taking_over() {
             return;
         }
 
+        let sent_at = pong.ping.sent_at;
         let confirmed_at = self
             .confirmed_by_peer_at
             .map_or(sent_at, |previous| previous.later(sent_at));
         self.confirmed_by_peer_at = Some(confirmed_at);
         self.is_yielding = false;
 
-        self.mandate.get_or_insert(Mandate {
+        // Unless one director has kept its mandate, the other may have taken over meanwhile, and
+        // then lost its new log. Only a later epoch has tokens above those of that log.
+        let log = self.conditions.log;
+        let mandate = self.mandate.get_or_insert(Mandate {
             confirmed_at,
-            pending_epoch: None,
+            log: log.origin,
+            epoch: log.next_epoch,
+            is_log_stored: log.status == LogStatus::Intact,
         });
+        if pong.has_mandate {
+            mandate.epoch = log.epoch;
+        }
         self.extend_mandate(confirmed_at);
+    }
+
+    /// Handles any other lease message from the peer.
+    ///
+    /// A peer that `is_on_mesh` is running normally. Any other peer can only be serving under this
+    /// node's promises, so its messages count only while this node makes some.
+    pub fn on_message(&mut self, now: LeaseInstant, is_on_mesh: bool) {
+        if is_on_mesh || self.serving_mandate().is_some() {
+            self.on_peer_sign(now);
+        }
     }
 
     /// Records that the peer was running at `time`, which restarts the wait for a takeover.
     ///
-    /// Call this for any other message from the peer, its VRRP advertisement, or its answer
-    /// for a VIP.
+    /// Call this for the peer's VRRP advertisement, or its answer for a VIP.
     pub fn on_peer_sign(&mut self, time: LeaseInstant) {
         let latest = self
             .peer_sign_at
@@ -359,24 +453,29 @@ impl TieBreaker {
     pub fn on_beacon(&mut self, now: LeaseInstant, peer: Beacon) {
         self.expire(now);
 
-        let Some(own) = self.own_beacon() else {
+        if peer.has_mandate && peer.fitness == Fitness::Ready {
+            self.peer_serving_at = Some(now);
+        }
+
+        let Some(own) = self.own_beacon(now) else {
             self.on_peer_sign(now);
             return;
         };
 
-        // The peer gives way to this node, so its beacon does not restart the wait.
-        if peer < own && self.conditions.can_serve {
-            return;
+        // A lesser peer gives way to this node. If it has a mandate, it may serve until then.
+        if peer.has_mandate || peer > own {
+            self.on_peer_sign(now);
         }
-
-        self.on_peer_sign(now);
-        self.is_yielding |= own.has_mandate && !self.is_connected(now);
+        if peer > own && own.has_mandate && !self.is_connected(now) {
+            self.is_yielding = true;
+        }
     }
 
     /// Handles an answer from the tie-breaker. It may have waited in a queue, but did not arrive
     /// before `arrived_after`.
     pub fn on_answer(&mut self, now: LeaseInstant, arrived_after: LeaseInstant) {
         self.expire(now);
+        self.unanswered_since = None;
 
         // A long gap between the answers interrupts the wait.
         let previous = self.answered_at.replace(now);
@@ -384,16 +483,18 @@ impl TieBreaker {
             self.waiting_since = None;
         }
 
-        let Some(SentBeacon { beacon, sent_at }) = self.beacon else {
+        let Some(beacon) = self.beacon else {
             return;
         };
+        if self.is_yielding {
+            return;
+        }
 
-        let confirmed_at = sent_at.earlier(arrived_after);
+        let confirmed_at = beacon.sent_at.earlier(arrived_after);
         if self.serving_mandate().is_some() {
-            if !self.is_yielding {
-                self.extend_mandate(confirmed_at);
-            }
-        } else if !beacon.has_mandate {
+            self.extend_mandate(confirmed_at);
+        }
+        if beacon.is_waiting && self.needs_takeover() {
             self.continue_wait(now, confirmed_at);
         }
     }
@@ -404,9 +505,12 @@ impl TieBreaker {
         let since = *self.waiting_since.get_or_insert(now);
         let peer_deadline = MANDATE_DURATION + self.conditions.promise + MAX_ROUND_TRIP;
         if confirmed_at.since(since) >= peer_deadline {
+            let epoch = self.conditions.log.next_epoch;
             self.mandate = Some(Mandate {
                 confirmed_at,
-                pending_epoch: Some(self.conditions.next_epoch),
+                log: epoch.log_origin(),
+                epoch,
+                is_log_stored: false,
             });
             self.waiting_since = None;
         }
@@ -424,9 +528,13 @@ impl TieBreaker {
             .mandate
             .is_some_and(|mandate| self.has_lapsed(now, mandate))
         {
-            self.mandate = None;
-            self.is_yielding = false;
+            self.drop_mandate();
         }
+    }
+
+    fn drop_mandate(&mut self) {
+        self.mandate = None;
+        self.is_yielding = false;
     }
 
     /// Whether the last lease under `mandate` has ended. The peer may take over from then on.
@@ -434,18 +542,52 @@ impl TieBreaker {
         now.reached(mandate.confirmed_at + MANDATE_DURATION + self.conditions.ttl)
     }
 
-    /// The mandate, unless the node needs its peer's vote to make use of it.
+    /// The mandate, if the log has reached the epoch that it is for.
+    fn current_mandate(&self) -> Option<Mandate> {
+        let log = self.conditions.log;
+        self.mandate
+            .filter(|mandate| mandate.log == log.origin && log.has_reached(mandate.epoch))
+    }
+
+    /// The mandate, unless the node needs its peer to make use of it.
     fn serving_mandate(&self) -> Option<Mandate> {
-        if self.conditions.is_sole_voter || self.is_taking_over() {
+        if self.is_taking_over() {
             self.mandate
+        } else if self.conditions.log.is_sole_voter() {
+            self.current_mandate()
         } else {
             None
         }
     }
 
+    /// Whether the mandate is for a log that the node does not have yet.
     fn is_taking_over(&self) -> bool {
         self.mandate
-            .is_some_and(|mandate| mandate.pending_epoch.is_some())
+            .is_some_and(|mandate| mandate.log > self.conditions.log.origin)
+    }
+
+    /// Whether only a new log lets this node serve all groups without its peer.
+    ///
+    /// The only voter normally revokes the peer's grants in its present log, before the wait has
+    /// ended. That takes two writes, so on a slow disk the takeover comes first.
+    fn needs_takeover(&self) -> bool {
+        if self.is_taking_over() || self.fitness() == Fitness::Faulty {
+            return false;
+        }
+
+        self.serving_mandate().is_none() || self.conditions.log.is_peer_granted
+    }
+
+    fn fitness(&self) -> Fitness {
+        // A node that can rejoin must not replace the log that it is about to receive.
+        let status = self.conditions.log.status;
+        let can_rejoin = !status.is_usable() && self.conditions.has_usable_peer;
+
+        if status.allows_takeover() && !can_rejoin {
+            self.conditions.fitness
+        } else {
+            Fitness::Faulty
+        }
     }
 
     fn is_connected(&self, now: LeaseInstant) -> bool {
@@ -454,24 +596,30 @@ impl TieBreaker {
     }
 
     /// The beacon that describes this node. `None` if this node leaves the VIPs to its peer.
-    fn own_beacon(&self) -> Option<Beacon> {
-        let Conditions {
-            epoch,
-            is_sole_voter,
-            has_lower_id,
-            can_serve,
-            ..
-        } = self.conditions;
+    fn own_beacon(&self, now: LeaseInstant) -> Option<Beacon> {
         let has_mandate = self.serving_mandate().is_some();
-        if self.is_yielding || !(has_mandate || can_serve) {
+        if self.is_yielding || !(has_mandate || self.needs_takeover()) {
             return None;
         }
 
+        // Without answers this node cannot end its wait, so it must not hold its peer back.
+        let is_unanswered = self
+            .unanswered_since
+            .is_some_and(|since| now.reached(since + MANDATE_DURATION));
+        let fitness = if is_unanswered && !has_mandate {
+            Fitness::Faulty
+        } else {
+            self.fitness()
+        };
+
+        let log = self.conditions.log;
         Some(Beacon {
+            fitness,
             has_mandate,
-            epoch: epoch.counter.to_le_bytes()[0],
-            is_sole_voter,
-            has_lower_id,
+            has_usable_log: log.status.is_usable(),
+            epoch: log.epoch.counter.to_le_bytes()[0],
+            is_sole_voter: log.is_sole_voter(),
+            has_lower_id: log.has_lower_id,
         })
     }
 }

@@ -8,6 +8,7 @@
 use crate::clock::LeaseInstant;
 use crate::message::{Ack, Message, Renew, SessionActivity, SessionQuery, SessionReport};
 use crate::pace::{Pace, silence_limit};
+use hamesh_state::LogStatus;
 use hamesh_state::command::{Command, GateId, NodeId, SessionId};
 use hamesh_state::membership::Membership;
 use hamesh_state::state::State;
@@ -27,8 +28,8 @@ pub enum Event<'a> {
     Flushed(u64),
     /// The last applied log index, the resulting state, and the last applied membership.
     Applied(u64, &'a State, &'a Membership),
-    /// The node has lost log entries, and must not vote under any membership before this log index.
-    VotesFrom(u64),
+    /// The status of the log. With an unusable log, the node is not a voter.
+    LogStatus(LogStatus),
     /// While the state has an active tie-breaker, renewals are acknowledged only before this time;
     /// see [`crate::tie_breaker::TieBreaker::promises_until`].
     PromisesUntil(LeaseInstant),
@@ -50,8 +51,7 @@ pub struct Voter {
     started_at: LeaseInstant,
     /// When this node applied the membership that made it a voter. `None` while it is not one.
     voting_since: Option<LeaseInstant>,
-    /// See [`Event::VotesFrom`].
-    votes_from: u64,
+    log_status: LogStatus,
     /// Whether the applied state has an active tie-breaker, so that `promises_until` applies.
     has_tie_breaker: bool,
     /// See [`Event::PromisesUntil`].
@@ -113,7 +113,7 @@ impl Voter {
             node,
             started_at,
             voting_since: None,
-            votes_from: 0,
+            log_status: LogStatus::Intact,
             has_tie_breaker: false,
             promises_until: LeaseInstant::default(),
             memberships: Vec::new(),
@@ -137,9 +137,11 @@ impl Voter {
             }
             Event::Flushed(index) => self.flushed_index = self.flushed_index.max(index),
             Event::Applied(index, state, membership) => self.apply(now, index, state, membership),
-            Event::VotesFrom(index) => {
-                self.votes_from = index;
-                self.voting_since = None;
+            Event::LogStatus(status) => {
+                self.log_status = status;
+                if !status.is_usable() {
+                    self.voting_since = None;
+                }
             }
             Event::PromisesUntil(deadline) => self.promises_until = deadline,
             Event::Received(from, message) => {
@@ -303,7 +305,7 @@ impl Voter {
     }
 
     fn votes_in(&self, membership: &Membership) -> bool {
-        membership.is_voter(self.node) && membership.index >= self.votes_from
+        membership.is_voter(self.node) && self.log_status.is_usable()
     }
 
     /// The reply to a message, if this voter owes one.

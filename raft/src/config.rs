@@ -10,7 +10,7 @@ const SNAPSHOT_INTERVAL: u64 = 1000;
 /// The number of entries kept from before a snapshot, for followers that lag slightly.
 const RETAINED_ENTRIES: u64 = 500;
 /// The time allowed for sending a snapshot.
-const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time allowed for a vote request. The voter may have to finish another write before it
 /// flushes its vote.
 const VOTE_TIMEOUT: Duration = HUNG_WRITE.saturating_mul(2);

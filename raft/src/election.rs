@@ -296,7 +296,7 @@ impl Election {
         if role == ServerState::Follower
             && self.is_sole_voter()
             && self.store.can_write()
-            && self.store.may_vote()
+            && self.store.status().is_usable()
         {
             // No other node can lead. The delay only lets the role change after the previous round.
             last_round + self.timing.heartbeat / SOLE_VOTER_ROUNDS_PER_HEARTBEAT
@@ -322,7 +322,7 @@ impl Election {
 
         // A removed voter may be needed as the leader until its removal is committed.
         let is_voter = effective.is_voter(self.me) || membership.is_voter(self.me);
-        if !is_voter || !self.store.can_write() || !self.store.may_vote() {
+        if !is_voter || !self.store.can_write() || !self.store.status().is_usable() {
             return false;
         }
 

@@ -36,6 +36,20 @@ pub enum BootstrapError {
     Stopped(#[from] Stopped),
 }
 
+/// An error from [`crate::Raft::take_over`].
+#[derive(Debug, Error)]
+pub enum TakeoverError {
+    /// The log is empty.
+    #[error("the log names no cluster")]
+    NoCluster,
+    /// The epoch does not begin after the last entry of the log.
+    #[error("the log has already passed the new epoch")]
+    StaleEpoch,
+    /// Raft has stopped.
+    #[error(transparent)]
+    Stopped(#[from] Stopped),
+}
+
 /// A failed proposal.
 ///
 /// The command may still take effect after `LeadershipLost` and `Stopped`, but not otherwise.

@@ -18,6 +18,7 @@ pub mod store;
 
 pub use error::{
     BootstrapError, MembershipChangeError, ProposeError, ServeError, StartError, Stopped,
+    TakeoverError,
 };
 pub use node::{Applied, Raft};
 pub use observer::LogObserver;

@@ -1,36 +1,31 @@
-//! Enforces the [`LogStatus`] on a running node.
+//! Enforces the [`LogStatus`](hamesh_state::LogStatus) on a running node.
 
 use crate::adapter::LogNotifier;
 use crate::error::ServeError;
 use crate::store::Store;
-use hamesh_state::entry::{LogId, Vote};
-use hamesh_state::log_status::{LogFault, LogStatus};
+use hamesh_state::LogFault;
+use hamesh_state::entry::{LogId, Snapshot, Vote};
 use std::sync::Arc;
-use tokio::sync::watch;
 
-/// Decides which Raft requests this node may serve.
-///
-/// A node with an unusable log serves none. A node that is still catching up takes no
-/// part in elections.
+/// Keeps a node with an unusable log from serving Raft requests.
 #[derive(Clone)]
 pub(crate) struct LogGuard {
     store: Store,
     notifier: Arc<LogNotifier>,
-    new_fault: watch::Sender<Option<LogFault>>,
 }
 
 impl LogGuard {
     pub(crate) fn new(store: Store, notifier: Arc<LogNotifier>) -> Self {
-        Self {
-            store,
-            notifier,
-            new_fault: watch::Sender::new(None),
-        }
+        Self { store, notifier }
     }
 
-    /// Watches for a fault that is found while the node runs.
-    pub(crate) fn new_fault(&self) -> watch::Receiver<Option<LogFault>> {
-        self.new_fault.subscribe()
+    /// Fails if the node must take no part in Raft.
+    pub(crate) fn check_usable(&self) -> Result<(), ServeError> {
+        if self.store.status().is_usable() {
+            Ok(())
+        } else {
+            Err(ServeError::Rejoining)
+        }
     }
 
     /// Fails if the node must not accept entries, and abandons the log if the request reveals a
@@ -43,9 +38,7 @@ impl LogGuard {
         acknowledged: Option<LogId>,
         leader_entries: impl Iterator<Item = LogId>,
     ) -> Result<(), ServeError> {
-        if !matches!(self.store.status(), LogStatus::Usable { .. }) {
-            return Err(ServeError::Rejoining);
-        }
+        self.check_usable()?;
 
         let log = self.store.follower_log();
         if let Some(fault) = log.find_fault(leader, acknowledged, leader_entries) {
@@ -56,19 +49,20 @@ impl LogGuard {
         Ok(())
     }
 
-    /// Fails if the node must neither vote nor become the leader.
-    pub(crate) fn check_vote(&self) -> Result<(), ServeError> {
-        if self.store.may_vote() {
-            Ok(())
-        } else {
-            Err(ServeError::Rejoining)
-        }
+    /// Returns the applied state for another member, unless the log is unusable.
+    pub(crate) fn share_snapshot(&self) -> Result<Snapshot, ServeError> {
+        self.check_usable()?;
+        Ok(self.notifier.applied_snapshot())
     }
 
-    /// Marks the log as unusable, and informs the observer and the watchers of [`Self::new_fault`].
+    /// Marks the log as unusable.
     pub(crate) fn abandon_log(&self, fault: LogFault) {
         self.store.mark_unusable(fault);
-        self.notifier.votes_from(self.store.status().votes_from());
-        self.new_fault.send_replace(Some(fault));
+        self.publish_status();
+    }
+
+    /// Passes the status of the log to the observer, and to the watchers of the view.
+    pub(crate) fn publish_status(&self) {
+        self.notifier.set_log_status(self.store.status());
     }
 }

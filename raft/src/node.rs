@@ -7,19 +7,20 @@ use crate::config::openraft_config;
 use crate::election::Election;
 use crate::error::{
     BootstrapError, MembershipChangeError, ProposeError, ServeError, StartError, Stopped,
-    change_error, fatal_cause, write_error,
+    TakeoverError, change_error, fatal_cause, write_error,
 };
 use crate::log_guard::LogGuard;
 use crate::observer::LogObserver;
-use crate::rpc::{self, ClientFactory, MAX_COMMAND, RaftTransport};
+use crate::rpc::{self, ClientFactory, MAX_COMMAND, RaftTransport, Unreachable};
 use crate::status::{RaftStatus, ReplicationStatus, StatusWatches};
 use crate::store::Store;
 use futures_util::future::BoxFuture;
 use hamesh_state::ClusterView;
 use hamesh_state::Timing;
 use hamesh_state::codec::{FormatLevel, LOG};
-use hamesh_state::command::{Command, Leadership, NodeId, Outcome};
+use hamesh_state::command::{ClusterEpoch, Command, Leadership, NodeId, Outcome};
 use hamesh_state::disk::DiskHealth;
+use hamesh_state::entry::{Snapshot, Vote};
 use hamesh_state::log_status::LogFault;
 use hamesh_state::membership::Membership;
 use openraft::error::RaftError;
@@ -27,6 +28,7 @@ use openraft::impls::ProgressResponder;
 use openraft::raft::{ClientWriteResponse, ClientWriteResult};
 use openraft::{ChangeMembers, EmptyNode, Precondition};
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
@@ -38,6 +40,10 @@ use tokio::time::timeout;
 ///
 /// openraft cannot shut down while it waits for a failed disk. Closing the store ends that wait.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
+/// The leader in the first snapshot of a takeover. No member has this ID.
+///
+/// openraft installs a snapshot only as a follower, so it must not name the node itself.
+const NO_LEADER: NodeId = NodeId(0);
 
 /// A proposal that was committed and applied on this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -72,6 +78,7 @@ pub struct Raft {
     notifier: Arc<LogNotifier>,
     watches: StatusWatches,
     election: Arc<Election>,
+    clients: ClientFactory,
     /// Passes calls of [`Self::wake`] to Raft's runtime.
     wake_calls: Arc<Notify>,
     /// The tasks of [`spawn_timers`], which are aborted when the last handle is dropped.
@@ -105,8 +112,7 @@ impl Raft {
             let config =
                 openraft_config(&timing).map_err(|error| StartError::Timing(error.to_string()))?;
 
-            let notifier = Arc::new(LogNotifier::new(observer));
-            notifier.votes_from(store.status().votes_from());
+            let notifier = Arc::new(LogNotifier::new(observer, store.status()));
             let machine = StateMachine::restore(store.clone(), notifier.clone());
             let log = LogStore {
                 store: store.clone(),
@@ -124,7 +130,7 @@ impl Raft {
 
             let watches = StatusWatches::spawn(&inner, election.clone());
             let wake_calls = Arc::new(Notify::new());
-            let timers = spawn_timers(&inner, clients, wake_calls.clone());
+            let timers = spawn_timers(&inner, clients.clone(), wake_calls.clone());
             let runtime = Handle::current();
             let guard = LogGuard::new(store.clone(), notifier.clone());
 
@@ -134,6 +140,7 @@ impl Raft {
                 notifier,
                 watches,
                 election,
+                clients,
                 wake_calls,
                 _timers: Arc::new(timers),
                 guard,
@@ -165,12 +172,15 @@ impl Raft {
     /// Shuts the node down and closes the store, without transferring leadership.
     pub fn stop(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
-            if let Ok(Err(error)) = timeout(SHUTDOWN_TIMEOUT, self.inner.shutdown()).await {
-                tracing::error!(%error, "Raft shutdown failed");
-            }
-
+            self.shut_down_openraft().await;
             self.store.close().await;
         })
+    }
+
+    async fn shut_down_openraft(&self) {
+        if let Ok(Err(error)) = timeout(SHUTDOWN_TIMEOUT, self.inner.shutdown()).await {
+            tracing::error!(%error, "Raft shutdown failed");
+        }
     }
 }
 
@@ -178,8 +188,8 @@ impl Raft {
 impl Raft {
     /// Proposes `command` and waits until it is applied on this node, which must be the leader.
     ///
-    /// Without a quorum this can wait indefinitely, so callers need a timeout. A cancelled proposal
-    /// may still commit.
+    /// Without a quorum, or while the log of a takeover is not stored, this can wait indefinitely,
+    /// so callers need a timeout. A cancelled proposal may still commit.
     pub async fn propose(&self, command: Command) -> Result<Applied, ProposeError> {
         self.write(command, None).await
     }
@@ -203,6 +213,7 @@ impl Raft {
         Box::pin(async move {
             let command = self.at_cluster_level(&command)?;
             self.prepare_write()?;
+            let origin = self.store.log_origin();
 
             let (responder, response) =
                 ProgressResponder::<TypeConfig, ClientWriteResult<TypeConfig>>::complete_only();
@@ -219,6 +230,12 @@ impl Raft {
                 .await
                 .map_err(|_| Stopped("shut down during a proposal".into()))?;
             let written = response.map_err(write_error)?;
+
+            // A takeover commits in memory, and its log may lack the last entries of the old one.
+            self.store.wait_until_stored().await;
+            if self.store.log_origin() != origin {
+                return Err(ProposeError::LeadershipLost);
+            }
 
             Ok(Applied::from_response(written))
         })
@@ -284,15 +301,90 @@ impl Raft {
     /// Stops voting, campaigning and accepting entries, and marks the log as unusable. Does not
     /// wait for the disk.
     ///
-    /// A follower also does this by itself if the leader's requests reveal a fault. The node must
-    /// then be restarted.
+    /// A follower also does this by itself if the leader's requests reveal a fault.
+    /// [`Self::view`] shows the result.
     pub fn abandon_log(&self, fault: LogFault) {
         self.guard.abandon_log(fault);
     }
+}
 
-    /// Watches for a fault that was found in the log since [`Self::start`].
-    pub fn new_log_fault(&self) -> watch::Receiver<Option<LogFault>> {
-        self.guard.new_fault()
+/// The two ways to a new log.
+impl Raft {
+    /// Continues the latest state of the log in `epoch`, in a new log with this node as the only
+    /// voter. Does not wait for the disk, and makes an unusable log usable.
+    ///
+    /// The new log is [unstored](hamesh_state::LogStatus::Unstored) until [`Self::store_new_log`]
+    /// returns. The caller must first disconnect from all members, and make sure that no other node
+    /// still serves.
+    pub fn take_over(&self, epoch: ClusterEpoch) -> BoxFuture<'_, Result<(), TakeoverError>> {
+        Box::pin(async move {
+            self.store.defer_flushes();
+            self.guard.publish_status();
+
+            // openraft rejects the snapshot if this node has meanwhile begun an election.
+            while self.store.log_origin() != Some(epoch.log_origin()) {
+                self.install_first_snapshot(epoch).await?;
+            }
+            self.guard.publish_status();
+
+            let repeat_pre_vote = false;
+            let election = self.inner.trigger().elect(repeat_pre_vote).await;
+            Ok(election.map_err(Stopped::from)?)
+        })
+    }
+
+    /// Installs the first snapshot of `epoch`, as if a leader had sent it.
+    async fn install_first_snapshot(&self, epoch: ClusterEpoch) -> Result<(), TakeoverError> {
+        let (last_index, state) = self.store.latest_state();
+        if epoch.first_token <= last_index {
+            return Err(TakeoverError::StaleEpoch);
+        }
+        let state = state.continued(epoch).ok_or(TakeoverError::NoCluster)?;
+
+        let snapshot = self
+            .store
+            .first_snapshot(state, epoch.first_token, self.me, NO_LEADER);
+        let vote = Vote {
+            leadership: snapshot.membership.leadership,
+            committed: true,
+        };
+        self.inner
+            .install_full_snapshot(to_openraft::vote(vote), to_openraft::snapshot(&snapshot))
+            .await
+            .map_err(Stopped::from)?;
+        Ok(())
+    }
+
+    /// Waits until the log of [`Self::take_over`] is on disk, and then makes it intact.
+    /// May be cancelled and called again.
+    pub async fn store_new_log(&self) {
+        self.store.catch_up().await;
+        self.guard.publish_status();
+    }
+
+    /// Requests the applied state of the member `from`, for [`Self::replace_log`].
+    pub fn fetch_snapshot(&self, from: NodeId) -> BoxFuture<'_, Result<Snapshot, Unreachable>> {
+        Box::pin(self.clients.fetch_snapshot(from))
+    }
+
+    /// Shuts Raft down, and atomically replaces the log with `snapshot`. Waits until that is
+    /// durable.
+    ///
+    /// `snapshot` must include an entry of `leadership` that follows this node's removal from the
+    /// membership. The stored vote keeps out earlier leaders, for which it may still be a voter.
+    pub fn replace_log(
+        &self,
+        snapshot: Snapshot,
+        leadership: Leadership,
+    ) -> BoxFuture<'_, io::Result<()>> {
+        Box::pin(async move {
+            self.shut_down_openraft().await;
+
+            let latest = snapshot
+                .last
+                .map_or(leadership, |last| last.leadership.max(leadership));
+            self.store.replace_with_snapshot(snapshot, latest).await
+        })
     }
 }
 

@@ -16,15 +16,10 @@ pub trait LogObserver: Send + Sync + 'static {
     /// The log up to `index` is durable, as entries or as a snapshot. Entries may be applied before
     /// they are flushed.
     fn flushed(&self, index: u64);
-    /// The state changed, or was restored at startup. This is called before the proposer receives
-    /// its result.
+    /// The state or the status of the log changed, or the state was restored at startup. This is
+    /// called before the proposer receives its result.
     ///
     /// A snapshot can advance [`ClusterView::applied`] past entries that were never reported as
     /// appended, and past appended entries that were never committed.
     fn applied(&self, view: &ClusterView);
-    /// Memberships before `index` give this node no vote.
-    ///
-    /// This is the first call at startup, and is repeated when the log becomes
-    /// unusable. See [`hamesh_state::LogStatus::votes_from`].
-    fn votes_from(&self, index: u64);
 }

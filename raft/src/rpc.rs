@@ -5,11 +5,13 @@
 //! which [`ClientFactory`] creates.
 
 use crate::adapter::{OpenRaft, TypeConfig, from_openraft, to_openraft};
+use crate::config::SNAPSHOT_TIMEOUT;
 use crate::election::Election;
 use crate::error::ServeError;
 use crate::log_guard::LogGuard;
 use futures_util::future::{BoxFuture, ready};
 use futures_util::stream::{BoxStream, FuturesUnordered, StreamExt};
+use hamesh_state::LogStatus;
 use hamesh_state::codec::{FormatLevel, LEVELS, WIRE};
 use hamesh_state::command::{Leadership, NodeId};
 use hamesh_state::entry::{EntryPayload, LogEntry, LogId, Snapshot, Vote};
@@ -105,6 +107,8 @@ pub enum Request {
     },
     /// Ends the recipient's idle state, because `sender` needs a leader.
     Wake { sender: NodeId },
+    /// Requests the recipient's applied state, with which `sender` replaces an unusable log.
+    Fetch { sender: NodeId },
 }
 
 /// The response to a [`Request`]. `Vote` also answers a pre-vote.
@@ -122,6 +126,7 @@ pub enum Response {
     },
     Transfer(TransferResult),
     Awake,
+    Fetched(Snapshot),
 }
 
 /// A follower's response to an append.
@@ -165,7 +170,7 @@ impl Request {
             }
             | Self::Snapshot { leader: vote, .. }
             | Self::Transfer { leader: vote, .. } => vote.leadership.node,
-            Self::Wake { sender } => *sender,
+            Self::Wake { sender } | Self::Fetch { sender } => *sender,
         }
     }
 
@@ -177,7 +182,8 @@ impl Request {
             Self::Vote { .. }
             | Self::PreVote { .. }
             | Self::Transfer { .. }
-            | Self::Wake { .. } => None,
+            | Self::Wake { .. }
+            | Self::Fetch { .. } => None,
         }
     }
 
@@ -205,7 +211,7 @@ impl Request {
             Self::Vote { candidate, .. } | Self::PreVote { candidate, .. } => candidate
                 .committed
                 .then_some("requested vote is already committed"),
-            Self::Wake { .. } => None,
+            Self::Wake { .. } | Self::Fetch { .. } => None,
         }
     }
 }
@@ -249,6 +255,13 @@ fn has_valid_voter_sets(membership: &Membership) -> bool {
         && membership.voter_sets.iter().all(|set| !set.is_empty())
 }
 
+/// Whether this build could start Raft from `snapshot`.
+fn is_storable(snapshot: &Snapshot) -> bool {
+    snapshot.last.is_some()
+        && has_valid_voter_sets(&snapshot.membership)
+        && snapshot.state.format_level() <= LEVELS.newest
+}
+
 /// Returns whether `message` is a valid request or response. This is the entry point for fuzzing.
 pub fn validate_message(message: &[u8]) -> bool {
     let request = WIRE.decode::<Request>(message, MAX_MESSAGE);
@@ -277,7 +290,7 @@ pub(crate) async fn serve(
         return Err(ServeError::Disk(fault));
     }
 
-    let response = dispatch_request(raft, election, request).await?;
+    let response = dispatch_request(raft, election, guard, request).await?;
     Ok(WIRE.encode(level, &response))
 }
 
@@ -328,15 +341,16 @@ fn admit_request(
             guard.check_replication(*leader, None, snapshot.last.into_iter())
         }
         Request::Vote { .. } | Request::PreVote { .. } | Request::Transfer { .. } => {
-            guard.check_vote()
+            guard.check_usable()
         }
-        Request::Wake { .. } => Ok(()),
+        Request::Wake { .. } | Request::Fetch { .. } => Ok(()),
     }
 }
 
 async fn dispatch_request(
     raft: &OpenRaft,
     election: &Election,
+    guard: &LogGuard,
     request: Request,
 ) -> Result<Response, ServeError> {
     let response = match request {
@@ -372,6 +386,7 @@ async fn dispatch_request(
             election.wake();
             Response::Awake
         }
+        Request::Fetch { .. } => Response::Fetched(guard.share_snapshot()?),
         Request::Snapshot { leader, snapshot } => {
             let snapshot = to_openraft::snapshot(&snapshot);
             let response = raft
@@ -533,6 +548,27 @@ impl ClientFactory {
                 &Request::Wake { sender },
             );
             tokio::spawn(self.transport.call(voter, request, timeout));
+        }
+    }
+
+    /// Requests the applied state of the member `from`.
+    pub(crate) async fn fetch_snapshot(&self, from: NodeId) -> Result<Snapshot, Unreachable> {
+        let sender = self.election.me;
+        let client = self.client(from);
+        let request = Request::Fetch { sender };
+        let response = client
+            .call(RPCTypes::InstallSnapshot, request, SNAPSHOT_TIMEOUT)
+            .await
+            .map_err(|error| Unreachable(error.to_string()))?;
+
+        match response {
+            Response::Fetched(snapshot) if is_storable(&snapshot) => Ok(snapshot),
+            Response::Fetched(_)
+            | Response::Append(_)
+            | Response::Vote { .. }
+            | Response::Snapshot { .. }
+            | Response::Transfer(_)
+            | Response::Awake => Err(Unreachable(format!("{from} has sent no valid snapshot"))),
         }
     }
 
@@ -760,8 +796,10 @@ impl RaftNetworkV2<TypeConfig> for Client {
             });
 
         // Silence lets the followers elect a leader that works.
-        if !self.election.store.can_write() || (count == 0 && self.election.pauses_heartbeats()) {
-            let cause = Unreachable("the leader has no quorum or no working disk".to_owned());
+        let store = &self.election.store;
+        let can_lead = store.can_write() && store.status() == LogStatus::Intact;
+        if !can_lead || (count == 0 && self.election.pauses_heartbeats()) {
+            let cause = Unreachable("the leader has no quorum or no stored log".to_owned());
             return Err(openraft::error::Unreachable::new(&cause).into());
         }
 

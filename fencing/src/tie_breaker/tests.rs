@@ -1,54 +1,89 @@
 use super::*;
+use crate::pair::Suffrage::{NonVoter, SoleVoter};
+use crate::pair::tests::{NEXT_EPOCH, first_log, new_log};
+use hamesh_state::LogFault;
 
 const TTL: Duration = Duration::from_secs(1);
-const NEXT_EPOCH: ClusterEpoch = ClusterEpoch {
-    counter: 2,
-    first_token: 1000,
-};
-const STANDBY: Conditions = Conditions {
-    epoch: ClusterEpoch::FIRST,
-    next_epoch: NEXT_EPOCH,
-    has_lower_id: false,
-    is_sole_voter: false,
-    can_serve: true,
-    ttl: TTL,
-    promise: TTL,
-};
-const VOTER: Conditions = Conditions {
-    is_sole_voter: true,
-    ..STANDBY
-};
 const WAITING_PEER: Beacon = Beacon {
+    fitness: Fitness::Ready,
     has_mandate: false,
+    has_usable_log: true,
     epoch: 1,
     is_sole_voter: false,
-    has_lower_id: true,
+    has_lower_id: false,
 };
 /// More rounds than a wait takes, or than a mandate lasts.
 const LONG: u32 = 20;
 
+fn ready(log: PairLog) -> Conditions {
+    Conditions {
+        log,
+        fitness: Fitness::Ready,
+        has_usable_peer: false,
+        ttl: TTL,
+        promise: TTL,
+    }
+}
+
+fn ping(now: LeaseInstant) -> Ping {
+    Ping {
+        incarnation: 1,
+        sent_at: now,
+    }
+}
+
+fn pong(machine: &mut TieBreaker, now: LeaseInstant, has_mandate: bool) {
+    let ping = ping(now);
+    machine.on_pong(now, Pong { ping, has_mandate });
+}
+
+fn answer(machine: &mut TieBreaker, now: LeaseInstant) {
+    machine.on_answer(now, now);
+}
+
 struct Director {
     machine: TieBreaker,
     now: LeaseInstant,
+    /// The beacon of the last round.
+    beacon: Option<Beacon>,
 }
 
 impl Director {
-    /// A director whose peer has just answered a ping.
-    fn connected(conditions: Conditions) -> Self {
+    fn booted(conditions: Conditions) -> Self {
         let now = LeaseInstant::default() + TTL;
-        let mut machine = TieBreaker::new(now, conditions, None);
-        machine.on_pong(now, now);
-        Self { machine, now }
+        Self {
+            machine: TieBreaker::new(now, conditions, None),
+            now,
+            beacon: None,
+        }
+    }
+
+    /// A director whose peer has a mandate, and has just answered a ping.
+    fn connected(conditions: Conditions) -> Self {
+        let mut director = Self::booted(conditions);
+        pong(&mut director.machine, director.now, true);
+        director
     }
 
     /// Runs `count` rounds, each followed by `receive`.
     fn run(&mut self, count: u32, mut receive: impl FnMut(&mut TieBreaker, LeaseInstant)) -> Stage {
         for _ in 0..count {
             self.now = self.now + PROBE_INTERVAL;
-            self.machine.poll(self.now);
+            self.beacon = match self.machine.poll(self.now).probe {
+                Some(Probe::Beacon(beacon)) => Some(beacon),
+                Some(Probe::Idle) | None => None,
+            };
             receive(&mut self.machine, self.now);
         }
         self.machine.status(self.now).stage
+    }
+
+    /// Runs `count` rounds in which the tie-breaker answers, and the peer sends `beacon`.
+    fn run_beside(&mut self, count: u32, beacon: Beacon) -> Stage {
+        self.run(count, |machine, now| {
+            machine.on_beacon(now, beacon);
+            answer(machine, now);
+        })
     }
 
     fn may_promise(&self) -> bool {
@@ -56,17 +91,17 @@ impl Director {
             .promises_until()
             .is_some_and(|end| !self.now.reached(end))
     }
-}
 
-fn answer(machine: &mut TieBreaker, now: LeaseInstant) {
-    machine.on_answer(now, now);
+    fn epoch_change(&self) -> Option<EpochChange> {
+        self.machine.epoch_change(self.now)
+    }
 }
 
 #[test]
 fn dead_tie_breaker_changes_nothing_while_the_peer_answers() {
-    let mut voter = Director::connected(VOTER);
+    let mut voter = Director::connected(ready(first_log(SoleVoter)));
     assert_eq!(
-        voter.run(LONG * 2, |machine, now| machine.on_pong(now, now)),
+        voter.run(LONG * 2, |machine, now| pong(machine, now, true)),
         Stage::Connected
     );
     assert!(voter.may_promise());
@@ -75,26 +110,63 @@ fn dead_tie_breaker_changes_nothing_while_the_peer_answers() {
 }
 
 #[test]
-fn lapsed_voter_must_wait_and_begin_an_epoch() {
-    let mut voter = Director::connected(VOTER);
+fn lapsed_voter_must_wait_and_begin_a_log() {
+    let mut voter = Director::connected(ready(first_log(SoleVoter)));
     assert_eq!(voter.run(LONG, answer), Stage::Alone);
     assert!(voter.may_promise());
 
     assert_eq!(voter.run(LONG, |_, _| {}), Stage::Waiting);
     assert_eq!(voter.run(LONG / 2, answer), Stage::Waiting);
-    assert_eq!(voter.run(LONG / 2, answer), Stage::TakingOver(NEXT_EPOCH));
+    assert_eq!(voter.run(LONG / 2, answer), Stage::TakingOver);
+    assert_eq!(
+        voter.epoch_change(),
+        Some(first_log(SoleVoter).take_over_in(NEXT_EPOCH))
+    );
     assert!(!voter.may_promise());
 
-    voter.machine.set_conditions(Conditions {
+    let unstored = new_log(LogStatus::Unstored);
+    voter.machine.set_conditions(ready(unstored));
+    assert!(voter.may_promise());
+    assert_eq!(voter.epoch_change(), None);
+}
+
+#[test]
+fn voter_advances_the_epoch_unless_its_peer_has_kept_a_mandate() {
+    let log = first_log(SoleVoter);
+    assert!(Director::connected(ready(log)).may_promise());
+
+    let mut voter = Director::booted(ready(log));
+    voter.run(LONG, |machine, now| pong(machine, now, false));
+    assert!(!voter.may_promise());
+    assert_eq!(voter.epoch_change(), log.advance_to(NEXT_EPOCH));
+    let answer = voter.machine.on_ping(voter.now, ping(voter.now));
+    assert!(!answer.unwrap().has_mandate);
+
+    voter.machine.set_conditions(ready(PairLog {
         epoch: NEXT_EPOCH,
-        ..VOTER
-    });
+        ..log
+    }));
     assert!(voter.may_promise());
 }
 
 #[test]
+fn voter_takes_over_if_it_cannot_revoke_the_grants_of_a_silent_peer() {
+    let mut voter = Director::connected(ready(PairLog {
+        is_peer_granted: true,
+        ..first_log(SoleVoter)
+    }));
+
+    let renewing = |machine: &mut TieBreaker, now| {
+        machine.on_message(now, false);
+        answer(machine, now);
+    };
+    assert_eq!(voter.run(LONG * 2, renewing), Stage::Alone);
+    assert_eq!(voter.run(LONG, answer), Stage::TakingOver);
+}
+
+#[test]
 fn queued_answer_does_not_extend_the_mandate() {
-    let mut voter = Director::connected(VOTER);
+    let mut voter = Director::connected(ready(first_log(SoleVoter)));
     voter.run(LONG, answer);
 
     let paused_at = voter.now;
@@ -105,64 +177,171 @@ fn queued_answer_does_not_extend_the_mandate() {
 
 #[test]
 fn sign_of_the_peer_or_gap_in_the_answers_restarts_the_wait() {
-    let mut standby = Director::connected(STANDBY);
+    let mut standby = Director::connected(ready(first_log(NonVoter)));
     for _ in 0..3 {
         assert_eq!(standby.run(LONG / 2, answer), Stage::Waiting);
         standby.machine.on_peer_sign(standby.now);
         assert_eq!(standby.run(LONG / 2, answer), Stage::Waiting);
         standby.run(4, |_, _| {});
     }
-    assert_eq!(standby.run(LONG, answer), Stage::TakingOver(NEXT_EPOCH));
+    assert_eq!(standby.run(LONG, answer), Stage::TakingOver);
 }
 
 #[test]
-fn director_that_cannot_serve_leaves_the_vips_to_its_peer() {
-    let mut standby = Director::connected(Conditions {
-        can_serve: false,
-        ..STANDBY
-    });
-    assert_eq!(standby.run(LONG * 2, answer), Stage::Waiting);
+fn wait_outlasts_the_mandate_and_the_lease_of_the_peer() {
+    let mut standby = Director::booted(ready(first_log(NonVoter)));
+    let started_at = standby.now + PROBE_INTERVAL;
+    while standby.run(1, answer) == Stage::Waiting {}
 
-    let mut voter = Director::connected(Conditions {
-        can_serve: false,
-        ..VOTER
-    });
-    assert_eq!(
-        voter.run(LONG, answer),
-        Stage::Alone,
-        "nobody else wants them"
-    );
-    voter.machine.on_beacon(voter.now, WAITING_PEER);
-    assert_eq!(voter.run(LONG, answer), Stage::Waiting);
+    assert!(standby.now.since(started_at) >= MANDATE_DURATION + TTL + MAX_ROUND_TRIP);
+}
+
+#[test]
+fn unusable_log_allows_a_takeover_unless_the_pair_has_ended_or_the_node_can_rejoin() {
+    let stage_with = |fault, has_usable_peer| {
+        let log = PairLog {
+            status: LogStatus::Unusable(fault),
+            ..first_log(NonVoter)
+        };
+        let conditions = Conditions {
+            has_usable_peer,
+            ..ready(log)
+        };
+        Director::booted(conditions).run(LONG, answer)
+    };
+
+    assert_eq!(stage_with(LogFault::Superseded, false), Stage::TakingOver);
+    assert_eq!(stage_with(LogFault::Superseded, true), Stage::Waiting);
+    assert_eq!(stage_with(LogFault::PairEnded, false), Stage::Waiting);
+}
+
+#[test]
+fn faulty_director_does_not_take_over_but_a_drained_one_does() {
+    let stage_with = |fitness| {
+        let conditions = Conditions {
+            fitness,
+            ..ready(first_log(NonVoter))
+        };
+        Director::connected(conditions).run(LONG * 2, answer)
+    };
+
+    assert_eq!(stage_with(Fitness::Faulty), Stage::Waiting);
+    assert_eq!(stage_with(Fitness::Drained), Stage::TakingOver);
+}
+
+#[test]
+fn director_that_cannot_serve_gives_up_its_mandate_for_a_peer_that_can() {
+    for fitness in [Fitness::Faulty, Fitness::Drained] {
+        let mut voter = Director::connected(Conditions {
+            fitness,
+            ..ready(first_log(SoleVoter))
+        });
+        assert_eq!(voter.run(LONG, answer), Stage::Alone);
+        assert_eq!(voter.run_beside(LONG * 2, WAITING_PEER), Stage::Waiting);
+    }
+}
+
+#[test]
+fn peer_with_a_mandate_restarts_the_wait_even_if_it_cannot_serve() {
+    let peer = Beacon {
+        fitness: Fitness::Drained,
+        has_mandate: true,
+        ..WAITING_PEER
+    };
+    let mut standby = Director::booted(ready(first_log(NonVoter)));
+
+    assert_eq!(standby.run_beside(LONG * 2, peer), Stage::Waiting);
+    assert!(!standby.machine.status(standby.now).is_peer_serving);
+}
+
+#[test]
+fn voter_without_answers_does_not_hold_its_peer_back() {
+    let mut voter = Director::connected(ready(first_log(SoleVoter)));
+    voter.run(LONG, |_, _| {});
+
+    let mut standby = Director::booted(ready(first_log(NonVoter)));
+    let stage = standby.run_beside(LONG, voter.beacon.unwrap());
+    assert_eq!(stage, Stage::TakingOver);
+}
+
+#[test]
+fn lesser_of_two_serving_directors_gives_way() {
+    let mut voter = Director::connected(ready(first_log(SoleVoter)));
+    voter.run(LONG, answer);
+
+    let later_epoch = Beacon {
+        epoch: 2,
+        ..voter.beacon.unwrap()
+    };
+    assert_eq!(voter.run_beside(LONG, later_epoch), Stage::Waiting);
 }
 
 #[test]
 fn ping_is_not_answered_until_an_unfinished_takeover_has_lapsed() {
-    let mut standby = Director::connected(STANDBY);
-    assert_eq!(standby.run(LONG, answer), Stage::TakingOver(NEXT_EPOCH));
+    let mut standby = Director::connected(ready(first_log(NonVoter)));
+    assert_eq!(standby.run(LONG, answer), Stage::TakingOver);
     let stored = standby.machine.stored_mandate().unwrap();
 
     let mut answered_at = None;
     standby.run(LONG, |machine, now| {
         answer(machine, now);
-        if machine.on_ping(now) {
+        if machine.on_ping(now, ping(now)).is_some() {
             answered_at.get_or_insert(now);
         }
     });
-    assert!(
-        answered_at
-            .unwrap()
-            .reached(stored.confirmed_at + MANDATE_DURATION + TTL)
-    );
+
+    let lapse = stored.confirmed_at + MANDATE_DURATION + TTL;
+    assert!(answered_at.unwrap().reached(lapse));
+}
+
+#[test]
+fn next_process_lets_the_mandate_of_an_unstored_log_lapse() {
+    let mut standby = Director::connected(ready(first_log(NonVoter)));
+    standby.run(LONG, answer);
+    let unstored = new_log(LogStatus::Unstored);
+    standby.machine.set_conditions(ready(unstored));
+    let stored = standby.machine.stored_mandate().unwrap();
+    let lapse = stored.confirmed_at + MANDATE_DURATION + TTL;
+
+    // The disk may have the old log, or a part of the new one.
+    for log in [first_log(SoleVoter), new_log(LogStatus::Intact)] {
+        let mut next = Director {
+            machine: TieBreaker::new(standby.now, ready(log), Some(stored)),
+            ..standby
+        };
+        while !(next.now + PROBE_INTERVAL).reached(lapse) {
+            assert_eq!(next.run(1, answer), Stage::Waiting);
+            assert_eq!(next.machine.on_ping(next.now, ping(next.now)), None);
+            assert!(!next.may_promise());
+        }
+        assert_eq!(next.run(LONG, answer), Stage::TakingOver);
+    }
+}
+
+#[test]
+fn mandate_from_the_peer_is_not_valid_in_a_log_that_began_too_late() {
+    let mut standby = Director::connected(ready(first_log(NonVoter)));
+    let unstored = new_log(LogStatus::Unstored);
+    standby.machine.set_conditions(ready(unstored));
+
+    assert_eq!(standby.run(1, answer), Stage::Connected);
+    assert!(!standby.may_promise());
 }
 
 #[test]
 fn beacon_of_another_cluster_or_an_ordinary_request_is_ignored() {
     let cluster = ClusterId(0);
-    assert_eq!(
-        Beacon::decode(WAITING_PEER.encode(cluster), cluster),
-        Some(WAITING_PEER)
-    );
+    for fitness in [Fitness::Faulty, Fitness::Drained, Fitness::Ready] {
+        let beacon = Beacon {
+            fitness,
+            ..WAITING_PEER
+        };
+        assert_eq!(
+            Beacon::decode(beacon.encode(cluster), cluster),
+            Some(beacon)
+        );
+    }
+
     assert_eq!(
         Beacon::decode(WAITING_PEER.encode(ClusterId(1)), cluster),
         None

@@ -83,18 +83,17 @@ fn renew(voter: &mut Voter, now: LeaseInstant) -> Option<Ack> {
 }
 
 #[test]
-fn voter_that_lost_its_log_ignores_earlier_memberships() {
+fn voter_with_unusable_log_neither_promises_nor_reports() {
     let mut voter = voter(&state());
-    voter.handle(at(1), Event::VotesFrom(8));
+    let unusable = LogStatus::Unusable(hamesh_state::LogFault::Reverted);
+    voter.handle(at(1), Event::LogStatus(unusable));
     assert_eq!(renew(&mut voter, at(2)), None);
     assert_eq!(voter.activity(at(2), SID), None);
 
     voter.handle(at(3), Event::Applied(7, &state(), &voters(7, &[1, 2, 3])));
-    assert_eq!(
-        renew(&mut voter, at(4)),
-        None,
-        "it is still replaying the log"
-    );
+    assert_eq!(renew(&mut voter, at(4)), None);
+
+    voter.handle(at(5), Event::LogStatus(LogStatus::Unstored));
     voter.handle(at(5), Event::Applied(9, &state(), &voters(9, &[1, 2, 3])));
     assert_eq!(
         voter.activity(at(6), SID).unwrap().idle_time,

@@ -1,9 +1,9 @@
 //! Reports log and state changes to the [`LogObserver`] and publishes the [`ClusterView`].
 
 use crate::observer::LogObserver;
-use hamesh_state::ClusterView;
-use hamesh_state::entry::{EntryPayload, LogEntry, Snapshot};
+use hamesh_state::entry::{EntryPayload, LogEntry, LogId, Snapshot};
 use hamesh_state::membership::Membership;
+use hamesh_state::{ClusterView, LogStatus};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
 
@@ -23,6 +23,8 @@ struct Inner {
     generation: u64,
     /// The memberships that are appended but not applied, in log order. The last one is in effect.
     unapplied_memberships: Vec<Membership>,
+    /// The last applied entry.
+    last_applied: Option<LogId>,
     /// The last published view.
     view: ClusterView,
 }
@@ -33,11 +35,19 @@ struct Inner {
 pub(crate) struct LogGeneration(u64);
 
 impl LogNotifier {
-    pub(crate) fn new(observer: Arc<dyn LogObserver>) -> Self {
+    pub(crate) fn new(observer: Arc<dyn LogObserver>, log_status: LogStatus) -> Self {
+        let view = ClusterView {
+            log_status,
+            ..ClusterView::default()
+        };
+
         Self {
             observer,
-            views: watch::Sender::new(ClusterView::default()),
-            inner: Mutex::default(),
+            views: watch::Sender::new(view.clone()),
+            inner: Mutex::new(Inner {
+                view,
+                ..Inner::default()
+            }),
         }
     }
 
@@ -91,10 +101,26 @@ impl LogNotifier {
         self.observer.flushed(index);
     }
 
-    /// See [`LogObserver::votes_from`].
-    pub(crate) fn votes_from(&self, index: u64) {
-        let _guard = self.inner();
-        self.observer.votes_from(index);
+    /// Reports and publishes a new status of the log.
+    pub(crate) fn set_log_status(&self, status: LogStatus) {
+        let mut inner = self.inner();
+        if inner.view.log_status == status {
+            return;
+        }
+
+        inner.view.log_status = status;
+        self.observer.applied(&inner.view);
+        self.views.send_replace(inner.view.clone());
+    }
+
+    /// Returns the applied state as a snapshot.
+    pub(crate) fn applied_snapshot(&self) -> Snapshot {
+        let inner = self.inner();
+        Snapshot {
+            last: inner.last_applied,
+            membership: inner.view.membership.clone(),
+            state: inner.view.state.clone(),
+        }
     }
 
     /// Reports and publishes a new applied state.
@@ -114,7 +140,9 @@ impl LogNotifier {
             applied: applied.last.map_or(0, |last| last.index),
             membership: applied.membership.clone(),
             effective: effective.unwrap_or(&applied.membership).clone(),
+            log_status: inner.view.log_status,
         };
+        inner.last_applied = applied.last;
 
         self.observer.applied(&inner.view);
         self.views.send_replace(inner.view.clone());
@@ -153,7 +181,6 @@ mod tests {
             self.0.lock().unwrap().push(index);
         }
         fn applied(&self, _: &ClusterView) {}
-        fn votes_from(&self, _: u64) {}
     }
 
     fn blank(index: u64) -> LogEntry {
@@ -170,7 +197,7 @@ mod tests {
     #[test]
     fn flush_from_before_truncation_is_not_reported() {
         let flushes = Arc::new(FlushRecorder::default());
-        let notifier = LogNotifier::new(flushes.clone());
+        let notifier = LogNotifier::new(flushes.clone(), LogStatus::Intact);
         let before = notifier.appended(&[blank(5), blank(6)]);
         let truncated = notifier.truncated(6);
         let after = notifier.appended(&[blank(6)]);
@@ -183,7 +210,7 @@ mod tests {
 
     #[test]
     fn truncation_reverts_effective_membership() {
-        let notifier = LogNotifier::new(Arc::new(FlushRecorder::default()));
+        let notifier = LogNotifier::new(Arc::new(FlushRecorder::default()), LogStatus::Intact);
         let views = notifier.views();
         let voters = |index, node| Membership {
             index,

@@ -6,7 +6,7 @@
 use super::error::StoreError;
 use hamesh_state::codec::{self, DecodeError, FIRST_LEVEL, FormatLevel, LEVELS};
 use hamesh_state::entry::{LogEntry, LogId, Snapshot, Vote};
-use hamesh_state::log_status::LogStatus;
+use hamesh_state::log_status::LogFault;
 use redb::backends::FileBackend;
 use redb::{
     Database, DatabaseError, Durability, ReadableDatabase, ReadableTable, StorageBackend,
@@ -34,7 +34,7 @@ const PURGED: &str = "purged";
 const COMMITTED: &str = "committed";
 const SNAPSHOT: &str = "snapshot";
 const INCARNATION: &str = "incarnation";
-const STATUS: &str = "status";
+const FAULT: &str = "fault";
 
 /// The key in a [`StoreError::Corrupt`] that concerns the database structure and not a record.
 pub(super) const WHOLE_FILE: &str = "file";
@@ -60,7 +60,8 @@ pub(super) struct Contents {
     pub committed: Option<LogId>,
     pub snapshot: Option<Arc<Snapshot>>,
     pub incarnation: u64,
-    pub status: LogStatus,
+    /// Why the log is unusable, if it is.
+    pub fault: Option<LogFault>,
     pub level: FormatLevel,
 }
 
@@ -84,13 +85,9 @@ pub(super) enum Write {
     Committed(Option<LogId>),
     Snapshot(Arc<Snapshot>, FlushCallback),
     Incarnation(u64, FlushCallback),
-    Status(LogStatus, FlushCallback),
-    /// Removes the entries and the snapshot, and sets the vote and the status.
-    Clear {
-        vote: Option<Vote>,
-        status: LogStatus,
-        done: FlushCallback,
-    },
+    Fault(Option<LogFault>, FlushCallback),
+    /// Removes the entries, the snapshot and the fault, and sets the vote.
+    Clear(Vote),
     /// Flushes the earlier writes and closes the file.
     Close(FlushCallback),
 }
@@ -107,8 +104,8 @@ impl Write {
             | Self::Elected(_)
             | Self::Committed(_)
             | Self::Incarnation(..)
-            | Self::Status(..)
-            | Self::Clear { .. }
+            | Self::Fault(..)
+            | Self::Clear(_)
             | Self::Close(_) => None,
         }
     }
@@ -137,10 +134,9 @@ impl Write {
             | Self::Vote(_, done)
             | Self::Snapshot(_, done)
             | Self::Incarnation(_, done)
-            | Self::Status(_, done)
-            | Self::Clear { done, .. }
+            | Self::Fault(_, done)
             | Self::Close(done) => done(result),
-            Self::Elected(_) | Self::Committed(_) => {}
+            Self::Elected(_) | Self::Committed(_) | Self::Clear(_) => {}
         }
     }
 }
@@ -195,17 +191,13 @@ fn write_batch(
             }
             Write::Snapshot(newest, _) => snapshot = Some(newest),
             Write::Incarnation(count, _) => write_meta(&mut meta, INCARNATION, level, count)?,
-            Write::Status(status, _) => write_meta(&mut meta, STATUS, level, status)?,
-            Write::Clear { vote, status, .. } => {
+            Write::Fault(fault, _) => write_meta(&mut meta, FAULT, level, fault)?,
+            Write::Clear(vote) => {
                 log.retain(|_, _| false)?;
-                for key in [VOTE, PURGED, COMMITTED, SNAPSHOT] {
+                for key in [PURGED, COMMITTED, SNAPSHOT, FAULT] {
                     meta.remove(key)?;
                 }
-
-                if let Some(vote) = vote {
-                    write_meta(&mut meta, VOTE, level, vote)?;
-                }
-                write_meta(&mut meta, STATUS, level, status)?;
+                write_meta(&mut meta, VOTE, level, vote)?;
             }
             Write::Committed(_) | Write::Close(_) => {}
         }
@@ -279,7 +271,7 @@ fn convert(
         (COMMITTED, convert_record::<Option<LogId>>),
         (SNAPSHOT, convert_record::<Snapshot>),
         (INCARNATION, convert_record::<u64>),
-        (STATUS, convert_record::<LogStatus>),
+        (FAULT, convert_record::<Option<LogFault>>),
     ];
     for (key, conversion) in conversions {
         let converted = match meta.get(key)? {
@@ -383,7 +375,7 @@ pub(super) fn load(database: &Database, path: &Path) -> Result<Contents, StoreEr
         purged: read_meta(&meta, path, PURGED)?,
         committed: read_meta::<Option<LogId>>(&meta, path, COMMITTED)?.flatten(),
         incarnation: read_meta(&meta, path, INCARNATION)?.unwrap_or(0),
-        status: read_meta(&meta, path, STATUS)?.unwrap_or_default(),
+        fault: read_meta::<Option<LogFault>>(&meta, path, FAULT)?.flatten(),
         snapshot: read_meta::<Snapshot>(&meta, path, SNAPSHOT)?.map(Arc::new),
         ..Contents::default()
     };

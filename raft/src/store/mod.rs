@@ -5,6 +5,7 @@
 //! in order.
 
 mod database;
+mod deferral;
 mod error;
 mod file;
 mod writer;
@@ -13,6 +14,7 @@ pub use error::StoreError;
 pub(crate) use writer::wait_for_flush;
 
 use database::{Contents, FlushCallback, Write};
+use deferral::Deferral;
 use file::{Medium, StoreFile};
 use hamesh_state::codec::FormatLevel;
 use hamesh_state::command::{ClusterEpoch, Leadership, LogOrigin, NodeId};
@@ -41,6 +43,7 @@ struct Inner {
     path: PathBuf,
     contents: Mutex<Contents>,
     writer: Writer,
+    deferral: Arc<Deferral>,
 }
 
 /// The two ends of the log.
@@ -77,6 +80,7 @@ impl Store {
                 path,
                 contents: Mutex::new(contents),
                 writer,
+                deferral: Arc::default(),
             }),
         })
     }
@@ -97,92 +101,74 @@ impl Store {
     /// # Errors
     /// A failed write is not repeated, and closes the store.
     pub fn replace(&self, state: State, index: u64, voter: NodeId) -> Result<(), StoreError> {
-        let term = self.vote().map_or(0, |vote| vote.leadership.term) + 1;
-        let leadership = Leadership { term, node: voter };
-        let vote = Vote {
-            leadership,
-            committed: false,
-        };
-        let last = LogId { leadership, index };
-
-        let membership = sole_voter_membership(&state, last);
-        let snapshot = Arc::new(Snapshot {
-            last: Some(last),
-            membership,
-            state: state.into(),
-        });
+        let snapshot = self.first_snapshot(state, index, voter, voter);
+        let leadership = snapshot.membership.leadership;
 
         self.write_and_wait(|contents, done| {
+            let mut writes = replace_contents(contents, snapshot, leadership, ignore_result());
+
             // An incarnation of 0 would indicate a lost log.
-            let incarnation = contents.incarnation.max(1);
-            *contents = Contents {
-                purged: Some(last),
-                vote: Some(vote),
-                committed: Some(last),
-                snapshot: Some(snapshot.clone()),
-                incarnation,
-                level: contents.level,
-                ..Contents::default()
-            };
-
-            vec![
-                Write::Clear {
-                    vote: Some(vote),
-                    status: contents.status,
-                    done: ignore_result(),
-                },
-                Write::Snapshot(snapshot, ignore_result()),
-                Write::Purge(last, ignore_result()),
-                Write::Committed(Some(last)),
-                Write::Incarnation(incarnation, done),
-            ]
+            contents.incarnation = contents.incarnation.max(1);
+            writes.push(Write::Incarnation(contents.incarnation, done));
+            writes
         })
     }
 
-    /// Discards the log, and blocks until that is durable. Raft must not be running.
-    ///
-    /// A [demoted](LogStatus::Demoted) node can follow the leader again afterwards. Any other node
-    /// must be demoted first.
-    pub fn clear(&self) -> Result<(), StoreError> {
-        self.write_and_wait(|contents, done| {
-            let (vote, status) = match contents.status {
-                // The vote keeps out earlier leaders, for which this node may still be a voter.
-                LogStatus::Demoted { index, leadership } => {
-                    let vote = Vote {
-                        leadership,
-                        committed: false,
-                    };
-                    (Some(vote), LogStatus::Usable { votes_from: index })
-                }
-                LogStatus::Unusable(fault) => (None, LogStatus::Unusable(fault)),
-                LogStatus::Usable { .. } => (None, LogStatus::Unusable(LogFault::Lost)),
-            };
-
-            *contents = Contents {
-                vote,
-                status,
-                incarnation: contents.incarnation,
-                level: contents.level,
-                ..Contents::default()
-            };
-
-            vec![Write::Clear { vote, status, done }]
+    /// Atomically replaces the log with another member's `snapshot`, and stores a vote for
+    /// `leadership`. Raft must not be running.
+    pub(crate) async fn replace_with_snapshot(
+        &self,
+        snapshot: Snapshot,
+        leadership: Leadership,
+    ) -> std::io::Result<()> {
+        wait_for_flush(|done| {
+            let mut contents = self.contents();
+            let writes = replace_contents(&mut contents, snapshot, leadership, done);
+            self.queue_transaction(&mut contents, writes);
         })
+        .await
     }
 
-    /// Returns the index of the last entry and the state after it, for use while Raft is not
-    /// running.
+    /// Returns the snapshot with which a new log begins at `index`, and in which `voter` has the
+    /// only vote. Its leadership is that of `leader`, in a term above the current one.
+    pub(crate) fn first_snapshot(
+        &self,
+        state: State,
+        index: u64,
+        voter: NodeId,
+        leader: NodeId,
+    ) -> Snapshot {
+        let term = self.vote().map_or(0, |vote| vote.leadership.term) + 1;
+        let leadership = Leadership { term, node: leader };
+        let members = state.members.keys().copied();
+
+        Snapshot {
+            last: Some(LogId { leadership, index }),
+            membership: Membership::with_sole_voter(leadership, index, voter, members),
+            state: state.into(),
+        }
+    }
+
+    /// Returns the index of the last entry, and the state after it.
     ///
     /// This includes the entries that are not known to be committed, because the leader may have
     /// committed them.
     pub fn latest_state(&self) -> (u64, State) {
-        let snapshot = self.snapshot().unwrap_or_default();
-        let entries = self.entries(snapshot.last.map_or(0, |last| last.index + 1)..);
-        let state = snapshot
-            .state
-            .replayed(entries.iter().filter_map(LogEntry::command));
+        let (snapshot, entries) = self.whole_log();
+        let state = snapshot.replayed(entries.iter().filter_map(LogEntry::command));
 
         (self.last_index(), state)
+    }
+
+    /// Returns the state of the last snapshot, and all entries after it.
+    pub fn whole_log(&self) -> (Arc<State>, Vec<LogEntry>) {
+        // One lock, because a running Raft could take a snapshot and purge the entries meanwhile.
+        let contents = self.contents();
+        let snapshot = contents.snapshot.clone().unwrap_or_default();
+        let first = snapshot.last.map_or(0, |last| last.index + 1);
+        let entries = contents.log.range(first..).map(|(_, entry)| entry.clone());
+
+        (snapshot.state.clone(), entries.collect())
     }
 
     /// Returns the index of the last entry in the log or the snapshot, or 0 if there is none.
@@ -266,37 +252,44 @@ impl Store {
         (!contents.log.is_empty()).then(|| ClusterEpoch::FIRST.log_origin())
     }
 
-    /// Returns whether the node may rely on the log, including queued writes.
+    /// Returns how far the node may rely on the log, including queued writes.
     pub fn status(&self) -> LogStatus {
-        self.contents().status
+        match self.contents().fault {
+            Some(fault) => LogStatus::Unusable(fault),
+            None if self.inner.deferral.is_active() => LogStatus::Unstored,
+            None => LogStatus::Intact,
+        }
     }
 
-    /// Stores the status, and blocks until it is durable. While Raft runs, call
+    /// Marks the log as unusable, and blocks until that is durable. While Raft runs, call
     /// [`crate::Raft::abandon_log`] first.
-    pub fn save_status(&self, status: LogStatus) -> Result<(), StoreError> {
+    pub fn save_fault(&self, fault: LogFault) -> Result<(), StoreError> {
         self.write_and_wait(|contents, done| {
-            contents.status = status;
-            vec![Write::Status(status, done)]
+            contents.fault = Some(fault);
+            vec![Write::Fault(Some(fault), done)]
         })
     }
 
-    /// Makes the log unusable with immediate effect. The write is only queued.
+    /// Marks the log as unusable with immediate effect. The write is only queued.
     pub(crate) fn mark_unusable(&self, fault: LogFault) {
         let mut contents = self.contents();
-        let status = LogStatus::Unusable(fault);
-        contents.status = status;
-        self.queue(&mut contents, Write::Status(status, ignore_result()));
+        contents.fault = Some(fault);
+        self.queue(&mut contents, Write::Fault(Some(fault), ignore_result()));
     }
 
-    /// Whether the log has reached [`LogStatus::votes_from`].
-    pub(crate) fn may_vote(&self) -> bool {
-        let last = self.log_bounds().last;
-        last.map_or(0, |last| last.index) >= self.status().votes_from()
+    /// Reports writes as complete without waiting for the disk; see [`deferral`].
+    pub(crate) fn defer_flushes(&self) {
+        self.inner.deferral.begin();
     }
 
-    /// Whether the node has discarded its log, and has not yet received the entries that it lost.
-    pub fn is_catching_up(&self) -> bool {
-        matches!(self.status(), LogStatus::Usable { .. }) && !self.may_vote()
+    /// Ends the effect of [`Self::defer_flushes`] once the disk has all writes, and waits for that.
+    pub(crate) async fn catch_up(&self) {
+        self.inner.deferral.end().await;
+    }
+
+    /// Waits until every write that has been reported as complete is on disk.
+    pub(crate) async fn wait_until_stored(&self) {
+        self.inner.deferral.wait_until_inactive().await;
     }
 
     /// Returns the current state of the disk.
@@ -304,9 +297,9 @@ impl Store {
         self.inner.writer.progress().disk.health(Instant::now())
     }
 
-    /// Whether the disk has neither failed nor hung.
+    /// Whether writes complete: the disk has neither failed nor hung, or they do not wait for it.
     pub(crate) fn can_write(&self) -> bool {
-        self.disk_health().fault.is_none()
+        self.disk_health().fault.is_none() || self.inner.deferral.is_active()
     }
 
     /// When this process last flushed a vote, or the current time while it is flushing one.
@@ -410,6 +403,7 @@ impl Store {
             contents.log.insert(entry.index, entry.clone());
         }
 
+        let done = self.inner.deferral.track(done);
         self.queue(&mut contents, Write::Append(entries, done));
         Ok(())
     }
@@ -418,6 +412,7 @@ impl Store {
     pub(crate) fn truncate(&self, from: u64, done: FlushCallback) {
         let mut contents = self.contents();
         contents.log.split_off(&from);
+        let done = self.inner.deferral.track(done);
         self.queue(&mut contents, Write::Truncate(from, done));
     }
 
@@ -448,6 +443,7 @@ impl Store {
 
         let flushed = self.inner.writer.progress().flushed_vote;
         if previous != Some(vote.leadership) || flushed != previous {
+            let done = self.inner.deferral.track(done);
             self.queue(&mut contents, Write::Vote(vote, done));
             return;
         }
@@ -477,7 +473,7 @@ impl Store {
     /// Stores `snapshot`, unless the stored one is newer.
     ///
     /// An older snapshot must not replace it, because the entries between the two may
-    /// already be purged.
+    /// already be purged. The first snapshot of a takeover also ends any fault of the old log.
     pub(crate) fn save_snapshot(&self, snapshot: Arc<Snapshot>, done: FlushCallback) {
         let mut contents = self.contents();
         let index = |snapshot: &Snapshot| snapshot.last.map(|last| last.index);
@@ -485,13 +481,21 @@ impl Store {
             .snapshot
             .as_ref()
             .is_some_and(|stored| index(stored) > index(&snapshot));
+
+        let mut writes = Vec::new();
         if !is_outdated {
+            if self.inner.deferral.is_active() && begins_log(&snapshot) {
+                contents.fault = None;
+                writes.push(Write::Fault(None, ignore_result()));
+            }
             contents.snapshot = Some(snapshot);
         }
 
         // Write even an unchanged snapshot, so that `done` is not called before it is durable.
         if let Some(newest) = contents.snapshot.clone() {
-            self.queue(&mut contents, Write::Snapshot(newest, done));
+            let done = self.inner.deferral.track(done);
+            writes.push(Write::Snapshot(newest, done));
+            self.queue_transaction(&mut contents, writes);
         }
     }
 }
@@ -548,23 +552,45 @@ fn ignore_result() -> FlushCallback {
     Box::new(drop)
 }
 
-/// The membership at the entry `id`, in which its leader is the only voter and the other members of
-/// `state` are learners.
-fn sole_voter_membership(state: &State, id: LogId) -> Membership {
-    let voter = id.leadership.node;
-    let learners = state
-        .members
-        .keys()
-        .copied()
-        .filter(|node| *node != voter)
-        .collect();
+/// Whether no entry of its log precedes `snapshot`.
+fn begins_log(snapshot: &Snapshot) -> bool {
+    let origin = snapshot
+        .state
+        .cluster
+        .as_ref()
+        .map(|cluster| cluster.log_origin);
+    origin.is_some() && origin == snapshot.last.map(|last| LogOrigin(last.index))
+}
 
-    Membership {
-        leadership: id.leadership,
-        index: id.index,
-        voter_sets: vec![[voter].into()],
-        learners,
+/// Replaces the log in `contents` with `snapshot`, and the vote with one for `leadership`. Returns
+/// the writes that do the same on disk, of which the last one has the callback `done`.
+fn replace_contents(
+    contents: &mut Contents,
+    snapshot: Snapshot,
+    leadership: Leadership,
+    done: FlushCallback,
+) -> Vec<Write> {
+    let snapshot = Arc::new(snapshot);
+    let vote = Vote {
+        leadership,
+        committed: false,
+    };
+    *contents = Contents {
+        purged: snapshot.last,
+        vote: Some(vote),
+        committed: snapshot.last,
+        snapshot: Some(snapshot.clone()),
+        incarnation: contents.incarnation,
+        level: contents.level,
+        ..Contents::default()
+    };
+
+    let mut writes = vec![Write::Clear(vote), Write::Committed(snapshot.last)];
+    if let Some(last) = snapshot.last {
+        writes.push(Write::Purge(last, ignore_result()));
     }
+    writes.push(Write::Snapshot(snapshot, done));
+    writes
 }
 
 #[cfg(test)]

@@ -59,8 +59,8 @@ impl Progress {
         if let Write::Vote(vote, _) = write {
             self.flushed_vote = Some(vote.leadership);
             self.voted_at = Some(Instant::now());
-        } else if let Write::Clear { vote, .. } = write {
-            self.flushed_vote = vote.map(|vote| vote.leadership);
+        } else if let Write::Clear(vote) = write {
+            self.flushed_vote = Some(vote.leadership);
         }
     }
 }

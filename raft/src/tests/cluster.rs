@@ -660,7 +660,7 @@ async fn isolated_follower_rejoins_without_election() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn reverted_follower_abstains_until_it_is_demoted_and_has_caught_up() {
+async fn reverted_follower_abstains_until_it_has_replaced_its_log() {
     let dir = tempfile::tempdir().unwrap();
     let (network, mut members) = cluster(3, dir.path()).await;
     let file = dir.path().join("3").join(crate::store::FILE);
@@ -677,10 +677,10 @@ async fn reverted_follower_abstains_until_it_is_demoted_and_has_caught_up() {
     std::fs::write(&file, snapshot).unwrap();
 
     let reverted = start(&network, 3, dir.path()).await;
-    assert_eq!(
-        wait_for(reverted.raft.new_log_fault(), Option::is_some).await,
-        Some(LogFault::Reverted)
-    );
+    let unusable = LogStatus::Unusable(LogFault::Reverted);
+    reverted
+        .wait_for_view(|view| view.log_status == unusable)
+        .await;
     let candidate = hamesh_state::entry::Vote {
         leadership: Leadership {
             term: 99,
@@ -718,22 +718,21 @@ async fn reverted_follower_abstains_until_it_is_demoted_and_has_caught_up() {
         .await
         .unwrap();
     let index = leader.raft.propose(invite(2)).await.unwrap().index;
-    let store = Store::open(&dir.path().join("3")).unwrap();
-    assert_eq!(store.status(), LogStatus::Unusable(LogFault::Reverted));
-    store
-        .save_status(LogStatus::Demoted {
-            index,
-            leadership: leader.wait_until_leader().await,
-        })
+
+    let demoted = start(&network, 3, dir.path()).await;
+    assert_eq!(demoted.raft.view().borrow().log_status, unusable);
+    leader.raft.fetch_snapshot(NodeId(3)).await.unwrap_err();
+    let snapshot = demoted.raft.fetch_snapshot(NodeId(1)).await.unwrap();
+    assert_eq!(snapshot.last.unwrap().index, index);
+    let leadership = leader.wait_until_leader().await;
+    demoted
+        .raft
+        .replace_log(snapshot, leadership)
+        .await
         .unwrap();
-    store.clear().unwrap();
-    drop(store);
+    demoted.stop(&network).await;
 
     let returned = start(&network, 3, dir.path()).await;
-    assert!(matches!(
-        returned.raft.serve(NodeId(2), request.clone()).await,
-        Err(ServeError::Rejoining)
-    ));
     let added = leader.raft.add_learner(NodeId(3)).await.unwrap();
     let view = returned
         .wait_for_view(|view| view.applied >= added.index)

@@ -5,6 +5,7 @@ mod crash;
 mod disks;
 mod idle;
 mod suite;
+mod takeover;
 
 use crate::store::Store;
 use crate::{LogObserver, Raft, RaftTransport, ReplicationStatus, Unreachable};
@@ -214,8 +215,6 @@ impl LogObserver for Recorder {
         assert_eq!(&view.effective, effective);
         self.push(Event::Applied(view.clone()));
     }
-
-    fn votes_from(&self, _: u64) {}
 }
 
 struct NoopObserver;
@@ -225,7 +224,6 @@ impl LogObserver for NoopObserver {
     fn truncated(&self, _: u64) {}
     fn flushed(&self, _: u64) {}
     fn applied(&self, _: &ClusterView) {}
-    fn votes_from(&self, _: u64) {}
 }
 
 struct TestNode {

@@ -15,7 +15,10 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for TempStoreBuil
         let store = Store::open(dir.path()).unwrap();
         // The suite writes logs that no real cluster produces, so the checks of `Recorder` would
         // fail.
-        let notifier = Arc::new(LogNotifier::new(Arc::new(super::NoopObserver)));
+        let notifier = Arc::new(LogNotifier::new(
+            Arc::new(super::NoopObserver),
+            store.status(),
+        ));
         let machine = StateMachine::restore(store.clone(), notifier.clone());
         Ok((dir, LogStore { store, notifier }, machine))
     }

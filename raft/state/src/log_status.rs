@@ -1,16 +1,15 @@
 //! Whether a node may rely on its log, and how a follower detects that it may not.
 //!
 //! Raft assumes that a node never loses a flushed entry or vote. A node that has lost some takes no
-//! part in Raft until the other voters have removed it from the membership. It then discards its
-//! log, and returns as a learner.
+//! part in Raft until the other voters have removed it from the membership. It then replaces its
+//! log with a snapshot from another member, and returns as a learner.
 
-use crate::command::Leadership;
 use crate::entry::{LogId, Vote};
 use derive_more::Display;
 use serde::{Deserialize, Serialize};
 
 /// The reason why a node's log is unusable.
-#[derive(Clone, Copy, Debug, Display, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Display, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum LogFault {
     /// The log lacks entries or votes that the node had flushed.
     #[display("its data directory was reverted to an earlier state")]
@@ -24,51 +23,41 @@ pub enum LogFault {
     /// The log belongs to an epoch that another one has superseded.
     #[display("the cluster has moved to a newer epoch")]
     Superseded,
+    /// The log had another fault, and describes a pair that the node knows to have ended.
+    #[display("the cluster is no longer the pair that its log describes")]
+    PairEnded,
 }
 
-/// Whether a node may use its log, or how far it is on its way back into the cluster. The status is
-/// stored with the log.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// How far a node may rely on its log.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum LogStatus {
     /// The node takes part in Raft.
-    Usable {
-        /// The node neither votes nor campaigns until its log reaches this index, and acknowledges
-        /// no renewal under an earlier membership. Zero unless the node has discarded a log.
-        votes_from: u64,
-    },
+    #[default]
+    Intact,
+    /// A takeover has begun the log in memory, and it is not completely on disk yet. The node
+    /// serves from it, but confirms no command, and no other node follows it.
+    Unstored,
     /// The node takes no part in Raft, and acknowledges no renewal.
     Unusable(LogFault),
-    /// As `Unusable`, and the other voters have committed an entry that follows the node's removal
-    /// from the membership. The log can be discarded.
-    Demoted {
-        /// The index of that entry.
-        index: u64,
-        /// The leadership that committed it.
-        leadership: Leadership,
-    },
-}
-
-impl Default for LogStatus {
-    fn default() -> Self {
-        Self::Usable { votes_from: 0 }
-    }
 }
 
 impl LogStatus {
-    /// The first log index at which a membership can give the node a vote.
-    pub fn votes_from(self) -> u64 {
-        match self {
-            Self::Usable { votes_from } => votes_from,
-            Self::Unusable(_) | Self::Demoted { .. } => u64::MAX,
-        }
-    }
-
-    /// Why the log is unusable. `None` if it is usable, or if the node has already been demoted.
+    /// Why the log is unusable, or `None` if it is usable.
     pub fn fault(self) -> Option<LogFault> {
         match self {
             Self::Unusable(fault) => Some(fault),
-            Self::Usable { .. } | Self::Demoted { .. } => None,
+            Self::Intact | Self::Unstored => None,
         }
+    }
+
+    /// Whether the node may vote and acknowledge renewals.
+    pub fn is_usable(self) -> bool {
+        self.fault().is_none()
+    }
+
+    /// Whether a director may take over from its peer with the state of this log.
+    pub fn allows_takeover(self) -> bool {
+        self != Self::Unusable(LogFault::PairEnded)
     }
 }
 
@@ -127,7 +116,7 @@ fn fit_in_one_log(one: LogId, other: LogId) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::NodeId;
+    use crate::command::{Leadership, NodeId};
 
     fn vote(term: u64) -> Vote {
         Vote {

@@ -46,6 +46,22 @@ impl VoterSummary {
 }
 
 impl Membership {
+    /// The membership at the beginning of a new log: `voter` has the only vote, and the other
+    /// `members` are learners. `leadership` and `index` are those of the log's first snapshot.
+    pub fn with_sole_voter(
+        leadership: Leadership,
+        index: u64,
+        voter: NodeId,
+        members: impl IntoIterator<Item = NodeId>,
+    ) -> Self {
+        Self {
+            leadership,
+            index,
+            voter_sets: vec![[voter].into()],
+            learners: members.into_iter().filter(|node| *node != voter).collect(),
+        }
+    }
+
     /// Summarises the voters for a comparison with another node. `None` if the membership is
     /// joint or empty.
     pub fn summary(&self) -> Option<VoterSummary> {

@@ -1,5 +1,6 @@
 //! What one node knows of the cluster.
 
+use crate::log_status::LogStatus;
 use crate::membership::Membership;
 use crate::state::State;
 use std::sync::Arc;
@@ -15,4 +16,6 @@ pub struct ClusterView {
     pub membership: Membership,
     /// The last membership in the log, committed or not. It determines the quorums.
     pub effective: Membership,
+    /// How far the node may rely on the log that this view comes from.
+    pub log_status: LogStatus,
 }

@@ -148,9 +148,6 @@ pub enum StartMode {
     Cold,
     /// A restart in place or a reload. The instance listens, but skips `startup_delay`.
     InPlace,
-    /// A restart after taking over from the peer. The previous process has already listened, so the
-    /// instance skips both waits.
-    Takeover,
 }
 
 /// The consequences of a router event beyond the instance itself.
@@ -219,22 +216,14 @@ impl Instance {
             failover_timer: FailoverTimer::Idle,
         };
 
-        instance.skip_waits(cx, inherited.mode);
+        if inherited.mode == StartMode::InPlace {
+            instance.router.skip_startup_delay();
+        }
         if let Some(replaced) = inherited.replaced {
             instance.inherit_from(replaced);
         }
 
         Some(instance)
-    }
-
-    /// Skips the router's initial waits that `mode` makes unnecessary.
-    fn skip_waits(&mut self, cx: &Context, mode: StartMode) {
-        if mode != StartMode::Cold {
-            self.router.skip_startup_delay();
-        }
-        if mode == StartMode::Takeover {
-            self.router.skip_listening(cx.now());
-        }
     }
 
     /// Takes over the counters and the path state of the instance that a reload has replaced.

@@ -7,6 +7,7 @@ use super::instance::Instance;
 use super::instances::Instances;
 use super::peers::Peers;
 use hamesh_fencing::clock::LeaseInstant;
+use hamesh_fencing::tie_breaker::Fitness;
 use hamesh_model::address::Mac;
 use hamesh_state::command::Family;
 use std::net::IpAddr;
@@ -30,14 +31,17 @@ pub struct LanView<'a> {
 }
 
 impl<'a> LanView<'a> {
-    /// Whether any instance is MASTER.
-    pub fn is_serving(self) -> bool {
-        self.instances.iter().any(Instance::is_master)
-    }
-
-    /// Whether any instance is out of FAULT.
-    pub fn has_available_instance(self) -> bool {
-        self.instances.iter().any(Instance::is_available)
+    /// Returns how useful this director would be without its peer.
+    pub fn fitness(self, is_drained: bool) -> Fitness {
+        if self.instances.iter().any(Instance::is_master) {
+            Fitness::Ready
+        } else if !self.instances.iter().any(Instance::is_available) {
+            Fitness::Faulty
+        } else if is_drained {
+            Fitness::Drained
+        } else {
+            Fitness::Ready
+        }
     }
 
     /// Returns the port through which `host` can be probed, if it is on the LAN of a VRRP instance.

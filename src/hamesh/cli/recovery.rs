@@ -72,7 +72,7 @@ impl EpochOptions {
 
         println!("{survivor} will continue the cluster as its only voter.");
         println!(
-            "readmitted: {} (they discard their logs and rejoin by themselves)",
+            "readmitted: {} (they replace their logs and rejoin by themselves)",
             list_or_none(&readmitted)
         );
         println!(

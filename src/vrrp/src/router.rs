@@ -34,8 +34,6 @@ pub struct Router {
     state: State,
     /// The end of the startup delay.
     startup_deadline: LeaseInstant,
-    /// Until this time, a start skips [`BackupState::Listening`]. See [`Self::skip_listening`].
-    skips_listening_until: LeaseInstant,
     /// See [`Status::advertised_at`].
     advertised_at: Option<LeaseInstant>,
     /// When the router began to listen for a MASTER. It has missed no advertisement since then.
@@ -103,7 +101,6 @@ impl Router {
             parameters,
             state: State::Init,
             startup_deadline: LeaseInstant::default(),
-            skips_listening_until: LeaseInstant::default(),
             advertised_at: None,
             listening_since: LeaseInstant::default(),
             preempt_delay: PreemptDelay::NotStarted,
@@ -138,17 +135,6 @@ impl Router {
     /// Disables `startup_delay`, for an instance that is added to a running daemon.
     pub fn skip_startup_delay(&mut self) {
         self.parameters.timing.startup_delay = Duration::ZERO;
-    }
-
-    /// Lets the router enter the election without first listening for a MASTER.
-    ///
-    /// Call this if the previous process has found no MASTER. The effect lasts for
-    /// `down_timer_adverts` intervals, because the router may be in FAULT at first.
-    pub fn skip_listening(&mut self, now: LeaseInstant) {
-        let Parameters {
-            interval, timing, ..
-        } = &self.parameters;
-        self.skips_listening_until = now + *interval * u32::from(timing.down_timer_adverts);
     }
 
     /// Processes an event and returns the actions to perform, in order.
@@ -675,8 +661,7 @@ impl Router {
         }
 
         let is_owner = self.parameters.priority == OWNER_PRIORITY;
-        let has_listened = !now.reached(self.skips_listening_until);
-        if !is_owner && !self.parameters.legacy_peers.is_empty() && !has_listened {
+        if !is_owner && !self.parameters.legacy_peers.is_empty() {
             return (backup(BackupState::Listening), vec![]);
         }
 

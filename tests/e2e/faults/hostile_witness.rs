@@ -437,6 +437,4 @@ impl LogObserver for Handler {
     fn flushed(&self, _: u64) {}
 
     fn applied(&self, _: &ClusterView) {}
-
-    fn votes_from(&self, _: u64) {}
 }

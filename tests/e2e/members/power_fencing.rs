@@ -9,6 +9,7 @@ use crate::testbed::{LB1, LB2, Testbed, base_config, ensure_contains, ensure_fai
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::LAN_NIC;
 use hamesh_lab::cluster::WITNESS;
+use hamesh_lab::disk::{Flush, build_flush_library, set_flush};
 use hamesh_lab::frame::FrameFilter;
 use hamesh_lab::switch::Fault;
 use hamesh_lab::variant::VrrpVariant;
@@ -25,6 +26,7 @@ const FENCING_WINDOW: Duration = Duration::from_secs(10);
 /// The longest time for which the kernel serves the VIP of a killed daemon.
 const LEASE: Duration = Duration::from_secs(3);
 const SECRET: &str = "correct-horse";
+const RECORD_FILE: &str = "power-fencing.json";
 
 pub(super) fn cases() -> Vec<TestCase> {
     let case = |name: &str, body: fn(&mut Pair) -> Result<()>| {
@@ -49,6 +51,15 @@ pub(super) fn cases() -> Vec<TestCase> {
         case(
             "useless_takeover_powers_off_nothing",
             useless_takeover_powers_off_nothing,
+        ),
+        case(
+            "standby_with_hung_disk_takes_over",
+            standby_with_hung_disk_takes_over,
+        )
+        .needs(&["cc"]),
+        case(
+            "voter_without_log_is_replaced",
+            voter_without_log_is_replaced,
         ),
         case("node_that_boots_alone_waits", node_that_boots_alone_waits),
         case(
@@ -160,7 +171,11 @@ impl Pair {
     }
 
     fn record_file(&self, node: usize) -> PathBuf {
-        self.bed.cluster.data_dir(node).join("power-fencing.json")
+        self.bed.cluster.data_dir(node).join(RECORD_FILE)
+    }
+
+    fn runtime_dir(&self, node: usize) -> PathBuf {
+        self.bed.host(node).dir().join("hamesh.state")
     }
 
     fn is_on(&self, node: usize) -> bool {
@@ -174,14 +189,14 @@ impl Pair {
     }
 
     /// All hosts share one kernel, so this changes the boot ID that the node has recorded, and
-    /// deletes its lease record.
+    /// deletes its runtime directory.
     fn cut_power(&mut self, node: usize) -> Result<()> {
         if self.bed.cluster.is_running(node) {
             self.bed.cluster.kill(node)?;
             sleep(LEASE);
         }
         fs::remove_file(self.running_marker(node)).ok();
-        fs::remove_file(self.bed.host(node).dir().join("hamesh.state/lease-record")).ok();
+        fs::remove_dir_all(self.runtime_dir(node)).ok();
         let boot_id = fs::read_to_string("/proc/sys/kernel/random/boot_id")?;
         let record = fs::read_to_string(self.record_file(node))?;
         fs::write(
@@ -337,7 +352,7 @@ fn pair_survives_crash_of_either_node(pair: &mut Pair) -> Result<()> {
     }
     ensure_contains(
         &pair.bed.cluster.command(LB1, &["events"])?,
-        &["took over from lb2", "discarded its log to rejoin"],
+        &["took over from lb2", "replaced its log to rejoin"],
     )
 }
 
@@ -365,15 +380,45 @@ fn useless_takeover_powers_off_nothing(pair: &mut Pair) -> Result<()> {
     pair.ensure_stay_on(&[LB1, LB2])
         .context("while lb2 is in FAULT")?;
 
-    // The record is replaced by a rename, which fails for a directory.
-    fs::remove_file(pair.record_file(LB2))?;
-    fs::create_dir(pair.record_file(LB2))?;
-    let _blocked = pair.block_adverts();
+    let topology = &pair.bed.topology;
+    let port = [topology.directors[LB2].lan];
+    let others = topology.lan_ports_except(LB2, &[]);
+    let _dead_port = topology.lan.cut(&port, &others, FrameFilter::Any);
     pair.bed.host(LB2).set_link_up(LAN_NIC, true)?;
-    pair.wait_warning(LB2, "power fencing has failed")?;
     pair.ensure_stay_on(&[LB1, LB2])
-        .context("while lb2 cannot store its decision")?;
+        .context("while lb2 reaches no host on its LAN")?;
     pair.bed.ensure_keeps_vip("lb1", start)
+}
+
+fn standby_with_hung_disk_takes_over(pair: &mut Pair) -> Result<()> {
+    let library = build_flush_library(pair.bed.host(LB2).dir())?;
+    pair.bed.cluster.set_environment("LD_PRELOAD", library);
+    pair.bed.cluster.stop(LB2)?;
+    pair.bed.cluster.start(LB2, &[])?;
+    pair.wait_protected()?;
+
+    set_flush(pair.bed.host(LB2), Flush::Hung)?;
+    pair.bed.cluster.kill(LB1)?;
+    pair.wait_powered_off(LB1)?;
+    pair.wait_serving(LB2)?;
+
+    set_flush(pair.bed.host(LB2), Flush::Normal)?;
+    pair.boot(LB1)?;
+    pair.wait_protected()
+}
+
+fn voter_without_log_is_replaced(pair: &mut Pair) -> Result<()> {
+    pair.cut_power(LB2)?;
+    pair.cut_power(LB1)?;
+    fs::remove_file(pair.bed.cluster.data_dir(LB1).join("raft.redb"))?;
+    pair.boot(LB1)?;
+    pair.boot(LB2)?;
+
+    pair.wait_protected()?;
+    ensure_contains(
+        &pair.bed.cluster.command(LB2, &["events"])?,
+        &["took over from lb1, which cannot use its log"],
+    )
 }
 
 fn node_that_boots_alone_waits(pair: &mut Pair) -> Result<()> {
@@ -455,7 +500,7 @@ fn failing_agent_prevents_takeover(pair: &mut Pair) -> Result<()> {
 
 fn killed_takeover_is_completed_unless_stale(pair: &mut Pair) -> Result<()> {
     let kill_at = |pair: &mut Pair, node: usize, stage: &str| {
-        let file = pair.record_file(node);
+        let file = pair.runtime_dir(node).join(RECORD_FILE);
         wait_until(stage, || {
             fs::read_to_string(&file).is_ok_and(|record| record.contains(stage))
         })?;
@@ -465,9 +510,10 @@ fn killed_takeover_is_completed_unless_stale(pair: &mut Pair) -> Result<()> {
     let confirm_and_kill = |pair: &mut Pair, node: usize| -> Result<()> {
         pair.bed.cluster.kill(node)?;
         pair.cut_power(1 - node)?;
-        let mut stored: Value = serde_json::from_slice(&fs::read(pair.record_file(node))?)?;
+        let file = pair.runtime_dir(node).join(RECORD_FILE);
+        let mut stored: Value = serde_json::from_slice(&fs::read(&file)?)?;
         stored["record"]["stage"] = "peer_off".into();
-        Ok(fs::write(pair.record_file(node), stored.to_string())?)
+        Ok(fs::write(file, stored.to_string())?)
     };
     pair.bed.cluster.kill(LB1)?;
     kill_at(pair, LB2, "powering_off")?;

@@ -83,9 +83,9 @@ fn revert(cluster: &mut Cluster, node: usize, snapshot: Snapshot) -> Result<()> 
     snapshot.revert()
 }
 
-/// Waits until `node` has discarded its log for `reason`, and all three nodes vote again.
+/// Waits until `node` has replaced its log for `reason`, and all three nodes vote again.
 fn wait_rejoined(cluster: &Cluster, node: usize, reason: &str) -> Result<()> {
-    let event = format!("discarded its log to rejoin the cluster, because {reason}");
+    let event = format!("replaced its log to rejoin the cluster, because {reason}");
     wait_for("the rejoin", || {
         let events = cluster.command(node, &["events"])?;
         let is_reported = events

@@ -5,7 +5,7 @@ use crate::harness::{TestCase, hamesh};
 use crate::testbed::{FAILOVER_WINDOW, LB1, LB2, Testbed, ensure_contains, ensure_fails, ip};
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::cluster::{Cluster, MESH_PORT, cluster_toml};
-use hamesh_lab::disk::{Flush, build_flush_library, set_flush};
+use hamesh_lab::disk::{Flush, Snapshot, build_flush_library, set_flush};
 use hamesh_lab::frame::FrameFilter;
 use hamesh_lab::switch::{Fault, Port};
 use hamesh_lab::topology::{PRIORITIES, Topology, router_addresses};
@@ -84,12 +84,31 @@ pub(super) fn cases() -> Vec<TestCase> {
             drained_survivor_can_be_undrained,
         ),
         case(
-            "standby_with_slow_disk_takes_over",
+            "drained_survivor_gives_way_without_the_mesh",
             ipv4,
             "",
-            standby_with_slow_disk_takes_over,
+            drained_survivor_gives_way_without_the_mesh,
+        ),
+        case(
+            "standby_takes_over_without_its_disk",
+            ipv4,
+            "",
+            standby_takes_over_without_its_disk,
         )
         .needs(&["cc"]),
+        case(
+            "tokens_increase_after_an_unstored_takeover",
+            ipv4,
+            "",
+            tokens_increase_after_an_unstored_takeover,
+        )
+        .needs(&["cc"]),
+        case(
+            "lost_or_reverted_log_heals",
+            ipv4,
+            "",
+            lost_or_reverted_log_heals,
+        ),
         case("two_owners_heal", ipv4, "", two_owners_heal),
         case(
             "choice_is_checked_and_can_be_changed",
@@ -173,6 +192,28 @@ impl Pair {
     fn expect_takeover(&mut self, node: usize, label: &str) -> Result<()> {
         self.bed.wait_failover(self.bed.cluster.name(node), label)?;
         self.wait_serving(node)
+    }
+
+    /// Restarts lb2, so that [`set_flush`] affects it.
+    fn preload_flush_library(&mut self) -> Result<()> {
+        let library = build_flush_library(self.bed.host(LB2).dir())?;
+        self.bed.cluster.set_environment("LD_PRELOAD", library);
+        self.bed.cluster.stop(LB2)?;
+        self.bed.cluster.start(LB2, &[])?;
+        self.wait_protected()
+    }
+
+    /// Kills `node`, and deletes the runtime directory, which does not survive a reboot.
+    fn cut_power(&mut self, node: usize) -> Result<()> {
+        self.bed.cluster.kill(node)?;
+        let name = self.bed.cluster.name(node);
+        wait_until("the gate to close", || {
+            let owners = self.bed.topology.observer.owners();
+            owners.iter().all(|owner| *owner != name)
+        })?;
+
+        let runtime_dir = self.bed.host(node).dir().join("hamesh.state");
+        Ok(fs::remove_dir_all(runtime_dir)?)
     }
 
     fn wait_warning(&self, node: usize, text: &str) -> Result<()> {
@@ -268,7 +309,7 @@ fn holder_keeps_vip_through_harmless_faults(pair: &mut Pair) -> Result<()> {
         FrameFilter::Vrrp,
     );
     let mesh = pair.block_mesh();
-    pair.wait_warning(LB2, "that node is active on the LAN")?;
+    pair.wait_warning(LB2, "that node serves alone")?;
     wait_for("the standby to report a degraded VIP", || {
         let status = pair.bed.cluster.status_text(LB2, &[])?;
         ensure_contains(&status, &["DEGRADED", " degraded "])
@@ -297,7 +338,7 @@ fn side_with_the_tie_breaker_serves(pair: &mut Pair) -> Result<()> {
     // With the LAN back but not the mesh, the lapsed voter must wait for its peer.
     let restored = Instant::now();
     drop(dead_port.1);
-    pair.wait_warning(LB1, "that node is active on the LAN")?;
+    pair.wait_warning(LB1, "that node serves alone")?;
     pair.bed.ensure_keeps_vip("lb2", restored)?;
     drop(dead_port.0);
     pair.wait_protected()?;
@@ -343,7 +384,7 @@ fn fault_fails_over_without_mesh_port(pair: &mut Pair) -> Result<()> {
         &[topology.mesh_port(LB2)],
         FrameFilter::Udp(MESH_PORT),
     );
-    pair.wait_warning(LB2, "that node is active on the LAN")?;
+    pair.wait_warning(LB2, "that node serves alone")?;
     pair.bed.host(LB1).set_link_up(LAN_NIC, false)?;
     pair.wait_serving(LB2)?;
 
@@ -353,45 +394,118 @@ fn fault_fails_over_without_mesh_port(pair: &mut Pair) -> Result<()> {
     pair.bed.ensure_never_two_owners()
 }
 
-fn drained_survivor_can_be_undrained(pair: &mut Pair) -> Result<()> {
+/// Leaves the drained lb2 alone, with the vote.
+fn lose_holder_of_drained_standby(pair: &mut Pair) -> Result<()> {
     pair.bed
         .cluster
         .command(LB1, &["node", "drain", "lb2", "--force"])?;
     pair.bed.cluster.wait(LB2, "lb2 to be drained", |status| {
         status.warnings.concat().contains("is drained")
     })?;
+
     pair.bed.cluster.kill(LB1)?;
     pair.bed.cluster.wait(LB2, "the vote", |status| {
         status.cluster.quorum && voters(status) == ["lb2"]
     })?;
+    Ok(())
+}
+
+fn drained_survivor_gives_way_without_the_mesh(pair: &mut Pair) -> Result<()> {
+    lose_holder_of_drained_standby(pair)?;
+
+    let _mesh = pair.block_mesh();
+    pair.bed.cluster.start(LB1, &[])?;
+    pair.wait_serving(LB1)?;
+    pair.bed.ensure_never_two_owners()
+}
+
+fn drained_survivor_can_be_undrained(pair: &mut Pair) -> Result<()> {
+    lose_holder_of_drained_standby(pair)?;
 
     pair.bed.cluster.command(LB2, &["node", "undrain", "lb2"])?;
     pair.wait_serving(LB2)?;
     pair.bed.ensure_never_two_owners()
 }
 
-/// A redundant gateway answers in both halves of a split, which is outside the guarantee.
-/// The new log takes so long to write that the standby's mandate lapses meanwhile.
-fn standby_with_slow_disk_takes_over(pair: &mut Pair) -> Result<()> {
-    let library = build_flush_library(pair.bed.host(LB2).dir())?;
-    pair.bed.cluster.set_environment("LD_PRELOAD", library);
-    pair.bed.cluster.stop(LB2)?;
+fn standby_takes_over_without_its_disk(pair: &mut Pair) -> Result<()> {
+    pair.preload_flush_library()?;
+
+    let slow = Flush::Delayed(Duration::from_secs(1));
+    for flush in [Flush::Hung, Flush::Failing, slow] {
+        let incarnation = pair.bed.cluster.incarnation(LB2)?;
+        set_flush(pair.bed.host(LB2), flush)?;
+        pair.bed.cluster.kill(LB1)?;
+        pair.expect_takeover(LB2, &format!("takeover with {flush:?}"))?;
+
+        // Storing the log causes no second gap, and no restart.
+        let served = Instant::now();
+        set_flush(pair.bed.host(LB2), Flush::Normal)?;
+        pair.bed.cluster.command(LB2, &["token"])?;
+        pair.bed.ensure_keeps_vip("lb2", served)?;
+        ensure!(
+            pair.bed.cluster.incarnation(LB2)? == incarnation,
+            "lb2 has restarted"
+        );
+
+        pair.bed.cluster.start(LB1, &[])?;
+        pair.wait_protected()?;
+    }
+    pair.bed.ensure_never_two_owners()
+}
+
+/// Both directors return with the old log, in which the tokens are lower than those lb2 has used.
+fn tokens_increase_after_an_unstored_takeover(pair: &mut Pair) -> Result<()> {
+    pair.preload_flush_library()?;
+    pair.bed.cluster.freeze(LB2)?;
+    let old_log = Snapshot::take(&pair.bed.cluster.data_dir(LB2))?;
+    pair.bed.cluster.thaw(LB2)?;
+
+    set_flush(pair.bed.host(LB2), Flush::Hung)?;
+    pair.cut_power(LB1)?;
+    pair.wait_serving(LB2)?;
+
+    // The files have the writes that were never flushed, so the test removes them.
+    pair.cut_power(LB2)?;
+    old_log.revert()?;
+    set_flush(pair.bed.host(LB2), Flush::Normal)?;
+    pair.set_tie_breaker_alive(false);
+    pair.bed.cluster.start(LB1, &[])?;
     pair.bed.cluster.start(LB2, &[])?;
+    pair.wait_serving(LB1)?;
+    pair.bed.ensure_never_two_owners()
+}
+
+fn lost_or_reverted_log_heals(pair: &mut Pair) -> Result<()> {
+    // Only the log of lb2 shows the later start of lb1.
+    pair.bed.cluster.freeze(LB1)?;
+    let before_start = Snapshot::take(&pair.bed.cluster.data_dir(LB1))?;
+    pair.bed.cluster.thaw(LB1)?;
+    pair.bed.cluster.restart(LB1)?;
     pair.wait_protected()?;
 
-    set_flush(
-        pair.bed.host(LB2),
-        Flush::Delayed(Duration::from_millis(200)),
-    )?;
-    pair.bed.cluster.kill(LB1)?;
-    pair.expect_takeover(LB2, "takeover with a slow disk")?;
+    pair.cut_power(LB2)?;
+    pair.cut_power(LB1)?;
+    before_start.revert()?;
+    pair.set_tie_breaker_alive(false);
+    pair.bed.cluster.start(LB2, &[])?;
+    pair.bed.cluster.start(LB1, &[])?;
+    pair.wait_warning(LB1, "reverted")?;
+    pair.set_tie_breaker_alive(true);
+    pair.wait_protected()?;
 
-    set_flush(pair.bed.host(LB2), Flush::Normal)?;
+    // lb2 begins a later epoch, and then loses its log. lb1 must keep its own.
+    pair.cut_power(LB1)?;
+    pair.wait_serving(LB2)?;
+    pair.bed.cluster.command(LB2, &["token"])?;
+    pair.cut_power(LB2)?;
+    fs::remove_file(pair.bed.cluster.data_dir(LB2).join("raft.redb"))?;
+    pair.bed.cluster.start(LB2, &[])?;
     pair.bed.cluster.start(LB1, &[])?;
     pair.wait_protected()?;
     pair.bed.ensure_never_two_owners()
 }
 
+/// A redundant gateway answers in both halves of a split, which is outside the guarantee.
 fn two_owners_heal(pair: &mut Pair) -> Result<()> {
     let topology = &pair.bed.topology;
     let second_gateway = &topology.directors[2];

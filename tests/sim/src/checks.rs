@@ -28,6 +28,8 @@ pub struct Checks {
     grantees: BTreeMap<(GroupName, FencingToken), SessionId>,
     /// For each group, the latest log index at which it was held, and its token at that index.
     latest_tokens: BTreeMap<GroupName, (u64, FencingToken)>,
+    /// For each group of a pair, the last token under which a gate was open.
+    served_tokens: BTreeMap<GroupName, FencingToken>,
 }
 
 /// The end of a grant.
@@ -51,7 +53,7 @@ impl Checks {
         let mut changed = std::mem::take(&mut env.observed.gate_opened);
         for (node, index, state) in std::mem::take(&mut env.observed.applied) {
             self.check_tokens(env, node, index, &state);
-            if index > self.committed_index {
+            if self.is_newest(env, index, &state) {
                 count_preemptions(env, &state);
                 self.check_new_sessions(env, &state);
                 self.collect_releases(env, index, &state);
@@ -92,7 +94,17 @@ impl Checks {
         }
     }
 
-    fn check_open_gates(&self, env: &mut Environment, nodes: &[Node]) {
+    /// Whether `state` follows the committed one. In a pair, an older log can prevail by advancing
+    /// its epoch.
+    fn is_newest(&self, env: &Environment, index: u64, state: &State) -> bool {
+        if env.pair.is_some() {
+            state.token_at(index) > self.committed.token_at(self.committed_index)
+        } else {
+            index > self.committed_index
+        }
+    }
+
+    fn check_open_gates(&mut self, env: &mut Environment, nodes: &[Node]) {
         let mut all = Vec::new();
         for node in nodes {
             for gate in node.host.gates() {
@@ -113,10 +125,34 @@ impl Checks {
                 .for_each(|second| check_single_owner(env, first, second));
         }
         for open in all.iter() {
-            self.check_lease(env, open);
+            if env.pair.is_some() {
+                self.check_served_token(env, open);
+            }
+            if env.pair.is_none() || self.is_in_committed_epoch(open.held.token) {
+                self.check_lease(env, open);
+            }
         }
         for open in all.iter() {
             self.check_deadline(env, open);
+        }
+    }
+
+    /// Whether the committed state can have issued `token`. A director that has taken over serves
+    /// before its log is stored, and closes its own gate for the old log only afterwards.
+    fn is_in_committed_epoch(&self, token: FencingToken) -> bool {
+        let state = &self.committed;
+        !state.is_superseded(token) && token <= state.token_at(self.committed_index)
+    }
+
+    /// The tokens that clients see never fall, even if a log that has issued some is lost.
+    fn check_served_token(&mut self, env: &mut Environment, open: &Open<'_>) {
+        let Held { group, token, .. } = open.held;
+        let previous = self.served_tokens.insert(group.clone(), *token);
+        if let Some(previous) = previous.filter(|previous| previous > token) {
+            let id = open.node.id();
+            env.fail(format!(
+                "increasing tokens: {id} serves {group} under {token}, after {previous}"
+            ));
         }
     }
 
@@ -205,6 +241,11 @@ impl Checks {
             return;
         }
         self.state_by_index.insert(index, state.clone());
+
+        // The indexes of two logs do not order their tokens.
+        if env.pair.is_some() {
+            return;
+        }
         for (name, group) in &state.groups {
             let Some((sid, token)) = group.holder.as_ref().map(|grant| (grant.sid, grant.token))
             else {

@@ -36,7 +36,28 @@ pub enum DiskFault {
     Hangs,
 }
 
+/// The fault that Raft's writes meet. The log of a takeover does not wait for the disk.
 fn current_fault(env: &Environment, host: &Host) -> Option<DiskFault> {
+    if host.lagging_disk.is_some() {
+        return None;
+    }
+
+    device_fault(env, host)
+}
+
+/// How long a write to the device takes, unless it is stalled.
+pub fn write_time(env: &mut Environment, host: &Host) -> Duration {
+    if let Some(DiskFault::Slow(duration)) = device_fault(env, host) {
+        duration
+    } else if env.now < host.faults.slow_disk_until {
+        env.count("raft: slow flush");
+        env.millis(50..1_500)
+    } else {
+        env.micros(100..2_500)
+    }
+}
+
+fn device_fault(env: &Environment, host: &Host) -> Option<DiskFault> {
     if env.persistent_faults.has(host.id, &[DiskFails]) {
         Some(DiskFault::Fails)
     } else if env.persistent_faults.has(host.id, &[DiskHangs]) {
@@ -46,10 +67,15 @@ fn current_fault(env: &Environment, host: &Host) -> Option<DiskFault> {
     }
 }
 
-/// Whether a write that began now would not complete.
+/// Whether a write that Raft began now would not complete.
 pub fn is_stalled(env: &Environment, host: &Host) -> bool {
+    host.lagging_disk.is_none() && is_device_stalled(env, host)
+}
+
+/// Whether a write to the device that began now would not complete.
+pub fn is_device_stalled(env: &Environment, host: &Host) -> bool {
     matches!(
-        current_fault(env, host),
+        device_fault(env, host),
         Some(DiskFault::Fails | DiskFault::Hangs)
     )
 }
@@ -100,14 +126,10 @@ impl Writer {
         }
         self.is_writing = true;
         self.monitor.write_started(instant(env.now));
-        Some(if let Some(DiskFault::Slow(duration)) = fault {
-            duration
-        } else if env.now < host.faults.slow_disk_until {
-            env.count("raft: slow flush");
-            env.millis(50..1_500)
-        } else {
-            env.micros(100..2_500)
-        })
+        if host.lagging_disk.is_some() {
+            return Some(Duration::ZERO);
+        }
+        Some(write_time(env, host))
     }
 
     /// Returns whether the pending write is durable. If not, call this again after

@@ -4,6 +4,7 @@ use crate::clocks::Time;
 use crate::coverage::Counters;
 use crate::event::{Delivery, Event, ExecutorEvent, Message, ProcessEvent};
 use crate::networks::{LinkLoss, Networks};
+use crate::pair::Mechanism;
 use crate::persistent_fault::{PersistentFault, PersistentFaults};
 use crate::queue::EventQueue;
 use crate::settings::{INSTANCES, Settings};
@@ -11,7 +12,9 @@ use hamesh_config::{LEASE_PROFILES, LeaseProfile};
 use hamesh_director::PeerLinks;
 use hamesh_fencing::clock::MAX_CLOSE_DELAY;
 use hamesh_fencing::placement::LanReachability;
-use hamesh_state::command::{Command, FencingToken, GroupName, NodeId, SessionId};
+use hamesh_state::command::{
+    Command, FencingToken, GroupName, LogOrigin, NodeId, SessionId, WallTime,
+};
 use hamesh_state::state::State;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -24,6 +27,8 @@ pub const IDLE_TIMEOUT: Duration = Duration::from_millis(700);
 pub const NORMAL_DELAY_RATE: u32 = 15;
 /// Stands for a host outside the cluster, or for no particular node. Members are numbered from 1.
 pub const NO_NODE: NodeId = NodeId(0);
+/// The Unix time at which a schedule begins.
+const START_OF_SCHEDULE: WallTime = Duration::from_secs(1_700_000_000);
 const MAX_NODES: usize = 6;
 /// When the faults end, messages that would arrive later than this are dropped.
 const MAX_REMAINING_DELAY: Duration = Duration::from_millis(100);
@@ -46,6 +51,15 @@ pub struct Environment {
 
     /// The nodes that have a process.
     pub running: BTreeSet<NodeId>,
+    /// The log that each node presents, or has last presented.
+    pub logs: BTreeMap<NodeId, LogOrigin>,
+    /// The nodes whose last process has started with an unusable log.
+    pub rejoining: BTreeSet<NodeId>,
+    /// The mechanism with which two directors take over from each other, if they have one.
+    pub pair: Option<Mechanism>,
+    pub powered_off: BTreeSet<NodeId>,
+    /// For each node, the time until which its last command to power off the peer can take effect.
+    pub power_commands: BTreeMap<NodeId, Time>,
 
     pub faults_enabled: bool,
     pub persistent_faults: PersistentFaults,
@@ -142,6 +156,11 @@ impl Environment {
             },
             max_drift_ppm,
             running: BTreeSet::new(),
+            logs: BTreeMap::new(),
+            rejoining: BTreeSet::new(),
+            pair: None,
+            powered_off: BTreeSet::new(),
+            power_commands: BTreeMap::new(),
             faults_enabled: true,
             persistent_faults: PersistentFaults::default(),
             mesh_cuts: BTreeMap::new(),
@@ -183,6 +202,24 @@ impl Environment {
         for profile in self.profiles.iter_mut().chain([&mut self.baseline.profile]) {
             profile.damping = damping;
         }
+    }
+
+    /// Makes the cluster a pair with `mechanism`. Call this before the nodes are created.
+    pub fn make_pair(&mut self, mechanism: Mechanism) {
+        let ttl = self.pick(&[300, 1_000, 1_000]);
+        let profile = LeaseProfile::with_ttl(Duration::from_millis(ttl));
+        let profile = profile.expect("the duration is valid");
+
+        self.pair = Some(mechanism);
+        self.profiles = [profile; 2];
+        self.baseline.profile = profile;
+        self.latency = Duration::ZERO;
+        self.planner_selects_voters = true;
+    }
+
+    /// The time on a correct clock.
+    pub fn wall_time(&self) -> WallTime {
+        START_OF_SCHEDULE + self.now
     }
 
     pub fn longest_ttl(&self) -> Duration {
@@ -262,6 +299,7 @@ impl Environment {
             Event::Process(Delivery {
                 node,
                 pid,
+                log: None,
                 event,
                 stale_clock: None,
             }),
@@ -357,6 +395,7 @@ impl Environment {
             let is_cut = self.is_mesh_cut(node, *peer) || self.is_mesh_cut(*peer, node);
             let faults = &self.persistent_faults;
             *peer != node
+                && self.logs.get(peer) == self.logs.get(&node)
                 && !is_cut
                 && (faults.can_vote(*peer) || faults.has(*peer, &[PersistentFault::Stopped]))
         };
@@ -378,6 +417,10 @@ impl Environment {
             let delay = self.micros(5..50);
             return self.transmit(delay, from, to, message);
         }
+        // A node with an unusable log has no connections on the lease port.
+        if matches!(message, Message::Lease(_)) && self.rejoining.contains(&from) {
+            return;
+        }
         if self.is_mesh_cut(from, to) || self.persistent_faults.drops(from, to, &message) {
             return self.count("network: message blocked");
         }
@@ -389,7 +432,11 @@ impl Environment {
             // A proposal may also wait for an election or a retry.
             Message::Propose { .. } => 60,
             Message::Lease(_) => self.delay_rate,
-            Message::Raft(_) | Message::Demoted { .. } | Message::Forged(_) => NORMAL_DELAY_RATE,
+            Message::Raft(_)
+            | Message::Demoted { .. }
+            | Message::Heartbeat(_)
+            | Message::HeartbeatAnswer(..)
+            | Message::Forged(_) => NORMAL_DELAY_RATE,
         };
         if self.fault_occurs(delay_rate) {
             let limit = self.pick(&[10, 50, 250]);
@@ -414,12 +461,15 @@ impl Environment {
         } else {
             *last_arrival = self.now + delay;
         }
-        self.deliver(
-            delay,
-            to,
-            None,
-            ProcessEvent::Received(from, Box::new(message)),
-        );
+
+        let delivery = Delivery {
+            node: to,
+            pid: None,
+            log: self.logs.get(&from).copied(),
+            event: ProcessEvent::Received(from, Box::new(message)),
+            stale_clock: None,
+        };
+        self.schedule(delay, Event::Process(delivery));
     }
 }
 

@@ -1,11 +1,16 @@
 //! The events and network messages of a simulation.
 
+use crate::log::Snapshot;
 use crate::raft::Rpc;
 use hamesh_director::KnownRevision;
 use hamesh_director::VrrpPacket;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::message::Message as LeaseMessage;
-use hamesh_state::command::{Command, Leadership, NodeId};
+use hamesh_fencing::pair::EpochChange;
+use hamesh_fencing::power::Answer;
+use hamesh_fencing::tie_breaker::Beacon;
+use hamesh_state::command::{Command, Leadership, LogOrigin, NodeId};
+use hamesh_state::log_choice::LogSummary;
 
 /// An entry of the event queue.
 #[derive(Clone, Debug)]
@@ -13,6 +18,10 @@ pub enum Event {
     Process(Delivery),
     /// Start hamesh on the node, unless it is running.
     Start(NodeId),
+    /// Kill the node's process or cut its power, and start it again later.
+    Crash(NodeId),
+    /// A fence agent switches the node off. The operator switches it on later.
+    PowerOff(NodeId),
     /// Wake the node from suspend.
     Resume(NodeId),
     /// Repair the cut with this identifier.
@@ -27,6 +36,8 @@ pub struct Delivery {
     pub node: NodeId,
     /// The process that the event is meant for, or `None` for any process on the node.
     pub pid: Option<u64>,
+    /// For a message, the sender's log. A process with another log does not receive it.
+    pub log: Option<LogOrigin>,
     pub event: ProcessEvent,
     /// Set if the process read the clock for this event and was then paused.
     pub stale_clock: Option<Box<LeaseInstant>>,
@@ -43,6 +54,24 @@ pub enum ProcessEvent {
     },
     Received(NodeId, Box<Message>),
     Executor(ExecutorEvent),
+    Pair(PairEvent),
+}
+
+/// An event that only the directors of a pair with power fencing or a tie-breaker handle.
+#[derive(Clone, Debug)]
+pub enum PairEvent {
+    Timer,
+    /// The peer's handshake, which is exchanged even between different logs.
+    Hello(LogSummary),
+    Beacon(Beacon),
+    /// The gateway has answered a probe that was sent at this time.
+    GatewayAnswer(LeaseInstant),
+    /// The run of the fence agent with this identifier has ended.
+    AgentExit(u64),
+    /// The daemon acts on a request that the mechanism made earlier.
+    ChangeEpoch(EpochChange),
+    /// The disk completes the next write of a takeover's log.
+    Store,
 }
 
 /// An event that only directors handle.
@@ -76,7 +105,7 @@ pub enum Message {
     /// The leader's reply to the `Rejoin` of the process with this incarnation.
     Demoted {
         incarnation: u64,
-        index: u64,
+        snapshot: Snapshot,
         leadership: Leadership,
     },
     Raft(Rpc),
@@ -86,6 +115,9 @@ pub enum Message {
         command: Command,
         hops: u8,
     },
+    /// A heartbeat of power fencing, with its identifier.
+    Heartbeat(u64),
+    HeartbeatAnswer(u64, Answer),
     /// A lease message that must have no effect.
     Forged(LeaseMessage),
 }

@@ -4,16 +4,20 @@ use crate::clocks::{Clocks, Time};
 use crate::cluster_file::ClusterFile;
 use crate::disk::DiskFault;
 use crate::environment::Environment;
+use crate::event::Event;
 use crate::gate::{Gate, GateKind, Held};
 use crate::kernel::Kernel;
 use crate::log::Disk;
+use crate::pair::PairFiles;
 use crate::settings::{Settings, instance_index, instance_name};
 use crate::version::Version;
 use hamesh_config::Config;
 use hamesh_director::{HostError, link_specs, resumable, resumed_addresses, resumed_services};
 use hamesh_fencing::record::LeaseRecord;
 use hamesh_model::link::Link;
+use hamesh_state::LogStatus;
 use hamesh_state::command::NodeId;
+use hamesh_state::log_choice::FollowedLog;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -21,9 +25,14 @@ pub struct Host {
     pub id: NodeId,
     pub version: Version,
     pub clocks: Clocks,
+    /// The log as Raft has written it.
     pub disk: Disk,
-    /// The beginning of the cluster's log, which a node replays after it has discarded its own.
-    pub first_disk: Disk,
+    /// The log that a crash leaves, while that of a takeover is only in memory.
+    pub lagging_disk: Option<Disk>,
+    /// The contents of `node.toml`.
+    pub followed_log: FollowedLog,
+    /// The files of power fencing and of the tie-breaker.
+    pub pair_files: PairFiles,
     /// Counts the starts of hamesh.
     pub incarnation: u64,
     /// The lease record, which a reboot erases.
@@ -52,6 +61,8 @@ pub struct HostFaults {
     pub slow_kernel_until: Time,
     /// The process is killed after this many more executor steps.
     pub kill_after_steps: Option<u32>,
+    /// The host crashes after this many more steps of a takeover or a rejoin.
+    pub crash_after_log_steps: Option<u32>,
     /// Each entry makes one call fail.
     pub failing_calls: Vec<Call>,
     pub cannot_add_addresses: bool,
@@ -88,7 +99,9 @@ impl Host {
             id,
             version,
             clocks: Clocks::random(&mut env.rng, env.max_drift_ppm),
-            first_disk: disk.clone(),
+            followed_log: disk.followed_log(),
+            lagging_disk: None,
+            pair_files: PairFiles::default(),
             disk,
             incarnation: 0,
             record: None,
@@ -102,6 +115,35 @@ impl Host {
             loaded_file: ClusterFile::default(),
             config: settings.to_config(),
             settings,
+        }
+    }
+
+    /// The log that a crash would leave.
+    pub fn stored_disk(&self) -> &Disk {
+        self.lagging_disk.as_ref().unwrap_or(&self.disk)
+    }
+
+    pub fn log_status(&self) -> LogStatus {
+        match self.disk.fault {
+            Some(fault) => LogStatus::Unusable(fault),
+            None if self.lagging_disk.is_some() => LogStatus::Unstored,
+            None => LogStatus::Intact,
+        }
+    }
+
+    /// Counts a step of a takeover or a rejoin, after which the host may crash.
+    pub fn finish_log_step(&mut self, env: &mut Environment, step: &'static str) {
+        env.coverage.add(step);
+        env.trace(self.id, || step.to_owned());
+
+        match &mut self.faults.crash_after_log_steps {
+            Some(0) => {
+                self.faults.crash_after_log_steps = None;
+                let delay = env.micros(0..3_000);
+                env.schedule(delay, Event::Crash(self.id));
+            }
+            Some(steps) => *steps -= 1,
+            None => {}
         }
     }
 
@@ -203,6 +245,7 @@ impl Host {
         self.abandoned_gates.clear();
         self.clocks = Clocks::random(&mut env.rng, env.max_drift_ppm);
         (self.record, self.paused_until) = (None, Time::ZERO);
+        self.pair_files.clear_runtime_dir();
     }
 
     /// Models the system calls of a start. Afterwards `record` is the session to resume, and the

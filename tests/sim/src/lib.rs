@@ -30,6 +30,5 @@ mod raft;
 mod replica;
 mod rollout;
 mod settings;
-mod tie_breaker;
 mod version;
 mod world;

@@ -1,7 +1,8 @@
 //! The entries, snapshots and durable storage of the Raft model.
 
-use hamesh_state::LogStatus;
+use hamesh_state::LogFault;
 use hamesh_state::command::{Command, Leadership, NodeId};
+use hamesh_state::log_choice::FollowedLog;
 use hamesh_state::membership::Membership;
 use hamesh_state::state::State;
 use std::collections::BTreeSet;
@@ -37,13 +38,41 @@ pub struct Disk {
     pub snapshot: Snapshot,
     /// The flushed entries after the snapshot.
     pub log: Vec<Arc<Entry>>,
-    pub status: LogStatus,
+    /// Why the log is unusable, if it is.
+    pub fault: Option<LogFault>,
 }
 
 impl Disk {
-    /// False from the loss of the log until the node has caught up again.
-    pub fn may_vote(&self) -> bool {
-        self.snapshot.index + self.log.len() as u64 >= self.status.votes_from()
+    /// A log that begins with `state` at `index`, and in which `voter` has the only vote. `term` is
+    /// the last one of the previous log.
+    pub fn with_new_log(state: State, index: u64, voter: NodeId, term: u64) -> Self {
+        let leadership = Leadership {
+            term: term + 1,
+            node: voter,
+        };
+        let members = state.members.keys().copied();
+        let membership = Membership::with_sole_voter(leadership, index, voter, members);
+
+        Self {
+            vote: leadership,
+            snapshot: Snapshot {
+                index,
+                leadership,
+                state: Arc::new(state),
+                membership,
+            },
+            ..Self::default()
+        }
+    }
+
+    /// The log and the epoch of the snapshot.
+    pub fn followed_log(&self) -> FollowedLog {
+        let cluster = self.snapshot.state.cluster.as_ref();
+        let cluster = cluster.expect("the cluster exists");
+        FollowedLog {
+            origin: cluster.log_origin,
+            epoch: cluster.epoch,
+        }
     }
 
     /// The membership of the snapshot, and those in the log.
@@ -53,6 +82,18 @@ impl Disk {
             .filter_map(|(index, entry)| membership_of(index, entry));
         std::iter::once(self.snapshot.membership.clone()).chain(changes)
     }
+}
+
+/// The state after `entries`, the first of which follows the entry at `index`.
+pub fn replay(state: &State, index: u64, entries: &[Arc<Entry>]) -> State {
+    let commands = (index + 1..).zip(entries).filter_map(|(index, entry)| {
+        if let Payload::Command(command) = &entry.payload {
+            Some((index, entry.leadership, command))
+        } else {
+            None
+        }
+    });
+    state.replayed(commands)
 }
 
 /// The membership in `entry`, if it is a membership change.

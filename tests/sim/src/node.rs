@@ -1,17 +1,17 @@
 //! A cluster member: a host, and the hamesh process on it if one is running.
 
 use crate::clocks::{MILLION, Time};
+use crate::disk;
 use crate::environment::Environment;
 use crate::event::{Delivery, Event, ExecutorEvent, Message, ProcessEvent};
 use crate::executor::{Context, Executor};
 use crate::host::Host;
-use crate::log::Disk;
+use crate::pair::PairDirector;
 use crate::persistent_fault::PersistentFault::{Killed, Stopped};
 use crate::raft::Raft;
 use crate::replica::Replica;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::holder;
-use hamesh_state::LogStatus;
 use hamesh_state::command::{Command, NodeId};
 use std::time::Duration;
 
@@ -28,6 +28,8 @@ pub struct Process {
     pub replica: Replica,
     /// `None` on a witness.
     pub executor: Option<Executor>,
+    /// `None` unless the cluster is a pair with power fencing or a tie-breaker.
+    pub pair: Option<PairDirector>,
 }
 
 impl Node {
@@ -63,6 +65,10 @@ impl Node {
         self.process.as_ref()?.executor.as_ref()
     }
 
+    pub fn pair(&self) -> Option<&PairDirector> {
+        self.process.as_ref()?.pair.as_ref()
+    }
+
     pub fn lease_status(&self, now: Time) -> Option<holder::Status> {
         Some(
             self.executor()?
@@ -85,7 +91,15 @@ impl Node {
             return;
         }
         env.trace(host.id, || format!("starts with {:?}", host.settings()));
+        env.powered_off.remove(&host.id);
         host.incarnation += 1;
+        let followed = host.followed_log.updated(&host.disk.snapshot.state);
+        env.logs.insert(host.id, followed.origin);
+        if host.disk.fault.is_some() {
+            env.rejoining.insert(host.id);
+        } else {
+            env.rejoining.remove(&host.id);
+        }
         if host.loaded_file() != host.stored_file {
             host.load_file(host.stored_file);
         }
@@ -94,11 +108,16 @@ impl Node {
             .directors
             .contains(&host.id)
             .then(|| Executor::new(env, host, pid, now));
+        let replica = Replica::new(env, host, pid, now);
+        let pair = env
+            .pair
+            .map(|mechanism| PairDirector::new(env, host, mechanism, pid));
         let mut process = Process {
             pid,
             started_at: env.now,
-            replica: Replica::new(env, host, pid, now),
+            replica,
             executor,
+            pair,
         };
         process.finish_replica_event(env, host, now);
         self.process = Some(process);
@@ -113,6 +132,13 @@ impl Node {
             if process.replica.raft.has_unflushed() {
                 env.count("raft: unflushed entries lost");
             }
+            if let Some(pair) = process.pair {
+                pair.on_kill(env, &self.host);
+            }
+        }
+        if let Some(disk) = self.host.lagging_disk.take() {
+            env.coverage.add("pair: unstored log lost");
+            self.host.disk = disk;
         }
         self.host.faults.kill_after_steps = None;
     }
@@ -125,7 +151,8 @@ impl Node {
         else {
             return;
         };
-        if delivery.pid.is_some_and(|pid| pid != process.pid) {
+        let is_for_other_log = delivery.log.is_some_and(|log| log != env.logs[&host.id]);
+        if is_for_other_log || delivery.pid.is_some_and(|pid| pid != process.pid) {
             return;
         }
         if env.now < host.paused_until {
@@ -170,14 +197,19 @@ impl Node {
             .must_close_by
             .max(env.now + process.max_open_time(env, host));
         process.handle(env, host, now, delivery.event);
-        if let LogStatus::Demoted { index, leadership } = process.replica.log_status {
-            let status = LogStatus::Usable { votes_from: index };
-            host.disk = Disk {
-                vote: leadership,
-                status,
-                ..host.first_disk.clone()
-            };
-            self.kill(env, "rejoin: log discarded");
+        let has_abandoned_log = process
+            .pair
+            .as_ref()
+            .is_some_and(PairDirector::must_restart);
+        if has_abandoned_log {
+            self.kill(env, "rejoin: log abandoned");
+            self.start(env);
+        } else if let Some(log) = process.replica.replacement.take()
+            && !disk::is_stalled(env, host)
+        {
+            host.disk = log;
+            host.finish_log_step(env, "rejoin: log replaced");
+            self.kill(env, "process: restarted with another log");
             self.start(env);
         } else if process.replica.has_stopped() {
             self.kill(env, "process: stopped by SIGTERM");
@@ -227,7 +259,22 @@ impl Process {
             ProcessEvent::Received(from, message) if matches!(*message, Message::Forged(_)) => {
                 return self.receive_forged(env, host, now, from, &message);
             }
-            ProcessEvent::Received(from, message) => self.replica.receive(env, now, from, *message),
+            ProcessEvent::Received(from, message) => {
+                if let Some(pair) = &mut self.pair
+                    && from != host.id
+                {
+                    let replica = &mut self.replica;
+                    pair.receive(&mut Context { env, host, replica }, now, &message);
+                }
+                self.replica.receive(env, now, from, *message);
+            }
+            ProcessEvent::Pair(event) => {
+                if let (Some(pair), Some(executor)) = (&mut self.pair, &self.executor) {
+                    let replica = &mut self.replica;
+                    let cx = &mut Context { env, host, replica };
+                    pair.handle(cx, executor.director(), now, event);
+                }
+            }
             ProcessEvent::ReplicaTimer => self.replica.on_timer(env, host, now),
             ProcessEvent::Flushed { generation, index } => {
                 self.replica.on_flushed(env, host, generation, index);
@@ -239,6 +286,14 @@ impl Process {
     fn finish_replica_event(&mut self, env: &mut Environment, host: &mut Host, now: LeaseInstant) {
         let replica = &mut self.replica;
         replica.finish_event(env, host, now);
+        if let (Some(pair), Some(executor)) = (&mut self.pair, &self.executor) {
+            pair.finish_event(
+                &mut Context { env, host, replica },
+                executor.director(),
+                now,
+            );
+        }
+
         match &mut self.executor {
             Some(executor) if !replica.director_events.is_empty() => {
                 executor.handle_cluster_events(&mut Context { env, host, replica }, now);

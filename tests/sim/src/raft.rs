@@ -4,7 +4,7 @@
 //! code as the daemon.
 
 use crate::clocks::Time;
-use crate::log::{Disk, Entry, Payload, Snapshot, membership_of};
+use crate::log::{Disk, Entry, Payload, Snapshot, membership_of, replay};
 use hamesh_fencing::grantor::LogProgress;
 use hamesh_state::command::{Command, Leadership, NodeId, Outcome, SessionId};
 use hamesh_state::membership::Membership;
@@ -186,6 +186,12 @@ impl Raft {
             state: self.state.clone(),
             membership: Membership::clone(&self.membership),
         }
+    }
+
+    /// The state after the last entry, committed or not.
+    pub fn latest_state(&self) -> State {
+        let unapplied = &self.log[self.offset(self.applied + 1)..];
+        replay(&self.state, self.applied, unapplied)
     }
 
     pub fn is_leader(&self) -> bool {

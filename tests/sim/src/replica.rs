@@ -6,7 +6,7 @@ use crate::disk::{self, Writer};
 use crate::environment::{Environment, IDLE_TIMEOUT, LanReports, Timer};
 use crate::event::{Message, ProcessEvent};
 use crate::host::Host;
-use crate::log::{Payload, membership_of};
+use crate::log::{Disk, Payload, membership_of};
 use crate::raft::{Output, Raft, Rpc};
 use crate::version::Version;
 use hamesh_config::RaftTiming;
@@ -20,7 +20,7 @@ use hamesh_fencing::holder::STANDBY_ROUND;
 use hamesh_fencing::message::Message as LeaseMessage;
 use hamesh_fencing::placement::LanReachability;
 use hamesh_fencing::voter::{self, Voter};
-use hamesh_state::command::{Command, Handover, Leadership, NodeId, SessionId};
+use hamesh_state::command::{ClusterEpoch, Command, Handover, Leadership, NodeId, SessionId};
 use hamesh_state::disk::DiskHealth;
 use hamesh_state::followers::Followers;
 use hamesh_state::leader_contact::LeaderContact;
@@ -42,8 +42,11 @@ pub struct Replica {
     pub voter: Voter,
     /// Events that the caller must pass to the director.
     pub director_events: Vec<hamesh_director::Event>,
-    /// The stored status, or `Demoted` once the process must restart.
-    pub log_status: LogStatus,
+    /// False while power fencing keeps the node from serving.
+    pub may_register: bool,
+    log_status: LogStatus,
+    /// The log with which the process must restart, once it has been demoted.
+    pub replacement: Option<Disk>,
     /// The `Rejoin` entries of demoted nodes that this leader has appended, but not yet applied.
     demotions: Vec<Demotion>,
     id: NodeId,
@@ -103,12 +106,14 @@ impl Replica {
         }
 
         let mut voter = Voter::new(host.id, now);
-        voter.handle(now, voter::Event::VotesFrom(host.disk.status.votes_from()));
+        voter.handle(now, voter::Event::LogStatus(host.log_status()));
         Self {
             raft: Raft::start(host.id, &host.disk, env.now + election_timeout(env, timing)),
             voter,
             director_events: Vec::new(),
-            log_status: host.disk.status,
+            may_register: true,
+            log_status: host.log_status(),
+            replacement: None,
             demotions: Vec::new(),
             id: host.id,
             incarnation: host.incarnation,
@@ -178,7 +183,7 @@ impl Replica {
             // A campaign begins with a write.
             self.raft.election_at = env.now + self.timing.election_max;
         }
-        if !self.may_vote() {
+        if !self.log_status.is_usable() {
             self.raft.election_at = env.now + self.timing.election_max;
         }
         if self.voter.poll_silence(now) {
@@ -239,6 +244,7 @@ impl Replica {
             return env.count("upgrade: message not decodable");
         }
         match message {
+            Message::Lease(_) | Message::Forged(_) if !self.log_status.is_usable() => {}
             Message::Lease(message) | Message::Forged(message) => {
                 self.receive_lease_message(env, now, from, message);
             }
@@ -246,13 +252,18 @@ impl Replica {
             Message::Raft(rpc) => self.receive_rpc(env, from, rpc),
             Message::Demoted {
                 incarnation,
-                index,
+                snapshot,
                 leadership,
             } => {
                 if incarnation == self.incarnation {
-                    self.log_status = LogStatus::Demoted { index, leadership };
+                    self.replacement = Some(Disk {
+                        vote: leadership,
+                        snapshot,
+                        ..Disk::default()
+                    });
                 }
             }
+            Message::Heartbeat(_) | Message::HeartbeatAnswer(..) => {}
             Message::Propose { command, hops } => match (self.raft.leading(), self.raft.leader) {
                 (Some(leadership), _) => {
                     self.append(env, leadership, self.grantor.assign_next_holders(command));
@@ -473,8 +484,12 @@ impl Replica {
             applied,
             membership,
             effective,
+            log_status,
         } = self.view();
-        env.observed.applied.push((self.id, applied, state.clone()));
+        // A crash may still undo the entries of an unstored log.
+        if log_status != LogStatus::Unstored {
+            env.observed.applied.push((self.id, applied, state.clone()));
+        }
         self.voter
             .handle(now, voter::Event::Applied(applied, &state, &membership));
         self.run_grantor(env, now, grantor::Event::Applied(state.clone(), membership));
@@ -483,21 +498,25 @@ impl Replica {
         self.confirm_demotions(env);
     }
 
-    fn view(&self) -> ClusterView {
+    pub fn view(&self) -> ClusterView {
         ClusterView {
             state: self.raft.state.clone(),
             applied: self.raft.applied,
             membership: Membership::clone(&self.raft.membership),
             effective: Membership::clone(&self.raft.effective()),
+            log_status: self.log_status,
         }
     }
 
     fn register(&mut self, env: &mut Environment, host: &Host) {
         let (member, incarnation) = (&self.raft.state.members[&self.id], host.incarnation);
-        let is_catching_up = self.log_status.fault().is_none() && !self.may_vote();
+        // A node that has replaced its log hears from no leader until it has registered.
+        let is_returning = member.rejoining && self.raft.leader.is_none();
         if member.incarnation != incarnation
             && env.now >= self.register_at
-            && (self.raft.leader.is_some() || is_catching_up)
+            && self.may_register
+            && self.log_status.is_usable()
+            && (self.raft.leader.is_some() || is_returning)
         {
             self.register_at = env.now + REGISTER_RETRY_INTERVAL;
             let (rack, address) = (member.rack.clone(), member.address.clone());
@@ -507,7 +526,7 @@ impl Replica {
                 rack,
                 address,
             };
-            if is_catching_up {
+            if is_returning {
                 self.propose_through_peer(env, command);
             } else {
                 self.propose(env, command);
@@ -929,18 +948,46 @@ impl Replica {
     }
 }
 
-// Rejoining with an unusable log.
+// Taking over from the peer.
 impl Replica {
-    fn may_vote(&self) -> bool {
-        self.raft.last().1 >= self.log_status.votes_from()
+    /// Begins a new log in memory, as `Raft::take_over` does.
+    pub fn take_over(
+        &mut self,
+        env: &mut Environment,
+        host: &mut Host,
+        now: LeaseInstant,
+        epoch: ClusterEpoch,
+    ) {
+        let state = self.raft.latest_state().continued(epoch);
+        let state = state.expect("the cluster exists");
+        let log = Disk::with_new_log(state, epoch.first_token, self.id, self.raft.vote().term);
+        let previous = std::mem::replace(&mut host.disk, log);
+        host.lagging_disk.get_or_insert(previous);
+
+        self.raft = Raft::start(self.id, &host.disk, env.now);
+        self.idle_leader = None;
+        self.log_generation += 1;
+        self.writer = Writer::new(env.now);
+        self.update_log_status(env, host, now);
     }
 
+    /// Adopts the status of the host's log.
+    pub fn update_log_status(&mut self, env: &mut Environment, host: &Host, now: LeaseInstant) {
+        self.log_status = host.log_status();
+        self.voter
+            .handle(now, voter::Event::LogStatus(self.log_status));
+        self.on_applied(env, now);
+    }
+}
+
+// Rejoining with an unusable log.
+impl Replica {
     fn accepts(&self, rpc: &Rpc) -> bool {
         match rpc {
-            Rpc::Append { .. } | Rpc::Install { .. } => {
-                matches!(self.log_status, LogStatus::Usable { .. })
-            }
-            Rpc::RequestVote { .. } | Rpc::TimeoutNow(_) => self.may_vote(),
+            Rpc::Append { .. }
+            | Rpc::Install { .. }
+            | Rpc::RequestVote { .. }
+            | Rpc::TimeoutNow(_) => self.log_status.is_usable(),
             Rpc::Voted(_)
             | Rpc::Rejected(_)
             | Rpc::Matched { .. }
@@ -995,7 +1042,7 @@ impl Replica {
                     node,
                     Message::Demoted {
                         incarnation,
-                        index,
+                        snapshot: self.raft.snapshot(),
                         leadership,
                     },
                 );

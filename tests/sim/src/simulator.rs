@@ -2,10 +2,11 @@
 
 use crate::coverage::REQUIRED_EVENTS;
 use crate::environment::Environment;
+use crate::pair::Mechanism;
 use crate::parallel::run_on_all_cores;
 use crate::raft::Raft;
 use crate::world::World;
-use crate::{faults, liveness, pair, rollout, tie_breaker};
+use crate::{faults, liveness, rollout};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Range;
@@ -122,7 +123,30 @@ pub fn is_deterministic(seed: u64, drift_ppm: u32) -> bool {
 }
 
 fn run(seed: u64, drift_ppm: u32, traced: bool) -> World {
-    let mut env = Environment::new(seed, traced, drift_ppm);
+    let env = Environment::new(seed, traced, drift_ppm);
+    let mut world = match seed % 40 {
+        0 => run_pair(env, Mechanism::PowerFencing),
+        10 | 30 => run_pair(env, Mechanism::TieBreaker),
+        _ => run_cluster(env, seed),
+    };
+
+    for node in &world.nodes {
+        world.env.trace(node.id(), || {
+            node.raft()
+                .map_or_else(|| "not running".to_owned(), Raft::summary)
+        });
+    }
+    world
+}
+
+fn run_pair(mut env: Environment, mechanism: Mechanism) -> World {
+    env.make_pair(mechanism);
+    let mut world = World::new(env);
+    liveness::pair::run(&mut world);
+    world
+}
+
+fn run_cluster(mut env: Environment, seed: u64) -> World {
     let has_persistent_faults = env.one_in(6);
     let has_host_routes = seed % 10 == 3 && !has_persistent_faults;
     for index in (0..env.baseline.instances.len()).filter(|_| has_host_routes) {
@@ -152,33 +176,5 @@ fn run(seed: u64, drift_ppm: u32, traced: bool) -> World {
             liveness::forced_recovery::run(&mut world);
         }
     }
-    if !world.has_failed() && seed.is_multiple_of(20) {
-        run_pair(seed, &mut world.env);
-    }
-    if !world.has_failed() && seed % 20 == 10 {
-        run_tie_breaker(seed, &mut world.env);
-    }
-    for node in &world.nodes {
-        world.env.trace(node.id(), || {
-            node.raft()
-                .map_or_else(|| "not running".to_owned(), Raft::summary)
-        });
-    }
     world
-}
-
-fn run_tie_breaker(seed: u64, env: &mut Environment) {
-    let result = tie_breaker::run(seed, &mut |node, time, event| {
-        env.coverage.add(event);
-        env.trace(node, || format!("{event} at {time:?}"));
-    });
-    result.unwrap_or_else(|violation| env.fail(violation));
-}
-
-fn run_pair(seed: u64, env: &mut Environment) {
-    let result = pair::run(seed, &mut |node, tick, event| {
-        env.coverage.add(event);
-        env.trace(node, || format!("{event} at tick {tick}"));
-    });
-    result.unwrap_or_else(|violation| env.fail(violation));
 }

@@ -10,6 +10,7 @@ use crate::kernel::Kernel;
 use crate::log::{Disk, Snapshot};
 use crate::networks::Networks;
 use crate::node::Node;
+use crate::pair::Mechanism;
 use crate::settings::Settings;
 use crate::version::Version;
 use hamesh_state::command::{
@@ -38,9 +39,12 @@ pub struct World {
 impl World {
     /// A random cluster whose nodes have all joined and are about to start.
     pub fn new(mut env: Environment) -> Self {
-        let ids: Vec<NodeId> = (1..=env.pick(&[2, 3, 3, 3, 4, 5, 5, 6]))
-            .map(NodeId)
-            .collect();
+        let size = if env.pair.is_some() {
+            2
+        } else {
+            env.pick(&[2, 3, 3, 3, 4, 5, 5, 6])
+        };
+        let ids: Vec<NodeId> = (1..=size).map(NodeId).collect();
         let voters = env.pick(&[1, 3, 3, 3, 5, 5]).min(max_voters(ids.len()));
         let witness = (ids.len() > 2 && env.rng.bool()).then(|| env.pick(&ids[..voters]));
         env.directors = ids
@@ -51,7 +55,7 @@ impl World {
         env.networks = Networks::new(&ids);
         let disk = initial_disk(&mut env, &ids, voters);
         let gate_kind = env.pick(&[GateKind::Nftables, GateKind::WorstCase(env.close_delay)]);
-        let mixed_versions = env.one_in(4);
+        let mixed_versions = env.one_in(4) && env.pair.is_none();
         let nodes = ids.into_iter().map(|id| {
             let version = if mixed_versions && env.rng.bool() {
                 Version::Older
@@ -99,6 +103,12 @@ impl World {
         match event {
             Event::Process(delivery) => nodes[position(delivery.node)].deliver(env, delivery),
             Event::Start(id) => nodes[position(id)].start(env),
+            Event::Crash(id) => self.crash(id),
+            Event::PowerOff(id) => {
+                env.coverage.add("pair: powered off by the peer");
+                let downtime = env.millis(500..4_000);
+                self.cut_power(id, downtime);
+            }
             Event::Resume(id) => {
                 nodes[position(id)].host.clocks.resume(env.now);
                 env.observed.gate_opened = true;
@@ -197,7 +207,23 @@ impl World {
         let (node, env) = self.node_and_env(id);
         node.kill(env, "process: power lost");
         node.host.reboot(env);
+        env.powered_off.insert(id);
         env.schedule(downtime, Event::Start(id));
+    }
+
+    fn crash(&mut self, id: NodeId) {
+        if !self.env.faults_enabled {
+            return;
+        }
+
+        self.env.coverage.add("pair: crash during a change of log");
+        let longest = self.env.pick(&[50, 3_000]);
+        let downtime = self.env.millis(1..longest);
+        if self.env.rng.bool() {
+            self.kill(id, downtime);
+        } else {
+            self.cut_power(id, downtime);
+        }
     }
 
     /// Edits a node's configuration and sends SIGHUP.
@@ -283,6 +309,11 @@ fn initial_disk(env: &mut Environment, ids: &[NodeId], voters: usize) -> Disk {
             });
         }
     }
+    if env.pair == Some(Mechanism::TieBreaker) {
+        let address = Some(Ipv4Addr::new(10, 0, 0, 254).into());
+        commands.push(Command::SetTieBreaker { address });
+    }
+
     let (leadership, mut state) = (
         Leadership {
             term: 1,

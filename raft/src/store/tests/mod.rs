@@ -72,9 +72,7 @@ fn replaced_log_is_the_same_in_memory_and_on_disk() {
     let dir = tempfile::tempdir().unwrap();
     let store = populated_store(dir.path());
     store.save_committed(Some(log_id(39)));
-    store
-        .save_status(LogStatus::Unusable(LogFault::Superseded))
-        .unwrap();
+    store.save_fault(LogFault::Superseded).unwrap();
 
     store.replace(State::default(), 1000, NodeId(1)).unwrap();
 
@@ -106,49 +104,39 @@ fn replaced_log_is_the_same_in_memory_and_on_disk() {
     assert_replaced(Store::open(dir.path()).unwrap());
 }
 
-#[test]
-fn cleared_store_keeps_incarnation_and_votes_only_after_demotion() {
+#[tokio::test]
+async fn unusable_log_stays_until_a_snapshot_replaces_it() {
     let dir = tempfile::tempdir().unwrap();
     let store = populated_store(dir.path());
     store.save_incarnation(7).unwrap();
-    store
-        .save_status(LogStatus::Unusable(LogFault::Superseded))
-        .unwrap();
-    store.clear().unwrap();
-    assert_eq!(
-        (store.status().fault(), store.vote()),
-        (Some(LogFault::Superseded), None)
-    );
-
-    let leadership = Leadership {
-        term: 9,
-        node: NodeId(2),
-    };
-    store
-        .save_status(LogStatus::Demoted {
-            index: 5,
-            leadership,
-        })
-        .unwrap();
-    store.clear().unwrap();
+    store.save_fault(LogFault::Superseded).unwrap();
     drop(store);
 
     let store = Store::open(dir.path()).unwrap();
-    assert_eq!(
-        (store.incarnation(), store.log_bounds(), store.log_origin()),
-        (7, LogBounds::default(), None)
-    );
-    assert_eq!(
-        store.vote(),
-        Some(Vote {
-            leadership,
-            committed: false
-        })
-    );
-    write_and_wait(|done| store.append((0..5).map(entry).collect(), done)).unwrap();
-    assert!(store.is_catching_up() && !store.may_vote());
-    write_and_wait(|done| store.append(vec![entry(5)], done)).unwrap();
-    assert!(!store.is_catching_up() && store.may_vote());
+    assert_eq!(store.status(), LogStatus::Unusable(LogFault::Superseded));
+    assert_eq!(store.last_index(), 39);
+
+    // The snapshot of another log can precede the entries and the vote of this one.
+    let leadership = Leadership::default();
+    let last = Some(LogId {
+        leadership,
+        index: 5,
+    });
+    let snapshot = Snapshot {
+        last,
+        ..Snapshot::default()
+    };
+    store
+        .replace_with_snapshot(snapshot, leadership)
+        .await
+        .unwrap();
+    drop(store);
+
+    let store = Store::open(dir.path()).unwrap();
+    assert_eq!(store.status(), LogStatus::Intact);
+    assert_eq!(store.log_bounds(), LogBounds { purged: last, last });
+    assert_eq!(store.vote().unwrap().leadership, leadership);
+    assert_eq!(store.incarnation(), 7);
 }
 
 #[test]

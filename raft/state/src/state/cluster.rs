@@ -80,7 +80,7 @@ impl State {
     pub fn continued(&self, epoch: ClusterEpoch) -> Option<Self> {
         let mut revisions = self.revisions.clone();
         if let Some((pending, _)) = self.revisions.pending() {
-            let failure = Some("the cluster was recovered during its trial");
+            let failure = Some("a takeover or a forced recovery interrupted its trial");
             revisions.end_trial(pending.number, failure).ok()?;
         }
 

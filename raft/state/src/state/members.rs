@@ -37,6 +37,14 @@ impl State {
         self.members.keys().copied().find(|member| *member != node)
     }
 
+    /// Whether this state describes a pair that `later` does not continue with the same directors
+    /// and the same tie-breaker.
+    pub fn is_ended_pair(&self, later: &Self) -> bool {
+        let is_unchanged =
+            self.members.keys().eq(later.members.keys()) && self.tie_breaker == later.tie_breaker;
+        self.is_pair() && !is_unchanged
+    }
+
     /// Returns the address that a director of a pair must reach in order to serve without its peer.
     pub fn active_tie_breaker(&self) -> Option<IpAddr> {
         let address = self.tie_breaker?;

@@ -26,6 +26,7 @@ use hamesh_kernel::random;
 use hamesh_model::digest::sha256;
 use hamesh_state::address::MeshAddress;
 use hamesh_state::command::{ClusterEpoch, ClusterId, LogOrigin, NodeId, Role, WallTime, to_hex};
+use hamesh_state::log_choice::FollowedLog;
 use hamesh_state::state::{Member, State};
 use rustls_pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
@@ -119,19 +120,33 @@ impl NodeRecord {
     /// The record of this node in the log that begins with `epoch`.
     #[must_use]
     pub fn in_new_log(&self, epoch: ClusterEpoch) -> Self {
-        Self {
-            log_origin: epoch.log_origin(),
+        self.following(FollowedLog {
+            origin: epoch.log_origin(),
             epoch,
+        })
+    }
+
+    /// The record of this node once it follows `log`.
+    #[must_use]
+    pub fn following(&self, log: FollowedLog) -> Self {
+        Self {
+            log_origin: log.origin,
+            epoch: log.epoch,
             ..self.clone()
+        }
+    }
+
+    /// The log that the node followed when the record was written.
+    pub fn followed_log(&self) -> FollowedLog {
+        FollowedLog {
+            origin: self.log_origin,
+            epoch: self.epoch,
         }
     }
 
     /// The latest epoch that the node knows, given its replicated `state`.
     pub fn current_epoch(&self, state: &State) -> ClusterEpoch {
-        state
-            .cluster
-            .as_ref()
-            .map_or(self.epoch, |cluster| self.epoch.later(cluster.epoch))
+        self.followed_log().updated(state).epoch
     }
 }
 

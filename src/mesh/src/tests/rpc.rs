@@ -4,7 +4,8 @@ use super::*;
 use crate::pki::authority::LIFETIME;
 use crate::pki::identity::IdentityError;
 use crate::pki::succession::MAX_ENDORSEMENTS;
-use crate::transport::{CertifiedPeer, Listing, LocalLog, frame, handshake};
+use crate::transport::{CertifiedPeer, LocalLog, frame, handshake};
+use hamesh_state::log_choice::Listing;
 use std::time::Instant;
 use tokio::runtime::Runtime;
 

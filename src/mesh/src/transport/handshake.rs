@@ -13,10 +13,11 @@ use crate::pki::authority::{AuthorityError, KeyHash, key_hash, node_of, role_of}
 use crate::pki::identity::{NodeRecord, Peer};
 use crate::pki::incarnation;
 use crate::pki::succession::KeyHistory;
-use hamesh_state::LogFault;
 use hamesh_state::codec::{DecodeError, FIRST_LEVEL, HANDSHAKE, LEVELS, LevelRange};
-use hamesh_state::command::{ClusterEpoch, ClusterId, LogOrigin, NodeId, Role, WallTime};
+use hamesh_state::command::{ClusterId, NodeId, Role, WallTime};
+use hamesh_state::log_choice::{Listing, LogSummary};
 use hamesh_state::membership::VoterSummary;
+use hamesh_state::{LogFault, LogStatus};
 use quinn::{Connection, RecvStream, VarInt};
 use rustls_pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
@@ -45,8 +46,7 @@ pub struct Hello {
     pub log: LogSummary,
     /// Set while the sender is rejoining, and so takes no part in any quorum.
     pub log_fault: Option<LogFault>,
-    /// The last membership in the sender's log. `None` while that is joint, or the log is unusable
-    /// or being replaced.
+    /// The last membership in the sender's log. `None` while that is joint, or the log is unusable.
     pub voters: Option<VoterSummary>,
     /// The sender. Must match its certificate.
     pub node: NodeId,
@@ -54,21 +54,6 @@ pub struct Hello {
     pub incarnation: u64,
     /// The sender's wall clock, for detecting clock skew.
     pub wall: WallTime,
-}
-
-/// A summary of a node's Raft log.
-///
-/// A forced recovery or a takeover starts a new log. When nodes with different logs connect, these
-/// values decide which log continues.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LogSummary {
-    /// Identifies the log.
-    pub origin: LogOrigin,
-    /// The latest epoch of the log that the node knows.
-    pub epoch: ClusterEpoch,
-    /// The number of members that the node is connected to, including itself. Zero unless they are
-    /// a quorum.
-    pub supporters: u16,
 }
 
 /// The local node's log, as far as the handshake needs it.
@@ -87,35 +72,13 @@ pub struct LocalLog {
 impl LocalLog {
     /// The log of a node that has not read its state yet.
     pub fn new(record: &NodeRecord) -> Self {
-        let summary = LogSummary {
-            origin: record.log_origin,
-            epoch: record.epoch,
-            supporters: 0,
-        };
         Self {
-            summary,
+            summary: LogSummary::new(record.followed_log(), LogStatus::Intact),
             fault: None,
             voters: None,
             last_node: NodeId(0),
         }
     }
-}
-
-/// The status of a refused node in the member list of the refusing node, which has another log.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, derive_more::Display)]
-pub enum Listing {
-    /// The node is a member, and has its registered key.
-    #[display(
-        "the refused node is a member in the epoch of the refusing node, \
-         so one of the two will rejoin the other"
-    )]
-    Member,
-    /// The log has assigned the node's ID, but the node is no longer a member.
-    #[display("an operator has excluded or removed the refused node")]
-    Excluded,
-    /// The log has no record of the node, or of its key.
-    #[display("the refused node is not a member in the epoch of the refusing node")]
-    Unlisted,
 }
 
 /// A member's refusal of this node.
@@ -248,7 +211,7 @@ pub struct Admission {
     /// This node's log, which a peer must follow too.
     pub log: LocalLog,
     members: BTreeMap<NodeId, Peer>,
-    /// The highest admitted incarnation of each member.
+    /// The highest admitted or listed incarnation of each member.
     incarnations: BTreeMap<NodeId, u64>,
     /// The last accepted certificate of each node. An entry outlasts the removal of its node, so
     /// that the role of a node can never change.
@@ -268,9 +231,17 @@ impl Admission {
     }
 
     /// Replaces the member list, and forgets the incarnations of removed nodes.
+    ///
+    /// The known incarnation of a member never falls. The list from a node's applied state can be
+    /// older than the one that it has read from its whole log.
     pub fn set_members(&mut self, members: BTreeMap<NodeId, Peer>) {
         self.incarnations
             .retain(|node, _| members.contains_key(node));
+        for (node, member) in &members {
+            let known = self.incarnations.entry(*node).or_default();
+            *known = member.incarnation.max(*known);
+        }
+
         self.members = members;
     }
 
@@ -365,8 +336,7 @@ impl Admission {
         let member = self.members.get(&node).ok_or(HandshakeRefusal::Unknown)?;
         let name = || member.name.clone();
 
-        let admitted = self.incarnations.get(&node).copied().unwrap_or(0);
-        let known = member.incarnation.max(admitted);
+        let known = self.incarnations.get(&node).copied().unwrap_or(0);
         let is_stale = incarnation::is_stale(hello.incarnation, known);
         if !certificate.has_key(member.key) {
             return Err(if is_stale {
@@ -533,6 +503,7 @@ async fn read<T: serde::de::DeserializeOwned>(
 mod tests {
     use super::*;
     use hamesh_state::command::Leadership;
+    use hamesh_state::command::{ClusterEpoch, LogOrigin};
 
     const CLUSTER: ClusterId = ClusterId(7);
     const EPOCH: ClusterEpoch = ClusterEpoch {
@@ -543,6 +514,7 @@ mod tests {
         origin: LogOrigin(9),
         epoch: EPOCH,
         supporters: 0,
+        is_intact: true,
     };
 
     fn peer(incarnation: u64) -> Peer {

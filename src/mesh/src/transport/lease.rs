@@ -15,7 +15,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use hamesh_state::address::MeshAddress;
 use hamesh_state::codec::FormatLevel;
-use hamesh_state::command::NodeId;
+use hamesh_state::command::{LogOrigin, NodeId};
 use quinn::congestion::{Controller, ControllerFactory};
 use quinn::{Connection, TransportConfig};
 use std::any::Any;
@@ -107,6 +107,13 @@ impl LeaseEndpoint {
     /// Sets the nodes to exchange datagrams with.
     pub fn set_peers(&self, members: BTreeMap<NodeId, Peer>) {
         self.manager.set_members(members);
+    }
+
+    /// Sets the log that a peer must follow too. A change closes all connections.
+    pub fn set_log(&self, origin: LogOrigin) {
+        let mut log = self.manager.log();
+        log.summary.origin = origin;
+        self.manager.set_log(log);
     }
 
     /// Returns the format level for datagrams to a member: the highest that both nodes support.

@@ -146,6 +146,14 @@ struct State {
     clones: BTreeMap<NodeId, RefusedClone>,
 }
 
+impl State {
+    /// Whether the sender of `hello` has this node's log, which may have changed since its
+    /// handshake.
+    fn has_same_log(&self, hello: &Hello) -> bool {
+        hello.log.origin == self.admission.log.summary.origin
+    }
+}
+
 struct RefusedClone {
     address: SocketAddr,
     refused_at: Instant,
@@ -422,12 +430,20 @@ impl ConnectionManager {
 
     /// Sets the log for future handshakes. Members that have refused this node for its log are
     /// dialed again at once, so that they learn of the change.
+    ///
+    /// A log with another origin closes all connections.
     pub fn set_log(&self, log: LocalLog) {
         let mut state = self.state();
         if state.admission.log == log {
             return;
         }
-        state.admission.log = log;
+
+        let previous = std::mem::replace(&mut state.admission.log, log);
+        if previous.summary.origin != log.summary.origin {
+            for connection in state.outgoing.values().chain(state.incoming.values()) {
+                close_for_other_log(connection);
+            }
+        }
 
         for (node, refusal) in self.refused_by.borrow().iter() {
             if matches!(refusal.reason, HandshakeRefusal::OtherLog { .. })
@@ -709,6 +725,9 @@ impl ConnectionManager {
             if !state.dialers.get(&node)?.targets(peer) {
                 return None;
             }
+            if !state.has_same_log(hello) {
+                close_for_other_log(&connection);
+            }
             state.outgoing.insert(node, connection.clone());
         }
 
@@ -899,6 +918,10 @@ impl ConnectionManager {
                 connection.close(handshake::REFUSED, b"no longer a member");
                 return;
             };
+            if !state.has_same_log(hello) {
+                close_for_other_log(&connection);
+                return;
+            }
 
             if !state.outgoing.contains_key(&node) {
                 dialer.retry_now.notify_one();
@@ -1261,6 +1284,10 @@ fn configure_attempts(
     }
 
     Ok(attempts)
+}
+
+fn close_for_other_log(connection: &Connection) {
+    connection.close(SUPERSEDED, b"the node has begun another log");
 }
 
 /// Sends a packet that the peer must acknowledge. quinn has no call for a ping, so this opens an

@@ -28,9 +28,7 @@ mod socket;
 pub use connectivity::{ConnectionInfo, ConnectionTiming, PeerConnectivity};
 pub use failure::{ConnectFailure, FailureCause};
 pub use frame::MessageKind;
-pub use handshake::{
-    HandshakeRefusal, Hello, Listing, LocalLog, LogSummary, PeerRefusal, RefusedPeer,
-};
+pub use handshake::{HandshakeRefusal, Hello, LocalLog, PeerRefusal, RefusedPeer};
 pub use lease::{DATAGRAM_LIMIT, Datagram, LeaseEndpoint, ReplyPath, SendError};
 pub use manager::ConnectError;
 pub use ports::lease_address;

@@ -1,9 +1,10 @@
 //! The handle through which the components of the daemon reach the cluster.
 
 use hamesh_gossip::Gossip;
-use hamesh_mesh::transport::Mesh;
+use hamesh_mesh::transport::{HandshakeRefusal, Mesh};
 use hamesh_raft::Raft;
-use hamesh_state::command::NodeId;
+use hamesh_state::LogStatus;
+use hamesh_state::command::{ClusterEpoch, NodeId, Role};
 use hamesh_state::state::State;
 use std::sync::Arc;
 
@@ -26,5 +27,24 @@ impl ClusterHandle {
     /// Returns the replicated state, as far as this node has applied the log.
     pub fn state(&self) -> Arc<State> {
         self.raft.view().borrow().state.clone()
+    }
+
+    /// Whether [`Self::state`] would survive a crash, so that a change in it may be confirmed.
+    pub fn is_state_stored(&self) -> bool {
+        self.raft.view().borrow().log_status != LogStatus::Unstored
+    }
+
+    /// Returns the latest of `known` and the epochs of the directors that have another log.
+    pub fn latest_epoch(&self, known: ClusterEpoch) -> ClusterEpoch {
+        let mut latest = known;
+        for refusal in self.mesh.refused_by().borrow().values() {
+            if let HandshakeRefusal::OtherLog { expected, .. } = refusal.reason
+                && refusal.role == Role::Director
+            {
+                latest = latest.later(expected.epoch);
+            }
+        }
+
+        latest
     }
 }

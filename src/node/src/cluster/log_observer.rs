@@ -47,12 +47,9 @@ impl LogObserver for VoterObserver {
         self.notify(Event::Flushed(index));
     }
 
-    fn votes_from(&self, index: u64) {
-        self.notify(Event::VotesFrom(index));
-    }
-
     fn applied(&self, view: &ClusterView) {
         tracing::trace!(index = view.applied, "log entry applied");
+        self.notify(Event::LogStatus(view.log_status));
         self.notify(Event::Applied(view.applied, &view.state, &view.membership));
     }
 }

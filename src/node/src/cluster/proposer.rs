@@ -329,7 +329,7 @@ impl Proposer {
         };
 
         match result {
-            // A rejoining node discards its log when it receives this outcome. That is safe only if
+            // A rejoining node replaces its log when it receives this outcome. That is safe only if
             // the node had left the Raft membership before the entry was proposed.
             Ok(Applied {
                 outcome: Outcome::Rejoining(..),

@@ -10,17 +10,11 @@
 
 use hamesh_mesh::pki::authority::PrivateKey;
 use hamesh_mesh::pki::incarnation;
-use hamesh_mesh::transport::{HandshakeRefusal, Listing, LogSummary, PeerRefusal, RefusedPeer};
+use hamesh_mesh::transport::{HandshakeRefusal, PeerRefusal, RefusedPeer};
 use hamesh_state::command::{ClusterEpoch, NodeId, Role, WallTime};
+use hamesh_state::log_choice::{self, Listing, LogChoice, LogSummary};
 use hamesh_state::membership::VoterSummary;
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
-
-/// How far the epoch of a removed node may be ahead of the local clock before it is ignored.
-///
-/// The first token of an epoch is the wall-clock time of its creation, in microseconds.
-const MAX_EPOCH_LEAD: Duration = Duration::from_secs(60);
 
 /// The local node, as far as it affects a [`Verdict`].
 #[derive(Clone, Copy)]
@@ -32,8 +26,7 @@ pub struct LocalNode<'a> {
     pub log: LogSummary,
     /// The last membership in the node's store. It may be newer than the one in a handshake.
     pub voters: Option<VoterSummary>,
-    /// The node has no quorum, but had one a moment ago. It may be part of a majority that is
-    /// merely reconnecting.
+    /// See [`log_choice::QuorumGrace`].
     pub had_quorum_recently: bool,
 }
 
@@ -42,7 +35,7 @@ pub struct LocalNode<'a> {
 pub enum Verdict {
     /// Stop, and never start with this data directory again.
     Stop(HandshakeRefusal),
-    /// Discard the local log, and rejoin as a member of the peer's log.
+    /// Stop using the local log, and rejoin as a member of the peer's log.
     Follow(LogSummary),
     /// The disk is an old copy that lacks the incarnation `known`. Restart with a later
     /// incarnation, and rejoin.
@@ -50,8 +43,8 @@ pub enum Verdict {
     /// As for `Rejoin`, but a quorum has already accepted this node's log. Only restart with
     /// a later incarnation.
     Renumber { known: u64 },
-    /// The disk was reverted to a time when this node was the only voter. Discard the
-    /// log and rejoin.
+    /// The disk was reverted to a time when this node was the only voter. Stop using the
+    /// log, and rejoin.
     GiveUpVote,
     /// Keep the local log, and move it to an epoch that supersedes the given one.
     Overrule(ClusterEpoch),
@@ -115,7 +108,7 @@ impl RefusalJudge {
                 ..
             } = peer.reason
                 && peer.role == Role::Director
-                && Duration::from_micros(found.epoch.first_token) < now + MAX_EPOCH_LEAD
+                && !found.epoch.is_ahead_of(now)
             {
                 self.removed_epochs.entry(*node).or_insert(found.epoch);
             }
@@ -127,7 +120,7 @@ impl RefusalJudge {
             .copied()
             .reduce(ClusterEpoch::later)?;
 
-        if has_quorum(local.log) && latest.supersedes(local.log.epoch) {
+        if local.log.has_quorum() && latest.supersedes(local.log.epoch) {
             Some(Verdict::Overrule(latest))
         } else {
             None
@@ -182,7 +175,7 @@ impl RefusalJudge {
             return None;
         }
 
-        Some(if has_quorum(local.log) {
+        Some(if local.log.has_quorum() {
             Verdict::Renumber { known }
         } else {
             Verdict::Rejoin { known }
@@ -215,40 +208,12 @@ fn judge_other_log(
     listing: Listing,
     refusal: &HandshakeRefusal,
 ) -> Option<Verdict> {
-    // The peer never connects to an excluded node again, so both would keep serving unless
-    // this node stops.
-    if listing == Listing::Excluded {
-        return Some(Verdict::Stop(refusal.clone()));
+    match log_choice::choose(local.log, other, listing, local.had_quorum_recently) {
+        LogChoice::Keep => None,
+        LogChoice::Overrule => Some(Verdict::Overrule(other.epoch)),
+        LogChoice::Follow => Some(Verdict::Follow(other)),
+        LogChoice::Stop => Some(Verdict::Stop(refusal.clone())),
     }
-
-    let is_superseded = other.epoch.supersedes(local.log.epoch);
-
-    // The local log prevails, but its tokens must be higher than those of the other log.
-    if has_quorum(local.log) && rank(local.log) > rank(other) {
-        return is_superseded.then_some(Verdict::Overrule(other.epoch));
-    }
-    if local.had_quorum_recently {
-        return None;
-    }
-
-    if listing == Listing::Member {
-        return is_superseded.then_some(Verdict::Follow(other));
-    }
-
-    // This node is not listed in the other log. That counts only if the peer has a quorum, because
-    // its member list may otherwise be outdated.
-    let has_lost = has_quorum(other) && (is_superseded || has_quorum(local.log));
-    has_lost.then(|| Verdict::Stop(refusal.clone()))
-}
-
-/// Whether the node that `log` describes is connected to a quorum.
-fn has_quorum(log: LogSummary) -> bool {
-    log.supporters > 0
-}
-
-/// Orders competing logs. The log with more connected members prevails, and then the older one.
-fn rank(log: LogSummary) -> impl Ord {
-    (log.supporters, Reverse(log.origin))
 }
 
 #[cfg(test)]
@@ -256,6 +221,7 @@ mod tests {
     use super::*;
     use hamesh_state::command::{Leadership, LogOrigin};
     use std::sync::LazyLock;
+    use std::time::Duration;
 
     const PEER: NodeId = NodeId(2);
     static KEY: LazyLock<PrivateKey> = LazyLock::new(|| PrivateKey::generate().unwrap());
@@ -268,6 +234,7 @@ mod tests {
                 first_token,
             },
             supporters,
+            is_intact: true,
         }
     }
 
@@ -300,14 +267,6 @@ mod tests {
         }
     }
 
-    fn meet(own: LogSummary, other: LogSummary, listing: Listing) -> Option<Verdict> {
-        judge(
-            director(own),
-            Role::Director,
-            other_log(own, other, listing),
-        )
-    }
-
     fn stale(known: u64) -> HandshakeRefusal {
         HandshakeRefusal::Stale {
             node: "lb1".into(),
@@ -326,111 +285,13 @@ mod tests {
     }
 
     #[test]
-    fn node_without_quorum_follows_only_a_newer_epoch() {
+    fn director_with_a_later_log_is_followed() {
+        let local = director(log(0, 0, 0));
         let recovered = log(100, 100, 1);
+        let refusal = other_log(local.log, recovered, Listing::Member);
         assert_eq!(
-            meet(log(0, 0, 0), recovered, Listing::Member),
+            judge(local, Role::Director, refusal),
             Some(Verdict::Follow(recovered))
-        );
-        assert_eq!(meet(log(200, 200, 0), recovered, Listing::Member), None);
-
-        let reconnecting = LocalNode {
-            had_quorum_recently: true,
-            ..director(log(0, 0, 0))
-        };
-        assert_eq!(
-            judge(
-                reconnecting,
-                Role::Director,
-                other_log(reconnecting.log, recovered, Listing::Member)
-            ),
-            None
-        );
-    }
-
-    #[test]
-    fn live_majority_overrules_recovery_and_recovered_node_follows() {
-        let recovered = log(100, 100, 1);
-        for supporters in [1, 2] {
-            let majority = log(0, 0, supporters);
-            for listing in [Listing::Member, Listing::Unlisted] {
-                assert_eq!(
-                    meet(majority, recovered, listing),
-                    Some(Verdict::Overrule(recovered.epoch))
-                );
-            }
-            assert_eq!(
-                meet(recovered, majority, Listing::Member),
-                None,
-                "its tokens are still the higher ones"
-            );
-
-            let advanced = log(0, 200, supporters);
-            assert_eq!(meet(advanced, recovered, Listing::Member), None);
-            assert_eq!(
-                meet(recovered, advanced, Listing::Member),
-                Some(Verdict::Follow(advanced))
-            );
-        }
-    }
-
-    #[test]
-    fn forgotten_sole_voter_does_not_displace_recovered_cluster() {
-        let cluster = log(100, 100, 3);
-        assert_eq!(
-            meet(log(0, 0, 1), cluster, Listing::Member),
-            Some(Verdict::Follow(cluster))
-        );
-        assert_eq!(meet(cluster, log(0, 0, 1), Listing::Member), None);
-    }
-
-    #[test]
-    fn exactly_one_of_two_logs_reacts() {
-        for (old_supporters, new_supporters) in
-            (0..4).flat_map(|old| (0..4).map(move |new| (old, new)))
-        {
-            for old_epoch in [0, 200] {
-                let old = log(0, old_epoch, old_supporters);
-                let new = log(100, 100, new_supporters);
-                let verdicts = [
-                    meet(old, new, Listing::Member),
-                    meet(new, old, Listing::Member),
-                ];
-                assert_eq!(
-                    verdicts.iter().flatten().count(),
-                    1,
-                    "{old:?} meets {new:?}"
-                );
-            }
-        }
-    }
-
-    #[test]
-    fn excluded_node_stops_even_in_a_newer_epoch() {
-        for own in [log(0, 0, 0), log(0, 0, 2), log(200, 200, 1)] {
-            assert!(
-                matches!(
-                    meet(own, log(100, 100, 1), Listing::Excluded),
-                    Some(Verdict::Stop(_))
-                ),
-                "{own:?}"
-            );
-        }
-    }
-
-    #[test]
-    fn unlisted_node_stops_only_for_a_quorum() {
-        assert!(matches!(
-            meet(log(0, 0, 0), log(100, 100, 1), Listing::Unlisted),
-            Some(Verdict::Stop(_))
-        ));
-        assert_eq!(
-            meet(log(0, 0, 0), log(100, 100, 0), Listing::Unlisted),
-            None
-        );
-        assert_eq!(
-            meet(log(100, 100, 0), log(0, 0, 2), Listing::Unlisted),
-            None
         );
     }
 

@@ -16,9 +16,11 @@ use hamesh_mesh::{peers, wall_now};
 use hamesh_raft::{BootstrapError, ProposeError, Raft, Store};
 use hamesh_state::address::MeshAddress;
 use hamesh_state::codec::LEVELS;
-use hamesh_state::command::{ClusterEpoch, Command, FencingToken, NewMember, NodeId, Outcome};
+use hamesh_state::command::{
+    ClusterEpoch, Command, FencingToken, Leadership, NewMember, NodeId, Outcome,
+};
 use hamesh_state::state::State;
-use hamesh_state::{ClusterView, LogEntry, LogStatus};
+use hamesh_state::{ClusterView, LogEntry};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
@@ -122,16 +124,23 @@ pub async fn register(
     tracing::info!("registered with the cluster");
 }
 
+/// A committed entry that follows a node's removal from the Raft membership.
+#[derive(Clone, Copy, Debug)]
+pub struct Demotion {
+    pub index: u64,
+    /// The leadership that has committed the entry.
+    pub leadership: Leadership,
+}
+
 /// Reports this node's log as unusable, and waits until the other voters have demoted the node.
 ///
-/// Demotion removes the node from the Raft membership, after which it can safely discard its log.
-/// Always returns [`LogStatus::Demoted`].
+/// Demotion removes the node from the Raft membership, after which it can safely replace its log.
 pub async fn request_demotion(
     proposer: &Proposer,
     node: NodeId,
     incarnation: u64,
     address: &MeshAddress,
-) -> LogStatus {
+) -> Demotion {
     let command = Command::Rejoin {
         node,
         incarnation,
@@ -141,7 +150,7 @@ pub async fn request_demotion(
     loop {
         match proposer.propose(command.clone(), SINGLE_ATTEMPT).await {
             Ok(Outcome::Rejoining(index, leadership)) => {
-                return LogStatus::Demoted { index, leadership };
+                return Demotion { index, leadership };
             }
             result => tracing::debug!(?result, "not demoted yet; retrying"),
         }
@@ -201,33 +210,24 @@ async fn propose_removal(proposer: &Proposer, node: NodeId) -> Result<(), Propos
 /// Returns the members that `node` contacts when it starts.
 ///
 /// They normally come from `state`, the result of [`replay_membership`]. The list `saved`, from
-/// `members.toml`, is used instead while the log is incomplete or does not contain `node` yet.
-///
-/// The result stays in use until the node has applied the log up to [`MemberList::applied`].
+/// `members.toml`, is used instead while the log does not contain `node`.
 pub fn last_known_members(
     node: NodeId,
     store: &Store,
     state: &State,
-    mut saved: BTreeMap<NodeId, Peer>,
+    saved: BTreeMap<NodeId, Peer>,
 ) -> MemberList {
-    if store.is_catching_up() {
-        // The node has discarded its log and receives it again from the start. The member lists in
-        // the early entries are long out of date, so keep `saved` until the node has caught up.
-        forget_incarnations(&mut saved);
-        return MemberList {
-            applied: store.status().votes_from(),
-            members: saved,
-        };
-    }
-
-    let members = if state.members.contains_key(&node) {
+    let mut members = if state.members.contains_key(&node) {
         peers(state)
     } else {
-        if store.status().fault().is_some() {
-            forget_incarnations(&mut saved);
-        }
         saved
     };
+
+    if store.status().is_usable() {
+        add_uncommitted_starts(&mut members, store);
+    } else {
+        forget_incarnations(&mut members);
+    }
 
     // With index 0, any state from Raft that contains this node replaces the list.
     MemberList {
@@ -236,9 +236,26 @@ pub fn last_known_members(
     }
 }
 
+/// Raises the incarnations to those in the whole log.
+///
+/// The stored commit index lags behind, and every registration proves a start. Without the last
+/// ones, this node would accept a member that runs from an old copy of its disk.
+fn add_uncommitted_starts(members: &mut BTreeMap<NodeId, Peer>, store: &Store) {
+    let (_, entries) = store.whole_log();
+    for (_, _, command) in entries.iter().filter_map(LogEntry::command) {
+        if let Command::Register {
+            node, incarnation, ..
+        } = command
+            && let Some(member) = members.get_mut(node)
+        {
+            member.incarnation = member.incarnation.max(*incarnation);
+        }
+    }
+}
+
 /// Resets the known incarnation of every member, so that no member is refused as stale.
 ///
-/// The saved incarnations can be too high: they may come from another log, and a member that was
+/// The incarnations can be too high: they may come from another log, and a member that was
 /// restored from a backup continues from an older incarnation.
 fn forget_incarnations(members: &mut BTreeMap<NodeId, Peer>) {
     for peer in members.values_mut() {

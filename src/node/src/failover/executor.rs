@@ -27,12 +27,13 @@ use hamesh_director::{
 use hamesh_fencing::clock::{LeaseInstant, MAX_CLOSE_DELAY, promise_duration};
 use hamesh_fencing::holder::{Identity, LeaseTiming};
 use hamesh_fencing::message::Message;
+use hamesh_fencing::pair::EpochChange;
 use hamesh_fencing::{grantor, tie_breaker};
 use hamesh_gate::{Gate, lease_now};
 use hamesh_mesh::wall_now;
 use hamesh_model::InstanceName;
 use hamesh_state::ClusterView;
-use hamesh_state::command::{ClusterEpoch, NodeId};
+use hamesh_state::command::NodeId;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -63,7 +64,7 @@ pub(super) struct Outputs {
     /// Requests a new scan for LAN hosts to probe.
     pub(super) scan_requests: Arc<Notify>,
     /// The epoch to begin, while the tie-breaker lets this node take over from its peer.
-    pub(super) takeover: watch::Sender<Option<ClusterEpoch>>,
+    pub(super) epoch_change: watch::Sender<Option<EpochChange>>,
 }
 
 /// Owns the director, and connects it to the gate, the netlink thread and the LAN.
@@ -113,7 +114,8 @@ impl Executor {
             .map_err(FailoverError::io("start the netlink thread"))?;
 
         let off_lan = off_lan_file::open(&config.node.data_dir);
-        let tie_breaker = TieBreakerDriver::new(inputs, config.clone(), outputs.takeover.clone());
+        let tie_breaker =
+            TieBreakerDriver::new(inputs, config.clone(), outputs.epoch_change.clone());
 
         let gate = host.gate.as_ref();
         let setup = Setup {

@@ -12,13 +12,14 @@ use crate::host::lvs::Lvs;
 use crate::host::privsep::{self, ReportWriter};
 use hamesh_config::Config;
 use hamesh_director::{Event, KnownRevision, PeerLinks, ResourceReport, StartMode};
+use hamesh_fencing::pair::EpochChange;
 use hamesh_gate::{Gate, lease_now};
 use hamesh_gossip::{Gossip, live_facts};
 use hamesh_kernel::realtime;
 use hamesh_kernel::watchdog::Watchdog;
 use hamesh_model::InstanceName;
 use hamesh_model::track::TrackEffect;
-use hamesh_state::command::{ClusterEpoch, NodeId, Role};
+use hamesh_state::command::{NodeId, Role};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -54,11 +55,11 @@ pub async fn recover(
     let (link_state_sender, link_states) = mpsc::unbounded_channel();
     let interface_states = watch::Sender::default();
     let lease_peers = watch::Sender::default();
-    let takeover = watch::Sender::default();
+    let epoch_change = watch::Sender::default();
     let scan_requests = Arc::default();
 
     let failover = Failover {
-        takeover: takeover.subscribe(),
+        epoch_change: epoch_change.subscribe(),
         commands,
         deferred_commands,
         interface_states: interface_states.subscribe(),
@@ -70,7 +71,7 @@ pub async fn recover(
         link_states: link_state_sender,
         interface_states,
         scan_requests: Arc::clone(&scan_requests),
-        takeover,
+        epoch_change,
     };
 
     let thread = LeaseThread {
@@ -305,7 +306,7 @@ pub struct Failover {
     deferred_commands: mpsc::UnboundedSender<Command>,
     interface_states: watch::Receiver<BTreeMap<String, bool>>,
     lease_peers: watch::Receiver<BTreeSet<NodeId>>,
-    takeover: watch::Receiver<Option<ClusterEpoch>>,
+    epoch_change: watch::Receiver<Option<EpochChange>>,
     status_cache: Arc<Mutex<StatusCache>>,
 }
 
@@ -426,9 +427,9 @@ impl Failover {
         self.lease_peers.clone()
     }
 
-    /// The epoch that this node must begin, while the tie-breaker lets it take over from its peer.
-    pub fn takeover(&self) -> watch::Receiver<Option<ClusterEpoch>> {
-        self.takeover.clone()
+    /// Watches the epoch that the tie-breaker requires this node to begin.
+    pub fn epoch_change(&self) -> watch::Receiver<Option<EpochChange>> {
+        self.epoch_change.clone()
     }
 
     /// Makes the lease thread feed `watchdog` for as long as the thread runs and can close the

@@ -11,10 +11,12 @@ use hamesh_fencing::voter::{self, Voter};
 use hamesh_gate::lease_now;
 use hamesh_kernel::thread::lock;
 use hamesh_mesh::pki::identity::Identity;
-use hamesh_mesh::transport::{DATAGRAM_LIMIT, Datagram, LeaseEndpoint, SendError};
+use hamesh_mesh::transport::{
+    DATAGRAM_LIMIT, Datagram, LeaseEndpoint, PeerConnectivity, SendError,
+};
 use hamesh_state::ClusterView;
 use hamesh_state::codec::WIRE;
-use hamesh_state::command::{Command, GroupName, Leadership, NodeId};
+use hamesh_state::command::{ClusterEpoch, Command, GroupName, Leadership, NodeId};
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex};
@@ -148,19 +150,42 @@ impl LeaseService {
             .is_some_and(|peer| peer.outgoing.is_some())
     }
 
-    /// Whether the node could store a new epoch.
-    pub(super) fn has_working_disk(&self) -> bool {
-        self.inputs.cluster.raft.disk_health().fault.is_none()
+    /// Whether a member with a usable log is connected on the mesh port.
+    pub(super) fn has_usable_peer(&self) -> bool {
+        let connectivity = self.inputs.cluster.mesh.connectivity();
+        !PeerConnectivity::participating_peers(&connectivity.borrow()).is_empty()
+    }
+
+    /// See [`ClusterHandle::latest_epoch`].
+    pub(super) fn latest_epoch(&self, known: ClusterEpoch) -> ClusterEpoch {
+        self.inputs.cluster.latest_epoch(known)
     }
 
     /// Passes a new replicated state to the lease port and the grantor.
     pub(super) fn apply(&mut self, view: &ClusterView) {
-        self.endpoint.set_peers(hamesh_mesh::peers(&view.state));
+        self.select_peers(view);
         self.run_grantor(grantor::Event::Applied(
             view.state.clone(),
             view.membership.clone(),
         ));
         self.watch_for_silence();
+    }
+
+    /// Limits the lease port to the members that have the log of `view`.
+    ///
+    /// A node with an unusable log has no part in any lease. Its silence also lets the other
+    /// director of a pair take over.
+    fn select_peers(&self, view: &ClusterView) {
+        if let Some(cluster) = &view.state.cluster {
+            self.endpoint.set_log(cluster.log_origin);
+        }
+
+        let peers = if view.log_status.is_usable() {
+            hamesh_mesh::peers(&view.state)
+        } else {
+            BTreeMap::new()
+        };
+        self.endpoint.set_peers(peers);
     }
 
     /// Passes `event` to the grantor, and performs its actions. If it queries this node's own

@@ -12,14 +12,14 @@ use crate::host::privsep;
 use hamesh_config::Config;
 use hamesh_director::{LanPort, LanView, NeighbourPacket};
 use hamesh_fencing::clock::LeaseInstant;
-use hamesh_fencing::message::{Message, Ping};
-use hamesh_fencing::power::takeover_epoch;
-use hamesh_fencing::tie_breaker::{Beacon, Conditions, Mandate, Probe, Stage, Status, TieBreaker};
+use hamesh_fencing::message::{Message, Ping, Pong};
+use hamesh_fencing::pair::{EpochChange, PairLog};
+use hamesh_fencing::tie_breaker::{Beacon, Conditions, Mandate, Probe, Status, TieBreaker};
 use hamesh_gate::lease_now;
 use hamesh_kernel::files::boot_id;
 use hamesh_mesh::wall_now;
-use hamesh_state::ClusterView;
 use hamesh_state::command::{ClusterEpoch, ClusterId, NodeId};
+use hamesh_state::{ClusterView, LogStatus};
 use hamesh_vrrp::neighbour::Tag;
 use hamesh_vrrp::reachability;
 use serde::{Deserialize, Serialize};
@@ -40,16 +40,6 @@ pub(super) struct Parts<'a> {
     pub(super) transmitter: &'a Transmitter,
 }
 
-impl Parts<'_> {
-    /// Whether this node serves a VIP or could take one over.
-    ///
-    /// A drained node takes over too, so that the operator can undrain it.
-    fn can_serve(self) -> bool {
-        self.lan.is_serving()
-            || (self.lan.has_available_instance() && self.leases.has_working_disk())
-    }
-}
-
 /// Runs the [`TieBreaker`] state machine while the replicated state has an active tie-breaker.
 pub(super) struct TieBreakerDriver {
     node: NodeId,
@@ -60,8 +50,10 @@ pub(super) struct TieBreakerDriver {
     /// The running state machine. `None` unless the cluster is a pair with a tie-breaker.
     active: Option<ActiveTieBreaker>,
     file: MandateFile,
-    /// Publishes the epoch that the daemon must begin in order to take over from the peer.
-    takeover: watch::Sender<Option<ClusterEpoch>>,
+    /// The latest epoch that this node has seen outside its log.
+    latest_epoch: ClusterEpoch,
+    /// Publishes the epoch that the daemon must begin before the mandate can be used.
+    epoch_change: watch::Sender<Option<EpochChange>>,
 }
 
 /// The state machine, and the two hosts that it monitors.
@@ -80,17 +72,24 @@ impl TieBreakerDriver {
     pub(super) fn new(
         inputs: &LeaseInputs,
         config: Arc<Config>,
-        takeover: watch::Sender<Option<ClusterEpoch>>,
+        epoch_change: watch::Sender<Option<EpochChange>>,
     ) -> Self {
+        let file = MandateFile::open(&config);
+        let followed = inputs.identity.record.epoch;
+        let latest_epoch = file
+            .mandate
+            .map_or(followed, |mandate| mandate.epoch.later(followed));
+
         Self {
             node: inputs.cluster.node,
             incarnation: inputs.cluster.incarnation,
             cluster: inputs.identity.record.cluster,
-            file: MandateFile::open(&config),
+            file,
             config,
             view: None,
             active: None,
-            takeover,
+            latest_epoch,
+            epoch_change,
         }
     }
 
@@ -113,7 +112,7 @@ impl TieBreakerDriver {
             self.publish(parts);
             return;
         };
-        let Some(conditions) = self.conditions(parts, peer) else {
+        let Some(conditions) = self.conditions(parts) else {
             return;
         };
 
@@ -123,7 +122,7 @@ impl TieBreakerDriver {
             active.machine.set_conditions(conditions);
         } else {
             let now = lease_now();
-            let mandate = self.initial_mandate(now, previous.as_ref());
+            let mandate = self.initial_mandate(now, conditions.log, previous.as_ref());
             let machine = TieBreaker::new(now, conditions, mandate);
             self.active = Some(ActiveTieBreaker {
                 machine,
@@ -141,6 +140,7 @@ impl TieBreakerDriver {
     fn initial_mandate(
         &self,
         now: LeaseInstant,
+        log: PairLog,
         previous: Option<&ClusterView>,
     ) -> Option<Mandate> {
         // If the tie-breaker is newer than this process, the peer has had no time to take over.
@@ -152,23 +152,21 @@ impl TieBreakerDriver {
 
         Some(Mandate {
             confirmed_at: now,
-            pending_epoch: None,
+            log: log.origin,
+            epoch: log.epoch,
+            is_log_stored: log.status == LogStatus::Intact,
         })
     }
 
-    /// Collects the state machine's inputs. Returns `None` until this node has a view
-    /// of the cluster.
-    fn conditions(&self, parts: Parts<'_>, peer: NodeId) -> Option<Conditions> {
+    /// Collects the state machine's inputs. Returns `None` unless the cluster is a pair.
+    fn conditions(&mut self, parts: Parts<'_>) -> Option<Conditions> {
+        self.latest_epoch = parts.leases.latest_epoch(self.latest_epoch);
         let view = self.view.as_ref()?;
-        let epoch = view.state.cluster.as_ref()?.epoch;
-        let last_token = view.state.token_at(view.applied).0;
 
         Some(Conditions {
-            epoch,
-            next_epoch: takeover_epoch(epoch, last_token, wall_now(), self.node, peer),
-            has_lower_id: self.node < peer,
-            is_sole_voter: view.effective.is_quorum(&[self.node].into()),
-            can_serve: parts.can_serve(),
+            log: PairLog::new(view, self.node, self.latest_epoch, wall_now())?,
+            fitness: parts.lan.fitness(view.state.is_drained(self.node)),
+            has_usable_peer: parts.leases.has_usable_peer(),
             ttl: self.config.lease.ttl,
             promise: self.config.longest_promise(&view.state),
         })
@@ -192,25 +190,28 @@ impl TieBreakerDriver {
         let Some(machine) = self.machine_for_peer(from) else {
             return;
         };
-        if let Some(Message::Pong(ping)) = message
-            && ping.incarnation == incarnation
+        if let Some(Message::Pong(pong)) = message
+            && pong.ping.incarnation == incarnation
         {
-            machine.on_pong(now, ping.sent_at);
+            machine.on_pong(now, *pong);
             self.publish(parts);
-        } else if parts.leases.is_on_mesh(from) {
-            machine.on_peer_sign(now);
+        } else {
+            machine.on_message(now, parts.leases.is_on_mesh(from));
         }
     }
 
     /// Sends a pong, unless the state machine forbids it.
     fn answer_ping(&mut self, parts: Parts<'_>, now: LeaseInstant, from: NodeId, ping: Ping) {
         // Answer even without a state machine: the peer may have applied the tie-breaker first.
-        let may_answer = match self.machine_for_peer(from) {
-            Some(machine) => machine.on_ping(now),
-            None => true,
+        let pong = match self.machine_for_peer(from) {
+            Some(machine) => machine.on_ping(now, ping),
+            None => Some(Pong {
+                ping,
+                has_mandate: false,
+            }),
         };
-        if may_answer {
-            parts.leases.send(&[from].into(), &Message::Pong(ping));
+        if let Some(pong) = pong {
+            parts.leases.send(&[from].into(), &Message::Pong(pong));
         }
     }
 
@@ -259,7 +260,7 @@ impl TieBreakerDriver {
         let now = lease_now();
         let Some(active) = &self.active else { return };
         if now.reached(active.machine.next_deadline())
-            && let Some(conditions) = self.conditions(parts, active.peer)
+            && let Some(conditions) = self.conditions(parts)
         {
             self.send_round(parts, now, conditions);
         }
@@ -308,24 +309,20 @@ impl TieBreakerDriver {
         }
     }
 
-    /// Passes the mandate to the next process, to the voter and to the task that takes over.
+    /// Passes the mandate to the next process, to the voter and to the task that begins epochs.
     fn publish(&mut self, parts: Parts<'_>) {
         let machine = self.active.as_ref().map(|active| &active.machine);
         if let Some(mandate) = machine.and_then(TieBreaker::stored_mandate) {
             self.file.update(mandate);
         }
-        if let Some(deadline) = machine.and_then(TieBreaker::promises_until) {
+        if let Some(machine) = machine {
+            let deadline = machine.promises_until().unwrap_or_default();
             parts.leases.limit_promises(deadline);
         }
 
-        let stage = self.status(lease_now()).map(|status| status.stage);
-        let pending = if let Some(Stage::TakingOver(epoch)) = stage {
-            Some(epoch)
-        } else {
-            None
-        };
-        if *self.takeover.borrow() != pending {
-            self.takeover.send_replace(pending);
+        let change = machine.and_then(|machine| machine.epoch_change(lease_now()));
+        if *self.epoch_change.borrow() != change {
+            self.epoch_change.send_replace(change);
         }
     }
 }

@@ -13,7 +13,7 @@ use hamesh_fencing::record::LeaseRecord;
 use hamesh_mesh::join::{JoinRequest, JoinResponse, JoinToken};
 use hamesh_mesh::transport::{Hello, handshake};
 use hamesh_raft::{RaftRequest, RaftResponse};
-use hamesh_state::LogStatus;
+use hamesh_state::LogFault;
 use hamesh_state::codec::{FIRST_LEVEL, Format, HANDSHAKE, LEVELS, LOG, RECORD, WIRE};
 use hamesh_state::command::{ClusterId, InvitationId, Role, to_hex};
 use hamesh_state::entry::{LogEntry, Snapshot, Vote};
@@ -138,7 +138,7 @@ fn log_format_matches_golden_files() {
             ("entry", section::<LogEntry>),
             ("vote", section::<Vote>),
             ("snapshot", section::<Snapshot>),
-            ("status", section::<LogStatus>),
+            ("fault", section::<Option<LogFault>>),
         ],
     );
 }

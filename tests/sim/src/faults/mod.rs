@@ -5,6 +5,7 @@ mod cluster;
 mod forgery;
 mod host;
 mod network;
+mod pair;
 mod process;
 mod rejoin;
 mod reload;
@@ -21,6 +22,7 @@ use hamesh_fencing::placement::LanReachability;
 use hamesh_state::command::NodeId;
 use host::*;
 use network::*;
+use pair::*;
 use process::*;
 use rejoin::*;
 use reload::*;
@@ -93,6 +95,29 @@ const SHORTENING: Mix = &[
     (force_election, 1), (isolate_with_late_acks, 1), (suspend, 1), (transfer, 1),
 ];
 
+/// The theme of a pair that can take over. Its faults respect the assumptions of both mechanisms.
+#[rustfmt::skip]
+const PAIRS: Mix = &[
+    (cut_power, 5), (kill, 2), (kill_between_steps, 1), (stop, 2), (pause, 3), (crash_during_change_of_log, 6),
+    (isolate, 2), (cut_one_way, 1), (unplug, 2), (silence_gateway, 2), (change_link_quality, 1),
+    (slow_disk, 2), (stall_disk, 3), (revert_director, 1),
+    (drain, 1), (pin, 1), (disable_instance, 1), (fence_healthy_holder, 1),
+];
+
+/// Runs a pair under random faults for long enough to take over and reunite several times.
+pub fn run_on_pair(world: &mut World) {
+    let max_gap = world.env.pick(&[1_000, 2_500, 5_000]);
+    let end = world.env.now + world.env.millis(5_000..15_000);
+
+    while world.env.now < end && !world.has_failed() {
+        let victim = choose_victim(world);
+        pick_fault(world, PAIRS)(world, victim);
+
+        let gap = world.env.millis(10..max_gap);
+        world.run_for(gap);
+    }
+}
+
 /// Waits for up to `damping` until a holder starts to shorten its lease, and injects faults during
 /// the remaining steps.
 pub fn run_during_shortening(world: &mut World, damping: Duration) {
@@ -151,12 +176,16 @@ fn inject_next(world: &mut World, theme: Mix, max_gap: u64) {
     let gap = world.env.lease_percent(1..max_gap);
     world.defer(gap, repeat);
     let mix = if world.env.one_in(5) { ALL } else { theme };
+    let victim = choose_victim(world);
+    pick_fault(world, mix)(world, victim);
+}
+
+fn pick_fault(world: &mut World, mix: Mix) -> Fault {
     let faults: Vec<Fault> = mix
         .iter()
         .flat_map(|(fault, weight)| std::iter::repeat_n(*fault, *weight))
         .collect();
-    let victim = choose_victim(world);
-    world.env.pick(&faults)(world, victim);
+    world.env.pick(&faults)
 }
 
 fn choose_victim(world: &mut World) -> NodeId {

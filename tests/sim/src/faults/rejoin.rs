@@ -2,8 +2,8 @@
 
 use crate::log::Disk;
 use crate::world::World;
+use hamesh_state::LogFault;
 use hamesh_state::command::{ClusterEpoch, Command, FencingToken, NodeId};
-use hamesh_state::{LogFault, LogStatus};
 use std::collections::BTreeSet;
 
 /// Takes a snapshot of the victim's disk, and reverts the machine to it later. The next start
@@ -19,7 +19,7 @@ pub fn revert_disk(world: &mut World, victim: NodeId) {
         let downtime = world.env.lease_percent(1..50);
         world.cut_power(victim, downtime);
         world.host(victim).disk = Disk {
-            status: LogStatus::Unusable(LogFault::Reverted),
+            fault: Some(LogFault::Reverted),
             ..snapshot
         };
     });
@@ -29,7 +29,7 @@ pub fn revert_disk(world: &mut World, victim: NodeId) {
 /// recovery would help.
 fn others_have_quorum(world: &World, victim: NodeId) -> bool {
     let intact = BTreeSet::from_iter(
-        world.ids_where(|node| node.id() != victim && node.host.disk.may_vote()),
+        world.ids_where(|node| node.id() != victim && node.host.disk.fault.is_none()),
     );
     world.nodes.iter().all(|node| {
         node.host

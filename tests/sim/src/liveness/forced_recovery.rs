@@ -3,15 +3,13 @@
 
 use super::observe::owners;
 use super::recovery::{RECOVERY_TIMEOUT, end_faults};
-use crate::log::{Disk, Payload, Snapshot};
+use crate::log::{Disk, replay};
 use crate::persistent_fault::PersistentFault::Killed;
 use crate::persistent_fault::PersistentFaults;
 use crate::world::World;
 use hamesh_fencing::holder::longest_promise;
-use hamesh_state::command::{Leadership, NodeId};
-use hamesh_state::membership::Membership;
+use hamesh_state::command::NodeId;
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::Duration;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -60,17 +58,7 @@ pub fn run(world: &mut World) {
 
 /// Replaces the log as the real store does.
 fn begin_epoch(disk: &mut Disk, survivor: NodeId, now: Duration) {
-    let entries = (disk.snapshot.index + 1..).zip(&disk.log);
-    let state = disk
-        .snapshot
-        .state
-        .replayed(entries.filter_map(|(index, entry)| {
-            if let Payload::Command(command) = &entry.payload {
-                Some((index, entry.leadership, command))
-            } else {
-                None
-            }
-        }));
+    let state = replay(&disk.snapshot.state, disk.snapshot.index, &disk.log);
     let epoch = state.cluster.as_ref().expect("the cluster exists").epoch;
     let epoch = epoch.next(
         state
@@ -78,32 +66,8 @@ fn begin_epoch(disk: &mut Disk, survivor: NodeId, now: Duration) {
             .0,
         now,
     );
-    let state = Arc::new(
-        state
-            .recovered(survivor, &BTreeSet::new(), epoch)
-            .expect("no node leaves the cluster"),
-    );
-    let (index, leadership) = (
-        epoch.first_token,
-        Leadership {
-            term: disk.vote.term + 1,
-            node: survivor,
-        },
-    );
-    let membership = Membership {
-        leadership,
-        index,
-        voter_sets: vec![[survivor].into()],
-        learners: BTreeSet::new(),
-    };
-    *disk = Disk {
-        vote: leadership,
-        snapshot: Snapshot {
-            index,
-            leadership,
-            state,
-            membership,
-        },
-        ..Disk::default()
-    };
+    let state = state
+        .recovered(survivor, &BTreeSet::new(), epoch)
+        .expect("no node leaves the cluster");
+    *disk = Disk::with_new_log(state, epoch.first_token, survivor, disk.vote.term);
 }

@@ -4,6 +4,7 @@
 pub mod forced_recovery;
 mod observe;
 pub mod overload;
+pub mod pair;
 pub mod persistent;
 pub mod recovery;
 pub mod status;

@@ -135,7 +135,11 @@ fn find_problem(world: &World) -> Option<&'static str> {
         Some("there is no leader, or the voters are changing")
     } else if !world.nodes.iter().all(is_ready) {
         Some("a node is stopped, busy or has not reloaded")
-    } else if !world.nodes.iter().all(|node| node.host.disk.may_vote()) {
+    } else if !world
+        .nodes
+        .iter()
+        .all(|node| node.host.disk.fault.is_none())
+    {
         Some("a node has not rejoined")
     } else if state
         .groups

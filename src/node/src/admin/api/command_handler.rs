@@ -445,7 +445,7 @@ impl CommandHandler {
     /// Raises the cluster's format level to the newest that this version supports.
     async fn finalize_upgrade(&self) -> Result<String, AdminError> {
         let level = LEVELS.newest;
-        if self.cluster.state().format_level() >= level {
+        if self.cluster.state().format_level() >= level && self.cluster.is_state_stored() {
             return Ok(format!("the cluster already uses format level {level}"));
         }
 
@@ -852,7 +852,7 @@ impl CommandHandler {
             .is_some_and(|member| member.role == Role::Director);
         let result = self.propose(Command::Remove { node }).await;
         // A retry is refused if the first attempt succeeded and its reply was lost.
-        if self.cluster.state().members.contains_key(&node) {
+        if self.cluster.state().members.contains_key(&node) || !self.cluster.is_state_stored() {
             result?;
         }
 
@@ -931,7 +931,7 @@ impl CommandHandler {
         force: bool,
     ) -> Result<(), AdminError> {
         let snapshot = self.collector.snapshot().await;
-        if snapshot.state.tie_breaker == address {
+        if snapshot.state.tie_breaker == address && self.cluster.is_state_stored() {
             return Ok(());
         }
 

@@ -662,7 +662,7 @@ impl<'a> StatusBuilder<'a> {
         let health = Health::of(self.problems_of(vip));
         if self.snapshot.has_quorum() {
             health
-        } else if self.snapshot.takeover_obstacle() == Some(TakeoverObstacle::PeerActive) {
+        } else if self.snapshot.takeover_obstacle() == Some(TakeoverObstacle::PeerServing) {
             health.max(Health::Degraded)
         } else {
             Health::Critical

@@ -169,6 +169,7 @@ impl TestCluster {
             ..Membership::default()
         };
         let view = ClusterView {
+            log_status: Default::default(),
             state: Arc::new(self.state.clone()),
             applied: self.applied,
             effective: membership.clone(),

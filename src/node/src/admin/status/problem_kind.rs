@@ -442,6 +442,8 @@ pub enum TakeoverObstacle {
     TieBreakerSilent,
     #[display("that node is active on the LAN")]
     PeerActive,
+    #[display("that node serves alone")]
+    PeerServing,
     #[display("has not taken over yet")]
     NotReady,
 }
@@ -470,7 +472,7 @@ impl ProblemKind {
 
             // Pairs.
             Self::NoTakeover {
-                cause: TakeoverObstacle::PeerActive,
+                cause: TakeoverObstacle::PeerServing,
                 ..
             } => (WAITING_FOR_PEER, Warning),
             Self::WaitingForPeer { .. } | Self::NoTakeover { .. } | Self::PoweringOff(_) => {
@@ -729,14 +731,18 @@ impl ProblemKind {
             ),
             Self::NoTakeover {
                 peer,
-                cause: TakeoverObstacle::PeerActive,
+                cause: TakeoverObstacle::PeerServing,
             } => &format!("{peer} serves the VIPs. Check that UDP is not blocked between the two"),
+            Self::NoTakeover {
+                peer,
+                cause: TakeoverObstacle::PeerActive,
+            } => &format!(
+                "Run `hamesh status` on {peer}. Check that UDP is not blocked between the two"
+            ),
             Self::NoTakeover {
                 cause: TakeoverObstacle::NotReady,
                 ..
-            } => {
-                "That takes a few seconds, unless its disk has failed or all its VIPs are in FAULT"
-            }
+            } => "That takes a few seconds, unless all its VIPs are in FAULT",
             Self::PoweringOff(peer) => &format!(
                 "If the agent keeps failing, make sure that {peer} is off and run `hamesh recover`"
             ),

@@ -162,7 +162,7 @@ impl Snapshot {
     pub(super) fn pair_state(&self) -> Option<PairState> {
         pair::summarize(
             self.failover.tie_breaker.map(|status| status.stage),
-            self.power.record.map(|record| record.stage),
+            &self.power,
             self.reachable.len() > 1,
         )
     }
@@ -186,6 +186,8 @@ impl Snapshot {
 
         Some(if !tie_breaker.is_answering {
             TakeoverObstacle::TieBreakerSilent
+        } else if tie_breaker.is_peer_serving {
+            TakeoverObstacle::PeerServing
         } else if tie_breaker.is_peer_active {
             TakeoverObstacle::PeerActive
         } else {

@@ -241,6 +241,7 @@ mod tests {
                 stage: Stage::Waiting,
                 is_answering,
                 is_peer_active,
+                is_peer_serving: is_peer_active,
             })
         };
 

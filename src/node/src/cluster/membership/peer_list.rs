@@ -53,15 +53,18 @@ pub async fn maintain(
     };
     let mut reported_removed = BTreeSet::new();
     let mut next_request = Instant::now();
+    let is_rejoining = !views.borrow().log_status.is_usable();
 
     loop {
         let view = views.borrow_and_update().clone();
         let refused = refusals.borrow_and_update().clone();
 
-        // The state on a reverted disk is out of date, so it cannot supply the list.
-        let log = cluster.mesh.log();
-        let local = if log.fault == Some(LogFault::Reverted) {
-            add_later_directors(&mut received, &refused, log.last_node);
+        // The state of an unusable log is out of date, so it cannot supply the list.
+        let fault = view.log_status.fault();
+        if fault == Some(LogFault::Reverted) {
+            add_later_directors(&mut received, &refused, cluster.mesh.log().last_node);
+        }
+        let local = if is_rejoining && fault.is_some() {
             received.clone()
         } else {
             MemberList {

@@ -4,25 +4,30 @@
 //! [`Record`], publishes it as a [`PowerStatus`], and starts or kills the agent to match.
 
 use super::agent::{self, AgentError};
-use super::record;
+use super::record::RecordFiles;
 use crate::cluster::handle::ClusterHandle;
 use crate::cluster::rpc::{self, Heartbeat};
 use anyhow::Result;
 use futures_util::future::BoxFuture;
 use hamesh_config::{Config, PowerFencingConfig};
+use hamesh_fencing::pair::{EpochChange, PairLog};
 use hamesh_fencing::power::{
     AgentTask, Answer, HEARTBEAT_INTERVAL, Power, PowerFencing, Record, Stage,
 };
+use hamesh_mesh::wall_now;
 use hamesh_state::ClusterView;
-use hamesh_state::command::NodeId;
+use hamesh_state::command::{ClusterEpoch, NodeId};
 use std::future::pending;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::spawn_blocking;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
 /// The number of heartbeats from the peer that may wait for an answer. Further ones get none.
 const MAX_QUEUED_HEARTBEATS: usize = 8;
+/// The time between two attempts to write the record to the data directory.
+const WRITE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns whether this node could serve a VIP that no other host advertises.
 pub type VipCheck = Arc<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>;
@@ -35,14 +40,10 @@ pub struct PowerStatus {
     pub record: Option<Record>,
     /// Why the last run of the agent, or the last write of the record, has failed.
     pub error: Option<String>,
-}
-
-impl PowerStatus {
     /// Whether this node must not serve, because its peer may have taken over.
-    pub fn is_waiting(&self) -> bool {
-        self.record
-            .is_some_and(|record| matches!(record.stage, Stage::Booted | Stage::PeerOff))
-    }
+    pub is_waiting: bool,
+    /// The epoch that this node must begin in order to serve.
+    pub epoch_change: Option<EpochChange>,
 }
 
 /// A cloneable handle to the task.
@@ -59,15 +60,13 @@ impl PowerHandle {
         config: watch::Receiver<Arc<Config>>,
         could_restore_vip: VipCheck,
     ) -> Result<Self> {
-        let data_dir = config.borrow().node.data_dir.clone();
-        let stored = match record::load(&data_dir)? {
-            Some(stored) => Some(stored.current()?),
-            None => None,
-        };
+        let files = RecordFiles::new(&config.borrow());
+        let stored = files.load()?;
 
         let (status_sender, status) = watch::channel(PowerStatus {
             record: stored,
-            error: None,
+            is_waiting: stored.is_some(),
+            ..PowerStatus::default()
         });
         let (heartbeats, queue) = mpsc::channel(MAX_QUEUED_HEARTBEATS);
         let task = PowerTask {
@@ -75,8 +74,11 @@ impl PowerHandle {
             view: cluster.raft.view(),
             could_restore_vip,
             status: status_sender,
-            fencing: stored.map(|record| PowerFencing::new(cluster.node, record)),
+            fencing: None,
+            latest_epoch: cluster.mesh.log().summary.epoch,
             cluster,
+            durable: DurableRecord::spawn(files.clone(), stored),
+            files,
             stored,
             agent: None,
             agent_error: None,
@@ -102,17 +104,12 @@ impl PowerHandle {
 
     /// Waits until this node may serve.
     pub async fn wait_until_cleared(&self) {
-        self.wait_for(|status| !status.is_waiting()).await;
+        self.wait_for(|status| !status.is_waiting).await;
     }
 
-    /// Waits until the stored record shows that the peer is off. The daemon must then restart, and
-    /// its next process takes over.
-    pub async fn wait_for_takeover(&self) {
-        self.wait_for(|status| {
-            let stage = status.record.map(|record| record.stage);
-            status.error.is_none() && stage == Some(Stage::PeerOff)
-        })
-        .await;
+    /// Watches the status.
+    pub fn subscribe(&self) -> watch::Receiver<PowerStatus> {
+        self.status.clone()
     }
 
     /// Waits until the status meets `condition`. Never returns if the task ends before that.
@@ -132,11 +129,66 @@ struct PowerTask {
     status: watch::Sender<PowerStatus>,
     /// `None` while power fencing is inactive.
     fencing: Option<PowerFencing>,
-    /// The record on disk.
+    /// The latest epoch that this node has seen outside its log.
+    latest_epoch: ClusterEpoch,
+    files: RecordFiles,
+    /// The record that the next process would load.
     stored: Option<Record>,
+    durable: DurableRecord,
     agent: Option<AgentRun>,
     /// The error of the agent's last run, if that failed.
     agent_error: Option<String>,
+}
+
+/// The handle to a task that copies the record to the data directory.
+struct DurableRecord {
+    wanted: watch::Sender<Option<Record>>,
+    /// Whether the data directory has a record, or why the last write has failed.
+    exists: watch::Receiver<Result<bool, String>>,
+}
+
+impl DurableRecord {
+    /// Starts the task. `initial` is the record that was loaded.
+    fn spawn(files: RecordFiles, initial: Option<Record>) -> Self {
+        let (wanted, mut changes) = watch::channel(initial);
+        let (results, exists) = watch::channel(Ok(initial.is_some()));
+
+        tokio::spawn(async move {
+            while changes.changed().await.is_ok() {
+                let record = *changes.borrow_and_update();
+                let files = files.clone();
+                let write = spawn_blocking(move || files.store_durable(record));
+                let result = write.await.unwrap_or_else(|cause| Err(cause.into()));
+
+                if let Err(cause) = result {
+                    results.send_modify(|exists| *exists = Err(format!("{cause:#}")));
+                    sleep(WRITE_RETRY_INTERVAL).await;
+                    changes.mark_changed();
+                } else {
+                    results.send_modify(|exists| *exists = Ok(record.is_some()));
+                }
+            }
+        });
+
+        Self { wanted, exists }
+    }
+
+    /// Queues the write that `record` calls for, if any.
+    fn update(&self, record: Option<Record>) {
+        let wanted = match record.map(Record::for_disk) {
+            Some(None) => return,
+            Some(Some(durable)) => Some(durable),
+            None => None,
+        };
+        if *self.wanted.borrow() != wanted {
+            self.wanted.send_replace(wanted);
+        }
+    }
+
+    /// Whether the next boot is certain to find a record.
+    fn is_on_disk(&self) -> bool {
+        self.wanted.borrow().is_some() && *self.exists.borrow() == Ok(true)
+    }
 }
 
 /// A run of the fence agent in progress. Dropping it kills the agent.
@@ -169,8 +221,7 @@ impl PowerTask {
 
             // Power fencing is active only while the configured peer is this node's partner.
             if let Some(peer) = peer {
-                self.fencing
-                    .get_or_insert_with(|| PowerFencing::new(self.cluster.node, Record::NEW));
+                self.update_log();
                 if heartbeat.is_none() {
                     let send_at = next_heartbeat.max(Instant::now());
                     heartbeat = Some(self.send_heartbeat(peer, send_at));
@@ -182,7 +233,7 @@ impl PowerTask {
                 heartbeat = None;
             }
 
-            self.store_and_publish(&config).await;
+            self.store_and_publish();
             self.update_agent(if peer.is_some() { settings } else { None });
 
             tokio::select! {
@@ -222,6 +273,21 @@ impl PowerTask {
         (state.member_named(&settings.peer) == Some(peer)).then_some(peer)
     }
 
+    /// Passes the current log to [`PowerFencing`], which it creates if necessary.
+    fn update_log(&mut self) {
+        self.latest_epoch = self.cluster.latest_epoch(self.latest_epoch);
+        let view = self.view.borrow().clone();
+        let Some(log) = PairLog::new(&view, self.cluster.node, self.latest_epoch, wall_now())
+        else {
+            return;
+        };
+
+        let record = self.stored.unwrap_or(Record::NEW);
+        self.fencing
+            .get_or_insert_with(|| PowerFencing::new(record, log))
+            .set_log(log);
+    }
+
     // Heartbeats.
 
     /// Returns a future that sends one heartbeat at `send_at`, and waits for the result.
@@ -248,55 +314,54 @@ impl PowerTask {
     }
 
     fn on_heartbeat_result(&mut self, result: &HeartbeatResult, config: &Config) {
+        self.update_log();
         let (Some(fencing), Some(settings)) = (&mut self.fencing, &config.power_fencing) else {
             return;
         };
+        let failure_timeout = config.lease.ttl + settings.delay;
 
         match *result {
             HeartbeatResult::Answered { answer, membership } => {
-                fencing.on_answer(answer, membership);
+                fencing.on_answer(answer, membership, failure_timeout);
             }
             HeartbeatResult::Missed {
                 peer,
                 could_restore_vip,
             } => {
-                let ClusterView {
-                    state, effective, ..
-                } = self.view.borrow().clone();
+                let state = self.cluster.state();
                 let is_in_service = state
                     .members
                     .get(&self.cluster.node)
                     .is_some_and(|member| !member.drained && !member.stopping);
                 let has_peer_stopped = state.members.get(&peer).is_some_and(|peer| peer.stopping);
-                let can_begin_epoch = self.cluster.raft.disk_health().fault.is_none();
 
                 // Powering off the peer is justified only if this node would then restore a VIP.
-                let is_useful =
-                    could_restore_vip && is_in_service && can_begin_epoch && !has_peer_stopped;
-                fencing.on_missed(config.lease.ttl + settings.delay, &effective, is_useful);
+                let is_useful = could_restore_vip && is_in_service && !has_peer_stopped;
+                fencing.on_missed(failure_timeout, is_useful);
             }
         }
     }
 
     /// Answers the peer's heartbeat, or drops `reply` if the peer must not be allowed to serve.
     fn answer(&mut self, reply: oneshot::Sender<Answer>) {
-        if let Some(fencing) = &mut self.fencing {
-            let may_answer = fencing.on_heartbeat();
-            if !may_answer {
-                return;
-            }
+        // The next process would still act on a stored confirmation.
+        if self
+            .stored
+            .is_some_and(|record| record.stage == Stage::PeerOff)
+        {
+            return;
         }
+
+        let answer = match &mut self.fencing {
+            Some(fencing) => fencing.on_heartbeat(self.durable.is_on_disk()),
+            None => Some(Answer::inactive(self.view.borrow().log_status)),
+        };
 
         let task = self.fencing.as_ref().and_then(PowerFencing::agent_task);
         self.kill_other_agent(task);
-
-        let is_active = self.fencing.is_some() && self.stored.is_some();
-        let answer = if is_active {
-            Answer::Active
-        } else {
-            Answer::Inactive
-        };
-        reply.send(answer).ok();
+        if let Some(answer) = answer {
+            reply.send(answer).ok();
+        }
     }
 
     // The fence agent.
@@ -305,7 +370,7 @@ impl PowerTask {
     ///
     /// `settings` is `None` while power fencing is inactive.
     fn update_agent(&mut self, settings: Option<&PowerFencingConfig>) {
-        // The peer is powered off only once that decision is on disk. A node that cannot store its
+        // The peer is powered off only once that decision is stored. A node that cannot store its
         // decision could not take over either.
         let is_stored = self.stored == self.fencing.as_ref().map(PowerFencing::record);
         let mut task = self.fencing.as_ref().and_then(PowerFencing::agent_task);
@@ -366,23 +431,30 @@ impl PowerTask {
 
     // The record.
 
-    /// Writes the record to disk if it has changed, and publishes the status.
+    /// Stores the record if it has changed, and publishes the status.
     ///
     /// A failed write is repeated after the next event.
-    async fn store_and_publish(&mut self, config: &Config) {
-        let record = self.fencing.as_ref().map(PowerFencing::record);
-        let mut error = self.agent_error.clone();
+    fn store_and_publish(&mut self) {
+        let fencing = self.fencing.as_ref();
+        let record = fencing.map(PowerFencing::record);
+        let disk_error = self.durable.exists.borrow().clone().err();
+        let mut error = self.agent_error.clone().or(disk_error);
 
         if record != self.stored {
-            let data_dir = config.node.data_dir.clone();
-            let write = spawn_blocking(move || record::store(&data_dir, record));
-            match write.await.unwrap_or_else(|cause| Err(cause.into())) {
+            match self.files.store_current(record) {
                 Ok(()) => self.stored = record,
                 Err(cause) => error = Some(format!("{cause:#}")),
             }
         }
+        self.durable.update(record);
 
-        let status = PowerStatus { record, error };
+        let epoch_change = fencing.and_then(PowerFencing::epoch_change);
+        let status = PowerStatus {
+            record,
+            error,
+            is_waiting: fencing.is_some_and(|fencing| !fencing.may_serve()),
+            epoch_change: epoch_change.filter(|_| record == self.stored),
+        };
         self.status.send_if_modified(|current| {
             let has_changed = *current != status;
             *current = status;

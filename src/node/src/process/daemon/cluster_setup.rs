@@ -1,6 +1,7 @@
 //! Starts the mesh, Raft and gossip, and the background tasks of [`crate::cluster`].
 
 use super::data_dir::{DataDir, Marker};
+use super::exit::Exit;
 use super::rejoin::{DIAL_WAIT, RefusalHandler};
 use super::restart;
 use crate::cluster::admission::Admission;
@@ -11,6 +12,7 @@ use crate::cluster::history::HistoryInputs;
 use crate::cluster::log_observer::VoterObserver;
 use crate::cluster::membership::peer_list;
 use crate::cluster::membership::relocation::Relocations;
+use crate::cluster::power_fencing::record::RecordFiles;
 use crate::cluster::power_fencing::task::{PowerHandle, VipCheck};
 use crate::cluster::proposer::Proposer;
 use crate::cluster::rpc::MemberList;
@@ -28,6 +30,7 @@ use hamesh_mesh::pki::incarnation;
 use hamesh_mesh::transport::{ConnectionTiming, Mesh};
 use hamesh_raft::{Raft, Store};
 use hamesh_state::state::State;
+use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -57,23 +60,25 @@ impl Cluster {
     ///
     /// `started` is the time at which this process started. The voter assumes that the previous
     /// process made promises until then.
+    ///
+    /// Breaks if a member's refusal requires another start.
     pub async fn start(
         started: LeaseInstant,
         identity: Arc<Identity>,
         store: Store,
         config_updates: watch::Receiver<Arc<Config>>,
         could_restore_vip: VipCheck,
-    ) -> Result<Self> {
+    ) -> Result<ControlFlow<Exit, Self>> {
         let config = config_updates.borrow().clone();
         let node = identity.record.id;
         let data_path = &config.node.data_dir;
 
         let data_dir = DataDir::new(data_path);
-        data_dir.check_log_origin(&store, &identity.record)?;
+        let stored_state = registration::replay_membership(&store);
+        data_dir.check_log_origin(&store, &stored_state, &identity.record)?;
         let incarnation = begin_incarnation(&identity, &store)?;
 
         let server = Arc::new(RpcServer::default());
-        let stored_state = registration::replay_membership(&store);
         let last_known =
             registration::last_known_members(node, &store, &stored_state, read_members(data_path)?);
         let mesh = Mesh::bind(
@@ -91,6 +96,8 @@ impl Cluster {
             data_dir,
             store: store.clone(),
             mesh: mesh.clone(),
+            power_files: RecordFiles::new(&config),
+            record_lock: Arc::default(),
             registers_at: Instant::now() + delay,
         };
         let supporters = 0;
@@ -98,10 +105,12 @@ impl Cluster {
         mesh.set_members(last_known.members.clone());
 
         // A restart in place has replaced the process at the previous address.
-        if !restart::is_restarted_in_place() {
-            refusals
+        if !restart::is_restarted_in_place()
+            && let Some(exit) = refusals
                 .check_start(&config.node, &last_known.members)
-                .await?;
+                .await?
+        {
+            return Ok(ControlFlow::Break(exit));
         }
 
         let voter = Arc::new(Mutex::new(Voter::new(node, started)));
@@ -146,7 +155,7 @@ impl Cluster {
         cluster.bootstrap_if_requested(&config.node).await?;
         cluster.spawn_maintenance_tasks(data_path, last_known, certificates);
 
-        Ok(cluster)
+        Ok(ControlFlow::Continue(cluster))
     }
 
     fn rpc_handlers(&self, certificates: Certificates) -> RpcHandlers {

@@ -2,15 +2,14 @@
 
 use super::error::DaemonError;
 use crate::cluster::certificate;
-use crate::cluster::power_fencing::record as power_record;
 use anyhow::{Context, Result, anyhow, ensure};
 use hamesh_config::NodeConfig;
-use hamesh_fencing::power::{Record, Stage};
 use hamesh_kernel::files::{self, create_private_directory, write_atomically};
 use hamesh_mesh::pki::identity::{Identity, NodeRecord, RECORD_FILE, read_members};
 use hamesh_raft::{Store, StoreError, store};
+use hamesh_state::LogFault;
 use hamesh_state::command::NodeId;
-use hamesh_state::{LogFault, LogStatus};
+use hamesh_state::state::State;
 use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::fs::{self, File};
@@ -32,9 +31,9 @@ const MARKER_MODE: u32 = 0o600;
 /// | `raft.redb` | The log, the vote and the incarnation | `hamesh_raft::store` |
 /// | `.probe` | Exists for an instant, to test the directory | `hamesh_raft::store` |
 /// | `raft.redb.damaged` | The last corrupt log | This type |
-/// | `bootstrap`, `recover`, `takeover`, `refused`, `leave` | See `Marker` | This type |
+/// | `bootstrap`, `recover`, `refused`, `leave` | See `Marker` | This type |
 /// | `out-of-service` | See `Marker` | This type |
-/// | `power-fencing.json` | The stage of power fencing | `cluster::power_fencing` |
+/// | `power-fencing.json` | The state of power fencing | `cluster::power_fencing` |
 /// | `events.jsonl` | The event history | `cluster::history` |
 /// | `revisions.json`, `cluster-*.toml` | The replicated configuration | `admin::rollout` |
 /// | `off-lan.json` | The VIPs that belong to another LAN | `failover` |
@@ -53,8 +52,6 @@ pub(super) enum Marker {
     Bootstrap,
     /// Requests a forced recovery. Contains the names of the members to exclude, one per line.
     Recover,
-    /// Exists from a decision of the tie-breaker until the new log is complete.
-    Takeover,
     /// Contains the reason for a permanent refusal of this directory, for example as a clone.
     Refused,
     /// Makes a stopping daemon remove its node from the cluster. The daemon deletes it if that
@@ -69,33 +66,11 @@ impl Marker {
         match self {
             Self::Bootstrap => "bootstrap",
             Self::Recover => "recover",
-            Self::Takeover => "takeover",
             Self::Refused => "refused",
             Self::Leave => "leave",
             Self::OutOfService => "out-of-service",
         }
     }
-}
-
-/// A change of the log that the next start must complete before it starts Raft.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) enum StartTask {
-    /// Continue without the other director of a pair.
-    TakeOver(Evidence),
-    /// Continue as the only voter, without the members that `excluded` names.
-    Recover { excluded: BTreeSet<String> },
-}
-
-/// Why a director may continue without its peer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Evidence {
-    /// The fence agent has reported the peer as off. This record takes the place of a [`Marker`].
-    PowerOff(Record),
-    /// The peer was silent while the tie-breaker answered.
-    ///
-    /// An outdated marker does no harm: the new log grants a lease only while the tie-breaker
-    /// allows this node to serve alone.
-    TieBreaker,
 }
 
 impl DataDir {
@@ -151,38 +126,22 @@ impl DataDir {
 
 /// The markers.
 impl DataDir {
-    /// Returns the tasks of this start, in the order in which they must run.
-    pub(super) fn pending_tasks(&self) -> Result<Vec<StartTask>> {
-        let mut tasks = Vec::new();
-
-        if let Some(stored) = power_record::load(&self.path)?
-            && stored.record.stage == Stage::PeerOff
-        {
-            tasks.push(StartTask::TakeOver(Evidence::PowerOff(stored.current()?)));
-        } else if self.has(Marker::Takeover) {
-            tasks.push(StartTask::TakeOver(Evidence::TieBreaker));
+    /// Returns the names of the members to exclude, if a forced recovery has been requested.
+    pub(super) fn requested_recovery(&self) -> Result<Option<BTreeSet<String>>> {
+        if !self.has(Marker::Recover) {
+            return Ok(None);
         }
 
-        if self.has(Marker::Recover) {
-            let marker = self.path_of(Marker::Recover);
-            let names = fs::read_to_string(&marker)
-                .with_context(|| format!("cannot read {}", marker.display()))?;
-            let excluded = names.lines().map(str::to_owned).collect();
-            tasks.push(StartTask::Recover { excluded });
-        }
-
-        Ok(tasks)
+        let marker = self.path_of(Marker::Recover);
+        let names = fs::read_to_string(&marker)
+            .with_context(|| format!("cannot read {}", marker.display()))?;
+        Ok(Some(names.lines().map(str::to_owned).collect()))
     }
 
     /// Makes the next start recover the cluster without the `excluded` members.
     pub fn request_recovery(&self, excluded: &BTreeSet<String>) -> io::Result<()> {
         let names: String = excluded.iter().map(|name| format!("{name}\n")).collect();
         self.write(Marker::Recover, &names)
-    }
-
-    /// Makes the next start take over from the peer, on the evidence of the tie-breaker.
-    pub(super) fn request_takeover(&self) -> io::Result<()> {
-        self.write(Marker::Takeover, "")
     }
 
     /// Makes the next start create a new cluster.
@@ -260,8 +219,8 @@ impl DataDir {
 
     /// Removes `marker`, and blocks until that is durable.
     ///
-    /// Use this for the marker of a [`StartTask`]. If it reappeared after a power failure, the next
-    /// start would repeat the task and replace the log again.
+    /// If [`Marker::Recover`] reappeared after a power failure, the next start would replace the
+    /// log again.
     pub(super) fn remove_durably(&self, marker: Marker) -> Result<()> {
         self.remove(marker)?;
 
@@ -283,8 +242,7 @@ impl DataDir {
 impl DataDir {
     /// Opens the Raft store, unless the cluster has refused this directory.
     ///
-    /// A corrupt file is set aside, and an obsolete log is cleared. In both cases, the node gets
-    /// the log from the other members.
+    /// A corrupt file is set aside. The node then gets the log from the other members.
     pub(super) fn open_store(&self, record: &NodeRecord) -> Result<Store> {
         if let Some(refusal) = self.read_refusal() {
             return Err(refusal.into());
@@ -304,15 +262,6 @@ impl DataDir {
             self.detect_lost_log(&store, record)?;
         }
 
-        let is_obsolete = match store.status() {
-            LogStatus::Demoted { .. } => true,
-            LogStatus::Unusable(LogFault::Superseded) => has_other_log(&store, record),
-            LogStatus::Unusable(_) | LogStatus::Usable { .. } => false,
-        };
-        if is_obsolete {
-            store.clear()?;
-        }
-
         Ok(store)
     }
 
@@ -326,7 +275,7 @@ impl DataDir {
         let has_bootstrapped = record.id == FIRST_MEMBER && !self.needs_bootstrap(record.id);
 
         if last_incarnation > 0 || has_bootstrapped || self.path.join(DAMAGED_LOG).exists() {
-            store.save_status(LogStatus::Unusable(LogFault::Lost))?;
+            store.save_fault(LogFault::Lost)?;
             store.save_incarnation(last_incarnation)?;
         }
 
@@ -334,9 +283,19 @@ impl DataDir {
     }
 
     /// Fails if the Raft log and `node.toml` come from different copies of the directory.
-    pub(super) fn check_log_origin(&self, store: &Store, record: &NodeRecord) -> Result<()> {
+    ///
+    /// An unusable log may differ, because the node keeps it until it has the one that it follows.
+    pub(super) fn check_log_origin(
+        &self,
+        store: &Store,
+        state: &State,
+        record: &NodeRecord,
+    ) -> Result<()> {
+        let followed = record.followed_log().updated(state).origin;
+        let is_followed = store.log_origin().is_none_or(|origin| origin == followed);
+
         ensure!(
-            !has_other_log(store, record),
+            is_followed || !store.status().is_usable(),
             DaemonError::Unusable(anyhow!(
                 "{} and {RECORD_FILE} in {} belong to different cluster epochs. Move {0} away, \
                  and the node rejoins",
@@ -364,13 +323,6 @@ pub(super) fn load_identity(node: &NodeConfig) -> Result<Identity> {
 
     certificate::renew_at_start(&identity, &node.data_dir);
     Ok(identity)
-}
-
-/// Whether `store` contains a different log than the one that `node.toml` names.
-fn has_other_log(store: &Store, record: &NodeRecord) -> bool {
-    store
-        .log_origin()
-        .is_some_and(|origin| origin != record.log_origin)
 }
 
 fn refusal_error(reason: impl Display) -> DaemonError {

@@ -8,12 +8,13 @@ use super::candidate::{Candidate, parse_snapshot};
 use super::cluster_setup::Cluster;
 use super::data_dir::{self, DataDir, Marker};
 use super::error::DaemonError;
+use super::exit::Exit;
 use super::new_log::NewLog;
-use super::rejoin::RestartRequired;
 use super::reload::Reloader;
-use super::restart::{RESTART_EXIT_CODE, Restart};
+use super::restart::RESTART_EXIT_CODE;
 use super::signals::{ExitSignals, Signals, ignore_dump_requests};
-use super::{logging, readiness, restart, takeover};
+use super::takeover::EpochChanges;
+use super::{logging, readiness, restart};
 use crate::admin::api::command_handler::{CommandHandler, ReloadRequest, RestartRequest};
 use crate::admin::api::server::ApiServer;
 use crate::admin::rollout::{self, LocalStatus, Rollout, RolloutInputs};
@@ -45,14 +46,16 @@ use hamesh_mesh::pki::identity::{Identity, IdentityError};
 use hamesh_state::command::Role;
 use std::collections::BTreeSet;
 use std::future::pending;
+use std::ops::ControlFlow;
 use std::path::Path;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::{Builder, Handle};
 use tokio::signal::unix::Signal;
 use tokio::sync::{Mutex, mpsc, watch};
 use tokio::task::JoinHandle;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 /// How long a stopping daemon waits for the remaining tasks of its runtime.
 const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
@@ -122,6 +125,8 @@ fn run_confined(
     runtime.spawn(privsep::connect_heartbeats()?);
 
     let reports = ReportWriter::connect()?;
+    // A restarting daemon is not dropped, so that it renews its lease until the process ends.
+    let mut restarting = None;
     let result = runtime.block_on(run_node(
         config,
         follows_crash,
@@ -129,37 +134,32 @@ fn run_confined(
         reports,
         &mut exit,
         hangup,
+        &mut restarting,
     ));
 
     match result {
-        // The daemon is not dropped, so that it renews its lease until the process ends.
-        Ok(NodeExit::Restarting(restart, _daemon)) => {
+        Ok(Exit::RestartInPlace) => {
             drop(log);
-            end_for_restart(restart)
+            restart_in_place()
         }
-        Err(error) if error.is::<RestartRequired>() => {
+        Ok(Exit::RestartDaemon | Exit::AbandonLog | Exit::ReplaceLog(_)) => {
             drop(log);
-            end_for_restart(Restart::Daemon)
+            std::process::exit(RESTART_EXIT_CODE.into())
         }
-        result @ (Ok(NodeExit::Stopped) | Err(_)) => {
+        result @ (Ok(Exit::Stop) | Err(_)) => {
             runtime.shutdown_timeout(RUNTIME_SHUTDOWN_TIMEOUT);
             result.map(drop)
         }
     }
 }
 
-/// Makes the supervisor replace this process. Returns only if the request fails.
-fn end_for_restart(restart: Restart) -> Result<()> {
-    match restart {
-        Restart::Daemon => std::process::exit(RESTART_EXIT_CODE.into()),
-        Restart::InPlace => {
-            privsep::call_blocking::<()>(&Request::RestartInPlace)?;
+/// Makes the supervisor replace both processes. Returns only if the request fails.
+fn restart_in_place() -> Result<()> {
+    privsep::call_blocking::<()>(&Request::RestartInPlace)?;
 
-            // The next supervisor kills this process when its own daemon is about to take over.
-            loop {
-                std::thread::park();
-            }
-        }
+    // The next supervisor kills this process when its own daemon is about to take over.
+    loop {
+        std::thread::park();
     }
 }
 
@@ -178,15 +178,9 @@ fn give_up_privileges(startup: &Startup) -> Result<Confinement> {
         .map_err(DaemonError::Unusable)?)
 }
 
-/// How [`run_node`] has ended.
-enum NodeExit {
-    /// The node has released its VIPs, and stopped its components.
-    Stopped,
-    /// The daemon has left the mesh, and is ready to be replaced.
-    Restarting(Restart, Box<Daemon>),
-}
-
 /// Starts the node, runs it until it must exit, and then stops it or prepares its restart.
+///
+/// A daemon that has left the mesh, and is ready to be replaced, is moved to `restarting`.
 async fn run_node(
     config: Arc<Config>,
     follows_crash: bool,
@@ -194,7 +188,8 @@ async fn run_node(
     reports: ReportWriter,
     signals: &mut ExitSignals,
     hangup: Signal,
-) -> Result<NodeExit> {
+    restarting: &mut Option<Daemon>,
+) -> Result<Exit> {
     let new_log = NewLog::begin(&config, sleep).await?;
     let identity = Arc::new(data_dir::load_identity(&config.node)?);
 
@@ -206,31 +201,29 @@ async fn run_node(
     if is_director && needs_startup_script(&config, follows_crash) {
         tokio::select! {
             () = notify::run_lifecycle_script("startup", config.notify.startup.as_ref()) => {}
-            () = signals.stop.recv() => return Ok(NodeExit::Stopped),
+            () = signals.stop.recv() => return Ok(Exit::Stop),
         }
     }
 
-    let mut daemon = Daemon::start(config, identity, new_log, ipvs, reports, hangup).await?;
-    let restart = match daemon.wait_for_exit(signals).await {
-        Ok(ExitRequest::Restart(restart)) => restart,
-        Ok(ExitRequest::Rejoin) => {
-            // Another log may have granted the same VIPs, so the gate must not stay open until the
-            // lease ends.
-            daemon.failover.stop_for_restart().await;
-            Restart::Daemon
-        }
-        Ok(ExitRequest::Stop) => {
+    let mut daemon = match Daemon::start(config, identity, new_log, ipvs, reports, hangup).await? {
+        ControlFlow::Continue(daemon) => daemon,
+        ControlFlow::Break(exit) => return Ok(exit),
+    };
+
+    match daemon.wait_for_exit(signals).await {
+        Ok(Exit::Stop) => {
             daemon.stop_on_request().await;
-            return Ok(NodeExit::Stopped);
+            Ok(Exit::Stop)
+        }
+        Ok(restart) => {
+            restarting.insert(daemon).prepare_restart(&restart).await?;
+            Ok(restart)
         }
         Err(error) => {
             daemon.stop_on_error(error.to_string()).await;
-            return Err(error);
+            Err(error)
         }
-    };
-
-    daemon.prepare_restart(restart).await;
-    Ok(NodeExit::Restarting(restart, Box::new(daemon)))
+    }
 }
 
 /// Whether this start is neither a restart nor able to resume a lease, which would expire during
@@ -240,32 +233,11 @@ fn needs_startup_script(config: &Config, follows_crash: bool) -> bool {
 }
 
 /// Returns how this process has come to start, which determines how its routers begin.
-fn start_mode(new_log: Option<&NewLog>) -> StartMode {
-    if new_log.is_some_and(|log| log.is_takeover) {
-        StartMode::Takeover
-    } else if restart::is_restarted_in_place() {
+fn start_mode() -> StartMode {
+    if restart::is_restarted_in_place() {
         StartMode::InPlace
     } else {
         StartMode::Cold
-    }
-}
-
-/// Why a running daemon must exit, other than for an error.
-enum ExitRequest {
-    /// SIGTERM or SIGINT has arrived.
-    Stop,
-    /// Restart, and keep the VIPs.
-    Restart(Restart),
-    /// Release the VIPs, and restart the daemon.
-    Rejoin,
-}
-
-impl From<RestartRequired> for ExitRequest {
-    fn from(restart: RestartRequired) -> Self {
-        match restart {
-            RestartRequired::KeepingLeases => Self::Restart(Restart::Daemon),
-            RestartRequired::EndingLeases => Self::Rejoin,
-        }
     }
 }
 
@@ -294,6 +266,8 @@ struct Daemon {
 
 impl Daemon {
     /// Starts all components, each after those that it depends on.
+    ///
+    /// Breaks if a member's refusal requires another start.
     async fn start(
         initial: Arc<Config>,
         identity: Arc<Identity>,
@@ -301,7 +275,7 @@ impl Daemon {
         ipvs: IpvsMode,
         reports: ReportWriter,
         hangup: Signal,
-    ) -> Result<Self> {
+    ) -> Result<ControlFlow<Exit, Self>> {
         let started = lease_now();
         let is_director = initial.node.role == Role::Director;
         let (config_sender, config) = watch::channel(initial.clone());
@@ -312,7 +286,7 @@ impl Daemon {
 
         // Recovery comes before any slow step, because a killed process may have left addresses and
         // an open gate.
-        let mode = start_mode(new_log.as_ref());
+        let mode = start_mode();
         let in_service = DataDir::new(&initial.node.data_dir).is_in_service();
         let recovered =
             failover::recover(initial.clone(), lvs.clone(), reports, mode, in_service).await?;
@@ -322,8 +296,11 @@ impl Daemon {
             Some(log) => log.store.clone(),
             None => DataDir::new(&initial.node.data_dir).open_store(&identity.record)?,
         };
-        let cluster =
-            Cluster::start(started, identity, store, config.clone(), could_restore_vip).await?;
+        let cluster = Cluster::start(started, identity, store, config.clone(), could_restore_vip);
+        let cluster = match cluster.await? {
+            ControlFlow::Continue(cluster) => cluster,
+            ControlFlow::Break(exit) => return Ok(ControlFlow::Break(exit)),
+        };
 
         let notify = NotifyClient::connect(&initial.node.name).await?;
         let bfd = Bfd::start(&initial.bfd)?;
@@ -383,7 +360,7 @@ impl Daemon {
             tokio::join!(reload_loop, hangup_loop, rollout::run(&rollout));
         });
 
-        Ok(Self {
+        Ok(ControlFlow::Continue(Self {
             membership_task,
             trackers: checks.trackers,
             lease_thread_exit,
@@ -399,11 +376,12 @@ impl Daemon {
             reloader,
             restart_requests,
             api,
-        })
+        }))
     }
 
     /// Registers the node and reports readiness, while waiting for a signal or a fatal error.
-    async fn wait_for_exit(&mut self, signals: &mut ExitSignals) -> Result<ExitRequest> {
+    /// Carries out each takeover meanwhile.
+    async fn wait_for_exit(&mut self, signals: &mut ExitSignals) -> Result<Exit> {
         let Cluster {
             handle,
             proposer,
@@ -420,31 +398,43 @@ impl Daemon {
             self.failover.clone(),
         ));
 
-        let restart_accepted = restart::wait_for_request(
+        let mut restart_accepted = pin!(restart::wait_for_request(
             &mut signals.restart,
             &mut self.restart_requests,
             &self.reloader,
-        );
+        ));
+        let mut raft_failure = pin!(wait_for_raft_failure(handle, &self.failover));
         let history = self.history_task.history();
-        let data_dir = DataDir::new(&settings.data_dir);
-        let tie_break =
-            takeover::follow_tie_breaker(&self.cluster, &self.failover, &data_dir, history);
-        let entry = refusals.enter(raft, proposer, power, &settings, history);
-        let raft_failure = wait_for_raft_failure(handle, &self.failover);
+        let epochs = EpochChanges {
+            cluster: &self.cluster,
+            failover: &self.failover,
+            history,
+            old_leases_end: Instant::now() + self.config.borrow().longest_promise(&handle.state()),
+        };
 
-        let request = tokio::select! {
-            () = signals.stop.recv() => Ok(ExitRequest::Stop),
-            restart = restart_accepted => Ok(ExitRequest::Restart(restart)),
-            () = power.wait_for_takeover() => Ok(ExitRequest::Restart(Restart::Daemon)),
-            () = tie_break => Ok(ExitRequest::Restart(Restart::Daemon)),
-            restart = refusals.watch(raft, proposer) => restart.map(ExitRequest::from),
-            restart = entry => restart.map(ExitRequest::from),
-            cause = raft_failure => Err(anyhow!("Raft has stopped: {cause}")),
-            Ok(cause) = &mut self.lease_thread_exit => Err(anyhow!("lease thread exited: {cause}")),
+        let exit = loop {
+            // A takeover cancels the other branches, which act on the log that it replaces.
+            let takeover = tokio::select! {
+                takeover = epochs.wait_for_takeover() => takeover,
+                () = signals.stop.recv() => break Ok(Exit::Stop),
+                restart = &mut restart_accepted => break Ok(restart),
+                exit = refusals.watch(raft, proposer) => break exit,
+                log = refusals.enter(raft, proposer, power, &settings, history) => {
+                    break Ok(Exit::ReplaceLog(Box::new(log)));
+                }
+                cause = &mut raft_failure => break Err(anyhow!("Raft has stopped: {cause}")),
+                Ok(cause) = &mut self.lease_thread_exit => {
+                    break Err(anyhow!("lease thread exited: {cause}"));
+                }
+            };
+
+            if let Err(error) = epochs.take_over(takeover).await {
+                break Err(error);
+            }
         };
 
         readiness.abort();
-        request
+        exit
     }
 }
 
@@ -452,9 +442,15 @@ impl Daemon {
 impl Daemon {
     /// Stops everything that the next process must take over, and leaves the mesh.
     ///
-    /// The lease thread is not stopped here. The next process resumes its lease as it would
-    /// after a crash.
-    async fn prepare_restart(&mut self, restart: Restart) {
+    /// If the log stays in use, the lease thread is not stopped. The next process resumes its
+    /// lease as it would after a crash.
+    async fn prepare_restart(&mut self, restart: &Exit) -> Result<()> {
+        // Another log may have granted the same VIPs, so the gate must not stay open until the
+        // lease ends.
+        if matches!(restart, Exit::AbandonLog | Exit::ReplaceLog(_)) {
+            self.failover.stop_for_restart().await;
+        }
+
         tracing::info!("restarting in place");
         // The restart kills running scripts. Counting that as a failure would release the VIPs.
         self.trackers.stop();
@@ -462,20 +458,24 @@ impl Daemon {
         self.history_task.history().record_restart();
 
         let static_network = self.stop_reloads().await;
-        match restart {
-            Restart::InPlace => {
-                if let Some(mut static_network) = static_network {
-                    self.remove_deleted_objects(&mut static_network).await;
-                }
-
-                let config = self.config.borrow().clone();
-                resources::stop_changed_resources(&config).await;
-                self.notify.finish().await;
+        if matches!(restart, Exit::RestartInPlace) {
+            if let Some(mut static_network) = static_network {
+                self.remove_deleted_objects(&mut static_network).await;
             }
-            Restart::Daemon => drop(static_network),
+
+            let config = self.config.borrow().clone();
+            resources::stop_changed_resources(&config).await;
+            self.notify.finish().await;
         }
 
         self.leave_mesh().await;
+
+        if let Exit::ReplaceLog(log) = restart {
+            let raft = &self.cluster.handle.raft;
+            let replaced = raft.replace_log(log.snapshot.clone(), log.leadership).await;
+            replaced.context("cannot store the log of the cluster")?;
+        }
+        Ok(())
     }
 
     /// Applies the static addresses, routes and rules of the files on disk, and notifies the
@@ -818,9 +818,7 @@ async fn start_history(
         .context("cannot start the history thread")?;
 
     if let Some(log) = new_log {
-        for event in log.events {
-            task.history().record(event);
-        }
+        task.history().record(log.event);
     }
 
     Ok(task)

@@ -44,6 +44,7 @@ mod candidate;
 mod cluster_setup;
 pub mod data_dir;
 mod error;
+mod exit;
 pub mod format_check;
 mod lifecycle;
 pub mod logging;

@@ -1,10 +1,8 @@
-//! Begins a new log at startup, if a [`takeover`] or a forced [`recovery`] is pending.
+//! Begins a new log at startup, if a forced [`recovery`] is pending.
 
-use super::data_dir::{DataDir, Marker, StartTask};
+use super::data_dir::{DataDir, Marker};
 use super::recovery::{self, LastState};
-use super::takeover;
 use crate::cluster::history::NewEvent;
-use crate::failover::has_lease_record;
 use anyhow::Result;
 use hamesh_config::Config;
 use hamesh_mesh::pki::identity::{Identity, read_members};
@@ -18,14 +16,12 @@ use std::time::Duration;
 pub(super) struct NewLog {
     /// The store with the new log. It stays open for Raft, because reopening it takes ten flushes.
     pub(super) store: Store,
-    /// Whether the node has taken over from its peer. A forced recovery may have followed.
-    pub(super) is_takeover: bool,
-    /// One event per completed task.
-    pub(super) events: Vec<NewEvent>,
+    /// The event for the history.
+    pub(super) event: NewEvent,
 }
 
 impl NewLog {
-    /// Completes the pending [`StartTask`]s. Returns `None` if the node keeps its log.
+    /// Completes a requested recovery. Returns `None` if the node keeps its log.
     ///
     /// Calls `sleep` to wait for the end of the leases that the previous log has granted.
     pub(super) async fn begin(
@@ -33,56 +29,24 @@ impl NewLog {
         sleep: impl AsyncFn(Duration),
     ) -> Result<Option<Self>> {
         let data_dir = DataDir::new(&config.node.data_dir);
-        let tasks = data_dir.pending_tasks()?;
-        if tasks.is_empty() {
+        let Some(excluded) = data_dir.requested_recovery()? else {
             return Ok(None);
-        }
+        };
 
         // A forced recovery overrides a refusal.
-        let is_recovery = matches!(tasks.last(), Some(StartTask::Recover { .. }));
-        if is_recovery && data_dir.has(Marker::Refused) {
+        if data_dir.has(Marker::Refused) {
             data_dir.remove(Marker::Refused)?;
         }
 
-        let mut identity = Identity::load(data_dir.path())?;
+        let identity = Identity::load(data_dir.path())?;
         let store = data_dir.open_store(&identity.record)?;
-        let mut is_takeover = false;
-        let mut events = Vec::new();
+        let last = read_last_state(config, &identity, &store)?;
 
-        for task in tasks {
-            let last = read_last_state(config, &identity, &store)?;
-            let record = &mut identity.record;
+        // A holder may have renewed its lease just before it lost its quorum.
+        sleep(config.longest_promise(&last.state)).await;
 
-            match task {
-                StartTask::TakeOver(evidence) => {
-                    // The peer's gate is closed, so only a lease of this node can still be in use.
-                    // Without a lease record, the local gate is closed during this start.
-                    if has_lease_record(config) {
-                        sleep(config.longest_promise(&last.state)).await;
-                    }
-
-                    let event = takeover::complete(&data_dir, &store, record, &last, evidence)?;
-                    is_takeover = event.is_some();
-                    events.extend(event);
-                }
-                StartTask::Recover { excluded } => {
-                    // A holder may have renewed its lease just before it lost its quorum.
-                    sleep(config.longest_promise(&last.state)).await;
-
-                    let event = recovery::recover(&data_dir, &store, record, &last, &excluded)?;
-                    events.push(event);
-                }
-            }
-        }
-
-        if events.is_empty() {
-            return Ok(None);
-        }
-        Ok(Some(Self {
-            store,
-            is_takeover,
-            events,
-        }))
+        let event = recovery::recover(config, &store, &identity.record, &last, &excluded)?;
+        Ok(Some(Self { store, event }))
     }
 }
 
@@ -91,13 +55,13 @@ impl NewLog {
 /// The lock on `store` shows that no other process of this node is running.
 fn read_last_state(config: &Config, identity: &Identity, store: &Store) -> Result<LastState> {
     let (index, mut state) = store.latest_state();
-    if store.is_catching_up() || !state.members.contains_key(&identity.record.id) {
+    if !state.members.contains_key(&identity.record.id) {
         state = rebuild_state(config, identity)?;
     }
     Ok(LastState { index, state })
 }
 
-/// Builds the state of a node that has no complete log. It contains only the members, which are
+/// Builds the state of a node that has lost its log. It contains only the members, which are
 /// read from `members.toml`.
 fn rebuild_state(config: &Config, identity: &Identity) -> Result<State> {
     let mut members = BTreeMap::new();

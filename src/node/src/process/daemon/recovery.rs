@@ -6,8 +6,9 @@
 
 use super::data_dir::{DataDir, Marker};
 use crate::cluster::history::{EventKind, NewEvent, Severity};
-use crate::cluster::power_fencing::record as power_record;
+use crate::cluster::power_fencing::record::RecordFiles;
 use anyhow::{Context, Result};
+use hamesh_config::Config;
 use hamesh_fencing::power::{Record as PowerRecord, Stage};
 use hamesh_mesh::pki::identity::{NodeRecord, peers, write_members, write_record};
 use hamesh_mesh::wall_now;
@@ -26,7 +27,7 @@ pub struct LastState {
 
 impl LastState {
     /// Returns the fencing token of the last entry. All tokens of the new log must be higher.
-    pub(super) fn last_token(&self) -> u64 {
+    fn last_token(&self) -> u64 {
         self.state.token_at(self.index).0
     }
 }
@@ -35,21 +36,24 @@ impl LastState {
 ///
 /// The caller must first wait until all leases of the `last` state have ended.
 pub(super) fn recover(
-    data_dir: &DataDir,
+    config: &Config,
     store: &Store,
     record: &NodeRecord,
     last: &LastState,
     excluded: &BTreeSet<String>,
 ) -> Result<NewEvent> {
+    let data_dir = DataDir::new(&config.node.data_dir);
     let epoch = begin_epoch(data_dir.path(), store, record, last, excluded)?;
 
     // The operator has confirmed that the peer is off, so power fencing need not wait for it.
-    if let Some(stored) = power_record::load(data_dir.path())? {
+    let files = RecordFiles::new(config);
+    if let Some(stored) = files.load()? {
         let cleared = PowerRecord {
             stage: Stage::Cleared,
-            ..stored.record
+            ..stored
         };
-        power_record::store(data_dir.path(), Some(cleared))?;
+        files.store_current(None)?;
+        files.store_durable(Some(cleared))?;
     }
     data_dir.remove_durably(Marker::Recover)?;
 

@@ -7,27 +7,32 @@
 //! that the next process puts it into effect.
 //!
 //! [`RefusalHandler::check_start`] runs before Raft starts. [`RefusalHandler::watch`] and
-//! [`RefusalHandler::enter`] then run side by side for the life of the process.
+//! [`RefusalHandler::enter`] then run side by side, and begin again after each takeover.
 
 use super::data_dir::DataDir;
+use super::exit::{Exit, ReplacementLog};
 use crate::cluster::history::{EventKind, History, NewEvent, Severity};
+use crate::cluster::power_fencing::record::RecordFiles;
 use crate::cluster::power_fencing::task::PowerHandle;
 use crate::cluster::proposer::{ProposalError, Proposer};
 use crate::cluster::refusals::{LocalNode, RefusalJudge, Verdict, judge_refused};
 use crate::cluster::registration::{advance_epoch, register, request_demotion};
 use anyhow::{Result, bail};
 use hamesh_config::NodeConfig;
-use hamesh_mesh::pki::identity::{Identity, NodeRecord, Peer, write_record};
+use hamesh_kernel::thread::lock;
+use hamesh_mesh::pki::identity::{Identity, Peer, write_record};
 use hamesh_mesh::transport::{HandshakeRefusal, LocalLog, Mesh, PeerConnectivity};
 use hamesh_mesh::wall_now;
 use hamesh_raft::{Raft, Store};
+use hamesh_state::LogFault;
 use hamesh_state::command::{ClusterEpoch, NodeId};
+use hamesh_state::entry::Snapshot;
+use hamesh_state::log_choice::{FollowedLog, LogSummary, QuorumGrace, count_supporters};
 use hamesh_state::membership::{Membership, VoterSummary};
 use hamesh_state::state::State;
-use hamesh_state::{LogFault, LogStatus};
 use std::collections::BTreeMap;
 use std::future::pending;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -42,56 +47,23 @@ const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_millis(250);
 ///
 /// It is shorter than VRRP's default master down interval.
 pub(super) const DIAL_WAIT: Duration = Duration::from_secs(2);
-/// How long a node that has lost its quorum refuses to follow another log.
-///
-/// This outlasts the restart of a voter.
-const QUORUM_GRACE: Duration = Duration::from_secs(3);
 /// How long a rejoining node waits for its demotion before it logs that a quorum is missing.
 ///
 /// With a quorum, a demotion takes about a second.
 const DEMOTION_WARNING_DELAY: Duration = Duration::from_secs(5);
 /// The pause after each attempt to overrule another epoch.
 const OVERRULE_RETRY_INTERVAL: Duration = Duration::from_millis(200);
-
-/// The process has stored a change that only the next one can put into effect.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the daemon must restart")]
-pub(super) enum RestartRequired {
-    /// The log stays in use, so the next process resumes the leases.
-    KeepingLeases,
-    /// The log is unusable, and so are the leases that it has granted.
-    EndingLeases,
-}
+/// The pause after no connected member has had a recent enough snapshot.
+const FETCH_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The inputs of a verdict that are known only while Raft runs.
 #[derive(Clone, Copy, Default)]
 struct Situation {
-    /// Whether the node has lost its quorum within the last [`QUORUM_GRACE`].
+    /// See [`QuorumGrace`].
     had_quorum_recently: bool,
     /// Whether the cluster has a tie-breaker, which may have let a removed director serve in an
     /// epoch of its own.
     has_tie_breaker: bool,
-}
-
-/// Tracks the [`QUORUM_GRACE`] period that follows each loss of the quorum.
-#[derive(Default)]
-struct QuorumGrace {
-    had_quorum: bool,
-    /// The end of the period, while it lasts.
-    end: Option<Instant>,
-}
-
-impl QuorumGrace {
-    fn update(&mut self, has_quorum: bool) {
-        if self.had_quorum && !has_quorum {
-            self.end = Some(Instant::now() + QUORUM_GRACE);
-        }
-        self.had_quorum = has_quorum;
-
-        if has_quorum || self.end.is_some_and(|end| Instant::now() >= end) {
-            self.end = None;
-        }
-    }
 }
 
 /// Judges the members' refusals of this process, and stores the consequences.
@@ -102,56 +74,37 @@ pub(super) struct RefusalHandler {
     pub data_dir: DataDir,
     pub store: Store,
     pub mesh: Mesh,
+    pub power_files: RecordFiles,
+    /// Held while `node.toml` is written.
+    pub record_lock: Arc<Mutex<()>>,
     /// The process opens no session before this time.
     pub registers_at: Instant,
 }
 
 impl RefusalHandler {
     /// Sets the log that the node presents in handshakes.
-    pub(super) fn publish_log(&self, state: &State, membership: &Membership, supporters: usize) {
-        let record = &self.identity.record;
-        let mut log = LocalLog::new(record);
-        log.summary.epoch = record.current_epoch(state);
-        log.summary.supporters = supporters.try_into().unwrap_or(u16::MAX);
-        log.last_node = state.last_node();
-        log.fault = self.store.status().fault();
-        log.voters = self.summarize_voters(membership);
-        self.mesh.set_log(log);
+    pub(super) fn publish_log(&self, state: &State, membership: &Membership, supporters: u16) {
+        let followed = self.identity.record.followed_log().updated(state);
+        let status = self.store.status();
+
+        self.mesh.set_log(LocalLog {
+            summary: LogSummary {
+                supporters,
+                ..LogSummary::new(followed, status)
+            },
+            fault: status.fault(),
+            voters: self.summarize_voters(membership),
+            last_node: state.last_node(),
+        });
     }
 
-    /// Returns the voters for the handshake.
-    ///
-    /// Returns `None` while the log is unusable or being replaced, or while the
-    /// voters are changing.
+    /// Returns the voters for the handshake, or `None` while the log is unusable or they are
+    /// changing.
     fn summarize_voters(&self, membership: &Membership) -> Option<VoterSummary> {
-        let is_current = membership.index >= self.store.status().votes_from();
-        if is_current {
+        if self.store.status().is_usable() {
             membership.summary()
         } else {
             None
-        }
-    }
-
-    /// Counts the members that this node is connected to, including itself.
-    ///
-    /// Returns zero unless they form a quorum and a leader has registered this process.
-    fn count_supporters(&self, raft: &Raft) -> usize {
-        let node = self.identity.record.id;
-        let view = raft.view().borrow().clone();
-        let mut members = PeerConnectivity::participating_peers(&self.mesh.connectivity().borrow());
-        members.insert(node);
-
-        // A node that serves alone may have lost the tie-breaker a moment ago. It claims no
-        // supporters, so that only the epochs decide which log prevails.
-        if members.len() == 1 && view.state.active_tie_breaker().is_some() {
-            return 0;
-        }
-
-        let is_registered = view.state.is_registered(node, self.incarnation);
-        if is_registered && view.effective.is_quorum(&members) {
-            members.len()
-        } else {
-            0
         }
     }
 }
@@ -162,13 +115,13 @@ impl RefusalHandler {
     /// that has changed.
     ///
     /// This must finish before Raft starts. Otherwise a clone of the only voter could grant
-    /// itself leases, and so could the nodes that a forced recovery has left behind. The error
-    /// can be a [`RestartRequired`].
+    /// itself leases, and so could the nodes that a forced recovery has left behind. Returns
+    /// the restart that a refusal requires, if any.
     pub(super) async fn check_start(
         &self,
         node: &NodeConfig,
         members: &BTreeMap<NodeId, Peer>,
-    ) -> Result<()> {
+    ) -> Result<Option<Exit>> {
         let registered = members
             .get(&self.identity.record.id)
             .into_iter()
@@ -192,12 +145,12 @@ impl RefusalHandler {
         let contact = self.mesh.contact_members(&vacated, limit);
         if let Some(verdict) = self.judge_during(contact).await {
             self.mesh.close().await;
-            return Err(self.store_verdict(verdict).await?.into());
+            return self.store_verdict(verdict).await.map(Some);
         }
         if !vacated.is_empty() {
             self.check_not_reported_as_clone()?;
         }
-        Ok(())
+        Ok(None)
     }
 
     /// Judges each refusal that arrives until `contact` completes, and returns the last verdict.
@@ -255,29 +208,30 @@ impl RefusalHandler {
     /// requires a restart.
     ///
     /// Meanwhile, keeps the log that the node presents in handshakes up to date.
-    pub(super) async fn watch(&self, raft: &Raft, proposer: &Proposer) -> Result<RestartRequired> {
+    pub(super) async fn watch(&self, raft: &Raft, proposer: &Proposer) -> Result<Exit> {
         let mut views = raft.view();
         let mut connectivity = self.mesh.connectivity();
         let mut refusals = self.mesh.refused_by();
         let mut refused_peers = self.mesh.refused();
-        let mut log_faults = raft.new_log_fault();
         let mut judge = RefusalJudge::default();
         let mut grace = QuorumGrace::default();
+        let was_usable = views.borrow().log_status.is_usable();
 
         loop {
-            let log_fault = *log_faults.borrow();
-            if let Some(fault) = log_fault {
-                self.save_status(LogStatus::Unusable(fault)).await?;
-                return Ok(RestartRequired::EndingLeases);
+            let view = views.borrow().clone();
+            if was_usable && let Some(fault) = view.log_status.fault() {
+                self.save_fault(fault).await?;
+                return Ok(Exit::AbandonLog);
             }
 
-            let view = views.borrow().clone();
-            let supporters = self.count_supporters(raft);
+            let peers = PeerConnectivity::participating_peers(&connectivity.borrow());
+            let node = self.identity.record.id;
+            let supporters = count_supporters(&view, node, self.incarnation, &peers);
             self.publish_log(&view.state, &view.effective, supporters);
 
-            grace.update(supporters > 0);
+            grace.update(Instant::now().into(), supporters > 0);
             let situation = Situation {
-                had_quorum_recently: grace.end.is_some(),
+                had_quorum_recently: grace.end().is_some(),
                 has_tie_breaker: view.state.tie_breaker.is_some(),
             };
             match self.current_verdict(&mut judge, situation) {
@@ -295,14 +249,13 @@ impl RefusalHandler {
                 None => {}
             }
 
-            let wake_at = grace.end.unwrap_or_else(Instant::now);
+            let wake_at = grace.end().map_or_else(Instant::now, Instant::from);
             tokio::select! {
                 Ok(()) = views.changed() => {}
                 Ok(()) = connectivity.changed() => {}
                 Ok(()) = refusals.changed() => {}
                 Ok(()) = refused_peers.changed() => {}
-                Ok(()) = log_faults.changed() => {}
-                () = sleep_until(wake_at), if grace.end.is_some() => {}
+                () = sleep_until(wake_at), if grace.end().is_some() => {}
             }
         }
     }
@@ -347,11 +300,11 @@ impl RefusalHandler {
 
     /// Returns the reason why `verdict` makes the log unusable, or `None` if the log stays in use.
     fn log_fault_of(&self, verdict: &Verdict) -> Option<LogFault> {
+        let known = self.store.status().fault();
         match verdict {
+            Verdict::Follow(_) if known == Some(LogFault::PairEnded) => known,
             Verdict::Follow(_) => Some(LogFault::Superseded),
-            Verdict::Rejoin { .. } => {
-                Some(self.store.status().fault().unwrap_or(LogFault::Reverted))
-            }
+            Verdict::Rejoin { .. } => known.or(Some(LogFault::Reverted)),
             Verdict::GiveUpVote => Some(LogFault::Reverted),
             Verdict::Stop(_) | Verdict::Renumber { .. } | Verdict::Overrule(_) => None,
         }
@@ -360,21 +313,21 @@ impl RefusalHandler {
     /// Writes the consequences of `verdict` to the data directory, and returns how to restart.
     ///
     /// Fails with the refusal if the verdict is to stop permanently.
-    async fn store_verdict(&self, verdict: Verdict) -> Result<RestartRequired> {
+    async fn store_verdict(&self, verdict: Verdict) -> Result<Exit> {
         // The status comes first. A crash must not leave a new incarnation or log origin on a log
         // that still counts as usable.
         let fault = self.log_fault_of(&verdict);
         if let Some(fault) = fault {
-            self.save_status(LogStatus::Unusable(fault)).await?;
+            self.save_fault(fault).await?;
         }
 
         let handler = self.clone();
         spawn_blocking(move || handler.write_verdict(verdict)).await??;
 
         Ok(if fault.is_some() {
-            RestartRequired::EndingLeases
+            Exit::AbandonLog
         } else {
-            RestartRequired::KeepingLeases
+            Exit::RestartDaemon
         })
     }
 
@@ -387,11 +340,16 @@ impl RefusalHandler {
                     epoch = log.epoch.counter,
                     "following a director into a newer epoch"
                 );
-                let record = NodeRecord {
-                    log_origin: log.origin,
+                if let Some(record) = self.power_files.load()? {
+                    self.power_files
+                        .store_current(Some(record.after_following()))?;
+                }
+
+                let _guard = lock(&self.record_lock);
+                let record = self.identity.record.following(FollowedLog {
+                    origin: log.origin,
                     epoch: log.epoch,
-                    ..self.identity.record.clone()
-                };
+                });
                 write_record(self.data_dir.path(), &record)?;
             }
             Verdict::Rejoin { known } | Verdict::Renumber { known } => {
@@ -413,9 +371,22 @@ impl RefusalHandler {
         Ok(())
     }
 
-    async fn save_status(&self, status: LogStatus) -> Result<()> {
+    /// Names the log of `state` in `node.toml`, unless a verdict has made it unusable meanwhile.
+    /// Blocks on the disk.
+    pub(super) fn record_own_log(&self, state: &State) -> Result<()> {
+        let _guard = lock(&self.record_lock);
+        if !self.store.status().is_usable() {
+            return Ok(());
+        }
+
+        let record = &self.identity.record;
+        let record = record.following(record.followed_log().updated(state));
+        Ok(write_record(self.data_dir.path(), &record)?)
+    }
+
+    async fn save_fault(&self, fault: LogFault) -> Result<()> {
         let store = self.store.clone();
-        Ok(spawn_blocking(move || store.save_status(status)).await??)
+        Ok(spawn_blocking(move || store.save_fault(fault)).await??)
     }
 }
 
@@ -423,9 +394,8 @@ impl RefusalHandler {
 impl RefusalHandler {
     /// Takes this process into the cluster.
     ///
-    /// With a usable log, registers the process and never returns. With an unusable log, requests
-    /// the node's demotion to a learner, and then returns, so that the next process begins with an
-    /// empty log.
+    /// With a usable log, registers the process and never returns. With an unusable log, returns
+    /// the one that replaces it.
     pub(super) async fn enter(
         &self,
         raft: &Raft,
@@ -433,9 +403,9 @@ impl RefusalHandler {
         power: &PowerHandle,
         node: &NodeConfig,
         history: &History,
-    ) -> Result<RestartRequired> {
+    ) -> ReplacementLog {
         if let Some(fault) = self.store.status().fault() {
-            return self.rejoin(fault, proposer, node, history).await;
+            return self.rejoin(fault, raft, proposer, node, history).await;
         }
 
         // A process opens no session before it is registered.
@@ -447,29 +417,22 @@ impl RefusalHandler {
         pending().await
     }
 
-    /// Waits until the leader has demoted this node, whose log has `fault`, and stores the result.
+    /// Returns the replacement for this node's log, which has `fault`.
+    ///
+    /// The old log stays on disk meanwhile, as the basis for a takeover or a forced recovery.
     async fn rejoin(
         &self,
         fault: LogFault,
+        raft: &Raft,
         proposer: &Proposer,
         node: &NodeConfig,
         history: &History,
-    ) -> Result<RestartRequired> {
+    ) -> ReplacementLog {
         tracing::warn!(
             reason = %fault,
             "rejoining the cluster; this node neither votes nor serves meanwhile"
         );
 
-        let id = self.identity.record.id;
-        let demotion = async {
-            // A sole voter may have issued tokens between the revert and its detection.
-            let was_sole_voter = fault == LogFault::Reverted
-                && self.store.latest_membership().voters() == [id].into();
-            if fault == LogFault::Diverged || was_sole_voter {
-                self.preserve_tokens(proposer).await;
-            }
-            request_demotion(proposer, id, self.incarnation, &node.address).await
-        };
         let warning = async {
             sleep(DEMOTION_WARNING_DELAY).await;
             tracing::error!(
@@ -478,13 +441,12 @@ impl RefusalHandler {
             );
             pending().await
         };
-        let status = tokio::select! {
-            status = demotion => status,
-            status = warning => status,
+        let replacement = tokio::select! {
+            replacement = self.obtain_log(fault, raft, proposer, node) => replacement,
+            never = warning => never,
         };
 
-        self.save_status(status).await?;
-        let message = format!("discarded its log to rejoin the cluster, because {fault}");
+        let message = format!("replaced its log to rejoin the cluster, because {fault}");
         history.record(NewEvent::new(
             EventKind::Node,
             "node_rejoined",
@@ -492,7 +454,63 @@ impl RefusalHandler {
             &node.name,
             message,
         ));
-        Ok(RestartRequired::EndingLeases)
+        replacement
+    }
+
+    /// Has the leader demote this node, and fetches a snapshot that includes the demotion.
+    async fn obtain_log(
+        &self,
+        fault: LogFault,
+        raft: &Raft,
+        proposer: &Proposer,
+        node: &NodeConfig,
+    ) -> ReplacementLog {
+        let (_, own_state) = self.store.latest_state();
+        let current = self.fetch_snapshot(raft, 0).await;
+        if own_state.is_ended_pair(&current.state) {
+            raft.abandon_log(LogFault::PairEnded);
+        }
+
+        // A sole voter may have issued tokens between the revert and its detection.
+        let id = self.identity.record.id;
+        let may_have_higher_tokens = match fault {
+            LogFault::Reverted => self.store.latest_membership().voters() == [id].into(),
+            LogFault::Diverged | LogFault::PairEnded => true,
+            LogFault::Lost | LogFault::Superseded => false,
+        };
+        if may_have_higher_tokens {
+            self.preserve_tokens(proposer).await;
+        }
+
+        let demotion = request_demotion(proposer, id, self.incarnation, &node.address).await;
+
+        // The node cannot take over while it stores the replacement, so it tests its disk first.
+        let fault = self.store.status().fault().unwrap_or(fault);
+        if let Err(error) = self.save_fault(fault).await {
+            tracing::debug!(%error, "cannot test the disk");
+        }
+
+        ReplacementLog {
+            snapshot: self.fetch_snapshot(raft, demotion.index).await,
+            leadership: demotion.leadership,
+        }
+    }
+
+    /// Fetches the state of a connected member that has applied the entry at `index`.
+    async fn fetch_snapshot(&self, raft: &Raft, index: u64) -> Snapshot {
+        let is_recent = |snapshot: &Snapshot| snapshot.last.is_some_and(|last| last.index >= index);
+
+        loop {
+            let peers = PeerConnectivity::participating_peers(&self.mesh.connectivity().borrow());
+            for peer in peers {
+                match raft.fetch_snapshot(peer).await {
+                    Ok(snapshot) if is_recent(&snapshot) => return snapshot,
+                    Ok(_) => {}
+                    Err(error) => tracing::debug!(%peer, %error, "cannot fetch a snapshot"),
+                }
+            }
+            sleep(FETCH_RETRY_INTERVAL).await;
+        }
     }
 
     /// Raises the cluster's tokens above those in this node's log, which the other voters lack.

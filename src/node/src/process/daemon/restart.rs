@@ -7,6 +7,7 @@
 
 use super::candidate::Candidate;
 use super::data_dir::DataDir;
+use super::exit::Exit;
 use super::format_check;
 use super::reload::Reloader;
 use crate::admin::api::command_handler::{RestartPurpose, RestartRequest};
@@ -104,23 +105,12 @@ impl RestartError {
     }
 }
 
-/// How much of the node starts again.
-#[derive(Clone, Copy)]
-pub(super) enum Restart {
-    /// Both processes, with the binary and the configuration on disk.
-    InPlace,
-    /// Only the daemon, with the running binary and configuration.
-    ///
-    /// This is used to begin a new log, which a broken file on disk must not prevent.
-    Daemon,
-}
-
 /// Returns once a restart has been requested, by `signal` or over the API, and can proceed.
 pub(super) async fn wait_for_request(
     signal: &mut tokio::signal::unix::Signal,
     requests: &mut mpsc::Receiver<RestartRequest>,
     reloader: &Reloader,
-) -> Restart {
+) -> Exit {
     loop {
         let request = tokio::select! {
             Some(request) = requests.recv() => Some(request),
@@ -157,16 +147,16 @@ pub(super) async fn wait_for_request(
 async fn accept_request(
     purpose: Option<&RestartPurpose>,
     reloader: &Reloader,
-) -> Result<Restart, RestartError> {
+) -> Result<Exit, RestartError> {
     match purpose {
         Some(RestartPurpose::Recover { excluded }) => {
             let data_dir = DataDir::new(&reloader.config.borrow().node.data_dir);
             data_dir.request_recovery(excluded)?;
-            Ok(Restart::Daemon)
+            Ok(Exit::RestartDaemon)
         }
         Some(RestartPurpose::Upgrade | RestartPurpose::Reload) | None => {
             validate(reloader).await?;
-            Ok(Restart::InPlace)
+            Ok(Exit::RestartInPlace)
         }
     }
 }
@@ -261,7 +251,7 @@ async fn check_leases_can_resume(
     new: &Config,
 ) -> Result<(), RestartError> {
     let disk = reloader.cluster.raft.disk_health();
-    if disk.fault.is_some() {
+    if disk.fault.is_some() || !reloader.cluster.is_state_stored() {
         return Err(RestartError::DiskFailed);
     }
 

@@ -1,173 +1,193 @@
-//! Lets a director of a pair continue without its peer, on the evidence of a fence agent or of the
-//! tie-breaker.
+//! Begins the epochs that power fencing or the tie-breaker requests for a director of a pair.
 //!
-//! As in a [forced recovery](super::recovery), the running daemon writes a marker, and the next
-//! process begins the new log.
+//! A takeover happens in the running daemon, and never waits for the disk:
+//!
+//! 1. The node presents the new log in its handshakes, which disconnects the peer.
+//! 2. Raft continues the latest state in that log, in memory. The node opens a session, receives
+//!    its grants and serves, as in any failover.
+//! 3. Once the log is on disk, the node confirms commands again, and the peer may follow it.
 
 use super::cluster_setup::Cluster;
-use super::data_dir::{DataDir, Evidence, Marker};
-use super::recovery::LastState;
 use crate::cluster::history::{EventKind, History, NewEvent, Severity};
-use crate::cluster::power_fencing::record as power_record;
 use crate::failover::Failover;
 use anyhow::{Context, Result};
-use hamesh_fencing::power::{Record as PowerRecord, Stage, takeover_epoch};
-use hamesh_mesh::pki::identity::{NodeRecord, write_record};
-use hamesh_mesh::wall_now;
-use hamesh_raft::Store;
-use hamesh_state::command::{ClusterEpoch, Command, FencingToken, NodeId};
-use hamesh_state::state::State;
+use hamesh_fencing::pair::{EpochChange, Takeover};
+use hamesh_mesh::transport::LocalLog;
+use hamesh_state::LogStatus;
+use hamesh_state::command::{ClusterEpoch, NodeId};
+use hamesh_state::log_choice::LogSummary;
 use std::future::pending;
-use std::io;
 use std::time::Duration;
 use tokio::task::spawn_blocking;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, sleep_until};
 
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Carries out each takeover that the tie-breaker allows.
-///
-/// If this node is the only voter, it keeps its log and moves it to the new epoch.
-/// Otherwise the takeover needs a new log. The function then writes the marker and returns,
-/// so that the daemon restarts.
-pub(super) async fn follow_tie_breaker(
-    cluster: &Cluster,
-    failover: &Failover,
-    data_dir: &DataDir,
-    history: &History,
-) {
-    let mut takeover = failover.takeover();
-    loop {
-        let Ok(Some(epoch)) = takeover.wait_for(Option::is_some).await.map(|epoch| *epoch) else {
-            return pending().await;
-        };
+/// Carries out each [`EpochChange`].
+pub(super) struct EpochChanges<'a> {
+    pub cluster: &'a Cluster,
+    pub failover: &'a Failover,
+    pub history: &'a History,
+    /// When every gate that an earlier process of this node has armed is closed.
+    pub old_leases_end: Instant,
+}
 
-        let view = cluster.handle.raft.view().borrow().clone();
-        let is_only_voter = view.effective.is_quorum(&[cluster.handle.node].into());
-        if is_only_voter && cluster.handle.mesh.log().fault.is_none() {
-            advance_epoch(cluster, &view.state, epoch, history).await;
-        } else {
-            match write_marker(data_dir.clone()).await {
-                Ok(()) => return,
-                Err(error) => {
-                    tracing::error!(%error, "cannot store the decision to take over; retrying");
-                }
+/// A takeover that is due.
+#[derive(Clone, Copy)]
+pub(super) struct DueTakeover {
+    epoch: ClusterEpoch,
+    mechanism: Mechanism,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Mechanism {
+    PowerFencing,
+    TieBreaker,
+}
+
+impl EpochChanges<'_> {
+    /// Returns when a takeover is due. Meanwhile, stores the log of the previous takeover, and
+    /// advances the epoch when that is requested.
+    pub(super) async fn wait_for_takeover(&self) -> DueTakeover {
+        tokio::select! {
+            takeover = self.wait_until_due() => takeover,
+            never = self.store_new_log() => never,
+            never = self.advance_on_request() => never,
+        }
+    }
+
+    /// Begins the new log in memory.
+    pub(super) async fn take_over(&self, takeover: DueTakeover) -> Result<()> {
+        let handle = &self.cluster.handle;
+        let event = self.log_takeover(takeover);
+
+        let record = self.cluster.identity.record.in_new_log(takeover.epoch);
+        handle.mesh.set_log(LocalLog {
+            summary: LogSummary::new(record.followed_log(), LogStatus::Unstored),
+            fault: None,
+            voters: None,
+            ..handle.mesh.log()
+        });
+
+        let result = handle.raft.take_over(takeover.epoch).await;
+        result.context("cannot take over from the peer")?;
+        self.history.record(event);
+        Ok(())
+    }
+
+    async fn wait_until_due(&self) -> DueTakeover {
+        let due = self
+            .wait_for_request(|change, mechanism| {
+                let EpochChange::TakeOver(Takeover { replaces, epoch }) = change else {
+                    return None;
+                };
+                let origin = self.cluster.handle.state().cluster.as_ref()?.log_origin;
+                (origin == replaces).then_some(DueTakeover { epoch, mechanism })
+            })
+            .await;
+
+        // The tie-breaker's wait already outlasts those leases.
+        if due.mechanism == Mechanism::PowerFencing {
+            sleep_until(self.old_leases_end).await;
+        }
+        due
+    }
+
+    /// Waits until an unstored log is on disk, and then names it in `node.toml`. Never returns.
+    async fn store_new_log<T>(&self) -> T {
+        let handle = &self.cluster.handle;
+        if handle.is_state_stored() {
+            return pending().await;
+        }
+
+        handle.raft.store_new_log().await;
+        tracing::info!("stored the log of the takeover");
+
+        // The file only matters if the log is lost, so a failed write is not repeated.
+        let refusals = self.cluster.refusals.clone();
+        let state = handle.state();
+        let written = spawn_blocking(move || refusals.record_own_log(&state)).await;
+        if let Ok(Err(error)) = written {
+            tracing::warn!(%error, "cannot record the new epoch");
+        }
+
+        pending().await
+    }
+
+    /// Proposes each [`EpochChange::Advance`]. Never returns.
+    async fn advance_on_request<T>(&self) -> T {
+        loop {
+            let command = self
+                .wait_for_request(|change, _| match change {
+                    EpochChange::Advance(advance) => Some(advance.command()),
+                    EpochChange::TakeOver(_) => None,
+                })
+                .await;
+
+            match self
+                .cluster
+                .proposer
+                .propose(command, PROPOSAL_TIMEOUT)
+                .await
+            {
+                Ok(_) => tracing::info!("advanced the epoch, because neither director was serving"),
+                Err(error) => tracing::debug!(%error, "cannot advance the epoch"),
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    /// Waits until either mechanism requests a change for which `select` returns a value.
+    async fn wait_for_request<T>(&self, select: impl Fn(EpochChange, Mechanism) -> Option<T>) -> T {
+        let mut power = self.cluster.power.subscribe();
+        let mut tie_breaker = self.failover.epoch_change();
+
+        loop {
+            let requests = [
+                (power.borrow().epoch_change, Mechanism::PowerFencing),
+                (*tie_breaker.borrow(), Mechanism::TieBreaker),
+            ];
+            let mut requests = requests.into_iter();
+            if let Some(value) = requests.find_map(|(change, source)| select(change?, source)) {
+                return value;
+            }
+
+            tokio::select! {
+                Ok(()) = power.changed() => {}
+                Ok(()) = tie_breaker.changed() => {}
+                else => return pending().await,
             }
         }
-
-        sleep(RETRY_INTERVAL).await;
-    }
-}
-
-/// Makes one attempt to move the current log to `epoch`, and records the takeover if it succeeds.
-async fn advance_epoch(cluster: &Cluster, state: &State, epoch: ClusterEpoch, history: &History) {
-    let command = Command::AdvanceEpoch {
-        epoch,
-        // With this token, the command is refused once the log has reached `epoch`.
-        foreign_token: FencingToken(epoch.first_token - 1),
-    };
-
-    match cluster.proposer.propose(command, PROPOSAL_TIMEOUT).await {
-        Ok(_) => {
-            let event = log_takeover(state, cluster.handle.node, Evidence::TieBreaker, epoch);
-            history.record(event);
-        }
-        Err(error) => tracing::debug!(%error, "cannot advance the epoch; retrying"),
-    }
-}
-
-async fn write_marker(data_dir: DataDir) -> io::Result<()> {
-    spawn_blocking(move || data_dir.request_takeover()).await?
-}
-
-/// Completes a takeover that the previous process has decided on, and updates `record`. Returns the
-/// event, or `None` if the takeover is outdated.
-pub(super) fn complete(
-    data_dir: &DataDir,
-    store: &Store,
-    record: &mut NodeRecord,
-    last: &LastState,
-    evidence: Evidence,
-) -> Result<Option<NewEvent>> {
-    let state = &last.state;
-
-    if let Evidence::PowerOff(power) = evidence
-        && power.stage != Stage::PeerOff
-    {
-        // This machine has rebooted since it powered off its peer, which may have taken over
-        // meanwhile. An interrupted attempt may have replaced the log, so `node.toml` is updated
-        // to match it.
-        if let Some(cluster) = &state.cluster {
-            record.log_origin = cluster.log_origin;
-            record.epoch = cluster.epoch;
-            write_record(data_dir.path(), record)?;
-        }
-        power_record::store(data_dir.path(), Some(power))?;
-        return Ok(None);
     }
 
-    // If the log was lost after the decision, the state has no tie-breaker. A log that continued
-    // this state would grant leases without consulting one.
-    if matches!(evidence, Evidence::TieBreaker) && state.active_tie_breaker().is_none() {
-        data_dir.remove_durably(Marker::Takeover)?;
-        return Ok(None);
+    /// Logs `takeover`, and returns its event.
+    fn log_takeover(&self, takeover: DueTakeover) -> NewEvent {
+        let node = self.cluster.handle.node;
+        let state = self.cluster.handle.state();
+        let peer = state.peer_of(node).unwrap_or(node);
+        let (code, reason) = match takeover.mechanism {
+            _ if self.has_unusable_log(peer) => ("peer_log_unusable", "cannot use its log"),
+            Mechanism::PowerFencing => ("peer_fenced", "the fence agent reports as off"),
+            Mechanism::TieBreaker => ("peer_silent", "was silent while the tie-breaker answered"),
+        };
+
+        let peer = state.node_name(peer);
+        let epoch = takeover.epoch.counter;
+        tracing::warn!(peer, epoch, cause = code, "took over from the peer");
+
+        let message = format!("took over from {peer}, which {reason}");
+        let name = state.node_name(node);
+        NewEvent::new(EventKind::Node, code, Severity::Warning, &name, message)
     }
 
-    let peer = state.peer_of(record.id).unwrap_or(record.id);
-    let epoch = takeover_epoch(
-        record.current_epoch(state),
-        last.last_token(),
-        wall_now(),
-        record.id,
-        peer,
-    );
-    let continued = state
-        .continued(epoch)
-        .context("the state names no cluster")?;
-
-    store.replace(continued, epoch.first_token, record.id)?;
-    *record = record.in_new_log(epoch);
-    write_record(data_dir.path(), record)?;
-
-    match evidence {
-        Evidence::PowerOff(power) => {
-            let cleared = PowerRecord {
-                stage: Stage::Cleared,
-                ..power
-            };
-            power_record::store(data_dir.path(), Some(cleared))?;
-        }
-        Evidence::TieBreaker => data_dir.remove_durably(Marker::Takeover)?,
+    /// Whether `peer` is connected, and has reported a fault of its log.
+    fn has_unusable_log(&self, peer: NodeId) -> bool {
+        let connectivity = self.cluster.handle.mesh.connectivity();
+        let connection = connectivity
+            .borrow()
+            .get(&peer)
+            .and_then(|peer| peer.outgoing);
+        connection.is_some_and(|connection| connection.log_fault.is_some())
     }
-
-    Ok(Some(log_takeover(state, record.id, evidence, epoch)))
-}
-
-/// Logs a takeover by `node`, and returns its event.
-fn log_takeover(state: &State, node: NodeId, evidence: Evidence, epoch: ClusterEpoch) -> NewEvent {
-    let peer = state.node_name(state.peer_of(node).unwrap_or(node));
-    let (code, reason) = match evidence {
-        Evidence::PowerOff(_) => ("peer_fenced", "the fence agent reports as off"),
-        Evidence::TieBreaker => ("peer_silent", "was silent while the tie-breaker answered"),
-    };
-
-    tracing::warn!(
-        peer,
-        epoch = epoch.counter,
-        cause = code,
-        "took over from the peer"
-    );
-
-    let message = format!(
-        "took over from {peer}, which {reason} (epoch {})",
-        epoch.counter
-    );
-    NewEvent::new(
-        EventKind::Node,
-        code,
-        Severity::Warning,
-        &state.node_name(node),
-        message,
-    )
 }

@@ -255,6 +255,7 @@ pub fn check_power_fencing(snapshot: &Snapshot, problems: &mut ProblemSet) {
             peer: peer(),
             is_ready: record.is_ready(),
         }),
+        Stage::PeerOff if !snapshot.power.is_waiting => {}
         Stage::PoweringOff { .. } | Stage::PeerOff => {
             problems.add(ProblemKind::PoweringOff(peer()));
         }

@@ -1,11 +1,12 @@
 use super::*;
-use crate::cluster::power_fencing::record as power_record;
+use crate::cluster::power_fencing::record::RecordFiles;
 use crate::testing::resolve_config;
 use hamesh_fencing::power::{Record, Stage};
-use hamesh_mesh::pki::identity::{NodeRecord, peers, write_members};
+use hamesh_mesh::pki::identity::{NodeRecord, peers, write_members, write_record};
 use hamesh_mesh::wall_now;
 use hamesh_raft::store;
-use hamesh_state::command::{ClusterEpoch, NodeId, Role};
+use hamesh_state::LogFault;
+use hamesh_state::command::{ClusterEpoch, NodeId, RealServerOverride, Role};
 use std::cell::Cell;
 use std::fs;
 use std::future::ready;
@@ -64,12 +65,13 @@ impl Node {
             stage,
             ..Record::NEW
         };
-        power_record::store(self.data_dir.path(), Some(record)).unwrap();
+        let files = RecordFiles::new(&self.config);
+        files.store_durable(Some(record)).unwrap();
     }
 
     fn power_stage(&self) -> Stage {
-        let stored = power_record::load(self.data_dir.path()).unwrap();
-        stored.unwrap().record.stage
+        let stored = RecordFiles::new(&self.config).load().unwrap();
+        stored.unwrap().stage
     }
 
     fn record(&self) -> NodeRecord {
@@ -94,8 +96,8 @@ impl Node {
         fs::remove_dir(&obstacle).unwrap();
     }
 
-    /// Asserts that all files describe `log`, that its epoch follows `previous`, and that no task
-    /// is left.
+    /// Asserts that all files describe `log`, that its epoch follows `previous`, and that no
+    /// request is left.
     fn assert_complete(&self, log: &NewLog, previous: ClusterEpoch, members: &[NodeId]) {
         let record = self.record();
         let (_, state) = log.store.latest_state();
@@ -107,14 +109,7 @@ impl Node {
         let saved_members = read_members(self.data_dir.path()).unwrap();
         assert!(state.members.keys().eq(members));
         assert_eq!(saved_members, peers(&state));
-        assert!(self.data_dir.pending_tasks().unwrap().is_empty());
-    }
-}
-
-fn assert_events(log: &NewLog, codes: &[&str]) {
-    assert_eq!(log.events.len(), codes.len(), "{:?}", log.events);
-    for (event, code) in log.events.iter().zip(codes) {
-        assert!(format!("{event:?}").contains(code), "{event:?}");
+        assert_eq!(self.data_dir.requested_recovery().unwrap(), None);
     }
 }
 
@@ -173,52 +168,35 @@ async fn recovery_that_stops_after_any_write_completes_at_the_next_start() {
         node.assert_complete(&log, epoch, &[LB1]);
         assert_eq!(node.power_stage(), Stage::Cleared);
         assert!(node.data_dir.read_refusal().is_none());
-        assert!(!log.is_takeover);
-        assert_events(&log, &["cluster_recovered"]);
+        assert!(format!("{:?}", log.event).contains("cluster_recovered"));
     }
 }
 
 #[tokio::test]
-async fn interrupted_takeover_completes_at_the_next_start() {
-    for file in ["node.toml", "power-fencing.json"] {
-        let node = Node::new();
-        node.set_power_stage(Stage::PeerOff);
-        node.start_until(file).await;
-        let epoch = node.stored_epoch();
-
-        let log = node.start().await.unwrap().unwrap();
-        node.assert_complete(&log, epoch, &[LB1, LB2]);
-        assert!(log.is_takeover);
-        assert_events(&log, &["peer_fenced"]);
-    }
-}
-
-#[tokio::test]
-async fn recovery_after_a_takeover_keeps_the_takeover() {
+async fn recovery_during_a_rejoin_keeps_the_state_and_passes_the_followed_epoch() {
     let node = Node::new();
-    node.data_dir.request_takeover().unwrap();
+    let path = node.data_dir.path();
+    let (_, mut state) = Store::open(path).unwrap().latest_state();
+    let server = ("web".to_owned(), ([10, 0, 0, 80], 80).into());
+    state
+        .server_overrides
+        .insert(server.clone(), RealServerOverride::Disable);
+    let store = Store::open(path).unwrap();
+    store.replace(state, 100, LB2).unwrap();
+    store.save_fault(LogFault::Superseded).unwrap();
+    drop(store);
+
+    let followed = ClusterEpoch {
+        counter: 2,
+        first_token: 1 << 60,
+    };
+    write_record(path, &node.record().in_new_log(followed)).unwrap();
     node.request_recovery_without_peer();
 
     let log = node.start().await.unwrap().unwrap();
-
-    node.assert_complete(&log, ClusterEpoch::FIRST, &[LB1]);
-    assert_eq!(node.record().epoch.counter, ClusterEpoch::FIRST.counter + 2);
-    assert!(log.is_takeover);
-    assert_events(&log, &["peer_silent", "cluster_recovered"]);
-}
-
-#[tokio::test]
-async fn refusal_prevents_a_takeover_until_a_recovery_is_requested() {
-    let node = Node::new();
-    node.data_dir.request_takeover().unwrap();
-    drop(node.data_dir.record_refusal("this node was removed"));
-
-    assert!(node.start().await.is_err());
-    assert_eq!(node.stored_epoch(), ClusterEpoch::FIRST);
-
-    node.request_recovery_without_peer();
-    let log = node.start().await.unwrap().unwrap();
-    node.assert_complete(&log, ClusterEpoch::FIRST, &[LB1]);
+    node.assert_complete(&log, followed, &[LB1]);
+    let (_, state) = log.store.latest_state();
+    assert!(state.server_overrides.contains_key(&server));
 }
 
 #[tokio::test]

@@ -1,0 +1,395 @@
+//! The part of a process that a director of a pair runs. Connects the real tie-breaker or the real
+//! power fencing to the replica, and performs the takeovers and the reunions.
+
+mod power;
+mod tie_breaker;
+
+pub use power::AGENT_TIME;
+
+use crate::clocks::Time;
+use crate::disk;
+use crate::environment::{Environment, Timer};
+use crate::event::{Message, PairEvent, ProcessEvent};
+use crate::executor::Context;
+use crate::host::Host;
+use crate::log::Disk;
+use hamesh_director::Director;
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_fencing::holder::longest_promise;
+use hamesh_fencing::pair::{EpochChange, PairLog, Takeover};
+use hamesh_fencing::power::Record;
+use hamesh_fencing::tie_breaker::Mandate;
+use hamesh_state::LogFault;
+use hamesh_state::command::{ClusterEpoch, NodeId};
+use hamesh_state::log_choice::{
+    FollowedLog, Listing, LogChoice, LogSummary, QuorumGrace, choose, count_supporters,
+};
+use power::PowerDriver;
+use std::time::Duration;
+use tie_breaker::TieBreakerDriver;
+
+/// How often a director dials a peer that has another log.
+const DIAL_INTERVAL: Duration = Duration::from_millis(250);
+/// The time between two attempts to carry out an [`EpochChange`].
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The evidence on which a director takes over.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mechanism {
+    PowerFencing,
+    TieBreaker,
+}
+
+/// The files that a mechanism leaves for the next process.
+#[derive(Default)]
+pub struct PairFiles {
+    /// In the runtime directory.
+    mandate: Option<Mandate>,
+    /// In the runtime directory.
+    current_record: Option<Record>,
+    /// In the data directory, as the next start reads it.
+    durable_record: Option<Record>,
+}
+
+impl PairFiles {
+    /// Applies the effect of a reboot.
+    pub fn clear_runtime_dir(&mut self) {
+        *self = Self {
+            durable_record: self.durable_record.map(Record::after_boot),
+            ..Self::default()
+        };
+    }
+}
+
+pub struct PairDirector {
+    pid: u64,
+    peer: NodeId,
+    started_at: Time,
+    driver: Driver,
+    timer: Timer,
+    /// The latest epoch that this process has seen outside its log.
+    latest_epoch: ClusterEpoch,
+    grace: QuorumGrace,
+    dial_at: Time,
+    /// The earliest time of the next attempt to change the epoch.
+    change_epoch_at: Time,
+    must_restart: bool,
+}
+
+enum Driver {
+    PowerFencing(Box<PowerDriver>),
+    TieBreaker(Box<TieBreakerDriver>),
+}
+
+/// The facts that either driver needs for an event.
+#[derive(Clone, Copy)]
+struct Inputs<'a> {
+    director: &'a Director,
+    log: PairLog,
+    now: LeaseInstant,
+}
+
+impl PairDirector {
+    pub fn new(env: &Environment, host: &Host, mechanism: Mechanism, pid: u64) -> Self {
+        let peer = env.directors.iter().find(|node| **node != host.id);
+        let peer = *peer.expect("a pair has two directors");
+        let driver = match mechanism {
+            Mechanism::PowerFencing => Driver::PowerFencing(Box::new(PowerDriver::new(peer, pid))),
+            Mechanism::TieBreaker => Driver::TieBreaker(Box::new(TieBreakerDriver::new(peer))),
+        };
+
+        let followed = host.followed_log.epoch;
+        let mandate = host.pair_files.mandate;
+        Self {
+            pid,
+            peer,
+            started_at: env.now,
+            driver,
+            timer: Timer::default(),
+            latest_epoch: mandate.map_or(followed, |mandate| mandate.epoch.later(followed)),
+            grace: QuorumGrace::default(),
+            dial_at: env.now,
+            change_epoch_at: env.now,
+            must_restart: false,
+        }
+    }
+
+    /// Whether the process has stored its decision to follow another log.
+    pub fn must_restart(&self) -> bool {
+        self.must_restart
+    }
+
+    /// Whether the mechanism would let this director replace its peer, as `hamesh status` reports.
+    pub fn is_ready(&self, now: LeaseInstant) -> bool {
+        match &self.driver {
+            Driver::PowerFencing(driver) => driver.is_ready(),
+            Driver::TieBreaker(driver) => driver.is_ready(now),
+        }
+    }
+
+    pub fn on_kill(self, env: &mut Environment, host: &Host) {
+        if let Driver::PowerFencing(mut driver) = self.driver {
+            driver.kill_agent(env, host);
+        }
+    }
+
+    /// Handles a message from the peer, before the replica does.
+    pub fn receive(&mut self, cx: &mut Context<'_>, now: LeaseInstant, message: &Message) {
+        match &mut self.driver {
+            Driver::PowerFencing(driver) => driver.receive(cx, message),
+            Driver::TieBreaker(driver) => driver.receive(cx, now, message),
+        }
+    }
+
+    pub fn handle(
+        &mut self,
+        cx: &mut Context<'_>,
+        director: &Director,
+        now: LeaseInstant,
+        event: PairEvent,
+    ) {
+        let inputs = self.inputs(cx, director, now);
+        match (event, &mut self.driver) {
+            (PairEvent::Timer, _) => self.on_timer(cx, inputs),
+            (PairEvent::Hello(other), _) => self.on_hello(cx, other),
+            (PairEvent::ChangeEpoch(change), _) => self.change_epoch(cx, inputs, change),
+            (PairEvent::Store, _) => self.store_next_part(cx, now),
+            (PairEvent::Beacon(beacon), Driver::TieBreaker(driver)) => {
+                driver.on_beacon(now, beacon);
+            }
+            (PairEvent::GatewayAnswer(sent_at), Driver::TieBreaker(driver)) => {
+                driver.on_answer(now, sent_at);
+            }
+            (PairEvent::AgentExit(run), Driver::PowerFencing(driver)) => {
+                driver.on_agent_exit(cx, run);
+            }
+            (PairEvent::Beacon(_) | PairEvent::GatewayAnswer(_) | PairEvent::AgentExit(_), _) => {}
+        }
+    }
+
+    /// Passes the log to the mechanism, acts on its state and sets the timer. Must follow each
+    /// event.
+    pub fn finish_event(&mut self, cx: &mut Context<'_>, director: &Director, now: LeaseInstant) {
+        if self.must_restart {
+            return;
+        }
+
+        let inputs = self.inputs(cx, director, now);
+        let (change, delay) = match &mut self.driver {
+            Driver::PowerFencing(driver) => {
+                driver.update(cx, inputs);
+                (driver.epoch_change(), driver.next_delay(cx.env.now))
+            }
+            Driver::TieBreaker(driver) => {
+                driver.update(cx, inputs);
+                (driver.epoch_change(now), driver.next_delay(now))
+            }
+        };
+
+        if let Some(change) = change {
+            self.request(cx, change);
+        }
+        if let Some(delay) = self.timer.set(cx.env, delay) {
+            self.schedule(cx, delay, PairEvent::Timer);
+        }
+    }
+
+    fn inputs<'a>(
+        &self,
+        cx: &Context<'_>,
+        director: &'a Director,
+        now: LeaseInstant,
+    ) -> Inputs<'a> {
+        let view = cx.replica.view();
+        let log = PairLog::new(&view, cx.host.id, self.latest_epoch, cx.env.wall_time());
+        Inputs {
+            director,
+            log: log.expect("the cluster is a pair"),
+            now,
+        }
+    }
+
+    fn on_timer(&mut self, cx: &mut Context<'_>, inputs: Inputs<'_>) {
+        if !self.timer.fire(cx.env.now) {
+            return;
+        }
+
+        match &mut self.driver {
+            Driver::PowerFencing(driver) => driver.on_timer(cx, inputs),
+            Driver::TieBreaker(driver) => driver.on_timer(cx, inputs),
+        }
+
+        let summary = self.summarize_log(cx);
+        let is_cut = cx.env.is_mesh_cut(cx.host.id, self.peer);
+        let has_other_log = cx.env.logs.get(&self.peer) != Some(&summary.origin);
+        if has_other_log && !is_cut && cx.env.now >= self.dial_at {
+            self.dial_at = cx.env.now + DIAL_INTERVAL;
+            send(cx.env, self.peer, PairEvent::Hello(summary));
+        }
+    }
+
+    fn schedule(&self, cx: &mut Context<'_>, delay: Duration, event: PairEvent) {
+        cx.env
+            .deliver(delay, cx.host.id, Some(self.pid), ProcessEvent::Pair(event));
+    }
+}
+
+// The takeover.
+impl PairDirector {
+    /// Passes `change` to the daemon's main thread, which may act on it much later.
+    fn request(&mut self, cx: &mut Context<'_>, change: EpochChange) {
+        let earliest = match (&self.driver, change) {
+            (Driver::PowerFencing(_), EpochChange::TakeOver(_)) => self.started_at + promise(cx),
+            _ => Time::ZERO,
+        };
+        if cx.env.now < earliest.max(self.change_epoch_at) {
+            return;
+        }
+
+        let delay = if cx.env.fault_occurs(50) {
+            cx.env.millis(0..4_000)
+        } else {
+            cx.env.micros(100..2_000)
+        };
+        self.change_epoch_at = cx.env.now + delay + RETRY_INTERVAL;
+        self.schedule(cx, delay, PairEvent::ChangeEpoch(change));
+    }
+
+    fn change_epoch(&mut self, cx: &mut Context<'_>, inputs: Inputs<'_>, change: EpochChange) {
+        match change {
+            EpochChange::Advance(advance) => {
+                cx.env.coverage.add("pair: advance of the epoch proposed");
+                cx.replica.propose(cx.env, advance.command());
+            }
+            EpochChange::TakeOver(Takeover { replaces, epoch })
+                if replaces == inputs.log.origin =>
+            {
+                let was_storing = cx.host.lagging_disk.is_some();
+                cx.env.logs.insert(cx.host.id, epoch.log_origin());
+                cx.env.rejoining.remove(&cx.host.id);
+                cx.replica.take_over(cx.env, cx.host, inputs.now, epoch);
+
+                let step = match self.driver {
+                    Driver::PowerFencing(_) => "pair: takeover with power fencing",
+                    Driver::TieBreaker(_) => "pair: takeover with a tie-breaker",
+                };
+                cx.host.finish_log_step(cx.env, step);
+                if !was_storing {
+                    self.start_write(cx);
+                }
+            }
+            EpochChange::TakeOver(_) => {}
+        }
+    }
+
+    fn start_write(&self, cx: &mut Context<'_>) {
+        let delay = if disk::is_device_stalled(cx.env, cx.host) {
+            disk::RETRY_INTERVAL
+        } else {
+            disk::write_time(cx.env, cx.host)
+        };
+        self.schedule(cx, delay, PairEvent::Store);
+    }
+
+    /// Completes one write of the new log: first its snapshot, then its entries, then `node.toml`.
+    fn store_next_part(&self, cx: &mut Context<'_>, now: LeaseInstant) {
+        if disk::is_device_stalled(cx.env, cx.host) {
+            return self.start_write(cx);
+        }
+
+        let host = &mut *cx.host;
+        let log = host.disk.followed_log();
+        match &host.lagging_disk {
+            Some(stored) if stored.followed_log().origin != log.origin => {
+                host.lagging_disk = Some(Disk {
+                    log: Vec::new(),
+                    ..host.disk.clone()
+                });
+                host.finish_log_step(cx.env, "pair: first snapshot stored");
+                self.start_write(cx);
+            }
+            Some(_) => {
+                host.lagging_disk = None;
+                cx.replica.update_log_status(cx.env, host, now);
+                host.finish_log_step(cx.env, "pair: new log stored");
+                self.start_write(cx);
+            }
+            None => host.followed_log = host.followed_log.updated(&host.disk.snapshot.state),
+        }
+    }
+}
+
+// The reunion.
+impl PairDirector {
+    fn summarize_log(&mut self, cx: &Context<'_>) -> LogSummary {
+        let view = cx.replica.view();
+        let peers = cx.env.connected_peers(cx.host.id);
+        let supporters = count_supporters(&view, cx.host.id, cx.host.incarnation, &peers);
+        self.grace.update(disk::instant(cx.env.now), supporters > 0);
+
+        let followed = cx.host.followed_log.updated(&view.state);
+        LogSummary {
+            supporters,
+            ..LogSummary::new(followed, view.log_status)
+        }
+    }
+
+    fn on_hello(&mut self, cx: &mut Context<'_>, other: LogSummary) {
+        let local = self.summarize_log(cx);
+        if other.origin == local.origin {
+            return;
+        }
+        self.latest_epoch = self.latest_epoch.later(other.epoch);
+
+        let is_in_grace = self.grace.end().is_some();
+        match choose(local, other, Listing::Member, is_in_grace) {
+            LogChoice::Keep => {}
+            LogChoice::Follow => self.follow(cx, other),
+            choice @ (LogChoice::Overrule | LogChoice::Stop) => {
+                let id = cx.host.id;
+                cx.env.fail(format!(
+                    "one log: {id} has {local:?}, and reacts to {other:?} with {choice:?}"
+                ));
+            }
+        }
+    }
+
+    /// Marks the log as unusable, and then names the other log in `node.toml`.
+    fn follow(&mut self, cx: &mut Context<'_>, other: LogSummary) {
+        let host = &mut *cx.host;
+        if host.lagging_disk.is_some() || disk::is_device_stalled(cx.env, host) {
+            return;
+        }
+
+        host.disk.fault = Some(LogFault::Superseded);
+        let files = &mut host.pair_files;
+        files.current_record = files.current_record.map(Record::after_following);
+        self.must_restart = true;
+        let crashes_between_writes = cx.env.fault_occurs(100);
+        if !crashes_between_writes {
+            host.followed_log = FollowedLog {
+                origin: other.origin,
+                epoch: other.epoch,
+            };
+        }
+        host.finish_log_step(cx.env, "pair: other log followed");
+    }
+}
+
+/// The longest promise that either director can make.
+fn promise(cx: &Context<'_>) -> Duration {
+    let has_power_fencing = cx.env.pair == Some(Mechanism::PowerFencing);
+    let ttl = cx.host.settings().profile.ttl;
+    longest_promise(
+        &cx.replica.raft.state,
+        ttl,
+        has_power_fencing,
+        cx.env.close_delay,
+    )
+}
+
+/// Passes `event` to whichever process runs on `to`.
+fn send(env: &mut Environment, to: NodeId, event: PairEvent) {
+    let delay = env.micros(100..400);
+    env.deliver(delay, to, None, ProcessEvent::Pair(event));
+}
