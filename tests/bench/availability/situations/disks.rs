@@ -1,7 +1,7 @@
 //! Faults of the disk that holds hamesh's data. keepalived stores nothing, so only the other steps
 //! affect it.
 
-use super::super::config::Config;
+use super::super::config::{Arbiter, Config};
 use super::super::site::{LB1, LB2, NODES, Site, WITNESS};
 use super::processes::{power_cut, restart_in_turn};
 use super::{FAULT_DURATION, Play, Situation};
@@ -13,6 +13,10 @@ use std::time::{Duration, Instant};
 const FAULTY_DISKS: Config = Config {
     faulty_disks: true,
     ..Config::DEFAULT
+};
+const PAIR_WITH_FAULTY_DISKS: Config = Config {
+    arbiter: Arbiter::TieBreaker,
+    ..FAULTY_DISKS
 };
 const SLOW: Flush = Flush::Delayed(Duration::from_millis(100));
 const VERY_SLOW: Flush = Flush::Delayed(Duration::from_secs(1));
@@ -60,6 +64,15 @@ pub const SITUATIONS: &[Situation] = &[
     Situation::new("hung-disk-crash", "the standby's disk hangs; the holder loses power", crash_with_hung_standby)
         .config(FAULTY_DISKS)
         .cause_of_miss("Only the witness can store the new grant. The failover waits until a second disk works."),
+    Situation::new("tie-slow-disks-crash", "tie-breaker; 1 s per flush; the holder loses power", |site| {
+        with_flushes(site, &[LB1, LB2], VERY_SLOW, Site::crash_holder)
+    })
+    .config(PAIR_WITH_FAULTY_DISKS),
+    Situation::new("tie-hung-disks-crash", "tie-breaker; both disks hang; the holder loses power", |site| {
+        with_flushes(site, &[LB1, LB2], Flush::Hung, Site::crash_holder)?;
+        repair_disks(site)
+    })
+    .config(PAIR_WITH_FAULTY_DISKS),
     Situation::new("reverted-standby", "the standby is reverted to a snapshot; the holder loses power", revert_standby),
     Situation::new("reverted-directors", "both directors are reverted to snapshots, 7 s apart", revert_directors),
     Situation::new("reverted-together", "both directors are reverted at once; `recover` follows", revert_together)
