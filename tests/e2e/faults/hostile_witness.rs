@@ -9,6 +9,7 @@ use anyhow::{Context, Result, bail, ensure};
 use futures_util::future::BoxFuture;
 use hamesh_config::Config;
 use hamesh_director::rollout::message::RunningText;
+use hamesh_kernel::thread::lock;
 use hamesh_lab::cluster::{MESH_PORT, WITNESS};
 use hamesh_lab::wait::{TIMEOUT, holds_for, wait_for, wait_until};
 use hamesh_mesh::join::{JoinError, JoinRefusal, JoinToken, Joiner, join};
@@ -32,7 +33,7 @@ use hamesh_state::pool::{Approval, ListedServer, PoolChange};
 use hamesh_state::state::State;
 use hamesh_state::{ClusterView, LogEntry};
 use std::net::SocketAddr;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex};
 use tokio::runtime::Runtime;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -278,6 +279,7 @@ struct Attacker {
     incarnation: u64,
     mesh: Mesh,
     raft: Raft,
+    handler: Arc<Handler>,
     runtime: Runtime,
 }
 
@@ -296,7 +298,7 @@ impl Attacker {
         let members = peers(&store.latest_state().1);
         store.save_incarnation(incarnation)?;
         let handler = Arc::new(Handler {
-            raft: OnceLock::new(),
+            raft: Mutex::default(),
             text: text.to_owned(),
         });
         let (mesh, raft) = runtime.block_on(async {
@@ -315,7 +317,7 @@ impl Attacker {
                 Raft::start(node, store, config.lease.raft, transport, handler.clone()).await?,
             ))
         })?;
-        handler.raft.get_or_init(|| raft.clone());
+        *lock(&handler.raft) = Some(raft.clone());
         wait_until("the attacker to follow a director", || {
             raft.status()
                 .borrow()
@@ -328,6 +330,7 @@ impl Attacker {
             incarnation,
             mesh,
             raft,
+            handler,
             runtime,
         })
     }
@@ -393,11 +396,14 @@ impl Attacker {
             self.raft.stop().await;
             self.mesh.close().await;
         });
+
+        // The mesh, its handler and Raft refer to each other, and would keep the socket open.
+        lock(&self.handler.raft).take();
     }
 }
 
 struct Handler {
-    raft: OnceLock<Raft>,
+    raft: Mutex<Option<Raft>>,
     text: String,
 }
 
@@ -408,7 +414,7 @@ impl MeshHandler for Handler {
         kind: MessageKind,
         body: Vec<u8>,
     ) -> BoxFuture<'static, Result<Vec<u8>, HandlerError>> {
-        let (raft, text) = (self.raft.get().cloned(), Some(self.text.clone()));
+        let (raft, text) = (lock(&self.raft).clone(), Some(self.text.clone()));
         Box::pin(async move {
             if kind == MessageKind::Raft {
                 return Ok(raft.ok_or("not started")?.serve(from, body).await?);
