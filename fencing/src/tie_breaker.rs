@@ -30,6 +30,9 @@ const PEER_TIMEOUT: Duration = PING_INTERVAL.saturating_add(PROBE_INTERVAL);
 const IDLE_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// The tie-breaker and the peer are reported as silent after this long.
 const SILENCE_TIMEOUT: Duration = Duration::from_millis(3500);
+/// The only voter waits this long for its disk to store an advance of the epoch. It then takes over
+/// instead, from memory.
+const ADVANCE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Stands for a log that was never stored. No node ever reaches it.
 const LOST_LOG: LogOrigin = LogOrigin(u64::MAX);
 
@@ -135,6 +138,13 @@ struct SentBeacon {
     is_waiting: bool,
 }
 
+/// An [`EpochChange::Advance`] that the only voter has requested.
+#[derive(Clone, Copy, Debug)]
+struct PendingAdvance {
+    since: LeaseInstant,
+    epoch: ClusterEpoch,
+}
+
 /// The inputs that come from the rest of the node.
 #[derive(Clone, Copy, Debug)]
 pub struct Conditions {
@@ -205,6 +215,8 @@ pub struct TieBreaker {
     /// Whether this node gives way to its peer, and so does not extend its mandate. This ends when
     /// the mandate lapses or the peer answers a ping.
     is_yielding: bool,
+    /// Outlasts the mandate that has needed it.
+    pending_advance: Option<PendingAdvance>,
 
     /// The send time of the last ping that the peer has answered.
     confirmed_by_peer_at: Option<LeaseInstant>,
@@ -234,6 +246,7 @@ impl TieBreaker {
             started_at: now,
             mandate,
             is_yielding: false,
+            pending_advance: None,
             confirmed_by_peer_at: None,
             beacon: None,
             waiting_since: None,
@@ -263,6 +276,9 @@ impl TieBreaker {
     pub fn set_conditions(&mut self, conditions: Conditions) {
         self.conditions = conditions;
         let log = conditions.log;
+        self.pending_advance
+            .take_if(|advance| log.has_reached(advance.epoch) || !log.is_sole_voter());
+
         let Some(mandate) = &mut self.mandate else {
             return;
         };
@@ -339,6 +355,7 @@ impl TieBreaker {
 
         self.next_round = now + PROBE_INTERVAL;
         self.expire(now);
+        self.track_advance(now);
 
         let is_connected = self.is_connected(now);
         let ping = !is_connected || now.reached(self.next_ping);
@@ -382,6 +399,10 @@ impl TieBreaker {
     /// Handles a ping from the peer, and returns the answer to send. An answer confirms the peer's
     /// mandate.
     pub fn on_ping(&mut self, now: LeaseInstant, ping: Ping) -> Option<Pong> {
+        if self.ignores_peer(now) {
+            return None;
+        }
+
         self.on_peer_sign(now);
         self.expire(now);
 
@@ -400,6 +421,10 @@ impl TieBreaker {
 
     /// Handles the answer to a ping that this process has sent.
     pub fn on_pong(&mut self, now: LeaseInstant, pong: Pong) {
+        if self.ignores_peer(now) {
+            return;
+        }
+
         self.on_peer_sign(now);
         self.expire(now);
         if self.is_taking_over() {
@@ -424,6 +449,7 @@ impl TieBreaker {
         });
         if pong.has_mandate {
             mandate.epoch = log.epoch;
+            self.pending_advance = None;
         }
         self.extend_mandate(confirmed_at);
     }
@@ -433,6 +459,10 @@ impl TieBreaker {
     /// A peer that `is_on_mesh` is running normally. Any other peer can only be serving under this
     /// node's promises, so its messages count only while this node makes some.
     pub fn on_message(&mut self, now: LeaseInstant, is_on_mesh: bool) {
+        if self.ignores_peer(now) {
+            return;
+        }
+
         if is_on_mesh || self.serving_mandate().is_some() {
             self.on_peer_sign(now);
         }
@@ -514,6 +544,31 @@ impl TieBreaker {
             });
             self.waiting_since = None;
         }
+    }
+
+    fn track_advance(&mut self, now: LeaseInstant) {
+        if let Some(mandate) = self.mandate
+            && let Some(EpochChange::Advance(_)) = self.epoch_change(now)
+            && self.conditions.log.is_sole_voter()
+        {
+            self.pending_advance.get_or_insert(PendingAdvance {
+                since: now,
+                epoch: mandate.epoch,
+            });
+        }
+    }
+
+    /// Whether the node drops its peer's lease messages, in order to take over as if the mesh were
+    /// cut. Neither director can serve in a log whose voter cannot store the advance.
+    fn ignores_peer(&self, now: LeaseInstant) -> bool {
+        let is_overdue = self
+            .pending_advance
+            .is_some_and(|advance| now.reached(advance.since + ADVANCE_TIMEOUT));
+        let is_answered = self
+            .answered_at
+            .is_some_and(|time| now.since(time) < SILENCE_TIMEOUT);
+
+        is_overdue && is_answered && self.fitness() == Fitness::Ready
     }
 
     fn extend_mandate(&mut self, confirmed_at: LeaseInstant) {

@@ -349,3 +349,46 @@ fn beacon_of_another_cluster_or_an_ordinary_request_is_ignored() {
     assert_eq!(Beacon::decode([0; 6], cluster), None);
     assert_eq!(Beacon::decode([0xff; 6], ClusterId(u128::MAX)), None);
 }
+
+#[test]
+fn voter_that_cannot_store_the_advance_takes_over_from_its_connected_peer() {
+    for is_tie_breaker_alive in [false, true] {
+        let mut voter = Director::booted(ready(first_log(SoleVoter)));
+        let stage = voter.run(LONG * 2, |machine, now| {
+            machine.on_ping(now, ping(now));
+            pong(machine, now, false);
+            machine.on_message(now, true);
+            machine.on_beacon(now, WAITING_PEER);
+            if is_tie_breaker_alive {
+                answer(machine, now);
+            }
+        });
+
+        // Without the tie-breaker, only the advance can end the outage.
+        let expected = if is_tie_breaker_alive {
+            Stage::TakingOver
+        } else {
+            Stage::Connected
+        };
+        assert_eq!(stage, expected);
+        assert!(!voter.may_promise());
+    }
+}
+
+#[test]
+fn late_advance_ends_the_wait_of_the_voter() {
+    let mut voter = Director::booted(ready(first_log(SoleVoter)));
+    let receive = |machine: &mut TieBreaker, now| {
+        pong(machine, now, false);
+        answer(machine, now);
+    };
+    voter.run(LONG * 3 / 4, receive);
+    assert!(voter.machine.on_ping(voter.now, ping(voter.now)).is_none());
+
+    voter.machine.set_conditions(ready(PairLog {
+        epoch: NEXT_EPOCH,
+        ..first_log(SoleVoter)
+    }));
+    assert_eq!(voter.run(LONG, receive), Stage::Connected);
+    assert!(voter.may_promise());
+}
