@@ -1213,6 +1213,7 @@ impl Grantor {
             | Command::RaiseFormatLevel(_)
             | Command::ChangePool { .. }
             | Command::AddSealedKey(_)
+            | Command::Merge(_)
             | Command::OverrideRealServer { .. } => command,
         }
     }

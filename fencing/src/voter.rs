@@ -259,6 +259,7 @@ impl Voter {
             | Command::OverrideRealServer { .. }
             | Command::ChangePool { .. }
             | Command::AddSealedKey(_)
+            | Command::Merge(_)
             | Command::Pin { .. }
             | Command::Drain { .. }
             | Command::Remove { .. } => return,

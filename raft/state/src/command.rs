@@ -6,28 +6,14 @@ use crate::address::MeshAddress;
 use crate::cause::{FenceCause, ReleaseCause};
 use crate::codec::FormatLevel;
 use crate::pool::PoolChange;
+use crate::setting::Merge;
 use derive_more::Display;
 use serde::{Deserialize, Serialize};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-/// Identifies a node. Never reused: a machine that loses its disk joins again with a new ID.
-#[derive(
-    Clone,
-    Copy,
-    Debug,
-    Display,
-    Default,
-    PartialEq,
-    Eq,
-    PartialOrd,
-    Ord,
-    Hash,
-    Serialize,
-    Deserialize,
-)]
-#[display("n{_0}")]
-pub struct NodeId(pub u64);
+pub use crate::primitives::{Leadership, NodeId, RealServerOverride, WallTime, to_hex};
+pub use crate::revision::{ConfigDigest, NewRevision, Trial};
 
 /// Identifies a lease session by the log index of its [`Command::OpenSession`].
 #[derive(
@@ -168,18 +154,6 @@ pub struct ClusterId(pub u128);
 #[display("{_0:032x}")]
 pub struct GateId(pub u128);
 
-/// One period of Raft leadership. It includes the node because openraft allows successive leaders
-/// in one term.
-#[derive(
-    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
-)]
-pub struct Leadership {
-    /// The Raft term.
-    pub term: u64,
-    /// The leader.
-    pub node: NodeId,
-}
-
 /// The role of a node.
 #[derive(Clone, Copy, Debug, Display, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -274,9 +248,6 @@ impl GroupDefinition {
                 .all(|address| self.addresses.binary_search(address).is_ok())
     }
 }
-
-/// Time since the Unix epoch. Used for certificates and invitations, never for leases.
-pub type WallTime = Duration;
 
 /// The public identifier of an invitation. A join token contains it together with the secret.
 #[derive(
@@ -373,7 +344,7 @@ pub enum Command {
         /// above it.
         foreign_token: FencingToken,
     },
-    /// Replaces the registered key of a member. Its previous key is refused from then on.
+    /// Replaces the registered key of a member. Its previous key is revoked.
     ReplaceKey {
         node: NodeId,
         /// SHA-256 of the new public key (SubjectPublicKeyInfo, DER).
@@ -509,6 +480,8 @@ pub enum Command {
     /// Stores the key of the [approvals](crate::pool::Approval), encrypted for the holders of the
     /// next CA's key.
     AddSealedKey(Vec<u8>),
+    /// Adds a part of the log that a rejoining director is about to give up.
+    Merge(Box<Merge>),
 }
 
 /// The candidacy for one group in a [`Command::DeclareCandidacy`].
@@ -547,69 +520,6 @@ pub struct Handover {
     pub to: SessionId,
     /// The leader's reason, which the holder repeats in its [`Command::Release`].
     pub cause: ReleaseCause,
-}
-
-/// The SHA-256 of the text of a `cluster.toml`. It is displayed in hexadecimal.
-#[derive(Clone, Copy, Debug, Display, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[display("{}", to_hex(_0))]
-pub struct ConfigDigest(pub [u8; 32]);
-
-impl ConfigDigest {
-    /// Returns the first eight hexadecimal digits.
-    pub fn abbreviated(self) -> String {
-        self.to_string().chars().take(8).collect()
-    }
-}
-
-/// Formats each byte as two lower-case hexadecimal digits.
-pub fn to_hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
-/// A revision of `cluster.toml` that is being added.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct NewRevision {
-    /// Must equal the number of the newest revision, or 0, so that concurrent changes cannot
-    /// overwrite each other.
-    pub previous: u64,
-    /// The text that the proposer runs, unless it is a revision already. It is recorded before the
-    /// new revision.
-    pub local: Option<ConfigDigest>,
-    /// Identifies the new text.
-    pub digest: ConfigDigest,
-    /// The user and the node, as `root@lb1`.
-    pub author: String,
-    /// The proposer's wall clock.
-    pub time: WallTime,
-    /// The conditions for keeping the revision.
-    pub trial: Trial,
-}
-
-/// The conditions under which the leader confirms a pending revision.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Trial {
-    /// The directors that validated the text. Each must install it and keep responding.
-    pub directors: Vec<NodeId>,
-    /// The instances of the new text that were served before. Each must be served again.
-    pub vips: Vec<String>,
-    /// For how long, in total, these conditions may be violated.
-    pub tolerance: Duration,
-    /// For how long they must hold without interruption.
-    pub settle_time: Duration,
-    /// If set, only an operator confirms the revision, and must do so within this time.
-    pub confirm_within: Option<Duration>,
-}
-
-/// An operator's override of the configuration of a real server.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum RealServerOverride {
-    /// Replaces the configured weight.
-    Weight(u32),
-    /// Stops new connections and lets existing ones finish.
-    Drain,
-    /// Removes the server immediately.
-    Disable,
 }
 
 /// The result of applying a command.

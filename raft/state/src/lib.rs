@@ -2,8 +2,8 @@
 //!
 //! [`state::State`] changes only by a [`command::Command`]. [`codec`] encodes both for the disk and
 //! the network. The other modules decide who votes ([`voters`]), which nodes can be trusted with
-//! the log ([`disk`], [`followers`], [`LogStatus`]), which of two logs continues ([`log_choice`])
-//! and how a member is reached ([`paths`]).
+//! the log ([`disk`], [`followers`], [`LogStatus`]), which of two logs continues ([`log_choice`]),
+//! what it takes from the other ([`setting`]), and how a member is reached ([`paths`]).
 //!
 //! This crate performs no I/O and reads no clock. `hamesh-raft` replicates the state, and the
 //! simulator runs the same code on its own model of Raft.
@@ -22,8 +22,12 @@ pub mod log_status;
 pub mod membership;
 pub mod paths;
 pub mod pool;
+mod primitives;
+mod revision;
+pub mod setting;
 pub mod state;
 mod timing;
+pub mod version;
 mod view;
 pub mod voters;
 

@@ -89,16 +89,13 @@ impl LogSummary {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Display)]
 pub enum Listing {
     /// The node is a member, and has its registered key.
-    #[display(
-        "the refused node is a member in the epoch of the refusing node, \
-         so one of the two will rejoin the other"
-    )]
+    #[display("one of the two will rejoin the other")]
     Member,
     /// The log has assigned the node's ID, but the node is no longer a member.
     #[display("an operator has excluded or removed the refused node")]
     Excluded,
     /// The log has no record of the node, or of its key.
-    #[display("the refused node is not a member in the epoch of the refusing node")]
+    #[display("the refused node, or its key, is unknown to the refusing node")]
     Unlisted,
 }
 

@@ -41,6 +41,8 @@ pub struct LinkState {
     pub address: DialAddress,
     /// Whether a datagram has arrived from that address within the last 2.5 s.
     pub up: bool,
+    /// The time since the last datagram from that address, if one has arrived.
+    pub silence: Option<Duration>,
 }
 
 /// One link to one member.
@@ -236,10 +238,12 @@ impl PathTable {
     pub fn links(&self, now: Duration) -> BTreeMap<NodeId, Vec<LinkState>> {
         let mut links = BTreeMap::<_, Vec<_>>::new();
         for path in &self.paths {
-            let up = millis(now) < path.up_until.load(Ordering::Relaxed);
+            let up_until = Duration::from_millis(path.up_until.load(Ordering::Relaxed));
+            let received_at = up_until.checked_sub(LINK_TIMEOUT);
             links.entry(path.node).or_default().push(LinkState {
                 address: path.advertised.clone(),
-                up,
+                up: now < up_until,
+                silence: received_at.map(|time| now.saturating_sub(time)),
             });
         }
         links

@@ -104,6 +104,13 @@ pub enum PoolChange {
 #[error("a service takes at most {MAX_LISTED_SERVERS} servers from the API or from one DNS name")]
 pub struct PoolFull;
 
+impl PoolChange {
+    /// Whether an operator has requested the change. The directors make the others by themselves.
+    pub fn is_by_operator(&self) -> bool {
+        !matches!(self, Self::Resolve { .. } | Self::FinishDrains { .. })
+    }
+}
+
 impl Pool {
     /// Whether the pool leaves the configuration unchanged.
     pub fn is_empty(&self) -> bool {
@@ -174,7 +181,29 @@ impl Pool {
         Ok(())
     }
 
-    fn operator_list(&self) -> ServerList {
+    /// Replaces the operator's list and exclusions at log index `index`. The servers that leave the
+    /// pool drain. After an error, the pool is unchanged.
+    pub(crate) fn adopt(
+        &mut self,
+        added: &ServerList,
+        excluded: &BTreeSet<SocketAddr>,
+        index: u64,
+    ) -> Result<(), PoolFull> {
+        self.replace_list(Source::Operator, added.clone(), index)?;
+
+        for server in &self.excluded - excluded {
+            self.restore(server);
+        }
+        for server in excluded - &self.excluded {
+            self.exclude(server, index);
+        }
+
+        self.end_drains_of_listed_servers();
+        Ok(())
+    }
+
+    /// The servers that an operator has added, with their settings.
+    pub fn operator_list(&self) -> ServerList {
         let list = self.lists.get(&Source::Operator);
         list.cloned().unwrap_or_default()
     }

@@ -12,14 +12,16 @@ mod grants;
 mod groups;
 mod invitations;
 mod members;
+mod merge;
 mod releases;
 mod revisions;
 mod servers;
 mod sessions;
 mod types;
 
+pub use crate::revision::{Revision, RevisionStatus};
 pub use error::CommandError;
-pub use revisions::{Revision, RevisionStatus, Revisions};
+pub use revisions::Revisions;
 pub use types::{
     AppliedFence, Candidate, Cluster, Grant, Group, Invitation, Member, Session, State,
 };

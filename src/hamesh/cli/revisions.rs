@@ -126,18 +126,24 @@ fn parse_seconds(text: &str) -> Result<u32, String> {
     }
 }
 
-/// Confirms the latest revision. Fails if it has already been rolled back.
+/// Confirms the revision that is in effect. Fails if the last one that an operator has applied was
+/// rolled back.
 fn confirm_last(client: &Client) -> Result<(), Failure> {
-    let last = fetch_revisions(client)?
-        .pop()
-        .ok_or_else(|| refused("no configuration has been applied"))?;
+    let mut list = fetch_revisions(client)?;
+    list.retain(|entry| entry.state != RevisionState::Lost);
+    let Some(last) = list.last() else {
+        return Err(refused("no configuration has been applied"));
+    };
 
-    match last.state {
-        RevisionState::RolledBack => Err(rolled_back(&last)),
-        RevisionState::Local | RevisionState::Pending | RevisionState::Confirmed => {
-            decide(client, last.number, Verdict::Confirm)
+    // A returning director's revision gets a higher number than the trial that it ends.
+    let newest = list.iter().max_by_key(|entry| entry.time).unwrap_or(last);
+    for entry in [last, newest] {
+        if entry.state == RevisionState::RolledBack && last.state != RevisionState::Pending {
+            return Err(rolled_back(entry));
         }
     }
+
+    decide(client, last.number, Verdict::Confirm)
 }
 
 /// Prints the plan for `text` and, if that is acceptable, applies it and waits for the trial.
@@ -259,7 +265,7 @@ fn wait_for_trial(client: &Client, number: u64) -> Result<(), Failure> {
 fn roll_back(revision: Option<u64>, options: &ApplyOptions) -> Result<(), Failure> {
     let client = options.daemon.client()?;
     let mut list = fetch_revisions(&client)?;
-    list.retain(|entry| entry.state != RevisionState::RolledBack);
+    list.retain(|entry| !matches!(entry.state, RevisionState::RolledBack | RevisionState::Lost));
 
     // If the last remaining revision is `Local`, the one after it has already been rolled back, and
     // there is nothing to undo.

@@ -5,6 +5,7 @@ mod dynamic_quorum;
 mod power_fencing;
 mod recovery;
 mod rejoin;
+mod reunion;
 mod tie_breaker;
 
 use crate::harness::{TestCase, hamesh};
@@ -120,6 +121,7 @@ pub fn cases() -> Vec<TestCase> {
     cases.extend(recovery::cases());
     cases.extend(rejoin::cases());
     cases.extend(tie_breaker::cases());
+    cases.extend(reunion::cases());
     cases
 }
 

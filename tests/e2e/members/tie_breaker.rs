@@ -120,18 +120,23 @@ pub(super) fn cases() -> Vec<TestCase> {
 }
 
 /// lb1 and lb2 with the default lease. Initially lb1 has the vote and the VIP.
-struct Pair {
-    bed: Testbed,
+pub(super) struct Pair {
+    pub(super) bed: Testbed,
     /// The highest token so far.
-    token: u64,
+    pub(super) token: u64,
 }
 
 impl Pair {
-    fn start(dir: &Path, variant: VrrpVariant, sections: &str) -> Result<Self> {
+    pub(super) fn start(dir: &Path, variant: VrrpVariant, sections: &str) -> Result<Self> {
         let topology = Topology::with_vip(dir, 1, variant.vip(), PROBE_INTERVAL)?;
         let config = cluster_toml(variant, &PRIORITIES) + sections;
         let mut bed = Testbed::new(topology, "lb1", |net| {
-            Cluster::bootstrap(net, hamesh(), &config, &mut |_| {})
+            let mut cluster = Cluster::configure(net, hamesh(), &config)?;
+            if sections.contains("[service.") {
+                cluster.disable_ipvs();
+            }
+            cluster.init(&mut |_| {})?;
+            Ok(cluster)
         })?;
         bed.cluster.join(LB2, &mut |_| {})?;
         wait_candidates(&bed, LB2, &["lb1", "lb2"])?;
@@ -153,7 +158,7 @@ impl Pair {
     }
 
     /// Waits until both nodes are healthy, and lb1 serves.
-    fn wait_protected(&mut self) -> Result<()> {
+    pub(super) fn wait_protected(&mut self) -> Result<()> {
         for node in [LB1, LB2] {
             self.bed
                 .cluster
@@ -171,7 +176,7 @@ impl Pair {
     }
 
     /// Waits until `node` serves, with a token that is not below an earlier one.
-    fn wait_serving(&mut self, node: usize) -> Result<()> {
+    pub(super) fn wait_serving(&mut self, node: usize) -> Result<()> {
         self.bed.topology.wait_owner(self.bed.cluster.name(node))?;
         let token = self
             .bed
@@ -194,17 +199,33 @@ impl Pair {
         self.wait_serving(node)
     }
 
-    /// Restarts lb2, so that [`set_flush`] affects it.
-    fn preload_flush_library(&mut self) -> Result<()> {
+    /// Restarts the directors, so that [`set_flush`] affects them.
+    pub(super) fn preload_flush_library(&mut self) -> Result<()> {
         let library = build_flush_library(self.bed.host(LB2).dir())?;
         self.bed.cluster.set_environment("LD_PRELOAD", library);
-        self.bed.cluster.stop(LB2)?;
-        self.bed.cluster.start(LB2, &[])?;
-        self.wait_protected()
+
+        for node in [LB1, LB2] {
+            self.bed.cluster.stop(node)?;
+            self.bed.cluster.start(node, &[])?;
+            self.wait_protected()?;
+        }
+        Ok(())
+    }
+
+    /// Waits until `hamesh events` on `node` has `count` lines with `phrase`, and returns all lines.
+    fn wait_events(&self, node: usize, count: usize, phrase: &str) -> Result<String> {
+        wait_for(phrase, || {
+            let events = self.bed.cluster.command(node, &["events"])?;
+            ensure!(
+                events.matches(phrase).count() == count,
+                "the events are:\n{events}"
+            );
+            Ok(events)
+        })
     }
 
     /// Kills `node`, and deletes the runtime directory, which does not survive a reboot.
-    fn cut_power(&mut self, node: usize) -> Result<()> {
+    pub(super) fn cut_power(&mut self, node: usize) -> Result<()> {
         self.bed.cluster.kill(node)?;
         let name = self.bed.cluster.name(node);
         wait_until("the gate to close", || {
@@ -213,17 +234,20 @@ impl Pair {
         })?;
 
         let runtime_dir = self.bed.host(node).dir().join("hamesh.state");
-        Ok(fs::remove_dir_all(runtime_dir)?)
+        if runtime_dir.exists() {
+            fs::remove_dir_all(runtime_dir)?;
+        }
+        Ok(())
     }
 
-    fn wait_warning(&self, node: usize, text: &str) -> Result<()> {
+    pub(super) fn wait_warning(&self, node: usize, text: &str) -> Result<()> {
         self.bed
             .cluster
             .wait(node, text, |status| status.warnings.concat().contains(text))
             .map(drop)
     }
 
-    fn block_mesh(&self) -> Fault {
+    pub(super) fn block_mesh(&self) -> Fault {
         let topology = &self.bed.topology;
         topology.mesh.cut(
             &[topology.mesh_port(LB1)],
@@ -233,7 +257,7 @@ impl Pair {
     }
 
     /// Cuts `node` and the ports `beside` it off from the rest of the LAN.
-    fn split_lan(&self, node: usize, beside: &[Port]) -> Fault {
+    pub(super) fn split_lan(&self, node: usize, beside: &[Port]) -> Fault {
         let topology = &self.bed.topology;
         let near = [&[topology.directors[node].lan], beside].concat();
         topology.lan.cut(
@@ -243,7 +267,7 @@ impl Pair {
         )
     }
 
-    fn set_tie_breaker_alive(&self, is_alive: bool) {
+    pub(super) fn set_tie_breaker_alive(&self, is_alive: bool) {
         self.bed
             .topology
             .lan

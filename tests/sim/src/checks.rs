@@ -53,6 +53,9 @@ impl Checks {
         let mut changed = std::mem::take(&mut env.observed.gate_opened);
         for (node, index, state) in std::mem::take(&mut env.observed.applied) {
             self.check_tokens(env, node, index, &state);
+            if env.pair.is_some() {
+                env.observed.changes.on_applied(&state);
+            }
             if self.is_newest(env, index, &state) {
                 count_preemptions(env, &state);
                 self.check_new_sessions(env, &state);

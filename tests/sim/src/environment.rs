@@ -1,5 +1,6 @@
 //! The state that all nodes of a schedule share: time, randomness, the networks and the trace.
 
+use crate::changes::Changes;
 use crate::clocks::Time;
 use crate::coverage::Counters;
 use crate::event::{Delivery, Event, ExecutorEvent, Message, ProcessEvent};
@@ -110,6 +111,7 @@ pub struct Observations {
     pub expired: Vec<(SessionId, NodeId)>,
     /// The grants that the leader is moving to a candidate with a higher priority.
     pub preempted: Vec<(GroupName, FencingToken)>,
+    pub changes: Changes,
     pub voters_changed_at: Time,
     pub lan: [LastPackets; INSTANCES.len()],
 }

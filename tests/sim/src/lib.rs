@@ -4,6 +4,7 @@
 pub mod model;
 pub mod simulator;
 
+mod changes;
 mod checks;
 mod clocks;
 mod cluster_file;

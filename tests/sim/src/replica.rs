@@ -25,6 +25,7 @@ use hamesh_state::disk::DiskHealth;
 use hamesh_state::followers::Followers;
 use hamesh_state::leader_contact::LeaderContact;
 use hamesh_state::membership::Membership;
+use hamesh_state::state::State;
 use hamesh_state::{ClusterView, LogStatus};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -255,7 +256,7 @@ impl Replica {
                 snapshot,
                 leadership,
             } => {
-                if incarnation == self.incarnation {
+                if incarnation == self.incarnation && self.merge_log(env, &snapshot.state) {
                     self.replacement = Some(Disk {
                         vote: leadership,
                         snapshot,
@@ -787,6 +788,9 @@ impl Replica {
         env.trace(self.id, || {
             format!("appends entry {}: {command:?}", self.raft.last().1 + 1)
         });
+        let latest_state = || self.raft.latest_state();
+        env.observed.changes.on_append(&command, latest_state);
+
         if let Command::Rejoin {
             node, incarnation, ..
         } = command
@@ -1008,6 +1012,21 @@ impl Replica {
                 },
             );
         }
+    }
+
+    /// Proposes the changes of this node's log that the cluster's `state` lacks. Returns true if
+    /// there are none.
+    fn merge_log(&self, env: &mut Environment, state: &State) -> bool {
+        let missing = self.raft.latest_state().changes_missing_from(state);
+        if missing.is_empty() || !env.directors.contains(&self.id) {
+            return true;
+        }
+
+        env.coverage.add("rejoin: changes merged");
+        for command in missing {
+            self.propose_through_peer(env, command);
+        }
+        false
     }
 
     /// A rejoining node knows no leader, so any member that receives the command forwards it.

@@ -122,8 +122,13 @@ impl State {
                 self.add_sealed_key(key);
                 Ok(Outcome::Done)
             }
+            Command::Merge(merge) => self.merge(merge, index),
         };
 
+        if result.is_ok() {
+            self.record_change(command, index, leadership);
+            self.complete_removals();
+        }
         result.unwrap_or_else(|error| Outcome::Refused(error.to_string()))
     }
 

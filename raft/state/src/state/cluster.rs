@@ -57,7 +57,9 @@ impl State {
         epoch: ClusterEpoch,
     ) -> Option<Self> {
         let mut state = self.continued(epoch)?;
-        state.members.retain(|node, _| !excluded.contains(node));
+        for node in excluded {
+            state.revoke_member(*node);
+        }
         state.members.get_mut(&survivor)?.drained = false;
 
         // The survivor must serve even if the tie-breaker is lost too.
@@ -79,13 +81,10 @@ impl State {
     /// revision is rolled back.
     pub fn continued(&self, epoch: ClusterEpoch) -> Option<Self> {
         let mut revisions = self.revisions.clone();
-        if let Some((pending, _)) = self.revisions.pending() {
-            let failure = Some("a takeover or a forced recovery interrupted its trial");
-            revisions.end_trial(pending.number, failure).ok()?;
-        }
+        revisions.abandon_trial("a takeover or a forced recovery interrupted its trial");
 
         let cluster = self.cluster.as_ref()?;
-        Some(Self {
+        let mut state = Self {
             revisions,
             cluster: Some(Cluster::new(cluster.id, cluster.name.clone(), epoch)),
             invitations: BTreeMap::new(),
@@ -93,7 +92,18 @@ impl State {
             groups: BTreeMap::new(),
             releases: Releases::default(),
             ..self.clone()
-        })
+        };
+
+        state.complete_removals();
+        Some(state)
+    }
+
+    /// Declares the state of a new log to be a deliberate step back. Rejoining directors then
+    /// contribute their revocations, but none of the settings that they changed before.
+    pub fn mark_as_restored(&mut self) {
+        if let Some(cluster) = &self.cluster {
+            self.restored_at = cluster.epoch.first_token;
+        }
     }
 
     pub(super) fn bootstrap(

@@ -47,6 +47,8 @@ pub enum CommandError {
         incarnation: u64,
         registered: u64,
     },
+    #[error("the key has been revoked")]
+    RevokedKey,
     #[error("the cluster's tokens are already higher")]
     StaleEpoch,
     #[error("{node} has restarted or opened a newer session")]

@@ -84,7 +84,7 @@ impl State {
         if self.member_named(&member.name).is_some() {
             let previous = self.replaceable_member(&member.name, member.role);
             let previous = previous.ok_or_else(|| CommandError::NameInUse(member.name.clone()))?;
-            self.members.remove(&previous);
+            self.revoke_member(previous);
         }
 
         let node = self.add_member(member);

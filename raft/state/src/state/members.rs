@@ -4,6 +4,7 @@ use super::error::{CommandError, Result};
 use super::types::{Member, State};
 use crate::address::MeshAddress;
 use crate::command::{Leadership, NewMember, NodeId, Outcome, Role};
+use crate::setting::{KeyHash, SettingId};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -84,6 +85,13 @@ impl State {
         node.0 <= self.last_node && !self.members.contains_key(&node)
     }
 
+    /// Whether another log has removed `node`, which stays a member until its last session ends.
+    /// Nobody may connect to it.
+    pub fn is_being_removed(&self, node: NodeId) -> bool {
+        let member = self.members.get(&node);
+        member.is_some_and(|member| self.revocations.members.contains(&(node, member.key)))
+    }
+
     fn member_mut(&mut self, node: NodeId) -> Result<&mut Member> {
         self.members
             .get_mut(&node)
@@ -151,9 +159,17 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    pub(super) fn replace_key(&mut self, node: NodeId, key: [u8; 32]) -> Result {
-        let member = self.member_mut(node)?;
-        member.key = key;
+    pub(super) fn replace_key(&mut self, node: NodeId, key: KeyHash) -> Result {
+        let previous = self.member_mut(node)?.key;
+        if key == previous {
+            return Ok(Outcome::Done);
+        }
+        if self.revocations.keys.contains(&key) || self.is_being_removed(node) {
+            return Err(CommandError::RevokedKey);
+        }
+
+        self.member_mut(node)?.key = key;
+        Arc::make_mut(&mut self.revocations).keys.insert(previous);
         Ok(Outcome::Done)
     }
 
@@ -186,7 +202,7 @@ impl State {
         }
 
         let was_director = member.role == Role::Director;
-        self.members.remove(&node);
+        self.revoke_member(node);
 
         // A director keeps the CA key, from which it can derive the secret of any director's token.
         // It also receives the secret of any token that lists it.
@@ -196,6 +212,29 @@ impl State {
         }
 
         Ok(Outcome::Done)
+    }
+
+    /// Removes the members that [are being removed](Self::is_being_removed) and have no session.
+    pub(super) fn complete_removals(&mut self) {
+        let mut members = self.members.keys().copied();
+        let is_due = |node: &NodeId| self.is_being_removed(*node) && !self.has_session(*node);
+        if let Some(node) = members.find(is_due)
+            && self.remove(node).is_ok()
+        {
+            self.complete_removals();
+        }
+    }
+
+    /// Deletes `node` from the members, and records that for the other logs.
+    pub(super) fn revoke_member(&mut self, node: NodeId) {
+        let Some(member) = self.members.remove(&node) else {
+            return;
+        };
+
+        let revocations = Arc::make_mut(&mut self.revocations);
+        revocations.keys.insert(member.key);
+        revocations.members.insert((node, member.key));
+        Arc::make_mut(&mut self.provenance).remove(&SettingId::Drain(node));
     }
 }
 

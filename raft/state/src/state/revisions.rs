@@ -4,57 +4,18 @@
 //! is either confirmed or rolled back.
 
 use super::error::CommandError;
-use crate::command::{ConfigDigest, NewRevision, Trial, WallTime};
+use crate::revision::{ConfigDigest, NewRevision, Revision, RevisionStatus, Trial};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// How many revisions are kept. The last confirmed revision is kept even if it is older.
+/// How many revisions are kept. The last confirmed one and as many lost ones are kept even if they
+/// are older.
 const MAX_REVISIONS: usize = 16;
 
-/// The most recent revisions, oldest first. Only the last one can be pending. Successive states
-/// share the list.
+/// The most recent revisions, oldest first. At most one is pending. Successive states share the
+/// list.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Revisions(Arc<Vec<Revision>>);
-
-/// One version of `cluster.toml`.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Revision {
-    /// Starts at 1 and increases by one.
-    pub number: u64,
-    /// Identifies the text.
-    pub digest: ConfigDigest,
-    /// The user and node that created the revision, as `root@lb1`.
-    pub author: String,
-    /// The time of creation, by the wall clock of the author's node.
-    pub time: WallTime,
-    /// Whether the revision is in effect.
-    pub status: RevisionStatus,
-}
-
-/// The stage of a revision.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum RevisionStatus {
-    /// A record of the local file that was in effect when the next revision was created. The file
-    /// is never distributed.
-    Local,
-    /// In effect, and rolled back unless it passes this trial.
-    Pending(Trial),
-    /// Has passed its trial.
-    Confirmed,
-    /// Has failed its trial, for this reason.
-    RolledBack(String),
-}
-
-impl Revision {
-    /// Returns the trial if the revision is pending.
-    pub fn trial(&self) -> Option<&Trial> {
-        if let RevisionStatus::Pending(trial) = &self.status {
-            Some(trial)
-        } else {
-            None
-        }
-    }
-}
 
 impl Revisions {
     /// Iterates from the oldest to the newest revision.
@@ -74,8 +35,8 @@ impl Revisions {
 
     /// The revision that is on trial.
     pub fn pending(&self) -> Option<(&Revision, &Trial)> {
-        let revision = self.0.last()?;
-        Some((revision, revision.trial()?))
+        self.iter()
+            .find_map(|revision| Some((revision, revision.trial()?)))
     }
 
     /// The revision that all nodes are to install: the pending one, or else the last confirmed one.
@@ -86,8 +47,7 @@ impl Revisions {
     }
 
     fn last_confirmed(&self) -> Option<&Revision> {
-        self.iter()
-            .rfind(|revision| revision.status == RevisionStatus::Confirmed)
+        Revision::last_confirmed(&self.0)
     }
 
     /// Appends `new` as the pending revision.
@@ -134,11 +94,21 @@ impl Revisions {
 
     fn forget_old_revisions(&mut self) {
         let last = self.last_number();
-        let confirmed = self.last_confirmed().map(|revision| revision.number);
         let is_recent = |number| last - number < MAX_REVISIONS as u64;
 
+        let lost = self
+            .iter()
+            .rev()
+            .filter(|revision| revision.status == RevisionStatus::Lost);
+        let kept: Vec<_> = lost
+            .take(MAX_REVISIONS)
+            .chain(self.last_confirmed())
+            .chain(self.current())
+            .map(|revision| revision.number)
+            .collect();
+
         Arc::make_mut(&mut self.0)
-            .retain(|revision| is_recent(revision.number) || Some(revision.number) == confirmed);
+            .retain(|revision| is_recent(revision.number) || kept.contains(&revision.number));
     }
 
     /// Confirms the pending revision `number`, or rolls it back if there is a `failure`.
@@ -167,12 +137,88 @@ impl Revisions {
     }
 }
 
+/// Merging the revisions of another log. They are appended, under new numbers if theirs are taken.
+impl Revisions {
+    /// Puts the last confirmed one of the revisions `other` into effect.
+    pub(super) fn adopt(&mut self, other: &[Revision]) {
+        self.abandon_trial("a returning director has brought a confirmed revision");
+
+        for revision in self.select_unknown(other) {
+            self.append(revision.clone());
+        }
+        if let Some(current) = Revision::last_confirmed(other)
+            && !self
+                .last_confirmed()
+                .is_some_and(|own| own.is_copy_of(current))
+        {
+            self.append(current.clone());
+        }
+
+        self.forget_old_revisions();
+    }
+
+    /// Lists the confirmed revisions among `lost` that are missing, as lost.
+    pub(super) fn record_lost(&mut self, lost: &[Revision]) {
+        for revision in self.select_unknown(lost) {
+            if revision.status == RevisionStatus::Confirmed {
+                self.append(Revision {
+                    status: RevisionStatus::Lost,
+                    ..revision.clone()
+                });
+            }
+        }
+
+        self.forget_old_revisions();
+    }
+
+    /// Marks the last confirmed revision as lost. Another one must be adopted next.
+    pub(super) fn mark_current_as_lost(&mut self) {
+        let mut revisions = Arc::make_mut(&mut self.0).iter_mut();
+        if let Some(current) = revisions.rfind(|it| it.status == RevisionStatus::Confirmed) {
+            current.status = RevisionStatus::Lost;
+        }
+    }
+
+    /// Rolls the pending revision back, if there is one.
+    pub(super) fn abandon_trial(&mut self, reason: &str) {
+        if let Some((pending, _)) = self.pending() {
+            self.end_trial(pending.number, Some(reason)).ok();
+        }
+    }
+
+    /// Returns those of `other` that this list has never had.
+    fn select_unknown<'a>(&self, other: &'a [Revision]) -> Vec<&'a Revision> {
+        let oldest = self.iter().next().map_or(0, |revision| revision.number);
+        let current = Revision::last_confirmed(other);
+
+        // A takeover may have rolled back a revision that the other log has confirmed.
+        let is_listed = |revision: &Revision| {
+            self.iter().any(|own| {
+                own.is_copy_of(revision) && (own.has_run() || own.status == RevisionStatus::Lost)
+            })
+        };
+        let is_forgotten =
+            |revision: &Revision| revision.number < oldest && Some(revision) != current;
+
+        other
+            .iter()
+            .filter(|revision| !is_listed(revision) && !is_forgotten(revision))
+            .collect()
+    }
+
+    fn append(&mut self, revision: Revision) {
+        let number = revision.number.max(self.last_number().saturating_add(1));
+        Arc::make_mut(&mut self.0).push(Revision { number, ..revision });
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::time::Duration;
 
     fn proposal(previous: u64, text: u8) -> NewRevision {
-        let (digest, time) = (ConfigDigest([text; 32]), WallTime::from_secs(previous));
+        let (digest, time) = (ConfigDigest([text; 32]), Duration::from_secs(previous));
         NewRevision {
             previous,
             local: None,

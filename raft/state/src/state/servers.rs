@@ -5,7 +5,7 @@
 use super::error::Result;
 use super::types::State;
 use crate::command::{Outcome, RealServerOverride};
-use crate::pool::PoolChange;
+use crate::pool::{Pool, PoolChange};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -44,12 +44,16 @@ impl State {
             }
         }
 
+        self.set_pool(service, pool);
+        Ok(Outcome::Done)
+    }
+
+    pub(super) fn set_pool(&mut self, service: &str, pool: Arc<Pool>) {
         if pool.is_empty() {
             self.pools.remove(service);
         } else {
             self.pools.insert(service.to_owned(), pool);
         }
-        Ok(Outcome::Done)
     }
 
     pub(super) fn add_sealed_key(&mut self, key: &[u8]) {

@@ -10,6 +10,7 @@ use crate::command::{
     LogOrigin, NewMember, NodeId, RealServerOverride, Role, SessionId, WallTime,
 };
 use crate::pool::Pool;
+use crate::setting::{Provenance, Revocations, SettingId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -42,6 +43,12 @@ pub struct State {
     pub revisions: Revisions,
     /// The tie-breaker that the operator has chosen. It has an effect only in a pair.
     pub tie_breaker: Option<IpAddr>,
+    /// The settings that an operator has ever changed.
+    pub(super) provenance: Arc<BTreeMap<SettingId, Provenance>>,
+    pub(super) revocations: Arc<Revocations>,
+    /// The first token of the epoch that the last restore of a backup began, or 0. The changes of
+    /// earlier epochs that the backup lacks are not merged.
+    pub(super) restored_at: u64,
     pub(super) releases: Releases,
     /// The highest node ID that has been assigned.
     pub(super) last_node: u64,

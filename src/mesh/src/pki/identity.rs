@@ -79,7 +79,7 @@ pub struct Peer {
     pub incarnation: u64,
 }
 
-/// Returns every member in `state`.
+/// Returns every member in `state` that may connect.
 pub fn peers(state: &State) -> BTreeMap<NodeId, Peer> {
     let peer = |member: &Member| Peer {
         name: member.name.clone(),
@@ -92,6 +92,7 @@ pub fn peers(state: &State) -> BTreeMap<NodeId, Peer> {
     state
         .members
         .iter()
+        .filter(|(node, _)| !state.is_being_removed(**node))
         .map(|(node, member)| (*node, peer(member)))
         .collect()
 }

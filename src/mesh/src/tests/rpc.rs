@@ -323,7 +323,7 @@ async fn epoch_mismatch_is_reported_on_both_sides() {
             listing: Listing::Member
         }
     );
-    assert!(message.contains("epoch mismatch"), "{message}");
+    assert!(message.contains("taken over or recovered"), "{message}");
 }
 
 #[tokio::test]

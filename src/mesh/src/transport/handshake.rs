@@ -129,7 +129,7 @@ pub enum HandshakeRefusal {
         expected: ClusterId,
         found: ClusterId,
     },
-    #[error("cluster epoch mismatch after a forced recovery or a takeover: {listing}")]
+    #[error("one node has taken over or recovered without the other: {listing}")]
     OtherLog {
         expected: LogSummary,
         found: LogSummary,
@@ -211,6 +211,8 @@ pub struct Admission {
     /// This node's log, which a peer must follow too.
     pub log: LocalLog,
     members: BTreeMap<NodeId, Peer>,
+    /// The keys that replace those of the member list, by the key that each replaces.
+    pub newer_keys: BTreeMap<KeyHash, KeyHash>,
     /// The highest admitted or listed incarnation of each member.
     incarnations: BTreeMap<NodeId, u64>,
     /// The last accepted certificate of each node. An entry outlasts the removal of its node, so
@@ -225,6 +227,7 @@ impl Admission {
             cluster,
             log,
             members: BTreeMap::new(),
+            newer_keys: BTreeMap::new(),
             incarnations: BTreeMap::new(),
             certificates: BTreeMap::new(),
         }
@@ -232,14 +235,18 @@ impl Admission {
 
     /// Replaces the member list, and forgets the incarnations of removed nodes.
     ///
-    /// The known incarnation of a member never falls. The list from a node's applied state can be
+    /// The known incarnation of a member never falls, and no replaced key returns. The list from a node's applied state can be
     /// older than the one that it has read from its whole log.
-    pub fn set_members(&mut self, members: BTreeMap<NodeId, Peer>) {
+    pub fn set_members(&mut self, mut members: BTreeMap<NodeId, Peer>) {
         self.incarnations
             .retain(|node, _| members.contains_key(node));
-        for (node, member) in &members {
+        for (node, member) in &mut members {
             let known = self.incarnations.entry(*node).or_default();
             *known = member.incarnation.max(*known);
+
+            if let Some(newer) = self.newer_keys.get(&member.key) {
+                member.key = *newer;
+            }
         }
 
         self.members = members;
@@ -597,6 +604,16 @@ mod tests {
             refusal,
             "its requests would pass for those of the director"
         );
+    }
+
+    #[test]
+    fn outdated_member_list_does_not_bring_back_a_replaced_key() {
+        let mut admission = admission();
+        admission.newer_keys = [([2; 32], [3; 32])].into();
+        admission.set_members([(NodeId(2), peer(5))].into());
+
+        assert!(!admission.is_registered(certificate(2, 2)));
+        assert!(admission.is_registered(certificate(2, 3)));
     }
 
     #[test]

@@ -423,6 +423,11 @@ impl ConnectionManager {
         }
     }
 
+    /// See [`Admission::newer_keys`].
+    pub fn set_newer_keys(&self, keys: BTreeMap<KeyHash, KeyHash>) {
+        self.state().admission.newer_keys = keys;
+    }
+
     /// The log that this node presents in handshakes.
     pub fn log(&self) -> LocalLog {
         self.state().admission.log

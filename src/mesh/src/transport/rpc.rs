@@ -181,6 +181,11 @@ impl Mesh {
         self.manager.set_members(members);
     }
 
+    /// Makes later member lists use each value of `keys` in place of its key, which it replaces.
+    pub fn set_newer_keys(&self, keys: BTreeMap<KeyHash, KeyHash>) {
+        self.manager.set_newer_keys(keys);
+    }
+
     /// The log that this node presents in handshakes.
     pub fn log(&self) -> LocalLog {
         self.manager.log()
@@ -288,7 +293,8 @@ impl Mesh {
 impl Mesh {
     /// Returns the links to each other member, in the order of `node.listen`.
     ///
-    /// A link is up if it works on both the mesh port and the lease port.
+    /// A link is up if it works on both the mesh port and the lease port. A datagram on either
+    /// ends its silence.
     pub fn links(&self) -> BTreeMap<NodeId, Vec<LinkState>> {
         let mut links = self.manager.paths.links();
         let Some(lease_paths) = self.lease_paths.get() else {
@@ -301,6 +307,7 @@ impl Mesh {
             };
             for (link, lease_link) in mesh_links.iter_mut().zip(lease_links) {
                 link.up &= lease_link.up;
+                link.silence = link.silence.into_iter().chain(lease_link.silence).min();
             }
         }
 

@@ -76,7 +76,8 @@ pub(super) fn is_authorised(
         Command::StartTrial(_)
         | Command::SetTieBreaker { .. }
         | Command::ChangePool { .. }
-        | Command::AddSealedKey(_) => is_director,
+        | Command::AddSealedKey(_)
+        | Command::Merge(_) => is_director,
         // The leader ends a trial, even if it is a witness.
         Command::EndTrial { .. } => origin == leader || is_director,
         Command::Bootstrap { .. } => origin == leader,

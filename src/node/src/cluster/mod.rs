@@ -17,6 +17,7 @@ pub(crate) mod handle;
 pub mod history;
 pub(crate) mod leases;
 pub(crate) mod log_observer;
+pub(crate) mod lost_changes;
 pub(crate) mod membership;
 pub mod power_fencing;
 pub(crate) mod proposer;

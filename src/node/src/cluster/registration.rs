@@ -11,6 +11,7 @@ use super::handle::ClusterHandle;
 use super::proposer::{ProposalError, Proposer};
 use super::rpc::MemberList;
 use hamesh_config::NodeConfig;
+use hamesh_mesh::pki::authority::KeyHash;
 use hamesh_mesh::pki::identity::{Identity, Peer};
 use hamesh_mesh::{peers, wall_now};
 use hamesh_raft::{BootstrapError, ProposeError, Raft, Store};
@@ -122,6 +123,26 @@ pub async fn register(
     }
 
     tracing::info!("registered with the cluster");
+}
+
+/// Registers the present key of `node`, unless the cluster has it.
+///
+/// The cluster has an earlier key if the rotation was interrupted, or was part of a log that has
+/// ended. It would otherwise keep accepting that key.
+pub async fn register_key(raft: &Raft, proposer: &Proposer, node: NodeId, key: KeyHash) {
+    let state = raft.view().borrow().state.clone();
+    if state.members.get(&node).is_some_and(|own| own.key == key) {
+        return;
+    }
+
+    loop {
+        let command = Command::ReplaceKey { node, key };
+        match proposer.propose(command, PROPOSAL_TIMEOUT).await {
+            // A refusal means that a later rotation has revoked the key.
+            Ok(_) | Err(ProposalError::Refused(_)) => return,
+            Err(error) => tracing::debug!(%error, "cannot register the key; retrying"),
+        }
+    }
 }
 
 /// A committed entry that follows a node's removal from the Raft membership.
@@ -253,6 +274,25 @@ fn add_uncommitted_starts(members: &mut BTreeMap<NodeId, Peer>, store: &Store) {
     }
 }
 
+/// Returns the keys in the whole log that replace those of `state`, by the key that each replaces.
+///
+/// The stored commit index lags behind. A node uses its new key before it proposes that, so even an
+/// entry that is never committed shows that the old key is obsolete.
+pub fn find_newer_keys(store: &Store, state: &State) -> BTreeMap<KeyHash, KeyHash> {
+    let (snapshot, entries) = store.whole_log();
+    let latest = replay_members(&snapshot, &entries);
+
+    let mut keys = BTreeMap::new();
+    for (node, member) in &state.members {
+        if let Some(newer) = latest.members.get(node)
+            && newer.key != member.key
+        {
+            keys.insert(member.key, newer.key);
+        }
+    }
+    keys
+}
+
 /// Resets the known incarnation of every member, so that no member is refused as stale.
 ///
 /// The incarnations can be too high: they may come from another log, and a member that was
@@ -269,6 +309,10 @@ fn forget_incarnations(members: &mut BTreeMap<NodeId, Peer>) {
 /// replaying them would delay a restarted daemon that must renew its lease in time.
 pub fn replay_membership(store: &Store) -> State {
     let (snapshot, entries) = store.history();
+    replay_members(&snapshot, &entries)
+}
+
+fn replay_members(snapshot: &State, entries: &[LogEntry]) -> State {
     let commands = entries
         .iter()
         .filter_map(LogEntry::command)
@@ -290,5 +334,6 @@ fn affects_membership(command: &Command) -> bool {
             | Command::AdvanceEpoch { .. }
             | Command::ReplaceKey { .. }
             | Command::Remove { .. }
+            | Command::Merge(_)
     )
 }

@@ -100,7 +100,7 @@ const SHORTENING: Mix = &[
 const PAIRS: Mix = &[
     (cut_power, 5), (kill, 2), (kill_between_steps, 1), (stop, 2), (pause, 3), (crash_during_change_of_log, 6),
     (isolate, 2), (cut_one_way, 1), (unplug, 2), (silence_gateway, 2), (change_link_quality, 1),
-    (slow_disk, 2), (stall_disk, 3), (revert_director, 1),
+    (slow_disk, 2), (stall_disk, 3), (revert_director, 1), (boot_stale_director_first, 3),
     (drain, 1), (pin, 1), (disable_instance, 1), (fence_healthy_holder, 1),
 ];
 
@@ -114,6 +114,8 @@ pub fn run_on_pair(world: &mut World) {
         pick_fault(world, PAIRS)(world, victim);
 
         let gap = world.env.millis(10..max_gap);
+        let delay = gap * world.env.rng.u32(0..100) / 100;
+        world.defer(delay, change_setting);
         world.run_for(gap);
     }
 }

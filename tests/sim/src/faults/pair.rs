@@ -1,5 +1,6 @@
 //! The faults that only concern a pair with power fencing or a tie-breaker.
 
+use crate::changes::set_weight;
 use crate::environment::{NO_NODE, links_between};
 use crate::log::Disk;
 use crate::world::World;
@@ -46,6 +47,24 @@ pub fn silence_gateway(world: &mut World, victim: NodeId) {
     world.env.cut_lan(links, duration);
 }
 
+/// Has an operator change a setting on a random director.
+pub fn change_setting(world: &mut World) {
+    let weight = u32::try_from(world.env.new_id()).expect("a schedule has few IDs");
+    world.submit(set_weight(weight));
+}
+
+/// Cuts the power of both directors, one after the other. The first one boots first, and so lacks
+/// the changes in between.
+pub fn boot_stale_director_first(world: &mut World, victim: NodeId) {
+    let peer = world.peers_of(victim)[0];
+    let alone = world.env.millis(500..4_000);
+    let head_start = world.env.millis(100..6_000);
+    world.cut_power(victim, alone);
+
+    world.defer(alone * 9 / 10, change_setting);
+    world.defer(alone, move |world| world.cut_power(peer, head_start));
+}
+
 /// Takes a snapshot of the victim's machine, and reverts to it later, even if it has the only vote.
 /// The next start detects that.
 pub fn revert_director(world: &mut World, victim: NodeId) {
@@ -65,6 +84,7 @@ pub fn revert_director(world: &mut World, victim: NodeId) {
         }
 
         world.env.record(victim, "pair: director reverted");
+        world.env.observed.changes.forget_confirmed();
         let downtime = world.env.millis(10..3_000);
         world.cut_power(victim, downtime);
 

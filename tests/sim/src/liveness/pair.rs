@@ -28,11 +28,27 @@ pub fn run(world: &mut World) {
     faults::run_on_pair(world);
     end_faults(world);
     wait_until_ok(world);
+    check_changes(world);
 
     lose_director(world);
     world.env.persistent_faults = PersistentFaults::default();
     end_faults(world);
     wait_until_ok(world);
+    check_changes(world);
+}
+
+/// Reports a violation if the reunited pair has lost a confirmed change without a warning.
+fn check_changes(world: &mut World) {
+    let state = &world.checks.committed;
+    if state.lost_settings().next().is_some() {
+        world.env.coverage.add("pair: lost change reported");
+    }
+
+    if let Some(weight) = world.env.observed.changes.find_silent_loss(state) {
+        world
+            .env
+            .fail(format!("no silent loss: weight {weight} was confirmed"));
+    }
 }
 
 /// Reports a violation unless the pair reunites and serves without an operator.

@@ -35,6 +35,7 @@ use hamesh_state::command::{
 use hamesh_state::pool::{
     ListedServer, MAX_LISTED_SERVERS, Pool, PoolChange, PoolFull, ServerList,
 };
+use hamesh_state::setting::SettingId;
 use hamesh_state::state::State;
 use std::collections::BTreeSet;
 use std::error::Error;
@@ -353,6 +354,14 @@ impl CommandHandler {
     }
 
     async fn rotate_certificate(&self) -> Result<String, AdminError> {
+        // The rotation itself interrupts all connections for a moment.
+        let mut absent = Vec::new();
+        for (node, member) in &self.cluster.state().members {
+            if !self.proposer.is_running(*node) {
+                absent.push(member.name.clone());
+            }
+        }
+
         let expiry = self
             .admission
             .certificates
@@ -361,8 +370,16 @@ impl CommandHandler {
 
         let name = &self.admission.identity.record.name;
         let expiry = humantime::format_rfc3339_seconds(UNIX_EPOCH + expiry);
+        let output =
+            format!("{name} has a new key, and a certificate that is valid until {expiry}");
+
+        if absent.is_empty() {
+            return Ok(output);
+        }
+
+        let absent = summarize_names(&absent);
         Ok(format!(
-            "{name} has a new key, and a certificate that is valid until {expiry}"
+            "{output}. These nodes accept the old key until they have reconnected: {absent}"
         ))
     }
 
@@ -931,7 +948,11 @@ impl CommandHandler {
         force: bool,
     ) -> Result<(), AdminError> {
         let snapshot = self.collector.snapshot().await;
-        if snapshot.state.tie_breaker == address && self.cluster.is_state_stored() {
+        let is_disputed = snapshot
+            .state
+            .lost_settings()
+            .any(|lost| lost.id() == SettingId::TieBreaker);
+        if snapshot.state.tie_breaker == address && self.cluster.is_state_stored() && !is_disputed {
             return Ok(());
         }
 

@@ -38,7 +38,7 @@ pub struct RevisionEntry {
 }
 
 /// The stage of a revision. A local one is a file that ran before the next revision, and was never
-/// distributed.
+/// distributed. A lost one was confirmed while the directors were apart, and so was a later one.
 #[derive(
     Clone, Copy, Debug, derive_more::Display, PartialEq, Eq, Serialize, Deserialize, ToSchema,
 )]
@@ -50,6 +50,7 @@ pub enum RevisionState {
     Confirmed,
     #[display("rolled back")]
     RolledBack,
+    Lost,
 }
 
 /// An operator's decision about a pending revision.
@@ -68,6 +69,7 @@ impl From<&Revision> for RevisionEntry {
             RevisionStatus::Pending(_) => (RevisionState::Pending, None),
             RevisionStatus::Confirmed => (RevisionState::Confirmed, None),
             RevisionStatus::RolledBack(reason) => (RevisionState::RolledBack, Some(reason.clone())),
+            RevisionStatus::Lost => (RevisionState::Lost, None),
         };
         let time = chrono::TimeDelta::from_std(revision.time)
             .ok()

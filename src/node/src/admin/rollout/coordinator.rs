@@ -18,7 +18,7 @@ use hamesh_mesh::transport::HandlerError;
 use hamesh_mesh::wall_now;
 use hamesh_model::digest::digest_of;
 use hamesh_state::command::{Command, ConfigDigest, NewRevision, NodeId, Role, Trial};
-use hamesh_state::state::{CommandError, Revision, RevisionStatus, Revisions};
+use hamesh_state::state::{CommandError, RevisionStatus, Revisions};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -136,7 +136,7 @@ impl Rollout {
             .await;
         let has_run_before = revisions
             .iter()
-            .any(|old| has_run(old) && old.digest == digest);
+            .any(|old| old.has_run() && old.digest == digest);
         let plan = Plan {
             running,
             ..Plan::new(&state, &checks, &priority_names(&text), has_run_before)
@@ -149,12 +149,19 @@ impl Rollout {
             return Err(RolloutError::Rejected([plan.errors, plan.risks].concat()));
         }
 
-        // A text that is already in effect on all directors needs no new revision.
+        // A text that is already in effect on all directors needs no new revision. It is confirmed
+        // again, so that it wins against a revision that only an absent director has.
         let is_running_everywhere = checks.values().flatten().all(|check| check.is_running);
         if let Some(current) = revisions.current()
             && current.digest == digest
             && is_running_everywhere
         {
+            let command = Command::EndTrial {
+                revision: current.number,
+                failure: None,
+            };
+            self.commit(command, current.number, |_| true).await?;
+
             return Ok(Plan {
                 revision: Some(current.number),
                 ..plan
@@ -370,14 +377,6 @@ impl Rollout {
     }
 }
 
-/// Whether `revision` has been in effect outside a trial.
-fn has_run(revision: &Revision) -> bool {
-    matches!(
-        revision.status,
-        RevisionStatus::Local | RevisionStatus::Confirmed
-    )
-}
-
 /// Returns the digest of the `running` text if it is a local edit that the history lacks.
 ///
 /// That is the case unless it equals the `new` text or the last revision that has run.
@@ -387,7 +386,7 @@ fn unrecorded_digest(
     new: ConfigDigest,
 ) -> Option<ConfigDigest> {
     let local = digest_of(running);
-    let last = revisions.iter().rfind(|old| has_run(old));
+    let last = revisions.iter().rfind(|old| old.has_run());
     if local == new || last.is_some_and(|last| last.digest == local) {
         return None;
     }

@@ -7,6 +7,7 @@ use super::connection;
 use super::host_check::HostFinding;
 use crate::checks::track::{TrackState, TrackStatus};
 use crate::cluster::history::{Problem, Severity, summarize_names};
+use crate::cluster::lost_changes::LostChange;
 use crate::host::keepalived::IGNORED_EDIT_ADVICE;
 use crate::host::resources::ResourceFailure;
 use hamesh_config::{Config, Diagnostic};
@@ -137,6 +138,8 @@ pub enum ProblemKind {
     },
     #[error("configuration revision {0} is pending and may be rolled back")]
     RevisionPending(u64),
+    #[error("{0}")]
+    ChangeLost(LostChange),
 
     // VIPs and services.
     #[error("no holder")]
@@ -550,6 +553,7 @@ impl ProblemKind {
             | Self::ReloadRejected
             | Self::RevisionBehind(_) => ("config_not_applied", Warning),
             Self::RevisionPending(_) => ("config_pending", Info),
+            Self::ChangeLost(_) => (Problem::CHANGE_LOST, Warning),
             Self::Config(_) | Self::PowerFencingInactive(_) => ("config_warning", Info),
             Self::NoPriority => ("no_priority", Warning),
             Self::FormatUnsupported { .. } => ("upgrade_incomplete", Warning),
@@ -632,6 +636,7 @@ impl ProblemKind {
                  equal and reload"
             }
             Self::RevisionPending(_) => "See `hamesh config history`",
+            Self::ChangeLost(change) => &change.advice,
             Self::UpgradeNotFinalized { .. } => {
                 "Once all nodes run the new version, run `hamesh upgrade --finalize`"
             }

@@ -50,6 +50,8 @@ impl Problem {
     pub const LEASE_PORT_BLOCKED: &str = "lease_port_blocked";
     /// The code of a member to which the node has no mesh connection.
     pub const NODE_UNREACHABLE: &str = "node_unreachable";
+    /// The code of an operator's change that has lost against a concurrent one.
+    pub const CHANGE_LOST: &str = "change_lost";
 
     /// Whether the problem lists `vip`.
     pub fn concerns(&self, vip: &str) -> bool {

@@ -2,7 +2,7 @@
 //! state.
 
 use crate::admin::status::recovery::import_state;
-use crate::process::daemon::recovery::{LastState, begin_epoch};
+use crate::process::daemon::recovery::{LastState, store_new_log};
 use anyhow::{Context, Result, ensure};
 use chrono::{DateTime, SubsecRound, Utc};
 use hamesh_config::Config;
@@ -145,12 +145,14 @@ impl Backup {
 
         let record = self.validate_identity(data_dir)?;
 
-        // `begin_epoch` writes the record, with the new epoch.
-        self.write_identity(data_dir, Some(RECORD_FILE))?;
         let (index, state) = import_state(&self.state)?;
-        let store = Store::open(data_dir)?;
-        let last_state = LastState { index, state };
-        begin_epoch(data_dir, &store, &record, &last_state, excluded)
+        let (epoch, mut state) = LastState { index, state }.continued(&record, excluded)?;
+        state.mark_as_restored();
+
+        // `store_new_log` writes the record, with the new epoch.
+        self.write_identity(data_dir, Some(RECORD_FILE))?;
+        store_new_log(data_dir, &Store::open(data_dir)?, &record, epoch, state)?;
+        Ok(epoch)
     }
 
     /// Loads the identity from a temporary subdirectory of `data_dir`, and returns its record. The

@@ -102,6 +102,7 @@ impl Cluster {
         };
         let supporters = 0;
         refusals.publish_log(&stored_state, &store.latest_membership(), supporters);
+        mesh.set_newer_keys(registration::find_newer_keys(&store, &stored_state));
         mesh.set_members(last_known.members.clone());
 
         // A restart in place has replaced the process at the previous address.

@@ -26,9 +26,28 @@ pub struct LastState {
 }
 
 impl LastState {
-    /// Returns the fencing token of the last entry. All tokens of the new log must be higher.
-    fn last_token(&self) -> u64 {
-        self.state.token_at(self.index).0
+    /// Returns the next epoch and its first state, in which the node of `record` is the only voter.
+    /// The other members can rejoin, unless `excluded` names them.
+    pub fn continued(
+        &self,
+        record: &NodeRecord,
+        excluded: &BTreeSet<String>,
+    ) -> Result<(ClusterEpoch, State)> {
+        let last_token = self.state.token_at(self.index).0;
+        let epoch = record
+            .current_epoch(&self.state)
+            .next(last_token, wall_now());
+
+        let excluded = excluded
+            .iter()
+            .filter_map(|name| self.state.member_named(name))
+            .collect();
+        let state = self.state.recovered(record.id, &excluded, epoch);
+        let state = state.with_context(|| {
+            format!("{} is not a member according to its own state", record.name)
+        })?;
+
+        Ok((epoch, state))
     }
 }
 
@@ -43,7 +62,8 @@ pub(super) fn recover(
     excluded: &BTreeSet<String>,
 ) -> Result<NewEvent> {
     let data_dir = DataDir::new(&config.node.data_dir);
-    let epoch = begin_epoch(data_dir.path(), store, record, last, excluded)?;
+    let (epoch, state) = last.continued(record, excluded)?;
+    store_new_log(data_dir.path(), store, record, epoch, state)?;
 
     // The operator has confirmed that the peer is off, so power fencing need not wait for it.
     let files = RecordFiles::new(config);
@@ -58,43 +78,24 @@ pub(super) fn recover(
     data_dir.remove_durably(Marker::Recover)?;
 
     tracing::warn!(epoch = epoch.counter, ?excluded, "cluster recovered");
-    let message = format!(
-        "recovered the cluster as its only voter (epoch {})",
-        epoch.counter
-    );
     Ok(NewEvent::new(
         EventKind::Node,
         "cluster_recovered",
         Severity::Warning,
         &record.name,
-        message,
+        "recovered the cluster, and continues it alone",
     ))
 }
 
-/// Makes the node the only voter in an epoch that follows `last`. The other members can rejoin,
-/// unless `excluded` names them.
-///
-/// Replaces the Raft log, and writes `node.toml` last.
-pub fn begin_epoch(
+/// Replaces the Raft log with one that begins in `epoch` with `state`. Writes `node.toml` last.
+pub fn store_new_log(
     data_dir: &Path,
     store: &Store,
     record: &NodeRecord,
-    last: &LastState,
-    excluded: &BTreeSet<String>,
-) -> Result<ClusterEpoch> {
-    let epoch = record
-        .current_epoch(&last.state)
-        .next(last.last_token(), wall_now());
-    let excluded = excluded
-        .iter()
-        .filter_map(|name| last.state.member_named(name))
-        .collect();
-    let state = last.state.recovered(record.id, &excluded, epoch);
-    let state = state
-        .with_context(|| format!("{} is not a member according to its own state", record.name))?;
-
+    epoch: ClusterEpoch,
+    state: State,
+) -> Result<()> {
     write_members(data_dir, &peers(&state))?;
     store.replace(state, epoch.first_token, record.id)?;
-    write_record(data_dir, &record.in_new_log(epoch))?;
-    Ok(epoch)
+    Ok(write_record(data_dir, &record.in_new_log(epoch))?)
 }

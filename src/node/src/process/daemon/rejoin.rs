@@ -16,7 +16,7 @@ use crate::cluster::power_fencing::record::RecordFiles;
 use crate::cluster::power_fencing::task::PowerHandle;
 use crate::cluster::proposer::{ProposalError, Proposer};
 use crate::cluster::refusals::{LocalNode, RefusalJudge, Verdict, judge_refused};
-use crate::cluster::registration::{advance_epoch, register, request_demotion};
+use crate::cluster::registration::{advance_epoch, register, register_key, request_demotion};
 use anyhow::{Result, bail};
 use hamesh_config::NodeConfig;
 use hamesh_kernel::thread::lock;
@@ -25,7 +25,7 @@ use hamesh_mesh::transport::{HandshakeRefusal, LocalLog, Mesh, PeerConnectivity}
 use hamesh_mesh::wall_now;
 use hamesh_raft::{Raft, Store};
 use hamesh_state::LogFault;
-use hamesh_state::command::{ClusterEpoch, NodeId};
+use hamesh_state::command::{ClusterEpoch, NodeId, Role};
 use hamesh_state::entry::Snapshot;
 use hamesh_state::log_choice::{FollowedLog, LogSummary, QuorumGrace, count_supporters};
 use hamesh_state::membership::{Membership, VoterSummary};
@@ -55,6 +55,8 @@ const DEMOTION_WARNING_DELAY: Duration = Duration::from_secs(5);
 const OVERRULE_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// The pause after no connected member has had a recent enough snapshot.
 const FETCH_RETRY_INTERVAL: Duration = Duration::from_millis(50);
+/// The time for which one command of a merge is retried, before the states are compared again.
+const MERGE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The inputs of a verdict that are known only while Raft runs.
 #[derive(Clone, Copy, Default)]
@@ -414,6 +416,7 @@ impl RefusalHandler {
 
         let id = self.identity.record.id;
         register(raft, proposer, id, self.incarnation, node).await;
+        register_key(raft, proposer, id, self.identity.credentials().key.hash()).await;
         pending().await
     }
 
@@ -490,9 +493,41 @@ impl RefusalHandler {
             tracing::debug!(%error, "cannot test the disk");
         }
 
+        let merged = self.merge_log(&own_state, raft, proposer, demotion.index);
         ReplacementLog {
-            snapshot: self.fetch_snapshot(raft, demotion.index).await,
+            snapshot: merged.await,
             leadership: demotion.leadership,
+        }
+    }
+
+    /// Proposes the changes of `own_state` that the cluster lacks. Returns a snapshot that includes
+    /// them all, and the entry at `index`.
+    async fn merge_log(
+        &self,
+        own_state: &State,
+        raft: &Raft,
+        proposer: &Proposer,
+        index: u64,
+    ) -> Snapshot {
+        loop {
+            let snapshot = self.fetch_snapshot(raft, index).await;
+            let missing = own_state.changes_missing_from(&snapshot.state);
+            if missing.is_empty() || self.identity.record.role == Role::Witness {
+                return snapshot;
+            }
+
+            tracing::info!(
+                count = missing.len(),
+                "merging changes that the cluster lacks"
+            );
+            for command in missing {
+                if let Err(error) = proposer.propose(command, MERGE_TIMEOUT).await {
+                    tracing::warn!(%error, "cannot merge a change; retrying");
+                    sleep(MERGE_TIMEOUT).await;
+                    break;
+                }
+            }
+            sleep(FETCH_RETRY_INTERVAL).await;
         }
     }
 

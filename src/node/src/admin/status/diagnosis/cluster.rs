@@ -7,6 +7,7 @@ use crate::admin::status::standing::{RankedMember, Standing, Standings};
 use crate::checks::health::ServiceStatus;
 use crate::cluster::facts::RAFT_ERROR;
 use crate::cluster::history::Problem;
+use crate::cluster::lost_changes::find_lost_changes;
 use crate::cluster::settings::Drift;
 use hamesh_config::VipMode;
 use hamesh_director::InterfaceStatus;
@@ -46,11 +47,21 @@ pub fn check_cluster(snapshot: &Snapshot, identity: &Identity, problems: &mut Pr
         problems.add(ProblemKind::RevisionPending(revision.number));
     }
 
+    check_lost_changes(snapshot, problems);
     check_upgrade(snapshot, problems);
 
     let ca_expiry = identity.credentials().ca_expiry();
     if ca_expiry < wall_now() + CA_WARNING_PERIOD {
         problems.add(ProblemKind::CaExpiring(ca_expiry));
+    }
+}
+
+fn check_lost_changes(snapshot: &Snapshot, problems: &mut ProblemSet) {
+    let is_configured = |service: &String| snapshot.config.services.contains_key(service);
+    for change in find_lost_changes(&snapshot.state) {
+        if change.service.as_ref().is_none_or(is_configured) {
+            problems.add(ProblemKind::ChangeLost(change));
+        }
     }
 }
 

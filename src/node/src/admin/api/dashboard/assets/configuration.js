@@ -13,6 +13,7 @@ const REVISION_STATES = {
   pending: { tone: "info", label: "Pending" },
   confirmed: { tone: "ok", label: "Confirmed" },
   rolled_back: { tone: "warning", label: "Rolled back" },
+  lost: { tone: "warning", label: "Lost" },
 };
 
 export const configurationPage = {
