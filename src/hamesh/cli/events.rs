@@ -30,6 +30,9 @@ pub struct EventsArgs {
     /// Show only the events that concern this VIP group.
     #[arg(long, value_name = "NAME")]
     vip: Option<String>,
+    /// Also show elections, changes of voters and logs, and fencing tokens.
+    #[arg(short, long)]
+    verbose: bool,
     /// Print one JSON object per line. Its field names are stable.
     #[arg(long)]
     json: bool,
@@ -103,6 +106,9 @@ impl EventsArgs {
         if let Some(vip) = &self.vip {
             query += &format!("&vip={}", encode(vip));
         }
+        if self.verbose {
+            query += "&verbose=true";
+        }
 
         query
     }
@@ -115,12 +121,17 @@ impl EventsArgs {
     }
 
     fn print(&self, event: &Event) -> io::Result<()> {
-        let line = if self.json {
-            serde_json::to_string(event)?
-        } else {
-            format_event(event, &Local::now())
-        };
-        writeln!(io::stdout(), "{line}")
+        if self.json {
+            return writeln!(io::stdout(), "{}", serde_json::to_string(event)?);
+        }
+
+        let line = format_event(event, &Local::now());
+        match &event.transfer {
+            Some(transfer) if self.verbose => {
+                writeln!(io::stdout(), "{line} (token {})", transfer.token)
+            }
+            Some(_) | None => writeln!(io::stdout(), "{line}"),
+        }
     }
 }
 

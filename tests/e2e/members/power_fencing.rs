@@ -351,7 +351,7 @@ fn pair_survives_crash_of_either_node(pair: &mut Pair) -> Result<()> {
         pair.wait_protected()?;
     }
     ensure_contains(
-        &pair.bed.cluster.command(LB1, &["events"])?,
+        &pair.bed.cluster.command(LB1, &["events", "--verbose"])?,
         &["took over from lb2", "replaced its log to rejoin"],
     )
 }

@@ -109,6 +109,25 @@ pub(super) fn cases() -> Vec<TestCase> {
             "",
             lost_or_reverted_log_heals,
         ),
+        case(
+            "history_has_one_event_per_takeover",
+            ipv4,
+            "",
+            history_has_one_event_per_takeover,
+        ),
+        case(
+            "history_has_the_outage_of_a_blocked_takeover",
+            ipv4,
+            "",
+            history_has_the_outage_of_a_blocked_takeover,
+        ),
+        case(
+            "reconnected_voter_serves_without_its_disk",
+            ipv4,
+            "",
+            reconnected_voter_serves_without_its_disk,
+        )
+        .needs(&["cc"]),
         case("two_owners_heal", ipv4, "", two_owners_heal),
         case(
             "choice_is_checked_and_can_be_changed",
@@ -307,7 +326,7 @@ fn either_node_survives_the_other(pair: &mut Pair) -> Result<()> {
     pair.bed.cluster.start(LB1, &[])?;
     pair.wait_serving(LB1)?;
     ensure_contains(
-        &pair.bed.cluster.command(LB1, &["events"])?,
+        &pair.bed.cluster.command(LB1, &["events", "--verbose"])?,
         &["took over from lb2"],
     )?;
 
@@ -525,6 +544,84 @@ fn lost_or_reverted_log_heals(pair: &mut Pair) -> Result<()> {
     fs::remove_file(pair.bed.cluster.data_dir(LB2).join("raft.redb"))?;
     pair.bed.cluster.start(LB2, &[])?;
     pair.bed.cluster.start(LB1, &[])?;
+    pair.wait_protected()?;
+    pair.bed.ensure_never_two_owners()
+}
+
+fn history_has_one_event_per_takeover(pair: &mut Pair) -> Result<()> {
+    const TAKEOVER: &str = "web lb1 -> lb2: lb1 stopped responding; down for ";
+
+    // The holder has the vote, and so moves the VIP in a log that its peer never receives.
+    let mesh = pair.block_mesh();
+    pair.bed.host(LB1).set_link_up(LAN_NIC, false)?;
+    pair.wait_events(LB2, 1, TAKEOVER)?;
+    pair.bed.host(LB1).set_link_up(LAN_NIC, true)?;
+    drop(mesh);
+    pair.wait_protected()?;
+
+    // Without the mesh, the thawed holder reports an outage that its peer has already ended.
+    let mesh = pair.block_mesh();
+    pair.bed.cluster.freeze(LB1)?;
+    pair.wait_events(LB2, 2, TAKEOVER)?;
+    pair.bed.cluster.thaw(LB1)?;
+    pair.wait_events(LB1, 1, "web lb1 -> none")?;
+    drop(mesh);
+    pair.wait_protected()?;
+
+    for node in [LB1, LB2] {
+        pair.wait_events(node, 2, TAKEOVER)?;
+        pair.wait_events(node, 2, "web lb1 -> lb2")?;
+        let events = pair.wait_events(node, 2, "web lb2 -> lb1")?;
+        let words = [
+            "-> none", "term", "epoch", "vote", " log", "restart", "token ",
+        ];
+        for line in events.lines().filter(|line| !line.contains(" command ")) {
+            ensure!(
+                words.iter().all(|word| !line.contains(word)),
+                "a detail is listed: {line}"
+            );
+        }
+    }
+
+    ensure_contains(
+        &pair.bed.cluster.command(LB2, &["events", "--verbose"])?,
+        &["took over from lb1", "replaced its log", "(token "],
+    )
+}
+
+fn history_has_the_outage_of_a_blocked_takeover(pair: &mut Pair) -> Result<()> {
+    pair.set_tie_breaker_alive(false);
+    pair.cut_power(LB1)?;
+    pair.wait_events(LB2, 1, "web lb1 -> none: lb1 stopped responding")?;
+    let status = pair.bed.cluster.status_text(LB2, &[])?;
+    ensure_contains(status.lines().next().unwrap_or_default(), &["web is DOWN"])?;
+
+    pair.set_tie_breaker_alive(true);
+    pair.wait_events(LB2, 1, "web lb1 -> lb2: lb1 stopped responding; down")?;
+    pair.wait_events(LB2, 0, "-> none").map(drop)
+}
+
+/// Both mandates lapse, so the pair must reach a new epoch although no disk can store it.
+fn reconnected_voter_serves_without_its_disk(pair: &mut Pair) -> Result<()> {
+    pair.preload_flush_library()?;
+    for node in [LB1, LB2] {
+        set_flush(pair.bed.host(node), Flush::Hung)?;
+    }
+
+    pair.set_tie_breaker_alive(false);
+    let mesh = pair.block_mesh();
+    pair.wait_warning(LB1, "the tie-breaker does not answer")?;
+    drop(mesh);
+    pair.bed.cluster.wait(LB1, "the mesh", |status| {
+        status.nodes.iter().all(|node| node.reachable)
+    })?;
+
+    pair.set_tie_breaker_alive(true);
+    pair.wait_serving(LB1)?;
+
+    for node in [LB1, LB2] {
+        set_flush(pair.bed.host(node), Flush::Normal)?;
+    }
     pair.wait_protected()?;
     pair.bed.ensure_never_two_owners()
 }

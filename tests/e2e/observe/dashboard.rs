@@ -348,6 +348,7 @@ fn shows_faults_with_their_causes(dir: &Path) -> Result<()> {
 
     browser.click("nav a[href='#/']")?;
     browser.wait_text("[data-node=lb1]", &["Unreachable"])?;
+    browser.wait_text(".period.vacant[aria-label*='lb1 -> lb2']", &[])?;
     bed.cluster.kill(LB2)?;
     bed.cluster.kill(WITNESS)?;
     browser.wait_text("#banner", &["lb3 has no quorum", "No node serves web"])?;

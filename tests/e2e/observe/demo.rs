@@ -55,7 +55,7 @@ fn demo_shows_gossip_failovers_and_events(dir: &Path) -> Result<()> {
     demo.expect("web2 is started again")?;
     demo.expect(r"^kill -9 .* lb2 takes over after")?;
     demo.expect(r"^lb1\$ hamesh events")?;
-    demo.expect(r"web lb1 -> lb2: no renewal from lb1 reached a quorum \(token \d+\)")?;
+    demo.expect(r"web lb1 -> lb2: no renewal from lb1 reached a quorum")?;
     demo.expect(NO_OVERLAP)?;
     demo.ensure_success()?;
     demo.wait_nothing_left()

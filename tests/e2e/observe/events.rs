@@ -174,7 +174,7 @@ fn process_faults(dir: &Path) -> Result<()> {
     expect_event(
         &bed,
         LB3,
-        &["web lb1 -> lb2: no renewal from lb1 reached a quorum (token "],
+        &["web lb1 -> lb2: no renewal from lb1 reached a quorum; down for "],
     )?;
     expect_event(&bed, LB3, &["lb2 cannot reach lb1"])?;
     bed.cluster.start(LB1, &[])?;

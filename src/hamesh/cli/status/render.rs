@@ -90,7 +90,7 @@ fn internal_sections(status: &Status, vips: &[&VipStatus]) -> Vec<String> {
     sections
 }
 
-/// The first line: the health, the lack of a quorum, and the node that reports them.
+/// The first line: the health, the VIPs that are down, the lack of a quorum, and the node that reports them.
 fn headline(status: &Status) -> String {
     let Status { cluster, node, .. } = status;
     let health = paint(
@@ -98,6 +98,14 @@ fn headline(status: &Status) -> String {
         status.health.to_string().to_uppercase(),
     );
     let mut parts = vec![format!("cluster {}: {health}", cluster.name)];
+
+    let down = status.vips.iter().filter(|vip| vip.served == Some(false));
+    let down: Vec<_> = down.map(|vip| &vip.name).collect();
+    match down[..] {
+        [] => {}
+        [vip] => parts.push(paint(BAD, format!("{vip} is DOWN"))),
+        _ => parts.push(paint(BAD, format!("{} VIPs are DOWN", down.len()))),
+    }
 
     match cluster.quorum_obstacle {
         None => {}
@@ -548,6 +556,15 @@ mod tests {
 
         let table = vip_table(&[&vips[0]], detail);
         table.lines().skip(1).map(str::to_owned).collect()
+    }
+
+    #[test]
+    fn first_line_names_a_vip_that_is_down() {
+        let mut status = healthy_trio();
+        assert!(!headline(&status).contains("DOWN"));
+
+        status.vips[0].served = Some(false);
+        assert!(headline(&status).contains("web is DOWN"));
     }
 
     #[test]

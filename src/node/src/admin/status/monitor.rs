@@ -6,19 +6,22 @@
 use super::ending::Ending;
 use super::problem_kind::{Occurrence, ProblemKind, ProblemSet};
 use super::snapshot::Snapshot;
+use super::verdict::is_evidently_down;
 use crate::admin::status::collector::StatusCollector;
 use crate::cluster::facts::LAGGING;
 use crate::cluster::handle::ClusterHandle;
 use crate::cluster::history::{
-    EventKind, HeldGroup, InterruptionTracker, LeaseSample, NewEvent, Problem, Severity,
-    summarize_names,
+    EventKind, Evidence, HeldGroup, InterruptionTracker, LeaseSample, NewEvent, OutageTracker,
+    Problem, Severity, summarize_names,
 };
 use crate::cluster::leases::{has_other_holder, lease_mode};
 use chrono::{DateTime, TimeDelta, Utc};
+use hamesh_config::VipMode;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_gate::lease_now;
 use hamesh_kernel::timer::Timer;
-use hamesh_state::command::NodeId;
+use hamesh_state::LogFault;
+use hamesh_state::command::{GroupName, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,6 +37,9 @@ const MIN_SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
 const CONFIRMATION_TIME: Duration = Duration::from_secs(1);
 /// Replaces [`CONFIRMATION_TIME`] for a joining node, which is a member before its daemon starts.
 const FIRST_START_TIME: Duration = Duration::from_secs(30);
+/// Replaces [`CONFIRMATION_TIME`] for the steps of a takeover and of a reunion. The events of the
+/// VIPs describe those that complete.
+const TAKEOVER_TIME: Duration = Duration::from_secs(10);
 /// A member that has just connected gets this long to catch up with the log.
 const CATCH_UP_TIME: Duration = Duration::from_secs(3);
 /// A timer that fires this late shows that the process did not run.
@@ -61,6 +67,7 @@ pub async fn run(collector: Arc<StatusCollector>, follows_crash: bool) {
 
     let mut known_problems = ProblemTracker::default();
     let mut interruptions = InterruptionTracker::new(history.node_name(), follows_crash);
+    let mut outages = OutageTracker::default();
     let mut lag = LagTracker::default();
 
     let mut timer = Timer::default();
@@ -88,6 +95,13 @@ pub async fn run(collector: Arc<StatusCollector>, follows_crash: bool) {
             history.record(event);
         }
         for event in interruptions.update(now, time, sample_leases(&snapshot)) {
+            history.record(event);
+        }
+
+        let evidence = sample_evidence(&snapshot, now, time);
+        let findings = outages.update(time, evidence, |group| snapshot.config.instances_of(group));
+        history.add_ended_grants(findings.ended_grants);
+        for event in findings.events {
             history.record(event);
         }
 
@@ -183,6 +197,60 @@ fn sample_group(snapshot: &Snapshot, group: &str) -> Option<HeldGroup> {
         mode: lease_mode(group, &grant.definition),
         has_other_holder: has_other_holder(state, group),
         vips,
+    })
+}
+
+/// Collects the evidence about each group that has a holder. `now` and `time` are the same instant.
+fn sample_evidence(
+    snapshot: &Snapshot,
+    now: LeaseInstant,
+    time: DateTime<Utc>,
+) -> BTreeMap<GroupName, Evidence> {
+    let mut sample = BTreeMap::new();
+    for group in snapshot.state.groups.keys() {
+        if let Some(evidence) = find_evidence(snapshot, group, now, time) {
+            sample.insert(group.clone(), evidence);
+        }
+    }
+    sample
+}
+
+/// Returns `None` if `group` has no holder, or is one of several that announce an anycast VIP.
+fn find_evidence(
+    snapshot: &Snapshot,
+    group: &str,
+    now: LeaseInstant,
+    time: DateTime<Utc>,
+) -> Option<Evidence> {
+    let state = &snapshot.state;
+    let grant = state.holder(group)?;
+    let session = state.sessions.get(&grant.sid)?;
+    if lease_mode(group, &grant.definition) == VipMode::Anycast {
+        return None;
+    }
+
+    let director = &snapshot.failover.director;
+    let vips = snapshot.config.instances_of(group);
+    let vip = vips.first().map_or(group, String::as_str);
+    let served_at = match director.instances.get(vip) {
+        Some(own) if own.gate_open => director.lease_remaining.map(|remaining| time + remaining),
+        Some(own) => own.vrrp.advertised_at.map(|at| time - now.since(at)),
+        None => None,
+    };
+
+    let links = snapshot.links.get(&session.node).into_iter().flatten();
+    let silence = links.filter_map(|link| link.silence).min();
+
+    let has_quorum = snapshot.has_quorum();
+    Some(Evidence {
+        token: grant.token.0,
+        holder: state.node_name(session.node),
+        served_at,
+        heard_at: silence.map(|silence| time - silence),
+        is_down: session.is_fenced() || (!has_quorum && is_evidently_down(snapshot, vip)),
+        is_unattended: !has_quorum
+            && !session.is_fenced()
+            && !snapshot.reachable.contains(&session.node),
     })
 }
 
@@ -327,6 +395,15 @@ fn confirmation_time(occurrence: &Occurrence) -> Duration {
         }
     ) {
         FIRST_START_TIME
+    } else if matches!(
+        kind,
+        ProblemKind::SoleVoterAbsent(_)
+            | ProblemKind::WaitingForPeer { .. }
+            | ProblemKind::NoTakeover { .. }
+            | ProblemKind::PoweringOff(_)
+            | ProblemKind::Rejoining(LogFault::Superseded)
+    ) {
+        TAKEOVER_TIME
     } else {
         CONFIRMATION_TIME
     }

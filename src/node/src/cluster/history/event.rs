@@ -18,6 +18,10 @@ const SUBSECOND_DIGITS: u16 = 3;
 pub(super) const INTERRUPTED: &str = "vip_interrupted";
 /// Like [`INTERRUPTED`], for one of several directors that announce an anycast VIP.
 pub(super) const ANNOUNCEMENT_INTERRUPTED: &str = "announcement_interrupted";
+/// The event code for a lease that has ended without a next holder.
+pub(super) const LOST: &str = "vip_lost";
+/// The event code for a lease that has passed from one holder to the next.
+pub(super) const MOVED: &str = "vip_moved";
 /// The event code for a holder that serves again under the same fencing token.
 pub(super) const RESUMED: &str = "vip_resumed";
 
@@ -39,12 +43,16 @@ pub struct Event {
     pub severity: Severity,
     /// The name of a VIP, sync group, node or service.
     pub subject: String,
-    /// One line of text, such as `lb1 -> lb2: no renewal from lb1 reached a quorum (token 66)`.
+    /// One line of text, such as `lb1 -> lb2: an operator drained lb1`.
     pub message: String,
     /// The VIPs that the event concerns. Empty if it concerns a whole node.
     pub vips: Vec<String>,
     /// Set if `kind` is `vip`.
     pub transfer: Option<Transfer>,
+    /// Whether the event concerns only the workings of the cluster, such as an election. Such
+    /// events are listed only on request.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub internal: bool,
 }
 
 /// The fencing token and the phase of a transfer, which order the transfers of one lease.
@@ -83,6 +91,26 @@ impl Event {
         };
 
         Some((transfer.token, phase))
+    }
+
+    /// Whether `failover`, a later transfer of the same lease, accounts for the time of this one.
+    ///
+    /// A holder that was frozen or cut off records the end of its lease without knowing of the
+    /// failover. If it has the only vote, it even records moves that no other node learns of.
+    pub(super) fn is_covered_by(&self, failover: &Self) -> bool {
+        let (Some(own), Some(later)) = (&self.transfer, &failover.transfer) else {
+            return false;
+        };
+
+        let outage = TimeDelta::milliseconds(later.outage_ms.unwrap_or(0).into());
+        if failover.code != MOVED || failover.time - self.time > outage {
+            return false;
+        }
+
+        let is_abandoned_move = later.outage_ms.is_some()
+            && later.from.as_ref() == Some(&self.node)
+            && own.to != later.from;
+        is_abandoned_move || matches!(self.code.as_str(), INTERRUPTED | LOST)
     }
 }
 
@@ -140,6 +168,10 @@ pub struct Transfer {
     pub cause: TransferCause,
     /// The cause in words, such as `no renewal from lb1 reached a quorum`.
     pub reason: String,
+    /// After a failure of `from`: the milliseconds from its last sign of life until this event. A
+    /// frozen host still serves until its lease ends, so its outage is shorter.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub outage_ms: Option<u32>,
     /// For an anycast VIP, the director's own lease, such as `web@lb1`. Otherwise absent: the
     /// subject names the lease.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -161,6 +193,7 @@ impl Transfer {
             token,
             cause,
             reason,
+            outage_ms: None,
             lease: None,
         }
     }
@@ -223,6 +256,7 @@ impl NewEvent {
             message: single_line(message.as_ref()),
             vips: Vec::new(),
             transfer: None,
+            internal: false,
         })
     }
 
@@ -243,11 +277,7 @@ impl NewEvent {
         };
         let (vip, subject) = anycast.unwrap_or((group, group));
 
-        let mut message = describe_change(&transfer, mode, vip);
-        if transfer.to.is_some() {
-            message = format!("{message} (token {})", transfer.token);
-        }
-
+        let message = describe_change(&transfer, mode, vip);
         let Self(event) = Self::new(EventKind::Vip, code, severity, subject, message);
         Self(Event {
             transfer: Some(Transfer {
@@ -262,6 +292,22 @@ impl NewEvent {
     pub fn with_vips(self, vips: impl IntoIterator<Item = String>) -> Self {
         Self(Event {
             vips: vips.into_iter().collect(),
+            ..self.0
+        })
+    }
+
+    /// Appends `remark` to the message.
+    pub(super) fn with_remark(self, remark: &str) -> Self {
+        Self(Event {
+            message: single_line(&format!("{}; {remark}", self.0.message)),
+            ..self.0
+        })
+    }
+
+    /// Marks the event as [`Event::internal`].
+    pub fn internal(self) -> Self {
+        Self(Event {
+            internal: true,
             ..self.0
         })
     }
@@ -327,7 +373,7 @@ pub(super) fn single_line(text: &str) -> String {
     line
 }
 
-/// Selects events. The default selects all.
+/// Selects events. The default selects all that concern an operator.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EventFilter {
     /// Only events at or after this time.
@@ -340,10 +386,12 @@ pub struct EventFilter {
     pub kind: Option<EventKind>,
     /// Only this many of the matching events, those that arrived last.
     pub limit: Option<usize>,
+    /// Also the internal events, and the interruptions that a failover's event describes too.
+    pub verbose: bool,
 }
 
 impl EventFilter {
-    /// Applies all conditions except `after` and `limit`.
+    /// Applies all conditions except `after`, `limit` and `verbose`.
     pub(super) fn matches(&self, event: &Event) -> bool {
         let concerns = |vip: &String| {
             event.vips.contains(vip) || (event.transfer.is_some() && event.lease() == vip)

@@ -5,10 +5,11 @@
 
 use super::event::{Event, EventFilter, EventKind, NewEvent, Severity, single_line};
 use super::log::{EventLog, Record, Version, VersionVector};
+use super::outages::LastService;
 use super::problem::Problem;
 use chrono::{DateTime, Utc};
 use hamesh_kernel::thread::lock;
-use hamesh_state::command::NodeId;
+use hamesh_state::command::{GroupName, NodeId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
@@ -55,6 +56,8 @@ struct State {
     reports: BTreeMap<NodeId, Arc<ProblemReport>>,
     /// The previous reports of each node, newest first.
     replaced_reports: BTreeMap<NodeId, VecDeque<ReplacedReport>>,
+    /// The last grant of each group that has ended.
+    ended_grants: BTreeMap<GroupName, LastService>,
 }
 
 struct ReplacedReport {
@@ -101,6 +104,7 @@ impl History {
                 },
                 reports: BTreeMap::new(),
                 replaced_reports: BTreeMap::new(),
+                ended_grants: BTreeMap::new(),
             }),
         }))
     }
@@ -155,6 +159,16 @@ impl History {
         self.read_log(|log| log.last_transfer(group).cloned())
     }
 
+    /// Stores until when grants that have just ended were served, for the events of their transfers.
+    pub fn add_ended_grants(&self, grants: Vec<(GroupName, LastService)>) {
+        lock(&self.0.state).ended_grants.extend(grants);
+    }
+
+    /// The last evidence of service under the last grant of `group` that has ended.
+    pub(super) fn last_service(&self, group: &str) -> Option<LastService> {
+        lock(&self.0.state).ended_grants.get(group).copied()
+    }
+
     /// Calls `read` with the log, while holding the lock.
     pub(super) fn read_log<T>(&self, read: impl FnOnce(&EventLog) -> T) -> T {
         read(&lock(&self.0.state).log)
@@ -204,7 +218,8 @@ impl History {
     /// Records the start of this process. Returns whether the previous process crashed, that is,
     /// ended without recording a stop or a restart.
     pub(super) fn record_start(&self) -> bool {
-        let has_crashed = self.last_lifecycle_code().as_deref() == Some(STARTED);
+        let last = self.last_lifecycle_event();
+        let has_crashed = last.as_ref().is_some_and(|last| last.code == STARTED);
 
         let (severity, remark) = if has_crashed {
             (Severity::Warning, " after a crash or power loss")
@@ -212,18 +227,25 @@ impl History {
             (Severity::Info, "")
         };
         let message = format!("started{remark} (version {})", env!("CARGO_PKG_VERSION"));
-        self.record_own(STARTED, severity, message);
+        let event = self.own_event(STARTED, severity, message);
+
+        let completes_internal_restart = !has_crashed && last.is_some_and(|last| last.internal);
+        if completes_internal_restart {
+            self.record(event.internal());
+        } else {
+            self.record(event);
+        }
 
         has_crashed
     }
 
-    /// The code of the latest start, stop or restart that this node has recorded.
-    fn last_lifecycle_code(&self) -> Option<String> {
+    /// The latest start, stop or restart that this node has recorded.
+    fn last_lifecycle_event(&self) -> Option<Arc<Event>> {
         self.read_log(|log| {
             for record in log.after(0).rev() {
                 let code = record.event.code.as_str();
                 if record.origin == self.0.node && matches!(code, STARTED | STOPPING | RESTARTING) {
-                    return Some(code.to_owned());
+                    return Some(record.event.clone());
                 }
             }
 
@@ -234,34 +256,32 @@ impl History {
     /// Records that the daemon is about to hand over its VIPs and exit, with the fatal error if
     /// there is one.
     pub fn record_stop(&self, error: Option<String>) {
-        match error {
-            Some(error) => self.record_own(
-                STOPPING,
+        let (severity, message) = match error {
+            Some(error) => (
                 Severity::Warning,
                 format!("is stopping after an error: {error}"),
             ),
-            None => self.record_own(STOPPING, Severity::Info, "is stopping".to_owned()),
-        }
+            None => (Severity::Info, "is stopping".to_owned()),
+        };
+        self.record(self.own_event(STOPPING, severity, message));
     }
 
     /// Records that the daemon is about to replace its process and keep its VIPs.
     pub fn record_restart(&self) {
-        self.record_own(
-            RESTARTING,
-            Severity::Info,
-            "is restarting in place".to_owned(),
-        );
+        let message = "is restarting in place".to_owned();
+        self.record(self.own_event(RESTARTING, Severity::Info, message));
     }
 
-    /// Records an event whose subject is this node.
-    fn record_own(&self, code: &str, severity: Severity, message: String) {
-        self.record(NewEvent::new(
-            EventKind::Node,
-            code,
-            severity,
-            &self.0.name,
-            message,
-        ));
+    /// Records that the daemon is about to replace its process as a step of rejoining the cluster.
+    pub fn record_restart_to_rejoin(&self) {
+        let message = "is restarting to rejoin the cluster".to_owned();
+        let event = self.own_event(RESTARTING, Severity::Info, message);
+        self.record(event.internal());
+    }
+
+    /// Creates an event whose subject is this node.
+    fn own_event(&self, code: &str, severity: Severity, message: String) -> NewEvent {
+        NewEvent::new(EventKind::Node, code, severity, &self.0.name, message)
     }
 }
 
@@ -406,6 +426,15 @@ mod tests {
         assert!(!reports_crash(&third));
         third.record_restart();
         assert!(!reports_crash(&restart(&third, 4)));
+    }
+
+    #[test]
+    fn restart_to_rejoin_is_internal_but_a_crash_after_it_is_not() {
+        let first = History::detached(LB1, "lb1");
+        first.record_restart_to_rejoin();
+        let second = restart(&first, 2);
+        assert_eq!(second.query(&EventFilter::default()), []);
+        assert!(reports_crash(&restart(&second, 3)));
     }
 
     #[test]

@@ -15,6 +15,8 @@ use std::sync::Arc;
 const VIP_CAPACITY: usize = 5000;
 /// The number of events that are kept of each other kind.
 const DEFAULT_CAPACITY: usize = 1000;
+/// The most transfers that one failover accounts for, which limits the search for it.
+const MAX_COVERED_TRANSFERS: usize = 8;
 
 /// Orders the events that one node records, also across its restarts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -163,12 +165,25 @@ impl EventLog {
             .rev()
             .map(|record| &record.event);
         let matching = newest_first
-            .filter(|event| filter.matches(event))
+            .filter(|event| filter.matches(event) && (filter.verbose || !self.is_detail(event)))
             .take(filter.limit.unwrap_or(usize::MAX));
 
         let mut events: Vec<_> = matching.cloned().collect();
         events.reverse();
         events
+    }
+
+    /// Whether only [`EventFilter::verbose`] selects `event`.
+    fn is_detail(&self, event: &Event) -> bool {
+        let Some(key) = transfer_key(event) else {
+            return event.internal;
+        };
+
+        let later = self.transfers.range((Excluded(&key), Unbounded));
+        later
+            .take_while(|(later, _)| later.lease == key.lease)
+            .take(MAX_COVERED_TRANSFERS)
+            .any(|(_, later)| event.is_covered_by(later))
     }
 
     /// The latest known change of the holder of `group`, whenever it arrived.
@@ -198,7 +213,11 @@ fn transfer_key(event: &Event) -> Option<TransferKey> {
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
-    use crate::cluster::history::event::{NewEvent, Severity, Transfer, TransferCause};
+    use crate::cluster::history::event::{
+        INTERRUPTED, LOST, MOVED, NewEvent, Severity, Transfer, TransferCause,
+    };
+    use chrono::{DateTime, TimeDelta};
+    use hamesh_config::VipMode;
 
     pub(in crate::cluster::history) fn record(origin: u64, number: u64, kind: EventKind) -> Record {
         let event = NewEvent::new(
@@ -231,6 +250,53 @@ pub(super) mod tests {
         let mut log = EventLog::default();
         records.into_iter().for_each(|record| log.insert(record));
         log
+    }
+
+    #[test]
+    fn transfers_within_a_failover_and_internal_events_are_details() {
+        let transfer = |code, to: Option<&str>, token, seconds, outage_ms| {
+            let from = Some("lb1".to_owned());
+            let cause = TransferCause::LeaseExpired;
+            let transfer = Transfer {
+                outage_ms,
+                ..Transfer::new(from, to.map(str::to_owned), token, cause, String::new())
+            };
+            let time = DateTime::UNIX_EPOCH + TimeDelta::seconds(seconds);
+            NewEvent::transfer(code, Severity::Info, "web", VipMode::Vrrp, transfer).at(time)
+        };
+
+        // lb1 records all events. It fails at second 8, just after its last grant.
+        let events = [
+            transfer(INTERRUPTED, None, 1, 1, None),
+            transfer(MOVED, Some("lb1"), 2, 8, None),
+            transfer(MOVED, Some("lb2"), 100, 10, Some(2000)),
+            transfer(INTERRUPTED, None, 2, 9, None),
+            transfer(MOVED, Some("lb2"), 3, 9, None),
+            transfer(LOST, None, 3, 60, None),
+            NewEvent::new(EventKind::Node, "test", Severity::Info, "lb1", "").internal(),
+        ];
+
+        let mut log = EventLog::default();
+        for (number, NewEvent(event)) in (1..).zip(events) {
+            let node = "lb1".to_owned();
+            log.insert(Record {
+                event: Arc::new(Event { node, ..event }),
+                ..record(1, number, EventKind::Vip)
+            });
+        }
+
+        let sequences = |verbose| {
+            let events = log.query(&EventFilter {
+                verbose,
+                ..EventFilter::default()
+            });
+            events
+                .iter()
+                .map(|event| event.sequence)
+                .collect::<Vec<_>>()
+        };
+        assert_eq!(sequences(false), [1, 2, 3]);
+        assert_eq!(sequences(true), [1, 2, 3, 4, 5, 6, 7]);
     }
 
     fn messages(log: &EventLog, filter: EventFilter) -> Vec<String> {

@@ -27,9 +27,9 @@ pub(super) fn membership_events(before: &ClusterView, after: &ClusterView) -> Ve
         let was_voter = old_voters.contains(node);
         let is_voter = new_voters.contains(node);
         if is_voter && !was_voter {
-            events.push(event("voter_added", &member.name, "became a voter"));
+            events.push(event("voter_added", &member.name, "became a voter").internal());
         } else if was_voter && !is_voter {
-            events.push(event("voter_removed", &member.name, "is no longer a voter"));
+            events.push(event("voter_removed", &member.name, "is no longer a voter").internal());
         }
     }
 

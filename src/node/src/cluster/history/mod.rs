@@ -5,7 +5,7 @@
 //!
 //! Other threads record and read events through a [`History`], which holds the `log` in memory. The
 //! [`HistoryTask`] stores that log in a `file`, and runs the `replication`. The modules
-//! `transfers`, `members` and `interruptions` derive events from changes of state.
+//! `transfers`, `members`, `interruptions` and `outages` derive events from changes of state.
 //!
 //! # The path of an event
 //!
@@ -21,6 +21,7 @@ mod handle;
 mod interruptions;
 mod log;
 mod members;
+mod outages;
 mod problem;
 mod replication;
 mod task;
@@ -31,6 +32,7 @@ pub use event::{
 };
 pub use handle::History;
 pub use interruptions::{HeldGroup, InterruptionTracker, LeaseSample};
+pub use outages::{Evidence, OutageTracker};
 pub use problem::{Problem, summarize_names};
 #[cfg(test)]
 pub(crate) use replication::Message;

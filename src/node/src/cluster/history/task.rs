@@ -5,17 +5,20 @@ use super::event::{Event, EventKind, NewEvent, Severity, Transfer};
 use super::file::HistoryFile;
 use super::handle::History;
 use super::members::membership_events;
+use super::problem::Problem;
 use super::replication::Replicator;
-use super::transfers::{HolderChange, find_changes};
+use super::transfers::{HolderChange, find_changes, is_takeover};
 use crate::cluster::delegate::Delegates;
 use crate::cluster::facts::peer_links;
 use crate::cluster::handle::ClusterHandle;
+use crate::cluster::lost_changes::find_lost_changes;
 use chrono::{TimeDelta, Utc};
 use hamesh_config::Config;
 use hamesh_gossip::live_facts;
 use hamesh_kernel::thread::{self, lock};
 use hamesh_state::ClusterView;
 use hamesh_state::command::public_name;
+use hamesh_state::state::State;
 use std::cell::LazyCell;
 use std::io;
 use std::pin::Pin;
@@ -90,6 +93,7 @@ impl HistoryTask {
             cluster,
             config,
             view,
+            is_current: false,
             pending: Vec::new(),
         };
 
@@ -203,6 +207,8 @@ struct Recorder {
     config: watch::Receiver<Arc<Config>>,
     /// The last view that was examined.
     view: ClusterView,
+    /// Whether the entries after `view` are new. Earlier ones may be old, with unknown times.
+    is_current: bool,
     /// The changes that wait to be recorded, oldest first.
     pending: Vec<HolderChange>,
 }
@@ -247,7 +253,8 @@ impl Recorder {
                     }
                 }
                 Some(count) = wait_until_due(batch.as_mut()) => {
-                    self.record_transfers(count);
+                    let due = self.take_due_changes(count);
+                    self.record_transfers(due);
                     batch = None;
                     // Makes the first branch start a batch for the changes that are still pending,
                     // which get a full delay of their own.
@@ -256,7 +263,8 @@ impl Recorder {
                 request = flushes.recv() => {
                     let Some(done) = request else { return };
                     self.examine(views.borrow().clone());
-                    self.record_transfers(self.pending.len());
+                    let all = std::mem::take(&mut self.pending);
+                    self.record_transfers(all);
                     batch = None;
                     replicator.exchange_with_all().await;
                     done.send(()).ok();
@@ -280,13 +288,9 @@ impl Recorder {
     fn record_election(&self, term: u64) {
         let name = self.history.node_name();
         let message = format!("became the Raft leader (term {term})");
-        self.history.record(NewEvent::new(
-            EventKind::Node,
-            "leader_elected",
-            Severity::Info,
-            name,
-            message,
-        ));
+        let code = "leader_elected";
+        let event = NewEvent::new(EventKind::Node, code, Severity::Info, name, message);
+        self.history.record(event.internal());
     }
 
     /// Compares `view` with the previous one. Membership events are recorded at once, and only by
@@ -294,9 +298,10 @@ impl Recorder {
     fn examine(&mut self, view: ClusterView) {
         let before = std::mem::replace(&mut self.view, view);
 
-        // The entries before this process registered may be old, and their times are unknown.
         let own = before.state.members.get(&self.history.node());
-        if own.is_none_or(|member| member.incarnation < self.cluster.incarnation) {
+        self.is_current |= own.is_some_and(|own| own.incarnation >= self.cluster.incarnation)
+            || is_takeover(&before.state, &self.view.state);
+        if !self.is_current {
             return;
         }
 
@@ -304,6 +309,7 @@ impl Recorder {
             for event in membership_events(&before, &self.view) {
                 self.history.record(event);
             }
+            self.record_lost_changes(&before.state);
         }
 
         find_changes(
@@ -314,13 +320,42 @@ impl Recorder {
         );
     }
 
-    /// Logs the oldest `count` pending changes, and records those that the history lacks.
-    fn record_transfers(&mut self, count: usize) {
+    /// Records the changes that have been lost since the state `before`.
+    fn record_lost_changes(&self, before: &State) {
+        let state = &self.view.state;
+        if state.lost_settings().eq(before.lost_settings()) {
+            return;
+        }
+
+        let known = find_lost_changes(before);
+        for change in find_lost_changes(state) {
+            if !known.contains(&change) {
+                self.history.record(NewEvent::new(
+                    EventKind::Config,
+                    Problem::CHANGE_LOST,
+                    Severity::Warning,
+                    "cluster",
+                    change.to_string(),
+                ));
+            }
+        }
+    }
+
+    /// Removes and returns the oldest `count` pending changes, except those that await a grant.
+    fn take_due_changes(&mut self, count: usize) -> Vec<HolderChange> {
+        let now = Utc::now();
+        self.pending
+            .extract_if(..count, |change| !change.awaits_grant(now))
+            .collect()
+    }
+
+    /// Logs `changes`, and records those that the history lacks.
+    fn record_transfers(&self, changes: Vec<HolderChange>) {
         let config = self.config.borrow().clone();
         let facts = self.cluster.gossip.facts().borrow().clone();
         let links = LazyCell::new(|| peer_links(&live_facts(&facts)));
 
-        for change in self.pending.drain(..count) {
+        for change in changes {
             // This node may not have the group in its configuration, so fall back on the instances
             // that the directors gossip, and then on the group's name.
             let mut vips = config.instances_of(&change.group);
@@ -335,7 +370,9 @@ impl Recorder {
             let reports = self
                 .history
                 .reports_since(holder, change.released_at() - REPORT_WINDOW);
-            let Some(event) = change.into_event(vips, &reports) else {
+            let last_service = self.history.last_service(&change.group);
+            let Some(event) = change.into_event(self.cluster.node, vips, &reports, last_service)
+            else {
                 continue;
             };
 

@@ -4,17 +4,25 @@
 //! which tracker failed. A change therefore stays pending for a short time, in which the holder's
 //! report can arrive. A release and the grant that follows also become one event.
 
-use super::event::{NewEvent, Severity, Transfer, TransferCause};
+use super::event::{LOST, MOVED, NewEvent, Severity, Transfer, TransferCause};
 use super::handle::ProblemReport;
+use super::outages::LastService;
 use super::problem::Problem;
 use crate::cluster::leases::{has_other_holder, lease_mode};
-use chrono::{DateTime, Utc};
+use chrono::{DateTime, SubsecRound, TimeDelta, Utc};
 use hamesh_config::VipMode;
 use hamesh_state::cause::{Fault, FenceCause, ReleaseCause};
 use hamesh_state::command::{GroupName, NodeId};
 use hamesh_state::state::State;
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
+
+/// How long a release by a takeover waits for its grant. A director that has just booted first
+/// listens for a MASTER.
+const TAKEOVER_GRANT_TIMEOUT: TimeDelta = TimeDelta::seconds(5);
+/// A shorter time without a sign of the holder is no evidence of an outage.
+const MIN_OUTAGE_MS: u32 = 100;
 
 /// One change of the holder of a group.
 pub(super) struct HolderChange {
@@ -23,10 +31,20 @@ pub(super) struct HolderChange {
     released_at: DateTime<Utc>,
     /// Unknown if there was no holder, or if the group changed hands twice between two states.
     cause: Option<ReleaseCause>,
+    /// Whether the grant has ended with its log, because this node has taken over from its peer.
+    is_takeover: bool,
     /// The last state with the previous holder.
     before: Arc<State>,
     /// The first state with the next holder. Until there is one, the first without the previous.
     after: Arc<State>,
+}
+
+/// Whether two successive states of a running node belong to different logs.
+pub(super) fn is_takeover(before: &State, after: &State) -> bool {
+    let (Some(before), Some(after)) = (&before.cluster, &after.cluster) else {
+        return false;
+    };
+    before.log_origin != after.log_origin
 }
 
 /// Adds the changes between two successive states to `pending`.
@@ -58,6 +76,7 @@ pub(super) fn find_changes(
             time,
             released_at: time,
             cause,
+            is_takeover: is_takeover(before, after),
             before: before.clone(),
             after: after.clone(),
         });
@@ -73,12 +92,23 @@ impl HolderChange {
         self.before.holder_node(&self.group)
     }
 
+    /// Whether the grant that completes a takeover is still to be expected at `time`.
+    pub(super) fn awaits_grant(&self, time: DateTime<Utc>) -> bool {
+        let waited = time - self.released_at;
+        self.is_takeover
+            && self.after.holder(&self.group).is_none()
+            && (TimeDelta::zero()..TAKEOVER_GRANT_TIMEOUT).contains(&waited)
+    }
+
     /// Describes the change. `vips` are the VIPs that the group's lease covers. `reports` are those
-    /// of the previous holder from about the time of the release, newest first.
+    /// of the previous holder from about the time of the release, newest first. `local` is
+    /// this node, and `last_service` its evidence about the last grant that has ended.
     pub(super) fn into_event(
         self,
+        local: NodeId,
         vips: Vec<String>,
         reports: &[Arc<ProblemReport>],
+        last_service: Option<LastService>,
     ) -> Option<NewEvent> {
         let old = self.before.holder(&self.group);
         let new = self.after.holder(&self.group);
@@ -95,15 +125,42 @@ impl HolderChange {
                     vips: &vips,
                     reports,
                 };
-                release.describe(self.cause)
+                if self.is_takeover {
+                    let peer = self.after.peer_of(local).unwrap_or(local);
+                    release.describe_takeover(&self.after.node_name(peer))
+                } else {
+                    release.describe(self.cause)
+                }
             }
             None => describe_first_grant(to.as_deref()?, mode),
         };
 
         let (code, severity) = self.classify(cause, mode);
-        let transfer = Transfer::new(from, to, latest.token.0, cause, reason);
-        let event = NewEvent::transfer(code, severity, &self.group, mode, transfer);
+        let outage_ms = last_service.and_then(|last| self.outage_ms(last));
+        let transfer = Transfer {
+            outage_ms,
+            ..Transfer::new(from, to, latest.token.0, cause, reason)
+        };
+
+        let mut event = NewEvent::transfer(code, severity, &self.group, mode, transfer);
+        if let (Some(_), Some(outage_ms), Some(last)) = (new, outage_ms, last_service) {
+            event = event.with_remark(&describe_outage(outage_ms, last));
+        }
         Some(event.with_vips(vips).at(self.time))
+    }
+
+    /// For how long the VIPs have been down, if the previous holder has failed.
+    fn outage_ms(&self, last: LastService) -> Option<u32> {
+        let has_failed =
+            self.is_takeover || self.cause == Some(ReleaseCause::Fenced(FenceCause::Idle));
+        if !has_failed || self.before.holder(&self.group)?.token.0 != last.token {
+            return None;
+        }
+
+        // Events have whole milliseconds.
+        let outage = self.time.trunc_subsecs(3) - last.time.trunc_subsecs(3);
+        let outage = u32::try_from(outage.num_milliseconds()).ok()?;
+        (outage >= MIN_OUTAGE_MS).then_some(outage)
     }
 
     /// Returns the code and the severity of the event.
@@ -118,7 +175,7 @@ impl HolderChange {
             return if mode == VipMode::Anycast {
                 ("vip_announced", without_outage)
             } else if self.before.holder(&self.group).is_some() {
-                ("vip_moved", without_outage)
+                (MOVED, without_outage)
             } else {
                 ("vip_acquired", Severity::Info)
             };
@@ -130,11 +187,21 @@ impl HolderChange {
             cause,
             TransferCause::ExternalRouter | TransferCause::Reloaded
         ) {
-            ("vip_lost", Severity::Warning)
+            (LOST, Severity::Warning)
         } else {
-            ("vip_lost", Severity::Critical)
+            (LOST, Severity::Critical)
         }
     }
+}
+
+fn describe_outage(outage_ms: u32, last: LastService) -> String {
+    let seconds = Duration::from_millis(outage_ms.into()).as_secs_f64();
+    let precision = if last.is_observed {
+        "about"
+    } else {
+        "at least"
+    };
+    format!("down for {precision} {seconds:.1} s")
 }
 
 fn describe_first_grant(holder: &str, mode: VipMode) -> (TransferCause, String) {
@@ -239,6 +306,16 @@ impl Release<'_> {
                 format!("{holder} did not act on a grant or handover in time"),
             ),
         }
+    }
+
+    /// Describes a release by a takeover from `peer`, which need not have been the holder.
+    fn describe_takeover(&self, peer: &str) -> (TransferCause, String) {
+        let reason = if self.holder == peer {
+            format!("{peer} stopped responding")
+        } else {
+            format!("{} continues without {peer}", self.holder)
+        };
+        (TransferCause::LeaseExpired, reason)
     }
 
     /// Why the holder has lowered its priority to 0.

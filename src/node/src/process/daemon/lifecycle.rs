@@ -447,7 +447,8 @@ impl Daemon {
     async fn prepare_restart(&mut self, restart: &Exit) -> Result<()> {
         // Another log may have granted the same VIPs, so the gate must not stay open until the
         // lease ends.
-        if matches!(restart, Exit::AbandonLog | Exit::ReplaceLog(_)) {
+        let is_rejoining = matches!(restart, Exit::AbandonLog | Exit::ReplaceLog(_));
+        if is_rejoining {
             self.failover.stop_for_restart().await;
         }
 
@@ -455,7 +456,11 @@ impl Daemon {
         // The restart kills running scripts. Counting that as a failure would release the VIPs.
         self.trackers.stop();
         self.monitor_task.abort();
-        self.history_task.history().record_restart();
+        if is_rejoining {
+            self.history_task.history().record_restart_to_rejoin();
+        } else {
+            self.history_task.history().record_restart();
+        }
 
         let static_network = self.stop_reloads().await;
         if matches!(restart, Exit::RestartInPlace) {

@@ -450,17 +450,25 @@ impl RefusalHandler {
         };
 
         let message = format!("replaced its log to rejoin the cluster, because {fault}");
-        history.record(NewEvent::new(
+        let event = NewEvent::new(
             EventKind::Node,
             "node_rejoined",
             Severity::Warning,
             &node.name,
             message,
-        ));
+        );
+
+        // Every takeover ends with a superseded log. The other faults concern the operator.
+        if fault == LogFault::Superseded {
+            history.record(event.internal());
+        } else {
+            history.record(event);
+        }
         replacement
     }
 
-    /// Has the leader demote this node, and fetches a snapshot that includes the demotion.
+    /// Has the leader demote this node, and fetches a snapshot that includes the demotion and the
+    /// changes of this node's log.
     async fn obtain_log(
         &self,
         fault: LogFault,

@@ -23,6 +23,8 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// The event code of a takeover with the tie-breaker.
+const PEER_SILENT: &str = "peer_silent";
 
 /// Carries out each [`EpochChange`].
 pub(super) struct EpochChanges<'a> {
@@ -169,7 +171,7 @@ impl EpochChanges<'_> {
         let (code, reason) = match takeover.mechanism {
             _ if self.has_unusable_log(peer) => ("peer_log_unusable", "cannot use its log"),
             Mechanism::PowerFencing => ("peer_fenced", "the fence agent reports as off"),
-            Mechanism::TieBreaker => ("peer_silent", "was silent while the tie-breaker answered"),
+            Mechanism::TieBreaker => (PEER_SILENT, "was silent while the tie-breaker answered"),
         };
 
         let peer = state.node_name(peer);
@@ -178,7 +180,14 @@ impl EpochChanges<'_> {
 
         let message = format!("took over from {peer}, which {reason}");
         let name = state.node_name(node);
-        NewEvent::new(EventKind::Node, code, Severity::Warning, &name, message)
+        let event = NewEvent::new(EventKind::Node, code, Severity::Warning, &name, message);
+
+        // Each VIP has an event of its own, which already names the silence of the peer.
+        if code == PEER_SILENT {
+            event.internal()
+        } else {
+            event
+        }
     }
 
     /// Whether `peer` is connected, and has reported a fault of its log.

@@ -47,6 +47,8 @@ pub(super) struct EventParameters {
     kind: Option<EventKind>,
     /// Only this many of the past events, those that arrived last.
     limit: Option<usize>,
+    /// Also the internal events, and the interruptions that a failover's event describes too.
+    verbose: Option<bool>,
 }
 
 impl EventParameters {
@@ -60,6 +62,7 @@ impl EventParameters {
             vip,
             kind,
             limit,
+            verbose,
         } = self;
 
         if let Some(name) = &vip
@@ -82,6 +85,7 @@ impl EventParameters {
             vip,
             kind,
             limit,
+            verbose: verbose.unwrap_or(false),
         })
     }
 }

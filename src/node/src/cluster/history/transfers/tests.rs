@@ -7,7 +7,6 @@ use hamesh_state::command::{
     ClusterEpoch, ClusterId, Command, Declaration, Family, GateId, GroupDefinition, Handover,
     InvitationId, Leadership, NewMember, Outcome, Release, Role, SessionId, anycast_group,
 };
-use std::time::Duration;
 
 const LB1: NodeId = NodeId(1);
 const LB2: NodeId = NodeId(2);
@@ -22,6 +21,7 @@ struct Cluster {
     time: DateTime<Utc>,
     /// The report of the previous holder.
     report: ProblemReport,
+    last_service: Option<LastService>,
 }
 
 impl Cluster {
@@ -30,7 +30,7 @@ impl Cluster {
         cluster.elect_lb1();
         assert_eq!(
             cluster.messages(),
-            ["none -> lb1: lb1 was the best available director (token 10)"]
+            ["none -> lb1: lb1 was the best available director"]
         );
         cluster
     }
@@ -45,13 +45,7 @@ impl Cluster {
             cluster.declare(node, cluster.anycast_group(node), 100);
         }
         cluster.apply(Command::Grant { grants });
-        assert_eq!(
-            cluster.lines(),
-            [
-                "lb1 announces web (token 10)",
-                "lb2 announces web (token 10)"
-            ]
-        );
+        assert_eq!(cluster.lines(), ["lb1 announces web", "lb2 announces web"]);
         cluster
     }
 
@@ -225,10 +219,9 @@ impl Cluster {
 
     fn events(&mut self) -> Vec<Event> {
         let reports = [Arc::new(self.report.clone())];
-        let events = self
-            .pending
-            .drain(..)
-            .filter_map(|change| change.into_event(vec!["web".into()], &reports));
+        let events = self.pending.drain(..).filter_map(|change| {
+            change.into_event(LB2, vec!["web".into()], &reports, self.last_service)
+        });
         events.map(|event| event.0).collect()
     }
 
@@ -256,6 +249,35 @@ impl Cluster {
 }
 
 #[test]
+fn takeover_is_one_move_with_its_cause_and_its_outage() {
+    let mut cluster = Cluster::new();
+    cluster.last_service = Some(LastService {
+        token: cluster.state.holder("web").unwrap().token.0,
+        time: cluster.time,
+        is_observed: true,
+    });
+
+    cluster.time += TimeDelta::seconds(2);
+    let before = cluster.state.clone();
+    let epoch = ClusterEpoch::FIRST.next(cluster.index, Duration::ZERO);
+    cluster.state = Arc::new(before.continued(epoch).unwrap());
+    cluster.index = epoch.first_token;
+    find_changes(&mut cluster.pending, &before, &cluster.state, cluster.time);
+    assert!(cluster.pending[0].awaits_grant(cluster.time));
+    assert!(!cluster.pending[0].awaits_grant(cluster.time + TAKEOVER_GRANT_TIMEOUT));
+
+    cluster.time += TimeDelta::milliseconds(200);
+    cluster.start(LB2, 2);
+    cluster.campaign(LB2, 100);
+    cluster.grant(LB2);
+    assert!(!cluster.pending[0].awaits_grant(cluster.time));
+    assert_eq!(
+        cluster.messages(),
+        ["lb1 -> lb2: lb1 stopped responding; down for about 2.2 s"]
+    );
+}
+
+#[test]
 fn expired_lease_names_the_holder_despite_its_outdated_report() {
     let mut cluster = Cluster::new();
     cluster.report(Problem::TRACKER_DOWN, "web", false, "script old is down");
@@ -271,7 +293,7 @@ fn expired_lease_names_the_holder_despite_its_outdated_report() {
     });
     assert_eq!(
         cluster.messages(),
-        ["lb1 -> lb2: no renewal from lb1 reached a quorum (token 12)"]
+        ["lb1 -> lb2: no renewal from lb1 reached a quorum"]
     );
 }
 
@@ -289,7 +311,7 @@ fn release_and_grant_become_one_event_with_the_fault() {
     cluster.grant(LB2);
     assert_eq!(
         cluster.messages(),
-        ["lb1 -> lb2: lb1 entered FAULT: process haproxy is down (token 12)"]
+        ["lb1 -> lb2: lb1 entered FAULT: process haproxy is down"]
     );
 }
 
@@ -336,7 +358,8 @@ fn preemption_names_the_priorities_and_the_tracker() {
         holder: 50,
         successor: 100,
     });
-    let expected = "lb1 -> lb2: lb2 has priority 100, higher than 50 on lb1. On lb1, script load is down (token 12)";
+    let expected =
+        "lb1 -> lb2: lb2 has priority 100, higher than 50 on lb1. On lb1, script load is down";
     assert_eq!(cluster.messages(), [expected]);
 }
 
@@ -350,7 +373,7 @@ fn transfer_names_the_priorities_of_its_decision() {
 
     assert_eq!(
         cluster.messages(),
-        ["lb1 -> lb2: lb2 has priority 100, higher than 50 on lb1 (token 11)"]
+        ["lb1 -> lb2: lb2 has priority 100, higher than 50 on lb1"]
     );
 }
 
@@ -413,7 +436,7 @@ fn new_lease_of_the_same_holder_is_no_move() {
 
     assert_eq!(
         cluster.messages(),
-        ["lb1 holds it again: hamesh restarted on lb1 (token 14)"]
+        ["lb1 holds it again: hamesh restarted on lb1"]
     );
 }
 
@@ -461,7 +484,7 @@ fn routed_vip_reports_its_route() {
     cluster.elect_lb1();
     assert_eq!(
         cluster.lines(),
-        ["web route announced by lb1: lb1 was the best available director (token 10)"]
+        ["web route announced by lb1: lb1 was the best available director"]
     );
     cluster.apply(Command::Drain {
         node: LB1,
@@ -470,7 +493,7 @@ fn routed_vip_reports_its_route() {
     cluster.transfer_to_lb2(ReleaseCause::Drained);
     assert_eq!(
         cluster.lines(),
-        ["web route moved from lb1 to lb2: an operator drained lb1 (token 12)"]
+        ["web route moved from lb1 to lb2: an operator drained lb1"]
     );
     cluster.release(ReleaseCause::NotRequested);
     assert_eq!(

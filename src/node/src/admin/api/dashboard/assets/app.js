@@ -90,11 +90,11 @@ function banner(status, isStale) {
     const advice = "Retrying. The dashboard of another node may be available.";
     return show("Stale data.", `The last update from ${status.node} was at ${time} (${cause}). ${advice}`);
   }
-  if (status.cluster.quorum) return null;
 
   const down = status.vips.filter(isDown).map((vip) => vip.name);
-  const text = down.length > 0 ? `No node serves ${formatList(down)}.` : "The VIPs are shown as last known.";
-  return show(`${status.node} has no quorum.`, text);
+  const quorum = status.cluster.quorum ? "" : `${status.node} has no quorum.`;
+  if (down.length > 0) return show(`No node serves ${formatList(down)}.`, quorum);
+  return quorum ? show(quorum, "The VIPs are shown as last known.") : null;
 }
 
 addEventListener("hashchange", navigate);

@@ -61,7 +61,7 @@ export function timeline({ status, query, now }, vips, events, { maxRows } = {})
   for (const event of transfers) {
     for (const name of event.vips) byVip.get(name)?.push(event);
   }
-  const oldest = transfers[0].time;
+  const oldest = transfers[0].time - (transfers[0].transfer.outage_ms ?? 0);
   const end = Math.max(now, transfers.at(-1).time);
   const start = end - (Number(query.range) * 1000 || Math.max(end - oldest, MIN_RANGE_MS));
   const directors = status.nodes.filter((node) => node.role === "director").map((node) => node.name);
@@ -107,13 +107,24 @@ function leasesOf(vip, transfers) {
 }
 
 /**
- * Returns `{ holder, start, end, event }` for each period, oldest first. `event` is the transfer that began it.
+ * Returns `{ holder, start, end, event, key }` for each period, oldest first. `event` is the transfer that explains it.
  * Nothing is known about the time before `oldest`, the first transfer of any VIP in the loaded history.
  */
 function holdingPeriods(holder, transfers, oldest, now) {
   // The events come from several nodes, whose clocks can differ. The sort is stable.
   transfers.sort((a, b) => a.transfer.token - b.transfer.token);
-  const periods = transfers.map((event) => ({ holder: event.transfer.to, start: event.time, event }));
+  const periods = [];
+  for (const event of transfers) {
+    const { to, outage_ms: outage } = event.transfer;
+    const previous = periods.at(-1);
+    if (outage && previous?.holder !== null) {
+      const start = Math.max(event.time - outage, previous?.start ?? 0);
+      periods.push({ holder: null, start, event, key: `before ${event.sequence}` });
+    }
+    if (to !== null || periods.at(-1)?.holder !== null) {
+      periods.push({ holder: to, start: event.time, event, key: event.sequence });
+    }
+  }
   const initial = transfers.length > 0 ? transfers[0].transfer.from : holder;
   if (initial && !(periods[0]?.start <= oldest)) periods.unshift({ holder: initial, start: oldest });
   return periods.map((period, index) => ({ ...period, end: Math.max(period.start, periods[index + 1]?.start ?? now) }));
@@ -128,7 +139,7 @@ function bar(period, start, end, { label, colour }) {
   return h(
     "div.period",
     {
-      key: period.event?.sequence ?? "initial",
+      key: period.key ?? "initial",
       class: `${colour} ${left > 50 ? "late" : "early"}`,
       style: { left: `min(${left}%, 100% - var(--min-width))`, width: `${right - left}%` },
       tabindex: 0,
