@@ -3,6 +3,7 @@
 mod clones;
 mod dynamic_quorum;
 mod power_fencing;
+mod random_pair;
 mod recovery;
 mod rejoin;
 mod reunion;
@@ -122,6 +123,7 @@ pub fn cases() -> Vec<TestCase> {
     cases.extend(rejoin::cases());
     cases.extend(tie_breaker::cases());
     cases.extend(reunion::cases());
+    cases.extend(random_pair::cases());
     cases
 }
 
