@@ -1,5 +1,6 @@
 //! The events and network messages of a simulation.
 
+use crate::clocks::Time;
 use crate::log::Snapshot;
 use crate::raft::Rpc;
 use hamesh_director::KnownRevision;
@@ -61,8 +62,8 @@ pub enum ProcessEvent {
 #[derive(Clone, Debug)]
 pub enum PairEvent {
     Timer,
-    /// The peer's handshake, which is exchanged even between different logs.
-    Hello(LogSummary),
+    /// The peer's handshake, which is exchanged even between different logs, and its send time.
+    Hello(LogSummary, Time),
     Beacon(Beacon),
     /// The gateway has answered a probe that was sent at this time.
     GatewayAnswer(LeaseInstant),

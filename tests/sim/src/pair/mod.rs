@@ -151,7 +151,9 @@ impl PairDirector {
         let inputs = self.inputs(cx, director, now);
         match (event, &mut self.driver) {
             (PairEvent::Timer, _) => self.on_timer(cx, inputs),
-            (PairEvent::Hello(other), _) => self.on_hello(cx, other),
+            // A handshake that has waited for a paused process does not reach the next one.
+            (PairEvent::Hello(_, sent_at), _) if sent_at < self.started_at => {}
+            (PairEvent::Hello(other, _), _) => self.on_hello(cx, other),
             (PairEvent::ChangeEpoch(change), _) => self.change_epoch(cx, inputs, change),
             (PairEvent::Store, _) => self.store_next_part(cx, now),
             (PairEvent::Beacon(beacon), Driver::TieBreaker(driver)) => {
@@ -224,7 +226,8 @@ impl PairDirector {
         let has_other_log = cx.env.logs.get(&self.peer) != Some(&summary.origin);
         if has_other_log && !is_cut && cx.env.now >= self.dial_at {
             self.dial_at = cx.env.now + DIAL_INTERVAL;
-            send(cx.env, self.peer, PairEvent::Hello(summary));
+            let hello = PairEvent::Hello(summary, cx.env.now);
+            send(cx.env, self.peer, hello);
         }
     }
 
