@@ -1,8 +1,12 @@
 //! Classifies, parses and builds Ethernet frames for the switch and the observer.
 
+use etherparse::icmpv6::{
+    NeighborAdvertisementHeader, TYPE_NEIGHBOR_ADVERTISEMENT, TYPE_NEIGHBOR_SOLICITATION,
+};
 use etherparse::{
-    ArpEthIpv4Packet, ArpOperation, EtherType, Ethernet2Header, Ethernet2HeaderSlice, Icmpv6Type,
-    IpNumber, LaxNetSlice, LaxSlicedPacket, PacketBuilder, TransportSlice, UdpHeaderSlice,
+    ArpEthIpv4Packet, ArpOperation, EtherType, Ethernet2Header, Ethernet2HeaderSlice, Icmpv6Slice,
+    Icmpv6Type, IpNumber, Ipv6HeaderSlice, LaxNetSlice, LaxSlicedPacket, PacketBuilder,
+    TransportSlice, UdpHeaderSlice,
 };
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -29,6 +33,8 @@ pub enum FrameFilter {
     /// Traffic between half of all IPv4 address pairs, as if one link of a two-link aggregate had
     /// failed.
     EverySecondFlow,
+    /// Frames that are neither IP nor ARP.
+    OtherProtocols,
     /// Everything except IPv4 packets that are marked as network control (DSCP CS6, RFC 4594).
     BestEffort,
 }
@@ -38,7 +44,9 @@ impl FrameFilter {
     #[must_use]
     pub fn matches(self, frame: &[u8]) -> bool {
         match (self, parse_untagged(frame).and_then(|packet| packet.net)) {
-            (Self::Any, _) | (Self::Arp, Some(LaxNetSlice::Arp(_))) => true,
+            (Self::Any, _)
+            | (Self::Arp, Some(LaxNetSlice::Arp(_)))
+            | (Self::OtherProtocols, None) => true,
             (Self::Vrrp, Some(LaxNetSlice::Ipv4(ip))) => {
                 [IpNumber::VRRP, IpNumber::AUTHENTICATION_HEADER].contains(&ip.header().protocol())
             }
@@ -148,6 +156,133 @@ pub fn neighbour_solicitation(mac: Mac, source: Ipv6Addr, target: Ipv6Addr) -> V
     frame
 }
 
+/// The purpose of a [`NeighbourPacket`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NeighbourKind {
+    /// An ARP request or a neighbour solicitation.
+    Request,
+    /// The reply to one.
+    Reply,
+    /// A gratuitous ARP packet or an unsolicited neighbour advertisement.
+    Announcement,
+}
+
+/// The fields that ARP and NDP packets have in common.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct NeighbourPacket {
+    /// Its purpose.
+    pub kind: NeighbourKind,
+    /// The address that it maps to `mac`.
+    pub sender: IpAddr,
+    /// The sender's MAC address.
+    pub mac: Mac,
+    /// The address that a request resolves.
+    pub target: IpAddr,
+}
+
+impl NeighbourPacket {
+    /// Returns `None` for other frames, and for duplicate address detection.
+    #[must_use]
+    pub fn parse(frame: &[u8]) -> Option<Self> {
+        let packet = parse_untagged(frame)?;
+        let parsed = match (packet.net?, packet.transport) {
+            (LaxNetSlice::Arp(arp), _) => Self::from_arp(&arp.to_packet().try_eth_ipv4().ok()?),
+            (LaxNetSlice::Ipv6(ip), Some(TransportSlice::Icmpv6(icmp))) => {
+                Self::from_ndp(source(frame)?, &ip.header(), &icmp)?
+            }
+            _ => return None,
+        };
+        (!parsed.sender.is_unspecified()).then_some(parsed)
+    }
+
+    fn from_arp(arp: &ArpEthIpv4Packet) -> Self {
+        let kind = if is_gratuitous(arp) {
+            NeighbourKind::Announcement
+        } else if arp.operation == ArpOperation::REQUEST {
+            NeighbourKind::Request
+        } else {
+            NeighbourKind::Reply
+        };
+
+        Self {
+            kind,
+            sender: arp.sender_ipv4.into(),
+            mac: arp.sender_mac,
+            target: arp.target_ipv4.into(),
+        }
+    }
+
+    fn from_ndp(mac: Mac, ip: &Ipv6HeaderSlice<'_>, icmp: &Icmpv6Slice<'_>) -> Option<Self> {
+        let target = IpAddr::from(*icmp.payload().first_chunk::<16>()?);
+        let (kind, sender) = match icmp.type_u8() {
+            TYPE_NEIGHBOR_SOLICITATION => (NeighbourKind::Request, ip.source_addr().into()),
+            TYPE_NEIGHBOR_ADVERTISEMENT if ip.destination_addr().is_multicast() => {
+                (NeighbourKind::Announcement, target)
+            }
+            TYPE_NEIGHBOR_ADVERTISEMENT => (NeighbourKind::Reply, target),
+            _ => return None,
+        };
+
+        Some(Self {
+            kind,
+            sender,
+            mac,
+            target,
+        })
+    }
+
+    /// Builds the reply to this request that maps its target to `mac`.
+    #[must_use]
+    pub fn reply(&self, mac: Mac) -> Vec<u8> {
+        match (self.target, self.sender) {
+            (IpAddr::V4(target), IpAddr::V4(requester)) => {
+                arp_reply(mac, target, self.mac, requester)
+            }
+            (IpAddr::V6(target), IpAddr::V6(requester)) => {
+                neighbour_advert(mac, target, self.mac, requester)
+            }
+            _ => unreachable!("a packet has one address family"),
+        }
+    }
+}
+
+fn arp_reply(mac: Mac, address: Ipv4Addr, to_mac: Mac, to: Ipv4Addr) -> Vec<u8> {
+    let ethernet = Ethernet2Header {
+        source: mac,
+        destination: to_mac,
+        ether_type: EtherType::ARP,
+    };
+    let arp = ArpEthIpv4Packet {
+        operation: ArpOperation::REPLY,
+        sender_mac: mac,
+        sender_ipv4: address.octets(),
+        target_mac: to_mac,
+        target_ipv4: to.octets(),
+    };
+    [&ethernet.to_bytes()[..], &arp.to_bytes()].concat()
+}
+
+/// Builds a solicited advertisement that overrides no cached address (RFC 4861 section 7.2.8).
+fn neighbour_advert(mac: Mac, address: Ipv6Addr, to_mac: Mac, to: Ipv6Addr) -> Vec<u8> {
+    const TARGET_LINK_ADDRESS_OPTION: [u8; 2] = [2, 1];
+    let flags = NeighborAdvertisementHeader {
+        router: false,
+        solicited: true,
+        r#override: false,
+    };
+
+    let mut frame = Vec::new();
+    PacketBuilder::ethernet2(mac, to_mac)
+        .ipv6(address.octets(), to.octets(), 255)
+        .icmpv6(Icmpv6Type::NeighborAdvertisement(flags))
+        .write_to_vec(
+            &mut frame,
+            &[&address.octets()[..], &TARGET_LINK_ADDRESS_OPTION, &mac].concat(),
+        )
+        .expect("a 24-byte payload fits in an IPv6 packet");
+    frame
+}
+
 /// The fields of a VRRP advertisement that tests use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VrrpHeader {
@@ -214,11 +349,11 @@ mod tests {
         let [source, target, group] =
             ["fe80::6f:1", "fd77::100", "ff02::1:ff00:100"].map(|ip| ip.parse().unwrap());
         let mut frame = neighbour_solicitation(MAC, source, target);
-        let icmp = etherparse::Icmpv6Slice::from_slice(&frame[ICMP_OFFSET..]).unwrap();
+        let icmp = Icmpv6Slice::from_slice(&frame[ICMP_OFFSET..]).unwrap();
         assert_eq!(icmp.icmp_type(), Icmpv6Type::NeighborSolicitation);
         assert!(icmp.is_checksum_valid(source.octets(), group.octets()));
         assert_eq!(neighbour_advert_target(&frame), None);
-        frame[ICMP_OFFSET] = etherparse::icmpv6::TYPE_NEIGHBOR_ADVERTISEMENT;
+        frame[ICMP_OFFSET] = TYPE_NEIGHBOR_ADVERTISEMENT;
         assert_eq!(neighbour_advert_target(&frame), Some(target));
     }
 

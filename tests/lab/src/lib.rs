@@ -18,6 +18,7 @@ pub mod host;
 pub mod keepalived;
 mod lateness;
 pub mod metrics;
+pub mod neighbours;
 pub mod observer;
 mod pcap;
 pub mod racks;

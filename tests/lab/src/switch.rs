@@ -6,6 +6,7 @@
 
 use super::frame::{self, FrameFilter, Mac};
 use super::host::{Host, Netns, link_index};
+use super::neighbours::{NeighbourFeatures, Neighbours, Reaction, SentPacket};
 use super::pcap::Capture;
 use super::{lock, sys};
 use anyhow::{Context, Result};
@@ -70,6 +71,8 @@ pub enum Impairment {
     Corrupt(u16),
     /// Delays each frame by a random time between these bounds, which also reorders frames.
     Delay(Duration, Duration),
+    /// Passes one frame in each period of this length, and drops the others.
+    Police(Duration),
     /// Limits the rate, with a queue that drops its tail.
     Throttle {
         /// In bytes per second.
@@ -109,6 +112,7 @@ struct State {
     ports: Vec<PortState>,
     rules: Vec<Arc<Rule>>,
     mac_table: HashMap<Mac, Port>,
+    neighbours: Neighbours,
     rng: fastrand::Rng,
     capture: Option<Capture>,
 }
@@ -139,6 +143,7 @@ impl Switch {
             ports: Vec::new(),
             rules: Vec::new(),
             mac_table: HashMap::new(),
+            neighbours: Neighbours::default(),
             rng: fastrand::Rng::with_seed(seed),
             capture: None,
         };
@@ -284,6 +289,20 @@ impl Switch {
         impairment: Impairment,
     ) -> Fault {
         self.rule(paths(from, to).collect(), filter, impairment)
+    }
+
+    /// Sets how the switch interferes with ARP and neighbour discovery.
+    pub fn set_neighbour_features(&self, features: NeighbourFeatures) {
+        lock(&self.shared.state).neighbours.features = features;
+    }
+
+    /// The ARP and NDP packets that the host at `port` has sent since `start`, except its replies
+    /// to the tap.
+    #[must_use]
+    pub fn neighbour_packets(&self, port: Port, start: Instant) -> Vec<SentPacket> {
+        let state = lock(&self.shared.state);
+        let sent = state.neighbours.sent.get(&port).into_iter().flatten();
+        sent.filter(|sent| sent.time >= start).copied().collect()
     }
 
     /// Clears the learned addresses, as a spanning tree topology change does.
@@ -469,6 +488,17 @@ impl Forwarder {
             return;
         };
         state.mac_table.insert(source, from);
+
+        match state.neighbours.inspect(now, from, frame) {
+            Reaction::Forward => {}
+            Reaction::ReplyLater(at, reply) => self.delayed.push(at, from, reply),
+            Reaction::Reply(reply) => return state.ports[from.0].send(&reply),
+            Reaction::DisconnectPort => {
+                state.ports[from.0].plugged = false;
+                return;
+            }
+        }
+
         let known = state.mac_table.get(&destination).copied();
         for number in 0..state.ports.len() {
             let to = Port(number);
@@ -553,6 +583,16 @@ impl State {
                         *at += Duration::from_micros(self.rng.u64(micros(min)..=micros(max)));
                     }
                     true
+                }
+                Impairment::Police(period) => {
+                    let mut busy_until = lock(&rule.busy_until);
+                    let exceeds = now < *busy_until;
+                    if exceeds {
+                        copies.clear();
+                    } else {
+                        *busy_until = now + period;
+                    }
+                    exceeds
                 }
                 Impairment::Throttle { rate, max_delay } => {
                     let mut busy_until = lock(&rule.busy_until);

@@ -193,6 +193,12 @@ impl Topology {
         })
     }
 
+    /// The address that the observer and the clients use.
+    #[must_use]
+    pub fn vip(&self) -> IpAddr {
+        self.vip
+    }
+
     /// The members' ports on the mesh network.
     #[must_use]
     pub fn mesh_ports(&self) -> Vec<Port> {
