@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use hamesh_config::{Disk, FileSource, InterfaceAddress, find_interface};
-use hamesh_kernel::socket::find_users;
+use hamesh_kernel::socket::find_any_user;
 use hamesh_mesh::join::JoinToken;
 use hamesh_model::address::Mac;
 use hamesh_state::command::Family;
@@ -103,8 +103,8 @@ impl Host {
             return Ok(None);
         };
 
-        let mut users = find_users(&own.interface, own.address.addr(), &[vip].into())?;
-        Ok(users.remove(&vip))
+        let user = find_any_user(&own.interface, own.address.addr(), &[vip].into())?;
+        Ok(user.map(|(_, mac)| mac))
     }
 
     /// Probes the LAN of `interface`, and returns one of `targets` that another host uses. Needs
@@ -131,8 +131,7 @@ impl Host {
                 .copied()
                 .filter(|target| Family::of(*target) == family)
                 .collect();
-            let mut users = find_users(interface, source, &targets)?;
-            let user = users.pop_first();
+            let user = find_any_user(interface, source, &targets)?;
             if user.is_some() {
                 return Ok(user);
             }

@@ -7,6 +7,6 @@ mod sys;
 mod tests;
 mod vrrp;
 
-pub use neighbour::{Frames, NeighbourSocket, find_users, is_local_mac};
+pub use neighbour::{Frames, NeighbourSocket, find_any_user, find_users, is_local_mac};
 pub use sys::register_descriptor;
 pub use vrrp::{Encapsulation, ReceivedPacket, VrrpSocket};

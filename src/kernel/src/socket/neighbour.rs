@@ -16,11 +16,14 @@ use std::net::IpAddr;
 use std::time::Duration;
 use std::{io, thread};
 
-/// How often [`find_users`] probes each address.
-const PROBE_COUNT: u32 = 3;
-/// How long [`find_users`] waits for replies after each round of probes.
-const PROBE_INTERVAL: Duration = Duration::from_millis(100);
-/// The number of messages read after each round of probes. This bounds the work on a flooded LAN.
+/// How often [`find_users`] probes an address that does not reply.
+const PROBE_COUNT: usize = 3;
+/// The most probes of one [`find_users`].
+const MAX_PROBES: usize = 25;
+/// How long [`find_users`] waits for a reply after each probe. With five probes a second, the port
+/// stays within the rate of a [rehearsal](hamesh_vrrp::budget).
+const PROBE_INTERVAL: Duration = Duration::from_millis(205);
+/// The number of messages read after each probe. This bounds the work on a flooded LAN.
 const MAX_MESSAGES_PER_PROBE: usize = 1024;
 /// Longer frames are truncated. The parsers need only the start of a frame.
 const RECEIVE_BUFFER_BYTES: usize = 128;
@@ -229,6 +232,25 @@ pub fn find_users(
     source: IpAddr,
     targets: &BTreeSet<IpAddr>,
 ) -> io::Result<BTreeMap<IpAddr, Mac>> {
+    probe_targets(interface, source, targets, targets.len())
+}
+
+/// As [`find_users`], but returns after the first reply.
+pub fn find_any_user(
+    interface: &str,
+    source: IpAddr,
+    targets: &BTreeSet<IpAddr>,
+) -> io::Result<Option<(IpAddr, Mac)>> {
+    Ok(probe_targets(interface, source, targets, 1)?.pop_first())
+}
+
+/// Probes `targets` in turn, until `wanted` of them have replied.
+fn probe_targets(
+    interface: &str,
+    source: IpAddr,
+    targets: &BTreeSet<IpAddr>,
+    wanted: usize,
+) -> io::Result<BTreeMap<IpAddr, Mac>> {
     let mut users = BTreeMap::new();
     let Some(mac) = link_address(interface)?.and_then(|address| address.addr()) else {
         return Ok(users);
@@ -236,14 +258,20 @@ pub fn find_users(
     let socket =
         NeighbourSocket::open(interface, Family::of(source), Frames::RepliesAndBroadcasts)?;
 
-    for _ in 0..PROBE_COUNT {
-        for target in targets {
-            // Thousands of probes can fill the queue, so a dropped probe is not an error.
-            if let Err(error) = socket.probe(mac, source, None, *target)
-                && !matches!(error.raw_os_error(), Some(libc::EAGAIN | libc::ENOBUFS))
-            {
-                return Err(error);
-            }
+    let rounds = std::iter::repeat_n(targets, PROBE_COUNT).flatten();
+    for target in rounds.take(MAX_PROBES) {
+        if users.len() >= wanted {
+            break;
+        }
+        if users.contains_key(target) {
+            continue;
+        }
+
+        // A full queue is like any other loss.
+        if let Err(error) = socket.probe(mac, source, None, *target)
+            && !matches!(error.raw_os_error(), Some(libc::EAGAIN | libc::ENOBUFS))
+        {
+            return Err(error);
         }
         thread::sleep(PROBE_INTERVAL);
 

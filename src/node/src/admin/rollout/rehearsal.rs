@@ -28,7 +28,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::spawn_blocking;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 /// The time limit for one script or check. A slower one counts as neither success nor failure.
 pub const REHEARSAL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -283,13 +283,14 @@ pub async fn find_address_users(
         }
     }
 
-    let probes = lans
-        .into_iter()
-        .map(|(lan, addresses)| probe_lan(lan, addresses));
-
+    // The LANs may share a port, whose budget allows only one such search at a time.
+    let deadline = Instant::now() + REHEARSAL_TIMEOUT;
     let mut users = BTreeMap::new();
-    for found in join_all(probes).await {
-        users.extend(found.unwrap_or_default());
+    for (lan, addresses) in lans {
+        if Instant::now() >= deadline {
+            break;
+        }
+        users.extend(probe_lan(lan, addresses).await.unwrap_or_default());
     }
     users
 }
