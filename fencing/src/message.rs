@@ -31,6 +31,17 @@ pub enum Message {
     Ping(Ping),
     /// Reply to [`Self::Ping`].
     Pong(Pong),
+    /// Director to its peer: a beacon of the peer's rehearsal has arrived on the LAN.
+    BeaconEcho(Carrier),
+}
+
+/// The kinds of packet in which each beacon is sent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub enum Carrier {
+    /// The probe of the tie-breaker.
+    Probe,
+    /// An Ethernet frame of its own, which a switch that answers ARP or NDP still forwards.
+    Frame,
 }
 
 /// Identifies one transmission of a [`Message::Ping`].

@@ -19,10 +19,15 @@ use std::cmp::{Ordering, Reverse};
 pub enum LanReachability {
     /// No host replies to probes. The holder can report this too.
     Isolated,
+    /// No host replies to the holder's probes, but its port receives other packets. The port is
+    /// overloaded, or cannot send.
+    ReceivesOnly,
     /// The holder does not reply, but another host does.
     SomeHosts,
     /// As [`Self::SomeHosts`], on the side of a split LAN that has a majority of the directors.
     Majority,
+    /// As [`Self::SomeHosts`], but the holder's own packets still arrive.
+    OneWay,
     /// Probing has no result yet, or no other director holds the group.
     Unknown,
     /// The holder's advertisements arrive, but it has never replied. It may be behind a router.
@@ -37,7 +42,12 @@ impl LanReachability {
     /// Whether probing has shown that the holder does not reply. The other values are no evidence
     /// of a fault.
     pub fn is_holder_unreachable(self) -> bool {
-        matches!(self, Self::Isolated | Self::SomeHosts | Self::Majority)
+        self.is_unanswered() || matches!(self, Self::SomeHosts | Self::Majority | Self::OneWay)
+    }
+
+    /// Whether no host at all replies to the director.
+    pub fn is_unanswered(self) -> bool {
+        matches!(self, Self::Isolated | Self::ReceivesOnly)
     }
 }
 
@@ -164,11 +174,16 @@ impl<Id> Director<Id> {
 /// A holder that reaches no host, or whose report is missing, loses to any candidate that reaches
 /// one. Otherwise the LAN is split and only a majority takes the group, because equal sides would
 /// take it from each other in turn.
+///
+/// A holder whose port receives packets, and whose own packets arrive, is only overloaded. A move
+/// would take the overload along.
 fn replacing_reports<Id>(
     holder: &Director<Id>,
     standbys: &[Director<Id>],
 ) -> &'static [LanReachability] {
-    use LanReachability::{AdvertsOnly, Holder, Isolated, Majority, SomeHosts};
+    use LanReachability::{
+        AdvertsOnly, Holder, Isolated, Majority, OneWay, ReceivesOnly, SomeHosts,
+    };
 
     let candidates = standbys.iter().filter(|standby| standby.priority.is_some());
     let count_reporting = |report| {
@@ -181,10 +196,11 @@ fn replacing_reports<Id>(
     let directors = candidates.clone().count() + 1;
 
     match holder.reachability {
-        Some(Isolated) if !is_holder_reached => &[SomeHosts, Majority, AdvertsOnly],
+        Some(Isolated) if !is_holder_reached => &[SomeHosts, Majority, OneWay, AdvertsOnly],
+        Some(ReceivesOnly) if !is_holder_reached => &[SomeHosts, Majority],
         // The report is also missing during a restart, which must not move a VIP between routed
         // directors.
-        None if !is_holder_reached => &[SomeHosts, Majority],
+        None if !is_holder_reached => &[SomeHosts, Majority, OneWay],
         Some(_) | None if count_reporting(Majority) * 2 > directors => &[Majority],
         Some(_) | None => &[],
     }

@@ -7,6 +7,14 @@
 //! longer than the peer's mandate and lease can last, and the peer has been silent meanwhile. It
 //! then begins a new log, as with [power fencing](crate::power). The argument is under
 //! "Tie-breaker" in the [crate documentation](crate).
+//!
+//! While the peer is connected, each director regularly tests the tie-breaker in a [`Rehearsal`].
+
+mod rehearsal;
+mod timing;
+
+pub use rehearsal::{Defect, Rehearsal, Responder, SplitRisk, Step, Verdict};
+pub use timing::{MANDATE_DURATION, MAX_ROUND_TRIP, PROBE_INTERVAL};
 
 use crate::clock::LeaseInstant;
 use crate::message::{Ping, Pong};
@@ -15,19 +23,20 @@ use hamesh_state::LogStatus;
 use hamesh_state::command::{ClusterEpoch, ClusterId, LogOrigin};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
+use timing::wait_duration;
 
-/// The time between two probes while the peer does not answer.
-pub const PROBE_INTERVAL: Duration = Duration::from_millis(125);
-/// The voter makes promises for this long after the last confirmation of its mandate.
-pub const MANDATE_DURATION: Duration = Duration::from_millis(500);
-/// The assumed maximum time that a probe and its answer take on the LAN.
-pub const MAX_ROUND_TRIP: Duration = Duration::from_millis(100);
 /// The time between two pings while the peer answers.
 const PING_INTERVAL: Duration = Duration::from_millis(250);
+/// The time between two pings while the peer does not answer, and between two checks of that.
+const ROUND_INTERVAL: Duration = Duration::from_millis(125);
 /// The peer counts as absent this long after the last ping that it has answered.
-const PEER_TIMEOUT: Duration = PING_INTERVAL.saturating_add(PROBE_INTERVAL);
+const PEER_TIMEOUT: Duration = PING_INTERVAL.saturating_add(ROUND_INTERVAL);
 /// The time between two probes that only show the operator whether the tie-breaker answers.
-const IDLE_PROBE_INTERVAL: Duration = Duration::from_secs(1);
+const IDLE_PROBE_INTERVAL: Duration = Duration::from_millis(1125);
+/// The time from a successful rehearsal to the next.
+const REHEARSAL_INTERVAL: Duration = Duration::from_secs(30);
+/// The time from a failed rehearsal to the next.
+const REHEARSAL_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// The tie-breaker and the peer are reported as silent after this long.
 const SILENCE_TIMEOUT: Duration = Duration::from_millis(3500);
 /// The only voter waits this long for its disk to store an advance of the epoch. It then takes over
@@ -86,6 +95,8 @@ pub struct Beacon {
 impl Beacon {
     /// Always set in the flags byte.
     const MARKER: u8 = 0x80;
+    /// Set in no beacon, so that a rehearsal cannot restart a wait.
+    const IS_REHEARSAL: u8 = 0x40;
     const IS_READY: u8 = 0x20;
     const IS_DRAINED: u8 = 0x10;
     const HAS_USABLE_LOG: u8 = 0x08;
@@ -105,6 +116,12 @@ impl Beacon {
             | flag(self.has_lower_id, Self::HAS_LOWER_ID);
 
         [a, b, c, d, Self::MARKER | flags, self.epoch]
+    }
+
+    /// The bytes that a [`Rehearsal`] sends in place of a beacon. They do not decode as one.
+    pub fn rehearsal_tag(cluster: ClusterId) -> [u8; 6] {
+        let [a, b, c, d, ..] = cluster.0.to_le_bytes();
+        [a, b, c, d, Self::MARKER | Self::IS_REHEARSAL, 0]
     }
 
     /// Returns `None` unless `bytes` are a beacon of `cluster`.
@@ -165,8 +182,11 @@ pub struct Conditions {
 pub enum Probe {
     /// A probe that only monitors the tie-breaker, for [`Status::is_answering`].
     Idle,
-    /// A probe that must be broadcast, and carry this beacon.
+    /// A probe that must be broadcast with this beacon, in both
+    /// [carriers](crate::message::Carrier).
     Beacon(Beacon),
+    /// As [`Self::Beacon`], with [`Beacon::rehearsal_tag`].
+    Rehearsal,
 }
 
 /// The packets that are due.
@@ -176,8 +196,6 @@ pub struct Round {
     pub ping: bool,
     /// The probe to send to the tie-breaker.
     pub probe: Option<Probe>,
-    /// Whether to probe a VIP. An answer must be passed to [`TieBreaker::on_peer_sign`].
-    pub probe_vip: bool,
 }
 
 /// A director's state with respect to its peer.
@@ -204,6 +222,9 @@ pub struct Status {
     pub is_peer_active: bool,
     /// Whether the peer's beacons show that it may serve, and is able to.
     pub is_peer_serving: bool,
+    /// The result of the last rehearsal. `None` if none has ended since the tie-breaker was chosen
+    /// or last silent, or since the process started.
+    pub verdict: Option<Verdict>,
 }
 
 /// One director's part in a pair with a tie-breaker.
@@ -233,9 +254,16 @@ pub struct TieBreaker {
     /// When the peer last sent a beacon that shows it to be serving.
     peer_serving_at: Option<LeaseInstant>,
 
+    rehearsal: Option<Rehearsal>,
+    /// See [`Status::verdict`].
+    verdict: Option<Verdict>,
+
     next_round: LeaseInstant,
     next_ping: LeaseInstant,
+    /// The earliest time of a probe of any kind.
+    next_probe: LeaseInstant,
     next_idle_probe: LeaseInstant,
+    next_rehearsal: LeaseInstant,
 }
 
 impl TieBreaker {
@@ -254,9 +282,13 @@ impl TieBreaker {
             unanswered_since: None,
             peer_sign_at: None,
             peer_serving_at: None,
+            rehearsal: None,
+            verdict: None,
             next_round: now,
             next_ping: now,
+            next_probe: now,
             next_idle_probe: now,
+            next_rehearsal: now,
         };
 
         // The previous process may have served from a log that is lost. Its mandate must lapse
@@ -334,33 +366,97 @@ impl TieBreaker {
         let is_recent = |time| now.since(time) < SILENCE_TIMEOUT;
         Status {
             stage,
-            is_answering: is_recent(self.answered_at.unwrap_or(self.started_at)),
+            is_answering: self.is_answering(now),
             is_peer_active: self.peer_sign_at.is_some_and(is_recent),
             is_peer_serving: self
                 .peer_serving_at
                 .is_some_and(|time| now.since(time) < MANDATE_DURATION),
+            verdict: self.verdict,
         }
     }
 
     /// When [`Self::poll`] is due.
     pub fn next_deadline(&self) -> LeaseInstant {
-        self.next_round
+        let next_probe = match &self.rehearsal {
+            Some(rehearsal) => rehearsal.next_deadline().later(self.next_probe),
+            None if self.beacon.is_some() => self.next_probe,
+            None => self.next_round,
+        };
+        self.next_round.earlier(next_probe)
+    }
+
+    /// Whether the node probes, or is about to probe, at the rate of a takeover.
+    pub fn needs_full_rate(&self, now: LeaseInstant) -> bool {
+        self.rehearsal.as_ref().is_some_and(Rehearsal::is_probing) || !self.is_connected(now)
+    }
+
+    /// Delays the next probe until at least `time`, for example to stay within a budget.
+    pub fn postpone_probe(&mut self, time: LeaseInstant) {
+        self.next_probe = self.next_probe.later(time);
+    }
+
+    /// The rehearsal in progress, which needs the answers and the peer's echoes.
+    pub fn rehearsal(&mut self) -> Option<&mut Rehearsal> {
+        self.rehearsal.as_mut()
+    }
+
+    /// Ends any rehearsal, and begins none before `time`. Another host is being tested meanwhile.
+    pub fn suspend_rehearsals(&mut self, time: LeaseInstant) {
+        self.rehearsal = None;
+        self.next_rehearsal = self.next_rehearsal.later(time);
+    }
+
+    /// Sets the verdict, for example because another host has become the tie-breaker. With `None`,
+    /// a rehearsal begins as soon as possible.
+    pub fn set_verdict(&mut self, now: LeaseInstant, verdict: Option<Verdict>) {
+        self.rehearsal = None;
+        self.verdict = verdict;
+        self.next_rehearsal = match verdict {
+            Some(Ok(_)) => now + REHEARSAL_INTERVAL,
+            Some(Err(_)) => now + REHEARSAL_RETRY_INTERVAL,
+            None => now,
+        };
     }
 
     /// Returns the packets to send now. A ping's send time is `now`.
     pub fn poll(&mut self, now: LeaseInstant) -> Round {
-        if !now.reached(self.next_round) {
+        if !now.reached(self.next_deadline()) {
             return Round::default();
         }
 
-        self.next_round = now + PROBE_INTERVAL;
         self.expire(now);
         self.track_advance(now);
 
-        let is_connected = self.is_connected(now);
-        let ping = !is_connected || now.reached(self.next_ping);
-        if ping {
+        let ping = self.poll_ping(now);
+        let probe = self.poll_probe(now);
+        if probe.is_some() {
+            self.next_probe = now + PROBE_INTERVAL;
+            self.next_idle_probe = now + IDLE_PROBE_INTERVAL;
+        }
+
+        Round { ping, probe }
+    }
+
+    fn poll_ping(&mut self, now: LeaseInstant) -> bool {
+        if !now.reached(self.next_round) {
+            return false;
+        }
+        self.next_round = now + ROUND_INTERVAL;
+
+        let is_due = !self.is_connected(now) || now.reached(self.next_ping);
+        if is_due {
             self.next_ping = now + PING_INTERVAL;
+        }
+        is_due
+    }
+
+    fn poll_probe(&mut self, now: LeaseInstant) -> Option<Probe> {
+        let is_connected = self.is_connected(now);
+        if !is_connected {
+            self.rehearsal = None;
+        }
+        if !self.is_answering(now) {
+            self.set_verdict(now, None);
         }
 
         let beacon = if is_connected {
@@ -369,30 +465,49 @@ impl TieBreaker {
             self.own_beacon(now)
         };
         let is_waiting = beacon.is_some() && self.needs_takeover();
-        self.beacon = beacon.map(|_| SentBeacon {
-            sent_at: now,
-            is_waiting,
-        });
-        if beacon.is_some() {
-            self.unanswered_since.get_or_insert(now);
-        }
         if !is_waiting {
             self.waiting_since = None;
         }
-
-        let probe = match beacon {
-            Some(beacon) => Some(Probe::Beacon(beacon)),
-            None if now.reached(self.next_idle_probe) => Some(Probe::Idle),
-            None => None,
-        };
-        if probe.is_some() {
-            self.next_idle_probe = now + IDLE_PROBE_INTERVAL;
+        if beacon.is_none() {
+            self.beacon = None;
         }
 
-        Round {
-            ping,
-            probe,
-            probe_vip: is_waiting && self.serving_mandate().is_none(),
+        if !now.reached(self.next_probe) {
+            return None;
+        }
+        let Some(beacon) = beacon else {
+            return self.poll_idle_probe(now);
+        };
+
+        self.beacon = Some(SentBeacon {
+            sent_at: now,
+            is_waiting,
+        });
+        self.unanswered_since.get_or_insert(now);
+        Some(Probe::Beacon(beacon))
+    }
+
+    /// Returns the probe of a node that sends no beacons.
+    fn poll_idle_probe(&mut self, now: LeaseInstant) -> Option<Probe> {
+        // A rehearsal begins in place of an idle probe, when no answer is outstanding.
+        if self.rehearsal.is_none() && now.reached(self.next_idle_probe) {
+            let is_rehearsal_due = now.reached(self.next_rehearsal)
+                && self.is_connected(now)
+                && self.is_answering(now);
+            if !is_rehearsal_due {
+                return Some(Probe::Idle);
+            }
+
+            self.rehearsal = Some(Rehearsal::new(now, self.conditions.promise));
+        }
+
+        match self.rehearsal.as_mut()?.poll(now) {
+            Step::Wait => None,
+            Step::Probe => Some(Probe::Rehearsal),
+            Step::Done(verdict) => {
+                self.set_verdict(now, Some(verdict));
+                None
+            }
         }
     }
 
@@ -470,7 +585,8 @@ impl TieBreaker {
 
     /// Records that the peer was running at `time`, which restarts the wait for a takeover.
     ///
-    /// Call this for the peer's VRRP advertisement, or its answer for a VIP.
+    /// Call this for the peer's VRRP advertisement. An ARP or NDP reply is no such sign, because
+    /// a switch may send it in the peer's name.
     pub fn on_peer_sign(&mut self, time: LeaseInstant) {
         let latest = self
             .peer_sign_at
@@ -533,8 +649,7 @@ impl TieBreaker {
     /// must have ended.
     fn continue_wait(&mut self, now: LeaseInstant, confirmed_at: LeaseInstant) {
         let since = *self.waiting_since.get_or_insert(now);
-        let peer_deadline = MANDATE_DURATION + self.conditions.promise + MAX_ROUND_TRIP;
-        if confirmed_at.since(since) >= peer_deadline {
+        if confirmed_at.since(since) >= wait_duration(self.conditions.promise) {
             let epoch = self.conditions.log.next_epoch;
             self.mandate = Some(Mandate {
                 confirmed_at,
@@ -643,6 +758,10 @@ impl TieBreaker {
         } else {
             Fitness::Faulty
         }
+    }
+
+    fn is_answering(&self, now: LeaseInstant) -> bool {
+        now.since(self.answered_at.unwrap_or(self.started_at)) < SILENCE_TIMEOUT
     }
 
     fn is_connected(&self, now: LeaseInstant) -> bool {

@@ -331,7 +331,8 @@ impl Voter {
             | Message::Claimed(_)
             | Message::Relay(_)
             | Message::Ping(_)
-            | Message::Pong(_) => None,
+            | Message::Pong(_)
+            | Message::BeaconEcho(_) => None,
         }
     }
 

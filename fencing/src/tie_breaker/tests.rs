@@ -1,4 +1,5 @@
 use super::*;
+use crate::message::Carrier;
 use crate::pair::Suffrage::{NonVoter, SoleVoter};
 use crate::pair::tests::{NEXT_EPOCH, first_log, new_log};
 use hamesh_state::LogFault;
@@ -13,7 +14,7 @@ const WAITING_PEER: Beacon = Beacon {
     has_lower_id: false,
 };
 /// More rounds than a wait takes, or than a mandate lasts.
-const LONG: u32 = 20;
+const LONG: u32 = 14;
 
 fn ready(log: PairLog) -> Conditions {
     Conditions {
@@ -71,7 +72,7 @@ impl Director {
             self.now = self.now + PROBE_INTERVAL;
             self.beacon = match self.machine.poll(self.now).probe {
                 Some(Probe::Beacon(beacon)) => Some(beacon),
-                Some(Probe::Idle) | None => None,
+                Some(Probe::Idle | Probe::Rehearsal) | None => None,
             };
             receive(&mut self.machine, self.now);
         }
@@ -346,6 +347,10 @@ fn beacon_of_another_cluster_or_an_ordinary_request_is_ignored() {
         Beacon::decode(WAITING_PEER.encode(ClusterId(1)), cluster),
         None
     );
+    assert_eq!(
+        Beacon::decode(Beacon::rehearsal_tag(cluster), cluster),
+        None
+    );
     assert_eq!(Beacon::decode([0; 6], cluster), None);
     assert_eq!(Beacon::decode([0xff; 6], ClusterId(u128::MAX)), None);
 }
@@ -391,4 +396,52 @@ fn late_advance_ends_the_wait_of_the_voter() {
     }));
     assert_eq!(voter.run(LONG, receive), Stage::Connected);
     assert!(voter.may_promise());
+}
+
+/// Delivers the packets of an intact LAN with a connected peer.
+fn answer_all(machine: &mut TieBreaker, now: LeaseInstant) {
+    pong(machine, now, true);
+    answer(machine, now);
+
+    if let Some(rehearsal) = machine.rehearsal() {
+        let responder = Responder {
+            mac: [2; 6],
+            is_on_director: false,
+        };
+        rehearsal.on_answer(now, responder);
+        rehearsal.on_echo(now, Carrier::Probe);
+    }
+}
+
+#[test]
+fn verdict_needs_a_rehearsal_since_the_last_silence() {
+    let mut voter = Director::connected(ready(first_log(SoleVoter)));
+    let verdict = |voter: &Director| voter.machine.status(voter.now).verdict;
+    assert_eq!(verdict(&voter), None);
+
+    voter.run(LONG, answer_all);
+    assert_eq!(verdict(&voter), Some(Ok(None)));
+
+    voter.run(LONG * 2, |machine, now| pong(machine, now, true));
+    voter.run(1, answer_all);
+    assert_eq!(verdict(&voter), None);
+
+    voter.run(LONG * 2, answer_all);
+    assert_eq!(verdict(&voter), Some(Ok(None)));
+}
+
+#[test]
+fn rehearsal_neither_extends_a_mandate_nor_counts_as_a_wait() {
+    let mut voter = Director::connected(ready(first_log(SoleVoter)));
+    voter.run(LONG / 2, answer_all);
+    let promises_until = voter.machine.promises_until();
+    voter.run(1, answer);
+    assert!(voter.machine.rehearsal().is_some());
+    assert_eq!(voter.machine.promises_until(), promises_until);
+
+    let mut standby = Director::connected(ready(first_log(NonVoter)));
+    standby.run(LONG / 2, answer_all);
+    let last_pong = standby.now;
+    while standby.run(1, answer) != Stage::TakingOver {}
+    assert!(standby.now.since(last_pong) >= wait_duration(TTL) + PEER_TIMEOUT);
 }

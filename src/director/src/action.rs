@@ -57,7 +57,7 @@ pub enum Action {
     /// Check whether the suspected MAC address belongs to this host. If it does not,
     /// reply with `Event::Conflict`.
     VerifyConflict(SuspectedConflict),
-    /// List the hosts to probe on each LAN, and reply with `Event::ProbeTargets`.
+    /// List the hosts to probe on each LAN, and reply with `Event::Scanned`.
     ScanNeighbours,
 
     /// Send a lease message to these nodes, which may include this one.

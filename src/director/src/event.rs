@@ -28,6 +28,23 @@ pub struct LanId {
     pub family: Family,
 }
 
+/// Identifies a connection to a switch, by the index of its lowest device. The VLANs, bridges and
+/// virtual MAC devices above that device share it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct PortId(pub u32);
+
+/// The facts about the LANs that come from the kernel's tables.
+#[derive(Clone, Debug, Default)]
+pub struct LanScan {
+    /// The hosts to probe when no director replies.
+    pub targets: BTreeMap<LanId, ProbeTargets>,
+    /// The port of each configured interface.
+    pub ports: BTreeMap<String, PortId>,
+    /// The ports that have just received a unicast packet from another machine. Only a requested
+    /// scan tests this.
+    pub receiving: BTreeSet<PortId>,
+}
+
 /// The newest revision of `cluster.toml` that this node has dealt with: it has either seen the
 /// text, or given up waiting for it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -75,8 +92,8 @@ pub enum Event {
     Link(String, Option<Link>),
     /// Another host answers for a VIP.
     Conflict(SuspectedConflict),
-    /// The hosts to probe when no director replies.
-    ProbeTargets(BTreeMap<LanId, ProbeTargets>),
+    /// The result of a scan.
+    Scanned(LanScan),
 
     /// The combined result of an instance's trackers.
     Track(InstanceName, TrackEffect),
@@ -112,7 +129,8 @@ pub struct VrrpPacket {
     pub payload: Vec<u8>,
 }
 
-/// A received ARP or NDP packet that maps `address` to `mac`.
+/// A received ARP or NDP packet that maps `address` to `mac`. In a [beacon
+/// frame](hamesh_vrrp::beacon), the address is unspecified.
 #[derive(Clone, Debug)]
 pub struct NeighbourPacket {
     /// The incoming interface.
@@ -123,6 +141,8 @@ pub struct NeighbourPacket {
     pub mac: Mac,
     /// The destination, if the packet is a reply.
     pub reply_to: Option<IpAddr>,
+    /// The address to resolve, if the packet is a request.
+    pub request_for: Option<IpAddr>,
     /// The tag, if the packet is a request that has one.
     pub tag: Option<Tag>,
     /// The packet may have waited in a queue, but did not arrive before this time.

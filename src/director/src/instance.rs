@@ -915,6 +915,7 @@ impl Instance {
             gate_open: false,
             is_isolated: false,
             conflict: None,
+            proxy: None,
             failed_removals: 0,
         }
     }

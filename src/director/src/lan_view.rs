@@ -2,7 +2,6 @@
 //!
 //! The tie-breaker only applies to a cluster of two directors. "The peer" is the other director.
 
-use super::event::NeighbourPacket;
 use super::instance::Instance;
 use super::instances::Instances;
 use super::peers::Peers;
@@ -57,37 +56,16 @@ impl<'a> LanView<'a> {
         self.vrrp_instances().filter(has_host).find_map(port_of)
     }
 
-    /// Returns a VIP and the port through which to probe it. Successive values of `turn` cycle
-    /// through all VRRP instances.
-    pub fn vip_to_probe(self, turn: usize) -> Option<(IpAddr, LanPort)> {
-        let index = turn.checked_rem(self.vrrp_instances().count())?;
-        let instance = self.vrrp_instances().nth(index)?;
-
-        let config = instance.config();
-        let vip = config
-            .addresses_on(&config.interface)
-            .map(|vip| vip.address)
-            .find(|vip| Family::of(*vip) == config.family)?;
-        Some((vip, port_of(instance)?))
+    /// Whether `mac` is the source address of this director's own probes.
+    pub fn is_own_mac(self, mac: Mac) -> bool {
+        self.vrrp_instances()
+            .any(|instance| instance.attachment().link.mac == Some(mac))
     }
 
-    /// Whether `packet` maps a VIP to the peer. While the peer's MAC address is unknown, any host
-    /// may be the peer.
-    pub fn is_vip_of_peer(self, packet: &NeighbourPacket) -> bool {
-        let Some(instance) = self.instances.with_vip(&packet.interface, packet.address) else {
-            return false;
-        };
-
-        let is_peer_mac_known = self
-            .peers
-            .others(instance)
-            .any(|(_, peer)| peer.mac.is_some());
-        if !is_peer_mac_known {
-            return true;
-        }
-
-        let mut peer_macs = self.peers.director_macs(instance);
-        peer_macs.any(|mac| mac == packet.mac)
+    /// Whether `mac` belongs to the peer, to this machine, or to a guest on one of its bridges.
+    pub fn is_director_mac(self, mac: Mac) -> bool {
+        let has_mac = |instance| self.peers.director_macs(instance).any(|known| known == mac);
+        self.peers.is_local_mac(mac) || self.vrrp_instances().any(has_mac)
     }
 
     /// The time of the peer's last advertisement. While its address is unknown, any router may be

@@ -33,6 +33,7 @@ pub mod membership;
 mod outdated;
 mod peer_links;
 mod peers;
+mod probes;
 mod reconfiguration;
 pub mod rollout;
 mod shutdown;
@@ -48,7 +49,9 @@ pub use action::{
     LinkWatchSet, OffLanVerdicts, Operation, OperationId, Placement, ReloadError,
     SuspectedConflict, VmacSpec,
 };
-pub use event::{Event, KnownRevision, LanId, NeighbourPacket, ResourceReport, VrrpPacket};
+pub use event::{
+    Event, KnownRevision, LanId, LanScan, NeighbourPacket, PortId, ResourceReport, VrrpPacket,
+};
 pub use groups::{
     lease_definition, localnode_addresses, resumable, resumed_addresses, resumed_services,
 };
@@ -57,6 +60,7 @@ pub use lan_view::{LanPort, LanView};
 pub use leases::ActionSequence;
 pub use links::link_specs;
 pub use peer_links::{PeerLinkState, PeerLinks};
+pub use probes::ProbeScheduler;
 pub use reconfiguration::InstanceChange;
 pub use status::{
     ClaimError, DirectorProblem, DirectorStatus, FailoverDurations, InstanceStatus,
@@ -158,6 +162,7 @@ pub struct Director {
     // The other hosts on the LANs.
     peers: Peers,
     conflicts: Conflicts,
+    probes: ProbeScheduler,
 
     // Reloads and the stop.
     reconfiguration: Reconfiguration,
@@ -246,6 +251,7 @@ impl Director {
             links,
             peers: Peers::new(identity.node, setup.off_lan),
             conflicts: Conflicts::default(),
+            probes: ProbeScheduler::default(),
             gate_options: GateOptions::default(),
             reconfiguration: Reconfiguration::default(),
             outdated: OutdatedGroups::default(),
@@ -336,15 +342,13 @@ impl Director {
             self.withdrawals.next_deadline(),
             self.links.next_deadline(),
             self.peers.next_deadline(),
+            self.conflicts.next_deadline(),
+            self.probes.next_deadline(),
             self.gate_options.next_deadline(),
             self.reconfiguration.next_deadline(),
             self.anycast_fallback.next_deadline(),
         ];
-        let timers = timers
-            .into_iter()
-            .chain(self.instances.next_deadlines())
-            .chain(self.conflicts.next_deadlines());
-        earliest(timers)
+        earliest(timers.into_iter().chain(self.instances.next_deadlines()))
     }
 
     /// The time by which the holder must run to keep the lease. A caller that limits its CPU use
@@ -375,6 +379,11 @@ impl Director {
         }
     }
 
+    /// The budgets within which the caller must send announcements and probe the tie-breaker.
+    pub fn probe_scheduler(&mut self) -> &mut ProbeScheduler {
+        &mut self.probes
+    }
+
     /// Takes a snapshot. The cost is linear in the number of instances.
     pub fn status(&self, now: LeaseInstant) -> DirectorStatus {
         let lease = self.holder().status(now);
@@ -390,6 +399,7 @@ impl Director {
                 is_isolated: reachability == LanReachability::Isolated,
                 gate_open: open && (lease_valid || instance.config().serves_without_quorum),
                 conflict: self.conflicts.last_conflict(name),
+                proxy: self.conflicts.proxy_of(now, instance),
                 failed_removals: self.addresses.failed_removals(name),
                 ..instance.status()
             };
@@ -494,17 +504,28 @@ impl Director {
                 self.conflicts.forget_misattributed(peers.links());
                 self.gate_options.invalidate(cx);
             }
-            Event::Packet(packet) => instances.receive(cx, &packet, peers.links()),
+            Event::Packet(packet) => {
+                peers.receive_advert(cx.now(), &packet);
+                instances.receive(cx, &packet, peers.links());
+            }
             Event::Neighbour(packet) => {
+                self.probes
+                    .receive(cx.now(), instances, &self.links, &packet);
                 self.conflicts.receive(cx, instances, peers, &packet);
-                peers.receive(packet);
+                peers.receive(cx.now(), packet);
             }
             Event::Link(interface, link) => {
                 self.links.update(cx, &interface, link);
                 self.on_link_changed(interface);
             }
-            Event::Conflict(conflict) => self.conflicts.defend(cx, peers.links(), conflict),
-            Event::ProbeTargets(targets) => peers.set_probe_targets(targets),
+            Event::Conflict(conflict) => {
+                self.conflicts
+                    .defend(cx, instances, peers.links(), conflict);
+            }
+            Event::Scanned(scan) => {
+                self.probes.set_ports(scan.ports.clone());
+                peers.on_scan(cx.now(), scan);
+            }
             Event::Track(name, effect) => instances.set_track_effect(cx, &name, effect),
             Event::PathDegraded(name, degraded) => instances.set_path_degraded(cx, &name, degraded),
             Event::ServicesReady(name) => instances.set_services_ready(cx, &name),
@@ -593,7 +614,8 @@ impl Director {
             | Message::Claimed(_)
             | Message::Relay(_)
             | Message::Ping(_)
-            | Message::Pong(_) => {}
+            | Message::Pong(_)
+            | Message::BeaconEcho(_) => {}
         }
     }
 
@@ -734,7 +756,7 @@ impl Director {
     fn run_router(&mut self, name: &str, event: router::Event) {
         let Self { cx, instances, .. } = self;
         if matches!(event, router::Event::Granted) {
-            self.conflicts.start_probing(cx);
+            self.conflicts.invalidate(cx);
         }
 
         let effects = instances.handle(cx, name, event);
@@ -830,6 +852,7 @@ impl Director {
         } = self;
         if instances.take_changed() {
             peers.invalidate();
+            self.conflicts.invalidate(cx);
             self.gate_options.invalidate(cx);
             self.leases.schedule_holder_query(cx);
         }
@@ -838,6 +861,7 @@ impl Director {
         self.leases.poll_holder_query(cx, instances);
         peers.poll(cx, instances, &self.cluster);
         self.conflicts.poll(cx, instances);
+        self.probes.poll(cx, instances, peers, &mut self.conflicts);
     }
 
     /// Calls `step` with the anycast fallback and the parts that it acts on.

@@ -13,7 +13,7 @@
 
 use super::action::{Action, OffLanVerdicts};
 use super::context::{Context, earliest};
-use super::event::{LanId, NeighbourPacket};
+use super::event::{LanId, LanScan, NeighbourPacket, PortId, VrrpPacket};
 use super::instance::Instance;
 use super::instances::Instances;
 use super::peer_links::{PeerLinkState, PeerLinks};
@@ -23,12 +23,15 @@ use hamesh_model::InstanceName;
 use hamesh_model::address::Mac;
 use hamesh_state::command::{Family, NodeId};
 use hamesh_state::state::State;
-use hamesh_vrrp::deadline::Deadline;
-use hamesh_vrrp::reachability::{PeerPort, ProbeTargets, ReachabilityMonitor, StandbyView};
+use hamesh_vrrp::budget::ProbeRequest;
+use hamesh_vrrp::reachability::{
+    PeerPort, PeerSettings, PortView, ReachabilityMonitor, StandbyView,
+};
 use hamesh_vrrp::router;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::num::NonZeroUsize;
+use std::time::Duration;
 
 /// This director's knowledge of the other directors, and of its own connection to each LAN.
 pub(super) struct Peers {
@@ -38,6 +41,10 @@ pub(super) struct Peers {
     links: PeerLinks,
     /// The LANs on which this director runs VRRP instances.
     lans: BTreeMap<LanId, Lan>,
+    /// The combined results of the LANs on each port, as of the last publication.
+    ports: BTreeMap<PortId, PortView>,
+    /// When each port was last seen to receive a unicast packet.
+    traffic: BTreeMap<PortId, LeaseInstant>,
     /// All configured VIPs. They can move between hosts, so probes never use them.
     vips: BTreeSet<IpAddr>,
     /// For each instance whose LAN this director is not on, maps the lowest VIP to a director that
@@ -62,30 +69,9 @@ struct Lan {
     source: Option<IpAddr>,
     /// The MAC address of the local interface.
     mac: Option<Mac>,
-    /// True if all peers replied in the last round of probes. While that lasts, further replies
-    /// cannot change a link state, and so do not mark it as stale.
-    all_replied: bool,
-}
-
-impl Lan {
-    /// Sends a round of probes to all targets except `vips`, and updates [`Self::all_replied`].
-    fn start_round(&mut self, cx: &mut Context, interface: &str, vips: &BTreeSet<IpAddr>) {
-        for target in self.monitor.poll(cx.now()) {
-            if !vips.contains(&target.address)
-                && let Some(mac) = self.mac
-                && let Some(source) = self.source
-            {
-                cx.emit(Action::Probe {
-                    interface: interface.to_owned(),
-                    mac,
-                    source,
-                    target,
-                });
-            }
-        }
-
-        self.all_replied = self.monitor.reaches_all_peers();
-    }
+    /// The shortest advertisement interval of the instances.
+    advert_interval: Duration,
+    port: PortId,
 }
 
 /// The settings of one LAN, collected from the instances on it.
@@ -95,8 +81,10 @@ struct LanSettings {
     source: Option<IpAddr>,
     /// The value for [`Lan::mac`].
     mac: Option<Mac>,
-    /// The directors to probe, each with its address if one is known.
-    peers: BTreeMap<PeerPort, Option<IpAddr>>,
+    /// The value for [`Lan::advert_interval`].
+    advert_interval: Option<Duration>,
+    /// The directors to probe.
+    peers: BTreeMap<PeerPort, PeerSettings>,
 }
 
 impl Peers {
@@ -106,6 +94,8 @@ impl Peers {
             node,
             links: PeerLinks::default(),
             lans: BTreeMap::new(),
+            ports: BTreeMap::new(),
+            traffic: BTreeMap::new(),
             vips: BTreeSet::new(),
             off_lan,
             published: BTreeMap::new(),
@@ -177,16 +167,38 @@ impl Peers {
         self.stale = true;
     }
 
-    /// Sets the hosts to probe on each LAN when no director replies.
-    pub(super) fn set_probe_targets(&mut self, targets: BTreeMap<LanId, ProbeTargets>) {
-        for (id, targets) in targets {
+    /// Adopts the hosts to probe, and the facts about the ports.
+    pub(super) fn on_scan(&mut self, now: LeaseInstant, scan: LanScan) {
+        for (id, targets) in scan.targets {
+            let port = scan.ports.get(&id.interface).copied().unwrap_or_default();
             let lan = self.lans.entry(id).or_default();
             lan.monitor.set_targets(targets);
+            self.stale |= lan.port != port;
+            lan.port = port;
+        }
+
+        for port in scan.receiving {
+            self.traffic.insert(port, now);
+        }
+    }
+
+    /// Whether `mac` belongs to this machine, or to a guest on one of its bridges.
+    pub(super) fn is_local_mac(&self, mac: Mac) -> bool {
+        self.lans.values().any(|lan| lan.monitor.is_local_mac(mac))
+    }
+
+    /// Passes the arrival of a VRRP packet to the monitor of its LAN.
+    pub(super) fn receive_advert(&mut self, now: LeaseInstant, packet: &VrrpPacket) {
+        let family = Family::of(packet.header.source);
+        let mut lans = self.lans.iter_mut();
+        let lan = lans.find(|(id, _)| id.family == family && *id.interface == *packet.interface);
+        if let Some((_, lan)) = lan {
+            lan.monitor.receive_advert(now, lan.advert_interval);
         }
     }
 
     /// Passes a received ARP or NDP packet to the monitor of its LAN.
-    pub(super) fn receive(&mut self, packet: NeighbourPacket) {
+    pub(super) fn receive(&mut self, now: LeaseInstant, packet: NeighbourPacket) {
         if self.vips.contains(&packet.address) {
             return;
         }
@@ -200,56 +212,81 @@ impl Peers {
         };
 
         let is_probe_reply = packet.reply_to.is_some() && packet.reply_to == lan.source;
-        lan.monitor
-            .receive(packet.address, packet.mac, is_probe_reply);
-        if is_probe_reply && !lan.all_replied {
+        if is_probe_reply && !lan.monitor.is_settled() {
             self.stale = true;
         }
+        lan.monitor
+            .receive(now, packet.address, packet.mac, is_probe_reply);
     }
 
-    /// When the next round of probes or the next publication is due.
+    /// When the next probe times out, or the next publication is due.
     pub(super) fn next_deadline(&self) -> Option<LeaseInstant> {
-        let rounds = self
-            .lans
-            .values()
-            .map(|lan| lan.monitor.next_deadline().map(Deadline::latest));
+        let timeouts = self.lans.values().map(|lan| lan.monitor.timeout());
         let publication = self.stale.then_some(self.next_publication);
-        earliest(rounds.chain([publication]))
+        earliest(timeouts.chain([publication]))
     }
 
-    /// Sends the probes that are due, and updates the link states if they are stale.
+    /// Counts the probes that have timed out, and updates the link states if they are stale.
     pub(super) fn poll(&mut self, cx: &mut Context, instances: &mut Instances, state: &State) {
-        self.send_probes(cx);
+        self.check_timeouts(cx);
         if !self.stale || !cx.now().reached(self.next_publication) {
             return;
         }
 
-        self.update_monitors(instances, state);
+        self.update_monitors(cx, instances, state);
+        self.update_ports(cx.now());
         self.update_off_lan(cx, instances, state);
         self.update_yielding(cx, instances, state);
         self.publish(cx, instances, state);
 
         self.next_publication = cx.now() + instances.min_pass_interval();
         self.stale = false;
-
-        // The monitors may have new peers to probe.
-        self.send_probes(cx);
     }
 }
 
 /// The probes on each LAN.
 impl Peers {
-    /// Starts a round of probes on each LAN on which one is due.
-    fn send_probes(&mut self, cx: &mut Context) {
-        for (id, lan) in &mut self.lans {
-            if let Some(deadline) = lan.monitor.next_deadline()
-                && deadline.is_due(cx.now())
-            {
-                let all_replied_before = lan.all_replied;
-                lan.start_round(cx, &id.interface, &self.vips);
-                if !all_replied_before || !lan.all_replied {
-                    self.stale = true;
-                }
+    /// The next probe of each LAN that needs one.
+    pub(super) fn probe_requests(
+        &self,
+        now: LeaseInstant,
+    ) -> impl Iterator<Item = (&LanId, ProbeRequest)> {
+        let lans = self.lans.iter();
+        lans.filter_map(move |(id, lan)| Some((id, lan.monitor.request(now)?)))
+    }
+
+    /// The interfaces on which a peer has not replied to its last probe.
+    pub(super) fn interfaces_with_missing_peer(&self) -> impl Iterator<Item = &str> {
+        let lans = self.lans.iter();
+        lans.filter(|(_, lan)| lan.monitor.is_peer_missing())
+            .map(|(id, _)| id.interface.as_str())
+    }
+
+    /// Sends the probe that the LAN `id` has requested, unless its target is a VIP.
+    pub(super) fn send_probe(&mut self, cx: &mut Context, id: &LanId) {
+        let Some(lan) = self.lans.get_mut(id) else {
+            return;
+        };
+
+        if let Some(target) = lan.monitor.start_probe(cx.now())
+            && !self.vips.contains(&target.address)
+            && let Some(mac) = lan.mac
+            && let Some(source) = lan.source
+        {
+            cx.emit(Action::Probe {
+                interface: id.interface.clone(),
+                mac,
+                source,
+                target,
+            });
+        }
+    }
+
+    fn check_timeouts(&mut self, cx: &mut Context) {
+        for lan in self.lans.values_mut() {
+            let is_missed = lan.monitor.check_timeout(cx.now());
+            if is_missed {
+                self.stale = true;
             }
 
             let needs_targets = lan.monitor.take_scan_request();
@@ -259,8 +296,24 @@ impl Peers {
         }
     }
 
+    /// Combines the results of the LANs on each port.
+    fn update_ports(&mut self, now: LeaseInstant) {
+        let mut monitors: BTreeMap<PortId, Vec<_>> = BTreeMap::new();
+        for lan in self.lans.values() {
+            monitors.entry(lan.port).or_default().push(&lan.monitor);
+        }
+
+        self.traffic.retain(|port, _| monitors.contains_key(port));
+        self.ports.clear();
+        for (port, monitors) in monitors {
+            let traffic_at = self.traffic.get(&port).copied();
+            self.ports
+                .insert(port, PortView::new(now, &monitors, traffic_at));
+        }
+    }
+
     /// Rebuilds the set of LANs from the instances. A LAN that remains keeps its probe results.
-    fn update_monitors(&mut self, instances: &Instances, state: &State) {
+    fn update_monitors(&mut self, cx: &mut Context, instances: &Instances, state: &State) {
         self.vips = instances.config().vips();
 
         let mut settings_by_lan: BTreeMap<LanId, LanSettings> = BTreeMap::new();
@@ -273,15 +326,16 @@ impl Peers {
 
         let mut previous = std::mem::take(&mut self.lans);
         for (id, settings) in settings_by_lan {
-            let mut monitor = previous.remove(&id).unwrap_or_default().monitor;
-            monitor.set_peers(&settings.peers);
+            if !previous.contains_key(&id) {
+                // The port of a new LAN is not known yet.
+                cx.emit(Action::ScanNeighbours);
+            }
 
-            let lan = Lan {
-                source: settings.source,
-                mac: settings.mac,
-                all_replied: monitor.reaches_all_peers(),
-                monitor,
-            };
+            let mut lan = previous.remove(&id).unwrap_or_default();
+            lan.monitor.set_peers(&settings.peers);
+            lan.source = settings.source;
+            lan.mac = settings.mac;
+            lan.advert_interval = settings.advert_interval.unwrap_or_default();
             self.lans.insert(id, lan);
         }
     }
@@ -296,19 +350,24 @@ impl Peers {
             settings.source = attachment.probe_address.filter(is_not_vip);
         }
 
+        let interval = instance.config().interval;
+        let shortest = settings.advert_interval.unwrap_or(interval).min(interval);
+        settings.advert_interval = Some(shortest);
+
         for (node, peer) in self.others(instance) {
             let Some(advert_source) = peer.address else {
                 continue;
             };
 
             let address = peer.probe_address.unwrap_or(advert_source);
-            let target = is_not_vip(&address).then_some(address);
-            settings.peers.insert(peer_port(node, peer), target);
+            let entry = settings.peers.entry(peer_port(node, peer)).or_default();
+            entry.address = is_not_vip(&address).then_some(address);
+            entry.reports_fault |= peer.up && peer.reachability.is_holder_unreachable();
         }
 
         // The holder is monitored even if its address is unknown. It then counts as not replying.
         if let Some(holder) = self.remote_holder(instance, state) {
-            settings.peers.entry(holder).or_default();
+            settings.peers.entry(holder).or_default().is_holder = true;
         }
     }
 }
@@ -381,8 +440,11 @@ impl Peers {
         let Some(lan) = self.lans.get(&lan_id(instance)) else {
             return LanReachability::Unknown;
         };
+        let Some(port) = self.ports.get(&lan.port) else {
+            return LanReachability::Unknown;
+        };
         let Some(holder) = self.remote_holder(instance, state) else {
-            return lan.monitor.own_report();
+            return lan.monitor.own_report(port);
         };
 
         let standbys: Vec<_> = self
@@ -391,13 +453,17 @@ impl Peers {
             .map(|(node, peer)| peer_port(node, peer))
             .collect();
         let last_advert = instance.last_member_advert();
+        let holder_link = self.links.get(instance.name(), holder.node);
 
-        lan.monitor.standby_report(StandbyView {
+        let group = StandbyView {
             holder,
+            is_holder_unanswered: holder_link
+                .is_some_and(|link| link.up && link.reachability.is_unanswered()),
             standbys: &standbys,
             advert_age: last_advert.map(|received| now.since(received)),
             advert_interval: instance.config().interval,
-        })
+        };
+        lan.monitor.standby_report(now, port, group)
     }
 
     /// The holder of the instance's group, unless it is this node.
@@ -583,7 +649,7 @@ fn peer_port(node: NodeId, peer: &PeerLinkState) -> PeerPort {
 }
 
 /// The LAN of the instance's primary interface.
-fn lan_id(instance: &Instance) -> LanId {
+pub(super) fn lan_id(instance: &Instance) -> LanId {
     let config = instance.config();
     LanId {
         interface: config.interface.clone(),

@@ -4,6 +4,7 @@ use super::action::HostError;
 use hamesh_config::Config;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_model::InstanceName;
+use hamesh_model::address::Mac;
 use hamesh_model::histogram::Histogram;
 use hamesh_state::command::{GroupName, NodeId, SessionId};
 use hamesh_vrrp::advert::Discard;
@@ -102,6 +103,8 @@ pub struct InstanceStatus {
     pub external_masters: RecentSenders<ExternalMaster>,
     /// The last address conflict.
     pub conflict: Option<Conflict>,
+    /// A device on the LAN that answers ARP or NDP for the VIPs and for other hosts' addresses.
+    pub proxy: Option<Mac>,
     /// The number of addresses whose removal has failed and is being retried.
     pub failed_removals: usize,
 }

@@ -7,6 +7,7 @@ mod late_gossip;
 mod off_lan;
 mod out_of_service;
 mod outdated;
+mod probes;
 mod resources;
 
 use super::*;
@@ -658,27 +659,6 @@ fn vrid_is_scoped_to_its_interface_and_family() {
             .map(String::as_str)
     });
     assert_eq!(found, [Some("a"), Some("b"), None, None]);
-}
-
-#[test]
-fn conflict_probes_cover_all_vips_at_a_bounded_rate() {
-    // In six seconds. A single probe shares every second renewal's wake-up.
-    for (count, expected) in [(1, 15), (5, 60), (100, 120)] {
-        let mut test = Fixture::running(&vip("a", 1, &(1..=count).collect::<Vec<_>>()));
-        test.send(Event::Tick);
-        let targets = test.actions.iter().filter_map(|action| {
-            if let Action::Probe { target, .. } = action {
-                Some(target.address)
-            } else {
-                None
-            }
-        });
-        assert_eq!(targets.collect::<BTreeSet<_>>(), test.assigned);
-        assert!(
-            test.count("Probe").abs_diff(expected) <= 1,
-            "{count} addresses"
-        );
-    }
 }
 
 /// Releasing a group that has no instances would close nothing, while another node is granted its

@@ -89,7 +89,8 @@ pub fn parse(frame: &[u8]) -> Option<NeighbourMessage> {
     let target_mac = Mac::try_from(&frame[TARGET_MAC]).ok()?;
     let target = IpAddr::from(<[u8; 4]>::try_from(&frame[TARGET_IP]).ok()?);
 
-    // A reply whose target is its own sender is gratuitous.
+    // A packet whose target is its own sender is gratuitous.
+    let is_request = operation == REQUEST && target != sender;
     let is_reply = operation == REPLY && target != sender;
     let is_tagged = operation == REQUEST && target_mac != UNKNOWN_MAC && target_mac != BROADCAST;
 
@@ -98,6 +99,7 @@ pub fn parse(frame: &[u8]) -> Option<NeighbourMessage> {
         claimed: sender,
         mac,
         reply_to: is_reply.then_some(target),
+        request_for: is_request.then_some(target),
         tag: is_tagged.then_some(target_mac),
     })
 }

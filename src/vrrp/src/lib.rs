@@ -12,6 +12,8 @@ pub mod address_lists;
 pub mod advert;
 pub mod ah;
 pub mod arp;
+pub mod beacon;
+pub mod budget;
 pub mod checksum;
 pub mod conflict;
 pub mod deadline;

@@ -208,6 +208,7 @@ pub fn parse(frame: &[u8]) -> Option<NeighbourMessage> {
             claimed: target,
             mac,
             reply_to: (!destination.is_multicast()).then_some(destination),
+            request_for: None,
             tag: None,
         });
     }
@@ -218,6 +219,7 @@ pub fn parse(frame: &[u8]) -> Option<NeighbourMessage> {
         claimed: sender,
         mac,
         reply_to: None,
+        request_for: Some(target),
         tag: nonce.and_then(|nonce| nonce.try_into().ok()),
     })
 }

@@ -20,6 +20,8 @@ pub struct NeighbourMessage {
     pub mac: Mac,
     /// The address of the requester, if the message is a reply.
     pub reply_to: Option<IpAddr>,
+    /// The address to resolve, if the message is a request that is not gratuitous.
+    pub request_for: Option<IpAddr>,
     /// The tag of a request. In an ARP request from another program, it is arbitrary.
     pub tag: Option<Tag>,
 }

@@ -16,9 +16,9 @@ use hamesh_state::codec::{Format, HANDSHAKE, LOG, RECORD, WIRE};
 use hamesh_state::command::{ClusterId, Command, Family};
 use hamesh_state::state::State;
 use hamesh_vrrp::address_lists::AddressLists;
-use hamesh_vrrp::arp;
 use hamesh_vrrp::ndp;
 use hamesh_vrrp::{ah, hmac};
+use hamesh_vrrp::{arp, beacon};
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
 use tempfile::TempDir;
@@ -28,9 +28,10 @@ pub(crate) const ECHO_REQUEST: [u8; 24] = [8; 24];
 const DNS_QUERY_ID: u16 = 0x1234;
 const IPV4_HEADER_LEN: usize = 20;
 
-/// ARP and neighbour discovery frames.
+/// ARP, neighbour discovery and beacon frames.
 pub fn arp_ndp(input: &[u8]) {
     consume(arp::parse(input));
+    consume(beacon::parse(input));
     consume(ndp::parse(input));
 }
 

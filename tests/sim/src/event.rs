@@ -65,6 +65,8 @@ pub enum PairEvent {
     /// The peer's handshake, which is exchanged even between different logs, and its send time.
     Hello(LogSummary, Time),
     Beacon(Beacon),
+    /// A beacon of the peer's rehearsal.
+    RehearsalBeacon,
     /// The gateway has answered a probe that was sent at this time.
     GatewayAnswer(LeaseInstant),
     /// The run of the fence agent with this identifier has ended.

@@ -45,6 +45,7 @@ pub fn probe(
         address,
         mac: mac_of(to),
         reply_to: Some(address_of(from).into()),
+        request_for: None,
         tag: None,
         arrived_after: Default::default(),
     };

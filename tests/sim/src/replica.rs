@@ -332,7 +332,8 @@ impl Replica {
             | LeaseMessage::SessionReport(_)
             | LeaseMessage::TransferReady(_)
             | LeaseMessage::Ping(_)
-            | LeaseMessage::Pong(_) => {
+            | LeaseMessage::Pong(_)
+            | LeaseMessage::BeaconEcho(_) => {
                 self.director_events
                     .push(hamesh_director::Event::Message(from, message));
             }

@@ -1,5 +1,5 @@
 use super::*;
-use LanReachability::{AdvertsOnly, Isolated, Majority, SomeHosts, Unknown};
+use LanReachability::{AdvertsOnly, Isolated, Majority, OneWay, ReceivesOnly, SomeHosts, Unknown};
 
 /// The node that the leader names at its first tick after these reports. Node 1 is the holder.
 fn replacement(holder: Option<LanReachability>, standbys: [LanReachability; 2]) -> Option<u64> {
@@ -24,6 +24,16 @@ fn isolated_holder_is_replaced_at_once_by_any_connected_standby() {
     assert_eq!(replacement(Some(Isolated), [SomeHosts, Isolated]), Some(2));
     assert_eq!(replacement(Some(Isolated), [AdvertsOnly, Unknown]), Some(2));
     assert_eq!(replacement(Some(Isolated), [Isolated, Unknown]), None);
+}
+
+#[test]
+fn holder_whose_port_works_in_both_directions_is_not_replaced() {
+    assert_eq!(replacement(Some(ReceivesOnly), [OneWay, OneWay]), None);
+    assert_eq!(
+        replacement(Some(ReceivesOnly), [SomeHosts, Isolated]),
+        Some(2)
+    );
+    assert_eq!(replacement(Some(Isolated), [OneWay, Isolated]), Some(2));
 }
 
 #[test]

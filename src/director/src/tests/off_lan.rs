@@ -67,6 +67,7 @@ fn any_sign_of_a_shared_lan_allows_the_vip() {
         address: IN_VIP_SUBNET.into(),
         mac: PEER_MAC,
         reply_to: None,
+        request_for: None,
         tag: None,
         arrived_after: Default::default(),
     };

@@ -1,17 +1,19 @@
 //! A packet socket for ARP (IPv4) or NDP (IPv6) on one interface.
 //!
 //! [`NeighbourSocket`] announces VIPs and probes other hosts, with the frames that [`arp`] and
-//! [`ndp`] build. [`find_users`] uses it to find the hosts that already have an address.
+//! [`ndp`] build. It also sends and receives the frames of [`beacon`]. [`find_users`] uses it to
+//! find the hosts that already have an address.
 
 use super::sys;
 use hamesh_model::address::Mac;
 use hamesh_state::command::Family;
 use hamesh_vrrp::neighbour::{NeighbourMessage, Tag};
-use hamesh_vrrp::{arp, ndp};
+use hamesh_vrrp::{arp, beacon, ndp};
 use nix::ifaddrs::getifaddrs;
 use nix::sys::socket::LinkAddr;
 use socket2::{Domain, SockFilter, Socket, Type};
 use std::collections::{BTreeMap, BTreeSet};
+use std::mem::MaybeUninit;
 use std::net::IpAddr;
 use std::time::Duration;
 use std::{io, thread};
@@ -37,11 +39,20 @@ pub enum Frames {
     UnicastRequests,
 }
 
-/// Sends and receives ARP or NDP. It never blocks on sending, nor receives this host's own packets.
+/// The frames that a socket sends and receives.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Protocol {
+    Arp,
+    Ndp,
+    Beacon,
+}
+
+/// Sends and receives ARP, NDP or beacon frames. It never blocks on sending, nor receives this
+/// host's own packets.
 #[derive(Debug)]
 pub struct NeighbourSocket {
     socket: Socket,
-    family: Family,
+    protocol: Protocol,
 }
 
 impl NeighbourSocket {
@@ -50,19 +61,39 @@ impl NeighbourSocket {
     /// # Errors
     /// `PermissionDenied` without CAP_NET_RAW; `NotFound` if the interface does not exist.
     pub fn open(interface: &str, family: Family, frames: Frames) -> io::Result<Self> {
-        let ethertype = match family {
-            Family::V4 => arp::ETHERTYPE,
-            Family::V6 => ndp::ETHERTYPE,
+        let protocol = match family {
+            Family::V4 => Protocol::Arp,
+            Family::V6 => Protocol::Ndp,
+        };
+        Self::bind(interface, protocol, Some(&filter(family, frames)))
+    }
+
+    /// Opens a socket for the beacon frames on `interface`. Fails as [`Self::open`] does.
+    pub fn open_for_beacons(interface: &str) -> io::Result<Self> {
+        Self::bind(interface, Protocol::Beacon, None)
+    }
+
+    fn bind(
+        interface: &str,
+        protocol: Protocol,
+        filter: Option<&[SockFilter]>,
+    ) -> io::Result<Self> {
+        let ethertype = match protocol {
+            Protocol::Arp => arp::ETHERTYPE,
+            Protocol::Ndp => ndp::ETHERTYPE,
+            Protocol::Beacon => beacon::ETHERTYPE,
         };
         let address = link_address(interface)?.ok_or(io::ErrorKind::NotFound)?;
 
         // The socket gets its protocol only when it is bound. Binding one that already has a
         // protocol waits for an RCU grace period, which would delay the resumption of a lease.
         let socket = Socket::new(Domain::PACKET, Type::RAW.nonblocking().cloexec(), None)?;
-        socket.attach_filter(&filter(family, frames))?;
+        if let Some(filter) = filter {
+            socket.attach_filter(filter)?;
+        }
         sys::bind_packet_socket(&socket, &address, ethertype)?;
 
-        Ok(Self { socket, family })
+        Ok(Self { socket, protocol })
     }
 
     /// Announces that `vip` is at `mac`, by gratuitous ARP or an unsolicited neighbour
@@ -72,10 +103,12 @@ impl NeighbourSocket {
     /// `ENOBUFS` if the gate is closed for the VIP or the queue is full; `InvalidInput` for the
     /// wrong address family. Also fails if the interface is down or was removed.
     pub fn announce(&self, mac: Mac, vip: IpAddr, is_router: bool) -> io::Result<()> {
-        match (self.family, vip) {
-            (Family::V4, IpAddr::V4(vip)) => self.send(&arp::gratuitous(mac, vip)),
-            (Family::V6, IpAddr::V6(vip)) => self.send(&ndp::announcement(mac, vip, is_router)),
-            (Family::V4 | Family::V6, _) => Err(io::ErrorKind::InvalidInput.into()),
+        match (self.protocol, vip) {
+            (Protocol::Arp, IpAddr::V4(vip)) => self.send(&arp::gratuitous(mac, vip)),
+            (Protocol::Ndp, IpAddr::V6(vip)) => self.send(&ndp::announcement(mac, vip, is_router)),
+            (Protocol::Arp | Protocol::Ndp | Protocol::Beacon, _) => {
+                Err(io::ErrorKind::InvalidInput.into())
+            }
         }
     }
 
@@ -91,16 +124,18 @@ impl NeighbourSocket {
         target: IpAddr,
     ) -> io::Result<()> {
         use IpAddr::{V4, V6};
-        match (self.family, source, target) {
-            (Family::V4, V4(source), V4(target)) => self.send(&match destination {
+        match (self.protocol, source, target) {
+            (Protocol::Arp, V4(source), V4(target)) => self.send(&match destination {
                 Some(destination) => arp::unicast_probe(mac, source, destination, target),
                 None => arp::probe(mac, source, target),
             }),
-            (Family::V6, V6(source), V6(target)) => self.send(&match destination {
+            (Protocol::Ndp, V6(source), V6(target)) => self.send(&match destination {
                 Some(destination) => ndp::unicast_probe(mac, source, destination, target),
                 None => ndp::probe(mac, source, target),
             }),
-            (Family::V4 | Family::V6, ..) => Err(io::ErrorKind::InvalidInput.into()),
+            (Protocol::Arp | Protocol::Ndp | Protocol::Beacon, ..) => {
+                Err(io::ErrorKind::InvalidInput.into())
+            }
         }
     }
 
@@ -114,15 +149,28 @@ impl NeighbourSocket {
         tag: Tag,
     ) -> io::Result<()> {
         use IpAddr::{V4, V6};
-        match (self.family, source, target) {
-            (Family::V4, V4(source), V4(target)) => {
+        match (self.protocol, source, target) {
+            (Protocol::Arp, V4(source), V4(target)) => {
                 self.send(&arp::tagged_probe(mac, source, target, tag))
             }
-            (Family::V6, V6(source), V6(target)) => {
+            (Protocol::Ndp, V6(source), V6(target)) => {
                 self.send(&ndp::tagged_probe(mac, source, target, tag))
             }
-            (Family::V4 | Family::V6, ..) => Err(io::ErrorKind::InvalidInput.into()),
+            (Protocol::Arp | Protocol::Ndp | Protocol::Beacon, ..) => {
+                Err(io::ErrorKind::InvalidInput.into())
+            }
         }
+    }
+
+    /// Broadcasts a beacon frame from `mac`. Fails in the same cases as [`Self::announce`].
+    pub fn send_beacon(&self, mac: Mac, tag: Tag) -> io::Result<()> {
+        self.send(&beacon::frame(mac, tag))
+    }
+
+    /// Whether no frame is waiting to be read.
+    pub fn is_empty(&self) -> bool {
+        let peeked = self.socket.peek(&mut [MaybeUninit::uninit()]);
+        peeked.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
     }
 
     fn send(&self, frame: &[u8]) -> io::Result<()> {
@@ -147,9 +195,10 @@ impl NeighbourSocket {
         loop {
             let length = rustix::io::read(&self.socket, &mut frame[..])?;
             let frame = &frame[..length];
-            let message = match self.family {
-                Family::V4 => arp::parse(frame),
-                Family::V6 => ndp::parse(frame),
+            let message = match self.protocol {
+                Protocol::Arp => arp::parse(frame),
+                Protocol::Ndp => ndp::parse(frame),
+                Protocol::Beacon => beacon::parse(frame),
             };
             if let Some(message) = message {
                 return Ok(message);
@@ -222,7 +271,8 @@ fn filter(family: Family, frames: Frames) -> Vec<SockFilter> {
 }
 
 /// Probes the LAN of `interface`, and returns the MAC address of each host that uses one of
-/// `targets`. Blocks for 0.3 s.
+/// `targets`. Blocks for up to 0.6 s per target, and 5 s in all. Only the lowest 25 targets are
+/// probed in that time.
 ///
 /// # Errors
 /// Fails as [`NeighbourSocket::open`] and [`NeighbourSocket::probe`] do. In particular, `source`

@@ -90,6 +90,7 @@ fn arp_parser_accepts_only_complete_ipv4_frames() {
         claimed: IpAddr::V4(VIP),
         mac: MAC,
         reply_to: None,
+        request_for: None,
         tag: None,
     });
     assert_eq!(arp::parse(&frame), message);
@@ -134,6 +135,7 @@ fn ndp_parser_accepts_only_complete_on_link_frames() {
                 claimed: ip.into(),
                 mac: MAC,
                 reply_to: None,
+                request_for: (ip == source).then_some(VIP6.into()),
                 tag: None
             })
         );
@@ -158,6 +160,7 @@ fn ndp_parser_accepts_only_complete_on_link_frames() {
         claimed: VIP6.into(),
         mac: MAC,
         reply_to: None,
+        request_for: None,
         tag: None,
     };
     assert_eq!(
@@ -190,6 +193,7 @@ fn arp_reaches_peer_and_is_not_looped_back() {
                 claimed: VIP.into(),
                 mac: MAC,
                 reply_to: None,
+                request_for: None,
                 tag: None
             }
         );
@@ -200,6 +204,7 @@ fn arp_reaches_peer_and_is_not_looped_back() {
                 claimed: LOCAL.into(),
                 mac: MAC,
                 reply_to: None,
+                request_for: Some(PEER.into()),
                 tag: None
             }
         );
@@ -276,6 +281,7 @@ fn ndp_socket_receives_only_ndp() {
                 claimed: VIP6.into(),
                 mac,
                 reply_to: None,
+                request_for: None,
                 tag: None
             }
         );
@@ -286,6 +292,7 @@ fn ndp_socket_receives_only_ndp() {
                 claimed: source.into(),
                 mac,
                 reply_to: None,
+                request_for: Some(neighbour.into()),
                 tag: None
             }
         );

@@ -1,6 +1,8 @@
 //! Passes a member's request to another thread, so that answering it cannot delay Raft.
 
-use super::rpc::{Call, ExchangeHistory, GetCounters, GetReport, RolloutRequest, RpcError};
+use super::rpc::{
+    Call, ExchangeHistory, GetCounters, GetReport, RehearseTieBreaker, RolloutRequest, RpcError,
+};
 use hamesh_mesh::transport::HandlerError;
 use hamesh_state::command::NodeId;
 use std::sync::{Arc, OnceLock};
@@ -23,6 +25,8 @@ pub struct Delegates {
     pub rollout: Delegate<RolloutRequest>,
     /// Runs on the admin thread.
     pub counters: Delegate<GetCounters>,
+    /// Runs on the admin thread, which waits for the lease thread.
+    pub rehearsal: Delegate<RehearseTieBreaker>,
 }
 
 /// Spawns the handler for a request from a node. The task holds the permit until it finishes.

@@ -6,6 +6,7 @@
 use super::report::NodeReport;
 use hamesh_director::rollout::message::{self as rollout, NodeCheck, RunningText};
 use hamesh_fencing::power::Answer;
+use hamesh_fencing::tie_breaker::Verdict;
 use hamesh_mesh::pki::ca_rotation::RotationStep;
 use hamesh_mesh::pki::identity::Peer;
 use hamesh_mesh::transport::{CallError, Mesh, MessageKind};
@@ -15,6 +16,7 @@ use hamesh_state::codec::{DecodeError, WIRE};
 use hamesh_state::command::{Command, ConfigDigest, NodeId, Outcome};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::time::Duration;
 
 /// The limit for an encoded request or response.
@@ -110,6 +112,7 @@ requests! {
     Counters(GetCounters) -> Option<ServiceCounters>,
     Report(GetReport) -> NodeReport,
     Rollout(RolloutRequest) -> RolloutReply,
+    Rehearse(RehearseTieBreaker) -> Verdict,
 }
 
 requests! {
@@ -188,6 +191,10 @@ pub struct GetRelocations;
 /// Tests whether the peer of a director that uses power fencing is running.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Heartbeat;
+
+/// Tests a host as the tie-breaker of the pair. Only a director may send it.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct RehearseTieBreaker(pub IpAddr);
 
 /// Exchanges events with the recipient's [history](super::history). The request and the reply are
 /// JSON, so that an event can gain a field without a new format level.

@@ -102,7 +102,7 @@ impl RpcHandlers {
             Request::Forward(Forward { origin, command }) => {
                 Reply::Forward(self.proposer.propose_as_leader(origin, command).await?)
             }
-            Request::RotateCa(_) if !self.cluster.mesh.is_director(from) => {
+            Request::RotateCa(_) | Request::Rehearse(_) if !self.cluster.mesh.is_director(from) => {
                 return Err(format!("{} is not a director", view.state.node_name(from)).into());
             }
             Request::RotateCa(request) => {
@@ -131,6 +131,9 @@ impl RpcHandlers {
                 Reply::Counters(delegates.counters.call(from, request).await?)
             }
             Request::Report(request) => Reply::Report(delegates.report.call(from, request).await?),
+            Request::Rehearse(request) => {
+                Reply::Rehearse(delegates.rehearsal.call(from, request).await?)
+            }
             // The rollout checks the sender's role itself.
             Request::Rollout(request) => {
                 Reply::Rollout(delegates.rollout.call(from, request).await?)

@@ -3,9 +3,12 @@
 //! As in keepalived, a burst consists of rounds over all of an instance's addresses. Every waiting
 //! burst sends its first round before any sends its second, so that hosts quickly learn all
 //! addresses after a large takeover.
+//!
+//! Small bursts also wait for the [budget](hamesh_vrrp::budget) of their port.
 
-use hamesh_director::Announcement;
+use hamesh_director::{Announcement, ProbeScheduler};
 use hamesh_fencing::clock::LeaseInstant;
+use hamesh_vrrp::budget::Packet;
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
 
@@ -17,26 +20,39 @@ pub(super) struct Announcer {
 
 impl Announcer {
     /// Queues a burst for `announcement`.
-    pub(super) fn push(&mut self, announcement: Announcement) {
-        let is_paced = !announcement.interval.is_zero();
-        let id = if is_paced {
+    pub(super) fn push(
+        &mut self,
+        now: LeaseInstant,
+        budgets: &mut ProbeScheduler,
+        announcement: Announcement,
+    ) {
+        let is_budgeted = budgets.begin_burst(now, &announcement);
+        let id = if !announcement.interval.is_zero() {
             QueueId::Paced(announcement.queue.clone())
+        } else if is_budgeted {
+            QueueId::Budgeted(announcement.interface.clone())
         } else {
             QueueId::Unpaced
         };
+        let is_slow = id != QueueId::Unpaced;
         let queue = self.queues.entry(id).or_default();
 
         let burst = Burst {
             announcement,
+            is_budgeted,
+            packet: Packet::Announcement,
             next_address: 0,
             consecutive_drops: 0,
         };
-        if is_paced {
-            // A paced queue could otherwise grow without bound.
+        if is_slow {
+            // The queue could otherwise grow without bound.
             queue.replace(burst);
         } else {
             queue.first_rounds.push_back(burst);
         }
+
+        // The budget may allow a first round while it delays a later one.
+        queue.budget_at = now;
     }
 
     pub(super) fn next_deadline(&self) -> Option<LeaseInstant> {
@@ -51,11 +67,12 @@ impl Announcer {
     pub(super) fn poll(
         &mut self,
         now: LeaseInstant,
+        budgets: &mut ProbeScheduler,
         mut send: impl FnMut(&Announcement, IpAddr) -> bool,
     ) {
         for queue in self.queues.values_mut() {
-            if now.reached(queue.ready_at) {
-                queue.send_next(now, &mut send);
+            if queue.next_deadline().is_some_and(|time| now.reached(time)) {
+                queue.send_next(now, budgets, &mut send);
             }
         }
     }
@@ -64,8 +81,10 @@ impl Announcer {
 /// Selects the queue of a burst.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum QueueId {
-    /// Shared by all bursts that have no pause between packets.
+    /// Shared by all bursts that have neither a pause between packets nor a budget.
     Unpaced,
+    /// Shared by the other bursts without a pause on this interface.
+    Budgeted(String),
     /// Shared by the bursts that have a pause and this [`Announcement::queue`].
     Paced(String),
 }
@@ -81,13 +100,15 @@ struct Queue {
     later_rounds: VecDeque<Burst>,
     /// The end of the pause after the previous packet.
     ready_at: LeaseInstant,
+    /// When the budget allows the next packet.
+    budget_at: LeaseInstant,
 }
 
 impl Queue {
     fn next_deadline(&self) -> Option<LeaseInstant> {
         let empty =
             self.current.is_none() && self.first_rounds.is_empty() && self.later_rounds.is_empty();
-        (!empty).then_some(self.ready_at)
+        (!empty).then_some(self.ready_at.later(self.budget_at))
     }
 
     /// Queues `burst`, and merges any waiting burst for the same addresses into it.
@@ -112,9 +133,22 @@ impl Queue {
     fn send_next(
         &mut self,
         now: LeaseInstant,
+        budgets: &mut ProbeScheduler,
         mut send: impl FnMut(&Announcement, IpAddr) -> bool,
     ) {
         let Some(mut burst) = self.pop() else { return };
+        if burst.is_budgeted
+            && let Err(time) = budgets.spend(now, &burst.announcement.interface, burst.packet)
+        {
+            self.budget_at = time;
+            if burst.packet == Packet::Announcement {
+                self.first_rounds.push_front(burst);
+            } else {
+                self.later_rounds.push_front(burst);
+            }
+            return;
+        }
+
         let addresses = &burst.announcement.addresses;
         let count = addresses.len();
 
@@ -137,6 +171,7 @@ impl Queue {
             self.current = Some(burst);
         } else if burst.announcement.rounds > 1 {
             burst.announcement.rounds -= 1;
+            burst.packet = Packet::Repetition;
             self.later_rounds.push_back(burst);
         }
     }
@@ -145,6 +180,10 @@ impl Queue {
 /// An announcement and its progress. `announcement.rounds` counts the remaining rounds.
 struct Burst {
     announcement: Announcement,
+    /// Whether each packet waits for the budget.
+    is_budgeted: bool,
+    /// The kind of the packets in this round.
+    packet: Packet,
     /// An index into `announcement.addresses`.
     next_address: usize,
     consecutive_drops: usize,
@@ -174,6 +213,18 @@ mod tests {
         IpAddr::from([10, 9, 0, host])
     }
 
+    fn announcement(hosts: &[u8], rounds: u8, interval: Duration) -> Announcement {
+        Announcement {
+            interface: "eth0".to_owned(),
+            mac: [2; 6],
+            addresses: hosts.iter().copied().map(address).collect(),
+            router: false,
+            rounds,
+            interval,
+            queue: "eth0".to_owned(),
+        }
+    }
+
     /// Runs the bursts, given as hosts and rounds. Returns the attempted packets and the time of
     /// the last.
     fn run(
@@ -182,23 +233,18 @@ mod tests {
         passes: impl Fn(IpAddr) -> bool,
     ) -> (Vec<IpAddr>, Duration) {
         let mut announcer = Announcer::default();
+        let mut budgets = ProbeScheduler::default();
+        let start = LeaseInstant::default();
+
+        // After a large burst the budget does not apply.
+        budgets.begin_burst(start, &announcement(&[0], 100, interval));
         for &(hosts, rounds) in bursts {
-            let (interface, queue) = ("eth0".to_owned(), "eth0".to_owned());
-            let addresses = hosts.iter().copied().map(address).collect();
-            announcer.push(Announcement {
-                interface,
-                mac: [2; 6],
-                addresses,
-                router: false,
-                rounds,
-                interval,
-                queue,
-            });
+            announcer.push(start, &mut budgets, announcement(hosts, rounds, interval));
         }
         let (mut attempts, mut elapsed) = (Vec::new(), Duration::ZERO);
         while let Some(now) = announcer.next_deadline() {
             elapsed = now.since(LeaseInstant::default());
-            announcer.poll(now, |_, address| {
+            announcer.poll(now, &mut budgets, |_, address| {
                 attempts.push(address);
                 passes(address)
             });
@@ -215,6 +261,31 @@ mod tests {
                 (expected, interval * 7)
             );
         }
+    }
+
+    #[test]
+    fn budget_delays_only_the_repetitions_of_small_bursts() {
+        let mut announcer = Announcer::default();
+        let mut budgets = ProbeScheduler::default();
+        let start = LeaseInstant::default();
+
+        let mut sent = Vec::new();
+        for (hosts, end) in [(&[1, 2][..], Duration::ZERO), (&[3], Duration::MAX)] {
+            announcer.push(start, &mut budgets, announcement(hosts, 5, Duration::ZERO));
+            while let Some(now) = announcer.next_deadline()
+                && now.since(start) <= end
+            {
+                announcer.poll(now, &mut budgets, |_, address| {
+                    sent.push((address, now.since(start).as_secs()));
+                    true
+                });
+            }
+        }
+
+        let at_once = sent.iter().filter(|(_, second)| *second == 0);
+        let at_once: Vec<_> = at_once.map(|(address, _)| *address).collect();
+        assert_eq!(at_once, [1, 2, 1, 2, 1, 3].map(address));
+        assert_eq!(sent.len(), 15);
     }
 
     #[test]

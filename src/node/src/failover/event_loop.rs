@@ -21,6 +21,7 @@ use hamesh_raft::{RaftStatus, ReplicationStatus};
 use hamesh_state::ClusterView;
 use hamesh_state::command::{GroupName, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -37,6 +38,8 @@ pub(super) enum Command {
     Status(oneshot::Sender<FailoverStatus>),
     /// Replaces any earlier [`StatusOrder`].
     OrderStatus(StatusOrder),
+    /// Tests a host as the tie-breaker.
+    Rehearse(IpAddr, oneshot::Sender<tie_breaker::Verdict>),
     /// Makes the loop feed this watchdog from now on.
     AttachWatchdog(Watchdog),
     /// Stops the director, and replies with the gate if the caller is to remove it. The voter and
@@ -308,6 +311,11 @@ impl EventLoop {
             },
             Command::Status(reply) => drop(reply.send(self.status())),
             Command::OrderStatus(order) => self.status_order = Some(order),
+            Command::Rehearse(address, reply) => {
+                if let Some(executor) = &mut self.executor {
+                    executor.rehearse_tie_breaker(address, reply);
+                }
+            }
             Command::AttachWatchdog(watchdog) => self.watchdog = Some(watchdog),
             Command::Stop(reply) => self.stop(reply),
         }

@@ -35,6 +35,7 @@ use hamesh_model::InstanceName;
 use hamesh_state::ClusterView;
 use hamesh_state::command::NodeId;
 use std::collections::{BTreeMap, VecDeque};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
@@ -203,14 +204,24 @@ impl Executor {
     fn with_tie_breaker(
         &mut self,
         leases: &LeaseService,
-        step: impl FnOnce(&mut TieBreakerDriver, Parts<'_>),
+        step: impl FnOnce(&mut TieBreakerDriver, &mut Parts<'_>),
     ) {
-        let parts = Parts {
+        let mut parts = Parts {
             leases,
-            lan: self.director.lan_view(),
+            director: &mut self.director,
             transmitter: &self.transmitter,
+            scan_requests: &self.outputs.scan_requests,
         };
-        step(&mut self.tie_breaker, parts);
+        step(&mut self.tie_breaker, &mut parts);
+    }
+
+    /// Tests `address` as the tie-breaker, and sends the result to `reply`.
+    pub(super) fn rehearse_tie_breaker(
+        &mut self,
+        address: IpAddr,
+        reply: oneshot::Sender<tie_breaker::Verdict>,
+    ) {
+        self.tie_breaker.rehearse(address, reply);
     }
 
     pub(super) fn handle_event(&mut self, event: Event) {
@@ -375,7 +386,8 @@ impl Executor {
                 return;
             }
 
-            self.announcer.poll(now, |burst, address| {
+            let budgets = self.director.probe_scheduler();
+            self.announcer.poll(now, budgets, |burst, address| {
                 self.gate_driver.may_announce(address) && self.transmitter.announce(burst, address)
             });
             now = lease_now();
@@ -403,7 +415,10 @@ impl Executor {
             Action::WatchLinks(set) => self.netlink.watch_links(set),
             Action::CloseSockets(interface) => self.replace_sockets(interface, None),
             Action::Advertise(advertisement) => self.transmitter.advertise(advertisement),
-            Action::Announce(announcement) => self.announcer.push(announcement),
+            Action::Announce(announcement) => {
+                let budgets = self.director.probe_scheduler();
+                self.announcer.push(lease_now(), budgets, announcement);
+            }
             Action::Probe {
                 interface,
                 mac,

@@ -13,6 +13,7 @@ use crate::host::privsep::{self, ReportWriter};
 use hamesh_config::Config;
 use hamesh_director::{Event, KnownRevision, PeerLinks, ResourceReport, StartMode};
 use hamesh_fencing::pair::EpochChange;
+use hamesh_fencing::tie_breaker::Verdict;
 use hamesh_gate::{Gate, lease_now};
 use hamesh_gossip::{Gossip, live_facts};
 use hamesh_kernel::realtime;
@@ -21,6 +22,7 @@ use hamesh_model::InstanceName;
 use hamesh_model::track::TrackEffect;
 use hamesh_state::command::{NodeId, Role};
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Builder;
@@ -199,9 +201,9 @@ impl Recovered {
             inputs.config.clone(),
             inputs.cluster.gossip.clone(),
         );
-        tokio::spawn(scanner.run(self.scan_requests, move |targets| {
-            // The targets are not needed before the next round of probes.
-            failover.defer(Command::Event(Event::ProbeTargets(targets)));
+        tokio::spawn(scanner.run(self.scan_requests, move |scan| {
+            // The result is not needed before the next probe.
+            failover.defer(Command::Event(Event::Scanned(scan)));
         }));
         tokio::spawn(publish_link_states(
             inputs.cluster.gossip.clone(),
@@ -425,6 +427,15 @@ impl Failover {
     /// The members that are connected on the lease port.
     pub fn lease_peers(&self) -> watch::Receiver<BTreeSet<NodeId>> {
         self.lease_peers.clone()
+    }
+
+    /// Tests `address` as the tie-breaker, which takes a few seconds. The other director of the
+    /// pair must be connected.
+    ///
+    /// Fails if the thread has exited, or if a later call has replaced this one.
+    pub async fn rehearse_tie_breaker(&self, address: IpAddr) -> Result<Verdict, FailoverError> {
+        self.request(|reply| Command::Rehearse(address, reply))
+            .await
     }
 
     /// Watches the epoch that the tie-breaker requires this node to begin.

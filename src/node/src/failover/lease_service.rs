@@ -98,7 +98,8 @@ impl LeaseService {
             | Message::Ack(_)
             | Message::TransferReady(_)
             | Message::Ping(_)
-            | Message::Pong(_) => return Some(message),
+            | Message::Pong(_)
+            | Message::BeaconEcho(_) => return Some(message),
         }
         None
     }

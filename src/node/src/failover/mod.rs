@@ -44,4 +44,4 @@ pub use handle::{Failover, recover};
 pub use lease_service::LeaseInputs;
 pub use resume::{check_no_other_master, has_lease_record, lease_record_file};
 pub use static_network::StaticNetwork;
-pub use tie_breaker_choice::{MemberAddresses, TieBreakerError, choose_tie_breaker};
+pub use tie_breaker_choice::{MemberAddresses, TieBreakerError, choose_tie_breaker, defect_advice};

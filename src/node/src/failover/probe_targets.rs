@@ -3,15 +3,17 @@
 //! The probes themselves are scheduled by [`hamesh_vrrp::reachability`]. The candidates are the
 //! gateways and neighbours in this node's kernel tables, the hosts that other directors have found
 //! in theirs, and the other nodes' addresses. Each node publishes its findings and its addresses by
-//! gossip. All of this runs outside the lease thread.
+//! gossip. A scan also finds the port of each interface, and on request tests which ports receive
+//! other packets. All of this runs outside the lease thread.
 
 use super::error::FailoverError;
 use crate::cluster::facts::{ADDRESSES, HostsByLan, LAN_HOSTS, LINK_STATES};
 use hamesh_config::Config;
-use hamesh_director::LanId;
+use hamesh_director::{LanId, LanScan, PortId};
 use hamesh_gossip::{Facts, Gossip};
 use hamesh_kernel::link;
 use hamesh_kernel::neighbour::{NeighbourEntry, NeighbourTables};
+use hamesh_kernel::socket::sample_unicast_traffic;
 use hamesh_kernel::timer::Timer;
 use hamesh_model::InstanceName;
 use hamesh_model::address::Mac;
@@ -37,6 +39,8 @@ const IDLE_SCAN_INTERVAL: Duration = Duration::from_secs(5);
 const MAX_SHARED_ADDRESSES: usize = 16;
 /// The most hosts to probe on one LAN.
 const MAX_TARGETS: usize = 48;
+/// The most devices that the kernel stacks on each other (`MAX_NEST_DEV`).
+const MAX_DEVICE_DEPTH: usize = 8;
 
 /// The task that keeps the probe targets of all LANs up to date.
 pub(super) struct Scanner {
@@ -57,18 +61,15 @@ impl Scanner {
         }
     }
 
-    /// Scans periodically and whenever `requests` is notified, and passes the targets to `report`.
-    pub(super) async fn run(
-        mut self,
-        requests: Arc<Notify>,
-        report: impl Fn(BTreeMap<LanId, ProbeTargets>),
-    ) {
+    /// Scans periodically and whenever `requests` is notified, and passes the results to `report`.
+    pub(super) async fn run(mut self, requests: Arc<Notify>, report: impl Fn(LanScan)) {
         let mut timer = Timer::default();
         let mut failing = false;
+        let mut is_requested = false;
         loop {
-            match self.scan().await {
-                Ok(targets) => {
-                    report(targets);
+            match self.scan(is_requested).await {
+                Ok(scan) => {
+                    report(scan);
                     failing = false;
                 }
                 Err(error) => {
@@ -80,15 +81,18 @@ impl Scanner {
             }
 
             let earliest_scan = Instant::now() + MIN_SCAN_INTERVAL;
-            tokio::select! {
-                () = requests.notified() => sleep_until(earliest_scan).await,
-                () = timer.sleep(IDLE_SCAN_INTERVAL) => {}
+            is_requested = tokio::select! {
+                () = requests.notified() => true,
+                () = timer.sleep(IDLE_SCAN_INTERVAL) => false,
+            };
+            if is_requested {
+                sleep_until(earliest_scan).await;
             }
         }
     }
 
-    /// Publishes this node's addresses, and returns the targets of each LAN. A witness has none.
-    async fn scan(&mut self) -> Result<BTreeMap<LanId, ProbeTargets>, FailoverError> {
+    /// Publishes this node's addresses, and returns the facts about its LANs. A witness has none.
+    async fn scan(&mut self, samples_traffic: bool) -> Result<LanScan, FailoverError> {
         let config = self.config.borrow().clone();
         let vips = config.vips();
         let own_addresses = spawn_blocking(own_addresses)
@@ -104,14 +108,23 @@ impl Scanner {
 
         ADDRESSES.publish(&self.gossip, &host.shared_addresses());
         if config.node.role == Role::Witness {
-            return Ok(BTreeMap::new());
+            return Ok(LanScan::default());
         }
 
         let (links, _) = link::connect().map_err(FailoverError::netlink)?;
         let tables = NeighbourTables::read(&links).await?;
         self.uplinks
             .retain(|port| tables.devices.contains_key(port));
-        Ok(self.scan_lans(&host, &tables))
+        let mut scan = LanScan {
+            targets: self.scan_lans(&host, &tables),
+            ports: find_ports(&config, &tables),
+            receiving: BTreeSet::new(),
+        };
+
+        if samples_traffic {
+            scan.receiving = find_receiving_ports(&scan, &tables).await;
+        }
+        Ok(scan)
     }
 
     /// Selects the hosts to probe on each LAN, and publishes those that this node found itself.
@@ -232,6 +245,71 @@ impl PeerFacts {
         let lists = self.0.iter().filter_map(|facts| ADDRESSES.read(facts));
         lists.flatten().copied().filter(is_on_link).collect()
     }
+}
+
+/// The port of each interface through which an instance probes or announces.
+fn find_ports(config: &Config, tables: &NeighbourTables) -> BTreeMap<String, PortId> {
+    let mut names = BTreeSet::new();
+    let mut macvlans = BTreeSet::new();
+    for instance in config.instances.values() {
+        names.insert(instance.interface.as_str());
+        names.extend(instance.secondary_interfaces());
+        macvlans.extend(instance.macvlans());
+    }
+    names.extend(macvlans.iter().map(|macvlan| macvlan.parent));
+
+    let mut ports = BTreeMap::new();
+    for (index, device) in &tables.devices {
+        if names.contains(device.name.as_str()) {
+            ports.insert(device.name.clone(), find_port(tables, *index));
+        }
+    }
+
+    // A virtual MAC device may be created only after this scan.
+    for macvlan in macvlans {
+        if let Some(&port) = ports.get(macvlan.parent) {
+            ports.insert(macvlan.name.to_owned(), port);
+        }
+    }
+    ports
+}
+
+/// Follows VLANs, macvlans, bridges and bonds down from the device `index`.
+///
+/// Of several members of a bridge or a bond, the first that leads to no guest stands for all.
+fn find_port(tables: &NeighbourTables, mut index: u32) -> PortId {
+    // The kernel allows no loop, but the table is not an atomic snapshot.
+    for _ in 0..MAX_DEVICE_DEPTH {
+        let members = tables.devices.iter();
+        let member = members
+            .filter(|(_, device)| device.bridge == Some(index))
+            .min_by_key(|(_, device)| device.is_virtual_port)
+            .map(|(member, _)| *member);
+        let parent = tables.devices.get(&index).and_then(|device| device.parent);
+
+        match parent.or(member) {
+            Some(lower) => index = lower,
+            None => break,
+        }
+    }
+    PortId(index)
+}
+
+/// The ports that receive a unicast packet from another machine during a short sample.
+async fn find_receiving_ports(scan: &LanScan, tables: &NeighbourTables) -> BTreeSet<PortId> {
+    let Ok(Ok(arrivals)) = spawn_blocking(sample_unicast_traffic).await else {
+        return BTreeSet::new();
+    };
+
+    let is_local = |mac| {
+        scan.targets
+            .values()
+            .any(|lan| lan.local_macs.contains(mac))
+    };
+    let remote = arrivals.iter().filter(|arrival| !is_local(&arrival.mac));
+    remote
+        .map(|arrival| find_port(tables, arrival.device))
+        .collect()
 }
 
 /// Groups the instances that this node can hold by their LAN.
@@ -421,6 +499,42 @@ fn is_link_local(address: IpAddr) -> bool {
 mod tests {
     use super::*;
     use hamesh_kernel::neighbour::Device;
+
+    #[test]
+    fn vlans_and_bridges_above_one_bond_share_a_port() {
+        let device = |parent, bridge, is_virtual_port| Device {
+            parent,
+            bridge,
+            is_virtual_port,
+            ..Device::default()
+        };
+        let [
+            tap,
+            nic,
+            second_nic,
+            bond,
+            vlan,
+            bridge,
+            other_vlan,
+            other_nic,
+        ] = [1, 2, 3, 4, 5, 6, 7, 8];
+        let tables = NeighbourTables {
+            devices: BTreeMap::from([
+                (tap, device(None, Some(bridge), true)),
+                (nic, device(None, Some(bond), false)),
+                (second_nic, device(None, Some(bond), false)),
+                (bond, Device::default()),
+                (vlan, device(Some(bond), Some(bridge), false)),
+                (bridge, Device::default()),
+                (other_vlan, device(Some(bond), None, false)),
+                (other_nic, Device::default()),
+            ]),
+            ..NeighbourTables::default()
+        };
+
+        let ports = [bridge, other_vlan, bond, other_nic].map(|index| find_port(&tables, index));
+        assert_eq!(ports, [nic, nic, nic, other_nic].map(PortId));
+    }
 
     #[test]
     fn own_devices_and_guests_are_local_but_hosts_behind_uplinks_are_not() {

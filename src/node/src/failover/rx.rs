@@ -1,4 +1,4 @@
-//! Receives VRRP, ARP and NDP packets.
+//! Receives VRRP, ARP and NDP packets, and beacon frames.
 //!
 //! Advertisements have a queue of their own, so an ARP flood cannot displace them. A full queue
 //! drops and counts packets.
@@ -7,11 +7,10 @@
 //! kernel answers them, and they wait in a socket of their own until the thread is awake anyway.
 
 use super::cpu_budget::Work;
-use super::sockets::LinkSockets;
+use super::sockets::{LinkSockets, TimedSocket};
 use hamesh_director::{Event, NeighbourPacket, VrrpPacket};
 use hamesh_fencing::clock::LeaseInstant;
-use hamesh_gate::lease_now;
-use hamesh_kernel::socket::{Encapsulation, NeighbourSocket, VrrpSocket};
+use hamesh_kernel::socket::{Encapsulation, VrrpSocket};
 use hamesh_vrrp::advert::IpHeader;
 use hamesh_vrrp::neighbour::NeighbourMessage;
 use std::collections::BTreeMap;
@@ -32,7 +31,7 @@ const ADVERT_BATCHING: Batching = Batching {
     window: Duration::from_millis(1),
     max_burst: 0,
 };
-/// The replies to a round of probes are a short burst, after which a pause would add a wake-up.
+/// The replies to a probe can be a short burst, after which a pause would add a wake-up.
 const NEIGHBOUR_BATCHING: Batching = Batching {
     window: Duration::from_millis(10),
     max_burst: 3,
@@ -109,7 +108,7 @@ impl PacketQueues {
             let reader = Reader::new(interface, &self.adverts);
             tasks.spawn(reader.read_adverts(socket.clone(), Encapsulation::Ah));
         }
-        for socket in sockets.neighbour.values() {
+        for socket in sockets.neighbour.values().chain(&sockets.beacon) {
             let reader = Reader::new(interface, &self.neighbours);
             tasks.spawn(reader.read_neighbours(socket.clone()));
         }
@@ -239,22 +238,21 @@ impl Reader {
         }
     }
 
-    async fn read_neighbours(mut self, socket: Arc<NeighbourSocket>) {
-        // When the socket was last found empty. No later packet can have arrived before that.
-        let mut empty_at = LeaseInstant::default();
+    async fn read_neighbours(mut self, timed: Arc<TimedSocket>) {
         loop {
-            let read_at = lease_now();
-            let received = match socket.try_receive() {
+            let received = match timed.socket.try_receive() {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
-                    empty_at = read_at;
+                    timed.check_empty();
                     self.pause_if_busy(NEIGHBOUR_BATCHING).await;
-                    socket.receive().await
+                    timed.socket.receive().await
                 }
                 received => received,
             };
 
+            // No other task has run since the packet was read.
+            let arrived_after = timed.empty_at();
             let packet =
-                received.map(|message| neighbour_event(&self.interface, message, empty_at));
+                received.map(|message| neighbour_event(&self.interface, message, arrived_after));
             self.enqueue(packet).await;
         }
     }
@@ -317,6 +315,7 @@ fn neighbour_event(
         address: message.claimed,
         mac: message.mac,
         reply_to: message.reply_to,
+        request_for: message.request_for,
         tag: message.tag,
         arrived_after,
     })

@@ -1,15 +1,46 @@
-//! Opens the VRRP, ARP and NDP sockets of an interface.
+//! Opens the VRRP, ARP, NDP and beacon sockets of an interface.
 
 use super::error::FailoverError;
 use hamesh_director::LinkSpec;
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_gate::lease_now;
 use hamesh_kernel::socket::{Encapsulation, Frames, NeighbourSocket, VrrpSocket};
 use hamesh_kernel::sysctl;
+use hamesh_kernel::thread::lock;
 use hamesh_model::address::Interface;
 use hamesh_state::command::Family;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
+
+/// A socket that bounds the arrival times of its packets. Only the lease thread uses it.
+pub(super) struct TimedSocket {
+    pub(super) socket: NeighbourSocket,
+    empty_at: Mutex<LeaseInstant>,
+}
+
+impl TimedSocket {
+    fn new(socket: NeighbourSocket) -> Arc<Self> {
+        Arc::new(Self {
+            socket,
+            empty_at: Mutex::default(),
+        })
+    }
+
+    /// When the socket was last found empty. No packet that is read later has arrived before that.
+    pub(super) fn empty_at(&self) -> LeaseInstant {
+        *lock(&self.empty_at)
+    }
+
+    /// Advances [`Self::empty_at`] if the socket is empty.
+    pub(super) fn check_empty(&self) {
+        let now = lease_now();
+        if self.socket.is_empty() {
+            *lock(&self.empty_at) = now;
+        }
+    }
+}
 
 /// The sockets of one interface.
 #[derive(Default)]
@@ -18,7 +49,9 @@ pub(super) struct LinkSockets {
     /// The socket for VRRPv2 with an IPsec authentication header (AH), if an instance uses that.
     pub(super) ah: Option<Arc<VrrpSocket>>,
     /// The ARP socket for IPv4, and the NDP socket for IPv6.
-    pub(super) neighbour: BTreeMap<Family, Arc<NeighbourSocket>>,
+    pub(super) neighbour: BTreeMap<Family, Arc<TimedSocket>>,
+    /// The socket for the tie-breaker's beacon frames.
+    pub(super) beacon: Option<Arc<TimedSocket>>,
     /// The sockets that receive the unicast requests in place of `neighbour`.
     pub(super) unicast_requests: Vec<NeighbourSocket>,
     /// Whether the sockets are never read. A virtual MAC device receives through its parent.
@@ -52,7 +85,7 @@ impl LinkSockets {
                 )))
             };
             let socket = open_neighbour(Frames::RepliesAndBroadcasts)?;
-            sockets.neighbour.insert(family, Arc::new(socket));
+            sockets.neighbour.insert(family, TimedSocket::new(socket));
             if !sockets.send_only {
                 let socket = open_neighbour(Frames::UnicastRequests)?;
                 sockets.unicast_requests.push(socket);
@@ -68,6 +101,12 @@ impl LinkSockets {
             if spec.ah && family == Family::V4 {
                 sockets.ah = Some(open(Encapsulation::Ah)?);
             }
+        }
+
+        if !spec.families.is_empty() && !sockets.send_only {
+            let socket = NeighbourSocket::open_for_beacons(name)
+                .map_err(FailoverError::io(format!("open a beacon socket on {name}")))?;
+            sockets.beacon = Some(TimedSocket::new(socket));
         }
 
         Ok(sockets)

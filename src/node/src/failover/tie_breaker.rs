@@ -5,39 +5,53 @@
 //! promises only under a *mandate*, which the peer or the tie-breaker must keep confirming. This
 //! driver is separate from the director, because the voter needs its mandate until the node has
 //! handed over its vote.
+//!
+//! The driver also rehearses with a *candidate*, a host that an operator wants to make the
+//! tie-breaker.
 
 use super::lease_service::{LeaseInputs, LeaseService};
 use super::tx::Transmitter;
 use crate::host::privsep;
 use hamesh_config::Config;
-use hamesh_director::{LanPort, LanView, NeighbourPacket};
+use hamesh_director::{Director, LanPort, LanView, NeighbourPacket};
 use hamesh_fencing::clock::LeaseInstant;
-use hamesh_fencing::message::{Message, Ping, Pong};
+use hamesh_fencing::message::{Carrier, Message, Ping, Pong};
 use hamesh_fencing::pair::{EpochChange, PairLog};
-use hamesh_fencing::tie_breaker::{Beacon, Conditions, Mandate, Probe, Status, TieBreaker};
+use hamesh_fencing::tie_breaker::{
+    Beacon, Conditions, Mandate, PROBE_INTERVAL, Probe, Rehearsal, Responder, Status, Step,
+    TieBreaker, Verdict,
+};
 use hamesh_gate::lease_now;
 use hamesh_kernel::files::boot_id;
 use hamesh_mesh::wall_now;
 use hamesh_state::command::{ClusterEpoch, ClusterId, NodeId};
 use hamesh_state::{ClusterView, LogStatus};
+use hamesh_vrrp::budget::{Packet, TieBreakerShare};
 use hamesh_vrrp::neighbour::Tag;
-use hamesh_vrrp::reachability;
 use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 use std::{fs, io};
-use tokio::sync::watch;
+use tokio::sync::{Notify, oneshot, watch};
 
 /// The tag of a probe that carries no beacon.
 const IDLE_TAG: Tag = [0; 6];
+/// The shortest time between two echoes for one carrier, so that forged beacons cannot flood the
+/// lease port.
+const MIN_ECHO_INTERVAL: Duration = Duration::from_millis(100);
+/// The delay of a candidate's first probe, in which the probes that have found it leave the
+/// switch's count.
+const CANDIDATE_DELAY: Duration = Duration::from_millis(800);
 
 /// The parts of the lease thread that the driver uses.
-#[derive(Clone, Copy)]
 pub(super) struct Parts<'a> {
     pub(super) leases: &'a LeaseService,
-    pub(super) lan: LanView<'a>,
+    pub(super) director: &'a mut Director,
     pub(super) transmitter: &'a Transmitter,
+    pub(super) scan_requests: &'a Notify,
 }
 
 /// Runs the [`TieBreaker`] state machine while the replicated state has an active tie-breaker.
@@ -49,6 +63,15 @@ pub(super) struct TieBreakerDriver {
     view: Option<ClusterView>,
     /// The running state machine. `None` unless the cluster is a pair with a tie-breaker.
     active: Option<ActiveTieBreaker>,
+    candidate: Option<Candidate>,
+    /// The last candidate that has passed its rehearsal, until it becomes the tie-breaker.
+    approved: Option<(IpAddr, Verdict)>,
+    /// The carriers in which a beacon of the peer's rehearsal has arrived since the last poll.
+    due_echoes: BTreeSet<Carrier>,
+    echoed_at: BTreeMap<Carrier, LeaseInstant>,
+    /// Whether a rehearsal has had its first answer since the last poll. The bridge has then
+    /// learned the sender, and a scan shows whether that is a local guest.
+    needs_scan: bool,
     file: MandateFile,
     /// The latest epoch that this node has seen outside its log.
     latest_epoch: ClusterEpoch,
@@ -59,13 +82,72 @@ pub(super) struct TieBreakerDriver {
 /// The state machine, and the two hosts that it monitors.
 struct ActiveTieBreaker {
     machine: TieBreaker,
-    /// The address of the tie-breaker.
-    address: IpAddr,
+    host: ProbedHost,
     peer: NodeId,
-    /// The port from which the tie-breaker was last probed.
+}
+
+/// A host that is being tested as the tie-breaker.
+struct Candidate {
+    rehearsal: Rehearsal,
+    host: ProbedHost,
+    reply: oneshot::Sender<Verdict>,
+}
+
+/// The tie-breaker or a candidate.
+struct ProbedHost {
+    address: IpAddr,
+    /// The port through which it is probed.
     port: Option<LanPort>,
-    /// The number of VIP probes sent, which selects the next VIP in turn.
-    vip_probes: usize,
+}
+
+impl ProbedHost {
+    fn new(address: IpAddr) -> Self {
+        Self {
+            address,
+            port: None,
+        }
+    }
+
+    /// Looks up the port, and returns when its budget allows the next probe.
+    fn prepare(&mut self, parts: &mut Parts<'_>) -> LeaseInstant {
+        self.port = parts.director.lan_view().port_to(self.address);
+        let Some(port) = &self.port else {
+            return LeaseInstant::default();
+        };
+
+        let budgets = parts.director.probe_scheduler();
+        budgets.ready_at(&port.interface, Packet::TieBreakerProbe)
+    }
+
+    /// Sends `probe`, which must be due according to [`Self::prepare`].
+    fn send(&self, parts: &mut Parts<'_>, now: LeaseInstant, cluster: ClusterId, probe: Probe) {
+        let Some(port) = &self.port else { return };
+        let beacon = match probe {
+            Probe::Beacon(beacon) => Some(beacon.encode(cluster)),
+            Probe::Rehearsal => Some(Beacon::rehearsal_tag(cluster)),
+            Probe::Idle => None,
+        };
+
+        // The frame comes first, so that no answer confirms a mandate whose beacon was never sent.
+        if let Some(tag) = beacon {
+            parts.transmitter.beacon(port, tag);
+        }
+
+        let budgets = parts.director.probe_scheduler();
+        let spent = budgets.spend(now, &port.interface, Packet::TieBreakerProbe);
+        if spent.is_ok() {
+            let tag = beacon.unwrap_or(IDLE_TAG);
+            parts.transmitter.tagged_probe(port, self.address, tag);
+        }
+    }
+
+    fn has_sent(&self, packet: &NeighbourPacket) -> bool {
+        self.port.as_ref().is_some_and(|port| {
+            packet.address == self.address
+                && packet.reply_to == Some(port.source)
+                && packet.interface == port.interface
+        })
+    }
 }
 
 impl TieBreakerDriver {
@@ -88,6 +170,11 @@ impl TieBreakerDriver {
             config,
             view: None,
             active: None,
+            candidate: None,
+            approved: None,
+            due_echoes: BTreeSet::new(),
+            echoed_at: BTreeMap::new(),
+            needs_scan: false,
             latest_epoch,
             epoch_change,
         }
@@ -98,11 +185,31 @@ impl TieBreakerDriver {
     }
 
     pub(super) fn next_deadline(&self) -> Option<LeaseInstant> {
-        Some(self.active.as_ref()?.machine.next_deadline())
+        let active = self
+            .active
+            .iter()
+            .map(|active| active.machine.next_deadline());
+        let candidate = self
+            .candidate
+            .iter()
+            .map(|candidate| candidate.rehearsal.next_deadline());
+        active.chain(candidate).reduce(LeaseInstant::earlier)
+    }
+
+    /// Begins to rehearse with `address`, in place of any other candidate.
+    pub(super) fn rehearse(&mut self, address: IpAddr, reply: oneshot::Sender<Verdict>) {
+        let Some(view) = &self.view else { return };
+        let promise = self.config.longest_promise(&view.state);
+
+        self.candidate = Some(Candidate {
+            rehearsal: Rehearsal::new(lease_now() + CANDIDATE_DELAY, promise),
+            host: ProbedHost::new(address),
+            reply,
+        });
     }
 
     /// Starts, updates or stops the state machine according to a new replicated state.
-    pub(super) fn on_view(&mut self, parts: Parts<'_>, view: &ClusterView) {
+    pub(super) fn on_view(&mut self, parts: &mut Parts<'_>, view: &ClusterView) {
         let previous = self.view.replace(view.clone());
         let (Some(address), Some(peer)) = (
             view.state.active_tie_breaker(),
@@ -116,22 +223,34 @@ impl TieBreakerDriver {
             return;
         };
 
-        if let Some(active) = &mut self.active {
-            active.address = address;
-            active.peer = peer;
-            active.machine.set_conditions(conditions);
-        } else {
-            let now = lease_now();
-            let mandate = self.initial_mandate(now, conditions.log, previous.as_ref());
-            let machine = TieBreaker::new(now, conditions, mandate);
-            self.active = Some(ActiveTieBreaker {
-                machine,
-                address,
-                peer,
-                port: None,
-                vip_probes: 0,
-            });
+        let now = lease_now();
+        let is_new_host = self
+            .active
+            .as_ref()
+            .is_none_or(|active| active.host.address != address);
+        let mut machine = match self.active.take() {
+            Some(active) => active.machine,
+            None => {
+                let mandate = self.initial_mandate(now, conditions.log, previous.as_ref());
+                TieBreaker::new(now, conditions, mandate)
+            }
+        };
+        machine.set_conditions(conditions);
+
+        if is_new_host {
+            let approved = self.approved.take_if(|(approved, _)| *approved == address);
+            machine.set_verdict(now, approved.map(|(_, verdict)| verdict));
         }
+
+        let host = ProbedHost {
+            address,
+            port: parts.director.lan_view().port_to(address),
+        };
+        self.active = Some(ActiveTieBreaker {
+            machine,
+            host,
+            peer,
+        });
         self.publish(parts);
     }
 
@@ -159,13 +278,16 @@ impl TieBreakerDriver {
     }
 
     /// Collects the state machine's inputs. Returns `None` unless the cluster is a pair.
-    fn conditions(&mut self, parts: Parts<'_>) -> Option<Conditions> {
+    fn conditions(&mut self, parts: &mut Parts<'_>) -> Option<Conditions> {
         self.latest_epoch = parts.leases.latest_epoch(self.latest_epoch);
         let view = self.view.as_ref()?;
 
         Some(Conditions {
             log: PairLog::new(view, self.node, self.latest_epoch, wall_now())?,
-            fitness: parts.lan.fitness(view.state.is_drained(self.node)),
+            fitness: parts
+                .director
+                .lan_view()
+                .fitness(view.state.is_drained(self.node)),
             has_usable_peer: parts.leases.has_usable_peer(),
             ttl: self.config.lease.ttl,
             promise: self.config.longest_promise(&view.state),
@@ -176,7 +298,7 @@ impl TieBreakerDriver {
     /// consumed it.
     pub(super) fn on_datagram(
         &mut self,
-        parts: Parts<'_>,
+        parts: &mut Parts<'_>,
         from: NodeId,
         message: Option<&Message>,
     ) {
@@ -184,6 +306,13 @@ impl TieBreakerDriver {
         if let Some(Message::Ping(ping)) = message {
             self.answer_ping(parts, now, from, *ping);
             return;
+        }
+
+        if let Some(Message::BeaconEcho(carrier)) = message
+            && self.peer() == Some(from)
+            && let Some((rehearsal, _)) = self.running_rehearsal()
+        {
+            rehearsal.on_echo(now, *carrier);
         }
 
         let incarnation = self.incarnation;
@@ -201,7 +330,7 @@ impl TieBreakerDriver {
     }
 
     /// Sends a pong, unless the state machine forbids it.
-    fn answer_ping(&mut self, parts: Parts<'_>, now: LeaseInstant, from: NodeId, ping: Ping) {
+    fn answer_ping(&mut self, parts: &mut Parts<'_>, now: LeaseInstant, from: NodeId, ping: Ping) {
         // Answer even without a state machine: the peer may have applied the tie-breaker first.
         let pong = match self.machine_for_peer(from) {
             Some(machine) => machine.on_ping(now, ping),
@@ -221,33 +350,69 @@ impl TieBreakerDriver {
         (active.peer == node).then_some(&mut active.machine)
     }
 
-    /// Handles an ARP or NDP packet, which may be a beacon of the peer, a sign that the peer serves
-    /// a VIP, or the tie-breaker's answer to a probe.
+    /// The other director, if the cluster is a pair.
+    fn peer(&self) -> Option<NodeId> {
+        self.view.as_ref()?.state.peer_of(self.node)
+    }
+
+    /// The rehearsal in progress, and its host.
+    fn running_rehearsal(&mut self) -> Option<(&mut Rehearsal, &ProbedHost)> {
+        if let Some(candidate) = &mut self.candidate {
+            return Some((&mut candidate.rehearsal, &candidate.host));
+        }
+
+        let active = self.active.as_mut()?;
+        Some((active.machine.rehearsal()?, &active.host))
+    }
+
+    /// Handles an ARP, NDP or beacon packet, which may be a beacon of the peer or an answer.
     pub(super) fn on_neighbour(&mut self, lan: LanView<'_>, packet: &NeighbourPacket) {
-        let Some(ActiveTieBreaker {
-            machine,
-            address,
-            port: Some(port),
-            ..
-        }) = &mut self.active
-        else {
-            return;
-        };
+        let now = lease_now();
+        match packet.tag {
+            Some(tag) => self.on_tag(lan, now, packet, tag),
+            None => self.on_reply(lan, now, packet),
+        }
+    }
+
+    fn on_tag(&mut self, lan: LanView<'_>, now: LeaseInstant, packet: &NeighbourPacket, tag: Tag) {
+        let beacon = Beacon::decode(tag, self.cluster);
+        let is_rehearsal = tag == Beacon::rehearsal_tag(self.cluster);
 
         // Some switches and bonds return a host's own broadcasts.
-        if packet.mac == port.mac {
+        if (beacon.is_none() && !is_rehearsal) || lan.is_own_mac(packet.mac) {
             return;
         }
 
-        let now = lease_now();
-        let is_answer = packet.address == *address
-            && packet.reply_to == Some(port.source)
-            && packet.interface == port.interface;
-        if let Some(beacon) = packet.tag.and_then(|tag| Beacon::decode(tag, self.cluster)) {
-            machine.on_beacon(now, beacon);
-        } else if lan.is_vip_of_peer(packet) {
-            machine.on_peer_sign(now);
-        } else if is_answer {
+        if is_rehearsal {
+            self.due_echoes.insert(if packet.address.is_unspecified() {
+                Carrier::Frame
+            } else {
+                Carrier::Probe
+            });
+        }
+        if let Some(beacon) = beacon
+            && let Some(active) = &mut self.active
+        {
+            active.machine.on_beacon(now, beacon);
+        }
+    }
+
+    fn on_reply(&mut self, lan: LanView<'_>, now: LeaseInstant, packet: &NeighbourPacket) {
+        if let Some((rehearsal, host)) = self.running_rehearsal()
+            && host.has_sent(packet)
+        {
+            let is_first = !rehearsal.is_answered();
+            let responder = Responder {
+                mac: packet.mac,
+                is_on_director: lan.is_director_mac(packet.mac),
+            };
+            rehearsal.on_answer(now, responder);
+            self.needs_scan |= is_first;
+        }
+
+        if let Some(ActiveTieBreaker { machine, host, .. }) = &mut self.active
+            && host.has_sent(packet)
+        {
             if let Some(time) = lan.peer_advertised_at() {
                 machine.on_peer_sign(time);
             }
@@ -256,23 +421,89 @@ impl TieBreakerDriver {
     }
 
     /// Sends the packets that are due, and acts on those that have been received.
-    pub(super) fn poll(&mut self, parts: Parts<'_>) {
+    pub(super) fn poll(&mut self, parts: &mut Parts<'_>) {
         let now = lease_now();
-        let Some(active) = &self.active else { return };
-        if now.reached(active.machine.next_deadline())
+        self.send_echoes(parts, now);
+        if std::mem::take(&mut self.needs_scan) {
+            parts.scan_requests.notify_one();
+        }
+
+        self.poll_candidate(parts, now);
+        if let Some(active) = &self.active
+            && now.reached(active.machine.next_deadline())
             && let Some(conditions) = self.conditions(parts)
         {
             self.send_round(parts, now, conditions);
         }
+
+        self.reserve_budget(parts, now);
         self.publish(parts);
     }
 
-    /// Polls the state machine, and sends the ping and the probes that it requests.
-    fn send_round(&mut self, parts: Parts<'_>, now: LeaseInstant, conditions: Conditions) {
+    /// Reports the beacons of the peer's rehearsal to the peer.
+    fn send_echoes(&mut self, parts: &mut Parts<'_>, now: LeaseInstant) {
+        for carrier in std::mem::take(&mut self.due_echoes) {
+            let previous = self.echoed_at.get(&carrier);
+            if let Some(peer) = self.peer()
+                && previous.is_none_or(|time| now.reached(*time + MIN_ECHO_INTERVAL))
+            {
+                self.echoed_at.insert(carrier, now);
+                let echo = Message::BeaconEcho(carrier);
+                parts.leases.send(&[peer].into(), &echo);
+            }
+        }
+    }
+
+    /// Sends the candidate's probe that is due, or reports its verdict.
+    fn poll_candidate(&mut self, parts: &mut Parts<'_>, now: LeaseInstant) {
+        let Some(Candidate {
+            rehearsal, host, ..
+        }) = &mut self.candidate
+        else {
+            return;
+        };
+        if let Some(active) = &mut self.active {
+            active.machine.suspend_rehearsals(now + PROBE_INTERVAL);
+
+            // Without its peer, the node needs the tie-breaker's whole share of the budget.
+            if active.machine.needs_full_rate(now) {
+                self.candidate = None;
+                return;
+            }
+        }
+        if !now.reached(rehearsal.next_deadline()) {
+            return;
+        }
+
+        rehearsal.postpone(host.prepare(parts));
+        match rehearsal.poll(now) {
+            Step::Wait => {}
+            Step::Probe => host.send(parts, now, self.cluster, Probe::Rehearsal),
+            Step::Done(verdict) => self.finish_candidate(now, verdict),
+        }
+    }
+
+    fn finish_candidate(&mut self, now: LeaseInstant, verdict: Verdict) {
+        let Some(Candidate { host, reply, .. }) = self.candidate.take() else {
+            return;
+        };
+
+        match &mut self.active {
+            Some(active) if active.host.address == host.address => {
+                active.machine.set_verdict(now, Some(verdict));
+            }
+            Some(_) | None => self.approved = verdict.is_ok().then_some((host.address, verdict)),
+        }
+        reply.send(verdict).ok();
+    }
+
+    /// Polls the state machine, and sends the ping and the probe that it requests.
+    fn send_round(&mut self, parts: &mut Parts<'_>, now: LeaseInstant, conditions: Conditions) {
         let Some(active) = &mut self.active else {
             return;
         };
         active.machine.set_conditions(conditions);
+        active.machine.postpone_probe(active.host.prepare(parts));
         let round = active.machine.poll(now);
 
         // Without the mesh port no VIP can move, so both nodes must act as if partitioned.
@@ -286,31 +517,34 @@ impl TieBreakerDriver {
                 .send(&[active.peer].into(), &Message::Ping(ping));
         }
 
-        if round.probe_vip
-            && let Some((address, port)) = parts.lan.vip_to_probe(active.vip_probes)
-        {
-            active.vip_probes = active.vip_probes.wrapping_add(1);
-            parts.transmitter.probe(
-                &port.interface,
-                port.mac,
-                port.source,
-                reachability::Probe { address, mac: None },
-            );
-        }
-
-        let tag = match round.probe {
-            Some(Probe::Beacon(beacon)) => beacon.encode(self.cluster),
-            Some(Probe::Idle) => IDLE_TAG,
-            None => return,
-        };
-        active.port = parts.lan.port_to(active.address);
-        if let Some(port) = &active.port {
-            parts.transmitter.tagged_probe(port, active.address, tag);
+        if let Some(probe) = round.probe {
+            active.host.send(parts, now, self.cluster, probe);
         }
     }
 
+    /// Keeps the other probes from using the part of the budget that this driver needs.
+    fn reserve_budget(&self, parts: &mut Parts<'_>, now: LeaseInstant) {
+        let need = match (&self.candidate, &self.active) {
+            (Some(candidate), _) if candidate.rehearsal.is_probing() => {
+                Some((&candidate.host, TieBreakerShare::Full))
+            }
+            (_, Some(active)) if active.machine.needs_full_rate(now) => {
+                Some((&active.host, TieBreakerShare::Full))
+            }
+            (_, Some(active)) => Some((&active.host, TieBreakerShare::Idle)),
+            (_, None) => None,
+        };
+
+        let reservation = need.and_then(|(host, share)| {
+            let port = host.port.as_ref()?;
+            Some((port.interface.as_str(), share))
+        });
+        let budgets = parts.director.probe_scheduler();
+        budgets.reserve_for_tie_breaker(reservation);
+    }
+
     /// Passes the mandate to the next process, to the voter and to the task that begins epochs.
-    fn publish(&mut self, parts: Parts<'_>) {
+    fn publish(&mut self, parts: &mut Parts<'_>) {
         let machine = self.active.as_ref().map(|active| &active.machine);
         if let Some(mandate) = machine.and_then(TieBreaker::stored_mandate) {
             self.file.update(mandate);

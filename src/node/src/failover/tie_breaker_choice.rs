@@ -1,6 +1,7 @@
 //! Finds and verifies the address that an operator chooses as the tie-breaker.
 
 use hamesh_config::{Config, Disk, FileSource, InstanceConfig, InterfaceAddress};
+use hamesh_fencing::tie_breaker::Defect;
 use hamesh_kernel::link;
 use hamesh_kernel::neighbour::NeighbourTables;
 use hamesh_kernel::socket::find_users;
@@ -30,8 +31,39 @@ pub enum TieBreakerError {
     OffLan(IpAddr),
     #[error("{address} does not answer ARP or NDP on {interface}. Choose another host")]
     Silent { address: IpAddr, interface: String },
+    #[error("tested from {node}, {address} {defect}. {}", defect_advice(*defect))]
+    Defective {
+        node: String,
+        address: IpAddr,
+        defect: Defect,
+    },
+    #[error("cannot test {address} from {node}: {cause}. Try again")]
+    Untested {
+        node: String,
+        address: IpAddr,
+        cause: String,
+    },
     #[error("cannot probe the LAN: {0}")]
     Probe(#[from] io::Error),
+}
+
+/// The next step for the operator of a pair whose tie-breaker has `defect`.
+pub fn defect_advice(defect: Defect) -> &'static str {
+    match defect {
+        Defect::Silent => {
+            "Check that host and this node's switch port, or choose another with `hamesh pair \
+             tie-breaker ADDRESS`"
+        }
+        Defect::OnDirector => "Choose a host that stays up when either director fails",
+        Defect::Gaps | Defect::Slow => {
+            "Check that host's load and its limit for ARP or NDP, or choose another with `hamesh \
+             pair tie-breaker ADDRESS`"
+        }
+        Defect::BeaconsLost => {
+            "Let the switch forward broadcasts with EtherType 0x88b5 between the directors, or use \
+             a witness"
+        }
+    }
 }
 
 /// The known addresses of the cluster's members, none of which can be the tie-breaker.

@@ -1,8 +1,8 @@
 //! Sends advertisements, announcements and probes.
 
-use super::sockets::LinkSockets;
+use super::sockets::{LinkSockets, TimedSocket};
 use hamesh_director::{Advertisement, Announcement, LanPort};
-use hamesh_kernel::socket::{NeighbourSocket, VrrpSocket};
+use hamesh_kernel::socket::VrrpSocket;
 use hamesh_model::address::Mac;
 use hamesh_state::command::Family;
 use hamesh_vrrp::advert::IpHeader;
@@ -135,7 +135,7 @@ impl Transmitter {
             router,
             ..
         } = burst;
-        let Some(socket) = self.neighbour_socket(interface, address) else {
+        let Some(TimedSocket { socket, .. }) = self.neighbour_socket(interface, address) else {
             return false;
         };
         let Err(error) = socket.announce(*mac, address, *router) else {
@@ -151,7 +151,7 @@ impl Transmitter {
 
     /// Sends an ARP request or neighbour solicitation for `target`, from `mac` and `source`.
     pub(super) fn probe(&self, interface: &str, mac: Mac, source: IpAddr, target: Probe) {
-        let Some(socket) = self.neighbour_socket(interface, source) else {
+        let Some(TimedSocket { socket, .. }) = self.neighbour_socket(interface, source) else {
             return;
         };
         if let Err(error) = socket.probe(mac, source, target.mac, target.address) {
@@ -166,16 +166,29 @@ impl Transmitter {
             mac,
             source,
         } = port;
-        let Some(socket) = self.neighbour_socket(interface, *source) else {
+        let Some(timed) = self.neighbour_socket(interface, *source) else {
             return;
         };
-        if let Err(error) = socket.tagged_probe(*mac, *source, address, tag) {
+
+        // An answer confirms a mandate only as of the time after which it has certainly arrived.
+        timed.check_empty();
+        if let Err(error) = timed.socket.tagged_probe(*mac, *source, address, tag) {
             tracing::debug!(interface, %address, %error, "probe not sent");
         }
     }
 
+    /// Broadcasts `tag` in a beacon frame.
+    pub(super) fn beacon(&self, port: &LanPort, tag: Tag) {
+        if let Some(sockets) = self.sockets.get(&port.interface)
+            && let Some(timed) = &sockets.beacon
+            && let Err(error) = timed.socket.send_beacon(port.mac, tag)
+        {
+            tracing::debug!(interface = port.interface, %error, "beacon not sent");
+        }
+    }
+
     /// The ARP or NDP socket of `interface`, according to the family of `address`.
-    fn neighbour_socket(&self, interface: &str, address: IpAddr) -> Option<&NeighbourSocket> {
+    fn neighbour_socket(&self, interface: &str, address: IpAddr) -> Option<&TimedSocket> {
         let sockets = self.sockets.get(interface)?;
         sockets.neighbour.get(&Family::of(address)).map(Arc::as_ref)
     }

@@ -483,7 +483,8 @@ impl Cluster {
             | Message::Claimed(_)
             | Message::Relay(_)
             | Message::Ping(_)
-            | Message::Pong(_) => {
+            | Message::Pong(_)
+            | Message::BeaconEcho(_) => {
                 vec![message.clone()]
             }
         };

@@ -159,13 +159,20 @@ impl PairDirector {
             (PairEvent::Beacon(beacon), Driver::TieBreaker(driver)) => {
                 driver.on_beacon(now, beacon);
             }
+            (PairEvent::RehearsalBeacon, Driver::TieBreaker(driver)) => driver.send_echo(cx),
             (PairEvent::GatewayAnswer(sent_at), Driver::TieBreaker(driver)) => {
                 driver.on_answer(now, sent_at);
             }
             (PairEvent::AgentExit(run), Driver::PowerFencing(driver)) => {
                 driver.on_agent_exit(cx, run);
             }
-            (PairEvent::Beacon(_) | PairEvent::GatewayAnswer(_) | PairEvent::AgentExit(_), _) => {}
+            (
+                PairEvent::Beacon(_)
+                | PairEvent::RehearsalBeacon
+                | PairEvent::GatewayAnswer(_)
+                | PairEvent::AgentExit(_),
+                _,
+            ) => {}
         }
     }
 

@@ -5,9 +5,9 @@ use crate::environment::NO_NODE;
 use crate::event::{Message, PairEvent, ProcessEvent};
 use crate::executor::Context;
 use hamesh_fencing::clock::LeaseInstant;
-use hamesh_fencing::message::{Message as LeaseMessage, Ping};
+use hamesh_fencing::message::{Carrier, Message as LeaseMessage, Ping};
 use hamesh_fencing::pair::EpochChange;
-use hamesh_fencing::tie_breaker::{Beacon, Conditions, Probe, Stage, TieBreaker};
+use hamesh_fencing::tie_breaker::{Beacon, Conditions, Probe, Responder, Stage, TieBreaker};
 use hamesh_fencing::voter;
 use hamesh_state::command::NodeId;
 use std::time::Duration;
@@ -29,7 +29,9 @@ impl TieBreakerDriver {
     pub(super) fn is_ready(&self, now: LeaseInstant) -> bool {
         self.machine.as_ref().is_some_and(|machine| {
             let status = machine.status(now);
-            status.stage == Stage::Connected && status.is_answering
+            status.stage == Stage::Connected
+                && status.is_answering
+                && matches!(status.verdict, Some(Ok(_)))
         })
     }
 
@@ -73,6 +75,11 @@ impl TieBreakerDriver {
             return;
         };
         let id = cx.host.id;
+
+        // The budget of the port delays a probe at times.
+        if cx.env.fault_occurs(20) {
+            machine.postpone_probe(inputs.now + cx.env.millis(0..130));
+        }
         let round = machine.poll(inputs.now);
 
         if round.ping && inputs.log.status.is_usable() {
@@ -84,10 +91,15 @@ impl TieBreakerDriver {
         }
 
         let Some(probe) = round.probe else { return };
-        if let Probe::Beacon(beacon) = probe
+        let beacon = match probe {
+            Probe::Beacon(beacon) => Some(PairEvent::Beacon(beacon)),
+            Probe::Rehearsal => Some(PairEvent::RehearsalBeacon),
+            Probe::Idle => None,
+        };
+        if let Some(beacon) = beacon
             && !cx.env.is_lan_cut(id, self.peer)
         {
-            send(cx.env, self.peer, PairEvent::Beacon(beacon));
+            send(cx.env, self.peer, beacon);
         }
         if !cx.env.is_lan_cut(id, NO_NODE) && !cx.env.is_lan_cut(NO_NODE, id) {
             // Longer than a beacon takes, even to a process that is resuming from a pause.
@@ -104,6 +116,12 @@ impl TieBreakerDriver {
         let id = cx.host.id;
         if !cx.host.log_status().is_usable() {
             return;
+        }
+
+        if let LeaseMessage::BeaconEcho(carrier) = message
+            && let Some(rehearsal) = machine.rehearsal()
+        {
+            rehearsal.on_echo(now, *carrier);
         }
 
         if let LeaseMessage::Ping(ping) = message {
@@ -127,8 +145,23 @@ impl TieBreakerDriver {
     }
 
     pub(super) fn on_answer(&mut self, now: LeaseInstant, sent_at: LeaseInstant) {
-        if let Some(machine) = &mut self.machine {
-            machine.on_answer(now, sent_at);
+        let Some(machine) = &mut self.machine else {
+            return;
+        };
+
+        if let Some(rehearsal) = machine.rehearsal() {
+            let gateway = Responder {
+                mac: [2; 6],
+                is_on_director: false,
+            };
+            rehearsal.on_answer(now, gateway);
         }
+        machine.on_answer(now, sent_at);
+    }
+
+    /// Reports a beacon of the peer's rehearsal.
+    pub(super) fn send_echo(&self, cx: &mut Context<'_>) {
+        let echo = Message::Lease(LeaseMessage::BeaconEcho(Carrier::Probe));
+        cx.env.send(cx.host.id, self.peer, echo);
     }
 }

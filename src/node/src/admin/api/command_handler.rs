@@ -8,6 +8,7 @@ use super::error::NotFound;
 use crate::admin::rollout::Rollout;
 use crate::admin::status::collector::StatusCollector;
 use crate::admin::status::maintenance::{Risk, check_drain, check_removal, find_lost_quorum};
+use crate::admin::status::problem_kind::ProblemKind;
 use crate::admin::status::recovery::{self, Obstacle};
 use crate::admin::status::report::Status;
 use crate::admin::status::snapshot::Snapshot;
@@ -19,11 +20,13 @@ use crate::cluster::handle::ClusterHandle;
 use crate::cluster::history::summarize_names;
 use crate::cluster::membership::relocation::{RelocationError, Relocations};
 use crate::cluster::proposer::{ProposalError, Proposer};
+use crate::cluster::rpc::{self, RehearseTieBreaker};
 use crate::failover::{MemberAddresses, TieBreakerError, choose_tie_breaker};
 use axum::http::StatusCode;
 use hamesh_config::{
     Config, InstanceConfig, RealServerConfig, ServiceConfig, UnusableServer, VipMode,
 };
+use hamesh_fencing::tie_breaker::SplitRisk;
 use hamesh_mesh::wall_now;
 use hamesh_model::ipvs::MAX_WEIGHT;
 use hamesh_raft::RaftStatus;
@@ -48,6 +51,8 @@ use tokio::time::{sleep, timeout};
 
 /// How long a proposal may take to be committed.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(10);
+/// Outlasts the three attempts of a rehearsal with the longest lease.
+const REHEARSAL_TIMEOUT: Duration = Duration::from_secs(20);
 /// The most that slow disks add to [`QUORUM_TIMEOUT`]. The CLI waits 30 s for a response.
 const MAX_DISK_ALLOWANCE: Duration = Duration::from_secs(10);
 /// How long a committed command may take to have its effect, in addition to two lease durations.
@@ -931,6 +936,15 @@ impl CommandHandler {
         let members = collect_member_addresses(&snapshot);
         let address = choose_tie_breaker(&snapshot.config, requested, &members).await?;
 
+        // Without a connected peer, the status shows the result once there is one.
+        let is_connected = |peer: &NodeId| {
+            let has_lease_port = snapshot.failover.lease_peers.contains(peer);
+            snapshot.participants.nodes.contains(peer) && (has_lease_port || !force)
+        };
+        let risk = match snapshot.state.peer_of(snapshot.local).filter(is_connected) {
+            Some(peer) => self.rehearse_tie_breaker(&snapshot, peer, address).await?,
+            None => None,
+        };
         self.replace_tie_breaker(Some(address), force).await?;
 
         let condition = if self.cluster.state().is_pair() {
@@ -938,7 +952,55 @@ impl CommandHandler {
         } else {
             ", but has no effect until the cluster has exactly two members, both directors"
         };
-        Ok(format!("{address} is the tie-breaker{condition}"))
+        let mut output = format!("{address} is the tie-breaker{condition}");
+        if let Some(risk) = risk {
+            output += &format!("\nNote: {}", ProblemKind::TieBreakerRisk { address, risk });
+        }
+        Ok(output)
+    }
+
+    /// Rehearses a takeover with `address` on both directors at once, and returns any risk.
+    async fn rehearse_tie_breaker(
+        &self,
+        snapshot: &Snapshot,
+        peer: NodeId,
+        address: IpAddr,
+    ) -> Result<Option<SplitRisk>, TieBreakerError> {
+        let request = RehearseTieBreaker(address);
+        let (local, remote) = tokio::join!(
+            self.collector.failover.rehearse_tie_breaker(address),
+            rpc::call(&self.cluster.mesh, peer, request, REHEARSAL_TIMEOUT),
+        );
+        let results = [
+            (
+                snapshot.local,
+                local.map_err(|_| "the test was interrupted".to_owned()),
+            ),
+            (peer, remote.map_err(|error| error.to_string())),
+        ];
+
+        let mut risk = None;
+        for (node, result) in results {
+            let node = snapshot.state.node_name(node);
+            match result {
+                Ok(Ok(found)) => risk = risk.or(found),
+                Ok(Err(defect)) => {
+                    return Err(TieBreakerError::Defective {
+                        node,
+                        address,
+                        defect,
+                    });
+                }
+                Err(cause) => {
+                    return Err(TieBreakerError::Untested {
+                        node,
+                        address,
+                        cause,
+                    });
+                }
+            }
+        }
+        Ok(risk)
     }
 
     /// Commits the tie-breaker `address`, or removes the tie-breaker if it is `None`.

@@ -8,7 +8,9 @@ use super::snapshot::Snapshot;
 use crate::checks::track::{TrackState, TrackStatus};
 use hamesh_config::InstanceConfig;
 use hamesh_director::InterfaceStatus;
+use hamesh_fencing::tie_breaker::{self, Defect};
 use hamesh_state::command::NodeId;
+use std::net::IpAddr;
 
 /// The reason why a problem is no longer reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,12 +73,16 @@ impl Ending {
                     link.is_some_and(|link| link.up)
                 })
             }
-            ProblemKind::TieBreakerSilent(address) => match snapshot.failover.tie_breaker {
-                Some(status) if snapshot.state.tie_breaker == Some(*address) => {
-                    Self::resolved_if(status.is_answering)
-                }
-                Some(_) | None => Self::Obsolete,
-            },
+            ProblemKind::TieBreakerDefect {
+                address,
+                defect: Defect::Silent,
+            } => Self::of_tie_breaker(snapshot, *address, |status| status.is_answering),
+            ProblemKind::TieBreakerDefect { address, .. }
+            | ProblemKind::TieBreakerUntested(address) => {
+                Self::of_tie_breaker(snapshot, *address, |status| {
+                    matches!(status.verdict, Some(Ok(_)))
+                })
+            }
             ProblemKind::InterfaceDown { name, family } => Self::of_interface(snapshot, |config| {
                 config.interface == *name && config.family == *family
             }),
@@ -113,6 +119,19 @@ impl Ending {
             }
         }
         Self::Obsolete
+    }
+
+    fn of_tie_breaker(
+        snapshot: &Snapshot,
+        address: IpAddr,
+        is_resolved: fn(tie_breaker::Status) -> bool,
+    ) -> Self {
+        match snapshot.failover.tie_breaker {
+            Some(status) if snapshot.state.tie_breaker == Some(address) => {
+                Self::resolved_if(is_resolved(status))
+            }
+            Some(_) | None => Self::Obsolete,
+        }
     }
 
     fn resolved_if(has_recovered: bool) -> Self {
@@ -174,7 +193,7 @@ mod tests {
     #[test]
     fn removed_member_or_tie_breaker_has_not_recovered() {
         let cluster = TestCluster::with_holder(LB2);
-        let tie_breaker = ProblemKind::TieBreakerSilent([10, 0, 0, 1].into());
+        let tie_breaker = ProblemKind::TieBreakerUntested([10, 0, 0, 1].into());
         assert_eq!(ending(&cluster, unreachable("lb4")), Ending::Obsolete);
         assert_eq!(ending(&cluster, tie_breaker), Ending::Obsolete);
     }

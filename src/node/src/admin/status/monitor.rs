@@ -401,6 +401,7 @@ fn confirmation_time(occurrence: &Occurrence) -> Duration {
             | ProblemKind::WaitingForPeer { .. }
             | ProblemKind::NoTakeover { .. }
             | ProblemKind::PoweringOff(_)
+            | ProblemKind::TieBreakerUntested(_)
             | ProblemKind::Rejoining(LogFault::Superseded)
     ) {
         TAKEOVER_TIME

@@ -8,10 +8,12 @@ use super::host_check::HostFinding;
 use crate::checks::track::{TrackState, TrackStatus};
 use crate::cluster::history::{Problem, Severity, summarize_names};
 use crate::cluster::lost_changes::LostChange;
+use crate::failover::defect_advice;
 use crate::host::keepalived::IGNORED_EDIT_ADVICE;
 use crate::host::resources::ResourceFailure;
 use hamesh_config::{Config, Diagnostic};
 use hamesh_director::{ClaimError, DirectorProblem};
+use hamesh_fencing::tie_breaker::{Defect, SplitRisk};
 use hamesh_kernel::{KernelError, sysctl};
 use hamesh_mesh::transport::{ConnectFailure, FailureCause, lease_address};
 use hamesh_model::InstanceName;
@@ -69,8 +71,8 @@ pub(super) const INTERFACE_DOWN: &str = "interface_down";
 pub(super) const HOLDER_UNREACHABLE: &str = "holder_unreachable";
 /// The code of a director of a pair that does not serve without its peer.
 pub(super) const WAITING_FOR_PEER: &str = "waiting_for_peer";
-/// The code of a director of a pair that receives no replies from the tie-breaker.
-pub(super) const TIE_BREAKER_SILENT: &str = "tie_breaker_silent";
+/// The code of a director of a pair that could not take over with its tie-breaker.
+pub(super) const TIE_BREAKER_NOT_READY: &str = "tie_breaker_not_ready";
 /// The code of a director of a pair that could not power off its peer.
 pub(super) const POWER_FENCING_NOT_READY: &str = "power_fencing_not_ready";
 
@@ -321,8 +323,18 @@ pub enum ProblemKind {
     AgentUnverified(String),
 
     // One node's tie-breaker.
-    #[error("the tie-breaker {0} does not answer, so this node cannot serve without its peer")]
-    TieBreakerSilent(IpAddr),
+    #[error(
+        "the tie-breaker {address} {defect}, so this node cannot {}serve without its peer",
+        if *defect == Defect::Silent { "" } else { "safely " }
+    )]
+    TieBreakerDefect { address: IpAddr, defect: Defect },
+    #[error("has not tested the tie-breaker {0} yet")]
+    TieBreakerUntested(IpAddr),
+    #[error(
+        "the tie-breaker {address} could answer on both sides of a split LAN, because {risk}. \
+         Both directors would then serve"
+    )]
+    TieBreakerRisk { address: IpAddr, risk: SplitRisk },
     #[error("does not serve, because it does not reach {peer} on the mesh and {cause}")]
     NoTakeover {
         peer: String,
@@ -373,6 +385,11 @@ pub enum ProblemKind {
     AdvertsDiscarded { sender: IpAddr, reason: Discard },
     #[error("CONFLICT: the host with MAC {} also uses {address}", format_mac(*mac))]
     AddressConflict { mac: Mac, address: IpAddr },
+    #[error(
+        "the device with MAC {} answers ARP or NDP for the VIP and for other hosts",
+        format_mac(*.0)
+    )]
+    ArpProxy(Mac),
     #[error(
         "{}the unfenced external router {sender} advertises priority {priority}{}",
         if *has_holder { "FOREIGN MASTER: " } else { "" },
@@ -481,7 +498,10 @@ impl ProblemKind {
             Self::WaitingForPeer { .. } | Self::NoTakeover { .. } | Self::PoweringOff(_) => {
                 (WAITING_FOR_PEER, Critical)
             }
-            Self::TieBreakerSilent(_) => (TIE_BREAKER_SILENT, Warning),
+            Self::TieBreakerDefect { .. } | Self::TieBreakerUntested(_) => {
+                (TIE_BREAKER_NOT_READY, Warning)
+            }
+            Self::TieBreakerRisk { .. } => ("tie_breaker_risk", Info),
             Self::PowerFencingFailed(_)
             | Self::PeerWithoutPowerFencing(_)
             | Self::AgentUnverified(_) => (POWER_FENCING_NOT_READY, Warning),
@@ -525,6 +545,7 @@ impl ProblemKind {
             Self::NoAdverts(_) | Self::HolderUnreachable { .. } => (HOLDER_UNREACHABLE, Warning),
             Self::AdvertsDiscarded { .. } => ("adverts_discarded", Warning),
             Self::AddressConflict { .. } => ("address_conflict", Critical),
+            Self::ArpProxy(_) => ("arp_proxy", Info),
             Self::ExternalMaster {
                 has_holder: true, ..
             } => (Problem::FOREIGN_MASTER, Warning),
@@ -723,9 +744,11 @@ impl ProblemKind {
                 "Start or reconnect {peer}{}. If it is certainly not serving, run `hamesh recover`",
                 if *is_ready { ", or power it off" } else { "" }
             ),
-            Self::TieBreakerSilent(_) => {
-                "Check that host and this node's switch port, or choose another with `hamesh pair \
-                 tie-breaker ADDRESS`"
+            Self::TieBreakerDefect { defect, .. } => defect_advice(*defect),
+            Self::TieBreakerUntested(_) => "That takes a few seconds",
+            Self::TieBreakerRisk { .. } => "A witness or power fencing has no such risk",
+            Self::ArpProxy(_) => {
+                "Clients that use its answer reach the VIP only if it forwards their packets"
             }
             Self::NoTakeover {
                 peer,
@@ -881,7 +904,13 @@ impl ProblemKind {
             Self::WaitingForPeer { peer, .. } | Self::NoTakeover { peer, .. } => {
                 format!("no longer waits for {peer}")
             }
-            Self::TieBreakerSilent(address) => format!("the tie-breaker {address} answers again"),
+            Self::TieBreakerDefect {
+                address,
+                defect: Defect::Silent,
+            } => format!("the tie-breaker {address} answers again"),
+            Self::TieBreakerDefect { address, .. } | Self::TieBreakerUntested(address) => {
+                format!("the tie-breaker {address} has passed its test")
+            }
             Self::PoweringOff(peer) => format!("no longer tries to power off {peer}"),
             Self::PathDegraded => {
                 "no longer counts its path to the real servers as degraded".to_owned()
@@ -905,6 +934,9 @@ impl ProblemKind {
             | Self::NoMeshAddress => "no quorum".to_owned(),
             Self::NodeUnreachable { node, .. } => format!("cannot reach {node}"),
             Self::DiskFailed(_) => "cannot write its Raft log".to_owned(),
+            Self::TieBreakerDefect { address, defect } if *defect != Defect::Silent => {
+                format!("the tie-breaker {address} fails its test")
+            }
             Self::DiskSlow(_) => "its disk is slow".to_owned(),
             Self::NoTakeover { peer, .. } => format!("waits for {peer}"),
             Self::Tracker(TrackStatus {

@@ -1,6 +1,6 @@
 //! Finds the nodes whose failure would take a VIP down.
 
-use super::problem_kind::{DISK_FAILED, POWER_FENCING_NOT_READY, TIE_BREAKER_SILENT};
+use super::problem_kind::{DISK_FAILED, POWER_FENCING_NOT_READY, TIE_BREAKER_NOT_READY};
 use super::report::Guarantee;
 use super::snapshot::Snapshot;
 use crate::cluster::history::Problem;
@@ -168,7 +168,7 @@ fn continues_alone(snapshot: &Snapshot, failed: NodeId, problems: &[Problem]) ->
     let is_running = snapshot.reachable.contains(&survivor);
     match snapshot.guarantee() {
         Guarantee::Quorum => None,
-        Guarantee::TieBreaker if !is_running || has_problem(TIE_BREAKER_SILENT) => Some(false),
+        Guarantee::TieBreaker if !is_running || has_problem(TIE_BREAKER_NOT_READY) => Some(false),
         // A takeover begins a new log, and writes several files for that.
         Guarantee::TieBreaker | Guarantee::PowerFencing if has_problem(DISK_FAILED) => None,
         Guarantee::TieBreaker => Some(true),
@@ -216,7 +216,7 @@ mod tests {
         assert_eq!(quorum_points(&snapshot, &[]), [].into());
 
         let mut report = ProblemSet::default();
-        report.add(ProblemKind::TieBreakerSilent([10, 0, 0, 1].into()));
+        report.add(ProblemKind::TieBreakerUntested([10, 0, 0, 1].into()));
         let problems: Vec<_> = report.problems(Some("lb2")).collect();
         assert_eq!(quorum_points(&snapshot, &problems), [LB1].into());
 

@@ -3,7 +3,7 @@
 use super::connection::{self, End};
 use super::problem_kind::{
     DISK_FAILED, NO_QUORUM, NODE_LAGGING, POWER_FENCING_NOT_READY, RAFT_STOPPED, REJOINING,
-    TIE_BREAKER_SILENT, TOO_FEW_VOTERS, WAITING_FOR_PEER,
+    TIE_BREAKER_NOT_READY, TOO_FEW_VOTERS, WAITING_FOR_PEER,
 };
 use super::report::{NodeState, QuorumObstacle};
 use super::snapshot::Snapshot;
@@ -36,7 +36,7 @@ const WEAKNESS_CODES: [&str; 9] = [
     RAFT_STOPPED,
     REJOINING,
     DISK_FAILED,
-    TIE_BREAKER_SILENT,
+    TIE_BREAKER_NOT_READY,
     POWER_FENCING_NOT_READY,
 ];
 
@@ -142,7 +142,7 @@ fn is_silence_conclusive(snapshot: &Snapshot, vip: &str) -> bool {
     let is_holder_off_lan = link.is_some_and(|link| {
         matches!(
             link.reachability,
-            LanReachability::SomeHosts | LanReachability::Majority
+            LanReachability::SomeHosts | LanReachability::Majority | LanReachability::OneWay
         )
     });
     is_holder_off_lan || are_other_directors_stopped(snapshot)
@@ -242,6 +242,7 @@ mod tests {
                 is_answering,
                 is_peer_active,
                 is_peer_serving: is_peer_active,
+                verdict: None,
             })
         };
 

@@ -31,6 +31,7 @@ use crate::cluster::history::{History, HistoryTask};
 use crate::cluster::membership::manager::MembershipManager;
 use crate::cluster::power_fencing::task::VipCheck;
 use crate::cluster::registration::deregister;
+use crate::cluster::rpc::RehearseTieBreaker;
 use crate::failover::{self, Failover, FailoverError, StaticNetwork};
 use crate::host::lvs::{IpvsMode, Lvs};
 use crate::host::notify::{self, NotifyClient};
@@ -723,7 +724,7 @@ impl Wiring<'_> {
         runtime.spawn(monitor::run(collector.clone(), history.follows_crash()))
     }
 
-    /// Makes `admin_thread` answer the peers' requests for rollouts and counters.
+    /// Makes `admin_thread` answer the peers' requests for rollouts, counters and rehearsals.
     fn serve_peer_requests(
         &self,
         admin_thread: &Handle,
@@ -737,6 +738,13 @@ impl Wiring<'_> {
         delegates
             .counters
             .serve(admin_thread, collector.clone(), counters::respond);
+        delegates.rehearsal.serve(
+            admin_thread,
+            self.failover.clone(),
+            |failover, _, RehearseTieBreaker(address)| async move {
+                Ok(failover.rehearse_tie_breaker(address).await?)
+            },
+        );
     }
 
     fn create_commands(

@@ -7,7 +7,7 @@ use super::cluster::MIN_REDUNDANT_VOTERS;
 use super::local::find_local_fault;
 use crate::admin::status::problem_kind::{
     CA_ROTATION_NEEDED, CONFIG_DRIFT, DISK_FAILED, HOLDER_UNREACHABLE, INTERFACE_DOWN, LocalFault,
-    NO_QUORUM, NODE_LAGGING, ProblemKind, ProblemSet, RAFT_STOPPED, TIE_BREAKER_SILENT,
+    NO_QUORUM, NODE_LAGGING, ProblemKind, ProblemSet, RAFT_STOPPED, TIE_BREAKER_NOT_READY,
     TOO_FEW_VOTERS, WAITING_FOR_PEER,
 };
 use crate::admin::status::snapshot::Snapshot;
@@ -115,17 +115,17 @@ fn mark_other_ends(local: &str, problems: &mut [Problem]) {
     }
 }
 
-/// Marks the peer's report of a silent tie-breaker as a consequence if this node reports it too.
+/// Marks the peer's report about the tie-breaker as a consequence if this node reports the same.
 fn mark_repeated_tie_breaker(local: &str, problems: &mut [Problem]) {
-    let is_reported_here = problems
+    let own = problems
         .iter()
-        .any(|problem| problem.code == TIE_BREAKER_SILENT && !is_remote(problem, local));
-    if !is_reported_here {
+        .find(|problem| problem.code == TIE_BREAKER_NOT_READY && !is_remote(problem, local));
+    let Some(message) = own.map(|own| own.message.clone()) else {
         return;
-    }
+    };
 
     for problem in problems {
-        problem.consequence |= problem.code == TIE_BREAKER_SILENT && is_remote(problem, local);
+        problem.consequence |= problem.message == message && is_remote(problem, local);
     }
 }
 
@@ -185,7 +185,7 @@ fn mark_symptoms_of_local_fault(fault: &LocalFault, problems: &mut [Problem]) {
     for problem in problems {
         let is_symptom = match problem.code.as_str() {
             Problem::NODE_UNREACHABLE | WAITING_FOR_PEER => is_stated || is_link_down,
-            TIE_BREAKER_SILENT => is_link_down,
+            TIE_BREAKER_NOT_READY => is_link_down,
             INTERFACE_DOWN => is_stated && is_link_down,
             CA_ROTATION_NEEDED => matches!(fault, LocalFault::ClockAhead(_)),
             _ => false,

@@ -12,6 +12,7 @@ use hamesh_config::{Config, NotifyTrigger, VipMode};
 use hamesh_director::{DirectorProblem, InstanceStatus, InterfaceStatus};
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::power::Stage;
+use hamesh_fencing::tie_breaker::{self, Defect};
 use hamesh_gate::lease_now;
 use hamesh_kernel::address::find_unassigned;
 use hamesh_mesh::pki::authority::expires_at;
@@ -285,8 +286,19 @@ pub fn check_tie_breaker(snapshot: &Snapshot, problems: &mut ProblemSet) {
         return;
     };
 
-    if !status.is_answering {
-        problems.add(ProblemKind::TieBreakerSilent(address));
+    let verdict = if status.is_answering {
+        status.verdict
+    } else {
+        Some(Err(Defect::Silent))
+    };
+    match verdict {
+        Some(Err(defect)) => problems.add(ProblemKind::TieBreakerDefect { address, defect }),
+        Some(Ok(Some(risk))) => problems.add(ProblemKind::TieBreakerRisk { address, risk }),
+        // A rehearsal needs the peer, whose absence is a problem of its own.
+        None if status.stage == tie_breaker::Stage::Connected => {
+            problems.add(ProblemKind::TieBreakerUntested(address));
+        }
+        Some(Ok(None)) | None => {}
     }
 
     if let Some(cause) = snapshot.takeover_obstacle() {
@@ -600,6 +612,8 @@ fn check_packets(
             address: conflict.address,
         });
     }
+
+    problems.extend(instance.proxy.map(ProblemKind::ArpProxy));
 
     let has_holder =
         snapshot.has_quorum() && snapshot.state.holder(&snapshot.group_of(name)).is_some();

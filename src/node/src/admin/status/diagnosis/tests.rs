@@ -322,7 +322,9 @@ fn other_vrid_explains_the_missing_advertisements_of_that_vip_only() {
 #[test]
 fn tie_breaker_that_is_silent_for_both_directors_is_one_problem() {
     let snapshot = TestCluster::with_holder(LB2).snapshot();
-    let silent = |node| (node, ProblemKind::TieBreakerSilent([10, 0, 0, 1].into()));
+    let address = [10, 0, 0, 1].into();
+    let defect = hamesh_fencing::tie_breaker::Defect::Silent;
+    let silent = |node| (node, ProblemKind::TieBreakerDefect { address, defect });
 
     let causes = listed_causes(&snapshot, vec![silent("lb1"), silent("lb2")]);
     assert_eq!(causes.len(), 1, "{causes:?}");

@@ -1,0 +1,145 @@
+//! The budget of the probes, and the treatment of their replies.
+
+use super::*;
+use crate::action::SuspectedConflict;
+use hamesh_fencing::placement::LanReachability;
+
+const PEER: [u8; 4] = [10, 0, 0, 200];
+const PEER_MAC: [u8; 6] = [4; 6];
+const STRANGER_MAC: [u8; 6] = [6; 6];
+
+fn gossip() -> Event {
+    let state = PeerLinkState {
+        interface: "eth0".into(),
+        up: true,
+        address: Some(PEER.into()),
+        probe_address: None,
+        mac: Some(PEER_MAC),
+        in_vip_subnet: Some(true),
+        reachability: LanReachability::Holder,
+        lease: None,
+        rejected: None,
+    };
+    Event::Peers(PeerLinks {
+        instances: [("a".to_owned(), [(NodeId(2), state)].into())].into(),
+    })
+}
+
+/// The results of [`run`].
+#[derive(Default)]
+struct Traffic {
+    probes: Vec<(LeaseInstant, IpAddr)>,
+    suspects: Vec<SuspectedConflict>,
+}
+
+impl Traffic {
+    /// The most probes in any second.
+    fn peak(&self) -> usize {
+        let count_from = |start: LeaseInstant| {
+            let times = self.probes.iter().map(|(time, _)| *time);
+            times
+                .filter(|time| time.reached(start) && time.since(start) <= SECOND)
+                .count()
+        };
+        let starts = self.probes.iter().map(|(time, _)| *time);
+        starts.map(count_from).max().unwrap()
+    }
+
+    fn targets(&self) -> BTreeSet<IpAddr> {
+        self.probes.iter().map(|(_, address)| *address).collect()
+    }
+}
+
+/// Runs for `seconds`. `repliers` returns the MAC addresses that reply to a probe for an address.
+fn run(test: &mut Fixture, seconds: u32, repliers: impl Fn(IpAddr) -> Vec<[u8; 6]>) -> Traffic {
+    let mut traffic = Traffic::default();
+    let end = test.now + SECOND * seconds;
+    while !test.now.reached(end) {
+        test.director.handle_event(Event::Tick);
+        while let Some(action) = test.director.poll_action(test.now, UNIX_TIME) {
+            if let Action::VerifyConflict(suspect) = &action {
+                traffic.suspects.push(suspect.clone());
+            }
+            if let Action::Probe { source, target, .. } = action {
+                traffic.probes.push((test.now, target.address));
+                for mac in repliers(target.address) {
+                    test.director
+                        .handle_event(reply(target.address, mac, source));
+                }
+            }
+            test.perform(action);
+        }
+
+        let deadline = test.director.next_deadline().unwrap_or(end);
+        test.now = deadline.later(test.now + Duration::from_millis(1));
+    }
+    traffic
+}
+
+fn reply(address: IpAddr, mac: [u8; 6], to: IpAddr) -> Event {
+    Event::Neighbour(NeighbourPacket {
+        interface: "eth0".into(),
+        address,
+        mac,
+        reply_to: Some(to),
+        request_for: None,
+        tag: None,
+        arrived_after: Default::default(),
+    })
+}
+
+fn only_peer(address: IpAddr) -> Vec<[u8; 6]> {
+    if address == IpAddr::from(PEER) {
+        vec![PEER_MAC]
+    } else {
+        Vec::new()
+    }
+}
+
+fn master_with_peer(addresses: u8) -> Fixture {
+    let hosts: Vec<_> = (1..=addresses).collect();
+    let mut test = Fixture::running(&vip("a", 1, &hosts));
+    test.director.handle_event(gossip());
+    test
+}
+
+#[test]
+fn probes_cover_all_vips_within_the_budget() {
+    for addresses in [1, 3, 20] {
+        let mut test = master_with_peer(addresses);
+
+        let healthy = run(&mut test, 40, only_peer);
+        assert!(healthy.peak() <= 3, "{addresses} addresses");
+        assert!(healthy.targets().is_superset(&test.assigned));
+
+        let failed = run(&mut test, 40, |_| Vec::new());
+        assert!((4..=8).contains(&failed.peak()), "{addresses} addresses");
+        assert!(failed.targets().is_superset(&test.assigned));
+    }
+}
+
+#[test]
+fn device_that_replies_for_every_address_is_a_proxy_and_no_conflict() {
+    let mut test = master_with_peer(1);
+    let traffic = run(&mut test, 60, |address| {
+        [only_peer(address), vec![STRANGER_MAC]].concat()
+    });
+
+    assert_eq!(traffic.suspects, []);
+    assert_eq!(test.status("a").proxy, Some(STRANGER_MAC));
+}
+
+#[test]
+fn host_that_replies_only_for_the_vip_is_a_conflict() {
+    let mut test = master_with_peer(1);
+    let traffic = run(&mut test, 5, |address| {
+        if address == IpAddr::from(PEER) {
+            vec![PEER_MAC]
+        } else {
+            vec![STRANGER_MAC]
+        }
+    });
+
+    assert_eq!(traffic.suspects[0].mac, STRANGER_MAC);
+    assert_eq!(test.status("a").proxy, None);
+}

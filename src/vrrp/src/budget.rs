@@ -1,0 +1,379 @@
+//! Limits the ARP and NDP packets that a director sends through one port, with all of its VLANs.
+//!
+//! A switch with dynamic ARP inspection disables a port that sends more than 15 ARP packets in a
+//! second. The probes therefore share one budget, and announcements are delayed to fit in beside
+//! them. Both leave room for the kernel's replies.
+
+use super::deadline::Deadline;
+use hamesh_fencing::clock::LeaseInstant;
+use std::collections::VecDeque;
+use std::time::Duration;
+
+/// All limits apply to any span of this length. The margin covers the jitter on the way to the
+/// switch.
+const WINDOW: Duration = Duration::from_millis(1020);
+/// The default limit of ARP inspection.
+const SWITCH_LIMIT: usize = 15;
+/// The shortest pause between packets that keeps them within [`SWITCH_LIMIT`].
+const SWITCH_LIMIT_INTERVAL: Duration = Duration::from_millis(67);
+/// The most probes while all peers reply.
+const IDLE_PROBES: usize = 3;
+/// The most probes at any other time.
+const MAX_PROBES: usize = 8;
+/// The most probes of the tie-breaker.
+const MAX_TIE_BREAKER_PROBES: usize = 5;
+/// The shortest time between two other probes. A burst would make the tie-breaker wait for a
+/// whole window.
+const PROBE_SPACING: Duration = Duration::from_millis(125);
+/// A first announcement waits while the port has sent this many packets, without its replies.
+const TOTAL_FOR_ANNOUNCEMENT: usize = 13;
+/// A probe waits while the port has sent this many packets, including its replies.
+const TOTAL_FOR_PROBE: usize = 11;
+/// A repeated announcement waits while the port has sent this many, including its replies.
+const TOTAL_FOR_REPETITION: usize = 10;
+/// Further replies delay no packet, so that other hosts cannot starve the probes.
+const MAX_COUNTED_REPLIES: usize = 4;
+/// Announcements are repeated only while there are fewer than this many.
+const MAX_REPETITIONS: usize = 5;
+/// One probe in this many goes to the request that has waited longest, whatever its priority.
+const FAIR_TURN_PERIOD: u32 = 4;
+
+/// A kind of packet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Packet {
+    /// A probe of the tie-breaker. It takes precedence over all other packets.
+    TieBreakerProbe,
+    /// Any other probe.
+    Probe,
+    /// The first announcement of an address in a burst.
+    Announcement,
+    /// A later announcement of that address.
+    Repetition,
+}
+
+impl Packet {
+    fn is_probe(self) -> bool {
+        matches!(self, Self::TieBreakerProbe | Self::Probe)
+    }
+}
+
+/// The part of a port's budget that is kept free for the tie-breaker.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum TieBreakerShare {
+    /// No tie-breaker is behind the port.
+    #[default]
+    None,
+    /// One probe a second, while the tie-breaker is only monitored.
+    Idle,
+    /// Five probes a second, while the peer is absent and in a rehearsal.
+    Full,
+}
+
+impl TieBreakerShare {
+    fn probes(self) -> usize {
+        match self {
+            Self::None => 0,
+            Self::Idle => 1,
+            Self::Full => MAX_TIE_BREAKER_PROBES,
+        }
+    }
+}
+
+/// The order in which due probes are sent, from first to last.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Priority {
+    /// The probe helps to decide a suspected failure. The value is the time at which the suspicion
+    /// began, so that the oldest is decided first.
+    Verdict(Duration),
+    /// There is another sign of a fault.
+    Doubt,
+    /// A periodic probe.
+    Routine,
+}
+
+/// A request to send a probe.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ProbeRequest {
+    /// When the probe is due.
+    pub deadline: Deadline,
+    /// Its rank among the due probes.
+    pub priority: Priority,
+}
+
+/// The recent packets of one port, and the limits that apply to it.
+#[derive(Clone, Debug, Default)]
+pub struct PortBudget {
+    /// The packets of the last [`WINDOW`], oldest first.
+    sent: VecDeque<(LeaseInstant, Packet)>,
+    /// The times of the kernel's latest replies in the last [`WINDOW`], newest first.
+    replies: VecDeque<LeaseInstant>,
+    /// The sizes of the bursts of announcements that began in the last [`WINDOW`], newest first.
+    bursts: VecDeque<(LeaseInstant, usize)>,
+    /// Counts the calls of [`Self::select`] that have selected a probe.
+    turn: u32,
+    /// The part of the budget that other packets leave free.
+    pub tie_breaker: TieBreakerShare,
+    /// Whether a peer has not replied to its last probe, which raises the budget.
+    pub is_peer_missing: bool,
+}
+
+impl PortBudget {
+    /// The earliest time at which `packet` may be sent.
+    pub fn ready_at(&self, packet: Packet) -> LeaseInstant {
+        let reserved = self.tie_breaker.probes();
+        let replies = self.counted_replies();
+        let is_unreserved = |sent| sent != Packet::TieBreakerProbe;
+        let total_below = |limit: usize| self.below(limit - reserved, is_unreserved);
+
+        match packet {
+            Packet::TieBreakerProbe => self
+                .below(MAX_TIE_BREAKER_PROBES, |sent| sent == packet)
+                .later(self.below(MAX_PROBES, Packet::is_probe)),
+            Packet::Probe => self
+                .below(self.probe_limit() - reserved, |sent| sent == packet)
+                .later(self.below(MAX_PROBES, Packet::is_probe))
+                .later(total_below(TOTAL_FOR_PROBE - replies))
+                .later(self.end_of_spacing()),
+            Packet::Announcement => total_below(TOTAL_FOR_ANNOUNCEMENT),
+            Packet::Repetition => self
+                .below(MAX_REPETITIONS, |sent| !sent.is_probe())
+                .later(total_below(TOTAL_FOR_REPETITION - replies)),
+        }
+    }
+
+    /// Records that `packet` is sent now.
+    ///
+    /// # Errors
+    /// Returns [`Self::ready_at`] and records nothing if the packet must wait.
+    pub fn spend(&mut self, now: LeaseInstant, packet: Packet) -> Result<(), LeaseInstant> {
+        self.replies.retain(|time| now.since(*time) < WINDOW);
+        let ready_at = self.ready_at(packet);
+        if !now.reached(ready_at) {
+            return Err(ready_at);
+        }
+
+        self.sent.retain(|(time, _)| now.since(*time) < WINDOW);
+        self.sent.push_back((now, packet));
+        Ok(())
+    }
+
+    /// Records that the kernel has replied to another host's request.
+    pub fn record_reply(&mut self, now: LeaseInstant) {
+        self.replies.truncate(SWITCH_LIMIT);
+        self.replies.retain(|time| now.since(*time) < WINDOW);
+        self.replies.push_front(now);
+    }
+
+    /// Returns the one of `requests` whose probe is to be sent now, and records that probe.
+    pub fn select<T>(
+        &mut self,
+        now: LeaseInstant,
+        requests: impl IntoIterator<Item = (T, ProbeRequest)>,
+    ) -> Option<T> {
+        let is_fair_turn = self.turn % FAIR_TURN_PERIOD == FAIR_TURN_PERIOD - 1;
+        let (selected, _) = requests
+            .into_iter()
+            .filter(|(_, request)| request.deadline.is_due(now))
+            .min_by_key(|(_, request)| {
+                let priority = (!is_fair_turn).then_some(request.priority);
+                (priority, request.deadline.latest().to_parts())
+            })?;
+
+        self.spend(now, Packet::Probe).ok()?;
+        self.turn = self.turn.wrapping_add(1);
+        Some(selected)
+    }
+
+    /// Records the start of a burst of `packets` announcements with a pause of `interval` after
+    /// each, and returns whether the budget applies to them.
+    ///
+    /// It does not if the bursts alone exceed the limit of ARP inspection, as keepalived's would.
+    /// The switch then has no such limit, and a delay would only lengthen the failover.
+    pub fn begin_burst(&mut self, now: LeaseInstant, packets: usize, interval: Duration) -> bool {
+        // Each burst has at least one packet, so older ones cannot change the result.
+        self.bursts.truncate(SWITCH_LIMIT);
+        self.bursts.retain(|(time, _)| now.since(*time) < WINDOW);
+        self.bursts.push_front((now, packets));
+
+        let total: usize = self.bursts.iter().map(|(_, packets)| packets).sum();
+        total <= SWITCH_LIMIT || interval >= SWITCH_LIMIT_INTERVAL
+    }
+
+    /// If the replies alone exceed the limit of ARP inspection, the switch has no such limit.
+    fn counted_replies(&self) -> usize {
+        if self.replies.len() > SWITCH_LIMIT {
+            return 0;
+        }
+
+        self.replies.len().min(MAX_COUNTED_REPLIES)
+    }
+
+    fn probe_limit(&self) -> usize {
+        if self.is_peer_missing || self.tie_breaker == TieBreakerShare::Full {
+            MAX_PROBES
+        } else {
+            IDLE_PROBES
+        }
+    }
+
+    /// The time from which the window has fewer than `limit` packets that are `counted`.
+    fn below(&self, limit: usize, counted: impl Fn(Packet) -> bool) -> LeaseInstant {
+        let mut newest_first = self.sent.iter().rev().filter(|(_, sent)| counted(*sent));
+        let oldest_allowed = newest_first.nth(limit - 1);
+        oldest_allowed.map_or_else(LeaseInstant::default, |(time, _)| *time + WINDOW)
+    }
+
+    fn end_of_spacing(&self) -> LeaseInstant {
+        let last = self.sent.iter().rfind(|(_, sent)| *sent == Packet::Probe);
+        last.map_or_else(LeaseInstant::default, |(time, _)| *time + PROBE_SPACING)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use Packet::{Announcement, Probe, Repetition, TieBreakerProbe};
+
+    const STEP_MS: u64 = 5;
+
+    fn at(ms: u64) -> LeaseInstant {
+        LeaseInstant::default() + Duration::from_millis(ms)
+    }
+
+    fn budget(tie_breaker: TieBreakerShare, is_peer_missing: bool) -> PortBudget {
+        PortBudget {
+            tie_breaker,
+            is_peer_missing,
+            ..PortBudget::default()
+        }
+    }
+
+    /// Sends each of `kinds` whenever the budget allows it, and returns the packets by time.
+    fn saturate(budget: &mut PortBudget, kinds: &[Packet], span: [u64; 2]) -> Vec<(u64, Packet)> {
+        let mut sent = Vec::new();
+        for ms in (span[0] / STEP_MS..span[1] / STEP_MS).map(|step| step * STEP_MS) {
+            for &kind in kinds {
+                if budget.spend(at(ms), kind).is_ok() {
+                    sent.push((ms, kind));
+                }
+            }
+        }
+        sent
+    }
+
+    /// The most packets of `kinds` in any second.
+    fn peak(sent: &[(u64, Packet)], kinds: &[Packet]) -> usize {
+        let count_from = |start: u64| {
+            let is_counted = |(ms, kind): &&(u64, Packet)| {
+                (start..=start + 1000).contains(ms) && kinds.contains(kind)
+            };
+            sent.iter().filter(is_counted).count()
+        };
+        sent.iter().map(|(ms, _)| count_from(*ms)).max().unwrap()
+    }
+
+    #[test]
+    fn probes_are_limited_by_the_state_of_the_peers_and_the_tie_breaker() {
+        for (share, is_peer_missing, expected) in [
+            (TieBreakerShare::None, false, 3),
+            (TieBreakerShare::None, true, 8),
+            (TieBreakerShare::Idle, false, 2),
+            (TieBreakerShare::Idle, true, 7),
+            (TieBreakerShare::Full, false, 3),
+            (TieBreakerShare::Full, true, 3),
+        ] {
+            let sent = saturate(&mut budget(share, is_peer_missing), &[Probe], [0, 5000]);
+            assert_eq!(peak(&sent, &[Probe]), expected, "{share:?}");
+        }
+    }
+
+    #[test]
+    fn no_kind_starves_when_all_compete() {
+        let kinds = [Repetition, Probe, TieBreakerProbe];
+        let sent = saturate(&mut budget(TieBreakerShare::Full, true), &kinds, [0, 5000]);
+        let steady: Vec<_> = sent.into_iter().filter(|(ms, _)| *ms > 2000).collect();
+
+        assert_eq!(peak(&steady, &[TieBreakerProbe]), 5);
+        assert!(peak(&steady, &[Probe, TieBreakerProbe]) <= 8);
+        assert!(peak(&steady, &[Probe]) >= 1 && peak(&steady, &[Repetition]) >= 1);
+        assert!(peak(&steady, &kinds) <= TOTAL_FOR_PROBE);
+    }
+
+    #[test]
+    fn tie_breaker_waits_little_after_a_search_at_the_full_rate() {
+        for end in (2000..3000).step_by(50) {
+            let mut budget = budget(TieBreakerShare::Idle, true);
+            saturate(&mut budget, &[Probe], [0, end]);
+
+            budget.tie_breaker = TieBreakerShare::Full;
+            for ms in (end..).step_by(205).take(10) {
+                assert!(at(ms + 130).reached(budget.ready_at(TieBreakerProbe)));
+                let time = at(ms).later(budget.ready_at(TieBreakerProbe));
+                budget.spend(time, TieBreakerProbe).unwrap();
+            }
+        }
+    }
+
+    #[test]
+    fn repetitions_leave_room_for_first_announcements() {
+        let mut budget = budget(TieBreakerShare::None, true);
+        saturate(&mut budget, &[Probe, Repetition], [0, 3000]);
+
+        assert_eq!(budget.spend(at(3000), Announcement), Ok(()));
+    }
+
+    #[test]
+    fn replies_delay_other_packets_unless_they_alone_exceed_the_switch_limit() {
+        let peak_beside = |replies_per_second: u64| {
+            let mut budget = budget(TieBreakerShare::Full, true);
+            let kinds = [Probe, Repetition, TieBreakerProbe];
+            let period = 1000 / replies_per_second;
+
+            let mut sent = Vec::new();
+            for ms in (0..5000).step_by(period.try_into().unwrap()) {
+                budget.record_reply(at(ms));
+                sent.extend(saturate(&mut budget, &kinds, [ms, ms + period]));
+            }
+            sent.retain(|(ms, _)| *ms > 2000);
+            assert!(peak(&sent, &[Probe]) >= 2);
+            peak(&sent, &kinds)
+        };
+
+        assert!(peak_beside(5) <= 7);
+        assert!(peak_beside(100) >= 10);
+    }
+
+    #[test]
+    fn bursts_are_limited_unless_they_alone_exceed_the_switch_limit() {
+        let mut budget = PortBudget::default();
+        let mut begin =
+            |ms, packets, pause| budget.begin_burst(at(ms), packets, Duration::from_millis(pause));
+
+        assert!(begin(0, 10, 0));
+        assert!(begin(100, 5, 0));
+        assert!(!begin(200, 5, 0));
+        assert!(begin(2000, 15, 0));
+        assert!(!begin(4000, 500, 10));
+        assert!(begin(4000, 500, 100));
+    }
+
+    #[test]
+    fn routine_probe_gets_a_turn_beside_an_endless_suspicion() {
+        let mut budget = budget(TieBreakerShare::None, true);
+        let request = |ms, priority| ProbeRequest {
+            deadline: Deadline::exact(at(ms)),
+            priority,
+        };
+
+        let mut selected = Vec::new();
+        for ms in [1000, 1200, 1400, 1600] {
+            let requests = [
+                ("routine", request(0, Priority::Routine)),
+                ("doubt", request(ms, Priority::Doubt)),
+                ("verdict", request(ms, Priority::Verdict(Duration::ZERO))),
+            ];
+            selected.extend(budget.select(at(ms), requests));
+        }
+        assert_eq!(selected, ["verdict", "verdict", "verdict", "routine"]);
+    }
+}
