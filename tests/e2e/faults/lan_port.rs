@@ -2,18 +2,19 @@
 
 use super::fixture::heal;
 use crate::harness::{TestCase, hamesh};
-use crate::testbed::{LB1, LB2, Testbed, base_config, ip};
+use crate::testbed::{LB1, LB2, Testbed, base_config, ensure_contains, ip};
 use crate::vrrp::{V3, V3_IPV6, V3_IPV6_VMAC, V3_UNICAST, V3_VMAC, variant_name};
 use anyhow::{Result, ensure};
 use hamesh_lab::cluster::{Cluster, WITNESS, edit};
 use hamesh_lab::frame::FrameFilter;
 use hamesh_lab::host::Host;
+use hamesh_lab::neighbours::NeighbourFeatures;
 use hamesh_lab::status::Status;
 use hamesh_lab::switch::{Fault, Switch};
 use hamesh_lab::topology::{Topology, router_addresses};
 use hamesh_lab::variant::VrrpVariant;
 use hamesh_lab::wait::{holds_for, wait_for, wait_until};
-use hamesh_lab::{LAN_NIC, PREFIX};
+use hamesh_lab::{LAN_NIC, PREFIX, VIP};
 use std::net::Ipv4Addr;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -41,6 +42,17 @@ pub fn cases() -> Vec<TestCase> {
         case("dead_port_moves_vip_between_adverts", long_interval).full(),
         case("bridged_guest_does_not_hide_dead_uplink", bridged_guests).full(),
         case("even_split_warns_and_moves_no_vip", even_split).full(),
+        case("lost_probes_move_no_vip_while_the_port_works", lost_probes).full(),
+        case("switch_that_answers_does_not_hide_dead_port", |dir| {
+            answering_switch(dir, V3)
+        })
+        .full(),
+        case(
+            "switch_that_answers_does_not_hide_dead_port_with_ipv6",
+            |dir| answering_switch(dir, V3_IPV6),
+        )
+        .full(),
+        case("proxy_is_reported_and_hides_no_conflict", proxy).full(),
         case("director_in_another_subnet_is_refused", |dir| {
             other_subnet(dir, true)
         })
@@ -194,6 +206,57 @@ fn add_bridge_with_guest(
         entry.is_ok_and(|entry| entry.contains("lladdr"))
     })?;
     Ok((guest, cable))
+}
+
+/// An overloaded port loses the unmarked probes, while the clients' packets still arrive.
+fn lost_probes(dir: &Path) -> Result<()> {
+    let bed = start(dir, V3)?;
+    let topology = &bed.topology;
+
+    let start = Instant::now();
+    let fault = topology.lan.cut_one_way(
+        &topology.lan_ports_except(LB1, &[]),
+        &[topology.directors[LB1].lan],
+        FrameFilter::Arp,
+    );
+    expect_warning_without_move(&bed, "lb1", "lb2")?;
+    bed.ensure_keeps_vip("lb1", start)?;
+    heal(fault)
+}
+
+fn answering_switch(dir: &Path, variant: VrrpVariant) -> Result<()> {
+    let bed = start(dir, variant)?;
+    let lan = &bed.topology.lan;
+    lan.set_neighbour_features(NeighbourFeatures {
+        answers_from_table: true,
+        ..NeighbourFeatures::default()
+    });
+    bed.ensure_keeps_vip("lb1", Instant::now())?;
+
+    lan.set_plugged(bed.topology.directors[LB1].lan, false);
+    bed.wait_failover("lb2", "takeover")?;
+    bed.ensure_keeps_vip("lb2", Instant::now())?;
+    bed.ensure_never_two_owners()
+}
+
+fn proxy(dir: &Path) -> Result<()> {
+    let bed = start(dir, V3)?;
+    bed.topology.lan.set_neighbour_features(NeighbourFeatures {
+        has_proxy: true,
+        ..NeighbourFeatures::default()
+    });
+    let expect = |phrases: &[&str]| {
+        wait_for("the report", || {
+            ensure_contains(&bed.cluster.status_text(LB1, &[])?, phrases)
+        })
+    };
+
+    expect(&[": OK", "02:00:0a:4d:09:09 answers ARP or NDP"])?;
+    let events = bed.cluster.command(LB1, &["events"])?;
+    ensure!(!events.contains("CONFLICT"), "{events}");
+
+    bed.topology.peer.add_address(LAN_NIC, VIP, 32)?;
+    expect(&["CONFLICT: the host with MAC 02:00:0a:4d:00:0f"])
 }
 
 fn even_split(dir: &Path) -> Result<()> {

@@ -7,6 +7,7 @@ mod random_pair;
 mod recovery;
 mod rejoin;
 mod reunion;
+mod switches;
 mod tie_breaker;
 
 use crate::harness::{TestCase, hamesh};
@@ -123,6 +124,7 @@ pub fn cases() -> Vec<TestCase> {
     cases.extend(rejoin::cases());
     cases.extend(tie_breaker::cases());
     cases.extend(reunion::cases());
+    cases.extend(switches::cases());
     cases.extend(random_pair::cases());
     cases
 }
