@@ -2,15 +2,19 @@
 
 use super::super::config::Config;
 use super::super::site::{LB1, LB2, NODES, Site, WITNESS};
+use super::processes::crash;
 use super::{FAULT_DURATION, Situation};
 use anyhow::{Result, ensure};
 use hamesh_lab::frame::FrameFilter;
+use hamesh_lab::neighbours::NeighbourFeatures;
 use hamesh_lab::switch::Fault;
 use hamesh_lab::{LAN_NIC, VIP};
 use std::time::Duration;
 
 const MESH_OUTAGE: Duration = Duration::from_secs(2);
 const LOSS_PERMILLE: u16 = 100;
+/// The default of dynamic ARP inspection, in packets per second.
+const ARP_LIMIT: usize = 15;
 
 pub const SITUATIONS: &[Situation] = &[
     Situation::new(
@@ -73,11 +77,39 @@ pub const SITUATIONS: &[Situation] = &[
         mesh_on_lan: true,
         ..Config::DEFAULT
     }),
+    Situation::new(
+        "arp-limit",
+        "the holder loses power behind a switch that allows 15 ARP packets a second",
+        crash_behind_arp_limit,
+    ),
+    Situation::new(
+        "arp-answered",
+        "the holder's LAN port stops forwarding, and the switch answers ARP for it",
+        |site| {
+            answer_arp_from_table(site);
+            block_lan_port(site)
+        },
+    ),
     Situation::new("vip-deleted", "another program deletes the VIP", delete_vip),
 ];
 
 fn keep_fault(site: &mut Site, _fault: Fault) -> Result<()> {
     site.wait(FAULT_DURATION)
+}
+
+pub fn crash_behind_arp_limit(site: &mut Site) -> Result<()> {
+    site.topology.lan.set_neighbour_features(NeighbourFeatures {
+        limit: Some(ARP_LIMIT),
+        ..NeighbourFeatures::default()
+    });
+    crash(site, &[LB1])
+}
+
+pub fn answer_arp_from_table(site: &Site) {
+    site.topology.lan.set_neighbour_features(NeighbourFeatures {
+        answers_from_table: true,
+        ..NeighbourFeatures::default()
+    });
 }
 
 pub fn lose_lan_carrier(site: &mut Site) -> Result<()> {

@@ -2,7 +2,10 @@
 
 use super::super::config::{Arbiter, Config};
 use super::super::site::{LB1, LB2, WITNESS};
-use super::network::{block_lan_port, block_vrrp, cut_mesh, lose_lan_carrier, split_lan, unplug};
+use super::network::{
+    answer_arp_from_table, block_lan_port, block_vrrp, crash_behind_arp_limit, cut_mesh,
+    lose_lan_carrier, split_lan, unplug,
+};
 use super::processes::{crash, freeze, kill_holder, power_cut, stop};
 use super::{FAULT_DURATION, Play, Situation};
 
@@ -62,6 +65,19 @@ pub const SITUATIONS: &[Situation] = &[
         "tie-lan-split",
         "the LAN splits, with the tie-breaker beside the standby",
         split_lan,
+    ),
+    tie_breaker(
+        "tie-arp-limit",
+        "tie-breaker; the holder loses power behind a switch that allows 15 ARP packets a second",
+        crash_behind_arp_limit,
+    ),
+    tie_breaker(
+        "tie-arp-answered",
+        "tie-breaker; the holder loses power, and the switch answers ARP for it",
+        |site| {
+            answer_arp_from_table(site);
+            crash(site, &[LB1])
+        },
     ),
     tie_breaker(
         "tie-power-cut",
