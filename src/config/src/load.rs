@@ -334,5 +334,6 @@ fn load_cluster(node: &RawNode, source: ClusterSource<'_>, cx: &ParseContext) ->
         }
     }
 
+    cluster.raw.lease = cluster.raw.lease.or(node.lease);
     cluster
 }

@@ -38,6 +38,8 @@ pub struct RawNode {
     pub keepalived_id: Option<String>,
     pub admin: RawAdmin,
     pub power_fencing: Option<RawPowerFencing>,
+    /// Applies unless `cluster.toml` has a `[lease]` section.
+    pub lease: Option<LeaseProfile>,
 }
 
 /// The `[power_fencing]` section, before its secrets are read.
@@ -64,7 +66,8 @@ pub struct RawAdmin {
 /// The contents of `cluster.toml`, `keepalived.conf` or both.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RawConfig {
-    pub lease: LeaseProfile,
+    /// `None` without a `[lease]` section.
+    pub lease: Option<LeaseProfile>,
     pub health: HealthConfig,
     pub instances: Vec<RawInstance>,
     pub sync_groups: Vec<RawSyncGroup>,

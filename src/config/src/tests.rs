@@ -457,6 +457,7 @@ mod cluster;
 mod convert;
 mod in_memory;
 mod keepalived;
+mod lease;
 mod modes;
 mod notify;
 mod power_fencing;

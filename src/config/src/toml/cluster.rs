@@ -27,7 +27,7 @@ pub fn parse_cluster(file: &Arc<SourceFile>, cx: &ParseContext) -> RawConfig {
 fn read_cluster(root: &Section<'_>) -> RawConfig {
     // These sections are read first because the others refer to them.
     let globals = RawConfig {
-        lease: root.read_section("lease", read_lease).unwrap_or_default(),
+        lease: root.read_section("lease", read_lease),
         scripts: root.read_sections("track_script", |name, section| {
             Some((name.value, read_track_script(section)?))
         }),
@@ -103,7 +103,7 @@ fn read_lease(section: &Section<'_>) -> LeaseProfile {
 }
 
 /// Derives the lease timing from `ttl`, and reports an error if `ttl` is out of range.
-fn custom_lease(ttl: &Spanned<Duration>, cx: &ParseContext) -> LeaseProfile {
+pub(super) fn custom_lease(ttl: &Spanned<Duration>, cx: &ParseContext) -> LeaseProfile {
     if ttl.value > MAX_LEASE_TTL {
         let help = format!(
             "VIPs are unreachable for this long after a crash; the maximum is {MAX_LEASE_TTL:?}"

@@ -1,11 +1,12 @@
 //! Reads `hamesh.toml`.
 
 use super::admin::read_admin;
+use super::cluster::custom_lease;
 use super::power_fencing::read_power_fencing;
 use super::reader::{Section, Value, read_document};
 use crate::diagnostic::{Diagnostic, ParseContext, Span, Spanned};
 use crate::raw::{RawAdmin, RawNode, RawPowerFencing};
-use crate::schema::{DEFAULT_DATA_DIR, DEFAULT_RACK, NodeConfig};
+use crate::schema::{DEFAULT_DATA_DIR, DEFAULT_RACK, LeaseProfile, NodeConfig};
 use crate::source::SourceFile;
 use hamesh_state::address::{DialAddress, LinkAddress, MAX_LINKS, MeshAddress};
 use hamesh_state::command::Role;
@@ -23,17 +24,25 @@ pub fn parse_node(file: &Arc<SourceFile>, cx: &ParseContext) -> Option<RawNode> 
         let power_fencing = root
             .read_section("power_fencing", read_power_fencing)
             .flatten();
+        let lease = root.read_section("lease", read_lease).flatten();
 
         root.required("node")?;
-        root.read_section("node", |node| read_node(node, admin, power_fencing))
+        root.read_section("node", |node| read_node(node, admin, power_fencing, lease))
     })?
 }
 
-/// Reads `[node]`, and combines it with the other two sections of the file.
+/// Reads `[lease]`, which has only the key `ttl` in this file.
+fn read_lease(section: &Section<'_>) -> Option<LeaseProfile> {
+    let ttl = section.required("ttl")?.duration()?;
+    Some(custom_lease(&ttl, section.cx))
+}
+
+/// Reads `[node]`, and combines it with the other sections of the file.
 fn read_node(
     node: &Section<'_>,
     admin: RawAdmin,
     power_fencing: Option<RawPowerFencing>,
+    lease: Option<LeaseProfile>,
 ) -> RawNode {
     let name = read_name(node);
     let listen = read_listen(node);
@@ -70,6 +79,7 @@ fn read_node(
         keepalived_id,
         admin,
         power_fencing,
+        lease,
     }
 }
 

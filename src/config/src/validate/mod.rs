@@ -71,7 +71,7 @@ pub fn validate(
         .collect();
 
     Validated {
-        lease: raw.lease,
+        lease: raw.lease.unwrap_or_default(),
         health: raw.health,
         instances,
         sync_groups,
