@@ -11,7 +11,6 @@ use hamesh_kernel::files::write_atomically;
 use hamesh_node::admin::api::command::AdminCommand;
 use hamesh_node::admin::api::revisions::MemberConfigs;
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use toml_edit::DocumentMut;
 
@@ -83,9 +82,9 @@ fn install(client: &Client, node_file: &Path) -> Result<(), Failure> {
 
     let original = fs::read_to_string(node_file)
         .with_context(|| format!("cannot read {}", node_file.display()))?;
-    rewrite(node_file, &use_cluster_file(&original)?)?;
+    files::rewrite(node_file, &use_cluster_file(&original)?)?;
     if let Err(failure) = reload(client) {
-        rewrite(node_file, &original)?;
+        files::rewrite(node_file, &original)?;
         // This clears the warning about the rejected reload.
         client.call(&AdminCommand::Reload).ok();
         return Err(failure.with_advice(&format!(
@@ -154,10 +153,4 @@ fn use_cluster_file(text: &str) -> anyhow::Result<String> {
     node.remove("keepalived_id");
     node.insert("cluster", toml_edit::value(CLUSTER_FILE_NAME));
     Ok(document.to_string())
-}
-
-/// Replaces the contents of the file at `path`, and keeps its mode.
-fn rewrite(path: &Path, text: &str) -> anyhow::Result<()> {
-    let mode = fs::metadata(path)?.permissions().mode();
-    Ok(write_atomically(path, text.as_bytes(), mode)?)
 }

@@ -102,11 +102,15 @@ impl MigrateArgs {
         let keepalived = Keepalived::find()?;
         let mut file = self.load_node_file(&keepalived, token.as_ref())?;
         file.scan_scripts()?;
-        let config = &file.config;
-        netns::enter(config.net_namespace.as_deref())?;
+        netns::enter(file.config.net_namespace.as_deref())?;
 
         let is_member =
-            provision::check_membership(&config.node, token.as_ref(), self.name.as_deref())?;
+            provision::check_membership(&file.config.node, token.as_ref(), self.name.as_deref())?;
+        if let Some(token) = &token {
+            file.adopt_lease(token, is_member)?;
+        }
+
+        let config = &file.config;
         if is_member && keepalived.pid.is_none() && HAMESH.is_enabled() {
             return self.complete_migration(config);
         }
@@ -599,6 +603,7 @@ fn check_return(
     let next = Config {
         admin: current.admin.clone(),
         power_fencing: current.power_fencing.clone(),
+        lease: current.lease,
         ..keepalived.clone()
     };
     let mut plan = Plan::for_replacement(current, &next);

@@ -301,7 +301,8 @@ fn join_with_detection(
         None => draft_node_file(host, overrides, Some(token), &[]),
     };
     let mut file = load()?;
-    if !check_membership(&file.config.node, Some(token), None)? {
+    let is_member = check_membership(&file.config.node, Some(token), None)?;
+    if !is_member {
         check_cluster_file_available(&file.config, token)?;
         provision::ensure_node_can_serve(&file.config)?;
         println!(
@@ -315,6 +316,7 @@ fn join_with_detection(
     }
 
     provision::print_node(&file.config.node);
+    file.adopt_lease(token, is_member)?;
     // Save only now, so that the values of a failed attempt do not affect the next one.
     file.save()?;
 
@@ -401,15 +403,17 @@ fn join_as_instance(
         );
     }
 
-    let file = match NodeFile::load_from(instance.file(), overrides)? {
+    let mut file = match NodeFile::load_from(instance.file(), overrides)? {
         Some(file) => file,
         None => instance.draft(&host.detect(overrides, &[])?)?,
     };
-    if !check_membership(&file.config.node, Some(token), None)? {
+    let is_member = check_membership(&file.config.node, Some(token), None)?;
+    if !is_member {
         provision::join_cluster(&file.config, token, LeasePort::Probe)?;
     }
 
     provision::print_node(&file.config.node);
+    file.adopt_lease(token, is_member)?;
     file.save()?;
 
     let unit = instance.unit();
@@ -445,6 +449,13 @@ fn join_with_config(path: &Path, token: &JoinToken) -> Result<(), Failure> {
         if is_pair && !joined.has_tie_breaker && config.power_fencing.is_none() {
             pair::print_offer();
         }
+
+        // Load again, because the copied `cluster.toml` may set the lease. Its errors are reported
+        // below.
+        let config = hamesh_config::load_for_join(path).unwrap_or(config);
+        let mut file = NodeFile::existing(path.to_owned(), config);
+        file.adopt_lease(token, false)?;
+        file.save()?;
     }
 
     // The copied file can refer to files that are missing on this node.

@@ -1,18 +1,21 @@
 //! Generates `hamesh.toml` and `cluster.toml`, and compares existing files with the command's
 //! arguments.
 //!
-//! An existing file is never overwritten.
+//! An existing file is never replaced. At most, `hamesh.toml` receives the cluster's lease.
 
 use super::host::{Detected, Overrides};
 use anyhow::{Context, Result, bail, ensure};
-use hamesh_config::{AUTO_INTERFACE, Config, InstanceConfig};
+use hamesh_config::{AUTO_INTERFACE, Config, InstanceConfig, LeaseProfile};
 use hamesh_kernel::files::write_atomically;
+use hamesh_mesh::join::JoinToken;
 use ipnet::IpNet;
 use std::fs::{self, Permissions};
 use std::net::IpAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 use toml::Value;
+use toml_edit::DocumentMut;
 
 /// The file that the systemd unit reads, and the default of `--config`.
 pub const NODE_FILE: &str = "/etc/hamesh/hamesh.toml";
@@ -42,6 +45,8 @@ pub struct NodeFile {
     pub config: Config,
     /// The text to write, unless the file exists.
     pub draft: Option<String>,
+    /// The text with a new lease, if the file exists and needs one.
+    edited: Option<String>,
 }
 
 impl NodeFile {
@@ -58,11 +63,17 @@ impl NodeFile {
 
         let config = hamesh_config::load_for_join(&path)?;
         check_overrides(&path, &config, overrides)?;
-        Ok(Some(Self {
+        Ok(Some(Self::existing(path, config)))
+    }
+
+    /// Describes the file at `path`, from which `config` was loaded.
+    pub fn existing(path: PathBuf, config: Config) -> Self {
+        Self {
             path,
             config,
             draft: None,
-        }))
+            edited: None,
+        }
     }
 
     /// Generates and validates [`NODE_FILE`], without writing it.
@@ -76,6 +87,7 @@ impl NodeFile {
             config: hamesh_config::load_draft(&path, &text)?,
             path,
             draft: Some(text),
+            edited: None,
         })
     }
 
@@ -85,13 +97,73 @@ impl NodeFile {
         Ok(())
     }
 
-    /// Writes the file if it is a draft. An existing file is left alone.
-    pub fn save(&self) -> Result<()> {
-        match &self.draft {
-            Some(text) => write(&self.path, text),
+    /// Gives a node that joins with `token` the lease of its cluster, without writing the file.
+    pub fn adopt_lease(&mut self, token: &JoinToken, is_member: bool) -> Result<()> {
+        match token.lease_ttl {
+            Some(ttl) => self.set_lease(ttl, is_member),
             None => Ok(()),
         }
     }
+
+    /// Sets `lease.ttl`, unless the node has that duration or takes its lease from `cluster.toml`.
+    ///
+    /// The existing file of a member is kept, so that repeating a command never changes a lease.
+    fn set_lease(&mut self, ttl: Duration, is_member: bool) -> Result<()> {
+        let is_set_up = is_member && self.draft.is_none();
+        let is_in_cluster_file = self.config.cluster_text().is_some_and(has_lease_section);
+        if is_set_up || is_in_cluster_file || ttl == self.config.lease.ttl {
+            return Ok(());
+        }
+
+        let Ok(lease) = LeaseProfile::with_ttl(ttl) else {
+            bail!("cannot use a lease of {ttl:?}, which is too short. Create a new token");
+        };
+        self.config.lease = lease;
+
+        let mut document: DocumentMut = self.read_text()?.parse()?;
+        let section = document.entry("lease").or_insert_with(toml_edit::table);
+        section["ttl"] = toml_edit::value(humantime::format_duration(ttl).to_string());
+
+        match &mut self.draft {
+            Some(draft) => *draft = document.to_string(),
+            None => self.edited = Some(document.to_string()),
+        }
+        Ok(())
+    }
+
+    fn read_text(&self) -> Result<String> {
+        match &self.draft {
+            Some(text) => Ok(text.clone()),
+            None => fs::read_to_string(&self.path)
+                .with_context(|| format!("cannot read {}", self.path.display())),
+        }
+    }
+
+    /// Writes the file if it is a draft, or has received a lease.
+    pub fn save(&self) -> Result<()> {
+        if let Some(text) = &self.draft {
+            return write(&self.path, text);
+        }
+        let Some(text) = &self.edited else {
+            return Ok(());
+        };
+
+        let path = self.path.display();
+        let ttl = self.config.lease.ttl;
+        rewrite(&self.path, text).with_context(|| {
+            format!(
+                "set `ttl = \"{ttl:?}\"` under [lease] in {path} and run the command again, \
+                 because hamesh cannot write that file"
+            )
+        })?;
+        println!("set the cluster's lease of {ttl:?} in {path}; keep its [lease] section");
+        Ok(())
+    }
+}
+
+fn has_lease_section(text: &str) -> bool {
+    text.parse::<toml::Table>()
+        .is_ok_and(|file| file.contains_key("lease"))
 }
 
 /// The `keepalived.conf` from which a node takes its VIPs.
@@ -129,6 +201,12 @@ pub fn write(path: &Path, text: &str) -> Result<()> {
     let readable = Permissions::from_mode(FILE_MODE);
     fs::set_permissions(path, readable)
         .with_context(|| format!("cannot change the mode of {}", path.display()))
+}
+
+/// Replaces the contents of the file at `path`, and keeps its mode.
+pub fn rewrite(path: &Path, text: &str) -> Result<()> {
+    let mode = fs::metadata(path)?.permissions().mode();
+    Ok(write_atomically(path, text.as_bytes(), mode)?)
 }
 
 /// Generates a `hamesh.toml`.
@@ -277,6 +355,7 @@ mod tests {
     use super::*;
     use hamesh_config::{ClusterConfig, MemoryFiles, NodeConfig};
     use hamesh_director::InstanceChange;
+    use hamesh_state::command::{ClusterId, Role};
 
     fn nets(texts: &[&str]) -> Vec<IpNet> {
         texts.iter().map(|text| text.parse().unwrap()).collect()
@@ -317,6 +396,92 @@ mod tests {
         ];
         assert_eq!(groups.collect::<Vec<_>>(), expected);
         assert_eq!(config.warnings, []);
+    }
+
+    const SLOW_TTL: Duration = Duration::from_secs(3);
+
+    /// A director's files in a temporary directory.
+    struct Director(tempfile::TempDir);
+
+    impl Director {
+        /// `node` is appended to `hamesh.toml`. The keepalived.conf has `advert_int 3`.
+        fn new(node: &str, cluster: &str) -> Self {
+            let dir = tempfile::tempdir().unwrap();
+            let node = format!(
+                "# A comment.\n[node]\nname = 'lb1'\nlisten = '10.0.0.11:7112'\n\
+                 cluster = 'cluster.toml'\nkeepalived_config = 'k.conf'\n{node}"
+            );
+            let conf = "vrrp_instance web {\ninterface eth0\nvirtual_router_id 1\nadvert_int 3\n\
+                        virtual_ipaddress {\n10.0.0.1\n}\n}\n";
+
+            fs::write(dir.path().join("hamesh.toml"), node).unwrap();
+            fs::write(dir.path().join("cluster.toml"), cluster).unwrap();
+            fs::write(dir.path().join("k.conf"), conf).unwrap();
+            Self(dir)
+        }
+
+        fn load(&self) -> NodeFile {
+            let path = self.0.path().join("hamesh.toml");
+            let config = hamesh_config::load(&path).unwrap();
+            NodeFile::existing(path, config)
+        }
+
+        /// Applies `change` and saves the file. Returns the lease with which the daemon would start.
+        fn ttl_after(&self, change: impl FnOnce(&mut NodeFile) -> Result<()>) -> Duration {
+            let mut file = self.load();
+            change(&mut file).unwrap();
+            file.save().unwrap();
+
+            let saved = self.load();
+            assert_eq!(saved.config.lease, file.config.lease);
+            assert!(saved.read_text().unwrap().starts_with("# A comment."));
+            saved.config.lease.ttl
+        }
+    }
+
+    fn token_with_lease(ttl: Duration) -> JoinToken {
+        let token = JoinToken::generate(Role::Director, ClusterId(1), Vec::new(), Vec::new());
+        JoinToken {
+            lease_ttl: Some(ttl),
+            ..token.unwrap()
+        }
+    }
+
+    #[test]
+    fn joining_node_adopts_the_lease_of_the_token() {
+        for node in ["", "[lease]\nttl = '5s'\n"] {
+            for ttl in [1000, 1400, 8000].map(Duration::from_millis) {
+                let token = token_with_lease(ttl);
+                let director = Director::new(node, "");
+                assert_eq!(
+                    director.ttl_after(|file| file.adopt_lease(&token, false)),
+                    ttl
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn token_changes_no_lease_of_a_member_or_a_cluster_file() {
+        let token = token_with_lease(SLOW_TTL);
+
+        let member = Director::new("", "");
+        let ttl = member.ttl_after(|file| file.adopt_lease(&token, true));
+        assert_eq!(ttl, LeaseProfile::default().ttl);
+
+        let joiner = Director::new("", "[lease]\nprofile = 'vm'\n");
+        let ttl = joiner.ttl_after(|file| file.adopt_lease(&token, false));
+        assert_eq!(ttl, Duration::from_secs(2));
+    }
+
+    #[test]
+    fn draft_of_a_witness_adopts_the_lease_after_an_interrupted_join() {
+        let text = "[node]\nname = 'w'\nlisten = '10.0.0.13:7112'\nrole = 'witness'\n";
+        let mut file = NodeFile::from_text(NODE_FILE.into(), text.to_owned()).unwrap();
+        file.adopt_lease(&token_with_lease(SLOW_TTL), true).unwrap();
+
+        let saved = NodeFile::from_text(NODE_FILE.into(), file.draft.unwrap()).unwrap();
+        assert_eq!(saved.config.lease.ttl, SLOW_TTL);
     }
 
     #[test]

@@ -13,6 +13,7 @@ use hamesh_state::codec::{DecodeError, FIRST_LEVEL, HANDSHAKE};
 use hamesh_state::command::{ClusterId, InvitationId, Role};
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
 
 /// A decoded join token. It is a secret: it lets any one machine join until the invitation expires.
 #[derive(Clone, PartialEq, Eq)]
@@ -32,6 +33,8 @@ pub struct JoinToken {
     pub secret: [u8; 16],
     /// SHA-256 of the issuing director's cluster.toml. Without it, `join` copies no configuration.
     pub config_hash: Option<[u8; 32]>,
+    /// The lease duration of the issuing director, which the joining node adopts.
+    pub lease_ttl: Option<Duration>,
 }
 
 /// An error from [`JoinToken::parse`].
@@ -102,6 +105,7 @@ impl JoinToken {
             invitation: InvitationId(u64::from_be_bytes(invitation)),
             secret,
             config_hash: None,
+            lease_ttl: None,
         })
     }
 
@@ -133,6 +137,7 @@ impl JoinToken {
                 self.invitation,
                 self.secret,
                 self.config_hash,
+                self.lease_ttl,
             ),
         );
 
@@ -160,14 +165,15 @@ impl JoinToken {
         check_characters(text, body)?;
 
         let payload = decode_body(role, body)?;
-        let (addresses, director_keys, cluster, invitation, secret, config_hash) = HANDSHAKE
-            .decode(&payload, MAX_PAYLOAD_LEN)
-            .map_err(|error| match error {
-                DecodeError::Version { found, .. } => JoinTokenError::UnsupportedPayload(found),
-                DecodeError::Empty | DecodeError::TooLong { .. } | DecodeError::Malformed(_) => {
-                    JoinTokenError::Checksum
-                }
-            })?;
+        let (addresses, director_keys, cluster, invitation, secret, config_hash, lease_ttl) =
+            HANDSHAKE
+                .decode(&payload, MAX_PAYLOAD_LEN)
+                .map_err(|error| match error {
+                    DecodeError::Version { found, .. } => JoinTokenError::UnsupportedPayload(found),
+                    DecodeError::Empty
+                    | DecodeError::TooLong { .. }
+                    | DecodeError::Malformed(_) => JoinTokenError::Checksum,
+                })?;
 
         Ok(Self {
             role,
@@ -177,6 +183,7 @@ impl JoinToken {
             invitation,
             secret,
             config_hash,
+            lease_ttl,
         })
     }
 }
@@ -287,6 +294,7 @@ mod tests {
             invitation: InvitationId(u64::MAX - 3),
             secret: [9; 16],
             config_hash: Some([5; 32]),
+            lease_ttl: Some(Duration::from_millis(1400)),
         }
     }
 

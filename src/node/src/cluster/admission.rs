@@ -58,6 +58,8 @@ impl Admission {
                 .director_secret(token.invitation, expires_at);
         }
 
+        token.lease_ttl = Some(self.config.borrow().lease.ttl);
+
         // The hash lets the joining node verify the `cluster.toml` that it receives. Only a
         // director may vouch for that file, because it can name scripts that run as root.
         let text = self.cluster_toml();

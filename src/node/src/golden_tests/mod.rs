@@ -24,6 +24,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::time::Duration;
 use std::{env, fs};
 
 /// Names a directory in which the tests create the golden files that it lacks.
@@ -177,6 +178,7 @@ fn token_section(_: Format, _: u8) -> String {
         invitation: InvitationId(3),
         secret: [4; 16],
         config_hash: Some([5; 32]),
+        lease_ttl: Some(Duration::from_secs(6)),
     };
     token.encode() + "\n"
 }
