@@ -106,8 +106,9 @@ impl MigrateArgs {
 
         let is_member =
             provision::check_membership(&file.config.node, token.as_ref(), self.name.as_deref())?;
-        if let Some(token) = &token {
-            file.adopt_lease(token, is_member)?;
+        match &token {
+            Some(token) => file.adopt_lease(token, is_member)?,
+            None => file.derive_lease(is_member)?,
         }
 
         let config = &file.config;

@@ -140,7 +140,7 @@ impl InitArgs {
         let name = self.name.as_deref();
         let vips: Vec<_> = self.vips.iter().map(IpNet::addr).collect();
 
-        let file = match NodeFile::load(&self.node.overrides)? {
+        let mut file = match NodeFile::load(&self.node.overrides)? {
             Some(file) => file,
             None => draft_node_file(host, &self.node.overrides, None, &vips)?,
         };
@@ -155,6 +155,7 @@ impl InitArgs {
         if let Some((path, text)) = cluster_file {
             files::write(path, &text)?;
         }
+        file.derive_lease(is_member)?;
         file.save()?;
         if !is_member {
             provision::create_cluster(&file.config.node, name)?;
@@ -215,11 +216,16 @@ fn print_join_command(config: &Config) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Implements `hamesh init --config`, which only creates the cluster's CA and the node's identity.
+/// Implements `hamesh init --config`, which creates the cluster's CA and the node's identity, but
+/// does not start the service.
 fn init_with_config(path: &Path, name: Option<&str>) -> Result<(), Failure> {
-    let node = hamesh_config::load(path)?.node;
-    if !check_membership(&node, None, name)? {
-        provision::create_cluster(&node, name)?;
+    let mut file = NodeFile::existing(path.to_owned(), hamesh_config::load(path)?);
+    if !check_membership(&file.config.node, None, name)? {
+        file.derive_lease(false)?;
+        file.save()?;
+
+        let node = &file.config.node;
+        provision::create_cluster(node, name)?;
         println!("its CA and identity are in {}", node.data_dir.display());
     }
 

@@ -5,7 +5,7 @@
 
 use super::host::{Detected, Overrides};
 use anyhow::{Context, Result, bail, ensure};
-use hamesh_config::{AUTO_INTERFACE, Config, InstanceConfig, LeaseProfile};
+use hamesh_config::{AUTO_INTERFACE, Config, InstanceConfig, LeaseProfile, longest_master_down};
 use hamesh_kernel::files::write_atomically;
 use hamesh_mesh::join::JoinToken;
 use ipnet::IpNet;
@@ -95,6 +95,17 @@ impl NodeFile {
     pub fn scan_scripts(&mut self) -> Result<()> {
         self.config = hamesh_config::load_for_migration(&self.path, self.draft.as_deref())?;
         Ok(())
+    }
+
+    /// Gives the node that founds a cluster the lease for the timers of its `keepalived.conf`,
+    /// without writing the file. A lease that the operator has set is kept.
+    pub fn derive_lease(&mut self, is_member: bool) -> Result<()> {
+        if !self.config.uses_keepalived_conf || has_lease_section(&self.read_text()?) {
+            return Ok(());
+        }
+
+        let lease = LeaseProfile::for_master_down(longest_master_down(&self.config.instances));
+        self.set_lease(lease.ttl, is_member)
     }
 
     /// Gives a node that joins with `token` the lease of its cluster, without writing the file.
@@ -444,6 +455,25 @@ mod tests {
         JoinToken {
             lease_ttl: Some(ttl),
             ..token.unwrap()
+        }
+    }
+
+    #[test]
+    fn slow_timers_lengthen_the_lease_only_at_the_founding() {
+        let director = Director::new("", "");
+        let ttl = director.ttl_after(|file| file.derive_lease(true));
+        assert_eq!(ttl, LeaseProfile::default().ttl);
+
+        let ttl = director.ttl_after(|file| file.derive_lease(false));
+        assert_eq!(ttl, SLOW_TTL);
+    }
+
+    #[test]
+    fn founding_keeps_a_lease_that_the_operator_has_set() {
+        let lease = "[lease]\nttl = '1s'\n";
+        for (node, cluster) in [(lease, ""), ("", lease)] {
+            let ttl = Director::new(node, cluster).ttl_after(|file| file.derive_lease(false));
+            assert_eq!(ttl, Duration::from_secs(1));
         }
     }
 

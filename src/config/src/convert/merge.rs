@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use toml::{Table, Value};
 
 /// The sections that have no name, as in `[ipvs]`.
-const UNNAMED_SECTIONS: [&str; 2] = ["notify", "ipvs"];
+const UNNAMED_SECTIONS: [&str; 3] = ["lease", "notify", "ipvs"];
 
 /// The result of [`merge`].
 #[derive(Debug)]

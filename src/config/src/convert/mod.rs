@@ -17,8 +17,8 @@ use super::diagnostic::{ConfigErrors, Diagnostic, ParseContext, Span};
 use super::format::FileFormat;
 use super::keepalived;
 use super::schema::{
-    BfdConfig, Config, InstanceConfig, IpvsConfig, NotifyConfig, ServiceConfig, StaticConfig,
-    SyncGroup, TrackScript, UpDownDelays,
+    BfdConfig, Config, InstanceConfig, IpvsConfig, LeaseProfile, NotifyConfig, ServiceConfig,
+    StaticConfig, SyncGroup, TrackScript, UpDownDelays, longest_master_down,
 };
 use super::source::Disk;
 use super::validate::validate;
@@ -35,7 +35,8 @@ const INSTRUCTIONS: &str = "\
 # This output describes one host. `hamesh config merge` combines those of a migrated cluster.
 # Otherwise, before you use it on all nodes:
 # - add the other nodes to each `priority`, `source` and unicast `peers` setting;
-# - remove host-specific values: the `source` of checks, and the `name` and `helo` of mail.
+# - remove host-specific values: the `source` of checks, and the `name` and `helo` of mail;
+# - for an existing cluster, remove any lease section, so that the nodes keep their lease.
 ";
 
 /// Starts the names of the [`secret_files`]. It distinguishes them from the files of the operator,
@@ -56,6 +57,7 @@ pub struct ConvertOptions<'a> {
 
 /// The parts of a configuration that a conversion writes, in the order of their sections.
 struct Parts<'a> {
+    lease: LeaseProfile,
     notify: &'a NotifyConfig,
     instances: &'a BTreeMap<String, InstanceConfig>,
     sync_groups: &'a BTreeMap<String, SyncGroup>,
@@ -100,6 +102,7 @@ pub fn convert(path: &Path, options: ConvertOptions<'_>) -> Result<String, Confi
     let config = validate(raw, None, &[], &cx);
 
     let parts = Parts {
+        lease: LeaseProfile::for_master_down(longest_master_down(&config.instances)),
         notify: &config.notify,
         instances: &config.instances,
         sync_groups: &config.sync_groups,
@@ -126,6 +129,7 @@ pub fn convert(path: &Path, options: ConvertOptions<'_>) -> Result<String, Confi
 /// Returns the sections of a `cluster.toml` for `config`, which comes from a `keepalived.conf`.
 pub fn convert_loaded(config: &Config) -> String {
     let parts = Parts {
+        lease: config.lease,
         notify: &config.notify,
         instances: &config.instances,
         sync_groups: &config.sync_groups,
@@ -181,7 +185,9 @@ fn render_header(path: &Path, warnings: &[Diagnostic], namespace: Option<&str>) 
 /// Returns all sections of the `cluster.toml`. Per-node values are written for `node`, and the names
 /// of password and key files start with `secret_prefix`.
 fn render_body(parts: &Parts<'_>, node: &str, secret_prefix: &str) -> String {
-    let mut body = notify::global(parts.notify).section(&["notify"]);
+    let lease = Table::default().set_unless("ttl", parts.lease.ttl, LeaseProfile::default().ttl);
+    let mut body = lease.section(&["lease"]);
+    body += &notify::global(parts.notify).section(&["notify"]);
 
     for (name, instance) in parts.instances {
         let secret_stem = format!("{secret_prefix}{name}");

@@ -79,6 +79,12 @@ const WAN: LeaseProfile = LeaseProfile {
 /// The maximum lease duration. After a crash, VIPs are unreachable until the lease expires.
 pub const MAX_LEASE_TTL: Duration = Duration::from_secs(60);
 
+/// The longest lease that follows from VRRP timers.
+const MAX_DERIVED_TTL: Duration = Duration::from_secs(8);
+/// The ratio of keepalived's default master down interval to the default lease. It keeps the
+/// slowest failover, of two leases and 1 s, within that interval.
+const LEASES_PER_MASTER_DOWN: u32 = 3;
+
 const DEFAULT_DAMPING: Duration = Duration::from_secs(30);
 
 impl Default for LeaseProfile {
@@ -88,6 +94,14 @@ impl Default for LeaseProfile {
 }
 
 impl LeaseProfile {
+    /// Returns the lease of a cluster that is founded from a `keepalived.conf` with this master down
+    /// interval: a third of the interval, in whole milliseconds, from the default lease up to 8 s.
+    pub fn for_master_down(interval: Duration) -> Self {
+        let ttl = (interval / LEASES_PER_MASTER_DOWN).clamp(DEFAULT.ttl, MAX_DERIVED_TTL);
+        let ttl = Duration::new(ttl.as_secs(), ttl.subsec_millis() * 1_000_000);
+        Self::with_ttl(ttl).unwrap_or(DEFAULT)
+    }
+
     /// Builds a profile for a custom lease duration.
     ///
     /// Uses the slowest named Raft timing that fits two elections and a renewal into one lease. If
@@ -144,6 +158,17 @@ mod tests {
                 "{ttl} ms"
             );
             assert_eq!(profile.renew, ttl * MS / 5);
+        }
+    }
+
+    #[test]
+    fn only_slow_timers_lengthen_the_lease_up_to_the_limit() {
+        for (master_down, ttl) in [(4000, 1333), (6000, 2000), (24_000, 8000), (765_000, 8000)] {
+            let lease = LeaseProfile::for_master_down(master_down * MS);
+            assert_eq!(lease.ttl, ttl * MS, "{master_down} ms");
+        }
+        for master_down in [0, 300, 3000] {
+            assert_eq!(LeaseProfile::for_master_down(master_down * MS), DEFAULT);
         }
     }
 

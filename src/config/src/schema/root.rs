@@ -81,6 +81,17 @@ pub struct FileOrder {
     pub sync_groups: Vec<GroupName>,
 }
 
+/// Returns the longest time for which a BACKUP of one of `instances` waits for an advertisement,
+/// without the skew time. It is zero without a VRRP instance.
+pub fn longest_master_down(instances: &BTreeMap<InstanceName, InstanceConfig>) -> Duration {
+    instances
+        .values()
+        .filter(|instance| instance.uses_vrrp())
+        .map(|instance| instance.interval * u32::from(instance.timing.down_timer_adverts))
+        .max()
+        .unwrap_or_default()
+}
+
 impl Config {
     /// Returns the text of `cluster.toml`, if the node uses one.
     pub fn cluster_text(&self) -> Option<&str> {

@@ -21,3 +21,34 @@ fn lease_of_node_file_applies_unless_cluster_file_has_one() {
 fn timers_of_keepalived_conf_do_not_change_the_loaded_lease() {
     assert_eq!(load_conf(SLOW_CONF).lease, LeaseProfile::default());
 }
+
+#[test]
+fn conversion_has_the_lease_for_the_slowest_instance() {
+    let text = format!(
+        "{SLOW_CONF}vrrp_instance mail {{\ninterface eth0\nvirtual_router_id 2\n\
+         down_timer_adverts 12\nvirtual_ipaddress {{\n10.0.0.2\n}}\n}}\n"
+    );
+    let options = ConvertOptions {
+        node: Some("lb1"),
+        ..ConvertOptions::default()
+    };
+    let (converted, _) = in_temp_dir(&[("k.conf", &text)], |dir| {
+        convert(&dir.join("k.conf"), options).unwrap()
+    });
+
+    assert_eq!(load_cluster(&converted).lease.ttl, Duration::from_secs(4));
+}
+
+#[test]
+fn merge_has_the_running_lease_whatever_the_timers_are() {
+    for ttl in [1, 5].map(Duration::from_secs) {
+        let config = Config {
+            lease: LeaseProfile::with_ttl(ttl).unwrap(),
+            ..load_conf(SLOW_CONF)
+        };
+        let conversions = BTreeMap::from([("lb1".to_owned(), convert_loaded(&config))]);
+
+        let merged = merge(&conversions).unwrap();
+        assert_eq!(load_cluster(&merged.text).lease, config.lease);
+    }
+}
