@@ -38,8 +38,8 @@ pub use host::missing_interfaces;
 pub use interfaces::{AUTO_INTERFACE, InterfaceAddress, find_interface};
 pub use keepalived::keepalived_files;
 pub use load::{
-    ClusterConfig, check, load, load_draft, load_for_join, load_for_migration, load_from,
-    load_node_settings, load_with_script_scan, witness_copy,
+    CheckReport, ClusterConfig, check, load, load_draft, load_for_join, load_for_migration,
+    load_from, load_node_settings, load_with_script_scan, witness_copy,
 };
 pub use program::ProgramError;
 pub use redact::redact_lines;

@@ -8,7 +8,9 @@ use super::diagnostic::{ConfigErrors, Diagnostic, ParseContext, Span, Spanned};
 use super::format::FileFormat;
 use super::keepalived;
 use super::raw::{RawConfig, RawNode};
-use super::schema::{AdminConfig, ClusterFile, Config, NodeConfig};
+use super::schema::{
+    AdminConfig, ClusterFile, Config, LeaseProfile, NodeConfig, longest_master_down,
+};
 use super::select_node::select_node;
 use super::source::{Disk, FileSource, MemoryFiles, SourceFile};
 use super::toml;
@@ -19,6 +21,7 @@ use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 /// The parsed configuration of all nodes, including the contents of the key and certificate files
 /// that it refers to.
@@ -199,25 +202,48 @@ pub fn load_node_settings(path: &Path) -> Result<(NodeConfig, AdminConfig), Conf
     })
 }
 
-/// Validates a `hamesh.toml`, `cluster.toml` or `keepalived.conf` and returns the warnings,
-/// including those of [`load_with_script_scan`].
+/// The findings of [`check`] about a valid file.
+#[derive(Debug)]
+pub struct CheckReport {
+    /// The warnings, including those of [`load_with_script_scan`].
+    pub warnings: Vec<Diagnostic>,
+    /// The lease, or `None` for a `keepalived.conf`, which has no such setting.
+    pub lease: Option<LeaseProfile>,
+    /// The result of [`longest_master_down`].
+    pub master_down: Duration,
+}
+
+/// Validates a `hamesh.toml`, `cluster.toml` or `keepalived.conf`.
 ///
 /// `config_id` selects the `@ID` lines of a `keepalived.conf`, like `keepalived -i`. Default: the
 /// short host name.
-pub fn check(path: &Path, config_id: Option<&str>) -> Result<Vec<Diagnostic>, ConfigErrors> {
+pub fn check(path: &Path, config_id: Option<&str>) -> Result<CheckReport, ConfigErrors> {
     let cx = ParseContext::with_script_scan(Disk);
-    if let Some(file) = cx.open(path) {
-        let raw = match FileFormat::detect(&file.text) {
-            FileFormat::Node => {
-                return load_with_script_scan(Disk, path).map(|config| config.warnings);
-            }
-            FileFormat::Cluster => select_node(toml::parse_cluster(&file, &cx), None, &cx),
-            FileFormat::Keepalived => keepalived::parse(&file, config_id, &cx),
-        };
-        validate(raw, None, &[], &cx);
-    }
+    let Some(file) = cx.open(path) else {
+        return cx.finish(|_| None);
+    };
 
-    cx.finish(Some)
+    let format = FileFormat::detect(&file.text);
+    let raw = match format {
+        FileFormat::Node => {
+            return load_with_script_scan(Disk, path).map(|config| CheckReport {
+                warnings: config.warnings,
+                lease: Some(config.lease),
+                master_down: longest_master_down(&config.instances),
+            });
+        }
+        FileFormat::Cluster => select_node(toml::parse_cluster(&file, &cx), None, &cx),
+        FileFormat::Keepalived => keepalived::parse(&file, config_id, &cx),
+    };
+    let validated = validate(raw, None, &[], &cx);
+
+    cx.finish(|warnings| {
+        Some(CheckReport {
+            warnings,
+            lease: (format == FileFormat::Cluster).then_some(validated.lease),
+            master_down: longest_master_down(&validated.instances),
+        })
+    })
 }
 
 /// Returns the path at which a witness stores a revision that replaces its `cluster.toml`.

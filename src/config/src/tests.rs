@@ -64,7 +64,7 @@ fn load_conf(text: &str) -> Config {
 fn diagnostics(files: Files<'_>) -> String {
     let (result, dir) = in_temp_dir(files, |dir| check(&dir.join(files[0].0), None));
     let output = match result {
-        Ok(warnings) => warnings,
+        Ok(report) => report.warnings,
         Err(errors) => errors.iter().cloned().collect(),
     };
     let mut text = String::new();
@@ -144,7 +144,8 @@ fn deploy_examples_are_valid() {
     };
     assert_eq!(config.instances, BTreeMap::from([("web".to_owned(), web)]));
     assert_eq!(config.warnings, []);
-    assert_eq!(check(&deploy.join("cluster.toml"), None), Ok(vec![]));
+    let report = check(&deploy.join("cluster.toml"), None).unwrap();
+    assert_eq!(report.warnings, []);
 }
 
 #[test]

@@ -5,7 +5,7 @@
 use super::exit::Failure;
 use super::merge::MergeArgs;
 use super::revisions::RevisionCommand;
-use hamesh_config::{Config, ConvertOptions, Probe, ServiceConfig};
+use hamesh_config::{CheckReport, Config, ConvertOptions, LeaseProfile, Probe, ServiceConfig};
 use hamesh_gate::{Gate, GateError};
 use hamesh_kernel::process::check_runnable;
 use hamesh_node::admin::status::problem_kind::forwarding_problem;
@@ -14,6 +14,7 @@ use hamesh_node::process::daemon::format_check::is_upgrade_check;
 use hamesh_state::command::Role;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 #[derive(clap::Subcommand)]
 pub enum ConfigCommand {
@@ -83,17 +84,15 @@ impl ConfigCommand {
     }
 }
 
-/// Validates `file`, and prints its warnings. With `strict`, a warning is an error.
+/// Validates `file`, and prints its warnings and its timing. With `strict`, a warning is an error.
 ///
 /// `id` selects the `@` lines of a keepalived.conf.
 fn check(file: &Path, id: Option<&str>, strict: bool) -> Result<(), Failure> {
     // The daemon runs this command to validate an upgrade. It ignores warnings, so the slow host
     // checks are skipped in that case.
     let check_host = !is_upgrade_check()?;
-    let mut warnings: Vec<_> = hamesh_config::check(file, id)?
-        .iter()
-        .map(ToString::to_string)
-        .collect();
+    let report = hamesh_config::check(file, id)?;
+    let mut warnings: Vec<_> = report.warnings.iter().map(ToString::to_string).collect();
 
     // Only a hamesh.toml passes `load`, and is compared with this host. Other files may be meant
     // for another host.
@@ -118,8 +117,47 @@ fn check(file: &Path, id: Option<&str>, strict: bool) -> Result<(), Failure> {
         .into());
     }
 
+    println!("{}", describe_timing(&report).join("\n"));
     println!("{}: ok", file.display());
     Ok(())
+}
+
+/// The lines about the lease that `hamesh config check` prints.
+fn describe_timing(report: &CheckReport) -> Vec<String> {
+    if let Some(lease) = report.lease {
+        return describe_gaps(lease, report.master_down);
+    }
+
+    let lease = LeaseProfile::for_master_down(report.master_down);
+    let mut lines = describe_gaps(lease, report.master_down);
+    lines.push(
+        "That is the lease of a cluster founded from this file. An existing cluster keeps its own."
+            .to_owned(),
+    );
+    lines
+}
+
+/// Describes the gaps that end `lease`, and compares them with the `master_down` interval of VRRP,
+/// unless that is zero.
+pub fn describe_gaps(lease: LeaseProfile, master_down: Duration) -> Vec<String> {
+    // A gap can begin just before a renewal.
+    let ttl = lease.ttl;
+    let shortest_gap = (ttl - lease.renew).as_secs_f64();
+
+    let mut lines = vec![
+        format!(
+            "The lease is {ttl:?}, so a network gap or a pause of about {shortest_gap:.1}s or more \
+             can cause a transition."
+        ),
+        "Notify scripts then run and resources restart, even if the VIP stays on its node."
+            .to_owned(),
+    ];
+    if !master_down.is_zero() {
+        lines.push(format!(
+            "With these VRRP timers, keepalived waits up to about {master_down:?}."
+        ));
+    }
+    lines
 }
 
 /// Finds the parts of `config` that will not work on this host, such as missing
@@ -223,6 +261,28 @@ mod tests {
         let mut warnings = host_warnings(&config);
         warnings.retain(|warning| warning.starts_with("resource "));
         warnings
+    }
+
+    #[test]
+    fn check_names_the_gap_that_ends_the_lease() {
+        let describe = |lease| {
+            let report = CheckReport {
+                warnings: Vec::new(),
+                lease,
+                master_down: Duration::from_secs(9),
+            };
+            describe_timing(&report).join(" ")
+        };
+
+        let configured = describe(Some(LeaseProfile::default()));
+        for phrase in ["lease is 1s", "about 0.8s or more", "about 9s"] {
+            assert!(configured.contains(phrase), "{configured}");
+        }
+
+        let derived = describe(None);
+        for phrase in ["lease is 3s", "about 2.4s or more", "founded from"] {
+            assert!(derived.contains(phrase), "{derived}");
+        }
     }
 
     #[test]

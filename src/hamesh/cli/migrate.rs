@@ -16,7 +16,7 @@ use crate::setup::readiness::{Faults, election_time};
 use crate::setup::stand_in;
 use crate::setup::systemd::{self, HAMESH, KEEPALIVED};
 use anyhow::{Context, ensure};
-use hamesh_config::{Config, NodeConfig};
+use hamesh_config::{Config, NodeConfig, longest_master_down};
 use hamesh_kernel::netns;
 use hamesh_mesh::join::JoinToken;
 use hamesh_mesh::pki::identity::ensure_not_member;
@@ -419,6 +419,8 @@ fn print_differences(config: &Config, creates_cluster: bool, is_master: bool) {
         "- VIPs are served only with a quorum. A pair needs a witness, a tie-breaker or power \
          fencing."
     );
+    let gaps = super::config::describe_gaps(config.lease, longest_master_down(&config.instances));
+    println!("- {}", gaps.join("\n  "));
     println!("- Each instance must have the same name on all hosts.");
     println!("- Split brain remains possible until keepalived is replaced on all hosts.");
     println!(

@@ -365,7 +365,7 @@ mod tests {
         let file = dir.path().join("k.conf");
         std::fs::write(&file, format!("! a keepalived.conf\n{text}")).unwrap();
         match check(&file, None) {
-            Ok(warnings) => warnings,
+            Ok(report) => report.warnings,
             Err(errors) => errors.iter().cloned().collect(),
         }
     }

@@ -102,7 +102,10 @@ fn diagnostic_reveals_no_password() {
              authentication {{\nauth_type PASS\n{line}\n}}\n}}\n"
         );
         let (result, _) = in_temp_dir(&[("k.conf", &text)], |dir| check(&dir.join("k.conf"), None));
-        let found = result.unwrap_or_else(|errors| errors.iter().cloned().collect());
+        let found = match result {
+            Ok(report) => report.warnings,
+            Err(errors) => errors.iter().cloned().collect(),
+        };
         assert!(
             found
                 .iter()
