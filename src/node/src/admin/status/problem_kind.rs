@@ -652,6 +652,11 @@ impl ProblemKind {
                 &format!("`hamesh explain {vip}` gives the reason for each node")
             }
             Self::NameMismatch { .. } => "Use the same name on all nodes",
+            Self::ConfigDrift { setting, .. } if setting == "lease.ttl" => {
+                "With unequal leases, both directors of a pair can serve a VIP. Set the same \
+                 [lease] on each node, in cluster.toml or else in hamesh.toml, and restart hamesh \
+                 there"
+            }
             Self::ConfigDrift { .. } | Self::FileDrift { .. } | Self::DefinitionMismatch { .. } => {
                 "Run `hamesh config apply` with the intended file, or make the configurations \
                  equal and reload"
