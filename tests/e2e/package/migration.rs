@@ -27,6 +27,10 @@ pub fn cases() -> Vec<TestCase> {
             pair_with_nopreempt_is_migrated_master_first,
         ),
         case(
+            "lease_for_slow_timers_is_adopted_and_kept",
+            lease_for_slow_timers_is_adopted_and_kept,
+        ),
+        case(
             "failed_migration_leaves_keepalived_running",
             failed_migration_leaves_keepalived_running,
         ),
@@ -263,6 +267,49 @@ fn pair_with_nopreempt_is_migrated_master_first(lab: &Fixture) -> Result<()> {
     })?;
     ensure_only_keepalived(&lb1, "enabled")?;
     ensure_only_keepalived(&lb2, "disabled")
+}
+
+fn lease_for_slow_timers_is_adopted_and_kept(lab: &Fixture) -> Result<()> {
+    const WAIT_OK: &str = "hamesh status --wait=50s --check";
+    const SLOW_LEASE: &str = "The lease is 2s";
+
+    let [lb1, lb2] = lab.install(["lb1", "lb2"])?;
+    let conf = |election: &str, timer: &str| keepalived_conf(&format!("{election}\n{timer}"));
+    let master = conf("state MASTER\npriority 150", "");
+    let backup = |timer| conf("state BACKUP\npriority 100", timer);
+    let _client = start_pair(
+        lab,
+        [(&lb1, &master), (&lb2, &backup("down_timer_adverts 6"))],
+    )?;
+    let ensure_slow_lease = |node: &Container| {
+        let check = "hamesh config check /etc/hamesh/hamesh.toml";
+        ensure_exit(node, check, 0, &[SLOW_LEASE, "about 1.6s or more"])?;
+        ensure_exit(node, WAIT_OK, 0, &[])
+    };
+
+    // Only the founder has slow timers.
+    let gateway = Ipv4Addr::from_bits(VIP.to_bits() + 100);
+    lab.client().add_address("eth0", gateway, PREFIX)?;
+    ensure_exit(&lb2, "hamesh migrate --dry-run", 0, &[SLOW_LEASE])?;
+    let migrate = next_command(&lb2, "hamesh migrate")?;
+    ensure_exit(
+        &lb1,
+        &format!("{migrate} --pair tie-breaker={gateway}"),
+        0,
+        &[SLOW_LEASE],
+    )?;
+    ensure_slow_lease(&lb1)?;
+
+    lb2.write(KEEPALIVED_CONF, backup(""))?;
+    lb2.bash("systemctl restart hamesh")?;
+    ensure_slow_lease(&lb2)?;
+
+    lb2.bash("sed -i '/^ttl/s/2s/3s/' /etc/hamesh/hamesh.toml; systemctl restart hamesh")?;
+    for node in [&lb1, &lb2] {
+        node.bash("until grep 'lease.ttl is' <(hamesh status --json); do sleep 0.2; done")?;
+        node.bash("if hamesh status --check; then exit 1; fi")?;
+    }
+    Ok(())
 }
 
 fn failed_migration_leaves_keepalived_running(lab: &Fixture) -> Result<()> {
