@@ -305,22 +305,6 @@ tests:
               summary: "The disk of lb2 has a problem: disk_failed."
               description: "Run `hamesh doctor` there."
 
-  - name: a certificate expires in 29 days, and another in 31
-    interval: 1m
-    input_series:
-      - series: 'hamesh_certificate_expiry_timestamp_seconds{job="hamesh", instance="lb1", certificate="node"}'
-        values: 2505600x61
-      - series: 'hamesh_certificate_expiry_timestamp_seconds{job="hamesh", instance="lb1", certificate="ca"}'
-        values: 2678400x61
-    alert_rule_test:
-      - alertname: HameshCertificateExpiring
-        eval_time: 61m
-        exp_alerts:
-          - exp_labels: { job: hamesh, instance: lb1, certificate: node, severity: warning }
-            exp_annotations:
-              summary: "The node certificate of lb1 expires within 30 days."
-              description: "Run `hamesh status` there."
-
   - name: a lasting problem makes the cluster unhealthy
     interval: 1m
     input_series:

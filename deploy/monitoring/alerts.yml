@@ -157,15 +157,6 @@ groups:
           summary: "{{ $labels.instance }} rejected its last reload, and runs its previous configuration."
           description: Run `hamesh reload` there for the error.
 
-      - alert: HameshCertificateExpiring
-        expr: hamesh_certificate_expiry_timestamp_seconds - time() < 30 * 86400
-        for: 1h
-        labels:
-          severity: warning
-        annotations:
-          summary: The {{ $labels.certificate }} certificate of {{ $labels.instance }} expires within 30 days.
-          description: Run `hamesh status` there.
-
       # Covers the problems that have no rule of their own.
       - alert: HameshClusterUnhealthy
         expr: max by (job) (hamesh_health) > 0

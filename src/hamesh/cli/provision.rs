@@ -10,7 +10,6 @@ use hamesh_config::{Config, NodeConfig};
 use hamesh_kernel::netns;
 use hamesh_mesh::join::{self, JoinError, JoinToken, Joined, Joiner};
 use hamesh_mesh::pki::identity::{Identity, IdentityError};
-use hamesh_mesh::wall_now;
 use hamesh_model::digest::sha256;
 use hamesh_node::admin::api::command::AdminCommand;
 use hamesh_node::admin::status::connection::join_advice;
@@ -188,7 +187,7 @@ pub fn create_cluster(node: &NodeConfig, name: Option<&str>) -> Result<(), Failu
     let name = name.unwrap_or(DEFAULT_CLUSTER_NAME);
     // The identity comes last, because it marks the command as complete.
     DataDir::new(&node.data_dir).request_bootstrap()?;
-    Identity::bootstrap(&node.data_dir, &node.name, name, wall_now())?;
+    Identity::bootstrap(&node.data_dir, &node.name, name)?;
 
     println!("created cluster {name}; this node is {}", node.name);
     Ok(())

@@ -1,4 +1,4 @@
-//! The wall clock, for certificates and invitations.
+//! The wall clock, for invitations and new epochs.
 
 use hamesh_state::command::WallTime;
 use std::time::UNIX_EPOCH;

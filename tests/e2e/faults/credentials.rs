@@ -9,7 +9,6 @@ use hamesh_lab::wait::{wait_for, wait_until};
 use hamesh_mesh::pki::authority::PrivateKey;
 use hamesh_mesh::pki::credentials::Credentials;
 use hamesh_mesh::pki::identity::Identity;
-use hamesh_mesh::wall_now;
 use nix::sys::stat::Mode;
 use nix::unistd::mkfifo;
 use std::fs::{self, File};
@@ -99,8 +98,7 @@ fn interrupt_key_rotation(fixture: &mut Fixture) -> Result<()> {
         Arc::new(PrivateKey::generate()?),
     );
     let authority = old.authority.as_ref().context("lb3 has no CA key")?;
-    let certificate =
-        authority.sign_own(&key, identity.record.id, identity.record.role, wall_now())?;
+    let certificate = authority.sign_own(&key, identity.record.id, identity.record.role)?;
     identity.update(&data_dir, |credentials| {
         anyhow::Ok(credentials.replace_key(key, certificate)?)
     })?;

@@ -91,9 +91,7 @@ fn attack(fixture: &mut Fixture) -> Result<()> {
 /// As a follower.
 fn send_requests(attacker: &Attacker, text: &str) -> Result<()> {
     let (state, record) = (attacker.state(), &attacker.identity.record);
-    let ca = Authority::create(record.cluster, wall_now())?
-        .certificate()
-        .to_vec();
+    let ca = Authority::create(record.cluster)?.certificate().to_vec();
     let trust = RotateCa {
         ca,
         members: state.members.keys().copied().collect(),

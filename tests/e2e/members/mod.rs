@@ -26,13 +26,11 @@ use hamesh_lab::topology::Topology;
 use hamesh_lab::variant::VrrpVariant;
 use hamesh_lab::wait::{TIMEOUT, holds_for, wait_for};
 use hamesh_lab::{MESH_NIC, PREFIX};
-use hamesh_mesh::pki::authority::{LIFETIME, expires_at};
-use hamesh_mesh::pki::identity::Identity;
-use hamesh_mesh::wall_now;
 use nix::sys::signal::Signal;
 use std::ffi::OsString;
 use std::fs;
 use std::net::Ipv4Addr;
+use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 use std::thread::sleep;
@@ -107,15 +105,11 @@ pub fn cases() -> Vec<TestCase> {
             witness_cannot_choose_config_of_joiner,
         ),
         TestCase::new(
-            "members::expiring_certificates_are_renewed",
-            expiring_certificates_are_renewed,
+            "members::cluster_founded_with_wrong_clocks_keeps_its_witness",
+            cluster_founded_with_wrong_clocks_keeps_its_witness,
         )
-        .full(),
-        TestCase::new(
-            "members::expired_certificate_is_renewed_only_on_director",
-            expired_certificate_is_renewed_only_on_director,
-        )
-        .full(),
+        .full()
+        .needs(&["faketime"]),
     ];
     cases.extend(clones::cases());
     cases.extend(dynamic_quorum::cases());
@@ -502,53 +496,47 @@ fn witness_cannot_choose_config_of_joiner(dir: &Path) -> Result<()> {
     Ok(())
 }
 
-fn expiring_certificates_are_renewed(dir: &Path) -> Result<()> {
-    let mut bed = start_cluster(dir)?;
-    let cluster = &mut bed.cluster;
-    let expiry = wall_now() + TIMEOUT;
-    for node in [WITNESS, LB2] {
-        restart_with_certificate(cluster, node, expiry)?;
-        wait_for(
-            &format!("{} to renew its certificate", cluster.name(node)),
-            || {
-                let certificate = Identity::load(&cluster.data_dir(node))?
-                    .credentials()
-                    .certificate
-                    .clone();
-                ensure!(
-                    expires_at(&certificate)? >= expiry + LIFETIME / 2,
-                    "the old certificate is still installed"
-                );
-                Ok(())
-            },
-        )?;
-    }
-    sleep(expiry.saturating_sub(wall_now()) + EXPIRY_MARGIN);
-    // New TLS handshakes show that the running nodes present the renewed certificates.
-    cluster.stop(LB1)?;
-    cluster.start(LB1, &[])?;
-    cluster.wait_all_connected()
-}
+fn cluster_founded_with_wrong_clocks_keeps_its_witness(dir: &Path) -> Result<()> {
+    const NODES: [usize; 3] = [LB1, LB2, WITNESS];
 
-fn expired_certificate_is_renewed_only_on_director(dir: &Path) -> Result<()> {
-    let mut bed = start_cluster(dir)?;
-    let cluster = &mut bed.cluster;
-    let expired = wall_now() - Duration::from_secs(15);
-    restart_with_certificate(cluster, WITNESS, expired)?;
-    cluster.wait(WITNESS, "a warning about the certificate", |status| {
-        status
-            .warnings
-            .iter()
-            .any(|warning| warning.contains("certificate expired") && warning.contains("join"))
-            && status.nodes.iter().filter(|node| node.reachable).count() <= 1
+    let in_the_past = dir.join("hamesh-in-the-past");
+    let script = format!(
+        "#!/bin/sh\n\
+         export LD_PRELOAD='/usr/$LIB/faketime/libfaketimeMT.so.1'\n\
+         export FAKETIME=-50y FAKETIME_DONT_FAKE_MONOTONIC=1\n\
+         exec '{}' \"$@\"\n",
+        hamesh().display()
+    );
+    fs::write(&in_the_past, script)?;
+    fs::set_permissions(&in_the_past, fs::Permissions::from_mode(0o755))?;
+
+    let is_complete = |status: &Status| {
+        status.cluster.quorum
+            && voters(status).len() == NODES.len()
+            && status.nodes.iter().all(|node| node.reachable)
+    };
+    let mut bed = Testbed::new(network(dir)?, "lb1", |topology| {
+        let mut cluster = Cluster::configure(topology, hamesh(), &base_config(VrrpVariant::V3))?;
+        for node in NODES {
+            cluster.install(node, &in_the_past)?;
+        }
+        cluster.init(&mut |_| {})?;
+        cluster.join(LB2, &mut |_| {})?;
+        cluster.join(WITNESS, &mut |_| {})?;
+        cluster.wait(LB1, "three voters", is_complete)?;
+
+        for node in NODES {
+            cluster.stop(node)?;
+            cluster.install(node, hamesh())?;
+            cluster.start(node, &[])?;
+            cluster.wait(node, "three voters with the right time", is_complete)?;
+        }
+        Ok(cluster)
     })?;
-    restart_with_certificate(cluster, WITNESS, wall_now() + LIFETIME)?;
-    cluster.wait_all_connected()?;
 
-    restart_with_certificate(cluster, LB3, expired)?;
-    cluster
-        .wait_all_connected()
-        .context("after a director started with an expired certificate")
+    wait_candidates(&bed, LB2, &["lb1", "lb2"])?;
+    bed.cluster.kill(LB1)?;
+    bed.topology.wait_owner("lb2")
 }
 
 /// A machine on the mesh network that [`Cluster`] does not manage.
@@ -710,25 +698,6 @@ fn kill_founder(bed: &mut Testbed) -> Result<()> {
                 .is_some_and(|leader| leader != "lb1")
     })?;
     bed.topology.wait_owner("lb2")
-}
-
-/// Restarts a node with a certificate that expires at `expiry`, measured from the Unix epoch.
-fn restart_with_certificate(cluster: &mut Cluster, node: usize, expiry: Duration) -> Result<()> {
-    let authority = Identity::load(&cluster.data_dir(LB1))?
-        .credentials()
-        .authority
-        .clone()
-        .context("lb1 has no CA key")?;
-    cluster.stop(node)?;
-    let identity = Identity::load(&cluster.data_dir(node))?;
-    let certificate = authority.sign_own(
-        &identity.credentials().key,
-        identity.record.id,
-        identity.record.role,
-        expiry - LIFETIME,
-    )?;
-    identity.renew(&cluster.data_dir(node), certificate)?;
-    cluster.start(node, &[])
 }
 
 fn join_token(cluster: &Cluster, node: usize, options: &[&str]) -> Result<String> {

@@ -31,7 +31,7 @@ pub fn cases() -> Vec<TestCase> {
             status_names_the_cause_of_an_unreachable_node,
         )
         .full()
-        .needs(&["nft", "faketime"]),
+        .needs(&["nft"]),
         TestCase::new(
             "observe::status_of_many_vips_fits_a_terminal",
             status_of_many_vips_fits_a_terminal,
@@ -248,18 +248,7 @@ fn status_names_the_cause_of_an_unreachable_node(dir: &Path) -> Result<()> {
 
     lb3.bash("ip link set eth1 down")?;
     lb1.bash("ip neighbour flush dev eth1")?;
-    expect_cause("its host does not answer ARP")?;
-    lb3.bash("ip link set eth1 up")?;
-
-    // Certificates are valid for ten years.
-    let wrong_clock = [
-        ("LD_PRELOAD", "/usr/$LIB/faketime/libfaketimeMT.so.1"),
-        ("FAKETIME", "+15y"),
-        ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
-    ];
-    let environment = wrong_clock.map(|(name, value)| (name, value.to_owned()));
-    bed.cluster.start(LB3, &environment)?;
-    expect_cause("its clock is wrong")
+    expect_cause("its host does not answer ARP")
 }
 
 fn status_of_many_vips_fits_a_terminal(dir: &Path) -> Result<()> {

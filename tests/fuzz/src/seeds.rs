@@ -226,14 +226,9 @@ pub fn state_files() -> Vec<Vec<u8>> {
         addresses: Family::ALL.map(vrrp::source).into(),
         keys: BTreeSet::new(),
     };
-    let certificate = Authority::create(CLUSTER, Duration::ZERO)
+    let certificate = Authority::create(CLUSTER)
         .and_then(|authority| {
-            authority.sign_own(
-                &PrivateKey::generate()?,
-                NodeId(1),
-                Role::Director,
-                Duration::ZERO,
-            )
+            authority.sign_own(&PrivateKey::generate()?, NodeId(1), Role::Director)
         })
         .expect("create a certificate");
     vec![

@@ -144,7 +144,6 @@ pub fn state_files(input: &[u8]) {
     let certificate = from_pem.first().map_or(input, |certificate| certificate);
     consume(authority::node_of(certificate, CLUSTER));
     consume(authority::role_of(certificate));
-    consume(authority::expires_at(certificate));
 }
 
 /// The contents of a tracked file.

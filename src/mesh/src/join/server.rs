@@ -323,7 +323,7 @@ async fn add_member(
     // Get the CA again: a rotation that began meanwhile would not include the new member.
     let authority = require_authority(registrar)?;
     let certificate = authority
-        .sign(&request.csr, node, request.role, now)
+        .sign(&request.csr, node, request.role)
         .map_err(|error| JoinRefusal::BadRequest {
             reason: error.to_string(),
         })?;

@@ -4,6 +4,10 @@
 //! and a path length of 0 limit the CA to such certificates. The organizational unit of the subject
 //! is the node's role. Only directors have the CA key, so a witness cannot obtain a director's
 //! certificate, whatever it writes to the Raft log.
+//!
+//! Certificates do not expire. Members accept a node only with its registered key, so an expiry
+//! would revoke nothing, but it would exclude every node whose certificate was issued or verified
+//! by a wrong clock.
 
 use hamesh_model::digest::sha256;
 use hamesh_state::command::{ClusterId, InvitationId, NodeId, Role, WallTime};
@@ -19,17 +23,11 @@ use rustls_pki_types::{
 };
 use serde::{Deserialize, Serialize};
 use std::fmt;
-use std::time::Duration;
 use x509_parser::extensions::GeneralName;
 use x509_parser::parse_x509_certificate;
 
 /// SHA-256 of a public key (SubjectPublicKeyInfo, DER).
 pub type KeyHash = [u8; 32];
-
-/// The validity of a node certificate.
-pub const LIFETIME: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
-/// The validity of the CA certificate.
-const CA_LIFETIME: Duration = LIFETIME.saturating_mul(2);
 
 /// The length of the secret in a join token, in bytes.
 const SECRET_LEN: usize = 16;
@@ -144,7 +142,7 @@ pub struct Authority {
 
 impl Authority {
     /// Creates a CA with a random key.
-    pub fn create(cluster: ClusterId, now: WallTime) -> Result<Self, AuthorityError> {
+    pub fn create(cluster: ClusterId) -> Result<Self, AuthorityError> {
         let key = PrivateKey::generate()?;
 
         let mut params = base_params(&format!("hamesh CA {}", domain(cluster)))?;
@@ -154,7 +152,6 @@ impl Authority {
             permitted_subtrees: vec![GeneralSubtree::DnsName(domain(cluster))],
             excluded_subtrees: Vec::new(),
         });
-        params.not_after = date_time_ymd(1970, 1, 1) + now + CA_LIFETIME;
 
         Ok(Self {
             cluster,
@@ -229,11 +226,10 @@ impl Authority {
         request: &[u8],
         node: NodeId,
         role: Role,
-        now: WallTime,
     ) -> Result<CertificateDer<'static>, AuthorityError> {
         let der = CertificateSigningRequestDer::from(request);
         let request = CertificateSigningRequestParams::from_der(&der)?;
-        self.issue(&request.public_key, node, role, now)
+        self.issue(&request.public_key, node, role)
     }
 
     /// Issues a certificate for a local key.
@@ -242,9 +238,8 @@ impl Authority {
         key: &PrivateKey,
         node: NodeId,
         role: Role,
-        now: WallTime,
     ) -> Result<CertificateDer<'static>, AuthorityError> {
-        self.issue(&key.0, node, role, now)
+        self.issue(&key.0, node, role)
     }
 
     fn issue(
@@ -252,7 +247,6 @@ impl Authority {
         key: &impl PublicKeyData,
         node: NodeId,
         role: Role,
-        now: WallTime,
     ) -> Result<CertificateDer<'static>, AuthorityError> {
         let mut params = base_params(&node.to_string())?;
         params
@@ -267,7 +261,6 @@ impl Authority {
             ExtendedKeyUsagePurpose::ClientAuth,
         ];
         params.use_authority_key_identifier_extension = true;
-        params.not_after = date_time_ymd(1970, 1, 1) + now + LIFETIME;
 
         let issuer = Issuer::from_ca_cert_der(&self.certificate, &self.key.0)?;
         Ok(params.signed_by(key, &issuer)?.der().clone())
@@ -281,8 +274,8 @@ fn base_params(common_name: &str) -> Result<CertificateParams, AuthorityError> {
     params
         .distinguished_name
         .push(DnType::CommonName, common_name);
-    // A node must be able to connect before its clock is set.
     params.not_before = date_time_ymd(1970, 1, 1);
+    params.not_after = date_time_ymd(9999, 12, 31);
     Ok(params)
 }
 
@@ -366,12 +359,6 @@ pub(super) fn is_signed_by(certificate: &[u8], issuer: &[u8]) -> bool {
         &certificate.signature_value.data,
     )
     .is_ok()
-}
-
-/// Returns the expiry time of a DER certificate.
-pub fn expires_at(certificate: &[u8]) -> Result<WallTime, AuthorityError> {
-    let seconds = parse(certificate)?.validity().not_after.timestamp();
-    Ok(WallTime::from_secs(u64::try_from(seconds).unwrap_or(0)))
 }
 
 /// Returns the SHA-256 of the public key in a DER certificate.

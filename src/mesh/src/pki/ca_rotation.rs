@@ -86,7 +86,6 @@ mod tests {
     use super::*;
     use crate::pki::authority::{Authority, PrivateKey, is_signed_by};
     use hamesh_state::command::{NodeId, Role};
-    use std::time::Duration;
 
     const CLUSTER: ClusterId = ClusterId(7);
 
@@ -96,7 +95,7 @@ mod tests {
     fn plan(authority: &Authority, members: &[Credentials]) -> Plan {
         let install = |member: &Credentials| RotationStep::Install {
             certificate: authority
-                .sign_own(&member.key, NodeId(1), Role::Director, Duration::ZERO)
+                .sign_own(&member.key, NodeId(1), Role::Director)
                 .unwrap()
                 .to_vec(),
             ca_key: authority.export_key(Role::Director),
@@ -135,13 +134,10 @@ mod tests {
 
     #[test]
     fn members_accept_each_other_during_concurrent_and_interrupted_rotations() {
-        let [old, first, second, last] =
-            [(); 4].map(|()| Authority::create(CLUSTER, Duration::ZERO).unwrap());
+        let [old, first, second, last] = [(); 4].map(|()| Authority::create(CLUSTER).unwrap());
         let initial = [(); 2].map(|()| {
             let key = PrivateKey::generate().unwrap();
-            let certificate = old
-                .sign_own(&key, NodeId(1), Role::Director, Duration::ZERO)
-                .unwrap();
+            let certificate = old.sign_own(&key, NodeId(1), Role::Director).unwrap();
             Credentials::new(CLUSTER, key, certificate, old.certificate().clone(), None).unwrap()
         });
         let plans = [&first, &second, &last].map(|authority| plan(authority, &initial));

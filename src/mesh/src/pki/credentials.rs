@@ -1,11 +1,11 @@
 //! The keys and certificates of a node, and the rules for replacing them. Performs no I/O.
 
 use super::authority::{
-    Authority, AuthorityError, ExportedKey, KeyHash, PrivateKey, expires_at, is_signed_by,
-    key_hash, node_of, role_of,
+    Authority, AuthorityError, ExportedKey, KeyHash, PrivateKey, is_signed_by, key_hash, node_of,
+    role_of,
 };
 use super::succession::{KeyHistory, MAX_ENDORSEMENTS, endorse};
-use hamesh_state::command::{ClusterId, NodeId, Role, WallTime};
+use hamesh_state::command::{ClusterId, NodeId, Role};
 use rustls_pki_types::CertificateDer;
 use std::sync::Arc;
 
@@ -56,22 +56,19 @@ impl Credentials {
         KeyHistory::verify(self.key.hash(), &self.endorsements).contains(key)
     }
 
-    /// Returns the expiry time of the newest trusted CA.
-    pub fn ca_expiry(&self) -> WallTime {
-        self.trusted
-            .last()
-            .and_then(|ca| expires_at(ca).ok())
-            .unwrap_or_default()
-    }
-
     /// Whether a CA rotation has started on this node and is not complete.
     pub fn is_rotating_ca(&self) -> bool {
         self.trusted.len() > 1
     }
 
-    /// Replaces the certificate with one from the same CA. A certificate from another CA is
-    /// refused, because the peers may no longer trust that CA.
-    pub fn renew(&mut self, certificate: CertificateDer<'static>) -> Result<(), AuthorityError> {
+    /// Replaces the key and its certificate. The old key endorses the new one.
+    ///
+    /// A certificate from another CA is refused, because the peers may no longer trust that CA.
+    pub fn replace_key(
+        &mut self,
+        key: Arc<PrivateKey>,
+        certificate: CertificateDer<'static>,
+    ) -> Result<(), AuthorityError> {
         let has_same_issuer = self
             .issuer()
             .is_some_and(|issuer| is_signed_by(&certificate, issuer));
@@ -81,27 +78,15 @@ impl Credentials {
             ));
         }
 
+        let endorsement = endorse(&self.key, &key.hash())?;
+        self.endorsements.insert(0, endorsement);
+        self.endorsements.truncate(MAX_ENDORSEMENTS);
+        self.key = key;
         self.certificate = certificate;
         Ok(())
     }
 
-    /// Replaces the key and its certificate. The old key endorses the new one.
-    pub fn replace_key(
-        &mut self,
-        key: Arc<PrivateKey>,
-        certificate: CertificateDer<'static>,
-    ) -> Result<(), AuthorityError> {
-        let endorsement = endorse(&self.key, &key.hash())?;
-        self.renew(certificate)?;
-
-        self.endorsements.insert(0, endorsement);
-        self.endorsements.truncate(MAX_ENDORSEMENTS);
-        self.key = key;
-        Ok(())
-    }
-
     /// Checks that the certificate is for this node, role and key, and that a trusted CA issued it.
-    /// Ignores its expiry.
     pub fn verify(
         &self,
         cluster: ClusterId,

@@ -25,10 +25,9 @@ use hamesh_kernel::files::{create_private_directory, write_atomically};
 use hamesh_kernel::random;
 use hamesh_model::digest::sha256;
 use hamesh_state::address::MeshAddress;
-use hamesh_state::command::{ClusterEpoch, ClusterId, LogOrigin, NodeId, Role, WallTime, to_hex};
+use hamesh_state::command::{ClusterEpoch, ClusterId, LogOrigin, NodeId, Role, to_hex};
 use hamesh_state::log_choice::FollowedLog;
 use hamesh_state::state::{Member, State};
-use rustls_pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fs;
@@ -218,7 +217,6 @@ impl Identity {
         data_dir: &Path,
         name: &str,
         cluster_name: &str,
-        now: WallTime,
     ) -> Result<Self, IdentityError> {
         ensure_not_member(data_dir)?;
 
@@ -237,9 +235,9 @@ impl Identity {
             epoch,
         };
 
-        let authority = Authority::create(cluster, now)?;
+        let authority = Authority::create(cluster)?;
         let key = load_or_create_key(data_dir)?;
-        let certificate = authority.sign_own(&key, id, role, now)?;
+        let certificate = authority.sign_own(&key, id, role)?;
         let ca = authority.certificate().clone();
         let ca_key = authority.export_key(role);
         let credentials = Credentials::new(cluster, key, certificate, ca, ca_key.as_ref())?;
@@ -319,16 +317,6 @@ impl Identity {
             parsed: Ok(parsed),
         };
         Ok(())
-    }
-
-    /// Stores `certificate` and uses it for future handshakes. It must match this node's ID, role,
-    /// key and CA.
-    pub fn renew(
-        &self,
-        data_dir: &Path,
-        certificate: CertificateDer<'static>,
-    ) -> Result<(), IdentityError> {
-        self.update(data_dir, |credentials| Ok(credentials.renew(certificate)?))
     }
 }
 
@@ -736,14 +724,11 @@ impl MemberEntry {
 mod tests {
     use super::*;
     use crate::pki::authority::{node_of, role_of};
-    use std::time::Duration;
-
-    const NOW: WallTime = Duration::from_secs(1_800_000_000);
 
     #[test]
     fn bootstrapped_identity_loads_unchanged() {
         let dir = tempfile::tempdir().unwrap();
-        let created = Identity::bootstrap(dir.path(), "lb1", "edge", NOW).unwrap();
+        let created = Identity::bootstrap(dir.path(), "lb1", "edge").unwrap();
         let read = Identity::load(dir.path()).unwrap();
         assert_eq!(read.record, created.record);
         assert_eq!(
@@ -769,7 +754,7 @@ mod tests {
     #[test]
     fn flipped_bit_in_record_is_detected() {
         let dir = tempfile::tempdir().unwrap();
-        let created = Identity::bootstrap(dir.path(), "lb1", "edge", NOW).unwrap();
+        let created = Identity::bootstrap(dir.path(), "lb1", "edge").unwrap();
         let path = dir.path().join(RECORD_FILE);
         let intact = fs::read(&path).unwrap();
         for position in 0..intact.len() {
@@ -789,8 +774,8 @@ mod tests {
     #[test]
     fn second_bootstrap_is_refused() {
         let dir = tempfile::tempdir().unwrap();
-        let created = Identity::bootstrap(dir.path(), "lb1", "edge", NOW).unwrap();
-        let error = Identity::bootstrap(dir.path(), "lb1", "other", NOW).unwrap_err();
+        let created = Identity::bootstrap(dir.path(), "lb1", "edge").unwrap();
+        let error = Identity::bootstrap(dir.path(), "lb1", "other").unwrap_err();
         assert!(
             error
                 .to_string()
@@ -803,7 +788,7 @@ mod tests {
     #[test]
     fn group_readable_key_is_refused() {
         let dir = tempfile::tempdir().unwrap();
-        Identity::bootstrap(dir.path(), "lb1", "edge", NOW).unwrap();
+        Identity::bootstrap(dir.path(), "lb1", "edge").unwrap();
         fs::set_permissions(
             dir.path().join("node.key"),
             fs::Permissions::from_mode(0o640),
@@ -819,8 +804,8 @@ mod tests {
     #[test]
     fn certificate_for_other_key_is_refused() {
         let (one, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        Identity::bootstrap(one.path(), "lb1", "edge", NOW).unwrap();
-        Identity::bootstrap(other.path(), "lb1", "edge", NOW).unwrap();
+        Identity::bootstrap(one.path(), "lb1", "edge").unwrap();
+        Identity::bootstrap(other.path(), "lb1", "edge").unwrap();
         fs::copy(other.path().join("node.key"), one.path().join("node.key")).unwrap();
         let error = Identity::load(one.path()).unwrap_err().to_string();
         assert!(
@@ -833,14 +818,12 @@ mod tests {
     fn crash_during_update_leaves_old_or_new_credentials() {
         for completed in 0.. {
             let dir = tempfile::tempdir().unwrap();
-            let identity = Identity::bootstrap(dir.path(), "lb1", "edge", NOW).unwrap();
+            let identity = Identity::bootstrap(dir.path(), "lb1", "edge").unwrap();
             let old = identity.credentials();
-            let authority = Arc::new(Authority::create(identity.record.cluster, NOW).unwrap());
+            let authority = Arc::new(Authority::create(identity.record.cluster).unwrap());
             let key = Arc::new(PrivateKey::generate().unwrap());
             let new = Credentials {
-                certificate: authority
-                    .sign_own(&key, NodeId(1), Role::Director, NOW)
-                    .unwrap(),
+                certificate: authority.sign_own(&key, NodeId(1), Role::Director).unwrap(),
                 key,
                 endorsements: Vec::new(),
                 trusted: [old.trusted.clone(), vec![authority.certificate().clone()]].concat(),
@@ -886,15 +869,10 @@ mod tests {
     #[test]
     fn certificate_identifies_node_and_cluster() {
         let cluster = ClusterId(0xabcd << 100);
-        let authority = Authority::create(cluster, NOW).unwrap();
+        let authority = Authority::create(cluster).unwrap();
         let key = PrivateKey::generate().unwrap();
         let certificate = authority
-            .sign(
-                &key.signing_request().unwrap(),
-                NodeId(7),
-                Role::Witness,
-                NOW,
-            )
+            .sign(&key.signing_request().unwrap(), NodeId(7), Role::Witness)
             .unwrap();
         assert_eq!(node_of(&certificate, cluster).unwrap(), NodeId(7));
         assert_eq!(key_hash(&certificate).unwrap(), key.hash());

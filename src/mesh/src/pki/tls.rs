@@ -21,6 +21,7 @@ use rustls::sign::CertifiedKey;
 use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use std::sync::Arc;
+use std::time::Duration;
 
 /// Connections between members on the mesh port.
 pub(crate) const ALPN_MEMBER: &[u8] = b"hamesh/1";
@@ -33,6 +34,10 @@ pub(crate) const ALPN_PROBE: &[u8] = b"hamesh-back/1";
 
 /// The number of incoming connection attempts that quinn queues.
 const MAX_INCOMING: usize = 64;
+
+/// Replaces the clock in the verification of a certificate. Every validity period begins at this
+/// time, so no certificate is refused for its dates.
+const VERIFICATION_TIME: UnixTime = UnixTime::since_unix_epoch(Duration::ZERO);
 
 /// An invalid TLS or QUIC configuration.
 #[derive(Debug, thiserror::Error)]
@@ -163,7 +168,7 @@ impl ServerCertVerifier for ServerVerifier {
         endorsements: &[CertificateDer<'_>],
         name: &ServerName<'_>,
         _ocsp: &[u8],
-        now: UnixTime,
+        _now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         match self {
             Self::Member(identity) => {
@@ -174,7 +179,7 @@ impl ServerCertVerifier for ServerVerifier {
                     &certificate,
                     &roots,
                     &[],
-                    now,
+                    VERIFICATION_TIME,
                     algorithms,
                 )?;
                 verify_server_name(&certificate, name)?;
@@ -243,12 +248,12 @@ impl ClientCertVerifier for ClientVerifier {
         &self,
         end_entity: &CertificateDer<'_>,
         _endorsements: &[CertificateDer<'_>],
-        now: UnixTime,
+        _now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         self.identity
             .parsed_credentials()?
             .client_verifier
-            .verify_client_cert(end_entity, &[], now)
+            .verify_client_cert(end_entity, &[], VERIFICATION_TIME)
     }
 
     fn verify_tls12_signature(
@@ -341,4 +346,47 @@ fn quic_client(
     let mut quic = quinn::ClientConfig::new(Arc::new(QuicClientConfig::try_from(config)?));
     quic.transport_config(transport);
     Ok(quic)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::pki::authority::node_name;
+
+    fn founder() -> Arc<Identity> {
+        let dir = tempfile::tempdir().unwrap();
+        Arc::new(Identity::bootstrap(dir.path(), "lb1", "edge").unwrap())
+    }
+
+    /// Whether `verifier` accepts `peer` as a server and as a client, if its clock shows `year`.
+    fn accepts(verifier: &Arc<Identity>, peer: &Identity, year: u64) -> [bool; 2] {
+        let now = UnixTime::since_unix_epoch(Duration::from_hours((year - 1970) * 365 * 24));
+        let certificate = peer.credentials().certificate.clone();
+        let name = ServerName::try_from(node_name(peer.record.id, peer.record.cluster)).unwrap();
+
+        let of_servers = ServerVerifier::Member(verifier.clone());
+        let of_clients = ClientVerifier {
+            identity: verifier.clone(),
+            mandatory: true,
+        };
+        [
+            of_servers
+                .verify_server_cert(&certificate, &[], &name, &[], now)
+                .is_ok(),
+            of_clients
+                .verify_client_cert(&certificate, &[], now)
+                .is_ok(),
+        ]
+    }
+
+    #[test]
+    fn verification_depends_on_the_ca_and_not_on_the_clock() {
+        let member = founder();
+        let stranger = founder();
+
+        for year in [1970, 2030, 2100, 20_000] {
+            assert_eq!(accepts(&member, &member, year), [true; 2], "{year}");
+            assert_eq!(accepts(&member, &stranger, year), [false; 2], "{year}");
+        }
+    }
 }

@@ -483,9 +483,7 @@ async fn token_is_not_sent_to_impostor_with_the_ca_key() {
         &fixture.registrar.authority,
         PrivateKey::generate().unwrap(),
     );
-    let certificate = authority
-        .sign_own(&key, NodeId(1), Role::Director, wall_now())
-        .unwrap();
+    let certificate = authority.sign_own(&key, NodeId(1), Role::Director).unwrap();
     let credentials = Credentials::new(
         fixture.cluster,
         key,

@@ -50,7 +50,7 @@ pub(super) struct TestCluster {
 impl TestCluster {
     pub fn new(id: u128, nodes: u64) -> Self {
         let id = ClusterId(id << 64 | 5);
-        let authority = Authority::create(id, wall_now()).unwrap();
+        let authority = Authority::create(id).unwrap();
         let epoch = ClusterEpoch::FIRST;
         let mut cluster = Self {
             id,
@@ -83,10 +83,7 @@ impl TestCluster {
     /// Issues an identity with a new key.
     pub fn identity(&self, id: NodeId) -> Arc<Identity> {
         let key = PrivateKey::generate().unwrap();
-        let certificate = self
-            .authority
-            .sign_own(&key, id, Role::Director, wall_now())
-            .unwrap();
+        let certificate = self.authority.sign_own(&key, id, Role::Director).unwrap();
         let record = NodeRecord {
             id,
             name: format!("lb{}", id.0),

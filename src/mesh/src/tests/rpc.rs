@@ -1,7 +1,6 @@
 //! Admission, calls and reconnection on the mesh endpoint.
 
 use super::*;
-use crate::pki::authority::LIFETIME;
 use crate::pki::identity::IdentityError;
 use crate::pki::succession::MAX_ENDORSEMENTS;
 use crate::transport::{CertifiedPeer, LocalLog, frame, handshake};
@@ -423,63 +422,6 @@ async fn removed_member_is_disconnected() {
 }
 
 #[tokio::test]
-async fn expired_certificate_is_refused_until_renewed() {
-    let cluster = TestCluster::new(18, 2);
-    let expired = cluster.identities[&NodeId(2)].clone();
-    let sign = |now| {
-        cluster
-            .authority
-            .sign_own(&expired.credentials().key, NodeId(2), Role::Director, now)
-            .unwrap()
-    };
-    let dir = tempfile::tempdir().unwrap();
-    expired
-        .renew(dir.path(), sign(wall_now() - LIFETIME - SECOND * 3600))
-        .unwrap();
-    let ((one, echo), (two, _)) = (node(&cluster, 1), start(&cluster, expired.clone(), 1));
-    let has_error = |node: NodeId| {
-        move |peers: &BTreeMap<NodeId, PeerConnectivity>| {
-            peers[&node]
-                .last_error
-                .as_ref()
-                .is_some_and(|reason| reason.to_string().contains("expired"))
-        }
-    };
-    wait_for_peers(
-        two.connectivity(),
-        "node 2 reports the expiry",
-        has_error(NodeId(1)),
-    )
-    .await;
-    wait_for_peers(
-        one.connectivity(),
-        "node 1 reports the expiry",
-        has_error(NodeId(2)),
-    )
-    .await;
-    assert!(echo.received_nothing());
-
-    let other = cluster
-        .identity(NodeId(2))
-        .credentials()
-        .certificate
-        .clone();
-    assert!(
-        expired.renew(dir.path(), other).is_err(),
-        "the certificate of another key"
-    );
-    expired.renew(dir.path(), sign(wall_now())).unwrap();
-    wait_for_peers(one.connectivity(), "connected", all_connected).await;
-    wait_for_peers(two.connectivity(), "connected", all_connected).await;
-    assert!(
-        std::fs::read_to_string(dir.path().join("node.pem"))
-            .is_ok_and(|pem| pem.contains("CERTIFICATE"))
-    );
-    one.close().await;
-    two.close().await;
-}
-
-#[tokio::test]
 async fn format_version_mismatch_is_reported() {
     let cluster = TestCluster::new(19, 2);
     let (mesh, echo) = node(&cluster, 1);
@@ -733,12 +675,7 @@ async fn name_constraint_is_enforced() {
     .unwrap();
     let own = &cluster.identities[&NodeId(2)];
     let certificate = elsewhere
-        .sign_own(
-            &own.credentials().key,
-            NodeId(2),
-            Role::Director,
-            wall_now(),
-        )
+        .sign_own(&own.credentials().key, NodeId(2), Role::Director)
         .unwrap();
     let identity = Identity::new(
         own.record.clone(),

@@ -48,9 +48,6 @@ impl FailureCause {
 
     /// Interprets a TLS alert with which this node has rejected the server's certificate.
     fn of_own_alert(code: TransportErrorCode) -> Option<Self> {
-        if is_alert(code, AlertDescription::CertificateExpired) {
-            return Some(Self::PeerCertificateExpired);
-        }
         if is_alert(code, AlertDescription::BadCertificate) {
             return Some(Self::OtherMember);
         }
@@ -59,19 +56,8 @@ impl FailureCause {
 
     /// Interprets a TLS alert from the server.
     fn of_peer_alert(code: TransportErrorCode) -> Option<Self> {
-        if is_alert(code, AlertDescription::CertificateExpired) {
-            return Some(Self::PeerClockAhead);
-        }
         is_alert(code, AlertDescription::NoApplicationProtocol)
             .then(|| Self::OtherVersion("it supports none of this node's protocols".to_owned()))
-    }
-
-    /// Replaces `PeerClockAhead` if the rejected certificate has expired by the local clock too.
-    pub(super) fn check_own_expiry(self, has_expired: impl FnOnce() -> bool) -> Self {
-        if self == Self::PeerClockAhead && has_expired() {
-            return Self::OwnCertificateExpired;
-        }
-        self
     }
 }
 
@@ -83,16 +69,6 @@ fn is_alert(code: TransportErrorCode, alert: AlertDescription) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn own_certificate_separates_an_expiry_from_a_wrong_clock() {
-        let expired = TransportErrorCode::crypto(AlertDescription::CertificateExpired.into());
-        let rejection = FailureCause::of_peer_alert(expired).unwrap();
-
-        let cause = |has_expired| rejection.clone().check_own_expiry(|| has_expired);
-        assert_eq!(cause(false), FailureCause::PeerClockAhead);
-        assert_eq!(cause(true), FailureCause::OwnCertificateExpired);
-    }
 
     #[test]
     fn unknown_protocol_is_reported_as_another_version() {

@@ -54,12 +54,6 @@ pub enum FailureCause {
     Moved(SocketAddr),
 
     // The handshakes.
-    #[error("its certificate has expired, according to the local clock")]
-    PeerCertificateExpired,
-    #[error("the local certificate has expired")]
-    OwnCertificateExpired,
-    #[error("its clock is wrong, because it rejects a valid certificate as expired")]
-    PeerClockAhead,
     #[error("another member has that address now, and presents its own certificate")]
     OtherMember,
     #[error("the node there belongs to another cluster, according to its certificate")]

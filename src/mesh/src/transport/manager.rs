@@ -21,7 +21,7 @@ use super::quic::{self, STOP_REASON, describe};
 use super::runtime::QuicRuntime;
 use super::socket::{BindError, RedundantSocket, SharedPaths};
 use crate::clock::wall_now;
-use crate::pki::authority::{KeyHash, expires_at, node_name};
+use crate::pki::authority::{KeyHash, node_name};
 use crate::pki::identity::{Identity, Peer};
 use crate::pki::tls::{self, TlsError};
 use futures_util::FutureExt;
@@ -553,11 +553,7 @@ impl ConnectionManager {
         });
     }
 
-    fn set_last_error(&self, node: NodeId, mut error: ConnectFailure) {
-        error.cause = error
-            .cause
-            .check_own_expiry(|| self.has_certificate_expired());
-
+    fn set_last_error(&self, node: NodeId, error: ConnectFailure) {
         self.connectivity.send_if_modified(|connectivity| {
             let Some(entry) = connectivity.get_mut(&node) else {
                 return false;
@@ -673,11 +669,6 @@ impl ConnectionManager {
                 cause: FailureCause::Unresolved,
             },
         }
-    }
-
-    /// Whether this node's certificate has expired by its own clock.
-    fn has_certificate_expired(&self) -> bool {
-        expires_at(&self.identity.credentials().certificate).is_ok_and(|expiry| expiry < wall_now())
     }
 
     /// Probes one member while it does not respond, and publishes the reason as its last error.

@@ -89,12 +89,10 @@ fn fixed_nonce() -> Nonce {
 mod tests {
     use super::*;
     use hamesh_state::command::ClusterId;
-    use std::time::Duration;
 
     #[test]
     fn approval_outlives_rotations_and_is_bound_to_its_service_and_server() {
-        let authorities =
-            [(); 3].map(|()| Authority::create(ClusterId(7), Duration::ZERO).unwrap());
+        let authorities = [(); 3].map(|()| Authority::create(ClusterId(7)).unwrap());
         let server = "10.0.5.11:80".parse().unwrap();
         let mut state = State::default();
         let key = ApprovalKey::find(&authorities[0], &state);

@@ -10,7 +10,6 @@ use super::rpc::{self, RotateCa};
 use futures_util::future::join_all;
 use hamesh_mesh::pki::authority::Authority;
 use hamesh_mesh::pki::ca_rotation::RotationStep;
-use hamesh_mesh::wall_now;
 use hamesh_state::command::{Command, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -49,9 +48,8 @@ pub async fn rotate(
 
     certificates.ensure_director()?;
 
-    let now = wall_now();
-    let authority = Authority::create(certificates.identity.record.cluster, now)
-        .map_err(CertificateError::from)?;
+    let authority =
+        Authority::create(certificates.identity.record.cluster).map_err(CertificateError::from)?;
     let mut members: BTreeSet<_> = certificates
         .cluster
         .state()
@@ -87,7 +85,7 @@ pub async fn rotate(
     let install = |node| {
         let role = certificates.certified_role(node)?;
         let certificate = authority
-            .sign(&signing_requests[&node], node, role, now)?
+            .sign(&signing_requests[&node], node, role)?
             .to_vec();
         Ok(RotationStep::Install {
             certificate,

@@ -1,32 +1,24 @@
-//! Renews this node's certificate, rotates its key, and issues certificates to other members.
+//! Rotates this node's key, and issues certificates to other members.
 //!
-//! Renewal starts when a third of the lifetime remains, and keeps the node's key. A director signs
-//! its own certificate, and a witness sends a request to a director. A certificate proves only an
-//! identity and a role: the replicated state decides whether that identity is a member, and with
-//! which key.
+//! A director signs its own certificate, and a witness sends a request to a director. A certificate
+//! proves only an identity and a role: the replicated state decides whether that identity is a
+//! member, and with which key.
 
 use super::handle::ClusterHandle;
 use super::proposer::{ProposalError, Proposer};
 use super::rpc::{self, RpcError, SignCertificate};
-use hamesh_mesh::pki::authority::{Authority, AuthorityError, LIFETIME, PrivateKey, expires_at};
+use hamesh_mesh::pki::authority::{Authority, AuthorityError, PrivateKey};
 use hamesh_mesh::pki::ca_rotation::RotationError;
 use hamesh_mesh::pki::credentials::Credentials;
 use hamesh_mesh::pki::identity::{Identity, IdentityError};
-use hamesh_mesh::wall_now;
-use hamesh_state::command::{Command, NodeId, Role, WallTime};
+use hamesh_state::command::{Command, NodeId, Role};
 use rustls_pki_types::CertificateDer;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::task::{JoinError, spawn_blocking};
-use tokio::time::sleep;
 
-/// How long before its expiry a certificate is renewed.
-const RENEWAL_MARGIN: Duration = Duration::from_secs(LIFETIME.as_secs() / 3);
-/// The renewal time is recomputed this often, because the wall clock can be stepped.
-const CHECK_INTERVAL: Duration = Duration::from_hours(1);
-const RENEWAL_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// The time limit for a signing request to one director.
 const SIGNING_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time for which the registration of a key is retried.
@@ -47,11 +39,6 @@ pub enum CertificateError {
     RotatingCa,
     #[error("{0} is a member, but is not part of the rotation")]
     MemberOmitted(String),
-    #[error(
-        "the new certificate expires no later than the current one; check the clocks of the \
-         directors"
-    )]
-    NotExtended,
     #[error(transparent)]
     Rotation(#[from] RotationError),
     #[error(transparent)]
@@ -139,45 +126,18 @@ impl Certificates {
         node: NodeId,
         request: &[u8],
     ) -> Result<CertificateDer<'static>, CertificateError> {
-        let certificate =
-            self.authority()?
-                .sign(request, node, self.certified_role(node)?, wall_now())?;
+        let certificate = self
+            .authority()?
+            .sign(request, node, self.certified_role(node)?)?;
         tracing::info!(node = %self.cluster.state().node_name(node), "certificate issued");
         Ok(certificate)
     }
 
-    /// Renews this node's certificate whenever that is due, and retries failures. Never returns.
-    pub async fn renew_when_due(self) {
-        loop {
-            if time_until_renewal(&self.identity).is_zero()
-                && let Err(error) = self.renew().await
-            {
-                tracing::warn!(%error, "cannot renew the node certificate; retrying");
-            }
-
-            let delay = time_until_renewal(&self.identity);
-            sleep(delay.clamp(RENEWAL_RETRY_INTERVAL, CHECK_INTERVAL)).await;
-        }
-    }
-
-    async fn renew(&self) -> Result<(), CertificateError> {
-        let current = self.identity.credentials();
-        let certificate = self.obtain_certificate(&current.key).await?;
-        if expires_at(&certificate)? <= expires_at(&current.certificate)? {
-            return Err(CertificateError::NotExtended);
-        }
-
-        self.update(move |credentials| Ok(credentials.renew(certificate)?))
-            .await?;
-        tracing::info!("node certificate renewed");
-        Ok(())
-    }
-
-    /// Replaces this node's key and certificate, and returns the new expiry time.
+    /// Replaces this node's key and certificate.
     ///
     /// The peers accept the new key before it is registered, because the old key endorses it. An
     /// interruption at any point therefore leaves the node connected.
-    pub async fn rotate_key(&self, proposer: &Proposer) -> Result<WallTime, KeyRotationError> {
+    pub async fn rotate_key(&self, proposer: &Proposer) -> Result<(), KeyRotationError> {
         let _rotating = self.rotating_key.lock().await;
         let register = || {
             let node = self.identity.record.id;
@@ -188,19 +148,17 @@ impl Certificates {
         // Register the current key first, which completes an interrupted rotation. After repeated
         // failures, the node would otherwise lose the endorsement by its registered key.
         register().await.map_err(KeyRotationError::NoQuorum)?;
-        let expiry = self.switch_to_new_key().await?;
+        self.switch_to_new_key().await?;
         register().await.map_err(KeyRotationError::NotRegistered)?;
-        Ok(expiry)
+        Ok(())
     }
 
-    async fn switch_to_new_key(&self) -> Result<WallTime, CertificateError> {
+    async fn switch_to_new_key(&self) -> Result<(), CertificateError> {
         let key = Arc::new(PrivateKey::generate()?);
         let certificate = self.obtain_certificate(&key).await?;
-        let expiry = expires_at(&certificate)?;
 
         self.update(move |credentials| Ok(credentials.replace_key(key, certificate)?))
-            .await?;
-        Ok(expiry)
+            .await
     }
 
     /// Obtains a certificate for `key`. A node without the CA key tries each director in turn.
@@ -240,33 +198,4 @@ impl Certificates {
         let data_dir = self.data_dir.clone();
         spawn_blocking(move || identity.update(&data_dir, change)).await?
     }
-}
-
-/// Renews a director's certificate before the mesh starts, if the renewal is due.
-///
-/// This lets a director reconnect even if its certificate expired while it was stopped.
-pub fn renew_at_start(identity: &Identity, data_dir: &Path) {
-    let record = &identity.record;
-    let credentials = identity.credentials();
-    let Some(authority) = &credentials.authority else {
-        return;
-    };
-    if !time_until_renewal(identity).is_zero() {
-        return;
-    }
-
-    let renewed = authority
-        .sign_own(&credentials.key, record.id, record.role, wall_now())
-        .map_err(IdentityError::from)
-        .and_then(|certificate| identity.renew(data_dir, certificate));
-    match renewed {
-        Ok(()) => tracing::info!("node certificate renewed"),
-        Err(error) => tracing::error!(%error, "cannot renew the node certificate"),
-    }
-}
-
-/// The time until the certificate is within [`RENEWAL_MARGIN`] of its expiry.
-fn time_until_renewal(identity: &Identity) -> Duration {
-    let expiry = expires_at(&identity.credentials().certificate).unwrap_or(Duration::MAX);
-    expiry.saturating_sub(wall_now() + RENEWAL_MARGIN)
 }

@@ -45,7 +45,7 @@ use std::error::Error;
 use std::mem;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{sleep, timeout};
 
@@ -367,16 +367,13 @@ impl CommandHandler {
             }
         }
 
-        let expiry = self
-            .admission
+        self.admission
             .certificates
             .rotate_key(&self.proposer)
             .await?;
 
         let name = &self.admission.identity.record.name;
-        let expiry = humantime::format_rfc3339_seconds(UNIX_EPOCH + expiry);
-        let output =
-            format!("{name} has a new key, and a certificate that is valid until {expiry}");
+        let output = format!("{name} has a new key and a new certificate");
 
         if absent.is_empty() {
             return Ok(output);

@@ -38,7 +38,6 @@ use hamesh_config::{Config, InstanceConfig, VipMode};
 use hamesh_director::{InstanceStatus, PeerLinkState};
 use hamesh_gate::lease_now;
 use hamesh_kernel::thread::lock;
-use hamesh_mesh::pki::authority::expires_at;
 use hamesh_mesh::pki::identity::Identity;
 use hamesh_state::codec::{LEVELS, LOG, RECORD, WIRE};
 use hamesh_state::command::{GroupDefinition, NodeId};
@@ -178,9 +177,6 @@ impl StatusCollector {
 
     fn collect_metrics(&self, snapshot: &Snapshot) -> LocalMetrics {
         LocalMetrics {
-            node_certificate_expiry: expires_at(&self.identity.credentials().certificate)
-                .unwrap_or_default(),
-            ca_certificate_expiry: self.identity.credentials().ca_expiry(),
             ipvs_repairs: self.lvs.status().repaired,
             disk: self.cluster.raft.disk_health(),
             reload_rejected: *self.reload_rejected.borrow(),
@@ -323,7 +319,7 @@ impl StatusCollector {
         self.add_peer_problems(snapshot, &mut problems);
 
         let mut cluster_wide = ProblemSet::default();
-        cluster::check_cluster(snapshot, &self.identity, &mut cluster_wide);
+        cluster::check_cluster(snapshot, &mut cluster_wide);
         cluster::check_vips(
             snapshot,
             &Standings::new(snapshot, &problems),

@@ -49,13 +49,6 @@ pub fn advice(failure: &ConnectFailure) -> String {
             "A new address is registered as soon as there is a quorum. Behind NAT, forward \
              {ports} and set node.advertise there"
         ),
-        FailureCause::PeerCertificateExpired => {
-            "Check `date` here first. If it is right, restart hamesh there, or rejoin a witness"
-        }
-        FailureCause::OwnCertificateExpired => {
-            "Check `date` here. If it is right, restart hamesh, or rejoin a witness"
-        }
-        FailureCause::PeerClockAhead => "Run `timedatectl set-ntp true` there",
         FailureCause::OtherMember | FailureCause::OtherCluster => {
             "Start the member at its new address, or run `hamesh node remove` if it is gone"
         }
@@ -103,13 +96,7 @@ pub(super) fn locate_firewall(cause: &FailureCause) -> Option<End> {
 
 /// Whether the fault is on this host if the connections to all its `peers` fail with `cause`.
 pub(super) fn is_local(cause: &FailureCause, peers: usize) -> bool {
-    let is_always_local = matches!(
-        cause,
-        FailureCause::BlockedLocally | FailureCause::NoRoute | FailureCause::OwnCertificateExpired
-    );
-    let is_local_if_shared = matches!(
-        cause,
-        FailureCause::OneWay | FailureCause::SmallMtu { .. } | FailureCause::PeerCertificateExpired
-    );
+    let is_always_local = matches!(cause, FailureCause::BlockedLocally | FailureCause::NoRoute);
+    let is_local_if_shared = matches!(cause, FailureCause::OneWay | FailureCause::SmallMtu { .. });
     is_always_local || (is_local_if_shared && peers > 1)
 }

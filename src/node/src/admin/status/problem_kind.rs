@@ -55,8 +55,6 @@ pub(super) const NO_QUORUM: &str = "no_quorum";
 pub(super) const NO_HOLDER: &str = "no_holder";
 /// The code of a node that does not follow the Raft log.
 pub(super) const NODE_LAGGING: &str = "node_lagging";
-/// The code of a CA that expires soon, or whose rotation is incomplete.
-pub(super) const CA_ROTATION_NEEDED: &str = "ca_rotation_needed";
 /// The code of a cluster that cannot lose a voter.
 pub(super) const TOO_FEW_VOTERS: &str = "too_few_voters";
 /// The code of a node that does not vote, because its log is damaged or reverted.
@@ -111,8 +109,6 @@ pub enum ProblemKind {
         /// The error of the local node.
         failure: ConnectFailure,
     },
-    #[error("the CA certificate expires at {}", format_time(.0))]
-    CaExpiring(WallTime),
     #[error(
         "configuration files differ: {setting} is {}",
         format_drift(nodes_by_value)
@@ -280,10 +276,6 @@ pub enum ProblemKind {
     RevisionBehind(String),
     #[error("refused a clone of {node} at {address}")]
     CloneRefused { node: String, address: SocketAddr },
-    #[error("its certificate expires at {}", format_time(.0))]
-    CertificateExpiring(WallTime),
-    #[error("its certificate expired at {}", format_time(.0))]
-    CertificateExpired(WallTime),
     #[error(
         "its clock is behind the fencing tokens, which could fall in a takeover or a recovery \
          before {}",
@@ -446,11 +438,6 @@ pub enum ProblemKind {
 pub enum LocalFault {
     #[display("its own interface {_0} is down")]
     InterfaceDown(String),
-    #[display(
-        "by its clock, which shows about {}, the certificates of all peers have expired",
-        format_time(_0)
-    )]
-    ClockAhead(WallTime),
     #[display("it reaches no other member, because {}", _0.cause)]
     Connections(ConnectFailure),
 }
@@ -517,11 +504,8 @@ impl ProblemKind {
             Self::ListenAddressMissing(_) => ("listen_address_missing", Warning),
             Self::CloneRefused { .. } => ("clone_refused", Warning),
             Self::RoleMismatch(_) => ("identity_mismatch", Warning),
-            Self::CertificateExpiring(_) | Self::CertificateExpired(_) => {
-                ("certificate_expiring", Warning)
-            }
             Self::TokensAhead(_) => ("tokens_ahead", Warning),
-            Self::CaExpiring(_) | Self::CaRotationIncomplete => (CA_ROTATION_NEEDED, Warning),
+            Self::CaRotationIncomplete => ("ca_rotation_needed", Warning),
 
             // VIPs.
             Self::NoHolder
@@ -645,9 +629,7 @@ impl ProblemKind {
                 &format!("Run `hamesh node undrain {node}` to return it to service")
             }
             Self::Host(finding) => &finding.advice(),
-            Self::CaExpiring(_) | Self::CaRotationIncomplete => {
-                "Run `hamesh ca rotate` on a director"
-            }
+            Self::CaRotationIncomplete => "Run `hamesh ca rotate` on a director",
             Self::NoHolder | Self::NoStandby | Self::NotAnnounced | Self::SingleAnnouncer => {
                 &format!("`hamesh explain {vip}` gives the reason for each node")
             }
@@ -703,9 +685,6 @@ impl ProblemKind {
             Self::CutOff(LocalFault::InterfaceDown(name)) => {
                 &format!("Reconnect {name}; the other nodes may be serving")
             }
-            Self::CutOff(LocalFault::ClockAhead(_)) => {
-                "Correct its clock, for example with `timedatectl set-ntp true`"
-            }
             Self::CutOff(LocalFault::Connections(failure)) => &format!(
                 "{}. The other nodes may be serving",
                 connection::advice(failure)
@@ -739,10 +718,6 @@ impl ProblemKind {
             Self::CloneRefused { .. } => "Stop hamesh on that machine and erase its data directory",
             Self::TokensAhead(_) => {
                 "Correct the clocks of all nodes. If they are correct, the problem ends by itself"
-            }
-            Self::CertificateExpiring(_) => "See its log for renewal errors",
-            Self::CertificateExpired(_) => {
-                "Stop it, move its data directory aside, and run `hamesh join` with a new token"
             }
             Self::RoleMismatch(_) => "Rejoin the node to change its role",
             Self::WaitingForPeer { peer, is_ready } => &format!(

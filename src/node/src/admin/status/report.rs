@@ -10,7 +10,7 @@ use crate::host::resources::ResourceStatus;
 use chrono::{DateTime, Utc};
 use derive_more::Display;
 use hamesh_config::VipMode;
-use hamesh_state::command::{Role, WallTime};
+use hamesh_state::command::Role;
 use hamesh_state::disk::DiskHealth;
 use hamesh_vrrp::router::StateKind;
 use serde::{Deserialize, Serialize};
@@ -374,8 +374,6 @@ pub struct CandidateStatus {
 /// Values that appear in the metrics but not in the JSON.
 #[derive(Default)]
 pub struct LocalMetrics {
-    pub node_certificate_expiry: WallTime,
-    pub ca_certificate_expiry: WallTime,
     /// How many external changes to the IPVS table have been repaired.
     pub ipvs_repairs: u64,
     pub disk: DiskHealth,

@@ -255,7 +255,6 @@ mod tests {
     use hamesh_model::ipvs::{Forwarding, RealServer, Service, Settings};
     use hamesh_state::command::ClusterId;
     use hamesh_state::pool::{Approval, PoolChange};
-    use std::time::Duration;
 
     const NAME: &str = "app.example.com:80";
 
@@ -269,7 +268,7 @@ mod tests {
     }
 
     fn key() -> ApprovalKey {
-        let authority = Authority::create(ClusterId(7), Duration::ZERO).unwrap();
+        let authority = Authority::create(ClusterId(7)).unwrap();
         ApprovalKey::find(&authority, &State::default())
     }
 

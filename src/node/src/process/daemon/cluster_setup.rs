@@ -152,9 +152,9 @@ impl Cluster {
             voter,
             grantor,
         };
-        server.enable(cluster.rpc_handlers(certificates.clone()));
+        server.enable(cluster.rpc_handlers(certificates));
         cluster.bootstrap_if_requested(&config.node).await?;
-        cluster.spawn_maintenance_tasks(data_path, last_known, certificates);
+        cluster.spawn_maintenance_tasks(data_path, last_known);
 
         Ok(ControlFlow::Continue(cluster))
     }
@@ -184,13 +184,8 @@ impl Cluster {
         data_dir.remove(Marker::Bootstrap)
     }
 
-    /// Starts the tasks that keep the list of peers and this node's certificate up to date.
-    fn spawn_maintenance_tasks(
-        &self,
-        data_path: &Path,
-        last_known: MemberList,
-        certificates: Certificates,
-    ) {
+    /// Starts the tasks that keep the list of peers up to date.
+    fn spawn_maintenance_tasks(&self, data_path: &Path, last_known: MemberList) {
         tokio::spawn(peer_list::maintain(
             self.handle.clone(),
             data_path.to_owned(),
@@ -201,7 +196,6 @@ impl Cluster {
             self.handle.mesh.clone(),
             self.handle.raft.clone(),
         ));
-        tokio::spawn(certificates.renew_when_due());
     }
 
     /// Returns the handles for the history thread.

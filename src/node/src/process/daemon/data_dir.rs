@@ -1,7 +1,6 @@
 //! The data directory of a node: its files, its markers and the checks at startup.
 
 use super::error::DaemonError;
-use crate::cluster::certificate;
 use anyhow::{Context, Result, anyhow, ensure};
 use hamesh_config::NodeConfig;
 use hamesh_kernel::files::{self, create_private_directory, write_atomically};
@@ -307,7 +306,7 @@ impl DataDir {
     }
 }
 
-/// Loads the identity of `node`, and renews its certificate if that is due.
+/// Loads the identity of `node`, and checks its name.
 pub(super) fn load_identity(node: &NodeConfig) -> Result<Identity> {
     let identity = Identity::load(&node.data_dir)?;
     ensure!(
@@ -321,7 +320,6 @@ pub(super) fn load_identity(node: &NodeConfig) -> Result<Identity> {
         ))
     );
 
-    certificate::renew_at_start(&identity, &node.data_dir);
     Ok(identity)
 }
 

@@ -81,14 +81,6 @@ fn add_node(page: &mut Page, status: &Status) {
     if let Some(space) = local.disk.space {
         available.add([], space.available);
     }
-
-    let mut expiry = page.gauge(
-        "hamesh_certificate_expiry_timestamp_seconds",
-        ["certificate"],
-        "Expiry of the certificate, in Unix time.",
-    );
-    expiry.add([&"node"], local.node_certificate_expiry.as_secs());
-    expiry.add([&"ca"], local.ca_certificate_expiry.as_secs());
 }
 
 fn add_cluster(page: &mut Page, status: &Status) {

@@ -6,9 +6,9 @@
 use super::cluster::MIN_REDUNDANT_VOTERS;
 use super::local::find_local_fault;
 use crate::admin::status::problem_kind::{
-    CA_ROTATION_NEEDED, CONFIG_DRIFT, DISK_FAILED, HOLDER_UNREACHABLE, INTERFACE_DOWN, LocalFault,
-    NO_QUORUM, NODE_LAGGING, ProblemKind, ProblemSet, RAFT_STOPPED, TIE_BREAKER_NOT_READY,
-    TOO_FEW_VOTERS, WAITING_FOR_PEER,
+    CONFIG_DRIFT, DISK_FAILED, HOLDER_UNREACHABLE, INTERFACE_DOWN, LocalFault, NO_QUORUM,
+    NODE_LAGGING, ProblemKind, ProblemSet, RAFT_STOPPED, TIE_BREAKER_NOT_READY, TOO_FEW_VOTERS,
+    WAITING_FOR_PEER,
 };
 use crate::admin::status::snapshot::Snapshot;
 use crate::cluster::history::{Problem, Severity};
@@ -187,7 +187,6 @@ fn mark_symptoms_of_local_fault(fault: &LocalFault, problems: &mut [Problem]) {
             Problem::NODE_UNREACHABLE | WAITING_FOR_PEER => is_stated || is_link_down,
             TIE_BREAKER_NOT_READY => is_link_down,
             INTERFACE_DOWN => is_stated && is_link_down,
-            CA_ROTATION_NEEDED => matches!(fault, LocalFault::ClockAhead(_)),
             _ => false,
         };
         problem.consequence |= is_symptom;

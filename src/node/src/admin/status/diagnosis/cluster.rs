@@ -13,20 +13,15 @@ use hamesh_config::VipMode;
 use hamesh_director::InterfaceStatus;
 use hamesh_fencing::placement::LanReachability;
 use hamesh_gossip::live_facts;
-use hamesh_mesh::pki::identity::Identity;
-use hamesh_mesh::wall_now;
 use hamesh_state::command::public_name;
 use hamesh_state::state::Grant;
 use std::collections::BTreeSet;
-use std::time::Duration;
 
-/// How long before its expiry the CA certificate is reported.
-const CA_WARNING_PERIOD: Duration = Duration::from_hours(365 * 24);
 /// The smallest number of voters whose quorum survives the failure of one.
 pub(super) const MIN_REDUNDANT_VOTERS: usize = 3;
 
 /// Adds the problems of the members and their configurations.
-pub fn check_cluster(snapshot: &Snapshot, identity: &Identity, problems: &mut ProblemSet) {
+pub fn check_cluster(snapshot: &Snapshot, problems: &mut ProblemSet) {
     let Snapshot { state, facts, .. } = snapshot;
     for (node, facts) in facts {
         if let Some(cause) = RAFT_ERROR.read(&facts.values) {
@@ -49,11 +44,6 @@ pub fn check_cluster(snapshot: &Snapshot, identity: &Identity, problems: &mut Pr
 
     check_lost_changes(snapshot, problems);
     check_upgrade(snapshot, problems);
-
-    let ca_expiry = identity.credentials().ca_expiry();
-    if ca_expiry < wall_now() + CA_WARNING_PERIOD {
-        problems.add(ProblemKind::CaExpiring(ca_expiry));
-    }
 }
 
 fn check_lost_changes(snapshot: &Snapshot, problems: &mut ProblemSet) {

@@ -15,10 +15,8 @@ use hamesh_fencing::power::Stage;
 use hamesh_fencing::tie_breaker::{self, Defect};
 use hamesh_gate::lease_now;
 use hamesh_kernel::address::find_unassigned;
-use hamesh_mesh::pki::authority::expires_at;
 use hamesh_mesh::pki::identity::Identity;
-use hamesh_mesh::transport::{FailureCause, lease_address};
-use hamesh_mesh::wall_now;
+use hamesh_mesh::transport::lease_address;
 use hamesh_model::text::list_first;
 use hamesh_state::command::WallTime;
 use hamesh_state::command::{NodeId, Role};
@@ -33,8 +31,6 @@ use std::time::Duration;
 const PACKET_WARNING_DURATION: Duration = Duration::from_secs(10);
 /// The most real servers that one message names.
 const MAX_LISTED_SERVERS: usize = 3;
-/// How long before its expiry the node's certificate is reported.
-const CERTIFICATE_WARNING_PERIOD: Duration = Duration::from_hours(30 * 24);
 
 /// Adds the failed connections of the local node.
 pub fn check_connections(snapshot: &Snapshot, problems: &mut ProblemSet) {
@@ -189,11 +185,6 @@ pub(super) fn find_local_fault(snapshot: &Snapshot) -> Option<LocalFault> {
         return None;
     }
 
-    if first.cause == FailureCause::PeerCertificateExpired {
-        // Whole hours keep the message from changing with each sample.
-        let hours = wall_now().as_secs() / Duration::from_hours(1).as_secs();
-        return Some(LocalFault::ClockAhead(Duration::from_hours(hours)));
-    }
     Some(LocalFault::Connections(first.clone()))
 }
 
@@ -322,14 +313,6 @@ pub fn check_tokens(snapshot: &Snapshot, now: WallTime, problems: &mut ProblemSe
 
 /// Adds the problems with the local node's certificate and membership.
 pub fn check_identity(snapshot: &Snapshot, identity: &Identity, problems: &mut ProblemSet) {
-    let now = wall_now();
-    let expiry = expires_at(&identity.credentials().certificate).unwrap_or_default();
-    if expiry < now {
-        problems.add(ProblemKind::CertificateExpired(expiry));
-    } else if expiry < now + CERTIFICATE_WARNING_PERIOD {
-        problems.add(ProblemKind::CertificateExpiring(expiry));
-    }
-
     if identity.credentials().is_rotating_ca() {
         problems.add(ProblemKind::CaRotationIncomplete);
     }

@@ -358,7 +358,6 @@ fn fault_of_the_local_node_is_one_problem_and_needs_no_recovery() {
         (FailureCause::BlockedLocally, "local firewall"),
         (FailureCause::OneWay, "local firewall"),
         (FailureCause::SmallMtu { required: 1228 }, "MTU"),
-        (FailureCause::PeerCertificateExpired, "Correct its clock"),
     ] {
         let causes = listed_causes(&cut_off(&cause), Vec::new());
         assert_eq!(causes.len(), 1, "{causes:?}");

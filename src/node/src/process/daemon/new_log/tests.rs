@@ -3,7 +3,6 @@ use crate::cluster::power_fencing::record::RecordFiles;
 use crate::testing::resolve_config;
 use hamesh_fencing::power::{Record, Stage};
 use hamesh_mesh::pki::identity::{NodeRecord, peers, write_members, write_record};
-use hamesh_mesh::wall_now;
 use hamesh_raft::store;
 use hamesh_state::LogFault;
 use hamesh_state::command::{ClusterEpoch, NodeId, RealServerOverride, Role};
@@ -31,7 +30,7 @@ impl Node {
         config.node.data_dir = path.to_owned();
         config.admin.socket = path.join("hamesh.sock");
 
-        let identity = Identity::bootstrap(path, "lb1", "pair", wall_now()).unwrap();
+        let identity = Identity::bootstrap(path, "lb1", "pair").unwrap();
         let record = identity.record;
         let director = |host: u8| NewMember {
             name: format!("lb{host}"),
