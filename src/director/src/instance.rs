@@ -13,7 +13,9 @@ use super::failover_timer::FailoverTimer;
 use super::groups::local_instances;
 use super::links::Links;
 use super::peer_links::PeerLinks;
-use super::status::{DirectorProblem, FailoverDurations, InstanceStatus, TransitionCounts};
+use super::status::{
+    AbsentMaster, DirectorProblem, FailoverDurations, InstanceStatus, TransitionCounts,
+};
 use hamesh_config::{Config, InstanceConfig};
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_model::InstanceName;
@@ -124,6 +126,7 @@ struct ReceiveHistory {
     discard_counts: BTreeMap<&'static str, u64>,
     recent_discards: RecentSenders<Discard>,
     external_masters: RecentSenders<ExternalMaster>,
+    absent_masters: RecentSenders<AbsentMaster>,
     /// Limits warnings for each sender and kind of warning.
     log_limiter: LogLimiter<(IpAddr, &'static str)>,
 }
@@ -578,13 +581,15 @@ impl Instance {
 impl Instance {
     /// Validates a packet and queues it for the router.
     ///
-    /// `from_member` is true if the sender is a director of this cluster. Returns true if the
-    /// packet carried a new address list, which the caller should save.
+    /// `from_member` is true if the sender has the address of a director of this cluster, and
+    /// `absent` is set if that director is absent. Returns true if the packet carried a new address
+    /// list, which the caller should save.
     pub(super) fn receive(
         &mut self,
         cx: &mut Context,
         packet: &VrrpPacket,
         from_member: bool,
+        absent: Option<AbsentMaster>,
     ) -> bool {
         let now = cx.now();
         let source = packet.header.source;
@@ -611,6 +616,11 @@ impl Instance {
         }
 
         self.record_advert(now, source, advert.priority, from_member);
+        if let Some(master) = absent
+            && advert.priority != RESIGNING_PRIORITY
+        {
+            self.received.absent_masters.record(now, source, master);
+        }
 
         let is_legacy_peer = !from_member && self.config.legacy_peers.accepts(source);
         let learned = if is_legacy_peer {
@@ -702,14 +712,17 @@ impl Instance {
         }
     }
 
-    /// Drops the records of senders that were taken for external routers, but turned out
-    /// to be members.
+    /// Drops the records of senders that were taken for external routers or absent directors, but
+    /// turned out to be running members.
     pub(super) fn forget_misattributed(&mut self, peers: &PeerLinks) {
         let is_member = |source| peers.is_member_source(&self.name, source);
         let received = &mut self.received;
         received
             .external_masters
             .retain(|source, _| !is_member(source));
+        received
+            .absent_masters
+            .retain(|source, _| peers.absent_member(&self.name, source).is_some());
 
         // The other reasons also apply to a member's packets.
         received
@@ -912,6 +925,7 @@ impl Instance {
             discard_counts: self.received.discard_counts.clone(),
             recent_discards: self.received.recent_discards.clone(),
             external_masters: self.received.external_masters.clone(),
+            absent_masters: self.received.absent_masters.clone(),
             gate_open: false,
             is_isolated: false,
             conflict: None,

@@ -11,7 +11,7 @@ use super::instance::{Inherited, Instance, RouteStage, RouterEffects, StartMode}
 use super::instance_index::{InstanceIndex, Key};
 use super::links::Links;
 use super::peer_links::PeerLinks;
-use super::status::FailoverDurations;
+use super::status::{AbsentMaster, FailoverDurations};
 use super::timer_queue::TimerQueue;
 use hamesh_config::{Config, InstanceConfig};
 use hamesh_fencing::clock::LeaseInstant;
@@ -212,7 +212,13 @@ impl Instances {
     }
 
     /// Passes a packet to the instance that it is for, if there is one.
-    pub(super) fn receive(&mut self, cx: &mut Context, packet: &VrrpPacket, peers: &PeerLinks) {
+    pub(super) fn receive(
+        &mut self,
+        cx: &mut Context,
+        packet: &VrrpPacket,
+        peers: &PeerLinks,
+        state: &State,
+    ) {
         let vrid = if packet.ah_ip_header.is_some() {
             ah::vrid(&packet.payload)
         } else {
@@ -236,7 +242,13 @@ impl Instances {
         };
 
         let is_from_member = peers.is_member_source(instance.name(), source);
-        let has_new_list = instance.receive(cx, packet, is_from_member);
+        let absent = peers
+            .absent_member(instance.name(), source)
+            .map(|node| AbsentMaster {
+                node,
+                holder: state.holder_node(instance.group()),
+            });
+        let has_new_list = instance.receive(cx, packet, is_from_member, absent);
         if has_new_list {
             self.save_at.get_or_insert(cx.now() + SAVE_DELAY);
         }

@@ -63,7 +63,7 @@ pub use peer_links::{PeerLinkState, PeerLinks};
 pub use probes::ProbeScheduler;
 pub use reconfiguration::InstanceChange;
 pub use status::{
-    ClaimError, DirectorProblem, DirectorStatus, FailoverDurations, InstanceStatus,
+    AbsentMaster, ClaimError, DirectorProblem, DirectorStatus, FailoverDurations, InstanceStatus,
     InterfaceStatus, TransitionCounts,
 };
 
@@ -506,7 +506,7 @@ impl Director {
             }
             Event::Packet(packet) => {
                 peers.receive_advert(cx.now(), &packet);
-                instances.receive(cx, &packet, peers.links());
+                instances.receive(cx, &packet, peers.links(), &self.cluster);
             }
             Event::Neighbour(packet) => {
                 self.probes

@@ -104,6 +104,14 @@ impl PeerLinks {
             .any(|(_, state)| state.address == Some(source))
     }
 
+    /// The director with the source address `source`, if it has failed or `instance` is in FAULT
+    /// there.
+    pub(super) fn absent_member(&self, instance: &str, source: IpAddr) -> Option<NodeId> {
+        self.of_instance(instance)
+            .find(|(_, state)| state.address == Some(source) && !state.up)
+            .map(|(node, _)| node)
+    }
+
     /// Whether `mac` is a director's address on the LAN of `instance`.
     pub(super) fn is_member_mac(&self, instance: &str, mac: Mac) -> bool {
         self.of_instance(instance)

@@ -101,12 +101,26 @@ pub struct InstanceStatus {
     pub recent_discards: RecentSenders<Discard>,
     /// Routers outside the cluster that recently advertised as MASTER.
     pub external_masters: RecentSenders<ExternalMaster>,
+    /// The hosts of absent directors that recently advertised as MASTER.
+    pub absent_masters: RecentSenders<AbsentMaster>,
     /// The last address conflict.
     pub conflict: Option<Conflict>,
     /// A device on the LAN that answers ARP or NDP for the VIPs and for other hosts' addresses.
     pub proxy: Option<Mac>,
     /// The number of addresses whose removal has failed and is being retried.
     pub failed_removals: usize,
+}
+
+/// An advertisement from the address of a director that gossip reports as failed or in FAULT.
+///
+/// Either the director is cut off from the mesh and still has its lease, or another program on its
+/// host, such as keepalived, is MASTER.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct AbsentMaster {
+    /// The director.
+    pub node: NodeId,
+    /// The holder of the lease when the advertisement arrived.
+    pub holder: Option<NodeId>,
 }
 
 /// The state of an instance's primary interface.

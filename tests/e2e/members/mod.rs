@@ -110,6 +110,12 @@ pub fn cases() -> Vec<TestCase> {
         )
         .full()
         .needs(&["faketime"]),
+        TestCase::new(
+            "members::keepalived_on_stopped_member_is_a_conflict",
+            keepalived_on_stopped_member_is_a_conflict,
+        )
+        .full()
+        .needs(&["keepalived"]),
     ];
     cases.extend(clones::cases());
     cases.extend(dynamic_quorum::cases());
@@ -537,6 +543,27 @@ fn cluster_founded_with_wrong_clocks_keeps_its_witness(dir: &Path) -> Result<()>
     wait_candidates(&bed, LB2, &["lb1", "lb2"])?;
     bed.cluster.kill(LB1)?;
     bed.topology.wait_owner("lb2")
+}
+
+fn keepalived_on_stopped_member_is_a_conflict(dir: &Path) -> Result<()> {
+    let mut bed = start_trio(dir)?;
+    bed.cluster.stop(LB1)?;
+    bed.topology.wait_owner("lb2")?;
+
+    let program = keepalived::program()?;
+    let _keepalived = keepalived::start(bed.host(LB1), &program, VrrpVariant::V3, 250)?;
+    for node in [LB2, WITNESS] {
+        wait_for("the conflict and its remedy", || {
+            ensure_contains(
+                &bed.cluster.status(node)?.warnings.concat(),
+                &[
+                    "CONFLICT: the host of lb1",
+                    "`systemctl disable --now keepalived` on lb1",
+                ],
+            )
+        })?;
+    }
+    Ok(())
 }
 
 /// A machine on the mesh network that [`Cluster`] does not manage.

@@ -7,6 +7,7 @@ use anyhow::{Context, Result, ensure};
 use hamesh_lab::cluster::{Cluster, MESH_PORT, cluster_toml};
 use hamesh_lab::disk::{Flush, Snapshot, build_flush_library, set_flush};
 use hamesh_lab::frame::FrameFilter;
+use hamesh_lab::keepalived;
 use hamesh_lab::switch::{Fault, Port};
 use hamesh_lab::topology::{PRIORITIES, Topology, router_addresses};
 use hamesh_lab::variant::VrrpVariant;
@@ -128,6 +129,13 @@ pub(super) fn cases() -> Vec<TestCase> {
             reconnected_voter_serves_without_its_disk,
         )
         .needs(&["cc"]),
+        case(
+            "keepalived_on_the_peer_is_named_as_the_obstacle",
+            ipv4,
+            "",
+            keepalived_on_the_peer_is_named_as_the_obstacle,
+        )
+        .needs(&["keepalived"]),
         case("two_owners_heal", ipv4, "", two_owners_heal),
         case(
             "choice_is_checked_and_can_be_changed",
@@ -599,6 +607,23 @@ fn history_has_the_outage_of_a_blocked_takeover(pair: &mut Pair) -> Result<()> {
     pair.set_tie_breaker_alive(true);
     pair.wait_events(LB2, 1, "web lb1 -> lb2: lb1 stopped responding; down")?;
     pair.wait_events(LB2, 0, "-> none").map(drop)
+}
+
+/// lb2 starts after lb1 has stopped, so it does not know the source address of lb1.
+fn keepalived_on_the_peer_is_named_as_the_obstacle(pair: &mut Pair) -> Result<()> {
+    pair.bed.cluster.stop(LB2)?;
+    pair.bed.cluster.stop(LB1)?;
+
+    let variant = VrrpVariant::V3;
+    let _keepalived = keepalived::start(pair.bed.host(LB1), &keepalived::program()?, variant, 100)?;
+    wait_for("keepalived to add the VIP", || {
+        let addresses = ip(pair.bed.host(LB1), "address")?;
+        ensure_contains(&addresses, &[&variant.vip().to_string()])
+    })?;
+
+    pair.bed.cluster.start(LB2, &[])?;
+    pair.wait_warning(LB2, "`systemctl disable --now keepalived` on lb1")?;
+    Ok(())
 }
 
 /// Both mandates lapse, so the pair must reach a new epoch although no disk can store it.

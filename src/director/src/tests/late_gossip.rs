@@ -119,3 +119,31 @@ fn gossip_ends_only_a_conflict_with_a_member() {
     test.send(gossip());
     assert!(test.status("a").conflict.is_some());
 }
+
+#[test]
+fn advertisement_of_a_member_is_recorded_only_while_gossip_lacks_it() {
+    let mut test = Fixture::running(&vip("a", 1, &[1]));
+    let recorded = |test: &Fixture| {
+        let records = test.status("a").absent_masters;
+        let all = records.within(test.now, Duration::MAX);
+        all.map(|(_, master)| *master).collect::<Vec<_>>()
+    };
+
+    // The last advertisement before a crash.
+    test.send(gossip());
+    test.send(advert(MEMBER, 1, 255));
+    test.send(Event::Peers(PeerLinks::default()));
+    assert!(recorded(&test).is_empty());
+
+    test.send(advert(MEMBER, 1, 255));
+    test.send(advert(STRANGER, 1, 255));
+    let expected = AbsentMaster {
+        node: NodeId(2),
+        holder: test.state.holder_node("a"),
+    };
+    assert!(expected.holder.is_some());
+    assert_eq!(recorded(&test), [expected]);
+
+    test.send(gossip());
+    assert!(recorded(&test).is_empty());
+}

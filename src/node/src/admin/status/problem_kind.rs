@@ -41,6 +41,9 @@ pub const ASSIGN_ADDRESS: &str =
 pub const MAKE_ROOM: &str =
     "Free some space. Until then, events and configuration changes may not be saved";
 
+/// The command that ends keepalived's claim to a VIP, also after a reboot.
+const STOP_KEEPALIVED: &str = "`systemctl disable --now keepalived`";
+
 /// The code of a node that cannot write its Raft log.
 pub const DISK_FAILED: &str = "disk_failed";
 /// The code of a node whose disk delays failovers.
@@ -377,6 +380,8 @@ pub enum ProblemKind {
     AdvertsDiscarded { sender: IpAddr, reason: Discard },
     #[error("CONFLICT: the host with MAC {} also uses {address}", format_mac(*mac))]
     AddressConflict { mac: Mac, address: IpAddr },
+    #[error("CONFLICT: the host of {node} ({sender}) advertises as MASTER without a lease")]
+    MasterWithoutLease { node: String, sender: IpAddr },
     #[error(
         "the device with MAC {} answers ARP or NDP for the VIP and for other hosts",
         format_mac(*.0)
@@ -449,6 +454,8 @@ pub enum TakeoverObstacle {
     TieBreakerSilent,
     #[display("that node is active on the LAN")]
     PeerActive,
+    #[display("that host advertises as MASTER, although hamesh does not run there")]
+    PeerHostAdvertises,
     #[display("that node serves alone")]
     PeerServing,
     #[display("has not taken over yet")]
@@ -528,7 +535,9 @@ impl ProblemKind {
             Self::OffLan { .. } => ("off_lan", Warning),
             Self::NoAdverts(_) | Self::HolderUnreachable { .. } => (HOLDER_UNREACHABLE, Warning),
             Self::AdvertsDiscarded { .. } => ("adverts_discarded", Warning),
-            Self::AddressConflict { .. } => ("address_conflict", Critical),
+            Self::AddressConflict { .. } | Self::MasterWithoutLease { .. } => {
+                ("address_conflict", Critical)
+            }
             Self::ArpProxy(_) => ("arp_proxy", Info),
             Self::ExternalMaster {
                 has_holder: true, ..
@@ -748,6 +757,14 @@ impl ProblemKind {
                 "Run `hamesh status` on {peer}. Check that UDP is not blocked between the two"
             ),
             Self::NoTakeover {
+                peer: node,
+                cause: TakeoverObstacle::PeerHostAdvertises,
+            }
+            | Self::MasterWithoutLease { node, .. } => &format!(
+                "Run {STOP_KEEPALIVED} on {node}. Then start hamesh there, or run `hamesh node \
+                 remove {node}`"
+            ),
+            Self::NoTakeover {
                 cause: TakeoverObstacle::NotReady,
                 ..
             } => "That takes a few seconds, unless all its VIPs are in FAULT",
@@ -772,12 +789,16 @@ impl ProblemKind {
             }
             Self::PathDegraded => "Check its network path to the real servers",
             Self::AdvertsDiscarded { .. } => "Check that router's VRID and configuration",
-            Self::AddressConflict { .. } => {
-                "Remove the address from that host; this problem ends 10 s later"
-            }
+            Self::AddressConflict { .. } => &format!(
+                "Remove the address from that host, with {STOP_KEEPALIVED} if keepalived has \
+                 added it. This problem ends 10 s later"
+            ),
             Self::ExternalMaster {
                 has_holder: true, ..
-            } => "The cluster also holds the VIP, so both may answer for it",
+            } => &format!(
+                "The cluster also holds the VIP, so both may answer for it. If that router is \
+                 keepalived, run {STOP_KEEPALIVED} there"
+            ),
             Self::ExternalMaster { accepted: true, .. } => "The cluster leaves the VIP to it",
             Self::IpvsDisabled => "Start it without the flag to use IPVS",
             _ => return None,

@@ -12,6 +12,7 @@ use crate::cluster::settings::published_mode;
 use crate::failover::FailoverStatus;
 use hamesh_config::{Config, VipMode};
 use hamesh_director::PeerLinks;
+use hamesh_gate::lease_now;
 use hamesh_gossip::{NodeFacts, live_facts};
 use hamesh_mesh::transport::{ConnectFailure, FailureCause, Mesh, PeerConnectivity};
 use hamesh_raft::RaftStatus;
@@ -23,6 +24,10 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+/// How long a packet from an external host is reported.
+pub(super) const PACKET_WARNING_DURATION: Duration = Duration::from_secs(10);
 
 /// The cluster as the local node sees it. The values are read-only.
 pub struct Snapshot {
@@ -188,10 +193,34 @@ impl Snapshot {
             TakeoverObstacle::TieBreakerSilent
         } else if tie_breaker.is_peer_serving {
             TakeoverObstacle::PeerServing
+        } else if tie_breaker.is_peer_active && self.is_peer_host_advertising() {
+            TakeoverObstacle::PeerHostAdvertises
         } else if tie_breaker.is_peer_active {
             TakeoverObstacle::PeerActive
         } else {
             TakeoverObstacle::NotReady
+        })
+    }
+
+    /// Whether the host of this director's peer sends advertisements while its mesh port is closed.
+    fn is_peer_host_advertising(&self) -> bool {
+        let Some(peer) = self.state.peer_of(self.local) else {
+            return false;
+        };
+        let failure = self.last_error(peer);
+        if failure.is_none_or(|failure| failure.cause != FailureCause::PortClosed) {
+            return false;
+        }
+
+        // Without gossip from the peer, its advertisements are taken for an external router's.
+        let is_unidentified = !self.facts.contains_key(&peer);
+        let now = lease_now();
+        self.failover.director.instances.values().any(|instance| {
+            let mut absent = instance.absent_masters.within(now, PACKET_WARNING_DURATION);
+            let mut external = instance
+                .external_masters
+                .within(now, PACKET_WARNING_DURATION);
+            absent.next().is_some() || (is_unidentified && external.next().is_some())
         })
     }
 

@@ -3,13 +3,13 @@
 use crate::admin::status::connection;
 use crate::admin::status::problem_kind::{LocalFault, ProblemKind, ProblemSet};
 use crate::admin::status::report::QuorumObstacle;
-use crate::admin::status::snapshot::Snapshot;
+use crate::admin::status::snapshot::{PACKET_WARNING_DURATION, Snapshot};
 use crate::checks::pools::LookupErrors;
 use crate::checks::track::{TrackHandle, TrackState};
 use crate::failover::GateStatus;
 use crate::host::resources::{ResourceFailure, Statuses};
 use hamesh_config::{Config, NotifyTrigger, VipMode};
-use hamesh_director::{DirectorProblem, InstanceStatus, InterfaceStatus};
+use hamesh_director::{AbsentMaster, DirectorProblem, InstanceStatus, InterfaceStatus};
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::power::Stage;
 use hamesh_fencing::tie_breaker::{self, Defect};
@@ -25,10 +25,7 @@ use hamesh_state::pool::ServerList;
 use hamesh_vrrp::router::StateKind;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::time::Duration;
 
-/// How long a packet from an external host is reported.
-const PACKET_WARNING_DURATION: Duration = Duration::from_secs(10);
 /// The most real servers that one message names.
 const MAX_LISTED_SERVERS: usize = 3;
 
@@ -569,7 +566,7 @@ fn check_trackers(
     }
 }
 
-/// Adds the discarded advertisements, address conflicts and external MASTERs seen recently.
+/// Adds the discarded advertisements, address conflicts and other MASTERs seen recently.
 fn check_packets(
     snapshot: &Snapshot,
     name: &str,
@@ -598,6 +595,16 @@ fn check_packets(
 
     problems.extend(instance.proxy.map(ProblemKind::ArpProxy));
 
+    let senders = instance.absent_masters.within(now, PACKET_WARNING_DURATION);
+    for (sender, master) in senders {
+        if is_second_owner(snapshot, *master) {
+            problems.push(ProblemKind::MasterWithoutLease {
+                node: snapshot.state.node_name(master.node),
+                sender,
+            });
+        }
+    }
+
     let has_holder =
         snapshot.has_quorum() && snapshot.state.holder(&snapshot.group_of(name)).is_some();
     let senders = instance
@@ -621,6 +628,17 @@ fn check_packets(
             accepted: master.accepted,
         });
     }
+}
+
+/// Whether the host of a disconnected member has advertised while another node held the lease.
+///
+/// Without a quorum, that member may have been granted the lease since. On the host of a connected
+/// member, the gate blocks the VIP.
+fn is_second_owner(snapshot: &Snapshot, master: AbsentMaster) -> bool {
+    snapshot.has_quorum()
+        && master.holder.is_some_and(|holder| holder != master.node)
+        && snapshot.state.members.contains_key(&master.node)
+        && snapshot.is_absent(master.node)
 }
 
 /// Returns the directors that may be advertising `vip`, and whose source addresses gossip has not
@@ -658,6 +676,23 @@ mod tests {
         cluster.disconnect(LB2);
         cluster.disconnect(LB3);
         assert_eq!(suspects(&cluster), ["lb2", "lb3"]);
+    }
+
+    #[test]
+    fn disconnected_member_that_advertises_beside_the_holder_is_a_second_owner() {
+        let is_reported = |cluster: &TestCluster, holder| {
+            is_second_owner(&cluster.snapshot(), AbsentMaster { node: LB2, holder })
+        };
+        let mut cluster = TestCluster::with_holder(LB1);
+        assert!(!is_reported(&cluster, Some(LB1)), "late gossip");
+
+        cluster.disconnect(LB2);
+        assert!(is_reported(&cluster, Some(LB1)));
+        assert!(!is_reported(&cluster, Some(LB2)), "the end of its lease");
+        assert!(!is_reported(&cluster, None), "the only owner");
+
+        cluster.disconnect(LB3);
+        assert!(!is_reported(&cluster, Some(LB1)), "an outdated holder");
     }
 
     #[test]
