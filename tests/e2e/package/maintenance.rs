@@ -135,9 +135,10 @@ fn upgrade_in_place(node: &Container, command: &str) -> Result<()> {
 }
 
 fn remove(node: &Container, command: &str) -> Result<()> {
-    node.bash(&format!(
-        "{command}; test ! -e /usr/bin/hamesh; test -e /var/lib/hamesh/raft.redb"
+    let output = node.bash(&format!(
+        "{command} 2>&1; test ! -e /usr/bin/hamesh; test -e /var/lib/hamesh/raft.redb"
     ))?;
+    ensure_contains(&output, &["hamesh node remove", "Do not start keepalived"])?;
     ensure_property(node, "ActiveState", "inactive")?;
     ensure!(
         !node.bash("ip address")?.contains(&VIP.to_string()),
