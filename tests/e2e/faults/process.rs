@@ -9,7 +9,8 @@ use crate::testbed::ensure_contains;
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::cluster::{WITNESS, edit};
 use hamesh_lab::frame::FrameFilter;
-use hamesh_lab::wait::{TIMEOUT, wait_until};
+use hamesh_lab::topology::router_addresses;
+use hamesh_lab::wait::{TIMEOUT, wait_for, wait_until};
 use hamesh_lab::{LAN_NIC, VIP};
 use nix::sys::signal::Signal;
 use std::os::unix::process::ExitStatusExt;
@@ -68,6 +69,11 @@ pub fn cases() -> Vec<TestCase> {
         )
         .full(),
         scenario("removed_address_is_restored", remove_address).full(),
+        scenario(
+            "vip_does_not_stay_the_source_address",
+            add_host_address_again,
+        )
+        .full(),
         harmless_scenario("killed_leader_moves_no_vip", kill_leader),
         scenario("killed_holder_that_leads_is_replaced", kill_leading_holder),
         scenario(
@@ -330,6 +336,22 @@ fn remove_address(fixture: &mut Fixture) -> Result<()> {
         "the address was restored under a new grant"
     );
     Ok(())
+}
+
+/// The kernel makes the VIP the primary address when the holder's own address is removed.
+fn add_host_address_again(fixture: &mut Fixture) -> Result<()> {
+    let own = router_addresses(false).directors[LB1];
+    let host = fixture.host(LB1);
+    host.bash(&format!(
+        "printf 'address %s {own}/24 dev {LAN_NIC}\\n' del add | ip -batch -"
+    ))?;
+
+    wait_for("the host's own address to be the source", || {
+        let route = host.bash("ip route get 10.77.0.200")?;
+        ensure_contains(&route, &[&format!("src {own} ")])
+    })?;
+    fixture.wait_address(LB1, &format!("{VIP}/24"), true)?;
+    fixture.wait_owner(LB1)
 }
 
 /// Leadership also prefers nodes that hold no VIP: first a standby, then the witness again.

@@ -13,11 +13,13 @@ use hamesh_director::{
 };
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_gate::lease_now;
-use hamesh_kernel::address::Addresses;
+use hamesh_kernel::address::{Addresses, AssignedAddress};
 use hamesh_kernel::link::{self, LinkMonitor, Links};
+use hamesh_kernel::ownership::Origin;
 use hamesh_kernel::routing::Routes;
 use hamesh_kernel::socket::is_local_mac;
-use hamesh_kernel::{KernelError, realtime};
+use hamesh_kernel::{KernelError, realtime, sysctl};
+use hamesh_model::address::Vip;
 use hamesh_model::link::Link;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -354,19 +356,58 @@ impl Worker {
     }
 
     /// Adds the addresses of `placement` that are missing, except those that the kernel rejects.
+    /// Also corrects their order.
     async fn restore_addresses(
         &self,
         placement: Placement,
+        lifetime: Duration,
+    ) -> Result<(), KernelError> {
+        let assigned = self.addresses.list(&placement.interface).await?;
+        self.add_missing(placement.clone(), &assigned, lifetime)
+            .await?;
+        self.move_behind_host(&placement, &assigned, lifetime).await
+    }
+
+    /// Removes and adds the VIPs that precede the host's own address in their subnet.
+    ///
+    /// The first IPv4 address of a subnet is the source of the host's connections to it. Those
+    /// connections would break when the VIP moves.
+    async fn move_behind_host(
+        &self,
+        Placement { interface, vips }: &Placement,
+        assigned: &[AssignedAddress],
+        lifetime: Duration,
+    ) -> Result<(), KernelError> {
+        let leading = find_leading_vips(assigned, vips);
+        let Some(primary) = leading.last() else {
+            return Ok(());
+        };
+
+        tracing::warn!(
+            interface = interface.name,
+            %primary,
+            "a VIP has become the host's source address; adding it again"
+        );
+        // Without this setting, the kernel would remove the host's address together with the VIP.
+        sysctl::promote_secondaries(&interface.name)?;
+        self.addresses.remove(interface, &leading).await?;
+        self.addresses
+            .set(interface, &leading, lifetime)
+            .await
+            .map(drop)
+    }
+
+    async fn add_missing(
+        &self,
+        placement: Placement,
+        assigned: &[AssignedAddress],
         lifetime: Duration,
     ) -> Result<(), KernelError> {
         let Placement {
             interface,
             mut vips,
         } = placement;
-        let assigned: BTreeSet<_> = self
-            .addresses
-            .list(&interface)
-            .await?
+        let assigned: BTreeSet<_> = assigned
             .iter()
             .map(|address| address.vip.identity())
             .collect();
@@ -442,6 +483,37 @@ impl Worker {
     }
 }
 
+/// Returns those IPv4 `vips` that `assigned` lists before the host's first address in their subnet.
+///
+/// The result is in reverse order, so that their removal promotes only the host's address.
+fn find_leading_vips(assigned: &[AssignedAddress], vips: &[Vip]) -> Vec<Vip> {
+    let held: BTreeMap<_, _> = vips.iter().map(|vip| (vip.identity(), *vip)).collect();
+
+    // The VIPs of each subnet, until an address of the host ends the list.
+    let mut undecided: BTreeMap<_, Vec<Vip>> = BTreeMap::new();
+    let mut decided = BTreeSet::new();
+    let mut leading = Vec::new();
+    for found in assigned {
+        let subnet = found.vip.network();
+        let has_subnet = found.vip.address.is_ipv4() && found.vip.attributes.peer.is_none();
+        if !has_subnet || decided.contains(&subnet) {
+            continue;
+        }
+
+        if let Some(vip) = held.get(&found.vip.identity())
+            && found.origin.is_own_vip()
+        {
+            undecided.entry(subnet).or_default().push(*vip);
+        } else if found.origin != Origin::Vip {
+            decided.insert(subnet);
+            leading.extend(undecided.remove(&subnet).unwrap_or_default());
+        }
+    }
+
+    leading.reverse();
+    leading
+}
+
 /// The progress of renewing the lifetimes of all held addresses.
 #[derive(Default)]
 struct Refresh {
@@ -482,8 +554,7 @@ impl Refresh {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use hamesh_kernel::address::AssignedAddress;
-    use hamesh_model::address::{Interface, Vip};
+    use hamesh_model::address::Interface;
     use hamesh_testing::veth::{LONG_LIFETIME, ip, with_veth_pair};
     use hamesh_testing::wait_until;
     use std::net::Ipv4Addr;
@@ -590,6 +661,70 @@ mod tests {
             test.perform(Operation::RestoreAddresses(test.set(3), LONG_LIFETIME))
                 .await;
             assert_eq!(test.assigned().len(), 3);
+        });
+    }
+
+    #[test]
+    fn only_vips_before_the_first_host_address_of_their_subnet_are_leading() {
+        let vip = |subnet, host| Vip::new(Ipv4Addr::new(10, subnet, 0, host).into(), 24);
+        let assigned = [
+            (vip(1, 100), Origin::Vip),
+            (vip(2, 100), Origin::Vip),
+            (vip(3, 1), Origin::Foreign),
+            (vip(1, 101), Origin::Vip),
+            (vip(3, 100), Origin::Vip),
+            (vip(1, 1), Origin::Foreign),
+            (vip(1, 102), Origin::Vip),
+            (vip(1, 2), Origin::Foreign),
+        ]
+        .map(|(vip, origin)| AssignedAddress {
+            vip,
+            origin,
+            usable: true,
+            lifetime: None,
+        });
+        let held = [
+            vip(1, 100),
+            vip(1, 101),
+            vip(1, 102),
+            vip(2, 100),
+            vip(3, 100),
+        ];
+
+        assert_eq!(
+            find_leading_vips(&assigned, &held),
+            [vip(1, 101), vip(1, 100)]
+        );
+    }
+
+    #[test]
+    #[ignore = "needs network namespaces"]
+    fn host_address_that_is_added_again_becomes_the_source() {
+        with_worker(async |mut test| {
+            let set = AddressSet {
+                placements: vec![Placement {
+                    interface: test.eth0.clone(),
+                    vips: vec![Vip::new([10, 9, 0, 100].into(), 24)],
+                }],
+                routing: Vec::new(),
+            };
+            let source = || {
+                let socket = std::net::UdpSocket::bind("0.0.0.0:0").unwrap();
+                socket.connect("10.9.0.2:9").unwrap();
+                socket.local_addr().unwrap().ip()
+            };
+            sysctl::promote_secondaries("eth0").unwrap();
+            test.perform(Operation::AddAddresses(set.clone(), LONG_LIFETIME))
+                .await;
+
+            ip("addr del 10.9.0.1/24 dev eth0");
+            ip("addr add 10.9.0.1/24 dev eth0");
+            assert_eq!(source(), Ipv4Addr::new(10, 9, 0, 100));
+
+            test.perform(Operation::RestoreAddresses(set, LONG_LIFETIME))
+                .await;
+            assert_eq!(source(), Ipv4Addr::new(10, 9, 0, 1));
+            std::net::UdpSocket::bind("10.9.0.100:0").expect("the VIP is assigned");
         });
     }
 
