@@ -10,6 +10,8 @@ use hamesh_node::admin::status::host_check;
 use hamesh_node::admin::status::problem_kind::{ASSIGN_ADDRESS, DISK_FAILED, DISK_SLOW, MAKE_ROOM};
 use hamesh_node::admin::status::report::Status;
 use hamesh_node::host::keepalived::Keepalived;
+use hamesh_node::process::daemon::listen_address;
+use hamesh_state::address::MeshAddress;
 use hamesh_state::command::Role;
 use hamesh_state::disk::DiskSpace;
 use nix::ifaddrs::getifaddrs;
@@ -28,7 +30,8 @@ const MIN_FREE_BYTES: u64 = 16 * MIB;
 
 /// Checks the node's listen addresses, and the interfaces that its VIPs require.
 pub fn check_interfaces(config: &Config) -> Vec<Finding> {
-    let mut findings = check_listen_addresses(config);
+    let mesh_address = find_mesh_address(config).unwrap_or_else(|_| config.node.address.clone());
+    let mut findings = check_listen_addresses(&mesh_address);
 
     let flags: BTreeMap<_, _> = match getifaddrs() {
         Ok(entries) => entries
@@ -53,9 +56,7 @@ pub fn check_interfaces(config: &Config) -> Vec<Finding> {
         findings.extend(check_link(interface, flags.get(*interface).copied(), vips));
     }
 
-    let listen: Vec<_> = config
-        .node
-        .address
+    let listen: Vec<_> = mesh_address
         .listen()
         .map(|address| address.ip().to_string())
         .collect();
@@ -68,10 +69,16 @@ pub fn check_interfaces(config: &Config) -> Vec<Finding> {
     or_ok(findings, format!("up: {checked}"))
 }
 
+/// Returns the addresses on which the daemon listens, or would listen after a start.
+fn find_mesh_address(config: &Config) -> anyhow::Result<MeshAddress> {
+    let runtime = Builder::new_current_thread().enable_all().build()?;
+    runtime.block_on(listen_address::find_current(config))
+}
+
 /// Returns a failure for each listen address that cannot be bound, or is on no interface.
-fn check_listen_addresses(config: &Config) -> Vec<Finding> {
+fn check_listen_addresses(mesh_address: &MeshAddress) -> Vec<Finding> {
     let mut findings = Vec::new();
-    let addresses = || config.node.address.listen().map(|address| address.ip());
+    let addresses = || mesh_address.listen().map(|address| address.ip());
     // A successful bind is not enough, because `ip_nonlocal_bind` allows any address.
     let unassigned = find_unassigned(addresses()).unwrap_or_default();
 

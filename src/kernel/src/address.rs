@@ -11,6 +11,7 @@ use futures_util::TryStreamExt;
 use futures_util::future::join_all;
 use hamesh_model::address::{AddressAttributes, AddressIdentity, Interface, Vip};
 use hamesh_state::command::Family;
+use ipnet::IpNet;
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::address::{
@@ -18,6 +19,7 @@ use netlink_packet_route::address::{
     AddressScope, CacheInfo,
 };
 use nix::ifaddrs::getifaddrs;
+use nix::net::if_::if_indextoname;
 use rtnetlink::Handle;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -39,6 +41,20 @@ pub struct AssignedAddress {
     pub usable: bool,
     /// The remaining valid lifetime in whole seconds, or `None` for a permanent address.
     pub lifetime: Option<Duration>,
+}
+
+/// An address of the host that hamesh has not marked as a VIP.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HostAddress {
+    /// The name of its interface.
+    pub interface: String,
+    /// The address and its prefix length.
+    pub address: IpNet,
+    /// False if IPv6 duplicate address detection is running or has failed.
+    pub usable: bool,
+    /// False for a link-local or temporary (RFC 8981) address, and for one that hamesh may have
+    /// added.
+    pub is_lasting: bool,
 }
 
 /// A netlink client for addresses. On one interface, a failure for one address does not stop the
@@ -295,12 +311,22 @@ impl Addresses {
 
     /// Lists all addresses of the host, each with its interface index.
     async fn list_all(&self) -> Result<impl Iterator<Item = (u32, AssignedAddress)>, KernelError> {
-        let replies: Result<Vec<_>, _> = self.handle.address().get().execute().try_collect().await;
-        let messages =
-            replies.map_err(|error| KernelError::new("list all addresses", io_error(error)))?;
+        let messages = self.dump_all().await?;
         Ok(messages
             .into_iter()
             .filter_map(|message| Some((message.header.index, parse_address(&message)?))))
+    }
+
+    /// Lists the addresses of all interfaces in the kernel's order, without those that are marked
+    /// as VIPs.
+    pub async fn list_except_vips(&self) -> Result<Vec<HostAddress>, KernelError> {
+        let messages = self.dump_all().await?;
+        Ok(messages.iter().filter_map(parse_host_address).collect())
+    }
+
+    async fn dump_all(&self) -> Result<Vec<AddressMessage>, KernelError> {
+        let replies: Result<Vec<_>, _> = self.handle.address().get().execute().try_collect().await;
+        replies.map_err(|error| KernelError::new("list all addresses", io_error(error)))
     }
 
     /// Adds the missing `addresses` with an unlimited lifetime.
@@ -474,6 +500,34 @@ fn parse_address(message: &AddressMessage) -> Option<AssignedAddress> {
         origin: Origin::of(message, lifetime),
         usable: !message.header.flags.intersects(unusable),
         lifetime,
+    })
+}
+
+/// Returns `None` for a marked VIP, and if the interface no longer exists.
+fn parse_host_address(message: &AddressMessage) -> Option<HostAddress> {
+    let AssignedAddress {
+        vip,
+        origin,
+        usable,
+        ..
+    } = parse_address(message)?;
+    if origin == Origin::Vip {
+        return None;
+    }
+
+    // For IPv6, the flag of a secondary address means `IFA_F_TEMPORARY`.
+    let is_temporary = message.header.flags.contains(AddressHeaderFlags::Secondary);
+    let is_transient = match vip.address {
+        IpAddr::V4(ip) => ip.is_link_local(),
+        IpAddr::V6(ip) => ip.is_unicast_link_local() || is_temporary,
+    };
+
+    let interface = if_indextoname(message.header.index).ok()?;
+    Some(HostAddress {
+        interface: interface.into_string().ok()?,
+        address: IpNet::new(vip.address, vip.prefix_len).ok()?,
+        usable,
+        is_lasting: origin == Origin::Foreign && !is_transient,
     })
 }
 

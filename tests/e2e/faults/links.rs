@@ -70,6 +70,8 @@ fn renumber_with_nonlocal_bind(fixture: &mut Fixture) -> Result<()> {
     host.bash("echo 1 >/proc/sys/net/ipv4/ip_nonlocal_bind")?;
     host.remove_address(MESH_NIC, old)?;
     host.add_address(MESH_NIC, new, 24)?;
+    // Without this file, the node cannot follow its interface.
+    fs::remove_file(fixture.cluster.data_dir(LB3).join("interfaces.json"))?;
     fixture.cluster.start(LB3, &[])?;
     fixture.wait_warning(
         LB3,

@@ -141,11 +141,12 @@ fn crash_and_transient_error_restart_the_daemon(lab: &Fixture) -> Result<()> {
         ensure_property(&lb1, "ActiveState", "active")
     })?;
 
-    // The node's address is missing, as it can be early in a boot. systemd's default is to give up
-    // after five starts.
+    // The node's address is missing. Without the record of its interface, the daemon fails instead
+    // of waiting. systemd's default is to give up after five starts.
     let address = format!("{}/24 dev eth0", lb1.address());
     lb1.bash(&format!(
-        "systemctl stop hamesh; ip address del {address}; systemctl --no-block start hamesh"
+        "systemctl stop hamesh; rm /var/lib/hamesh/interfaces.json
+        ip address del {address}; systemctl --no-block start hamesh"
     ))?;
     wait_for("six restarts", || {
         ensure!(

@@ -3,6 +3,7 @@
 //! The daemon may lack the permission to read the files. The supervisor therefore reads them, and
 //! sends a snapshot that the daemon parses again.
 
+use super::listen_address::ListenAddress;
 use crate::host::privsep::{self, Connection, PrivilegedTests, ReloadStep, Request};
 use hamesh_config::{Config, ConfigErrors, ConfigSnapshot};
 use hamesh_kernel::main_thread;
@@ -28,7 +29,11 @@ impl Candidate {
         let snapshot: ConfigSnapshot = connection
             .call(&Request::LoadConfig { cluster_text })
             .await?;
-        let config = main_thread::run(move || parse_snapshot(&snapshot)).await?;
+        let mut config = main_thread::run(move || parse_snapshot(&snapshot)).await?;
+        if let Ok(config) = &mut config {
+            ListenAddress::apply(config).await;
+        }
+
         Ok(config.map(|config| Self { config, connection }))
     }
 

@@ -35,6 +35,7 @@ const MARKER_MODE: u32 = 0o600;
 /// | `power-fencing.json` | The state of power fencing | `cluster::power_fencing` |
 /// | `events.jsonl` | The event history | `cluster::history` |
 /// | `revisions.json`, `cluster-*.toml` | The replicated configuration | `admin::rollout` |
+/// | `interfaces.json` | The interface of each address of `node.listen` | `listen_address` |
 /// | `off-lan.json` | The VIPs that belong to another LAN | `failover` |
 /// | `ipvs` | The IPVS services of this daemon | `host::lvs` |
 /// | `migration.toml` | The state before `hamesh migrate` | `hamesh migrate` |

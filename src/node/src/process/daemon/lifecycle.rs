@@ -9,6 +9,7 @@ use super::cluster_setup::Cluster;
 use super::data_dir::{self, DataDir, Marker};
 use super::error::DaemonError;
 use super::exit::Exit;
+use super::listen_address::ListenAddress;
 use super::new_log::NewLog;
 use super::reload::Reloader;
 use super::restart::RESTART_EXIT_CODE;
@@ -183,7 +184,7 @@ fn give_up_privileges(startup: &Startup) -> Result<Confinement> {
 ///
 /// A daemon that has left the mesh, and is ready to be replaced, is moved to `restarting`.
 async fn run_node(
-    config: Arc<Config>,
+    mut config: Arc<Config>,
     follows_crash: bool,
     ipvs: IpvsMode,
     reports: ReportWriter,
@@ -191,6 +192,7 @@ async fn run_node(
     hangup: Signal,
     restarting: &mut Option<Daemon>,
 ) -> Result<Exit> {
+    let mut listen = ListenAddress::apply(&mut config).await;
     let new_log = NewLog::begin(&config, sleep).await?;
     let identity = Arc::new(data_dir::load_identity(&config.node)?);
 
@@ -206,7 +208,15 @@ async fn run_node(
         }
     }
 
-    let mut daemon = match Daemon::start(config, identity, new_log, ipvs, reports, hangup).await? {
+    // The startup script may be what assigns the address.
+    tokio::select! {
+        biased;
+        () = listen.wait_until_assigned(&mut config) => {}
+        () = signals.stop.recv() => return Ok(Exit::Stop),
+    }
+
+    let start = Daemon::start(config, listen, identity, new_log, ipvs, reports, hangup);
+    let mut daemon = match start.await? {
         ControlFlow::Continue(daemon) => daemon,
         ControlFlow::Break(exit) => return Ok(exit),
     };
@@ -262,6 +272,8 @@ struct Daemon {
     /// Runs the operator's reloads and the rollouts.
     reload_task: JoinHandle<()>,
     restart_requests: mpsc::Receiver<RestartRequest>,
+    /// Completes when the node must listen on another address.
+    address_change: JoinHandle<()>,
     api: ApiServer,
 }
 
@@ -271,6 +283,7 @@ impl Daemon {
     /// Breaks if a member's refusal requires another start.
     async fn start(
         initial: Arc<Config>,
+        listen: ListenAddress,
         identity: Arc<Identity>,
         new_log: Option<NewLog>,
         ipvs: IpvsMode,
@@ -357,6 +370,7 @@ impl Daemon {
         let hangup_loop = reload_on_signal(hangup, commands);
         let membership_task = tokio::spawn(membership.clone().run());
         let lease_thread_exit = tokio::spawn(lease_thread_exit);
+        let address_change = admin_thread.spawn(listen.wait_for_change(config.clone()));
         let reload_task = admin_thread.spawn(async move {
             tokio::join!(reload_loop, hangup_loop, rollout::run(&rollout));
         });
@@ -376,6 +390,7 @@ impl Daemon {
             monitor_task,
             reloader,
             restart_requests,
+            address_change,
             api,
         }))
     }
@@ -419,6 +434,7 @@ impl Daemon {
                 takeover = epochs.wait_for_takeover() => takeover,
                 () = signals.stop.recv() => break Ok(Exit::Stop),
                 restart = &mut restart_accepted => break Ok(restart),
+                Ok(()) = &mut self.address_change => break Ok(Exit::RestartDaemon),
                 exit = refusals.watch(raft, proposer) => break exit,
                 log = refusals.enter(raft, proposer, power, &settings, history) => {
                     break Ok(Exit::ReplaceLog(Box::new(log)));

@@ -3,8 +3,8 @@
 //!
 //! `lifecycle` is the entry point. It first lets `new_log` complete a pending `takeover` or
 //! `recovery`, and then starts the cluster through `cluster_setup`. While the node runs, `reload`
-//! applies new configurations, and `restart`, `rejoin` and `takeover` can each end the process so
-//! that the supervisor starts another.
+//! applies new configurations, and `restart`, `rejoin`, `takeover` and `listen_address` can each
+//! end the process so that the supervisor starts another.
 //!
 //! # Threads
 //!
@@ -20,7 +20,7 @@
 //! | `ipvs-resync`, `ipvs-replay` | Replay IPVS connections to the sync daemon and to peers |
 //! | `pools` | Resolves real servers, and ends their drains; starts with the first service |
 //! | `mail` | Sends notifications by SMTP |
-//! | `admin`, `http` | Requests on the admin socket and on TCP; reloads and rollouts |
+//! | `admin`, `http` | Requests on the admin socket and on TCP; reloads and rollouts; address changes |
 //! | `render-*` | Build the expensive responses, each with at most a quarter of a CPU |
 //! | `history` | Records, stores and replicates events; samples this node's problems |
 //! | `host-check` | Detects host settings that bypass the gate |
@@ -47,6 +47,7 @@ mod error;
 mod exit;
 pub mod format_check;
 mod lifecycle;
+pub mod listen_address;
 pub mod logging;
 mod new_log;
 mod readiness;
