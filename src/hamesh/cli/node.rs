@@ -21,7 +21,8 @@ pub enum NodeCommand {
     Remove(CheckedNodeArgs),
     /// Connect to a member at its new address, after most or all nodes have changed theirs.
     ///
-    /// Run it on each node that reaches no other. The members identify each other by their keys.
+    /// Nodes on one LAN find each other without it. Run it on each node that reaches no other. The
+    /// members identify each other by their keys.
     #[command(after_help = "Examples:\n  hamesh node connect 10.1.0.11")]
     Connect {
         /// The new address of any other member. The default port is 7112.

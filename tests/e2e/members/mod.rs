@@ -2,6 +2,7 @@
 
 mod clones;
 mod dynamic_quorum;
+mod new_addresses;
 mod power_fencing;
 mod random_pair;
 mod recovery;
@@ -119,6 +120,7 @@ pub fn cases() -> Vec<TestCase> {
     ];
     cases.extend(clones::cases());
     cases.extend(dynamic_quorum::cases());
+    cases.extend(new_addresses::cases());
     cases.extend(power_fencing::cases());
     cases.extend(recovery::cases());
     cases.extend(rejoin::cases());

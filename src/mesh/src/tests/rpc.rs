@@ -918,6 +918,34 @@ async fn clone_of_running_member_is_refused_with_any_incarnation() {
 }
 
 #[tokio::test]
+async fn member_has_moved_only_if_its_key_answers_at_the_new_address_alone() {
+    let cluster = TestCluster::new(42, 3);
+    let (one, _) = node(&cluster, 1);
+    let (moved, listen) = start_clone(&cluster, 2);
+    let bind = |listen: SocketAddr, identity| {
+        let echo = Arc::new(Echo::default());
+        Mesh::bind(&listen.into(), identity, 1, TEST_TIMING, echo).unwrap()
+    };
+    let other_listen = address();
+    let other_key = bind(other_listen, cluster.identity(NodeId(2)));
+
+    let results = tokio::join!(
+        one.has_moved_to(NodeId(2), listen),
+        one.has_moved_to(NodeId(3), listen),
+        one.has_moved_to(NodeId(2), other_listen),
+    );
+    assert_eq!(results, (true, false, false));
+
+    // Without a member list, the original refuses every connection. It still answers.
+    let original = bind(cluster.address(2), cluster.identities[&NodeId(2)].clone());
+    assert!(!one.has_moved_to(NodeId(2), listen).await);
+
+    for mesh in [one, moved, other_key, original] {
+        mesh.close().await;
+    }
+}
+
+#[tokio::test]
 async fn unregistered_clone_does_not_lock_out_returning_original() {
     let cluster = TestCluster::new(41, 2);
     let ((one, _), (clone, _)) = (node(&cluster, 1), start_clone(&cluster, 100));

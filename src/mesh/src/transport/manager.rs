@@ -1119,17 +1119,61 @@ impl ConnectionManager {
 
         // TLS verifies the node name, so only the dial with the right member's name succeeds.
         let dials = members.into_iter().map(|node| async move {
-            let name = node_name(node, self.identity.record.cluster);
-            let connecting = self
-                .endpoint
-                .connect_with(attempt.client.clone(), alias, &name)
-                .ok()?;
-            let connection = timeout(attempt.timeout, connecting).await.ok()?.ok()?;
-            connection.close(SHUTDOWN, b"identified");
+            self.fetch_certificate(node, alias, attempt).await?;
             Some(node)
         });
 
         join_all(dials).await.into_iter().flatten().next()
+    }
+
+    /// Whether `node` presents its key at `address`, and does not answer at its known address.
+    pub async fn has_moved_to(&self, node: NodeId, address: SocketAddr) -> bool {
+        let dialer = self
+            .state()
+            .dialers
+            .get(&node)
+            .map(|dialer| (dialer.alias, dialer.key));
+        let Some((known, key)) = dialer else {
+            return false;
+        };
+        let alias = self.paths.read().to_alias(address);
+        if alias == known {
+            return false;
+        }
+
+        let is_long_enough = |attempt: &&AttemptConfig| attempt.timeout >= CLONE_CHECK_TIMEOUT;
+        let Some(attempt) = self.attempts.iter().find(is_long_enough) else {
+            return false;
+        };
+        let (found, original) = tokio::join!(
+            self.fetch_certificate(node, alias, attempt),
+            self.fetch_certificate(node, known, attempt),
+        );
+
+        let is_original_silent = original.is_none() && self.outgoing(node).is_none();
+        is_original_silent && found.is_some_and(|certificate| certificate.has_key(key))
+    }
+
+    /// Returns the certificate of the process at `alias`, if that is `node`.
+    ///
+    /// This omits the membership handshake, so it also works between nodes that refuse each other,
+    /// and records no incarnation.
+    async fn fetch_certificate(
+        &self,
+        node: NodeId,
+        alias: SocketAddr,
+        attempt: &AttemptConfig,
+    ) -> Option<PeerCertificate> {
+        let cluster = self.identity.record.cluster;
+        let connecting = self
+            .endpoint
+            .connect_with(attempt.client.clone(), alias, &node_name(node, cluster))
+            .ok()?;
+        let connection = timeout(attempt.timeout, connecting).await.ok()?.ok()?;
+
+        let certificate = PeerCertificate::of(&connection, cluster).ok();
+        connection.close(SHUTDOWN, b"identified");
+        certificate
     }
 
     /// Distinguishes a member that changed its address from a clone of a running member.

@@ -412,6 +412,12 @@ impl Mesh {
         self.manager.identify(address).await
     }
 
+    /// Whether `node` presents its key at `address`, and does not answer at the address from
+    /// [`Self::set_members`]. This can take about 0.6 s.
+    pub async fn has_moved_to(&self, node: NodeId, address: SocketAddr) -> bool {
+        self.manager.has_moved_to(node, address).await
+    }
+
     /// Checks that a joining node with `key` is reachable at `address`.
     ///
     /// The probe uses the socket of the link with the index `link`, so it passes the same routes

@@ -1,8 +1,8 @@
 //! Reconnects members after so many have changed their addresses that there is no quorum.
 //!
-//! Without a quorum, no member can register its new address. An operator therefore gives one node
-//! the new address of another. The certificate there identifies the member, and the two nodes dial
-//! each other at their new addresses until these are in the log.
+//! Without a quorum, no member can register its new address. A node therefore learns the new
+//! address of another from `discovery`, or from an operator. The certificate there identifies the
+//! member, and the two nodes dial each other at their new addresses until these are in the log.
 
 use crate::cluster::rpc::{self, GetRelocations, Relocate};
 use hamesh_mesh::pki::identity::Peer;
@@ -91,11 +91,16 @@ impl Relocations {
         self.insert(node, address);
         wait_for_peer(mesh, node, |peer| peer.outgoing.is_some()).await?;
 
+        Self::send_address(mesh, node, local_address).await;
+        wait_for_peer(mesh, node, PeerConnectivity::is_up).await
+    }
+
+    /// Makes `node` dial this node at `local_address`.
+    pub(super) async fn send_address(mesh: &Mesh, node: NodeId, local_address: &MeshAddress) {
         // The member reconnects when it has the address, so its reply may be lost.
         rpc::call(mesh, node, Relocate(local_address.clone()), REQUEST_TIMEOUT)
             .await
             .ok();
-        wait_for_peer(mesh, node, PeerConnectivity::is_up).await
     }
 
     /// Records that `node` is now at `address`.

@@ -10,6 +10,7 @@ use crate::cluster::delegate::Delegates;
 use crate::cluster::handle::ClusterHandle;
 use crate::cluster::history::HistoryInputs;
 use crate::cluster::log_observer::VoterObserver;
+use crate::cluster::membership::discovery::Discovery;
 use crate::cluster::membership::peer_list;
 use crate::cluster::membership::relocation::Relocations;
 use crate::cluster::power_fencing::record::RecordFiles;
@@ -31,7 +32,6 @@ use hamesh_mesh::transport::{ConnectionTiming, Mesh};
 use hamesh_raft::{Raft, Store};
 use hamesh_state::state::State;
 use std::ops::ControlFlow;
-use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
@@ -154,7 +154,7 @@ impl Cluster {
         };
         server.enable(cluster.rpc_handlers(certificates));
         cluster.bootstrap_if_requested(&config.node).await?;
-        cluster.spawn_maintenance_tasks(data_path, last_known);
+        cluster.spawn_maintenance_tasks(&config.node, last_known);
 
         Ok(ControlFlow::Continue(cluster))
     }
@@ -185,10 +185,10 @@ impl Cluster {
     }
 
     /// Starts the tasks that keep the list of peers up to date.
-    fn spawn_maintenance_tasks(&self, data_path: &Path, last_known: MemberList) {
+    fn spawn_maintenance_tasks(&self, config: &NodeConfig, last_known: MemberList) {
         tokio::spawn(peer_list::maintain(
             self.handle.clone(),
-            data_path.to_owned(),
+            config.data_dir.clone(),
             self.relocations.clone(),
             last_known,
         ));
@@ -196,6 +196,14 @@ impl Cluster {
             self.handle.mesh.clone(),
             self.handle.raft.clone(),
         ));
+
+        let discovery = Discovery {
+            cluster: self.handle.clone(),
+            cluster_id: self.identity.record.cluster,
+            relocations: self.relocations.clone(),
+            address: config.address.clone(),
+        };
+        tokio::spawn(discovery.run());
     }
 
     /// Returns the handles for the history thread.
