@@ -151,6 +151,12 @@ fn renumber_all(mut bed: Testbed, others: &[usize]) -> Result<()> {
         bed.cluster.wait(node, "the daemon to start", |_| true)?;
     }
 
+    // Hints go to the registered ports, so these nodes do not find each other.
+    bed.cluster.wait(LB2, "the advice to connect", |status| {
+        let warnings = status.warnings.join("\n");
+        warnings.contains("hamesh node connect") && !warnings.contains("hamesh recover")
+    })?;
+
     let first = bed.topology.mesh_address(LB1);
     ensure_fails(
         bed.cluster

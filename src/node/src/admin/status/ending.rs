@@ -48,6 +48,7 @@ impl Ending {
             | ProblemKind::CutOff(_)
             | ProblemKind::SoleVoterAbsent(_)
             | ProblemKind::NoMeshAddress
+            | ProblemKind::AddressChanged
             | ProblemKind::NoAdverts(_) => Self::resolved_if(snapshot.has_quorum()),
             ProblemKind::NoLeaseQuorum { .. } => {
                 Self::resolved_if(snapshot.quorum_obstacle().is_none())

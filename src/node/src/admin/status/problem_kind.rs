@@ -231,6 +231,8 @@ pub enum ProblemKind {
     Rejoining(LogFault),
     #[error("has no quorum, because it lacks the address of node.listen")]
     NoMeshAddress,
+    #[error("has no quorum: its address has changed, and it finds no other member")]
+    AddressChanged,
     #[error("no interface has the address {0} of node.listen")]
     ListenAddressMissing(IpAddr),
     #[error("cannot reach {node}{}", format_cause(failure))]
@@ -475,6 +477,7 @@ impl ProblemKind {
             | Self::CutOff(_)
             | Self::SoleVoterAbsent(_)
             | Self::NoMeshAddress
+            | Self::AddressChanged
             | Self::LeaseExpired => (NO_QUORUM, Critical),
             Self::TooFewVoters { .. } | Self::NoFailureMargin { .. } | Self::NoFailover { .. } => {
                 (TOO_FEW_VOTERS, Warning)
@@ -711,6 +714,10 @@ impl ProblemKind {
                 },
                 [&unreachable[..], lagging].concat().join(", ")
             ),
+            Self::AddressChanged => {
+                "Start the other nodes. If they run and have new addresses too, run `hamesh node \
+                 connect ADDRESS` with the address of one of them"
+            }
             Self::SoleVoterAbsent(voter) => &format!(
                 "Start or reconnect {voter}. If it is lost for good, run `hamesh recover` on one \
                  director"
@@ -878,7 +885,8 @@ impl ProblemKind {
             | Self::NoQuorum { .. }
             | Self::CutOff(_)
             | Self::SoleVoterAbsent(_)
-            | Self::NoMeshAddress => "has a quorum again".to_owned(),
+            | Self::NoMeshAddress
+            | Self::AddressChanged => "has a quorum again".to_owned(),
             Self::NodeUnreachable { node, .. } => format!("reaches {node} again"),
             Self::LeasePortBlocked { nodes, .. } => {
                 format!(
@@ -932,7 +940,8 @@ impl ProblemKind {
             | Self::NoQuorum { .. }
             | Self::CutOff(_)
             | Self::SoleVoterAbsent(_)
-            | Self::NoMeshAddress => "no quorum".to_owned(),
+            | Self::NoMeshAddress
+            | Self::AddressChanged => "no quorum".to_owned(),
             Self::NodeUnreachable { node, .. } => format!("cannot reach {node}"),
             Self::DiskFailed(_) => "cannot write its Raft log".to_owned(),
             Self::TieBreakerDefect { address, defect } if *defect != Defect::Silent => {

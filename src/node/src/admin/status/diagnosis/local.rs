@@ -44,10 +44,28 @@ pub fn check_connections(snapshot: &Snapshot, problems: &mut ProblemSet) {
         return;
     }
 
+    if is_alone_at_new_address(snapshot) {
+        // The peers have probably moved too, so the failures at their old addresses would mislead.
+        problems.add(ProblemKind::AddressChanged);
+        return;
+    }
+
     problems.extend(diagnose_missing_quorum(snapshot));
     check_members(snapshot, problems);
     check_lease_port(snapshot, problems);
     check_links(snapshot, problems);
+}
+
+/// Whether the local node reaches no member, and could therefore not register its new address.
+fn is_alone_at_new_address(snapshot: &Snapshot) -> bool {
+    let registered = snapshot.state.members.get(&snapshot.local);
+    let has_moved = registered.is_some_and(|own| own.address != snapshot.config.node.address);
+    let lacks_members = matches!(
+        snapshot.quorum_obstacle(),
+        Some(QuorumObstacle::VotersMissing | QuorumObstacle::WaitingForPeer)
+    );
+
+    has_moved && lacks_members && snapshot.reachable.len() == 1
 }
 
 /// Returns the most specific reason why the local node has no quorum.

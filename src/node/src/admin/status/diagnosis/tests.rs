@@ -101,6 +101,20 @@ fn election_after_the_loss_of_one_voter_needs_no_recovery_unless_another_lags() 
 }
 
 #[test]
+fn node_that_is_alone_at_a_new_address_is_advised_to_connect() {
+    let mut cluster = TestCluster::with_holder(LB2);
+    cluster.leader = None;
+    cluster.disconnect(LB2);
+    cluster.disconnect(LB3);
+    let mut snapshot = cluster.snapshot();
+    std::sync::Arc::make_mut(&mut snapshot.config).node.address = ([127, 0, 0, 31], 7112).into();
+
+    let causes = listed_causes(&snapshot, Vec::new()).concat();
+    assert!(causes.contains("`hamesh node connect"), "{causes}");
+    assert!(!causes.contains("recover"), "{causes}");
+}
+
+#[test]
 fn lease_port_blocked_to_all_peers_ends_the_lease_quorum() {
     let mut cluster = TestCluster::with_holder(LB2);
     cluster.block_lease_port(LB2);
