@@ -30,7 +30,7 @@ pub const LB2: usize = 1;
 pub const WITNESS: usize = 2;
 pub const NODES: [usize; 3] = [LB1, LB2, WITNESS];
 
-const LAN_ADDRESSES: [Ipv4Addr; 3] = [
+pub const LAN_ADDRESSES: [Ipv4Addr; 3] = [
     Ipv4Addr::new(10, 77, 0, 11),
     Ipv4Addr::new(10, 77, 0, 12),
     TIE_BREAKER,

@@ -1,20 +1,23 @@
 //! Lost links, partitions and packet loss.
 
 use super::super::config::Config;
-use super::super::site::{LB1, LB2, NODES, Site, WITNESS};
+use super::super::site::{LAN_ADDRESSES, LB1, LB2, NODES, Site, WITNESS};
 use super::processes::crash;
 use super::{FAULT_DURATION, Situation};
 use anyhow::{Result, ensure};
 use hamesh_lab::frame::FrameFilter;
 use hamesh_lab::neighbours::NeighbourFeatures;
 use hamesh_lab::switch::Fault;
-use hamesh_lab::{LAN_NIC, VIP};
+use hamesh_lab::{LAN_NIC, PREFIX, VIP};
+use std::net::Ipv4Addr;
 use std::time::Duration;
 
 const MESH_OUTAGE: Duration = Duration::from_secs(2);
 const LOSS_PERMILLE: u16 = 100;
 /// The default of dynamic ARP inspection, in packets per second.
 const ARP_LIMIT: usize = 15;
+/// Added to the last byte of each address. No host of the lab has the resulting addresses.
+const ADDRESS_OFFSET: u8 = 50;
 
 pub const SITUATIONS: &[Situation] = &[
     Situation::new(
@@ -91,6 +94,15 @@ pub const SITUATIONS: &[Situation] = &[
         },
     ),
     Situation::new("vip-deleted", "another program deletes the VIP", delete_vip),
+    Situation::new(
+        "new-addresses",
+        "all nodes lose power, and return with new addresses",
+        restart_with_new_addresses,
+    )
+    .config(Config {
+        mesh_on_lan: true,
+        ..Config::DEFAULT
+    }),
 ];
 
 fn keep_fault(site: &mut Site, _fault: Fault) -> Result<()> {
@@ -176,5 +188,25 @@ fn lose_packets(site: &mut Site) -> Result<()> {
 fn delete_vip(site: &mut Site) -> Result<()> {
     let was_present = site.host(LB1).remove_address(LAN_NIC, VIP)?;
     ensure!(was_present, "the VIP is not on {LAN_NIC}");
+    Ok(())
+}
+
+fn restart_with_new_addresses(site: &mut Site) -> Result<()> {
+    for node in NODES {
+        site.power_off(node)?;
+    }
+
+    for node in NODES {
+        let old = LAN_ADDRESSES[node];
+        let [a, b, c, d] = old.octets();
+        let new = Ipv4Addr::new(a, b, c, d + ADDRESS_OFFSET);
+        site.host(node).remove_address(LAN_NIC, old)?;
+        site.host(node).add_address(LAN_NIC, new, PREFIX)?;
+    }
+    site.wait(FAULT_DURATION)?;
+
+    for node in NODES {
+        site.power_on(node)?;
+    }
     Ok(())
 }
