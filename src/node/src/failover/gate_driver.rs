@@ -184,13 +184,12 @@ impl GateDriver {
 
     /// Whether a gratuitous ARP or neighbour advertisement for `address` may be sent now.
     ///
-    /// Before Linux 5.16 the gate cannot filter these packets, so the lease is
-    /// checked here instead.
+    /// The gate alone does not suffice. It cannot filter these packets before Linux 5.16, and it
+    /// passes a delayed one for an address that has left the configuration meanwhile.
     pub(super) fn may_announce(&self, address: IpAddr) -> bool {
         match &self.monitored {
             Some(MonitoredGate { gate, .. }) => {
-                gate.fences_packet_sockets()
-                    || is_open(gate.held(), self.armed_until, lease_now(), address)
+                is_open(gate.held(), self.armed_until, lease_now(), address)
             }
             None => self.status == GateStatus::Disabled,
         }
