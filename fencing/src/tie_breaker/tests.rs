@@ -327,6 +327,10 @@ fn mandate_from_the_peer_is_not_valid_in_a_log_that_began_too_late() {
 
     assert_eq!(standby.run(1, answer), Stage::Connected);
     assert!(!standby.may_promise());
+
+    // The old mandate must not stand in the way of one for the new log.
+    pong(&mut standby.machine, standby.now, true);
+    assert!(standby.may_promise());
 }
 
 #[test]

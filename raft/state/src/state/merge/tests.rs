@@ -369,6 +369,19 @@ fn older_rotation_does_not_undo_a_newer_one() {
 }
 
 #[test]
+fn revoked_key_does_not_return_even_if_the_other_log_has_it() {
+    let mut own = Log::new().fork(1000);
+    let mut other = Log::new();
+    for (own_key, other_key) in [(20, 21), (21, 20)] {
+        own.replace_key(LB2, own_key);
+        other.replace_key(LB2, other_key);
+    }
+
+    own.merge(&other);
+    assert_ne!(own.state.members[&LB2].key, [20; 32]);
+}
+
+#[test]
 fn removal_applies_despite_a_rotation_in_either_log() {
     for rotates_before_removal in [false, true] {
         let mut old = Log::new();
