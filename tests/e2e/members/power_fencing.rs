@@ -323,10 +323,13 @@ impl Pair {
 }
 
 fn pair_survives_crash_of_either_node(pair: &mut Pair) -> Result<()> {
-    ensure_contains(
-        &doctor(&pair.bed, LB1)?,
-        &["reports lb2 as on", "lets either director continue alone"],
-    )?;
+    // An earlier report of lb2 may still be on its way.
+    wait_for("the diagnosis of a ready pair", || {
+        ensure_contains(
+            &doctor(&pair.bed, LB1)?,
+            &["reports lb2 as on", "lets either director continue alone"],
+        )
+    })?;
     let start = Instant::now();
     pair.bed.cluster.kill(LB2)?;
     pair.ensure_stay_on(&[LB1, LB2])?;
