@@ -384,6 +384,11 @@ fn cancel_stalled_claim(world: &mut World) -> Option<()> {
     world.change_links(standby, |kernel| kernel.set_up(interface, false));
     expect_failover(world, &group, standby, TAKEOVER_TIME);
     world.change_links(standby, |kernel| kernel.set_up(interface, true));
+
+    // The next trial expects a kernel that responds.
+    if world.env.now < stalled_until {
+        world.run_for(stalled_until - world.env.now);
+    }
     Some(())
 }
 
