@@ -32,14 +32,6 @@ impl Deadline {
         }
     }
 
-    /// Postpones the work until at least `limit`.
-    pub fn not_before(self, limit: LeaseInstant) -> Self {
-        Self {
-            earliest: self.earliest.later(limit),
-            latest: self.latest.later(limit),
-        }
-    }
-
     /// Whether the work may run now.
     pub fn is_due(self, now: LeaseInstant) -> bool {
         now.reached(self.earliest)
