@@ -209,7 +209,7 @@ pub struct CheckReport {
     pub warnings: Vec<Diagnostic>,
     /// The lease, or `None` for a `keepalived.conf`, which has no such setting.
     pub lease: Option<LeaseProfile>,
-    /// The result of [`longest_master_down`].
+    /// The longest time for which a BACKUP waits for an advertisement; see [`longest_master_down`].
     pub master_down: Duration,
 }
 

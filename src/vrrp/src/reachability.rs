@@ -232,7 +232,7 @@ pub struct ReachabilityMonitor {
     misses: u32,
     /// The send time of the first of them.
     silent_since: LeaseInstant,
-    /// When the next advertisement is overdue, until a probe has followed that time.
+    /// The time by which the next advertisement should arrive. A probe after that time clears it.
     advert_deadline: Option<LeaseInstant>,
 }
 

@@ -157,7 +157,7 @@ impl Revisions {
         self.forget_old_revisions();
     }
 
-    /// Lists the confirmed revisions among `lost` that are missing, as lost.
+    /// Appends each confirmed revision in `lost` that this state lacks, with the status `Lost`.
     pub(super) fn record_lost(&mut self, lost: &[Revision]) {
         for revision in self.select_unknown(lost) {
             if revision.status == RevisionStatus::Confirmed {
