@@ -26,6 +26,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 
 const NODE: NodeId = NodeId(1);
+const PEER: NodeId = NodeId(2);
 const SECOND: Duration = Duration::from_secs(1);
 const UNIX_TIME: Duration = Duration::from_secs(1_800_000_000);
 const SYNC: &str = "[sync.both]\nvips = [\"a\", \"b\"]\n";
@@ -349,6 +350,28 @@ fn with_service() -> String {
     vip("a", 1, &[1])
         + "[service.web]\nvip = \"a\"\nlisten = \"10.0.0.1:80\"\nforwarding = \"direct\"\n"
         + "[[service.web.server]]\naddress = \"10.0.0.99:80\"\n"
+}
+
+/// The link state of a healthy director on eth0.
+fn peer_link(address: IpAddr, mac: [u8; 6]) -> PeerLinkState {
+    PeerLinkState {
+        interface: "eth0".into(),
+        up: true,
+        address: Some(address),
+        probe_address: None,
+        mac: Some(mac),
+        in_vip_subnet: Some(true),
+        reachability: LanReachability::Unknown,
+        lease: None,
+        rejected: None,
+    }
+}
+
+/// Gossip in which [`PEER`] reports `state` for the instance "a".
+fn gossip_of_peer(state: PeerLinkState) -> Event {
+    Event::Peers(PeerLinks {
+        instances: [("a".to_owned(), [(PEER, state)].into())].into(),
+    })
 }
 
 fn link_down() -> Event {

@@ -2,7 +2,6 @@
 
 use super::*;
 use crate::action::SuspectedConflict;
-use hamesh_fencing::placement::LanReachability;
 use hamesh_vrrp::advert::Discard;
 use hamesh_vrrp::log_limiter::RecentSenders;
 
@@ -10,20 +9,7 @@ const MEMBER: u8 = 77;
 const STRANGER: u8 = 78;
 
 fn gossip() -> Event {
-    let state = PeerLinkState {
-        interface: "eth0".into(),
-        up: true,
-        address: Some(address(MEMBER)),
-        probe_address: None,
-        mac: Some([MEMBER; 6]),
-        in_vip_subnet: Some(true),
-        reachability: LanReachability::Unknown,
-        lease: None,
-        rejected: None,
-    };
-    Event::Peers(PeerLinks {
-        instances: [("a".to_owned(), [(NodeId(2), state)].into())].into(),
-    })
+    gossip_of_peer(peer_link(address(MEMBER), [MEMBER; 6]))
 }
 
 /// An advertisement with a low priority from the host `sender`, which lists the host `listed`.
@@ -138,7 +124,7 @@ fn advertisement_of_a_member_is_recorded_only_while_gossip_lacks_it() {
     test.send(advert(MEMBER, 1, 255));
     test.send(advert(STRANGER, 1, 255));
     let expected = AbsentMaster {
-        node: NodeId(2),
+        node: PEER,
         holder: test.state.holder_node("a"),
     };
     assert!(expected.holder.is_some());

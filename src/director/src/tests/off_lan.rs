@@ -1,9 +1,7 @@
 //! A director whose interface is not on the LAN of a VRRP instance.
 
 use super::*;
-use hamesh_fencing::placement::LanReachability;
 
-const PEER: NodeId = NodeId(2);
 const PEER_MAC: [u8; 6] = [4; 6];
 const IN_VIP_SUBNET: [u8; 4] = [10, 7, 0, 2];
 
@@ -13,19 +11,9 @@ fn outside_the_subnet() -> String {
 }
 
 fn gossip(address: [u8; 4], in_vip_subnet: Option<bool>) -> Event {
-    let state = PeerLinkState {
-        interface: "eth0".into(),
-        up: true,
-        address: Some(address.into()),
-        probe_address: None,
-        mac: Some(PEER_MAC),
+    gossip_of_peer(PeerLinkState {
         in_vip_subnet,
-        reachability: LanReachability::Unknown,
-        lease: None,
-        rejected: None,
-    };
-    Event::Peers(PeerLinks {
-        instances: [("a".to_owned(), [(PEER, state)].into())].into(),
+        ..peer_link(address.into(), PEER_MAC)
     })
 }
 

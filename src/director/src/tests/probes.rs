@@ -2,26 +2,15 @@
 
 use super::*;
 use crate::action::SuspectedConflict;
-use hamesh_fencing::placement::LanReachability;
 
-const PEER: [u8; 4] = [10, 0, 0, 200];
+const PEER_ADDRESS: [u8; 4] = [10, 0, 0, 200];
 const PEER_MAC: [u8; 6] = [4; 6];
 const STRANGER_MAC: [u8; 6] = [6; 6];
 
 fn gossip() -> Event {
-    let state = PeerLinkState {
-        interface: "eth0".into(),
-        up: true,
-        address: Some(PEER.into()),
-        probe_address: None,
-        mac: Some(PEER_MAC),
-        in_vip_subnet: Some(true),
+    gossip_of_peer(PeerLinkState {
         reachability: LanReachability::Holder,
-        lease: None,
-        rejected: None,
-    };
-    Event::Peers(PeerLinks {
-        instances: [("a".to_owned(), [(NodeId(2), state)].into())].into(),
+        ..peer_link(PEER_ADDRESS.into(), PEER_MAC)
     })
 }
 
@@ -89,7 +78,7 @@ fn reply(address: IpAddr, mac: [u8; 6], to: IpAddr) -> Event {
 }
 
 fn only_peer(address: IpAddr) -> Vec<[u8; 6]> {
-    if address == IpAddr::from(PEER) {
+    if address == IpAddr::from(PEER_ADDRESS) {
         vec![PEER_MAC]
     } else {
         Vec::new()
@@ -133,7 +122,7 @@ fn device_that_replies_for_every_address_is_a_proxy_and_no_conflict() {
 fn host_that_replies_only_for_the_vip_is_a_conflict() {
     let mut test = master_with_peer(1);
     let traffic = run(&mut test, 5, |address| {
-        if address == IpAddr::from(PEER) {
+        if address == IpAddr::from(PEER_ADDRESS) {
             vec![PEER_MAC]
         } else {
             vec![STRANGER_MAC]
