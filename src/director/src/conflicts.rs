@@ -339,6 +339,8 @@ impl Conflicts {
         let masters = instances.iter().filter(|instance| instance.is_master());
         let mut added: BTreeSet<_> = masters.flat_map(probed_vips).collect();
 
+        self.proxy_tests
+            .retain(|_, test| instances.get(&test.target.instance).is_some());
         self.recheck.take_if(|vip| !added.contains(vip));
         self.vips.retain(|vip| added.remove(vip));
         if !added.is_empty() {

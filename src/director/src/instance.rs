@@ -164,6 +164,8 @@ pub(super) struct RouterEffects {
     pub(super) defended: bool,
     /// The router now waits for evidence of the current MASTER.
     pub(super) started_listening: bool,
+    /// The router has become MASTER, or has ceased to be.
+    pub(super) changed_role: bool,
 }
 
 impl Instance {
@@ -759,6 +761,7 @@ impl Instance {
         let started_listening = after.awaits_member() && !before.awaits_member();
         let mut effects = RouterEffects {
             started_listening,
+            changed_role: self.is_master() != was_master,
             ..RouterEffects::default()
         };
         if let Some(source) = external_source {

@@ -755,11 +755,10 @@ impl Director {
     /// Delivers one event to the router of the instance `name`, and applies its side effects.
     fn run_router(&mut self, name: &str, event: router::Event) {
         let Self { cx, instances, .. } = self;
-        if matches!(event, router::Event::Granted) {
+        let effects = instances.handle(cx, name, event);
+        if effects.changed_role {
             self.conflicts.invalidate(cx);
         }
-
-        let effects = instances.handle(cx, name, event);
         if effects.started_listening {
             self.leases.schedule_holder_query(cx);
         }

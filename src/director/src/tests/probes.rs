@@ -132,3 +132,14 @@ fn host_that_replies_only_for_the_vip_is_a_conflict() {
     assert_eq!(traffic.suspects[0].mac, STRANGER_MAC);
     assert_eq!(test.status("a").proxy, None);
 }
+
+#[test]
+fn former_master_stops_probing_its_vips() {
+    let mut test = master_with_peer(1);
+    assert!(run(&mut test, 5, only_peer).targets().contains(&address(1)));
+
+    test.is_cut_off = true;
+    run(&mut test, 5, only_peer);
+    assert!(!test.status("a").gate_open);
+    assert!(!run(&mut test, 5, only_peer).targets().contains(&address(1)));
+}
