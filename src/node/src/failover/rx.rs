@@ -240,9 +240,8 @@ impl Reader {
 
     async fn read_neighbours(mut self, timed: Arc<TimedSocket>) {
         loop {
-            let received = match timed.socket.try_receive() {
+            let received = match timed.try_receive() {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
-                    timed.check_empty();
                     self.pause_if_busy(NEIGHBOUR_BATCHING).await;
                     timed.socket.receive().await
                 }

@@ -9,6 +9,7 @@ use hamesh_kernel::sysctl;
 use hamesh_kernel::thread::lock;
 use hamesh_model::address::Interface;
 use hamesh_state::command::Family;
+use hamesh_vrrp::neighbour::NeighbourMessage;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
@@ -31,6 +32,18 @@ impl TimedSocket {
     /// When the socket was last found empty. No packet that is read later has arrived before that.
     pub(super) fn empty_at(&self) -> LeaseInstant {
         *lock(&self.empty_at)
+    }
+
+    /// As [`NeighbourSocket::try_receive`], and advances [`Self::empty_at`] if that would block.
+    pub(super) fn try_receive(&self) -> io::Result<NeighbourMessage> {
+        let now = lease_now();
+        let received = self.socket.try_receive();
+        if let Err(error) = &received
+            && error.kind() == io::ErrorKind::WouldBlock
+        {
+            *lock(&self.empty_at) = now;
+        }
+        received
     }
 
     /// Advances [`Self::empty_at`] if the socket is empty.
