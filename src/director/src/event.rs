@@ -94,6 +94,8 @@ pub enum Event {
     Conflict(SuspectedConflict),
     /// The result of a scan.
     Scanned(LanScan),
+    /// A search for a host is waiting to send one probe through this interface.
+    SearchProbe(String),
 
     /// The combined result of an instance's trackers.
     Track(InstanceName, TrackEffect),

@@ -3,7 +3,7 @@
 //! The parts that probe only state their requests. [`ProbeScheduler`] selects the request whose
 //! probe is sent, within the [`PortBudget`] of its port.
 
-use super::action::Announcement;
+use super::action::{Action, Announcement};
 use super::conflicts::Conflicts;
 use super::context::{Context, earliest};
 use super::event::{LanId, NeighbourPacket, PortId};
@@ -12,14 +12,30 @@ use super::instances::Instances;
 use super::links::Links;
 use super::peers::Peers;
 use hamesh_fencing::clock::LeaseInstant;
-use hamesh_vrrp::budget::{Packet, PortBudget, ProbeRequest, TieBreakerShare};
-use std::collections::{BTreeMap, BTreeSet};
+use hamesh_vrrp::budget::{Packet, PortBudget, Priority, ProbeRequest, TieBreakerShare};
+use hamesh_vrrp::deadline::Deadline;
+use std::collections::{BTreeMap, VecDeque};
 
 /// The part of the director that requests a probe.
 #[derive(Clone, Copy)]
 enum Requester<'a> {
     Reachability(&'a LanId),
     Conflicts,
+    Search,
+}
+
+/// A probe that is waiting for its time or for the budget.
+struct Request<'a> {
+    requester: Requester<'a>,
+    interface: &'a str,
+    probe: ProbeRequest,
+}
+
+/// The times at which the waiting probes are due.
+#[derive(Default)]
+struct Plan {
+    is_any_due: bool,
+    deadline: Option<LeaseInstant>,
 }
 
 /// The budgets of this host's ports.
@@ -30,6 +46,8 @@ pub struct ProbeScheduler {
     budgets: BTreeMap<PortId, PortBudget>,
     /// The interface through which the tie-breaker is probed, and the share that it needs.
     tie_breaker: Option<(String, TieBreakerShare)>,
+    /// The interface of each probe that a search has requested, and since when it has waited.
+    searches: VecDeque<(String, LeaseInstant)>,
     /// When the next probe is due and its budget allows it.
     deadline: Option<LeaseInstant>,
 }
@@ -91,7 +109,12 @@ impl ProbeScheduler {
     }
 
     fn port_of(&self, interface: &str) -> PortId {
-        self.ports.get(interface).copied().unwrap_or_default()
+        port_of(&self.ports, interface)
+    }
+
+    /// Queues one probe of a search, which [`Action::AllowSearchProbe`] later allows.
+    pub(super) fn add_search(&mut self, now: LeaseInstant, interface: String) {
+        self.searches.push_back((interface, now));
     }
 
     pub(super) fn next_deadline(&self) -> Option<LeaseInstant> {
@@ -126,18 +149,58 @@ impl ProbeScheduler {
         peers: &mut Peers,
         conflicts: &mut Conflicts,
     ) {
-        let missing = peers.interfaces_with_missing_peer();
-        let missing: BTreeSet<_> = missing.map(|name| self.port_of(name)).collect();
+        self.update_limits(peers);
+
+        let mut plan = self.plan(cx.now(), peers, conflicts);
+        if plan.is_any_due {
+            self.send_due_probes(cx, instances, peers, conflicts);
+            plan = self.plan(cx.now(), peers, conflicts);
+        }
+        self.deadline = plan.deadline;
+    }
+
+    fn update_limits(&mut self, peers: &Peers) {
+        let search = self.searches.front().map(|(name, _)| name.as_str());
+        for (port, budget) in &mut self.budgets {
+            let mut interfaces = peers.interfaces_with_missing_peer().chain(search);
+            budget.is_extended = interfaces.any(|name| port_of(&self.ports, name) == *port);
+        }
+    }
+
+    fn plan(&self, now: LeaseInstant, peers: &Peers, conflicts: &Conflicts) -> Plan {
+        let mut plan = Plan::default();
+        for request in list_requests(now, peers, conflicts, self.searches.front()) {
+            let deadline = request.probe.deadline;
+            let ready_at = self.ready_at(request.interface, Packet::Probe);
+
+            plan.is_any_due |= deadline.is_due(now);
+            plan.deadline = earliest([plan.deadline, Some(deadline.latest().later(ready_at))]);
+        }
+        plan
+    }
+
+    fn send_due_probes(
+        &mut self,
+        cx: &mut Context,
+        instances: &Instances,
+        peers: &mut Peers,
+        conflicts: &mut Conflicts,
+    ) {
+        let mut by_port: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for request in list_requests(cx.now(), peers, conflicts, self.searches.front()) {
+            let of_port = by_port.entry(self.port_of(request.interface)).or_default();
+            of_port.push((request.requester, request.probe));
+        }
 
         let mut lans = Vec::new();
         let mut is_conflict_probe_due = false;
-        for (port, requests) in self.collect_requests(cx.now(), peers, conflicts) {
+        let mut is_search_probe_due = false;
+        for (port, requests) in by_port {
             let budget = self.budgets.entry(port).or_default();
-            budget.is_peer_missing = missing.contains(&port);
-
             match budget.select(cx.now(), requests) {
                 Some(Requester::Reachability(lan)) => lans.push(lan.clone()),
                 Some(Requester::Conflicts) => is_conflict_probe_due = true,
+                Some(Requester::Search) => is_search_probe_due = true,
                 None => {}
             }
         }
@@ -148,43 +211,19 @@ impl ProbeScheduler {
         if is_conflict_probe_due {
             conflicts.send_probe(cx, instances);
         }
-
-        self.deadline = self.find_deadline(cx.now(), peers, conflicts);
+        if is_search_probe_due {
+            self.allow_search_probe(cx);
+        }
     }
 
-    fn collect_requests<'a>(
-        &self,
-        now: LeaseInstant,
-        peers: &'a Peers,
-        conflicts: &Conflicts,
-    ) -> BTreeMap<PortId, Vec<(Requester<'a>, ProbeRequest)>> {
-        let mut requests: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        for (lan, request) in peers.probe_requests(now) {
-            let of_port = requests.entry(self.port_of(&lan.interface)).or_default();
-            of_port.push((Requester::Reachability(lan), request));
-        }
-        if let Some((interface, request)) = conflicts.probe_request() {
-            let of_port = requests.entry(self.port_of(interface)).or_default();
-            of_port.push((Requester::Conflicts, request));
-        }
-        requests
-    }
+    fn allow_search_probe(&mut self, cx: &mut Context) {
+        self.searches.pop_front();
+        cx.emit(Action::AllowSearchProbe);
 
-    fn find_deadline(
-        &self,
-        now: LeaseInstant,
-        peers: &Peers,
-        conflicts: &Conflicts,
-    ) -> Option<LeaseInstant> {
-        let requests = peers.probe_requests(now);
-        let requests = requests
-            .map(|(lan, request)| (lan.interface.as_str(), request))
-            .chain(conflicts.probe_request());
-
-        earliest(requests.map(|(interface, request)| {
-            let ready_at = self.ready_at(interface, Packet::Probe);
-            Some(request.deadline.latest().later(ready_at))
-        }))
+        // The probe that has waited longest goes first, so a queue would starve the other parts.
+        if let Some((_, waiting_since)) = self.searches.front_mut() {
+            *waiting_since = cx.now();
+        }
     }
 
     fn apply_reservation(&mut self) {
@@ -199,4 +238,37 @@ impl ProbeScheduler {
     fn budget_of(&mut self, interface: &str) -> &mut PortBudget {
         self.budgets.entry(self.port_of(interface)).or_default()
     }
+}
+
+fn port_of(ports: &BTreeMap<String, PortId>, interface: &str) -> PortId {
+    ports.get(interface).copied().unwrap_or_default()
+}
+
+/// The next probe of each part. `search` is the oldest entry of [`ProbeScheduler::searches`].
+fn list_requests<'a>(
+    now: LeaseInstant,
+    peers: &'a Peers,
+    conflicts: &'a Conflicts,
+    search: Option<&'a (String, LeaseInstant)>,
+) -> impl Iterator<Item = Request<'a>> {
+    let of_lans = peers.probe_requests(now).map(|(lan, probe)| Request {
+        requester: Requester::Reachability(lan),
+        interface: &lan.interface,
+        probe,
+    });
+    let of_conflicts = conflicts.probe_request().map(|(interface, probe)| Request {
+        requester: Requester::Conflicts,
+        interface,
+        probe,
+    });
+    let of_search = search.map(|(interface, waiting_since)| Request {
+        requester: Requester::Search,
+        interface,
+        probe: ProbeRequest {
+            deadline: Deadline::exact(*waiting_since),
+            priority: Priority::Routine,
+        },
+    });
+
+    of_lans.chain(of_conflicts).chain(of_search)
 }

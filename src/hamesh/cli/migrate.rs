@@ -18,6 +18,7 @@ use crate::setup::systemd::{self, HAMESH, KEEPALIVED};
 use anyhow::{Context, ensure};
 use hamesh_config::{Config, NodeConfig, longest_master_down};
 use hamesh_kernel::netns;
+use hamesh_kernel::socket::LanSearch;
 use hamesh_mesh::join::JoinToken;
 use hamesh_mesh::pki::identity::ensure_not_member;
 use hamesh_node::admin::api::command::AdminCommand;
@@ -327,7 +328,8 @@ fn check_tie_breaker(
     };
 
     let runtime = Builder::new_current_thread().enable_all().build()?;
-    match runtime.block_on(choose_tie_breaker(config, address, &members)) {
+    let choice = choose_tie_breaker(config, address, &members, LanSearch::new);
+    match runtime.block_on(choice) {
         Ok(_) => Ok(()),
         Err(error) => Err(refuse_pair(format!(
             "{error}, with --pair tie-breaker=ADDRESS"

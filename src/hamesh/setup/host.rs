@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use hamesh_config::{Disk, FileSource, InterfaceAddress, find_interface};
-use hamesh_kernel::socket::find_any_user;
+use hamesh_kernel::socket::LanSearch;
 use hamesh_mesh::join::JoinToken;
 use hamesh_model::address::Mac;
 use hamesh_state::command::Family;
@@ -103,15 +103,15 @@ impl Host {
             return Ok(None);
         };
 
-        let user = find_any_user(&own.interface, own.address.addr(), &[vip].into())?;
-        Ok(user.map(|(_, mac)| mac))
+        let search = LanSearch::new(&own.interface, own.address.addr());
+        Ok(search.find_users(&[vip].into())?.remove(&vip))
     }
 
-    /// Probes the LAN of `interface`, and returns one of `targets` that another host uses. Needs
+    /// Probes the LAN of `interface`, and returns one of `targets` for which a reply arrives. Needs
     /// `CAP_NET_RAW`.
     ///
     /// Only the address families that the interface has are probed.
-    pub fn find_user_of_any(
+    pub fn find_responder(
         &self,
         interface: &str,
         targets: &[IpAddr],
@@ -131,9 +131,9 @@ impl Host {
                 .copied()
                 .filter(|target| Family::of(*target) == family)
                 .collect();
-            let user = find_any_user(interface, source, &targets)?;
-            if user.is_some() {
-                return Ok(user);
+            let responder = LanSearch::new(interface, source).find_responder(&targets)?;
+            if responder.is_some() {
+                return Ok(responder);
             }
         }
 
@@ -214,7 +214,7 @@ impl Host {
         candidates.find(|own| {
             own.address.contains(&director)
                 && matches!(
-                    self.find_user_of_any(&own.interface, &[director]),
+                    self.find_responder(&own.interface, &[director]),
                     Ok(Some(_))
                 )
         })

@@ -27,14 +27,17 @@ pub enum LanObstacle {
          and VLAN"
     )]
     NoNeighbour(String),
-    #[error("the host with the MAC address {} still serves {address}", format_mac(*mac))]
+    #[error(
+        "the host with the MAC address {} still serves {address}, or a switch answers in its name",
+        format_mac(*mac)
+    )]
     StillServed { address: IpAddr, mac: Mac },
 }
 
 /// Checks each interface on which this node could serve a VIP. `members` are the mesh addresses of
 /// the other nodes.
 ///
-/// Takes up to 300 ms per interface and address family, and needs `CAP_NET_RAW`.
+/// Takes up to 5 s per interface and address family, and needs `CAP_NET_RAW`.
 pub fn find_disconnection(config: &Config, members: &[IpAddr]) -> Result<Option<LanObstacle>> {
     let tables = read_neighbour_tables()?;
     let host = Host::inspect(&[]);
@@ -60,7 +63,7 @@ pub fn find_disconnection(config: &Config, members: &[IpAddr]) -> Result<Option<
             continue;
         };
         let responder = host
-            .find_user_of_any(interface, &neighbours)
+            .find_responder(interface, &neighbours)
             .with_context(|| format!("cannot probe {interface}"))?;
         if responder.is_none() {
             return Ok(Some(LanObstacle::NoNeighbour(interface.to_owned())));
@@ -139,7 +142,7 @@ pub fn find_other_owner(config: &Config) -> Result<Option<LanObstacle>> {
             .collect();
 
         let owner = host
-            .find_user_of_any(interface, &vips)
+            .find_responder(interface, &vips)
             .with_context(|| format!("cannot probe {interface}"))?;
         if let Some((address, mac)) = owner {
             return Ok(Some(LanObstacle::StillServed { address, mac }));

@@ -113,8 +113,8 @@ pub struct PortBudget {
     turn: u32,
     /// The part of the budget that other packets leave free.
     pub tie_breaker: TieBreakerShare,
-    /// Whether a peer has not replied to its last probe, which raises the budget.
-    pub is_peer_missing: bool,
+    /// Raises the limit for probes, while a peer does not reply or a search is running.
+    pub is_extended: bool,
 }
 
 impl PortBudget {
@@ -209,7 +209,7 @@ impl PortBudget {
     }
 
     fn probe_limit(&self) -> usize {
-        if self.is_peer_missing || self.tie_breaker == TieBreakerShare::Full {
+        if self.is_extended || self.tie_breaker == TieBreakerShare::Full {
             MAX_PROBES
         } else {
             IDLE_PROBES
@@ -240,10 +240,10 @@ mod tests {
         LeaseInstant::default() + Duration::from_millis(ms)
     }
 
-    fn budget(tie_breaker: TieBreakerShare, is_peer_missing: bool) -> PortBudget {
+    fn budget(tie_breaker: TieBreakerShare, is_extended: bool) -> PortBudget {
         PortBudget {
             tie_breaker,
-            is_peer_missing,
+            is_extended,
             ..PortBudget::default()
         }
     }
@@ -274,7 +274,7 @@ mod tests {
 
     #[test]
     fn probes_are_limited_by_the_state_of_the_peers_and_the_tie_breaker() {
-        for (share, is_peer_missing, expected) in [
+        for (share, is_extended, expected) in [
             (TieBreakerShare::None, false, 3),
             (TieBreakerShare::None, true, 8),
             (TieBreakerShare::Idle, false, 2),
@@ -282,7 +282,7 @@ mod tests {
             (TieBreakerShare::Full, false, 3),
             (TieBreakerShare::Full, true, 3),
         ] {
-            let sent = saturate(&mut budget(share, is_peer_missing), &[Probe], [0, 5000]);
+            let sent = saturate(&mut budget(share, is_extended), &[Probe], [0, 5000]);
             assert_eq!(peak(&sent, &[Probe]), expected, "{share:?}");
         }
     }

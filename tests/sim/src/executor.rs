@@ -526,6 +526,7 @@ impl Executor {
             // Other hosts on the LAN and notifications are not simulated.
             Action::VerifyConflict(_)
             | Action::ScanNeighbours
+            | Action::AllowSearchProbe
             | Action::Notify(_)
             | Action::LeaseChanged(_)
             | Action::AllowRefresh(_)

@@ -4,6 +4,7 @@ use super::*;
 use crate::action::SuspectedConflict;
 
 const PEER_ADDRESS: [u8; 4] = [10, 0, 0, 200];
+const SEARCHED_ADDRESS: [u8; 4] = [10, 0, 0, 201];
 const PEER_MAC: [u8; 6] = [4; 6];
 const STRANGER_MAC: [u8; 6] = [6; 6];
 
@@ -48,6 +49,9 @@ fn run(test: &mut Fixture, seconds: u32, repliers: impl Fn(IpAddr) -> Vec<[u8; 6
         while let Some(action) = test.director.poll_action(test.now, UNIX_TIME) {
             if let Action::VerifyConflict(suspect) = &action {
                 traffic.suspects.push(suspect.clone());
+            }
+            if matches!(action, Action::AllowSearchProbe) {
+                traffic.probes.push((test.now, SEARCHED_ADDRESS.into()));
             }
             if let Action::Probe { source, target, .. } = action {
                 traffic.probes.push((test.now, target.address));
@@ -104,6 +108,36 @@ fn probes_cover_all_vips_within_the_budget() {
         let failed = run(&mut test, 40, |_| Vec::new());
         assert!((4..=8).contains(&failed.peak()), "{addresses} addresses");
         assert!(failed.targets().is_superset(&test.assigned));
+    }
+}
+
+#[test]
+fn search_shares_the_budget_and_starves_no_other_probe() {
+    const SEARCH_PROBES: usize = 25;
+
+    for is_peer_up in [true, false] {
+        let mut test = master_with_peer(1);
+        let repliers = |address| {
+            if is_peer_up {
+                only_peer(address)
+            } else {
+                Vec::new()
+            }
+        };
+        run(&mut test, 10, repliers);
+
+        for _ in 0..SEARCH_PROBES {
+            test.director
+                .handle_event(Event::SearchProbe("eth0".into()));
+        }
+        let start = run(&mut test, 3, repliers);
+        assert!(start.peak() <= 8);
+        assert_eq!(start.targets().len(), 3, "the peer, the VIP and the search");
+
+        let rest = run(&mut test, 30, repliers);
+        let probes = start.probes.iter().chain(&rest.probes);
+        let searched = probes.filter(|(_, target)| *target == IpAddr::from(SEARCHED_ADDRESS));
+        assert_eq!(searched.count(), SEARCH_PROBES);
     }
 }
 

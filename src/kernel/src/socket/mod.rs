@@ -2,13 +2,15 @@
 
 mod neighbour;
 pub mod packet_info;
+mod search;
 mod sys;
 #[cfg(test)]
 mod tests;
 mod traffic;
 mod vrrp;
 
-pub use neighbour::{Frames, NeighbourSocket, find_any_user, find_users, is_local_mac};
+pub use neighbour::{Frames, NeighbourSocket, is_local_mac};
+pub use search::LanSearch;
 pub use sys::register_descriptor;
 pub use traffic::{Arrival, sample_unicast_traffic};
 pub use vrrp::{Encapsulation, ReceivedPacket, VrrpSocket};

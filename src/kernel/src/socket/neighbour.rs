@@ -1,8 +1,7 @@
 //! A packet socket for ARP (IPv4) or NDP (IPv6) on one interface.
 //!
 //! [`NeighbourSocket`] announces VIPs and probes other hosts, with the frames that [`arp`] and
-//! [`ndp`] build. It also sends and receives the frames of [`beacon`]. [`find_users`] uses it to
-//! find the hosts that already have an address.
+//! [`ndp`] build. It also sends and receives the frames of [`beacon`].
 
 use super::sys;
 use hamesh_model::address::Mac;
@@ -12,21 +11,10 @@ use hamesh_vrrp::{arp, beacon, ndp};
 use nix::ifaddrs::getifaddrs;
 use nix::sys::socket::LinkAddr;
 use socket2::{Domain, SockFilter, Socket, Type};
-use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::mem::MaybeUninit;
 use std::net::IpAddr;
-use std::time::Duration;
-use std::{io, thread};
 
-/// How often [`find_users`] probes an address that does not reply.
-const PROBE_COUNT: usize = 3;
-/// The most probes of one [`find_users`].
-const MAX_PROBES: usize = 25;
-/// How long [`find_users`] waits for a reply after each probe. With five probes a second, the port
-/// stays within the rate of a [rehearsal](hamesh_vrrp::budget).
-const PROBE_INTERVAL: Duration = Duration::from_millis(205);
-/// The number of messages read after each probe. This bounds the work on a flooded LAN.
-const MAX_MESSAGES_PER_PROBE: usize = 1024;
 /// Longer frames are truncated. The parsers need only the start of a frame.
 const RECEIVE_BUFFER_BYTES: usize = 128;
 
@@ -208,7 +196,7 @@ impl NeighbourSocket {
 }
 
 /// Returns the link-layer address of `interface` from getifaddrs(3), if there is one.
-fn link_address(interface: &str) -> io::Result<Option<LinkAddr>> {
+pub(super) fn link_address(interface: &str) -> io::Result<Option<LinkAddr>> {
     let mut entries = getifaddrs()?.filter(|entry| entry.interface_name == interface);
     Ok(entries.find_map(|entry| entry.address?.as_link_addr().copied()))
 }
@@ -268,74 +256,6 @@ fn filter(family: Family, frames: Frames) -> Vec<SockFilter> {
         SockFilter::new(RETURN, 0, 0, DROP),
     ]);
     program
-}
-
-/// Probes the LAN of `interface`, and returns the MAC address of each host that uses one of
-/// `targets`. Blocks for up to 0.6 s per target, and 5 s in all. Only the lowest 25 targets are
-/// probed in that time.
-///
-/// # Errors
-/// Fails as [`NeighbourSocket::open`] and [`NeighbourSocket::probe`] do. In particular, `source`
-/// and `targets` must have the same address family.
-pub fn find_users(
-    interface: &str,
-    source: IpAddr,
-    targets: &BTreeSet<IpAddr>,
-) -> io::Result<BTreeMap<IpAddr, Mac>> {
-    probe_targets(interface, source, targets, targets.len())
-}
-
-/// As [`find_users`], but returns after the first reply.
-pub fn find_any_user(
-    interface: &str,
-    source: IpAddr,
-    targets: &BTreeSet<IpAddr>,
-) -> io::Result<Option<(IpAddr, Mac)>> {
-    Ok(probe_targets(interface, source, targets, 1)?.pop_first())
-}
-
-/// Probes `targets` in turn, until `wanted` of them have replied.
-fn probe_targets(
-    interface: &str,
-    source: IpAddr,
-    targets: &BTreeSet<IpAddr>,
-    wanted: usize,
-) -> io::Result<BTreeMap<IpAddr, Mac>> {
-    let mut users = BTreeMap::new();
-    let Some(mac) = link_address(interface)?.and_then(|address| address.addr()) else {
-        return Ok(users);
-    };
-    let socket =
-        NeighbourSocket::open(interface, Family::of(source), Frames::RepliesAndBroadcasts)?;
-
-    let rounds = std::iter::repeat_n(targets, PROBE_COUNT).flatten();
-    for target in rounds.take(MAX_PROBES) {
-        if users.len() >= wanted {
-            break;
-        }
-        if users.contains_key(target) {
-            continue;
-        }
-
-        // A full queue is like any other loss.
-        if let Err(error) = socket.probe(mac, source, None, *target)
-            && !matches!(error.raw_os_error(), Some(libc::EAGAIN | libc::ENOBUFS))
-        {
-            return Err(error);
-        }
-        thread::sleep(PROBE_INTERVAL);
-
-        for _ in 0..MAX_MESSAGES_PER_PROBE {
-            let Ok(message) = socket.try_receive() else {
-                break;
-            };
-            if targets.contains(&message.claimed) {
-                users.insert(message.claimed, message.mac);
-            }
-        }
-    }
-
-    Ok(users)
 }
 
 /// Whether `mac` belongs to an interface of this host.

@@ -40,6 +40,8 @@ pub(super) enum Command {
     OrderStatus(StatusOrder),
     /// Tests a host as the tie-breaker.
     Rehearse(IpAddr, oneshot::Sender<tie_breaker::Verdict>),
+    /// Replies when a search may send one probe through this interface.
+    SearchProbe(String, oneshot::Sender<()>),
     /// Makes the loop feed this watchdog from now on.
     AttachWatchdog(Watchdog),
     /// Stops the director, and replies with the gate if the caller is to remove it. The voter and
@@ -314,6 +316,11 @@ impl EventLoop {
             Command::Rehearse(address, reply) => {
                 if let Some(executor) = &mut self.executor {
                     executor.rehearse_tie_breaker(address, reply);
+                }
+            }
+            Command::SearchProbe(interface, reply) => {
+                if let Some(executor) = &mut self.executor {
+                    executor.request_search_probe(interface, reply);
                 }
             }
             Command::AttachWatchdog(watchdog) => self.watchdog = Some(watchdog),

@@ -97,6 +97,8 @@ pub(super) struct Executor {
     outputs: Outputs,
     /// The callers of the unfinished reloads, oldest first.
     reload_replies: VecDeque<oneshot::Sender<Result<(), ReloadError>>>,
+    /// The searches that are waiting to send a probe, oldest first.
+    search_replies: VecDeque<oneshot::Sender<()>>,
     stop_reply: Option<oneshot::Sender<Option<Gate>>>,
 }
 
@@ -152,6 +154,7 @@ impl Executor {
             off_lan,
             outputs,
             reload_replies: VecDeque::new(),
+            search_replies: VecDeque::new(),
             stop_reply: None,
         };
 
@@ -222,6 +225,12 @@ impl Executor {
         reply: oneshot::Sender<tie_breaker::Verdict>,
     ) {
         self.tie_breaker.rehearse(address, reply);
+    }
+
+    /// Completes `reply` when a search may send one probe through `interface`.
+    pub(super) fn request_search_probe(&mut self, interface: String, reply: oneshot::Sender<()>) {
+        self.search_replies.push_back(reply);
+        self.handle_event(Event::SearchProbe(interface));
     }
 
     pub(super) fn handle_event(&mut self, event: Event) {
@@ -427,6 +436,11 @@ impl Executor {
             } => self.transmitter.probe(&interface, mac, source, target),
             Action::VerifyConflict(suspect) => self.netlink.send(Request::VerifyConflict(suspect)),
             Action::ScanNeighbours => self.outputs.scan_requests.notify_one(),
+            Action::AllowSearchProbe => {
+                if let Some(reply) = self.search_replies.pop_front() {
+                    reply.send(()).ok();
+                }
+            }
             Action::Send(recipients, message) => {
                 if let Some(reply) = leases.send(&recipients, &message) {
                     self.handle_event(Event::Message(leases.node(), reply));

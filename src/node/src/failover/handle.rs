@@ -17,6 +17,7 @@ use hamesh_fencing::tie_breaker::Verdict;
 use hamesh_gate::{Gate, lease_now};
 use hamesh_gossip::{Gossip, live_facts};
 use hamesh_kernel::realtime;
+use hamesh_kernel::socket::LanSearch;
 use hamesh_kernel::watchdog::Watchdog;
 use hamesh_model::InstanceName;
 use hamesh_model::track::TrackEffect;
@@ -25,14 +26,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::runtime::Builder;
+use tokio::runtime::{Builder, Handle};
 use tokio::sync::{Mutex, Notify, mpsc, oneshot, watch};
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 /// Limits the handover and the removal of services and addresses at a stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// If the lease thread does not respond within this time, the previous snapshot is returned.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+/// Limits a search for hosts, which may have to share the budget with many other probes.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(6);
 /// The time between two snapshots is at least this base plus a share per instance. This limits the
 /// load from clients.
 const MIN_STATUS_INTERVAL: Duration = Duration::from_millis(5);
@@ -436,6 +439,21 @@ impl Failover {
     pub async fn rehearse_tie_breaker(&self, address: IpAddr) -> Result<Verdict, FailoverError> {
         self.request(|reply| Command::Rehearse(address, reply))
             .await
+    }
+
+    /// Prepares a search that stays within the probe budget of its port, and sends no probe after
+    /// [`SEARCH_TIMEOUT`]. Run it on a blocking thread.
+    pub fn search(&self, interface: &str, source: IpAddr) -> LanSearch {
+        let failover = self.clone();
+        let name = interface.to_owned();
+        let runtime = Handle::current();
+        let deadline = Instant::now() + SEARCH_TIMEOUT;
+
+        LanSearch::new(interface, source).with_budget(move || {
+            let turn = failover.request(|reply| Command::SearchProbe(name.clone(), reply));
+            let result = runtime.block_on(async { timeout_at(deadline, turn).await });
+            matches!(result, Ok(Ok(())))
+        })
     }
 
     /// Watches the epoch that the tie-breaker requires this node to begin.

@@ -4,7 +4,7 @@ use hamesh_config::{Config, Disk, FileSource, InstanceConfig, InterfaceAddress};
 use hamesh_fencing::tie_breaker::Defect;
 use hamesh_kernel::link;
 use hamesh_kernel::neighbour::NeighbourTables;
-use hamesh_kernel::socket::find_users;
+use hamesh_kernel::socket::LanSearch;
 use hamesh_model::address::Mac;
 use hamesh_state::command::Family;
 use std::collections::BTreeSet;
@@ -76,10 +76,13 @@ pub struct MemberAddresses {
 
 /// Returns `requested`, or else the gateway of a VIP's LAN, once it has answered a probe. Needs
 /// `CAP_NET_RAW`.
+///
+/// `new_search` has the arguments of [`LanSearch::new`].
 pub async fn choose_tie_breaker(
     config: &Config,
     requested: Option<IpAddr>,
     members: &MemberAddresses,
+    new_search: impl FnOnce(&str, IpAddr) -> LanSearch,
 ) -> Result<IpAddr, TieBreakerError> {
     let instances: Vec<_> = config
         .instances
@@ -119,25 +122,23 @@ pub async fn choose_tie_breaker(
     // An interface with only a link-local address cannot be checked here. `hamesh status` reports
     // the result later.
     if let Some(source) = source {
-        verify_by_probe(instance.interface.clone(), source, address, members).await?;
+        let search = new_search(&instance.interface, source);
+        verify_by_probe(search, instance.interface.clone(), address, members).await?;
     }
     Ok(address)
 }
 
-/// Probes `address` from `source`, and fails unless a host outside the cluster answers.
+/// Probes `address`, and fails unless a host outside the cluster answers.
 async fn verify_by_probe(
+    search: LanSearch,
     interface: String,
-    source: IpAddr,
     address: IpAddr,
     members: &MemberAddresses,
 ) -> Result<(), TieBreakerError> {
-    let probed_interface = interface.clone();
-    let probe = spawn_blocking(move || find_users(&probed_interface, source, &[address].into()));
-    let answers = probe.await.map_err(io::Error::from)??;
-
-    match answers.get(&address) {
+    let probe = spawn_blocking(move || search.find_responder(&[address].into()));
+    match probe.await.map_err(io::Error::from)?? {
         None => Err(TieBreakerError::Silent { address, interface }),
-        Some(mac) if members.macs.contains(mac) => Err(TieBreakerError::OwnAddress(address)),
+        Some((_, mac)) if members.macs.contains(&mac) => Err(TieBreakerError::OwnAddress(address)),
         Some(_) => Ok(()),
     }
 }

@@ -124,7 +124,7 @@ impl Director {
             monitor.check_timeout(now);
         }
 
-        self.budget.is_peer_missing = self
+        self.budget.is_extended = self
             .monitors
             .iter()
             .any(ReachabilityMonitor::is_peer_missing);

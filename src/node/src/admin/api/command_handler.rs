@@ -931,7 +931,9 @@ impl CommandHandler {
     ) -> Result<String, AdminError> {
         let snapshot = self.collector.snapshot().await;
         let members = collect_member_addresses(&snapshot);
-        let address = choose_tie_breaker(&snapshot.config, requested, &members).await?;
+        let new_search =
+            |interface: &str, source| self.collector.failover.search(interface, source);
+        let address = choose_tie_breaker(&snapshot.config, requested, &members, new_search).await?;
 
         // Without a connected peer, the status shows the result once there is one.
         let is_connected = |peer: &NodeId| {

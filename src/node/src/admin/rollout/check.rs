@@ -8,6 +8,7 @@ use super::rehearsal::{
     Outcome, TestedTracker, find_address_users, running_position, test_services, test_trackers,
 };
 use crate::checks::track::{TrackHandle, TrackState, effective_priority, priority_delta};
+use crate::failover::Failover;
 use crate::host::resources::FAILURES_BEFORE_YIELD;
 use hamesh_config::{Config, InstanceConfig, Track, TrackTarget, diff, missing_interfaces};
 use hamesh_director::rollout::message::{NodeCheck, ServiceFailure, VipCheck};
@@ -30,12 +31,13 @@ pub async fn check_node(
     state: &State,
     director: &DirectorStatus,
     trackers: &TrackHandle,
+    failover: &Failover,
 ) -> NodeCheck {
     let new = &*checked.config;
     let (outcomes, service_errors, in_use) = tokio::join!(
         test_trackers(old, new, &checked.tests.scripts),
         test_services(old, new, state),
-        find_address_users(old, new, state)
+        find_address_users(old, new, state, failover)
     );
 
     // The instances whose VIPs this director serves now.

@@ -134,10 +134,13 @@ impl Rollout {
         let old = self.config();
         check_writable(&old).await?;
         let new = self.inputs.reload.check(text).await?;
-        let status = self.inputs.failover.status().await;
+        let RolloutInputs {
+            failover, trackers, ..
+        } = &self.inputs;
+        let status = failover.status().await;
 
         let state = self.state();
-        Ok(check_node(&old, &new, &state, &status.director, &self.inputs.trackers).await)
+        Ok(check_node(&old, &new, &state, &status.director, trackers, failover).await)
     }
 
     /// Describes this director's state for the node that assesses a trial.

@@ -11,13 +11,13 @@
 use crate::checks::health::probe;
 use crate::checks::health::probe::local::count_processes;
 use crate::checks::health::{CheckResult, Target};
+use crate::failover::Failover;
 use futures_util::future::join_all;
 use hamesh_config::{
     Check, Config, Disk, FileSource, InstanceConfig, InterfaceAddress, Probe, RealServerConfig,
     ServiceConfig, Track, TrackTarget, find_interface,
 };
 use hamesh_kernel::link;
-use hamesh_kernel::socket::find_users;
 use hamesh_model::address::Mac;
 use hamesh_state::command::Family;
 use hamesh_state::pool::Pool;
@@ -267,6 +267,7 @@ pub async fn find_address_users(
     old: &Config,
     new: &Config,
     state: &State,
+    failover: &Failover,
 ) -> BTreeMap<IpAddr, Mac> {
     let mut known = old.vips();
     known.extend(static_addresses(old).iter().map(|entry| entry.address));
@@ -283,14 +284,15 @@ pub async fn find_address_users(
         }
     }
 
-    // The LANs may share a port, whose budget allows only one such search at a time.
+    // The LANs may share a port, so simultaneous searches would be no faster.
     let deadline = Instant::now() + REHEARSAL_TIMEOUT;
     let mut users = BTreeMap::new();
     for (lan, addresses) in lans {
         if Instant::now() >= deadline {
             break;
         }
-        users.extend(probe_lan(lan, addresses).await.unwrap_or_default());
+        let found = probe_lan(failover, lan, addresses).await;
+        users.extend(found.unwrap_or_default());
     }
     users
 }
@@ -360,14 +362,19 @@ fn lan_interface<'a>(
     Some(parent.unwrap_or(instance.interface_of(address)))
 }
 
-/// Probes `lan` for `addresses`, and returns the MAC address of each host that answers.
+/// Probes `lan` for `addresses`, and returns the MAC address of each host that uses one.
 ///
 /// Returns `None` if the interface is unusable, which the plan reports separately.
-async fn probe_lan(lan: Lan, addresses: BTreeSet<IpAddr>) -> Option<BTreeMap<IpAddr, Mac>> {
+async fn probe_lan(
+    failover: &Failover,
+    lan: Lan,
+    addresses: BTreeSet<IpAddr>,
+) -> Option<BTreeMap<IpAddr, Mac>> {
     let first = *addresses.first()?;
     let source = probe_source(&lan, first).await?;
 
-    let task = spawn_blocking(move || find_users(&lan.interface, source, &addresses));
+    let search = failover.search(&lan.interface, source);
+    let task = spawn_blocking(move || search.find_users(&addresses));
     match task.await {
         Ok(Ok(users)) => Some(users),
         Ok(Err(_)) | Err(_) => None,

@@ -1,0 +1,129 @@
+//! Finds the hosts that answer ARP or NDP for given addresses.
+
+use super::neighbour::{Frames, NeighbourSocket, link_address};
+use hamesh_model::address::Mac;
+use hamesh_state::command::Family;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
+use std::time::Duration;
+use std::{io, thread};
+
+/// How often an address that does not reply is probed.
+const PROBE_COUNT: usize = 3;
+/// The most probes for one set of addresses.
+const MAX_PROBES: usize = 25;
+/// The time to wait for a reply after each probe. With five probes a second, the port stays within
+/// the rate of a [rehearsal](hamesh_vrrp::budget).
+const PROBE_INTERVAL: Duration = Duration::from_millis(205);
+/// The number of messages read after each probe. This bounds the work on a flooded LAN.
+const MAX_MESSAGES_PER_PROBE: usize = 1024;
+
+/// The MAC addresses that have replied for each address.
+type Replies = BTreeMap<IpAddr, BTreeSet<Mac>>;
+
+/// A search on the LAN of one interface.
+///
+/// Its methods block for up to 0.6 s per address, and probe only the lowest 25 addresses. They fail
+/// as [`NeighbourSocket::open`] and [`NeighbourSocket::probe`] do. In particular, all addresses
+/// must have the same family.
+pub struct LanSearch {
+    interface: String,
+    source: IpAddr,
+    wait_for_budget: Box<dyn Fn() -> bool + Send>,
+}
+
+impl LanSearch {
+    /// `source` is an address of this host on `interface`, or 0.0.0.0 if there is none.
+    pub fn new(interface: &str, source: IpAddr) -> Self {
+        Self {
+            interface: interface.to_owned(),
+            source,
+            wait_for_budget: Box::new(|| true),
+        }
+    }
+
+    /// Calls `wait_for_budget` before each probe, and ends the search if it returns false.
+    pub fn with_budget(self, wait_for_budget: impl Fn() -> bool + Send + 'static) -> Self {
+        Self {
+            wait_for_budget: Box::new(wait_for_budget),
+            ..self
+        }
+    }
+
+    /// Returns one of `targets` for which any device replies, and that device's MAC address.
+    pub fn find_responder(&self, targets: &BTreeSet<IpAddr>) -> io::Result<Option<(IpAddr, Mac)>> {
+        let mut replies = self.probe(self.source, targets, 1)?;
+        let first = replies.pop_first();
+        Ok(first.and_then(|(address, macs)| Some((address, *macs.first()?))))
+    }
+
+    /// Returns the MAC address of each host that uses one of `targets`. A proxy is no such host.
+    pub fn find_users(&self, targets: &BTreeSet<IpAddr>) -> io::Result<BTreeMap<IpAddr, Mac>> {
+        // Most proxies ignore an ARP probe, which has no sender (RFC 5227 section 2.1.1).
+        let sender = match self.source {
+            IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+            IpAddr::V6(_) => self.source,
+        };
+        let replies = self.probe(sender, targets, targets.len())?;
+
+        // The others also reply for this host's own address.
+        let mut proxies = BTreeSet::new();
+        if !replies.is_empty() && !self.source.is_unspecified() {
+            let own = self.probe(sender, &[self.source].into(), 1)?;
+            proxies.extend(own.into_values().flatten());
+        }
+
+        let mut users = BTreeMap::new();
+        for (address, macs) in replies {
+            if let Some(mac) = macs.difference(&proxies).next() {
+                users.insert(address, *mac);
+            }
+        }
+        Ok(users)
+    }
+
+    /// Probes `targets` in turn, until `wanted` of them have a reply.
+    fn probe(
+        &self,
+        sender: IpAddr,
+        targets: &BTreeSet<IpAddr>,
+        wanted: usize,
+    ) -> io::Result<Replies> {
+        let mut replies = Replies::new();
+        let Some(mac) = link_address(&self.interface)?.and_then(|address| address.addr()) else {
+            return Ok(replies);
+        };
+        let family = Family::of(sender);
+        let socket = NeighbourSocket::open(&self.interface, family, Frames::RepliesAndBroadcasts)?;
+
+        let rounds = std::iter::repeat_n(targets, PROBE_COUNT).flatten();
+        for target in rounds.take(MAX_PROBES) {
+            if replies.contains_key(target) {
+                continue;
+            }
+            if replies.len() >= wanted || !(self.wait_for_budget)() {
+                break;
+            }
+
+            // A full queue is like any other loss.
+            if let Err(error) = socket.probe(mac, sender, None, *target)
+                && !matches!(error.raw_os_error(), Some(libc::EAGAIN | libc::ENOBUFS))
+            {
+                return Err(error);
+            }
+            thread::sleep(PROBE_INTERVAL);
+
+            for _ in 0..MAX_MESSAGES_PER_PROBE {
+                let Ok(message) = socket.try_receive() else {
+                    break;
+                };
+                if targets.contains(&message.claimed) {
+                    let macs = replies.entry(message.claimed).or_default();
+                    macs.insert(message.mac);
+                }
+            }
+        }
+
+        Ok(replies)
+    }
+}
