@@ -1,7 +1,7 @@
 //! Finds the problems of the local node, which are also sent to its peers.
 
 use crate::admin::status::connection;
-use crate::admin::status::problem_kind::{LocalFault, ProblemKind, ProblemSet};
+use crate::admin::status::problem_kind::{LocalFault, ProblemKind, ProblemSet, TakeoverObstacle};
 use crate::admin::status::report::QuorumObstacle;
 use crate::admin::status::snapshot::{PACKET_WARNING_DURATION, Snapshot};
 use crate::checks::pools::LookupErrors;
@@ -258,6 +258,8 @@ pub fn check_power_fencing(snapshot: &Snapshot, problems: &mut ProblemSet) {
     };
 
     match record.stage {
+        // The peer is probably running, so a recovery would be the wrong advice.
+        Stage::Booted if is_alone_at_new_address(snapshot) => {}
         Stage::Booted => problems.add(ProblemKind::WaitingForPeer {
             peer: peer(),
             is_ready: record.is_ready(),
@@ -307,7 +309,12 @@ pub fn check_tie_breaker(snapshot: &Snapshot, problems: &mut ProblemSet) {
         Some(Ok(None)) | None => {}
     }
 
-    if let Some(cause) = snapshot.takeover_obstacle() {
+    // After a move to another subnet, the tie-breaker is silent although the peer is running.
+    let is_explained =
+        |cause| cause == TakeoverObstacle::TieBreakerSilent && is_alone_at_new_address(snapshot);
+    if let Some(cause) = snapshot.takeover_obstacle()
+        && !is_explained(cause)
+    {
         problems.add(ProblemKind::NoTakeover {
             peer: state.node_name(peer),
             cause,
