@@ -9,6 +9,9 @@
 //! A proxy replies for addresses that it does not use. Before a reply counts as a conflict, a
 //! *proxy test* therefore broadcasts a probe for another director's address. A device that replies
 //! to that one too is reported as a proxy.
+//!
+//! A reply with another director's MAC address proves nothing, because a switch may have sent it.
+//! If that director is absent, the reply is recorded as an [`AbsentResponder`].
 
 use super::action::{Action, SuspectedConflict};
 use super::context::{Context, earliest};
@@ -17,6 +20,7 @@ use super::instance::Instance;
 use super::instances::Instances;
 use super::peer_links::PeerLinks;
 use super::peers::{Peers, lan_id};
+use super::status::AbsentResponder;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_model::InstanceName;
 use hamesh_model::address::Mac;
@@ -57,6 +61,7 @@ pub(super) struct Conflicts {
     was_recheck_last: bool,
     probe_at: Deadline,
     proxy_tests: BTreeMap<LanId, ProxyTest>,
+    absent_responders: BTreeMap<InstanceName, AbsentResponder>,
     /// The suspect to verify at `verify_at`. Keeping only the latest bounds the cost of a flood.
     suspect: Option<SuspectedConflict>,
     verify_at: Option<LeaseInstant>,
@@ -167,6 +172,18 @@ impl Conflicts {
         };
         if !instance.is_master() {
             return;
+        }
+
+        if packet.reply_to.is_some()
+            && let Some(node) = peers.links().absent_member_with_mac(instance.name(), mac)
+        {
+            let responder = AbsentResponder {
+                node,
+                replied_at: cx.now(),
+            };
+            self.absent_responders
+                .insert(instance.name().clone(), responder);
+            self.recheck = Some(ProbedAddress::new(instance, address));
         }
 
         let mut known_macs = peers
@@ -283,6 +300,10 @@ impl Conflicts {
         self.detector.last_conflict(instance)
     }
 
+    pub(super) fn absent_responder(&self, instance: &str) -> Option<AbsentResponder> {
+        self.absent_responders.get(instance).copied()
+    }
+
     /// A proxy that has recently replied for a VIP on the LAN of `instance`, if that is MASTER.
     pub(super) fn proxy_of(&self, now: LeaseInstant, instance: &Instance) -> Option<Mac> {
         if self.proxy_tests.is_empty() || !instance.is_master() {
@@ -341,6 +362,8 @@ impl Conflicts {
 
         self.proxy_tests
             .retain(|_, test| instances.get(&test.target.instance).is_some());
+        self.absent_responders
+            .retain(|name, _| instances.get(name).is_some_and(Instance::is_master));
         self.recheck.take_if(|vip| !added.contains(vip));
         self.vips.retain(|vip| added.remove(vip));
         if !added.is_empty() {

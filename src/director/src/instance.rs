@@ -933,6 +933,7 @@ impl Instance {
             is_isolated: false,
             conflict: None,
             proxy: None,
+            absent_responder: None,
             failed_removals: 0,
         }
     }

@@ -63,7 +63,7 @@ pub use peer_links::{PeerLinkState, PeerLinks};
 pub use probes::ProbeScheduler;
 pub use reconfiguration::InstanceChange;
 pub use status::{
-    AbsentMaster, ClaimError, DirectorProblem, DirectorStatus, FailoverDurations, InstanceStatus,
+    AbsentMaster, AbsentResponder, ClaimError, DirectorProblem, DirectorStatus, FailoverDurations, InstanceStatus,
     InterfaceStatus, TransitionCounts,
 };
 
@@ -400,6 +400,7 @@ impl Director {
                 gate_open: open && (lease_valid || instance.config().serves_without_quorum),
                 conflict: self.conflicts.last_conflict(name),
                 proxy: self.conflicts.proxy_of(now, instance),
+                absent_responder: self.conflicts.absent_responder(name),
                 failed_removals: self.addresses.failed_removals(name),
                 ..instance.status()
             };

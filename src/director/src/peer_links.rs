@@ -112,6 +112,13 @@ impl PeerLinks {
             .map(|(node, _)| node)
     }
 
+    /// As [`Self::absent_member`], for the director with the MAC address `mac`.
+    pub(super) fn absent_member_with_mac(&self, instance: &str, mac: Mac) -> Option<NodeId> {
+        self.of_instance(instance)
+            .find(|(_, state)| state.mac == Some(mac) && !state.up)
+            .map(|(node, _)| node)
+    }
+
     /// Whether `mac` is a director's address on the LAN of `instance`.
     pub(super) fn is_member_mac(&self, instance: &str, mac: Mac) -> bool {
         self.of_instance(instance)

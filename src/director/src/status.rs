@@ -107,6 +107,8 @@ pub struct InstanceStatus {
     pub conflict: Option<Conflict>,
     /// A device on the LAN that answers ARP or NDP for the VIPs and for other hosts' addresses.
     pub proxy: Option<Mac>,
+    /// The last reply for a VIP that had the MAC address of an absent director.
+    pub absent_responder: Option<AbsentResponder>,
     /// The number of addresses whose removal has failed and is being retried.
     pub failed_removals: usize,
 }
@@ -121,6 +123,18 @@ pub struct AbsentMaster {
     pub node: NodeId,
     /// The holder of the lease when the advertisement arrived.
     pub holder: Option<NodeId>,
+}
+
+/// A reply to a MASTER's probe for its own VIP, in the name of a director that gossip lacks.
+///
+/// Either another program on that director's host has the VIP, or a switch answers from an
+/// outdated table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct AbsentResponder {
+    /// The director.
+    pub node: NodeId,
+    /// When the reply arrived.
+    pub replied_at: LeaseInstant,
 }
 
 /// The state of an instance's primary interface.

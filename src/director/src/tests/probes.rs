@@ -177,3 +177,16 @@ fn former_master_stops_probing_its_vips() {
     assert!(!test.status("a").gate_open);
     assert!(!run(&mut test, 5, only_peer).targets().contains(&address(1)));
 }
+
+#[test]
+fn reply_in_the_name_of_a_director_is_recorded_only_while_that_is_absent() {
+    let mut test = master_with_peer(1);
+    run(&mut test, 5, |_| vec![PEER_MAC]);
+    assert_eq!(test.status("a").absent_responder, None);
+
+    test.director
+        .handle_event(Event::Peers(PeerLinks::default()));
+    let traffic = run(&mut test, 5, |_| vec![PEER_MAC]);
+    assert_eq!(test.status("a").absent_responder.unwrap().node, PEER);
+    assert_eq!(traffic.suspects, []);
+}

@@ -384,6 +384,10 @@ pub enum ProblemKind {
     AddressConflict { mac: Mac, address: IpAddr },
     #[error("CONFLICT: the host of {node} ({sender}) advertises as MASTER without a lease")]
     MasterWithoutLease { node: String, sender: IpAddr },
+    #[error("CONFLICT: the host of {node} answers for the VIP without a lease")]
+    AnswersWithoutLease { node: String },
+    #[error("a switch answers ARP or NDP for the VIP with the MAC address of {0}, which is absent")]
+    OutdatedArpEntry(String),
     #[error(
         "the device with MAC {} answers ARP or NDP for the VIP and for other hosts",
         format_mac(*.0)
@@ -538,10 +542,11 @@ impl ProblemKind {
             Self::OffLan { .. } => ("off_lan", Warning),
             Self::NoAdverts(_) | Self::HolderUnreachable { .. } => (HOLDER_UNREACHABLE, Warning),
             Self::AdvertsDiscarded { .. } => ("adverts_discarded", Warning),
-            Self::AddressConflict { .. } | Self::MasterWithoutLease { .. } => {
+            Self::AddressConflict { .. } | Self::MasterWithoutLease { .. } | Self::AnswersWithoutLease { .. } => {
                 ("address_conflict", Critical)
             }
             Self::ArpProxy(_) => ("arp_proxy", Info),
+            Self::OutdatedArpEntry(_) => ("arp_proxy", Warning),
             Self::ExternalMaster {
                 has_holder: true, ..
             } => (Problem::FOREIGN_MASTER, Warning),
@@ -743,6 +748,10 @@ impl ProblemKind {
             Self::TieBreakerDefect { defect, .. } => defect_advice(*defect),
             Self::TieBreakerUntested(_) => "That takes a few seconds",
             Self::TieBreakerRisk { .. } => "A witness or power fencing has no such risk",
+            Self::OutdatedArpEntry(node) => &format!(
+                "Clients that use its answer cannot reach the VIP. Remove that entry from the \
+                 switch. If the host of {node} is up, run {STOP_KEEPALIVED} there"
+            ),
             Self::ArpProxy(_) => {
                 "Clients that use its answer reach the VIP only if it forwards their packets"
             }
@@ -767,7 +776,8 @@ impl ProblemKind {
                 peer: node,
                 cause: TakeoverObstacle::PeerHostAdvertises,
             }
-            | Self::MasterWithoutLease { node, .. } => &format!(
+            | Self::MasterWithoutLease { node, .. }
+            | Self::AnswersWithoutLease { node } => &format!(
                 "Run {STOP_KEEPALIVED} on {node}. Then start hamesh there, or run `hamesh node \
                  remove {node}`"
             ),

@@ -16,7 +16,7 @@ use hamesh_fencing::tie_breaker::{self, Defect};
 use hamesh_gate::lease_now;
 use hamesh_kernel::address::find_unassigned;
 use hamesh_mesh::pki::identity::Identity;
-use hamesh_mesh::transport::lease_address;
+use hamesh_mesh::transport::{FailureCause, lease_address};
 use hamesh_model::text::list_first;
 use hamesh_state::command::WallTime;
 use hamesh_state::command::{NodeId, Role};
@@ -620,15 +620,7 @@ fn check_packets(
 
     problems.extend(instance.proxy.map(ProblemKind::ArpProxy));
 
-    let senders = instance.absent_masters.within(now, PACKET_WARNING_DURATION);
-    for (sender, master) in senders {
-        if is_second_owner(snapshot, *master) {
-            problems.push(ProblemKind::MasterWithoutLease {
-                node: snapshot.state.node_name(master.node),
-                sender,
-            });
-        }
-    }
+    check_absent_members(snapshot, instance, now, problems);
 
     let has_holder =
         snapshot.has_quorum() && snapshot.state.holder(&snapshot.group_of(name)).is_some();
@@ -652,6 +644,47 @@ fn check_packets(
             has_holder,
             accepted: master.accepted,
         });
+    }
+}
+
+/// Adds the disconnected members whose hosts advertise the VIPs of `instance`, or answer for them.
+fn check_absent_members(
+    snapshot: &Snapshot,
+    instance: &InstanceStatus,
+    now: LeaseInstant,
+    problems: &mut Vec<ProblemKind>,
+) {
+    let mut responder = instance
+        .absent_responder
+        .filter(|responder| now.since(responder.replied_at) < PACKET_WARNING_DURATION);
+
+    let senders = instance.absent_masters.within(now, PACKET_WARNING_DURATION);
+    for (sender, master) in senders {
+        if is_second_owner(snapshot, *master) {
+            responder.take_if(|responder| responder.node == master.node);
+            problems.push(ProblemKind::MasterWithoutLease {
+                node: snapshot.state.node_name(master.node),
+                sender,
+            });
+        }
+    }
+
+    problems.extend(responder.and_then(|responder| diagnose_responder(snapshot, responder.node)));
+}
+
+/// Explains a reply for a VIP with the MAC address of `node`. Only a host that is up can have sent
+/// it.
+fn diagnose_responder(snapshot: &Snapshot, node: NodeId) -> Option<ProblemKind> {
+    if !snapshot.is_absent(node) {
+        return None;
+    }
+
+    let name = snapshot.state.members.get(&node)?.name.clone();
+    let cause = &snapshot.last_error(node)?.cause;
+    if matches!(cause, FailureCause::PortClosed | FailureCause::Dropped) {
+        Some(ProblemKind::AnswersWithoutLease { node: name })
+    } else {
+        Some(ProblemKind::OutdatedArpEntry(name))
     }
 }
 
@@ -701,6 +734,25 @@ mod tests {
         cluster.disconnect(LB2);
         cluster.disconnect(LB3);
         assert_eq!(suspects(&cluster), ["lb2", "lb3"]);
+    }
+
+    #[test]
+    fn reply_with_the_mac_of_an_absent_member_is_a_conflict_only_if_its_host_is_up() {
+        let mut cluster = TestCluster::with_holder(LB1);
+        assert!(diagnose_responder(&cluster.snapshot(), LB2).is_none());
+
+        cluster.disconnect(LB2);
+        let diagnose = |cause| {
+            let mut snapshot = cluster.snapshot();
+            let peer = snapshot.connectivity.entry(LB2).or_default();
+            peer.last_error = Some(hamesh_mesh::transport::ConnectFailure {
+                address: String::new(),
+                cause,
+            });
+            diagnose_responder(&snapshot, LB2).unwrap().to_string()
+        };
+        assert!(diagnose(FailureCause::PortClosed).starts_with("CONFLICT: the host of lb2"));
+        assert!(diagnose(FailureCause::Silent).starts_with("a switch answers"));
     }
 
     #[test]
