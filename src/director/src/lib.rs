@@ -63,8 +63,8 @@ pub use peer_links::{PeerLinkState, PeerLinks};
 pub use probes::ProbeScheduler;
 pub use reconfiguration::InstanceChange;
 pub use status::{
-    AbsentMaster, AbsentResponder, ClaimError, DirectorProblem, DirectorStatus, FailoverDurations, InstanceStatus,
-    InterfaceStatus, TransitionCounts,
+    AbsentMaster, AbsentResponder, ClaimError, DirectorProblem, DirectorStatus, FailoverDurations,
+    InstanceStatus, InterfaceStatus, TransitionCounts,
 };
 
 use activation::{Activations, ReleaseOutcome, bypasses_gate};

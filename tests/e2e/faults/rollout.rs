@@ -9,6 +9,7 @@ use crate::testbed::{DIRECTORS, ensure_contains};
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::LAN_NIC;
 use hamesh_lab::cluster::{WITNESS, edit};
+use hamesh_lab::neighbours::NeighbourFeatures;
 use hamesh_lab::wait::{holds_for, wait_for};
 use std::fs;
 use std::net::TcpListener;
@@ -48,6 +49,11 @@ pub fn cases() -> Vec<TestCase> {
         scenario(
             "applied_address_of_another_host_is_refused_or_rolled_back",
             used_address,
+        )
+        .full(),
+        scenario(
+            "applied_address_is_refused_for_its_user_but_not_for_a_proxy",
+            proxy,
         )
         .full(),
         scenario(
@@ -232,6 +238,23 @@ fn typos(fixture: &mut Fixture) -> Result<()> {
             &["revision 2 was rolled back"],
         )
     })
+}
+
+fn proxy(fixture: &mut Fixture) -> Result<()> {
+    let new = with_second_address(&default_config());
+    fixture
+        .topology
+        .lan
+        .set_neighbour_features(NeighbourFeatures {
+            has_proxy: true,
+            ..NeighbourFeatures::default()
+        });
+    apply(fixture, LB2, &new, &["--dry-run"], 0, &[])?;
+
+    let user = &fixture.topology.peer;
+    user.add_address(LAN_NIC, [10, 77, 0, 101], 24)?;
+    let risk = "10.77.0.101 is in use by the host with the MAC address 02:00:0a:4d:00:0f";
+    apply(fixture, LB2, &new, &[], REFUSED, &[risk])
 }
 
 fn used_address(fixture: &mut Fixture) -> Result<()> {

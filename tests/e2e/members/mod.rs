@@ -113,7 +113,13 @@ pub fn cases() -> Vec<TestCase> {
         .needs(&["faketime"]),
         TestCase::new(
             "members::keepalived_on_stopped_member_is_a_conflict",
-            keepalived_on_stopped_member_is_a_conflict,
+            |dir| keepalived_on_stopped_member_is_a_conflict(dir, None),
+        )
+        .full()
+        .needs(&["keepalived"]),
+        TestCase::new(
+            "members::keepalived_on_stopped_member_is_a_conflict_without_vrrp",
+            |dir| keepalived_on_stopped_member_is_a_conflict(dir, Some(FrameFilter::Vrrp)),
         )
         .full()
         .needs(&["keepalived"]),
@@ -547,10 +553,16 @@ fn cluster_founded_with_wrong_clocks_keeps_its_witness(dir: &Path) -> Result<()>
     bed.topology.wait_owner("lb2")
 }
 
-fn keepalived_on_stopped_member_is_a_conflict(dir: &Path) -> Result<()> {
+fn keepalived_on_stopped_member_is_a_conflict(
+    dir: &Path,
+    blocked: Option<FrameFilter>,
+) -> Result<()> {
     let mut bed = start_trio(dir)?;
     bed.cluster.stop(LB1)?;
     bed.topology.wait_owner("lb2")?;
+
+    let [lb1, lb2] = [LB1, LB2].map(|node| [bed.topology.directors[node].lan]);
+    let _fault = blocked.map(|frames| bed.topology.lan.cut(&lb1, &lb2, frames));
 
     let program = keepalived::program()?;
     let _keepalived = keepalived::start(bed.host(LB1), &program, VrrpVariant::V3, 250)?;

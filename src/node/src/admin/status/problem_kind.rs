@@ -542,9 +542,9 @@ impl ProblemKind {
             Self::OffLan { .. } => ("off_lan", Warning),
             Self::NoAdverts(_) | Self::HolderUnreachable { .. } => (HOLDER_UNREACHABLE, Warning),
             Self::AdvertsDiscarded { .. } => ("adverts_discarded", Warning),
-            Self::AddressConflict { .. } | Self::MasterWithoutLease { .. } | Self::AnswersWithoutLease { .. } => {
-                ("address_conflict", Critical)
-            }
+            Self::AddressConflict { .. }
+            | Self::MasterWithoutLease { .. }
+            | Self::AnswersWithoutLease { .. } => ("address_conflict", Critical),
             Self::ArpProxy(_) => ("arp_proxy", Info),
             Self::OutdatedArpEntry(_) => ("arp_proxy", Warning),
             Self::ExternalMaster {
