@@ -12,7 +12,7 @@ use super::instances::Instances;
 use super::links::Links;
 use super::peers::Peers;
 use hamesh_fencing::clock::LeaseInstant;
-use hamesh_vrrp::budget::{Packet, PortBudget, Priority, ProbeRequest, TieBreakerShare};
+use hamesh_vrrp::budget::{Burst, Packet, PortBudget, Priority, ProbeRequest, TieBreakerShare};
 use hamesh_vrrp::deadline::Deadline;
 use std::collections::{BTreeMap, VecDeque};
 
@@ -83,10 +83,14 @@ impl ProbeScheduler {
     }
 
     /// Records the start of a burst, and returns whether its packets must pass [`Self::spend`].
-    pub fn begin_burst(&mut self, now: LeaseInstant, burst: &Announcement) -> bool {
-        let packets = burst.addresses.len() * usize::from(burst.rounds);
-        self.budget_of(&burst.interface)
-            .begin_burst(now, packets, burst.interval)
+    pub fn begin_burst(&mut self, now: LeaseInstant, announcement: &Announcement) -> bool {
+        let burst = Burst {
+            first_address: announcement.addresses[0],
+            packets: announcement.addresses.len() * usize::from(announcement.rounds),
+            interval: announcement.interval,
+        };
+        self.budget_of(&announcement.interface)
+            .begin_burst(now, burst)
     }
 }
 

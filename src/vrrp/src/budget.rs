@@ -7,6 +7,7 @@
 use super::deadline::Deadline;
 use hamesh_fencing::clock::LeaseInstant;
 use std::collections::VecDeque;
+use std::net::IpAddr;
 use std::time::Duration;
 
 /// All limits apply to any span of this length. The margin covers the jitter on the way to the
@@ -100,6 +101,17 @@ pub struct ProbeRequest {
     pub priority: Priority,
 }
 
+/// The announcements of one instance's addresses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Burst {
+    /// The first of the addresses, which identifies the list.
+    pub first_address: IpAddr,
+    /// The number of announcements in all rounds.
+    pub packets: usize,
+    /// The pause after each announcement.
+    pub interval: Duration,
+}
+
 /// The recent packets of one port, and the limits that apply to it.
 #[derive(Clone, Debug, Default)]
 pub struct PortBudget {
@@ -107,8 +119,8 @@ pub struct PortBudget {
     sent: VecDeque<(LeaseInstant, Packet)>,
     /// The times of the kernel's latest replies in the last [`WINDOW`], newest first.
     replies: VecDeque<LeaseInstant>,
-    /// The sizes of the bursts of announcements that began in the last [`WINDOW`], newest first.
-    bursts: VecDeque<(LeaseInstant, usize)>,
+    /// The bursts of announcements that began in the last [`WINDOW`], newest first.
+    bursts: VecDeque<(LeaseInstant, Burst)>,
     /// Counts the calls of [`Self::select`] that have selected a probe.
     turn: u32,
     /// The part of the budget that other packets leave free.
@@ -184,19 +196,21 @@ impl PortBudget {
         Some(selected)
     }
 
-    /// Records the start of a burst of `packets` announcements with a pause of `interval` after
-    /// each, and returns whether the budget applies to them.
+    /// Records the start of `burst`, and returns whether the budget applies to its packets.
     ///
-    /// It does not if the bursts alone exceed the limit of ARP inspection, as keepalived's would.
-    /// The switch then has no such limit, and a delay would only lengthen the failover.
-    pub fn begin_burst(&mut self, now: LeaseInstant, packets: usize, interval: Duration) -> bool {
+    /// It does not if one burst for each list of addresses exceeds the limit of ARP inspection, as
+    /// keepalived's would. The switch then has no such limit, and a delay would only lengthen the
+    /// failover.
+    pub fn begin_burst(&mut self, now: LeaseInstant, burst: Burst) -> bool {
         // Each burst has at least one packet, so older ones cannot change the result.
-        self.bursts.truncate(SWITCH_LIMIT);
-        self.bursts.retain(|(time, _)| now.since(*time) < WINDOW);
-        self.bursts.push_front((now, packets));
+        self.bursts.truncate(SWITCH_LIMIT + 1);
+        self.bursts.retain(|(time, earlier)| {
+            now.since(*time) < WINDOW && earlier.first_address != burst.first_address
+        });
+        self.bursts.push_front((now, burst));
 
-        let total: usize = self.bursts.iter().map(|(_, packets)| packets).sum();
-        total <= SWITCH_LIMIT || interval >= SWITCH_LIMIT_INTERVAL
+        let total: usize = self.bursts.iter().map(|(_, burst)| burst.packets).sum();
+        total <= SWITCH_LIMIT || burst.interval >= SWITCH_LIMIT_INTERVAL
     }
 
     /// If the replies alone exceed the limit of ARP inspection, the switch has no such limit.
@@ -346,15 +360,22 @@ mod tests {
     #[test]
     fn bursts_are_limited_unless_they_alone_exceed_the_switch_limit() {
         let mut budget = PortBudget::default();
-        let mut begin =
-            |ms, packets, pause| budget.begin_burst(at(ms), packets, Duration::from_millis(pause));
+        let mut begin = |ms, host, packets, pause| {
+            let burst = Burst {
+                first_address: [10, 0, 0, host].into(),
+                packets,
+                interval: Duration::from_millis(pause),
+            };
+            budget.begin_burst(at(ms), burst)
+        };
 
-        assert!(begin(0, 10, 0));
-        assert!(begin(100, 5, 0));
-        assert!(!begin(200, 5, 0));
-        assert!(begin(2000, 15, 0));
-        assert!(!begin(4000, 500, 10));
-        assert!(begin(4000, 500, 100));
+        assert!(begin(0, 1, 10, 0));
+        assert!(begin(100, 2, 5, 0));
+        assert!(begin(150, 1, 10, 0), "keepalived would not repeat it");
+        assert!(!begin(200, 3, 5, 0));
+        assert!(begin(2000, 1, 15, 0));
+        assert!(!begin(4000, 1, 500, 10));
+        assert!(begin(4000, 1, 500, 100));
     }
 
     #[test]
