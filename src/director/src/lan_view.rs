@@ -62,7 +62,7 @@ impl<'a> LanView<'a> {
             .any(|instance| instance.attachment().link.mac == Some(mac))
     }
 
-    /// Whether `mac` belongs to the peer, to this machine, or to a guest on one of its bridges.
+    /// Whether `mac` belongs to the peer, to this machine, or to one of its guests.
     pub fn is_director_mac(self, mac: Mac) -> bool {
         let has_mac = |instance| self.peers.director_macs(instance).any(|known| known == mac);
         self.peers.is_local_mac(mac) || self.vrrp_instances().any(has_mac)

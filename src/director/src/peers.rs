@@ -182,7 +182,7 @@ impl Peers {
         }
     }
 
-    /// Whether `mac` belongs to this machine, or to a guest on one of its bridges.
+    /// Whether `mac` belongs to this machine, or to one of its guests.
     pub(super) fn is_local_mac(&self, mac: Mac) -> bool {
         self.lans.values().any(|lan| lan.monitor.is_local_mac(mac))
     }

@@ -9,7 +9,7 @@ use hamesh_state::command::Family;
 use netlink_packet_route::AddressFamily;
 use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkMessage};
 use netlink_packet_route::neighbour::{
-    NeighbourAddress, NeighbourAttribute, NeighbourMessage, NeighbourState,
+    NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
 };
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -52,6 +52,9 @@ pub struct NeighbourEntry {
     pub address: Option<IpAddr>,
     /// Whether its state is REACHABLE.
     pub reachable: bool,
+    /// Whether it is a further MAC address that the device receives, such as that of a macvlan in
+    /// another network namespace.
+    pub is_filter_entry: bool,
     /// Clock ticks since the kernel last confirmed it.
     pub age: u32,
 }
@@ -72,7 +75,7 @@ pub struct NeighbourTables {
     pub devices: BTreeMap<u32, Device>,
     /// The ARP and NDP caches.
     pub neighbours: Vec<NeighbourEntry>,
-    /// The forwarding databases of all bridges.
+    /// The forwarding databases of all bridges, and the address filters of all devices.
     pub forwarding: Vec<NeighbourEntry>,
     /// The next hops of routes.
     pub gateways: Vec<Gateway>,
@@ -92,16 +95,7 @@ impl NeighbourTables {
             .await
             .map_err(|error| KernelError::new("list interfaces", io_error(error)))?;
         let neighbours = read_entries(links, AddressFamily::Unspec).await?;
-
-        // The forwarding databases are read only if a container or virtual machine is bridged.
-        let has_guests = devices
-            .values()
-            .any(|device| device.is_virtual_port && device.bridge.is_some());
-        let forwarding = if has_guests {
-            read_entries(links, AddressFamily::Bridge).await?
-        } else {
-            Vec::new()
-        };
+        let forwarding = read_entries(links, AddressFamily::Bridge).await?;
 
         let gateways = tokio::task::spawn_blocking(read_gateways)
             .await
@@ -189,13 +183,21 @@ fn parse_entry(message: &NeighbourMessage) -> Option<NeighbourEntry> {
         }
     }
 
+    let mut attributes = message.attributes.iter();
+    let has_destination =
+        attributes.any(|attribute| matches!(attribute, NeighbourAttribute::Destination(_)));
     let unicast = mac.filter(|mac| mac[0] & MULTICAST_BIT == 0)?;
     let reachable = message.header.state == NeighbourState::Reachable;
+    // The permanent entries of a VXLAN device are those of remote hosts, and have an address.
+    let is_filter_entry = message.header.flags.contains(NeighbourFlags::Own)
+        && message.header.state == NeighbourState::Permanent
+        && !has_destination;
     Some(NeighbourEntry {
         device: message.header.ifindex,
         mac: unicast,
         address,
         reachable,
+        is_filter_entry,
         age,
     })
 }

@@ -414,7 +414,7 @@ impl Freshness {
     }
 }
 
-/// The MACs of this machine, and of the guests on the bridge of the device `index`.
+/// The MACs of this machine, and of the guests on the bridge or the macvlans of the device `index`.
 ///
 /// A veth or tap port leads to a guest unless another director has been seen behind it. Such ports
 /// are recorded in `uplinks`, because the bridge forgets a director that is unreachable.
@@ -442,9 +442,12 @@ fn local_macs(
         }
     }
 
-    let guests = entries
-        .filter(|entry| !uplinks.contains(&entry.device))
-        .map(|entry| entry.mac);
+    let bridged = entries.filter(|entry| !uplinks.contains(&entry.device));
+    let macvlans = tables
+        .forwarding
+        .iter()
+        .filter(|entry| entry.is_filter_entry && [index, bridge].contains(&entry.device));
+    let guests = bridged.chain(macvlans).map(|entry| entry.mac);
     tables
         .devices
         .values()
@@ -534,6 +537,32 @@ mod tests {
 
         let ports = [bridge, other_vlan, bond, other_nic].map(|index| find_port(&tables, index));
         assert_eq!(ports, [nic, nic, nic, other_nic].map(PortId));
+    }
+
+    #[test]
+    fn macvlans_in_other_namespaces_are_local() {
+        let [nic, shim, other_nic] = [1, 2, 3];
+        let [guest, elsewhere] = [[1; 6], [2; 6]];
+        let shim_device = Device {
+            parent: Some(nic),
+            ..Device::default()
+        };
+        let filter_entry = |(device, mac)| NeighbourEntry {
+            device,
+            mac,
+            is_filter_entry: true,
+            ..NeighbourEntry::default()
+        };
+        let tables = NeighbourTables {
+            devices: [(shim, shim_device)].into(),
+            forwarding: [(nic, guest), (other_nic, elsewhere)]
+                .map(filter_entry)
+                .into(),
+            ..NeighbourTables::default()
+        };
+
+        let local = local_macs(&tables, shim, &BTreeSet::new(), &mut BTreeSet::new());
+        assert_eq!(local, [guest].into());
     }
 
     #[test]
