@@ -162,13 +162,26 @@ fn stays_within_the_limit(pair: &mut Pair) -> Result<()> {
     topology.lan.set_plugged(topology.directors[LB1].lan, false);
     pair.cut_power(LB1)?;
     pair.wait_serving(LB2)?;
+    ensure_within_the_limit(pair, LB2, start)?;
 
+    // The failback.
+    let start = Instant::now();
+    let topology = &pair.bed.topology;
+    topology.lan.set_plugged(topology.directors[LB1].lan, true);
+    pair.bed.cluster.start(LB1, &[])?;
+    pair.wait_serving(LB1)?;
+    ensure_within_the_limit(pair, LB1, start)
+}
+
+/// Checks the packets of the new `holder` from `start` until it has finished its announcements.
+fn ensure_within_the_limit(pair: &Pair, holder: usize, start: Instant) -> Result<()> {
     // Two windows include the second burst of announcements.
+    let name = pair.bed.cluster.name(holder);
     let served_at = Instant::now();
-    pair.bed.ensure_keeps_vip("lb2", served_at)?;
-    pair.bed.ensure_keeps_vip("lb2", served_at)?;
+    pair.bed.ensure_keeps_vip(name, served_at)?;
+    pair.bed.ensure_keeps_vip(name, served_at)?;
 
-    let packets = sent_by(pair, LB2, start);
+    let packets = sent_by(pair, holder, start);
     let probes = peak_probe_rate(&packets);
     let total = peak_rate(&packets);
     println!("at most {probes} probes and {total} packets in a second");
