@@ -20,15 +20,7 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::Instant;
 
-const DEFAULT_TIER: [VrrpVariant; 4] = [
-    V3,
-    V3_IPV6_VMAC,
-    VrrpVariant {
-        unicast: true,
-        ..V2_PASSWORD
-    },
-    V2_AH,
-];
+const DEFAULT_TIER: [VrrpVariant; 2] = [V2_PASSWORD, V3_IPV6_VMAC];
 /// Configured in hamesh only. If hamesh advertised them, keepalived would discard its
 /// advertisements.
 const EXCLUDED_ADDRESSES: [&str; 2] = ["10.77.0.101/24", "fd77::101/64"];
