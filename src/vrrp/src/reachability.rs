@@ -37,6 +37,9 @@ const PEER_MISSES: u32 = 4;
 /// The failure is attributed to that peer once this many of its misses have directly followed
 /// a reply from another host.
 const CONFIRMED_MISSES: u32 = 2;
+/// A holder's report that no host replies to it is not merely outdated if it outlasts this many
+/// replies in its name.
+const DISPUTED_REPLIES: u32 = 8;
 /// The LAN is silent after this many consecutive misses of any host.
 const SILENT_MISSES: u32 = 7;
 /// The search for a host that replies slows down after this many misses.
@@ -171,9 +174,20 @@ struct PeerState {
     missing_since: LeaseInstant,
     /// Those of them that directly followed a reply from another host.
     confirmed_misses: u32,
+    /// Consecutive replies in this peer's name while it has reported a fault.
+    disputed_replies: u32,
 }
 
 impl PeerState {
+    fn record_reply(&mut self, now: LeaseInstant) {
+        self.replied_at = Some(now);
+        self.misses = 0;
+        self.confirmed_misses = 0;
+        if self.settings.reports_fault {
+            self.disputed_replies = self.disputed_replies.saturating_add(1);
+        }
+    }
+
     fn is_reachable(&self) -> bool {
         self.replied_at.is_some() && self.misses < PEER_MISSES
     }
@@ -242,7 +256,11 @@ impl ReachabilityMonitor {
     pub fn set_peers(&mut self, peers: &BTreeMap<PeerPort, PeerSettings>) {
         self.peers.retain(|port, _| peers.contains_key(port));
         for (port, settings) in peers {
-            self.peers.entry(*port).or_default().settings = *settings;
+            let peer = self.peers.entry(*port).or_default();
+            peer.settings = *settings;
+            if !settings.reports_fault {
+                peer.disputed_replies = 0;
+            }
         }
 
         if peers.is_empty() {
@@ -283,9 +301,7 @@ impl ReachabilityMonitor {
 
             from_peer = true;
             if is_reply {
-                peer.replied_at = Some(now);
-                peer.misses = 0;
-                peer.confirmed_misses = 0;
+                peer.record_reply(now);
             } else {
                 peer.requested_at = Some(now);
             }
@@ -401,6 +417,7 @@ impl ReachabilityMonitor {
                         peer.confirmed_misses = peer.confirmed_misses.saturating_add(1);
                     }
                     peer.misses = peer.misses.saturating_add(1);
+                    peer.disputed_replies = 0;
                 }
             }
             Target::OtherHost => self.responder = None,
@@ -602,7 +619,10 @@ impl ReachabilityMonitor {
         }
 
         if !holder.is_unreachable() && !is_failure_confirmed {
-            return if holder.is_reachable() {
+            // A holder that cannot receive still advertises, and a switch may reply for it.
+            return if group.is_holder_unanswered && holder.disputed_replies >= DISPUTED_REPLIES {
+                LanReachability::OneWay
+            } else if holder.is_reachable() {
                 LanReachability::Holder
             } else {
                 LanReachability::Unknown

@@ -254,6 +254,25 @@ fn reply_in_the_name_of_an_unanswered_holder_does_not_count() {
 }
 
 #[test]
+fn advertising_holder_that_stays_unanswered_outweighs_the_replies_in_its_name() {
+    let mut director = Director {
+        advert_age: Some(Duration::ZERO),
+        ..Director::new(&[], &[])
+    };
+    director.run(3000, &[HOLDER]);
+
+    // Gossip is late after each outage of the whole LAN.
+    for _ in 0..5 {
+        director.set_holder_unanswered(true);
+        assert_eq!(director.run(1500, &[HOLDER]), [Holder]);
+        director.set_holder_unanswered(false);
+    }
+
+    director.set_holder_unanswered(true);
+    assert_eq!(director.run(4000, &[HOLDER]), [Holder, OneWay]);
+}
+
+#[test]
 fn old_reply_does_not_confirm_the_failure_of_the_holder() {
     let mut director = Director::new(&[], &[CLIENT]);
     director.run(3000, &[HOLDER]);
