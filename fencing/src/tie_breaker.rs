@@ -33,8 +33,10 @@ const ROUND_INTERVAL: Duration = Duration::from_millis(125);
 const PEER_TIMEOUT: Duration = PING_INTERVAL.saturating_add(ROUND_INTERVAL);
 /// The time between two probes that only show the operator whether the tie-breaker answers.
 const IDLE_PROBE_INTERVAL: Duration = Duration::from_millis(1125);
-/// The time from a successful rehearsal to the next.
+/// The shortest time from a successful rehearsal to the next.
 const REHEARSAL_INTERVAL: Duration = Duration::from_secs(30);
+/// With a long lease, that time is this many times the duration of a rehearsal instead.
+const REHEARSAL_INTERVAL_FACTOR: u32 = 10;
 /// The time from a failed rehearsal to the next.
 const REHEARSAL_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// The tie-breaker and the peer are reported as silent after this long.
@@ -411,8 +413,10 @@ impl TieBreaker {
     pub fn set_verdict(&mut self, now: LeaseInstant, verdict: Option<Verdict>) {
         self.rehearsal = None;
         self.verdict = verdict;
+
+        let duration = Rehearsal::duration(self.conditions.promise);
         self.next_rehearsal = match verdict {
-            Some(Ok(_)) => now + REHEARSAL_INTERVAL,
+            Some(Ok(_)) => now + REHEARSAL_INTERVAL.max(duration * REHEARSAL_INTERVAL_FACTOR),
             Some(Err(_)) => now + REHEARSAL_RETRY_INTERVAL,
             None => now,
         };

@@ -13,8 +13,10 @@ use std::time::Duration;
 
 /// A defect is reported after this many failed attempts, because any LAN loses a packet at times.
 const MAX_ATTEMPTS: u32 = 3;
-/// An attempt is as long as the wait of a takeover, up to this limit.
-const MAX_DURATION: Duration = Duration::from_secs(3);
+/// A defect is also reported if an attempt fails this long after the first began.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
+/// An attempt is as long as the wait of a takeover, up to this limit. It covers a lease of 8 s.
+const MAX_DURATION: Duration = Duration::from_secs(9);
 /// The pause before another attempt, in which the answers to the previous one arrive.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
@@ -95,6 +97,7 @@ struct Attempt {
 pub struct Rehearsal {
     /// The length of a successful attempt.
     duration: Duration,
+    started_at: LeaseInstant,
     attempt: Option<Attempt>,
     failures: u32,
     next_probe: LeaseInstant,
@@ -107,13 +110,19 @@ impl Rehearsal {
     /// `promise` is the longest promise of either node, which determines the wait of a takeover.
     pub fn new(now: LeaseInstant, promise: Duration) -> Self {
         Self {
-            duration: wait_duration(promise).min(MAX_DURATION),
+            duration: Self::duration(promise),
+            started_at: now,
             attempt: None,
             failures: 0,
             next_probe: now,
             mac: None,
             has_other_mac: false,
         }
+    }
+
+    /// How long a rehearsal with `promise` takes if no packet is lost.
+    pub(super) fn duration(promise: Duration) -> Duration {
+        wait_duration(promise).min(MAX_DURATION)
     }
 
     /// When [`Self::poll`] is due.
@@ -207,7 +216,8 @@ impl Rehearsal {
 
     fn fail_attempt(&mut self, now: LeaseInstant, defect: Defect) -> Step {
         self.failures += 1;
-        if self.failures == MAX_ATTEMPTS || defect == Defect::OnDirector {
+        let is_last = self.failures == MAX_ATTEMPTS || now.reached(self.started_at + RETRY_TIMEOUT);
+        if is_last || defect == Defect::OnDirector {
             return Step::Done(Err(defect));
         }
 
@@ -239,6 +249,7 @@ mod tests {
 
     #[derive(Clone, Copy)]
     struct Lan {
+        promise: Duration,
         responder: Responder,
         delay_ms: u64,
         /// Whether the probe with this number is answered.
@@ -248,6 +259,7 @@ mod tests {
     }
 
     const PLAIN: Lan = Lan {
+        promise: Duration::from_secs(1),
         responder: GATEWAY,
         delay_ms: 1,
         is_answered: |_| true,
@@ -256,7 +268,7 @@ mod tests {
 
     fn rehearse(lan: Lan) -> Verdict {
         let mut now = LeaseInstant::default();
-        let mut rehearsal = Rehearsal::new(now, Duration::from_secs(1));
+        let mut rehearsal = Rehearsal::new(now, lan.promise);
         let mut answers = Vec::new();
         let mut probes = 0;
 
@@ -315,6 +327,20 @@ mod tests {
             Err(Defect::Gaps | Defect::Slow)
         ));
         assert_eq!(rehearse(dead), Err(Defect::Silent));
+    }
+
+    #[test]
+    fn burst_allowance_of_the_gateway_must_last_for_the_whole_wait() {
+        let rehearse_with_lease = |seconds| {
+            rehearse(Lan {
+                promise: Duration::from_secs(seconds),
+                is_answered: |probe| probe <= 30 || probe % 4 == 0,
+                ..PLAIN
+            })
+        };
+
+        assert_eq!(rehearse_with_lease(1), Ok(None));
+        assert!(rehearse_with_lease(8).is_err());
     }
 
     #[test]

@@ -51,8 +51,8 @@ use tokio::time::{sleep, timeout};
 
 /// How long a proposal may take to be committed.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(10);
-/// Outlasts the three attempts of a rehearsal with the longest lease.
-const REHEARSAL_TIMEOUT: Duration = Duration::from_secs(20);
+/// Outlasts all attempts of a rehearsal with the longest lease.
+const REHEARSAL_TIMEOUT: Duration = Duration::from_secs(22);
 /// The most that slow disks add to [`QUORUM_TIMEOUT`]. The CLI waits 30 s for a response.
 const MAX_DISK_ALLOWANCE: Duration = Duration::from_secs(10);
 /// How long a committed command may take to have its effect, in addition to two lease durations.
