@@ -4,6 +4,7 @@ use super::problem_kind::{DISK_FAILED, POWER_FENCING_NOT_READY, TIE_BREAKER_NOT_
 use super::report::Guarantee;
 use super::snapshot::Snapshot;
 use crate::cluster::history::Problem;
+use hamesh_fencing::tie_breaker::Defect;
 use hamesh_state::command::NodeId;
 use std::collections::BTreeSet;
 
@@ -168,6 +169,7 @@ fn continues_alone(snapshot: &Snapshot, failed: NodeId, problems: &[Problem]) ->
     let is_running = snapshot.reachable.contains(&survivor);
     match snapshot.guarantee() {
         Guarantee::Quorum => None,
+        Guarantee::TieBreaker if problems.iter().any(is_tie_breaker_on_director) => Some(false),
         Guarantee::TieBreaker if !is_running || has_problem(TIE_BREAKER_NOT_READY) => Some(false),
         // A takeover begins a new log, and writes several files for that.
         Guarantee::TieBreaker | Guarantee::PowerFencing if has_problem(DISK_FAILED) => None,
@@ -176,6 +178,12 @@ fn continues_alone(snapshot: &Snapshot, failed: NodeId, problems: &[Problem]) ->
             (is_running && !has_problem(POWER_FENCING_NOT_READY)).then_some(true)
         }
     }
+}
+
+/// Only the director that hosts the tie-breaker can report that, but the other one would lose it.
+fn is_tie_breaker_on_director(problem: &Problem) -> bool {
+    problem.code == TIE_BREAKER_NOT_READY
+        && problem.message.contains(&Defect::OnDirector.to_string())
 }
 
 #[cfg(test)]
@@ -222,6 +230,19 @@ mod tests {
 
         snapshot.reachable.remove(&LB2);
         assert_eq!(quorum_points(&snapshot, &[]), [LB1].into());
+    }
+
+    #[test]
+    fn director_that_hosts_the_tie_breaker_is_critical() {
+        let mut report = ProblemSet::default();
+        report.add(ProblemKind::TieBreakerDefect {
+            address: [10, 0, 0, 1].into(),
+            defect: Defect::OnDirector,
+        });
+        let problems: Vec<_> = report.problems(Some("lb1")).collect();
+
+        let redundancy = Redundancy::new(&TestCluster::tie_breaker_pair().snapshot(), &problems);
+        assert!(redundancy.single_points_of_quorum().contains(&LB1));
     }
 
     #[test]
