@@ -55,6 +55,8 @@ pub struct HostAddress {
     /// False for a link-local or temporary (RFC 8981) address, and for one that hamesh may have
     /// added.
     pub is_lasting: bool,
+    /// Whether it has a limited lifetime, as one from DHCP or SLAAC does.
+    pub is_dynamic: bool,
 }
 
 /// A netlink client for addresses. On one interface, a failure for one address does not stop the
@@ -528,6 +530,7 @@ fn parse_host_address(message: &AddressMessage) -> Option<HostAddress> {
         address: IpNet::new(vip.address, vip.prefix_len).ok()?,
         usable,
         is_lasting: origin == Origin::Foreign && !is_transient,
+        is_dynamic: !message.header.flags.contains(AddressHeaderFlags::Permanent),
     })
 }
 

@@ -37,6 +37,45 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 struct Binding {
     interface: String,
     address: IpNet,
+    /// See [`HostAddress::is_dynamic`].
+    is_dynamic: bool,
+    /// The other addresses of the interface, in the order in which they have appeared.
+    others: Vec<IpAddr>,
+}
+
+impl Binding {
+    /// Describes `used`, which is one of the `host`'s addresses. `last` is the previous binding.
+    fn new(used: &HostAddress, last: Option<&Self>, host: &[HostAddress]) -> Self {
+        let mut others: Vec<_> = host
+            .iter()
+            .filter(|other| other.interface == used.interface && other.is_lasting)
+            .map(|other| other.address.addr())
+            .filter(|other| *other != used.address.addr())
+            .collect();
+        others.sort_by_key(|other| last.map(|last| last.arrival_of(*other)));
+
+        Self {
+            interface: used.interface.clone(),
+            address: used.address,
+            is_dynamic: used.is_dynamic,
+            others,
+        }
+    }
+
+    /// The position of `address` in [`Self::others`]. An unknown address has appeared last.
+    fn arrival_of(&self, address: IpAddr) -> usize {
+        let position = self.others.iter().position(|other| *other == address);
+        position.unwrap_or(self.others.len())
+    }
+}
+
+/// The sort key of a replacement, with the best last. An address that was already there is more
+/// likely to be the VIP of another program.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Suitability {
+    is_same_kind: bool,
+    arrival: usize,
+    is_same_subnet: bool,
 }
 
 /// The contents of [`FILE`], by configured address.
@@ -210,10 +249,7 @@ fn select(
         let taken = find_taken(configured, &bindings, ip);
         if let Some(found) = select_for_link(ip, saved.get(&ip), &host, &taken) {
             has_address |= found.usable;
-            let binding = Binding {
-                interface: found.interface.clone(),
-                address: found.address,
-            };
+            let binding = Binding::new(found, saved.get(&ip), &host);
             bindings.insert(ip, binding);
         }
 
@@ -270,7 +306,11 @@ fn select_for_link<'a>(
 
     host.iter()
         .filter(|found| can_replace(found, last) && !taken.contains(&found.address.addr()))
-        .min_by_key(|found| !last.address.contains(&found.address.addr()))
+        .max_by_key(|found| Suitability {
+            is_same_kind: found.is_dynamic == last.is_dynamic,
+            arrival: last.arrival_of(found.address.addr()),
+            is_same_subnet: last.address.contains(&found.address.addr()),
+        })
 }
 
 fn can_replace(found: &HostAddress, last: &Binding) -> bool {
@@ -298,6 +338,7 @@ mod tests {
             address: address.parse().unwrap(),
             usable: true,
             is_lasting: true,
+            is_dynamic: false,
         }
     }
 
@@ -356,6 +397,33 @@ mod tests {
         node.expect(on_eth0(&["10.0.0.5/24", "10.0.0.31/24"]), &["10.0.0.31"]);
         node.expect(on_eth0(&["10.9.0.1/24"]), &["10.9.0.1"]);
         node.expect(on_eth0(&["10.9.0.1/24", "10.0.0.11/24"]), &["10.0.0.11"]);
+    }
+
+    #[test]
+    fn new_address_is_preferred_to_the_vip_of_another_program() {
+        let [old, foreign, new] = ["10.0.0.11/24", "10.0.0.150/24", "10.0.0.31/24"];
+        for steps in [
+            vec![vec![old, foreign]],
+            vec![vec![old, foreign], vec![old, new, foreign]],
+        ] {
+            let mut node = Node::new();
+            for addresses in steps {
+                node.expect(on_eth0(&addresses), &["10.0.0.11"]);
+            }
+            node.expect(on_eth0(&[new, foreign]), &["10.0.0.31"]);
+        }
+
+        // After a boot, both are new.
+        let from_dhcp = |address| HostAddress {
+            is_dynamic: true,
+            ..assigned("eth0", address)
+        };
+        let mut node = Node::new();
+        node.expect(vec![from_dhcp(old)], &["10.0.0.11"]);
+        node.expect(
+            vec![from_dhcp(new), assigned("eth0", foreign)],
+            &["10.0.0.31"],
+        );
     }
 
     #[test]
