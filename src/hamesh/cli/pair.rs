@@ -263,7 +263,10 @@ impl Choice {
                     force: false,
                 });
                 result.map_err(|failure| {
-                    failure.with_advice("hamesh is running. Choose again with `hamesh pair`")
+                    failure.with_advice(
+                        "hamesh is running, but the failure of the only voter takes all VIPs down. \
+                         Choose again with `hamesh pair`",
+                    )
                 })
             }
             Self::PowerFencing => {
