@@ -7,7 +7,7 @@
 //! verifies that the MAC address is not one of its own, and [`Conflicts::defend`] then reacts.
 //!
 //! A proxy replies for addresses that it does not use. Before a reply counts as a conflict, a
-//! *proxy test* therefore broadcasts a probe for another director's address. A device that replies
+//! *proxy test* therefore broadcasts a probe for a director's own address. A device that replies
 //! to that one too is reported as a proxy.
 //!
 //! A reply with another director's MAC address proves nothing, because a switch may have sent it.
@@ -84,11 +84,11 @@ impl ProbedAddress {
         }
     }
 
-    /// Broadcasts the probe, if the instance's interface has addresses to send it from.
-    fn send(&self, cx: &mut Context, instances: &Instances) {
+    /// Broadcasts the probe from `source`, or else from the interface's own address if it has one.
+    fn send(&self, cx: &mut Context, instances: &Instances, source: Option<IpAddr>) {
         if let Some(instance) = instances.get(&self.instance)
             && let Some(mac) = instance.attachment().link.mac
-            && let Some(source) = instance.attachment().probe_address
+            && let Some(source) = source.or(instance.attachment().probe_address)
         {
             cx.emit(Action::Probe {
                 interface: self.interface.clone(),
@@ -105,10 +105,13 @@ impl ProbedAddress {
 
 /// The latest proxy test of one LAN.
 struct ProxyTest {
-    /// The address of another director.
+    /// The address of a director.
     target: ProbedAddress,
     /// That director's own MAC address.
     target_mac: Mac,
+    /// The VIP from which to probe, if the target is this director. A proxy ignores a request for
+    /// the sender's own address.
+    source: Option<IpAddr>,
     /// `None` while the probe waits for the budget.
     sent_at: Option<LeaseInstant>,
     /// The suspect that awaits the result.
@@ -118,15 +121,28 @@ struct ProxyTest {
 }
 
 impl ProxyTest {
-    /// Returns `None` if no other director is known on the LAN of `instance`.
-    fn new(instance: &Instance, peers: &Peers) -> Option<Self> {
-        let (address, target_mac) = peers
+    /// Tests with another director's address if one is known, and otherwise with this director's.
+    ///
+    /// The latter is impossible with a virtual MAC, because a probe from `vip` would announce the
+    /// interface's own MAC address for it.
+    fn new(instance: &Instance, peers: &Peers, vip: IpAddr) -> Option<Self> {
+        let peer = peers
             .others(instance)
-            .find_map(|(_, peer)| Some((peer.probe_address.or(peer.address)?, peer.mac?)))?;
+            .find_map(|(_, peer)| Some((peer.probe_address.or(peer.address)?, peer.mac?)));
+        let attachment = instance.attachment();
+        let own = attachment.probe_address.zip(attachment.link.mac);
+
+        let has_virtual_mac = instance.config().virtual_mac().is_some();
+        let (address, target_mac) = if has_virtual_mac {
+            peer?
+        } else {
+            peer.or(own)?
+        };
 
         Some(Self {
             target: ProbedAddress::new(instance, address),
             target_mac,
+            source: peer.is_none().then_some(vip),
             sent_at: None,
             suspect: None,
             proxies: BTreeMap::new(),
@@ -205,7 +221,7 @@ impl Conflicts {
         }
     }
 
-    /// Records the sender of `packet` if that replies to a proxy test in another director's name.
+    /// Records the sender of `packet` if that replies to a proxy test in a director's name.
     fn record_proxy(&mut self, now: LeaseInstant, packet: &NeighbourPacket) {
         for (lan, test) in &mut self.proxy_tests {
             let is_reply = packet.reply_to.is_some()
@@ -235,7 +251,7 @@ impl Conflicts {
 
         let known = self.proxy_tests.get(&lan);
         if known.is_none_or(|test| test.is_expired(now))
-            && let Some(mut test) = ProxyTest::new(instance, peers)
+            && let Some(mut test) = ProxyTest::new(instance, peers, suspect.address)
         {
             test.proxies = known.map(|old| old.proxies.clone()).unwrap_or_default();
             self.proxy_tests.insert(lan.clone(), test);
@@ -399,16 +415,16 @@ impl Conflicts {
         let mut tests = self.proxy_tests.values_mut();
         if let Some(test) = tests.find(|test| test.sent_at.is_none()) {
             test.sent_at = Some(cx.now());
-            test.target.send(cx, instances);
+            test.target.send(cx, instances, test.source);
             return;
         }
 
         let recheck = self.recheck.take_if(|_| !self.was_recheck_last);
         self.was_recheck_last = recheck.is_some();
         if let Some(vip) = recheck {
-            vip.send(cx, instances);
+            vip.send(cx, instances, None);
         } else if let Some(vip) = self.vips.pop_front() {
-            vip.send(cx, instances);
+            vip.send(cx, instances, None);
             self.vips.push_back(vip);
         }
 

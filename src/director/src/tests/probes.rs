@@ -153,6 +153,18 @@ fn device_that_replies_for_every_address_is_a_proxy_and_no_conflict() {
 }
 
 #[test]
+fn only_director_distinguishes_a_proxy_from_a_conflict() {
+    let mut test = Fixture::running(&vip("a", 1, &[1]));
+    let traffic = run(&mut test, 10, |_| vec![STRANGER_MAC]);
+    assert_eq!(traffic.suspects, []);
+    assert_eq!(test.status("a").proxy, Some(STRANGER_MAC));
+
+    let mut test = Fixture::running(&vip("a", 1, &[1]));
+    let only_vip = |target| Vec::from_iter((target == address(1)).then_some(STRANGER_MAC));
+    assert_eq!(run(&mut test, 10, only_vip).suspects[0].mac, STRANGER_MAC);
+}
+
+#[test]
 fn host_that_replies_only_for_the_vip_is_a_conflict() {
     let mut test = master_with_peer(1);
     let traffic = run(&mut test, 5, |address| {
