@@ -102,7 +102,10 @@ pub const SITUATIONS: &[Situation] = &[
     .config(Config {
         mesh_on_lan: true,
         ..Config::DEFAULT
-    }),
+    })
+    .cause_of_miss(
+        "Each node first probes its previous address for 2 s, in case it is a clone of a running node.",
+    ),
 ];
 
 fn keep_fault(site: &mut Site, _fault: Fault) -> Result<()> {
