@@ -73,7 +73,8 @@ impl Binding {
 /// likely to be the VIP of another program.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Suitability {
-    is_same_kind: bool,
+    /// Whether both addresses are dynamic, which such a VIP is not.
+    is_next_lease: bool,
     arrival: usize,
     is_same_subnet: bool,
 }
@@ -307,7 +308,7 @@ fn select_for_link<'a>(
     host.iter()
         .filter(|found| can_replace(found, last) && !taken.contains(&found.address.addr()))
         .max_by_key(|found| Suitability {
-            is_same_kind: found.is_dynamic == last.is_dynamic,
+            is_next_lease: found.is_dynamic && last.is_dynamic,
             arrival: last.arrival_of(found.address.addr()),
             is_same_subnet: last.address.contains(&found.address.addr()),
         })
@@ -413,17 +414,20 @@ mod tests {
             node.expect(on_eth0(&[new, foreign]), &["10.0.0.31"]);
         }
 
-        // After a boot, both are new.
         let from_dhcp = |address| HostAddress {
             is_dynamic: true,
             ..assigned("eth0", address)
         };
+        let renumbered = vec![from_dhcp(new), assigned("eth0", foreign)];
+
+        let mut node = Node::new();
+        node.expect(on_eth0(&[old, foreign]), &["10.0.0.11"]);
+        node.expect(renumbered.clone(), &["10.0.0.31"]);
+
+        // After a boot, both are new.
         let mut node = Node::new();
         node.expect(vec![from_dhcp(old)], &["10.0.0.11"]);
-        node.expect(
-            vec![from_dhcp(new), assigned("eth0", foreign)],
-            &["10.0.0.31"],
-        );
+        node.expect(renumbered, &["10.0.0.31"]);
     }
 
     #[test]
