@@ -248,6 +248,21 @@ impl ClusterSnapshot {
         is_better.then_some(best)
     }
 
+    /// Returns a witness that could lead and is not stopping, whether or not it is drained.
+    fn available_witness(&self) -> Option<NodeId> {
+        self.other_members().find(|node| {
+            let member = &self.view.state.members[node];
+            member.role == Role::Witness && !member.stopping && self.may_lead(*node)
+        })
+    }
+
+    /// Whether `node` holds a group, and is connected to the local node on neither port.
+    fn is_disconnected_holder(&self, node: NodeId) -> bool {
+        !self.mesh_peers.contains(&node)
+            && !self.lease_peers.contains(&node)
+            && self.view.state.count_held_groups(node) > 0
+    }
+
     /// Whether the follower `node` is a voter that could take over the leadership now.
     fn may_lead(&self, node: NodeId) -> bool {
         // A leader whose own lease port is blocked cannot judge the lease ports of others.
@@ -460,7 +475,27 @@ impl Planner {
         if !may_yield {
             return None;
         }
-        cluster.better_leader().map(Action::TransferLeadership)
+        self.choose_leader(now, cluster)
+            .map(Action::TransferLeadership)
+    }
+
+    /// Returns the voter that should lead instead of the local node, if there is one.
+    fn choose_leader(&self, now: LeaseInstant, cluster: &ClusterSnapshot) -> Option<NodeId> {
+        if let Some(better) = cluster.better_leader() {
+            return Some(better);
+        }
+
+        // A disconnected holder may be renewing its lease through a witness. A witness forwards no
+        // proposals, so the holder can release its groups only while that witness leads.
+        let unavailable = self.unavailable_for(now, MIN_LEADERSHIP);
+        let has_disconnected_holder = unavailable
+            .iter()
+            .any(|node| cluster.is_disconnected_holder(*node));
+        if !has_disconnected_holder {
+            return None;
+        }
+
+        cluster.available_witness()
     }
 
     /// Returns the set of voters to move towards, or `None` if the current one should stay.
@@ -502,8 +537,8 @@ impl Planner {
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
-    use hamesh_state::command::{GateId, SessionId};
-    use hamesh_state::state::{Session, State};
+    use hamesh_state::command::{Family, FencingToken, GateId, GroupDefinition, SessionId};
+    use hamesh_state::state::{Grant, Group, Session, State};
     use serde_json::json;
     use std::sync::Arc;
 
@@ -717,6 +752,39 @@ pub(super) mod tests {
         assert_eq!(
             first_action(&cluster),
             Some((at(1_250), Action::TransferLeadership(NodeId(3))))
+        );
+    }
+
+    #[test]
+    fn drained_witness_leads_only_for_a_disconnected_holder() {
+        let mut cluster = cluster(3, &[1, 2, 3]);
+        let state = Arc::make_mut(&mut cluster.view.state);
+        let witness = state.members.get_mut(&NodeId(3)).unwrap();
+        witness.role = Role::Witness;
+        witness.drained = true;
+
+        let grant = Grant {
+            sid: SessionId(2),
+            token: FencingToken(1),
+            since: 1,
+            definition: GroupDefinition {
+                family: Family::V4,
+                vrid: 1,
+                addresses: Vec::new(),
+                zones: Vec::new(),
+            },
+        };
+        let group = Group {
+            holder: Some(grant),
+            ..Group::default()
+        };
+        state.groups.insert("web".into(), Arc::new(group));
+        assert_eq!(first_action(&cluster), None);
+
+        disconnect(&mut cluster, 2);
+        assert_eq!(
+            first_action(&cluster),
+            Some((at(5_250), Action::TransferLeadership(NodeId(3))))
         );
     }
 
