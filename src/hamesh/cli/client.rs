@@ -273,9 +273,11 @@ impl Client {
                 Err(error) => error,
             };
 
-            if Instant::now() >= self.retry_connect_until
-                || error.kind() == ErrorKind::PermissionDenied
-            {
+            // The callers limit the wait for room in the socket's backlog.
+            let is_backlog_full = error.kind() == ErrorKind::WouldBlock;
+            let may_be_starting = Instant::now() < self.retry_connect_until
+                && error.kind() != ErrorKind::PermissionDenied;
+            if !is_backlog_full && !may_be_starting {
                 return Err(self.explain_connect_error(&error));
             }
             sleep(CONNECT_RETRY_INTERVAL).await;

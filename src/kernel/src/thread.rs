@@ -1,8 +1,10 @@
 //! Starts worker threads, and locks the state that they share.
 
+use rustix::time::{ClockId, clock_gettime};
 use std::io;
 use std::mem::ManuallyDrop;
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 use tokio::runtime::{Builder, Handle};
 
 /// Runs `task` on a new thread with its own single-threaded runtime. Both end when the task does.
@@ -23,6 +25,13 @@ pub fn spawn<F: Future<Output = ()>>(
         .name(name.to_owned())
         .spawn(run)?;
     Ok(handle)
+}
+
+/// Returns the CPU time that the calling thread has used.
+pub fn cpu_time() -> Duration {
+    clock_gettime(ClockId::ThreadCPUTime)
+        .try_into()
+        .unwrap_or_default()
 }
 
 /// Locks `mutex`, ignoring poisoning.

@@ -7,10 +7,13 @@ use anyhow::{Result, ensure};
 use hamesh_lab::metrics::{METRICS_ADDRESS, metrics};
 use hamesh_lab::wait::wait_until;
 use nix::sys::signal::Signal;
+use rustix::process::{Resource, getrlimit, setrlimit};
 use std::fs;
 use std::net::TcpStream;
 
-const IDLE_CONNECTIONS: usize = 180;
+const IDLE_CONNECTIONS: usize = 1500;
+/// The listener keeps 1,024 idle connections, and enforces that limit in batches.
+const MAX_NEW_DESCRIPTORS: usize = 1150;
 
 pub fn cases() -> Vec<TestCase> {
     vec![
@@ -25,6 +28,10 @@ pub fn cases() -> Vec<TestCase> {
 }
 
 fn idle_metrics_clients(fixture: &mut Fixture) -> Result<()> {
+    let mut limit = getrlimit(Resource::Nofile);
+    limit.current = limit.maximum;
+    setrlimit(Resource::Nofile, limit)?;
+
     let descriptors = format!("/proc/{}/fd", fixture.cluster.process(LB1)?.daemon_id()?);
     let before = fs::read_dir(&descriptors)?.count();
     let connect = || {
@@ -41,7 +48,7 @@ fn idle_metrics_clients(fixture: &mut Fixture) -> Result<()> {
     );
     let after = fs::read_dir(&descriptors)?.count();
     ensure!(
-        after < before + IDLE_CONNECTIONS / 2,
+        after < before + MAX_NEW_DESCRIPTORS,
         "open descriptors rose from {before} to {after}"
     );
     Ok(())

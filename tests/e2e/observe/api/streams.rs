@@ -11,7 +11,6 @@ use std::net::TcpStream;
 use std::path::Path;
 
 const MAX_STREAMS: usize = 64;
-/// More than the listener serves at once.
 const IDLE_CONNECTIONS: usize = 70;
 
 pub fn bounded_streams(dir: &Path) -> Result<()> {

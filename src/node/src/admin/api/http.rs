@@ -1,12 +1,16 @@
 //! An HTTP/1 server with bounded resources.
 //!
-//! Each connection takes one of a fixed number of slots. If none is free, the oldest connection is
-//! evicted; see [`Limits`]. A handler that legitimately takes long, such as an event stream,
-//! protects its connection with an [`Exemption`].
+//! The server keeps accepting connections when it is full, and evicts others; see [`Limits`]. A
+//! handler that legitimately takes long, such as an event stream, protects its connection with an
+//! [`Exemption`].
 
+use super::slots::{ClientId, Limits, SlotTable, Usage};
 use axum::Router;
+use axum::body::HttpBody;
 use axum::extract::DefaultBodyLimit;
 use axum::serve::Listener;
+use hamesh_kernel::thread;
+use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::{Service, service_fn};
 use hyper_util::rt::TokioIo;
@@ -15,27 +19,37 @@ use std::io;
 use std::pin::pin;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::watch;
-use tokio::task::{AbortHandle, JoinSet};
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{sleep, timeout};
 
 const MAX_HEADER_BYTES: usize = 16 << 10;
 const MAX_BODY_BYTES: usize = 64 << 10;
-/// The pause after each accepted connection, which limits the CPU time that a flood can use.
-const ACCEPT_INTERVAL: Duration = Duration::from_millis(2);
+/// The shortest pause in accepting connections. The timer has a resolution of 1 ms.
+const MIN_ACCEPT_PAUSE: Duration = Duration::from_millis(2);
+/// The longest pause in accepting connections, so that other work on the thread delays no client.
+const MAX_ACCEPT_PAUSE: Duration = Duration::from_millis(20);
 /// How long a shutdown waits for requests in progress.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Bounds on the connections of a server. They do not apply to one that has an [`Exemption`].
-#[derive(Clone, Copy)]
-pub(super) struct Limits {
-    /// The number of slots. Further clients wait in the kernel's backlog, and use no descriptor.
-    pub(super) connections: usize,
-    /// A connection of this age is closed if a new one needs its slot. Slow clients thus cannot
-    /// lock others out.
-    pub(super) evict_after: Duration,
-    /// If set, a connection serves one request and is closed after this time at the latest.
-    pub(super) single_request_timeout: Option<Duration>,
+/// A listener that identifies the client of a connection before any data has arrived.
+pub(super) trait ClientListener: Listener {
+    fn identify(stream: &Self::Io, address: &Self::Addr) -> ClientId;
+}
+
+impl ClientListener for TcpListener {
+    fn identify(_: &Self::Io, address: &Self::Addr) -> ClientId {
+        ClientId::Host(address.ip())
+    }
+}
+
+impl ClientListener for UnixListener {
+    fn identify(stream: &Self::Io, _: &Self::Addr) -> ClientId {
+        match stream.peer_cred() {
+            Ok(credentials) => ClientId::User(credentials.uid()),
+            Err(_) => ClientId::Unknown,
+        }
+    }
 }
 
 /// A byte stream, with or without TLS.
@@ -46,8 +60,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Transport for T {}
 /// The connection of a request. Handlers receive it as an extension.
 #[derive(Clone)]
 pub(super) struct Connection {
-    /// Carries no values, and only counts its receivers: each one is an [`Exemption`].
-    exemptions: watch::Sender<()>,
+    usage: Usage,
     shutdown: watch::Receiver<()>,
 }
 
@@ -61,26 +74,12 @@ pub(super) struct Exemption(
 impl Connection {
     /// Exempts this connection from the [`Limits`] while the result is alive.
     pub(super) fn exempt(&self) -> Exemption {
-        Exemption(self.exemptions.subscribe())
+        Exemption(self.usage.exemptions.subscribe())
     }
 
     /// Returns when the server starts to shut down.
     pub(super) async fn wait_for_shutdown(mut self) {
         self.shutdown.changed().await.ok();
-    }
-}
-
-/// The server's record of a connection.
-struct Slot {
-    accepted: Instant,
-    task: AbortHandle,
-    /// Closed while the connection has no [`Exemption`].
-    exemptions: watch::Sender<()>,
-}
-
-impl Slot {
-    fn is_evictable(&self) -> bool {
-        !self.task.is_finished() && self.exemptions.is_closed()
     }
 }
 
@@ -94,7 +93,7 @@ impl HttpServer {
     ///
     /// `handshake` prepares each connection and identifies its peer, which handlers receive as an
     /// extension.
-    pub(super) fn start<L: Listener, P, F>(
+    pub(super) fn start<L: ClientListener, P, F>(
         listener: L,
         limits: Limits,
         router: Router,
@@ -130,79 +129,53 @@ impl HttpServer {
 }
 
 /// Accepts connections until `shutdown` changes, and runs `serve_connection` in a task for each.
-async fn accept<L: Listener, F: Future<Output = io::Result<()>> + Send + 'static>(
+async fn accept<L: ClientListener, F: Future<Output = io::Result<()>> + Send + 'static>(
     mut listener: L,
     limits: Limits,
     mut shutdown: watch::Receiver<()>,
     serve_connection: impl Fn(L::Io, L::Addr, Connection) -> F,
 ) {
-    let mut tasks = JoinSet::new();
-    let mut oldest_first = Vec::new();
+    let mut slots = SlotTable::new(limits);
+    let mut cpu_at_pause = thread::cpu_time();
 
     loop {
         let (stream, address) = tokio::select! {
             accepted = listener.accept() => accepted,
             _ = shutdown.changed() => break,
         };
-        wait_for_slot(&mut tasks, &mut oldest_first, limits).await;
 
-        let exemptions = watch::Sender::new(());
+        let client = L::identify(&stream, &address);
+        let usage = Usage::default();
         let connection = Connection {
-            exemptions: exemptions.clone(),
+            usage: usage.clone(),
             shutdown: shutdown.clone(),
         };
         let served = serve_connection(stream, address, connection);
-        let task = tasks.spawn(limit_lifetime(served, limits, exemptions.clone()));
-        oldest_first.push(Slot {
-            accepted: Instant::now(),
-            task,
-            exemptions,
-        });
+        let task = limit_lifetime(served, limits, usage.clone());
+        slots.insert(client, usage, task).await;
 
-        sleep(ACCEPT_INTERVAL).await;
-    }
-
-    // Dropping the set would abort the requests in progress.
-    tasks.detach_all();
-}
-
-/// Waits until there is room for another connection, and evicts the oldest one if necessary.
-async fn wait_for_slot(tasks: &mut JoinSet<()>, oldest_first: &mut Vec<Slot>, limits: Limits) {
-    loop {
-        // Forget the connections that have ended.
-        while tasks.try_join_next().is_some() {}
-        oldest_first.retain(|slot| !slot.task.is_finished());
-
-        let evictable: Vec<_> = oldest_first
-            .iter()
-            .filter(|slot| slot.is_evictable())
-            .collect();
-        if evictable.len() < limits.connections {
-            return;
-        }
-        let Some(oldest) = evictable.first() else {
-            return;
-        };
-
-        let deadline = oldest.accepted + limits.evict_after;
-        let timed_out = timeout_at(deadline, tasks.join_next()).await.is_err();
-        if timed_out && oldest.is_evictable() {
-            oldest.task.abort();
-            tasks.join_next().await;
+        // The thread pauses for as long as it has worked, so a flood uses half of a CPU. A pause
+        // after each connection would make the clients in a long backlog wait for seconds.
+        let cpu_used = thread::cpu_time().saturating_sub(cpu_at_pause);
+        if cpu_used >= MIN_ACCEPT_PAUSE {
+            cpu_at_pause += cpu_used;
+            sleep(cpu_used.min(MAX_ACCEPT_PAUSE)).await;
         }
     }
+
+    slots.detach();
 }
 
 /// Drives the connection `served` until it ends, or until it times out without an exemption.
 async fn limit_lifetime(
     served: impl Future<Output = io::Result<()>>,
     limits: Limits,
-    exemptions: watch::Sender<()>,
+    usage: Usage,
 ) {
     let expired = async {
         loop {
             sleep(limits.single_request_timeout.unwrap_or(Duration::MAX)).await;
-            if exemptions.is_closed() {
+            if !usage.is_exempt() {
                 return;
             }
         }
@@ -228,7 +201,12 @@ async fn serve(
 ) -> hyper::Result<()> {
     let router = TowerToHyperService::new(router);
     let shutdown = connection.clone().wait_for_shutdown();
-    let service = service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
+    let service = service_fn(move |mut request: hyper::Request<Incoming>| {
+        // A body may never arrive. The routes that read one exempt their connection instead.
+        if request.body().is_end_stream() {
+            connection.usage.record_request();
+        }
+
         request.extensions_mut().insert(peer.clone());
         request.extensions_mut().insert(connection.clone());
         router.call(request)
@@ -253,102 +231,173 @@ async fn serve(
 mod tests {
     use super::*;
     use axum::Extension;
-    use axum::body::Body;
-    use axum::routing::get;
+    use axum::body::{Body, Bytes};
+    use axum::routing::{get, post};
     use futures_util::{StreamExt, stream};
     use hamesh_testing::TIMEOUT;
-    use std::io::{Read, Write};
-    use std::os::unix::net::UnixStream;
-    use tokio::runtime::{Builder, Runtime};
+    use std::future::pending;
+    use std::io::Write;
+    use tempfile::TempDir;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::UnixStream;
+
+    const PROBE: &str = "GET /probe HTTP/1.0\r\n\r\n";
+    /// No test waits for a time limit, unless it sets one.
+    const LIMITS: Limits = Limits {
+        idle_connections: 2,
+        requests: 2,
+        evict_request_after: Duration::from_hours(1),
+        single_request_timeout: None,
+    };
 
     /// Sends `first`, and `last` at the shutdown.
     async fn send_until_shutdown(Extension(connection): Extension<Connection>) -> Body {
-        let exemption = connection.exempt();
         let last = async move {
             connection.wait_for_shutdown().await;
-            drop(exemption);
             "last"
         };
-        Body::from_stream(
-            stream::iter(["first"])
-                .chain(stream::once(last))
-                .map(io::Result::Ok),
-        )
+        let parts = stream::iter(["first"]).chain(stream::once(last));
+        Body::from_stream(parts.map(io::Result::Ok))
     }
 
-    /// Starts a server that responds with its thread name. Returns a function that connects and
-    /// sends text.
-    fn start(limits: Limits) -> ((Runtime, HttpServer), impl Fn(&str) -> UnixStream) {
-        let dir = tempfile::tempdir().unwrap();
-        let router = Router::new().route("/stream", get(send_until_shutdown));
-        let router = router.fallback(async || std::thread::current().name().unwrap().to_owned());
-        let runtime = Builder::new_multi_thread()
-            .thread_name("test-server")
-            .enable_all()
-            .build()
-            .unwrap();
-        let server = runtime.block_on(async {
-            let listener = tokio::net::UnixListener::bind(dir.path().join("socket")).unwrap();
-            HttpServer::start(listener, limits, router, |stream, _| async {
+    async fn send_exempt(connection: Extension<Connection>) -> Body {
+        let exemption = connection.exempt();
+        let parts = send_until_shutdown(connection).await.into_data_stream();
+        Body::from_stream(parts.inspect(move |_| {
+            let _held_by_stream = &exemption;
+        }))
+    }
+
+    async fn send_endlessly() -> Body {
+        Body::from_stream(stream::repeat("endless").map(io::Result::Ok))
+    }
+
+    /// A server on the test's own thread. It runs only while the test waits.
+    struct TestServer {
+        server: HttpServer,
+        dir: TempDir,
+    }
+
+    impl TestServer {
+        fn start(limits: Limits) -> Self {
+            let router = Router::new()
+                .route("/probe", get(async || "ok"))
+                .route("/command", post(async |_: Bytes| "ok"))
+                .route("/queued", get(pending::<()>))
+                .route("/endless", get(send_endlessly))
+                .route("/slow", get(send_until_shutdown))
+                .route("/exempt", get(send_exempt));
+
+            let dir = tempfile::tempdir().unwrap();
+            let listener = UnixListener::bind(dir.path().join("socket")).unwrap();
+            let server = HttpServer::start(listener, limits, router, |stream, _| async {
                 Ok((Box::new(stream) as _, ()))
-            })
-        });
-        ((runtime, server), move |request| {
-            let mut stream = UnixStream::connect(dir.path().join("socket")).unwrap();
-            stream.set_read_timeout(Some(TIMEOUT)).unwrap();
-            stream.write_all(request.as_bytes()).unwrap();
+            });
+            Self { server, dir }
+        }
+
+        /// Connects, and sends `text` before the server can accept the connection.
+        fn send(&self, text: &str) -> UnixStream {
+            let path = self.dir.path().join("socket");
+            let mut stream = std::os::unix::net::UnixStream::connect(path).unwrap();
+            stream.write_all(text.as_bytes()).unwrap();
+            stream.set_nonblocking(true).unwrap();
+            UnixStream::from_std(stream).unwrap()
+        }
+
+        /// Requests `path`, and waits for the start of the response.
+        async fn begin(&self, path: &str) -> UnixStream {
+            let mut stream = self.send(&format!("GET {path} HTTP/1.0\r\n\r\n"));
+            timeout(TIMEOUT, stream.read_u8()).await.unwrap().unwrap();
             stream
-        })
+        }
+
+        async fn assert_probe_succeeds(&self) {
+            assert!(read_until_closed(self.send(PROBE)).await.ends_with("ok"));
+        }
     }
 
-    fn read_until_closed(mut stream: UnixStream) -> String {
+    async fn read_until_closed(mut stream: UnixStream) -> String {
         let mut response = String::new();
-        stream.read_to_string(&mut response).unwrap();
+        let result = timeout(TIMEOUT, stream.read_to_string(&mut response)).await;
+        // An eviction can reset the connection.
+        result.expect("the connection is still open").ok();
         response
     }
 
-    #[test]
-    fn full_server_evicts_oldest_connection() {
-        let (_server, send) = start(Limits {
-            connections: 2,
-            evict_after: Duration::from_millis(50),
-            single_request_timeout: None,
-        });
-        let (oldest, mut slow) = (send(""), send("GET / HTTP/1.0\r\n"));
-        assert!(read_until_closed(send("GET / HTTP/1.0\r\n\r\n")).ends_with("test-server"));
-        assert_eq!(read_until_closed(oldest), "");
-        slow.write_all(b"\r\n").unwrap();
-        assert!(read_until_closed(slow).ends_with("test-server"));
-    }
-
-    #[test]
-    fn idle_connection_times_out() {
-        let single_request_timeout = Some(Duration::from_millis(50));
-        let (_server, send) = start(Limits {
-            connections: 2,
-            evict_after: TIMEOUT,
-            single_request_timeout,
-        });
-        assert_eq!(read_until_closed(send("")), "");
-    }
-
-    #[test]
-    fn exempt_connection_uses_no_slot_and_lasts_until_shutdown() {
-        let (evict_after, single_request_timeout) = (TIMEOUT * 2, Some(Duration::from_secs(1)));
-        let ((runtime, server), send) = start(Limits {
-            connections: 1,
-            evict_after,
-            single_request_timeout,
-        });
-        let mut stream = send("GET /stream HTTP/1.0\r\n\r\n");
-        stream.read_exact(&mut [0]).unwrap();
-        assert!(read_until_closed(send("GET / HTTP/1.0\r\n\r\n")).ends_with("test-server"));
-        assert_eq!(
-            read_until_closed(send("")),
+    #[tokio::test]
+    async fn incomplete_requests_are_evicted_at_once() {
+        for incomplete in [
             "",
-            "a younger connection has timed out"
+            "GET /pro",
+            "GET /probe HTTP/1.1\r\nhost: lb1\r\n",
+            "POST /command HTTP/1.1\r\ncontent-length: 1\r\n\r\n",
+        ] {
+            let server = TestServer::start(LIMITS);
+            let oldest = server.send(incomplete);
+            let _flood: Vec<_> = (0..20).map(|_| server.send(incomplete)).collect();
+
+            server.assert_probe_succeeds().await;
+            assert_eq!(read_until_closed(oldest).await, "", "{incomplete}");
+        }
+    }
+
+    #[tokio::test]
+    async fn idle_flood_evicts_no_request() {
+        let server = TestServer::start(LIMITS);
+        let slow = server.begin("/slow").await;
+        let _flood: Vec<_> = (0..20).map(|_| server.send("")).collect();
+        server.assert_probe_succeeds().await;
+
+        server.server.shut_down().await;
+        assert!(read_until_closed(slow).await.ends_with("firstlast"));
+    }
+
+    #[tokio::test]
+    async fn stalled_requests_block_no_probe_and_evict_no_late_client() {
+        for path in ["/queued", "/endless"] {
+            let server = TestServer::start(Limits {
+                evict_request_after: Duration::ZERO,
+                ..LIMITS
+            });
+            let request = format!("GET {path} HTTP/1.0\r\n\r\n");
+            let mut late = server.send("");
+            let oldest = server.send(&request);
+            let _flood: Vec<_> = (0..5).map(|_| server.send(&request)).collect();
+
+            server.assert_probe_succeeds().await;
+            read_until_closed(oldest).await;
+
+            late.write_all(PROBE.as_bytes()).await.unwrap();
+            assert!(read_until_closed(late).await.ends_with("ok"), "{path}");
+        }
+    }
+
+    #[tokio::test]
+    async fn idle_connection_times_out() {
+        let server = TestServer::start(Limits {
+            single_request_timeout: Some(Duration::from_millis(50)),
+            ..LIMITS
+        });
+        assert_eq!(read_until_closed(server.send("")).await, "");
+    }
+
+    #[tokio::test]
+    async fn exempt_connection_uses_no_slot_and_lasts_until_shutdown() {
+        let server = TestServer::start(Limits {
+            requests: 1,
+            evict_request_after: Duration::ZERO,
+            single_request_timeout: Some(Duration::from_secs(1)),
+            ..LIMITS
+        });
+        let exempt = server.begin("/exempt").await;
+        let younger = server.begin("/slow").await;
+        assert!(
+            read_until_closed(younger).await.ends_with("first"),
+            "the younger connection must time out"
         );
-        runtime.block_on(server.shut_down());
-        assert!(read_until_closed(stream).ends_with("firstlast"));
+
+        server.server.shut_down().await;
+        assert!(read_until_closed(exempt).await.ends_with("firstlast"));
     }
 }

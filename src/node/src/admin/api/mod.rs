@@ -1,8 +1,9 @@
 //! The daemon's HTTP API, for the CLI, the dashboard, Prometheus and load balancers.
 //!
-//! `server` opens the admin socket and the TCP port, and `http` limits their connections. Both
-//! serve the handlers in `routes`, which check permissions with `access`, pass commands to
-//! `command_handler`, and build expensive responses through `renderer`.
+//! `server` opens the admin socket and the TCP port, `http` serves them, and `slots` limits their
+//! connections. Both have the handlers in `routes`, which check permissions with `access`, pass
+//! commands to `command_handler`, and build expensive responses through `renderer`. `privacy`
+//! hides the output of scripts from anonymous clients.
 
 pub(crate) mod access;
 pub mod command;
@@ -15,3 +16,4 @@ mod renderer;
 pub mod revisions;
 pub mod routes;
 pub(crate) mod server;
+mod slots;

@@ -12,7 +12,6 @@ use axum::response::{IntoResponse, Response};
 use futures_util::future::BoxFuture;
 use futures_util::stream;
 use hamesh_kernel::thread;
-use rustix::time::{ClockId, clock_gettime};
 use serde::Serialize;
 use std::collections::VecDeque;
 use std::io;
@@ -142,9 +141,10 @@ async fn run(mut jobs: mpsc::Receiver<Job>) {
             continue;
         };
 
-        let cpu_before = thread_cpu_time();
-        let rendered = render.await;
-        budget.spend(thread_cpu_time().saturating_sub(cpu_before));
+        let cpu_before = thread::cpu_time();
+        let rendered = job.render.await;
+        let page = rendered.map(|bytes| sending.insert(bytes, job.content_type));
+        budget.spend(thread::cpu_time().saturating_sub(cpu_before));
 
         let page = rendered.map(|bytes| sending.insert(bytes));
         for job in take_equal_jobs(&mut waiting, &key) {
@@ -178,12 +178,6 @@ async fn wait_for_job(jobs: &mut mpsc::Receiver<Job>, sending: &mut PagesInFligh
             return job;
         }
     }
-}
-
-fn thread_cpu_time() -> Duration {
-    clock_gettime(ClockId::ThreadCPUTime)
-        .try_into()
-        .unwrap_or_default()
 }
 
 /// Spaces the jobs, so that they stay within the share that [`CPU_SHARE_DIVISOR`] allows.
@@ -330,8 +324,8 @@ mod tests {
         );
         for _ in 0..5 {
             let render = async move {
-                let end = thread_cpu_time() + cost;
-                while thread_cpu_time() < end {}
+                let end = thread::cpu_time() + cost;
+                while thread::cpu_time() < end {}
                 Ok(Vec::new())
             };
             renderer.respond(String::new(), "", render).await.unwrap();

@@ -2,15 +2,17 @@
 
 use super::access::Peer;
 use super::command_handler::CommandHandler;
-use super::http::{HttpServer, Limits, Transport};
+use super::http::{HttpServer, Transport};
 use super::renderer::Renderer;
 use super::routes::{Api, router};
+use super::slots::Limits;
 use crate::admin::status::collector::StatusCollector;
 use crate::host::privsep::{self, Request};
 use axum::Router;
 use futures_util::future::join_all;
 use hamesh_config::{AdminConfig, DEFAULT_API_ADDRESS, ServerCertificate};
 use hamesh_kernel::thread;
+use rustix::process::{Resource, getrlimit};
 use rustls::ServerConfig;
 use rustls::crypto::ring;
 use rustls::sign::SingleCertAndKey;
@@ -26,15 +28,23 @@ use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio_rustls::TlsAcceptor;
 
+/// A request needs no minimum age here, because the connections of one user cannot evict root's.
 const ADMIN_LIMITS: Limits = Limits {
-    connections: 64,
-    evict_after: Duration::from_secs(2),
+    idle_connections: 64,
+    requests: 128,
+    evict_request_after: Duration::ZERO,
     single_request_timeout: None,
 };
+/// The limits of the TCP listener, if the process may open enough files; see [`tcp_limits`].
 const TCP_LIMITS: Limits = Limits {
+    idle_connections: 1024,
+    requests: 256,
+    // Enough for a health URL to query the lease thread.
+    evict_request_after: Duration::from_millis(100),
     single_request_timeout: Some(Duration::from_secs(30)),
-    ..ADMIN_LIMITS
 };
+/// Each kind of TCP connection may use one in this many of the process's file descriptors.
+const DESCRIPTOR_SHARE_DIVISOR: usize = 16;
 /// The most event streams that each listener serves. They do not count towards its connections.
 const MAX_EVENT_STREAMS: usize = 64;
 
@@ -177,8 +187,20 @@ fn serve_tcp(address: SocketAddr, shared: &SharedState) -> Result<Option<HttpSer
     };
 
     let router = shared.new_router("render-http")?;
-    let server = HttpServer::start(listener, TCP_LIMITS, router, handshake);
+    let server = HttpServer::start(listener, tcp_limits(), router, handshake);
     Ok(Some(server))
+}
+
+/// Reduces [`TCP_LIMITS`] so that a flood leaves file descriptors for the rest of the daemon.
+fn tcp_limits() -> Limits {
+    let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    let share = usize::try_from(descriptors).unwrap_or(usize::MAX) / DESCRIPTOR_SHARE_DIVISOR;
+
+    Limits {
+        idle_connections: TCP_LIMITS.idle_connections.min(share),
+        requests: TCP_LIMITS.requests.min(share),
+        ..TCP_LIMITS
+    }
 }
 
 /// Binds the TCP listener. Returns `None` instead of an error if the default address is taken.
