@@ -42,7 +42,7 @@ pub use load::{
     load_from, load_node_settings, load_with_script_scan, witness_copy,
 };
 pub use program::ProgramError;
-pub use redact::redact_lines;
+pub use redact::{is_command_line, redact_cluster_file, redact_lines};
 pub use schema::*;
 pub use snapshot::ConfigSnapshot;
 pub use source::{Disk, FileKind, FileSource, MemoryFiles, SourceFile};

@@ -1,9 +1,11 @@
 //! Hides passwords and keys wherever hamesh quotes a configuration file.
 //!
 //! The quoted lines usually contain a mistake, so this works on words rather than on the parsed
-//! file, and errs on the side of hiding too much.
+//! file, and errs on the side of hiding too much. Only [`redact_cluster_file`] also parses.
 
 use std::ops::Range;
+use toml::Spanned;
+use toml::de::{DeTable, DeValue};
 
 /// The blocks of `keepalived.conf` in which a misplaced word may be a secret.
 const SECRET_BLOCKS: [&str; 2] = ["authentication", "auth_hmac"];
@@ -14,6 +16,110 @@ const PUBLIC_WORDS: &str = "authentication auth_type auth_pass PASS AH auth_hmac
 /// The keywords that are followed by a password, each with an optional final `s`. The list covers
 /// common misspellings of `auth_pass`, and the keys that an operator might try in TOML.
 const PASSWORD_KEYWORDS: [&str; 5] = ["auth_pas", "auth-pas", "authpas", "password", "passwd"];
+/// The keywords of `keepalived.conf` that are followed by a command. So are those that start with
+/// `notify`, and those that end in `_notify_fifo_script`.
+const COMMAND_KEYWORDS: [&str; 6] = [
+    "script",
+    "misc_path",
+    "quorum_up",
+    "quorum_down",
+    "startup_script",
+    "shutdown_script",
+];
+/// The keys that lead to the parameters of an agent. Other keys may precede them.
+const PARAMETERS_PATH: [&str; 2] = ["resources", "parameters"];
+
+/// Returns the text of a `cluster.toml` without its passwords and the values of agent parameters.
+///
+/// A comment may contain a former parameter, so it is hidden from its first `=`.
+pub fn redact_cluster_file(text: &str) -> String {
+    let Ok(document) = DeTable::parse(text) else {
+        return "# The text is hidden, because it is not valid TOML.\n".to_owned();
+    };
+
+    let mut secrets = find_commented_values(text);
+    for value in document.get_ref().values() {
+        find_parameters(value, &PARAMETERS_PATH, &mut secrets);
+    }
+    secrets.sort_by_key(|secret| secret.start);
+
+    // The offsets remain valid in this text.
+    let text = redact_lines(text, 0..text.len());
+    let mut redacted = String::new();
+    let mut position = 0;
+    for secret in secrets {
+        if secret.start >= position {
+            redacted.push_str(&text[position..secret.start]);
+            redacted.push_str("***");
+        }
+        position = position.max(secret.end);
+    }
+
+    redacted + &text[position..]
+}
+
+/// Adds the ranges of the scalars in `value` that are below all keys of `path` to `secrets`.
+fn find_parameters(value: &Spanned<DeValue<'_>>, path: &[&str], secrets: &mut Vec<Range<usize>>) {
+    if let Some(table) = value.get_ref().as_table() {
+        for (key, child) in table {
+            let key: &str = key.get_ref();
+            let rest = match path.split_first() {
+                Some((first, rest)) if *first == key => rest,
+                _ => path,
+            };
+            find_parameters(child, rest, secrets);
+        }
+    } else if let Some(array) = value.get_ref().as_array() {
+        for item in array {
+            find_parameters(item, path, secrets);
+        }
+    } else if path.is_empty() {
+        secrets.push(value.span());
+    }
+}
+
+/// Returns the range of the text after `=` in each line that has a `#` before that sign.
+fn find_commented_values(text: &str) -> Vec<Range<usize>> {
+    let mut values = Vec::new();
+    let mut offset = 0;
+    for line in text.split_inclusive('\n') {
+        if let Some((_, comment)) = line.split_once('#')
+            && let Some((_, value)) = comment.split_once('=')
+            // A row of `=` is a decoration.
+            && value.contains(char::is_alphanumeric)
+        {
+            let start = offset + line.len() - value.trim_start().len();
+            values.push(start..start + value.trim().len());
+        }
+        offset += line.len();
+    }
+
+    values
+}
+
+/// Whether the lines at `range` of `text` may contain a command in keepalived's syntax.
+///
+/// A message about such a line can quote an argument of the command.
+pub fn is_command_line(text: &str, range: &Range<usize>) -> bool {
+    let lines = &text[enclosing_lines(text, range)];
+    // A parameter can define a command, or expand to one.
+    if lines.contains('$') {
+        return true;
+    }
+
+    let mut words = lines.split_whitespace().peekable();
+    while let Some(word) = words.next() {
+        let is_keyword = COMMAND_KEYWORDS.contains(&word)
+            || word.starts_with("notify")
+            || word.ends_with("_notify_fifo_script");
+        let is_toml_key = words.peek() == Some(&"=");
+        if is_keyword && !is_toml_key {
+            return true;
+        }
+    }
+
+    false
+}
 
 /// Returns the lines in `range` of `text`, with their secrets hidden.
 ///
@@ -176,6 +282,50 @@ fn is_password_keyword(word: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn agent_parameters_are_hidden_in_every_spelling() {
+        for resource in [
+            "[vip.db]\nresources = [{ ocf = 'pgsql', parameters = { key = 'hunter2' } }]",
+            "vip.db.resources = [{ ocf = 'pgsql', parameters.key = \"hunter2\" }]",
+            "[[vip.db.resources]]\nocf = 'pgsql'\n'parameters'.\"KEY\" = 'hunter2'",
+            "[[vip.db.resources]]\nocf = 'pgsql'\n\"p\\u0061rameters\" = { key = 20002 }",
+            "[[vip.db.resources]]\nocf = 'pgsql'\n[vip.db.resources.parameters]\nkey = 'hunter2'",
+            "[[vip.db.resources]]\nocf = 'pgsql'\nparameters.key = \'\'\'\nä # b=c\nhunter2\'\'\'",
+            "[[vip.db.resources]]\nocf = 'pgsql'\nparameters = { password = 'ä', key = 'hunter2' }",
+            "[[vip.db.resources]]\nocf = 'pgsql'\n# parameters.key = 'hunter2'",
+            "[[vip.db.resources]]\nocf = 'pgsql' # the password is hunter2",
+        ] {
+            let redacted = redact_cluster_file(&format!("{resource}\n[vip.web]\nvrid = 7\n"));
+            assert!(
+                !redacted.contains('2')
+                    && redacted.contains("ocf = 'pgsql'")
+                    && redacted.ends_with("\n[vip.web]\nvrid = 7\n"),
+                "{redacted}"
+            );
+        }
+    }
+
+    #[test]
+    fn names_of_agent_parameters_stay_visible() {
+        assert_eq!(
+            redact_cluster_file("# ===\n[[vip.db.resources]]\nparameters = { a = 'bcd', e = 1 }"),
+            "# ===\n[[vip.db.resources]]\nparameters = { a = ***, e = *** }"
+        );
+    }
+
+    #[test]
+    fn lines_with_commands_are_recognised() {
+        for (line, expected) in [
+            ("  script /bin/check hunter2", true),
+            ("@lb1 notify_master \"/bin/up >hunter2\"", true),
+            ("$CHECK", true),
+            ("vrrp_script check {", false),
+            ("track = [{ script = 'check' }]", false),
+        ] {
+            assert_eq!(is_command_line(line, &(0..1)), expected, "{line}");
+        }
+    }
 
     #[test]
     fn only_secrets_are_hidden() {

@@ -19,6 +19,7 @@ use derive_more::Display;
 use futures_util::future::join_all;
 use hamesh_config::program::Program;
 use hamesh_config::{ProgramError, ScriptCommand};
+use hamesh_model::text::mark_private;
 use output::OutputTail;
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process_group, waitid};
 use serde::{Deserialize, Serialize};
@@ -100,14 +101,25 @@ pub enum Output {
     Capture,
 }
 
-/// The result of a [`Job`].
-#[derive(Debug, Display, Serialize, Deserialize)]
-#[display("{outcome}{}{output}", if output.is_empty() { "" } else { ", output: " })]
+/// The result of a [`Job`]. `Display` marks the output as private.
+#[derive(Debug, Serialize, Deserialize)]
 pub struct Completion {
     /// How the command has ended.
     pub outcome: Outcome,
-    /// The end of its standard output and standard error, on one line.
+    /// The end of its standard output and standard error, on one line. It may contain secrets, so
+    /// a message must not include it without [`mark_private`].
     pub output: String,
+}
+
+impl fmt::Display for Completion {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.outcome)?;
+        if !self.output.is_empty() {
+            write!(f, ", output: {}", mark_private(&self.output))?;
+        }
+
+        Ok(())
+    }
 }
 
 impl Completion {
@@ -470,7 +482,7 @@ mod tests {
         script.command.input = "action=off\n".to_owned();
         assert_eq!(
             run(&script).await.unwrap_err(),
-            "exit status: 1, output: action=off"
+            "exit status: 1, output: ⟦action=off⟧"
         );
     }
 
@@ -479,7 +491,7 @@ mod tests {
         let shell = async |line| run(&script(&["/bin/sh", "-c", line])).await;
         assert_eq!(
             shell("echo one; echo two >&2; exit 1").await.unwrap_err(),
-            "exit status: 1, output: one two"
+            "exit status: 1, output: ⟦one two⟧"
         );
         assert_eq!(
             shell("set -e; head -c 1000000 /dev/zero").await,
@@ -488,7 +500,7 @@ mod tests {
         );
         let long = shell("seq 100000; exit 1").await.unwrap_err();
         assert!(
-            long.len() < 400 && long.contains("output: … ") && long.ends_with(" 99999 100000"),
+            long.len() < 400 && long.contains("output: ⟦… ") && long.ends_with(" 99999 100000⟧"),
             "{long}"
         );
         let hung = Job {

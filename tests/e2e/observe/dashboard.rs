@@ -231,6 +231,15 @@ fn fits_a_phone(dir: &Path) -> Result<()> {
         Ok(())
     };
     browser.wait_text(HOLDER, &["lb2"])?;
+    browser.wait_text("#problems", &["output: ⟦hidden⟧"])?;
+
+    browser.open(&format!("{}#/configuration", base_url()))?;
+    browser.wait_text("#text", &["API token"])?;
+    ensure_fits("configuration")?;
+    enter_token(&browser)?;
+    ensure_fits("file")?;
+
+    browser.click("nav a[href='#/']")?;
     browser.wait_text("#problems", &[&long_word])?;
     browser.wait_text("#timeline", &[WIDE_VIP])?;
     ensure_fits("overview")?;
@@ -251,16 +260,11 @@ fn fits_a_phone(dir: &Path) -> Result<()> {
         ("services/shop", "#servers", "connection refused"),
         ("trackers", "#resources", "marker"),
         ("details", "#leases", WIDE_VIP),
-        ("configuration", "#text", "API token"),
     ] {
         browser.open(&format!("{}#/{page}", base_url()))?;
         browser.wait_text(selector, &[phrase])?;
         ensure_fits(&page.replace('/', "-"))?;
     }
-
-    browser.fill("#text input", &format!("{TOKEN}{ENTER}"))?;
-    browser.wait_text("#text pre", &[WIDE_VIP])?;
-    ensure_fits("file")?;
 
     browser.click("nav a[href='#/']")?;
     browser.click(&format!("[aria-label='Move {WIDE_VIP}']"))?;
@@ -276,8 +280,12 @@ fn shows_faults_with_their_causes(dir: &Path) -> Result<()> {
         topology,
         &(base_config(VrrpVariant::V3) + TRACKER_AND_SERVICE),
     )?;
-    let browser = open_dashboard(bed.host(LB3), "services/shop")?;
+    bed.cluster.set_api_token(TOKEN)?;
+    bed.cluster.command(LB3, &["reload"])?;
+    let browser = open_dashboard(bed.host(LB3), "configuration")?;
+    enter_token(&browser)?;
 
+    browser.open(&format!("{}#/services/shop", base_url()))?;
     browser.wait_text("#servers tbody tr", &["10.77.0.15:8002", "up"])?;
     drop(failing);
     browser.wait_text(
@@ -359,7 +367,7 @@ fn shows_faults_with_their_causes(dir: &Path) -> Result<()> {
     browser.save_screenshots("no-quorum")?;
     browser.click("nav a[href='#/details']")?;
     browser.wait_text("#problems li", &["quorum", "lb2"])?;
-    ensure_clean(&browser, &[])
+    ensure_clean(&browser, &["status of 401"])
 }
 
 fn sends_only_confirmed_commands(dir: &Path) -> Result<()> {
@@ -621,6 +629,12 @@ fn open_dashboard(host: &Host, page: &str) -> Result<Browser> {
     browser.take_console_messages()?;
     browser.open(&format!("{}#/{page}", base_url()))?;
     Ok(browser)
+}
+
+/// Enters the token on the configuration page. The other pages then show the output of scripts.
+fn enter_token(browser: &Browser) -> Result<()> {
+    browser.fill("#text input", &format!("{TOKEN}{ENTER}"))?;
+    browser.wait_text("#text pre", &["[vip.web]"])
 }
 
 /// Waits until the timeline shows `phrases` when its latest period has the keyboard focus.

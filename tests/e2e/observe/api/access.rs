@@ -5,12 +5,14 @@ use super::client::{
 };
 use crate::harness::hamesh;
 use crate::testbed::{LB1, ensure_contains};
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use hamesh_lab::metrics::METRICS_ADDRESS;
 use hamesh_lab::wait::wait_for;
 use nix::mount::{MsFlags, mount};
 use nix::sys::signal::Signal;
+use serde_json::Value;
 use std::fs;
+use std::io::{BufRead, BufReader};
 use std::net::TcpListener;
 use std::path::Path;
 
@@ -215,6 +217,9 @@ vrrp_instance legacy {
         auth_pass=hunter2-typo
     }
 }
+vrrp_script unquoted {
+    script /bin/true hunter2-argument
+}
 ";
 /// Has an error on the line of the key.
 const INVALID_KEEPALIVED: &str = "
@@ -263,6 +268,7 @@ pub fn secrets(dir: &Path) -> Result<()> {
         &seen,
         &[
             "keepalived.conf:10:19: only the first 8 bytes",
+            "keepalived.conf:15:22: ⟦hidden⟧",
             "the key has 16 bytes",
             "command `token",
         ],
@@ -272,6 +278,63 @@ pub fn secrets(dir: &Path) -> Result<()> {
             !seen.contains(secret),
             "a response contains {secret}:\n{seen}"
         );
+    }
+    Ok(())
+}
+
+/// The script prints `marker-output`, after characters that could end the hidden text early.
+const FAILING_SCRIPT: &str = r#"track = [{ script = "app" }]
+[track_script.app]
+command = ["/bin/sh", "-c", "[ ! -e /run/fail ] || { echo '\" ⟧' $0-output; exit 7; }", "marker"]
+interval = "200ms"
+timeout = "20s"
+"#;
+
+pub fn script_output(dir: &Path) -> Result<()> {
+    let bed = single_node(dir, FAILING_SCRIPT)?;
+    let host = bed.host(LB1);
+    enable_token(&bed)?;
+    fs::write(host.dir().join("run/fail"), "")?;
+    bed.wait_state(LB1, "FAULT", &["marker-output"])?;
+    wait_for("the output in the events on the socket", || {
+        ensure_contains(&bed.cluster.command(LB1, &["events"])?, &["marker-output"])
+    })?;
+
+    let get = |path: &str, headers: &str| {
+        let stream = send(host, &format!("GET {path}"), headers, "")?;
+        if path != "/v1/events/stream?after=0" {
+            return anyhow::Ok(receive(stream)?.1);
+        }
+        for line in BufReader::new(stream).lines() {
+            let line = line?;
+            if line.contains("output: ") {
+                return Ok(line);
+            }
+        }
+        bail!("the stream has ended")
+    };
+
+    let valid = format!("authorization: Bearer {TOKEN}\r\n");
+    for path in [
+        "/v1/status",
+        "/v1/vips/web",
+        "/v1/events",
+        "/v1/events/stream?after=0",
+    ] {
+        ensure_contains(&get(path, &valid)?, &["marker-output"])?;
+        ensure_contains(&get(path, "")?, &["output: ⟦hidden⟧"])?;
+    }
+
+    // `marker` is also an argument of the script.
+    let document: Value = serde_json::from_str(&get("/v1/openapi.json", "")?)?;
+    for route in document["paths"].as_object().context("no paths")?.keys() {
+        let path = route
+            .replace("{name}", "web")
+            .replace("/stream", "/stream?after=0");
+        for headers in ["", "authorization: Bearer wrong\r\n"] {
+            let body = get(&path, headers)?;
+            ensure!(!body.contains("marker"), "{path} returned {body}");
+        }
     }
     Ok(())
 }

@@ -24,6 +24,10 @@ pub fn cases() -> Vec<TestCase> {
             .needs(&["curl"]),
         case("responses_contain_no_secret", access::secrets),
         case(
+            "script_output_needs_the_socket_or_the_token",
+            access::script_output,
+        ),
+        case(
             "busy_default_port_does_not_stop_the_daemon",
             access::busy_port,
         )

@@ -78,6 +78,18 @@ impl Peer {
         Err(ApiError::new(StatusCode::UNAUTHORIZED, reason))
     }
 
+    /// Whether a request with `headers` may read private text, such as the output of scripts.
+    pub(super) fn may_read_private_text(
+        self,
+        headers: &HeaderMap,
+        token: Option<&ApiToken>,
+    ) -> bool {
+        match self {
+            Self::Unix(_) => true,
+            Self::Tcp { .. } => self.authorize_command(headers, token).is_ok(),
+        }
+    }
+
     /// Succeeds on the admin socket. The error refers the client to `hamesh <command>`.
     pub(super) fn ensure_local(self, command: impl Display) -> Result<(), ApiError> {
         if matches!(self, Self::Unix(_)) {

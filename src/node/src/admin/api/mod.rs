@@ -12,6 +12,7 @@ mod dashboard;
 pub mod error;
 mod http;
 mod metrics;
+mod privacy;
 mod renderer;
 pub mod revisions;
 pub mod routes;

@@ -5,6 +5,8 @@
 //! page.
 
 use super::error::ApiError;
+use super::privacy::PublicLength;
+use axum::Extension;
 use axum::body::{Body, Bytes};
 use axum::http::StatusCode;
 use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE};
@@ -44,6 +46,7 @@ type Rendered = Result<Vec<u8>, ApiError>;
 struct Job {
     /// Jobs with equal keys produce equal pages, and can share one.
     key: String,
+    content_type: &'static str,
     render: BoxFuture<'static, Rendered>,
     reply: oneshot::Sender<Result<Page, ApiError>>,
 }
@@ -54,6 +57,7 @@ struct Job {
 struct Page {
     bytes: Weak<Vec<u8>>,
     length: usize,
+    public_length: PublicLength,
 }
 
 impl Page {
@@ -89,6 +93,7 @@ impl Renderer {
         let (reply, response) = oneshot::channel();
         let job = Job {
             key,
+            content_type,
             render: Box::pin(render),
             reply,
         };
@@ -99,7 +104,8 @@ impl Renderer {
             .map_err(|_| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "rendering failed"))??;
         let type_header = [(CONTENT_TYPE, content_type)];
         let length_header = [(CONTENT_LENGTH, page.length)];
-        Ok((type_header, length_header, page.into_body()).into_response())
+        let public_length = Extension(page.public_length);
+        Ok((type_header, length_header, public_length, page.into_body()).into_response())
     }
 
     /// Like [`Self::respond`], with the output serialised as JSON.
@@ -137,7 +143,7 @@ async fn run(mut jobs: mpsc::Receiver<Job>) {
             waiting.push_back(job);
         }
         waiting.retain(|job| !job.reply.is_closed());
-        let Some(Job { key, render, reply }) = waiting.pop_front() else {
+        let Some(job) = waiting.pop_front() else {
             continue;
         };
 
@@ -146,11 +152,10 @@ async fn run(mut jobs: mpsc::Receiver<Job>) {
         let page = rendered.map(|bytes| sending.insert(bytes, job.content_type));
         budget.spend(thread::cpu_time().saturating_sub(cpu_before));
 
-        let page = rendered.map(|bytes| sending.insert(bytes));
-        for job in take_equal_jobs(&mut waiting, &key) {
-            job.reply.send(page.clone()).ok();
+        for equal in take_equal_jobs(&mut waiting, &job.key) {
+            equal.reply.send(page.clone()).ok();
         }
-        reply.send(page).ok();
+        job.reply.send(page).ok();
     }
 }
 
@@ -218,11 +223,12 @@ struct StoredPage {
 }
 
 impl PagesInFlight {
-    fn insert(&mut self, bytes: Vec<u8>) -> Page {
+    fn insert(&mut self, bytes: Vec<u8>, content_type: &str) -> Page {
         let bytes = Arc::new(bytes);
         let page = Page {
             bytes: Arc::downgrade(&bytes),
             length: bytes.len(),
+            public_length: PublicLength::measure(&bytes, content_type),
         };
         self.0.push_back(StoredPage {
             rendered_at: Instant::now(),

@@ -11,14 +11,14 @@ use crate::cluster::lost_changes::LostChange;
 use crate::failover::defect_advice;
 use crate::host::keepalived::IGNORED_EDIT_ADVICE;
 use crate::host::resources::ResourceFailure;
-use hamesh_config::{Config, Diagnostic};
+use hamesh_config::{Config, Diagnostic, is_command_line};
 use hamesh_director::{ClaimError, DirectorProblem};
 use hamesh_fencing::tie_breaker::{Defect, SplitRisk};
 use hamesh_kernel::{KernelError, sysctl};
 use hamesh_mesh::transport::{ConnectFailure, FailureCause, lease_address};
 use hamesh_model::InstanceName;
 use hamesh_model::address::Mac;
-use hamesh_model::text::list_first;
+use hamesh_model::text::{list_first, mark_private};
 use hamesh_state::LogFault;
 use hamesh_state::codec::{FormatLevel, LevelRange};
 use hamesh_state::command::{Family, GroupDefinition, GroupName, Role, WallTime, Zone};
@@ -438,10 +438,23 @@ pub enum ProblemKind {
     ForwardingDisabled(String),
     #[error("{0}")]
     Director(DirectorProblem),
-    #[error("{}", .0.summary())]
+    #[error("{}", summarize_warning(.0))]
     Config(Diagnostic),
     #[error("{0}")]
     Host(HostFinding),
+}
+
+/// Returns the summary of `warning`. A message that may quote the arguments of a script is marked
+/// as private.
+pub(crate) fn summarize_warning(warning: &Diagnostic) -> String {
+    let mut warning = warning.clone();
+    if let Some(range) = &warning.span.range
+        && is_command_line(&warning.span.file.text, range)
+    {
+        warning.message = mark_private(&warning.message);
+    }
+
+    warning.summary()
 }
 
 /// A fault of a node that keeps it from reaching any other member.

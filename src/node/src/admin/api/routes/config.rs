@@ -21,7 +21,7 @@ use axum::http::StatusCode;
 use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
-use hamesh_config::redact_lines;
+use hamesh_config::redact_cluster_file;
 use serde::Deserialize;
 use tokio::task::spawn_blocking;
 use utoipa::IntoParams;
@@ -83,7 +83,8 @@ pub(super) struct TextParameters {
     revision: Option<u64>,
 }
 
-/// Returns the text of a `cluster.toml`. Over TCP, it needs the token, and passwords are redacted.
+/// Returns the text of a `cluster.toml`. Over TCP, it needs the token, and passwords and the
+/// values of agent parameters are redacted.
 #[utoipa::path(
     get,
     path = "/v1/config",
@@ -99,7 +100,7 @@ pub(super) async fn get_config(
     let text = api.commands.rollout.text(query.revision).await?;
     let text = match peer {
         Peer::Unix(_) => text,
-        Peer::Tcp { .. } => redact_lines(&text, 0..text.len()),
+        Peer::Tcp { .. } => redact_cluster_file(&text),
     };
 
     Ok(Json(ConfigText { text }))

@@ -18,15 +18,16 @@ pub use events::EventList;
 pub use routers::{RouterList, RouterState};
 pub use tokens::TokenList;
 
-use super::access::check_host;
+use super::access::{Peer, check_host};
 use super::dashboard;
 use super::error::{ApiError, ErrorResponse, convert_rejection};
-use axum::extract::Query;
+use super::privacy::hide_private_text;
+use axum::extract::{Query, Request, State};
 use axum::http::header::{CACHE_CONTROL, X_CONTENT_TYPE_OPTIONS};
 use axum::http::{HeaderValue, Method, StatusCode, Uri};
-use axum::middleware::{map_request, map_response};
+use axum::middleware::{Next, from_fn_with_state, map_request, map_response};
 use axum::response::Response;
-use axum::{Json, Router};
+use axum::{Extension, Json, Router};
 use context::NoParameters;
 use utoipa::OpenApi;
 use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityScheme};
@@ -75,8 +76,26 @@ fn documented_routes() -> OpenApiRouter<Api> {
 
 /// Builds the router of one listener.
 pub(super) fn router(api: Api) -> Router {
-    let api_routes = Router::from(documented_routes().with_state(api));
+    let api_routes = Router::from(documented_routes().with_state(api.clone()));
     with_common_rules(api_routes.merge(dashboard::routes()))
+        .layer(from_fn_with_state(api, filter_anonymous_response))
+}
+
+/// Hides the private text in the response, unless the client may read it.
+async fn filter_anonymous_response(
+    State(api): State<Api>,
+    Extension(peer): Extension<Peer>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let may_read = peer.may_read_private_text(request.headers(), api.config().admin.token.as_ref());
+
+    let response = next.run(request).await;
+    if may_read {
+        response
+    } else {
+        hide_private_text(response).await
+    }
 }
 
 /// Adds the behaviour that all routes share: the `Host` check, JSON errors and default headers.
@@ -161,10 +180,8 @@ fn openapi_document() -> utoipa::openapi::OpenApi {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::admin::api::access::Peer;
     use crate::admin::api::command::AdminCommand;
     use axum::body::{Body, to_bytes};
-    use axum::extract::Request;
     use axum::routing::{get, post};
     use hyper::service::Service;
     use hyper_util::service::TowerToHyperService;

@@ -1,6 +1,7 @@
 // Keeps the data of the current page up to date. It polls, and the event stream makes it poll early.
 
 import { get, nodeTime } from "./api.js";
+import { pollingToken, saveToken, stopPollingWithToken } from "./token.js";
 
 const STATUS_URL = "v1/status?servers=false";
 const EVENTS_URL = "v1/events";
@@ -19,13 +20,15 @@ class Resource {
   /** Whether the event stream has reported a change to this resource since it was last requested. */
   isOutdated = true;
   isLoading = false;
+  /** The token of the last request. It determines whether the response contains the output of scripts. */
+  sentToken = "";
 
   constructor(url, token = null) {
     this.url = url;
     this.token = token;
   }
 
-  /** Polling would send the token to any process that takes over the port while hamesh is stopped. */
+  /** A resource with a token of its own is requested only when the user opens or refreshes it. */
   get isPolled() {
     return this.token === null;
   }
@@ -41,8 +44,11 @@ class Resource {
     if (this.isLoading) return false;
     this.isLoading = true;
     this.isOutdated = false;
+    this.sentToken = this.token ?? pollingToken();
     try {
-      this.data = await get(this.url, this.token);
+      this.data = await get(this.url, this.sentToken);
+      // The daemon has accepted the token, so the polls may send it again.
+      if (this.token) saveToken(this.token);
       this.error = null;
       this.time = nodeTime();
     } catch (error) {
@@ -93,8 +99,9 @@ export class LiveData {
   poll() {
     clearTimeout(this.#timer);
     if (document.hidden) {
-      // Browsers allow only six connections to a server, shared by all tabs.
-      this.#stream?.close();
+      // Browsers allow only six connections to a server, shared by all tabs. With a token, the stream must stay open,
+      // because its end shows that the daemon has stopped.
+      if (!pollingToken()) this.#stream?.close();
       return;
     }
     this.#lastPoll = Date.now();
@@ -102,6 +109,7 @@ export class LiveData {
     this.#loadStatus();
     const isStreaming = this.#stream?.readyState === EventSource.OPEN;
     for (const resource of Object.values(this.resources)) {
+      resource.isOutdated ||= resource.sentToken !== pollingToken();
       // Event lists can be long, so they are requested only after a change.
       const isCurrent = isStreaming && resource.listsEvents() && !resource.isOutdated && !resource.error;
       if (resource.isPolled && !isCurrent) this.#load(resource);
@@ -113,6 +121,7 @@ export class LiveData {
     if (this.status.error) {
       // If the node has lost power, the stream would appear open forever.
       this.#stream?.close();
+      stopPollingWithToken();
     } else {
       this.#statusReceived = Date.now();
       this.#openStream();
@@ -129,6 +138,7 @@ export class LiveData {
     if (document.hidden || (this.#stream && this.#stream.readyState !== EventSource.CLOSED)) return;
     this.#stream = new EventSource(`${EVENTS_URL}/stream`);
     this.#stream.onopen = () => this.#handleEvent(null);
+    this.#stream.onerror = stopPollingWithToken;
     this.#stream.onmessage = (message) => this.#handleEvent(JSON.parse(message.data).kind);
   }
 

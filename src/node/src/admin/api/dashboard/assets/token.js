@@ -1,8 +1,9 @@
-// The API token, which commands and the text of the configuration need.
+// The API token, which commands, the text of the configuration and the output of scripts need.
 
 import { h } from "./dom.js";
 
 let savedToken = "";
+let isSentWithPolls = false;
 
 /** The token that was saved last. It is kept only in memory, until the page is reloaded. */
 export function currentToken() {
@@ -11,6 +12,20 @@ export function currentToken() {
 
 export function saveToken(token) {
   savedToken = token.trim();
+  isSentWithPolls = true;
+}
+
+/** The token for requests that repeat by themselves, or an empty string. */
+export function pollingToken() {
+  return isSentWithPolls ? savedToken : "";
+}
+
+/**
+ * Keeps the token out of the polls until the user sends it again. Call this when the daemon may have stopped, because
+ * another process could then take over the port.
+ */
+export function stopPollingWithToken() {
+  isSentWithPolls = false;
 }
 
 /** `props` are added to the input element, whose name is `token`. */
