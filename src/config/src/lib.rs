@@ -30,6 +30,7 @@ mod snapshot;
 mod source;
 mod syntax;
 mod toml;
+pub mod trusted_path;
 mod validate;
 
 pub use convert::{ConvertOptions, Merged, convert, convert_loaded, merge, secret_files};

@@ -1,5 +1,6 @@
 //! Resolves the program and the user of a script on this host.
 
+use super::trusted_path::{Adversary, PathError};
 use hamesh_model::serial_error;
 use nix::unistd::{Gid, Group, Uid, User, getgrouplist};
 use serde::{Deserialize, Serialize};
@@ -189,33 +190,17 @@ pub fn find_user(text: &str) -> Result<Account, ProgramError> {
 /// Returns the path with its directory resolved. The file name is kept for scripts that use `$0`.
 fn check_root_only(program: &Path) -> Result<PathBuf, ProgramError> {
     let failed = |error| ProgramError::NotRunnable(program.into(), error);
-    let resolve = |path: &Path| path.canonicalize().map_err(failed);
+    let convert = |error| match error {
+        PathError::Untrusted(part) => ProgramError::InsecurePath(part),
+        PathError::Io(error) => failed(error),
+    };
 
     let (directory, name) = program
         .parent()
         .zip(program.file_name())
         .ok_or_else(|| failed(io::ErrorKind::IsADirectory.into()))?;
-    let resolved = resolve(program)?;
-    let path = resolve(directory)?.join(name);
 
-    for part in resolved.ancestors().chain(path.ancestors()) {
-        let metadata = part.metadata().map_err(failed)?;
-        if !is_root_only(&metadata) {
-            return Err(ProgramError::InsecurePath(part.into()));
-        }
-    }
-
-    Ok(path)
-}
-
-/// Whether only root can modify a file, or replace root's files in a directory.
-fn is_root_only(metadata: &Metadata) -> bool {
-    let mode = metadata.mode();
-    let group_writes = mode & libc::S_IWGRP != 0 && metadata.gid() != 0;
-
-    // Other users cannot replace root's files in a sticky directory.
-    let is_sticky_directory = metadata.is_dir() && mode & libc::S_ISVTX != 0;
-    let others_write = mode & libc::S_IWOTH != 0 && !is_sticky_directory;
-
-    metadata.uid() == 0 && !group_writes && !others_write
+    let others = Adversary::AnyUser;
+    others.resolve_unwritable(program).map_err(convert)?;
+    Ok(others.resolve(directory).map_err(convert)?.join(name))
 }

@@ -5,6 +5,7 @@
 
 use super::interfaces::{self, InterfaceAddress};
 use super::program::{Program, ProgramError};
+use super::trusted_path::{resolve, resolve_unwritable};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -84,13 +85,15 @@ pub enum FileKind {
     Other,
 }
 
-/// The local host and its file system. Files larger than 64 MiB are rejected.
+/// The local host and its file system.
+///
+/// Files larger than 64 MiB are rejected. Root is also refused a file that the daemon can change.
 #[derive(Clone, Copy, Debug)]
 pub struct Disk;
 
 impl FileSource for Disk {
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
-        let file = File::open(path)?;
+        let file = File::open(resolve_unwritable(path)?)?;
         let expected = file.metadata()?.len().min(MAX_FILE_BYTES);
         let mut bytes = Vec::with_capacity(expected.try_into().unwrap_or_default());
         let length = file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)?;
@@ -103,7 +106,7 @@ impl FileSource for Disk {
 
     fn read_start(&self, path: &Path, limit: usize) -> io::Result<Vec<u8>> {
         let mut bytes = Vec::new();
-        File::open(path)?
+        File::open(resolve(path)?)?
             .take(limit as u64)
             .read_to_end(&mut bytes)?;
         Ok(bytes)

@@ -5,7 +5,7 @@
 
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
@@ -15,6 +15,12 @@ const SPARE_FILES: usize = 4;
 /// The contents of a spare file: one block. They are not zeros, which a copy of the directory could
 /// store as a hole.
 const SPARE_CONTENTS: [u8; 4096] = [b'\n'; 4096];
+/// The size of the largest file that [`read_limited`] reads.
+const MAX_READ_BYTES: u64 = 64 << 20;
+/// The mode of a copy whose source other users cannot reach.
+pub const PRIVATE_MODE: u32 = 0o600;
+/// The most permissions that a copy gets.
+pub const PUBLIC_MODE: u32 = 0o644;
 
 /// Replaces a file atomically and durably. The new file has the permission bits `mode`. The error
 /// names the file.
@@ -64,7 +70,10 @@ pub fn replace_file(
         .create_new(true)
         .mode(mode)
         .open(&temporary)?;
-    let replaced = write(&file)
+    // The umask may have removed permissions.
+    let replaced = file
+        .set_permissions(Permissions::from_mode(mode))
+        .and_then(|()| write(&file))
         .and_then(|()| file.sync_all())
         .and_then(|()| fs::rename(&temporary, path));
     if let Err(error) = replaced {
@@ -200,6 +209,38 @@ pub fn open_regular(path: &Path) -> io::Result<File> {
         .open(path)
 }
 
+/// Reads a regular text file of at most 64 MiB. Use it for a file that the daemon can write, which
+/// could otherwise block or exhaust a command of root.
+pub fn read_limited(path: &Path) -> io::Result<String> {
+    let mut text = String::new();
+    let mut file = open_regular(path)?.take(MAX_READ_BYTES + 1);
+    file.read_to_string(&mut text)?;
+
+    if file.limit() == 0 {
+        return Err(ErrorKind::FileTooLarge.into());
+    }
+    Ok(text)
+}
+
+/// Returns the mode for a copy of the file `source`, which no more users can read than the source.
+///
+/// Only the owner may ever write the copy. It is private if a directory hides the source, or if the
+/// source cannot be examined.
+pub fn mode_of_copy(source: &Path) -> u32 {
+    let examine = || -> io::Result<u32> {
+        let source = source.canonicalize()?;
+        let mut mode = source.metadata()?.mode() & PUBLIC_MODE;
+        for directory in source.ancestors().skip(1) {
+            if directory.metadata()?.mode() & libc::S_IXOTH == 0 {
+                mode &= PRIVATE_MODE;
+            }
+        }
+        Ok(mode)
+    };
+
+    examine().unwrap_or(PRIVATE_MODE)
+}
+
 /// Returns the random ID that the kernel has chosen for this boot.
 pub fn boot_id() -> io::Result<String> {
     const PATH: &str = "/proc/sys/kernel/random/boot_id";
@@ -230,6 +271,33 @@ mod tests {
             ["old", "new", "old", "old"]
         );
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), names.len());
+    }
+
+    #[test]
+    fn endless_and_huge_files_are_not_read() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        file.as_file().set_len(MAX_READ_BYTES + 1).unwrap();
+
+        let kind = |path| read_limited(path).unwrap_err().kind();
+        assert_eq!(kind(file.path()), ErrorKind::FileTooLarge);
+        assert_eq!(kind(Path::new("/dev/zero")), ErrorKind::InvalidInput);
+    }
+
+    #[test]
+    fn copy_is_no_more_readable_than_its_source() {
+        let dir = tempfile::tempdir_in("/tmp").unwrap();
+        let source = dir.path().join("source");
+        for (directory_mode, file_mode, expected) in [
+            (0o755, 0o644, 0o644),
+            (0o755, 0o400, 0o400),
+            (0o755, 0o777, 0o644),
+            (0o750, 0o644, 0o600),
+        ] {
+            write_atomically(&source, b"", file_mode).unwrap();
+            fs::set_permissions(&dir, Permissions::from_mode(directory_mode)).unwrap();
+            assert_eq!(mode_of_copy(&source), expected, "{file_mode:o}");
+        }
+        assert_eq!(mode_of_copy(&dir.path().join("missing")), PRIVATE_MODE);
     }
 
     #[test]

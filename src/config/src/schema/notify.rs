@@ -158,6 +158,14 @@ pub struct FifoConfig {
     pub script: Option<ScriptCommand>,
 }
 
+impl FifoConfig {
+    /// The user who owns a newly created FIFO, unless that is the user who started hamesh.
+    pub fn owner(&self) -> Option<&str> {
+        let reader = || self.script.as_ref()?.user.as_deref();
+        self.user.as_deref().or_else(reader)
+    }
+}
+
 /// A category of FIFO events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FifoTopic {

@@ -2,7 +2,7 @@
 //! lines are dropped.
 
 use hamesh_config::program::find_user;
-use hamesh_config::{Config, FifoConfig, FifoTopic};
+use hamesh_config::{Config, FifoConfig, FifoTopic, trusted_path};
 use std::fs::File;
 use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};
@@ -71,11 +71,7 @@ impl Fifo {
 
 /// The ID of the FIFO's configured user, or else of the user who runs its reader script.
 fn find_owner(config: &FifoConfig) -> io::Result<Option<u32>> {
-    let script_user = config
-        .script
-        .as_ref()
-        .and_then(|script| script.user.as_deref());
-    let Some(user) = config.user.as_deref().or(script_user) else {
+    let Some(user) = config.owner() else {
         return Ok(None);
     };
 
@@ -85,14 +81,14 @@ fn find_owner(config: &FifoConfig) -> io::Result<Option<u32>> {
 
 /// Creates the FIFO if it is missing, and opens it in non-blocking mode.
 fn open_pipe(config: &FifoConfig) -> io::Result<File> {
-    let path = &config.path;
+    let path = &trusted_path::resolve_new(&config.path)?;
     let owner = find_owner(config)?;
 
-    match nix::unistd::mkfifo(path, nix::sys::stat::Mode::from_bits_truncate(0o600)) {
-        Ok(()) => std::os::unix::fs::lchown(path, owner, None)?,
-        Err(nix::errno::Errno::EEXIST) => {}
+    let is_new = match nix::unistd::mkfifo(path, nix::sys::stat::Mode::from_bits_truncate(0o600)) {
+        Ok(()) => true,
+        Err(nix::errno::Errno::EEXIST) => false,
         Err(error) => return Err(error.into()),
-    }
+    };
 
     // Holding the read end too makes the kernel keep the lines until the real reader starts.
     let pipe = File::options()
@@ -107,6 +103,9 @@ fn open_pipe(config: &FifoConfig) -> io::Result<File> {
         ));
     }
 
+    if is_new {
+        std::os::unix::fs::fchown(&pipe, owner, None)?;
+    }
     Ok(pipe)
 }
 

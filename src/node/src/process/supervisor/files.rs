@@ -1,14 +1,14 @@
 //! The files that the supervisor creates or replaces for the daemon. All functions block.
 
-use hamesh_config::{Config, FileInit};
+use hamesh_config::{Config, FileInit, trusted_path};
 use hamesh_kernel::files::write_atomically;
 use hamesh_model::digest::digest_of;
 use hamesh_state::command::Role;
 use nix::unistd::Group;
 use rustix::fs::{Access, AtFlags, CWD, accessat};
-use std::fs::{self, OpenOptions, Permissions};
+use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, chown};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 
@@ -36,6 +36,7 @@ pub fn bind_admin_socket(socket: &Path) -> io::Result<(UnixListener, SocketFile)
     if let Some(directory) = socket.parent() {
         fs::create_dir_all(directory)?;
     }
+    trusted_path::resolve_new(socket)?;
 
     // An existing socket is stale: a running daemon would have kept this node from binding the mesh
     // port.
@@ -43,6 +44,8 @@ pub fn bind_admin_socket(socket: &Path) -> io::Result<(UnixListener, SocketFile)
     let listener = UnixListener::bind(socket)?;
     let file = SocketFile(socket.to_owned());
 
+    // A socket's owner and mode can be changed only by its path, so it must stay in its place.
+    trusted_path::resolve_unwritable(socket)?;
     let mode = if assign_to_readers(socket) {
         OWNER_AND_GROUP_MODE
     } else {
@@ -79,7 +82,7 @@ pub fn find_writable_cluster_file(config: &Config) -> io::Result<PathBuf> {
     }
 
     let file = config.cluster_file.as_ref().ok_or(ErrorKind::NotFound)?;
-    let target = fs::canonicalize(&file.path)?;
+    let target = trusted_path::resolve_unwritable(&file.path)?;
 
     let directory = target.parent().unwrap_or(&target);
     accessat(CWD, directory, Access::WRITE_OK, AtFlags::EACCESS)?;
@@ -96,40 +99,25 @@ pub fn find_writable_cluster_file(config: &Config) -> io::Result<PathBuf> {
 pub fn replace_cluster_file(config: &Config, text: &str, keeps_copy: bool) -> io::Result<()> {
     let target = find_writable_cluster_file(config)?;
     let metadata = target.metadata()?;
+    let mode = metadata.mode() & PERMISSION_BITS;
 
     if keeps_copy {
-        let digest = digest_of(&String::from_utf8_lossy(&fs::read(&target)?));
+        let previous = fs::read(&target)?;
+        let digest = digest_of(&String::from_utf8_lossy(&previous));
         let copy = target.with_added_extension(format!("replaced-{}", digest.abbreviated()));
-        fs::copy(&target, &copy)?;
+        write_atomically(&copy, &previous, mode)?;
         tracing::warn!(copy = %copy.display(), "replacing a locally edited cluster.toml");
     }
 
-    write_atomically(&target, text.as_bytes(), metadata.mode() & PERMISSION_BITS)?;
+    write_atomically(&target, text.as_bytes(), mode)?;
     // The file is complete even if its owner cannot be restored.
     chown(&target, Some(metadata.uid()), Some(metadata.gid())).ok();
     Ok(())
 }
 
-/// Logs a warning for `hamesh.toml` or `cluster.toml` if it is inside the data directory.
-///
-/// The daemon owns that directory, so it could replace the file.
-pub fn warn_of_exposed_config(node_file: &Path, config: &Config) {
-    let Ok(data_dir) = config.node.data_dir.canonicalize() else {
-        return;
-    };
-
-    let cluster_file = config.cluster_file.as_ref().map(|file| file.path.as_path());
-    for file in cluster_file.into_iter().chain([node_file]) {
-        let is_exposed = file
-            .canonicalize()
-            .is_ok_and(|file| file.starts_with(&data_dir));
-        if is_exposed {
-            tracing::warn!(
-                file = %file.display(),
-                "the unprivileged daemon can change this file; move it out of data_dir"
-            );
-        }
-    }
+/// Opens a file that the configuration names, so that the daemon can read it.
+pub fn open_for_daemon(path: &Path) -> io::Result<File> {
+    trusted_path::open(&trusted_path::resolve(path)?, File::options().read(true))
 }
 
 /// Writes the initial values of the tracked files that `config` has and `previous` lacks.
@@ -144,20 +132,16 @@ pub fn initialize_tracked_files(config: &Config, previous: Option<&Config>) {
 
 /// Writes the initial value to `path`. An existing file is kept, unless `init.overwrite` is set.
 fn initialize_file(path: &Path, init: FileInit) {
-    let mut options = OpenOptions::new();
-    // Another user may have put a symbolic link or a FIFO at the path.
-    options
-        .write(true)
-        .custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK);
-    options
-        .create(true)
-        .truncate(true)
-        .create_new(!init.overwrite);
+    let write = || {
+        let mut options = File::options();
+        options.write(true).create(true).create_new(!init.overwrite);
 
-    let result = options
-        .open(path)
-        .and_then(|mut file| writeln!(file, "{}", init.initial_value));
-    if let Err(error) = result
+        let mut file = trusted_path::open(&trusted_path::resolve_new(path)?, &mut options)?;
+        file.set_len(0)?;
+        writeln!(file, "{}", init.initial_value)
+    };
+
+    if let Err(error) = write()
         && error.kind() != ErrorKind::AlreadyExists
     {
         tracing::error!(path = %path.display(), %error, "cannot initialize a tracked file");

@@ -4,7 +4,7 @@ use super::monitor::{Action, Ending, Monitor};
 use super::requests::Server;
 use super::state::{LoadedConfig, State};
 use super::upgrade::{self, Predecessor};
-use super::{files, gate_socket, systemd};
+use super::{gate_socket, systemd};
 use crate::failover::{self, FailoverError, fault_injection};
 use crate::host::lvs::IpvsMode;
 use crate::host::notify::{FinishReason, open_fifos};
@@ -53,7 +53,6 @@ fn run_process(node_file: &Path, ipvs: IpvsMode) -> Result<ExitCode> {
     let loaded = LoadedConfig::load(ConfigSnapshot::new(node_file, None))?;
     // Only the log thread exists yet, and it uses no network.
     netns::enter(loaded.config.net_namespace.as_deref())?;
-    files::warn_of_exposed_config(node_file, &loaded.config);
 
     let signals = Signals::install()?;
     let gate_socket = gate_socket::establish(loaded.config.node.role);

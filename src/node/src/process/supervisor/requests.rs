@@ -14,8 +14,7 @@ use crate::host::privsep::{
 };
 use crate::host::resources::check_installed;
 use futures_util::future::join_all;
-use hamesh_config::{Config, ConfigSnapshot};
-use hamesh_kernel::files::open_regular;
+use hamesh_config::{Config, ConfigSnapshot, trusted_path};
 use hamesh_kernel::process::{Job, Output};
 use hamesh_kernel::realtime::{self, LEASE_THREAD_PRIORITY};
 use hamesh_kernel::thread::lock;
@@ -129,7 +128,7 @@ impl Server {
 
             Request::OpenFile(path) => {
                 let permission = state.authorize_file(&path);
-                let open = move || permission.and_then(|()| open_regular(&path));
+                let open = move || permission.and_then(|()| files::open_for_daemon(&path));
                 reply_with_file(connection, open).await
             }
             Request::OpenWatchdog => {
@@ -492,7 +491,8 @@ fn is_keepalived_running() -> io::Result<bool> {
 
 fn open_watchdog(config: &Config) -> io::Result<File> {
     let path = config.node.watchdog.as_ref().ok_or(ErrorKind::NotFound)?;
-    File::options().write(true).open(path)
+    let device = trusted_path::resolve_unwritable(path)?;
+    File::options().write(true).open(device)
 }
 
 /// Awaits a request that copies or replaces the configuration, and then returns the freed memory to
