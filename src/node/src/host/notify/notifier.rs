@@ -308,10 +308,10 @@ impl Notifier {
         let state = if up { "UP" } else { "DOWN" };
 
         let line = match &server {
-            Some(server) => format!("RS {server} {service} {state}\n"),
-            None => format!("VS {service} {state}\n"),
+            Some(server) => format!("RS {server} {service} {state}"),
+            None => format!("VS {service} {state}"),
         };
-        self.write_fifos(FifoTopic::Services, line, None);
+        self.write_fifos(FifoTopic::Services, sanitize_line(&line), None);
 
         if let Some(body) = mail {
             let subject = match &server {
@@ -414,6 +414,13 @@ impl Notifier {
             }
         }
     }
+}
+
+/// Returns `text` as one line without the special characters of a shell. The daemon supplies the
+/// names in it, and a FIFO's reader may be a script of root.
+fn sanitize_line(text: &str) -> String {
+    let is_special = |c: char| !c.is_alphanumeric() && !" []:.-_".contains(c);
+    text.replace(is_special, "_") + "\n"
 }
 
 /// The kind of script that an event runs. Priority changes have none, and only go to FIFOs.

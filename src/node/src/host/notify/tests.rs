@@ -368,6 +368,8 @@ fn service_notifications_match_keepalived() {
         mailed(&service),
         "[LVS_1] Virtualserver [10.0.0.1]:tcp:80 - UP: => why <="
     );
+    let forged = notifier.handle(change(Some("x\nVS $(id)"), true, &[]));
+    assert_eq!(lines(&forged), "RS x_VS __id_ [10.0.0.1]:tcp:80 UP\n");
     // Each real server has its own queue.
     assert_eq!(
         runs(&notifier.handle(change(Some("[10.0.1.1]:tcp:8080"), true, &["/up"]))),

@@ -33,7 +33,8 @@ pub fn report_stopping() -> io::Result<()> {
 /// The second line of a configuration error contains its location.
 pub fn report_failure(error: &str) -> io::Result<()> {
     let lines: Vec<_> = error.lines().take(2).map(str::trim).collect();
-    let summary = lines.join(" ");
+    // The text comes from the daemon, and systemd also starts a new assignment after `\r`.
+    let summary = lines.join(" ").replace(char::is_control, " ");
     sd_notify::notify(&[NotifyState::Status(&summary)])
 }
 
