@@ -2,8 +2,9 @@
 
 use hamesh_fencing::record::LeaseRecord;
 use hamesh_state::codec::{FormatLevel, LEVELS, RECORD};
-use std::fs;
-use std::io::{self, ErrorKind};
+use rustix::fs::{Mode, OFlags};
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Read};
 use std::path::{Path, PathBuf};
 
 const MAX_RECORD_BYTES: usize = 1 << 20;
@@ -44,11 +45,21 @@ impl RecordFile {
 
     /// Reads the record. A corrupt file counts as missing, so its session is not resumed.
     pub fn read(&self) -> io::Result<Option<LeaseRecord>> {
-        match fs::read(&self.path) {
+        match self.read_bytes() {
             Ok(bytes) => Ok(RECORD.decode(&bytes, MAX_RECORD_BYTES).ok()),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error),
         }
+    }
+
+    /// Neither blocks nor reads without end, whatever the daemon has left for its supervisor.
+    fn read_bytes(&self) -> io::Result<Vec<u8>> {
+        let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let file = File::from(rustix::fs::open(&self.path, flags, Mode::empty())?);
+
+        let mut bytes = Vec::new();
+        file.take(MAX_RECORD_BYTES as u64).read_to_end(&mut bytes)?;
+        Ok(bytes)
     }
 
     /// Replaces the record atomically, or removes it if `record` is `None`.

@@ -22,6 +22,8 @@ const MAX_UNREAD: usize = 3;
 /// Each heartbeat is padded to this size, so that heartbeats can be counted. A pipe never splits
 /// a write that is this small.
 const HEARTBEAT_BYTES: usize = 64;
+/// The most that the supervisor reads at once, which is more than the pipe holds.
+const MAX_READ_BYTES: u64 = 1 << 20;
 
 /// The daemon's end of the pipe. Set by [`connect_heartbeats`].
 static WRITER: OnceLock<HeartbeatWriter> = OnceLock::new();
@@ -81,7 +83,7 @@ impl HeartbeatReader {
     pub fn read(&mut self) -> Option<LeaseInstant> {
         let mut bytes = Vec::new();
         // This normally ends with `WouldBlock`.
-        self.0.read_to_end(&mut bytes).ok();
+        (&self.0).take(MAX_READ_BYTES).read_to_end(&mut bytes).ok();
 
         let (body, _) = split_message(bytes.last_chunk::<HEARTBEAT_BYTES>()?)?;
         decode(body).ok()

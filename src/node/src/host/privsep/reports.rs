@@ -34,6 +34,8 @@ const BACKLOG_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 /// The backlog beyond which [`Report::Event`]s are dropped. A flood of advertisements can cause any
 /// number of them.
 const MAX_BACKLOG_BYTES: usize = 4 << 20;
+/// The supervisor discards a longer report. A valid one has little more than the name of a group.
+const MAX_REPORT_BYTES: usize = 4 << 10;
 
 /// A message from the lease thread.
 #[derive(Debug, Serialize, Deserialize)]
@@ -194,15 +196,22 @@ impl ReportReader {
 
     /// Passes every report that has arrived to `deliver`.
     pub fn read(&mut self, mut deliver: impl FnMut(Report)) {
-        // This normally ends with `WouldBlock`.
-        self.socket.read_to_end(&mut self.partial).ok();
+        // This normally ends with `WouldBlock`. The limit exceeds what the socket can hold.
+        let mut available = (&self.socket).take(2 * SOCKET_BUFFER_BYTES as u64);
+        available.read_to_end(&mut self.partial).ok();
 
         let mut rest = self.partial.as_slice();
         while let Some((body, tail)) = split_message(rest) {
-            if let Ok(report) = decode(body) {
+            if body.len() <= MAX_REPORT_BYTES
+                && let Ok(report) = decode(body)
+            {
                 deliver(report);
             }
             rest = tail;
+        }
+
+        if rest.len() > MAX_REPORT_BYTES {
+            rest = &[];
         }
         self.partial = rest.to_vec();
     }
