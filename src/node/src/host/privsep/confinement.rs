@@ -1,7 +1,9 @@
-//! Turns a process that was started as root into the unprivileged daemon.
+//! Turns a process that was started as root into the unprivileged daemon, and lets root work in the
+//! daemon's directories without its own rights.
 
+use hamesh_config::trusted_path::{self, FALLBACK_ID, daemon_ids};
 use hamesh_state::command::Role;
-use nix::unistd::{Gid, Uid, User, setgroups, setresgid, setresuid};
+use nix::unistd::{Gid, Uid, setgroups, setresgid, setresuid};
 use rustix::fs::{
     Access, AtFlags, CWD, Dir, FileType, Mode, OFlags, accessat, chownat, fstat, openat,
 };
@@ -10,23 +12,22 @@ use rustix::process::{
 };
 use rustix::thread::{
     CapabilitySet, CapabilitySets, capabilities, remove_capability_from_bounding_set,
-    set_capabilities, set_keep_capabilities, set_no_new_privs,
+    set_capabilities, set_keep_capabilities, set_no_new_privs, set_thread_groups,
+    set_thread_res_gid, set_thread_res_uid,
 };
 use std::fs::DirBuilder;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
-use std::{fs, io};
+use std::{fs, io, panic, thread};
 
-/// The account that the packages create.
-const USER_NAME: &str = "hamesh";
-/// The user and group ID on a host without that account. `nobody` would share the keys with
-/// unrelated services. Neither distributions nor systemd assign this ID, and it lies within the
-/// 65,536 IDs of a typical container.
-const FALLBACK_ID: u32 = 65_521;
 /// Only the owner may enter the runtime directory.
 const RUNTIME_DIR_MODE: u32 = 0o700;
+/// The capabilities of a director's daemon.
+const NETWORK_CAPABILITIES: CapabilitySet = CapabilitySet::NET_BIND_SERVICE
+    .union(CapabilitySet::NET_ADMIN)
+    .union(CapabilitySet::NET_RAW);
 
 /// Directories that the daemon's user cannot reach by their paths, each with an open descriptor.
 static HIDDEN_DIRECTORIES: OnceLock<Vec<OpenDirectory>> = OnceLock::new();
@@ -38,6 +39,20 @@ struct OpenDirectory {
 }
 
 impl OpenDirectory {
+    /// Opens a directory, unless the daemon can make `path` lead elsewhere.
+    fn open(path: &Path) -> io::Result<Self> {
+        Self::open_resolved(path, &trusted_path::resolve(path)?)
+    }
+
+    /// Opens the directory `path` at its `resolved` path, which must not be a link.
+    fn open_resolved(path: &Path, resolved: &Path) -> io::Result<Self> {
+        let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        Ok(Self {
+            path: path.to_owned(),
+            descriptor: openat(CWD, resolved, flags, Mode::empty())?,
+        })
+    }
+
     /// Whether this process can reach the directory by its path.
     fn is_reachable(&self) -> bool {
         accessat(CWD, &self.path, Access::EXISTS, AtFlags::EACCESS).is_ok()
@@ -57,12 +72,32 @@ struct Account {
 }
 
 impl Account {
-    /// The account for a host without [`USER_NAME`].
-    fn fallback() -> Self {
-        Self {
-            user: Uid::from_raw(FALLBACK_ID),
-            group: Gid::from_raw(FALLBACK_ID),
-        }
+    fn of_daemon() -> Self {
+        let (user, group) = daemon_ids();
+        Self { user, group }
+    }
+
+    /// The owner of `directory`. Root's group is replaced, because it gives access to other files.
+    fn owning(directory: &OpenDirectory) -> io::Result<Self> {
+        let status = fstat(&directory.descriptor)?;
+        let group = if status.st_gid == 0 {
+            FALLBACK_ID
+        } else {
+            status.st_gid
+        };
+
+        Ok(Self {
+            user: Uid::from_raw(status.st_uid),
+            group: Gid::from_raw(group),
+        })
+    }
+
+    /// The same IDs in the types of rustix.
+    fn ids(self) -> (rustix::fs::Uid, rustix::fs::Gid) {
+        (
+            rustix::fs::Uid::from_raw(self.user.as_raw()),
+            rustix::fs::Gid::from_raw(self.group.as_raw()),
+        )
     }
 }
 
@@ -101,6 +136,76 @@ pub fn confine(role: Role, data_dir: &Path, runtime_dir: &Path) -> io::Result<Co
     }
 }
 
+/// Runs `work` with the rights of the owner of `directory`, and at most the daemon's capabilities.
+///
+/// Root must use this for every access to the data directory and the runtime directory. A link that
+/// the daemon has left there then leads to nothing that the daemon could not reach itself. `work`
+/// runs on a thread of its own, and receives a path by which that thread reaches the directory.
+///
+/// # Errors
+/// The directory exists but cannot be opened, or the daemon can make its path lead elsewhere.
+pub fn as_owner_of<T: Send>(
+    directory: &Path,
+    work: impl FnOnce(&Path) -> T + Send,
+) -> io::Result<T> {
+    let describe = |error: io::Error| {
+        let message = format!("cannot work in {}: {error}", directory.display());
+        io::Error::new(error.kind(), message)
+    };
+
+    let Some((opened, owner)) = open_foreign_directory(directory).map_err(describe)? else {
+        return Ok(work(directory));
+    };
+
+    let confined = || {
+        impersonate(owner)?;
+        Ok(if opened.is_reachable() {
+            work(directory)
+        } else {
+            work(opened.alias().as_ref())
+        })
+    };
+    let result = thread::scope(|scope| scope.spawn(confined).join());
+    result
+        .unwrap_or_else(|payload| panic::resume_unwind(payload))
+        .map_err(describe)
+}
+
+/// Opens `path` and returns its owner. Returns `None` if the directory is missing or belongs to
+/// root, or if this process has no privileges that the daemon lacks.
+fn open_foreign_directory(path: &Path) -> io::Result<Option<(OpenDirectory, Account)>> {
+    if select_account(capabilities(None)?.permitted)?.is_none() {
+        return Ok(None);
+    }
+
+    let directory = match OpenDirectory::open(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        opened => opened?,
+    };
+    let owner = Account::owning(&directory)?;
+    if owner.user.is_root() {
+        return Ok(None);
+    }
+
+    // An operator may have copied files into the directory. On a read-only file system, they stay
+    // as they are.
+    transfer_directory(&directory, owner).ok();
+    Ok(Some((directory, owner)))
+}
+
+/// Gives the calling thread the effective IDs of `account`. Its real and saved IDs remain root's, so
+/// that the account's processes can neither signal nor trace this one.
+fn impersonate(account: Account) -> io::Result<()> {
+    let (user, group) = account.ids();
+    set_thread_groups(&[])?;
+    set_thread_res_gid(None, group, None)?;
+    set_thread_res_uid(None, user, None)?;
+
+    let mut sets = capabilities(None)?;
+    sets.effective = sets.permitted & NETWORK_CAPABILITIES;
+    Ok(set_capabilities(None, sets)?)
+}
+
 /// Chooses the account to switch to.
 ///
 /// Returns `None` if this process cannot switch: it is not root, lacks a capability, or runs in a
@@ -116,15 +221,7 @@ fn select_account(permitted: CapabilitySet) -> io::Result<Option<Account>> {
         return Ok(None);
     }
 
-    let account = match User::from_name(USER_NAME) {
-        Ok(Some(user)) => Account {
-            user: user.uid,
-            group: user.gid,
-        },
-        // A static binary or a container may have no user database.
-        Ok(None) | Err(_) => Account::fallback(),
-    };
-
+    let account = Account::of_daemon();
     let is_usable = is_mapped("uid_map", account.user.as_raw())?
         && is_mapped("gid_map", account.group.as_raw())?;
     Ok(is_usable.then_some(account))
@@ -158,19 +255,23 @@ fn prepare_directories(
     runtime_dir: &Path,
     account: Option<Account>,
 ) -> io::Result<Vec<OpenDirectory>> {
-    let prepare = |path: &Path, flags| match prepare_directory(path, flags, account) {
-        Ok(descriptor) => Ok(OpenDirectory {
-            path: path.to_owned(),
-            descriptor,
-        }),
-        Err(error) => {
+    let prepare = |path: &Path, resolve: fn(&Path) -> io::Result<PathBuf>| {
+        let result = resolve(path).and_then(|resolved| {
+            let directory = OpenDirectory::open_resolved(path, &resolved)?;
+            if let Some(account) = account {
+                transfer_directory(&directory, account)?;
+            }
+            Ok(directory)
+        });
+
+        result.map_err(|error| {
             let path = path.display();
             let message = format!("cannot give {path} to the daemon's user: {error}");
-            Err(io::Error::new(error.kind(), message))
-        }
+            io::Error::new(error.kind(), message)
+        })
     };
 
-    let mut opened = vec![prepare(data_dir, OFlags::empty())?];
+    let mut opened = vec![prepare(data_dir, trusted_path::resolve)?];
     if role == Role::Director {
         // A failure to create the directory shows when it is opened. Its parent may be writable by
         // everyone, as /tmp is, so a symbolic link in its place is refused.
@@ -181,27 +282,22 @@ fn prepare_directories(
             .mode(RUNTIME_DIR_MODE)
             .create(runtime_dir)
             .ok();
-        opened.push(prepare(runtime_dir, OFlags::NOFOLLOW)?);
+        opened.push(prepare(runtime_dir, trusted_path::resolve_new)?);
     }
 
     Ok(opened)
 }
 
-/// Opens a directory, and transfers it and its files to `account`. Commands such as `hamesh join`
-/// create them as root.
-fn prepare_directory(path: &Path, flags: OFlags, account: Option<Account>) -> io::Result<OwnedFd> {
-    let flags = flags | OFlags::DIRECTORY | OFlags::CLOEXEC;
-    let directory = openat(CWD, path, flags, Mode::empty())?;
-    let Some(Account { user, group }) = account else {
-        return Ok(directory);
-    };
+/// Transfers a directory and its files to `account`. Commands such as `hamesh init` create them as
+/// root.
+fn transfer_directory(directory: &OpenDirectory, account: Account) -> io::Result<()> {
+    let directory = &directory.descriptor;
+    let (user, group) = account.ids();
 
-    let user = rustix::fs::Uid::from_raw(user.as_raw());
-    let group = rustix::fs::Gid::from_raw(group.as_raw());
-    for entry in Dir::read_from(&directory)? {
+    for entry in Dir::read_from(directory)? {
         let entry = entry?;
         let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let Ok(file) = openat(&directory, entry.file_name(), flags, Mode::empty()) else {
+        let Ok(file) = openat(directory, entry.file_name(), flags, Mode::empty()) else {
             continue;
         };
         let status = fstat(&file)?;
@@ -214,7 +310,7 @@ fn prepare_directory(path: &Path, flags: OFlags, account: Option<Account>) -> io
         }
     }
 
-    Ok(directory)
+    Ok(())
 }
 
 /// Switches to `account`, and keeps only those `permitted` capabilities that `role` needs.
@@ -223,10 +319,10 @@ fn drop_privileges(
     permitted: CapabilitySet,
     account: Option<Account>,
 ) -> io::Result<()> {
-    let mut kept = CapabilitySet::NET_BIND_SERVICE;
-    if role == Role::Director {
-        kept |= CapabilitySet::NET_ADMIN | CapabilitySet::NET_RAW;
-    }
+    let mut kept = match role {
+        Role::Director => NETWORK_CAPABILITIES,
+        Role::Witness => CapabilitySet::NET_BIND_SERVICE,
+    };
 
     for capability in CapabilitySet::all().difference(kept).iter() {
         // This needs CAP_SETPCAP, but with no_new_privs an exec gains nothing in any case.
@@ -281,7 +377,7 @@ fn hidden_directories() -> impl Iterator<Item = &'static OpenDirectory> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::os::unix::fs::{MetadataExt, symlink};
+    use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink};
 
     #[test]
     #[ignore = "needs root"]
@@ -294,9 +390,34 @@ mod tests {
         }
         symlink(path("first"), path("data/symbolic")).unwrap();
         fs::hard_link(path("second"), path("data/hard")).unwrap();
-        prepare_directory(&path("data"), OFlags::empty(), Some(Account::fallback())).unwrap();
+        let directory = OpenDirectory::open(&path("data")).unwrap();
+        transfer_directory(&directory, Account::of_daemon()).unwrap();
         let owners = ["data", "data/own", "first", "second", ""]
             .map(|name| path(name).metadata().unwrap().uid());
-        assert_eq!(owners, [FALLBACK_ID, FALLBACK_ID, 0, 0, 0]);
+        let daemon = daemon_ids().0.as_raw();
+        assert_eq!(owners, [daemon, daemon, 0, 0, 0]);
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn work_in_the_daemons_directory_cannot_follow_its_links_as_root() {
+        // The daemon's user may not enter the parent, so the work needs the alias.
+        let dir = tempfile::tempdir().unwrap();
+        fs::set_permissions(&dir, fs::Permissions::from_mode(0o700)).unwrap();
+        let data = dir.path().join("data");
+        fs::create_dir(&data).unwrap();
+        chown(&data, Some(daemon_ids().0.as_raw()), Some(0)).unwrap();
+
+        let secret = tempfile::NamedTempFile::new_in("/tmp").unwrap();
+        fs::set_permissions(&secret, fs::Permissions::from_mode(0o660)).unwrap();
+        symlink(&secret, data.join("link")).unwrap();
+
+        let [own, linked] = as_owner_of(&data, |data| {
+            ["own", "link"].map(|name| fs::write(data.join(name), "text"))
+        })
+        .unwrap();
+        own.unwrap();
+        assert_eq!(linked.unwrap_err().kind(), io::ErrorKind::PermissionDenied);
+        assert_eq!(fs::read(&secret).unwrap(), b"", "this thread is still root");
     }
 }

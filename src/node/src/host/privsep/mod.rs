@@ -19,7 +19,7 @@ pub use client::{
     attach, call, call_blocking, connect, enable_realtime, list_command_lines, open_file,
     request_descriptor, request_gate_socket, run_script,
 };
-pub use confinement::{Confinement, confine, reachable_path, restore_paths};
+pub use confinement::{Confinement, as_owner_of, confine, reachable_path, restore_paths};
 pub use connection::{Connection, Listener, send_with_descriptor};
 pub use heartbeats::{HeartbeatReader, connect_heartbeats, is_supervisor_responsive};
 pub use protocol::{EditedFile, FailedCheck, PrivilegedTests, ReloadStep, Request, Startup};

@@ -5,7 +5,7 @@
 //! new daemon resumes the lease.
 
 use super::state::State;
-use crate::host::privsep::FailedCheck;
+use crate::host::privsep::{FailedCheck, as_owner_of};
 use crate::process::daemon::format_check;
 use crate::process::daemon::restart::RESTARTED_VARIABLE;
 use hamesh_config::Config;
@@ -19,7 +19,7 @@ use rustix::process::{
     Pid, Signal, WaitId, WaitIdOptions, kill_process, kill_process_group, waitid,
 };
 use std::os::unix::process::CommandExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Mutex;
 use std::time::Duration;
@@ -142,7 +142,8 @@ impl Predecessor {
 
         // If the new daemon does not resume the lease, the monitor must demote its VIPs.
         let config = state.config();
-        if let Ok(Some(record)) = RecordFile::in_directory(&config.admin.runtime_dir()).read() {
+        let read = |directory: &Path| RecordFile::in_directory(directory).read();
+        if let Ok(Ok(Some(record))) = as_owner_of(&config.admin.runtime_dir(), read) {
             lock(&state.monitor).adopt(master_events(&config, &record), lease_now() + record.ttl);
             state.inbox.wake_main_loop();
         }
