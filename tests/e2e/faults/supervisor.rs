@@ -100,7 +100,7 @@ fn check_privileges(fixture: &Fixture) -> Result<()> {
         } else {
             fixture.host(node)
         };
-        let sockets = host.bash("ss --all --processes --tcp --udp --raw --packet")?;
+        let sockets = host.bash("ss --all --numeric --processes --tcp --udp --raw --packet")?;
         ensure_contains(&sockets, &[&format!("pid={},", process.daemon_id()?)])?;
         ensure!(
             !sockets.contains(&format!("pid={},", process.id())),

@@ -229,7 +229,8 @@ fn gate_socket_passes_to_the_next_supervisor(lab: &Fixture) -> Result<()> {
         let supervisor = unit_property(&lb1, "MainPID")?;
         let descriptors = lb1.bash(&format!("ls -l /proc/{supervisor}/fd"))?;
         ensure_contains(&descriptors, &[&socket])?;
-        ensure_property(&lb1, "NFileDescriptorStore", "1")
+        // The others are the mesh port, the lease port and the API's port.
+        ensure_property(&lb1, "NFileDescriptorStore", "4")
     };
     ensure_passed_on("systemctl kill --signal=KILL hamesh")?;
     ensure_passed_on("hamesh upgrade")?;

@@ -89,6 +89,17 @@ impl LeaseEndpoint {
         incarnation: u64,
         timing: ConnectionTiming,
     ) -> Result<(Self, mpsc::Receiver<Datagram>), BindError> {
+        Self::bind_with(quic::bind_socket, address, identity, incarnation, timing)
+    }
+
+    /// Like [`Self::bind`], with the sockets that `sockets` provides.
+    pub fn bind_with(
+        sockets: quic::SocketSource,
+        address: &MeshAddress,
+        identity: Arc<Identity>,
+        incarnation: u64,
+        timing: ConnectionTiming,
+    ) -> Result<(Self, mpsc::Receiver<Datagram>), BindError> {
         let (sender, datagrams) = mpsc::channel(RECEIVE_QUEUE_CAPACITY);
         let options = EndpointOptions {
             label: "lease",
@@ -99,7 +110,8 @@ impl LeaseEndpoint {
             probes_timeouts: false,
         };
         let handler = Arc::new(DatagramHandler { sender });
-        let manager = ConnectionManager::bind(address, identity, incarnation, options, handler)?;
+        let manager =
+            ConnectionManager::bind(sockets, address, identity, incarnation, options, handler)?;
 
         Ok((Self { manager }, datagrams))
     }

@@ -278,6 +278,7 @@ const CLONE_REPORT_DURATION: Duration = Duration::from_secs(300);
 impl ConnectionManager {
     /// Opens the endpoint on the current runtime.
     pub fn bind(
+        sockets: quic::SocketSource,
         address: &MeshAddress,
         identity: Arc<Identity>,
         incarnation: u64,
@@ -291,7 +292,7 @@ impl ConnectionManager {
         let listen: Vec<_> = address.listen().map(options.address).collect();
         let table = PathTable::new(identity.record.id, listen.clone(), options.address);
         let paths = Arc::new(SharedPaths::new(table));
-        let socket = Arc::new(RedundantSocket::bind(&listen, paths.clone())?);
+        let socket = Arc::new(RedundantSocket::bind(&listen, sockets, paths.clone())?);
 
         let config = quic::endpoint_config(&identity.credentials().key, options.label)?;
         let endpoint =

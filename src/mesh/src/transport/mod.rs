@@ -33,6 +33,7 @@ pub use lease::{DATAGRAM_LIMIT, Datagram, LeaseEndpoint, ReplyPath, SendError};
 pub use manager::ConnectError;
 pub use ports::lease_address;
 pub use probe::probe;
+pub use quic::{BindMode, SocketSource, bind_socket};
 pub use resolver::resolve;
 pub use rpc::{CallError, CertifiedPeer, HandlerError, Mesh, MeshHandler};
 pub use socket::{BindError, LinkBindError, bind_links};

@@ -8,6 +8,7 @@ use quinn::{
     AckFrequencyConfig, ConnectionError, ConnectionId, ConnectionIdGenerator, EndpointConfig,
     IdleTimeout, TransportConfig, VarInt,
 };
+use serde::{Deserialize, Serialize};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -95,16 +96,19 @@ impl ConnectionIdGenerator for OpaqueIdGenerator {
 }
 
 /// The addresses that a socket may be bound to.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum BindMode {
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum BindMode {
     /// Only an address that the host has.
     Assigned,
     /// Also an address that the host does not have yet (`IP_FREEBIND`).
     Free,
 }
 
+/// Provides the socket for an address, as [`bind_socket`] does.
+pub type SocketSource = fn(SocketAddr, BindMode) -> io::Result<std::net::UdpSocket>;
+
 /// Binds a UDP socket with buffers large enough for bursts.
-pub(crate) fn bind_socket(listen: SocketAddr, mode: BindMode) -> io::Result<std::net::UdpSocket> {
+pub fn bind_socket(listen: SocketAddr, mode: BindMode) -> io::Result<std::net::UdpSocket> {
     const BUFFER_SIZE: usize = 1 << 20;
 
     let domain = socket2::Domain::for_address(listen);

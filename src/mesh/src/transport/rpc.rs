@@ -139,6 +139,25 @@ impl Mesh {
         timing: ConnectionTiming,
         handler: Arc<dyn MeshHandler>,
     ) -> Result<Self, BindError> {
+        Self::bind_with(
+            quic::bind_socket,
+            address,
+            identity,
+            incarnation,
+            timing,
+            handler,
+        )
+    }
+
+    /// Like [`Self::bind`], with the sockets that `sockets` provides.
+    pub fn bind_with(
+        sockets: quic::SocketSource,
+        address: &MeshAddress,
+        identity: Arc<Identity>,
+        incarnation: u64,
+        timing: ConnectionTiming,
+        handler: Arc<dyn MeshHandler>,
+    ) -> Result<Self, BindError> {
         let options = EndpointOptions {
             label: "mesh",
             alpn: &[tls::ALPN_MEMBER, tls::ALPN_JOIN],
@@ -152,7 +171,8 @@ impl Mesh {
             non_member_slots: Arc::new(Semaphore::new(MAX_NON_MEMBERS)),
             join_slots: Arc::new(Semaphore::new(MAX_JOINS)),
         });
-        let manager = ConnectionManager::bind(address, identity, incarnation, options, handler)?;
+        let manager =
+            ConnectionManager::bind(sockets, address, identity, incarnation, options, handler)?;
 
         let resolver = Arc::new(Resolver::default());
         manager.follow_names(resolver.names.subscribe());

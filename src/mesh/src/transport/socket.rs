@@ -6,7 +6,7 @@
 //!
 //! Datagrams are marked as network control, so that a flood of client traffic cannot delay them.
 
-use super::quic::{BindMode, bind_socket};
+use super::quic::{BindMode, SocketSource, bind_socket};
 use crate::pki::tls::TlsError;
 use hamesh_kernel::thread::lock;
 use hamesh_state::command::NodeId;
@@ -63,14 +63,21 @@ pub struct LinkBindError {
 /// # Errors
 /// Fails if a port is unavailable, or if the host has none of the addresses.
 pub fn bind_links(addresses: &[SocketAddr]) -> Result<Vec<UdpSocket>, LinkBindError> {
+    bind_links_with(addresses, bind_socket)
+}
+
+fn bind_links_with(
+    addresses: &[SocketAddr],
+    bind: SocketSource,
+) -> Result<Vec<UdpSocket>, LinkBindError> {
     let mut missing = 0;
     let mut sockets = Vec::new();
     for &address in addresses {
         let may_be_missing = missing + 1 < addresses.len();
-        let result = match bind_socket(address, BindMode::Assigned) {
+        let result = match bind(address, BindMode::Assigned) {
             Err(error) if error.kind() == ErrorKind::AddrNotAvailable && may_be_missing => {
                 missing += 1;
-                bind_socket(address, BindMode::Free)
+                bind(address, BindMode::Free)
             }
             result => result,
         };
@@ -185,8 +192,12 @@ pub(super) struct RedundantSocket {
 
 impl RedundantSocket {
     /// Opens the sockets on the current runtime. `addresses` must not be empty.
-    pub fn bind(addresses: &[SocketAddr], paths: Arc<SharedPaths>) -> Result<Self, BindError> {
-        let sockets = bind_links(addresses)
+    pub fn bind(
+        addresses: &[SocketAddr],
+        bind: SocketSource,
+        paths: Arc<SharedPaths>,
+    ) -> Result<Self, BindError> {
+        let sockets = bind_links_with(addresses, bind)
             .map_err(|LinkBindError { address, source }| BindError::Socket { address, source })?;
         let links = addresses.iter().zip(sockets).map(|(&address, socket)| {
             LinkSocket::new(address.ip(), socket)

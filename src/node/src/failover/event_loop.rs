@@ -6,6 +6,7 @@ use super::executor::Executor;
 use super::gate_driver::GateStatus;
 use super::lease_service::{LeaseInputs, LeaseService};
 use crate::host::privsep::ReportWriter;
+use crate::host::privsep::bind_quic_port;
 use futures_util::future::OptionFuture;
 use hamesh_config::Config;
 use hamesh_director::{DirectorStatus, Event, ReloadError};
@@ -116,7 +117,8 @@ impl EventLoop {
         lease_peers: watch::Sender<BTreeSet<NodeId>>,
     ) -> Result<Self, FailoverError> {
         let address = inputs.config.borrow().node.address.clone();
-        let (endpoint, datagrams) = LeaseEndpoint::bind(
+        let (endpoint, datagrams) = LeaseEndpoint::bind_with(
+            bind_quic_port,
             &address,
             inputs.identity.clone(),
             inputs.cluster.incarnation,

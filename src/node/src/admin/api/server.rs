@@ -7,7 +7,7 @@ use super::renderer::Renderer;
 use super::routes::{Api, router};
 use super::slots::Limits;
 use crate::admin::status::collector::StatusCollector;
-use crate::host::privsep::{self, Request};
+use crate::host::privsep::{self, Port, Protocol, Request};
 use axum::Router;
 use futures_util::future::join_all;
 use hamesh_config::{AdminConfig, DEFAULT_API_ADDRESS, ServerCertificate};
@@ -208,10 +208,9 @@ fn tcp_limits() -> Limits {
 /// The operator may not even know that hamesh listens there, so that failure must not keep the
 /// daemon from serving its VIPs.
 fn bind_tcp(address: SocketAddr) -> Result<Option<TcpListener>, ListenError> {
-    let listener = std::net::TcpListener::bind(address).and_then(|listener| {
-        listener.set_nonblocking(true)?;
-        TcpListener::from_std(listener)
-    });
+    let protocol = Protocol::Http;
+    let listener = privsep::bind_port(Port { protocol, address })
+        .and_then(|socket| TcpListener::from_std(socket.into()));
 
     match listener {
         Ok(listener) => Ok(Some(listener)),

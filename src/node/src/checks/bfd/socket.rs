@@ -2,6 +2,7 @@
 //! socket per session.
 
 use super::session_table::same_endpoints;
+use crate::host::privsep::{self, Port};
 use hamesh_config::BfdConfig;
 use hamesh_kernel::socket::packet_info::{self, PacketInfo};
 use nix::net::if_::if_nametoindex;
@@ -25,7 +26,7 @@ const MAX_BIND_ATTEMPTS: usize = 64;
 const TRAFFIC_CLASS: u32 = 0xc0;
 
 /// The wildcard address and port on which the packets of a session arrive.
-pub(super) fn listen_address(config: &BfdConfig) -> SocketAddr {
+pub(crate) fn listen_address(config: &BfdConfig) -> SocketAddr {
     let ip = if config.neighbour.is_ipv4() {
         Ipv4Addr::UNSPECIFIED.into()
     } else {
@@ -50,7 +51,8 @@ pub(super) struct RxSocket {
 impl RxSocket {
     /// Binds a socket and registers it with the current tokio runtime.
     pub fn bind(address: SocketAddr) -> io::Result<Self> {
-        let socket = udp_socket(address)?;
+        let protocol = privsep::Protocol::Bfd;
+        let socket = privsep::bind_port(Port { protocol, address })?;
         if address.is_ipv4() {
             setsockopt(&socket, sockopt::Ipv4RecvTtl, &true)?;
             setsockopt(&socket, sockopt::Ipv4PacketInfo, &true)?;
@@ -59,7 +61,6 @@ impl RxSocket {
             setsockopt(&socket, sockopt::Ipv6RecvPacketInfo, &true)?;
         }
 
-        socket.bind(&address.into())?;
         Ok(Self {
             address,
             socket: UdpSocket::from_std(socket.into())?,

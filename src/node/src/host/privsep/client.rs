@@ -1,14 +1,18 @@
 //! Functions with which the daemon sends requests to its supervisor.
 
 use super::connection::{Connection, encode, read_reply, receive_descriptor, send_descriptor};
+use super::port::{Port, Protocol};
 use super::protocol::Request;
 use hamesh_gate::OwnerSocket;
 use hamesh_kernel::process::{self, Completion, Job};
 use hamesh_kernel::{memory, realtime};
+use hamesh_mesh::transport::BindMode;
 use rustix::net::SendFlags;
 use serde::de::DeserializeOwned;
+use socket2::Socket;
 use std::fs::File;
 use std::io::{self, ErrorKind, Write};
+use std::net::{SocketAddr, UdpSocket};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
@@ -107,6 +111,23 @@ pub fn open_file(path: &Path) -> io::Result<File> {
         }
         result => result,
     }
+}
+
+/// Returns a socket for `port`. The supervisor keeps it bound while daemons come and go, so that no
+/// local user can take the port in between. Blocks.
+pub fn bind_port(port: Port) -> io::Result<Socket> {
+    if !is_supervised() {
+        return port.bind();
+    }
+
+    let (descriptor, _) = request_descriptor(&Request::BindPort(port))?;
+    Ok(descriptor.into())
+}
+
+/// [`bind_port`] for one link of the mesh endpoint or the lease endpoint.
+pub fn bind_quic_port(address: SocketAddr, mode: BindMode) -> io::Result<UdpSocket> {
+    let protocol = Protocol::Quic(mode);
+    Ok(bind_port(Port { protocol, address })?.into())
 }
 
 /// Returns the supervisor's socket for the gate, or `None` if there is no such socket. Blocks.

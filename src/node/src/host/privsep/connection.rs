@@ -158,6 +158,22 @@ pub(super) fn send_descriptor(
     send_with_descriptor(socket, &[0], descriptor, flags)
 }
 
+/// Returns a socket that keeps `descriptors` open until [`unbundle`] takes them out of it.
+pub fn bundle(descriptors: &[OwnedFd]) -> io::Result<OwnedFd> {
+    let (sender, receiver) = BlockingStream::pair()?;
+    for descriptor in descriptors {
+        send_descriptor(sender.as_fd(), descriptor.as_fd(), SendFlags::DONTWAIT)?;
+    }
+
+    receiver.set_nonblocking(true)?;
+    Ok(receiver.into())
+}
+
+/// Returns the descriptors in a [`bundle`]. Any other file has none.
+pub fn unbundle(bundle: BorrowedFd<'_>) -> Vec<OwnedFd> {
+    std::iter::from_fn(|| receive_descriptor(bundle).ok()).collect()
+}
+
 /// Sends `data` over a Unix socket, with `descriptor` attached.
 pub fn send_with_descriptor(
     socket: BorrowedFd<'_>,

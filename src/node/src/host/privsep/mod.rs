@@ -12,15 +12,17 @@ mod client;
 mod confinement;
 mod connection;
 mod heartbeats;
+mod port;
 mod protocol;
 mod reports;
 
 pub use client::{
-    attach, call, call_blocking, connect, enable_realtime, list_command_lines, open_file,
+    attach, bind_port, bind_quic_port, call, call_blocking, connect, enable_realtime, list_command_lines, open_file,
     request_descriptor, request_gate_socket, run_script,
 };
 pub use confinement::{Confinement, as_owner_of, confine, reachable_path, restore_paths};
-pub use connection::{Connection, Listener, send_with_descriptor};
+pub use connection::{Connection, Listener, bundle, send_with_descriptor, unbundle};
 pub use heartbeats::{HeartbeatReader, connect_heartbeats, is_supervisor_responsive};
+pub use port::{Port, Protocol};
 pub use protocol::{EditedFile, FailedCheck, PrivilegedTests, ReloadStep, Request, Startup};
 pub use reports::{MASTER_HEARTBEAT_INTERVAL, Report, ReportReader, ReportWriter};

@@ -5,6 +5,7 @@
 //! [`Request::LoadConfig`] and [`Request::WriteClusterFile`] accept any text, which may add a
 //! script that runs as root. The supervisor refuses a new text if `cluster.toml` is read-only.
 
+use super::port::Port;
 use hamesh_config::ConfigSnapshot;
 use hamesh_kernel::process::Job;
 use hamesh_state::codec::FormatLevel;
@@ -76,6 +77,10 @@ pub enum Request {
     GateSocket,
     /// Passes a listener for `admin.socket`. The socket is removed when the connection is closed.
     BindAdminSocket,
+    /// Passes a socket that stays bound when the daemon exits, and that the next daemon receives too.
+    BindPort(Port),
+    /// Closes the supervisor's sockets for all ports other than these.
+    RetainPorts(Vec<Port>),
     /// Gives one of the daemon's threads real-time scheduling.
     Realtime {
         /// As returned by `gettid(2)`.

@@ -20,6 +20,7 @@ use crate::cluster::rpc::MemberList;
 use crate::cluster::rpc_server::{RpcHandlers, RpcServer};
 use crate::cluster::{facts, registration, settings};
 use crate::failover::{LeaseInputs, lease_record_file};
+use crate::host::privsep;
 use anyhow::{Context, Result};
 use hamesh_config::{Config, NodeConfig};
 use hamesh_fencing::clock::LeaseInstant;
@@ -81,7 +82,8 @@ impl Cluster {
         let server = Arc::new(RpcServer::default());
         let last_known =
             registration::last_known_members(node, &store, &stored_state, read_members(data_path)?);
-        let mesh = Mesh::bind(
+        let mesh = Mesh::bind_with(
+            privsep::bind_quic_port,
             &config.node.address,
             identity.clone(),
             incarnation,

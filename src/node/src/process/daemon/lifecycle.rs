@@ -15,7 +15,7 @@ use super::reload::Reloader;
 use super::restart::RESTART_EXIT_CODE;
 use super::signals::{ExitSignals, Signals, ignore_dump_requests};
 use super::takeover::EpochChanges;
-use super::{logging, readiness, restart};
+use super::{logging, ports, readiness, restart};
 use crate::admin::api::command_handler::{CommandHandler, ReloadRequest, RestartRequest};
 use crate::admin::api::server::ApiServer;
 use crate::admin::rollout::{self, LocalStatus, Rollout, RolloutInputs};
@@ -305,6 +305,8 @@ impl Daemon {
         let recovered =
             failover::recover(initial.clone(), lvs.clone(), reports, mode, in_service).await?;
         let could_restore_vip = vip_check(recovered.handle(), config.clone());
+
+        ports::release_unused(&initial).await;
 
         let store = match &new_log {
             Some(log) => log.store.clone(),

@@ -50,6 +50,7 @@ mod lifecycle;
 pub mod listen_address;
 pub mod logging;
 mod new_log;
+mod ports;
 mod readiness;
 pub(crate) mod recovery;
 mod rejoin;

@@ -5,6 +5,7 @@
 //! process is left to [`restart`](super::restart).
 
 use super::candidate::Candidate;
+use super::ports;
 use crate::admin::api::command_handler::{ReloadOutcome, ReloadRequest};
 use crate::admin::rollout::{Checked, Reload, new_scripts};
 use crate::checks::bfd::{Bfd, BfdError};
@@ -181,6 +182,7 @@ impl Reloader {
             );
         }
 
+        ports::release_unused(&new).await;
         publish_config(&self.cluster.gossip, &new, Some(&old));
         self.config.send_replace(new.clone());
         Ok(diff::summary(&old, &new))

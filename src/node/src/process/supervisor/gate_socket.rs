@@ -2,18 +2,15 @@
 //!
 //! Other processes cannot flush the tables while any copy of the socket is open. The supervisor
 //! passes a copy to each daemon, and another to systemd's descriptor store. The next supervisor
-//! receives the socket from systemd, or as its standard input after a restart in place.
+//! [inherits](super::inherited) the socket.
 //!
 //! systemd closes its copy when the unit stops or fails, so that `hamesh remove-gate` can remove
 //! the gate.
 
 use super::systemd;
-use crate::process::daemon::restart::is_restarted_in_place;
 use hamesh_gate::OwnerSocket;
 use hamesh_kernel::inherit;
 use hamesh_state::command::Role;
-use std::fs::File;
-use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 
 /// The name of the socket in the descriptor store.
@@ -22,9 +19,12 @@ const STORED_NAME: &str = "gate";
 /// Returns the socket of the previous supervisor, or else opens and stores a new one. Returns
 /// `None` on a witness, and if no socket can be opened.
 ///
-/// Call this in the configured network namespace, and before starting any process.
-pub fn establish(role: Role) -> Option<OwnerSocket> {
-    let inherited = take_inherited();
+/// Call this in the configured network namespace.
+pub fn establish(role: Role, inherited: Vec<OwnedFd>) -> Option<OwnerSocket> {
+    let inherited: Vec<_> = inherited
+        .into_iter()
+        .filter_map(|descriptor| OwnerSocket::from_descriptor(descriptor).ok())
+        .collect();
     let has_inherited = !inherited.is_empty();
     if role == Role::Director
         && let Some(socket) = inherited.into_iter().find(is_in_current_namespace)
@@ -42,26 +42,6 @@ pub fn establish(role: Role) -> Option<OwnerSocket> {
         Role::Director => open_and_store(),
         Role::Witness => None,
     }
-}
-
-/// Takes the netfilter sockets that this process has inherited, so that no script inherits them.
-fn take_inherited() -> Vec<OwnerSocket> {
-    let mut descriptors = inherit::take_descriptors();
-    if is_restarted_in_place() {
-        descriptors.extend(take_standard_input().ok());
-    }
-
-    descriptors
-        .into_iter()
-        .filter_map(|descriptor| OwnerSocket::from_descriptor(descriptor).ok())
-        .collect()
-}
-
-/// Returns standard input, and replaces it with `/dev/null`.
-fn take_standard_input() -> io::Result<OwnedFd> {
-    let descriptor = io::stdin().as_fd().try_clone_to_owned()?;
-    nix::unistd::dup2_stdin(File::open("/dev/null")?)?;
-    Ok(descriptor)
 }
 
 /// Returns `false` if the kernel cannot report a socket's namespace. Such a kernel has no owned

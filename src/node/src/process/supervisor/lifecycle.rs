@@ -1,6 +1,8 @@
 //! The supervisor's main loop, which performs the actions of the [`Monitor`].
 
+use super::inherited::Inherited;
 use super::monitor::{Action, Ending, Monitor};
+use super::ports::Ports;
 use super::requests::Server;
 use super::state::{LoadedConfig, State};
 use super::upgrade::{self, Predecessor};
@@ -55,9 +57,11 @@ fn run_process(node_file: &Path, ipvs: IpvsMode) -> Result<ExitCode> {
     netns::enter(loaded.config.net_namespace.as_deref())?;
 
     let signals = Signals::install()?;
-    let gate_socket = gate_socket::establish(loaded.config.node.role);
+    let inherited = Inherited::take();
+    let gate_socket = gate_socket::establish(loaded.config.node.role, inherited.others);
+    let ports = Ports::new(inherited.ports, loaded.config.net_namespace.is_some());
     let monitor = Monitor::new(lease_now(), is_restarted_in_place());
-    let state = Arc::new(State::new(node_file, loaded, monitor, gate_socket));
+    let state = Arc::new(State::new(node_file, loaded, monitor, gate_socket, ports));
 
     // The daemon is killed when the thread that started it exits, so this must be the main thread.
     let runtime = Builder::new_current_thread().enable_all().build()?;
@@ -336,7 +340,7 @@ impl Supervisor {
             if has_stop_signal || lock(&self.state.monitor).is_stop_requested() {
                 nix::sys::signal::raise(nix::sys::signal::SIGTERM).ok();
             }
-            upgrade::exec(daemon_id, self.state.gate_socket.as_ref())
+            upgrade::exec(daemon_id, &self.state)
         });
 
         tracing::error!(

@@ -11,9 +11,11 @@
 mod files;
 mod gate_socket;
 mod inbox;
+mod inherited;
 mod lifecycle;
 mod monitor;
 mod policy;
+mod ports;
 mod requests;
 mod state;
 mod systemd;

@@ -143,6 +143,16 @@ impl Server {
                 connection.reply_with_descriptor(copy).await
             }
             Request::BindAdminSocket => self.serve_admin_socket(connection).await,
+            Request::BindPort(port) => {
+                let ports = state.ports.clone();
+                let socket = blocking(move || ports.bind(port)).await;
+                connection.reply_with_descriptor(socket).await
+            }
+            Request::RetainPorts(needed) => {
+                let ports = state.ports.clone();
+                spawn_blocking(move || ports.retain(&needed)).await?;
+                connection.reply(Ok(())).await
+            }
             Request::Realtime { thread, priority } => {
                 connection
                     .reply(self.schedule_realtime(thread, priority))
@@ -533,6 +543,7 @@ async fn blocking<T: Send + 'static>(
 mod tests {
     use super::*;
     use crate::process::supervisor::monitor::Monitor;
+    use crate::process::supervisor::ports::Ports;
     use crate::testing::resolve_config;
     use hamesh_config::ScriptCommand;
     use hamesh_gate::lease_now;
@@ -621,6 +632,7 @@ mod tests {
             loaded,
             Monitor::new(lease_now(), false),
             None,
+            Ports::default(),
         ));
         let (daemon_id, predecessor) = (std::process::id(), Arc::default());
         let server = Arc::new(Server {

@@ -6,6 +6,7 @@
 use super::inbox::Inbox;
 use super::monitor::{Delivery, Monitor};
 use super::policy::Policy;
+use super::ports::Ports;
 use crate::host::notify::{Fifo, FinishReason, LeaseTracker, Mail, NotifyHandle};
 use crate::host::privsep::Report;
 use crate::host::resources::Resources;
@@ -76,6 +77,8 @@ pub struct State {
     pub inbox: Arc<Inbox>,
     /// Owns the gate's tables. `None` on a witness, or if it could not be opened.
     pub gate_socket: Option<OwnerSocket>,
+    /// Keeps the daemon's ports bound.
+    pub ports: Arc<Ports>,
     /// Runs the resources of the VIPs that this node holds.
     pub resources: Resources,
     active: Mutex<ActiveConfig>,
@@ -96,6 +99,7 @@ impl State {
         loaded: LoadedConfig,
         monitor: Monitor,
         gate_socket: Option<OwnerSocket>,
+        ports: Ports,
     ) -> Self {
         let (lease_sender, lease_events) = std::sync::mpsc::channel();
         let inbox = Arc::new(Inbox::new(lease_sender));
@@ -115,6 +119,7 @@ impl State {
             monitor: Mutex::new(monitor),
             inbox,
             gate_socket,
+            ports: Arc::new(ports),
             active: Mutex::new(ActiveConfig {
                 loaded: Arc::new(loaded),
                 previous_policy: Arc::default(),

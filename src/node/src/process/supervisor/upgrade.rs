@@ -5,12 +5,12 @@
 //! new daemon resumes the lease.
 
 use super::state::State;
-use crate::host::privsep::{FailedCheck, as_owner_of};
+use crate::host::privsep::{FailedCheck, as_owner_of, bundle};
 use crate::process::daemon::format_check;
 use crate::process::daemon::restart::RESTARTED_VARIABLE;
 use hamesh_config::Config;
 use hamesh_fencing::record::LeaseRecord;
-use hamesh_gate::{OwnerSocket, RecordFile, lease_now};
+use hamesh_gate::{RecordFile, lease_now};
 use hamesh_kernel::thread::lock;
 use hamesh_kernel::{inherit, netns};
 use hamesh_model::event::{Event, EventKind, Subject};
@@ -18,6 +18,7 @@ use hamesh_state::codec::FormatLevel;
 use rustix::process::{
     Pid, Signal, WaitId, WaitIdOptions, kill_process, kill_process_group, waitid,
 };
+use std::os::fd::OwnedFd;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -76,8 +77,8 @@ pub async fn check(state: &State, level: FormatLevel) -> io::Result<Option<Faile
 /// Executes the binary on disk with the original arguments. Returns only on failure.
 ///
 /// `daemon_id` is the running daemon, which becomes the next supervisor's [`Predecessor`].
-/// `gate_socket` becomes its standard input.
-pub fn exec(daemon_id: u32, gate_socket: Option<&OwnerSocket>) -> io::Error {
+/// The sockets of `state` travel in its standard input.
+pub fn exec(daemon_id: u32, state: &State) -> io::Error {
     let mut command = Command::new(binary());
     command
         .args(env::args_os().skip(1))
@@ -88,14 +89,18 @@ pub fn exec(daemon_id: u32, gate_socket: Option<&OwnerSocket>) -> io::Error {
 
     // Every child gets a standard input of its own. A script that starts at this moment would
     // inherit any other descriptor that survives the exec.
-    if let Some(socket) = gate_socket {
-        match socket.copy_descriptor() {
-            Ok(descriptor) => command.stdin(descriptor),
-            Err(error) => return error,
-        };
+    match bundle_sockets(state) {
+        Ok(sockets) => command.stdin(sockets).exec(),
+        Err(error) => error,
     }
+}
 
-    command.exec()
+fn bundle_sockets(state: &State) -> io::Result<OwnedFd> {
+    let mut descriptors = state.ports.copy_descriptors()?;
+    if let Some(socket) = &state.gate_socket {
+        descriptors.push(socket.copy_descriptor()?);
+    }
+    bundle(&descriptors)
 }
 
 /// Returns the path of the binary on disk.
