@@ -4,6 +4,7 @@
 //! or TCP and the API token.
 
 use super::error::ApiError;
+use crate::host::privsep;
 use axum::Extension;
 use axum::extract::Request;
 use axum::http::header::{AUTHORIZATION, HOST};
@@ -39,10 +40,11 @@ impl Peer {
         }
     }
 
-    /// Whether the client is root or the daemon's user, on the admin socket.
+    /// Whether the client is on the admin socket, and is root or the user who has started hamesh.
+    /// The user to which a director's daemon switches is no operator.
     pub(super) fn is_local_operator(self) -> bool {
         match self {
-            Self::Unix(user) => user.is_root() || user == Uid::effective(),
+            Self::Unix(user) => user.is_root() || Some(user) == privsep::supervisor_user(),
             Self::Tcp { .. } => false,
         }
     }
@@ -178,13 +180,9 @@ mod tests {
     }
 
     #[test]
-    fn only_root_and_the_daemon_user_command_over_the_socket() {
-        let other = Uid::from_raw(Uid::effective().as_raw() + 1);
-        for (user, expected) in [
-            (Uid::from_raw(0), 200),
-            (Uid::effective(), 200),
-            (other, 403),
-        ] {
+    fn only_root_commands_over_the_socket() {
+        let (daemon, _) = hamesh_config::trusted_path::daemon_ids();
+        for (user, expected) in [(Uid::from_raw(0), 200), (daemon, 403)] {
             assert_eq!(authorize(Peer::Unix(user), "", ""), expected);
             assert_eq!(
                 authorize(Peer::Unix(user), TOKEN, &format!("Bearer {TOKEN}")),

@@ -7,6 +7,7 @@ use hamesh_gate::OwnerSocket;
 use hamesh_kernel::process::{self, Completion, Job};
 use hamesh_kernel::{memory, realtime};
 use hamesh_mesh::transport::BindMode;
+use nix::unistd::Uid;
 use rustix::net::SendFlags;
 use serde::de::DeserializeOwned;
 use socket2::Socket;
@@ -46,6 +47,12 @@ fn supervisor() -> io::Result<BorrowedFd<'static>> {
 
 fn is_supervised() -> bool {
     SUPERVISOR.get().is_some()
+}
+
+/// Returns the user who has started hamesh. That is root, except for an unprivileged witness.
+pub fn supervisor_user() -> Option<Uid> {
+    let credentials = rustix::net::sockopt::socket_peercred(supervisor().ok()?).ok()?;
+    Some(Uid::from_raw(credentials.uid.as_raw()))
 }
 
 /// Opens a connection, on which the caller sends a [`Request`].

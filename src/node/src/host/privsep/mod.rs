@@ -18,7 +18,7 @@ mod reports;
 
 pub use client::{
     attach, bind_port, bind_quic_port, call, call_blocking, connect, enable_realtime, list_command_lines, open_file,
-    request_descriptor, request_gate_socket, run_script,
+    request_descriptor, request_gate_socket, run_script, supervisor_user,
 };
 pub use confinement::{Confinement, as_owner_of, confine, reachable_path, restore_paths};
 pub use connection::{Connection, Listener, bundle, send_with_descriptor, unbundle};
