@@ -3,7 +3,7 @@
 use super::check::check_node;
 use super::harm::{Baseline, find_faults};
 use super::inputs::RolloutInputs;
-use super::store::{Store, check_writable};
+use super::store::{Store, check_restorable, check_writable};
 use crate::cluster::history::{EventKind, NewEvent, Severity};
 use crate::cluster::rpc::{
     self, Call, CheckText, ExportedConfig, GetRunningText, GetStoredText, RolloutReply,
@@ -133,6 +133,7 @@ impl Rollout {
     async fn check(&self, text: String) -> Result<NodeCheck, HandlerError> {
         let old = self.config();
         check_writable(&old).await?;
+        check_restorable(&old)?;
         let new = self.inputs.reload.check(text).await?;
         let RolloutInputs {
             failover, trackers, ..

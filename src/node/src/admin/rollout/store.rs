@@ -20,6 +20,8 @@ use std::{fs, io};
 
 /// The permissions of the files that are written to the data directory: owner only.
 const FILE_MODE: u32 = 0o600;
+/// The longest text that fits into a request to the supervisor, with room for its other fields.
+const MAX_RESTORABLE_BYTES: usize = privsep::MAX_REQUEST_BYTES as usize - 1024;
 
 /// The reason why the [`Store`] or `cluster.toml` cannot be written.
 #[derive(Debug, thiserror::Error)]
@@ -28,6 +30,11 @@ pub enum StoreError {
     NoClusterFile,
     #[error("cannot replace {0}: {1}")]
     Replace(PathBuf, io::Error),
+    #[error(
+        "its cluster.toml is too large to be restored by a rollback. Copy the file to each node \
+         and run `hamesh reload`"
+    )]
+    TooLarge,
     #[error(transparent)]
     Write(#[from] io::Error),
     #[error(transparent)]
@@ -118,6 +125,15 @@ pub async fn check_writable(config: &Config) -> Result<(), StoreError> {
     privsep::call(&Request::CheckClusterFile)
         .await
         .map_err(|error| StoreError::Replace(file.path.clone(), error))
+}
+
+/// Succeeds if the supervisor would accept the running text again, as a rollback requires.
+pub fn check_restorable(config: &Config) -> Result<(), StoreError> {
+    let length = config.cluster_text().map_or(0, str::len);
+    if length > MAX_RESTORABLE_BYTES {
+        return Err(StoreError::TooLarge);
+    }
+    Ok(())
 }
 
 /// Saves `text` as this node's `cluster.toml`. Blocks.

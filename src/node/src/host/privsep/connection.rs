@@ -15,6 +15,13 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream as BlockingStream;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
 use tokio::net::UnixStream;
+use tokio::sync::{Semaphore, SemaphorePermit};
+
+/// The size limit for a request to the supervisor. It allows for the text of a `cluster.toml`.
+pub const MAX_REQUEST_BYTES: u32 = 4 << 20;
+
+/// The bytes that the messages of all open connections may have together in the supervisor.
+static RECEIVE_BUDGET: Semaphore = Semaphore::const_new(32 << 20);
 
 /// The supervisor's end of the socket over which connections arrive.
 #[derive(Debug)]
@@ -31,7 +38,7 @@ impl Listener {
             None,
         )?;
         let connection = Connection::new(supervisor_end.into())?;
-        Ok((Self(connection.0), daemon_end))
+        Ok((Self(connection.stream), daemon_end))
     }
 
     /// Waits for a connection. Fails with `UnexpectedEof` once the daemon has exited. Cancel safe.
@@ -46,26 +53,53 @@ impl Listener {
 
 /// One request, its reply, and any messages that follow them.
 #[derive(Debug)]
-pub struct Connection(UnixStream);
+pub struct Connection {
+    stream: UnixStream,
+    /// The share of [`RECEIVE_BUDGET`] for the largest message that has been received.
+    reserved: Option<SemaphorePermit<'static>>,
+}
 
 impl Connection {
     /// Registers one end of a socket pair with the current runtime.
     pub fn new(stream: BlockingStream) -> io::Result<Self> {
         stream.set_nonblocking(true)?;
-        UnixStream::from_std(stream).map(Self)
+        Ok(Self {
+            stream: UnixStream::from_std(stream)?,
+            reserved: None,
+        })
     }
 
     /// Sends one message.
     pub async fn send(&mut self, message: &impl Serialize) -> io::Result<()> {
-        self.0.write_all(&encode(message)?).await
+        self.stream.write_all(&encode(message)?).await
     }
 
-    /// Waits for one message.
+    /// Waits for one message of the supervisor.
     pub async fn receive<T: DeserializeOwned>(&mut self) -> io::Result<T> {
-        let length = self.0.read_u32_le().await.map_err(explain_closure)?;
+        let length = self.stream.read_u32_le().await.map_err(explain_closure)?;
+        self.read_body(length).await
+    }
 
+    /// Waits for one message of the daemon. Fails without reading it if it has more than `limit`
+    /// bytes, or if the daemon's other connections have used up the supervisor's memory for messages.
+    pub async fn receive_up_to<T: DeserializeOwned>(&mut self, limit: u32) -> io::Result<T> {
+        let length = self.stream.read_u32_le().await.map_err(explain_closure)?;
+        if length > limit {
+            return Err(ErrorKind::FileTooLarge.into());
+        }
+
+        let reserved = self.reserved.as_ref();
+        if length as usize > reserved.map_or(0, SemaphorePermit::num_permits) {
+            let permit = RECEIVE_BUDGET.try_acquire_many(length);
+            self.reserved = Some(permit.map_err(|_| ErrorKind::OutOfMemory)?);
+        }
+
+        self.read_body(length).await
+    }
+
+    async fn read_body<T: DeserializeOwned>(&mut self, length: u32) -> io::Result<T> {
         let mut body = Vec::new();
-        (&mut self.0)
+        (&mut self.stream)
             .take(length.into())
             .read_to_end(&mut body)
             .await?;
@@ -89,7 +123,7 @@ impl Connection {
         match result {
             Ok(descriptor) => {
                 self.reply(Ok(())).await?;
-                send_descriptor(self.0.as_fd(), descriptor.as_fd(), SendFlags::empty())
+                send_descriptor(self.stream.as_fd(), descriptor.as_fd(), SendFlags::empty())
             }
             Err(error) => self.reply::<()>(Err(error)).await,
         }
@@ -97,12 +131,12 @@ impl Connection {
 
     /// Returns when the other process closes the connection or sends anything.
     pub async fn closed(&mut self) {
-        self.0.read_u8().await.ok();
+        self.stream.read_u8().await.ok();
     }
 
     /// Returns the socket.
     pub fn into_stream(self) -> UnixStream {
-        self.0
+        self.stream
     }
 }
 

@@ -21,7 +21,7 @@ pub use client::{
     request_descriptor, request_gate_socket, run_script, supervisor_user,
 };
 pub use confinement::{Confinement, as_owner_of, confine, reachable_path, restore_paths};
-pub use connection::{Connection, Listener, bundle, send_with_descriptor, unbundle};
+pub use connection::{Connection, Listener, MAX_REQUEST_BYTES, bundle, send_with_descriptor, unbundle};
 pub use heartbeats::{HeartbeatReader, connect_heartbeats, is_supervisor_responsive};
 pub use port::{Port, Protocol};
 pub use protocol::{EditedFile, FailedCheck, PrivilegedTests, ReloadStep, Request, Startup};

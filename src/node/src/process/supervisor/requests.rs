@@ -9,7 +9,7 @@ use crate::admin::rollout::{Outcome, REHEARSAL_TIMEOUT};
 use crate::host::keepalived::{STAND_IN_COMMAND, find_ignored_edit};
 use crate::host::notify::{FinishReason, Notice, ServiceChange, open_fifos};
 use crate::host::privsep::{
-    Connection, EditedFile, HeartbeatReader, Listener, PrivilegedTests, ReloadStep, ReportReader,
+    Connection, EditedFile, HeartbeatReader, Listener, MAX_REQUEST_BYTES, PrivilegedTests, ReloadStep, ReportReader,
     Request, Startup,
 };
 use crate::host::resources::check_installed;
@@ -29,6 +29,9 @@ use std::sync::Arc;
 use tokio::sync::Notify;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::timeout;
+
+/// The size limit for a [`Notice`]. Thousands can wait for their scripts or their mail.
+const MAX_NOTICE_BYTES: u32 = 64 << 10;
 
 /// The context of one daemon's requests.
 pub struct Server {
@@ -77,7 +80,7 @@ impl Server {
     async fn serve(self: Arc<Self>, mut connection: Connection) -> io::Result<()> {
         let state = &self.state;
 
-        match connection.receive().await? {
+        match connection.receive_up_to(MAX_REQUEST_BYTES).await? {
             Request::Start => release_memory_after(connection.reply(Ok(self.startup()))).await,
             Request::Reports => self.serve_reports(connection).await,
             Request::Notifications => self.serve_notices(connection).await,
@@ -297,7 +300,7 @@ impl Server {
         connection.reply(state.start_notifier().await).await?;
 
         loop {
-            match connection.receive().await? {
+            match connection.receive_up_to(MAX_NOTICE_BYTES).await? {
                 Notice::Event(event) => state.notify(event),
                 Notice::Service(change) => self.notify_service_change(change).await,
                 Notice::Finish { is_stopped } => {
@@ -371,7 +374,7 @@ impl Server {
         let mut fifos = Vec::new();
         loop {
             let config = loaded.config.clone();
-            let result = match connection.receive().await? {
+            let result = match connection.receive_up_to(MAX_REQUEST_BYTES).await? {
                 ReloadStep::CheckAdminSocket if config.admin.socket == running.admin.socket => {
                     Ok(())
                 }
