@@ -4,11 +4,12 @@
 //! so that one run finds all problems. [`ParseContext::finish`] then returns either the result with
 //! its warnings, or the [`ConfigErrors`].
 
+use super::privileged_item::PrivilegedItem;
 use super::redact::{enclosing_lines, redact_lines, redact_message};
 use super::source::{FileKind, FileSource, SourceFile};
 use annotate_snippets::{Annotation, AnnotationKind, Level, Origin, Renderer, Snippet};
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::io;
 use std::ops::Range;
@@ -359,6 +360,8 @@ pub struct ParseContext {
     diagnostics: RefCell<Vec<Diagnostic>>,
     /// Whether each included file or pattern has any content.
     included: RefCell<BTreeMap<PathBuf, bool>>,
+    /// The commands and files that a TOML file names.
+    privileged_items: RefCell<BTreeSet<PrivilegedItem>>,
     /// While [`Self::recover`] runs, the text that is appended to an error to make it a warning.
     fallback: RefCell<Option<String>>,
 }
@@ -372,6 +375,7 @@ impl ParseContext {
             scans_scripts: false,
             diagnostics: RefCell::default(),
             included: RefCell::default(),
+            privileged_items: RefCell::default(),
             fallback: RefCell::default(),
         }
     }
@@ -425,6 +429,16 @@ impl ParseContext {
     /// Returns the recorded includes, and whether each has content.
     pub fn included(&self) -> BTreeMap<PathBuf, bool> {
         self.included.borrow().clone()
+    }
+
+    /// Records a command or a file that root would use.
+    pub fn record_privileged(&self, item: PrivilegedItem) {
+        self.privileged_items.borrow_mut().insert(item);
+    }
+
+    /// Returns the items of [`Self::record_privileged`], and discards the diagnostics.
+    pub fn into_privileged_items(self) -> BTreeSet<PrivilegedItem> {
+        self.privileged_items.into_inner()
     }
 
     // Reporting problems.

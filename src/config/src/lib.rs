@@ -20,6 +20,8 @@ mod host;
 mod interfaces;
 mod keepalived;
 mod load;
+mod privileged;
+mod privileged_item;
 pub mod program;
 mod raw;
 mod redact;
@@ -40,8 +42,10 @@ pub use interfaces::{AUTO_INTERFACE, InterfaceAddress, find_interface};
 pub use keepalived::keepalived_files;
 pub use load::{
     CheckReport, ClusterConfig, check, load, load_draft, load_for_join, load_for_migration,
-    load_from, load_node_settings, load_with_script_scan, witness_copy,
+    load_from, load_node_settings, load_with_script_scan, locate_cluster_file, witness_copy,
 };
+pub use privileged::ClusterLocation;
+pub use privileged_item::PrivilegedItem;
 pub use program::ProgramError;
 pub use redact::{is_command_line, redact_cluster_file, redact_lines};
 pub use schema::*;

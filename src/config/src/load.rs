@@ -7,6 +7,7 @@
 use super::diagnostic::{ConfigErrors, Diagnostic, ParseContext, Span, Spanned};
 use super::format::FileFormat;
 use super::keepalived;
+use super::privileged::ClusterLocation;
 use super::raw::{RawConfig, RawNode};
 use super::schema::{
     AdminConfig, ClusterFile, Config, LeaseProfile, NodeConfig, longest_master_down,
@@ -202,6 +203,26 @@ pub fn load_node_settings(path: &Path) -> Result<(NodeConfig, AdminConfig), Conf
     })
 }
 
+/// Finds the `cluster.toml` in the `hamesh.toml` at `path`, and reads no other file. Returns `None`
+/// for a witness, and for a node without one.
+pub fn locate_cluster_file(
+    files: impl FileSource + 'static,
+    path: &Path,
+) -> Result<Option<ClusterLocation>, ConfigErrors> {
+    let cx = ParseContext::new(files);
+    let node = cx.open(path).and_then(|file| toml::parse_node(&file, &cx));
+
+    cx.finish(|_| {
+        let node = node?;
+        let name = node.config?.name;
+        let cluster = node.cluster.filter(|_| node.role == Role::Director);
+        Some(cluster.map(|path| ClusterLocation {
+            node: name,
+            path: path.value,
+        }))
+    })
+}
+
 /// The findings of [`check`] about a valid file.
 #[derive(Debug)]
 pub struct CheckReport {
@@ -265,9 +286,9 @@ pub(super) enum ClusterSource<'a> {
     OptionalFile,
     /// This text, whatever the file contains.
     Text(&'a str),
-    /// The source for the privileged supervisor. A director uses the text if there is one, and
-    /// otherwise the file. A witness always uses the file itself, and never a revision.
-    Trusted(Option<&'a str>),
+    /// The file on disk, or the [`witness_copy`] that replaces it. Only for the daemon, which has
+    /// written that copy.
+    FileOrCopy,
 }
 
 /// Returns the `cluster.toml` that `source` selects. The result always has the given `path`, so
@@ -278,18 +299,13 @@ fn read_cluster(
     source: ClusterSource<'_>,
     cx: &ParseContext,
 ) -> io::Result<Arc<SourceFile>> {
-    let witness = node.filter(|node| node.role == Role::Witness);
-    let file = match source {
-        ClusterSource::Trusted(_) if witness.is_some() => return cx.read(path),
-        ClusterSource::Text(text) | ClusterSource::Trusted(Some(text)) => {
-            return Ok(Arc::new(SourceFile::decode(path, text.as_bytes())));
-        }
-        ClusterSource::File | ClusterSource::OptionalFile | ClusterSource::Trusted(None) => {
-            cx.read(path)?
-        }
-    };
+    if let ClusterSource::Text(text) = source {
+        return Ok(Arc::new(SourceFile::decode(path, text.as_bytes())));
+    }
 
-    if let Some(node) = witness
+    let file = cx.read(path)?;
+    if source == ClusterSource::FileOrCopy
+        && let Some(node) = node.filter(|node| node.role == Role::Witness)
         && let Ok(copy) = cx.files.read(&witness_copy(node, &file.text))
     {
         return Ok(Arc::new(SourceFile::decode(path, &copy)));

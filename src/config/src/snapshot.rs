@@ -9,7 +9,8 @@
 
 use super::diagnostic::ConfigErrors;
 use super::interfaces::InterfaceAddress;
-use super::load::{ClusterSource, load_with_source};
+use super::load::{ClusterSource, load_with_source, locate_cluster_file};
+use super::privileged::ClusterLocation;
 use super::program::ProgramError;
 use super::schema::Config;
 use super::source::{Disk, FileKind, FileSource, SourceFile};
@@ -69,14 +70,24 @@ impl ConfigSnapshot {
 
     /// Loads the configuration in the supervisor, which fills the snapshot.
     ///
-    /// A witness uses only its own `cluster.toml` here, and never a revision of it. Revisions come
-    /// from the unprivileged daemon, and could name any file for root to read.
+    /// This reads every file that a replacement text names, so check its
+    /// [privileged items](crate::PrivilegedItem) first. A witness uses only its own `cluster.toml`
+    /// here, and never a revision of it.
     pub fn load_privileged(&self) -> Result<Config, ConfigErrors> {
-        load_with_source(
-            self.clone(),
-            Path::new(&self.node_file),
-            ClusterSource::Trusted(self.cluster_text.as_deref()),
-        )
+        let source = match &self.cluster_text {
+            Some(text) if matches!(self.locate_cluster_file(), Ok(Some(_))) => {
+                ClusterSource::Text(text)
+            }
+            Some(_) | None => ClusterSource::File,
+        };
+
+        load_with_source(self.clone(), Path::new(&self.node_file), source)
+    }
+
+    /// Finds the `cluster.toml` that [`Self::load_privileged`] replaces with a text. Returns `None`
+    /// if it would ignore the text.
+    pub fn locate_cluster_file(&self) -> Result<Option<ClusterLocation>, ConfigErrors> {
+        locate_cluster_file(self.clone(), Path::new(&self.node_file))
     }
 
     /// Loads the configuration in the daemon. A file that the snapshot lacks is read from the path
@@ -85,7 +96,7 @@ impl ConfigSnapshot {
         let source = self
             .cluster_text
             .as_deref()
-            .map_or(ClusterSource::File, ClusterSource::Text);
+            .map_or(ClusterSource::FileOrCopy, ClusterSource::Text);
         let snapshot = Self {
             locate: Some(locate),
             ..self.clone()

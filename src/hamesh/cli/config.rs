@@ -2,6 +2,7 @@
 //!
 //! The subcommands that change the configuration of the cluster are in [`super::revisions`].
 
+use super::allow::AllowArgs;
 use super::exit::Failure;
 use super::merge::MergeArgs;
 use super::revisions::RevisionCommand;
@@ -20,6 +21,14 @@ use std::time::Duration;
 pub enum ConfigCommand {
     #[command(flatten)]
     Revision(RevisionCommand),
+    /// Let a cluster.toml run its scripts and open its files here.
+    ///
+    /// A director refuses a revision with a new or changed command, unit, OCF agent or file, until
+    /// root on that host has allowed it. `hamesh config apply` does so for its own host.
+    #[command(after_help = "Examples:
+  hamesh config allow new.toml
+  ssh lb2 hamesh config allow - < new.toml")]
+    Allow(AllowArgs),
     /// Validate a hamesh.toml, cluster.toml or keepalived.conf.
     #[command(after_help = "Examples:
   hamesh config check /etc/hamesh/hamesh.toml
@@ -65,6 +74,7 @@ impl ConfigCommand {
     pub fn run(self) -> Result<(), Failure> {
         match self {
             Self::Revision(command) => command.run()?,
+            Self::Allow(args) => args.run()?,
             Self::Check { input, strict } => check(&input.file, input.id.as_deref(), strict)?,
             Self::Convert {
                 input,

@@ -6,6 +6,7 @@
 //! The doc comments on commands and arguments are the `--help` texts. The first paragraph of a
 //! command is its line in `hamesh --help`, and should fit into 65 columns.
 
+mod allow;
 mod client;
 mod config;
 mod doctor;

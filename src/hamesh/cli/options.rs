@@ -83,4 +83,15 @@ impl DaemonOptions {
             None => self.config.client(),
         }
     }
+
+    /// Returns the `hamesh.toml` of the node that [`Self::client`] reaches. With `--socket`, that is
+    /// known only for the node with the default file.
+    pub fn node_file(&self) -> Option<&Path> {
+        let (_, admin) = load_node_settings(&self.config.path).ok()?;
+        let is_own_socket = self
+            .socket
+            .as_ref()
+            .is_none_or(|socket| *socket == admin.socket);
+        is_own_socket.then_some(&self.config.path)
+    }
 }

@@ -3,6 +3,7 @@
 //! Each applied `cluster.toml` is a numbered revision. A new revision is first on trial, in the
 //! state `Pending`, until the cluster or the operator confirms it or rolls it back.
 
+use super::allow::{allow, find_allow_list, read_text};
 use super::client::Client;
 use super::exit::{ErrorCode, Failure};
 use super::options::{DaemonOptions, QueryOptions};
@@ -15,10 +16,11 @@ use hamesh_node::admin::api::revisions::{
     ConfigText, Decision, RevisionEntry, RevisionList, RevisionState,
 };
 use hamesh_node::admin::rollout::{Change, Plan};
+use hamesh_node::host::allow_list::{AllowList, list_items};
 use similar::TextDiff;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::thread;
 use std::time::{Duration, Instant};
-use std::{fs, thread};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The time to wait for the end of a trial. A trial lasts this long only without a leader, or with
@@ -43,6 +45,9 @@ pub enum RevisionCommand {
     /// Each director first probes the new addresses, and runs the new checks and tracking scripts
     /// once. The change is rolled back automatically if a VIP is left without a holder, a critical
     /// problem begins, or a director fails.
+    ///
+    /// A new script or file needs `hamesh config allow` on each other director first. For a dry
+    /// run, this host needs it too.
     #[command(after_help = "Examples:
   hamesh config apply new.toml --dry-run
   hamesh config apply new.toml
@@ -100,18 +105,10 @@ pub struct ApplyOptions {
 impl RevisionCommand {
     pub fn run(self) -> Result<(), Failure> {
         match self {
-            Self::Apply { file, options } => {
-                let text = fs::read_to_string(&file)
-                    .map_err(|error| format!("cannot read {}: {error}", file.display()))?;
-                let client = options.daemon.client()?;
-                apply(&client, text, &file.display().to_string(), &options)
-            }
+            Self::Apply { file, options } => apply_file(&file, &options),
             Self::Confirm { daemon } => confirm_last(&daemon.client()?),
             Self::Rollback { revision, options } => roll_back(revision, &options),
-            Self::Show { revision, daemon } => {
-                print!("{}", fetch_text(&daemon.client()?, revision)?);
-                Ok(())
-            }
+            Self::Show { revision, daemon } => show(revision, &daemon),
             Self::History(options) => print_history(&options),
         }
     }
@@ -146,6 +143,57 @@ fn confirm_last(client: &Client) -> Result<(), Failure> {
     decide(client, last.number, Verdict::Confirm)
 }
 
+/// Returns the allow list of the director that `daemon` reaches, if its `hamesh.toml` is known.
+fn local_allow_list(daemon: &DaemonOptions) -> Result<Option<AllowList>, Failure> {
+    daemon.node_file().map_or(Ok(None), find_allow_list)
+}
+
+/// Applies an operator's `file`, whose commands and files this host thereby allows.
+fn apply_file(file: &Path, options: &ApplyOptions) -> Result<(), Failure> {
+    let text = read_text(file)?;
+    let client = options.daemon.client()?;
+    let label = file.display().to_string();
+
+    let list = local_allow_list(&options.daemon)?;
+    let Some(list) = list.filter(|_| !options.dry_run) else {
+        return apply(&client, text, &label, options);
+    };
+
+    let added = allow(&list, &text)?;
+    let started = start_trial(&client, text, &label, options);
+    if started.is_err() && !added.is_empty() {
+        list.remove(&added)?;
+        println!("this host no longer allows the new commands and files");
+    }
+    finish_trial(&client, started?)
+}
+
+/// Prints the text of `revision`, or else the running text.
+///
+/// The text comes from the daemon, and `hamesh config apply` would allow whatever it names. A
+/// running text with new items is therefore refused, and any other comes with a warning.
+fn show(revision: Option<u64>, daemon: &DaemonOptions) -> Result<(), Failure> {
+    let text = fetch_text(&daemon.client()?, revision)?;
+
+    if let Some(list) = local_allow_list(daemon)?
+        && let items = list.find_new(&text)?
+        && !items.is_empty()
+    {
+        let listing = list_items(&items);
+        let problem = format!("root on this host has not allowed the text to:{listing}");
+        if revision.is_none() {
+            return Err(refused(&problem).with_advice(
+                "If you have edited cluster.toml, run `hamesh reload`. Otherwise the daemon may be \
+                 compromised",
+            ));
+        }
+        eprintln!("warning: {problem}");
+    }
+
+    print!("{text}");
+    Ok(())
+}
+
 /// Prints the plan for `text` and, if that is acceptable, applies it and waits for the trial.
 ///
 /// `label` names the text in the diff.
@@ -155,6 +203,17 @@ fn apply(
     label: &str,
     options: &ApplyOptions,
 ) -> Result<(), Failure> {
+    let revision = start_trial(client, text, label, options)?;
+    finish_trial(client, revision)
+}
+
+/// The first half of [`apply`]. Returns the new revision, or `None` after a dry run.
+fn start_trial(
+    client: &Client,
+    text: String,
+    label: &str,
+    options: &ApplyOptions,
+) -> Result<Option<u64>, Failure> {
     let change = Change {
         text,
         dry_run: true,
@@ -173,7 +232,7 @@ fn apply(
         return Err(refused(&format!("nothing was changed. {advice}")));
     }
     if options.dry_run {
-        return Ok(());
+        return Ok(None);
     }
 
     let change = Change {
@@ -181,8 +240,11 @@ fn apply(
         ..change
     };
     let plan: Plan = client.post("/v1/config", &change, APPLY_TIMEOUT)?;
-    let revision = plan.revision.ok_or("the daemon named no revision")?;
-    wait_for_trial(client, revision)
+    Ok(Some(plan.revision.ok_or("the daemon named no revision")?))
+}
+
+fn finish_trial(client: &Client, revision: Option<u64>) -> Result<(), Failure> {
+    revision.map_or(Ok(()), |number| wait_for_trial(client, number))
 }
 
 /// Prints the diff from the running text with secrets redacted, and then the effects and problems.

@@ -5,7 +5,7 @@ use super::fixture::{
     long_lease_config, scenario,
 };
 use crate::harness::{TestCase, hamesh};
-use crate::testbed::{DIRECTORS, ensure_contains};
+use crate::testbed::{DIRECTORS, ensure_contains, ensure_fails};
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::LAN_NIC;
 use hamesh_lab::cluster::{WITNESS, edit};
@@ -71,6 +71,7 @@ pub fn cases() -> Vec<TestCase> {
             removed_vip,
         )
         .full(),
+        handover_scenario("applied_script_needs_root_on_each_director", new_script).full(),
         scenario("applied_change_ends_reported_drift", drift).full(),
     ]
 }
@@ -119,6 +120,17 @@ pub fn apply(
     ]
     .concat();
     config(fixture, node, &args, code, phrases).map(drop)
+}
+
+/// Runs `hamesh config allow` for `text` on each of `directors`.
+fn allow(fixture: &Fixture, directors: &[usize], text: &str) -> Result<()> {
+    for &director in directors {
+        let file = fixture.host(director).dir().join("new.toml");
+        fs::write(&file, text)?;
+        let words = ["config", "allow", &file.to_string_lossy()];
+        fixture.cluster.command(director, &words)?;
+    }
+    Ok(())
 }
 
 /// Waits until `nodes` run `text`, and the directors among them also have it in their files.
@@ -211,6 +223,7 @@ fn typos(fixture: &mut Fixture) -> Result<()> {
     let failing = format!(
         "{valid}track = [{{ script = \"up\" }}]\n[track_script.up]\ncommand = [\"/bin/false\"]\n"
     );
+    allow(fixture, &[LB1, LB2, LB3], &failing)?;
     apply(
         fixture,
         LB2,
@@ -571,6 +584,68 @@ fn killed_leader(fixture: &mut Fixture) -> Result<()> {
     })
 }
 
+fn new_script(fixture: &mut Fixture) -> Result<()> {
+    let text = long_lease_config()
+        + "track = [{ script = 'new' }]\n\
+           [track_script.new]\ncommand = ['/bin/sh', '-c', 'touch /run/ran', 'hunter2']\n";
+    let file = fixture.host(LB1).dir().join("script.toml");
+    fs::write(&file, &text)?;
+    let file = file.display().to_string();
+    let has_run = |fixture: &Fixture, node| fixture.host(node).dir().join("run/ran").exists();
+
+    // A dry run allows nothing, and a refused change leaves nothing allowed.
+    let refusal = [
+        "root on lb2 has not allowed",
+        "touch /run/ran",
+        "config allow",
+    ];
+    let dry_run = ["config", "apply", &file, "--dry-run"];
+    ensure_fails(
+        fixture.cluster.command(LB1, &dry_run),
+        &["nothing was changed"],
+    )?;
+    ensure!(!has_run(fixture, LB1));
+    let forced = ["config", "apply", &file, "--force"];
+    ensure_fails(
+        fixture.cluster.command(LB1, &forced),
+        &["nothing was changed"],
+    )?;
+    apply(fixture, LB1, &text, &[], REFUSED, &refusal)?;
+    ensure!(!fixture.host(LB1).dir().join("allowed.toml").exists());
+    ensure!(!has_run(fixture, LB2) && !has_run(fixture, LB3));
+
+    allow(fixture, &[LB2], &text)?;
+    fixture.cluster.stop(LB3)?;
+    fixture
+        .cluster
+        .wait(LB1, "lb3 to be unreachable", |status| {
+            status.nodes.iter().any(|node| !node.reachable)
+        })?;
+    fixture.cluster.command(LB1, &["config", "apply", &file])?;
+    let events = fixture.cluster.command(LB2, &["events"])?;
+    ensure_contains(
+        &events,
+        &["refused a configuration from lb1", "ran track_script.new"],
+    )?;
+
+    // The director that was off serves with its own file.
+    fixture.cluster.start(LB3, &[])?;
+    fixture.wait_warning(LB1, &["lb3", "config show 2", "config allow"])?;
+    fixture.move_vip(LB3)?;
+    let status = fixture.cluster.status_text(LB3, &["--json"])?;
+    ensure!(!has_run(fixture, LB3) && !(events + &status).contains("hunter2"));
+
+    let shown = fixture.cluster.command(LB3, &["config", "show", "2"])?;
+    allow(fixture, &[LB3], &shown)?;
+    wait_running(fixture, &NODES, &text)?;
+    fixture.unpin_vip()?;
+
+    // A rollback needs no approval, in either direction.
+    fixture.cluster.command(LB2, &["config", "rollback"])?;
+    fixture.cluster.command(LB3, &["config", "rollback", "2"])?;
+    wait_running(fixture, &NODES, &text)
+}
+
 fn rejecting_node(fixture: &mut Fixture) -> Result<()> {
     // A relative path is in each node's own directory.
     let new = edit(&default_config(), "version = 3", "version = 2")
@@ -585,6 +660,7 @@ fn rejecting_node(fixture: &mut Fixture) -> Result<()> {
     for node in [LB1, LB2, WITNESS] {
         provide(fixture, node)?;
     }
+    allow(fixture, &[LB1, LB2, LB3], &new)?;
     apply(
         fixture,
         LB1,

@@ -146,6 +146,9 @@ fn resources_move_in_order_and_are_repaired(dir: &Path) -> Result<()> {
         text.replace("'app'] }]", "'app'] }, { ocf = 'Typo' }]"),
     )?;
     let file = file.display().to_string();
+    for director in [LB2, LB3] {
+        cluster.command(director, &["config", "allow", &file])?;
+    }
     let refused = cluster.command(LB1, &["config", "apply", &file]);
     ensure_fails(refused, &["nothing was changed"])?;
     let forced = cluster.command(LB1, &["config", "apply", "--force", &file]);

@@ -41,7 +41,10 @@ fn follow_the_vip(lab: &Fixture) -> Result<()> {
     })?;
 
     let misspelt = lb1.read("/etc/hamesh/cluster.toml")?.replace("app.", "ap.");
-    lb1.write("/root/new.toml", misspelt)?;
+    for director in [&lb1, &lb2, &lb3] {
+        director.write("/root/new.toml", &misspelt)?;
+        director.bash("hamesh config allow /root/new.toml")?;
+    }
     ensure_exit(
         &lb1,
         "hamesh config apply /root/new.toml --dry-run",

@@ -202,6 +202,6 @@ fn read_file_init(section: &Section<'_>) -> Option<(PathBuf, FileInit)> {
         overwrite: section.flag("overwrite"),
     };
 
-    let path = section.required("path")?.path()?;
+    let path = section.required("path")?.output_path()?;
     Some((path.value, init))
 }

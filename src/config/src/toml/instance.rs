@@ -103,6 +103,8 @@ pub fn read_instance(
     let source = read_source(section);
     let vmac_xmit_base = section.get("vmac_xmit_base").and_then(Value::boolean);
 
+    let notify = read_instance_notify(section, ["INSTANCE", &name.value]);
+
     RawInstance {
         name,
         mode,
@@ -137,7 +139,7 @@ pub fn read_instance(
         timing: read_timing(section),
         garp_group: section.string("garp_group"),
         track: read_track_list(section, globals),
-        notify: read_instance_notify(section),
+        notify,
         routing: read_routing(section),
         resources: read_resources(section),
         sync_group: None,
@@ -162,12 +164,14 @@ pub fn read_sync_group(
         .required("vips")
         .and_then(Value::list)
         .unwrap_or_default();
+    let notify = read_instance_notify(section, ["GROUP", &name.value]);
+
     RawSyncGroup {
         name,
         instances: members.into_iter().filter_map(Value::string).collect(),
         track: read_track_list(section, globals),
         keep_instance_weights: true,
-        notify: read_instance_notify(section),
+        notify,
     }
 }
 

@@ -2,9 +2,10 @@
 
 use super::reader::{Section, Value};
 use crate::diagnostic::{Diagnostic, ParseContext, Spanned};
+use crate::privileged_item::PrivilegedItem;
 use crate::schema::{
     FifoConfig, InstanceNotify, LIFECYCLE_SCRIPT_TIMEOUT, LifecycleScript, MailConfig, MailLogin,
-    NotifyConfig, ScriptCommand,
+    NotifyConfig, NotifyTrigger, ScriptCommand,
 };
 use crate::syntax::{self, FIFO_TOPICS, NOTIFY_TRIGGERS};
 use std::time::Duration;
@@ -28,11 +29,17 @@ pub fn read_global_notify(section: &Section<'_>) -> NotifyConfig {
     }
 }
 
-/// Reads the `notify` key of an instance or sync group.
-pub fn read_instance_notify(parent: &Section<'_>) -> InstanceNotify {
+/// Reads the `notify` key of an instance or sync group. `subject` is its type and its name, which
+/// the script `any` receives as arguments.
+pub fn read_instance_notify(parent: &Section<'_>, subject: [&str; 2]) -> InstanceNotify {
     let notify = parent.read_table("notify", |section| {
         let scripts = NOTIFY_TRIGGERS.into_iter().filter_map(|(key, trigger)| {
-            let command = section.read_table(key, read_command)?;
+            let arguments: &[&str] = if trigger == NotifyTrigger::Any {
+                &subject
+            } else {
+                &[]
+            };
+            let command = section.read_table(key, |table| read_command_with(table, arguments))?;
             Some((trigger, command))
         });
 
@@ -49,15 +56,41 @@ pub fn read_instance_notify(parent: &Section<'_>) -> InstanceNotify {
 
 /// Reads the keys `command` and `user`.
 pub fn read_command(section: &Section<'_>) -> Option<ScriptCommand> {
+    read_command_with(section, &[])
+}
+
+/// Like [`read_command`], for a script to which hamesh appends `arguments`.
+fn read_command_with(section: &Section<'_>, arguments: &[&str]) -> Option<ScriptCommand> {
     let user = section.string("user");
-    Some(ScriptCommand {
+    read_script(section, "command", user, arguments)
+}
+
+/// Reads the command in the required `key`, and records it as a [`PrivilegedItem`].
+///
+/// The `arguments` that hamesh appends are part of the item, because the file determines them.
+pub fn read_script(
+    section: &Section<'_>,
+    key: &'static str,
+    user: Option<String>,
+    arguments: &[&str],
+) -> Option<ScriptCommand> {
+    let command = ScriptCommand {
         user,
-        ..ScriptCommand::new(read_argv(section, "command")?)
-    })
+        ..ScriptCommand::new(read_argv(section, key)?)
+    };
+
+    let mut argv = command.argv.clone();
+    argv.extend(arguments.iter().copied().map(str::to_owned));
+    section.cx.record_privileged(PrivilegedItem::Command {
+        argv,
+        user: command.user.clone(),
+    });
+
+    Some(command)
 }
 
 /// Reads a program and its arguments from the required `key`.
-pub fn read_argv(section: &Section<'_>, key: &'static str) -> Option<Vec<String>> {
+fn read_argv(section: &Section<'_>, key: &'static str) -> Option<Vec<String>> {
     let command = section.required(key)?;
     let span = command.span.clone();
     let argv: Vec<String> = command
@@ -107,12 +140,27 @@ fn read_lifecycle_script(section: &Section<'_>) -> Option<LifecycleScript> {
 }
 
 fn read_fifo(section: &Section<'_>) -> Option<FifoConfig> {
-    Some(FifoConfig {
-        user: section.string("user"),
-        topic: section.choice("topic", &FIFO_TOPICS),
-        script: section.read_table("script", read_command),
-        path: section.required("path")?.path()?.value,
-    })
+    let user = section.string("user");
+    let topic = section.choice("topic", &FIFO_TOPICS);
+    let path = section.required("path").and_then(Value::output_path);
+
+    // The reader receives the path as its last argument.
+    let argument = path.as_ref().map(|path| path.value.display().to_string());
+    let script = section.read_table("script", |table| {
+        read_command_with(table, argument.as_deref().as_slice())
+    });
+
+    let fifo = FifoConfig {
+        path: path?.value,
+        user,
+        topic,
+        script,
+    };
+    section.cx.record_privileged(PrivilegedItem::Fifo {
+        path: fifo.path.clone(),
+        user: fifo.owner().map(str::to_owned),
+    });
+    Some(fifo)
 }
 
 /// Reads `notify.mail`.
@@ -176,16 +224,16 @@ fn read_smtp_word(value: Value<'_>, cx: &ParseContext) -> Option<String> {
 /// Reads the SMTP credentials. They need `starttls`, so that the password is never sent in clear.
 fn read_mail_login(section: &Section<'_>, starttls: bool) -> Option<MailLogin> {
     let username = section.get("username").and_then(Value::string);
-    let password_file = section.get("password_file").and_then(Value::string);
+    let password_file = section.get("password_file").and_then(Value::path);
 
     match (username, password_file) {
         (None, None) => None,
         (Some(username), Some(path)) if starttls => Some(MailLogin {
             username: username.value,
-            password_file: path.span.file.resolve(&path.value),
+            password_file: path.value,
         }),
-        (Some(key), _) | (_, Some(key)) => section.cx.fail(
-            &key.span,
+        (Some(Spanned { span, .. }), _) | (_, Some(Spanned { span, .. })) => section.cx.fail(
+            &span,
             "SMTP authentication needs `username`, `password_file` and `starttls = true`",
         ),
     }

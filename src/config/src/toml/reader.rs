@@ -4,6 +4,7 @@
 //! were looked up, so that it can reject all others.
 
 use crate::diagnostic::{Diagnostic, ParseContext, Span, Spanned};
+use crate::privileged_item::PrivilegedItem;
 use crate::source::SourceFile;
 use crate::syntax::{limit_duration, lookup, parse_duration};
 use std::cell::RefCell;
@@ -367,8 +368,19 @@ impl<'a> Value<'a> {
         }
     }
 
-    /// Reads a path, relative to the directory of the configuration file.
+    /// Reads the path of a file that root may read, and records it as a [`PrivilegedItem`].
     pub fn path(self) -> Option<Spanned<PathBuf>> {
+        let cx = self.cx;
+        let path = self.output_path()?;
+        cx.record_privileged(PrivilegedItem::Read {
+            path: path.value.clone(),
+        });
+        Some(path)
+    }
+
+    /// Reads a path, relative to the directory of the configuration file. The caller accounts for
+    /// the [`PrivilegedItem`].
+    pub fn output_path(self) -> Option<Spanned<PathBuf>> {
         let Spanned { value, span } = self.string()?;
         Some(Spanned {
             value: span.file.resolve(&value),

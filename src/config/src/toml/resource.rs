@@ -1,9 +1,10 @@
 //! Reads the `resources` list of `[vip.NAME]`.
 
-use super::notify::{read_argv, read_script_duration};
+use super::notify::{read_script, read_script_duration};
 use super::reader::{Section, Value};
 use crate::diagnostic::Diagnostic;
-use crate::schema::{Agent, AgentKind, OcfAgent, ResourceConfig, ScriptCommand};
+use crate::privileged_item::PrivilegedItem;
+use crate::schema::{Agent, AgentKind, OcfAgent, ResourceConfig};
 use std::path::Path;
 use std::time::Duration;
 
@@ -59,12 +60,30 @@ fn read_resource(section: &Section<'_>) -> Option<ResourceConfig> {
         }
     };
 
-    Some(ResourceConfig {
+    let resource = ResourceConfig {
         name: name.unwrap_or(default_name),
         agent,
         interval,
         timeout,
-    })
+    };
+    record_agent(&resource, section);
+    Some(resource)
+}
+
+/// Records the unit or the OCF agent of `resource` as a [`PrivilegedItem`].
+fn record_agent(resource: &ResourceConfig, section: &Section<'_>) {
+    let item = match &resource.agent.kind {
+        AgentKind::Unit(unit) => PrivilegedItem::Unit { name: unit.clone() },
+        AgentKind::Ocf(ocf) => PrivilegedItem::Ocf {
+            agent: format!("{}:{}", ocf.provider, ocf.name),
+            name: resource.name.clone(),
+            parameters: ocf.parameters.clone(),
+        },
+        // Each command has been recorded as it was read.
+        AgentKind::Commands => return,
+    };
+
+    section.cx.record_privileged(item);
 }
 
 /// Reads a name, which OCF agents use in the names of their state files.
@@ -96,12 +115,8 @@ fn read_ocf(value: Value<'_>, section: &Section<'_>) -> Option<(String, Agent)> 
 /// Reads `start`, `check`, `stop` and `user`. The default name is that of the first program.
 fn read_commands(section: &Section<'_>) -> Option<(String, Agent)> {
     let user = section.string("user");
-    let [start, check, stop] = ["start", "check", "stop"].map(|key| {
-        Some(ScriptCommand {
-            user: user.clone(),
-            ..ScriptCommand::new(read_argv(section, key)?)
-        })
-    });
+    let [start, check, stop] =
+        ["start", "check", "stop"].map(|key| read_script(section, key, user.clone(), &[]));
 
     let agent = Agent {
         kind: AgentKind::Commands,

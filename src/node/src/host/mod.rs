@@ -1,6 +1,7 @@
 //! Changes to this host other than addresses: the IPVS table, notifications, resources and
 //! requests to root. Also the keepalived that hamesh replaces.
 
+pub mod allow_list;
 pub mod keepalived;
 pub mod lvs;
 pub mod notify;

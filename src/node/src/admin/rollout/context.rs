@@ -3,12 +3,14 @@
 use super::check::check_node;
 use super::harm::{Baseline, find_faults};
 use super::inputs::RolloutInputs;
+use super::rehearsal::new_scripts;
 use super::store::{Store, check_restorable, check_writable};
-use crate::cluster::history::{EventKind, NewEvent, Severity};
+use crate::cluster::history::{EventKind, NewEvent, Severity, summarize_names};
 use crate::cluster::rpc::{
     self, Call, CheckText, ExportedConfig, GetRunningText, GetStoredText, RolloutReply,
     RolloutRequest, StageText,
 };
+use crate::host::privsep::NotAllowed;
 use hamesh_config::Config;
 use hamesh_director::KnownRevision;
 use hamesh_director::rollout::message::{NodeCheck, RunningText, TrialReport};
@@ -17,6 +19,7 @@ use hamesh_kernel::thread::lock;
 use hamesh_mesh::transport::HandlerError;
 use hamesh_state::command::{NodeId, Role};
 use hamesh_state::state::State;
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -99,7 +102,9 @@ impl Rollout {
         }
 
         Ok(match request {
-            RolloutRequest::Check(CheckText(text)) => RolloutReply::Check(self.check(text).await?),
+            RolloutRequest::Check(CheckText(text)) => {
+                RolloutReply::Check(self.check(from, text).await?)
+            }
             RolloutRequest::Stage(StageText(text)) => {
                 lock(&self.reconciler).stage(text);
                 RolloutReply::Stage(())
@@ -129,12 +134,20 @@ impl Rollout {
         ExportedConfig { text, is_converted }
     }
 
-    /// Validates `text`, and predicts its effect on this director without installing it.
-    async fn check(&self, text: String) -> Result<NodeCheck, HandlerError> {
+    /// Validates the `text` of the director `from`, and predicts its effect on this director without
+    /// installing it.
+    async fn check(&self, from: NodeId, text: String) -> Result<NodeCheck, HandlerError> {
         let old = self.config();
         check_writable(&old).await?;
         check_restorable(&old)?;
-        let new = self.inputs.reload.check(text).await?;
+
+        let requester = self.state().node_name(from);
+        let new = match self.inputs.reload.check(text).await {
+            Ok(new) => new,
+            Err(error) => return Err(self.explain_rejection(error, &requester)),
+        };
+        self.record_rehearsals(&new_scripts(&old, &new.config), &requester);
+
         let RolloutInputs {
             failover, trackers, ..
         } = &self.inputs;
@@ -142,6 +155,38 @@ impl Rollout {
 
         let state = self.state();
         Ok(check_node(&old, &new, &state, &status.director, trackers, failover).await)
+    }
+
+    /// Records a refusal of the supervisor, and adds the refused items and the next step to it. Other
+    /// errors are returned unchanged.
+    fn explain_rejection(&self, error: HandlerError, requester: &str) -> HandlerError {
+        let Some(refusal) = error.downcast_ref::<NotAllowed>() else {
+            return error;
+        };
+
+        let node = self.inputs.history.node_name();
+        let message = format!("refused a configuration from {requester}, because {refusal}");
+        self.record("config_refused", Severity::Warning, node, message);
+
+        let listing = &refusal.listing;
+        format!(
+            "root on {node} has not allowed hamesh to:{listing}\n\
+             Copy the file to {node}, and run `hamesh config allow FILE` there"
+        )
+        .into()
+    }
+
+    /// Records that the tracking `scripts` have run for a text of `requester`.
+    fn record_rehearsals(&self, scripts: &BTreeSet<String>, requester: &str) {
+        if scripts.is_empty() {
+            return;
+        }
+
+        let names: Vec<_> = scripts.iter().cloned().collect();
+        let names = summarize_names(&names);
+        let message = format!("ran track_script.{names} to test a configuration from {requester}");
+        let node = self.inputs.history.node_name();
+        self.record("config_rehearsed", Severity::Info, node, message);
     }
 
     /// Describes this director's state for the node that assesses a trial.

@@ -9,6 +9,7 @@ use super::store::{Store, check_writable, write_cluster_file};
 use crate::cluster::history::Severity;
 use crate::cluster::quorum::Participants;
 use crate::cluster::rpc::GetRunningText;
+use crate::host::privsep::NotAllowed;
 use hamesh_director::rollout::message::RunningText;
 use hamesh_director::rollout::progress::Progress;
 use hamesh_director::rollout::reconciler::{Job, NodeState, Operation, Purpose, Task};
@@ -200,7 +201,7 @@ impl Installer<'_> {
         while let Some(operation) = job.next_operation() {
             match self.perform(operation).await {
                 Ok(summary) => changes = changes.or(summary),
-                Err(error) => job.fail(error.to_string()),
+                Err(error) => job.fail(explain(&error, job.revision)),
             }
         }
 
@@ -278,6 +279,18 @@ impl Installer<'_> {
         self.rollout.store.send_replace(Arc::new(store));
         Ok(())
     }
+}
+
+/// Returns the message of `error`, and the commands that resolve a refusal of `revision`.
+fn explain(error: &HandlerError, revision: u64) -> String {
+    if !error.is::<NotAllowed>() {
+        return error.to_string();
+    }
+
+    format!(
+        "{error}. Run `hamesh config show {revision} > new.toml` there, read the file, and run \
+         `hamesh config allow new.toml`"
+    )
 }
 
 fn describe_failure(verb: &str, revision: u64, error: &str) -> String {

@@ -17,12 +17,17 @@ mod protocol;
 mod reports;
 
 pub use client::{
-    attach, bind_port, bind_quic_port, call, call_blocking, connect, enable_realtime, list_command_lines, open_file,
-    request_descriptor, request_gate_socket, run_script, supervisor_user,
+    attach, bind_port, bind_quic_port, call, call_blocking, connect, enable_realtime,
+    list_command_lines, open_file, request_descriptor, request_gate_socket, run_script,
+    supervisor_user,
 };
 pub use confinement::{Confinement, as_owner_of, confine, reachable_path, restore_paths};
-pub use connection::{Connection, Listener, MAX_REQUEST_BYTES, bundle, send_with_descriptor, unbundle};
+pub use connection::{
+    Connection, Listener, MAX_REQUEST_BYTES, bundle, send_with_descriptor, unbundle,
+};
 pub use heartbeats::{HeartbeatReader, connect_heartbeats, is_supervisor_responsive};
 pub use port::{Port, Protocol};
-pub use protocol::{EditedFile, FailedCheck, PrivilegedTests, ReloadStep, Request, Startup};
+pub use protocol::{
+    EditedFile, FailedCheck, LoadReply, NotAllowed, PrivilegedTests, ReloadStep, Request, Startup,
+};
 pub use reports::{MASTER_HEARTBEAT_INTERVAL, Report, ReportReader, ReportWriter};

@@ -1,9 +1,9 @@
 //! The daemon's requests to the supervisor.
 //!
 //! The supervisor starts only the scripts, and opens only the files, that its own copy of the
-//! configuration names. On a director, however, the daemon can replace that configuration:
-//! [`Request::LoadConfig`] and [`Request::WriteClusterFile`] accept any text, which may add a
-//! script that runs as root. The supervisor refuses a new text if `cluster.toml` is read-only.
+//! configuration names. On a director, [`Request::LoadConfig`] and [`Request::WriteClusterFile`]
+//! can replace that configuration, but only with a text whose scripts and files root has
+//! [allowed](crate::host::allow_list).
 
 use super::port::Port;
 use hamesh_config::ConfigSnapshot;
@@ -37,7 +37,7 @@ pub enum Request {
     Stopping,
     /// The daemon is about to exit with this error.
     Failed(String),
-    /// Reads the configuration and returns a [`ConfigSnapshot`]. [`ReloadStep`]s may follow.
+    /// Reads the configuration and returns a [`LoadReply`]. [`ReloadStep`]s may follow.
     LoadConfig {
         /// Replaces the contents of `cluster.toml`.
         cluster_text: Option<String>,
@@ -107,6 +107,19 @@ pub enum ReloadStep {
     Prepare,
     /// Puts the new configuration into effect.
     Commit,
+}
+
+/// The reply to [`Request::LoadConfig`].
+pub type LoadReply = Result<ConfigSnapshot, NotAllowed>;
+
+/// The refusal of a text that names commands or files which root on this host has not allowed.
+///
+/// The message omits them, because it appears in the status, and their arguments can be secrets.
+#[derive(Debug, Serialize, Deserialize, thiserror::Error)]
+#[error("it names commands or files that root has not allowed on this host")]
+pub struct NotAllowed {
+    /// The items, each on an indented line that begins with a line break.
+    pub listing: String,
 }
 
 /// The reply to [`Request::Start`].

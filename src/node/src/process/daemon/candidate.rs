@@ -4,12 +4,25 @@
 //! sends a snapshot that the daemon parses again.
 
 use super::listen_address::ListenAddress;
-use crate::host::privsep::{self, Connection, PrivilegedTests, ReloadStep, Request};
+use crate::host::privsep::{
+    self, Connection, LoadReply, NotAllowed, PrivilegedTests, ReloadStep, Request,
+};
 use hamesh_config::{Config, ConfigErrors, ConfigSnapshot};
 use hamesh_kernel::main_thread;
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
+
+/// The reason why there is no [`Candidate`].
+#[derive(Debug, thiserror::Error)]
+pub enum LoadError {
+    #[error("{}", .0.summary())]
+    Invalid(#[from] ConfigErrors),
+    #[error(transparent)]
+    NotAllowed(#[from] NotAllowed),
+    #[error(transparent)]
+    Supervisor(#[from] io::Error),
+}
 
 /// A configuration that both processes have loaded, and that is not in effect yet.
 pub struct Candidate {
@@ -21,20 +34,14 @@ pub struct Candidate {
 impl Candidate {
     /// Makes the supervisor read the files again. `cluster_text` replaces the
     /// contents of `cluster.toml`.
-    ///
-    /// The outer error means that the request has failed, and the inner one that the
-    /// configuration is invalid.
-    pub async fn load(cluster_text: Option<String>) -> io::Result<Result<Self, ConfigErrors>> {
+    pub async fn load(cluster_text: Option<String>) -> Result<Self, LoadError> {
         let mut connection = privsep::connect().await?;
-        let snapshot: ConfigSnapshot = connection
-            .call(&Request::LoadConfig { cluster_text })
-            .await?;
-        let mut config = main_thread::run(move || parse_snapshot(&snapshot)).await?;
-        if let Ok(config) = &mut config {
-            ListenAddress::apply(config).await;
-        }
+        let request = Request::LoadConfig { cluster_text };
+        let snapshot = connection.call::<LoadReply>(&request).await??;
 
-        Ok(config.map(|config| Self { config, connection }))
+        let mut config = main_thread::run(move || parse_snapshot(&snapshot)).await??;
+        ListenAddress::apply(&mut config).await;
+        Ok(Self { config, connection })
     }
 
     /// Makes the supervisor perform `step` with this configuration.

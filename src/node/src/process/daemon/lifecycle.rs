@@ -507,7 +507,7 @@ impl Daemon {
     ///
     /// The next process loads only the new files, so it could not clean up after the old ones.
     async fn remove_deleted_objects(&self, static_network: &mut StaticNetwork) {
-        let Ok(Ok(next)) = Candidate::load(None).await else {
+        let Ok(next) = Candidate::load(None).await else {
             return;
         };
 

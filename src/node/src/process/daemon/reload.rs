@@ -4,10 +4,11 @@
 //! so a rejected reload leaves the running configuration in effect. A change that needs a new
 //! process is left to [`restart`](super::restart).
 
-use super::candidate::Candidate;
+use super::candidate::{Candidate, LoadError};
 use super::ports;
 use crate::admin::api::command_handler::{ReloadOutcome, ReloadRequest};
 use crate::admin::rollout::{Checked, Reload, new_scripts};
+use crate::admin::status::problem_kind::summarize_warning;
 use crate::checks::bfd::{Bfd, BfdError};
 use crate::cluster::handle::ClusterHandle;
 use crate::cluster::history::{EventKind, History, NewEvent, Severity};
@@ -17,7 +18,7 @@ use crate::host::lvs::{Lvs, LvsError, find_taken_service};
 use crate::host::privsep::ReloadStep;
 use futures_util::future::BoxFuture;
 use hamesh_config::diff::{self, DisruptiveChange};
-use hamesh_config::{Config, ConfigErrors, Diagnostic};
+use hamesh_config::{Config, Diagnostic};
 use hamesh_mesh::transport::HandlerError;
 use hamesh_state::command::{GroupName, Role};
 use std::collections::BTreeSet;
@@ -29,8 +30,8 @@ use tokio::task::{JoinError, spawn_blocking};
 
 #[derive(Debug, thiserror::Error)]
 enum ReloadError {
-    #[error("{}", .0.summary())]
-    Invalid(#[from] ConfigErrors),
+    #[error(transparent)]
+    Load(#[from] LoadError),
     #[error(transparent)]
     Disruptive(#[from] DisruptiveChange),
     #[error("the new configuration has no VIP group; to give up all VIPs, drain or stop this node")]
@@ -45,7 +46,10 @@ enum ReloadError {
          intended"
     )]
     EmptiedFile(PathBuf),
-    #[error("the file may be truncated; correct this problem and reload again:\n{}", .0.summary())]
+    #[error(
+        "the file may be truncated; correct this problem and reload again:\n{}",
+        summarize_warning(.0)
+    )]
     Truncated(Box<Diagnostic>),
     #[error(
         "the sync group of vip.{0} cannot change while this node holds it; restart hamesh to \
@@ -62,6 +66,17 @@ enum ReloadError {
     Failover(#[from] FailoverError),
     #[error("the daemon is stopping")]
     Cancelled(#[from] JoinError),
+}
+
+impl ReloadError {
+    /// Converts the error for a rollout, which recognises a refusal by its type.
+    fn into_handler_error(self) -> HandlerError {
+        if let Self::Load(LoadError::NotAllowed(refusal)) = self {
+            refusal.into()
+        } else {
+            self.into()
+        }
+    }
 }
 
 /// Validates new configurations, and passes them to the components that depend on them.
@@ -203,7 +218,7 @@ impl Reloader {
 impl Reloader {
     /// Loads the files. `cluster_text` replaces the contents of `cluster.toml`.
     async fn load(&self, cluster_text: Option<String>) -> Result<Transition, ReloadError> {
-        let candidate = Candidate::load(cluster_text).await??;
+        let candidate = Candidate::load(cluster_text).await?;
         let old = self.config.borrow().clone();
         Ok(Transition { old, candidate })
     }
@@ -298,7 +313,8 @@ impl Reloader {
 impl Reload for Reloader {
     fn check(&self, text: String) -> BoxFuture<'_, Result<Checked, HandlerError>> {
         Box::pin(async move {
-            let transition = self.load_revision(text).await?;
+            let loaded = self.load_revision(text).await;
+            let transition = loaded.map_err(ReloadError::into_handler_error)?;
             transition.check_complete()?;
 
             let Transition { old, mut candidate } = transition;
@@ -316,7 +332,8 @@ impl Reload for Reloader {
             let _exclusive = self.exclusive.lock().await;
 
             // The candidate of `check` is not reused, because the files may have changed since.
-            let transition = self.load_revision(text).await?;
+            let loaded = self.load_revision(text).await;
+            let transition = loaded.map_err(ReloadError::into_handler_error)?;
 
             // A rollback may have to remove the only VIP, so the text itself is not checked for
             // completeness.

@@ -5,7 +5,7 @@
 //! through crash recovery. This module decides whether a restart can proceed, and the supervisor
 //! performs it.
 
-use super::candidate::Candidate;
+use super::candidate::{Candidate, LoadError};
 use super::data_dir::DataDir;
 use super::exit::Exit;
 use super::format_check;
@@ -17,8 +17,8 @@ use crate::cluster::history::Severity;
 use crate::failover::FailoverError;
 use crate::host::lvs::LvsError;
 use crate::host::privsep::{self, FailedCheck, ReloadStep, Request};
+use hamesh_config::Config;
 use hamesh_config::diff::{self, DisruptiveChange};
-use hamesh_config::{Config, ConfigErrors};
 use hamesh_director::{InstanceChange, lease_definition};
 use hamesh_mesh::pki::identity::RECORD_FILE;
 use hamesh_mesh::transport::{bind_links, lease_address, resolve};
@@ -47,8 +47,8 @@ const WRITE_BUDGET_DIVISOR: u32 = 2;
 pub enum RestartError {
     #[error("`hamesh config check` failed ({status}): {stderr}")]
     CheckFailed { status: String, stderr: String },
-    #[error("{}", .0.summary())]
-    Invalid(#[from] ConfigErrors),
+    #[error(transparent)]
+    Load(#[from] LoadError),
     #[error(transparent)]
     Disruptive(#[from] DisruptiveChange),
     #[error("cannot bind {0} for node.listen: {1}. Free the port, or choose another address")]
@@ -168,7 +168,7 @@ async fn validate(reloader: &Reloader) -> Result<(), RestartError> {
         return Err(RestartError::CheckFailed { status, stderr });
     }
 
-    let mut candidate = Candidate::load(None).await??;
+    let mut candidate = Candidate::load(None).await?;
     let new = candidate.config.clone();
     let old = reloader.config.borrow().clone();
     match diff::disruptive_change(&old, &new) {

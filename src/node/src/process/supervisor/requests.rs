@@ -3,14 +3,15 @@
 //! Each [`Request`] arrives on a connection of its own, and is handled by a task of its own. Work
 //! that can block runs on tokio's blocking threads, so that it never delays the main loop.
 
+use super::revisions::{self, Revision};
 use super::state::{LoadedConfig, State};
 use super::{files, systemd, upgrade};
 use crate::admin::rollout::{Outcome, REHEARSAL_TIMEOUT};
 use crate::host::keepalived::{STAND_IN_COMMAND, find_ignored_edit};
 use crate::host::notify::{FinishReason, Notice, ServiceChange, open_fifos};
 use crate::host::privsep::{
-    Connection, EditedFile, HeartbeatReader, Listener, MAX_REQUEST_BYTES, PrivilegedTests, ReloadStep, ReportReader,
-    Request, Startup,
+    Connection, EditedFile, HeartbeatReader, Listener, LoadReply, MAX_REQUEST_BYTES, NotAllowed,
+    PrivilegedTests, ReloadStep, ReportReader, Request, Startup,
 };
 use crate::host::resources::check_installed;
 use futures_util::future::join_all;
@@ -110,8 +111,9 @@ impl Server {
             }
             Request::WriteClusterFile { text, keeps_copy } => {
                 let config = state.config();
-                let write = move || files::replace_cluster_file(&config, &text, keeps_copy);
-                reply_blocking(connection, write).await
+                let node_file = state.node_file.clone();
+                let write = move || revisions::store(&node_file, &config, &text, keeps_copy);
+                release_memory_after(reply_blocking(connection, write)).await
             }
 
             Request::Run(job) => self.serve_script(connection, &job).await,
@@ -338,11 +340,16 @@ impl Server {
         cluster_text: Option<String>,
     ) -> io::Result<()> {
         let running = self.state.config();
-        if let Err(error) = authorize_cluster_text(running.clone(), cluster_text.as_deref()).await {
-            return connection.reply::<()>(Err(error)).await;
-        }
+        let revision = match self.admit_revision(cluster_text).await {
+            Ok(Ok(revision)) => revision,
+            Ok(Err(refusal)) => return connection.reply(Ok(LoadReply::Err(refusal))).await,
+            Err(error) => return connection.reply::<()>(Err(error)).await,
+        };
 
-        let snapshot = ConfigSnapshot::new(&self.state.node_file, cluster_text);
+        let snapshot = match &revision {
+            Some(revision) => revision.snapshot.clone(),
+            None => ConfigSnapshot::new(&self.state.node_file, None),
+        };
         let load = {
             // Clones share their contents, so the load also fills the snapshot that is sent below.
             let snapshot = snapshot.clone();
@@ -357,10 +364,27 @@ impl Server {
             Err(error) => return connection.reply::<()>(Err(error)).await,
         };
 
-        connection.reply(Ok(snapshot)).await?;
+        connection.reply(Ok(LoadReply::Ok(snapshot))).await?;
         let loaded = valid_config.ok_or(ErrorKind::InvalidInput)?;
 
-        self.serve_reload_steps(connection, running, loaded).await
+        self.serve_reload_steps(connection, running, loaded, revision)
+            .await
+    }
+
+    /// Checks that the daemon may load `text`. The files on disk need no check, because root has
+    /// written them.
+    async fn admit_revision(
+        &self,
+        text: Option<String>,
+    ) -> io::Result<Result<Option<Arc<Revision>>, NotAllowed>> {
+        let Some(text) = text else {
+            return Ok(Ok(None));
+        };
+
+        let node_file = self.state.node_file.clone();
+        let running = self.state.config();
+        let admitted = blocking(move || Revision::admit(&node_file, &running, &text)).await?;
+        Ok(admitted.map(|revision| Some(Arc::new(revision))))
     }
 
     /// Performs each [`ReloadStep`] on `loaded`, until the daemon commits it
@@ -370,6 +394,7 @@ impl Server {
         mut connection: Connection,
         running: Arc<Config>,
         loaded: LoadedConfig,
+        revision: Option<Arc<Revision>>,
     ) -> io::Result<()> {
         let mut fifos = Vec::new();
         loop {
@@ -387,8 +412,14 @@ impl Server {
                     continue;
                 }
                 ReloadStep::Prepare => {
-                    let open = move || open_fifos(&config).map_err(io::Error::other);
-                    match blocking(open).await {
+                    let revision = revision.clone();
+                    let prepare = move || {
+                        if let Some(revision) = revision {
+                            revision.prepare_rollback()?;
+                        }
+                        open_fifos(&config).map_err(io::Error::other)
+                    };
+                    match blocking(prepare).await {
                         Ok(opened) => {
                             fifos = opened;
                             Ok(())
@@ -411,18 +442,6 @@ impl Server {
             connection.reply(result).await?;
         }
     }
-}
-
-/// Checks that the daemon may load `text` in place of the `running` cluster.toml.
-///
-/// On a director, a new text can name any script, so it needs the permission to replace the file.
-async fn authorize_cluster_text(running: Arc<Config>, text: Option<&str>) -> io::Result<()> {
-    let is_new_text = text.is_some() && text != running.cluster_text();
-    if !is_new_text || running.node.role != Role::Director {
-        return Ok(());
-    }
-
-    blocking(move || files::find_writable_cluster_file(&running).map(drop)).await
 }
 
 /// Performs the tests of the configuration `new` that need root. A witness has none.
@@ -477,8 +496,7 @@ fn find_resource_faults(running: &Config, new: &Config) -> BTreeMap<String, Stri
 
 /// Runs the named tracking scripts of `config` once, and returns the outcomes that arrive in time.
 ///
-/// The policy is not consulted. The daemon could also commit `config`, which would permit
-/// the same scripts.
+/// The policy is not consulted, because root has written or allowed every script of `config`.
 async fn run_track_scripts(config: &Config, names: &BTreeSet<String>) -> BTreeMap<String, Outcome> {
     let mut runs = Vec::new();
     for (name, script) in &config.scripts {
@@ -545,23 +563,19 @@ async fn blocking<T: Send + 'static>(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::host::allow_list::AllowList;
     use crate::process::supervisor::monitor::Monitor;
     use crate::process::supervisor::ports::Ports;
     use crate::testing::resolve_config;
-    use hamesh_config::ScriptCommand;
+    use hamesh_config::{Disk, ScriptCommand, locate_cluster_file};
     use hamesh_gate::lease_now;
     use hamesh_kernel::process::Completion;
     use hamesh_testing::TIMEOUT;
     use serde::de::DeserializeOwned;
-    use std::fs::{self, Permissions};
-    use std::os::unix::fs::PermissionsExt;
+    use std::fs;
+    use std::os::unix::fs::{chown, symlink};
     use std::os::unix::net::UnixStream;
-
-    async fn call<T: DeserializeOwned>(server: &Arc<Server>, request: Request) -> io::Result<T> {
-        let (own, other) = UnixStream::pair()?;
-        tokio::spawn(server.clone().serve(Connection::new(other)?));
-        Connection::new(own)?.call(&request).await
-    }
+    use std::path::PathBuf;
 
     #[test]
     fn missing_agent_is_a_fault_only_if_the_resource_is_new() {
@@ -612,82 +626,215 @@ mod tests {
         }
     }
 
+    const VIP: &str = "[vip.web]\ninterface = 'eth0'\nvrid = 1\nversion = 2\n\
+                       addresses = ['203.0.113.10/24']\n";
+
+    /// A supervisor whose requests come from the test, in the position of a compromised daemon.
+    struct Supervisor {
+        dir: tempfile::TempDir,
+        server: Arc<Server>,
+    }
+
+    impl Supervisor {
+        /// `DIR` in `text`, and in each later text, stands for the directory of the files.
+        fn start(text: &str) -> Self {
+            let dir = tempfile::tempdir().unwrap();
+            let node_file = dir.path().join("hamesh.toml");
+            let node = "[node]\nname = 'lb1'\nlisten = '192.0.2.1:7112'\ncluster = 'cluster.toml'";
+            let text = text.replace("DIR", dir.path().to_str().unwrap());
+            fs::write(&node_file, node).unwrap();
+            fs::write(dir.path().join("cluster.toml"), text).unwrap();
+
+            let loaded = LoadedConfig::load(ConfigSnapshot::new(&node_file, None)).unwrap();
+            let monitor = Monitor::new(lease_now(), false);
+            let state = State::new(&node_file, loaded, monitor, None, Ports::default());
+            let server = Arc::new(Server {
+                state: Arc::new(state),
+                daemon_id: std::process::id(),
+                predecessor: Arc::default(),
+                restart_requested: Notify::new(),
+            });
+            Self { dir, server }
+        }
+
+        fn path(&self, name: &str) -> PathBuf {
+            self.dir.path().join(name)
+        }
+
+        fn expand(&self, text: &str) -> String {
+            text.replace("DIR", self.dir.path().to_str().unwrap())
+        }
+
+        fn connect(&self) -> Connection {
+            let (own, other) = UnixStream::pair().unwrap();
+            tokio::spawn(self.server.clone().serve(Connection::new(other).unwrap()));
+            Connection::new(own).unwrap()
+        }
+
+        async fn call<T: DeserializeOwned>(&self, request: Request) -> io::Result<T> {
+            self.connect().call(&request).await
+        }
+
+        /// Puts `text`, or else the file, into effect.
+        async fn reload(&self, text: Option<&str>) -> Result<(), NotAllowed> {
+            let cluster_text = text.map(|text| self.expand(text));
+            let mut connection = self.connect();
+            let request = Request::LoadConfig { cluster_text };
+            connection.call::<LoadReply>(&request).await.unwrap()?;
+
+            for step in [ReloadStep::Prepare, ReloadStep::Commit] {
+                connection.call::<()>(&step).await.unwrap();
+            }
+            Ok(())
+        }
+
+        async fn store(&self, text: &str) -> io::Result<()> {
+            let text = self.expand(text);
+            let keeps_copy = false;
+            self.call(Request::WriteClusterFile { text, keeps_copy })
+                .await
+        }
+
+        /// Installs `text` as a rollout does.
+        async fn install(&self, text: &str) {
+            self.reload(Some(text)).await.unwrap();
+            self.store(text).await.unwrap();
+        }
+
+        /// Does what `hamesh config allow` does.
+        fn allow(&self, text: &str) {
+            let node_file = self.path("hamesh.toml");
+            let cluster = locate_cluster_file(Disk, &node_file).unwrap().unwrap();
+            let list = AllowList::new(&node_file, cluster);
+            list.add(&list.find_new(&self.expand(text)).unwrap())
+                .unwrap();
+        }
+    }
+
     #[tokio::test]
     async fn compromised_daemon_gets_only_what_is_configured() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = |name: &str| dir.path().join(name);
-        let startup = |file: &str| {
-            format!(
-                "[notify]\nstartup = {{ command = ['touch', {:?}] }}",
-                path(file)
-            )
-        };
-        fs::write(
-            path("hamesh.toml"),
-            "[node]\nname = 'lb1'\nlisten = '192.0.2.1:7112'\ncluster = 'c.toml'",
-        )
-        .unwrap();
-        fs::write(path("c.toml"), startup("configured")).unwrap();
-        fs::set_permissions(path("c.toml"), Permissions::from_mode(0o444)).unwrap();
-        let loaded = LoadedConfig::load(ConfigSnapshot::new(&path("hamesh.toml"), None)).unwrap();
-        let state = Arc::new(State::new(
-            &path("hamesh.toml"),
-            loaded,
-            Monitor::new(lease_now(), false),
-            None,
-            Ports::default(),
-        ));
-        let (daemon_id, predecessor) = (std::process::id(), Arc::default());
-        let server = Arc::new(Server {
-            state,
-            daemon_id,
-            predecessor,
-            restart_requested: Notify::new(),
-        });
+        let supervisor =
+            Supervisor::start("[notify]\nstartup = { command = ['touch', 'DIR/configured'] }");
         let touch = |file: &str| {
-            let command =
-                ScriptCommand::new(["touch".to_owned(), path(file).display().to_string()]);
+            let path = supervisor.path(file).display().to_string();
+            let command = ScriptCommand::new(["touch".to_owned(), path]);
             Request::Run(Job::new(command, TIMEOUT, Output::Discard))
         };
+        let open = |file| Request::OpenFile(supervisor.path(file));
 
-        call::<Completion>(&server, touch("configured"))
-            .await
-            .unwrap()
-            .into_result()
-            .unwrap();
-        call::<()>(&server, Request::OpenFile(path("c.toml")))
-            .await
-            .unwrap();
+        let completion: Completion = supervisor.call(touch("configured")).await.unwrap();
+        completion.into_result().unwrap();
+        supervisor.call::<()>(open("cluster.toml")).await.unwrap();
+
+        let foreign_thread = Request::Realtime {
+            thread: 1,
+            priority: 1,
+        };
         for (request, expected) in [
             (touch("injected"), "the supervisor refused"),
-            (
-                Request::OpenFile(path("hamesh.toml")),
-                "the supervisor refused",
-            ),
-            (
-                Request::LoadConfig {
-                    cluster_text: Some(startup("injected")),
-                },
-                "read-only",
-            ),
-            (
-                Request::WriteClusterFile {
-                    text: startup("injected"),
-                    keeps_copy: false,
-                },
-                "read-only",
-            ),
-            (
-                Request::Realtime {
-                    thread: 1,
-                    priority: 1,
-                },
-                "No such file",
-            ),
+            (open("hamesh.toml"), "the supervisor refused"),
+            (foreign_thread, "No such file"),
         ] {
-            let error = call::<()>(&server, request).await.unwrap_err().to_string();
-            assert!(error.contains(expected), "{error}");
+            let error = supervisor.call::<()>(request).await.unwrap_err();
+            assert!(error.to_string().contains(expected), "{error}");
         }
-        assert!(path("configured").exists() && !path("injected").exists());
+        assert!(supervisor.path("configured").exists() && !supervisor.path("injected").exists());
+    }
+
+    #[tokio::test]
+    async fn daemon_cannot_introduce_a_command_or_a_file() {
+        let own = format!(
+            "{VIP}track = [{{ file = 'DIR/tracked' }}]\n\
+             resources = [{{ ocf = 'eip', parameters = {{ id = 'a' }} }}]\n\
+             notify = {{ master = {{ command = ['true', 'a'], user = 'nobody' }} }}\n"
+        );
+        let supervisor = Supervisor::start(&own);
+        fs::write(supervisor.path("secret"), "hunter2").unwrap();
+
+        for text in [
+            format!("{own}[track_script.new]\ncommand = ['true']"),
+            own.replace("'true', 'a'", "'true', 'b'"),
+            own.replace(", user = 'nobody'", ""),
+            // This script would receive the name of the group as an argument.
+            own.replace("master", "any"),
+            own.replace("[{ ocf", "[{ unit = 'debug-shell.service' }, { ocf"),
+            own.replace("id = 'a'", "id = '$(id)'"),
+            own.replace("ocf = 'eip'", "ocf = 'eip', name = 'other'"),
+            format!("{own}authentication = {{ pass_file = 'secret' }}"),
+            own.replace("DIR/tracked", "DIR/secret"),
+            // A file that may be read may not be written.
+            format!("{own}[static.lb1]\nfiles = [{{ path = 'DIR/tracked', overwrite = true }}]"),
+            format!("{own}[notify]\nfifo = [{{ path = 'DIR/fifo' }}]"),
+        ] {
+            assert!(supervisor.reload(Some(&text)).await.is_err(), "{text}");
+            let error = supervisor.store(&text).await.unwrap_err();
+            assert!(error.to_string().contains("not allowed"), "{error}: {text}");
+        }
+
+        let file = fs::read_to_string(supervisor.path("cluster.toml")).unwrap();
+        assert_eq!(file, supervisor.expand(&own));
+        assert!(!supervisor.path("allowed.toml").exists());
+    }
+
+    #[tokio::test]
+    async fn invalid_text_that_hides_a_command_is_not_stored() {
+        let supervisor = Supervisor::start(VIP);
+        for text in [
+            "[notify]\nstartup = { command = ['true'] }\n]",
+            "[notfy]\nstartup = { command = ['true'] }",
+        ] {
+            supervisor.store(text).await.unwrap_err();
+        }
+    }
+
+    #[tokio::test]
+    async fn allowed_script_and_its_rollback_need_no_further_approval() {
+        let with_script = |name| format!("{VIP}[notify]\nshutdown = {{ command = ['{name}'] }}");
+        let first = with_script("first");
+        let second = with_script("second");
+        let supervisor = Supervisor::start(&first);
+
+        let reprioritised = first.replace("vrid = 1", "vrid = 1\npriority = 7");
+        supervisor.install(&reprioritised).await;
+        supervisor.reload(Some(&second)).await.unwrap_err();
+
+        supervisor.allow(&second);
+        for text in [&second, VIP, &first] {
+            supervisor.install(text).await;
+        }
+    }
+
+    #[tokio::test]
+    async fn script_that_root_has_removed_cannot_return() {
+        let with_script = format!("{VIP}[notify]\nshutdown = {{ command = ['true'] }}");
+        let supervisor = Supervisor::start(&with_script);
+
+        fs::write(supervisor.path("cluster.toml"), VIP).unwrap();
+        supervisor.reload(None).await.unwrap();
+        supervisor.reload(Some(&with_script)).await.unwrap_err();
+    }
+
+    #[tokio::test]
+    async fn oversized_request_is_not_read() {
+        let supervisor = Supervisor::start(VIP);
+        let request = Request::Failed("x".repeat(MAX_REQUEST_BYTES as usize));
+
+        let error = supervisor.connect().send(&request).await.unwrap_err();
+        let kinds = [ErrorKind::BrokenPipe, ErrorKind::ConnectionReset];
+        assert!(kinds.contains(&error.kind()), "{error}");
+    }
+
+    #[tokio::test]
+    #[ignore = "needs root"]
+    async fn configured_file_is_not_opened_through_the_daemons_link_as_root() {
+        let supervisor = Supervisor::start(&format!("{VIP}track = [{{ file = 'DIR/data/file' }}]"));
+        let (daemon, _) = trusted_path::daemon_ids();
+        fs::create_dir(supervisor.path("data")).unwrap();
+        chown(supervisor.path("data"), Some(daemon.as_raw()), None).unwrap();
+        symlink("../hamesh.toml", supervisor.path("data/file")).unwrap();
+
+        let request = Request::OpenFile(supervisor.path("data/file"));
+        let error = supervisor.call::<()>(request).await.unwrap_err();
+        assert!(error.to_string().contains("does not trust"), "{error}");
     }
 }

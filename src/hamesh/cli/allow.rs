@@ -1,0 +1,76 @@
+//! `hamesh config allow`: accepts the commands and files of a `cluster.toml` on this host.
+//!
+//! Nothing here contacts the daemon, which is not trusted to describe a file.
+
+use super::exit::{ErrorCode, Failure};
+use super::options::ConfigOption;
+use hamesh_config::{Disk, FileSource, locate_cluster_file};
+use hamesh_node::host::allow_list::{AllowList, Items, list_items};
+use std::io;
+use std::path::{Path, PathBuf};
+
+#[derive(clap::Args)]
+pub struct AllowArgs {
+    /// The cluster.toml that is to be applied, or `-` for standard input.
+    file: PathBuf,
+    #[command(flatten)]
+    config: ConfigOption,
+}
+
+impl AllowArgs {
+    pub fn run(self) -> Result<(), Failure> {
+        let text = read_text(&self.file)?;
+        if let Err(error) = text.parse::<toml::Table>() {
+            let file = self.file.display();
+            let cause = error.message();
+            return Err(format!("{file} is not valid TOML: {cause}").into());
+        }
+
+        let Some(list) = find_allow_list(self.config.existing_path()?)? else {
+            println!("this node runs nothing from a cluster.toml; nothing was changed");
+            return Ok(());
+        };
+        if allow(&list, &text)?.is_empty() {
+            println!("everything in the file is already allowed on this host");
+        }
+        Ok(())
+    }
+}
+
+/// Reads the `cluster.toml` that an operator has named.
+pub fn read_text(file: &Path) -> Result<String, Failure> {
+    let text = if file == Path::new("-") {
+        io::read_to_string(io::stdin())
+    } else {
+        Disk.read(file)
+            .and_then(|bytes| io::read_to_string(bytes.as_slice()))
+    };
+
+    Ok(text.map_err(|error| format!("cannot read {}: {error}", file.display()))?)
+}
+
+/// Returns the list of the node with the file `node_file`, if it is a director with a `cluster.toml`.
+pub fn find_allow_list(node_file: &Path) -> Result<Option<AllowList>, Failure> {
+    let cluster = locate_cluster_file(Disk, node_file)?;
+    Ok(cluster.map(|cluster| AllowList::new(node_file, cluster)))
+}
+
+/// Prints and allows the new items of `text`, and returns them.
+pub fn allow(list: &AllowList, text: &str) -> Result<Items, Failure> {
+    let items = list.find_new(text).map_err(explain)?;
+    if items.is_empty() {
+        return Ok(items);
+    }
+
+    list.add(&items).map_err(explain)?;
+    println!("this host now allows hamesh to:{}", list_items(&items));
+    Ok(items)
+}
+
+fn explain(error: io::Error) -> Failure {
+    if error.kind() == io::ErrorKind::PermissionDenied {
+        Failure::new(ErrorCode::NotPermitted, error).with_advice("Run the command as root")
+    } else {
+        error.into()
+    }
+}

@@ -1,0 +1,180 @@
+//! Decides which commands and files root on this host has accepted for a revision of `cluster.toml`.
+//!
+//! A [`PrivilegedItem`] is *allowed* if it is in this host's `cluster.toml`, or in `allowed.toml`
+//! beside its `hamesh.toml`. The daemon can write neither file. The supervisor replaces
+//! `cluster.toml` only with a text whose items are all allowed. All functions block.
+
+use hamesh_config::{ClusterLocation, Disk, FileSource, PrivilegedItem, SourceFile, trusted_path};
+use hamesh_kernel::files::{PRIVATE_MODE, write_atomically};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+
+const FILE_NAME: &str = "allowed.toml";
+const FILE_HEADER: &str = "\
+# What a revision of cluster.toml may make root run or open on this host, besides what the current
+# file names. Add to it with `hamesh config allow`. Delete an entry to revoke it.
+";
+
+/// A set of commands, units, agents and files.
+pub type Items = BTreeSet<PrivilegedItem>;
+
+/// Formats `items` as indented lines, each of which begins with a line break.
+pub fn list_items(items: &Items) -> String {
+    items.iter().map(|item| format!("\n  {item}")).collect()
+}
+
+/// The contents of `allowed.toml`.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Contents {
+    #[serde(default, skip_serializing_if = "Items::is_empty")]
+    item: Items,
+}
+
+/// The allowed items of one director.
+pub struct AllowList {
+    path: PathBuf,
+    cluster: ClusterLocation,
+}
+
+impl AllowList {
+    /// The list of the director that has the `hamesh.toml` at `node_file`. Reads no file yet.
+    pub fn new(node_file: &Path, mut cluster: ClusterLocation) -> Self {
+        // The path of an item must not depend on how a command has spelt that of `node_file`.
+        if let Ok(resolved) = trusted_path::resolve_new(&cluster.path) {
+            cluster.path = resolved;
+        }
+
+        Self {
+            path: node_file.with_file_name(FILE_NAME),
+            cluster,
+        }
+    }
+
+    /// Returns all items of the `cluster.toml` that has this `text`.
+    pub fn items_of(&self, text: &str) -> Items {
+        self.cluster.privileged_items(text)
+    }
+
+    /// Returns the items of this host's `cluster.toml`. An unreadable file has none.
+    pub fn items_of_cluster_file(&self) -> Items {
+        match Disk.read(&self.cluster.path) {
+            Ok(bytes) => self.items_of(&SourceFile::decode(&self.cluster.path, &bytes).text),
+            Err(_) => Items::new(),
+        }
+    }
+
+    /// Returns the items of `text` that are not allowed.
+    ///
+    /// # Errors
+    /// The answer depends on `allowed.toml`, which is unreadable or invalid.
+    pub fn find_new(&self, text: &str) -> io::Result<Items> {
+        let mut items = self.items_of(text);
+        if !items.is_empty() {
+            items = &items - &self.items_of_cluster_file();
+        }
+        if !items.is_empty() {
+            items = &items - &self.read()?;
+        }
+        Ok(items)
+    }
+
+    /// Adds `items` to `allowed.toml`. The file is written only if that changes it.
+    pub fn add(&self, items: &Items) -> io::Result<()> {
+        if items.is_empty() {
+            return Ok(());
+        }
+
+        let stored = self.read()?;
+        if items.is_subset(&stored) {
+            return Ok(());
+        }
+        self.write(&stored | items)
+    }
+
+    /// Removes `items` from `allowed.toml`, and the file itself if it becomes empty.
+    pub fn remove(&self, items: &Items) -> io::Result<()> {
+        let remaining = &self.read()? - items;
+        if remaining.is_empty() {
+            return std::fs::remove_file(&self.path);
+        }
+        self.write(remaining)
+    }
+
+    fn read(&self) -> io::Result<Items> {
+        let path = self.path.display();
+        let bytes = match Disk.read(&self.path) {
+            Ok(bytes) => bytes,
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Items::new()),
+            Err(error) => {
+                let message = format!("cannot read {path}: {error}");
+                return Err(io::Error::new(error.kind(), message));
+            }
+        };
+
+        let contents: Contents = toml::from_slice(&bytes).map_err(|error| {
+            // The whole error would quote the file, which can contain passwords.
+            let cause = error.message();
+            io::Error::other(format!("{path} is invalid: {cause}. Correct or delete it"))
+        })?;
+        Ok(contents.item)
+    }
+
+    fn write(&self, items: Items) -> io::Result<()> {
+        let entries = toml::to_string(&Contents { item: items }).map_err(io::Error::other)?;
+        let text = format!("{FILE_HEADER}\n{entries}");
+
+        // Arguments and parameters can be secrets.
+        write_atomically(&self.path, text.as_bytes(), PRIVATE_MODE)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::fs;
+
+    const OWN: &str = "[notify]\nstartup = { command = ['own'] }\n";
+    const NEW: &str = "[notify]\nstartup = { command = ['own'] }\n\
+                       shutdown = { command = ['new'], user = 'nobody' }\nfifo = [{ path = 'f' }]\n\
+                       [vip.web]\nresources = [{ ocf = 'eip', parameters = { id = '1' } }]\n";
+
+    fn director() -> (tempfile::TempDir, AllowList) {
+        let dir = tempfile::tempdir().unwrap();
+        let cluster = ClusterLocation {
+            node: "lb1".into(),
+            path: dir.path().join("cluster.toml"),
+        };
+        fs::write(&cluster.path, OWN).unwrap();
+
+        let list = AllowList::new(&dir.path().join("hamesh.toml"), cluster);
+        (dir, list)
+    }
+
+    #[test]
+    fn item_is_new_until_it_is_added_and_after_it_is_removed() {
+        let (_dir, list) = director();
+        assert_eq!(list.find_new(OWN).unwrap(), Items::new());
+
+        let new = list.find_new(NEW).unwrap();
+        assert_eq!(new.len(), 3);
+        list.add(&new).unwrap();
+        assert_eq!(list.find_new(NEW).unwrap(), Items::new());
+
+        list.remove(&new).unwrap();
+        assert_eq!(list.find_new(NEW).unwrap(), new);
+        assert!(!list.path.exists());
+    }
+
+    #[test]
+    fn damaged_list_blocks_only_the_texts_that_need_it() {
+        let (_dir, list) = director();
+        fs::write(&list.path, "argv = ['hunter2'").unwrap();
+
+        list.find_new(OWN).unwrap();
+        let error = list.find_new(NEW).unwrap_err().to_string();
+        assert!(error.contains(FILE_NAME) && !error.contains("hunter2"));
+    }
+}
