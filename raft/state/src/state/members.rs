@@ -204,8 +204,8 @@ impl State {
         let was_director = member.role == Role::Director;
         self.revoke_member(node);
 
-        // A director keeps the CA key, from which it can derive the secret of any director's token.
-        // It also receives the secret of any token that lists it.
+        // A director knows the secrets of the tokens that it has created, and receives the secret
+        // of any token that lists it.
         if was_director {
             self.invitations
                 .retain(|_, invitation| invitation.remaining() == 0);

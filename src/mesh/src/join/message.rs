@@ -1,6 +1,6 @@
 //! The request and response of the join protocol.
 
-use crate::pki::authority::ExportedKey;
+use crate::pki::authority::{ExportedKey, JoinSecret};
 use crate::pki::identity::Peer;
 use crate::transport::lease_address;
 use hamesh_state::address::{DialAddress, MeshAddress};
@@ -35,7 +35,7 @@ pub struct JoinRequest {
     /// The invitation ID from the token.
     pub invitation: InvitationId,
     /// The secret from the token.
-    pub secret: [u8; 16],
+    pub secret: JoinSecret,
     /// The certificate signing request (PKCS #10, DER).
     pub csr: Vec<u8>,
     /// `[node] name`.

@@ -5,7 +5,7 @@
 //! and key is treated as a retry.
 //!
 //! A compromised witness could forge invitations while it is the Raft leader. A director is
-//! therefore admitted only with a secret that is derived from the CA key, which witnesses lack.
+//! therefore admitted only with a secret that has a MAC from the CA key, which witnesses lack.
 
 use super::message::{Admitted, JoinRefusal, JoinRequest, JoinResponse, JoinStep, MAX_CLOCK_SKEW};
 use crate::pki::authority::{Authority, KeyHash, request_key_hash};
@@ -177,8 +177,9 @@ fn validate_request(
         });
     }
 
-    // A witness that leads can forge an invitation, but cannot derive this secret.
-    let director_secret = authority.director_secret(request.invitation, invitation.expires_at);
+    // A witness that leads can forge an invitation, but cannot compute the secret's MAC.
+    let director_secret =
+        authority.director_secret(request.invitation, invitation.expires_at, request.secret);
     if request.role == Role::Director && !bool::from(request.secret.ct_eq(&director_secret)) {
         return Err(JoinRefusal::UnknownInvitation);
     }

@@ -3,7 +3,7 @@
 //! The last part contains a length, the payload and a checksum, so copying mistakes are detected
 //! before connecting.
 
-use crate::pki::authority::{AuthorityError, KeyHash};
+use crate::pki::authority::{AuthorityError, JoinSecret, KeyHash};
 use base64::Engine;
 use base64::alphabet::URL_SAFE;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
@@ -30,7 +30,7 @@ pub struct JoinToken {
     /// The invitation ID.
     pub invitation: InvitationId,
     /// The invitation's secret. The cluster stores only its hash.
-    pub secret: [u8; 16],
+    pub secret: JoinSecret,
     /// SHA-256 of the issuing director's cluster.toml. Without it, `join` copies no configuration.
     pub config_hash: Option<[u8; 32]>,
     /// The lease duration of the issuing director, which the joining node adopts.
@@ -87,7 +87,8 @@ const ENGINE: GeneralPurpose = GeneralPurpose::new(
 impl JoinToken {
     /// Creates a token with a random invitation ID and secret.
     ///
-    /// For a director, the caller must replace the secret with one that is derived from the CA key.
+    /// For a director, the caller must pass the secret through
+    /// [`crate::pki::authority::Authority::director_secret`].
     pub fn generate(
         role: Role,
         cluster: ClusterId,
@@ -292,7 +293,7 @@ mod tests {
             director_keys: vec![[7; 32], [8; 32]],
             cluster: ClusterId(3),
             invitation: InvitationId(u64::MAX - 3),
-            secret: [9; 16],
+            secret: [9; 32],
             config_hash: Some([5; 32]),
             lease_ttl: Some(Duration::from_millis(1400)),
         }

@@ -10,7 +10,7 @@
 //! by a wrong clock.
 
 use hamesh_model::digest::sha256;
-use hamesh_state::command::{ClusterId, InvitationId, NodeId, Role, WallTime};
+use hamesh_state::command::{ClusterId, InvitationId, NodeId, Role, WallTime, to_hex};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName,
     DnType, ExtendedKeyUsagePurpose, GeneralSubtree, IsCa, Issuer, KeyPair, KeyUsagePurpose,
@@ -29,8 +29,11 @@ use x509_parser::parse_x509_certificate;
 /// SHA-256 of a public key (SubjectPublicKeyInfo, DER).
 pub type KeyHash = [u8; 32];
 
-/// The length of the secret in a join token, in bytes.
-const SECRET_LEN: usize = 16;
+/// The secret in a join token. See [`Authority::director_secret`] for that of a director.
+pub type JoinSecret = [u8; 32];
+
+/// The length of the random part of a director's [`JoinSecret`], in bytes.
+const SECRET_RANDOM_LEN: usize = 16;
 /// How many digits of the cluster ID its DNS domain contains.
 const DOMAIN_ID_DIGITS: usize = 16;
 
@@ -193,19 +196,24 @@ impl Authority {
         (role == Role::Director).then(|| ExportedKey(self.key.to_pem()))
     }
 
-    /// Derives the secret of a director's join token from the CA key.
+    /// Turns the random `secret` into that of a director's join token. A secret that is already
+    /// valid stays the same.
     ///
-    /// It is an HMAC-SHA256 of the invitation's ID and expiry, truncated to 128 bits.
+    /// The first 128 bits are kept, so the CA key alone does not yield the result. The others
+    /// become an HMAC-SHA256 of those bits, the invitation's ID and its expiry, which a witness
+    /// cannot compute.
     pub fn director_secret(
         &self,
         invitation: InvitationId,
         expires_at: WallTime,
-    ) -> [u8; SECRET_LEN] {
-        let message = format!("{invitation} {}", expires_at.as_nanos());
+        mut secret: JoinSecret,
+    ) -> JoinSecret {
+        let (random, mac) = secret.split_at_mut(SECRET_RANDOM_LEN);
+        let message = format!("{} {invitation} {}", to_hex(random), expires_at.as_nanos());
         let tag = ring::hmac::sign(&self.key.derive("director invitation"), message.as_bytes());
 
-        let mut secret = [0; SECRET_LEN];
-        secret.copy_from_slice(&tag.as_ref()[..SECRET_LEN]);
+        let mac_len = mac.len();
+        mac.copy_from_slice(&tag.as_ref()[..mac_len]);
         secret
     }
 

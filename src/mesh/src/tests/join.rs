@@ -204,10 +204,8 @@ impl Fixture {
             self.random_token(role),
             wall_now() + Duration::from_secs(3600),
         );
-        let secret = self
-            .registrar
-            .authority
-            .director_secret(token.invitation, expires_at);
+        let authority = &self.registrar.authority;
+        let secret = authority.director_secret(token.invitation, expires_at, token.secret);
         self.commit(JoinToken { secret, ..token }, expires_at)
     }
 
@@ -343,7 +341,7 @@ async fn failed_join_reports_cause_and_changes_nothing() {
             .contains("does not recognise the token")
     );
     let wrong_secret = JoinToken {
-        secret: [0; 16],
+        secret: [0; 32],
         ..fixture.invite(Role::Director)
     };
     assert!(
@@ -669,6 +667,46 @@ async fn invitation_without_the_ca_key_admits_only_a_witness() {
     };
     join(&forge(Role::Witness), &witness).await.unwrap();
     assert!(!witness.data_dir.join("ca.key").exists());
+    fixture.close().await;
+}
+
+#[tokio::test]
+async fn ca_key_with_id_and_expiry_does_not_yield_a_token() {
+    let fixture = Fixture::new(64);
+    let joiner = fixture.joiner("lb2");
+    let token = fixture.invite(Role::Director);
+    let expires_at = fixture.registrar.state().invitations[&token.invitation].expires_at;
+
+    let authority = &fixture.registrar.authority;
+    let guess = fixture.random_token(Role::Director).secret;
+    let forged = JoinToken {
+        secret: authority.director_secret(token.invitation, expires_at, guess),
+        ..token.clone()
+    };
+    assert_ne!(forged.secret, token.secret);
+
+    let error = fixture.assert_join_fails(&forged, &joiner).await;
+    assert!(error.contains("does not recognise"), "{error}");
+
+    join(&token, &joiner).await.unwrap();
+    fixture.close().await;
+}
+
+#[tokio::test]
+async fn secret_with_changed_random_part_admits_no_director() {
+    let fixture = Fixture::new(65);
+    let mut token = fixture.invite(Role::Director);
+    let id = token.invitation;
+    let expires_at = fixture.registrar.state().invitations[&id].expires_at;
+
+    // A leading witness can replace the invitation, so that the hash matches.
+    fixture.registrar.apply(&Command::RevokeInvitation { id });
+    token.secret[0] ^= 1;
+    let forged = fixture.commit(token, expires_at);
+
+    let joiner = fixture.joiner("lb2");
+    let error = fixture.assert_join_fails(&forged, &joiner).await;
+    assert!(error.contains("does not recognise"), "{error}");
     fixture.close().await;
 }
 

@@ -52,10 +52,8 @@ impl Admission {
 
         let mut token = JoinToken::generate(role, record.cluster, addresses, keys)?;
         if role == Role::Director {
-            token.secret = self
-                .certificates
-                .authority()?
-                .director_secret(token.invitation, expires_at);
+            let authority = self.certificates.authority()?;
+            token.secret = authority.director_secret(token.invitation, expires_at, token.secret);
         }
 
         token.lease_ttl = Some(self.config.borrow().lease.ttl);

@@ -176,7 +176,7 @@ fn token_section(_: Format, _: u8) -> String {
         director_keys: vec![[1; 32]],
         cluster: ClusterId(2),
         invitation: InvitationId(3),
-        secret: [4; 16],
+        secret: [4; 32],
         config_hash: Some([5; 32]),
         lease_ttl: Some(Duration::from_secs(6)),
     };
