@@ -279,7 +279,7 @@ fn revoke_and_remove(fixture: &mut Fixture) -> Result<()> {
         cluster.data_dir(LB3).with_extension("removed"),
     );
     ensure_contains(
-        &cluster.command(WITNESS, &["node", "remove", "lb3"])?,
+        &cluster.command(LB1, &["node", "remove", "lb3"])?,
         &["hamesh ca rotate"],
     )?;
     cluster.wait(LB1, "the removal", |status| status.nodes.len() == 3)?;

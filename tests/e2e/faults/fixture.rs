@@ -408,7 +408,7 @@ impl Fixture {
     /// Pins the VIP to `node` and waits until it serves.
     pub fn move_vip(&self, node: usize) -> Result<()> {
         self.cluster.command(
-            WITNESS,
+            LB3,
             &["vip", "move", GROUP, "--to", self.cluster.name(node)],
         )?;
         self.wait_owner(node)
@@ -416,7 +416,7 @@ impl Fixture {
 
     pub fn unpin_vip(&self) -> Result<()> {
         self.cluster
-            .command(WITNESS, &["vip", "unpin", GROUP])
+            .command(LB3, &["vip", "unpin", GROUP])
             .map(drop)
     }
 

@@ -10,6 +10,7 @@ use futures_util::future::BoxFuture;
 use hamesh_config::Config;
 use hamesh_director::rollout::message::RunningText;
 use hamesh_kernel::thread::lock;
+use hamesh_lab::GROUP;
 use hamesh_lab::cluster::{MESH_PORT, WITNESS};
 use hamesh_lab::wait::{TIMEOUT, holds_for, wait_for, wait_until};
 use hamesh_mesh::join::{JoinError, JoinRefusal, JoinToken, Joiner, join};
@@ -23,12 +24,14 @@ use hamesh_mesh::transport::{
 use hamesh_mesh::{peers, wall_now};
 use hamesh_model::digest::digest_of;
 use hamesh_node::cluster::rpc::{
-    self, Call, CheckText, ExportConfig, GetStoredText, MAX_MESSAGE_BYTES, Propose, Reply, Request,
-    Response, RolloutReply, RotateCa, SignCertificate, StageText,
+    self, Call, CheckText, ExportConfig, Forward, GetStoredText, MAX_MESSAGE_BYTES, ProposalReply,
+    Propose, Reply, Request, Response, RolloutReply, RotateCa, SignCertificate, StageText,
 };
 use hamesh_raft::{LogObserver, Raft, Store};
 use hamesh_state::codec::{FIRST_LEVEL, WIRE};
-use hamesh_state::command::{Command, NewMember, NewRevision, NodeId, Outcome, Role, Trial};
+use hamesh_state::command::{
+    Command, InvitationId, NewMember, NewRevision, NodeId, Outcome, RealServerOverride, Role, Trial,
+};
 use hamesh_state::pool::{Approval, ListedServer, PoolChange};
 use hamesh_state::state::State;
 use hamesh_state::{ClusterView, LogEntry};
@@ -37,6 +40,8 @@ use std::sync::{Arc, Mutex};
 use tokio::runtime::Runtime;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
+
+const FORGED_INVITATION: InvitationId = InvitationId(1);
 
 pub fn cases() -> Vec<TestCase> {
     vec![
@@ -79,7 +84,9 @@ fn attack(fixture: &mut Fixture) -> Result<()> {
                 &text,
             )?;
             send_requests(&attacker, &text)?;
+            send_commands(&attacker, &text)?;
             let _lease_port = attacker.become_leader()?;
+            ensure_no_command_applied(&attacker.state())?;
             forge_revision(fixture, &attacker, &text)?;
             forge_director(fixture, &attacker)?;
             attacker.stop();
@@ -103,9 +110,6 @@ fn send_requests(attacker: &Attacker, text: &str) -> Result<()> {
         .copied()
         .filter(|node| *node != record.id)
     {
-        attacker.expect_refusal(director, "not authorised", || {
-            Propose(start_trial(&state, text))
-        })?;
         attacker.expect_refusal(director, "not a director", || {
             CheckText(text.to_owned()).into_request()
         })?;
@@ -117,7 +121,6 @@ fn send_requests(attacker: &Attacker, text: &str) -> Result<()> {
         })?;
         attacker.expect_refusal(director, "not a director", || trust.clone())?;
         attacker.expect_refusal(director, "not a director", || ExportConfig.into_request())?;
-        attacker.expect_refusal(director, "not authorised", || Propose(add_server()))?;
 
         let request = SignCertificate(attacker.identity.credentials().key.signing_request()?);
         let certificate = attacker.request(director, request)?;
@@ -126,6 +129,98 @@ fn send_requests(attacker: &Attacker, text: &str) -> Result<()> {
             "{director} issued a director's certificate"
         );
     }
+    Ok(())
+}
+
+/// As a follower, in its own name and in that of the holder.
+fn send_commands(attacker: &Attacker, text: &str) -> Result<()> {
+    wait_until("the attacker to apply the grant", || {
+        attacker.state().holder(GROUP).is_some()
+    })?;
+    let state = attacker.state();
+    let holder = state.holder_node(GROUP).context("the VIP has no holder")?;
+    let commands = forbidden_commands(&state, text)?;
+
+    // One of these directors leads, and the other forwards the proposals.
+    let mut directors = attacker.raft.view().borrow().membership.voters();
+    directors.remove(&attacker.identity.record.id);
+    ensure!(!directors.is_empty(), "no director votes");
+
+    for director in directors {
+        for command in &commands {
+            attacker.expect_unauthorised(director, command)?;
+            attacker.expect_refusal(director, "not a director", || Forward {
+                origin: holder,
+                command: command.clone(),
+            })?;
+        }
+    }
+    Ok(())
+}
+
+/// Commands that the leader would accept from the holder.
+fn forbidden_commands(state: &State, text: &str) -> Result<Vec<Command>> {
+    let sid = state.holder(GROUP).context("the VIP has no holder")?.sid;
+    let standby = state.member_named("lb2").context("lb2 is not a member")?;
+    let member = NewMember {
+        name: "intruder".to_owned(),
+        role: Role::Witness,
+        rack: String::new(),
+        address: SocketAddr::from(([10, 9, 0, 2], MESH_PORT)).into(),
+        key: [0; 32],
+    };
+
+    Ok(vec![
+        Command::RevokeInvitation {
+            id: FORGED_INVITATION,
+        },
+        Command::Invite {
+            id: FORGED_INVITATION,
+            secret_hash: [0; 32],
+            role: Role::Witness,
+            expires_at: wall_now() + TIMEOUT,
+            count: 1,
+        },
+        Command::Join {
+            invitation: FORGED_INVITATION,
+            member,
+            at: wall_now(),
+        },
+        Command::Pin {
+            group: GROUP.to_owned(),
+            node: Some(standby),
+        },
+        Command::Drain {
+            node: standby,
+            drained: true,
+        },
+        Command::Remove { node: standby },
+        Command::RaiseFormatLevel(FIRST_LEVEL),
+        Command::OverrideRealServer {
+            service: "web".to_owned(),
+            server: ([10, 9, 0, 1], 80).into(),
+            setting: Some(RealServerOverride::Disable),
+        },
+        Command::CloseSession {
+            sid,
+            grants: Vec::new(),
+        },
+        start_trial(state, text),
+        add_server(),
+    ])
+}
+
+fn ensure_no_command_applied(state: &State) -> Result<()> {
+    let standby = state.member_named("lb2").context("lb2 was removed")?;
+    let is_unchanged = !state.invitations.contains_key(&FORGED_INVITATION)
+        && !state.is_pinned(GROUP, standby)
+        && !state.is_drained(standby)
+        && state.server_overrides.is_empty()
+        && state.pools.is_empty();
+    ensure!(
+        is_unchanged,
+        "a refused command has taken effect: {state:?}"
+    );
     Ok(())
 }
 
@@ -369,6 +464,20 @@ impl Attacker {
             };
             ensure_contains(&error.to_string(), &[phrase])
         })
+    }
+
+    /// Repeats a proposal until the leader replies to it, and requires a final refusal.
+    fn expect_unauthorised(&self, to: NodeId, command: &Command) -> Result<()> {
+        let reply = wait_for(&format!("the leader's reply from {to}"), || {
+            let reply = self.request(to, Propose(command.clone()))?;
+            ensure!(!matches!(reply, ProposalReply::NotLeader(_)), "{reply:?}");
+            Ok(reply)
+        })?;
+
+        let ProposalReply::Refused(reason) = reply else {
+            bail!("{command:?} was answered with {reply:?}")
+        };
+        ensure_contains(&reason, &["not authorised"])
     }
 
     /// Writes to the log without any authorisation, and waits for the attacker's own state to show

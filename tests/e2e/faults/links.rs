@@ -226,7 +226,7 @@ fn rejoin_on_second_link(fixture: &mut Fixture, _: &mut [Port; 4]) -> Result<()>
                 ],
             )
         })?;
-        cluster.command(WITNESS, &["node", "remove", "lb3"])?;
+        cluster.command(LB1, &["node", "remove", "lb3"])?;
         cluster.wait(LB1, "the removal", |status| status.nodes.len() == 3)?;
         fs::remove_dir_all(cluster.data_dir(LB3))?;
         cluster.join(LB3, &mut |_| {})?;

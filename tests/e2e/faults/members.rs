@@ -32,7 +32,7 @@ pub fn cases() -> Vec<TestCase> {
 /// Commits at least `count` log entries that affect no VIP, and returns the last applied index.
 pub fn append_entries(fixture: &Fixture, count: u32) -> Result<u64> {
     const CREATE_TOKEN: &str = r#"{"create_token":{"role":"witness","ttl":{"secs":1,"nanos":0}}}"#;
-    let socket = fixture.cluster.socket(WITNESS);
+    let socket = fixture.cluster.socket(LB3);
     let write = || -> Result<()> {
         let mut connection = AdminConnection::open(&socket)?;
         for _ in 0..count.div_ceil(WRITERS) {
@@ -71,9 +71,7 @@ fn catch_up_by_snapshot(fixture: &mut Fixture) -> Result<()> {
 fn remove_and_rejoin(fixture: &mut Fixture) -> Result<()> {
     let partition = fixture.isolate(LB2);
     wait_unreachable(fixture, "lb2")?;
-    fixture
-        .cluster
-        .command(WITNESS, &["node", "remove", "lb2"])?;
+    fixture.cluster.command(LB1, &["node", "remove", "lb2"])?;
     fixture
         .cluster
         .wait(LB1, "three voters without lb2", |status| {
@@ -108,16 +106,16 @@ fn remove_and_rejoin(fixture: &mut Fixture) -> Result<()> {
     fixture.wait_healthy()
 }
 
+/// Waits until the leader and lb1, which runs the commands, report `name` as unreachable.
 fn wait_unreachable(fixture: &Fixture, name: &str) -> Result<()> {
-    fixture.cluster.wait(
-        WITNESS,
-        &format!("{name} to become unreachable"),
-        |status| {
+    let goal = format!("{name} to become unreachable");
+    for observer in [WITNESS, LB1] {
+        fixture.cluster.wait(observer, &goal, |status| {
             status
                 .nodes
                 .iter()
                 .any(|node| node.name == name && !node.reachable)
-        },
-    )?;
+        })?;
+    }
     Ok(())
 }

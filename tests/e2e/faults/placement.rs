@@ -7,7 +7,7 @@ use super::fixture::{
 use crate::harness::TestCase;
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::LAN_NIC;
-use hamesh_lab::cluster::{WITNESS, edit};
+use hamesh_lab::cluster::edit;
 use hamesh_lab::wait::wait_until;
 use std::fs;
 use std::time::{Duration, Instant};
@@ -49,11 +49,10 @@ fn move_and_unpin(fixture: &mut Fixture) -> Result<()> {
 }
 
 fn drain(fixture: &mut Fixture) -> Result<()> {
-    fixture
-        .expect_failover(|fixture| fixture.cluster.command(WITNESS, &["node", "drain", "lb1"]))?;
+    fixture.expect_failover(|fixture| fixture.cluster.command(LB3, &["node", "drain", "lb1"]))?;
     fixture
         .cluster
-        .command(WITNESS, &["node", "undrain", "lb1"])
+        .command(LB3, &["node", "undrain", "lb1"])
         .map(drop)
 }
 

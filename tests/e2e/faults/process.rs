@@ -150,14 +150,14 @@ fn new_standby(fixture: &mut Fixture) -> Result<()> {
     )?;
     fixture
         .cluster
-        .command(WITNESS, &["node", "drain", "lb3", "--force"])?;
+        .command(LB3, &["node", "drain", "lb3", "--force"])?;
     fixture.cluster.start(LB2, &[])?;
     fixture.cluster.wait(LB2, "the admin socket", |_| true)?;
     fixture.cluster.kill(LB1)?;
     fixture.wait_owner(LB2)?;
     fixture
         .cluster
-        .command(WITNESS, &["node", "undrain", "lb3"])
+        .command(LB3, &["node", "undrain", "lb3"])
         .map(drop)
 }
 

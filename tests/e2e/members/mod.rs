@@ -289,7 +289,13 @@ fn invalid_commands_are_refused(dir: &Path) -> Result<()> {
         &[REFUSED, "lb1 is drained"],
     )?;
     bed.topology.wait_owner("lb2")?;
-    bed.cluster.command(WITNESS, &["node", "undrain", "lb1"])?;
+    for command in [["node", "undrain", "lb1"], ["token", "--role", "witness"]] {
+        ensure_fails(
+            bed.cluster.command(WITNESS, &command),
+            &[REFUSED, "is a witness", "Run the command on a director"],
+        )?;
+    }
+    run(&["node", "undrain", "lb1"])?;
     bed.topology.wait_owner("lb1")?;
     bed.ensure_never_two_owners()
 }

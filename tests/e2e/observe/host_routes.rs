@@ -106,13 +106,13 @@ fn announcers_are_shown(dir: &Path) -> Result<()> {
                 "lb3 announces web",
             ],
         )?;
-        for command in [
-            "vip move web --to lb2",
-            "vip unpin web",
-            "vip move web@lb2 --to lb2",
-        ] {
-            ensure_result(host, command, 7, &["anycast", "hamesh node drain"])?;
-        }
+    }
+    for command in [
+        "vip move web --to lb2",
+        "vip unpin web",
+        "vip move web@lb2 --to lb2",
+    ] {
+        ensure_result(lb2, command, 7, &["anycast", "hamesh node drain"])?;
     }
     let metrics = metrics_page(lb2)?;
     ensure_contains(
@@ -128,7 +128,7 @@ fn announcers_are_shown(dir: &Path) -> Result<()> {
         "{metrics}"
     );
 
-    ensure_result(witness, "node drain lb1", 0, &[])?;
+    ensure_result(lb2, "node drain lb1", 0, &[])?;
     ensure!(
         !ip(lb1, "address show dev lo")?.contains("203.0.113.10"),
         "the drain ended before the withdrawal"
@@ -139,7 +139,7 @@ fn announcers_are_shown(dir: &Path) -> Result<()> {
         "db route moved from lb1 to lb2: an operator drained",
     ];
     wait_result(witness, "events", 0, &drained)?;
-    ensure_result(witness, "node undrain lb1", 0, &[])?;
+    ensure_result(lb2, "node undrain lb1", 0, &[])?;
     wait_announcers(&cluster, LB2, "lb1", &["lb1", "lb2", "lb3"])?;
 
     for host in [lb1, lb3] {

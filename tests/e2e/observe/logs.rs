@@ -86,7 +86,7 @@ fn faults_are_logged_plainly(dir: &Path) -> Result<()> {
     bed.cluster.thaw(LB1)?;
     bed.topology.wait_owner("lb1")?;
     bed.cluster
-        .command(WITNESS, &["vip", "move", "web", "--to", "lb2"])?;
+        .command(LB3, &["vip", "move", "web", "--to", "lb2"])?;
     bed.host(LB2).set_link_up(hamesh_lab::LAN_NIC, false)?;
     bed.topology.wait_owner("lb1")?;
 

@@ -195,7 +195,7 @@ fn prometheus_observes_faults(dir: &Path) -> Result<()> {
 
     for target in ["lb2", "lb3", "lb1", "lb2", "lb3", "lb1"] {
         bed.cluster
-            .command(WITNESS, &["vip", "move", "web", "--to", target])?;
+            .command(LB2, &["vip", "move", "web", "--to", target])?;
         bed.topology.wait_owner(target)?;
     }
     prometheus.wait_alert("HameshVipFlapping", r#"vip="web", alertstate="firing""#)?;

@@ -270,8 +270,11 @@ impl Replica {
                     self.append(env, leadership, self.grantor.assign_next_holders(command));
                 }
                 (None, Some(leader)) if leader != self.id && hops < MAX_PROPOSAL_HOPS => {
+                    // A witness only names the leader, which the sender must then reach itself.
+                    let is_director = env.directors.contains(&self.id);
+                    let sender = if is_director { self.id } else { from };
                     env.send(
-                        self.id,
+                        sender,
                         leader,
                         Message::Propose {
                             command,
@@ -1030,7 +1033,7 @@ impl Replica {
         false
     }
 
-    /// A rejoining node knows no leader, so any member that receives the command forwards it.
+    /// A rejoining node knows no leader, so it sends the command to any member.
     fn propose_through_peer(&self, env: &mut Environment, command: Command) {
         let peers = self
             .raft

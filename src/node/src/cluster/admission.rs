@@ -37,7 +37,7 @@ pub struct Admission {
 }
 
 impl Admission {
-    /// Creates a token with which a node can join in `role`.
+    /// Creates a token with which a node can join in `role`. This node must be a director.
     ///
     /// The token lists the addresses and keys of some directors for the new node to contact. It
     /// becomes valid once its [`Command::Invite`] is committed.
@@ -47,7 +47,6 @@ impl Admission {
         expires_at: WallTime,
     ) -> Result<JoinToken, CertificateError> {
         let record = &self.identity.record;
-        let is_director = record.role == Role::Director;
         let (addresses, keys) = self.list_directors();
 
         let mut token = JoinToken::generate(role, record.cluster, addresses, keys)?;
@@ -58,14 +57,12 @@ impl Admission {
 
         token.lease_ttl = Some(self.config.borrow().lease.ttl);
 
-        // The hash lets the joining node verify the `cluster.toml` that it receives. Only a
-        // director may vouch for that file, because it can name scripts that run as root.
+        // The hash lets the joining node verify the `cluster.toml` that it receives, which can
+        // name scripts that run as root.
         let text = self.cluster_toml();
-        token.config_hash = if is_director && !text.is_empty() {
-            Some(sha256(text.as_bytes()))
-        } else {
-            None
-        };
+        if !text.is_empty() {
+            token.config_hash = Some(sha256(text.as_bytes()));
+        }
 
         if token.director_keys.is_empty() {
             Err(CertificateError::NoDirector)
@@ -76,17 +73,13 @@ impl Admission {
 
     /// Returns the addresses and the keys of up to [`MAX_TOKEN_DIRECTORS`] directors.
     fn list_directors(&self) -> (Vec<SocketAddr>, Vec<KeyHash>) {
-        let mut addresses = Vec::new();
-        let mut keys = Vec::new();
-
         // This node is listed first, because it is known to be running. The loop does not list it
         // again, because `certified` covers only peers.
-        if self.identity.record.role == Role::Director {
-            let config = self.config.borrow().clone();
-            let links = config.node.address.links();
-            addresses.extend(links.iter().map(|link| self.cluster.mesh.address_of(link)));
-            keys.push(self.identity.credentials().key.hash());
-        }
+        let config = self.config.borrow().clone();
+        let mesh = &self.cluster.mesh;
+        let links = config.node.address.links();
+        let mut addresses: Vec<_> = links.iter().map(|link| mesh.address_of(link)).collect();
+        let mut keys = vec![self.identity.credentials().key.hash()];
 
         for (node, member) in &self.state().members {
             // The key comes from the member's certificate. A witness could forge a key in
@@ -95,11 +88,11 @@ impl Admission {
             if let Some(CertifiedPeer {
                 role: Role::Director,
                 key,
-            }) = self.cluster.mesh.certified(*node)
+            }) = mesh.certified(*node)
                 && keys.len() < MAX_TOKEN_DIRECTORS
             {
                 let links = member.address.links();
-                addresses.extend(links.iter().map(|link| self.cluster.mesh.address_of(link)));
+                addresses.extend(links.iter().map(|link| mesh.address_of(link)));
                 keys.push(key);
             }
         }

@@ -1,10 +1,10 @@
 //! Delivers commands to the Raft leader, and authorises them there.
 //!
-//! [`Proposer::propose`] sends a command to the leader, and follows redirects. A voter that
-//! receives a command but is not the leader forwards it. The leader checks in
+//! [`Proposer::propose`] sends a command to the leader, and follows redirects. A voting director
+//! that receives a command but is not the leader forwards it. The leader checks in
 //! [`Proposer::propose_as_leader`] that the sender may issue the command, and then commits it.
 
-use super::authorisation::is_authorised;
+use super::authorisation::{has_role, is_authorised};
 use super::formats::{check_raise, supported_levels};
 use super::handle::ClusterHandle;
 use super::rpc::{self, Forward, ProposalReply, Propose, RpcError};
@@ -14,7 +14,9 @@ use hamesh_kernel::thread::lock;
 use hamesh_mesh::transport::PeerConnectivity;
 use hamesh_raft::{Applied, ProposeError};
 use hamesh_state::codec::{LEVELS, WIRE};
-use hamesh_state::command::{Command, GroupName, Handover, Leadership, NodeId, Outcome, SessionId};
+use hamesh_state::command::{
+    Command, GroupName, Handover, Leadership, NodeId, Outcome, Role, SessionId,
+};
 use hamesh_state::state::State;
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -115,7 +117,7 @@ impl Proposer {
                     Ok(ProposalReply::Applied(outcome)) => return Ok(outcome),
                     Ok(ProposalReply::NotLeader(leader)) => redirect = leader,
                     Err(error @ ProposalError::Rpc(RpcError::Call(_))) => {
-                        // Another voter may still reach the leader.
+                        // Another director may still reach the leader.
                         redirect = self.next_voter(&mut cursor);
                         last_error = error;
                     }
@@ -267,8 +269,8 @@ impl Proposer {
 impl Proposer {
     /// Handles a proposal from the member `origin`.
     ///
-    /// If this node is not the leader, it forwards the proposal, because `origin` may have no
-    /// connection to the leader.
+    /// A voting director that is not the leader forwards the proposal, because `origin` may have no
+    /// connection to the leader. Any other follower only names the leader.
     pub(super) async fn propose_or_forward(
         &self,
         origin: NodeId,
@@ -276,12 +278,12 @@ impl Proposer {
     ) -> Result<ProposalReply, ProposalError> {
         let reply = self.propose_as_leader(origin, command.clone()).await?;
 
-        // The leader accepts forwarded proposals only from voters.
-        let view = self.cluster.raft.view();
-        let is_voter = view.borrow().membership.is_voter(self.cluster.node);
+        let view = self.cluster.raft.view().borrow().clone();
+        let may_forward = view.membership.is_voter(self.cluster.node)
+            && has_role(&view.state, self.cluster.node, Role::Director);
         if let ProposalReply::NotLeader(Some(leader)) = reply
             && leader != origin
-            && is_voter
+            && may_forward
         {
             let request = Forward { origin, command };
             let limit = self.attempt_timeout();
@@ -313,7 +315,14 @@ impl Proposer {
         let view = self.cluster.raft.view().borrow().clone();
         let state = view.state.clone();
         if !is_authorised(&view, self.cluster.node, origin, &command) {
-            return Err(ProposalError::Unauthorised(state.node_name(origin)));
+            let error = ProposalError::Unauthorised(state.node_name(origin));
+            // Any other sender retries, because this node may not have applied its join or its
+            // grant yet.
+            return if has_role(&state, origin, Role::Witness) {
+                Ok(ProposalReply::Refused(error.to_string()))
+            } else {
+                Err(error)
+            };
         }
         if self.evicts_connected_member(&state, &command) {
             return Err(ProposalError::StillConnected(state.node_name(origin)));

@@ -129,11 +129,12 @@ requests! {
     Export(ExportConfig) -> ExportedConfig,
 }
 
-/// Proposes a command. A recipient that is not the leader forwards it.
+/// Proposes a command. A voting director that is not the leader forwards it.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Propose(pub Command);
 
-/// Forwards the proposal of a member that cannot reach the leader. Only a voter may send it.
+/// Forwards the proposal of a member that cannot reach the leader. Only a voting director may send
+/// it.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Forward {
     /// The member that has proposed the command.

@@ -95,15 +95,18 @@ impl RpcHandlers {
             Request::Propose(Propose(command)) => {
                 Reply::Propose(self.proposer.propose_or_forward(from, command).await?)
             }
-            // Any voter can become the leader, so it is already trusted to act for other members.
+            // The origin of a forwarded command is unverified. A release in the name of a director
+            // that still serves would give the VIP two owners.
+            Request::Forward(_) | Request::RotateCa(_) | Request::Rehearse(_)
+                if !self.cluster.mesh.is_director(from) =>
+            {
+                return Err(format!("{} is not a director", view.state.node_name(from)).into());
+            }
             Request::Forward(_) if !view.membership.is_voter(from) => {
                 return Err(format!("{} is not a voter", view.state.node_name(from)).into());
             }
             Request::Forward(Forward { origin, command }) => {
                 Reply::Forward(self.proposer.propose_as_leader(origin, command).await?)
-            }
-            Request::RotateCa(_) | Request::Rehearse(_) if !self.cluster.mesh.is_director(from) => {
-                return Err(format!("{} is not a director", view.state.node_name(from)).into());
             }
             Request::RotateCa(request) => {
                 Reply::RotateCa(ca_rotation::handle_step(&self.certificates, request).await?)

@@ -9,8 +9,8 @@ use std::num::NonZeroU16;
 use std::time::Duration;
 use utoipa::ToSchema;
 
-/// An operator's command. Those that change the cluster go through the Raft log, so they work on
-/// any node and need a quorum.
+/// An operator's command. Those that change the cluster go through the Raft log, so they need a
+/// quorum. A witness refuses them, except for the rotation of its own certificate.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum AdminCommand {
@@ -29,8 +29,7 @@ pub enum AdminCommand {
     RevokeToken { id: String },
     /// Replaces this node's key and certificate. Not permitted over TCP.
     RotateCertificate,
-    /// Replaces the CA and all certificates. Needs a director, and every node must be reachable.
-    /// Not permitted over TCP.
+    /// Replaces the CA and all certificates. Every node must be reachable. Not permitted over TCP.
     RotateCa,
     /// Reloads this node's configuration, with a restart in place if a change needs one.
     Reload,
@@ -101,21 +100,20 @@ pub enum AdminCommand {
         #[schema(required, value_type = Option<OverrideSchema>)]
         setting: Option<RealServerOverride>,
     },
-    /// Adds a real server to a service, or returns a removed one. Needs a director.
+    /// Adds a real server to a service, or returns a removed one.
     AddServer { service: String, server: PoolServer },
-    /// Drains a real server, and then removes it from a service. Needs a director.
+    /// Drains a real server, and then removes it from a service.
     RemoveServer {
         service: String,
         #[schema(value_type = String, example = "10.0.5.11:80")]
         server: SocketAddr,
     },
-    /// Makes `servers` the real servers of a service, in one step. All others drain. Needs a
-    /// director.
+    /// Makes `servers` the real servers of a service, in one step. All others drain.
     ReplaceServers {
         service: String,
         servers: Vec<PoolServer>,
     },
-    /// Undoes all additions and removals of a service's real servers. Needs a director.
+    /// Undoes all additions and removals of a service's real servers.
     ResetServers { service: String },
     /// Starts or stops this director's VIPs and services on behalf of `keepalived.service`. Not
     /// permitted over TCP.
@@ -155,6 +153,35 @@ impl AdminCommand {
                 | Self::RemoveTieBreaker { .. }
                 | Self::SetInService { .. }
         )
+    }
+
+    /// Whether the command proposes a change that the leader accepts only from a director.
+    pub(super) fn needs_director(&self) -> bool {
+        match self {
+            Self::CreateToken { .. }
+            | Self::RevokeToken { .. }
+            | Self::RotateCa
+            | Self::FinalizeUpgrade
+            | Self::MoveVip { .. }
+            | Self::UnpinVip { .. }
+            | Self::DrainNode { .. }
+            | Self::UndrainNode { .. }
+            | Self::RemoveNode { .. }
+            | Self::SetTieBreaker { .. }
+            | Self::RemoveTieBreaker { .. }
+            | Self::OverrideServer { .. }
+            | Self::AddServer { .. }
+            | Self::RemoveServer { .. }
+            | Self::ReplaceServers { .. }
+            | Self::ResetServers { .. } => true,
+            Self::RotateCertificate
+            | Self::Reload
+            | Self::Upgrade
+            | Self::Recover { .. }
+            | Self::ExportState
+            | Self::ConnectNode { .. }
+            | Self::SetInService { .. } => false,
+        }
     }
 }
 

@@ -112,8 +112,10 @@ pub enum AdminError {
     RepeatedServer(SocketAddr),
     #[error(transparent)]
     PoolFull(#[from] PoolFull),
-    #[error("a witness cannot change the servers of a service; run this on a director")]
-    PoolOnWitness,
+    #[error("this node is a witness. Run the command on a director")]
+    Witness,
+    #[error("cannot approve a server: this node has lost its CA key. Run `hamesh ca rotate`")]
+    NoCaKey,
     #[error(
         "the servers of a keepalived.conf cannot be changed at run time. Edit the file and \
          reload, or switch to cluster.toml with `hamesh config merge`"
@@ -195,7 +197,8 @@ impl AdminError {
             | Self::TokenUsed { .. }
             | Self::Unsafe { .. }
             | Self::NotMovable(_)
-            | Self::PoolOnWitness
+            | Self::Witness
+            | Self::NoCaKey
             | Self::FixedPool
             | Self::PoolFollowsDns(_)
             | Self::ServerRemoved(_)
@@ -237,6 +240,10 @@ pub struct CommandHandler {
 impl CommandHandler {
     /// Executes `command`, and returns the response for the client.
     pub async fn execute(&self, command: AdminCommand) -> Result<CommandResponse, AdminError> {
+        if command.needs_director() && self.admission.identity.record.role == Role::Witness {
+            return Err(AdminError::Witness);
+        }
+
         let output = match command {
             AdminCommand::CreateToken { role, ttl, count } => {
                 let count = count.map_or(1, |count| count.get().into());
@@ -388,7 +395,7 @@ impl CommandHandler {
     async fn rotate_ca(&self) -> Result<String, AdminError> {
         ca_rotation::rotate(&self.admission.certificates, &self.proposer).await?;
 
-        // The secrets of director tokens are derived from the old CA key.
+        // The secrets of director tokens have a MAC from the old CA key.
         let open: Vec<_> = self
             .cluster
             .state()
@@ -618,7 +625,6 @@ impl CommandHandler {
     async fn remove_server(&self, name: &str, server: SocketAddr) -> Result<String, AdminError> {
         let config = self.config.borrow().clone();
         let service = find_service(&config, name)?;
-        self.ensure_pool_access()?;
         if service.server_defaults.is_none() {
             return Err(AdminError::FixedPool);
         }
@@ -679,8 +685,6 @@ impl CommandHandler {
     }
 
     async fn reset_servers(&self, name: &str) -> Result<String, AdminError> {
-        self.ensure_pool_access()?;
-
         // The pool of a service outlasts its removal from the configuration.
         if !self.cluster.state().pools.contains_key(name) {
             find_service(&self.config.borrow(), name)?;
@@ -692,12 +696,7 @@ impl CommandHandler {
 
     fn approval_key(&self) -> Result<ApprovalKey, AdminError> {
         let key = ApprovalKey::of(&self.admission.identity, &self.cluster.state());
-        key.ok_or(AdminError::PoolOnWitness)
-    }
-
-    /// Fails on a witness, whose changes to a pool the leader would refuse.
-    fn ensure_pool_access(&self) -> Result<(), AdminError> {
-        self.approval_key().map(drop)
+        key.ok_or(AdminError::NoCaKey)
     }
 
     /// Commits `change`, and waits until this node has applied it.

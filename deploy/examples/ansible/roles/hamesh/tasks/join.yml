@@ -3,6 +3,9 @@
     hamesh_members: >-
       {{ ansible_play_hosts | map('extract', hostvars) | selectattr('hamesh_identity.stat.exists')
          | map(attribute='inventory_hostname') | list }}
+    hamesh_witnesses: >-
+      {{ ansible_play_hosts | map('extract', hostvars) | selectattr('hamesh_role', 'defined')
+         | selectattr('hamesh_role', 'eq', 'witness') | map(attribute='inventory_hostname') | list }}
 
 # A node that is excluded or unreachable can be a member. A second cluster would serve the same VIPs.
 - name: Check that no cluster exists elsewhere
@@ -11,9 +14,15 @@
     fail_msg: No member is in this run. Include a member, or all hosts of the group to create the cluster.
     quiet: true
 
-- name: Select the node that issues join tokens
+- name: Check that a director can issue join tokens
+  ansible.builtin.assert:
+    that: (hamesh_members or ansible_play_hosts) | difference(hamesh_witnesses) | length > 0
+    fail_msg: A witness cannot issue join tokens. Include a director that is a member.
+    quiet: true
+
+- name: Select the director that issues join tokens
   ansible.builtin.set_fact:
-    hamesh_issuer: "{{ hamesh_members | first | default(groups[hamesh_group] | first) }}"
+    hamesh_issuer: "{{ (hamesh_members or groups[hamesh_group]) | reject('in', hamesh_witnesses) | first }}"
 
 # no_log keeps the join tokens out of Ansible's output and the nodes' journals.
 - name: Create or join the cluster

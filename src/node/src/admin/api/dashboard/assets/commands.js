@@ -159,7 +159,7 @@ function targetField(state) {
 function readOnlyHelp({ request, choice }) {
   return h(
     "div.help",
-    h("p", h("strong", "This listener is read-only. "), "Run the command as root on any node:"),
+    h("p", h("strong", "This listener is read-only. "), "Run the command as root on a director:"),
     h("pre", request.cli(choice)),
     tokenSetupHelp("allow changes from the dashboard"),
   );
