@@ -13,13 +13,14 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-const MAX_NAME_LENGTH: usize = 32;
+/// systemd permits 31 characters in the name of the instance's user, `hamesh-witness-NAME`.
+const MAX_NAME_LENGTH: usize = 16;
 /// The number of characters of the cluster ID that form a generated name.
 const GENERATED_NAME_LENGTH: usize = 8;
 /// The number of port pairs to try for a new instance. Each instance has two consecutive ports.
 const MAX_INSTANCES: u16 = 500;
 
-/// A witness with its own unit, files and ports. The name consists of letters, digits, `-` and `_`.
+/// A witness with its own unit, user, files and ports. The name consists of letters, digits, `-` and `_`.
 #[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 pub struct WitnessInstance(String);
 
@@ -29,7 +30,7 @@ impl FromStr for WitnessInstance {
     fn from_str(name: &str) -> Result<Self, Self::Err> {
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
         if name.is_empty() || name.len() > MAX_NAME_LENGTH || !name.chars().all(is_allowed) {
-            return Err("expected 1 to 32 letters, digits, `-` or `_`");
+            return Err("expected 1 to 16 letters, digits, `-` or `_`");
         }
         Ok(Self(name.to_owned()))
     }

@@ -125,10 +125,15 @@ fn one_host_is_the_witness_of_three_clusters(lab: &Fixture) -> Result<()> {
     );
     ensure_exit(&witness, &for_director, 1, &["--instance is for witnesses"])?;
     ensure_contains(&witness.read("/etc/hamesh/witness-shop.toml")?, &[":7116"])?;
-    let user = witness.bash(
-        "stat --format %U /proc/$(systemctl show --value --property MainPID hamesh-witness@shop)",
+    let users = witness.bash(
+        "for pid in $(systemctl show --value --property MainPID hamesh 'hamesh-witness@*'); do
+            stat --format %u /proc/$pid
+        done | sort -u",
     )?;
-    ensure!(user.trim() == "hamesh", "the witness runs as {user}");
+    ensure!(
+        users.lines().filter(|user| *user != "0").count() == clusters.len(),
+        "the witnesses run as {users}"
+    );
 
     lab.install_package(&witness)?;
     ensure_contains(
@@ -146,7 +151,7 @@ fn one_host_is_the_witness_of_three_clusters(lab: &Fixture) -> Result<()> {
         })?;
     }
     witness.bash(
-        "dpkg --purge hamesh; ! systemctl is-active hamesh-witness@shop && test ! -e /var/lib/hamesh-witness-shop",
+        "dpkg --purge hamesh; ! systemctl is-active hamesh-witness@shop && ! ls -d /var/lib/{,private/}hamesh-witness-shop | grep .",
     )?;
     Ok(())
 }
