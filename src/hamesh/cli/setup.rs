@@ -25,7 +25,9 @@ use hamesh_vrrp::neighbour::format_mac;
 use ipnet::IpNet;
 use std::env;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 /// Stands in for the node's address in a configuration that is resolved only for its VIPs.
 const UNUSED_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 1);
@@ -349,7 +351,25 @@ pub struct FirstStart {
 
 impl FirstStart {
     /// Creates or joins a cluster for the node with the file `node_file`, if the options request it.
+    ///
+    /// If the environment has a token, this process then executes itself without that. No script or
+    /// daemon can therefore inherit the token, or read it in `/proc`.
     pub fn set_up(self, node_file: &Path) -> Result<(), Failure> {
+        self.become_member(node_file)?;
+        if env::var_os(TOKEN_VARIABLE).is_none() {
+            return Ok(());
+        }
+
+        let mut arguments = env::args_os();
+        let error = Command::new(env::current_exe()?)
+            .arg0(arguments.next().unwrap_or_default())
+            .args(arguments)
+            .env_remove(TOKEN_VARIABLE)
+            .exec();
+        Err(format!("cannot restart without {TOKEN_VARIABLE}: {error}").into())
+    }
+
+    fn become_member(self, node_file: &Path) -> Result<(), Failure> {
         let token = TokenOption::new(env::var(TOKEN_VARIABLE).ok(), self.token_file);
         let is_requested = token.is_given() || !self.vips.is_empty();
         if !is_requested || is_member(node_file) {

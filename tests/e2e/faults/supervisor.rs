@@ -50,6 +50,7 @@ pub fn cases() -> Vec<TestCase> {
             fail_during_upgrade,
         )
         .full(),
+        scenario("join_token_is_not_inherited", hide_join_token).full(),
         scenario("hung_witness_is_restarted", hang_witness).full(),
         scenario(
             "frozen_supervisor_is_reported_and_moves_no_vip",
@@ -102,10 +103,28 @@ fn check_privileges(fixture: &Fixture) -> Result<()> {
         };
         let sockets = host.bash("ss --all --numeric --processes --tcp --udp --raw --packet")?;
         ensure_contains(&sockets, &[&format!("pid={},", process.daemon_id()?)])?;
-        ensure!(
-            !sockets.contains(&format!("pid={},", process.id())),
-            "the supervisor has a network socket: {sockets}"
-        );
+
+        // The supervisor only keeps the mesh port, the lease port and the API's port bound.
+        let kept = sockets.matches(&format!("pid={},", process.id())).count();
+        ensure!(kept == 3, "the sockets are: {sockets}");
+    }
+    Ok(())
+}
+
+/// Scripts and the daemon get their environment from the supervisor.
+fn hide_join_token(fixture: &mut Fixture) -> Result<()> {
+    fixture.cluster.stop(LB2)?;
+    let variables = [
+        ("HAMESH_JOIN_TOKEN", "hunter2".to_owned()),
+        ("OTHER", "kept".to_owned()),
+    ];
+    fixture.cluster.start(LB2, &variables)?;
+    fixture.wait_healthy()?;
+
+    let process = fixture.cluster.process(LB2)?;
+    for id in [process.id(), process.daemon_id()?] {
+        let environment = fs::read_to_string(format!("/proc/{id}/environ"))?;
+        ensure!(environment.contains("OTHER=kept") && !environment.contains("hunter2"));
     }
     Ok(())
 }
