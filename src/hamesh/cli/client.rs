@@ -41,7 +41,7 @@ pub struct Client {
     /// A failed connection is retried until this time.
     retry_connect_until: Instant,
     /// Where to look for the reason why the daemon does not run.
-    data_dir: Option<DataDir>,
+    data_dir: Option<PathBuf>,
 }
 
 impl Client {
@@ -57,7 +57,7 @@ impl Client {
     /// Sets the node's data directory, which may record why the daemon does not run.
     pub fn with_data_dir(self, data_dir: &Path) -> Self {
         Self {
-            data_dir: Some(DataDir::new(data_dir)),
+            data_dir: Some(data_dir.to_owned()),
             ..self
         }
     }
@@ -144,6 +144,9 @@ impl Client {
             while let Some(data) = self.read_frame(&mut body).await? {
                 for part in data.split_inclusive(|byte| *byte == b'\n') {
                     line.extend(part);
+                    if line.len() > MAX_RESPONSE_BYTES {
+                        return Err(self.disconnected("a line of the stream is too long"));
+                    }
                     if !line.ends_with(b"\n") {
                         continue;
                     }
@@ -265,7 +268,7 @@ impl Client {
             .with_advice("The command may have taken effect. Check `hamesh status`.")
     }
 
-    /// Connects to the admin socket, and retries until `retry_connect_until`.
+    /// Connects to the admin socket, and retries until `retry_connect_until` or while it is busy.
     async fn connect(&self) -> Result<UnixStream, Failure> {
         loop {
             let error = match UnixStream::connect(&self.socket).await {
@@ -286,7 +289,7 @@ impl Client {
 
     /// Describes a failed connection, with its likely cause or the next step.
     fn explain_connect_error(&self, error: &io::Error) -> Failure {
-        if let Some(refusal) = self.data_dir.as_ref().and_then(DataDir::read_refusal) {
+        if let Some(refusal) = self.data_dir.as_deref().and_then(DataDir::find_refusal) {
             let message = format!("the daemon cannot start: {refusal}");
             return Failure::new(ErrorCode::DaemonUnreachable, message);
         }

@@ -137,7 +137,7 @@ fn diagnose_load_errors(errors: &str) -> Finding {
 fn connect(file: &Path) -> Result<Daemon, Finding> {
     let (node, admin) = hamesh_config::load_node_settings(file)
         .map_err(|_| Finding::skipped("needs the configuration"))?;
-    if let Some(refusal) = DataDir::new(&node.data_dir).read_refusal() {
+    if let Some(refusal) = DataDir::find_refusal(&node.data_dir) {
         let finding = Finding::failed(
             refusal.to_string(),
             "Create a token on a member with `hamesh token`",

@@ -6,6 +6,7 @@
 use super::exit::{ErrorCode, Failure};
 use super::options::ConfigOption;
 use hamesh_config::load_node_settings;
+use hamesh_node::process::daemon::data_dir::DataDir;
 use hamesh_raft::{Store, StoreError};
 use hamesh_state::command::{FencingToken, GroupName, NodeId, Outcome};
 use hamesh_state::entry::{EntryPayload, LogEntry};
@@ -13,7 +14,7 @@ use hamesh_state::pool::Approval;
 use hamesh_state::state::State;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::path::Path;
 
 /// The index that is printed for the grants in the snapshot, which precede all listed entries.
@@ -22,6 +23,8 @@ const SNAPSHOT_INDEX: u64 = 0;
 const MIN_SECRET_LEN: usize = size_of::<Approval>();
 /// A longer list, such as the servers of a large pool, is printed as its length.
 const MAX_PRINTED_ITEMS: usize = 100;
+/// A larger file is not a log that the daemon has written, and is not read into memory.
+const MAX_LOG_BYTES: u64 = 1 << 30;
 
 #[derive(clap::Args)]
 pub struct LogArgs {
@@ -35,7 +38,7 @@ pub struct LogArgs {
 impl LogArgs {
     pub fn run(self) -> Result<(), Failure> {
         let (node, _) = load_node_settings(&self.config.path)?;
-        let (snapshot, entries) = open_store(&node.data_dir)?.history();
+        let (snapshot, entries) = read_store(&node.data_dir, Store::history)?;
 
         let mut state = State::clone(&snapshot);
         let mut printed = BTreeMap::new();
@@ -117,23 +120,39 @@ impl LogArgs {
     }
 }
 
-/// Opens the existing Raft log in `data_dir`. Fails while the daemon has it open.
-pub(super) fn open_store(data_dir: &Path) -> Result<Store, Failure> {
-    // `Store::open` would create a missing log.
-    if let Err(error) = data_dir.join(hamesh_raft::store::FILE).metadata() {
-        let denied = error.kind() == ErrorKind::PermissionDenied;
-        let code = if denied {
-            ErrorCode::NotPermitted
-        } else {
-            ErrorCode::Failed
-        };
-        let message = format!(
-            "cannot read the Raft log in {}: {error}",
-            data_dir.display()
-        );
-        return Err(Failure::new(code, message));
-    }
+/// Passes the existing Raft log in `data_dir` to `read`. Fails while the daemon has it open.
+pub(super) fn read_store<T: Send>(
+    data_dir: &Path,
+    read: impl FnOnce(&Store) -> T + Send,
+) -> Result<T, Failure> {
+    DataDir::enter(data_dir, |entered| {
+        check_log_file(entered).map_err(|error| {
+            let code = if error.kind() == ErrorKind::PermissionDenied {
+                ErrorCode::NotPermitted
+            } else {
+                ErrorCode::Failed
+            };
+            let directory = data_dir.display();
+            Failure::new(
+                code,
+                format!("cannot read the Raft log in {directory}: {error}"),
+            )
+        })?;
 
+        Ok(read(&open_store(entered.path())?))
+    })
+}
+
+/// Fails if the log is too large, or is missing, in which case `Store::open` would create it.
+fn check_log_file(data_dir: &DataDir) -> io::Result<()> {
+    let metadata = data_dir.path().join(hamesh_raft::store::FILE).metadata()?;
+    if metadata.len() > MAX_LOG_BYTES {
+        return Err(ErrorKind::FileTooLarge.into());
+    }
+    Ok(())
+}
+
+fn open_store(data_dir: &Path) -> Result<Store, Failure> {
     match Store::open(data_dir) {
         Err(error @ StoreError::InUse { .. }) => Err(Failure::new(
             ErrorCode::Failed,

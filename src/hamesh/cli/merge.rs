@@ -6,17 +6,17 @@ use super::options::ConfigOption;
 use super::upgrade::reload;
 use crate::setup::files;
 use anyhow::Context;
-use hamesh_config::{Config, Merged};
-use hamesh_kernel::files::write_atomically;
+use hamesh_config::{ClusterLocation, Config, Merged, keepalived_files};
+use hamesh_kernel::files::{PRIVATE_MODE, PUBLIC_MODE, mode_of_copy, write_atomically};
 use hamesh_node::admin::api::command::AdminCommand;
 use hamesh_node::admin::api::revisions::MemberConfigs;
+use hamesh_node::host::allow_list::{AllowList, list_items};
 use std::fs;
 use std::path::Path;
 use toml_edit::DocumentMut;
 
 /// The name of the new file, which is placed beside `hamesh.toml`.
 const CLUSTER_FILE_NAME: &str = "cluster.toml";
-const SECRET_MODE: u32 = 0o600;
 /// The route that returns the running configuration of every director.
 const MEMBERS_PATH: &str = "/v1/config/members";
 
@@ -74,10 +74,11 @@ fn install(client: &Client, node_file: &Path) -> Result<(), Failure> {
         ensure_reloaded(&members, &config)?;
         let merged = merge_members(members)?;
         ensure_no_differences(&merged, &cluster_file)?;
-        files::write(&cluster_file, &merged.text)?;
+        ensure_nothing_is_added(&merged, &config, node_file)?;
+        files::write_with_mode(&cluster_file, &merged.text, mode_of_sources(node_file)?)?;
     }
     for (name, secret) in hamesh_config::secret_files(&config) {
-        write_atomically(&node_file.with_file_name(name), &secret, SECRET_MODE)?;
+        write_atomically(&node_file.with_file_name(name), &secret, PRIVATE_MODE)?;
     }
 
     let original = fs::read_to_string(node_file)
@@ -143,6 +144,48 @@ fn ensure_no_differences(merged: &Merged, cluster_file: &Path) -> Result<(), Fai
     Err(Failure::new(ErrorCode::Refused, message))
 }
 
+/// Fails if `merged`, which the daemon has supplied, would make root run or open anything that this
+/// host's own keepalived.conf does not.
+fn ensure_nothing_is_added(merged: &Merged, own: &Config, node_file: &Path) -> Result<(), Failure> {
+    let cluster_file = node_file.with_file_name(CLUSTER_FILE_NAME);
+    let location = ClusterLocation {
+        node: own.node.name.clone(),
+        path: cluster_file.clone(),
+    };
+    let list = AllowList::new(node_file, location);
+
+    let own_items = list.items_of(&hamesh_config::convert_loaded(own));
+    let added = &list.find_new(&merged.text)? - &own_items;
+    if added.is_empty() {
+        return Ok(());
+    }
+
+    let message = format!(
+        "unlike this host's keepalived.conf, the merged file would make hamesh:{}\n\
+         Nothing was changed. To accept that, run `hamesh config merge > {}`, read that file, and \
+         run this command again",
+        list_items(&added),
+        cluster_file.display()
+    );
+    Err(Failure::new(ErrorCode::Refused, message))
+}
+
+/// The mode for a `cluster.toml` that no more users can read than each of keepalived's files. Its
+/// owner may write it, as `hamesh config apply` requires.
+fn mode_of_sources(node_file: &Path) -> anyhow::Result<u32> {
+    let source = files::configured_keepalived(node_file)?;
+    let source = source.context("hamesh.toml names no keepalived.conf")?;
+
+    let mut mode = PUBLIC_MODE;
+    for file in keepalived_files(&source.path, source.id.as_deref()) {
+        // The list also has the patterns of `include`.
+        if file.exists() {
+            mode &= mode_of_copy(&file);
+        }
+    }
+    Ok(mode | PRIVATE_MODE)
+}
+
 /// Returns the `text` of a `hamesh.toml` with `cluster` in place of the keys for keepalived.
 fn use_cluster_file(text: &str) -> anyhow::Result<String> {
     let mut document: DocumentMut = text.parse()?;
@@ -153,4 +196,29 @@ fn use_cluster_file(text: &str) -> anyhow::Result<String> {
     node.remove("keepalived_id");
     node.insert("cluster", toml_edit::value(CLUSTER_FILE_NAME));
     Ok(document.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn daemon_cannot_add_a_script_to_the_merged_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let node_file = dir.path().join("hamesh.toml");
+        let node = "[node]\nname = 'lb1'\nlisten = '10.0.0.11:7112'\nkeepalived_config = 'k.conf'";
+        let conf = "vrrp_instance web {\ninterface eth0\nvirtual_router_id 1\n\
+                    notify_master \"/bin/true own\"\nvirtual_ipaddress {\n10.0.0.1\n}\n}\n";
+        fs::write(&node_file, node).unwrap();
+        fs::write(dir.path().join("k.conf"), conf).unwrap();
+
+        let config = hamesh_config::load(&node_file).unwrap();
+        let is_accepted = |text| {
+            let differences = Vec::new();
+            ensure_nothing_is_added(&Merged { text, differences }, &config, &node_file).is_ok()
+        };
+        let honest = hamesh_config::convert_loaded(&config);
+        assert!(!is_accepted(honest.replace("own", "injected")));
+        assert!(is_accepted(honest));
+    }
 }

@@ -20,7 +20,7 @@ use hamesh_config::{Config, NodeConfig, longest_master_down};
 use hamesh_kernel::netns;
 use hamesh_kernel::socket::LanSearch;
 use hamesh_mesh::join::JoinToken;
-use hamesh_mesh::pki::identity::ensure_not_member;
+use hamesh_mesh::transport::lease_address;
 use hamesh_node::admin::api::command::AdminCommand;
 use hamesh_node::admin::rollout::Plan;
 use hamesh_node::admin::status::report::{NodeStatus, Status};
@@ -134,11 +134,11 @@ impl MigrateArgs {
         }
 
         // The record of an earlier attempt describes the original state, so it is kept.
-        let record = Record::read(&config.node.data_dir)?.unwrap_or_else(|| Record {
+        let record = Record::read()?.unwrap_or_else(|| Record {
             keepalived_enabled: KEEPALIVED.is_enabled(),
             node_file: file.draft.clone(),
         });
-        record.write(&config.node.data_dir)?;
+        record.write()?;
         file.save()?;
         systemd::apply_role(Role::Director)?;
 
@@ -226,7 +226,7 @@ impl MigrateArgs {
     ) -> anyhow::Result<NodeFile> {
         let path = &keepalived.config_file;
         if let Some(file) = NodeFile::load(&self.overrides)? {
-            let uses_keepalived_config = files::configured_keepalived()?
+            let uses_keepalived_config = files::configured_keepalived(NODE_FILE.as_ref())?
                 .is_some_and(|source| source.path == *path && source.id == keepalived.config_id);
             ensure!(
                 uses_keepalived_config,
@@ -423,6 +423,7 @@ fn print_differences(config: &Config, creates_cluster: bool, is_master: bool) {
     );
     let gaps = super::config::describe_gaps(config.lease, longest_master_down(&config.instances));
     println!("- {}", gaps.join("\n  "));
+    print_ports(config);
     println!("- Each instance must have the same name on all hosts.");
     println!("- Split brain remains possible until keepalived is replaced on all hosts.");
     println!(
@@ -450,6 +451,20 @@ fn print_differences(config: &Config, creates_cluster: bool, is_master: bool) {
         );
     }
     println!();
+}
+
+/// Prints the ports that keepalived does not have, and who can use them.
+fn print_ports(config: &Config) {
+    let mesh = config.node.address.first().listen;
+    let lease = lease_address(mesh).port();
+    println!(
+        "- hamesh listens on UDP ports {} and {lease} for its members.",
+        mesh.port()
+    );
+
+    if let Some(api) = config.admin.listen {
+        println!("- Any user who can connect to {api} can read the status, without script output.");
+    }
 }
 
 /// Stops keepalived and starts hamesh. Returns to keepalived unless the node becomes ready.
@@ -504,7 +519,7 @@ fn retire_keepalived() -> Result<(), Failure> {
     node.set_in_service(true)?;
 
     println!("{KEEPALIVED} is masked, and keepalived can be uninstalled");
-    if let Some(source) = files::configured_keepalived()? {
+    if let Some(source) = files::configured_keepalived(NODE_FILE.as_ref())? {
         println!(
             "warning: hamesh still reads {}. Keep that file, or run `hamesh config merge --install`",
             source.path.display()
@@ -566,7 +581,7 @@ fn roll_back(force: bool) -> Result<(), Failure> {
         drain(&client, &node.name)?;
     }
 
-    record.write(&node.data_dir)?;
+    record.write()?;
     println!("stopping hamesh and starting keepalived");
     defer_interruptions()?;
     let departure = migration::switch_to_keepalived(&node, &record)
@@ -635,15 +650,15 @@ fn check_return(
 ///
 /// `node` has the settings of the node file at `path`.
 fn find_record(path: &Path, node: &NodeConfig) -> Result<Option<Record>, Failure> {
-    if let Some(record) = Record::read(&node.data_dir)? {
+    if let Some(record) = Record::read()? {
         return Ok(Some(record));
     }
-    if ensure_not_member(&node.data_dir).is_ok() {
+    if !provision::has_identity(node) {
         return Ok(None);
     }
 
     // A host that was migrated by hand has no record, but uses keepalived's configuration.
-    if path.exists() && files::configured_keepalived()?.is_some() {
+    if path.exists() && files::configured_keepalived(path)?.is_some() {
         return Ok(Some(Record {
             keepalived_enabled: true,
             node_file: None,

@@ -2,18 +2,21 @@
 
 use super::client::Client;
 use super::exit::{ErrorCode, Failure};
-use crate::setup::migration::{self, Record};
+use crate::setup::files;
+use crate::setup::migration::Record;
 use crate::setup::readiness::{self, Faults};
 use crate::setup::systemd::Unit;
 use anyhow::{Context, bail, ensure};
-use hamesh_config::{Config, NodeConfig};
+use hamesh_config::{ClusterLocation, Config, Disk, FileSource, NodeConfig};
+use hamesh_kernel::files::PUBLIC_MODE;
 use hamesh_kernel::netns;
-use hamesh_mesh::join::{self, JoinError, JoinToken, Joined, Joiner};
-use hamesh_mesh::pki::identity::{Identity, IdentityError};
+use hamesh_mesh::join::{self, FileCopy, JoinError, JoinToken, Joined, Joiner};
+use hamesh_mesh::pki::identity::{Identity, IdentityError, ensure_not_member};
 use hamesh_model::digest::sha256;
 use hamesh_node::admin::api::command::AdminCommand;
 use hamesh_node::admin::status::connection::join_advice;
 use hamesh_node::admin::status::report::{Status, VipState, VipStatus};
+use hamesh_node::host::allow_list::list_items;
 use hamesh_node::process::daemon::data_dir::DataDir;
 use hamesh_state::command::Role;
 use std::fmt::Display;
@@ -23,6 +26,8 @@ use std::{fs, io, thread};
 use tokio::runtime::Builder;
 
 const DEFAULT_CLUSTER_NAME: &str = "hamesh";
+/// The subdirectory of the data directory that receives an identity which its cluster has refused.
+const ARCHIVE_NAME: &str = "refused-identity";
 /// The lifetime of the tokens that [`create_token`] creates.
 pub const TOKEN_TTL: Duration = Duration::from_hours(1);
 /// The time that a node may need to become ready, in addition to its VRRP elections.
@@ -72,7 +77,9 @@ impl TokenOption {
             (Some("-"), _) => io::read_to_string(io::stdin())
                 .context("cannot read the token from standard input")?,
             (Some(token), _) => token.to_owned(),
-            (None, Some(file)) => fs::read_to_string(file)
+            (None, Some(file)) => Disk
+                .read(file)
+                .and_then(|bytes| io::read_to_string(bytes.as_slice()))
                 .with_context(|| format!("cannot read {}", file.display()))?,
             (None, None) => return Ok(None),
         };
@@ -103,17 +110,17 @@ pub fn check_membership(
     token: Option<&JoinToken>,
     cluster_name: Option<&str>,
 ) -> Result<bool, Failure> {
-    let data_dir = DataDir::new(&node.data_dir);
-    if token.is_some() && data_dir.read_refusal().is_some() {
-        let archive = data_dir.archive("refused-identity", migration::RECORD_FILE)?;
+    if token.is_some() && DataDir::find_refusal(&node.data_dir).is_some() {
+        DataDir::enter(&node.data_dir, |data_dir| data_dir.archive(ARCHIVE_NAME))?;
         println!(
             "the cluster has refused this node; its former identity is now in {}",
-            archive.display()
+            node.data_dir.join(ARCHIVE_NAME).display()
         );
         return Ok(false);
     }
 
-    let identity = match Identity::load(&node.data_dir) {
+    let load = |data_dir: &DataDir| io::Result::Ok(Identity::load(data_dir.path()));
+    let identity = match DataDir::enter(&node.data_dir, load)? {
         Err(IdentityError::NotAMember(_)) => return Ok(false),
         identity => identity?,
     };
@@ -130,6 +137,12 @@ pub fn check_membership(
 
     let advice = reset_advice(node)?;
     Err(format!("{conflict}, but this node is {membership}. Nothing was changed.\n{advice}").into())
+}
+
+/// Whether the data directory of `node` contains an identity, or cannot be examined.
+pub fn has_identity(node: &NodeConfig) -> bool {
+    let check = |data_dir: &DataDir| anyhow::Ok(ensure_not_member(data_dir.path())?);
+    DataDir::enter(&node.data_dir, check).is_err()
 }
 
 /// Describes the first contradiction to the stored `identity`: in `token`, then in `cluster_name`,
@@ -163,7 +176,7 @@ fn find_conflict(
 
 /// Describes how to discard the node's identity, so that it can create or join a cluster again.
 fn reset_advice(node: &NodeConfig) -> anyhow::Result<String> {
-    if Record::read(&node.data_dir)?.is_some() {
+    if node.role == Role::Director && Record::read()?.is_some() {
         return Ok("To start again, run `hamesh migrate --rollback`".to_owned());
     }
 
@@ -185,9 +198,11 @@ pub fn create_cluster(node: &NodeConfig, name: Option<&str>) -> Result<(), Failu
     }
 
     let name = name.unwrap_or(DEFAULT_CLUSTER_NAME);
-    // The identity comes last, because it marks the command as complete.
-    DataDir::new(&node.data_dir).request_bootstrap()?;
-    Identity::bootstrap(&node.data_dir, &node.name, name)?;
+    DataDir::enter(&node.data_dir, |data_dir| {
+        // The identity comes last, because it marks the command as complete.
+        data_dir.request_bootstrap()?;
+        anyhow::Ok(Identity::bootstrap(data_dir.path(), &node.name, name)?)
+    })?;
 
     println!("created cluster {name}; this node is {}", node.name);
     Ok(())
@@ -200,27 +215,30 @@ pub fn join_cluster(
     lease_port: LeasePort,
 ) -> Result<Joined, Failure> {
     netns::enter(config.net_namespace.as_deref())?;
-    let joiner = joiner(config, lease_port);
-    if let Some(directory) = joiner.cluster_file.as_deref().and_then(Path::parent) {
+    let missing_file = find_missing_cluster_file(config);
+    if let Some(directory) = missing_file.and_then(Path::parent) {
         fs::create_dir_all(directory)
             .with_context(|| format!("cannot create {}", directory.display()))?;
     }
 
-    let runtime = Builder::new_current_thread().enable_all().build()?;
-    let joined = runtime
-        .block_on(join::join(token, &joiner))
-        .map_err(join_failure)?;
+    let joined = DataDir::enter(&config.node.data_dir, |data_dir| {
+        let joiner = joiner(config, data_dir, lease_port);
+        block_on(join::join(token, &joiner))
+    })?;
+
+    // The identity comes last, because it marks the command as complete.
+    if let Some(path) = missing_file {
+        save_cluster_file(&config.node, path, joined.cluster_file.as_ref())?;
+    }
+    DataDir::enter(&config.node.data_dir, |data_dir| {
+        anyhow::Ok(joined.install(data_dir.path())?)
+    })?;
 
     let record = &joined.record;
     println!(
         "joined cluster {} as {} ({}, {})",
         record.cluster_name, record.name, record.id, record.role
     );
-    if joined.copied_cluster_file
-        && let Some(path) = joiner.cluster_file
-    {
-        println!("copied the cluster's configuration to {}", path.display());
-    }
     if let Some(file) = &config.cluster_file
         && let Some(text) = &file.text
         && token
@@ -243,39 +261,76 @@ pub fn join_cluster(
     Ok(joined)
 }
 
+/// Returns the path of `cluster.toml` if the configuration names one that does not exist yet.
+pub fn find_missing_cluster_file(config: &Config) -> Option<&Path> {
+    let file = config.cluster_file.as_ref()?;
+    file.text.is_none().then_some(file.path.as_path())
+}
+
+/// Writes the `copy` of the cluster's file to `path`, and prints what root on this host thereby
+/// allows.
+fn save_cluster_file(
+    node: &NodeConfig,
+    path: &Path,
+    copy: Option<&FileCopy>,
+) -> anyhow::Result<()> {
+    let Some(FileCopy { text, mode }) = copy else {
+        // Only a witness gets an empty file. A director would silently serve nothing.
+        return match node.role {
+            Role::Witness => files::write(path, ""),
+            Role::Director => Ok(()),
+        };
+    };
+
+    files::write_with_mode(path, text, mode & PUBLIC_MODE)?;
+    println!("copied the cluster's configuration to {}", path.display());
+
+    let location = ClusterLocation {
+        node: node.name.clone(),
+        path: path.to_owned(),
+    };
+    let items = location.privileged_items(text);
+    if node.role == Role::Director && !items.is_empty() {
+        println!("with that file, hamesh will:{}", list_items(&items));
+    }
+    Ok(())
+}
+
 /// Whether this node would be the second director of a cluster without a tie-breaker.
 ///
 /// This contacts the cluster, but does not use up `token`.
 pub fn would_form_bare_pair(config: &Config, token: &JoinToken) -> Result<bool, Failure> {
-    let runtime = Builder::new_current_thread().enable_all().build()?;
-    runtime
-        .block_on(join::would_form_bare_pair(
-            token,
-            &joiner(config, LeasePort::Skip),
-        ))
-        .map_err(join_failure)
+    DataDir::enter(&config.node.data_dir, |data_dir| {
+        let joiner = joiner(config, data_dir, LeasePort::Skip);
+        block_on(join::would_form_bare_pair(token, &joiner))
+    })
 }
 
 /// Describes this node for the join protocol.
-fn joiner(config: &Config, lease_port: LeasePort) -> Joiner {
+fn joiner(config: &Config, data_dir: &DataDir, lease_port: LeasePort) -> Joiner {
     let NodeConfig {
-        data_dir,
         name,
         role,
         rack,
         address,
         ..
     } = config.node.clone();
-    let cluster_file = config.cluster_file.as_ref().map(|file| file.path.clone());
+
     Joiner {
-        data_dir,
-        cluster_file,
+        data_dir: data_dir.path().to_owned(),
+        missing_cluster_file: find_missing_cluster_file(config).map(Path::to_owned),
         name,
         role,
         rack,
         address,
         probe_lease_port: lease_port == LeasePort::Probe,
     }
+}
+
+/// Runs an exchange of the join protocol.
+fn block_on<T>(exchange: impl Future<Output = Result<T, JoinError>>) -> Result<T, Failure> {
+    let runtime = Builder::new_current_thread().enable_all().build()?;
+    runtime.block_on(exchange).map_err(join_failure)
 }
 
 fn join_failure(error: JoinError) -> Failure {

@@ -6,7 +6,7 @@
 
 use super::client::Client;
 use super::exit::{ErrorCode, Failure};
-use super::log::open_store;
+use super::log::read_store;
 use super::options::ConfigOption;
 use super::provision::{print_ready, wait_until_ready};
 use super::upgrade::{RestartGoal, wait_for_restart};
@@ -172,7 +172,9 @@ impl RecoverArgs {
                 wait_for_restart(&client, &before, RestartGoal::Registered)?;
             }
             None => {
-                DataDir::new(&config.node.data_dir).request_recovery(&exclude)?;
+                DataDir::enter(&config.node.data_dir, |data_dir| {
+                    data_dir.request_recovery(&exclude)
+                })?;
                 let runs_as_unit = path == Path::new(files::NODE_FILE) && HAMESH.is_installed();
                 if !runs_as_unit {
                     println!(
@@ -224,18 +226,20 @@ fn known_members(config: &Config, running: Option<&Status>) -> Result<BTreeSet<S
         return Ok(status.nodes.iter().map(|node| node.name.clone()).collect());
     }
 
-    // If the node has no usable identity, this error explains what to do.
-    Identity::load(&config.node.data_dir)?;
-    let members = read_members(&config.node.data_dir)?;
-    Ok(members.into_values().map(|member| member.name).collect())
+    DataDir::enter(&config.node.data_dir, |data_dir| {
+        // If the node has no usable identity, this error explains what to do.
+        Identity::load(data_dir.path())?;
+        let members = read_members(data_dir.path())?;
+        Ok(members.into_values().map(|member| member.name).collect())
+    })
 }
 
 /// States what a recovery loses if this node has no log to continue.
 fn warn_of_lost_log(config: &Config, running: Option<&Status>) {
     let has_log = match running {
         Some(status) => !status.nodes.is_empty(),
-        None => open_store(&config.node.data_dir)
-            .is_ok_and(|store| !store.latest_state().1.members.is_empty()),
+        None => read_store(&config.node.data_dir, Store::latest_state)
+            .is_ok_and(|(_, state)| !state.members.is_empty()),
     };
 
     if !has_log {
@@ -252,7 +256,9 @@ fn warn_of_lost_log(config: &Config, running: Option<&Status>) {
 /// a VIP are searched for only if the daemon is not running.
 fn check_lan(config: &Config, running: Option<&Status>) -> Result<(), Failure> {
     netns::enter(config.net_namespace.as_deref())?;
-    let members = read_members(&config.node.data_dir)?;
+    let members = DataDir::enter(&config.node.data_dir, |data_dir| {
+        anyhow::Ok(read_members(data_dir.path())?)
+    })?;
     let addresses: Vec<_> = members
         .values()
         .flat_map(|member| member.address.listen())
@@ -322,13 +328,12 @@ impl BackupArgs {
         let data_dir = &config.node.data_dir;
         let client = Client::new(config.admin.socket.clone());
         let state = match client.call(&AdminCommand::ExportState) {
-            // Without a daemon, read the log directly. It must exist, because `Store::open` would
-            // create an empty one.
+            // Without a daemon, read the log directly.
             Err(failure)
                 if failure.code() == ErrorCode::DaemonUnreachable
                     && data_dir.join(store::FILE).exists() =>
             {
-                let (index, state) = Store::open(data_dir)?.latest_state();
+                let (index, state) = read_store(data_dir, Store::latest_state)?;
                 export_state(index, &state)
             }
             exported => exported?,
@@ -362,12 +367,14 @@ impl RestoreArgs {
         let config = if has_node_file {
             hamesh_config::load_for_join(path)
         } else {
-            hamesh_config::load_draft(path, &backup.node_config)
+            hamesh_config::load_draft(path, &backup.node_config.text)
         }?;
 
         let node = &config.node;
-        ensure_not_member(&node.data_dir)
-            .map_err(|error| Failure::new(ErrorCode::Refused, error))?;
+        DataDir::enter(&node.data_dir, |data_dir| {
+            ensure_not_member(data_dir.path())
+                .map_err(|error| Failure::new(ErrorCode::Refused, error))
+        })?;
         if node.name != backup.node || node.role != Role::Director {
             let file = path.display();
             let name = &backup.node;
@@ -389,16 +396,18 @@ impl RestoreArgs {
 
         // Existing configuration files take precedence over those in the backup.
         if !has_node_file {
-            files::write(path, &backup.node_config)?;
+            files::write_with_mode(path, &backup.node_config.text, backup.node_config.mode)?;
         }
         if let Some(file) = config.cluster_file
             && file.text.is_none()
-            && let Some(text) = &backup.cluster_config
+            && let Some(saved) = &backup.cluster_config
         {
-            files::write(&file.path, text)?;
+            files::write_with_mode(&file.path, &saved.text, saved.mode)?;
         }
 
-        let epoch = backup.restore(&node.data_dir, &excluded)?;
+        let epoch = DataDir::enter(&node.data_dir, |data_dir| {
+            backup.restore(data_dir, &excluded)
+        })?;
         println!(
             "restored {} as the only voter (epoch {})",
             node.name, epoch.counter

@@ -7,7 +7,7 @@
 use super::client::Client;
 use super::exit::Failure;
 use super::pair::{self, Choice};
-use super::provision::{self, LeasePort, TokenOption, check_membership};
+use super::provision::{self, LeasePort, TokenOption, check_membership, find_missing_cluster_file};
 use crate::setup::files::{self, CLUSTER_FILE, NODE_FILE, NodeFile, VipSource};
 use crate::setup::host::{Host, Overrides};
 use crate::setup::readiness::Faults;
@@ -17,7 +17,6 @@ use anyhow::{Context, bail, ensure};
 use clap::Args;
 use hamesh_config::{ClusterConfig, Config, Disk, NodeConfig};
 use hamesh_mesh::join::JoinToken;
-use hamesh_mesh::pki::identity::ensure_not_member;
 use hamesh_node::admin::status::report::Status;
 use hamesh_node::process::daemon::data_dir::DataDir;
 use hamesh_state::command::Role;
@@ -174,7 +173,7 @@ impl InitArgs {
         host: &Host,
         config: &'a Config,
     ) -> anyhow::Result<Option<(&'a Path, String)>> {
-        let Some(path) = missing_cluster_file(config) else {
+        let Some(path) = find_missing_cluster_file(config) else {
             files::check_vips(config, &self.vips, self.vrid)?;
             return Ok(None);
         };
@@ -410,8 +409,7 @@ fn is_member(node_file: &Path) -> bool {
         return false;
     };
 
-    let is_refused = DataDir::new(&node.data_dir).read_refusal().is_some();
-    ensure_not_member(&node.data_dir).is_err() && !is_refused
+    provision::has_identity(&node) && DataDir::find_refusal(&node.data_dir).is_none()
 }
 
 /// Joins as a witness that has its own configuration file and systemd unit on this host.
@@ -457,8 +455,8 @@ fn join_with_config(path: &Path, token: &JoinToken) -> Result<(), Failure> {
     let config = hamesh_config::load_for_join(path)?;
     if !check_membership(&config.node, Some(token), None)? {
         let joined = provision::join_cluster(&config, token, LeasePort::Skip)?;
-        if !joined.copied_cluster_file
-            && let Some(missing) = missing_cluster_file(&config)
+        if joined.cluster_file.is_none()
+            && let Some(missing) = find_missing_cluster_file(&config)
         {
             println!(
                 "no configuration was copied: the token is from a witness or a node without a \
@@ -495,16 +493,10 @@ fn join_with_config(path: &Path, token: &JoinToken) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Returns the path of `cluster.toml` if the configuration names one that does not exist yet.
-fn missing_cluster_file(config: &Config) -> Option<&Path> {
-    let file = config.cluster_file.as_ref()?;
-    file.text.is_none().then_some(file.path.as_path())
-}
-
 /// Fails if a director has no `cluster.toml` and cannot copy one with `token`. It could join, but
 /// would then be unable to start.
 fn check_cluster_file_available(config: &Config, token: &JoinToken) -> anyhow::Result<()> {
-    let Some(path) = missing_cluster_file(config) else {
+    let Some(path) = find_missing_cluster_file(config) else {
         return Ok(());
     };
 

@@ -15,7 +15,7 @@ use hamesh_node::host::keepalived::{IGNORED_EDIT_ADVICE, find_ignored_edit};
 use hamesh_node::process::daemon::data_dir::DataDir;
 use nix::sys::signal::{SigSet, Signal};
 use sd_notify::NotifyState;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{env, fs, process, thread};
 
@@ -45,7 +45,7 @@ impl StandInCommand {
             Self::Run => run(&node),
             Self::Reload => reload(&node),
             Self::Stopped => on_stopped(&node),
-            Self::Resume if node.data_dir.is_in_service() => Ok(KEEPALIVED.start_later()?),
+            Self::Resume if node.is_in_service()? => Ok(KEEPALIVED.start_later()?),
             Self::Resume => Ok(()),
         }
     }
@@ -54,7 +54,7 @@ impl StandInCommand {
 /// The local node.
 pub struct Node {
     client: Client,
-    data_dir: DataDir,
+    data_dir: PathBuf,
 }
 
 impl Node {
@@ -62,15 +62,21 @@ impl Node {
         let (node, admin) = hamesh_config::load_node_settings(NODE_FILE.as_ref())?;
         Ok(Self {
             client: Client::new(admin.socket).wait_for_startup(),
-            data_dir: DataDir::new(&node.data_dir),
+            data_dir: node.data_dir,
         })
+    }
+
+    fn is_in_service(&self) -> Result<bool, Failure> {
+        DataDir::enter(&self.data_dir, |data_dir| Ok(data_dir.is_in_service()))
     }
 
     /// Changes the state of the running daemon, if there is one, and of the next ones.
     pub fn set_in_service(&self, in_service: bool) -> Result<(), Failure> {
         let command = AdminCommand::SetInService { in_service };
         let first_attempt = self.client.execute(&command);
-        self.data_dir.set_in_service(in_service)?;
+        DataDir::enter(&self.data_dir, |data_dir| {
+            data_dir.set_in_service(in_service)
+        })?;
 
         // A daemon that was just starting may have read the previous marker.
         let result = first_attempt.or_else(|_| self.client.execute(&command));

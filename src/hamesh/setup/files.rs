@@ -5,11 +5,13 @@
 
 use super::host::{Detected, Overrides};
 use anyhow::{Context, Result, bail, ensure};
-use hamesh_config::{AUTO_INTERFACE, Config, InstanceConfig, LeaseProfile, longest_master_down};
-use hamesh_kernel::files::write_atomically;
+use hamesh_config::{
+    AUTO_INTERFACE, Config, InstanceConfig, LeaseProfile, longest_master_down, trusted_path,
+};
+use hamesh_kernel::files::{PUBLIC_MODE, write_atomically};
 use hamesh_mesh::join::JoinToken;
 use ipnet::IpNet;
-use std::fs::{self, Permissions};
+use std::fs;
 use std::net::IpAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -21,8 +23,6 @@ use toml_edit::DocumentMut;
 pub const NODE_FILE: &str = "/etc/hamesh/hamesh.toml";
 /// The file that a generated [`NODE_FILE`] refers to.
 pub const CLUSTER_FILE: &str = "/etc/hamesh/cluster.toml";
-/// Generated files are readable by all users.
-const FILE_MODE: u32 = 0o644;
 
 /// The source of a node's VIPs.
 #[derive(Clone, Copy)]
@@ -184,40 +184,43 @@ pub struct KeepalivedSource {
     pub id: Option<String>,
 }
 
-/// Returns `keepalived_config` and `keepalived_id` of the existing [`NODE_FILE`], if it uses a
+/// Returns `keepalived_config` and `keepalived_id` of the existing `node_file`, if it uses a
 /// `keepalived.conf`.
-pub fn configured_keepalived() -> Result<Option<KeepalivedSource>> {
-    let file: toml::Table = fs::read_to_string(NODE_FILE)
-        .with_context(|| format!("cannot read {NODE_FILE}"))?
+pub fn configured_keepalived(node_file: &Path) -> Result<Option<KeepalivedSource>> {
+    let file: toml::Table = fs::read_to_string(node_file)
+        .with_context(|| format!("cannot read {}", node_file.display()))?
         .parse()?;
     let value = |key| file.get("node")?.get(key)?.as_str();
 
     let Some(path) = value("keepalived_config") else {
         return Ok(None);
     };
-    let path = Path::new(NODE_FILE).with_file_name("").join(path);
+    let path = node_file.with_file_name("").join(path);
     let id = value("keepalived_id").map(str::to_owned);
     Ok(Some(KeepalivedSource { path, id }))
 }
 
-/// Writes a world-readable file atomically, and creates its directory.
+/// Writes a generated file atomically, and creates its directory. Every user can read it, because
+/// an unprivileged witness must.
 pub fn write(path: &Path, text: &str) -> Result<()> {
+    write_with_mode(path, text, PUBLIC_MODE)
+}
+
+/// Like [`write()`], for a copy of a file that had the permission bits `mode`.
+pub fn write_with_mode(path: &Path, text: &str, mode: u32) -> Result<()> {
     if let Some(directory) = path.parent() {
         fs::create_dir_all(directory)
             .with_context(|| format!("cannot create {}", directory.display()))?;
     }
-    write_atomically(path, text.as_bytes(), FILE_MODE)?;
 
-    // An unprivileged witness must be able to read the file, whatever the operator's umask is.
-    let readable = Permissions::from_mode(FILE_MODE);
-    fs::set_permissions(path, readable)
-        .with_context(|| format!("cannot change the mode of {}", path.display()))
+    let path = trusted_path::resolve_new(path)
+        .with_context(|| format!("cannot write {}", path.display()))?;
+    Ok(write_atomically(&path, text.as_bytes(), mode)?)
 }
 
 /// Replaces the contents of the file at `path`, and keeps its mode.
 pub fn rewrite(path: &Path, text: &str) -> Result<()> {
-    let mode = fs::metadata(path)?.permissions().mode();
-    Ok(write_atomically(path, text.as_bytes(), mode)?)
+    write_with_mode(path, text, fs::metadata(path)?.permissions().mode())
 }
 
 /// Generates a `hamesh.toml`.

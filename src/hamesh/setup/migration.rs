@@ -23,11 +23,12 @@ use std::net::UdpSocket;
 use std::path::{Path, PathBuf};
 use std::{fs, io, thread};
 
-/// The name of the [`Record`]'s file in the data directory.
-pub const RECORD_FILE: &str = "migration.toml";
+/// The [`Record`]'s file. Root acts on it, so it is not in the daemon's directory.
+const RECORD_FILE: &str = "/etc/hamesh/migration.toml";
+/// The subdirectory of the data directory that receives the node's files in a rollback.
+const ARCHIVE_NAME: &str = "rolled-back";
 
-/// The state that a rollback restores. It is kept in the data directory until the rollback is
-/// complete.
+/// The state that a rollback restores. It is kept until the rollback is complete.
 #[derive(Serialize, Deserialize)]
 pub struct Record {
     /// Whether keepalived started at boot.
@@ -37,21 +38,20 @@ pub struct Record {
 }
 
 impl Record {
-    /// Reads the record in `data_dir`, or returns `None` if there is none.
-    pub fn read(data_dir: &Path) -> Result<Option<Self>> {
-        let path = data_dir.join(RECORD_FILE);
-        let text = match fs::read_to_string(&path) {
+    /// Reads the record, or returns `None` if there is none.
+    pub fn read() -> Result<Option<Self>> {
+        let text = match fs::read_to_string(RECORD_FILE) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             text => text?,
         };
 
         let record =
-            toml::from_str(&text).with_context(|| format!("cannot parse {}", path.display()))?;
+            toml::from_str(&text).with_context(|| format!("cannot parse {RECORD_FILE}"))?;
         Ok(Some(record))
     }
 
-    pub fn write(&self, data_dir: &Path) -> Result<()> {
-        files::write(&data_dir.join(RECORD_FILE), &toml::to_string(self)?)
+    pub fn write(&self) -> Result<()> {
+        files::write(Path::new(RECORD_FILE), &toml::to_string(self)?)
     }
 }
 
@@ -178,11 +178,10 @@ pub fn switch_to_keepalived(node: &NodeConfig, record: &Record) -> Result<Depart
     stand_in::remove()?;
     KEEPALIVED.set_enabled(record.keepalived_enabled)?;
 
-    let data_dir = DataDir::new(&node.data_dir);
-    let was_removed = data_dir.leave_during(|| HAMESH.stop())?;
+    let was_removed = stop_and_leave(&node.data_dir)?;
     failover::remove_gate(Some(&node.data_dir))
         .context("cannot remove the gate, which would block keepalived")?;
-    let archive = data_dir.archive("rolled-back", RECORD_FILE)?;
+    DataDir::enter(&node.data_dir, |data_dir| data_dir.archive(ARCHIVE_NAME))?;
 
     KEEPALIVED.start()?;
 
@@ -190,13 +189,21 @@ pub fn switch_to_keepalived(node: &NodeConfig, record: &Record) -> Result<Depart
     if record.node_file.is_some() && fs::read_to_string(NODE_FILE).ok() == record.node_file {
         fs::remove_file(NODE_FILE).with_context(|| format!("cannot remove {NODE_FILE}"))?;
     }
-    let path = node.data_dir.join(RECORD_FILE);
-    fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))?;
+    fs::remove_file(RECORD_FILE).with_context(|| format!("cannot remove {RECORD_FILE}"))?;
 
     Ok(Departure {
         was_removed,
-        archive,
+        archive: node.data_dir.join(ARCHIVE_NAME),
     })
+}
+
+/// Stops hamesh, which removes its node from the cluster. Returns whether that has succeeded.
+fn stop_and_leave(data_dir: &Path) -> Result<bool> {
+    DataDir::enter(data_dir, DataDir::request_leave)?;
+    let stopped = HAMESH.stop();
+
+    let was_removed = DataDir::enter(data_dir, |entered| anyhow::Ok(entered.finish_leave()));
+    stopped.and(was_removed)
 }
 
 #[cfg(test)]

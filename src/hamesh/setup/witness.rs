@@ -6,6 +6,7 @@ use super::host::{DEFAULT_PORT, Detected};
 use anyhow::{Context, Result};
 use hamesh_mesh::pki::identity::Identity;
 use hamesh_mesh::transport::{bind_links, lease_address};
+use hamesh_node::process::daemon::data_dir::DataDir;
 use hamesh_state::command::ClusterId;
 use std::collections::BTreeSet;
 use std::fs;
@@ -113,7 +114,10 @@ impl WitnessInstance {
 /// The cluster of the node that `file` configures, or `None` if it has not joined one.
 fn cluster_of(file: &Path) -> Option<ClusterId> {
     let config = hamesh_config::load_for_join(file).ok()?;
-    Some(Identity::load(&config.node.data_dir).ok()?.record.cluster)
+    let identity = DataDir::enter(&config.node.data_dir, |data_dir| {
+        anyhow::Ok(Identity::load(data_dir.path())?)
+    });
+    Some(identity.ok()?.record.cluster)
 }
 
 /// Finds a mesh address on `ip` whose mesh and lease ports are both free.

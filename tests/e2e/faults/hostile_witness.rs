@@ -277,7 +277,7 @@ fn forge_director(fixture: &Fixture, attacker: &Attacker) -> Result<()> {
     )?;
     let joiner = Joiner {
         data_dir: fixture.topology.witness.dir().join("intruder"),
-        cluster_file: None,
+        missing_cluster_file: None,
         name: "intruder".to_owned(),
         role,
         rack: String::new(),

@@ -1,6 +1,7 @@
 //! The packages, and the installed Debian package under real systemd.
 
 mod administration;
+mod attacks;
 mod contents;
 mod fixture;
 mod maintenance;
@@ -17,6 +18,7 @@ use crate::harness::TestCase;
 pub fn cases() -> Vec<TestCase> {
     let modules = [
         administration::cases(),
+        attacks::cases(),
         contents::cases(),
         maintenance::cases(),
         migration::cases(),

@@ -250,11 +250,15 @@ fn files_are_merged(lab: &Fixture) -> Result<()> {
 
     let token = |node: &Container| anyhow::Ok(node.status()?.vips[0].token);
     let before = token(lb1)?;
+    lb1.bash("chmod 600 /etc/keepalived/keepalived.conf")?;
     under_traffic(client, "merge the files", "lb1", || {
         lb1.bash(install)?;
         lb2.bash(install)
     })?;
     ensure!(token(lb1)? == before, "the VIP has moved");
+
+    let mode = lb1.bash("stat --format %a /etc/hamesh/cluster.toml")?;
+    ensure!(mode.trim() == "600", "the private file has become {mode}");
 
     let merged = lb1.read("/etc/hamesh/cluster.toml")?;
     ensure_contains(&merged, &["lb1 = 150, lb2 = 100", "merged-VI_1.pass"])?;

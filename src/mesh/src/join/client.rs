@@ -4,7 +4,7 @@
 //! its mesh addresses, so that the director can check its reachability. A failed join leaves only
 //! `node.key`, which a retry reuses.
 
-use super::message::{Admitted, JoinRefusal, JoinRequest, JoinResponse, JoinStep};
+use super::message::{Admitted, FileCopy, JoinRefusal, JoinRequest, JoinResponse, JoinStep};
 use super::token::JoinToken;
 use crate::clock::wall_now;
 use crate::pki::authority::{AuthorityError, PrivateKey};
@@ -19,7 +19,6 @@ use crate::transport::quic::{self, describe};
 use crate::transport::{
     ConnectFailure, ConnectionTiming, FailureCause, LinkBindError, bind_links, lease_address,
 };
-use hamesh_kernel::files::write_atomically;
 use hamesh_model::digest::sha256;
 use hamesh_state::address::MeshAddress;
 use hamesh_state::codec::{FIRST_LEVEL, HANDSHAKE, LEVELS};
@@ -56,8 +55,8 @@ const PORT_RELEASE_INTERVAL: Duration = Duration::from_millis(10);
 pub struct Joiner {
     /// The directory for the new identity.
     pub data_dir: PathBuf,
-    /// The path of cluster.toml. A missing file is copied from a member.
-    pub cluster_file: Option<PathBuf>,
+    /// The path of cluster.toml, if that file is to be fetched from a member.
+    pub missing_cluster_file: Option<PathBuf>,
     /// `[node] name`.
     pub name: String,
     /// `[node] role`.
@@ -71,8 +70,8 @@ pub struct Joiner {
     pub probe_lease_port: bool,
 }
 
-/// The result of a successful join.
-#[derive(Clone, Debug)]
+/// The result of a successful join. The node is a member once it has called [`Self::install`].
+#[derive(Debug)]
 pub struct Joined {
     /// The contents of the new `node.toml`.
     pub record: NodeRecord,
@@ -80,8 +79,16 @@ pub struct Joined {
     pub members: BTreeMap<NodeId, Peer>,
     /// Whether a tie-breaker is chosen. It applies only while the members are two directors.
     pub has_tie_breaker: bool,
-    /// Whether cluster.toml was copied from a member.
-    pub copied_cluster_file: bool,
+    /// The cluster.toml of a member, if it was missing and the token has its hash.
+    pub cluster_file: Option<FileCopy>,
+    credentials: Credentials,
+}
+
+impl Joined {
+    /// Writes the new identity to `data_dir`.
+    pub fn install(&self, data_dir: &Path) -> Result<(), IdentityError> {
+        install(data_dir, &self.record, &self.credentials, &self.members)
+    }
 }
 
 /// An error from [`join`].
@@ -154,7 +161,7 @@ struct DirectorReply<T> {
     value: T,
 }
 
-/// Joins the cluster that issued `token`, and writes the new identity to the data directory.
+/// Joins the cluster that issued `token`. Only the key is written to the data directory.
 pub async fn join(token: &JoinToken, joiner: &Joiner) -> Result<Joined, JoinError> {
     ensure_not_member(&joiner.data_dir)?;
     if token.role != joiner.role {
@@ -165,7 +172,7 @@ pub async fn join(token: &JoinToken, joiner: &Joiner) -> Result<Joined, JoinErro
     }
 
     let key = load_or_create_key(&joiner.data_dir)?;
-    let missing_file = joiner.cluster_file.as_deref().filter(|file| !file.exists());
+    let missing_file = joiner.missing_cluster_file.as_deref();
 
     let probe_listeners = open_listeners(joiner, &key)?;
     let result = fetch_config_and_request_admission(token, joiner, &key, missing_file).await;
@@ -184,32 +191,23 @@ pub async fn join(token: &JoinToken, joiner: &Joiner) -> Result<Joined, JoinErro
     let (record, credentials) =
         verify_admission(token, joiner, key, &admitted).map_err(wrong_cluster)?;
 
-    let copied_cluster_file = config.is_some();
-    // Without a copy, only a witness gets an empty file. A director would silently serve nothing.
-    if let Some(file) = missing_file
-        && (copied_cluster_file || joiner.role == Role::Witness)
-    {
-        write_atomically(file, config.unwrap_or_default().as_bytes(), 0o644)
-            .map_err(IdentityError::Write)?;
-    }
-    install(&joiner.data_dir, &record, &credentials, &admitted.members)?;
-
     Ok(Joined {
         record,
         members: admitted.members,
         has_tie_breaker: admitted.has_tie_breaker,
-        copied_cluster_file,
+        cluster_file: config,
+        credentials,
     })
 }
 
 /// Fetches cluster.toml if it is missing and the token has its hash, and then requests admission.
-/// Returns the fetched text and the director's reply.
+/// Returns the fetched file and the director's reply.
 async fn fetch_config_and_request_admission(
     token: &JoinToken,
     joiner: &Joiner,
     key: &PrivateKey,
     missing_file: Option<&Path>,
-) -> Result<(Option<String>, DirectorReply<Admitted>), JoinError> {
+) -> Result<(Option<FileCopy>, DirectorReply<Admitted>), JoinError> {
     let config = match (missing_file, token.config_hash) {
         (Some(file), Some(hash)) => Some(fetch_config(token, joiner, key, file, hash).await?),
         (None, _) | (_, None) => None,
@@ -235,7 +233,7 @@ async fn fetch_config(
     key: &PrivateKey,
     file: &Path,
     hash: [u8; 32],
-) -> Result<String, JoinError> {
+) -> Result<FileCopy, JoinError> {
     let request = new_request(token, joiner, key, JoinStep::FetchConfig)?;
     let mut queue: VecDeque<_> = token
         .addresses
@@ -252,7 +250,9 @@ async fn fetch_config(
         }
 
         match send_request(token, address, &request).await {
-            Ok(JoinResponse::Config(text)) if sha256(text.as_bytes()) == hash => return Ok(text),
+            Ok(JoinResponse::Config(copy)) if sha256(copy.text.as_bytes()) == hash => {
+                return Ok(copy);
+            }
             Ok(JoinResponse::Refused(
                 JoinRefusal::UnknownInvitation | JoinRefusal::NotReady { .. },
             )) if attempt < FETCH_ATTEMPTS => {

@@ -75,7 +75,7 @@ pub enum JoinResponse {
     /// The request was refused.
     Refused(JoinRefusal),
     /// The member's cluster.toml. Untrusted unless it matches [`super::JoinToken::config_hash`].
-    Config(String),
+    Config(FileCopy),
     /// The answer to [`JoinStep::Preview`].
     Preview {
         /// Whether the cluster would consist of two directors, and have no tie-breaker.
@@ -181,4 +181,13 @@ pub enum JoinRefusal {
 
 fn format_seconds(duration: Duration) -> humantime::FormattedDuration {
     humantime::format_duration(Duration::from_secs(duration.as_secs()))
+}
+
+/// A file that a member sends to a joining node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FileCopy {
+    /// The contents.
+    pub text: String,
+    /// The permission bits that the copy must not exceed.
+    pub mode: u32,
 }

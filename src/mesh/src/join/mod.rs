@@ -10,6 +10,6 @@ mod server;
 mod token;
 
 pub use client::{JoinError, Joined, Joiner, join, would_form_bare_pair};
-pub use message::{Admitted, JoinRefusal, JoinRequest, JoinResponse, JoinStep};
+pub use message::{Admitted, FileCopy, JoinRefusal, JoinRequest, JoinResponse, JoinStep};
 pub use server::{Registrar, admit, handle_request, not_ready};
 pub use token::{JoinToken, JoinTokenError};

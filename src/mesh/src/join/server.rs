@@ -7,7 +7,9 @@
 //! A compromised witness could forge invitations while it is the Raft leader. A director is
 //! therefore admitted only with a secret that has a MAC from the CA key, which witnesses lack.
 
-use super::message::{Admitted, JoinRefusal, JoinRequest, JoinResponse, JoinStep, MAX_CLOCK_SKEW};
+use super::message::{
+    Admitted, FileCopy, JoinRefusal, JoinRequest, JoinResponse, JoinStep, MAX_CLOCK_SKEW,
+};
 use crate::pki::authority::{Authority, KeyHash, request_key_hash};
 use crate::pki::identity::peers;
 use crate::transport::frame::JOIN_REQUEST_LIMIT;
@@ -50,8 +52,8 @@ pub trait Registrar: Send + Sync {
     ) -> BoxFuture<'_, Result<NodeId, HandlerError>>;
     /// Returns the CA, or the reason why this node cannot admit others.
     fn authority(&self) -> Result<Arc<Authority>, HandlerError>;
-    /// Returns the contents of cluster.toml.
-    fn cluster_toml(&self) -> String;
+    /// Returns cluster.toml, which is empty if this node has none.
+    fn cluster_file(&self) -> BoxFuture<'_, FileCopy>;
 }
 
 /// Handles an encoded [`JoinRequest`] and returns the encoded [`JoinResponse`].
@@ -88,7 +90,7 @@ async fn respond(
     match request.step {
         JoinStep::FetchConfig => {
             validate_request(request, registrar)?;
-            Ok(JoinResponse::Config(registrar.cluster_toml()))
+            Ok(JoinResponse::Config(registrar.cluster_file().await))
         }
         JoinStep::Preview => {
             validate_request(request, registrar)?;

@@ -21,7 +21,7 @@ use super::authority::{
 };
 use super::credentials::Credentials;
 use super::parsed::ParsedCredentials;
-use hamesh_kernel::files::{create_private_directory, write_atomically};
+use hamesh_kernel::files::{create_private_directory, read_limited, write_atomically};
 use hamesh_kernel::random;
 use hamesh_model::digest::sha256;
 use hamesh_state::address::MeshAddress;
@@ -366,7 +366,7 @@ fn write_credentials(
 ) -> Result<(), IdentityError> {
     for FileWrite { name, text } in credential_writes(old, new) {
         let path = data_dir.join(name);
-        if !fs::read_to_string(&path).is_ok_and(|stored| stored == text) {
+        if !read_limited(&path).is_ok_and(|stored| stored == text) {
             write_atomically(&path, text.as_bytes(), FILE_MODE)?;
         }
     }
@@ -565,7 +565,7 @@ fn read_secret(path: &Path) -> Result<String, IdentityError> {
 }
 
 fn read(path: &Path) -> Result<String, IdentityError> {
-    fs::read_to_string(path).map_err(file_error("read", path))
+    read_limited(path).map_err(file_error("read", path))
 }
 
 fn write_toml<T: Serialize>(path: &Path, value: &T) -> Result<(), IdentityError> {

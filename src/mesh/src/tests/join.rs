@@ -114,9 +114,23 @@ impl Registrar for FakeRegistrar {
         Ok(self.authority.clone())
     }
 
-    fn cluster_toml(&self) -> String {
-        CLUSTER_TOML.into()
+    fn cluster_file(&self) -> BoxFuture<'_, FileCopy> {
+        Box::pin(async { cluster_file() })
     }
+}
+
+fn cluster_file() -> FileCopy {
+    FileCopy {
+        text: CLUSTER_TOML.into(),
+        mode: 0o400,
+    }
+}
+
+/// Joins and installs the identity, as `hamesh join` does.
+async fn join(token: &JoinToken, joiner: &Joiner) -> Result<Joined, JoinError> {
+    let joined = crate::join::join(token, joiner).await?;
+    joined.install(&joiner.data_dir)?;
+    Ok(joined)
 }
 
 struct JoinHandler(Arc<FakeRegistrar>);
@@ -227,7 +241,7 @@ impl Fixture {
     fn joiner(&self, name: &str) -> Joiner {
         Joiner {
             data_dir: self.dir.path().join(name),
-            cluster_file: Some(self.dir.path().join(format!("{name}.cluster.toml"))),
+            missing_cluster_file: Some(self.dir.path().join(format!("{name}.cluster.toml"))),
             name: name.into(),
             role: Role::Director,
             rack: "r1".into(),
@@ -248,7 +262,6 @@ impl Fixture {
             ),
             "{message}"
         );
-        assert!(!joiner.cluster_file.as_ref().unwrap().exists(), "{message}");
         let left: Vec<String> = files(&joiner.data_dir);
         assert!(
             left.iter().all(|name| name == "node.key"),
@@ -281,11 +294,7 @@ async fn joined_node_connects_to_mesh() {
         .await
         .unwrap();
     assert_eq!(joined.record.id, NodeId(2));
-    assert!(joined.copied_cluster_file);
-    assert_eq!(
-        std::fs::read_to_string(joiner.cluster_file.as_ref().unwrap()).unwrap(),
-        CLUSTER_TOML
-    );
+    assert_eq!(joined.cluster_file, Some(cluster_file()));
     let identity = Identity::load(&joiner.data_dir).unwrap();
     assert_eq!(identity.record, joined.record);
     assert!(
@@ -305,24 +314,6 @@ async fn joined_node_connects_to_mesh() {
         "{again}"
     );
     mesh.close().await;
-    fixture.close().await;
-}
-
-#[tokio::test]
-async fn existing_cluster_file_is_kept() {
-    let fixture = Fixture::new(31);
-    let joiner = fixture.joiner("lb2");
-    std::fs::write(joiner.cluster_file.as_ref().unwrap(), "# mine").unwrap();
-    assert!(
-        !join(&fixture.invite(Role::Director), &joiner)
-            .await
-            .unwrap()
-            .copied_cluster_file
-    );
-    assert_eq!(
-        std::fs::read_to_string(joiner.cluster_file.as_ref().unwrap()).unwrap(),
-        "# mine"
-    );
     fixture.close().await;
 }
 
@@ -724,10 +715,12 @@ async fn config_that_differs_from_the_token_fails_the_join() {
             .await
             .contains("copy the file from a director")
     );
-    std::fs::write(joiner.cluster_file.as_ref().unwrap(), "# original").unwrap();
-    join(&token, &joiner)
-        .await
-        .expect("the token is still unused");
+    let with_own_file = Joiner {
+        missing_cluster_file: None,
+        ..joiner
+    };
+    let joined = join(&token, &with_own_file).await;
+    assert_eq!(joined.expect("the token is unused").cluster_file, None);
     fixture.close().await;
 }
 
@@ -739,7 +732,6 @@ async fn token_without_hash_copies_no_config() {
         config_hash: None,
         ..fixture.invite(Role::Director)
     };
-    assert!(!join(&token, &joiner).await.unwrap().copied_cluster_file);
-    assert!(!joiner.cluster_file.unwrap().exists());
+    assert_eq!(join(&token, &joiner).await.unwrap().cluster_file, None);
     fixture.close().await;
 }

@@ -6,7 +6,8 @@ use super::proposer::Proposer;
 use super::rpc::RpcError;
 use futures_util::future::BoxFuture;
 use hamesh_config::Config;
-use hamesh_mesh::join::{JoinToken, Registrar};
+use hamesh_kernel::files::{PRIVATE_MODE, mode_of_copy};
+use hamesh_mesh::join::{FileCopy, JoinToken, Registrar};
 use hamesh_mesh::pki::authority::{Authority, KeyHash};
 use hamesh_mesh::pki::identity::Identity;
 use hamesh_mesh::transport::{CertifiedPeer, ConnectError, HandlerError};
@@ -18,6 +19,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
+use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 /// The time limit for committing a join, and again for applying it on this node.
@@ -64,11 +66,13 @@ impl Admission {
             token.config_hash = Some(sha256(text.as_bytes()));
         }
 
-        if token.director_keys.is_empty() {
-            Err(CertificateError::NoDirector)
-        } else {
-            Ok(token)
-        }
+        Ok(token)
+    }
+
+    /// Returns the text of this node's `cluster.toml`, which is empty if it has none.
+    fn cluster_toml(&self) -> String {
+        let config = self.config.borrow();
+        config.cluster_text().unwrap_or_default().to_owned()
     }
 
     /// Returns the addresses and the keys of up to [`MAX_TOKEN_DIRECTORS`] directors.
@@ -151,11 +155,17 @@ impl Registrar for Admission {
         Ok(self.certificates.authority()?)
     }
 
-    fn cluster_toml(&self) -> String {
-        self.config
-            .borrow()
-            .cluster_text()
-            .unwrap_or_default()
-            .to_owned()
+    fn cluster_file(&self) -> BoxFuture<'_, FileCopy> {
+        let text = self.cluster_toml();
+        let config = self.config.borrow().clone();
+        let find_mode = move || Some(mode_of_copy(&config.cluster_file.as_ref()?.path));
+
+        Box::pin(async move {
+            let mode = spawn_blocking(find_mode).await.unwrap_or_default();
+            FileCopy {
+                text,
+                mode: mode.unwrap_or(PRIVATE_MODE),
+            }
+        })
     }
 }

@@ -2,7 +2,7 @@
 
 use super::error::FailoverError;
 use super::ruleset::{lock_ruleset, try_lock_ruleset};
-use crate::host::lvs;
+use crate::host::{lvs, privsep};
 use hamesh_config::Config;
 use hamesh_director::localnode_addresses;
 use hamesh_gate::{Gate, GateConfig, OwnerSocket, RecordFile};
@@ -75,7 +75,8 @@ pub fn remove_gate(data_dir: Option<&Path>) -> Result<(), FailoverError> {
         addresses.remove_everywhere(&vips).await?;
 
         if let Some(data_dir) = data_dir {
-            lvs::remove_stale_services(data_dir)?;
+            privsep::as_owner_of(data_dir, lvs::remove_stale_services)
+                .map_err(FailoverError::io("remove the IPVS services"))??;
         }
         for device in &devices {
             links.remove(device).await?;

@@ -6,6 +6,7 @@
 
 use hamesh_config::Config;
 use hamesh_kernel::KernelError;
+use hamesh_kernel::files::read_limited;
 use hamesh_kernel::ipvs::Ipvs;
 use hamesh_model::ipvs::{Change, Scope, ServiceKey};
 use std::fs;
@@ -64,8 +65,8 @@ impl Ownership {
     /// Reads the scope of the previous run. A missing or damaged file counts as empty.
     pub(super) fn load(data_dir: &Path) -> Self {
         let file = data_dir.join("ipvs");
-        let read = fs::read(&file)
-            .and_then(|bytes| serde_json::from_slice(&bytes).map_err(io::Error::other));
+        let read = read_limited(&file)
+            .and_then(|text| serde_json::from_str(&text).map_err(io::Error::other));
         let scope = read.unwrap_or_else(|error| {
             if error.kind() != ErrorKind::NotFound {
                 tracing::warn!(

@@ -2,11 +2,12 @@
 //! state.
 
 use crate::admin::status::recovery::import_state;
+use crate::process::daemon::data_dir::DataDir;
 use crate::process::daemon::recovery::{LastState, store_new_log};
 use anyhow::{Context, Result, ensure};
 use chrono::{DateTime, SubsecRound, Utc};
-use hamesh_config::Config;
-use hamesh_kernel::files::write_atomically;
+use hamesh_config::{Config, trusted_path};
+use hamesh_kernel::files::{mode_of_copy, read_limited, write_atomically};
 use hamesh_mesh::pki::identity::{self, FILE_MODE, FILES, Identity, RECORD_FILE};
 use hamesh_raft::Store;
 use hamesh_state::command::ClusterEpoch;
@@ -31,24 +32,57 @@ pub struct Backup {
     pub created: DateTime<Utc>,
     /// The name of the node.
     pub node: String,
-    /// The text of `hamesh.toml`.
-    pub node_config: String,
-    /// The text of `cluster.toml`, if the node has one.
-    pub cluster_config: Option<String>,
+    /// `hamesh.toml`.
+    pub node_config: SavedFile,
+    /// `cluster.toml`, if the node has one.
+    pub cluster_config: Option<SavedFile>,
     /// The texts of the [`FILES`] that exist, by name.
     identity: BTreeMap<String, String>,
     /// The replicated state, as written by [`crate::admin::status::recovery::export_state`].
     state: String,
 }
 
+/// A configuration file in a backup.
+#[derive(Serialize, Deserialize)]
+pub struct SavedFile {
+    pub text: String,
+    /// The permission bits with which it is restored.
+    pub mode: u32,
+}
+
+impl SavedFile {
+    fn read(path: &Path) -> Result<Self> {
+        Ok(Self {
+            text: read_file(path)?,
+            mode: mode_of_copy(path),
+        })
+    }
+}
+
+fn read_file(path: &Path) -> Result<String> {
+    read_limited(path).with_context(|| format!("cannot read {}", path.display()))
+}
+
+/// Returns the texts of the [`FILES`] that exist in `data_dir`, by name.
+fn read_identity_files(data_dir: &DataDir) -> Result<BTreeMap<String, String>> {
+    let mut texts = BTreeMap::new();
+    for name in FILES {
+        let path = data_dir.path().join(name);
+        if path.exists() {
+            texts.insert(name.to_owned(), read_file(&path)?);
+        }
+    }
+    Ok(texts)
+}
+
 impl Backup {
     /// Reads the node's files. `config` was loaded from `config_file`.
     pub fn collect(config_file: &Path, config: &Config, state: String) -> Result<Self> {
-        let read = |path: &Path| {
-            fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))
-        };
+        let (record, identity) = DataDir::enter(&config.node.data_dir, |data_dir| {
+            let record = Identity::load(data_dir.path())?.record;
+            anyhow::Ok((record, read_identity_files(data_dir)?))
+        })?;
 
-        let record = Identity::load(&config.node.data_dir)?.record;
         let (_, cluster_state) = import_state(&state)?;
         ensure!(
             cluster_state.members.contains_key(&record.id),
@@ -56,26 +90,16 @@ impl Backup {
             record.name
         );
 
-        let created = Utc::now().trunc_subsecs(0);
-        let node_config = read(config_file)?;
-
-        let mut identity = BTreeMap::new();
-        for name in FILES {
-            let path = config.node.data_dir.join(name);
-            if path.exists() {
-                identity.insert(name.to_owned(), read(&path)?);
-            }
-        }
-
+        let cluster_config = config.cluster_file.as_ref().map(|file| SavedFile {
+            text: file.text.clone().unwrap_or_default(),
+            mode: mode_of_copy(&file.path),
+        });
         Ok(Self {
             format: FORMAT,
-            created,
+            created: Utc::now().trunc_subsecs(0),
             node: record.name,
-            node_config,
-            cluster_config: config
-                .cluster_file
-                .as_ref()
-                .and_then(|file| file.text.clone()),
+            node_config: SavedFile::read(config_file)?,
+            cluster_config,
             identity,
             state,
         })
@@ -93,13 +117,17 @@ impl Backup {
             path.display()
         );
 
+        let path = trusted_path::resolve_new(path)
+            .with_context(|| format!("cannot write {}", path.display()))?;
         let json = serde_json::to_vec_pretty(self)?;
-        Ok(write_atomically(path, &json, BACKUP_MODE)?)
+        Ok(write_atomically(&path, &json, BACKUP_MODE)?)
     }
 
     /// Reads a backup, and checks its format and its replicated state.
     pub fn read(path: &Path) -> Result<Self> {
-        let bytes = fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;
+        let bytes = trusted_path::resolve_unwritable(path)
+            .and_then(fs::read)
+            .with_context(|| format!("cannot read {}", path.display()))?;
 
         let parse = || -> Result<Self> {
             let backup: Self = serde_json::from_slice(&bytes)?;
@@ -134,7 +162,8 @@ impl Backup {
 
     /// Creates the node in `data_dir` as the only voter of a new epoch, without the `excluded`
     /// members. An interrupted call can be repeated.
-    pub fn restore(&self, data_dir: &Path, excluded: &BTreeSet<String>) -> Result<ClusterEpoch> {
+    pub fn restore(&self, data_dir: &DataDir, excluded: &BTreeSet<String>) -> Result<ClusterEpoch> {
+        let data_dir = data_dir.path();
         identity::ensure_not_member(data_dir)?;
         ensure!(
             Utc::now() >= self.created,

@@ -1,9 +1,10 @@
 //! The data directory of a node: its files, its markers and the checks at startup.
 
 use super::error::DaemonError;
+use crate::host::privsep;
 use anyhow::{Context, Result, anyhow, ensure};
 use hamesh_config::NodeConfig;
-use hamesh_kernel::files::{self, create_private_directory, write_atomically};
+use hamesh_kernel::files::{self, create_private_directory, read_limited, write_atomically};
 use hamesh_mesh::pki::identity::{Identity, NodeRecord, RECORD_FILE, read_members};
 use hamesh_raft::{Store, StoreError, store};
 use hamesh_state::LogFault;
@@ -38,7 +39,6 @@ const MARKER_MODE: u32 = 0o600;
 /// | `interfaces.json` | The interface of each address of `node.listen` | `listen_address` |
 /// | `off-lan.json` | The VIPs that belong to another LAN | `failover` |
 /// | `ipvs` | The IPVS services of this daemon | `host::lvs` |
-/// | `migration.toml` | The state before `hamesh migrate` | `hamesh migrate` |
 /// | `.spare-*` | Space for writes to a full disk | `hamesh_kernel::files` |
 #[derive(Clone, Debug)]
 pub struct DataDir {
@@ -74,10 +74,27 @@ impl Marker {
 }
 
 impl DataDir {
-    pub fn new(path: &Path) -> Self {
+    /// The directory for the daemon itself. Commands use [`Self::enter`].
+    pub(crate) fn new(path: &Path) -> Self {
         Self {
             path: path.to_owned(),
         }
+    }
+
+    /// Runs `work` in the directory at `path`, with the rights of its owner instead of root's.
+    ///
+    /// The daemon can put any file or link there. Commands must therefore reach the directory only
+    /// through the [`Self::path`] that `work` receives.
+    pub fn enter<T: Send, E: From<io::Error> + Send>(
+        path: &Path,
+        work: impl FnOnce(&Self) -> Result<T, E> + Send,
+    ) -> Result<T, E> {
+        privsep::as_owner_of(path, |reachable| work(&Self::new(reachable)))?
+    }
+
+    /// Returns the error with which the cluster has refused the node at `path`, if there is one.
+    pub fn find_refusal(path: &Path) -> Option<DaemonError> {
+        privsep::as_owner_of(path, |reachable| Self::new(reachable).read_refusal()).ok()?
     }
 
     pub fn path(&self) -> &Path {
@@ -103,19 +120,20 @@ impl DataDir {
         }
     }
 
-    /// Moves all files except `kept` into the subdirectory `name`, so that the host can become a
-    /// new node. Returns its path.
-    pub fn archive(&self, name: &str, kept: &str) -> Result<PathBuf> {
+    /// Moves all files into the subdirectory `name`, so that the host can become a new node.
+    pub fn archive(&self, name: &str) -> Result<()> {
         let archive = self.path.join(name);
-        self.move_files(&archive, kept)
-            .with_context(|| format!("cannot move the node's files to {}", archive.display()))?;
-        Ok(archive)
+        self.move_files(&archive)
+            .with_context(|| format!("cannot move the node's files to {}", archive.display()))
     }
 
-    fn move_files(&self, destination: &Path, kept: &str) -> io::Result<()> {
+    fn move_files(&self, destination: &Path) -> io::Result<()> {
+        // A link or a file with that name must not keep the host from joining again.
+        fs::remove_file(destination).ok();
         fs::create_dir_all(destination)?;
+
         let mut entries = fs::read_dir(&self.path)?.collect::<io::Result<Vec<_>>>()?;
-        entries.retain(|entry| entry.file_name() != kept && entry.path().is_file());
+        entries.retain(|entry| entry.file_type().is_ok_and(|kind| !kind.is_dir()));
 
         for entry in entries {
             fs::rename(entry.path(), destination.join(entry.file_name()))?;
@@ -133,8 +151,8 @@ impl DataDir {
         }
 
         let marker = self.path_of(Marker::Recover);
-        let names = fs::read_to_string(&marker)
-            .with_context(|| format!("cannot read {}", marker.display()))?;
+        let names =
+            read_limited(&marker).with_context(|| format!("cannot read {}", marker.display()))?;
         Ok(Some(names.lines().map(str::to_owned).collect()))
     }
 
@@ -176,15 +194,16 @@ impl DataDir {
         }
     }
 
-    /// Calls `stop_daemon` while the `leave` marker exists, which makes the stopping daemon remove
-    /// its node from the cluster. Returns whether the node was removed.
-    pub fn leave_during(&self, stop_daemon: impl FnOnce() -> Result<()>) -> Result<bool> {
-        self.write(Marker::Leave, "")?;
-        let stopped = stop_daemon();
+    /// Makes the daemon remove its node from the cluster when it stops.
+    pub fn request_leave(&self) -> Result<()> {
+        Ok(self.write(Marker::Leave, "")?)
+    }
 
+    /// Ends the request of [`Self::request_leave`], and returns whether the node was removed.
+    pub fn finish_leave(&self) -> bool {
         let was_removed = !self.has(Marker::Leave);
         self.remove(Marker::Leave).ok();
-        stopped.map(|()| was_removed)
+        was_removed
     }
 
     /// Records that the cluster has refused this directory permanently, and returns the error
@@ -201,8 +220,8 @@ impl DataDir {
     }
 
     /// Returns the error that [`Self::record_refusal`] has stored, if there is one.
-    pub fn read_refusal(&self) -> Option<DaemonError> {
-        fs::read_to_string(self.path_of(Marker::Refused))
+    pub(super) fn read_refusal(&self) -> Option<DaemonError> {
+        read_limited(&self.path_of(Marker::Refused))
             .ok()
             .map(refusal_error)
     }
