@@ -98,6 +98,21 @@ fn relative_links_resolve() -> Result<()> {
 }
 
 #[test]
+fn security_page_names_existing_tests() -> Result<()> {
+    let page = fs::read_to_string(Path::new(ROOT).join(MANUAL).join("explanation/security.md"))?;
+    let (_, table) = page.split_once("## Tests").context("no table of tests")?;
+
+    let mut code = String::new();
+    for path in find_files(&["src", "tests"], |path| has_extension(path, "rs"))? {
+        code += &fs::read_to_string(path)?;
+    }
+    for name in Regex::new(r"`(\w+_\w+)`")?.captures_iter(table) {
+        assert!(code.contains(&name[1]), "there is no test {}", &name[1]);
+    }
+    Ok(())
+}
+
+#[test]
 fn summary_lists_every_page() -> Result<()> {
     let manual = Path::new(ROOT).join(MANUAL);
     let deploy = Path::new(ROOT).join("deploy");
@@ -218,7 +233,13 @@ unknown_keyword
 
 /// Reads the Markdown files at or below `paths`, which are relative to the repository.
 fn read_pages(paths: &[&str]) -> Result<Vec<Page>> {
-    let mut pages = Vec::new();
+    let files = find_files(paths, is_markdown)?;
+    files.iter().map(|path| Page::read(path)).collect()
+}
+
+/// Lists the wanted files at or below `paths`, in order.
+fn find_files(paths: &[&str], is_wanted: fn(&Path) -> bool) -> Result<Vec<PathBuf>> {
+    let mut files = Vec::new();
     let mut pending: Vec<PathBuf> = paths
         .iter()
         .map(|path| Path::new(ROOT).join(path))
@@ -233,16 +254,21 @@ fn read_pages(paths: &[&str]) -> Result<Vec<Page>> {
             for entry in fs::read_dir(&path)? {
                 pending.push(entry?.path());
             }
-        } else if is_markdown(&path) {
-            pages.push(Page::read(&path)?);
+        } else if is_wanted(&path) {
+            files.push(path);
         }
     }
-    pages.sort_by(|a, b| a.path.cmp(&b.path));
-    Ok(pages)
+    files.sort();
+    Ok(files)
 }
 
 fn is_markdown(path: &Path) -> bool {
-    path.extension().is_some_and(|extension| extension == "md")
+    has_extension(path, "md")
+}
+
+fn has_extension(path: &Path, wanted: &str) -> bool {
+    path.extension()
+        .is_some_and(|extension| extension == wanted)
 }
 
 struct Page {
