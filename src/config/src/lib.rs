@@ -44,7 +44,7 @@ pub use load::{
     CheckReport, ClusterConfig, check, load, load_draft, load_for_join, load_for_migration,
     load_from, load_node_settings, load_with_script_scan, locate_cluster_file, witness_copy,
 };
-pub use privileged::ClusterLocation;
+pub use privileged::privileged_items;
 pub use privileged_item::PrivilegedItem;
 pub use program::ProgramError;
 pub use redact::{is_command_line, redact_cluster_file, redact_lines};

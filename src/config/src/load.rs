@@ -7,7 +7,6 @@
 use super::diagnostic::{ConfigErrors, Diagnostic, ParseContext, Span, Spanned};
 use super::format::FileFormat;
 use super::keepalived;
-use super::privileged::ClusterLocation;
 use super::raw::{RawConfig, RawNode};
 use super::schema::{
     AdminConfig, ClusterFile, Config, LeaseProfile, NodeConfig, longest_master_down,
@@ -208,18 +207,14 @@ pub fn load_node_settings(path: &Path) -> Result<(NodeConfig, AdminConfig), Conf
 pub fn locate_cluster_file(
     files: impl FileSource + 'static,
     path: &Path,
-) -> Result<Option<ClusterLocation>, ConfigErrors> {
+) -> Result<Option<PathBuf>, ConfigErrors> {
     let cx = ParseContext::new(files);
     let node = cx.open(path).and_then(|file| toml::parse_node(&file, &cx));
 
     cx.finish(|_| {
         let node = node?;
-        let name = node.config?.name;
         let cluster = node.cluster.filter(|_| node.role == Role::Director);
-        Some(cluster.map(|path| ClusterLocation {
-            node: name,
-            path: path.value,
-        }))
+        Some(cluster.map(|path| path.value))
     })
 }
 

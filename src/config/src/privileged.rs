@@ -8,39 +8,19 @@ use super::privileged_item::PrivilegedItem;
 use super::source::{MemoryFiles, SourceFile};
 use super::toml::parse_cluster;
 use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::path::Path;
 use std::sync::Arc;
 
-/// The `cluster.toml` of one director.
-#[derive(Clone, Debug)]
-pub struct ClusterLocation {
-    /// The director's name, which selects `[static.NODE]`.
-    pub node: String,
-    /// The value of `node.cluster`. Relative paths in a text refer to its directory.
-    pub path: PathBuf,
-}
+/// Returns the items of a `cluster.toml` that has `text` and is at `path`, for all nodes. Performs
+/// no I/O.
+///
+/// Errors in `text` are ignored, and can hide items. Only a text that loads may be installed.
+pub fn privileged_items(path: &Path, text: &str) -> BTreeSet<PrivilegedItem> {
+    let file = Arc::new(SourceFile::decode(path, text.as_bytes()));
+    let cx = ParseContext::new(MemoryFiles::default());
 
-impl ClusterLocation {
-    /// Returns the items that `text` would have in this file. Performs no I/O.
-    ///
-    /// Errors in `text` are ignored, and can hide items. Only a text that loads may be installed.
-    pub fn privileged_items(&self, text: &str) -> BTreeSet<PrivilegedItem> {
-        let file = Arc::new(SourceFile::decode(&self.path, text.as_bytes()));
-        let cx = ParseContext::new(MemoryFiles::default());
-        let raw = parse_cluster(&file, &cx);
-
-        let mut items = cx.into_privileged_items();
-        if let Some(statics) = raw.node_statics.get(&self.node) {
-            for (path, init) in &statics.files {
-                items.insert(PrivilegedItem::Write {
-                    path: path.clone(),
-                    overwrite: init.overwrite,
-                });
-            }
-        }
-
-        items
-    }
+    parse_cluster(&file, &cx);
+    cx.into_privileged_items()
 }
 
 #[cfg(test)]
@@ -50,11 +30,7 @@ mod tests {
     const VIP: &str = "[vip.web]\ninterface = 'eth0'\nvrid = 1\naddresses = ['10.0.0.100/24']\n";
 
     fn list(text: &str) -> Vec<String> {
-        let location = ClusterLocation {
-            node: "lb1".into(),
-            path: "/etc/hamesh/cluster.toml".into(),
-        };
-        let items = location.privileged_items(text);
+        let items = privileged_items(Path::new("/etc/hamesh/cluster.toml"), text);
         items.iter().map(ToString::to_string).collect()
     }
 
@@ -107,6 +83,7 @@ mod tests {
             r#"read "/etc/hamesh/pass""#,
             r#"read "/etc/hamesh/weight""#,
             r#"read "/run/tracked""#,
+            r#"create "/run/other""#,
             r#"overwrite "/run/own""#,
             r#"write to the FIFO "/run/f" of adm"#,
         ];

@@ -10,7 +10,6 @@
 use super::diagnostic::ConfigErrors;
 use super::interfaces::InterfaceAddress;
 use super::load::{ClusterSource, load_with_source, locate_cluster_file};
-use super::privileged::ClusterLocation;
 use super::program::ProgramError;
 use super::schema::Config;
 use super::source::{Disk, FileKind, FileSource, SourceFile};
@@ -86,7 +85,7 @@ impl ConfigSnapshot {
 
     /// Finds the `cluster.toml` that [`Self::load_privileged`] replaces with a text. Returns `None`
     /// if it would ignore the text.
-    pub fn locate_cluster_file(&self) -> Result<Option<ClusterLocation>, ConfigErrors> {
+    pub fn locate_cluster_file(&self) -> Result<Option<PathBuf>, ConfigErrors> {
         locate_cluster_file(self.clone(), Path::new(&self.node_file))
     }
 

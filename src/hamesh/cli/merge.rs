@@ -6,7 +6,7 @@ use super::options::ConfigOption;
 use super::upgrade::reload;
 use crate::setup::files;
 use anyhow::Context;
-use hamesh_config::{ClusterLocation, Config, Merged, keepalived_files};
+use hamesh_config::{Config, Merged, keepalived_files};
 use hamesh_kernel::files::{PRIVATE_MODE, PUBLIC_MODE, mode_of_copy, write_atomically};
 use hamesh_node::admin::api::command::AdminCommand;
 use hamesh_node::admin::api::revisions::MemberConfigs;
@@ -148,11 +148,7 @@ fn ensure_no_differences(merged: &Merged, cluster_file: &Path) -> Result<(), Fai
 /// host's own keepalived.conf does not.
 fn ensure_nothing_is_added(merged: &Merged, own: &Config, node_file: &Path) -> Result<(), Failure> {
     let cluster_file = node_file.with_file_name(CLUSTER_FILE_NAME);
-    let location = ClusterLocation {
-        node: own.node.name.clone(),
-        path: cluster_file.clone(),
-    };
-    let list = AllowList::new(node_file, location);
+    let list = AllowList::new(node_file, &cluster_file);
 
     let own_items = list.items_of(&hamesh_config::convert_loaded(own));
     let added = &list.find_new(&merged.text)? - &own_items;

@@ -7,7 +7,7 @@ use crate::setup::migration::Record;
 use crate::setup::readiness::{self, Faults};
 use crate::setup::systemd::Unit;
 use anyhow::{Context, bail, ensure};
-use hamesh_config::{ClusterLocation, Config, Disk, FileSource, NodeConfig};
+use hamesh_config::{Config, Disk, FileSource, NodeConfig, privileged_items};
 use hamesh_kernel::files::PUBLIC_MODE;
 use hamesh_kernel::netns;
 use hamesh_mesh::join::{self, FileCopy, JoinError, JoinToken, Joined, Joiner};
@@ -285,11 +285,7 @@ fn save_cluster_file(
     files::write_with_mode(path, text, mode & PUBLIC_MODE)?;
     println!("copied the cluster's configuration to {}", path.display());
 
-    let location = ClusterLocation {
-        node: node.name.clone(),
-        path: path.to_owned(),
-    };
-    let items = location.privileged_items(text);
+    let items = privileged_items(path, text);
     if node.role == Role::Director && !items.is_empty() {
         println!("with that file, hamesh will:{}", list_items(&items));
     }

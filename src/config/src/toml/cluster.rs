@@ -8,6 +8,7 @@ use super::reader::{Section, Value, read_document};
 use super::service::{read_health, read_ipvs, read_service};
 use super::track::{read_interface_delays, read_track_script};
 use crate::diagnostic::{Diagnostic, ParseContext, Spanned};
+use crate::privileged_item::PrivilegedItem;
 use crate::raw::{RawBfd, RawConfig};
 use crate::schema::{
     BFD_IDLE_TX, BFD_TTL, BfdConfig, FileInit, LEASE_PROFILES, LeaseProfile, MAX_LEASE_TTL,
@@ -203,5 +204,9 @@ fn read_file_init(section: &Section<'_>) -> Option<(PathBuf, FileInit)> {
     };
 
     let path = section.required("path")?.output_path()?;
+    section.cx.record_privileged(PrivilegedItem::Write {
+        path: path.value.clone(),
+        overwrite: init.overwrite,
+    });
     Some((path.value, init))
 }

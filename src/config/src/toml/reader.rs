@@ -378,7 +378,7 @@ impl<'a> Value<'a> {
         Some(path)
     }
 
-    /// Reads a path, relative to the directory of the configuration file. The caller accounts for
+    /// Reads a path, relative to the directory of the configuration file. The caller records
     /// the [`PrivilegedItem`].
     pub fn output_path(self) -> Option<Spanned<PathBuf>> {
         let Spanned { value, span } = self.string()?;

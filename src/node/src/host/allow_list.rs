@@ -4,7 +4,7 @@
 //! beside its `hamesh.toml`. The daemon can write neither file. The supervisor replaces
 //! `cluster.toml` only with a text whose items are all allowed. All functions block.
 
-use hamesh_config::{ClusterLocation, Disk, FileSource, PrivilegedItem, SourceFile, trusted_path};
+use hamesh_config::{Disk, FileSource, PrivilegedItem, SourceFile, privileged_items, trusted_path};
 use hamesh_kernel::files::{PRIVATE_MODE, write_atomically};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -36,32 +36,30 @@ struct Contents {
 /// The allowed items of one director.
 pub struct AllowList {
     path: PathBuf,
-    cluster: ClusterLocation,
+    cluster_file: PathBuf,
 }
 
 impl AllowList {
-    /// The list of the director that has the `hamesh.toml` at `node_file`. Reads no file yet.
-    pub fn new(node_file: &Path, mut cluster: ClusterLocation) -> Self {
+    /// The list of the director with these files. Reads no file yet.
+    pub fn new(node_file: &Path, cluster_file: &Path) -> Self {
         // The path of an item must not depend on how a command has spelt that of `node_file`.
-        if let Ok(resolved) = trusted_path::resolve_new(&cluster.path) {
-            cluster.path = resolved;
-        }
+        let resolved = trusted_path::resolve_new(cluster_file);
 
         Self {
             path: node_file.with_file_name(FILE_NAME),
-            cluster,
+            cluster_file: resolved.unwrap_or_else(|_| cluster_file.to_owned()),
         }
     }
 
     /// Returns all items of the `cluster.toml` that has this `text`.
     pub fn items_of(&self, text: &str) -> Items {
-        self.cluster.privileged_items(text)
+        privileged_items(&self.cluster_file, text)
     }
 
     /// Returns the items of this host's `cluster.toml`. An unreadable file has none.
     pub fn items_of_cluster_file(&self) -> Items {
-        match Disk.read(&self.cluster.path) {
-            Ok(bytes) => self.items_of(&SourceFile::decode(&self.cluster.path, &bytes).text),
+        match Disk.read(&self.cluster_file) {
+            Ok(bytes) => self.items_of(&SourceFile::decode(&self.cluster_file, &bytes).text),
             Err(_) => Items::new(),
         }
     }
@@ -143,13 +141,10 @@ mod tests {
 
     fn director() -> (tempfile::TempDir, AllowList) {
         let dir = tempfile::tempdir().unwrap();
-        let cluster = ClusterLocation {
-            node: "lb1".into(),
-            path: dir.path().join("cluster.toml"),
-        };
-        fs::write(&cluster.path, OWN).unwrap();
+        let cluster_file = dir.path().join("cluster.toml");
+        fs::write(&cluster_file, OWN).unwrap();
 
-        let list = AllowList::new(&dir.path().join("hamesh.toml"), cluster);
+        let list = AllowList::new(&dir.path().join("hamesh.toml"), &cluster_file);
         (dir, list)
     }
 

@@ -705,7 +705,7 @@ mod tests {
         fn allow(&self, text: &str) {
             let node_file = self.path("hamesh.toml");
             let cluster = locate_cluster_file(Disk, &node_file).unwrap().unwrap();
-            let list = AllowList::new(&node_file, cluster);
+            let list = AllowList::new(&node_file, &cluster);
             list.add(&list.find_new(&self.expand(text)).unwrap())
                 .unwrap();
         }
@@ -764,6 +764,8 @@ mod tests {
             own.replace("DIR/tracked", "DIR/secret"),
             // A file that may be read may not be written.
             format!("{own}[static.lb1]\nfiles = [{{ path = 'DIR/tracked', overwrite = true }}]"),
+            // A director that joins later copies this file.
+            format!("{own}[static.lb9]\nfiles = [{{ path = 'DIR/secret', overwrite = true }}]"),
             format!("{own}[notify]\nfifo = [{{ path = 'DIR/fifo' }}]"),
         ] {
             assert!(supervisor.reload(Some(&text)).await.is_err(), "{text}");

@@ -48,7 +48,7 @@ impl Revision {
             }));
         };
 
-        let allow_list = AllowList::new(node_file, cluster);
+        let allow_list = AllowList::new(node_file, &cluster);
         let items = allow_list.items_of(text);
         let running_items = allow_list.items_of(running.cluster_text().unwrap_or_default());
 
