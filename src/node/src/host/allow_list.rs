@@ -69,7 +69,11 @@ impl AllowList {
     /// # Errors
     /// The answer depends on `allowed.toml`, which is unreadable or invalid.
     pub fn find_new(&self, text: &str) -> io::Result<Items> {
-        let mut items = self.items_of(text);
+        self.find_missing(self.items_of(text))
+    }
+
+    /// Returns those of `items` that are not allowed. Fails as [`Self::find_new`] does.
+    pub fn find_missing(&self, mut items: Items) -> io::Result<Items> {
         if !items.is_empty() {
             items = &items - &self.items_of_cluster_file();
         }

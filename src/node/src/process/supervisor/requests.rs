@@ -399,7 +399,12 @@ impl Server {
         let mut fifos = Vec::new();
         loop {
             let config = loaded.config.clone();
-            let result = match connection.receive_up_to(MAX_REQUEST_BYTES).await? {
+            let step = connection.receive_up_to(MAX_REQUEST_BYTES).await?;
+            if let Err(error) = self.check_still_valid(&running, revision.clone()).await {
+                return connection.reply::<()>(Err(error)).await;
+            }
+
+            let result = match step {
                 ReloadStep::CheckAdminSocket if config.admin.socket == running.admin.socket => {
                     Ok(())
                 }
@@ -440,6 +445,26 @@ impl Server {
                 }
             };
             connection.reply(result).await?;
+        }
+    }
+
+    /// Fails if root may have revoked a script of a configuration that was loaded while `running` was
+    /// in effect. The daemon can delay the next step for as long as it likes.
+    async fn check_still_valid(
+        &self,
+        running: &Arc<Config>,
+        revision: Option<Arc<Revision>>,
+    ) -> io::Result<()> {
+        if let Some(revision) = revision {
+            blocking(move || revision.check_allowed()?.map_err(io::Error::other)).await?;
+        }
+
+        if Arc::ptr_eq(running, &self.state.config()) {
+            Ok(())
+        } else {
+            Err(io::Error::other(
+                "another configuration has taken effect meanwhile; try again",
+            ))
         }
     }
 }
@@ -814,6 +839,30 @@ mod tests {
         fs::write(supervisor.path("cluster.toml"), VIP).unwrap();
         supervisor.reload(None).await.unwrap();
         supervisor.reload(Some(&with_script)).await.unwrap_err();
+    }
+
+    #[tokio::test]
+    async fn open_connection_does_not_outlast_a_revocation() {
+        let with_script = format!("{VIP}[notify]\nshutdown = {{ command = ['true'] }}");
+        let supervisor = Supervisor::start(VIP);
+        let load = async |cluster_text| {
+            let mut connection = supervisor.connect();
+            let request = Request::LoadConfig { cluster_text };
+            let reply: LoadReply = connection.call(&request).await.unwrap();
+            assert!(reply.is_ok());
+            connection
+        };
+
+        supervisor.allow(&with_script);
+        let mut revision = load(Some(with_script.clone())).await;
+        fs::remove_file(supervisor.path("allowed.toml")).unwrap();
+        revision.call::<()>(&ReloadStep::Commit).await.unwrap_err();
+
+        fs::write(supervisor.path("cluster.toml"), &with_script).unwrap();
+        let mut old_file = load(None).await;
+        fs::write(supervisor.path("cluster.toml"), VIP).unwrap();
+        supervisor.reload(None).await.unwrap();
+        old_file.call::<()>(&ReloadStep::Commit).await.unwrap_err();
     }
 
     #[tokio::test]

@@ -49,27 +49,32 @@ impl Revision {
         };
 
         let allow_list = AllowList::new(node_file, &cluster);
-        let items = allow_list.items_of(text);
-        let running_items = allow_list.items_of(running.cluster_text().unwrap_or_default());
+        let revision = Self {
+            snapshot,
+            items: allow_list.items_of(text),
+            running_items: allow_list.items_of(running.cluster_text().unwrap_or_default()),
+            allow_list: Some(allow_list),
+        };
+        Ok(revision.check_allowed()?.map(|()| revision))
+    }
 
-        if !items.is_subset(&running_items) {
-            let new = &allow_list.find_new(text)? - &running_items;
-            if !new.is_empty() {
-                tracing::warn!(
-                    items = new.len(),
-                    "refused a configuration with commands or files that root has not allowed"
-                );
-                let listing = list_items(&new);
-                return Ok(Err(NotAllowed { listing }));
-            }
+    /// Tests the items that the running text lacks. Root can revoke them at any time.
+    pub fn check_allowed(&self) -> io::Result<Result<(), NotAllowed>> {
+        let Some(allow_list) = &self.allow_list else {
+            return Ok(Ok(()));
+        };
+
+        let new = allow_list.find_missing(&self.items - &self.running_items)?;
+        if new.is_empty() {
+            return Ok(Ok(()));
         }
 
-        Ok(Ok(Self {
-            snapshot,
-            allow_list: Some(allow_list),
-            items,
-            running_items,
-        }))
+        tracing::warn!(
+            items = new.len(),
+            "refused a configuration with commands or files that root has not allowed"
+        );
+        let listing = list_items(&new);
+        Ok(Err(NotAllowed { listing }))
     }
 
     /// Keeps the items allowed that only the running text has, so that a rollback needs no approval.

@@ -21,11 +21,14 @@ use hamesh_state::command::Role;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 
 /// Limits the mails that wait for the daemon to send them, for example while it restarts.
 const MAX_QUEUED_MAILS: usize = 8192;
+/// How long the scripts and files that a reload has removed remain permitted.
+const REMOVAL_GRACE: Duration = Duration::from_mins(1);
 
 /// A parsed configuration, reduced to the parts that the supervisor needs.
 pub struct LoadedConfig {
@@ -123,6 +126,7 @@ impl State {
             active: Mutex::new(ActiveConfig {
                 loaded: Arc::new(loaded),
                 previous_policy: Arc::default(),
+                since: Instant::now(),
             }),
             leases,
             notifier: Mutex::new(None),
@@ -140,19 +144,20 @@ impl State {
         self.loaded().config.clone()
     }
 
-    /// Fails unless the current or the previous configuration names the script `command`.
+    /// Fails unless the current configuration, or one that has just been replaced, names the script `command`.
     pub fn authorize_command(&self, command: &ScriptCommand) -> io::Result<()> {
         self.authorize(|policy| policy.permits_command(command))
     }
 
-    /// Fails unless the current or the previous configuration names the file at `path`.
+    /// Fails unless the current configuration, or one that has just been replaced, names the file at `path`.
     pub fn authorize_file(&self, path: &Path) -> io::Result<()> {
         self.authorize(|policy| policy.permits_file(path))
     }
 
     fn authorize(&self, permits: impl Fn(&Policy) -> bool) -> io::Result<()> {
         let active = lock(&self.active);
-        if permits(&active.loaded.policy) || permits(&active.previous_policy) {
+        let is_recent = active.since.elapsed() < REMOVAL_GRACE;
+        if permits(&active.loaded.policy) || (is_recent && permits(&active.previous_policy)) {
             return Ok(());
         }
 
@@ -171,6 +176,7 @@ impl State {
         *lock(&self.active) = ActiveConfig {
             loaded: Arc::new(loaded),
             previous_policy,
+            since: Instant::now(),
         };
 
         self.resources.configure(&config);
@@ -266,9 +272,11 @@ struct ActiveConfig {
     loaded: Arc<LoadedConfig>,
     /// The policy from before the last reload.
     ///
-    /// It stays valid, because the daemon runs the notify scripts of removed services only after
-    /// the reload.
+    /// It stays valid for [`REMOVAL_GRACE`], because the daemon runs the notify scripts of removed
+    /// services only after the reload.
     previous_policy: Arc<Policy>,
+    /// The time of the last reload.
+    since: Instant,
 }
 
 /// A message, and the settings with which to send it.
