@@ -20,6 +20,10 @@ const OWNER_AND_GROUP_MODE: u32 = 0o660;
 const OWNER_ONLY_MODE: u32 = 0o600;
 /// The read, write and execute bits of a mode.
 const PERMISSION_BITS: u32 = 0o777;
+/// The name of a copy of `cluster.toml` has this extension, followed by a digest.
+const COPY_EXTENSION: &str = "replaced-";
+/// The number of copies that are kept. The daemon can request any number.
+const MAX_COPIES: usize = 16;
 
 /// Removes a socket when it is dropped.
 pub struct SocketFile(PathBuf);
@@ -104,7 +108,8 @@ pub fn replace_cluster_file(config: &Config, text: &str, keeps_copy: bool) -> io
     if keeps_copy {
         let previous = fs::read(&target)?;
         let digest = digest_of(&String::from_utf8_lossy(&previous));
-        let copy = target.with_added_extension(format!("replaced-{}", digest.abbreviated()));
+        let copy = target.with_added_extension(format!("{COPY_EXTENSION}{}", digest.abbreviated()));
+        remove_old_copies(&target)?;
         write_atomically(&copy, &previous, mode)?;
         tracing::warn!(copy = %copy.display(), "replacing a locally edited cluster.toml");
     }
@@ -112,6 +117,26 @@ pub fn replace_cluster_file(config: &Config, text: &str, keeps_copy: bool) -> io
     write_atomically(&target, text.as_bytes(), mode)?;
     // The file is complete even if its owner cannot be restored.
     chown(&target, Some(metadata.uid()), Some(metadata.gid())).ok();
+    Ok(())
+}
+
+/// Removes the oldest copies of `cluster_file`, so that there is room for one more.
+fn remove_old_copies(cluster_file: &Path) -> io::Result<()> {
+    let prefix = cluster_file.with_added_extension(COPY_EXTENSION);
+    let prefix = prefix.to_string_lossy();
+
+    let mut copies = Vec::new();
+    for entry in fs::read_dir(cluster_file.with_file_name(""))? {
+        let path = entry?.path();
+        if path.to_string_lossy().starts_with(&*prefix) {
+            copies.push((path.symlink_metadata()?.modified()?, path));
+        }
+    }
+
+    copies.sort();
+    for (_, path) in copies.iter().rev().skip(MAX_COPIES - 1) {
+        fs::remove_file(path)?;
+    }
     Ok(())
 }
 
@@ -176,6 +201,20 @@ mod tests {
         let contents =
             ["new", "kept", "replaced"].map(|name| fs::read_to_string(path(name)).unwrap());
         assert_eq!(contents, ["0\n", "9\n", "-5\n"]);
+    }
+
+    #[test]
+    fn only_excess_copies_are_removed() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("cluster.toml");
+        fs::write(&file, "").unwrap();
+        for number in 0..2 * MAX_COPIES {
+            fs::write(file.with_added_extension(format!("replaced-{number}")), "").unwrap();
+        }
+
+        remove_old_copies(&file).unwrap();
+        assert!(file.exists());
+        assert_eq!(fs::read_dir(&directory).unwrap().count(), MAX_COPIES);
     }
 
     #[test]

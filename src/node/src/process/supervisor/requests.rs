@@ -27,12 +27,15 @@ use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::path::Path;
 use std::sync::Arc;
-use tokio::sync::Notify;
+use tokio::sync::{Mutex, Notify};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::timeout;
 
 /// The size limit for a [`Notice`]. Thousands can wait for their scripts or their mail.
 const MAX_NOTICE_BYTES: u32 = 64 << 10;
+
+/// Held while a text of the daemon is parsed, which can take 200 times its size in memory.
+static PARSER: Mutex<()> = Mutex::const_new(());
 
 /// The context of one daemon's requests.
 pub struct Server {
@@ -110,10 +113,8 @@ impl Server {
                 reply_blocking(connection, check).await
             }
             Request::WriteClusterFile { text, keeps_copy } => {
-                let config = state.config();
-                let node_file = state.node_file.clone();
-                let write = move || revisions::store(&node_file, &config, &text, keeps_copy);
-                release_memory_after(reply_blocking(connection, write)).await
+                let result = release_memory_after(self.store_revision(text, keeps_copy)).await;
+                connection.reply(result).await
             }
 
             Request::Run(job) => self.serve_script(connection, &job).await,
@@ -339,6 +340,7 @@ impl Server {
         mut connection: Connection,
         cluster_text: Option<String>,
     ) -> io::Result<()> {
+        let exclusive = PARSER.lock().await;
         let running = self.state.config();
         let revision = match self.admit_revision(cluster_text).await {
             Ok(Ok(revision)) => revision,
@@ -363,12 +365,21 @@ impl Server {
             Ok(valid_config) => valid_config,
             Err(error) => return connection.reply::<()>(Err(error)).await,
         };
+        drop(exclusive);
 
         connection.reply(Ok(LoadReply::Ok(snapshot))).await?;
         let loaded = valid_config.ok_or(ErrorKind::InvalidInput)?;
 
         self.serve_reload_steps(connection, running, loaded, revision)
             .await
+    }
+
+    async fn store_revision(&self, text: String, keeps_copy: bool) -> io::Result<()> {
+        let _exclusive = PARSER.lock().await;
+        let node_file = self.state.node_file.clone();
+        let running = self.state.config();
+
+        blocking(move || revisions::store(&node_file, &running, &text, keeps_copy)).await
     }
 
     /// Checks that the daemon may load `text`. The files on disk need no check, because root has
