@@ -13,11 +13,15 @@ use hyper::body::{Bytes, Incoming};
 use hyper::client::conn::http1::handshake;
 use hyper::{Method, Request, StatusCode};
 use hyper_util::rt::TokioIo;
+use rustix::fs::{Mode, OFlags};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::fmt::Display;
+use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::ops::ControlFlow;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tokio::net::UnixStream;
@@ -271,7 +275,7 @@ impl Client {
     /// Connects to the admin socket, and retries until `retry_connect_until` or while it is busy.
     async fn connect(&self) -> Result<UnixStream, Failure> {
         loop {
-            let error = match UnixStream::connect(&self.socket).await {
+            let error = match connect_without_links(&self.socket).await {
                 Ok(stream) => return Ok(stream),
                 Err(error) => error,
             };
@@ -321,4 +325,21 @@ pub fn encode(name: &str) -> String {
         }
     };
     name.bytes().map(encode_byte).collect()
+}
+
+/// Connects to the socket at `path`, unless that is a link.
+///
+/// A witness owns the directory of its socket. With a link, it could direct root's command to another
+/// node on its host.
+async fn connect_without_links(path: &Path) -> io::Result<UnixStream> {
+    let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let file = File::from(rustix::fs::open(path, flags, Mode::empty())?);
+
+    let metadata = file.metadata()?;
+    if metadata.is_symlink() || metadata.nlink() > 1 {
+        return Err(io::Error::other(
+            "it is a link, which hamesh does not follow",
+        ));
+    }
+    UnixStream::connect(format!("/proc/self/fd/{}", file.as_raw_fd())).await
 }

@@ -8,6 +8,7 @@ use hamesh_lab::container::Container;
 use hamesh_lab::wait::wait_for;
 use hamesh_lab::{PREFIX, VIP};
 
+const UNREACHABLE: i32 = 3;
 const NOT_PERMITTED: i32 = 5;
 
 /// Tries to bind each of the node's ports for a minute, and records every success in `/tmp/taken`.
@@ -129,5 +130,9 @@ fn leave_instance(lab: &Fixture) -> Result<()> {
     ensure_exit(&lb1, &as_witness("hamesh token"), NOT_PERMITTED, &[])?;
 
     // The instance's own user still commands its socket.
-    lb1.bash("systemctl reload hamesh-witness@shop").map(drop)
+    lb1.bash("systemctl reload hamesh-witness@shop")?;
+
+    lb1.bash("ln -sf /run/hamesh/hamesh.sock /run/hamesh-witness-shop/hamesh.sock")?;
+    let redirected = "hamesh token --config /etc/hamesh/witness-shop.toml";
+    ensure_exit(&lb1, redirected, UNREACHABLE, &["is a link"])
 }

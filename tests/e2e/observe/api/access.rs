@@ -39,7 +39,8 @@ pub fn group_access(dir: &Path) -> Result<()> {
     let run_as_user = |groups: &str, arguments: &str| {
         bed.host(LB1).bash(&format!(
             "mount -t tmpfs tmpfs /etc; mkdir -m 700 /etc/hamesh
-             mkdir -p -m 755 /run/hamesh; ln -sf {socket} /run/hamesh/hamesh.sock
+             mkdir -p -m 755 /run/hamesh; touch /run/hamesh/hamesh.sock
+             mount --bind {socket} /run/hamesh/hamesh.sock
              touch /etc/program; mount --bind {program} /etc/program
              setpriv --reuid=4712 --regid=4712 --groups={groups} /etc/program {arguments} 2>&1 || echo exit $?",
             socket = bed.cluster.socket(LB1).display(),
