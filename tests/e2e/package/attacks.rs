@@ -87,6 +87,9 @@ fn redirect_root(lab: &Fixture) -> Result<()> {
         ensure_exit(&lb2, &as_daemon(command), NOT_PERMITTED, &["as root"])?;
     }
 
+    let exposed_backup = "hamesh backup /var/lib/hamesh/backup";
+    ensure_exit(&lb1, exposed_backup, 1, &["does not trust"])?;
+
     lb2.bash("systemctl stop hamesh; install -m 640 /etc/hostname /etc/hamesh/secret")?;
     let list_files = "cd /etc/hamesh; ls -lA; sha256sum *";
     let before = lb2.bash(list_files)?;

@@ -4,7 +4,7 @@
 use crate::admin::status::recovery::import_state;
 use crate::process::daemon::data_dir::DataDir;
 use crate::process::daemon::recovery::{LastState, store_new_log};
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use chrono::{DateTime, SubsecRound, Utc};
 use hamesh_config::{Config, trusted_path};
 use hamesh_kernel::files::{mode_of_copy, read_limited, write_atomically};
@@ -120,7 +120,14 @@ impl Backup {
         let path = trusted_path::resolve_new(path)
             .with_context(|| format!("cannot write {}", path.display()))?;
         let json = serde_json::to_vec_pretty(self)?;
-        Ok(write_atomically(&path, &json, BACKUP_MODE)?)
+        write_atomically(&path, &json, BACKUP_MODE)?;
+
+        // `read` would refuse the file, but only when it is needed.
+        if let Err(error) = trusted_path::resolve_unwritable(&path) {
+            fs::remove_file(&path).ok();
+            bail!("cannot keep a backup in {}: {error}", path.display());
+        }
+        Ok(())
     }
 
     /// Reads a backup, and checks its format and its replicated state.
