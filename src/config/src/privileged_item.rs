@@ -55,6 +55,7 @@ pub enum PrivilegedItem {
 }
 
 /// One line. All values are quoted and escaped, so that none can disguise itself on a terminal.
+/// Only the alternate form, `{:#}`, shows the parameters that appear to be secrets.
 impl fmt::Display for PrivilegedItem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let account = |user: &Option<String>| {
@@ -71,7 +72,11 @@ impl fmt::Display for PrivilegedItem {
                 name,
                 parameters,
             } => {
-                let parameters = hide_secrets(parameters);
+                let parameters = if f.alternate() {
+                    parameters.clone()
+                } else {
+                    hide_secrets(parameters)
+                };
                 write!(
                     f,
                     "run the agent {agent:?} for {name:?} with {parameters:?}"
@@ -89,14 +94,13 @@ impl fmt::Display for PrivilegedItem {
     }
 }
 
-fn hide_secrets(parameters: &BTreeMap<String, String>) -> BTreeMap<&str, &str> {
-    let mut shown = BTreeMap::new();
-    for (name, value) in parameters {
-        let lowercase = name.to_ascii_lowercase();
-        let is_secret = SECRET_NAME_PARTS
-            .iter()
-            .any(|part| lowercase.contains(part));
-        shown.insert(name.as_str(), if is_secret { "***" } else { value });
+fn hide_secrets(parameters: &BTreeMap<String, String>) -> BTreeMap<String, String> {
+    let mut shown = parameters.clone();
+    for (name, value) in &mut shown {
+        let name = name.to_ascii_lowercase();
+        if SECRET_NAME_PARTS.iter().any(|part| name.contains(part)) {
+            "***".clone_into(value);
+        }
     }
     shown
 }

@@ -4,10 +4,13 @@
 
 use super::exit::{ErrorCode, Failure};
 use super::options::ConfigOption;
-use hamesh_config::{Disk, FileSource, locate_cluster_file};
-use hamesh_node::host::allow_list::{AllowList, Items, list_items};
+use hamesh_config::{ConfigSnapshot, Disk, FileSource, locate_cluster_file};
+use hamesh_node::host::allow_list::{AllowList, Items};
 use std::io;
 use std::path::{Path, PathBuf};
+
+/// Precedes the items that a command has allowed.
+pub const ALLOWED_HEADING: &str = "this host now allows hamesh to:";
 
 #[derive(clap::Args)]
 pub struct AllowArgs {
@@ -20,18 +23,29 @@ pub struct AllowArgs {
 impl AllowArgs {
     pub fn run(self) -> Result<(), Failure> {
         let text = read_text(&self.file)?;
-        if let Err(error) = text.parse::<toml::Table>() {
-            let file = self.file.display();
-            let cause = error.message();
-            return Err(format!("{file} is not valid TOML: {cause}").into());
-        }
-
-        let Some(list) = find_allow_list(self.config.existing_path()?)? else {
+        let node_file = self.config.existing_path()?;
+        let Some(list) = find_allow_list(node_file)? else {
             println!("this node runs nothing from a cluster.toml; nothing was changed");
             return Ok(());
         };
-        if allow(&list, &text)?.is_empty() {
+
+        // With a misspelt `user`, for example, a command would be allowed for root.
+        let snapshot = ConfigSnapshot::new(node_file, Some(text.clone()));
+        if let Err(errors) = snapshot.load_privileged() {
+            let advice =
+                "Nothing was allowed. The errors are in the new text, not in this host's file";
+            return Err(Failure::from(errors).with_advice(advice));
+        }
+
+        let items = allow(&list, &text)?;
+        if items.is_empty() {
             println!("everything in the file is already allowed on this host");
+            return Ok(());
+        }
+
+        println!("{ALLOWED_HEADING}");
+        for item in items {
+            println!("  {item:#}");
         }
         Ok(())
     }
@@ -55,15 +69,10 @@ pub fn find_allow_list(node_file: &Path) -> Result<Option<AllowList>, Failure> {
     Ok(cluster.map(|cluster| AllowList::new(node_file, &cluster)))
 }
 
-/// Prints and allows the new items of `text`, and returns them.
+/// Allows the new items of `text`, and returns them.
 pub fn allow(list: &AllowList, text: &str) -> Result<Items, Failure> {
     let items = list.find_new(text).map_err(explain)?;
-    if items.is_empty() {
-        return Ok(items);
-    }
-
     list.add(&items).map_err(explain)?;
-    println!("this host now allows hamesh to:{}", list_items(&items));
     Ok(items)
 }
 

@@ -3,7 +3,7 @@
 //! Each applied `cluster.toml` is a numbered revision. A new revision is first on trial, in the
 //! state `Pending`, until the cluster or the operator confirms it or rolls it back.
 
-use super::allow::{allow, find_allow_list, read_text};
+use super::allow::{ALLOWED_HEADING, allow, find_allow_list, read_text};
 use super::client::Client;
 use super::exit::{ErrorCode, Failure};
 use super::options::{DaemonOptions, QueryOptions};
@@ -160,6 +160,10 @@ fn apply_file(file: &Path, options: &ApplyOptions) -> Result<(), Failure> {
     };
 
     let added = allow(&list, &text)?;
+    if !added.is_empty() {
+        println!("{ALLOWED_HEADING}{}", list_items(&added));
+    }
+
     let started = start_trial(&client, text, &label, options);
     if started.is_err() && !added.is_empty() {
         list.remove(&added)?;
@@ -227,7 +231,7 @@ fn start_trial(
         let advice = if plan.errors.is_empty() {
             "Correct the file, or accept the risks with --force"
         } else {
-            "Correct the errors"
+            "Resolve the errors above"
         };
         return Err(refused(&format!("nothing was changed. {advice}")));
     }

@@ -614,6 +614,8 @@ fn new_script(fixture: &mut Fixture) -> Result<()> {
     ensure!(!fixture.host(LB1).dir().join("allowed.toml").exists());
     ensure!(!has_run(fixture, LB2) && !has_run(fixture, LB3));
 
+    let misspelt = format!("{text}usr = 'nobody'\n");
+    ensure!(allow(fixture, &[LB2], &misspelt).is_err());
     allow(fixture, &[LB2], &text)?;
     fixture.cluster.stop(LB3)?;
     fixture
@@ -657,10 +659,11 @@ fn rejecting_node(fixture: &mut Fixture) -> Result<()> {
             .with_file_name("new.pass");
         fs::copy(file.with_file_name("vrrp.pass"), &file)
     };
-    for node in [LB1, LB2, WITNESS] {
+    for node in NODES {
         provide(fixture, node)?;
     }
     allow(fixture, &[LB1, LB2, LB3], &new)?;
+    fs::remove_file(fixture.host(LB3).dir().join("new.pass"))?;
     apply(
         fixture,
         LB1,

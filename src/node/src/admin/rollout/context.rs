@@ -171,7 +171,7 @@ impl Rollout {
         let listing = &refusal.listing;
         format!(
             "root on {node} has not allowed hamesh to:{listing}\n\
-             Copy the file to {node}, and run `hamesh config allow FILE` there"
+             Run `hamesh config allow FILE` on {node}, with the same file"
         )
         .into()
     }
