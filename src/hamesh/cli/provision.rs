@@ -28,6 +28,7 @@ use tokio::runtime::Builder;
 const DEFAULT_CLUSTER_NAME: &str = "hamesh";
 /// The subdirectory of the data directory that receives an identity which its cluster has refused.
 const ARCHIVE_NAME: &str = "refused-identity";
+const READABLE_BY_OTHERS: u32 = 0o004;
 /// The lifetime of the tokens that [`create_token`] creates.
 pub const TOKEN_TTL: Duration = Duration::from_hours(1);
 /// The time that a node may need to become ready, in addition to its VRRP elections.
@@ -284,6 +285,10 @@ fn save_cluster_file(
 
     files::write_with_mode(path, text, mode & PUBLIC_MODE)?;
     println!("copied the cluster's configuration to {}", path.display());
+
+    if node.role == Role::Witness && mode & READABLE_BY_OTHERS == 0 {
+        println!("warning: that file is private. Give it to the user who runs the witness");
+    }
 
     let items = privileged_items(path, text);
     if node.role == Role::Director && !items.is_empty() {
