@@ -17,7 +17,8 @@
   ansible.builtin.template:
     src: "{{ hamesh_cluster_template }}"
     dest: /etc/hamesh/cluster.toml
-    mode: "0644"
+    # The arguments of scripts and the parameters of agents can be secrets.
+    mode: "0600"
     validate: hamesh config check %s
   when: hamesh_role == 'director'
   notify: Reload hamesh
