@@ -5,7 +5,7 @@ use hamesh_model::address::Mac;
 use hamesh_state::command::Family;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use std::{io, thread};
 
 /// How often an address that does not reply is probed.
@@ -15,6 +15,8 @@ const MAX_PROBES: usize = 25;
 /// The time to wait for a reply after each probe. With five probes a second, the port stays within
 /// the rate of a [rehearsal](hamesh_vrrp::budget).
 const PROBE_INTERVAL: Duration = Duration::from_millis(205);
+/// Limits the probes for one set of addresses, which may have to share a budget with many others.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(6);
 /// The number of messages read after each probe. This bounds the work on a flooded LAN.
 const MAX_MESSAGES_PER_PROBE: usize = 1024;
 
@@ -29,7 +31,7 @@ type Replies = BTreeMap<IpAddr, BTreeSet<Mac>>;
 pub struct LanSearch {
     interface: String,
     source: IpAddr,
-    wait_for_budget: Box<dyn Fn() -> bool + Send>,
+    wait_for_budget: Box<dyn Fn(Instant) -> bool + Send>,
 }
 
 impl LanSearch {
@@ -38,12 +40,13 @@ impl LanSearch {
         Self {
             interface: interface.to_owned(),
             source,
-            wait_for_budget: Box::new(|| true),
+            wait_for_budget: Box::new(|_| true),
         }
     }
 
-    /// Calls `wait_for_budget` before each probe, and ends the search if it returns false.
-    pub fn with_budget(self, wait_for_budget: impl Fn() -> bool + Send + 'static) -> Self {
+    /// Calls `wait_for_budget` before each probe. It returns false if the probe may not be sent by
+    /// the given deadline, which ends the probes for that set of addresses.
+    pub fn with_budget(self, wait_for_budget: impl Fn(Instant) -> bool + Send + 'static) -> Self {
         Self {
             wait_for_budget: Box::new(wait_for_budget),
             ..self
@@ -66,7 +69,7 @@ impl LanSearch {
         };
         let replies = self.probe(sender, targets, targets.len())?;
 
-        // The others also reply for this host's own address.
+        // A proxy that answers such probes also replies for this host's own address.
         let mut proxies = BTreeSet::new();
         if !replies.is_empty() && !self.source.is_unspecified() {
             let own = self.probe(sender, &[self.source].into(), 1)?;
@@ -96,12 +99,13 @@ impl LanSearch {
         let family = Family::of(sender);
         let socket = NeighbourSocket::open(&self.interface, family, Frames::RepliesAndBroadcasts)?;
 
+        let deadline = Instant::now() + PROBE_TIMEOUT;
         let rounds = std::iter::repeat_n(targets, PROBE_COUNT).flatten();
         for target in rounds.take(MAX_PROBES) {
             if replies.contains_key(target) {
                 continue;
             }
-            if replies.len() >= wanted || !(self.wait_for_budget)() {
+            if replies.len() >= wanted || !(self.wait_for_budget)(deadline) {
                 break;
             }
 

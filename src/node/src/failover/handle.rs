@@ -34,8 +34,6 @@ use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// If the lease thread does not respond within this time, the previous snapshot is returned.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
-/// Limits a search for hosts, which may have to share the budget with many other probes.
-const SEARCH_TIMEOUT: Duration = Duration::from_secs(6);
 /// The time between two snapshots is at least this base plus a share per instance. This limits the
 /// load from clients.
 const MIN_STATUS_INTERVAL: Duration = Duration::from_millis(5);
@@ -441,17 +439,15 @@ impl Failover {
             .await
     }
 
-    /// Prepares a search that stays within the probe budget of its port, and sends no probe after
-    /// [`SEARCH_TIMEOUT`]. Run it on a blocking thread.
+    /// Prepares a search that stays within the probe budget of its port. Run it on a blocking thread.
     pub fn search(&self, interface: &str, source: IpAddr) -> LanSearch {
         let failover = self.clone();
         let name = interface.to_owned();
         let runtime = Handle::current();
-        let deadline = Instant::now() + SEARCH_TIMEOUT;
 
-        LanSearch::new(interface, source).with_budget(move || {
+        LanSearch::new(interface, source).with_budget(move |deadline| {
             let turn = failover.request(|reply| Command::SearchProbe(name.clone(), reply));
-            let result = runtime.block_on(async { timeout_at(deadline, turn).await });
+            let result = runtime.block_on(async { timeout_at(deadline.into(), turn).await });
             matches!(result, Ok(Ok(())))
         })
     }
