@@ -74,7 +74,7 @@ impl Binding {
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Suitability {
     /// Whether both addresses are dynamic, which such a VIP is not.
-    is_next_lease: bool,
+    is_dhcp_successor: bool,
     arrival: usize,
     is_same_subnet: bool,
 }
@@ -308,7 +308,7 @@ fn select_for_link<'a>(
     host.iter()
         .filter(|found| can_replace(found, last) && !taken.contains(&found.address.addr()))
         .max_by_key(|found| Suitability {
-            is_next_lease: found.is_dynamic && last.is_dynamic,
+            is_dhcp_successor: found.is_dynamic && last.is_dynamic,
             arrival: last.arrival_of(found.address.addr()),
             is_same_subnet: last.address.contains(&found.address.addr()),
         })
