@@ -8,6 +8,7 @@ use crate::admin::status::problem_kind::{ProblemKind, ProblemSet};
 use crate::admin::status::snapshot::Snapshot;
 use crate::admin::status::standing::Standings;
 use crate::cluster::history::Problem;
+use hamesh_fencing::tie_breaker;
 use hamesh_mesh::transport::FailureCause;
 use hamesh_state::command::{Command, GroupDefinition};
 
@@ -112,6 +113,31 @@ fn node_that_is_alone_at_a_new_address_is_advised_to_connect() {
     let causes = listed_causes(&snapshot, Vec::new()).concat();
     assert!(causes.contains("`hamesh node connect"), "{causes}");
     assert!(!causes.contains("recover"), "{causes}");
+}
+
+#[test]
+fn silent_tie_breaker_is_no_reason_to_recover_at_a_new_address() {
+    let mut cluster = TestCluster::tie_breaker_pair();
+    cluster.disconnect(LB2);
+    let mut snapshot = cluster.snapshot();
+    std::sync::Arc::get_mut(&mut snapshot.failover)
+        .unwrap()
+        .tie_breaker = Some(tie_breaker::Status {
+        stage: tie_breaker::Stage::Waiting,
+        is_answering: false,
+        is_peer_active: false,
+        is_peer_serving: false,
+        verdict: None,
+    });
+    let count_problems = |snapshot: &Snapshot| {
+        let mut problems = ProblemSet::default();
+        check_tie_breaker(snapshot, &mut problems);
+        problems.problems(None).count()
+    };
+    assert_eq!(count_problems(&snapshot), 2);
+
+    std::sync::Arc::make_mut(&mut snapshot.config).node.address = ([127, 0, 0, 31], 7112).into();
+    assert_eq!(count_problems(&snapshot), 1, "only the silence is reported");
 }
 
 #[test]
@@ -337,7 +363,7 @@ fn other_vrid_explains_the_missing_advertisements_of_that_vip_only() {
 fn tie_breaker_that_is_silent_for_both_directors_is_one_problem() {
     let snapshot = TestCluster::with_holder(LB2).snapshot();
     let address = [10, 0, 0, 1].into();
-    let defect = hamesh_fencing::tie_breaker::Defect::Silent;
+    let defect = tie_breaker::Defect::Silent;
     let silent = |node| (node, ProblemKind::TieBreakerDefect { address, defect });
 
     let causes = listed_causes(&snapshot, vec![silent("lb1"), silent("lb2")]);
