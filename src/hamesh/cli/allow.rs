@@ -63,7 +63,8 @@ pub fn read_text(file: &Path) -> Result<String, Failure> {
     Ok(text.map_err(|error| format!("cannot read {}: {error}", file.display()))?)
 }
 
-/// Returns the list of the node with the file `node_file`, if it is a director with a `cluster.toml`.
+/// Returns the list of the node with the file `node_file`, if it is a director with a
+/// `cluster.toml`.
 pub fn find_allow_list(node_file: &Path) -> Result<Option<AllowList>, Failure> {
     let cluster = locate_cluster_file(Disk, node_file)?;
     Ok(cluster.map(|cluster| AllowList::new(node_file, &cluster)))

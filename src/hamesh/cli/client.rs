@@ -329,8 +329,8 @@ pub fn encode(name: &str) -> String {
 
 /// Connects to the socket at `path`, unless that is a link.
 ///
-/// A witness owns the directory of its socket. With a link, it could direct root's command to another
-/// node on its host.
+/// A witness owns the directory of its socket. With a link, it could direct root's command to
+/// another node on its host.
 async fn connect_without_links(path: &Path) -> io::Result<UnixStream> {
     let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let file = File::from(rustix::fs::open(path, flags, Mode::empty())?);

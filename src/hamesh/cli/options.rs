@@ -84,8 +84,8 @@ impl DaemonOptions {
         }
     }
 
-    /// Returns the `hamesh.toml` of the node that [`Self::client`] reaches. With `--socket`, that is
-    /// known only for the node with the default file.
+    /// Returns the `hamesh.toml` of the node that [`Self::client`] reaches. With `--socket`, that
+    /// is known only for the node with the default file.
     pub fn node_file(&self) -> Option<&Path> {
         let (_, admin) = load_node_settings(&self.config.path).ok()?;
         let is_own_socket = self

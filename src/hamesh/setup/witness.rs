@@ -21,7 +21,8 @@ const GENERATED_NAME_LENGTH: usize = 8;
 /// The number of port pairs to try for a new instance. Each instance has two consecutive ports.
 const MAX_INSTANCES: u16 = 500;
 
-/// A witness with its own unit, user, files and ports. The name consists of letters, digits, `-` and `_`.
+/// A witness with its own unit, user, files and ports. The name consists of letters, digits, `-`
+/// and `_`.
 #[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 pub struct WitnessInstance(String);
 

@@ -439,7 +439,8 @@ impl Failover {
             .await
     }
 
-    /// Prepares a search that stays within the probe budget of its port. Run it on a blocking thread.
+    /// Prepares a search that stays within the probe budget of its port. Run it on a blocking
+    /// thread.
     pub fn search(&self, interface: &str, source: IpAddr) -> LanSearch {
         let failover = self.clone();
         let name = interface.to_owned();

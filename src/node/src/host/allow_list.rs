@@ -1,4 +1,5 @@
-//! Decides which commands and files root on this host has accepted for a revision of `cluster.toml`.
+//! Decides which commands and files root on this host has accepted for a revision of
+//! `cluster.toml`.
 //!
 //! A [`PrivilegedItem`] is *allowed* if it is in this host's `cluster.toml`, or in `allowed.toml`
 //! beside its `hamesh.toml`. The daemon can write neither file. The supervisor replaces

@@ -134,8 +134,8 @@ impl Rollout {
         ExportedConfig { text, is_converted }
     }
 
-    /// Validates the `text` of the director `from`, and predicts its effect on this director without
-    /// installing it.
+    /// Validates the `text` of the director `from`, and predicts its effect on this director
+    /// without installing it.
     async fn check(&self, from: NodeId, text: String) -> Result<NodeCheck, HandlerError> {
         let old = self.config();
         check_writable(&old).await?;
@@ -157,8 +157,8 @@ impl Rollout {
         Ok(check_node(&old, &new, &state, &status.director, trackers, failover).await)
     }
 
-    /// Records a refusal of the supervisor, and adds the refused items and the next step to it. Other
-    /// errors are returned unchanged.
+    /// Records a refusal of the supervisor, and adds the refused items and the next step to it.
+    /// Other errors are returned unchanged.
     fn explain_rejection(&self, error: HandlerError, requester: &str) -> HandlerError {
         let Some(refusal) = error.downcast_ref::<NotAllowed>() else {
             return error;

@@ -193,8 +193,8 @@ fn open_foreign_directory(path: &Path) -> io::Result<Option<(OpenDirectory, Acco
     Ok(Some((directory, owner)))
 }
 
-/// Gives the calling thread the effective IDs of `account`. Its real and saved IDs remain root's, so
-/// that the account's processes can neither signal nor trace this one.
+/// Gives the calling thread the effective IDs of `account`. Its real and saved IDs remain root's,
+/// so that the account's processes can neither signal nor trace this one.
 fn impersonate(account: Account) -> io::Result<()> {
     let (user, group) = account.ids();
     set_thread_groups(&[])?;

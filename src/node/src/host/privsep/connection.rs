@@ -81,7 +81,8 @@ impl Connection {
     }
 
     /// Waits for one message of the daemon. Fails without reading it if it has more than `limit`
-    /// bytes, or if the daemon's other connections have used up the supervisor's memory for messages.
+    /// bytes, or if the daemon's other connections have used up the supervisor's memory for
+    /// messages.
     pub async fn receive_up_to<T: DeserializeOwned>(&mut self, limit: u32) -> io::Result<T> {
         let length = self.stream.read_u32_le().await.map_err(explain_closure)?;
         if length > limit {

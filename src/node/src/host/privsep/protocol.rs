@@ -77,7 +77,8 @@ pub enum Request {
     GateSocket,
     /// Passes a listener for `admin.socket`. The socket is removed when the connection is closed.
     BindAdminSocket,
-    /// Passes a socket that stays bound when the daemon exits, and that the next daemon receives too.
+    /// Passes a socket that stays bound when the daemon exits, and that the next daemon receives
+    /// too.
     BindPort(Port),
     /// Closes the supervisor's sockets for all ports other than these.
     RetainPorts(Vec<Port>),

@@ -21,7 +21,8 @@ pub struct Inherited {
 }
 
 impl Inherited {
-    /// Takes the descriptors, so that no child inherits them. Call this before starting any process.
+    /// Takes the descriptors, so that no child inherits them. Call this before starting any
+    /// process.
     pub fn take() -> Self {
         let mut descriptors = inherit::take_descriptors();
         if is_restarted_in_place() {

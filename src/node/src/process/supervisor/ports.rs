@@ -24,8 +24,8 @@ pub struct Ports(Mutex<Vec<Socket>>);
 impl Ports {
     /// Keeps those `inherited` sockets that belong to the current network namespace.
     ///
-    /// Kernels before 5.14 cannot report a socket's namespace. The sockets are then kept, unless the
-    /// configuration `has_namespace`.
+    /// Kernels before 5.14 cannot report a socket's namespace. The sockets are then kept, unless
+    /// the configuration `has_namespace`.
     pub fn new(inherited: Vec<Socket>, has_namespace: bool) -> Self {
         let is_usable = |socket: &Socket| {
             inherit::is_in_current_namespace(socket.as_fd()).unwrap_or(!has_namespace)
@@ -74,7 +74,8 @@ impl Ports {
                 tracing::warn!(%error, "cannot remove a socket from systemd");
             }
 
-            // systemd closes its copy later, but the API may need the port at once for another address.
+            // systemd closes its copy later, but the API may need the port at once for another
+            // address.
             if socket.r#type().is_ok_and(|kind| kind == Type::STREAM) {
                 socket.shutdown(Shutdown::Both).ok();
             }

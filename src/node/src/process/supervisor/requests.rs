@@ -459,8 +459,8 @@ impl Server {
         }
     }
 
-    /// Fails if root may have revoked a script of a configuration that was loaded while `running` was
-    /// in effect. The daemon can delay the next step for as long as it likes.
+    /// Fails if root may have revoked a script of a configuration that was loaded while `running`
+    /// was in effect. The daemon can delay the next step for as long as it likes.
     async fn check_still_valid(
         &self,
         running: &Arc<Config>,

@@ -14,8 +14,8 @@ use std::io;
 use std::path::Path;
 use std::sync::Mutex;
 
-/// Held while a file is replaced. Two writers would share its temporary file, and could publish half
-/// a text, such as a command without its `user`.
+/// Held while a file is replaced. Two writers would share its temporary file, and could publish
+/// half a text, such as a command without its `user`.
 static WRITE_LOCK: Mutex<()> = Mutex::new(());
 
 /// A text that may replace the `running` one.
@@ -77,7 +77,8 @@ impl Revision {
         Ok(Err(NotAllowed { listing }))
     }
 
-    /// Keeps the items allowed that only the running text has, so that a rollback needs no approval.
+    /// Keeps the items allowed that only the running text has, so that a rollback needs no
+    /// approval.
     pub fn prepare_rollback(&self) -> io::Result<()> {
         let Some(allow_list) = &self.allow_list else {
             return Ok(());

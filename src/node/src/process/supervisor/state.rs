@@ -144,12 +144,14 @@ impl State {
         self.loaded().config.clone()
     }
 
-    /// Fails unless the current configuration, or one that has just been replaced, names the script `command`.
+    /// Fails unless the current configuration, or one that has just been replaced, names the script
+    /// `command`.
     pub fn authorize_command(&self, command: &ScriptCommand) -> io::Result<()> {
         self.authorize(|policy| policy.permits_command(command))
     }
 
-    /// Fails unless the current configuration, or one that has just been replaced, names the file at `path`.
+    /// Fails unless the current configuration, or one that has just been replaced, names the file
+    /// at `path`.
     pub fn authorize_file(&self, path: &Path) -> io::Result<()> {
         self.authorize(|policy| policy.permits_file(path))
     }
