@@ -366,7 +366,10 @@ fn write_credentials(
 ) -> Result<(), IdentityError> {
     for FileWrite { name, text } in credential_writes(old, new) {
         let path = data_dir.join(name);
-        if !read_limited(&path).is_ok_and(|stored| stored == text) {
+        // Only the daemon has `old` credentials. A command reads nothing that it may have left.
+        let is_stored =
+            old.is_some() && fs::read_to_string(&path).is_ok_and(|stored| stored == text);
+        if !is_stored {
             write_atomically(&path, text.as_bytes(), FILE_MODE)?;
         }
     }
