@@ -94,7 +94,7 @@ pub fn may_succeed(state: &State, node: NodeId, previous: NodeId) -> bool {
         return false;
     };
 
-    member.role == Role::Director && (!member.drained || !is_director(state, previous))
+    member.role == Role::Director && (!member.drained || !state.has_role(previous, Role::Director))
 }
 
 fn round_up_to_odd(count: usize) -> usize {
@@ -174,7 +174,7 @@ fn select_sole_voter(
 ) -> Option<BTreeSet<NodeId>> {
     let is_eligible = |node: &NodeId| {
         if *node == leader {
-            return is_director(state, leader);
+            return state.has_role(leader, Role::Director);
         }
         state.has_live_session(*node) && may_succeed(state, *node, leader)
     };
@@ -191,8 +191,11 @@ fn select_sole_voter(
 
     // No director is eligible. If both of two voters stop, a leading director takes the vote, so
     // that it can start again alone. A witness takes it only in a cluster without directors.
-    let has_director = state.members.keys().any(|node| is_director(state, *node));
-    let keeps_vote = (voters.len() == 2 && is_director(state, leader)) || !has_director;
+    let has_director = state
+        .members
+        .keys()
+        .any(|node| state.has_role(*node, Role::Director));
+    let keeps_vote = (voters.len() == 2 && state.has_role(leader, Role::Director)) || !has_director;
     keeps_vote.then(|| [leader].into())
 }
 
@@ -202,13 +205,6 @@ struct SoleVoterRank {
     is_in_service: bool,
     held_groups: usize,
     is_leader: bool,
-}
-
-fn is_director(state: &State, node: NodeId) -> bool {
-    state
-        .members
-        .get(&node)
-        .is_some_and(|member| member.role == Role::Director)
 }
 
 /// Swaps a voter in the fullest rack for a learner, if that evens out the racks, or replaces a

@@ -14,6 +14,12 @@ impl State {
         self.members.get(&node).is_some_and(|member| member.drained)
     }
 
+    /// Whether `node` is a member with this `role`.
+    pub fn has_role(&self, node: NodeId, role: Role) -> bool {
+        let member = self.members.get(&node);
+        member.is_some_and(|member| member.role == role)
+    }
+
     /// Whether `node` is a member whose process with this `incarnation` has registered.
     pub fn is_registered(&self, node: NodeId, incarnation: u64) -> bool {
         let member = self.members.get(&node);

@@ -4,7 +4,6 @@ use hamesh_config::MAX_LEASE_TTL;
 use hamesh_state::ClusterView;
 use hamesh_state::batch::fits_one_batch;
 use hamesh_state::command::{Command, NodeId, Release, Role, SessionId};
-use hamesh_state::state::State;
 use std::time::Duration;
 
 /// A session's promise must be shorter than this, because the VIPs of a failed node are unreachable
@@ -22,7 +21,7 @@ pub(super) fn is_authorised(
     command: &Command,
 ) -> bool {
     let state = &view.state;
-    let is_director = has_role(state, origin, Role::Director);
+    let is_director = state.has_role(origin, Role::Director);
     // An unknown session may be one that the leader has appended, but not applied yet.
     let owns = |sid: &SessionId| {
         is_director
@@ -93,12 +92,6 @@ pub(super) fn is_authorised(
     }
 }
 
-/// Whether `node` is a member with `role`.
-pub(super) fn has_role(state: &State, node: NodeId, role: Role) -> bool {
-    let member = state.members.get(&node);
-    member.is_some_and(|member| member.role == role)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -108,6 +101,7 @@ mod tests {
         Family, FencingToken, GateId, GroupDefinition, InvitationId, NewMember, RealServerOverride,
     };
     use hamesh_state::pool::PoolChange;
+    use hamesh_state::state::State;
     use std::net::SocketAddr;
     use std::sync::Arc;
 

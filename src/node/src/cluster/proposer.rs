@@ -4,7 +4,7 @@
 //! that receives a command but is not the leader forwards it. The leader checks in
 //! [`Proposer::propose_as_leader`] that the sender may issue the command, and then commits it.
 
-use super::authorisation::{has_role, is_authorised};
+use super::authorisation::is_authorised;
 use super::formats::{check_raise, supported_levels};
 use super::handle::ClusterHandle;
 use super::rpc::{self, Forward, ProposalReply, Propose, RpcError};
@@ -280,7 +280,7 @@ impl Proposer {
 
         let view = self.cluster.raft.view().borrow().clone();
         let may_forward = view.membership.is_voter(self.cluster.node)
-            && has_role(&view.state, self.cluster.node, Role::Director);
+            && view.state.has_role(self.cluster.node, Role::Director);
         if let ProposalReply::NotLeader(Some(leader)) = reply
             && leader != origin
             && may_forward
@@ -318,7 +318,7 @@ impl Proposer {
             let error = ProposalError::Unauthorised(state.node_name(origin));
             // Any other sender retries, because this node may not have applied its join or its
             // grant yet.
-            return if has_role(&state, origin, Role::Witness) {
+            return if state.has_role(origin, Role::Witness) {
                 Ok(ProposalReply::Refused(error.to_string()))
             } else {
                 Err(error)

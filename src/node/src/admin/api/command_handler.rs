@@ -862,12 +862,7 @@ impl CommandHandler {
             }
         }
 
-        let is_director = self
-            .cluster
-            .state()
-            .members
-            .get(&node)
-            .is_some_and(|member| member.role == Role::Director);
+        let is_director = self.cluster.state().has_role(node, Role::Director);
         let result = self.propose(Command::Remove { node }).await;
         // A retry is refused if the first attempt succeeded and its reply was lost.
         if self.cluster.state().members.contains_key(&node) || !self.cluster.is_state_stored() {
