@@ -24,6 +24,11 @@ pub trait FileSource {
     /// Reads a whole file.
     fn read(&self, path: &Path) -> io::Result<Vec<u8>>;
 
+    /// Reads a whole file as text. Fails with [`ErrorKind::InvalidData`] if it is not UTF-8.
+    fn read_to_string(&self, path: &Path) -> io::Result<String> {
+        io::read_to_string(self.read(path)?.as_slice())
+    }
+
     /// Reads the first `limit` bytes of a file.
     fn read_start(&self, path: &Path, limit: usize) -> io::Result<Vec<u8>> {
         Ok(self.read(path)?.into_iter().take(limit).collect())

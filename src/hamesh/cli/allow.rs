@@ -56,8 +56,7 @@ pub fn read_text(file: &Path) -> Result<String, Failure> {
     let text = if file == Path::new("-") {
         io::read_to_string(io::stdin())
     } else {
-        Disk.read(file)
-            .and_then(|bytes| io::read_to_string(bytes.as_slice()))
+        Disk.read_to_string(file)
     };
 
     Ok(text.map_err(|error| format!("cannot read {}: {error}", file.display()))?)

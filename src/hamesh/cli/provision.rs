@@ -28,6 +28,7 @@ use tokio::runtime::Builder;
 const DEFAULT_CLUSTER_NAME: &str = "hamesh";
 /// The subdirectory of the data directory that receives an identity which its cluster has refused.
 const ARCHIVE_NAME: &str = "refused-identity";
+/// The permission bit that lets every user read a file.
 const READABLE_BY_OTHERS: u32 = 0o004;
 /// The lifetime of the tokens that [`create_token`] creates.
 pub const TOKEN_TTL: Duration = Duration::from_hours(1);
@@ -79,8 +80,7 @@ impl TokenOption {
                 .context("cannot read the token from standard input")?,
             (Some(token), _) => token.to_owned(),
             (None, Some(file)) => Disk
-                .read(file)
-                .and_then(|bytes| io::read_to_string(bytes.as_slice()))
+                .read_to_string(file)
                 .with_context(|| format!("cannot read {}", file.display()))?,
             (None, None) => return Ok(None),
         };

@@ -48,7 +48,7 @@ pub fn hmac_settings(
 
 /// Reads a key or password file, without trailing line breaks.
 pub fn read_secret(path: &Path, cx: &ParseContext) -> io::Result<String> {
-    let text = io::read_to_string(cx.files.read(path)?.as_slice())?;
+    let text = cx.files.read_to_string(path)?;
     Ok(text.trim_end_matches(['\r', '\n']).to_owned())
 }
 
