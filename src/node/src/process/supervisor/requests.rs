@@ -8,7 +8,7 @@ use super::state::{LoadedConfig, State};
 use super::{files, systemd, upgrade};
 use crate::admin::rollout::{Outcome, REHEARSAL_TIMEOUT};
 use crate::host::keepalived::{STAND_IN_COMMAND, find_ignored_edit};
-use crate::host::notify::{FinishReason, Notice, ServiceChange, open_fifos};
+use crate::host::notify::{Fifo, FinishReason, Notice, ServiceChange, open_fifos};
 use crate::host::privsep::{
     Connection, EditedFile, HeartbeatReader, Listener, LoadReply, MAX_REQUEST_BYTES, NotAllowed,
     PrivilegedTests, ReloadStep, ReportReader, Request, Startup,
@@ -148,6 +148,7 @@ impl Server {
                 };
                 connection.reply_with_descriptor(copy).await
             }
+
             Request::BindAdminSocket => self.serve_admin_socket(connection).await,
             Request::BindPort(port) => {
                 let ports = state.ports.clone();
@@ -159,6 +160,7 @@ impl Server {
                 spawn_blocking(move || ports.retain(&needed)).await?;
                 connection.reply(Ok(())).await
             }
+
             Request::Realtime { thread, priority } => {
                 connection
                     .reply(self.schedule_realtime(thread, priority))
@@ -427,22 +429,13 @@ impl Server {
                     connection.reply(Ok(tests)).await?;
                     continue;
                 }
-                ReloadStep::Prepare => {
-                    let revision = revision.clone();
-                    let prepare = move || {
-                        if let Some(revision) = revision {
-                            revision.prepare_rollback()?;
-                        }
-                        open_fifos(&config).map_err(io::Error::other)
-                    };
-                    match blocking(prepare).await {
-                        Ok(opened) => {
-                            fifos = opened;
-                            Ok(())
-                        }
-                        Err(error) => Err(error),
+                ReloadStep::Prepare => match prepare_commit(config, revision.clone()).await {
+                    Ok(opened) => {
+                        fifos = opened;
+                        Ok(())
                     }
-                }
+                    Err(error) => Err(error),
+                },
                 ReloadStep::Commit => {
                     if config.node.role == Role::Director {
                         spawn_blocking(move || {
@@ -478,6 +471,20 @@ impl Server {
             ))
         }
     }
+}
+
+/// Performs the parts of a reload that can fail, and returns the open notify FIFOs of `config`.
+async fn prepare_commit(
+    config: Arc<Config>,
+    revision: Option<Arc<Revision>>,
+) -> io::Result<Vec<Fifo>> {
+    blocking(move || {
+        if let Some(revision) = revision {
+            revision.prepare_rollback()?;
+        }
+        open_fifos(&config).map_err(io::Error::other)
+    })
+    .await
 }
 
 /// Performs the tests of the configuration `new` that need root. A witness has none.

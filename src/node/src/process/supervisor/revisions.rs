@@ -20,7 +20,8 @@ static WRITE_LOCK: Mutex<()> = Mutex::new(());
 
 /// A text that may replace the `running` one.
 pub struct Revision {
-    /// Has read only `hamesh.toml`, and loads the text in place of `cluster.toml`.
+    /// Has read only `hamesh.toml`, and loads the text in place of `cluster.toml`. Load from this
+    /// snapshot even if the text is ignored: a new one could find another role in `hamesh.toml`.
     pub snapshot: ConfigSnapshot,
     /// `None` if the supervisor ignores the text, as on a witness.
     allow_list: Option<AllowList>,
@@ -49,10 +50,18 @@ impl Revision {
         };
 
         let allow_list = AllowList::new(node_file, &cluster);
+        let items = allow_list.items_of(text);
+        let running_text = running.cluster_text().unwrap_or_default();
+        let running_items = if running_text == text {
+            items.clone()
+        } else {
+            allow_list.items_of(running_text)
+        };
+
         let revision = Self {
             snapshot,
-            items: allow_list.items_of(text),
-            running_items: allow_list.items_of(running.cluster_text().unwrap_or_default()),
+            items,
+            running_items,
             allow_list: Some(allow_list),
         };
         Ok(revision.check_allowed()?.map(|()| revision))
