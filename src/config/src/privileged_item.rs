@@ -54,7 +54,9 @@ pub enum PrivilegedItem {
     },
 }
 
-/// One line. All values are quoted and escaped, so that none can disguise itself on a terminal.
+/// Describes the item on one line, for an operator to approve. Values are quoted and escaped, so
+/// that control characters cannot hide part of a command on a terminal.
+///
 /// Only the alternate form, `{:#}`, shows the parameters that appear to be secrets.
 impl fmt::Display for PrivilegedItem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -111,7 +111,8 @@ fn check_privileges(fixture: &Fixture) -> Result<()> {
     Ok(())
 }
 
-/// Scripts and the daemon get their environment from the supervisor.
+/// The supervisor must drop `HAMESH_JOIN_TOKEN` from its environment, which scripts and the daemon
+/// inherit.
 fn hide_join_token(fixture: &mut Fixture) -> Result<()> {
     fixture.cluster.stop(LB2)?;
     let variables = [

@@ -15,7 +15,8 @@ const MAX_PROBES: usize = 25;
 /// The time to wait for a reply after each probe. With five probes a second, the port stays within
 /// the rate of a [rehearsal](hamesh_vrrp::budget).
 const PROBE_INTERVAL: Duration = Duration::from_millis(205);
-/// Limits the probes for one set of addresses, which may have to share a budget with many others.
+/// How long the probes for one set of addresses may wait for the rate limit, which concurrent
+/// searches share.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(6);
 /// The number of messages read after each probe. This bounds the work on a flooded LAN.
 const MAX_MESSAGES_PER_PROBE: usize = 1024;

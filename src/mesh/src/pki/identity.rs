@@ -366,7 +366,8 @@ fn write_credentials(
 ) -> Result<(), IdentityError> {
     for FileWrite { name, text } in credential_writes(old, new) {
         let path = data_dir.join(name);
-        // Only the daemon has `old` credentials. A command reads nothing that it may have left.
+        // Without `old` credentials, the caller may be a command that root runs. It must not read
+        // an existing file, which the daemon could have replaced with a FIFO or a link.
         let is_stored =
             old.is_some() && fs::read_to_string(&path).is_ok_and(|stored| stored == text);
         if !is_stored {

@@ -92,7 +92,8 @@ impl LeaseEndpoint {
         Self::bind_with(quic::bind_socket, address, identity, incarnation, timing)
     }
 
-    /// Like [`Self::bind`], with the sockets that `sockets` provides.
+    /// Like [`Self::bind`], but calls `sockets` to get each UDP socket. The daemon uses this for
+    /// the ports that its supervisor keeps bound.
     pub fn bind_with(
         sockets: quic::SocketSource,
         address: &MeshAddress,

@@ -104,7 +104,7 @@ pub enum BindMode {
     Free,
 }
 
-/// Provides the socket for an address, as [`bind_socket`] does.
+/// A function that returns a UDP socket bound to the given address, such as [`bind_socket`].
 pub type SocketSource = fn(SocketAddr, BindMode) -> io::Result<std::net::UdpSocket>;
 
 /// Binds a UDP socket with buffers large enough for bursts.

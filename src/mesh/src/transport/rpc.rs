@@ -149,7 +149,8 @@ impl Mesh {
         )
     }
 
-    /// Like [`Self::bind`], with the sockets that `sockets` provides.
+    /// Like [`Self::bind`], but calls `sockets` to get each UDP socket. The daemon uses this for
+    /// the ports that its supervisor keeps bound.
     pub fn bind_with(
         sockets: quic::SocketSource,
         address: &MeshAddress,

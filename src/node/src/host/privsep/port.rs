@@ -6,7 +6,8 @@ use socket2::{Domain, Socket, Type};
 use std::io;
 use std::net::SocketAddr;
 
-/// The connections that may wait for the API, so that idle clients cannot crowd out a probe.
+/// The `listen(2)` backlog of the API. It is large so that a burst of other connections does not
+/// make the kernel drop a health probe's connection.
 const API_BACKLOG: i32 = 4096;
 
 /// A listening address.

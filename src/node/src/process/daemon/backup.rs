@@ -63,7 +63,8 @@ fn read_file(path: &Path) -> Result<String> {
     read_limited(path).with_context(|| format!("cannot read {}", path.display()))
 }
 
-/// Returns the texts of the [`FILES`] that exist in `data_dir`, by name.
+/// Reads the node's identity [`FILES`] from `data_dir`, and maps each file name to its contents.
+/// Missing files are left out.
 fn read_identity_files(data_dir: &DataDir) -> Result<BTreeMap<String, String>> {
     let mut texts = BTreeMap::new();
     for name in FILES {

@@ -16,7 +16,8 @@ use std::os::fd::{AsFd, OwnedFd};
 pub struct Inherited {
     /// The UDP and TCP sockets.
     pub ports: Vec<Socket>,
-    /// The other descriptors, of which one should own the gate.
+    /// All remaining descriptors. After a restart, these include the netlink socket that owns the
+    /// gate's nftables table.
     pub others: Vec<OwnedFd>,
 }
 

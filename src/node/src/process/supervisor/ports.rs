@@ -14,7 +14,8 @@ use std::net::Shutdown;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Mutex;
 
-/// The most sockets that are kept, which is more than any configuration needs.
+/// The most sockets that are kept, which is more than any configuration needs. Together with the
+/// gate's socket, they fit the unit's `FileDescriptorStoreMax=32`.
 const MAX_SOCKETS: usize = 31;
 
 /// The bound sockets. All methods block if systemd does not read its notifications.
