@@ -20,7 +20,7 @@ use futures_util::future::join_all;
 use hamesh_config::program::Program;
 use hamesh_config::{ProgramError, ScriptCommand};
 use hamesh_model::text::mark_private;
-use output::OutputTail;
+use output::{OutputTail, SUMMARY_BYTES, to_line};
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process_group, waitid};
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -38,6 +38,8 @@ use tokio::time::{sleep, timeout};
 const TERMINATION_GRACE: Duration = Duration::from_secs(2);
 /// How often a process is checked for its exit after SIGTERM.
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// The number of bytes that [`read_output`] returns at most.
+const MAX_READ_BYTES: usize = 64 << 10;
 /// The number of bytes that [`is_text_file`] examines.
 const TEXT_SAMPLE_BYTES: u64 = 128;
 /// The environment variables that a script does not inherit, besides [`inherit::VARIABLES`].
@@ -163,9 +165,40 @@ pub async fn run(job: &Job) -> Completion {
 /// They are not part of the [`Job`], because an unprivileged process can submit jobs, and must not
 /// choose their environment.
 pub async fn run_with(job: &Job, variables: &[(String, String)]) -> Completion {
-    let (running, tail) = match start_job(job, variables).await {
+    let (outcome, output) = run_to_end(job, variables, SUMMARY_BYTES).await;
+    Completion {
+        outcome,
+        output: to_line(&output),
+    }
+}
+
+/// Runs a `command` that prints information, and returns the last 64 KiB of its standard output and
+/// standard error. Fails unless it exits with 0 within `time_limit`.
+pub async fn read_output(
+    command: &ScriptCommand,
+    variables: &[(String, String)],
+    time_limit: Duration,
+) -> Result<String, Completion> {
+    let job = Job::new(command.clone(), time_limit, Output::Capture);
+    match run_to_end(&job, variables, MAX_READ_BYTES).await {
+        (Outcome::Exited(0), output) => Ok(output),
+        (outcome, output) => {
+            let start = output.ceil_char_boundary(output.len().saturating_sub(SUMMARY_BYTES));
+            let output = to_line(&output[start..]);
+            Err(Completion { outcome, output })
+        }
+    }
+}
+
+/// Returns how the job has ended, and up to `capacity` bytes from the end of its output.
+async fn run_to_end(
+    job: &Job,
+    variables: &[(String, String)],
+    capacity: usize,
+) -> (Outcome, String) {
+    let (running, tail) = match start_job(job, variables, capacity).await {
         Ok(started) => started,
-        Err(error) => return Completion::not_started(error),
+        Err(error) => return (Outcome::NotStarted(error.to_string()), String::new()),
     };
 
     let exit = running.wait(job.time_limit);
@@ -184,16 +217,17 @@ pub async fn run_with(job: &Job, variables: &[(String, String)]) -> Completion {
         },
         Err(error) => Outcome::Aborted(error.to_string()),
     };
-    Completion { outcome, output }
+    (outcome, output)
 }
 
 /// Starts the command, with a reader for its output if the job captures that.
 async fn start_job(
     job: &Job,
     variables: &[(String, String)],
+    capacity: usize,
 ) -> Result<(RunningCommand, Option<OutputTail>), ProcessError> {
     let pipe = match job.output {
-        Output::Capture => Some(OutputTail::new().map_err(ProcessError::Pipe)?),
+        Output::Capture => Some(OutputTail::new(capacity).map_err(ProcessError::Pipe)?),
         Output::Discard => None,
     };
     let (writer, tail) = pipe.unzip();

@@ -5,8 +5,8 @@ use std::os::fd::OwnedFd;
 use std::pin::pin;
 use tokio::net::unix::pipe::Receiver;
 
-/// The number of bytes that are kept from the end of the output.
-const MAX_OUTPUT_BYTES: usize = 300;
+/// The number of bytes that a message quotes from the end of the output.
+pub(super) const SUMMARY_BYTES: usize = 300;
 /// The size of a read. It equals the default capacity of a pipe, so one read takes everything that
 /// a script wrote before it exited.
 const READ_BYTES: usize = 64 << 10;
@@ -15,13 +15,16 @@ const READ_BYTES: usize = 64 << 10;
 pub(super) struct OutputTail {
     pipe: Receiver,
     tail: Vec<u8>,
+    /// The size limit for `tail`.
+    capacity: usize,
     /// Whether earlier output has been dropped from `tail`.
     is_truncated: bool,
 }
 
 impl OutputTail {
-    /// Creates a pipe, and returns its write end for the script together with the reader.
-    pub(super) fn new() -> io::Result<(PipeWriter, Self)> {
+    /// Creates a pipe, and returns its write end for the script together with the reader, which
+    /// keeps `capacity` bytes.
+    pub(super) fn new(capacity: usize) -> io::Result<(PipeWriter, Self)> {
         let (reader, writer) = io::pipe()?;
         // A script that runs as another user must be able to open `/dev/stderr`.
         rustix::fs::fchmod(&writer, 0o622.into())?;
@@ -30,6 +33,7 @@ impl OutputTail {
         let tail = Self {
             pipe,
             tail: Vec::new(),
+            capacity,
             is_truncated: false,
         };
         Ok((writer, tail))
@@ -46,8 +50,8 @@ impl OutputTail {
         }
     }
 
-    /// Returns the output as one line. The pipe stays open for background processes, which would
-    /// otherwise get SIGPIPE.
+    /// Returns the output, after `…` if its start was dropped. The pipe stays open for background
+    /// processes, which would otherwise get SIGPIPE.
     pub(super) fn finish(mut self) -> String {
         // tokio may not have noticed yet that the pipe is readable.
         self.read_with(|pipe, buffer| {
@@ -56,15 +60,13 @@ impl OutputTail {
         })
         .ok();
 
-        let text = String::from_utf8_lossy(&self.tail).replace(char::is_control, " ");
-        let mut words: Vec<_> = text.split_whitespace().collect();
+        let mut text = String::from_utf8_lossy(&self.tail).into_owned();
         if self.is_truncated {
-            words.insert(0, "…");
+            text.insert_str(0, "… ");
         }
-        let line = words.join(" ");
 
         tokio::spawn(async move { self.read_to_end().await });
-        line
+        text
     }
 
     /// Reads until all writers have closed the pipe, or a read fails.
@@ -87,12 +89,19 @@ impl OutputTail {
         let mut buffer = Vec::with_capacity(READ_BYTES);
         let count = read(&self.pipe, &mut buffer)?;
 
-        let keep = &buffer[count.saturating_sub(MAX_OUTPUT_BYTES)..];
-        self.is_truncated |= self.tail.len() + count > MAX_OUTPUT_BYTES;
-        let excess = (self.tail.len() + keep.len()).saturating_sub(MAX_OUTPUT_BYTES);
+        let keep = &buffer[count.saturating_sub(self.capacity)..];
+        self.is_truncated |= self.tail.len() + count > self.capacity;
+        let excess = (self.tail.len() + keep.len()).saturating_sub(self.capacity);
         self.tail.drain(..excess);
         self.tail.extend(keep);
 
         Ok(count)
     }
+}
+
+/// Joins the words of `text` with single spaces.
+pub(super) fn to_line(text: &str) -> String {
+    let text = text.replace(char::is_control, " ");
+    let words: Vec<_> = text.split_whitespace().collect();
+    words.join(" ")
 }
