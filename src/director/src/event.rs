@@ -18,6 +18,7 @@ use hamesh_vrrp::reachability::ProbeTargets;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// Identifies a LAN by interface name and address family.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -58,10 +59,12 @@ pub struct KnownRevision {
 /// The state of an instance's resources on this node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ResourceReport {
-    /// True after repeated failures. Any other candidate is then preferred for the lease.
-    pub has_failed: bool,
+    /// True if they would probably fail. Any other candidate is then preferred for the lease.
+    pub is_last_resort: bool,
     /// The token of the lease for whose handover the resources have been stopped.
     pub stopped_token: Option<u64>,
+    /// The longest time for which a planned move waits for them to stop.
+    pub stop_limit: Duration,
 }
 
 /// An input to the director.

@@ -518,7 +518,7 @@ impl Instance {
     ///
     /// Priority 0 makes the leader move the lease away even if no other candidate would preempt.
     pub(super) fn candidate_priority(&self, resources: ResourceReport) -> u8 {
-        if self.tracking.path_degraded || self.yields || resources.has_failed {
+        if self.tracking.path_degraded || self.yields || resources.is_last_resort {
             0
         } else {
             self.priority()

@@ -405,7 +405,7 @@ impl Instances {
     pub(super) fn update_withdrawal_delay(&self, cx: &mut Context, group: &str) {
         let delay = self
             .in_group(group)
-            .map(|instance| instance.config().resource_stop_limit())
+            .map(|instance| self.resource_report(instance.name()).stop_limit)
             .fold(self.network_withdrawal_delay(group), Duration::max);
         cx.push_holder_event(holder::Event::SetWithdrawalDelay(group.to_owned(), delay));
     }
@@ -577,14 +577,16 @@ impl Instances {
         name: &InstanceName,
         report: ResourceReport,
     ) {
-        let had_failed = self.resource_report(name).has_failed;
+        let previous = self.resource_report(name);
         if report == ResourceReport::default() {
             self.resource_reports.remove(name);
         } else {
             self.resource_reports.insert(name.clone(), report);
         }
 
-        if report.has_failed != had_failed {
+        if report.is_last_resort != previous.is_last_resort
+            || report.stop_limit != previous.stop_limit
+        {
             self.update_groups_of(cx, [name]);
         }
     }

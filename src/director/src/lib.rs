@@ -701,7 +701,7 @@ impl Director {
             }
             holder::Action::Withdraw(group) => {
                 host_routes::withdraw(cx, instances, addresses, &group);
-                self.withdrawals.start(cx, instances, &group);
+                self.withdrawals.start(cx, instances, &self.cluster, &group);
             }
             holder::Action::Unclaim(group, token) => {
                 let mut groups = vec![(group, token)];

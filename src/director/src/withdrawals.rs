@@ -16,6 +16,7 @@ use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::holder;
 use hamesh_model::InstanceName;
 use hamesh_model::event::{LeaseEvent, Subject};
+use hamesh_state::cause::ReleaseCause;
 use hamesh_state::command::{FencingToken, GroupName, NodeId};
 use hamesh_state::state::State;
 use std::collections::BTreeMap;
@@ -38,7 +39,15 @@ struct Withdrawal {
 
 impl Withdrawals {
     /// Starts the replay and the stop of the resources for a group that is about to move.
-    pub(super) fn start(&mut self, cx: &mut Context, instances: &Instances, group: &str) {
+    ///
+    /// After a fault, the move does not wait for the resources. Only their next start does.
+    pub(super) fn start(
+        &mut self,
+        cx: &mut Context,
+        instances: &Instances,
+        state: &State,
+        group: &str,
+    ) {
         let mut replay = None;
         let services = instances.synchronised_services(group);
         if !services.is_empty() {
@@ -49,9 +58,16 @@ impl Withdrawals {
             }
         }
 
+        let cause = state.groups.get(group).and_then(|it| it.transfer_cause);
+        let follows_fault = matches!(
+            cause,
+            Some(ReleaseCause::LanUnreachable | ReleaseCause::PriorityZero)
+        );
+
         let mut stopping = BTreeMap::new();
         for instance in instances.in_group(group) {
-            if !instance.config().resources.is_empty()
+            if !follows_fault
+                && !instance.config().resources.is_empty()
                 && let Some(token) = instance.token()
             {
                 let subject = Subject::Instance(instance.name().clone());
@@ -85,11 +101,14 @@ impl Withdrawals {
 
     /// Lets the moves continue whose work is complete.
     ///
-    /// A node that `is_stopping` has already waited for its resources.
+    /// A node that `is_stopping` has already waited for its resources. A fault ends the wait too.
     pub(super) fn poll(&mut self, cx: &mut Context, instances: &Instances, is_stopping: bool) {
         self.groups.retain(|group, withdrawal| {
             withdrawal.stopping.retain(|name, token| {
-                !is_stopping && instances.resource_report(name).stopped_token != Some(token.0)
+                let instance = instances.get(name);
+                let is_healthy = instance.is_some_and(|it| it.router().status().candidate);
+                let has_stopped = instances.resource_report(name).stopped_token == Some(token.0);
+                !is_stopping && is_healthy && !has_stopped
             });
 
             let is_complete =

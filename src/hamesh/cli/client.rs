@@ -117,14 +117,15 @@ impl Client {
 
     /// Sends `command` and returns the whole response.
     pub fn submit(&self, command: &AdminCommand) -> Result<CommandResponse, Failure> {
-        let may_wait_for_leases = !matches!(
-            command,
-            AdminCommand::Reload | AdminCommand::CreateToken { .. }
-        );
-        let limit = if may_wait_for_leases {
-            RESPONSE_TIMEOUT + LEASE_WAIT
-        } else {
-            RESPONSE_TIMEOUT
+        let limit = match command {
+            AdminCommand::Reload | AdminCommand::CreateToken { .. } => RESPONSE_TIMEOUT,
+            // These wait for the stop timeouts of resources, which only their holder knows. The
+            // first request detects a daemon that hangs.
+            AdminCommand::MoveVip { .. } | AdminCommand::DrainNode { .. } => {
+                self.summary()?;
+                Duration::MAX
+            }
+            _ => RESPONSE_TIMEOUT + LEASE_WAIT,
         };
 
         self.post("/v1/commands", command, limit)

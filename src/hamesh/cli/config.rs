@@ -6,11 +6,13 @@ use super::allow::AllowArgs;
 use super::exit::Failure;
 use super::merge::MergeArgs;
 use super::revisions::RevisionCommand;
-use hamesh_config::{CheckReport, Config, ConvertOptions, LeaseProfile, Probe, ServiceConfig};
+use hamesh_config::{
+    CheckReport, Config, ConvertOptions, LeaseProfile, Probe, ResourceConfig, ServiceConfig,
+};
 use hamesh_gate::{Gate, GateError};
 use hamesh_kernel::process::check_runnable;
 use hamesh_node::admin::status::problem_kind::forwarding_problem;
-use hamesh_node::host::resources::check_installed;
+use hamesh_node::host::resources::{check_installed, find_hazard};
 use hamesh_node::process::daemon::format_check::is_upgrade_check;
 use hamesh_state::command::Role;
 use std::collections::BTreeSet;
@@ -212,21 +214,32 @@ pub fn host_warnings(config: &Config) -> Vec<String> {
     warnings
 }
 
-/// Describes each resource of this node that is not installed.
+/// Describes each resource of this node that is not installed, or may not work as expected.
 fn resource_warnings(config: &Config) -> Vec<String> {
     let mut warnings = Vec::new();
+    let mut earlier: Vec<(&str, &ResourceConfig)> = Vec::new();
     for name in config.instances.keys() {
         let Some(instance) = config.local_instance(name) else {
             continue;
         };
 
         for resource in &instance.resources {
+            let subject = format!("resource {} of vip.{name}", resource.name);
             if let Err(error) = check_installed(&resource.agent) {
-                let resource = &resource.name;
+                warnings.push(format!("{subject} will fail: {error}"));
+            } else if let Some(hazard) = find_hazard(&resource.agent) {
+                warnings.push(format!("{subject}: {hazard}"));
+            }
+
+            if !resource.agent.names_its_object()
+                && let Some((other, _)) = earlier.iter().find(|(_, it)| it.is_same_as(resource))
+            {
                 warnings.push(format!(
-                    "resource {resource} of vip.{name} will fail: {error}"
+                    "{subject} is the same as in vip.{other}, and so keeps running while a node \
+                     holds either. If they are separate, give one of them another `name`"
                 ));
             }
+            earlier.push((name, resource));
         }
     }
 

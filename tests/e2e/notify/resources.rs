@@ -136,7 +136,7 @@ fn resources_move_in_order_and_are_repaired(dir: &Path) -> Result<()> {
     ensure!(tokens == [old, old, new, new], "the tokens are {tokens:?}");
 
     site.bed.host(LB2).bash("rm /run/app")?;
-    site.expect(&["lb2 start app"])?;
+    site.expect(&["lb2 stop app", "lb2 start app"])?;
 
     // A revision with a resource that cannot start is refused, and rolled back if it is forced.
     let text = fs::read_to_string(cluster.cluster_file(LB1))?;
@@ -176,7 +176,7 @@ fn resources_move_in_order_and_are_repaired(dir: &Path) -> Result<()> {
     }
     wait_for("a critical status", || {
         let status = cluster.status_text(LB1, &[])?;
-        ensure_contains(&status, &["CRITICAL", "fail on every director"])
+        ensure_contains(&status, &["CRITICAL", "lb1", "is down"])
     })?;
     site.bed.ensure_never_two_owners()
 }
@@ -202,7 +202,7 @@ fn resources_outlive_the_daemon_but_not_the_lease(dir: &Path) -> Result<()> {
         "lb2 start app",
     ])?;
 
-    // A stop that fails at first is retried before the supervisor exits.
+    // A stop that fails at first is retried before the VIP moves.
     site.restart_lb1()?;
     site.bed.host(LB1).bash("touch /run/busy")?;
     site.bed.cluster.stop(LB1)?;

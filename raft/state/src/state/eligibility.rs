@@ -123,7 +123,7 @@ impl State {
     }
 
     /// Fails unless `node` is an eligible candidate that holds the group or could take it over.
-    pub(super) fn check_pin(&self, name: &GroupName, node: NodeId) -> Result<()> {
+    pub fn check_pin(&self, name: &GroupName, node: NodeId) -> Result<()> {
         let member = self.members.get(&node).ok_or(CommandError::UnknownMember)?;
         // A drained node that has just released the group is not a candidate again yet.
         self.check_not_drained(node)?;

@@ -23,9 +23,6 @@ use std::time::Duration;
 
 pub(crate) const DEFAULT_ADVERT_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) const DEFAULT_PRIORITY: u8 = 100;
-/// The upper bound of [`InstanceConfig::resource_stop_limit`]. A stop of hamesh must fit into the
-/// 90 s that systemd allows by default.
-pub const MAX_RESOURCE_STOP_TIME: Duration = Duration::from_secs(60);
 
 /// How clients find the director that serves a VIP.
 #[derive(Clone, Copy, Debug, Default, Display, PartialEq, Eq, Serialize, Deserialize)]
@@ -226,14 +223,6 @@ impl InstanceConfig {
             None => !header.destination.is_multicast(),
         };
         is_from_peer && is_for_source
-    }
-
-    /// The longest time for which a planned move waits for the resources to stop.
-    pub fn resource_stop_limit(&self) -> Duration {
-        let timeouts = self.resources.iter().map(|resource| resource.timeout);
-        timeouts
-            .fold(Duration::ZERO, Duration::saturating_add)
-            .min(MAX_RESOURCE_STOP_TIME)
     }
 
     /// Returns true if all VIPs on a secondary interface have `no_track`, so that its failure does

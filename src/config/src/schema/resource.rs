@@ -6,6 +6,9 @@ use std::time::Duration;
 
 /// The directory below which OCF agents are installed.
 pub const OCF_ROOT: &str = "/usr/lib/ocf";
+/// Selects the output of a unit's check.
+const UNIT_PROPERTIES: &str = "--property=LoadState,ActiveState,Job,UnitFileState,NRestarts,\
+                               TimeoutStartUSec,TimeoutStopUSec,TimeoutUSec";
 
 /// An entry in an instance's `resources` list.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -14,10 +17,17 @@ pub struct ResourceConfig {
     pub name: String,
     /// How the resource is started, checked and stopped.
     pub agent: Agent,
-    /// The time between two checks on the holder.
+    /// The time between two checks.
     pub interval: Duration,
-    /// The time limit of each command.
-    pub timeout: Duration,
+    /// The time limit of each command. By default, the unit or the agent supplies it.
+    pub timeout: Option<Duration>,
+}
+
+impl ResourceConfig {
+    /// Whether both entries, of different instances, control the same thing on a host.
+    pub fn is_same_as(&self, other: &Self) -> bool {
+        self.agent == other.agent && (self.agent.names_its_object() || self.name == other.name)
+    }
 }
 
 /// The commands that control a resource. Each exits with 0 on success.
@@ -27,7 +37,7 @@ pub struct Agent {
     pub kind: AgentKind,
     /// Starts the resource, and succeeds if it runs already.
     pub start: ScriptCommand,
-    /// Succeeds if the resource runs on this node.
+    /// Succeeds if the resource runs on this node. For a unit, it prints the state instead.
     pub check: ScriptCommand,
     /// Stops the resource, and succeeds if it does not run.
     pub stop: ScriptCommand,
@@ -69,7 +79,7 @@ impl Agent {
         Self {
             kind: AgentKind::Unit(name.to_owned()),
             start: systemctl("start"),
-            check: systemctl("is-active"),
+            check: ScriptCommand::new(["systemctl", "show", UNIT_PROPERTIES, "--", name]),
             stop: systemctl("stop"),
         }
     }
@@ -83,6 +93,16 @@ impl Agent {
             check: action("monitor"),
             stop: action("stop"),
             kind: AgentKind::Ocf(ocf),
+        }
+    }
+
+    /// Whether the definition identifies the object that it controls. Otherwise the commands may
+    /// derive that from the name of the resource or of its instance.
+    pub fn names_its_object(&self) -> bool {
+        match &self.kind {
+            AgentKind::Unit(_) => true,
+            AgentKind::Ocf(ocf) => !ocf.parameters.is_empty(),
+            AgentKind::Commands => false,
         }
     }
 

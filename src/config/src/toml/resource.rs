@@ -9,8 +9,6 @@ use std::path::Path;
 use std::time::Duration;
 
 const DEFAULT_INTERVAL: Duration = Duration::from_secs(10);
-/// Enough for a call to a cloud API. Most OCF agents suggest 20 to 30 s.
-const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The provider of the agents in the package `resource-agents`.
 const DEFAULT_PROVIDER: &str = "heartbeat";
 
@@ -37,7 +35,7 @@ pub fn read_resources(instance: &Section<'_>) -> Vec<ResourceConfig> {
 fn read_resource(section: &Section<'_>) -> Option<ResourceConfig> {
     let name = section.get("name").and_then(read_name);
     let interval = read_script_duration(section, "interval").unwrap_or(DEFAULT_INTERVAL);
-    let timeout = read_script_duration(section, "timeout").unwrap_or(DEFAULT_TIMEOUT);
+    let timeout = read_script_duration(section, "timeout");
 
     let kinds = (
         section.get("unit"),

@@ -34,13 +34,18 @@ pub(super) fn add_standby(mut test: Fixture) -> (Fixture, SessionId) {
 
 /// Names the successor, and runs the director without letting time pass.
 pub(super) fn start_move(test: &mut Fixture, successor: SessionId) {
+    start_transfer(test, successor, ReleaseCause::Pinned);
+}
+
+/// As [`start_move`], for any `cause`.
+pub(super) fn start_transfer(test: &mut Fixture, successor: SessionId, cause: ReleaseCause) {
     test.actions.clear();
     test.commit(&Command::PrepareTransfer {
         sid: test.session(),
         successors: vec![Handover {
             group: "a".into(),
             to: successor,
-            cause: ReleaseCause::Pinned,
+            cause,
         }],
     });
     while let Some(action) = test.director.poll_action(test.now, UNIX_TIME) {

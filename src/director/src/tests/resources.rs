@@ -1,25 +1,29 @@
 //! The effect of resources on a planned move and on the candidacy.
 
-use super::connection_replay::{add_standby, start_move};
+use super::connection_replay::{add_standby, start_move, start_transfer};
 use super::*;
 use hamesh_model::event::LeaseEvent;
+use hamesh_state::cause::ReleaseCause;
 
-fn with_unit(timeout: &str) -> Fixture {
-    let resources = format!("resources = [{{ unit = 'app.service', timeout = '{timeout}' }}]\n");
-    Fixture::running(&(vip("a", 1, &[1]) + &resources))
+fn with_unit() -> Fixture {
+    let resources = "resources = [{ unit = 'app.service' }]\n";
+    let mut test = Fixture::running(&(vip("a", 1, &[1]) + resources));
+    test.send(report(false, None));
+    test
 }
 
-fn report(has_failed: bool, stopped_token: Option<u64>) -> Event {
+fn report(is_last_resort: bool, stopped_token: Option<u64>) -> Event {
     let report = ResourceReport {
-        has_failed,
+        is_last_resort,
         stopped_token,
+        stop_limit: Duration::from_secs(9),
     };
     Event::Resources("a".into(), report)
 }
 
 #[test]
 fn planned_move_waits_for_the_stop_under_its_own_token() {
-    let (mut test, successor) = add_standby(with_unit("30s"));
+    let (mut test, successor) = add_standby(with_unit());
     let token = test.state.holder("a").unwrap().token.0;
 
     start_move(&mut test, successor);
@@ -35,7 +39,7 @@ fn planned_move_waits_for_the_stop_under_its_own_token() {
 
 #[test]
 fn hanging_stop_delays_a_planned_move_only_until_its_timeout() {
-    let (mut test, successor) = add_standby(with_unit("9s"));
+    let (mut test, successor) = add_standby(with_unit());
     start_move(&mut test, successor);
 
     test.send(Event::Tick);
@@ -46,8 +50,17 @@ fn hanging_stop_delays_a_planned_move_only_until_its_timeout() {
 }
 
 #[test]
+fn move_after_a_fault_does_not_wait_for_the_stop() {
+    for cause in [ReleaseCause::LanUnreachable, ReleaseCause::PriorityZero] {
+        let (mut test, successor) = add_standby(with_unit());
+        start_transfer(&mut test, successor, cause);
+        test.assert_order(&["Close", "Release"]);
+    }
+}
+
+#[test]
 fn failed_resource_lowers_the_priority_but_keeps_a_vip_without_a_standby() {
-    let mut test = with_unit("30s");
+    let mut test = with_unit();
     let priority = |test: &Fixture| test.state.groups["a"].candidates[&test.session()].priority;
 
     test.send(report(true, None));

@@ -1,9 +1,11 @@
 //! Passes a member's request to another thread, so that answering it cannot delay Raft.
 
 use super::rpc::{
-    Call, ExchangeHistory, GetCounters, GetReport, RehearseTieBreaker, RolloutRequest, RpcError,
+    Call, ExchangeHistory, GetCounters, GetReport, PauseResources, RehearseTieBreaker,
+    RolloutRequest, RpcError,
 };
 use hamesh_mesh::transport::HandlerError;
+use hamesh_model::resource::GetResources;
 use hamesh_state::command::NodeId;
 use std::sync::{Arc, OnceLock};
 use tokio::runtime::Handle;
@@ -27,6 +29,10 @@ pub struct Delegates {
     pub counters: Delegate<GetCounters>,
     /// Runs on the admin thread, which waits for the lease thread.
     pub rehearsal: Delegate<RehearseTieBreaker>,
+    /// Only waits for the supervisor, and so needs no other thread.
+    pub resources: Delegate<GetResources>,
+    /// As [`Self::resources`].
+    pub pause: Delegate<PauseResources>,
 }
 
 /// Spawns the handler for a request from a node. The task holds the permit until it finishes.

@@ -10,7 +10,9 @@ use hamesh_fencing::tie_breaker::Verdict;
 use hamesh_mesh::pki::ca_rotation::RotationStep;
 use hamesh_mesh::pki::identity::Peer;
 use hamesh_mesh::transport::{CallError, Mesh, MessageKind};
+use hamesh_model::InstanceName;
 use hamesh_model::ipvs::ServiceCounters;
+use hamesh_model::resource::{GetResources, PeerResources};
 use hamesh_state::address::MeshAddress;
 use hamesh_state::codec::{DecodeError, WIRE};
 use hamesh_state::command::{Command, ConfigDigest, NodeId, Outcome};
@@ -113,6 +115,8 @@ requests! {
     Report(GetReport) -> NodeReport,
     Rollout(RolloutRequest) -> RolloutReply,
     Rehearse(RehearseTieBreaker) -> Verdict,
+    Resources(GetResources) -> PeerResources,
+    Pause(PauseResources) -> (),
 }
 
 requests! {
@@ -196,6 +200,11 @@ pub struct Heartbeat;
 /// Tests a host as the tie-breaker of the pair. Only a director may send it.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct RehearseTieBreaker(pub IpAddr);
+
+/// Stops the resources of these instances before an operator's move. The reply follows once they
+/// have stopped. Only a director may send it.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct PauseResources(pub Vec<InstanceName>);
 
 /// Exchanges events with the recipient's [history](super::history). The request and the reply are
 /// JSON, so that an event can gain a field without a new format level.

@@ -97,7 +97,11 @@ impl RpcHandlers {
             }
             // The origin of a forwarded command is unverified. A release in the name of a director
             // that still serves would give the VIP two owners.
-            Request::Forward(_) | Request::RotateCa(_) | Request::Rehearse(_)
+            Request::Forward(_)
+            | Request::RotateCa(_)
+            | Request::Rehearse(_)
+            | Request::Resources(_)
+            | Request::Pause(_)
                 if !self.cluster.mesh.is_director(from) =>
             {
                 return Err(format!("{} is not a director", view.state.node_name(from)).into());
@@ -137,6 +141,10 @@ impl RpcHandlers {
             Request::Rehearse(request) => {
                 Reply::Rehearse(delegates.rehearsal.call(from, request).await?)
             }
+            Request::Resources(request) => {
+                Reply::Resources(delegates.resources.call(from, request).await?)
+            }
+            Request::Pause(request) => Reply::Pause(delegates.pause.call(from, request).await?),
             // The rollout checks the sender's role itself.
             Request::Rollout(request) => {
                 Reply::Rollout(delegates.rollout.call(from, request).await?)

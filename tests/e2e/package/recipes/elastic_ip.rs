@@ -1,13 +1,16 @@
-//! The recipe for an Elastic IP, against moto's emulation of EC2.
+//! The recipe for an Elastic IP, and Debian's agent for it, against moto's emulation of EC2.
 
 use super::{Fixture, create_cluster, run_section};
+use crate::package::fixture::{configure, init_cluster, join_cluster};
+use crate::package::resources::wait_status;
 use crate::package::setup::ensure_exit;
 use crate::testbed::ensure_contains;
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::container::Container;
-use hamesh_lab::host::find_program;
-use hamesh_lab::wait::wait_for;
+use hamesh_lab::host::{Process, find_program};
+use hamesh_lab::wait::{holds_for, wait_for};
 use std::ffi::OsString;
+use std::time::Duration;
 
 /// The address of the lab's client, which runs moto.
 const API: &str = "10.77.0.250";
@@ -28,10 +31,14 @@ fn ec2(lab: &Fixture, parameters: &str, element: &str) -> Result<String> {
         .to_owned())
 }
 
-pub fn follows_the_holder(lab: &Fixture) -> Result<()> {
+fn start_moto(lab: &Fixture) -> Result<Process> {
     let program = find_program("moto_server").context("moto is missing")?;
     let arguments = ["-H", API, "-p", "5000"].map(OsString::from);
-    let _moto = lab.client().start("moto", &program, &arguments, &[])?;
+    lab.client().start("moto", &program, &arguments, &[])
+}
+
+pub fn follows_the_holder(lab: &Fixture) -> Result<()> {
+    let _moto = start_moto(lab)?;
     let nodes = lab.install(["lb1", "lb2", "witness"])?;
     let [lb1, lb2, _] = &nodes;
 
@@ -85,8 +92,71 @@ pub fn follows_the_holder(lab: &Fixture) -> Result<()> {
     wait_address_on(&first)
 }
 
-fn wait_status(node: &Container, phrases: &[&str]) -> Result<()> {
-    wait_for("the problem in the status", || {
-        ensure_contains(&node.try_bash("hamesh status")?.stdout, phrases)
-    })
+/// The agent `awseip` reports an unreachable API as a stopped resource.
+pub fn agent_survives_an_api_outage(lab: &Fixture) -> Result<()> {
+    let _moto = start_moto(lab)?;
+    let nodes = lab.install(["lb1", "lb2", "witness"])?;
+    let [lb1, lb2, witness] = &nodes;
+
+    let address = wait_for("moto", || {
+        ec2(lab, "AllocateAddress&Domain=vpc", "publicIp")
+    })?;
+    let allocation = ec2(lab, "DescribeAddresses", "allocationId")?;
+    let resources = format!(
+        "[[vip.web.resources]]\nocf = 'awseip'\ninterval = '3s'\n\
+         [vip.web.resources.parameters]\nawscli = '/usr/local/bin/aws'\napi_delay = 0\n\
+         elastic_ip = '{address}'\nallocation_id = '{allocation}'"
+    );
+    let first = emulate_instance(lab, lb1)?;
+    emulate_instance(lab, lb2)?;
+    for (node, role) in [(lb1, "director"), (lb2, "director"), (witness, "witness")] {
+        configure(node, role, &resources)?;
+    }
+
+    init_cluster(lb1)?;
+    join_cluster(lb2, lb1, "director")?;
+    join_cluster(witness, lb1, "witness")?;
+    wait_for("the address on lb1", || {
+        ensure_contains(&ec2(lab, "DescribeAddresses", "instanceId")?, &[&first])
+    })?;
+    lb1.bash("hamesh status --wait=50s --check")?;
+
+    for director in [lb2, lb1] {
+        director.bash(&format!("ip route add unreachable {API}"))?;
+    }
+    for director in ["lb1", "lb2"] {
+        wait_status(
+            lb1,
+            &[&format!(
+                "{director}: vip.web: resource awseip: check failed"
+            )],
+        )?;
+    }
+    holds_for(Duration::from_secs(10), || {
+        let journal = lb1.journal("hamesh")?;
+        ensure!(!journal.contains("resource stopped"), "{journal}");
+        Ok(())
+    })?;
+
+    for director in [lb1, lb2] {
+        director.bash(&format!("ip route delete unreachable {API}"))?;
+    }
+    lb1.bash("hamesh status --wait=50s --check").map(drop)
+}
+
+/// Gives `node` an instance in moto, and the metadata service that names it. Returns its ID.
+fn emulate_instance(lab: &Fixture, node: &Container) -> Result<String> {
+    let run = "RunInstances&ImageId=ami-12c6146b&MinCount=1&MaxCount=1";
+    let id = ec2(lab, run, "instanceId")?;
+
+    let options = format!("--region us-east-1 --endpoint-url http://{API}:5000");
+    let wrapper = format!("#!/bin/sh\nAWS_MAX_ATTEMPTS=1 exec /usr/bin/aws {options} \"$@\"\n");
+    node.write("/usr/local/bin/aws", wrapper)?;
+    node.write("/root/.aws/credentials", CREDENTIALS)?;
+    node.write("/srv/latest/meta-data/instance-id", &id)?;
+    node.bash(
+        "chmod 755 /usr/local/bin/aws; ip address add 169.254.169.254/32 dev lo
+         systemd-run busybox httpd -f -p 169.254.169.254:80 -h /srv",
+    )?;
+    Ok(id)
 }

@@ -40,6 +40,11 @@ pub fn cases() -> Vec<TestCase> {
         )
         .needs(&["moto_server", "/usr/bin/aws", "curl"]),
         case(
+            "agent_for_an_elastic_ip_survives_an_api_outage",
+            elastic_ip::agent_survives_an_api_outage,
+        )
+        .needs(&["moto_server", "/usr/bin/aws", "curl", "busybox"]),
+        case(
             "recipe_patroni_replica_is_a_healthy_standby",
             patroni::switchover,
         )

@@ -22,10 +22,9 @@ use crate::cluster::membership::relocation::{RelocationError, Relocations};
 use crate::cluster::proposer::{ProposalError, Proposer};
 use crate::cluster::rpc::{self, RehearseTieBreaker};
 use crate::failover::{MemberAddresses, TieBreakerError, choose_tie_breaker};
+use crate::host::resources::{longest_stop, stop_before_move};
 use axum::http::StatusCode;
-use hamesh_config::{
-    Config, InstanceConfig, RealServerConfig, ServiceConfig, UnusableServer, VipMode,
-};
+use hamesh_config::{Config, RealServerConfig, ServiceConfig, UnusableServer, VipMode};
 use hamesh_fencing::tie_breaker::SplitRisk;
 use hamesh_mesh::wall_now;
 use hamesh_model::ipvs::MAX_WEIGHT;
@@ -173,6 +172,11 @@ pub enum AdminError {
     PeerUnreachable(String),
     #[error(transparent)]
     Relocation(#[from] RelocationError),
+    #[error(
+        "nothing was moved, because the resources on {holder} did not stop: {reason}. {holder} \
+         restarts those that it has stopped. To move its VIPs anyway, stop hamesh there"
+    )]
+    StopFailed { holder: String, reason: String },
     #[error("timed out moving {vip}: {reason}. See `hamesh status`")]
     MoveTimedOut { vip: GroupName, reason: String },
     #[error("{node} is marked as drained, but {reason}. See `hamesh status`")]
@@ -212,7 +216,7 @@ impl AdminError {
             | Self::NoQuorum { .. }
             | Self::PoolChangeUnconfirmed(_)
             | Self::KeyRotation(_) => StatusCode::SERVICE_UNAVAILABLE,
-            Self::Stopping => StatusCode::INTERNAL_SERVER_ERROR,
+            Self::Stopping | Self::StopFailed { .. } => StatusCode::INTERNAL_SERVER_ERROR,
             Self::Relocation(_)
             | Self::MoveTimedOut { .. }
             | Self::DrainTimedOut { .. }
@@ -491,6 +495,16 @@ impl CommandHandler {
     async fn move_vip(&self, vip: GroupName, to: &str) -> Result<String, AdminError> {
         let node = self.find_node(to)?;
         let group = self.find_group(&vip)?;
+
+        // The leader explains why it refuses a pin.
+        let state = self.cluster.state();
+        if let Some(holder) = state.holder_node(&group)
+            && holder != node
+            && state.check_pin(&group, node).is_ok()
+        {
+            self.stop_resources(holder, &[&group]).await?;
+        }
+
         self.propose(Command::Pin {
             group: group.clone(),
             node: Some(node),
@@ -793,6 +807,10 @@ impl CommandHandler {
             self.ensure_safe(&name, check_drain).await?;
         }
 
+        let state = self.cluster.state();
+        let groups = movable_groups(&state, node);
+        self.stop_resources(node, &groups).await?;
+
         self.propose(Command::Drain {
             node,
             drained: true,
@@ -1053,18 +1071,39 @@ impl CommandHandler {
             .unwrap_or(false)
     }
 
+    /// Stops the resources of `groups` on their `holder`, before a command moves them. The log
+    /// cannot take a move back, so a failed stop must be known before it.
+    async fn stop_resources(
+        &self,
+        holder: NodeId,
+        groups: &[&GroupName],
+    ) -> Result<(), AdminError> {
+        let config = self.config.borrow().clone();
+        let mut instances = Vec::new();
+        for (name, instance) in &config.instances {
+            let is_moving = groups.iter().any(|group| *group == config.group_of(name));
+            if is_moving && !instance.resources.is_empty() {
+                instances.push(name.clone());
+            }
+        }
+        if instances.is_empty() {
+            return Ok(());
+        }
+
+        let stopped = stop_before_move(&self.cluster, holder, instances).await;
+        stopped.map_err(|reason| AdminError::StopFailed {
+            holder: self.cluster.state().node_name(holder),
+            reason,
+        })
+    }
+
     /// How long a committed command may take to have its effect.
     fn completion_timeout(&self) -> Duration {
         let state = self.cluster.state();
         let leases = state.sessions.values().map(|session| session.ttl);
         let longest_lease = leases.max().unwrap_or_default();
 
-        let config = self.config.borrow().clone();
-        let stop_limits = config
-            .instances
-            .values()
-            .map(InstanceConfig::resource_stop_limit);
-        let longest_stop = stop_limits.max().unwrap_or_default();
+        let longest_stop = longest_stop(&self.collector.resources.borrow());
 
         // Replacing a holder that cannot follow the log takes up to two lease durations.
         BASE_COMPLETION_TIMEOUT + longest_lease * 2 + longest_stop
@@ -1115,6 +1154,19 @@ fn is_drain_complete(view: &ClusterView, status: &RaftStatus, node: NodeId) -> b
     held_groups(&view.state, node).is_empty()
         && status.leader != Some(node)
         && !is_needed_for_quorum
+}
+
+/// The groups that `node` holds, and that another director can take over.
+fn movable_groups(state: &State, node: NodeId) -> Vec<&GroupName> {
+    let has_standby = |group: &GroupName| {
+        let mut others = state.members.keys().filter(|other| **other != node);
+        others.any(|other| state.check_pin(group, *other).is_ok())
+    };
+
+    let groups = state.groups.keys();
+    groups
+        .filter(|group| state.holder_node(group) == Some(node) && has_standby(group))
+        .collect()
 }
 
 /// The names of the groups that `node` holds, as they are shown to operators.

@@ -9,7 +9,7 @@ use super::rehearsal::{
 };
 use crate::checks::track::{TrackHandle, TrackState, effective_priority, priority_delta};
 use crate::failover::Failover;
-use crate::host::resources::FAILURES_BEFORE_YIELD;
+use crate::host::resources::FAILURE_THRESHOLD;
 use hamesh_config::{Config, InstanceConfig, Track, TrackTarget, diff, missing_interfaces};
 use hamesh_director::rollout::message::{NodeCheck, ServiceFailure, VipCheck};
 use hamesh_director::{DirectorStatus, InstanceChange};
@@ -333,11 +333,7 @@ fn takeover_time(old: &Config, new: &Config) -> Duration {
     let withdrawal = old
         .instances
         .values()
-        .map(|instance| {
-            instance
-                .withdrawal_delay
-                .max(instance.resource_stop_limit())
-        })
+        .map(|instance| instance.withdrawal_delay)
         .max()
         .unwrap_or_default();
 
@@ -367,7 +363,7 @@ fn detection_time(old: &Config, new: &Config) -> Duration {
 
         for resource in &instance.resources {
             if running.is_none_or(|running| !running.resources.contains(resource)) {
-                longest = longest.max(resource.interval.saturating_mul(FAILURES_BEFORE_YIELD));
+                longest = longest.max(resource.interval.saturating_mul(FAILURE_THRESHOLD));
             }
         }
     }

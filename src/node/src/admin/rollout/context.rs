@@ -11,6 +11,7 @@ use crate::cluster::rpc::{
     RolloutRequest, StageText,
 };
 use crate::host::privsep::NotAllowed;
+use crate::host::resources::longest_stop;
 use hamesh_config::Config;
 use hamesh_director::KnownRevision;
 use hamesh_director::rollout::message::{NodeCheck, RunningText, TrialReport};
@@ -154,7 +155,11 @@ impl Rollout {
         let status = failover.status().await;
 
         let state = self.state();
-        Ok(check_node(&old, &new, &state, &status.director, trackers, failover).await)
+        let mut check = check_node(&old, &new, &state, &status.director, trackers, failover).await;
+
+        // Only the supervisor knows the timeouts of units and agents.
+        check.takeover_time += longest_stop(&self.inputs.resources.borrow());
+        Ok(check)
     }
 
     /// Records a refusal of the supervisor, and adds the refused items and the next step to it.

@@ -30,8 +30,8 @@ pub struct Baseline {
     working_services: BTreeSet<String>,
     /// The resources of the previous configuration.
     resources: BTreeMap<InstanceName, Vec<ResourceConfig>>,
-    /// The instances that the director already yielded because of a resource.
-    yielded: BTreeSet<InstanceName>,
+    /// The instances with a resource that already kept failing.
+    failing: BTreeSet<InstanceName>,
 }
 
 impl Baseline {
@@ -46,14 +46,14 @@ impl Baseline {
         let resources = instances.map(|(name, it)| (name.clone(), it.resources.clone()));
 
         let mut statuses = inputs.resources.borrow().clone();
-        statuses.retain(|_, status| status.yields_for.is_some());
+        statuses.retain(|_, status| status.repeated_failure().is_some());
 
         Self {
             taken_at: lease_now(),
             working_services: working.map(|service| service.name).collect(),
             vips: config.vips(),
             resources: resources.collect(),
-            yielded: statuses.into_keys().collect(),
+            failing: statuses.into_keys().collect(),
         }
     }
 
@@ -75,9 +75,9 @@ impl Baseline {
         for (name, instance) in &config.instances {
             let is_changed = self.resources.get(name) != Some(&instance.resources);
             if is_changed
-                && !self.yielded.contains(name)
+                && !self.failing.contains(name)
                 && let Some(status) = statuses.get(name)
-                && let Some(failure) = &status.yields_for
+                && let Some(failure) = status.repeated_failure()
             {
                 return Some(format!("vip.{name} keeps failing with {failure}"));
             }

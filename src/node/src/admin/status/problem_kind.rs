@@ -10,7 +10,7 @@ use crate::cluster::history::{Problem, Severity, summarize_names};
 use crate::cluster::lost_changes::LostChange;
 use crate::failover::defect_advice;
 use crate::host::keepalived::IGNORED_EDIT_ADVICE;
-use crate::host::resources::ResourceFailure;
+use crate::host::resources::ResourceProblem;
 use hamesh_config::{Config, Diagnostic, is_command_line};
 use hamesh_director::{ClaimError, DirectorProblem};
 use hamesh_fencing::tie_breaker::{Defect, SplitRisk};
@@ -66,6 +66,7 @@ pub(super) const REJOINING: &str = "rejoining";
 pub const LINK_DOWN: &str = "link_down";
 /// The code of a node whose Raft task has failed.
 pub(super) const RAFT_STOPPED: &str = "raft_stopped";
+const RESOURCE_NOT_STOPPED: &str = "resource_not_stopped";
 /// The code of a node with an interface that is down or missing.
 pub(super) const INTERFACE_DOWN: &str = "interface_down";
 /// The code of a standby that receives no advertisements or probe replies from the holder.
@@ -154,8 +155,6 @@ pub enum ProblemKind {
     HolderCannotRenew(String),
     #[error("no standby can take over")]
     NoStandby,
-    #[error("its resources fail on every director that can hold it")]
-    ResourcesDown,
     #[error("no director announces it")]
     NotAnnounced,
     #[error("only one director announces it")]
@@ -369,9 +368,7 @@ pub enum ProblemKind {
     #[error("can hold no VIP, because no `priority` table lists it")]
     NoPriority,
     #[error("{0}")]
-    ResourceError(ResourceFailure),
-    #[error("{0}. It has failed repeatedly, so other directors are preferred")]
-    ResourceFailed(ResourceFailure),
+    Resource(ResourceProblem),
     #[error("receives no advertisements from the holder {0}")]
     NoAdverts(String),
     #[error("could not bring the VIP up: {0}")]
@@ -544,9 +541,17 @@ impl ProblemKind {
             Self::Tracker(_) => (Problem::TRACKER_DOWN, Warning),
             Self::OtherRole(_) => (OTHER_ROLE, Info),
             Self::TrackerPending(_) => ("tracker_pending", Info),
-            Self::ResourceError(_) => ("resource_error", Warning),
-            Self::ResourceFailed(_) => (Problem::RESOURCE_FAILED, Warning),
-            Self::ResourcesDown => (Problem::RESOURCE_FAILED, Critical),
+            Self::Resource(problem) => match problem {
+                ResourceProblem::CheckError(_)
+                | ResourceProblem::RecentFailure { .. }
+                | ResourceProblem::UnitEnabled(_) => ("resource_error", Warning),
+                ResourceProblem::Yielding(_) => (Problem::RESOURCE_FAILED, Warning),
+                ResourceProblem::Down(_) => (Problem::RESOURCE_FAILED, Critical),
+                ResourceProblem::Waiting(_) => (RESOURCE_NOT_STOPPED, Warning),
+                ResourceProblem::NotStopped(_) | ResourceProblem::Duplicated(_) => {
+                    (RESOURCE_NOT_STOPPED, Critical)
+                }
+            },
 
             // The LAN.
             Self::InterfaceDown { .. }
@@ -810,9 +815,7 @@ impl ProblemKind {
             Self::Tracker(TrackStatus { fault: true, .. }) => "Start or repair it there",
             Self::OutOfService => "Run `systemctl start keepalived` there",
             Self::NoPriority => "Give it a priority, or let it join as a witness instead",
-            Self::ResourceError(_) | Self::ResourceFailed(_) => {
-                "hamesh keeps retrying. See `journalctl -u hamesh` there"
-            }
+            Self::Resource(problem) => &problem.advice(),
             Self::LookupFailed { .. } => "Check the name's records, and /etc/resolv.conf there",
             Self::ServersIgnored { service, .. } => {
                 &format!("Run `hamesh service remove {service} SERVER` or `add` on a director")
@@ -980,9 +983,7 @@ impl ProblemKind {
                 format!("{object} has a failing value")
             }
             Self::Tracker(tracker) => format!("{} is {}", tracker.object, tracker.state),
-            Self::ResourceError(failure) | Self::ResourceFailed(failure) => {
-                format!("resource {} fails", failure.resource)
-            }
+            Self::Resource(problem) => problem.summary(),
             Self::LookupFailed { service, name, .. } => {
                 format!("cannot look up {name} for service.{service}")
             }

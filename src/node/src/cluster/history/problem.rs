@@ -40,7 +40,7 @@ impl Problem {
     pub const PATH_DEGRADED: &str = "path_degraded";
     /// The message of [`Self::PATH_DEGRADED`].
     pub const PATH_DEGRADED_MESSAGE: &str = "cannot reach real servers that other directors reach";
-    /// The code of a director that yields a VIP, because one of its resources keeps failing.
+    /// The code of a resource that keeps failing on a director.
     pub const RESOURCE_FAILED: &str = "resource_failed";
     /// The code of a router outside the cluster that is MASTER of a VIP without a holder.
     pub const EXTERNAL_MASTER: &str = "external_master";

@@ -8,6 +8,8 @@
 use super::port::Port;
 use hamesh_config::ConfigSnapshot;
 use hamesh_kernel::process::Job;
+use hamesh_model::InstanceName;
+use hamesh_model::resource::{GetResources, Survey, SurveyReplies};
 use hamesh_state::codec::FormatLevel;
 use hamesh_state::command::Role;
 use serde::{Deserialize, Serialize};
@@ -60,14 +62,8 @@ pub enum Request {
     CommandLines(String),
     /// Returns whether keepalived runs in this network namespace, as `bool`.
     FindKeepalived,
-    /// Has no reply. The connection then carries the [`Statuses`](crate::host::resources::Statuses)
-    /// of the resources, at once and after each change.
-    Resources,
-    /// Stops all resources permanently, and replies when that is done.
-    StopResources,
-    /// Stops the resources that the files on disk have changed or removed, and replies when that is
-    /// done.
-    StopChangedResources,
+    /// Concerns the resources of this node's VIPs.
+    Resources(ResourceRequest),
     /// Passes a read-only descriptor for a configured file.
     OpenFile(PathBuf),
     /// Passes a descriptor for `node.watchdog`, which starts its timer.
@@ -94,6 +90,30 @@ pub enum Request {
     CheckUpgrade(FormatLevel),
     /// Makes the supervisor execute the binary on disk. The daemon then waits to be killed.
     RestartInPlace,
+}
+
+/// A request about [resources](crate::host::resources).
+#[derive(Debug, Serialize, Deserialize)]
+pub enum ResourceRequest {
+    /// Has no reply. The connection then carries the
+    /// [`Statuses`](crate::host::resources::Statuses), at once and after each change.
+    Follow,
+    /// Stops all resources permanently, and replies when that is done.
+    Stop,
+    /// Stops the resources that the files on disk have changed or removed, and replies when that is
+    /// done.
+    StopChanged,
+    /// Stops the resources of these instances, and replies when that is done or has failed. They
+    /// start again when the connection is closed, unless the VIP has moved.
+    Pause(Vec<InstanceName>),
+    /// Returns the [`PeerResources`](hamesh_model::resource::PeerResources) for another director.
+    Query(GetResources),
+    /// Ends a survey that the status of `instance` has listed.
+    Replies {
+        instance: InstanceName,
+        survey: Survey,
+        replies: SurveyReplies,
+    },
 }
 
 /// An operation on the configuration that [`Request::LoadConfig`] has read.

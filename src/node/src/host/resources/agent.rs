@@ -1,23 +1,22 @@
 //! Runs one command of a resource, with the environment and the exit codes of its kind. Also tests
 //! whether a resource is installed.
 
-use super::group::{Invocation, Operation, Outcome};
-use hamesh_config::{Agent, AgentKind, OCF_ROOT, OcfAgent};
-use hamesh_kernel::process::{self, Completion, Job, Output};
-use std::io;
-use std::path::Path;
+use super::command::{
+    Completion, Description, ErrorClass, Invocation, Operation, Outcome, time_limit,
+};
+use super::ocf;
+use super::status::ResourceProblem;
+use super::unit::UnitProperties;
+use hamesh_config::{Agent, AgentKind, ScriptCommand};
+use hamesh_kernel::process::{self, Job, Output};
+use std::fs;
 use std::process::Command;
-use tokio::fs;
+use std::time::Duration;
 
-/// Contains a file `INSTANCE.env` for each instance with a unit, because a unit inherits no
-/// variables from `systemctl`. Only root may write here: the files set variables for services.
-const TOKEN_DIRECTORY: &str = "/run/hamesh-tokens";
-/// The exit code of an OCF agent's `monitor` for a resource that is cleanly stopped.
-const OCF_NOT_RUNNING: i32 = 7;
-/// The exit code of an OCF agent's `monitor` for a resource that runs, but may soon fail.
-const OCF_DEGRADED: i32 = 190;
 /// The exit code with which a `check` command reports that it has no answer; see sysexits.h(3head).
 const EX_TEMPFAIL: i32 = 75;
+/// The time limit for the action `meta-data`.
+const METADATA_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Fails if a program of `agent` cannot run, or if systemd cannot load its unit. Starts no
 /// resource, but blocks.
@@ -26,120 +25,156 @@ pub fn check_installed(agent: &Agent) -> Result<(), String> {
         process::check_runnable(command).map_err(|error| error.to_string())?;
     }
 
-    let AgentKind::Unit(unit) = &agent.kind else {
-        return Ok(());
-    };
-    match query_load_state(unit).as_deref() {
-        None | Some("loaded") => Ok(()),
-        Some("not-found") => Err(format!("the unit {unit} does not exist")),
-        Some(state) => Err(format!("the unit {unit} cannot be loaded ({state})")),
+    if let AgentKind::Unit(unit) = &agent.kind
+        && let Some(output) = show_unit(agent)
+        && let Some(error) = UnitProperties::parse(&output).load_error(unit)
+    {
+        return Err(error);
+    }
+    Ok(())
+}
+
+/// Describes why an installed `agent` may not work as a resource. Starts no resource, but blocks.
+pub fn find_hazard(agent: &Agent) -> Option<String> {
+    match &agent.kind {
+        AgentKind::Unit(unit) => {
+            let description = UnitProperties::parse(&show_unit(agent)?).description();
+            let problem = ResourceProblem::UnitEnabled(unit.clone());
+            let hazard = format!("{problem}. Run `systemctl disable {unit}`");
+            description.is_enabled.then_some(hazard)
+        }
+        AgentKind::Ocf(_) => {
+            let source = fs::read_to_string(agent.start.argv.first()?).ok()?;
+            let tools = ocf::find_pacemaker_tools(&source).join(", ");
+            let hazard = format!(
+                "its agent can call {tools}, and those calls fail without Pacemaker. Try it with \
+                 these parameters, or use `start`, `check` and `stop` commands"
+            );
+            (!tools.is_empty()).then_some(hazard)
+        }
+        AgentKind::Commands => None,
     }
 }
 
-/// Returns the `LoadState` of `unit`, or `None` if systemd does not answer.
-fn query_load_state(unit: &str) -> Option<String> {
-    let output = Command::new("systemctl")
-        .args(["show", "--value", "--property=LoadState", "--", unit])
+/// Returns the output of a unit's check, or `None` if systemd does not answer.
+fn show_unit(agent: &Agent) -> Option<String> {
+    let (program, arguments) = agent.check.argv.split_first()?;
+    let output = Command::new(program)
+        .args(arguments)
         .env_remove("NOTIFY_SOCKET")
         .output()
         .ok()?;
 
-    let state = String::from_utf8_lossy(&output.stdout).trim().to_owned();
-    (output.status.success() && !state.is_empty()).then_some(state)
+    let text = String::from_utf8_lossy(&output.stdout).into_owned();
+    output.status.success().then_some(text)
 }
 
 /// Runs a command for a resource of `instance`. Dropping the future kills it.
-pub(super) async fn run(instance: &str, invocation: &Invocation) -> Outcome {
-    let Invocation {
-        resource,
-        operation,
-        token,
-    } = invocation;
+pub(super) async fn run(instance: &str, invocation: &Invocation) -> Completion {
+    let resource = &invocation.resource;
     let agent = &resource.agent;
+    let operation = invocation.operation;
 
-    if matches!(agent.kind, AgentKind::Unit(_))
-        && *operation == Operation::Start
-        && let Err(error) = write_token_file(instance, token.unwrap_or_default()).await
-    {
-        // Most units do not read the file. One that requires it fails to start.
-        tracing::warn!(%instance, %error, "cannot write the token file of a resource");
+    let is_check = matches!(operation, Operation::Check | Operation::Probe);
+    if is_check && let AgentKind::Unit(unit) = &agent.kind {
+        return check_unit(unit, invocation).await;
     }
+
+    let description = match invocation.description {
+        Some(description) => Some(description),
+        None => describe(instance, invocation).await,
+    };
+    let limit = time_limit(resource, description, operation);
 
     let command = match operation {
         Operation::Start => &agent.start,
         Operation::Check | Operation::Probe => &agent.check,
         Operation::Stop => &agent.stop,
     };
-    let job = Job::new(command.clone(), resource.timeout, Output::Capture);
-    let completion = process::run_with(&job, &variables(instance, invocation)).await;
+    let job = Job::new(command.clone(), limit, Output::Capture);
+    let completion = process::run_with(&job, &variables(instance, invocation, limit)).await;
 
-    interpret(&agent.kind, *operation, &completion)
+    Completion {
+        outcome: interpret(&agent.kind, operation, &completion),
+        description,
+    }
 }
 
-async fn write_token_file(instance: &str, token: u64) -> io::Result<()> {
-    fs::create_dir_all(TOKEN_DIRECTORY).await?;
-    let path = Path::new(TOKEN_DIRECTORY).join(format!("{instance}.env"));
-    fs::write(path, format!("HAMESH_TOKEN={token}\n")).await
+/// Reads the state and the description of a unit.
+async fn check_unit(unit: &str, invocation: &Invocation) -> Completion {
+    let resource = &invocation.resource;
+    let limit = time_limit(resource, None, Operation::Check);
+
+    match process::read_output(&resource.agent.check, &[], limit).await {
+        Ok(output) => {
+            let properties = UnitProperties::parse(&output);
+            Completion {
+                outcome: properties.outcome(unit),
+                description: Some(properties.description()),
+            }
+        }
+        Err(failed) => Completion {
+            outcome: interpret(&resource.agent.kind, invocation.operation, &failed),
+            description: None,
+        },
+    }
+}
+
+/// Queries the unit or the agent. Returns `None` if a later attempt may succeed.
+async fn describe(instance: &str, invocation: &Invocation) -> Option<Description> {
+    let resource = &invocation.resource;
+    match &resource.agent.kind {
+        AgentKind::Unit(unit) => check_unit(unit, invocation).await.description,
+        AgentKind::Ocf(_) if resource.timeout.is_none() => {
+            let program = resource.agent.start.argv.first()?;
+            let command = ScriptCommand::new([program.as_str(), "meta-data"]);
+            let variables = variables(instance, invocation, METADATA_TIMEOUT);
+
+            match process::read_output(&command, &variables, METADATA_TIMEOUT).await {
+                Ok(output) => Some(ocf::parse_metadata(&output).unwrap_or_default()),
+                Err(failed) => {
+                    let has_exited = matches!(failed.outcome, process::Outcome::Exited(_));
+                    has_exited.then(Description::default)
+                }
+            }
+        }
+        AgentKind::Ocf(_) | AgentKind::Commands => None,
+    }
 }
 
 /// The environment variables that the command receives.
-fn variables(instance: &str, invocation: &Invocation) -> Vec<(String, String)> {
+fn variables(instance: &str, invocation: &Invocation, limit: Duration) -> Vec<(String, String)> {
     let mut variables = vec![("HAMESH_VIP".to_owned(), instance.to_owned())];
     if let Some(token) = invocation.token {
         variables.push(("HAMESH_TOKEN".to_owned(), token.to_string()));
     }
     if let AgentKind::Ocf(agent) = &invocation.resource.agent.kind {
-        variables.extend(ocf_variables(instance, agent, invocation));
+        variables.extend(ocf::variables(instance, agent, invocation, limit));
     }
 
     variables
 }
 
-/// The variables of the OCF Resource Agent API 1.1, and those of Pacemaker that agents rely on.
-fn ocf_variables(instance: &str, agent: &OcfAgent, call: &Invocation) -> Vec<(String, String)> {
-    let resource = &call.resource;
-    // An agent recognises a probe by an interval of 0.
-    let interval = match call.operation {
-        Operation::Check => resource.interval.as_millis(),
-        Operation::Start | Operation::Probe | Operation::Stop => 0,
-    };
+fn interpret(kind: &AgentKind, operation: Operation, completion: &process::Completion) -> Outcome {
+    /// The exit code of `systemctl` for a unit that is not installed.
+    const UNIT_NOT_FOUND: i32 = 5;
 
-    let standard = [
-        ("ROOT", OCF_ROOT.to_owned()),
-        ("RA_VERSION_MAJOR", "1".to_owned()),
-        ("RA_VERSION_MINOR", "1".to_owned()),
-        ("RESOURCE_INSTANCE", format!("{instance}.{}", resource.name)),
-        ("RESOURCE_PROVIDER", agent.provider.clone()),
-        ("RESOURCE_TYPE", agent.name.clone()),
-        ("RESKEY_CRM_meta_interval", interval.to_string()),
-        (
-            "RESKEY_CRM_meta_timeout",
-            resource.timeout.as_millis().to_string(),
-        ),
-    ];
-    let standard = standard.map(|(name, value)| (format!("OCF_{name}"), value));
-
-    let parameters = agent.parameters.iter();
-    parameters
-        .map(|(name, value)| (format!("OCF_RESKEY_{name}"), value.clone()))
-        .chain(standard)
-        .collect()
-}
-
-fn interpret(kind: &AgentKind, operation: Operation, completion: &Completion) -> Outcome {
     let description = completion.to_string();
-    let process::Outcome::Exited(code) = completion.outcome else {
-        return Outcome::Failure(description);
+    let code = match completion.outcome {
+        process::Outcome::Exited(0) => return Outcome::Success,
+        process::Outcome::Exited(code) => code,
+        process::Outcome::Aborted(_) => return Outcome::Error(ErrorClass::Soft, description),
+        process::Outcome::NotStarted(_) => return Outcome::Error(ErrorClass::Hard, description),
     };
 
     let is_check = matches!(operation, Operation::Check | Operation::Probe);
     match (kind, code) {
-        (_, 0) => Outcome::Success,
-        _ if !is_check => Outcome::Failure(description),
-        (AgentKind::Ocf(_), OCF_DEGRADED) => Outcome::Success,
-        (AgentKind::Ocf(_), OCF_NOT_RUNNING) => Outcome::NotRunning(description),
-        (AgentKind::Ocf(_), _) => Outcome::Failure(description),
-        (AgentKind::Commands, EX_TEMPFAIL) => Outcome::Inconclusive(description),
-        (AgentKind::Commands | AgentKind::Unit(_), _) => Outcome::NotRunning(description),
+        (AgentKind::Ocf(_), _) => ocf::interpret(code, operation, completion),
+        (AgentKind::Commands, EX_TEMPFAIL) if is_check => Outcome::Inconclusive(description),
+        (AgentKind::Commands, _) if is_check => Outcome::NotRunning(description),
+        (AgentKind::Unit(_), UNIT_NOT_FOUND) => Outcome::Error(ErrorClass::Hard, description),
+        (AgentKind::Commands | AgentKind::Unit(_), _) => {
+            Outcome::Error(ErrorClass::Soft, description)
+        }
     }
 }

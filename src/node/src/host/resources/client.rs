@@ -1,8 +1,7 @@
-//! The daemon's side of resources.
+//! The daemon's requests about the resources of its own node.
 
-use super::status::Statuses;
-use crate::host::privsep::{self, Request};
-use hamesh_config::{Config, InstanceConfig};
+use super::status::{Statuses, longest_stop};
+use crate::host::privsep::{self, Request, ResourceRequest};
 use hamesh_director::ResourceReport;
 use hamesh_model::InstanceName;
 use std::io;
@@ -14,7 +13,8 @@ pub async fn follow_resources(
     report: impl Fn(InstanceName, ResourceReport) + Send + 'static,
 ) -> io::Result<watch::Receiver<Statuses>> {
     let mut connection = privsep::connect().await?;
-    connection.send(&Request::Resources).await?;
+    let request = Request::Resources(ResourceRequest::Follow);
+    connection.send(&request).await?;
 
     let (sender, receiver) = watch::channel(Statuses::new());
     tokio::spawn(async move {
@@ -38,32 +38,33 @@ fn summarize(statuses: &Statuses, instance: &str) -> ResourceReport {
     };
 
     ResourceReport {
-        has_failed: status.yields_for.is_some(),
+        is_last_resort: status.is_last_resort,
         stopped_token: status.stopped_token,
+        stop_limit: status.stop_limit,
     }
 }
 
 /// Stops all resources, before this node hands over its VIPs at a stop.
-pub async fn stop_resources(config: &Config) {
-    request_stop(config, &Request::StopResources).await;
+pub async fn stop_resources(statuses: &watch::Receiver<Statuses>) {
+    request_stop(statuses, ResourceRequest::Stop).await;
 }
 
 /// Stops the resources that the files on disk have changed or removed, before a restart in place.
 /// The next supervisor would not know their commands.
-pub async fn stop_changed_resources(config: &Config) {
-    request_stop(config, &Request::StopChangedResources).await;
+pub async fn stop_changed_resources(statuses: &watch::Receiver<Statuses>) {
+    request_stop(statuses, ResourceRequest::StopChanged).await;
 }
 
-/// Sends `request`, and waits for the reply for as long as the resources of `config` may take to
-/// stop. Sends nothing if there are no resources.
-async fn request_stop(config: &Config, request: &Request) {
-    let instances = config.instances.values();
-    let limit = instances.map(InstanceConfig::resource_stop_limit).max();
-    let Some(limit) = limit.filter(|limit| !limit.is_zero()) else {
+/// Sends `request`, and waits for the reply for as long as the resources may take to stop. Sends
+/// nothing if there are no resources.
+async fn request_stop(statuses: &watch::Receiver<Statuses>, request: ResourceRequest) {
+    let limit = longest_stop(&statuses.borrow());
+    if limit.is_zero() {
         return;
-    };
+    }
 
-    if timeout(limit, privsep::call::<()>(request)).await.is_err() {
+    let request = Request::Resources(request);
+    if timeout(limit, privsep::call::<()>(&request)).await.is_err() {
         tracing::warn!(?limit, "continuing although resources are still stopping");
     }
 }

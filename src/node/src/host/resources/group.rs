@@ -1,30 +1,19 @@
 //! Decides which command runs next for the resources of one instance.
 //!
-//! A group runs one command at a time. It first stops, in reverse order, the resources that must
-//! not run. It then starts the others in order, and checks them periodically.
-//!
-//! The response to the consecutive failures of a resource escalates:
-//!
-//! 1. It is started again. That is harmless if the check was wrong, and takes back a cloud address.
-//! 2. It is stopped and started, together with the resources after it.
-//! 3. The node yields the VIP. It keeps trying for as long as no other director takes over.
+//! As in a Pacemaker group, each resource depends on those before it. A group runs one command at a
+//! time. It first stops, in reverse order, the resources that must not run, and gets no further
+//! than a failed stop. The holder then starts the others in order. Holder and standby check all of
+//! them periodically.
 
-use super::status::{GroupStatus, ResourceFailure, ResourceState, ResourceStatus};
-use derive_more::Display;
+use super::barrier::StartBarrier;
+use super::command::{Completion, ErrorClass, Invocation, Operation};
+use super::resource::{Consequence, Resource, check_result};
+use super::status::{GroupStatus, ResourceFailure, ResourceProblem, ResourceState};
 use hamesh_config::ResourceConfig;
 use hamesh_fencing::clock::LeaseInstant;
-use std::ops::RangeInclusive;
+use hamesh_model::resource::{CheckResult, Survey, SurveyReplies};
+use std::cmp::Reverse;
 use std::time::Duration;
-
-/// The number of consecutive failures from which a resource is stopped before it is started.
-const FAILURES_BEFORE_RESTART: u32 = 2;
-/// The number of consecutive failures at which the node yields the VIP.
-pub const FAILURES_BEFORE_YIELD: u32 = 3;
-/// The pause after a failed start or stop, which doubles with each failure.
-const RETRY_DELAY: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(30);
-/// How long a node that has yielded the VIP takes it only as a last resort. The time doubles with
-/// each attempt, because a failed attempt is an outage.
-const HOLD_OFF: RangeInclusive<Duration> = Duration::from_secs(60)..=Duration::from_secs(600);
 
 /// The state in which the resources of a group should be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,29 +35,6 @@ impl Goal {
     }
 }
 
-/// A command of an agent.
-#[derive(Clone, Copy, Debug, Display, PartialEq, Eq)]
-#[display(rename_all = "lowercase")]
-pub(super) enum Operation {
-    Start,
-    Check,
-    /// A check of a resource whose state is unknown. A stopped resource is not a failure here.
-    #[display("check")]
-    Probe,
-    Stop,
-}
-
-/// The result of an [`Operation`]. The strings describe the exit status and the output.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Outcome {
-    Success,
-    /// A check has found that the resource does not run.
-    NotRunning(String),
-    /// A check could not reach the system that has the answer.
-    Inconclusive(String),
-    Failure(String),
-}
-
 /// A request of a [`Group`] to its caller.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Action {
@@ -76,89 +42,13 @@ pub(super) enum Action {
     Run(Box<Invocation>),
     /// Kill the running command, and discard its result.
     Cancel,
+    /// Replace the token that units and the next supervisor read.
+    SaveToken(Option<u64>),
 }
 
-/// One run of a command.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Invocation {
-    pub resource: ResourceConfig,
-    pub operation: Operation,
-    /// The token of this node's latest lease for the VIP, if it has held one.
-    pub token: Option<u64>,
-}
-
-/// A resource with the definition that its commands use.
-#[derive(Debug)]
-struct Resource {
-    config: ResourceConfig,
-    state: ResourceState,
-    /// Whether the resource has been seen running since it last stopped.
-    has_run: bool,
-    /// When the next start or check is due on the holder.
-    due: LeaseInstant,
-    /// Set while the resource waits for another attempt to stop it.
-    stop_retry: Option<StopRetry>,
-    /// The failed starts and checks since the last successful check.
-    failures: u32,
-    error: Option<String>,
-}
-
+/// A command for the resource at an index.
 #[derive(Clone, Copy, Debug)]
-struct StopRetry {
-    at: LeaseInstant,
-    failures: u32,
-}
-
-impl Resource {
-    fn new(config: ResourceConfig) -> Self {
-        Self {
-            config,
-            state: ResourceState::Unknown,
-            has_run: false,
-            due: LeaseInstant::default(),
-            stop_retry: None,
-            failures: 0,
-            error: None,
-        }
-    }
-
-    /// Whether `config` has the same name and agent. A reload then restarts nothing, even if it
-    /// changes `interval` or `timeout`.
-    fn is_same_as(&self, config: &ResourceConfig) -> bool {
-        self.config.name == config.name && self.config.agent == config.agent
-    }
-
-    fn mark_started(&mut self, now: LeaseInstant) {
-        self.state = ResourceState::Started;
-        self.has_run = true;
-        self.due = now + self.config.interval;
-    }
-
-    fn is_stop_due(&self, now: LeaseInstant) -> bool {
-        self.state != ResourceState::Stopped
-            && self.stop_retry.is_none_or(|retry| now.reached(retry.at))
-    }
-
-    fn retry_stop_later(&mut self, now: LeaseInstant) {
-        let failures = self.stop_retry.map_or(1, |retry| retry.failures + 1);
-        self.stop_retry = Some(StopRetry {
-            at: now + backoff(&RETRY_DELAY, failures),
-            failures,
-        });
-    }
-}
-
-/// The decision to leave the VIP to another director.
-#[derive(Debug)]
-struct Yield {
-    cause: ResourceFailure,
-    /// The end of the hold-off. `None` while this node still holds the VIP.
-    until: Option<LeaseInstant>,
-}
-
-/// The command that runs now.
-#[derive(Clone, Copy, Debug)]
-struct Running {
+struct Step {
     index: usize,
     operation: Operation,
 }
@@ -167,322 +57,450 @@ struct Running {
 #[derive(Debug)]
 pub(super) struct Group {
     goal: Goal,
+    /// The token of the last lease, until the resources have stopped after it.
     token: Option<u64>,
-    /// The resources in effect. They follow `configured` once the changed ones have stopped.
-    /// Removed resources that have failed to stop remain at the end.
-    resources: Vec<Resource>,
+    /// False for an anycast VIP, whose resources run on several directors.
+    is_exclusive: bool,
     configured: Vec<ResourceConfig>,
-    running: Option<Running>,
-    /// The first of the resources that must stop although the goal is to run.
+    /// The resources in effect. They follow `configured` once the changed ones have stopped.
+    resources: Vec<Resource>,
+    /// The number of removed resources at the end of `resources`. They have failed to stop, and
+    /// delay no other.
+    leftover_count: usize,
+    running: Option<Step>,
+    /// The first of the resources that restart although they work. A failed stop ends this.
     restart_from: Option<usize>,
-    yielding: Option<Yield>,
-    /// How often the node has lost the VIP by yielding, since the cause last passed a check.
-    yield_count: u32,
+    /// Exists while this node holds an exclusive VIP.
+    barrier: Option<StartBarrier>,
 }
 
 /// The inputs.
 impl Group {
-    pub fn new(configured: Vec<ResourceConfig>) -> Self {
+    /// Creates a group without resources. `token` is that of the last [`Action::SaveToken`].
+    pub fn new(token: Option<u64>) -> Self {
         Self {
             goal: Goal::Undecided,
-            token: None,
-            resources: configured.iter().cloned().map(Resource::new).collect(),
-            configured,
+            token,
+            is_exclusive: true,
+            configured: Vec::new(),
+            resources: Vec::new(),
+            leftover_count: 0,
             running: None,
             restart_from: None,
-            yielding: None,
-            yield_count: 0,
+            barrier: None,
         }
     }
 
-    /// Follows a reload. That also ends a hold-off, because the operator may have repaired the
-    /// cause.
-    pub fn reconfigure(&mut self, configured: Vec<ResourceConfig>) {
+    /// Follows the start or a reload. A reload also clears the failures.
+    pub fn configure(&mut self, configured: Vec<ResourceConfig>, is_exclusive: bool) {
         self.configured = configured;
-        self.yielding.take_if(|yielding| yielding.until.is_some());
-        self.yield_count = 0;
-    }
+        self.is_exclusive = is_exclusive;
 
-    /// Changes the goal. Returns [`Action::Cancel`] if the running command serves the old one.
-    pub fn set_goal(&mut self, now: LeaseInstant, goal: Goal) -> Option<Action> {
-        let previous = std::mem::replace(&mut self.goal, goal);
-        let was_running = previous.is_run();
-        let is_running = goal.is_run();
-        if goal == previous || !(was_running || is_running) {
-            return None;
+        for (resource, config) in self.resources.iter_mut().zip(&self.configured) {
+            if resource.is_defined_by(config) {
+                resource.config.clone_from(config);
+            }
         }
-
         for resource in &mut self.resources {
-            resource.due = now;
-            resource.stop_retry = None;
-            resource.failures = 0;
+            resource.clear_failures();
         }
 
-        if let Goal::Run(token) = goal {
-            // A resource that still runs under an older token has to receive the new one.
-            let is_new_lease = self.token.is_some_and(|old| old != token);
-            self.restart_from = is_new_lease.then_some(0);
-            self.token = Some(token);
-        } else {
-            self.begin_hold_off(now);
+        if self.resources.is_empty() {
+            self.adopt_configured();
         }
-
-        if was_running { self.cancel() } else { None }
     }
 
-    fn begin_hold_off(&mut self, now: LeaseInstant) {
-        if let Some(yielding) = &mut self.yielding
-            && yielding.until.is_none()
+    pub fn set_goal(&mut self, now: LeaseInstant, goal: Goal, actions: &mut Vec<Action>) {
+        let previous = std::mem::replace(&mut self.goal, goal);
+        if goal == previous {
+            return;
+        }
+
+        // A previous supervisor may have left them running, starting or stopping.
+        let was_holder = self.token.is_some() && (previous == Goal::Undecided || previous.is_run());
+        if was_holder && !goal.is_run() {
+            for resource in self.resources.iter_mut().filter(|it| it.awaits_probe()) {
+                resource.state = ResourceState::Failed;
+            }
+        }
+        if !previous.is_run() && !goal.is_run() {
+            return;
+        }
+
+        self.cancel(actions);
+        for resource in &mut self.resources {
+            resource.change_role(now, goal.is_run());
+        }
+
+        self.barrier = (goal.is_run() && self.is_exclusive).then(|| StartBarrier::new(now));
+        if let Goal::Run(token) = goal
+            && self.token != Some(token)
         {
-            self.yield_count += 1;
-            yielding.until = Some(now + backoff(&HOLD_OFF, self.yield_count));
+            // A resource that still runs under an older token has to receive the new one.
+            self.restart_from = self.token.map(|_| 0);
+            self.token = Some(token);
+            actions.push(Action::SaveToken(self.token));
         }
     }
 
     /// Cancels the running command, unless it is a stop.
-    fn cancel(&mut self) -> Option<Action> {
-        let Running { index, operation } = self
-            .running
-            .take_if(|running| running.operation != Operation::Stop)?;
-        if operation == Operation::Start {
-            self.resources[index].state = ResourceState::Failed;
-        }
-
-        Some(Action::Cancel)
-    }
-
-    /// Records the outcome of the running command.
-    pub fn finish(&mut self, now: LeaseInstant, outcome: Outcome) {
-        let Some(Running { index, operation }) = self.running.take() else {
+    fn cancel(&mut self, actions: &mut Vec<Action>) {
+        let Some(step) = self.running.take_if(|it| it.operation != Operation::Stop) else {
             return;
         };
-        let is_holder = self.goal.is_run();
-        let resource = &mut self.resources[index];
 
-        match (operation, outcome) {
-            (Operation::Stop, Outcome::Success) | (Operation::Probe, Outcome::NotRunning(_)) => {
-                resource.state = ResourceState::Stopped;
-                resource.has_run = false;
-                resource.stop_retry = None;
-                if resource.failures == 0 {
-                    resource.error = None;
-                }
-            }
-            (Operation::Start, Outcome::Success) => resource.mark_started(now),
-            (Operation::Check | Operation::Probe, Outcome::Success) => self.pass_check(now, index),
-            // A move would not help, and the resource probably still works.
-            (Operation::Check, Outcome::Inconclusive(cause)) => {
-                resource.error = Some(format!("check is inconclusive: {cause}"));
-                resource.due = now + resource.config.interval;
-            }
-            (
-                _,
-                Outcome::NotRunning(cause) | Outcome::Inconclusive(cause) | Outcome::Failure(cause),
-            ) => {
-                resource.error = Some(format!("{operation} failed: {cause}"));
-                match operation {
-                    // A standby never stops a resource that it has not seen running.
-                    Operation::Probe if !is_holder => resource.retry_stop_later(now),
-                    Operation::Stop => {
-                        resource.state = ResourceState::Failed;
-                        resource.retry_stop_later(now);
-                    }
-                    Operation::Start | Operation::Check | Operation::Probe => {
-                        self.escalate(now, index, operation);
+        if step.operation == Operation::Start {
+            self.resources[step.index].state = ResourceState::Failed;
+        }
+        actions.push(Action::Cancel);
+    }
+
+    /// Records the result of the running command.
+    pub fn finish(&mut self, now: LeaseInstant, completion: Completion) {
+        let Some(Step { index, operation }) = self.running.take() else {
+            return;
+        };
+
+        // A removed resource is no reason to yield the VIP.
+        let is_holder = self.goal.is_run() && index < self.listed().len();
+        match self.resources[index].finish(now, operation, completion, is_holder) {
+            Consequence::None => {}
+            Consequence::Restart => self.restart_from = Some(index + 1),
+            Consequence::Probe => {
+                for later in &mut self.resources[index + 1..] {
+                    if later.state == ResourceState::Stopped {
+                        later.reset(now, ResourceState::Unknown);
                     }
                 }
             }
         }
     }
 
-    fn pass_check(&mut self, now: LeaseInstant, index: usize) {
-        let resource = &mut self.resources[index];
-        resource.mark_started(now);
-        resource.failures = 0;
-        resource.error = None;
-
-        let has_recovered = |yielding: &mut Yield| yielding.cause.resource == resource.config.name;
-        self.yielding.take_if(has_recovered);
-
-        let is_healthy = |resource: &Resource| {
-            resource.state == ResourceState::Started && resource.failures == 0
-        };
-        let mut configured = self.resources.iter().take(self.configured.len());
-        if configured.all(is_healthy) {
-            self.yield_count = 0;
+    /// Records the replies to one of the surveys in the [status](Self::status).
+    pub fn on_replies(&mut self, now: LeaseInstant, survey: &Survey, replies: &SurveyReplies) {
+        if let Some(barrier) = &mut self.barrier {
+            barrier.on_replies(now, survey, replies);
+        }
+        for resource in &mut self.resources {
+            resource.on_replies(now, survey, replies);
         }
     }
 
-    /// Selects the response to a failed start or check on the holder.
-    fn escalate(&mut self, now: LeaseInstant, index: usize, operation: Operation) {
-        let resource = &mut self.resources[index];
-        resource.state = ResourceState::Failed;
-        resource.failures = resource.failures.saturating_add(1);
-        resource.due = match operation {
-            Operation::Start => now + backoff(&RETRY_DELAY, resource.failures),
-            Operation::Check | Operation::Probe | Operation::Stop => now,
-        };
-
-        if resource.failures >= FAILURES_BEFORE_RESTART {
-            self.restart_from = Some(index);
-        }
-        if resource.failures >= FAILURES_BEFORE_YIELD {
-            let cause = ResourceFailure {
-                resource: resource.config.name.clone(),
-                error: resource.error.clone().unwrap_or_default(),
-            };
-            self.yielding = Some(Yield { cause, until: None });
+    /// Checks the resource `name` before all others, for another director.
+    ///
+    /// A check that has failed is not repeated, because it may be calling a throttled API.
+    pub fn request_check(&mut self, name: &str) {
+        if let Some(index) = self.find_checked(name)
+            && self.resources[index].check_error().is_none()
+        {
+            self.resources[index].is_check_requested = true;
+            self.resources[index].due = LeaseInstant::default();
         }
     }
 }
 
 /// The decisions.
 impl Group {
-    /// Returns the command to run now, if there is one.
-    pub fn poll(&mut self, now: LeaseInstant) -> Option<Action> {
-        let is_over = |yielding: &mut Yield| yielding.until.is_some_and(|until| now.reached(until));
-        self.yielding.take_if(is_over);
-
+    /// Adds the actions that are due. `others` are the other groups of this node.
+    pub fn poll(&mut self, now: LeaseInstant, others: &[&Self], actions: &mut Vec<Action>) {
+        for resource in &mut self.resources {
+            resource.expire_failures(now);
+        }
         if self.running.is_some() || self.goal == Goal::Undecided {
-            return None;
+            return;
         }
 
-        let mut next = self.next_stop(now);
-        if next.is_none() {
-            self.finish_stops();
-            next = self.next_stop(now).or_else(|| self.next_on_holder(now));
+        self.update_sharing(now, others);
+        self.end_restart(now);
+        if self.has_stopped_changed() {
+            self.adopt_configured();
+        }
+        self.update_sharing(now, others);
+
+        let is_idle = self.goal == Goal::Stop || self.configured.is_empty();
+        if is_idle && self.token.is_some() && self.last_unwanted().is_none() {
+            self.token = None;
+            actions.push(Action::SaveToken(None));
         }
 
-        self.running = next;
-        let Running { index, operation } = next?;
-        Some(Action::Run(Box::new(Invocation {
-            resource: self.resources[index].config.clone(),
-            operation,
+        let Some(step) = self.next_stop(now).or_else(|| self.next_due(now)) else {
+            return;
+        };
+        let resource = &self.resources[step.index];
+        if others.iter().any(|other| other.is_busy(&resource.config)) {
+            return;
+        }
+
+        self.running = Some(step);
+        actions.push(Action::Run(Box::new(Invocation {
+            resource: resource.config.clone(),
+            operation: step.operation,
             token: self.token,
-        })))
+            description: resource.description,
+        })));
+    }
+
+    /// The resources in effect, without the leftovers.
+    fn listed(&self) -> &[Resource] {
+        &self.resources[..self.resources.len() - self.leftover_count]
     }
 
     /// The number of resources, from the first, that a reload has left unchanged.
     fn unchanged_count(&self) -> usize {
-        let pairs = self.resources.iter().zip(&self.configured);
+        let pairs = self.listed().iter().zip(&self.configured);
         pairs
-            .take_while(|(resource, config)| resource.is_same_as(config))
+            .take_while(|(resource, config)| resource.is_defined_by(config))
             .count()
     }
 
-    /// Selects the last resource that must not run, and is not known to be stopped.
-    fn next_stop(&self, now: LeaseInstant) -> Option<Running> {
-        let kept = match self.goal {
-            Goal::Run(_) => self
-                .unchanged_count()
-                .min(self.restart_from.unwrap_or(usize::MAX)),
-            Goal::Undecided | Goal::HandOver(_) | Goal::Stop => 0,
-        };
+    /// The number of resources, from the first, that may keep running.
+    fn kept_count(&self) -> usize {
+        if !self.goal.is_run() {
+            return 0;
+        }
 
-        let mut others = self.resources.iter().enumerate().skip(kept);
-        let is_holder = self.goal.is_run();
-        let (index, resource) = others.rfind(|(index, resource)| {
-            // The holder probes a resource that stays configured before it starts it.
-            let awaits_probe = is_holder
-                && resource.state == ResourceState::Unknown
-                && *index < self.unchanged_count();
-            resource.is_stop_due(now) && !awaits_probe
-        })?;
-
-        let operation = if resource.state == ResourceState::Unknown && !is_holder {
-            Operation::Probe
-        } else {
-            Operation::Stop
-        };
-        Some(Running { index, operation })
+        let is_down =
+            |resource: &Resource| resource.needs_stop || resource.state == ResourceState::Stopped;
+        let first_down = self.listed().iter().position(is_down);
+        let limits = [first_down, self.restart_from].into_iter().flatten();
+        limits.fold(self.unchanged_count(), usize::min)
     }
 
-    /// Ends a restart, and puts the configured resources into effect. A failed stop delays neither.
-    fn finish_stops(&mut self) {
-        self.restart_from = None;
-        let mut replaced = self.resources.split_off(self.unchanged_count());
+    /// The index of the last resource that must not run, and is not known to be stopped.
+    fn last_unwanted(&self) -> Option<usize> {
+        let may_run = |resource: &Resource| resource.is_active() || resource.awaits_probe();
+        let last = self.listed().iter().rposition(may_run)?;
+        (last >= self.kept_count()).then_some(last)
+    }
 
-        for (index, config) in self.configured.iter().enumerate() {
-            match self.resources.get_mut(index) {
-                Some(resource) => resource.config.clone_from(config),
-                None => self.resources.push(Resource::new(config.clone())),
+    /// Whether each resource that must not run has stopped, or waits behind a failed stop.
+    pub fn has_finished_stops(&self) -> bool {
+        let has_failed = |index: usize| self.resources[index].failed_stop.is_some();
+        self.goal == Goal::Undecided || self.last_unwanted().is_none_or(has_failed)
+    }
+
+    /// Skips the stop of each resource that one of the `others` uses, and takes back the resources
+    /// that this group needs again or that no other group uses any longer.
+    fn update_sharing(&mut self, now: LeaseInstant, others: &[&Self]) {
+        let is_used = |resource: &Resource| others.iter().any(|it| it.uses(&resource.config));
+        let is_holder = self.goal.is_run();
+
+        let kept = self.kept_count();
+        for (index, resource) in self.resources.iter_mut().enumerate() {
+            if resource.state == ResourceState::Shared && (index < kept || !is_used(resource)) {
+                resource.reset(now, ResourceState::Unknown);
+            } else if !is_holder && !resource.is_active() && is_used(resource) {
+                resource.reset(now, ResourceState::Shared);
             }
         }
 
+        // A resource is given up only in its turn, because those after it still depend on it.
+        while let Some(index) = self.last_unwanted() {
+            let resource = &mut self.resources[index];
+            let is_repair = is_holder && resource.needs_stop;
+            if is_repair || !is_used(resource) {
+                break;
+            }
+            resource.reset(now, ResourceState::Shared);
+        }
+    }
+
+    /// Ends a restart whose stops are over. If a resource has failed to stop but may now keep
+    /// running, as after an abandoned move, a probe decides its state.
+    fn end_restart(&mut self, now: LeaseInstant) {
+        if self.has_finished_stops() {
+            self.restart_from = None;
+        }
+
+        let kept = self.kept_count();
+        for resource in &mut self.resources[..kept] {
+            if resource.failed_stop.is_some() {
+                resource.reset(now, ResourceState::Unknown);
+            }
+        }
+    }
+
+    /// Whether the resources in effect can be replaced by the configured ones.
+    ///
+    /// The failed stop of a changed or removed resource is no obstacle, because the change may be
+    /// the operator's remedy for it.
+    fn has_stopped_changed(&self) -> bool {
+        let unchanged = self.unchanged_count();
+        if unchanged == self.listed().len() && unchanged == self.configured.len() {
+            return false;
+        }
+
+        let Some(index) = self.last_unwanted().filter(|index| *index >= unchanged) else {
+            return true;
+        };
+        let resource = &self.resources[index];
+        let is_configured = self.configured.iter().any(|it| resource.is_defined_by(it));
+        resource.failed_stop.is_some() && !is_configured
+    }
+
+    /// Puts the configured resources into effect.
+    fn adopt_configured(&mut self) {
+        let unchanged = self.unchanged_count();
+        let mut replaced = self.resources.split_off(unchanged);
+        let added = self.configured[unchanged..].iter().cloned();
+        self.resources.extend(added.map(Resource::new));
+
         // A late stop of a changed resource could stop its successor, and so is not retried.
         let is_configured = |name: &str| self.configured.iter().any(|config| config.name == name);
-        replaced.retain(|resource| resource.has_run && !is_configured(&resource.config.name));
+        replaced.retain(|it| it.is_active() && it.has_run && !is_configured(&it.config.name));
+        self.leftover_count = replaced.len();
         self.resources.append(&mut replaced);
+    }
 
-        self.yielding
-            .take_if(|yielding| !is_configured(&yielding.cause.resource));
+    /// Selects the last resource that must not run, unless it waits for a retry.
+    fn next_stop(&mut self, now: LeaseInstant) -> Option<Step> {
+        while self.leftover_count > 0 && self.resources.pop_if(|it| !it.is_active()).is_some() {
+            self.leftover_count -= 1;
+        }
+
+        let last_leftover = (self.leftover_count > 0).then(|| self.resources.len() - 1);
+        let mut candidates = self.last_unwanted().into_iter().chain(last_leftover);
+        let index = candidates.find(|index| {
+            let failed_stop = self.resources[*index].failed_stop.as_ref();
+            failed_stop.is_none_or(|stop| now.reached(stop.retry_at))
+        })?;
+
+        let operation = if self.resources[index].is_active() {
+            Operation::Stop
+        } else {
+            Operation::Probe
+        };
+        Some(Step { index, operation })
     }
 
     /// Selects the start or check that has been due for longest.
-    fn next_on_holder(&mut self, now: LeaseInstant) -> Option<Running> {
-        let (index, _) = self
-            .active_resources()
-            .filter(|(_, resource)| now.reached(resource.due))
-            .min_by_key(|(_, resource)| std::cmp::Reverse(now.since(resource.due)))?;
+    fn next_due(&self, now: LeaseInstant) -> Option<Step> {
+        let steps = (0..self.unchanged_count()).filter_map(|index| {
+            let operation = match self.check_operation(index) {
+                Some(check) => check,
+                None if self.may_start(now, index) => Operation::Start,
+                None => return None,
+            };
+            Some(Step { index, operation })
+        });
 
-        let resource = &mut self.resources[index];
-        resource.stop_retry = None;
-        let operation = match resource.state {
-            ResourceState::Unknown => Operation::Probe,
-            ResourceState::Started => Operation::Check,
-            ResourceState::Stopped | ResourceState::Failed => Operation::Start,
-        };
-        Some(Running { index, operation })
+        let due = |step: &Step| self.resources[step.index].due;
+        steps
+            .filter(|step| now.reached(due(step)))
+            .min_by_key(|step| Reverse(now.since(due(step))))
     }
 
-    /// On the holder, the resources that run, and the first one that does not.
-    fn active_resources(&self) -> impl Iterator<Item = (usize, &Resource)> {
-        let is_started = |resource: &Resource| resource.state == ResourceState::Started;
-        let next_to_start = self
-            .resources
-            .iter()
-            .position(|resource| !is_started(resource));
+    /// The kind of check that the resource at `index` receives in its state, if any.
+    fn check_operation(&self, index: usize) -> Option<Operation> {
+        let resource = &self.resources[index];
+        match (self.goal, resource.state) {
+            (Goal::Run(_), ResourceState::Started) if index < self.kept_count() => {
+                Some(Operation::Check)
+            }
+            (Goal::Run(_), ResourceState::Unknown) if resource.awaits_probe() => {
+                Some(Operation::Probe)
+            }
+            (Goal::Stop, ResourceState::Unknown | ResourceState::Stopped) => Some(Operation::Probe),
+            _ => None,
+        }
+    }
 
-        let is_holder = self.goal.is_run();
-        let resources = self
-            .resources
-            .iter()
-            .enumerate()
-            .take(self.configured.len());
-        resources.filter(move |(index, resource)| {
-            is_holder && (is_started(resource) || Some(*index) == next_to_start)
-        })
+    /// Whether the resource at `index` is the next one to start, and nothing delays that.
+    fn may_start(&self, now: LeaseInstant, index: usize) -> bool {
+        let is_started = |resource: &Resource| resource.state == ResourceState::Started;
+        let resource = &self.resources[index];
+        let is_next = !is_started(resource) && self.resources[..index].iter().all(is_started);
+
+        let barrier = self.barrier.as_ref();
+        self.goal.is_run()
+            && is_next
+            && index <= self.kept_count()
+            && !resource.needs_stop
+            && !resource.is_comparing()
+            && barrier.is_none_or(|barrier| barrier.is_open(now, self.stop_limit()))
     }
 
     /// When [`Self::poll`] must next be called. Valid after a poll.
-    pub fn next_deadline(&self) -> Option<LeaseInstant> {
-        let mut deadlines = Vec::from_iter(self.yielding.as_ref().and_then(|it| it.until));
-        if self.running.is_none() {
-            deadlines.extend(self.active_resources().map(|(_, resource)| resource.due));
-
-            let wanted = match self.goal {
-                Goal::Undecided => self.resources.len(),
-                Goal::Run(_) => self.configured.len(),
-                Goal::HandOver(_) | Goal::Stop => 0,
-            };
-            let unwanted = self.resources.iter().skip(wanted);
-            let retries = unwanted.filter_map(|resource| resource.stop_retry);
-            deadlines.extend(retries.map(|retry| retry.at));
+    pub fn next_deadline(&self, now: LeaseInstant) -> Option<LeaseInstant> {
+        let mut timers: Vec<_> = self.resources.iter().flat_map(Resource::timers).collect();
+        if let Some(barrier) = &self.barrier {
+            timers.extend(barrier.timers(self.stop_limit()));
         }
 
-        deadlines.into_iter().reduce(LeaseInstant::earlier)
+        // A command that is overdue waits for an input.
+        timers.retain(|timer| !now.reached(*timer));
+        timers.into_iter().reduce(LeaseInstant::earlier)
+    }
+}
+
+/// Queries.
+impl Group {
+    /// Whether this group needs `config` to run, or has yet to stop it.
+    fn uses(&self, config: &ResourceConfig) -> bool {
+        let is_needed = matches!(self.goal, Goal::Run(_) | Goal::Undecided)
+            && self.configured.iter().any(|own| own.is_same_as(config));
+        is_needed || self.has_active(config)
     }
 
-    /// Whether each resource that must not run has stopped, or has failed to stop at least once.
-    /// Valid after [`Self::poll`].
-    pub fn has_finished_stops(&self) -> bool {
-        if self.goal == Goal::Undecided {
-            return true;
-        }
+    fn has_active(&self, config: &ResourceConfig) -> bool {
+        let mut active = self.resources.iter().filter(|it| it.is_active());
+        active.any(|own| own.config.is_same_as(config))
+    }
 
-        let is_stopping = self.running.is_some() && !self.goal.is_run();
-        let mut replaced = self.resources.iter().skip(self.unchanged_count());
-        !is_stopping && replaced.all(|resource| resource.stop_retry.is_some())
+    /// Whether this group is running a command for `config`.
+    fn is_busy(&self, config: &ResourceConfig) -> bool {
+        self.running
+            .is_some_and(|step| self.resources[step.index].config.is_same_as(config))
+    }
+
+    /// Whether a new holder must wait for this node. `groups` are all groups of this node.
+    pub fn may_run<'a>(&self, groups: impl Iterator<Item = &'a Self>) -> bool {
+        let may_run_own = match self.goal {
+            Goal::Undecided | Goal::Run(_) => self.token.is_some(),
+            Goal::HandOver(_) | Goal::Stop => self.last_unwanted().is_some(),
+        };
+
+        // A shared resource may be left to a group that is stopping it.
+        let mut stopping = groups.filter(|group| !group.goal.is_run());
+        let is_stopping_shared =
+            stopping.any(|group| self.configured.iter().any(|own| group.has_active(own)));
+
+        may_run_own || is_stopping_shared
+    }
+
+    /// The index of the resource `name`, if it is checked in its current state.
+    fn find_checked(&self, name: &str) -> Option<usize> {
+        let index = self.listed().iter().position(|it| it.config.name == name)?;
+        self.check_operation(index).map(|_| index)
+    }
+
+    /// Whether a check that [`Self::request_check`] has scheduled is outstanding.
+    pub fn is_checking(&self, name: &str) -> bool {
+        self.find_checked(name)
+            .is_some_and(|index| self.resources[index].is_check_requested)
+    }
+
+    /// The result of the last check of the resource `name`.
+    pub fn check_result(&self, name: &str) -> Option<CheckResult> {
+        let resource = &self.resources[self.find_checked(name)?];
+        Some(check_result(resource.check_error()))
+    }
+
+    /// The failed stop behind which the resources that must not run are waiting.
+    pub fn stop_failure(&self) -> Option<ResourceFailure> {
+        self.resources[self.last_unwanted()?].stop_failure()
+    }
+
+    /// Whether any resource waits for another attempt to stop it.
+    pub fn has_failed_stop(&self) -> bool {
+        self.resources.iter().any(|it| it.failed_stop.is_some())
+    }
+
+    /// The sum of the stop timeouts.
+    pub fn stop_limit(&self) -> Duration {
+        let resources = self.listed().iter();
+        let limits = resources.map(|resource| resource.time_limit(Operation::Stop));
+        limits.fold(Duration::ZERO, Duration::saturating_add)
     }
 
     /// Whether a reload has removed all resources, and they have stopped.
@@ -490,27 +508,60 @@ impl Group {
         self.configured.is_empty() && (self.resources.is_empty() || self.goal == Goal::Undecided)
     }
 
-    pub fn status(&self) -> GroupStatus {
-        let resources = self.resources.iter().map(|resource| ResourceStatus {
-            name: resource.config.name.clone(),
-            state: resource.state,
-            error: resource.error.clone(),
-        });
+    /// Whether the resources would probably fail on this node.
+    fn is_last_resort(&self) -> bool {
+        let has_check_error = |(index, resource): (usize, &Resource)| match resource.check_error() {
+            Some(ErrorClass::Soft) => true,
+            // The missing files may be on a file system that an earlier resource mounts.
+            Some(ErrorClass::Hard) => index == 0,
+            None => false,
+        };
+
+        let listed = self.listed();
+        listed.iter().any(Resource::yields)
+            || (self.goal == Goal::Stop && listed.iter().enumerate().any(has_check_error))
+    }
+
+    fn problems(&self, now: LeaseInstant) -> Vec<ResourceProblem> {
+        let mut problems = Vec::new();
+        for (index, resource) in self.resources.iter().enumerate() {
+            let is_listed = index < self.listed().len();
+            let has_other_holder = is_listed && self.is_exclusive && self.goal == Goal::Stop;
+            match resource.stop_failure() {
+                Some(failure) if has_other_holder => {
+                    problems.push(ResourceProblem::NotStopped(failure));
+                }
+                Some(_) | None => {
+                    problems.extend(resource.problems(is_listed && self.goal.is_run()));
+                }
+            }
+        }
+
+        let barrier = self.barrier.as_ref();
+        problems.extend(barrier.and_then(|barrier| barrier.problem(now, self.stop_limit())));
+        problems
+    }
+
+    pub fn status(&self, now: LeaseInstant) -> GroupStatus {
         let stopped_token = match self.goal {
             Goal::HandOver(token) if self.has_finished_stops() => Some(token),
             Goal::Undecided | Goal::Run(_) | Goal::HandOver(_) | Goal::Stop => None,
         };
 
+        let mut surveys: Vec<_> = self
+            .resources
+            .iter()
+            .filter_map(|it| it.survey(now))
+            .collect();
+        surveys.extend(self.barrier.as_ref().and_then(|it| it.survey(now)));
+
         GroupStatus {
-            resources: resources.collect(),
-            yields_for: self.yielding.as_ref().map(|it| it.cause.clone()),
+            resources: self.resources.iter().map(Resource::status).collect(),
+            problems: self.problems(now),
+            is_last_resort: self.is_last_resort(),
             stopped_token,
+            stop_limit: self.stop_limit(),
+            surveys,
         }
     }
-}
-
-/// The lower bound of `range` for the first `attempt`, doubled for each further one.
-fn backoff(range: &RangeInclusive<Duration>, attempt: u32) -> Duration {
-    let factor = 2_u32.saturating_pow(attempt.saturating_sub(1));
-    range.start().saturating_mul(factor).min(*range.end())
 }

@@ -2,16 +2,22 @@
 //!
 //! The end of a lease needs no report: the resources stop when its last known deadline passes.
 
-use super::group::{Action, Goal, Group, Outcome};
-use super::status::Statuses;
-use hamesh_config::Config;
+use super::command::Completion;
+use super::group::{Action, Goal, Group};
+use super::status::{ResourceFailure, Statuses};
+use hamesh_config::{Config, VipMode};
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_model::InstanceName;
 use hamesh_model::event::{Event, EventKind, LeaseEvent, Subject};
+use hamesh_model::resource::{GetResources, PeerResources, Survey, SurveyReplies};
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 /// The token of an anycast group that is served without a lease, and so has no deadline.
 const UNFENCED_TOKEN: u64 = 0;
+
+/// The token of each lease whose resources are stopped for a move that may not follow.
+pub(super) type Pauses = BTreeMap<InstanceName, u64>;
 
 /// The resources of all local instances.
 #[derive(Debug, Default)]
@@ -22,31 +28,31 @@ pub(super) struct Manager {
     reported: BTreeMap<InstanceName, Goal>,
     /// When all leases expire. `None` until the first renewal is reported.
     lease_end: Option<LeaseInstant>,
+    pauses: Pauses,
     is_stopping: bool,
 }
 
+/// The inputs.
 impl Manager {
     /// Puts `config` into effect. Removed resources are stopped with their old commands.
-    pub fn configure(&mut self, config: &Config) {
-        let resources_of = |name: &str| match config.local_instance(name) {
-            Some(instance) => instance.resources.clone(),
-            None => Vec::new(),
-        };
-
-        for (name, group) in &mut self.groups {
-            group.reconfigure(resources_of(name));
-        }
+    ///
+    /// `saved_token` returns the value of an instance's last [`Action::SaveToken`].
+    pub fn configure(&mut self, config: &Config, saved_token: impl Fn(&str) -> Option<u64>) {
         for name in config.instances.keys() {
-            let resources = resources_of(name);
-            if !resources.is_empty() && !self.groups.contains_key(name) {
-                self.groups.insert(name.clone(), Group::new(resources));
+            let instance = config.local_instance(name);
+            let has_resources = instance.is_some_and(|it| !it.resources.is_empty());
+            if has_resources && !self.groups.contains_key(name) {
+                let group = Group::new(saved_token(name));
+                self.groups.insert(name.clone(), group);
             }
         }
-    }
 
-    /// Whether any instance has resources.
-    pub fn is_in_use(&self) -> bool {
-        !self.groups.is_empty()
+        for (name, group) in &mut self.groups {
+            let instance = config.local_instance(name);
+            let resources = instance.map(|it| it.resources.clone());
+            let is_exclusive = instance.is_none_or(|it| it.mode != VipMode::Anycast);
+            group.configure(resources.unwrap_or_default(), is_exclusive);
+        }
     }
 
     pub fn on_lease_event(&mut self, event: &LeaseEvent) {
@@ -84,39 +90,107 @@ impl Manager {
         self.is_stopping = true;
     }
 
-    /// Records the outcome of the running command of `instance`.
-    pub fn finish(&mut self, now: LeaseInstant, instance: &str, outcome: Outcome) {
+    /// Stops the resources of those `instances` that this node holds, until [`Self::resume`].
+    pub fn pause(&mut self, instances: &[InstanceName]) -> Pauses {
+        let mut pauses = Pauses::new();
+        for name in instances {
+            if let Some(Goal::Run(token)) = self.reported.get(name) {
+                pauses.insert(name.clone(), *token);
+            }
+        }
+
+        self.pauses.extend(pauses.clone());
+        pauses
+    }
+
+    /// Ends the `pauses` that [`Self::pause`] has returned.
+    pub fn resume(&mut self, pauses: &Pauses) {
+        self.pauses
+            .retain(|name, token| pauses.get(name) != Some(token));
+    }
+
+    /// Records the result of the running command of `instance`.
+    pub fn finish(&mut self, now: LeaseInstant, instance: &str, completion: Completion) {
         if let Some(group) = self.groups.get_mut(instance) {
-            group.finish(now, outcome);
+            group.finish(now, completion);
         }
     }
 
+    /// Records the replies to a survey in the status of `instance`.
+    pub fn on_replies(
+        &mut self,
+        now: LeaseInstant,
+        instance: &str,
+        survey: &Survey,
+        replies: &SurveyReplies,
+    ) {
+        if let Some(group) = self.groups.get_mut(instance) {
+            group.on_replies(now, survey, replies);
+        }
+    }
+
+    /// Schedules the check that another director's `query` needs. See [`Self::reply`].
+    pub fn on_query(&mut self, query: &GetResources) {
+        if let Some(group) = self.groups.get_mut(&query.instance)
+            && let Some(resource) = &query.check
+        {
+            group.request_check(resource);
+        }
+    }
+}
+
+/// The decisions and the queries. The latter are valid after [`Self::poll`].
+impl Manager {
     /// Returns the actions to perform in order. Call this after each input, and at
     /// [`Self::next_deadline`].
     pub fn poll(&mut self, now: LeaseInstant) -> Vec<(InstanceName, Action)> {
-        let goals: Vec<_> = self
-            .groups
-            .keys()
-            .map(|name| self.goal(now, name))
-            .collect();
-
         let mut actions = Vec::new();
-        for ((name, group), goal) in self.groups.iter_mut().zip(goals) {
-            let cancellation = group.set_goal(now, goal);
-            let command = group.poll(now);
-            for action in cancellation.into_iter().chain(command) {
-                actions.push((name.clone(), action));
-            }
+
+        // The decisions of a group depend on the goals of all others.
+        let names: Vec<_> = self.groups.keys().cloned().collect();
+        for name in &names {
+            let goal = self.goal(now, name);
+            self.update_group(name, &mut actions, |group, _, actions| {
+                group.set_goal(now, goal, actions);
+            });
+        }
+        for name in &names {
+            self.update_group(name, &mut actions, |group, others, actions| {
+                group.poll(now, others, actions);
+            });
         }
 
         self.groups.retain(|_, group| !group.is_empty());
         actions
     }
 
+    /// Calls `update` with the group `name` and all other groups, and appends its actions.
+    fn update_group(
+        &mut self,
+        name: &InstanceName,
+        actions: &mut Vec<(InstanceName, Action)>,
+        update: impl FnOnce(&mut Group, &[&Group], &mut Vec<Action>),
+    ) {
+        let Some(mut group) = self.groups.remove(name) else {
+            return;
+        };
+
+        let others: Vec<_> = self.groups.values().collect();
+        let mut own_actions = Vec::new();
+        update(&mut group, &others, &mut own_actions);
+
+        self.groups.insert(name.clone(), group);
+        actions.extend(own_actions.into_iter().map(|action| (name.clone(), action)));
+    }
+
     fn goal(&self, now: LeaseInstant, instance: &str) -> Goal {
         let reported = self.reported.get(instance).copied();
         match (reported.unwrap_or(Goal::Undecided), self.lease_end) {
-            (Goal::Run(token), _) if self.is_stopping => Goal::HandOver(token),
+            (Goal::Run(token), _)
+                if self.is_stopping || self.pauses.get(instance) == Some(&token) =>
+            {
+                Goal::HandOver(token)
+            }
             (goal @ Goal::Run(UNFENCED_TOKEN), _) => goal,
             // A resumed lease can be reported before its first renewal.
             (Goal::Run(_), None) => Goal::Undecided,
@@ -131,19 +205,62 @@ impl Manager {
             .lease_end
             .filter(|end| !now.reached(*end) && self.groups.keys().any(is_running));
 
-        let deadlines = self.groups.values().filter_map(Group::next_deadline);
+        let deadlines = self.groups.values().filter_map(|it| it.next_deadline(now));
         deadlines.chain(lease_end).reduce(LeaseInstant::earlier)
     }
 
-    /// Whether [`Group::has_finished_stops`] holds for all groups. Valid after [`Self::poll`].
+    /// Whether any instance has resources.
+    pub fn is_in_use(&self) -> bool {
+        !self.groups.is_empty()
+    }
+
+    /// The reply to another director's `query`, or `None` while its check is outstanding.
+    pub fn reply(&self, query: &GetResources) -> Option<PeerResources> {
+        let Some(group) = self.groups.get(&query.instance) else {
+            return Some(PeerResources::default());
+        };
+
+        let resource = query.check.as_deref();
+        if resource.is_some_and(|name| group.is_checking(name)) {
+            return None;
+        }
+
+        Some(PeerResources {
+            may_run: group.may_run(self.groups.values()),
+            check: resource.and_then(|name| group.check_result(name)),
+        })
+    }
+
+    /// Whether [`Group::has_finished_stops`] holds for all groups.
     pub fn has_finished_stops(&self) -> bool {
         self.groups.values().all(Group::has_finished_stops)
     }
 
-    pub fn statuses(&self) -> Statuses {
+    /// Whether any resource waits for another attempt to stop it.
+    pub fn has_failed_stop(&self) -> bool {
+        self.groups.values().any(Group::has_failed_stop)
+    }
+
+    /// Whether the paused resources have stopped, or else the failure. `None` until that is known.
+    pub fn pause_result(&self, pauses: &Pauses) -> Option<Result<(), ResourceFailure>> {
+        let mut groups = pauses.keys().filter_map(|name| self.groups.get(name));
+        if let Some(failure) = groups.clone().find_map(Group::stop_failure) {
+            return Some(Err(failure));
+        }
+
+        groups.all(Group::has_finished_stops).then_some(Ok(()))
+    }
+
+    /// The longest time that the resources of any instance may take to stop.
+    pub fn stop_limit(&self) -> Duration {
+        let limits = self.groups.values().map(Group::stop_limit);
+        limits.max().unwrap_or_default()
+    }
+
+    pub fn statuses(&self, now: LeaseInstant) -> Statuses {
         let groups = self.groups.iter();
         groups
-            .map(|(name, group)| (name.clone(), group.status()))
+            .map(|(name, group)| (name.clone(), group.status(now)))
             .collect()
     }
 }

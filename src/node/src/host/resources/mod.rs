@@ -1,29 +1,43 @@
 //! Resources: the systemd units, commands and OCF agents that run on the holder of a VIP.
 //!
 //! The supervisor runs them, so that they outlive a crash of the daemon, and stop when the lease
-//! ends even if the daemon is frozen. Nothing fences them. They converge on the holder, because the
-//! holder checks and repairs them.
+//! ends even if the daemon is frozen. Nothing fences them. Instead, a new holder waits until the
+//! other directors have stopped them, and every director checks them periodically.
 //!
 //! ```text
 //! lease thread --lease events--> manager --> group --> agent     (supervisor)
-//!      ^                            |
-//!      +---------- client <--status-+                            (daemon)
+//!      ^                          |   ^
+//!      |                  statuses|   |replies
+//!      |                          v   |
+//!      +---------------------- client, peers <--> other directors (daemon)
 //! ```
 //!
-//! `group` decides the next command for one instance, and `manager` derives each group's goal from
-//! the lease events. Neither performs I/O. `task` runs their commands through `agent`.
+//! All decisions are made by the `manager`, which performs no I/O. It derives the goal of each
+//! `group` from the lease events. A group selects the next `command`, records the result in a
+//! `resource`, and delays the first start with a `barrier`. `task` runs the commands through
+//! `agent`, which uses `ocf` and `unit`.
 
 mod agent;
+mod barrier;
 mod client;
+mod command;
 mod group;
 mod manager;
+mod ocf;
+mod peers;
+mod resource;
 mod status;
 mod task;
 #[cfg(test)]
 mod tests;
+mod unit;
 
-pub use agent::check_installed;
+pub use agent::{check_installed, find_hazard};
 pub use client::{follow_resources, stop_changed_resources, stop_resources};
-pub use group::FAILURES_BEFORE_YIELD;
-pub use status::{GroupStatus, ResourceFailure, ResourceState, ResourceStatus, Statuses};
+pub use peers::{serve_peers, stop_before_move, survey_peers};
+pub use resource::FAILURE_THRESHOLD;
+pub use status::{
+    GroupStatus, ResourceFailure, ResourceProblem, ResourceState, ResourceStatus, Statuses,
+    longest_stop,
+};
 pub use task::Resources;

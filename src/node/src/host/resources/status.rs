@@ -2,22 +2,50 @@
 
 use derive_more::Display;
 use hamesh_model::InstanceName;
+use hamesh_model::resource::Survey;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::time::Duration;
 use utoipa::ToSchema;
 
 /// The status of each local instance that has resources.
 pub type Statuses = BTreeMap<InstanceName, GroupStatus>;
+
+/// The longest time that the resources of any instance may take to stop.
+pub fn longest_stop(statuses: &Statuses) -> Duration {
+    let limits = statuses.values().map(|status| status.stop_limit);
+    limits.max().unwrap_or_default()
+}
 
 /// The resources of one instance on this node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupStatus {
     /// In the order in which they start.
     pub resources: Vec<ResourceStatus>,
-    /// The repeated failure because of which this node leaves the VIP to other directors.
-    pub yields_for: Option<ResourceFailure>,
-    /// The token of a lease that is being handed over, once every `stop` has succeeded or failed.
+    /// The conditions that `hamesh status` shows.
+    pub problems: Vec<ResourceProblem>,
+    /// Whether this node should hold the VIP only if no other director can.
+    pub is_last_resort: bool,
+    /// The token of a lease that is being handed over, once all stops have succeeded or one has
+    /// failed.
     pub stopped_token: Option<u64>,
+    /// The sum of the stop timeouts.
+    pub stop_limit: Duration,
+    /// The surveys whose replies are outstanding. A new daemon therefore repeats them.
+    pub surveys: Vec<Survey>,
+}
+
+impl GroupStatus {
+    /// The last failure of a resource that keeps failing.
+    pub fn repeated_failure(&self) -> Option<&ResourceFailure> {
+        for problem in &self.problems {
+            if let ResourceProblem::Yielding(failure) | ResourceProblem::Down(failure) = problem {
+                return Some(failure);
+            }
+        }
+
+        None
+    }
 }
 
 /// A resource on the local node.
@@ -27,8 +55,11 @@ pub struct ResourceStatus {
     pub name: String,
     /// The result of the last command.
     pub state: ResourceState,
-    /// The last failure, until a check or a stop has succeeded.
+    /// The error of the last check, or else the last failure that has not expired.
     pub error: Option<String>,
+    /// The failures on this node as the holder, until they expire or hamesh is reloaded.
+    #[serde(default)]
+    pub failures: u32,
 }
 
 /// Whether a resource runs on the local node.
@@ -36,7 +67,7 @@ pub struct ResourceStatus {
 #[serde(rename_all = "lowercase")]
 #[display(rename_all = "lowercase")]
 pub enum ResourceState {
-    /// It has not been checked since hamesh started.
+    /// No check has had a result yet.
     Unknown,
     /// It does not run.
     Stopped,
@@ -44,6 +75,74 @@ pub enum ResourceState {
     Started,
     /// A command has failed or was cancelled, so it may run in part.
     Failed,
+    /// It is left to another VIP group of this node that uses it.
+    Shared,
+}
+
+/// A condition of an instance's resources that an operator should know about.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum ResourceProblem {
+    #[error("{0}")]
+    CheckError(ResourceFailure),
+    #[error("{failure}. {}", describe_count(*count))]
+    RecentFailure {
+        failure: ResourceFailure,
+        count: u32,
+    },
+    #[error("{0}. It has failed repeatedly, so other directors are preferred")]
+    Yielding(ResourceFailure),
+    #[error("{0}. It has failed repeatedly, and is down")]
+    Down(ResourceFailure),
+    #[error("{0}. It may still run here, although this node is not the holder")]
+    NotStopped(ResourceFailure),
+    #[error("its resources do not start until they have stopped on {0}")]
+    Waiting(String),
+    #[error("its resources may run twice, because they have not stopped on {0} in time")]
+    Duplicated(String),
+    #[error("the unit {0} is enabled, so it starts at boot even on a standby")]
+    UnitEnabled(String),
+}
+
+fn describe_count(count: u32) -> String {
+    match count {
+        0 | 1 => "That has happened recently".to_owned(),
+        _ => format!("It has recently failed {count} times"),
+    }
+}
+
+impl ResourceProblem {
+    /// Identifies the problem while its details change.
+    pub fn summary(&self) -> String {
+        match self {
+            Self::CheckError(failure) => format!("cannot check resource {}", failure.resource),
+            Self::RecentFailure { failure, .. } => {
+                format!("resource {} has failed recently", failure.resource)
+            }
+            Self::Yielding(failure) | Self::Down(failure) => {
+                format!("resource {} keeps failing", failure.resource)
+            }
+            Self::NotStopped(failure) => format!("cannot stop resource {}", failure.resource),
+            Self::Waiting(_) | Self::Duplicated(_) | Self::UnitEnabled(_) => self.to_string(),
+        }
+    }
+
+    /// The next step for the operator.
+    pub fn advice(&self) -> String {
+        match self {
+            Self::CheckError(_) | Self::Down(_) => {
+                "hamesh keeps retrying. See `journalctl -u hamesh` there".to_owned()
+            }
+            Self::RecentFailure { .. } | Self::Yielding(_) => {
+                "See `journalctl -u hamesh` there. `hamesh reload` clears the failures".to_owned()
+            }
+            Self::NotStopped(_) => "Stop it by hand, or power that node off".to_owned(),
+            Self::Waiting(nodes) | Self::Duplicated(nodes) => {
+                format!("See `journalctl -u hamesh` on {nodes}")
+            }
+            Self::UnitEnabled(unit) => format!("Run `systemctl disable {unit}` there"),
+        }
+    }
 }
 
 /// The failure of a command.

@@ -1,22 +1,31 @@
 //! The supervisor's task that runs the commands of the [`Manager`].
 
 use super::agent;
-use super::group::{Action, Invocation, Operation, Outcome};
-use super::manager::Manager;
-use super::status::{GroupStatus, ResourceState, Statuses};
-use hamesh_config::{Config, MAX_RESOURCE_STOP_TIME};
+use super::command::{Completion, Invocation, Operation, Outcome};
+use super::group::Action;
+use super::manager::{Manager, Pauses};
+use super::status::{ResourceFailure, Statuses};
+use hamesh_config::Config;
 use hamesh_gate::lease_now;
 use hamesh_kernel::thread::lock;
 use hamesh_model::InstanceName;
 use hamesh_model::event::{Event, LeaseEvent};
+use hamesh_model::resource::{GetResources, PeerResources, Survey, SurveyReplies};
 use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::Duration;
+use std::{fs, io};
 use tokio::sync::{Notify, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{sleep, timeout};
 
-/// How long an exit waits for the retries of failed stops. The VIPs have already moved by then.
+/// Contains a file `INSTANCE.env` while the resources of that instance may run, because a unit
+/// inherits no variables from `systemctl`. Only root may write here: the files set variables for
+/// services.
+const TOKEN_DIRECTORY: &str = "/run/hamesh-tokens";
+const TOKEN_ASSIGNMENT: &str = "HAMESH_TOKEN=";
+/// How long a stop of hamesh waits for the retries of failed stops.
 const FINAL_RETRY_TIME: Duration = Duration::from_secs(10);
 
 /// The resources of this node. [`Self::run`] must be running.
@@ -25,15 +34,36 @@ pub struct Resources {
     manager: Mutex<Manager>,
     /// Wakes [`Self::run`] after an input.
     input: Notify,
+    /// Wakes the waiting requests after each poll of the manager.
+    polled: Notify,
     statuses: watch::Sender<Statuses>,
-    /// The last result of [`Manager::has_finished_stops`]. An input resets it.
-    has_finished_stops: watch::Sender<bool>,
+}
+
+/// Keeps some resources stopped until it is dropped.
+pub struct Pause<'a> {
+    resources: &'a Resources,
+    pauses: Pauses,
+}
+
+impl Pause<'_> {
+    /// Waits until the resources have stopped, or a stop has failed.
+    pub async fn wait(&self) -> Result<(), ResourceFailure> {
+        let result = |manager: &Manager| manager.pause_result(&self.pauses);
+        self.resources.wait_for(result).await
+    }
+}
+
+impl Drop for Pause<'_> {
+    fn drop(&mut self) {
+        self.resources
+            .update(|manager| manager.resume(&self.pauses));
+    }
 }
 
 impl Resources {
     /// Puts the resources of `config` into effect.
     pub fn configure(&self, config: &Config) {
-        self.update(|manager| manager.configure(config));
+        self.update(|manager| manager.configure(config, read_token));
     }
 
     /// Follows a change of this node's leases.
@@ -51,39 +81,49 @@ impl Resources {
         self.update(|manager| manager.on_demotion(event));
     }
 
-    /// Stops all resources permanently, and waits as [`Self::wait_for_stops`] does.
+    /// Records the replies to a survey in the status of `instance`.
+    pub fn on_replies(&self, instance: &str, survey: &Survey, replies: &SurveyReplies) {
+        self.update(|manager| manager.on_replies(lease_now(), instance, survey, replies));
+    }
+
+    /// Answers the `query` of another director.
+    pub async fn query(&self, query: &GetResources) -> PeerResources {
+        self.update(|manager| manager.on_query(query));
+        self.wait_for(|manager| manager.reply(query)).await
+    }
+
+    /// Begins to stop the resources of those `instances` that this node holds.
+    pub fn pause(&self, instances: &[InstanceName]) -> Pause<'_> {
+        Pause {
+            resources: self,
+            pauses: self.update(|manager| manager.pause(instances)),
+        }
+    }
+
+    /// Stops all resources permanently, and allows failed stops their last retries.
     pub async fn stop(&self) {
         self.update(Manager::stop);
         self.wait_for_stops().await;
-    }
 
-    /// Like [`Self::stop`], but also allows failed stops their last retries.
-    pub async fn stop_before_exit(&self) {
-        self.stop().await;
-
-        let has_failure = |group: &GroupStatus| {
-            let mut resources = group.resources.iter();
-            resources.any(|resource| resource.state == ResourceState::Failed)
-        };
-        let mut statuses = self.statuses();
-        let stopped = statuses.wait_for(|statuses| !statuses.values().any(has_failure));
-        if timeout(FINAL_RETRY_TIME, stopped).await.is_err() {
-            tracing::error!("exiting although a resource may still run; stop it by hand");
+        let retried = self.wait_for(|manager| (!manager.has_failed_stop()).then_some(()));
+        match timeout(FINAL_RETRY_TIME, retried).await {
+            Ok(()) => self.wait_for_stops().await,
+            Err(_) => {
+                tracing::error!("stopping although a resource may still run; stop it by hand");
+            }
         }
     }
 
-    /// Waits until each resource that must not run has stopped or failed to stop, but at most for
-    /// [`MAX_RESOURCE_STOP_TIME`].
+    /// Waits until the resources that must not run have stopped, or a stop has failed. Each command
+    /// has a time limit.
     pub async fn wait_for_stops(&self) {
-        if !lock(&self.manager).is_in_use() {
-            return;
-        }
+        self.wait_for(|manager| manager.has_finished_stops().then_some(()))
+            .await;
+    }
 
-        let mut has_finished = self.has_finished_stops.subscribe();
-        let finished = has_finished.wait_for(|has_finished| *has_finished);
-        if timeout(MAX_RESOURCE_STOP_TIME, finished).await.is_err() {
-            tracing::error!("the resources have not stopped in time");
-        }
+    /// The longest time that the resources of any instance may take to stop.
+    pub fn stop_limit(&self) -> Duration {
+        lock(&self.manager).stop_limit()
     }
 
     /// Returns the statuses, now and after each change.
@@ -91,13 +131,25 @@ impl Resources {
         self.statuses.subscribe()
     }
 
-    fn update(&self, change: impl FnOnce(&mut Manager)) {
+    fn update<T>(&self, change: impl FnOnce(&mut Manager) -> T) -> T {
         let mut manager = lock(&self.manager);
-        change(&mut manager);
+        let result = change(&mut manager);
 
         if manager.is_in_use() {
-            self.has_finished_stops.send_replace(false);
             self.input.notify_one();
+        }
+        result
+    }
+
+    /// Calls `condition` after each poll of the manager, until it returns a value.
+    async fn wait_for<T>(&self, condition: impl Fn(&Manager) -> Option<T>) -> T {
+        self.input.notify_one();
+        loop {
+            // The supervisor has one thread, so no poll can occur before this call.
+            self.polled.notified().await;
+            if let Some(value) = condition(&lock(&self.manager)) {
+                return value;
+            }
         }
     }
 
@@ -115,35 +167,53 @@ impl Resources {
                 for (instance, action) in manager.poll(now) {
                     commands.perform(instance, action);
                 }
-                self.publish(&manager);
+                self.publish(manager.statuses(now));
                 manager.next_deadline(now)
             };
 
             let delay = deadline.map(|deadline| now.wait_time(deadline));
             tokio::select! {
                 () = self.input.notified() => {}
-                Some((instance, outcome)) = commands.next_outcome() => {
-                    lock(&self.manager).finish(lease_now(), &instance, outcome);
+                Some((instance, completion)) = commands.next_completion() => {
+                    lock(&self.manager).finish(lease_now(), &instance, completion);
                 }
                 () = sleep(delay.unwrap_or_default()), if delay.is_some() => {}
             }
         }
     }
 
-    fn publish(&self, manager: &Manager) {
-        let statuses = manager.statuses();
+    fn publish(&self, statuses: Statuses) {
         if *self.statuses.borrow() != statuses {
             self.statuses.send_replace(statuses);
         }
-        self.has_finished_stops
-            .send_replace(manager.has_finished_stops());
+        self.polled.notify_waiters();
     }
+}
+
+fn token_path(instance: &str) -> PathBuf {
+    Path::new(TOKEN_DIRECTORY).join(format!("{instance}.env"))
+}
+
+fn read_token(instance: &str) -> Option<u64> {
+    let text = fs::read_to_string(token_path(instance)).ok()?;
+    text.strip_prefix(TOKEN_ASSIGNMENT)?.trim().parse().ok()
+}
+
+/// Does not block, because `/run` is in memory.
+fn write_token(instance: &str, token: Option<u64>) -> io::Result<()> {
+    let path = token_path(instance);
+    let Some(token) = token else {
+        return fs::remove_file(path);
+    };
+
+    fs::create_dir_all(TOKEN_DIRECTORY)?;
+    fs::write(path, format!("{TOKEN_ASSIGNMENT}{token}\n"))
 }
 
 /// The commands that run now, at most one for each instance.
 #[derive(Default)]
 struct Commands {
-    tasks: JoinSet<(InstanceName, Outcome)>,
+    tasks: JoinSet<(InstanceName, Completion)>,
     current: BTreeMap<InstanceName, AbortHandle>,
 }
 
@@ -159,20 +229,26 @@ impl Commands {
                     task.abort();
                 }
             }
+            Action::SaveToken(token) => {
+                // Most units do not read the file. One that requires it fails to start.
+                if let Err(error) = write_token(&instance, token) {
+                    tracing::warn!(%instance, %error, "cannot update the token file");
+                }
+            }
         }
     }
 
     /// Waits for a command that has not been cancelled. Returns `None` if none runs. Cancel safe.
-    async fn next_outcome(&mut self) -> Option<(InstanceName, Outcome)> {
+    async fn next_completion(&mut self) -> Option<(InstanceName, Completion)> {
         loop {
-            let Ok((id, (instance, outcome))) = self.tasks.join_next_with_id().await? else {
+            let Ok((id, (instance, completion))) = self.tasks.join_next_with_id().await? else {
                 continue;
             };
 
             // A command can finish just before it is cancelled.
             if self.current.get(&instance).map(AbortHandle::id) == Some(id) {
                 self.current.remove(&instance);
-                return Some((instance, outcome));
+                return Some((instance, completion));
             }
         }
     }
@@ -181,24 +257,28 @@ impl Commands {
 async fn run_and_log(
     instance: InstanceName,
     invocation: Box<Invocation>,
-) -> (InstanceName, Outcome) {
-    let outcome = agent::run(&instance, &invocation).await;
+) -> (InstanceName, Completion) {
+    let completion = agent::run(&instance, &invocation).await;
 
     let resource = &invocation.resource.name;
     let token = invocation.token;
-    match (invocation.operation, &outcome) {
+    match (invocation.operation, &completion.outcome) {
         (Operation::Start, Outcome::Success) => {
             tracing::info!(%instance, resource, token, "resource started");
         }
         (Operation::Stop, Outcome::Success) => {
             tracing::info!(%instance, resource, "resource stopped");
         }
-        (_, Outcome::Success) | (Operation::Probe, Outcome::NotRunning(_)) => {}
+        (_, Outcome::Success)
+        | (Operation::Probe, Outcome::NotRunning(_) | Outcome::Changing(_)) => {}
         (
             operation,
-            Outcome::NotRunning(error) | Outcome::Inconclusive(error) | Outcome::Failure(error),
+            Outcome::NotRunning(error)
+            | Outcome::Changing(error)
+            | Outcome::Inconclusive(error)
+            | Outcome::Error(_, error),
         ) => tracing::warn!(%instance, resource, %operation, error, "resource command failed"),
     }
 
-    (instance, outcome)
+    (instance, completion)
 }

@@ -264,6 +264,7 @@ struct Daemon {
     /// `None` on a witness.
     health: Option<HealthChecker>,
     trackers: TrackHandle,
+    resources: watch::Receiver<Statuses>,
     notify: NotifyClient,
     history_task: HistoryTask,
     /// Records the beginning and the end of this node's problems in the history.
@@ -380,6 +381,7 @@ impl Daemon {
         Ok(ControlFlow::Continue(Self {
             membership_task,
             trackers: checks.trackers,
+            resources: checks.resources,
             lease_thread_exit,
             reload_task,
             config,
@@ -487,8 +489,7 @@ impl Daemon {
                 self.remove_deleted_objects(&mut static_network).await;
             }
 
-            let config = self.config.borrow().clone();
-            resources::stop_changed_resources(&config).await;
+            resources::stop_changed_resources(&self.resources).await;
             self.notify.finish().await;
         }
 
@@ -526,8 +527,7 @@ impl Daemon {
         // The VIPs stay up here while the successor starts.
         self.membership.wait_for_successor().await;
 
-        let config = self.config.borrow().clone();
-        resources::stop_resources(&config).await;
+        resources::stop_resources(&self.resources).await;
         self.stop().await;
     }
 
@@ -645,6 +645,11 @@ impl Wiring<'_> {
         let director = self.failover.clone();
         let report = move |instance, report| director.set_resource_report(instance, report);
         let resources = resources::follow_resources(report).await?;
+        resources::serve_peers(&self.cluster.delegates);
+        tokio::spawn(resources::survey_peers(
+            self.cluster.handle.clone(),
+            resources.clone(),
+        ));
 
         let pool_inputs = PoolInputs {
             config: self.config.clone(),

@@ -146,7 +146,7 @@ impl Supervisor {
                 Some(Action::CleanUp) => self.clean_up().await,
                 Some(Action::Demote(events)) => self.demote(events).await,
                 Some(Action::Exit) => {
-                    self.state.resources.stop_before_exit().await;
+                    self.state.resources.stop().await;
                     self.state.finish_notifier(FinishReason::Stop).await;
                     return match self.last_exit {
                         None | Some(RESTART_EXIT_CODE) => ExitCode::SUCCESS,

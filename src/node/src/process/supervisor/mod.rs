@@ -19,6 +19,7 @@ mod monitor;
 mod policy;
 mod ports;
 mod requests;
+mod resource_requests;
 mod revisions;
 mod state;
 mod systemd;

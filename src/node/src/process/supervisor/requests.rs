@@ -5,7 +5,7 @@
 
 use super::revisions::{self, Revision};
 use super::state::{LoadedConfig, State};
-use super::{files, systemd, upgrade};
+use super::{files, resource_requests, systemd, upgrade};
 use crate::admin::rollout::{Outcome, REHEARSAL_TIMEOUT};
 use crate::host::keepalived::{STAND_IN_COMMAND, find_ignored_edit};
 use crate::host::notify::{Fifo, FinishReason, Notice, ServiceChange, open_fifos};
@@ -98,7 +98,10 @@ impl Server {
                 lock(&state.monitor).on_ready();
                 reply_blocking(connection, systemd::report_ready).await
             }
-            Request::Stopping => reply_blocking(connection, systemd::report_stopping).await,
+            Request::Stopping => {
+                let stop_limit = state.resources.stop_limit();
+                reply_blocking(connection, move || systemd::report_stopping(stop_limit)).await
+            }
             Request::Failed(error) => {
                 reply_blocking(connection, move || systemd::report_failure(&error)).await
             }
@@ -123,13 +126,8 @@ impl Server {
             }
             Request::FindKeepalived => reply_blocking(connection, is_keepalived_running).await,
 
-            Request::Resources => self.serve_resource_statuses(connection).await,
-            Request::StopResources => {
-                state.resources.stop().await;
-                connection.reply(Ok(())).await
-            }
-            Request::StopChangedResources => {
-                connection.reply(self.stop_changed_resources().await).await
+            Request::Resources(request) => {
+                resource_requests::serve(state, connection, request).await
             }
 
             Request::OpenFile(path) => {
@@ -251,29 +249,6 @@ impl Server {
             () = connection.closed() => Ok(()),
             completion = process::run(job) => connection.reply(Ok(completion)).await,
         }
-    }
-
-    /// Sends the statuses of the resources, and each change of them.
-    async fn serve_resource_statuses(&self, mut connection: Connection) -> io::Result<()> {
-        let mut statuses = self.state.resources.statuses();
-        statuses.mark_changed();
-
-        while statuses.changed().await.is_ok() {
-            let current = statuses.borrow_and_update().clone();
-            connection.send(&current).await?;
-        }
-        Ok(())
-    }
-
-    /// Switches the resources to the files on disk, and waits until the changed ones have stopped.
-    async fn stop_changed_resources(&self) -> io::Result<()> {
-        let snapshot = ConfigSnapshot::new(&self.state.node_file, None);
-        let load = move || LoadedConfig::load(snapshot).map_err(|_| ErrorKind::InvalidInput.into());
-        let next = blocking(load).await?;
-
-        self.state.resources.configure(&next.config);
-        self.state.resources.wait_for_stops().await;
-        Ok(())
     }
 
     /// Binds the admin socket for the daemon, and removes it when the daemon closes `connection`.

@@ -7,6 +7,7 @@ use sd_notify::NotifyState;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixDatagram;
 use std::sync::Arc;
+use std::time::Duration;
 use std::{env, io};
 use tokio::sync::Notify;
 use tokio::task::spawn_blocking;
@@ -18,14 +19,25 @@ use tokio::time::{Instant, timeout};
 const MIN_FEEDS_PER_TIMEOUT: u32 = 6;
 /// It is fed up to this often if the supervisor is awake anyway.
 const MAX_FEEDS_PER_TIMEOUT: u32 = 12;
+/// systemd's `DefaultTimeoutStopSec`, which suffices for everything but the resources.
+const DEFAULT_STOP_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Reports that the unit has started, and clears the message of an earlier failure.
 pub fn report_ready() -> io::Result<()> {
     sd_notify::notify(&[NotifyState::Ready, NotifyState::Status("")])
 }
 
-pub fn report_stopping() -> io::Result<()> {
-    sd_notify::notify(&[NotifyState::Stopping])
+/// Reports that the unit is stopping, and extends its stop timeout by the `stop_limit` of the
+/// resources.
+pub fn report_stopping(stop_limit: Duration) -> io::Result<()> {
+    if stop_limit.is_zero() {
+        return sd_notify::notify(&[NotifyState::Stopping]);
+    }
+
+    // `NotifyState::ExtendTimeoutUsec` ends at 71 minutes.
+    let timeout = stop_limit.saturating_add(DEFAULT_STOP_TIMEOUT);
+    let extension = format!("EXTEND_TIMEOUT_USEC={}", timeout.as_micros());
+    sd_notify::notify(&[NotifyState::Stopping, NotifyState::Custom(&extension)])
 }
 
 /// Shows the first two lines of `error` in `systemctl status`.

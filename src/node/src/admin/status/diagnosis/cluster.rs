@@ -158,10 +158,6 @@ pub fn check_vips(
             None => {}
         }
 
-        if resources_fail_everywhere(vip, &ranking, node_problems) {
-            problems.add_for([vip.to_owned()], ProblemKind::ResourcesDown);
-        }
-
         check_standbys(snapshot, vip, &ranking, problems);
 
         if let Some(kind) = find_name_mismatch(snapshot, vip) {
@@ -212,24 +208,6 @@ fn is_explained_by_nodes(ranking: &[RankedMember<'_>]) -> bool {
         }
     }
     has_problem
-}
-
-/// Whether the holder and all standbys have given up on a resource of `vip`.
-fn resources_fail_everywhere(
-    vip: &str,
-    ranking: &[RankedMember<'_>],
-    node_problems: &[Problem],
-) -> bool {
-    let failed_nodes: BTreeSet<_> = node_problems
-        .iter()
-        .filter(|problem| problem.code == Problem::RESOURCE_FAILED && problem.concerns(vip))
-        .filter_map(|problem| problem.node.as_deref())
-        .collect();
-
-    let mut eligible = ranking
-        .iter()
-        .filter(|member| member.is_standby() || matches!(member.standing, Standing::Holder));
-    !failed_nodes.is_empty() && eligible.all(|member| failed_nodes.contains(member.name))
 }
 
 /// Whether some node could hold `vip` as soon as it gets the role that a tracker tests.

@@ -7,7 +7,7 @@ use crate::admin::status::snapshot::{PACKET_WARNING_DURATION, Snapshot};
 use crate::checks::pools::LookupErrors;
 use crate::checks::track::{TrackHandle, TrackState};
 use crate::failover::GateStatus;
-use crate::host::resources::{ResourceFailure, Statuses};
+use crate::host::resources::Statuses;
 use hamesh_config::{Config, NotifyTrigger, VipMode};
 use hamesh_director::{AbsentMaster, DirectorProblem, InstanceStatus, InterfaceStatus};
 use hamesh_fencing::clock::LeaseInstant;
@@ -403,24 +403,11 @@ fn has_no_priority(config: &Config) -> bool {
         && config.standalone_services().next().is_none()
 }
 
-/// Adds the resources whose last command has failed, and those because of which the node yields.
+/// Adds the problems that the supervisor has found with the resources.
 pub fn check_resources(statuses: &Statuses, problems: &mut ProblemSet) {
     for (instance, status) in statuses {
-        let mut add = |kind| problems.add_for([instance.clone()], kind);
-        let yields_for = status.yields_for.as_ref();
-        if let Some(failure) = yields_for {
-            add(ProblemKind::ResourceFailed(failure.clone()));
-        }
-
-        for resource in &status.resources {
-            if let Some(error) = &resource.error
-                && yields_for.is_none_or(|failure| failure.resource != resource.name)
-            {
-                add(ProblemKind::ResourceError(ResourceFailure {
-                    resource: resource.name.clone(),
-                    error: error.clone(),
-                }));
-            }
+        for problem in &status.problems {
+            problems.add_for([instance.clone()], ProblemKind::Resource(problem.clone()));
         }
     }
 }

@@ -1,377 +1,506 @@
-//! Drives the [`Manager`] with a simulated clock and scripted outcomes.
+//! Drives the managers of several directors with a simulated clock and scripted outcomes.
 
-use super::group::{Action, Invocation, Operation, Outcome};
-use super::manager::Manager;
-use super::status::{GroupStatus, ResourceState};
-use crate::testing::resolve_config;
-use hamesh_fencing::clock::LeaseInstant;
-use hamesh_model::event::{Event, EventKind, LeaseEvent, Subject};
-use std::collections::BTreeSet;
+mod properties;
+mod site;
+
+use super::barrier::SILENCE_LIMIT;
+use super::command::{ErrorClass, Outcome};
+use super::resource::FAILURE_TIMEOUT;
+use super::status::{ResourceProblem, ResourceState};
+use site::{Site, WEB, vip};
 use std::time::Duration;
 
-const TOKEN: u64 = 7;
 const NOTHING: [&str; 0] = [];
+const LB1: usize = 0;
+const LB2: usize = 1;
 
-fn web() -> Subject {
-    Subject::Instance("web".to_owned())
+fn seconds(count: u64) -> Duration {
+    Duration::from_secs(count)
 }
 
-/// A node whose resources are units that start and stop at once.
-struct Node {
-    manager: Manager,
-    now: LeaseInstant,
-    active: BTreeSet<String>,
-    /// The commands that fail, such as `start db`.
-    failing: BTreeSet<&'static str>,
-    is_renewing: bool,
+fn hard_error() -> Outcome {
+    Outcome::Error(ErrorClass::Hard, "not installed".to_owned())
 }
 
-impl Node {
-    fn new(units: &[&str]) -> Self {
-        let mut node = Self {
-            manager: Manager::default(),
-            now: LeaseInstant::default() + Duration::from_secs(1),
-            active: BTreeSet::new(),
-            failing: BTreeSet::new(),
-            is_renewing: true,
-        };
-        node.configure(units);
-        node
+fn start_by_hand(site: &mut Site, node: usize, name: &str) {
+    site.nodes[node].active.insert(name.to_owned());
+}
+
+mod holder {
+    use super::*;
+
+    #[test]
+    fn resources_start_in_order_and_stop_in_reverse() {
+        let mut site = Site::serving(1, &["fs", "db"]);
+        assert_eq!(site.run_with_checks(10), ["lb1 check fs", "lb1 check db"]);
+
+        site.release(WEB);
+        assert_eq!(site.run(100), ["lb1 stop db", "lb1 stop fs"]);
+
+        site.grant(WEB, LB1);
+        assert_eq!(site.run(0), ["lb1 start fs", "lb1 start db"]);
     }
 
-    fn standby(units: &[&str]) -> Self {
-        let mut node = Self::new(units);
-        node.report_backup();
-        node.run(0);
-        node
+    #[test]
+    fn resources_stop_at_the_end_of_the_lease_without_a_report() {
+        let mut site = Site::serving(1, &["db"]);
+        site.stop_renewing(LB1, seconds(1));
+        assert_eq!(site.run(1), ["lb1 stop db"]);
+
+        site.nodes[LB1].has_stopped_renewing = false;
+        assert_eq!(site.run(0), ["lb1 start db"], "the lease was renewed");
     }
 
-    fn holder(units: &[&str]) -> Self {
-        let mut node = Self::standby(units);
-        node.lease(LeaseEvent::Acquired(web(), TOKEN));
-        node.run(0);
-        node
+    #[test]
+    fn new_supervisor_keeps_the_resources_of_a_resumed_lease() {
+        let mut site = Site::serving(2, &["fs", "db"]);
+        site.crash(LB1, "db");
+        site.restart_supervisor(LB1);
+        assert_eq!(site.run(5), NOTHING);
+
+        site.report_roles(LB1);
+        assert_eq!(site.run(0), ["lb1 start db"]);
     }
 
-    fn configure(&mut self, units: &[&str]) {
-        let list: Vec<_> = units
-            .iter()
-            .map(|it| format!("{{ unit = '{it}' }}"))
-            .collect();
-        self.manager.configure(&resolve_config(&format!(
-            "[vip.web]\ninterface = 'eth0'\nvrid = 1\naddresses = ['203.0.113.10/24']\n\
-             resources = [{}]",
-            list.join(", ")
-        )));
+    #[test]
+    fn supervisor_that_never_had_a_daemon_stops_nothing() {
+        let mut site = Site::serving(1, &["db"]);
+        site.restart_supervisor(LB1);
+        site.nodes[LB1].manager.stop();
+        assert_eq!(site.run_with_checks(100), NOTHING);
+        assert!(site.nodes[LB1].manager.has_finished_stops());
     }
 
-    fn report_backup(&mut self) {
-        self.manager.on_event(&Event {
-            subject: web(),
-            kind: EventKind::Backup,
-            priority: 100,
-            token: None,
-        });
+    #[test]
+    fn release_kills_a_start_and_stops_its_resource() {
+        let mut site = Site::serving(1, &["db"]);
+        site.nodes[LB1].durations.insert("start db", seconds(4));
+        site.grant(WEB, LB1);
+        assert_eq!(site.run(1), ["lb1 stop db", "lb1 start db"]);
+
+        site.release(WEB);
+        assert_eq!(site.run(0), ["lb1 stop db"]);
     }
 
-    fn lease(&mut self, event: LeaseEvent) {
-        self.manager.on_lease_event(&event);
+    #[test]
+    fn new_token_restarts_the_resources_even_after_a_restart_of_hamesh() {
+        let mut site = Site::serving(1, &["db"]);
+        site.report_roles(LB1);
+        assert_eq!(site.run(0), NOTHING);
+
+        site.restart_supervisor(LB1);
+        site.grant(WEB, LB1);
+        assert_eq!(site.run(0), ["lb1 stop db", "lb1 start db"]);
     }
 
-    fn poll(&mut self) -> Vec<Action> {
-        if self.is_renewing {
-            self.lease(LeaseEvent::Renewed(self.now + Duration::from_secs(1)));
+    #[test]
+    fn unit_supplies_the_timeouts_that_the_operator_has_not_set() {
+        let config = vip(WEB, 1, &["fs", "db"]).replacen(", timeout = '5s'", "", 1);
+        let mut site = Site::new(1, &config);
+        assert_eq!(site.status(LB1).stop_limit, seconds(30 + 5));
+
+        site.nodes[LB1].description.stop_timeout = Some(seconds(120));
+        site.report_roles(LB1);
+        site.run(0);
+        assert_eq!(site.status(LB1).stop_limit, seconds(120 + 5));
+    }
+}
+
+mod standby {
+    use super::*;
+
+    #[test]
+    fn copies_are_stopped_in_reverse_order_and_reported() {
+        let mut site = Site::serving(2, &["fs", "db"]);
+        site.run(25);
+        start_by_hand(&mut site, LB2, "fs");
+        start_by_hand(&mut site, LB2, "db");
+
+        assert_eq!(site.run(10), ["lb2 stop db", "lb2 stop fs"]);
+        assert_ne!(site.problems(LB2), NOTHING);
+        assert!(!site.status(LB2).is_last_resort);
+    }
+
+    #[test]
+    fn copy_that_is_still_starting_is_stopped() {
+        let mut site = Site::serving(2, &["db"]);
+        let starting = Outcome::Changing("activating".to_owned());
+        site.nodes[LB2].failing.insert("check db".into(), starting);
+        assert_eq!(site.run(10), ["lb2 stop db"]);
+    }
+
+    #[test]
+    fn copy_is_stopped_only_once_the_role_is_known() {
+        let mut site = Site::new(1, &vip(WEB, 1, &["fs", "db"]));
+        start_by_hand(&mut site, LB1, "fs");
+        assert_eq!(site.run_with_checks(100), NOTHING);
+
+        site.report_roles(LB1);
+        assert_eq!(site.run(0), ["lb1 stop fs"]);
+        assert_eq!(site.problems(LB1), NOTHING);
+    }
+
+    #[test]
+    fn copy_that_cannot_be_stopped_is_critical() {
+        let mut site = Site::serving(2, &["db"]);
+        start_by_hand(&mut site, LB2, "db");
+        site.break_command(LB2, "stop db");
+        site.run(10);
+        assert_eq!(site.problems(LB2), ["cannot stop resource db"]);
+    }
+
+    #[test]
+    fn check_error_stops_nothing_and_makes_the_node_a_last_resort() {
+        let mut site = Site::serving(2, &["eip"]);
+        site.break_command(LB2, "check eip");
+        assert_eq!(site.run(100), NOTHING);
+        assert_eq!(site.problems(LB2), ["cannot check resource eip"]);
+        assert!(site.status(LB2).is_last_resort);
+
+        site.nodes[LB2].failing.clear();
+        site.run(10);
+        assert_eq!(site.problems(LB2), NOTHING);
+        assert!(!site.status(LB2).is_last_resort);
+    }
+
+    #[test]
+    fn files_on_an_unmounted_file_system_do_not_lower_the_priority() {
+        let mut site = Site::serving(2, &["fs", "db"]);
+        let failing = &mut site.nodes[LB2].failing;
+        failing.insert("check db".into(), hard_error());
+        site.run(10);
+        assert!(!site.status(LB2).is_last_resort);
+    }
+
+    #[test]
+    fn enabled_unit_is_reported() {
+        let mut site = Site::serving(2, &["db"]);
+        site.nodes[LB2].description.is_enabled = true;
+        site.run(10);
+
+        let expected = ResourceProblem::UnitEnabled("db".to_owned());
+        assert_eq!(site.status(LB2).problems, [expected]);
+    }
+}
+
+mod sharing {
+    use super::*;
+
+    /// lb1 holds the instances `a` and `b`, which both need `fs`.
+    fn site() -> Site {
+        let config = vip("a", 1, &["fs", "app"]) + &vip("b", 2, &["fs"]);
+        let mut site = Site::new(2, &config);
+        site.report_roles(LB1);
+        site.report_roles(LB2);
+        site.grant("a", LB1);
+        site.grant("b", LB1);
+        site.run(1);
+        site
+    }
+
+    #[test]
+    fn resource_keeps_running_until_no_group_uses_it() {
+        let mut site = site();
+        site.grant("a", LB2);
+        let moved = ["lb1 stop app", "lb2 start fs", "lb2 start app"];
+        assert_eq!(site.run(100), moved);
+
+        let statuses = site.nodes[LB1].manager.statuses(site.now);
+        assert_eq!(statuses["a"].resources[0].state, ResourceState::Shared);
+
+        site.grant("b", LB2);
+        assert_eq!(site.run(100), ["lb1 stop fs"]);
+    }
+
+    #[test]
+    fn groups_that_move_together_keep_the_order_of_both() {
+        let mut site = site();
+        site.nodes[LB1].default_duration = seconds(2);
+        site.grant("a", LB2);
+        site.grant("b", LB2);
+
+        assert_eq!(site.run(3), ["lb1 stop app", "lb1 stop fs"]);
+        site.run(100);
+        assert!(site.nodes[LB1].active.is_empty());
+        assert_eq!(site.nodes[LB2].active.len(), 2);
+    }
+
+    #[test]
+    fn new_supervisor_stops_nothing_that_an_undecided_group_may_use() {
+        let mut site = site();
+        site.restart_supervisor(LB1);
+        site.release("a");
+        assert_eq!(site.run(0), ["lb1 stop app"]);
+
+        site.report_roles(LB1);
+        assert_eq!(site.run(100), NOTHING);
+    }
+}
+
+mod moves {
+    use super::*;
+
+    /// lb1 has just lost the VIP to lb2 by a fault, and its stop takes 4 s.
+    fn during_slow_stop() -> Site {
+        let mut site = Site::serving(2, &["db"]);
+        site.nodes[LB1].durations.insert("stop db", seconds(4));
+        site.grant(WEB, LB2);
+        site
+    }
+
+    #[test]
+    fn new_holder_waits_for_the_former_one() {
+        let mut site = during_slow_stop();
+        assert_eq!(site.run(3), ["lb1 stop db"]);
+        let waiting = ResourceProblem::Waiting("lb1".to_owned());
+        assert_eq!(site.status(LB2).problems, [waiting]);
+
+        assert_eq!(site.run(2), ["lb2 start db"]);
+        assert_eq!(site.problems(LB2), NOTHING);
+    }
+
+    #[test]
+    fn wait_outlasts_a_restart_of_either_node() {
+        for node in [LB1, LB2] {
+            let mut site = during_slow_stop();
+            site.restart_daemon(LB1, seconds(2));
+            site.run(0);
+
+            site.restart_supervisor(node);
+            site.report_roles(node);
+            assert!(!site.run(3).contains(&"lb2 start db".to_owned()));
+            assert_eq!(site.run(2), ["lb2 start db"]);
         }
-        let actions = self.manager.poll(self.now).into_iter();
-        actions.map(|(_, action)| action).collect()
     }
 
-    /// Runs for `seconds`, waking only at the manager's deadlines. Returns the commands.
-    fn run(&mut self, seconds: u64) -> Vec<String> {
-        let end = self.now + Duration::from_secs(seconds);
-        let mut log = Vec::new();
-        loop {
-            if let Some(Action::Run(invocation)) = self.poll().pop() {
-                let command = format!("{} {}", invocation.operation, invocation.resource.name);
-                let outcome = self.execute(&command, &invocation);
-                self.manager.finish(self.now, "web", outcome);
-                log.push(command);
-                continue;
-            }
+    #[test]
+    fn unreachable_former_holder_delays_the_start_only_briefly() {
+        let mut site = during_slow_stop();
+        site.restart_daemon(LB1, seconds(1000));
 
-            match self.manager.next_deadline(self.now) {
-                Some(deadline) if end.reached(deadline) => {
-                    assert!(!self.now.reached(deadline), "the task would spin");
-                    self.now = deadline;
-                }
-                Some(_) | None => {
-                    self.now = end;
-                    return log;
-                }
-            }
+        let commands = site.run(SILENCE_LIMIT.as_secs());
+        assert_eq!(commands, ["lb1 stop db", "lb2 start db"]);
+        assert_eq!(site.problems(LB2), NOTHING);
+    }
+
+    #[test]
+    fn start_after_the_stop_timeouts_is_critical_until_the_copy_has_stopped() {
+        let mut site = Site::serving(2, &["fs", "db"]);
+        site.break_command(LB1, "stop db");
+        site.grant(WEB, LB2);
+        assert_eq!(site.run(9), ["lb1 stop db"; 4]);
+
+        assert_eq!(site.run(1), ["lb2 start fs", "lb2 start db"]);
+        let duplicated = ResourceProblem::Duplicated("lb1".to_owned());
+        assert_eq!(site.status(LB2).problems, [duplicated]);
+
+        site.nodes[LB1].failing.clear();
+        assert_eq!(site.run(10), ["lb1 stop db", "lb1 stop fs"]);
+        assert_eq!(site.problems(LB2), NOTHING);
+    }
+
+    #[test]
+    fn failed_stop_abandons_the_move_of_an_operator() {
+        let mut site = Site::serving(2, &["fs", "db", "app"]);
+        site.break_command(LB1, "stop db");
+
+        let failure = site.move_to(LB2).unwrap_err();
+        assert_eq!(
+            failure.to_string(),
+            "resource db: stop failed: exit status: 1"
+        );
+        let commands = ["lb1 stop app", "lb1 stop db", "lb1 start app"];
+        assert_eq!(site.run(100), commands);
+        assert!(!site.status(LB1).is_last_resort);
+    }
+
+    #[test]
+    fn returning_vip_adopts_a_resource_that_cannot_be_stopped() {
+        let mut site = Site::serving(1, &["db", "app"]);
+        site.break_command(LB1, "stop db");
+        site.release(WEB);
+        site.run(0);
+
+        site.grant(WEB, LB1);
+        assert_eq!(site.run(100), ["lb1 start app"]);
+    }
+}
+
+mod repairs {
+    use super::*;
+
+    const RESTART: [&str; 4] = [
+        "lb1 stop app",
+        "lb1 stop db",
+        "lb1 start db",
+        "lb1 start app",
+    ];
+
+    #[test]
+    fn failed_resource_is_stopped_and_started_with_the_later_ones() {
+        let mut site = Site::serving(2, &["fs", "db", "app"]);
+        site.crash(LB1, "db");
+        assert_eq!(site.run(10), RESTART);
+
+        site.run(FAILURE_TIMEOUT.as_secs() - 1);
+        assert_eq!(site.problems(LB1), ["resource db has failed recently"]);
+        site.run(1);
+        assert_eq!(site.problems(LB1), NOTHING);
+    }
+
+    #[test]
+    fn passed_checks_do_not_reset_the_count() {
+        let mut site = Site::serving(2, &["db"]);
+        for _ in 0..3 {
+            assert!(!site.status(LB1).is_last_resort);
+            site.crash(LB1, "db");
+            site.run(100);
+        }
+        assert!(site.status(LB1).is_last_resort);
+
+        site.grant(WEB, LB2);
+        site.run(100);
+        assert_eq!(site.problems(LB1), ["resource db keeps failing"]);
+
+        site.reload(&vip(WEB, 1, &["db"]));
+        assert!(!site.status(LB1).is_last_resort);
+    }
+
+    #[test]
+    fn restarts_by_systemd_count_and_restart_the_later_resources() {
+        let mut site = Site::serving(2, &["db"]);
+        site.run(10);
+        for _ in 0..3 {
+            site.nodes[LB1].description.restart_count += 5;
+            assert_eq!(site.run(10), NOTHING);
+        }
+        assert!(site.status(LB1).is_last_resort);
+
+        let mut site = Site::serving(2, &["db", "app"]);
+        site.run(10);
+        site.nodes[LB1].description.restart_count += 1;
+        assert_eq!(site.run(10), ["lb1 stop app", "lb1 start app"]);
+    }
+
+    #[test]
+    fn check_error_of_the_holder_alone_is_a_failure() {
+        for directors in [1, 2] {
+            let mut site = Site::serving(directors, &["fs", "db", "app"]);
+            site.break_command(LB1, "check db");
+            assert_eq!(site.run(10), RESTART);
         }
     }
 
-    fn execute(&mut self, command: &str, invocation: &Invocation) -> Outcome {
-        if self.failing.contains(command) {
-            return Outcome::Failure("exit status: 1".to_owned());
+    #[test]
+    fn standby_without_the_agent_does_not_prevent_a_repair() {
+        let mut site = Site::serving(2, &["db", "app"]);
+        site.break_command(LB1, "check db");
+        let failing = &mut site.nodes[LB2].failing;
+        failing.insert("check db".into(), hard_error());
+        assert_eq!(site.run(10), RESTART);
+    }
+
+    #[test]
+    fn failed_start_is_followed_by_a_stop_and_finally_yields() {
+        let mut site = Site::serving(2, &["db"]);
+        site.break_command(LB2, "start db");
+        site.hand_over(LB2);
+
+        let commands = site.run(0);
+        assert_eq!(commands, ["lb1 stop db", "lb2 start db", "lb2 stop db"]);
+        site.run(2);
+        assert!(!site.status(LB2).is_last_resort);
+        site.run(1);
+        assert!(site.status(LB2).is_last_resort);
+    }
+
+    #[test]
+    fn hard_error_yields_without_waiting_for_the_threshold() {
+        let mut site = Site::serving(2, &["db"]);
+        let failing = &mut site.nodes[LB2].failing;
+        failing.insert("start db".into(), hard_error());
+        site.hand_over(LB2);
+        site.run(1);
+        assert!(site.status(LB2).is_last_resort);
+    }
+
+    #[test]
+    fn start_that_fails_by_a_shared_error_is_critical_but_keeps_the_vip() {
+        let mut site = Site::serving(3, &["eip"]);
+        site.hand_over(LB2);
+        site.is_throttled = true;
+        site.run(100);
+
+        let status = site.status(LB2);
+        assert!(!status.is_last_resort);
+        assert!(matches!(status.problems[..], [ResourceProblem::Down(_)]));
+
+        site.is_throttled = false;
+        assert_eq!(site.run(30), ["lb2 start eip"]);
+    }
+
+    #[test]
+    fn inconclusive_check_is_reported_and_changes_nothing() {
+        let mut site = Site::serving(2, &["eip"]);
+        let no_answer = Outcome::Inconclusive("no answer".to_owned());
+        site.nodes[LB1]
+            .failing
+            .insert("check eip".into(), no_answer);
+
+        assert_eq!(site.run(100), NOTHING);
+        assert_eq!(site.problems(LB1), ["cannot check resource eip"]);
+    }
+}
+
+mod reloads {
+    use super::*;
+
+    #[test]
+    fn restart_begins_at_the_first_changed_resource() {
+        let mut site = Site::serving(1, &["fs", "db", "app"]);
+        site.reload(&vip(WEB, 1, &["fs", "db2", "app"]));
+        let stops = ["lb1 stop app", "lb1 stop db"];
+        let starts = ["lb1 start db2", "lb1 start app"];
+        assert_eq!(site.run(0), [stops, starts].concat());
+
+        site.reload(&vip(WEB, 1, &[]));
+        assert_eq!(site.run(0), ["lb1 stop app", "lb1 stop db2", "lb1 stop fs"]);
+        assert!(!site.nodes[LB1].manager.is_in_use());
+    }
+
+    #[test]
+    fn removed_resource_is_stopped_until_that_succeeds() {
+        let mut site = Site::serving(1, &["fs", "db", "app"]);
+        site.break_command(LB1, "stop db");
+        site.reload(&vip(WEB, 1, &["app"]));
+        assert_eq!(
+            site.run(0),
+            ["lb1 stop app", "lb1 stop db", "lb1 start app"]
+        );
+        assert!(site.nodes[LB1].manager.has_finished_stops());
+
+        assert_eq!(site.run(7), ["lb1 stop db"; 3]);
+        assert_ne!(site.problems(LB1), NOTHING);
+        assert!(!site.status(LB1).is_last_resort);
+
+        site.nodes[LB1].failing.clear();
+        assert_eq!(site.run(30), ["lb1 stop db", "lb1 stop fs"]);
+        assert_eq!(site.status(LB1).resources.len(), 1);
+    }
+
+    #[test]
+    fn removed_resource_that_never_ran_is_forgotten() {
+        let mut site = Site::serving(1, &["db"]);
+        for command in ["check typo", "start typo", "stop typo"] {
+            site.break_command(LB1, command);
         }
+        site.reload(&vip(WEB, 1, &["db", "typo"]));
+        site.run(5);
+        assert!(site.status(LB1).repeated_failure().is_some());
 
-        let name = &invocation.resource.name;
-        match invocation.operation {
-            Operation::Start => drop(self.active.insert(name.clone())),
-            Operation::Stop => drop(self.active.remove(name)),
-            Operation::Check | Operation::Probe if self.active.contains(name) => {}
-            Operation::Check | Operation::Probe => return Outcome::NotRunning("dead".to_owned()),
-        }
-        Outcome::Success
+        site.reload(&vip(WEB, 1, &["db"]));
+        site.run(0);
+        assert_eq!(site.problems(LB1), NOTHING);
+        assert!(!site.status(LB1).is_last_resort);
     }
-
-    fn status(&self) -> GroupStatus {
-        self.manager.statuses().remove("web").unwrap_or_default()
-    }
-
-    fn errors(&self) -> Vec<String> {
-        let resources = self.status().resources.into_iter();
-        resources.filter_map(|resource| resource.error).collect()
-    }
-
-    fn yields(&self) -> bool {
-        self.status().yields_for.is_some()
-    }
-}
-
-#[test]
-fn resources_start_in_order_and_stop_in_reverse() {
-    let mut node = Node::standby(&["fs", "db"]);
-    assert_eq!(node.run(100), NOTHING, "a standby checks only once");
-
-    node.lease(LeaseEvent::Acquired(web(), TOKEN));
-    assert_eq!(node.run(9), ["start fs", "start db"]);
-    assert_eq!(node.run(1), ["check fs", "check db"]);
-
-    node.lease(LeaseEvent::Released(web()));
-    assert_eq!(node.run(100), ["stop db", "stop fs"]);
-}
-
-#[test]
-fn resources_stop_at_the_end_of_the_lease_without_a_report() {
-    let mut node = Node::holder(&["db"]);
-    node.is_renewing = false;
-    assert_eq!(node.run(1), ["stop db"]);
-
-    node.is_renewing = true;
-    assert_eq!(node.run(0), ["start db"], "the lease was renewed after all");
-}
-
-#[test]
-fn new_supervisor_keeps_the_resources_of_a_resumed_lease() {
-    let mut node = Node::new(&["fs", "db"]);
-    node.active.insert("fs".to_owned());
-    node.is_renewing = false;
-    node.lease(LeaseEvent::Acquired(web(), TOKEN));
-    assert_eq!(node.run(5), NOTHING);
-
-    node.is_renewing = true;
-    assert_eq!(node.run(0), ["check fs", "check db", "start db"]);
-}
-
-#[test]
-fn new_supervisor_stops_leftovers_only_once_it_is_a_standby() {
-    let mut node = Node::new(&["fs", "db"]);
-    node.active.insert("fs".to_owned());
-    assert_eq!(node.run(100), NOTHING);
-
-    node.report_backup();
-    assert_eq!(node.run(100), ["check db", "check fs", "stop fs"]);
-}
-
-#[test]
-fn supervisor_that_never_had_a_daemon_stops_nothing() {
-    let mut node = Node::new(&["db"]);
-    node.active.insert("db".to_owned());
-    node.manager.stop();
-    assert_eq!(node.run(100), NOTHING);
-    assert!(node.manager.has_finished_stops());
-}
-
-#[test]
-fn single_failure_is_repaired_without_touching_the_other_resources() {
-    let mut node = Node::holder(&["eip", "proxy"]);
-    node.active.remove("eip");
-    assert_eq!(node.run(10), ["check eip", "start eip", "check proxy"]);
-    assert_eq!(node.errors(), ["check failed: dead"]);
-
-    node.run(10);
-    assert_eq!(node.errors(), NOTHING);
-}
-
-#[test]
-fn repeated_failures_lead_to_a_restart_and_then_to_yielding() {
-    let mut node = Node::holder(&["fs", "db", "app"]);
-    node.failing.insert("check db");
-    let repairs = |node: &mut Node| {
-        let mut commands = node.run(10);
-        commands.retain(|command| !command.starts_with("check"));
-        commands
-    };
-
-    assert_eq!(repairs(&mut node), ["start db"]);
-    let restart = ["stop app", "stop db", "start db", "start app"];
-    assert_eq!(repairs(&mut node), restart);
-    assert!(!node.yields());
-
-    assert_eq!(repairs(&mut node), restart);
-    assert!(node.yields());
-
-    node.failing.clear();
-    assert_eq!(repairs(&mut node), NOTHING);
-    assert!(!node.yields(), "no other director took over, and it works");
-}
-
-#[test]
-fn hold_off_doubles_and_ends_with_a_reload() {
-    let mut node = Node::standby(&["db", "app"]);
-    node.failing.insert("start db");
-
-    for (token, hold_off) in [(1, 60), (2, 120), (3, 240)] {
-        node.lease(LeaseEvent::Acquired(web(), token));
-        let commands = node.run(3);
-        assert!(node.yields() && !commands.contains(&"start app".to_owned()));
-
-        node.lease(LeaseEvent::Released(web()));
-        node.run(hold_off - 1);
-        assert!(node.yields());
-        node.run(1);
-        assert!(!node.yields());
-    }
-
-    node.lease(LeaseEvent::Acquired(web(), 4));
-    node.run(3);
-    node.lease(LeaseEvent::Released(web()));
-    node.run(0);
-    node.configure(&["db", "app"]);
-    assert!(!node.yields());
-}
-
-#[test]
-fn inconclusive_check_is_reported_and_changes_nothing() {
-    let mut node = Node::holder(&["eip"]);
-    for _ in 0..10 {
-        node.now = node.now + Duration::from_secs(10);
-        let [Action::Run(invocation)] = &node.poll()[..] else {
-            unreachable!("one check is due");
-        };
-        assert_eq!(invocation.operation, Operation::Check);
-
-        let outcome = Outcome::Inconclusive("no answer".to_owned());
-        node.manager.finish(node.now, "web", outcome);
-    }
-
-    assert_eq!(node.errors(), ["check is inconclusive: no answer"]);
-    assert!(!node.yields());
-}
-
-#[test]
-fn handover_waits_for_each_stop_but_not_for_its_retries() {
-    let mut node = Node::holder(&["fs", "db"]);
-    node.failing.insert("stop db");
-    node.lease(LeaseEvent::HandingOver(web(), TOKEN));
-
-    assert_eq!(node.poll().len(), 1);
-    assert_eq!(node.status().stopped_token, None);
-    let outcome = Outcome::Failure("busy".to_owned());
-    node.manager.finish(node.now, "web", outcome);
-
-    assert_eq!(node.run(0), ["stop fs"]);
-    assert_eq!(node.status().stopped_token, Some(TOKEN));
-    assert_eq!(node.errors(), ["stop failed: busy"]);
-
-    node.lease(LeaseEvent::Released(web()));
-    node.failing.clear();
-    assert_eq!(node.run(100), ["stop db"]);
-    assert_eq!(node.errors(), NOTHING);
-}
-
-#[test]
-fn release_kills_a_start_and_stops_its_resource() {
-    let mut node = Node::standby(&["db"]);
-    node.lease(LeaseEvent::Acquired(web(), TOKEN));
-    assert_eq!(node.poll().len(), 1);
-
-    node.lease(LeaseEvent::Released(web()));
-    let [Action::Cancel, Action::Run(stop)] = &node.poll()[..] else {
-        unreachable!("the start is cancelled");
-    };
-    assert_eq!((stop.operation, stop.token), (Operation::Stop, Some(TOKEN)));
-}
-
-#[test]
-fn new_token_restarts_the_resources_but_a_resumed_one_does_not() {
-    let mut node = Node::holder(&["db"]);
-    node.lease(LeaseEvent::Acquired(web(), TOKEN));
-    assert_eq!(node.run(0), NOTHING);
-
-    node.lease(LeaseEvent::Released(web()));
-    node.lease(LeaseEvent::Acquired(web(), TOKEN + 1));
-    assert_eq!(node.run(0), ["stop db", "start db"]);
-}
-
-#[test]
-fn reload_restarts_only_from_the_first_changed_resource() {
-    let mut node = Node::holder(&["fs", "db", "app"]);
-    node.configure(&["fs", "db2", "app"]);
-    let stops = ["stop app", "stop db"];
-    let starts = ["check db2", "start db2", "check app", "start app"];
-    assert_eq!(node.run(0), [&stops[..], &starts].concat());
-
-    node.configure(&[]);
-    assert_eq!(node.run(0), ["stop app", "stop db2", "stop fs"]);
-    assert!(!node.manager.is_in_use());
-}
-
-#[test]
-fn removed_resource_is_stopped_until_that_succeeds() {
-    let mut node = Node::holder(&["db", "app"]);
-    node.failing.insert("stop db");
-    node.configure(&["app"]);
-    let swap = ["stop app", "stop db", "check app", "start app"];
-    assert_eq!(node.run(0), swap);
-    assert!(node.manager.has_finished_stops());
-
-    assert_eq!(node.run(3), ["stop db"; 2]);
-    assert_eq!(node.errors(), ["stop failed: exit status: 1"]);
-
-    node.failing.clear();
-    assert_eq!(node.run(9), ["stop db", "check app"]);
-    assert_eq!(node.status().resources.len(), 1);
-}
-
-#[test]
-fn removed_resource_that_never_ran_is_forgotten() {
-    let mut node = Node::holder(&["db"]);
-    node.failing
-        .extend(["check typo", "start typo", "stop typo"]);
-    node.configure(&["db", "typo"]);
-    node.run(5);
-    assert!(node.yields());
-
-    node.configure(&["db"]);
-    node.run(0);
-    assert_eq!(node.errors(), NOTHING);
-    assert!(!node.yields());
-}
-
-#[test]
-fn standby_reports_an_agent_that_cannot_run_and_does_not_stop_it() {
-    let mut node = Node::new(&["eip"]);
-    node.failing.insert("check eip");
-    node.report_backup();
-    assert_eq!(node.run(3), ["check eip"; 3]);
-    assert_eq!(node.errors(), ["check failed: exit status: 1"]);
-
-    node.failing.clear();
-    node.run(100);
-    assert_eq!(node.errors(), NOTHING);
-    assert_eq!(node.status().resources[0].state, ResourceState::Stopped);
 }

@@ -17,11 +17,12 @@ import {
   worstFirst,
 } from "./widgets.js";
 
-const PROBLEM_CODES = ["tracker_down", "resource_failed"];
+const PROBLEM_CODES = ["tracker_down", "resource_failed", "resource_not_stopped"];
 const RESOURCE_STATES = {
   started: { tone: "ok", label: "Started" },
   stopped: { tone: "unknown", label: "Stopped" },
   failed: { tone: "critical", label: "Failed" },
+  shared: { tone: "unknown", label: "Shared" },
   unknown: UNKNOWN,
 };
 

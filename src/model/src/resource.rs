@@ -1,0 +1,52 @@
+//! The queries between directors about the resources of a VIP. The daemons pass them between
+//! their supervisors.
+
+use crate::InstanceName;
+use hamesh_fencing::clock::LeaseInstant;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// Requests the state of an instance's resources on another director.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GetResources {
+    /// The instance.
+    pub instance: InstanceName,
+    /// The name of a resource that the recipient checks before it replies.
+    pub check: Option<String>,
+}
+
+/// The reply to [`GetResources`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PeerResources {
+    /// Whether the director may run any of the resources, or may still start one.
+    pub may_run: bool,
+    /// The result of the requested check. `None` if the director does not check that resource now.
+    pub check: Option<CheckResult>,
+}
+
+/// Whether the check of a resource works on a director.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CheckResult {
+    /// It has found the resource running or stopped.
+    Conclusive,
+    /// It has failed or timed out.
+    SoftError,
+    /// It lacks a program, a permission or a valid parameter.
+    HardError,
+}
+
+/// A [`GetResources`] that the supervisor needs from all other directors.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Survey {
+    /// Distinguishes the survey from earlier ones.
+    pub started_at: LeaseInstant,
+    /// See [`GetResources::check`].
+    pub check: Option<String>,
+    /// The time limit for each reply.
+    pub timeout: Duration,
+}
+
+/// The reply of each other director by its name, or `None` if it has sent none. Directors that have
+/// been disconnected for long are omitted.
+pub type SurveyReplies = BTreeMap<String, Option<PeerResources>>;

@@ -1,0 +1,187 @@
+//! The requests about resources between directors. The daemons pass them from one supervisor to
+//! another.
+
+use super::status::Statuses;
+use crate::cluster::delegate::Delegates;
+use crate::cluster::handle::ClusterHandle;
+use crate::cluster::rpc::{self, PauseResources, RpcError};
+use crate::host::privsep::{self, Request, ResourceRequest};
+use futures_util::future::join_all;
+use hamesh_config::MAX_LEASE_TTL;
+use hamesh_mesh::transport::{CallError, HandlerError};
+use hamesh_model::InstanceName;
+use hamesh_model::resource::{GetResources, PeerResources, Survey};
+use hamesh_state::command::{NodeId, Role};
+use std::collections::BTreeMap;
+use std::io;
+use std::time::Duration;
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+
+/// A director that has been disconnected for this long is left out of surveys. Until then, it may
+/// be a former holder whose daemon is being replaced.
+const ABSENCE_LIMIT: Duration = MAX_LEASE_TTL.saturating_mul(2);
+/// The time limit for the supervisor's reply to a query that needs no check.
+const SUPERVISOR_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long paused resources stay stopped if the move does not follow.
+const PAUSE_DURATION: Duration = Duration::from_secs(10);
+/// The holder limits a pause by its own stop timeouts, and a lost connection ends the call. This
+/// limit only applies if its supervisor hangs.
+const PAUSE_CALL_TIMEOUT: Duration = Duration::from_secs(3600);
+
+/// The reply for a director that is reachable, but cannot report on its resources.
+const UNKNOWN: PeerResources = PeerResources {
+    may_run: true,
+    check: None,
+};
+
+/// Performs each survey that appears in `statuses`. Returns when they end.
+pub async fn survey_peers(cluster: ClusterHandle, mut statuses: watch::Receiver<Statuses>) {
+    let mut connectivity = cluster.mesh.connectivity();
+    let mut disconnected_since = BTreeMap::new();
+    let mut started = Vec::new();
+
+    loop {
+        for (node, peer) in connectivity.borrow_and_update().iter() {
+            if peer.is_up() {
+                disconnected_since.remove(node);
+            } else {
+                disconnected_since.entry(*node).or_insert_with(Instant::now);
+            }
+        }
+
+        let requested = list_surveys(&statuses.borrow_and_update());
+        for (instance, survey) in requested.iter().filter(|it| !started.contains(*it)) {
+            let mut directors = other_directors(&cluster);
+            directors.retain(|node, _| {
+                let since = disconnected_since.get(node);
+                since.is_none_or(|since| since.elapsed() < ABSENCE_LIMIT)
+            });
+
+            let cluster = cluster.clone();
+            tokio::spawn(run_survey(
+                cluster,
+                directors,
+                instance.clone(),
+                survey.clone(),
+            ));
+        }
+        started = requested;
+
+        tokio::select! {
+            Ok(()) = connectivity.changed() => {}
+            changed = statuses.changed() => if changed.is_err() { return },
+        }
+    }
+}
+
+fn list_surveys(statuses: &Statuses) -> Vec<(InstanceName, Survey)> {
+    let mut surveys = Vec::new();
+    for (instance, status) in statuses {
+        for survey in &status.surveys {
+            surveys.push((instance.clone(), survey.clone()));
+        }
+    }
+
+    surveys
+}
+
+/// The names of the other directors.
+fn other_directors(cluster: &ClusterHandle) -> BTreeMap<NodeId, String> {
+    let state = cluster.state();
+    let members = state.members.iter();
+    members
+        .filter(|(node, member)| **node != cluster.node && member.role == Role::Director)
+        .map(|(node, member)| (*node, member.name.clone()))
+        .collect()
+}
+
+/// Queries the `directors`, and passes their replies to the supervisor.
+async fn run_survey(
+    cluster: ClusterHandle,
+    directors: BTreeMap<NodeId, String>,
+    instance: InstanceName,
+    survey: Survey,
+) {
+    let query = GetResources {
+        instance: instance.clone(),
+        check: survey.check.clone(),
+    };
+    let calls = directors
+        .keys()
+        .map(|node| rpc::call(&cluster.mesh, *node, query.clone(), survey.timeout));
+    let replies = join_all(calls).await.into_iter().map(|reply| match reply {
+        Ok(reply) => Some(reply),
+        Err(RpcError::Call(error)) if !matches!(error, CallError::Remote(_)) => None,
+        Err(_) => Some(UNKNOWN),
+    });
+
+    let request = Request::Resources(ResourceRequest::Replies {
+        replies: directors.into_values().zip(replies).collect(),
+        instance,
+        survey,
+    });
+    if let Err(error) = privsep::call::<()>(&request).await {
+        tracing::error!(%error, "cannot pass the replies about resources to the supervisor");
+    }
+}
+
+/// Answers the other directors' requests on the current runtime.
+pub fn serve_peers(delegates: &Delegates) {
+    let runtime = Handle::current();
+    delegates
+        .resources
+        .serve(&runtime, (), |(), _, query| query_supervisor(query));
+    delegates
+        .pause
+        .serve(&runtime, (), |(), _, PauseResources(instances)| async {
+            Ok(pause(instances).await?)
+        });
+}
+
+async fn query_supervisor(query: GetResources) -> Result<PeerResources, HandlerError> {
+    let needs_check = query.check.is_some();
+    let request = Request::Resources(ResourceRequest::Query(query));
+    let reply = privsep::call(&request);
+
+    if needs_check {
+        Ok(reply.await?)
+    } else {
+        Ok(timeout(SUPERVISOR_TIMEOUT, reply).await??)
+    }
+}
+
+/// Makes `holder` stop the resources of `instances` while it keeps their VIPs, so that a move can
+/// still be abandoned. They start again if no move follows within [`PAUSE_DURATION`].
+///
+/// Succeeds at once if the holder is not connected. After an error, the holder restarts the
+/// resources.
+pub async fn stop_before_move(
+    cluster: &ClusterHandle,
+    holder: NodeId,
+    instances: Vec<InstanceName>,
+) -> Result<(), String> {
+    if holder == cluster.node {
+        return pause(instances).await.map_err(|error| error.to_string());
+    }
+
+    let request = PauseResources(instances);
+    match rpc::call(&cluster.mesh, holder, request, PAUSE_CALL_TIMEOUT).await {
+        Ok(()) | Err(RpcError::Call(CallError::NotConnected { .. })) => Ok(()),
+        Err(error) => Err(error.to_string()),
+    }
+}
+
+/// Stops the local resources of `instances`, and keeps them stopped for [`PAUSE_DURATION`].
+async fn pause(instances: Vec<InstanceName>) -> io::Result<()> {
+    let mut connection = privsep::connect().await?;
+    let request = Request::Resources(ResourceRequest::Pause(instances));
+    connection.call::<()>(&request).await?;
+
+    tokio::spawn(async move {
+        sleep(PAUSE_DURATION).await;
+        drop(connection);
+    });
+    Ok(())
+}

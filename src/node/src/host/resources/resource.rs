@@ -1,0 +1,582 @@
+//! Records the results of one resource's commands, and decides which of them are failures.
+//!
+//! The rules on the holder are Pacemaker's, with one addition:
+//!
+//! - A failed resource is stopped and then started.
+//! - Failures count until none has occurred for [`FAILURE_TIMEOUT`]. At [`FAILURE_THRESHOLD`], or
+//!   after a hard error, the node yields the VIP.
+//! - An error may come from a system that all directors use, such as a cloud API. The other
+//!   directors therefore run their check first. If they fail too, nothing stops or moves.
+
+use super::barrier::{SILENCE_LIMIT, SURVEY_INTERVAL};
+use super::command::{Completion, Description, ErrorClass, Operation, Outcome, time_limit};
+use super::status::{ResourceFailure, ResourceProblem, ResourceState, ResourceStatus};
+use hamesh_config::{AgentKind, ResourceConfig};
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_model::resource::{CheckResult, Survey, SurveyReplies};
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+/// The number of failures at which the node yields the VIP. Pacemaker's `migration-threshold`.
+pub const FAILURE_THRESHOLD: u32 = 3;
+/// Failures expire this long after the last one, or after [`FAILURE_THRESHOLD`] check intervals if
+/// that is longer. Pacemaker's `failure-timeout`.
+pub(super) const FAILURE_TIMEOUT: Duration = Duration::from_secs(600);
+/// The pause after a failed start or stop, which doubles with each failure.
+const RETRY_DELAY: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(30);
+/// Added to the check's time limit, so that another director can report that its check timed out.
+const COMPARISON_MARGIN: Duration = Duration::from_secs(5);
+
+/// A resource with the definition that its commands use.
+#[derive(Debug)]
+pub(super) struct Resource {
+    pub config: ResourceConfig,
+    pub description: Option<Description>,
+    pub state: ResourceState,
+    /// Whether it has failed on the holder, and must be stopped before its next start.
+    pub needs_stop: bool,
+    /// When the next start or check is due.
+    pub due: LeaseInstant,
+    /// Set from a failed stop until a stop succeeds.
+    pub failed_stop: Option<FailedStop>,
+    /// Whether another director waits for the next check.
+    pub is_check_requested: bool,
+    /// Whether it has been seen running since it last stopped.
+    pub has_run: bool,
+    /// Set while the last check has had no result.
+    check_error: Option<CheckError>,
+    /// [`Description::restart_count`] at the last check since the start.
+    restart_count: Option<u32>,
+    failures: Option<Failures>,
+    blame: Blame,
+}
+
+#[derive(Debug)]
+pub(super) struct FailedStop {
+    pub retry_at: LeaseInstant,
+    attempts: u32,
+    error: String,
+}
+
+#[derive(Debug)]
+struct CheckError {
+    class: ErrorClass,
+    message: String,
+}
+
+/// The recent failures.
+#[derive(Debug)]
+struct Failures {
+    /// Only the failures on the holder count.
+    count: u32,
+    last_error: String,
+    expires_at: LeaseInstant,
+    /// Whether the node leaves the VIP to the other directors.
+    yields: bool,
+    /// Whether a check has passed since the last failure.
+    has_recovered: bool,
+}
+
+/// Whether the holder's last error is its own.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Blame {
+    /// There is no error, or the other directors have it too.
+    None,
+    /// The other directors are running their checks.
+    Pending {
+        /// When a survey first ended without any result.
+        silent_since: Option<LeaseInstant>,
+        /// The start of the current survey, which may be in the future.
+        survey_at: LeaseInstant,
+        class: ErrorClass,
+    },
+    /// No other director has it. The error may have ended just before their checks, so only the
+    /// next one is blamed on this node.
+    Local,
+}
+
+/// The effect of a result on the resources that follow in the list.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Consequence {
+    None,
+    /// systemd has restarted this resource, so they must restart too.
+    Restart,
+    /// This resource runs on a standby, so they may run too.
+    Probe,
+}
+
+/// The results of commands.
+impl Resource {
+    pub fn new(config: ResourceConfig) -> Self {
+        Self {
+            config,
+            description: None,
+            state: ResourceState::Unknown,
+            needs_stop: false,
+            due: LeaseInstant::default(),
+            failed_stop: None,
+            is_check_requested: false,
+            has_run: false,
+            check_error: None,
+            restart_count: None,
+            failures: None,
+            blame: Blame::None,
+        }
+    }
+
+    pub fn finish(
+        &mut self,
+        now: LeaseInstant,
+        operation: Operation,
+        completion: Completion,
+        is_holder: bool,
+    ) -> Consequence {
+        self.description = completion.description.or(self.description);
+        self.is_check_requested = false;
+
+        match operation {
+            Operation::Start => self.finish_start(now, completion.outcome),
+            Operation::Stop => self.finish_stop(now, completion.outcome, is_holder),
+            Operation::Check => return self.finish_check(now, completion.outcome),
+            Operation::Probe => return self.finish_probe(now, completion.outcome, is_holder),
+        }
+        Consequence::None
+    }
+
+    fn finish_start(&mut self, now: LeaseInstant, outcome: Outcome) {
+        let Some((class, cause)) = error_of(outcome) else {
+            self.mark_started(now);
+            self.restart_count = None;
+            return;
+        };
+
+        self.state = ResourceState::Failed;
+        let count = self.count_error(now, class, format!("start failed: {cause}"));
+        self.due = now + backoff(count);
+    }
+
+    fn finish_stop(&mut self, now: LeaseInstant, outcome: Outcome, is_holder: bool) {
+        // Only the start after a failed start has to wait.
+        if self.state == ResourceState::Started {
+            self.due = now;
+        }
+
+        let (class, cause) = match error_of(outcome) {
+            // An agent that cannot work here has started nothing.
+            Some((ErrorClass::Hard, _)) if !self.has_run => return self.mark_stopped(),
+            Some(error) => error,
+            None => {
+                self.check_error = None;
+                if !is_holder {
+                    self.due = now + self.config.interval;
+                }
+                return self.mark_stopped();
+            }
+        };
+
+        let error = format!("stop failed: {cause}");
+        if is_holder {
+            self.count_error(now, class, error.clone());
+        } else {
+            self.remember_failure(now, error.clone());
+        }
+
+        let attempts = self.failed_stop.as_ref().map_or(1, |it| it.attempts + 1);
+        self.state = ResourceState::Failed;
+        self.failed_stop = Some(FailedStop {
+            retry_at: now + backoff(attempts),
+            attempts,
+            error,
+        });
+    }
+
+    fn finish_check(&mut self, now: LeaseInstant, outcome: Outcome) -> Consequence {
+        self.due = now + self.config.interval;
+
+        match outcome {
+            Outcome::Success => return self.pass_check(now),
+            Outcome::NotRunning(cause) | Outcome::Changing(cause) => {
+                self.fail_check(now, ErrorClass::Soft, &cause);
+            }
+            Outcome::Error(class, cause) if self.blame == Blame::Local => {
+                self.fail_check(now, class, &cause);
+            }
+            Outcome::Error(class, cause) => {
+                self.set_check_error(class, format!("check failed: {cause}"));
+                self.compare_error(now, class);
+            }
+            Outcome::Inconclusive(cause) => {
+                self.set_check_error(ErrorClass::Soft, format!("check is inconclusive: {cause}"));
+            }
+        }
+        Consequence::None
+    }
+
+    fn pass_check(&mut self, now: LeaseInstant) -> Consequence {
+        self.mark_started(now);
+        if let Some(failures) = &mut self.failures {
+            failures.has_recovered = true;
+        }
+
+        // With `Restart=always`, a unit in a crash loop is active at almost every check.
+        let count = self.description.unwrap_or_default().restart_count;
+        let previous = self.restart_count.replace(count);
+        if previous.is_none_or(|previous| count <= previous) {
+            return Consequence::None;
+        }
+
+        let error = "it has exited, and systemd has restarted it".to_owned();
+        self.count_failure(now, error);
+        self.yield_if_due(ErrorClass::Soft);
+        Consequence::Restart
+    }
+
+    fn fail_check(&mut self, now: LeaseInstant, class: ErrorClass, cause: &str) {
+        self.count_failure(now, format!("check failed: {cause}"));
+        self.yield_if_due(class);
+
+        self.state = ResourceState::Failed;
+        self.needs_stop = true;
+        self.due = now;
+        self.check_error = None;
+        self.blame = Blame::None;
+    }
+
+    fn finish_probe(
+        &mut self,
+        now: LeaseInstant,
+        outcome: Outcome,
+        is_holder: bool,
+    ) -> Consequence {
+        self.due = now + self.config.interval;
+        self.check_error = None;
+
+        match outcome {
+            Outcome::Success | Outcome::Changing(_) if !is_holder => {
+                if self.state == ResourceState::Stopped {
+                    let error = "it was found running on this standby".to_owned();
+                    self.remember_failure(now, error);
+                }
+                self.mark_started(now);
+                return Consequence::Probe;
+            }
+            Outcome::Success => self.mark_started(now),
+            Outcome::Changing(_) => {}
+            Outcome::NotRunning(_) => self.mark_stopped(),
+            Outcome::Error(class, cause) => {
+                self.set_check_error(class, format!("check failed: {cause}"));
+            }
+            Outcome::Inconclusive(cause) => {
+                self.set_check_error(ErrorClass::Soft, format!("check is inconclusive: {cause}"));
+            }
+        }
+
+        // The holder needs no certainty, because a start succeeds if the resource runs already.
+        if is_holder && self.state == ResourceState::Unknown {
+            self.state = ResourceState::Failed;
+        }
+        if is_holder && self.state != ResourceState::Started {
+            self.due = now;
+        }
+        Consequence::None
+    }
+
+    fn mark_started(&mut self, now: LeaseInstant) {
+        self.state = ResourceState::Started;
+        self.has_run = true;
+        self.due = now + self.config.interval;
+        self.check_error = None;
+        self.blame = Blame::None;
+    }
+
+    fn mark_stopped(&mut self) {
+        self.state = ResourceState::Stopped;
+        self.has_run = false;
+        self.needs_stop = false;
+        self.failed_stop = None;
+    }
+
+    fn set_check_error(&mut self, class: ErrorClass, message: String) {
+        self.check_error = Some(CheckError { class, message });
+    }
+
+    /// Replaces the state by one that no command has determined: `Unknown` or `Shared`.
+    pub fn reset(&mut self, now: LeaseInstant, state: ResourceState) {
+        self.state = state;
+        self.due = now;
+        self.needs_stop = false;
+        self.failed_stop = None;
+        self.is_check_requested = false;
+        self.check_error = None;
+        self.blame = Blame::None;
+    }
+
+    /// Follows a change between holder and standby.
+    pub fn change_role(&mut self, now: LeaseInstant, is_holder: bool) {
+        self.is_check_requested = false;
+        self.blame = Blame::None;
+        if is_holder {
+            self.due = now;
+        } else {
+            self.failed_stop = None;
+            self.due = now + self.config.interval;
+        }
+    }
+}
+
+/// The failure count.
+impl Resource {
+    /// Keeps `error` in the status, without counting it.
+    fn remember_failure(&mut self, now: LeaseInstant, error: String) -> &mut Failures {
+        let intervals = self.config.interval.saturating_mul(FAILURE_THRESHOLD);
+        let previous = self.failures.take();
+
+        self.failures.insert(Failures {
+            count: previous.as_ref().map_or(0, |failures| failures.count),
+            yields: previous.is_some_and(|failures| failures.yields),
+            last_error: error,
+            expires_at: now + FAILURE_TIMEOUT.max(intervals),
+            has_recovered: false,
+        })
+    }
+
+    /// Returns the new count.
+    fn count_failure(&mut self, now: LeaseInstant, error: String) -> u32 {
+        let failures = self.remember_failure(now, error);
+        failures.count = failures.count.saturating_add(1);
+        failures.count
+    }
+
+    /// Counts a failed start or stop, and returns the new count. Only a local error moves the VIP.
+    fn count_error(&mut self, now: LeaseInstant, class: ErrorClass, error: String) -> u32 {
+        let count = self.count_failure(now, error);
+        if self.blame == Blame::Local {
+            self.yield_if_due(class);
+        }
+
+        self.compare_error(now, class);
+        count
+    }
+
+    /// Call this after a failure that is this node's own.
+    fn yield_if_due(&mut self, class: ErrorClass) {
+        if let Some(failures) = &mut self.failures {
+            failures.yields |= failures.count >= FAILURE_THRESHOLD || class == ErrorClass::Hard;
+        }
+    }
+
+    pub fn expire_failures(&mut self, now: LeaseInstant) {
+        self.failures
+            .take_if(|failures| now.reached(failures.expires_at));
+    }
+
+    /// Forgets the failures, and retries at once, because the operator may have repaired the cause.
+    pub fn clear_failures(&mut self) {
+        self.failures = None;
+        if self.state != ResourceState::Started {
+            self.due = LeaseInstant::default();
+        }
+        if let Some(failed_stop) = &mut self.failed_stop {
+            failed_stop.retry_at = LeaseInstant::default();
+        }
+    }
+
+    pub fn yields(&self) -> bool {
+        self.failures.as_ref().is_some_and(|it| it.yields)
+    }
+}
+
+/// The comparison with the other directors.
+impl Resource {
+    fn compare_error(&mut self, now: LeaseInstant, class: ErrorClass) {
+        if !self.is_comparing() {
+            self.blame = Blame::Pending {
+                silent_since: None,
+                survey_at: now,
+                class,
+            };
+        }
+    }
+
+    /// Whether the other directors are running their checks.
+    pub fn is_comparing(&self) -> bool {
+        matches!(self.blame, Blame::Pending { .. })
+    }
+
+    /// The survey to perform now.
+    pub fn survey(&self, now: LeaseInstant) -> Option<Survey> {
+        let started_at = self.survey_at().filter(|at| now.reached(*at))?;
+        Some(Survey {
+            started_at,
+            check: Some(self.config.name.clone()),
+            timeout: self.time_limit(Operation::Check) + COMPARISON_MARGIN,
+        })
+    }
+
+    fn survey_at(&self) -> Option<LeaseInstant> {
+        match self.blame {
+            Blame::Pending { survey_at, .. } => Some(survey_at),
+            Blame::None | Blame::Local => None,
+        }
+    }
+
+    pub fn on_replies(&mut self, now: LeaseInstant, survey: &Survey, replies: &SurveyReplies) {
+        let Blame::Pending {
+            silent_since,
+            class,
+            ..
+        } = self.blame
+        else {
+            return;
+        };
+        if self.survey(now).as_ref() != Some(survey) {
+            return;
+        }
+
+        // A daemon may be restarting, here or there.
+        let results: Vec<_> = replies
+            .values()
+            .flatten()
+            .filter_map(|it| it.check)
+            .collect();
+        let since = silent_since.unwrap_or(now);
+        if results.is_empty() && !replies.is_empty() && !now.reached(since + SILENCE_LIMIT) {
+            self.blame = Blame::Pending {
+                silent_since: Some(since),
+                survey_at: now + SURVEY_INTERVAL,
+                class,
+            };
+            return;
+        }
+
+        let own_result = check_result(Some(class));
+        if results.contains(&own_result) && !results.contains(&CheckResult::Conclusive) {
+            self.blame = Blame::None;
+            return;
+        }
+
+        self.blame = Blame::Local;
+        match self.state {
+            ResourceState::Started => self.due = now,
+            // A failed stop is retried for its own reason.
+            ResourceState::Failed => self.needs_stop |= self.failed_stop.is_none(),
+            ResourceState::Unknown | ResourceState::Stopped | ResourceState::Shared => {}
+        }
+    }
+
+    /// The class of the last check's error, if it had one.
+    pub fn check_error(&self) -> Option<ErrorClass> {
+        self.check_error.as_ref().map(|error| error.class)
+    }
+}
+
+/// Queries.
+impl Resource {
+    /// Whether `config` has the same name and agent. A reload then restarts nothing, even if it
+    /// changes `interval` or `timeout`.
+    pub fn is_defined_by(&self, config: &ResourceConfig) -> bool {
+        self.config.name == config.name && self.config.agent == config.agent
+    }
+
+    /// Whether a stop is needed to be sure that it does not run.
+    pub fn is_active(&self) -> bool {
+        matches!(self.state, ResourceState::Started | ResourceState::Failed)
+    }
+
+    /// Whether it has not been checked yet.
+    pub fn awaits_probe(&self) -> bool {
+        self.state == ResourceState::Unknown && self.check_error.is_none()
+    }
+
+    pub fn time_limit(&self, operation: Operation) -> Duration {
+        time_limit(&self.config, self.description, operation)
+    }
+
+    pub fn timers(&self) -> impl Iterator<Item = LeaseInstant> {
+        let retry = self.failed_stop.as_ref().map(|stop| stop.retry_at);
+        let expiry = self.failures.as_ref().map(|it| it.expires_at);
+        [Some(self.due), retry, expiry, self.survey_at()]
+            .into_iter()
+            .flatten()
+    }
+
+    /// The error of the last stop, until a stop succeeds.
+    pub fn stop_failure(&self) -> Option<ResourceFailure> {
+        Some(self.failure(&self.failed_stop.as_ref()?.error))
+    }
+
+    fn failure(&self, error: &str) -> ResourceFailure {
+        ResourceFailure {
+            resource: self.config.name.clone(),
+            error: error.to_owned(),
+        }
+    }
+
+    pub fn problems(&self, is_holder: bool) -> Vec<ResourceProblem> {
+        let mut problems = Vec::from_iter(self.failure_problem(is_holder));
+        if let Some(error) = &self.check_error {
+            problems.push(ResourceProblem::CheckError(self.failure(&error.message)));
+        }
+        if let AgentKind::Unit(unit) = &self.config.agent.kind
+            && self.description.is_some_and(|it| it.is_enabled)
+        {
+            problems.push(ResourceProblem::UnitEnabled(unit.clone()));
+        }
+
+        problems
+    }
+
+    fn failure_problem(&self, is_holder: bool) -> Option<ResourceProblem> {
+        let failures = self.failures.as_ref()?;
+        let failure = self.failure(&failures.last_error);
+        let count = failures.count;
+        let is_repeated = failures.yields || count >= FAILURE_THRESHOLD;
+
+        Some(if is_holder && is_repeated && !failures.has_recovered {
+            ResourceProblem::Down(failure)
+        } else if failures.yields {
+            ResourceProblem::Yielding(failure)
+        } else {
+            ResourceProblem::RecentFailure { failure, count }
+        })
+    }
+
+    pub fn status(&self) -> ResourceStatus {
+        let check_error = self.check_error.as_ref().map(|error| &error.message);
+        let last_error = self.failures.as_ref().map(|it| &it.last_error);
+
+        ResourceStatus {
+            name: self.config.name.clone(),
+            state: self.state,
+            error: check_error.or(last_error).cloned(),
+            failures: self.failures.as_ref().map_or(0, |it| it.count),
+        }
+    }
+}
+
+/// The reply to another director for a check with this `error`.
+pub(super) fn check_result(error: Option<ErrorClass>) -> CheckResult {
+    match error {
+        None => CheckResult::Conclusive,
+        Some(ErrorClass::Soft) => CheckResult::SoftError,
+        Some(ErrorClass::Hard) => CheckResult::HardError,
+    }
+}
+
+/// The class and the cause of a failed start or stop.
+fn error_of(outcome: Outcome) -> Option<(ErrorClass, String)> {
+    match outcome {
+        Outcome::Success => None,
+        Outcome::Error(class, cause) => Some((class, cause)),
+        Outcome::NotRunning(cause) | Outcome::Changing(cause) | Outcome::Inconclusive(cause) => {
+            Some((ErrorClass::Soft, cause))
+        }
+    }
+}
+
+/// The pause after the failure with the number `attempt`, which begins at 1.
+fn backoff(attempt: u32) -> Duration {
+    let factor = 2_u32.saturating_pow(attempt.saturating_sub(1));
+    let delay = RETRY_DELAY.start().saturating_mul(factor);
+    delay.min(*RETRY_DELAY.end())
+}
