@@ -9,7 +9,7 @@ use super::schema::{
     AddressOptions, AdminConfig, BfdConfig, HealthConfig, InstanceConfig, InstanceNotify,
     IpvsConfig, LeaseProfile, NamedServers, NodeConfig, NotifyConfig, RealServerConfig,
     ResourceConfig, ServiceConfig, StaticConfig, Track, TrackScript, TrackTarget, UpDownDelays,
-    VipMode, common_port,
+    VipEntry, VipMode, common_port,
 };
 use hamesh_model::ipvs::{Forwarding, ServiceKey};
 use hamesh_model::route::Routing;
@@ -18,7 +18,6 @@ use hamesh_vrrp::checksum::ChecksumMode;
 use hamesh_vrrp::timing::Timing;
 use hamesh_vrrp::unicast::Unicast;
 use hamesh_vrrp::{Auth, LegacyPeers, Version, hmac};
-use ipnet::IpNet;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU32;
@@ -169,10 +168,9 @@ pub struct RawInstance {
     pub interval: Spanned<Duration>,
 
     // Addresses
-    pub addresses: Vec<Spanned<IpNet>>,
-    pub excluded: Vec<Spanned<IpNet>>,
+    pub addresses: Vec<Spanned<VipEntry>>,
+    pub excluded: Vec<Spanned<VipEntry>>,
     pub advertised_only: Vec<IpAddr>,
-    pub address_options: BTreeMap<IpAddr, AddressOptions>,
 
     // Election and advertisements
     pub priority: Option<u8>,
@@ -205,11 +203,11 @@ pub struct RawInstance {
 
 impl RawInstance {
     /// Returns the advertised addresses, followed by the excluded ones.
-    pub fn all_addresses(&self) -> impl Iterator<Item = &Spanned<IpNet>> {
+    pub fn all_addresses(&self) -> impl Iterator<Item = &Spanned<VipEntry>> {
         self.addresses.iter().chain(&self.excluded)
     }
 
-    pub fn find_address(&self, ip: IpAddr) -> Option<&Spanned<IpNet>> {
+    pub fn find_address(&self, ip: IpAddr) -> Option<&Spanned<VipEntry>> {
         self.all_addresses()
             .find(|address| address.value.addr() == ip)
     }
@@ -253,19 +251,16 @@ impl RawInstance {
             || self.vmac_name().as_deref() == Some(name)
     }
 
-    /// Returns the `dev` of an address, unless that is the primary interface.
-    pub fn secondary_interface(&self, address: IpAddr) -> Option<&String> {
-        self.address_options
-            .get(&address)?
-            .device
-            .as_ref()
-            .filter(|device| !self.is_primary_interface(device))
+    /// Returns the `dev` of `entry`, unless that is the primary interface.
+    pub fn secondary_interface<'a>(&self, entry: &'a VipEntry) -> Option<&'a String> {
+        let device = entry.options.device.as_ref();
+        device.filter(|device| !self.is_primary_interface(device))
     }
 
-    /// Returns the `dev` of an address, or else the primary interface.
-    pub fn interface_of(&self, address: IpAddr) -> Option<&String> {
+    /// Returns the `dev` of `entry`, or else the primary interface.
+    pub fn interface_of<'a>(&'a self, entry: &'a VipEntry) -> Option<&'a String> {
         let primary = self.interface.as_ref().map(|interface| &interface.value);
-        self.secondary_interface(address).or(primary)
+        self.secondary_interface(entry).or(primary)
     }
 
     /// Makes the instance enter FAULT while `interface` is down.
@@ -292,19 +287,18 @@ impl RawInstance {
         }
     }
 
-    /// Returns only the address options that have an effect, so that equivalent configurations
-    /// also compare as equal.
-    fn effective_address_options(&self) -> BTreeMap<IpAddr, AddressOptions> {
-        let mut effective = self.address_options.clone();
-        effective.retain(|address, options| {
-            if self.secondary_interface(*address).is_none() {
-                *options = AddressOptions {
-                    attributes: options.attributes,
+    /// Returns `entries` with only the options that have an effect, so that equivalent
+    /// configurations also compare as equal.
+    fn effective_entries(&self, entries: &[Spanned<VipEntry>]) -> Vec<VipEntry> {
+        let mut effective: Vec<_> = entries.iter().map(|entry| entry.value.clone()).collect();
+        for entry in &mut effective {
+            if self.secondary_interface(entry).is_none() {
+                entry.options = AddressOptions {
+                    attributes: entry.options.attributes,
                     ..AddressOptions::default()
                 };
             }
-            *options != AddressOptions::default()
-        });
+        }
         effective
     }
 
@@ -319,7 +313,8 @@ impl RawInstance {
             mode: self.mode,
             withdrawal_delay: self.withdrawal_delay,
             anycast_group: self.anycast_group.clone(),
-            address_options: self.effective_address_options(),
+            addresses: self.effective_entries(&self.addresses),
+            excluded: self.effective_entries(&self.excluded),
             vmac_xmit_base: self.vmac_xmit_base.is_some(),
             track_primary: self.track_primary,
             virtual_mac: self.vmac_name(),
@@ -328,16 +323,6 @@ impl RawInstance {
             vrid: self.vrid?.value,
             version: self.version,
             interval: self.interval.value,
-            addresses: self
-                .addresses
-                .into_iter()
-                .map(|address| address.value)
-                .collect(),
-            excluded: self
-                .excluded
-                .into_iter()
-                .map(|address| address.value)
-                .collect(),
             advertised_only: self.advertised_only,
             priority: self.priority,
             accept: self.accept,

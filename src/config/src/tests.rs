@@ -94,6 +94,11 @@ fn diagnostics(files: Files<'_>) -> String {
     text.replace(&dir, "")
 }
 
+/// An address without options.
+fn entry(net: &str) -> VipEntry {
+    net.parse::<IpNet>().unwrap().into()
+}
+
 #[test]
 fn deploy_examples_are_valid() {
     let deploy = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy");
@@ -117,10 +122,9 @@ fn deploy_examples_are_valid() {
         track_primary: true,
         version: Version::V3,
         interval: Duration::from_secs(1),
-        addresses: vec!["203.0.113.10/24".parse().unwrap()],
+        addresses: vec![entry("203.0.113.10/24")],
         excluded: Vec::new(),
         advertised_only: Vec::new(),
-        address_options: BTreeMap::new(),
         priority: Some(200),
         accept: true,
         nopreempt: false,

@@ -106,13 +106,8 @@ pub fn resumed_addresses<'a>(
 
     let mut addresses = BTreeSet::new();
     for instance in names.filter_map(|name| config.local_instance(&name)) {
-        for address in instance.definition().addresses {
-            let interface = instance.interface_of(address);
-            let device = match instance.virtual_mac.as_deref() {
-                Some(vmac) if interface == instance.interface => vmac,
-                Some(_) | None => interface,
-            };
-            addresses.insert((device, address));
+        for entry in instance.entries() {
+            addresses.insert((instance.device_of(entry), entry.addr()));
         }
     }
     addresses

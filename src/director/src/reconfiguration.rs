@@ -64,18 +64,23 @@ impl InstanceChange {
             return Self::Replace;
         }
 
-        let before = old.definition().addresses;
-        let after = new.definition().addresses;
+        let before = old.definition();
+        let after = new.definition();
         let kept: Vec<_> = after
+            .addresses
             .iter()
-            .filter(|address| before.binary_search(address).is_ok())
+            .filter(|address| before.addresses.binary_search(address).is_ok())
             .copied()
             .collect();
-        let has_moved = |address: &IpAddr| old.interface_of(*address) != new.interface_of(*address);
+        let unmoved: BTreeSet<_> = placements(old)
+            .intersection(&placements(new))
+            .map(|(address, _)| *address)
+            .collect();
+        let has_moved = |address: &IpAddr| !unmoved.contains(address);
 
-        if kept.iter().any(has_moved) || old.zoned_addresses != new.zoned_addresses {
+        if kept.iter().any(has_moved) || before.zones != after.zones {
             Self::Readdress
-        } else if before == after {
+        } else if before.addresses == after.addresses {
             Self::InPlace
         } else if kept.is_empty() {
             Self::Readdress
@@ -96,6 +101,14 @@ impl InstanceChange {
             _ => Self::Replace,
         }
     }
+}
+
+/// Returns the addresses of `config`, each with its interface.
+fn placements(config: &InstanceConfig) -> BTreeSet<(IpAddr, &str)> {
+    config
+        .entries()
+        .map(|entry| (entry.addr(), config.interface_of(entry)))
+        .collect()
 }
 
 /// Whether `new` describes another virtual router, device or group than `old`.

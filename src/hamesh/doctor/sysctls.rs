@@ -173,7 +173,7 @@ fn check_arp_ignore(interface: &str, instances: &[&InstanceConfig]) -> Option<Fi
     let has_host_address = instances
         .iter()
         .flat_map(|instance| &instance.addresses)
-        .any(|vip| vip.prefix_len() == 32);
+        .any(|vip| vip.net.prefix_len() == 32);
     let arp_ignore = effective(interface, "arp_ignore");
     let suppresses_replies = arp_ignore == ARP_IGNORE_ALL
         || (arp_ignore == ARP_IGNORE_OTHER_SUBNETS && has_host_address);

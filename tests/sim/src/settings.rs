@@ -1,6 +1,9 @@
 //! The parts of a node's configuration that schedules vary.
 
-use hamesh_config::{ClusterConfig, Config, LeaseProfile, NodeConfig, Track, TrackTarget, VipMode};
+use hamesh_config::{
+    AddressOptions, ClusterConfig, Config, LeaseProfile, NodeConfig, Track, TrackTarget, VipEntry,
+    VipMode,
+};
 use hamesh_state::command::{GroupDefinition, GroupName, NodeId, anycast_group};
 use hamesh_vrrp::LegacyPeers;
 use std::net::{IpAddr, Ipv4Addr};
@@ -200,7 +203,10 @@ impl Settings {
             let received = (3 - received..3).map(|host| [10, 1, instance.vrid + 1, host]);
             instance.addresses = own
                 .chain(received)
-                .map(|octets| IpAddr::from(octets).into())
+                .map(|octets| VipEntry {
+                    net: IpAddr::from(octets).into(),
+                    options: AddressOptions::default(),
+                })
                 .collect();
             instance.interface = if settings.has_mistyped_interface {
                 "eht0"

@@ -4,7 +4,7 @@ use super::notify;
 use super::table::{Table, ToToml, array};
 use crate::schema::{
     AddressOptions, BFD_IDLE_TX, BFD_TTL, BfdConfig, DEFAULT_ADVERT_INTERVAL, InstanceConfig,
-    StaticConfig, SyncGroup, Track, TrackProcess, TrackScript, TrackTarget,
+    StaticConfig, SyncGroup, Track, TrackProcess, TrackScript, TrackTarget, VipEntry,
 };
 use crate::syntax::{ARGUMENT_MATCHES, HMAC_MODES, default_hmac_window};
 use crate::toml::defaults;
@@ -19,7 +19,6 @@ use std::net::IpAddr;
 /// A `[vip.NAME]` section. Per-node values are written for `node`, and the names of password and
 /// key files start with `secret_stem`.
 pub(super) fn instance(config: &InstanceConfig, node: &str, secret_stem: &str) -> Table {
-    let address = |address: &IpNet| format_vip(*address, config);
     let legacy_peers = if let LegacyPeers::Only(peers) = &config.legacy_peers {
         Some(peers)
     } else {
@@ -35,8 +34,8 @@ pub(super) fn instance(config: &InstanceConfig, node: &str, secret_stem: &str) -
             config.interval,
             DEFAULT_ADVERT_INTERVAL,
         )
-        .set("addresses", array(&config.addresses, address))
-        .optional("excluded_addresses", array(&config.excluded, address))
+        .set("addresses", array(&config.addresses, format_vip))
+        .optional("excluded_addresses", array(&config.excluded, format_vip))
         .optional("priority", Table::with(node, config.priority))
         .set_unless("accept", config.accept, true)
         .optional("nopreempt", config.nopreempt)
@@ -57,15 +56,9 @@ pub(super) fn instance(config: &InstanceConfig, node: &str, secret_stem: &str) -
         .append(authentication(secret_stem, config))
 }
 
-/// Formats an address of `instance` together with its options.
-fn format_vip(address: IpNet, instance: &InstanceConfig) -> String {
-    let options = instance
-        .address_options
-        .get(&address.addr())
-        .cloned()
-        .unwrap_or_default();
-
-    format_address(address, options.attributes.peer, &format_options(&options))
+/// Formats an address of an instance together with its options.
+fn format_vip(VipEntry { net, options }: &VipEntry) -> String {
+    format_address(*net, options.attributes.peer, &format_options(options))
 }
 
 /// Formats an address and its already formatted `options` as ip-address(8) does.

@@ -5,11 +5,10 @@
 
 use crate::diagnostic::{Diagnostic, ParseContext, Spanned};
 use crate::raw::{RawConfig, RawInstance, RawService};
-use crate::schema::InstanceNotify;
+use crate::schema::{InstanceNotify, VipEntry};
 use crate::syntax::{MAX_GROUP_NAME_LEN, is_group_name_char};
 use hamesh_model::ipvs::ServiceKey;
 use hamesh_state::command::Family;
-use ipnet::IpNet;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
@@ -147,7 +146,7 @@ fn assign_shared_addresses(instances: &mut [RawInstance], cx: &ParseContext) {
         for address in addresses {
             let span = address.span;
             let ip = address.value.addr();
-            let interface = instance.interface_of(ip).cloned();
+            let interface = instance.interface_of(&address.value).cloned();
 
             let name = &instance.name.value;
             let (owner, first) = owners
@@ -163,20 +162,19 @@ fn assign_shared_addresses(instances: &mut [RawInstance], cx: &ParseContext) {
             let warning = Diagnostic::warning(&span, message).related(first, "also listed here");
             cx.report(warning.help(help));
 
-            stop_assigning(instance, address.value);
+            stop_assigning(instance, &address.value);
         }
     }
 }
 
 /// Removes `address` from the VIPs of `instance`. An advertised address remains advertised.
-fn stop_assigning(instance: &mut RawInstance, address: IpNet) {
-    if instance.addresses.iter().any(|vip| vip.value == address) {
+fn stop_assigning(instance: &mut RawInstance, address: &VipEntry) {
+    if instance.addresses.iter().any(|vip| vip.value == *address) {
         instance.advertised_only.push(address.addr());
     }
 
-    instance.addresses.retain(|vip| vip.value != address);
-    instance.excluded.retain(|vip| vip.value != address);
-    instance.address_options.remove(&address.addr());
+    instance.addresses.retain(|vip| vip.value != *address);
+    instance.excluded.retain(|vip| vip.value != *address);
 }
 
 /// Removes the static addresses that are also VIPs.

@@ -17,7 +17,7 @@ use hamesh_vrrp::unicast::Unicast;
 use hamesh_vrrp::{Auth, LegacyPeers, OWNER_PRIORITY, Version};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -74,14 +74,12 @@ pub struct InstanceConfig {
     pub interval: Duration,
 
     /// Up to 255 VIPs, in advertisement order. May be empty if the instance only triggers scripts.
-    pub addresses: Vec<IpNet>,
+    pub addresses: Vec<VipEntry>,
     /// VIPs of either family that are not advertised.
-    pub excluded: Vec<IpNet>,
+    pub excluded: Vec<VipEntry>,
     /// Addresses that are advertised after `addresses` but not assigned, such as duplicates in a
     /// `keepalived.conf`. keepalived discards an advertisement whose list differs from its own.
     pub advertised_only: Vec<IpAddr>,
-    /// The options of the addresses that have any.
-    pub address_options: BTreeMap<IpAddr, AddressOptions>,
 
     /// This node's priority, 1 to 255. A node without one never becomes MASTER.
     pub priority: Option<u8>,
@@ -127,7 +125,7 @@ pub struct InstanceConfig {
     /// The sync group whose lease covers this instance.
     pub sync_group: Option<GroupName>,
     /// The link-local VIPs that another group has on another interface. The lease covers them only
-    /// on this instance's interface.
+    /// on this instance's interfaces.
     pub zoned_addresses: BTreeSet<IpAddr>,
     /// Whether a healthy director serves this anycast instance even without a lease. The gate
     /// ignores its addresses.
@@ -158,42 +156,44 @@ impl InstanceConfig {
         self.mode == VipMode::Vrrp
     }
 
-    /// Returns the advertised addresses, followed by the excluded ones.
-    pub fn all_addresses(&self) -> impl Iterator<Item = IpNet> {
-        self.addresses.iter().chain(&self.excluded).copied()
+    /// Returns the advertised addresses with their options, followed by the excluded ones.
+    pub fn entries(&self) -> impl Iterator<Item = &VipEntry> {
+        self.addresses.iter().chain(&self.excluded)
     }
 
-    /// Returns the `dev` of an address, or else the primary interface.
-    pub fn interface_of(&self, address: IpAddr) -> &str {
-        self.address_options
-            .get(&address)
-            .and_then(|options| options.device.as_deref())
-            .unwrap_or(&self.interface)
+    /// Returns the advertised addresses, followed by the excluded ones.
+    pub fn all_addresses(&self) -> impl Iterator<Item = IpNet> {
+        self.entries().map(|entry| entry.net)
+    }
+
+    /// Returns the `dev` of `entry`, or else the primary interface.
+    pub fn interface_of<'a>(&'a self, entry: &'a VipEntry) -> &'a str {
+        entry.options.device.as_deref().unwrap_or(&self.interface)
+    }
+
+    /// Returns the device to which `entry` is added: its `dev`, or else the instance's macvlan, or
+    /// else the primary interface.
+    pub fn device_of<'a>(&'a self, entry: &'a VipEntry) -> &'a str {
+        let device = entry.options.device.as_ref().or(self.virtual_mac.as_ref());
+        device.unwrap_or(&self.interface)
     }
 
     /// Returns the VIPs on `interface`.
     ///
     /// The VIPs on the instance's macvlan count as being on the primary interface.
     pub fn addresses_on<'a>(&'a self, interface: &'a str) -> impl Iterator<Item = Vip> + 'a {
-        self.all_addresses()
-            .filter(move |net| self.interface_of(net.addr()) == interface)
-            .map(|net| {
-                let attributes = self
-                    .address_options
-                    .get(&net.addr())
-                    .map(|options| options.attributes);
-                Vip {
-                    attributes: attributes.unwrap_or_default(),
-                    ..net.into()
-                }
+        self.entries()
+            .filter(move |entry| self.interface_of(entry) == interface)
+            .map(|entry| Vip {
+                attributes: entry.options.attributes,
+                ..entry.net.into()
             })
     }
 
     /// Returns the interfaces other than the primary one that carry VIPs.
     pub fn secondary_interfaces(&self) -> BTreeSet<&str> {
-        self.address_options
-            .values()
-            .filter_map(|options| options.device.as_deref())
+        self.entries()
+            .filter_map(|entry| entry.options.device.as_deref())
             .collect()
     }
 
@@ -228,18 +228,15 @@ impl InstanceConfig {
     /// Returns true if all VIPs on a secondary interface have `no_track`, so that its failure does
     /// not cause FAULT.
     pub fn is_untracked_interface(&self, interface: &str) -> bool {
-        let untracked = |vip: Vip| {
-            self.address_options
-                .get(&vip.address)
-                .is_some_and(|options| options.untracked)
-        };
-        self.addresses_on(interface).all(untracked)
+        self.entries()
+            .filter(|entry| self.interface_of(entry) == interface)
+            .all(|entry| entry.options.untracked)
     }
 
     /// Returns a copy with only the addresses that `lease` covers.
     #[must_use]
     pub fn restricted_to(&self, lease: &GroupDefinition) -> Self {
-        let is_covered = |address: &IpNet| lease.addresses.contains(&address.addr());
+        let is_covered = |entry: &VipEntry| lease.addresses.contains(&entry.addr());
 
         let mut instance = self.clone();
         instance.addresses.retain(is_covered);
@@ -249,20 +246,21 @@ impl InstanceConfig {
 
     /// Returns the properties on which all nodes must agree.
     pub fn definition(&self) -> GroupDefinition {
-        let mut addresses: Vec<IpAddr> =
-            self.all_addresses().map(|address| address.addr()).collect();
-        addresses.sort_unstable();
-
-        let zones = self.zoned_addresses.iter().map(|&address| Zone {
-            address,
-            interface: self.interface_of(address).to_owned(),
-        });
+        let addresses: BTreeSet<_> = self.entries().map(VipEntry::addr).collect();
+        let zones: BTreeSet<_> = self
+            .entries()
+            .filter(|entry| self.zoned_addresses.contains(&entry.addr()))
+            .map(|entry| Zone {
+                address: entry.addr(),
+                interface: self.interface_of(entry).to_owned(),
+            })
+            .collect();
 
         GroupDefinition {
             family: self.family,
             vrid: self.vrid,
-            addresses,
-            zones: zones.collect(),
+            addresses: addresses.into_iter().collect(),
+            zones: zones.into_iter().collect(),
         }
     }
 
@@ -280,16 +278,13 @@ impl InstanceConfig {
             parent: &self.interface,
             mac,
         });
-        let secondary = self
-            .address_options
-            .iter()
-            .filter_map(|(address, options)| {
-                Some(Macvlan {
-                    name: options.device.as_deref()?,
-                    parent: options.parent.as_deref()?,
-                    mac: virtual_router_mac(Family::of(*address), self.vrid),
-                })
-            });
+        let secondary = self.entries().filter_map(|entry| {
+            Some(Macvlan {
+                name: entry.options.device.as_deref()?,
+                parent: entry.options.parent.as_deref()?,
+                mac: virtual_router_mac(Family::of(entry.addr()), self.vrid),
+            })
+        });
 
         secondary.chain(primary).collect()
     }
@@ -297,8 +292,8 @@ impl InstanceConfig {
     /// Returns the interfaces that the instance uses and that hamesh does not create.
     pub fn required_interfaces(&self) -> BTreeSet<&str> {
         let secondary = self
-            .address_options
-            .values()
+            .entries()
+            .map(|entry| &entry.options)
             .filter_map(|options| options.parent.as_deref().or(options.device.as_deref()));
         secondary.chain([self.interface.as_str()]).collect()
     }
@@ -308,7 +303,7 @@ impl InstanceConfig {
         let addresses = self
             .addresses
             .iter()
-            .map(IpNet::addr)
+            .map(VipEntry::addr)
             .chain(self.advertised_only.iter().copied())
             .collect();
 
@@ -344,6 +339,31 @@ impl InstanceConfig {
 fn virtual_router_mac(family: Family, vrid: u8) -> Mac {
     let family_octet = if family == Family::V4 { 1 } else { 2 };
     [0, 0, 0x5e, 0, family_octet, vrid]
+}
+
+/// An element of an instance's address lists.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct VipEntry {
+    /// The address and its prefix length.
+    pub net: IpNet,
+    /// The options that follow the address.
+    pub options: AddressOptions,
+}
+
+impl VipEntry {
+    /// Returns the address without its prefix length.
+    pub fn addr(&self) -> IpAddr {
+        self.net.addr()
+    }
+}
+
+impl From<IpNet> for VipEntry {
+    fn from(net: IpNet) -> Self {
+        Self {
+            net,
+            options: AddressOptions::default(),
+        }
+    }
 }
 
 /// The options that follow an address, as in `203.0.113.10/24 dev eth1 label eth1:1`.

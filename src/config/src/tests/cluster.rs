@@ -498,7 +498,7 @@ fn instance_converts_to_lease_and_vrrp_parameters() {
     ];
     assert_eq!(
         web.addresses,
-        [IpNet::new_assert(high, 24), IpNet::new_assert(low, 32)]
+        [IpNet::new_assert(high, 24), IpNet::new_assert(low, 32)].map(VipEntry::from)
     );
     assert_eq!(web.definition().addresses, [low, high], "sorted");
     assert_eq!(web.advert_codec().addresses, [high, low], "as configured");
@@ -517,7 +517,7 @@ fn ipv4_and_ipv6_instances_can_share_vrid() {
         ["fe80::51", "2001:db8::10"].map(|address| address.parse::<IpAddr>().unwrap());
     assert_eq!(
         web.addresses,
-        [IpNet::new_assert(link, 64), IpNet::new_assert(global, 128)]
+        [IpNet::new_assert(link, 64), IpNet::new_assert(global, 128)].map(VipEntry::from)
     );
     assert_eq!(
         web.definition(),

@@ -91,18 +91,17 @@ vrrp_instance VI_2 {
         version: Version::V2,
         interval: Duration::from_secs(2),
         addresses: vec![
-            "192.168.200.17/24".parse().unwrap(),
-            "192.168.200.16/32".parse().unwrap(),
+            VipEntry {
+                options: AddressOptions {
+                    attributes,
+                    ..AddressOptions::default()
+                },
+                ..entry("192.168.200.17/24")
+            },
+            entry("192.168.200.16/32"),
         ],
         excluded: Vec::new(),
         advertised_only: Vec::new(),
-        address_options: BTreeMap::from([(
-            [192, 168, 200, 17].into(),
-            AddressOptions {
-                attributes,
-                ..AddressOptions::default()
-            },
-        )]),
         priority: Some(150),
         accept: true,
         nopreempt: true,
@@ -128,8 +127,7 @@ vrrp_instance VI_2 {
         interface: "eth1".into(),
         version: Version::V3,
         interval: Duration::from_millis(500),
-        addresses: vec!["192.168.201.1/24".parse().unwrap()],
-        address_options: BTreeMap::new(),
+        addresses: vec![entry("192.168.201.1/24")],
         priority: Some(100),
         nopreempt: false,
         auth: Auth::None,
@@ -311,7 +309,7 @@ fn ignored_address_options_produce_warnings() {
     let (parsed, warnings) = load_instance(
         "virtual_ipaddress_excluded {\n10.0.0.101/24 brd 10.0.0.255 no_track label eth0:1 -nodad scope global\n}",
     );
-    assert_eq!(parsed.excluded, ["10.0.0.101/24".parse().unwrap()]);
+    assert_eq!(parsed.excluded[0].net.to_string(), "10.0.0.101/24");
     assert_eq!(
         warnings,
         [
@@ -358,10 +356,9 @@ fn address_may_be_on_another_interface() {
         ["fd01::1/64 home noprefixroute preferred_lft forever"]
     );
     let untracked = parsed
-        .address_options
-        .iter()
-        .filter(|(_, options)| options.untracked)
-        .map(|(address, _)| address.to_string());
+        .entries()
+        .filter(|entry| entry.options.untracked)
+        .map(|entry| entry.addr().to_string());
     assert_eq!(untracked.collect::<Vec<_>>(), ["10.1.0.2", "fd01::1"]);
     for (line, expected) in [
         (
@@ -473,7 +470,7 @@ fn only_its_own_instance_may_use_a_vmac_interface() {
         "use_vmac\nvirtual_ipaddress_excluded {\n10.0.0.7/24 dev vrrp.51\n10.0.0.8/24 dev eth0\n}",
     );
     assert!(
-        parsed.address_options.is_empty() && warnings.is_empty(),
+        parsed.secondary_interfaces().is_empty() && warnings.is_empty(),
         "{parsed:?}"
     );
     let other = "vrrp_instance VI_2 {\ninterface eth1\nvirtual_router_id 1\nvirtual_ipaddress {\n10.0.0.8 dev vrrp.51\n}\n}\n";
@@ -650,10 +647,7 @@ fn parameters_generate_instances_and_errors_point_to_the_reference() {
         config.instances.keys().collect::<Vec<_>>(),
         ["VI_51", "VI_52"]
     );
-    assert_eq!(
-        config.instances["VI_52"].addresses,
-        ["10.0.0.52/32".parse().unwrap()]
-    );
+    assert_eq!(config.instances["VI_52"].addresses, [entry("10.0.0.52/32")]);
     let report = errors(
         "$PRIO=300\nvrrp_instance VI_1 {\n  interface eth0\n  virtual_router_id 1\n  priority ${PRIO}\n  virtual_ipaddress { 10.0.0.1 }\n}\n",
     );

@@ -6,7 +6,7 @@ use super::resource::read_resources;
 use super::track::read_track_list;
 use crate::diagnostic::{Diagnostic, ParseContext, Spanned};
 use crate::raw::{NodeOverrides, RawConfig, RawInstance, RawSyncGroup};
-use crate::schema::{AddressOptions, DEFAULT_ADVERT_INTERVAL, DEFAULT_PRIORITY, VipMode};
+use crate::schema::{DEFAULT_ADVERT_INTERVAL, DEFAULT_PRIORITY, VipEntry, VipMode};
 use crate::syntax::{self, HMAC_MODES, HMAC_WINDOW_SECS, MAX_DELAY, MAX_GARP_REFRESH};
 use hamesh_model::link::LOOPBACK;
 use hamesh_model::route::Routing;
@@ -15,8 +15,7 @@ use hamesh_vrrp::checksum::ChecksumMode;
 use hamesh_vrrp::timing::{Garp, Timing};
 use hamesh_vrrp::unicast::{Peer, Unicast};
 use hamesh_vrrp::{Auth, LegacyPeers, Password, Version, hmac};
-use ipnet::IpNet;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::ops::ControlFlow;
 use std::time::Duration;
@@ -82,9 +81,8 @@ pub fn read_instance(
     let interface = read_interface(section, &name, mode);
     let vrid = read_vrid(section, &name, mode);
 
-    let mut address_options = BTreeMap::new();
-    let addresses = read_addresses(section.required("addresses"), &mut address_options, cx);
-    let excluded = read_addresses(section.get("excluded_addresses"), &mut address_options, cx);
+    let addresses = read_addresses(section.required("addresses"), cx);
+    let excluded = read_addresses(section.get("excluded_addresses"), cx);
     let family = addresses
         .first()
         .map(|first| Family::of(first.value.addr()));
@@ -120,7 +118,6 @@ pub fn read_instance(
         addresses,
         excluded,
         advertised_only: Vec::new(),
-        address_options,
         priority: priority.shared,
         accept: section.boolean("accept").unwrap_or(true),
         nopreempt: section.flag("nopreempt"),
@@ -287,12 +284,8 @@ pub fn read_source(section: &Section<'_>) -> PerNode<Spanned<IpAddr>> {
     }
 }
 
-/// Reads a list of addresses, and adds the options of each to `address_options`.
-fn read_addresses(
-    list: Option<Value<'_>>,
-    address_options: &mut BTreeMap<IpAddr, AddressOptions>,
-    cx: &ParseContext,
-) -> Vec<Spanned<IpNet>> {
+/// Reads a list of addresses with their options.
+fn read_addresses(list: Option<Value<'_>>, cx: &ParseContext) -> Vec<Spanned<VipEntry>> {
     let on_unknown = |word: &Spanned<String>| {
         let message = format!("unsupported address option `{}`", word.value);
         let help = "for example \"203.0.113.10/24\" or \"203.0.113.10/24 dev eth1 label eth1:1\"";
@@ -306,8 +299,7 @@ fn read_addresses(
             && let Some(line) = syntax::AddressLine::parse(&words, cx)
             && let Some((address, options)) = syntax::parse_address(&line, on_unknown, cx)
         {
-            address_options.insert(address.value.addr(), options);
-            addresses.push(address);
+            addresses.push(address.map(|net| VipEntry { net, options }));
         }
     }
 

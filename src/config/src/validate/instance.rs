@@ -2,7 +2,7 @@
 
 use crate::diagnostic::{Diagnostic, ParseContext, Span, Spanned};
 use crate::raw::RawInstance;
-use crate::schema::VipMode;
+use crate::schema::{VipEntry, VipMode};
 use crate::syntax::{
     MAX_GROUP_NAME_LEN, check_interface_name, is_advert_group, is_group_name_char,
     is_ipv6_link_local,
@@ -300,23 +300,22 @@ fn check_host_routes(instance: &RawInstance, cx: &ParseContext) {
 }
 
 /// Checks that `address` can be announced as a host route.
-fn check_host_route(instance: &RawInstance, address: &Spanned<IpNet>, cx: &ParseContext) {
+fn check_host_route(instance: &RawInstance, address: &Spanned<VipEntry>, cx: &ParseContext) {
     let mode = instance.mode;
     let span = &address.span;
     let ip = address.value.addr();
     let host = IpNet::from(ip);
+    let options = &address.value.options;
 
     if is_ipv6_link_local(ip) {
         cx.error(
             span,
             format!("the link-local address `{ip}` cannot be routed"),
         );
-    } else if address.value != host {
+    } else if address.value.net != host {
         let message = format!("mode = \"{mode}\" announces only host routes");
         cx.report(Diagnostic::error(span, message).help(format!("write \"{host}\"")));
-    } else if let Some(options) = instance.address_options.get(&ip)
-        && (options.device.is_some() || options.attributes.peer.is_some())
-    {
+    } else if options.device.is_some() || options.attributes.peer.is_some() {
         let message = format!("`dev` and `peer` do not apply with mode = \"{mode}\"");
         let help = "`interface` selects the device for all addresses";
         cx.report(Diagnostic::error(span, message).help(help));
@@ -333,7 +332,7 @@ fn check_addresses(
     for (index, address) in instance.all_addresses().enumerate() {
         let ip = address.value.addr();
         let span = &address.span;
-        check_no_track(instance, ip, span, cx);
+        check_no_track(instance, address, cx);
 
         if let Some(first) = instance
             .all_addresses()
@@ -347,7 +346,7 @@ fn check_addresses(
             continue;
         }
 
-        check_other_groups(instance, earlier, ip, span, cx);
+        check_other_groups(instance, earlier, address, cx);
         check_mesh_address(listen, ip, span, cx);
     }
 
@@ -362,35 +361,32 @@ fn check_addresses(
 }
 
 /// Warns about `no_track` on an address that has no separate `dev`.
-fn check_no_track(instance: &RawInstance, ip: IpAddr, span: &Span, cx: &ParseContext) {
-    let untracked = instance
-        .address_options
-        .get(&ip)
-        .is_some_and(|options| options.untracked);
+fn check_no_track(instance: &RawInstance, address: &Spanned<VipEntry>, cx: &ParseContext) {
+    let Spanned { value: entry, span } = address;
 
-    if untracked && instance.secondary_interface(ip).is_none() {
+    if entry.options.untracked && instance.secondary_interface(entry).is_none() {
+        let ip = entry.addr();
         let warning = Diagnostic::warning(span, format!("`no_track` has no effect on `{ip}`"));
         let help = "it only ignores failures of a separate `dev`; deleted VIPs are always restored";
         cx.report(warning.help(help));
     }
 }
 
-/// Rejects `ip` of `instance` if an `earlier` instance has it too. A link-local address may be
+/// Rejects `address` of `instance` if an `earlier` instance has it too. A link-local address may be
 /// used once on each interface.
 fn check_other_groups(
     instance: &RawInstance,
     earlier: &[RawInstance],
-    ip: IpAddr,
-    span: &Span,
+    address: &Spanned<VipEntry>,
     cx: &ParseContext,
 ) {
-    let is_on_other_link = |other: &RawInstance| {
-        is_ipv6_link_local(ip) && other.interface_of(ip) != instance.interface_of(ip)
-    };
+    let Spanned { value: entry, span } = address;
+    let ip = entry.addr();
+    let link = instance.interface_of(entry);
+
     let first_use = earlier
         .iter()
-        .filter(|other| !is_on_other_link(other))
-        .find_map(|other| Some((other, other.find_address(ip)?)));
+        .find_map(|other| Some((other, find_conflicting(other, ip, link)?)));
     let Some((other, first)) = first_use else {
         return;
     };
@@ -399,6 +395,19 @@ fn check_other_groups(
     let label = format!("first used by `{}`", other.name.value);
     let help = "only one lease can cover an address: remove it from one group";
     cx.report(error.related(&first.span, label).help(help));
+}
+
+/// Returns the first entry of `instance` that rules out another use of `ip` on `link`.
+fn find_conflicting<'a>(
+    instance: &'a RawInstance,
+    ip: IpAddr,
+    link: Option<&String>,
+) -> Option<&'a Spanned<VipEntry>> {
+    instance
+        .all_addresses()
+        .find(|Spanned { value: entry, .. }| {
+            entry.addr() == ip && (!is_ipv6_link_local(ip) || instance.interface_of(entry) == link)
+        })
 }
 
 /// Finds the link-local addresses that several leases cover, and limits each to its interface.
@@ -466,8 +475,8 @@ fn planned_macvlans(instance: &RawInstance) -> Vec<(PlannedMacvlan<'_>, &Span)> 
     });
     let secondary = instance.all_addresses().filter_map(|address| {
         let ip = address.value.addr();
-        let parent = instance.address_options.get(&ip)?.parent.as_ref()?;
-        let name = instance.secondary_interface(ip)?.clone();
+        let parent = address.value.options.parent.as_ref()?;
+        let name = instance.secondary_interface(&address.value)?.clone();
         Some((plan(name, parent, Family::of(ip)), &address.span))
     });
 
@@ -534,11 +543,9 @@ fn find_interface_use<'a>(instance: &'a RawInstance, name: &str) -> Option<&'a S
     }
 
     for address in instance.all_addresses() {
-        let ip = address.value.addr();
         // With a parent, `dev` names a new macvlan instead.
-        if let Some(options) = instance.address_options.get(&ip)
-            && options.parent.is_none()
-            && let Some(interface) = instance.secondary_interface(ip)
+        if address.value.options.parent.is_none()
+            && let Some(interface) = instance.secondary_interface(&address.value)
             && interface == name
         {
             return Some(&address.span);

@@ -6,11 +6,10 @@
 
 use super::facts::{CONFIG_DIGESTS, CONFIG_SECTIONS, Settings};
 use hamesh_config::sections::setting_digests;
-use hamesh_config::{Config, InstanceConfig, VipMode};
+use hamesh_config::{Config, InstanceConfig, VipEntry, VipMode};
 use hamesh_gossip::{Facts, Gossip};
 use hamesh_model::digest::digest_of;
 use hamesh_state::command::NodeId;
-use ipnet::IpNet;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -163,8 +162,11 @@ fn encode_instance(instance: &InstanceConfig) -> Settings {
 }
 
 /// Lists `addresses`, or summarises them if there are more than [`MAX_LISTED_ADDRESSES`].
-fn encode_addresses(addresses: &[IpNet]) -> String {
-    let words: Vec<_> = addresses.iter().map(IpNet::to_string).collect();
+fn encode_addresses(addresses: &[VipEntry]) -> String {
+    let words: Vec<_> = addresses
+        .iter()
+        .map(|entry| entry.net.to_string())
+        .collect();
     let text = words.join(" ");
     if addresses.len() <= MAX_LISTED_ADDRESSES {
         return text;

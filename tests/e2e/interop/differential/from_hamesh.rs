@@ -68,12 +68,12 @@ fn add_instance(effect: &mut Effect, subject: &str, instance: &InstanceConfig) {
         ("address", &instance.addresses),
         ("excluded address", &instance.excluded),
     ] {
-        for address in addresses {
-            let options = instance.address_options.get(&address.addr());
-            let parent = options.and_then(|options| options.parent.as_deref());
-            let interface = parent.unwrap_or(instance.interface_of(address.addr()));
+        for entry in addresses {
+            let address = entry.net;
+            let parent = entry.options.parent.as_deref();
+            let interface = parent.unwrap_or(instance.interface_of(entry));
             effect.add(subject, property, format!("{address} on {interface}"));
-            if let Some(label) = options.and_then(|options| options.attributes.label) {
+            if let Some(label) = entry.options.attributes.label {
                 effect.add(subject, "label", format!("{label} of {address}"));
             }
         }

@@ -5,13 +5,13 @@ use crate::diagnostic::{Diagnostic, ParseContext, Spanned};
 use crate::keepalived::keywords::{KeywordSet, report_unexpected};
 use crate::keepalived::lexer::{Statement, Word};
 use crate::keepalived::value;
-use crate::schema::AddressOptions;
+use crate::schema::VipEntry;
 use crate::syntax::{AddressLine, check_interface_name, parse_address};
 use hamesh_model::address::Label;
 use hamesh_state::command::Family;
 use hamesh_vrrp::advert::MAX_ADDRESSES;
 use ipnet::IpNet;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 use std::ops::ControlFlow;
 
@@ -116,14 +116,13 @@ pub(super) struct VmacSettings {
 #[derive(Default)]
 pub(super) struct VirtualAddresses {
     /// The addresses from `virtual_ipaddress`.
-    pub advertised: Vec<Spanned<IpNet>>,
+    pub advertised: Vec<Spanned<VipEntry>>,
     /// The addresses that are assigned without being advertised.
-    pub excluded: Vec<Spanned<IpNet>>,
+    pub excluded: Vec<Spanned<VipEntry>>,
     /// The lines of `virtual_ipaddress` that keepalived advertises and hamesh does not assign.
     pub advertised_only: Vec<IpAddr>,
-    pub options: BTreeMap<IpAddr, AddressOptions>,
-    /// The addresses with the option `use_vmac`.
-    use_vmac: BTreeSet<IpAddr>,
+    /// The addresses with the option `use_vmac`, each with its `dev`.
+    use_vmac: BTreeSet<(IpAddr, String)>,
 }
 
 impl VirtualAddresses {
@@ -160,7 +159,7 @@ impl VirtualAddresses {
         address: &Spanned<IpNet>,
         words: &[Word],
         cx: &ParseContext,
-    ) -> Option<Spanned<IpNet>> {
+    ) -> Option<Spanned<VipEntry>> {
         let ip = address.value.addr();
         let span = &address.span;
         if ip.is_multicast() && words.iter().any(|word| word.value == "autojoin") {
@@ -182,9 +181,9 @@ impl VirtualAddresses {
             parse_address(&AddressLine::new(address, words, cx), on_unknown, cx)
         })?;
 
-        if let Some(earlier) = self.options.get(&ip) {
+        if let Some(earlier) = self.entries().find(|earlier| earlier.addr() == ip) {
             let error = Diagnostic::error(span, format!("`{ip}` is listed twice"));
-            if let (Some(earlier_device), Some(device)) = (&earlier.device, &options.device)
+            if let (Some(earlier_device), Some(device)) = (&earlier.options.device, &options.device)
                 && earlier_device != device
             {
                 return cx.refuse(error.help("hamesh cannot add one address to two interfaces"));
@@ -201,8 +200,8 @@ impl VirtualAddresses {
         }
 
         if let Some(option) = words.iter().find(|word| is_vmac(word)) {
-            if options.device.is_some() {
-                self.use_vmac.insert(address.value.addr());
+            if let Some(device) = &options.device {
+                self.use_vmac.insert((ip, device.clone()));
             } else {
                 cx.warn(
                     &option.span,
@@ -211,8 +210,12 @@ impl VirtualAddresses {
             }
         }
 
-        self.options.insert(address.value.addr(), options);
-        Some(address)
+        Some(address.map(|net| VipEntry { net, options }))
+    }
+
+    fn entries(&self) -> impl Iterator<Item = &VipEntry> {
+        let entries = self.advertised.iter().chain(&self.excluded);
+        entries.map(|entry| &entry.value)
     }
 
     /// The first advertised address.
@@ -227,8 +230,7 @@ impl VirtualAddresses {
 
     /// Whether any address is on an interface other than `primary`, or has its own virtual MAC.
     pub fn uses_other_interface(&self, primary: &str) -> bool {
-        let mut options = self.options.values();
-        options.any(|options| {
+        self.entries().any(|VipEntry { options, .. }| {
             options.parent.is_some() || options.device.as_ref().is_some_and(|dev| dev != primary)
         })
     }
@@ -236,10 +238,13 @@ impl VirtualAddresses {
     /// Sets `parent` for each address that needs a separate virtual MAC interface. The
     /// interfaces are named later.
     pub fn assign_vmacs(&mut self, primary: &str, family: Family, vmac: VmacSettings) {
-        for (address, options) in &mut self.options {
+        for entry in self.advertised.iter_mut().chain(&mut self.excluded) {
+            let address = entry.value.addr();
+            let options = &mut entry.value.options;
+
             let interface = options.device.as_deref().unwrap_or(primary);
-            let requested = self.use_vmac.contains(address);
-            let fits_instance_vmac = interface == primary && Family::of(*address) == family;
+            let requested = self.use_vmac.contains(&(address, interface.to_owned()));
+            let fits_instance_vmac = interface == primary && Family::of(address) == family;
             let needs_own_vmac = if fits_instance_vmac {
                 requested && !vmac.use_vmac
             } else {

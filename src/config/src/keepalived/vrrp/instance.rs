@@ -280,8 +280,8 @@ impl InstanceOptions {
             .map(|own| own.interface.as_str());
         let with_peer = || find_interface(&own, &self.transport.peer_addresses());
         let with_vip = || {
-            let options = self.addresses.options.get(&self.addresses.first()?)?;
-            options.device.as_deref()
+            let first = self.addresses.advertised.first()?;
+            first.value.options.device.as_deref()
         };
 
         let interface = with_source.or_else(with_peer).or_else(with_vip)?;
@@ -386,7 +386,6 @@ impl InstanceOptions {
             addresses: self.addresses.advertised,
             excluded: self.addresses.excluded,
             advertised_only: self.addresses.advertised_only,
-            address_options: self.addresses.options,
             priority: (!lacks_peer).then_some(priority),
             accept: self.accept.unwrap_or(!strict) || is_owner,
             nopreempt: self.nopreempt.is_some(),

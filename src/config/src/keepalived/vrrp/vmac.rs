@@ -101,11 +101,9 @@ fn assign_address_names(
     used: &mut BTreeSet<String>,
 ) {
     let mut names = BTreeMap::new();
-    for address in instance.addresses.iter().chain(&instance.excluded) {
+    for address in instance.addresses.iter_mut().chain(&mut instance.excluded) {
         let ip = address.value.addr();
-        let Some(options) = instance.address_options.get_mut(&ip) else {
-            continue;
-        };
+        let options = &mut address.value.options;
 
         if options.device.is_none()
             && let Some(parent) = &options.parent

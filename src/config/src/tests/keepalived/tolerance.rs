@@ -110,10 +110,7 @@ fn text_after_a_value_is_ignored() {
     );
     let (instance, _) =
         load_instance("virtual_ipaddress_excluded {\n10.0.0.1/24; x\n10.0.0.2/255.255.255.0\n}");
-    assert_eq!(
-        instance.excluded,
-        ["10.0.0.1/24", "10.0.0.2/32"].map(|address| address.parse().unwrap())
-    );
+    assert_eq!(instance.excluded, ["10.0.0.1/24", "10.0.0.2/32"].map(entry));
 }
 
 #[test]

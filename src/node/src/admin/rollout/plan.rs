@@ -1,7 +1,7 @@
 //! Combines the directors' checks of a text into a forecast for the cluster, without I/O.
 
 use super::check::check_outages;
-use hamesh_config::{Config, InstanceConfig};
+use hamesh_config::{Config, InstanceConfig, VipEntry};
 use hamesh_director::rollout::message::{NodeCheck, VipCheck};
 use hamesh_fencing::placement::{self, Director, LanFailover, LanReachability, Reason};
 use hamesh_model::text::list_first;
@@ -418,7 +418,7 @@ fn find_incompatible_setting(
     second: &InstanceConfig,
 ) -> Option<&'static str> {
     let advertised = |instance: &InstanceConfig| -> BTreeSet<IpAddr> {
-        instance.addresses.iter().map(|net| net.addr()).collect()
+        instance.addresses.iter().map(VipEntry::addr).collect()
     };
 
     if first.mode != second.mode {

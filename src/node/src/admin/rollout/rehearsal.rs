@@ -15,7 +15,7 @@ use crate::failover::Failover;
 use futures_util::future::join_all;
 use hamesh_config::{
     Check, Config, Disk, FileSource, InstanceConfig, InterfaceAddress, Probe, RealServerConfig,
-    ServiceConfig, Track, TrackTarget, find_interface,
+    ServiceConfig, Track, TrackTarget, VipEntry, find_interface,
 };
 use hamesh_kernel::link;
 use hamesh_model::address::Mac;
@@ -320,11 +320,11 @@ fn lan_addresses(config: &Config) -> Vec<LanAddress> {
             continue;
         }
 
-        for address in instance.definition().addresses {
-            if let Some(interface) = lan_interface(instance, address, &host_addresses) {
+        for entry in instance.entries() {
+            if let Some(interface) = lan_interface(instance, entry, &host_addresses) {
                 addresses.push(LanAddress {
                     interface: interface.to_owned(),
-                    address,
+                    address: entry.addr(),
                 });
             }
         }
@@ -344,22 +344,19 @@ fn static_addresses(config: &Config) -> Vec<LanAddress> {
     addresses
 }
 
-/// The interface on whose LAN another host could use `address`.
+/// The interface on whose LAN another host could use the address of `entry`.
 fn lan_interface<'a>(
     instance: &'a InstanceConfig,
-    address: IpAddr,
+    entry: &'a VipEntry,
     host_addresses: &'a [InterfaceAddress],
 ) -> Option<&'a str> {
     if !instance.uses_vrrp() {
-        return find_interface(host_addresses, &[address]);
+        return find_interface(host_addresses, &[entry.addr()]);
     }
 
     // A macvlan does not exist yet, so its parent stands in for it.
-    let parent = instance
-        .address_options
-        .get(&address)
-        .and_then(|options| options.parent.as_deref());
-    Some(parent.unwrap_or(instance.interface_of(address)))
+    let parent = entry.options.parent.as_deref();
+    Some(parent.unwrap_or(instance.interface_of(entry)))
 }
 
 /// Probes `lan` for `addresses`, and returns the MAC address of each host that uses one.

@@ -250,13 +250,17 @@ async fn check_vip_copies(
 ) -> Result<(), Box<dyn Error + Send + Sync>> {
     let mut placements = BTreeMap::new();
     for instance in config.instances.values() {
-        for vip in instance.all_addresses().map(|address| address.addr()) {
-            let macvlans = instance.macvlans().into_iter().map(|device| device.name);
-            let placement = Placement {
+        let macvlans = instance.macvlans();
+        for entry in instance.entries() {
+            let placement = placements.entry(entry.addr()).or_insert(Placement {
                 uses_vrrp: instance.uses_vrrp(),
-                devices: macvlans.chain([instance.interface_of(vip)]).collect(),
-            };
-            placements.insert(vip, placement);
+                devices: Vec::new(),
+            });
+
+            placement
+                .devices
+                .extend(macvlans.iter().map(|device| device.name));
+            placement.devices.push(instance.interface_of(entry));
         }
     }
 
