@@ -662,6 +662,24 @@ fn misdirected_copy_does_not_use_up_the_sequence_number() {
 }
 
 #[test]
+fn link_local_address_gains_an_interface_without_a_release() {
+    let gateway = |addresses: &[&str]| {
+        let text = format!("[vip.a]\ninterface = 'eth0'\nvrid = 1\naddresses = {addresses:?}\n");
+        config(&text).instances["a"].clone()
+    };
+    let one = gateway(&["fe80::1/64 dev eth1"]);
+    let two = gateway(&["fe80::1/64 dev eth2", "fe80::1/64 dev eth1"]);
+    let moved = gateway(&["fe80::1/64 dev eth3"]);
+
+    assert_eq!(InstanceChange::between(&one, &two), InstanceChange::InPlace);
+    assert_eq!(InstanceChange::between(&two, &one), InstanceChange::InPlace);
+    assert_eq!(
+        InstanceChange::between(&two, &moved),
+        InstanceChange::Readdress
+    );
+}
+
+#[test]
 fn vrid_is_scoped_to_its_interface_and_family() {
     let test = Fixture::new(&(vip("a", 1, &[1]) + &vip("b", 1, &[2]).replace("eth0", "eth1")));
     let mut index = instance_index::InstanceIndex::default();

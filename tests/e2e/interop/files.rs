@@ -5,7 +5,7 @@ use crate::testbed::{
     LB1, LB2, Testbed, UPLINK_PEER, add_uplink, ensure_contains, ensure_fails, ip, network,
 };
 use crate::vrrp::{ensure_owned_since, run_on};
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use hamesh_lab::cluster::Cluster;
 use hamesh_lab::host::{Host, Process};
 use hamesh_lab::keepalived;
@@ -325,6 +325,21 @@ fn link_local_gateway_is_fenced_on_each_lan(dir: &Path) -> Result<()> {
     // One director can also have the address on both.
     bed.host(LB2).set_link_up(UPLINK_PEER, true)?;
     bed.cluster.stop(LB1)?;
+    wait_gateway(&office, "eth0", "02:00:0a:4d:00:0c")?;
+    wait_gateway(&guest, "eth1", "02:00:0a:4e:00:0c")?;
+
+    // So can one group.
+    let (without_guests, _) = GATEWAYS.split_once("[vip.guests]").context("no group")?;
+    bed.cluster.start(LB1, &[])?;
+    wait_gateway(&office, "eth0", "02:00:0a:4d:00:0b")?;
+    bed.reload_all(&without_guests.replace(
+        r#"["fe80::1/64"]"#,
+        r#"["fe80::1/64", "fe80::1/64 dev eth1"]"#,
+    ))?;
+    wait_gateway(&office, "eth0", "02:00:0a:4d:00:0b")?;
+    wait_gateway(&guest, "eth1", "02:00:0a:4e:00:0b")?;
+
+    bed.cluster.freeze(LB1)?;
     wait_gateway(&office, "eth0", "02:00:0a:4d:00:0c")?;
     wait_gateway(&guest, "eth1", "02:00:0a:4e:00:0c")
 }

@@ -342,6 +342,8 @@ fn virtual_router_mac(family: Family, vrid: u8) -> Mac {
 }
 
 /// An element of an instance's address lists.
+///
+/// An IPv6 link-local address can have one entry per interface. Any other address has only one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VipEntry {
     /// The address and its prefix length.

@@ -99,6 +99,8 @@ const EXAMPLES: &[&str] = &[
      virtual_ipaddress { 10.0.0.1/24\n 10.1.0.1/24 dev eth1 no_track }\n virtual_ipaddress_excluded {\n 2001:db8::1/64\n \
      10.2.0.1 peer 10.2.0.2 dev ppp0\n 10.3.0.1 peer 10.3.0.2/24 dev ppp1\n }\n }\n\
      vrrp_instance w { interface eth0\n virtual_router_id 2\n lvs_sync_daemon_interface eth1\n virtual_ipaddress { 10.0.0.2/24 dev eth0 use_vmac\n } }\n",
+    // One link-local address on several interfaces.
+    "vrrp_instance v { interface eth0\n virtual_router_id 1\n virtual_ipaddress { fe80::1/64 dev eth1\n fe80::1/64 dev eth2 no_track } }\n",
     // Strict mode and an address owner.
     "global_defs {\n vrrp_strict\n vrrp_mcast_group4 224.0.0.78\n }\nvrrp_instance v { interface eth0\n virtual_router_id 1\n priority 120\n virtual_ipaddress { 10.0.0.1/24 } }\n\
      vrrp_instance w { interface eth1\n virtual_router_id 1\n state MASTER\n virtual_ipaddress { 10.1.0.1/24 } }\n\

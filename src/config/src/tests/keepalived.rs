@@ -390,6 +390,57 @@ fn address_may_be_on_another_interface() {
     );
 }
 
+/// An instance on eth0 with the `addresses`, which are separated by commas.
+fn gateway(name: &str, vrid: u8, addresses: &str) -> String {
+    let lines = addresses.replace(',', "\n");
+    format!(
+        "vrrp_instance {name} {{\ninterface eth0\nvirtual_router_id {vrid}\n\
+         virtual_ipaddress {{\n{lines}\n}}\n}}\n"
+    )
+}
+
+#[test]
+fn link_local_address_may_be_on_each_interface_once() {
+    let addresses =
+        "fe80::1/64, fe80::1/64 dev eth1, fe80::1/10 dev eth2 use_vmac, fe80::1 dev eth0";
+    let config = load_conf(&gateway("a", 7, addresses));
+    let [warning] = &config.warnings[..] else {
+        panic!("{:?}", config.warnings);
+    };
+    assert_eq!(
+        warning.message,
+        "`fe80::1` is listed twice; the first is used"
+    );
+
+    let instance = &config.instances["a"];
+    let placed: Vec<_> = instance
+        .entries()
+        .map(|entry| format!("{} {}", entry.net, instance.device_of(entry)))
+        .collect();
+    assert_eq!(
+        placed,
+        ["fe80::1/64 eth0", "fe80::1/64 eth1", "fe80::1/10 vrrp.7"]
+    );
+    assert_eq!(instance.advert_codec().addresses.len(), 4, "as keepalived");
+    assert_eq!(instance.definition().addresses.len(), 1);
+}
+
+#[test]
+fn lease_of_a_shared_link_local_address_covers_each_of_its_interfaces() {
+    let config = load_conf(&format!(
+        "{}{}",
+        gateway("a", 7, "fe80::1/64 dev eth2, fe80::1/64 dev eth1"),
+        gateway("b", 8, "fe80::1/64 dev eth2, fe80::1/64 dev eth3"),
+    ));
+    let zones = |name: &str| -> Vec<String> {
+        let zones = config.instances[name].definition().zones;
+        zones.iter().map(ToString::to_string).collect()
+    };
+
+    assert_eq!(zones("a"), ["fe80::1%eth1", "fe80::1%eth2"]);
+    assert_eq!(zones("b"), ["fe80::1%eth3"]);
+}
+
 #[test]
 fn address_may_have_a_point_to_point_peer() {
     let (parsed, warnings) = load_instance(

@@ -329,15 +329,14 @@ fn check_addresses(
     listen: &[Spanned<SocketAddr>],
     cx: &ParseContext,
 ) {
-    for (index, address) in instance.all_addresses().enumerate() {
+    for address in instance.all_addresses() {
         let ip = address.value.addr();
         let span = &address.span;
         check_no_track(instance, address, cx);
 
-        if let Some(first) = instance
-            .all_addresses()
-            .take(index)
-            .find(|other| other.value.addr() == ip)
+        let link = instance.interface_of(&address.value);
+        if let Some(first) = find_conflicting(instance, ip, link)
+            && !std::ptr::eq(first, address)
         {
             let error = Diagnostic::error(span, format!("`{ip}` is listed twice"));
             let help =
@@ -372,8 +371,7 @@ fn check_no_track(instance: &RawInstance, address: &Spanned<VipEntry>, cx: &Pars
     }
 }
 
-/// Rejects `address` of `instance` if an `earlier` instance has it too. A link-local address may be
-/// used once on each interface.
+/// Rejects `address` of `instance` if an `earlier` instance has it too.
 fn check_other_groups(
     instance: &RawInstance,
     earlier: &[RawInstance],
@@ -397,7 +395,8 @@ fn check_other_groups(
     cx.report(error.related(&first.span, label).help(help));
 }
 
-/// Returns the first entry of `instance` that rules out another use of `ip` on `link`.
+/// Returns the first entry of `instance` that rules out another use of `ip` on `link`. A
+/// link-local address may be used once on each interface.
 fn find_conflicting<'a>(
     instance: &'a RawInstance,
     ip: IpAddr,

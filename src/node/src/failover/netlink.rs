@@ -162,9 +162,16 @@ struct Worker {
     links: Links,
     addresses: Addresses,
     refresh: Refresh,
-    /// The addresses that the kernel has rejected, as last reported to the director. Each
-    /// refresh retries them.
-    rejected: BTreeSet<IpAddr>,
+    /// The addresses that the kernel has rejected, as last reported to the director, each with the
+    /// index of the interface. Each refresh retries them.
+    rejected: BTreeMap<IpAddr, u32>,
+}
+
+/// The kernel's refusal to add an address to an interface.
+struct Rejection {
+    address: IpAddr,
+    interface: u32,
+    error: KernelError,
 }
 
 impl Worker {
@@ -191,7 +198,7 @@ impl Worker {
             links,
             addresses,
             refresh: Refresh::default(),
-            rejected: BTreeSet::new(),
+            rejected: BTreeMap::new(),
         };
         Ok((handle, worker))
     }
@@ -315,8 +322,8 @@ impl Worker {
         lifetime: Duration,
     ) -> Result<(), KernelError> {
         let mut rejections = Vec::new();
-        for Placement { interface, vips } in placements {
-            rejections.extend(self.addresses.set(interface, vips, lifetime).await?);
+        for placement in placements {
+            rejections.extend(self.set_addresses(placement, lifetime).await?);
         }
 
         let addresses: Vec<_> = placements
@@ -325,15 +332,30 @@ impl Worker {
             .map(|vip| vip.address)
             .collect();
         if rejections.len() == addresses.len() {
-            return rejections.pop().map_or(Ok(()), |(_, error)| Err(error));
+            return rejections.pop().map_or(Ok(()), |last| Err(last.error));
         }
 
         // The director forgets earlier rejections at each claim.
-        for (address, _) in &rejections {
-            self.rejected.remove(address);
+        for rejection in &rejections {
+            self.rejected.remove(&rejection.address);
         }
-        self.report_rejections(addresses, rejections);
+        self.report_rejections(addresses.into_iter().collect(), rejections);
         Ok(())
+    }
+
+    /// Adds or renews the addresses of `placement`, and returns those that the kernel rejects.
+    async fn set_addresses(
+        &self,
+        Placement { interface, vips }: &Placement,
+        lifetime: Duration,
+    ) -> Result<Vec<Rejection>, KernelError> {
+        let errors = self.addresses.set(interface, vips, lifetime).await?;
+        let rejections = errors.into_iter().map(|(address, error)| Rejection {
+            address,
+            interface: interface.index,
+            error,
+        });
+        Ok(rejections.collect())
     }
 
     /// Attempts every removal, and returns the first failure.
@@ -412,7 +434,8 @@ impl Worker {
             .map(|address| address.vip.identity())
             .collect();
         vips.retain(|vip| {
-            !assigned.contains(&vip.identity()) && !self.rejected.contains(&vip.address)
+            let is_rejected = self.rejected.get(&vip.address) == Some(&interface.index);
+            !assigned.contains(&vip.identity()) && !is_rejected
         });
 
         let Some(first) = vips.first() else {
@@ -437,31 +460,36 @@ impl Worker {
         placement: &Placement,
         lifetime: Duration,
     ) -> Result<(), KernelError> {
-        let rejections = self
-            .addresses
-            .set(&placement.interface, &placement.vips, lifetime)
-            .await?;
-        self.report_rejections(placement.vips.iter().map(|vip| vip.address), rejections);
+        let rejections = self.set_addresses(placement, lifetime).await?;
+
+        // A link-local address can be on several interfaces. Success on this one must not clear
+        // the rejection on another.
+        let mut attempted: BTreeSet<_> = placement.vips.iter().map(|vip| vip.address).collect();
+        attempted.retain(|address| {
+            let rejected_on = self.rejected.get(address);
+            rejected_on.is_none_or(|index| *index == placement.interface.index)
+        });
+
+        self.report_rejections(attempted, rejections);
         Ok(())
     }
 
     /// Reports those of the `attempted` addresses whose result has changed.
-    fn report_rejections(
-        &mut self,
-        attempted: impl IntoIterator<Item = IpAddr>,
-        rejections: Vec<(IpAddr, KernelError)>,
-    ) {
-        let mut rejections: BTreeMap<_, _> = rejections.into_iter().collect();
+    fn report_rejections(&mut self, attempted: BTreeSet<IpAddr>, rejections: Vec<Rejection>) {
+        let mut rejections: BTreeMap<_, _> = rejections
+            .into_iter()
+            .map(|rejection| (rejection.address, rejection))
+            .collect();
+
         let mut changes = BTreeMap::new();
         for address in attempted {
-            let error = rejections.remove(&address);
-            let has_changed = if error.is_some() {
-                self.rejected.insert(address)
-            } else {
-                self.rejected.remove(&address)
+            let rejection = rejections.remove(&address);
+            let previous = match &rejection {
+                Some(rejection) => self.rejected.insert(address, rejection.interface),
+                None => self.rejected.remove(&address),
             };
-            if has_changed {
-                changes.insert(address, error.map(HostError::new));
+            if previous.is_some() != rejection.is_some() {
+                changes.insert(address, rejection.map(|new| HostError::new(new.error)));
             }
         }
 

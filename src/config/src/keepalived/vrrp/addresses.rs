@@ -6,7 +6,7 @@ use crate::keepalived::keywords::{KeywordSet, report_unexpected};
 use crate::keepalived::lexer::{Statement, Word};
 use crate::keepalived::value;
 use crate::schema::VipEntry;
-use crate::syntax::{AddressLine, check_interface_name, parse_address};
+use crate::syntax::{AddressLine, check_interface_name, is_ipv6_link_local, parse_address};
 use hamesh_model::address::Label;
 use hamesh_state::command::Family;
 use hamesh_vrrp::advert::MAX_ADDRESSES;
@@ -127,7 +127,14 @@ pub(super) struct VirtualAddresses {
 
 impl VirtualAddresses {
     /// Adds the addresses of a `virtual_ipaddress` or `virtual_ipaddress_excluded` block.
-    pub fn parse_list(&mut self, list: &Statement, family: &mut InstanceFamily, cx: &ParseContext) {
+    /// `primary` is the instance's interface, if an earlier line has set it.
+    pub fn parse_list(
+        &mut self,
+        list: &Statement,
+        primary: Option<&String>,
+        family: &mut InstanceFamily,
+        cx: &ParseContext,
+    ) {
         let is_advertised = list.keyword() == "virtual_ipaddress";
         for line in list.children() {
             let Some((address, words)) = split_address(&line.words(), cx) else {
@@ -143,7 +150,7 @@ impl VirtualAddresses {
                 }
             }
 
-            match self.parse_new_address(&address, &words, cx) {
+            match self.parse_new_address(&address, &words, primary, cx) {
                 Some(address) if is_advertised => self.advertised.push(address),
                 Some(address) => self.excluded.push(address),
                 None if is_advertised => self.advertised_only.push(ip),
@@ -158,6 +165,7 @@ impl VirtualAddresses {
         &mut self,
         address: &Spanned<IpNet>,
         words: &[Word],
+        primary: Option<&String>,
         cx: &ParseContext,
     ) -> Option<Spanned<VipEntry>> {
         let ip = address.value.addr();
@@ -181,12 +189,17 @@ impl VirtualAddresses {
             parse_address(&AddressLine::new(address, words, cx), on_unknown, cx)
         })?;
 
-        if let Some(earlier) = self.entries().find(|earlier| earlier.addr() == ip) {
+        let link = options.device.as_ref().or(primary);
+        let is_duplicate = |earlier: &&VipEntry| {
+            let is_on_same_link = earlier.options.device.as_ref().or(primary) == link;
+            earlier.addr() == ip && (is_on_same_link || !is_ipv6_link_local(ip))
+        };
+        if let Some(earlier) = self.entries().find(is_duplicate) {
             let error = Diagnostic::error(span, format!("`{ip}` is listed twice"));
             if let (Some(earlier_device), Some(device)) = (&earlier.options.device, &options.device)
                 && earlier_device != device
             {
-                return cx.refuse(error.help("hamesh cannot add one address to two interfaces"));
+                return cx.refuse(error.help("only a link-local address can be on two interfaces"));
             }
 
             let help =

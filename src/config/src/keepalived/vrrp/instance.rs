@@ -186,7 +186,9 @@ impl InstanceOptions {
             // An error here is fatal, because ignoring the block would admit forged advertisements.
             "auth_hmac" => self.hmac = Some(cx.without_recovery(|| HmacOptions::parse(line, cx))),
             "virtual_ipaddress" | "virtual_ipaddress_excluded" => {
-                self.addresses.parse_list(line, &mut self.family, cx);
+                let primary = self.interface.as_ref().map(|interface| &interface.value);
+                self.addresses
+                    .parse_list(line, primary, &mut self.family, cx);
             }
             "no_virtual_ipaddress" => self.no_virtual_ipaddress = true,
             "nopreempt" => self.nopreempt = Some(line.span().clone()),
