@@ -568,7 +568,7 @@ impl HealthMonitor {
             .services()
             .zip(&self.policies)
             .filter(|(service, _)| service.config.omega)
-            .flat_map(|(service, policy)| policy.service_removed(service.name, service.config))
+            .flat_map(|(service, policy)| policy.service_stopped(service.name, service.config))
             .map(Action::Notify)
             .collect()
     }

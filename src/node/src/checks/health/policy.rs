@@ -450,7 +450,7 @@ impl ServicePolicy {
     }
 
     /// Returns the "down" notifications for the healthy servers and the quorum of a service that
-    /// ends.
+    /// a reload has removed.
     pub(super) fn service_removed(
         &self,
         name: &str,
@@ -461,6 +461,20 @@ impl ServicePolicy {
             let change = quorum_change(name, service, false, || SHUTDOWN_REASON.to_owned());
             changes.push(change);
         }
+        changes
+    }
+
+    /// Returns the "down" notifications for a stop of the daemon. As in keepalived, they include
+    /// the quorum even if the service lacks it.
+    pub(super) fn service_stopped(
+        &self,
+        name: &str,
+        service: &ServiceConfig,
+    ) -> Vec<ServiceChange> {
+        let mut changes = self.servers_removed(name, service, &[]);
+        changes.push(quorum_change(name, service, false, || {
+            SHUTDOWN_REASON.to_owned()
+        }));
         changes
     }
 

@@ -422,6 +422,24 @@ fn removal_notifies_only_for_healthy_servers() {
 }
 
 #[test]
+fn stop_notifies_the_lost_quorum_even_if_it_was_never_reached() {
+    let scripts_at_stop = |policy: &ServicePolicy| {
+        let changes = policy.service_stopped("web/tcp", &service()).into_iter();
+        let scripts = changes.filter_map(|change| Some(change.script?.argv[0].clone()));
+        scripts.collect::<Vec<_>>()
+    };
+
+    let mut policy = ServicePolicy::default();
+    assert_eq!(scripts_at_stop(&policy), ["no quorum"]);
+
+    evaluate_at(&mut policy, 0, &service(), &[1, 2, 3], None);
+    assert_eq!(scripts_at_stop(&policy), ["no quorum"]);
+
+    evaluate_at(&mut policy, 1, &service(), &[1, 2], None);
+    assert_eq!(scripts_at_stop(&policy), ["down", "no quorum"]);
+}
+
+#[test]
 fn inhibited_server_stays_at_weight_zero() {
     let mut inhibited = ServiceConfig {
         sorry_server: None,
