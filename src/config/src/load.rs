@@ -112,6 +112,7 @@ impl ClusterConfig {
                 instances: validated.instances,
                 sync_groups: validated.sync_groups,
                 file_order: validated.file_order,
+                initial_masters: validated.initial_masters,
                 services: validated.services,
                 scripts: validated.scripts,
                 bfd: validated.bfd,

@@ -174,6 +174,8 @@ pub struct RawInstance {
 
     // Election and advertisements
     pub priority: Option<u8>,
+    /// Whether keepalived's `state` is MASTER. `None` in TOML, until a node is selected.
+    pub starts_as_master: Option<bool>,
     pub accept: bool,
     pub nopreempt: bool,
     pub auth: Auth,

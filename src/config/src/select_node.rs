@@ -23,6 +23,9 @@ pub fn select_node(mut raw: RawConfig, node: Option<&NodeConfig>, cx: &ParseCont
     for instance in &mut raw.instances {
         select_interface(instance, node, cx);
         instance.priority = node_priority(instance, node, cx);
+        if instance.starts_as_master.is_none() {
+            instance.starts_as_master = Some(is_preferred(instance, &node.name));
+        }
         instance.anycast_group = match instance.mode {
             VipMode::Anycast => Some(anycast_group(&instance.name.value, &node.name)),
             VipMode::Vrrp | VipMode::Routed => None,
@@ -105,6 +108,22 @@ fn node_priority(instance: &RawInstance, node: &NodeConfig, cx: &ParseContext) -
         node.rack
     );
     cx.reject(Diagnostic::error(&weight.span, message).help("the result must be between 1 and 254"))
+}
+
+/// Whether `node` is MASTER of `instance` whenever all nodes are healthy.
+fn is_preferred(instance: &RawInstance, node: &str) -> bool {
+    if instance.mode == VipMode::Anycast || instance.priority == Some(OWNER_PRIORITY) {
+        return true;
+    }
+
+    let priorities = &instance.overrides.priority;
+    let Some(own) = priorities.get(node) else {
+        return false;
+    };
+    let is_highest = priorities
+        .iter()
+        .all(|(other, priority)| other == node || priority < own);
+    is_highest && !instance.nopreempt
 }
 
 /// Warns if `node` has no priority for some instances, which suggests a misspelled node name.

@@ -7,7 +7,7 @@
 use super::action::{Action, AddressSet, HostError};
 use super::adverts::AdvertChannel;
 use super::attachment::Attachment;
-use super::context::Context;
+use super::context::{Context, earliest};
 use super::event::{ResourceReport, VrrpPacket};
 use super::failover_timer::FailoverTimer;
 use super::groups::local_instances;
@@ -30,14 +30,17 @@ use hamesh_vrrp::OWNER_PRIORITY;
 use hamesh_vrrp::address_lists::{AddressLists, are_disjoint};
 use hamesh_vrrp::advert::{Advert, Discard};
 use hamesh_vrrp::log_limiter::{LogLimiter, RecentSenders};
-use hamesh_vrrp::router::{self, ExternalMaster, Parameters, Router, State};
+use hamesh_vrrp::router::{self, BackupState, ExternalMaster, Parameters, Router, State};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::time::Duration;
 
 /// The priority that is advertised while this director reaches too few real servers.
 const DEGRADED_PRIORITY: u8 = 1;
 /// The priority with which a MASTER announces that it stops (RFC 9568 section 5.2.4).
 const RESIGNING_PRIORITY: u8 = 0;
+/// How long an address owner waits for its first lease before it notifies BACKUP.
+const OWNER_START_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A running instance that has a priority on this node.
 pub(super) struct Instance {
@@ -81,6 +84,11 @@ pub(super) struct Instance {
     // Notifications and statistics.
     /// The state of the most recent notification.
     notified_state: Option<EventKind>,
+    /// True if all instances of the group are address owners that start as MASTER. keepalived
+    /// notifies no BACKUP before their first MASTER.
+    starts_as_owner: bool,
+    /// While an address owner waits for its first lease, the time at which it notifies BACKUP.
+    owner_start_deadline: Option<LeaseInstant>,
     transitions: TransitionCounts,
     failover_timer: FailoverTimer,
 }
@@ -192,11 +200,16 @@ impl Instance {
                 .values()
                 .any(|service| service.anycast && service.vip.as_deref() == Some(name));
 
+        let group_members = local_instances(config, instance_config.group_name(name));
+        let starts_as_owner = group_members
+            .iter()
+            .all(|member| is_initial_owner(config, member));
+
         let mut instance = Self {
             name: name.to_owned(),
             config: instance_config.clone(),
             definition: instance_config.definition(),
-            group_members: local_instances(config, instance_config.group_name(name)),
+            group_members,
             tracking: Tracking {
                 priority: parameters.priority,
                 fault: trackers_pending,
@@ -216,6 +229,8 @@ impl Instance {
             token: None,
             route_stage: RouteStage::Serving,
             notified_state: None,
+            starts_as_owner,
+            owner_start_deadline: None,
             received: ReceiveHistory::default(),
             transitions: TransitionCounts::default(),
             failover_timer: FailoverTimer::Idle,
@@ -735,6 +750,11 @@ impl Instance {
 
 /// The router's events and actions.
 impl Instance {
+    /// When [`router::Event::Tick`] is due.
+    pub(super) fn next_deadline(&self) -> Option<LeaseInstant> {
+        earliest([self.router.next_deadline(), self.owner_start_deadline])
+    }
+
     /// Runs the router and sends its packets.
     pub(super) fn handle(
         &mut self,
@@ -757,6 +777,7 @@ impl Instance {
             );
             self.count_transition(cx.now(), after, failovers);
         }
+        self.owner_start_deadline = self.find_owner_start_deadline(cx.now());
 
         let started_listening = after.awaits_member() && !before.awaits_member();
         let mut effects = RouterEffects {
@@ -874,8 +895,34 @@ impl Instance {
         self.state_to_notify() != self.notified_state
     }
 
+    /// Returns the time until which a starting address owner withholds the notification of BACKUP,
+    /// or `None` if nothing is withheld.
+    fn find_owner_start_deadline(&self, now: LeaseInstant) -> Option<LeaseInstant> {
+        let is_starting = matches!(self.notified_state, None | Some(EventKind::Stop));
+        if !self.starts_as_owner || !is_starting {
+            return None;
+        }
+
+        let election_start = match self.router.state() {
+            State::Backup {
+                substate: BackupState::StartupDelay,
+                master_down_deadline,
+            } => master_down_deadline,
+            State::Backup { .. } | State::Claiming => now,
+            State::Init | State::Master(_) | State::Fault { .. } => return None,
+        };
+        let deadline = self
+            .owner_start_deadline
+            .unwrap_or(election_start + OWNER_START_TIMEOUT);
+        (!now.reached(deadline)).then_some(deadline)
+    }
+
     /// Out of service, scripts receive STOP, as they do from a keepalived that is stopped.
     fn state_to_notify(&self) -> Option<EventKind> {
+        if self.owner_start_deadline.is_some() {
+            return self.notified_state;
+        }
+
         let kind = notification_kind(self.router.state())?;
         if kind == EventKind::Fault && !self.in_service {
             return Some(EventKind::Stop);
@@ -937,6 +984,15 @@ impl Instance {
             failed_removals: 0,
         }
     }
+}
+
+/// Whether the instance `name` is the address owner, and has no `state BACKUP`.
+fn is_initial_owner(config: &Config, name: &str) -> bool {
+    let priority = config
+        .instances
+        .get(name)
+        .and_then(|instance| instance.priority);
+    priority == Some(OWNER_PRIORITY) && config.initial_masters.contains(name)
 }
 
 /// Returns the sender, if `event` is an advertisement of a MASTER outside the cluster.

@@ -295,7 +295,7 @@ impl Instances {
             router::Event::Start { resumed } if resumed || !instance.is_available()
         );
         let effects = instance.handle(cx, event, &mut self.failovers);
-        self.timers.set(name, instance.router().next_deadline());
+        self.timers.set(name, instance.next_deadline());
 
         let notify = instance.has_unnotified_state() && !is_transient;
         if !(notify || effects.campaign || effects.release_lease || effects.defended) {

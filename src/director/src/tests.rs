@@ -7,6 +7,7 @@ mod late_gossip;
 mod off_lan;
 mod out_of_service;
 mod outdated;
+mod owner;
 mod probes;
 mod resources;
 

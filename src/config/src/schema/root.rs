@@ -39,6 +39,9 @@ pub struct Config {
     pub sync_groups: BTreeMap<GroupName, SyncGroup>,
     /// The order in which the files define the instances and sync groups.
     pub file_order: FileOrder,
+    /// The instances with keepalived's `state MASTER`, or in TOML, those that prefer this node.
+    /// This affects notifications and SNMP, but not the election.
+    pub initial_masters: BTreeSet<InstanceName>,
     /// IPVS virtual services.
     pub services: BTreeMap<String, ServiceConfig>,
 

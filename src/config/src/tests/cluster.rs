@@ -507,6 +507,23 @@ fn instance_converts_to_lease_and_vrrp_parameters() {
 }
 
 #[test]
+fn only_the_preferred_node_is_the_initial_master() {
+    for (lines, is_master) in [
+        ("", false),
+        ("priority = { lb1 = 150, lb2 = 100 }", true),
+        ("priority = { lb1 = 150, lb2 = 150 }", false),
+        ("priority = { lb1 = 100, lb2 = 150 }", false),
+        (
+            "priority = { lb1 = 150, lb2 = 100 }\nnopreempt = true",
+            false,
+        ),
+    ] {
+        let config = load_cluster(&format!("{WEB}{lines}\n"));
+        assert_eq!(config.initial_masters.contains("web"), is_master, "{lines}");
+    }
+}
+
+#[test]
 fn ipv4_and_ipv6_instances_can_share_vrid() {
     let ipv6 = "[vip.web6]\ninterface = \"eth0\"\nvrid = 51\naddresses = [\"fe80::51/64\", \"2001:db8::10\"]\n\
                legacy_peers = [\"fe80::1\"]\n";

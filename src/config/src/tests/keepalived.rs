@@ -749,6 +749,24 @@ fn excluded_addresses_are_leased_but_not_advertised() {
 }
 
 #[test]
+fn initial_state_follows_state_or_else_ownership() {
+    for (lines, is_master) in [
+        ("", false),
+        ("state MASTER\npriority 100", true),
+        ("priority 255", true),
+        ("state BACKUP\npriority 255", false),
+        ("state MASTER\npriority 100\nstrict_mode", false),
+    ] {
+        let config = load_conf(&format!("{INSTANCE}{lines}\n}}\n"));
+        assert_eq!(
+            config.initial_masters.contains("VI_1"),
+            is_master,
+            "{lines}"
+        );
+    }
+}
+
+#[test]
 fn instance_may_have_no_address() {
     let text = |line: &str| {
         format!("vrrp_instance v {{\ninterface eth0\nvirtual_router_id 1\n{line}\n}}\n")

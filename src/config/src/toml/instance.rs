@@ -119,6 +119,7 @@ pub fn read_instance(
         excluded,
         advertised_only: Vec::new(),
         priority: priority.shared,
+        starts_as_master: None,
         accept: section.boolean("accept").unwrap_or(true),
         nopreempt: section.flag("nopreempt"),
         auth: authentication.auth,

@@ -14,7 +14,7 @@ use super::schema::{
 };
 use hamesh_model::InstanceName;
 use hamesh_state::command::{GroupName, Role};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 /// The fields of `Config` that do not come from `hamesh.toml`.
@@ -26,6 +26,7 @@ pub struct Validated {
     pub instances: BTreeMap<InstanceName, InstanceConfig>,
     pub sync_groups: BTreeMap<GroupName, SyncGroup>,
     pub file_order: FileOrder,
+    pub initial_masters: BTreeSet<InstanceName>,
     pub services: BTreeMap<String, ServiceConfig>,
     pub scripts: BTreeMap<String, TrackScript>,
     pub bfd: BTreeMap<String, BfdConfig>,
@@ -51,6 +52,12 @@ pub fn validate(
         instances: instance_names.cloned().collect(),
         sync_groups: group_names.cloned().collect(),
     };
+    let initial_masters = raw
+        .instances
+        .iter()
+        .filter(|instance| instance.starts_as_master == Some(true))
+        .map(|instance| instance.name.value.clone())
+        .collect();
 
     // Sync groups come first, because they change the settings of their member instances.
     let sync_groups =
@@ -76,6 +83,7 @@ pub fn validate(
         instances,
         sync_groups,
         file_order,
+        initial_masters,
         services,
         scripts: raw.scripts,
         bfd,

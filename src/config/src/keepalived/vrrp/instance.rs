@@ -130,7 +130,7 @@ enum InitialState {
 /// value, and holds its position for warnings.
 #[derive(Default)]
 struct InstanceOptions {
-    /// Affects only other settings, because under hamesh every instance starts as BACKUP.
+    /// Does not affect the election, because under hamesh every instance starts as BACKUP.
     state: Option<InitialState>,
     family: InstanceFamily,
     interface: Option<Word>,
@@ -336,6 +336,10 @@ impl InstanceOptions {
         if matches!(auth, Auth::Ah(_)) && family == Family::V4 && !is_owner {
             self.state = Some(InitialState::Backup);
         }
+        let starts_as_master = match self.state {
+            Some(state) => state == InitialState::Master,
+            None => is_owner,
+        };
         self.resolve_preemption(is_owner, cx);
         self.drop_ineffective_tracks(&name, is_owner, cx);
 
@@ -389,6 +393,7 @@ impl InstanceOptions {
             excluded: self.addresses.excluded,
             advertised_only: self.addresses.advertised_only,
             priority: (!lacks_peer).then_some(priority),
+            starts_as_master: Some(starts_as_master),
             accept: self.accept.unwrap_or(!strict) || is_owner,
             nopreempt: self.nopreempt.is_some(),
             checksum,
