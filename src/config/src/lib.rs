@@ -35,7 +35,9 @@ mod toml;
 pub mod trusted_path;
 mod validate;
 
-pub use convert::{ConvertOptions, Merged, convert, convert_loaded, merge, secret_files};
+pub use convert::{
+    ConvertOptions, Merged, convert, convert_loaded, find_changes, merge, secret_files,
+};
 pub use diagnostic::{ConfigErrors, Diagnostic, Severity, Span};
 pub use host::missing_interfaces;
 pub use interfaces::{AUTO_INTERFACE, InterfaceAddress, find_interface};

@@ -94,6 +94,9 @@ fn install(client: &Client, node_file: &Path) -> Result<(), Failure> {
         )));
     }
 
+    for change in hamesh_config::find_changes(&hamesh_config::convert_loaded(&config)) {
+        eprintln!("warning: {change}");
+    }
     println!(
         "this node now uses {}, and no longer reads keepalived.conf",
         cluster_file.display()

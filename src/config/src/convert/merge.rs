@@ -3,6 +3,7 @@
 //! Priorities, sources and static entries are written per node, and so only need to be collected.
 //! Unicast peers are united. Any other setting must be equal wherever it appears.
 
+use super::changes::{find_changes, render_changes};
 use super::notify::script_notice;
 use super::table::quote_key;
 use std::collections::{BTreeMap, BTreeSet};
@@ -42,6 +43,9 @@ pub fn merge(texts: &BTreeMap<String, String>) -> Result<Merged, toml::de::Error
     for difference in &differences {
         text += &format!("# CHECK: {difference}\n");
     }
+
+    let changes: BTreeSet<_> = texts.values().flat_map(|text| find_changes(text)).collect();
+    text += &render_changes(changes);
 
     let body = render(&merged);
     text += script_notice(&body);

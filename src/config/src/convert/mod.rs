@@ -7,6 +7,7 @@
 //! for each part of the configuration, and [`render_body`] joins these tables. `merge` combines the
 //! results of several hosts.
 
+mod changes;
 mod merge;
 mod notify;
 mod service;
@@ -22,12 +23,14 @@ use super::schema::{
 };
 use super::source::Disk;
 use super::validate::validate;
+use changes::{describe_first_failure, describe_rename, render_changes};
 use hamesh_state::command::to_hex;
 use hamesh_vrrp::Auth;
 use std::collections::BTreeMap;
 use std::path::Path;
 use table::Table;
 
+pub use changes::find_changes;
 pub use merge::{Merged, merge};
 
 /// The comment that lists the edits which the operator must make to the output.
@@ -182,11 +185,12 @@ fn render_header(path: &Path, warnings: &[Diagnostic], namespace: Option<&str>) 
     header
 }
 
-/// Returns all sections of the `cluster.toml`. Per-node values are written for `node`, and the names
-/// of password and key files start with `secret_prefix`.
+/// Returns all sections of the `cluster.toml`, after the comment on changed behaviour. Per-node
+/// values are written for `node`, and the names of password and key files start with `secret_prefix`.
 fn render_body(parts: &Parts<'_>, node: &str, secret_prefix: &str) -> String {
     let lease = Table::default().set_unless("ttl", parts.lease.ttl, LeaseProfile::default().ttl);
-    let mut body = lease.section(&["lease"]);
+    let mut body = render_changes(list_changes(parts));
+    body += &lease.section(&["lease"]);
     body += &notify::global(parts.notify).section(&["notify"]);
 
     for (name, instance) in parts.instances {
@@ -217,4 +221,19 @@ fn render_body(parts: &Parts<'_>, node: &str, secret_prefix: &str) -> String {
     body += &service::ipvs(parts.ipvs).section(&["ipvs"]);
 
     body
+}
+
+/// Describes the changes of behaviour that the conversion of `parts` causes.
+fn list_changes(parts: &Parts<'_>) -> Vec<String> {
+    let mut changes = Vec::new();
+    for (name, instance) in parts.instances {
+        changes.extend(describe_rename(name, &instance.notify));
+    }
+    for (name, group) in parts.sync_groups {
+        changes.extend(describe_rename(name, &group.notify));
+    }
+    for (name, service) in parts.services {
+        changes.extend(describe_first_failure(name, service));
+    }
+    changes
 }

@@ -341,3 +341,45 @@ fn tolerated_mistakes_become_comments() {
         load_conf(text).definitions()
     );
 }
+
+/// Returns the changes that `config convert` reports for `text`, which `config merge` must repeat.
+fn reported_changes(text: &str) -> Vec<String> {
+    let conversion = Conversion::new(text);
+    let changes: Vec<_> = find_changes(&conversion.text).map(str::to_owned).collect();
+
+    let exported = convert_loaded(&conversion.load_example());
+    let texts = ["lb1", "lb2"].map(|node| (node.to_owned(), exported.clone()));
+    let merged = merge(&texts.into()).unwrap();
+    assert_eq!(find_changes(&merged.text).collect::<Vec<_>>(), changes);
+
+    changes
+}
+
+#[test]
+fn changed_name_in_notifications_is_reported() {
+    let text = "vrrp_instance shop/web {\ninterface eth0\nvirtual_router_id 1\n\
+                virtual_ipaddress {\n10.0.0.1\n}\n}\n\
+                vrrp_sync_group z:1 {\ngroup {\nshop/web\n}\n}\n";
+
+    assert_eq!(
+        reported_changes(text),
+        [
+            "notify scripts, FIFOs, mail and SNMP use the name `shop_2fweb` instead of `shop/web`",
+            "notify scripts, FIFOs, mail and SNMP use the name `z_3a1` instead of `z:1`",
+        ]
+    );
+    assert_eq!(reported_changes(EXAMPLES[0]), [""; 0]);
+}
+
+#[test]
+fn later_removal_of_a_server_that_is_dead_at_startup_is_reported() {
+    for (alpha, retry, is_reported) in [("", 3, true), ("", 0, false), ("alpha", 3, false)] {
+        let changes = reported_changes(&format!(
+            "virtual_server 10.0.0.1 80 {{\nprotocol TCP\n{alpha}\n\
+             real_server 10.1.0.1 80 {{\nTCP_CHECK {{\nretry {retry}\n}}\n}}\n}}\n"
+        ));
+
+        let is_found = changes.iter().any(|change| change.contains("dead server"));
+        assert_eq!(is_found, is_reported, "{alpha} {retry}: {changes:?}");
+    }
+}

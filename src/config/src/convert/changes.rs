@@ -1,0 +1,45 @@
+//! Describes the behaviour of a `keepalived.conf` that no TOML key preserves.
+//!
+//! Each change is one comment line. A merge collects these lines from the directors' conversions.
+
+use crate::schema::{InstanceNotify, RealServerConfig, ServiceConfig};
+use std::fmt::Display;
+
+/// Starts each line that describes a change.
+const PREFIX: &str = "# CHANGED: ";
+
+/// Formats `changes` as the comment that [`find_changes`] reads.
+pub(super) fn render_changes(changes: impl IntoIterator<Item = impl Display>) -> String {
+    let lines = changes
+        .into_iter()
+        .map(|change| format!("{PREFIX}{change}\n"));
+    lines.collect()
+}
+
+/// Describes the new `name` of an instance or sync group, if its notifications had another one.
+pub(super) fn describe_rename(name: &str, notify: &InstanceNotify) -> Option<String> {
+    let original = notify.original_name.as_ref()?.escape_debug();
+    Some(format!(
+        "notify scripts, FIFOs, mail and SNMP use the name `{name}` instead of `{original}`"
+    ))
+}
+
+/// Describes the service `name`, if a server that is dead at startup leaves its pool later.
+pub(super) fn describe_first_failure(name: &str, service: &ServiceConfig) -> Option<String> {
+    let waits_for_retries = |server: &RealServerConfig| {
+        !server.alpha && server.checks.iter().any(|check| check.fall > 1)
+    };
+    if !service.servers.iter().any(waits_for_retries) {
+        return None;
+    }
+
+    Some(format!(
+        "at startup, service `{name}` keeps a dead server for `fall` checks instead of \
+         one; `alpha = true` keeps it out"
+    ))
+}
+
+/// Returns the descriptions of the changes in the converted `text`.
+pub fn find_changes(text: &str) -> impl Iterator<Item = &str> {
+    text.lines().filter_map(|line| line.strip_prefix(PREFIX))
+}
