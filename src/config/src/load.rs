@@ -98,6 +98,7 @@ impl ClusterConfig {
         }
 
         let net_namespace = self.raw.net_namespace.clone();
+        let router_id = self.raw.router_id.clone();
         let role = node.as_ref().map(|node| node.role);
         let raw = select_node(self.raw, node.as_ref(), &cx);
         let validated = validate(raw, role, listen, &cx);
@@ -122,6 +123,7 @@ impl ClusterConfig {
                 health: validated.health,
                 ipvs: validated.ipvs,
                 net_namespace,
+                router_id,
                 cluster_file: self.file,
                 uses_keepalived_conf: false,
                 included,

@@ -82,6 +82,7 @@ pub struct RawConfig {
     /// The location of `[ipvs]` in `cluster.toml`.
     pub ipvs_span: Option<Span>,
     pub net_namespace: Option<String>,
+    pub router_id: Option<String>,
 }
 
 impl RawConfig {
@@ -128,6 +129,7 @@ impl RawConfig {
         }
 
         self.net_namespace = other.net_namespace;
+        self.router_id = other.router_id;
         self.instances.extend(other.instances);
         self.sync_groups.extend(other.sync_groups);
         self.services.extend(other.services);

@@ -966,6 +966,7 @@ impl Instance {
     pub(super) fn status(&self) -> InstanceStatus {
         InstanceStatus {
             vrrp: self.router.status(),
+            priority: self.priority(),
             transitions: self.transitions,
             path_degraded: self.tracking.path_degraded,
             services_pending: self.tracking.services_pending,

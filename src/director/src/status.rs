@@ -78,6 +78,8 @@ pub struct TransitionCounts {
 pub struct InstanceStatus {
     /// The VRRP state and counters.
     pub vrrp: router::Status,
+    /// The priority after the weights of the trackers, 1 to 255.
+    pub priority: u8,
     /// The state changes since the process started.
     pub transitions: TransitionCounts,
     /// True if the gate passes the instance's traffic.

@@ -10,6 +10,7 @@ mod recipes;
 mod resources;
 mod schemas;
 mod setup;
+mod snmp;
 mod stand_in;
 mod unit;
 
@@ -26,6 +27,7 @@ pub fn cases() -> Vec<TestCase> {
         recipes::cases(),
         resources::cases(),
         schemas::cases(),
+        snmp::cases(),
         stand_in::cases(),
         unit::cases(),
     ];

@@ -1,5 +1,4 @@
-//! A migrated pair with the tools that surround keepalived: its unit, a role, a check script and
-//! snmpd.
+//! A migrated pair with the tools that surround keepalived: its unit, a role and a check script.
 
 use super::fixture::{Fixture, case};
 use super::migration::{
@@ -28,29 +27,6 @@ const ROLE: &str = "
     - name: restart keepalived
       ansible.builtin.systemd: { name: keepalived, state: restarted }
 ";
-const SNMPD_CONF: &str = "agentaddress 127.0.0.1\nrocommunity public 127.0.0.1\n";
-const SNMP_INSTANCES: &str = "
-vrrp_sync_group pair {
-    group {
-        second
-        first
-    }
-}
-vrrp_instance second {
-    interface eth0
-    virtual_router_id 52
-    virtual_ipaddress {
-        10.77.0.101/24
-    }
-}
-vrrp_instance first {
-    interface eth0
-    virtual_router_id 53
-    virtual_ipaddress {
-        10.77.0.102/24
-    }
-}
-";
 
 pub fn cases() -> Vec<TestCase> {
     let pair_programs = ["keepalived", "haproxy", "nft"];
@@ -64,11 +40,6 @@ pub fn cases() -> Vec<TestCase> {
             .needs(&pair_programs)
             .needs(&["ansible-playbook"]),
         case("members_files_are_merged_under_traffic", files_are_merged).needs(&pair_programs),
-        case("snmpwalk_shows_the_states_of_keepalived", snmpwalk_matches).needs(&[
-            "keepalived",
-            "snmpd",
-            "snmpwalk",
-        ]),
     ]
 }
 
@@ -313,52 +284,4 @@ fn report_edit_of_the_unused_file(site: &Site) -> Result<()> {
 
     lb2.bash("touch /etc/hamesh/cluster.toml; systemctl reload keepalived")?;
     lb2.bash("hamesh status --wait=50s --check").map(drop)
-}
-
-/// The names, VRIDs and states of all instances and sync groups.
-fn walk(node: &Container) -> Result<String> {
-    node.bash(
-        "for column in 1.1.2 1.1.3 3.1.2 3.1.3 3.1.4; do
-             snmpwalk -v2c -c public -On -m '' 127.0.0.1 .1.3.6.1.4.1.9586.100.5.2.$column
-         done",
-    )
-}
-
-fn snmpwalk_matches(lab: &Fixture) -> Result<()> {
-    let [lb1] = lab.install(["lb1"])?;
-    let globals = "global_defs {\nenable_snmp_vrrp\n}\n";
-    lb1.write(KEEPALIVED_CONF, [globals, SNMP_INSTANCES].concat())?;
-    lb1.write(
-        "/etc/snmp/snmpd.conf",
-        format!("{SNMPD_CONF}master agentx\n"),
-    )?;
-    lb1.bash("systemctl start snmpd; systemctl start keepalived")?;
-    let expected = wait_for("keepalived to be MASTER", || {
-        let objects = walk(&lb1)?;
-        ensure!(objects.matches("INTEGER: 2").count() == 3, "{objects}");
-        Ok(objects)
-    })?;
-
-    // These lines are in the manual's page on monitoring.
-    lb1.bash(
-        "hamesh migrate
-         usermod --append --groups hamesh Debian-snmp
-         echo 'pass_persist .1.3.6.1.4.1.9586.100.5 /usr/bin/hamesh snmp' >>/etc/snmp/snmpd.conf
-         systemctl restart snmpd",
-    )?;
-    wait_for("the same objects as from keepalived", || {
-        let objects = walk(&lb1)?;
-        ensure!(
-            objects == expected,
-            "hamesh has\n{objects}\nnot\n{expected}"
-        );
-        Ok(())
-    })?;
-
-    lb1.bash("systemctl stop keepalived")?;
-    wait_for("empty tables", || {
-        let objects = walk(&lb1)?;
-        ensure!(!objects.contains("INTEGER"), "{objects}");
-        Ok(())
-    })
 }

@@ -113,6 +113,7 @@ fn interpret(statements: &[Statement], cx: &ParseContext) -> RawConfig {
     let services = lvs::parse(statements, &globals, &trackers, &config, cx);
     config.services = reconcile::services(services, cx);
 
+    config.router_id = globals.notify.router_id();
     config.notify = globals.notify.build(cx);
 
     if cx.scans_scripts {

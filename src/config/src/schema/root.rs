@@ -63,6 +63,8 @@ pub struct Config {
     /// The network namespace that the whole daemon runs in, by its name in `/run/netns`. Only
     /// `keepalived.conf` can set this.
     pub net_namespace: Option<String>,
+    /// The `router_id` of `keepalived.conf`, which names this host in SNMP.
+    pub router_id: Option<String>,
 
     /// The `cluster.toml`, if the node uses one.
     pub cluster_file: Option<ClusterFile>,

@@ -63,6 +63,11 @@ impl NotifyOptions {
         }
     }
 
+    /// The value of `router_id`.
+    pub fn router_id(&self) -> Option<String> {
+        self.mail.router_id.clone()
+    }
+
     /// The default notification settings of instances and sync groups.
     pub fn instance_defaults(&self) -> InstanceNotify {
         InstanceNotify {

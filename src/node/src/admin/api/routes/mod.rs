@@ -15,7 +15,7 @@ mod traffic;
 
 pub(super) use context::Api;
 pub use events::EventList;
-pub use routers::{RouterList, RouterState};
+pub use routers::{RouterAddress, RouterEntry, RouterGroup, RouterList, RouterState};
 pub use tokens::TokenList;
 
 use super::access::{Peer, check_host};

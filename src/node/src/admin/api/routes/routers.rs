@@ -3,22 +3,28 @@
 use super::context::{Api, NoParameters};
 use axum::Json;
 use axum::extract::{Query, State};
-use hamesh_config::{Config, InstanceNotify};
+use hamesh_config::{Config, InstanceConfig, InstanceNotify, VipEntry};
 use hamesh_director::DirectorStatus;
 use hamesh_vrrp::router::StateKind;
 use serde::{Deserialize, Serialize};
+use std::net::IpAddr;
 use utoipa::ToSchema;
 
 /// The instances and sync groups of one node, in the order of its configuration file.
 #[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct RouterList {
+    /// The `router_id` of `keepalived.conf`, or else the node's name. It is absent while the node
+    /// is out of service.
+    pub router_id: Option<String>,
+    /// The version of hamesh.
+    pub version: String,
     /// The instances that have a priority on this node.
     pub instances: Vec<RouterEntry>,
-    /// Each has the VRID and the state of its first instance.
-    pub sync_groups: Vec<RouterEntry>,
+    /// The sync groups whose first instance has a priority on this node.
+    pub sync_groups: Vec<RouterGroup>,
 }
 
-/// An instance or a sync group.
+/// An instance.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct RouterEntry {
     /// As in the configuration file.
@@ -27,16 +33,65 @@ pub struct RouterEntry {
     pub vrid: u8,
     /// The state on this node.
     pub state: RouterState,
+    /// The `state` in `keepalived.conf`. With TOML, it is MASTER on the preferred node.
+    pub initial_state: RouterState,
+    /// MASTER while the instance receives no advertisements and waits for the lease. Otherwise it
+    /// equals `state`.
+    pub wanted_state: RouterState,
+    /// The configured priority, 1 to 255.
+    pub base_priority: u8,
+    /// The priority after the weights of the trackers, 1 to 255.
+    pub effective_priority: u8,
+    /// The virtual MAC device, or else the primary interface.
+    pub interface: String,
+    /// The advertised addresses, followed by the excluded ones.
+    pub addresses: Vec<RouterAddress>,
+}
+
+/// A VIP of an instance.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct RouterAddress {
+    /// An IPv4 or IPv6 address.
+    #[schema(value_type = String)]
+    pub address: IpAddr,
+    /// In bits.
+    pub prefix_length: u8,
+    /// The device to which the MASTER adds the address.
+    pub interface: String,
+    /// The `label` of an IPv4 address.
+    pub label: Option<String>,
+    /// False for an excluded address.
+    pub advertised: bool,
+}
+
+/// A sync group.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct RouterGroup {
+    /// As in the configuration file.
+    pub name: String,
+    /// The state of its first instance on this node.
+    pub state: RouterState,
 }
 
 /// The states that keepalived has. CLAIMING counts as BACKUP.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "UPPERCASE")]
 pub enum RouterState {
     Init,
     Backup,
     Master,
     Fault,
+}
+
+impl From<StateKind> for RouterState {
+    fn from(state: StateKind) -> Self {
+        match state {
+            StateKind::Init => Self::Init,
+            StateKind::Backup | StateKind::Claiming => Self::Backup,
+            StateKind::Master => Self::Master,
+            StateKind::Fault => Self::Fault,
+        }
+    }
 }
 
 /// Returns the state of this node's VRRP instances, as keepalived would report it.
@@ -51,51 +106,100 @@ pub(super) async fn list_routers(
     State(api): State<Api>,
     _: Query<NoParameters>,
 ) -> Json<RouterList> {
-    let mut list = RouterList::default();
+    let mut list = RouterList {
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        ..RouterList::default()
+    };
     let status = api.collector.failover.current_status().await;
     let Some(status) = status.filter(|status| !status.director.is_out_of_service) else {
         return Json(list);
     };
 
     let config = api.config();
-    let describe =
-        |name, notify, instance| describe(&config, &status.director, name, notify, instance);
+    let router_id = config.router_id.as_ref().unwrap_or(&config.node.name);
+    list.router_id = Some(router_id.clone());
+
     for name in &config.file_order.instances {
-        if let Some(instance) = config.instances.get(name) {
-            list.instances
-                .extend(describe(name, &instance.notify, name));
-        }
+        list.instances
+            .extend(describe_instance(&config, &status.director, name));
     }
     for name in &config.file_order.sync_groups {
-        if let Some(group) = config.sync_groups.get(name)
-            && let Some(first) = group.instances.first()
-        {
-            list.sync_groups
-                .extend(describe(name, &group.notify, first));
-        }
+        list.sync_groups
+            .extend(describe_group(&config, &status.director, name));
     }
 
     Json(list)
 }
 
-/// Builds the entry called `name` from the state of `instance`, if that runs on this node.
-fn describe(
+/// Describes the instance `name`, if it runs on this node.
+fn describe_instance(
     config: &Config,
     director: &DirectorStatus,
-    name: &String,
-    notify: &InstanceNotify,
-    instance: &String,
+    name: &str,
 ) -> Option<RouterEntry> {
-    let state = match director.instances.get(instance)?.vrrp.state.kind() {
-        StateKind::Init => RouterState::Init,
-        StateKind::Backup | StateKind::Claiming => RouterState::Backup,
-        StateKind::Master => RouterState::Master,
-        StateKind::Fault => RouterState::Fault,
+    let instance = config.instances.get(name)?;
+    let status = director.instances.get(name)?;
+
+    let state = status.vrrp.state.kind();
+    let initial_state = if config.initial_masters.contains(name) {
+        RouterState::Master
+    } else {
+        RouterState::Backup
+    };
+    // keepalived would be MASTER by now, so a check that compares the states must not pass.
+    let wanted_state = if state == StateKind::Claiming {
+        RouterState::Master
+    } else {
+        state.into()
     };
 
+    let mut addresses = Vec::new();
+    for (entries, advertised) in [(&instance.addresses, true), (&instance.excluded, false)] {
+        for entry in entries {
+            addresses.push(describe_address(instance, entry, advertised));
+        }
+    }
+
+    let interface = instance.virtual_mac.as_ref().unwrap_or(&instance.interface);
     Some(RouterEntry {
-        name: notify.original_name.as_ref().unwrap_or(name).clone(),
-        vrid: config.instances.get(instance)?.vrid,
-        state,
+        name: configured_name(name, &instance.notify),
+        vrid: instance.vrid,
+        state: state.into(),
+        initial_state,
+        wanted_state,
+        base_priority: instance.priority?,
+        effective_priority: status.priority,
+        interface: interface.clone(),
+        addresses,
     })
+}
+
+fn describe_address(
+    instance: &InstanceConfig,
+    entry: &VipEntry,
+    advertised: bool,
+) -> RouterAddress {
+    let label = entry.options.attributes.label;
+    RouterAddress {
+        address: entry.addr(),
+        prefix_length: entry.net.prefix_len(),
+        interface: instance.device_of(entry).to_owned(),
+        label: label.map(|label| label.to_string()),
+        advertised,
+    }
+}
+
+/// Describes the sync group `name`, if its first instance runs on this node.
+fn describe_group(config: &Config, director: &DirectorStatus, name: &str) -> Option<RouterGroup> {
+    let group = config.sync_groups.get(name)?;
+    let first = director.instances.get(group.instances.first()?)?;
+
+    Some(RouterGroup {
+        name: configured_name(name, &group.notify),
+        state: first.vrrp.state.kind().into(),
+    })
+}
+
+fn configured_name(name: &str, notify: &InstanceNotify) -> String {
+    notify.original_name.as_deref().unwrap_or(name).to_owned()
 }
