@@ -11,6 +11,7 @@ apiVersion: kubeadm.k8s.io/v1beta4
 kind: ClusterConfiguration
 kubernetesVersion: v$kubernetes_version
 controlPlaneEndpoint: $api_vip:6443
+apiServer: { certSANs: ["$api_vip6"] }
 imageRepository: localhost/kubernetes
 etcd: { local: { imageTag: $etcd_version } }
 controllerManager:

@@ -1,6 +1,7 @@
 # The LAN and the machines cp1 to cp4. The caller's network namespace is the switch and the client.
 
 export api_vip=192.0.2.100
+export api_vip6=2001:db8::100
 export bootstrap_token=hamesh.0123456789abcdef
 export certificate_key=0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef
 export TMPDIR=/var/tmp
@@ -44,6 +45,7 @@ create_lan() {
     ip link set lo up
     ip link add lan address 02:00:00:00:00:01 up type bridge
     ip address add 192.0.2.1/24 dev lan
+    ip address add 2001:db8::1/64 dev lan nodad
 }
 
 connect_to_lan() {
@@ -53,6 +55,7 @@ connect_to_lan() {
     ip -n "$machine" link set lo up
     ip -n "$machine" link set eth0 up
     ip -n "$machine" address add "$(address_of "$machine")/24" dev eth0
+    ip -n "$machine" address add "2001:db8::1${machine#cp}/64" dev eth0 nodad
     ip -n "$machine" route add default via 192.0.2.1
 
     for peer in cp{1..4}; do

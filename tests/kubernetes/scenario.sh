@@ -51,6 +51,7 @@ expect_moved() {
 expect_api_write() {
     wait_for is_api_ready
     kubectl create configmap "$1" >/dev/null
+    wait_for kubectl --server "https://[$api_vip6]:6443" get configmap "$1"
 }
 
 responds_with() { [ "$("${@:2}")" = "$1" ]; }
@@ -79,9 +80,9 @@ has_ingress_pods() {
 }
 
 create_first_node() {
-    step "cp1: kubeadm init through the VIP"
+    step "cp1: kubeadm init through a dual-stack VIP"
     boot cp1
-    image_hamesh cp1 static-pod --vip "$api_vip/24" >"$work/cp1$manifests/hamesh.yaml"
+    image_hamesh cp1 static-pod --vip "$api_vip/24" --vip "$api_vip6/64" >"$work/cp1$manifests/hamesh.yaml"
     run_kubeadm cp1 init --upload-certs
     start_kube_proxy cp1 nftables
     members=(cp1)

@@ -14,12 +14,13 @@ const CONFIG_DIRECTORY: &str = "/etc/hamesh";
 #[derive(clap::Args)]
 #[command(after_help = "Examples:
   hamesh static-pod --vip 192.0.2.10/24 > /etc/kubernetes/manifests/hamesh.yaml
+  hamesh static-pod --vip 192.0.2.10/24 --vip 2001:db8::10/64
   hamesh static-pod --token-file /etc/hamesh/token > /etc/kubernetes/manifests/hamesh.yaml")]
 #[command(group = clap::ArgGroup::new("start").required(true))]
 pub struct StaticPodArgs {
-    /// On the first node: create a cluster for this address of the API.
-    #[arg(long, value_name = "IP/PREFIX", value_parser = parse_vip, group = "start")]
-    vip: Option<IpNet>,
+    /// On the first node: create a cluster for this address of the API. May be repeated.
+    #[arg(long = "vip", value_name = "IP/PREFIX", value_parser = parse_vip, group = "start")]
+    vips: Vec<IpNet>,
     /// The port of the API servers.
     #[arg(long, default_value_t = 6443, conflicts_with = "token_file")]
     port: u16,
@@ -59,9 +60,12 @@ impl StaticPodArgs {
             address,
             interface,
         } = self.overrides.clone();
+        let is_first_node = !self.vips.is_empty();
         let options = [
-            ("vip", self.vip.map(|vip| vip.to_string())),
-            ("kubernetes-port", self.vip.map(|_| self.port.to_string())),
+            (
+                "kubernetes-port",
+                is_first_node.then(|| self.port.to_string()),
+            ),
             (
                 "token-file",
                 self.token_file
@@ -74,6 +78,7 @@ impl StaticPodArgs {
         ];
 
         let mut arguments = vec!["run".to_owned()];
+        arguments.extend(self.vips.iter().map(|vip| format!("--vip={vip}")));
         for (option, value) in options {
             if let Some(value) = value {
                 arguments.push(format!("--{option}={value}"));
