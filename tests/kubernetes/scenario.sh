@@ -7,6 +7,8 @@ ingress_vip=192.0.2.101
 manifests=/etc/kubernetes/manifests
 # The machines that are members of both clusters and have their cable.
 members=()
+# The options with which curl authenticates, once the check has a certificate.
+credentials=()
 
 # image_hamesh MACHINE ARGS: the manual's shell function. The machines have no CPU controller.
 image_hamesh() {
@@ -30,7 +32,7 @@ holder_of() { on "${members[0]}" hamesh status --json | jq -er ".vips[] | select
 # others MACHINE: prints the other members.
 others() { printf '%s\n' "${members[@]}" | grep -vx "$1"; }
 
-is_api_ready() { curl -fsSk --max-time 2 "https://${1:-$api_vip}:6443/readyz"; }
+is_api_ready() { curl -fsSk --max-time 2 "${credentials[@]}" "https://${1:-$api_vip}:6443/readyz"; }
 
 # Waits until all members are voters, all checks pass, and every API server is ready.
 wait_until_healthy() {
@@ -92,6 +94,7 @@ create_first_node() {
 join_with_token_file() {
     step "$1: join with a token file"
     boot "$1"
+    if [ "${#credentials[@]}" != 0 ]; then cp "$work/${members[0]}"/etc/hamesh/api.{crt,key} "$work/$1/etc/hamesh"; fi
     image_hamesh "${members[0]}" token >"$work/$1/etc/hamesh/token"
     image_hamesh "$1" static-pod --token-file /etc/hamesh/token >"$work/$1$manifests/hamesh.yaml"
     run_kubeadm "$1" join
@@ -185,7 +188,7 @@ vip_leaves_stopped_api_server() {
     step "the API server of the holder $holder stops"
     on "$holder" mv $manifests/kube-apiserver.yaml /etc/kubernetes
     expect_moved main "$holder"
-    expect_api_write after-stop
+    expect_api_write "after-stop-$SECONDS"
 
     on "$holder" mv /etc/kubernetes/kube-apiserver.yaml $manifests
     wait_until_healthy
@@ -243,6 +246,43 @@ replace_first_node() {
     wait_until_healthy
 }
 
+add_client_certificate() {
+    local machine files=$work/cp1/etc/hamesh
+    step "the check of the API gets a client certificate"
+    logged cp1 openssl req -x509 -newkey rsa:2048 -noenc -days 3650 -subj /CN=hamesh \
+        -CA /etc/kubernetes/pki/ca.crt -CAkey /etc/kubernetes/pki/ca.key \
+        -addext basicConstraints=CA:FALSE -addext extendedKeyUsage=clientAuth \
+        -keyout /etc/hamesh/api.key -out /etc/hamesh/api.crt
+    image_hamesh cp1 config show |
+        sed 's|path = "/readyz"|&, certificate = "api.crt", key = "api.key"|' >"$files/new.toml"
+
+    for machine in $(others cp1); do
+        cp "$files"/{api.crt,api.key,new.toml} "$work/$machine/etc/hamesh"
+        image_hamesh "$machine" config allow /etc/hamesh/new.toml >/dev/null
+    done
+    image_hamesh cp1 config apply /etc/hamesh/new.toml >"$work/apply.log"
+
+    credentials=(--cert "$files/api.crt" --key "$files/api.key")
+    wait_until_healthy
+}
+
+# Comes last, because kubeadm's joins need anonymous access.
+vip_follows_api_without_anonymous_access() {
+    local machine
+    step "the API servers refuse anonymous requests"
+    for machine in "${members[@]}"; do
+        sed 's/^\( *\)- kube-apiserver$/&\n\1- --anonymous-auth=false/' \
+            "$work/$machine$manifests/kube-apiserver.yaml" >"$work/$machine/etc/kubernetes/kube-apiserver.yaml"
+        on "$machine" mv /etc/kubernetes/kube-apiserver.yaml $manifests
+    done
+
+    for machine in "${members[@]}"; do
+        wait_for responds_with 401 curl -sk --max-time 2 -o /dev/null -w '%{http_code}' "https://$(address_of "$machine"):6443/readyz"
+    done
+    wait_until_healthy
+    vip_leaves_stopped_api_server
+}
+
 report_failure() {
     local machine
     for machine in "${members[@]}"; do
@@ -269,9 +309,11 @@ main() {
     service_on_vip_is_reported
     restarted_container_keeps_its_identity
     vip_leaves_stopped_api_server
+    add_client_certificate
     vip_leaves_frozen_ingress
     vips_leave_disconnected_node cp3
     replace_first_node
     vips_leave_disconnected_node cp2
+    vip_follows_api_without_anonymous_access
     trap - EXIT
 }
