@@ -459,8 +459,7 @@ fn join_with_config(path: &Path, token: &JoinToken) -> Result<(), Failure> {
             && let Some(missing) = find_missing_cluster_file(&config)
         {
             println!(
-                "no configuration was copied: the token is from a witness or a node without a \
-                 cluster.toml"
+                "no configuration was copied: the token is from a node without a cluster.toml"
             );
             println!("copy cluster.toml from a director to {}", missing.display());
         }
@@ -503,8 +502,7 @@ fn check_cluster_file_available(config: &Config, token: &JoinToken) -> anyhow::R
     ensure!(
         token.config_hash.is_some() || config.node.role == Role::Witness,
         "the token is from a node without a cluster.toml to copy. If this host runs keepalived, \
-         use `hamesh migrate TOKEN`. Otherwise create the token on a director, or copy its file \
-         to {}",
+         use `hamesh migrate TOKEN`. Otherwise copy the file of another director to {}",
         path.display()
     );
     Ok(())
