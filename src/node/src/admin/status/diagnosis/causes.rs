@@ -6,9 +6,9 @@
 use super::cluster::MIN_REDUNDANT_VOTERS;
 use super::local::find_local_fault;
 use crate::admin::status::problem_kind::{
-    CONFIG_DRIFT, DISK_FAILED, HOLDER_UNREACHABLE, INTERFACE_DOWN, LocalFault, NO_QUORUM,
-    NODE_LAGGING, ProblemKind, ProblemSet, RAFT_STOPPED, TIE_BREAKER_NOT_READY, TOO_FEW_VOTERS,
-    WAITING_FOR_PEER,
+    CONFIG_BEHIND, CONFIG_DRIFT, DISK_FAILED, HOLDER_UNREACHABLE, INTERFACE_DOWN, LocalFault,
+    NO_QUORUM, NODE_LAGGING, ProblemKind, ProblemSet, RAFT_STOPPED, TIE_BREAKER_NOT_READY,
+    TOO_FEW_VOTERS, WAITING_FOR_PEER,
 };
 use crate::admin::status::snapshot::Snapshot;
 use crate::cluster::history::{Problem, Severity};
@@ -31,6 +31,7 @@ pub fn arrange(snapshot: &Snapshot, local: &str, problems: &mut Vec<Problem>) {
     mark_other_ends(local, problems);
     mark_repeated_tie_breaker(local, problems);
     mark_known_consequences(problems);
+    mark_drift_behind_revision(problems);
     mark_symptoms_of_lost_members(snapshot, problems);
     if let Some(fault) = find_local_fault(snapshot) {
         mark_symptoms_of_local_fault(&fault, problems);
@@ -152,6 +153,24 @@ fn is_explained_by(problem: &Problem, causes: &[Problem]) -> bool {
     let is_covered = |vip: &String| own.iter().any(|cause| cause.concerns(vip));
 
     !own.is_empty() && problem.vips.iter().all(is_covered)
+}
+
+/// A node that cannot install the current revision differs from the others. `config apply`, the
+/// advice for drift, fails for the same reason until that node is corrected.
+fn mark_drift_behind_revision(problems: &mut [Problem]) {
+    let behind: BTreeSet<_> = problems
+        .iter()
+        .filter(|problem| problem.code == CONFIG_BEHIND)
+        .filter_map(|problem| problem.node.clone())
+        .collect();
+
+    for problem in problems {
+        let is_explained = match &problem.node {
+            Some(node) => behind.contains(node),
+            None => !behind.is_empty(),
+        };
+        problem.consequence |= problem.code == CONFIG_DRIFT && is_explained;
+    }
 }
 
 /// An unreachable member sends no advertisements, and cannot get a vote.

@@ -360,6 +360,30 @@ fn other_vrid_explains_the_missing_advertisements_of_that_vip_only() {
 }
 
 #[test]
+fn node_that_cannot_install_the_revision_explains_the_drift() {
+    let snapshot = TestCluster::with_holder(LB2).snapshot();
+    let causes_beside_drift = |kind: ProblemKind| {
+        let mut cluster = ProblemSet::default();
+        cluster.add(ProblemKind::FileDrift {
+            settings: ["vip.web.notify".to_owned()].into(),
+            groups: vec!["lb1, lb2".to_owned(), "lb3".to_owned()],
+        });
+        let mut node = ProblemSet::default();
+        node.add(kind);
+
+        let mut problems: Vec<_> = cluster.problems(None).collect();
+        problems.extend(node.problems(Some("lb3")));
+        arrange(&snapshot, "lb1", &mut problems);
+        problems.retain(|problem| !problem.consequence);
+        codes(&problems).join(" ")
+    };
+
+    let behind = ProblemKind::RevisionBehind("not allowed".to_owned());
+    assert_eq!(causes_beside_drift(behind), "config_behind");
+    assert!(causes_beside_drift(ProblemKind::ReloadRejected).contains("config_drift"));
+}
+
+#[test]
 fn tie_breaker_that_is_silent_for_both_directors_is_one_problem() {
     let snapshot = TestCluster::with_holder(LB2).snapshot();
     let address = [10, 0, 0, 1].into();
