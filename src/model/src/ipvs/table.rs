@@ -207,6 +207,9 @@ pub struct Eviction {
     /// Whether the service is persistent and has a healthy server that was given weight 0. Its
     /// clients must stay.
     pub has_drained_server: bool,
+    /// Whether the service is persistent and has a server with weight 0 that is out of use. Its
+    /// clients should leave, but its connections must continue.
+    pub has_unused_server: bool,
 }
 
 /// The servers of an `mh` service in the order of their addition, each with its last non-zero

@@ -200,6 +200,8 @@ impl Pool {
         if service.persistence.is_some() {
             if failed {
                 self.eviction.failed_servers.insert(server.address.into());
+            } else if server.is_leaving {
+                self.eviction.has_unused_server = true;
             } else if history.draining_since.is_some() || input.full_weight() == 0 {
                 self.eviction.has_drained_server = true;
             }

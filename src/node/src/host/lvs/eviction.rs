@@ -1,4 +1,4 @@
-//! Moves UDP flows and persistent clients off failed servers.
+//! Moves UDP flows and persistent clients off failed and unused servers.
 //!
 //! IPVS has a sysctl for each, but both apply to every service and do harm if they stay set:
 //!
@@ -25,6 +25,8 @@ pub(super) struct QuiescentServers {
     with_failed: BTreeSet<ServiceKey>,
     /// The services in which a server has weight 0 because it is being drained.
     with_drained: BTreeSet<ServiceKey>,
+    /// The services in which a server has weight 0 because it is out of use.
+    with_unused: BTreeSet<ServiceKey>,
 }
 
 impl QuiescentServers {
@@ -33,8 +35,10 @@ impl QuiescentServers {
         for (key, service) in services {
             let has_failed = !service.eviction.failed_servers.is_empty();
             let has_drained = service.eviction.has_drained_server;
+            let has_unused = service.eviction.has_unused_server;
             set_member(&mut self.with_failed, *key, has_failed);
             set_member(&mut self.with_drained, *key, has_drained);
+            set_member(&mut self.with_unused, *key, has_unused);
         }
     }
 
@@ -59,11 +63,14 @@ impl QuiescentServers {
     }
 
     /// The required value of `expire_quiescent_template`, or `None` if no server depends on it.
+    ///
+    /// Beside a drained server, an unused one keeps its persistent clients. Removing it from the
+    /// table instead would cut its connections.
     pub(super) fn expires_templates(&self) -> Option<bool> {
         if !self.with_drained.is_empty() {
             return Some(false);
         }
-        if !self.with_failed.is_empty() {
+        if !self.with_failed.is_empty() || !self.with_unused.is_empty() {
             return Some(true);
         }
         None

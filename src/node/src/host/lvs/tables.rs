@@ -285,6 +285,16 @@ mod tests {
         assert_eq!(reconcile(&mut tables), (true, Some(true)));
         tables.update_desired(desired(80, Eviction::default()));
         assert_eq!(reconcile(&mut tables), (true, None));
+
+        // An unused server stays in the table, even beside a drained one.
+        let unused = Eviction {
+            has_unused_server: true,
+            ..Eviction::default()
+        };
+        tables.update_desired(desired(80, unused));
+        assert_eq!(reconcile(&mut tables), (true, Some(true)));
+        tables.update_desired(drained(true));
+        assert_eq!(reconcile(&mut tables), (true, Some(false)));
     }
 
     proptest! {
