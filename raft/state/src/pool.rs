@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
-/// The most servers in one list. A whole list is one log entry, of up to 44 bytes per server.
+/// The most servers in one list. A whole list is one log entry, of up to 47 bytes per server.
 pub const MAX_LISTED_SERVERS: usize = 1000;
 
 /// A message authentication code, with which a director has approved a server for a service.
@@ -23,6 +23,8 @@ pub struct Approval(pub [u8; 16]);
 pub struct ListedServer {
     /// Replaces the configured weight.
     pub weight: Option<u32>,
+    /// The priority of its SRV record, or 0. The lowest is used first (RFC 2782).
+    pub priority: u16,
     /// Shows that a director has added the server.
     pub approval: Approval,
 }
@@ -94,6 +96,8 @@ pub enum PoolChange {
         /// Only the drains that began at or before this log index end, so that a delayed command
         /// does not end a later drain.
         until: u64,
+        /// The servers whose drains continue nevertheless.
+        kept: BTreeSet<SocketAddr>,
         /// The draining servers that the configuration lists.
         configured: BTreeSet<SocketAddr>,
     },
@@ -138,6 +142,13 @@ impl Pool {
         self.lists.values().any(|list| list.contains_key(&server))
     }
 
+    /// Whether `server` drains only because a DNS name no longer lists it.
+    pub fn is_dropped(&self, server: SocketAddr) -> bool {
+        let drain = self.draining.get(&server);
+        let former = drain.and_then(|drain| drain.former.as_ref());
+        matches!(former, Some((Source::Dns(_), _))) && !self.excluded.contains(&server)
+    }
+
     /// Applies `change`, the command at log index `index`. After an error, the pool is unchanged.
     pub fn apply(&mut self, change: &PoolChange, index: u64) -> Result<(), PoolFull> {
         match change {
@@ -154,7 +165,7 @@ impl Pool {
                 let mut list = self.operator_list();
                 list.remove(&server);
                 self.replace_list(Source::Operator, list, index)?;
-                if self.is_in_use(server, is_configured) {
+                if self.is_in_use(server, is_configured) || self.is_dropped(server) {
                     self.exclude(server, index);
                 }
             }
@@ -172,8 +183,9 @@ impl Pool {
             PoolChange::Resolve { name, servers } => {
                 self.replace_list(Source::Dns(name.clone()), servers.clone(), index)?;
             }
-            PoolChange::FinishDrains { until, .. } => {
-                self.draining.retain(|_, drain| drain.since > *until);
+            PoolChange::FinishDrains { until, kept, .. } => {
+                self.draining
+                    .retain(|server, drain| drain.since > *until || kept.contains(server));
             }
         }
 
@@ -267,10 +279,17 @@ impl Pool {
     }
 
     fn exclude(&mut self, server: SocketAddr, index: u64) {
+        // Only its former entry describes a dropped server.
+        let former = if self.is_dropped(server) {
+            self.draining.remove(&server).and_then(|drain| drain.former)
+        } else {
+            None
+        };
+
         self.excluded.insert(server);
         let drain = Drain {
             since: index,
-            former: None,
+            former,
         };
         self.draining.insert(server, drain);
     }
@@ -299,6 +318,7 @@ mod tests {
 
     const ENTRY: ListedServer = ListedServer {
         weight: None,
+        priority: 0,
         approval: Approval([0; 16]),
     };
 
@@ -328,6 +348,7 @@ mod tests {
     fn finish(until: u64) -> PoolChange {
         PoolChange::FinishDrains {
             until,
+            kept: BTreeSet::new(),
             configured: BTreeSet::new(),
         }
     }
@@ -380,6 +401,31 @@ mod tests {
 
         changes.push(PoolChange::Add(server(1), ENTRY));
         assert_eq!(ports(&after(&changes)), (vec![1, 4], vec![3]));
+    }
+
+    #[test]
+    fn removal_of_a_dropped_server_excludes_it_and_continues_its_drain() {
+        let mut changes = vec![resolve(&[2]), resolve(&[3])];
+        assert!(after(&changes).is_dropped(server(2)));
+
+        changes.push(remove(2, false));
+        let pool = after(&changes);
+        assert!(!pool.is_dropped(server(2)));
+        assert!(pool.draining[&server(2)].former.is_some());
+
+        changes.push(resolve(&[2, 3]));
+        assert_eq!(ports(&after(&changes)), (vec![1, 3], vec![2]));
+    }
+
+    #[test]
+    fn kept_drain_outlasts_a_later_one() {
+        let finish = PoolChange::FinishDrains {
+            until: 3,
+            kept: [server(2)].into(),
+            configured: BTreeSet::new(),
+        };
+        let pool = after(&[resolve(&[2]), resolve(&[3]), remove(1, true), finish]);
+        assert_eq!(ports(&pool), (vec![3], vec![2]));
     }
 
     #[test]

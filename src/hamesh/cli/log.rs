@@ -228,6 +228,7 @@ mod tests {
     const SECRET_BYTE: u8 = 231;
     const SERVER: ListedServer = ListedServer {
         weight: None,
+        priority: 0,
         approval: Approval([SECRET_BYTE; 16]),
     };
 

@@ -243,10 +243,10 @@ fn print_run_time_changes(service: &ServiceStatus) {
 
 /// Returns the row of `server` in the table of [`print_service`].
 fn server_cells(server: &ServerStatus) -> [String; 8] {
-    let state = match &server.admin_override {
-        Some(setting) => format!("{}, {setting}", server.state),
-        None => server.state.to_string(),
-    };
+    let mut state = vec![server.state.to_string()];
+    state.extend(server.fallback.clone());
+    state.extend(server.admin_override.clone());
+
     let observations: Vec<_> = server
         .observations
         .iter()
@@ -256,7 +256,7 @@ fn server_cells(server: &ServerStatus) -> [String; 8] {
     [
         server.address.to_string(),
         server.weight.to_string(),
-        state,
+        state.join(", "),
         or_dash(server.connections.map(|connections| connections.active)),
         or_dash(server.connections.map(|connections| connections.inactive)),
         or_dash(server.response_ms.map(|ms| format!("{ms:.1} ms"))),

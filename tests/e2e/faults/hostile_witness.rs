@@ -342,6 +342,7 @@ fn forge_director(fixture: &Fixture, attacker: &Attacker) -> Result<()> {
 fn add_server() -> Command {
     let entry = ListedServer {
         weight: None,
+        priority: 0,
         approval: Approval::default(),
     };
     Command::ChangePool {

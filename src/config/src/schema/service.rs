@@ -246,11 +246,61 @@ pub struct RealServerConfig {
     pub notify_down: Option<Arc<ScriptCommand>>,
     /// Whether to send mail on state changes.
     pub mail: bool,
-    /// Whether the server has been removed at run time, and is draining. Never set by a file.
-    pub is_leaving: bool,
+    /// Whether the server receives connections only while no primary server is healthy.
+    pub is_backup: bool,
+    /// The SRV priority, less the lowest one of the same name. Never set by a file.
+    pub srv_priority: u16,
+    /// Set if the server has left the pool at run time, and is draining. Never set by a file.
+    pub departure: Option<Departure>,
+}
+
+/// The reason why a real server has left its pool.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Departure {
+    /// An operator has removed the server, or its DNS name. It is never used again.
+    Removed,
+    /// Its DNS name no longer lists it. It is used while no other server is healthy.
+    Dropped,
+}
+
+/// The order in which a service uses its servers. Only the least tier with a healthy server
+/// receives new connections.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Tier {
+    is_dropped: bool,
+    is_backup: bool,
+    srv_priority: u16,
+}
+
+impl Tier {
+    /// The tier of the servers that are used first.
+    pub const PRIMARY: Self = Self {
+        is_dropped: false,
+        is_backup: false,
+        srv_priority: 0,
+    };
 }
 
 impl RealServerConfig {
+    /// The server's place in the order of use.
+    pub fn tier(&self) -> Tier {
+        Tier {
+            is_dropped: self.is_dropped(),
+            is_backup: self.is_backup,
+            srv_priority: self.srv_priority,
+        }
+    }
+
+    /// Whether the server has left the pool with [`Departure::Dropped`].
+    pub fn is_dropped(&self) -> bool {
+        self.departure == Some(Departure::Dropped)
+    }
+
+    /// Whether the server has left the pool with [`Departure::Removed`].
+    pub fn is_removed(&self) -> bool {
+        self.departure == Some(Departure::Removed)
+    }
+
     /// Iterates over `notify_up` and `notify_down`.
     pub fn notify_scripts(&self) -> impl Iterator<Item = &ScriptCommand> {
         self.notify_up
@@ -274,7 +324,9 @@ impl Default for RealServerConfig {
             notify_up: None,
             notify_down: None,
             mail: false,
-            is_leaving: false,
+            is_backup: false,
+            srv_priority: 0,
+            departure: None,
         }
     }
 }

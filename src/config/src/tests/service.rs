@@ -602,6 +602,24 @@ listen = "203.0.113.10:80"
 "#;
 
 #[test]
+fn backup_servers_are_weighed_separately_against_the_quorum() {
+    let text = |primary, backup| {
+        format!(
+            "{ANYCAST_SERVICE}forwarding = 'direct'\nquorum = 2\n\
+             server = [{{ address = '10.0.5.11:80', weight = {primary} }}, \
+             {{ address = '10.0.5.12:80', weight = {backup}, backup = true }}]\n"
+        )
+    };
+    let warnings = |primary, backup| diagnostics(&[("cluster.toml", &text(primary, backup))]);
+
+    let servers = &load_cluster(&text(2, 2)).services["web"].servers;
+    assert!(!servers[0].is_backup && servers[1].is_backup);
+    assert_eq!(warnings(2, 2), "");
+    assert!(warnings(1, 2).contains("weight of the servers (1)"));
+    assert!(warnings(2, 1).contains("weight of the backup servers (1)"));
+}
+
+#[test]
 fn anycast_service_uses_maglev_and_keeps_failed_servers() {
     let text = format!(
         "{ANYCAST_SERVICE}forwarding = \"direct\"\nserver = [{{ address = \"10.0.5.11:80\" }}]\n"

@@ -246,12 +246,14 @@ fn read_server(
     let weight = section
         .integer("weight", 0..=MAX_WEIGHT)
         .unwrap_or(defaults.weight);
+    let is_backup = section.flag("backup");
     let inherited = read_inherited(section, defaults.clone(), sessions);
 
     let settings = RealServerConfig {
         weight,
         upper_threshold,
         lower_threshold,
+        is_backup,
         ..inherited
     };
 

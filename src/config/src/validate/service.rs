@@ -4,7 +4,9 @@ use super::anycast_service;
 use super::instance::find_instance;
 use crate::diagnostic::{Diagnostic, ParseContext, Spanned};
 use crate::raw::{Destination, RawInstance, RawService, single_port};
-use crate::schema::{Check, ServerName, ServiceConfig, UnusableServer, VipMode, check_server_port};
+use crate::schema::{
+    Check, RealServerConfig, ServerName, ServiceConfig, UnusableServer, VipMode, check_server_port,
+};
 use hamesh_model::ipvs::{Forwarding, Granularity, Protocol, ServiceKey};
 use hamesh_state::command::Family;
 use std::collections::{BTreeMap, BTreeSet};
@@ -191,16 +193,15 @@ fn check_options(service: &RawService, cx: &ParseContext) {
     }
 }
 
-/// Warns if the servers are too few for `quorum` or `min_up`.
+/// Warns if the primary servers are too few for `quorum` or `min_up`.
 fn check_pool_size(service: &RawService, cx: &ParseContext) {
     let ServiceConfig { quorum, min_up, .. } = service.config;
     let span = &service.name.span;
 
-    let total_weight: u64 = service
-        .servers
-        .iter()
-        .map(|server| u64::from(server.value.weight))
-        .sum();
+    let servers = service.servers.iter().map(|server| &server.value);
+    let (backups, primaries): (Vec<_>, Vec<_>) = servers.partition(|server| server.is_backup);
+
+    let total_weight = sum_weights(&primaries);
     if quorum > 1 && u64::from(quorum) > total_weight {
         cx.warn(
             span,
@@ -208,13 +209,25 @@ fn check_pool_size(service: &RawService, cx: &ParseContext) {
         );
     }
 
-    let server_count = service.servers.len();
+    let backup_weight = sum_weights(&backups);
+    if quorum > 1 && !backups.is_empty() && u64::from(quorum) > backup_weight {
+        let message = format!(
+            "`quorum` ({quorum}) exceeds the total weight of the backup servers ({backup_weight})"
+        );
+        cx.warn(span, message);
+    }
+
+    let server_count = primaries.len();
     if min_up > 1 && min_up >= server_count {
         let message = format!(
             "with `min_up` {min_up} and {server_count} servers, failed servers are never removed"
         );
         cx.warn(span, message);
     }
+}
+
+fn sum_weights(servers: &[&RealServerConfig]) -> u64 {
+    servers.iter().map(|server| u64::from(server.weight)).sum()
 }
 
 /// Rejects a DNS name that is listed twice, or whose port the service cannot use.

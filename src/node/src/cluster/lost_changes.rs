@@ -176,6 +176,7 @@ mod tests {
     fn only_the_servers_that_differ_are_listed() {
         let entry = ListedServer {
             weight: None,
+            priority: 0,
             approval: Approval::default(),
         };
         let pool = |added: [u16; 2], excluded| Setting::Servers {

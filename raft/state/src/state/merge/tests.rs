@@ -16,6 +16,7 @@ const LB3: NodeId = NodeId(3);
 const LEADERSHIP: Leadership = Leadership { term: 1, node: LB2 };
 const ENTRY: ListedServer = ListedServer {
     weight: None,
+    priority: 0,
     approval: Approval([0; 16]),
 };
 

@@ -585,7 +585,7 @@ impl CommandHandler {
             None => "is enabled",
         };
 
-        if self.find_server(&service, server)?.is_leaving && setting.is_none() {
+        if self.find_server(&service, server)?.is_removed() && setting.is_none() {
             return Err(AdminError::ServerRemoved(server));
         }
 
@@ -767,7 +767,11 @@ fn approve_server(
     }
 
     let approval = key.approve(name, address);
-    Ok(ListedServer { weight, approval })
+    Ok(ListedServer {
+        weight,
+        priority: 0,
+        approval,
+    })
 }
 
 /// The start and the stop of `keepalived.service`.

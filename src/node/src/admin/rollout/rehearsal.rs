@@ -429,6 +429,7 @@ mod tests {
 
         let server = ListedServer {
             weight: None,
+            priority: 0,
             approval: Approval::default(),
         };
         let added = ServerList::from([("10.0.5.3:80".parse().unwrap(), server)]);

@@ -24,8 +24,9 @@ use hamesh_model::histogram::Histogram;
 use hamesh_state::ClusterView;
 use hamesh_state::command::NodeId;
 use hamesh_state::state::State;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -149,6 +150,11 @@ impl HealthChecker {
     pub fn service_listing(&self, name: &str, names: &NodeNames) -> Option<ServiceStatus> {
         let stats = self.lvs.status().stats;
         lock(&self.monitor).service_listing(name, names, &stats)
+    }
+
+    /// See [`HealthMonitor::needed_servers`].
+    pub fn needed_servers(&self, name: &str) -> BTreeSet<SocketAddr> {
+        lock(&self.monitor).needed_servers(name)
     }
 
     /// Returns the durations of the probes that this node has run.

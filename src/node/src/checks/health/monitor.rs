@@ -13,7 +13,7 @@ use super::peers::{DIRECTOR_KEY, ObservationChange, Peers};
 use super::policy::{Evaluation, ServerInput, ServicePolicy};
 use super::status::{
     NodeNames, ObservationStatus, ServerQuery, ServerState, ServerStatus, ServicePage,
-    ServiceStatus, describe_override,
+    ServiceStatus, describe_fallback, describe_override,
 };
 use super::target::{CheckReport, CheckResult, Target};
 use super::verdict::{Tally, Verdict, combine_states, combine_weights};
@@ -902,7 +902,7 @@ impl HealthMonitor {
         };
         let policy = &self.policies[index];
         for server in service.servers() {
-            if !changed_servers.contains(&server.index) || server.config.is_leaving {
+            if !changed_servers.contains(&server.index) || server.config.departure.is_some() {
                 continue;
             }
 
@@ -1135,6 +1135,38 @@ impl HealthMonitor {
 
 /// Combines the local and the peers' results.
 impl HealthMonitor {
+    /// Returns the servers that the service `name` uses, or may have to use.
+    ///
+    /// Those that DNS has dropped are included until another server is known to be healthy. A server
+    /// that is down or withdrawn is never included.
+    pub fn needed_servers(&self, name: &str) -> BTreeSet<SocketAddr> {
+        let Some(service) = self.catalog.find_service(name) else {
+            return BTreeSet::new();
+        };
+
+        let mut candidates = Vec::new();
+        let mut has_healthy_member = false;
+        for server in service.servers() {
+            let input = self.server_input(service, server);
+            if input.is_withdrawn() || input.full_weight() == 0 {
+                continue;
+            }
+
+            let is_healthy = match input.state {
+                Some(TargetState::Down) => continue,
+                Some(TargetState::Up) => true,
+                None => server.targets.is_empty() && !server.config.alpha,
+            };
+            has_healthy_member |= is_healthy && !server.config.is_dropped();
+            candidates.push(server.config);
+        }
+
+        if has_healthy_member {
+            candidates.retain(|server| !server.is_dropped());
+        }
+        candidates.iter().map(|server| server.address).collect()
+    }
+
     /// Combines the results for all targets of a server.
     fn server_input(&self, service: ServiceEntry<'_>, server: ServerEntry<'_>) -> ServerInput {
         let configured = server.config.weight;
@@ -1149,7 +1181,7 @@ impl HealthMonitor {
         let mut admin_override = overrides
             .and_then(|overrides| overrides.get(&server.config.address))
             .copied();
-        if server.config.is_leaving && admin_override != Some(RealServerOverride::Disable) {
+        if server.config.is_removed() && admin_override != Some(RealServerOverride::Disable) {
             admin_override = Some(RealServerOverride::Drain);
         }
 
@@ -1303,7 +1335,7 @@ impl HealthMonitor {
         } = service;
         let counts = service
             .servers()
-            .filter(|server| !server.config.is_leaving)
+            .filter(|server| server.config.departure.is_none())
             .map(|server| self.server_state(service, server))
             .collect();
         let sorry_weight = config
@@ -1348,12 +1380,17 @@ impl HealthMonitor {
             reason: results.reason.map(str::to_owned),
         });
 
+        let effective_weight = self.effective_weight(service.config, address);
+        let is_in_use = self.policies[service.index].uses_tier_of(server.config)
+            && effective_weight.is_some_and(|weight| weight > 0);
+
         ServerStatus {
             address,
             weight: input.weight,
             state: self.server_state(service, server),
-            effective_weight: self.effective_weight(service.config, address),
-            admin_override: if server.config.is_leaving {
+            effective_weight,
+            fallback: describe_fallback(server.config, is_in_use),
+            admin_override: if server.config.is_removed() {
                 Some("removed".to_owned())
             } else {
                 input.admin_override.map(describe_override)

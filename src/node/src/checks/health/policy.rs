@@ -1,10 +1,10 @@
 //! Derives a service's IPVS entries and notifications from the health of its servers.
 //!
-//! This covers quorum, `min_up`, the sorry server, draining and slow start. Notification texts are
-//! keepalived's.
+//! This covers backup servers, quorum, `min_up`, the sorry server, draining and slow start.
+//! Notification texts are keepalived's.
 
 use crate::host::notify::ServiceChange;
-use hamesh_config::{RealServerConfig, ServiceConfig};
+use hamesh_config::{RealServerConfig, ServiceConfig, Tier};
 use hamesh_gossip::observation::TargetState;
 use hamesh_model::ipvs;
 use hamesh_state::command::RealServerOverride;
@@ -34,7 +34,7 @@ pub(super) struct ServerInput {
 
 impl ServerInput {
     /// Whether the administrator has taken the server out of service.
-    fn is_withdrawn(&self) -> bool {
+    pub(super) fn is_withdrawn(&self) -> bool {
         matches!(
             self.admin_override,
             Some(RealServerOverride::Disable | RealServerOverride::Drain)
@@ -42,7 +42,7 @@ impl ServerInput {
     }
 
     /// The weight of a server that is up and past its slow start, including any override.
-    fn full_weight(&self) -> u32 {
+    pub(super) fn full_weight(&self) -> u32 {
         match self.admin_override {
             Some(RealServerOverride::Weight(weight)) => weight.min(ipvs::MAX_WEIGHT),
             Some(RealServerOverride::Drain | RealServerOverride::Disable) | None => self.weight,
@@ -61,6 +61,8 @@ struct ServerHistory {
     draining_since: Option<Duration>,
     /// Since when the server is down and `min_up` does not keep it in use.
     failed_since: Option<Duration>,
+    /// Whether the service uses the servers of another tier.
+    is_standing_by: bool,
 }
 
 /// The consequences of [`ServerHistory::update_health`].
@@ -103,8 +105,8 @@ impl ServerHistory {
     }
 
     /// Records the start or the end of a drain. Its end begins a slow start.
-    fn update_drain(&mut self, now: Duration, input: &ServerInput) {
-        if input.admin_override == Some(RealServerOverride::Drain) {
+    fn update_drain(&mut self, now: Duration, is_draining: bool) {
+        if is_draining {
             self.draining_since.get_or_insert(now);
         } else if self.draining_since.is_some() {
             self.draining_since = None;
@@ -193,14 +195,21 @@ impl Pool {
                 return;
             }
             0
+        } else if history.is_standing_by {
+            if refuses_clients_of_idle_servers(service) {
+                return;
+            }
+            0
         } else {
             self.ramp_up(now, service, input.full_weight(), history)
         };
 
         if service.persistence.is_some() {
+            let is_unused =
+                server.is_removed() || (history.is_standing_by && !input.is_withdrawn());
             if failed {
                 self.eviction.failed_servers.insert(server.address.into());
-            } else if server.is_leaving {
+            } else if is_unused {
                 self.eviction.has_unused_server = true;
             } else if history.draining_since.is_some() || input.full_weight() == 0 {
                 self.eviction.has_drained_server = true;
@@ -278,6 +287,8 @@ impl Pool {
 pub(super) struct ServicePolicy {
     /// Whether the service has enough healthy servers. `None` before the first evaluation.
     quorum: Option<bool>,
+    /// The tier whose servers receive new connections.
+    tier: Tier,
     /// In the order of the service's servers. An entry is missing or `None` before the server's
     /// first evaluation.
     servers: Vec<Option<ServerHistory>>,
@@ -292,7 +303,8 @@ impl ServicePolicy {
             let up = entry.is_some_and(|entry| entry.weight > 0 || !server.inhibit_on_failure);
             Some(ServerHistory {
                 up,
-                has_result: true,
+                // The table does not show whether a server that stands by is down.
+                has_result: up || server.tier() == Tier::PRIMARY,
                 ..ServerHistory::default()
             })
         };
@@ -319,6 +331,11 @@ impl ServicePolicy {
         self.quorum.unwrap_or(true)
     }
 
+    /// Whether the service used the tier of `server` at the latest evaluation.
+    pub(super) fn uses_tier_of(&self, server: &RealServerConfig) -> bool {
+        server.tier() == self.tier
+    }
+
     /// Whether the server at this position was down at the latest evaluation.
     pub(super) fn is_down(&self, server: usize) -> bool {
         matches!(self.servers.get(server), Some(Some(history)) if !history.up)
@@ -337,13 +354,17 @@ impl ServicePolicy {
             changed_servers,
         } = self.update_servers(now, name, service, inputs);
 
-        let available = inputs
-            .iter()
-            .enumerate()
-            .filter(|(index, input)| !input.is_withdrawn() && !self.is_down(*index));
+        let first_tier = find_first_tier(service, inputs);
+        self.tier = self
+            .find_healthy_tier(service, inputs)
+            .unwrap_or(first_tier);
+
+        let available = self
+            .available_servers(service, inputs)
+            .filter(|(server, _)| self.uses_tier_of(server));
         // If this many servers fail at once, the check is probably broken, so all of them stay in
-        // the pool.
-        let fail_open = available.clone().count() < service.min_up;
+        // the pool. They never replace the healthy servers of a later tier.
+        let fail_open = self.tier == first_tier && available.clone().count() < service.min_up;
 
         let total_weight = available
             .map(|(_, input)| u64::from(input.full_weight()))
@@ -355,8 +376,13 @@ impl ServicePolicy {
         for ((server, input), history) in service.servers.iter().zip(inputs).zip(&mut self.servers)
         {
             let Some(history) = history else { continue };
-            let failed = !history.up && !fail_open;
+            history.is_standing_by = server.tier() != self.tier;
+            let failed = !history.up && (history.is_standing_by || !fail_open);
             history.failed_since = failed.then(|| history.failed_since.unwrap_or(now));
+
+            let is_drained = input.admin_override == Some(RealServerOverride::Drain);
+            let is_leaving = server.is_dropped() && (history.is_standing_by || failed);
+            history.update_drain(now, is_drained || is_leaving);
 
             pool.add_server(now, service, server, input, history, use_sorry_server);
         }
@@ -368,6 +394,26 @@ impl ServicePolicy {
             changed_servers,
             deadline: pool.deadline,
         }
+    }
+
+    /// The servers that are neither down nor withdrawn, in all tiers.
+    fn available_servers<'a>(
+        &self,
+        service: &'a ServiceConfig,
+        inputs: &'a [ServerInput],
+    ) -> impl Iterator<Item = (&'a RealServerConfig, &'a ServerInput)> + Clone {
+        let servers = service.servers.iter().zip(inputs).enumerate();
+        servers
+            .filter(|(index, (_, input))| !input.is_withdrawn() && !self.is_down(*index))
+            .map(|(_, server)| server)
+    }
+
+    /// Returns the least tier with a server that can accept connections.
+    fn find_healthy_tier(&self, service: &ServiceConfig, inputs: &[ServerInput]) -> Option<Tier> {
+        self.available_servers(service, inputs)
+            .filter(|(_, input)| input.full_weight() > 0)
+            .map(|(server, _)| server.tier())
+            .min()
     }
 
     /// Updates the history of each server, and returns the notifications and the servers that
@@ -405,8 +451,6 @@ impl ServicePolicy {
                 };
                 changes.push(server_change(name, service, server, history.up, text));
             }
-
-            history.update_drain(now, input);
         }
 
         ServerUpdates {
@@ -498,6 +542,26 @@ impl ServicePolicy {
             .filter(|(server, _)| !remaining.contains(&server.address))
             .map(|(server, _)| server_change(name, service, server, false, SHUTDOWN_REASON))
             .collect()
+    }
+}
+
+/// Returns the tier that would be in use if all servers were healthy.
+fn find_first_tier(service: &ServiceConfig, inputs: &[ServerInput]) -> Tier {
+    let servers = service.servers.iter().zip(inputs);
+    servers
+        .filter(|(server, input)| server.departure.is_none() && !input.is_withdrawn())
+        .map(|(server, _)| server.tier())
+        .min()
+        .unwrap_or(Tier::PRIMARY)
+}
+
+/// Whether the scheduler hashes clients to servers with weight 0, and then refuses them.
+fn refuses_clients_of_idle_servers(service: &ServiceConfig) -> bool {
+    match service.scheduler {
+        "dh" => true,
+        // The first flag is `sh-fallback` or `mh-fallback`.
+        "sh" | ipvs::MAGLEV => !service.flags.first,
+        _ => false,
     }
 }
 

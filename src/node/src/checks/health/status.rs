@@ -1,7 +1,7 @@
 //! The status of services and real servers, as returned by the admin API.
 
 use derive_more::Display;
-use hamesh_config::ServiceConfig;
+use hamesh_config::{RealServerConfig, ServiceConfig};
 use hamesh_gossip::observation::TargetState;
 use hamesh_model::ipvs::{Connections, ServiceKey, TableStats, Traffic};
 use hamesh_state::command::{NodeId, RealServerOverride};
@@ -173,6 +173,10 @@ pub struct ServerStatus {
     /// A description of the administrator's override.
     #[serde(rename = "override")]
     pub admin_override: Option<String>,
+    /// `backup` or `dropped by DNS`, for a server that is used only while no other is healthy.
+    /// Ends in ` (in use)` during that time.
+    #[serde(default)]
+    pub fallback: Option<String>,
     /// Explains which directors' results determine `state`.
     pub explanation: String,
     /// The error from this director's latest probe.
@@ -221,6 +225,20 @@ impl From<Option<TargetState>> for ServerState {
             None => Self::Unknown,
         }
     }
+}
+
+/// Returns the text for [`ServerStatus::fallback`].
+pub(super) fn describe_fallback(server: &RealServerConfig, is_in_use: bool) -> Option<String> {
+    let kind = if server.is_dropped() {
+        "dropped by DNS"
+    } else if server.is_backup || server.srv_priority > 0 {
+        "backup"
+    } else {
+        return None;
+    };
+
+    let suffix = if is_in_use { " (in use)" } else { "" };
+    Some(format!("{kind}{suffix}"))
 }
 
 /// Returns the text for [`ServerStatus::admin_override`].

@@ -8,16 +8,22 @@ use hickory_resolver::net::NetError;
 use hickory_resolver::proto::rr::rdata::SRV;
 use hickory_resolver::proto::rr::{IntoName, RData, Record, RecordType};
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 /// The result of a lookup.
 #[derive(Debug)]
 pub(super) struct Answer {
-    /// The servers, each with the weight of its SRV record if that has one.
-    pub servers: BTreeMap<SocketAddr, Option<u32>>,
+    pub servers: BTreeMap<SocketAddr, Target>,
     /// The shortest lifetime of the records.
     pub ttl: Duration,
+}
+
+/// The settings of a server in its SRV record. A host name gives the defaults.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Target {
+    pub weight: Option<u32>,
+    pub priority: u16,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -42,13 +48,13 @@ pub(super) async fn look_up(name: &ServerName, families: &[Family]) -> Result<An
     match name {
         ServerName::Host { host, port } => {
             let records = query_addresses(&resolver, host.as_str(), families).await?;
-            answer.add(&records, *port, None);
+            answer.add(&records, *port, Target::default());
         }
         ServerName::Srv(name) => {
             let records = query(&resolver, name.as_str(), RecordType::SRV).await?;
             answer.limit_ttl(&records);
 
-            let targets = preferred_targets(&records);
+            let targets = sorted_targets(&records);
             let lookups = targets.iter().map(|srv| {
                 query_addresses(&resolver, srv.target.clone(), families)
                     .map_err(|cause| LookupError::Target(srv.target.to_string(), cause))
@@ -56,7 +62,8 @@ pub(super) async fn look_up(name: &ServerName, families: &[Family]) -> Result<An
             for (srv, records) in targets.iter().zip(try_join_all(lookups).await?) {
                 // In SRV, weight 0 is the default, and does not mean that a server is unused.
                 let weight = (srv.weight > 0).then_some(srv.weight.into());
-                answer.add(&records, srv.port, weight);
+                let priority = srv.priority;
+                answer.add(&records, srv.port, Target { weight, priority });
             }
         }
     }
@@ -65,12 +72,13 @@ pub(super) async fn look_up(name: &ServerName, families: &[Family]) -> Result<An
 }
 
 impl Answer {
-    /// Adds a server for each address in `records`.
-    fn add(&mut self, records: &[Record], port: u16, weight: Option<u32>) {
+    /// Adds a server for each address in `records`. The first target of a server applies.
+    fn add(&mut self, records: &[Record], port: u16, target: Target) {
         self.limit_ttl(records);
-        let addresses = records.iter().filter_map(|record| record.data.ip_addr());
-        let server = |ip: IpAddr| (SocketAddr::new(ip, port), weight);
-        self.servers.extend(addresses.map(server));
+        for ip in records.iter().filter_map(|record| record.data.ip_addr()) {
+            let server = SocketAddr::new(ip, port);
+            self.servers.entry(server).or_insert(target);
+        }
     }
 
     fn limit_ttl(&mut self, records: &[Record]) {
@@ -80,8 +88,8 @@ impl Answer {
     }
 }
 
-/// Selects the SRV records with the lowest priority. The target `.` means that there is no service.
-fn preferred_targets(records: &[Record]) -> Vec<&SRV> {
+/// Sorts the SRV records, the lowest priority first. The target `.` means that there is no service.
+fn sorted_targets(records: &[Record]) -> Vec<&SRV> {
     let mut targets = Vec::new();
     for record in records {
         if let RData::SRV(srv) = &record.data
@@ -91,8 +99,8 @@ fn preferred_targets(records: &[Record]) -> Vec<&SRV> {
         }
     }
 
-    let lowest = targets.iter().map(|srv| srv.priority).min();
-    targets.retain(|srv| Some(srv.priority) == lowest);
+    // The weight makes the order independent of the name server's rotation.
+    targets.sort_by_key(|srv| (srv.priority, srv.weight));
     targets
 }
 

@@ -1,7 +1,7 @@
 //! Combines the configured real servers with the replicated pools.
 
 use crate::cluster::approval::ApprovalKey;
-use hamesh_config::{Config, RealServerConfig, ServiceConfig};
+use hamesh_config::{Config, Departure, NamedServers, RealServerConfig, ServiceConfig};
 use hamesh_mesh::pki::identity::Identity;
 use hamesh_model::ipvs::{MAX_WEIGHT, Table};
 use hamesh_state::pool::{ListedServer, Pool, Source};
@@ -55,13 +55,29 @@ fn effective_servers(
         Some((*address, source, entry))
     });
 
-    // The operator's list comes first, and so takes precedence.
-    let mut listed = BTreeMap::new();
+    let mut lowest_priorities = BTreeMap::new();
+    for (source, list) in &pool.lists {
+        if let Some(lowest) = list.values().map(|entry| entry.priority).min() {
+            lowest_priorities.insert(source, lowest);
+        }
+    }
+
+    let mut listed = BTreeMap::<_, RealServerConfig>::new();
     for (address, source, entry) in current.chain(former) {
-        if !listed.contains_key(&address)
-            && is_approved(address, entry)
-            && let Some(server) = listed_server(service, address, source, entry)
-        {
+        if !is_approved(address, entry) {
+            continue;
+        }
+        let Some(mut server) = listed_server(service, address, source, entry) else {
+            continue;
+        };
+
+        let lowest_priority = lowest_priorities.get(source).copied().unwrap_or(0);
+        server.srv_priority = entry.priority.saturating_sub(lowest_priority);
+        server.departure = find_departure(service, pool, address, source);
+
+        // Within a tier, the operator's list comes first, and so takes precedence.
+        let known = listed.get(&address);
+        if known.is_none_or(|known| server.tier() < known.tier()) {
             listed.insert(address, server);
         }
     }
@@ -70,19 +86,39 @@ fn effective_servers(
     for configured in &service.servers {
         listed.remove(&configured.address);
         let weight = operator_weight(pool, configured.address).unwrap_or(configured.weight);
+        let is_removed = !pool.is_in_use(configured.address, true);
         servers.push(RealServerConfig {
             weight,
-            is_leaving: !pool.is_in_use(configured.address, true),
+            departure: is_removed.then_some(Departure::Removed),
             ..configured.clone()
         });
     }
-    servers.extend(listed.into_values().map(|server| RealServerConfig {
-        is_leaving: !pool.is_in_use(server.address, false),
-        ..server
-    }));
+    servers.extend(listed.into_values());
 
-    servers.retain(|server| !server.is_leaving || pool.draining.contains_key(&server.address));
+    servers.retain(|server| !server.is_removed() || pool.draining.contains_key(&server.address));
     servers
+}
+
+/// Returns why a `server` that is or was in the list of `source` has left the pool, if it has.
+fn find_departure(
+    service: &ServiceConfig,
+    pool: &Pool,
+    server: SocketAddr,
+    source: &Source,
+) -> Option<Departure> {
+    if pool.is_in_use(server, false) {
+        None
+    } else if pool.is_dropped(server) && find_name(service, source).is_some() {
+        Some(Departure::Dropped)
+    } else {
+        Some(Departure::Removed)
+    }
+}
+
+/// Returns the entry of `service` for the DNS name `source`.
+fn find_name<'a>(service: &'a ServiceConfig, source: &Source) -> Option<&'a NamedServers> {
+    let mut names = service.named_servers.iter();
+    names.find(|named| Source::Dns(named.name.to_string()) == *source)
 }
 
 fn operator_weight(pool: &Pool, server: SocketAddr) -> Option<u32> {
@@ -97,15 +133,19 @@ fn listed_server(
     source: &Source,
     entry: &ListedServer,
 ) -> Option<RealServerConfig> {
-    let mut named = service.named_servers.iter();
-    let named = named.find(|named| Source::Dns(named.name.to_string()) == *source);
+    let named = find_name(service, source);
     let settings = named
         .map(|named| &named.settings)
         .or(service.server_defaults.as_ref())?;
     service.check_server(address, settings.forwarding).ok()?;
 
+    // A name that has left the configuration keeps its list until the new names have been resolved.
+    // It may have been a backup, whose servers must not become primary meanwhile.
+    let is_former_name = named.is_none() && *source != Source::Operator;
+
     Some(RealServerConfig {
         address,
+        is_backup: settings.is_backup || is_former_name,
         weight: entry.weight.unwrap_or(settings.weight).min(MAX_WEIGHT),
         ..settings.clone()
     })
@@ -257,13 +297,16 @@ mod tests {
     use hamesh_state::pool::{Approval, PoolChange};
 
     const NAME: &str = "app.example.com:80";
+    /// Comes before [`NAME`] in a pool.
+    const BACKUP_NAME: &str = "aaa.example.com:80";
 
     fn config() -> Arc<Config> {
         resolve_config(&format!(
             "[service.web]\nlisten = '203.0.113.10:80'\nforwarding = 'direct'\n\
              check = {{ tcp = {{}} }}\n\
              server = [{{ address = '10.0.5.1:80', weight = 2 }}, \
-             {{ address = '{NAME}', weight = 3 }}]"
+             {{ address = '{NAME}', weight = 3 }}, \
+             {{ address = '{BACKUP_NAME}', backup = true }}]"
         ))
     }
 
@@ -275,20 +318,46 @@ mod tests {
     fn entry(key: &ApprovalKey, address: &str, weight: Option<u32>) -> (SocketAddr, ListedServer) {
         let address = address.parse().unwrap();
         let approval = key.approve("web", address);
-        (address, ListedServer { weight, approval })
+        (
+            address,
+            ListedServer {
+                weight,
+                priority: 0,
+                approval,
+            },
+        )
+    }
+
+    /// Resolves `name` to the servers with these last octets and priorities.
+    fn resolve(key: &ApprovalKey, name: &str, servers: &[(u8, u16)]) -> PoolChange {
+        let servers = servers.iter().map(|&(octet, priority)| {
+            let (address, entry) = entry(key, &format!("10.0.5.{octet}:80"), None);
+            (address, ListedServer { priority, ..entry })
+        });
+
+        PoolChange::Resolve {
+            name: name.to_owned(),
+            servers: servers.collect(),
+        }
     }
 
     fn add((address, entry): (SocketAddr, ListedServer)) -> PoolChange {
         PoolChange::Add(address, entry)
     }
 
-    /// Describes each server by its address and weight, and marks those that drain.
+    /// Describes each server by its address and weight, and marks those that are not primary.
     fn describe(config: &Config) -> Vec<String> {
         let servers = config.services["web"].servers.iter();
         servers
             .inspect(|server| assert_eq!(server.checks.len(), 1))
             .map(|server| {
-                let mark = if server.is_leaving { " leaving" } else { "" };
+                let mark = match server.departure {
+                    Some(Departure::Removed) => " removed",
+                    Some(Departure::Dropped) => " dropped",
+                    None if server.is_backup => " backup",
+                    None if server.srv_priority > 0 => &format!(" +{}", server.srv_priority),
+                    None => "",
+                };
                 format!("{} {}{mark}", server.address, server.weight)
             })
             .collect()
@@ -334,14 +403,53 @@ mod tests {
         };
 
         let mut changes = vec![add(added), remove(configured), remove(added.0)];
-        let draining = ["10.0.5.1:80 2 leaving", "10.0.5.2:80 1 leaving"];
+        let draining = ["10.0.5.1:80 2 removed", "10.0.5.2:80 1 removed"];
         assert_eq!(servers_after(&key, &changes), draining);
 
         changes.push(PoolChange::FinishDrains {
             until: 3,
+            kept: [].into(),
             configured: [configured].into(),
         });
         assert!(servers_after(&key, &changes).is_empty());
+    }
+
+    #[test]
+    fn lowest_priority_is_primary_even_if_a_backup_name_lists_the_server() {
+        let key = key();
+        let changes = [
+            resolve(&key, NAME, &[(2, 10), (3, 30)]),
+            resolve(&key, BACKUP_NAME, &[(2, 0), (4, 0)]),
+        ];
+
+        let expected = ["10.0.5.2:80 3", "10.0.5.3:80 3 +20", "10.0.5.4:80 1 backup"];
+        assert_eq!(servers_after(&key, &changes)[1..], expected);
+    }
+
+    #[test]
+    fn dropped_server_is_a_fallback_until_an_operator_removes_it() {
+        let key = key();
+        let mut changes = vec![
+            resolve(&key, NAME, &[(2, 0)]),
+            resolve(&key, NAME, &[(3, 0)]),
+        ];
+        assert_eq!(servers_after(&key, &changes)[1], "10.0.5.2:80 3 dropped");
+
+        changes.push(PoolChange::Remove {
+            server: "10.0.5.2:80".parse().unwrap(),
+            is_configured: false,
+        });
+        assert_eq!(servers_after(&key, &changes)[1], "10.0.5.2:80 3 removed");
+    }
+
+    #[test]
+    fn servers_of_a_former_name_are_backups_and_then_removed() {
+        let key = key();
+        let mut changes = vec![resolve(&key, "old:80", &[(2, 0)])];
+        assert_eq!(servers_after(&key, &changes)[1], "10.0.5.2:80 1 backup");
+
+        changes.push(resolve(&key, "old:80", &[]));
+        assert_eq!(servers_after(&key, &changes)[1], "10.0.5.2:80 1 removed");
     }
 
     #[test]

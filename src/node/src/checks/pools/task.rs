@@ -2,10 +2,9 @@
 //!
 //! Every director looks up every name, and gossips whether that has succeeded. Resolvers can differ
 //! for a while, so only the successful director with the lowest ID proposes its result.
-//!
-//! Each director times a drain from the moment it first sees it, which needs no common clock.
 
 use super::dns;
+use super::drains::DrainTimers;
 use crate::cluster::approval::ApprovalKey;
 use crate::cluster::facts::{LOOKUPS, LookupResults};
 use crate::cluster::handle::ClusterHandle;
@@ -22,10 +21,11 @@ use hamesh_state::pool::{
 use hamesh_state::state::State;
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep};
 
 /// A name is looked up again when its records expire, within these limits.
 const MIN_LOOKUP_INTERVAL: Duration = Duration::from_secs(1);
@@ -33,11 +33,14 @@ const MAX_LOOKUP_INTERVAL: Duration = Duration::from_secs(30);
 /// The pause after a failed lookup or proposal.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a removed server drains if its service has no `drain_timeout`.
-const DEFAULT_DRAIN_TIME: Duration = Duration::from_secs(300);
+/// How often the drains are compared with their timeouts and with the health of their services.
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The reason why each failed lookup has failed, by service and name.
 pub type LookupErrors = BTreeMap<(String, String), String>;
+
+/// Returns the servers that the service with the given name uses, or may have to use.
+type NeededServers = dyn Fn(&str) -> BTreeSet<SocketAddr> + Send + Sync;
 
 /// The connections of the thread to the rest of the daemon.
 pub struct PoolInputs {
@@ -47,6 +50,8 @@ pub struct PoolInputs {
     pub proposer: Proposer,
     /// Has the CA key, from which the approvals derive.
     pub identity: Arc<Identity>,
+    /// Queries the health checks.
+    pub needed_servers: Box<NeededServers>,
 }
 
 /// Starts the thread as soon as this director has a service. Call this on a runtime.
@@ -191,14 +196,21 @@ impl PoolTask {
 
         let mut servers = ServerList::new();
         let mut problem = "it has no addresses".to_owned();
-        for (address, weight) in answer.servers {
+        for (address, dns::Target { weight, priority }) in answer.servers {
             if let Err(cause) = settings.check_server(address, forwarding) {
                 problem = format!("{address} cannot be used: {cause}");
                 continue;
             }
 
             let approval = key.approve(service, address);
-            servers.insert(address, ListedServer { weight, approval });
+            servers.insert(
+                address,
+                ListedServer {
+                    weight,
+                    priority,
+                    approval,
+                },
+            );
         }
 
         if servers.is_empty() {
@@ -334,80 +346,55 @@ fn has_all_lists(settings: &ServiceConfig, pool: &Pool) -> bool {
     })
 }
 
-/// Identifies the drains that one command has begun.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct DrainId {
-    service: String,
-    since: u64,
-}
-
 /// Drains.
 impl PoolTask {
     /// Ends each drain when its time is over, and returns when the daemon stops.
     async fn finish_drains(&self) {
         let mut views = self.inputs.cluster.raft.view();
-        let mut deadlines = BTreeMap::new();
+        let mut timers = BTreeMap::new();
         loop {
             let state = views.borrow_and_update().state.clone();
-            deadlines = self.update_deadlines(&state, &deadlines);
+            let changes = self.update_drain_timers(&state, &mut timers);
             drop(state);
 
-            let next = deadlines.iter_mut().min_by_key(|(_, deadline)| **deadline);
-            let due = next.as_ref().map(|(_, deadline)| **deadline);
-            tokio::select! {
-                changed = views.changed() => if changed.is_err() { return },
-                () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
-                    if let Some((drain, deadline)) = next {
-                        self.finish_drain(drain).await;
-                        *deadline = Instant::now() + RETRY_INTERVAL;
-                    }
-                }
+            // A change that had to wait for another could end a drain that is needed by then.
+            let proposals = changes
+                .iter()
+                .map(|(service, change)| self.propose(service, change.clone()));
+            join_all(proposals).await;
+
+            if !timers.is_empty() {
+                sleep(DRAIN_POLL_INTERVAL).await;
+            } else if views.changed().await.is_err() {
+                return;
             }
         }
     }
 
-    /// Returns the end of each drain in `state`. A drain that is not in `known` begins now.
-    fn update_deadlines(
+    /// Leaves `timers` with the services that have drains. Returns the changes that are due.
+    fn update_drain_timers(
         &self,
         state: &State,
-        known: &BTreeMap<DrainId, Instant>,
-    ) -> BTreeMap<DrainId, Instant> {
+        timers: &mut BTreeMap<String, DrainTimers>,
+    ) -> Vec<(String, PoolChange)> {
         let config = self.inputs.config.borrow().clone();
-        let mut deadlines = BTreeMap::new();
-        for (service, pool) in &state.pools {
-            let timeout = config.services.get(service).and_then(|it| it.drain);
-            // A timeout that the clock cannot represent never ends.
-            let new_deadline = Instant::now().checked_add(timeout.unwrap_or(DEFAULT_DRAIN_TIME));
+        let mut previous = std::mem::take(timers);
 
-            for drain in pool.draining.values() {
-                let id = DrainId {
-                    service: service.clone(),
-                    since: drain.since,
-                };
-                if let Some(deadline) = known.get(&id).copied().or(new_deadline) {
-                    deadlines.insert(id, deadline);
-                }
+        let mut changes = Vec::new();
+        for (name, pool) in &state.pools {
+            if pool.draining.is_empty() {
+                continue;
             }
+
+            let service = config.services.get(name);
+            let needed = (self.inputs.needed_servers)(name);
+            let mut drains = previous.remove(name).unwrap_or_default();
+            if let Some(change) = drains.update(Instant::now(), service, pool, &needed) {
+                changes.push((name.clone(), change));
+            }
+            timers.insert(name.clone(), drains);
         }
 
-        deadlines
-    }
-
-    /// Ends `drain` and all earlier ones of its service.
-    async fn finish_drain(&self, drain: &DrainId) {
-        let config = self.inputs.config.borrow().clone();
-        let state = self.inputs.cluster.state();
-
-        let mut configured = BTreeSet::new();
-        if let Some(service) = config.services.get(&drain.service)
-            && let Some(pool) = state.pools.get(&drain.service)
-        {
-            let servers = service.servers.iter().map(|server| server.address);
-            configured.extend(servers.filter(|server| pool.draining.contains_key(server)));
-        }
-
-        let until = drain.since;
-        let change = PoolChange::FinishDrains { until, configured };
-        self.propose(&drain.service, change).await;
+        changes
     }
 }

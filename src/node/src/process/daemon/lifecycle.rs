@@ -651,11 +651,13 @@ impl Wiring<'_> {
             resources.clone(),
         ));
 
+        let checker = health.clone();
         let pool_inputs = PoolInputs {
             config: self.config.clone(),
             cluster: self.cluster.handle.clone(),
             proposer: self.cluster.proposer.clone(),
             identity: self.cluster.identity.clone(),
+            needed_servers: Box::new(move |service| checker.needed_servers(service)),
         };
         let lookup_errors = pools::start(pool_inputs);
 

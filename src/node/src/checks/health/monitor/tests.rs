@@ -7,7 +7,7 @@ mod sharing;
 use super::*;
 use crate::checks::health::peers::STALLED_KEY;
 use crate::checks::health::{WeightAdjustment, fixtures};
-use hamesh_config::{Check, RealServerConfig, ScriptCommand, SlowPolicy};
+use hamesh_config::{Check, Departure, RealServerConfig, ScriptCommand, SlowPolicy};
 use hamesh_model::ipvs::ServiceGroup;
 use std::net::IpAddr;
 
@@ -1132,4 +1132,31 @@ fn failure_reported_by_a_peer_is_verified_before_the_next_interval() {
             .flatten()
             .any(|change| !change.up)
     );
+}
+
+#[test]
+fn dropped_server_is_needed_until_another_is_known_to_be_healthy() {
+    let mut services = services(2, 0);
+    let dropped = &mut services.get_mut("web").unwrap().servers[0];
+    dropped.departure = Some(Departure::Dropped);
+    let address = dropped.address;
+    let is_needed = |cluster: &Cluster| {
+        let needed = cluster.monitors[&NodeId(1)].needed_servers("web");
+        needed.contains(&address)
+    };
+
+    let mut cluster = Cluster::with_services(1, &services);
+    cluster.run_for(5 * SECOND, |_, _| true);
+    assert!(!is_needed(&cluster));
+
+    cluster.run_for(5 * SECOND, |_, server| server == 1);
+    assert!(is_needed(&cluster));
+    let fallback = cluster.server_status(1, 1).fallback;
+    assert_eq!(fallback.as_deref(), Some("dropped by DNS (in use)"));
+
+    cluster.run_for(5 * SECOND, |_, _| false);
+    assert!(!is_needed(&cluster));
+
+    let restarted = HealthMonitor::new(cluster.now, NodeId(1), fixtures::config(&services));
+    assert!(restarted.needed_servers("web").contains(&address));
 }

@@ -1,3 +1,5 @@
+mod tiers;
+
 use super::*;
 use crate::checks::health::fixtures;
 use hamesh_config::{Probe, ScriptCommand};

@@ -177,7 +177,13 @@ function healthMatrix(servers, status) {
       "tr",
       { key: server.address },
       h("th.mono", { scope: "row" }, server.address),
-      h("td.bare", badge(SERVER_STATES[server.state]), server.override && tag(server.override), explanation(server)),
+      h(
+        "td.bare",
+        badge(SERVER_STATES[server.state]),
+        server.fallback && tag(server.fallback),
+        server.override && tag(server.override),
+        explanation(server),
+      ),
       directors.map((director) => result(server, director)),
       h(
         "td",

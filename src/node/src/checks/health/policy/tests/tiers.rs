@@ -1,0 +1,154 @@
+//! Backup servers, SRV priorities, and the servers that DNS has dropped.
+
+use super::*;
+use hamesh_config::Departure;
+
+/// Server 1 is primary, 2 has a higher SRV priority, 3 is a backup, and DNS has dropped 4.
+fn tiered_service() -> ServiceConfig {
+    let mut service = fixtures::service(4);
+    service.servers[1].srv_priority = 10;
+    service.servers[2].is_backup = true;
+    service.servers[3].departure = Some(Departure::Dropped);
+    service
+}
+
+fn pool_with_override(service: &ServiceConfig, down: &[u8], setting: RealServerOverride) -> String {
+    evaluate_at(
+        &mut ServicePolicy::default(),
+        0,
+        service,
+        down,
+        Some(setting),
+    )
+    .0
+}
+
+#[test]
+fn only_the_first_healthy_tier_receives_connections() {
+    let service = tiered_service();
+    let mut policy = ServicePolicy::default();
+
+    assert_eq!(pool(&mut policy, &service, &[]), "1x1 2x0 3x0 4x0");
+    assert_eq!(pool(&mut policy, &service, &[1]), "2x1 3x0 4x0");
+    assert_eq!(pool(&mut policy, &service, &[1, 2]), "3x1 4x0");
+    assert_eq!(pool(&mut policy, &service, &[1, 2, 3]), "4x1");
+    assert!(policy.has_quorum());
+
+    assert_eq!(pool(&mut policy, &service, &[1, 2, 3, 4]), "4x0");
+    assert!(!policy.has_quorum());
+    assert_eq!(pool(&mut policy, &service, &[2]), "1x1 3x0 4x0");
+}
+
+#[test]
+fn next_tier_replaces_a_drained_or_weightless_primary() {
+    for setting in [RealServerOverride::Drain, RealServerOverride::Weight(0)] {
+        let pool = pool_with_override(&tiered_service(), &[], setting);
+        assert_eq!(pool, "1x0 2x1 3x0 4x0");
+    }
+}
+
+#[test]
+fn withdrawn_fallback_is_never_used() {
+    let mut backup = fixtures::service(2);
+    backup.servers[0].is_backup = true;
+    let mut dropped = fixtures::service(2);
+    dropped.servers[0].departure = Some(Departure::Dropped);
+
+    for service in [backup, dropped] {
+        assert_eq!(
+            pool_with_override(&service, &[2], RealServerOverride::Drain),
+            "1x0"
+        );
+        assert_eq!(
+            pool_with_override(&service, &[2], RealServerOverride::Disable),
+            ""
+        );
+    }
+}
+
+#[test]
+fn sorry_server_follows_the_quorum_of_the_tier_in_use() {
+    let mut service = service();
+    service.quorum = 2;
+    service.servers[2].is_backup = true;
+    let mut policy = ServicePolicy::default();
+
+    assert_eq!(pool(&mut policy, &service, &[2]), "9x1");
+    assert_eq!(pool(&mut policy, &service, &[1, 2]), "3x3");
+    assert_eq!(pool(&mut policy, &service, &[1, 2, 3]), "9x1");
+}
+
+#[test]
+fn min_up_keeps_failed_primaries_only_without_a_healthy_fallback() {
+    let service = ServiceConfig {
+        min_up: 2,
+        ..tiered_service()
+    };
+    let mut policy = ServicePolicy::default();
+
+    assert_eq!(pool(&mut policy, &service, &[1, 2]), "3x1 4x0");
+    assert_eq!(pool(&mut policy, &service, &[1, 2, 3, 4]), "1x1 4x0");
+}
+
+#[test]
+fn dropped_server_returns_even_after_its_drain_timeout() {
+    let service = ServiceConfig {
+        drain: Some(Duration::from_secs(10)),
+        ..tiered_service()
+    };
+    let mut policy = ServicePolicy::default();
+    let mut pool_at = |second, down| evaluate_at(&mut policy, second, &service, down, None).0;
+
+    assert_eq!(pool_at(0, &[2, 3]), "1x1 4x0");
+    assert_eq!(pool_at(10, &[2, 3]), "1x1");
+    assert_eq!(pool_at(11, &[1, 2, 3]), "4x1");
+    assert_eq!(pool_at(99, &[1, 2, 3]), "4x1");
+}
+
+#[test]
+fn idle_backup_takes_no_share_of_a_hash_without_fallback() {
+    let mut service = fixtures::service(2);
+    service.servers[1].is_backup = true;
+
+    for (scheduler, has_fallback, expected) in [
+        ("sh", false, "1x1"),
+        ("mh", false, "1x1"),
+        ("dh", true, "1x1"),
+        ("sh", true, "1x1 2x0"),
+    ] {
+        service.scheduler = scheduler;
+        service.flags.first = has_fallback;
+        assert_eq!(pool(&mut ServicePolicy::default(), &service, &[]), expected);
+    }
+}
+
+#[test]
+fn persistent_clients_leave_an_idle_or_removed_server() {
+    let evict = |change: fn(&mut RealServerConfig), admin_override| {
+        let mut service = fixtures::service(2);
+        service.persistence = Some(Duration::from_secs(300));
+        change(&mut service.servers[0]);
+        let inputs = [admin_override, None].map(|admin_override| ServerInput {
+            state: Some(TargetState::Up),
+            weight: 1,
+            admin_override,
+        });
+
+        let evaluation =
+            ServicePolicy::default().evaluate(Duration::ZERO, "web", &service, &inputs);
+        let eviction = &evaluation.table[&service.listen[0]].eviction;
+        eviction.has_unused_server && !eviction.has_drained_server
+    };
+    let drain = Some(RealServerOverride::Drain);
+
+    assert!(evict(|server| server.is_backup = true, None));
+    assert!(evict(
+        |server| server.departure = Some(Departure::Dropped),
+        None
+    ));
+    assert!(evict(
+        |server| server.departure = Some(Departure::Removed),
+        drain
+    ));
+    assert!(!evict(|server| server.is_backup = true, drain));
+}
