@@ -50,6 +50,38 @@ pub fn tunnels_survive_director_changes(dir: &Path) -> Result<()> {
     connections_survive_director_changes(dir, "tunnel")
 }
 
+/// All directors are in FAULT meanwhile, and must still detect the recovery.
+pub fn route_follows_the_quorum_of_a_tracked_service(dir: &Path) -> Result<()> {
+    let tracking = "[vip.web]\ntrack = [{ service = \"web0\" }]\n";
+    let config = cluster_toml("direct", &SERVERS)
+        .replace("[vip.web]\n", tracking)
+        .replace("12:80\" }", "12:80\", backup = true }");
+    let mut site = Site::start(dir, &config)?;
+    site.add_director()?;
+    site.wait_next_hops(2)?;
+
+    let wait_served_by = |site: &Site, server: &str| {
+        wait_for(&format!("connections to {server}"), || {
+            for _ in 0..10 {
+                let reply = site.network.probe(socket_addr(ANYCAST_VIP[V4], PORT))?;
+                ensure!(reply == server, "{reply} replied");
+            }
+            Ok(())
+        })
+    };
+    wait_served_by(&site, SERVER_NAMES[1])?;
+    site.network.stop_server(1);
+    wait_served_by(&site, SERVER_NAMES[0])?;
+
+    site.network.stop_server(0);
+    site.wait_next_hops(0)?;
+    site.directors[0].wait_warning("service web0")?;
+
+    site.network.start_server(1)?;
+    site.wait_next_hops(2)?;
+    wait_served_by(&site, SERVER_NAMES[1])
+}
+
 fn connections_survive_director_changes(dir: &Path, forwarding: &str) -> Result<()> {
     let mut site = Site::start(dir, &cluster_toml(forwarding, &POOL[1..]))?;
     site.add_director()?;

@@ -151,7 +151,8 @@ const FULL_BOOTS: &[Boot] = &[
         programs: &["ip", "ipvsadm", "bird"],
         checks: checks![
             anycast::direct_routing_survives_director_changes,
-            anycast::tunnels_survive_director_changes
+            anycast::tunnels_survive_director_changes,
+            anycast::route_follows_the_quorum_of_a_tracked_service,
         ],
     },
     Boot {

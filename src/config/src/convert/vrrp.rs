@@ -222,6 +222,7 @@ fn track(entry: &Track) -> Table {
         TrackTarget::File(path) => Table::with("file", path),
         TrackTarget::Bfd(name) => Table::with("bfd", name),
         TrackTarget::Check(_) => unreachable!("keepalived.conf has no tracked checks"),
+        TrackTarget::Service(name) => Table::with("service", name),
         TrackTarget::Process(process) => tracked_process(process),
     };
     let default_weight = if matches!(entry.target, TrackTarget::File(_)) {

@@ -50,7 +50,10 @@ impl Track {
             TrackTarget::Process(_) | TrackTarget::Interface(_) => Some(self),
             // A file with the default weight of 1 stays, and causes FAULT.
             TrackTarget::File(_) => (self.weight == 1).then_some(Self { weight: 0, ..self }),
-            TrackTarget::Script(_) | TrackTarget::Bfd(_) | TrackTarget::Check(_) => None,
+            TrackTarget::Script(_)
+            | TrackTarget::Bfd(_)
+            | TrackTarget::Check(_)
+            | TrackTarget::Service(_) => None,
         }
     }
 }
@@ -71,6 +74,8 @@ pub enum TrackTarget {
     Process(TrackProcess),
     /// A network service.
     Check(Box<TrackCheck>),
+    /// The name of a service of the same anycast instance, which must have its quorum.
+    Service(String),
 }
 
 /// A network probe that each director runs for itself. Its results are not shared.

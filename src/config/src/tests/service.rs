@@ -687,6 +687,24 @@ fn anycast_service_rejects_options_that_depend_on_one_director() {
 }
 
 #[test]
+fn only_an_anycast_group_tracks_a_service_and_only_its_own() {
+    let errors = |mode, tracked| {
+        let text = format!(
+            "[vip.web]\nmode = '{mode}'\naddresses = ['203.0.113.10']\n\
+             track = [{{ service = '{tracked}' }}]\n\
+             [service.own]\nlisten = '203.0.113.10:80'\nforwarding = 'direct'\n\
+             [service.other]\nlisten = '203.0.113.11:80'\nforwarding = 'direct'\n"
+        );
+        diagnostics(&[("cluster.toml", &text)])
+    };
+
+    assert_eq!(errors("anycast", "own"), "");
+    assert!(errors("anycast", "other").contains("not in this VIP group"));
+    assert!(errors("anycast", "missing").contains("no such service"));
+    assert!(errors("routed", "own").contains("needs mode = \"anycast\""));
+}
+
+#[test]
 fn ipvs_sync_cannot_follow_an_anycast_group() {
     let text = format!(
         "{ANYCAST_SERVICE}forwarding = \"direct\"\nserver = [{{ address = \"10.0.5.11:80\" }}]\n"

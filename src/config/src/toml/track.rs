@@ -93,6 +93,7 @@ fn read_track(section: &Section<'_>, globals: &RawConfig) -> Option<Track> {
         read_bfd_reference(section, &globals.bfd).map(TrackTarget::Bfd),
         read_process(section).map(TrackTarget::Process),
         check.map(TrackTarget::Check),
+        section.string("service").map(TrackTarget::Service),
     ];
 
     let mut targets = targets.into_iter().flatten();
@@ -101,7 +102,7 @@ fn read_track(section: &Section<'_>, globals: &RawConfig) -> Option<Track> {
         if !has_invalid_check {
             section.error(
                 "a `track` entry needs exactly one of `check`, `interface`, `script`, `file`, \
-                 `bfd` and `process`",
+                 `bfd`, `process` and `service`",
             );
         }
         return None;

@@ -6,8 +6,9 @@
 
 use crate::diagnostic::{Diagnostic, ParseContext, Span};
 use crate::raw::{RawInstance, RawService};
-use crate::schema::{Probe, RealServerConfig};
+use crate::schema::{Probe, RealServerConfig, ServiceConfig, TrackTarget};
 use hamesh_model::ipvs::{Forwarding, MAGLEV};
+use std::collections::BTreeMap;
 
 /// Rejects the options that anycast cannot support, and sets those that it implies.
 pub fn validate(service: &mut RawService, instance: &RawInstance, cx: &ParseContext) {
@@ -34,6 +35,31 @@ pub fn validate(service: &mut RawService, instance: &RawInstance, cx: &ParseCont
     service.config.sorry_server_inhibit = true;
     // This is `mh-fallback`: select another server if the first choice has weight 0.
     service.config.flags.first = true;
+}
+
+/// Rejects the tracking of any service but an anycast service of `instance` itself.
+///
+/// Only there do all directors check every server, even in FAULT, and agree on the quorum.
+pub fn check_tracked_services(
+    instance: &RawInstance,
+    services: &BTreeMap<String, ServiceConfig>,
+    cx: &ParseContext,
+) {
+    let group = &instance.name.value;
+    for track in &instance.track {
+        let TrackTarget::Service(name) = &track.target else {
+            continue;
+        };
+
+        let cause = match services.get(name) {
+            None => "there is no such service",
+            Some(service) if service.vip.as_ref() != Some(group) => "it is not in this VIP group",
+            Some(service) if !service.anycast => "that needs mode = \"anycast\"",
+            Some(_) => continue,
+        };
+        let message = format!("`{group}` cannot track the service `{name}`: {cause}");
+        cx.error(&instance.name.span, message);
+    }
 }
 
 /// Reports the unsupported options of a service of the anycast group `instance`.

@@ -71,6 +71,10 @@ pub fn validate(
 
     let bfd = bfd::validate(raw.bfd, cx);
     let services = service::validate(raw.services, &raw.instances, listen, cx);
+    for instance in &raw.instances {
+        anycast_service::check_tracked_services(instance, &services, cx);
+    }
+
     let instances = raw
         .instances
         .into_iter()

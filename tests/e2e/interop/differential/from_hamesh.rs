@@ -136,7 +136,7 @@ fn add_tracks(effect: &mut Effect, subject: &str, instance: &InstanceConfig, con
             TrackTarget::Interface(name) => format!("interface {name}"),
             TrackTarget::File(path) => format!("file {}", Path::new("/").join(path).display()),
             TrackTarget::Process(process) => format!("process {}", process.command[0]),
-            TrackTarget::Bfd(_) | TrackTarget::Check(_) => continue,
+            TrackTarget::Bfd(_) | TrackTarget::Check(_) | TrackTarget::Service(_) => continue,
             TrackTarget::Script(name) => {
                 let script = &config.scripts[name];
                 let (interval, timeout) =

@@ -150,7 +150,7 @@ async fn test_tracker(
             let outcome = run_check(tracked.address, &tracked.check).await?;
             Some(outcome.map_err(|reason| format!("check {tracked} fails: {reason}")))
         }
-        TrackTarget::File(_) | TrackTarget::Bfd(_) => None,
+        TrackTarget::File(_) | TrackTarget::Bfd(_) | TrackTarget::Service(_) => None,
     }
 }
 

@@ -4,7 +4,9 @@
 //! the target, and the monitor uses this index to find the services that a result affects.
 
 use super::target::Target;
-use hamesh_config::{Check, Config, HealthConfig, Probe, RealServerConfig, ServiceConfig};
+use hamesh_config::{
+    Check, Config, HealthConfig, Probe, RealServerConfig, ServiceConfig, TrackTarget,
+};
 use hamesh_gossip::observation::{Layout, TargetId};
 use hamesh_model::InstanceName;
 use std::collections::BTreeMap;
@@ -32,6 +34,8 @@ pub(super) struct Catalog {
     instance_targets: BTreeMap<InstanceName, Vec<TargetIndex>>,
     /// The targets whose check reads the state of a BFD session.
     bfd_targets: Vec<TargetIndex>,
+    /// The services whose quorum an instance tracks.
+    tracked_services: Vec<String>,
     /// The targets whose results are gossiped.
     layout: Layout,
 }
@@ -144,6 +148,7 @@ impl Catalog {
         let layout = shared.map(|entry| entry.id).collect();
 
         Self {
+            tracked_services: list_tracked_services(&config),
             config,
             services,
             targets,
@@ -183,6 +188,12 @@ impl Catalog {
             .binary_search_by_key(&name, |service| &service.name)
             .ok()?;
         Some(self.service(index))
+    }
+
+    /// The services whose quorum an instance tracks.
+    pub(super) fn tracked_services(&self) -> impl Iterator<Item = ServiceEntry<'_>> {
+        let names = self.tracked_services.iter();
+        names.filter_map(|name| self.find_service(name))
     }
 
     pub(super) fn targets(&self) -> &[TargetEntry] {
@@ -311,6 +322,21 @@ impl TargetFactory {
             index => target.id(index),
         }
     }
+}
+
+fn list_tracked_services(config: &Config) -> Vec<String> {
+    let mut names = Vec::new();
+    for track in config
+        .instances
+        .values()
+        .flat_map(|instance| &instance.track)
+    {
+        if let TrackTarget::Service(name) = &track.target {
+            names.push(name.clone());
+        }
+    }
+
+    names
 }
 
 fn sort_unique<T: Ord>(items: &mut Vec<T>) {

@@ -85,6 +85,8 @@ pub struct HealthHandles {
     pub on_path_degraded: Box<dyn Fn(InstanceName, bool) + Send>,
     /// Called for each [`Action::ServicesReady`].
     pub on_services_ready: Box<dyn Fn(InstanceName) + Send>,
+    /// Receives each [`Action::Quorums`].
+    pub quorums: watch::Sender<BTreeMap<String, bool>>,
 }
 
 /// A handle to the health check thread, which exits when the last clone is dropped.
@@ -379,6 +381,7 @@ impl Driver {
                 Action::SetServices(services) => self.handles.lvs.set_services(services),
                 Action::UpdateServices(services) => self.handles.lvs.update_services(services),
                 Action::ServicesReady(instance) => (self.handles.on_services_ready)(instance),
+                Action::Quorums(quorums) => drop(self.handles.quorums.send_replace(quorums)),
                 Action::PathDegraded(instance, degraded) => self.report_path(instance, degraded),
             }
         }

@@ -95,6 +95,9 @@ pub enum Action {
     /// The desired services of an anycast instance now equal those of the other directors. Sent
     /// once per configuration.
     ServicesReady(InstanceName),
+    /// Whether each tracked service has its quorum, once its checks have results. Sent on each
+    /// change.
+    Quorums(BTreeMap<String, bool>),
 }
 
 /// A real server or a service went down or came up.
@@ -192,6 +195,8 @@ struct Instances {
     anycast: BTreeMap<InstanceName, BTreeSet<NodeId>>,
     /// The anycast instances for which [`Action::ServicesReady`] has yet to be sent.
     unready: BTreeSet<InstanceName>,
+    /// The value of the latest [`Action::Quorums`].
+    quorums: BTreeMap<String, bool>,
 }
 
 /// The evidence of faults in this director's own network paths to the real servers.
@@ -703,6 +708,7 @@ impl HealthMonitor {
         self.evaluate_services(now, services, actions);
         self.update_degraded_paths(actions);
         self.update_readiness(now, actions);
+        self.update_tracked_quorums(actions);
 
         for (key, fact) in self.paths.cross_checks.take_changes() {
             actions.push(Action::Publish(key, fact));
@@ -1002,6 +1008,30 @@ impl HealthMonitor {
 
             // The peers need this director's results to reach the same majority.
             self.publication.not_before = now;
+        }
+    }
+
+    /// Sends [`Action::Quorums`] if a tracked service has a first or a different result.
+    ///
+    /// Until its instance has been ready once, the quorum of a service is only an assumption. A
+    /// starting director would announce a route that the others have withdrawn.
+    fn update_tracked_quorums(&mut self, actions: &mut Vec<Action>) {
+        let instances = &mut self.instances;
+
+        let mut quorums = BTreeMap::new();
+        for service in self.catalog.tracked_services() {
+            let is_ready = service.config.vip.as_ref().is_some_and(|instance| {
+                instances.anycast.contains_key(instance) && !instances.unready.contains(instance)
+            });
+            if is_ready || instances.quorums.contains_key(service.name) {
+                let has_quorum = self.policies[service.index].has_quorum();
+                quorums.insert(service.name.to_owned(), has_quorum);
+            }
+        }
+
+        if quorums != instances.quorums {
+            instances.quorums = quorums.clone();
+            actions.push(Action::Quorums(quorums));
         }
     }
 }

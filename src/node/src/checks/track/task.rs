@@ -30,6 +30,8 @@ pub struct TrackInputs {
     pub interfaces: watch::Receiver<BTreeMap<String, bool>>,
     /// The status of the BFD sessions.
     pub bfd: watch::Receiver<Vec<SessionStatus>>,
+    /// Whether each tracked service has its quorum. A service without an entry has no result yet.
+    pub quorums: watch::Receiver<BTreeMap<String, bool>>,
     /// Called when the effect on an instance changes, and again after each reload.
     pub report: Box<dyn Fn(InstanceName, TrackEffect) + Send>,
 }
@@ -117,6 +119,7 @@ impl TrackTask {
                 }
                 Ok(()) = self.inputs.interfaces.changed() => self.update_interfaces(),
                 Ok(()) = self.inputs.bfd.changed() => self.update_bfd_sessions(),
+                Ok(()) = self.inputs.quorums.changed() => self.update_services(),
                 Ok(()) = self.inputs.in_service.changed() => {
                     self.restart();
                     files = self.watch_targets();
@@ -168,6 +171,13 @@ impl TrackTask {
         }
     }
 
+    fn update_services(&mut self) {
+        let quorums = self.inputs.quorums.borrow_and_update().clone();
+        for (name, has_quorum) in quorums {
+            self.handle(Event::Service { name, has_quorum });
+        }
+    }
+
     /// Forgets all results, and kills the running scripts.
     fn restart(&mut self) {
         self.tasks = JoinSet::new();
@@ -188,11 +198,12 @@ impl TrackTask {
         self.perform(actions);
     }
 
-    /// Returns a watcher for the tracked files, and schedules an update of all interfaces and BFD
-    /// sessions. After a reload, some of them may be newly tracked.
+    /// Returns a watcher for the tracked files, and schedules an update of all interfaces, BFD
+    /// sessions and services. After a reload, some of them may be newly tracked.
     fn watch_targets(&mut self) -> FileWatcher {
         self.inputs.interfaces.mark_changed();
         self.inputs.bfd.mark_changed();
+        self.inputs.quorums.mark_changed();
 
         let mut paths = Vec::new();
         for target in self.tracker.lock().targets() {

@@ -305,6 +305,21 @@ fn script_runs_do_not_overlap() {
 }
 
 #[test]
+fn service_without_quorum_causes_fault() {
+    let service = vec![tracked(TrackTarget::Service("app".to_owned()), 0, false)];
+    let mut tracker = Tracker::new(start(), &instance(100, service), &BTreeMap::new());
+    let mut effect_of = |event| reported(&tracker.handle(start(), event));
+    let quorum = |has_quorum| Event::Service {
+        name: "app".to_owned(),
+        has_quorum,
+    };
+
+    assert_eq!(effect_of(Event::Tick), None);
+    assert_eq!(effect_of(quorum(false)), Some(TrackEffect::Fault));
+    assert_eq!(effect_of(quorum(true)), Some(TrackEffect::Priority(100)));
+}
+
+#[test]
 fn bfd_failure_causes_fault_with_reason() {
     let session = vec![tracked(TrackTarget::Bfd("peer".to_owned()), 0, false)];
     let mut tracker = Tracker::new(start(), &instance(100, session), &script(1, 1, false));
@@ -618,6 +633,7 @@ async fn thread_follows_objects_added_by_reload() {
         config: config.subscribe(),
         interfaces: interfaces.subscribe(),
         bfd,
+        quorums: watch::channel(BTreeMap::new()).1,
         report,
     })
     .unwrap();
@@ -682,6 +698,7 @@ async fn http_and_tcp_checks_follow_their_server() {
         config: config.subscribe(),
         interfaces,
         bfd,
+        quorums: watch::channel(BTreeMap::new()).1,
         report,
     })
     .unwrap();

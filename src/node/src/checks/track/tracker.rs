@@ -46,6 +46,8 @@ pub(super) enum Event {
         up: bool,
         reason: Option<String>,
     },
+    /// Whether the service has its quorum.
+    Service { name: String, has_quorum: bool },
     /// The number of running processes that match.
     ProcessesCounted(TrackProcess, Result<u32, ProbeError>),
     /// [`Tracker::next_deadline`] was reached.
@@ -269,7 +271,10 @@ impl Tracker {
         let mut delays = BTreeMap::new();
         for (target, state) in &mut self.targets {
             match target {
-                TrackTarget::Interface(_) | TrackTarget::Bfd(_) | TrackTarget::File(_) => {}
+                TrackTarget::Interface(_)
+                | TrackTarget::Bfd(_)
+                | TrackTarget::File(_)
+                | TrackTarget::Service(_) => {}
                 TrackTarget::Process(process) => {
                     self.next_process_poll = Some(Duration::ZERO);
                     delays.insert(process.clone(), process.delays);
@@ -421,6 +426,14 @@ impl Tracker {
                 let reason = if up { None } else { reason };
                 self.record(&TrackTarget::Bfd(name), TrackState::up_if(up), reason);
             }
+            Event::Service { name, has_quorum } => {
+                let reason = (!has_quorum).then(|| "too few healthy real servers".to_owned());
+                self.record(
+                    &TrackTarget::Service(name),
+                    TrackState::up_if(has_quorum),
+                    reason,
+                );
+            }
             Event::ProcessesCounted(process, Ok(count)) => {
                 self.record_process_count(now, process, count);
             }
@@ -528,6 +541,7 @@ fn track_status(track: &Track, state: &TargetState) -> TrackStatus {
         TrackTarget::Bfd(name) => format!("bfd {name}"),
         TrackTarget::Process(process) => format!("process {process}"),
         TrackTarget::Check(check) => format!("check {check}"),
+        TrackTarget::Service(name) => format!("service {name}"),
     };
 
     let delta = priority_delta(track, state.value);

@@ -46,7 +46,7 @@ use hamesh_kernel::watchdog::Watchdog;
 use hamesh_kernel::{main_thread, memory, thread};
 use hamesh_mesh::pki::identity::{Identity, IdentityError};
 use hamesh_state::command::Role;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -635,8 +635,9 @@ struct Wiring<'a> {
 
 impl Wiring<'_> {
     async fn start_checks(&self, bfd: &Bfd, notify: &NotifyClient) -> Result<Checks> {
-        let health = self.start_health_checker(bfd, notify)?;
-        let trackers = self.start_trackers(bfd)?;
+        let (quorums_sender, quorums) = watch::channel(BTreeMap::new());
+        let health = self.start_health_checker(bfd, notify, quorums_sender)?;
+        let trackers = self.start_trackers(bfd, quorums)?;
 
         let (findings_sender, host_findings) = watch::channel(BTreeSet::new());
         host_check::start(self.config.clone(), findings_sender)
@@ -670,7 +671,12 @@ impl Wiring<'_> {
         })
     }
 
-    fn start_health_checker(&self, bfd: &Bfd, notify: &NotifyClient) -> Result<HealthChecker> {
+    fn start_health_checker(
+        &self,
+        bfd: &Bfd,
+        notify: &NotifyClient,
+        quorums: watch::Sender<BTreeMap<String, bool>>,
+    ) -> Result<HealthChecker> {
         let director = self.failover.clone();
         let anycast_director = self.failover.clone();
         let handles = HealthHandles {
@@ -690,18 +696,24 @@ impl Wiring<'_> {
             on_services_ready: Box::new(move |instance| {
                 anycast_director.set_services_ready(instance);
             }),
+            quorums,
         };
 
         Ok(HealthChecker::start(handles)?)
     }
 
-    fn start_trackers(&self, bfd: &Bfd) -> Result<TrackHandle> {
+    fn start_trackers(
+        &self,
+        bfd: &Bfd,
+        quorums: watch::Receiver<BTreeMap<String, bool>>,
+    ) -> Result<TrackHandle> {
         let director = self.failover.clone();
         let inputs = TrackInputs {
             config: self.config.clone(),
             in_service: self.in_service.subscribe(),
             interfaces: self.failover.interface_states(),
             bfd: bfd.status(),
+            quorums,
             report: Box::new(move |instance, effect| director.set_track_effect(instance, effect)),
         };
 

@@ -56,6 +56,8 @@ struct Cluster {
     desired: BTreeMap<NodeId, DesiredServices>,
     degraded: BTreeSet<NodeId>,
     ready: BTreeSet<NodeId>,
+    /// Each quorum that a director has reported for a tracked service.
+    quorums: BTreeMap<NodeId, Vec<bool>>,
     probes: BTreeMap<NodeId, usize>,
     changes: BTreeMap<NodeId, Vec<HealthChange>>,
     /// The director and the time of each fact that was set.
@@ -86,6 +88,7 @@ impl Cluster {
             desired: BTreeMap::new(),
             degraded: BTreeSet::new(),
             ready: BTreeSet::new(),
+            quorums: BTreeMap::new(),
             probes: BTreeMap::new(),
             changes: BTreeMap::new(),
             publications: Vec::new(),
@@ -152,6 +155,12 @@ impl Cluster {
                     }
                     Action::Changed(change) => self.changes.entry(node).or_default().push(change),
                     Action::ServicesReady(_) => drop(self.ready.insert(node)),
+                    Action::Quorums(quorums) => {
+                        self.quorums
+                            .entry(node)
+                            .or_default()
+                            .extend(quorums.values());
+                    }
                     Action::PathDegraded(_, true) => assert!(self.degraded.insert(node)),
                     Action::PathDegraded(_, false) => assert!(self.degraded.remove(&node)),
                 }
@@ -454,6 +463,7 @@ fn distinct_sources_yield_distinct_targets_with_cluster_wide_ids() {
             | Action::Notify(_)
             | Action::Changed(_)
             | Action::PathDegraded(..)
+            | Action::Quorums(_)
             | Action::ServicesReady(_) => None,
         });
         checks.collect::<BTreeMap<_, _>>()
@@ -695,6 +705,7 @@ fn reload(
             | Action::Notify(_)
             | Action::Changed(_)
             | Action::PathDegraded(..)
+            | Action::Quorums(_)
             | Action::ServicesReady(_) => {}
         }
     }
@@ -879,6 +890,7 @@ fn bfd_result_applies_immediately_without_probe() {
                 | Action::Notify(_)
                 | Action::Changed(_)
                 | Action::PathDegraded(..)
+                | Action::Quorums(_)
                 | Action::ServicesReady(_) => {}
             }
         }

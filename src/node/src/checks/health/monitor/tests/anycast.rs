@@ -1,6 +1,7 @@
 //! The directors of an anycast service must all derive the same table.
 
 use super::*;
+use crate::testing::resolve_config;
 
 fn anycast_services() -> BTreeMap<String, ServiceConfig> {
     let mut services = services(4, 0);
@@ -216,4 +217,28 @@ fn waiting_director_is_ready_when_a_reload_removes_the_services() {
         &|_, _| true,
     );
     assert_eq!(cluster.ready, [NodeId(1)].into());
+}
+
+#[test]
+fn tracked_quorum_is_reported_only_from_results() {
+    let config = resolve_config(
+        "[vip.web]\nmode = 'anycast'\naddresses = ['203.0.113.10']\ntrack = [{ service = 'web' }]\n\
+         [service.web]\nlisten = '203.0.113.10:80'\nforwarding = 'direct'\n",
+    );
+    let config = Arc::new(Config {
+        services: anycast_services(),
+        ..Arc::unwrap_or_clone(config)
+    });
+    let mut cluster = Cluster::anycast(1);
+    cluster.run_for(8 * SECOND, |_, _| false);
+
+    let monitor = HealthMonitor::new(cluster.now, NodeId(2), config);
+    cluster.monitors.insert(NodeId(2), monitor);
+    cluster.set_announcers(2, &[], |_, _| false);
+    cluster.run_for(8 * SECOND, |_, _| false);
+    assert_eq!(cluster.quorums[&NodeId(2)], [false]);
+
+    cluster.run_for(5 * SECOND, |_, server| server == 1);
+    cluster.run_for(5 * SECOND, |_, _| false);
+    assert_eq!(cluster.quorums[&NodeId(2)], [false, true, false]);
 }
