@@ -23,7 +23,7 @@ use crate::checks::bfd::SessionStatus;
 use crate::checks::health::{
     HealthChecker, HealthMonitor, NodeNames, ServerQuery, ServicePage, ServiceStatus,
 };
-use crate::checks::pools::{EffectiveConfig, LookupErrors};
+use crate::checks::pools::{EffectiveConfig, LookupProblems};
 use crate::checks::track::TrackHandle;
 use crate::cluster::facts::{LINK_STATES, VERSION};
 use crate::cluster::handle::ClusterHandle;
@@ -65,7 +65,7 @@ pub struct StatusCollector {
     pub bfd: watch::Receiver<Vec<SessionStatus>>,
     pub host_findings: watch::Receiver<BTreeSet<HostFinding>>,
     pub resources: watch::Receiver<Statuses>,
-    pub lookup_errors: watch::Receiver<LookupErrors>,
+    pub lookup_problems: watch::Receiver<LookupProblems>,
     /// Whether the last reload failed.
     pub reload_rejected: watch::Receiver<bool>,
     pub rollout: watch::Receiver<LocalStatus>,
@@ -268,8 +268,8 @@ impl StatusCollector {
         local::check_resources(&self.resources.borrow(), &mut problems);
 
         let effective = self.effective_config(&snapshot.state);
-        let lookup_errors = self.lookup_errors.borrow().clone();
-        local::check_pools(snapshot, &effective, &lookup_errors, &mut problems);
+        let lookup_problems = self.lookup_problems.borrow().clone();
+        local::check_pools(snapshot, &effective, &lookup_problems, &mut problems);
 
         for (node, address) in self.cluster.mesh.recent_clones() {
             problems.add(ProblemKind::CloneRefused {

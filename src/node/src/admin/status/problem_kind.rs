@@ -208,6 +208,16 @@ pub enum ProblemKind {
         name: String,
         cause: String,
     },
+    #[error(
+        "resolves {name} differently than {proposer}, whose answers service.{service} uses: \
+         they disagree on {servers}"
+    )]
+    LookupDiffers {
+        service: String,
+        name: String,
+        proposer: String,
+        servers: String,
+    },
     #[error("service.{service} ignores {servers}, which no director has added or it cannot use")]
     ServersIgnored { service: String, servers: String },
 
@@ -579,7 +589,7 @@ impl ProblemKind {
             Self::ServiceDown { .. } => ("servers_down", Critical),
             Self::ServersDown { .. } => ("servers_down", Warning),
             Self::PathDegraded => (Problem::PATH_DEGRADED, Warning),
-            Self::LookupFailed { .. } => ("lookup_failed", Warning),
+            Self::LookupFailed { .. } | Self::LookupDiffers { .. } => ("lookup_failed", Warning),
             Self::ServersIgnored { .. } => ("servers_ignored", Warning),
             Self::ForwardingDisabled(_) => ("forwarding_disabled", Warning),
             Self::IpvsDisabled => ("ipvs_disabled", Info),
@@ -819,6 +829,7 @@ impl ProblemKind {
             Self::NoPriority => "Give it a priority, or let it join as a witness instead",
             Self::Resource(problem) => &problem.advice(),
             Self::LookupFailed { .. } => "Check the name's records, and /etc/resolv.conf there",
+            Self::LookupDiffers { .. } => "Compare /etc/hosts and /etc/resolv.conf on both nodes",
             Self::ServersIgnored { service, .. } => {
                 &format!("Run `hamesh service remove {service} SERVER` or `add` on a director")
             }
@@ -988,6 +999,9 @@ impl ProblemKind {
             Self::Resource(problem) => problem.summary(),
             Self::LookupFailed { service, name, .. } => {
                 format!("cannot look up {name} for service.{service}")
+            }
+            Self::LookupDiffers { service, name, .. } => {
+                format!("resolves {name} for service.{service} differently")
             }
             Self::AdvertsDiscarded { .. } => "discarding advertisements".to_owned(),
             Self::ExternalMaster {

@@ -1,12 +1,16 @@
 //! Looks up the servers that a DNS name stands for.
 
-use futures_util::future::{TryFutureExt, try_join_all};
+use futures_util::future::{join_all, try_join_all};
 use hamesh_config::ServerName;
 use hamesh_state::command::Family;
 use hickory_resolver::TokioResolver;
-use hickory_resolver::net::NetError;
+use hickory_resolver::config::{ResolverConfig, ResolverOpts};
+use hickory_resolver::net::runtime::TokioRuntimeProvider;
+use hickory_resolver::net::{DnsError, NetError};
+use hickory_resolver::proto::op::ResponseCode;
 use hickory_resolver::proto::rr::rdata::SRV;
 use hickory_resolver::proto::rr::{IntoName, RData, Record, RecordType};
+use hickory_resolver::system_conf::read_system_conf;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -17,6 +21,8 @@ pub(super) struct Answer {
     pub servers: BTreeMap<SocketAddr, Target>,
     /// The shortest lifetime of the records.
     pub ttl: Duration,
+    /// The first SRV target whose lookup has failed. The servers of the others are included.
+    pub failed_target: Option<TargetError>,
 }
 
 /// The settings of a server in its SRV record. A host name gives the defaults.
@@ -27,43 +33,36 @@ pub(super) struct Target {
 }
 
 #[derive(Debug, thiserror::Error)]
-pub(super) enum LookupError {
-    #[error(transparent)]
-    Query(#[from] NetError),
-    #[error("cannot resolve its target {0}: {1}")]
-    Target(String, NetError),
-}
+#[error("cannot resolve its target {0}: {1}")]
+pub(super) struct TargetError(String, NetError);
 
 /// Looks up the addresses of `name` in `families`. A name without records has no servers.
-///
-/// Fails unless every query is answered, so that the result is never a part of the list.
-pub(super) async fn look_up(name: &ServerName, families: &[Family]) -> Result<Answer, LookupError> {
+pub(super) async fn look_up(name: &ServerName, families: &[Family]) -> Result<Answer, NetError> {
     // A new resolver follows changes of /etc/resolv.conf and /etc/hosts, and has no cached answers.
-    let resolver = TokioResolver::builder_tokio()?.build()?;
+    let (config, options) = read_system_conf()?;
+    let resolver = Resolver::new(&config, &options)?;
+
     let mut answer = Answer {
         servers: BTreeMap::new(),
         ttl: Duration::MAX,
+        failed_target: None,
     };
 
     match name {
         ServerName::Host { host, port } => {
-            let records = query_addresses(&resolver, host.as_str(), families).await?;
+            let records = resolver.query_addresses(host.as_str(), families).await?;
             answer.add(&records, *port, Target::default());
         }
         ServerName::Srv(name) => {
-            let records = query(&resolver, name.as_str(), RecordType::SRV).await?;
+            let records = resolver.query(name.as_str(), RecordType::SRV).await?;
             answer.limit_ttl(&records);
 
             let targets = sorted_targets(&records);
-            let lookups = targets.iter().map(|srv| {
-                query_addresses(&resolver, srv.target.clone(), families)
-                    .map_err(|cause| LookupError::Target(srv.target.to_string(), cause))
-            });
-            for (srv, records) in targets.iter().zip(try_join_all(lookups).await?) {
-                // In SRV, weight 0 is the default, and does not mean that a server is unused.
-                let weight = (srv.weight > 0).then_some(srv.weight.into());
-                let priority = srv.priority;
-                answer.add(&records, srv.port, Target { weight, priority });
+            let lookups = targets
+                .iter()
+                .map(|srv| resolver.query_addresses(srv.target.clone(), families));
+            for (srv, result) in targets.iter().zip(join_all(lookups).await) {
+                answer.add_target(srv, result);
             }
         }
     }
@@ -72,6 +71,21 @@ pub(super) async fn look_up(name: &ServerName, families: &[Family]) -> Result<An
 }
 
 impl Answer {
+    /// Adds the `result` of the lookup of the target of `srv`.
+    fn add_target(&mut self, srv: &SRV, result: Result<Vec<Record>, NetError>) {
+        // In SRV, weight 0 is the default, and does not mean that a server is unused.
+        let weight = (srv.weight > 0).then_some(srv.weight.into());
+        let priority = srv.priority;
+
+        match result {
+            Ok(records) => self.add(&records, srv.port, Target { weight, priority }),
+            Err(cause) => {
+                let error = TargetError(srv.target.to_string(), cause);
+                self.failed_target.get_or_insert(error);
+            }
+        }
+    }
+
     /// Adds a server for each address in `records`. The first target of a server applies.
     fn add(&mut self, records: &[Record], port: u16, target: Target) {
         self.limit_ttl(records);
@@ -104,30 +118,138 @@ fn sorted_targets(records: &[Record]) -> Vec<&SRV> {
     targets
 }
 
-async fn query_addresses(
-    resolver: &TokioResolver,
-    host: impl IntoName + Clone,
-    families: &[Family],
-) -> Result<Vec<Record>, NetError> {
-    let queries = families.iter().map(|family| {
-        let kind = match family {
-            Family::V4 => RecordType::A,
-            Family::V6 => RecordType::AAAA,
-        };
-        query(resolver, host.clone(), kind)
-    });
-
-    Ok(try_join_all(queries).await?.concat())
+/// Sends queries with EDNS (RFC 6891), even if /etc/resolv.conf does not enable it.
+///
+/// Without EDNS, some name servers return a part of the records and do not mark it as truncated.
+struct Resolver {
+    with_edns: TokioResolver,
+    without_edns: TokioResolver,
 }
 
-async fn query(
-    resolver: &TokioResolver,
-    name: impl IntoName,
-    kind: RecordType,
-) -> Result<Vec<Record>, NetError> {
-    match resolver.lookup(name, kind).await {
-        Ok(lookup) => Ok(lookup.answers().to_vec()),
-        Err(error) if error.is_no_records_found() => Ok(Vec::new()),
-        Err(error) => Err(error),
+impl Resolver {
+    fn new(config: &ResolverConfig, options: &ResolverOpts) -> Result<Self, NetError> {
+        let build = |uses_edns| {
+            let runtime = TokioRuntimeProvider::default();
+            let mut builder = TokioResolver::builder_with_config(config.clone(), runtime)
+                .with_options(options.clone());
+            builder.options_mut().edns0 = uses_edns;
+            builder.build()
+        };
+
+        Ok(Self {
+            with_edns: build(true)?,
+            without_edns: build(false)?,
+        })
+    }
+
+    async fn query_addresses(
+        &self,
+        host: impl IntoName + Clone,
+        families: &[Family],
+    ) -> Result<Vec<Record>, NetError> {
+        let queries = families.iter().map(|family| {
+            let kind = match family {
+                Family::V4 => RecordType::A,
+                Family::V6 => RecordType::AAAA,
+            };
+            self.query(host.clone(), kind)
+        });
+
+        Ok(try_join_all(queries).await?.concat())
+    }
+
+    async fn query(
+        &self,
+        name: impl IntoName + Clone,
+        kind: RecordType,
+    ) -> Result<Vec<Record>, NetError> {
+        let mut result = self.with_edns.lookup(name.clone(), kind).await;
+        if result.as_ref().is_err_and(is_edns_rejection) {
+            result = self.without_edns.lookup(name, kind).await;
+        }
+
+        match result {
+            Ok(lookup) => Ok(lookup.answers().to_vec()),
+            Err(error) if error.is_no_records_found() => Ok(Vec::new()),
+            Err(error) => Err(error),
+        }
+    }
+}
+
+/// Whether `error` is the reply of a name server that lacks EDNS (RFC 6891 section 7).
+fn is_edns_rejection(error: &NetError) -> bool {
+    use ResponseCode::{FormErr, NotImp};
+    matches!(
+        error,
+        NetError::Dns(DnsError::ResponseCode(FormErr | NotImp))
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use hickory_resolver::config::NameServerConfig;
+    use hickory_resolver::proto::op::Message;
+    use hickory_resolver::proto::rr::rdata::A;
+    use tokio::net::UdpSocket;
+
+    /// Replies with six addresses to a query with EDNS, or else rejects it. Like Consul, it gives
+    /// other queries three addresses, and no sign of truncation.
+    async fn serve(socket: UdpSocket, has_edns: bool) {
+        let mut buffer = [0; 512];
+        loop {
+            let (length, client) = socket.recv_from(&mut buffer).await.unwrap();
+            let mut reply = Message::from_vec(&buffer[..length])
+                .unwrap()
+                .into_response();
+
+            let count = match reply.edns.take() {
+                Some(_) if has_edns => 6,
+                Some(_) => {
+                    reply.metadata.response_code = ResponseCode::FormErr;
+                    0
+                }
+                None => 3,
+            };
+            for octet in 1..=count {
+                let name = reply.queries[0].name().clone();
+                reply.add_answer(Record::from_rdata(
+                    name,
+                    0,
+                    RData::A(A::new(10, 0, 5, octet)),
+                ));
+            }
+
+            socket
+                .send_to(&reply.to_vec().unwrap(), client)
+                .await
+                .unwrap();
+        }
+    }
+
+    async fn count_addresses(server_has_edns: bool) -> usize {
+        let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let address = socket.local_addr().unwrap();
+        tokio::spawn(serve(socket, server_has_edns));
+
+        let mut server = NameServerConfig::udp(address.ip());
+        server.connections[0].port = address.port();
+        let config = ResolverConfig::from_parts(None, Vec::new(), vec![server]);
+        let mut options = ResolverOpts::default();
+        options.edns0 = false;
+
+        let resolver = Resolver::new(&config, &options).unwrap();
+        let records = resolver.query("web.example.org.", RecordType::A).await;
+        records.unwrap().len()
+    }
+
+    #[tokio::test]
+    async fn query_uses_edns_although_the_system_does_not() {
+        assert_eq!(count_addresses(true).await, 6);
+    }
+
+    #[tokio::test]
+    async fn query_is_repeated_without_edns_if_the_server_rejects_it() {
+        assert_eq!(count_addresses(false).await, 3);
     }
 }

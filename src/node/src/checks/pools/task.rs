@@ -1,43 +1,57 @@
 //! The thread that looks up DNS names, and proposes the changes to the pools that need no operator.
 //!
 //! Every director looks up every name, and gossips whether that has succeeded. Resolvers can differ
-//! for a while, so only the successful director with the lowest ID proposes its result.
+//! for a while, so only the successful director with the lowest ID proposes its result. The others
+//! compare that list with their own, and report a difference that lasts.
 
+use super::answers::{AnswerHistory, CheckedAnswer, ServerFilter};
 use super::dns;
 use super::drains::DrainTimers;
 use crate::cluster::approval::ApprovalKey;
-use crate::cluster::facts::{LOOKUPS, LookupResults};
+use crate::cluster::facts::{ADDRESSES, LOOKUPS, LookupResults};
 use crate::cluster::handle::ClusterHandle;
 use crate::cluster::proposer::Proposer;
 use futures_util::future::join_all;
 use hamesh_config::{Config, NamedServers, ServiceConfig};
 use hamesh_gossip::live_facts;
+use hamesh_kernel::address::find_unassigned;
 use hamesh_kernel::thread;
 use hamesh_mesh::pki::identity::Identity;
-use hamesh_state::command::{Command, Family};
+use hamesh_state::command::{Command, Family, NodeId, Role};
 use hamesh_state::pool::{
     ListedServer, MAX_LISTED_SERVERS, Pool, PoolChange, PoolFull, ServerList, Source,
 };
 use hamesh_state::state::State;
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-/// A name is looked up again when its records expire, within these limits.
-const MIN_LOOKUP_INTERVAL: Duration = Duration::from_secs(1);
-const MAX_LOOKUP_INTERVAL: Duration = Duration::from_secs(30);
 /// The pause after a failed lookup or proposal.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often the drains are compared with their timeouts and with the health of their services.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The reason why each failed lookup has failed, by service and name.
-pub type LookupErrors = BTreeMap<(String, String), String>;
+/// The problems of this director's lookups, by service and name.
+pub type LookupProblems = BTreeMap<(String, String), LookupProblem>;
+
+/// A problem with one DNS name on this director.
+#[derive(Clone, Debug)]
+pub enum LookupProblem {
+    /// The last lookup has failed for this reason.
+    Failed(String),
+    /// The answers keep differing from the replicated list.
+    Differs {
+        /// The director whose answers are in effect.
+        proposer: NodeId,
+        /// The servers that only one of the two has, or whose settings differ.
+        servers: Vec<SocketAddr>,
+    },
+}
 
 /// Returns the servers that the service with the given name uses, or may have to use.
 type NeededServers = dyn Fn(&str) -> BTreeSet<SocketAddr> + Send + Sync;
@@ -57,16 +71,16 @@ pub struct PoolInputs {
 /// Starts the thread as soon as this director has a service. Call this on a runtime.
 ///
 /// The thread sets no timer without DNS names and draining servers.
-pub fn start(inputs: PoolInputs) -> watch::Receiver<LookupErrors> {
+pub fn start(inputs: PoolInputs) -> watch::Receiver<LookupProblems> {
     let mut configs = inputs.config.clone();
     // The pool of a removed service can still have drains to end.
     let has_pools = !inputs.cluster.state().pools.is_empty();
 
-    let (errors, receiver) = watch::channel(LookupErrors::new());
+    let (problems, receiver) = watch::channel(LookupProblems::new());
     let task = PoolTask {
         inputs,
         results: watch::Sender::default(),
-        errors,
+        problems,
     };
 
     tokio::spawn(async move {
@@ -86,7 +100,7 @@ struct PoolTask {
     inputs: PoolInputs,
     /// The value of [`LOOKUPS`].
     results: watch::Sender<LookupResults>,
-    errors: watch::Sender<LookupErrors>,
+    problems: watch::Sender<LookupProblems>,
 }
 
 impl PoolTask {
@@ -104,21 +118,61 @@ fn fact_key(service: &str, name: &str) -> String {
     format!("{name} {service}")
 }
 
+/// One DNS name of a service.
+struct FollowedName<'a> {
+    config: &'a Config,
+    service: &'a str,
+    settings: &'a ServiceConfig,
+    named: &'a NamedServers,
+    /// As in the configuration.
+    name: String,
+}
+
+impl FollowedName<'_> {
+    fn key(&self) -> String {
+        fact_key(self.service, &self.name)
+    }
+}
+
+fn list_names(config: &Config) -> Vec<FollowedName<'_>> {
+    let mut names = Vec::new();
+    for (service, settings) in &config.services {
+        for named in &settings.named_servers {
+            names.push(FollowedName {
+                config,
+                service,
+                settings,
+                named,
+                name: named.name.to_string(),
+            });
+        }
+    }
+
+    names
+}
+
 /// DNS names.
 impl PoolTask {
     /// Follows the names of each configuration in turn.
     async fn follow_names(&self) {
         let mut configs = self.inputs.config.clone();
+        // A reload must not restart the time for which a server has been missing.
+        let mut histories = Vec::<(String, AnswerHistory)>::new();
         loop {
             let config = configs.borrow_and_update().clone();
-            self.forget_removed_names(&config);
+            let names = list_names(&config);
+            self.forget_removed_names(&names);
 
-            let mut lookups = Vec::new();
-            for (name, service) in &config.services {
-                for named in &service.named_servers {
-                    lookups.push(self.follow_name(name, service, named));
-                }
+            let mut previous: BTreeMap<_, _> = histories.drain(..).collect();
+            for key in names.iter().map(FollowedName::key) {
+                let history = previous.remove(&key).unwrap_or_default();
+                histories.push((key, history));
             }
+
+            let lookups = names
+                .iter()
+                .zip(&mut histories)
+                .map(|(name, (_, history))| self.follow_name(name, history));
             let work = async {
                 tokio::join!(join_all(lookups), self.empty_unused_lists(&config));
                 pending::<()>().await;
@@ -131,20 +185,17 @@ impl PoolTask {
         }
     }
 
-    /// Announces the names of `config`, and drops the results of all others.
-    fn forget_removed_names(&self, config: &Config) {
+    /// Announces `names`, and drops the results of all others.
+    fn forget_removed_names(&self, names: &[FollowedName<'_>]) {
         let previous = self.results.borrow().clone();
         let mut results = BTreeMap::new();
-        for (service, settings) in &config.services {
-            for named in &settings.named_servers {
-                let key = fact_key(service, &named.name.to_string());
-                let works = previous.get(&key) == Some(&true);
-                results.insert(key, works);
-            }
+        for key in names.iter().map(FollowedName::key) {
+            let works = previous.get(&key) == Some(&true);
+            results.insert(key, works);
         }
 
-        self.errors.send_modify(|errors| {
-            errors.retain(|(service, name), _| results.contains_key(&fact_key(service, name)));
+        self.problems.send_modify(|problems| {
+            problems.retain(|(service, name), _| results.contains_key(&fact_key(service, name)));
         });
         if results != previous {
             LOOKUPS.publish(&self.inputs.cluster.gossip, &results);
@@ -153,39 +204,26 @@ impl PoolTask {
     }
 
     /// Keeps the list of one name up to date, and never returns.
-    async fn follow_name(&self, service: &str, settings: &ServiceConfig, named: &NamedServers) {
-        let name = named.name.to_string();
+    async fn follow_name(&self, name: &FollowedName<'_>, history: &mut AnswerHistory) {
         loop {
-            let result = self.look_up(service, settings, named).await;
-            self.record_result(service, &name, result.as_ref().err());
-
-            let Ok((servers, ttl)) = result else {
-                sleep(RETRY_INTERVAL).await;
-                continue;
-            };
-
-            let is_published = self.publish_list(service, &name, servers).await;
-            let pause = if is_published {
-                ttl.clamp(MIN_LOOKUP_INTERVAL, MAX_LOOKUP_INTERVAL)
-            } else {
-                RETRY_INTERVAL
+            let pause = match self.look_up(name).await {
+                Ok(answer) => self.apply_answer(name, history, answer).await,
+                Err(cause) => {
+                    self.record_result(name, Some(LookupProblem::Failed(cause)));
+                    RETRY_INTERVAL
+                }
             };
             sleep(pause).await;
         }
     }
 
-    /// Returns the usable servers of a name, of which there is at least one, and their lifetime.
-    async fn look_up(
-        &self,
-        service: &str,
-        settings: &ServiceConfig,
-        named: &NamedServers,
-    ) -> Result<(ServerList, Duration), String> {
-        let forwarding = named.settings.forwarding;
+    /// Returns an answer with at least one usable server, or the reason why there is none.
+    async fn look_up(&self, name: &FollowedName<'_>) -> Result<CheckedAnswer, String> {
+        let forwarding = name.named.settings.forwarding;
         let mut families = Family::ALL.to_vec();
-        families.retain(|family| settings.reaches_family(*family, forwarding));
+        families.retain(|family| name.settings.reaches_family(*family, forwarding));
 
-        let lookup = dns::look_up(&named.name, &families);
+        let lookup = dns::look_up(&name.named.name, &families);
         let answer = lookup.await.map_err(|error| error.to_string())?;
         if answer.servers.len() > MAX_LISTED_SERVERS {
             return Err(PoolFull.to_string());
@@ -194,15 +232,20 @@ impl PoolTask {
         let key = ApprovalKey::of(&self.inputs.identity, &self.inputs.cluster.state());
         let key = key.ok_or("this director has lost its CA key")?;
 
+        let mut directors =
+            find_own_addresses(answer.servers.keys().map(SocketAddr::ip).collect())?;
+        directors.extend(self.list_director_addresses());
+        let filter = ServerFilter::new(name.config, name.settings, forwarding, directors);
+
         let mut servers = ServerList::new();
-        let mut problem = "it has no addresses".to_owned();
+        let mut defect = answer.failed_target.map(|error| error.to_string());
         for (address, dns::Target { weight, priority }) in answer.servers {
-            if let Err(cause) = settings.check_server(address, forwarding) {
-                problem = format!("{address} cannot be used: {cause}");
+            if let Err(cause) = filter.check(address) {
+                defect.get_or_insert(cause);
                 continue;
             }
 
-            let approval = key.approve(service, address);
+            let approval = key.approve(name.service, address);
             servers.insert(
                 address,
                 ListedServer {
@@ -214,52 +257,112 @@ impl PoolTask {
         }
 
         if servers.is_empty() {
-            return Err(problem);
+            return Err(defect.unwrap_or_else(|| "it has no addresses".to_owned()));
         }
-        Ok((servers, answer.ttl))
+        Ok(CheckedAnswer {
+            servers,
+            ttl: answer.ttl,
+            defect,
+        })
     }
 
-    fn record_result(&self, service: &str, name: &str, error: Option<&String>) {
-        let key = (service.to_owned(), name.to_owned());
-        self.errors.send_modify(|errors| match error {
-            Some(error) => drop(errors.insert(key, error.clone())),
-            None => drop(errors.remove(&key)),
-        });
+    /// Returns the mesh addresses of all directors, and the other addresses that they gossip.
+    fn list_director_addresses(&self) -> BTreeSet<IpAddr> {
+        let cluster = &self.inputs.cluster;
+        let nodes = live_facts(&cluster.gossip.facts().borrow());
 
-        let works = error.is_none();
-        let has_changed = self.results.send_if_modified(|results| {
-            results.insert(fact_key(service, name), works) != Some(works)
-        });
+        let mut addresses = BTreeSet::new();
+        for (node, member) in &cluster.state().members {
+            if member.role == Role::Director {
+                let gossiped = nodes.get(node).and_then(|facts| ADDRESSES.read(facts));
+                addresses.extend(gossiped.into_iter().flatten());
+                addresses.extend(member.address.listen().map(|address| address.ip()));
+            }
+        }
+
+        addresses
+    }
+
+    /// Proposes the list that follows from `answer`, unless that is left to another director.
+    /// Returns the pause before the next lookup.
+    async fn apply_answer(
+        &self,
+        name: &FollowedName<'_>,
+        history: &mut AnswerHistory,
+        answer: CheckedAnswer,
+    ) -> Duration {
+        let cluster = &self.inputs.cluster;
+        let state = cluster.state();
+        let pool = state.pools.get(name.service);
+        let current = pool.and_then(|pool| pool.lists.get(&Source::Dns(name.name.clone())));
+        let current = current.cloned().unwrap_or_default();
+        // A list that was read from disk can lack servers that must be held.
+        let is_up_to_date = state.is_registered(cluster.node, cluster.incarnation);
+        drop(state);
+
+        let now = Instant::now();
+        let servers = history.record(now, &current, &answer);
+        let proposer = self.find_other_proposer(name, answer.defect.is_none());
+
+        let disputes = history.lasting_disputes(now);
+        let problem = match (answer.defect, proposer) {
+            (Some(cause), _) => Some(LookupProblem::Failed(cause)),
+            (None, Some(proposer)) if !disputes.is_empty() => Some(LookupProblem::Differs {
+                proposer,
+                servers: disputes,
+            }),
+            (None, _) => None,
+        };
+        self.record_result(name, problem);
+
+        if servers == current {
+            return history.lookup_interval(answer.ttl);
+        }
+
+        if proposer.is_none() && is_up_to_date {
+            let change = PoolChange::Resolve {
+                name: name.name.clone(),
+                servers,
+            };
+            self.propose(name.service, change).await;
+        }
+        history.lookup_interval(answer.ttl).min(RETRY_INTERVAL)
+    }
+
+    fn record_result(&self, name: &FollowedName<'_>, problem: Option<LookupProblem>) {
+        let works = !matches!(problem, Some(LookupProblem::Failed(_)));
+        let has_changed = self
+            .results
+            .send_if_modified(|results| results.insert(name.key(), works) != Some(works));
         if has_changed {
             LOOKUPS.publish(&self.inputs.cluster.gossip, &self.results.borrow());
         }
+
+        let key = (name.service.to_owned(), name.name.clone());
+        self.problems.send_modify(|problems| match problem {
+            Some(problem) => drop(problems.insert(key, problem)),
+            None => drop(problems.remove(&key)),
+        });
     }
 
-    /// Proposes `servers` if they are new, unless a director with a lower ID can resolve the name.
-    /// Returns whether the replicated state now has this list.
-    async fn publish_list(&self, service: &str, name: &str, servers: ServerList) -> bool {
+    /// Returns the director with the lowest ID that can resolve `name`, unless that is this one.
+    /// `works` is the result of this director's own lookup.
+    fn find_other_proposer(&self, name: &FollowedName<'_>, works: bool) -> Option<NodeId> {
         let cluster = &self.inputs.cluster;
-        let state = cluster.state();
-        let source = Source::Dns(name.to_owned());
-        let current = state.pools.get(service);
-        if current.and_then(|pool| pool.lists.get(&source)) == Some(&servers) {
-            return true;
-        }
+        let key = name.key();
 
-        let key = fact_key(service, name);
-        let nodes = live_facts(&cluster.gossip.facts().borrow());
-        let is_left_to_another = nodes.range(..cluster.node).any(|(node, facts)| {
-            let results = LOOKUPS.read(facts);
-            cluster.mesh.is_director(*node)
+        for (node, facts) in live_facts(&cluster.gossip.facts().borrow()) {
+            let results = LOOKUPS.read(&facts);
+            let takes_precedence = node < cluster.node || (!works && node != cluster.node);
+            if takes_precedence
+                && cluster.mesh.is_director(node)
                 && results.is_some_and(|results| results.get(&key) == Some(&true))
-        });
-        if is_left_to_another {
-            return false;
+            {
+                return Some(node);
+            }
         }
 
-        let name = name.to_owned();
-        self.propose(service, PoolChange::Resolve { name, servers })
-            .await
+        None
     }
 
     /// Drains the servers of the DNS names that no director has in its configuration any more.
@@ -298,8 +401,8 @@ impl PoolTask {
         results.any(|results| results.contains_key(&key))
     }
 
-    /// Returns whether `change` has been committed.
-    async fn propose(&self, service: &str, change: PoolChange) -> bool {
+    /// Proposes `change` once. The callers repeat a change that the state still lacks.
+    async fn propose(&self, service: &str, change: PoolChange) {
         let command = Command::ChangePool {
             service: service.to_owned(),
             change,
@@ -310,11 +413,21 @@ impl PoolTask {
             .proposer
             .propose(command, PROPOSAL_TIMEOUT)
             .await;
-        if let Err(error) = &result {
+        if let Err(error) = result {
             tracing::debug!(service, %error, "cannot change the server pool");
         }
-        result.is_ok()
     }
+}
+
+/// Returns those of `addresses` that an interface of this host has.
+fn find_own_addresses(mut addresses: BTreeSet<IpAddr>) -> Result<BTreeSet<IpAddr>, String> {
+    let foreign = find_unassigned(addresses.iter().copied())
+        .map_err(|error| format!("cannot list the addresses of this host: {error}"))?;
+    for address in &foreign {
+        addresses.remove(address);
+    }
+
+    Ok(addresses)
 }
 
 /// Lists the services of `config` and the DNS names that they have a list for, but no longer use.

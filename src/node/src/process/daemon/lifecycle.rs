@@ -24,7 +24,7 @@ use crate::admin::status::host_check::HostFinding;
 use crate::admin::status::{counters, host_check, monitor, survey};
 use crate::checks::bfd::Bfd;
 use crate::checks::health::{HealthChecker, HealthHandles};
-use crate::checks::pools::{self, EffectiveConfig, LookupErrors, PoolInputs};
+use crate::checks::pools::{self, EffectiveConfig, LookupProblems, PoolInputs};
 use crate::checks::track::{self, TrackHandle, TrackInputs};
 use crate::cluster::facts::RAFT_ERROR;
 use crate::cluster::handle::ClusterHandle;
@@ -606,7 +606,7 @@ struct Checks {
     trackers: TrackHandle,
     host_findings: watch::Receiver<BTreeSet<HostFinding>>,
     resources: watch::Receiver<Statuses>,
-    lookup_errors: watch::Receiver<LookupErrors>,
+    lookup_problems: watch::Receiver<LookupProblems>,
 }
 
 impl Checks {
@@ -617,7 +617,7 @@ impl Checks {
             trackers: TrackHandle::default(),
             host_findings: watch::Sender::default().subscribe(),
             resources: watch::Sender::default().subscribe(),
-            lookup_errors: watch::Sender::default().subscribe(),
+            lookup_problems: watch::Sender::default().subscribe(),
         }
     }
 }
@@ -660,14 +660,14 @@ impl Wiring<'_> {
             identity: self.cluster.identity.clone(),
             needed_servers: Box::new(move |service| checker.needed_servers(service)),
         };
-        let lookup_errors = pools::start(pool_inputs);
+        let lookup_problems = pools::start(pool_inputs);
 
         Ok(Checks {
             health: Some(health),
             trackers,
             host_findings,
             resources,
-            lookup_errors,
+            lookup_problems,
         })
     }
 
@@ -740,7 +740,7 @@ impl Wiring<'_> {
             bfd: bfd.status(),
             host_findings: checks.host_findings.clone(),
             resources: checks.resources.clone(),
-            lookup_errors: checks.lookup_errors.clone(),
+            lookup_problems: checks.lookup_problems.clone(),
             reload_rejected,
             rollout,
             power: cluster.power.clone(),

@@ -4,7 +4,7 @@ use crate::admin::status::connection;
 use crate::admin::status::problem_kind::{LocalFault, ProblemKind, ProblemSet, TakeoverObstacle};
 use crate::admin::status::report::QuorumObstacle;
 use crate::admin::status::snapshot::{PACKET_WARNING_DURATION, Snapshot};
-use crate::checks::pools::LookupErrors;
+use crate::checks::pools::{LookupProblem, LookupProblems};
 use crate::checks::track::{TrackHandle, TrackState};
 use crate::failover::GateStatus;
 use crate::host::resources::Statuses;
@@ -412,18 +412,26 @@ pub fn check_resources(statuses: &Statuses, problems: &mut ProblemSet) {
     }
 }
 
-/// Adds the failed lookups, and the servers in the pools that the `effective` configuration lacks.
+/// Adds the problems of lookups, and the listed servers that the `effective` configuration lacks.
 pub fn check_pools(
     snapshot: &Snapshot,
     effective: &Config,
-    lookup_errors: &LookupErrors,
+    lookup_problems: &LookupProblems,
     problems: &mut ProblemSet,
 ) {
-    for ((service, name), cause) in lookup_errors {
-        problems.add(ProblemKind::LookupFailed {
-            service: service.clone(),
-            name: name.clone(),
-            cause: cause.clone(),
+    for ((service, name), problem) in lookup_problems.clone() {
+        problems.add(match problem {
+            LookupProblem::Failed(cause) => ProblemKind::LookupFailed {
+                service,
+                name,
+                cause,
+            },
+            LookupProblem::Differs { proposer, servers } => ProblemKind::LookupDiffers {
+                service,
+                name,
+                proposer: snapshot.state.node_name(proposer),
+                servers: list_first(MAX_LISTED_SERVERS, servers),
+            },
         });
     }
 
