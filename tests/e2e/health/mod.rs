@@ -7,7 +7,7 @@
 mod checks;
 mod metrics;
 mod policy;
-mod pools;
+pub mod pools;
 
 use crate::harness::{TestCase, report_latency};
 use crate::testbed::{

@@ -40,6 +40,13 @@ pub fn cases() -> Vec<TestCase> {
             .full()
             .needs(&["curl", "dnsmasq"])
             .needs_root(),
+        TestCase::new(
+            "health::wrong_dns_answers_are_reported",
+            wrong_dns_answers_are_reported,
+        )
+        .full()
+        .needs(&["dnsmasq"])
+        .needs_root(),
     ]
 }
 
@@ -157,7 +164,7 @@ fn pool_is_replaced_through_the_api(dir: &Path) -> Result<()> {
 }
 
 /// Starts a name server for the domain `test`, with the space-separated `records` as options.
-fn start_dns(host: &Host, records: &str) -> Result<Process> {
+pub fn start_dns(host: &Host, records: &str) -> Result<Process> {
     let options = "-d -C /dev/null --no-resolv --no-hosts --pid-file= --user=root --local=/test/";
     let words = options.split(' ').chain(records.split_whitespace());
     let arguments: Vec<_> = words.map(OsString::from).collect();
@@ -166,12 +173,12 @@ fn start_dns(host: &Host, records: &str) -> Result<Process> {
     host.start("dnsmasq", &program, &arguments, &[])
 }
 
-fn pool_follows_dns(dir: &Path) -> Result<()> {
-    // The test has a mount namespace of its own.
+/// Replaces /etc/resolv.conf. Each test has a mount namespace of its own, or a virtual machine.
+pub fn use_name_server(dir: &Path, address: &str) -> Result<()> {
     let resolver = dir.join("resolv.conf");
     fs::write(
         &resolver,
-        "nameserver 10.77.0.15\noptions timeout:1 attempts:1\n",
+        format!("nameserver {address}\noptions timeout:1 attempts:1\n"),
     )?;
     let none = None::<&str>;
     mount(
@@ -181,6 +188,11 @@ fn pool_follows_dns(dir: &Path) -> Result<()> {
         MsFlags::MS_BIND,
         none,
     )?;
+    Ok(())
+}
+
+fn pool_follows_dns(dir: &Path) -> Result<()> {
+    use_name_server(dir, "10.77.0.15")?;
 
     let topology = network(dir)?;
     let srv = "--srv-host=_web._tcp.test,big.test,80,0,9 --host-record=big.test,10.9.0.9";
@@ -217,5 +229,51 @@ fn pool_follows_dns(dir: &Path) -> Result<()> {
     drop(dns);
     let hosts = hosts.replace("10.9.0.1", "10.9.0.3");
     let _dns = start_dns(&bed.topology.peer, &format!("{srv} {hosts}"))?;
+    wait_table(&bed, "1=1 2=1 3=1 9=9")?;
     wait_table(&bed, "1=0 2=1 3=1 9=9")
+}
+
+/// Each director has its own name server. The answers of lb1 apply while its lookup works.
+fn wrong_dns_answers_are_reported(dir: &Path) -> Result<()> {
+    use_name_server(dir, "127.0.0.1")?;
+    let servers = "server = [{ address = '_web._tcp.test' }]\n";
+    let bed = Testbed::form_without_ipvs(network(dir)?, &config(servers))?;
+
+    let srv = "--srv-host=_web._tcp.test,a.test,80,10 --srv-host=_web._tcp.test,b.test,80,20";
+    let serve = |node, address: &str| {
+        let hosts = format!("--host-record=a.test,{address} --host-record=b.test,10.9.0.2");
+        start_dns(bed.host(node), &format!("{srv} {hosts}"))
+    };
+    let wait_warning = |phrases: &[&str]| {
+        wait_for("a warning", || {
+            ensure_contains(&bed.cluster.status_text(LB3, &[])?, phrases)
+        })
+    };
+
+    let lb1_dns = serve(LB1, "10.9.0.1")?;
+    wait_table(&bed, "1=1 2=0")?;
+    let lb2_dns = serve(LB2, "10.9.0.3")?;
+    wait_warning(&["differently than lb1", "10.9.0.3:80"])?;
+    drop((lb1_dns, lb2_dns));
+
+    for (address, cause) in [
+        ("127.0.0.1", "loopback"),
+        ("10.77.0.100", "it is a VIP"),
+        ("10.77.0.12", "it is a director"),
+    ] {
+        let _dns = serve(LB1, address)?;
+        wait_warning(&["keeps its servers", cause])?;
+        wait_table(&bed, "1=1 2=0")?;
+    }
+
+    // The name server refuses this target, which must not hide the other two.
+    let refused = "10.9.0.4 --srv-host=_web._tcp.test,c.example.org,80,30";
+    let _dns = serve(LB1, refused)?;
+    wait_warning(&["cannot resolve its target c.example.org"])?;
+    wait_table(&bed, "1=1 2=0 4=1")?;
+
+    service(&bed, LB2, "drain web 10.9.0.1:80")?;
+    service(&bed, LB2, "remove web 10.9.0.4:80")?;
+    wait_table(&bed, "1=0 2=1 4=0")?;
+    ensure_contains(&service(&bed, LB2, "show web")?, &["backup (in use)"])
 }

@@ -17,6 +17,7 @@ pub mod network;
 mod nftables;
 mod node;
 mod pair;
+mod pool;
 mod recipe;
 mod schedulers;
 mod standalone;
@@ -115,6 +116,12 @@ const FULL_BOOTS: &[Boot] = &[
             failed_server::udp_flows_leave_a_failed_server,
             failed_server::persistent_clients_leave_a_failed_server_but_not_a_drained_one,
         ],
+    },
+    Boot {
+        name: "vm::pool_keeps_connections_through_dns_changes",
+        vm: GUEST,
+        programs: &["ip", "dnsmasq"],
+        checks: checks![pool::healthy_servers_are_never_traded_for_none],
     },
     Boot {
         name: "vm::gate_and_watchdog_fence_a_frozen_node",
