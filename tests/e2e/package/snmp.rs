@@ -12,7 +12,8 @@ const CENTREON: &str = "/usr/lib/nagios/plugins/centreon_plugins.pl";
 const KEEPALIVED_MIB: &str = ".1.3.6.1.4.1.9586.100.5";
 const SNMPD_CONF: &str = "agentaddress 127.0.0.1\nrocommunity public 127.0.0.1\nmaster agentx\n";
 /// `routerId`, and the columns that hamesh serves of the tables of groups, instances and addresses.
-/// `vrrpAddressAdvertising` is omitted, because keepalived has it right only for the first instance.
+/// `vrrpAddressAdvertising` is omitted, because keepalived has it right only for the first
+/// instance.
 const COMPARED_OBJECTS: &str = "1.2 2.1.1.{2,3} 2.3.1.{2..10} 2.6.1.{2,3,5,8,9,10}";
 
 /// The rows are not in alphabetical order. Only `web` has a peer, and only `web` can fail.

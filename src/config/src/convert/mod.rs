@@ -186,7 +186,8 @@ fn render_header(path: &Path, warnings: &[Diagnostic], namespace: Option<&str>) 
 }
 
 /// Returns all sections of the `cluster.toml`, after the comment on changed behaviour. Per-node
-/// values are written for `node`, and the names of password and key files start with `secret_prefix`.
+/// values are written for `node`, and the names of password and key files start with
+/// `secret_prefix`.
 fn render_body(parts: &Parts<'_>, node: &str, secret_prefix: &str) -> String {
     let lease = Table::default().set_unless("ttl", parts.lease.ttl, LeaseProfile::default().ttl);
     let mut body = render_changes(list_changes(parts));

@@ -1167,8 +1167,8 @@ impl HealthMonitor {
 impl HealthMonitor {
     /// Returns the servers that the service `name` uses, or may have to use.
     ///
-    /// Those that DNS has dropped are included until another server is known to be healthy. A server
-    /// that is down or withdrawn is never included.
+    /// Those that DNS has dropped are included until another server is known to be healthy. A
+    /// server that is down or withdrawn is never included.
     pub fn needed_servers(&self, name: &str) -> BTreeSet<SocketAddr> {
         let Some(service) = self.catalog.find_service(name) else {
             return BTreeSet::new();

@@ -1,4 +1,5 @@
-//! Tracks interfaces, scripts, network services, files, processes, BFD sessions and service quorums.
+//! Tracks interfaces, scripts, network services, files, processes, BFD sessions and service
+//! quorums.
 //!
 //! A tracked object changes the priority of a VRRP instance or puts it into FAULT, by keepalived's
 //! rules for weights.
