@@ -117,15 +117,23 @@ impl Client {
 
     /// Sends `command` and returns the whole response.
     pub fn submit(&self, command: &AdminCommand) -> Result<CommandResponse, Failure> {
-        let limit = match command {
-            AdminCommand::Reload | AdminCommand::CreateToken { .. } => RESPONSE_TIMEOUT,
-            // These wait for the stop timeouts of resources, which only their holder knows. The
-            // first request detects a daemon that hangs.
-            AdminCommand::MoveVip { .. } | AdminCommand::DrainNode { .. } => {
-                self.summary()?;
-                Duration::MAX
-            }
-            _ => RESPONSE_TIMEOUT + LEASE_WAIT,
+        let waits_for_resources = matches!(
+            command,
+            AdminCommand::MoveVip { .. } | AdminCommand::DrainNode { .. }
+        );
+        let may_wait_for_leases = !matches!(
+            command,
+            AdminCommand::Reload | AdminCommand::CreateToken { .. }
+        );
+
+        let limit = if waits_for_resources {
+            // Only their holder knows the stop timeouts. This request detects a daemon that hangs.
+            self.summary()?;
+            Duration::MAX
+        } else if may_wait_for_leases {
+            RESPONSE_TIMEOUT + LEASE_WAIT
+        } else {
+            RESPONSE_TIMEOUT
         };
 
         self.post("/v1/commands", command, limit)
