@@ -11,7 +11,6 @@ use hamesh_model::InstanceName;
 use hamesh_model::event::{Event, EventKind, LeaseEvent, Subject};
 use hamesh_model::resource::{GetResources, PeerResources, Survey, SurveyReplies};
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 /// The token of an anycast group that is served without a lease, and so has no deadline.
 const UNFENCED_TOKEN: u64 = 0;
@@ -147,40 +146,33 @@ impl Manager {
         let mut actions = Vec::new();
 
         // The decisions of a group depend on the goals of all others.
-        let names: Vec<_> = self.groups.keys().cloned().collect();
-        for name in &names {
-            let goal = self.goal(now, name);
-            self.update_group(name, &mut actions, |group, _, actions| {
-                group.set_goal(now, goal, actions);
-            });
+        let goals: Vec<_> = self.groups.keys().map(|it| self.goal(now, it)).collect();
+        for ((name, group), goal) in self.groups.iter_mut().zip(goals) {
+            let mut own_actions = Vec::new();
+            group.set_goal(now, goal, &mut own_actions);
+            actions.extend(own_actions.into_iter().map(|action| (name.clone(), action)));
         }
-        for name in &names {
-            self.update_group(name, &mut actions, |group, others, actions| {
-                group.poll(now, others, actions);
-            });
+
+        let names: Vec<_> = self.groups.keys().cloned().collect();
+        for name in names {
+            let own_actions = self.poll_group(now, &name);
+            actions.extend(own_actions.into_iter().map(|action| (name.clone(), action)));
         }
 
         self.groups.retain(|_, group| !group.is_empty());
         actions
     }
 
-    /// Calls `update` with the group `name` and all other groups, and appends its actions.
-    fn update_group(
-        &mut self,
-        name: &InstanceName,
-        actions: &mut Vec<(InstanceName, Action)>,
-        update: impl FnOnce(&mut Group, &[&Group], &mut Vec<Action>),
-    ) {
-        let Some(mut group) = self.groups.remove(name) else {
-            return;
-        };
+    /// Polls the group `name`, which is taken out meanwhile so that it can read the other groups.
+    fn poll_group(&mut self, now: LeaseInstant, name: &str) -> Vec<Action> {
+        let mut actions = Vec::new();
+        if let Some((name, mut group)) = self.groups.remove_entry(name) {
+            let others: Vec<_> = self.groups.values().collect();
+            group.poll(now, &others, &mut actions);
+            self.groups.insert(name, group);
+        }
 
-        let others: Vec<_> = self.groups.values().collect();
-        let mut own_actions = Vec::new();
-        update(&mut group, &others, &mut own_actions);
-
-        self.groups.insert(name.clone(), group);
-        actions.extend(own_actions.into_iter().map(|action| (name.clone(), action)));
+        actions
     }
 
     fn goal(&self, now: LeaseInstant, instance: &str) -> Goal {
@@ -249,12 +241,6 @@ impl Manager {
         }
 
         groups.all(Group::has_finished_stops).then_some(Ok(()))
-    }
-
-    /// The longest time that the resources of any instance may take to stop.
-    pub fn stop_limit(&self) -> Duration {
-        let limits = self.groups.values().map(Group::stop_limit);
-        limits.max().unwrap_or_default()
     }
 
     pub fn statuses(&self, now: LeaseInstant) -> Statuses {

@@ -4,7 +4,7 @@ use super::agent;
 use super::command::{Completion, Invocation, Operation, Outcome};
 use super::group::Action;
 use super::manager::{Manager, Pauses};
-use super::status::{ResourceFailure, Statuses};
+use super::status::{ResourceFailure, Statuses, longest_stop};
 use hamesh_config::Config;
 use hamesh_gate::lease_now;
 use hamesh_kernel::thread::lock;
@@ -123,7 +123,7 @@ impl Resources {
 
     /// The longest time that the resources of any instance may take to stop.
     pub fn stop_limit(&self) -> Duration {
-        lock(&self.manager).stop_limit()
+        longest_stop(&self.statuses.borrow())
     }
 
     /// Returns the statuses, now and after each change.
