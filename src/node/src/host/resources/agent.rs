@@ -75,8 +75,9 @@ pub(super) async fn run(instance: &str, invocation: &Invocation) -> Completion {
     let agent = &resource.agent;
     let operation = invocation.operation;
 
-    let is_check = matches!(operation, Operation::Check | Operation::Probe);
-    if is_check && let AgentKind::Unit(unit) = &agent.kind {
+    if operation.is_check()
+        && let AgentKind::Unit(unit) = &agent.kind
+    {
         return check_unit(unit, invocation).await;
     }
 
@@ -167,7 +168,7 @@ fn interpret(kind: &AgentKind, operation: Operation, completion: &process::Compl
         process::Outcome::NotStarted(_) => return Outcome::Error(ErrorClass::Hard, description),
     };
 
-    let is_check = matches!(operation, Operation::Check | Operation::Probe);
+    let is_check = operation.is_check();
     match (kind, code) {
         (AgentKind::Ocf(_), _) => ocf::interpret(code, operation, completion),
         (AgentKind::Commands, EX_TEMPFAIL) if is_check => Outcome::Inconclusive(description),

@@ -20,6 +20,13 @@ pub(super) enum Operation {
     Stop,
 }
 
+impl Operation {
+    /// Whether it runs the agent's check command.
+    pub fn is_check(self) -> bool {
+        matches!(self, Self::Check | Self::Probe)
+    }
+}
+
 /// One run of a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Invocation {

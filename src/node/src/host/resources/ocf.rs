@@ -65,7 +65,7 @@ pub(super) fn variables(
 /// Interprets an exit `code` other than 0.
 pub(super) fn interpret(code: i32, operation: Operation, completion: &Completion) -> Outcome {
     let description = completion.to_string();
-    let is_check = matches!(operation, Operation::Check | Operation::Probe);
+    let is_check = operation.is_check();
     let has_api_error = AWS_ERRORS.iter().any(|it| completion.output.contains(it));
 
     if HARD_ERRORS.contains(&code) {

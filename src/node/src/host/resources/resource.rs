@@ -202,12 +202,10 @@ impl Resource {
                 self.fail_check(now, class, &cause);
             }
             Outcome::Error(class, cause) => {
-                self.set_check_error(class, format!("check failed: {cause}"));
+                self.set_check_error(class, &cause);
                 self.compare_error(now, class);
             }
-            Outcome::Inconclusive(cause) => {
-                self.set_check_error(ErrorClass::Soft, format!("check is inconclusive: {cause}"));
-            }
+            Outcome::Inconclusive(cause) => self.set_inconclusive(&cause),
         }
         Consequence::None
     }
@@ -263,12 +261,8 @@ impl Resource {
             Outcome::Success => self.mark_started(now),
             Outcome::Changing(_) => {}
             Outcome::NotRunning(_) => self.mark_stopped(),
-            Outcome::Error(class, cause) => {
-                self.set_check_error(class, format!("check failed: {cause}"));
-            }
-            Outcome::Inconclusive(cause) => {
-                self.set_check_error(ErrorClass::Soft, format!("check is inconclusive: {cause}"));
-            }
+            Outcome::Error(class, cause) => self.set_check_error(class, &cause),
+            Outcome::Inconclusive(cause) => self.set_inconclusive(&cause),
         }
 
         // The holder needs no certainty, because a start succeeds if the resource runs already.
@@ -296,8 +290,18 @@ impl Resource {
         self.failed_stop = None;
     }
 
-    fn set_check_error(&mut self, class: ErrorClass, message: String) {
-        self.check_error = Some(CheckError { class, message });
+    fn set_check_error(&mut self, class: ErrorClass, cause: &str) {
+        self.check_error = Some(CheckError {
+            class,
+            message: format!("check failed: {cause}"),
+        });
+    }
+
+    fn set_inconclusive(&mut self, cause: &str) {
+        self.check_error = Some(CheckError {
+            class: ErrorClass::Soft,
+            message: format!("check is inconclusive: {cause}"),
+        });
     }
 
     /// Replaces the state by one that no command has determined: `Unknown` or `Shared`.
