@@ -502,7 +502,8 @@ impl CommandHandler {
             && holder != node
             && state.check_pin(&group, node).is_ok()
         {
-            self.stop_resources(holder, &[&group]).await?;
+            self.stop_resources(holder, |moving| *moving == group)
+                .await?;
         }
 
         self.propose(Command::Pin {
@@ -812,8 +813,8 @@ impl CommandHandler {
         }
 
         let state = self.cluster.state();
-        let groups = movable_groups(&state, node);
-        self.stop_resources(node, &groups).await?;
+        self.stop_resources(node, |group| can_hand_over(&state, node, group))
+            .await?;
 
         self.propose(Command::Drain {
             node,
@@ -1075,18 +1076,17 @@ impl CommandHandler {
             .unwrap_or(false)
     }
 
-    /// Stops the resources of `groups` on their `holder`, before a command moves them. The log
+    /// Stops the resources on `holder` of the groups that a command is about to move. The log
     /// cannot take a move back, so a failed stop must be known before it.
     async fn stop_resources(
         &self,
         holder: NodeId,
-        groups: &[&GroupName],
+        is_moving: impl Fn(&GroupName) -> bool,
     ) -> Result<(), AdminError> {
         let config = self.config.borrow().clone();
         let mut instances = Vec::new();
         for (name, instance) in &config.instances {
-            let is_moving = groups.iter().any(|group| *group == config.group_of(name));
-            if is_moving && !instance.resources.is_empty() {
+            if !instance.resources.is_empty() && is_moving(&config.group_of(name).to_owned()) {
                 instances.push(name.clone());
             }
         }
@@ -1160,17 +1160,11 @@ fn is_drain_complete(view: &ClusterView, status: &RaftStatus, node: NodeId) -> b
         && !is_needed_for_quorum
 }
 
-/// The groups that `node` holds, and that another director can take over.
-fn movable_groups(state: &State, node: NodeId) -> Vec<&GroupName> {
-    let has_standby = |group: &GroupName| {
-        let mut others = state.members.keys().filter(|other| **other != node);
-        others.any(|other| state.check_pin(group, *other).is_ok())
-    };
-
-    let groups = state.groups.keys();
-    groups
-        .filter(|group| state.holder_node(group) == Some(node) && has_standby(group))
-        .collect()
+/// Whether `node` holds `group`, and another director can take it over.
+fn can_hand_over(state: &State, node: NodeId, group: &GroupName) -> bool {
+    let mut others = state.members.keys().filter(|other| **other != node);
+    state.holder_node(group) == Some(node)
+        && others.any(|other| state.check_pin(group, *other).is_ok())
 }
 
 /// The names of the groups that `node` holds, as they are shown to operators.
