@@ -269,7 +269,7 @@ impl StatusCollector {
 
         let effective = self.effective_config(&snapshot.state);
         let lookup_problems = self.lookup_problems.borrow().clone();
-        local::check_pools(snapshot, &effective, &lookup_problems, &mut problems);
+        local::check_pools(snapshot, &effective, lookup_problems, &mut problems);
 
         for (node, address) in self.cluster.mesh.recent_clones() {
             problems.add(ProblemKind::CloneRefused {

@@ -416,10 +416,10 @@ pub fn check_resources(statuses: &Statuses, problems: &mut ProblemSet) {
 pub fn check_pools(
     snapshot: &Snapshot,
     effective: &Config,
-    lookup_problems: &LookupProblems,
+    lookup_problems: LookupProblems,
     problems: &mut ProblemSet,
 ) {
-    for ((service, name), problem) in lookup_problems.clone() {
+    for ((service, name), problem) in lookup_problems {
         problems.add(match problem {
             LookupProblem::Failed(cause) => ProblemKind::LookupFailed {
                 service,
