@@ -39,7 +39,8 @@ use std::time::Duration;
 const DEGRADED_PRIORITY: u8 = 1;
 /// The priority with which a MASTER announces that it stops (RFC 9568 section 5.2.4).
 const RESIGNING_PRIORITY: u8 = 0;
-/// How long an address owner waits for its first lease before it notifies BACKUP.
+/// An address owner (priority 255) starts as MASTER, so its scripts expect no BACKUP at the start.
+/// They receive it only if the first lease takes longer than this.
 const OWNER_START_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A running instance that has a priority on this node.

@@ -191,7 +191,8 @@ fn instance_row(instance: &RouterEntry) -> Row {
     ]
 }
 
-/// A row of `vrrpAddressTable`, for an instance in `state`.
+/// A row of keepalived's `vrrpAddressTable`. The address counts as set on its interface while the
+/// `state` of its instance is MASTER.
 fn address_row(address: &RouterAddress, state: RouterState) -> Row {
     // `InetAddressType` and `InetAddress` (RFC 4001).
     let (address_type, octets) = match address.address {

@@ -95,6 +95,7 @@ impl RpcHandlers {
             Request::Propose(Propose(command)) => {
                 Reply::Propose(self.proposer.propose_or_forward(from, command).await?)
             }
+
             // The origin of a forwarded command is unverified. A release in the name of a director
             // that still serves would give the VIP two owners.
             Request::Forward(_)
@@ -109,6 +110,7 @@ impl RpcHandlers {
             Request::Forward(_) if !view.membership.is_voter(from) => {
                 return Err(format!("{} is not a voter", view.state.node_name(from)).into());
             }
+
             Request::Forward(Forward { origin, command }) => {
                 Reply::Forward(self.proposer.propose_as_leader(origin, command).await?)
             }
@@ -131,6 +133,7 @@ impl RpcHandlers {
                 let answer = self.power.answer_heartbeat().await;
                 Reply::Heartbeat(answer.ok_or("the node is taking over")?)
             }
+
             Request::History(request) => {
                 Reply::History(delegates.history.call(from, request).await?)
             }

@@ -68,6 +68,7 @@ pub(super) const REJOINING: &str = "rejoining";
 pub const LINK_DOWN: &str = "link_down";
 /// The code of a node whose Raft task has failed.
 pub(super) const RAFT_STOPPED: &str = "raft_stopped";
+/// The code of a holder that cannot confirm that the other directors have stopped a resource.
 const RESOURCE_NOT_STOPPED: &str = "resource_not_stopped";
 /// The code of a node with an interface that is down or missing.
 pub(super) const INTERFACE_DOWN: &str = "interface_down";

@@ -555,7 +555,8 @@ fn find_first_tier(service: &ServiceConfig, inputs: &[ServerInput]) -> Tier {
         .unwrap_or(Tier::PRIMARY)
 }
 
-/// Whether the scheduler hashes clients to servers with weight 0, and then refuses them.
+/// Whether a server with weight 0 would cost connections. A hashing scheduler without a fallback
+/// still maps clients to such a server, and IPVS then refuses them.
 fn refuses_clients_of_idle_servers(service: &ServiceConfig) -> bool {
     match service.scheduler {
         "dh" => true,

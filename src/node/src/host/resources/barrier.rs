@@ -11,7 +11,7 @@ use std::time::Duration;
 pub(super) const SILENCE_LIMIT: Duration = Duration::from_secs(3);
 /// The pause between two surveys.
 pub(super) const SURVEY_INTERVAL: Duration = Duration::from_millis(100);
-/// The time limit for a reply.
+/// How long a survey waits for each director to say whether it still runs the resources.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The wait of one lease.

@@ -82,7 +82,7 @@ struct Failures {
 enum Blame {
     /// There is no error, or the other directors have it too.
     None,
-    /// The other directors are running their checks.
+    /// The other directors have been asked to run the same check, to see whether they fail too.
     Pending {
         /// When a survey first ended without any result.
         silent_since: Option<LeaseInstant>,
@@ -487,7 +487,7 @@ impl Resource {
         matches!(self.state, ResourceState::Started | ResourceState::Failed)
     }
 
-    /// Whether it has not been checked yet.
+    /// Whether its state is unknown, and no check has tried to determine it yet.
     pub fn awaits_probe(&self) -> bool {
         self.state == ResourceState::Unknown && self.check_error.is_none()
     }

@@ -191,7 +191,8 @@ impl Site {
         self.grant(WEB, node);
     }
 
-    /// Moves [`WEB`] to `node` as an operator does.
+    /// Moves [`WEB`] to `node` as `hamesh vip move` does: the holder stops the resources first, and
+    /// keeps the lease if that fails.
     pub fn move_to(&mut self, node: usize) -> Result<(), ResourceFailure> {
         let holder = self.holder();
         let pauses = self.nodes[holder].manager.pause(&[WEB.to_owned()]);
