@@ -560,7 +560,9 @@ impl ProblemKind {
                 | ResourceProblem::UnitEnabled(_) => ("resource_error", Warning),
                 ResourceProblem::Yielding(_) => (Problem::RESOURCE_FAILED, Warning),
                 ResourceProblem::Down(_) => (Problem::RESOURCE_FAILED, Critical),
-                ResourceProblem::Waiting(_) => (RESOURCE_NOT_STOPPED, Warning),
+                ResourceProblem::Stopping(_) | ResourceProblem::Waiting(_) => {
+                    (RESOURCE_NOT_STOPPED, Warning)
+                }
                 ResourceProblem::NotStopped(_) | ResourceProblem::Duplicated(_) => {
                     (RESOURCE_NOT_STOPPED, Critical)
                 }

@@ -9,7 +9,9 @@ use std::time::Duration;
 /// A director that has not replied for this long counts as unreachable. The time
 /// allows its supervisor to replace a daemon that has died or hangs.
 pub(super) const SILENCE_LIMIT: Duration = Duration::from_secs(3);
-/// The pause between two surveys.
+/// The pause between two surveys once the resources may start.
+const MONITOR_INTERVAL: Duration = Duration::from_secs(1);
+/// The pause between two surveys until then.
 pub(super) const SURVEY_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a survey waits for each director to say whether it still runs the resources.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -25,6 +27,8 @@ pub(super) struct StartBarrier {
     awaited: Option<BTreeMap<String, Evidence>>,
     /// The start of the current survey, which may be in the future.
     survey_at: LeaseInstant,
+    /// Whether a survey has found the wait to be over.
+    is_lifted: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,19 +46,20 @@ impl StartBarrier {
             since: now,
             awaited: None,
             survey_at: now,
+            is_lifted: false,
         }
     }
 
     /// Whether the resources may start. `stop_limit` is the sum of their stop timeouts.
     pub fn is_open(&self, now: LeaseInstant, stop_limit: Duration) -> bool {
-        self.is_clear() || now.reached(self.since + stop_limit)
+        self.is_lifted || now.reached(self.since + stop_limit)
     }
 
     fn is_clear(&self) -> bool {
         self.awaited.as_ref().is_some_and(BTreeMap::is_empty)
     }
 
-    /// The survey to perform now. Surveys continue after the stop timeouts, to end the problem.
+    /// The survey to perform now. Surveys continue after the wait, to report a second copy.
     pub fn survey(&self, now: LeaseInstant) -> Option<Survey> {
         let is_due = !self.is_clear() && now.reached(self.survey_at);
         is_due.then_some(Survey {
@@ -64,30 +69,51 @@ impl StartBarrier {
         })
     }
 
-    pub fn on_replies(&mut self, now: LeaseInstant, survey: &Survey, replies: &SurveyReplies) {
+    pub fn on_replies(
+        &mut self,
+        now: LeaseInstant,
+        survey: &Survey,
+        replies: &SurveyReplies,
+        stop_limit: Duration,
+    ) {
         if self.survey(now).as_ref() != Some(survey) {
             return;
         }
 
-        let tolerates_silence = !survey.started_at.reached(self.since + SILENCE_LIMIT);
-        let mut awaited = BTreeMap::new();
-        for (node, reply) in replies {
-            let previous = match &self.awaited {
-                Some(previous) => previous.get(node).copied(),
-                None => Some(Evidence::Silent),
-            };
-            let evidence = match (previous, reply) {
-                (None, _) => continue,
-                (Some(_), Some(reply)) if !reply.may_run => continue,
-                (Some(Evidence::Silent), None) if !tolerates_silence => continue,
-                (Some(_), Some(_)) => Evidence::MayRun,
-                (Some(previous), None) => previous,
-            };
-            awaited.insert(node.clone(), evidence);
+        let everyone = || replies.keys().map(|node| (node.clone(), Evidence::Silent));
+        let awaited = self.awaited.get_or_insert_with(|| everyone().collect());
+        awaited.retain(|node, evidence| match replies.get(node) {
+            Some(Some(reply)) => {
+                *evidence = Evidence::MayRun;
+                reply.may_run
+            }
+            Some(None) => true,
+            None => *evidence == Evidence::MayRun,
+        });
+
+        let is_unreachable = |evidence: &Evidence| {
+            *evidence == Evidence::Silent && survey.started_at.reached(self.since + SILENCE_LIMIT)
+        };
+        self.is_lifted |= awaited.values().all(is_unreachable);
+        self.is_lifted = self.is_open(now, stop_limit);
+
+        let interval = if self.is_lifted {
+            MONITOR_INTERVAL
+        } else {
+            SURVEY_INTERVAL
+        };
+        self.survey_at = now + interval;
+    }
+
+    /// Forgets the replies, because the operator may have powered a director off.
+    pub fn clear_failures(&mut self) {
+        if !self.is_lifted {
+            return;
         }
 
-        self.awaited = Some(awaited);
-        self.survey_at = now + SURVEY_INTERVAL;
+        for evidence in self.awaited.iter_mut().flat_map(BTreeMap::values_mut) {
+            *evidence = Evidence::Silent;
+        }
     }
 
     /// The times at which [`Self::is_open`] or [`Self::survey`] can change without a reply.

@@ -105,6 +105,10 @@ impl Group {
             resource.clear_failures();
         }
 
+        if let Some(barrier) = &mut self.barrier {
+            barrier.clear_failures();
+        }
+
         if self.resources.is_empty() {
             self.adopt_configured();
         }
@@ -178,8 +182,9 @@ impl Group {
 
     /// Records the replies to one of the surveys in the [status](Self::status).
     pub fn on_replies(&mut self, now: LeaseInstant, survey: &Survey, replies: &SurveyReplies) {
+        let stop_limit = self.stop_limit();
         if let Some(barrier) = &mut self.barrier {
-            barrier.on_replies(now, survey, replies);
+            barrier.on_replies(now, survey, replies, stop_limit);
         }
         for resource in &mut self.resources {
             resource.on_replies(now, survey, replies);
@@ -535,6 +540,14 @@ impl Group {
                     problems.extend(resource.problems(is_listed && self.goal.is_run()));
                 }
             }
+        }
+
+        if self.is_exclusive
+            && self.goal == Goal::Stop
+            && let Some(last) = self.listed().iter().rfind(|it| it.is_active())
+            && last.failed_stop.is_none()
+        {
+            problems.push(ResourceProblem::Stopping(last.config.name.clone()));
         }
 
         let barrier = self.barrier.as_ref();

@@ -96,6 +96,8 @@ pub enum ResourceProblem {
     Down(ResourceFailure),
     #[error("{0}. It may still run here, although this node is not the holder")]
     NotStopped(ResourceFailure),
+    #[error("resource {0} is still stopping here, although this node is not the holder")]
+    Stopping(String),
     #[error("its resources do not start until they have stopped on {0}")]
     Waiting(String),
     #[error("its resources may run twice, because they have not stopped on {0} in time")]
@@ -123,7 +125,9 @@ impl ResourceProblem {
                 format!("resource {} keeps failing", failure.resource)
             }
             Self::NotStopped(failure) => format!("cannot stop resource {}", failure.resource),
-            Self::Waiting(_) | Self::Duplicated(_) | Self::UnitEnabled(_) => self.to_string(),
+            Self::Stopping(_) | Self::Waiting(_) | Self::Duplicated(_) | Self::UnitEnabled(_) => {
+                self.to_string()
+            }
         }
     }
 
@@ -137,9 +141,12 @@ impl ResourceProblem {
                 "See `journalctl -u hamesh` there. `hamesh reload` clears the failures".to_owned()
             }
             Self::NotStopped(_) => "Stop it by hand, or power that node off".to_owned(),
-            Self::Waiting(nodes) | Self::Duplicated(nodes) => {
-                format!("See `journalctl -u hamesh` on {nodes}")
-            }
+            Self::Stopping(_) => "See `journalctl -u hamesh` there".to_owned(),
+            Self::Waiting(nodes) => format!("See `journalctl -u hamesh` on {nodes}"),
+            Self::Duplicated(nodes) => format!(
+                "Stop them on {nodes}. If hamesh does not run there, then run `hamesh reload` on \
+                 the holder"
+            ),
             Self::UnitEnabled(unit) => format!("Run `systemctl disable {unit}` there"),
         }
     }

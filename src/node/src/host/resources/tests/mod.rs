@@ -300,6 +300,22 @@ mod moves {
     }
 
     #[test]
+    fn former_holder_that_returns_while_it_is_stopping_is_critical() {
+        let mut site = during_slow_stop();
+        site.nodes[LB1].durations.insert("stop db", seconds(100));
+        site.restart_daemon(LB1, seconds(70));
+        site.run(72);
+
+        let stopping = ResourceProblem::Stopping("db".to_owned());
+        assert_eq!(site.status(LB1).problems, [stopping]);
+        let duplicated = ResourceProblem::Duplicated("lb1".to_owned());
+        assert_eq!(site.status(LB2).problems, [duplicated]);
+
+        site.run(30);
+        assert_eq!(site.problems(LB2), NOTHING);
+    }
+
+    #[test]
     fn failed_stop_abandons_the_move_of_an_operator() {
         let mut site = Site::serving(2, &["fs", "db", "app"]);
         site.break_command(LB1, "stop db");
