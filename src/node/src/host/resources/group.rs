@@ -370,7 +370,12 @@ impl Group {
             failed_stop.is_none_or(|stop| now.reached(stop.retry_at))
         })?;
 
-        let operation = if self.resources[index].is_active() {
+        let resource = &self.resources[index];
+        let awaits_probe = resource
+            .failed_stop
+            .as_ref()
+            .is_some_and(|it| !it.is_probed);
+        let operation = if resource.is_active() && !awaits_probe {
             Operation::Stop
         } else {
             Operation::Probe

@@ -54,6 +54,8 @@ pub(super) struct Resource {
 #[derive(Debug)]
 pub(super) struct FailedStop {
     pub retry_at: LeaseInstant,
+    /// A probe precedes each retry, because some stops fail if the resource is dead already.
+    pub is_probed: bool,
     attempts: u32,
     error: String,
 }
@@ -134,6 +136,16 @@ impl Resource {
         self.description = completion.description.or(self.description);
         self.is_check_requested = false;
 
+        if operation == Operation::Probe
+            && let Some(failed_stop) = &mut self.failed_stop
+        {
+            failed_stop.is_probed = true;
+            if matches!(completion.outcome, Outcome::NotRunning(_)) {
+                self.mark_stopped();
+            }
+            return Consequence::None;
+        }
+
         match operation {
             Operation::Start => self.finish_start(now, completion.outcome),
             Operation::Stop => self.finish_stop(now, completion.outcome, is_holder),
@@ -185,6 +197,7 @@ impl Resource {
         self.state = ResourceState::Failed;
         self.failed_stop = Some(FailedStop {
             retry_at: now + backoff(attempts),
+            is_probed: false,
             attempts,
             error,
         });

@@ -456,6 +456,14 @@ mod repairs {
     }
 
     #[test]
+    fn stop_that_fails_on_a_dead_resource_does_not_prevent_its_start() {
+        let mut site = Site::serving(2, &["db"]);
+        site.break_command(LB1, "stop db");
+        site.crash(LB1, "db");
+        assert_eq!(site.run(12), ["lb1 stop db", "lb1 start db"]);
+    }
+
+    #[test]
     fn inconclusive_check_is_reported_and_changes_nothing() {
         let mut site = Site::serving(2, &["eip"]);
         let no_answer = Outcome::Inconclusive("no answer".to_owned());
