@@ -174,7 +174,8 @@ pub enum AdminError {
     Relocation(#[from] RelocationError),
     #[error(
         "nothing was moved, because the resources on {holder} did not stop: {reason}. {holder} \
-         restarts those that it has stopped. To move its VIPs anyway, stop hamesh there"
+         restarts those that it has stopped. To move its VIPs anyway, stop hamesh there; \
+         the resources may then run twice"
     )]
     StopFailed { holder: String, reason: String },
     #[error("timed out moving {vip}: {reason}. See `hamesh status`")]

@@ -26,8 +26,7 @@ const ABSENCE_LIMIT: Duration = MAX_LEASE_TTL.saturating_mul(2);
 const SUPERVISOR_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long paused resources stay stopped if the move does not follow.
 const PAUSE_DURATION: Duration = Duration::from_secs(10);
-/// The holder limits a pause by its own stop timeouts, and a lost connection ends the call. This
-/// limit only applies if its supervisor hangs.
+/// The holder limits a pause by its own stop timeouts, and a lost connection ends the call.
 const PAUSE_CALL_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// The reply for a director that is reachable, but cannot report on its resources.
@@ -177,11 +176,21 @@ pub async fn stop_before_move(
 async fn pause(instances: Vec<InstanceName>) -> io::Result<()> {
     let mut connection = privsep::connect().await?;
     let request = Request::Resources(ResourceRequest::Pause(instances));
-    connection.call::<()>(&request).await?;
+    tokio::select! {
+        stopped = connection.call::<()>(&request) => stopped?,
+        // A move is the remedy for this fault.
+        () = wait_for_hung_supervisor() => return Ok(()),
+    }
 
     tokio::spawn(async move {
         sleep(PAUSE_DURATION).await;
         drop(connection);
     });
     Ok(())
+}
+
+async fn wait_for_hung_supervisor() {
+    while privsep::is_supervisor_responsive() {
+        sleep(SUPERVISOR_TIMEOUT).await;
+    }
 }
