@@ -563,9 +563,9 @@ impl ProblemKind {
                 ResourceProblem::Stopping(_) | ResourceProblem::Waiting(_) => {
                     (RESOURCE_NOT_STOPPED, Warning)
                 }
-                ResourceProblem::NotStopped(_) | ResourceProblem::Duplicated(_) => {
-                    (RESOURCE_NOT_STOPPED, Critical)
-                }
+                ResourceProblem::NotStopped(_)
+                | ResourceProblem::Abandoned(_)
+                | ResourceProblem::Duplicated(_) => (RESOURCE_NOT_STOPPED, Critical),
             },
 
             // The LAN.

@@ -67,6 +67,8 @@ pub(super) struct Group {
     /// The number of removed resources at the end of `resources`. They have failed to stop, and
     /// delay no other.
     leftover_count: usize,
+    /// The failed stops of the definitions that the last reload has changed.
+    abandoned: Vec<ResourceFailure>,
     running: Option<Step>,
     /// The first of the resources that restart although they work. A failed stop ends this.
     restart_from: Option<usize>,
@@ -85,6 +87,7 @@ impl Group {
             configured: Vec::new(),
             resources: Vec::new(),
             leftover_count: 0,
+            abandoned: Vec::new(),
             running: None,
             restart_from: None,
             barrier: None,
@@ -95,6 +98,7 @@ impl Group {
     pub fn configure(&mut self, configured: Vec<ResourceConfig>, is_exclusive: bool) {
         self.configured = configured;
         self.is_exclusive = is_exclusive;
+        self.abandoned.clear();
 
         for (resource, config) in self.resources.iter_mut().zip(&self.configured) {
             if resource.is_defined_by(config) {
@@ -352,7 +356,11 @@ impl Group {
 
         // A late stop of a changed resource could stop its successor, and so is not retried.
         let is_configured = |name: &str| self.configured.iter().any(|config| config.name == name);
-        replaced.retain(|it| it.is_active() && it.has_run && !is_configured(&it.config.name));
+        replaced.retain(|it| it.is_active() && it.has_run);
+        let changed = replaced.extract_if(.., |it| is_configured(&it.config.name));
+        self.abandoned
+            .extend(changed.filter_map(|it| it.stop_failure()));
+
         self.leftover_count = replaced.len();
         self.resources.append(&mut replaced);
     }
@@ -533,7 +541,8 @@ impl Group {
     }
 
     fn problems(&self, now: LeaseInstant) -> Vec<ResourceProblem> {
-        let mut problems = Vec::new();
+        let abandoned = self.abandoned.iter().cloned();
+        let mut problems: Vec<_> = abandoned.map(ResourceProblem::Abandoned).collect();
         for (index, resource) in self.resources.iter().enumerate() {
             let is_listed = index < self.listed().len();
             let has_other_holder = is_listed && self.is_exclusive && self.goal == Goal::Stop;

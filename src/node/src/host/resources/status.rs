@@ -96,6 +96,8 @@ pub enum ResourceProblem {
     Down(ResourceFailure),
     #[error("{0}. It may still run here, although this node is not the holder")]
     NotStopped(ResourceFailure),
+    #[error("{0}. It may still run here as it was defined before the last reload")]
+    Abandoned(ResourceFailure),
     #[error("resource {0} is still stopping here, although this node is not the holder")]
     Stopping(String),
     #[error("its resources do not start until they have stopped on {0}")]
@@ -124,7 +126,9 @@ impl ResourceProblem {
             Self::Yielding(failure) | Self::Down(failure) => {
                 format!("resource {} keeps failing", failure.resource)
             }
-            Self::NotStopped(failure) => format!("cannot stop resource {}", failure.resource),
+            Self::NotStopped(failure) | Self::Abandoned(failure) => {
+                format!("cannot stop resource {}", failure.resource)
+            }
             Self::Stopping(_) | Self::Waiting(_) | Self::Duplicated(_) | Self::UnitEnabled(_) => {
                 self.to_string()
             }
@@ -141,6 +145,7 @@ impl ResourceProblem {
                 "See `journalctl -u hamesh` there. `hamesh reload` clears the failures".to_owned()
             }
             Self::NotStopped(_) => "Stop it by hand, or power that node off".to_owned(),
+            Self::Abandoned(_) => "Stop it by hand, and then run `hamesh reload` there".to_owned(),
             Self::Stopping(_) => "See `journalctl -u hamesh` there".to_owned(),
             Self::Waiting(nodes) => format!("See `journalctl -u hamesh` on {nodes}"),
             Self::Duplicated(nodes) => format!(

@@ -513,6 +513,19 @@ mod reloads {
     }
 
     #[test]
+    fn failed_stop_of_a_changed_resource_is_reported_until_the_next_reload() {
+        let mut site = Site::serving(1, &["db"]);
+        site.break_command(LB1, "stop db");
+        let changed = vip(WEB, 1, &["db2"]).replace("unit =", "name = 'db', unit =");
+        site.reload(&changed);
+        site.run(1000);
+        assert_eq!(site.problems(LB1), ["cannot stop resource db"]);
+
+        site.reload(&changed);
+        assert_eq!(site.problems(LB1), NOTHING);
+    }
+
+    #[test]
     fn removed_resource_that_never_ran_is_forgotten() {
         let mut site = Site::serving(1, &["db"]);
         for command in ["check typo", "start typo", "stop typo"] {
