@@ -72,6 +72,10 @@ pub(super) struct Group {
     running: Option<Step>,
     /// The first of the resources that restart although they work. A failed stop ends this.
     restart_from: Option<usize>,
+    /// The first resource that another group of this node is about to stop for a repair.
+    shared_repair: Option<usize>,
+    /// The stop timeouts of the groups that share a resource with this one.
+    shared_stop_limit: Duration,
     /// Exists while this node holds an exclusive VIP.
     barrier: Option<StartBarrier>,
 }
@@ -90,6 +94,8 @@ impl Group {
             abandoned: Vec::new(),
             running: None,
             restart_from: None,
+            shared_repair: None,
+            shared_stop_limit: Duration::ZERO,
             barrier: None,
         }
     }
@@ -215,6 +221,7 @@ impl Group {
         for resource in &mut self.resources {
             resource.expire_failures(now);
         }
+        self.observe(others);
         if self.running.is_some() || self.goal == Goal::Undecided {
             return;
         }
@@ -236,7 +243,11 @@ impl Group {
             return;
         };
         let resource = &self.resources[step.index];
-        if others.iter().any(|other| other.is_busy(&resource.config)) {
+        let is_blocking = |other: &&Self| {
+            other.is_busy(&resource.config)
+                || (step.operation == Operation::Stop && other.has_dependant(&resource.config))
+        };
+        if others.iter().any(is_blocking) {
             return;
         }
 
@@ -247,6 +258,22 @@ impl Group {
             token: self.token,
             description: resource.description,
         })));
+    }
+
+    /// Records how the `others` affect this group through the resources that they share with it.
+    fn observe(&mut self, others: &[&Self]) {
+        let is_repaired = |resource: &Resource| {
+            let mut others = others.iter();
+            others.any(|other| other.is_repairing(&resource.config))
+        };
+        self.shared_repair = self.listed().iter().position(is_repaired);
+
+        let shares_resource = |other: &&&Self| {
+            let mut own = self.configured.iter();
+            own.any(|own| other.configured.iter().any(|it| it.is_same_as(own)))
+        };
+        let sharing = others.iter().filter(shares_resource);
+        self.shared_stop_limit = sharing.map(|other| other.own_stop_limit()).sum();
     }
 
     /// The resources in effect, without the leftovers.
@@ -271,7 +298,9 @@ impl Group {
         let is_down =
             |resource: &Resource| resource.needs_stop || resource.state == ResourceState::Stopped;
         let first_down = self.listed().iter().position(is_down);
-        let limits = [first_down, self.restart_from].into_iter().flatten();
+        let limits = [first_down, self.restart_from, self.shared_repair]
+            .into_iter()
+            .flatten();
         limits.fold(self.unchanged_count(), usize::min)
     }
 
@@ -433,6 +462,7 @@ impl Group {
         self.goal.is_run()
             && is_next
             && index <= self.kept_count()
+            && self.shared_repair != Some(index)
             && !resource.needs_stop
             && !resource.is_comparing()
             && barrier.is_none_or(|barrier| barrier.is_open(now, self.stop_limit()))
@@ -463,6 +493,18 @@ impl Group {
     fn has_active(&self, config: &ResourceConfig) -> bool {
         let mut active = self.resources.iter().filter(|it| it.is_active());
         active.any(|own| own.config.is_same_as(config))
+    }
+
+    fn is_repairing(&self, config: &ResourceConfig) -> bool {
+        let mut failed = self.listed().iter().filter(|it| it.needs_stop);
+        self.goal.is_run() && failed.any(|own| own.config.is_same_as(config))
+    }
+
+    /// Whether a resource after `config` may run.
+    fn has_dependant(&self, config: &ResourceConfig) -> bool {
+        let listed = self.listed().iter();
+        let from_shared = listed.skip_while(|own| !own.config.is_same_as(config));
+        from_shared.skip(1).any(Resource::is_active)
     }
 
     /// Whether this group is running a command for `config`.
@@ -514,8 +556,12 @@ impl Group {
         self.resources.iter().any(|it| it.failed_stop.is_some())
     }
 
-    /// The sum of the stop timeouts.
+    /// The sum of the stop timeouts. A shared resource also waits for those of its other groups.
     pub fn stop_limit(&self) -> Duration {
+        self.own_stop_limit().saturating_add(self.shared_stop_limit)
+    }
+
+    fn own_stop_limit(&self) -> Duration {
         let resources = self.listed().iter();
         let limits = resources.map(|resource| resource.time_limit(Operation::Stop));
         limits.fold(Duration::ZERO, Duration::saturating_add)

@@ -153,9 +153,10 @@ impl Manager {
             actions.extend(own_actions.into_iter().map(|action| (name.clone(), action)));
         }
 
+        // A decision of one group can unblock an earlier one, so each is polled twice.
         let names: Vec<_> = self.groups.keys().cloned().collect();
-        for name in names {
-            let own_actions = self.poll_group(now, &name);
+        for name in names.iter().chain(&names) {
+            let own_actions = self.poll_group(now, name);
             actions.extend(own_actions.into_iter().map(|action| (name.clone(), action)));
         }
 

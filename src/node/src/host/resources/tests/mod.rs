@@ -226,6 +226,29 @@ mod sharing {
     }
 
     #[test]
+    fn repair_restarts_the_later_resources_of_each_group() {
+        for has_pause in [false, true] {
+            let mut site = site();
+            site.nodes[LB1].default_duration = seconds(has_pause.into());
+            site.crash(LB1, "fs");
+
+            // Each group starts the shared resource, so that command may be repeated.
+            let mut commands = site.run(30);
+            commands.retain(|command| command != "lb1 start fs");
+            commands.dedup();
+            assert_eq!(commands, ["lb1 stop app", "lb1 stop fs", "lb1 start app"]);
+            assert_eq!(site.nodes[LB1].active.len(), 2);
+        }
+    }
+
+    #[test]
+    fn wait_includes_the_stop_timeouts_of_each_group() {
+        let site = site();
+        let statuses = site.nodes[LB2].manager.statuses(site.now);
+        assert_eq!(statuses["b"].stop_limit, 3 * site::TIMEOUT);
+    }
+
+    #[test]
     fn new_supervisor_stops_nothing_that_an_undecided_group_may_use() {
         let mut site = site();
         site.restart_supervisor(LB1);
