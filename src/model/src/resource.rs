@@ -25,14 +25,14 @@ pub struct PeerResources {
     pub check: Option<CheckResult>,
 }
 
-/// Whether the check of a resource works on a director.
+/// Whether the last few checks of a resource have worked on a director.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CheckResult {
-    /// It has found the resource running or stopped.
+    /// Each has found the resource running or stopped.
     Conclusive,
-    /// It has failed or timed out.
+    /// One has failed or timed out.
     SoftError,
-    /// It lacks a program, a permission or a valid parameter.
+    /// One has lacked a program, a permission or a valid parameter.
     HardError,
 }
 

@@ -7,7 +7,7 @@
 
 use super::barrier::StartBarrier;
 use super::command::{Completion, ErrorClass, Invocation, Operation};
-use super::resource::{Consequence, Resource, check_result};
+use super::resource::{Consequence, Resource};
 use super::status::{GroupStatus, ResourceFailure, ResourceProblem, ResourceState};
 use hamesh_config::ResourceConfig;
 use hamesh_fencing::clock::LeaseInstant;
@@ -540,10 +540,10 @@ impl Group {
             .is_some_and(|index| self.resources[index].is_check_requested)
     }
 
-    /// The result of the last check of the resource `name`.
+    /// The result of the recent checks of the resource `name`.
     pub fn check_result(&self, name: &str) -> Option<CheckResult> {
         let resource = &self.resources[self.find_checked(name)?];
-        Some(check_result(resource.check_error()))
+        Some(resource.recent_result())
     }
 
     /// The failed stop behind which the resources that must not run are waiting.

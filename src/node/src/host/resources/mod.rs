@@ -22,6 +22,7 @@ mod barrier;
 mod client;
 mod command;
 mod group;
+mod history;
 mod manager;
 mod ocf;
 mod peers;

@@ -10,6 +10,7 @@
 
 use super::barrier::{SILENCE_LIMIT, SURVEY_INTERVAL};
 use super::command::{Completion, Description, ErrorClass, Operation, Outcome, time_limit};
+use super::history::ErrorHistory;
 use super::status::{ResourceFailure, ResourceProblem, ResourceState, ResourceStatus};
 use hamesh_config::{AgentKind, ResourceConfig};
 use hamesh_fencing::clock::LeaseInstant;
@@ -45,6 +46,7 @@ pub(super) struct Resource {
     pub has_run: bool,
     /// Set while the last check has had no result.
     check_error: Option<CheckError>,
+    history: ErrorHistory,
     /// [`Description::restart_count`] at the last check since the start.
     restart_count: Option<u32>,
     failures: Option<Failures>,
@@ -92,8 +94,8 @@ enum Blame {
         survey_at: LeaseInstant,
         class: ErrorClass,
     },
-    /// No other director has it. The error may have ended just before their checks, so only the
-    /// next one is blamed on this node.
+    /// No other director has had it recently. The error may have ended just before their checks,
+    /// so only a later one is blamed on this node.
     Local,
 }
 
@@ -120,6 +122,7 @@ impl Resource {
             is_check_requested: false,
             has_run: false,
             check_error: None,
+            history: ErrorHistory::default(),
             restart_count: None,
             failures: None,
             blame: Blame::None,
@@ -135,6 +138,9 @@ impl Resource {
     ) -> Consequence {
         self.description = completion.description.or(self.description);
         self.is_check_requested = false;
+        if operation.is_check() {
+            self.history.record(now, &completion.outcome);
+        }
 
         if operation == Operation::Probe
             && let Some(failed_stop) = &mut self.failed_stop
@@ -179,6 +185,7 @@ impl Resource {
             Some(error) => error,
             None => {
                 self.check_error = None;
+                self.history = ErrorHistory::default();
                 if !is_holder {
                     self.due = now + self.config.interval;
                 }
@@ -205,13 +212,16 @@ impl Resource {
 
     fn finish_check(&mut self, now: LeaseInstant, outcome: Outcome) -> Consequence {
         self.due = now + self.config.interval;
+        let time_limit = self.time_limit(Operation::Check);
+        let is_own_error =
+            self.blame == Blame::Local && self.history.is_persistent(now, time_limit);
 
         match outcome {
             Outcome::Success => return self.pass_check(now),
             Outcome::NotRunning(cause) | Outcome::Changing(cause) => {
                 self.fail_check(now, ErrorClass::Soft, &cause);
             }
-            Outcome::Error(class, cause) if self.blame == Blame::Local => {
+            Outcome::Error(class, cause) if is_own_error => {
                 self.fail_check(now, class, &cause);
             }
             Outcome::Error(class, cause) => {
@@ -466,8 +476,12 @@ impl Resource {
             return;
         }
 
-        let own_result = check_result(Some(class));
-        if results.contains(&own_result) && !results.contains(&CheckResult::Conclusive) {
+        // A director that stops during an outage does not make the error a local one.
+        if !results.is_empty() {
+            self.history.is_shared = results.contains(&check_result(Some(class)))
+                && !results.contains(&CheckResult::Conclusive);
+        }
+        if self.history.is_shared {
             self.blame = Blame::None;
             return;
         }
@@ -479,6 +493,11 @@ impl Resource {
             ResourceState::Failed => self.needs_stop |= self.failed_stop.is_none(),
             ResourceState::Unknown | ResourceState::Stopped | ResourceState::Shared => {}
         }
+    }
+
+    /// The result of the recent checks, for another director.
+    pub fn recent_result(&self) -> CheckResult {
+        check_result(self.history.last_class())
     }
 
     /// The class of the last check's error, if it had one.
@@ -572,7 +591,7 @@ impl Resource {
 }
 
 /// The reply to another director for a check with this `error`.
-pub(super) fn check_result(error: Option<ErrorClass>) -> CheckResult {
+fn check_result(error: Option<ErrorClass>) -> CheckResult {
     match error {
         None => CheckResult::Conclusive,
         Some(ErrorClass::Soft) => CheckResult::SoftError,

@@ -26,6 +26,10 @@ fn start_by_hand(site: &mut Site, node: usize, name: &str) {
     site.nodes[node].active.insert(name.to_owned());
 }
 
+fn has_stop(commands: &[String]) -> bool {
+    commands.iter().any(|command| command.contains("stop"))
+}
+
 mod holder {
     use super::*;
 
@@ -476,6 +480,31 @@ mod repairs {
 
         site.is_throttled = false;
         assert_eq!(site.run(30), ["lb2 start eip"]);
+    }
+
+    /// Tries every sequence of throttled calls that is too short to resemble a local fault.
+    #[test]
+    fn partial_throttling_stops_nothing() {
+        const CALLS: u32 = 8;
+
+        for pattern in 0..1 << CALLS {
+            let mut site = Site::serving(2, &["eip"]);
+            let is_throttled = |call| pattern & (1 << call) != 0;
+            site.throttled_checks = (0..CALLS).map(is_throttled).collect();
+
+            assert!(!has_stop(&site.run(100)), "{pattern:b}");
+            assert_eq!(site.problems(LB1), NOTHING);
+        }
+    }
+
+    #[test]
+    fn shared_error_stays_shared_when_the_standby_stops() {
+        let mut site = Site::serving(2, &["eip"]);
+        site.is_throttled = true;
+        site.run(15);
+
+        site.restart_daemon(LB2, seconds(1000));
+        assert!(!has_stop(&site.run(500)));
     }
 
     #[test]

@@ -12,7 +12,7 @@ use hamesh_fencing::clock::LeaseInstant;
 use hamesh_model::InstanceName;
 use hamesh_model::event::{Event, EventKind, LeaseEvent, Subject};
 use hamesh_model::resource::{GetResources, Survey, SurveyReplies};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -89,6 +89,8 @@ pub struct Site {
     pub nodes: Vec<Node>,
     /// Makes every command on every node fail.
     pub is_throttled: bool,
+    /// Whether each of the next checks on any node fails.
+    pub throttled_checks: VecDeque<bool>,
     /// The time until the replies to a survey arrive.
     pub latency: Duration,
     config: Arc<Config>,
@@ -106,6 +108,7 @@ impl Site {
             now: LeaseInstant::default() + Duration::from_secs(1),
             nodes: (0..count).map(|_| Node::default()).collect(),
             is_throttled: false,
+            throttled_checks: VecDeque::new(),
             latency: Duration::ZERO,
             config: resolve_config(config),
             leases: BTreeMap::new(),
@@ -388,6 +391,12 @@ impl Site {
     fn execute(&mut self, index: usize, command: &RunningCommand) -> Outcome {
         if self.is_throttled {
             return soft_error();
+        }
+        if command.invocation.operation.is_check() {
+            let is_throttled = self.throttled_checks.pop_front();
+            if is_throttled == Some(true) {
+                return soft_error();
+            }
         }
         if let Some(outcome) = self.nodes[index].failing.get(&command.name) {
             return outcome.clone();
