@@ -424,6 +424,7 @@ impl Group {
     fn next_due(&self, now: LeaseInstant) -> Option<Step> {
         let steps = (0..self.unchanged_count()).filter_map(|index| {
             let operation = match self.check_operation(index) {
+                Some(Operation::Check) if self.may_repeat_start(now, index) => Operation::Start,
                 Some(check) => check,
                 None if self.may_start(now, index) => Operation::Start,
                 None => return None,
@@ -458,14 +459,22 @@ impl Group {
         let resource = &self.resources[index];
         let is_next = !is_started(resource) && self.resources[..index].iter().all(is_started);
 
-        let barrier = self.barrier.as_ref();
         self.goal.is_run()
             && is_next
             && index <= self.kept_count()
             && self.shared_repair != Some(index)
             && !resource.needs_stop
             && !resource.is_comparing()
-            && barrier.is_none_or(|barrier| barrier.is_open(now, self.stop_limit()))
+            && self.is_barrier_open(now)
+    }
+
+    fn may_repeat_start(&self, now: LeaseInstant, index: usize) -> bool {
+        self.resources[index].needs_repeated_start && self.is_barrier_open(now)
+    }
+
+    fn is_barrier_open(&self, now: LeaseInstant) -> bool {
+        let barrier = self.barrier.as_ref();
+        barrier.is_none_or(|barrier| barrier.is_open(now, self.stop_limit()))
     }
 
     /// When [`Self::poll`] must next be called. Valid after a poll.

@@ -6,7 +6,8 @@
 //! - Failures count until none has occurred for [`FAILURE_TIMEOUT`]. At [`FAILURE_THRESHOLD`], or
 //!   after a hard error, the node yields the VIP.
 //! - An error may come from a system that all directors use, such as a cloud API. The other
-//!   directors therefore run their check first. If they fail too, nothing stops or moves.
+//!   directors therefore run their check first. If they fail too, nothing stops or moves. Their
+//!   errors may have another cause, such as a stale pidfile, so the start is repeated meanwhile.
 
 use super::barrier::{SILENCE_LIMIT, SURVEY_INTERVAL};
 use super::command::{Completion, Description, ErrorClass, Operation, Outcome, time_limit};
@@ -25,6 +26,8 @@ pub const FAILURE_THRESHOLD: u32 = 3;
 pub(super) const FAILURE_TIMEOUT: Duration = Duration::from_secs(600);
 /// The pause after a failed start or stop, which doubles with each failure.
 const RETRY_DELAY: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(30);
+/// The number of checks in a row with a shared error after which the start is repeated.
+const ERRORS_PER_START: u32 = 2;
 /// Added to the check's time limit, so that another director can report that its check timed out.
 const COMPARISON_MARGIN: Duration = Duration::from_secs(5);
 
@@ -42,6 +45,8 @@ pub(super) struct Resource {
     pub failed_stop: Option<FailedStop>,
     /// Whether another director waits for the next check.
     pub is_check_requested: bool,
+    /// Whether its checks cannot show that it runs, so that a start has to make sure.
+    pub needs_repeated_start: bool,
     /// Whether it has been seen running since it last stopped.
     pub has_run: bool,
     /// Set while the last check has had no result.
@@ -120,6 +125,7 @@ impl Resource {
             due: LeaseInstant::default(),
             failed_stop: None,
             is_check_requested: false,
+            needs_repeated_start: false,
             has_run: false,
             check_error: None,
             history: ErrorHistory::default(),
@@ -138,6 +144,7 @@ impl Resource {
     ) -> Consequence {
         self.description = completion.description.or(self.description);
         self.is_check_requested = false;
+        self.needs_repeated_start = false;
         if operation.is_check() {
             self.history.record(now, &completion.outcome);
         }
@@ -153,6 +160,10 @@ impl Resource {
         }
 
         match operation {
+            // The outcome of a repeated start says no more than that of the next check.
+            Operation::Start if self.state == ResourceState::Started => {
+                self.due = now + self.config.interval;
+            }
             Operation::Start => self.finish_start(now, completion.outcome),
             Operation::Stop => self.finish_stop(now, completion.outcome, is_holder),
             Operation::Check => return self.finish_check(now, completion.outcome),
@@ -341,6 +352,7 @@ impl Resource {
     /// Follows a change between holder and standby.
     pub fn change_role(&mut self, now: LeaseInstant, is_holder: bool) {
         self.is_check_requested = false;
+        self.needs_repeated_start = false;
         self.blame = Blame::None;
         if is_holder {
             self.due = now;
@@ -483,6 +495,11 @@ impl Resource {
         }
         if self.history.is_shared {
             self.blame = Blame::None;
+            self.needs_repeated_start = self.state == ResourceState::Started
+                && self
+                    .history
+                    .streak_length()
+                    .is_multiple_of(ERRORS_PER_START);
             return;
         }
 

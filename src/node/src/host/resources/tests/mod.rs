@@ -498,6 +498,17 @@ mod repairs {
     }
 
     #[test]
+    fn dead_resource_is_started_although_the_check_of_the_standby_fails_too() {
+        let mut site = Site::serving(2, &["db"]);
+        site.break_command(LB1, "check db");
+        site.break_command(LB2, "check db");
+        site.crash(LB1, "db");
+
+        assert_eq!(site.run(30), ["lb1 start db"]);
+        assert!(site.nodes[LB1].active.contains("db"));
+    }
+
+    #[test]
     fn shared_error_stays_shared_when_the_standby_stops() {
         let mut site = Site::serving(2, &["eip"]);
         site.is_throttled = true;

@@ -3,6 +3,7 @@
 //! [`Site`] checks at each command that resources stop in order, and that a second copy starts only
 //! after the stop timeouts and with a critical problem. These tests add the final state.
 
+use super::has_stop;
 use super::site::{Site, TIMEOUT, WEB, vip};
 use hamesh_testing::proptest_config;
 use proptest::prelude::*;
@@ -156,7 +157,8 @@ proptest! {
             prop_assert!(!site.status(0).is_last_resort);
 
             site.is_throttled = false;
-            prop_assert_eq!(site.run(25), Vec::<String>::new());
+            let commands = site.run(25);
+            prop_assert!(!has_stop(&commands), "{commands:?}");
         }
         prop_assert_eq!(site.problems(0), Vec::<String>::new());
     }
