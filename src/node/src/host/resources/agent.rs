@@ -150,7 +150,7 @@ fn variables(instance: &str, invocation: &Invocation, limit: Duration) -> Vec<(S
         variables.push(("HAMESH_TOKEN".to_owned(), token.to_string()));
     }
     if let AgentKind::Ocf(agent) = &invocation.resource.agent.kind {
-        variables.extend(ocf::variables(instance, agent, invocation, limit));
+        variables.extend(ocf::variables(agent, invocation, limit));
     }
 
     variables

@@ -3,6 +3,7 @@
 use super::command::{Description, ErrorClass, Invocation, Operation, Outcome};
 use hamesh_config::{OCF_ROOT, OcfAgent};
 use hamesh_kernel::process::Completion;
+use hamesh_model::digest::digest_of;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
@@ -28,7 +29,6 @@ const PACEMAKER_TOOLS: [&str; 7] = [
 
 /// The variables of the API, and those of Pacemaker that agents rely on.
 pub(super) fn variables(
-    instance: &str,
     agent: &OcfAgent,
     call: &Invocation,
     time_limit: Duration,
@@ -44,7 +44,7 @@ pub(super) fn variables(
         ("ROOT", OCF_ROOT.to_owned()),
         ("RA_VERSION_MAJOR", "1".to_owned()),
         ("RA_VERSION_MINOR", "1".to_owned()),
-        ("RESOURCE_INSTANCE", format!("{instance}.{}", resource.name)),
+        ("RESOURCE_INSTANCE", instance_name(agent, &resource.name)),
         ("RESOURCE_PROVIDER", agent.provider.clone()),
         ("RESOURCE_TYPE", agent.name.clone()),
         ("RESKEY_CRM_meta_interval", interval.to_string()),
@@ -60,6 +60,24 @@ pub(super) fn variables(
         .map(|(name, value)| (format!("OCF_RESKEY_{name}"), value.clone()))
         .chain(standard)
         .collect()
+}
+
+/// The name from which an agent derives those of its state files.
+///
+/// It is equal for two entries exactly if [`hamesh_config::ResourceConfig::is_same_as`] holds. It
+/// must not change between versions, because a restart in place leaves the resources running.
+fn instance_name(agent: &OcfAgent, resource_name: &str) -> String {
+    let mut definition = format!("{}:{}", agent.provider, agent.name);
+    for (name, value) in &agent.parameters {
+        definition.extend(["\0", name, "=", value]);
+    }
+
+    let label = if agent.parameters.is_empty() {
+        resource_name
+    } else {
+        &agent.name
+    };
+    format!("{label}-{}", digest_of(&definition).abbreviated())
 }
 
 /// Interprets an exit `code` other than 0.
@@ -165,6 +183,24 @@ mod tests {
         ] {
             assert!(matches!(check(output), Outcome::Error(ErrorClass::Soft, _)));
         }
+    }
+
+    #[test]
+    fn instance_name_depends_on_the_resource_name_only_without_parameters() {
+        let name = |resource_name, binfile: Option<&str>| {
+            let parameter = binfile.map(|path| ("binfile".to_owned(), path.to_owned()));
+            let agent = OcfAgent {
+                provider: "heartbeat".to_owned(),
+                name: "anything".to_owned(),
+                parameters: parameter.into_iter().collect(),
+            };
+            instance_name(&agent, resource_name)
+        };
+
+        assert_eq!(name("app", Some("/bin/a")), "anything-f42e6767");
+        assert_eq!(name("app", Some("/bin/a")), name("job", Some("/bin/a")));
+        assert_ne!(name("app", Some("/bin/a")), name("app", Some("/bin/b")));
+        assert_ne!(name("app", None), name("job", None));
     }
 
     #[test]
