@@ -59,8 +59,9 @@ pub struct KnownRevision {
 /// The state of an instance's resources on this node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ResourceReport {
-    /// True if they would probably fail. Any other candidate is then preferred for the lease.
-    pub is_last_resort: bool,
+    /// The highest priority with which this node competes for the lease, if they would probably
+    /// fail.
+    pub priority_limit: Option<u8>,
     /// The token of the lease for whose handover the resources have been stopped.
     pub stopped_token: Option<u64>,
     /// The longest time for which a planned move waits for them to stop.

@@ -534,11 +534,12 @@ impl Instance {
     ///
     /// Priority 0 makes the leader move the lease away even if no other candidate would preempt.
     pub(super) fn candidate_priority(&self, resources: ResourceReport) -> u8 {
-        if self.tracking.path_degraded || self.yields || resources.is_last_resort {
-            0
-        } else {
-            self.priority()
+        if self.tracking.path_degraded || self.yields {
+            return 0;
         }
+
+        self.priority()
+            .min(resources.priority_limit.unwrap_or(u8::MAX))
     }
 
     /// Whether the instance is still waiting for its trackers or its anycast services.

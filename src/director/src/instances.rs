@@ -584,7 +584,7 @@ impl Instances {
             self.resource_reports.insert(name.clone(), report);
         }
 
-        if report.is_last_resort != previous.is_last_resort
+        if report.priority_limit != previous.priority_limit
             || report.stop_limit != previous.stop_limit
         {
             self.update_groups_of(cx, [name]);

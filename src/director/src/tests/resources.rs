@@ -14,7 +14,7 @@ fn with_unit() -> Fixture {
 
 fn report(is_last_resort: bool, stopped_token: Option<u64>) -> Event {
     let report = ResourceReport {
-        is_last_resort,
+        priority_limit: is_last_resort.then_some(0),
         stopped_token,
         stop_limit: Duration::from_secs(9),
     };

@@ -38,7 +38,7 @@ fn summarize(statuses: &Statuses, instance: &str) -> ResourceReport {
     };
 
     ResourceReport {
-        is_last_resort: status.is_last_resort,
+        priority_limit: status.priority_limit,
         stopped_token: status.stopped_token,
         stop_limit: status.stop_limit,
     }

@@ -581,8 +581,8 @@ impl Group {
         self.configured.is_empty() && (self.resources.is_empty() || self.goal == Goal::Undecided)
     }
 
-    /// Whether the resources would probably fail on this node.
-    fn is_last_resort(&self) -> bool {
+    /// The highest priority for the lease, if the resources would probably fail on this node.
+    fn priority_limit(&self, now: LeaseInstant) -> Option<u8> {
         let has_check_error = |(index, resource): (usize, &Resource)| match resource.check_error() {
             Some(ErrorClass::Soft) => true,
             // The missing files may be on a file system that an earlier resource mounts.
@@ -591,8 +591,11 @@ impl Group {
         };
 
         let listed = self.listed();
-        listed.iter().any(Resource::yields)
-            || (self.goal == Goal::Stop && listed.iter().enumerate().any(has_check_error))
+        if self.goal == Goal::Stop && listed.iter().enumerate().any(has_check_error) {
+            return Some(0);
+        }
+
+        listed.iter().filter_map(|it| it.priority_limit(now)).min()
     }
 
     fn problems(&self, now: LeaseInstant) -> Vec<ResourceProblem> {
@@ -640,7 +643,7 @@ impl Group {
         GroupStatus {
             resources: self.resources.iter().map(Resource::status).collect(),
             problems: self.problems(now),
-            is_last_resort: self.is_last_resort(),
+            priority_limit: self.priority_limit(now),
             stopped_token,
             stop_limit: self.stop_limit(),
             surveys,

@@ -24,6 +24,9 @@ pub const FAILURE_THRESHOLD: u32 = 3;
 /// Failures expire this long after the last one, or after [`FAILURE_THRESHOLD`] check intervals if
 /// that is longer. Pacemaker's `failure-timeout`.
 pub(super) const FAILURE_TIMEOUT: Duration = Duration::from_secs(600);
+/// A node that yields the VIP takes it from one that is still failing after this time without a
+/// failure. It exceeds [`RETRY_DELAY`], so a holder whose starts fail never reaches it.
+pub(super) const SECOND_CHANCE_DELAY: Duration = Duration::from_secs(60);
 /// The pause after a failed start or stop, which doubles with each failure.
 const RETRY_DELAY: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(30);
 /// The number of checks in a row with a shared error after which the start is repeated.
@@ -79,6 +82,7 @@ struct Failures {
     /// Only the failures on the holder count.
     count: u32,
     last_error: String,
+    last_at: LeaseInstant,
     expires_at: LeaseInstant,
     /// Whether the node leaves the VIP to the other directors.
     yields: bool,
@@ -374,6 +378,7 @@ impl Resource {
             count: previous.as_ref().map_or(0, |failures| failures.count),
             yields: previous.is_some_and(|failures| failures.yields),
             last_error: error,
+            last_at: now,
             expires_at: now + FAILURE_TIMEOUT.max(intervals),
             has_recovered: false,
         })
@@ -420,8 +425,15 @@ impl Resource {
         }
     }
 
-    pub fn yields(&self) -> bool {
-        self.failures.as_ref().is_some_and(|it| it.yields)
+    /// The highest priority for the lease, if this node yields the VIP.
+    pub fn priority_limit(&self, now: LeaseInstant) -> Option<u8> {
+        let has_second_chance = now.reached(self.second_chance_at()?);
+        Some(u8::from(has_second_chance))
+    }
+
+    fn second_chance_at(&self) -> Option<LeaseInstant> {
+        let failures = self.failures.as_ref().filter(|it| it.yields)?;
+        Some(failures.last_at + SECOND_CHANCE_DELAY)
     }
 }
 
@@ -548,9 +560,15 @@ impl Resource {
     pub fn timers(&self) -> impl Iterator<Item = LeaseInstant> {
         let retry = self.failed_stop.as_ref().map(|stop| stop.retry_at);
         let expiry = self.failures.as_ref().map(|it| it.expires_at);
-        [Some(self.due), retry, expiry, self.survey_at()]
-            .into_iter()
-            .flatten()
+        [
+            Some(self.due),
+            retry,
+            expiry,
+            self.second_chance_at(),
+            self.survey_at(),
+        ]
+        .into_iter()
+        .flatten()
     }
 
     /// The error of the last stop, until a stop succeeds.

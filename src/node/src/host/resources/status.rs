@@ -24,8 +24,8 @@ pub struct GroupStatus {
     pub resources: Vec<ResourceStatus>,
     /// The conditions that `hamesh status` shows.
     pub problems: Vec<ResourceProblem>,
-    /// Whether this node should hold the VIP only if no other director can.
-    pub is_last_resort: bool,
+    /// The highest priority for the lease, if this node should hold it only as a last resort.
+    pub priority_limit: Option<u8>,
     /// The token of a lease that is being handed over, once all stops have succeeded or one has
     /// failed.
     pub stopped_token: Option<u64>,

@@ -5,7 +5,7 @@ mod site;
 
 use super::barrier::SILENCE_LIMIT;
 use super::command::{ErrorClass, Outcome};
-use super::resource::FAILURE_TIMEOUT;
+use super::resource::{FAILURE_TIMEOUT, SECOND_CHANCE_DELAY};
 use super::status::{ResourceProblem, ResourceState};
 use site::{Site, WEB, vip};
 use std::time::Duration;
@@ -122,7 +122,7 @@ mod standby {
 
         assert_eq!(site.run(10), ["lb2 stop db", "lb2 stop fs"]);
         assert_ne!(site.problems(LB2), NOTHING);
-        assert!(!site.status(LB2).is_last_resort);
+        assert!(!site.is_last_resort(LB2));
     }
 
     #[test]
@@ -159,12 +159,12 @@ mod standby {
         site.break_command(LB2, "check eip");
         assert_eq!(site.run(100), NOTHING);
         assert_eq!(site.problems(LB2), ["cannot check resource eip"]);
-        assert!(site.status(LB2).is_last_resort);
+        assert!(site.is_last_resort(LB2));
 
         site.nodes[LB2].failing.clear();
         site.run(10);
         assert_eq!(site.problems(LB2), NOTHING);
-        assert!(!site.status(LB2).is_last_resort);
+        assert!(!site.is_last_resort(LB2));
     }
 
     #[test]
@@ -173,7 +173,7 @@ mod standby {
         let failing = &mut site.nodes[LB2].failing;
         failing.insert("check db".into(), hard_error());
         site.run(10);
-        assert!(!site.status(LB2).is_last_resort);
+        assert!(!site.is_last_resort(LB2));
     }
 
     #[test]
@@ -354,7 +354,7 @@ mod moves {
         );
         let commands = ["lb1 stop app", "lb1 stop db", "lb1 start app"];
         assert_eq!(site.run(100), commands);
-        assert!(!site.status(LB1).is_last_resort);
+        assert!(!site.is_last_resort(LB1));
     }
 
     #[test]
@@ -395,18 +395,18 @@ mod repairs {
     fn passed_checks_do_not_reset_the_count() {
         let mut site = Site::serving(2, &["db"]);
         for _ in 0..3 {
-            assert!(!site.status(LB1).is_last_resort);
+            assert!(!site.is_last_resort(LB1));
             site.crash(LB1, "db");
             site.run(100);
         }
-        assert!(site.status(LB1).is_last_resort);
+        assert!(site.is_last_resort(LB1));
 
         site.grant(WEB, LB2);
         site.run(100);
         assert_eq!(site.problems(LB1), ["resource db keeps failing"]);
 
         site.reload(&vip(WEB, 1, &["db"]));
-        assert!(!site.status(LB1).is_last_resort);
+        assert!(!site.is_last_resort(LB1));
     }
 
     #[test]
@@ -417,7 +417,7 @@ mod repairs {
             site.nodes[LB1].description.restart_count += 5;
             assert_eq!(site.run(10), NOTHING);
         }
-        assert!(site.status(LB1).is_last_resort);
+        assert!(site.is_last_resort(LB1));
 
         let mut site = Site::serving(2, &["db", "app"]);
         site.run(10);
@@ -452,9 +452,25 @@ mod repairs {
         let commands = site.run(0);
         assert_eq!(commands, ["lb1 stop db", "lb2 start db", "lb2 stop db"]);
         site.run(2);
-        assert!(!site.status(LB2).is_last_resort);
+        assert!(!site.is_last_resort(LB2));
         site.run(1);
-        assert!(site.status(LB2).is_last_resort);
+        assert!(site.is_last_resort(LB2));
+    }
+
+    #[test]
+    fn node_that_has_failed_earlier_is_preferred_to_one_that_is_failing() {
+        let mut site = Site::serving(2, &["db"]);
+        for _ in 0..3 {
+            site.crash(LB1, "db");
+            site.run(10);
+        }
+        assert_eq!(site.status(LB1).priority_limit, Some(0));
+
+        site.break_command(LB2, "start db");
+        site.grant(WEB, LB2);
+        site.advance(2 * SECOND_CHANCE_DELAY);
+        assert_eq!(site.status(LB1).priority_limit, Some(1));
+        assert_eq!(site.status(LB2).priority_limit, Some(0));
     }
 
     #[test]
@@ -464,7 +480,7 @@ mod repairs {
         failing.insert("start db".into(), hard_error());
         site.hand_over(LB2);
         site.run(1);
-        assert!(site.status(LB2).is_last_resort);
+        assert!(site.is_last_resort(LB2));
     }
 
     #[test]
@@ -475,7 +491,7 @@ mod repairs {
         site.run(100);
 
         let status = site.status(LB2);
-        assert!(!status.is_last_resort);
+        assert!(!site.is_last_resort(LB2));
         assert!(matches!(status.problems[..], [ResourceProblem::Down(_)]));
 
         site.is_throttled = false;
@@ -568,7 +584,7 @@ mod reloads {
 
         assert_eq!(site.run(7), ["lb1 stop db"; 3]);
         assert_ne!(site.problems(LB1), NOTHING);
-        assert!(!site.status(LB1).is_last_resort);
+        assert!(!site.is_last_resort(LB1));
 
         site.nodes[LB1].failing.clear();
         assert_eq!(site.run(30), ["lb1 stop db", "lb1 stop fs"]);
@@ -601,6 +617,6 @@ mod reloads {
         site.reload(&vip(WEB, 1, &["db"]));
         site.run(0);
         assert_eq!(site.problems(LB1), NOTHING);
-        assert!(!site.status(LB1).is_last_resort);
+        assert!(!site.is_last_resort(LB1));
     }
 }

@@ -131,7 +131,7 @@ proptest! {
         prop_assert_eq!(site.run(30), Vec::<String>::new());
         for node in 0..NODES {
             prop_assert_eq!(site.problems(node), Vec::<String>::new());
-            prop_assert!(!site.status(node).is_last_resort);
+            prop_assert!(!site.is_last_resort(node));
         }
     }
 
@@ -154,7 +154,7 @@ proptest! {
             site.advance(length / 2);
             restart_daemon(&mut site, restarted % directors, downtime);
             site.advance(length / 2);
-            prop_assert!(!site.status(0).is_last_resort);
+            prop_assert!(!site.is_last_resort(0));
 
             site.is_throttled = false;
             let commands = site.run(25);

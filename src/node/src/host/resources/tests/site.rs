@@ -561,6 +561,11 @@ impl Site {
         statuses.remove(WEB).unwrap_or_default()
     }
 
+    /// Whether `node` leaves [`WEB`] to any healthy director.
+    pub fn is_last_resort(&self, node: usize) -> bool {
+        self.status(node).priority_limit.is_some()
+    }
+
     /// The problems of [`WEB`] on `node`, as their summaries.
     pub fn problems(&self, node: usize) -> Vec<String> {
         let problems = self.status(node).problems;
