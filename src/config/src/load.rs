@@ -9,12 +9,13 @@ use super::format::FileFormat;
 use super::keepalived;
 use super::raw::{RawConfig, RawNode};
 use super::schema::{
-    AdminConfig, ClusterFile, Config, LeaseProfile, NodeConfig, longest_master_down,
+    AdminConfig, ClusterFile, Config, LeaseProfile, NodeConfig, ResourceConfig, longest_master_down,
 };
 use super::select_node::select_node;
 use super::source::{Disk, FileSource, MemoryFiles, SourceFile};
 use super::toml;
 use super::validate::{validate, validate_node, validate_power_fencing};
+use hamesh_model::InstanceName;
 use hamesh_model::digest::digest_of;
 use hamesh_state::command::Role;
 use std::io::{self, ErrorKind};
@@ -230,6 +231,8 @@ pub struct CheckReport {
     pub lease: Option<LeaseProfile>,
     /// The longest time for which a BACKUP waits for an advertisement; see [`longest_master_down`].
     pub master_down: Duration,
+    /// The resources of each instance in a `cluster.toml`. Empty for the other files.
+    pub resources: Vec<(InstanceName, ResourceConfig)>,
 }
 
 /// Validates a `hamesh.toml`, `cluster.toml` or `keepalived.conf`.
@@ -249,6 +252,7 @@ pub fn check(path: &Path, config_id: Option<&str>) -> Result<CheckReport, Config
                 warnings: config.warnings,
                 lease: Some(config.lease),
                 master_down: longest_master_down(&config.instances),
+                resources: Vec::new(),
             });
         }
         FileFormat::Cluster => select_node(toml::parse_cluster(&file, &cx), None, &cx),
@@ -256,11 +260,18 @@ pub fn check(path: &Path, config_id: Option<&str>) -> Result<CheckReport, Config
     };
     let validated = validate(raw, None, &[], &cx);
 
+    let mut resources = Vec::new();
+    for (name, instance) in &validated.instances {
+        let named = |resource: &ResourceConfig| (name.clone(), resource.clone());
+        resources.extend(instance.resources.iter().map(named));
+    }
+
     cx.finish(|warnings| {
         Some(CheckReport {
             warnings,
             lease: (format == FileFormat::Cluster).then_some(validated.lease),
             master_down: longest_master_down(&validated.instances),
+            resources,
         })
     })
 }

@@ -7,7 +7,8 @@ use super::exit::Failure;
 use super::merge::MergeArgs;
 use super::revisions::RevisionCommand;
 use hamesh_config::{
-    CheckReport, Config, ConvertOptions, LeaseProfile, Probe, ResourceConfig, ServiceConfig,
+    AgentKind, CheckReport, Config, ConvertOptions, LeaseProfile, Probe, ResourceConfig,
+    ServiceConfig,
 };
 use hamesh_gate::{Gate, GateError};
 use hamesh_kernel::process::check_runnable;
@@ -114,6 +115,16 @@ fn check(file: &Path, id: Option<&str>, strict: bool) -> Result<(), Failure> {
     {
         for warning in host_warnings(&config) {
             warnings.push(format!("warning: {warning}"));
+        }
+    }
+
+    // An agent calls the same tools on every host.
+    for (name, resource) in &report.resources {
+        if matches!(resource.agent.kind, AgentKind::Ocf(_))
+            && let Some(hazard) = find_hazard(&resource.agent)
+        {
+            let subject = format!("resource {} of vip.{name}", resource.name);
+            warnings.push(format!("warning: {subject}: {hazard}"));
         }
     }
 
@@ -293,6 +304,7 @@ mod tests {
                 warnings: Vec::new(),
                 lease,
                 master_down: Duration::from_secs(9),
+                resources: Vec::new(),
             };
             describe_timing(&report).join(" ")
         };
