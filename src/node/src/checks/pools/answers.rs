@@ -3,7 +3,7 @@
 //! An answer can lack servers that exist, and name hosts that are no servers. A server therefore
 //! enters the list with its first answer, but leaves only after [`HOLD_TIME`].
 
-use hamesh_config::{Config, ServiceConfig};
+use hamesh_config::{Config, InstanceConfig, ServiceConfig};
 use hamesh_model::ipvs::{Forwarding, ServiceKey};
 use hamesh_state::pool::{MAX_LISTED_SERVERS, ServerList};
 use std::collections::{BTreeMap, BTreeSet};
@@ -129,6 +129,8 @@ pub(super) struct ServerFilter<'a> {
     service: &'a ServiceConfig,
     forwarding: Forwarding,
     vips: BTreeSet<IpAddr>,
+    /// The broadcast addresses of the VIPs' subnets.
+    broadcasts: BTreeSet<IpAddr>,
     /// Empty if the directors are meant to be real servers.
     directors: BTreeSet<IpAddr>,
 }
@@ -164,6 +166,7 @@ impl<'a> ServerFilter<'a> {
             service,
             forwarding,
             vips,
+            broadcasts: list_broadcasts(config),
             directors,
         }
     }
@@ -177,6 +180,8 @@ impl<'a> ServerFilter<'a> {
             "it is a loopback, link-local or reserved address"
         } else if self.vips.contains(&ip) {
             "it is a VIP"
+        } else if self.broadcasts.contains(&ip) {
+            "it is a broadcast address"
         } else if self.directors.contains(&ip) {
             "it is a director, which needs `localnode` and direct routing"
         } else {
@@ -185,6 +190,17 @@ impl<'a> ServerFilter<'a> {
 
         Err(format!("{server} cannot be used: {cause}"))
     }
+}
+
+fn list_broadcasts(config: &Config) -> BTreeSet<IpAddr> {
+    let instances = config.instances.values();
+
+    // A /31 or /32 has no broadcast address (RFC 3021).
+    instances
+        .flat_map(InstanceConfig::all_addresses)
+        .filter(|net| net.addr().is_ipv4() && net.prefix_len() < 31)
+        .map(|net| net.broadcast())
+        .collect()
 }
 
 /// Whether `ip` cannot identify another host in a network (RFC 6890).
@@ -358,6 +374,7 @@ mod tests {
             "169.254.169.254",
             "224.0.0.1",
             "203.0.113.10",
+            "203.0.113.255",
             "198.51.100.1",
             "[::1]",
             "[fe80::1]",
