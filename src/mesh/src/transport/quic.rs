@@ -131,7 +131,8 @@ pub fn bind_socket(listen: SocketAddr, mode: BindMode) -> io::Result<std::net::U
 pub(crate) fn describe(error: &ConnectionError) -> String {
     match error {
         ConnectionError::TimedOut => "timed out".into(),
-        ConnectionError::Reset => "the peer restarted".into(),
+        // The peer has no state for the connection, after a restart or its own idle timeout.
+        ConnectionError::Reset => "reset by the peer".into(),
         ConnectionError::LocallyClosed => "closed by this node".into(),
         ConnectionError::ApplicationClosed(close) => {
             let reason = String::from_utf8_lossy(&close.reason);
