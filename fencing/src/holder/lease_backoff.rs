@@ -9,8 +9,8 @@ use crate::clock::{LeaseInstant, promise_duration};
 use hamesh_state::state::State;
 use std::time::Duration;
 
-/// No lease is lengthened beyond this.
-pub const MAX_LENGTHENED_TTL: Duration = Duration::from_secs(8);
+/// No lease is lengthened beyond this, because a crash of its holder is an outage of that length.
+pub const MAX_LENGTHENED_TTL: Duration = Duration::from_secs(3);
 /// The factor by which a lease is lengthened. It is large, because every step costs an outage.
 const GROWTH_FACTOR: u32 = 4;
 

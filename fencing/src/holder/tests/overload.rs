@@ -118,12 +118,12 @@ impl Cluster {
         session.ttl.as_secs()
     }
 
-    /// The holder has a lease of four seconds.
+    /// The holder has a lease of three seconds.
     fn lengthened() -> Self {
         let mut cluster = Self::new(3);
         cluster.stall(1500);
         cluster.stall(1500);
-        assert_eq!(cluster.lease_seconds(), 4);
+        assert_eq!(cluster.lease_seconds(), 3);
         cluster
     }
 
@@ -174,7 +174,7 @@ impl Cluster {
 #[test]
 fn repeated_losses_lengthen_the_lease_up_to_the_maximum() {
     let mut cluster = Cluster::new(3);
-    for (stall_millis, seconds) in [(1500, 1), (1500, 4), (3000, 4), (5000, 8), (9000, 8)] {
+    for (stall_millis, seconds) in [(1500, 1), (1500, 3), (2500, 3), (3500, 3)] {
         cluster.stall(stall_millis);
         assert_eq!(
             cluster.lease_seconds(),
@@ -205,9 +205,9 @@ fn pair_keeps_its_lease() {
 
 #[test]
 fn new_session_adopts_the_lengthened_lease_of_a_holder() {
-    for (lengthened, seconds) in [(true, 4), (false, 1)] {
+    for (lengthened, seconds) in [(true, 3), (false, 1)] {
         let mut cluster = Cluster::new(3);
-        cluster.grant_to_peer("dns", 1, TTL * 4, lengthened);
+        cluster.grant_to_peer("dns", 1, TTL * 3, lengthened);
         cluster.run(STEP_MILLIS);
         cluster.stall(1500);
         assert_eq!(cluster.lease_seconds(), seconds);
@@ -220,7 +220,7 @@ fn lease_stays_long_while_stalls_continue() {
     for _ in 0..4 {
         cluster.run(20_000);
         cluster.stall(900);
-        assert_eq!(cluster.lease_seconds(), 4);
+        assert_eq!(cluster.lease_seconds(), 3);
     }
 }
 
@@ -270,14 +270,14 @@ fn lease_is_shortened_without_a_gap_and_after_the_last_long_deadline() {
     cluster.stall(1500);
     assert_eq!(
         cluster.lease_seconds(),
-        4,
+        3,
         "a relapse counts as a repeated loss"
     );
 }
 
 #[test]
 fn resumed_session_is_shortened_whichever_lease_was_recorded() {
-    for (recorded_ttl, long_millis) in [(TTL * 4, 32_500), (TTL, 2500)] {
+    for (recorded_ttl, long_millis) in [(TTL * 3, 31_500), (TTL, 1500)] {
         let mut cluster = Cluster::lengthened();
         let grant = cluster.fixture.state.holder("web").unwrap().clone();
         let grants = [(web(), grant.token)].into();
@@ -294,7 +294,7 @@ fn resumed_session_is_shortened_whichever_lease_was_recorded() {
             .handle(at(cluster.millis), Event::Campaign(web(), candidate()));
 
         cluster.run(long_millis);
-        assert_eq!(cluster.lease_seconds(), 4);
+        assert_eq!(cluster.lease_seconds(), 3);
         cluster.run(1000);
         assert_eq!(
             (cluster.lease_seconds(), cluster.fixture.state.holder("web")),
@@ -353,7 +353,7 @@ fn previous_holder_retries_at_once_when_a_peer_has_a_new_session() {
 #[test]
 fn longest_promise_covers_unseen_sessions_except_in_a_pair_with_power_fencing() {
     for (members, has_power_fencing, seconds) in
-        [(3, false, 8), (3, true, 8), (2, false, 8), (2, true, 1)]
+        [(3, false, 3), (3, true, 3), (2, false, 3), (2, true, 1)]
     {
         let state = Cluster::new(members).fixture.state;
         let promise = longest_promise(&state, TTL, has_power_fencing, MAX_CLOSE_DELAY);

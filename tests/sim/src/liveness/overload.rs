@@ -24,7 +24,8 @@ pub fn damping(env: &Environment) -> Duration {
 pub fn run(world: &mut World) {
     end_faults(world);
     wait_until_stable(world, RECOVERY_TIMEOUT + world.env.baseline.legacy_wait());
-    if world.has_failed() || !tolerates_voter_loss(world) {
+    let may_outlast_stall = world.env.longest_ttl() * 2 <= MAX_LENGTHENED_TTL;
+    if world.has_failed() || !tolerates_voter_loss(world) || !may_outlast_stall {
         return;
     }
     stall_each_new_holder(world);
