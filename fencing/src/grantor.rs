@@ -296,17 +296,24 @@ impl GroupTimers {
         now: LeaseInstant,
         challengers: &[Challenger],
     ) -> Option<Challenger> {
-        let preemptor = challengers.iter().find(|challenger| challenger.preempts());
-        Seen::update(
-            &mut self.preemptor,
-            preemptor.map(|preemptor| preemptor.sid),
-            now,
-        );
+        let mut responsive = challengers
+            .iter()
+            .filter(|challenger| challenger.is_responsive);
+        let preemptor = responsive.clone().find(|challenger| challenger.preempts());
+
+        // A successor that is busy with a batch of transfers is unresponsive for a moment. A new
+        // delay would then hold up all later batches.
+        let busy_preemptor = challengers.iter().find(|challenger| {
+            challenger.preempts() && self.preemptor.is_some_and(|it| it.value == challenger.sid)
+        });
+        let timed = preemptor.or(busy_preemptor).map(|preemptor| preemptor.sid);
+        Seen::update(&mut self.preemptor, timed, now);
+
         if self.is_transferring(now) {
             return None;
         }
 
-        if let Some(urgent) = challengers.iter().find(|challenger| !challenger.preempts()) {
+        if let Some(urgent) = responsive.find(|challenger| !challenger.preempts()) {
             return Some(*urgent);
         }
 
@@ -1089,7 +1096,7 @@ impl Grantor {
         let mut handovers: BTreeMap<SessionId, Vec<Handover>> = BTreeMap::new();
         for group in batch {
             let challenger = self.due_challenger(now, &group);
-            if let Some(Challenger { sid: to, cause }) = challenger
+            if let Some(Challenger { sid: to, cause, .. }) = challenger
                 && let Some(holder) = self.state.holder(&group)
                 && let Some(timers) = self.groups.get_mut(&group)
             {

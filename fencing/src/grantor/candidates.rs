@@ -27,6 +27,8 @@ pub(super) struct Candidates<'a, 's> {
 pub(super) struct Challenger {
     pub(super) sid: SessionId,
     pub(super) cause: ReleaseCause,
+    /// Whether the session could act on a transfer at once.
+    pub(super) is_responsive: bool,
 }
 
 impl Challenger {
@@ -52,7 +54,7 @@ impl Candidates<'_, '_> {
         placement::rank(None, directors.collect(), LanFailover::Suspended)
             .into_iter()
             .map(|ranked| ranked.director.id)
-            .filter(|sid| self.is_eligible(*sid))
+            .filter(|sid| self.responsive.contains(sid) && self.is_eligible(*sid))
             .collect()
     }
 
@@ -70,7 +72,7 @@ impl Candidates<'_, '_> {
             .filter(|sid| self.has_definition_of(holder, *sid))
     }
 
-    /// The successors that displace the holder, best first.
+    /// The candidates that displace the holder, best first. Some may not be responsive.
     pub(super) fn challengers(
         &self,
         now: LeaseInstant,
@@ -85,7 +87,11 @@ impl Candidates<'_, '_> {
                 && self.has_definition_of(holder, sid)
                 && self.is_eligible(sid)
             {
-                challengers.push(Challenger { sid, cause });
+                challengers.push(Challenger {
+                    sid,
+                    cause,
+                    is_responsive: self.responsive.contains(&sid),
+                });
             }
         }
 
@@ -96,6 +102,7 @@ impl Candidates<'_, '_> {
     pub(super) fn can_replace_unreachable(&self, now: LeaseInstant, holder: &Grant) -> bool {
         self.challengers(now, holder, LanFailover::Allowed)
             .iter()
+            .filter(|challenger| challenger.is_responsive)
             .any(|challenger| challenger.cause == ReleaseCause::LanUnreachable)
     }
 
@@ -148,7 +155,7 @@ impl Candidates<'_, '_> {
         })
     }
 
-    /// Whether `sid` could act on a grant at once, and the state would accept that grant.
+    /// Whether the state would accept a grant to `sid`.
     fn is_eligible(&self, sid: SessionId) -> bool {
         // The group's own addresses cannot conflict, so a transfer does not need to collect those
         // of all groups.
@@ -167,11 +174,9 @@ impl Candidates<'_, '_> {
             held.get(&address).copied()
         };
 
-        self.responsive.contains(&sid)
-            && self
-                .state
-                .ineligible_reason_with(self.group, sid, group_holding)
-                .is_none()
+        self.state
+            .ineligible_reason_with(self.group, sid, group_holding)
+            .is_none()
     }
 
     /// Whether `sid` defines the group exactly as the holder does, which a transfer requires.

@@ -628,6 +628,40 @@ fn release_names_a_responsive_candidate() {
 }
 
 #[test]
+fn brief_silence_of_the_preemptor_does_not_restart_its_delay() {
+    let mut fixture = Fixture::new();
+    let preemptor = fixture.sids[2];
+    let definition = fixture.state.holder("web").unwrap().definition.clone();
+    fixture.append(Command::DeclareCandidacy {
+        sid: preemptor,
+        declarations: vec![Declaration {
+            group: "web".to_owned(),
+            definition,
+            priority: 200,
+            preempt: true,
+        }],
+    });
+    let reports = BTreeMap::from([(NodeId(3), LanReachability::Holder)]);
+    let reports = BTreeMap::from([("web".to_owned(), reports)]);
+    fixture.grantor.handle(at(0), Event::LanReports(reports));
+    assert_eq!(fixture.proposed_transfer(100), None);
+
+    let mut silent = activity(10, 99, false);
+    silent.renewal_age = Some(TTL * 2);
+    fixture.local_activity.insert(preemptor, silent);
+    fixture.tick(1050, &[]);
+    assert_eq!(fixture.proposed_transfer(1100), None);
+
+    fixture
+        .local_activity
+        .insert(preemptor, activity(10, 99, false));
+    assert_eq!(
+        fixture.proposed_transfer(1150),
+        Some((NodeId(1), preemptor))
+    );
+}
+
+#[test]
 fn pin_moves_group_and_prevents_preemption() {
     let mut fixture = Fixture::new();
     let [first, second, third] = fixture.sids.clone()[..] else {
