@@ -214,6 +214,8 @@ pub struct Holder {
     renewals: Renewals,
     /// See [`Event::SetLeaseNeeded`].
     is_lease_needed: bool,
+    /// See [`Renew::acted_index`].
+    acted_index: u64,
     /// The last [`Renew::is_deferring`] that was sent.
     is_deferring: bool,
     claims: Claims,
@@ -274,6 +276,7 @@ impl Holder {
             stopping_since: None,
             renewals: Renewals::default(),
             is_lease_needed: false,
+            acted_index: 0,
             is_deferring: false,
             claims: Claims::default(),
             relay: RelayTimer::default(),
@@ -312,14 +315,15 @@ impl Holder {
         holder.timing = timing;
         holder.backoff.on_session_started(now, timing.ttl);
         holder.phase = Phase::Live { sid: record.sid };
-        holder.renewals = Renewals::new(now, now + timing.ttl);
+        holder.renewals = Renewals::new(now, record.deadline);
         holder.claims = Claims::resumed(record, now + timing.ttl);
         holder.catch_up_deadline = Some(now + timing.ttl.max(MIN_CATCH_UP_TIMEOUT));
 
         holder
     }
 
-    /// Handles one event. `now` must be read before any of the returned actions is executed.
+    /// Handles one event. `now` must be read after the event has occurred, and before any of the
+    /// returned actions is executed.
     pub fn handle(&mut self, now: LeaseInstant, event: Event) -> Vec<Action> {
         self.handle_all(now, [event])
     }
@@ -888,6 +892,7 @@ impl Holder {
 
         self.scan = Scan::Due;
         self.renewals = Renewals::default();
+        self.acted_index = 0;
         self.shortening = None;
         self.relay = RelayTimer::default();
         self.catch_up_deadline = None;
@@ -939,6 +944,9 @@ impl Holder {
     /// Brings the claims and candidacies of a live session up to date, and renews its lease.
     fn serve_session(&mut self, now: LeaseInstant, sid: SessionId, actions: &mut Vec<Action>) {
         self.shorten_lease(now, sid, actions);
+        if self.renewals.is_fresh() {
+            self.acted_index = self.applied;
+        }
 
         let scan_due = self.scan == Scan::Due;
         let may_act = scan_due && self.renewals.is_fresh() && self.is_state_current(sid);
@@ -1102,16 +1110,11 @@ impl Holder {
         let has_lapsed = self.has_lapsed(now);
         self.is_deferring = has_lapsed || self.deferral.follows_lapse(now);
 
-        let acted_index = if self.renewals.deadline().is_some() {
-            self.applied
-        } else {
-            0
-        };
         let renew = Renew {
             sid,
             seq,
             process: self.identity.process,
-            acted_index,
+            acted_index: self.acted_index,
             is_deferring: self.is_deferring,
         };
 
@@ -1188,6 +1191,7 @@ impl Holder {
             gate: self.identity.gate,
             grants: BTreeSet::new(),
             applied: self.applied,
+            deadline: self.renewals.renewal_deadline().unwrap_or_default(),
         }
     }
 }

@@ -98,6 +98,9 @@ pub struct Renew {
     /// The sender's [`crate::holder::Identity::process`].
     pub process: u64,
     /// The log index up to which the holder has acted on its grants. Zero until it has a quorum.
+    ///
+    /// It advances only under a lease that was renewed at the full pace. While the session has one
+    /// of these grants, it therefore ends with its lease.
     pub acted_index: u64,
     /// Whether the lease of this standby has recently lapsed, perhaps together with a holder's.
     /// After a loss of the quorum, the standby must then not receive a group yet (rule "previous

@@ -4,6 +4,7 @@
 //! is removed before `OpenSession` and `CloseSession`. It therefore never lists a grant that a
 //! pending proposal gives up.
 
+use crate::clock::LeaseInstant;
 use hamesh_state::command::{FencingToken, GateId, GroupName, SessionId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -25,4 +26,10 @@ pub struct LeaseRecord {
     /// The applied log index at the time of writing. The next process must not act on an older
     /// state, which may list addresses that were since given up.
     pub applied: u64,
+    /// The session ends at this time, unless the next process has renewed it (rule "final lapse").
+    /// An outdated value is safe.
+    ///
+    /// It changes with each renewal, so the record's file stores it apart from the encoded fields.
+    #[serde(skip)]
+    pub deadline: LeaseInstant,
 }

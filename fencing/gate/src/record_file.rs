@@ -1,13 +1,21 @@
 //! Stores the lease record.
+//!
+//! The file consists of the encoded record and its deadline. The deadline has a fixed size, so that
+//! a renewal can overwrite it at a cost that does not depend on the number of groups.
 
+use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::record::LeaseRecord;
 use hamesh_state::codec::{FormatLevel, LEVELS, RECORD};
 use rustix::fs::{Mode, OFlags};
 use std::fs::{self, File};
-use std::io::{self, ErrorKind, Read};
+use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 const MAX_RECORD_BYTES: usize = 1 << 20;
+
+/// Both clocks of a [`LeaseInstant`], in nanoseconds and big-endian.
+type EncodedDeadline = [u8; 16];
 
 /// The file of the lease record. It must be on a file system that a reboot clears, such as `/run`.
 #[derive(Clone, Debug, Hash)]
@@ -46,16 +54,20 @@ impl RecordFile {
     /// Reads the record. A corrupt file counts as missing, so its session is not resumed.
     pub fn read(&self) -> io::Result<Option<LeaseRecord>> {
         match self.read_bytes() {
-            Ok(bytes) => Ok(RECORD.decode(&bytes, MAX_RECORD_BYTES).ok()),
+            Ok(bytes) => Ok(decode(&bytes)),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error),
         }
     }
 
-    /// Neither blocks nor reads without end, whatever the daemon has left for its supervisor.
+    /// Neither blocks nor follows a link, whatever the daemon has left for its supervisor.
+    fn open(&self, access: OFlags) -> io::Result<File> {
+        let flags = access | OFlags::NONBLOCK | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        Ok(rustix::fs::open(&self.path, flags, Mode::empty())?.into())
+    }
+
     fn read_bytes(&self) -> io::Result<Vec<u8>> {
-        let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let file = File::from(rustix::fs::open(&self.path, flags, Mode::empty())?);
+        let file = self.open(OFlags::RDONLY)?;
 
         let mut bytes = Vec::new();
         file.take(MAX_RECORD_BYTES as u64).read_to_end(&mut bytes)?;
@@ -74,9 +86,11 @@ impl RecordFile {
             return self.remove();
         };
 
+        let mut bytes = RECORD.encode(self.level, record);
+        bytes.extend(encode_deadline(record.deadline));
+
         let temporary = self.path.with_extension("new");
-        let result = fs::write(&temporary, RECORD.encode(self.level, record))
-            .and_then(|()| fs::rename(&temporary, &self.path));
+        let result = fs::write(&temporary, bytes).and_then(|()| fs::rename(&temporary, &self.path));
         if let Err(error) = result {
             let path = self.path.display();
             tracing::warn!(
@@ -90,6 +104,18 @@ impl RecordFile {
         Ok(())
     }
 
+    /// Replaces [`LeaseRecord::deadline`].
+    ///
+    /// # Errors
+    /// There is no record, or it could not be changed. Its old deadline then only prevents a
+    /// resume.
+    pub fn write_deadline(&self, deadline: LeaseInstant) -> io::Result<()> {
+        let bytes = encode_deadline(deadline);
+        let mut file = self.open(OFlags::WRONLY)?;
+        file.seek(SeekFrom::End(-(bytes.len() as i64)))?;
+        file.write_all(&bytes)
+    }
+
     fn remove(&self) -> io::Result<()> {
         match fs::remove_file(&self.path) {
             Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
@@ -98,26 +124,65 @@ impl RecordFile {
     }
 }
 
+fn decode(bytes: &[u8]) -> Option<LeaseRecord> {
+    let (fields, deadline) = bytes.split_last_chunk()?;
+    Some(LeaseRecord {
+        deadline: decode_deadline(*deadline),
+        ..RECORD.decode(fields, MAX_RECORD_BYTES).ok()?
+    })
+}
+
+fn encode_deadline(deadline: LeaseInstant) -> EncodedDeadline {
+    // 64 bits hold 584 years of uptime.
+    let (with_suspend, raw) = deadline.to_parts();
+    (with_suspend.as_nanos() << 64 | raw.as_nanos()).to_be_bytes()
+}
+
+fn decode_deadline(bytes: EncodedDeadline) -> LeaseInstant {
+    let clocks = u128::from_be_bytes(bytes);
+    let with_suspend = Duration::from_nanos_u128(clocks >> 64);
+    let raw = Duration::from_nanos_u128(clocks & u128::from(u64::MAX));
+    LeaseInstant::from_parts(with_suspend, raw)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use hamesh_state::command::{GateId, SessionId};
     use std::collections::BTreeSet;
-    use std::time::Duration;
 
-    #[test]
-    fn failed_write_removes_old_record() {
-        let directory = tempfile::tempdir().unwrap();
-        let file = RecordFile::in_directory(directory.path());
+    fn record() -> LeaseRecord {
         let second = Duration::from_secs(1);
-        let record = LeaseRecord {
+        LeaseRecord {
             sid: SessionId(1),
             ttl: second,
             promise: second,
             gate: GateId(1),
             grants: BTreeSet::new(),
             applied: 1,
-        };
+            deadline: LeaseInstant::from_parts(second * 9, second * 7),
+        }
+    }
+
+    #[test]
+    fn deadline_changes_alone_and_creates_no_record() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = RecordFile::in_directory(directory.path());
+        let mut record = record();
+        file.write_deadline(record.deadline).unwrap_err();
+        assert_eq!(file.read().unwrap(), None);
+
+        file.write(Some(&record)).unwrap();
+        record.deadline = record.deadline + Duration::from_nanos(200_000_001);
+        file.write_deadline(record.deadline).unwrap();
+        assert_eq!(file.read().unwrap(), Some(record));
+    }
+
+    #[test]
+    fn failed_write_removes_old_record() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = RecordFile::in_directory(directory.path());
+        let record = record();
         file.write(Some(&record)).unwrap();
         assert_eq!(file.read().unwrap(), Some(record.clone()));
         // Makes the write fail, as a full disk would.

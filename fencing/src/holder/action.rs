@@ -19,7 +19,8 @@ pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 pub enum Action {
     /// Send the renewal to these voters.
     SendRenew(BTreeSet<NodeId>, Renew),
-    /// Keep the gate open until this deadline.
+    /// Keep the gate open until this deadline, and store it as the [`LeaseRecord::deadline`] if
+    /// there is a record.
     Arm(LeaseInstant),
     /// Close the gate for all groups, then report `Event::GateClosed`.
     CloseGate,

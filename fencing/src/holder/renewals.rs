@@ -115,8 +115,13 @@ impl Renewals {
         self.session_end().is_none_or(|end| now.reached(end))
     }
 
+    /// The time by which a quorum must renew a session that has a grant.
+    pub(super) fn renewal_deadline(&self) -> Option<LeaseInstant> {
+        self.deadline.or(self.first_quorum_deadline)
+    }
+
     fn session_end(&self) -> Option<LeaseInstant> {
-        let end = self.deadline.or(self.first_quorum_deadline)?;
+        let end = self.renewal_deadline()?;
         let grace = self
             .slowdown
             .map_or(Duration::ZERO, |slowdown| slowdown.grace);
@@ -221,6 +226,9 @@ impl Renewals {
     }
 
     /// Returns the new deadline if `ack` completes a quorum that extends the lease.
+    ///
+    /// `now` must be read after `ack` was received, so that a session that has ended stays ended
+    /// (rule "final lapse").
     pub(super) fn handle_ack(
         &mut self,
         now: LeaseInstant,
@@ -235,7 +243,7 @@ impl Renewals {
             self.acked_membership = ack.membership.clone();
         }
 
-        if self.stopped {
+        if self.stopped || self.has_expired(now) {
             return None;
         }
 

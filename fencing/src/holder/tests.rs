@@ -254,6 +254,34 @@ fn ack_for_other_process_or_transmission_is_ignored() {
 }
 
 #[test]
+fn quorum_after_the_deadline_does_not_revive_the_lease() {
+    let (mut fixture, sid, token) = Fixture::holding();
+    fixture.handle(at(950), Event::Tick);
+    fixture.ack(at(960), sid, 2, &voters(1, &[1, 2, 3]));
+
+    assert_eq!(
+        fixture.ack(at(1000), sid, 3, &voters(1, &[1, 2, 3])),
+        [
+            Action::WriteRecord(None),
+            Action::CloseGate,
+            Action::Unclaim(web(), token)
+        ]
+    );
+}
+
+#[test]
+fn resumed_session_ends_at_the_recorded_deadline() {
+    let (fixture, sid, _) = Fixture::holding();
+    let record = fixture.holder.empty_record(sid);
+    let mut holder = Holder::resume(at(900), fixture.holder.identity, TIMING, DAMPING, record);
+
+    holder.handle(at(999), Event::Tick);
+    assert_eq!(holder.live_session(), Some(sid));
+    holder.handle(at(1000), Event::Tick);
+    assert_eq!(holder.live_session(), None);
+}
+
+#[test]
 fn expired_session_is_replaced_by_a_new_one() {
     let (mut fixture, sid, token) = Fixture::holding();
     let actions = fixture.handle(at(1000), Event::Tick);
@@ -438,6 +466,7 @@ fn resumed_session_claims_only_recorded_grants_that_are_still_valid() {
         gate: GATE,
         grants,
         applied: fixture.index,
+        deadline: at(1000),
     };
     let identity = Identity {
         node: NODE,
@@ -514,6 +543,7 @@ fn resumed_grant_without_candidacy_is_kept_for_one_lease() {
         gate: GATE,
         grants: BTreeSet::from([(web(), token)]),
         applied: 0,
+        deadline: at(1000),
     };
     let identity = Identity {
         node: NODE,
@@ -1203,6 +1233,7 @@ fn amendment_closes_removed_addresses_before_proposing_and_keeps_the_rest() {
             gate: GATE,
             grants,
             applied,
+            deadline: at(1000),
         }))
     };
     let (one, two, other) = (
@@ -1275,6 +1306,7 @@ fn resumed_session_keeps_arming_if_a_release_is_applied_before_its_registration(
         gate: GATE,
         grants,
         applied: fixture.index,
+        deadline: at(1000),
     };
     fixture.holder = Holder::resume(at(100), identity, TIMING, DAMPING, record);
     fixture.handle(at(100), Event::Unclaimed(web(), token));
@@ -1308,6 +1340,7 @@ fn resumed_session_ends_if_log_does_not_catch_up() {
         gate: GATE,
         grants,
         applied,
+        deadline: at(1000),
     };
     fixture.holder = Holder::resume(at(100), identity, TIMING, DAMPING, record);
     fixture.deliver_state(at(600));
@@ -1345,6 +1378,7 @@ fn resumed_grant_is_not_claimed_from_state_older_than_record() {
             gate: GATE,
             grants,
             applied,
+            deadline: at(1000),
         };
         let mut holder = Holder::resume(at(100), identity, TIMING, DAMPING, record);
         holder.handle(at(100), Event::Campaign(web(), candidate()));

@@ -721,6 +721,7 @@ fn session_is_resumed_only_if_its_groups_are_still_configured() {
             gate: GateId(1),
             grants,
             applied: 7,
+            deadline: LeaseInstant::default(),
         };
         assert_eq!(resumable(&config(cluster), &record, GateId(2)), None);
         resumable(&config(cluster), &record, GateId(1)).map(|definitions| definitions.len())

@@ -3,6 +3,7 @@
 
 use crate::targets::{CLUSTER, ECHO_REQUEST};
 use crate::vrrp;
+use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::message::{Message, Renew, SessionQuery};
 use hamesh_fencing::record::LeaseRecord;
 use hamesh_mesh::join::JoinToken;
@@ -149,6 +150,7 @@ pub fn mesh_message() -> Vec<Vec<u8>> {
         gate: GateId(9),
         grants: BTreeSet::from([("web".to_owned(), FencingToken(70_000))]),
         applied: 70_001,
+        deadline: LeaseInstant::default(),
     };
     let valid = [
         WIRE.encode(

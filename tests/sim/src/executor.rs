@@ -541,6 +541,10 @@ impl Executor {
         match op {
             FenceOp::Arm(deadline) => {
                 cx.try_call(Call::Arm)?;
+                if let Some(record) = &mut cx.host.record {
+                    record.deadline = *deadline;
+                }
+
                 let arming = Arming::new(&cx.host.clocks, cx.env.now, *deadline);
                 return arming
                     .map(Some)

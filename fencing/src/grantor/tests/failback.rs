@@ -266,6 +266,7 @@ fn resume_holder(fixture: &Fixture, director: usize) -> Holder {
         gate,
         grants: BTreeSet::new(),
         applied: 0,
+        deadline: at(0) + TTL,
     };
     Holder::resume(at(0), identity, timing, Duration::ZERO, record)
 }

@@ -61,6 +61,8 @@ impl Driver {
                 ));
             } else if let Action::WriteRecord(record) = action {
                 self.record = record;
+            } else if let (Action::Arm(deadline), Some(record)) = (&action, &mut self.record) {
+                record.deadline = *deadline;
             } else if let Action::Propose(_) = action {
                 self.proposals.push(action);
             } else {

@@ -95,6 +95,23 @@ fn grant_waits_for_a_renewal_if_the_last_one_is_old() {
 }
 
 #[test]
+fn grant_is_not_reported_while_the_session_may_outlast_its_lease() {
+    let (mut fixture, sid) = standby();
+    let actions = grant(&mut fixture, at(700), sid);
+    let [Action::SendRenew(_, renew)] = &actions[..] else {
+        panic!("{actions:?}");
+    };
+    assert!(renew.acted_index < fixture.index);
+
+    acknowledge(&mut fixture, at(701), sid);
+    let actions = fixture.handle(at(900), Event::Tick);
+    let [Action::SendRenew(_, renew)] = &actions[..] else {
+        panic!("{actions:?}");
+    };
+    assert_eq!(renew.acted_index, fixture.index);
+}
+
+#[test]
 fn standby_defers_for_one_lease_after_its_own_has_lapsed() {
     let (mut fixture, sid) = standby();
     let mut renew_at = |millis| {

@@ -154,6 +154,8 @@ impl GateDriver {
             result => result,
         })?;
         self.armed_until = deadline;
+        // A standby has no record. Any other failure only makes a restart cause a failover.
+        self.record.write_deadline(deadline).ok();
 
         self.adapt();
         Ok(())

@@ -516,7 +516,7 @@ impl Cluster {
                         director.sent = renew.seq;
                         renews.push(renew);
                     }
-                    Action::Arm(deadline) => director.armed = Some(deadline),
+                    Action::Arm(deadline) => director.arm(deadline),
                     Action::Claim(group, token, _) => {
                         director.open = Some(token);
                         events.push(holder::Event::Claimed(group, token));

@@ -98,6 +98,13 @@ impl Director {
         director
     }
 
+    pub fn arm(&mut self, deadline: LeaseInstant) {
+        self.armed = Some(deadline);
+        if let Some(record) = &mut self.record {
+            record.deadline = deadline;
+        }
+    }
+
     pub fn take_failure(&mut self, failure: Failure) -> bool {
         self.next_failure.take_if(|next| *next == failure).is_some()
     }
