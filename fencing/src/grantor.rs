@@ -1208,6 +1208,7 @@ impl Grantor {
             | Command::DeclareCandidacy { .. }
             | Command::WithdrawCandidacy { .. }
             | Command::PrepareTransfer { .. }
+            | Command::ChooseHeirs(_)
             | Command::Amend { .. }
             | Command::Fence { .. }
             | Command::Grant { .. }

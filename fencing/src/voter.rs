@@ -250,6 +250,7 @@ impl Voter {
             | Command::WithdrawCandidacy { .. }
             | Command::Release(_)
             | Command::PrepareTransfer { .. }
+            | Command::ChooseHeirs(_)
             | Command::Amend { .. }
             | Command::Grant { .. }
             | Command::StartTrial(_)

@@ -251,7 +251,7 @@ impl Claim {
         actions: &mut Vec<Action>,
     ) {
         let is_wanted = context.wants_grant(group, grant);
-        let has_successor = context.has_successor(group);
+        let is_transferring = context.is_transferring(group);
         let awaits_successor = context.awaits_successor(group, grant);
         let withdrawal_delay = context.withdrawal_delay(group, awaits_successor);
 
@@ -262,9 +262,9 @@ impl Claim {
                     batch.push_claim(group, grant);
                 }
             }
-            Step::Resumed if !has_successor && context.awaits_candidacy(group) => {}
+            Step::Resumed if !is_transferring && context.awaits_candidacy(group) => {}
             // Only a transfer interrupts a claim, because the kernel may be slow or hang.
-            Step::Claiming if !has_successor => {}
+            Step::Claiming if !is_transferring => {}
             // A resource that has seen a token of the overruled epoch would reject this one.
             Step::Held if is_wanted && context.state.is_superseded(self.token) => {
                 self.to = Some(context.sid);
@@ -318,7 +318,7 @@ impl<'a> Context<'a> {
         let candidacy = self.candidacies.get(group)?;
         if !candidacy.is_wanted()
             || self.stopping_since.is_some()
-            || self.has_successor(group)
+            || self.is_transferring(group)
             || self.state.must_withdraw(group, self.sid)
         {
             return None;
@@ -334,12 +334,12 @@ impl<'a> Context<'a> {
             return cause;
         }
 
-        if self.has_successor(group)
+        if self.is_transferring(group)
             && let Some(cause) = self
                 .state
                 .groups
                 .get(group)
-                .and_then(|group| group.transfer_cause)
+                .and_then(|group| group.transfer_cause())
         {
             return cause;
         }
@@ -364,9 +364,9 @@ impl<'a> Context<'a> {
     }
 
     /// Whether `group` is being transferred to another session.
-    fn has_successor(&self, group: &str) -> bool {
+    fn is_transferring(&self, group: &str) -> bool {
         self.state
-            .successor(group)
+            .transfer(group)
             .is_some_and(|successor| successor.sid != self.sid)
     }
 
@@ -374,7 +374,7 @@ impl<'a> Context<'a> {
     fn expects_successor(&self, group: &str, grant: &Grant) -> bool {
         self.stopping_since
             .is_some_and(|since| self.now.since(since) < SUCCESSOR_TIMEOUT)
-            && !self.has_successor(group)
+            && !self.is_transferring(group)
             && has_possible_successor(group, self.sid, &grant.definition, self.state)
     }
 
@@ -402,7 +402,7 @@ impl<'a> Context<'a> {
     fn withdrawal_delay(&self, group: &str, awaits_successor: bool) -> Option<Duration> {
         // Serving on only helps while routers are switching to another director.
         let is_anycast = split_anycast_group(group).is_some();
-        let is_rerouted = self.has_successor(group) || (is_anycast && !awaits_successor);
+        let is_rerouted = self.is_transferring(group) || (is_anycast && !awaits_successor);
         if !is_rerouted {
             return None;
         }
@@ -547,7 +547,7 @@ impl Claims {
             state
                 .groups
                 .values()
-                .filter_map(|group| group.successor.as_ref())
+                .filter_map(|group| group.transfer())
                 .any(|successor| successor.token == token)
         };
 
@@ -926,7 +926,7 @@ impl Claims {
     pub(super) fn transfer_notifications(&self, sid: SessionId, state: &State) -> Vec<Action> {
         let mut closed: BTreeMap<(NodeId, FencingToken), bool> = BTreeMap::new();
         for (group, holder) in state.held_by(sid) {
-            let Some(successor) = state.successor(group) else {
+            let Some(successor) = state.transfer(group) else {
                 continue;
             };
             let Some(session) = state.sessions.get(&successor.sid) else {

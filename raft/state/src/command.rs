@@ -405,7 +405,7 @@ pub enum Command {
     /// Names the successors for a planned move.
     ///
     /// A successor may serve as soon as the holder reports its gate closed, so the outage includes
-    /// no Raft commit.
+    /// no Raft commit. A group with an heir can only move to that session.
     PrepareTransfer {
         /// The current holder.
         sid: SessionId,
@@ -413,7 +413,12 @@ pub enum Command {
         /// expands to all groups of the session.
         successors: Vec<Handover>,
     },
-    /// Changes the addresses of a group without moving it.
+    /// Names or dismisses the heirs of a batch of groups.
+    ///
+    /// Outdated choices are skipped. The command is refused only if that leaves none.
+    ChooseHeirs(Vec<HeirChoice>),
+    /// Changes the addresses of a group without moving it. The group must have no successor with
+    /// other addresses.
     ///
     /// The holder closes the gate for removed addresses before this command, and opens it for new
     /// ones afterwards.
@@ -504,8 +509,8 @@ pub struct Release {
     pub group: GroupName,
     /// The grant that ends, which is the holder's or the successor's.
     pub token: FencingToken,
-    /// The next holder, chosen by the leader. It is ignored during a transfer. A holder that is
-    /// named here itself remains a candidate and receives a new token.
+    /// The next holder, chosen by the leader. A successor takes precedence. A session that is named
+    /// here itself remains a candidate, and receives a new token if the group has become free.
     pub to: Option<SessionId>,
     /// Why the session gives the group up.
     pub cause: ReleaseCause,
@@ -520,6 +525,18 @@ pub struct Handover {
     pub to: SessionId,
     /// The leader's reason, which the holder repeats in its [`Command::Release`].
     pub cause: ReleaseCause,
+}
+
+/// The change to one group in a [`Command::ChooseHeirs`].
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct HeirChoice {
+    /// The held group.
+    pub group: GroupName,
+    /// The grant that the choice refers to: the holder's for a new heir, or the heir's for a
+    /// dismissal.
+    pub token: FencingToken,
+    /// The new heir, or `None` to dismiss the present one.
+    pub heir: Option<SessionId>,
 }
 
 /// The result of applying a command.

@@ -10,6 +10,7 @@ mod eligibility;
 mod error;
 mod grants;
 mod groups;
+mod heirs;
 mod invitations;
 mod members;
 mod merge;
@@ -21,9 +22,10 @@ mod types;
 
 pub use crate::revision::{Revision, RevisionStatus};
 pub use error::CommandError;
+pub use heirs::Inheritance;
 pub use revisions::Revisions;
 pub use types::{
-    AppliedFence, Candidate, Cluster, Grant, Group, Invitation, Member, Session, State,
+    AppliedFence, Candidate, Cluster, Grant, Group, Invitation, Member, Session, State, Succession,
 };
 
 #[cfg(test)]

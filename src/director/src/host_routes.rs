@@ -73,7 +73,7 @@ impl IncomingRoutes {
         self.state_changed = false;
 
         for (group, entry) in &state.groups {
-            let Some(grant) = &entry.successor else {
+            let Some(grant) = entry.transfer() else {
                 continue;
             };
 
@@ -135,7 +135,7 @@ fn is_pending(
 
     // The successor becomes the holder if the previous holder's session ends.
     let group = instance.group();
-    [state.successor(group), state.holder(group)]
+    [state.transfer(group), state.holder(group)]
         .into_iter()
         .flatten()
         .any(|grant| grant.token == token && may_claim(instances, name, grant, session))

@@ -58,7 +58,7 @@ impl Withdrawals {
             }
         }
 
-        let cause = state.groups.get(group).and_then(|it| it.transfer_cause);
+        let cause = state.groups.get(group).and_then(|it| it.transfer_cause());
         let follows_fault = matches!(
             cause,
             Some(ReleaseCause::LanUnreachable | ReleaseCause::PriorityZero)

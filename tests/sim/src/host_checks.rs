@@ -136,7 +136,7 @@ pub fn when_settled(
         // It may become the holder while it still waits for a renewal.
         let group = config.group_of(name);
         cluster
-            .successor(group)
+            .transfer(group)
             .into_iter()
             .chain(cluster.holder(group))
     });

@@ -84,6 +84,7 @@ impl State {
             Command::PrepareTransfer { sid, successors } => {
                 self.prepare_transfer(*sid, successors, index)
             }
+            Command::ChooseHeirs(choices) => self.choose_heirs(choices, index),
             Command::Amend {
                 group,
                 since,

@@ -110,8 +110,9 @@ impl State {
             return None;
         }
 
-        // An existing successor is never replaced, because it may already be serving the group.
-        if group.successor.is_some() {
+        // No other session replaces a successor, because that may already be serving the group.
+        let has_other_heir = group.heir().is_some_and(|heir| heir.sid != to);
+        if group.transfer().is_some() || has_other_heir {
             return None;
         }
 

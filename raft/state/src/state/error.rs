@@ -83,8 +83,8 @@ pub enum CommandError {
     GroupHeld { group: GroupName, holder: String },
     #[error("the list of groups is empty")]
     EmptyBatch,
-    #[error("{0} is being transferred to another node")]
-    TransferInProgress(GroupName),
+    #[error("{0} has a successor on another node")]
+    SuccessorExists(GroupName),
     #[error("{0} has been granted or amended in the meantime")]
     StaleAmendment(GroupName),
     #[error("no group of {node} has an eligible successor")]

@@ -2,7 +2,7 @@
 
 use super::error::{CommandError, Result, apply_each};
 use super::groups::remove_candidate;
-use super::types::{Grant, Group, State};
+use super::types::{Grant, Group, State, Succession};
 use crate::command::{
     FencingToken, GroupDefinition, GroupName, Handover, Outcome, Release, SessionId,
 };
@@ -74,6 +74,7 @@ impl State {
             sid,
             token,
             since: index,
+            required_index: index,
             definition,
         });
 
@@ -97,13 +98,19 @@ impl State {
             .groups
             .get_mut(name)
             .ok_or_else(|| CommandError::UnknownGroup(name.into()))?;
-        if group.successor.is_some() {
-            return Err(CommandError::TransferInProgress(name.into()));
+
+        // An heir whose log lacks this entry would serve the old addresses.
+        let has_outdated_heir = group
+            .heir()
+            .is_some_and(|heir| heir.definition != *definition);
+        if group.transfer().is_some() || has_outdated_heir {
+            return Err(CommandError::SuccessorExists(name.into()));
         }
 
         match &mut Arc::make_mut(group).holder {
             Some(holder) if holder.since == since => {
                 holder.since = index;
+                holder.required_index = index;
                 holder.definition = definition.clone();
                 Ok(Outcome::Done)
             }
@@ -117,28 +124,11 @@ impl State {
         successors: &[Handover],
         index: u64,
     ) -> Result {
-        let token = self.token_at(index);
         let mut prepared = false;
-
-        for Handover {
-            group: name,
-            to,
-            cause,
-        } in successors
-        {
-            if let Some(definition) = self.successor_definition(name, sid, *to).cloned()
-                && let Some(group) = self.groups.get_mut(name)
-            {
-                let group = Arc::make_mut(group);
-                group.transfer_cause = Some(*cause);
-                group.successor = Some(Grant {
-                    sid: *to,
-                    token,
-                    since: index,
-                    definition,
-                });
-                prepared = true;
-            }
+        for Handover { group, to, cause } in successors {
+            let succession = Succession::Transfer(*cause);
+            let result = self.name_successor(group, sid, *to, succession, index);
+            prepared |= result.is_ok();
         }
 
         if prepared {
@@ -148,6 +138,35 @@ impl State {
                 node: self.session_owner(sid),
             })
         }
+    }
+
+    /// Makes `to` the successor of the holder `from`, under a new token.
+    pub(super) fn name_successor(
+        &mut self,
+        name: &str,
+        from: SessionId,
+        to: SessionId,
+        succession: Succession,
+        index: u64,
+    ) -> Result {
+        let token = self.token_at(index);
+        let definition = self.successor_definition(name, from, to).cloned();
+        let (Some(definition), Some(group)) = (definition, self.groups.get_mut(name)) else {
+            return Err(CommandError::NoSuccessor {
+                node: self.session_owner(from),
+            });
+        };
+
+        let group = Arc::make_mut(group);
+        group.succession = Some(succession);
+        group.successor = Some(Grant {
+            sid: to,
+            token,
+            since: index,
+            required_index: index,
+            definition,
+        });
+        Ok(Outcome::Done)
     }
 
     /// Ends each grant that is still current, and then grants the freed groups.
@@ -179,18 +198,17 @@ impl State {
             .get_mut(name)
             .ok_or_else(|| CommandError::UnknownGroup(name.into()))?;
 
-        let (sid, to) = if let Some(holder) = token_owner(group.holder.as_ref(), token) {
-            // A successor takes precedence over `to`.
-            let to = if group.successor.is_none() { to } else { None };
+        let sid = if let Some(holder) = token_owner(group.holder.as_ref(), token) {
             promote_successor(Arc::make_mut(group), index);
             self.releases.record(index, name.clone(), token, cause);
-            (holder, to)
+            holder
         } else if let Some(successor) = token_owner(group.successor.as_ref(), token) {
             take_successor(Arc::make_mut(group));
-            (successor, None)
+            successor
         } else {
             return Err(CommandError::StaleToken(token));
         };
+        let is_free = group.holder.is_none();
 
         // A release also ends the candidacy, unless the session is to be granted the group again.
         if to != Some(sid)
@@ -200,12 +218,12 @@ impl State {
         }
 
         self.remove_group_if_empty(name);
-        Ok(to)
+        Ok(to.filter(|_| is_free))
     }
 }
 
 /// The session of `grant`, if that grant has `token`.
-fn token_owner(grant: Option<&Grant>, token: FencingToken) -> Option<SessionId> {
+pub(super) fn token_owner(grant: Option<&Grant>, token: FencingToken) -> Option<SessionId> {
     let grant = grant?;
     (grant.token == token).then_some(grant.sid)
 }
@@ -214,12 +232,24 @@ fn token_owner(grant: Option<&Grant>, token: FencingToken) -> Option<SessionId> 
 pub(super) fn promote_successor(group: &mut Group, index: u64) {
     group.holder = take_successor(group).map(|successor| Grant {
         since: index,
+        required_index: index,
         ..successor
     });
 }
 
-/// Ends the transfer of `group`, and returns the successor's grant.
+/// Like [`promote_successor`], at the end of the holder's session. An heir learns of that from the
+/// voters, so it need not apply this entry.
+pub(super) fn promote_after_session(group: &mut Group, index: u64) {
+    let named_at = group.heir().map(|heir| heir.required_index);
+    promote_successor(group, index);
+
+    if let (Some(holder), Some(named_at)) = (&mut group.holder, named_at) {
+        holder.required_index = named_at;
+    }
+}
+
+/// Removes the successor of `group`, and returns its grant.
 pub(super) fn take_successor(group: &mut Group) -> Option<Grant> {
-    group.transfer_cause = None;
+    group.succession = None;
     group.successor.take()
 }

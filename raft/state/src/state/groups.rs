@@ -52,9 +52,14 @@ impl State {
         self.groups.get(group)?.holder.as_ref()
     }
 
-    /// Returns the pending grant of `group` during a transfer.
+    /// Returns the grant that follows the current one: that of a transfer, or of an heir.
     pub fn successor(&self, group: &str) -> Option<&Grant> {
         self.groups.get(group)?.successor.as_ref()
+    }
+
+    /// Returns the pending grant of `group` during a transfer.
+    pub fn transfer(&self, group: &str) -> Option<&Grant> {
+        self.groups.get(group)?.transfer()
     }
 
     /// Returns the node that holds `group`.
@@ -69,11 +74,11 @@ impl State {
         self.holders().filter(move |(_, holder)| holder.sid == sid)
     }
 
-    /// Returns the sessions that hold a group or are named as its successor.
+    /// Returns the sessions that hold a group, or receive one in a transfer.
     pub fn grantees(&self) -> BTreeSet<SessionId> {
         let mut grantees = BTreeSet::new();
         for group in self.groups.values() {
-            let grants = group.holder.iter().chain(&group.successor);
+            let grants = group.holder.iter().chain(group.transfer());
             grantees.extend(grants.map(|grant| grant.sid));
         }
 
@@ -208,7 +213,7 @@ impl State {
             }
 
             for group in self.groups.values_mut() {
-                let mut grants = group.holder.iter().chain(&group.successor);
+                let mut grants = group.holder.iter().chain(group.transfer());
                 let is_granted = grants.any(|grant| grant.sid == *sid);
                 if !is_granted && group.pinned != Some(node) {
                     remove_candidate(group, *sid, node);

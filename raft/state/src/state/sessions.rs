@@ -1,7 +1,7 @@
 //! Lease sessions: opening, fencing and ending them.
 
 use super::error::{CommandError, Result};
-use super::grants::{promote_successor, take_successor};
+use super::grants::{promote_after_session, take_successor};
 use super::groups::remove_candidate;
 use super::types::{AppliedFence, Grant, Session, State};
 use crate::cause::{FenceCause, ReleaseCause};
@@ -181,7 +181,7 @@ impl State {
                 take_successor(Arc::make_mut(group));
             }
             if is_own(&group.holder) {
-                promote_successor(Arc::make_mut(group), index);
+                promote_after_session(Arc::make_mut(group), index);
             }
         }
 

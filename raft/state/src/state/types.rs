@@ -201,15 +201,57 @@ pub struct AppliedFence {
 pub struct Group {
     /// The current grant.
     pub holder: Option<Grant>,
-    /// The grant that takes effect when the holder transfers or releases the group, or its session
-    /// ends.
+    /// The grant that takes effect when the holder's grant ends. Only its own `Release`, or the end
+    /// of its session, takes the group from that session.
     pub successor: Option<Grant>,
-    /// Why the leader named `successor`.
-    pub transfer_cause: Option<ReleaseCause>,
+    /// Why the leader named `successor`. `None` if there is no successor.
+    pub succession: Option<Succession>,
     /// The sessions that can serve the group, normally including the holder.
     pub candidates: BTreeMap<SessionId, Candidate>,
     /// The preferred node; see [`Command::Pin`].
     pub pinned: Option<NodeId>,
+}
+
+/// The purpose of a group's successor.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Succession {
+    /// A planned move for this cause. The holder gives the group up.
+    Transfer(ReleaseCause),
+    /// The holder keeps the group, and the successor serves it if the holder's lease lapses.
+    Heir,
+    /// An heir that must release its token, so that another successor can be named.
+    DismissedHeir,
+}
+
+impl Group {
+    /// The successor, if the group is being transferred to it.
+    pub fn transfer(&self) -> Option<&Grant> {
+        self.transfer_cause().and(self.successor.as_ref())
+    }
+
+    /// Why the group is being transferred, if it is.
+    pub fn transfer_cause(&self) -> Option<ReleaseCause> {
+        match self.succession? {
+            Succession::Transfer(cause) => Some(cause),
+            Succession::Heir | Succession::DismissedHeir => None,
+        }
+    }
+
+    /// The successor, if it is an heir. It may be dismissed.
+    pub fn heir(&self) -> Option<&Grant> {
+        match self.succession? {
+            Succession::Heir | Succession::DismissedHeir => self.successor.as_ref(),
+            Succession::Transfer(_) => None,
+        }
+    }
+
+    /// The successor, if it is an heir that must release its token.
+    pub fn dismissed_heir(&self) -> Option<&Grant> {
+        match self.succession? {
+            Succession::DismissedHeir => self.successor.as_ref(),
+            Succession::Heir | Succession::Transfer(_) => None,
+        }
+    }
 }
 
 /// The assignment of a group to a session.
@@ -220,8 +262,11 @@ pub struct Grant {
     /// The fencing token.
     pub token: FencingToken,
     /// The log index of the last change: the grant itself, the promotion from successor to holder,
-    /// or an amendment.
+    /// an amendment, or the dismissal of an heir.
     pub since: u64,
+    /// The session must apply the log up to this index to act on the grant. It equals `since`,
+    /// except for an heir that has outlived the holder's session. The voters report that to it.
+    pub required_index: u64,
     /// The virtual router and the addresses that the grant covers.
     pub definition: GroupDefinition,
 }

@@ -767,6 +767,7 @@ pub(super) mod tests {
             sid: SessionId(2),
             token: FencingToken(1),
             since: 1,
+            required_index: 1,
             definition: GroupDefinition {
                 family: Family::V4,
                 vrid: 1,

@@ -88,7 +88,10 @@ pub(super) fn is_authorised(
         Command::EndTrial { .. } => origin == leader || is_director,
         Command::Bootstrap { .. } => origin == leader,
         // Reserved for the leader's grantor.
-        Command::Fence { .. } | Command::Expire { .. } | Command::Grant { .. } => false,
+        Command::Fence { .. }
+        | Command::Expire { .. }
+        | Command::Grant { .. }
+        | Command::ChooseHeirs(_) => false,
     }
 }
 
