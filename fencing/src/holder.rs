@@ -12,6 +12,7 @@
 //! |---|---|
 //! | `renewals` | Sends renewals, and derives the lease deadline from the acknowledgements |
 //! | `claims` | Claims and releases the granted groups |
+//! | `lapses` | Finds out whether the holders whose heir this session is have lost their lease |
 //! | `candidacy` | Tracks the groups that this director wants |
 //! | `deferral` | Lets other directors regain their groups after a loss of the quorum |
 //! | `lease_backoff` | Lengthens a lease that is lost repeatedly |
@@ -23,6 +24,7 @@ mod action;
 mod candidacy;
 mod claims;
 mod deferral;
+mod lapses;
 mod lease_backoff;
 mod relay;
 mod renewals;
@@ -32,13 +34,14 @@ use crate::message::{Ack, Renew, SessionQuery, SessionReport};
 use crate::record::LeaseRecord;
 use action::RETRY_INTERVAL;
 use candidacy::Candidacy;
-use claims::Claims;
+use claims::{Claims, Inputs};
 use deferral::Deferral;
 use hamesh_state::batch::split_into_batches;
 use hamesh_state::cause::ReleaseCause;
 use hamesh_state::command::{Command, FencingToken, GateId, GroupName, NodeId, SessionId};
 use hamesh_state::membership::Membership;
 use hamesh_state::state::{Candidate, State};
+use lapses::Lapses;
 use lease_backoff::LeaseBackoff;
 use relay::RelayTimer;
 use renewals::Renewals;
@@ -219,6 +222,7 @@ pub struct Holder {
     /// The last [`Renew::is_deferring`] that was sent.
     is_deferring: bool,
     claims: Claims,
+    lapses: Lapses,
     relay: RelayTimer,
     /// When a resumed session ends if the applied state is still too old to act on.
     catch_up_deadline: Option<LeaseInstant>,
@@ -230,7 +234,7 @@ pub struct Holder {
     applied: u64,
     state: Arc<State>,
     membership: Membership,
-    /// Whether `state` names a session of this node as a holder or successor.
+    /// Whether a session of this node is among the [`State::grantees`].
     is_granted: bool,
 
     scan: Scan,
@@ -279,6 +283,7 @@ impl Holder {
             acted_index: 0,
             is_deferring: false,
             claims: Claims::default(),
+            lapses: Lapses::default(),
             relay: RelayTimer::default(),
             catch_up_deadline: None,
             candidacies: BTreeMap::new(),
@@ -361,7 +366,7 @@ impl Holder {
     pub fn next_deadline(&self, now: LeaseInstant) -> Option<LeaseInstant> {
         let earliest = if self.live_session().is_some() {
             let deadlines = [
-                self.renewals.next_deadline(),
+                self.renewals.next_deadline(self.lapses.next_query()),
                 self.relay.deadline(),
                 self.catch_up_deadline,
                 self.timer,
@@ -569,6 +574,9 @@ impl Holder {
         };
         self.is_granted = self.state.grantees().iter().any(is_own);
 
+        if let Some(sid) = self.live_session() {
+            self.lapses.update(sid, &self.state);
+        }
         self.claims.prune_ready_transfers(index, &self.state);
         if self.is_registered() {
             self.claims.set_registered(index, &self.state);
@@ -599,7 +607,7 @@ impl Holder {
         self.renewals.deadline().is_some_and(|end| now.reached(end))
     }
 
-    /// Counts an acknowledgement, and arms the gate if it extends the lease.
+    /// Counts an acknowledgement and its reports, and arms the gate if it extends the lease.
     fn handle_ack(
         &mut self,
         now: LeaseInstant,
@@ -609,6 +617,12 @@ impl Holder {
     ) {
         if ack.process != self.identity.process || self.phase != (Phase::Live { sid: ack.sid }) {
             return;
+        }
+
+        if self.lapses.handle_ack(now, from, ack) {
+            self.lapses.update(ack.sid, &self.state);
+            self.renewals.speed_up(now);
+            self.scan = Scan::Due;
         }
 
         let previous_deadline = self.renewals.deadline();
@@ -893,6 +907,7 @@ impl Holder {
         self.scan = Scan::Due;
         self.renewals = Renewals::default();
         self.acted_index = 0;
+        self.lapses = Lapses::default();
         self.shortening = None;
         self.relay = RelayTimer::default();
         self.catch_up_deadline = None;
@@ -1003,16 +1018,17 @@ impl Holder {
     /// Claims the groups that the state grants to the session, and gives up the others.
     fn reconcile_claims(&mut self, now: LeaseInstant, sid: SessionId, actions: &mut Vec<Action>) {
         let record = self.empty_record(sid);
-        self.claims.reconcile(
+        let inputs = Inputs {
             now,
-            &self.state,
-            self.stopping_since,
-            &self.candidacies,
-            &record,
-            actions,
-        );
+            sid,
+            state: &self.state,
+            lapses: &self.lapses,
+            stopping_since: self.stopping_since,
+            candidacies: &self.candidacies,
+        };
+        self.claims.reconcile(inputs, &record, actions);
 
-        if let Some(token) = self.claims.take_claimed_token(sid, &self.state) {
+        if let Some(token) = self.claims.take_claimed_token(inputs) {
             let voters = self.renewals.voters(&self.membership);
             actions.push(Action::SendClaimed(voters, token));
         }
@@ -1103,6 +1119,9 @@ impl Holder {
     }
 
     fn send_due_renewal(&mut self, now: LeaseInstant, sid: SessionId, actions: &mut Vec<Action>) {
+        if self.lapses.next_query().is_some_and(|at| now.reached(at)) {
+            self.renewals.send_now(now);
+        }
         let Some(seq) = self.renewals.poll_transmit(now, self.timing.renew_interval) else {
             return;
         };
@@ -1116,6 +1135,10 @@ impl Holder {
             process: self.identity.process,
             acted_index: self.acted_index,
             is_deferring: self.is_deferring,
+            watched: self
+                .lapses
+                .start_query(now, seq, self.applied, self.timing.ttl),
+            lapsed: self.lapses.lapsed(),
         };
 
         let voters = self.renewals.voters(&self.membership);

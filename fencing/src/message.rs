@@ -5,6 +5,7 @@ use hamesh_state::cause::ReleaseCause;
 use hamesh_state::command::{FencingToken, GroupName, SessionId};
 use hamesh_state::membership::Membership;
 use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// One datagram. It may be lost, duplicated, delayed or reordered.
@@ -106,6 +107,11 @@ pub struct Renew {
     /// After a loss of the quorum, the standby must then not receive a group yet (rule "previous
     /// holder first").
     pub is_deferring: bool,
+    /// The sessions whose heir the sender is, and on which it requests a [`LapseReport`].
+    pub watched: BTreeSet<SessionId>,
+    /// The sessions whose lease the sender has found to have lapsed. Voters stop acknowledging them
+    /// (rule "announced lapse").
+    pub lapsed: BTreeSet<SessionId>,
 }
 
 /// A voter's promise not to support the session's expiry. It lasts for
@@ -120,6 +126,17 @@ pub struct Ack {
     pub process: u64,
     /// The latest membership in the voter's log, without learners.
     pub membership: Membership,
+    /// A report on each of the [`Renew::watched`] sessions that the voter has seen opened.
+    pub reports: BTreeMap<SessionId, LapseReport>,
+}
+
+/// A voter's evidence to an heir on whether the lease of a holder has lapsed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum LapseReport {
+    /// For this long, the voter has had [`Ack::membership`] and has made no promise to the session.
+    Idle(Duration),
+    /// The voter has applied the entry that ends the session.
+    Ended,
 }
 
 /// A request for a [`SessionReport`].

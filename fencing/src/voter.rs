@@ -6,10 +6,12 @@
 //! reports it as appended.
 
 use crate::clock::LeaseInstant;
-use crate::message::{Ack, Message, Renew, SessionActivity, SessionQuery, SessionReport};
+use crate::message::{
+    Ack, LapseReport, Message, Renew, SessionActivity, SessionQuery, SessionReport,
+};
 use crate::pace::{Pace, silence_limit};
 use hamesh_state::LogStatus;
-use hamesh_state::command::{Command, GateId, NodeId, SessionId};
+use hamesh_state::command::{Command, GateId, Leadership, NodeId, SessionId};
 use hamesh_state::membership::Membership;
 use hamesh_state::state::State;
 use std::collections::BTreeMap;
@@ -58,6 +60,10 @@ pub struct Voter {
     promises_until: LeaseInstant,
     /// The last applied membership, followed by those that are only appended.
     memberships: Vec<Membership>,
+    /// When the last of `memberships` last changed.
+    membership_since: LeaseInstant,
+    /// The index of the last applied entry.
+    applied_index: u64,
     /// The sessions in the applied state.
     sessions: BTreeMap<SessionId, TrackedSession>,
     /// The appended but unapplied entries that end sessions, by log index.
@@ -83,6 +89,8 @@ struct TrackedSession {
     is_deferring: bool,
     /// The log index of the applied Fence.
     fenced: Option<u64>,
+    /// Whether an heir has listed the session in [`Renew::lapsed`].
+    has_lapsed: bool,
     /// The time without a renewal after which the session is silent. `None` unless it has a grant.
     silence_limit: Option<Duration>,
 }
@@ -117,6 +125,8 @@ impl Voter {
             has_tie_breaker: false,
             promises_until: LeaseInstant::default(),
             memberships: Vec::new(),
+            membership_since: started_at,
+            applied_index: 0,
             sessions: BTreeMap::new(),
             pending_ends: BTreeMap::new(),
             flushed_index: 0,
@@ -126,6 +136,8 @@ impl Voter {
 
     /// Handles one event.
     pub fn handle(&mut self, now: LeaseInstant, event: Event<'_>) -> Vec<Action> {
+        let previous_membership = self.membership_position();
+
         match event {
             Event::Appended(index, command) => self.handle_append(index, command),
             Event::MembershipAppended(membership) => self.memberships.push(membership),
@@ -151,7 +163,16 @@ impl Voter {
             }
         }
 
+        if self.membership_position() != previous_membership {
+            self.membership_since = now;
+        }
         Vec::new()
+    }
+
+    /// Identifies the latest membership in the log.
+    fn membership_position(&self) -> Option<(Leadership, u64)> {
+        let latest = self.memberships.last()?;
+        Some((latest.leadership, latest.index))
     }
 
     /// The activity of a session. `None` if the session is unknown or this node is not a voter.
@@ -271,6 +292,7 @@ impl Voter {
 
     /// Follows the applied state, and drops the pending entries up to `index` that it now includes.
     fn apply(&mut self, now: LeaseInstant, index: u64, state: &State, membership: &Membership) {
+        self.applied_index = index;
         self.has_tie_breaker = state.active_tie_breaker().is_some();
 
         self.sessions
@@ -285,6 +307,7 @@ impl Voter {
                 acted_index: 0,
                 is_deferring: false,
                 fenced: None,
+                has_lapsed: false,
                 silence_limit: None,
             });
             tracked.fenced = session.fenced.map(|fence| fence.index);
@@ -353,7 +376,7 @@ impl Voter {
             .pending_ends
             .values()
             .any(|end| end.ends(renew.sid, tracked));
-        if tracked.node != from || tracked.fenced.is_some() || is_ending {
+        if tracked.node != from || tracked.fenced.is_some() || is_ending || tracked.has_lapsed {
             return None;
         }
 
@@ -365,12 +388,38 @@ impl Voter {
             learners: Default::default(),
             ..membership.clone()
         };
+        let reports = renew
+            .watched
+            .iter()
+            .filter_map(|sid| Some((*sid, self.report_lapse(now, *sid)?)))
+            .collect();
+
+        for sid in &renew.lapsed {
+            if let Some(lapsed) = self.sessions.get_mut(sid) {
+                lapsed.has_lapsed = true;
+            }
+        }
+
         Some(Ack {
             sid: renew.sid,
             seq: renew.seq,
             process: renew.process,
             membership,
+            reports,
         })
+    }
+
+    /// The report to an heir of `sid`. `None` if this voter has yet to apply the session's opening.
+    fn report_lapse(&self, now: LeaseInstant, sid: SessionId) -> Option<LapseReport> {
+        if !self.sessions.contains_key(&sid) {
+            let SessionId(opened_index) = sid;
+            return (opened_index <= self.applied_index).then_some(LapseReport::Ended);
+        }
+
+        // Other voters may have renewed the lease under an earlier membership.
+        let idle_time = self.activity(now, sid)?.idle_time;
+        let stable_time = now.since(self.membership_since);
+        Some(LapseReport::Idle(idle_time.min(stable_time)))
     }
 }
 

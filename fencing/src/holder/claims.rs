@@ -2,6 +2,7 @@
 
 use super::action::{Action, RETRY_INTERVAL};
 use super::candidacy::Candidacy;
+use super::lapses::Lapses;
 use crate::clock::LeaseInstant;
 use crate::message::{GrantChange, RelayedProposal};
 use crate::record::LeaseRecord;
@@ -11,7 +12,7 @@ use hamesh_state::command::{
     Command, FencingToken, GroupDefinition, GroupName, NodeId, Release, SessionId,
     split_anycast_group,
 };
-use hamesh_state::state::{Grant, State};
+use hamesh_state::state::{Grant, Group, State};
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -30,8 +31,6 @@ pub(super) struct Claims {
     /// The contents of the lease record. A grant is added before its claim and removed before its
     /// Release is sent.
     recorded_grants: BTreeSet<(GroupName, FencingToken)>,
-    /// These tokens are never claimed again, because their Release may be committed at any time.
-    released: BTreeSet<FencingToken>,
     /// The sender and token of each `TransferReady` message received.
     ready_transfers: BTreeSet<(NodeId, FencingToken)>,
     /// The tokens under which a claim has succeeded since the last `Claimed` message for them.
@@ -71,7 +70,8 @@ enum Step {
         until: LeaseInstant,
     },
     Unclaiming,
-    /// The gate is closed for the group, and the applied state still contains the grant.
+    /// The gate is closed for the group, and the applied state still contains the grant. The step
+    /// lasts as long as the grant, because its Release may be committed at any time.
     Releasing,
 }
 
@@ -87,7 +87,8 @@ struct Amendment {
     /// The addresses that stay open meanwhile. The list only shrinks, because any proposal may
     /// still be committed.
     open: GroupDefinition,
-    proposed_at: LeaseInstant,
+    /// `None` while the group has an heir with the old addresses, which must release it first.
+    proposed_at: Option<LeaseInstant>,
 }
 
 impl Claim {
@@ -99,6 +100,15 @@ impl Claim {
             to: None,
             cause: ReleaseCause::NotRequested,
             proposed_at: None,
+        }
+    }
+
+    /// Returns a token that was never claimed, but keeps the candidacy and any pin.
+    fn exchange(token: FencingToken, sid: SessionId) -> Self {
+        Self {
+            to: Some(sid),
+            cause: ReleaseCause::TokenExchanged,
+            ..Self::new(token, Step::Releasing)
         }
     }
 
@@ -179,7 +189,7 @@ impl Claim {
     /// Takes the next step towards `target`.
     fn amend(
         &mut self,
-        now: LeaseInstant,
+        context: &Context<'_>,
         group: &GroupName,
         grant: &Grant,
         target: GroupDefinition,
@@ -199,8 +209,13 @@ impl Claim {
         }
 
         let open = intersection(self.open_addresses(grant), &target);
+        let heir = context.state.heir(group);
+        let may_propose = heir.is_none_or(|heir| heir.definition == target);
         let is_due = self.amendment.as_ref().is_none_or(|pending| {
-            pending.open != open || now.since(pending.proposed_at) >= RETRY_INTERVAL
+            let is_retry_due = pending
+                .proposed_at
+                .is_none_or(|at| context.now.since(at) >= RETRY_INTERVAL);
+            pending.open != open || (may_propose && is_retry_due)
         });
         if !is_due {
             return actions;
@@ -208,15 +223,17 @@ impl Claim {
 
         // Repeated with every retry, so that a failure to close the addresses cancels the proposal.
         actions.push(Action::Amend(group.clone(), self.token, open.clone()));
-        actions.push(Action::Propose(Command::Amend {
-            group: group.clone(),
-            since: grant.since,
-            definition: target,
-        }));
+        if may_propose {
+            actions.push(Action::Propose(Command::Amend {
+                group: group.clone(),
+                since: grant.since,
+                definition: target,
+            }));
+        }
         self.amendment = Some(Amendment {
             since: grant.since,
             open,
-            proposed_at: now,
+            proposed_at: may_propose.then_some(context.now),
         });
 
         actions
@@ -265,8 +282,7 @@ impl Claim {
             Step::Resumed if !is_transferring && context.awaits_candidacy(group) => {}
             // Only a transfer interrupts a claim, because the kernel may be slow or hang.
             Step::Claiming if !is_transferring => {}
-            // A resource that has seen a token of the overruled epoch would reject this one.
-            Step::Held if is_wanted && context.state.is_superseded(self.token) => {
+            Step::Held if is_wanted && context.must_exchange(group, self.token) => {
                 self.to = Some(context.sid);
                 self.cause = ReleaseCause::TokenExchanged;
                 self.unclaim(group, actions);
@@ -297,7 +313,34 @@ impl Claim {
     }
 }
 
-/// The inputs of one call to [`Claims::reconcile`].
+/// The holder's knowledge at one call to [`Claims::reconcile`].
+#[derive(Clone, Copy)]
+pub(super) struct Inputs<'a> {
+    pub(super) now: LeaseInstant,
+    pub(super) sid: SessionId,
+    pub(super) state: &'a State,
+    pub(super) lapses: &'a Lapses,
+    pub(super) stopping_since: Option<LeaseInstant>,
+    pub(super) candidacies: &'a BTreeMap<GroupName, Candidacy>,
+}
+
+impl Inputs<'_> {
+    /// Whether the holder's lease of `group` has lapsed, and its heir is fit to serve it.
+    ///
+    /// An heir that is drained or in FAULT keeps its token. It may recover before the disks do.
+    fn may_inherit(&self, name: &str, group: &Group) -> bool {
+        let (Some(holder), Some(heir)) = (&group.holder, group.heir()) else {
+            return false;
+        };
+
+        let is_wanted = self.candidacies.get(name).is_some_and(Candidacy::is_wanted);
+        let session = self.state.sessions.get(&self.sid);
+        let is_drained = session.is_some_and(|session| self.state.is_drained(session.node));
+        self.lapses.may_inherit(holder, heir) && is_wanted && !is_drained
+    }
+}
+
+/// The [`Inputs`], and the values that all groups derive from them.
 struct Context<'a> {
     now: LeaseInstant,
     sid: SessionId,
@@ -361,6 +404,14 @@ impl<'a> Context<'a> {
     /// Whether this director wants to serve `group` with the granted definition.
     fn wants_grant(&self, group: &str, grant: &Grant) -> bool {
         self.wanted_definition(group) == Some(&grant.definition)
+    }
+
+    /// Whether to exchange the claimed `token` for a newer one now.
+    ///
+    /// A resource that has seen a token of an overruled epoch would reject this one. The Release
+    /// would promote an heir, so it waits until the leader has dismissed that.
+    fn must_exchange(&self, group: &str, token: FencingToken) -> bool {
+        self.state.is_superseded(token) && self.state.heir(group).is_none()
     }
 
     /// Whether `group` is being transferred to another session.
@@ -603,7 +654,10 @@ impl Claims {
     /// The expiry times of all retry intervals, withdrawals and the resume period.
     pub(super) fn timers(&self) -> impl Iterator<Item = LeaseInstant> {
         let retries = self.groups.values().flat_map(|claim| {
-            let amended_at = claim.amendment.as_ref().map(|change| change.proposed_at);
+            let amended_at = claim
+                .amendment
+                .as_ref()
+                .and_then(|change| change.proposed_at);
             let proposals = claim.proposed_at.into_iter().chain(amended_at);
             proposals.map(|at| at + RETRY_INTERVAL)
         });
@@ -687,17 +741,22 @@ impl Claims {
     /// `record` supplies all fields of the lease record except its grants.
     pub(super) fn reconcile(
         &mut self,
-        now: LeaseInstant,
-        state: &State,
-        stopping_since: Option<LeaseInstant>,
-        candidacies: &BTreeMap<GroupName, Candidacy>,
+        inputs: Inputs<'_>,
         record: &LeaseRecord,
         actions: &mut Vec<Action>,
     ) {
-        let sid = record.sid;
+        let Inputs {
+            now,
+            sid,
+            state,
+            stopping_since,
+            candidacies,
+            ..
+        } = inputs;
         self.unclaim_lost(sid, state, actions);
+        self.decline_inheritances(inputs);
 
-        let grants = self.usable_grants(sid, state);
+        let grants = self.usable_grants(inputs);
         let mut context = Context {
             now,
             sid,
@@ -726,6 +785,24 @@ impl Claims {
         // the others down.
         if stopping_since.is_none() || self.is_withdrawing() {
             self.propose_releases(now, state, record, actions);
+        }
+    }
+
+    /// Starts to release the unclaimed groups whose heir this session cannot remain: the leader has
+    /// dismissed it, or an earlier process may have released the token.
+    fn decline_inheritances(&mut self, inputs: Inputs<'_>) {
+        for (name, group) in &inputs.state.groups {
+            let Some(heir) = group.heir().filter(|heir| heir.sid == inputs.sid) else {
+                continue;
+            };
+
+            let is_dismissed = group.dismissed_heir().is_some() && !inputs.may_inherit(name, group);
+            let precedes_registration = Some(heir.token) <= self.registration_token;
+            if is_dismissed || precedes_registration {
+                self.groups
+                    .entry(name.clone())
+                    .or_insert_with(|| Claim::exchange(heir.token, inputs.sid));
+            }
         }
     }
 
@@ -766,7 +843,7 @@ impl Claims {
         batch.needs_record |= claim.has_finished_amendment(grant);
         batch
             .actions
-            .extend(claim.amend(context.now, group, grant, target));
+            .extend(claim.amend(context, group, grant, target));
 
         // After a crash, the next process must not resume an address that another group may hold by
         // then.
@@ -798,20 +875,14 @@ impl Claims {
             None => return,
         };
 
-        let is_fresh = follows_registration && !self.released.contains(&token);
         let claim = if !context.wants_grant(group, grant) {
             Claim {
                 cause: context.release_cause(group),
                 ..Claim::new(token, Step::Releasing)
             }
-        } else if !is_fresh {
-            // A token that may have been released is exchanged for a newer one, which preserves a
-            // pin.
-            Claim {
-                to: Some(context.sid),
-                cause: ReleaseCause::TokenExchanged,
-                ..Claim::new(token, Step::Releasing)
-            }
+        } else if !follows_registration {
+            // An earlier process may have released the token.
+            Claim::exchange(token, context.sid)
         } else if batch.has_free_slot() {
             self.recorded_grants.insert((group.clone(), token));
             batch.push_claim(group, grant);
@@ -823,22 +894,17 @@ impl Claims {
         self.groups.insert(group.clone(), claim);
     }
 
-    /// The grants that this session may serve: as the holder, or as the successor after
-    /// `TransferReady`.
-    fn usable_grants<'a>(
-        &self,
-        sid: SessionId,
-        state: &'a State,
-    ) -> Vec<(&'a GroupName, &'a Grant)> {
+    /// The grants that this session may serve, as the holder or as the successor.
+    fn usable_grants<'a>(&self, inputs: Inputs<'a>) -> Vec<(&'a GroupName, &'a Grant)> {
         let mut grants = Vec::new();
-        for (name, group) in &state.groups {
+        for (name, group) in &inputs.state.groups {
             if let Some(holder) = &group.holder
-                && holder.sid == sid
+                && holder.sid == inputs.sid
             {
                 grants.push((name, holder));
             } else if let Some(successor) = &group.successor
-                && successor.sid == sid
-                && self.may_take_over(name, successor, state)
+                && successor.sid == inputs.sid
+                && self.may_take_over(inputs, name, group)
             {
                 grants.push((name, successor));
             }
@@ -847,16 +913,17 @@ impl Claims {
         grants
     }
 
-    /// Whether the holder of group `name` has sent `TransferReady`, or `successor` has a claim
-    /// already.
-    fn may_take_over(&self, name: &str, successor: &Grant, state: &State) -> bool {
-        let is_claimed = self
-            .groups
-            .get(name)
-            .is_some_and(|claim| claim.token == successor.token);
-        let is_ready = |node| self.ready_transfers.contains(&(node, successor.token));
+    /// Whether the holder has sent `TransferReady` or has lost its lease, or the successor has a
+    /// claim already.
+    fn may_take_over(&self, inputs: Inputs<'_>, name: &str, group: &Group) -> bool {
+        let claimed_token = self.groups.get(name).map(|claim| claim.token);
+        let is_claimed = claimed_token == group.successor.as_ref().map(|grant| grant.token);
 
-        is_claimed || state.holder_node(name).is_some_and(is_ready)
+        let transfer = group.transfer().map(|transfer| transfer.token);
+        let message = inputs.state.holder_node(name).zip(transfer);
+        let is_ready = message.is_some_and(|message| self.ready_transfers.contains(&message));
+
+        is_claimed || is_ready || inputs.may_inherit(name, group)
     }
 
     /// Proposes each pending Release until it is applied.
@@ -880,7 +947,6 @@ impl Claims {
             }
 
             claim.proposed_at = Some(now);
-            self.released.insert(claim.token);
             self.recorded_grants.remove(&(group.clone(), claim.token));
             releases.push(Release {
                 group: group.clone(),
@@ -900,17 +966,13 @@ impl Claims {
     }
 
     /// Returns the highest token whose last claim has finished since the previous call.
-    pub(super) fn take_claimed_token(
-        &mut self,
-        sid: SessionId,
-        state: &State,
-    ) -> Option<FencingToken> {
+    pub(super) fn take_claimed_token(&mut self, inputs: Inputs<'_>) -> Option<FencingToken> {
         if self.unreported.is_empty() {
             return None;
         }
 
         let mut incomplete = BTreeSet::new();
-        for (group, grant) in self.usable_grants(sid, state) {
+        for (group, grant) in self.usable_grants(inputs) {
             let step = self.groups.get(group).map(|claim| claim.step);
             if matches!(step, None | Some(Step::Resumed | Step::Claiming)) {
                 incomplete.insert(grant.token);

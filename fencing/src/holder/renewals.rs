@@ -182,8 +182,9 @@ impl Renewals {
         self.next_send = Some(now);
     }
 
-    /// The next transmission or the end of the session, whichever comes first.
-    pub(super) fn next_deadline(&self) -> Option<LeaseInstant> {
+    /// The next transmission or the end of the session, whichever comes first. `extra_send` is the
+    /// time of a further transmission.
+    pub(super) fn next_deadline(&self, extra_send: Option<LeaseInstant>) -> Option<LeaseInstant> {
         let end = self.session_end();
         if self.stopped {
             return end;
@@ -191,6 +192,7 @@ impl Renewals {
 
         end.into_iter()
             .chain(self.next_send)
+            .chain(extra_send)
             .reduce(LeaseInstant::earlier)
     }
 

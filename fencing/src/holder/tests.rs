@@ -135,6 +135,7 @@ impl Fixture {
             seq: self.seq,
             process: 5,
             membership: membership.clone(),
+            reports: Default::default(),
         };
         self.handle(now, Event::AckReceived(NodeId(from), ack))
     }
@@ -244,6 +245,7 @@ fn ack_for_other_process_or_transmission_is_ignored() {
                 seq,
                 process,
                 membership: voters(1, &[1, 2, 3]),
+                reports: Default::default(),
             };
             assert_eq!(
                 fixture.handle(at(215), Event::AckReceived(NodeId(from), ack)),
@@ -501,6 +503,7 @@ fn resumed_session_claims_only_recorded_grants_that_are_still_valid() {
                 seq: 1,
                 process: 6,
                 membership: voters(1, &[1, 2, 3]),
+                reports: Default::default(),
             };
             actions.extend(holder.handle(at(103), Event::AckReceived(NodeId(from), ack)));
         }
@@ -570,6 +573,7 @@ fn resumed_grant_without_candidacy_is_kept_for_one_lease() {
                     seq: seq.unwrap_or(0),
                     process: 6,
                     membership: voters(1, &[1, 2, 3]),
+                    reports: Default::default(),
                 };
                 actions.extend(holder.handle(at(ms + 1), Event::AckReceived(NodeId(from), ack)));
             }
@@ -1398,6 +1402,7 @@ fn resumed_grant_is_not_claimed_from_state_older_than_record() {
                     seq: 1,
                     process: 6,
                     membership: voters(1, &[1, 2, 3]),
+                    reports: Default::default(),
                 },
             )
         });

@@ -73,6 +73,8 @@ fn renew(voter: &mut Voter, now: LeaseInstant) -> Option<Ack> {
         process: 5,
         acted_index: 3,
         is_deferring: false,
+        watched: Default::default(),
+        lapsed: Default::default(),
     });
     let Action::Reply(reply) = voter.handle(now, Event::Received(NODE, &message)).pop()?;
     if let Message::Ack(ack) = reply {
@@ -273,6 +275,8 @@ fn renewal_from_another_node_is_ignored() {
         process: 1,
         acted_index: 0,
         is_deferring: false,
+        watched: Default::default(),
+        lapsed: Default::default(),
     });
     assert!(
         voter

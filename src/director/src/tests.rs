@@ -263,6 +263,7 @@ impl Fixture {
                     seq: renew.seq,
                     process: renew.process,
                     membership: Self::membership(),
+                    reports: Default::default(),
                 };
                 self.director
                     .handle_event(Event::Message(NODE, Message::Ack(ack)));

@@ -168,6 +168,8 @@ pub fn mesh_message() -> Vec<Vec<u8>> {
                 process: u64::MAX,
                 acted_index: 3,
                 is_deferring: false,
+                watched: Default::default(),
+                lapsed: Default::default(),
             }),
         ),
         RECORD.encode(LEVELS.newest, &record),

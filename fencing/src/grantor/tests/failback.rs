@@ -197,6 +197,7 @@ impl Failback {
                     seq: renew.seq,
                     process: renew.process,
                     membership: voters(1, &[1, 2, 3]),
+                    reports: Default::default(),
                 };
                 for voter in set(&[1, 2]) {
                     self.send(director, holder::Event::AckReceived(voter, ack.clone()));

@@ -54,6 +54,7 @@ impl Driver {
                     seq,
                     process,
                     membership: voters(1, &[1]),
+                    reports: Default::default(),
                 };
                 self.handle(Event::AckReceived(
                     NodeId(if self.has_quorum { 1 } else { 2 }),

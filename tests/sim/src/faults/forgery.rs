@@ -97,6 +97,7 @@ pub fn forge_lease_messages(World { env, nodes, .. }: &mut World, _: NodeId) {
                 seq,
                 process,
                 membership: membership.clone(),
+                reports: Default::default(),
             };
             env.send(voter, session.node, Message::Forged(LeaseMessage::Ack(ack)));
             if voter != session.node {
@@ -109,6 +110,8 @@ pub fn forge_lease_messages(World { env, nodes, .. }: &mut World, _: NodeId) {
                         process,
                         acted_index: 0,
                         is_deferring: false,
+                        watched: Default::default(),
+                        lapsed: Default::default(),
                     })),
                 );
             }

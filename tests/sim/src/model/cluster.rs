@@ -1045,6 +1045,8 @@ impl Cluster {
                 process: 9,
                 acted_index: u64::MAX,
                 is_deferring: false,
+                watched: Default::default(),
+                lapsed: Default::default(),
             });
             changed |= !voter
                 .handle(now, voter::Event::Received(NodeId(2), &renew))
@@ -1068,6 +1070,7 @@ impl Cluster {
                 seq,
                 process,
                 membership,
+                reports: Default::default(),
             };
             changed |= outcome(Some(holder::Event::AckReceived(voter_id(0), ack))) != outcome(None);
         }
