@@ -1,11 +1,12 @@
 //! The Raft leader's side of the lease protocol.
 //!
 //! The [`Grantor`] fences sessions that have stopped renewing, expires them once the voters'
-//! promises have elapsed, grants free VIP groups, and transfers held ones. It only ends a session
+//! promises have elapsed, grants free VIP groups, transfers held ones and names their heirs. It only ends a session
 //! on the reports of enough voters to intersect every quorum. Each proposal is valid only under the
 //! [`Leadership`] that made it.
 
 mod candidates;
+mod heirs;
 mod losses;
 mod replication;
 mod schedule;
@@ -19,7 +20,8 @@ use candidates::{Candidates, Challenger};
 use hamesh_state::batch::split_into_batches;
 use hamesh_state::cause::{FenceCause, ReleaseCause};
 use hamesh_state::command::{
-    Command, Declaration, FencingToken, GroupName, Handover, Leadership, NodeId, Release, SessionId,
+    Command, Declaration, FencingToken, GroupName, Handover, HeirChoice, Leadership, NodeId,
+    Release, SessionId,
 };
 use hamesh_state::membership::Membership;
 use hamesh_state::state::{Grant, Group, Session, State};
@@ -109,9 +111,9 @@ pub struct Grantor {
     suspects: BTreeMap<SessionId, Suspect>,
     groups: BTreeMap<GroupName, GroupTimers>,
     transfers: TransferQueue,
-    /// The sessions that hold groups.
+    /// The sessions that hold groups or are dismissed as heirs.
     grant_indexes: BTreeMap<SessionId, GrantIndexes>,
-    /// The sessions that hold a group or are named as its successor.
+    /// See [`State::grantees`].
     grantees: BTreeSet<SessionId>,
     losses: LossHistory,
     /// The highest [`Suspect::round`] so far.
@@ -119,12 +121,14 @@ pub struct Grantor {
     schedule: Schedule,
 }
 
-/// The log entries that concern the groups of one holder.
-#[derive(Clone, Copy, Debug, Hash)]
+/// The log entries that concern the groups of one session.
+#[derive(Clone, Copy, Debug, Default, Hash)]
 struct GrantIndexes {
-    /// The earliest entry that granted one of them.
-    first: u64,
-    /// The latest entry that granted one of them or named its successor.
+    /// The earliest entry that made it the holder of one of them.
+    first: Option<u64>,
+    /// The latest such entry, or amendment.
+    newest: u64,
+    /// The latest entry that it must act on: a grant, a transfer or its dismissal as an heir.
     latest: u64,
 }
 
@@ -247,8 +251,10 @@ struct GroupTimers {
     transfer_proposed_at: Option<LeaseInstant>,
     /// The index of the entry that granted or last amended the group.
     granted: Option<Seen<u64>>,
-    /// The index of the entry that named the successor.
+    /// The index of the entry that named or dismissed the successor.
     successor_named: Option<Seen<u64>>,
+    /// The backoff of the last choice of an heir, until that is applied.
+    heir_retry: Retry,
     /// The best candidate that outranks the holder.
     preemptor: Option<Seen<SessionId>>,
     /// When LAN reports last caused a transfer.
@@ -266,11 +272,15 @@ impl GroupTimers {
             .into_iter()
             .filter_map(|(start, duration)| Some(start? + duration))
             .chain(self.retry.due_at())
+            .chain(self.heir_retry.due_at())
     }
 
     /// Records when this leader first saw the group's current holder and successor.
     fn observe_group(&mut self, now: LeaseInstant, group: &Group) {
         let named_in = group.successor.as_ref().map(|successor| successor.since);
+        if self.successor_named.map(|named| named.value) != named_in {
+            self.heir_retry = Retry::default();
+        }
         Seen::update(&mut self.successor_named, named_in, now);
 
         if let Some(holder) = &group.holder
@@ -284,6 +294,7 @@ impl GroupTimers {
             });
             self.grantee = None;
             self.transfer_proposed_at = None;
+            self.heir_retry = Retry::default();
         }
     }
 
@@ -383,7 +394,7 @@ impl Grantor {
             self.check_sessions(now, leadership, &mut actions);
             let names = self.groups_in_scope(&scope);
             self.grant_free_groups(now, leadership, &names, &mut actions);
-            self.queue_transfers(now, &names);
+            self.plan_successors(now, leadership, &names, &mut actions);
             self.propose_transfers(now, leadership, &mut actions);
 
             if scope == Scope::All {
@@ -453,11 +464,25 @@ impl Grantor {
                 Some(Scope::Free)
             }
             Event::Tick(activity) => {
+                let unreported = self.count_unreported_grants();
                 self.local_activity = activity;
+                if self.count_unreported_grants() < unreported {
+                    self.schedule.request_scan(now);
+                }
+
                 self.schedule.ticked();
                 Some(Scope::Free)
             }
         }
+    }
+
+    /// The number of holders that have yet to report their newest grant, which then gets an heir.
+    fn count_unreported_grants(&self) -> usize {
+        let is_unreported = |(sid, indexes): &(&SessionId, &GrantIndexes)| {
+            let local = self.local_activity.get(sid);
+            local.is_none_or(|activity| activity.acted_index < indexes.newest)
+        };
+        self.grant_indexes.iter().filter(is_unreported).count()
     }
 
     /// Adopts a new applied state, and returns the groups to examine.
@@ -799,8 +824,12 @@ impl Grantor {
     /// a grant.
     fn pace(&self, sid: SessionId) -> Pace {
         let acted_index = self.local_activity.get(&sid).map(|local| local.acted_index);
-        match self.grant_indexes.get(&sid) {
-            Some(indexes) if acted_index >= Some(indexes.first) => Pace::Full,
+        match self
+            .grant_indexes
+            .get(&sid)
+            .and_then(|indexes| indexes.first)
+        {
+            Some(first) if acted_index >= Some(first) => Pace::Full,
             Some(_) | None => Pace::Standby,
         }
     }
@@ -892,14 +921,14 @@ impl Grantor {
         let overdue = self.state.held_by(sid).filter_map(|(group, holder)| {
             let granted = self.groups.get(group)?.granted?;
             let is_overdue = granted.value == holder.since && now.since(granted.at) >= timeout;
-            is_overdue.then_some(granted.value)
+            is_overdue.then_some(holder.required_index)
         });
 
         overdue.max()
     }
 
-    /// The index of an entry that moves a group to or from `sid`, if the session is to be fenced
-    /// for not applying it.
+    /// The index of an entry that moves a group to or from `sid` or dismisses it as an heir, if the
+    /// session is to be fenced for not applying it.
     fn overdue_transfer(
         &self,
         now: LeaseInstant,
@@ -913,10 +942,10 @@ impl Grantor {
             self.grant_indexes.get(&sid)?.latest
         } else {
             let timeout = session.ttl.max(MIN_ACT_TIMEOUT) + self.replication.allowance(now);
-            let named = self
-                .state
-                .held_by(sid)
-                .filter_map(|(group, _)| self.groups.get(group)?.successor_named);
+            let groups = self.state.groups.iter();
+            let named = groups
+                .filter(|(_, group)| releasing_session(group) == Some(sid))
+                .filter_map(|(name, _)| self.groups.get(name)?.successor_named);
             named
                 .filter(|named| now.since(named.at) >= timeout)
                 .map(|named| named.value)
@@ -1060,13 +1089,39 @@ impl Grantor {
         }
     }
 
-    /// Queues a transfer of each group in `names` whose holder is displaced.
-    fn queue_transfers(&mut self, now: LeaseInstant, names: &[GroupName]) {
+    /// Queues a transfer of each group in `names` whose holder is displaced, and proposes the
+    /// changes to their heirs.
+    fn plan_successors(
+        &mut self,
+        now: LeaseInstant,
+        leadership: Leadership,
+        names: &[GroupName],
+        actions: &mut Vec<Action>,
+    ) {
+        let mut choices: Vec<HeirChoice> = Vec::new();
         for name in names {
-            if self.due_challenger(now, name).is_some() {
+            let challenger = self.due_challenger(now, name);
+            if challenger.is_some_and(|challenger| self.may_transfer(name, challenger.sid)) {
                 self.transfers.push(name.clone());
             }
+
+            if let Some(choice) = self.choose_heir(now, name, challenger)
+                && let Some(timers) = self.groups.get_mut(name)
+                && timers.heir_retry.is_due(now)
+            {
+                timers.heir_retry = timers.heir_retry.attempted(now);
+                choices.push(choice);
+            }
         }
+
+        for batch in split_into_batches(choices) {
+            actions.push(Action::Propose(leadership, Command::ChooseHeirs(batch)));
+        }
+    }
+
+    /// False if the heir of `group` must release it before it can move to the session `to`.
+    fn may_transfer(&self, group: &str, to: SessionId) -> bool {
+        self.state.heir(group).is_none_or(|heir| heir.sid == to)
     }
 
     /// Proposes as many batches of the queued transfers as may run now.
@@ -1097,6 +1152,7 @@ impl Grantor {
         for group in batch {
             let challenger = self.due_challenger(now, &group);
             if let Some(Challenger { sid: to, cause, .. }) = challenger
+                && self.may_transfer(&group, to)
                 && let Some(holder) = self.state.holder(&group)
                 && let Some(timers) = self.groups.get_mut(&group)
             {
@@ -1114,7 +1170,7 @@ impl Grantor {
     /// Updates the preemption timer of `group`, and returns the challenger to transfer it to now.
     fn due_challenger(&mut self, now: LeaseInstant, group: &str) -> Option<Challenger> {
         let holder = self.state.holder(group)?;
-        if self.state.successor(group).is_some() {
+        if self.state.transfer(group).is_some() {
             return None;
         }
 
@@ -1226,10 +1282,11 @@ impl Grantor {
         }
     }
 
-    /// The best successor for each group of the stopping session `sid`.
+    /// The heir, or else the best successor, for each group of the stopping session `sid`.
     fn handovers_for_stop(&self, sid: SessionId) -> Vec<Handover> {
         self.next_holders(sid, |candidates, holder| {
-            candidates.successors(holder).next()
+            let mut successors = candidates.successors(holder);
+            successors.find(|to| self.may_transfer(candidates.group, *to))
         })
         .into_iter()
         .map(|(group, to)| Handover {
@@ -1240,7 +1297,8 @@ impl Grantor {
         .collect()
     }
 
-    /// Each group that `leaving` holds, with the next holder that `choose` returns for it.
+    /// Each group that `leaving` holds, with the next holder that `choose` returns for it. A
+    /// successor takes precedence over that choice.
     fn next_holders(
         &self,
         leaving: SessionId,
@@ -1320,23 +1378,27 @@ fn report_lifetime(session: &Session) -> Duration {
     session.ttl / 4
 }
 
-fn grant_indexes(state: &State) -> BTreeMap<SessionId, GrantIndexes> {
-    let mut grant_indexes = BTreeMap::new();
-    for group in state.groups.values() {
-        let Some(holder) = &group.holder else {
-            continue;
-        };
+/// The session that must release `group` before it can move: the holder during a transfer, or a
+/// dismissed heir.
+fn releasing_session(group: &Group) -> Option<SessionId> {
+    let holder = group.transfer().and(group.holder.as_ref());
+    holder.or(group.dismissed_heir()).map(|grant| grant.sid)
+}
 
-        let changed_index = match &group.successor {
-            Some(successor) => successor.since,
-            None => holder.since,
-        };
-        let indexes = grant_indexes.entry(holder.sid).or_insert(GrantIndexes {
-            first: holder.since,
-            latest: changed_index,
-        });
-        indexes.first = indexes.first.min(holder.since);
-        indexes.latest = indexes.latest.max(changed_index);
+fn grant_indexes(state: &State) -> BTreeMap<SessionId, GrantIndexes> {
+    let mut grant_indexes: BTreeMap<SessionId, GrantIndexes> = BTreeMap::new();
+    for group in state.groups.values() {
+        if let Some(holder) = &group.holder {
+            let indexes = grant_indexes.entry(holder.sid).or_default();
+            indexes.first = Some(indexes.first.unwrap_or(u64::MAX).min(holder.since));
+            indexes.newest = indexes.newest.max(holder.since);
+            indexes.latest = indexes.latest.max(holder.required_index);
+        }
+
+        if let (Some(sid), Some(successor)) = (releasing_session(group), &group.successor) {
+            let indexes = grant_indexes.entry(sid).or_default();
+            indexes.latest = indexes.latest.max(successor.since);
+        }
     }
 
     grant_indexes

@@ -83,9 +83,7 @@ impl Candidates<'_, '_> {
         for Ranked { director, reason } in self.rank_against(now, holder, lan_failover) {
             let sid = director.id;
             if let Reason::Displaces(cause) = reason
-                // With the holder's definition, `is_eligible` needs no other group's addresses.
-                && self.has_definition_of(holder, sid)
-                && self.is_eligible(sid)
+                && self.may_succeed(holder, sid)
             {
                 challengers.push(Challenger {
                     sid,
@@ -96,6 +94,12 @@ impl Candidates<'_, '_> {
         }
 
         challengers
+    }
+
+    /// Whether the state would accept `sid` as the successor, if the group had none.
+    pub(super) fn may_succeed(&self, holder: &Grant, sid: SessionId) -> bool {
+        // With the holder's definition, `is_eligible` needs no other group's addresses.
+        self.has_definition_of(holder, sid) && self.is_eligible(sid)
     }
 
     /// Whether a successor displaces a holder that is unreachable on the LAN.

@@ -74,10 +74,7 @@ impl TransferQueue {
         let is_claimed = |group: &str, to: SessionId| {
             let session = state.sessions.get(&to);
             let claimed = session.and_then(|session| self.claimed.get(&session.node));
-            let mut grants = state
-                .holder(group)
-                .into_iter()
-                .chain(state.successor(group));
+            let mut grants = state.holder(group).into_iter().chain(state.transfer(group));
             grants.any(|grant| grant.sid == to && Some(&grant.token) <= claimed)
         };
 

@@ -273,11 +273,12 @@ fn resume_holder(fixture: &Fixture, director: usize) -> Holder {
 }
 
 #[test]
-fn failback_needs_three_entries_per_batch() {
-    // Three entries declare the candidacies. Each of eight batches then has a PrepareTransfer, a
-    // Release, and the new candidacies of the old holder.
+fn failback_needs_four_entries_per_batch() {
+    // Three entries declare the candidacies, and three name their director as the heir. Each of
+    // eight batches then has a PrepareTransfer, a Release, the new candidacies of the old holder,
+    // and its naming as the heir.
     let (_, entries) = Failback::run(false);
-    assert!(entries <= 3 + 8 * 3, "{entries}");
+    assert!(entries <= 3 + 3 + 8 * 4, "{entries}");
 }
 
 #[test]
