@@ -43,7 +43,9 @@ impl Deferral {
             self.until = None;
         }
 
-        self.note_holders(node, state);
+        for group in state.groups.keys() {
+            self.note_holder(node, state, group);
+        }
     }
 
     /// Notes that the lease of `node` has expired. `state` is the applied state at the log index
@@ -84,8 +86,14 @@ impl Deferral {
         }
 
         self.has_expired = false;
-        // A group may have moved while this director was cut off.
-        self.note_holders(node, state);
+
+        // A group may have moved while this director was cut off. An heir is no evidence of that,
+        // because the log promotes it even if it has lost its lease too.
+        for group in state.groups.keys() {
+            if state.holder(group).is_some_and(|it| !it.is_inherited()) {
+                self.note_holder(node, state, group);
+            }
+        }
         self.until = Some(now + deferral_time(ttl));
     }
 
@@ -104,18 +112,16 @@ impl Deferral {
         self.lapse_until.is_some_and(|until| !now.reached(until))
     }
 
-    /// Updates `groups` from the holders in `state`. A group without a holder is left as it was.
-    fn note_holders(&mut self, node: NodeId, state: &State) {
-        for group in state.groups.keys() {
-            match state.holder_node(group) {
-                Some(holder) if holder == node => {
-                    self.groups.remove(group);
-                }
-                Some(_) => {
-                    self.groups.insert(group.clone());
-                }
-                None => {}
+    /// Updates `groups` from the holder of `group`. A group without a holder is left as it was.
+    fn note_holder(&mut self, node: NodeId, state: &State, group: &str) {
+        match state.holder_node(group) {
+            Some(holder) if holder == node => {
+                self.groups.remove(group);
             }
+            Some(_) => {
+                self.groups.insert(group.to_owned());
+            }
+            None => {}
         }
     }
 

@@ -264,11 +264,19 @@ pub struct Grant {
     /// The log index of the last change: the grant itself, the promotion from successor to holder,
     /// an amendment, or the dismissal of an heir.
     pub since: u64,
-    /// The session must apply the log up to this index to act on the grant. It equals `since`,
-    /// except for an heir that has outlived the holder's session. The voters report that to it.
+    /// The session must apply the log up to this index to serve the group. An heir needs only its
+    /// naming, even after the holder's session has ended, because the voters report that to it.
     pub required_index: u64,
     /// The virtual router and the addresses that the grant covers.
     pub definition: GroupDefinition,
+}
+
+impl Grant {
+    /// For a holder's grant: whether it was the heir when the previous holder's session ended. It
+    /// may itself have failed before that.
+    pub fn is_inherited(&self) -> bool {
+        self.required_index < self.since
+    }
 }
 
 /// A session's candidacy for a group.
