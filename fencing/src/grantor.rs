@@ -1,9 +1,9 @@
 //! The Raft leader's side of the lease protocol.
 //!
 //! The [`Grantor`] fences sessions that have stopped renewing, expires them once the voters'
-//! promises have elapsed, grants free VIP groups, transfers held ones and names their heirs. It only ends a session
-//! on the reports of enough voters to intersect every quorum. Each proposal is valid only under the
-//! [`Leadership`] that made it.
+//! promises have elapsed, grants free VIP groups, transfers held ones and names their heirs. It
+//! only ends a session on the reports of enough voters to intersect every quorum. Each proposal is
+//! valid only under the [`Leadership`] that made it.
 
 mod candidates;
 mod heirs;
@@ -25,6 +25,7 @@ use hamesh_state::command::{
 };
 use hamesh_state::membership::Membership;
 use hamesh_state::state::{Grant, Group, Session, State};
+use heirs::{choose_heir, dismissed_heirs, is_blocked_by_heir};
 use losses::LossHistory;
 use replication::Replication;
 use schedule::Schedule;
@@ -104,6 +105,10 @@ pub struct Grantor {
     quorum_since: LeaseInstant,
     /// The sessions that could act on a grant at once, as of the last event.
     responsive: BTreeSet<SessionId>,
+    /// The holders that have stopped renewing, as of the last event.
+    failing: BTreeSet<SessionId>,
+    /// The holders that have yet to report their newest grant, as of the last event.
+    unreported: BTreeSet<SessionId>,
     replication: Replication,
     lan_reports: BTreeMap<GroupName, BTreeMap<NodeId, LanReachability>>,
     /// The local voter's view of each session, as of the last tick.
@@ -111,25 +116,27 @@ pub struct Grantor {
     suspects: BTreeMap<SessionId, Suspect>,
     groups: BTreeMap<GroupName, GroupTimers>,
     transfers: TransferQueue,
-    /// The sessions that hold groups or are dismissed as heirs.
+    /// The sessions that hold groups.
     grant_indexes: BTreeMap<SessionId, GrantIndexes>,
     /// See [`State::grantees`].
     grantees: BTreeSet<SessionId>,
+    /// The sessions that must release the token of an heir.
+    dismissed_heirs: BTreeSet<SessionId>,
     losses: LossHistory,
     /// The highest [`Suspect::round`] so far.
     round: u64,
     schedule: Schedule,
 }
 
-/// The log entries that concern the groups of one session.
-#[derive(Clone, Copy, Debug, Default, Hash)]
+/// The log entries that concern the groups of one holder.
+#[derive(Clone, Copy, Debug, Hash)]
 struct GrantIndexes {
-    /// The earliest entry that made it the holder of one of them.
-    first: Option<u64>,
-    /// The latest such entry, or amendment.
+    /// The earliest entry that granted one of them.
+    first: u64,
+    /// The latest entry that granted or amended one of them.
     newest: u64,
-    /// The latest entry that it must act on: a grant, a transfer or its dismissal as an heir.
-    latest: u64,
+    /// The latest entry that the holder must apply to serve them, or to transfer one.
+    required: u64,
 }
 
 /// The groups to examine after an event. With many groups, examining all of them each time would be
@@ -255,6 +262,8 @@ struct GroupTimers {
     successor_named: Option<Seen<u64>>,
     /// The backoff of the last choice of an heir, until that is applied.
     heir_retry: Retry,
+    /// Whether a transfer or an amendment waits for the heir to release its token.
+    is_blocked_by_heir: bool,
     /// The best candidate that outranks the holder.
     preemptor: Option<Seen<SessionId>>,
     /// When LAN reports last caused a transfer.
@@ -359,6 +368,8 @@ impl Grantor {
             voters_since: started_at,
             quorum_since: started_at,
             responsive: BTreeSet::new(),
+            failing: BTreeSet::new(),
+            unreported: BTreeSet::new(),
             replication: Replication::default(),
             lan_reports: BTreeMap::new(),
             local_activity: BTreeMap::new(),
@@ -367,6 +378,7 @@ impl Grantor {
             transfers: TransferQueue::default(),
             grant_indexes: BTreeMap::new(),
             grantees: BTreeSet::new(),
+            dismissed_heirs: BTreeSet::new(),
             losses: LossHistory::new(max_hold_down),
             round: 0,
             schedule: Schedule::default(),
@@ -384,6 +396,7 @@ impl Grantor {
         };
 
         self.update_responsive(now);
+        self.update_holders(now);
         if let Some(scope) = scope {
             let scope = if is_tick && self.schedule.is_scan_due(now) {
                 Scope::All
@@ -464,25 +477,11 @@ impl Grantor {
                 Some(Scope::Free)
             }
             Event::Tick(activity) => {
-                let unreported = self.count_unreported_grants();
                 self.local_activity = activity;
-                if self.count_unreported_grants() < unreported {
-                    self.schedule.request_scan(now);
-                }
-
                 self.schedule.ticked();
                 Some(Scope::Free)
             }
         }
-    }
-
-    /// The number of holders that have yet to report their newest grant, which then gets an heir.
-    fn count_unreported_grants(&self) -> usize {
-        let is_unreported = |(sid, indexes): &(&SessionId, &GrantIndexes)| {
-            let local = self.local_activity.get(sid);
-            local.is_none_or(|activity| activity.acted_index < indexes.newest)
-        };
-        self.grant_indexes.iter().filter(is_unreported).count()
     }
 
     /// Adopts a new applied state, and returns the groups to examine.
@@ -518,6 +517,7 @@ impl Grantor {
 
         self.grant_indexes = grant_indexes(&self.state);
         self.grantees = self.state.grantees();
+        self.dismissed_heirs = dismissed_heirs(&self.state);
 
         let changed: Vec<GroupName> = self
             .state
@@ -677,6 +677,7 @@ impl Grantor {
             self.overdue_grant(now, *sid, session.ttl)
                 .max(self.overdue_transfer(now, *sid, session))
         };
+        let overdue = overdue.max(self.overdue_dismissal(now, *sid, session));
 
         let local = self.local_activity.get(sid);
         let is_idle = self.is_idle(*sid, session);
@@ -824,12 +825,8 @@ impl Grantor {
     /// a grant.
     fn pace(&self, sid: SessionId) -> Pace {
         let acted_index = self.local_activity.get(&sid).map(|local| local.acted_index);
-        match self
-            .grant_indexes
-            .get(&sid)
-            .and_then(|indexes| indexes.first)
-        {
-            Some(first) if acted_index >= Some(first) => Pace::Full,
+        match self.grant_indexes.get(&sid) {
+            Some(indexes) if acted_index >= Some(indexes.first) => Pace::Full,
             Some(_) | None => Pace::Standby,
         }
     }
@@ -840,7 +837,7 @@ impl Grantor {
         let latest = self
             .grant_indexes
             .get(&sid)
-            .map_or(0, |indexes| indexes.latest);
+            .map_or(0, |indexes| indexes.required);
         self.local_activity
             .get(&sid)
             .is_some_and(|activity| activity.acted_index >= latest)
@@ -927,8 +924,8 @@ impl Grantor {
         overdue.max()
     }
 
-    /// The index of an entry that moves a group to or from `sid` or dismisses it as an heir, if the
-    /// session is to be fenced for not applying it.
+    /// The index of an entry that moves a group to or from `sid`, if the session is to be fenced
+    /// for not applying it.
     fn overdue_transfer(
         &self,
         now: LeaseInstant,
@@ -939,13 +936,14 @@ impl Grantor {
             .replication
             .is_stalled(now, session.node, stall_limit(session));
         let index = if is_stalled {
-            self.grant_indexes.get(&sid)?.latest
+            self.grant_indexes.get(&sid)?.required
         } else {
-            let timeout = session.ttl.max(MIN_ACT_TIMEOUT) + self.replication.allowance(now);
-            let groups = self.state.groups.iter();
-            let named = groups
-                .filter(|(_, group)| releasing_session(group) == Some(sid))
-                .filter_map(|(name, _)| self.groups.get(name)?.successor_named);
+            let timeout = self.act_timeout(now, session);
+            let named = self
+                .state
+                .held_by(sid)
+                .filter(|(group, _)| self.state.transfer(group).is_some())
+                .filter_map(|(group, _)| self.groups.get(group)?.successor_named);
             named
                 .filter(|named| now.since(named.at) >= timeout)
                 .map(|named| named.value)
@@ -953,6 +951,11 @@ impl Grantor {
         };
 
         self.is_worth_fencing(now, sid).then_some(index)
+    }
+
+    /// How long a session that follows the log has to act on a change of a successor.
+    fn act_timeout(&self, now: LeaseInstant, session: &Session) -> Duration {
+        session.ttl.max(MIN_ACT_TIMEOUT) + self.replication.allowance(now)
     }
 
     /// Whether to fence a session that blocks a transfer.
@@ -1006,7 +1009,10 @@ impl Grantor {
             }
 
             let is_stale = until_stale.is_none();
-            if is_stale || !self.has_acted(*sid) || self.is_deferring(now, *sid, session) {
+            let must_act = !self.has_acted(*sid)
+                || self.unreported.contains(sid)
+                || self.dismissed_heirs.contains(sid);
+            if is_stale || must_act || self.is_deferring(now, *sid, session) {
                 timers.push(now + LAG_CHECK_INTERVAL);
             }
 
@@ -1105,13 +1111,7 @@ impl Grantor {
                 self.transfers.push(name.clone());
             }
 
-            if let Some(choice) = self.choose_heir(now, name, challenger)
-                && let Some(timers) = self.groups.get_mut(name)
-                && timers.heir_retry.is_due(now)
-            {
-                timers.heir_retry = timers.heir_retry.attempted(now);
-                choices.push(choice);
-            }
+            choices.extend(self.due_heir_choice(now, name, challenger));
         }
 
         for batch in split_into_batches(choices) {
@@ -1174,6 +1174,11 @@ impl Grantor {
             return None;
         }
 
+        // A transfer would replace the token under which the heir is about to serve.
+        if self.state.heir(group).is_some() && self.failing.contains(&holder.sid) {
+            return None;
+        }
+
         let held_addresses = OnceCell::new();
         let challengers = self
             .candidates(group, &self.state, &held_addresses)
@@ -1214,6 +1219,122 @@ impl Grantor {
                 .chain(grace_periods)
                 .chain(self.losses.hold_down_ends()),
         )
+    }
+}
+
+/// Names and dismisses heirs.
+impl Grantor {
+    /// The change to propose now for the heir of group `name`. The group is due to move to
+    /// `challenger`, if there is one.
+    fn due_heir_choice(
+        &mut self,
+        now: LeaseInstant,
+        name: &str,
+        challenger: Option<Challenger>,
+    ) -> Option<HeirChoice> {
+        let group = self.state.groups.get(name)?;
+        let holder = group.holder.as_ref()?;
+
+        let held_addresses = OnceCell::new();
+        let candidates = self.candidates(name, &self.state, &held_addresses);
+        let is_reported = self.has_reported(holder.sid, holder.since);
+        let choice = choose_heir(&candidates, challenger, is_reported);
+
+        let timers = self.groups.get_mut(name)?;
+        timers.is_blocked_by_heir = is_blocked_by_heir(&self.state, group, challenger);
+
+        let is_changing = self.failing.contains(&holder.sid) || timers.is_transferring(now);
+        if choice.is_none() || is_changing || !timers.heir_retry.is_due(now) {
+            return None;
+        }
+
+        timers.heir_retry = timers.heir_retry.attempted(now);
+        choice
+    }
+
+    /// The index of an entry that dismisses the heir `sid`, if the session is to be fenced for not
+    /// applying it.
+    ///
+    /// The Fence interrupts the groups that the session holds. Only a group that waits for the heir
+    /// justifies that.
+    fn overdue_dismissal(
+        &self,
+        now: LeaseInstant,
+        sid: SessionId,
+        session: &Session,
+    ) -> Option<u64> {
+        if !self.dismissed_heirs.contains(&sid) {
+            return None;
+        }
+
+        let is_stalled = self
+            .replication
+            .is_stalled(now, session.node, stall_limit(session));
+        let timeout = self.act_timeout(now, session);
+        let has_groups = self.grantees.contains(&sid);
+
+        let overdue = self.state.groups.iter().filter_map(|(name, group)| {
+            group.dismissed_heir().filter(|heir| heir.sid == sid)?;
+            let timers = self.groups.get(name)?;
+            let dismissed = timers.successor_named?;
+
+            let is_overdue = is_stalled || now.since(dismissed.at) >= timeout;
+            let is_justified = timers.is_blocked_by_heir || !has_groups;
+            (is_overdue && is_justified).then_some(dismissed.value)
+        });
+
+        let index = overdue.max()?;
+        self.is_worth_fencing(now, sid).then_some(index)
+    }
+
+    /// Finds the holders whose successors must stay as they are, and requests a scan if they have
+    /// changed.
+    fn update_holders(&mut self, now: LeaseInstant) {
+        let mut failing = BTreeSet::new();
+        let mut unreported = BTreeSet::new();
+        for (&sid, indexes) in &self.grant_indexes {
+            if !self.is_renewing(now, sid) {
+                failing.insert(sid);
+            }
+            if !self.has_reported(sid, indexes.newest) {
+                unreported.insert(sid);
+            }
+        }
+
+        if self.failing != failing || self.unreported != unreported {
+            self.schedule.request_scan(now);
+        }
+        self.failing = failing;
+        self.unreported = unreported;
+    }
+
+    /// Whether any voter has acknowledged a recent renewal. The leader itself may be cut off from a
+    /// healthy holder.
+    fn is_renewing(&self, now: LeaseInstant, sid: SessionId) -> bool {
+        let Some(session) = self.state.sessions.get(&sid).filter(|it| !it.is_fenced()) else {
+            return false;
+        };
+
+        let limit = Some(stale_limit(session.ttl, Pace::Full));
+        let is_reported = self.suspects.get(&sid).is_some_and(|suspect| {
+            let renewed = suspect.voters_where(|at, activity| {
+                let is_recent = activity.renewal_age.is_some() && activity.renewal_age < limit;
+                is_recent && now.since(at) < report_lifetime(session)
+            });
+            !renewed.is_empty()
+        });
+
+        is_reported || self.time_until_stale(sid, session).is_some()
+    }
+
+    /// Whether a voter has seen `sid` act on the entry at `index`.
+    fn has_reported(&self, sid: SessionId, index: u64) -> bool {
+        let suspect = self.suspects.get(&sid);
+        let reports = suspect.into_iter().flat_map(|it| it.reports.values());
+        let local = self.local_activity.get(&sid);
+
+        let mut activities = reports.map(|report| &report.value).chain(local);
+        activities.any(|activity| activity.acted_index >= index)
     }
 }
 
@@ -1378,27 +1499,25 @@ fn report_lifetime(session: &Session) -> Duration {
     session.ttl / 4
 }
 
-/// The session that must release `group` before it can move: the holder during a transfer, or a
-/// dismissed heir.
-fn releasing_session(group: &Group) -> Option<SessionId> {
-    let holder = group.transfer().and(group.holder.as_ref());
-    holder.or(group.dismissed_heir()).map(|grant| grant.sid)
-}
-
 fn grant_indexes(state: &State) -> BTreeMap<SessionId, GrantIndexes> {
-    let mut grant_indexes: BTreeMap<SessionId, GrantIndexes> = BTreeMap::new();
+    let mut grant_indexes = BTreeMap::new();
     for group in state.groups.values() {
-        if let Some(holder) = &group.holder {
-            let indexes = grant_indexes.entry(holder.sid).or_default();
-            indexes.first = Some(indexes.first.unwrap_or(u64::MAX).min(holder.since));
-            indexes.newest = indexes.newest.max(holder.since);
-            indexes.latest = indexes.latest.max(holder.required_index);
-        }
+        let Some(holder) = &group.holder else {
+            continue;
+        };
 
-        if let (Some(sid), Some(successor)) = (releasing_session(group), &group.successor) {
-            let indexes = grant_indexes.entry(sid).or_default();
-            indexes.latest = indexes.latest.max(successor.since);
-        }
+        let required = match group.transfer() {
+            Some(successor) => successor.since,
+            None => holder.required_index,
+        };
+        let indexes = grant_indexes.entry(holder.sid).or_insert(GrantIndexes {
+            first: holder.since,
+            newest: holder.since,
+            required,
+        });
+        indexes.first = indexes.first.min(holder.since);
+        indexes.newest = indexes.newest.max(holder.since);
+        indexes.required = indexes.required.max(required);
     }
 
     grant_indexes

@@ -1,95 +1,88 @@
-//! Names the heir of each held group, and dismisses an heir that should no longer be one.
+//! Chooses the heir of a held group, and decides when to dismiss it.
 //!
 //! The heir is the standby that would receive the group if it became free. An heir that stops
 //! following the log is kept, because it can still serve the group.
 
-use super::Grantor;
-use super::candidates::Challenger;
-use crate::clock::LeaseInstant;
-use hamesh_state::command::{GroupName, HeirChoice, SessionId};
-use hamesh_state::state::{Grant, Group, Succession};
-use std::cell::OnceCell;
+use super::candidates::{Candidates, Challenger};
+use hamesh_state::command::{HeirChoice, SessionId};
+use hamesh_state::state::{Grant, Group, State, Succession};
+use std::collections::BTreeSet;
 
-impl Grantor {
-    /// The change to propose for the heir of group `name`, which is due to move to `challenger`.
-    pub(super) fn choose_heir(
-        &self,
-        now: LeaseInstant,
-        name: &GroupName,
-        challenger: Option<Challenger>,
-    ) -> Option<HeirChoice> {
-        let group = self.state.groups.get(name)?;
-        let holder = group.holder.as_ref()?;
-        if self.is_failing(holder.sid) || self.groups.get(name)?.is_transferring(now) {
-            return None;
+/// The change to propose for the heir of a group. The group is due to move to `challenger`, if
+/// there is one.
+///
+/// `is_reported` is true once the holder has reported its grant. Until then, its session may
+/// outlast its lease (rule "reported grant").
+pub(super) fn choose_heir(
+    candidates: &Candidates<'_, '_>,
+    challenger: Option<Challenger>,
+    is_reported: bool,
+) -> Option<HeirChoice> {
+    let state = candidates.state;
+    let group = state.groups.get(candidates.group)?;
+    let holder = group.holder.as_ref()?;
+
+    match group.succession {
+        None if is_reported && challenger.is_none() && may_have_heir(state, group, holder) => {
+            let heir = candidates.successors(holder).next()?;
+            Some(HeirChoice {
+                group: candidates.group.to_owned(),
+                token: holder.token,
+                heir: Some(heir),
+            })
         }
-
-        match group.succession {
-            None if challenger.is_none() && self.may_have_heir(group, holder) => {
-                if !self.ends_with_its_lease(holder) {
-                    return None;
-                }
-
-                let held_addresses = OnceCell::new();
-                let candidates = self.candidates(name, &self.state, &held_addresses);
-                let heir = candidates.successors(holder).next()?;
-                Some(HeirChoice {
-                    group: name.clone(),
-                    token: holder.token,
-                    heir: Some(heir),
-                })
-            }
-            Some(Succession::Heir) => {
-                let heir = group.heir()?;
-                let blocks_transfer = challenger.is_some_and(|to| to.sid != heir.sid);
-                let is_replaceable = challenger.is_none() && self.is_outranked(name, holder, heir);
-
-                let must_go =
-                    blocks_transfer || is_replaceable || !self.may_have_heir(group, holder);
-                must_go.then(|| HeirChoice {
-                    group: name.clone(),
-                    token: heir.token,
-                    heir: None,
-                })
-            }
-            None | Some(Succession::DismissedHeir | Succession::Transfer(_)) => None,
+        Some(Succession::Heir) => {
+            let heir = group.heir()?;
+            let is_replaceable = challenger.is_none() && is_outranked(candidates, holder, heir);
+            let must_go = is_replaceable || is_blocked_by_heir(state, group, challenger);
+            must_go.then(|| HeirChoice {
+                group: candidates.group.to_owned(),
+                token: heir.token,
+                heir: None,
+            })
         }
+        None | Some(Succession::DismissedHeir | Succession::Transfer(_)) => None,
+    }
+}
+
+/// Whether the heir of `group` must go before the group can move to `challenger`, or before its
+/// holder can change the grant.
+pub(super) fn is_blocked_by_heir(
+    state: &State,
+    group: &Group,
+    challenger: Option<Challenger>,
+) -> bool {
+    let (Some(holder), Some(heir)) = (&group.holder, group.heir()) else {
+        return false;
+    };
+
+    challenger.is_some_and(|to| to.sid != heir.sid) || !may_have_heir(state, group, holder)
+}
+
+/// False if an heir would keep the holder from amending its grant or exchanging its token.
+///
+/// A pair has no heirs either. Its only voter is usually the holder, and a takeover replaces the
+/// log that has issued the heir's token.
+fn may_have_heir(state: &State, group: &Group, holder: &Grant) -> bool {
+    let wanted = group.candidates.get(&holder.sid);
+    let is_amending = wanted.is_some_and(|wanted| wanted.definition != holder.definition);
+
+    state.members.len() > 2 && !is_amending && !state.is_superseded(holder.token)
+}
+
+/// Whether `heir` is no longer eligible, or follows the log and is not the best standby.
+fn is_outranked(candidates: &Candidates<'_, '_>, holder: &Grant, heir: &Grant) -> bool {
+    if !candidates.may_succeed(holder, heir.sid) {
+        return true;
     }
 
-    /// Whether the session has stopped renewing. The heirs of its groups may be about to serve.
-    fn is_failing(&self, sid: SessionId) -> bool {
-        self.state.sessions.get(&sid).is_none_or(|session| {
-            session.is_fenced() || self.time_until_stale(sid, session).is_none()
-        })
-    }
+    candidates.responsive.contains(&heir.sid)
+        && candidates.successors(holder).next() != Some(heir.sid)
+}
 
-    /// Whether the holder has reported its grant, so that a lapse is final (rule "reported grant").
-    fn ends_with_its_lease(&self, holder: &Grant) -> bool {
-        self.local_activity
-            .get(&holder.sid)
-            .is_some_and(|activity| activity.acted_index >= holder.since)
-    }
-
-    /// False if an heir would keep the holder from amending its grant or exchanging its token.
-    ///
-    /// A pair has no heirs either. Its only voter is usually the holder, and a takeover replaces
-    /// the log that has issued the heir's token.
-    fn may_have_heir(&self, group: &Group, holder: &Grant) -> bool {
-        let wanted = group.candidates.get(&holder.sid);
-        let is_amending = wanted.is_some_and(|wanted| wanted.definition != holder.definition);
-
-        self.state.members.len() > 2 && !is_amending && !self.state.is_superseded(holder.token)
-    }
-
-    /// Whether `heir` is no longer eligible, or follows the log and is not the best standby.
-    fn is_outranked(&self, name: &str, holder: &Grant, heir: &Grant) -> bool {
-        let held_addresses = OnceCell::new();
-        let candidates = self.candidates(name, &self.state, &held_addresses);
-        if !candidates.may_succeed(holder, heir.sid) {
-            return true;
-        }
-
-        self.responsive.contains(&heir.sid)
-            && candidates.successors(holder).next() != Some(heir.sid)
-    }
+pub(super) fn dismissed_heirs(state: &State) -> BTreeSet<SessionId> {
+    let groups = state.groups.values();
+    groups
+        .filter_map(|group| Some(group.dismissed_heir()?.sid))
+        .collect()
 }

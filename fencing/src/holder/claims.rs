@@ -103,7 +103,7 @@ impl Claim {
         }
     }
 
-    /// Returns a token that was never claimed, but keeps the candidacy and any pin.
+    /// Releases `token` without a claim, and keeps the candidacy and any pin.
     fn exchange(token: FencingToken, sid: SessionId) -> Self {
         Self {
             to: Some(sid),
@@ -325,18 +325,12 @@ pub(super) struct Inputs<'a> {
 }
 
 impl Inputs<'_> {
-    /// Whether the holder's lease of `group` has lapsed, and its heir is fit to serve it.
-    ///
-    /// An heir that is drained or in FAULT keeps its token. It may recover before the disks do.
-    fn may_inherit(&self, name: &str, group: &Group) -> bool {
+    /// Whether `group` has an heir, and its holder's lease has lapsed.
+    fn has_lapsed(&self, group: &Group) -> bool {
         let (Some(holder), Some(heir)) = (&group.holder, group.heir()) else {
             return false;
         };
-
-        let is_wanted = self.candidacies.get(name).is_some_and(Candidacy::is_wanted);
-        let session = self.state.sessions.get(&self.sid);
-        let is_drained = session.is_some_and(|session| self.state.is_drained(session.node));
-        self.lapses.may_inherit(holder, heir) && is_wanted && !is_drained
+        self.lapses.has_lapsed_since_naming(holder, heir)
     }
 }
 
@@ -387,18 +381,22 @@ impl<'a> Context<'a> {
             return cause;
         }
 
-        let session = self.state.sessions.get(&self.sid);
         if self.stopping_since.is_some() {
             ReleaseCause::Stopped
         } else if candidacy.is_none() {
             ReleaseCause::NotRequested
         } else if !self.state.must_withdraw(group, self.sid) {
             ReleaseCause::Reconfigured
-        } else if session.is_some_and(|session| self.state.is_drained(session.node)) {
+        } else if self.is_drained() {
             ReleaseCause::Drained
         } else {
             ReleaseCause::PriorityZero
         }
+    }
+
+    fn is_drained(&self) -> bool {
+        let session = self.state.sessions.get(&self.sid);
+        session.is_some_and(|session| self.state.is_drained(session.node))
     }
 
     /// Whether this director wants to serve `group` with the granted definition.
@@ -772,6 +770,7 @@ impl Claims {
             .any(|(group, grant)| context.expects_successor(group, grant));
 
         let mut batch = ClaimBatch::new(self.running_claims());
+        batch.needs_record = self.forget_replaced_grants();
         for (group, grant) in grants {
             self.reconcile_group(&context, group, grant, &mut batch, actions);
         }
@@ -788,6 +787,17 @@ impl Claims {
         }
     }
 
+    /// Removes the recorded grants that have ended without a Release, as when a transfer replaces
+    /// the token of an heir. Returns whether there were any.
+    fn forget_replaced_grants(&mut self) -> bool {
+        let count = self.recorded_grants.len();
+        self.recorded_grants.retain(|(group, token)| {
+            let claim = self.groups.get(group);
+            claim.is_some_and(|claim| claim.token == *token)
+        });
+        self.recorded_grants.len() < count
+    }
+
     /// Starts to release the unclaimed groups whose heir this session cannot remain: the leader has
     /// dismissed it, or an earlier process may have released the token.
     fn decline_inheritances(&mut self, inputs: Inputs<'_>) {
@@ -796,7 +806,7 @@ impl Claims {
                 continue;
             };
 
-            let is_dismissed = group.dismissed_heir().is_some() && !inputs.may_inherit(name, group);
+            let is_dismissed = group.dismissed_heir().is_some() && !inputs.has_lapsed(group);
             let precedes_registration = Some(heir.token) <= self.registration_token;
             if is_dismissed || precedes_registration {
                 self.groups
@@ -875,9 +885,15 @@ impl Claims {
             None => return,
         };
 
+        let is_inherited = context.state.heir(group) == Some(grant) || grant.is_inherited();
         let claim = if !context.wants_grant(group, grant) {
             Claim {
                 cause: context.release_cause(group),
+                ..Claim::new(token, Step::Releasing)
+            }
+        } else if is_inherited && context.is_drained() {
+            Claim {
+                cause: ReleaseCause::Drained,
                 ..Claim::new(token, Step::Releasing)
             }
         } else if !follows_registration {
@@ -923,7 +939,7 @@ impl Claims {
         let message = inputs.state.holder_node(name).zip(transfer);
         let is_ready = message.is_some_and(|message| self.ready_transfers.contains(&message));
 
-        is_claimed || is_ready || inputs.may_inherit(name, group)
+        is_claimed || is_ready || inputs.has_lapsed(group)
     }
 
     /// Proposes each pending Release until it is applied.

@@ -66,7 +66,7 @@ impl Lapses {
             let holder = inheritance.holder.sid;
             holders.insert(holder);
 
-            if !self.may_inherit(inheritance.holder, inheritance.heir)
+            if !self.has_lapsed_since_naming(inheritance.holder, inheritance.heir)
                 && let Some(session) = state.sessions.get(&holder)
             {
                 self.watched.insert(holder, session.promise);
@@ -82,7 +82,7 @@ impl Lapses {
     /// Whether the lease of `holder` has lapsed since `heir` was named.
     ///
     /// An earlier lapse proves nothing, because the session may have been a standby then.
-    pub(super) fn may_inherit(&self, holder: &Grant, heir: &Grant) -> bool {
+    pub(super) fn has_lapsed_since_naming(&self, holder: &Grant, heir: &Grant) -> bool {
         self.lapsed
             .get(&holder.sid)
             .is_some_and(|applied| heir.required_index <= *applied)

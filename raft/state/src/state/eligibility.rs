@@ -116,6 +116,11 @@ impl State {
             return None;
         }
 
+        // A fenced holder completes no transfer, and its heir may be serving under the old token.
+        if group.heir().is_some() && self.sessions.get(&from)?.is_fenced() {
+            return None;
+        }
+
         // The successor takes over the holder's addresses, so they cannot conflict with another
         // group.
         self.check_candidacy(name, to).ok()?;
