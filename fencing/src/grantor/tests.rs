@@ -1,6 +1,7 @@
 mod deadlines;
 mod failback;
 mod flapping;
+mod heirs;
 mod reachability;
 mod stalled;
 
@@ -169,8 +170,14 @@ impl Fixture {
     }
 
     /// Ticks at `millis`, delivers `replies` to any query about the first session, and returns the
-    /// proposals.
+    /// proposals other than the choices of heirs.
     fn tick(&mut self, millis: u64, replies: &[(u64, SessionActivity)]) -> Vec<Command> {
+        let mut proposals = self.tick_with_heirs(millis, replies);
+        proposals.retain(|command| !matches!(command, Command::ChooseHeirs(_)));
+        proposals
+    }
+
+    fn tick_with_heirs(&mut self, millis: u64, replies: &[(u64, SessionActivity)]) -> Vec<Command> {
         self.now = at(millis);
         let mut actions = self
             .grantor

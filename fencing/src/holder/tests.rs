@@ -1,4 +1,5 @@
 mod deadlines;
+mod heir;
 mod overload;
 mod standby;
 

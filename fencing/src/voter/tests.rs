@@ -84,6 +84,78 @@ fn renew(voter: &mut Voter, now: LeaseInstant) -> Option<Ack> {
     }
 }
 
+/// The session of an heir, which is opened after [`SID`].
+const HEIR: SessionId = SessionId(4);
+
+/// A voter that knows the sessions [`SID`] and [`HEIR`].
+fn voter_with_heir() -> (Voter, State) {
+    let mut state = state();
+    let membership = voters(1, &[1, 2, 3]);
+    state.apply(4, membership.leadership, &open(None, 2));
+
+    let mut voter = voter(&state);
+    voter.handle(at(0), Event::Applied(4, &state, &membership));
+    (voter, state)
+}
+
+/// Renews [`HEIR`], and returns the report on `watched`.
+fn watch(
+    voter: &mut Voter,
+    now: LeaseInstant,
+    watched: SessionId,
+    lapsed: &[SessionId],
+) -> Option<LapseReport> {
+    let renew = Renew {
+        sid: HEIR,
+        seq: 9,
+        process: 5,
+        acted_index: 4,
+        is_deferring: false,
+        watched: [watched].into(),
+        lapsed: lapsed.iter().copied().collect(),
+    };
+    let ack = voter.promise(now, NODE, &renew).unwrap();
+    ack.reports.get(&watched).copied()
+}
+
+fn idle(millis: u64) -> Option<LapseReport> {
+    Some(LapseReport::Idle(Duration::from_millis(millis)))
+}
+
+#[test]
+fn idle_time_for_an_heir_restarts_with_each_promise_and_change_of_membership() {
+    let (mut voter, _) = voter_with_heir();
+    renew(&mut voter, at(100));
+    assert_eq!(watch(&mut voter, at(500), SID, &[]), idle(400));
+
+    voter.handle(at(600), Event::MembershipAppended(voters(5, &[1, 2, 4])));
+    assert_eq!(watch(&mut voter, at(700), SID, &[]), idle(100));
+
+    voter.handle(at(800), Event::Truncated(5));
+    assert_eq!(watch(&mut voter, at(850), SID, &[]), idle(50));
+}
+
+#[test]
+fn session_is_reported_as_ended_only_if_its_opening_was_applied() {
+    let (mut voter, mut state) = voter_with_heir();
+    assert_eq!(watch(&mut voter, at(10), SessionId(5), &[]), None);
+
+    state.sessions.remove(&SID);
+    voter.handle(at(20), Event::Applied(5, &state, &voters(1, &[1, 2, 3])));
+    let report = watch(&mut voter, at(30), SID, &[]);
+    assert_eq!(report, Some(LapseReport::Ended));
+}
+
+#[test]
+fn session_that_an_heir_has_replaced_gets_no_more_promises() {
+    let (mut voter, _) = voter_with_heir();
+    watch(&mut voter, at(2000), SID, &[]);
+    assert!(renew(&mut voter, at(2001)).is_some());
+
+    watch(&mut voter, at(4000), SID, &[SID]);
+    assert_eq!(renew(&mut voter, at(4001)), None);
+}
+
 #[test]
 fn voter_with_unusable_log_neither_promises_nor_reports() {
     let mut voter = voter(&state());

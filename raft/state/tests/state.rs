@@ -6,8 +6,8 @@ use hamesh_state::cause::{FenceCause, ReleaseCause};
 use hamesh_state::codec;
 use hamesh_state::command::{
     ClusterEpoch, ClusterId, Command, Declaration, Family, FencingToken, GateId, GroupDefinition,
-    GroupName, Handover, InvitationId, Leadership, NewMember, NodeId, Outcome, Release, Role,
-    SessionId,
+    GroupName, Handover, HeirChoice, InvitationId, Leadership, NewMember, NodeId, Outcome, Release,
+    Role, SessionId,
 };
 use hamesh_state::state::{Grant, State};
 use proptest::prelude::*;
@@ -490,7 +490,7 @@ fn holder_keeps_group_when_successor_leaves() {
         log.apply(&Command::Release(vec![Release {
             group: "web".to_owned(),
             token,
-            to: Some(successor),
+            to: None,
             cause: ReleaseCause::NotRequested
         }])),
         Outcome::Done
@@ -526,6 +526,8 @@ enum Step {
     Withdraw(usize, usize),
     Release(usize, usize, Option<usize>),
     PrepareTransfer(usize, usize),
+    /// The group, and the new heir or `None` for a dismissal.
+    ChooseHeir(usize, Option<usize>),
     Fence(usize),
     Expire(usize, u64, usize),
     Grant(usize, usize),
@@ -548,6 +550,7 @@ fn step() -> impl Strategy<Value = Step> {
         1 => (any(), group()).prop_map(|(sid, group)| Step::Withdraw(sid, group)),
         3 => (group(), any(), proptest::option::of(any())).prop_map(|(group, t, to)| Step::Release(group, t, to)),
         4 => (any(), any()).prop_map(|(sid, to)| Step::PrepareTransfer(sid, to)),
+        4 => (group(), proptest::option::of(any())).prop_map(|(group, heir)| Step::ChooseHeir(group, heir)),
         1 => any().prop_map(Step::Fence),
         2 => (any(), 1..3u64, any()).prop_map(|(sid, measured_by, to)| Step::Expire(sid, measured_by, to)),
         6 => (group(), any()).prop_map(|(group, to)| Step::Grant(group, to)),
@@ -568,7 +571,7 @@ fn pick<T: Clone>(from: &[T], index: usize) -> Option<T> {
 }
 
 impl History {
-    fn command(&self, step: &Step) -> Option<Command> {
+    fn command(&self, step: &Step, state: &State) -> Option<Command> {
         let sid = |index: &usize| pick(&self.sids, *index);
         let group = |index: &usize| GROUPS[*index].to_owned();
         let all = |to: SessionId| GROUPS.map(|group| (group.to_owned(), to)).to_vec();
@@ -603,6 +606,17 @@ impl History {
                     })
                     .collect(),
             },
+            Step::ChooseHeir(g, heir) => {
+                let grant = match heir {
+                    Some(_) => state.holder(GROUPS[*g]),
+                    None => state.successor(GROUPS[*g]),
+                };
+                Command::ChooseHeirs(vec![HeirChoice {
+                    group: group(g),
+                    token: grant?.token,
+                    heir: heir.as_ref().and_then(sid),
+                }])
+            }
             Step::Fence(s) => Command::Fence {
                 sid: sid(s)?,
                 cause: FenceCause::Idle,
@@ -640,7 +654,7 @@ proptest! {
         let mut ended: BTreeSet<SessionId> = BTreeSet::new();
         let mut attempts: BTreeMap<(NodeId, u64), u64> = BTreeMap::new();
         for step in &steps {
-            let Some(command) = history.command(step) else { continue };
+            let Some(command) = history.command(step, &log.state) else { continue };
             let before = log.state.clone();
             let outcome = log.apply(&command);
             history.commands.push(command.clone());
@@ -664,7 +678,9 @@ proptest! {
                 }
                 let Some(next) = &group.successor else { continue };
                 // The successor may already be serving, so no other session may take its place.
-                if successor != Some(next) && now(holder) != now(Some(next)) {
+                let is_moved_to_heir = group.heir().is_some()
+                    && log.state.transfer(name).is_some_and(|transfer| transfer.sid == next.sid);
+                if now(successor) != now(Some(next)) && now(holder) != now(Some(next)) && !is_moved_to_heir {
                     let allowed = may_end_grant(&command, next.sid, next.token, &before);
                     prop_assert!(allowed, "{:?} removed the successor of {}", command, name);
                 }

@@ -238,6 +238,7 @@ impl Driver {
 #[test]
 fn healthy_cluster_needs_at_most_one_tick_per_renewal_interval() {
     let mut driver = Driver::new();
+    driver.fixture.name_heir(2);
     (0..1000).for_each(|_| driver.advance());
     assert!(driver.ticks <= 50, "{} ticks in 10 s", driver.ticks);
     assert_eq!(driver.proposals, []);

@@ -4,7 +4,7 @@ use hamesh_state::command::Handover;
 
 impl Fixture {
     /// Reports that every node responds to heartbeats, and that `lagging` lacks the last entry.
-    fn report_lag(&mut self, millis: u64, lagging: u64) {
+    pub(super) fn report_lag(&mut self, millis: u64, lagging: u64) {
         let matched = (1..=3)
             .map(|node| (NodeId(node), self.index - u64::from(node == lagging)))
             .collect();

@@ -3,8 +3,8 @@ use crate::address::MeshAddress;
 use crate::cause::{FenceCause, ReleaseCause};
 use crate::command::{
     ClusterEpoch, ClusterId, Command, ConfigDigest, Declaration, Family, FencingToken, GateId,
-    GroupDefinition, Handover, InvitationId, Leadership, LogOrigin, NewMember, NewRevision, NodeId,
-    Outcome, Release, Role, SessionId, Trial,
+    GroupDefinition, Handover, HeirChoice, InvitationId, Leadership, LogOrigin, NewMember,
+    NewRevision, NodeId, Outcome, Release, Role, SessionId, Trial,
 };
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -212,6 +212,129 @@ fn named_successor_is_not_replaced() {
     assert_eq!(log.apply(&transfer(first)), Outcome::Done);
     assert!(matches!(log.apply(&transfer(second)), Outcome::Refused(_)));
     assert_eq!(log.state.successor("web").unwrap().sid, first);
+}
+
+impl Log {
+    /// Returns the holder of `web`, its heir and another candidate.
+    fn open_with_heir(&mut self) -> [SessionId; 3] {
+        let sessions = [(1, 1), (2, 1), (2, 2)].map(|(node, attempt)| {
+            let sid = self.open(node, 1, attempt, false).unwrap();
+            self.declare(sid, "web", 1);
+            sid
+        });
+        assert!(self.grant("web", sessions[0]));
+        assert!(self.choose_heir(self.index, Some(sessions[1])));
+        sessions
+    }
+
+    fn choose_heir(&mut self, token: u64, heir: Option<SessionId>) -> bool {
+        self.apply(&Command::ChooseHeirs(vec![HeirChoice {
+            group: "web".to_owned(),
+            token: FencingToken(token),
+            heir,
+        }])) == Outcome::Done
+    }
+
+    fn release_web(&mut self, token: u64, to: SessionId) {
+        self.apply(&Command::Release(vec![Release {
+            group: "web".to_owned(),
+            token: FencingToken(token),
+            to: Some(to),
+            cause: ReleaseCause::TokenExchanged,
+        }]));
+    }
+}
+
+#[test]
+fn heir_takes_precedence_over_the_named_grantee_even_if_dismissed() {
+    let mut log = Log::new();
+    let [holder, heir, other] = log.open_with_heir();
+    let token = log.index;
+    assert!(log.choose_heir(token, None));
+
+    log.apply(&Command::CloseSession {
+        sid: holder,
+        grants: vec![("web".to_owned(), other)],
+    });
+    assert_eq!(log.holder("web"), Some((heir, token)));
+}
+
+#[test]
+fn heir_is_replaced_only_after_its_own_release() {
+    let mut log = Log::new();
+    let [_, heir, other] = log.open_with_heir();
+    let heir_token = log.index;
+    let holder_token = heir_token - 1;
+    assert!(log.choose_heir(heir_token, None));
+    assert!(!log.choose_heir(holder_token, Some(other)));
+
+    log.release_web(heir_token, heir);
+    assert!(log.state.groups["web"].candidates.contains_key(&heir));
+    assert!(log.choose_heir(holder_token, Some(other)));
+    assert!(!log.choose_heir(heir_token, None), "a delayed dismissal");
+}
+
+#[test]
+fn delayed_naming_does_not_apply_to_a_later_grant() {
+    let mut log = Log::new();
+    let [_, heir, other] = log.open_with_heir();
+    let holder_token = log.index - 1;
+    log.release_web(holder_token, heir);
+    assert!(!log.choose_heir(holder_token, Some(other)));
+}
+
+#[test]
+fn group_with_an_heir_moves_only_to_it_and_under_a_new_token() {
+    let mut log = Log::new();
+    let [holder, heir, other] = log.open_with_heir();
+    for to in [other, heir] {
+        log.apply(&Command::PrepareTransfer {
+            sid: holder,
+            successors: vec![Handover {
+                group: "web".to_owned(),
+                to,
+                cause: ReleaseCause::Pinned,
+            }],
+        });
+    }
+
+    let transfer = log.state.transfer("web").unwrap();
+    assert_eq!((transfer.sid, transfer.token.0), (heir, log.index));
+}
+
+#[test]
+fn heir_of_a_fenced_holder_keeps_its_token() {
+    let mut log = Log::new();
+    let [holder, heir, _] = log.open_with_heir();
+    let cause = FenceCause::Idle;
+    log.apply(&Command::Fence { sid: holder, cause });
+
+    let outcome = log.apply(&Command::PrepareTransfer {
+        sid: holder,
+        successors: vec![Handover {
+            group: "web".to_owned(),
+            to: heir,
+            cause: ReleaseCause::LanUnreachable,
+        }],
+    });
+    assert!(matches!(outcome, Outcome::Refused(_)));
+}
+
+#[test]
+fn amendment_cannot_change_the_addresses_that_an_heir_would_serve() {
+    let mut log = Log::new();
+    log.open_with_heir();
+    let grant = log.state.holder("web").unwrap().clone();
+    let amend = |definition| Command::Amend {
+        group: "web".to_owned(),
+        since: grant.since,
+        definition,
+    };
+
+    let mut changed = grant.definition.clone();
+    changed.addresses.clear();
+    assert!(matches!(log.apply(&amend(changed)), Outcome::Refused(_)));
+    assert_eq!(log.apply(&amend(grant.definition.clone())), Outcome::Done);
 }
 
 #[test]

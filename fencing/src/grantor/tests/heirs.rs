@@ -1,0 +1,260 @@
+//! The naming and the dismissal of heirs.
+
+use super::*;
+
+impl Fixture {
+    /// Makes the director at position `heir` the heir of `web`.
+    pub(super) fn name_heir(&mut self, heir: usize) {
+        self.append(self.naming(heir));
+        self.deliver_state(&voters(1, &[1, 2, 3]));
+    }
+
+    fn naming(&self, heir: usize) -> Command {
+        Command::ChooseHeirs(vec![HeirChoice {
+            group: "web".to_owned(),
+            token: self.state.holder("web").unwrap().token,
+            heir: Some(self.sids[heir]),
+        }])
+    }
+
+    fn dismissal(&self) -> Command {
+        Command::ChooseHeirs(vec![HeirChoice {
+            group: "web".to_owned(),
+            token: self.state.heir("web").unwrap().token,
+            heir: None,
+        }])
+    }
+
+    /// Returns the proposals of a tick and of a scan at `millis`.
+    fn scan(&mut self, millis: u64) -> Vec<Command> {
+        self.now = at(millis);
+        let actions = self.deliver_state(&voters(1, &[1, 2, 3]));
+        let mut proposals = Vec::new();
+        for action in actions {
+            if let Action::Propose(_, command) = action {
+                proposals.push(command);
+            }
+        }
+
+        proposals.extend(self.tick_with_heirs(millis, &[]));
+        proposals
+    }
+
+    /// Whether the director at `position` is fenced at `millis`, if it has acted up to `index`.
+    fn is_fenced(&mut self, millis: u64, position: usize, index: u64) -> bool {
+        let sid = self.sids[position];
+        let activity = activity(10, index, false);
+        self.local_activity.insert(sid, activity);
+
+        // The fixture answers the queries about its first session.
+        self.sids.swap(0, position);
+        let proposals = self.tick(millis, &[(1, activity), (2, activity)]);
+        self.sids.swap(0, position);
+
+        let cause = FenceCause::Lagging;
+        proposals.contains(&Command::Fence { sid, cause })
+    }
+
+    fn pin(&mut self, node: u64) {
+        self.append(Command::Pin {
+            group: "web".to_owned(),
+            node: Some(NodeId(node)),
+        });
+    }
+}
+
+#[test]
+fn best_standby_is_named_once_the_holder_has_reported_its_grant() {
+    let mut fixture = Fixture::new();
+    let holder = fixture.sids[0];
+    let granted_index = fixture.index;
+
+    let unreported = activity(10, granted_index - 1, false);
+    fixture.local_activity.insert(holder, unreported);
+    assert_eq!(fixture.scan(100), []);
+
+    let reported = activity(10, granted_index, false);
+    fixture.local_activity.insert(holder, reported);
+    assert_eq!(fixture.tick_with_heirs(200, &[]), [fixture.naming(2)]);
+
+    fixture.name_heir(2);
+    assert_eq!(fixture.scan(5000), []);
+}
+
+#[test]
+fn promoted_heir_gets_an_heir_only_after_it_has_applied_the_promotion() {
+    let mut fixture = Fixture::new();
+    fixture.name_heir(2);
+    let named_index = fixture.index;
+    fixture.append(Command::CloseSession {
+        sid: fixture.sids[0],
+        grants: Vec::new(),
+    });
+
+    let heir = fixture.sids[2];
+    let stalled = activity(10, named_index, false);
+    fixture.local_activity.insert(heir, stalled);
+    assert_eq!(fixture.scan(100), []);
+
+    let current = activity(10, fixture.index, false);
+    fixture.local_activity.insert(heir, current);
+    assert_eq!(fixture.scan(200), [fixture.naming(1)]);
+}
+
+#[test]
+fn pair_has_no_heir() {
+    let mut fixture = Fixture::new();
+    fixture.append(Command::CloseSession {
+        sid: fixture.sids[2],
+        grants: Vec::new(),
+    });
+    fixture.append(Command::Remove { node: NodeId(3) });
+    assert_eq!(fixture.scan(100), []);
+}
+
+#[test]
+fn outranked_or_drained_heir_is_dismissed() {
+    let mut fixture = Fixture::new();
+    fixture.name_heir(1);
+    assert_eq!(fixture.scan(100), [fixture.dismissal()]);
+
+    let mut fixture = Fixture::new();
+    fixture.name_heir(2);
+    fixture.append(Command::Drain {
+        node: NodeId(3),
+        drained: true,
+    });
+    assert_eq!(fixture.scan(100), [fixture.dismissal()]);
+}
+
+#[test]
+fn heir_is_dismissed_for_an_amendment() {
+    let mut fixture = Fixture::new();
+    fixture.name_heir(2);
+
+    let mut definition = fixture.state.holder("web").unwrap().definition.clone();
+    definition.addresses.push([203, 0, 113, 2].into());
+    fixture.append(Command::DeclareCandidacy {
+        sid: fixture.sids[0],
+        declarations: vec![Declaration {
+            group: "web".to_owned(),
+            definition,
+            priority: 101,
+            preempt: false,
+        }],
+    });
+    assert_eq!(fixture.scan(100), [fixture.dismissal()]);
+}
+
+#[test]
+fn heir_stays_while_the_holder_is_silent() {
+    let mut fixture = Fixture::new();
+    fixture.name_heir(1);
+    let silent = activity(500, 99, false);
+    fixture.local_activity.insert(fixture.sids[0], silent);
+    assert_eq!(fixture.scan(100), []);
+
+    fixture.pin(2);
+    assert_eq!(fixture.scan(200), [], "a transfer would replace its token");
+}
+
+#[test]
+fn holder_that_renews_with_other_voters_gets_an_heir() {
+    let mut fixture = Fixture::new();
+    let silent = activity(5000, 0, false);
+    fixture.local_activity.insert(fixture.sids[0], silent);
+
+    let renewing = [(2, activity(10, 99, false))];
+    assert_eq!(fixture.tick_with_heirs(100, &renewing), []);
+    assert_eq!(fixture.tick_with_heirs(200, &renewing), [fixture.naming(2)]);
+}
+
+#[test]
+fn stalled_heir_that_holds_groups_is_fenced_only_if_it_blocks_one() {
+    let mut fixture = Fixture::new();
+    let definition = GroupDefinition {
+        family: Family::V4,
+        vrid: 2,
+        addresses: Vec::new(),
+        zones: Vec::new(),
+    };
+    for position in [0, 1] {
+        fixture.append(Command::DeclareCandidacy {
+            sid: fixture.sids[position],
+            declarations: vec![Declaration {
+                group: "api".to_owned(),
+                definition: definition.clone(),
+                priority: 100,
+                preempt: false,
+            }],
+        });
+    }
+    fixture.append(Command::Grant {
+        grants: vec![("api".to_owned(), fixture.sids[1])],
+    });
+    fixture.name_heir(1);
+    let named_index = fixture.index;
+
+    fixture.append(fixture.dismissal());
+    fixture.scan(100);
+    assert!(!fixture.is_fenced(5000, 1, named_index));
+
+    fixture.pin(3);
+    fixture.scan(5100);
+    assert!(fixture.is_fenced(5200, 1, named_index));
+}
+
+#[test]
+fn move_to_the_heir_needs_no_dismissal() {
+    let mut fixture = Fixture::new();
+    fixture.name_heir(2);
+    fixture.pin(3);
+    assert!(matches!(
+        fixture.scan(100)[..],
+        [Command::PrepareTransfer { .. }]
+    ));
+}
+
+#[test]
+fn stalled_heir_is_kept_until_it_blocks_a_move() {
+    let mut fixture = Fixture::new();
+    fixture.name_heir(2);
+    let named_index = fixture.index;
+    fixture.report_lag(0, 3);
+    fixture.report_lag(5000, 3);
+    assert_eq!(fixture.scan(5000), []);
+    assert!(!fixture.is_fenced(5100, 2, named_index));
+
+    fixture.pin(2);
+    assert_eq!(fixture.scan(5200), [fixture.dismissal()]);
+    fixture.append(fixture.dismissal());
+    assert_eq!(fixture.scan(5210), []);
+    assert!(fixture.is_fenced(5400, 2, named_index));
+}
+
+#[test]
+fn stalled_heir_keeps_the_group_only_if_the_voters_can_report_its_promotion() {
+    for is_session_end in [true, false] {
+        let mut fixture = Fixture::new();
+        fixture.name_heir(2);
+        let named_index = fixture.index;
+
+        let holder = fixture.state.holder("web").unwrap().clone();
+        fixture.append(if is_session_end {
+            Command::CloseSession {
+                sid: holder.sid,
+                grants: Vec::new(),
+            }
+        } else {
+            Command::Release(vec![Release {
+                group: "web".to_owned(),
+                token: holder.token,
+                to: None,
+                cause: ReleaseCause::NotRequested,
+            }])
+        });
+        fixture.deliver_state(&voters(1, &[1, 2, 3]));
+
+        assert_eq!(fixture.is_fenced(5000, 2, named_index), !is_session_end);
+    }
+}

@@ -1,0 +1,368 @@
+//! A session that is the heir of another director's group.
+
+use super::*;
+use crate::message::LapseReport;
+use hamesh_state::command::HeirChoice;
+
+/// An idle time that outlasts the promise and a quick reply.
+const ELAPSED: LapseReport = LapseReport::Idle(Duration::from_millis(1020));
+
+/// A session that is the heir of `web`, which lb2 holds.
+struct Heir {
+    fixture: Fixture,
+    sid: SessionId,
+    holder: SessionId,
+    token: FencingToken,
+}
+
+impl Heir {
+    /// Its last renewal was sent at `at(5)`.
+    fn new() -> Self {
+        let (mut fixture, sid) = Fixture::campaigning();
+        fixture.deliver_state(at(0));
+        let holder = fixture.add_standby();
+        fixture.append(&Command::Grant {
+            grants: vec![(web(), holder)],
+        });
+
+        let mut heir = Self {
+            fixture,
+            sid,
+            holder,
+            token: FencingToken(0),
+        };
+        heir.name(at(6));
+        for millis in [6, 7] {
+            heir.reply(at(millis), &[(2, idle(0)), (3, idle(0))]);
+        }
+        heir
+    }
+
+    fn name(&mut self, now: LeaseInstant) -> Vec<Action> {
+        let token = self.fixture.state.holder("web").unwrap().token;
+        let actions = self.choose(now, token, Some(self.sid));
+        self.token = FencingToken(self.fixture.index);
+        actions
+    }
+
+    fn choose(
+        &mut self,
+        now: LeaseInstant,
+        token: FencingToken,
+        heir: Option<SessionId>,
+    ) -> Vec<Action> {
+        let group = web();
+        let choice = HeirChoice { group, token, heir };
+        self.apply(now, &Command::ChooseHeirs(vec![choice]))
+    }
+
+    fn apply(&mut self, now: LeaseInstant, command: &Command) -> Vec<Action> {
+        self.fixture.append(command);
+        self.fixture.deliver_state(now)
+    }
+
+    /// Sends the renewal that is due at `millis`.
+    fn renew(&mut self, millis: u64) -> Renew {
+        let actions = self.fixture.handle(at(millis), Event::Tick);
+        let Some(Action::SendRenew(_, renew)) = actions.last() else {
+            panic!("{actions:?} at {millis}");
+        };
+        renew.clone()
+    }
+
+    /// Delivers acknowledgements of the last renewal, each with a report on the holder.
+    fn reply(&mut self, now: LeaseInstant, reports: &[(u64, LapseReport)]) -> Vec<Action> {
+        self.reply_under(&voters(1, &[1, 2, 3]), now, reports)
+    }
+
+    fn reply_under(
+        &mut self,
+        membership: &Membership,
+        now: LeaseInstant,
+        reports: &[(u64, LapseReport)],
+    ) -> Vec<Action> {
+        let seq = self.fixture.seq;
+        let mut actions = Vec::new();
+        for &(voter, report) in reports {
+            let ack = Ack {
+                sid: self.sid,
+                seq,
+                process: self.fixture.holder.identity.process,
+                membership: membership.clone(),
+                reports: [(self.holder, report)].into(),
+            };
+            let event = Event::AckReceived(NodeId(voter), ack);
+            actions.extend(self.fixture.handle(now, event));
+        }
+        actions
+    }
+
+    fn has_claim(&self) -> bool {
+        self.fixture.holder.has_claim("web")
+    }
+
+    fn exchange(&self) -> Action {
+        Action::Propose(Command::Release(vec![Release {
+            group: web(),
+            token: self.token,
+            to: Some(self.sid),
+            cause: ReleaseCause::TokenExchanged,
+        }]))
+    }
+}
+
+fn idle(millis: u64) -> LapseReport {
+    LapseReport::Idle(Duration::from_millis(millis))
+}
+
+#[test]
+fn heir_of_a_healthy_holder_keeps_the_standby_pace() {
+    let mut heir = Heir::new();
+    assert_eq!(heir.fixture.holder.next_deadline(at(7)), Some(at(806)));
+    assert_eq!(heir.renew(806).watched, [heir.holder].into());
+
+    heir.reply(at(807), &[(2, idle(200)), (3, idle(200))]);
+    assert_eq!(heir.fixture.holder.next_deadline(at(807)), Some(at(1606)));
+    assert!(!heir.has_claim());
+}
+
+#[test]
+fn heir_claims_with_its_own_token_when_the_promises_have_elapsed() {
+    let mut heir = Heir::new();
+    heir.renew(806);
+    heir.reply(at(806), &[(2, idle(700)), (3, idle(700))]);
+    assert_eq!(heir.fixture.holder.next_deadline(at(806)), Some(at(1121)));
+
+    heir.renew(1121);
+    let actions = heir.reply(at(1122), &[(2, ELAPSED), (3, ELAPSED)]);
+    let claim = Action::Claim(web(), heir.token, candidate().definition);
+    assert!(actions.contains(&claim), "{actions:?}");
+    assert_eq!(proposals(&actions), Vec::<&Command>::new());
+
+    let renew = heir.renew(1321);
+    assert_eq!(renew.lapsed, [heir.holder].into());
+    assert_eq!(renew.watched, [].into());
+}
+
+#[test]
+fn reports_must_intersect_every_majority() {
+    let mut heir = Heir::new();
+    heir.renew(806);
+    heir.reply(at(807), &[(2, ELAPSED), (2, ELAPSED), (3, idle(1012))]);
+    assert!(!heir.has_claim());
+
+    heir.reply(at(807), &[(1, ELAPSED)]);
+    assert!(heir.has_claim());
+}
+
+#[test]
+fn reports_must_intersect_the_majorities_of_both_voter_sets() {
+    let mut joint = voters(9, &[1, 2, 3]);
+    joint.voter_sets.push([3, 4, 5].map(NodeId).into());
+
+    let mut heir = Heir::new();
+    heir.renew(806);
+    let reports = [(1, ELAPSED), (2, ELAPSED), (4, idle(0)), (5, idle(0))];
+    heir.reply_under(&joint, at(807), &reports);
+    assert!(!heir.has_claim());
+}
+
+#[test]
+fn reports_to_different_renewals_do_not_add_up() {
+    let mut heir = Heir::new();
+    heir.renew(806);
+    heir.reply(at(807), &[(2, ELAPSED)]);
+    heir.renew(856);
+    heir.reply(at(857), &[(1, idle(0)), (3, ELAPSED)]);
+    assert!(!heir.has_claim());
+}
+
+#[test]
+fn reports_under_different_memberships_do_not_add_up() {
+    let mut heir = Heir::new();
+    heir.renew(806);
+    heir.reply_under(&voters(9, &[1, 2, 3]), at(807), &[(2, ELAPSED)]);
+    heir.reply(at(807), &[(1, idle(0)), (3, ELAPSED)]);
+    assert!(!heir.has_claim());
+}
+
+#[test]
+fn round_trip_does_not_count_as_idle_time() {
+    let mut heir = Heir::new();
+    heir.renew(806);
+    heir.reply(at(816), &[(2, ELAPSED), (3, ELAPSED)]);
+    assert!(!heir.has_claim());
+}
+
+#[test]
+fn promise_that_is_shortened_after_the_query_does_not_count() {
+    let mut heir = Heir::new();
+    heir.renew(806);
+    let shorten = Command::ShortenLease {
+        sid: heir.holder,
+        ttl: TTL / 2,
+        promise: TTL / 2,
+    };
+    heir.apply(at(807), &shorten);
+
+    heir.reply(at(808), &[(2, idle(600)), (3, idle(600))]);
+    assert!(!heir.has_claim());
+}
+
+#[test]
+fn lapse_from_before_the_naming_does_not_count() {
+    let mut heir = Heir::new();
+    heir.renew(806);
+    let release = Release {
+        group: web(),
+        token: heir.token,
+        to: Some(heir.sid),
+        cause: ReleaseCause::TokenExchanged,
+    };
+    heir.fixture.append(&Command::Release(vec![release]));
+    heir.name(at(807));
+
+    heir.reply(at(808), &[(2, ELAPSED), (3, ELAPSED)]);
+    assert!(!heir.has_claim());
+}
+
+#[test]
+fn one_report_of_an_ended_session_is_enough() {
+    let mut heir = Heir::new();
+    heir.renew(806);
+    heir.reply(at(807), &[(2, LapseReport::Ended), (1, idle(0))]);
+    assert!(heir.has_claim());
+}
+
+#[test]
+fn heir_ignores_transfer_ready() {
+    let mut heir = Heir::new();
+    let event = Event::TransferReady(NodeId(2), heir.token);
+    heir.fixture.handle(at(10), event);
+    assert!(!heir.has_claim());
+}
+
+#[test]
+fn drained_heir_does_not_claim() {
+    let mut heir = Heir::new();
+    let drain = Command::Drain {
+        node: NODE,
+        drained: true,
+    };
+    heir.apply(at(10), &drain);
+
+    heir.renew(806);
+    heir.reply(at(807), &[(2, ELAPSED), (3, ELAPSED)]);
+    assert!(!heir.has_claim());
+}
+
+/// The leader does not fence an heir that cannot follow the log, so that must free the group.
+#[test]
+fn heir_in_fault_releases_the_group_when_the_holder_lapses() {
+    let mut heir = Heir::new();
+    let cause = ReleaseCause::NotRequested;
+    heir.fixture.handle(at(10), Event::Resign(web(), cause));
+
+    heir.renew(206);
+    let actions = heir.reply(at(207), &[(2, ELAPSED), (3, ELAPSED)]);
+    let release = Command::Release(vec![Release {
+        group: web(),
+        token: heir.token,
+        to: None,
+        cause,
+    }]);
+    assert_eq!(proposals(&actions), [&release]);
+    assert!(!heir.has_claim());
+}
+
+#[test]
+fn token_that_a_transfer_has_replaced_leaves_the_record() {
+    let mut heir = Heir::new();
+    heir.renew(806);
+    heir.reply(at(807), &[(2, ELAPSED), (3, ELAPSED)]);
+
+    let (actions, _) = heir
+        .fixture
+        .prepare_transfer(at(810), heir.holder, heir.sid);
+    assert!(actions.contains(&Action::Unclaim(web(), heir.token)));
+
+    let unclaimed = Event::Unclaimed(web(), heir.token);
+    let actions = heir.fixture.handle(at(811), unclaimed);
+    assert!(
+        matches!(&actions[..], [Action::WriteRecord(Some(record))] if record.grants.is_empty()),
+        "{actions:?}"
+    );
+}
+
+#[test]
+fn dismissed_heir_releases_its_token_and_never_claims_it() {
+    let mut heir = Heir::new();
+    let actions = heir.choose(at(10), heir.token, None);
+    assert!(actions.contains(&heir.exchange()), "{actions:?}");
+
+    heir.renew(206);
+    heir.reply(at(207), &[(2, ELAPSED), (3, ELAPSED)]);
+    assert!(!heir.has_claim());
+}
+
+#[test]
+fn serving_heir_ignores_its_dismissal() {
+    let mut heir = Heir::new();
+    heir.renew(806);
+    heir.reply(at(807), &[(2, ELAPSED), (3, ELAPSED)]);
+
+    assert_eq!(heir.choose(at(810), heir.token, None), []);
+    assert!(heir.has_claim());
+}
+
+#[test]
+fn restarted_heir_releases_its_token() {
+    let mut heir = Heir::new();
+    let record = heir.fixture.holder.empty_record(heir.sid);
+    let identity = Identity {
+        incarnation: 2,
+        ..heir.fixture.holder.identity
+    };
+    heir.fixture.holder = Holder::resume(at(100), identity, TIMING, DAMPING, record);
+
+    let register = Command::Register {
+        node: NODE,
+        incarnation: 2,
+        rack: String::new(),
+        address: MeshAddress::from((Ipv4Addr::LOCALHOST, 1)),
+    };
+    heir.apply(at(100), &register);
+    let actions = heir.reply(at(101), &[(2, idle(0)), (3, idle(0))]);
+    assert!(actions.contains(&heir.exchange()), "{actions:?}");
+}
+
+#[test]
+fn holder_amends_its_grant_as_soon_as_the_heir_has_released_it() {
+    let (mut fixture, _, token) = Fixture::holding();
+    let heir = fixture.add_standby();
+    let choice = HeirChoice {
+        group: web(),
+        token,
+        heir: Some(heir),
+    };
+    let heir_token = FencingToken(fixture.append(&Command::ChooseHeirs(vec![choice])));
+    assert_eq!(fixture.deliver_state(at(10)), []);
+
+    let amends = |actions: &[Action]| {
+        let is_amendment = |command: &&Command| matches!(command, Command::Amend { .. });
+        proposals(actions).iter().any(is_amendment)
+    };
+    let mut wanted = candidate();
+    wanted.definition.addresses.push([203, 0, 113, 2].into());
+    assert!(!amends(
+        &fixture.handle(at(20), Event::Campaign(web(), wanted))
+    ));
+
+    fixture.append(&Command::Release(vec![Release {
+        group: web(),
+        token: heir_token,
+        to: None,
+        cause: ReleaseCause::NotRequested,
+    }]));
+    assert!(amends(&fixture.deliver_state(at(30))));
+}
