@@ -28,7 +28,9 @@ pub struct Checks {
     grantees: BTreeMap<(GroupName, FencingToken), SessionId>,
     /// For each group, the latest log index at which it was held, and its token at that index.
     latest_tokens: BTreeMap<GroupName, (u64, FencingToken)>,
-    /// For each group of a pair, the last token under which a gate was open.
+    /// The session of each heir that has been named, by group and token.
+    heirs: BTreeMap<(GroupName, FencingToken), SessionId>,
+    /// For each group, the last token under which a gate was open.
     served_tokens: BTreeMap<GroupName, FencingToken>,
 }
 
@@ -60,6 +62,7 @@ impl Checks {
                 count_preemptions(env, &state);
                 self.check_new_sessions(env, &state);
                 self.collect_releases(env, index, &state);
+                self.collect_heirs(&state);
                 (self.committed_index, self.committed, changed) = (index, state, true);
             }
         }
@@ -128,9 +131,7 @@ impl Checks {
                 .for_each(|second| check_single_owner(env, first, second));
         }
         for open in all.iter() {
-            if env.pair.is_some() {
-                self.check_served_token(env, open);
-            }
+            self.check_served_token(env, open);
             if env.pair.is_none() || self.is_in_committed_epoch(open.held.token) {
                 self.check_lease(env, open);
             }
@@ -172,13 +173,14 @@ impl Checks {
             state,
         ) = (open.held, open.node.id(), &self.committed);
         // A successor may open before the log makes it the holder. The single owner check covers
-        // that case.
+        // that case. A transfer to an heir replaces its token, which it may already be serving.
+        let heir = self.heirs.get(&(group.clone(), *token));
         let grant = state
             .holder(group)
             .into_iter()
             .chain(state.successor(group))
             .find(|grant| {
-                grant.token == *token
+                (grant.token == *token || heir == Some(&grant.sid))
                     && state
                         .sessions
                         .get(&grant.sid)
@@ -190,6 +192,9 @@ impl Checks {
                 "lease required: {group} is open on {id} under {token} instead of {granted:?}"
             ));
         };
+        if state.heir(group) == Some(grant) {
+            env.coverage.add("lease: heir served before its promotion");
+        }
         if let Some(address) = definition
             .addresses
             .iter()
@@ -271,6 +276,14 @@ impl Checks {
             }
             if index > *latest_index {
                 (*latest_index, *latest_token) = (index, token);
+            }
+        }
+    }
+
+    fn collect_heirs(&mut self, state: &State) {
+        for group in state.changed_groups(&self.committed) {
+            if let Some(heir) = state.heir(group) {
+                self.heirs.insert((group.clone(), heir.token), heir.sid);
             }
         }
     }

@@ -765,6 +765,10 @@ impl Replica {
                 matches!(command, Command::PrepareTransfer { .. }),
             ),
             (
+                "command: ChooseHeirs",
+                matches!(command, Command::ChooseHeirs(_)),
+            ),
+            (
                 "command: CloseSession",
                 matches!(command, Command::CloseSession { .. }),
             ),

@@ -130,11 +130,12 @@ pub fn forge_lease_messages(World { env, nodes, .. }: &mut World, _: NodeId) {
         let Some(to) = node_of(successor) else {
             continue;
         };
+        // An heir must ignore the message even if it comes from the holder.
         for from in env
             .directors
             .clone()
             .into_iter()
-            .filter(|from| Some(*from) != node_of(holder))
+            .filter(|from| Some(*from) != node_of(holder) || group.heir().is_some())
         {
             env.send(
                 from,

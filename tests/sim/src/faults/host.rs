@@ -21,6 +21,16 @@ pub fn stall_disk(world: &mut World, victim: NodeId) {
     world.defer(duration, move |world| world.host(victim).faults.disk = None);
 }
 
+/// Nothing is committed meanwhile, so only an heir can replace a holder.
+pub fn stall_all_disks(world: &mut World, victim: NodeId) {
+    world.env.record(victim, "raft: all disks stalled");
+    let duration = world.env.lease_percent(150..500);
+    for node in world.ids() {
+        world.host(node).faults.disk = Some(DiskFault::Hangs);
+        world.defer(duration, move |world| world.host(node).faults.disk = None);
+    }
+}
+
 /// Stalls IPVS and netlink on every node, and usually causes a failover meanwhile.
 pub fn slow_kernel(world: &mut World, victim: NodeId) {
     for node in &mut world.nodes {

@@ -42,7 +42,7 @@ const ALL: Mix = &[
     (change_link_quality, 1), (lose_link, 1), (partition_lan, 1), (distort_lan_reports, 1),
     (force_election, 1), (fence_healthy_holder, 1), (fence_and_kill_voters, 4), (transfer, 1), (pin, 1), (drain, 1),
     (force_voters, 2), (replace_and_restore_voter, 1), (partition_during_voter_change, 1),
-    (slow_disk, 1), (stall_disk, 1), (revert_disk, 1), (overrule_recovery, 1),
+    (slow_disk, 1), (stall_disk, 1), (stall_all_disks, 1), (revert_disk, 1), (overrule_recovery, 1),
     (slow_kernel, 1), (fail_call, 2), (disable_instance, 2), (recreate_link, 1), (flush_addresses, 1),
     (change_priority, 1), (move_addresses, 1), (restructure, 2),
     (advertise_as_legacy_peer, 2), (forge_packet, 1), (forge_lease_messages, 1),
@@ -60,6 +60,10 @@ const THEMES: &[Mix] = &[
     // Fences that some voters have not received or not flushed.
     &[(fence_and_kill_voters, 2), (fence_healthy_holder, 1), (slow_disk, 2), (kill, 1), (force_election, 1),
       (cut_off_leader, 1), (isolate_with_late_acks, 1), (change_link_quality, 1), (stall_disk, 1)],
+    // Heirs with an old log, and holders that return just after their lease has lapsed.
+    &[(stall_all_disks, 4), (stall_disk, 3), (isolate_with_late_acks, 4), (isolate, 2), (cut_one_way, 2), (pause, 2),
+      (kill, 2), (change_link_quality, 2), (force_voters, 2), (replace_and_restore_voter, 1), (force_election, 1),
+      (revert_disk, 1), (pin, 1), (transfer, 1), (move_addresses, 1), (disable_instance, 1)],
     // Voter changes during elections.
     &[(force_voters, 3), (replace_and_restore_voter, 2), (partition_during_voter_change, 2), (force_election, 2),
       (fence_healthy_holder, 1), (fence_and_kill_voters, 1), (kill, 1), (isolate_with_late_acks, 1),
@@ -92,7 +96,7 @@ const ROLLOUTS: Mix = &[
 #[rustfmt::skip]
 const SHORTENING: Mix = &[
     (kill, 2), (kill_between_steps, 2), (kill_after_failed_record, 2), (fail_call, 2), (fence_healthy_holder, 1),
-    (force_election, 1), (isolate_with_late_acks, 1), (suspend, 1), (transfer, 1),
+    (force_election, 1), (isolate_with_late_acks, 1), (suspend, 1), (transfer, 1), (stall_disk, 1), (stall_all_disks, 1),
 ];
 
 /// The theme of a pair that can take over. Its faults respect the assumptions of both mechanisms.

@@ -2,6 +2,7 @@
 
 use super::observe::*;
 use super::recovery::{RECOVERY_TIMEOUT, end_faults, wait_until_stable};
+use crate::disk::DiskFault;
 use crate::environment::{NO_NODE, links_between};
 use crate::event::ExecutorEvent;
 use crate::faults::step_wall_clock;
@@ -10,7 +11,7 @@ use crate::networks::{LinkLoss, NETWORK_COUNT};
 use crate::persistent_fault::PersistentFault;
 use crate::world::World;
 use hamesh_state::cause::{Fault, ReleaseCause};
-use hamesh_state::command::{Command, NodeId};
+use hamesh_state::command::{Command, FencingToken, NodeId};
 use std::time::Duration;
 
 /// A trial returns `None` if the cluster does not meet its preconditions.
@@ -60,8 +61,14 @@ pub fn run(world: &mut World) {
             wait_until_stable(world, RECOVERY_TIMEOUT);
         }
     }
-    if !world.has_failed() && stop_all_but_one(world).is_none() {
-        crash_holder(world);
+
+    // The cluster is not repaired after any of these.
+    let mut last_trials: [Trial; _] = [stop_all_but_one, crash_holder, crash_holder_without_disks];
+    world.env.rng.shuffle(&mut last_trials);
+    for trial in last_trials {
+        if world.has_failed() || trial(world).is_some() {
+            return;
+        }
     }
 }
 
@@ -169,7 +176,8 @@ fn lose_each_network(world: &mut World) -> Option<()> {
     Some(())
 }
 
-/// Checks the rule "previous holder first". A single voter would keep its lease.
+/// Checks the rule "previous holder first", over which an heir takes precedence. A single voter
+/// would keep its lease.
 fn lose_quorum(world: &mut World) -> Option<()> {
     let Target { group, holder, .. } =
         random_target(world).filter(|_| tolerates_voter_loss(world))?;
@@ -192,11 +200,19 @@ fn lose_quorum(world: &mut World) -> Option<()> {
     }
     world.run_for(duration);
 
+    // The heir may have been named by an entry that was pending at the loss.
+    let state = world.checks.committed.clone();
+    let heir = state
+        .heir(&group)
+        .map(|heir| state.sessions[&heir.sid].node);
+
     let goal = format!("{group} to be served after a loss of the quorum");
     expect_within(world, RECOVERY_TIMEOUT, &goal, |world| {
         owner(world, &group).is_some()
     });
-    if let Some(other) = owner(world, &group).filter(|owner| *owner != holder) {
+    if let Some(other) =
+        owner(world, &group).filter(|owner| ![Some(holder), heir].contains(&Some(*owner)))
+    {
         world.env.fail(format!(
             "no needless failover: {group} went from {holder} to {other} when the quorum returned"
         ));
@@ -448,7 +464,7 @@ fn recreate_holder_link(world: &mut World) -> Option<()> {
 /// Checks the dynamic quorum. Each stop begins at a random time before or after the previous one
 /// has finished.
 fn stop_all_but_one(world: &mut World) -> Option<()> {
-    if !world.env.selects_voters() || world.env.rng.bool() {
+    if !world.env.selects_voters() {
         return None;
     }
     let Target {
@@ -527,4 +543,71 @@ fn crash_holder(world: &mut World) -> Option<()> {
         groups.iter().all(|group| owner(world, group).is_some())
     });
     Some(())
+}
+
+/// The heir takes over without a commit or a leader, and keeps its token when the disks recover.
+fn crash_holder_without_disks(world: &mut World) -> Option<()> {
+    let Target { group, holder, .. } =
+        random_target(world).filter(|_| tolerates_voter_loss(world))?;
+    let goal = format!("the heir of {group} to apply its naming");
+    expect_within(world, RECOVERY_TIMEOUT, &goal, |world| {
+        informed_heir(world, &group).is_some()
+    });
+    let (heir, token) = informed_heir(world, &group)?;
+    if owner(world, &group) != Some(holder) {
+        return None;
+    }
+
+    world
+        .env
+        .record(holder, "trial: holder crashed while disks stall");
+    let slow = DiskFault::Slow(Duration::from_secs(1));
+    let fault = world.env.pick(&[slow, DiskFault::Fails, DiskFault::Hangs]);
+    let stalled = if world.env.rng.bool() {
+        world.ids()
+    } else {
+        vec![heir]
+    };
+    for node in &stalled {
+        world.host(*node).faults.disk = Some(fault);
+    }
+    world.cut_power(holder, RECOVERY_TIMEOUT * 10);
+
+    let bound = ttl_of(world, holder) + extra_close_delay(world) + TAKEOVER_TIME;
+    let goal = format!("the heir {heir} to take {group} while the disks of {stalled:?} stall");
+    expect_within(world, bound, &goal, |world| {
+        owner(world, &group) == Some(heir)
+    });
+
+    let is_interrupted = |world: &World| owner(world, &group) != Some(heir);
+    let stall = failover_bound(longest_ttl(world));
+    watch(world, stall, is_interrupted);
+    for node in stalled {
+        world.host(node).faults.disk = None;
+    }
+
+    let is_promoted = |world: &World| {
+        let granted = world.checks.committed.holder(&group);
+        granted.is_some_and(|grant| grant.token == token)
+    };
+    watch(world, RECOVERY_TIMEOUT, |world| {
+        is_interrupted(world) || is_promoted(world)
+    });
+    if is_interrupted(world) || !is_promoted(world) {
+        world.env.fail(format!(
+            "no needless failover: {heir} did not keep {group} under {token}"
+        ));
+    }
+    Some(())
+}
+
+/// The heir of `group` and its token, if that node has applied every committed entry.
+fn informed_heir(world: &World, group: &str) -> Option<(NodeId, FencingToken)> {
+    let state = &world.checks.committed;
+    let heir = state.heir(group)?;
+    let node = state.sessions.get(&heir.sid)?.node;
+
+    let is_informed = world.node(node).raft()?.state == *state;
+    let is_dismissed = state.groups.get(group)?.dismissed_heir().is_some();
+    (is_informed && !is_dismissed).then_some((node, heir.token))
 }

@@ -16,8 +16,8 @@ use hamesh_fencing::voter;
 use hamesh_state::address::MeshAddress;
 use hamesh_state::cause::{FenceCause, ReleaseCause};
 use hamesh_state::command::{
-    ClusterEpoch, ClusterId, Command, FencingToken, Handover, InvitationId, Leadership, NewMember,
-    NodeId, Role, SessionId,
+    ClusterEpoch, ClusterId, Command, FencingToken, Handover, HeirChoice, InvitationId, Leadership,
+    NewMember, NodeId, Role, SessionId,
 };
 use hamesh_state::state::State;
 use std::collections::{BTreeMap, BTreeSet};
@@ -366,6 +366,10 @@ impl Cluster {
         };
         cover(TransferReady, matches!(step, Step::TransferReady(_)));
         cover(TakenOver, self.is_open(1) && !before.is_open(1));
+        cover(
+            Inherited,
+            self.is_open(1) && self.committed_state().heir(GROUP).is_some(),
+        );
         cover(NewSession, newest_session(self) > newest_session(before));
         self.coverage = points;
     }
@@ -375,11 +379,13 @@ impl Cluster {
         self.tick += 1;
         // A message older than the lease cannot extend it. It could only delay expiry, which is
         // safe.
-        let tick = self.tick;
-        self.delayed.retain(|_, (sent, _)| tick - *sent < 2);
+        let now = instant(self.tick);
+        let ttl = self.directors[0].holder.ttl();
+        self.delayed
+            .retain(|_, (sent, _)| !now.reached(instant(*sent) + ttl));
+
         let renews = self.run_holder(1, holder::Event::Tick);
         self.exchange(1, &renews, [Delivery::Immediate; VOTERS]);
-        let now = instant(self.tick);
         let activities = self.members[self.leader].voter.activities(now);
         let actions = self.grantors[self.leader].handle(now, grantor::Event::Tick(activities));
         self.perform_grantor_actions(actions);
@@ -607,7 +613,7 @@ impl Cluster {
         let state = self.committed_state();
         let sid = state
             .holder(GROUP)
-            .filter(|_| state.successor(GROUP).is_none())?
+            .filter(|_| state.transfer(GROUP).is_none())?
             .sid;
         let to = state
             .candidate_on(GROUP, NodeId(2))
@@ -628,6 +634,8 @@ impl Cluster {
     fn perform_grantor_actions(&mut self, actions: Vec<grantor::Action>) {
         for action in actions {
             match action {
+                // The space decides whether there is an heir.
+                grantor::Action::Propose(_, Command::ChooseHeirs(_)) => {}
                 grantor::Action::Propose(_, command) => self.append_on_leader(command),
                 grantor::Action::SendQuery(_, SessionQuery { sid, round }) => {
                     // `Step::Fence` covers every reason for a fence, so the queries that precede
@@ -1003,7 +1011,10 @@ impl Cluster {
             let mut own = grants
                 .clone()
                 .filter(|holder| node(holder.sid) == Some(NodeId(at as u64 + 1)));
-            if !own.any(|holder| Some(holder.token) == director.open) {
+            // A transfer to an heir replaces its token, which it may already be serving.
+            let heir_token = self.states[0].heir(GROUP).map(|heir| heir.token);
+            let is_heir = at == 1 && director.open == heir_token;
+            if !own.any(|holder| is_heir || Some(holder.token) == director.open) {
                 let grants: Vec<_> = grants.map(|holder| holder.token).collect();
                 violation.get_or_insert(format!(
                     "lease required: lb{} is open under {:?}, but the granted tokens are {grants:?}",
@@ -1124,6 +1135,15 @@ impl Cluster {
                 grants: vec![(GROUP.to_owned(), sid)],
             },
         );
+        if faults.heir {
+            let choice = HeirChoice {
+                group: GROUP.to_owned(),
+                token: state.holder(GROUP)?.token,
+                heir: state.candidate_on(GROUP, NodeId(2)),
+            };
+            index += 1;
+            state.apply(index, leadership, &Command::ChooseHeirs(vec![choice]));
+        }
         state.invitations.clear();
         let newest_token = state.holder(GROUP).map(|holder| holder.token);
         let state = Arc::new(state);

@@ -20,8 +20,18 @@ type Space = (u32, FaultBudget);
 fn spaces(long: bool) -> Vec<Space> {
     let none = FaultBudget::default();
     let fenced = FaultBudget { fences: 1, ..none };
+    let heir = FaultBudget { heir: true, ..none };
     if long {
         return vec![
+            (5, FaultBudget { kills: 1, ..heir }),
+            (
+                4,
+                FaultBudget {
+                    elections: 1,
+                    fences: 1,
+                    ..heir
+                },
+            ),
             (4, FaultBudget { kills: 1, ..fenced }),
             (
                 3,
@@ -118,6 +128,32 @@ fn spaces(long: bool) -> Vec<Space> {
     }
     vec![
         (3, FaultBudget { kills: 1, ..fenced }),
+        (4, FaultBudget { kills: 1, ..heir }),
+        (
+            4,
+            FaultBudget {
+                crashes: 1,
+                delays: 1,
+                ..heir
+            },
+        ),
+        (3, FaultBudget { fences: 1, ..heir }),
+        (
+            3,
+            FaultBudget {
+                catch_ups: 1,
+                moves: 1,
+                ..heir
+            },
+        ),
+        (
+            5,
+            FaultBudget {
+                long_lease: true,
+                delays: 1,
+                ..heir
+            },
+        ),
         (
             2,
             FaultBudget {

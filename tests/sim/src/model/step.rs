@@ -71,6 +71,8 @@ pub struct FaultBudget {
     pub failures: u8,
     /// lb1 has a lengthened lease, which it has just started to shorten.
     pub long_lease: bool,
+    /// lb2 is the heir.
+    pub heir: bool,
 }
 
 impl fmt::Debug for FaultBudget {
@@ -86,6 +88,7 @@ impl fmt::Debug for FaultBudget {
             moves,
             failures,
             long_lease,
+            heir,
         } = self;
         let all = [
             (delays, "delayed messages"),
@@ -98,6 +101,7 @@ impl fmt::Debug for FaultBudget {
             (moves, "moves"),
             (failures, "failed operations"),
             (&u8::from(*long_lease), "long lease"),
+            (&u8::from(*heir), "heir"),
         ];
         let parts: Vec<_> = all
             .iter()
@@ -108,7 +112,7 @@ impl fmt::Debug for FaultBudget {
     }
 }
 
-/// An event that must occur in some search. All but the last three count only while lb1's gate is
+/// An event that must occur in some search. All but the last four count only while lb1's gate is
 /// open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum CoveragePoint {
@@ -134,11 +138,12 @@ pub enum CoveragePoint {
     ClosedByTimeout,
     TransferReady,
     TakenOver,
+    Inherited,
     NewSession,
 }
 
 impl CoveragePoint {
-    pub const ALL: [(Self, &'static str); 23] = [
+    pub const ALL: [(Self, &'static str); 24] = [
         (Self::Renewed, "lease renewed"),
         (Self::NoQuorum, "renewal without a quorum"),
         (Self::RenewDelayed, "renewal delayed"),
@@ -164,6 +169,7 @@ impl CoveragePoint {
         (Self::ClosedByTimeout, "gate closed by its timeout"),
         (Self::TransferReady, "successor received TransferReady"),
         (Self::TakenOver, "lb2 took over"),
+        (Self::Inherited, "lb2 served before its promotion"),
         (Self::NewSession, "lb1 opened a new session"),
     ];
 }
