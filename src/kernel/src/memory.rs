@@ -1,6 +1,6 @@
 #![allow(
     unsafe_code,
-    reason = "the controls of glibc's allocator have no safe wrapper"
+    reason = "mlock and the controls of glibc's allocator have no safe wrapper"
 )]
 //! Locks the process's memory, and returns freed memory to the kernel.
 //!
@@ -10,9 +10,11 @@
 //! Transparent huge pages would undo that. Where they are set to `always`, khugepaged fills every
 //! 2 MiB of a heap or a stack in which a single page is in use.
 
-use rustix::mm::{MlockAllFlags, mlockall};
+use rustix::mm::{MlockAllFlags, mlock, mlockall};
 use rustix::process::{Resource, getrlimit};
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::{fs, io, ptr, thread};
 
 /// Whether [`lock`] has succeeded, so that [`release_unused`] must lock the heap again.
 static IS_LOCKED: AtomicBool = AtomicBool::new(false);
@@ -28,6 +30,51 @@ pub fn lock() {
         Ok(()) => IS_LOCKED.store(true, Ordering::Relaxed),
         Err(error) => tracing::warn!(%error, "cannot lock memory"),
     }
+}
+
+/// Reads the program and its libraries into memory, and keeps them there. Does nothing unless
+/// [`lock`] has succeeded. A failure is only logged.
+///
+/// The code of a failover first runs during that failover, when the disk may have stalled. A thread
+/// of its own does the reading, because that can take seconds.
+pub fn lock_code() {
+    if !IS_LOCKED.load(Ordering::Relaxed) {
+        return;
+    }
+
+    let report = |error: io::Error| tracing::warn!(%error, "cannot lock the program in memory");
+    let result = thread::Builder::new()
+        .name("lock-code".to_owned())
+        .spawn(move || lock_mapped_files().unwrap_or_else(report));
+    if let Err(error) = result {
+        report(error);
+    }
+}
+
+fn lock_mapped_files() -> io::Result<()> {
+    let maps = fs::read_to_string("/proc/self/maps")?;
+    for range in maps.lines().filter_map(parse_file_mapping) {
+        // SAFETY: the call changes only the attributes of the range, and fails if that is no longer
+        // mapped.
+        unsafe { mlock(ptr::without_provenance_mut(range.start), range.len()) }?;
+    }
+
+    Ok(())
+}
+
+/// The addresses in a line of `/proc/PID/maps`, if it describes a readable part of a file.
+fn parse_file_mapping(line: &str) -> Option<Range<usize>> {
+    let fields: Vec<_> = line.split_whitespace().collect();
+    let [addresses, permissions, _offset, _device, inode, ..] = fields[..] else {
+        return None;
+    };
+    if !permissions.starts_with('r') || inode == "0" {
+        return None;
+    }
+
+    let (start, end) = addresses.split_once('-')?;
+    let parse = |address| usize::from_str_radix(address, 16).ok();
+    Some(parse(start)?..parse(end)?)
 }
 
 /// Disables transparent huge pages for the whole process. A failure only costs memory.
@@ -146,5 +193,36 @@ mod glibc {
     fn program_break() -> *mut c_void {
         // SAFETY: an increment of 0 changes nothing.
         unsafe { libc::sbrk(0) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    #[ignore = "needs root"]
+    fn all_code_is_resident_and_locked_as_root() {
+        lock_mapped_files().unwrap();
+
+        let smaps = fs::read_to_string("/proc/self/smaps").unwrap();
+        let (_, code) = smaps.split_once(" r-xp ").unwrap();
+        let field = |name| {
+            let line = code.lines().find_map(|line| line.strip_prefix(name));
+            line.unwrap().trim()
+        };
+        assert_eq!(field("Rss:"), field("Size:"));
+        assert!(field("VmFlags:").split(' ').any(|flag| flag == "lo"));
+    }
+
+    #[test]
+    fn only_readable_parts_of_files_are_locked() {
+        let lines = [
+            "5500-9000 r-xp 00002000 fd:01 1837 /usr/bin/hamesh (deleted)",
+            "9000-a000 ---p 00005000 fd:01 1837 /usr/bin/hamesh",
+            "a000-c000 rw-p 00000000 00:00 0 [heap]",
+        ];
+        let ranges = lines.map(parse_file_mapping);
+        assert_eq!(ranges, [Some(0x5500..0x9000), None, None]);
     }
 }
