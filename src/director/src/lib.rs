@@ -418,8 +418,15 @@ impl Director {
                 .filter_map(|instance| instance.rejection_problem()),
         );
 
+        let mut inherited = lease.held;
+        inherited.retain(|group, token| {
+            let heir = self.cluster.heir(group);
+            heir.is_some_and(|heir| heir.token == *token)
+        });
+
         DirectorStatus {
             session: lease.sid,
+            inherited,
             lease_remaining: lease.remaining,
             instances: instances.collect(),
             is_out_of_service: !self.instances.is_in_service(),

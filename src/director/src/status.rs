@@ -6,7 +6,7 @@ use hamesh_fencing::clock::LeaseInstant;
 use hamesh_model::InstanceName;
 use hamesh_model::address::Mac;
 use hamesh_model::histogram::Histogram;
-use hamesh_state::command::{GroupName, NodeId, SessionId};
+use hamesh_state::command::{FencingToken, GroupName, NodeId, SessionId};
 use hamesh_vrrp::advert::Discard;
 use hamesh_vrrp::conflict::Conflict;
 use hamesh_vrrp::log_limiter::RecentSenders;
@@ -25,6 +25,8 @@ pub struct DirectorStatus {
     pub session: Option<SessionId>,
     /// The time until the lease expires, once a quorum has acknowledged it.
     pub lease_remaining: Option<Duration>,
+    /// The groups that this director serves as their heir, while its log names the previous holder.
+    pub inherited: BTreeMap<GroupName, FencingToken>,
     /// The VRRP instances that have a priority on this node.
     pub instances: BTreeMap<InstanceName, InstanceStatus>,
     /// True while all instances are in FAULT because `keepalived.service` has been stopped.

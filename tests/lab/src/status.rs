@@ -63,6 +63,8 @@ pub struct VipStatus {
     pub state: String,
     /// The holder's name.
     pub holder: Option<String>,
+    /// The heir's name.
+    pub heir: Option<String>,
     /// The holder's fencing token.
     pub token: Option<u64>,
     /// The session that holds the lease.

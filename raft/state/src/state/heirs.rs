@@ -1,7 +1,7 @@
 //! Heirs: successors that are named in advance, so that a failover needs no log entry.
 
 use super::error::{CommandError, Result, apply_each};
-use super::grants::token_owner;
+use super::grants::{promote_successor, token_owner};
 use super::types::{Grant, State, Succession};
 use crate::command::{FencingToken, GroupName, HeirChoice, Outcome, SessionId};
 use std::sync::Arc;
@@ -32,6 +32,23 @@ impl State {
                 heir: group.heir().filter(|heir| heir.sid == sid)?,
             })
         })
+    }
+
+    /// Ends the grant of `group`, whose heir has served under `token`, as a later entry will. That
+    /// heir becomes the holder, unless it has given up the token.
+    ///
+    /// This is for a copy of the state that reports who serves. No decision may be based on it.
+    pub fn anticipate_promotion(&mut self, group: &str, token: FencingToken, applied: u64) {
+        let Some(group) = self.groups.get_mut(group) else {
+            return;
+        };
+
+        let group = Arc::make_mut(group);
+        if token_owner(group.heir(), token).is_some() {
+            promote_successor(group, applied);
+        } else {
+            group.holder = None;
+        }
     }
 
     pub(super) fn choose_heirs(&mut self, choices: &[HeirChoice], index: u64) -> Result {

@@ -9,7 +9,7 @@ use hamesh_director::{PeerLinkState, PeerLinks};
 use hamesh_gossip::Facts;
 use hamesh_gossip::fact::{Fact, FactMap};
 use hamesh_model::InstanceName;
-use hamesh_state::command::NodeId;
+use hamesh_state::command::{FencingToken, GroupName, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -33,6 +33,8 @@ registry! {
     RAFT_ERROR: Fact<String> = "raft-error";
     /// The members that do not follow the Raft log, according to the node.
     LAGGING: Fact<MemberSet> = "lagging";
+    /// The groups that a director serves as their heir, until its log shows that.
+    INHERITED: Fact<GroupTokens> = "inherited";
     /// The node's own addresses, for the directors to probe.
     ADDRESSES: Fact<AddressList> = "addresses";
     /// The hosts that a director knows on its LANs, for the other directors to probe.
@@ -48,6 +50,7 @@ registry! {
 }
 
 pub type MemberSet = BTreeSet<NodeId>;
+pub type GroupTokens = BTreeMap<GroupName, FencingToken>;
 pub type AddressList = Vec<IpAddr>;
 /// Hosts by LAN. A LAN is identified by the name of one of its instances, because interface names
 /// can differ between nodes.

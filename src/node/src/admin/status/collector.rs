@@ -5,6 +5,7 @@
 
 use super::diagnosis::{causes, cluster, local};
 use super::explain::{Explanation, explain};
+use super::heirs::ServingHeirs;
 use super::host_check::HostFinding;
 use super::maintenance::check_drain;
 use super::problem_kind::{
@@ -25,7 +26,7 @@ use crate::checks::health::{
 };
 use crate::checks::pools::{EffectiveConfig, LookupProblems};
 use crate::checks::track::TrackHandle;
-use crate::cluster::facts::{LINK_STATES, VERSION};
+use crate::cluster::facts::{INHERITED, LINK_STATES, VERSION};
 use crate::cluster::handle::ClusterHandle;
 use crate::cluster::history::{History, Problem, Severity};
 use crate::cluster::power_fencing::task::PowerHandle;
@@ -71,6 +72,7 @@ pub struct StatusCollector {
     pub rollout: watch::Receiver<LocalStatus>,
     pub power: PowerHandle,
     pub history: History,
+    pub serving_heirs: Mutex<ServingHeirs>,
 }
 
 impl StatusCollector {
@@ -160,8 +162,12 @@ impl StatusCollector {
         // Each borrow blocks its sender, so none is held while another is taken.
         let config = self.config.borrow().clone();
         let raft = self.cluster.raft.status().borrow().clone();
-        let view = self.cluster.raft.view().borrow().clone();
+        let mut view = self.cluster.raft.view().borrow().clone();
         let facts = self.cluster.gossip.facts().borrow().clone();
+
+        let gossiped = facts.values().filter_map(|it| INHERITED.read(&it.values));
+        let reports = gossiped.chain([&failover.director.inherited]);
+        lock(&self.serving_heirs).apply(reports, &mut view);
 
         Snapshot::new(
             self.cluster.node,
@@ -632,6 +638,9 @@ impl<'a> StatusBuilder<'a> {
             candidates,
             health,
             standbys: snapshot.node_names(&standbys),
+            heir: group
+                .and_then(|group| group.heir().filter(|_| group.dismissed_heir().is_none()))
+                .map(|heir| state.session_owner(heir.sid)),
             survives_next_failure: has_outlook.then_some(single_points.is_empty()),
             single_points_of_failure: snapshot.node_names(&single_points),
             faults: self.faults(name),

@@ -139,13 +139,16 @@ fn select_problems(snapshot: &Snapshot, vip: &VipStatus, problems: &[Problem]) -
     selected
 }
 
-/// Returns the first standby, unless the holder's failure would also end the quorum.
+/// Returns the heir, or else the first standby, unless the holder's failure would also end the
+/// quorum.
 fn find_successor(vip: &VipStatus) -> Option<String> {
     let is_irreplaceable = |holder| vip.single_points_of_failure.contains(holder);
     if vip.holders().iter().any(is_irreplaceable) {
         return None;
     }
-    vip.standbys.first().cloned()
+
+    let heir = vip.heir.as_ref().filter(|heir| vip.standbys.contains(heir));
+    heir.or(vip.standbys.first()).cloned()
 }
 
 /// Writes the sentences of one [`Explanation`].
@@ -344,6 +347,7 @@ mod tests {
             candidates: Vec::new(),
             health: Health::Ok,
             standbys: Vec::new(),
+            heir: None,
             survives_next_failure: None,
             single_points_of_failure: Vec::new(),
             faults: Vec::new(),

@@ -16,6 +16,7 @@ pub mod explain;
 #[cfg(test)]
 mod fixtures;
 pub(crate) mod full;
+pub(crate) mod heirs;
 pub mod host_check;
 pub(crate) mod maintenance;
 pub(crate) mod monitor;

@@ -8,7 +8,7 @@ use super::problem_kind::{Occurrence, ProblemKind, ProblemSet};
 use super::snapshot::Snapshot;
 use super::verdict::is_evidently_down;
 use crate::admin::status::collector::StatusCollector;
-use crate::cluster::facts::LAGGING;
+use crate::cluster::facts::{GroupTokens, INHERITED, LAGGING};
 use crate::cluster::handle::ClusterHandle;
 use crate::cluster::history::{
     EventKind, Evidence, HeldGroup, InterruptionTracker, LeaseSample, NewEvent, OutageTracker,
@@ -69,6 +69,7 @@ pub async fn run(collector: Arc<StatusCollector>, follows_crash: bool) {
     let mut interruptions = InterruptionTracker::new(history.node_name(), follows_crash);
     let mut outages = OutageTracker::default();
     let mut lag = LagTracker::default();
+    let mut inherited = GroupTokens::new();
 
     let mut timer = Timer::default();
     let mut failover_status = None;
@@ -86,6 +87,11 @@ pub async fn run(collector: Arc<StatusCollector>, follows_crash: bool) {
         let report = lag.update(now, &snapshot.reachable, followers, own_fault);
         if let Some(lagging) = report {
             LAGGING.publish(gossip, lagging);
+        }
+
+        if inherited != snapshot.failover.director.inherited {
+            inherited.clone_from(&snapshot.failover.director.inherited);
+            INHERITED.publish(gossip, &inherited);
         }
 
         let find_ending = |occurrence: &Occurrence| {

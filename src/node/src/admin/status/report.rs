@@ -300,6 +300,8 @@ pub struct VipStatus {
     pub health: Health,
     /// The nodes that can take over, in the order in which they would.
     pub standbys: Vec<String>,
+    /// The director that takes over after a crash of the holder, even while no disk works.
+    pub heir: Option<String>,
     /// Whether it would survive the failure of any one node. Null if no member serves it, if it is
     /// critical already, or if the local node cannot determine that.
     pub survives_next_failure: Option<bool>,

@@ -33,6 +33,7 @@ pub(super) const PACKET_WARNING_DURATION: Duration = Duration::from_secs(10);
 pub struct Snapshot {
     pub local: NodeId,
     pub config: Arc<Config>,
+    /// The applied state, in which each heir that already serves its group is the holder.
     pub state: Arc<State>,
     /// The index of the last Raft entry that `state` includes.
     pub applied: u64,

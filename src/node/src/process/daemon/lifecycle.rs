@@ -733,6 +733,7 @@ impl Wiring<'_> {
             identity: cluster.identity.clone(),
             config: self.config.clone(),
             effective: EffectiveConfig::new(cluster.identity.clone()).into(),
+            serving_heirs: Default::default(),
             failover: self.failover.clone(),
             lvs: self.lvs.clone(),
             health: checks.health.clone(),
