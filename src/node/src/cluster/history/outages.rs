@@ -40,6 +40,8 @@ pub struct LastService {
     pub(super) time: DateTime<Utc>,
     /// Whether there was a sign of the holder at `time`. Otherwise this node could not see it before.
     pub(super) is_observed: bool,
+    /// When this node first saw another holder. An heir serves before the log records the move.
+    pub(super) replaced_at: Option<DateTime<Utc>>,
 }
 
 impl LastService {
@@ -100,6 +102,7 @@ impl OutageTracker {
                         token,
                         time,
                         is_observed: !was_paused && evidence.heard_at.is_some(),
+                        replaced_at: None,
                     },
                     is_reported: false,
                 },
@@ -111,7 +114,9 @@ impl OutageTracker {
             self.grants.insert(group, grant);
         }
 
-        for (group, grant) in previous {
+        for (group, mut grant) in previous {
+            grant.last.replaced_at = self.grants.contains_key(&group).then_some(time);
+
             // A paused node has missed whatever happened to the VIPs.
             if !was_paused {
                 findings.ended_grants.push((group, grant.last));

@@ -13,7 +13,7 @@ use chrono::{DateTime, SubsecRound, TimeDelta, Utc};
 use hamesh_config::VipMode;
 use hamesh_state::cause::{Fault, FenceCause, ReleaseCause};
 use hamesh_state::command::{GroupName, NodeId};
-use hamesh_state::state::State;
+use hamesh_state::state::{Grant, State};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -56,11 +56,8 @@ pub(super) fn find_changes(
 ) {
     let mut changed: BTreeSet<_> = after.changed_holders(before).collect();
 
-    // A grant completes the pending release of its group.
     for change in pending.iter_mut() {
-        let is_vacant =
-            change.after.holder(&change.group).is_none() && before.holder(&change.group).is_none();
-        if is_vacant && changed.contains(&change.group) {
+        if change.is_continued(before, after) && changed.contains(&change.group) {
             changed.remove(&change.group);
             change.after = after.clone();
             change.time = time;
@@ -84,6 +81,21 @@ pub(super) fn find_changes(
 }
 
 impl HolderChange {
+    /// Whether a change of the holder from `before` to `after` belongs to this one.
+    ///
+    /// A grant completes a release. The log also promotes an heir that has lost its lease together
+    /// with the holder. That heir has never served, and its session ends at once.
+    fn is_continued(&self, before: &State, after: &State) -> bool {
+        match (self.after.holder(&self.group), before.holder(&self.group)) {
+            (None, None) => true,
+            (Some(next), Some(current)) => {
+                let has_lost_session = !after.sessions.contains_key(&next.sid);
+                next.token == current.token && next.is_inherited() && has_lost_session
+            }
+            (Some(_), None) | (None, Some(_)) => false,
+        }
+    }
+
     pub(super) fn released_at(&self) -> DateTime<Utc> {
         self.released_at
     }
@@ -136,7 +148,8 @@ impl HolderChange {
         };
 
         let (code, severity) = self.classify(cause, mode);
-        let outage_ms = last_service.and_then(|last| self.outage_ms(last));
+        let time = self.served_again_at(last_service);
+        let outage_ms = last_service.and_then(|last| self.outage_ms(last, time));
         let transfer = Transfer {
             outage_ms,
             ..Transfer::new(from, to, latest.token.0, cause, reason)
@@ -146,11 +159,22 @@ impl HolderChange {
         if let (Some(_), Some(outage_ms), Some(last)) = (new, outage_ms, last_service) {
             event = event.with_remark(&describe_outage(outage_ms, last));
         }
-        Some(event.with_vips(vips).at(self.time))
+        Some(event.with_vips(vips).at(time))
     }
 
-    /// For how long the VIPs have been down, if the previous holder has failed.
-    fn outage_ms(&self, last: LastService) -> Option<u32> {
+    /// The time of the change. An heir may have served long before the disks stored its promotion.
+    fn served_again_at(&self, last_service: Option<LastService>) -> DateTime<Utc> {
+        let old_token = self.before.holder(&self.group).map(|grant| grant.token.0);
+        let new = self.after.holder(&self.group);
+
+        let replaced_at = last_service
+            .filter(|last| Some(last.token) == old_token && new.is_some_and(Grant::is_inherited))
+            .and_then(|last| last.replaced_at);
+        replaced_at.map_or(self.time, |time| time.min(self.time))
+    }
+
+    /// For how long the VIPs have been down at `time`, if the previous holder has failed.
+    fn outage_ms(&self, last: LastService, time: DateTime<Utc>) -> Option<u32> {
         let has_failed =
             self.is_takeover || self.cause == Some(ReleaseCause::Fenced(FenceCause::Idle));
         if !has_failed || self.before.holder(&self.group)?.token.0 != last.token {
@@ -158,7 +182,7 @@ impl HolderChange {
         }
 
         // Events have whole milliseconds.
-        let outage = self.time.trunc_subsecs(3) - last.time.trunc_subsecs(3);
+        let outage = time.trunc_subsecs(3) - last.time.trunc_subsecs(3);
         let outage = u32::try_from(outage.num_milliseconds()).ok()?;
         (outage >= MIN_OUTAGE_MS).then_some(outage)
     }

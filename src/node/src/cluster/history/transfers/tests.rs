@@ -5,7 +5,8 @@ use super::*;
 use crate::cluster::history::event::{Event, TransferPhase};
 use hamesh_state::command::{
     ClusterEpoch, ClusterId, Command, Declaration, Family, GateId, GroupDefinition, Handover,
-    InvitationId, Leadership, NewMember, Outcome, Release, Role, SessionId, anycast_group,
+    HeirChoice, InvitationId, Leadership, NewMember, Outcome, Release, Role, SessionId,
+    anycast_group,
 };
 
 const LB1: NodeId = NodeId(1);
@@ -248,6 +249,61 @@ impl Cluster {
     }
 }
 
+impl Cluster {
+    /// lb2 is the heir of `web`.
+    fn with_heir() -> Self {
+        let mut cluster = Self::new();
+        cluster.apply(Command::ChooseHeirs(vec![HeirChoice {
+            group: "web".into(),
+            token: cluster.state.holder("web").unwrap().token,
+            heir: Some(cluster.session(LB2)),
+        }]));
+        cluster
+    }
+
+    fn expire_silent(&mut self, node: NodeId) {
+        let sid = self.session(node);
+        let cause = FenceCause::Idle;
+        self.apply(Command::Fence { sid, cause });
+        self.apply(Command::Expire {
+            sid,
+            measured_by: Leadership::default(),
+            grants: Vec::new(),
+        });
+    }
+}
+
+#[test]
+fn outage_ends_when_the_heir_serves_and_not_when_the_log_promotes_it() {
+    let mut cluster = Cluster::with_heir();
+    let replaced_at = cluster.time + TimeDelta::seconds(1);
+    cluster.last_service = Some(LastService {
+        token: cluster.state.holder("web").unwrap().token.0,
+        time: cluster.time,
+        is_observed: true,
+        replaced_at: Some(replaced_at),
+    });
+
+    cluster.time += TimeDelta::seconds(20);
+    cluster.expire_silent(LB1);
+    let [event] = &cluster.events()[..] else {
+        panic!("expected exactly one event")
+    };
+    assert_eq!(event.time, replaced_at);
+    assert_eq!(event.transfer.as_ref().unwrap().outage_ms, Some(1000));
+}
+
+#[test]
+fn heir_that_has_failed_with_the_holder_is_not_reported_as_a_holder() {
+    let mut cluster = Cluster::with_heir();
+    cluster.expire_silent(LB1);
+    cluster.expire_silent(LB2);
+    assert_eq!(
+        cluster.messages(),
+        ["lb1 -> none: no renewal from lb1 reached a quorum"]
+    );
+}
+
 #[test]
 fn takeover_is_one_move_with_its_cause_and_its_outage() {
     let mut cluster = Cluster::new();
@@ -255,6 +311,7 @@ fn takeover_is_one_move_with_its_cause_and_its_outage() {
         token: cluster.state.holder("web").unwrap().token.0,
         time: cluster.time,
         is_observed: true,
+        replaced_at: None,
     });
 
     cluster.time += TimeDelta::seconds(2);
