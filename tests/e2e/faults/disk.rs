@@ -11,16 +11,14 @@ use crate::harness::{TestCase, seed};
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::GROUP;
 use hamesh_lab::cluster::WITNESS;
-use hamesh_lab::host::local_output;
+use hamesh_lab::disk::LoopDisk;
 use hamesh_lab::wait::{TIMEOUT, wait_for};
 use std::fs::{self, File, Permissions};
 use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-const IMAGE_BYTES: u64 = 48 << 20;
 /// At this rate a flush takes about 200 ms.
 const SLOW_WRITES_PER_SECOND: u32 = 12;
 const RAFT_STORE: &str = "raft.redb";
@@ -83,111 +81,21 @@ fn disk_scenario(name: &str, body: impl Scenario) -> TestCase {
         .full()
 }
 
-/// Runs a command whose last arguments are paths.
-fn run(command: &[&str], paths: &[&Path]) -> Result<String> {
-    let args: Vec<&Path> = command[1..]
+/// Restarts `node` with its data on a new disk, and waits until the cluster is in its initial state
+/// again.
+fn attach_disk(fixture: &mut Fixture, node: usize) -> Result<LoopDisk> {
+    fixture.cluster.stop(node)?;
+    let disk = LoopDisk::mount(&fixture.cluster.data_dir(node))?;
+    fixture.recover()?;
+    fixture.wait_leader(WITNESS)?;
+    Ok(disk)
+}
+
+fn attach_disks(fixture: &mut Fixture, nodes: &[usize]) -> Result<Vec<LoopDisk>> {
+    nodes
         .iter()
-        .map(Path::new)
-        .chain(paths.iter().copied())
-        .collect();
-    let (status, stdout, stderr) = local_output(Path::new(command[0]), &args, TIMEOUT)?;
-    ensure!(
-        status.success(),
-        "{command:?} ended with {status}: {}",
-        stderr.trim()
-    );
-    Ok(stdout)
-}
-
-/// A file system image mounted on a node's data directory.
-struct Disk {
-    image: PathBuf,
-    mount_point: PathBuf,
-}
-
-impl Disk {
-    /// Restarts `node` with its data on a new disk, and waits until the cluster is in its initial
-    /// state again.
-    fn attach(fixture: &mut Fixture, node: usize) -> Result<Self> {
-        fixture.cluster.stop(node)?;
-        let mount_point = fixture.cluster.data_dir(node);
-        let disk = Self {
-            image: mount_point.with_extension("img"),
-            mount_point,
-        };
-        File::create(&disk.image)?.set_len(IMAGE_BYTES)?;
-        run(
-            &["mkfs.ext4", "-q", "-m", "0", "-d"],
-            &[&disk.mount_point, &disk.image],
-        )?;
-        disk.mount("rw")?;
-        fixture.recover()?;
-        fixture.wait_leader(WITNESS)?;
-        Ok(disk)
-    }
-
-    fn attach_all(fixture: &mut Fixture, nodes: &[usize]) -> Result<Vec<Self>> {
-        nodes
-            .iter()
-            .map(|&node| Self::attach(fixture, node))
-            .collect()
-    }
-
-    fn mount(&self, mode: &str) -> Result<()> {
-        run(
-            &["mount", "-o", &format!("loop,{mode}")],
-            &[&self.image, &self.mount_point],
-        )
-        .map(drop)
-    }
-
-    /// No daemon that was started after the mount may be running: its mount namespace keeps the
-    /// file system in use.
-    fn remount(&self, mode: &str) -> Result<()> {
-        run(&["umount"], &[&self.mount_point])?;
-        self.mount(mode)
-    }
-
-    fn fill(&self) -> Result<()> {
-        let mut file = File::options()
-            .create(true)
-            .append(true)
-            .open(self.mount_point.join("filler"))?;
-        for chunk in [vec![0; 1 << 20], vec![0; 1 << 16], vec![0; 1 << 10]] {
-            while file
-                .write_all(&chunk)
-                .and_then(|()| file.sync_data())
-                .is_ok()
-            {}
-        }
-        Ok(())
-    }
-
-    /// Blocks all writes until the guard is dropped.
-    fn freeze(&self) -> Result<FrozenDisk<'_>> {
-        run(&["fsfreeze", "-f"], &[&self.mount_point])?;
-        Ok(FrozenDisk(self))
-    }
-
-    /// Makes every later write fail.
-    fn fail(&self) -> Result<()> {
-        run(&["xfs_io", "-x", "-c", "shutdown -f"], &[&self.mount_point]).map(drop)
-    }
-
-    /// Like [`Disk::fail`], and discards everything that was not flushed.
-    fn lose_power(&self) -> Result<()> {
-        run(&["xfs_io", "-x", "-c", "shutdown"], &[&self.mount_point]).map(drop)
-    }
-}
-
-struct FrozenDisk<'a>(&'a Disk);
-
-impl Drop for FrozenDisk<'_> {
-    fn drop(&mut self) {
-        if let Err(error) = run(&["fsfreeze", "-u"], &[&self.0.mount_point]) {
-            eprintln!("thawing the disk failed: {error:#}");
-        }
-    }
+        .map(|&node| attach_disk(fixture, node))
+        .collect()
 }
 
 /// Makes the nodes write to their Raft logs. The entry may fail to commit because of the disk
@@ -197,20 +105,20 @@ fn propose_entry(fixture: &Fixture) {
 }
 
 fn slow_disks(fixture: &mut Fixture, nodes: &[usize]) -> Result<()> {
-    let disks = Disk::attach_all(fixture, nodes)?;
+    let disks = attach_disks(fixture, nodes)?;
     fixture.expect_undisturbed(|fixture| {
         let group = Cgroup::new(cgroup::BLKIO)?;
         for (&node, disk) in nodes.iter().zip(&disks) {
-            let device = run(&["findmnt", "-n", "-o", "MAJ:MIN"], &[&disk.mount_point])?;
+            let device = disk.device_number()?;
             group.set(
                 "blkio.throttle.write_iops_device",
-                &format!("{} {SLOW_WRITES_PER_SECOND}", device.trim()),
+                &format!("{device} {SLOW_WRITES_PER_SECOND}"),
             )?;
             group.add(fixture.cluster.process(node)?)?;
         }
         let start = Instant::now();
         group.write_synchronously(
-            &disks[0].mount_point.join("probe"),
+            &disks[0].mount_point().join("probe"),
             2 * SLOW_WRITES_PER_SECOND,
         )?;
         ensure!(
@@ -225,9 +133,12 @@ fn slow_disks(fixture: &mut Fixture, nodes: &[usize]) -> Result<()> {
 }
 
 fn stalled_disks(fixture: &mut Fixture, nodes: &[usize]) -> Result<()> {
-    let disks = Disk::attach_all(fixture, nodes)?;
+    let disks = attach_disks(fixture, nodes)?;
     fixture.expect_undisturbed(|fixture| {
-        let frozen = disks.iter().map(Disk::freeze).collect::<Result<Vec<_>>>()?;
+        let frozen = disks
+            .iter()
+            .map(LoopDisk::freeze)
+            .collect::<Result<Vec<_>>>()?;
         propose_entry(fixture);
         sleep(SOAK_DURATION);
         drop(frozen);
@@ -236,9 +147,9 @@ fn stalled_disks(fixture: &mut Fixture, nodes: &[usize]) -> Result<()> {
 }
 
 fn full_disks(fixture: &mut Fixture) -> Result<()> {
-    let disks = Disk::attach_all(fixture, &NODES)?;
+    let disks = attach_disks(fixture, &NODES)?;
     fixture.expect_undisturbed(|fixture| {
-        disks.iter().try_for_each(Disk::fill)?;
+        disks.iter().try_for_each(LoopDisk::fill)?;
         fixture.wait_warning(LB1, &["lb2", "nearly full"])?;
         // Enough for the store to grow and to take a snapshot.
         append_entries(fixture, 1200).map(drop)
@@ -249,11 +160,11 @@ fn full_disks(fixture: &mut Fixture) -> Result<()> {
     [LB2, LB3, WITNESS]
         .into_iter()
         .try_for_each(|node| fixture.cluster.stop(node))?;
-    disks.iter().try_for_each(Disk::fill)?;
+    disks.iter().try_for_each(LoopDisk::fill)?;
     // The new log of this node needs the space that the damaged one has reserved.
     File::options()
         .write(true)
-        .open(disks[LB3].mount_point.join(RAFT_STORE))?
+        .open(disks[LB3].mount_point().join(RAFT_STORE))?
         .write_all(&[0xa5; 4096])?;
     fixture.recover()?;
     // This replaces small files in the data directory.
@@ -269,7 +180,7 @@ fn full_disks(fixture: &mut Fixture) -> Result<()> {
 }
 
 fn hung_voter_disk(fixture: &mut Fixture) -> Result<()> {
-    let disk = Disk::attach(fixture, WITNESS)?;
+    let disk = attach_disk(fixture, WITNESS)?;
     let name = fixture.cluster.name(WITNESS).to_owned();
     fixture.expect_undisturbed(|fixture| {
         let frozen = disk.freeze()?;
@@ -312,7 +223,7 @@ fn open_data_directory(fixture: &mut Fixture) -> Result<()> {
 }
 
 fn stalled_holder_disk(fixture: &mut Fixture, leads: bool, trigger: Trigger) -> Result<()> {
-    let disk = Disk::attach(fixture, LB1)?;
+    let disk = attach_disk(fixture, LB1)?;
     if leads {
         make_holder_lead(fixture)?;
     }
@@ -346,7 +257,7 @@ fn fail_disk(
     trigger: Trigger,
     wait_detected: fn(&Fixture) -> Result<()>,
 ) -> Result<()> {
-    let disk = Disk::attach(fixture, node)?;
+    let disk = attach_disk(fixture, node)?;
     fixture.expect_undisturbed(|fixture| {
         disk.fail()?;
         propose_entry(fixture);
@@ -360,13 +271,13 @@ fn fail_disk(
 
 /// All nodes lose power at a random moment shortly after a grant.
 fn power_loss(fixture: &mut Fixture) -> Result<()> {
-    let disks = Disk::attach_all(fixture, &NODES)?;
+    let disks = attach_disks(fixture, &NODES)?;
     fixture.move_vip(LB2)?;
     sleep(Duration::from_millis(
         fastrand::Rng::with_seed(seed()?).u64(0..300),
     ));
     let before = fixture.grant(LB2)?;
-    disks.iter().try_for_each(Disk::lose_power)?;
+    disks.iter().try_for_each(LoopDisk::lose_power)?;
     NODES
         .into_iter()
         .try_for_each(|node| fixture.cluster.kill(node))?;
@@ -387,8 +298,8 @@ fn power_loss(fixture: &mut Fixture) -> Result<()> {
 }
 
 fn damaged_store(fixture: &mut Fixture) -> Result<()> {
-    let disk = Disk::attach(fixture, LB3)?;
-    let store = disk.mount_point.join(RAFT_STORE);
+    let disk = attach_disk(fixture, LB3)?;
+    let store = disk.mount_point().join(RAFT_STORE);
     fixture.expect_undisturbed(|fixture| {
         fixture.cluster.stop(LB3)?;
         let outdated = fs::read(&store)?;

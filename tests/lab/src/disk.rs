@@ -1,16 +1,17 @@
-//! Disks that are slow, hung, failed, full or reverted to a snapshot. These faults need no root
-//! privileges.
+//! Disks that are slow, hung, failed, full or reverted to a snapshot. Only a [`LoopDisk`] needs
+//! root privileges.
 
 use super::host::{Host, local_output};
 use super::wait::TIMEOUT;
 use anyhow::{Context, Result, ensure};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
-use std::ffi::OsStr;
 use std::fs::{self, File, Permissions};
-use std::io::{self, ErrorKind};
+use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+
+const LOOP_DISK_BYTES: u64 = 48 << 20;
 
 /// The behaviour of fsync(2) and fdatasync(2).
 #[derive(Clone, Copy, Debug)]
@@ -34,16 +35,7 @@ pub fn build_flush_library(dir: &Path) -> Result<String> {
     let library = source.with_extension("so");
     fs::write(&source, include_str!("flush_fault.c"))
         .with_context(|| source.display().to_string())?;
-    run(
-        "cc",
-        &[
-            "-shared".as_ref(),
-            "-fPIC".as_ref(),
-            "-o".as_ref(),
-            library.as_ref(),
-            source.as_ref(),
-        ],
-    )?;
+    run(&["cc", "-shared", "-fPIC", "-o"], &[&library, &source])?;
     Ok(library.display().to_string())
 }
 
@@ -133,6 +125,108 @@ impl Drop for SmallDisk {
     }
 }
 
+/// An ext4 file system on a loop device. It stays mounted until the [sandbox](crate::sandbox) ends.
+///
+/// Each method fails if its program is missing or fails: mkfs.ext4, mount, fsfreeze or xfs_io.
+#[derive(Debug)]
+pub struct LoopDisk {
+    image: PathBuf,
+    mount_point: PathBuf,
+}
+
+#[expect(clippy::missing_errors_doc, reason = "the type describes the errors")]
+impl LoopDisk {
+    /// Mounts a new file system on `mount_point`, with the present contents of that directory.
+    /// Running processes do not see it.
+    pub fn mount(mount_point: &Path) -> Result<Self> {
+        let disk = Self {
+            image: mount_point.with_extension("img"),
+            mount_point: mount_point.to_owned(),
+        };
+        fs::create_dir_all(mount_point).with_context(|| mount_point.display().to_string())?;
+        File::create(&disk.image)?.set_len(LOOP_DISK_BYTES)?;
+
+        let paths = [mount_point, &disk.image];
+        run(&["mkfs.ext4", "-q", "-m", "0", "-d"], &paths)?;
+        disk.mount_as("rw")?;
+        Ok(disk)
+    }
+
+    fn mount_as(&self, mode: &str) -> Result<()> {
+        let paths = [&*self.image, &self.mount_point];
+        run(&["mount", "-o", &format!("loop,{mode}")], &paths).map(drop)
+    }
+
+    fn run(&self, command: &[&str]) -> Result<String> {
+        run(command, &[&self.mount_point])
+    }
+
+    /// The directory on which it is mounted.
+    #[must_use]
+    pub fn mount_point(&self) -> &Path {
+        &self.mount_point
+    }
+
+    /// The major and minor number of the device, such as `7:0`.
+    pub fn device_number(&self) -> Result<String> {
+        let output = self.run(&["findmnt", "-n", "-o", "MAJ:MIN"])?;
+        Ok(output.trim().to_owned())
+    }
+
+    /// Mounts it again, with the `mode` `rw` or `ro`.
+    ///
+    /// No daemon that was started after the mount may be running: its mount namespace keeps the
+    /// file system in use.
+    pub fn remount(&self, mode: &str) -> Result<()> {
+        self.run(&["umount"])?;
+        self.mount_as(mode)
+    }
+
+    /// Uses up all free space.
+    pub fn fill(&self) -> Result<()> {
+        let mut file = File::options()
+            .create(true)
+            .append(true)
+            .open(self.mount_point.join("filler"))?;
+        for chunk in [vec![0; 1 << 20], vec![0; 1 << 16], vec![0; 1 << 10]] {
+            while file
+                .write_all(&chunk)
+                .and_then(|()| file.sync_data())
+                .is_ok()
+            {}
+        }
+        Ok(())
+    }
+
+    /// Blocks all writes until the guard is dropped.
+    pub fn freeze(&self) -> Result<FrozenDisk> {
+        self.run(&["fsfreeze", "-f"])?;
+        Ok(FrozenDisk(self.mount_point.clone()))
+    }
+
+    /// Makes every later write fail.
+    pub fn fail(&self) -> Result<()> {
+        self.run(&["xfs_io", "-x", "-c", "shutdown -f"]).map(drop)
+    }
+
+    /// Like [`Self::fail`], and discards everything that was not flushed.
+    pub fn lose_power(&self) -> Result<()> {
+        self.run(&["xfs_io", "-x", "-c", "shutdown"]).map(drop)
+    }
+}
+
+/// Thaws a [`LoopDisk`] when it is dropped.
+#[derive(Debug)]
+pub struct FrozenDisk(PathBuf);
+
+impl Drop for FrozenDisk {
+    fn drop(&mut self) {
+        if let Err(error) = run(&["fsfreeze", "-u"], &[&self.0]) {
+            eprintln!("lab: thawing {}: {error:#}", self.0.display());
+        }
+    }
+}
+
 /// A copy of a directory, with owners and modes.
 #[derive(Debug)]
 pub struct Snapshot {
@@ -147,7 +241,7 @@ impl Snapshot {
     /// The copy fails.
     pub fn take(dir: &Path) -> Result<Self> {
         let copy = dir.with_extension("snapshot");
-        run("cp", &["-aT".as_ref(), dir.as_ref(), copy.as_ref()])?;
+        run(&["cp", "-aT"], &[dir, &copy])?;
         Ok(Self {
             original: dir.to_owned(),
             copy,
@@ -165,12 +259,16 @@ impl Snapshot {
     }
 }
 
-fn run(program: &str, args: &[&OsStr]) -> Result<()> {
-    let (status, _, errors) = local_output(Path::new(program), args, TIMEOUT)?;
+/// Runs a command whose last arguments are paths, and returns its output.
+fn run(command: &[&str], paths: &[&Path]) -> Result<String> {
+    let options = command[1..].iter().map(Path::new);
+    let args: Vec<&Path> = options.chain(paths.iter().copied()).collect();
+
+    let (status, output, errors) = local_output(Path::new(command[0]), &args, TIMEOUT)?;
     ensure!(
         status.success(),
-        "{program} ended with {status}: {}",
+        "{command:?} ended with {status}: {}",
         errors.trim()
     );
-    Ok(())
+    Ok(output)
 }
