@@ -12,6 +12,7 @@ use anyhow::{Context, Result, ensure};
 use hamesh_lab::GROUP;
 use hamesh_lab::cluster::WITNESS;
 use hamesh_lab::disk::LoopDisk;
+use hamesh_lab::status::{Status, VipStatus};
 use hamesh_lab::wait::{TIMEOUT, wait_for};
 use std::fs::{self, File, Permissions};
 use std::io::Write;
@@ -28,6 +29,10 @@ pub fn cases() -> Vec<TestCase> {
         disk_scenario(
             "full_disks_on_all_nodes_stop_no_failover_or_restart",
             full_disks,
+        ),
+        disk_scenario(
+            "heir_replaces_leading_holder_with_all_disks_frozen",
+            frozen_survivors,
         ),
         disk_scenario("idle_voter_with_hung_disk_is_reported", hung_voter_disk),
         scenario(
@@ -144,6 +149,43 @@ fn stalled_disks(fixture: &mut Fixture, nodes: &[usize]) -> Result<()> {
         drop(frozen);
         fixture.wait_healthy()
     })
+}
+
+fn frozen_survivors(fixture: &mut Fixture) -> Result<()> {
+    let disks = attach_disks(fixture, &[LB2, LB3, WITNESS])?;
+    make_holder_lead(fixture)?;
+    wait_for_vip(fixture, LB2, "lb2 to be the heir", |vip| {
+        vip.heir.as_deref() == Some("lb2")
+    })?;
+
+    let frozen = disks
+        .iter()
+        .map(LoopDisk::freeze)
+        .collect::<Result<Vec<_>>>()?;
+    fixture.expect_failover(|fixture| fixture.cluster.kill(LB1))?;
+    let grant = fixture.grant(LB2)?;
+    wait_for_vip(fixture, WITNESS, "lb2 to be the holder", |vip| {
+        vip.holder.as_deref() == Some("lb2")
+    })?;
+
+    // The next heir is named only after the log has made lb2 the holder.
+    let start = Instant::now();
+    drop(frozen);
+    wait_for_vip(fixture, LB2, "lb3 to be the heir", |vip| {
+        vip.heir.as_deref() == Some("lb3")
+    })?;
+    ensure!(fixture.grant(LB2)? == grant, "lb2 has another grant");
+    fixture.check_owned_since(LB2, start)
+}
+
+fn wait_for_vip(
+    fixture: &Fixture,
+    node: usize,
+    goal: &str,
+    condition: impl Fn(&VipStatus) -> bool,
+) -> Result<()> {
+    let is_met = |status: &Status| status.vip().is_some_and(&condition);
+    fixture.cluster.wait(node, goal, is_met).map(drop)
 }
 
 fn full_disks(fixture: &mut Fixture) -> Result<()> {

@@ -87,6 +87,12 @@ fn reload_firewall(fixture: &mut Fixture) -> Result<()> {
         warnings.iter().any(is_lengthened),
         "the lease is no longer lengthened: {warnings:?}"
     );
+    wait_for("the event of the longer lease", || {
+        let events = fixture.cluster.command(LB1, &["events", "--json"])?;
+        ensure!(events.contains("lease_lengthened"), "{events}");
+        Ok(())
+    })?;
+
     fixture.expect_undisturbed(|fixture| {
         fixture
             .cluster
