@@ -132,7 +132,7 @@ fn play(situation: &Situation) -> Option<Comparison> {
     let summary = match &result {
         Ok(comparison) => format!(
             "{}\n    hamesh: {}\n    keepalived: {}",
-            comparison.verdict(situation.majority_unreachable),
+            comparison.verdict(situation.exception),
             comparison.hamesh,
             comparison.keepalived,
         ),
@@ -160,7 +160,7 @@ fn compare(situation: &Situation, dir: &Path) -> Result<Comparison> {
         keepalived: measured.1,
     };
 
-    if comparison.verdict(situation.majority_unreachable) == Verdict::Missed {
+    if comparison.verdict(situation.exception) == Verdict::Missed {
         let saved = save_logs(&site_dir(Program::Hamesh), situation.name)?;
         println!(
             "hamesh's logs of {} are kept in {}",

@@ -40,6 +40,17 @@ pub enum Arbiter {
     PowerFencing,
 }
 
+/// The disks that hold hamesh's data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Storage {
+    /// The file system of the benchmark.
+    Shared,
+    /// Small disks whose flushes can be delayed.
+    Faulty,
+    /// File systems that can be frozen.
+    Ext4,
+}
+
 #[derive(Clone, Copy, Debug)]
 pub struct Config {
     pub arbiter: Arbiter,
@@ -49,8 +60,7 @@ pub struct Config {
     pub addresses: &'static [&'static str],
     /// Whether the mesh shares the LAN with the VIP, instead of having a network of its own.
     pub mesh_on_lan: bool,
-    /// Whether hamesh's data is on small disks whose flushes can be delayed.
-    pub faulty_disks: bool,
+    pub storage: Storage,
     /// The text of an executable file at [`SCRIPT`].
     pub script: Option<&'static str>,
     /// Appended to the group's section in `cluster.toml`. It can start further sections.
@@ -69,7 +79,7 @@ impl Config {
         vrid: VRID,
         addresses: &[ADDRESS],
         mesh_on_lan: false,
-        faulty_disks: false,
+        storage: Storage::Shared,
         script: None,
         cluster_toml: "",
         keepalived_options: "",

@@ -1,11 +1,11 @@
 //! The processes of one program on the nodes of a site.
 
-use super::config::{Arbiter, Config, TIE_BREAKER};
+use super::config::{Arbiter, Config, Storage, TIE_BREAKER};
 use crate::HAMESH;
 use crate::program::Program;
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::cluster::Cluster;
-use hamesh_lab::disk::{SmallDisk, build_flush_library};
+use hamesh_lab::disk::{LoopDisk, SmallDisk, build_flush_library};
 use hamesh_lab::host::{Host, Process};
 use hamesh_lab::keepalived;
 use hamesh_lab::status::Status;
@@ -24,8 +24,10 @@ const SMALL_DISK_MIB: u32 = 64;
 pub enum Daemons {
     Hamesh {
         cluster: Cluster,
-        /// Empty without [`Config::faulty_disks`].
+        /// Empty without [`Storage::Faulty`].
         disks: Vec<SmallDisk>,
+        /// Empty without [`Storage::Ext4`].
+        loop_disks: Vec<LoopDisk>,
     },
     /// The two directors. keepalived has no witness.
     Keepalived(Vec<(Host, Option<Process>)>),
@@ -56,16 +58,26 @@ impl Daemons {
                 .without_ipvs();
 
         let mut disks = Vec::new();
-        if config.faulty_disks {
-            cluster.set_environment("LD_PRELOAD", build_flush_library(dir)?);
-            for node in 0..cluster.size() {
-                disks.push(SmallDisk::mount(&cluster.data_dir(node), SMALL_DISK_MIB)?);
+        let mut loop_disks = Vec::new();
+        for node in 0..cluster.size() {
+            let data_dir = cluster.data_dir(node);
+            match config.storage {
+                Storage::Shared => {}
+                Storage::Faulty => disks.push(SmallDisk::mount(&data_dir, SMALL_DISK_MIB)?),
+                Storage::Ext4 => loop_disks.push(LoopDisk::mount(&data_dir)?),
             }
+        }
+        if config.storage == Storage::Faulty {
+            cluster.set_environment("LD_PRELOAD", build_flush_library(dir)?);
         }
 
         cluster.init_and_join(&mut |_| {})?;
         set_up_arbiter(&cluster, config.arbiter)?;
-        Ok(Self::Hamesh { cluster, disks })
+        Ok(Self::Hamesh {
+            cluster,
+            disks,
+            loop_disks,
+        })
     }
 
     fn launch_keepalived(hosts: &[(Host, Ipv4Addr)], config: Config) -> Result<Self> {

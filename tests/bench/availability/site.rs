@@ -10,7 +10,7 @@ use super::verdict::Measurement;
 use crate::program::Program;
 use anyhow::{Context, Result};
 use hamesh_lab::cluster::{self, Cluster};
-use hamesh_lab::disk::SmallDisk;
+use hamesh_lab::disk::{LoopDisk, SmallDisk};
 use hamesh_lab::host::Host;
 use hamesh_lab::switch::Port;
 use hamesh_lab::topology::Topology;
@@ -186,11 +186,19 @@ impl Site {
         }
     }
 
-    /// The disks of [`Config::faulty_disks`]. keepalived has none.
+    /// The disks of [`super::config::Storage::Faulty`]. keepalived has none.
     pub fn disks(&self) -> &[SmallDisk] {
         match &self.daemons {
             Daemons::Hamesh { disks, .. } => disks,
             Daemons::Keepalived(_) => &[],
+        }
+    }
+
+    /// The disk of `node` with [`super::config::Storage::Ext4`]. keepalived has none.
+    pub fn loop_disk(&self, node: usize) -> Option<&LoopDisk> {
+        match &self.daemons {
+            Daemons::Hamesh { loop_disks, .. } => loop_disks.get(node),
+            Daemons::Keepalived(_) => None,
         }
     }
 

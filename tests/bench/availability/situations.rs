@@ -10,6 +10,7 @@ mod processes;
 
 use super::config::Config;
 use super::site::Site;
+use super::verdict::Exception;
 use anyhow::Result;
 use std::time::Duration;
 
@@ -25,8 +26,7 @@ pub struct Situation {
     pub description: &'static str,
     pub play: Play,
     pub config: Config,
-    /// For how long the steps leave no two nodes running and connected.
-    pub majority_unreachable: Option<Duration>,
+    pub exception: Option<Exception>,
     /// Whether the steps would disturb a situation that is played at the same time.
     pub is_cpu_bound: bool,
     /// Published if the row misses, as complete sentences.
@@ -40,7 +40,7 @@ impl Situation {
             description,
             play,
             config: Config::DEFAULT,
-            majority_unreachable: None,
+            exception: None,
             is_cpu_bound: false,
             cause_of_miss: None,
         }
@@ -50,11 +50,15 @@ impl Situation {
         Self { config, ..self }
     }
 
-    const fn majority_unreachable(self, time: Duration) -> Self {
+    const fn exception(self, exception: Exception) -> Self {
         Self {
-            majority_unreachable: Some(time),
+            exception: Some(exception),
             ..self
         }
+    }
+
+    const fn majority_unreachable(self, time: Duration) -> Self {
+        self.exception(Exception::MajorityUnreachable(time))
     }
 
     const fn cpu_bound(self) -> Self {

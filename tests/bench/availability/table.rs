@@ -14,7 +14,7 @@ pub struct Row {
 
 impl Row {
     fn verdict(&self) -> Verdict {
-        self.comparison.verdict(self.situation.majority_unreachable)
+        self.comparison.verdict(self.situation.exception)
     }
 
     fn cells(&self, situation: String) -> [String; 7] {
@@ -125,7 +125,7 @@ pub fn publish(measured: Vec<Row>) -> Result<()> {
 
 fn summarise(rows: &[Row]) -> String {
     let count = |verdict| rows.iter().filter(|row| row.verdict() == verdict).count();
-    let exceptions = count(Verdict::MajorityUnreachable) + count(Verdict::SecondOwner);
+    let exceptions = rows.len() - count(Verdict::Met) - count(Verdict::Missed);
     format!(
         "Situations: {}. Met: {}. Expected exceptions: {exceptions}. Missed: {}.\n",
         rows.len(),

@@ -9,6 +9,8 @@ use std::time::Duration;
 const TOLERANCE: Duration = Duration::from_millis(500);
 /// The time that a majority may need to serve again after it has become reachable.
 const MAJORITY_RETURN_TIME: Duration = Duration::from_secs(2);
+/// The time for the flushes of a cold start, at a second each.
+const SLOW_COLD_START_TIME: Duration = Duration::from_secs(35);
 
 /// The result of one program in one situation.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -53,6 +55,15 @@ pub fn seconds(time: Duration) -> String {
     format!("{:.2} s", time.as_secs_f64().max(0.01))
 }
 
+/// A circumstance of a situation in which hamesh is expected to be down for longer.
+#[derive(Clone, Copy, Debug)]
+pub enum Exception {
+    /// The steps leave no two nodes running and connected for this long.
+    MajorityUnreachable(Duration),
+    /// All nodes start at once, on disks that need a second for each flush.
+    SlowColdStart,
+}
+
 #[derive(Clone, Copy, Debug, Display, PartialEq, Eq)]
 pub enum Verdict {
     #[display("met")]
@@ -61,6 +72,8 @@ pub enum Verdict {
     MajorityUnreachable,
     #[display("exception: keepalived has two owners")]
     SecondOwner,
+    #[display("exception: cold start on slow disks")]
+    SlowColdStart,
     #[display("missed")]
     Missed,
 }
@@ -73,20 +86,22 @@ pub struct Comparison {
 
 impl Comparison {
     /// An exception excuses an outage only for as long as its cause lasted.
-    pub fn verdict(&self, majority_unreachable: Option<Duration>) -> Verdict {
+    pub fn verdict(&self, exception: Option<Exception>) -> Verdict {
         if !self.hamesh.two_owners.is_zero() || self.hamesh.still_down {
             return Verdict::Missed;
         }
 
         let excess = self.excess();
-        if excess <= TOLERANCE {
-            Verdict::Met
-        } else if majority_unreachable.is_some_and(|time| excess <= time + MAJORITY_RETURN_TIME) {
-            Verdict::MajorityUnreachable
-        } else if excess <= self.keepalived.two_owners + TOLERANCE {
-            Verdict::SecondOwner
-        } else {
-            Verdict::Missed
+        match exception {
+            _ if excess <= TOLERANCE => Verdict::Met,
+            Some(Exception::MajorityUnreachable(time)) if excess <= time + MAJORITY_RETURN_TIME => {
+                Verdict::MajorityUnreachable
+            }
+            Some(Exception::SlowColdStart) if excess <= SLOW_COLD_START_TIME => {
+                Verdict::SlowColdStart
+            }
+            _ if excess <= self.keepalived.two_owners + TOLERANCE => Verdict::SecondOwner,
+            Some(_) | None => Verdict::Missed,
         }
     }
 

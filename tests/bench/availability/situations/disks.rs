@@ -1,17 +1,23 @@
 //! Faults of the disk that holds hamesh's data. keepalived stores nothing, so only the other steps
 //! affect it.
 
-use super::super::config::{Arbiter, Config};
+use super::super::config::{Arbiter, Config, Storage};
 use super::super::site::{LB1, LB2, NODES, Site, WITNESS};
+use super::super::verdict::Exception;
 use super::processes::{power_cut, restart_in_turn};
 use super::{FAULT_DURATION, Play, Situation};
 use anyhow::{Context, Result, ensure};
-use hamesh_lab::disk::{Flush, Snapshot, affected_flushes, set_flush};
+use hamesh_lab::disk::{Flush, LoopDisk, Snapshot, affected_flushes, set_flush};
+use hamesh_lab::status::Status;
 use std::fs;
 use std::time::{Duration, Instant};
 
 const FAULTY_DISKS: Config = Config {
-    faulty_disks: true,
+    storage: Storage::Faulty,
+    ..Config::DEFAULT
+};
+const EXT4_DISKS: Config = Config {
+    storage: Storage::Ext4,
     ..Config::DEFAULT
 };
 const PAIR_WITH_FAULTY_DISKS: Config = Config {
@@ -31,54 +37,123 @@ const WRITE_TIME: Duration = Duration::from_secs(8);
 const SECTOR_BYTES: usize = 512;
 
 pub const SITUATIONS: &[Situation] = &[
-    Situation::new("slow-disks-restart", "100 ms per flush; all nodes are restarted in turn", |site| {
-        with_flushes(site, &NODES, SLOW, restart_in_turn)
-    })
+    Situation::new(
+        "slow-disks-restart",
+        "100 ms per flush; all nodes are restarted in turn",
+        |site| with_flushes(site, &NODES, SLOW, restart_in_turn),
+    )
     .config(FAULTY_DISKS),
-    Situation::new("slow-disks-crash", "1 s per flush; the holder loses power", |site| {
-        with_flushes(site, &NODES, VERY_SLOW, Site::crash_holder)
-    })
+    Situation::new(
+        "slow-disks-crash",
+        "1 s per flush; the holder loses power",
+        |site| with_flushes(site, &NODES, VERY_SLOW, Site::crash_holder),
+    )
+    .config(FAULTY_DISKS),
+    Situation::new(
+        "slow-disks-power-cut",
+        "1 s per flush; all nodes lose power",
+        |site| with_flushes(site, &NODES, VERY_SLOW, power_cut),
+    )
     .config(FAULTY_DISKS)
-    .cause_of_miss("A majority must store the end of the old grant and the new grant before the standby may serve."),
-    Situation::new("slow-disks-power-cut", "1 s per flush; all nodes lose power", |site| {
-        with_flushes(site, &NODES, VERY_SLOW, power_cut)
-    })
-    .config(FAULTY_DISKS)
-    .cause_of_miss("Opening the store, the election and the first grant each need several flushes in sequence."),
-    Situation::new("full-disks-crash", "all disks are full; the holder loses power", |site| {
-        fill_disks(site)?;
-        site.crash_holder()
+    .exception(Exception::SlowColdStart),
+    Situation::new(
+        "full-disks-crash",
+        "all disks are full; the holder loses power",
+        |site| {
+            fill_disks(site)?;
+            site.crash_holder()
+        },
+    )
+    .config(FAULTY_DISKS),
+    Situation::new(
+        "full-disks-restart",
+        "all disks are full; all nodes are restarted in turn",
+        |site| {
+            fill_disks(site)?;
+            restart_in_turn(site)
+        },
+    )
+    .config(FAULTY_DISKS),
+    Situation::new("hung-disks", "all disks hang", |site| {
+        interrupt_disks(site, &NODES, Flush::Hung)
     })
     .config(FAULTY_DISKS),
-    Situation::new("full-disks-restart", "all disks are full; all nodes are restarted in turn", |site| {
-        fill_disks(site)?;
-        restart_in_turn(site)
-    })
+    Situation::new(
+        "failed-disks",
+        "the disks of the standby and the witness return errors",
+        |site| interrupt_disks(site, &[LB2, WITNESS], Flush::Failing),
+    )
     .config(FAULTY_DISKS),
-    Situation::new("hung-disks", "all disks hang", |site| interrupt_disks(site, &NODES, Flush::Hung))
-        .config(FAULTY_DISKS),
-    Situation::new("failed-disks", "the disks of the standby and the witness return errors", |site| {
-        interrupt_disks(site, &[LB2, WITNESS], Flush::Failing)
-    })
+    Situation::new(
+        "hung-disk-crash",
+        "the standby's disk hangs; the holder loses power",
+        crash_with_hung_standby,
+    )
     .config(FAULTY_DISKS),
-    Situation::new("hung-disk-crash", "the standby's disk hangs; the holder loses power", crash_with_hung_standby)
-        .config(FAULTY_DISKS)
-        .cause_of_miss("Only the witness can store the new grant. The failover waits until a second disk works."),
-    Situation::new("tie-slow-disks-crash", "tie-breaker; 1 s per flush; the holder loses power", |site| {
-        with_flushes(site, &[LB1, LB2], VERY_SLOW, Site::crash_holder)
-    })
+    Situation::new(
+        "hung-disks-crash",
+        "all disks hang; the holder loses power",
+        crash_with_hung_disks,
+    )
+    .config(FAULTY_DISKS),
+    Situation::new(
+        "hung-disks-leader-crash",
+        "the same, and the holder is the Raft leader",
+        |site| {
+            make_holder_lead(site)?;
+            crash_with_hung_disks(site)
+        },
+    )
+    .config(FAULTY_DISKS),
+    Situation::new(
+        "frozen-disks-crash",
+        "the other file systems are frozen; the holder loses power",
+        crash_with_frozen_disks,
+    )
+    .config(EXT4_DISKS),
+    Situation::new(
+        "tie-slow-disks-crash",
+        "tie-breaker; 1 s per flush; the holder loses power",
+        |site| with_flushes(site, &[LB1, LB2], VERY_SLOW, Site::crash_holder),
+    )
     .config(PAIR_WITH_FAULTY_DISKS),
-    Situation::new("tie-hung-disks-crash", "tie-breaker; both disks hang; the holder loses power", |site| {
-        with_flushes(site, &[LB1, LB2], Flush::Hung, Site::crash_holder)?;
-        repair_disks(site)
-    })
+    Situation::new(
+        "tie-hung-disks-crash",
+        "tie-breaker; both disks hang; the holder loses power",
+        |site| {
+            with_flushes(site, &[LB1, LB2], Flush::Hung, Site::crash_holder)?;
+            repair_disks(site)
+        },
+    )
     .config(PAIR_WITH_FAULTY_DISKS),
-    Situation::new("reverted-standby", "the standby is reverted to a snapshot; the holder loses power", revert_standby),
-    Situation::new("reverted-directors", "both directors are reverted to snapshots, 7 s apart", revert_directors),
-    Situation::new("reverted-together", "both directors are reverted at once; `recover` follows", revert_together)
-        .cause_of_miss("No quorum is left, so the VIP is down until the operator has run `hamesh recover`."),
-    Situation::new("damaged-log", "the standby's log is damaged; the holder loses power", damage_log),
-    Situation::new("flipped-bit", "one bit of the standby's `node.toml` is flipped", flip_bit),
+    Situation::new(
+        "reverted-standby",
+        "the standby is reverted to a snapshot; the holder loses power",
+        revert_standby,
+    ),
+    Situation::new(
+        "reverted-directors",
+        "both directors are reverted to snapshots, 7 s apart",
+        revert_directors,
+    ),
+    Situation::new(
+        "reverted-together",
+        "both directors are reverted at once; `recover` follows",
+        revert_together,
+    )
+    .cause_of_miss(
+        "No quorum is left, so the VIP is down until the operator has run `hamesh recover`.",
+    ),
+    Situation::new(
+        "damaged-log",
+        "the standby's log is damaged; the holder loses power",
+        damage_log,
+    ),
+    Situation::new(
+        "flipped-bit",
+        "one bit of the standby's `node.toml` is flipped",
+        flip_bit,
+    ),
 ];
 
 /// Appends to the Raft log, until a command fails or the time is up.
@@ -128,6 +203,43 @@ fn crash_with_hung_standby(site: &mut Site) -> Result<()> {
         site.crash_holder()
     })?;
     repair_disks(site)
+}
+
+fn crash_with_hung_disks(site: &mut Site) -> Result<()> {
+    with_flushes(site, &NODES, Flush::Hung, Site::crash_holder)?;
+    repair_disks(site)
+}
+
+/// A process cannot be killed while it writes to a frozen file system, so the holder's is not
+/// frozen.
+fn crash_with_frozen_disks(site: &mut Site) -> Result<()> {
+    let _frozen = [LB2, WITNESS]
+        .into_iter()
+        .filter_map(|node| site.loop_disk(node))
+        .map(LoopDisk::freeze)
+        .collect::<Result<Vec<_>>>()?;
+
+    site.crash_holder()?;
+    site.wait(FAULT_DURATION)
+}
+
+/// The holder leads while the other nodes are drained, and for a short time afterwards.
+fn make_holder_lead(site: &Site) -> Result<()> {
+    let Some(cluster) = site.cluster() else {
+        return Ok(());
+    };
+    let leads = |status: &Status| status.cluster.leader.as_deref() == Some(cluster.name(LB1));
+    let has_heir = |status: &Status| status.vip().is_some_and(|vip| vip.heir.is_some());
+
+    for node in [LB2, WITNESS] {
+        cluster.command(LB1, &["node", "drain", "--force", cluster.name(node)])?;
+    }
+    cluster.wait(LB1, "lb1 to lead", leads)?;
+
+    cluster.command(LB1, &["node", "undrain", cluster.name(LB2)])?;
+    let status = cluster.wait(LB2, "lb2 to be the heir", has_heir)?;
+    ensure!(leads(&status), "lb1 no longer leads");
+    Ok(())
 }
 
 fn fill_disks(site: &mut Site) -> Result<()> {
