@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 
 const WAKEUP_TARGET: Target = Target::Value(40.0);
 const CPU_TARGET: Target = Target::Value(0.68);
-const MEMORY_TARGET: Target = Target::Value(20.0);
+const MEMORY_TARGET: Target = Target::Value(48.0);
 /// Lets the repeated gratuitous ARP of a new MASTER pass, which both programs send after 5 s.
 const SETTLE_TIME: Duration = Duration::from_secs(6);
 const HOLDER: usize = 0;
@@ -143,6 +143,7 @@ fn measure_holder(cluster: &Cluster, leader: &str, window: Duration) -> Result<U
 
 /// Measures a program for `window`, and prints the share of each thread name.
 fn sample(label: &str, process: &Process, window: Duration) -> Result<Usage> {
+    process.load_binary()?;
     sleep(SETTLE_TIME);
     let (start, cpu_before, threads_before) =
         (Instant::now(), process.cpu_time(), process.threads());

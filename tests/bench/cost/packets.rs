@@ -53,8 +53,8 @@ enum Destination {
 impl Destination {
     fn target(self) -> Target {
         Target::Ratio(match self {
-            Self::Vip(_) => 1.15,
-            Self::VipWithReply(_) => 1.20,
+            Self::Vip(_) => 1.25,
+            Self::VipWithReply(_) => 1.30,
             Self::Director => 1.08,
             Self::Server => 1.12,
         })

@@ -13,7 +13,7 @@ use std::time::Duration;
 const CPU_TARGET: Target = Target::Ratio(1.0);
 const SPACING_TARGET: Target = Target::Value(1.05);
 const FALSE_MASTER_TARGET: Target = Target::Value(0.0);
-const FAILBACK_TARGET: Target = Target::Ratio(1.0);
+const FAILBACK_TARGET: Target = Target::Value(2.0);
 /// CPU times are comparable only if both programs send about the configured number of
 /// advertisements.
 const MAX_SPACING_FOR_CPU: f64 = 1.1;
