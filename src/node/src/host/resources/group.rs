@@ -67,7 +67,8 @@ pub(super) struct Group {
     /// The number of removed resources at the end of `resources`. They have failed to stop, and
     /// delay no other.
     leftover_count: usize,
-    /// The failed stops of the definitions that the last reload has changed.
+    /// The old definitions of changed resources that failed to stop. They are reported until the
+    /// next reload, and not retried.
     abandoned: Vec<ResourceFailure>,
     running: Option<Step>,
     /// The first of the resources that restart although they work. A failed stop ends this.
@@ -216,7 +217,8 @@ impl Group {
 
 /// The decisions.
 impl Group {
-    /// Adds the actions that are due. `others` are the other groups of this node.
+    /// Adds the actions that are due. `others` must include each group of this node that
+    /// [overlaps](Self::overlaps) with this one.
     pub fn poll(&mut self, now: LeaseInstant, others: &[&Self], actions: &mut Vec<Action>) {
         for resource in &mut self.resources {
             resource.expire_failures(now);
@@ -273,7 +275,8 @@ impl Group {
             own.any(|own| other.configured.iter().any(|it| it.is_same_as(own)))
         };
         let sharing = others.iter().filter(shares_resource);
-        self.shared_stop_limit = sharing.map(|other| other.own_stop_limit()).sum();
+        let limits = sharing.map(|other| other.own_stop_limit());
+        self.shared_stop_limit = limits.fold(Duration::ZERO, Duration::saturating_add);
     }
 
     /// The resources in effect, without the leftovers.
@@ -408,11 +411,11 @@ impl Group {
         })?;
 
         let resource = &self.resources[index];
-        let awaits_probe = resource
+        let precedes_retry = resource
             .failed_stop
             .as_ref()
             .is_some_and(|it| !it.is_probed);
-        let operation = if resource.is_active() && !awaits_probe {
+        let operation = if resource.is_active() && !precedes_retry {
             Operation::Stop
         } else {
             Operation::Probe
@@ -492,6 +495,18 @@ impl Group {
 
 /// Queries.
 impl Group {
+    /// Whether both groups may have a resource in common before the next [`Self::configure`].
+    pub fn overlaps(&self, other: &Self) -> bool {
+        self.definitions()
+            .any(|own| other.definitions().any(|it| it.is_same_as(own)))
+    }
+
+    /// The configured resources, and those in effect.
+    fn definitions(&self) -> impl Iterator<Item = &ResourceConfig> {
+        let in_effect = self.resources.iter().map(|resource| &resource.config);
+        self.configured.iter().chain(in_effect)
+    }
+
     /// Whether this group needs `config` to run, or has yet to stop it.
     fn uses(&self, config: &ResourceConfig) -> bool {
         let is_needed = matches!(self.goal, Goal::Run(_) | Goal::Undecided)

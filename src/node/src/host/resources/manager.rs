@@ -22,6 +22,8 @@ pub(super) type Pauses = BTreeMap<InstanceName, u64>;
 #[derive(Debug, Default)]
 pub(super) struct Manager {
     groups: BTreeMap<InstanceName, Group>,
+    /// For each group, the others that it [overlaps](Group::overlaps) with.
+    overlapping: BTreeMap<InstanceName, Vec<InstanceName>>,
     /// The last reported goal of each instance. This includes instances without resources, because
     /// the daemon applies a reload before the supervisor does.
     reported: BTreeMap<InstanceName, Goal>,
@@ -51,6 +53,16 @@ impl Manager {
             let resources = instance.map(|it| it.resources.clone());
             let is_exclusive = instance.is_none_or(|it| it.mode != VipMode::Anycast);
             group.configure(resources.unwrap_or_default(), is_exclusive);
+        }
+
+        self.overlapping.clear();
+        for (name, group) in &self.groups {
+            let others = self
+                .groups
+                .iter()
+                .filter(|(other_name, other)| *other_name != name && group.overlaps(other))
+                .map(|(other_name, _)| other_name.clone());
+            self.overlapping.insert(name.clone(), others.collect());
         }
     }
 
@@ -168,7 +180,8 @@ impl Manager {
     fn poll_group(&mut self, now: LeaseInstant, name: &str) -> Vec<Action> {
         let mut actions = Vec::new();
         if let Some((name, mut group)) = self.groups.remove_entry(name) {
-            let others: Vec<_> = self.groups.values().collect();
+            let overlapping = self.overlapping.get(&name).into_iter().flatten();
+            let others: Vec<_> = overlapping.filter_map(|it| self.groups.get(it)).collect();
             group.poll(now, &others, &mut actions);
             self.groups.insert(name, group);
         }
