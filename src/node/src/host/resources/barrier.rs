@@ -27,7 +27,8 @@ pub(super) struct StartBarrier {
     awaited: Option<BTreeMap<String, Evidence>>,
     /// The start of the current survey, which may be in the future.
     survey_at: LeaseInstant,
-    /// Whether a survey has found the wait to be over.
+    /// Whether the wait had ended at a survey. A reload that raises the stop timeouts then does not
+    /// begin it again.
     is_lifted: bool,
 }
 
@@ -83,19 +84,21 @@ impl StartBarrier {
         let everyone = || replies.keys().map(|node| (node.clone(), Evidence::Silent));
         let awaited = self.awaited.get_or_insert_with(|| everyone().collect());
         awaited.retain(|node, evidence| match replies.get(node) {
-            Some(Some(reply)) => {
-                *evidence = Evidence::MayRun;
-                reply.may_run
-            }
+            Some(Some(reply)) => reply.may_run,
             Some(None) => true,
             None => *evidence == Evidence::MayRun,
         });
+        for (node, evidence) in awaited.iter_mut() {
+            if let Some(Some(_)) = replies.get(node) {
+                *evidence = Evidence::MayRun;
+            }
+        }
 
         let is_unreachable = |evidence: &Evidence| {
             *evidence == Evidence::Silent && survey.started_at.reached(self.since + SILENCE_LIMIT)
         };
-        self.is_lifted |= awaited.values().all(is_unreachable);
-        self.is_lifted = self.is_open(now, stop_limit);
+        let awaits_only_unreachable = awaited.values().all(is_unreachable);
+        self.is_lifted = awaits_only_unreachable || self.is_open(now, stop_limit);
 
         let interval = if self.is_lifted {
             MONITOR_INTERVAL

@@ -7,7 +7,7 @@
 
 use super::barrier::StartBarrier;
 use super::command::{Completion, ErrorClass, Invocation, Operation};
-use super::resource::{Consequence, Resource};
+use super::resource::{Consequence, Resource, YIELDING_PRIORITY};
 use super::status::{GroupStatus, ResourceFailure, ResourceProblem, ResourceState};
 use hamesh_config::ResourceConfig;
 use hamesh_fencing::clock::LeaseInstant;
@@ -607,7 +607,7 @@ impl Group {
 
         let listed = self.listed();
         if self.goal == Goal::Stop && listed.iter().enumerate().any(has_check_error) {
-            return Some(0);
+            return Some(YIELDING_PRIORITY);
         }
 
         listed.iter().filter_map(|it| it.priority_limit(now)).min()

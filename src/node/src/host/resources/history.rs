@@ -7,7 +7,7 @@ use super::command::{ErrorClass, Outcome};
 use hamesh_fencing::clock::LeaseInstant;
 use std::time::Duration;
 
-/// The number of checks in a row after which their outcome no longer counts as chance.
+/// This many successful checks in a row clear an error. More errors in a row make it persistent.
 const SIGNIFICANT_RUN: u32 = 4;
 
 /// The errors since the last [`SIGNIFICANT_RUN`] conclusive checks in a row.

@@ -24,9 +24,13 @@ pub const FAILURE_THRESHOLD: u32 = 3;
 /// Failures expire this long after the last one, or after [`FAILURE_THRESHOLD`] check intervals if
 /// that is longer. Pacemaker's `failure-timeout`.
 pub(super) const FAILURE_TIMEOUT: Duration = Duration::from_secs(600);
-/// A node that yields the VIP takes it from one that is still failing after this time without a
-/// failure. It exceeds [`RETRY_DELAY`], so a holder whose starts fail never reaches it.
+/// This long after its last failure, a node that has given up the VIP ranks above a holder that is
+/// still failing. It exceeds [`RETRY_DELAY`], so a holder whose starts fail never reaches it.
 pub(super) const SECOND_CHANCE_DELAY: Duration = Duration::from_secs(60);
+/// The priority with which a node leaves the VIP to any other director.
+pub(super) const YIELDING_PRIORITY: u8 = 0;
+/// The priority after [`SECOND_CHANCE_DELAY`].
+const SECOND_CHANCE_PRIORITY: u8 = 1;
 /// The pause after a failed start or stop, which doubles with each failure.
 const RETRY_DELAY: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(30);
 /// The number of checks in a row with a shared error after which the start is repeated.
@@ -83,7 +87,6 @@ struct Failures {
     count: u32,
     last_error: String,
     last_at: LeaseInstant,
-    expires_at: LeaseInstant,
     /// Whether the node leaves the VIP to the other directors.
     yields: bool,
     /// Whether a check has passed since the last failure.
@@ -151,16 +154,6 @@ impl Resource {
         self.needs_repeated_start = false;
         if operation.is_check() {
             self.history.record(now, &completion.outcome);
-        }
-
-        if operation == Operation::Probe
-            && let Some(failed_stop) = &mut self.failed_stop
-        {
-            failed_stop.is_probed = true;
-            if matches!(completion.outcome, Outcome::NotRunning(_)) {
-                self.mark_stopped();
-            }
-            return Consequence::None;
         }
 
         match operation {
@@ -284,6 +277,14 @@ impl Resource {
         outcome: Outcome,
         is_holder: bool,
     ) -> Consequence {
+        if let Some(failed_stop) = &mut self.failed_stop {
+            failed_stop.is_probed = true;
+            if matches!(outcome, Outcome::NotRunning(_)) {
+                self.mark_stopped();
+            }
+            return Consequence::None;
+        }
+
         self.due = now + self.config.interval;
         self.check_error = None;
 
@@ -371,7 +372,6 @@ impl Resource {
 impl Resource {
     /// Keeps `error` in the status, without counting it.
     fn remember_failure(&mut self, now: LeaseInstant, error: String) -> &mut Failures {
-        let intervals = self.config.interval.saturating_mul(FAILURE_THRESHOLD);
         let previous = self.failures.take();
 
         self.failures.insert(Failures {
@@ -379,7 +379,6 @@ impl Resource {
             yields: previous.is_some_and(|failures| failures.yields),
             last_error: error,
             last_at: now,
-            expires_at: now + FAILURE_TIMEOUT.max(intervals),
             has_recovered: false,
         })
     }
@@ -410,8 +409,14 @@ impl Resource {
     }
 
     pub fn expire_failures(&mut self, now: LeaseInstant) {
-        self.failures
-            .take_if(|failures| now.reached(failures.expires_at));
+        if self.failures_expire_at().is_some_and(|at| now.reached(at)) {
+            self.failures = None;
+        }
+    }
+
+    fn failures_expire_at(&self) -> Option<LeaseInstant> {
+        let intervals = self.config.interval.saturating_mul(FAILURE_THRESHOLD);
+        Some(self.failures.as_ref()?.last_at + FAILURE_TIMEOUT.max(intervals))
     }
 
     /// Forgets the failures, and retries at once, because the operator may have repaired the cause.
@@ -427,8 +432,11 @@ impl Resource {
 
     /// The highest priority for the lease, if this node yields the VIP.
     pub fn priority_limit(&self, now: LeaseInstant) -> Option<u8> {
-        let has_second_chance = now.reached(self.second_chance_at()?);
-        Some(u8::from(has_second_chance))
+        Some(if now.reached(self.second_chance_at()?) {
+            SECOND_CHANCE_PRIORITY
+        } else {
+            YIELDING_PRIORITY
+        })
     }
 
     fn second_chance_at(&self) -> Option<LeaseInstant> {
@@ -559,7 +567,7 @@ impl Resource {
 
     pub fn timers(&self) -> impl Iterator<Item = LeaseInstant> {
         let retry = self.failed_stop.as_ref().map(|stop| stop.retry_at);
-        let expiry = self.failures.as_ref().map(|it| it.expires_at);
+        let expiry = self.failures_expire_at();
         [
             Some(self.due),
             retry,
