@@ -17,6 +17,7 @@ use anyhow::{Context, bail, ensure};
 use clap::Args;
 use hamesh_config::{ClusterConfig, Config, Disk, NodeConfig};
 use hamesh_mesh::join::JoinToken;
+use hamesh_model::address::has_broadcast;
 use hamesh_node::admin::status::report::Status;
 use hamesh_node::process::daemon::data_dir::DataDir;
 use hamesh_state::command::Role;
@@ -74,11 +75,7 @@ pub fn parse_vip(text: &str) -> Result<IpNet, &'static str> {
         .or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
     let vip = vip.map_err(|_| "expected an address such as 192.0.2.10/24 or 2001:db8::10/64")?;
 
-    // A /31 or /32 has no network or broadcast address (RFC 3021).
-    if vip.addr().is_ipv4()
-        && vip.prefix_len() < 31
-        && [vip.network(), vip.broadcast()].contains(&vip.addr())
-    {
+    if has_broadcast(vip) && [vip.network(), vip.broadcast()].contains(&vip.addr()) {
         return Err("expected a host address, not the network or broadcast address of the subnet");
     }
 

@@ -14,6 +14,12 @@ pub fn format_addresses(addresses: &[IpAddr]) -> String {
     addresses.join(",")
 }
 
+/// Whether `net` has a network and a broadcast address. IPv6 subnets have neither, nor does a /31
+/// or /32 (RFC 3021).
+pub fn has_broadcast(net: IpNet) -> bool {
+    net.addr().is_ipv4() && net.prefix_len() < 31
+}
+
 /// An address to assign to an interface.
 #[derive(Clone, Copy, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[display("{address}/{prefix_len}")]

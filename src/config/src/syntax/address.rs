@@ -9,7 +9,7 @@ use super::route::parse_scope;
 use super::value::{check_interface_name, parse_prefix};
 use crate::diagnostic::{Diagnostic, ParseContext, Span, Spanned};
 use crate::schema::AddressOptions;
-use hamesh_model::address::{FLAGS, Label, Vip};
+use hamesh_model::address::{FLAGS, Label, Vip, has_broadcast};
 use ipnet::{IpNet, Ipv4Net};
 use std::net::{IpAddr, Ipv4Addr};
 use std::ops::ControlFlow;
@@ -299,8 +299,7 @@ fn set_ipv4_option(
 /// Parses an address, `+` (all host bits set) or `-` (all host bits clear).
 fn parse_broadcast(text: &str, net: Ipv4Net) -> Option<Ipv4Addr> {
     match text {
-        // A /31 or /32 has no broadcast address.
-        "+" | "-" if net.prefix_len() > 30 => None,
+        "+" | "-" if !has_broadcast(net.into()) => None,
         "+" => Some(net.broadcast()),
         "-" => Some(net.network()),
         address => address.parse().ok(),

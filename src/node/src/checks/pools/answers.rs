@@ -4,6 +4,7 @@
 //! enters the list with its first answer, but leaves only after [`HOLD_TIME`].
 
 use hamesh_config::{Config, InstanceConfig, ServiceConfig};
+use hamesh_model::address::has_broadcast;
 use hamesh_model::ipvs::{Forwarding, ServiceKey};
 use hamesh_state::pool::{MAX_LISTED_SERVERS, ServerList};
 use std::collections::{BTreeMap, BTreeSet};
@@ -194,11 +195,9 @@ impl<'a> ServerFilter<'a> {
 
 fn list_broadcasts(config: &Config) -> BTreeSet<IpAddr> {
     let instances = config.instances.values();
-
-    // A /31 or /32 has no broadcast address (RFC 3021).
     instances
         .flat_map(InstanceConfig::all_addresses)
-        .filter(|net| net.addr().is_ipv4() && net.prefix_len() < 31)
+        .filter(|net| has_broadcast(*net))
         .map(|net| net.broadcast())
         .collect()
 }
