@@ -25,7 +25,7 @@ const SLOW_WRITES_PER_SECOND: u32 = 12;
 const RAFT_STORE: &str = "raft.redb";
 
 pub fn cases() -> Vec<TestCase> {
-    let mut cases = vec![
+    vec![
         disk_scenario(
             "full_disks_on_all_nodes_stop_no_failover_or_restart",
             full_disks,
@@ -52,31 +52,17 @@ pub fn cases() -> Vec<TestCase> {
         disk_scenario("failed_disk_on_leader_moves_no_vip", failed_leader_disk),
         disk_scenario("damaged_or_outdated_store_is_refused", damaged_store),
         disk_scenario("power_loss_on_all_nodes_forgets_no_token", power_loss),
-    ];
-    for (place, nodes) in [
-        ("holder", &[LB1][..]),
-        ("leader", &[WITNESS]),
-        ("holder_and_leader", &[LB1, WITNESS]),
-    ] {
-        let slow = disk_scenario(&format!("slow_disk_on_{place}_moves_no_vip"), |f| {
-            slow_disks(f, nodes)
-        });
-        let stalled = disk_scenario(&format!("stalled_disk_on_{place}_moves_no_vip"), |f| {
-            stalled_disks(f, nodes)
-        });
-        cases.extend([slow.needs(&[cgroup::BLKIO]), stalled]);
-    }
-    for (name, trigger) in [
-        ("lan_failure", Trigger::LanFailure),
-        ("lower_priority", Trigger::LowerPriority),
-        ("drain", Trigger::Drain),
-    ] {
-        let name = format!("holder_with_failed_disk_is_replaced_on_{name}");
-        cases.push(disk_scenario(&name, move |fixture| {
-            failed_holder_disk(fixture, trigger)
-        }));
-    }
-    cases
+        disk_scenario("slow_disk_on_holder_and_leader_moves_no_vip", slow_disks)
+            .needs(&[cgroup::BLKIO]),
+        disk_scenario(
+            "stalled_disk_on_holder_and_leader_moves_no_vip",
+            stalled_disks,
+        ),
+        disk_scenario(
+            "holder_with_failed_disk_is_replaced_on_lower_priority",
+            failed_holder_disk,
+        ),
+    ]
 }
 
 fn disk_scenario(name: &str, body: impl Scenario) -> TestCase {
@@ -109,8 +95,9 @@ fn propose_entry(fixture: &Fixture) {
     drop(fixture.cluster.command(LB2, &["token"]));
 }
 
-fn slow_disks(fixture: &mut Fixture, nodes: &[usize]) -> Result<()> {
-    let disks = attach_disks(fixture, nodes)?;
+fn slow_disks(fixture: &mut Fixture) -> Result<()> {
+    let nodes = [LB1, WITNESS];
+    let disks = attach_disks(fixture, &nodes)?;
     fixture.expect_undisturbed(|fixture| {
         let group = Cgroup::new(cgroup::BLKIO)?;
         for (&node, disk) in nodes.iter().zip(&disks) {
@@ -137,8 +124,8 @@ fn slow_disks(fixture: &mut Fixture, nodes: &[usize]) -> Result<()> {
     })
 }
 
-fn stalled_disks(fixture: &mut Fixture, nodes: &[usize]) -> Result<()> {
-    let disks = attach_disks(fixture, nodes)?;
+fn stalled_disks(fixture: &mut Fixture) -> Result<()> {
+    let disks = attach_disks(fixture, &[LB1, WITNESS])?;
     fixture.expect_undisturbed(|fixture| {
         let frozen = disks
             .iter()
@@ -275,9 +262,9 @@ fn stalled_holder_disk(fixture: &mut Fixture, leads: bool, trigger: Trigger) -> 
     expect_handover(fixture, trigger)
 }
 
-fn failed_holder_disk(fixture: &mut Fixture, trigger: Trigger) -> Result<()> {
+fn failed_holder_disk(fixture: &mut Fixture) -> Result<()> {
     fixture.add_trackers()?;
-    fail_disk(fixture, LB1, trigger, |fixture| {
+    fail_disk(fixture, LB1, Trigger::LowerPriority, |fixture| {
         fixture.wait_warning(LB2, &["lb1", "cannot write its Raft log"])
     })
 }

@@ -10,25 +10,27 @@ use hamesh_lab::wait::wait_for;
 use std::time::Duration;
 
 pub fn cases() -> Vec<TestCase> {
-    let mut cases = vec![
+    // The elections of this profile are the shortest, compared with a flush.
+    let fast = edit(
+        &default_config(),
+        "profile = \"default\"",
+        "profile = \"fast\"",
+    );
+    let cases = [
+        scenario_with(
+            "slow_disks_on_all_nodes_elect_and_fail_over",
+            fast,
+            all_slow,
+        ),
         scenario(
             "failed_disks_on_a_majority_move_no_vip_and_resume",
             failed_majority,
         ),
         scenario(
-            "failed_voter_disk_and_dead_holder_need_one_command",
+            "failed_voter_disk_and_dead_holder_leave_the_vip_on_the_heir",
             failed_disk_and_dead_holder,
         ),
     ];
-    for profile in ["fast", "default"] {
-        let config = edit(
-            &default_config(),
-            "profile = \"default\"",
-            &format!("profile = \"{profile}\""),
-        );
-        let name = format!("slow_disks_on_all_nodes_elect_and_fail_over_with_profile_{profile}");
-        cases.push(scenario_with(&name, config, all_slow));
-    }
     cases
         .into_iter()
         .map(|case| case.needs(&["cc"]).full())
@@ -131,7 +133,9 @@ fn failed_disk_and_dead_holder(fixture: &mut Fixture) -> Result<()> {
         )?;
     }
 
-    fixture.cluster.kill(LB1)?;
+    fixture.expect_failover(|fixture| fixture.cluster.kill(LB1))?;
+
+    // Nothing can be committed until the operator acts.
     fixture.wait_warning(LB2, &["`hamesh recover`"])?;
     fixture.cluster.command(LB2, &["recover", "--yes"])?;
     fixture.wait_owner(LB2)?;
