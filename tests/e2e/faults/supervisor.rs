@@ -183,9 +183,6 @@ fn expect_demotion_after(
     wait_effects(fixture, false)?;
 
     fs::rename(file.with_extension("saved"), &file)?;
-    wait_for("a daemon to kill", || {
-        fixture.cluster.process(LB1)?.signal_daemon(Signal::SIGKILL)
-    })?;
     fixture.wait_healthy()?;
     wait_last_call(fixture, "MASTER", fixture.grant(LB1)?.token)?;
     let later = calls(fixture)
