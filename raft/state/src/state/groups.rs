@@ -229,11 +229,10 @@ impl State {
             self.check_pin(name, node)?;
         }
 
-        let group = self
-            .groups
-            .get_mut(name)
-            .ok_or_else(|| CommandError::UnknownGroup(name.into()))?;
-        Arc::make_mut(group).pinned = node;
+        // A group without a candidate has no pin to remove.
+        if let Some(group) = self.groups.get_mut(name) {
+            Arc::make_mut(group).pinned = node;
+        }
         Ok(Outcome::Done)
     }
 

@@ -631,9 +631,11 @@ fn pin_to_ineligible_node_is_refused() {
         sid: one,
         grants: vec![],
     });
-    assert!(
-        matches!(log.apply(&pin(None)), Outcome::Refused(_)),
-        "the group no longer exists"
+    assert!(refused(&mut log, 1).contains("not a candidate"));
+    assert_eq!(
+        log.apply(&pin(None)),
+        Outcome::Done,
+        "a group without a candidate has no pin"
     );
 }
 

@@ -557,8 +557,9 @@ impl CommandHandler {
             return Err(AdminError::NotMovable(vip.to_owned()));
         }
 
+        // The state lacks a group while it has no candidate, as after a restart of all nodes.
         let group = config.group_of(name).to_owned();
-        if !state.groups.contains_key(&group) {
+        if !state.groups.contains_key(&group) && config.instances_of(&group).is_empty() {
             let names: BTreeSet<_> = state
                 .groups
                 .keys()
