@@ -10,6 +10,7 @@ use hamesh_lab::host::{Host, Process};
 use hamesh_lab::keepalived;
 use hamesh_lab::status::Status;
 use hamesh_lab::wait::wait_for;
+use nix::mount::{MntFlags, umount2};
 use nix::sys::signal::Signal;
 use std::fs;
 use std::net::Ipv4Addr;
@@ -121,6 +122,21 @@ impl Daemons {
         };
         let has_exited = process.wait(Duration::ZERO)?.is_some();
         Ok((!has_exited).then_some(process))
+    }
+}
+
+/// The site's directory cannot be removed while a disk is mounted in it.
+impl Drop for Daemons {
+    fn drop(&mut self) {
+        let Self::Hamesh { loop_disks, .. } = self else {
+            return;
+        };
+
+        for disk in loop_disks {
+            if let Err(error) = umount2(disk.mount_point(), MntFlags::MNT_DETACH) {
+                println!("unmounting {}: {error}", disk.mount_point().display());
+            }
+        }
     }
 }
 
