@@ -22,7 +22,7 @@ spec:
           memory: 64Mi
       securityContext:
         capabilities:
-          # The last two give the lease thread real-time priority and locked memory.
+          # The last two give the lease thread real-time priority, and lock the program in memory.
           add: [NET_ADMIN, NET_RAW, SYS_NICE, IPC_LOCK]
       volumeMounts:
         - { name: config, mountPath: /etc/hamesh }

@@ -32,17 +32,18 @@ pub fn lock() {
     }
 }
 
-/// Reads the program and its libraries into memory, and keeps them there. Does nothing unless
-/// [`lock`] has succeeded. A failure is only logged.
+/// Reads the program and its libraries into the page cache, and keeps them there for all processes
+/// that run them. Needs `CAP_IPC_LOCK` or a sufficient `RLIMIT_MEMLOCK`. A failure is only logged.
 ///
 /// The code of a failover first runs during that failover, when the disk may have stalled. A thread
 /// of its own does the reading, because that can take seconds.
 pub fn lock_code() {
-    if !IS_LOCKED.load(Ordering::Relaxed) {
-        return;
-    }
-
-    let report = |error: io::Error| tracing::warn!(%error, "cannot lock the program in memory");
+    let report = |error: io::Error| {
+        tracing::warn!(
+            %error,
+            "cannot lock the program in memory; grant CAP_IPC_LOCK or raise LimitMEMLOCK"
+        );
+    };
     let result = thread::Builder::new()
         .name("lock-code".to_owned())
         .spawn(move || lock_mapped_files().unwrap_or_else(report));

@@ -143,7 +143,6 @@ fn measure_holder(cluster: &Cluster, leader: &str, window: Duration) -> Result<U
 
 /// Measures a program for `window`, and prints the share of each thread name.
 fn sample(label: &str, process: &Process, window: Duration) -> Result<Usage> {
-    process.load_binary()?;
     sleep(SETTLE_TIME);
     let (start, cpu_before, threads_before) =
         (Instant::now(), process.cpu_time(), process.threads());

@@ -13,7 +13,7 @@ use hamesh_lab::GROUP;
 use hamesh_lab::cluster::WITNESS;
 use hamesh_lab::disk::LoopDisk;
 use hamesh_lab::status::{Status, VipStatus};
-use hamesh_lab::wait::{TIMEOUT, wait_for};
+use hamesh_lab::wait::{TIMEOUT, wait_for, wait_until};
 use std::fs::{self, File, Permissions};
 use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
@@ -144,6 +144,10 @@ fn frozen_survivors(fixture: &mut Fixture) -> Result<()> {
     wait_for_vip(fixture, LB2, "lb2 to be the heir", |vip| {
         vip.heir.as_deref() == Some("lb2")
     })?;
+
+    // The program is not on these disks, but it is on the stalled disk of a real node.
+    let heir = fixture.cluster.process(LB2)?;
+    wait_until("lb2 to lock its code", || heir.has_locked_code())?;
 
     let frozen = disks
         .iter()

@@ -20,7 +20,7 @@ const INTERNAL_SYNTAX: &str =
 /// machine's speed.
 const HOST_WARNINGS: [&str; 5] = [
     "real-time scheduling",
-    "cannot lock memory",
+    "cannot lock",
     "started without a quorum",
     "error=timed out",
     "error=no quorum",

@@ -6,7 +6,6 @@ use anyhow::{Context, Result};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::fs::{self, File};
-use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -100,21 +99,6 @@ impl Process {
         })
     }
 
-    /// Makes the whole executable resident, as the program does itself if it may lock its memory.
-    ///
-    /// # Errors
-    /// The process has exited, or its memory cannot be read.
-    pub fn load_binary(&self) -> Result<()> {
-        let binary = executable(self.id()).context("the process has exited")?;
-        let mappings = find_mappings(self.id(), &binary).context("the process has exited")?;
-        let memory = File::open(format!("/proc/{}/mem", self.id()))?;
-
-        for page in mappings.into_iter().flat_map(|mapping| mapping.pages) {
-            memory.read_exact_at(&mut [0], page * sys::page_size())?;
-        }
-        Ok(())
-    }
-
     /// Whether a process has its main heap locked in memory, according to `VmFlags` in
     /// proc_pid_smaps(5).
     #[must_use]
@@ -124,6 +108,14 @@ impl Process {
             let smaps = fs::read_to_string(format!("/proc/{id}/smaps")).unwrap_or_default();
             smaps.contains("[heap]") && smaps.split("[heap]").skip(1).all(is_locked)
         })
+    }
+
+    /// Whether the first process of the tree has the code of its executable locked in memory.
+    #[must_use]
+    pub fn has_locked_code(&self) -> bool {
+        let smaps = fs::read_to_string(format!("/proc/{}/smaps", self.id())).unwrap_or_default();
+        let code = smaps.split(" r-xp ").nth(1);
+        code.is_some_and(|mapping| has_vm_flag(mapping, "lo"))
     }
 
     /// Whether transparent huge pages are permitted at the start of any process's main heap.
@@ -193,37 +185,18 @@ fn status_field(dir: &str, key: &str) -> Option<u64> {
         .ok()
 }
 
-/// A part of a file that a process has mapped.
-struct Mapping {
-    /// The addresses, as page numbers.
-    pages: Range<u64>,
-    /// The number of the first page within the file.
-    offset: u64,
-}
-
-fn find_mappings(id: u32, file: &Path) -> Option<Vec<Mapping>> {
-    let maps = fs::read_to_string(format!("/proc/{id}/maps")).ok()?;
-    let page_number = |hex: &str| Some(u64::from_str_radix(hex, 16).ok()? / sys::page_size());
-    let file = file.to_str()?;
-
-    // A line is `START-END PERMISSIONS OFFSET DEVICE INODE PATH`.
-    let parse = |line: &str| {
-        let mut fields = line.split(['-', ' ']);
-        Some(Mapping {
-            pages: page_number(fields.next()?)?..page_number(fields.next()?)?,
-            offset: page_number(line.split(' ').nth(2)?)?,
-        })
-    };
-    let lines = maps.lines().filter(|line| line.ends_with(file));
-    lines.map(parse).collect()
-}
-
 /// The pages of `file` that are resident in a process, as page numbers within the file.
 fn resident_pages(id: u32, file: &Path) -> Option<Vec<u64>> {
+    let maps = fs::read_to_string(format!("/proc/{id}/maps")).ok()?;
     let pagemap = File::open(format!("/proc/{id}/pagemap")).ok()?;
+    let page_number = |hex: &str| Some(u64::from_str_radix(hex, 16).ok()? / sys::page_size());
+    let file = file.to_str()?;
     let mut pages = Vec::new();
-    for mapping in find_mappings(id, file)? {
-        let Range { start, end } = mapping.pages;
+    // A line is `START-END PERMISSIONS OFFSET DEVICE INODE PATH`.
+    for line in maps.lines().filter(|line| line.ends_with(file)) {
+        let mut fields = line.split(['-', ' ']);
+        let (start, end) = (page_number(fields.next()?)?, page_number(fields.next()?)?);
+        let offset = page_number(line.split(' ').nth(2)?)?;
         let mut entries = vec![[0; 8]; usize::try_from(end - start).ok()?];
         pagemap
             .read_exact_at(entries.as_flattened_mut(), start * 8)
@@ -231,7 +204,7 @@ fn resident_pages(id: u32, file: &Path) -> Option<Vec<u64>> {
         let is_resident =
             |entry| u64::from_ne_bytes(entry) & RESIDENT_FILE_PAGE == RESIDENT_FILE_PAGE;
         pages.extend(
-            (mapping.offset..)
+            (offset..)
                 .zip(entries)
                 .filter(|(_, entry)| is_resident(*entry))
                 .map(|(page, _)| page),

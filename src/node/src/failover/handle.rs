@@ -16,9 +16,9 @@ use hamesh_fencing::pair::EpochChange;
 use hamesh_fencing::tie_breaker::Verdict;
 use hamesh_gate::{Gate, lease_now};
 use hamesh_gossip::{Gossip, live_facts};
+use hamesh_kernel::realtime;
 use hamesh_kernel::socket::LanSearch;
 use hamesh_kernel::watchdog::Watchdog;
-use hamesh_kernel::{memory, realtime};
 use hamesh_model::InstanceName;
 use hamesh_model::track::TrackEffect;
 use hamesh_state::command::{NodeId, Role};
@@ -160,7 +160,6 @@ fn spawn_lease_thread(
     let (exit_sender, exit) = oneshot::channel();
     let body = move || {
         privsep::enable_realtime(realtime::LEASE_THREAD_PRIORITY);
-        memory::lock_code();
 
         let runtime = Builder::new_current_thread()
             .max_blocking_threads(1)

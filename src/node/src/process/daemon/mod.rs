@@ -37,6 +37,8 @@
 //! thread's heap while it trims it. The other heaps keep their free pages. Give work that needs a
 //! lot of temporary memory to [`hamesh_kernel::main_thread`].
 //!
+//! The supervisor locks the whole program, so that no failover waits for a disk to read it.
+//!
 //! The daemon uses no transparent huge pages, which would fill the trimmed heap and the stacks.
 
 pub mod backup;

@@ -63,6 +63,9 @@ fn run_process(node_file: &Path, ipvs: IpvsMode) -> Result<ExitCode> {
     let monitor = Monitor::new(lease_now(), is_restarted_in_place());
     let state = Arc::new(State::new(node_file, loaded, monitor, gate_socket, ports));
 
+    // The daemon runs the same file, but lacks the capability to lock it.
+    memory::lock_code();
+
     // The daemon is killed when the thread that started it exits, so this must be the main thread.
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let code = runtime.block_on(async {
