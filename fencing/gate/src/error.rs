@@ -41,12 +41,12 @@ pub enum GateError {
     #[error("cannot open the gate for {0}: it is not a configured VIP")]
     Unguarded(IpAddr),
     /// The kernel rejected a transaction. `request` describes the first rejected part.
-    #[error("the kernel rejected {request}: {source}")]
-    Rejected { request: String, source: io::Error },
+    #[error("the kernel rejected {request}: {cause}")]
+    Rejected { request: String, cause: io::Error },
     /// A system call failed. A change may or may not have been committed.
-    #[error("cannot {operation}: {source}")]
+    #[error("cannot {operation}: {cause}")]
     Io {
         operation: &'static str,
-        source: io::Error,
+        cause: io::Error,
     },
 }

@@ -761,10 +761,10 @@ pub(super) fn for_all_tables(requests: impl Fn(Table) -> Vec<Request>) -> Vec<Re
     Table::ALL.into_iter().flat_map(requests).collect()
 }
 
-fn read_error(source: io::Error) -> GateError {
+fn read_error(cause: io::Error) -> GateError {
     GateError::Io {
         operation: "read the nftables ruleset",
-        source,
+        cause,
     }
 }
 

@@ -98,9 +98,9 @@ impl CommitError {
     /// Converts the error, describing the first of `requests` that was rejected.
     pub(super) fn into_gate_error(self, requests: &[Request]) -> GateError {
         match self {
-            Self::Io(source) => GateError::Io {
+            Self::Io(cause) => GateError::Io {
                 operation: "write the nftables ruleset",
-                source,
+                cause,
             },
             Self::Rejected(rejected) => {
                 // Later errors are consequences of the first.
@@ -116,7 +116,7 @@ impl CommitError {
                 };
                 GateError::Rejected {
                     request,
-                    source: errno.into(),
+                    cause: errno.into(),
                 }
             }
         }
@@ -154,9 +154,9 @@ impl NftSocket {
     /// Opens a socket, and fails if the kernel has no nf_tables.
     pub(super) fn open_for_gate() -> Result<Self, GateError> {
         Self::open_if_supported()
-            .map_err(|source| GateError::Io {
+            .map_err(|cause| GateError::Io {
                 operation: "open a netlink socket for nftables",
-                source,
+                cause,
             })?
             .ok_or(GateError::NoNfTables)
     }

@@ -66,6 +66,6 @@ impl WallClock {
 fn watch_error(errno: Errno) -> GateError {
     GateError::Io {
         operation: "watch the wall clock",
-        source: errno.into(),
+        cause: errno.into(),
     }
 }

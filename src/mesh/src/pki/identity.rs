@@ -187,11 +187,11 @@ pub enum IdentityError {
         node: String,
         cluster: String,
     },
-    #[error("cannot {action} {}: {source}", .path.display())]
+    #[error("cannot {action} {}: {cause}", .path.display())]
     File {
         action: &'static str,
         path: PathBuf,
-        source: io::Error,
+        cause: io::Error,
     },
     #[error(
         "{} is accessible to other users (mode {mode:04o}): run `chmod 600` on it, and join as a \
@@ -547,7 +547,7 @@ fn read_record(data_dir: &Path) -> Result<Option<NodeRecord>, IdentityError> {
 /// Turns the error for a missing file into `None`.
 fn if_exists<T>(result: Result<T, IdentityError>) -> Result<Option<T>, IdentityError> {
     match result {
-        Err(IdentityError::File { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
+        Err(IdentityError::File { cause, .. }) if cause.kind() == io::ErrorKind::NotFound => {
             Ok(None)
         }
         other => other.map(Some),
@@ -578,10 +578,10 @@ fn write_toml<T: Serialize>(path: &Path, value: &T) -> Result<(), IdentityError>
 }
 
 fn file_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> IdentityError {
-    move |source| IdentityError::File {
+    move |cause| IdentityError::File {
         action,
         path: path.to_owned(),
-        source,
+        cause,
     }
 }
 

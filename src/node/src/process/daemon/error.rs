@@ -70,8 +70,8 @@ fn is_permanent(error: &anyhow::Error) -> bool {
 
 /// Whether `error` shows another MASTER on this host, or a missing kernel feature or capability.
 fn is_caused_by_host(error: &FailoverError) -> bool {
-    if let FailoverError::Gate(GateError::Io { source, .. }) = error {
-        return source.kind() == PermissionDenied;
+    if let FailoverError::Gate(GateError::Io { cause, .. }) = error {
+        return cause.kind() == PermissionDenied;
     }
 
     matches!(
