@@ -46,7 +46,7 @@ const STOP_KEEPALIVED: &str = "`systemctl disable --now keepalived`";
 
 /// The code of a node that cannot write its Raft log.
 pub const DISK_FAILED: &str = "disk_failed";
-/// The code of a node whose disk delays failovers.
+/// The code of a node whose disk delays planned moves and commands.
 pub const DISK_SLOW: &str = "disk_slow";
 /// The code of nodes whose configurations differ.
 pub const CONFIG_DRIFT: &str = "config_drift";
@@ -309,7 +309,10 @@ pub enum ProblemKind {
     DiskFailed(DiskFault),
     #[error("cannot create a file in its data directory: {0}")]
     DataDirUnwritable(String),
-    #[error("its disk is slow, which delays failovers: a write takes {:.1} s", .0.as_secs_f64())]
+    #[error(
+        "its disk is slow, which delays moves and commands: a write takes {:.1} s",
+        .0.as_secs_f64()
+    )]
     DiskSlow(Duration),
     #[error("the file system of its data directory is nearly full")]
     DiskNearlyFull,
