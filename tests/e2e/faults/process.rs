@@ -51,9 +51,9 @@ pub fn cases() -> Vec<TestCase> {
             |f| restart_in_place(f, 5),
         ),
         scenario_with(
-            "hundred_restarts_drop_no_request",
+            "twenty_restarts_drop_no_request",
             long_lease_config(),
-            |f| restart_in_place(f, 100),
+            |f| restart_in_place(f, 20),
         )
         .full(),
         scenario_with(

@@ -1,7 +1,7 @@
 //! A holder that renews its lease but cannot follow the Raft log must still give up its VIP when a
 //! handover is due.
 
-use super::fixture::{DEFAULT_LEASE, Fixture, LB1, LB2, LB3, TRACK_FAULT, heal, scenario};
+use super::fixture::{DEFAULT_LEASE, Fixture, LB1, LB2, LB3, heal, scenario};
 use crate::harness::{TestCase, report_latency};
 use anyhow::Result;
 use hamesh_lab::GROUP;
@@ -17,7 +17,6 @@ use std::time::Instant;
 pub enum Trigger {
     LinkDown,
     LanFailure,
-    TrackerFault,
     LowerPriority,
     BetterCandidate,
     Move,
@@ -25,13 +24,10 @@ pub enum Trigger {
     Stop,
 }
 
-const TRIGGERS: [(&str, Trigger); 8] = [
+/// The tests with stalled and failed disks use the other triggers.
+const TRIGGERS: [(&str, Trigger); 4] = [
     ("link_down", Trigger::LinkDown),
-    ("lan_failure", Trigger::LanFailure),
-    ("tracker_fault", Trigger::TrackerFault),
-    ("lower_priority", Trigger::LowerPriority),
     ("better_candidate", Trigger::BetterCandidate),
-    ("move", Trigger::Move),
     ("drain", Trigger::Drain),
     ("stop", Trigger::Stop),
 ];
@@ -78,7 +74,7 @@ pub fn expect_handover(fixture: &mut Fixture, trigger: Trigger) -> Result<()> {
     }
     match trigger {
         Trigger::LinkDown => fixture.host(LB1).set_link_up(LAN_NIC, true),
-        Trigger::TrackerFault | Trigger::LowerPriority => fixture.set_tracker(LB1, 0),
+        Trigger::LowerPriority => fixture.set_tracker(LB1, 0),
         Trigger::BetterCandidate => fixture.set_tracker(LB2, 0),
         Trigger::Move => fixture
             .cluster
@@ -96,7 +92,6 @@ fn apply(fixture: &mut Fixture, trigger: Trigger) -> Result<Option<Fault>> {
     match trigger {
         Trigger::LinkDown => fixture.host(LB1).set_link_up(LAN_NIC, false)?,
         Trigger::LanFailure => return Ok(Some(fixture.cut_lan(LB1))),
-        Trigger::TrackerFault => fixture.set_tracker(LB1, TRACK_FAULT)?,
         Trigger::LowerPriority => fixture.set_tracker(LB1, -150)?,
         Trigger::BetterCandidate => fixture.set_tracker(LB2, 100)?,
         Trigger::Move => drop(

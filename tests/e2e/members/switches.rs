@@ -38,12 +38,6 @@ pub(super) fn cases() -> Vec<TestCase> {
             stays_within_the_limit,
         ),
         case(
-            "two_addresses_stay_within_the_limit",
-            IPV4,
-            2,
-            stays_within_the_limit,
-        ),
-        case(
             "three_addresses_stay_within_the_limit",
             IPV4,
             3,

@@ -23,82 +23,98 @@ const PROBE_WINDOW: Duration = Duration::from_millis(200);
 
 type Scenario = fn(&mut Site) -> Result<()>;
 
+/// Scenarios whose result depends on the routing daemon or on its configuration.
+const WITH_BOTH_DAEMONS: [(&str, Scenario); 6] = [
+    ("frozen_director_is_withdrawn", |site| {
+        replace_lb1(site, Event::Freeze)
+    }),
+    ("crashed_machine_is_withdrawn", |site| {
+        replace_lb1(site, Event::Crash)
+    }),
+    ("failed_routing_daemon_causes_fault", routing_failure),
+    ("drained_director_hands_over", |site| {
+        hand_over(site, Event::Drain)
+    }),
+    ("restart_in_place_loses_no_request", restart_in_place),
+    ("only_vips_are_announced", only_vips_are_announced),
+];
+
+/// Further causes for the same changes of the kernel's routes.
+const WITH_FRR: [(&str, Scenario); 5] = [
+    ("killed_director_is_withdrawn", |site| {
+        replace_lb1(site, Event::Kill)
+    }),
+    ("partitioned_rack_withdraws", |site| {
+        replace_lb1(site, Event::RackPartition)
+    }),
+    ("director_without_quorum_withdraws", |site| {
+        replace_lb1(site, Event::MeshPartition)
+    }),
+    ("stopped_director_hands_over", |site| {
+        hand_over(site, Event::Stop)
+    }),
+    ("move_affects_only_the_routed_vip", move_vip),
+];
+
+const IN_CI_WITH_FRR: [&str; 2] = [
+    "frozen_director_is_withdrawn",
+    "drained_director_hands_over",
+];
+
 pub fn cases() -> Vec<TestCase> {
-    let scenarios: [(&str, Scenario); 11] = [
-        ("frozen_director_is_withdrawn", |site| {
-            replace_lb1(site, Event::Freeze)
-        }),
-        ("killed_director_is_withdrawn", |site| {
-            replace_lb1(site, Event::Kill)
-        }),
-        ("crashed_machine_is_withdrawn", |site| {
-            replace_lb1(site, Event::Crash)
-        }),
-        ("partitioned_rack_withdraws", |site| {
-            replace_lb1(site, Event::RackPartition)
-        }),
-        ("director_without_quorum_withdraws", |site| {
-            replace_lb1(site, Event::MeshPartition)
-        }),
-        ("failed_routing_daemon_causes_fault", routing_failure),
-        ("drained_director_hands_over", |site| {
-            hand_over(site, Event::Drain)
-        }),
-        ("stopped_director_hands_over", |site| {
-            hand_over(site, Event::Stop)
-        }),
-        ("move_affects_only_the_routed_vip", move_vip),
-        ("restart_in_place_loses_no_request", restart_in_place),
-        ("only_vips_are_announced", only_vips_are_announced),
-    ];
-    let in_ci = [
-        "frozen_director_is_withdrawn",
-        "drained_director_hands_over",
-    ];
     let mut cases = Vec::new();
-    for daemon in [RoutingDaemon::Frr, RoutingDaemon::Bird] {
-        for (name, scenario) in scenarios {
-            let case = case(name, daemon, move |site| {
-                site.form_cluster().and_then(|()| scenario(site))
-            });
-            cases.push(if daemon == RoutingDaemon::Frr && in_ci.contains(&name) {
-                case
-            } else {
-                case.full()
-            });
-        }
-        cases.push(case("joined_director_receives_anycast_flows", daemon, join).full());
+    for (name, scenario) in WITH_BOTH_DAEMONS.into_iter().chain(WITH_FRR) {
+        let case = cluster_case(name, RoutingDaemon::Frr, scenario);
+        cases.push(if IN_CI_WITH_FRR.contains(&name) {
+            case
+        } else {
+            case.full()
+        });
     }
-    cases.push(
-        case(
+    for (name, scenario) in WITH_BOTH_DAEMONS {
+        cases.push(cluster_case(name, RoutingDaemon::Bird, scenario).full());
+    }
+
+    let with_own_cluster: [(&str, RoutingDaemon, Scenario); 4] = [
+        (
+            "joined_director_receives_anycast_flows",
+            RoutingDaemon::Frr,
+            join,
+        ),
+        (
             "applied_file_changes_modes_and_removes_a_vip",
             RoutingDaemon::Bird,
             change_modes,
-        )
-        .full(),
-    );
-    cases.push(
-        case(
+        ),
+        (
             "anycast_vip_is_served_without_a_quorum",
             RoutingDaemon::Bird,
             serve_without_quorum,
-        )
-        .full(),
-    );
-    cases.push(
-        case(
+        ),
+        (
             "permanent_copy_of_a_vip_is_reported",
             RoutingDaemon::Bird,
             permanent_copy,
-        )
-        .full(),
-    );
+        ),
+    ];
+    for (name, daemon, scenario) in with_own_cluster {
+        cases.push(case(name, daemon, scenario).full());
+    }
+
     let control = TestCase::new(
         "routed::two_servers_are_detected_without_the_gate",
         without_gate,
     );
     cases.push(with_prerequisites(control, RoutingDaemon::Bird).full());
     cases
+}
+
+/// Forms the recipe's cluster before the scenario.
+fn cluster_case(name: &str, daemon: RoutingDaemon, scenario: Scenario) -> TestCase {
+    case(name, daemon, move |site| {
+        site.form_cluster()?;
+        scenario(site)
+    })
 }
 
 fn case(
