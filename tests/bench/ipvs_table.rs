@@ -29,6 +29,9 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(3);
 /// The number of one-line reloads, of which the median is reported.
 const SMALL_RELOADS: u32 = 3;
+/// The ceiling for the time of a one-line reload, relative to keepalived's. hamesh parses the file
+/// twice.
+const MAX_SMALL_RELOAD_RATIO: f64 = 2.1;
 
 /// `one` is the weight of the first server of the middle service, and `all` that of every other
 /// server.
@@ -347,5 +350,15 @@ pub fn run(dir: &Path) -> Result<()> {
         "{:44} {:>6.0} MiB {:>6.0} MiB",
         "memory", hamesh.memory, keepalived.memory
     );
+
+    let ratio = hamesh
+        .small_reload
+        .div_duration_f64(keepalived.small_reload);
+    let verdict = if ratio <= MAX_SMALL_RELOAD_RATIO {
+        "met"
+    } else {
+        "missed"
+    };
+    println!("\nTarget for the reload of one weight: ratio ≤ {MAX_SMALL_RELOAD_RATIO}, {verdict}");
     Ok(())
 }
