@@ -17,6 +17,14 @@ impl Row {
         self.comparison.verdict(self.situation.exception)
     }
 
+    /// Whether neither program had an outage or two owners.
+    fn is_harmless(&self) -> bool {
+        let Comparison { hamesh, keepalived } = &self.comparison;
+        [hamesh, keepalived]
+            .iter()
+            .all(|it| it.outage.is_zero() && it.two_owners.is_zero() && !it.still_down)
+    }
+
     fn cells(&self, situation: String) -> [String; 7] {
         let Comparison { hamesh, keepalived } = &self.comparison;
         [
@@ -107,16 +115,18 @@ pub fn publish(measured: Vec<Row>) -> Result<()> {
         }
     }
 
-    let cells = rows.iter().map(|row| {
+    let (harmless, others): (Vec<&Row>, Vec<&Row>) = rows.iter().partition(|row| row.is_harmless());
+    let cells = others.iter().map(|row| {
         row.cells(format!(
             "`{}`: {}",
             row.situation.name, row.situation.description
         ))
     });
     let section = format!(
-        "{}\n{}\n{}{}",
+        "{}\n{}\n{}\n{}{}",
         summarise(&rows),
         report::markdown_table(HEADER, cells),
+        list_harmless(&harmless),
         list_remarks(&rows),
         report::describe_runs(runs.into_iter()),
     );
@@ -131,6 +141,18 @@ fn summarise(rows: &[Row]) -> String {
         rows.len(),
         count(Verdict::Met),
         count(Verdict::Missed),
+    )
+}
+
+fn list_harmless(rows: &[&Row]) -> String {
+    let names: Vec<_> = rows
+        .iter()
+        .map(|row| format!("`{}`", row.situation.name))
+        .collect();
+    format!(
+        "In the other {} situations, neither program had an outage or two owners:\n{}.\n",
+        names.len(),
+        names.join(", ")
     )
 }
 
