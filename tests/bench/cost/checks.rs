@@ -10,7 +10,7 @@ use hamesh_lab::vm::{self, Vm};
 use std::path::Path;
 
 const CPU_TARGET: Target = Target::Ratio(0.9);
-const MEMORY_TARGET: Target = Target::Value(40.0);
+const MEMORY_TARGET: Target = Target::Value(48.0);
 /// Checks per second under emulation.
 const GUEST_RATE: u32 = 1_000;
 

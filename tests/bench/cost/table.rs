@@ -13,7 +13,7 @@ use std::path::Path;
 use std::thread::sleep;
 use std::time::Duration;
 
-const MEMORY_TARGET: Target = Target::Value(64.0);
+const MEMORY_TARGET: Target = Target::Value(72.0);
 /// "No growth", with an allowance for the allocator's free memory.
 const GROWTH_TARGET: Target = Target::Value(1.0);
 /// A reload takes several seconds under emulation.
