@@ -87,7 +87,8 @@ struct Amendment {
     /// The addresses that stay open meanwhile. The list only shrinks, because any proposal may
     /// still be committed.
     open: GroupDefinition,
-    /// `None` while the group has an heir with the old addresses, which must release it first.
+    /// `None` while this session is only the successor, or while the group has an heir with the old
+    /// addresses, which must release it first.
     proposed_at: Option<LeaseInstant>,
 }
 
@@ -209,8 +210,9 @@ impl Claim {
         }
 
         let open = intersection(self.open_addresses(grant), &target);
+        let is_holder = context.state.holder(group) == Some(grant);
         let heir = context.state.heir(group);
-        let may_propose = heir.is_none_or(|heir| heir.definition == target);
+        let may_propose = is_holder && heir.is_none_or(|heir| heir.definition == target);
         let is_due = self.amendment.as_ref().is_none_or(|pending| {
             let is_retry_due = pending
                 .proposed_at
@@ -842,11 +844,6 @@ impl Claims {
             claim.advance(context, group, grant, batch, actions);
             return;
         };
-
-        // A successor cannot amend the group until it has become the holder.
-        if context.state.holder(group) != Some(grant) {
-            return;
-        }
 
         // The record's index must include an applied amendment, or the next process could compare
         // its configuration with the old addresses and release the group.

@@ -316,6 +316,33 @@ fn serving_heir_ignores_its_dismissal() {
 }
 
 #[test]
+fn serving_heir_reopens_the_addresses_of_an_undone_change_as_the_holder() {
+    let mut heir = Heir::new();
+    heir.renew(806);
+    heir.reply(at(807), &[(2, ELAPSED), (3, ELAPSED)]);
+    let claimed = Event::Claimed(web(), heir.token);
+    heir.fixture.handle(at(808), claimed);
+
+    let mut changed = candidate();
+    changed.definition.addresses.push([203, 0, 113, 2].into());
+    for candidate in [changed, candidate()] {
+        let actions = heir
+            .fixture
+            .handle(at(810), Event::Campaign(web(), candidate));
+        let is_amendment = |command: &&Command| matches!(command, Command::Amend { .. });
+        assert!(!proposals(&actions).iter().any(is_amendment), "{actions:?}");
+    }
+
+    let close = Command::CloseSession {
+        sid: heir.holder,
+        grants: Vec::new(),
+    };
+    let actions = heir.apply(at(820), &close);
+    let reopen = Action::Amend(web(), heir.token, candidate().definition);
+    assert!(actions.contains(&reopen), "{actions:?}");
+}
+
+#[test]
 fn restarted_heir_releases_its_token() {
     let mut heir = Heir::new();
     let record = heir.fixture.holder.empty_record(heir.sid);
