@@ -19,8 +19,8 @@ pub enum Message {
     SessionQuery(SessionQuery),
     /// Reply to [`Self::SessionQuery`].
     SessionReport(SessionReport),
-    /// Holder to successor: the sender has closed its gate for all groups that are transferred
-    /// under this token.
+    /// Holder to successor: the sender has closed its gate for all groups that the recipient
+    /// receives or inherits under this token.
     TransferReady(FencingToken),
     /// Holder to voters: the sender has finished claiming the groups that it was granted under this
     /// token. The leader paces transfers by it.

@@ -592,13 +592,13 @@ impl Claims {
         self.ready_transfers.insert((node, token));
     }
 
-    /// Forgets finished transfers. A `TransferReady` that arrived before its log entry is kept.
+    /// Forgets finished handovers. A `TransferReady` that arrived before its log entry is kept.
     pub(super) fn prune_ready_transfers(&mut self, index: u64, state: &State) {
         let is_pending = |token| {
             state
                 .groups
                 .values()
-                .filter_map(|group| group.transfer())
+                .filter_map(|group| group.successor.as_ref())
                 .any(|successor| successor.token == token)
         };
 
@@ -693,12 +693,6 @@ impl Claims {
             .filter(|claim| claim.step == Step::Claiming)
             .count()
     }
-
-    fn is_withdrawing(&self) -> bool {
-        self.groups
-            .values()
-            .any(|claim| matches!(claim.step, Step::Withdrawing { .. }))
-    }
 }
 
 /// Produces the actions that bring the claims in line with the applied state.
@@ -782,9 +776,9 @@ impl Claims {
         }
         actions.extend(batch.actions);
 
-        // A stop releases all groups at once by closing the session, unless a withdrawal would keep
-        // the others down.
-        if stopping_since.is_none() || self.is_withdrawing() {
+        // A stop releases all groups at once by closing the session, unless a group that is still
+        // served would keep the others down.
+        if stopping_since.is_none() || !self.held().is_empty() {
             self.propose_releases(now, state, record, actions);
         }
     }
@@ -929,11 +923,10 @@ impl Claims {
     /// Whether the holder has sent `TransferReady` or has lost its lease, or the successor has a
     /// claim already.
     fn may_take_over(&self, inputs: Inputs<'_>, name: &str, group: &Group) -> bool {
-        let claimed_token = self.groups.get(name).map(|claim| claim.token);
-        let is_claimed = claimed_token == group.successor.as_ref().map(|grant| grant.token);
+        let token = group.successor.as_ref().map(|grant| grant.token);
+        let is_claimed = self.groups.get(name).map(|claim| claim.token) == token;
 
-        let transfer = group.transfer().map(|transfer| transfer.token);
-        let message = inputs.state.holder_node(name).zip(transfer);
+        let message = inputs.state.holder_node(name).zip(token);
         let is_ready = message.is_some_and(|message| self.ready_transfers.contains(&message));
 
         is_claimed || is_ready || inputs.has_lapsed(group)
@@ -997,31 +990,48 @@ impl Claims {
             .max()
     }
 
-    /// A `TransferReady` for each successor and token whose groups are all closed here.
+    /// A `TransferReady` for each successor and token whose groups are all closed here (rule "whole
+    /// token").
     pub(super) fn transfer_notifications(&self, sid: SessionId, state: &State) -> Vec<Action> {
-        let mut closed: BTreeMap<(NodeId, FencingToken), bool> = BTreeMap::new();
-        for (group, holder) in state.held_by(sid) {
-            let Some(successor) = state.transfer(group) else {
+        let node_of = |sid| state.sessions.get(&sid).map(|session| session.node);
+
+        let mut closed = BTreeSet::new();
+        let mut open = BTreeSet::new();
+        let mut newest_open_transfers: BTreeMap<NodeId, FencingToken> = BTreeMap::new();
+        for (name, group) in &state.groups {
+            let (Some(holder), Some(successor)) = (&group.holder, &group.successor) else {
                 continue;
             };
-            let Some(session) = state.sessions.get(&successor.sid) else {
+            let Some(node) = node_of(successor.sid) else {
                 continue;
             };
+
+            // The recipient cannot tell the sessions of one node apart.
+            if node_of(holder.sid) != node_of(sid) {
+                continue;
+            }
 
             let is_closed = self
                 .groups
-                .get(group)
+                .get(name)
                 .is_some_and(|claim| claim.token == holder.token && claim.step == Step::Releasing);
-            let all_closed = closed
-                .entry((session.node, successor.token))
-                .or_insert(true);
-            *all_closed &= is_closed;
+            if is_closed {
+                closed.insert((node, successor.token));
+                continue;
+            }
+
+            open.insert((node, successor.token));
+            if group.transfer().is_some() {
+                let newest = newest_open_transfers.entry(node).or_insert(successor.token);
+                *newest = successor.token.max(*newest);
+            }
         }
 
+        // An heir with an old log may know a transferred group under any earlier token.
         closed
-            .into_iter()
-            .filter(|(_, closed)| *closed)
-            .map(|((node, token), _)| Action::SendTransferReady(node, token))
+            .difference(&open)
+            .filter(|(node, token)| newest_open_transfers.get(node) < Some(token))
+            .map(|&(node, token)| Action::SendTransferReady(node, token))
             .collect()
     }
 

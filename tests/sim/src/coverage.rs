@@ -163,6 +163,7 @@ pub const REQUIRED_EVENTS: &[&str] = &[
     "trial: holder cannot send",
     "trial: holder crashed",
     "trial: holder crashed while disks stall",
+    "trial: holder stopped while disks stall",
     "trial: holder isolated",
     "trial: holder paused",
     "trial: holder reloaded",

@@ -235,11 +235,98 @@ fn one_report_of_an_ended_session_is_enough() {
 }
 
 #[test]
-fn heir_ignores_transfer_ready() {
+fn heir_claims_when_the_holder_has_closed_its_gate() {
     let mut heir = Heir::new();
     let event = Event::TransferReady(NodeId(2), heir.token);
     heir.fixture.handle(at(10), event);
-    assert!(!heir.has_claim());
+    assert!(heir.has_claim());
+}
+
+/// A holder of `web` and `dns`, whose heir lb2 has one token for both.
+struct Bequest {
+    fixture: Fixture,
+    sid: SessionId,
+    heir: SessionId,
+    tokens: BTreeMap<GroupName, FencingToken>,
+    ready: Action,
+}
+
+impl Bequest {
+    fn new() -> Self {
+        let (mut fixture, sid, web_token) = Fixture::holding();
+        let heir = fixture.add_standby();
+        let dns_token = fixture.claim_dns(sid, heir);
+        Self::name_heir(fixture, sid, heir, [web_token, dns_token])
+    }
+
+    fn name_heir(
+        mut fixture: Fixture,
+        sid: SessionId,
+        heir: SessionId,
+        [web_token, dns_token]: [FencingToken; 2],
+    ) -> Self {
+        let tokens = BTreeMap::from([(web(), web_token), (dns(), dns_token)]);
+        let choices = tokens.iter().map(|(group, token)| HeirChoice {
+            group: group.clone(),
+            token: *token,
+            heir: Some(heir),
+        });
+        let index = fixture.append(&Command::ChooseHeirs(choices.collect()));
+        fixture.deliver_state(at(20));
+
+        Self {
+            fixture,
+            sid,
+            heir,
+            tokens,
+            ready: Action::SendTransferReady(NodeId(2), FencingToken(index)),
+        }
+    }
+
+    /// Gives up `group`, and returns whether the heir may then use its token.
+    fn resign(&mut self, group: GroupName) -> bool {
+        let token = self.tokens[&group];
+        let resignation = Event::Resign(group.clone(), ReleaseCause::NotRequested);
+        self.fixture.handle(at(30), resignation);
+
+        let actions = self.fixture.handle(at(30), Event::Unclaimed(group, token));
+        actions.contains(&self.ready)
+    }
+}
+
+#[test]
+fn transfer_ready_waits_for_all_groups_of_an_heirs_token() {
+    let mut bequest = Bequest::new();
+    assert!(!bequest.resign(dns()));
+    assert!(bequest.resign(web()));
+}
+
+#[test]
+fn transfer_ready_waits_for_a_group_whose_token_a_transfer_has_replaced() {
+    let mut bequest = Bequest::new();
+    bequest
+        .fixture
+        .prepare_transfer(at(25), bequest.sid, bequest.heir);
+
+    assert!(!bequest.resign(dns()));
+    assert!(bequest.resign(web()));
+}
+
+#[test]
+fn transfer_ready_waits_for_another_session_of_the_node() {
+    let (mut fixture, sid, web_token) = Fixture::holding();
+    let heir = fixture.add_standby();
+    let dns_token = fixture.claim_dns(sid, heir);
+
+    // A clone of this node holds `dns`.
+    let mut clone = fixture.state.sessions[&sid].clone();
+    clone.gate = GateId(9);
+    fixture.state.sessions.insert(SessionId(1), clone);
+    let group = Arc::make_mut(fixture.state.groups.get_mut("dns").unwrap());
+    group.holder.as_mut().unwrap().sid = SessionId(1);
+
+    let mut bequest = Bequest::name_heir(fixture, sid, heir, [web_token, dns_token]);
+    assert!(!bequest.resign(web()));
 }
 
 #[test]

@@ -3,6 +3,7 @@
 use super::error::{CommandError, Result, apply_each};
 use super::groups::remove_candidate;
 use super::types::{Grant, Group, State, Succession};
+use crate::cause::ReleaseCause;
 use crate::command::{
     FencingToken, GroupDefinition, GroupName, Handover, Outcome, Release, SessionId,
 };
@@ -140,7 +141,10 @@ impl State {
         }
     }
 
-    /// Makes `to` the successor of the holder `from`, under a new token.
+    /// Makes `to` the successor of the holder `from`.
+    ///
+    /// It receives a new token, unless it is the heir of a stopping holder. That holder does not wait
+    /// for this entry, so its heir may already be serving.
     pub(super) fn name_successor(
         &mut self,
         name: &str,
@@ -149,7 +153,12 @@ impl State {
         succession: Succession,
         index: u64,
     ) -> Result {
-        let token = self.token_at(index);
+        let is_stopping = succession == Succession::Transfer(ReleaseCause::Stopped);
+        let token = match self.heir(name) {
+            Some(heir) if is_stopping => heir.token,
+            Some(_) | None => self.token_at(index),
+        };
+
         let definition = self.successor_definition(name, from, to).cloned();
         let (Some(definition), Some(group)) = (definition, self.groups.get_mut(name)) else {
             return Err(CommandError::NoSuccessor {

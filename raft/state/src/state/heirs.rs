@@ -44,7 +44,7 @@ impl State {
         };
 
         let group = Arc::make_mut(group);
-        if token_owner(group.heir(), token).is_some() {
+        if token_owner(group.successor.as_ref(), token).is_some() {
             promote_successor(group, applied);
         } else {
             group.holder = None;

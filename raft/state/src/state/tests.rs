@@ -303,6 +303,23 @@ fn group_with_an_heir_moves_only_to_it_and_under_a_new_token() {
 }
 
 #[test]
+fn heir_of_a_stopping_holder_keeps_its_token() {
+    let mut log = Log::new();
+    let [holder, heir, _] = log.open_with_heir();
+    let token = log.index;
+
+    log.apply(&Command::PrepareTransfer {
+        sid: holder,
+        successors: vec![Handover {
+            group: "web".to_owned(),
+            to: heir,
+            cause: ReleaseCause::Stopped,
+        }],
+    });
+    assert_eq!(log.state.transfer("web").unwrap().token.0, token);
+}
+
+#[test]
 fn heir_of_a_fenced_holder_keeps_its_token() {
     let mut log = Log::new();
     let [holder, heir, _] = log.open_with_heir();

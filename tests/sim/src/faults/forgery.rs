@@ -123,19 +123,25 @@ pub fn forge_lease_messages(World { env, nodes, .. }: &mut World, _: NodeId) {
             .get(&grant.sid)
             .map(|session| session.node)
     };
-    for group in raft.state.groups.values() {
-        let (Some(holder), Some(successor)) = (&group.holder, &group.successor) else {
-            continue;
-        };
+    let handovers = || {
+        let groups = raft.state.groups.values();
+        groups.filter_map(|group| group.holder.as_ref().zip(group.successor.as_ref()))
+    };
+    for (_, successor) in handovers() {
         let Some(to) = node_of(successor) else {
             continue;
         };
-        // An heir must ignore the message even if it comes from the holder.
+
+        // One entry can name an heir for the groups of several holders.
+        let holders: Vec<_> = handovers()
+            .filter(|(_, other)| other.token == successor.token)
+            .filter_map(|(holder, _)| node_of(holder))
+            .collect();
         for from in env
             .directors
             .clone()
             .into_iter()
-            .filter(|from| Some(*from) != node_of(holder) || group.heir().is_some())
+            .filter(|from| !holders.contains(from))
         {
             env.send(
                 from,

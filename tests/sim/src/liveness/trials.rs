@@ -63,7 +63,7 @@ pub fn run(world: &mut World) {
     }
 
     // The cluster is not repaired after any of these.
-    let mut last_trials: [Trial; _] = [stop_all_but_one, crash_holder, crash_holder_without_disks];
+    let mut last_trials: [Trial; _] = [stop_all_but_one, crash_holder, lose_holder_without_disks];
     world.env.rng.shuffle(&mut last_trials);
     for trial in last_trials {
         if world.has_failed() || trial(world).is_some() {
@@ -479,11 +479,7 @@ fn stop_all_but_one(world: &mut World) -> Option<()> {
     world.env.rng.shuffle(&mut victims);
 
     for victim in victims {
-        world
-            .env
-            .persistent_faults
-            .add(PersistentFault::Stopped, victim, world.env.now);
-        world.env.notify(victim, ExecutorEvent::Stop);
+        stop_for_good(world, victim);
         let pause = world.env.millis(0..1000);
         world.run_for(pause);
     }
@@ -500,6 +496,14 @@ fn stop_all_but_one(world: &mut World) -> Option<()> {
         ));
     }
     Some(())
+}
+
+fn stop_for_good(world: &mut World, node: NodeId) {
+    world
+        .env
+        .persistent_faults
+        .add(PersistentFault::Stopped, node, world.env.now);
+    world.env.notify(node, ExecutorEvent::Stop);
 }
 
 fn crash_holder(world: &mut World) -> Option<()> {
@@ -546,34 +550,48 @@ fn crash_holder(world: &mut World) -> Option<()> {
 }
 
 /// The heir takes over without a commit or a leader, and keeps its token when the disks recover.
-fn crash_holder_without_disks(world: &mut World) -> Option<()> {
+fn lose_holder_without_disks(world: &mut World) -> Option<()> {
     let Target { group, holder, .. } =
         random_target(world).filter(|_| tolerates_voter_loss(world))?;
     let goal = format!("the heir of {group} to apply its naming");
     expect_within(world, RECOVERY_TIMEOUT, &goal, |world| {
         informed_heir(world, &group).is_some()
     });
+
+    // A director that has just returned may still replace the heir.
+    let state = world.checks.committed.clone();
+    world.run_for(TAKEOVER_TIME);
     let (heir, token) = informed_heir(world, &group)?;
-    if owner(world, &group) != Some(holder) {
+    if world.checks.committed != state || owner(world, &group) != Some(holder) {
         return None;
     }
 
-    world
-        .env
-        .record(holder, "trial: holder crashed while disks stall");
-    let slow = DiskFault::Slow(Duration::from_secs(1));
-    let fault = world.env.pick(&[slow, DiskFault::Fails, DiskFault::Hangs]);
-    let stalled = if world.env.rng.bool() {
+    // If the others can commit, they fence a stalled heir that misses the transfer of a stop.
+    let is_stop = world.env.rng.u8(0..3) == 0;
+    let stalled = if is_stop || world.env.rng.bool() {
         world.ids()
     } else {
         vec![heir]
     };
+    let slow = DiskFault::Slow(Duration::from_secs(1));
+    let fault = world.env.pick(&[slow, DiskFault::Fails, DiskFault::Hangs]);
     for node in &stalled {
         world.host(*node).faults.disk = Some(fault);
     }
-    world.cut_power(holder, RECOVERY_TIMEOUT * 10);
 
-    let bound = ttl_of(world, holder) + extra_close_delay(world) + TAKEOVER_TIME;
+    let bound = if is_stop {
+        world
+            .env
+            .record(holder, "trial: holder stopped while disks stall");
+        stop_for_good(world, holder);
+        TAKEOVER_TIME
+    } else {
+        world
+            .env
+            .record(holder, "trial: holder crashed while disks stall");
+        world.cut_power(holder, RECOVERY_TIMEOUT * 10);
+        ttl_of(world, holder) + extra_close_delay(world) + TAKEOVER_TIME
+    };
     let goal = format!("the heir {heir} to take {group} while the disks of {stalled:?} stall");
     expect_within(world, bound, &goal, |world| {
         owner(world, &group) == Some(heir)
