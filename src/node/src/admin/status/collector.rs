@@ -167,7 +167,7 @@ impl StatusCollector {
 
         let gossiped = facts.values().filter_map(|it| INHERITED.read(&it.values));
         let reports = gossiped.chain([&failover.director.inherited]);
-        lock(&self.serving_heirs).apply(reports, &mut view);
+        let inherited = lock(&self.serving_heirs).apply(reports, &mut view);
 
         Snapshot::new(
             self.cluster.node,
@@ -179,6 +179,7 @@ impl StatusCollector {
             failover,
         )
         .with_power(self.power.status())
+        .with_inherited(inherited)
     }
 
     fn collect_metrics(&self, snapshot: &Snapshot) -> LocalMetrics {
@@ -601,8 +602,9 @@ impl<'a> StatusBuilder<'a> {
             && !holder_ids.is_empty()
             && health != Health::Critical;
         let single_points = if has_outlook {
+            let successors = self.standings.prompt_successors(name, &standbys);
             self.redundancy
-                .single_points_of_failure(&holder_ids, &standbys)
+                .single_points_of_failure(&holder_ids, &successors)
         } else {
             BTreeSet::new()
         };

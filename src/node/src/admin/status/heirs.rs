@@ -3,6 +3,8 @@
 
 use crate::cluster::facts::GroupTokens;
 use hamesh_state::ClusterView;
+use hamesh_state::command::GroupName;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// The heirs that are known to have served, until the local log has ended the previous grant.
@@ -13,12 +15,12 @@ pub struct ServingHeirs(GroupTokens);
 
 impl ServingHeirs {
     /// Adds the directors' `reports` of the groups that they have inherited, and makes all known
-    /// heirs the holders in `view`.
+    /// heirs the holders in `view`. Returns their groups.
     pub(super) fn apply<'a>(
         &mut self,
         reports: impl Iterator<Item = &'a GroupTokens>,
         view: &mut ClusterView,
-    ) {
+    ) -> BTreeSet<GroupName> {
         for (group, &token) in reports.flatten() {
             if view.state.heir(group).is_some_and(|it| it.token == token) {
                 self.0.insert(group.clone(), token);
@@ -33,6 +35,7 @@ impl ServingHeirs {
         for (group, &token) in &self.0 {
             Arc::make_mut(&mut view.state).anticipate_promotion(group, token, view.applied);
         }
+        self.0.keys().cloned().collect()
     }
 }
 

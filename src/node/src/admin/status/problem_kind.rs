@@ -93,7 +93,7 @@ pub enum ProblemKind {
     TooFewVoters { members: usize, is_pair: bool },
     #[error("one more failure of a voter takes all VIPs down")]
     NoFailureMargin { unusable: Vec<String> },
-    #[error("no VIP can fail over, because too few voters follow the Raft log")]
+    #[error("only an heir can take over a VIP, because too few voters follow the Raft log")]
     NoFailover { unusable: Vec<String> },
     #[error(
         "does not follow the Raft log, so it can neither take over a VIP nor help with a failover"
@@ -154,6 +154,8 @@ pub enum ProblemKind {
         holder: String,
         unusable: Vec<String>,
     },
+    #[error("its holder {holder} does not serve it, and the failover waits for the disks")]
+    FailoverStalled { holder: String, slow: Vec<String> },
     #[error("its holder {0} does not serve it, because it cannot renew the lease")]
     HolderCannotRenew(String),
     #[error("no standby can take over")]
@@ -550,6 +552,7 @@ impl ProblemKind {
             // VIPs.
             Self::NoHolder
             | Self::FailoverBlocked { .. }
+            | Self::FailoverStalled { .. }
             | Self::HolderCannotRenew(_)
             | Self::NotAnnounced => (NO_HOLDER, Critical),
             Self::NoStandby | Self::SingleAnnouncer => ("no_standby", Warning),
@@ -656,6 +659,9 @@ impl ProblemKind {
             }
             Self::NoFailureMargin { unusable } | Self::NoFailover { unusable } => {
                 &format!("Bring {} back into service", unusable.join(", "))
+            }
+            Self::FailoverStalled { slow, .. } => {
+                &format!("Check the storage of {}", slow.join(", "))
             }
             Self::FailoverBlocked { unusable, .. } => &format!(
                 "Start or repair one of {}. If that is not possible, run `hamesh recover` on one \

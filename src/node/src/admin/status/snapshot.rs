@@ -35,6 +35,8 @@ pub struct Snapshot {
     pub config: Arc<Config>,
     /// The applied state, in which each heir that already serves its group is the holder.
     pub state: Arc<State>,
+    /// The groups of those heirs.
+    pub inherited: BTreeSet<GroupName>,
     /// The index of the last Raft entry that `state` includes.
     pub applied: u64,
     pub term: u64,
@@ -96,6 +98,7 @@ impl Snapshot {
             levels: supported_levels(local, &connectivity),
             config,
             state,
+            inherited: BTreeSet::new(),
             applied,
             term: raft.term,
             leader,
@@ -117,6 +120,11 @@ impl Snapshot {
     /// Adds the state of power fencing.
     pub(super) fn with_power(self, power: PowerStatus) -> Self {
         Self { power, ..self }
+    }
+
+    /// Adds the groups whose heir is shown as the holder.
+    pub(super) fn with_inherited(self, inherited: BTreeSet<GroupName>) -> Self {
+        Self { inherited, ..self }
     }
 
     /// Why this node cannot obtain and renew leases. `None` if it can.

@@ -1,12 +1,13 @@
 //! Whether each member could take over a VIP.
 
+use super::problem_kind::{DISK_FAILED, DISK_SLOW};
 use super::snapshot::Snapshot;
 use crate::cluster::history::Problem;
 use hamesh_config::VipMode;
 use hamesh_fencing::placement::{self, Director, LanFailover, Reason};
 use hamesh_state::command::{NodeId, Role};
 use hamesh_state::state::{Candidate, CommandError, Member};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The relation of one member to one VIP. `Display` gives the reason of an ineligible member.
 #[derive(Debug, thiserror::Error)]
@@ -73,6 +74,8 @@ pub(super) struct Standings<'a> {
     faults: BTreeMap<(&'a str, &'a str), &'a str>,
     /// Why a node cannot renew leases, by its name.
     blocked: BTreeMap<&'a str, &'a str>,
+    /// See [`Self::stalling_voters`].
+    stalling_voters: BTreeSet<NodeId>,
 }
 
 impl<'a> Standings<'a> {
@@ -97,7 +100,35 @@ impl<'a> Standings<'a> {
             snapshot,
             faults,
             blocked,
+            stalling_voters: find_stalling_voters(snapshot, problems),
         }
+    }
+
+    /// The voters whose disks delay every commit, if there are any. The replicated state then lags
+    /// behind the failures of nodes.
+    pub(super) fn stalling_voters(&self) -> &BTreeSet<NodeId> {
+        &self.stalling_voters
+    }
+
+    /// Those `standbys` that could take `vip` without waiting for a stalled disk. A pair has no heirs,
+    /// and its takeover needs no commit.
+    pub(super) fn prompt_successors(&self, vip: &str, standbys: &[NodeId]) -> Vec<NodeId> {
+        let state = &self.snapshot.state;
+        if self.stalling_voters.is_empty() || state.is_pair() {
+            return standbys.to_vec();
+        }
+
+        let heir = state.heir(&self.snapshot.group_of(vip));
+        let session = heir.and_then(|heir| state.sessions.get(&heir.sid));
+        let node = session.map(|session| session.node);
+        node.into_iter()
+            .filter(|it| standbys.contains(it))
+            .collect()
+    }
+
+    /// Whether the member `name` is in FAULT for `vip`.
+    pub(super) fn is_in_fault(&self, vip: &str, name: &str) -> bool {
+        self.faults.contains_key(&(vip, name))
     }
 
     /// Whether the member `name` reaches no quorum on the lease port.
@@ -231,12 +262,13 @@ impl<'a> Standings<'a> {
         let snapshot = self.snapshot;
         let is_reachable = snapshot.reachable.contains(&id);
         let has_session = snapshot.state.has_live_session(id);
+        let is_state_outdated = !self.stalling_voters.is_empty();
 
         if member.role == Role::Witness {
             Some(Standing::Witness)
         } else if !is_reachable && !snapshot.has_quorum() {
             Some(Standing::Unknown)
-        } else if !is_reachable && !has_session {
+        } else if !is_reachable && (!has_session || is_state_outdated) {
             Some(Standing::Unreachable)
         } else if let Some(reason) = self.blocked.get(member.name.as_str()) {
             Some(Standing::CannotRenew(reason))
@@ -258,12 +290,28 @@ impl<'a> Standings<'a> {
     }
 }
 
+/// The voters with a slow or failed disk, unless the other reachable voters are a quorum.
+fn find_stalling_voters(snapshot: &Snapshot, problems: &[Problem]) -> BTreeSet<NodeId> {
+    let slow: BTreeSet<_> = problems
+        .iter()
+        .filter(|problem| [DISK_SLOW, DISK_FAILED].contains(&&*problem.code))
+        .filter_map(|problem| snapshot.state.member_named(problem.node.as_ref()?))
+        .collect();
+
+    if snapshot.is_quorum(&(&snapshot.reachable - &slow)) {
+        return BTreeSet::new();
+    }
+    &slow & &snapshot.voters
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::admin::status::fixtures::{LB1, LB2, LB3, TestCluster, VIP};
+    use crate::admin::status::problem_kind::{ProblemKind, ProblemSet};
     use hamesh_state::cause::ReleaseCause;
-    use hamesh_state::command::Command;
+    use hamesh_state::command::{Command, HeirChoice};
+    use std::time::Duration;
 
     /// The members in the order of their rank, each with its standing and its reason.
     fn ranking(cluster: &TestCluster) -> Vec<(NodeId, String, Option<Reason>)> {
@@ -292,6 +340,30 @@ mod tests {
                 (LB1, "can take over".into(), Some(Reason::EqualPriority)),
             ]
         );
+    }
+
+    #[test]
+    fn only_the_heir_succeeds_while_most_disks_stall() {
+        let successors = |cluster: &TestCluster, slow_nodes: &[&str]| {
+            let mut problems = Vec::new();
+            for node in slow_nodes {
+                let mut report = ProblemSet::default();
+                report.add(ProblemKind::DiskSlow(Duration::from_secs(2)));
+                problems.extend(report.problems(Some(node)));
+            }
+            Standings::new(&cluster.snapshot(), &problems).prompt_successors(VIP, &[LB1, LB3])
+        };
+
+        let mut cluster = TestCluster::with_holder(LB2);
+        assert_eq!(successors(&cluster, &["lb1"]), [LB1, LB3]);
+        assert_eq!(successors(&cluster, &["lb1", "lb2"]), []);
+
+        cluster.apply(&Command::ChooseHeirs(vec![HeirChoice {
+            group: VIP.to_owned(),
+            token: cluster.snapshot().state.holder(VIP).unwrap().token,
+            heir: Some(cluster.session(LB3)),
+        }]));
+        assert_eq!(successors(&cluster, &["lb1", "lb2"]), [LB3]);
     }
 
     #[test]

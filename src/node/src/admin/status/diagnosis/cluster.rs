@@ -258,6 +258,15 @@ fn find_holder_problem(
         });
     }
 
+    if !standings.stalling_voters().is_empty()
+        && let [id] = holders[..]
+        && let holder = snapshot.state.node_name(id)
+        && (snapshot.is_absent(id) || standings.is_in_fault(vip, &holder))
+    {
+        let slow = snapshot.node_names(standings.stalling_voters());
+        return Some(ProblemKind::FailoverStalled { holder, slow });
+    }
+
     if holders.len() <= 1 && !ranking.iter().any(|member| member.is_standby()) {
         return Some(match mode {
             VipMode::Anycast => ProblemKind::SingleAnnouncer,
@@ -283,6 +292,11 @@ fn find_standby_problem(
             candidate: candidate.definition.clone(),
             holder: grant.definition.clone(),
         });
+    }
+
+    // The directors probe the holder that their log names.
+    if snapshot.inherited.contains(&*snapshot.group_of(vip)) {
+        return None;
     }
 
     let link = snapshot.peer_links().get(vip, member.id)?;

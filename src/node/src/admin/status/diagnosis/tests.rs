@@ -11,6 +11,7 @@ use crate::cluster::history::Problem;
 use hamesh_fencing::tie_breaker;
 use hamesh_mesh::transport::FailureCause;
 use hamesh_state::command::{Command, GroupDefinition};
+use std::time::Duration;
 
 /// Runs the checks that need only a snapshot. Returns the problems ordered by code.
 fn diagnose(snapshot: &Snapshot) -> Vec<Problem> {
@@ -210,6 +211,31 @@ fn lagging_voter_blocks_the_failover_from_an_unreachable_holder() {
     assert_eq!(
         problems[0].message,
         "its holder lb2 is unreachable, and too few voters are in service for a failover"
+    );
+}
+
+#[test]
+fn slow_disks_stall_the_failover_only_if_a_quorum_needs_them() {
+    let mut cluster = TestCluster::with_holder(LB2);
+    cluster.disconnect(LB2);
+    let snapshot = cluster.snapshot();
+
+    let vip_problems = |slow_node| {
+        let mut report = ProblemSet::default();
+        report.add(ProblemKind::DiskSlow(Duration::from_secs(2)));
+        let received: Vec<_> = report.problems(Some(slow_node)).collect();
+
+        let mut found = ProblemSet::default();
+        let standings = Standings::new(&snapshot, &received);
+        check_vips(&snapshot, &standings, &received, &mut found);
+        let messages = found.problems(None).map(|problem| problem.message);
+        messages.collect::<Vec<_>>()
+    };
+
+    assert!(vip_problems("lb2").is_empty());
+    assert_eq!(
+        vip_problems("lb3"),
+        ["its holder lb2 does not serve it, and the failover waits for the disks"]
     );
 }
 
