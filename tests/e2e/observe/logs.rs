@@ -16,9 +16,10 @@ const NODES: [usize; 4] = [WITNESS, LB3, LB2, LB1];
 /// Node and session IDs, structs, enum variants with a value, lists of strings, and Rust paths.
 const INTERNAL_SYNTAX: &str =
     r#"\b[ns]\d+\b|\b[A-Z]\w* \{|\b[A-Z][a-z]\w*\(|\["|=None\b|[a-z]{3}::\w"#;
-/// The first two depend on the privileges of the test. The others are timeouts, which depend on the
-/// machine's speed.
-const HOST_WARNINGS: [&str; 5] = [
+/// The first three depend on the privileges and the directory of the test. The others are timeouts,
+/// which depend on the machine's speed.
+const HOST_WARNINGS: [&str; 6] = [
+    "is not on tmpfs",
     "real-time scheduling",
     "cannot lock",
     "started without a quorum",

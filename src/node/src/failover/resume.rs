@@ -28,6 +28,7 @@ use hamesh_model::route::Routing;
 use hamesh_state::codec::{FormatLevel, RECORD};
 use hamesh_state::command::GateId;
 use hamesh_vrrp::address_lists::AddressLists;
+use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::net::IpAddr;
@@ -100,12 +101,24 @@ fn runtime_directory(config: &Config) -> PathBuf {
     privsep::reachable_path(&config.admin.runtime_dir())
 }
 
+/// The lease thread writes the record itself, so a stalled file system would end its lease.
+fn warn_if_record_is_on_disk(config: &Config) {
+    let file_system = statfs(&runtime_directory(config));
+    if file_system.is_ok_and(|it| it.filesystem_type() != TMPFS_MAGIC) {
+        tracing::warn!(
+            directory = %config.admin.runtime_dir().display(),
+            "the directory of admin.socket is not on tmpfs; a stalled disk can block a failover"
+        );
+    }
+}
+
 /// Takes over the gate, removes the previous run's state unless its session is resumed, and opens
 /// the sockets of the existing interfaces.
 pub(super) async fn prepare_host(
     config: &Config,
     lvs: &Lvs,
 ) -> Result<PreparedHost, FailoverError> {
+    warn_if_record_is_on_disk(config);
     let record_file = lease_record_file(config);
     let record = record_file
         .read()
