@@ -66,7 +66,7 @@ pub enum CallError {
         last_error: Option<ConnectFailure>,
     },
     /// The call timed out. The peer may have processed the request.
-    #[error("{node} did not respond within {limit:?}")]
+    #[error("{node} did not respond within {limit:.1?}")]
     Timeout { node: String, limit: Duration },
     /// The request exceeds [`MessageKind::limit`] and was not sent.
     #[error("request of {len} bytes exceeds the limit of {limit}")]
