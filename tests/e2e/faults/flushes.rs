@@ -136,7 +136,7 @@ fn failed_disk_and_dead_holder(fixture: &mut Fixture) -> Result<()> {
     fixture.expect_failover(|fixture| fixture.cluster.kill(LB1))?;
 
     // Nothing can be committed until the operator acts.
-    fixture.wait_warning(LB2, &["`hamesh recover`"])?;
+    fixture.wait_warning(LB2, &["too few voters follow the Raft log"])?;
     fixture.cluster.command(LB2, &["recover", "--yes"])?;
     fixture.wait_owner(LB2)?;
     set_flushes(fixture, Flush::Normal)
