@@ -126,6 +126,8 @@ fn expect_changes_after_reunion(pair: &mut Pair) -> Result<()> {
     pair.wait_settings(120, &[None, Some(1)])?;
     pair.wait_keys_registered()?;
 
+    // lb1 restarts while it rejoins, and serves only afterwards.
+    pair.wait_serving(LB1)?;
     for node in [LB1, LB2] {
         pair.wait_warning(node, "lb2: is drained")?;
         ensure_contains(&pair.run(node, "config history")?, &["confirmed"])?;
@@ -134,7 +136,6 @@ fn expect_changes_after_reunion(pair: &mut Pair) -> Result<()> {
         ensure!(!warnings.contains("was lost"), "{warnings}");
     }
 
-    pair.wait_serving(LB1)?;
     pair.bed.ensure_never_two_owners()
 }
 
