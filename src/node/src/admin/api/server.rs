@@ -77,12 +77,15 @@ impl ApiServer {
         let AdminConfig { socket, listen, .. } = collector.config.borrow().admin.clone();
         let shared = SharedState::start(collector, commands)?;
 
-        let (admin_listener, socket_keeper) = serve_admin(admin_thread, &socket, &shared)?;
-        let mut listeners = vec![admin_listener];
+        let mut listeners = Vec::new();
         if let Some(address) = listen {
             let tcp_listener = serve_tcp(address, &shared)?;
             listeners.extend(tcp_listener);
         }
+
+        // This comes last, so that the TCP port is open once `hamesh status` succeeds.
+        let (admin_listener, socket_keeper) = serve_admin(admin_thread, &socket, &shared)?;
+        listeners.push(admin_listener);
 
         Ok(Self {
             socket_keeper,
