@@ -13,6 +13,8 @@ use std::time::Duration;
 
 /// The cluster must be stable this long after the last fault.
 pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(8);
+/// [`RECOVERY_TIMEOUT`] includes the expiry of a lease of this length.
+const LONGEST_COVERED_LEASE: Duration = Duration::from_secs(1);
 /// Stability must last for this long plus a renewal interval, which exposes a lease that is no
 /// longer renewed.
 const STABLE_TIME: Duration = Duration::from_millis(150);
@@ -48,18 +50,14 @@ pub fn end_faults(world: &mut World) {
 /// Reports a violation unless the cluster becomes stable within `timeout`.
 pub fn wait_until_stable(world: &mut World, timeout: Duration) {
     let required = STABLE_TIME + world.nodes.iter().map(Node::ttl).max().unwrap_or_default() / 5;
-    // A lengthened lease may have to expire first.
-    let lengthened = world
-        .checks
-        .committed
-        .sessions
-        .values()
-        .filter(|session| session.lengthened);
-    let timeout = timeout
-        + lengthened
-            .map(|session| session.ttl)
-            .max()
-            .unwrap_or_default();
+    // A session with a long lease may have to expire first, whether configured or lengthened.
+    let sessions = world.checks.committed.sessions.values();
+    let long_lease = sessions
+        .map(|session| session.ttl)
+        .filter(|ttl| *ttl > LONGEST_COVERED_LEASE)
+        .max();
+    let timeout = timeout + long_lease.unwrap_or_default();
+
     let start = world.env.now;
     let (mut stable_since, mut retry_at, mut last_owners) = (start, start, Vec::new());
     let mut last_problem = "";
