@@ -113,6 +113,11 @@ impl Claim {
         }
     }
 
+    /// Whether the group is being served.
+    fn is_held(&self) -> bool {
+        matches!(self.step, Step::Held | Step::Withdrawing { .. })
+    }
+
     fn is_granted(&self, group: &str, sid: SessionId, state: &State) -> bool {
         let mut grants = state
             .holder(group)
@@ -630,7 +635,7 @@ impl Claims {
     pub(super) fn held(&self) -> BTreeMap<GroupName, FencingToken> {
         self.groups
             .iter()
-            .filter(|(_, claim)| matches!(claim.step, Step::Held | Step::Withdrawing { .. }))
+            .filter(|(_, claim)| claim.is_held())
             .map(|(group, claim)| (group.clone(), claim.token))
             .collect()
     }
@@ -778,7 +783,7 @@ impl Claims {
 
         // A stop releases all groups at once by closing the session, unless a group that is still
         // served would keep the others down.
-        if stopping_since.is_none() || !self.held().is_empty() {
+        if stopping_since.is_none() || self.groups.values().any(Claim::is_held) {
             self.propose_releases(now, state, record, actions);
         }
     }
@@ -994,6 +999,7 @@ impl Claims {
     /// token").
     pub(super) fn transfer_notifications(&self, sid: SessionId, state: &State) -> Vec<Action> {
         let node_of = |sid| state.sessions.get(&sid).map(|session| session.node);
+        let local_node = node_of(sid);
 
         let mut closed = BTreeSet::new();
         let mut open = BTreeSet::new();
@@ -1007,15 +1013,11 @@ impl Claims {
             };
 
             // The recipient cannot tell the sessions of one node apart.
-            if node_of(holder.sid) != node_of(sid) {
+            if node_of(holder.sid) != local_node {
                 continue;
             }
 
-            let is_closed = self
-                .groups
-                .get(name)
-                .is_some_and(|claim| claim.token == holder.token && claim.step == Step::Releasing);
-            if is_closed {
+            if self.is_closed(name, holder.token) {
                 closed.insert((node, successor.token));
                 continue;
             }
@@ -1033,6 +1035,13 @@ impl Claims {
             .filter(|(node, token)| newest_open_transfers.get(node) < Some(token))
             .map(|&(node, token)| Action::SendTransferReady(node, token))
             .collect()
+    }
+
+    /// Whether this process has closed the gate for its claim on `group` with `token`.
+    fn is_closed(&self, group: &str, token: FencingToken) -> bool {
+        self.groups
+            .get(group)
+            .is_some_and(|claim| claim.token == token && claim.step == Step::Releasing)
     }
 
     /// The releases and priority changes of this session's groups that the applied state does not

@@ -243,7 +243,7 @@ fn heir_claims_when_the_holder_has_closed_its_gate() {
 }
 
 /// A holder of `web` and `dns`, whose heir lb2 has one token for both.
-struct Bequest {
+struct HolderWithHeir {
     fixture: Fixture,
     sid: SessionId,
     heir: SessionId,
@@ -251,7 +251,7 @@ struct Bequest {
     ready: Action,
 }
 
-impl Bequest {
+impl HolderWithHeir {
     fn new() -> Self {
         let (mut fixture, sid, web_token) = Fixture::holding();
         let heir = fixture.add_standby();
@@ -296,20 +296,20 @@ impl Bequest {
 
 #[test]
 fn transfer_ready_waits_for_all_groups_of_an_heirs_token() {
-    let mut bequest = Bequest::new();
-    assert!(!bequest.resign(dns()));
-    assert!(bequest.resign(web()));
+    let mut holder = HolderWithHeir::new();
+    assert!(!holder.resign(dns()));
+    assert!(holder.resign(web()));
 }
 
 #[test]
 fn transfer_ready_waits_for_a_group_whose_token_a_transfer_has_replaced() {
-    let mut bequest = Bequest::new();
-    bequest
+    let mut holder = HolderWithHeir::new();
+    holder
         .fixture
-        .prepare_transfer(at(25), bequest.sid, bequest.heir);
+        .prepare_transfer(at(25), holder.sid, holder.heir);
 
-    assert!(!bequest.resign(dns()));
-    assert!(bequest.resign(web()));
+    assert!(!holder.resign(dns()));
+    assert!(holder.resign(web()));
 }
 
 #[test]
@@ -325,8 +325,8 @@ fn transfer_ready_waits_for_another_session_of_the_node() {
     let group = Arc::make_mut(fixture.state.groups.get_mut("dns").unwrap());
     group.holder.as_mut().unwrap().sid = SessionId(1);
 
-    let mut bequest = Bequest::name_heir(fixture, sid, heir, [web_token, dns_token]);
-    assert!(!bequest.resign(web()));
+    let mut holder = HolderWithHeir::name_heir(fixture, sid, heir, [web_token, dns_token]);
+    assert!(!holder.resign(web()));
 }
 
 #[test]
