@@ -110,14 +110,21 @@ impl<'a> Standings<'a> {
         &self.stalling_voters
     }
 
-    /// Those `standbys` that could take `vip` without waiting for a stalled disk. A pair has no heirs,
-    /// and its takeover needs no commit.
-    pub(super) fn prompt_successors(&self, vip: &str, standbys: &[NodeId]) -> Vec<NodeId> {
+    /// Whether only an heir can replace a failed holder at present, because the disks stall. A
+    /// takeover with a tie-breaker needs no disk.
+    pub(super) fn is_failover_stalled(&self) -> bool {
         let state = &self.snapshot.state;
-        if self.stalling_voters.is_empty() || state.is_pair() {
+        let uses_tie_breaker = state.is_pair() && state.tie_breaker.is_some();
+        !self.stalling_voters.is_empty() && !uses_tie_breaker
+    }
+
+    /// Those `standbys` that could take `vip` without waiting for a stalled disk.
+    pub(super) fn prompt_successors(&self, vip: &str, standbys: &[NodeId]) -> Vec<NodeId> {
+        if !self.is_failover_stalled() {
             return standbys.to_vec();
         }
 
+        let state = &self.snapshot.state;
         let heir = state.heir(&self.snapshot.group_of(vip));
         let session = heir.and_then(|heir| state.sessions.get(&heir.sid));
         let node = session.map(|session| session.node);
@@ -290,7 +297,8 @@ impl<'a> Standings<'a> {
     }
 }
 
-/// The voters with a slow or failed disk, unless the other reachable voters are a quorum.
+/// The voters with a slow or failed disk. Empty if the other reachable voters are a quorum, because
+/// commits then do not wait for those disks.
 fn find_stalling_voters(snapshot: &Snapshot, problems: &[Problem]) -> BTreeSet<NodeId> {
     let slow: BTreeSet<_> = problems
         .iter()
@@ -364,6 +372,19 @@ mod tests {
             heir: Some(cluster.session(LB3)),
         }]));
         assert_eq!(successors(&cluster, &["lb1", "lb2"]), [LB3]);
+    }
+
+    #[test]
+    fn stalled_voter_delays_the_failover_of_a_pair_only_without_a_tie_breaker() {
+        let mut report = ProblemSet::default();
+        report.add(ProblemKind::DiskSlow(Duration::from_secs(2)));
+        let problems: Vec<_> = report.problems(Some("lb1")).collect();
+
+        let mut cluster = TestCluster::tie_breaker_pair();
+        assert!(!Standings::new(&cluster.snapshot(), &problems).is_failover_stalled());
+
+        cluster.apply(&Command::SetTieBreaker { address: None });
+        assert!(Standings::new(&cluster.snapshot(), &problems).is_failover_stalled());
     }
 
     #[test]
