@@ -39,7 +39,8 @@ const WITH_BOTH_DAEMONS: [(&str, Scenario); 6] = [
     ("only_vips_are_announced", only_vips_are_announced),
 ];
 
-/// Further causes for the same changes of the kernel's routes.
+/// Scenarios that change the kernel's routes in the same way as those above, so one routing daemon
+/// is enough.
 const WITH_FRR: [(&str, Scenario); 5] = [
     ("killed_director_is_withdrawn", |site| {
         replace_lb1(site, Event::Kill)

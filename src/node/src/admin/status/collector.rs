@@ -589,6 +589,9 @@ impl<'a> StatusBuilder<'a> {
         let external_master = local.and_then(|local| local.vrrp.state.followed_master());
         let has_holder_or_master = !holder_ids.is_empty() || external_master.is_some();
 
+        let heir = group
+            .filter(|group| group.dismissed_heir().is_none())
+            .and_then(|group| group.heir());
         let standbys: Vec<_> = self
             .standings
             .rank(name)
@@ -640,9 +643,7 @@ impl<'a> StatusBuilder<'a> {
             candidates,
             health,
             standbys: snapshot.node_names(&standbys),
-            heir: group
-                .and_then(|group| group.heir().filter(|_| group.dismissed_heir().is_none()))
-                .map(|heir| state.session_owner(heir.sid)),
+            heir: heir.map(|heir| state.session_owner(heir.sid)),
             survives_next_failure: has_outlook.then_some(single_points.is_empty()),
             single_points_of_failure: snapshot.node_names(&single_points),
             faults: self.faults(name),

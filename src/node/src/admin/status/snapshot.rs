@@ -35,7 +35,7 @@ pub struct Snapshot {
     pub config: Arc<Config>,
     /// The applied state, in which each heir that already serves its group is the holder.
     pub state: Arc<State>,
-    /// The groups of those heirs.
+    /// The groups that an heir serves before the log names it as their holder.
     pub inherited: BTreeSet<GroupName>,
     /// The index of the last Raft entry that `state` includes.
     pub applied: u64,
