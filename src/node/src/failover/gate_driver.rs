@@ -12,7 +12,8 @@ use hamesh_mesh::transport::lease_address;
 use hamesh_model::ipvs::ServiceKey;
 use hamesh_state::codec::FormatLevel;
 use hamesh_state::command::GroupDefinition;
-use std::collections::BTreeSet;
+use std::cell::OnceCell;
+use std::collections::{BTreeSet, HashSet};
 use std::io;
 use std::net::IpAddr;
 use std::os::fd::{AsFd, OwnedFd};
@@ -50,6 +51,8 @@ pub(super) struct GateDriver {
 /// A gate, and the sources of the external changes that can break it.
 struct MonitoredGate {
     gate: Gate,
+    /// The addresses of [`Gate::held`]. Built on first use, and discarded when the gate changes.
+    held_addresses: OnceCell<HashSet<IpAddr>>,
     /// Becomes readable when the wall clock is set, after which the gate must be armed again.
     clock_step: AsyncFd<OwnedFd>,
     /// Reports changes by other processes. `None` if they cannot change the gate.
@@ -178,10 +181,12 @@ impl GateDriver {
         &mut self,
         change: impl FnOnce(&mut Gate) -> Result<(), GateError>,
     ) -> Result<(), HostError> {
-        match &mut self.monitored {
-            Some(monitored) => change(&mut monitored.gate).map_err(HostError::new),
-            None => Ok(()),
-        }
+        let Some(monitored) = &mut self.monitored else {
+            return Ok(());
+        };
+
+        monitored.held_addresses.take();
+        change(&mut monitored.gate).map_err(HostError::new)
     }
 
     /// Whether a gratuitous ARP or neighbour advertisement for `address` may be sent now.
@@ -190,8 +195,9 @@ impl GateDriver {
     /// passes a delayed one for an address that has left the configuration meanwhile.
     pub(super) fn may_announce(&self, address: IpAddr) -> bool {
         match &self.monitored {
-            Some(MonitoredGate { gate, .. }) => {
-                is_open(gate.held(), self.armed_until, lease_now(), address)
+            Some(monitored) => {
+                let held = monitored.held_addresses();
+                is_open(held, self.armed_until, lease_now(), address)
             }
             None => self.status == GateStatus::Disabled,
         }
@@ -208,6 +214,7 @@ impl GateDriver {
             clock_step,
             ruleset,
             repair_at,
+            ..
         }) = &mut self.monitored
         else {
             return std::future::pending().await;
@@ -262,6 +269,14 @@ impl MonitoredGate {
             // The ruleset may have changed before the subscription.
             repair_at: Some(Instant::now()),
             gate,
+            held_addresses: OnceCell::new(),
+        })
+    }
+
+    fn held_addresses(&self) -> &HashSet<IpAddr> {
+        self.held_addresses.get_or_init(|| {
+            let groups = self.gate.held().iter();
+            groups.flat_map(|group| &group.addresses).copied().collect()
         })
     }
 }
@@ -290,14 +305,14 @@ fn repair(gate: &mut Gate) -> Option<Instant> {
     None
 }
 
-/// Whether `address` belongs to a `held` group, and the lease that ends at `deadline` is valid.
+/// Whether `address` is `held`, and the lease that ends at `deadline` is valid.
 fn is_open(
-    held: &[GroupDefinition],
+    held: &HashSet<IpAddr>,
     deadline: LeaseInstant,
     now: LeaseInstant,
     address: IpAddr,
 ) -> bool {
-    !now.reached(deadline) && held.iter().any(|group| group.addresses.contains(&address))
+    !now.reached(deadline) && held.contains(&address)
 }
 
 fn definitions(holds: &[Hold]) -> Vec<GroupDefinition> {
@@ -389,21 +404,15 @@ fn exempt_addresses<'a>(instances: impl Iterator<Item = &'a InstanceConfig>) -> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use hamesh_state::command::Family;
 
     #[test]
     fn only_held_addresses_are_announced_and_only_until_the_deadline() {
         let [vip, released] = [10, 11].map(|host| IpAddr::from([10, 9, 0, host]));
-        let held = [GroupDefinition {
-            family: Family::V4,
-            vrid: 1,
-            addresses: vec![vip],
-            zones: Vec::new(),
-        }];
+        let held = HashSet::from([vip]);
         let now = LeaseInstant::default();
         let deadline = now + Duration::from_secs(1);
         assert!(is_open(&held, deadline, now, vip));
-        assert!(!is_open(&[], deadline, now, vip));
+        assert!(!is_open(&HashSet::new(), deadline, now, vip));
         assert!(!is_open(&held, deadline, now, released));
         assert!(!is_open(&held, deadline, deadline, vip));
     }
