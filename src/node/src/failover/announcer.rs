@@ -55,6 +55,15 @@ impl Announcer {
         queue.budget_at = now;
     }
 
+    /// Delays the repetitions until `until`, or until their queue receives a new burst.
+    pub(super) fn delay_repetitions(&mut self, until: LeaseInstant) {
+        for queue in self.queues.values_mut() {
+            if queue.has_only_repetitions() {
+                queue.budget_at = queue.budget_at.later(until);
+            }
+        }
+    }
+
     pub(super) fn next_deadline(&self) -> Option<LeaseInstant> {
         self.queues
             .values()
@@ -100,7 +109,7 @@ struct Queue {
     later_rounds: VecDeque<Burst>,
     /// The end of the pause after the previous packet.
     ready_at: LeaseInstant,
-    /// When the budget allows the next packet.
+    /// When the budgets of packets and of CPU time allow the next packet.
     budget_at: LeaseInstant,
 }
 
@@ -109,6 +118,11 @@ impl Queue {
         let empty =
             self.current.is_none() && self.first_rounds.is_empty() && self.later_rounds.is_empty();
         (!empty).then_some(self.ready_at.later(self.budget_at))
+    }
+
+    fn has_only_repetitions(&self) -> bool {
+        let mut bursts = self.current.iter().chain(&self.first_rounds);
+        bursts.all(|burst| burst.packet == Packet::Repetition)
     }
 
     /// Queues `burst`, and merges any waiting burst for the same addresses into it.
@@ -286,6 +300,31 @@ mod tests {
         let at_once: Vec<_> = at_once.map(|(address, _)| *address).collect();
         assert_eq!(at_once, [1, 2, 1, 2, 1, 3].map(address));
         assert_eq!(sent.len(), 15);
+    }
+
+    #[test]
+    fn delay_of_repetitions_holds_up_no_first_round() {
+        let mut announcer = Announcer::default();
+        let mut budgets = ProbeScheduler::default();
+        let start = LeaseInstant::default();
+        let later = start + INTERVAL;
+
+        announcer.push(
+            start,
+            &mut budgets,
+            announcement(&[1, 2], 100, Duration::ZERO),
+        );
+        for _ in [1, 2] {
+            announcer.delay_repetitions(later);
+            assert_eq!(announcer.next_deadline(), Some(start));
+            announcer.poll(start, &mut budgets, |_, _| true);
+        }
+
+        announcer.delay_repetitions(later);
+        assert_eq!(announcer.next_deadline(), Some(later));
+
+        announcer.push(start, &mut budgets, announcement(&[3], 100, Duration::ZERO));
+        assert_eq!(announcer.next_deadline(), Some(start));
     }
 
     #[test]

@@ -48,6 +48,9 @@ const TIME_SLICE: Duration = Duration::from_millis(5);
 const ADVERTS_PER_CLOCK_READ: u32 = 16;
 /// Announcements get this much time even if the director has used the whole slice.
 const MIN_ANNOUNCE_SLICE: Duration = Duration::from_millis(1);
+/// Repeated announcements get at most this share of the thread's time, in percent. They are most of
+/// the packets of a large failback, and would starve the Raft group that commits its next batch.
+const REPETITION_SHARE: u32 = 30;
 
 /// A change of the link state that this node gossips for an instance.
 pub(super) struct LinkStateUpdate {
@@ -352,6 +355,10 @@ impl Executor {
 
         let now = lease_now();
         self.send_announcements(now, end.later(now + MIN_ANNOUNCE_SLICE));
+        let elapsed = lease_now().since(now);
+        self.announcer
+            .delay_repetitions(now + elapsed * 100 / REPETITION_SHARE);
+
         self.budget
             .charge(self.packets.take_work(), started, lease_now());
     }
