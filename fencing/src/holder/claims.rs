@@ -119,11 +119,10 @@ impl Claim {
     }
 
     fn is_granted(&self, group: &str, sid: SessionId, state: &State) -> bool {
-        let mut grants = state
-            .holder(group)
-            .into_iter()
-            .chain(state.successor(group));
-        grants.any(|grant| grant.sid == sid && grant.token == self.token)
+        state.groups.get(group).is_some_and(|group| {
+            let mut grants = group.holder.iter().chain(&group.successor);
+            grants.any(|grant| grant.sid == sid && grant.token == self.token)
+        })
     }
 
     /// The proposed Release or the new priority of `group`, if `state` does not show it yet.
@@ -265,19 +264,19 @@ impl Claim {
         }
     }
 
-    /// Takes the next step towards holding the group if it is wanted, or else towards closing it.
+    /// Takes the next step towards holding the group if `wanted` is the granted definition, or else
+    /// towards closing it.
     fn advance(
         &mut self,
         context: &Context<'_>,
         group: &GroupName,
         grant: &Grant,
+        wanted: Option<&GroupDefinition>,
         batch: &mut ClaimBatch,
         actions: &mut Vec<Action>,
     ) {
-        let is_wanted = context.wants_grant(group, grant);
-        let is_transferring = context.is_transferring(group);
+        let is_wanted = wanted == Some(&grant.definition);
         let awaits_successor = context.awaits_successor(group, grant);
-        let withdrawal_delay = context.withdrawal_delay(group, awaits_successor);
 
         match self.step {
             Step::Resumed if is_wanted => {
@@ -286,15 +285,18 @@ impl Claim {
                     batch.push_claim(group, grant);
                 }
             }
-            Step::Resumed if !is_transferring && context.awaits_candidacy(group) => {}
+            Step::Resumed if context.awaits_candidacy(group) => {}
             // Only a transfer interrupts a claim, because the kernel may be slow or hang.
-            Step::Claiming if !is_transferring => {}
+            Step::Claiming if !context.is_transferring(group) => {}
             Step::Held if is_wanted && context.must_exchange(group, self.token) => {
                 self.to = Some(context.sid);
                 self.cause = ReleaseCause::TokenExchanged;
                 self.unclaim(group, actions);
             }
-            Step::Held if !is_wanted && let Some(delay) = withdrawal_delay => {
+            Step::Held
+                if !is_wanted
+                    && let Some(delay) = context.withdrawal_delay(group, awaits_successor) =>
+            {
                 self.cause = context.release_cause(group);
                 self.step = Step::Withdrawing {
                     until: context.now + delay,
@@ -445,13 +447,15 @@ impl<'a> Context<'a> {
         }
     }
 
-    /// Whether a resumed group has no candidacy yet, and its VRRP instance may still be starting.
+    /// Whether to keep a resumed group that has no candidacy yet, because its VRRP instance may
+    /// still be starting.
     fn awaits_candidacy(&self, group: &str) -> bool {
         self.stopping_since.is_none()
             && self
                 .resume_deadline
                 .is_some_and(|until| !self.now.reached(until))
             && !self.candidacies.contains_key(group)
+            && !self.is_transferring(group)
     }
 
     /// How long to keep serving `group` after its routes are withdrawn.
@@ -836,11 +840,11 @@ impl Claims {
             return;
         }
 
-        let target = context
-            .wanted_definition(group)
-            .and_then(|wanted| claim.amendment_target(context, group, grant, wanted));
+        let wanted = context.wanted_definition(group);
+        let target =
+            wanted.and_then(|wanted| claim.amendment_target(context, group, grant, wanted));
         let Some(target) = target else {
-            claim.advance(context, group, grant, batch, actions);
+            claim.advance(context, group, grant, wanted, batch, actions);
             return;
         };
 
@@ -931,7 +935,9 @@ impl Claims {
         let token = group.successor.as_ref().map(|grant| grant.token);
         let is_claimed = self.groups.get(name).map(|claim| claim.token) == token;
 
-        let message = inputs.state.holder_node(name).zip(token);
+        let holder = group.holder.as_ref();
+        let session = holder.and_then(|holder| inputs.state.sessions.get(&holder.sid));
+        let message = session.map(|session| session.node).zip(token);
         let is_ready = message.is_some_and(|message| self.ready_transfers.contains(&message));
 
         is_claimed || is_ready || inputs.has_lapsed(group)
