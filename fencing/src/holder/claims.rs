@@ -118,6 +118,11 @@ impl Claim {
         matches!(self.step, Step::Held | Step::Withdrawing { .. })
     }
 
+    /// Whether the gate is closed for the group.
+    fn is_closed(&self) -> bool {
+        self.step == Step::Releasing
+    }
+
     fn is_granted(&self, group: &str, sid: SessionId, state: &State) -> bool {
         state.groups.get(group).is_some_and(|group| {
             let mut grants = group.holder.iter().chain(&group.successor);
@@ -622,10 +627,7 @@ impl Claims {
     /// replaying, so a resumed grant that is missing from `state` can be neither extended nor
     /// considered lost.
     pub(super) fn may_arm(&self, sid: SessionId, state: &State) -> bool {
-        let mut open = self
-            .groups
-            .iter()
-            .filter(|(_, claim)| claim.step != Step::Releasing);
+        let mut open = self.groups.iter().filter(|(_, claim)| !claim.is_closed());
 
         self.registration_token.is_some()
             || open.all(|(group, claim)| claim.is_granted(group, sid, state))
@@ -646,9 +648,7 @@ impl Claims {
 
     /// Whether the gate is closed for all groups.
     pub(super) fn are_all_closed(&self) -> bool {
-        self.groups
-            .values()
-            .all(|claim| claim.step == Step::Releasing)
+        self.groups.values().all(Claim::is_closed)
     }
 
     /// Whether every group is held and no change is pending.
@@ -693,7 +693,7 @@ impl Claims {
     pub(super) fn has_claim(&self, group: &str) -> bool {
         self.groups
             .get(group)
-            .is_some_and(|claim| claim.step != Step::Releasing)
+            .is_some_and(|claim| !claim.is_closed())
     }
 
     fn running_claims(&self) -> usize {
@@ -710,7 +710,7 @@ impl Claims {
     pub(super) fn unclaim_all(&mut self) -> Vec<Action> {
         let mut actions = Vec::new();
         for (group, claim) in &mut self.groups {
-            if claim.step != Step::Releasing {
+            if !claim.is_closed() {
                 claim.unclaim(group, &mut actions);
             }
         }
@@ -733,9 +733,8 @@ impl Claims {
             }
         }
 
-        self.groups.retain(|group, claim| {
-            claim.step != Step::Releasing || claim.is_granted(group, sid, state)
-        });
+        self.groups
+            .retain(|group, claim| !claim.is_closed() || claim.is_granted(group, sid, state));
     }
 
     /// Claims or amends the granted groups that this director wants, and unclaims and releases the
@@ -959,7 +958,7 @@ impl Claims {
             let due = claim
                 .proposed_at
                 .is_none_or(|at| now.since(at) >= RETRY_INTERVAL);
-            if claim.step != Step::Releasing || !due {
+            if !claim.is_closed() || !due {
                 continue;
             }
 
@@ -1047,7 +1046,7 @@ impl Claims {
     fn is_closed(&self, group: &str, token: FencingToken) -> bool {
         self.groups
             .get(group)
-            .is_some_and(|claim| claim.token == token && claim.step == Step::Releasing)
+            .is_some_and(|claim| claim.token == token && claim.is_closed())
     }
 
     /// The releases and priority changes of this session's groups that the applied state does not
