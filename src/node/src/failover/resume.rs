@@ -101,7 +101,8 @@ fn runtime_directory(config: &Config) -> PathBuf {
     privsep::reachable_path(&config.admin.runtime_dir())
 }
 
-/// The lease thread writes the record itself, so a stalled file system would end its lease.
+/// Warns unless the lease record is on tmpfs. The lease thread writes that file itself, so a
+/// stalled disk would block the renewals.
 fn warn_if_record_is_on_disk(config: &Config) {
     let file_system = statfs(&runtime_directory(config));
     if file_system.is_ok_and(|it| it.filesystem_type() != TMPFS_MAGIC) {

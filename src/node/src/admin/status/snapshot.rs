@@ -122,7 +122,7 @@ impl Snapshot {
         Self { power, ..self }
     }
 
-    /// Adds the groups whose heir is shown as the holder.
+    /// Adds the groups that an heir serves, while the log still names the failed holder.
     pub(super) fn with_inherited(self, inherited: BTreeSet<GroupName>) -> Self {
         Self { inherited, ..self }
     }
