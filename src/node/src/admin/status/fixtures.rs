@@ -1,6 +1,8 @@
 //! Builds a [`Snapshot`] for unit tests.
 
+use super::problem_kind::{ProblemKind, ProblemSet};
 use super::snapshot::{MeshStatus, Snapshot};
+use crate::cluster::history::Problem;
 use crate::failover::FailoverStatus;
 use hamesh_config::{ClusterConfig, Config, NodeConfig};
 use hamesh_fencing::tie_breaker;
@@ -246,6 +248,18 @@ impl TestCluster {
         };
         self.sessions.insert(node, sid);
     }
+}
+
+/// The problems that these nodes report if their disks are slow.
+pub(super) fn slow_disks(nodes: &[&str]) -> Vec<Problem> {
+    let mut report = ProblemSet::default();
+    report.add(ProblemKind::DiskSlow(Duration::from_secs(2)));
+
+    let mut problems = Vec::new();
+    for node in nodes {
+        problems.extend(report.problems(Some(node)));
+    }
+    problems
 }
 
 /// A failed connection to the default port of another host.

@@ -74,7 +74,7 @@ pub(super) struct Standings<'a> {
     faults: BTreeMap<(&'a str, &'a str), &'a str>,
     /// Why a node cannot renew leases, by its name.
     blocked: BTreeMap<&'a str, &'a str>,
-    /// See [`Self::stalling_voters`].
+    /// The voters whose disks delay every commit.
     stalling_voters: BTreeSet<NodeId>,
 }
 
@@ -112,10 +112,21 @@ impl<'a> Standings<'a> {
 
     /// Whether only an heir can replace a failed holder at present, because the disks stall. A
     /// takeover with a tie-breaker needs no disk.
-    pub(super) fn is_failover_stalled(&self) -> bool {
+    fn is_failover_stalled(&self) -> bool {
         let state = &self.snapshot.state;
         let uses_tie_breaker = state.is_pair() && state.tie_breaker.is_some();
         !self.stalling_voters.is_empty() && !uses_tie_breaker
+    }
+
+    /// Whether `holder` no longer serves `vip`, and stalled disks delay its replacement.
+    pub(super) fn waits_for_disks(&self, vip: &str, holder: NodeId) -> bool {
+        if self.snapshot.is_absent(holder) {
+            return self.is_failover_stalled();
+        }
+
+        // A tie-breaker replaces only an unreachable holder.
+        !self.stalling_voters.is_empty()
+            && self.is_in_fault(vip, &self.snapshot.state.node_name(holder))
     }
 
     /// Those `standbys` that could take `vip` without waiting for a stalled disk.
@@ -134,7 +145,7 @@ impl<'a> Standings<'a> {
     }
 
     /// Whether the member `name` is in FAULT for `vip`.
-    pub(super) fn is_in_fault(&self, vip: &str, name: &str) -> bool {
+    fn is_in_fault(&self, vip: &str, name: &str) -> bool {
         self.faults.contains_key(&(vip, name))
     }
 
@@ -315,11 +326,9 @@ fn find_stalling_voters(snapshot: &Snapshot, problems: &[Problem]) -> BTreeSet<N
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::admin::status::fixtures::{LB1, LB2, LB3, TestCluster, VIP};
-    use crate::admin::status::problem_kind::{ProblemKind, ProblemSet};
+    use crate::admin::status::fixtures::{LB1, LB2, LB3, TestCluster, VIP, slow_disks};
     use hamesh_state::cause::ReleaseCause;
     use hamesh_state::command::{Command, HeirChoice};
-    use std::time::Duration;
 
     /// The members in the order of their rank, each with its standing and its reason.
     fn ranking(cluster: &TestCluster) -> Vec<(NodeId, String, Option<Reason>)> {
@@ -353,12 +362,7 @@ mod tests {
     #[test]
     fn only_the_heir_succeeds_while_most_disks_stall() {
         let successors = |cluster: &TestCluster, slow_nodes: &[&str]| {
-            let mut problems = Vec::new();
-            for node in slow_nodes {
-                let mut report = ProblemSet::default();
-                report.add(ProblemKind::DiskSlow(Duration::from_secs(2)));
-                problems.extend(report.problems(Some(node)));
-            }
+            let problems = slow_disks(slow_nodes);
             Standings::new(&cluster.snapshot(), &problems).prompt_successors(VIP, &[LB1, LB3])
         };
 
@@ -376,10 +380,7 @@ mod tests {
 
     #[test]
     fn stalled_voter_delays_the_failover_of_a_pair_only_without_a_tie_breaker() {
-        let mut report = ProblemSet::default();
-        report.add(ProblemKind::DiskSlow(Duration::from_secs(2)));
-        let problems: Vec<_> = report.problems(Some("lb1")).collect();
-
+        let problems = slow_disks(&["lb1"]);
         let mut cluster = TestCluster::tie_breaker_pair();
         assert!(!Standings::new(&cluster.snapshot(), &problems).is_failover_stalled());
 

@@ -13,7 +13,7 @@ use hamesh_config::VipMode;
 use hamesh_director::InterfaceStatus;
 use hamesh_fencing::placement::LanReachability;
 use hamesh_gossip::live_facts;
-use hamesh_state::command::{NodeId, public_name};
+use hamesh_state::command::public_name;
 use hamesh_state::state::Grant;
 use std::collections::BTreeSet;
 
@@ -259,7 +259,7 @@ fn find_holder_problem(
     }
 
     if let [holder] = holders[..]
-        && waits_for_disks(snapshot, standings, vip, holder)
+        && standings.waits_for_disks(vip, holder)
     {
         return Some(ProblemKind::FailoverStalled {
             holder: snapshot.state.node_name(holder),
@@ -275,22 +275,6 @@ fn find_holder_problem(
     }
 
     None
-}
-
-/// Whether `holder` no longer serves `vip`, and stalled disks delay its replacement.
-fn waits_for_disks(
-    snapshot: &Snapshot,
-    standings: &Standings<'_>,
-    vip: &str,
-    holder: NodeId,
-) -> bool {
-    if snapshot.is_absent(holder) {
-        return standings.is_failover_stalled();
-    }
-
-    // A tie-breaker replaces only an unreachable holder.
-    !standings.stalling_voters().is_empty()
-        && standings.is_in_fault(vip, &snapshot.state.node_name(holder))
 }
 
 /// Compares `member` with the holder of `grant`: its definition of `vip`, and its LAN connectivity.

@@ -3,7 +3,7 @@
 use super::causes::arrange;
 use super::cluster::{check_vips, check_voters};
 use super::local::{check_connections, check_power_fencing, check_tie_breaker};
-use crate::admin::status::fixtures::{LB1, LB2, LB3, TestCluster, VIP, failure};
+use crate::admin::status::fixtures::{LB1, LB2, LB3, TestCluster, VIP, failure, slow_disks};
 use crate::admin::status::problem_kind::{ProblemKind, ProblemSet};
 use crate::admin::status::snapshot::Snapshot;
 use crate::admin::status::standing::Standings;
@@ -11,7 +11,6 @@ use crate::cluster::history::Problem;
 use hamesh_fencing::tie_breaker;
 use hamesh_mesh::transport::FailureCause;
 use hamesh_state::command::{Command, GroupDefinition};
-use std::time::Duration;
 
 /// Runs the checks that need only a snapshot. Returns the problems ordered by code.
 fn diagnose(snapshot: &Snapshot) -> Vec<Problem> {
@@ -221,9 +220,7 @@ fn slow_disks_stall_the_failover_only_if_a_quorum_needs_them() {
     let snapshot = cluster.snapshot();
 
     let vip_problems = |slow_node| {
-        let mut report = ProblemSet::default();
-        report.add(ProblemKind::DiskSlow(Duration::from_secs(2)));
-        let received: Vec<_> = report.problems(Some(slow_node)).collect();
+        let received = slow_disks(&[slow_node]);
 
         let mut found = ProblemSet::default();
         let standings = Standings::new(&snapshot, &received);
