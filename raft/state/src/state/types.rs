@@ -245,6 +245,14 @@ impl Group {
         }
     }
 
+    /// The successor, if it is an heir that is to take over when the holder fails.
+    pub fn designated_heir(&self) -> Option<&Grant> {
+        match self.succession? {
+            Succession::Heir => self.successor.as_ref(),
+            Succession::DismissedHeir | Succession::Transfer(_) => None,
+        }
+    }
+
     /// The successor, if it is an heir that must release its token.
     pub fn dismissed_heir(&self) -> Option<&Grant> {
         match self.succession? {

@@ -589,9 +589,7 @@ impl<'a> StatusBuilder<'a> {
         let external_master = local.and_then(|local| local.vrrp.state.followed_master());
         let has_holder_or_master = !holder_ids.is_empty() || external_master.is_some();
 
-        let heir = group
-            .filter(|group| group.dismissed_heir().is_none())
-            .and_then(|group| group.heir());
+        let heir = group.and_then(|group| group.designated_heir());
         let standbys: Vec<_> = self
             .standings
             .rank(name)

@@ -136,7 +136,8 @@ impl<'a> Standings<'a> {
         }
 
         let state = &self.snapshot.state;
-        let heir = state.heir(&self.snapshot.group_of(vip));
+        let group = state.groups.get(&*self.snapshot.group_of(vip));
+        let heir = group.and_then(|group| group.designated_heir());
         let session = heir.and_then(|heir| state.sessions.get(&heir.sid));
         let node = session.map(|session| session.node);
         node.into_iter()
@@ -370,12 +371,19 @@ mod tests {
         assert_eq!(successors(&cluster, &["lb1"]), [LB1, LB3]);
         assert_eq!(successors(&cluster, &["lb1", "lb2"]), []);
 
-        cluster.apply(&Command::ChooseHeirs(vec![HeirChoice {
-            group: VIP.to_owned(),
-            token: cluster.snapshot().state.holder(VIP).unwrap().token,
-            heir: Some(cluster.session(LB3)),
-        }]));
+        let choose = |token, heir| {
+            let group = VIP.to_owned();
+            Command::ChooseHeirs(vec![HeirChoice { group, token, heir }])
+        };
+
+        let token = cluster.snapshot().state.holder(VIP).unwrap().token;
+        cluster.apply(&choose(token, Some(cluster.session(LB3))));
         assert_eq!(successors(&cluster, &["lb1", "lb2"]), [LB3]);
+
+        // A dismissed heir has given up its token, but cannot commit the Release.
+        let token = cluster.snapshot().state.heir(VIP).unwrap().token;
+        cluster.apply(&choose(token, None));
+        assert_eq!(successors(&cluster, &["lb1", "lb2"]), []);
     }
 
     #[test]
