@@ -6,6 +6,7 @@ use super::figure::{Figure, Target, thousands};
 use crate::program::Program;
 use crate::routers::Routers;
 use crate::scale::{self, Testbed};
+use crate::statistics::median;
 use anyhow::{Context, Result, ensure};
 use std::path::Path;
 use std::time::Duration;
@@ -14,51 +15,68 @@ const CPU_TARGET: Target = Target::Ratio(1.0);
 const SPACING_TARGET: Target = Target::Value(1.05);
 const FALSE_MASTER_TARGET: Target = Target::Value(0.0);
 const FAILBACK_TARGET: Target = Target::Value(2.0);
+/// The figure is the median of this many runs. Flap damping would delay a fourth.
+const FAILBACK_RUNS: usize = 3;
 /// CPU times are comparable only if both programs send about the configured number of
 /// advertisements.
 const MAX_SPACING_FOR_CPU: f64 = 1.1;
 
 pub fn measure(dir: &Path, options: &Options) -> Result<Vec<Figure>> {
-    let [hamesh, keepalived] = run_both(dir, options, Duration::from_millis(100), |testbed| {
+    let label = format!("{} routers", thousands(options.routers.into()));
+
+    let mut figures = measure_cpu(&dir.join("cpu"), options, &label)?;
+    figures.push(measure_failback(&dir.join("failback"), options, &label)?);
+    figures.extend(measure_overload(&dir.join("overload"), options, &label)?);
+    Ok(figures)
+}
+
+fn measure_cpu(dir: &Path, options: &Options, label: &str) -> Result<Vec<Figure>> {
+    let interval = Duration::from_millis(100);
+    let [hamesh, keepalived] = run_both(dir, options, interval, "fast", |testbed| {
         let steady = testbed.measure_steady_state(options.window())?;
         let spacing = steady.adverts.spacing[0];
         ensure!(
             spacing <= MAX_SPACING_FOR_CPU,
             "the advertisements were {spacing:.2} intervals apart"
         );
-        Ok((
-            steady.cpu,
-            testbed
-                .measure_transitions()?
-                .failback
-                .context("the failback timed out")?,
-        ))
+        Ok(steady.cpu)
     })?;
-    let label = format!("{} routers", thousands(options.routers.into()));
+
     let cpu = |node: usize, state: &str| {
-        let figure = Figure::new(
-            format!("{label} at 100 ms: CPU of the {state}"),
-            hamesh.0[node] * 100.0,
-            " %",
-        );
-        figure
-            .keepalived(keepalived.0[node] * 100.0)
+        let name = format!("{label} at 100 ms: CPU of the {state}");
+        Figure::new(name, hamesh[node] * 100.0, " %")
+            .keepalived(keepalived[node] * 100.0)
             .target(CPU_TARGET)
     };
-    let failback = Figure::new(
-        format!("{label} at 100 ms: planned failback"),
-        hamesh.1.as_secs_f64(),
-        " s",
-    );
-    let failback = failback
-        .keepalived(keepalived.1.as_secs_f64())
-        .target(FAILBACK_TARGET);
-    let mut figures = vec![cpu(0, "MASTER"), cpu(1, "BACKUP"), failback];
+    Ok(vec![cpu(0, "MASTER"), cpu(1, "BACKUP")])
+}
 
-    let [hamesh, keepalived] = run_both(dir, options, Duration::from_millis(10), |testbed| {
+fn measure_failback(dir: &Path, options: &Options, label: &str) -> Result<Figure> {
+    let interval = Duration::from_millis(100);
+    let [hamesh, keepalived] = run_both(dir, options, interval, "default", |testbed| {
+        let mut seconds = Vec::new();
+        for _ in 0..FAILBACK_RUNS {
+            let failback = testbed.measure_transitions()?.failback;
+            seconds.push(failback.context("the failback timed out")?.as_secs_f64());
+        }
+
+        println!("failbacks in seconds: {seconds:.2?}");
+        Ok(median(seconds))
+    })?;
+
+    let name = format!("{label} at 100 ms: planned failback with the default lease");
+    Ok(Figure::new(name, hamesh, " s")
+        .keepalived(keepalived)
+        .target(FAILBACK_TARGET))
+}
+
+fn measure_overload(dir: &Path, options: &Options, label: &str) -> Result<[Figure; 2]> {
+    let interval = Duration::from_millis(10);
+    let [hamesh, keepalived] = run_both(dir, options, interval, "default", |testbed| {
         Ok(testbed.measure_steady_state(options.window())?.adverts)
     })?;
-    figures.extend([
+
+    Ok([
         Figure::new(
             format!("{label} at 10 ms: median spacing"),
             hamesh.spacing[0],
@@ -73,15 +91,15 @@ pub fn measure(dir: &Path, options: &Options) -> Result<Vec<Figure>> {
         )
         .keepalived(keepalived.from_backup as f64)
         .target(FALSE_MASTER_TARGET),
-    ]);
-    Ok(figures)
+    ])
 }
 
-/// Returns the results of `work` for hamesh and for keepalived.
+/// Returns the results of `work` for hamesh with the lease `profile`, and for keepalived.
 fn run_both<T>(
     dir: &Path,
     options: &Options,
     interval: Duration,
+    profile: &str,
     work: impl Fn(&mut Testbed) -> Result<T>,
 ) -> Result<[T; 2]> {
     let routers = Routers {
@@ -91,9 +109,9 @@ fn run_both<T>(
     };
     let run = |program: Program| {
         println!("{program} at {interval:?}");
-        let dir = dir.join(format!("{program}-{}", interval.as_millis()));
-        let result =
-            Testbed::start(&dir, program, routers, None).and_then(|mut testbed| work(&mut testbed));
+        let dir = dir.join(program.to_string());
+        let result = Testbed::start(&dir, program, routers, Some(profile))
+            .and_then(|mut testbed| work(&mut testbed));
         result.with_context(|| format!("{program} at {interval:?}"))
     };
     Ok([run(Program::Hamesh)?, run(Program::Keepalived)?])
