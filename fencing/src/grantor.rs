@@ -115,6 +115,9 @@ pub struct Grantor {
     local_activity: BTreeMap<SessionId, SessionActivity>,
     suspects: BTreeMap<SessionId, Suspect>,
     groups: BTreeMap<GroupName, GroupTimers>,
+    /// When this node last applied a change of each group's holder or candidates, whether or not it
+    /// was the leader then.
+    ranked_at: BTreeMap<GroupName, LeaseInstant>,
     transfers: TransferQueue,
     /// The sessions that hold groups.
     grant_indexes: BTreeMap<SessionId, GrantIndexes>,
@@ -375,6 +378,7 @@ impl Grantor {
             local_activity: BTreeMap::new(),
             suspects: BTreeMap::new(),
             groups: BTreeMap::new(),
+            ranked_at: BTreeMap::new(),
             transfers: TransferQueue::default(),
             grant_indexes: BTreeMap::new(),
             grantees: BTreeSet::new(),
@@ -526,8 +530,15 @@ impl Grantor {
             .cloned()
             .collect();
         for name in &changed {
-            if !self.state.groups.contains_key(name) {
+            let Some(group) = self.state.groups.get(name) else {
                 self.groups.remove(name);
+                self.ranked_at.remove(name);
+                continue;
+            };
+
+            let old = previous.groups.get(name);
+            if old.is_none_or(|old| !has_same_ranking(old, group)) {
+                self.ranked_at.insert(name.clone(), now);
             }
         }
 
@@ -557,7 +568,32 @@ impl Grantor {
         self.replication.reset_progress();
 
         self.leadership = leadership;
+        if leadership.is_some() {
+            self.resume_preemptions(now);
+        }
         self.schedule.request_tick(Some(now));
+    }
+
+    /// Counts the [`PREEMPT_DELAY`] of the present preemptors from when this node learned of them.
+    /// The load of a large failback can cause an election, and a new delay would then hold up all
+    /// later batches.
+    fn resume_preemptions(&mut self, now: LeaseInstant) {
+        let held_addresses = OnceCell::new();
+        for (name, &at) in &self.ranked_at {
+            let Some(holder) = self.state.holder(name) else {
+                continue;
+            };
+
+            let candidates = self.candidates(name, &self.state, &held_addresses);
+            let challengers = candidates.challengers(now, holder, LanFailover::Suspended);
+            if let Some(preemptor) = challengers.iter().find(|it| it.preempts()) {
+                let timers = self.groups.entry(name.clone()).or_default();
+                timers.preemptor = Some(Seen {
+                    value: preemptor.sid,
+                    at,
+                });
+            }
+        }
     }
 
     /// Stores a voter's report, if it belongs to the current suspicion of its session.
@@ -1521,6 +1557,12 @@ fn grant_indexes(state: &State) -> BTreeMap<SessionId, GrantIndexes> {
     }
 
     grant_indexes
+}
+
+/// Whether two versions of a group have the same holder and the same candidates.
+fn has_same_ranking(old: &Group, new: &Group) -> bool {
+    let holder = |group: &Group| group.holder.as_ref().map(|grant| grant.sid);
+    holder(old) == holder(new) && old.candidates == new.candidates
 }
 
 #[cfg(test)]

@@ -634,20 +634,53 @@ fn release_names_a_responsive_candidate() {
     );
 }
 
+impl Fixture {
+    /// Makes the third director a candidate that may preempt, and returns its session.
+    fn declare_preemptor(&mut self) -> SessionId {
+        let sid = self.sids[2];
+        let definition = self.state.holder("web").unwrap().definition.clone();
+        self.append(Command::DeclareCandidacy {
+            sid,
+            declarations: vec![Declaration {
+                group: "web".to_owned(),
+                definition,
+                priority: 200,
+                preempt: true,
+            }],
+        });
+        sid
+    }
+}
+
+#[test]
+fn new_leader_counts_the_delay_of_a_preemptor_from_its_candidacy() {
+    let mut fixture = Fixture::new();
+    fixture.now = at(5000);
+    fixture
+        .grantor
+        .handle(fixture.now, Event::LeadershipChanged(None));
+    let preemptor = fixture.declare_preemptor();
+    fixture.deliver_state(&voters(1, &[1, 2, 3]));
+
+    let reports = BTreeMap::from([(NodeId(3), LanReachability::Holder)]);
+    for event in [
+        Event::LanReports(BTreeMap::from([("web".to_owned(), reports)])),
+        Event::LeadershipChanged(Some(LEADERSHIP)),
+    ] {
+        fixture.grantor.handle(at(5600), event);
+    }
+
+    assert_eq!(fixture.proposed_transfer(5900), None);
+    assert_eq!(
+        fixture.proposed_transfer(6000),
+        Some((NodeId(1), preemptor))
+    );
+}
+
 #[test]
 fn brief_silence_of_the_preemptor_does_not_restart_its_delay() {
     let mut fixture = Fixture::new();
-    let preemptor = fixture.sids[2];
-    let definition = fixture.state.holder("web").unwrap().definition.clone();
-    fixture.append(Command::DeclareCandidacy {
-        sid: preemptor,
-        declarations: vec![Declaration {
-            group: "web".to_owned(),
-            definition,
-            priority: 200,
-            preempt: true,
-        }],
-    });
+    let preemptor = fixture.declare_preemptor();
     let reports = BTreeMap::from([(NodeId(3), LanReachability::Holder)]);
     let reports = BTreeMap::from([("web".to_owned(), reports)]);
     fixture.grantor.handle(at(0), Event::LanReports(reports));
