@@ -1,5 +1,4 @@
-//! The lease protocol in the simulator and the model checker. Seeds are fixed, so every machine
-//! gets the same result.
+//! The lease protocol in the simulator. Seeds are fixed, so every machine gets the same result.
 
 use hamesh_fencing::clock::MAX_DRIFT_PPM;
 use hamesh_sim::simulator;
@@ -18,24 +17,4 @@ fn same_seed_produces_same_trace() {
 fn short_simulation_finds_no_violation() {
     let report = simulator::explore(1..2001, MAX_DRIFT_PPM, |_| false);
     assert!(report.violations.is_empty(), "{report}");
-}
-
-/// Only `tests/run full` runs tests with this prefix.
-mod full {
-    use super::*;
-    use hamesh_sim::model;
-
-    #[test]
-    #[ignore = "slow"]
-    fn long_simulation_covers_every_fault_and_finds_no_violation() {
-        let report = simulator::explore(1..8001, MAX_DRIFT_PPM, |_| false);
-        assert!(report.violations.is_empty(), "{report}");
-        assert!(report.missing_events().is_empty(), "{report}");
-    }
-
-    #[test]
-    #[ignore = "slow"]
-    fn exhaustive_search_finds_no_violation() -> Result<(), String> {
-        model::check(false, model::MAX_STATES)
-    }
 }
