@@ -119,8 +119,8 @@ impl State {
             .map(|(name, _)| name)
     }
 
-    /// Why the grant of `group` with `token` ended. Known only for the last grant that has ended
-    /// recently.
+    /// Why the grant of `group` with `token` ended. Known only for the last two grants that have
+    /// ended recently.
     pub fn release_cause(&self, group: &str, token: FencingToken) -> Option<ReleaseCause> {
         self.releases.cause(group, token)
     }

@@ -29,7 +29,7 @@ pub(super) struct HolderChange {
     pub(super) group: GroupName,
     time: DateTime<Utc>,
     released_at: DateTime<Utc>,
-    /// Unknown if there was no holder, or if the group changed hands twice between two states.
+    /// Unknown if there was no holder, or if three grants of the group ended between two states.
     cause: Option<ReleaseCause>,
     /// Whether the grant has ended with its log, because this node has taken over from its peer.
     is_takeover: bool,
@@ -83,17 +83,26 @@ pub(super) fn find_changes(
 impl HolderChange {
     /// Whether a change of the holder from `before` to `after` belongs to this one.
     ///
-    /// A grant completes a release. The log also promotes an heir that has lost its lease together
-    /// with the holder. That heir has never served, and its session ends at once.
+    /// A grant completes a release. So does the end of a grant that was never served.
     fn is_continued(&self, before: &State, after: &State) -> bool {
         match (self.after.holder(&self.group), before.holder(&self.group)) {
             (None, None) => true,
             (Some(next), Some(current)) => {
-                let has_lost_session = !after.sessions.contains_key(&next.sid);
-                next.token == current.token && next.is_inherited() && has_lost_session
+                next.token == current.token && self.was_never_served(next, after)
             }
             (Some(_), None) | (None, Some(_)) => false,
         }
+    }
+
+    /// Whether the grant `next`, which has ended in the state `ended`, belonged to an heir that lost
+    /// its lease or withdrew together with the holder. The log promotes such an heir too.
+    fn was_never_served(&self, next: &Grant, ended: &State) -> bool {
+        if next.is_inherited() {
+            return !ended.sessions.contains_key(&next.sid);
+        }
+
+        let group = self.after.groups.get(&self.group);
+        group.is_some_and(|group| !group.candidates.contains_key(&next.sid))
     }
 
     pub(super) fn released_at(&self) -> DateTime<Utc> {

@@ -305,6 +305,44 @@ fn heir_that_has_failed_with_the_holder_is_not_reported_as_a_holder() {
 }
 
 #[test]
+fn heir_that_has_withdrawn_with_the_holder_is_not_reported_as_a_holder() {
+    let mut cluster = Cluster::with_heir();
+    cluster.apply(Command::WithdrawCandidacy {
+        sid: cluster.session(LB2),
+        groups: vec!["web".into()],
+    });
+    cluster.release(ReleaseCause::Drained);
+    cluster.release(TRACKER_FAULT);
+    assert_eq!(cluster.messages(), ["lb1 -> none: an operator drained lb1"]);
+}
+
+#[test]
+fn heir_that_withdraws_after_its_promotion_is_reported_as_a_holder() {
+    let mut cluster = Cluster::with_heir();
+    cluster.release(ReleaseCause::Drained);
+    cluster.release(ReleaseCause::Drained);
+    assert_eq!(
+        cluster.messages(),
+        [
+            "lb1 -> lb2: an operator drained lb1",
+            "lb2 -> none: an operator drained lb2"
+        ]
+    );
+}
+
+#[test]
+fn cause_is_known_if_holder_and_heir_release_between_two_states() {
+    let mut cluster = Cluster::with_heir();
+    let before = cluster.state.clone();
+    cluster.release(ReleaseCause::Drained);
+    cluster.release(TRACKER_FAULT);
+
+    cluster.pending.clear();
+    find_changes(&mut cluster.pending, &before, &cluster.state, cluster.time);
+    assert_eq!(cluster.messages(), ["lb1 -> none: an operator drained lb1"]);
+}
+
+#[test]
 fn takeover_is_one_move_with_its_cause_and_its_outage() {
     let mut cluster = Cluster::new();
     cluster.last_service = Some(LastService {
