@@ -622,10 +622,9 @@ fn lose_holder_without_disks(world: &mut World) -> Option<()> {
 /// The heir of `group` and its token, if that node has applied every committed entry.
 fn informed_heir(world: &World, group: &str) -> Option<(NodeId, FencingToken)> {
     let state = &world.checks.committed;
-    let heir = state.heir(group)?;
+    let heir = state.groups.get(group)?.designated_heir()?;
     let node = state.sessions.get(&heir.sid)?.node;
 
     let is_informed = world.node(node).raft()?.state == *state;
-    let is_dismissed = state.groups.get(group)?.dismissed_heir().is_some();
-    (is_informed && !is_dismissed).then_some((node, heir.token))
+    is_informed.then_some((node, heir.token))
 }
