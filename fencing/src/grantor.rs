@@ -574,9 +574,9 @@ impl Grantor {
         self.schedule.request_tick(Some(now));
     }
 
-    /// Counts the [`PREEMPT_DELAY`] of the present preemptors from when this node learned of them.
-    /// The load of a large failback can cause an election, and a new delay would then hold up all
-    /// later batches.
+    /// Counts the [`PREEMPT_DELAY`] of the present preemptors from the last change of the group's
+    /// holder or candidates. The load of a large failback can cause an election, and a new delay
+    /// would then hold up all later batches.
     fn resume_preemptions(&mut self, now: LeaseInstant) {
         let held_addresses = OnceCell::new();
         for (name, &at) in &self.ranked_at {

@@ -15,7 +15,7 @@ const CPU_TARGET: Target = Target::Ratio(1.0);
 const SPACING_TARGET: Target = Target::Value(1.05);
 const FALSE_MASTER_TARGET: Target = Target::Value(0.0);
 const FAILBACK_TARGET: Target = Target::Value(2.0);
-/// The figure is the median of this many runs. Flap damping would delay a fourth.
+/// The figure is the median of this many runs.
 const FAILBACK_RUNS: usize = 3;
 /// CPU times are comparable only if both programs send about the configured number of
 /// advertisements.

@@ -245,7 +245,7 @@ impl Group {
         }
     }
 
-    /// The successor, if it is an heir that is to take over when the holder fails.
+    /// The heir, unless it is dismissed.
     pub fn designated_heir(&self) -> Option<&Grant> {
         match self.succession? {
             Succession::Heir => self.successor.as_ref(),
