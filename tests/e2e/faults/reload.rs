@@ -196,8 +196,7 @@ fn move_address(fixture: &mut Fixture) -> Result<()> {
 fn swap_addresses(fixture: &mut Fixture) -> Result<()> {
     // With legacy peers, the holder of each group would also advertise the group's previous address.
     // The groups can pass through different standbys, so that host may not serve the address.
-    let without_peers =
-        |config: String| config.replace("\nvrid = ", "\nlegacy_peers = []\nvrid = ");
+    let without_peers = |config: String| edit(&config, "\nvrid = ", "\nlegacy_peers = []\nvrid = ");
 
     move_and_return(
         fixture,
