@@ -245,7 +245,7 @@ impl Group {
         }
     }
 
-    /// The heir, unless it is dismissed.
+    /// The heir that takes over when the holder fails. `None` if the heir is dismissed.
     pub fn designated_heir(&self) -> Option<&Grant> {
         match self.succession? {
             Succession::Heir => self.successor.as_ref(),

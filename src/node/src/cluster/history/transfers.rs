@@ -83,7 +83,8 @@ pub(super) fn find_changes(
 impl HolderChange {
     /// Whether a change of the holder from `before` to `after` belongs to this one.
     ///
-    /// A grant completes a release. So does the end of a grant that was never served.
+    /// A release is continued by the next grant, or by the removal of an heir that the log promoted
+    /// but that never served.
     fn is_continued(&self, before: &State, after: &State) -> bool {
         match (self.after.holder(&self.group), before.holder(&self.group)) {
             (None, None) => true,
