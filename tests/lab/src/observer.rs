@@ -286,6 +286,29 @@ impl History {
     fn latest_spans(&self) -> impl Iterator<Item = &OwnershipSpan> {
         self.latest.values().map(|&index| &self.spans[index])
     }
+
+    /// Whether the sender of `claim` answered a probe at about that time.
+    fn is_answered(&self, claim: &Advert) -> bool {
+        self.spans.iter().any(|span| {
+            self.hosts[span.host] == claim.host
+                && span.first_probe <= claim.probe + CLAIM_WINDOW_PROBES
+                && claim.probe <= span.last_probe + CLAIM_WINDOW_PROBES
+        })
+    }
+
+    /// Whether a probe reached the sender of `claim` before it resigned with priority 0.
+    ///
+    /// An heir can be MASTER for less than one probe interval. The last probe before the
+    /// resignation does not count, because a host stops serving first.
+    fn is_probed(&self, claim: &Advert) -> bool {
+        let resignation = self.adverts.iter().find(|advert| {
+            advert.at > claim.at
+                && advert.host == claim.host
+                && advert.header.vrid == claim.header.vrid
+                && advert.header.priority == 0
+        });
+        resignation.is_none_or(|resignation| resignation.probe > claim.probe + 1)
+    }
 }
 
 impl Observer {
@@ -414,27 +437,17 @@ impl Observer {
     }
 
     /// The advertisements of `[from, to]` that claim the VIP (priority above 0) for a host that did
-    /// not answer for it.
+    /// not answer for it, although it was probed during the claim.
     #[must_use]
     pub fn false_claims(&self, from: Instant, to: Instant) -> Vec<Advert> {
         let history = lock(&self.0);
-        let answered = |advert: &Advert| {
-            let near = |span: &&OwnershipSpan| {
-                span.first_probe <= advert.probe + CLAIM_WINDOW_PROBES
-                    && advert.probe <= span.last_probe + CLAIM_WINDOW_PROBES
-            };
-            history
-                .spans
-                .iter()
-                .filter(near)
-                .any(|span| history.hosts[span.host] == advert.host)
-        };
         let inside = history
             .adverts
             .iter()
             .filter(|advert| advert.at >= from && advert.at <= to);
         inside
-            .filter(|advert| advert.lists_vip && advert.header.priority > 0 && !answered(advert))
+            .filter(|advert| advert.lists_vip && advert.header.priority > 0)
+            .filter(|claim| !history.is_answered(claim) && history.is_probed(claim))
             .cloned()
             .collect()
     }
@@ -544,6 +557,41 @@ mod tests {
             overlap(&[&[0], &[0, 1], &[0, 1], &[0]]),
             Duration::from_secs(1)
         );
+    }
+
+    /// Counts the false claims if lb1 answers no probe, but claims the VIP after probe 1, and
+    /// `resigning_host` sends priority 0 after `last_probe`.
+    fn count_false_claims(resigning_host: &str, last_probe: u32) -> usize {
+        let start = Instant::now();
+        let end = start + Duration::from_secs(1);
+        let advert = |at, host: &str, priority, probe| Advert {
+            at,
+            host: host.to_owned(),
+            mac: Mac::default(),
+            header: VrrpHeader {
+                version: 3,
+                vrid: 51,
+                priority,
+                source: Ipv4Addr::UNSPECIFIED.into(),
+            },
+            probe,
+            lists_vip: true,
+        };
+
+        let observer = replay(start, &[]);
+        lock(&observer.0).adverts = vec![
+            advert(start, "lb1", 100, 1),
+            advert(end, resigning_host, 0, last_probe),
+        ];
+        observer.false_claims(start, end).len()
+    }
+
+    #[test]
+    fn unanswered_claim_is_false_unless_it_ends_before_a_probe() {
+        assert_eq!(count_false_claims("lb1", 1), 0);
+        assert_eq!(count_false_claims("lb1", 2), 0);
+        assert_eq!(count_false_claims("lb1", 3), 1);
+        assert_eq!(count_false_claims("lb2", 1), 1);
     }
 
     #[test]
