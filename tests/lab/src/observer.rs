@@ -287,7 +287,8 @@ impl History {
         self.latest.values().map(|&index| &self.spans[index])
     }
 
-    /// Whether the sender of `claim` answered a probe at about that time.
+    /// Whether the sender of `claim` answered a probe within [`CLAIM_WINDOW_PROBES`] of the
+    /// advertisement.
     fn is_answered(&self, claim: &Advert) -> bool {
         self.spans.iter().any(|span| {
             self.hosts[span.host] == claim.host

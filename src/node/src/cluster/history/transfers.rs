@@ -29,7 +29,8 @@ pub(super) struct HolderChange {
     pub(super) group: GroupName,
     time: DateTime<Utc>,
     released_at: DateTime<Utc>,
-    /// Unknown if there was no holder, or if three grants of the group ended between two states.
+    /// Unknown if there was no holder, or if three grants of the group ended between two applied
+    /// states that this node has read.
     cause: Option<ReleaseCause>,
     /// Whether the grant has ended with its log, because this node has taken over from its peer.
     is_takeover: bool,
