@@ -339,9 +339,9 @@ pub(super) struct Inputs<'a> {
 }
 
 impl Inputs<'_> {
-    /// Whether `group` has an heir, and its holder's lease has lapsed.
+    /// Whether the successor of `group` may claim it because the holder's lease has lapsed.
     fn has_lapsed(&self, group: &Group) -> bool {
-        let (Some(holder), Some(heir)) = (&group.holder, group.heir()) else {
+        let (Some(holder), Some(heir)) = (&group.holder, group.lapse_successor()) else {
             return false;
         };
         self.lapses.has_lapsed_since_naming(holder, heir)

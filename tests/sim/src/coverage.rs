@@ -162,6 +162,7 @@ pub const REQUIRED_EVENTS: &[&str] = &[
     "trial: holder cannot receive",
     "trial: holder cannot send",
     "trial: holder crashed",
+    "trial: holder crashed during a move",
     "trial: holder crashed while disks stall",
     "trial: holder stopped while disks stall",
     "trial: holder isolated",

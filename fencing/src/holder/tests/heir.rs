@@ -101,13 +101,22 @@ impl Heir {
         self.fixture.holder.has_claim("web")
     }
 
+    /// Appends the Release of the heir's token, without delivering the new state.
+    fn release(&mut self) {
+        self.fixture.append(&self.release_command());
+    }
+
     fn exchange(&self) -> Action {
-        Action::Propose(Command::Release(vec![Release {
+        Action::Propose(self.release_command())
+    }
+
+    fn release_command(&self) -> Command {
+        Command::Release(vec![Release {
             group: web(),
             token: self.token,
             to: Some(self.sid),
             cause: ReleaseCause::TokenExchanged,
-        }]))
+        }])
     }
 }
 
@@ -213,13 +222,7 @@ fn promise_that_is_shortened_after_the_query_does_not_count() {
 fn lapse_from_before_the_naming_does_not_count() {
     let mut heir = Heir::new();
     heir.renew(806);
-    let release = Release {
-        group: web(),
-        token: heir.token,
-        to: Some(heir.sid),
-        cause: ReleaseCause::TokenExchanged,
-    };
-    heir.fixture.append(&Command::Release(vec![release]));
+    heir.release();
     heir.name(at(807));
 
     heir.reply(at(808), &[(2, ELAPSED), (3, ELAPSED)]);
@@ -363,22 +366,47 @@ fn heir_in_fault_releases_the_group_when_the_holder_lapses() {
 }
 
 #[test]
-fn token_that_a_transfer_has_replaced_leaves_the_record() {
+fn serving_heir_changes_to_the_token_of_a_late_transfer() {
     let mut heir = Heir::new();
     heir.renew(806);
     heir.reply(at(807), &[(2, ELAPSED), (3, ELAPSED)]);
 
-    let (actions, _) = heir
+    let (actions, token) = heir
         .fixture
         .prepare_transfer(at(810), heir.holder, heir.sid);
     assert!(actions.contains(&Action::Unclaim(web(), heir.token)));
 
     let unclaimed = Event::Unclaimed(web(), heir.token);
     let actions = heir.fixture.handle(at(811), unclaimed);
-    assert!(
-        matches!(&actions[..], [Action::WriteRecord(Some(record))] if record.grants.is_empty()),
-        "{actions:?}"
-    );
+    let [Action::WriteRecord(Some(record)), claim] = &actions[..] else {
+        panic!("{actions:?}");
+    };
+    assert_eq!(record.grants, [(web(), token)].into());
+    assert_eq!(*claim, Action::Claim(web(), token, candidate().definition));
+}
+
+#[test]
+fn heir_claims_when_the_holder_fails_during_a_transfer() {
+    let mut heir = Heir::new();
+    let (_, token) = heir.fixture.prepare_transfer(at(10), heir.holder, heir.sid);
+    assert!(!heir.has_claim());
+
+    heir.renew(806);
+    let actions = heir.reply(at(807), &[(2, ELAPSED), (3, ELAPSED)]);
+    let claim = Action::Claim(web(), token, candidate().definition);
+    assert!(actions.contains(&claim), "{actions:?}");
+}
+
+/// The holder may not have reported its grant, so its lapse need not be final.
+#[test]
+fn successor_that_was_no_heir_ignores_a_lapse() {
+    let mut heir = Heir::new();
+    heir.release();
+    heir.fixture.prepare_transfer(at(10), heir.holder, heir.sid);
+
+    heir.renew(806);
+    heir.reply(at(807), &[(2, ELAPSED), (3, ELAPSED)]);
+    assert!(!heir.has_claim());
 }
 
 #[test]

@@ -145,6 +145,8 @@ impl State {
     ///
     /// It receives a new token, unless it is the heir of a stopping holder. That holder does not wait
     /// for this entry, so its heir may already be serving.
+    ///
+    /// An heir remains the [`Group::lapse_successor`], because the holder may fail in the transfer.
     pub(super) fn name_successor(
         &mut self,
         name: &str,
@@ -153,8 +155,10 @@ impl State {
         succession: Succession,
         index: u64,
     ) -> Result {
+        let heir = self.heir(name);
+        let named_at = heir.map_or(index, |heir| heir.required_index);
         let is_stopping = succession == Succession::Transfer(ReleaseCause::Stopped);
-        let token = match self.heir(name) {
+        let token = match heir {
             Some(heir) if is_stopping => heir.token,
             Some(_) | None => self.token_at(index),
         };
@@ -172,7 +176,7 @@ impl State {
             sid: to,
             token,
             since: index,
-            required_index: index,
+            required_index: named_at,
             definition,
         });
         Ok(Outcome::Done)

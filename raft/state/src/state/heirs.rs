@@ -23,13 +23,18 @@ impl State {
         self.groups.get(group)?.heir()
     }
 
-    /// Returns the groups whose heir is `sid`.
+    /// Returns the grant that may take effect when the lease of the holder of `group` lapses.
+    pub fn lapse_successor(&self, group: &str) -> Option<&Grant> {
+        self.groups.get(group)?.lapse_successor()
+    }
+
+    /// Returns the groups whose heir is `sid`, including those that are being transferred to it.
     pub fn inheritances(&self, sid: SessionId) -> impl Iterator<Item = Inheritance<'_>> {
         self.groups.iter().filter_map(move |(name, group)| {
             Some(Inheritance {
                 group: name,
                 holder: group.holder.as_ref()?,
-                heir: group.heir().filter(|heir| heir.sid == sid)?,
+                heir: group.lapse_successor().filter(|heir| heir.sid == sid)?,
             })
         })
     }

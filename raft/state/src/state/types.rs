@@ -245,6 +245,13 @@ impl Group {
         }
     }
 
+    /// The successor, if it may claim once the holder's lease has lapsed. An heir keeps that right
+    /// while the group is being transferred to it.
+    pub fn lapse_successor(&self) -> Option<&Grant> {
+        let transfer = self.transfer().filter(|grant| grant.is_inherited());
+        self.heir().or(transfer)
+    }
+
     /// The heir that takes over when the holder fails. `None` if the heir is dismissed.
     pub fn designated_heir(&self) -> Option<&Grant> {
         match self.succession? {
@@ -274,6 +281,7 @@ pub struct Grant {
     pub since: u64,
     /// The session must apply the log up to this index to serve the group. An heir needs only its
     /// naming, even after the holder's session has ended, because the voters report that to it.
+    /// A transfer to the heir keeps the index of the naming.
     pub required_index: u64,
     /// The virtual router and the addresses that the grant covers.
     pub definition: GroupDefinition,
@@ -282,6 +290,8 @@ pub struct Grant {
 impl Grant {
     /// For a holder's grant: whether it was the heir when the previous holder's session ended. It
     /// may itself have failed before that.
+    ///
+    /// For the grant of a transfer: whether its session was the heir when the transfer began.
     pub fn is_inherited(&self) -> bool {
         self.required_index < self.since
     }

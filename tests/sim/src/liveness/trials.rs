@@ -23,6 +23,8 @@ const TRIALS_PER_SCHEDULE: usize = 6;
 const EXCHANGE_TIME: Duration = Duration::from_millis(6);
 /// The longest outage that the holder can repair without the cluster.
 const LOCAL_REPAIR_TIME: Duration = Duration::from_millis(5);
+/// The time for one flush on a slow disk.
+const SLOW_FLUSH_TIME: Duration = Duration::from_secs(1);
 
 pub fn run(world: &mut World) {
     end_faults(world);
@@ -63,7 +65,12 @@ pub fn run(world: &mut World) {
     }
 
     // The cluster is not repaired after any of these.
-    let mut last_trials: [Trial; _] = [stop_all_but_one, crash_holder, lose_holder_without_disks];
+    let mut last_trials: [Trial; _] = [
+        stop_all_but_one,
+        crash_holder,
+        lose_holder_without_disks,
+        crash_holder_during_move,
+    ];
     world.env.rng.shuffle(&mut last_trials);
     for trial in last_trials {
         if world.has_failed() || trial(world).is_some() {
@@ -553,18 +560,7 @@ fn crash_holder(world: &mut World) -> Option<()> {
 fn lose_holder_without_disks(world: &mut World) -> Option<()> {
     let Target { group, holder, .. } =
         random_target(world).filter(|_| tolerates_voter_loss(world))?;
-    let goal = format!("the heir of {group} to apply its naming");
-    expect_within(world, RECOVERY_TIMEOUT, &goal, |world| {
-        informed_heir(world, &group).is_some()
-    });
-
-    // A director that has just returned may still replace the heir.
-    let state = world.checks.committed.clone();
-    world.run_for(TAKEOVER_TIME);
-    let (heir, token) = informed_heir(world, &group)?;
-    if world.checks.committed != state || owner(world, &group) != Some(holder) {
-        return None;
-    }
+    let (heir, token) = wait_for_heir(world, &group, holder)?;
 
     // If the others can commit, they fence a stalled heir that misses the transfer of a stop.
     let is_stop = world.env.rng.u8(0..3) == 0;
@@ -573,7 +569,7 @@ fn lose_holder_without_disks(world: &mut World) -> Option<()> {
     } else {
         vec![heir]
     };
-    let slow = DiskFault::Slow(Duration::from_secs(1));
+    let slow = DiskFault::Slow(SLOW_FLUSH_TIME);
     let fault = world.env.pick(&[slow, DiskFault::Fails, DiskFault::Hangs]);
     for node in &stalled {
         world.host(*node).faults.disk = Some(fault);
@@ -617,6 +613,59 @@ fn lose_holder_without_disks(world: &mut World) -> Option<()> {
         ));
     }
     Some(())
+}
+
+/// A move to the heir does not make the failover wait for the disks, whether the holder crashes
+/// before or after the commit.
+fn crash_holder_during_move(world: &mut World) -> Option<()> {
+    let Target { group, holder, .. } =
+        random_target(world).filter(|_| tolerates_voter_loss(world))?;
+    let (heir, _) = wait_for_heir(world, &group, holder)?;
+
+    for node in world.ids() {
+        world.host(node).faults.disk = Some(DiskFault::Slow(SLOW_FLUSH_TIME));
+    }
+    world.submit(pin(&group, heir));
+
+    let delay = SLOW_FLUSH_TIME * world.env.rng.u32(0..60) / 10;
+    watch(world, delay, |world| {
+        world.checks.committed.transfer(&group).is_some()
+    });
+    world
+        .env
+        .record(holder, "trial: holder crashed during a move");
+    world.cut_power(holder, RECOVERY_TIMEOUT * 10);
+
+    let bound = ttl_of(world, holder) + extra_close_delay(world) + TAKEOVER_TIME;
+    expect_failover(world, &group, holder, bound);
+
+    // The heir closes its gate briefly if the transfer replaces its token.
+    let mut disruptions = watch(world, SLOW_FLUSH_TIME * 10, |_| false);
+    if let Some(outage) = disruptions.outages.remove(&group)
+        && outage > transfer_bound(world)
+    {
+        world.env.fail(format!(
+            "no needless failover: {heir} dropped {group} for {outage:?}"
+        ));
+    }
+    Some(())
+}
+
+/// Waits until `group` has an [`informed_heir`]. Returns `None` if the cluster is still changing.
+fn wait_for_heir(world: &mut World, group: &str, holder: NodeId) -> Option<(NodeId, FencingToken)> {
+    let goal = format!("the heir of {group} to apply its naming");
+    expect_within(world, RECOVERY_TIMEOUT, &goal, |world| {
+        informed_heir(world, group).is_some()
+    });
+
+    // A director that has just returned may still replace the heir.
+    let state = world.checks.committed.clone();
+    world.run_for(TAKEOVER_TIME);
+    if world.checks.committed != state || owner(world, group) != Some(holder) {
+        return None;
+    }
+
+    informed_heir(world, group)
 }
 
 /// The heir of `group` and its token, if that node has applied every committed entry.
