@@ -420,7 +420,7 @@ impl Director {
 
         let mut inherited = lease.held;
         inherited.retain(|group, token| {
-            let heir = self.cluster.heir(group);
+            let heir = self.cluster.lapse_successor(group);
             heir.is_some_and(|heir| heir.token == *token)
         });
 

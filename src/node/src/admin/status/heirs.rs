@@ -22,7 +22,8 @@ impl ServingHeirs {
         view: &mut ClusterView,
     ) -> BTreeSet<GroupName> {
         for (group, &token) in reports.flatten() {
-            if view.state.heir(group).is_some_and(|it| it.token == token) {
+            let heir = view.state.lapse_successor(group);
+            if heir.is_some_and(|heir| heir.token == token) {
                 self.0.insert(group.clone(), token);
             }
         }
@@ -32,8 +33,15 @@ impl ServingHeirs {
             holder.is_some_and(|holder| holder.token < *token)
         });
 
-        for (group, &token) in &self.0 {
-            Arc::make_mut(&mut view.state).anticipate_promotion(group, token, view.applied);
+        for (group, token) in &mut self.0 {
+            // The heir claims the token of a late transfer at once, before its report can arrive.
+            if let Some(transfer) = view.state.transfer(group)
+                && view.state.token_at(transfer.required_index) == *token
+            {
+                *token = transfer.token;
+            }
+
+            Arc::make_mut(&mut view.state).anticipate_promotion(group, *token, view.applied);
         }
         self.0.keys().cloned().collect()
     }
@@ -43,10 +51,11 @@ impl ServingHeirs {
 mod tests {
     use super::*;
     use crate::admin::status::fixtures::{LB1, LB2, TestCluster, VIP};
-    use hamesh_state::command::{Command, FencingToken, HeirChoice};
+    use hamesh_state::cause::ReleaseCause;
+    use hamesh_state::command::{Command, FencingToken, Handover, HeirChoice, NodeId};
 
-    #[test]
-    fn heir_stays_the_holder_after_its_report_has_ended() {
+    /// Returns a cluster in which lb2 is the heir of lb1, and the heir's token.
+    fn cluster_with_heir() -> (TestCluster, FencingToken) {
         let mut cluster = TestCluster::with_holder(LB1);
         let choice = HeirChoice {
             group: VIP.to_owned(),
@@ -54,22 +63,50 @@ mod tests {
             heir: Some(cluster.session(LB2)),
         };
         cluster.apply(&Command::ChooseHeirs(vec![choice]));
-        let state = cluster.snapshot().state;
-        let token = state.heir(VIP).unwrap().token;
 
-        let mut heirs = ServingHeirs::default();
-        let mut holder_after = |reported: Option<FencingToken>| {
-            let mut view = ClusterView {
-                state: state.clone(),
-                ..ClusterView::default()
-            };
-            let report = reported.map(|token| [(VIP.to_owned(), token)].into());
-            heirs.apply(report.iter(), &mut view);
-            view.state.holder_node(VIP)
+        let token = cluster.snapshot().state.heir(VIP).unwrap().token;
+        (cluster, token)
+    }
+
+    fn shown_holder(
+        heirs: &mut ServingHeirs,
+        cluster: &TestCluster,
+        reported: Option<FencingToken>,
+    ) -> Option<NodeId> {
+        let mut view = ClusterView {
+            state: cluster.snapshot().state,
+            ..ClusterView::default()
         };
+        let report = reported.map(|token| [(VIP.to_owned(), token)].into());
+        heirs.apply(report.iter(), &mut view);
+        view.state.holder_node(VIP)
+    }
+
+    #[test]
+    fn heir_stays_the_holder_after_its_report_has_ended() {
+        let (cluster, token) = cluster_with_heir();
+        let mut heirs = ServingHeirs::default();
+        let mut holder_after = |reported| shown_holder(&mut heirs, &cluster, reported);
 
         assert_eq!(holder_after(Some(FencingToken(token.0 + 1))), Some(LB1));
         assert_eq!(holder_after(Some(token)), Some(LB2));
         assert_eq!(holder_after(None), Some(LB2));
+    }
+
+    #[test]
+    fn heir_stays_the_holder_when_a_transfer_replaces_its_token() {
+        let (mut cluster, token) = cluster_with_heir();
+        let mut heirs = ServingHeirs::default();
+        assert_eq!(shown_holder(&mut heirs, &cluster, Some(token)), Some(LB2));
+
+        cluster.apply(&Command::PrepareTransfer {
+            sid: cluster.session(LB1),
+            successors: vec![Handover {
+                group: VIP.to_owned(),
+                to: cluster.session(LB2),
+                cause: ReleaseCause::Pinned,
+            }],
+        });
+        assert_eq!(shown_holder(&mut heirs, &cluster, Some(token)), Some(LB2));
     }
 }

@@ -177,9 +177,11 @@ impl HolderChange {
     fn served_again_at(&self, last_service: Option<LastService>) -> DateTime<Utc> {
         let old_token = self.before.holder(&self.group).map(|grant| grant.token.0);
         let new = self.after.holder(&self.group);
+        let transfer = self.before.transfer(&self.group);
+        let was_heir = new.is_some_and(|new| transfer.unwrap_or(new).is_inherited());
 
         let replaced_at = last_service
-            .filter(|last| Some(last.token) == old_token && new.is_some_and(Grant::is_inherited))
+            .filter(|last| Some(last.token) == old_token && was_heir)
             .and_then(|last| last.replaced_at);
         replaced_at.map_or(self.time, |time| time.min(self.time))
     }

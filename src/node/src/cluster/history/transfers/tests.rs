@@ -275,7 +275,25 @@ impl Cluster {
 
 #[test]
 fn outage_ends_when_the_heir_serves_and_not_when_the_log_promotes_it() {
+    assert_outage_ends_when_the_heir_serves(Cluster::with_heir());
+}
+
+#[test]
+fn outage_during_a_transfer_ends_when_the_heir_serves() {
     let mut cluster = Cluster::with_heir();
+    cluster.apply(Command::PrepareTransfer {
+        sid: cluster.session(LB1),
+        successors: vec![Handover {
+            group: "web".into(),
+            to: cluster.session(LB2),
+            cause: ReleaseCause::Pinned,
+        }],
+    });
+    assert_outage_ends_when_the_heir_serves(cluster);
+}
+
+/// The heir serves 1 s after the failure of lb1, and the log promotes it after 20 s.
+fn assert_outage_ends_when_the_heir_serves(mut cluster: Cluster) {
     let replaced_at = cluster.time + TimeDelta::seconds(1);
     cluster.last_service = Some(LastService {
         token: cluster.state.holder("web").unwrap().token.0,
