@@ -61,7 +61,7 @@ const MAX_SAMPLE_PERIODS: u32 = 3;
 const NEIGHBOURS_KEY: &str = "neighbours";
 
 /// The facts of a node's latest incarnation. They remain available after the node dies.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeFacts {
     /// Whether this incarnation is connected to the local node, directly or through other members.
     pub alive: bool,

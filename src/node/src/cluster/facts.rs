@@ -35,6 +35,8 @@ registry! {
     LAGGING: Fact<MemberSet> = "lagging";
     /// The groups that a director serves as their heir, until its log shows that.
     INHERITED: Fact<GroupTokens> = "inherited";
+    /// Whether the node has a lease session. While disks stall, the log cannot record its end.
+    HAS_SESSION: Fact<bool> = "has-session";
     /// The node's own addresses, for the directors to probe.
     ADDRESSES: Fact<AddressList> = "addresses";
     /// The hosts that a director knows on its LANs, for the other directors to probe.

@@ -5,7 +5,9 @@ use super::snapshot::{MeshStatus, Snapshot};
 use crate::cluster::history::Problem;
 use crate::failover::FailoverStatus;
 use hamesh_config::{ClusterConfig, Config, NodeConfig};
+use hamesh_fencing::placement::LanReachability;
 use hamesh_fencing::tie_breaker;
+use hamesh_gossip::NodeFacts;
 use hamesh_mesh::transport::{ConnectFailure, ConnectionInfo, FailureCause, PeerConnectivity};
 use hamesh_raft::RaftStatus;
 use hamesh_state::ClusterView;
@@ -55,6 +57,7 @@ pub(super) struct TestCluster {
     lease_peers: BTreeSet<NodeId>,
     voters: BTreeSet<NodeId>,
     failures: BTreeMap<NodeId, ConnectFailure>,
+    facts: BTreeMap<NodeId, NodeFacts>,
 }
 
 impl TestCluster {
@@ -76,6 +79,7 @@ impl TestCluster {
             lease_peers: [LB2, LB3].into(),
             voters: NODES.into(),
             failures: BTreeMap::new(),
+            facts: BTreeMap::new(),
         };
 
         cluster.add_members();
@@ -158,6 +162,21 @@ impl TestCluster {
         self.lease_peers.remove(&peer);
     }
 
+    /// Makes `node` report that it has no session. The state still shows the session.
+    pub(super) fn report_no_session(&mut self, node: NodeId) {
+        self.publish(node, "has-session", "false");
+    }
+
+    /// Makes `node` report which hosts it reaches on the LAN of [`VIP`].
+    pub(super) fn report_lan(&mut self, node: NodeId, reachability: LanReachability) {
+        let link = serde_json::json!({
+            "interface": "eth0",
+            "up": true,
+            "reachability": reachability,
+        });
+        self.publish(node, &format!("lan/{VIP}"), &link.to_string());
+    }
+
     /// Returns the snapshot that `lb1` would take now.
     pub(super) fn snapshot(&self) -> Snapshot {
         let raft = RaftStatus {
@@ -196,8 +215,14 @@ impl TestCluster {
         };
 
         let config = self.config.clone();
-        let facts = BTreeMap::new();
+        let facts = self.facts.clone();
         Snapshot::new(LB1, config, &raft, view, mesh, facts, Arc::new(failover))
+    }
+
+    fn publish(&mut self, node: NodeId, key: &str, json: &str) {
+        let facts = self.facts.entry(node).or_default();
+        facts.alive = true;
+        Arc::make_mut(&mut facts.values).insert(key.to_owned(), json.into());
     }
 
     fn add_members(&mut self) {

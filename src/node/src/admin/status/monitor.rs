@@ -8,7 +8,7 @@ use super::problem_kind::{Occurrence, ProblemKind, ProblemSet};
 use super::snapshot::Snapshot;
 use super::verdict::is_evidently_down;
 use crate::admin::status::collector::StatusCollector;
-use crate::cluster::facts::{GroupTokens, INHERITED, LAGGING};
+use crate::cluster::facts::{GroupTokens, HAS_SESSION, INHERITED, LAGGING};
 use crate::cluster::handle::ClusterHandle;
 use crate::cluster::history::{
     EventKind, Evidence, HeldGroup, InterruptionTracker, LeaseSample, NewEvent, OutageTracker,
@@ -70,6 +70,7 @@ pub async fn run(collector: Arc<StatusCollector>, follows_crash: bool) {
     let mut outages = OutageTracker::default();
     let mut lag = LagTracker::default();
     let mut inherited = GroupTokens::new();
+    let mut had_session = None;
 
     let mut timer = Timer::default();
     let mut failover_status = None;
@@ -92,6 +93,12 @@ pub async fn run(collector: Arc<StatusCollector>, follows_crash: bool) {
         if inherited != snapshot.failover.director.inherited {
             inherited.clone_from(&snapshot.failover.director.inherited);
             INHERITED.publish(gossip, &inherited);
+        }
+
+        let has_session = snapshot.failover.director.session.is_some();
+        if had_session != Some(has_session) {
+            had_session = Some(has_session);
+            HAS_SESSION.publish(gossip, &has_session);
         }
 
         let find_ending = |occurrence: &Occurrence| {

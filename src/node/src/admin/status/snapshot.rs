@@ -3,7 +3,7 @@
 use crate::admin::status::pair;
 use crate::admin::status::problem_kind::TakeoverObstacle;
 use crate::admin::status::report::{Guarantee, PairState, QuorumObstacle};
-use crate::cluster::facts::{LAGGING, peer_links};
+use crate::cluster::facts::{HAS_SESSION, LAGGING, peer_links};
 use crate::cluster::formats::{SupportedLevels, supported_levels};
 use crate::cluster::leases::{anycast_holders, lease_mode};
 use crate::cluster::power_fencing::task::PowerStatus;
@@ -303,6 +303,12 @@ impl Snapshot {
 
 /// The VIPs and their leases.
 impl Snapshot {
+    /// Whether `node` reports that it has no lease session, whatever the log shows.
+    pub(super) fn reports_no_session(&self, node: NodeId) -> bool {
+        let facts = self.facts.get(&node);
+        facts.and_then(|facts| HAS_SESSION.read(&facts.values)) == Some(&false)
+    }
+
     /// The link states of the live directors.
     pub fn peer_links(&self) -> &PeerLinks {
         self.peer_links

@@ -5,6 +5,7 @@ use super::snapshot::Snapshot;
 use crate::cluster::history::Problem;
 use hamesh_config::VipMode;
 use hamesh_fencing::placement::{self, Director, LanFailover, Reason};
+use hamesh_state::cause::ReleaseCause;
 use hamesh_state::command::{NodeId, Role};
 use hamesh_state::state::{Candidate, CommandError, Member};
 use std::collections::{BTreeMap, BTreeSet};
@@ -119,30 +120,50 @@ impl<'a> Standings<'a> {
     }
 
     /// Whether `holder` no longer serves `vip`, and stalled disks delay its replacement.
-    pub(super) fn waits_for_disks(&self, vip: &str, holder: NodeId) -> bool {
+    pub(super) fn waits_for_disks(
+        &self,
+        vip: &str,
+        holder: NodeId,
+        ranking: &[RankedMember<'_>],
+    ) -> bool {
         if self.snapshot.is_absent(holder) {
             return self.is_failover_stalled();
         }
 
         // A tie-breaker replaces only an unreachable holder.
-        !self.stalling_voters.is_empty()
-            && self.is_in_fault(vip, &self.snapshot.state.node_name(holder))
-    }
-
-    /// Those `standbys` that could take `vip` without waiting for a stalled disk.
-    pub(super) fn prompt_successors(&self, vip: &str, standbys: &[NodeId]) -> Vec<NodeId> {
-        if !self.is_failover_stalled() {
-            return standbys.to_vec();
+        if self.stalling_voters.is_empty() {
+            return false;
         }
 
+        let lan_failure = Some(Reason::Displaces(ReleaseCause::LanUnreachable));
+        self.is_in_fault(vip, &self.snapshot.state.node_name(holder))
+            || self.snapshot.reports_no_session(holder)
+            || ranking.iter().any(|member| member.reason == lan_failure)
+    }
+
+    /// Those `standbys` that could serve `vip` without waiting for a stalled disk or for their LAN.
+    pub(super) fn prompt_successors(&self, vip: &str, standbys: &[NodeId]) -> Vec<NodeId> {
+        let mut successors = standbys.to_vec();
+        successors.retain(|node| !self.is_isolated(vip, *node));
+
+        if self.is_failover_stalled() {
+            let heir = self.heir_node(vip);
+            successors.retain(|node| Some(*node) == heir);
+        }
+        successors
+    }
+
+    fn heir_node(&self, vip: &str) -> Option<NodeId> {
         let state = &self.snapshot.state;
-        let group = state.groups.get(&*self.snapshot.group_of(vip));
-        let heir = group.and_then(|group| group.designated_heir());
-        let session = heir.and_then(|heir| state.sessions.get(&heir.sid));
-        let node = session.map(|session| session.node);
-        node.into_iter()
-            .filter(|it| standbys.contains(it))
-            .collect()
+        let group = state.groups.get(&*self.snapshot.group_of(vip))?;
+        let heir = group.designated_heir()?;
+        Some(state.sessions.get(&heir.sid)?.node)
+    }
+
+    /// Whether no host on the LAN of `vip` replies to `node`.
+    fn is_isolated(&self, vip: &str, node: NodeId) -> bool {
+        let link = self.snapshot.peer_links().get(vip, node);
+        link.is_some_and(|link| link.reachability.is_unanswered())
     }
 
     /// Whether the member `name` is in FAULT for `vip`.
@@ -280,8 +301,9 @@ impl<'a> Standings<'a> {
     fn find_obstacle(&self, vip: &str, id: NodeId, member: &Member) -> Option<Standing<'a>> {
         let snapshot = self.snapshot;
         let is_reachable = snapshot.reachable.contains(&id);
-        let has_session = snapshot.state.has_live_session(id);
         let is_state_outdated = !self.stalling_voters.is_empty();
+        let has_lost_session = is_state_outdated && snapshot.reports_no_session(id);
+        let has_session = snapshot.state.has_live_session(id) && !has_lost_session;
 
         if member.role == Role::Witness {
             Some(Standing::Witness)
@@ -328,7 +350,7 @@ fn find_stalling_voters(snapshot: &Snapshot, problems: &[Problem]) -> BTreeSet<N
 mod tests {
     use super::*;
     use crate::admin::status::fixtures::{LB1, LB2, LB3, TestCluster, VIP, slow_disks};
-    use hamesh_state::cause::ReleaseCause;
+    use hamesh_fencing::placement::LanReachability;
     use hamesh_state::command::{Command, HeirChoice};
 
     /// The members in the order of their rank, each with its standing and its reason.
@@ -384,6 +406,56 @@ mod tests {
         let token = cluster.snapshot().state.heir(VIP).unwrap().token;
         cluster.apply(&choose(token, None));
         assert_eq!(successors(&cluster, &["lb1", "lb2"]), []);
+    }
+
+    #[test]
+    fn standby_without_a_session_cannot_take_over_while_disks_stall() {
+        let mut cluster = TestCluster::with_holder(LB2);
+        cluster.report_no_session(LB3);
+
+        let snapshot = cluster.snapshot();
+        let problems = slow_disks(&["lb1", "lb2"]);
+        let ranking = Standings::new(&snapshot, &problems).rank(VIP);
+        assert_eq!(ranking[2].id, LB3);
+        assert!(matches!(ranking[2].standing, Standing::NoSession));
+    }
+
+    /// Whether the VIP of the holder `lb2` is down until the disks of `slow_nodes` work.
+    fn waits_for_disks(cluster: &TestCluster, slow_nodes: &[&str]) -> bool {
+        let snapshot = cluster.snapshot();
+        let problems = slow_disks(slow_nodes);
+        let standings = Standings::new(&snapshot, &problems);
+        standings.waits_for_disks(VIP, LB2, &standings.rank(VIP))
+    }
+
+    #[test]
+    fn holder_without_a_session_waits_for_stalled_disks() {
+        let mut cluster = TestCluster::with_holder(LB2);
+        assert!(!waits_for_disks(&cluster, &["lb1", "lb2"]));
+
+        cluster.report_no_session(LB2);
+        assert!(waits_for_disks(&cluster, &["lb1", "lb2"]));
+        assert!(!waits_for_disks(&cluster, &["lb1"]));
+    }
+
+    #[test]
+    fn holder_without_a_lan_waits_for_stalled_disks() {
+        let mut cluster = TestCluster::with_holder(LB2);
+        cluster.report_lan(LB2, LanReachability::Isolated);
+        cluster.report_lan(LB1, LanReachability::SomeHosts);
+
+        assert!(waits_for_disks(&cluster, &["lb1", "lb2"]));
+        assert!(!waits_for_disks(&cluster, &["lb1"]));
+    }
+
+    #[test]
+    fn standby_without_a_lan_is_no_successor() {
+        let mut cluster = TestCluster::with_holder(LB2);
+        cluster.report_lan(LB3, LanReachability::Isolated);
+
+        let snapshot = cluster.snapshot();
+        let successors = Standings::new(&snapshot, &[]).prompt_successors(VIP, &[LB1, LB3]);
+        assert_eq!(successors, [LB1]);
     }
 
     #[test]

@@ -259,7 +259,7 @@ fn find_holder_problem(
     }
 
     if let [holder] = holders[..]
-        && standings.waits_for_disks(vip, holder)
+        && standings.waits_for_disks(vip, holder, ranking)
     {
         return Some(ProblemKind::FailoverStalled {
             holder: snapshot.state.node_name(holder),
