@@ -141,6 +141,13 @@ fn spaces(long: bool) -> Vec<Space> {
         (
             3,
             FaultBudget {
+                elections: 1,
+                ..heir
+            },
+        ),
+        (
+            3,
+            FaultBudget {
                 catch_ups: 1,
                 moves: 1,
                 ..heir
