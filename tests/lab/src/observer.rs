@@ -441,15 +441,12 @@ impl Observer {
     /// not answer for it, although it was probed during the claim.
     #[must_use]
     pub fn false_claims(&self, from: Instant, to: Instant) -> Vec<Advert> {
+        let adverts = self.adverts(from, to);
         let history = lock(&self.0);
-        let inside = history
-            .adverts
-            .iter()
-            .filter(|advert| advert.at >= from && advert.at <= to);
-        inside
+        adverts
+            .into_iter()
             .filter(|advert| advert.lists_vip && advert.header.priority > 0)
             .filter(|claim| !history.is_answered(claim) && history.is_probed(claim))
-            .cloned()
             .collect()
     }
 
