@@ -134,8 +134,6 @@ impl PortBudget {
     pub fn ready_at(&self, packet: Packet) -> LeaseInstant {
         let reserved = self.tie_breaker.probes();
         let replies = self.counted_replies();
-        let is_unreserved = |sent| sent != Packet::TieBreakerProbe;
-        let total_below = |limit: usize| self.below(limit - reserved, is_unreserved);
 
         match packet {
             Packet::TieBreakerProbe => self
@@ -144,12 +142,12 @@ impl PortBudget {
             Packet::Probe => self
                 .below(self.probe_limit() - reserved, |sent| sent == packet)
                 .later(self.below(MAX_PROBES, Packet::is_probe))
-                .later(total_below(TOTAL_FOR_PROBE - replies))
+                .later(self.total_below(TOTAL_FOR_PROBE - replies))
                 .later(self.end_of_spacing()),
-            Packet::Announcement => total_below(TOTAL_FOR_ANNOUNCEMENT),
+            Packet::Announcement => self.total_below(TOTAL_FOR_ANNOUNCEMENT),
             Packet::Repetition => self
                 .below(MAX_REPETITIONS, |sent| !sent.is_probe())
-                .later(total_below(TOTAL_FOR_REPETITION - replies)),
+                .later(self.total_below(TOTAL_FOR_REPETITION - replies)),
         }
     }
 
@@ -228,6 +226,16 @@ impl PortBudget {
         } else {
             IDLE_PROBES
         }
+    }
+
+    /// The time from which the window has fewer than `limit` packets of any kind.
+    ///
+    /// The tie-breaker counts with its share, or with its probes if those are more, as at the end
+    /// of a rehearsal.
+    fn total_below(&self, limit: usize) -> LeaseInstant {
+        let unreserved = limit - self.tie_breaker.probes();
+        self.below(unreserved, |sent| sent != Packet::TieBreakerProbe)
+            .later(self.below(limit, |_| true))
     }
 
     /// The time from which the window has fewer than `limit` packets that are `counted`.
@@ -324,6 +332,25 @@ mod tests {
                 assert!(at(ms + 130).reached(budget.ready_at(TieBreakerProbe)));
                 let time = at(ms).later(budget.ready_at(TieBreakerProbe));
                 budget.spend(time, TieBreakerProbe).unwrap();
+            }
+        }
+    }
+
+    #[test]
+    fn tie_breaker_probes_count_after_their_share_has_ended() {
+        for share in [TieBreakerShare::None, TieBreakerShare::Idle] {
+            for (kinds, limit) in [
+                (&[Announcement][..], TOTAL_FOR_ANNOUNCEMENT),
+                (&[Repetition, Probe], TOTAL_FOR_PROBE),
+            ] {
+                let mut budget = budget(TieBreakerShare::Full, true);
+                let before = saturate(&mut budget, &[TieBreakerProbe, Probe], [0, 500]);
+
+                budget.tie_breaker = share;
+                let after = saturate(&mut budget, kinds, [500, 1000]);
+
+                assert!(!after.is_empty());
+                assert!(before.len() + after.len() <= limit, "{share:?}: {after:?}");
             }
         }
     }
