@@ -388,8 +388,19 @@ impl TieBreaker {
     }
 
     /// Whether the node probes, or is about to probe, at the rate of a takeover.
+    ///
+    /// It is true from the last idle probe before a rehearsal, so that the port's other packets
+    /// can make room in time.
     pub fn needs_full_rate(&self, now: LeaseInstant) -> bool {
-        self.rehearsal.as_ref().is_some_and(Rehearsal::is_probing) || !self.is_connected(now)
+        let is_rehearsal_next =
+            self.next_idle_probe.reached(self.next_rehearsal) && self.is_answering(now);
+        is_rehearsal_next || self.rehearsal.is_some() || !self.is_connected(now)
+    }
+
+    /// Whether the peer has answered a recent ping.
+    pub fn is_connected(&self, now: LeaseInstant) -> bool {
+        self.confirmed_by_peer_at
+            .is_some_and(|time| !now.reached(time + PEER_TIMEOUT))
     }
 
     /// Delays the next probe until at least `time`, for example to stay within a budget.
@@ -766,11 +777,6 @@ impl TieBreaker {
 
     fn is_answering(&self, now: LeaseInstant) -> bool {
         now.since(self.answered_at.unwrap_or(self.started_at)) < SILENCE_TIMEOUT
-    }
-
-    fn is_connected(&self, now: LeaseInstant) -> bool {
-        self.confirmed_by_peer_at
-            .is_some_and(|time| !now.reached(time + PEER_TIMEOUT))
     }
 
     /// The beacon that describes this node. `None` if this node leaves the VIPs to its peer.

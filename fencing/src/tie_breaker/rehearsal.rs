@@ -135,11 +135,6 @@ impl Rehearsal {
         self.next_probe = self.next_probe.later(time);
     }
 
-    /// Whether an attempt is running, as opposed to the pause before one.
-    pub fn is_probing(&self) -> bool {
-        self.attempt.is_some()
-    }
-
     /// Whether any answer has arrived.
     pub fn is_answered(&self) -> bool {
         self.mac.is_some()

@@ -107,6 +107,7 @@ fn dead_tie_breaker_changes_nothing_while_the_peer_answers() {
     );
     assert!(voter.may_promise());
     assert!(!voter.machine.status(voter.now).is_answering);
+    assert!(!voter.machine.needs_full_rate(voter.now));
     assert_eq!(voter.machine.stored_mandate(), None);
 }
 
@@ -432,6 +433,24 @@ fn verdict_needs_a_rehearsal_since_the_last_silence() {
 
     voter.run(LONG * 2, answer_all);
     assert_eq!(verdict(&voter), Some(Ok(None)));
+}
+
+#[test]
+fn full_rate_is_needed_a_second_before_a_rehearsal() {
+    let mut voter = Director::connected(ready(first_log(SoleVoter)));
+    voter.run(LONG, answer_all);
+    assert!(!voter.machine.needs_full_rate(voter.now));
+
+    while !voter.machine.needs_full_rate(voter.now) {
+        voter.run(1, answer_all);
+    }
+    let needed_at = voter.now;
+    while voter.machine.rehearsal().is_none() {
+        voter.run(1, answer_all);
+        assert!(voter.machine.needs_full_rate(voter.now));
+    }
+
+    assert_eq!(voter.now.since(needed_at).as_secs(), 1);
 }
 
 #[test]

@@ -66,7 +66,7 @@ pub enum TieBreakerShare {
     None,
     /// One probe a second, while the tie-breaker is only monitored.
     Idle,
-    /// Five probes a second, while the peer is absent and in a rehearsal.
+    /// Five probes a second, while the peer is absent, and before and during a rehearsal.
     Full,
 }
 

@@ -466,13 +466,10 @@ impl TieBreakerDriver {
             active.machine.suspend_rehearsals(now + PROBE_INTERVAL);
 
             // Without its peer, the node needs the tie-breaker's whole share of the budget.
-            if active.machine.needs_full_rate(now) {
+            if !active.machine.is_connected(now) {
                 self.candidate = None;
                 return;
             }
-        }
-        if !now.reached(rehearsal.next_deadline()) {
-            return;
         }
 
         rehearsal.postpone(host.prepare(parts));
@@ -525,14 +522,12 @@ impl TieBreakerDriver {
     /// Keeps the other probes from using the part of the budget that this driver needs.
     fn reserve_budget(&self, parts: &mut Parts<'_>, now: LeaseInstant) {
         let need = match (&self.candidate, &self.active) {
-            (Some(candidate), _) if candidate.rehearsal.is_probing() => {
-                Some((&candidate.host, TieBreakerShare::Full))
-            }
-            (_, Some(active)) if active.machine.needs_full_rate(now) => {
+            (Some(candidate), _) => Some((&candidate.host, TieBreakerShare::Full)),
+            (None, Some(active)) if active.machine.needs_full_rate(now) => {
                 Some((&active.host, TieBreakerShare::Full))
             }
-            (_, Some(active)) => Some((&active.host, TieBreakerShare::Idle)),
-            (_, None) => None,
+            (None, Some(active)) => Some((&active.host, TieBreakerShare::Idle)),
+            (None, None) => None,
         };
 
         let reservation = need.and_then(|(host, share)| {
