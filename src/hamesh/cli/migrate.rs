@@ -128,7 +128,7 @@ impl MigrateArgs {
         let join_token = if is_member { None } else { token.as_ref() };
         self.check_pair_choice(config, join_token)?;
         if let Some(token) = join_token {
-            provision::join_cluster(config, token, LeasePort::Probe)?;
+            provision::join_cluster(config, token, LeasePort::Require)?;
         } else if creates_cluster {
             provision::create_cluster(&config.node, self.name.as_deref())?;
         }

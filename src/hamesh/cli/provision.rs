@@ -39,8 +39,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Whether a join requires that the cluster can reach this node's lease port.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum LeasePort {
-    /// The join fails unless a probe reaches the port.
-    Probe,
+    /// The join fails unless a director can connect to the port.
+    Require,
     /// The node joins regardless, but cannot vote while the port is blocked.
     Skip,
 }
@@ -324,7 +324,7 @@ fn joiner(config: &Config, data_dir: &DataDir, lease_port: LeasePort) -> Joiner 
         role,
         rack,
         address,
-        probe_lease_port: lease_port == LeasePort::Probe,
+        dial_back_lease_port: lease_port == LeasePort::Require,
     }
 }
 

@@ -313,7 +313,7 @@ fn join_with_detection(
             "joining as {} with the address {}",
             file.config.node.name, file.config.node.address
         );
-        provision::join_cluster(&file.config, token, LeasePort::Probe)?;
+        provision::join_cluster(&file.config, token, LeasePort::Require)?;
         // Load again, because the VIPs in the copied `cluster.toml` determine the interface.
         // `start_service` reports any errors in that file.
         file = load().unwrap_or(file);
@@ -430,7 +430,7 @@ fn join_as_instance(
     };
     let is_member = check_membership(&file.config.node, Some(token), None)?;
     if !is_member {
-        provision::join_cluster(&file.config, token, LeasePort::Probe)?;
+        provision::join_cluster(&file.config, token, LeasePort::Require)?;
     }
 
     provision::print_node(&file.config.node);

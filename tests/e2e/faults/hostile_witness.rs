@@ -284,7 +284,7 @@ fn forge_director(fixture: &Fixture, attacker: &Attacker) -> Result<()> {
         role,
         rack: String::new(),
         address: (fixture.topology.mesh_address(WITNESS), MESH_PORT + 10).into(),
-        probe_lease_port: false,
+        dial_back_lease_port: false,
     };
     let ensure_refused = || {
         let result = attacker.runtime.block_on(join(&token, &joiner));

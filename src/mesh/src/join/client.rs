@@ -33,7 +33,7 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// The time limit for a response. It covers the director's reachability probe and the Raft commit.
+/// The time limit for a response. It covers the director's dial-back and the Raft commit.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The delay before contacting the same member again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(300);
@@ -42,11 +42,11 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 const FETCH_ATTEMPTS: usize = 4;
 /// The TLS server name for a director. It is not verified, because the token pins the key.
 const SERVER_NAME: &str = "member.hamesh.internal";
-/// The close code after a completed request or probe.
+/// The close code after a completed request or dial-back.
 const DONE: VarInt = VarInt::from_u32(0);
 /// How long a closing endpoint waits for its peers to be notified.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(200);
-/// How many times [`ProbeListener::close`] checks whether its port is free.
+/// How many times [`DialBackListener::close`] checks whether its port is free.
 const PORT_RELEASE_CHECKS: usize = 50;
 const PORT_RELEASE_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -67,7 +67,7 @@ pub struct Joiner {
     pub address: MeshAddress,
     /// Whether to fail unless the cluster also reaches the lease port. Otherwise the node joins,
     /// but cannot vote.
-    pub probe_lease_port: bool,
+    pub dial_back_lease_port: bool,
 }
 
 /// The result of a successful join. The node is a member once it has called [`Self::install`].
@@ -174,11 +174,11 @@ pub async fn join(token: &JoinToken, joiner: &Joiner) -> Result<Joined, JoinErro
     let key = load_or_create_key(&joiner.data_dir)?;
     let missing_file = joiner.missing_cluster_file.as_deref();
 
-    let probe_listeners = open_listeners(joiner, &key)?;
+    let listeners = open_listeners(joiner, &key)?;
     let result = fetch_config_and_request_admission(token, joiner, &key, missing_file).await;
 
     // The ports must be released after a failure too.
-    for listener in probe_listeners {
+    for listener in listeners {
         listener.close().await;
     }
     let (config, reply) = result?;
@@ -357,7 +357,7 @@ fn new_request(
         role: joiner.role,
         rack: joiner.rack.clone(),
         address: joiner.address.clone(),
-        probe_lease_port: joiner.probe_lease_port,
+        dial_back_lease_port: joiner.dial_back_lease_port,
         wall: wall_now(),
         step,
         levels: LEVELS,
@@ -453,7 +453,7 @@ async fn connect(
     let client = tls::join_client(token.cluster, token.director_keys.clone(), transport)?;
 
     // Use an ephemeral port. If the request came from the `listen` port, a stateful firewall would
-    // take the director's probe for a reply and let it pass.
+    // take the director's dial-back for a reply and let it pass.
     let unreachable = |cause| {
         let address = address.to_string();
         JoinError::Unreachable(vec![ConnectFailure { address, cause }])
@@ -486,10 +486,11 @@ async fn connect(
     Err(unreachable(cause))
 }
 
-/// Listens for the director's probes on each mesh address, and on each lease address if requested.
-fn open_listeners(joiner: &Joiner, key: &PrivateKey) -> Result<Vec<ProbeListener>, JoinError> {
+/// Listens for the director's dial-back on each mesh address, and on each lease address if
+/// requested.
+fn open_listeners(joiner: &Joiner, key: &PrivateKey) -> Result<Vec<DialBackListener>, JoinError> {
     let mut address_sets: Vec<Vec<_>> = vec![joiner.address.listen().collect()];
-    if joiner.probe_lease_port {
+    if joiner.dial_back_lease_port {
         address_sets.push(joiner.address.listen().map(lease_address).collect());
     }
 
@@ -498,20 +499,20 @@ fn open_listeners(joiner: &Joiner, key: &PrivateKey) -> Result<Vec<ProbeListener
         let sockets = bind_links(&addresses)
             .map_err(|LinkBindError { address, source }| JoinError::Listen { address, source })?;
         for (socket, address) in sockets.into_iter().zip(addresses) {
-            listeners.push(ProbeListener::open(socket, address, key)?);
+            listeners.push(DialBackListener::open(socket, address, key)?);
         }
     }
 
     Ok(listeners)
 }
 
-/// Accepts the director's reachability probe on one of this node's addresses.
-struct ProbeListener {
+/// Accepts the director's dial-back on one of this node's addresses.
+struct DialBackListener {
     endpoint: Endpoint,
     address: SocketAddr,
 }
 
-impl ProbeListener {
+impl DialBackListener {
     /// Starts to accept connections on `socket`, which is bound to `address`.
     fn open(
         socket: std::net::UdpSocket,
@@ -527,7 +528,7 @@ impl ProbeListener {
         )
         .map_err(|source| JoinError::Listen { address, source })?;
 
-        // A completed handshake is the whole probe. The director then closes the connection.
+        // A completed handshake is the whole dial-back. The director then closes the connection.
         let accepting = endpoint.clone();
         tokio::spawn(async move {
             while let Some(incoming) = accepting.accept().await {

@@ -46,8 +46,8 @@ pub struct JoinRequest {
     pub rack: String,
     /// `[node] listen` and `advertise`.
     pub address: MeshAddress,
-    /// Whether the joiner also accepts a reachability probe on its lease port.
-    pub probe_lease_port: bool,
+    /// Whether the joiner also accepts a dial-back on its lease port.
+    pub dial_back_lease_port: bool,
     /// The joiner's clock.
     pub wall: WallTime,
     /// The requested operation.
@@ -58,9 +58,9 @@ pub struct JoinRequest {
 
 impl JoinRequest {
     /// The addresses at which the director must reach a joiner whose mesh port is at `mesh`.
-    pub(super) fn probed_addresses(&self, mesh: SocketAddr) -> Vec<SocketAddr> {
+    pub(super) fn dial_back_addresses(&self, mesh: SocketAddr) -> Vec<SocketAddr> {
         let mut addresses = vec![mesh];
-        if self.probe_lease_port {
+        if self.dial_back_lease_port {
             addresses.push(lease_address(mesh));
         }
         addresses

@@ -35,8 +35,8 @@ pub trait Registrar: Send + Sync {
     fn is_running(&self, node: NodeId) -> bool;
     /// Reads the wall clock.
     fn now(&self) -> WallTime;
-    /// See [`crate::transport::Mesh::probe_joiner`].
-    fn probe_joiner(
+    /// See [`crate::transport::Mesh::dial_back`].
+    fn dial_back(
         &self,
         link: usize,
         address: SocketAddr,
@@ -356,12 +356,12 @@ async fn check_reachable(
     key: KeyHash,
     registrar: &dyn Registrar,
 ) -> Result<(), JoinRefusal> {
-    let Err(refusal) = probe_link(request, 0, key, registrar).await else {
+    let Err(refusal) = dial_back_link(request, 0, key, registrar).await else {
         return Ok(());
     };
 
     for link in 1..request.address.links().len() {
-        if probe_link(request, link, key, registrar).await.is_ok() {
+        if dial_back_link(request, link, key, registrar).await.is_ok() {
             return Ok(());
         }
     }
@@ -369,8 +369,8 @@ async fn check_reachable(
     Err(refusal)
 }
 
-/// Probes the joining node's ports on the link with the index `link`.
-async fn probe_link(
+/// Connects to the joining node's ports on the link with the index `link`.
+async fn dial_back_link(
     request: &JoinRequest,
     link: usize,
     key: KeyHash,
@@ -383,8 +383,8 @@ async fn probe_link(
     };
     let mesh = resolve(joiner).await.map_err(unresolved)?;
 
-    for address in request.probed_addresses(mesh) {
-        if let Err(error) = registrar.probe_joiner(link, address, key).await {
+    for address in request.dial_back_addresses(mesh) {
+        if let Err(error) = registrar.dial_back(link, address, key).await {
             return Err(JoinRefusal::JoinerUnreachable {
                 address,
                 reason: error.to_string(),

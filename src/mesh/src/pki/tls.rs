@@ -30,7 +30,7 @@ pub(crate) const ALPN_LEASE: &[u8] = b"hamesh-lease/1";
 /// A single join request from a client without a certificate.
 pub(crate) const ALPN_JOIN: &[u8] = b"hamesh-join/1";
 /// A director's check that a joining node is reachable.
-pub(crate) const ALPN_PROBE: &[u8] = b"hamesh-back/1";
+pub(crate) const ALPN_DIAL_BACK: &[u8] = b"hamesh-back/1";
 
 /// The number of incoming connection attempts that quinn queues.
 const MAX_INCOMING: usize = 64;
@@ -95,7 +95,7 @@ pub(crate) fn joiner_server(
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .with_no_client_auth()
         .with_single_cert(vec![key.self_signed("hamesh joiner")?], key.der())?;
-    quic_server(config, &[ALPN_PROBE], transport)
+    quic_server(config, &[ALPN_DIAL_BACK], transport)
 }
 
 /// The configuration of an anonymous client that accepts only a server with one of `keys`.

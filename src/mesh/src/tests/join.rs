@@ -78,19 +78,13 @@ impl Registrar for FakeRegistrar {
         wall_now() + self.state.lock().unwrap().clock_ahead
     }
 
-    fn probe_joiner(
+    fn dial_back(
         &self,
         link: usize,
         address: SocketAddr,
         key: KeyHash,
     ) -> BoxFuture<'_, Result<(), ConnectError>> {
-        Box::pin(async move {
-            self.mesh
-                .get()
-                .unwrap()
-                .probe_joiner(link, address, key)
-                .await
-        })
+        Box::pin(async move { self.mesh.get().unwrap().dial_back(link, address, key).await })
     }
 
     fn propose(
@@ -246,7 +240,7 @@ impl Fixture {
             role: Role::Director,
             rack: "r1".into(),
             address: address().into(),
-            probe_lease_port: true,
+            dial_back_lease_port: true,
         }
     }
 
@@ -545,7 +539,7 @@ async fn unreachable_or_incompatible_joiner_is_refused() {
         role: Role::Director,
         rack: "r1".into(),
         address: listen.into(),
-        probe_lease_port: false,
+        dial_back_lease_port: false,
         wall: wall_now(),
         step: JoinStep::Admit,
     };

@@ -109,16 +109,16 @@ const JOIN_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_JOINS: usize = 4;
 /// The time limit for sending or receiving a one-way message.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The time limit for handling a join: the reachability probe, the Raft commit and the response.
+/// The time limit for handling a join: the dial-back, the Raft commit and the response.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
-/// The time limit for [`Mesh::probe_joiner`].
-const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time limit for [`Mesh::dial_back`].
+const DIAL_BACK_TIMEOUT: Duration = Duration::from_secs(2);
 /// The largest body that fits into one packet on any path, with its headers (RFC 9000 section 14).
 const SINGLE_PACKET_SIZE: usize = 1100;
-/// The TLS server name of a probe. The joining node is authenticated by its pinned key.
+/// The TLS server name of a dial-back. The joining node is authenticated by its pinned key.
 const JOINER_SERVER_NAME: &str = "joiner.hamesh.internal";
 
-/// The close code after a completed join request or probe.
+/// The close code after a completed join request or dial-back.
 const DONE: VarInt = VarInt::from_u32(0);
 /// The close code for a non-member's connection that receives no response.
 const REJECTED: VarInt = VarInt::from_u32(4);
@@ -441,24 +441,24 @@ impl Mesh {
 
     /// Checks that a joining node with `key` is reachable at `address`.
     ///
-    /// The probe uses the socket of the link with the index `link`, so it passes the same routes
+    /// The connection uses the socket of the link with the index `link`, so it passes the same routes
     /// and firewall rules as later traffic.
-    pub async fn probe_joiner(
+    pub async fn dial_back(
         &self,
         link: usize,
         address: SocketAddr,
         key: KeyHash,
     ) -> Result<(), ConnectError> {
         let transport = quic::transport_config(&ConnectionTiming::MESH)?;
-        let client = tls::pinned_client(vec![key], tls::ALPN_PROBE, Arc::new(transport))?;
+        let client = tls::pinned_client(vec![key], tls::ALPN_DIAL_BACK, Arc::new(transport))?;
 
         // A node that repeats its join is already a member, which QUIC knows under an alias.
         let address = self.manager.paths.read().to_alias(address);
-        self.manager.paths.route_probe(address, link);
+        self.manager.paths.route_dial_back(address, link);
 
         let endpoint = &self.manager.endpoint;
         let connecting = endpoint.connect_with(client, address, JOINER_SERVER_NAME)?;
-        let connection = timeout(PROBE_TIMEOUT, connecting).await??;
+        let connection = timeout(DIAL_BACK_TIMEOUT, connecting).await??;
         connection.close(DONE, b"done");
         Ok(())
     }

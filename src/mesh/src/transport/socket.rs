@@ -23,8 +23,8 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGua
 use std::task::{Context, Poll};
 use std::time::Instant;
 
-/// The number of [`ProbeRoute`]s that are kept, far more than a director needs at once.
-const MAX_PROBE_ROUTES: usize = 64;
+/// The number of [`DialBackRoute`]s that are kept, far more than a director needs at once.
+const MAX_DIAL_BACK_ROUTES: usize = 64;
 /// DSCP CS6, the class of network control (RFC 4594 section 3.2).
 const TRAFFIC_CLASS: u32 = 0xc0;
 /// `TC_PRIO_INTERACTIVE`, the highest transmit priority that needs no privilege.
@@ -87,9 +87,9 @@ fn bind_links_with(
     Ok(sockets)
 }
 
-/// The link on which a joining node is probed.
+/// The link on which a joining node is dialled back.
 #[derive(Debug)]
-struct ProbeRoute {
+struct DialBackRoute {
     destination: SocketAddr,
     link: usize,
 }
@@ -100,8 +100,8 @@ struct ProbeRoute {
 #[derive(Debug)]
 pub(super) struct SharedPaths {
     table: RwLock<PathTable>,
-    /// The routes of the latest probes, newest first.
-    probes: Mutex<VecDeque<ProbeRoute>>,
+    /// The routes of the latest dial-backs, newest first.
+    dial_backs: Mutex<VecDeque<DialBackRoute>>,
     /// The origin of the times in `table`.
     created: Instant,
 }
@@ -110,7 +110,7 @@ impl SharedPaths {
     pub fn new(table: PathTable) -> Self {
         Self {
             table: RwLock::new(table),
-            probes: Mutex::default(),
+            dial_backs: Mutex::default(),
             created: Instant::now(),
         }
     }
@@ -124,14 +124,14 @@ impl SharedPaths {
     }
 
     /// Selects the link for a connection to `destination`, which is not a member.
-    pub fn route_probe(&self, destination: SocketAddr, link: usize) {
-        let mut probes = lock(&self.probes);
-        probes.push_front(ProbeRoute { destination, link });
-        probes.truncate(MAX_PROBE_ROUTES);
+    pub fn route_dial_back(&self, destination: SocketAddr, link: usize) {
+        let mut routes = lock(&self.dial_backs);
+        routes.push_front(DialBackRoute { destination, link });
+        routes.truncate(MAX_DIAL_BACK_ROUTES);
     }
 
-    fn probe_link(&self, destination: SocketAddr) -> Option<usize> {
-        lock(&self.probes)
+    fn dial_back_link(&self, destination: SocketAddr) -> Option<usize> {
+        lock(&self.dial_backs)
             .iter()
             .find(|route| route.destination == destination)
             .map(|route| route.link)
@@ -230,14 +230,14 @@ impl AsyncUdpSocket for RedundantSocket {
             return Ok(());
         }
 
-        // The destination is not a member. A reply leaves on the link of the request, a probe on
-        // its selected link, and anything else on the first link.
+        // The destination is not a member. A reply leaves on the link of the request, a dial-back
+        // on its selected link, and anything else on the first link.
         let request_link = self
             .links
             .iter()
             .position(|link| Some(link.address) == transmit.src_ip);
         let link = request_link
-            .or_else(|| self.paths.probe_link(transmit.destination))
+            .or_else(|| self.paths.dial_back_link(transmit.destination))
             .unwrap_or(0);
 
         // A joining node may have more links than this one.

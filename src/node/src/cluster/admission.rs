@@ -118,13 +118,13 @@ impl Registrar for Admission {
         wall_now()
     }
 
-    fn probe_joiner(
+    fn dial_back(
         &self,
         link: usize,
         address: SocketAddr,
         key: KeyHash,
     ) -> BoxFuture<'_, Result<(), ConnectError>> {
-        Box::pin(self.cluster.mesh.probe_joiner(link, address, key))
+        Box::pin(self.cluster.mesh.dial_back(link, address, key))
     }
 
     fn propose(
