@@ -1,11 +1,11 @@
 //! Checks the network paths between all pairs of members, and compares their clocks.
 //!
-//! The daemon diagnoses the broken connections. This module adds the nftables commands, and probes
+//! The daemon diagnoses the broken connections. This module adds the nftables commands, and tests
 //! for the faults that break no connection yet.
 
 use super::finding::{Finding, Outcome, abbreviate, or_ok};
 use chrono::TimeDelta;
-use hamesh_mesh::transport::{ConnectFailure, FailureCause, lease_address, probe};
+use hamesh_mesh::transport::{ConnectFailure, FailureCause, lease_address, test_path};
 use hamesh_node::admin::status::connection;
 use hamesh_node::admin::status::problem_kind::LINK_DOWN;
 use hamesh_node::admin::status::report::{NodeStatus, Status};
@@ -18,7 +18,7 @@ use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 /// puts the events of a failover out of order.
 const MAX_CLOCK_SKEW: TimeDelta = TimeDelta::seconds(1);
 
-/// Reports the broken connections between all members, and probes the paths to them.
+/// Reports the broken connections between all members, and tests the paths to them.
 pub fn check_paths(status: &Status) -> Vec<Finding> {
     let Some(local) = find_node(status, &status.node) else {
         return vec![Finding::skipped(
@@ -31,7 +31,7 @@ pub fn check_paths(status: &Status) -> Vec<Finding> {
     }
 
     let mut findings = report_connections(status);
-    match probe_peers(status, local) {
+    match test_peers(status, local) {
         Ok(found) => findings.extend(found),
         Err(error) => findings.push(Finding::skipped(format!("cannot send probes: {error}"))),
     }
@@ -100,17 +100,17 @@ fn report_connection(status: &Status, problem: &Problem) -> Finding {
     Finding { fix, ..finding }.with_command(accept_ports(node))
 }
 
-/// Probes the links on which the daemon's connections do not show a fault.
-fn probe_peers(status: &Status, local: &NodeStatus) -> io::Result<Vec<Finding>> {
+/// Tests the links on which the daemon's connections do not show a fault.
+fn test_peers(status: &Status, local: &NodeStatus) -> io::Result<Vec<Finding>> {
     let mut paths = Vec::new();
     for node in status.nodes.iter().filter(|node| node.name != local.name) {
-        // The daemon probes the first link of an unreachable member.
+        // The daemon tests the first link of an unreachable member.
         let diagnosed = usize::from(!node.reachable);
-        paths.extend(probe_paths(local, node).into_iter().skip(diagnosed));
+        paths.extend(link_paths(local, node).into_iter().skip(diagnosed));
     }
 
     let mut findings = Vec::new();
-    for (path, cause) in paths.iter().zip(probe_all(&paths)?) {
+    for (path, cause) in paths.iter().zip(test_all(&paths)?) {
         let name = &path.node.name;
         let address = path.destination.to_string();
 
@@ -131,14 +131,14 @@ fn probe_peers(status: &Status, local: &NodeStatus) -> io::Result<Vec<Finding>> 
     Ok(findings)
 }
 
-/// Probes all `paths` at once, and returns the results in the same order.
-fn probe_all(paths: &[ProbePath<'_>]) -> io::Result<Vec<FailureCause>> {
+/// Tests all `paths` at once, and returns the results in the same order.
+fn test_all(paths: &[LinkPath<'_>]) -> io::Result<Vec<FailureCause>> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
     let tasks: Vec<_> = paths
         .iter()
-        .map(|path| runtime.spawn(probe(path.source, path.destination)))
+        .map(|path| runtime.spawn(test_path(path.source, path.destination)))
         .collect();
 
     let mut causes = Vec::new();
@@ -148,9 +148,9 @@ fn probe_all(paths: &[ProbePath<'_>]) -> io::Result<Vec<FailureCause>> {
     Ok(causes)
 }
 
-/// The addresses of a probe of one link to `node`.
+/// The addresses of one link to `node`.
 #[derive(Clone, Copy)]
-struct ProbePath<'a> {
+struct LinkPath<'a> {
     node: &'a NodeStatus,
     /// `None` lets the routing table select the address.
     source: Option<IpAddr>,
@@ -158,8 +158,8 @@ struct ProbePath<'a> {
 }
 
 /// Returns a path for each link of `node` that has a known address.
-fn probe_paths<'a>(local: &NodeStatus, node: &'a NodeStatus) -> Vec<ProbePath<'a>> {
-    let first = ProbePath {
+fn link_paths<'a>(local: &NodeStatus, node: &'a NodeStatus) -> Vec<LinkPath<'a>> {
+    let first = LinkPath {
         node,
         source: Some(local.address.ip()),
         destination: node.address,
@@ -168,7 +168,7 @@ fn probe_paths<'a>(local: &NodeStatus, node: &'a NodeStatus) -> Vec<ProbePath<'a
     let others = node.links.iter().skip(1).filter_map(|link| {
         let address = link.address.to_socket_addrs().ok()?.min()?;
         // The status has only the first local address.
-        Some(ProbePath {
+        Some(LinkPath {
             node,
             source: None,
             destination: address,

@@ -14,7 +14,7 @@ use crate::pki::identity::{
 };
 use crate::pki::tls::{self, TlsError};
 use crate::transport::frame::{self, JOIN_KIND, JOIN_RESPONSE_LIMIT};
-use crate::transport::probe::{probe, unspecified_for};
+use crate::transport::path_test::{test_path, unspecified_for};
 use crate::transport::quic::{self, describe};
 use crate::transport::{
     ConnectFailure, ConnectionTiming, FailureCause, LinkBindError, bind_links, lease_address,
@@ -467,7 +467,7 @@ async fn connect(
     let error = match timeout(CONNECT_TIMEOUT, connecting).await {
         Ok(Ok(connection)) => return Ok((endpoint, connection)),
         Ok(Err(ConnectionError::TimedOut)) | Err(_) => {
-            return Err(unreachable(probe(None, address).await));
+            return Err(unreachable(test_path(None, address).await));
         }
         Ok(Err(error)) => error,
     };

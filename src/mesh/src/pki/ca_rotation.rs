@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum RotationStep {
     /// Changes nothing. Keeps a rotation from starting while a member is unreachable.
-    Probe,
+    Ping,
     /// Adds the new CA to the trusted ones.
     Trust,
     /// Checks that no other rotation has started since.
@@ -48,7 +48,7 @@ impl RotationStep {
             Self::Trust if !credentials.trusted.contains(ca) => {
                 credentials.trusted.push(ca.clone());
             }
-            Self::Probe | Self::Trust => {}
+            Self::Ping | Self::Trust => {}
             // All further steps require that `ca` is the most recently trusted CA.
             _ if credentials.trusted.last() != Some(ca) => return Err(RotationError::Superseded),
             Self::Confirm => {}

@@ -34,7 +34,7 @@ async fn wait_until_unbound(address: SocketAddr) {
     let SocketAddr::V4(address) = address else {
         panic!("{address} is not IPv4")
     };
-    // Probing with bind would create another socket for a child to inherit.
+    // Testing with bind would create another socket for a child to inherit.
     let entry = format!(
         ": {:08X}:{:04X} ",
         u32::from_ne_bytes(address.ip().octets()),

@@ -1,6 +1,6 @@
 //! The reasons why there is no connection to a node.
 //!
-//! `classify` derives the reason from a failed handshake. After a timeout, `probe` finds it.
+//! `classify` derives the reason from a failed handshake. After a timeout, `path_test` finds it.
 
 use std::net::SocketAddr;
 
@@ -18,7 +18,7 @@ pub struct ConnectFailure {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the error messages describe the variants")]
 pub enum FailureCause {
-    /// The attempt to connect timed out, and no probe has found the reason yet.
+    /// The attempt to connect timed out, and no path test has found the reason yet.
     #[error("timed out")]
     TimedOut,
 
@@ -65,7 +65,7 @@ pub enum FailureCause {
 }
 
 impl FailureCause {
-    /// Whether the node does not respond at all, so that only a probe can find the reason.
+    /// Whether the node does not respond at all, so that only a path test can find the reason.
     pub(super) fn is_on_path(&self) -> bool {
         matches!(
             self,

@@ -108,7 +108,7 @@ impl LeaseEndpoint {
             timing,
             transport,
             address: lease_address,
-            probes_timeouts: false,
+            explains_timeouts: false,
         };
         let handler = Arc::new(DatagramHandler { sender });
         let manager =

@@ -16,7 +16,7 @@ use super::handshake::{
     self, Admission, HandshakeError, HandshakeRefusal, Hello, LocalLog, PeerCertificate,
     PeerRefusal, RefusedPeer,
 };
-use super::probe::probe;
+use super::path_test::test_path;
 use super::quic::{self, STOP_REASON, describe};
 use super::runtime::QuicRuntime;
 use super::socket::{BindError, RedundantSocket, SharedPaths};
@@ -107,8 +107,8 @@ pub(super) struct EndpointOptions {
     pub transport: fn(&ConnectionTiming) -> Result<TransportConfig, TlsError>,
     /// Maps a mesh address to the address of this kind of endpoint.
     pub address: fn(SocketAddr) -> SocketAddr,
-    /// Whether to probe a member that does not respond, in order to report the reason.
-    pub probes_timeouts: bool,
+    /// Whether to test the path to a member that does not respond, in order to report the reason.
+    pub explains_timeouts: bool,
 }
 
 /// A QUIC endpoint, and its connections to the other members.
@@ -267,8 +267,8 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_TIMEOUT_FACTOR: u32 = 8;
 /// The delay between refused attempts doubles up to this value.
 const REFUSAL_BACKOFF_MAX: Duration = Duration::from_millis(500);
-/// The pause between two probes of a member that does not respond.
-const PROBE_INTERVAL: Duration = Duration::from_secs(3);
+/// The pause between two tests of the path to a member that does not respond.
+const PATH_TEST_INTERVAL: Duration = Duration::from_secs(3);
 /// How long to try a member's registered address before accepting that the member has moved.
 const CLONE_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 const CLONE_CHECK_INTERVAL: Duration = Duration::from_millis(10);
@@ -405,11 +405,11 @@ impl ConnectionManager {
             .clone()
             .maintain_outgoing(node, peer.clone(), alias, retry_now.clone());
         let explain = self.clone().explain_timeouts(node, peer.clone(), alias);
-        let probes_timeouts = self.options.probes_timeouts;
+        let explains_timeouts = self.options.explains_timeouts;
         let task = self.runtime.spawn(async move {
             tokio::select! {
                 () = maintain => {}
-                () = explain, if probes_timeouts => {}
+                () = explain, if explains_timeouts => {}
             }
         });
 
@@ -560,8 +560,8 @@ impl ConnectionManager {
                 return false;
             };
 
-            // Another timeout adds nothing to the result of a probe.
-            let is_explained = error.cause == FailureCause::TimedOut && needs_probe(entry);
+            // Another timeout adds nothing to the result of a path test.
+            let is_explained = error.cause == FailureCause::TimedOut && needs_path_test(entry);
             if is_explained || entry.last_error.as_ref() == Some(&error) {
                 return false;
             }
@@ -672,20 +672,22 @@ impl ConnectionManager {
         }
     }
 
-    /// Probes one member while it does not respond, and publishes the reason as its last error.
+    /// Tests the path to one member while it does not respond, and publishes the reason as its
+    /// last error.
     async fn explain_timeouts(self: Arc<Self>, node: NodeId, peer: Peer, alias: SocketAddr) {
         let mut connectivity = self.connectivity.subscribe();
-        let is_silent =
-            |peers: &BTreeMap<NodeId, PeerConnectivity>| peers.get(&node).is_some_and(needs_probe);
+        let is_silent = |peers: &BTreeMap<NodeId, PeerConnectivity>| {
+            peers.get(&node).is_some_and(needs_path_test)
+        };
 
         while connectivity.wait_for(is_silent).await.is_ok() {
             let cause = self.find_path_fault(node, alias).await;
 
-            // The member may have responded during the probe.
+            // The member may have responded during the test.
             if is_silent(&connectivity.borrow()) {
                 self.set_last_error(node, self.describe_failure(&peer, alias, cause));
             }
-            sleep(PROBE_INTERVAL).await;
+            sleep(PATH_TEST_INTERVAL).await;
         }
     }
 
@@ -694,7 +696,7 @@ impl ConnectionManager {
         let address = self.network_address(alias);
         let source = self.endpoint.local_addr().ok().map(|local| local.ip());
         let source = source.filter(|source| source.is_ipv4() == address.is_ipv4());
-        let cause = probe(source, address).await;
+        let cause = test_path(source, address).await;
 
         // A connection from the member shows that it is running, and where.
         let state = self.state();
@@ -1104,7 +1106,7 @@ impl ConnectionManager {
 
     /// Dials `address` until cancelled, in search of another process with this node's identity. A
     /// refusal by that process appears in [`Self::refused_by`].
-    pub async fn probe_own_identity(&self, address: SocketAddr) {
+    pub async fn search_clone(&self, address: SocketAddr) {
         for attempt in self.attempts.iter().cycle() {
             let dial = self.dial(self.identity.record.id, address, &attempt.client);
             drop(timeout(attempt.timeout, dial).await);
@@ -1338,7 +1340,7 @@ fn elicit_response(connection: &Connection) {
 }
 
 /// Whether this node cannot connect to `peer`, and has received no response that states the reason.
-fn needs_probe(peer: &PeerConnectivity) -> bool {
+fn needs_path_test(peer: &PeerConnectivity) -> bool {
     let error = peer.last_error.as_ref();
     peer.outgoing.is_none() && error.is_some_and(|error| error.cause.is_on_path())
 }

@@ -6,7 +6,7 @@
 //!
 //! Each endpoint has a `manager`, which keeps it connected to all members. The manager sends
 //! through `socket`, and admits a peer once it has passed the membership `handshake`. If it
-//! cannot connect, `classify` and `probe` determine the reason.
+//! cannot connect, `classify` and `path_test` determine the reason.
 
 pub(super) mod classify;
 mod connectivity;
@@ -17,8 +17,8 @@ pub(super) mod frame;
 pub mod handshake;
 mod lease;
 mod manager;
+pub(super) mod path_test;
 mod ports;
-pub(super) mod probe;
 pub(super) mod quic;
 pub(super) mod resolver;
 pub(super) mod rpc;
@@ -31,8 +31,8 @@ pub use frame::MessageKind;
 pub use handshake::{HandshakeRefusal, Hello, LocalLog, PeerRefusal, RefusedPeer};
 pub use lease::{DATAGRAM_LIMIT, Datagram, LeaseEndpoint, ReplyPath, SendError};
 pub use manager::ConnectError;
+pub use path_test::test_path;
 pub use ports::lease_address;
-pub use probe::probe;
 pub use quic::{BindMode, SocketSource, bind_socket};
 pub use resolver::resolve;
 pub use rpc::{CallError, CertifiedPeer, HandlerError, Mesh, MeshHandler};

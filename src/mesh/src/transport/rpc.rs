@@ -165,7 +165,7 @@ impl Mesh {
             timing,
             transport: quic::transport_config,
             address: |listen| listen,
-            probes_timeouts: true,
+            explains_timeouts: true,
         };
         let handler = Arc::new(StreamHandler {
             handler,
@@ -375,7 +375,7 @@ impl Mesh {
     }
 }
 
-/// Refusals, and probes of other processes.
+/// Refusals, and the search for clones.
 impl Mesh {
     /// Watches the members whose latest response to this node was a refusal.
     pub fn refused_by(&self) -> watch::Receiver<BTreeMap<NodeId, PeerRefusal>> {
@@ -400,31 +400,31 @@ impl Mesh {
     /// Waits up to `limit`, so that the members have time to refuse this process.
     ///
     /// `vacated` are the addresses at which this node is registered but no longer listens. They are
-    /// probed for another process with this node's identity. If there are none, the wait ends as
-    /// soon as every member has accepted this process.
+    /// dialled to find another process with this node's identity. If there are none, the wait ends
+    /// as soon as every member has accepted this process.
     ///
     /// The refusals appear in [`Self::refused_by`]. A refusal by a process at a vacated address is
     /// stored under this node's own ID.
     pub async fn contact_members(&self, vacated: &[&LinkAddress], limit: Duration) {
         let mut connectivity = self.connectivity();
-        let probes = vacated.iter().map(|link| async move {
+        let searches = vacated.iter().map(|link| async move {
             if let Ok(address) = resolve(link).await {
-                self.manager.probe_own_identity(address).await;
+                self.manager.search_clone(address).await;
             }
         });
-        let probe = async {
-            join_all(probes.collect::<Vec<_>>()).await;
+        let search = async {
+            join_all(searches.collect::<Vec<_>>()).await;
             std::future::pending::<()>().await;
         };
 
-        // After an address change, the members also probe the old address. They may need the whole
+        // After an address change, the members also dial the old address. They may need the whole
         // time to report a clone.
         let may_end_early = vacated.is_empty();
         let all_accepted =
             connectivity.wait_for(|peers| peers.values().all(|peer| peer.outgoing.is_some()));
         tokio::select! {
             _ = all_accepted, if may_end_early => {}
-            _ = timeout(limit, probe) => {}
+            _ = timeout(limit, search) => {}
         }
     }
 
@@ -441,8 +441,8 @@ impl Mesh {
 
     /// Checks that a joining node with `key` is reachable at `address`.
     ///
-    /// The connection uses the socket of the link with the index `link`, so it passes the same routes
-    /// and firewall rules as later traffic.
+    /// The connection uses the socket of the link with the index `link`, so it passes the same
+    /// routes and firewall rules as later traffic.
     pub async fn dial_back(
         &self,
         link: usize,

@@ -67,7 +67,7 @@ pub async fn rotate(
 
     // Change nothing unless every member can take part.
     rotation
-        .broadcast(|_| Ok(RotationStep::Probe))
+        .broadcast(|_| Ok(RotationStep::Ping))
         .await
         .map_err(NotStarted)?;
     pass_on_approval_key(certificates, proposer, &authority).await?;

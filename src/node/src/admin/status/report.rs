@@ -203,7 +203,7 @@ pub struct NodeStatus {
     pub drained: bool,
     /// Why it is unreachable, or why it is not a voter.
     pub reason: Option<String>,
-    /// The node whose firewall makes it unreachable, if the probes have found one.
+    /// The node whose firewall makes it unreachable, if a path test has found one.
     pub blocked_by: Option<String>,
     /// Why `hamesh node drain` would refuse to take it out of service.
     pub drain_risk: Option<String>,

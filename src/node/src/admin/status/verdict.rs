@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn firewall_is_located_only_if_a_probe_has_found_one() {
+    fn firewall_is_located_only_if_a_path_test_has_found_one() {
         for (cause, firewall) in [
             (FailureCause::TimedOut, None),
             (FailureCause::Silent, None),

@@ -37,8 +37,8 @@ use std::time::Duration;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, sleep_until};
 
-/// How long a node with a new address probes its previous one.
-const PROBE_DURATION: Duration = Duration::from_secs(2);
+/// How long a node with a new address searches for a clone at its previous one.
+const CLONE_SEARCH_DURATION: Duration = Duration::from_secs(2);
 /// How long the start of Raft waits for a member that is down.
 ///
 /// This is short enough for a crashed holder to resume a lease of the default length.
@@ -113,7 +113,7 @@ impl RefusalHandler {
 
 /// Watching for refusals, before and while Raft runs.
 impl RefusalHandler {
-    /// Gives the members time to refuse this process, and probes the node's previous address if
+    /// Gives the members time to refuse this process, and dials the node's previous address if
     /// that has changed.
     ///
     /// This must finish before Raft starts. Otherwise a clone of the only voter could grant
@@ -142,7 +142,7 @@ impl RefusalHandler {
         let limit = if vacated.is_empty() {
             FIRST_CONTACT_TIMEOUT
         } else {
-            PROBE_DURATION
+            CLONE_SEARCH_DURATION
         };
         let contact = self.mesh.contact_members(&vacated, limit);
         if let Some(verdict) = self.judge_during(contact).await {

@@ -1,7 +1,7 @@
-//! Probes a node's mesh port to find out why connections to it time out.
+//! Tests the path to a node's mesh port, to find out why connections to it time out.
 //!
 //! A QUIC endpoint responds to a packet for an unknown connection with a stateless reset (RFC 9000
-//! section 10.3), so a probe needs neither keys nor privileges. It uses a connected UDP socket,
+//! section 10.3), so the test needs neither keys nor privileges. It uses a connected UDP socket,
 //! which receives the ICMP errors that QUIC ignores.
 
 use super::failure::FailureCause;
@@ -33,7 +33,7 @@ struct Series {
 /// Datagrams that fit every path, but are large enough to get a stateless reset.
 ///
 /// Linux sends a host one ICMP error per second, and the failing connection attempts compete for
-/// it. The probes must be much more frequent than those.
+/// it. These datagrams must be much more frequent than those.
 const SMALL: Series = Series {
     size: 64,
     count: 160,
@@ -49,14 +49,14 @@ const FULL_SIZE: Series = Series {
 
 /// Returns the reason why connections to `peer` time out. Takes up to 6 s.
 ///
-/// The probes leave from an ephemeral port on `source`, or on the address of the route to `peer`.
-/// If the path works, the result is [`FailureCause::OneWay`].
-pub async fn probe(source: Option<IpAddr>, peer: SocketAddr) -> FailureCause {
+/// The datagrams leave from an ephemeral port on `source`, or on the address of the route to
+/// `peer`. If the path works, the result is [`FailureCause::OneWay`].
+pub async fn test_path(source: Option<IpAddr>, peer: SocketAddr) -> FailureCause {
     let source = SocketAddr::new(source.unwrap_or(unspecified_for(peer)), 0);
 
     // Both start at once, because each takes seconds if nothing responds.
-    let host = tokio::spawn(probe_host(source, peer));
-    let cause = match probe_port(source, peer).await {
+    let host = tokio::spawn(test_host(source, peer));
+    let cause = match test_port(source, peer).await {
         Ok(cause) => cause,
         Err(error) => classify(&error, peer),
     };
@@ -80,7 +80,7 @@ pub(crate) fn unspecified_for(peer: SocketAddr) -> IpAddr {
     }
 }
 
-async fn probe_port(source: SocketAddr, peer: SocketAddr) -> io::Result<FailureCause> {
+async fn test_port(source: SocketAddr, peer: SocketAddr) -> io::Result<FailureCause> {
     if !responds(source, peer, &SMALL).await? {
         return Ok(FailureCause::Silent);
     }
@@ -126,7 +126,7 @@ fn forbid_fragmentation(socket: &UdpSocket, peer: SocketAddr) -> io::Result<()> 
 
 /// Explains the silence of a UDP port by connecting to the same TCP port. A host that is up refuses
 /// that connection, unless its firewall drops everything.
-async fn probe_host(source: SocketAddr, peer: SocketAddr) -> FailureCause {
+async fn test_host(source: SocketAddr, peer: SocketAddr) -> FailureCause {
     let connect = async {
         let socket = match peer {
             SocketAddr::V4(_) => TcpSocket::new_v4()?,
@@ -176,8 +176,8 @@ mod tests {
     use super::*;
     use crate::tests::address;
 
-    /// Probes a socket that responds to datagrams of up to `limit` bytes.
-    async fn probe_responder(limit: usize) -> FailureCause {
+    /// Tests the path to a socket that responds to datagrams of up to `limit` bytes.
+    async fn test_responder(limit: usize) -> FailureCause {
         let peer = address();
         let socket = UdpSocket::bind(peer).await.unwrap();
         tokio::spawn(async move {
@@ -189,16 +189,16 @@ mod tests {
             }
         });
 
-        probe(None, peer).await
+        test_path(None, peer).await
     }
 
     #[tokio::test]
     async fn closed_silent_and_narrow_paths_are_distinguished() {
         let causes = tokio::join!(
-            probe(None, address()),
-            probe_responder(0),
-            probe_responder(1100),
-            probe_responder(1200),
+            test_path(None, address()),
+            test_responder(0),
+            test_responder(1100),
+            test_responder(1200),
         );
         assert_eq!(
             causes,
