@@ -292,7 +292,7 @@ fn execute(command: Command) -> Result<ExitCode, exit::Failure> {
         Command::Config(command) => command.run()?,
         Command::Generate(args) => args.run(definition())?,
         #[cfg(feature = "demo")]
-        Command::Demo(options) => return Ok(hamesh_lab::demo::run(&options, probe_ipvs)?),
+        Command::Demo(options) => return Ok(hamesh_lab::demo::run(&options, detect_ipvs)?),
     }
 
     Ok(ExitCode::SUCCESS)
@@ -300,7 +300,7 @@ fn execute(command: Command) -> Result<ExitCode, exit::Failure> {
 
 /// Tests whether IPVS is usable, by listing its services.
 #[cfg(feature = "demo")]
-fn probe_ipvs() -> Result<(), std::io::ErrorKind> {
+fn detect_ipvs() -> Result<(), std::io::ErrorKind> {
     let mut ipvs = hamesh_kernel::ipvs::Ipvs::open().map_err(|error| error.kind())?;
     ipvs.services().map_err(|error| error.kind())?;
     Ok(())

@@ -2,7 +2,7 @@
 
 mod access;
 mod client;
-mod probes;
+mod health_urls;
 mod schema;
 mod streams;
 
@@ -34,7 +34,7 @@ pub fn cases() -> Vec<TestCase> {
         .full(),
         case(
             "health_urls_fail_while_the_vip_is_down",
-            probes::unserved_vip,
+            health_urls::unserved_vip,
         )
         .full()
         .needs(&["nft"]),

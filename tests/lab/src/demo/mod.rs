@@ -58,7 +58,7 @@ enum Versus {
 }
 
 /// Sends a request to the kernel's IPVS, to find out whether the directors can use it.
-pub type IpvsProbe = fn() -> Result<(), io::ErrorKind>;
+pub type DetectIpvs = fn() -> Result<(), io::ErrorKind>;
 
 /// Runs the demo. It must be called before the process has started a second thread.
 ///
@@ -67,7 +67,7 @@ pub type IpvsProbe = fn() -> Result<(), io::ErrorKind>;
 ///
 /// # Errors
 /// The test network cannot be created, or the cluster cannot be formed.
-pub fn run(options: &Options, probe_ipvs: IpvsProbe) -> Result<ExitCode> {
+pub fn run(options: &Options, detect_ipvs: DetectIpvs) -> Result<ExitCode> {
     let dashboards = if options.interactive {
         PRIORITIES.len()
     } else {
@@ -92,8 +92,8 @@ pub fn run(options: &Options, probe_ipvs: IpvsProbe) -> Result<ExitCode> {
     console.print("a LAN 10.77.0.0/24, a mesh network 10.78.0.0/24, hosts lb1 lb2 lb3 witness client1 client2");
     let passed = match options.versus {
         Some(Versus::Keepalived) => run_keepalived(&console, &dir),
-        None if options.interactive => run_interactive(&console, &dir, probe_ipvs, listeners),
-        None => run_scripted(&console, &dir, probe_ipvs),
+        None if options.interactive => run_interactive(&console, &dir, detect_ipvs, listeners),
+        None => run_scripted(&console, &dir, detect_ipvs),
     };
     if !options.keep && !matches!(passed, Ok(true)) {
         match save_logs(&dir, "demo") {
@@ -108,9 +108,9 @@ pub fn run(options: &Options, probe_ipvs: IpvsProbe) -> Result<ExitCode> {
     })
 }
 
-fn run_scripted(console: &Console, dir: &Path, probe_ipvs: IpvsProbe) -> Result<bool> {
+fn run_scripted(console: &Console, dir: &Path, detect_ipvs: DetectIpvs) -> Result<bool> {
     let topology = Topology::new(dir, 1)?;
-    let service = WebService::start(&topology, probe_ipvs())?;
+    let service = WebService::start(&topology, detect_ipvs())?;
     let mut cluster = configure_cluster(&topology, &service)?;
     form_cluster(console, &topology, &mut cluster, &service)?;
     let mut fleet = Fleet::hamesh(cluster, keepalived::program().ok());
@@ -138,12 +138,12 @@ fn run_keepalived(console: &Console, dir: &Path) -> Result<bool> {
 fn run_interactive(
     console: &Console,
     dir: &Path,
-    probe_ipvs: IpvsProbe,
+    detect_ipvs: DetectIpvs,
     listeners: Vec<TcpListener>,
 ) -> Result<bool> {
     let start = Instant::now();
     let topology = Topology::with_vip(dir, 1, VIP.into(), INTERACTIVE_PROBE_INTERVAL)?;
-    let service = WebService::start(&topology, probe_ipvs())?;
+    let service = WebService::start(&topology, detect_ipvs())?;
     let mut cluster = configure_cluster(&topology, &service)?;
     let token = generate_token()?;
     cluster.set_api_token(&token)?;

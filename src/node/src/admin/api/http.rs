@@ -241,7 +241,7 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::UnixStream;
 
-    const PROBE: &str = "GET /probe HTTP/1.0\r\n\r\n";
+    const HEALTH_REQUEST: &str = "GET /health HTTP/1.0\r\n\r\n";
     /// No test waits for a time limit, unless it sets one.
     const LIMITS: Limits = Limits {
         idle_connections: 2,
@@ -281,7 +281,7 @@ mod tests {
     impl TestServer {
         fn start(limits: Limits) -> Self {
             let router = Router::new()
-                .route("/probe", get(async || "ok"))
+                .route("/health", get(async || "ok"))
                 .route("/command", post(async |_: Bytes| "ok"))
                 .route("/queued", get(pending::<()>))
                 .route("/endless", get(send_endlessly))
@@ -312,8 +312,12 @@ mod tests {
             stream
         }
 
-        async fn assert_probe_succeeds(&self) {
-            assert!(read_until_closed(self.send(PROBE)).await.ends_with("ok"));
+        async fn assert_health_request_succeeds(&self) {
+            assert!(
+                read_until_closed(self.send(HEALTH_REQUEST))
+                    .await
+                    .ends_with("ok")
+            );
         }
     }
 
@@ -330,14 +334,14 @@ mod tests {
         for incomplete in [
             "",
             "GET /pro",
-            "GET /probe HTTP/1.1\r\nhost: lb1\r\n",
+            "GET /health HTTP/1.1\r\nhost: lb1\r\n",
             "POST /command HTTP/1.1\r\ncontent-length: 1\r\n\r\n",
         ] {
             let server = TestServer::start(LIMITS);
             let oldest = server.send(incomplete);
             let _flood: Vec<_> = (0..20).map(|_| server.send(incomplete)).collect();
 
-            server.assert_probe_succeeds().await;
+            server.assert_health_request_succeeds().await;
             assert_eq!(read_until_closed(oldest).await, "", "{incomplete}");
         }
     }
@@ -347,14 +351,14 @@ mod tests {
         let server = TestServer::start(LIMITS);
         let slow = server.begin("/slow").await;
         let _flood: Vec<_> = (0..20).map(|_| server.send("")).collect();
-        server.assert_probe_succeeds().await;
+        server.assert_health_request_succeeds().await;
 
         server.server.shut_down().await;
         assert!(read_until_closed(slow).await.ends_with("firstlast"));
     }
 
     #[tokio::test]
-    async fn stalled_requests_block_no_probe_and_evict_no_late_client() {
+    async fn stalled_requests_block_no_health_request_and_evict_no_late_client() {
         for path in ["/queued", "/endless"] {
             let server = TestServer::start(Limits {
                 evict_request_after: Duration::ZERO,
@@ -365,10 +369,10 @@ mod tests {
             let oldest = server.send(&request);
             let _flood: Vec<_> = (0..5).map(|_| server.send(&request)).collect();
 
-            server.assert_probe_succeeds().await;
+            server.assert_health_request_succeeds().await;
             read_until_closed(oldest).await;
 
-            late.write_all(PROBE.as_bytes()).await.unwrap();
+            late.write_all(HEALTH_REQUEST.as_bytes()).await.unwrap();
             assert!(read_until_closed(late).await.ends_with("ok"), "{path}");
         }
     }

@@ -6,7 +6,7 @@ mod commands;
 mod config;
 mod context;
 mod events;
-mod probes;
+mod health_urls;
 mod routers;
 mod status;
 mod survey;
@@ -68,9 +68,9 @@ fn documented_routes() -> OpenApiRouter<Api> {
         .routes(routes!(config::list_member_configs))
         .routes(routes!(config::list_revisions))
         .routes(routes!(config::decide_revision))
-        .routes(routes!(probes::check_liveness))
-        .routes(routes!(probes::check_readiness))
-        .routes(routes!(probes::check_master))
+        .routes(routes!(health_urls::check_liveness))
+        .routes(routes!(health_urls::check_readiness))
+        .routes(routes!(health_urls::check_master))
         .routes(routes!(get_openapi))
 }
 
@@ -160,7 +160,7 @@ fn openapi_document() -> utoipa::openapi::OpenApi {
         .content("application/json", content)
         .build();
     for path in document.paths.paths.values_mut() {
-        // The probes have one handler for GET and OPTIONS, but operation IDs must be unique.
+        // The health URLs have one handler for GET and OPTIONS, but operation IDs must be unique.
         if let Some(operation) = &mut path.options {
             operation.operation_id = None;
         }

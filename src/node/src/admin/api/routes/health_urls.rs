@@ -15,14 +15,14 @@ use std::fmt::Display;
 use std::sync::Arc;
 use utoipa::ToSchema;
 
-/// The body of a successful probe.
+/// The body of a successful response.
 #[derive(Serialize, ToSchema)]
-pub(super) struct ProbeResponse {
+pub(super) struct HealthResponse {
     /// The name of the node that responds.
     node: String,
 }
 
-impl ProbeResponse {
+impl HealthResponse {
     fn new(api: &Api) -> Self {
         Self {
             node: api.collector.identity.record.name.clone(),
@@ -30,9 +30,9 @@ impl ProbeResponse {
     }
 }
 
-type ProbeResult = Result<Json<ProbeResponse>, ApiError>;
+type HealthResult = Result<Json<HealthResponse>, ApiError>;
 
-/// The response to a probe that has failed.
+/// The response of a health URL whose condition does not hold.
 fn unavailable(reason: impl Display) -> ApiError {
     ApiError::new(StatusCode::SERVICE_UNAVAILABLE, reason)
 }
@@ -45,17 +45,17 @@ async fn query_lease_thread(api: &Api) -> Result<Arc<FailoverStatus>, ApiError> 
 
 /// Checks that the daemon works, with or without a quorum.
 #[utoipa::path(method(get, options), path = "/healthz", responses(
-    (status = OK, description = "The lease thread responds", body = ProbeResponse),
+    (status = OK, description = "The lease thread responds", body = HealthResponse),
     (status = SERVICE_UNAVAILABLE, description = "It does not", body = ErrorResponse),
 ))]
-pub(super) async fn check_liveness(State(api): State<Api>, _: Query<NoParameters>) -> ProbeResult {
+pub(super) async fn check_liveness(State(api): State<Api>, _: Query<NoParameters>) -> HealthResult {
     query_lease_thread(&api).await?;
-    Ok(Json(ProbeResponse::new(&api)))
+    Ok(Json(HealthResponse::new(&api)))
 }
 
 /// Checks that this node has a quorum, and that all VIPs of the cluster are served.
 #[utoipa::path(method(get, options), path = "/readyz", responses(
-    (status = OK, description = "Ready", body = ProbeResponse),
+    (status = OK, description = "Ready", body = HealthResponse),
     (
         status = SERVICE_UNAVAILABLE,
         description = "There is no quorum, or a VIP is not served",
@@ -70,7 +70,7 @@ pub(super) async fn check_readiness(
     let check = async move {
         query_lease_thread(&api).await?;
         api.collector.check_readiness().await.map_err(unavailable)?;
-        Ok(ProbeResponse::new(&api))
+        Ok(HealthResponse::new(&api))
     };
     renderer.json("readiness".to_owned(), check).await
 }
@@ -81,7 +81,7 @@ pub(super) async fn check_readiness(
     path = "/v1/vips/{name}/master",
     params(("name" = String, Path, example = "web")),
     responses(
-        (status = OK, description = "This node serves the VIP", body = ProbeResponse),
+        (status = OK, description = "This node serves the VIP", body = HealthResponse),
         (status = SERVICE_UNAVAILABLE, description = "It does not", body = ErrorResponse),
     )
 )]
@@ -89,7 +89,7 @@ pub(super) async fn check_master(
     State(api): State<Api>,
     Path(name): Path<String>,
     _: Query<NoParameters>,
-) -> ProbeResult {
+) -> HealthResult {
     api.ensure_vip_exists(&name)?;
 
     let status = query_lease_thread(&api).await?;
@@ -111,5 +111,5 @@ pub(super) async fn check_master(
         )));
     }
 
-    Ok(Json(ProbeResponse::new(&api)))
+    Ok(Json(HealthResponse::new(&api)))
 }
