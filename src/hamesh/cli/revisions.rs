@@ -33,7 +33,7 @@ const DIGEST_CHARS: usize = 8;
 
 /// The operator's decision about the revision on trial.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Verdict {
+enum TrialDecision {
     Confirm,
     RollBack,
 }
@@ -140,7 +140,7 @@ fn confirm_last(client: &Client) -> Result<(), Failure> {
         }
     }
 
-    decide(client, last.number, Verdict::Confirm)
+    decide(client, last.number, TrialDecision::Confirm)
 }
 
 /// Returns the allow list of the director that `daemon` reaches, if its `hamesh.toml` is known.
@@ -342,7 +342,7 @@ fn roll_back(revision: Option<u64>, options: &ApplyOptions) -> Result<(), Failur
             return Ok(());
         }
         (None, [.., last]) if last.state == RevisionState::Pending => {
-            return decide(&client, last.number, Verdict::RollBack);
+            return decide(&client, last.number, TrialDecision::RollBack);
         }
         (None, [.., previous, last]) if last.state == RevisionState::Confirmed => previous.number,
         (None, _) => {
@@ -356,9 +356,9 @@ fn roll_back(revision: Option<u64>, options: &ApplyOptions) -> Result<(), Failur
     apply(&client, text, &format!("revision {number}"), options)
 }
 
-/// Ends the trial of `revision` with `verdict`.
-fn decide(client: &Client, revision: u64, verdict: Verdict) -> Result<(), Failure> {
-    let confirm = verdict == Verdict::Confirm;
+/// Ends the trial of `revision` with `decision`.
+fn decide(client: &Client, revision: u64, decision: TrialDecision) -> Result<(), Failure> {
+    let confirm = decision == TrialDecision::Confirm;
     let decision = Decision { revision, confirm };
     client.post::<Decision>("/v1/config/decision", &decision, APPLY_TIMEOUT)?;
 

@@ -31,7 +31,7 @@ pub enum Check {
     Keepalived,
 }
 
-/// The verdict of a finding.
+/// The result of a finding.
 #[derive(Clone, Copy, Debug, Display, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 #[display(rename_all = "lowercase")]

@@ -1,6 +1,6 @@
 //! The checks of `hamesh doctor`.
 //!
-//! The cluster checks repeat the daemon's verdicts and advice, and add the tests that are too
+//! The cluster checks repeat the daemon's conclusions and advice, and add the tests that are too
 //! costly for it. The host checks need only the configuration, so they also run while the daemon is
 //! stopped. No check changes a setting or runs a script. The fence agent is run to read the power
 //! state.

@@ -360,7 +360,7 @@ fn shows_faults_with_their_causes(dir: &Path) -> Result<()> {
     bed.cluster.kill(LB2)?;
     bed.cluster.kill(WITNESS)?;
     browser.wait_text("#banner", &["lb3 has no quorum", "No node serves web"])?;
-    browser.wait_text(".verdict", &["web is down"])?;
+    browser.wait_text(".headline", &["web is down"])?;
     browser.wait_text("#health", &["Critical"])?;
     browser.wait_text(NEXT_FAILURE, &["–"])?;
     browser.wait_absent(".serving")?;
@@ -445,7 +445,7 @@ fn shows_who_announces_host_routes(dir: &Path) -> Result<()> {
     let browser = open_dashboard(&topology.directors[LB3].host, "")?;
     browser.wait_text("tr[data-vip=web]", &["anycast", "lb1, lb2, lb3"])?;
     browser.wait_text("tr[data-vip=db]", &["routed", "lb1", "Move"])?;
-    browser.wait_text(".verdict", &["Both VIPs are served", "would survive"])?;
+    browser.wait_text(".headline", &["Both VIPs are served", "would survive"])?;
     ensure!(
         browser.count("tr[data-vip=web] button")? == 0,
         "an anycast VIP can be moved"
@@ -578,7 +578,7 @@ fn pages_a_large_configuration(dir: &Path) -> Result<()> {
         );
         browser.save_screenshots(&format!("large-{name}"))
     };
-    check_page("overview", ".verdict", &["All 1,000 VIPs are served"])?;
+    check_page("overview", ".headline", &["All 1,000 VIPs are served"])?;
     browser.click("nav a[href='#/details']")?;
     check_page("details", "#leases .pager", &["1–50 of 1,000"])?;
     browser.click("nav a[href='#/timeline']")?;

@@ -1,7 +1,7 @@
 //! Decides whether a pending revision is confirmed or rolled back, without I/O.
 //!
 //! The leader periodically collects a report from each director. [`Condition::assess`] combines one
-//! set of reports, and [`TrialTimer`] turns the series of conditions into a [`Verdict`].
+//! set of reports, and [`TrialTimer`] turns the series of conditions into a [`TrialOutcome`].
 
 use super::message::TrialReport;
 use hamesh_model::text::list_first;
@@ -128,7 +128,7 @@ fn find_harm(revision: u64, trial: &Trial, reports: &Reports) -> Option<String> 
 
 /// The end of a trial.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum TrialOutcome {
     /// The revision stays in effect.
     Confirm,
     /// All nodes undo the revision, for this reason.
@@ -169,24 +169,24 @@ impl TrialTimer {
         trial: &Trial,
         elapsed: Duration,
         condition: Condition,
-    ) -> Option<Verdict> {
+    ) -> Option<TrialOutcome> {
         self.record(Sample {
             elapsed,
             is_healthy: condition == Condition::Healthy,
         });
 
         match (condition, trial.confirm_within) {
-            (Condition::Failed(reason), _) => Some(Verdict::RollBack(reason)),
+            (Condition::Failed(reason), _) => Some(TrialOutcome::RollBack(reason)),
             (Condition::Impaired(reason), _) if self.impaired_for >= trial.tolerance => {
-                Some(Verdict::RollBack(reason))
+                Some(TrialOutcome::RollBack(reason))
             }
             // With `confirm_within`, only an operator can confirm the revision.
-            (_, Some(limit)) if elapsed >= limit => Some(Verdict::RollBack(format!(
+            (_, Some(limit)) if elapsed >= limit => Some(TrialOutcome::RollBack(format!(
                 "it was not confirmed within {}",
                 humantime::format_duration(limit)
             ))),
             (Condition::Healthy, None) if self.healthy_for >= trial.settle_time => {
-                Some(Verdict::Confirm)
+                Some(TrialOutcome::Confirm)
             }
             (Condition::Healthy | Condition::Impaired(_), _) => None,
         }
@@ -314,8 +314,8 @@ mod tests {
     }
 
     /// Feeds one sample per second: `+` is healthy, `-` impaired, `!` failed and `.` a follower.
-    /// Returns the first verdict.
-    fn first_verdict(trial: &Trial, samples: &str) -> Option<(u64, Verdict)> {
+    /// Returns the first outcome.
+    fn first_outcome(trial: &Trial, samples: &str) -> Option<(u64, TrialOutcome)> {
         let mut timer = TrialTimer::default();
         (0..).zip(samples.chars()).find_map(|(second, sample)| {
             let condition = match sample {
@@ -337,12 +337,12 @@ mod tests {
     #[test]
     fn revision_is_confirmed_after_an_uninterrupted_healthy_period() {
         assert_eq!(
-            first_verdict(&trial(None), "++++"),
-            Some((3, Verdict::Confirm))
+            first_outcome(&trial(None), "++++"),
+            Some((3, TrialOutcome::Confirm))
         );
         assert_eq!(
-            first_verdict(&trial(None), "-+++--+++++"),
-            Some((9, Verdict::Confirm))
+            first_outcome(&trial(None), "-+++--+++++"),
+            Some((9, TrialOutcome::Confirm))
         );
     }
 
@@ -354,8 +354,8 @@ mod tests {
             ("-+-+-+-+-", 8, "impaired"),
         ] {
             assert_eq!(
-                first_verdict(&trial(None), samples),
-                Some((second, Verdict::RollBack(reason.into())))
+                first_outcome(&trial(None), samples),
+                Some((second, TrialOutcome::RollBack(reason.into())))
             );
         }
     }
@@ -363,25 +363,25 @@ mod tests {
     #[test]
     fn lost_leadership_restarts_only_the_healthy_period() {
         assert_eq!(
-            first_verdict(&trial(None), "+++.++++"),
-            Some((7, Verdict::Confirm))
+            first_outcome(&trial(None), "+++.++++"),
+            Some((7, TrialOutcome::Confirm))
         );
         assert_eq!(
-            first_verdict(&trial(None), "---..---"),
-            Some((7, Verdict::RollBack("impaired".into())))
+            first_outcome(&trial(None), "---..---"),
+            Some((7, TrialOutcome::RollBack("impaired".into())))
         );
     }
 
     #[test]
     fn healthy_revision_is_rolled_back_without_the_requested_confirmation() {
-        let expected = Verdict::RollBack("it was not confirmed within 6s".into());
+        let expected = TrialOutcome::RollBack("it was not confirmed within 6s".into());
         assert_eq!(
-            first_verdict(&trial(Some(6)), "++++++++"),
+            first_outcome(&trial(Some(6)), "++++++++"),
             Some((6, expected))
         );
         assert_eq!(
-            first_verdict(&trial(Some(60)), "-----"),
-            Some((4, Verdict::RollBack("impaired".into())))
+            first_outcome(&trial(Some(60)), "-----"),
+            Some((4, TrialOutcome::RollBack("impaired".into())))
         );
     }
 }

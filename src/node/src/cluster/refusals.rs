@@ -1,8 +1,8 @@
 //! Decides how a node reacts when a member refuses its connection.
 //!
 //! A refusal can reveal that this node runs from an old copy of its disk, is a clone, or follows
-//! another log than its peers. The result is a [`Verdict`] for the caller to carry out; this module
-//! performs no I/O and reads no clock.
+//! another log than its peers. The result is a [`Reaction`] for the caller to carry out; this
+//! module performs no I/O and reads no clock.
 //!
 //! The refusing member may be damaged, outdated or hostile, and must not be able to stop a
 //! majority. Its claim therefore counts only if it is verifiable or comes from a director. The
@@ -16,7 +16,7 @@ use hamesh_state::log_choice::{self, Listing, LogChoice, LogSummary};
 use hamesh_state::membership::VoterSummary;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The local node, as far as it affects a [`Verdict`].
+/// The local node, as far as it affects a [`Reaction`].
 #[derive(Clone, Copy)]
 pub struct LocalNode<'a> {
     pub id: NodeId,
@@ -32,7 +32,7 @@ pub struct LocalNode<'a> {
 
 /// The reaction to a refusal.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum Reaction {
     /// Stop, and never start with this data directory again.
     Stop(HandshakeRefusal),
     /// Stop using the local log, and rejoin as a member of the peer's log.
@@ -50,8 +50,8 @@ pub enum Verdict {
     Overrule(ClusterEpoch),
 }
 
-impl Verdict {
-    /// The rank among several verdicts, of which the lowest is carried out.
+impl Reaction {
+    /// The rank among several reactions, of which the lowest is carried out.
     fn precedence(&self) -> u8 {
         match self {
             Self::Stop(_) => 0,
@@ -78,18 +78,18 @@ impl RefusalJudge {
         &mut self,
         local: LocalNode<'_>,
         refusals: &BTreeMap<NodeId, PeerRefusal>,
-    ) -> Option<Verdict> {
-        let mut verdicts = Vec::new();
+    ) -> Option<Reaction> {
+        let mut reactions = Vec::new();
         for (peer, refusal) in refusals {
-            if let Some(verdict) = self.judge_one(local, *peer, refusal) {
-                verdicts.push(verdict);
+            if let Some(reaction) = self.judge_one(local, *peer, refusal) {
+                reactions.push(reaction);
             }
         }
 
-        verdicts.into_iter().min_by_key(Verdict::precedence)
+        reactions.into_iter().min_by_key(Reaction::precedence)
     }
 
-    /// Returns [`Verdict::Overrule`] if a removed director has presented a later epoch than
+    /// Returns [`Reaction::Overrule`] if a removed director has presented a later epoch than
     /// the local one.
     ///
     /// The tie-breaker can have let that director serve in an epoch of its own, so the cluster's
@@ -100,7 +100,7 @@ impl RefusalJudge {
         local: LocalNode<'_>,
         refused: &BTreeMap<NodeId, RefusedPeer>,
         now: WallTime,
-    ) -> Option<Verdict> {
+    ) -> Option<Reaction> {
         for (node, peer) in refused {
             if let HandshakeRefusal::OtherLog {
                 found,
@@ -121,7 +121,7 @@ impl RefusalJudge {
             .reduce(ClusterEpoch::later)?;
 
         if local.log.has_quorum() && latest.supersedes(local.log.epoch) {
-            Some(Verdict::Overrule(latest))
+            Some(Reaction::Overrule(latest))
         } else {
             None
         }
@@ -133,7 +133,7 @@ impl RefusalJudge {
         local: LocalNode<'_>,
         peer: NodeId,
         refusal: &PeerRefusal,
-    ) -> Option<Verdict> {
+    ) -> Option<Reaction> {
         let is_director = refusal.role == Role::Director;
         match refusal.reason {
             HandshakeRefusal::Stale { known, .. } => self.judge_stale(local, peer, known),
@@ -143,7 +143,7 @@ impl RefusalJudge {
                 // members counts.
                 let is_accepted_by_others = local.log.supporters > 1;
                 if has_authority && !is_accepted_by_others {
-                    Some(Verdict::Stop(refusal.reason.clone()))
+                    Some(Reaction::Stop(refusal.reason.clone()))
                 } else {
                     None
                 }
@@ -165,7 +165,7 @@ impl RefusalJudge {
 
     /// Judges the claim of `peer` that this node has already run with the
     /// later incarnation `known`.
-    fn judge_stale(&mut self, local: LocalNode<'_>, peer: NodeId, known: u64) -> Option<Verdict> {
+    fn judge_stale(&mut self, local: LocalNode<'_>, peer: NodeId, known: u64) -> Option<Reaction> {
         if !incarnation::is_stale(local.incarnation, known)
             || !incarnation::is_authentic(local.key, known)
         {
@@ -176,9 +176,9 @@ impl RefusalJudge {
         }
 
         Some(if local.log.has_quorum() {
-            Verdict::Renumber { known }
+            Reaction::Renumber { known }
         } else {
-            Verdict::Rejoin { known }
+            Reaction::Rejoin { known }
         })
     }
 }
@@ -188,7 +188,7 @@ impl RefusalJudge {
 pub fn judge_refused(
     local: LocalNode<'_>,
     refused: &BTreeMap<NodeId, RefusedPeer>,
-) -> Option<Verdict> {
+) -> Option<Reaction> {
     let voters = local.voters?;
     let has_lost_vote = refused.values().any(|peer| {
         let HandshakeRefusal::FormerSoleVoter { node, later } = peer.reason else {
@@ -196,7 +196,7 @@ pub fn judge_refused(
         };
         node == local.id && voters.is_lost_vote(node, later)
     });
-    has_lost_vote.then_some(Verdict::GiveUpVote)
+    has_lost_vote.then_some(Reaction::GiveUpVote)
 }
 
 /// Judges a refusal by a director that follows the log `other`.
@@ -207,12 +207,12 @@ fn judge_other_log(
     other: LogSummary,
     listing: Listing,
     refusal: &HandshakeRefusal,
-) -> Option<Verdict> {
+) -> Option<Reaction> {
     match log_choice::choose(local.log, other, listing, local.had_quorum_recently) {
         LogChoice::Keep => None,
-        LogChoice::Overrule => Some(Verdict::Overrule(other.epoch)),
-        LogChoice::Follow => Some(Verdict::Follow(other)),
-        LogChoice::Stop => Some(Verdict::Stop(refusal.clone())),
+        LogChoice::Overrule => Some(Reaction::Overrule(other.epoch)),
+        LogChoice::Follow => Some(Reaction::Follow(other)),
+        LogChoice::Stop => Some(Reaction::Stop(refusal.clone())),
     }
 }
 
@@ -255,7 +255,7 @@ mod tests {
         [(PEER, PeerRefusal { role, reason })].into()
     }
 
-    fn judge(local: LocalNode<'_>, role: Role, reason: HandshakeRefusal) -> Option<Verdict> {
+    fn judge(local: LocalNode<'_>, role: Role, reason: HandshakeRefusal) -> Option<Reaction> {
         RefusalJudge::default().judge(local, &refusal(role, reason))
     }
 
@@ -291,7 +291,7 @@ mod tests {
         let refusal = other_log(local.log, recovered, Listing::Member);
         assert_eq!(
             judge(local, Role::Director, refusal),
-            Some(Verdict::Follow(recovered))
+            Some(Reaction::Follow(recovered))
         );
     }
 
@@ -314,11 +314,11 @@ mod tests {
 
     #[test]
     fn clone_stops_unless_other_members_accept_it() {
-        let verdict =
+        let reaction =
             |supporters| judge(director(log(0, 0, supporters)), Role::Director, duplicate());
-        assert_eq!(verdict(0), Some(Verdict::Stop(duplicate())));
-        assert_eq!(verdict(1), Some(Verdict::Stop(duplicate())));
-        assert_eq!(verdict(2), None);
+        assert_eq!(reaction(0), Some(Reaction::Stop(duplicate())));
+        assert_eq!(reaction(1), Some(Reaction::Stop(duplicate())));
+        assert_eq!(reaction(2), None);
     }
 
     #[test]
@@ -327,11 +327,11 @@ mod tests {
         let known = incarnation::next(&KEY, starting.incarnation, 0);
         assert_eq!(
             judge(starting, Role::Witness, stale(known)),
-            Some(Verdict::Rejoin { known })
+            Some(Reaction::Rejoin { known })
         );
         assert_eq!(
             judge(director(log(0, 0, 2)), Role::Witness, stale(known)),
-            Some(Verdict::Renumber { known })
+            Some(Reaction::Renumber { known })
         );
         assert_eq!(
             judge(starting, Role::Witness, stale(starting.incarnation)),
@@ -358,7 +358,7 @@ mod tests {
             reason,
         };
         let refused = [(PEER, peer)].into();
-        let verdict = |own| {
+        let reaction = |own| {
             judge_refused(
                 LocalNode {
                     voters: Some(own),
@@ -369,11 +369,11 @@ mod tests {
         };
 
         assert_eq!(
-            verdict(voters(10, Some(NodeId(1)))),
-            Some(Verdict::GiveUpVote)
+            reaction(voters(10, Some(NodeId(1)))),
+            Some(Reaction::GiveUpVote)
         );
         assert_eq!(
-            verdict(voters(12, Some(PEER))),
+            reaction(voters(12, Some(PEER))),
             None,
             "the handshake overlapped with the node's own change"
         );
@@ -405,8 +405,8 @@ mod tests {
             judge.judge_removed(director(log(0, 0, 2)), &refused(1 << 60), now),
             None
         );
-        let verdict = judge.judge_removed(director(log(0, 0, 2)), &refused(100), now);
-        assert_eq!(verdict, Some(Verdict::Overrule(log(100, 100, 0).epoch)));
+        let reaction = judge.judge_removed(director(log(0, 0, 2)), &refused(100), now);
+        assert_eq!(reaction, Some(Reaction::Overrule(log(100, 100, 0).epoch)));
         assert_eq!(
             judge.judge_removed(director(log(0, 200, 2)), &refused(300), now),
             None

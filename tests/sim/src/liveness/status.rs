@@ -1,8 +1,8 @@
 //! Checks that an OK status means that the next failure is survived.
 //!
 //! The faults may hit any number of nodes, so the cluster can lose its ability to fail over while
-//! the VIP is still served. The status uses the daemon's verdicts on disks and followers. Its other
-//! inputs come from the model.
+//! the VIP is still served. The status uses the daemon's conclusions on disks and followers. Its
+//! other inputs come from the model.
 
 use super::observe::*;
 use super::recovery::{RECOVERY_TIMEOUT, end_faults, wait_until_stable};

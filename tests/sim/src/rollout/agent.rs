@@ -12,7 +12,7 @@ use hamesh_director::KnownRevision;
 use hamesh_director::rollout::message::TrialReport;
 use hamesh_director::rollout::progress::Progress;
 use hamesh_director::rollout::reconciler::{Job, NodeState, Operation, Purpose, Reconciler, Task};
-use hamesh_director::rollout::trial::{Condition, Reports, TrialTimer, Verdict};
+use hamesh_director::rollout::trial::{Condition, Reports, TrialOutcome, TrialTimer};
 use hamesh_model::digest::digest_of;
 use hamesh_state::command::{Command, NodeId};
 use hamesh_state::state::Revision;
@@ -202,10 +202,10 @@ impl Agent {
         else {
             return self.timer.interrupt();
         };
-        let Some(verdict) = self.timer.observe(trial, env.now - start, condition) else {
+        let Some(outcome) = self.timer.observe(trial, env.now - start, condition) else {
             return;
         };
-        let failure = if let Verdict::RollBack(reason) = verdict {
+        let failure = if let TrialOutcome::RollBack(reason) = outcome {
             Some(reason)
         } else {
             None

@@ -4,7 +4,7 @@
 //! current leader polls the directors and decides.
 
 use super::context::Rollout;
-use hamesh_director::rollout::trial::{TrialTimer, Verdict};
+use hamesh_director::rollout::trial::{TrialOutcome, TrialTimer};
 use hamesh_state::command::Trial;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -34,8 +34,8 @@ async fn supervise(rollout: &Rollout, revision: u64, trial: &Trial) {
     while is_pending(rollout, revision) {
         if is_leader(rollout) {
             let condition = rollout.assess(revision, trial).await;
-            if let Some(verdict) = timer.observe(trial, start.elapsed(), condition) {
-                enforce_verdict(rollout, revision, verdict).await;
+            if let Some(outcome) = timer.observe(trial, start.elapsed(), condition) {
+                enforce_outcome(rollout, revision, outcome).await;
             }
         } else {
             timer.interrupt();
@@ -57,10 +57,10 @@ fn is_leader(rollout: &Rollout) -> bool {
 }
 
 /// Proposes the end of the trial. If that fails, the revision stays pending and is assessed again.
-async fn enforce_verdict(rollout: &Rollout, revision: u64, verdict: Verdict) {
-    let failure = match verdict {
-        Verdict::Confirm => None,
-        Verdict::RollBack(reason) => Some(reason),
+async fn enforce_outcome(rollout: &Rollout, revision: u64, outcome: TrialOutcome) {
+    let failure = match outcome {
+        TrialOutcome::Confirm => None,
+        TrialOutcome::RollBack(reason) => Some(reason),
     };
 
     tracing::info!(revision, failure, "ending the trial of a configuration");

@@ -3,6 +3,7 @@
 //! [`StatusCollector`] takes a [`Snapshot`] and gathers the problems of all nodes.
 //! [`StatusBuilder`] then turns both into the entries for the cluster, each node and each VIP.
 
+use super::conclusions;
 use super::diagnosis::{causes, cluster, local};
 use super::explain::{Explanation, explain};
 use super::heirs::ServingHeirs;
@@ -14,7 +15,6 @@ use super::problem_kind::{
 use super::redundancy::{Redundancy, find_critical_racks};
 use super::snapshot::{MeshStatus, Snapshot};
 use super::standing::{RankedMember, Standings};
-use super::verdict;
 use crate::admin::rollout::LocalStatus;
 use crate::admin::status::report::{
     CandidateStatus, ClusterFormats, ClusterStatus, FaultStatus, GateState, Health, LinkStatus,
@@ -434,7 +434,7 @@ impl<'a> StatusBuilder<'a> {
             Some(_) => BTreeSet::new(),
         };
         let quorum_problem = if quorum_obstacle.is_some() || !single_points.is_empty() {
-            verdict::find_quorum_problem(snapshot, self.problems)
+            conclusions::find_quorum_problem(snapshot, self.problems)
         } else {
             None
         };
@@ -492,7 +492,7 @@ impl<'a> StatusBuilder<'a> {
         NodeStatus {
             name: member.name.clone(),
             id: id.0,
-            state: verdict::node_state(snapshot, id, self.problems),
+            state: conclusions::node_state(snapshot, id, self.problems),
             role: member.role,
             rack: member.rack.clone(),
             address: if id == snapshot.local {
@@ -513,7 +513,7 @@ impl<'a> StatusBuilder<'a> {
             voter: snapshot.voters.contains(&id),
             drained: member.drained,
             reason: self.unavailability_reason(id),
-            blocked_by: verdict::find_firewall(snapshot, id)
+            blocked_by: conclusions::find_firewall(snapshot, id)
                 .map(|node| snapshot.state.node_name(node)),
             drain_risk: None,
             version: VERSION.read(&facts).cloned(),
@@ -655,7 +655,7 @@ impl<'a> StatusBuilder<'a> {
     /// See [`VipStatus::served`].
     fn is_served(&self, vip: &str, has_holder_or_master: bool) -> Option<bool> {
         if !self.snapshot.has_quorum() {
-            return verdict::is_evidently_down(self.snapshot, vip).then_some(false);
+            return conclusions::is_evidently_down(self.snapshot, vip).then_some(false);
         }
 
         let is_down = self

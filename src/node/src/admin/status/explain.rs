@@ -1,8 +1,8 @@
 //! The answer of `hamesh explain`: who holds a VIP and why, and why the other nodes do not.
 
+use super::conclusions::find_quorum_problem;
 use super::snapshot::Snapshot;
 use super::standing::{RankedMember, Standing, Standings};
-use super::verdict::find_quorum_problem;
 use crate::admin::status::report::{Health, VipStatus};
 use crate::cluster::history::{Event, EventFilter, History, Problem, TransferCause, sort_by_time};
 use crate::host::resources::ResourceStatus;

@@ -4,10 +4,11 @@
 //! problems that `problem_kind` lists, and the result is the status defined in `report`. `monitor`
 //! repeats the diagnosis in the background, and records when each problem begins and ends.
 //!
-//! The status contains every verdict and all advice. `hamesh status`, `doctor`, `explain` and the
-//! dashboard only format them, so that they cannot disagree.
+//! The status contains every conclusion and all advice. `hamesh status`, `doctor`, `explain` and
+//! the dashboard only format them, so that they cannot disagree.
 
 pub(crate) mod collector;
+mod conclusions;
 pub mod connection;
 pub(crate) mod counters;
 mod diagnosis;
@@ -28,4 +29,3 @@ pub mod report;
 pub(crate) mod snapshot;
 mod standing;
 pub mod survey;
-mod verdict;

@@ -3,10 +3,10 @@
 //! [`run`] takes the samples. [`ProblemTracker`] turns the differences between them into events for
 //! the history, and [`LagTracker`] selects the members that are reported as lagging.
 
+use super::conclusions::is_evidently_down;
 use super::ending::Ending;
 use super::problem_kind::{Occurrence, ProblemKind, ProblemSet};
 use super::snapshot::Snapshot;
-use super::verdict::is_evidently_down;
 use crate::admin::status::collector::StatusCollector;
 use crate::cluster::facts::{GroupTokens, HAS_SESSION, INHERITED, LAGGING};
 use crate::cluster::handle::ClusterHandle;

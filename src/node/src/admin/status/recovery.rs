@@ -1,7 +1,7 @@
 //! Decides whether a forced recovery may proceed on this node, and exports the state for backups.
 
+use super::conclusions::is_advertised;
 use super::snapshot::Snapshot;
-use super::verdict::is_advertised;
 use crate::admin::status::collector::StatusCollector;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;

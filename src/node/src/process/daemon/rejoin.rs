@@ -3,7 +3,7 @@
 //!
 //! A member refuses a connection if, for example, this node is a clone, runs from an old copy of
 //! its disk, or has the log of another epoch. [`crate::cluster::refusals`] turns the refusals into
-//! a [`Verdict`]. This module stores the verdict in the data directory and restarts the daemon, so
+//! a [`Reaction`]. This module stores it in the data directory and restarts the daemon, so
 //! that the next process puts it into effect.
 //!
 //! [`RefusalHandler::check_start`] runs before Raft starts. [`RefusalHandler::watch`] and
@@ -15,7 +15,7 @@ use crate::cluster::history::{EventKind, History, NewEvent, Severity};
 use crate::cluster::power_fencing::record::RecordFiles;
 use crate::cluster::power_fencing::task::PowerHandle;
 use crate::cluster::proposer::{ProposalError, Proposer};
-use crate::cluster::refusals::{LocalNode, RefusalJudge, Verdict, judge_refused};
+use crate::cluster::refusals::{LocalNode, Reaction, RefusalJudge, judge_refused};
 use crate::cluster::registration::{advance_epoch, register, register_key, request_demotion};
 use anyhow::{Result, bail};
 use hamesh_config::NodeConfig;
@@ -58,7 +58,7 @@ const FETCH_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// The time for which one command of a merge is retried, before the states are compared again.
 const MERGE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The inputs of a verdict that are known only while Raft runs.
+/// The inputs of a reaction that are known only while Raft runs.
 #[derive(Clone, Copy, Default)]
 struct Situation {
     /// See [`QuorumGrace`].
@@ -145,9 +145,9 @@ impl RefusalHandler {
             CLONE_SEARCH_DURATION
         };
         let contact = self.mesh.contact_members(&vacated, limit);
-        if let Some(verdict) = self.judge_during(contact).await {
+        if let Some(reaction) = self.judge_during(contact).await {
             self.mesh.close().await;
-            return self.store_verdict(verdict).await.map(Some);
+            return self.store_reaction(reaction).await.map(Some);
         }
         if !vacated.is_empty() {
             self.check_not_reported_as_clone()?;
@@ -155,13 +155,13 @@ impl RefusalHandler {
         Ok(None)
     }
 
-    /// Judges each refusal that arrives until `contact` completes, and returns the last verdict.
-    async fn judge_during(&self, contact: impl Future<Output = ()>) -> Option<Verdict> {
+    /// Judges each refusal that arrives until `contact` completes, and returns the last reaction.
+    async fn judge_during(&self, contact: impl Future<Output = ()>) -> Option<Reaction> {
         let mut contact = std::pin::pin!(contact);
         let mut refusals = self.mesh.refused_by();
         let mut refused_peers = self.mesh.refused();
         let mut judge = RefusalJudge::default();
-        let mut verdict = None;
+        let mut reaction = None;
         let mut is_finished = false;
 
         while !is_finished {
@@ -170,17 +170,17 @@ impl RefusalHandler {
                 Ok(()) = refusals.changed() => {}
                 Ok(()) = refused_peers.changed() => {}
             }
-            verdict = self
-                .current_verdict(&mut judge, Situation::default())
-                .or(verdict);
+            reaction = self
+                .current_reaction(&mut judge, Situation::default())
+                .or(reaction);
         }
 
-        verdict
+        reaction
     }
 
     /// Fails if no member has accepted this process, and one has reported it as a duplicate.
     ///
-    /// A director gets no verdict from the report of a witness, because a witness must not be
+    /// A director does not react to the report of a witness, because a witness must not be
     /// able to disable it permanently. After a change of address it may still be a clone, so
     /// this start fails.
     fn check_not_reported_as_clone(&self) -> Result<()> {
@@ -236,17 +236,17 @@ impl RefusalHandler {
                 had_quorum_recently: grace.end().is_some(),
                 has_tie_breaker: view.state.tie_breaker.is_some(),
             };
-            match self.current_verdict(&mut judge, situation) {
-                Some(Verdict::Overrule(rival)) => {
+            match self.current_reaction(&mut judge, situation) {
+                Some(Reaction::Overrule(rival)) => {
                     self.overrule(rival, proposer).await;
                     sleep(OVERRULE_RETRY_INTERVAL).await;
                     continue;
                 }
-                Some(verdict) => {
-                    if let Some(fault) = self.log_fault_of(&verdict) {
+                Some(reaction) => {
+                    if let Some(fault) = self.log_fault_of(&reaction) {
                         raft.abandon_log(fault);
                     }
-                    return self.store_verdict(verdict).await;
+                    return self.store_reaction(reaction).await;
                 }
                 None => {}
             }
@@ -276,10 +276,11 @@ impl RefusalHandler {
     }
 }
 
-/// Reaching a verdict, and storing it.
+/// Choosing a reaction, and storing it.
 impl RefusalHandler {
-    /// Returns the verdict on the current refusals, both those by the peers and those by this node.
-    fn current_verdict(&self, judge: &mut RefusalJudge, situation: Situation) -> Option<Verdict> {
+    /// Returns the reaction to the current refusals, both those by the peers and those by this
+    /// node.
+    fn current_reaction(&self, judge: &mut RefusalJudge, situation: Situation) -> Option<Reaction> {
         let credentials = self.identity.credentials();
         let local = LocalNode {
             id: self.identity.record.id,
@@ -291,40 +292,40 @@ impl RefusalHandler {
             had_quorum_recently: situation.had_quorum_recently,
         };
 
-        let verdict = judge.judge(local, &self.mesh.refused_by().borrow());
+        let reaction = judge.judge(local, &self.mesh.refused_by().borrow());
         let refused = self.mesh.refused().borrow().clone();
-        let verdict = verdict.or_else(|| judge_refused(local, &refused));
-        if verdict.is_none() && situation.has_tie_breaker {
+        let reaction = reaction.or_else(|| judge_refused(local, &refused));
+        if reaction.is_none() && situation.has_tie_breaker {
             return judge.judge_removed(local, &refused, wall_now());
         }
-        verdict
+        reaction
     }
 
-    /// Returns the reason why `verdict` makes the log unusable, or `None` if the log stays in use.
-    fn log_fault_of(&self, verdict: &Verdict) -> Option<LogFault> {
+    /// Returns the reason why `reaction` makes the log unusable, or `None` if the log stays in use.
+    fn log_fault_of(&self, reaction: &Reaction) -> Option<LogFault> {
         let known = self.store.status().fault();
-        match verdict {
-            Verdict::Follow(_) if known == Some(LogFault::PairEnded) => known,
-            Verdict::Follow(_) => Some(LogFault::Superseded),
-            Verdict::Rejoin { .. } => known.or(Some(LogFault::Reverted)),
-            Verdict::GiveUpVote => Some(LogFault::Reverted),
-            Verdict::Stop(_) | Verdict::Renumber { .. } | Verdict::Overrule(_) => None,
+        match reaction {
+            Reaction::Follow(_) if known == Some(LogFault::PairEnded) => known,
+            Reaction::Follow(_) => Some(LogFault::Superseded),
+            Reaction::Rejoin { .. } => known.or(Some(LogFault::Reverted)),
+            Reaction::GiveUpVote => Some(LogFault::Reverted),
+            Reaction::Stop(_) | Reaction::Renumber { .. } | Reaction::Overrule(_) => None,
         }
     }
 
-    /// Writes the consequences of `verdict` to the data directory, and returns how to restart.
+    /// Writes the consequences of `reaction` to the data directory, and returns how to restart.
     ///
-    /// Fails with the refusal if the verdict is to stop permanently.
-    async fn store_verdict(&self, verdict: Verdict) -> Result<Exit> {
+    /// Fails with the refusal if the reaction is to stop permanently.
+    async fn store_reaction(&self, reaction: Reaction) -> Result<Exit> {
         // The status comes first. A crash must not leave a new incarnation or log origin on a log
         // that still counts as usable.
-        let fault = self.log_fault_of(&verdict);
+        let fault = self.log_fault_of(&reaction);
         if let Some(fault) = fault {
             self.save_fault(fault).await?;
         }
 
         let handler = self.clone();
-        spawn_blocking(move || handler.write_verdict(verdict)).await??;
+        spawn_blocking(move || handler.write_reaction(reaction)).await??;
 
         Ok(if fault.is_some() {
             Exit::AbandonLog
@@ -333,11 +334,11 @@ impl RefusalHandler {
         })
     }
 
-    /// Performs the blocking part of [`Self::store_verdict`].
-    fn write_verdict(&self, verdict: Verdict) -> Result<()> {
-        match verdict {
-            Verdict::Stop(refusal) => return Err(self.data_dir.record_refusal(refusal)),
-            Verdict::Follow(log) => {
+    /// Performs the blocking part of [`Self::store_reaction`].
+    fn write_reaction(&self, reaction: Reaction) -> Result<()> {
+        match reaction {
+            Reaction::Stop(refusal) => return Err(self.data_dir.record_refusal(refusal)),
+            Reaction::Follow(log) => {
                 tracing::warn!(
                     epoch = log.epoch.counter,
                     "following a director into a newer epoch"
@@ -354,7 +355,7 @@ impl RefusalHandler {
                 });
                 write_record(self.data_dir.path(), &record)?;
             }
-            Verdict::Rejoin { known } | Verdict::Renumber { known } => {
+            Reaction::Rejoin { known } | Reaction::Renumber { known } => {
                 tracing::warn!(
                     known,
                     "a member has seen a start that the data directory lacks"
@@ -362,18 +363,18 @@ impl RefusalHandler {
                 self.store
                     .save_incarnation(known.max(self.store.incarnation()))?;
             }
-            Verdict::GiveUpVote => {
+            Reaction::GiveUpVote => {
                 tracing::warn!(
                     "a director has a change of the voters that the data directory lacks"
                 );
             }
-            Verdict::Overrule(_) => {}
+            Reaction::Overrule(_) => {}
         }
 
         Ok(())
     }
 
-    /// Names the log of `state` in `node.toml`, unless a verdict has made it unusable meanwhile.
+    /// Names the log of `state` in `node.toml`, unless a reaction has made it unusable meanwhile.
     /// Blocks on the disk.
     pub(super) fn record_own_log(&self, state: &State) -> Result<()> {
         let _guard = lock(&self.record_lock);

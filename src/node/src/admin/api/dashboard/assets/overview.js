@@ -23,7 +23,7 @@ export const overviewPage = {
     const linkToRest = (page, items, noun) =>
       items.length > PREVIEW_ROWS && link(page, `All ${formatCount(items.length, noun)}`);
     return [
-      verdict(context),
+      headline(context),
       section(
         "vips",
         "VIPs",
@@ -50,11 +50,11 @@ export const overviewPage = {
   },
 };
 
-function verdict({ status, isStale }) {
+function headline({ status, isStale }) {
   const health = HEALTH[status.health];
   const { tone, label } = isStale ? UNKNOWN : health;
   const text = isStale ? `Last known: ${health.label}.` : summarizeVips(status);
-  return h("div.panel.verdict", { class: tone }, icon(tone), h("div", h("h1", { tabindex: -1 }, label), h("p", text)));
+  return h("div.panel.headline", { class: tone }, icon(tone), h("div", h("h1", { tabindex: -1 }, label), h("p", text)));
 }
 
 /** Covers all VIPs, also those for which the table has no room. */
