@@ -1,10 +1,10 @@
 //! Predicts the effect of a new configuration on this director.
 //!
-//! [`check_node`] combines the results of the `rehearsal` with the state of the running instances.
+//! [`check_node`] combines the results of the `preflight` with the state of the running instances.
 //! Throughout, `old` is the running configuration and `new` is the proposed one.
 
 use super::inputs::Checked;
-use super::rehearsal::{
+use super::preflight::{
     Outcome, TestedTracker, find_address_users, running_position, test_services, test_trackers,
 };
 use crate::checks::track::{TrackHandle, TrackState, effective_priority, priority_delta};

@@ -3,7 +3,7 @@
 use super::check::check_node;
 use super::harm::{Baseline, find_faults};
 use super::inputs::RolloutInputs;
-use super::rehearsal::new_scripts;
+use super::preflight::new_scripts;
 use super::store::{Store, check_restorable, check_writable};
 use crate::cluster::history::{EventKind, NewEvent, Severity, summarize_names};
 use crate::cluster::rpc::{
@@ -147,7 +147,7 @@ impl Rollout {
             Ok(new) => new,
             Err(error) => return Err(self.explain_rejection(error, &requester)),
         };
-        self.record_rehearsals(&new_scripts(&old, &new.config), &requester);
+        self.record_tested_scripts(&new_scripts(&old, &new.config), &requester);
 
         let RolloutInputs {
             failover, trackers, ..
@@ -182,7 +182,7 @@ impl Rollout {
     }
 
     /// Records that the tracking `scripts` have run for a text of `requester`.
-    fn record_rehearsals(&self, scripts: &BTreeSet<String>, requester: &str) {
+    fn record_tested_scripts(&self, scripts: &BTreeSet<String>, requester: &str) {
         if scripts.is_empty() {
             return;
         }

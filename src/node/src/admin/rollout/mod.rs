@@ -1,7 +1,7 @@
 //! Puts one `cluster.toml` into effect on all nodes, and rolls it back if it does harm.
 //!
 //! 1. `coordinator` has every reachable director validate the text (`check`) and try its new checks
-//!    and addresses (`rehearsal`). It combines the results (`plan`).
+//!    and addresses (`preflight`). It combines the results (`plan`).
 //! 2. It sends the text to these directors, and commits its digest as a pending revision.
 //! 3. On each node, `installer` reloads the text and writes it to `cluster.toml`, as `reconciler`
 //!    decides.
@@ -19,7 +19,7 @@ mod harm;
 mod inputs;
 mod installer;
 mod plan;
-mod rehearsal;
+mod preflight;
 mod store;
 mod trial_runner;
 
@@ -28,7 +28,7 @@ pub use coordinator::Change;
 pub(crate) use coordinator::{MAX_TEXT_BYTES, RolloutError};
 pub(crate) use inputs::{Checked, LocalStatus, Reload, RolloutInputs};
 pub use plan::Plan;
-pub(crate) use rehearsal::{Outcome, REHEARSAL_TIMEOUT, new_scripts};
+pub(crate) use preflight::{Outcome, PREFLIGHT_TIMEOUT, new_scripts};
 #[cfg(test)]
 pub(crate) use store::Store;
 

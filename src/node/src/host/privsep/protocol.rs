@@ -123,7 +123,7 @@ pub enum ReloadStep {
     CheckAdminSocket,
     /// Runs these tracking scripts once, and checks that the new resources are installed. Returns
     /// a [`PrivilegedTests`].
-    Rehearse(BTreeSet<String>),
+    Preflight(BTreeSet<String>),
     /// Opens the FIFOs of the new configuration. This is the last step that can fail.
     Prepare,
     /// Puts the new configuration into effect.
@@ -158,7 +158,7 @@ pub struct Startup {
     pub follows_crash: bool,
 }
 
-/// The reply to [`ReloadStep::Rehearse`]. A test that takes too long has no entry.
+/// The reply to [`ReloadStep::Preflight`]. A test that takes too long has no entry.
 #[derive(Default, Serialize, Deserialize)]
 pub struct PrivilegedTests {
     /// The outcome of each tracking script, by name.

@@ -50,8 +50,11 @@ impl Candidate {
     }
 
     /// Makes the supervisor run the tracking `scripts` once, and check the new resources.
-    pub async fn rehearse(&mut self, scripts: BTreeSet<String>) -> io::Result<PrivilegedTests> {
-        self.connection.call(&ReloadStep::Rehearse(scripts)).await
+    pub async fn run_preflight(
+        &mut self,
+        scripts: BTreeSet<String>,
+    ) -> io::Result<PrivilegedTests> {
+        self.connection.call(&ReloadStep::Preflight(scripts)).await
     }
 }
 

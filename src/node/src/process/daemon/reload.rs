@@ -319,7 +319,7 @@ impl Reload for Reloader {
 
             let Transition { old, mut candidate } = transition;
             let names = new_scripts(&old, &candidate.config);
-            let tests = candidate.rehearse(names).await?;
+            let tests = candidate.run_preflight(names).await?;
             Ok(Checked {
                 config: candidate.config,
                 tests,

@@ -6,7 +6,7 @@
 use super::revisions::{self, Revision};
 use super::state::{LoadedConfig, State};
 use super::{files, resource_requests, systemd, upgrade};
-use crate::admin::rollout::{Outcome, REHEARSAL_TIMEOUT};
+use crate::admin::rollout::{Outcome, PREFLIGHT_TIMEOUT};
 use crate::host::keepalived::{STAND_IN_COMMAND, find_ignored_edit};
 use crate::host::notify::{Fifo, FinishReason, Notice, ServiceChange, open_fifos};
 use crate::host::privsep::{
@@ -399,8 +399,8 @@ impl Server {
                 ReloadStep::CheckAdminSocket => {
                     blocking(move || files::bind_admin_socket(&config.admin.socket).map(drop)).await
                 }
-                ReloadStep::Rehearse(scripts) => {
-                    let tests = rehearse(running.clone(), config, &scripts).await;
+                ReloadStep::Preflight(scripts) => {
+                    let tests = run_preflight(running.clone(), config, &scripts).await;
                     connection.reply(Ok(tests)).await?;
                     continue;
                 }
@@ -463,7 +463,7 @@ async fn prepare_commit(
 }
 
 /// Performs the tests of the configuration `new` that need root. A witness has none.
-async fn rehearse(
+async fn run_preflight(
     running: Arc<Config>,
     new: Arc<Config>,
     scripts: &BTreeSet<String>,
@@ -478,7 +478,7 @@ async fn rehearse(
     });
     let (scripts, resources) = tokio::join!(
         run_track_scripts(&new, scripts),
-        timeout(REHEARSAL_TIMEOUT, resources)
+        timeout(PREFLIGHT_TIMEOUT, resources)
     );
 
     let resource_faults = match resources {
@@ -521,7 +521,7 @@ async fn run_track_scripts(config: &Config, names: &BTreeSet<String>) -> BTreeMa
         if names.contains(name) {
             let job = Job::new(script.command.clone(), script.timeout, Output::Capture);
             runs.push(async move {
-                let completion = timeout(REHEARSAL_TIMEOUT, process::run(&job)).await.ok()?;
+                let completion = timeout(PREFLIGHT_TIMEOUT, process::run(&job)).await.ok()?;
                 Some((name.clone(), completion.into_result()))
             });
         }

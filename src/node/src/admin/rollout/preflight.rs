@@ -1,6 +1,6 @@
 //! Predicts whether a new configuration would work on this director, before it is installed.
 //!
-//! The rehearsal has three independent parts, whose results `check` combines:
+//! The preflight has three independent parts, whose results `check` combines:
 //!
 //! - [`test_trackers`] tests each tracked object that the configuration adds.
 //! - [`test_services`] probes the real servers of new and replaced services.
@@ -31,8 +31,8 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout};
 
 /// The time limit for one script or check. A slower one counts as neither success nor failure.
-pub const REHEARSAL_TIMEOUT: Duration = Duration::from_secs(5);
-/// The most services that one rehearsal tests, which bounds the number of open sockets.
+pub const PREFLIGHT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The most services that one preflight tests, which bounds the number of open sockets.
 const MAX_SERVICES: usize = 32;
 /// The most real servers that are tested for each service.
 const MAX_SERVERS_PER_SERVICE: usize = 8;
@@ -156,7 +156,7 @@ async fn test_tracker(
 
 /// Probes `address` once. Returns `None` if the probe could not run or took too long.
 async fn run_check(address: SocketAddr, check: &Check) -> Option<Outcome> {
-    let finished = timeout(REHEARSAL_TIMEOUT, probe::run(address, check))
+    let finished = timeout(PREFLIGHT_TIMEOUT, probe::run(address, check))
         .await
         .ok()?;
 
@@ -285,7 +285,7 @@ pub async fn find_address_users(
     }
 
     // The LANs may share a port, so simultaneous searches would be no faster.
-    let deadline = Instant::now() + REHEARSAL_TIMEOUT;
+    let deadline = Instant::now() + PREFLIGHT_TIMEOUT;
     let mut users = BTreeMap::new();
     for (lan, addresses) in lans {
         if Instant::now() >= deadline {
@@ -405,7 +405,7 @@ mod tests {
     use crate::testing::resolve_config;
     use hamesh_state::pool::{Approval, ListedServer, ServerList, Source};
 
-    /// Whether the rehearsal tests a new service that has two servers: 10.0.5.1:80 and `address`.
+    /// Whether the preflight tests a new service that has two servers: 10.0.5.1:80 and `address`.
     fn is_tested(address: &str, pool: Option<&Pool>) -> bool {
         let old = resolve_config("");
         let new = resolve_config(&format!(
