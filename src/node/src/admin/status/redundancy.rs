@@ -171,7 +171,7 @@ fn continues_alone(snapshot: &Snapshot, failed: NodeId, problems: &[Problem]) ->
         Guarantee::Quorum => None,
         Guarantee::TieBreaker if problems.iter().any(is_tie_breaker_on_director) => Some(false),
         Guarantee::TieBreaker if !is_running || has_problem(TIE_BREAKER_NOT_READY) => Some(false),
-        // A takeover begins a new log, and writes several files for that.
+        // A takeover would serve from memory, but its log could never be stored.
         Guarantee::TieBreaker | Guarantee::PowerFencing if has_problem(DISK_FAILED) => None,
         Guarantee::TieBreaker => Some(true),
         Guarantee::PowerFencing => {

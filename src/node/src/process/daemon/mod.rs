@@ -1,10 +1,10 @@
 //! The daemon process: starts and connects all components, and handles reloads, restarts and
 //! shutdown.
 //!
-//! `lifecycle` is the entry point. It first lets `new_log` complete a pending `takeover` or
-//! `recovery`, and then starts the cluster through `cluster_setup`. While the node runs, `reload`
-//! applies new configurations, and `restart`, `rejoin`, `takeover` and `listen_address` can each
-//! end the process so that the supervisor starts another.
+//! `lifecycle` is the entry point. It first lets `new_log` complete a pending `recovery`, and then
+//! starts the cluster through `cluster_setup`. While the node runs, `reload` applies new
+//! configurations, and `takeover` lets a director of a pair continue alone. `restart`, `rejoin` and
+//! `listen_address` can each end the process, so that the supervisor starts another.
 //!
 //! # Threads
 //!
