@@ -633,7 +633,7 @@ impl Grantor {
             let Some(sid) = self.find_grantee(&group, token) else {
                 continue;
             };
-            if self.state.sessions.get(&sid).map(|session| session.node) != Some(from) {
+            if self.state.session_node(sid) != Some(from) {
                 continue;
             }
 

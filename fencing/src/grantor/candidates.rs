@@ -141,7 +141,7 @@ impl Candidates<'_, '_> {
 
     /// Describes the session `sid` for the placement rule, apart from its hold-down.
     fn director(&self, group: &Group, sid: SessionId) -> Option<Director<SessionId>> {
-        let node = self.state.sessions.get(&sid)?.node;
+        let node = self.state.session_node(sid)?;
         let candidate = group.candidates.get(&sid);
 
         Some(Director {

@@ -409,8 +409,8 @@ impl<'a> Context<'a> {
     }
 
     fn is_drained(&self) -> bool {
-        let session = self.state.sessions.get(&self.sid);
-        session.is_some_and(|session| self.state.is_drained(session.node))
+        let node = self.state.session_node(self.sid);
+        node.is_some_and(|node| self.state.is_drained(node))
     }
 
     /// Whether this director wants to serve `group` with the granted definition.
@@ -919,7 +919,7 @@ impl Claims {
                 grants.push((name, holder));
             } else if let Some(successor) = &group.successor
                 && successor.sid == inputs.sid
-                && self.may_take_over(inputs, name, group)
+                && self.may_take_over(inputs, name, group, successor)
             {
                 grants.push((name, successor));
             }
@@ -928,16 +928,23 @@ impl Claims {
         grants
     }
 
-    /// Whether the holder has sent `TransferReady` or has lost its lease, or the successor has a
+    /// Whether the holder has sent `TransferReady` or has lost its lease, or `successor` has a
     /// claim already.
-    fn may_take_over(&self, inputs: Inputs<'_>, name: &str, group: &Group) -> bool {
-        let token = group.successor.as_ref().map(|grant| grant.token);
-        let is_claimed = self.groups.get(name).map(|claim| claim.token) == token;
-
-        let holder = group.holder.as_ref();
-        let session = holder.and_then(|holder| inputs.state.sessions.get(&holder.sid));
-        let message = session.map(|session| session.node).zip(token);
-        let is_ready = message.is_some_and(|message| self.ready_transfers.contains(&message));
+    fn may_take_over(
+        &self,
+        inputs: Inputs<'_>,
+        name: &str,
+        group: &Group,
+        successor: &Grant,
+    ) -> bool {
+        let is_claimed = self
+            .groups
+            .get(name)
+            .is_some_and(|claim| claim.token == successor.token);
+        let is_ready = inputs
+            .state
+            .holder_node(name)
+            .is_some_and(|node| self.ready_transfers.contains(&(node, successor.token)));
 
         is_claimed || is_ready || inputs.has_lapsed(group)
     }
@@ -1003,8 +1010,7 @@ impl Claims {
     /// A `TransferReady` for each successor and token whose groups are all closed here (rule "whole
     /// token").
     pub(super) fn transfer_notifications(&self, sid: SessionId, state: &State) -> Vec<Action> {
-        let node_of = |sid| state.sessions.get(&sid).map(|session| session.node);
-        let local_node = node_of(sid);
+        let local_node = state.session_node(sid);
 
         let mut closed = BTreeSet::new();
         let mut open = BTreeSet::new();
@@ -1013,12 +1019,12 @@ impl Claims {
             let (Some(holder), Some(successor)) = (&group.holder, &group.successor) else {
                 continue;
             };
-            let Some(node) = node_of(successor.sid) else {
+            let Some(node) = state.session_node(successor.sid) else {
                 continue;
             };
 
             // The recipient cannot tell the sessions of one node apart.
-            if node_of(holder.sid) != local_node {
+            if state.session_node(holder.sid) != local_node {
                 continue;
             }
 

@@ -64,9 +64,7 @@ impl State {
 
     /// Returns the node that holds `group`.
     pub fn holder_node(&self, group: &str) -> Option<NodeId> {
-        let holder = self.holder(group)?;
-        let session = self.sessions.get(&holder.sid)?;
-        Some(session.node)
+        self.session_node(self.holder(group)?.sid)
     }
 
     /// Returns the groups that `sid` holds.

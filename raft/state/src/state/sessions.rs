@@ -27,10 +27,15 @@ impl State {
         self.sessions.values().all(|session| !session.is_fenced())
     }
 
+    /// Returns the node that opened `sid`, unless that session has ended.
+    pub fn session_node(&self, sid: SessionId) -> Option<NodeId> {
+        self.sessions.get(&sid).map(|session| session.node)
+    }
+
     /// The name of the node that opened `sid`, for messages.
     pub fn session_owner(&self, sid: SessionId) -> String {
-        match self.sessions.get(&sid) {
-            Some(session) => self.node_name(session.node),
+        match self.session_node(sid) {
+            Some(node) => self.node_name(node),
             None => "an ended session".to_owned(),
         }
     }

@@ -117,12 +117,7 @@ pub fn forge_lease_messages(World { env, nodes, .. }: &mut World, _: NodeId) {
             }
         }
     }
-    let node_of = |grant: &Grant| {
-        raft.state
-            .sessions
-            .get(&grant.sid)
-            .map(|session| session.node)
-    };
+    let node_of = |grant: &Grant| raft.state.session_node(grant.sid);
     let handovers = || {
         let groups = raft.state.groups.values();
         groups.filter_map(|group| group.holder.as_ref().zip(group.successor.as_ref()))

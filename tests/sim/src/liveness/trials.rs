@@ -672,7 +672,7 @@ fn wait_for_heir(world: &mut World, group: &str, holder: NodeId) -> Option<(Node
 fn informed_heir(world: &World, group: &str) -> Option<(NodeId, FencingToken)> {
     let state = &world.checks.committed;
     let heir = state.groups.get(group)?.designated_heir()?;
-    let node = state.sessions.get(&heir.sid)?.node;
+    let node = state.session_node(heir.sid)?;
 
     let is_informed = world.node(node).raft()?.state == *state;
     is_informed.then_some((node, heir.token))

@@ -1007,7 +1007,7 @@ impl Cluster {
                 .holder(GROUP)
                 .into_iter()
                 .chain(state.successor(GROUP));
-            let node = |sid| state.sessions.get(&sid).map(|session| session.node);
+            let node = |sid| state.session_node(sid);
             let mut own = grants
                 .clone()
                 .filter(|holder| node(holder.sid) == Some(NodeId(at as u64 + 1)));

@@ -157,7 +157,7 @@ impl<'a> Standings<'a> {
         let state = &self.snapshot.state;
         let group = state.groups.get(&*self.snapshot.group_of(vip))?;
         let heir = group.designated_heir()?;
-        Some(state.sessions.get(&heir.sid)?.node)
+        state.session_node(heir.sid)
     }
 
     /// Whether no host on the LAN of `vip` replies to `node`.
