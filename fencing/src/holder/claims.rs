@@ -811,7 +811,9 @@ impl Claims {
             };
 
             let is_dismissed = group.dismissed_heir().is_some() && !inputs.has_lapsed(group);
-            let precedes_registration = Some(heir.token) <= self.registration_token;
+            let precedes_registration = self
+                .registration_token
+                .is_some_and(|registration_token| heir.token <= registration_token);
             if is_dismissed || precedes_registration {
                 self.groups
                     .entry(name.clone())
@@ -1041,9 +1043,15 @@ impl Claims {
         }
 
         // An heir with an old log may know a transferred group under any earlier token.
+        let follows_open_transfers = |node: &NodeId, token: &FencingToken| {
+            newest_open_transfers
+                .get(node)
+                .is_none_or(|newest| token > newest)
+        };
+
         closed
             .difference(&open)
-            .filter(|(node, token)| newest_open_transfers.get(node) < Some(token))
+            .filter(|(node, token)| follows_open_transfers(node, token))
             .map(|&(node, token)| Action::SendTransferReady(node, token))
             .collect()
     }
