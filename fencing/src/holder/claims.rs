@@ -179,11 +179,12 @@ impl Claim {
             return None;
         }
 
+        let state = context.inputs.state;
         let held_addresses = context.held_addresses();
         let mut target = wanted.clone();
         target.addresses.retain(|address| {
             held_addresses.get(address).is_none_or(|holder| {
-                let rival = context.state.find_rival(group, wanted, *address, holder);
+                let rival = state.find_rival(group, wanted, *address, holder);
                 rival.is_none()
             })
         });
@@ -199,7 +200,7 @@ impl Claim {
     /// Takes the next step towards `target`.
     fn amend(
         &mut self,
-        context: &Context<'_>,
+        inputs: Inputs<'_>,
         group: &GroupName,
         grant: &Grant,
         target: GroupDefinition,
@@ -219,13 +220,13 @@ impl Claim {
         }
 
         let open = intersection(self.open_addresses(grant), &target);
-        let is_holder = context.state.holder(group) == Some(grant);
-        let heir = context.state.heir(group);
+        let is_holder = inputs.state.holder(group) == Some(grant);
+        let heir = inputs.state.heir(group);
         let may_propose = is_holder && heir.is_none_or(|heir| heir.definition == target);
         let is_due = self.amendment.as_ref().is_none_or(|pending| {
             let is_retry_due = pending
                 .proposed_at
-                .is_none_or(|at| context.now.since(at) >= RETRY_INTERVAL);
+                .is_none_or(|at| inputs.now.since(at) >= RETRY_INTERVAL);
             pending.open != open || (may_propose && is_retry_due)
         });
         if !is_due {
@@ -244,7 +245,7 @@ impl Claim {
         self.amendment = Some(Amendment {
             since: grant.since,
             open,
-            proposed_at: may_propose.then_some(context.now),
+            proposed_at: may_propose.then_some(inputs.now),
         });
 
         actions
@@ -280,6 +281,7 @@ impl Claim {
         batch: &mut ClaimBatch,
         actions: &mut Vec<Action>,
     ) {
+        let inputs = context.inputs;
         let is_wanted = wanted == Some(&grant.definition);
         let awaits_successor = context.awaits_successor(group, grant);
 
@@ -292,29 +294,29 @@ impl Claim {
             }
             Step::Resumed if context.awaits_candidacy(group) => {}
             // Only a transfer interrupts a claim, because the kernel may be slow or hang.
-            Step::Claiming if !context.is_transferring(group) => {}
-            Step::Held if is_wanted && context.must_exchange(group, self.token) => {
-                self.to = Some(context.sid);
+            Step::Claiming if !inputs.is_transferring(group) => {}
+            Step::Held if is_wanted && inputs.must_exchange(group, self.token) => {
+                self.to = Some(inputs.sid);
                 self.cause = ReleaseCause::TokenExchanged;
                 self.unclaim(group, actions);
             }
             Step::Held
                 if !is_wanted
-                    && let Some(delay) = context.withdrawal_delay(group, awaits_successor) =>
+                    && let Some(delay) = inputs.withdrawal_delay(group, awaits_successor) =>
             {
-                self.cause = context.release_cause(group);
+                self.cause = inputs.release_cause(group);
                 self.step = Step::Withdrawing {
-                    until: context.now + delay,
+                    until: inputs.now + delay,
                 };
                 actions.push(Action::Withdraw(group.clone()));
             }
             Step::Withdrawing { until } => {
-                if context.now.reached(until) {
+                if inputs.now.reached(until) {
                     self.unclaim(group, actions);
                 }
             }
             Step::Resumed | Step::Claiming | Step::Held if !is_wanted && !awaits_successor => {
-                self.cause = context.release_cause(group);
+                self.cause = inputs.release_cause(group);
                 self.unclaim(group, actions);
             }
             Step::Resumed | Step::Claiming | Step::Held | Step::Unclaiming | Step::Releasing => {}
@@ -338,7 +340,7 @@ pub(super) struct Inputs<'a> {
     pub(super) candidacies: &'a BTreeMap<GroupName, Candidacy>,
 }
 
-impl Inputs<'_> {
+impl<'a> Inputs<'a> {
     /// Whether the successor of `group` may claim it because the holder's lease has lapsed.
     fn has_lapsed(&self, group: &Group) -> bool {
         let (Some(holder), Some(heir)) = (&group.holder, group.lapse_successor()) else {
@@ -346,23 +348,7 @@ impl Inputs<'_> {
         };
         self.lapses.has_lapsed_since_naming(holder, heir)
     }
-}
 
-/// The [`Inputs`], and the values that all groups derive from them.
-struct Context<'a> {
-    now: LeaseInstant,
-    sid: SessionId,
-    state: &'a State,
-    stopping_since: Option<LeaseInstant>,
-    resume_deadline: Option<LeaseInstant>,
-    candidacies: &'a BTreeMap<GroupName, Candidacy>,
-    /// Whether the stop waits for the successor of any group.
-    any_expects_successor: bool,
-    /// Computed on first use, because only amendments need it.
-    held_addresses: OnceCell<BTreeMap<IpAddr, &'a GroupName>>,
-}
-
-impl<'a> Context<'a> {
     /// The definition with which this director wants to serve `group`, unless it must give the
     /// group up.
     fn wanted_definition(&self, group: &str) -> Option<&'a GroupDefinition> {
@@ -441,28 +427,6 @@ impl<'a> Context<'a> {
             && has_possible_successor(group, self.sid, &grant.definition, self.state)
     }
 
-    /// Whether a stopping holder keeps serving `group` until the leader has named successors.
-    fn awaits_successor(&self, group: &str, grant: &Grant) -> bool {
-        // Routing daemons batch updates. A batch that an anycast VIP opens early would also carry
-        // the withdrawal of a routed VIP ahead of its successor's announcement.
-        if split_anycast_group(group).is_some() {
-            self.any_expects_successor
-        } else {
-            self.expects_successor(group, grant)
-        }
-    }
-
-    /// Whether to keep a resumed group that has no candidacy yet, because its VRRP instance may
-    /// still be starting.
-    fn awaits_candidacy(&self, group: &str) -> bool {
-        self.stopping_since.is_none()
-            && self
-                .resume_deadline
-                .is_some_and(|until| !self.now.reached(until))
-            && !self.candidacies.contains_key(group)
-            && !self.is_transferring(group)
-    }
-
     /// How long to keep serving `group` after its routes are withdrawn.
     fn withdrawal_delay(&self, group: &str, awaits_successor: bool) -> Option<Duration> {
         // Serving on only helps while routers are switching to another director.
@@ -474,10 +438,47 @@ impl<'a> Context<'a> {
 
         self.candidacies.get(group)?.withdrawal_delay
     }
+}
+
+/// The [`Inputs`], and the values that all groups share during one call to [`Claims::reconcile`].
+struct Context<'a> {
+    inputs: Inputs<'a>,
+    resume_deadline: Option<LeaseInstant>,
+    /// Whether the stop waits for the successor of any group.
+    any_expects_successor: bool,
+    /// Computed on first use, because only amendments need it.
+    held_addresses: OnceCell<BTreeMap<IpAddr, &'a GroupName>>,
+}
+
+impl<'a> Context<'a> {
+    /// Whether a stopping holder keeps serving `group` until the leader has named successors.
+    fn awaits_successor(&self, group: &str, grant: &Grant) -> bool {
+        // Routing daemons batch updates. A batch that an anycast VIP opens early would also carry
+        // the withdrawal of a routed VIP ahead of its successor's announcement.
+        if split_anycast_group(group).is_some() {
+            self.any_expects_successor
+        } else {
+            self.inputs.expects_successor(group, grant)
+        }
+    }
+
+    /// Whether to keep a resumed group that has no candidacy yet, because its VRRP instance may
+    /// still be starting.
+    fn awaits_candidacy(&self, group: &str) -> bool {
+        let inputs = self.inputs;
+        let is_resuming = self
+            .resume_deadline
+            .is_some_and(|until| !inputs.now.reached(until));
+
+        is_resuming
+            && inputs.stopping_since.is_none()
+            && !inputs.candidacies.contains_key(group)
+            && !inputs.is_transferring(group)
+    }
 
     fn held_addresses(&self) -> &BTreeMap<IpAddr, &'a GroupName> {
         self.held_addresses
-            .get_or_init(|| self.state.held_addresses())
+            .get_or_init(|| self.inputs.state.held_addresses())
     }
 }
 
@@ -747,31 +748,18 @@ impl Claims {
         record: &LeaseRecord,
         actions: &mut Vec<Action>,
     ) {
-        let Inputs {
-            now,
-            sid,
-            state,
-            stopping_since,
-            candidacies,
-            ..
-        } = inputs;
-        self.unclaim_lost(sid, state, actions);
+        self.unclaim_lost(inputs.sid, inputs.state, actions);
         self.decline_inheritances(inputs);
 
         let grants = self.usable_grants(inputs);
-        let mut context = Context {
-            now,
-            sid,
-            state,
-            stopping_since,
+        let context = Context {
+            inputs,
             resume_deadline: self.resume_deadline,
-            candidacies,
-            any_expects_successor: false,
+            any_expects_successor: grants
+                .iter()
+                .any(|(group, grant)| inputs.expects_successor(group, grant)),
             held_addresses: OnceCell::new(),
         };
-        context.any_expects_successor = grants
-            .iter()
-            .any(|(group, grant)| context.expects_successor(group, grant));
 
         let mut batch = ClaimBatch::new(self.running_claims());
         batch.needs_record = self.forget_replaced_grants();
@@ -786,8 +774,8 @@ impl Claims {
 
         // A stop releases all groups at once by closing the session, unless a group that is still
         // served would keep the others down.
-        if stopping_since.is_none() || self.groups.values().any(Claim::is_held) {
-            self.propose_releases(now, state, record, actions);
+        if inputs.stopping_since.is_none() || self.groups.values().any(Claim::is_held) {
+            self.propose_releases(inputs.now, inputs.state, record, actions);
         }
     }
 
@@ -831,8 +819,9 @@ impl Claims {
         batch: &mut ClaimBatch,
         actions: &mut Vec<Action>,
     ) {
+        let inputs = context.inputs;
         let Some(claim) = self.groups.get_mut(group) else {
-            self.add_claim(context, group, grant, batch);
+            self.add_claim(inputs, group, grant, batch);
             return;
         };
 
@@ -841,7 +830,7 @@ impl Claims {
             return;
         }
 
-        let wanted = context.wanted_definition(group);
+        let wanted = inputs.wanted_definition(group);
         let target =
             wanted.and_then(|wanted| claim.amendment_target(context, group, grant, wanted));
         let Some(target) = target else {
@@ -854,7 +843,7 @@ impl Claims {
         batch.needs_record |= claim.has_finished_amendment(grant);
         batch
             .actions
-            .extend(claim.amend(context, group, grant, target));
+            .extend(claim.amend(inputs, group, grant, target));
 
         // After a crash, the next process must not resume an address that another group may hold by
         // then.
@@ -870,14 +859,14 @@ impl Claims {
     /// Starts to claim or to release a grant that has no claim yet.
     fn add_claim(
         &mut self,
-        context: &Context<'_>,
+        inputs: Inputs<'_>,
         group: &GroupName,
         grant: &Grant,
         batch: &mut ClaimBatch,
     ) {
         let is_overdue = self
             .resume_deadline
-            .is_some_and(|until| context.now.reached(until));
+            .is_some_and(|until| inputs.now.reached(until));
         let token = grant.token;
         let follows_registration = match self.registration_token {
             Some(registration_token) => token > registration_token,
@@ -886,20 +875,20 @@ impl Claims {
             None => return,
         };
 
-        let is_inherited = context.state.heir(group) == Some(grant) || grant.is_inherited();
-        let claim = if !context.wants_grant(group, grant) {
+        let is_inherited = inputs.state.heir(group) == Some(grant) || grant.is_inherited();
+        let claim = if !inputs.wants_grant(group, grant) {
             Claim {
-                cause: context.release_cause(group),
+                cause: inputs.release_cause(group),
                 ..Claim::new(token, Step::Releasing)
             }
-        } else if is_inherited && context.is_drained() {
+        } else if is_inherited && inputs.is_drained() {
             Claim {
                 cause: ReleaseCause::Drained,
                 ..Claim::new(token, Step::Releasing)
             }
         } else if !follows_registration {
             // An earlier process may have released the token.
-            Claim::exchange(token, context.sid)
+            Claim::exchange(token, inputs.sid)
         } else if batch.has_free_slot() {
             self.recorded_grants.insert((group.clone(), token));
             batch.push_claim(group, grant);
