@@ -270,19 +270,18 @@ impl Claim {
         }
     }
 
-    /// Takes the next step towards holding the group if `wanted` is the granted definition, or else
-    /// towards closing it.
+    /// Takes the next step towards holding the group if `grant` is wanted, or else towards closing
+    /// it.
     fn advance(
         &mut self,
         context: &Context<'_>,
         group: &GroupName,
         grant: &Grant,
-        wanted: Option<&GroupDefinition>,
+        is_wanted: bool,
         batch: &mut ClaimBatch,
         actions: &mut Vec<Action>,
     ) {
         let inputs = context.inputs;
-        let is_wanted = wanted == Some(&grant.definition);
         let awaits_successor = context.awaits_successor(group, grant);
 
         match self.step {
@@ -397,11 +396,6 @@ impl<'a> Inputs<'a> {
     fn is_drained(&self) -> bool {
         let node = self.state.session_node(self.sid);
         node.is_some_and(|node| self.state.is_drained(node))
-    }
-
-    /// Whether this director wants to serve `group` with the granted definition.
-    fn wants_grant(&self, group: &str, grant: &Grant) -> bool {
-        self.wanted_definition(group) == Some(&grant.definition)
     }
 
     /// Whether to exchange the claimed `token` for a newer one now.
@@ -820,8 +814,11 @@ impl Claims {
         actions: &mut Vec<Action>,
     ) {
         let inputs = context.inputs;
+        let wanted = inputs.wanted_definition(group);
+        let is_wanted = wanted == Some(&grant.definition);
+
         let Some(claim) = self.groups.get_mut(group) else {
-            self.add_claim(inputs, group, grant, batch);
+            self.add_claim(inputs, group, grant, is_wanted, batch);
             return;
         };
 
@@ -830,11 +827,10 @@ impl Claims {
             return;
         }
 
-        let wanted = inputs.wanted_definition(group);
         let target =
             wanted.and_then(|wanted| claim.amendment_target(context, group, grant, wanted));
         let Some(target) = target else {
-            claim.advance(context, group, grant, wanted, batch, actions);
+            claim.advance(context, group, grant, is_wanted, batch, actions);
             return;
         };
 
@@ -862,6 +858,7 @@ impl Claims {
         inputs: Inputs<'_>,
         group: &GroupName,
         grant: &Grant,
+        is_wanted: bool,
         batch: &mut ClaimBatch,
     ) {
         let is_overdue = self
@@ -876,7 +873,7 @@ impl Claims {
         };
 
         let is_inherited = inputs.state.heir(group) == Some(grant) || grant.is_inherited();
-        let claim = if !inputs.wants_grant(group, grant) {
+        let claim = if !is_wanted {
             Claim {
                 cause: inputs.release_cause(group),
                 ..Claim::new(token, Step::Releasing)
