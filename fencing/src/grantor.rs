@@ -24,7 +24,7 @@ use hamesh_state::command::{
     Release, SessionId,
 };
 use hamesh_state::membership::Membership;
-use hamesh_state::state::{Grant, Group, Session, State};
+use hamesh_state::state::{Grant, Group, Session, State, Succession};
 use heirs::{choose_heir, dismissed_heirs, is_blocked_by_heir};
 use losses::LossHistory;
 use replication::Replication;
@@ -1310,7 +1310,9 @@ impl Grantor {
         let has_groups = self.grantees.contains(&sid);
 
         let overdue = self.state.groups.iter().filter_map(|(name, group)| {
-            group.dismissed_heir().filter(|heir| heir.sid == sid)?;
+            group
+                .successor_as(Succession::DismissedHeir)
+                .filter(|heir| heir.sid == sid)?;
             let timers = self.groups.get(name)?;
             let dismissed = timers.successor_named?;
 

@@ -83,6 +83,6 @@ fn is_outranked(candidates: &Candidates<'_, '_>, holder: &Grant, heir: &Grant) -
 pub(super) fn dismissed_heirs(state: &State) -> BTreeSet<SessionId> {
     let groups = state.groups.values();
     groups
-        .filter_map(|group| Some(group.dismissed_heir()?.sid))
+        .filter_map(|group| Some(group.successor_as(Succession::DismissedHeir)?.sid))
         .collect()
 }

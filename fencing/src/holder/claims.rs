@@ -12,7 +12,7 @@ use hamesh_state::command::{
     Command, FencingToken, GroupDefinition, GroupName, NodeId, Release, SessionId,
     split_anycast_group,
 };
-use hamesh_state::state::{Grant, Group, State};
+use hamesh_state::state::{Grant, Group, State, Succession};
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -792,7 +792,8 @@ impl Claims {
                 continue;
             };
 
-            let is_dismissed = group.dismissed_heir().is_some() && !inputs.has_lapsed(group);
+            let is_dismissed =
+                group.succession == Some(Succession::DismissedHeir) && !inputs.has_lapsed(group);
             let precedes_registration = self
                 .registration_token
                 .is_some_and(|registration_token| heir.token <= registration_token);

@@ -81,9 +81,10 @@ impl State {
     }
 
     fn dismiss_heir(&mut self, name: &str, token: FencingToken, index: u64) -> Result {
-        let group = self.groups.get_mut(name).filter(|group| {
-            group.succession == Some(Succession::Heir) && token_owner(group.heir(), token).is_some()
-        });
+        let group = self
+            .groups
+            .get_mut(name)
+            .filter(|group| token_owner(group.successor_as(Succession::Heir), token).is_some());
         let group = Arc::make_mut(group.ok_or(CommandError::StaleToken(token))?);
 
         group.succession = Some(Succession::DismissedHeir);

@@ -224,6 +224,15 @@ pub enum Succession {
 }
 
 impl Group {
+    /// The successor, if its purpose is `succession`.
+    pub fn successor_as(&self, succession: Succession) -> Option<&Grant> {
+        if self.succession != Some(succession) {
+            return None;
+        }
+
+        self.successor.as_ref()
+    }
+
     /// The successor, if the group is being transferred to it.
     pub fn transfer(&self) -> Option<&Grant> {
         self.transfer_cause().and(self.successor.as_ref())
@@ -250,22 +259,6 @@ impl Group {
     pub fn lapse_successor(&self) -> Option<&Grant> {
         let transfer = self.transfer().filter(|grant| grant.is_inherited());
         self.heir().or(transfer)
-    }
-
-    /// The heir that takes over when the holder fails. `None` if the heir is dismissed.
-    pub fn designated_heir(&self) -> Option<&Grant> {
-        match self.succession? {
-            Succession::Heir => self.successor.as_ref(),
-            Succession::DismissedHeir | Succession::Transfer(_) => None,
-        }
-    }
-
-    /// The successor, if it is an heir that must release its token.
-    pub fn dismissed_heir(&self) -> Option<&Grant> {
-        match self.succession? {
-            Succession::DismissedHeir => self.successor.as_ref(),
-            Succession::Heir | Succession::Transfer(_) => None,
-        }
     }
 }
 

@@ -12,6 +12,7 @@ use crate::persistent_fault::PersistentFault;
 use crate::world::World;
 use hamesh_state::cause::{Fault, ReleaseCause};
 use hamesh_state::command::{Command, FencingToken, NodeId};
+use hamesh_state::state::Succession;
 use std::time::Duration;
 
 /// A trial returns `None` if the cluster does not meet its preconditions.
@@ -671,7 +672,7 @@ fn wait_for_heir(world: &mut World, group: &str, holder: NodeId) -> Option<(Node
 /// The heir of `group` and its token, if that node has applied every committed entry.
 fn informed_heir(world: &World, group: &str) -> Option<(NodeId, FencingToken)> {
     let state = &world.checks.committed;
-    let heir = state.groups.get(group)?.designated_heir()?;
+    let heir = state.groups.get(group)?.successor_as(Succession::Heir)?;
     let node = state.session_node(heir.sid)?;
 
     let is_informed = world.node(node).raft()?.state == *state;

@@ -42,7 +42,7 @@ use hamesh_kernel::thread::lock;
 use hamesh_mesh::pki::identity::Identity;
 use hamesh_state::codec::{LEVELS, LOG, RECORD, WIRE};
 use hamesh_state::command::{GroupDefinition, NodeId};
-use hamesh_state::state::{Grant, Member, State};
+use hamesh_state::state::{Grant, Member, State, Succession};
 use hamesh_state::voters;
 use std::borrow::Cow;
 use std::cell::LazyCell;
@@ -589,7 +589,7 @@ impl<'a> StatusBuilder<'a> {
         let external_master = local.and_then(|local| local.vrrp.state.followed_master());
         let has_holder_or_master = !holder_ids.is_empty() || external_master.is_some();
 
-        let heir = group.and_then(|group| group.designated_heir());
+        let heir = group.and_then(|group| group.successor_as(Succession::Heir));
         let standbys: Vec<_> = self
             .standings
             .rank(name)

@@ -7,7 +7,7 @@ use hamesh_config::VipMode;
 use hamesh_fencing::placement::{self, Director, LanFailover, Reason};
 use hamesh_state::cause::ReleaseCause;
 use hamesh_state::command::{NodeId, Role};
-use hamesh_state::state::{Candidate, CommandError, Member};
+use hamesh_state::state::{Candidate, CommandError, Member, Succession};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The relation of one member to one VIP. `Display` gives the reason of an ineligible member.
@@ -156,7 +156,7 @@ impl<'a> Standings<'a> {
     fn heir_node(&self, vip: &str) -> Option<NodeId> {
         let state = &self.snapshot.state;
         let group = state.groups.get(&*self.snapshot.group_of(vip))?;
-        let heir = group.designated_heir()?;
+        let heir = group.successor_as(Succession::Heir)?;
         state.session_node(heir.sid)
     }
 
