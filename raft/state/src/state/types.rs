@@ -272,19 +272,19 @@ pub struct Grant {
     /// The log index of the last change: the grant itself, the promotion from successor to holder,
     /// an amendment, or the dismissal of an heir.
     pub since: u64,
-    /// The session must apply the log up to this index to serve the group. An heir needs only its
-    /// naming, even after the holder's session has ended, because the voters report that to it.
-    /// A transfer to the heir keeps the index of the naming.
+    /// The session must apply the log up to this index to serve the group.
+    ///
+    /// For an heir, this is the index of the [`Command::ChooseHeirs`] entry that named it. The
+    /// voters report the end of the holder's lease to the heir, so the index is kept when the
+    /// holder's session ends, and when a transfer to the heir begins.
     pub required_index: u64,
     /// The virtual router and the addresses that the grant covers.
     pub definition: GroupDefinition,
 }
 
 impl Grant {
-    /// For a holder's grant: whether it was the heir when the previous holder's session ended. It
-    /// may itself have failed before that.
-    ///
-    /// For the grant of a transfer: whether its session was the heir when the transfer began.
+    /// Whether the grant has changed, but still requires only the entry that named its session as
+    /// the heir; see [`Self::required_index`]. That session may have failed since.
     pub fn is_inherited(&self) -> bool {
         self.required_index < self.since
     }
