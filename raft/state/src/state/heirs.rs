@@ -44,12 +44,17 @@ impl State {
     ///
     /// This is for a copy of the state that reports who serves. No decision may be based on it.
     pub fn anticipate_promotion(&mut self, group: &str, token: FencingToken, applied: u64) {
+        // A transfer to the heir replaces its token, and the heir claims the new one at once.
+        let is_replaced = self
+            .transfer(group)
+            .is_some_and(|transfer| self.token_at(transfer.required_index) == token);
+
         let Some(group) = self.groups.get_mut(group) else {
             return;
         };
 
         let group = Arc::make_mut(group);
-        if token_owner(group.successor.as_ref(), token).is_some() {
+        if is_replaced || token_owner(group.successor.as_ref(), token).is_some() {
             promote_successor(group, applied);
         } else {
             group.holder = None;

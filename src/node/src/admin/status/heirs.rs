@@ -33,14 +33,7 @@ impl ServingHeirs {
             holder.is_some_and(|holder| holder.token < *token)
         });
 
-        for (group, token) in &mut self.0 {
-            // The heir claims the token of a late transfer at once, before its report can arrive.
-            if let Some(transfer) = view.state.transfer(group)
-                && view.state.token_at(transfer.required_index) == *token
-            {
-                *token = transfer.token;
-            }
-
+        for (group, token) in &self.0 {
             Arc::make_mut(&mut view.state).anticipate_promotion(group, *token, view.applied);
         }
         self.0.keys().cloned().collect()
