@@ -26,6 +26,18 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Fact<T> {
         publish_json(gossip, self.key.to_owned(), value);
     }
 
+    /// Like [`Self::publish`], but does not wake the gossip task if `value` equals `published`,
+    /// which this function keeps up to date.
+    pub fn publish_if_changed(&self, gossip: &Gossip, value: &T, published: &mut Option<T>)
+    where
+        T: Clone + PartialEq,
+    {
+        if published.as_ref() != Some(value) {
+            self.publish(gossip, value);
+            *published = Some(value.clone());
+        }
+    }
+
     /// Deletes this node's value.
     pub fn remove(&self, gossip: &Gossip) {
         gossip.remove_fact(self.key);

@@ -69,8 +69,9 @@ pub async fn run(collector: Arc<StatusCollector>, follows_crash: bool) {
     let mut interruptions = InterruptionTracker::new(history.node_name(), follows_crash);
     let mut outages = OutageTracker::default();
     let mut lag = LagTracker::default();
-    let mut inherited = GroupTokens::new();
-    let mut had_session = None;
+    // Peers treat a missing list as an empty one.
+    let mut published_inherited = Some(GroupTokens::new());
+    let mut published_session = None;
 
     let mut timer = Timer::default();
     let mut failover_status = None;
@@ -90,16 +91,10 @@ pub async fn run(collector: Arc<StatusCollector>, follows_crash: bool) {
             LAGGING.publish(gossip, lagging);
         }
 
-        if inherited != snapshot.failover.director.inherited {
-            inherited.clone_from(&snapshot.failover.director.inherited);
-            INHERITED.publish(gossip, &inherited);
-        }
-
-        let has_session = snapshot.failover.director.session.is_some();
-        if had_session != Some(has_session) {
-            had_session = Some(has_session);
-            HAS_SESSION.publish(gossip, &has_session);
-        }
+        let director = &snapshot.failover.director;
+        let has_session = director.session.is_some();
+        INHERITED.publish_if_changed(gossip, &director.inherited, &mut published_inherited);
+        HAS_SESSION.publish_if_changed(gossip, &has_session, &mut published_session);
 
         let find_ending = |occurrence: &Occurrence| {
             Ending::find(occurrence, &snapshot, |vip| collector.trackers.status(vip))
