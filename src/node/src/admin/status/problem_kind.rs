@@ -150,12 +150,12 @@ pub enum ProblemKind {
     #[error("no holder")]
     NoHolder,
     #[error("its holder {holder} is unreachable, and too few voters are in service for a failover")]
-    FailoverBlocked {
+    FailoverLacksVoters {
         holder: String,
         unusable: Vec<String>,
     },
     #[error("its holder {holder} does not serve it, and the failover waits for the disks")]
-    FailoverStalled { holder: String, slow: Vec<String> },
+    FailoverAwaitsDisks { holder: String, slow: Vec<String> },
     #[error("its holder {0} does not serve it, because it cannot renew the lease")]
     HolderCannotRenew(String),
     #[error("no standby can take over")]
@@ -551,8 +551,8 @@ impl ProblemKind {
 
             // VIPs.
             Self::NoHolder
-            | Self::FailoverBlocked { .. }
-            | Self::FailoverStalled { .. }
+            | Self::FailoverLacksVoters { .. }
+            | Self::FailoverAwaitsDisks { .. }
             | Self::HolderCannotRenew(_)
             | Self::NotAnnounced => (NO_HOLDER, Critical),
             Self::NoStandby | Self::SingleAnnouncer => ("no_standby", Warning),
@@ -660,10 +660,10 @@ impl ProblemKind {
             Self::NoFailureMargin { unusable } | Self::NoFailover { unusable } => {
                 &format!("Bring {} back into service", unusable.join(", "))
             }
-            Self::FailoverStalled { slow, .. } => {
+            Self::FailoverAwaitsDisks { slow, .. } => {
                 &format!("Check the storage of {}", slow.join(", "))
             }
-            Self::FailoverBlocked { unusable, .. } => &format!(
+            Self::FailoverLacksVoters { unusable, .. } => &format!(
                 "Start or repair one of {}. If that is not possible, run `hamesh recover` on one \
                  director",
                 unusable.join(", ")

@@ -252,7 +252,7 @@ fn find_holder_problem(
         && let [holder] = holders[..]
         && snapshot.is_absent(holder)
     {
-        return Some(ProblemKind::FailoverBlocked {
+        return Some(ProblemKind::FailoverLacksVoters {
             holder: snapshot.state.node_name(holder),
             unusable: snapshot.node_names(&snapshot.unusable_voters()),
         });
@@ -261,7 +261,7 @@ fn find_holder_problem(
     if let [holder] = holders[..]
         && standings.waits_for_disks(vip, holder, ranking)
     {
-        return Some(ProblemKind::FailoverStalled {
+        return Some(ProblemKind::FailoverAwaitsDisks {
             holder: snapshot.state.node_name(holder),
             slow: snapshot.node_names(standings.stalling_voters()),
         });
