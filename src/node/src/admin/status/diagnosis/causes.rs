@@ -157,6 +157,8 @@ fn is_explained_by(problem: &Problem, causes: &[Problem]) -> bool {
 
 /// A node that cannot install the current revision differs from the others. `config apply`, the
 /// advice for drift, fails for the same reason until that node is corrected.
+///
+/// Unlike the entries of [`EXPLAINS`], this applies to any VIPs, and to the drift of the cluster.
 fn mark_drift_behind_revision(problems: &mut [Problem]) {
     let behind: BTreeSet<_> = problems
         .iter()
