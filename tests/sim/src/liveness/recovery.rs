@@ -8,13 +8,13 @@ use crate::node::Node;
 use crate::settings::INTERFACES;
 use crate::version::Version;
 use crate::world::World;
+use hamesh_config::LeaseProfile;
 use hamesh_state::command::{Command, SessionId};
 use std::time::Duration;
 
-/// The cluster must be stable this long after the last fault.
+/// The cluster must be stable this long after the last fault. This includes the expiry of a lease
+/// of the default length.
 pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(8);
-/// [`RECOVERY_TIMEOUT`] includes the expiry of a lease of this length.
-const LONGEST_COVERED_LEASE: Duration = Duration::from_secs(1);
 /// Stability must last for this long plus a renewal interval, which exposes a lease that is no
 /// longer renewed.
 const STABLE_TIME: Duration = Duration::from_millis(150);
@@ -54,7 +54,7 @@ pub fn wait_until_stable(world: &mut World, timeout: Duration) {
     let sessions = world.checks.committed.sessions.values();
     let long_lease = sessions
         .map(|session| session.ttl)
-        .filter(|ttl| *ttl > LONGEST_COVERED_LEASE)
+        .filter(|ttl| *ttl > LeaseProfile::default().ttl)
         .max();
     let timeout = timeout + long_lease.unwrap_or_default();
 
