@@ -14,7 +14,7 @@
 //! | `claims` | Claims and releases the granted groups |
 //! | `lapses` | Finds out whether the holders whose heir this session is have lost their lease |
 //! | `candidacy` | Tracks the groups that this director wants |
-//! | `deferral` | Lets other directors regain their groups after a loss of the quorum |
+//! | `head_start` | Lets other directors regain their groups after a loss of the quorum |
 //! | `lease_backoff` | Lengthens a lease that is lost repeatedly |
 //! | `relay` | Repeats proposals over the lease port |
 //!
@@ -23,7 +23,7 @@
 mod action;
 mod candidacy;
 mod claims;
-mod deferral;
+mod head_start;
 mod lapses;
 mod lease_backoff;
 mod relay;
@@ -35,12 +35,12 @@ use crate::record::LeaseRecord;
 use action::RETRY_INTERVAL;
 use candidacy::Candidacy;
 use claims::{Claims, Inputs};
-use deferral::Deferral;
 use hamesh_state::batch::split_into_batches;
 use hamesh_state::cause::ReleaseCause;
 use hamesh_state::command::{Command, FencingToken, GateId, GroupName, NodeId, SessionId};
 use hamesh_state::membership::Membership;
 use hamesh_state::state::{Candidate, State};
+use head_start::Deferral;
 use lapses::Lapses;
 use lease_backoff::LeaseBackoff;
 use relay::RelayTimer;
