@@ -14,7 +14,7 @@ mod transfers;
 
 use crate::clock::{LeaseInstant, promise_duration};
 use crate::message::{GrantChange, RelayedProposal, SessionActivity, SessionQuery, SessionReport};
-use crate::pace::{Pace, deferral_time, silence_limit, stale_limit};
+use crate::pace::{Pace, head_start_time, silence_limit, stale_limit};
 use crate::placement::{LanFailover, LanReachability};
 use candidates::{Candidates, Challenger};
 use hamesh_state::batch::split_into_batches;
@@ -820,7 +820,7 @@ impl Grantor {
         let sessions = self.state.sessions.iter().filter(|(sid, session)| {
             self.replication.is_replicating(now, session.node)
                 && self.time_until_stale(**sid, session).is_some()
-                && !self.is_deferring(now, **sid, session)
+                && !self.gives_head_start(now, **sid, session)
         });
         let responsive = sessions.map(|(sid, _)| *sid).collect();
 
@@ -848,13 +848,13 @@ impl Grantor {
     /// first").
     ///
     /// If this leader has kept its quorum, the standby's lapse did not affect any holder.
-    fn is_deferring(&self, now: LeaseInstant, sid: SessionId, session: &Session) -> bool {
+    fn gives_head_start(&self, now: LeaseInstant, sid: SessionId, session: &Session) -> bool {
         // The first renewal after the outage may not have arrived yet.
         let has_lapsed = self
             .local_activity
             .get(&sid)
-            .is_some_and(|local| local.is_deferring || local.renewal_age >= Some(session.ttl));
-        has_lapsed && now.since(self.quorum_since) < deferral_time(session.ttl)
+            .is_some_and(|local| local.gives_head_start || local.renewal_age >= Some(session.ttl));
+        has_lapsed && now.since(self.quorum_since) < head_start_time(session.ttl)
     }
 
     /// The pace of the session's renewals. A new holder renews like a standby until it has applied
@@ -1038,7 +1038,7 @@ impl Grantor {
                     .saturating_sub(local.idle_time);
                 timers.push(now + until_idle);
 
-                // A lapse of the lease can start a deferral.
+                // A lapse of the lease can begin a head start for the previous holders.
                 if let Some(age) = local.renewal_age {
                     timers.push(now + session.ttl.saturating_sub(age));
                 }
@@ -1048,7 +1048,7 @@ impl Grantor {
             let must_act = !self.has_acted(*sid)
                 || self.unreported.contains(sid)
                 || self.dismissed_heirs.contains(sid);
-            if is_stale || must_act || self.is_deferring(now, *sid, session) {
+            if is_stale || must_act || self.gives_head_start(now, *sid, session) {
                 timers.push(now + LAG_CHECK_INTERVAL);
             }
 

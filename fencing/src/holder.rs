@@ -40,7 +40,7 @@ use hamesh_state::cause::ReleaseCause;
 use hamesh_state::command::{Command, FencingToken, GateId, GroupName, NodeId, SessionId};
 use hamesh_state::membership::Membership;
 use hamesh_state::state::{Candidate, State};
-use head_start::Deferral;
+use head_start::HeadStart;
 use lapses::Lapses;
 use lease_backoff::LeaseBackoff;
 use relay::RelayTimer;
@@ -219,8 +219,8 @@ pub struct Holder {
     is_lease_needed: bool,
     /// See [`Renew::acted_index`].
     acted_index: u64,
-    /// The last [`Renew::is_deferring`] that was sent.
-    is_deferring: bool,
+    /// The last [`Renew::gives_head_start`] that was sent.
+    gives_head_start: bool,
     claims: Claims,
     lapses: Lapses,
     relay: RelayTimer,
@@ -228,7 +228,7 @@ pub struct Holder {
     catch_up_deadline: Option<LeaseInstant>,
 
     candidacies: BTreeMap<GroupName, Candidacy>,
-    deferral: Deferral,
+    head_start: HeadStart,
 
     /// The log index of `state`.
     applied: u64,
@@ -281,13 +281,13 @@ impl Holder {
             renewals: Renewals::default(),
             is_lease_needed: false,
             acted_index: 0,
-            is_deferring: false,
+            gives_head_start: false,
             claims: Claims::default(),
             lapses: Lapses::default(),
             relay: RelayTimer::default(),
             catch_up_deadline: None,
             candidacies: BTreeMap::new(),
-            deferral: Deferral::default(),
+            head_start: HeadStart::default(),
             applied: 0,
             state: Arc::new(State::default()),
             membership: Membership::default(),
@@ -558,7 +558,8 @@ impl Holder {
     ) {
         self.detect_slow_commit(&state);
         if self.live_session().is_some() && self.has_lapsed(now) {
-            self.deferral.on_lapse(now, self.identity.node, &self.state);
+            self.head_start
+                .on_lapse(now, self.identity.node, &self.state);
         }
         if is_other_log(&self.state, &state) {
             self.handle_takeover();
@@ -582,11 +583,11 @@ impl Holder {
             self.claims.set_registered(index, &self.state);
         }
 
-        // After a loss of the quorum, another director defers to this one for a short time. The
+        // After a loss of the quorum, another director waits for this one for a short time. The
         // retries have backed off during the outage, so they must speed up again.
         if let Phase::Opening { timeout, .. } = &mut self.phase {
             let peer_is_waiting = self
-                .deferral
+                .head_start
                 .take_waiting_peer(self.identity.node, &self.state);
             if peer_is_waiting {
                 *timeout = RETRY_INTERVAL;
@@ -596,7 +597,7 @@ impl Holder {
 
     /// Ends the waits that assume another director, or a leader that is slow to commit.
     fn handle_takeover(&mut self) {
-        self.deferral = Deferral::default();
+        self.head_start = HeadStart::default();
         if let Phase::Opening { .. } = self.phase {
             self.phase = Phase::UNOPENED;
         }
@@ -634,7 +635,7 @@ impl Holder {
             self.backoff
                 .on_renewed(now, self.timing.ttl, now.until(previous));
             if now.reached(previous) {
-                self.deferral
+                self.head_start
                     .on_lapse_ended(now, self.backoff.configured().ttl);
             }
         }
@@ -714,7 +715,7 @@ impl Holder {
                 let timers = stop
                     .chain(self.claims.timers())
                     .chain(candidacies)
-                    .chain(self.deferral.deadline());
+                    .chain(self.head_start.deadline());
                 now.next_expiry(timers)
             }
             // A resumed session can be stopped before the applied state contains it.
@@ -831,7 +832,7 @@ impl Holder {
     /// Enters [`Phase::Live`]. `self.timing` must already hold the durations of the new session.
     fn start_session(&mut self, now: LeaseInstant, sid: SessionId) {
         self.backoff.on_session_started(now, self.timing.ttl);
-        self.deferral.on_session_opened(
+        self.head_start.on_session_opened(
             now,
             self.identity.node,
             &self.state,
@@ -873,8 +874,8 @@ impl Holder {
         self.serve_session(now, sid, actions);
     }
 
-    /// Informs the deferral and the lease backoff that the session has expired or was fenced. Call
-    /// this before [`Self::end_session`].
+    /// Informs the head start and the lease backoff that the session has expired or was fenced.
+    /// Call this before [`Self::end_session`].
     fn note_loss(&mut self, now: LeaseInstant) {
         // After `Event::FencingFailed`, the holder lets the lease expire on purpose.
         if self.renewals.is_stopped() {
@@ -885,7 +886,7 @@ impl Holder {
         };
 
         if self.has_lapsed(now) {
-            self.deferral
+            self.head_start
                 .on_lease_expired(now, self.identity.node, self.applied, &self.state);
         }
 
@@ -997,15 +998,15 @@ impl Holder {
 
     /// Whether the session has no grant, nothing to do, and no other use for its lease.
     ///
-    /// A lengthened lease needs every renewal to find out whether the stalls continue. A deferral
-    /// needs them to announce its end on time.
+    /// A lengthened lease needs every renewal to find out whether the stalls continue. A head
+    /// start needs them to announce its end on time.
     fn is_quiet_standby(&self, now: LeaseInstant) -> bool {
         self.scan == Scan::Idle
             && self.claims.are_all_closed()
             && !self.is_granted
             && !self.is_lease_needed
-            && !self.is_deferring
-            && !self.deferral.follows_lapse(now)
+            && !self.gives_head_start
+            && !self.head_start.follows_lapse(now)
             && !self.is_lengthened()
             && self.shortening.is_none()
     }
@@ -1082,7 +1083,7 @@ impl Holder {
             let must_wait = declared.is_none()
                 && (candidacy.is_backing_off(now)
                     || self.claims.is_leaving(group)
-                    || self.deferral.is_deferred(now, group));
+                    || self.head_start.delays(now, group));
             if must_wait || !candidacy.is_proposal_due(now) {
                 continue;
             }
@@ -1127,14 +1128,14 @@ impl Holder {
         };
 
         let has_lapsed = self.has_lapsed(now);
-        self.is_deferring = has_lapsed || self.deferral.follows_lapse(now);
+        self.gives_head_start = has_lapsed || self.head_start.follows_lapse(now);
 
         let renew = Renew {
             sid,
             seq,
             process: self.identity.process,
             acted_index: self.acted_index,
-            is_deferring: self.is_deferring,
+            gives_head_start: self.gives_head_start,
             watched: self
                 .lapses
                 .start_query(now, seq, self.applied, self.timing.ttl),

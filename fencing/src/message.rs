@@ -106,7 +106,7 @@ pub struct Renew {
     /// Whether the lease of this standby has recently lapsed, perhaps together with a holder's.
     /// After a loss of the quorum, the standby must then not receive a group yet (rule "previous
     /// holder first").
-    pub is_deferring: bool,
+    pub gives_head_start: bool,
     /// The sessions whose heir the sender is, and on which it requests a [`LapseReport`].
     pub watched: BTreeSet<SessionId>,
     /// The sessions whose lease the sender has found to have lapsed. Voters stop acknowledging them
@@ -169,8 +169,8 @@ pub struct SessionActivity {
     pub renewal_age: Option<Duration>,
     /// The highest acknowledged [`Renew::acted_index`].
     pub acted_index: u64,
-    /// The last acknowledged [`Renew::is_deferring`].
-    pub is_deferring: bool,
+    /// The last acknowledged [`Renew::gives_head_start`].
+    pub gives_head_start: bool,
     /// The voter has applied the session's Fence and flushed it to disk, so it never acknowledges
     /// the session again.
     pub durably_fenced: bool,

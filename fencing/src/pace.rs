@@ -49,7 +49,7 @@ pub(crate) fn stale_limit(ttl: Duration, pace: Pace) -> Duration {
 ///
 /// The wait delays a failover if only this director had lost its lease, and the holder crashes
 /// next. The limits keep that failover within one lease plus 0.5 s.
-pub(crate) fn deferral_time(ttl: Duration) -> Duration {
+pub(crate) fn head_start_time(ttl: Duration) -> Duration {
     ttl.clamp(Duration::from_millis(400), Duration::from_secs(1))
 }
 

@@ -85,8 +85,8 @@ struct TrackedSession {
     promised_at: Option<LeaseInstant>,
     /// The highest [`Renew::acted_index`] that this voter has acknowledged.
     acted_index: u64,
-    /// The last acknowledged [`Renew::is_deferring`].
-    is_deferring: bool,
+    /// The last acknowledged [`Renew::gives_head_start`].
+    gives_head_start: bool,
     /// The log index of the applied Fence.
     fenced: Option<u64>,
     /// Whether an heir has listed the session in [`Renew::lapsed`].
@@ -195,7 +195,7 @@ impl Voter {
                 .promised_at
                 .map(|promised_at| now.since(promised_at)),
             acted_index: tracked.acted_index,
-            is_deferring: tracked.is_deferring,
+            gives_head_start: tracked.gives_head_start,
             durably_fenced: tracked
                 .fenced
                 .is_some_and(|index| index <= self.flushed_index),
@@ -305,7 +305,7 @@ impl Voter {
                 opened_at: now,
                 promised_at: None,
                 acted_index: 0,
-                is_deferring: false,
+                gives_head_start: false,
                 fenced: None,
                 has_lapsed: false,
                 silence_limit: None,
@@ -382,7 +382,7 @@ impl Voter {
 
         tracked.promised_at = Some(now);
         tracked.acted_index = tracked.acted_index.max(renew.acted_index);
-        tracked.is_deferring = renew.is_deferring;
+        tracked.gives_head_start = renew.gives_head_start;
 
         let membership = Membership {
             learners: Default::default(),

@@ -46,7 +46,7 @@ fn activity(idle: u64, acted_index: u64, durably_fenced: bool) -> SessionActivit
         idle_time: idle,
         renewal_age: Some(idle),
         acted_index,
-        is_deferring: false,
+        gives_head_start: false,
         durably_fenced,
     }
 }
@@ -298,7 +298,7 @@ fn lapsed_standby_is_skipped_only_after_a_loss_of_the_quorum() {
         .local_activity
         .get_mut(&standby)
         .unwrap()
-        .is_deferring = true;
+        .gives_head_start = true;
     let is_responsive = |fixture: &mut Fixture, millis| {
         fixture.tick(millis, &[]);
         fixture.grantor.responsive.contains(&standby)

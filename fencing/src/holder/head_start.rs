@@ -1,14 +1,14 @@
 //! Returns each group to its previous holder after a loss of the quorum.
 //!
 //! All leases end together then, and the first candidate to open a new session would receive every
-//! group. A director whose lease has expired therefore defers its candidacy for the groups that
-//! other directors held.
+//! group. A director whose lease has expired therefore delays its candidacy for the groups that
+//! other directors held, which gives them a head start.
 //!
 //! A standby's session can outlast its lease, and then keeps its candidacies. Its renewals report
 //! the lapse instead, and a leader that has just regained its quorum skips it.
 
 use crate::clock::LeaseInstant;
-use crate::pace::deferral_time;
+use crate::pace::head_start_time;
 use hamesh_state::command::{GroupName, NodeId};
 use hamesh_state::state::State;
 use std::collections::BTreeSet;
@@ -16,28 +16,28 @@ use std::time::Duration;
 
 /// Decides which candidacies this director delays after its lease has expired, and for how long.
 #[derive(Clone, Debug, Default, Hash)]
-pub(super) struct Deferral {
+pub(super) struct HeadStart {
     /// The groups whose last known holder is another director.
     groups: BTreeSet<GroupName>,
     /// A lease has expired, and the next session has not opened yet.
     has_expired: bool,
-    /// The end of the deferral. `None` from an expiry until the next session opens.
+    /// The end of the head start. `None` from an expiry until the next session opens.
     until: Option<LeaseInstant>,
     /// The applied log index at which this director lost groups of its own. It is cleared when any
     /// director opens a session.
     lost_index: Option<u64>,
-    /// The end of the deferral after a standby has renewed a lease that had lapsed.
+    /// The end of the head start after a standby has renewed a lease that had lapsed.
     lapse_until: Option<LeaseInstant>,
 }
 
-impl Deferral {
+impl HeadStart {
     /// Records which groups other directors hold in `state`. Call this once the lease of the local
     /// `node` has run out.
     ///
     /// A standby's session ends later than its lease. By then the leader may have expired the other
     /// sessions, so that the state no longer names the previous holders.
     pub(super) fn on_lapse(&mut self, now: LeaseInstant, node: NodeId, state: &State) {
-        // If the last deferral did not run to its end, its groups stay deferred in the next one.
+        // If the last head start did not run to its end, the next one includes its groups.
         if self.until.is_some_and(|until| now.reached(until)) {
             self.groups.clear();
             self.until = None;
@@ -70,8 +70,8 @@ impl Deferral {
         }
     }
 
-    /// Starts the deferral if the previous lease of `node` has expired. `ttl` is
-    /// the configured lease.
+    /// Begins the head start if the previous lease of `node` has expired. `ttl` is the configured
+    /// lease.
     pub(super) fn on_session_opened(
         &mut self,
         now: LeaseInstant,
@@ -94,12 +94,12 @@ impl Deferral {
                 self.note_holder(node, state, group);
             }
         }
-        self.until = Some(now + deferral_time(ttl));
+        self.until = Some(now + head_start_time(ttl));
     }
 
     /// Notes that a standby has renewed its lease after the end. `ttl` is the configured lease.
     pub(super) fn on_lapse_ended(&mut self, now: LeaseInstant, ttl: Duration) {
-        self.lapse_until = Some(now + deferral_time(ttl));
+        self.lapse_until = Some(now + head_start_time(ttl));
 
         // The session continues with its candidacies, so the noted holders are not needed.
         if self.until.is_none() {
@@ -107,7 +107,7 @@ impl Deferral {
         }
     }
 
-    /// Whether the deferral that [`Self::on_lapse_ended`] has started is still running.
+    /// Whether the head start that [`Self::on_lapse_ended`] has begun is still running.
     pub(super) fn follows_lapse(&self, now: LeaseInstant) -> bool {
         self.lapse_until.is_some_and(|until| !now.reached(until))
     }
@@ -125,8 +125,8 @@ impl Deferral {
         }
     }
 
-    /// Whether the quorum has returned since `node` lost its groups, so that other directors defer
-    /// to `node`. Returns true only once per loss.
+    /// Whether the quorum has returned since `node` lost its groups, so that other directors wait
+    /// for `node`. Returns true only once per loss.
     pub(super) fn take_waiting_peer(&mut self, node: NodeId, state: &State) -> bool {
         let Some(lost_index) = self.lost_index else {
             return false;
@@ -152,7 +152,7 @@ impl Deferral {
     }
 
     /// Whether the candidacy for `group` must still wait.
-    pub(super) fn is_deferred(&self, now: LeaseInstant, group: &str) -> bool {
+    pub(super) fn delays(&self, now: LeaseInstant, group: &str) -> bool {
         self.until.is_some_and(|until| !now.reached(until)) && self.groups.contains(group)
     }
 

@@ -1505,7 +1505,7 @@ fn holder_is_confirmed_only_by_a_renewal_and_a_current_log() {
                 idle_time: TTL,
                 renewal_age,
                 acted_index,
-                is_deferring: false,
+                gives_head_start: false,
                 durably_fenced: false,
             },
         };

@@ -72,7 +72,7 @@ fn renew(voter: &mut Voter, now: LeaseInstant) -> Option<Ack> {
         seq: 9,
         process: 5,
         acted_index: 3,
-        is_deferring: false,
+        gives_head_start: false,
         watched: Default::default(),
         lapsed: Default::default(),
     });
@@ -110,7 +110,7 @@ fn watch(
         seq: 9,
         process: 5,
         acted_index: 4,
-        is_deferring: false,
+        gives_head_start: false,
         watched: [watched].into(),
         lapsed: lapsed.iter().copied().collect(),
     };
@@ -346,7 +346,7 @@ fn renewal_from_another_node_is_ignored() {
         seq: 1,
         process: 1,
         acted_index: 0,
-        is_deferring: false,
+        gives_head_start: false,
         watched: Default::default(),
         lapsed: Default::default(),
     });

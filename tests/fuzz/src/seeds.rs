@@ -167,7 +167,7 @@ pub fn mesh_message() -> Vec<Vec<u8>> {
                 seq: 900,
                 process: u64::MAX,
                 acted_index: 3,
-                is_deferring: false,
+                gives_head_start: false,
                 watched: Default::default(),
                 lapsed: Default::default(),
             }),

@@ -304,7 +304,7 @@ fn resumed_session_is_shortened_whichever_lease_was_recorded() {
 }
 
 #[test]
-fn candidacy_for_the_group_of_another_director_is_deferred_after_a_loss() {
+fn candidacy_for_the_group_of_another_director_is_delayed_after_a_loss() {
     let mut cluster = Cluster::new(3);
     cluster.grant_to_peer("dns", 1, TTL, false);
     cluster.fixture.handle(
@@ -362,15 +362,15 @@ fn longest_promise_covers_unseen_sessions_except_in_a_pair_with_power_fencing() 
 }
 
 #[test]
-fn standby_defers_even_if_the_holder_expires_before_its_own_session() {
+fn standby_gives_a_head_start_even_if_the_holder_expires_before_its_own_session() {
     let mut cluster = Cluster::new(3);
     cluster.grant_to_peer("dns", 1, TTL, false);
 
-    let mut deferral = Deferral::default();
-    deferral.on_lapse(at(1000), NODE, &cluster.fixture.state);
-    deferral.on_lease_expired(at(1600), NODE, 9, &State::default());
-    deferral.on_session_opened(at(1610), NODE, &State::default(), TTL);
+    let mut head_start = HeadStart::default();
+    head_start.on_lapse(at(1000), NODE, &cluster.fixture.state);
+    head_start.on_lease_expired(at(1600), NODE, 9, &State::default());
+    head_start.on_session_opened(at(1610), NODE, &State::default(), TTL);
 
-    assert!(deferral.is_deferred(at(1620), "dns"));
-    assert!(!deferral.is_deferred(at(1620), "web"));
+    assert!(head_start.delays(at(1620), "dns"));
+    assert!(!head_start.delays(at(1620), "web"));
 }

@@ -112,7 +112,7 @@ fn grant_is_not_reported_while_the_session_may_outlast_its_lease() {
 }
 
 #[test]
-fn standby_defers_for_one_lease_after_its_own_has_lapsed() {
+fn standby_gives_a_head_start_for_one_lease_after_its_own_has_lapsed() {
     let (mut fixture, sid) = standby();
     let mut renew_at = |millis| {
         let actions = fixture.handle(at(millis), Event::Tick);
@@ -120,7 +120,7 @@ fn standby_defers_for_one_lease_after_its_own_has_lapsed() {
             panic!("{actions:?} at {millis}");
         };
         acknowledge(&mut fixture, at(millis), sid);
-        renew.is_deferring
+        renew.gives_head_start
     };
 
     let times = [1100, 1300, 1500, 1700, 1900, 2100, 2900];

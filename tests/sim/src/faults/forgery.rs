@@ -109,7 +109,7 @@ pub fn forge_lease_messages(World { env, nodes, .. }: &mut World, _: NodeId) {
                         seq,
                         process,
                         acted_index: 0,
-                        is_deferring: false,
+                        gives_head_start: false,
                         watched: Default::default(),
                         lapsed: Default::default(),
                     })),

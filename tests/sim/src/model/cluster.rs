@@ -1055,7 +1055,7 @@ impl Cluster {
                 seq: 1,
                 process: 9,
                 acted_index: u64::MAX,
-                is_deferring: false,
+                gives_head_start: false,
                 watched: Default::default(),
                 lapsed: Default::default(),
             });
