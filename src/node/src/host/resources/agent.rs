@@ -89,7 +89,7 @@ pub(super) async fn run(instance: &str, invocation: &Invocation) -> Completion {
 
     let command = match operation {
         Operation::Start => &agent.start,
-        Operation::Check | Operation::Probe => &agent.check,
+        Operation::Check | Operation::Inspect => &agent.check,
         Operation::Stop => &agent.stop,
     };
     let job = Job::new(command.clone(), limit, Output::Capture);

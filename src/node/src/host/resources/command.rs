@@ -15,15 +15,16 @@ pub(super) enum Operation {
     Start,
     /// A check of a resource that should be running.
     Check,
-    /// A check of a resource that may be stopped.
-    Probe,
+    /// A check of a resource that may be stopped. The log uses Pacemaker's name for it.
+    #[display("probe")]
+    Inspect,
     Stop,
 }
 
 impl Operation {
     /// Whether it runs the agent's check command.
     pub fn is_check(self) -> bool {
-        matches!(self, Self::Check | Self::Probe)
+        matches!(self, Self::Check | Self::Inspect)
     }
 }
 
@@ -88,7 +89,7 @@ pub(super) fn time_limit(
     let description = description.unwrap_or_default();
     let described = match operation {
         Operation::Start => description.start_timeout,
-        Operation::Check | Operation::Probe => description.check_timeout,
+        Operation::Check | Operation::Inspect => description.check_timeout,
         Operation::Stop => description.stop_timeout,
     };
 

@@ -134,7 +134,11 @@ impl Group {
         // A previous supervisor may have left them running, starting or stopping.
         let was_holder = self.token.is_some() && (previous == Goal::Undecided || previous.is_run());
         if was_holder && !goal.is_run() {
-            for resource in self.resources.iter_mut().filter(|it| it.awaits_probe()) {
+            for resource in self
+                .resources
+                .iter_mut()
+                .filter(|it| it.awaits_inspection())
+            {
                 resource.state = ResourceState::Failed;
             }
         }
@@ -181,7 +185,7 @@ impl Group {
         match self.resources[index].finish(now, operation, completion, is_holder) {
             Consequence::None => {}
             Consequence::Restart => self.restart_from = Some(index + 1),
-            Consequence::Probe => {
+            Consequence::Inspect => {
                 for later in &mut self.resources[index + 1..] {
                     if later.state == ResourceState::Stopped {
                         later.reset(now, ResourceState::Unknown);
@@ -309,7 +313,7 @@ impl Group {
 
     /// The index of the last resource that must not run, and is not known to be stopped.
     fn last_unwanted(&self) -> Option<usize> {
-        let may_run = |resource: &Resource| resource.is_active() || resource.awaits_probe();
+        let may_run = |resource: &Resource| resource.is_active() || resource.awaits_inspection();
         let last = self.listed().iter().rposition(may_run)?;
         (last >= self.kept_count()).then_some(last)
     }
@@ -347,7 +351,7 @@ impl Group {
     }
 
     /// Ends a restart whose stops are over. If a resource has failed to stop but may now keep
-    /// running, as after an abandoned move, a probe decides its state.
+    /// running, as after an abandoned move, an inspection decides its state.
     fn end_restart(&mut self, now: LeaseInstant) {
         if self.has_finished_stops() {
             self.restart_from = None;
@@ -414,11 +418,11 @@ impl Group {
         let precedes_retry = resource
             .failed_stop
             .as_ref()
-            .is_some_and(|it| !it.is_probed);
+            .is_some_and(|it| !it.is_inspected);
         let operation = if resource.is_active() && !precedes_retry {
             Operation::Stop
         } else {
-            Operation::Probe
+            Operation::Inspect
         };
         Some(Step { index, operation })
     }
@@ -448,10 +452,12 @@ impl Group {
             (Goal::Run(_), ResourceState::Started) if index < self.kept_count() => {
                 Some(Operation::Check)
             }
-            (Goal::Run(_), ResourceState::Unknown) if resource.awaits_probe() => {
-                Some(Operation::Probe)
+            (Goal::Run(_), ResourceState::Unknown) if resource.awaits_inspection() => {
+                Some(Operation::Inspect)
             }
-            (Goal::Stop, ResourceState::Unknown | ResourceState::Stopped) => Some(Operation::Probe),
+            (Goal::Stop, ResourceState::Unknown | ResourceState::Stopped) => {
+                Some(Operation::Inspect)
+            }
             _ => None,
         }
     }

@@ -34,10 +34,10 @@ pub(super) fn variables(
     time_limit: Duration,
 ) -> Vec<(String, String)> {
     let resource = &call.resource;
-    // An agent recognises a probe by an interval of 0.
+    // A `monitor` action with an interval of 0 means that the resource may be stopped.
     let interval = match call.operation {
         Operation::Check => resource.interval.as_millis(),
-        Operation::Start | Operation::Probe | Operation::Stop => 0,
+        Operation::Start | Operation::Inspect | Operation::Stop => 0,
     };
 
     let standard = [

@@ -68,8 +68,8 @@ pub(super) struct Resource {
 #[derive(Debug)]
 pub(super) struct FailedStop {
     pub retry_at: LeaseInstant,
-    /// A probe precedes each retry, because some stops fail if the resource is dead already.
-    pub is_probed: bool,
+    /// An inspection precedes each retry, because some stops fail if the resource is dead already.
+    pub is_inspected: bool,
     attempts: u32,
     error: String,
 }
@@ -118,7 +118,7 @@ pub(super) enum Consequence {
     /// systemd has restarted this resource, so they must restart too.
     Restart,
     /// This resource runs on a standby, so they may run too.
-    Probe,
+    Inspect,
 }
 
 /// The results of commands.
@@ -164,7 +164,9 @@ impl Resource {
             Operation::Start => self.finish_start(now, completion.outcome),
             Operation::Stop => self.finish_stop(now, completion.outcome, is_holder),
             Operation::Check => return self.finish_check(now, completion.outcome),
-            Operation::Probe => return self.finish_probe(now, completion.outcome, is_holder),
+            Operation::Inspect => {
+                return self.finish_inspection(now, completion.outcome, is_holder);
+            }
         }
         Consequence::None
     }
@@ -212,7 +214,7 @@ impl Resource {
         self.state = ResourceState::Failed;
         self.failed_stop = Some(FailedStop {
             retry_at: now + backoff(attempts),
-            is_probed: false,
+            is_inspected: false,
             attempts,
             error,
         });
@@ -271,14 +273,14 @@ impl Resource {
         self.blame = Blame::None;
     }
 
-    fn finish_probe(
+    fn finish_inspection(
         &mut self,
         now: LeaseInstant,
         outcome: Outcome,
         is_holder: bool,
     ) -> Consequence {
         if let Some(failed_stop) = &mut self.failed_stop {
-            failed_stop.is_probed = true;
+            failed_stop.is_inspected = true;
             if matches!(outcome, Outcome::NotRunning(_)) {
                 self.mark_stopped();
             }
@@ -295,7 +297,7 @@ impl Resource {
                     self.remember_failure(now, error);
                 }
                 self.mark_started(now);
-                return Consequence::Probe;
+                return Consequence::Inspect;
             }
             Outcome::Success => self.mark_started(now),
             Outcome::Changing(_) => {}
@@ -557,7 +559,7 @@ impl Resource {
     }
 
     /// Whether its state is unknown, and no check has tried to determine it yet.
-    pub fn awaits_probe(&self) -> bool {
+    pub fn awaits_inspection(&self) -> bool {
         self.state == ResourceState::Unknown && self.check_error.is_none()
     }
 

@@ -270,7 +270,7 @@ async fn run_and_log(
             tracing::info!(%instance, resource, "resource stopped");
         }
         (_, Outcome::Success)
-        | (Operation::Probe, Outcome::NotRunning(_) | Outcome::Changing(_)) => {}
+        | (Operation::Inspect, Outcome::NotRunning(_) | Outcome::Changing(_)) => {}
         (
             operation,
             Outcome::NotRunning(error)

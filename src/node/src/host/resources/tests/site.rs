@@ -46,7 +46,7 @@ pub struct Node {
     pub manager: Manager,
     /// The resources that run.
     pub active: BTreeSet<String>,
-    /// The commands that fail, such as `start db`. A probe is named `check`.
+    /// The commands that fail, such as `start db`. An inspection is named `check`.
     pub failing: BTreeMap<String, Outcome>,
     /// How long a command takes, unless it is listed in `durations`.
     pub default_duration: Duration,
@@ -348,7 +348,7 @@ impl Site {
         let resource = &invocation.resource.name;
         let name = match invocation.operation {
             Operation::Start => format!("start {resource}"),
-            Operation::Check | Operation::Probe => format!("check {resource}"),
+            Operation::Check | Operation::Inspect => format!("check {resource}"),
             Operation::Stop => format!("stop {resource}"),
         };
         self.log.push(format!("lb{} {name}", index + 1));
@@ -407,10 +407,10 @@ impl Site {
         match command.invocation.operation {
             Operation::Stop => self.crash(index, name),
             Operation::Start if !is_active => return soft_error(),
-            Operation::Check | Operation::Probe if !is_active => {
+            Operation::Check | Operation::Inspect if !is_active => {
                 return Outcome::NotRunning("dead".to_owned());
             }
-            Operation::Start | Operation::Check | Operation::Probe => {}
+            Operation::Start | Operation::Check | Operation::Inspect => {}
         }
         Outcome::Success
     }
@@ -437,7 +437,7 @@ impl Site {
             Operation::Start if self.config.instances.len() == 1 => {
                 self.assert_sole_starter(index, instance);
             }
-            Operation::Start | Operation::Stop | Operation::Check | Operation::Probe => {}
+            Operation::Start | Operation::Stop | Operation::Check | Operation::Inspect => {}
         }
     }
 
