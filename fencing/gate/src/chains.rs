@@ -659,8 +659,8 @@ pub(super) fn egress_chain(features: KernelFeatures) -> Chain {
 }
 
 /// A chain without rules on the egress hook, with which the kernel's features are tested.
-pub(super) fn probe_chain() -> Chain {
-    base("probe", NETDEV_EGRESS, LAST, Vec::new())
+pub(super) fn feature_test_chain() -> Chain {
+    base("feature_test", NETDEV_EGRESS, LAST, Vec::new())
 }
 
 /// The chain [`FLOW_INGRESS`], which runs before the flowtables of its devices.

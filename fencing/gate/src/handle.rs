@@ -1019,7 +1019,7 @@ impl LockedRuleset {
             let generation = self.socket.generation().map_err(read_error)?;
             let devices = Devices::find(&mut self.socket, config, features).map_err(read_error)?;
             let mut requests = build(features, &devices);
-            requests.extend(requests::probe_device_features(features));
+            requests.extend(requests::test_device_features(features));
 
             let Err(error) = self.socket.try_commit(&requests) else {
                 return Ok(CommittedTables {

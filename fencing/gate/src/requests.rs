@@ -142,14 +142,14 @@ pub(super) fn create_device_chains(features: KernelFeatures, devices: &Devices) 
 
 /// Requests without effect, which fail unless the kernel has the egress hook and can attach a chain
 /// to a missing interface. Later changes of the devices can then rely on `features`.
-pub(super) fn probe_device_features(features: KernelFeatures) -> Vec<Request> {
-    const MISSING_INTERFACE: &str = "hamesh-probe";
+pub(super) fn test_device_features(features: KernelFeatures) -> Vec<Request> {
+    const MISSING_INTERFACE: &str = "hamesh-missing";
 
     if !features.egress || !features.missing_interfaces {
         return Vec::new();
     }
 
-    let chain = chains::probe_chain();
+    let chain = chains::feature_test_chain();
     vec![
         create_chain(Table::Netdev, &chain, &[MISSING_INTERFACE.to_owned()]),
         delete_chain(Table::Netdev, chain.name),
