@@ -19,8 +19,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// The minimum number of bytes to reserve. This is several times the size of the longest log of a
 /// cluster with a few hundred VIP groups.
 const MIN_RESERVATION: u64 = 8 << 20;
-/// The file that [`Medium::probe_directory`] creates.
-const PROBE_FILE: &str = ".probe";
+/// The file that [`Medium::test_directory`] creates.
+const TEST_FILE: &str = ".probe";
 
 /// The storage below a [`Database`], on which it can be opened repeatedly.
 pub(crate) trait Medium: Send + 'static {
@@ -31,7 +31,7 @@ pub(crate) trait Medium: Send + 'static {
     fn reserve_space(&self) -> Option<DiskSpace>;
 
     /// Creates and removes an empty file beside the database, without a flush.
-    fn probe_directory(&self) -> io::Result<()>;
+    fn test_directory(&self) -> io::Result<()>;
 }
 
 /// An open file with an exclusive lock.
@@ -142,8 +142,8 @@ impl Medium for StoreFile {
         space(&self.file)
     }
 
-    fn probe_directory(&self) -> io::Result<()> {
-        let path = self.path.with_file_name(PROBE_FILE);
+    fn test_directory(&self) -> io::Result<()> {
+        let path = self.path.with_file_name(TEST_FILE);
         // A crash may have left the file.
         std::fs::remove_file(&path).ok();
 
@@ -158,7 +158,7 @@ impl Medium for StoreFile {
 
 /// Allocates blocks for the next growth of `file`, without changing its length.
 ///
-/// A failure is only logged. It is harmless while space is available, and the next probe of the
+/// A failure is only logged. It is harmless while space is available, and the next test of the
 /// disk tries again.
 fn reserve(file: &File) {
     let length = file.metadata().map_or(0, |metadata| metadata.len());

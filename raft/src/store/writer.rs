@@ -8,7 +8,7 @@ use super::database::{CommitUpdate, FlushCallback, Write, commit};
 use super::error::StoreError;
 use super::file::Medium;
 use hamesh_state::command::Leadership;
-use hamesh_state::disk::{DiskMonitor, PROBE_INTERVAL};
+use hamesh_state::disk::{DISK_TEST_INTERVAL, DiskMonitor};
 use redb::Database;
 use std::collections::VecDeque;
 use std::io;
@@ -182,15 +182,15 @@ struct Worker {
 impl Worker {
     /// Commits batches until the store is closed.
     ///
-    /// Once per [`PROBE_INTERVAL`] it commits even an empty batch, to probe the health of the disk.
+    /// Once per [`DISK_TEST_INTERVAL`] it commits even an empty batch, to test the disk.
     fn run(mut self, writes: &Receiver<Vec<Write>>) {
-        self.probe_file_system();
-        let mut probe_at = Instant::now() + PROBE_INTERVAL;
+        self.test_file_system();
+        let mut test_at = Instant::now() + DISK_TEST_INTERVAL;
 
         loop {
-            self.receive(writes, probe_at);
-            let is_probe_due = Instant::now() >= probe_at;
-            if !is_probe_due && !self.batch.iter().any(Write::needs_flush) {
+            self.receive(writes, test_at);
+            let is_test_due = Instant::now() >= test_at;
+            if !is_test_due && !self.batch.iter().any(Write::needs_flush) {
                 continue;
             }
 
@@ -202,14 +202,14 @@ impl Worker {
             }
 
             if result.is_err() {
-                self.probe_file_system();
-                probe_at = Instant::now() + RETRY_INTERVAL;
+                self.test_file_system();
+                test_at = Instant::now() + RETRY_INTERVAL;
                 continue;
             }
 
-            if is_probe_due {
-                self.probe_file_system();
-                probe_at = Instant::now() + PROBE_INTERVAL;
+            if is_test_due {
+                self.test_file_system();
+                test_at = Instant::now() + DISK_TEST_INTERVAL;
             }
             self.report_flushed();
         }
@@ -323,9 +323,9 @@ impl Worker {
     }
 
     /// Reserves space, and records the state of the file system and of the directory.
-    fn probe_file_system(&self) {
+    fn test_file_system(&self) {
         let space = self.medium.reserve_space();
-        let directory_error = self.medium.probe_directory().err();
+        let directory_error = self.medium.test_directory().err();
 
         let disk = &mut lock(&self.progress).disk;
         disk.set_space(space);

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 /// The interval between test writes, which reveal a bad disk before a failover depends on it.
-pub const PROBE_INTERVAL: Duration = Duration::from_secs(10);
+pub const DISK_TEST_INTERVAL: Duration = Duration::from_secs(10);
 /// A disk is slow if its writes take this long. A failover needs two writes in a row, so they delay
 /// it by almost half a second.
 const SLOW_WRITE: Duration = Duration::from_millis(200);
@@ -50,10 +50,10 @@ pub struct DiskHealth {
     pub write_time: Duration,
     /// Why the store cannot be written. `None` while writes succeed.
     pub fault: Option<DiskFault>,
-    /// The capacity at the last probe. `None` if the file system does not report it.
+    /// The capacity at the last disk test. `None` if the file system does not report it.
     pub space: Option<DiskSpace>,
-    /// Why the last probe could not create a file in the store's directory. The store itself is
-    /// already open, and may still work.
+    /// Why the last disk test could not create a file in the store's directory. The store
+    /// itself is already open, and may still work.
     pub directory_error: Option<String>,
 }
 

@@ -4,7 +4,7 @@ use crate::clocks::Time;
 use crate::environment::Environment;
 use crate::host::Host;
 use crate::persistent_fault::PersistentFault::{DiskFails, DiskHangs};
-use hamesh_state::disk::{DiskHealth, DiskMonitor, DiskSpace, PROBE_INTERVAL};
+use hamesh_state::disk::{DISK_TEST_INTERVAL, DiskHealth, DiskMonitor, DiskSpace};
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
@@ -82,7 +82,7 @@ pub fn is_device_stalled(env: &Environment, host: &Host) -> bool {
 
 pub struct Writer {
     monitor: DiskMonitor,
-    probe_at: Time,
+    test_at: Time,
     is_writing: bool,
 }
 
@@ -90,7 +90,7 @@ impl Writer {
     pub fn new(now: Time) -> Self {
         Self {
             monitor: DiskMonitor::default(),
-            probe_at: now + PROBE_INTERVAL,
+            test_at: now + DISK_TEST_INTERVAL,
             is_writing: false,
         }
     }
@@ -106,14 +106,14 @@ impl Writer {
         host: &Host,
         has_unflushed: bool,
     ) -> Option<Duration> {
-        let is_probe_due = env.now >= self.probe_at;
-        if self.is_writing || !(has_unflushed || is_probe_due) {
+        let is_test_due = env.now >= self.test_at;
+        if self.is_writing || !(has_unflushed || is_test_due) {
             return None;
         }
 
         let fault = current_fault(env, host);
-        if is_probe_due {
-            self.probe_at = env.now + PROBE_INTERVAL;
+        if is_test_due {
+            self.test_at = env.now + DISK_TEST_INTERVAL;
             let available = if fault == Some(DiskFault::Full) {
                 0
             } else {
@@ -151,7 +151,7 @@ impl Writer {
     /// Replaces the pending write, if there is one, by a new one.
     pub fn restart_write(&mut self) {
         if std::mem::take(&mut self.is_writing) {
-            self.probe_at = Time::ZERO;
+            self.test_at = Time::ZERO;
         }
     }
 }

@@ -54,7 +54,7 @@ impl Medium for FaultyDisk {
         None
     }
 
-    fn probe_directory(&self) -> io::Result<()> {
+    fn test_directory(&self) -> io::Result<()> {
         Ok(())
     }
 }

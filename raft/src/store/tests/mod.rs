@@ -373,18 +373,18 @@ fn file_is_private_and_keeps_its_reservation() {
 }
 
 #[test]
-fn directory_probe_replaces_a_leftover_and_fails_without_the_directory() {
+fn directory_test_replaces_a_leftover_and_fails_without_the_directory() {
     let parent = tempfile::tempdir().unwrap();
     let dir = parent.path().join("data");
     let file = StoreFile::lock(&dir, &dir.join(FILE)).unwrap();
     std::fs::write(dir.join(".probe"), "").unwrap();
 
-    file.probe_directory().unwrap();
+    file.test_directory().unwrap();
     assert_eq!(std::fs::read_dir(&dir).unwrap().count(), 1);
 
     // Unlike a change of the mode, this also stops root.
     std::fs::rename(&dir, parent.path().join("moved")).unwrap();
-    assert!(file.probe_directory().is_err());
+    assert!(file.test_directory().is_err());
 }
 
 fn modify_database(dir: &Path, change: impl FnOnce(&redb::WriteTransaction)) {

@@ -115,7 +115,7 @@ impl Medium for VolatileDisk {
         None
     }
 
-    fn probe_directory(&self) -> io::Result<()> {
+    fn test_directory(&self) -> io::Result<()> {
         Ok(())
     }
 }
