@@ -7,7 +7,7 @@ use super::exit::Failure;
 use super::merge::MergeArgs;
 use super::revisions::RevisionCommand;
 use hamesh_config::{
-    AgentKind, CheckReport, Config, ConvertOptions, LeaseProfile, Probe, ResourceConfig,
+    AgentKind, CheckMethod, CheckReport, Config, ConvertOptions, LeaseProfile, ResourceConfig,
     ServiceConfig,
 };
 use hamesh_gate::{Gate, GateError};
@@ -262,7 +262,7 @@ fn check_script_errors(service: &ServiceConfig) -> BTreeSet<String> {
     let mut errors = BTreeSet::new();
     for server in service.server_settings() {
         for check in server.checks.iter() {
-            if let Probe::Script { command, .. } = &check.probe
+            if let CheckMethod::Script { command, .. } = &check.method
                 && let Err(error) = check_runnable(command)
             {
                 errors.insert(error.to_string());

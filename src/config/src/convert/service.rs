@@ -5,7 +5,7 @@
 use super::notify::command;
 use super::table::{Table, ToToml, array, name_of};
 use crate::schema::{
-    Check, DnsRecordType, HttpProbe, HttpVersion, IpvsConfig, MAX_REPLY_LENGTH, Probe,
+    Check, CheckMethod, DnsRecordType, HttpCheck, HttpVersion, IpvsConfig, MAX_REPLY_LENGTH,
     RealServerConfig, ServiceConfig, UdpReply,
 };
 use crate::syntax::{
@@ -156,10 +156,10 @@ impl ToToml for Forwarding {
     }
 }
 
-/// The value of `check`: the probe, followed by its connection and timing options.
+/// The value of `check`: the method, followed by its connection and timing options.
 fn check(check: &Check) -> Table {
     let connect = &check.connect;
-    probe(&check.probe)
+    method(&check.method)
         .set("address", connect.address)
         .set("port", connect.port)
         .set("source", connect.source)
@@ -171,33 +171,35 @@ fn check(check: &Check) -> Table {
         .set_unless("retry_interval", check.retry_interval, check.interval)
         .set_unless("timeout", check.timeout, defaults::CHECK_TIMEOUT)
         .set_unless("warmup", check.warmup, check.interval)
-        .set_unless("fall", check.fall, defaults::fall(Some(&check.probe)))
-        .set_unless("rise", check.rise, defaults::rise(Some(&check.probe)))
+        .set_unless("fall", check.fall, defaults::fall(Some(&check.method)))
+        .set_unless("rise", check.rise, defaults::rise(Some(&check.method)))
 }
 
-/// A table whose only key names the type of the probe, such as `{ http = { path = "/" } }`.
-fn probe(probe: &Probe) -> Table {
-    let (kind, options) = match probe {
-        Probe::Tcp => ("tcp", Table::default()),
-        Probe::Ping => ("ping", Table::default()),
-        Probe::Udp { payload, reply } => ("udp", udp_probe(payload.as_deref(), reply.as_ref())),
-        Probe::Dns { name, record } => (
+/// A table whose only key names the method, such as `{ http = { path = "/" } }`.
+fn method(method: &CheckMethod) -> Table {
+    let (kind, options) = match method {
+        CheckMethod::Tcp => ("tcp", Table::default()),
+        CheckMethod::Ping => ("ping", Table::default()),
+        CheckMethod::Udp { payload, reply } => {
+            ("udp", udp_options(payload.as_deref(), reply.as_ref()))
+        }
+        CheckMethod::Dns { name, record } => (
             "dns",
             Table::default()
                 .set_unless("name", name.as_str(), ".")
                 .choice("type", &DNS_RECORD_TYPES, *record, DnsRecordType::Soa),
         ),
-        Probe::Smtp { helo } => (
+        CheckMethod::Smtp { helo } => (
             "smtp",
             Table::default().set_unless("helo", helo.as_str(), defaults::SMTP_HELO),
         ),
-        Probe::Http(http) if http.tls.is_some() => ("https", http_probe(http)),
-        Probe::Http(http) => ("http", http_probe(http)),
-        Probe::Script {
+        CheckMethod::Http(http) if http.tls.is_some() => ("https", http_options(http)),
+        CheckMethod::Http(http) => ("http", http_options(http)),
+        CheckMethod::Script {
             command: script,
             dynamic,
         } => ("script", command(script).optional("dynamic", *dynamic)),
-        Probe::File {
+        CheckMethod::File {
             path,
             weight,
             reverse,
@@ -207,14 +209,14 @@ fn probe(probe: &Probe) -> Table {
                 .optional("weight", *weight)
                 .optional("reverse", *reverse),
         ),
-        Probe::Process(name) => ("process", Table::with("name", name)),
-        Probe::Bfd(name) => return Table::with("bfd", name),
+        CheckMethod::Process(name) => ("process", Table::with("name", name)),
+        CheckMethod::Bfd(name) => return Table::with("bfd", name),
     };
 
     Table::with(kind, options)
 }
 
-fn udp_probe(payload: Option<&[u8]>, reply: Option<&UdpReply>) -> Table {
+fn udp_options(payload: Option<&[u8]>, reply: Option<&UdpReply>) -> Table {
     let table = Table::default().optional(
         "payload",
         payload.map_or_else(|| "random".to_owned(), to_hex),
@@ -234,8 +236,8 @@ fn udp_probe(payload: Option<&[u8]>, reply: Option<&UdpReply>) -> Table {
         .set_unless("max_reply_length", *length.end(), MAX_REPLY_LENGTH)
 }
 
-fn http_probe(probe: &HttpProbe) -> Table {
-    let HttpProbe {
+fn http_options(method: &HttpCheck) -> Table {
+    let HttpCheck {
         path,
         host,
         version,
@@ -244,7 +246,7 @@ fn http_probe(probe: &HttpProbe) -> Table {
         regex,
         no_regex,
         tls,
-    } = probe;
+    } = method;
 
     let default_status = format_status(&[defaults::HTTP_STATUS]);
     let table = Table::with("path", path)

@@ -12,20 +12,20 @@ use std::time::Duration;
 /// The largest UDP payload over IPv4, in bytes.
 pub(crate) const MAX_REPLY_LENGTH: u16 = 65_507;
 
-/// A probe, its schedule, and the rules that turn its results into up or down.
+/// A method, its schedule, and the rules that turn its results into up or down.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Check {
-    /// The probe to run.
-    pub probe: Probe,
-    /// How the probe connects.
+    /// The test to perform.
+    pub method: CheckMethod,
+    /// How the check connects.
     pub connect: ConnectOptions,
-    /// The interval between probes.
+    /// The interval between attempts.
     pub interval: Duration,
     /// The interval while `rise` or `fall` is being counted. At most `interval`.
     pub retry_interval: Duration,
-    /// The time after which a probe fails. Probes never overlap, even if this exceeds `interval`.
+    /// The time limit of an attempt. Attempts never overlap, even if this exceeds `interval`.
     pub timeout: Duration,
-    /// The period over which the first probes are spread, unless the node holds the VIP.
+    /// The period over which the first attempts are spread, unless the node holds the VIP.
     pub warmup: Duration,
     /// Consecutive failures that mark the server down, 1 to 100.
     pub fall: u8,
@@ -39,11 +39,11 @@ pub struct Check {
 
 /// The test that a check performs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Probe {
+pub enum CheckMethod {
     /// Opens a TCP connection.
     Tcp,
     /// Sends an HTTP GET request.
-    Http(HttpProbe),
+    Http(HttpCheck),
     /// Sends a UDP datagram. ICMP port unreachable is a failure.
     Udp {
         /// The payload, which may be empty. `None` sends 32 random bytes.
@@ -90,8 +90,8 @@ pub enum Probe {
     Bfd(String),
 }
 
-impl Probe {
-    /// The type of the probe, in lower case. HTTPS counts as `http`.
+impl CheckMethod {
+    /// The name of the method, in lower case. HTTPS counts as `http`.
     pub fn type_name(&self) -> &'static str {
         match self {
             Self::Tcp => "tcp",
@@ -107,7 +107,7 @@ impl Probe {
         }
     }
 
-    /// Returns true if the probe connects to a TCP or UDP port.
+    /// Returns true if the check connects to a TCP or UDP port.
     pub fn uses_port(&self) -> bool {
         matches!(
             self,
@@ -115,7 +115,7 @@ impl Probe {
         )
     }
 
-    /// Builds a file probe. `reverse` negates a non-zero weight.
+    /// Builds a file check. `reverse` negates a non-zero weight.
     pub(crate) fn file(path: PathBuf, weight: i32, reverse: bool) -> Self {
         Self::File {
             path,
@@ -127,7 +127,7 @@ impl Probe {
 
 /// An HTTP request and the requirements on its response.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct HttpProbe {
+pub struct HttpCheck {
     /// The request path, starting with `/`.
     pub path: String,
     /// The `Host` header. Defaults to the server's address.
@@ -186,7 +186,7 @@ impl PartialEq for BodyPattern {
 
 impl Eq for BodyPattern {}
 
-/// The requirements on the reply to a UDP probe.
+/// The requirements on the reply to a UDP check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UdpReply {
     /// The first bytes, as upper-case hexadecimal digits. `X` matches any digit.
@@ -211,7 +211,7 @@ pub enum DnsRecordType {
     Dnskey = 48,
 }
 
-/// The socket options of a probe.
+/// The socket options of a check.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ConnectOptions {
     /// Replaces the server's address as the destination.
@@ -220,7 +220,7 @@ pub struct ConnectOptions {
     pub port: Option<u16>,
     /// The source address.
     pub source: Option<IpAddr>,
-    /// The source port, or 0 for any. A probe is skipped if the port is still in use.
+    /// The source port, or 0 for any. An attempt is skipped if the port is still in use.
     pub source_port: u16,
     /// The interface to bind to.
     pub interface: Option<String>,
@@ -241,11 +241,11 @@ pub struct SlowPolicy {
     pub weight_percent: u8,
 }
 
-/// Marks a server down if too many recent probes failed, consecutively or not.
+/// Marks a server down if too many recent attempts failed, consecutively or not.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LossPolicy {
-    /// The number of recent probes to consider, 2 to 100. The policy has no effect until that
-    /// many probes have run.
+    /// The number of recent attempts to consider, 2 to 100. The policy has no effect until that
+    /// many attempts have run.
     pub window: u8,
     /// The number of failures to tolerate, 1 to `window - 1`.
     pub max_failures: u8,

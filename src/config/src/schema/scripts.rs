@@ -1,6 +1,6 @@
 //! Lists every script that a configuration names.
 
-use super::{check::Probe, notify::ScriptCommand, root::Config, service::ServiceConfig};
+use super::{check::CheckMethod, notify::ScriptCommand, root::Config, service::ServiceConfig};
 
 /// A script, and the part of the configuration that names it.
 #[derive(Clone, Copy, Debug)]
@@ -83,7 +83,7 @@ fn service_scripts(service: &ServiceConfig) -> Vec<&ScriptCommand> {
     let mut commands = Vec::new();
     for server in service.server_settings() {
         for check in server.checks.iter() {
-            if let Probe::Script { command, .. } = &check.probe {
+            if let CheckMethod::Script { command, .. } = &check.method {
                 commands.push(command);
             }
         }

@@ -334,7 +334,7 @@ impl Default for RealServerConfig {
 /// The `[health]` section, which controls how directors share check results.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HealthConfig {
-    /// The number of directors that probe each server in addition to the VIP's holder, 1 to 16.
+    /// The number of directors that check each server in addition to the VIP's holder, 1 to 16.
     pub observers: usize,
     /// The number of reports needed to mark a server down without a local result, 1 to `observers`.
     pub min_agreement: usize,

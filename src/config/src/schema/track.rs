@@ -1,6 +1,6 @@
 //! Tracked conditions, which change an instance's priority or put it into FAULT.
 
-use super::check::{Check, Probe};
+use super::check::{Check, CheckMethod};
 use super::notify::ScriptCommand;
 use derive_more::Display;
 use std::cmp::Ordering;
@@ -78,12 +78,12 @@ pub enum TrackTarget {
     Service(String),
 }
 
-/// A network probe that each director runs for itself. Its results are not shared.
+/// A network check that each director runs for itself. Its results are not shared.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TrackCheck {
     /// The destination. The port is 0 for a ping.
     pub address: SocketAddr,
-    /// The probe and its schedule. `retry_interval`, `warmup`, `slow` and `loss` do not apply.
+    /// The method and its schedule. `retry_interval`, `warmup`, `slow` and `loss` do not apply.
     pub check: Check,
 }
 
@@ -108,17 +108,20 @@ impl PartialOrd for TrackCheck {
 impl fmt::Display for TrackCheck {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let address = self.address;
-        match &self.check.probe {
-            Probe::Http(http) if http.tls.is_some() => write!(f, "https {address}{}", http.path),
-            Probe::Http(http) => write!(f, "http {address}{}", http.path),
-            Probe::Tcp => write!(f, "tcp {address}"),
-            Probe::Udp { .. } => write!(f, "udp {address}"),
-            Probe::Dns { .. } => write!(f, "dns {address}"),
-            Probe::Smtp { .. } => write!(f, "smtp {address}"),
-            Probe::Ping => write!(f, "ping {}", address.ip()),
-            Probe::Script { .. } | Probe::File { .. } | Probe::Process(_) | Probe::Bfd(_) => {
-                address.fmt(f)
+        match &self.check.method {
+            CheckMethod::Http(http) if http.tls.is_some() => {
+                write!(f, "https {address}{}", http.path)
             }
+            CheckMethod::Http(http) => write!(f, "http {address}{}", http.path),
+            CheckMethod::Tcp => write!(f, "tcp {address}"),
+            CheckMethod::Udp { .. } => write!(f, "udp {address}"),
+            CheckMethod::Dns { .. } => write!(f, "dns {address}"),
+            CheckMethod::Smtp { .. } => write!(f, "smtp {address}"),
+            CheckMethod::Ping => write!(f, "ping {}", address.ip()),
+            CheckMethod::Script { .. }
+            | CheckMethod::File { .. }
+            | CheckMethod::Process(_)
+            | CheckMethod::Bfd(_) => address.fmt(f),
         }
     }
 }

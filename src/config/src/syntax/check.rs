@@ -1,11 +1,11 @@
-//! The parameters of UDP, DNS, SMTP and HTTP probes.
+//! The parameters of UDP, DNS, SMTP and HTTP checks.
 
 use super::value::decode_hex;
 use crate::diagnostic::{Diagnostic, ParseContext, Spanned};
 use crate::schema::BodyPattern;
 use std::ops::RangeInclusive;
 
-/// The longest payload of a UDP probe, and the longest reply pattern.
+/// The longest payload of a UDP check, and the longest reply pattern.
 const MAX_PAYLOAD_BYTES: usize = 512;
 /// The longest domain name in bytes, without a trailing dot (RFC 1035 section 2.3.4).
 const MAX_DOMAIN_LEN: usize = 253;
@@ -43,7 +43,7 @@ pub fn parse_reply_pattern(text: &Spanned<String>, cx: &ParseContext) -> Option<
     Some(pattern)
 }
 
-/// Parses the name that a DNS probe queries: `.` for the root, or labels separated by dots.
+/// Parses the name that a DNS check queries: `.` for the root, or labels separated by dots.
 pub fn parse_domain(text: Spanned<String>, cx: &ParseContext) -> Option<String> {
     let labels = text.value.strip_suffix('.').unwrap_or(&text.value);
     let is_label = |label: &str| {
@@ -62,7 +62,7 @@ pub fn parse_domain(text: Spanned<String>, cx: &ParseContext) -> Option<String> 
     Some(text.value)
 }
 
-/// Parses the name that an SMTP probe sends with HELO. Only printable ASCII is accepted, so that
+/// Parses the name that an SMTP check sends with HELO. Only printable ASCII is accepted, so that
 /// the name cannot inject SMTP commands.
 pub fn parse_helo_name(text: Spanned<String>, cx: &ParseContext) -> Option<String> {
     if !(1..=MAX_HELO_LEN).contains(&text.value.len())

@@ -15,7 +15,7 @@ pub const HMAC_MODES: [(&str, Mode); 3] = [
     ("receive-only", Mode::ReceiveOnly),
 ];
 
-/// The record types that a DNS probe can query.
+/// The record types that a DNS check can query.
 pub const DNS_RECORD_TYPES: [(&str, DnsRecordType); 9] = [
     ("A", DnsRecordType::A),
     ("NS", DnsRecordType::Ns),
@@ -28,7 +28,7 @@ pub const DNS_RECORD_TYPES: [(&str, DnsRecordType); 9] = [
     ("DNSKEY", DnsRecordType::Dnskey),
 ];
 
-/// The protocol versions of an HTTP probe. `1.0C` is HTTP/1.0 with `Connection: close`.
+/// The protocol versions of an HTTP check. `1.0C` is HTTP/1.0 with `Connection: close`.
 pub const HTTP_VERSIONS: [(&str, HttpVersion); 3] = [
     ("1.0", HttpVersion::Http10),
     ("1.0C", HttpVersion::Http10Close),

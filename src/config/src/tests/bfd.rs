@@ -47,8 +47,8 @@ fn toml_session_is_parsed_with_defaults() {
     );
     let check = &config.services["web"].servers[0].checks[0];
     assert_eq!(
-        (&check.probe, check.fall, check.rise),
-        (&Probe::Bfd("far".to_owned()), 1, 1)
+        (&check.method, check.fall, check.rise),
+        (&CheckMethod::Bfd("far".to_owned()), 1, 1)
     );
 }
 
@@ -202,8 +202,8 @@ fn keepalived_session_has_keepalived_defaults() {
     );
     let check = &config.services["10.0.0.1:80/tcp"].servers[0].checks[0];
     assert_eq!(
-        (&check.probe, check.fall, check.rise),
-        (&Probe::Bfd("six".to_owned()), 1, 1)
+        (&check.method, check.fall, check.rise),
+        (&CheckMethod::Bfd("six".to_owned()), 1, 1)
     );
 }
 

@@ -715,40 +715,37 @@ check = { http = { path = "healthz", status = "600" }, timeout = "0s", fall = 0,
         service(&check),
         "cluster.toml:10:9: a check needs one of `tcp`, `http`, `https`, `udp`, `dns`, `smtp`, `ping`, `script`, `file`, `process` and `bfd`\n"
     );
-    let check_probe = |check_probe: &str| service(&format!("{valid}check = {{ {check_probe} }}"));
+    let with_check = |options: &str| service(&format!("{valid}check = {{ {options} }}"));
     assert_eq!(
-        check_probe("dns = { name = \"example.org\", type = \"AAAA\" }"),
+        with_check("dns = { name = \"example.org\", type = \"AAAA\" }"),
+        ""
+    );
+    assert_eq!(with_check("udp = { payload = \"00fF\", reply = true }"), "");
+    assert_eq!(with_check("smtp = {}"), "");
+    assert_eq!(with_check("tcp = {}, slow = \"300ms\""), "");
+    assert_eq!(
+        with_check("tcp = {}, slow = { threshold = \"300ms\", weight_percent = 50 }"),
         ""
     );
     assert_eq!(
-        check_probe("udp = { payload = \"00fF\", reply = true }"),
-        ""
-    );
-    assert_eq!(check_probe("smtp = {}"), "");
-    assert_eq!(check_probe("tcp = {}, slow = \"300ms\""), "");
-    assert_eq!(
-        check_probe("tcp = {}, slow = { threshold = \"300ms\", weight_percent = 50 }"),
-        ""
-    );
-    assert_eq!(
-        check_probe("tcp = {}, slow = { threshold = \"300ms\", weight_percent = 100 }"),
+        with_check("tcp = {}, slow = { threshold = \"300ms\", weight_percent = 100 }"),
         "cluster.toml:10:68: `service.s.check.slow.weight_percent` must be between 1 and 99\n"
     );
     assert_eq!(
-        check_probe("udp = { payload = \"0g\" }"),
+        with_check("udp = { payload = \"0g\" }"),
         "cluster.toml:10:29: the payload must be up to 512 pairs of hexadecimal digits / for example \"70696e67\"\n"
     );
     assert_eq!(
-        check_probe("dns = { name = \"a..b\", type = \"PTR\" }"),
+        with_check("dns = { name = \"a..b\", type = \"PTR\" }"),
         "cluster.toml:10:26: invalid domain name `a..b` / for example \"example.org\", or \".\" for the root\n\
          cluster.toml:10:41: `service.s.check.dns.type` cannot be \"PTR\"\n"
     );
     assert_eq!(
-        check_probe("smtp = { helo = \"lb\\r\\nRSET\" }"),
+        with_check("smtp = { helo = \"lb\\r\\nRSET\" }"),
         "cluster.toml:10:27: invalid HELO name `lb\\r\\nRSET` / for example \"lb.example.org\"\n"
     );
     assert_eq!(
-        check_probe("smtp = {}, tcp = {}"),
+        with_check("smtp = {}, tcp = {}"),
         "cluster.toml:10:9: a check needs one of `tcp`, `http`, `https`, `udp`, `dns`, `smtp`, `ping`, `script`, `file`, `process` and `bfd`\n"
     );
 }

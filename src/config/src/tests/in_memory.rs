@@ -132,10 +132,10 @@ check.https = {{ path = "/", ca = "cert.pem", certificate = "cert.pem", key = "k
         config.instances["web"].auth,
         Auth::Pass(Password::truncated("hunter22"))
     );
-    let Probe::Http(HttpProbe { tls: Some(tls), .. }) =
-        &config.services["web"].servers[0].checks[0].probe
+    let CheckMethod::Http(HttpCheck { tls: Some(tls), .. }) =
+        &config.services["web"].servers[0].checks[0].method
     else {
-        panic!("expected an HTTPS probe")
+        panic!("expected an HTTPS check")
     };
     assert_eq!(tls.material.roots, Some(vec![certificate.der().clone()]));
     assert_eq!(

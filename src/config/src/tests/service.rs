@@ -454,24 +454,24 @@ fn toml_marks_accept_lists_and_families() {
 
 #[test]
 fn dns_check_supports_dnssec_record_types() {
-    let parse_probe = |record: &str| {
+    let parse_method = |record: &str| {
         let server = format!("real_server 10.1.0.1 {{ DNS_CHECK {{\n type {record}\n }}\n }}\n");
         let (services, _) = load_keepalived(&format!(
             "virtual_server 10.0.0.1 53 {{\n protocol UDP\n {server} }}\n"
         ));
         services["10.0.0.1:53/udp"].servers[0].checks[0]
-            .probe
+            .method
             .clone()
     };
-    let dns_probe = |record| Probe::Dns {
+    let dns_method = |record| CheckMethod::Dns {
         name: ".".to_owned(),
         record,
     };
     assert_eq!(
-        (parse_probe("RRSIG"), parse_probe("DNSKEY")),
+        (parse_method("RRSIG"), parse_method("DNSKEY")),
         (
-            dns_probe(DnsRecordType::Rrsig),
-            dns_probe(DnsRecordType::Dnskey)
+            dns_method(DnsRecordType::Rrsig),
+            dns_method(DnsRecordType::Dnskey)
         )
     );
     assert_eq!(
@@ -531,15 +531,15 @@ fn keepalived_alternative_spellings_are_accepted() {
         server("TCP_CHECK { alpha\n }\n").alpha && !server("TCP_CHECK { alpha off\n }\n").alpha
     );
     assert_eq!(server("weight 2147483647\n").weight, 2_147_483_647);
-    let probe = |lines: &str| server(lines).checks[0].probe.clone();
+    let method = |lines: &str| server(lines).checks[0].method.clone();
     assert_eq!(
-        probe("DNS_CHECK { type a\n }\n"),
-        probe("DNS_CHECK { type A\n }\n")
+        method("DNS_CHECK { type a\n }\n"),
+        method("DNS_CHECK { type A\n }\n")
     );
-    let Probe::Udp { payload, reply } =
-        probe("UDP_CHECK { payload Ab12f 3 456 546443123\n require_reply x 0fX\n }\n")
+    let CheckMethod::Udp { payload, reply } =
+        method("UDP_CHECK { payload Ab12f 3 456 546443123\n require_reply x 0fX\n }\n")
     else {
-        panic!("expected a UDP probe")
+        panic!("expected a UDP check")
     };
     assert_eq!(
         payload,

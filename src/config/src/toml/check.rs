@@ -6,32 +6,34 @@ use super::reader::{Section, Value};
 use crate::diagnostic::{Diagnostic, Spanned};
 use crate::raw::RawBfd;
 use crate::schema::{
-    Check, ConnectOptions, DnsRecordType, HttpProbe, HttpVersion, LossPolicy, MAX_REPLY_LENGTH,
-    Probe, SlowPolicy, TlsConfig, TlsFiles, UdpReply,
+    Check, CheckMethod, ConnectOptions, DnsRecordType, HttpCheck, HttpVersion, LossPolicy,
+    MAX_REPLY_LENGTH, SlowPolicy, TlsConfig, TlsFiles, UdpReply,
 };
 use crate::syntax::{self, DNS_RECORD_TYPES, HTTP_VERSIONS};
 use std::num::NonZeroU32;
 use std::ops::RangeInclusive;
 
-/// The range of the keys that count probes: `fall`, `rise`, and those of `loss`.
-const PROBE_COUNTS: RangeInclusive<u8> = 1..=100;
+/// The range of the keys that count attempts: `fall`, `rise`, and those of `loss`.
+const ATTEMPT_COUNTS: RangeInclusive<u8> = 1..=100;
 
-/// A function that reads the table of one probe type, such as `http = { path = "/" }`.
-type ReadProbe = fn(&Section<'_>) -> Option<Probe>;
+/// A function that reads the table of one check method, such as `http = { path = "/" }`.
+type ReadMethod = fn(&Section<'_>) -> Option<CheckMethod>;
 
-/// The probe types that are configured with a table. `bfd` takes a session name instead.
-const PROBE_TYPES: [(&str, ReadProbe); 10] = [
-    ("tcp", |_| Some(Probe::Tcp)),
+/// The check methods that are configured with a table. `bfd` takes a session name instead.
+const METHODS: [(&str, ReadMethod); 10] = [
+    ("tcp", |_| Some(CheckMethod::Tcp)),
     ("http", |section| read_http(section, None)),
     ("https", |section| read_http(section, read_tls(section))),
     ("udp", read_udp),
     ("dns", read_dns),
     ("smtp", read_smtp),
-    ("ping", |_| Some(Probe::Ping)),
+    ("ping", |_| Some(CheckMethod::Ping)),
     ("script", read_script),
     ("file", read_file),
     ("process", |section| {
-        Some(Probe::Process(section.required("name")?.string()?.value))
+        Some(CheckMethod::Process(
+            section.required("name")?.string()?.value,
+        ))
     }),
 ];
 
@@ -67,7 +69,7 @@ pub fn read_check(section: &Section<'_>, sessions: &[RawBfd]) -> Option<Check> {
         section.error("a check's `retry_interval` must be above 0 and not above its `interval`");
     }
 
-    let probe = read_probe(section, sessions);
+    let method = read_method(section, sessions);
     let connect = read_connect_options(section);
     if connect
         .timeout
@@ -77,18 +79,18 @@ pub fn read_check(section: &Section<'_>, sessions: &[RawBfd]) -> Option<Check> {
     }
 
     let fall = section
-        .integer("fall", PROBE_COUNTS)
-        .unwrap_or(defaults::fall(probe.as_ref()));
+        .integer("fall", ATTEMPT_COUNTS)
+        .unwrap_or(defaults::fall(method.as_ref()));
     let rise = section
-        .integer("rise", PROBE_COUNTS)
-        .unwrap_or(defaults::rise(probe.as_ref()));
+        .integer("rise", ATTEMPT_COUNTS)
+        .unwrap_or(defaults::rise(method.as_ref()));
 
     let warmup = section.duration("warmup").unwrap_or(interval);
     let slow = section.get("slow").and_then(read_slow);
     let loss = section.read_table("loss", read_loss);
 
     Some(Check {
-        probe: probe?,
+        method: method?,
         connect,
         interval,
         retry_interval,
@@ -101,27 +103,27 @@ pub fn read_check(section: &Section<'_>, sessions: &[RawBfd]) -> Option<Check> {
     })
 }
 
-/// Reads the key that selects the probe type, and reports an error unless there is exactly one.
-fn read_probe(section: &Section<'_>, sessions: &[RawBfd]) -> Option<Probe> {
+/// Reads the key that selects the check method, and reports an error unless there is exactly one.
+fn read_method(section: &Section<'_>, sessions: &[RawBfd]) -> Option<CheckMethod> {
     // One element per key that is present. It is `None` if the value is invalid.
-    let mut probes = Vec::new();
-    for (key, read) in PROBE_TYPES {
+    let mut methods = Vec::new();
+    for (key, read) in METHODS {
         if let Some(value) = section.get(key) {
-            probes.push(value.read_table(read));
+            methods.push(value.read_table(read));
         }
     }
     if section.get("bfd").is_some() {
-        probes.push(read_bfd_reference(section, sessions).map(Probe::Bfd));
+        methods.push(read_bfd_reference(section, sessions).map(CheckMethod::Bfd));
     }
 
-    if probes.len() != 1 {
+    if methods.len() != 1 {
         section.error(format!(
             "a check needs one of `{}` and `bfd`",
-            PROBE_TYPES.map(|(key, _)| key).join("`, `")
+            METHODS.map(|(key, _)| key).join("`, `")
         ));
     }
 
-    probes.pop()?
+    methods.pop()?
 }
 
 /// Reads `bfd = "NAME"`.
@@ -154,7 +156,7 @@ fn read_slow(value: Value<'_>) -> Option<SlowPolicy> {
 
 /// Reads `loss = { window = 10, max_failures = 3 }`.
 fn read_loss(section: &Section<'_>) -> Option<LossPolicy> {
-    let read_count = |key| section.required(key)?.integer(PROBE_COUNTS);
+    let read_count = |key| section.required(key)?.integer(ATTEMPT_COUNTS);
     let window = read_count("window");
     let max_failures = read_count("max_failures");
 
@@ -169,7 +171,7 @@ fn read_loss(section: &Section<'_>) -> Option<LossPolicy> {
     Some(loss)
 }
 
-/// Reads the keys that override the destination, source and timeout of a probe's connection.
+/// Reads the keys that override the destination, source and timeout of a check's connection.
 fn read_connect_options(section: &Section<'_>) -> ConnectOptions {
     let read_address = |key| Some(section.get(key)?.parse("an address", "10.0.5.11")?.value);
     ConnectOptions {
@@ -185,8 +187,8 @@ fn read_connect_options(section: &Section<'_>) -> ConnectOptions {
     }
 }
 
-/// Reads the table of an `http` probe, or of an `https` probe if `tls` is given.
-fn read_http(section: &Section<'_>, tls: Option<TlsConfig>) -> Option<Probe> {
+/// Reads the table of an `http` check, or of an `https` check if `tls` is given.
+fn read_http(section: &Section<'_>, tls: Option<TlsConfig>) -> Option<CheckMethod> {
     let cx = section.cx;
     let read_pattern = |key| syntax::parse_body_pattern(&section.get(key)?.string()?, cx);
 
@@ -204,7 +206,7 @@ fn read_http(section: &Section<'_>, tls: Option<TlsConfig>) -> Option<Probe> {
     let path = section.required("path")?.string()?;
     syntax::check_http_path(&path, cx);
 
-    Some(Probe::Http(HttpProbe {
+    Some(CheckMethod::Http(HttpCheck {
         path: path.value,
         host,
         version,
@@ -234,7 +236,7 @@ fn read_status_ranges(section: &Section<'_>) -> Option<Vec<RangeInclusive<u16>>>
     ranges
 }
 
-/// Reads the TLS keys of an `https` probe, and loads the files that they name.
+/// Reads the TLS keys of an `https` check, and loads the files that they name.
 fn read_tls(section: &Section<'_>) -> Option<TlsConfig> {
     // An empty string disables SNI.
     let server_name = match section.string("sni") {
@@ -260,7 +262,7 @@ fn read_tls(section: &Section<'_>) -> Option<TlsConfig> {
         .ok()
 }
 
-fn read_udp(section: &Section<'_>) -> Option<Probe> {
+fn read_udp(section: &Section<'_>) -> Option<CheckMethod> {
     let min_length = section
         .integer("min_reply_length", 0..=MAX_REPLY_LENGTH)
         .unwrap_or(0);
@@ -269,14 +271,14 @@ fn read_udp(section: &Section<'_>) -> Option<Probe> {
         .unwrap_or(MAX_REPLY_LENGTH);
     let reply_prefix = read_reply_prefix(section);
 
-    // A probe with the payload `None` sends random bytes.
+    // A check with the payload `None` sends random bytes.
     let payload = match section.get("payload").and_then(Value::string) {
         None => Some(Vec::new()),
         Some(text) if text.value == "random" => None,
         Some(text) => Some(syntax::parse_payload(&text, section.cx)?),
     };
 
-    Some(Probe::Udp {
+    Some(CheckMethod::Udp {
         payload,
         reply: reply_prefix.map(|prefix| UdpReply {
             prefix,
@@ -298,7 +300,7 @@ fn read_reply_prefix(section: &Section<'_>) -> Option<String> {
     is_required.then(String::new)
 }
 
-fn read_dns(section: &Section<'_>) -> Option<Probe> {
+fn read_dns(section: &Section<'_>) -> Option<CheckMethod> {
     let name = section
         .get("name")
         .and_then(|name| syntax::parse_domain(name.string()?, section.cx));
@@ -306,33 +308,33 @@ fn read_dns(section: &Section<'_>) -> Option<Probe> {
         .choice("type", &DNS_RECORD_TYPES)
         .unwrap_or(DnsRecordType::Soa);
 
-    Some(Probe::Dns {
+    Some(CheckMethod::Dns {
         name: name.unwrap_or_else(|| ".".into()),
         record,
     })
 }
 
-fn read_smtp(section: &Section<'_>) -> Option<Probe> {
+fn read_smtp(section: &Section<'_>) -> Option<CheckMethod> {
     let helo = section
         .get("helo")
         .and_then(|helo| syntax::parse_helo_name(helo.string()?, section.cx));
-    Some(Probe::Smtp {
+    Some(CheckMethod::Smtp {
         helo: helo.unwrap_or_else(|| defaults::SMTP_HELO.into()),
     })
 }
 
-fn read_script(section: &Section<'_>) -> Option<Probe> {
+fn read_script(section: &Section<'_>) -> Option<CheckMethod> {
     let dynamic = section.flag("dynamic");
-    Some(Probe::Script {
+    Some(CheckMethod::Script {
         command: read_command(section)?,
         dynamic,
     })
 }
 
-fn read_file(section: &Section<'_>) -> Option<Probe> {
+fn read_file(section: &Section<'_>) -> Option<CheckMethod> {
     let weight = section.integer("weight", -i32::MAX..=i32::MAX).unwrap_or(0);
     let reverse = section.flag("reverse");
     let path = section.required("path")?.path()?;
 
-    Some(Probe::file(path.value, weight, reverse))
+    Some(CheckMethod::file(path.value, weight, reverse))
 }

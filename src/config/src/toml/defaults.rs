@@ -1,6 +1,6 @@
 //! Default values of `cluster.toml`. The parser applies them, and a conversion omits them.
 
-use crate::schema::{ANY_HOPS, ArgumentMatch, Probe};
+use crate::schema::{ANY_HOPS, ArgumentMatch, CheckMethod};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
@@ -22,19 +22,19 @@ pub const BFD_INTERVAL: Duration = Duration::from_millis(300);
 /// The number of lost packets after which a BFD session is down.
 pub const BFD_MULTIPLIER: u8 = 3;
 
-/// The number of consecutive failures of `probe` that mark a server down.
-pub fn fall(probe: Option<&Probe>) -> u8 {
-    if is_bfd(probe) { 1 } else { 3 }
+/// The number of consecutive failures of `method` that mark a server down.
+pub fn fall(method: Option<&CheckMethod>) -> u8 {
+    if is_bfd(method) { 1 } else { 3 }
 }
 
-/// The number of consecutive successes of `probe` that mark a server up.
-pub fn rise(probe: Option<&Probe>) -> u8 {
-    if is_bfd(probe) { 1 } else { 2 }
+/// The number of consecutive successes of `method` that mark a server up.
+pub fn rise(method: Option<&CheckMethod>) -> u8 {
+    if is_bfd(method) { 1 } else { 2 }
 }
 
 /// BFD already tolerates lost packets through its multiplier.
-fn is_bfd(probe: Option<&Probe>) -> bool {
-    matches!(probe, Some(Probe::Bfd(_)))
+fn is_bfd(method: Option<&CheckMethod>) -> bool {
+    matches!(method, Some(CheckMethod::Bfd(_)))
 }
 
 /// The TLS server name for the HTTP `host`, which is that host without its port.

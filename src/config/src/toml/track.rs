@@ -7,7 +7,7 @@ use super::reader::{Section, Value};
 use crate::diagnostic::Diagnostic;
 use crate::raw::RawConfig;
 use crate::schema::{
-    MAX_INTERFACE_DELAY, Probe, Track, TrackCheck, TrackProcess, TrackScript, TrackTarget,
+    CheckMethod, MAX_INTERFACE_DELAY, Track, TrackCheck, TrackProcess, TrackScript, TrackTarget,
     UpDownDelays,
 };
 use crate::syntax::ARGUMENT_MATCHES;
@@ -120,7 +120,7 @@ fn read_weight(section: &Section<'_>, max: i16) -> Option<i16> {
     section.integer("weight", -max..=max)
 }
 
-/// Reads a health check with a network probe. It connects to this host by default.
+/// Reads a health check that uses the network. It connects to this host by default.
 fn read_track_check(section: &Section<'_>, globals: &RawConfig) -> Option<Box<TrackCheck>> {
     for key in ["retry_interval", "warmup", "slow", "loss"] {
         if let Some(value) = section.get(key) {
@@ -132,10 +132,10 @@ fn read_track_check(section: &Section<'_>, globals: &RawConfig) -> Option<Box<Tr
     }
 
     let check = read_check(section, &globals.bfd)?;
-    let port = if check.probe.uses_port() {
+    let port = if check.method.uses_port() {
         section.required("port")?;
         check.connect.port?
-    } else if check.probe == Probe::Ping {
+    } else if check.method == CheckMethod::Ping {
         section.required("address")?;
         // ICMP has no ports.
         0

@@ -6,7 +6,7 @@
 
 use crate::diagnostic::{Diagnostic, ParseContext, Span};
 use crate::raw::{RawInstance, RawService};
-use crate::schema::{Probe, RealServerConfig, ServiceConfig, TrackTarget};
+use crate::schema::{CheckMethod, RealServerConfig, ServiceConfig, TrackTarget};
 use hamesh_model::ipvs::{Forwarding, MAGLEV};
 use std::collections::BTreeMap;
 
@@ -161,6 +161,6 @@ fn find_nat_sorry_server(service: &RawService) -> Option<&Span> {
 }
 
 fn has_local_check(server: &RealServerConfig) -> bool {
-    let mut probes = server.checks.iter().map(|check| &check.probe);
-    probes.any(|probe| matches!(probe, Probe::File { .. } | Probe::Process(_)))
+    let mut methods = server.checks.iter().map(|check| &check.method);
+    methods.any(|method| matches!(method, CheckMethod::File { .. } | CheckMethod::Process(_)))
 }

@@ -43,7 +43,7 @@ fn validate_service(
     check_options(&service, cx);
     check_servers(&service, cx);
     check_names(&service, cx);
-    check_probe_ports(&service, cx);
+    check_destination_ports(&service, cx);
     check_families(&service, &keys, cx);
     if keys.is_empty() {
         return None;
@@ -339,7 +339,7 @@ fn check_servers(service: &RawService, cx: &ParseContext) {
 }
 
 /// Warns about checks that need a port, if neither the check nor its server has one.
-fn check_probe_ports(service: &RawService, cx: &ParseContext) {
+fn check_destination_ports(service: &RawService, cx: &ParseContext) {
     for Spanned {
         value: server,
         span,
@@ -349,7 +349,7 @@ fn check_probe_ports(service: &RawService, cx: &ParseContext) {
         if server
             .checks
             .iter()
-            .any(|check| check.probe.uses_port() && port(check) == 0)
+            .any(|check| check.method.uses_port() && port(check) == 0)
         {
             let message = format!("a check of `{}` would connect to port 0", server.address);
             cx.report(Diagnostic::warning(span, message).help("give the check a `port`"));

@@ -2,7 +2,7 @@
 
 use super::effect::{Effect, command, status_codes};
 use hamesh_config::{
-    Check, Config, InstanceConfig, InstanceNotify, NotifyTrigger, Probe, RealServerConfig,
+    Check, CheckMethod, Config, InstanceConfig, InstanceNotify, NotifyTrigger, RealServerConfig,
     ServiceConfig, TrackTarget,
 };
 use hamesh_model::ipvs::{Forwarding, ServiceKey};
@@ -215,16 +215,16 @@ fn forwarding_name(forwarding: Forwarding) -> &'static str {
 fn describe_check(check: &Check, server: SocketAddr) -> Option<String> {
     let ip = check.connect.address.unwrap_or(server.ip());
     let target = SocketAddr::new(ip, check.connect.port.unwrap_or(server.port()));
-    let probe = match &check.probe {
-        Probe::Tcp => format!("TCP_CHECK {target}"),
-        Probe::Udp { .. } => format!("UDP_CHECK {target}"),
-        Probe::Dns { .. } => format!("DNS_CHECK {target}"),
-        Probe::Smtp { .. } => format!("SMTP_CHECK {target}"),
-        Probe::Ping => format!("PING_CHECK {ip}"),
-        Probe::Script {
+    let method = match &check.method {
+        CheckMethod::Tcp => format!("TCP_CHECK {target}"),
+        CheckMethod::Udp { .. } => format!("UDP_CHECK {target}"),
+        CheckMethod::Dns { .. } => format!("DNS_CHECK {target}"),
+        CheckMethod::Smtp { .. } => format!("SMTP_CHECK {target}"),
+        CheckMethod::Ping => format!("PING_CHECK {ip}"),
+        CheckMethod::Script {
             command: script, ..
         } => format!("MISC_CHECK {}", command(&script.argv)),
-        Probe::Http(http) => {
+        CheckMethod::Http(http) => {
             let kind = if http.tls.is_some() {
                 "SSL_GET"
             } else {
@@ -238,14 +238,14 @@ fn describe_check(check: &Check, server: SocketAddr) -> Option<String> {
                 status_codes(&codes)
             )
         }
-        Probe::File { .. } | Probe::Process(_) | Probe::Bfd(_) => return None,
+        CheckMethod::File { .. } | CheckMethod::Process(_) | CheckMethod::Bfd(_) => return None,
     };
     let (interval, timeout) = (
         check.interval.as_secs_f64(),
         check.connect.timeout.unwrap_or(check.timeout),
     );
     Some(format!(
-        "{probe} interval {interval} timeout {} retry {}",
+        "{method} interval {interval} timeout {} retry {}",
         timeout.as_secs_f64(),
         check.fall - 1
     ))

@@ -460,7 +460,7 @@ fn describe_checks(checker: &Node<'_>) -> Result<Vec<String>> {
         return Ok(Vec::new());
     }
     let interval = before(checker.require("Delay loop = ")?, " ").parse::<f64>()? / 1e6;
-    let (probes, timeout) = match checker.all("Connection").next() {
+    let (methods, timeout) = match checker.all("Connection").next() {
         None => {
             let timeout: f64 = checker.require("timeout = ")?.parse()?;
             (
@@ -481,17 +481,19 @@ fn describe_checks(checker: &Node<'_>) -> Result<Vec<String>> {
                     url.get("digest = ").unwrap_or_default()
                 )
             };
-            let probes = match kind {
+            let methods = match kind {
                 "HTTP_GET" | "SSL_GET" => checker.all("Checked url = ").map(describe_url).collect(),
                 "PING_CHECK" => vec![ip.to_owned()],
                 _ => vec![target.to_string()],
             };
-            (probes, connection.require("Timeout = ")?.parse()?)
+            (methods, connection.require("Timeout = ")?.parse()?)
         }
     };
     let retry = checker.require("Retries = ")?;
-    Ok(probes
+    Ok(methods
         .iter()
-        .map(|probe| format!("{kind} {probe} interval {interval} timeout {timeout} retry {retry}"))
+        .map(|method| {
+            format!("{kind} {method} interval {interval} timeout {timeout} retry {retry}")
+        })
         .collect())
 }

@@ -11,7 +11,7 @@ use crate::keepalived::keywords::{KeywordSet, report_unexpected};
 use crate::keepalived::lexer::{Statement, Word};
 use crate::keepalived::trackers::{BfdUsers, Trackers, Weight};
 use crate::keepalived::value;
-use crate::schema::{Check, DnsRecordType, MAX_REPLY_LENGTH, Probe, TlsFiles, UdpReply};
+use crate::schema::{Check, CheckMethod, DnsRecordType, MAX_REPLY_LENGTH, TlsFiles, UdpReply};
 use crate::syntax::{
     DNS_RECORD_TYPES, parse_domain, parse_helo_name, parse_payload, parse_reply_pattern,
 };
@@ -44,8 +44,8 @@ pub(super) fn parse(
     cx: &ParseContext,
 ) -> Vec<Check> {
     let check = match block.keyword() {
-        "TCP_CHECK" => Some(parse_basic(block, options, Probe::Tcp, cx)),
-        "PING_CHECK" => Some(parse_basic(block, options, Probe::Ping, cx)),
+        "TCP_CHECK" => Some(parse_basic(block, options, CheckMethod::Tcp, cx)),
+        "PING_CHECK" => Some(parse_basic(block, options, CheckMethod::Ping, cx)),
         "DNS_CHECK" => Some(parse_dns(block, options, cx)),
         "UDP_CHECK" => Some(parse_udp(block, options, cx)),
         "MISC_CHECK" => parse_misc(block, options, definitions.globals, cx),
@@ -63,14 +63,14 @@ pub(super) fn parse(
 fn parse_basic(
     block: &Statement,
     mut options: CheckOptions,
-    probe: Probe,
+    method: CheckMethod,
     cx: &ParseContext,
 ) -> Check {
     for line in block.children() {
         options.parse_line(line, KeywordSet(""), cx);
     }
 
-    options.build(probe)
+    options.build(method)
 }
 
 /// Parses `SMTP_CHECK`. Each deprecated `host` block in it becomes a separate check.
@@ -89,9 +89,9 @@ fn parse_smtp(block: &Statement, mut options: CheckOptions, cx: &ParseContext) -
         }
     }
 
-    let probe = Probe::Smtp { helo };
+    let method = CheckMethod::Smtp { helo };
     if hosts.is_empty() {
-        return vec![options.build(probe)];
+        return vec![options.build(method)];
     }
 
     let message = "only the `host` blocks are checked, with the enclosing options; \
@@ -103,7 +103,7 @@ fn parse_smtp(block: &Statement, mut options: CheckOptions, cx: &ParseContext) -
 
     hosts
         .into_iter()
-        .map(|host| parse_basic(host, options.clone(), probe.clone(), cx))
+        .map(|host| parse_basic(host, options.clone(), method.clone(), cx))
         .collect()
 }
 
@@ -125,7 +125,7 @@ fn parse_dns(block: &Statement, mut options: CheckOptions, cx: &ParseContext) ->
 
     options.retry.get_or_insert(DEFAULT_DNS_RETRIES);
     options.delay_before_retry.get_or_insert(options.interval());
-    options.build(Probe::Dns { name, record })
+    options.build(CheckMethod::Dns { name, record })
 }
 
 /// Parses `UDP_CHECK`, which expects a reply only if it has `require_reply`.
@@ -165,7 +165,7 @@ fn parse_udp(block: &Statement, mut options: CheckOptions, cx: &ParseContext) ->
         UdpReply { length, prefix }
     });
 
-    options.build(Probe::Udp { payload, reply })
+    options.build(CheckMethod::Udp { payload, reply })
 }
 
 /// Joins the arguments, which are groups of hexadecimal digits.
@@ -230,7 +230,7 @@ fn parse_misc(
         Some(seconds) => Some(Duration::from_secs(seconds)),
     };
 
-    Some(options.build(Probe::Script { command, dynamic }))
+    Some(options.build(CheckMethod::Script { command, dynamic }))
 }
 
 /// Parses `FILE_CHECK`, which refers to a `track_file` block.
@@ -260,8 +260,8 @@ fn parse_file(
 
     let weight = weight.unwrap_or(file.weight);
     options.retry.get_or_insert(0);
-    let probe = Probe::file(file.object.clone(), weight.value, weight.reverse);
-    Some(options.build(probe))
+    let method = CheckMethod::file(file.object.clone(), weight.value, weight.reverse);
+    Some(options.build(method))
 }
 
 /// Parses `BFD_CHECK`, which refers to a `bfd_instance` block.
@@ -297,5 +297,5 @@ fn parse_bfd(
     // BFD has its own detection time, so retries would only delay the result.
     options.retry = Some(0);
     options.connect_timeout = Some(options.interval());
-    Some(options.build(Probe::Bfd(name.value)))
+    Some(options.build(CheckMethod::Bfd(name.value)))
 }

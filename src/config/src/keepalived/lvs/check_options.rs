@@ -9,7 +9,7 @@ use crate::diagnostic::ParseContext;
 use crate::keepalived::keywords::{KeywordSet, report_unexpected};
 use crate::keepalived::lexer::Statement;
 use crate::keepalived::value;
-use crate::schema::{Check, ConnectOptions, Probe};
+use crate::schema::{Check, CheckMethod, ConnectOptions};
 use std::time::Duration;
 
 const DEFAULT_DELAY_LOOP: Duration = Duration::from_secs(60);
@@ -111,11 +111,11 @@ impl CheckOptions {
         self.delay_loop.unwrap_or(DEFAULT_DELAY_LOOP)
     }
 
-    /// Combines `probe` with these options, and applies keepalived's defaults to the unset ones.
-    pub fn build(&self, probe: Probe) -> Check {
-        let steps_after_connect = if let Probe::Http(http) = &probe {
+    /// Combines `method` with these options, and applies keepalived's defaults to the unset ones.
+    pub fn build(&self, method: CheckMethod) -> Check {
+        let steps_after_connect = if let CheckMethod::Http(http) = &method {
             1 + u32::from(http.tls.is_some()) // response, TLS handshake
-        } else if matches!(probe, Probe::Smtp { .. }) {
+        } else if matches!(method, CheckMethod::Smtp { .. }) {
             3 // greeting, HELO, QUIT
         } else {
             0
@@ -131,7 +131,7 @@ impl CheckOptions {
         };
 
         Check {
-            probe,
+            method,
             connect: ConnectOptions {
                 timeout: (steps_after_connect > 0).then_some(step_timeout),
                 ..self.connect.clone()

@@ -5,7 +5,7 @@ use crate::diagnostic::{Diagnostic, ParseContext};
 use crate::keepalived::keywords::{KeywordSet, report_unexpected};
 use crate::keepalived::lexer::{Statement, Word, with_keyword};
 use crate::keepalived::value;
-use crate::schema::{BodyPattern, Check, HttpProbe, HttpVersion, Probe, TlsConfig, TlsFiles};
+use crate::schema::{BodyPattern, Check, CheckMethod, HttpCheck, HttpVersion, TlsConfig, TlsFiles};
 use crate::syntax::{
     HTTP_VERSIONS, check_http_path, parse_body_pattern, parse_digest, parse_status_range,
 };
@@ -81,7 +81,7 @@ pub(super) fn parse(
             }
         }
 
-        checks.push(options.build(Probe::Http(http)));
+        checks.push(options.build(CheckMethod::Http(http)));
     }
 
     checks
@@ -110,13 +110,13 @@ impl SniOptions {
     }
 }
 
-/// Parses a `url` block into a probe without TLS. `host` is the inherited `virtualhost`.
+/// Parses a `url` block into a check without TLS. `host` is the inherited `virtualhost`.
 fn parse_url(
     block: &Statement,
     mut host: Option<String>,
     version: HttpVersion,
     cx: &ParseContext,
-) -> Option<HttpProbe> {
+) -> Option<HttpCheck> {
     const KEYWORDS: KeywordSet = KeywordSet(
         "path status_code virtualhost digest regex regex_no_match regex_options \
          regex_stack regex_min_offset regex_max_offset",
@@ -173,7 +173,7 @@ fn parse_url(
         (pattern, None)
     };
 
-    Some(HttpProbe {
+    Some(HttpCheck {
         path: path.value,
         host,
         version,

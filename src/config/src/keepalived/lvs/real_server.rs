@@ -96,7 +96,7 @@ pub(super) fn parse(
     let address = resolve_port(address, settings.server.forwarding, service_port, cx);
     if configured_port > 0 && configured_port != address.value.port() {
         // Traffic goes to the service's port, but checks still use the configured one.
-        for check in checks.iter_mut().filter(|check| check.probe.uses_port()) {
+        for check in checks.iter_mut().filter(|check| check.method.uses_port()) {
             check.connect.port.get_or_insert(configured_port);
         }
     }

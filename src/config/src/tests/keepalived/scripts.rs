@@ -62,7 +62,7 @@ fn load_uses(settings: &str, command: &str) -> (Vec<ScriptCommand>, String) {
             .chain(service.quorum_up.clone()),
     );
     for check in service.servers[0].checks.iter() {
-        let Probe::Script { command, .. } = &check.probe else {
+        let CheckMethod::Script { command, .. } = &check.method else {
             panic!("{check:?}")
         };
         commands.push(command.clone());

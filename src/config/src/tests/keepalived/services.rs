@@ -69,7 +69,7 @@ fn virtual_server_becomes_a_service_of_the_instance_with_its_address() {
         (3, true, 1000)
     );
     assert_eq!(first.forwarding, Forwarding::Direct);
-    let probe = Probe::Http(HttpProbe {
+    let method = CheckMethod::Http(HttpCheck {
         path: "/healthz".to_owned(),
         host: Some("www.example.org".to_owned()),
         version: HttpVersion::Http10,
@@ -91,7 +91,7 @@ fn virtual_server_becomes_a_service_of_the_instance_with_its_address() {
         ..ConnectOptions::default()
     };
     let check = Check {
-        probe,
+        method,
         connect: with_timeout,
         interval,
         retry_interval,
@@ -110,7 +110,7 @@ fn virtual_server_becomes_a_service_of_the_instance_with_its_address() {
     assert_eq!((second.weight, second.forwarding), (1, tunnel));
     let (retry_interval, timeout) = (Duration::from_millis(500), Duration::from_secs(1));
     let check = Check {
-        probe: Probe::Tcp,
+        method: CheckMethod::Tcp,
         connect,
         interval,
         retry_interval,
@@ -172,14 +172,14 @@ fn dns_and_smtp_checks_have_keepalived_defaults() {
     let config = load_conf(&format!("{servers}{INSTANCE}}}\n"));
     let servers = &config.services["10.0.0.100:53/udp"].servers;
     let interval = Duration::from_secs(6);
-    let dns = Probe::Dns {
+    let dns = CheckMethod::Dns {
         name: "example.org".to_owned(),
         record: DnsRecordType::A,
     };
     let timeout = Duration::from_secs(5);
     let (connect, warmup) = (ConnectOptions::default(), interval);
     let check = Check {
-        probe: dns,
+        method: dns,
         connect: connect.clone(),
         interval,
         retry_interval: interval,
@@ -191,7 +191,7 @@ fn dns_and_smtp_checks_have_keepalived_defaults() {
         loss: None,
     };
     assert_eq!(*servers[0].checks, [check]);
-    let smtp = Probe::Smtp {
+    let smtp = CheckMethod::Smtp {
         helo: "lb.example.org".to_owned(),
     };
     // The connection, the greeting and two replies have 2 s each.
@@ -203,7 +203,7 @@ fn dns_and_smtp_checks_have_keepalived_defaults() {
     assert_eq!(
         *servers[1].checks,
         [Check {
-            probe: smtp,
+            method: smtp,
             connect,
             interval,
             retry_interval,
@@ -330,7 +330,7 @@ fn zero_is_ignored_in_virtual_server_and_checker_options_override() {
         [servers[0].checks[0].fall, servers[1].checks[0].fall],
         [2, 1]
     );
-    let Probe::Http(http) = &servers[1].checks[0].probe else {
+    let CheckMethod::Http(http) = &servers[1].checks[0].method else {
         panic!()
     };
     assert!(format!("{http:?}").contains("(?:a|b)"), "{http:?}");

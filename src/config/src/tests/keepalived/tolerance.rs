@@ -280,7 +280,7 @@ fn http_path_is_converted_to_origin_form() {
             "real_server 10.1.0.1 80 {{ HTTP_GET {{ url {{ path {path} }} }} }}"
         ));
         assert!(
-            matches!(&service.servers[0].checks[0].probe, Probe::Http(http) if http.path == expected),
+            matches!(&service.servers[0].checks[0].method, CheckMethod::Http(http) if http.path == expected),
             "{path}"
         );
     }

@@ -3,7 +3,7 @@
 //! The preflight has three independent parts, whose results `check` combines:
 //!
 //! - [`test_trackers`] tests each tracked object that the configuration adds.
-//! - [`test_services`] probes the real servers of new and replaced services.
+//! - [`test_services`] checks the real servers of new and replaced services.
 //! - [`find_address_users`] looks for hosts on the LAN that already use a new address.
 //!
 //! Throughout, `old` is the running configuration and `new` is the proposed one.
@@ -14,8 +14,8 @@ use crate::checks::health::{CheckResult, Target};
 use crate::failover::Failover;
 use futures_util::future::join_all;
 use hamesh_config::{
-    Check, Config, Disk, FileSource, InstanceConfig, InterfaceAddress, Probe, RealServerConfig,
-    ServiceConfig, Track, TrackTarget, VipEntry, find_interface,
+    Check, CheckMethod, Config, Disk, FileSource, InstanceConfig, InterfaceAddress,
+    RealServerConfig, ServiceConfig, Track, TrackTarget, VipEntry, find_interface,
 };
 use hamesh_kernel::link;
 use hamesh_model::address::Mac;
@@ -154,7 +154,7 @@ async fn test_tracker(
     }
 }
 
-/// Probes `address` once. Returns `None` if the probe could not run or took too long.
+/// Checks `address` once. Returns `None` if the check could not run or took too long.
 async fn run_check(address: SocketAddr, check: &Check) -> Option<Outcome> {
     let finished = timeout(PREFLIGHT_TIMEOUT, probe::run(address, check))
         .await
@@ -249,7 +249,7 @@ async fn find_service_failure(service: &ServiceConfig) -> Option<String> {
 async fn find_server_failure(server: &RealServerConfig) -> Option<String> {
     let mut checks = Vec::new();
     for check in server.checks.iter() {
-        if check.probe.uses_port() || check.probe == Probe::Ping {
+        if check.method.uses_port() || check.method == CheckMethod::Ping {
             let address = Target::new(server.address, Arc::new(check.clone())).address;
             checks.push(run_check(address, check));
         }

@@ -5,7 +5,7 @@
 
 use super::target::Target;
 use hamesh_config::{
-    Check, Config, HealthConfig, Probe, RealServerConfig, ServiceConfig, TrackTarget,
+    Check, CheckMethod, Config, HealthConfig, RealServerConfig, ServiceConfig, TrackTarget,
 };
 use hamesh_gossip::observation::{Layout, TargetId};
 use hamesh_model::InstanceName;
@@ -54,16 +54,16 @@ struct TargetUse {
     service: ServiceIndex,
 }
 
-/// A target, and the properties of its services that decide which directors probe it.
+/// A target, and the properties of its services that decide which directors check it.
 #[derive(Debug)]
 pub(super) struct TargetEntry {
     pub(super) id: TargetId,
     pub(super) target: Target,
-    /// Whether only the holders of a VIP probe the target. This is the case if all services that
+    /// Whether only the holders of a VIP check the target. This is the case if all services that
     /// use it have `ha_suspend` or are anycast services.
     pub(super) holder_only: bool,
     /// Whether a service without a VIP uses the target. Every director forwards the traffic of such
-    /// a service, and therefore probes the target itself.
+    /// a service, and therefore checks the target itself.
     pub(super) standalone: bool,
 }
 
@@ -140,8 +140,9 @@ impl Catalog {
             sort_unique(indices);
         }
 
-        let is_bfd =
-            |index: &TargetIndex| matches!(targets[*index].target.check.probe, Probe::Bfd(_));
+        let is_bfd = |index: &TargetIndex| {
+            matches!(targets[*index].target.check.method, CheckMethod::Bfd(_))
+        };
         let bfd_targets = (0..targets.len()).filter(is_bfd).collect();
 
         let shared = targets.iter().filter(|entry| !entry.target.is_local());
@@ -275,12 +276,12 @@ struct TargetFactory {
     checks: Vec<Arc<Check>>,
     /// The sources of the targets that differ in nothing else, in order of appearance. The key is
     /// the ID of the first such target. See [`Target::id`].
-    sources: BTreeMap<TargetId, Vec<ProbeSource>>,
+    sources: BTreeMap<TargetId, Vec<CheckSource>>,
 }
 
 /// The source address and port that a check is configured with.
 #[derive(Clone, Copy, PartialEq)]
-struct ProbeSource {
+struct CheckSource {
     address: Option<IpAddr>,
     port: u16,
 }
@@ -306,7 +307,7 @@ impl TargetFactory {
     /// otherwise equal targets instead.
     fn identify(&mut self, target: &Target) -> TargetId {
         let first_id = target.id(0);
-        let source = ProbeSource {
+        let source = CheckSource {
             address: target.check.connect.source,
             port: target.check.connect.source_port,
         };

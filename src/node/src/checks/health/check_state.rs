@@ -1,4 +1,4 @@
-//! Turns a sequence of probe results into a state and a weight, using the `rise`, `fall`, `loss`
+//! Turns a check's results into a state and a weight, using the `rise`, `fall`, `loss`
 //! and `slow` settings.
 
 use super::target::{CheckReport, CheckResult};
@@ -19,9 +19,9 @@ pub(super) struct CheckState {
     streak: u8,
     /// Whether a failure counts at once while there is no `streak_state`.
     skips_first_retries: bool,
-    /// When the running probe started, or `None` between probes.
-    probe_started: Option<Duration>,
-    next_probe: Duration,
+    /// When the running attempt started, or `None` between attempts.
+    attempt_started: Option<Duration>,
+    next_attempt: Duration,
     last_error: Option<Box<str>>,
     down_reason: Option<Box<str>>,
     /// The weight adjustment that the latest success reported.
@@ -33,7 +33,7 @@ pub(super) struct CheckState {
     slow_streak: u8,
     /// Recent results, with the latest in the lowest bit. A set bit is a failure.
     history: u128,
-    /// The number of results in `history`, saturating. Skipped probes do not count.
+    /// The number of results in `history`, saturating. Skipped attempts do not count.
     result_count: u8,
 }
 
@@ -44,14 +44,14 @@ struct Loss {
 }
 
 impl CheckState {
-    pub(super) fn new(check: Arc<Check>, first_probe: Duration) -> Self {
+    pub(super) fn new(check: Arc<Check>, first_attempt: Duration) -> Self {
         Self {
             check,
             streak_state: None,
             streak: 0,
             skips_first_retries: false,
-            probe_started: None,
-            next_probe: first_probe,
+            attempt_started: None,
+            next_attempt: first_attempt,
             last_error: None,
             down_reason: None,
             adjustment: WeightAdjustment::Configured,
@@ -91,12 +91,12 @@ impl CheckState {
         is_excessive.then_some(Loss { failures, window })
     }
 
-    /// Whether probes were attempted, but none could run.
+    /// Whether attempts were started, but none could run.
     pub(super) fn was_always_skipped(&self) -> bool {
         self.result_count == 0 && self.last_error.is_some()
     }
 
-    /// The error from the latest probe.
+    /// The error from the latest attempt.
     pub(super) fn last_error(&self) -> Option<&str> {
         self.last_error.as_deref()
     }
@@ -136,36 +136,37 @@ impl CheckState {
         })
     }
 
-    /// The duration of the latest successful probe.
+    /// The duration of the latest successful attempt.
     pub(super) fn response_time(&self) -> Option<Duration> {
         self.response_time
     }
 
-    /// When the next probe is due, or `None` while one is running.
-    pub(super) fn next_probe(&self) -> Option<Duration> {
-        self.probe_started.is_none().then_some(self.next_probe)
+    /// When the next attempt is due, or `None` while one is running.
+    pub(super) fn next_attempt(&self) -> Option<Duration> {
+        self.attempt_started.is_none().then_some(self.next_attempt)
     }
 
-    /// Reacts to a peer's report of a failure by making the next probe due now.
+    /// Reacts to a peer's report of a failure by making the next attempt due now.
     ///
     /// Does nothing if this director has already seen a failure.
     pub(super) fn suspect_failure(&mut self, now: Duration) {
         if self.state() == Some(TargetState::Up) && self.streak == 0 {
-            self.next_probe = self.next_probe.min(now);
+            self.next_attempt = self.next_attempt.min(now);
         }
     }
 
-    /// Makes the next probe due at `time` or earlier. This has no effect while a probe is running.
-    pub(super) fn probe_by(&mut self, time: Duration) {
-        self.next_probe = self.next_probe.min(time);
+    /// Makes the next attempt due at `time` or earlier. This has no effect while an attempt is
+    /// running.
+    pub(super) fn start_by(&mut self, time: Duration) {
+        self.next_attempt = self.next_attempt.min(time);
     }
 
-    /// When the running probe started.
-    pub(super) fn probe_started(&self) -> Option<Duration> {
-        self.probe_started
+    /// When the running attempt started.
+    pub(super) fn attempt_started(&self) -> Option<Duration> {
+        self.attempt_started
     }
 
-    /// Whether the latest probe that could run has failed.
+    /// Whether the latest attempt that could run has failed.
     pub(super) fn has_latest_failed(&self) -> bool {
         self.history & 1 == 1
     }
@@ -175,8 +176,8 @@ impl CheckState {
         self.streak_state == Some(TargetState::Down) && self.streak > 0
     }
 
-    pub(super) fn start_probe(&mut self, now: Duration) {
-        self.probe_started = Some(now);
+    pub(super) fn start_attempt(&mut self, now: Duration) {
+        self.attempt_started = Some(now);
     }
 
     /// Records a result. Returns whether the state, the weight or [`Self::was_always_skipped`] has
@@ -217,7 +218,7 @@ impl CheckState {
             self.down_reason.clone_from(&self.last_error);
         }
 
-        // This probe has run, so `was_always_skipped` has changed if it was true.
+        // This attempt has run, so `was_always_skipped` has changed if it was true.
         old_state != self.state() || old_weight != self.weight() || always_skipped
     }
 
@@ -297,12 +298,12 @@ impl CheckState {
         }
     }
 
-    /// Ends the running probe, and schedules the next one `interval` after its start.
+    /// Ends the running attempt, and schedules the next one `interval` after its start.
     ///
-    /// If that time has passed, the next probe is due now. Missed probes are not made up.
+    /// If that time has passed, the next attempt is due now. Missed attempts are not made up.
     fn schedule_next(&mut self, now: Duration, interval: Duration) {
-        self.next_probe = self
-            .probe_started
+        self.next_attempt = self
+            .attempt_started
             .take()
             .map_or(now, |started| started + interval)
             .max(now);
@@ -313,7 +314,7 @@ impl CheckState {
 mod tests {
     use super::*;
     use crate::checks::health::fixtures;
-    use hamesh_config::Probe;
+    use hamesh_config::CheckMethod;
 
     fn ms(millis: u64) -> Duration {
         Duration::from_millis(millis)
@@ -328,7 +329,7 @@ mod tests {
             interval: ms(2_000),
             retry_interval: ms(500),
             slow,
-            ..fixtures::check(Probe::Tcp)
+            ..fixtures::check(CheckMethod::Tcp)
         }
     }
 
@@ -354,7 +355,7 @@ mod tests {
     fn play(check: &mut CheckState, results: &str) -> String {
         let mut states = String::new();
         for result in results.chars() {
-            check.start_probe(ms(0));
+            check.start_attempt(ms(0));
             check.record(ms(0), if result == '+' { success() } else { failure() });
             states.push(match check.state() {
                 None => '?',
@@ -381,28 +382,28 @@ mod tests {
     }
 
     #[test]
-    fn probes_follow_interval_and_never_overlap() {
+    fn attempts_follow_interval_and_never_overlap() {
         let mut check = check();
-        check.start_probe(ms(100));
-        assert_eq!(check.next_probe(), None);
+        check.start_attempt(ms(100));
+        assert_eq!(check.next_attempt(), None);
         check.record(ms(900), success());
-        assert_eq!(check.next_probe(), Some(ms(2_100)));
-        check.start_probe(ms(2_100));
+        assert_eq!(check.next_attempt(), Some(ms(2_100)));
+        check.start_attempt(ms(2_100));
         check.record(ms(2_200), failure());
         assert_eq!(
-            (check.next_probe(), check.last_error()),
+            (check.next_attempt(), check.last_error()),
             (Some(ms(2_600)), Some("refused")),
             "uses the retry interval"
         );
-        check.start_probe(ms(2_600));
+        check.start_attempt(ms(2_600));
         assert_eq!(
-            check.next_probe(),
+            check.next_attempt(),
             None,
-            "a running probe delays the next one"
+            "a running attempt delays the next one"
         );
         check.record(ms(9_000), success());
         assert_eq!(
-            (check.next_probe(), check.last_error()),
+            (check.next_attempt(), check.last_error()),
             (Some(ms(9_000)), None)
         );
     }
@@ -487,11 +488,11 @@ mod tests {
     }
 
     #[test]
-    fn skipped_probe_changes_nothing() {
+    fn skipped_attempt_changes_nothing() {
         let mut check = check();
         assert_eq!(play(&mut check, "+--"), "uuu");
         for _ in 0..5 {
-            check.start_probe(ms(0));
+            check.start_attempt(ms(0));
             let skipped = CheckReport {
                 result: CheckResult::Skipped("no socket".to_owned()),
                 elapsed: ms(0),
@@ -505,7 +506,7 @@ mod tests {
         assert_eq!(
             play(&mut check, "-"),
             "d",
-            "skipped probes do not reset the count"
+            "skipped attempts do not reset the count"
         );
     }
 

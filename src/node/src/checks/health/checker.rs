@@ -1,4 +1,4 @@
-//! The thread that drives the [`HealthMonitor`]: it runs the probes, and connects the monitor to
+//! The thread that drives the [`HealthMonitor`]: it runs the checks, and connects the monitor to
 //! gossip and IPVS.
 
 use super::monitor::{Action, Event, HealthChange, HealthMonitor};
@@ -35,25 +35,25 @@ use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 
 /// How long [`HealthChecker::shutdown`] waits for the thread.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
-/// How many probes start before the thread polls for their replies. Thousands can be due at once,
+/// How many attempts start before the thread polls for their replies. Thousands can be due at once,
 /// and starting them together would inflate their response times and the number of open sockets.
-const PROBE_BATCH_SIZE: usize = 32;
+const ATTEMPT_BATCH_SIZE: usize = 32;
 
 type FactsReceiver = watch::Receiver<BTreeMap<NodeId, NodeFacts>>;
 
-/// The durations of all probes since the start.
+/// The durations of all attempts since the start.
 pub type CheckDurations = BTreeMap<CheckOutcome, Histogram>;
 
-/// The labels under which the duration of a probe is recorded.
+/// The labels under which the duration of an attempt is recorded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct CheckOutcome {
-    /// The name of the probe's type.
+    /// The name of the check's method.
     pub check_type: &'static str,
     /// `up`, `down` or `skipped`.
     pub result: &'static str,
 }
 
-struct CompletedProbe {
+struct CompletedAttempt {
     id: TargetId,
     check_type: &'static str,
     report: CheckReport,
@@ -129,7 +129,7 @@ impl HealthChecker {
             monitor: monitor.clone(),
             durations: durations.clone(),
             due: VecDeque::new(),
-            probes: JoinSet::new(),
+            attempts: JoinSet::new(),
             watchdog,
         };
 
@@ -159,7 +159,7 @@ impl HealthChecker {
         lock(&self.monitor).needed_servers(name)
     }
 
-    /// Returns the durations of the probes that this node has run.
+    /// Returns the durations of the attempts that this node has run.
     pub fn durations(&self) -> CheckDurations {
         lock(&self.durations).clone()
     }
@@ -193,9 +193,10 @@ struct Driver {
     config: Arc<Config>,
     monitor: Arc<Mutex<HealthMonitor>>,
     durations: Arc<Mutex<CheckDurations>>,
-    /// The probes that have yet to start. The monitor requests no further probe of their targets.
+    /// The attempts that have yet to start. The monitor requests no further attempt of their
+    /// targets.
     due: VecDeque<(TargetId, Target)>,
-    probes: JoinSet<CompletedProbe>,
+    attempts: JoinSet<CompletedAttempt>,
     /// Armed while the monitor has services.
     watchdog: Watchdog,
 }
@@ -217,13 +218,13 @@ impl Driver {
                 .map(|deadline| lease_now().wait_time(deadline));
 
             tokio::select! {
-                Some(result) = self.probes.join_next() => {
-                    self.complete_probe(result).await;
-                    while let Some(result) = self.probes.try_join_next() {
-                        self.complete_probe(result).await;
+                Some(result) = self.attempts.join_next() => {
+                    self.complete_attempt(result).await;
+                    while let Some(result) = self.attempts.try_join_next() {
+                        self.complete_attempt(result).await;
                     }
                 }
-                () = yield_now(), if !self.due.is_empty() => self.start_probes(),
+                () = yield_now(), if !self.due.is_empty() => self.start_attempts(),
                 // Without services, the facts of other nodes are of no use and must not wake the
                 // thread.
                 Ok(()) = facts.changed(), if !self.config.services.is_empty() => {
@@ -256,23 +257,23 @@ impl Driver {
         }
     }
 
-    /// Starts the next batch of due probes.
-    fn start_probes(&mut self) {
-        let batch_size = PROBE_BATCH_SIZE.min(self.due.len());
+    /// Starts the next batch of due attempts.
+    fn start_attempts(&mut self) {
+        let batch_size = ATTEMPT_BATCH_SIZE.min(self.due.len());
         for (id, Target { address, check }) in self.due.drain(..batch_size) {
-            self.probes.spawn(async move {
-                CompletedProbe {
+            self.attempts.spawn(async move {
+                CompletedAttempt {
                     id,
-                    check_type: check.probe.type_name(),
+                    check_type: check.method.type_name(),
                     report: probe::run(address, &check).await,
                 }
             });
         }
     }
 
-    async fn complete_probe(&mut self, result: Result<CompletedProbe, JoinError>) {
+    async fn complete_attempt(&mut self, result: Result<CompletedAttempt, JoinError>) {
         match result {
-            Ok(CompletedProbe {
+            Ok(CompletedAttempt {
                 id,
                 check_type,
                 report,

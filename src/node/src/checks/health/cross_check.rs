@@ -2,11 +2,11 @@
 //!
 //! Published results cannot do that. When a server fails or recovers, the directors notice at
 //! different times, and disagree meanwhile. A failure therefore counts against a director's path
-//! only after three probes, in this order:
+//! only after three attempts, in this order:
 //!
 //! ```text
-//! director   probe fails -- request -->                          probe fails: confirmed
-//! peer                                 probe succeeds -- reply -->
+//! director   check fails -- request -->                          check fails: confirmed
+//! peer                                 check succeeds -- reply -->
 //! ```
 //!
 //! Requests and replies are gossip facts. Each request has a new number, so the order does not
@@ -65,7 +65,8 @@ struct SentRequest {
 struct ReceivedRequest {
     number: u64,
     arrived_at: Duration,
-    /// Whether a probe that started after `arrived_at` has succeeded. If so, a reply is published.
+    /// Whether an attempt that started after `arrived_at` has succeeded. If so, a reply is
+    /// published.
     is_reached: bool,
 }
 
@@ -105,25 +106,25 @@ impl CrossChecks {
     }
 
     /// Reads the requests and replies of all `peers` of `node`. Returns the targets that need a new
-    /// probe.
+    /// attempt.
     pub(super) fn receive(
         &mut self,
         now: Duration,
         node: NodeId,
         peers: &BTreeMap<NodeId, Arc<Facts>>,
     ) -> Vec<TargetId> {
-        let mut to_probe = Vec::new();
-        self.receive_requests(now, peers, &mut to_probe);
-        self.receive_replies(now, node, peers, &mut to_probe);
-        to_probe
+        let mut to_check = Vec::new();
+        self.receive_requests(now, peers, &mut to_check);
+        self.receive_replies(now, node, peers, &mut to_check);
+        to_check
     }
 
-    /// Replaces the open requests of the `peers`, and adds the targets of new ones to `to_probe`.
+    /// Replaces the open requests of the `peers`, and adds the targets of new ones to `to_check`.
     fn receive_requests(
         &mut self,
         now: Duration,
         peers: &BTreeMap<NodeId, Arc<Facts>>,
-        to_probe: &mut Vec<TargetId>,
+        to_check: &mut Vec<TargetId>,
     ) {
         let mut previous = std::mem::take(&mut self.received);
         for (peer, facts) in peers {
@@ -135,7 +136,7 @@ impl CrossChecks {
                 let request = match previous.remove(&key) {
                     Some(known) if known.number == number => known,
                     Some(_) | None => {
-                        to_probe.push(target);
+                        to_check.push(target);
                         ReceivedRequest {
                             number,
                             arrived_at: now,
@@ -148,13 +149,13 @@ impl CrossChecks {
         }
     }
 
-    /// Records the first reply to each open request of `node`, and adds its target to `to_probe`.
+    /// Records the first reply to each open request of `node`, and adds its target to `to_check`.
     fn receive_replies(
         &mut self,
         now: Duration,
         node: NodeId,
         peers: &BTreeMap<NodeId, Arc<Facts>>,
-        to_probe: &mut Vec<TargetId>,
+        to_check: &mut Vec<TargetId>,
     ) {
         let key = replies_key(node);
         for (target, number) in peers.values().flat_map(|facts| parse_list(facts, &key)) {
@@ -163,7 +164,7 @@ impl CrossChecks {
                 && request.replied_at.is_none()
             {
                 request.replied_at = Some(now);
-                to_probe.push(target);
+                to_check.push(target);
             }
         }
     }
@@ -181,7 +182,7 @@ impl CrossChecks {
         self.sent.get(&target)?.replied_at
     }
 
-    /// Records a successful probe that began at `started`. Returns whether it answers a request.
+    /// Records a successful attempt that began at `started`. Returns whether it answers a request.
     pub(super) fn record_success(&mut self, target: TargetId, started: Duration) -> bool {
         let mut has_answered = false;
         for (_, request) in self.received.range_mut(all_peers(target)) {
@@ -193,7 +194,7 @@ impl CrossChecks {
         has_answered
     }
 
-    /// Records a failed probe that began at `started`. Returns whether it confirms the failure.
+    /// Records a failed attempt that began at `started`. Returns whether it confirms the failure.
     pub(super) fn record_failure(&mut self, target: TargetId, started: Duration) -> bool {
         let replied_at = self.replied_at(target);
         if replied_at.is_none_or(|replied_at| started < replied_at) {
@@ -281,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn probe_that_began_before_a_message_does_not_count() {
+    fn attempt_that_began_before_a_message_does_not_count() {
         let (mut director, mut peer) = (CrossChecks::default(), CrossChecks::default());
         director.request(&[TARGET].into());
         assert!(!director.record_failure(TARGET, at(1)));

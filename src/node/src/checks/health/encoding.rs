@@ -6,8 +6,8 @@
 //! to preserve existing identifiers.
 
 use hamesh_config::{
-    BodyPattern, Check, ConnectOptions, HttpProbe, HttpVersion, LossPolicy, Probe, SlowPolicy,
-    TlsFiles, UdpReply,
+    BodyPattern, Check, CheckMethod, ConnectOptions, HttpCheck, HttpVersion, LossPolicy,
+    SlowPolicy, TlsFiles, UdpReply,
 };
 use serde_json::{Value, json};
 use std::net::SocketAddr;
@@ -19,7 +19,7 @@ use std::time::Duration;
 /// `source_index` distinguishes checks that differ only in their source address or port.
 pub(super) fn encode_target(address: SocketAddr, check: &Check, source_index: usize) -> String {
     let Check {
-        probe,
+        method,
         connect,
         interval,
         retry_interval,
@@ -60,7 +60,7 @@ pub(super) fn encode_target(address: SocketAddr, check: &Check, source_index: us
 
     json!([
         address.to_string(),
-        encode_probe(probe),
+        encode_method(method),
         [interface, mark, connect_timeout.map(encode_duration)],
         [
             encode_duration(*interval),
@@ -75,35 +75,35 @@ pub(super) fn encode_target(address: SocketAddr, check: &Check, source_index: us
     .to_string()
 }
 
-/// Encodes a probe as an array of its type and its parameters.
-fn encode_probe(probe: &Probe) -> Value {
-    match probe {
-        Probe::Tcp => json!(["tcp"]),
-        Probe::Http(http) => encode_http(http),
-        Probe::Udp { payload, reply } => {
+/// Encodes a check method as an array of its type and its parameters.
+fn encode_method(method: &CheckMethod) -> Value {
+    match method {
+        CheckMethod::Tcp => json!(["tcp"]),
+        CheckMethod::Http(http) => encode_http(http),
+        CheckMethod::Udp { payload, reply } => {
             let reply = reply
                 .as_ref()
                 .map(|UdpReply { prefix, length }| (prefix, length.start(), length.end()));
             json!(["udp", payload, reply])
         }
-        Probe::Dns { name, record } => json!(["dns", name, *record as u16]),
-        Probe::Smtp { helo } => json!(["smtp", helo]),
-        Probe::Ping => json!(["ping"]),
-        Probe::Script { command, dynamic } => {
+        CheckMethod::Dns { name, record } => json!(["dns", name, *record as u16]),
+        CheckMethod::Smtp { helo } => json!(["smtp", helo]),
+        CheckMethod::Ping => json!(["ping"]),
+        CheckMethod::Script { command, dynamic } => {
             json!(["script", command.argv, command.user, dynamic])
         }
-        Probe::File {
+        CheckMethod::File {
             path,
             weight,
             reverse,
         } => json!(["file", path.to_string_lossy(), weight, reverse]),
-        Probe::Process(name) => json!(["process", name]),
-        Probe::Bfd(session) => json!(["bfd", session]),
+        CheckMethod::Process(name) => json!(["process", name]),
+        CheckMethod::Bfd(session) => json!(["bfd", session]),
     }
 }
 
-fn encode_http(http: &HttpProbe) -> Value {
-    let HttpProbe {
+fn encode_http(http: &HttpCheck) -> Value {
+    let HttpCheck {
         path,
         host,
         version,
@@ -155,7 +155,7 @@ mod tests {
     fn target_ids_match_golden_values() {
         let ms = Duration::from_millis;
         let check = Check {
-            probe: Probe::Tcp,
+            method: CheckMethod::Tcp,
             connect: ConnectOptions::default(),
             interval: ms(2000),
             retry_interval: ms(500),
@@ -208,8 +208,8 @@ mod tests {
     }
 
     #[test]
-    fn probe_encodings_match_golden_values() {
-        let http = |version| HttpProbe {
+    fn method_encodings_match_golden_values() {
+        let http = |version| HttpCheck {
             path: "/".into(),
             host: None,
             version,
@@ -229,17 +229,17 @@ mod tests {
             ca: Some("/ca".into()),
             client: Some(("/crt".into(), "/key".into())),
         };
-        let https = HttpProbe {
+        let https = HttpCheck {
             host: Some("h".into()),
             tls: Some(tls),
             ..http(HttpVersion::Http11)
         };
-        let matching = HttpProbe {
+        let matching = HttpCheck {
             regex: BodyPattern::new("\"ü\\d").ok(),
             no_regex: BodyPattern::new("no").ok(),
             ..http(HttpVersion::Http10)
         };
-        let digest = HttpProbe {
+        let digest = HttpCheck {
             digest: Some([1; 16]),
             ..http(HttpVersion::Http10Close)
         };
@@ -247,37 +247,37 @@ mod tests {
             prefix: "0X".into(),
             length: 1..=9,
         });
-        for (probe, expected) in [
+        for (method, expected) in [
             (
-                Probe::Http(https),
+                CheckMethod::Http(https),
                 r#"["http","/","h","1.1",[[200,299]],null,[null,null],["sni","/ca",["/crt","/key"]]]"#,
             ),
             (
-                Probe::Http(matching),
+                CheckMethod::Http(matching),
                 r#"["http","/",null,"1.0",[[200,299]],null,["\"ü\\d","no"],null]"#,
             ),
             (
-                Probe::Http(digest),
+                CheckMethod::Http(digest),
                 r#"["http","/",null,"1.0C",[[200,299]],[1,1,1,1,1,1,1,1,1,1,1,1,1,1,1,1],[null,null],null]"#,
             ),
             (
-                Probe::Udp {
+                CheckMethod::Udp {
                     payload: Some(vec![0, 255]),
                     reply,
                 },
                 r#"["udp",[0,255],["0X",1,9]]"#,
             ),
             (
-                Probe::Dns {
+                CheckMethod::Dns {
                     name: "example.org".into(),
                     record: DnsRecordType::Aaaa,
                 },
                 r#"["dns","example.org",28]"#,
             ),
-            (Probe::Smtp { helo: "lb".into() }, r#"["smtp","lb"]"#),
-            (Probe::Ping, r#"["ping"]"#),
+            (CheckMethod::Smtp { helo: "lb".into() }, r#"["smtp","lb"]"#),
+            (CheckMethod::Ping, r#"["ping"]"#),
             (
-                Probe::Script {
+                CheckMethod::Script {
                     command: ScriptCommand {
                         user: Some("u".into()),
                         ..ScriptCommand::new(["/a", "b c"])
@@ -287,17 +287,20 @@ mod tests {
                 r#"["script",["/a","b c"],"u",true]"#,
             ),
             (
-                Probe::File {
+                CheckMethod::File {
                     path: "/f".into(),
                     weight: -2,
                     reverse: false,
                 },
                 r#"["file","/f",-2,false]"#,
             ),
-            (Probe::Process("nginx".into()), r#"["process","nginx"]"#),
-            (Probe::Bfd("uplink".into()), r#"["bfd","uplink"]"#),
+            (
+                CheckMethod::Process("nginx".into()),
+                r#"["process","nginx"]"#,
+            ),
+            (CheckMethod::Bfd("uplink".into()), r#"["bfd","uplink"]"#),
         ] {
-            assert_eq!(encode_probe(&probe).to_string(), expected);
+            assert_eq!(encode_method(&method).to_string(), expected);
         }
     }
 }

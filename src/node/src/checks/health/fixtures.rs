@@ -1,7 +1,7 @@
 //! Configuration values for tests.
 
 use crate::testing::resolve_config;
-use hamesh_config::{Check, Config, ConnectOptions, Probe, RealServerConfig, ServiceConfig};
+use hamesh_config::{Check, CheckMethod, Config, ConnectOptions, RealServerConfig, ServiceConfig};
 use hamesh_model::ipvs::{Protocol, ServiceKey};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -9,11 +9,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// A check with `fall = 3` and `rise = 2`, whose intervals and timeout are one second.
-pub(super) fn check(probe: Probe) -> Check {
+pub(super) fn check(method: CheckMethod) -> Check {
     let [interval, retry_interval, timeout, warmup] = [Duration::from_secs(1); 4];
     let connect = ConnectOptions::default();
     Check {
-        probe,
+        method,
         connect,
         interval,
         retry_interval,

@@ -1,11 +1,11 @@
 //! Health checks of real servers, shared between directors.
 //!
-//! A *target* is an address and a check. It is probed by the holder of its VIP and by a few
+//! A *target* is an address and a check. It is checked by the holder of its VIP and by a few
 //! *observers* chosen by rendezvous hashing, however many services use it. The directors gossip
 //! their results. A new holder therefore starts with a correct IPVS table, and a director can
 //! distinguish a failed server from a fault in its own network path.
 //!
-//! The targets of an anycast VIP are probed by all its directors, and the majority decides.
+//! The targets of an anycast VIP are checked by all its directors, and the majority decides.
 //!
 //! [`HealthMonitor`] is the sans-I/O state machine, and [`HealthChecker`] runs it on a thread.
 //! If that thread stalls, `watchdog` marks its published results as outdated.

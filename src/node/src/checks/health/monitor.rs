@@ -18,7 +18,7 @@ use super::status::{
 use super::target::{CheckReport, CheckResult, Target};
 use super::verdict::{Tally, Verdict, combine_states, combine_weights};
 use crate::host::notify::ServiceChange;
-use hamesh_config::{Config, Probe, ServiceConfig};
+use hamesh_config::{CheckMethod, Config, ServiceConfig};
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_gossip::Facts;
 use hamesh_gossip::assignment::is_observer;
@@ -38,10 +38,10 @@ use std::{iter, mem};
 const EVALUATION_INTERVAL: Duration = Duration::from_millis(100);
 /// The minimum time between two publications of results that are not urgent; see [`Encoder`].
 const PUBLICATION_INTERVAL: Duration = Duration::from_secs(1);
-/// The number of start times over which first probes are spread within their warm-up period.
+/// The number of start times over which first attempts are spread within their warm-up period.
 const WARMUP_SLOTS: u32 = 64;
-/// A new holder starts this many probes per [`HOLDER_BATCH_INTERVAL`]. Each running probe needs a
-/// file descriptor.
+/// A new holder starts this many attempts per [`HOLDER_BATCH_INTERVAL`]. Each running attempt needs
+/// a file descriptor.
 const HOLDER_BATCH_SIZE: u32 = 250;
 const HOLDER_BATCH_INTERVAL: Duration = Duration::from_millis(50);
 /// An instance's network path is suspected once one in this many of its targets fails only here.
@@ -77,7 +77,7 @@ pub enum Event {
 /// An output of the [`HealthMonitor`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Probe the target, then send [`Event::CheckCompleted`].
+    /// Check the target, then send [`Event::CheckCompleted`].
     RunCheck(TargetId, Target),
     /// Set a gossip key, or delete it if the value is `None`.
     Publish(String, Option<String>),
@@ -140,20 +140,20 @@ pub struct HealthMonitor {
 /// The checks that this director runs itself.
 #[derive(Debug, Default)]
 struct LocalChecks {
-    /// The state of each target, by [`TargetIndex`]. `None` unless this director probes it.
+    /// The state of each target, by [`TargetIndex`]. `None` unless this director checks it.
     states: Vec<Option<CheckState>>,
-    /// Upcoming probes. An entry is stale if it differs from [`CheckState::next_probe`].
-    schedule: BTreeSet<ScheduledProbe>,
+    /// Upcoming attempts. An entry is stale if it differs from [`CheckState::next_attempt`].
+    schedule: BTreeSet<ScheduledAttempt>,
     /// The latest result of each BFD session, by session name.
     bfd_sessions: BTreeMap<String, CheckResult>,
-    /// Whether the checks that start next take their target down after a failed first probe.
+    /// Whether the checks that start next take their target down after a failed first attempt.
     ///
     /// keepalived skips the retries when it starts, so that a dead server soon leaves the pool.
     skips_first_retries: bool,
 }
 
 impl LocalChecks {
-    /// Whether `target` has a local state, or cannot get one because its probes cannot run.
+    /// Whether `target` has a local state, or cannot get one because its attempts cannot run.
     fn is_settled(&self, target: TargetIndex) -> bool {
         match &self.states[target] {
             Some(check) => check.state().is_some() || check.was_always_skipped(),
@@ -161,19 +161,19 @@ impl LocalChecks {
         }
     }
 
-    /// Schedules the next probe of `target`, unless one is running or the target is not probed.
+    /// Schedules the next attempt of `target`, unless one is running or the target is not checked.
     fn schedule_next(&mut self, target: TargetIndex) {
         if let Some(check) = &self.states[target]
-            && let Some(due) = check.next_probe()
+            && let Some(due) = check.next_attempt()
         {
-            self.schedule.insert(ScheduledProbe { due, target });
+            self.schedule.insert(ScheduledAttempt { due, target });
         }
     }
 }
 
-/// An entry in the schedule of probes, ordered by time.
+/// An entry in the schedule of attempts, ordered by time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct ScheduledProbe {
+struct ScheduledAttempt {
     due: Duration,
     target: TargetIndex,
 }
@@ -186,7 +186,7 @@ struct RemoteResults {
     tallies: Vec<Tally>,
 }
 
-/// The instances for which this director probes all targets.
+/// The instances for which this director checks all targets.
 #[derive(Debug, Default)]
 struct Instances {
     /// The instances whose VIPs this node holds.
@@ -255,7 +255,7 @@ impl Publication {
 /// The inputs that have changed since the latest evaluation.
 #[derive(Debug, Default)]
 struct Changed {
-    /// Whether the set of targets that this director probes must be computed again.
+    /// Whether the set of targets that this director checks must be computed again.
     assignment: bool,
     targets: BTreeSet<TargetIndex>,
     services: BTreeSet<ServiceIndex>,
@@ -427,7 +427,7 @@ impl HealthMonitor {
     /// When the next [`Event::Tick`] is due, if any.
     pub fn next_deadline(&self) -> Option<LeaseInstant> {
         let deadlines = [
-            self.local.schedule.first().map(|probe| probe.due),
+            self.local.schedule.first().map(|attempt| attempt.due),
             self.publication.deadline(),
             self.evaluation
                 .first_deadline
@@ -668,7 +668,7 @@ impl HealthMonitor {
         self.evaluation.is_needed = true;
     }
 
-    /// Has the next evaluation decide again which targets this director probes.
+    /// Has the next evaluation decide again which targets this director checks.
     fn mark_assignment(&mut self) {
         self.evaluation.changed.assignment = true;
         self.evaluation.is_needed = true;
@@ -718,7 +718,7 @@ impl HealthMonitor {
     /// Starts the checks that this director has become responsible for. Stops the others, and
     /// returns their targets.
     fn assign_targets(&mut self, now: Duration) -> Vec<TargetIndex> {
-        // A director that gave up a VIP because of a degraded path keeps probing its targets.
+        // A director that gave up a VIP because of a degraded path keeps checking its targets.
         // Otherwise the path would appear to have recovered, and the director would take the VIP
         // back.
         let instances = self
@@ -749,7 +749,7 @@ impl HealthMonitor {
                 self.local.states[index] = None;
                 stopped.push(index);
             } else if assigned && !is_running {
-                // Spread the first probes: a holder's in quick batches, others over the warm-up.
+                // Spread the first attempts: a holder's in quick batches, others over the warm-up.
                 let delay = if held {
                     HOLDER_BATCH_INTERVAL * (started_as_holder / HOLDER_BATCH_SIZE)
                 } else {
@@ -768,7 +768,7 @@ impl HealthMonitor {
         stopped
     }
 
-    /// Whether this director is among those that probe a target without holding its VIP.
+    /// Whether this director is among those that check a target without holding its VIP.
     fn is_observer(&self, entry: &TargetEntry, peers: &[NodeId]) -> bool {
         if entry.holder_only {
             return false;
@@ -1036,24 +1036,24 @@ impl HealthMonitor {
     }
 }
 
-/// Starts this director's probes, and records their results.
+/// Starts this director's checks, and records their results.
 impl HealthMonitor {
-    /// Starts the probes that are due. A BFD check needs no I/O, and completes at once.
+    /// Starts the attempts that are due. A BFD check needs no I/O, and completes at once.
     fn start_due_checks(&mut self, now: Duration, actions: &mut Vec<Action>) {
-        while let Some(&ScheduledProbe { due, target }) = self.local.schedule.first()
+        while let Some(&ScheduledAttempt { due, target }) = self.local.schedule.first()
             && due <= now
         {
             self.local.schedule.pop_first();
             let Some(check) = &mut self.local.states[target] else {
                 continue;
             };
-            if check.next_probe() != Some(due) {
+            if check.next_attempt() != Some(due) {
                 continue;
             }
 
-            check.start_probe(now);
+            check.start_attempt(now);
             let entry = &self.catalog.targets()[target];
-            if let Probe::Bfd(name) = &entry.target.check.probe {
+            if let CheckMethod::Bfd(name) = &entry.target.check.method {
                 let result = match self.local.bfd_sessions.get(name) {
                     Some(result) => result.clone(),
                     None => CheckResult::Skipped("the BFD session is starting".to_owned()),
@@ -1065,7 +1065,7 @@ impl HealthMonitor {
         }
     }
 
-    /// Records a result and schedules the next probe.
+    /// Records a result and schedules the next attempt.
     fn record_result(&mut self, now: Duration, target: TargetIndex, report: CheckReport) {
         let Some(check) = &mut self.local.states[target] else {
             return;
@@ -1078,7 +1078,7 @@ impl HealthMonitor {
 
         let was_rising = check.is_rising();
         let was_skipped = matches!(report.result, CheckResult::Skipped(_));
-        let started = check.probe_started();
+        let started = check.attempt_started();
         let changed = check.record(now, report);
         let is_rising = check.is_rising();
         self.local.schedule_next(target);
@@ -1092,7 +1092,7 @@ impl HealthMonitor {
         }
     }
 
-    /// Passes the result of the probe that began at `started` to the cross-checks.
+    /// Passes the result of the attempt that began at `started` to the cross-checks.
     fn advance_cross_checks(&mut self, now: Duration, target: TargetIndex, started: Duration) {
         let Some(check) = &self.local.states[target] else {
             return;
@@ -1117,21 +1117,21 @@ impl HealthMonitor {
         }
     }
 
-    /// Schedules the earliest probe whose result is not older than `now`.
+    /// Schedules the earliest attempt whose result is not older than `now`.
     fn schedule_cross_check(&mut self, now: Duration, target: TargetIndex) {
         let due = now + self.result_age(target);
         if let Some(check) = &mut self.local.states[target] {
-            check.probe_by(due);
+            check.start_by(due);
             self.local.schedule_next(target);
         }
     }
 
-    /// How old a result of `target` can already be when its probe starts.
+    /// How old a result of `target` can already be when its attempt starts.
     ///
     /// This is zero except for a BFD check, which only reads the last known state of a session.
     fn result_age(&self, target: TargetIndex) -> Duration {
         let check = &self.catalog.targets()[target].target.check;
-        if matches!(check.probe, Probe::Bfd(_)) {
+        if matches!(check.method, CheckMethod::Bfd(_)) {
             check.interval
         } else {
             Duration::ZERO
@@ -1141,12 +1141,12 @@ impl HealthMonitor {
     /// Applies changed BFD results immediately.
     fn update_bfd(&mut self, now: Duration, sessions: BTreeMap<String, CheckResult>) {
         for target in self.catalog.bfd_targets().to_vec() {
-            if let Probe::Bfd(name) = &self.catalog.targets()[target].target.check.probe
+            if let CheckMethod::Bfd(name) = &self.catalog.targets()[target].target.check.method
                 && let Some(check) = &mut self.local.states[target]
                 && let Some(result) = sessions.get(name)
                 && self.local.bfd_sessions.get(name) != Some(result)
             {
-                check.start_probe(now);
+                check.start_attempt(now);
                 self.record_bfd_result(now, target, result.clone());
             }
         }
@@ -1234,9 +1234,10 @@ impl HealthMonitor {
     }
 
     fn is_unrunnable_script(&self, target: TargetIndex) -> bool {
-        let probe = &self.catalog.targets()[target].target.check.probe;
+        let method = &self.catalog.targets()[target].target.check.method;
         let check = self.local_check(target);
-        check.is_some_and(CheckState::was_always_skipped) && matches!(probe, Probe::Script { .. })
+        check.is_some_and(CheckState::was_always_skipped)
+            && matches!(method, CheckMethod::Script { .. })
     }
 
     fn local_check(&self, target: TargetIndex) -> Option<&CheckState> {

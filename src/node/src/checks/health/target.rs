@@ -1,7 +1,7 @@
-//! The target of a health check, and the result of probing it.
+//! The target of a health check, and the result of one attempt.
 
 use super::encoding::encode_target;
-use hamesh_config::{Check, Probe};
+use hamesh_config::{Check, CheckMethod};
 use hamesh_gossip::observation::{TargetId, WeightAdjustment};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use std::time::Duration;
 pub struct Target {
     /// The real server's address and port, unless the check overrides them.
     pub address: SocketAddr,
-    /// The probe, its timing and its thresholds.
+    /// The method, its timing and its thresholds.
     pub check: Arc<Check>,
 }
 
@@ -37,31 +37,34 @@ impl Target {
 
     /// Whether every director runs this check, because it sends no additional traffic.
     pub(super) fn runs_on_every_director(&self) -> bool {
-        self.is_local() || matches!(self.check.probe, Probe::Bfd(_))
+        self.is_local() || matches!(self.check.method, CheckMethod::Bfd(_))
     }
 
     /// Whether the result applies only to this host, and is therefore not gossiped.
     pub(super) fn is_local(&self) -> bool {
-        matches!(self.check.probe, Probe::File { .. } | Probe::Process(_))
+        matches!(
+            self.check.method,
+            CheckMethod::File { .. } | CheckMethod::Process(_)
+        )
     }
 }
 
-/// The result and duration of one probe.
+/// The result and duration of one attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CheckReport {
-    /// Whether the probe succeeded, failed or was skipped.
+    /// Whether the attempt succeeded, failed or was skipped.
     pub result: CheckResult,
     /// The response time.
     pub elapsed: Duration,
 }
 
-/// The result of one probe.
+/// The result of one attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CheckResult {
-    /// The probe succeeded. Script and file checks can also adjust the server's weight.
+    /// The attempt succeeded. Script and file checks can also adjust the server's weight.
     Up(WeightAdjustment),
-    /// The probe failed or timed out, for the given reason.
+    /// The attempt failed or timed out, for the given reason.
     Down(String),
-    /// A local problem prevented the probe. This counts neither for nor against the server.
+    /// A local problem prevented the attempt. This counts neither for nor against the server.
     Skipped(String),
 }

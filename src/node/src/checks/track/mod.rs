@@ -5,7 +5,7 @@
 //! rules for weights.
 //!
 //! `tracker` computes these effects without I/O. `task` is the thread that runs the scripts and
-//! probes for it, and `files` watches the tracked files.
+//! checks for it, and `files` watches the tracked files.
 
 pub mod debounce;
 mod files;

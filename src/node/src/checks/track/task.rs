@@ -94,7 +94,7 @@ pub fn start(mut inputs: TrackInputs) -> std::io::Result<TrackHandle> {
 struct TrackTask {
     inputs: TrackInputs,
     tracker: TrackHandle,
-    /// Script runs, probes and process counts in progress.
+    /// Script runs, checks and process counts in progress.
     tasks: JoinSet<Event>,
     /// The latest run of each script and check. If a reload has replaced a run, the result of the
     /// old one is ignored.
@@ -284,7 +284,7 @@ async fn run_script(script: TrackScript) -> Result<(), String> {
     privsep::run_script(job).await.into_result()
 }
 
-/// Runs the probe of a tracked check. The error is the reason for its failure.
+/// Runs a tracked check once. The error is the reason for its failure.
 async fn run_check(tracked: Box<TrackCheck>) -> Result<(), String> {
     match probe::run(tracked.address, &tracked.check).await.result {
         CheckResult::Up(_) => Ok(()),

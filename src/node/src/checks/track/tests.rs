@@ -1,6 +1,6 @@
 use super::TrackInputs;
 use super::tracker::*;
-use crate::checks::health::probe::ProbeError;
+use crate::checks::health::probe::CheckError;
 use crate::testing::resolve_config;
 use hamesh_config::{
     ArgumentMatch, InstanceConfig, ScriptCommand, Track, TrackProcess, TrackScript, TrackTarget,
@@ -408,7 +408,7 @@ fn process_count_outside_range_is_down_after_delay() {
     assert_eq!(at(0, Ok(2)), (Some(TrackEffect::Priority(100)), None));
     assert_eq!(at(1, Ok(1)), (None, None), "within the delay");
     assert_eq!(
-        at(2, Err(ProbeError::Skipped("no /proc".to_owned()))),
+        at(2, Err(CheckError::Skipped("no /proc".to_owned()))),
         (None, Some("no /proc".to_owned()))
     );
     assert_eq!(

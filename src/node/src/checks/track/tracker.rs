@@ -6,7 +6,7 @@
 
 use super::debounce::Debounce;
 use super::files::FileError;
-use crate::checks::health::probe::ProbeError;
+use crate::checks::health::probe::CheckError;
 use derive_more::Display;
 use hamesh_config::{InstanceConfig, Track, TrackCheck, TrackProcess, TrackScript, TrackTarget};
 use hamesh_fencing::clock::LeaseInstant;
@@ -49,7 +49,7 @@ pub(super) enum Event {
     /// Whether the service has its quorum.
     Service { name: String, has_quorum: bool },
     /// The number of running processes that match.
-    ProcessesCounted(TrackProcess, Result<u32, ProbeError>),
+    ProcessesCounted(TrackProcess, Result<u32, CheckError>),
     /// [`Tracker::next_deadline`] was reached.
     Tick,
 }
@@ -59,7 +59,7 @@ pub(super) enum Event {
 pub(super) enum Action {
     /// Run the script, then send [`Event::RunFinished`].
     RunScript(String, TrackScript),
-    /// Run the probe, then send [`Event::RunFinished`].
+    /// Run the check, then send [`Event::RunFinished`].
     RunCheck(Box<TrackCheck>),
     /// Count the matching processes, then send [`Event::ProcessesCounted`].
     CountProcesses(TrackProcess),

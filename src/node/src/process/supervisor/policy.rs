@@ -1,7 +1,7 @@
 //! Limits the daemon to the scripts and files that its configuration names.
 
 use crate::admin::status::host_check::FIREWALL_FILES;
-use hamesh_config::{Config, Probe, ScriptCommand, ScriptOrigin, ServiceConfig, TrackTarget};
+use hamesh_config::{CheckMethod, Config, ScriptCommand, ScriptOrigin, ServiceConfig, TrackTarget};
 use hamesh_state::command::Role;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -64,7 +64,7 @@ impl Policy {
             .values()
             .flat_map(ServiceConfig::server_settings);
         for check in servers.flat_map(|server| server.checks.iter()) {
-            if let Probe::File { path, .. } = &check.probe {
+            if let CheckMethod::File { path, .. } = &check.method {
                 self.files.insert(path.clone());
             }
         }

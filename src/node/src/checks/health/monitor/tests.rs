@@ -14,7 +14,7 @@ use std::net::IpAddr;
 const STEP: Duration = Duration::from_millis(50);
 const SECOND: Duration = Duration::from_secs(1);
 
-/// One service, `web`, whose servers are probed every second with `fall = 3` and `rise = 2`.
+/// One service, `web`, whose servers are checked every second with `fall = 3` and `rise = 2`.
 fn services(servers: u8, min_up: usize) -> BTreeMap<String, ServiceConfig> {
     let mut service = ServiceConfig {
         drain: Some(10 * SECOND),
@@ -24,7 +24,7 @@ fn services(servers: u8, min_up: usize) -> BTreeMap<String, ServiceConfig> {
     service
         .servers
         .iter_mut()
-        .for_each(|server| server.checks = [fixtures::check(Probe::Tcp)].into());
+        .for_each(|server| server.checks = [fixtures::check(CheckMethod::Tcp)].into());
     BTreeMap::from([("web".to_owned(), service)])
 }
 
@@ -58,12 +58,12 @@ struct Cluster {
     ready: BTreeSet<NodeId>,
     /// Each quorum that a director has reported for a tracked service.
     quorums: BTreeMap<NodeId, Vec<bool>>,
-    probes: BTreeMap<NodeId, usize>,
+    attempts: BTreeMap<NodeId, usize>,
     changes: BTreeMap<NodeId, Vec<HealthChange>>,
     /// The director and the time of each fact that was set.
     publications: Vec<(NodeId, LeaseInstant)>,
     response_time: Duration,
-    /// The weight adjustment that a director's probe of a server returns.
+    /// The weight adjustment that a director's check of a server returns.
     adjustment: fn(NodeId, u8) -> WeightAdjustment,
 }
 
@@ -89,7 +89,7 @@ impl Cluster {
             degraded: BTreeSet::new(),
             ready: BTreeSet::new(),
             quorums: BTreeMap::new(),
-            probes: BTreeMap::new(),
+            attempts: BTreeMap::new(),
             changes: BTreeMap::new(),
             publications: Vec::new(),
             response_time: Duration::from_millis(1),
@@ -114,13 +114,13 @@ impl Cluster {
             {
                 match action {
                     Action::RunCheck(id, target) => {
-                        *self.probes.entry(node).or_default() += 1;
+                        *self.attempts.entry(node).or_default() += 1;
                         let IpAddr::V4(ip) = target.address.ip() else {
                             panic!()
                         };
                         let server = ip.octets()[3];
-                        let result = match (&target.check.probe, responds(node, server)) {
-                            (Probe::Script { .. }, _) => {
+                        let result = match (&target.check.method, responds(node, server)) {
+                            (CheckMethod::Script { .. }, _) => {
                                 CheckResult::Skipped("no such file".to_owned())
                             }
                             (_, true) => CheckResult::Up((self.adjustment)(node, server)),
@@ -168,7 +168,7 @@ impl Cluster {
         }
     }
 
-    /// Advances time. `responds` decides whether a director's probe of a server succeeds.
+    /// Advances time. `responds` decides whether a director's check of a server succeeds.
     fn run_for(&mut self, time: Duration, responds: impl Fn(NodeId, u8) -> bool) {
         let end = self.now + time;
         while !self.now.reached(end) {
@@ -246,14 +246,14 @@ fn server_leaves_all_pools_after_fall_and_returns_after_rise() {
 fn unrunnable_script_does_not_block_recovery() {
     let mut services = services(3, 0);
     for server in &mut services.get_mut("web").unwrap().servers {
-        let probe = Probe::Script {
+        let method = CheckMethod::Script {
             command: ScriptCommand::new(["/gone"]),
             dynamic: false,
         };
         server.checks = [
             server.checks[0].clone(),
             Check {
-                probe,
+                method,
                 ..server.checks[0].clone()
             },
         ]
@@ -354,7 +354,7 @@ fn failures_on_one_director_degrade_only_its_path() {
 }
 
 #[test]
-fn standalone_service_is_probed_by_every_director_and_results_are_shared() {
+fn standalone_service_is_checked_by_every_director_and_results_are_shared() {
     let mut services = services(4, 0);
     services.get_mut("web").unwrap().vip = None;
     let mut cluster = Cluster::with_services(6, &services);
@@ -373,12 +373,12 @@ fn standalone_service_is_probed_by_every_director_and_results_are_shared() {
 }
 
 #[test]
-fn ha_suspend_limits_probes_to_holder() {
+fn ha_suspend_limits_checks_to_holder() {
     let mut services = services(4, 0);
     services.get_mut("web").unwrap().ha_suspend = true;
     let mut cluster = Cluster::with_services(3, &services);
     cluster.run_for(5 * SECOND, |_, _| true);
-    assert_eq!(cluster.probes.keys().collect::<Vec<_>>(), [&NodeId(1)]);
+    assert_eq!(cluster.attempts.keys().collect::<Vec<_>>(), [&NodeId(1)]);
     cluster.event(NodeId(1), Event::HeldInstances(BTreeSet::new()), &|_, _| {
         true
     });
@@ -387,9 +387,9 @@ fn ha_suspend_limits_probes_to_holder() {
         Event::HeldInstances(["web".to_owned()].into()),
         &|_, _| true,
     );
-    cluster.probes.clear();
+    cluster.attempts.clear();
     cluster.run_for(6 * SECOND, |_, server| server != 2);
-    assert_eq!(cluster.probes.keys().collect::<Vec<_>>(), [&NodeId(2)]);
+    assert_eq!(cluster.attempts.keys().collect::<Vec<_>>(), [&NodeId(2)]);
     assert_eq!(cluster.pool_size(2), 3);
 }
 
@@ -440,7 +440,7 @@ fn short_slow_start_does_not_busy_loop() {
 
 #[test]
 fn distinct_sources_yield_distinct_targets_with_cluster_wide_ids() {
-    let probes = |sources: [u8; 2]| {
+    let checks_from = |sources: [u8; 2]| {
         let mut services = services(1, 0);
         services.insert("web2".to_owned(), services["web"].clone());
         for (service, source) in services.values_mut().zip(sources) {
@@ -468,7 +468,7 @@ fn distinct_sources_yield_distinct_targets_with_cluster_wide_ids() {
         });
         checks.collect::<BTreeMap<_, _>>()
     };
-    let (lb1, lb2) = (probes([1, 2]), probes([3, 4]));
+    let (lb1, lb2) = (checks_from([1, 2]), checks_from([3, 4]));
     assert_eq!(
         lb1.keys()
             .map(|source| source.unwrap().to_string())
@@ -477,7 +477,7 @@ fn distinct_sources_yield_distinct_targets_with_cluster_wide_ids() {
     );
     assert!(lb1.values().eq(lb2.values()) && lb1.values().collect::<BTreeSet<_>>().len() == 2);
     assert_eq!(
-        probes([5, 5]).values().collect::<Vec<_>>(),
+        checks_from([5, 5]).values().collect::<Vec<_>>(),
         [&lb1[&Some([10, 0, 0, 1].into())]]
     );
 }
@@ -517,18 +517,18 @@ fn min_up_keeps_pool_when_all_servers_fail() {
 }
 
 #[test]
-fn target_is_probed_by_three_observers_and_holder() {
+fn target_is_checked_by_three_observers_and_holder() {
     let mut cluster = Cluster::new(8, 64, 0);
     cluster.run_for(10 * SECOND, |_, _| true);
-    let before = cluster.probes.clone();
+    let before = cluster.attempts.clone();
     cluster.run_for(10 * SECOND, |_, _| true);
-    let probes = |node: u64| cluster.probes[&NodeId(node)] - before[&NodeId(node)];
+    let attempts = |node: u64| cluster.attempts[&NodeId(node)] - before[&NodeId(node)];
     assert_eq!(
-        probes(1),
+        attempts(1),
         640,
-        "the holder probes all 64 targets every second"
+        "the holder checks all 64 targets every second"
     );
-    let others: usize = (2..=8).map(probes).sum();
+    let others: usize = (2..=8).map(attempts).sum();
     // Each of the 64 targets has 3 observers, and about one in eight of those is the holder.
     assert!((1_400..=1_920).contains(&others), "{others}");
 }
@@ -650,7 +650,7 @@ fn status_explains_state_and_includes_peer_reasons() {
     assert_eq!(
         fresh.server_status(1, 1).state,
         ServerState::Up,
-        "the holder probes immediately"
+        "the holder checks immediately"
     );
     cluster.run_for(5 * SECOND, |_, _| true);
     assert!(
@@ -695,11 +695,11 @@ fn reload(
     change(other.get_mut("web").unwrap());
     let event = Event::Configure(fixtures::config(&other));
     let monitor = cluster.monitors.get_mut(&NodeId(1)).unwrap();
-    let mut probes = Vec::new();
+    let mut attempts = Vec::new();
     for action in monitor.handle(cluster.now, event) {
         match action {
             Action::SetServices(desired) => drop(cluster.desired.insert(NodeId(1), desired)),
-            Action::RunCheck(id, target) => probes.push((id, target.address)),
+            Action::RunCheck(id, target) => attempts.push((id, target.address)),
             Action::Publish(..)
             | Action::UpdateServices(_)
             | Action::Notify(_)
@@ -710,7 +710,7 @@ fn reload(
         }
     }
     let immediately = cluster.pool_size(1);
-    for (id, address) in probes {
+    for (id, address) in attempts {
         let up =
             (1..=4).any(|n| address.ip() == IpAddr::from([10, 0, 5, n]) && responds(NodeId(1), n));
         let result = if up {
@@ -768,25 +768,28 @@ fn reload_preserves_server_state() {
 fn reload_starts_and_stops_only_affected_checks() {
     let mut cluster = Cluster::new(1, 4, 0);
     cluster.run_for(5 * SECOND, |_, _| true);
-    cluster.probes.clear();
+    cluster.attempts.clear();
     cluster.event(
         NodeId(1),
         Event::Configure(fixtures::config(&services(5, 0))),
         &|_, _| true,
     );
     assert_eq!(
-        cluster.probes[&NodeId(1)],
+        cluster.attempts[&NodeId(1)],
         1,
-        "only the new target is probed"
+        "only the new target is checked"
     );
     cluster.event(
         NodeId(1),
         Event::Configure(fixtures::config(&services(2, 0))),
         &|_, _| true,
     );
-    cluster.probes.clear();
+    cluster.attempts.clear();
     cluster.run_for(10 * SECOND, |_, _| true);
-    assert_eq!((cluster.probes[&NodeId(1)], cluster.pool_size(1)), (20, 2));
+    assert_eq!(
+        (cluster.attempts[&NodeId(1)], cluster.pool_size(1)),
+        (20, 2)
+    );
     cluster.event(
         NodeId(1),
         Event::Configure(fixtures::config(&BTreeMap::new())),
@@ -857,7 +860,7 @@ fn status_lists_result_of_each_director() {
 }
 
 #[test]
-fn bfd_result_applies_immediately_without_probe() {
+fn bfd_result_applies_immediately_without_attempt() {
     let mut services = services(2, 0);
     for (server, name) in services
         .get_mut("web")
@@ -867,7 +870,7 @@ fn bfd_result_applies_immediately_without_probe() {
         .zip(["one", "two"])
     {
         let check = first_check(server);
-        (check.probe, check.fall, check.rise) = (Probe::Bfd(name.to_owned()), 1, 1);
+        (check.method, check.fall, check.rise) = (CheckMethod::Bfd(name.to_owned()), 1, 1);
     }
     let mut monitor = HealthMonitor::new(
         LeaseInstant::default(),
@@ -885,7 +888,7 @@ fn bfd_result_applies_immediately_without_probe() {
                         .map(|table| table.servers.len())
                         .sum();
                 }
-                Action::RunCheck(..) => panic!("a BFD check must not run a probe"),
+                Action::RunCheck(..) => panic!("a BFD check must not start an attempt"),
                 Action::Publish(..)
                 | Action::Notify(_)
                 | Action::Changed(_)
@@ -929,9 +932,9 @@ fn bfd_result_applies_immediately_without_probe() {
     assert_eq!(handle(&mut monitor, 9000, session("two", true)), 2);
 }
 
-/// If it stopped probing, its path would appear healthy and it would take the VIP back.
+/// If it stopped checking, its path would appear healthy and it would take the VIP back.
 #[test]
-fn former_holder_probes_until_its_path_recovers() {
+fn former_holder_checks_until_its_path_recovers() {
     let mut cluster = Cluster::new(8, 5, 0);
     let cut = |node: NodeId, _| node != NodeId(1);
     cluster.run_for(10 * SECOND, cut);
@@ -947,7 +950,7 @@ fn former_holder_probes_until_its_path_recovers() {
     );
     cluster.run_for(10 * SECOND, |_, _| true);
     assert_eq!(cluster.degraded, BTreeSet::new());
-    let before = cluster.probes[&NodeId(1)];
+    let before = cluster.attempts[&NodeId(1)];
     cluster.run_for(10 * SECOND, |_, _| true);
     let directors: Vec<_> = cluster.monitors.keys().copied().collect();
     let monitor = &cluster.monitors[&NodeId(1)];
@@ -961,9 +964,9 @@ fn former_holder_probes_until_its_path_recovers() {
         .count();
     assert!(assigned < targets.len());
     assert_eq!(
-        cluster.probes[&NodeId(1)] - before,
+        cluster.attempts[&NodeId(1)] - before,
         assigned * 10,
-        "only assigned targets are probed"
+        "only assigned targets are checked"
     );
 }
 
@@ -1040,7 +1043,7 @@ fn page_lists_failed_servers_first_and_counts_all() {
     );
 }
 
-/// A monitor whose node holds `web`, which has `count` servers. Also returns the probes that it
+/// A monitor whose node holds `web`, which has `count` servers. Also returns the attempts that it
 /// starts at once.
 fn new_holder(count: u16) -> (HealthMonitor, Vec<TargetId>) {
     let mut services = services(1, 0);
@@ -1060,10 +1063,10 @@ fn new_holder(count: u16) -> (HealthMonitor, Vec<TargetId>) {
         LeaseInstant::default(),
         Event::HeldInstances(["web".to_owned()].into()),
     );
-    (monitor, started_probes(&actions))
+    (monitor, started_attempts(&actions))
 }
 
-fn started_probes(actions: &[Action]) -> Vec<TargetId> {
+fn started_attempts(actions: &[Action]) -> Vec<TargetId> {
     actions
         .iter()
         .filter_map(|action| {
@@ -1077,7 +1080,7 @@ fn started_probes(actions: &[Action]) -> Vec<TargetId> {
 }
 
 #[test]
-fn new_holder_starts_its_probes_in_batches() {
+fn new_holder_starts_its_attempts_in_batches() {
     let (mut monitor, first) = new_holder(600);
     let mut batches = vec![first.len()];
     for step in 1..=3 {
@@ -1085,17 +1088,17 @@ fn new_holder_starts_its_probes_in_batches() {
             LeaseInstant::default() + HOLDER_BATCH_INTERVAL * step,
             Event::Tick,
         );
-        batches.push(started_probes(&actions).len());
+        batches.push(started_attempts(&actions).len());
     }
     assert_eq!(batches, [250, 250, 100, 0]);
 }
 
 #[test]
 fn results_are_batched_even_if_an_evaluation_outlasts_the_interval() {
-    let (mut monitor, probes) = new_holder(100);
+    let (mut monitor, attempts) = new_holder(100);
     let evaluation_time = 2 * EVALUATION_INTERVAL;
     let (mut now, mut evaluations) = (LeaseInstant::default() + SECOND, 0);
-    for id in probes {
+    for id in attempts {
         let report = CheckReport {
             result: CheckResult::Up(WeightAdjustment::Configured),
             elapsed: Duration::ZERO,
@@ -1122,7 +1125,7 @@ fn failure_reported_by_a_peer_is_verified_before_the_next_interval() {
         interval,
         warmup: interval,
         fall: 1,
-        ..fixtures::check(Probe::Tcp)
+        ..fixtures::check(CheckMethod::Tcp)
     };
     services
         .get_mut("web")
@@ -1131,7 +1134,7 @@ fn failure_reported_by_a_peer_is_verified_before_the_next_interval() {
         .iter_mut()
         .for_each(|server| server.checks = [check.clone()].into());
     let mut cluster = Cluster::with_services(3, &services);
-    // The holder has just probed all servers. The warm-up has spread the probes of the other
+    // The holder has just checked all servers. The warm-up has spread the attempts of the other
     // directors.
     cluster.run_for(2 * interval + SECOND / 2, |_, _| true);
     assert_eq!(cluster.pool_size(1), 8);

@@ -2,7 +2,7 @@ mod tiers;
 
 use super::*;
 use crate::checks::health::fixtures;
-use hamesh_config::{Probe, ScriptCommand};
+use hamesh_config::{CheckMethod, ScriptCommand};
 use hamesh_state::command::Family;
 
 fn script(name: &str) -> ScriptCommand {
@@ -114,7 +114,7 @@ fn resumed_state_applies_until_first_result() {
     service
         .servers
         .iter_mut()
-        .for_each(|server| server.checks = [fixtures::check(Probe::Tcp)].into());
+        .for_each(|server| server.checks = [fixtures::check(CheckMethod::Tcp)].into());
     let mut policy = ServicePolicy::default();
     policy.resume(&service, &programmed[&key]);
     let Evaluation { table, changes, .. } =

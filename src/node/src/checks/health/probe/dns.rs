@@ -1,7 +1,7 @@
-//! The DNS probe: one UDP query without EDNS (RFC 1035 section 4.1). Only the response code is
+//! The DNS check: one UDP query without EDNS (RFC 1035 section 4.1). Only the response code is
 //! checked.
 
-use super::error::ProbeError;
+use super::error::CheckError;
 use super::socket::connect_udp;
 use super::udp::udp_error;
 use hamesh_config::{ConnectOptions, DnsRecordType};
@@ -26,7 +26,7 @@ pub(super) async fn query(
     options: &ConnectOptions,
     name: &str,
     record: DnsRecordType,
-) -> Result<(), ProbeError> {
+) -> Result<(), CheckError> {
     let id = fastrand::u16(..);
     let socket = connect_udp(address, options).await?;
     socket
@@ -44,7 +44,7 @@ pub(super) async fn query(
 }
 
 /// Checks the response code. Returns `None` if the datagram is not a response to query `id`.
-pub fn parse_response(id: u16, response: &[u8]) -> Option<Result<(), ProbeError>> {
+pub fn parse_response(id: u16, response: &[u8]) -> Option<Result<(), CheckError>> {
     let [id_high, id_low, flags, code, ..] = *response else {
         return None;
     };
@@ -62,7 +62,7 @@ pub fn parse_response(id: u16, response: &[u8]) -> Option<Result<(), ProbeError>
         5 => "REFUSED",
         code => &code.to_string(),
     };
-    Some(Err(ProbeError::Failed(format!("DNS response code {code}"))))
+    Some(Err(CheckError::Failed(format!("DNS response code {code}"))))
 }
 
 /// Encodes a recursive query with one question of class IN.

@@ -1,20 +1,20 @@
-//! Distinguishes a failed server from a probe that could not run.
+//! Distinguishes a failed server from an attempt that could not run.
 
 use std::fmt::Display;
 use std::io::{self, ErrorKind};
 
-/// The reason why a probe did not succeed. The text appears in the status output.
+/// The reason why an attempt did not succeed. The text appears in the status output.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ProbeError {
+pub enum CheckError {
     /// The server or the network path failed.
     #[error("{0}")]
     Failed(String),
-    /// A local problem prevented the probe.
+    /// A local problem prevented the attempt.
     #[error("{0}")]
     Skipped(String),
 }
 
-impl ProbeError {
+impl CheckError {
     pub(super) fn failed(reason: impl Display) -> Self {
         Self::Failed(reason.to_string())
     }
@@ -25,7 +25,7 @@ impl ProbeError {
 }
 
 /// Common network errors are displayed without their errno.
-impl From<io::Error> for ProbeError {
+impl From<io::Error> for CheckError {
     fn from(error: io::Error) -> Self {
         use ErrorKind::{ConnectionRefused, ConnectionReset, HostUnreachable, NetworkUnreachable};
         let common = matches!(

@@ -1,9 +1,9 @@
-//! The HTTP and HTTPS probe: sends one GET request, and checks the status and the body.
+//! The HTTP and HTTPS check: sends one GET request, and checks the status and the body.
 
-use super::error::ProbeError;
+use super::error::CheckError;
 use super::socket::connect_tcp;
 use super::tls::client_config;
-use hamesh_config::{ConnectOptions, HttpProbe, HttpVersion};
+use hamesh_config::{ConnectOptions, HttpCheck, HttpVersion};
 use http_body_util::{BodyExt, Empty};
 use hyper::body::{Bytes, Incoming};
 use hyper::header::{CONNECTION, HOST, USER_AGENT};
@@ -21,15 +21,15 @@ use tokio_rustls::TlsConnector;
 const MAX_HEADER_LEN: usize = 16 << 10;
 /// Regular expressions are matched against this many bytes at the start of the body.
 const MAX_MATCH_LEN: usize = 64 << 10;
-/// The longest body whose digest is computed. A longer one fails the probe.
+/// The longest body whose digest is computed. A longer one fails the attempt.
 const MAX_BODY_LEN: usize = 16 << 20;
 
 /// Requests the configured path from `address`, over TLS if configured, and checks the response.
 pub(super) async fn get(
     address: SocketAddr,
     options: &ConnectOptions,
-    http: &HttpProbe,
-) -> Result<(), ProbeError> {
+    http: &HttpCheck,
+) -> Result<(), CheckError> {
     let stream = connect_tcp(address, options).await?;
     let Some(tls) = &http.tls else {
         return send_request(AbruptClose(stream), address, http).await;
@@ -37,15 +37,15 @@ pub(super) async fn get(
 
     // rustls sends no SNI for an IP address.
     let name = match &tls.server_name {
-        Some(name) => ServerName::try_from(name.clone()).map_err(ProbeError::skipped)?,
+        Some(name) => ServerName::try_from(name.clone()).map_err(CheckError::skipped)?,
         None => ServerName::from(address.ip()),
     };
-    let client = client_config(tls).map_err(ProbeError::skipped)?;
+    let client = client_config(tls).map_err(CheckError::skipped)?;
 
-    // Boxing keeps the large TLS state out of the futures of all other probes.
+    // Boxing keeps the large TLS state out of the futures of all other checks.
     let secure = Box::pin(TlsConnector::from(client).connect(name, stream)).await;
     let stream =
-        secure.map_err(|error| ProbeError::Failed(format!("TLS: {}", ProbeError::from(error))))?;
+        secure.map_err(|error| CheckError::Failed(format!("TLS: {}", CheckError::from(error))))?;
 
     Box::pin(send_request(AbruptClose(stream), address, http)).await
 }
@@ -91,8 +91,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for AbruptClose<S> {
 async fn send_request(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     address: SocketAddr,
-    http: &HttpProbe,
-) -> Result<(), ProbeError> {
+    http: &HttpCheck,
+) -> Result<(), CheckError> {
     let mut builder = hyper::client::conn::http1::Builder::new();
     builder.max_buf_size(MAX_HEADER_LEN);
     let (mut sender, connection) = builder
@@ -106,7 +106,7 @@ async fn send_request(
         check_response(response, http).await
     };
 
-    // The connection is polled here instead of in its own task, so it ends when the probe is
+    // The connection is polled here instead of in its own task, so it ends when the attempt is
     // cancelled.
     tokio::pin!(response, connection);
     tokio::select! {
@@ -120,8 +120,8 @@ async fn send_request(
 
 fn build_request(
     address: SocketAddr,
-    http: &HttpProbe,
-) -> Result<Request<Empty<Bytes>>, ProbeError> {
+    http: &HttpCheck,
+) -> Result<Request<Empty<Bytes>>, CheckError> {
     let host = http.host.clone().unwrap_or_else(|| address.to_string());
     let request = Request::get(&http.path)
         .header(HOST, host)
@@ -137,13 +137,13 @@ fn build_request(
 
     request
         .body(Empty::new())
-        .map_err(|error| ProbeError::skipped(format!("invalid request for {}: {error}", http.path)))
+        .map_err(|error| CheckError::skipped(format!("invalid request for {}: {error}", http.path)))
 }
 
-async fn check_response(response: Response<Incoming>, http: &HttpProbe) -> Result<(), ProbeError> {
+async fn check_response(response: Response<Incoming>, http: &HttpCheck) -> Result<(), CheckError> {
     let code = response.status().as_u16();
     if !http.status.iter().any(|range| range.contains(&code)) {
-        return Err(ProbeError::Failed(format!("HTTP status {code}")));
+        return Err(CheckError::Failed(format!("HTTP status {code}")));
     }
 
     let has_patterns = http.regex.is_some() || http.no_regex.is_some();
@@ -155,7 +155,7 @@ async fn check_response(response: Response<Incoming>, http: &HttpProbe) -> Resul
 }
 
 /// Reads as much of `body` as needed, and compares it with the configured digest and patterns.
-async fn check_body(mut body: Incoming, http: &HttpProbe) -> Result<(), ProbeError> {
+async fn check_body(mut body: Incoming, http: &HttpCheck) -> Result<(), CheckError> {
     let mut hasher = md5::Context::new();
     let mut length = 0;
     let mut prefix = Vec::new();
@@ -174,7 +174,7 @@ async fn check_body(mut body: Incoming, http: &HttpProbe) -> Result<(), ProbeErr
         }
 
         if length > MAX_BODY_LEN {
-            return Err(ProbeError::Failed(format!(
+            return Err(CheckError::Failed(format!(
                 "the body exceeds {} MiB",
                 MAX_BODY_LEN >> 20
             )));
@@ -184,34 +184,34 @@ async fn check_body(mut body: Incoming, http: &HttpProbe) -> Result<(), ProbeErr
     if let Some(digest) = &http.digest {
         let actual = hasher.finalize();
         if actual.0 != *digest {
-            return Err(ProbeError::Failed(format!("unexpected digest {actual:x}")));
+            return Err(CheckError::Failed(format!("unexpected digest {actual:x}")));
         }
     }
 
     if let Some(pattern) = &http.regex
         && !pattern.is_match(&prefix)
     {
-        return Err(ProbeError::failed("the body does not match"));
+        return Err(CheckError::failed("the body does not match"));
     }
     if let Some(pattern) = &http.no_regex
         && pattern.is_match(&prefix)
     {
-        return Err(ProbeError::failed("the body matches a forbidden pattern"));
+        return Err(CheckError::failed("the body matches a forbidden pattern"));
     }
 
     Ok(())
 }
 
 /// Reduces an error of hyper to a short reason for the status output.
-fn http_error(error: hyper::Error) -> ProbeError {
+fn http_error(error: hyper::Error) -> CheckError {
     if error.is_parse() || error.is_parse_too_large() {
-        return ProbeError::failed("invalid HTTP response");
+        return CheckError::failed("invalid HTTP response");
     }
 
     let cause =
         std::error::Error::source(&error).and_then(|source| source.downcast_ref::<io::Error>());
     match cause {
-        Some(cause) => ProbeError::failed(cause.kind()),
-        None => ProbeError::failed(&error),
+        Some(cause) => CheckError::failed(cause.kind()),
+        None => CheckError::failed(&error),
     }
 }

@@ -1,6 +1,6 @@
-//! Probes that run on this host: scripts, files and processes.
+//! Checks that run on this host: scripts, files and processes.
 
-use super::error::ProbeError;
+use super::error::CheckError;
 use crate::host::privsep;
 use hamesh_config::{ArgumentMatch, ScriptCommand, TrackProcess};
 use hamesh_gossip::observation::WeightAdjustment;
@@ -26,15 +26,15 @@ pub(super) async fn script(
     command: &ScriptCommand,
     time_limit: Duration,
     dynamic: bool,
-) -> Result<WeightAdjustment, ProbeError> {
+) -> Result<WeightAdjustment, CheckError> {
     let job = Job::new(command.clone(), time_limit, Output::Discard);
     match privsep::run_script(job).await.outcome {
         Outcome::Exited(0) => Ok(WeightAdjustment::Configured),
         Outcome::Exited(code @ ZERO_WEIGHT_STATUS..) if dynamic => Ok(WeightAdjustment::Absolute(
             u32::try_from(code - ZERO_WEIGHT_STATUS).unwrap_or(0),
         )),
-        Outcome::NotStarted(cause) => Err(ProbeError::skipped(cause)),
-        outcome @ (Outcome::Exited(_) | Outcome::Aborted(_)) => Err(ProbeError::failed(outcome)),
+        Outcome::NotStarted(cause) => Err(CheckError::skipped(cause)),
+        outcome @ (Outcome::Exited(_) | Outcome::Aborted(_)) => Err(CheckError::failed(outcome)),
     }
 }
 
@@ -45,11 +45,11 @@ pub(super) async fn file(
     path: &Path,
     weight: i32,
     reverse: bool,
-) -> Result<WeightAdjustment, ProbeError> {
+) -> Result<WeightAdjustment, CheckError> {
     let file = path.to_owned();
     let number = run_serialised(path, move || read_number(&file))
         .await
-        .map_err(ProbeError::skipped)?;
+        .map_err(CheckError::skipped)?;
 
     if weight != 0 {
         let delta = number.saturating_mul(weight.into());
@@ -60,7 +60,7 @@ pub(super) async fn file(
     if passes {
         Ok(WeightAdjustment::Configured)
     } else {
-        Err(ProbeError::Failed(format!("the file contains {number}")))
+        Err(CheckError::Failed(format!("the file contains {number}")))
     }
 }
 
@@ -134,15 +134,15 @@ pub fn parse_number(text: &str) -> Option<i64> {
 }
 
 /// Succeeds if a process with this name is running.
-pub(super) async fn process(name: &str) -> Result<(), ProbeError> {
+pub(super) async fn process(name: &str) -> Result<(), CheckError> {
     if list_command_lines(name).await?.is_empty() {
-        return Err(ProbeError::Failed(format!("process {name} is not running")));
+        return Err(CheckError::Failed(format!("process {name} is not running")));
     }
     Ok(())
 }
 
 /// Counts the running processes with the name and arguments of `process`.
-pub async fn count_processes(process: &TrackProcess) -> Result<u32, ProbeError> {
+pub async fn count_processes(process: &TrackProcess) -> Result<u32, CheckError> {
     let lines = list_command_lines(&process.command[0]).await?;
     Ok(lines
         .iter()
@@ -151,7 +151,7 @@ pub async fn count_processes(process: &TrackProcess) -> Result<u32, ProbeError> 
 }
 
 /// Returns the NUL-separated command line of each process called `name`.
-async fn list_command_lines(name: &str) -> Result<Vec<Vec<u8>>, ProbeError> {
+async fn list_command_lines(name: &str) -> Result<Vec<Vec<u8>>, CheckError> {
     // This path is never opened. It gives each process name a lock of its own.
     let lock_key = format!("/proc/{name}");
     let name = name.to_owned();
@@ -159,7 +159,7 @@ async fn list_command_lines(name: &str) -> Result<Vec<Vec<u8>>, ProbeError> {
 
     run_serialised(lock_key.as_ref(), list)
         .await
-        .map_err(|error| ProbeError::Skipped(format!("cannot list processes: {error}")))
+        .map_err(|error| CheckError::Skipped(format!("cannot list processes: {error}")))
 }
 
 /// Whether the arguments in `command` match those that `process` requires.
@@ -217,7 +217,7 @@ mod tests {
         assert_eq!(run("2", false).await, None);
         let missing = script(&ScriptCommand::new(["/no/such/script"]), TIMEOUT, false).await;
         assert!(
-            matches!(missing, Err(ProbeError::Skipped(_))),
+            matches!(missing, Err(CheckError::Skipped(_))),
             "expected a skipped check, got {missing:?}"
         );
     }
@@ -242,13 +242,13 @@ mod tests {
         );
         assert_eq!(
             file(&path, 0, false).await,
-            Err(ProbeError::Failed("the file contains -3".to_owned()))
+            Err(CheckError::Failed("the file contains -3".to_owned()))
         );
         assert_eq!(file(&path, 0, true).await, Ok(WeightAdjustment::Configured));
         fs::write(&path, "0").unwrap();
         assert_eq!(
             file(&path, 0, true).await,
-            Err(ProbeError::Failed("the file contains 0".to_owned()))
+            Err(CheckError::Failed("the file contains 0".to_owned()))
         );
         fs::write(&path, b"4 f\xfcr Wartung").unwrap();
         assert_eq!(
@@ -272,7 +272,7 @@ mod tests {
         for path in [&*fifo, Path::new("/dev/zero")] {
             assert_eq!(
                 file(path, 0, false).await,
-                Err(ProbeError::Skipped(
+                Err(CheckError::Skipped(
                     "check skipped: not a regular file".to_owned()
                 ))
             );

@@ -1,7 +1,7 @@
-//! The probes behind each check type.
+//! Runs one attempt of a health check.
 //!
-//! [`run()`] selects the probe for a check, and each protocol has its own module. Every probe has a
-//! timeout, reads a bounded amount of data and follows no redirects.
+//! [`run()`] selects the method of a check, and each protocol has its own module. Every attempt has
+//! a timeout, reads a bounded amount of data and follows no redirects.
 
 pub mod dns;
 mod error;
@@ -16,5 +16,5 @@ mod tests;
 mod tls;
 mod udp;
 
-pub use error::ProbeError;
+pub use error::CheckError;
 pub use run::run;

@@ -1,6 +1,6 @@
-//! The ping probe: an echo request over ICMP (RFC 792) or ICMPv6 (RFC 4443).
+//! The ping check: an echo request over ICMP (RFC 792) or ICMPv6 (RFC 4443).
 
-use super::error::ProbeError;
+use super::error::CheckError;
 use super::socket::{set_interface_and_mark, source_address};
 use hamesh_config::ConnectOptions;
 use hamesh_vrrp::checksum;
@@ -29,11 +29,11 @@ const RECEIVE_BUFFER_LEN: usize = 512;
 /// Sends an echo request to `address`, and waits for the reply. The caller applies the timeout.
 ///
 /// Uses a raw socket, because `net.ipv4.ping_group_range` disables ping sockets by default.
-pub(super) async fn echo(address: IpAddr, options: &ConnectOptions) -> Result<(), ProbeError> {
+pub(super) async fn echo(address: IpAddr, options: &ConnectOptions) -> Result<(), CheckError> {
     // `UdpSocket` can drive any connected datagram socket.
     let socket = open(address, options)
         .and_then(|socket| UdpSocket::from_std(socket.into()))
-        .map_err(ProbeError::skipped)?;
+        .map_err(CheckError::skipped)?;
     socket.connect(SocketAddr::new(address, 0)).await?;
 
     let message = build_request(address);

@@ -1,6 +1,6 @@
-//! The SMTP probe (RFC 5321): reads the greeting, then sends HELO and QUIT.
+//! The SMTP check (RFC 5321): reads the greeting, then sends HELO and QUIT.
 
-use super::error::ProbeError;
+use super::error::CheckError;
 use super::socket::connect_tcp;
 use hamesh_config::ConnectOptions;
 use std::net::SocketAddr;
@@ -35,7 +35,7 @@ pub(super) async fn greet(
     address: SocketAddr,
     options: &ConnectOptions,
     helo: &str,
-) -> Result<(), ProbeError> {
+) -> Result<(), CheckError> {
     let mut stream = connect_tcp(address, options).await?;
     expect(&mut stream, "the greeting", SERVICE_READY).await?;
 
@@ -49,13 +49,13 @@ pub(super) async fn greet(
 }
 
 /// Reads a complete reply and checks its code. `stage` names the step in errors.
-async fn expect(stream: &mut TcpStream, stage: &str, expected: u16) -> Result<(), ProbeError> {
+async fn expect(stream: &mut TcpStream, stage: &str, expected: u16) -> Result<(), CheckError> {
     let mut reply = Vec::new();
     loop {
         let mut buffer = [0; READ_BUFFER_LEN];
         let length = stream.read(&mut buffer).await?;
         if length == 0 {
-            return Err(ProbeError::Failed(format!("connection closed at {stage}")));
+            return Err(CheckError::Failed(format!("connection closed at {stage}")));
         }
         reply.extend_from_slice(&buffer[..length]);
 
@@ -68,7 +68,7 @@ async fn expect(stream: &mut TcpStream, stage: &str, expected: u16) -> Result<()
             }
             ParsedReply::Incomplete => continue,
         };
-        return Err(ProbeError::Failed(reason));
+        return Err(CheckError::Failed(reason));
     }
 }
 

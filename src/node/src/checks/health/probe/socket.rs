@@ -1,6 +1,6 @@
-//! Opens probe sockets with the source address, interface and firewall mark of a check.
+//! Opens sockets with the source address, interface and firewall mark of a check.
 
-use super::error::ProbeError;
+use super::error::CheckError;
 use hamesh_config::ConnectOptions;
 use socket2::{Domain, SockRef, Socket, Type};
 use std::io::{Error, ErrorKind};
@@ -16,18 +16,18 @@ use tokio::time::timeout;
 pub(super) async fn connect_tcp(
     address: SocketAddr,
     options: &ConnectOptions,
-) -> Result<TcpStream, ProbeError> {
+) -> Result<TcpStream, CheckError> {
     finish_connect(start_connect(address, options)?, options).await
 }
 
 /// Connects and then resets the connection.
 ///
-/// Probes start in batches, and a server on the LAN replies while the rest of the batch starts.
+/// Attempts start in batches, and a server on the LAN replies while the rest of the batch starts.
 /// Such a connection is never registered with epoll, which saves two of seven system calls.
 pub(super) async fn test_tcp(
     address: SocketAddr,
     options: &ConnectOptions,
-) -> Result<(), ProbeError> {
+) -> Result<(), CheckError> {
     let socket = start_connect(address, options)?;
     yield_now().await;
 
@@ -40,8 +40,8 @@ pub(super) async fn test_tcp(
 }
 
 /// Opens a socket and sends the SYN, without waiting for the reply.
-fn start_connect(address: SocketAddr, options: &ConnectOptions) -> Result<Socket, ProbeError> {
-    let socket = open_tcp(address, options).map_err(ProbeError::skipped)?;
+fn start_connect(address: SocketAddr, options: &ConnectOptions) -> Result<Socket, CheckError> {
+    let socket = open_tcp(address, options).map_err(CheckError::skipped)?;
     match socket.connect(&address.into()) {
         Err(error) if error.raw_os_error() != Some(libc::EINPROGRESS) => Err(connect_error(error)),
         Ok(()) | Err(_) => Ok(socket),
@@ -63,7 +63,7 @@ fn open_tcp(address: SocketAddr, options: &ConnectOptions) -> Result<Socket, Err
 }
 
 /// Waits for the end of the TCP handshake, for at most the connect timeout in `options`.
-async fn finish_connect(socket: Socket, options: &ConnectOptions) -> Result<TcpStream, ProbeError> {
+async fn finish_connect(socket: Socket, options: &ConnectOptions) -> Result<TcpStream, CheckError> {
     let connected = async {
         let stream = TcpStream::from_std(socket.into())?;
         stream.writable().await?;
@@ -77,7 +77,7 @@ async fn finish_connect(socket: Socket, options: &ConnectOptions) -> Result<TcpS
         None => connected.await.map_err(connect_error),
         Some(time_limit) => match timeout(time_limit, connected).await {
             Ok(connected) => connected.map_err(connect_error),
-            Err(_) => Err(ProbeError::Failed(format!(
+            Err(_) => Err(CheckError::Failed(format!(
                 "no connection within {time_limit:?}"
             ))),
         },
@@ -88,8 +88,8 @@ async fn finish_connect(socket: Socket, options: &ConnectOptions) -> Result<TcpS
 pub(super) async fn connect_udp(
     address: SocketAddr,
     options: &ConnectOptions,
-) -> Result<UdpSocket, ProbeError> {
-    let socket = open_udp(address, options).map_err(ProbeError::skipped)?;
+) -> Result<UdpSocket, CheckError> {
+    let socket = open_udp(address, options).map_err(CheckError::skipped)?;
     socket.connect(address).await.map_err(connect_error)?;
     Ok(socket)
 }
@@ -130,15 +130,15 @@ pub(super) fn source_address(destination: IpAddr, options: &ConnectOptions) -> S
 
 /// Classifies an error from `connect`.
 ///
-/// A source address that is missing or in use is a local problem, so the probe counts as skipped.
+/// A source address that is missing or in use is a local problem, so the attempt counts as skipped.
 /// Any other error counts against the server.
-fn connect_error(error: Error) -> ProbeError {
+fn connect_error(error: Error) -> CheckError {
     let is_local = matches!(
         error.kind(),
         ErrorKind::AddrNotAvailable | ErrorKind::AddrInUse
     );
     if is_local {
-        ProbeError::skipped(error)
+        CheckError::skipped(error)
     } else {
         error.into()
     }

@@ -1,9 +1,9 @@
-//! Runs the probes against well-behaved and hostile servers on the loopback interface.
+//! Runs the checks against well-behaved and hostile servers on the loopback interface.
 
 use super::run;
 use crate::checks::health::{CheckResult, fixtures};
 use hamesh_config::{
-    BodyPattern, Check, ConnectOptions, Disk, DnsRecordType, HttpProbe, HttpVersion, Probe,
+    BodyPattern, Check, CheckMethod, ConnectOptions, Disk, DnsRecordType, HttpCheck, HttpVersion,
     TlsConfig, TlsFiles, UdpReply,
 };
 use hamesh_testing::TIMEOUT;
@@ -16,9 +16,9 @@ use tokio::time::timeout;
 /// For checks that are expected to time out.
 const SHORT_TIMEOUT: Duration = Duration::from_millis(500);
 
-fn get() -> HttpProbe {
+fn get() -> HttpCheck {
     let (path, status, version) = ("/healthz".to_owned(), vec![200..=299], HttpVersion::Http11);
-    HttpProbe {
+    HttpCheck {
         path,
         host: None,
         version,
@@ -30,25 +30,25 @@ fn get() -> HttpProbe {
     }
 }
 
-fn http() -> Probe {
-    Probe::Http(get())
+fn http() -> CheckMethod {
+    CheckMethod::Http(get())
 }
 
-/// Runs a probe. The error is the reason shown to the operator.
-async fn check(address: SocketAddr, probe: &Probe, timeout: Duration) -> Result<(), String> {
-    check_with(address, probe, &ConnectOptions::default(), timeout).await
+/// Runs one attempt. The error is the reason shown to the operator.
+async fn check(address: SocketAddr, method: &CheckMethod, timeout: Duration) -> Result<(), String> {
+    check_with(address, method, &ConnectOptions::default(), timeout).await
 }
 
 async fn check_with(
     address: SocketAddr,
-    probe: &Probe,
+    method: &CheckMethod,
     options: &ConnectOptions,
     timeout: Duration,
 ) -> Result<(), String> {
     let check = Check {
         connect: options.clone(),
         timeout,
-        ..fixtures::check(probe.clone())
+        ..fixtures::check(method.clone())
     };
     let result = tokio::time::timeout(timeout + TIMEOUT, run(address, &check)).await;
     match result.expect("the check ignored its timeout").result {
@@ -81,12 +81,12 @@ async fn connect_timeout_applies_only_to_handshake() {
         check_with(address, &http(), &options, TIMEOUT).await,
         Err("no connection within 100ms".to_owned())
     );
-    let reason = check_with(address, &Probe::Tcp, &options, TIMEOUT).await;
+    let reason = check_with(address, &CheckMethod::Tcp, &options, TIMEOUT).await;
     assert_eq!(reason, Err("no connection within 100ms".to_owned()));
     // This server accepts immediately but never completes a response.
     let slow = server(b"", b"x").await;
     assert_eq!(
-        check_with(slow, &Probe::Tcp, &options, TIMEOUT).await,
+        check_with(slow, &CheckMethod::Tcp, &options, TIMEOUT).await,
         Ok(())
     );
     let reason = check_with(slow, &http(), &options, SHORT_TIMEOUT).await;
@@ -149,7 +149,7 @@ async fn http_status_must_be_in_range() {
 
 /// Thousands of these futures are allocated and moved every second.
 #[test]
-fn probe_future_is_small() {
+fn check_future_is_small() {
     let check = fixtures::check(http());
     let size = size_of_val(&run((Ipv4Addr::LOCALHOST, 80).into(), &check));
     assert!(size <= 1024, "{size} bytes");
@@ -159,21 +159,21 @@ fn probe_future_is_small() {
 async fn open_port_passes_and_closed_port_fails() {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     let address = listener.local_addr().unwrap();
-    assert_eq!(check(address, &Probe::Tcp, TIMEOUT).await, Ok(()));
+    assert_eq!(check(address, &CheckMethod::Tcp, TIMEOUT).await, Ok(()));
     // Unlike closing, this also stops a copy that a child process of another test has inherited.
     socket2::SockRef::from(&listener)
         .shutdown(std::net::Shutdown::Both)
         .unwrap();
-    for probe in [Probe::Tcp, http()] {
+    for method in [CheckMethod::Tcp, http()] {
         assert_eq!(
-            check(address, &probe, TIMEOUT).await,
+            check(address, &method, TIMEOUT).await,
             Err("connection refused".to_owned())
         );
     }
 }
 
 #[tokio::test]
-async fn hostile_http_server_cannot_stall_probe() {
+async fn hostile_http_server_cannot_stall_check() {
     let silent = server(b"", b"").await;
     assert!(check(silent, &http(), TIMEOUT).await.is_err());
     let garbage = server(b"\xff\xfe\x00 this is no HTTP at all\r\n\r\n", b"").await;
@@ -216,7 +216,7 @@ async fn udp_requires_reply_only_if_configured() {
         prefix: String::new(),
         length: 0..=65_507,
     };
-    let udp = |reply: bool| Probe::Udp {
+    let udp = |reply: bool| CheckMethod::Udp {
         payload: Some(b"ping".to_vec()),
         reply: reply.then(|| any.clone()),
     };
@@ -238,7 +238,7 @@ async fn udp_requires_reply_only_if_configured() {
         check(closed_port, &udp(false), TIMEOUT).await,
         Err("port unreachable".to_owned())
     );
-    let pong = |prefix: &str| Probe::Udp {
+    let pong = |prefix: &str| CheckMethod::Udp {
         payload: None,
         reply: Some(UdpReply {
             prefix: prefix.to_owned(),
@@ -255,7 +255,7 @@ async fn udp_requires_reply_only_if_configured() {
 
 #[tokio::test]
 async fn dns_requires_matching_response_without_error() {
-    let dns = Probe::Dns {
+    let dns = CheckMethod::Dns {
         name: "example.org".to_owned(),
         record: DnsRecordType::A,
     };
@@ -303,7 +303,7 @@ async fn smtp_server(greeting: &'static str, helo: &'static str, quit: &'static 
 
 #[tokio::test]
 async fn smtp_checks_each_reply() {
-    let smtp = Probe::Smtp {
+    let smtp = CheckMethod::Smtp {
         helo: "lb.example.org".to_owned(),
     };
     let good = smtp_server(
@@ -349,16 +349,16 @@ async fn smtp_checks_each_reply() {
 async fn http_body_must_match_digest_and_patterns() {
     let page = server(b"HTTP/1.0 200 OK\r\n\r\nall is well\n", b"").await;
     let digest = md5::compute(b"all is well\n").0;
-    let with = async |http: HttpProbe| check(page, &Probe::Http(http), TIMEOUT).await;
+    let with = async |http: HttpCheck| check(page, &CheckMethod::Http(http), TIMEOUT).await;
     assert_eq!(
-        with(HttpProbe {
+        with(HttpCheck {
             digest: Some(digest),
             ..get()
         })
         .await,
         Ok(())
     );
-    let reason = with(HttpProbe {
+    let reason = with(HttpCheck {
         digest: Some([0; 16]),
         ..get()
     })
@@ -370,7 +370,7 @@ async fn http_body_must_match_digest_and_patterns() {
     );
     let pattern = |text: &str| Some(BodyPattern::new(text).unwrap());
     assert_eq!(
-        with(HttpProbe {
+        with(HttpCheck {
             regex: pattern("is +well"),
             ..get()
         })
@@ -378,7 +378,7 @@ async fn http_body_must_match_digest_and_patterns() {
         Ok(())
     );
     assert_eq!(
-        with(HttpProbe {
+        with(HttpCheck {
             regex: pattern("^is"),
             ..get()
         })
@@ -386,14 +386,14 @@ async fn http_body_must_match_digest_and_patterns() {
         Err("the body does not match".to_owned())
     );
     assert_eq!(
-        with(HttpProbe {
+        with(HttpCheck {
             no_regex: pattern("ill"),
             ..get()
         })
         .await,
         Ok(())
     );
-    let forbidden = with(HttpProbe {
+    let forbidden = with(HttpCheck {
         no_regex: pattern("well"),
         digest: Some(digest),
         ..get()
@@ -410,38 +410,42 @@ async fn endless_body_is_read_only_up_to_limit() {
     let endless = server(b"HTTP/1.1 200 OK\r\n\r\nwell", &[b'b'; 4096]).await;
     let pattern = |text: &str| Some(BodyPattern::new(text).unwrap());
     let (matching, mismatching) = (
-        HttpProbe {
+        HttpCheck {
             regex: pattern("well"),
             ..get()
         },
-        HttpProbe {
+        HttpCheck {
             regex: pattern("ill"),
             ..get()
         },
     );
     assert_eq!(
-        check(endless, &Probe::Http(matching), TIMEOUT).await,
+        check(endless, &CheckMethod::Http(matching), TIMEOUT).await,
         Ok(())
     );
     assert_eq!(
-        check(endless, &Probe::Http(mismatching), TIMEOUT).await,
+        check(endless, &CheckMethod::Http(mismatching), TIMEOUT).await,
         Err("the body does not match".to_owned())
     );
-    let digest = HttpProbe {
+    let digest = HttpCheck {
         digest: Some([0; 16]),
         ..get()
     };
     assert_eq!(
-        check(endless, &Probe::Http(digest), SHORT_TIMEOUT).await,
+        check(endless, &CheckMethod::Http(digest), SHORT_TIMEOUT).await,
         Err("no response within 500ms".to_owned())
     );
     // The body is shorter than its Content-Length.
     let short = server(b"HTTP/1.1 200 OK\r\ncontent-length: 100\r\n\r\nwell", b"").await;
-    let matching = HttpProbe {
+    let matching = HttpCheck {
         regex: pattern("well"),
         ..get()
     };
-    assert!(check(short, &Probe::Http(matching), TIMEOUT).await.is_err());
+    assert!(
+        check(short, &CheckMethod::Http(matching), TIMEOUT)
+            .await
+            .is_err()
+    );
 }
 
 #[tokio::test]
@@ -462,26 +466,26 @@ async fn connection_reset_fails_check() {
                 .ok();
         }
     });
-    let well = HttpProbe {
+    let well = HttpCheck {
         regex: Some(BodyPattern::new("well").unwrap()),
         ..get()
     };
-    for probe in [
-        Probe::Http(well),
-        Probe::Smtp {
+    for method in [
+        CheckMethod::Http(well),
+        CheckMethod::Smtp {
             helo: "lb".to_owned(),
         },
     ] {
         assert!(
-            check(address, &probe, SHORT_TIMEOUT).await.is_err(),
-            "{probe:?}"
+            check(address, &method, SHORT_TIMEOUT).await.is_err(),
+            "{method:?}"
         );
     }
 }
 
 #[test]
 #[ignore = "needs network namespaces"]
-fn probe_uses_configured_source_and_interface() {
+fn check_uses_configured_source_and_interface() {
     hamesh_testing::veth::with_veth_pair(async |_| {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let port = listener.local_addr().unwrap().port();
@@ -492,7 +496,13 @@ fn probe_uses_configured_source_and_interface() {
             ..ConnectOptions::default()
         };
         assert_eq!(
-            check_with(address, &Probe::Tcp, &from_source([127, 0, 0, 9]), TIMEOUT).await,
+            check_with(
+                address,
+                &CheckMethod::Tcp,
+                &from_source([127, 0, 0, 9]),
+                TIMEOUT
+            )
+            .await,
             Ok(())
         );
         assert_eq!(
@@ -501,7 +511,7 @@ fn probe_uses_configured_source_and_interface() {
         );
         let foreign_source = check_with(
             address,
-            &Probe::Tcp,
+            &CheckMethod::Tcp,
             &from_source([203, 0, 113, 77]),
             TIMEOUT,
         )
@@ -515,7 +525,7 @@ fn probe_uses_configured_source_and_interface() {
             ..ConnectOptions::default()
         };
         assert!(
-            check_with(address, &Probe::Tcp, &missing_interface, TIMEOUT)
+            check_with(address, &CheckMethod::Tcp, &missing_interface, TIMEOUT)
                 .await
                 .unwrap_err()
                 .starts_with("skipped: ")
@@ -525,7 +535,7 @@ fn probe_uses_configured_source_and_interface() {
 
 #[test]
 #[ignore = "needs network namespaces"]
-fn udp_probe_can_use_link_local_source() {
+fn udp_check_can_use_link_local_source() {
     hamesh_testing::veth::with_veth_pair(async |_| {
         hamesh_testing::veth::add_ipv6_address("fe80::9").await;
         let link: std::net::IpAddr = "fe80::9".parse().unwrap();
@@ -534,17 +544,17 @@ fn udp_probe_can_use_link_local_source() {
             interface: Some("eth0".to_owned()),
             ..ConnectOptions::default()
         };
-        for probe in [
-            Probe::Udp {
+        for method in [
+            CheckMethod::Udp {
                 payload: None,
                 reply: None,
             },
-            Probe::Dns {
+            CheckMethod::Dns {
                 name: "example.org".to_owned(),
                 record: DnsRecordType::A,
             },
         ] {
-            let result = check_with(SocketAddr::new(link, 9), &probe, &options, TIMEOUT).await;
+            let result = check_with(SocketAddr::new(link, 9), &method, &options, TIMEOUT).await;
             assert_eq!(result, Err("port unreachable".to_owned()));
         }
     });
@@ -613,7 +623,7 @@ async fn tls_verifies_certificate_only_with_ca() {
             let regex = Some(BodyPattern::new(&format!("^for {expected_sni}$")).unwrap());
             check(
                 address,
-                &Probe::Http(HttpProbe {
+                &CheckMethod::Http(HttpCheck {
                     tls,
                     regex,
                     ..get()
@@ -647,10 +657,14 @@ async fn tls_verifies_certificate_only_with_ca() {
     let plain = server(b"HTTP/1.1 200 OK\r\n\r\n", b"").await;
     let tls = Some(TlsConfig::load(None, TlsFiles::default(), &Disk).unwrap());
     assert!(
-        check(plain, &Probe::Http(HttpProbe { tls, ..get() }), TIMEOUT)
-            .await
-            .unwrap_err()
-            .starts_with("TLS: ")
+        check(
+            plain,
+            &CheckMethod::Http(HttpCheck { tls, ..get() }),
+            TIMEOUT
+        )
+        .await
+        .unwrap_err()
+        .starts_with("TLS: ")
     );
 }
 
@@ -666,7 +680,7 @@ fn ping_succeeds_on_loopback_and_times_out_on_unused_address() {
             };
             check_with(
                 SocketAddr::new(ip.parse().unwrap(), 0),
-                &Probe::Ping,
+                &CheckMethod::Ping,
                 &options,
                 timeout,
             )

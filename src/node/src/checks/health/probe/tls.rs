@@ -1,4 +1,4 @@
-//! The TLS client of HTTPS probes.
+//! The TLS client of HTTPS checks.
 
 use hamesh_config::{TlsConfig, TlsMaterial};
 use hamesh_kernel::thread::lock;
@@ -9,7 +9,7 @@ use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use std::sync::{Arc, Mutex};
 
-/// The clients built so far, so that certificates and keys are not parsed again for every probe.
+/// The clients built so far, so that certificates and keys are not parsed again for every attempt.
 static CLIENT_CACHE: Mutex<Vec<CachedClient>> = Mutex::new(Vec::new());
 
 /// A client, with the certificates and keys that it was built from.
@@ -59,7 +59,7 @@ fn build_client(material: &TlsMaterial) -> Result<ClientConfig, rustls::Error> {
         None => builder.with_no_client_auth(),
     };
 
-    // Every probe must exercise the full handshake.
+    // Every attempt must exercise the full handshake.
     client.resumption = Resumption::disabled();
     Ok(client)
 }

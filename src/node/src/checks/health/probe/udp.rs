@@ -1,6 +1,6 @@
-//! The UDP probe.
+//! The UDP check.
 
-use super::error::ProbeError;
+use super::error::CheckError;
 use super::socket::connect_udp;
 use hamesh_config::{ConnectOptions, UdpReply};
 use std::io::{Error, ErrorKind};
@@ -17,7 +17,7 @@ pub(super) async fn exchange(
     options: &ConnectOptions,
     payload: Option<&[u8]>,
     reply: Option<&UdpReply>,
-) -> Result<(), ProbeError> {
+) -> Result<(), CheckError> {
     let socket = connect_udp(address, options).await?;
     let random: [u8; RANDOM_PAYLOAD_LEN] = std::array::from_fn(|_| fastrand::u8(..));
     socket
@@ -29,7 +29,7 @@ pub(super) async fn exchange(
     let length = socket.recv(&mut datagram).await.map_err(udp_error)?;
     if reply.is_some_and(|reply| !matches_reply(reply, &datagram[..length])) {
         let reason = format!("unexpected reply of {length} bytes");
-        return Err(ProbeError::Failed(reason));
+        return Err(CheckError::Failed(reason));
     }
 
     Ok(())
@@ -57,9 +57,9 @@ fn matches_reply(reply: &UdpReply, datagram: &[u8]) -> bool {
 }
 
 /// Converts the error of a UDP socket, on which `ECONNREFUSED` means ICMP "port unreachable".
-pub(super) fn udp_error(error: Error) -> ProbeError {
+pub(super) fn udp_error(error: Error) -> CheckError {
     if error.kind() == ErrorKind::ConnectionRefused {
-        ProbeError::failed("port unreachable")
+        CheckError::failed("port unreachable")
     } else {
         error.into()
     }

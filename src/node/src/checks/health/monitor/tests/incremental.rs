@@ -12,21 +12,21 @@ const INSTANCES: [&str; 3] = ["web", "mail", "dns"];
 /// out.
 fn mixed_config(variant: u8) -> Arc<Config> {
     let service = |n: u8| {
-        let script = Probe::Script {
+        let script = CheckMethod::Script {
             command: ScriptCommand::new(["/check"]),
             dynamic: true,
         };
-        let probes = |server| {
+        let attempts = |server| {
             if server == 3 {
-                vec![Probe::Tcp, script.clone()]
+                vec![CheckMethod::Tcp, script.clone()]
             } else {
-                vec![Probe::Tcp]
+                vec![CheckMethod::Tcp]
             }
         };
         let server = |server: u8| RealServerConfig {
             address: ([10, 0, 5, server], 80).into(),
             weight: 10,
-            checks: probes(server).into_iter().map(fixtures::check).collect(),
+            checks: attempts(server).into_iter().map(fixtures::check).collect(),
             alpha: server == 2,
             ..RealServerConfig::default()
         };
@@ -166,7 +166,7 @@ proptest! {
             for (entry, tally) in incremental.catalog.targets().iter().zip(&incremental.remote.tallies) {
                 prop_assert_eq!(tally, &incremental.remote.peers.observations(entry.id).collect::<Tally>());
             }
-            inputs.running.extend(started_probes(&actions));
+            inputs.running.extend(started_attempts(&actions));
         }
     }
 }

@@ -21,7 +21,7 @@ impl Cluster {
     }
 }
 
-/// A director that does not hold the VIP, and spreads 250 first probes over ten seconds.
+/// A director that does not hold the VIP, and spreads 250 first attempts over ten seconds.
 fn warming_up() -> Cluster {
     let mut services = services(250, 0);
     for server in &mut services.get_mut("web").unwrap().servers {
