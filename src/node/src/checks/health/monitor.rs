@@ -10,7 +10,7 @@ use super::catalog::{Catalog, ServerEntry, ServiceEntry, ServiceIndex, TargetEnt
 use super::check_state::CheckState;
 use super::cross_check::CrossChecks;
 use super::peers::{DIRECTOR_KEY, ObservationChange, Peers};
-use super::policy::{Evaluation, ServerInput, ServicePolicy};
+use super::policy::{Evaluation, ServerInput, ServicePolicy, find_needed_servers};
 use super::status::{
     NodeNames, ObservationStatus, ServerQuery, ServerState, ServerStatus, ServicePage,
     ServiceStatus, describe_fallback, describe_override,
@@ -1174,27 +1174,11 @@ impl HealthMonitor {
             return BTreeSet::new();
         };
 
-        let mut candidates = Vec::new();
-        let mut has_healthy_member = false;
-        for server in service.servers() {
-            let input = self.server_input(service, server);
-            if input.is_withdrawn() || input.full_weight() == 0 {
-                continue;
-            }
-
-            let is_healthy = match input.state {
-                Some(TargetState::Down) => continue,
-                Some(TargetState::Up) => true,
-                None => server.targets.is_empty() && !server.config.alpha,
-            };
-            has_healthy_member |= is_healthy && !server.config.is_dropped();
-            candidates.push(server.config);
-        }
-
-        if has_healthy_member {
-            candidates.retain(|server| !server.is_dropped());
-        }
-        candidates.iter().map(|server| server.address).collect()
+        let inputs: Vec<_> = service
+            .servers()
+            .map(|server| self.server_input(service, server))
+            .collect();
+        find_needed_servers(service.config, &inputs)
     }
 
     /// Combines the results for all targets of a server.

@@ -48,6 +48,22 @@ impl ServerInput {
             Some(RealServerOverride::Drain | RealServerOverride::Disable) | None => self.weight,
         }
     }
+
+    /// Whether the overrides and the weight let the server receive connections while it is up.
+    fn is_eligible(&self) -> bool {
+        !self.is_withdrawn() && self.full_weight() > 0
+    }
+
+    /// Whether `server` is up, or `None` while its checks have no result.
+    ///
+    /// A server without checks is up unless it has `alpha`.
+    fn is_up(&self, server: &RealServerConfig) -> Option<bool> {
+        match self.state {
+            Some(state) => Some(state == TargetState::Up),
+            None if server.checks.is_empty() => Some(!server.alpha),
+            None => None,
+        }
+    }
 }
 
 /// The state that one real server keeps between evaluations.
@@ -73,27 +89,23 @@ struct HealthUpdate {
 }
 
 impl ServerHistory {
-    /// Records whether the checks find `server` up. `result` is `None` if they have no result.
+    /// Records whether the checks find `server` up.
     fn update_health(
         &mut self,
         now: Duration,
         server: &RealServerConfig,
-        result: Option<bool>,
+        input: &ServerInput,
     ) -> HealthUpdate {
         // A reload that removes all checks resets the server to its initial state.
-        let up = match result {
-            Some(up) => up,
-            None if server.checks.is_empty() => !server.alpha,
-            None => self.up,
-        };
+        let up = input.is_up(server).unwrap_or(self.up);
         let changed = up != self.up;
         if changed {
             self.up = up;
             self.restored_at = up.then_some(now);
         }
 
-        let is_first_result = result.is_some() && !self.has_result;
-        self.has_result |= result.is_some();
+        let is_first_result = input.state.is_some() && !self.has_result;
+        self.has_result |= input.state.is_some();
 
         HealthUpdate {
             // The first success of a server with `alpha` is not a recovery.
@@ -411,7 +423,7 @@ impl ServicePolicy {
     /// Returns the least tier with a server that can accept connections.
     fn find_healthy_tier(&self, service: &ServiceConfig, inputs: &[ServerInput]) -> Option<Tier> {
         self.available_servers(service, inputs)
-            .filter(|(_, input)| input.full_weight() > 0)
+            .filter(|(_, input)| input.is_eligible())
             .map(|(server, _)| server.tier())
             .min()
     }
@@ -432,14 +444,13 @@ impl ServicePolicy {
         let mut changes = Vec::new();
         let mut changed_servers = BTreeSet::new();
         for (index, (server, input)) in service.servers.iter().zip(inputs).enumerate() {
-            let result = input.state.map(|state| state == TargetState::Up);
             let initial = ServerHistory {
-                up: result.unwrap_or(!server.alpha),
+                up: input.is_up(server).unwrap_or(!server.alpha),
                 ..ServerHistory::default()
             };
             let history = self.servers[index].get_or_insert(initial);
 
-            let update = history.update_health(now, server, result);
+            let update = history.update_health(now, server, input);
             if update.is_transition {
                 changed_servers.insert(index);
             }
@@ -543,6 +554,27 @@ impl ServicePolicy {
             .map(|(server, _)| server_change(name, service, server, false, SHUTDOWN_REASON))
             .collect()
     }
+}
+
+/// Returns the servers that `service` uses, or may use once their checks have results. `inputs` are
+/// in the order of `service.servers`.
+pub(super) fn find_needed_servers(
+    service: &ServiceConfig,
+    inputs: &[ServerInput],
+) -> BTreeSet<SocketAddr> {
+    let mut candidates = Vec::new();
+    let mut has_healthy_member = false;
+    for (server, input) in service.servers.iter().zip(inputs) {
+        if input.is_eligible() && input.state != Some(TargetState::Down) {
+            has_healthy_member |= input.is_up(server) == Some(true) && !server.is_dropped();
+            candidates.push(server);
+        }
+    }
+
+    if has_healthy_member {
+        candidates.retain(|server| !server.is_dropped());
+    }
+    candidates.iter().map(|server| server.address).collect()
 }
 
 /// Returns the tier that would be in use if all servers were healthy.
