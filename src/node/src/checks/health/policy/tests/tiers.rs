@@ -13,35 +13,29 @@ fn tiered_service() -> ServiceConfig {
 }
 
 fn pool_with_override(service: &ServiceConfig, down: &[u8], setting: RealServerOverride) -> String {
-    evaluate_at(
-        &mut ServicePolicy::default(),
-        0,
-        service,
-        down,
-        Some(setting),
-    )
-    .0
+    let mut web = Fixture::new(service.clone());
+    web.admin_override = Some(setting);
+    web.pool(down)
 }
 
 #[test]
 fn only_the_first_healthy_tier_receives_connections() {
-    let service = tiered_service();
-    let mut policy = ServicePolicy::default();
+    let mut web = Fixture::new(tiered_service());
 
-    assert_eq!(pool(&mut policy, &service, &[]), "1x1 2x0 3x0 4x0");
-    assert_eq!(pool(&mut policy, &service, &[1]), "2x1 3x0 4x0");
-    assert_eq!(pool(&mut policy, &service, &[1, 2]), "3x1 4x0");
-    assert_eq!(pool(&mut policy, &service, &[1, 2, 3]), "4x1");
-    assert!(policy.has_quorum());
+    assert_eq!(web.pool(&[]), "1x1 2x0 3x0 4x0");
+    assert_eq!(web.pool(&[1]), "2x1 3x0 4x0");
+    assert_eq!(web.pool(&[1, 2]), "3x1 4x0");
+    assert_eq!(web.pool(&[1, 2, 3]), "4x1");
+    assert!(web.policy.has_quorum());
 
-    assert_eq!(pool(&mut policy, &service, &[1, 2, 3, 4]), "4x0");
-    assert!(!policy.has_quorum());
-    assert_eq!(pool(&mut policy, &service, &[2]), "1x1 3x0 4x0");
+    assert_eq!(web.pool(&[1, 2, 3, 4]), "4x0");
+    assert!(!web.policy.has_quorum());
+    assert_eq!(web.pool(&[2]), "1x1 3x0 4x0");
 }
 
 #[test]
 fn next_tier_replaces_a_drained_or_weightless_primary() {
-    for setting in [RealServerOverride::Drain, RealServerOverride::Weight(0)] {
+    for setting in [Drain, Weight(0)] {
         let pool = pool_with_override(&tiered_service(), &[], setting);
         assert_eq!(pool, "1x0 2x1 3x0 4x0");
     }
@@ -55,14 +49,8 @@ fn withdrawn_fallback_is_never_used() {
     dropped.servers[0].departure = Some(Departure::Dropped);
 
     for service in [backup, dropped] {
-        assert_eq!(
-            pool_with_override(&service, &[2], RealServerOverride::Drain),
-            "1x0"
-        );
-        assert_eq!(
-            pool_with_override(&service, &[2], RealServerOverride::Disable),
-            ""
-        );
+        assert_eq!(pool_with_override(&service, &[2], Drain), "1x0");
+        assert_eq!(pool_with_override(&service, &[2], Disable), "");
     }
 }
 
@@ -71,11 +59,11 @@ fn sorry_server_follows_the_quorum_of_the_tier_in_use() {
     let mut service = service();
     service.quorum = 2;
     service.servers[2].is_backup = true;
-    let mut policy = ServicePolicy::default();
+    let mut web = Fixture::new(service);
 
-    assert_eq!(pool(&mut policy, &service, &[2]), "9x1");
-    assert_eq!(pool(&mut policy, &service, &[1, 2]), "3x3");
-    assert_eq!(pool(&mut policy, &service, &[1, 2, 3]), "9x1");
+    assert_eq!(web.pool(&[2]), "9x1");
+    assert_eq!(web.pool(&[1, 2]), "3x3");
+    assert_eq!(web.pool(&[1, 2, 3]), "9x1");
 }
 
 #[test]
@@ -84,10 +72,10 @@ fn min_up_keeps_failed_primaries_only_without_a_healthy_fallback() {
         min_up: 2,
         ..tiered_service()
     };
-    let mut policy = ServicePolicy::default();
+    let mut web = Fixture::new(service);
 
-    assert_eq!(pool(&mut policy, &service, &[1, 2]), "3x1 4x0");
-    assert_eq!(pool(&mut policy, &service, &[1, 2, 3, 4]), "1x1 4x0");
+    assert_eq!(web.pool(&[1, 2]), "3x1 4x0");
+    assert_eq!(web.pool(&[1, 2, 3, 4]), "1x1 4x0");
 }
 
 #[test]
@@ -96,13 +84,12 @@ fn dropped_server_returns_even_after_its_drain_timeout() {
         drain: Some(Duration::from_secs(10)),
         ..tiered_service()
     };
-    let mut policy = ServicePolicy::default();
-    let mut pool_at = |second, down| evaluate_at(&mut policy, second, &service, down, None).0;
+    let mut web = Fixture::new(service);
 
-    assert_eq!(pool_at(0, &[2, 3]), "1x1 4x0");
-    assert_eq!(pool_at(10, &[2, 3]), "1x1");
-    assert_eq!(pool_at(11, &[1, 2, 3]), "4x1");
-    assert_eq!(pool_at(99, &[1, 2, 3]), "4x1");
+    assert_eq!(web.at(0).pool(&[2, 3]), "1x1 4x0");
+    assert_eq!(web.at(10).pool(&[2, 3]), "1x1");
+    assert_eq!(web.at(11).pool(&[1, 2, 3]), "4x1");
+    assert_eq!(web.at(99).pool(&[1, 2, 3]), "4x1");
 }
 
 #[test]
@@ -118,7 +105,7 @@ fn idle_backup_takes_no_share_of_a_hash_without_fallback() {
     ] {
         service.scheduler = scheduler;
         service.flags.first = has_fallback;
-        assert_eq!(pool(&mut ServicePolicy::default(), &service, &[]), expected);
+        assert_eq!(Fixture::new(service.clone()).pool(&[]), expected);
     }
 }
 
@@ -128,18 +115,14 @@ fn persistent_clients_leave_an_idle_or_removed_server() {
         let mut service = fixtures::service(2);
         service.persistence = Some(Duration::from_secs(300));
         change(&mut service.servers[0]);
-        let inputs = [admin_override, None].map(|admin_override| ServerInput {
-            state: Some(TargetState::Up),
-            weight: 1,
-            admin_override,
-        });
 
-        let evaluation =
-            ServicePolicy::default().evaluate(Duration::ZERO, "web", &service, &inputs);
-        let eviction = &evaluation.table[&service.listen[0]].eviction;
+        let key = service.listen[0];
+        let inputs = [input(Some(Up), admin_override), input(Some(Up), None)];
+        let evaluation = Fixture::new(service).evaluate_inputs(&inputs);
+        let eviction = &evaluation.table[&key].eviction;
         eviction.has_unused_server && !eviction.has_drained_server
     };
-    let drain = Some(RealServerOverride::Drain);
+    let drain = Some(Drain);
 
     assert!(evict(|server| server.is_backup = true, None));
     assert!(evict(
