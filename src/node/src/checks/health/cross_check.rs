@@ -283,7 +283,8 @@ mod tests {
 
     #[test]
     fn attempt_that_began_before_a_message_does_not_count() {
-        let (mut director, mut peer) = (CrossChecks::default(), CrossChecks::default());
+        let mut director = CrossChecks::default();
+        let mut peer = CrossChecks::default();
         director.request(&[TARGET].into());
         assert!(!director.record_failure(TARGET, at(1)));
 
@@ -306,7 +307,8 @@ mod tests {
 
     #[test]
     fn reply_to_an_earlier_request_is_ignored() {
-        let (mut director, mut peer) = (CrossChecks::default(), CrossChecks::default());
+        let mut director = CrossChecks::default();
+        let mut peer = CrossChecks::default();
         director.request(&[TARGET].into());
         peer.receive(at(1), PEER, &facts_of(DIRECTOR, &mut director));
         peer.record_success(TARGET, at(1));
@@ -322,7 +324,8 @@ mod tests {
 
     #[test]
     fn many_targets_are_confirmed_in_batches() {
-        let (mut director, mut peer) = (CrossChecks::default(), CrossChecks::default());
+        let mut director = CrossChecks::default();
+        let mut peer = CrossChecks::default();
         let targets: BTreeSet<_> = (0..600).map(TargetId).collect();
         for expected in [MAX_REQUESTS, 2 * MAX_REQUESTS, targets.len()] {
             director.request(&targets);

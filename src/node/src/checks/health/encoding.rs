@@ -184,16 +184,14 @@ mod tests {
             timeout: Some(ms(250)),
             ..ConnectOptions::default()
         };
-        let (slow, loss) = (
-            Some(SlowPolicy {
-                threshold: ms(800),
-                weight_percent: 40,
-            }),
-            Some(LossPolicy {
-                window: 10,
-                max_failures: 4,
-            }),
-        );
+        let slow = Some(SlowPolicy {
+            threshold: ms(800),
+            weight_percent: 40,
+        });
+        let loss = Some(LossPolicy {
+            window: 10,
+            max_failures: 4,
+        });
         let full = Target {
             address: "[2001:db8::1]:443".parse().unwrap(),
             check: Check {

@@ -10,15 +10,14 @@ use std::time::Duration;
 
 /// A check with `fall = 3` and `rise = 2`, whose intervals and timeout are one second.
 pub(super) fn check(method: CheckMethod) -> Check {
-    let [interval, retry_interval, timeout, warmup] = [Duration::from_secs(1); 4];
-    let connect = ConnectOptions::default();
+    let second = Duration::from_secs(1);
     Check {
         method,
-        connect,
-        interval,
-        retry_interval,
-        timeout,
-        warmup,
+        connect: ConnectOptions::default(),
+        interval: second,
+        retry_interval: second,
+        timeout: second,
+        warmup: second,
         fall: 3,
         rise: 2,
         slow: None,

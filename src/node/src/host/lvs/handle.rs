@@ -297,10 +297,8 @@ mod tests {
     }
 
     fn during_kernel_call(test: impl AsyncFnOnce(&Lvs)) {
-        let (lvs, runtime) = (
-            Lvs::default(),
-            Builder::new_current_thread().enable_time().build().unwrap(),
-        );
+        let lvs = Lvs::default();
+        let runtime = Builder::new_current_thread().enable_time().build().unwrap();
         lvs.0.progress.track(|| runtime.block_on(test(&lvs)));
     }
 

@@ -280,7 +280,8 @@ mod tests {
     use super::*;
 
     fn sync() -> IpvsSyncConfig {
-        let (interface, vip) = ("bond1".to_owned(), Some("web".to_owned()));
+        let interface = "bond1".to_owned();
+        let vip = Some("web".to_owned());
         IpvsSyncConfig {
             interface,
             vip,

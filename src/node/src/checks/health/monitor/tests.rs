@@ -397,13 +397,11 @@ fn ha_suspend_limits_checks_to_holder() {
 fn weight_follows_response_time() {
     let mut services = services(1, 0);
     let server = &mut services.get_mut("web").unwrap().servers[0];
-    (server.weight, first_check(server).slow) = (
-        10,
-        Some(SlowPolicy {
-            threshold: Duration::from_millis(200),
-            weight_percent: 35,
-        }),
-    );
+    server.weight = 10;
+    first_check(server).slow = Some(SlowPolicy {
+        threshold: Duration::from_millis(200),
+        weight_percent: 35,
+    });
     let mut cluster = Cluster::with_services(1, &services);
     let weight = |cluster: &Cluster| {
         let mut servers = cluster.desired[&NodeId(1)][&"web".into()]
@@ -468,7 +466,8 @@ fn distinct_sources_yield_distinct_targets_with_cluster_wide_ids() {
         });
         checks.collect::<BTreeMap<_, _>>()
     };
-    let (lb1, lb2) = (checks_from([1, 2]), checks_from([3, 4]));
+    let lb1 = checks_from([1, 2]);
+    let lb2 = checks_from([3, 4]);
     assert_eq!(
         lb1.keys()
             .map(|source| source.unwrap().to_string())
@@ -870,7 +869,9 @@ fn bfd_result_applies_immediately_without_attempt() {
         .zip(["one", "two"])
     {
         let check = first_check(server);
-        (check.method, check.fall, check.rise) = (CheckMethod::Bfd(name.to_owned()), 1, 1);
+        check.method = CheckMethod::Bfd(name.to_owned());
+        check.fall = 1;
+        check.rise = 1;
     }
     let mut monitor = HealthMonitor::new(
         LeaseInstant::default(),
@@ -954,10 +955,8 @@ fn former_holder_checks_until_its_path_recovers() {
     cluster.run_for(10 * SECOND, |_, _| true);
     let directors: Vec<_> = cluster.monitors.keys().copied().collect();
     let monitor = &cluster.monitors[&NodeId(1)];
-    let (targets, count) = (
-        monitor.catalog.targets(),
-        monitor.catalog.settings().observers,
-    );
+    let targets = monitor.catalog.targets();
+    let count = monitor.catalog.settings().observers;
     let assigned = targets
         .iter()
         .filter(|entry| is_observer(entry.id, NodeId(1), &directors, count))
@@ -1000,11 +999,9 @@ fn page_lists_failed_servers_first_and_counts_all() {
     cluster.run_for(6 * SECOND, |node, server| {
         server != 11 && (node, server) != (NodeId(2), 7)
     });
-    let (monitor, names, stats) = (
-        &cluster.monitors[&NodeId(1)],
-        NodeNames::new(),
-        BTreeMap::new(),
-    );
+    let monitor = &cluster.monitors[&NodeId(1)];
+    let names = NodeNames::new();
+    let stats = BTreeMap::new();
     let summary = monitor.status(&stats).remove(0);
     assert_eq!(
         (
@@ -1097,7 +1094,8 @@ fn new_holder_starts_its_attempts_in_batches() {
 fn results_are_batched_even_if_an_evaluation_outlasts_the_interval() {
     let (mut monitor, attempts) = new_holder(100);
     let evaluation_time = 2 * EVALUATION_INTERVAL;
-    let (mut now, mut evaluations) = (LeaseInstant::default() + SECOND, 0);
+    let mut now = LeaseInstant::default() + SECOND;
+    let mut evaluations = 0;
     for id in attempts {
         let report = CheckReport {
             result: CheckResult::Up(WeightAdjustment::Configured),
@@ -1105,7 +1103,8 @@ fn results_are_batched_even_if_an_evaluation_outlasts_the_interval() {
         };
         monitor.handle(now, Event::CheckCompleted(id, report));
         if monitor.evaluation.running_since.is_some() {
-            (now, evaluations) = (now + evaluation_time, evaluations + 1);
+            now = now + evaluation_time;
+            evaluations += 1;
         }
         monitor.finish_event(now);
     }

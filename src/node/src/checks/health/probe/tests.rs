@@ -17,12 +17,11 @@ use tokio::time::timeout;
 const SHORT_TIMEOUT: Duration = Duration::from_millis(500);
 
 fn get() -> HttpCheck {
-    let (path, status, version) = ("/healthz".to_owned(), vec![200..=299], HttpVersion::Http11);
     HttpCheck {
-        path,
+        path: "/healthz".to_owned(),
         host: None,
-        version,
-        status,
+        version: HttpVersion::Http11,
+        status: vec![200..=299],
         digest: None,
         regex: None,
         no_regex: None,
@@ -409,16 +408,14 @@ async fn http_body_must_match_digest_and_patterns() {
 async fn endless_body_is_read_only_up_to_limit() {
     let endless = server(b"HTTP/1.1 200 OK\r\n\r\nwell", &[b'b'; 4096]).await;
     let pattern = |text: &str| Some(BodyPattern::new(text).unwrap());
-    let (matching, mismatching) = (
-        HttpCheck {
-            regex: pattern("well"),
-            ..get()
-        },
-        HttpCheck {
-            regex: pattern("ill"),
-            ..get()
-        },
-    );
+    let matching = HttpCheck {
+        regex: pattern("well"),
+        ..get()
+    };
+    let mismatching = HttpCheck {
+        regex: pattern("ill"),
+        ..get()
+    };
     assert_eq!(
         check(endless, &CheckMethod::Http(matching), TIMEOUT).await,
         Ok(())
@@ -611,7 +608,8 @@ async fn tls_verifies_certificate_only_with_ca() {
     let dir = tempfile::tempdir().unwrap();
     for version in [&rustls::version::TLS12, &rustls::version::TLS13] {
         let (address, pem) = tls_server(&[version]).await;
-        let (ca, other) = (dir.path().join("ca.pem"), dir.path().join("other.pem"));
+        let ca = dir.path().join("ca.pem");
+        let other = dir.path().join("other.pem");
         std::fs::write(&ca, pem).unwrap();
         std::fs::write(&other, tls_server(&[version]).await.1).unwrap();
         let with = async |name: Option<&str>, ca: Option<&std::path::Path>, expected_sni: &str| {

@@ -100,10 +100,8 @@ impl Inputs {
                 Event::Gossip(self.facts.clone())
             }
             5..25 => {
-                let (observations, target) = (
-                    self.observations.entry(peer).or_default(),
-                    random.choice(targets).unwrap(),
-                );
+                let observations = self.observations.entry(peer).or_default();
+                let target = random.choice(targets).unwrap();
                 let up = Observation {
                     state: TargetState::Up,
                     weight: ObservedWeight {
@@ -212,7 +210,8 @@ fn failed_server_updates_only_its_services() {
 fn slow_start_completes_without_other_changes() {
     let mut services = services(2, 0);
     let service = services.get_mut("web").unwrap();
-    (service.slow_start, service.servers[1].weight) = (10 * SECOND, 100);
+    service.slow_start = 10 * SECOND;
+    service.servers[1].weight = 100;
     let mut cluster = Cluster::with_services(1, &services);
     cluster.run_for(5 * SECOND, |_, server| server != 2);
     cluster.run_for(7 * SECOND, |_, _| true);
