@@ -120,13 +120,14 @@ const CORE: [&str; 5] = [
     "src/director/src",
 ];
 /// The source directories of the other product crates.
-const SHELL: [&str; 8] = [
+const SHELL: [&str; 9] = [
     "raft/src",
     "gossip/src",
     "fencing/gate/src",
     "src/config/src",
     "src/kernel/src",
     "src/mesh/src",
+    "src/balancer/src",
     "src/node/src",
     "src/hamesh",
 ];

@@ -39,8 +39,8 @@ mod upgrade;
 mod vip;
 
 use clap::{CommandFactory, FromArgMatches, Parser};
+use hamesh_balancer::lvs::IpvsMode;
 use hamesh_node::host::keepalived::STAND_IN_COMMAND;
-use hamesh_node::host::lvs::IpvsMode;
 use hamesh_node::process::{daemon, supervisor};
 use std::process::ExitCode;
 

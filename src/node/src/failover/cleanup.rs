@@ -2,7 +2,8 @@
 
 use super::error::FailoverError;
 use super::ruleset::{lock_ruleset, try_lock_ruleset};
-use crate::host::{lvs, privsep};
+use crate::host::privsep;
+use hamesh_balancer::lvs;
 use hamesh_config::Config;
 use hamesh_director::localnode_addresses;
 use hamesh_gate::{Gate, GateConfig, OwnerSocket, RecordFile};

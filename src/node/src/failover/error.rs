@@ -1,6 +1,6 @@
 //! The error type of this module.
 
-use crate::host::lvs::LvsError;
+use hamesh_balancer::lvs::LvsError;
 use hamesh_director::ReloadError;
 use hamesh_gate::GateError;
 use hamesh_kernel::KernelError;

@@ -17,8 +17,8 @@ use super::rx::PacketQueues;
 use super::sockets::LinkSockets;
 use super::tie_breaker::{Parts, TieBreakerDriver};
 use super::tx::Transmitter;
-use crate::host::lvs::Lvs;
 use crate::host::privsep::{Report, ReportWriter};
+use hamesh_balancer::lvs::Lvs;
 use hamesh_config::Config;
 use hamesh_director::{
     Action, Director, Event, FenceOp, OffLanVerdicts, Operation, OperationId, PeerLinkState,

@@ -1,9 +1,8 @@
-//! Changes to this host other than addresses: the IPVS table, notifications, resources and
-//! requests to root. Also the keepalived that hamesh replaces.
+//! Changes to this host other than addresses: notifications, resources and requests to root.
+//! Also the keepalived that hamesh replaces.
 
 pub mod allow_list;
 pub mod keepalived;
-pub mod lvs;
 pub mod notify;
 pub(crate) mod privsep;
 pub mod resources;

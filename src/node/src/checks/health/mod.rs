@@ -18,7 +18,7 @@
 //! 3. `verdict` combines it with the results of the other directors. If a check fails only here,
 //!    `cross_check` tests whether the server or this director's path has failed.
 //! 4. `policy` selects the tier of real servers to use, and derives their weights.
-//! 5. [`crate::host::lvs`] applies the difference to the kernel's table, if this node holds the VIP.
+//! 5. [`hamesh_balancer::lvs`] applies the difference to the kernel's table, if this node holds the VIP.
 //!
 //! Steps 3 to 5 visit only the services that use the changed target; `catalog` is the index for
 //! that. A reload evaluates all services, and a periodic audit compares the whole table.

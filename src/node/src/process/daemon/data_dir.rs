@@ -38,7 +38,7 @@ const MARKER_MODE: u32 = 0o600;
 /// | `revisions.json`, `cluster-*.toml` | The replicated configuration | `admin::rollout` |
 /// | `interfaces.json` | The interface of each address of `node.listen` | `listen_address` |
 /// | `off-lan.json` | The VIPs that belong to another LAN | `failover` |
-/// | `ipvs` | The IPVS services of this daemon | `host::lvs` |
+/// | `ipvs` | The IPVS services of this daemon | `hamesh_balancer::lvs` |
 /// | `.spare-*` | Space for writes to a full disk | `hamesh_kernel::files` |
 #[derive(Clone, Debug)]
 pub struct DataDir {

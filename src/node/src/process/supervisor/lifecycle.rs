@@ -8,7 +8,6 @@ use super::state::{LoadedConfig, State};
 use super::upgrade::{self, Predecessor};
 use super::{gate_socket, systemd};
 use crate::failover::{self, FailoverError, fault_injection};
-use crate::host::lvs::IpvsMode;
 use crate::host::notify::{FinishReason, open_fifos};
 use crate::host::privsep::Listener;
 use crate::process::daemon::restart::{
@@ -18,6 +17,7 @@ use crate::process::daemon::signals::{Signals, with_signals_blocked};
 use crate::process::daemon::{DaemonError, TRANSIENT_EXIT_CODE, logging};
 use anyhow::{Context, Result};
 use futures_util::FutureExt;
+use hamesh_balancer::lvs::IpvsMode;
 use hamesh_config::ConfigSnapshot;
 use hamesh_config::diff::{DisruptiveChange, disruptive_change};
 use hamesh_fencing::clock::LeaseInstant;
