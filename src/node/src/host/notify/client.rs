@@ -3,8 +3,8 @@
 //! The daemon sends its notices to the supervisor, which runs the scripts and writes to the FIFOs.
 //! The supervisor hands mail back to the daemon, so that SMTP replies are not parsed as root.
 
-use super::notifier::ServiceChange;
 use crate::host::privsep::{self, Connection, Request};
+use hamesh_balancer::ServiceChange;
 use hamesh_config::Config;
 use hamesh_model::event::{Event, EventKind, Subject};
 use serde::{Deserialize, Serialize};

@@ -22,6 +22,6 @@ mod tests;
 pub use client::{Notice, NotifyClient};
 pub use fifo::{Fifo, FifoError, open_fifos};
 pub use leases::LeaseTracker;
-pub use notifier::{Mail, ServiceChange};
+pub use notifier::Mail;
 pub use scripts::run_lifecycle_script;
 pub use task::{FinishReason, NotifyHandle};

@@ -5,6 +5,7 @@
 //! state is always delivered.
 
 use super::leases::RequiredLease;
+use hamesh_balancer::ServiceChange;
 use hamesh_config::{FifoTopic, InstanceNotify, NotifyConfig, NotifyTrigger, ScriptCommand};
 use hamesh_model::event::{Event, EventKind, Subject};
 use serde::{Deserialize, Serialize};
@@ -14,21 +15,6 @@ use std::collections::{BTreeMap, VecDeque};
 pub(super) const MAX_QUEUED_SCRIPTS: usize = 32;
 /// The most events that wait for a reload to configure their subject.
 const MAX_EARLY_EVENTS: usize = 8192;
-
-/// A service or one of its real servers went up or down on this director.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ServiceChange {
-    /// The service in keepalived's notation, such as `[203.0.113.10]:tcp:80`.
-    pub service: String,
-    /// The real server in the same notation, or `None` if the service itself changed.
-    pub server: Option<String>,
-    /// The new state.
-    pub up: bool,
-    /// The script to run.
-    pub script: Option<ScriptCommand>,
-    /// The text of the mail to send.
-    pub mail: Option<String>,
-}
 
 /// An input of [`Notifier::handle`].
 #[derive(Debug)]

@@ -2,8 +2,9 @@
 
 use super::fifo::Fifo;
 use super::leases::{LeaseTracker, RequiredLease};
-use super::notifier::{Action, Input, Mail, Notifier, ServiceChange};
+use super::notifier::{Action, Input, Mail, Notifier};
 use super::scripts::{STOP_GRACE, ScriptRunner};
+use hamesh_balancer::ServiceChange;
 use hamesh_config::{Config, FifoTopic, InstanceNotify, MailConfig};
 use hamesh_kernel::process::{self, RunningCommand};
 use hamesh_kernel::thread;

@@ -1,5 +1,6 @@
 use super::leases::RequiredLease;
 use super::notifier::*;
+use hamesh_balancer::ServiceChange;
 use hamesh_config::{
     FifoConfig, FifoTopic, InstanceNotify, MailConfig, NotifyConfig, NotifyTrigger, ScriptCommand,
 };

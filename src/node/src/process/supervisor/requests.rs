@@ -8,13 +8,14 @@ use super::state::{LoadedConfig, State};
 use super::{files, resource_requests, systemd, upgrade};
 use crate::admin::rollout::{Outcome, PREFLIGHT_TIMEOUT};
 use crate::host::keepalived::{STAND_IN_COMMAND, find_ignored_edit};
-use crate::host::notify::{Fifo, FinishReason, Notice, ServiceChange, open_fifos};
+use crate::host::notify::{Fifo, FinishReason, Notice, open_fifos};
 use crate::host::privsep::{
     Connection, EditedFile, HeartbeatReader, Listener, LoadReply, MAX_REQUEST_BYTES, NotAllowed,
     PrivilegedTests, ReloadStep, ReportReader, Request, Startup,
 };
 use crate::host::resources::check_installed;
 use futures_util::future::join_all;
+use hamesh_balancer::ServiceChange;
 use hamesh_config::{Config, ConfigSnapshot, trusted_path};
 use hamesh_kernel::process::{Job, Output};
 use hamesh_kernel::realtime::{self, LEASE_THREAD_PRIORITY};
