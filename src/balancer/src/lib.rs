@@ -1,8 +1,10 @@
 //! Load balancing: decides which real servers receive traffic, and programs IPVS accordingly.
 
+mod host_access;
 pub mod lvs;
 mod service_change;
 #[cfg(test)]
 mod testing;
 
+pub use host_access::{DirectAccess, HostAccess};
 pub use service_change::ServiceChange;

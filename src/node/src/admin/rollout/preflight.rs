@@ -12,6 +12,7 @@ use crate::checks::health::probe;
 use crate::checks::health::probe::local::count_processes;
 use crate::checks::health::{CheckResult, Target};
 use crate::failover::Failover;
+use crate::host::privsep::SupervisedAccess;
 use futures_util::future::join_all;
 use hamesh_config::{
     Check, CheckMethod, Config, Disk, FileSource, InstanceConfig, InterfaceAddress,
@@ -140,7 +141,7 @@ async fn test_tracker(
             Some(outcome.map_err(|reason| format!("script {name} fails: {reason}")))
         }
         TrackTarget::Process(process) => {
-            let count = count_processes(process).await.ok()?;
+            let count = count_processes(SupervisedAccess, process).await.ok()?;
             if count >= process.min_count {
                 return None;
             }
@@ -156,9 +157,12 @@ async fn test_tracker(
 
 /// Checks `address` once. Returns `None` if the check could not run or took too long.
 async fn run_check(address: SocketAddr, check: &Check) -> Option<Outcome> {
-    let finished = timeout(PREFLIGHT_TIMEOUT, probe::run(address, check))
-        .await
-        .ok()?;
+    let finished = timeout(
+        PREFLIGHT_TIMEOUT,
+        probe::run(SupervisedAccess, address, check),
+    )
+    .await
+    .ok()?;
 
     match finished.result {
         CheckResult::Up(_) => Some(Ok(())),

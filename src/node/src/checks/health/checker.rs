@@ -12,6 +12,7 @@ use crate::checks::pools::EffectiveConfig;
 use crate::cluster::history::{EventKind, History, NewEvent, Severity};
 use crate::cluster::leases::anycast_holders;
 use crate::host::notify::NotifyClient;
+use crate::host::privsep::SupervisedAccess;
 use hamesh_balancer::lvs::Lvs;
 use hamesh_config::{Config, VipMode};
 use hamesh_gate::lease_now;
@@ -265,7 +266,7 @@ impl Driver {
                 CompletedAttempt {
                     id,
                     check_type: check.method.type_name(),
-                    report: probe::run(address, &check).await,
+                    report: probe::run(SupervisedAccess, address, &check).await,
                 }
             });
         }

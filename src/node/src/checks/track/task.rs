@@ -5,7 +5,7 @@ use super::tracker::{Action, Event, TrackStatus, Tracker};
 use crate::checks::bfd::SessionStatus;
 use crate::checks::health::CheckResult;
 use crate::checks::health::probe::{self, local};
-use crate::host::privsep;
+use crate::host::privsep::{self, SupervisedAccess};
 use hamesh_config::{Config, TrackCheck, TrackScript, TrackTarget};
 use hamesh_gate::lease_now;
 use hamesh_kernel::process::{Job, Output};
@@ -236,7 +236,7 @@ impl TrackTask {
                 }
                 Action::CountProcesses(process) => {
                     self.tasks.spawn(async move {
-                        let count = local::count_processes(&process).await;
+                        let count = local::count_processes(SupervisedAccess, &process).await;
                         Event::ProcessesCounted(process, count)
                     });
                 }
@@ -286,7 +286,10 @@ async fn run_script(script: TrackScript) -> Result<(), String> {
 
 /// Runs a tracked check once. The error is the reason for its failure.
 async fn run_check(tracked: Box<TrackCheck>) -> Result<(), String> {
-    match probe::run(tracked.address, &tracked.check).await.result {
+    match probe::run(SupervisedAccess, tracked.address, &tracked.check)
+        .await
+        .result
+    {
         CheckResult::Up(_) => Ok(()),
         // The result is about this host, so a local problem is a failure too.
         CheckResult::Down(reason) | CheckResult::Skipped(reason) => Err(reason),

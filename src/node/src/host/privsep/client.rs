@@ -3,6 +3,7 @@
 use super::connection::{Connection, encode, read_reply, receive_descriptor, send_descriptor};
 use super::port::{Port, Protocol};
 use super::protocol::Request;
+use hamesh_balancer::HostAccess;
 use hamesh_gate::OwnerSocket;
 use hamesh_kernel::process::{self, Completion, Job};
 use hamesh_kernel::{memory, realtime};
@@ -152,13 +153,31 @@ pub fn request_gate_socket() -> io::Result<Option<OwnerSocket>> {
 
 /// As [`process::list_command_lines`]. The supervisor reads `/proc`, which may hide other users'
 /// processes. Blocks.
-pub fn list_command_lines(name: &str) -> io::Result<Vec<Vec<u8>>> {
+fn list_command_lines(name: &str) -> io::Result<Vec<Vec<u8>>> {
     if !is_supervised() {
         return process::list_command_lines(name);
     }
 
     let (command_lines, _) = call_blocking(&Request::CommandLines(name.to_owned()))?;
     Ok(command_lines)
+}
+
+/// Gives checks their access to the host through the supervisor.
+#[derive(Clone, Copy, Debug)]
+pub struct SupervisedAccess;
+
+impl HostAccess for SupervisedAccess {
+    async fn run_script(self, job: Job) -> Completion {
+        run_script(job).await
+    }
+
+    fn open_file(self, path: &Path) -> io::Result<File> {
+        open_file(path)
+    }
+
+    fn list_command_lines(self, name: &str) -> io::Result<Vec<Vec<u8>>> {
+        list_command_lines(name)
+    }
 }
 
 /// Switches the calling thread to `SCHED_FIFO` and locks the process's memory. Failures are only

@@ -17,8 +17,8 @@ mod protocol;
 mod reports;
 
 pub use client::{
-    attach, bind_port, bind_quic_port, call, call_blocking, connect, enable_realtime,
-    list_command_lines, open_file, request_descriptor, request_gate_socket, run_script,
+    SupervisedAccess, attach, bind_port, bind_quic_port, call, call_blocking, connect,
+    enable_realtime, open_file, request_descriptor, request_gate_socket, run_script,
     supervisor_user,
 };
 pub use confinement::{Confinement, as_owner_of, confine, reachable_path, restore_paths};

@@ -1,7 +1,7 @@
 //! Checks that run on this host: scripts, files and processes.
 
 use super::error::CheckError;
-use crate::host::privsep;
+use hamesh_balancer::HostAccess;
 use hamesh_config::{ArgumentMatch, ScriptCommand, TrackProcess};
 use hamesh_gossip::observation::WeightAdjustment;
 use hamesh_kernel::process::{Job, Outcome, Output};
@@ -23,12 +23,13 @@ const ZERO_WEIGHT_STATUS: i32 = 2;
 ///
 /// With `dynamic`, statuses 2 to 255 also succeed, and set the weight to 0 to 253.
 pub(super) async fn script(
+    host: impl HostAccess,
     command: &ScriptCommand,
     time_limit: Duration,
     dynamic: bool,
 ) -> Result<WeightAdjustment, CheckError> {
     let job = Job::new(command.clone(), time_limit, Output::Discard);
-    match privsep::run_script(job).await.outcome {
+    match host.run_script(job).await.outcome {
         Outcome::Exited(0) => Ok(WeightAdjustment::Configured),
         Outcome::Exited(code @ ZERO_WEIGHT_STATUS..) if dynamic => Ok(WeightAdjustment::Absolute(
             u32::try_from(code - ZERO_WEIGHT_STATUS).unwrap_or(0),
@@ -42,12 +43,13 @@ pub(super) async fn script(
 ///
 /// If `weight` is 0, the check fails unless the number is 0. `reverse` inverts that condition.
 pub(super) async fn file(
+    host: impl HostAccess,
     path: &Path,
     weight: i32,
     reverse: bool,
 ) -> Result<WeightAdjustment, CheckError> {
     let file = path.to_owned();
-    let number = run_serialised(path, move || read_number(&file))
+    let number = run_serialised(path, move || read_number(host, &file))
         .await
         .map_err(CheckError::skipped)?;
 
@@ -91,8 +93,8 @@ fn path_lock(path: &Path) -> Arc<Mutex<()>> {
 }
 
 /// Reads the number at the start of a file. A missing file or invalid content counts as 0.
-fn read_number(path: &Path) -> io::Result<i64> {
-    let file = match privsep::open_file(path) {
+fn read_number(host: impl HostAccess, path: &Path) -> io::Result<i64> {
+    let file = match host.open_file(path) {
         Ok(file) => file,
         // The operating system refused to open the file.
         Err(error) if error.raw_os_error().is_some() => return Ok(0),
@@ -134,16 +136,19 @@ pub fn parse_number(text: &str) -> Option<i64> {
 }
 
 /// Succeeds if a process with this name is running.
-pub(super) async fn process(name: &str) -> Result<(), CheckError> {
-    if list_command_lines(name).await?.is_empty() {
+pub(super) async fn process(host: impl HostAccess, name: &str) -> Result<(), CheckError> {
+    if list_command_lines(host, name).await?.is_empty() {
         return Err(CheckError::Failed(format!("process {name} is not running")));
     }
     Ok(())
 }
 
 /// Counts the running processes with the name and arguments of `process`.
-pub async fn count_processes(process: &TrackProcess) -> Result<u32, CheckError> {
-    let lines = list_command_lines(&process.command[0]).await?;
+pub async fn count_processes(
+    host: impl HostAccess,
+    process: &TrackProcess,
+) -> Result<u32, CheckError> {
+    let lines = list_command_lines(host, &process.command[0]).await?;
     Ok(lines
         .iter()
         .map(|line| u32::from(has_arguments(process, line)))
@@ -151,11 +156,11 @@ pub async fn count_processes(process: &TrackProcess) -> Result<u32, CheckError> 
 }
 
 /// Returns the NUL-separated command line of each process called `name`.
-async fn list_command_lines(name: &str) -> Result<Vec<Vec<u8>>, CheckError> {
+async fn list_command_lines(host: impl HostAccess, name: &str) -> Result<Vec<Vec<u8>>, CheckError> {
     // This path is never opened. It gives each process name a lock of its own.
     let lock_key = format!("/proc/{name}");
     let name = name.to_owned();
-    let list = move || privsep::list_command_lines(&name);
+    let list = move || host.list_command_lines(&name);
 
     run_serialised(lock_key.as_ref(), list)
         .await
@@ -193,6 +198,7 @@ fn has_arguments(process: &TrackProcess, command: &[u8]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use hamesh_balancer::DirectAccess;
     use hamesh_config::UpDownDelays;
     use hamesh_testing::{TIMEOUT, wait_until};
     use std::fs;
@@ -205,7 +211,7 @@ mod tests {
     async fn dynamic_script_sets_weight() {
         let run = async |code: &str, dynamic| {
             let command = ScriptCommand::new(["/bin/sh", "-c", &format!("exit {code}")]);
-            script(&command, TIMEOUT, dynamic).await.ok()
+            script(DirectAccess, &command, TIMEOUT, dynamic).await.ok()
         };
         assert_eq!(run("0", true).await, Some(WeightAdjustment::Configured));
         assert_eq!(run("1", true).await, None);
@@ -215,7 +221,13 @@ mod tests {
             Some(WeightAdjustment::Absolute(253))
         );
         assert_eq!(run("2", false).await, None);
-        let missing = script(&ScriptCommand::new(["/no/such/script"]), TIMEOUT, false).await;
+        let missing = script(
+            DirectAccess,
+            &ScriptCommand::new(["/no/such/script"]),
+            TIMEOUT,
+            false,
+        )
+        .await;
         assert!(
             matches!(missing, Err(CheckError::Skipped(_))),
             "expected a skipped check, got {missing:?}"
@@ -227,38 +239,41 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("weight");
         assert_eq!(
-            file(&path, 0, false).await,
+            file(DirectAccess, &path, 0, false).await,
             Ok(WeightAdjustment::Configured),
             "no file"
         );
         assert_eq!(
-            file(&path, 2, false).await,
+            file(DirectAccess, &path, 2, false).await,
             Ok(WeightAdjustment::Relative(0))
         );
         fs::write(&path, "-3\n").unwrap();
         assert_eq!(
-            file(&path, 2, false).await,
+            file(DirectAccess, &path, 2, false).await,
             Ok(WeightAdjustment::Relative(-6))
         );
         assert_eq!(
-            file(&path, 0, false).await,
+            file(DirectAccess, &path, 0, false).await,
             Err(CheckError::Failed("the file contains -3".to_owned()))
         );
-        assert_eq!(file(&path, 0, true).await, Ok(WeightAdjustment::Configured));
+        assert_eq!(
+            file(DirectAccess, &path, 0, true).await,
+            Ok(WeightAdjustment::Configured)
+        );
         fs::write(&path, "0").unwrap();
         assert_eq!(
-            file(&path, 0, true).await,
+            file(DirectAccess, &path, 0, true).await,
             Err(CheckError::Failed("the file contains 0".to_owned()))
         );
         fs::write(&path, b"4 f\xfcr Wartung").unwrap();
         assert_eq!(
-            file(&path, 1, false).await,
+            file(DirectAccess, &path, 1, false).await,
             Ok(WeightAdjustment::Relative(4)),
             "trailing bytes are ignored"
         );
         fs::write(&path, [b'9'; 1000]).unwrap();
         assert_eq!(
-            file(&path, 1, false).await,
+            file(DirectAccess, &path, 1, false).await,
             Ok(WeightAdjustment::Relative(0)),
             "no number"
         );
@@ -271,7 +286,7 @@ mod tests {
         nix::unistd::mkfifo(&fifo, nix::sys::stat::Mode::S_IRWXU).unwrap();
         for path in [&*fifo, Path::new("/dev/zero")] {
             assert_eq!(
-                file(path, 0, false).await,
+                file(DirectAccess, path, 0, false).await,
                 Err(CheckError::Skipped(
                     "check skipped: not a regular file".to_owned()
                 ))
@@ -282,13 +297,13 @@ mod tests {
         let last = path_lock(&path).lock_owned().await;
         let time_limit = Duration::from_millis(50);
         assert!(
-            tokio::time::timeout(time_limit, file(&path, 0, false))
+            tokio::time::timeout(time_limit, file(DirectAccess, &path, 0, false))
                 .await
                 .is_err()
         );
         drop(last);
         assert_eq!(
-            file(&path, 0, false).await,
+            file(DirectAccess, &path, 0, false).await,
             Ok(WeightAdjustment::Configured)
         );
     }
@@ -327,7 +342,7 @@ mod tests {
             // A process has no command line during execve(2).
             wait_until(
                 &format!("{found} processes match {words:?} {arguments:?}"),
-                async || count_processes(&process).await == Ok(found),
+                async || count_processes(DirectAccess, &process).await == Ok(found),
             )
             .await;
         }
@@ -344,12 +359,16 @@ mod tests {
             .spawn()
             .unwrap();
         wait_until("the process is found", async || {
-            process("sleep").await.is_ok()
+            process(DirectAccess, "sleep").await.is_ok()
         })
         .await;
         child.kill().unwrap();
         child.wait().unwrap();
-        assert!(process("no-such-program-anywhere").await.is_err());
+        assert!(
+            process(DirectAccess, "no-such-program-anywhere")
+                .await
+                .is_err()
+        );
     }
 
     #[tokio::test]
@@ -357,13 +376,13 @@ mod tests {
         let last = path_lock(Path::new("/proc/sleep")).lock_owned().await;
         let time_limit = Duration::from_millis(50);
         assert!(
-            tokio::time::timeout(time_limit, process("sleep"))
+            tokio::time::timeout(time_limit, process(DirectAccess, "sleep"))
                 .await
                 .is_err()
         );
         drop(last);
         assert!(
-            tokio::time::timeout(TIMEOUT, process("no-such-program"))
+            tokio::time::timeout(TIMEOUT, process(DirectAccess, "no-such-program"))
                 .await
                 .is_ok()
         );

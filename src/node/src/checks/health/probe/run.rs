@@ -3,6 +3,7 @@
 use super::error::CheckError;
 use super::{dns, http, local, ping, smtp, socket, udp};
 use crate::checks::health::target::{CheckReport, CheckResult};
+use hamesh_balancer::HostAccess;
 use hamesh_config::{Check, CheckMethod};
 use hamesh_gossip::observation::WeightAdjustment;
 use std::net::SocketAddr;
@@ -14,7 +15,7 @@ use tokio::time::timeout;
 const SCRIPT_STEPS: u32 = 3;
 
 /// Checks `address` once, and returns the result with the response time.
-pub async fn run(address: SocketAddr, check: &Check) -> CheckReport {
+pub async fn run(host: impl HostAccess, address: SocketAddr, check: &Check) -> CheckReport {
     let start = Instant::now();
     let Check {
         method,
@@ -38,14 +39,14 @@ pub async fn run(address: SocketAddr, check: &Check) -> CheckReport {
             CheckMethod::Smtp { helo } => Box::pin(smtp::greet(address, options, helo)).await?,
             CheckMethod::Ping => Box::pin(ping::echo(address.ip(), options)).await?,
             CheckMethod::Script { command, dynamic } => {
-                return Box::pin(local::script(command, *time_limit, *dynamic)).await;
+                return Box::pin(local::script(host, command, *time_limit, *dynamic)).await;
             }
             CheckMethod::File {
                 path,
                 weight,
                 reverse,
-            } => return Box::pin(local::file(path, *weight, *reverse)).await,
-            CheckMethod::Process(name) => Box::pin(local::process(name)).await?,
+            } => return Box::pin(local::file(host, path, *weight, *reverse)).await,
+            CheckMethod::Process(name) => Box::pin(local::process(host, name)).await?,
             CheckMethod::Bfd(_) => {
                 return Err(CheckError::skipped("BFD results come from the session"));
             }

@@ -2,6 +2,7 @@
 
 use super::run;
 use crate::checks::health::{CheckResult, fixtures};
+use hamesh_balancer::DirectAccess;
 use hamesh_config::{
     BodyPattern, Check, CheckMethod, ConnectOptions, Disk, DnsRecordType, HttpCheck, HttpVersion,
     TlsConfig, TlsFiles, UdpReply,
@@ -49,7 +50,7 @@ async fn check_with(
         timeout,
         ..fixtures::check(method.clone())
     };
-    let result = tokio::time::timeout(timeout + TIMEOUT, run(address, &check)).await;
+    let result = tokio::time::timeout(timeout + TIMEOUT, run(DirectAccess, address, &check)).await;
     match result.expect("the check ignored its timeout").result {
         CheckResult::Up(_) => Ok(()),
         CheckResult::Down(reason) => Err(reason),
@@ -150,7 +151,7 @@ async fn http_status_must_be_in_range() {
 #[test]
 fn check_future_is_small() {
     let check = fixtures::check(http());
-    let size = size_of_val(&run((Ipv4Addr::LOCALHOST, 80).into(), &check));
+    let size = size_of_val(&run(DirectAccess, (Ipv4Addr::LOCALHOST, 80).into(), &check));
     assert!(size <= 1024, "{size} bytes");
 }
 
