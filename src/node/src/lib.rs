@@ -6,6 +6,7 @@
 
 #[expect(missing_docs, reason = "public only for the commands")]
 pub mod admin;
+pub mod balancing;
 pub mod checks;
 pub mod cluster;
 #[expect(missing_docs, reason = "public only for the commands")]

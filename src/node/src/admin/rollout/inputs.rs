@@ -1,6 +1,6 @@
 //! What a rollout needs from the rest of the daemon, and the status that it reports back.
 
-use crate::checks::health::HealthChecker;
+use crate::balancing::HealthChecker;
 use crate::checks::track::TrackHandle;
 use crate::cluster::handle::ClusterHandle;
 use crate::cluster::history::History;

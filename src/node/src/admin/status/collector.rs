@@ -20,11 +20,11 @@ use crate::admin::status::report::{
     CandidateStatus, ClusterFormats, ClusterStatus, FaultStatus, GateState, Health, LinkStatus,
     LocalMetrics, NodeFormats, NodeStatus, QuorumObstacle, Status, VipState, VipStatus,
 };
+use crate::balancing::HealthChecker;
+use crate::balancing::pool_task::LookupProblems;
 use crate::checks::bfd::SessionStatus;
-use crate::checks::health::{
-    HealthChecker, HealthMonitor, NodeNames, ServerQuery, ServicePage, ServiceStatus,
-};
-use crate::checks::pools::{EffectiveConfig, LookupProblems};
+use crate::checks::health::{HealthMonitor, NodeNames, ServerQuery, ServicePage, ServiceStatus};
+use crate::checks::pools::EffectiveConfig;
 use crate::checks::track::TrackHandle;
 use crate::cluster::facts::{INHERITED, LINK_STATES, VERSION};
 use crate::cluster::handle::ClusterHandle;

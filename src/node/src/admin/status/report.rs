@@ -1,8 +1,9 @@
 //! The status snapshot behind `hamesh status` and the metrics. Its JSON field names are a stable
 //! interface.
 
+use crate::balancing::CheckDurations;
 use crate::checks::bfd::SessionStatus;
-use crate::checks::health::{CheckDurations, ServiceStatus};
+use crate::checks::health::ServiceStatus;
 use crate::checks::track::TrackStatus;
 use crate::cluster::history::{Problem, Severity};
 use crate::failover::FailoverStatus;

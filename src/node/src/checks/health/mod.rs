@@ -7,12 +7,11 @@
 //!
 //! The targets of an anycast VIP are checked by all its directors, and the majority decides.
 //!
-//! [`HealthMonitor`] is the sans-I/O state machine, and [`HealthChecker`] runs it on a thread.
-//! If that thread stalls, `watchdog` marks its published results as outdated.
+//! [`HealthMonitor`] is the sans-I/O state machine. Its caller performs the [`Action`]s.
 //!
 //! # The path of a check result
 //!
-//! 1. `monitor` schedules a check, and `checker` runs it through [`probe`].
+//! 1. `monitor` schedules a check, and the caller runs it through [`probe`].
 //! 2. `check_state` applies `rise` and `fall`. A changed state is published by gossip at once, and
 //!    first successes are published once a second.
 //! 3. `verdict` combines it with the results of the other directors. If a check fails only here,
@@ -25,7 +24,6 @@
 
 mod catalog;
 mod check_state;
-mod checker;
 mod cross_check;
 mod encoding;
 #[cfg(test)]
@@ -37,11 +35,9 @@ pub mod probe;
 mod status;
 mod target;
 mod verdict;
-mod watchdog;
 
-pub use checker::{CheckDurations, HealthChecker, HealthHandles};
-pub use hamesh_gossip::observation::WeightAdjustment;
 pub use monitor::{Action, Event, HealthChange, HealthMonitor};
+pub use peers::STALLED_KEY;
 pub use status::{
     NodeNames, ObservationStatus, ServerCounts, ServerQuery, ServerState, ServerStatus,
     ServicePage, ServiceStatus,

@@ -10,7 +10,7 @@ use std::sync::Arc;
 pub(super) const DIRECTOR_KEY: &str = "health";
 /// A gossip key that exists while the director's check thread is stalled. Its results are then
 /// outdated, and the peers ignore them.
-pub(super) const STALLED_KEY: &str = "health-stalled";
+pub const STALLED_KEY: &str = "health-stalled";
 
 /// The observations of all other directors. Each `layout` parameter is that of this director.
 #[derive(Debug, Default)]

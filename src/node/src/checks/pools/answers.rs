@@ -25,8 +25,10 @@ const MAX_CACHE_TIME: Duration = Duration::from_secs(300);
 const HOSTS_FILE_TTL: Duration = Duration::from_secs(hickory_resolver::MAX_TTL as u64);
 
 /// The usable servers of one answer.
-pub(super) struct CheckedAnswer {
+pub struct CheckedAnswer {
+    /// The servers that have passed the [`ServerFilter`].
     pub servers: ServerList,
+    /// The shortest lifetime of the records.
     pub ttl: Duration,
     /// Why the answer counts as a failed lookup. It then removes no server.
     pub defect: Option<String>,
@@ -34,7 +36,7 @@ pub(super) struct CheckedAnswer {
 
 /// One director's record of the answers for one name.
 #[derive(Default)]
-pub(super) struct AnswerHistory {
+pub struct AnswerHistory {
     /// Since when the answers lack each server of the replicated list.
     missing: BTreeMap<SocketAddr, Instant>,
     /// The servers about which this director and the replicated list disagree, each with the time
@@ -126,7 +128,7 @@ impl AnswerHistory {
 /// Decides which addresses a DNS name may give to a service.
 ///
 /// This is stricter than the rule for an operator, because the name server is outside the cluster.
-pub(super) struct ServerFilter<'a> {
+pub struct ServerFilter<'a> {
     service: &'a ServiceConfig,
     forwarding: Forwarding,
     vips: BTreeSet<IpAddr>,
@@ -137,7 +139,8 @@ pub(super) struct ServerFilter<'a> {
 }
 
 impl<'a> ServerFilter<'a> {
-    /// `directors` has the addresses of all directors.
+    /// Creates the filter for a name of `service` whose servers use `forwarding`. `directors` has
+    /// the addresses of all directors.
     pub fn new(
         config: &Config,
         service: &'a ServiceConfig,

@@ -17,7 +17,8 @@ use std::time::Duration;
 
 /// The result of a lookup.
 #[derive(Debug)]
-pub(super) struct Answer {
+pub struct Answer {
+    /// The address and port of each server, with its settings.
     pub servers: BTreeMap<SocketAddr, Target>,
     /// The shortest lifetime of the records.
     pub ttl: Duration,
@@ -27,17 +28,20 @@ pub(super) struct Answer {
 
 /// The settings of a server in its SRV record. A host name gives the defaults.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Target {
+pub struct Target {
+    /// The weight, or `None` if the configured one applies.
     pub weight: Option<u32>,
+    /// The priority. Servers with a lower value are preferred (RFC 2782).
     pub priority: u16,
 }
 
+/// The lookup of one target of an SRV record has failed.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot resolve its target {0}: {1}")]
-pub(super) struct TargetError(String, NetError);
+pub struct TargetError(String, NetError);
 
 /// Looks up the addresses of `name` in `families`. A name without records has no servers.
-pub(super) async fn look_up(name: &ServerName, families: &[Family]) -> Result<Answer, NetError> {
+pub async fn look_up(name: &ServerName, families: &[Family]) -> Result<Answer, NetError> {
     // A new resolver follows changes of /etc/resolv.conf and /etc/hosts, and has no cached answers.
     let (config, options) = read_system_conf()?;
     let resolver = Resolver::new(&config, &options)?;

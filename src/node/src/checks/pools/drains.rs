@@ -15,7 +15,7 @@ const DEFAULT_DRAIN_TIME: Duration = Duration::from_secs(300);
 
 /// The timers of the draining servers of one service.
 #[derive(Default)]
-pub(super) struct DrainTimers(BTreeMap<SocketAddr, DrainTimer>);
+pub struct DrainTimers(BTreeMap<SocketAddr, DrainTimer>);
 
 struct DrainTimer {
     /// The log index at which the drain began.

@@ -177,6 +177,7 @@ struct CachedResult {
 }
 
 impl EffectiveConfig {
+    /// Creates an empty cache. The CA key in `identity` verifies the approvals.
     pub fn new(identity: Arc<Identity>) -> Self {
         Self {
             identity,

@@ -1,17 +1,18 @@
 //! Server pools that change at run time, by command or by DNS.
 //!
 //! The changes are [replicated state](hamesh_state::pool), so all directors use the same servers,
-//! and a restart loses none. `effective` adds them to the configuration that the health checks and
-//! IPVS use, if a director has [approved](crate::cluster::approval) them.
+//! and a restart loses none. [`EffectiveConfig`] adds them to the configuration that the health
+//! checks and IPVS use, if a director has [approved](crate::cluster::approval) them.
 //!
-//! On each director, `task` looks up the DNS names through `dns`, and derives their lists with
-//! `answers`. It also ends the drains that `drains` has timed out.
+//! Each director looks up the DNS names with [`dns`]. [`ServerFilter`] rejects unusable addresses,
+//! and [`AnswerHistory`] derives the list of servers from the successive answers. A removed server
+//! drains until [`DrainTimers`] ends its drain.
 
 mod answers;
-mod dns;
+pub mod dns;
 mod drains;
 mod effective;
-mod task;
 
+pub use answers::{AnswerHistory, CheckedAnswer, ServerFilter};
+pub use drains::DrainTimers;
 pub use effective::EffectiveConfig;
-pub use task::{LookupProblem, LookupProblems, PoolInputs, start};

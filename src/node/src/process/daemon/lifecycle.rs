@@ -22,9 +22,10 @@ use crate::admin::rollout::{self, LocalStatus, Rollout, RolloutInputs};
 use crate::admin::status::collector::StatusCollector;
 use crate::admin::status::host_check::HostFinding;
 use crate::admin::status::{counters, host_check, monitor, survey};
+use crate::balancing::pool_task::{self, LookupProblems, PoolInputs};
+use crate::balancing::{HealthChecker, HealthHandles};
 use crate::checks::bfd::Bfd;
-use crate::checks::health::{HealthChecker, HealthHandles};
-use crate::checks::pools::{self, EffectiveConfig, LookupProblems, PoolInputs};
+use crate::checks::pools::EffectiveConfig;
 use crate::checks::track::{self, TrackHandle, TrackInputs};
 use crate::cluster::facts::RAFT_ERROR;
 use crate::cluster::handle::ClusterHandle;
@@ -660,7 +661,7 @@ impl Wiring<'_> {
             identity: self.cluster.identity.clone(),
             needed_servers: Box::new(move |service| checker.needed_servers(service)),
         };
-        let lookup_problems = pools::start(pool_inputs);
+        let lookup_problems = pool_task::start(pool_inputs);
 
         Ok(Checks {
             health: Some(health),

@@ -16,7 +16,8 @@
 //! | `netlink` (real-time) | Addresses, routes and devices; link monitoring |
 //! | One tokio worker | Raft, the mesh, gossip, membership |
 //! | `raft-store` | Writes the Raft log, repeats failed writes, and tests the disk every 10 s |
-//! | `ipvs`, `checks`, `track`, `bfd` | The modules `lvs`, `health`, `track` and `bfd` |
+//! | `checks`, `ipvs` | The health checks of real servers; the IPVS reconciler |
+//! | `track`, `bfd` | The modules of these names |
 //! | `ipvs-resync`, `ipvs-replay` | Replay IPVS connections to the sync daemon and to peers |
 //! | `pools` | Resolves real servers, and ends their drains; starts with the first service |
 //! | `mail` | Sends notifications by SMTP |

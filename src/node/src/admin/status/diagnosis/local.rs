@@ -4,7 +4,7 @@ use crate::admin::status::connection;
 use crate::admin::status::problem_kind::{LocalFault, ProblemKind, ProblemSet, TakeoverObstacle};
 use crate::admin::status::report::QuorumObstacle;
 use crate::admin::status::snapshot::{PACKET_WARNING_DURATION, Snapshot};
-use crate::checks::pools::{LookupProblem, LookupProblems};
+use crate::balancing::pool_task::{LookupProblem, LookupProblems};
 use crate::checks::track::{TrackHandle, TrackState};
 use crate::failover::GateStatus;
 use crate::host::resources::Statuses;

@@ -5,9 +5,10 @@ mod incremental;
 mod sharing;
 
 use super::*;
+use crate::checks::health::fixtures;
 use crate::checks::health::peers::STALLED_KEY;
-use crate::checks::health::{WeightAdjustment, fixtures};
 use hamesh_config::{Check, Departure, RealServerConfig, ScriptCommand, SlowPolicy};
+use hamesh_gossip::observation::WeightAdjustment;
 use hamesh_model::ipvs::ServiceGroup;
 use std::net::IpAddr;
 

@@ -4,9 +4,7 @@
 //! for a while, so only the successful director with the lowest ID proposes its result. The others
 //! compare that list with their own, and report a difference that lasts.
 
-use super::answers::{AnswerHistory, CheckedAnswer, ServerFilter};
-use super::dns;
-use super::drains::DrainTimers;
+use crate::checks::pools::{AnswerHistory, CheckedAnswer, DrainTimers, ServerFilter, dns};
 use crate::cluster::approval::ApprovalKey;
 use crate::cluster::facts::{ADDRESSES, LOOKUPS, LookupResults};
 use crate::cluster::handle::ClusterHandle;

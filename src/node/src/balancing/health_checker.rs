@@ -1,13 +1,12 @@
 //! The thread that drives the [`HealthMonitor`]: it runs the checks, and connects the monitor to
 //! gossip and IPVS.
 
-use super::monitor::{Action, Event, HealthChange, HealthMonitor};
-use super::peers::STALLED_KEY;
-use super::probe;
-use super::status::{NodeNames, ServerQuery, ServicePage, ServiceStatus};
-use super::target::{CheckReport, CheckResult, Target};
 use super::watchdog::{ARM_INTERVAL, STALL_TIMEOUT, Watchdog};
 use crate::checks::bfd::SessionStatus;
+use crate::checks::health::{
+    Action, CheckReport, CheckResult, Event, HealthChange, HealthMonitor, NodeNames, STALLED_KEY,
+    ServerQuery, ServicePage, ServiceStatus, Target, probe,
+};
 use crate::checks::pools::EffectiveConfig;
 use crate::cluster::history::{EventKind, History, NewEvent, Severity};
 use crate::cluster::leases::anycast_holders;
