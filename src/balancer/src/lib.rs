@@ -2,6 +2,7 @@
 
 mod host_access;
 pub mod lvs;
+pub mod pools;
 mod service_change;
 #[cfg(test)]
 mod testing;

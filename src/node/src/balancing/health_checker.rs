@@ -7,12 +7,12 @@ use crate::checks::health::{
     Action, CheckReport, CheckResult, Event, HealthChange, HealthMonitor, NodeNames, STALLED_KEY,
     ServerQuery, ServicePage, ServiceStatus, Target, probe,
 };
-use crate::checks::pools::EffectiveConfig;
 use crate::cluster::history::{EventKind, History, NewEvent, Severity};
 use crate::cluster::leases::anycast_holders;
 use crate::host::notify::NotifyClient;
 use crate::host::privsep::SupervisedAccess;
 use hamesh_balancer::lvs::Lvs;
+use hamesh_balancer::pools::EffectiveConfig;
 use hamesh_config::{Config, VipMode};
 use hamesh_gate::lease_now;
 use hamesh_gossip::observation::{TargetId, WeightAdjustment};

@@ -4,12 +4,13 @@
 //! for a while, so only the successful director with the lowest ID proposes its result. The others
 //! compare that list with their own, and report a difference that lasts.
 
-use crate::checks::pools::{AnswerHistory, CheckedAnswer, DrainTimers, ServerFilter, dns};
-use crate::cluster::approval::ApprovalKey;
 use crate::cluster::facts::{ADDRESSES, LOOKUPS, LookupResults};
 use crate::cluster::handle::ClusterHandle;
 use crate::cluster::proposer::Proposer;
 use futures_util::future::join_all;
+use hamesh_balancer::pools::{
+    AnswerHistory, ApprovalKey, CheckedAnswer, DrainTimers, ServerFilter, dns,
+};
 use hamesh_config::{Config, NamedServers, ServiceConfig};
 use hamesh_gossip::live_facts;
 use hamesh_kernel::address::find_unassigned;

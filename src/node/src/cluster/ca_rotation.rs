@@ -3,11 +3,11 @@
 //! The steps bypass the Raft log, which a witness can write and read. A member accepts them only
 //! from a director.
 
-use super::approval::ApprovalKey;
 use super::certificate::{CertificateError, Certificates};
 use super::proposer::{ProposalError, Proposer};
 use super::rpc::{self, RotateCa};
 use futures_util::future::join_all;
+use hamesh_balancer::pools::ApprovalKey;
 use hamesh_mesh::pki::authority::Authority;
 use hamesh_mesh::pki::ca_rotation::RotationStep;
 use hamesh_state::command::{Command, NodeId};

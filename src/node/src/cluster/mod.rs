@@ -6,7 +6,6 @@
 //! dispatches on the receiving node.
 
 pub(crate) mod admission;
-pub(crate) mod approval;
 mod authorisation;
 pub(crate) mod ca_rotation;
 pub(crate) mod certificate;

@@ -1,6 +1,6 @@
 //! Combines the configured real servers with the replicated pools.
 
-use crate::cluster::approval::ApprovalKey;
+use super::approval::ApprovalKey;
 use hamesh_config::{Config, Departure, NamedServers, RealServerConfig, ServiceConfig};
 use hamesh_mesh::pki::identity::Identity;
 use hamesh_model::ipvs::{MAX_WEIGHT, Table};
