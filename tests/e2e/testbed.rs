@@ -4,13 +4,13 @@
 use crate::harness::{hamesh, report_latency};
 use crate::vrrp::{ensure_owned_since, run_on};
 use anyhow::{Context, Result, bail, ensure};
+use hamesh_balancer::health::ServiceStatus;
 use hamesh_lab::VIP;
 use hamesh_lab::cluster::{Cluster, cluster_toml};
 use hamesh_lab::host::Host;
 use hamesh_lab::topology::{PRIORITIES, Topology};
 use hamesh_lab::variant::VrrpVariant;
 use hamesh_lab::wait::{holds_for, wait_for, wait_until};
-use hamesh_node::checks::health::ServiceStatus;
 use serde_json::Value;
 use std::fs::{self, File};
 use std::io::{ErrorKind, Read};

@@ -1,5 +1,6 @@
 //! Load balancing: decides which real servers receive traffic, and programs IPVS accordingly.
 
+pub mod health;
 mod host_access;
 pub mod lvs;
 pub mod pools;

@@ -3,10 +3,10 @@
 use super::exit::{ErrorCode, Failure};
 use super::options::{DaemonOptions, QueryOptions};
 use super::table::{new_table, or_dash, yes_no};
+use hamesh_balancer::health::{ObservationStatus, ServerState, ServerStatus, ServiceStatus};
 use hamesh_model::ipvs::{MAX_WEIGHT, Traffic};
 use hamesh_node::admin::api::command::{AdminCommand, PoolServer};
 use hamesh_node::admin::api::error::NotFound;
-use hamesh_node::checks::health::{ObservationStatus, ServerState, ServerStatus, ServiceStatus};
 use hamesh_state::command::RealServerOverride;
 use std::net::SocketAddr;
 

@@ -4,10 +4,10 @@ use crate::harness::TestCase;
 use crate::testbed::ensure_contains;
 use anyhow::{Context, Result, anyhow, ensure};
 use hamesh_balancer::DirectAccess;
+use hamesh_balancer::health::{CheckResult, check};
 use hamesh_config::Check;
 use hamesh_lab::host::{Host, Process, find_program};
 use hamesh_lab::wait::{TIMEOUT, wait_for};
-use hamesh_node::checks::health::{CheckResult, probe};
 use std::ffi::OsString;
 use std::fs;
 use std::net::SocketAddr;
@@ -351,7 +351,7 @@ fn checks_classify_real_servers(dir: &Path) -> Result<()> {
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
                 .build()?;
-            Ok(runtime.block_on(probe::run(DirectAccess, address, &check)))
+            Ok(runtime.block_on(check::run(DirectAccess, address, &check)))
         })?;
         let matches = match &result.result {
             CheckResult::Up(_) => expected.is_empty(),

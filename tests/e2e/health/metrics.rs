@@ -2,9 +2,9 @@
 
 use crate::testbed::{LB1, Testbed};
 use anyhow::{Result, ensure};
+use hamesh_balancer::health::{ServerState, ServiceStatus};
 use hamesh_lab::metrics::metrics;
 use hamesh_lab::wait::wait_for;
-use hamesh_node::checks::health::{ServerState, ServiceStatus};
 use std::collections::BTreeMap;
 
 /// Waits until lb1 exports exactly the series that its status implies.

@@ -15,13 +15,13 @@ use crate::testbed::{
     network,
 };
 use anyhow::{Context, Result, ensure};
+use hamesh_balancer::health::{ObservationStatus, ServerState, ServiceStatus};
 use hamesh_lab::cluster::edit;
 use hamesh_lab::frame::FrameFilter;
 use hamesh_lab::host::Host;
 use hamesh_lab::switch::Fault;
 use hamesh_lab::variant::VrrpVariant;
 use hamesh_lab::wait::{holds_for, wait_for};
-use hamesh_node::checks::health::{ObservationStatus, ServerState, ServiceStatus};
 use socket2::{Domain, Socket, Type};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -5,11 +5,11 @@ use crate::testbed::{
     DIRECTORS, LB1, LB2, LB3, Testbed, base_config, ensure_contains, ensure_fails, network,
 };
 use anyhow::{Result, anyhow};
+use hamesh_balancer::health::ServiceStatus;
 use hamesh_lab::cluster::WITNESS;
 use hamesh_lab::host::{Host, Process, find_program};
 use hamesh_lab::variant::VrrpVariant;
 use hamesh_lab::wait::wait_for;
-use hamesh_node::checks::health::ServiceStatus;
 use nix::mount::{MsFlags, mount};
 use std::ffi::OsString;
 use std::path::Path;

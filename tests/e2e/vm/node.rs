@@ -4,9 +4,9 @@ use super::daemon::{Daemon, EMPTY_TABLE, LEASE, TableSize, service_toml, vips_to
 use super::network::{Network, SERVER_NAMES, SERVERS, V4, V6, VIP, service_addr, socket_addr};
 use super::table::{open_ipvs, saved_rules, tcp_key};
 use anyhow::{Context, Result, ensure};
+use hamesh_balancer::health::ServiceStatus;
 use hamesh_lab::status::Status;
 use hamesh_lab::wait::{TIMEOUT, holds_for, wait_for, wait_until};
-use hamesh_node::checks::health::ServiceStatus;
 use nix::sys::signal::Signal;
 use std::fs::{self, File};
 use std::io::ErrorKind;

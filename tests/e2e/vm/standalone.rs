@@ -6,10 +6,10 @@ use super::network::{
     DualStack, Network, SECOND_DIRECTOR, SERVERS, V4, VIP, accept_vips, service_addr,
 };
 use anyhow::{Context, Result, ensure};
+use hamesh_balancer::health::{ServerState, ServiceStatus};
 use hamesh_lab::host::Host;
 use hamesh_lab::keepalived;
 use hamesh_lab::wait::wait_for;
-use hamesh_node::checks::health::{ServerState, ServiceStatus};
 use nix::sys::signal::Signal;
 use std::fs;
 use std::path::Path;

@@ -1,6 +1,7 @@
 //! One function per fuzz target. No input may cause a panic or a hang.
 
 use crate::{sandbox, vrrp};
+use hamesh_balancer::health::check::{dns, ping, smtp};
 use hamesh_fencing::message::Message;
 use hamesh_fencing::record::LeaseRecord;
 use hamesh_gossip::observation;
@@ -10,7 +11,6 @@ use hamesh_mesh::pki::authority;
 use hamesh_mesh::transport::Hello;
 use hamesh_model::ipvs::Scope;
 use hamesh_node::checks::bfd;
-use hamesh_node::checks::health::probe::{dns, ping, smtp};
 use hamesh_state::LogEntry;
 use hamesh_state::codec::{Format, HANDSHAKE, LOG, RECORD, WIRE};
 use hamesh_state::command::{ClusterId, Command, Family};
@@ -148,7 +148,7 @@ pub fn state_files(input: &[u8]) {
 
 /// The contents of a tracked file.
 pub fn track_file(input: &[u8]) {
-    consume(hamesh_node::checks::health::probe::local::parse_number(
+    consume(hamesh_balancer::health::check::local::parse_number(
         &String::from_utf8_lossy(input),
     ));
 }

@@ -3,14 +3,14 @@
 
 use super::watchdog::{ARM_INTERVAL, STALL_TIMEOUT, Watchdog};
 use crate::checks::bfd::SessionStatus;
-use crate::checks::health::{
-    Action, CheckReport, CheckResult, Event, HealthChange, HealthMonitor, NodeNames, STALLED_KEY,
-    ServerQuery, ServicePage, ServiceStatus, Target, probe,
-};
 use crate::cluster::history::{EventKind, History, NewEvent, Severity};
 use crate::cluster::leases::anycast_holders;
 use crate::host::notify::NotifyClient;
 use crate::host::privsep::SupervisedAccess;
+use hamesh_balancer::health::{
+    Action, CheckReport, CheckResult, Event, HealthChange, HealthMonitor, NodeNames, STALLED_KEY,
+    ServerQuery, ServicePage, ServiceStatus, Target, check,
+};
 use hamesh_balancer::lvs::Lvs;
 use hamesh_balancer::pools::EffectiveConfig;
 use hamesh_config::{Config, VipMode};
@@ -265,7 +265,7 @@ impl Driver {
                 CompletedAttempt {
                     id,
                     check_type: check.method.type_name(),
-                    report: probe::run(SupervisedAccess, address, &check).await,
+                    report: check::run(SupervisedAccess, address, &check).await,
                 }
             });
         }

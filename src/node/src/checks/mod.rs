@@ -1,8 +1,7 @@
-//! Checks that decide which real servers are used, and which priority a director has.
+//! Checks that decide which priority a director has.
 //!
-//! [`health`] checks the real servers, and [`track`] follows the objects that change a director's
-//! priority. Both can use the state of a [`bfd`] session.
+//! [`track`] follows the objects that change a director's priority, such as the state of a [`bfd`]
+//! session. The checks of real servers are in [`hamesh_balancer::health`], and can also use BFD.
 
 pub mod bfd;
-pub mod health;
 pub mod track;

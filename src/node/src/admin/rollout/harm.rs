@@ -5,9 +5,9 @@
 //! serve.
 
 use super::inputs::RolloutInputs;
-use crate::checks::health::ServiceStatus;
 use crate::checks::track::TrackHandle;
 use crate::cluster::facts::peer_links;
+use hamesh_balancer::health::ServiceStatus;
 use hamesh_config::{Config, ResourceConfig, TrackTarget, missing_interfaces};
 use hamesh_director::DirectorStatus;
 use hamesh_fencing::clock::LeaseInstant;

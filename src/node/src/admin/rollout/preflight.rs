@@ -8,12 +8,12 @@
 //!
 //! Throughout, `old` is the running configuration and `new` is the proposed one.
 
-use crate::checks::health::probe;
-use crate::checks::health::probe::local::count_processes;
-use crate::checks::health::{CheckResult, Target};
 use crate::failover::Failover;
 use crate::host::privsep::SupervisedAccess;
 use futures_util::future::join_all;
+use hamesh_balancer::health::check;
+use hamesh_balancer::health::check::local::count_processes;
+use hamesh_balancer::health::{CheckResult, Target};
 use hamesh_config::{
     Check, CheckMethod, Config, Disk, FileSource, InstanceConfig, InterfaceAddress,
     RealServerConfig, ServiceConfig, Track, TrackTarget, VipEntry, find_interface,
@@ -159,7 +159,7 @@ async fn test_tracker(
 async fn run_check(address: SocketAddr, check: &Check) -> Option<Outcome> {
     let finished = timeout(
         PREFLIGHT_TIMEOUT,
-        probe::run(SupervisedAccess, address, check),
+        check::run(SupervisedAccess, address, check),
     )
     .await
     .ok()?;

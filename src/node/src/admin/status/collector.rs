@@ -23,7 +23,6 @@ use crate::admin::status::report::{
 use crate::balancing::HealthChecker;
 use crate::balancing::pool_task::LookupProblems;
 use crate::checks::bfd::SessionStatus;
-use crate::checks::health::{HealthMonitor, NodeNames, ServerQuery, ServicePage, ServiceStatus};
 use crate::checks::track::TrackHandle;
 use crate::cluster::facts::{INHERITED, LINK_STATES, VERSION};
 use crate::cluster::handle::ClusterHandle;
@@ -33,6 +32,7 @@ use crate::failover::{Failover, FailoverStatus, GateStatus};
 use crate::host::privsep::{self, EditedFile};
 use crate::host::resources::Statuses;
 use chrono::{DateTime, Utc};
+use hamesh_balancer::health::{HealthMonitor, NodeNames, ServerQuery, ServicePage, ServiceStatus};
 use hamesh_balancer::lvs::Lvs;
 use hamesh_balancer::pools::EffectiveConfig;
 use hamesh_config::{Config, InstanceConfig, VipMode};

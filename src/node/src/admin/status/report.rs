@@ -3,13 +3,13 @@
 
 use crate::balancing::CheckDurations;
 use crate::checks::bfd::SessionStatus;
-use crate::checks::health::ServiceStatus;
 use crate::checks::track::TrackStatus;
 use crate::cluster::history::{Problem, Severity};
 use crate::failover::FailoverStatus;
 use crate::host::resources::ResourceStatus;
 use chrono::{DateTime, Utc};
 use derive_more::Display;
+use hamesh_balancer::health::ServiceStatus;
 use hamesh_config::VipMode;
 use hamesh_state::command::Role;
 use hamesh_state::disk::DiskHealth;

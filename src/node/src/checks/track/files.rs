@@ -4,8 +4,8 @@
 //! network and pseudo file systems, behind a symbolic link, while its directory does not exist, and
 //! if only the supervisor may read it.
 
-use crate::checks::health::probe::local::parse_number;
 use crate::host::privsep;
+use hamesh_balancer::health::check::local::parse_number;
 use hamesh_kernel::socket::register_descriptor;
 use nix::sys::statfs::{
     self, BTRFS_SUPER_MAGIC, EXT4_SUPER_MAGIC, FsType, OVERLAYFS_SUPER_MAGIC, TMPFS_MAGIC,

@@ -3,9 +3,9 @@
 use super::files::{FileWatcher, Reading};
 use super::tracker::{Action, Event, TrackStatus, Tracker};
 use crate::checks::bfd::SessionStatus;
-use crate::checks::health::CheckResult;
-use crate::checks::health::probe::{self, local};
 use crate::host::privsep::{self, SupervisedAccess};
+use hamesh_balancer::health::CheckResult;
+use hamesh_balancer::health::check::{self, local};
 use hamesh_config::{Config, TrackCheck, TrackScript, TrackTarget};
 use hamesh_gate::lease_now;
 use hamesh_kernel::process::{Job, Output};
@@ -286,7 +286,7 @@ async fn run_script(script: TrackScript) -> Result<(), String> {
 
 /// Runs a tracked check once. The error is the reason for its failure.
 async fn run_check(tracked: Box<TrackCheck>) -> Result<(), String> {
-    match probe::run(SupervisedAccess, tracked.address, &tracked.check)
+    match check::run(SupervisedAccess, tracked.address, &tracked.check)
         .await
         .result
     {

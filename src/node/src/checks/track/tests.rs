@@ -1,7 +1,7 @@
 use super::TrackInputs;
 use super::tracker::*;
-use crate::checks::health::probe::CheckError;
 use crate::testing::resolve_config;
+use hamesh_balancer::health::check::CheckError;
 use hamesh_config::{
     ArgumentMatch, InstanceConfig, ScriptCommand, Track, TrackProcess, TrackScript, TrackTarget,
     UpDownDelays,

@@ -6,8 +6,8 @@
 
 use super::debounce::Debounce;
 use super::files::FileError;
-use crate::checks::health::probe::CheckError;
 use derive_more::Display;
+use hamesh_balancer::health::check::CheckError;
 use hamesh_config::{InstanceConfig, Track, TrackCheck, TrackProcess, TrackScript, TrackTarget};
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_model::InstanceName;

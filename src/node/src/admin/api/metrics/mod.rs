@@ -6,11 +6,11 @@
 mod exposition;
 
 use crate::admin::status::report::{GateState, Health, NodeStatus, Status, VipState, VipStatus};
-use crate::checks::health::{ServerCounts, ServerState, ServerStatus, ServiceStatus};
 use crate::checks::track::TrackStatus;
 use crate::host::resources::ResourceState;
 use bytes::Bytes;
 use exposition::Page;
+use hamesh_balancer::health::{ServerCounts, ServerState, ServerStatus, ServiceStatus};
 use hamesh_config::VipMode;
 use hamesh_director::InstanceStatus;
 use hamesh_model::ipvs::{Connections, Traffic};

@@ -44,7 +44,7 @@ use utoipa_axum::routes;
     components(schemas(
         ErrorResponse,
         crate::cluster::history::EventKind,
-        crate::checks::health::ServerState
+        hamesh_balancer::health::ServerState
     ))
 )]
 struct Document;

@@ -11,10 +11,10 @@ use crate::admin::api::metrics;
 use crate::admin::status::explain::Explanation;
 use crate::admin::status::full::FullStatus;
 use crate::admin::status::report::Status;
-use crate::checks::health::{ServerQuery, ServerState, ServicePage};
 use axum::extract::{Path, Query, State};
 use axum::http::{StatusCode, Uri};
 use axum::response::Response;
+use hamesh_balancer::health::{ServerQuery, ServerState, ServicePage};
 use serde::Deserialize;
 use utoipa::IntoParams;
 

@@ -1,8 +1,8 @@
 //! Runs the checks against well-behaved and hostile servers on the loopback interface.
 
 use super::run;
-use crate::checks::health::{CheckResult, fixtures};
-use hamesh_balancer::DirectAccess;
+use crate::DirectAccess;
+use crate::health::{CheckResult, fixtures};
 use hamesh_config::{
     BodyPattern, Check, CheckMethod, ConnectOptions, Disk, DnsRecordType, HttpCheck, HttpVersion,
     TlsConfig, TlsFiles, UdpReply,

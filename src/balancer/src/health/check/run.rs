@@ -2,8 +2,8 @@
 
 use super::error::CheckError;
 use super::{dns, http, local, ping, smtp, socket, udp};
-use crate::checks::health::target::{CheckReport, CheckResult};
-use hamesh_balancer::HostAccess;
+use crate::HostAccess;
+use crate::health::target::{CheckReport, CheckResult};
 use hamesh_config::{Check, CheckMethod};
 use hamesh_gossip::observation::WeightAdjustment;
 use std::net::SocketAddr;

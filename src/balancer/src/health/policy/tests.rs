@@ -4,7 +4,7 @@
 mod tiers;
 
 use super::*;
-use crate::checks::health::fixtures;
+use crate::health::fixtures;
 use RealServerOverride::{Disable, Drain, Weight};
 use TargetState::{Down, Up};
 use hamesh_config::{CheckMethod, ScriptCommand};

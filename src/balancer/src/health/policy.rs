@@ -3,7 +3,7 @@
 //! This covers backup servers, quorum, `min_up`, the sorry server, draining and slow start.
 //! Notification texts are keepalived's.
 
-use hamesh_balancer::ServiceChange;
+use crate::ServiceChange;
 use hamesh_config::{RealServerConfig, ServiceConfig, Tier};
 use hamesh_gossip::observation::TargetState;
 use hamesh_model::ipvs;

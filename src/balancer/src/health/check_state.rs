@@ -313,7 +313,7 @@ impl CheckState {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::checks::health::fixtures;
+    use crate::health::fixtures;
     use hamesh_config::CheckMethod;
 
     fn ms(millis: u64) -> Duration {

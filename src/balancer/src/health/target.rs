@@ -18,7 +18,7 @@ pub struct Target {
 
 impl Target {
     /// Applies `check` to the real server at `server`.
-    pub(crate) fn new(server: SocketAddr, check: Arc<Check>) -> Self {
+    pub fn new(server: SocketAddr, check: Arc<Check>) -> Self {
         let ip = check.connect.address.unwrap_or(server.ip());
         let port = check.connect.port.unwrap_or(server.port());
         Self {

@@ -11,18 +11,19 @@
 //!
 //! # The path of a check result
 //!
-//! 1. `monitor` schedules a check, and the caller runs it through [`probe`].
+//! 1. `monitor` schedules a check, and the caller runs it through [`check`].
 //! 2. `check_state` applies `rise` and `fall`. A changed state is published by gossip at once, and
 //!    first successes are published once a second.
 //! 3. `verdict` combines it with the results of the other directors. If a check fails only here,
 //!    `cross_check` tests whether the server or this director's path has failed.
 //! 4. `policy` selects the tier of real servers to use, and derives their weights.
-//! 5. [`hamesh_balancer::lvs`] applies the difference to the kernel's table, if this node holds the VIP.
+//! 5. [`crate::lvs`] applies the difference to the kernel's table, if this node holds the VIP.
 //!
 //! Steps 3 to 5 visit only the services that use the changed target; `catalog` is the index for
 //! that. A reload evaluates all services, and a periodic audit compares the whole table.
 
 mod catalog;
+pub mod check;
 mod check_state;
 mod cross_check;
 mod encoding;
@@ -31,7 +32,6 @@ mod fixtures;
 mod monitor;
 mod peers;
 mod policy;
-pub mod probe;
 mod status;
 mod target;
 mod verdict;

@@ -146,7 +146,7 @@ fn encode_duration(duration: Duration) -> (u64, u32) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::checks::health::Target;
+    use crate::health::Target;
     use hamesh_config::ScriptCommand;
     use hamesh_config::{DnsRecordType, TlsConfig};
     use std::num::NonZeroU32;

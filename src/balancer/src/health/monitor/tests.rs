@@ -5,8 +5,8 @@ mod incremental;
 mod sharing;
 
 use super::*;
-use crate::checks::health::fixtures;
-use crate::checks::health::peers::STALLED_KEY;
+use crate::health::fixtures;
+use crate::health::peers::STALLED_KEY;
 use hamesh_config::{Check, Departure, RealServerConfig, ScriptCommand, SlowPolicy};
 use hamesh_gossip::observation::WeightAdjustment;
 use hamesh_model::ipvs::ServiceGroup;

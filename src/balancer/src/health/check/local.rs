@@ -1,7 +1,7 @@
 //! Checks that run on this host: scripts, files and processes.
 
 use super::error::CheckError;
-use hamesh_balancer::HostAccess;
+use crate::HostAccess;
 use hamesh_config::{ArgumentMatch, ScriptCommand, TrackProcess};
 use hamesh_gossip::observation::WeightAdjustment;
 use hamesh_kernel::process::{Job, Outcome, Output};
@@ -198,7 +198,7 @@ fn has_arguments(process: &TrackProcess, command: &[u8]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use hamesh_balancer::DirectAccess;
+    use crate::DirectAccess;
     use hamesh_config::UpDownDelays;
     use hamesh_testing::{TIMEOUT, wait_until};
     use std::fs;

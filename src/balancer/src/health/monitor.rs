@@ -17,7 +17,7 @@ use super::status::{
 };
 use super::target::{CheckReport, CheckResult, Target};
 use super::verdict::{Tally, Verdict, combine_states, combine_weights};
-use hamesh_balancer::ServiceChange;
+use crate::ServiceChange;
 use hamesh_config::{CheckMethod, Config, ServiceConfig};
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_gossip::Facts;
