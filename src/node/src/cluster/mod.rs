@@ -29,3 +29,4 @@ pub mod report;
 pub mod rpc;
 pub(crate) mod rpc_server;
 pub(crate) mod settings;
+pub(crate) mod stored_members;

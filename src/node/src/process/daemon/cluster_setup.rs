@@ -18,7 +18,7 @@ use crate::cluster::power_fencing::task::{PowerHandle, VipCheck};
 use crate::cluster::proposer::Proposer;
 use crate::cluster::rpc::MemberList;
 use crate::cluster::rpc_server::{RpcHandlers, RpcServer};
-use crate::cluster::{facts, registration, settings};
+use crate::cluster::{facts, registration, settings, stored_members};
 use crate::failover::{LeaseInputs, lease_record_file};
 use crate::host::privsep;
 use anyhow::{Context, Result};
@@ -75,13 +75,17 @@ impl Cluster {
         let data_path = &config.node.data_dir;
 
         let data_dir = DataDir::new(data_path);
-        let stored_state = registration::replay_membership(&store);
+        let stored_state = stored_members::replay_membership(&store);
         data_dir.check_log_origin(&store, &stored_state, &identity.record)?;
         let incarnation = begin_incarnation(&identity, &store)?;
 
         let server = Arc::new(RpcServer::default());
-        let last_known =
-            registration::last_known_members(node, &store, &stored_state, read_members(data_path)?);
+        let last_known = stored_members::last_known_members(
+            node,
+            &store,
+            &stored_state,
+            read_members(data_path)?,
+        );
         let mesh = Mesh::bind_with(
             privsep::bind_quic_port,
             &config.node.address,
@@ -104,7 +108,7 @@ impl Cluster {
         };
         let supporters = 0;
         refusals.publish_log(&stored_state, &store.latest_membership(), supporters);
-        mesh.set_newer_keys(registration::find_newer_keys(&store, &stored_state));
+        mesh.set_newer_keys(stored_members::find_newer_keys(&store, &stored_state));
         mesh.set_members(last_known.members.clone());
 
         // A restart in place has replaced the process at the previous address.
