@@ -106,17 +106,42 @@ fn replay_members(snapshot: &State, entries: &[LogEntry]) -> State {
 
 /// Whether `command` is needed to reconstruct the members or the epoch.
 fn affects_membership(command: &Command) -> bool {
-    matches!(
-        command,
+    match command {
         Command::Bootstrap { .. }
-            | Command::Invite { .. }
-            | Command::RevokeInvitation { .. }
-            | Command::Join { .. }
-            | Command::Register { .. }
-            | Command::Rejoin { .. }
-            | Command::AdvanceEpoch { .. }
-            | Command::ReplaceKey { .. }
-            | Command::Remove { .. }
-            | Command::Merge(_)
-    )
+        | Command::Invite { .. }
+        | Command::RevokeInvitation { .. }
+        | Command::Join { .. }
+        | Command::Register { .. }
+        | Command::Rejoin { .. }
+        | Command::AdvanceEpoch { .. }
+        | Command::ReplaceKey { .. }
+        | Command::Remove { .. }
+        | Command::Merge(_) => true,
+
+        // Sessions and leases.
+        Command::AnnounceStop { .. }
+        | Command::OpenSession { .. }
+        | Command::ShortenLease { .. }
+        | Command::CloseSession { .. }
+        | Command::DeclareCandidacy { .. }
+        | Command::WithdrawCandidacy { .. }
+        | Command::Release(_)
+        | Command::PrepareTransfer { .. }
+        | Command::ChooseHeirs(_)
+        | Command::Amend { .. }
+        | Command::Fence { .. }
+        | Command::Expire { .. }
+        | Command::Grant { .. } => false,
+
+        // Settings that the mesh does not need in order to accept a peer.
+        Command::Pin { .. }
+        | Command::Drain { .. }
+        | Command::OverrideRealServer { .. }
+        | Command::ChangePool { .. }
+        | Command::StartTrial(_)
+        | Command::EndTrial { .. }
+        | Command::SetTieBreaker { .. }
+        | Command::RaiseFormatLevel(_)
+        | Command::AddSealedKey(_) => false,
+    }
 }
