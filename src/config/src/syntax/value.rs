@@ -53,6 +53,28 @@ pub fn is_ipv6_link_local(ip: IpAddr) -> bool {
     matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local())
 }
 
+/// An address on an interface. Two uses of an address conflict if these values are equal.
+///
+/// A link-local address may be used once on each interface, and any other address once on a host.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct ScopedAddress<'a> {
+    ip: IpAddr,
+    /// The interface, if the address is link-local.
+    zone: Option<&'a String>,
+}
+
+impl<'a> ScopedAddress<'a> {
+    /// `interface` is `None` if the file has not named one.
+    pub fn new(ip: IpAddr, interface: Option<&'a String>) -> Self {
+        let zone = if is_ipv6_link_local(ip) {
+            interface
+        } else {
+            None
+        };
+        Self { ip, zone }
+    }
+}
+
 /// Whether VRRP advertisements can be sent to `ip`: any IPv4 multicast group, or an IPv6 multicast
 /// group with link-local scope.
 pub fn is_advert_group(ip: IpAddr) -> bool {

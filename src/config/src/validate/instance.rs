@@ -4,7 +4,7 @@ use crate::diagnostic::{Diagnostic, ParseContext, Span, Spanned};
 use crate::raw::RawInstance;
 use crate::schema::{VipEntry, VipMode};
 use crate::syntax::{
-    MAX_GROUP_NAME_LEN, check_interface_name, is_advert_group, is_group_name_char,
+    MAX_GROUP_NAME_LEN, ScopedAddress, check_interface_name, is_advert_group, is_group_name_char,
     is_ipv6_link_local,
 };
 use hamesh_state::command::Family;
@@ -395,17 +395,17 @@ fn check_other_groups(
     cx.report(error.related(&first.span, label).help(help));
 }
 
-/// Returns the first entry of `instance` that rules out another use of `ip` on `link`. A
-/// link-local address may be used once on each interface.
+/// Returns the first entry of `instance` that rules out another use of `ip` on `link`.
 fn find_conflicting<'a>(
     instance: &'a RawInstance,
     ip: IpAddr,
     link: Option<&String>,
 ) -> Option<&'a Spanned<VipEntry>> {
+    let scoped = ScopedAddress::new(ip, link);
     instance
         .all_addresses()
         .find(|Spanned { value: entry, .. }| {
-            entry.addr() == ip && (!is_ipv6_link_local(ip) || instance.interface_of(entry) == link)
+            ScopedAddress::new(entry.addr(), instance.interface_of(entry)) == scoped
         })
 }
 

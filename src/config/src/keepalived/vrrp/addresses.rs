@@ -6,7 +6,7 @@ use crate::keepalived::keywords::{KeywordSet, report_unexpected};
 use crate::keepalived::lexer::{Statement, Word};
 use crate::keepalived::value;
 use crate::schema::VipEntry;
-use crate::syntax::{AddressLine, check_interface_name, is_ipv6_link_local, parse_address};
+use crate::syntax::{AddressLine, ScopedAddress, check_interface_name, parse_address};
 use hamesh_model::address::Label;
 use hamesh_state::command::Family;
 use hamesh_vrrp::advert::MAX_ADDRESSES;
@@ -189,10 +189,10 @@ impl VirtualAddresses {
             parse_address(&AddressLine::new(address, words, cx), on_unknown, cx)
         })?;
 
-        let link = options.device.as_ref().or(primary);
+        let scoped = ScopedAddress::new(ip, options.device.as_ref().or(primary));
         let is_duplicate = |earlier: &&VipEntry| {
-            let is_on_same_link = earlier.options.device.as_ref().or(primary) == link;
-            earlier.addr() == ip && (is_on_same_link || !is_ipv6_link_local(ip))
+            ScopedAddress::new(earlier.addr(), earlier.options.device.as_ref().or(primary))
+                == scoped
         };
         if let Some(earlier) = self.entries().find(is_duplicate) {
             let error = Diagnostic::error(span, format!("`{ip}` is listed twice"));
