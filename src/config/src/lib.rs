@@ -43,8 +43,8 @@ pub use host::missing_interfaces;
 pub use interfaces::{AUTO_INTERFACE, InterfaceAddress, find_interface};
 pub use keepalived::keepalived_files;
 pub use load::{
-    CheckReport, ClusterConfig, check, load, load_draft, load_for_join, load_for_migration,
-    load_from, load_node_settings, load_with_script_scan, locate_cluster_file, witness_copy,
+    CheckReport, ClusterConfig, Loader, check, load, load_node_settings, locate_cluster_file,
+    witness_copy,
 };
 pub use privileged::privileged_items;
 pub use privileged_item::PrivilegedItem;

@@ -134,63 +134,92 @@ impl ClusterConfig {
     }
 }
 
-/// Loads the `hamesh.toml` at `path` and the files that it refers to.
+/// Loads the `hamesh.toml` at `path` and the files that it refers to. [`Loader`] has more options.
 pub fn load(path: &Path) -> Result<Config, ConfigErrors> {
-    load_from(Disk, path)
+    Loader::new(path).load()
 }
 
-/// Like [`load`], but reads from `files`.
-pub fn load_from(files: impl FileSource + 'static, path: &Path) -> Result<Config, ConfigErrors> {
-    let cx = ParseContext::new(files);
-    load_node(cx.open(path), ClusterSource::File, cx)
-}
-
-/// Like [`load_from`], but also reads the scripts of a `keepalived.conf`, and warns about those
-/// that need the real keepalived.
+/// Loads a `hamesh.toml` and the files that it refers to.
 ///
-/// The scan only gives advice, so the daemon and the supervisor never call this.
-pub fn load_with_script_scan(
-    files: impl FileSource + 'static,
-    path: &Path,
-) -> Result<Config, ConfigErrors> {
-    let cx = ParseContext::with_script_scan(files);
-    load_node(cx.open(path), ClusterSource::File, cx)
+/// By default, all files are read from disk and must exist.
+#[must_use]
+pub struct Loader<'a> {
+    path: &'a Path,
+    draft: Option<&'a str>,
+    cluster_source: ClusterSource<'a>,
+    cx: ParseContext,
 }
 
-/// Like [`load`], but accepts a missing `cluster.toml`, which a joining node is about to receive.
-pub fn load_for_join(path: &Path) -> Result<Config, ConfigErrors> {
-    let cx = ParseContext::new(Disk);
-    load_node(cx.open(path), ClusterSource::OptionalFile, cx)
-}
+impl<'a> Loader<'a> {
+    /// Creates a loader for the `hamesh.toml` at `path`.
+    pub fn new(path: &'a Path) -> Self {
+        Self {
+            path,
+            draft: None,
+            cluster_source: ClusterSource::File,
+            cx: ParseContext::new(Disk),
+        }
+    }
 
-/// Like [`load_for_join`], for a `hamesh.toml` that has not been written to `path` yet.
-pub fn load_draft(path: &Path, text: &str) -> Result<Config, ConfigErrors> {
-    let file = Arc::new(SourceFile::decode(path, text.as_bytes()));
-    let cx = ParseContext::new(Disk);
-    load_node(Some(file), ClusterSource::OptionalFile, cx)
-}
+    /// Reads from `files` instead of the disk.
+    pub fn files(mut self, files: impl FileSource + 'static) -> Self {
+        self.cx.files = Box::new(files);
+        self
+    }
 
-/// Like [`load_draft`], with the additional warnings of [`load_with_script_scan`].
-///
-/// Without a `draft`, the file at `path` is read.
-pub fn load_for_migration(path: &Path, draft: Option<&str>) -> Result<Config, ConfigErrors> {
-    let cx = ParseContext::with_script_scan(Disk);
-    let file = match draft {
-        Some(text) => Some(Arc::new(SourceFile::decode(path, text.as_bytes()))),
-        None => cx.open(path),
-    };
+    /// Uses `text` for a `hamesh.toml` that has not been written yet.
+    pub fn draft(mut self, text: &'a str) -> Self {
+        self.draft = Some(text);
+        self
+    }
 
-    load_node(file, ClusterSource::OptionalFile, cx)
-}
+    /// Accepts a missing `cluster.toml`, which a joining node is about to receive.
+    pub fn allow_missing_cluster_file(self) -> Self {
+        self.cluster_source(ClusterSource::OptionalFile)
+    }
 
-/// Like [`load_from`], but takes the text of `cluster.toml` from `source`.
-pub(super) fn load_with_source(
-    files: impl FileSource + 'static,
-    path: &Path,
-    source: ClusterSource<'_>,
-) -> Result<Config, ConfigErrors> {
-    let cx = ParseContext::new(files);
-    load_node(cx.open(path), source, cx)
+    /// Selects the origin of the text of `cluster.toml`.
+    pub(super) fn cluster_source(mut self, source: ClusterSource<'a>) -> Self {
+        self.cluster_source = source;
+        self
+    }
+
+    /// Also reads the scripts of a `keepalived.conf`, and warns about those that need the real
+    /// keepalived.
+    ///
+    /// The scan only gives advice, so the daemon and the supervisor skip it.
+    pub fn scan_scripts(mut self) -> Self {
+        self.cx.scans_scripts = true;
+        self
+    }
+
+    /// Parses and validates the files. Fails with the errors of all of them.
+    pub fn load(self) -> Result<Config, ConfigErrors> {
+        let cx = self.cx;
+        let file = match self.draft {
+            Some(text) => Some(Arc::new(SourceFile::decode(self.path, text.as_bytes()))),
+            None => cx.open(self.path),
+        };
+        let Some(node) = file.and_then(|file| toml::parse_node(&file, &cx)) else {
+            return cx.finish(|_| None);
+        };
+
+        validate_node(&node, &cx);
+        let cluster = load_cluster(&node, self.cluster_source, &cx);
+
+        validate_power_fencing(&node, &cx);
+        let power_fencing = node
+            .power_fencing
+            .map(|raw| toml::load_power_fencing(raw, &cx));
+        let admin = toml::load_credentials(node.admin, &cx);
+
+        let config = cluster.into_config(node.config, admin, &node.listen, cx)?;
+        Ok(Config {
+            power_fencing,
+            uses_keepalived_conf: node.keepalived_config.is_some(),
+            ..config
+        })
+    }
 }
 
 /// Loads only `hamesh.toml`, so that the CLI can reach the daemon even if other files are invalid.
@@ -225,7 +254,7 @@ pub fn locate_cluster_file(
 /// The findings of [`check`] about a valid file.
 #[derive(Debug)]
 pub struct CheckReport {
-    /// The warnings, including those of [`load_with_script_scan`].
+    /// The warnings, including those of [`Loader::scan_scripts`].
     pub warnings: Vec<Diagnostic>,
     /// The lease, or `None` for a `keepalived.conf`, which has no such setting.
     pub lease: Option<LeaseProfile>,
@@ -248,7 +277,8 @@ pub fn check(path: &Path, config_id: Option<&str>) -> Result<CheckReport, Config
     let format = FileFormat::detect(&file.text);
     let raw = match format {
         FileFormat::Node => {
-            return load_with_script_scan(Disk, path).map(|config| CheckReport {
+            let config = Loader::new(path).scan_scripts().load()?;
+            return Ok(CheckReport {
                 warnings: config.warnings,
                 lease: Some(config.lease),
                 master_down: longest_master_down(&config.instances),
@@ -321,34 +351,6 @@ fn read_cluster(
     }
 
     Ok(file)
-}
-
-/// Parses the `hamesh.toml` in `file` and loads the files that it refers to. `file` is `None` if
-/// reading it has failed, which `cx` has already recorded.
-fn load_node(
-    file: Option<Arc<SourceFile>>,
-    source: ClusterSource<'_>,
-    cx: ParseContext,
-) -> Result<Config, ConfigErrors> {
-    let Some(node) = file.and_then(|file| toml::parse_node(&file, &cx)) else {
-        return cx.finish(|_| None);
-    };
-
-    validate_node(&node, &cx);
-    let cluster = load_cluster(&node, source, &cx);
-
-    validate_power_fencing(&node, &cx);
-    let power_fencing = node
-        .power_fencing
-        .map(|raw| toml::load_power_fencing(raw, &cx));
-    let admin = toml::load_credentials(node.admin, &cx);
-
-    let config = cluster.into_config(node.config, admin, &node.listen, cx)?;
-    Ok(Config {
-        power_fencing,
-        uses_keepalived_conf: node.keepalived_config.is_some(),
-        ..config
-    })
 }
 
 /// Parses and merges the `cluster.toml` and the `keepalived.conf` that `node` refers to.

@@ -9,7 +9,7 @@
 
 use super::diagnostic::ConfigErrors;
 use super::interfaces::InterfaceAddress;
-use super::load::{ClusterSource, load_with_source, locate_cluster_file};
+use super::load::{ClusterSource, Loader, locate_cluster_file};
 use super::program::ProgramError;
 use super::schema::Config;
 use super::source::{Disk, FileKind, FileSource, SourceFile};
@@ -80,7 +80,7 @@ impl ConfigSnapshot {
             Some(_) | None => ClusterSource::File,
         };
 
-        load_with_source(self.clone(), Path::new(&self.node_file), source)
+        self.load(source)
     }
 
     /// Finds the `cluster.toml` that [`Self::load_privileged`] replaces with a text. Returns `None`
@@ -101,7 +101,14 @@ impl ConfigSnapshot {
             ..self.clone()
         };
 
-        load_with_source(snapshot, Path::new(&self.node_file), source)
+        snapshot.load(source)
+    }
+
+    fn load(&self, source: ClusterSource<'_>) -> Result<Config, ConfigErrors> {
+        Loader::new(Path::new(&self.node_file))
+            .files(self.clone())
+            .cluster_source(source)
+            .load()
     }
 
     /// Returns the path of a file whose contents have changed since the load, if there is one.

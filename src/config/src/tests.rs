@@ -320,7 +320,9 @@ fn unreadable_file_is_named_in_error() {
 #[test]
 fn joining_node_accepts_missing_cluster_file() {
     let (config, dir) = in_temp_dir(&[("hamesh.toml", NODE)], |dir| {
-        load_for_join(&dir.join("hamesh.toml"))
+        Loader::new(&dir.join("hamesh.toml"))
+            .allow_missing_cluster_file()
+            .load()
     });
     let config = config.unwrap();
     let file = ClusterFile {
@@ -330,7 +332,11 @@ fn joining_node_accepts_missing_cluster_file() {
     assert_eq!(config.cluster_file, Some(file));
     assert!(config.instances.is_empty());
     let files = [("hamesh.toml", NODE), ("cluster.toml", "[vip.web]\n")];
-    let (result, _) = in_temp_dir(&files, |dir| load_for_join(&dir.join("hamesh.toml")));
+    let (result, _) = in_temp_dir(&files, |dir| {
+        Loader::new(&dir.join("hamesh.toml"))
+            .allow_missing_cluster_file()
+            .load()
+    });
     assert!(result.is_err(), "an existing file must be validated");
 }
 

@@ -276,7 +276,7 @@ fn check_script_errors(service: &ServiceConfig) -> BTreeSet<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use hamesh_config::MemoryFiles;
+    use hamesh_config::{Loader, MemoryFiles};
 
     const NODE: &str = "[node]\nname = 'lb1'\nlisten = '10.0.0.11:7112'\ncluster = 'cluster.toml'";
 
@@ -290,7 +290,10 @@ mod tests {
             ("/etc/hamesh/hamesh.toml", NODE),
             ("/etc/hamesh/cluster.toml", cluster.as_str()),
         ]);
-        let config = hamesh_config::load_from(files, Path::new("/etc/hamesh/hamesh.toml")).unwrap();
+        let config = Loader::new(Path::new("/etc/hamesh/hamesh.toml"))
+            .files(files)
+            .load()
+            .unwrap();
 
         let mut warnings = host_warnings(&config);
         warnings.retain(|warning| warning.starts_with("resource "));

@@ -6,7 +6,7 @@ use super::options::ConfigOption;
 use super::output::{self, BAD, DIM, GOOD, PLAIN, WARNING, paint};
 use super::status::RESPONSE_TIMEOUT;
 use crate::doctor::{self, Check, Finding, Findings, Outcome};
-use hamesh_config::Config;
+use hamesh_config::{Config, Loader};
 use hamesh_node::admin::status::report::Status;
 use hamesh_node::process::daemon::data_dir::DataDir;
 use nix::unistd::Uid;
@@ -101,7 +101,7 @@ fn examine(file: &Path) -> Findings {
 
 /// Loads the configuration if possible, and returns it with the findings about it.
 fn load_config(file: &Path) -> (Option<Config>, Vec<Finding>) {
-    let config = match hamesh_config::load_with_script_scan(hamesh_config::Disk, file) {
+    let config = match Loader::new(file).scan_scripts().load() {
         Ok(config) => config,
         Err(errors) => return (None, vec![diagnose_load_errors(&errors.to_string())]),
     };

@@ -14,7 +14,7 @@ use crate::setup::readiness::Faults;
 use crate::setup::systemd::HAMESH;
 use crate::setup::{files, lan};
 use anyhow::anyhow;
-use hamesh_config::{Config, VipMode};
+use hamesh_config::{Config, Loader, VipMode};
 use hamesh_kernel::netns;
 use hamesh_mesh::pki::identity::{Identity, ensure_not_member, read_members};
 use hamesh_node::admin::api::command::AdminCommand;
@@ -364,11 +364,11 @@ impl RestoreArgs {
         let backup = Backup::read(&self.file)?;
         let path = self.config.path.as_path();
         let has_node_file = path.exists();
-        let config = if has_node_file {
-            hamesh_config::load_for_join(path)
-        } else {
-            hamesh_config::load_draft(path, &backup.node_config.text)
-        }?;
+        let mut loader = Loader::new(path).allow_missing_cluster_file();
+        if !has_node_file {
+            loader = loader.draft(&backup.node_config.text);
+        }
+        let config = loader.load()?;
 
         let node = &config.node;
         DataDir::enter(&node.data_dir, |data_dir| {

@@ -15,7 +15,7 @@ use crate::setup::systemd::{self, HAMESH, Unit};
 use crate::setup::witness::WitnessInstance;
 use anyhow::{Context, bail, ensure};
 use clap::Args;
-use hamesh_config::{ClusterConfig, Config, Disk, NodeConfig};
+use hamesh_config::{ClusterConfig, Config, Disk, Loader, NodeConfig};
 use hamesh_mesh::join::JoinToken;
 use hamesh_model::address::has_broadcast;
 use hamesh_node::admin::status::report::Status;
@@ -449,7 +449,7 @@ fn join_as_instance(
 
 /// Implements `hamesh join --config`, which obtains an identity but does not start the service.
 fn join_with_config(path: &Path, token: &JoinToken) -> Result<(), Failure> {
-    let config = hamesh_config::load_for_join(path)?;
+    let config = Loader::new(path).allow_missing_cluster_file().load()?;
     if !check_membership(&config.node, Some(token), None)? {
         let joined = provision::join_cluster(&config, token, LeasePort::Skip)?;
         if joined.cluster_file.is_none()
@@ -472,7 +472,10 @@ fn join_with_config(path: &Path, token: &JoinToken) -> Result<(), Failure> {
 
         // Load again, because the copied `cluster.toml` may set the lease. Its errors are reported
         // below.
-        let config = hamesh_config::load_for_join(path).unwrap_or(config);
+        let config = Loader::new(path)
+            .allow_missing_cluster_file()
+            .load()
+            .unwrap_or(config);
         let mut file = NodeFile::existing(path.to_owned(), config);
         file.adopt_lease(token, false)?;
         file.save()?;

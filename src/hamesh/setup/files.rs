@@ -6,7 +6,7 @@
 use super::host::{Detected, Overrides};
 use anyhow::{Context, Result, bail, ensure};
 use hamesh_config::{
-    AUTO_INTERFACE, Config, InstanceConfig, LeaseProfile, longest_master_down, trusted_path,
+    AUTO_INTERFACE, Config, InstanceConfig, LeaseProfile, Loader, longest_master_down, trusted_path,
 };
 use hamesh_kernel::files::{PUBLIC_MODE, write_atomically};
 use hamesh_mesh::join::JoinToken;
@@ -61,7 +61,7 @@ impl NodeFile {
             return Ok(None);
         }
 
-        let config = hamesh_config::load_for_join(&path)?;
+        let config = Loader::new(&path).allow_missing_cluster_file().load()?;
         check_overrides(&path, &config, overrides)?;
         Ok(Some(Self::existing(path, config)))
     }
@@ -84,7 +84,10 @@ impl NodeFile {
     /// Validates `text` as a draft of the file at `path`.
     pub(super) fn from_text(path: PathBuf, text: String) -> Result<Self> {
         Ok(Self {
-            config: hamesh_config::load_draft(&path, &text)?,
+            config: Loader::new(&path)
+                .draft(&text)
+                .allow_missing_cluster_file()
+                .load()?,
             path,
             draft: Some(text),
             edited: None,
@@ -93,7 +96,12 @@ impl NodeFile {
 
     /// Loads the configuration again, and adds warnings about scripts that would stop working.
     pub fn scan_scripts(&mut self) -> Result<()> {
-        self.config = hamesh_config::load_for_migration(&self.path, self.draft.as_deref())?;
+        let mut loader = Loader::new(&self.path).allow_missing_cluster_file();
+        if let Some(text) = &self.draft {
+            loader = loader.draft(text);
+        }
+
+        self.config = loader.scan_scripts().load()?;
         Ok(())
     }
 
@@ -386,7 +394,10 @@ mod tests {
             (NODE_FILE, node_toml(&node, VipSource::ClusterFile)),
             (CLUSTER_FILE, cluster_toml(&nets(vips), vrid, Some(6443))),
         ];
-        hamesh_config::load_from(MemoryFiles::from_iter(files), Path::new(NODE_FILE)).unwrap()
+        Loader::new(Path::new(NODE_FILE))
+            .files(MemoryFiles::from_iter(files))
+            .load()
+            .unwrap()
     }
 
     #[test]

@@ -211,7 +211,7 @@ mod tests {
     use super::*;
     use crate::setup::files::VipSource;
     use crate::setup::host::Detected;
-    use hamesh_config::MemoryFiles;
+    use hamesh_config::{Loader, MemoryFiles};
     use std::time::Duration;
 
     const KEEPALIVED_CONF: &str = "
@@ -242,7 +242,10 @@ mod tests {
         );
         let files =
             MemoryFiles::from_iter([(NODE_FILE, node_file.as_str()), (path, KEEPALIVED_CONF)]);
-        hamesh_config::load_from(files, Path::new(NODE_FILE)).unwrap()
+        Loader::new(Path::new(NODE_FILE))
+            .files(files)
+            .load()
+            .unwrap()
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Writes or removes `[power_fencing]` in `hamesh.toml`. The rest of the file stays as it is.
 
 use anyhow::{Context, Result};
+use hamesh_config::Loader;
 use hamesh_kernel::files::write_atomically;
 use std::fs;
 use std::os::unix::fs::{MetadataExt, chown};
@@ -72,7 +73,11 @@ fn edit(path: &Path, change: impl FnOnce(&mut DocumentMut)) -> Result<bool> {
     if after == before {
         return Ok(false);
     }
-    hamesh_config::load_draft(path, &after).context("nothing was changed")?;
+    Loader::new(path)
+        .draft(&after)
+        .allow_missing_cluster_file()
+        .load()
+        .context("nothing was changed")?;
 
     // The path may be a symbolic link into a repository.
     let target = fs::canonicalize(path)?;

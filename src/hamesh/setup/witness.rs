@@ -4,6 +4,7 @@
 use super::files::{NODE_FILE, NodeFile};
 use super::host::{DEFAULT_PORT, Detected};
 use anyhow::{Context, Result};
+use hamesh_config::Loader;
 use hamesh_mesh::pki::identity::Identity;
 use hamesh_mesh::transport::{bind_links, lease_address};
 use hamesh_node::process::daemon::data_dir::DataDir;
@@ -114,7 +115,7 @@ impl WitnessInstance {
 
 /// The cluster of the node that `file` configures, or `None` if it has not joined one.
 fn cluster_of(file: &Path) -> Option<ClusterId> {
-    let config = hamesh_config::load_for_join(file).ok()?;
+    let config = Loader::new(file).allow_missing_cluster_file().load().ok()?;
     let identity = DataDir::enter(&config.node.data_dir, |data_dir| {
         anyhow::Ok(Identity::load(data_dir.path())?)
     });
@@ -134,7 +135,7 @@ fn find_free_ports(ip: IpAddr) -> Result<SocketAddr> {
 
     let mut configured = BTreeSet::new();
     for file in files {
-        let Ok(config) = hamesh_config::load_for_join(&file) else {
+        let Ok(config) = Loader::new(&file).allow_missing_cluster_file().load() else {
             continue;
         };
         for mesh in config.node.address.listen() {

@@ -5,7 +5,7 @@
 //!
 //! The scripts are read, never run. The search is a heuristic, so a script can silence it with
 //! [`IGNORE_MARK`]. It only gives advice, so the daemon and the supervisor skip it; see
-//! [`crate::load_with_script_scan`].
+//! [`crate::Loader::scan_scripts`].
 
 use super::lexer::Statement;
 use crate::diagnostic::{Diagnostic, ParseContext, Span};

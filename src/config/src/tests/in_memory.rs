@@ -73,7 +73,10 @@ fn resolve_matches_load_including_warnings() {
         ("hamesh.toml", NODE),
         ("cluster.toml", &format!("{WEB}{PER_NODE}")),
     ]);
-    let loaded = load_from(files, Path::new("hamesh.toml")).unwrap();
+    let loaded = Loader::new(Path::new("hamesh.toml"))
+        .files(files)
+        .load()
+        .unwrap();
     assert_eq!(loaded.warnings.len(), 1);
     assert_eq!(cluster().resolve(&director("lb1", "default")), Ok(loaded));
 }

@@ -18,7 +18,9 @@ fn load_toml(sync: &str) -> Result<Config, String> {
         ("hamesh.toml", NODE),
         ("cluster.toml", &format!("{TOML}{sync}")),
     ]);
-    load_from(files, Path::new("hamesh.toml"))
+    Loader::new(Path::new("hamesh.toml"))
+        .files(files)
+        .load()
         .map_err(|errors| errors.iter().map(|e| e.message.clone()).collect())
 }
 

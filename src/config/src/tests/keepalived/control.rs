@@ -13,7 +13,11 @@ fn files(conf: &str, script: &str) -> MemoryFiles {
 /// Returns the warnings that block a migration, if the instance tracks `command`.
 fn findings(command: &str, script: &str) -> Vec<Diagnostic> {
     let files = files(&tracking(command), script);
-    let config = load_with_script_scan(files, Path::new("/hamesh.toml")).unwrap();
+    let config = Loader::new(Path::new("/hamesh.toml"))
+        .files(files)
+        .scan_scripts()
+        .load()
+        .unwrap();
 
     let mut warnings = config.warnings;
     warnings.retain(Diagnostic::blocks_migration);
@@ -32,7 +36,10 @@ fn ordinary_load_does_not_scan_scripts() {
     assert_eq!(findings("/etc/check", script).len(), 1);
 
     let files = files(&tracking("/etc/check"), script);
-    let config = load_from(files, Path::new("/hamesh.toml")).unwrap();
+    let config = Loader::new(Path::new("/hamesh.toml"))
+        .files(files)
+        .load()
+        .unwrap();
     assert!(!config.warnings.iter().any(Diagnostic::blocks_migration));
 }
 

@@ -330,10 +330,9 @@ fn errors_remain_if_keepalived_refuses_or_the_effect_would_differ() {
 #[test]
 fn reload_detects_every_truncation_within_a_block() {
     let load = |text: &str| {
-        load_from(
-            MemoryFiles::from_iter([("n.toml", NODE), ("k.conf", text)]),
-            Path::new("n.toml"),
-        )
+        Loader::new(Path::new("n.toml"))
+            .files(MemoryFiles::from_iter([("n.toml", NODE), ("k.conf", text)]))
+            .load()
     };
     let first = instance_block("a", 1, "10.0.0.1");
     let second =

@@ -265,7 +265,7 @@ impl NotifyTask {
 mod tests {
     use super::*;
     use crate::testing::resolve_config;
-    use hamesh_config::{MemoryFiles, load_from};
+    use hamesh_config::{Loader, MemoryFiles};
     use hamesh_fencing::clock::LeaseInstant;
     use hamesh_gate::lease_now;
     use hamesh_model::event::{EventKind, LeaseEvent};
@@ -361,7 +361,10 @@ mod tests {
         let node =
             "[node]\nname = 'lb1'\nlisten = '192.0.2.1:7112'\nkeepalived_config = 'k.conf'\n";
         let files = MemoryFiles::from_iter([("hamesh.toml", node), ("k.conf", &conf)]);
-        let mut config = load_from(files, Path::new("hamesh.toml")).unwrap();
+        let mut config = Loader::new(Path::new("hamesh.toml"))
+            .files(files)
+            .load()
+            .unwrap();
         config.notify.timeout = TIMEOUT * 10;
         let (leases, lease_events) = std::sync::mpsc::channel();
         leases
