@@ -136,7 +136,7 @@ impl MigrateArgs {
         // The record of an earlier attempt describes the original state, so it is kept.
         let record = Record::read()?.unwrap_or_else(|| Record {
             keepalived_enabled: KEEPALIVED.is_enabled(),
-            node_file: file.draft.clone(),
+            node_file: file.draft_text().map(str::to_owned),
         });
         record.write()?;
         file.save()?;

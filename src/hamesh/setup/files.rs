@@ -43,10 +43,17 @@ pub enum VipSource<'a> {
 pub struct NodeFile {
     path: PathBuf,
     pub config: Config,
-    /// The text to write, unless the file exists.
-    pub draft: Option<String>,
-    /// The text with a new lease, if the file exists and needs one.
-    edited: Option<String>,
+    contents: Contents,
+}
+
+/// The text of a [`NodeFile`].
+enum Contents {
+    /// The file exists, and needs no change.
+    Saved,
+    /// The file does not exist, and will have this text.
+    Draft(String),
+    /// The file exists. This text, which has a new lease, will replace it.
+    Edited(String),
 }
 
 impl NodeFile {
@@ -71,8 +78,7 @@ impl NodeFile {
         Self {
             path,
             config,
-            draft: None,
-            edited: None,
+            contents: Contents::Saved,
         }
     }
 
@@ -89,15 +95,22 @@ impl NodeFile {
                 .allow_missing_cluster_file()
                 .load()?,
             path,
-            draft: Some(text),
-            edited: None,
+            contents: Contents::Draft(text),
         })
+    }
+
+    /// Returns the text that [`Self::save`] will create the file with, or `None` if it exists.
+    pub fn draft_text(&self) -> Option<&str> {
+        match &self.contents {
+            Contents::Draft(text) => Some(text),
+            Contents::Saved | Contents::Edited(_) => None,
+        }
     }
 
     /// Loads the configuration again, and adds warnings about scripts that would stop working.
     pub fn scan_scripts(&mut self) -> Result<()> {
         let mut loader = Loader::new(&self.path).allow_missing_cluster_file();
-        if let Some(text) = &self.draft {
+        if let Some(text) = self.draft_text() {
             loader = loader.draft(text);
         }
 
@@ -128,7 +141,7 @@ impl NodeFile {
     ///
     /// The existing file of a member is kept, so that repeating a command never changes a lease.
     fn set_lease(&mut self, ttl: Duration, is_member: bool) -> Result<()> {
-        let is_set_up = is_member && self.draft.is_none();
+        let is_set_up = is_member && self.draft_text().is_none();
         let is_in_cluster_file = self.config.cluster_text().is_some_and(has_lease_section);
         if is_set_up || is_in_cluster_file || ttl == self.config.lease.ttl {
             return Ok(());
@@ -143,30 +156,32 @@ impl NodeFile {
         let section = document.entry("lease").or_insert_with(toml_edit::table);
         section["ttl"] = toml_edit::value(humantime::format_duration(ttl).to_string());
 
-        match &mut self.draft {
-            Some(draft) => *draft = document.to_string(),
-            None => self.edited = Some(document.to_string()),
-        }
+        self.contents = match self.contents {
+            Contents::Draft(_) => Contents::Draft(document.to_string()),
+            Contents::Saved | Contents::Edited(_) => Contents::Edited(document.to_string()),
+        };
         Ok(())
     }
 
     fn read_text(&self) -> Result<String> {
-        match &self.draft {
-            Some(text) => Ok(text.clone()),
-            None => fs::read_to_string(&self.path)
+        match &self.contents {
+            Contents::Draft(text) | Contents::Edited(text) => Ok(text.clone()),
+            Contents::Saved => fs::read_to_string(&self.path)
                 .with_context(|| format!("cannot read {}", self.path.display())),
         }
     }
 
     /// Writes the file if it is a draft, or has received a lease.
     pub fn save(&self) -> Result<()> {
-        if let Some(text) = &self.draft {
-            return write(&self.path, text);
+        match &self.contents {
+            Contents::Saved => Ok(()),
+            Contents::Draft(text) => write(&self.path, text),
+            Contents::Edited(text) => self.save_lease(text),
         }
-        let Some(text) = &self.edited else {
-            return Ok(());
-        };
+    }
 
+    /// Replaces the existing file with `text`, and reports its new lease.
+    fn save_lease(&self, text: &str) -> Result<()> {
         let path = self.path.display();
         let ttl = self.config.lease.ttl;
         rewrite(&self.path, text).with_context(|| {
@@ -524,7 +539,8 @@ mod tests {
         let mut file = NodeFile::from_text(NODE_FILE.into(), text.to_owned()).unwrap();
         file.adopt_lease(&token_with_lease(SLOW_TTL), true).unwrap();
 
-        let saved = NodeFile::from_text(NODE_FILE.into(), file.draft.unwrap()).unwrap();
+        let draft = file.draft_text().unwrap().to_owned();
+        let saved = NodeFile::from_text(NODE_FILE.into(), draft).unwrap();
         assert_eq!(saved.config.lease.ttl, SLOW_TTL);
     }
 
