@@ -13,7 +13,7 @@ use hamesh_config::{
 use hamesh_gate::{Gate, GateError};
 use hamesh_kernel::process::check_runnable;
 use hamesh_node::admin::status::problem_kind::forwarding_problem;
-use hamesh_node::host::resources::{check_installed, find_hazard};
+use hamesh_node::host::resources::{AgentFlaw, find_flaw, find_ocf_flaw};
 use hamesh_node::process::daemon::format_check::is_upgrade_check;
 use hamesh_state::command::Role;
 use std::collections::BTreeSet;
@@ -121,10 +121,9 @@ fn check(file: &Path, id: Option<&str>, strict: bool) -> Result<(), Failure> {
     // An agent calls the same tools on every host.
     for (name, resource) in &report.resources {
         if matches!(resource.agent.kind, AgentKind::Ocf(_))
-            && let Some(hazard) = find_hazard(&resource.agent)
+            && let Some(flaw) = find_ocf_flaw(&resource.agent)
         {
-            let subject = format!("resource {} of vip.{name}", resource.name);
-            warnings.push(format!("warning: {subject}: {hazard}"));
+            warnings.push(format!("warning: {}", describe_flaw(name, resource, &flaw)));
         }
     }
 
@@ -235,16 +234,14 @@ fn resource_warnings(config: &Config) -> Vec<String> {
         };
 
         for resource in &instance.resources {
-            let subject = format!("resource {} of vip.{name}", resource.name);
-            if let Err(error) = check_installed(&resource.agent) {
-                warnings.push(format!("{subject} will fail: {error}"));
-            } else if let Some(hazard) = find_hazard(&resource.agent) {
-                warnings.push(format!("{subject}: {hazard}"));
+            if let Some(flaw) = find_flaw(&resource.agent) {
+                warnings.push(describe_flaw(name, resource, &flaw));
             }
 
             if !resource.agent.names_its_object()
                 && let Some((other, _)) = earlier.iter().find(|(_, it)| it.is_same_as(resource))
             {
+                let subject = describe_resource(name, resource);
                 warnings.push(format!(
                     "{subject} is the same as in vip.{other}, and so keeps running while a node \
                      holds either. If they are separate, give one of them another `name`"
@@ -255,6 +252,18 @@ fn resource_warnings(config: &Config) -> Vec<String> {
     }
 
     warnings
+}
+
+fn describe_flaw(vip: &str, resource: &ResourceConfig, flaw: &AgentFlaw) -> String {
+    let subject = describe_resource(vip, resource);
+    match flaw {
+        AgentFlaw::Unusable(error) => format!("{subject} will fail: {error}"),
+        AgentFlaw::Hazard(hazard) => format!("{subject}: {hazard}"),
+    }
+}
+
+fn describe_resource(vip: &str, resource: &ResourceConfig) -> String {
+    format!("resource {} of vip.{vip}", resource.name)
 }
 
 /// Returns the distinct reasons why the check scripts of `service` cannot run.

@@ -18,42 +18,59 @@ const EX_TEMPFAIL: i32 = 75;
 /// The time limit for the action `meta-data`.
 const METADATA_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Fails if a program of `agent` cannot run, or if systemd cannot load its unit. Starts no
-/// resource, but blocks.
-pub fn check_installed(agent: &Agent) -> Result<(), String> {
-    for command in agent.commands() {
-        process::check_runnable(command).map_err(|error| error.to_string())?;
-    }
-
-    if let AgentKind::Unit(unit) = &agent.kind
-        && let Some(output) = show_unit(agent)
-        && let Some(error) = UnitProperties::parse(&output).load_error(unit)
-    {
-        return Err(error);
-    }
-    Ok(())
+/// A reason why an agent will not, or may not, work as a resource.
+pub enum AgentFlaw {
+    /// A program cannot run, or systemd cannot load the unit.
+    Unusable(String),
+    /// The agent is installed, but may not work as expected.
+    Hazard(String),
 }
 
-/// Describes why an installed `agent` may not work as a resource. Starts no resource, but blocks.
-pub fn find_hazard(agent: &Agent) -> Option<String> {
+/// Returns the most serious flaw of `agent` on this host. Starts no resource, but blocks.
+pub fn find_flaw(agent: &Agent) -> Option<AgentFlaw> {
+    for command in agent.commands() {
+        if let Err(error) = process::check_runnable(command) {
+            return Some(AgentFlaw::Unusable(error.to_string()));
+        }
+    }
+
     match &agent.kind {
-        AgentKind::Unit(unit) => {
-            let description = UnitProperties::parse(&show_unit(agent)?).description();
-            let problem = ResourceProblem::UnitEnabled(unit.clone());
-            let hazard = format!("{problem}. Run `systemctl disable {unit}`");
-            description.is_enabled.then_some(hazard)
-        }
-        AgentKind::Ocf(_) => {
-            let source = fs::read_to_string(agent.start.argv.first()?).ok()?;
-            let tools = ocf::find_pacemaker_tools(&source).join(", ");
-            let hazard = format!(
-                "its agent can call {tools}, and those calls fail without Pacemaker. Try it with \
-                 these parameters, or use `start`, `check` and `stop` commands"
-            );
-            (!tools.is_empty()).then_some(hazard)
-        }
+        AgentKind::Unit(unit) => find_unit_flaw(agent, unit),
+        AgentKind::Ocf(_) => find_ocf_flaw(agent),
         AgentKind::Commands => None,
     }
+}
+
+/// Queries systemd about `unit`. Returns `None` if systemd does not answer.
+fn find_unit_flaw(agent: &Agent, unit: &str) -> Option<AgentFlaw> {
+    let output = show_unit(agent)?;
+    let properties = UnitProperties::parse(&output);
+    if let Some(error) = properties.load_error(unit) {
+        return Some(AgentFlaw::Unusable(error));
+    }
+    if !properties.description().is_enabled {
+        return None;
+    }
+
+    let problem = ResourceProblem::UnitEnabled(unit.to_owned());
+    Some(AgentFlaw::Hazard(format!(
+        "{problem}. Run `systemctl disable {unit}`"
+    )))
+}
+
+/// Searches the source of an OCF agent for calls that need Pacemaker. The agent need not be
+/// runnable on this host.
+pub fn find_ocf_flaw(agent: &Agent) -> Option<AgentFlaw> {
+    let source = fs::read_to_string(agent.start.argv.first()?).ok()?;
+    let tools = ocf::find_pacemaker_tools(&source).join(", ");
+    if tools.is_empty() {
+        return None;
+    }
+
+    Some(AgentFlaw::Hazard(format!(
+        "its agent can call {tools}, and those calls fail without Pacemaker. Try it with these \
+         parameters, or use `start`, `check` and `stop` commands"
+    )))
 }
 
 /// Returns the output of a unit's check, or `None` if systemd does not answer.

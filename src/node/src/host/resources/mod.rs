@@ -33,7 +33,7 @@ mod task;
 mod tests;
 mod unit;
 
-pub use agent::{check_installed, find_hazard};
+pub use agent::{AgentFlaw, find_flaw, find_ocf_flaw};
 pub use client::{follow_resources, stop_changed_resources, stop_resources};
 pub use peers::{serve_peers, stop_before_move, survey_peers};
 pub use resource::FAILURE_THRESHOLD;
