@@ -1,7 +1,6 @@
 //! Decides from its status whether a node that has just started is ready.
 
 use hamesh_config::{Config, InstanceConfig, VipMode};
-use hamesh_mesh::transport::HandshakeRefusal;
 use hamesh_node::admin::status::report::{Status, VipState, VipStatus};
 use hamesh_node::checks::track::TrackState;
 use hamesh_state::voters::MAX_VOTERS;
@@ -86,12 +85,7 @@ fn cluster_obstacle(status: &Status) -> Option<String> {
 /// Whether a peer refuses the local node as a non-member. For a moment after a join, that is
 /// normal.
 pub fn is_removed(status: &Status) -> bool {
-    let refusal = HandshakeRefusal::Unknown.to_string();
-    status
-        .nodes
-        .iter()
-        .filter_map(|peer| peer.reason.as_ref())
-        .any(|reason| reason.contains(&refusal))
+    status.nodes.iter().any(|peer| peer.denies_membership)
 }
 
 /// Returns why this node neither holds `vip` nor can take it over, as a phrase that follows

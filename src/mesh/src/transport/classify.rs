@@ -12,6 +12,7 @@ impl FailureCause {
         match error {
             HandshakeError::Connection(error) => Self::of_connection(error),
             HandshakeError::Malformed(_) => Self::OtherVersion(error.to_string()),
+            HandshakeError::RefusedByPeer(HandshakeRefusal::Unknown) => Self::NotMember,
             HandshakeError::Refused(reason) | HandshakeError::RefusedByPeer(reason) => {
                 if matches!(reason, HandshakeRefusal::FormatMismatch { .. }) {
                     Self::OtherVersion(error.to_string())
@@ -69,6 +70,17 @@ fn is_alert(code: TransportErrorCode, alert: AlertDescription) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_refusal_by_the_peer_means_that_this_node_is_no_member() {
+        let by_peer = HandshakeError::RefusedByPeer(HandshakeRefusal::Unknown);
+        let cause = FailureCause::of_handshake(&by_peer);
+        assert_eq!(cause, FailureCause::NotMember);
+        assert_eq!(cause.to_string(), by_peer.to_string());
+
+        let own = HandshakeError::Refused(HandshakeRefusal::Unknown);
+        assert_ne!(FailureCause::of_handshake(&own), FailureCause::NotMember);
+    }
 
     #[test]
     fn unknown_protocol_is_reported_as_another_version() {

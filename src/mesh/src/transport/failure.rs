@@ -58,6 +58,9 @@ pub enum FailureCause {
     OtherMember,
     #[error("the node there belongs to another cluster, according to its certificate")]
     OtherCluster,
+    /// This node was removed, or its join has not been replicated yet.
+    #[error("refused by the peer: the node is not a member")]
+    NotMember,
     #[error("it runs another version of hamesh ({0})")]
     OtherVersion(String),
     #[error("{0}")]

@@ -515,6 +515,7 @@ impl<'a> StatusBuilder<'a> {
             reason: self.unavailability_reason(id),
             blocked_by: conclusions::find_firewall(snapshot, id)
                 .map(|node| snapshot.state.node_name(node)),
+            denies_membership: !reachable && snapshot.denies_membership(id),
             drain_risk: None,
             version: VERSION.read(&facts).cloned(),
             formats: snapshot.levels.get(&id).map(|levels| NodeFormats {

@@ -53,7 +53,9 @@ pub fn advice(failure: &ConnectFailure) -> String {
             "Start the member at its new address, or run `hamesh node remove` if it is gone"
         }
         FailureCause::OtherVersion(_) => "Install the same version on both nodes",
-        FailureCause::Other(_) => "See `journalctl -u hamesh` on both nodes",
+        FailureCause::NotMember | FailureCause::Other(_) => {
+            "See `journalctl -u hamesh` on both nodes"
+        }
     };
     advice.to_owned()
 }

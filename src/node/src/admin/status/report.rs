@@ -206,6 +206,9 @@ pub struct NodeStatus {
     pub reason: Option<String>,
     /// The node whose firewall makes it unreachable, if a path test has found one.
     pub blocked_by: Option<String>,
+    /// Whether it is unreachable because it does not list the local node as a member.
+    #[serde(default)]
+    pub denies_membership: bool,
     /// Why `hamesh node drain` would refuse to take it out of service.
     pub drain_risk: Option<String>,
     pub version: Option<String>,

@@ -285,6 +285,12 @@ impl Snapshot {
         }
     }
 
+    /// Whether the last attempt to connect failed because `node` does not list the local node.
+    pub(super) fn denies_membership(&self, node: NodeId) -> bool {
+        self.last_error(node)
+            .is_some_and(|failure| failure.cause == FailureCause::NotMember)
+    }
+
     /// Whether `node` is connected on neither port.
     pub(super) fn is_absent(&self, node: NodeId) -> bool {
         !self.reachable.contains(&node) && !self.failover.lease_peers.contains(&node)
