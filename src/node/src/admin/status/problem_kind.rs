@@ -78,6 +78,8 @@ pub(super) const HOLDER_UNREACHABLE: &str = "holder_unreachable";
 pub(super) const WAITING_FOR_PEER: &str = "waiting_for_peer";
 /// The code of a director of a pair that could not take over with its tie-breaker.
 pub(super) const TIE_BREAKER_NOT_READY: &str = "tie_breaker_not_ready";
+/// The subcode of [`TIE_BREAKER_NOT_READY`] from a director that hosts the tie-breaker.
+pub(super) const ON_DIRECTOR: &str = "on_director";
 /// The code of a director of a pair that could not power off its peer.
 pub(super) const POWER_FENCING_NOT_READY: &str = "power_fencing_not_ready";
 
@@ -895,6 +897,21 @@ impl ProblemKind {
         }
     }
 
+    /// See [`Problem::subcode`].
+    fn subcode(&self) -> Option<&'static str> {
+        let Self::TieBreakerDefect { defect, .. } = self else {
+            return None;
+        };
+
+        Some(match defect {
+            Defect::Silent => "silent",
+            Defect::OnDirector => ON_DIRECTOR,
+            Defect::Gaps => "gaps",
+            Defect::Slow => "slow",
+            Defect::BeaconsLost => "beacons_lost",
+        })
+    }
+
     /// Whether the problem never occurs without another one that states its cause. For the other
     /// kinds, that depends on the problems of all nodes; see `diagnosis::causes`.
     fn is_consequence(&self) -> bool {
@@ -1099,6 +1116,7 @@ impl ProblemSet {
                 let (code, severity) = kind.code_and_severity();
                 Problem {
                     code: code.to_owned(),
+                    subcode: kind.subcode().map(str::to_owned),
                     severity,
                     node: kind.subject().or(node).map(str::to_owned),
                     vips: vips.iter().cloned().collect(),

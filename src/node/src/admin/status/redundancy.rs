@@ -1,10 +1,11 @@
 //! Finds the nodes whose failure would take a VIP down.
 
-use super::problem_kind::{DISK_FAILED, POWER_FENCING_NOT_READY, TIE_BREAKER_NOT_READY};
+use super::problem_kind::{
+    DISK_FAILED, ON_DIRECTOR, POWER_FENCING_NOT_READY, TIE_BREAKER_NOT_READY,
+};
 use super::report::Guarantee;
 use super::snapshot::Snapshot;
 use crate::cluster::history::Problem;
-use hamesh_fencing::tie_breaker::Defect;
 use hamesh_state::command::NodeId;
 use std::collections::BTreeSet;
 
@@ -182,8 +183,7 @@ fn continues_alone(snapshot: &Snapshot, failed: NodeId, problems: &[Problem]) ->
 
 /// Only the director that hosts the tie-breaker can report that, but the other one would lose it.
 fn is_tie_breaker_on_director(problem: &Problem) -> bool {
-    problem.code == TIE_BREAKER_NOT_READY
-        && problem.message.contains(&Defect::OnDirector.to_string())
+    problem.code == TIE_BREAKER_NOT_READY && problem.subcode.as_deref() == Some(ON_DIRECTOR)
 }
 
 #[cfg(test)]
@@ -191,6 +191,7 @@ mod tests {
     use super::*;
     use crate::admin::status::fixtures::{LB1, LB2, LB3, TestCluster};
     use crate::admin::status::problem_kind::{ProblemKind, ProblemSet};
+    use hamesh_fencing::tie_breaker::Defect;
     use std::sync::Arc;
 
     fn single_points(snapshot: &Snapshot, holders: &[NodeId], standbys: &[NodeId]) -> Vec<NodeId> {

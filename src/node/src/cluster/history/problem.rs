@@ -11,6 +11,9 @@ use utoipa::ToSchema;
 pub struct Problem {
     /// Identifies the type of problem, such as `no_standby`.
     pub code: String,
+    /// Distinguishes the conditions that share `code`, if other nodes act on the difference.
+    #[serde(default)]
+    pub subcode: Option<String>,
     /// How much attention the problem needs.
     pub severity: Severity,
     /// The node that has the problem, or null if it concerns the cluster.
@@ -84,6 +87,7 @@ impl Problem {
     pub(super) fn received_from(self, node: &str) -> Self {
         Self {
             code: single_line(&self.code),
+            subcode: self.subcode.as_deref().map(single_line),
             node: Some(node.to_owned()),
             vips: self.vips.iter().map(|vip| single_line(vip)).collect(),
             peers: self.peers.iter().map(|peer| single_line(peer)).collect(),
@@ -99,6 +103,7 @@ impl Problem {
     pub(super) fn example() -> Self {
         Self {
             code: Self::TRACKER_DOWN.to_owned(),
+            subcode: None,
             severity: Severity::Warning,
             node: None,
             vips: Vec::new(),

@@ -121,12 +121,13 @@ fn mark_repeated_tie_breaker(local: &str, problems: &mut [Problem]) {
     let own = problems
         .iter()
         .find(|problem| problem.code == TIE_BREAKER_NOT_READY && !is_remote(problem, local));
-    let Some(message) = own.map(|own| own.message.clone()) else {
+    let Some(subcode) = own.map(|own| own.subcode.clone()) else {
         return;
     };
 
     for problem in problems {
-        problem.consequence |= problem.message == message && is_remote(problem, local);
+        let is_same = problem.code == TIE_BREAKER_NOT_READY && problem.subcode == subcode;
+        problem.consequence |= is_same && is_remote(problem, local);
     }
 }
 
