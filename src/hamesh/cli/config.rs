@@ -3,7 +3,7 @@
 //! The subcommands that change the configuration of the cluster are in [`super::revisions`].
 
 use super::allow::AllowArgs;
-use super::exit::Failure;
+use super::exit::{ErrorCode, Failure};
 use super::merge::MergeArgs;
 use super::revisions::RevisionCommand;
 use hamesh_config::{
@@ -103,7 +103,8 @@ impl ConfigCommand {
 fn check(file: &Path, id: Option<&str>, strict: bool) -> Result<(), Failure> {
     // The daemon runs this command to validate an upgrade. It ignores warnings, so the slow host
     // checks are skipped in that case.
-    let check_host = !is_upgrade_check()?;
+    let check_host =
+        !is_upgrade_check().map_err(|error| Failure::new(ErrorCode::Refused, error))?;
     let report = hamesh_config::check(file, id)?;
     let mut warnings: Vec<_> = report.warnings.iter().map(ToString::to_string).collect();
 

@@ -1,5 +1,6 @@
 //! Exit codes, and the error type of all commands.
 
+use hamesh_node::process::daemon::format_check::REFUSAL_EXIT_CODE;
 use hamesh_node::process::daemon::logging::print_fatal_error;
 use hamesh_node::process::daemon::{DaemonError, TRANSIENT_EXIT_CODE};
 use std::fmt::Display;
@@ -22,7 +23,7 @@ pub enum ErrorCode {
     /// A named object, such as a VIP or a node, does not exist.
     NotFound = 6,
     /// The command was refused, or the cluster has refused this node.
-    Refused = 7,
+    Refused = REFUSAL_EXIT_CODE,
     /// The daemon cannot start until an operator intervenes (`EX_CONFIG` of sysexits.h).
     ///
     /// The systemd unit does not restart the daemon after this code or `Refused`.

@@ -179,6 +179,8 @@ pub enum EditedFile {
 /// The reply to [`Request::CheckUpgrade`] if `hamesh config check` has failed.
 #[derive(Serialize, Deserialize)]
 pub struct FailedCheck {
+    /// Whether the binary does not support the format level. `stderr` then quotes no file.
+    pub refuses_format: bool,
     /// The exit status, as text.
     pub status: String,
     /// The error output, which can quote the configuration.

@@ -10,20 +10,23 @@ use std::env;
 /// binary's `config check`.
 pub const VARIABLE: &str = "HAMESH_FORMAT_VERSION";
 
-/// Begins each refusal. Other versions search for it, so it must not change.
-const REFUSAL_PREFIX: &str = "the cluster uses format level";
+/// The exit code of `config check` after a [`FormatError`], and after no other error. Other
+/// versions rely on it, so it must not change.
+pub const REFUSAL_EXIT_CODE: u8 = 7;
 
 /// Why this binary cannot replace the running daemon.
+///
+/// The message never quotes a file, so it can be shown to any user.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FormatError {
     #[error(
-        "{REFUSAL_PREFIX} {0}, but this binary supports {LEVELS}. A finalized upgrade cannot \
-         be undone; install the newer version again"
+        "the cluster uses format level {0}, but this binary supports {LEVELS}. A finalized \
+         upgrade cannot be undone; install the newer version again"
     )]
     BinaryTooOld(FormatLevel),
     #[error(
-        "{REFUSAL_PREFIX} {0}, but this binary supports {LEVELS}. Upgrade one release at a \
-         time, and run `hamesh upgrade --finalize` after each"
+        "the cluster uses format level {0}, but this binary supports {LEVELS}. Upgrade one \
+         release at a time, and run `hamesh upgrade --finalize` after each"
     )]
     BinaryTooNew(FormatLevel),
     #[error("{VARIABLE} is `{0}`, which is not a format level")]
@@ -40,16 +43,6 @@ pub fn is_upgrade_check() -> Result<bool, FormatError> {
     let level = text.parse().map_err(|_| FormatError::Invalid(text))?;
     check_level(level)?;
     Ok(true)
-}
-
-/// Returns the message of a [`FormatError`] about the level, if the `stderr` of a failed
-/// check contains one.
-///
-/// Unlike other errors, this message never quotes a file, so it can be shown to any user.
-pub fn refusal_in(stderr: &str) -> Option<&str> {
-    stderr
-        .strip_prefix("hamesh: ")
-        .filter(|message| message.starts_with(REFUSAL_PREFIX))
 }
 
 fn check_level(level: FormatLevel) -> Result<(), FormatError> {

@@ -8,7 +8,6 @@
 use super::candidate::{Candidate, LoadError};
 use super::data_dir::DataDir;
 use super::exit::Exit;
-use super::format_check;
 use super::reload::Reloader;
 use crate::admin::api::command_handler::{RestartPurpose, RestartRequest};
 use crate::admin::api::server::{ListenError, check_tcp_listener};
@@ -47,6 +46,9 @@ const WRITE_BUDGET_DIVISOR: u32 = 2;
 pub enum RestartError {
     #[error("`hamesh config check` failed ({status}): {stderr}")]
     CheckFailed { status: String, stderr: String },
+    /// The new binary's message about the cluster's format level.
+    #[error("{0}")]
+    FormatRefused(String),
     #[error(transparent)]
     Load(#[from] LoadError),
     #[error(transparent)]
@@ -94,13 +96,23 @@ impl RestartError {
     /// It omits the output of `hamesh config check`, which quotes the configuration and may
     /// therefore contain a password.
     fn summary(&self) -> String {
-        let Self::CheckFailed { status, stderr } = self else {
-            return self.to_string();
-        };
+        if let Self::CheckFailed { status, .. } = self {
+            format!("`hamesh config check` failed ({status}); run it to see the errors")
+        } else {
+            self.to_string()
+        }
+    }
+}
 
-        match format_check::refusal_in(stderr) {
-            Some(refusal) => refusal.to_owned(),
-            None => format!("`hamesh config check` failed ({status}); run it to see the errors"),
+impl From<FailedCheck> for RestartError {
+    fn from(check: FailedCheck) -> Self {
+        if check.refuses_format {
+            return Self::FormatRefused(check.stderr.trim_start_matches("hamesh: ").to_owned());
+        }
+
+        Self::CheckFailed {
+            status: check.status,
+            stderr: check.stderr,
         }
     }
 }
@@ -164,8 +176,9 @@ async fn accept_request(
 /// Checks that the binary and the configuration on disk would start and resume this node's leases.
 async fn validate(reloader: &Reloader) -> Result<(), RestartError> {
     let check = Request::CheckUpgrade(reloader.cluster.raft.stored_format_level());
-    if let Some(FailedCheck { status, stderr }) = privsep::call(&check).await? {
-        return Err(RestartError::CheckFailed { status, stderr });
+    let failure: Option<FailedCheck> = privsep::call(&check).await?;
+    if let Some(failure) = failure {
+        return Err(failure.into());
     }
 
     let mut candidate = Candidate::load(None).await?;

@@ -69,6 +69,7 @@ pub async fn check(state: &State, level: FormatLevel) -> io::Result<Option<Faile
     }
 
     Ok(Some(FailedCheck {
+        refuses_format: output.status.code() == Some(format_check::REFUSAL_EXIT_CODE.into()),
         status: output.status.to_string(),
         stderr: String::from_utf8_lossy(&output.stderr).trim().to_owned(),
     }))
