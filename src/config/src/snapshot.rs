@@ -138,6 +138,16 @@ impl ConfigSnapshot {
         None
     }
 
+    /// Whether the user lacked the permission to read one of the files.
+    pub fn has_denied_read(&self) -> bool {
+        self.recorded_reads().iter().any(|(_, encoded)| {
+            let Ok(Err::<&[u8], SerialError>(error)) = decode_unversioned(encoded) else {
+                return false;
+            };
+            io::Error::from(error).kind() == io::ErrorKind::PermissionDenied
+        })
+    }
+
     /// Returns the encoded result of each [`FileSource::read`].
     fn recorded_reads(&self) -> Vec<(PathBuf, Arc<[u8]>)> {
         let results = self.results.lock().unwrap_or_else(PoisonError::into_inner);

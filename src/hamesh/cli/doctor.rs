@@ -6,7 +6,7 @@ use super::options::ConfigOption;
 use super::output::{self, BAD, DIM, GOOD, PLAIN, WARNING, paint};
 use super::status::RESPONSE_TIMEOUT;
 use crate::doctor::{self, Check, Finding, Findings, Outcome};
-use hamesh_config::{Config, Loader};
+use hamesh_config::{Config, ConfigErrors, ConfigSnapshot, Loader};
 use hamesh_node::admin::status::report::Status;
 use hamesh_node::process::daemon::data_dir::DataDir;
 use nix::unistd::Uid;
@@ -101,9 +101,10 @@ fn examine(file: &Path) -> Findings {
 
 /// Loads the configuration if possible, and returns it with the findings about it.
 fn load_config(file: &Path) -> (Option<Config>, Vec<Finding>) {
-    let config = match Loader::new(file).scan_scripts().load() {
+    let files = ConfigSnapshot::new(file, None);
+    let config = match Loader::new(file).files(files.clone()).scan_scripts().load() {
         Ok(config) => config,
-        Err(errors) => return (None, vec![diagnose_load_errors(&errors.to_string())]),
+        Err(errors) => return (None, vec![diagnose_load_errors(&errors, &files)]),
     };
 
     let mut findings = Vec::new();
@@ -120,10 +121,10 @@ fn load_config(file: &Path) -> (Option<Config>, Vec<Finding>) {
     (Some(config), findings)
 }
 
-/// Returns the finding for a configuration that failed to load with `errors`.
-fn diagnose_load_errors(errors: &str) -> Finding {
+/// Returns the finding for a configuration that failed to load from `files` with `errors`.
+fn diagnose_load_errors(errors: &ConfigErrors, files: &ConfigSnapshot) -> Finding {
     // Files with passwords and keys are readable only by root.
-    if !Uid::effective().is_root() && errors.contains("Permission denied") {
+    if !Uid::effective().is_root() && files.has_denied_read() {
         return Finding::skipped("only root can read all of its files");
     }
 
