@@ -19,7 +19,7 @@ use derive_more::Display;
 use futures_util::future::join_all;
 use hamesh_config::program::Program;
 use hamesh_config::{ProgramError, ScriptCommand};
-use hamesh_model::text::mark_private;
+use hamesh_model::private_text::PrivateText;
 use output::{OutputTail, SUMMARY_BYTES, to_line};
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process_group, waitid};
 use serde::{Deserialize, Serialize};
@@ -103,21 +103,20 @@ pub enum Output {
     Capture,
 }
 
-/// The result of a [`Job`]. `Display` marks the output as private.
+/// The result of a [`Job`].
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Completion {
     /// How the command has ended.
     pub outcome: Outcome,
-    /// The end of its standard output and standard error, on one line. It may contain secrets, so
-    /// a message must not include it without [`mark_private`].
-    pub output: String,
+    /// The end of its standard output and standard error, on one line.
+    pub output: PrivateText,
 }
 
 impl fmt::Display for Completion {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.outcome)?;
         if !self.output.is_empty() {
-            write!(f, ", output: {}", mark_private(&self.output))?;
+            write!(f, ", output: {}", self.output)?;
         }
 
         Ok(())
@@ -129,7 +128,7 @@ impl Completion {
     pub fn not_started(cause: impl fmt::Display) -> Self {
         Self {
             outcome: Outcome::NotStarted(cause.to_string()),
-            output: String::new(),
+            output: PrivateText::default(),
         }
     }
 
@@ -168,7 +167,7 @@ pub async fn run_with(job: &Job, variables: &[(String, String)]) -> Completion {
     let (outcome, output) = run_to_end(job, variables, SUMMARY_BYTES).await;
     Completion {
         outcome,
-        output: to_line(&output),
+        output: PrivateText::new(to_line(&output)),
     }
 }
 
@@ -184,7 +183,7 @@ pub async fn read_output(
         (Outcome::Exited(0), output) => Ok(output),
         (outcome, output) => {
             let start = output.ceil_char_boundary(output.len().saturating_sub(SUMMARY_BYTES));
-            let output = to_line(&output[start..]);
+            let output = PrivateText::new(to_line(&output[start..]));
             Err(Completion { outcome, output })
         }
     }

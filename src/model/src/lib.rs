@@ -7,6 +7,7 @@ pub mod event;
 pub mod histogram;
 pub mod ipvs;
 pub mod link;
+pub mod private_text;
 pub mod resource;
 pub mod route;
 pub mod serial_error;

@@ -18,7 +18,8 @@ use hamesh_kernel::{KernelError, sysctl};
 use hamesh_mesh::transport::{ConnectFailure, FailureCause, lease_address};
 use hamesh_model::InstanceName;
 use hamesh_model::address::Mac;
-use hamesh_model::text::{list_first, mark_private};
+use hamesh_model::private_text::PrivateText;
+use hamesh_model::text::list_first;
 use hamesh_state::LogFault;
 use hamesh_state::codec::{FormatLevel, LevelRange};
 use hamesh_state::command::{Family, GroupDefinition, GroupName, Role, WallTime, Zone};
@@ -468,7 +469,7 @@ pub(crate) fn summarize_warning(warning: &Diagnostic) -> String {
     if let Some(range) = &warning.span.range
         && is_command_line(&warning.span.file.text, range)
     {
-        warning.message = mark_private(&warning.message);
+        warning.message = PrivateText::new(warning.message).to_string();
     }
 
     warning.summary()

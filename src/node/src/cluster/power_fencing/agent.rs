@@ -63,7 +63,7 @@ impl AgentError {
         action: &'static str,
         failure: Completion,
     ) -> Self {
-        let output = redact(&failure.output, &config.secrets);
+        let output = redact(failure.output.expose(), &config.secrets);
         Self::Failed {
             command: script.command.to_string(),
             action,
@@ -81,7 +81,7 @@ pub async fn read_power(config: &PowerFencingConfig) -> Result<Power, AgentError
         Outcome::Exited(OFF_EXIT_CODE) if completion.output.contains(OFF_OUTPUT) => Ok(Power::Off),
         Outcome::Exited(OFF_EXIT_CODE) => Err(AgentError::OffUnconfirmed {
             command: config.status.command.to_string(),
-            output: redact(&completion.output, &config.secrets),
+            output: redact(completion.output.expose(), &config.secrets),
         }),
         Outcome::Exited(_) | Outcome::Aborted(_) | Outcome::NotStarted(_) => Err(AgentError::new(
             config,

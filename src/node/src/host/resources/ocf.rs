@@ -145,6 +145,7 @@ pub(super) fn find_pacemaker_tools(source: &str) -> Vec<&'static str> {
 mod tests {
     use super::*;
     use hamesh_kernel::process;
+    use hamesh_model::private_text::PrivateText;
 
     #[test]
     fn metadata_gives_the_longest_timeout_of_each_action() {
@@ -171,7 +172,7 @@ mod tests {
         let check = |output: &str| {
             let completion = Completion {
                 outcome: process::Outcome::Exited(NOT_RUNNING),
-                output: output.to_owned(),
+                output: PrivateText::new(output),
             };
             interpret(NOT_RUNNING, Operation::Check, &completion)
         };
