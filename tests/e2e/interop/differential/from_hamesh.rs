@@ -15,12 +15,17 @@ use std::path::Path;
 pub fn effect(config: &Config) -> Effect {
     let mut effect = Effect::default();
     for (name, instance) in &config.instances {
-        let subject = format!("instance {name}");
+        let subject = format!("instance {}", original_name(name, &instance.notify));
         add_instance(&mut effect, &subject, instance);
+        if let Some(group) = &instance.sync_group {
+            let notify = &config.sync_groups[group].notify;
+            effect.add(&subject, "sync group", original_name(group, notify));
+        }
         add_tracks(&mut effect, &subject, instance, config);
     }
     for (name, group) in &config.sync_groups {
-        add_notify(&mut effect, &format!("sync group {name}"), &group.notify);
+        let subject = format!("sync group {}", original_name(name, &group.notify));
+        add_notify(&mut effect, &subject, &group.notify);
     }
     for (interface, addresses) in &config.statics.addresses {
         for address in addresses.iter() {
@@ -34,6 +39,12 @@ pub fn effect(config: &Config) -> Effect {
             .for_each(|key| add_service(&mut effect, *key, service));
     }
     effect
+}
+
+/// The name in `keepalived.conf`. hamesh replaces an invalid one in commands, but keeps it for
+/// notifications.
+fn original_name<'a>(name: &'a str, notify: &'a InstanceNotify) -> &'a str {
+    notify.original_name.as_deref().unwrap_or(name)
 }
 
 fn add_instance(effect: &mut Effect, subject: &str, instance: &InstanceConfig) {
@@ -93,10 +104,6 @@ fn add_instance(effect: &mut Effect, subject: &str, instance: &InstanceConfig) {
         .virtual_mac
         .iter()
         .for_each(|device| effect.add(subject, "virtual MAC", device));
-    instance
-        .sync_group
-        .iter()
-        .for_each(|group| effect.add(subject, "sync group", group));
     instance
         .routing
         .routes

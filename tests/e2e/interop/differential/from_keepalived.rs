@@ -267,7 +267,8 @@ fn add_tracks(effect: &mut Effect, name: &str, dump: &Node<'_>) -> Result<()> {
             .list("Tracking ")
             .filter_map(|entry| entry.strip_prefix(name)?.strip_prefix(", "))
         {
-            if weight != UNTRACKED && !weight.ends_with("(dynamic)") {
+            let is_untracked = target.starts_with("interface ") && weight == UNTRACKED;
+            if !is_untracked && !weight.ends_with("(dynamic)") {
                 effect.add(&subject, "track", format!("{target} {weight}"));
             }
         }

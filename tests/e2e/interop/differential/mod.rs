@@ -2,6 +2,7 @@
 //! accept it, with the same effect. The files are mutations of those in `valid/`, or the files in
 //! the directory `HAMESH_TEST_CORPUS`.
 
+mod documented;
 mod effect;
 mod from_hamesh;
 mod from_keepalived;
@@ -10,7 +11,9 @@ mod oracle;
 
 use crate::harness::{TestCase, seed};
 use anyhow::{Context, Result, ensure};
-use hamesh_config::Config;
+use documented::DocumentedDifferences;
+use effect::Effect;
+use hamesh_config::Diagnostic;
 use oracle::{Oracle, Run};
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -26,22 +29,6 @@ const VALID_FILES: [&str; 5] = [
 ];
 /// The interfaces of the valid files.
 const INTERFACES: [&str; 2] = ["eth0", "eth1"];
-
-/// The intended differences: a part of hamesh's warning, and a part of the lines that may then
-/// differ.
-const DOCUMENTED_DIFFERENCES: &[(&str, &str)] = &[
-    ("must be a plain number", ": check "),
-    ("is not a valid HTTP path", "_GET "),
-    ("keepalived 2.2.7 rounds", ": track script "),
-    ("`weight` is out of range", ": track script "),
-    ("only the `host` blocks are checked", ": check SMTP_CHECK "),
-    ("hamesh runs this check with bash", ": track script "),
-    ("is in two instances", "address "),
-    ("is also in `static_ipaddress`", "static: address "),
-    ("is a VIP of this instance; advertisements", ": source "),
-    ("is a VIP of this instance; the peer", ": peer "),
-    ("is not a valid group name", ""),
-];
 
 pub fn cases() -> Vec<TestCase> {
     let mut cases = vec![
@@ -160,19 +147,13 @@ impl Tally {
         };
         self.accepted += 1;
         let actual = from_hamesh::effect(&config);
-        let missing = expected
-            .without(&actual)
-            .map(|line| format!("only keepalived: {line}"));
-        let extra = actual
-            .without(&expected)
-            .map(|line| format!("only hamesh:     {line}"));
-        let differences = missing.chain(extra).collect::<Vec<_>>();
+        let differences = find_differences(&expected, &actual, &config.warnings)?;
         if differences.is_empty() {
             self.same_effect += 1;
-        } else if differences.iter().all(|line| is_documented(line, &config)) {
+        } else if differences.iter().all(|difference| difference.is_excused) {
             self.documented_difference += 1;
         } else {
-            report(&differences.join("\n"));
+            report(&describe_differences(&differences, &config.warnings));
         }
         Ok(())
     }
@@ -199,14 +180,58 @@ impl Tally {
     }
 }
 
-fn is_documented(difference: &str, config: &Config) -> bool {
-    let has_warning = |text: &str| {
-        config
-            .warnings
-            .iter()
-            .any(|warning| warning.message.contains(text))
-    };
-    DOCUMENTED_DIFFERENCES
-        .iter()
-        .any(|(warning, line)| difference.contains(line) && has_warning(warning))
+/// A line that is in the effect of only one program.
+struct Difference<'a> {
+    program: &'static str,
+    line: &'a str,
+    is_excused: bool,
+}
+
+fn find_differences<'a>(
+    keepalived: &'a Effect,
+    hamesh: &'a Effect,
+    warnings: &[Diagnostic],
+) -> Result<Vec<Difference<'a>>> {
+    let documented = DocumentedDifferences::new(warnings)?;
+
+    let mut differences = Vec::new();
+    for line in keepalived.without(hamesh) {
+        differences.push(Difference {
+            program: "keepalived",
+            line,
+            is_excused: documented.is_dropped(line) || documented.has_counterpart(line, hamesh),
+        });
+    }
+    for line in hamesh.without(keepalived) {
+        differences.push(Difference {
+            program: "hamesh",
+            line,
+            is_excused: documented.has_counterpart(line, keepalived),
+        });
+    }
+
+    Ok(differences)
+}
+
+fn describe_differences(differences: &[Difference<'_>], warnings: &[Diagnostic]) -> String {
+    let mut text = String::new();
+    for Difference {
+        program,
+        line,
+        is_excused,
+    } in differences
+    {
+        let label = if *is_excused {
+            "excused"
+        } else {
+            "NOT EXCUSED"
+        };
+        text += &format!("{label}: only {program} has `{line}`\n");
+    }
+
+    text += "hamesh's warnings:";
+    for warning in warnings {
+        text += &format!("\n{}", warning.summary());
+    }
+    text
 }
