@@ -326,7 +326,8 @@ mod tests {
         };
         let now = Instant::now();
         for (id, received_at) in [(2, now.checked_sub(2 * max_age).unwrap()), (3, now)] {
-            let (from, bytes) = (NodeId(id), ChitchatMessage::BadCluster.serialize_to_vec());
+            let from = NodeId(id);
+            let bytes = ChitchatMessage::BadCluster.serialize_to_vec();
             inbox
                 .try_send(Incoming {
                     from,

@@ -83,7 +83,10 @@ fn maps_vip(attributes: &[ConntrackAttribute], vips: &BTreeSet<IpAddr>) -> bool 
         }
     }
 
-    let (Some(original), Some(reply)) = (original, reply) else {
+    let Some(original) = original else {
+        return false;
+    };
+    let Some(reply) = reply else {
         return false;
     };
 

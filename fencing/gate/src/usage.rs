@@ -75,7 +75,10 @@ impl Usage {
     /// Only the address sets of the `inet` table have one, because every packet is looked up in
     /// them. The kernel then uses a hash table of fixed size, which is about twice as fast.
     pub(super) fn capacity(&self, table: Table, set: Set) -> Option<u32> {
-        let (Table::Inet, Set::Addresses(_, family)) = (table, set) else {
+        if table != Table::Inet {
+            return None;
+        }
+        let Set::Addresses(_, family) = set else {
             return None;
         };
 

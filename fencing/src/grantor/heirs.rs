@@ -52,7 +52,10 @@ pub(super) fn is_blocked_by_heir(
     group: &Group,
     challenger: Option<Challenger>,
 ) -> bool {
-    let (Some(holder), Some(heir)) = (&group.holder, group.heir()) else {
+    let Some(holder) = &group.holder else {
+        return false;
+    };
+    let Some(heir) = group.heir() else {
         return false;
     };
 

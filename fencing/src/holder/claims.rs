@@ -342,7 +342,10 @@ pub(super) struct Inputs<'a> {
 impl<'a> Inputs<'a> {
     /// Whether the successor of `group` may claim it because the holder's lease has lapsed.
     fn has_lapsed(&self, group: &Group) -> bool {
-        let (Some(holder), Some(heir)) = (&group.holder, group.lapse_successor()) else {
+        let Some(holder) = &group.holder else {
+            return false;
+        };
+        let Some(heir) = group.lapse_successor() else {
             return false;
         };
         self.lapses.has_lapsed_since_naming(holder, heir)
@@ -1005,7 +1008,10 @@ impl Claims {
         let mut open = BTreeSet::new();
         let mut newest_open_transfers: BTreeMap<NodeId, FencingToken> = BTreeMap::new();
         for (name, group) in &state.groups {
-            let (Some(holder), Some(successor)) = (&group.holder, &group.successor) else {
+            let Some(holder) = &group.holder else {
+                continue;
+            };
+            let Some(successor) = &group.successor else {
                 continue;
             };
             let Some(node) = state.session_node(successor.sid) else {

@@ -75,9 +75,8 @@ pub fn resolve_unwritable(path: &Path) -> io::Result<PathBuf> {
 /// Like [`resolve`] for a file that may not exist yet. Its last component is not followed.
 pub fn resolve_new(path: &Path) -> io::Result<PathBuf> {
     let path = std::path::absolute(path)?;
-    let (Some(directory), Some(name)) = (path.parent(), path.file_name()) else {
-        return Err(ErrorKind::IsADirectory.into());
-    };
+    let directory = path.parent().ok_or(ErrorKind::IsADirectory)?;
+    let name = path.file_name().ok_or(ErrorKind::IsADirectory)?;
 
     let directory = Adversary::Daemon.resolve(directory)?;
     Adversary::Daemon.check_irreplaceable(&directory, &directory.metadata()?)?;

@@ -164,7 +164,7 @@ impl State {
         };
 
         let definition = self.successor_definition(name, from, to).cloned();
-        let (Some(definition), Some(group)) = (definition, self.groups.get_mut(name)) else {
+        let Some((definition, group)) = definition.zip(self.groups.get_mut(name)) else {
             return Err(CommandError::NoSuccessor {
                 node: self.session_owner(from),
             });

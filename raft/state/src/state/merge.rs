@@ -123,7 +123,10 @@ impl State {
 
     /// Whether the ID `node` stands for the same member in both states.
     fn shares_member(&self, other: &Self, node: NodeId) -> bool {
-        let (Some(own), Some(theirs)) = (self.members.get(&node), other.members.get(&node)) else {
+        let Some(own) = self.members.get(&node) else {
+            return false;
+        };
+        let Some(theirs) = other.members.get(&node) else {
             return false;
         };
 
@@ -144,7 +147,10 @@ impl State {
 
     /// Moves the position of the setting that `command` has just changed for an operator.
     pub(super) fn record_change(&mut self, command: &Command, index: u64, leadership: Leadership) {
-        let (Some(id), Some(cluster)) = (changed_setting(command), &self.cluster) else {
+        let Some(id) = changed_setting(command) else {
+            return;
+        };
+        let Some(cluster) = &self.cluster else {
             return;
         };
 

@@ -261,8 +261,10 @@ impl EffectiveConfig {
 /// Adds the servers that `table` has and `config` lacks, with their programmed weights.
 fn keep_programmed_servers(config: &mut Arc<Config>, table: &Table) {
     for (name, service) in &config.clone().services {
-        let programmed = service.listen.iter().find_map(|key| table.get(key));
-        let (Some(programmed), Some(defaults)) = (programmed, &service.server_defaults) else {
+        let Some(programmed) = service.listen.iter().find_map(|key| table.get(key)) else {
+            continue;
+        };
+        let Some(defaults) = &service.server_defaults else {
             continue;
         };
 

@@ -96,8 +96,8 @@ fn read_track(section: &Section<'_>, globals: &RawConfig) -> Option<Track> {
         section.string("service").map(TrackTarget::Service),
     ];
 
-    let mut targets = targets.into_iter().flatten();
-    let (Some(target), None) = (targets.next(), targets.next()) else {
+    let mut targets: Vec<_> = targets.into_iter().flatten().collect();
+    if targets.len() != 1 {
         // An invalid check has already been reported.
         if !has_invalid_check {
             section.error(
@@ -106,10 +106,10 @@ fn read_track(section: &Section<'_>, globals: &RawConfig) -> Option<Track> {
             );
         }
         return None;
-    };
+    }
 
     Some(Track {
-        target,
+        target: targets.remove(0),
         weight,
         reverse,
         is_role,

@@ -95,8 +95,10 @@ pub fn check_group_name(Spanned { value: name, span }: &Spanned<String>, cx: &Pa
 /// Rejects a VRID that an `earlier` instance uses on the same interface and in the same family,
 /// unless the addresses of a packet show which of the two it is for.
 fn check_vrid(instance: &RawInstance, earlier: &[RawInstance], cx: &ParseContext) {
-    let (Some(Spanned { value: name, .. }), Some(vrid)) = (&instance.interface, &instance.vrid)
-    else {
+    let Some(Spanned { value: name, .. }) = &instance.interface else {
+        return;
+    };
+    let Some(vrid) = &instance.vrid else {
         return;
     };
 
@@ -457,7 +459,10 @@ struct PlannedMacvlan<'a> {
 /// Lists the macvlans of `virtual_mac` and of `dev NAME@PARENT`, each with the place that defines
 /// it. A macvlan that several addresses share is listed once per address.
 fn planned_macvlans(instance: &RawInstance) -> Vec<(PlannedMacvlan<'_>, &Span)> {
-    let (Some(vrid), Some(interface)) = (&instance.vrid, &instance.interface) else {
+    let Some(vrid) = &instance.vrid else {
+        return Vec::new();
+    };
+    let Some(interface) = &instance.interface else {
         return Vec::new();
     };
 

@@ -561,7 +561,8 @@ pub(super) mod tests {
                 "rejoining": false,
                 "stopping": false,
             });
-            let (ttl, gate) = (Duration::from_secs(1), GateId(1));
+            let ttl = Duration::from_secs(1);
+            let gate = GateId(1);
             let session = Session {
                 node,
                 incarnation: 1,
@@ -599,7 +600,8 @@ pub(super) mod tests {
 
     /// Follows the planner's deadlines until it acts or has no deadline left.
     fn first_action(cluster: &ClusterSnapshot) -> Option<(LeaseInstant, Action)> {
-        let (mut planner, mut now) = (Planner::default(), at(0));
+        let mut planner = Planner::default();
+        let mut now = at(0);
         loop {
             if let Some(action) = planner.poll_action(now, cluster) {
                 return Some((now, action));

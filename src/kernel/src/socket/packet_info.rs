@@ -51,8 +51,13 @@ pub fn receive(socket: &impl AsRawFd, buffer: &mut [u8]) -> io::Result<Option<Pa
         }
     }
 
-    let source = message.address.as_ref().and_then(ip_address);
-    let (Some(source), Some(destination), Some(ttl)) = (source, destination, ttl) else {
+    let Some(source) = message.address.as_ref().and_then(ip_address) else {
+        return Ok(None);
+    };
+    let Some(destination) = destination else {
+        return Ok(None);
+    };
+    let Some(ttl) = ttl else {
         return Ok(None);
     };
 

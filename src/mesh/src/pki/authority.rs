@@ -357,7 +357,10 @@ pub(super) fn common_name(certificate: &[u8]) -> Option<String> {
 
 /// Whether the Ed25519 key in `issuer` has signed `certificate`. Both are DER certificates.
 pub(super) fn is_signed_by(certificate: &[u8], issuer: &[u8]) -> bool {
-    let (Ok(certificate), Ok(issuer)) = (parse(certificate), parse(issuer)) else {
+    let Ok(certificate) = parse(certificate) else {
+        return false;
+    };
+    let Ok(issuer) = parse(issuer) else {
         return false;
     };
 

@@ -384,7 +384,10 @@ impl Admission {
         certificate: PeerCertificate,
         hello: &Hello,
     ) -> Result<(), HandshakeRefusal> {
-        let (Some(local_voters), Some(peer_voters)) = (self.log.voters, hello.voters) else {
+        let Some(local_voters) = self.log.voters else {
+            return Ok(());
+        };
+        let Some(peer_voters) = hello.voters else {
             return Ok(());
         };
 

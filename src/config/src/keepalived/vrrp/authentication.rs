@@ -46,7 +46,7 @@ pub(super) fn parse(instance: &Statement, cx: &ParseContext) -> Option<Spanned<A
     }
 
     let block = blocks().last()?;
-    let (Some(auth_type), Some(password)) = (auth_type, password) else {
+    let Some((auth_type, password)) = auth_type.zip(password) else {
         let message = "`authentication` needs `auth_type` and `auth_pass`";
         return cx.recover(
             "advertisements are not authenticated, as in keepalived",

@@ -768,7 +768,10 @@ impl<'a> StatusBuilder<'a> {
 
 /// The state of this node's `gate` for one `instance`. Either is `None` if the node lacks it.
 fn gate_state(gate: Option<GateStatus>, instance: Option<&InstanceStatus>) -> GateState {
-    let (Some(gate), Some(instance)) = (gate, instance) else {
+    let Some(gate) = gate else {
+        return GateState::NotConfigured;
+    };
+    let Some(instance) = instance else {
         return GateState::NotConfigured;
     };
 

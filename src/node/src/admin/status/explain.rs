@@ -254,7 +254,7 @@ impl Explainer<'_> {
         let Some(own) = standby.priority() else {
             return "requests the lease when the current MASTER stops advertising".to_owned();
         };
-        let (Some(holder), Some(reason)) = (self.holder, standby.reason) else {
+        let Some((holder, reason)) = self.holder.zip(standby.reason) else {
             return "is waiting for the lease".to_owned();
         };
 

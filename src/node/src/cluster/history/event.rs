@@ -98,7 +98,10 @@ impl Event {
     /// A holder that was frozen or cut off records the end of its lease without knowing of the
     /// failover. If it has the only vote, it even records moves that no other node learns of.
     pub(super) fn is_covered_by(&self, failover: &Self) -> bool {
-        let (Some(own), Some(later)) = (&self.transfer, &failover.transfer) else {
+        let Some(own) = &self.transfer else {
+            return false;
+        };
+        let Some(later) = &failover.transfer else {
             return false;
         };
 

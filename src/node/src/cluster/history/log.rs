@@ -240,7 +240,8 @@ pub(super) mod tests {
 
     fn transfer(origin: u64, number: u64, token: u64, to: Option<&str>) -> Record {
         let mut record = record(origin, number, EventKind::Vip);
-        let (to, cause) = (to.map(str::to_owned), TransferCause::Released);
+        let to = to.map(str::to_owned);
+        let cause = TransferCause::Released;
         Arc::make_mut(&mut record.event).transfer =
             Some(Transfer::new(None, to, token, cause, String::new()));
         record
@@ -364,11 +365,10 @@ pub(super) mod tests {
 
     #[test]
     fn transfer_recorded_by_two_nodes_appears_once() {
-        let (first, second) = (
-            transfer(1, 1, 7, Some("lb1")),
-            transfer(2, 1, 7, Some("lb1")),
-        );
-        let (mut log, other) = (log_of([first.clone()]), log_of([second.clone()]));
+        let first = transfer(1, 1, 7, Some("lb1"));
+        let second = transfer(2, 1, 7, Some("lb1"));
+        let mut log = log_of([first.clone()]);
+        let other = log_of([second.clone()]);
         log.insert(second);
         log.insert(first);
         assert_eq!(messages(&log, EventFilter::default()), ["1.1"]);

@@ -42,7 +42,10 @@ pub(super) struct HolderChange {
 
 /// Whether two successive states of a running node belong to different logs.
 pub(super) fn is_takeover(before: &State, after: &State) -> bool {
-    let (Some(before), Some(after)) = (&before.cluster, &after.cluster) else {
+    let Some(before) = &before.cluster else {
+        return false;
+    };
+    let Some(after) = &after.cluster else {
         return false;
     };
     before.log_origin != after.log_origin

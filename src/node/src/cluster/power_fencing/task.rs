@@ -315,7 +315,10 @@ impl PowerTask {
 
     fn on_heartbeat_result(&mut self, result: &HeartbeatResult, config: &Config) {
         self.update_log();
-        let (Some(fencing), Some(settings)) = (&mut self.fencing, &config.power_fencing) else {
+        let Some(fencing) = &mut self.fencing else {
+            return;
+        };
+        let Some(settings) = &config.power_fencing else {
             return;
         };
         let failure_timeout = config.lease.ttl + settings.delay;
@@ -382,7 +385,10 @@ impl PowerTask {
         if self.agent.is_some() {
             return;
         }
-        let (Some(task), Some(settings)) = (task, settings) else {
+        let Some(task) = task else {
+            return;
+        };
+        let Some(settings) = settings else {
             return;
         };
 
@@ -407,7 +413,10 @@ impl PowerTask {
 
     /// Passes the agent's result to [`PowerFencing`], and logs any new error.
     fn on_agent_exit(&mut self, result: Result<Power, AgentError>) {
-        let (Some(fencing), Some(run)) = (&mut self.fencing, self.agent.take()) else {
+        let Some(run) = self.agent.take() else {
+            return;
+        };
+        let Some(fencing) = &mut self.fencing else {
             return;
         };
 

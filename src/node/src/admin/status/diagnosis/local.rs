@@ -286,11 +286,13 @@ pub fn check_tie_breaker(snapshot: &Snapshot, problems: &mut ProblemSet) {
         failover,
         ..
     } = snapshot;
-    let (Some(status), Some(address), Some(peer)) = (
-        failover.tie_breaker,
-        state.tie_breaker,
-        state.peer_of(*local),
-    ) else {
+    let Some(status) = failover.tie_breaker else {
+        return;
+    };
+    let Some(address) = state.tie_breaker else {
+        return;
+    };
+    let Some(peer) = state.peer_of(*local) else {
         return;
     };
 
