@@ -142,7 +142,7 @@ fn describe_conditions() -> Result<String> {
         model.unwrap_or(std::env::consts::ARCH),
         release.trim().split('-').next().unwrap_or_default(),
         if directory == "debug" {
-            "dev".into()
+            "test".into()
         } else {
             directory.to_string_lossy()
         },
