@@ -17,7 +17,7 @@ use hamesh_model::route::Routing;
 use hamesh_state::command::{Command, Family, FencingToken, GroupDefinition, GroupName, NodeId};
 use hamesh_vrrp::address_lists::AddressLists;
 use hamesh_vrrp::advert::IpHeader;
-use hamesh_vrrp::reachability::Probe;
+use hamesh_vrrp::lan::reachability::Probe;
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::net::IpAddr;

@@ -13,8 +13,8 @@ use hamesh_state::command::{Family, NodeId};
 use hamesh_state::membership::Membership;
 use hamesh_state::state::State;
 use hamesh_vrrp::advert::IpHeader;
+use hamesh_vrrp::lan::reachability::ProbeTargets;
 use hamesh_vrrp::neighbour::Tag;
-use hamesh_vrrp::reachability::ProbeTargets;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -136,7 +136,7 @@ pub struct VrrpPacket {
 }
 
 /// A received ARP or NDP packet that maps `address` to `mac`. In a [beacon
-/// frame](hamesh_vrrp::beacon), the address is unspecified.
+/// frame](hamesh_vrrp::lan::beacon), the address is unspecified.
 #[derive(Clone, Debug)]
 pub struct NeighbourPacket {
     /// The incoming interface.

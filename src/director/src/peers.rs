@@ -23,8 +23,8 @@ use hamesh_model::InstanceName;
 use hamesh_model::address::Mac;
 use hamesh_state::command::{Family, NodeId};
 use hamesh_state::state::State;
-use hamesh_vrrp::budget::ProbeRequest;
-use hamesh_vrrp::reachability::{
+use hamesh_vrrp::lan::budget::ProbeRequest;
+use hamesh_vrrp::lan::reachability::{
     PeerPort, PeerSettings, PortView, ReachabilityMonitor, StandbyView,
 };
 use hamesh_vrrp::router;

@@ -12,8 +12,10 @@ use super::instances::Instances;
 use super::links::Links;
 use super::peers::Peers;
 use hamesh_fencing::clock::LeaseInstant;
-use hamesh_vrrp::budget::{Burst, Packet, PortBudget, Priority, ProbeRequest, TieBreakerShare};
-use hamesh_vrrp::deadline::Deadline;
+use hamesh_vrrp::lan::budget::{
+    Burst, Packet, PortBudget, Priority, ProbeRequest, TieBreakerShare,
+};
+use hamesh_vrrp::lan::deadline::Deadline;
 use std::collections::{BTreeMap, VecDeque};
 
 /// The part of the director that requests a probe.

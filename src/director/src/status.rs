@@ -8,7 +8,7 @@ use hamesh_model::address::Mac;
 use hamesh_model::histogram::Histogram;
 use hamesh_state::command::{FencingToken, GroupName, NodeId, SessionId};
 use hamesh_vrrp::advert::Discard;
-use hamesh_vrrp::conflict::Conflict;
+use hamesh_vrrp::lan::conflict::Conflict;
 use hamesh_vrrp::log_limiter::RecentSenders;
 use hamesh_vrrp::router::{self, ExternalMaster, StateKind};
 use std::collections::BTreeMap;

@@ -6,8 +6,9 @@
 use super::sys;
 use hamesh_model::address::Mac;
 use hamesh_state::command::Family;
+use hamesh_vrrp::lan::beacon;
 use hamesh_vrrp::neighbour::{NeighbourMessage, Tag};
-use hamesh_vrrp::{arp, beacon, ndp};
+use hamesh_vrrp::{arp, ndp};
 use nix::ifaddrs::getifaddrs;
 use nix::sys::socket::LinkAddr;
 use socket2::{Domain, SockFilter, Socket, Type};

@@ -13,7 +13,7 @@ const PROBE_COUNT: usize = 3;
 /// The most probes for one set of addresses.
 const MAX_PROBES: usize = 25;
 /// The time to wait for a reply after each probe. With five probes a second, the port stays within
-/// the rate of a [rehearsal](hamesh_vrrp::budget).
+/// the rate of a [rehearsal](hamesh_vrrp::lan::budget).
 const PROBE_INTERVAL: Duration = Duration::from_millis(205);
 /// How long the probes for one set of addresses may wait for the rate limit, which concurrent
 /// searches share.

@@ -4,11 +4,11 @@
 //! burst sends its first round before any sends its second, so that hosts quickly learn all
 //! addresses after a large takeover.
 //!
-//! Small bursts also wait for the [budget](hamesh_vrrp::budget) of their port.
+//! Small bursts also wait for the [budget](hamesh_vrrp::lan::budget) of their port.
 
 use hamesh_director::{Announcement, ProbeScheduler};
 use hamesh_fencing::clock::LeaseInstant;
-use hamesh_vrrp::budget::Packet;
+use hamesh_vrrp::lan::budget::Packet;
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
 

@@ -1,6 +1,6 @@
 //! Finds the hosts that a director probes to test its connection to a LAN.
 //!
-//! The probes themselves are scheduled by [`hamesh_vrrp::reachability`]. The candidates are the
+//! The probes are scheduled by [`hamesh_vrrp::lan::reachability`]. The candidates are the
 //! gateways and neighbours in this node's kernel tables, the hosts that other directors have found
 //! in theirs, and the other nodes' addresses. Each node publishes its findings and its addresses by
 //! gossip. A scan also finds the port of each interface, and on request tests which ports receive
@@ -18,7 +18,7 @@ use hamesh_kernel::timer::Timer;
 use hamesh_model::InstanceName;
 use hamesh_model::address::Mac;
 use hamesh_state::command::{Family, NodeId, Role};
-use hamesh_vrrp::reachability::ProbeTargets;
+use hamesh_vrrp::lan::reachability::ProbeTargets;
 use ipnet::IpNet;
 use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use nix::sys::socket::SockaddrStorage;

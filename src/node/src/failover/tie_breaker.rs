@@ -26,7 +26,7 @@ use hamesh_kernel::files::boot_id;
 use hamesh_mesh::wall_now;
 use hamesh_state::command::{ClusterEpoch, ClusterId, NodeId};
 use hamesh_state::{ClusterView, LogStatus};
-use hamesh_vrrp::budget::{Packet, TieBreakerShare};
+use hamesh_vrrp::lan::budget::{Packet, TieBreakerShare};
 use hamesh_vrrp::neighbour::Tag;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};

@@ -4,8 +4,8 @@
 //! director therefore probes its own VIPs. A reply shows a conflict. The director logs it, and
 //! defends the VIP with an announcement.
 
-use super::log_limiter::LogLimiter;
-use super::schedule::MAX_BURST_GAP;
+use crate::log_limiter::LogLimiter;
+use crate::schedule::MAX_BURST_GAP;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_model::address::Mac;
 use hamesh_state::command::GroupName;

@@ -8,7 +8,7 @@
 //! because a switch may reply in the peer's name. Only advertisements and requests come from the
 //! peer itself.
 //!
-//! The monitor sends one probe at a time, when the port's [budget](crate::budget) allows it.
+//! The monitor sends one probe at a time, when the port's [budget](super::budget) allows it.
 //! Failures are counted in probes, so a stalled process does not mistake its own delay for packet
 //! loss.
 

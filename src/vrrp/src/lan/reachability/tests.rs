@@ -1,5 +1,5 @@
 use super::*;
-use crate::budget::{Packet, PortBudget};
+use crate::lan::budget::{Packet, PortBudget};
 use LanReachability::{
     AdvertsOnly, Holder, Isolated, Majority, OneWay, ReceivesOnly, SomeHosts, Unknown,
 };

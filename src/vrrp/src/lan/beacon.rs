@@ -3,7 +3,7 @@
 //! The frame is neither ARP nor IP. A switch that answers ARP itself forwards it nevertheless, ARP
 //! inspection does not count it, and no IP firewall drops it.
 
-use super::neighbour::{NeighbourMessage, Tag};
+use crate::neighbour::{NeighbourMessage, Tag};
 use hamesh_model::address::Mac;
 use std::net::{IpAddr, Ipv4Addr};
 use std::ops::Range;

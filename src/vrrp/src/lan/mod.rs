@@ -1,0 +1,7 @@
+//! LAN probes, their budget, address conflicts and beacons.
+
+pub mod beacon;
+pub mod budget;
+pub mod conflict;
+pub mod deadline;
+pub mod reachability;
