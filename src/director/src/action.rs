@@ -4,7 +4,7 @@
 //! and the lease record are [`FenceOp`]s, which the caller performs synchronously. Slow kernel work
 //! is an [`Operation`], whose result returns later as an event.
 
-use super::peer_links::PeerLinkState;
+use super::lan::peer_links::PeerLinkState;
 use hamesh_config::{Config, UpDownDelays};
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::message::Message;

@@ -1,7 +1,7 @@
 //! The inputs of the director.
 
 use super::action::{HostError, OperationId, SuspectedConflict};
-use super::peer_links::PeerLinks;
+use super::lan::peer_links::PeerLinks;
 use hamesh_config::Config;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::message::Message;

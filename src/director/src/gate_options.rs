@@ -5,7 +5,7 @@ use super::context::Context;
 use super::groups::localnode_addresses;
 use super::instance::Instance;
 use super::instances::Instances;
-use super::peers::Peers;
+use super::lan::peers::Peers;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_model::address::Mac;
 use std::collections::BTreeSet;

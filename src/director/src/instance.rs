@@ -11,8 +11,8 @@ use super::context::{Context, earliest};
 use super::event::{ResourceReport, VrrpPacket};
 use super::failover_timer::FailoverTimer;
 use super::groups::local_instances;
+use super::lan::peer_links::PeerLinks;
 use super::links::Links;
-use super::peer_links::PeerLinks;
 use super::status::{
     AbsentMaster, DirectorProblem, FailoverDurations, InstanceStatus, TransitionCounts,
 };

@@ -7,7 +7,7 @@
 use super::action::{Action, HostError};
 use super::context::Context;
 use super::instances::Instances;
-use super::peer_links::PeerLinks;
+use super::lan::peer_links::PeerLinks;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::holder::{self, Holder};
 use hamesh_fencing::message::{Message, SessionReport};

@@ -13,14 +13,14 @@
 //! A reply with another director's MAC address proves nothing, because a switch may have sent it.
 //! If that director is absent, the reply is recorded as an [`AbsentResponder`].
 
-use super::action::{Action, SuspectedConflict};
-use super::context::{Context, earliest};
-use super::event::{LanId, NeighbourPacket};
-use super::instance::Instance;
-use super::instances::Instances;
 use super::peer_links::PeerLinks;
 use super::peers::{Peers, lan_id};
-use super::status::AbsentResponder;
+use crate::action::{Action, SuspectedConflict};
+use crate::context::{Context, earliest};
+use crate::event::{LanId, NeighbourPacket};
+use crate::instance::Instance;
+use crate::instances::Instances;
+use crate::status::AbsentResponder;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_model::InstanceName;
 use hamesh_model::address::Mac;
@@ -50,7 +50,7 @@ const MAX_PROXIES: usize = 4;
 
 /// Probes the VIPs of MASTER instances, and defends them against other hosts.
 #[derive(Default)]
-pub(super) struct Conflicts {
+pub(crate) struct Conflicts {
     detector: ConflictDetector,
     /// The VIPs of the MASTER instances, starting with the next one to probe.
     vips: VecDeque<ProbedAddress>,
@@ -168,12 +168,12 @@ impl ProxyTest {
 
 impl Conflicts {
     /// Marks the list of VIPs as stale. Call this when an instance may have changed.
-    pub(super) fn invalidate(&mut self, cx: &Context) {
+    pub(crate) fn invalidate(&mut self, cx: &Context) {
         self.list_at.get_or_insert(cx.now() + MIN_INTERVAL);
     }
 
     /// Records a suspect if `packet` maps a VIP of a MASTER instance to an unknown MAC address.
-    pub(super) fn receive(
+    pub(crate) fn receive(
         &mut self,
         cx: &Context,
         instances: &Instances,
@@ -269,7 +269,7 @@ impl Conflicts {
     }
 
     /// Handles a verified conflict: records it, and announces the VIPs again.
-    pub(super) fn defend(
+    pub(crate) fn defend(
         &mut self,
         cx: &mut Context,
         instances: &Instances,
@@ -307,21 +307,21 @@ impl Conflicts {
     }
 
     /// Drops the conflicts with hosts that have turned out to be members.
-    pub(super) fn forget_misattributed(&mut self, peers: &PeerLinks) {
+    pub(crate) fn forget_misattributed(&mut self, peers: &PeerLinks) {
         self.detector
             .retain(|instance, conflict| !peers.is_member_mac(instance, conflict.mac));
     }
 
-    pub(super) fn last_conflict(&self, instance: &str) -> Option<Conflict> {
+    pub(crate) fn last_conflict(&self, instance: &str) -> Option<Conflict> {
         self.detector.last_conflict(instance)
     }
 
-    pub(super) fn absent_responder(&self, instance: &str) -> Option<AbsentResponder> {
+    pub(crate) fn absent_responder(&self, instance: &str) -> Option<AbsentResponder> {
         self.absent_responders.get(instance).copied()
     }
 
     /// A proxy that has recently replied for a VIP on the LAN of `instance`, if that is MASTER.
-    pub(super) fn proxy_of(&self, now: LeaseInstant, instance: &Instance) -> Option<Mac> {
+    pub(crate) fn proxy_of(&self, now: LeaseInstant, instance: &Instance) -> Option<Mac> {
         if self.proxy_tests.is_empty() || !instance.is_master() {
             return None;
         }
@@ -331,13 +331,13 @@ impl Conflicts {
         Some(*mac)
     }
 
-    pub(super) fn next_deadline(&self) -> Option<LeaseInstant> {
+    pub(crate) fn next_deadline(&self) -> Option<LeaseInstant> {
         let tests = self.proxy_tests.values().map(ProxyTest::deadline);
         earliest(tests.chain([self.verify_at, self.list_at]))
     }
 
     /// Requests the verification of the suspect, and lists the VIPs, if those are due.
-    pub(super) fn poll(&mut self, cx: &mut Context, instances: &Instances) {
+    pub(crate) fn poll(&mut self, cx: &mut Context, instances: &Instances) {
         self.finish_proxy_tests(cx.now());
 
         // Linux answers ARP for a local address on every interface, so the suspect may be another

@@ -2,9 +2,9 @@
 //!
 //! The tie-breaker only applies to a cluster of two directors. "The peer" is the other director.
 
-use super::instance::Instance;
-use super::instances::Instances;
 use super::peers::Peers;
+use crate::instance::Instance;
+use crate::instances::Instances;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::tie_breaker::Fitness;
 use hamesh_model::address::Mac;
@@ -25,8 +25,8 @@ pub struct LanPort {
 /// A read-only view of a director. Most queries take time linear in the number of instances.
 #[derive(Clone, Copy)]
 pub struct LanView<'a> {
-    pub(super) instances: &'a Instances,
-    pub(super) peers: &'a Peers,
+    pub(crate) instances: &'a Instances,
+    pub(crate) peers: &'a Peers,
 }
 
 impl<'a> LanView<'a> {

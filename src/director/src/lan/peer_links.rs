@@ -99,14 +99,14 @@ impl PeerLinks {
     }
 
     /// Whether a director sends the advertisements of `instance` from `source`.
-    pub(super) fn is_member_source(&self, instance: &str, source: IpAddr) -> bool {
+    pub(crate) fn is_member_source(&self, instance: &str, source: IpAddr) -> bool {
         self.of_instance(instance)
             .any(|(_, state)| state.address == Some(source))
     }
 
     /// The director with the source address `source`, if it has failed or `instance` is in FAULT
     /// there.
-    pub(super) fn absent_member(&self, instance: &str, source: IpAddr) -> Option<NodeId> {
+    pub(crate) fn absent_member(&self, instance: &str, source: IpAddr) -> Option<NodeId> {
         self.of_instance(instance)
             .find(|(_, state)| state.address == Some(source) && !state.up)
             .map(|(node, _)| node)

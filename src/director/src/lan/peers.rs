@@ -11,12 +11,12 @@
 //!
 //! Inputs only mark these results as stale. [`Peers::poll`] recomputes them at a limited rate.
 
-use super::action::{Action, OffLanVerdicts};
-use super::context::{Context, earliest};
-use super::event::{LanId, LanScan, NeighbourPacket, PortId, VrrpPacket};
-use super::instance::Instance;
-use super::instances::Instances;
 use super::peer_links::{PeerLinkState, PeerLinks};
+use crate::action::{Action, OffLanVerdicts};
+use crate::context::{Context, earliest};
+use crate::event::{LanId, LanScan, NeighbourPacket, PortId, VrrpPacket};
+use crate::instance::Instance;
+use crate::instances::Instances;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::placement::LanReachability;
 use hamesh_model::InstanceName;
@@ -34,7 +34,7 @@ use std::num::NonZeroUsize;
 use std::time::Duration;
 
 /// This director's knowledge of the other directors, and of its own connection to each LAN.
-pub(super) struct Peers {
+pub(crate) struct Peers {
     /// The local node.
     node: NodeId,
     /// The link states that all directors have published.
@@ -89,7 +89,7 @@ struct LanSettings {
 
 impl Peers {
     /// Creates the state for the local `node`. `off_lan` is what an earlier process has saved.
-    pub(super) fn new(node: NodeId, off_lan: OffLanVerdicts) -> Self {
+    pub(crate) fn new(node: NodeId, off_lan: OffLanVerdicts) -> Self {
         Self {
             node,
             links: PeerLinks::default(),
@@ -104,7 +104,7 @@ impl Peers {
         }
     }
 
-    pub(super) fn links(&self) -> &PeerLinks {
+    pub(crate) fn links(&self) -> &PeerLinks {
         &self.links
     }
 
@@ -120,14 +120,14 @@ impl Peers {
 
     /// The MAC addresses from which other directors send on the instance's LAN, including the
     /// virtual MAC.
-    pub(super) fn director_macs(&self, instance: &Instance) -> impl Iterator<Item = Mac> + use<'_> {
+    pub(crate) fn director_macs(&self, instance: &Instance) -> impl Iterator<Item = Mac> + use<'_> {
         self.others(instance)
             .filter_map(|(_, peer)| peer.mac)
             .chain(instance.config().virtual_mac().map(|(_, mac)| mac))
     }
 
     /// Replaces the link states of all directors with the latest ones from gossip.
-    pub(super) fn update(&mut self, cx: &mut Context, links: PeerLinks, state: &State) {
+    pub(crate) fn update(&mut self, cx: &mut Context, links: PeerLinks, state: &State) {
         for name in links.instances.keys() {
             // Hosts near a director that was cut off may have outdated neighbour entries.
             if self.has_reconnected_peer(name, &links) {
@@ -155,7 +155,7 @@ impl Peers {
     }
 
     /// Drops the link states of nodes that were removed from the cluster.
-    pub(super) fn forget_removed_nodes(&mut self, state: &State) {
+    pub(crate) fn forget_removed_nodes(&mut self, state: &State) {
         for peers in self.links.instances.values_mut() {
             peers.retain(|node, _| !state.was_removed(*node));
         }
@@ -163,12 +163,12 @@ impl Peers {
     }
 
     /// Marks the link states as stale. Call this when an instance or a holder may have changed.
-    pub(super) fn invalidate(&mut self) {
+    pub(crate) fn invalidate(&mut self) {
         self.stale = true;
     }
 
     /// Adopts the hosts to probe, and the facts about the ports.
-    pub(super) fn on_scan(&mut self, now: LeaseInstant, scan: LanScan) {
+    pub(crate) fn on_scan(&mut self, now: LeaseInstant, scan: LanScan) {
         for (id, targets) in scan.targets {
             let port = scan.ports.get(&id.interface).copied().unwrap_or_default();
             let lan = self.lans.entry(id).or_default();
@@ -188,7 +188,7 @@ impl Peers {
     }
 
     /// Passes the arrival of a VRRP packet to the monitor of its LAN.
-    pub(super) fn receive_advert(&mut self, now: LeaseInstant, packet: &VrrpPacket) {
+    pub(crate) fn receive_advert(&mut self, now: LeaseInstant, packet: &VrrpPacket) {
         let family = Family::of(packet.header.source);
         let mut lans = self.lans.iter_mut();
         let lan = lans.find(|(id, _)| id.family == family && *id.interface == *packet.interface);
@@ -198,7 +198,7 @@ impl Peers {
     }
 
     /// Passes a received ARP or NDP packet to the monitor of its LAN.
-    pub(super) fn receive(&mut self, now: LeaseInstant, packet: NeighbourPacket) {
+    pub(crate) fn receive(&mut self, now: LeaseInstant, packet: NeighbourPacket) {
         if self.vips.contains(&packet.address) {
             return;
         }
@@ -220,14 +220,14 @@ impl Peers {
     }
 
     /// When the next probe times out, or the next publication is due.
-    pub(super) fn next_deadline(&self) -> Option<LeaseInstant> {
+    pub(crate) fn next_deadline(&self) -> Option<LeaseInstant> {
         let timeouts = self.lans.values().map(|lan| lan.monitor.timeout());
         let publication = self.stale.then_some(self.next_publication);
         earliest(timeouts.chain([publication]))
     }
 
     /// Counts the probes that have timed out, and updates the link states if they are stale.
-    pub(super) fn poll(&mut self, cx: &mut Context, instances: &mut Instances, state: &State) {
+    pub(crate) fn poll(&mut self, cx: &mut Context, instances: &mut Instances, state: &State) {
         self.check_timeouts(cx);
         if !self.stale || !cx.now().reached(self.next_publication) {
             return;
@@ -428,7 +428,7 @@ impl Peers {
     }
 
     /// Rates which hosts this director reaches on the instance's LAN.
-    pub(super) fn reachability(
+    pub(crate) fn reachability(
         &self,
         now: LeaseInstant,
         instance: &Instance,

@@ -3,14 +3,14 @@
 //! The parts that probe only state their requests. [`ProbeScheduler`] selects the request whose
 //! probe is sent, within the [`PortBudget`] of its port.
 
-use super::action::{Action, Announcement};
 use super::conflicts::Conflicts;
-use super::context::{Context, earliest};
-use super::event::{LanId, NeighbourPacket, PortId};
-use super::instance::Instance;
-use super::instances::Instances;
-use super::links::Links;
 use super::peers::Peers;
+use crate::action::{Action, Announcement};
+use crate::context::{Context, earliest};
+use crate::event::{LanId, NeighbourPacket, PortId};
+use crate::instance::Instance;
+use crate::instances::Instances;
+use crate::links::Links;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_vrrp::lan::budget::{
     Burst, Packet, PortBudget, Priority, ProbeRequest, TieBreakerShare,
@@ -100,7 +100,7 @@ impl ProbeScheduler {
 impl ProbeScheduler {
     /// Replaces the mapping of interfaces to ports. A new port inherits the recent packets of the
     /// port to which its interface has belonged.
-    pub(super) fn set_ports(&mut self, ports: BTreeMap<String, PortId>) {
+    pub(crate) fn set_ports(&mut self, ports: BTreeMap<String, PortId>) {
         let mut budgets = BTreeMap::new();
         for (interface, port) in &ports {
             let known = self.budgets.get(port);
@@ -119,16 +119,16 @@ impl ProbeScheduler {
     }
 
     /// Queues one probe of a search, which [`Action::AllowSearchProbe`] later allows.
-    pub(super) fn add_search(&mut self, now: LeaseInstant, interface: String) {
+    pub(crate) fn add_search(&mut self, now: LeaseInstant, interface: String) {
         self.searches.push_back((interface, now));
     }
 
-    pub(super) fn next_deadline(&self) -> Option<LeaseInstant> {
+    pub(crate) fn next_deadline(&self) -> Option<LeaseInstant> {
         self.deadline
     }
 
     /// Counts the kernel's reply if `packet` is a request for an address of this host.
-    pub(super) fn receive(
+    pub(crate) fn receive(
         &mut self,
         now: LeaseInstant,
         instances: &Instances,
@@ -148,7 +148,7 @@ impl ProbeScheduler {
     }
 
     /// Sends at most one probe per port.
-    pub(super) fn poll(
+    pub(crate) fn poll(
         &mut self,
         cx: &mut Context,
         instances: &Instances,
