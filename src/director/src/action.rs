@@ -79,7 +79,7 @@ pub enum Action {
     /// Store the address lists that each instance advertises or has learned, for the next run.
     SaveAddressLists(BTreeMap<InstanceName, AddressLists>),
     /// Store which LANs this director is not on, for the next run and across a reboot.
-    SaveOffLan(OffLanVerdicts),
+    SaveOffLan(OffLanVips),
     /// The result of the oldest unanswered `Event::Reload`.
     ReloadFinished(Result<(), ReloadError>),
     /// The response to `Event::Stop`, and the last action.
@@ -89,10 +89,10 @@ pub enum Action {
     },
 }
 
-/// The VRRP instances whose LAN this director is not connected to.
+/// The VIPs whose LAN this director is not connected to.
 ///
-/// The key is the lowest VIP of the instance, and the value is a director that is on its LAN.
-pub type OffLanVerdicts = BTreeMap<IpAddr, NodeId>;
+/// The key is the lowest VIP of a VRRP instance, and the value is a director that is on its LAN.
+pub type OffLanVips = BTreeMap<IpAddr, NodeId>;
 
 /// A synchronous change to the gate or the lease record.
 #[derive(Clone, Debug)]

@@ -42,8 +42,8 @@ mod withdrawals;
 
 pub use action::{
     Action, AddressSet, Advertisement, Announcement, FenceOp, Hold, HostError, LinkSpec,
-    LinkWatchSet, OffLanVerdicts, Operation, OperationId, Placement, ReloadError,
-    SuspectedConflict, VmacSpec,
+    LinkWatchSet, OffLanVips, Operation, OperationId, Placement, ReloadError, SuspectedConflict,
+    VmacSpec,
 };
 pub use event::{
     Event, KnownRevision, LanId, LanScan, NeighbourPacket, PortId, ResourceReport, VrrpPacket,
@@ -119,7 +119,7 @@ pub struct Setup {
     /// The last [`Action::SaveAddressLists`] of the previous process.
     pub address_lists: BTreeMap<InstanceName, AddressLists>,
     /// The last [`Action::SaveOffLan`] of any earlier process.
-    pub off_lan: OffLanVerdicts,
+    pub off_lan: OffLanVips,
     /// The reason for the start.
     pub mode: StartMode,
     /// The initial value of [`Event::InService`].

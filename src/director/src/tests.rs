@@ -106,10 +106,10 @@ struct Fixture {
 
 impl Fixture {
     fn new(cluster: &str) -> Self {
-        Self::with_verdicts(cluster, OffLanVerdicts::new())
+        Self::with_off_lan_vips(cluster, OffLanVips::new())
     }
 
-    fn with_verdicts(cluster: &str, off_lan: OffLanVerdicts) -> Self {
+    fn with_off_lan_vips(cluster: &str, off_lan: OffLanVips) -> Self {
         let setup = Setup {
             identity: holder::Identity {
                 node: NODE,

@@ -12,7 +12,7 @@
 //! Inputs only mark these results as stale. [`Peers::poll`] recomputes them at a limited rate.
 
 use super::peer_links::{PeerLinkState, PeerLinks};
-use crate::action::{Action, OffLanVerdicts};
+use crate::action::{Action, OffLanVips};
 use crate::context::{Context, earliest};
 use crate::event::{LanId, LanScan, NeighbourPacket, PortId, VrrpPacket};
 use crate::instance::Instance;
@@ -50,9 +50,9 @@ pub(crate) struct Peers {
     /// For each instance whose LAN this director is not on, maps the lowest VIP to a director that
     /// is on that LAN, as last saved.
     ///
-    /// A verdict concerns the VIPs' subnet, so the key is an address and not the instance's name.
+    /// An entry concerns the VIPs' subnet, so the key is an address and not the instance's name.
     /// The lowest VIP does not depend on the order in the configuration.
-    off_lan: OffLanVerdicts,
+    off_lan: OffLanVips,
     /// The link states that this director has last published.
     published: BTreeMap<InstanceName, PeerLinkState>,
     /// True if an input has changed since the link states were last computed.
@@ -89,7 +89,7 @@ struct LanSettings {
 
 impl Peers {
     /// Creates the state for the local `node`. `off_lan` is what an earlier process has saved.
-    pub(crate) fn new(node: NodeId, off_lan: OffLanVerdicts) -> Self {
+    pub(crate) fn new(node: NodeId, off_lan: OffLanVips) -> Self {
         Self {
             node,
             links: PeerLinks::default(),
@@ -537,29 +537,29 @@ impl Peers {
 
     /// Decides for each instance whether this director is off its LAN, and saves any change.
     fn update_off_lan(&mut self, cx: &mut Context, instances: &mut Instances, state: &State) {
-        let mut verdicts = OffLanVerdicts::new();
+        let mut off_lan = OffLanVips::new();
         let mut changes = Vec::new();
         for instance in instances.iter() {
             let previous = self.saved_director_on_vip_lan(instance, state);
-            let verdict = self.find_director_on_vip_lan(instance, previous);
+            let director_on_lan = self.find_director_on_vip_lan(instance, previous);
 
-            if let Some(node) = verdict
+            if let Some(node) = director_on_lan
                 && let Some(lowest_vip) = instance.definition().addresses.first()
             {
-                verdicts.insert(*lowest_vip, node);
+                off_lan.insert(*lowest_vip, node);
             }
-            if verdict != instance.off_lan() {
-                changes.push((instance.name().clone(), verdict));
+            if director_on_lan != instance.off_lan() {
+                changes.push((instance.name().clone(), director_on_lan));
             }
         }
 
-        for (name, verdict) in changes {
-            instances.set_off_lan(cx, &name, verdict);
+        for (name, director_on_lan) in changes {
+            instances.set_off_lan(cx, &name, director_on_lan);
         }
 
-        if verdicts != self.off_lan {
-            self.off_lan.clone_from(&verdicts);
-            cx.emit(Action::SaveOffLan(verdicts));
+        if off_lan != self.off_lan {
+            self.off_lan.clone_from(&off_lan);
+            cx.emit(Action::SaveOffLan(off_lan));
         }
     }
 

@@ -68,17 +68,17 @@ fn any_sign_of_a_shared_lan_allows_the_vip() {
 }
 
 #[test]
-fn saved_verdict_applies_without_the_peer_and_only_to_its_vip() {
+fn saved_off_lan_entry_applies_without_the_peer_and_only_to_its_vip() {
     let mut test = Fixture::running(&outside_the_subnet());
     test.send(gossip(IN_VIP_SUBNET, Some(true)));
     let saved = |action: &Action| {
-        if let Action::SaveOffLan(verdicts) = action {
-            Some(verdicts.clone())
+        if let Action::SaveOffLan(vips) = action {
+            Some(vips.clone())
         } else {
             None
         }
     };
-    let mut test = Fixture::with_verdicts(
+    let mut test = Fixture::with_off_lan_vips(
         &outside_the_subnet(),
         test.actions.iter().find_map(saved).unwrap(),
     );
@@ -87,8 +87,5 @@ fn saved_verdict_applies_without_the_peer_and_only_to_its_vip() {
     test.reload(&outside_the_subnet().replace("10.7", "10.8"))
         .unwrap();
     assert!(serves(&test));
-    assert_eq!(
-        test.actions.iter().find_map(saved),
-        Some(OffLanVerdicts::new())
-    );
+    assert_eq!(test.actions.iter().find_map(saved), Some(OffLanVips::new()));
 }

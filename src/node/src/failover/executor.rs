@@ -21,7 +21,7 @@ use crate::host::privsep::{Report, ReportWriter};
 use hamesh_balancer::lvs::Lvs;
 use hamesh_config::Config;
 use hamesh_director::{
-    Action, Director, Event, FenceOp, OffLanVerdicts, Operation, OperationId, PeerLinkState,
+    Action, Director, Event, FenceOp, OffLanVips, Operation, OperationId, PeerLinkState,
     ReloadError, Setup, StartMode,
 };
 use hamesh_fencing::clock::{LeaseInstant, MAX_CLOSE_DELAY, promise_duration};
@@ -96,7 +96,7 @@ pub(super) struct Executor {
 
     address_list_file: AddressListFile,
     /// Each value is saved to disk; see [`off_lan_file`].
-    off_lan: watch::Sender<OffLanVerdicts>,
+    off_lan: watch::Sender<OffLanVips>,
     outputs: Outputs,
     /// The callers of the unfinished reloads, oldest first.
     reload_replies: VecDeque<oneshot::Sender<Result<(), ReloadError>>>,
@@ -470,8 +470,8 @@ impl Executor {
             Action::SaveAddressLists(lists) => self
                 .address_list_file
                 .write(self.gate_driver.format_level(), &lists),
-            Action::SaveOffLan(verdicts) => {
-                self.off_lan.send_replace(verdicts);
+            Action::SaveOffLan(vips) => {
+                self.off_lan.send_replace(vips);
             }
             Action::ReloadFinished(result) => {
                 if let Some(reply) = self.reload_replies.pop_front() {

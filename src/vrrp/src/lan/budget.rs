@@ -85,7 +85,7 @@ impl TieBreakerShare {
 pub enum Priority {
     /// The probe helps to decide a suspected failure. The value is the time at which the suspicion
     /// began, so that the oldest is decided first.
-    Verdict(Duration),
+    Suspicion(Duration),
     /// There is another sign of a fault.
     Doubt,
     /// A periodic probe.
@@ -418,10 +418,13 @@ mod tests {
             let requests = [
                 ("routine", request(0, Priority::Routine)),
                 ("doubt", request(ms, Priority::Doubt)),
-                ("verdict", request(ms, Priority::Verdict(Duration::ZERO))),
+                (
+                    "suspicion",
+                    request(ms, Priority::Suspicion(Duration::ZERO)),
+                ),
             ];
             selected.extend(budget.select(at(ms), requests));
         }
-        assert_eq!(selected, ["verdict", "verdict", "verdict", "routine"]);
+        assert_eq!(selected, ["suspicion", "suspicion", "suspicion", "routine"]);
     }
 }

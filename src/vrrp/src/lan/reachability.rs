@@ -470,7 +470,7 @@ impl ReachabilityMonitor {
             let began = suspect.map_or(self.silent_since, |port| self.peers[&port].missing_since);
             ProbeRequest {
                 deadline: at_once,
-                priority: Priority::Verdict(began.to_parts().0),
+                priority: Priority::Suspicion(began.to_parts().0),
             }
         } else if self.is_silent() && self.misses < FAST_SEARCH_MISSES {
             ProbeRequest {
