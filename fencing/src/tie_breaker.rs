@@ -13,7 +13,7 @@
 mod rehearsal;
 mod timing;
 
-pub use rehearsal::{Defect, Rehearsal, Responder, SplitRisk, Step, Verdict};
+pub use rehearsal::{Defect, Rehearsal, RehearsalResult, Responder, SplitRisk, Step};
 pub use timing::{MANDATE_DURATION, MAX_ROUND_TRIP, PROBE_INTERVAL};
 
 use crate::clock::LeaseInstant;
@@ -179,9 +179,9 @@ pub struct Conditions {
     pub promise: Duration,
 }
 
-/// A probe of the tie-breaker.
+/// The purpose of a probe of the tie-breaker, which determines its tag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Probe {
+pub enum ProbeKind {
     /// A probe that only monitors the tie-breaker, for [`Status::is_answering`].
     Idle,
     /// A probe that must be broadcast with this beacon, in both
@@ -197,7 +197,7 @@ pub struct Round {
     /// Whether to send a ping to the peer.
     pub ping: bool,
     /// The probe to send to the tie-breaker.
-    pub probe: Option<Probe>,
+    pub probe: Option<ProbeKind>,
 }
 
 /// A director's state with respect to its peer.
@@ -226,7 +226,7 @@ pub struct Status {
     pub is_peer_serving: bool,
     /// The result of the last rehearsal. `None` if none has ended since the tie-breaker was chosen
     /// or last silent, or since the process started.
-    pub verdict: Option<Verdict>,
+    pub last_rehearsal: Option<RehearsalResult>,
 }
 
 /// One director's part in a pair with a tie-breaker.
@@ -257,8 +257,8 @@ pub struct TieBreaker {
     peer_serving_at: Option<LeaseInstant>,
 
     rehearsal: Option<Rehearsal>,
-    /// See [`Status::verdict`].
-    verdict: Option<Verdict>,
+    /// See [`Status::last_rehearsal`].
+    last_rehearsal: Option<RehearsalResult>,
 
     next_round: LeaseInstant,
     next_ping: LeaseInstant,
@@ -285,7 +285,7 @@ impl TieBreaker {
             peer_sign_at: None,
             peer_serving_at: None,
             rehearsal: None,
-            verdict: None,
+            last_rehearsal: None,
             next_round: now,
             next_ping: now,
             next_probe: now,
@@ -373,7 +373,7 @@ impl TieBreaker {
             is_peer_serving: self
                 .peer_serving_at
                 .is_some_and(|time| now.since(time) < MANDATE_DURATION),
-            verdict: self.verdict,
+            last_rehearsal: self.last_rehearsal,
         }
     }
 
@@ -419,14 +419,14 @@ impl TieBreaker {
         self.next_rehearsal = self.next_rehearsal.later(time);
     }
 
-    /// Sets the verdict, for example because another host has become the tie-breaker. With `None`,
-    /// a rehearsal begins as soon as possible.
-    pub fn set_verdict(&mut self, now: LeaseInstant, verdict: Option<Verdict>) {
+    /// Sets [`Status::last_rehearsal`], for example because another host has become the
+    /// tie-breaker. With `None`, a rehearsal begins as soon as possible.
+    pub fn set_last_rehearsal(&mut self, now: LeaseInstant, result: Option<RehearsalResult>) {
         self.rehearsal = None;
-        self.verdict = verdict;
+        self.last_rehearsal = result;
 
         let duration = Rehearsal::duration(self.conditions.promise);
-        self.next_rehearsal = match verdict {
+        self.next_rehearsal = match result {
             Some(Ok(_)) => now + REHEARSAL_INTERVAL.max(duration * REHEARSAL_INTERVAL_FACTOR),
             Some(Err(_)) => now + REHEARSAL_RETRY_INTERVAL,
             None => now,
@@ -465,13 +465,13 @@ impl TieBreaker {
         is_due
     }
 
-    fn poll_probe(&mut self, now: LeaseInstant) -> Option<Probe> {
+    fn poll_probe(&mut self, now: LeaseInstant) -> Option<ProbeKind> {
         let is_connected = self.is_connected(now);
         if !is_connected {
             self.rehearsal = None;
         }
         if !self.is_answering(now) {
-            self.set_verdict(now, None);
+            self.set_last_rehearsal(now, None);
         }
 
         let beacon = if is_connected {
@@ -499,18 +499,18 @@ impl TieBreaker {
             is_waiting,
         });
         self.unanswered_since.get_or_insert(now);
-        Some(Probe::Beacon(beacon))
+        Some(ProbeKind::Beacon(beacon))
     }
 
     /// Returns the probe of a node that sends no beacons.
-    fn poll_idle_probe(&mut self, now: LeaseInstant) -> Option<Probe> {
+    fn poll_idle_probe(&mut self, now: LeaseInstant) -> Option<ProbeKind> {
         // A rehearsal begins in place of an idle probe, when no answer is outstanding.
         if self.rehearsal.is_none() && now.reached(self.next_idle_probe) {
             let is_rehearsal_due = now.reached(self.next_rehearsal)
                 && self.is_connected(now)
                 && self.is_answering(now);
             if !is_rehearsal_due {
-                return Some(Probe::Idle);
+                return Some(ProbeKind::Idle);
             }
 
             self.rehearsal = Some(Rehearsal::new(now, self.conditions.promise));
@@ -518,9 +518,9 @@ impl TieBreaker {
 
         match self.rehearsal.as_mut()?.poll(now) {
             Step::Wait => None,
-            Step::Probe => Some(Probe::Rehearsal),
-            Step::Done(verdict) => {
-                self.set_verdict(now, Some(verdict));
+            Step::Probe => Some(ProbeKind::Rehearsal),
+            Step::Done(result) => {
+                self.set_last_rehearsal(now, Some(result));
                 None
             }
         }

@@ -32,7 +32,7 @@ const SHARED_MAC_PREFIXES: [&[u8]; 6] = [
 ];
 
 /// The result of a rehearsal.
-pub type Verdict = Result<Option<SplitRisk>, Defect>;
+pub type RehearsalResult = Result<Option<SplitRisk>, Defect>;
 
 /// Why a takeover would fail or be unsafe. Each message continues "the tie-breaker ADDRESS".
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, Display)]
@@ -77,7 +77,7 @@ pub enum Step {
     /// Send a probe, and a beacon that is marked as a rehearsal.
     Probe,
     /// The rehearsal has ended.
-    Done(Verdict),
+    Done(RehearsalResult),
 }
 
 /// One run of the exchange that a takeover needs.
@@ -261,7 +261,7 @@ mod tests {
         carriers: &[Carrier::Probe, Carrier::Frame],
     };
 
-    fn rehearse(lan: Lan) -> Verdict {
+    fn rehearse(lan: Lan) -> RehearsalResult {
         let mut now = LeaseInstant::default();
         let mut rehearsal = Rehearsal::new(now, lan.promise);
         let mut answers = Vec::new();
@@ -275,7 +275,7 @@ mod tests {
 
             match rehearsal.poll(now) {
                 Step::Wait => continue,
-                Step::Done(verdict) => return verdict,
+                Step::Done(result) => return result,
                 Step::Probe => probes += 1,
             }
             if (lan.is_answered)(probes) {
@@ -372,7 +372,7 @@ mod tests {
             mac: [0, 0, 0x5e, 0, 1, 7],
             ..GATEWAY
         };
-        let verdict = rehearse(Lan { responder, ..PLAIN });
-        assert_eq!(verdict, Ok(Some(SplitRisk::SharedAddress)));
+        let result = rehearse(Lan { responder, ..PLAIN });
+        assert_eq!(result, Ok(Some(SplitRisk::SharedAddress)));
     }
 }

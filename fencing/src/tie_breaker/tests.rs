@@ -71,8 +71,8 @@ impl Director {
         for _ in 0..count {
             self.now = self.now + PROBE_INTERVAL;
             self.beacon = match self.machine.poll(self.now).probe {
-                Some(Probe::Beacon(beacon)) => Some(beacon),
-                Some(Probe::Idle | Probe::Rehearsal) | None => None,
+                Some(ProbeKind::Beacon(beacon)) => Some(beacon),
+                Some(ProbeKind::Idle | ProbeKind::Rehearsal) | None => None,
             };
             receive(&mut self.machine, self.now);
         }
@@ -419,20 +419,20 @@ fn answer_all(machine: &mut TieBreaker, now: LeaseInstant) {
 }
 
 #[test]
-fn verdict_needs_a_rehearsal_since_the_last_silence() {
+fn silence_discards_the_result_of_the_last_rehearsal() {
     let mut voter = Director::connected(ready(first_log(SoleVoter)));
-    let verdict = |voter: &Director| voter.machine.status(voter.now).verdict;
-    assert_eq!(verdict(&voter), None);
+    let result = |voter: &Director| voter.machine.status(voter.now).last_rehearsal;
+    assert_eq!(result(&voter), None);
 
     voter.run(LONG, answer_all);
-    assert_eq!(verdict(&voter), Some(Ok(None)));
+    assert_eq!(result(&voter), Some(Ok(None)));
 
     voter.run(LONG * 2, |machine, now| pong(machine, now, true));
     voter.run(1, answer_all);
-    assert_eq!(verdict(&voter), None);
+    assert_eq!(result(&voter), None);
 
     voter.run(LONG * 2, answer_all);
-    assert_eq!(verdict(&voter), Some(Ok(None)));
+    assert_eq!(result(&voter), Some(Ok(None)));
 }
 
 #[test]

@@ -6,7 +6,7 @@
 use super::report::NodeReport;
 use hamesh_director::rollout::message::{self as rollout, NodeCheck, RunningText};
 use hamesh_fencing::power::Answer;
-use hamesh_fencing::tie_breaker::Verdict;
+use hamesh_fencing::tie_breaker::RehearsalResult;
 use hamesh_mesh::pki::ca_rotation::RotationStep;
 use hamesh_mesh::pki::identity::Peer;
 use hamesh_mesh::transport::{CallError, Mesh, MessageKind};
@@ -114,7 +114,7 @@ requests! {
     Counters(GetCounters) -> Option<ServiceCounters>,
     Report(GetReport) -> NodeReport,
     Rollout(RolloutRequest) -> RolloutReply,
-    Rehearse(RehearseTieBreaker) -> Verdict,
+    Rehearse(RehearseTieBreaker) -> RehearsalResult,
     Resources(GetResources) -> PeerResources,
     Pause(PauseResources) -> (),
 }

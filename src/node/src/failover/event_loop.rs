@@ -40,7 +40,7 @@ pub(super) enum Command {
     /// Replaces any earlier [`StatusOrder`].
     OrderStatus(StatusOrder),
     /// Tests a host as the tie-breaker.
-    Rehearse(IpAddr, oneshot::Sender<tie_breaker::Verdict>),
+    Rehearse(IpAddr, oneshot::Sender<tie_breaker::RehearsalResult>),
     /// Replies when a search may send one probe through this interface.
     SearchProbe(String, oneshot::Sender<()>),
     /// Makes the loop feed this watchdog from now on.

@@ -225,7 +225,7 @@ impl Executor {
     pub(super) fn rehearse_tie_breaker(
         &mut self,
         address: IpAddr,
-        reply: oneshot::Sender<tie_breaker::Verdict>,
+        reply: oneshot::Sender<tie_breaker::RehearsalResult>,
     ) {
         self.tie_breaker.rehearse(address, reply);
     }

@@ -13,7 +13,7 @@ use hamesh_balancer::lvs::Lvs;
 use hamesh_config::Config;
 use hamesh_director::{Event, KnownRevision, PeerLinks, ResourceReport, StartMode};
 use hamesh_fencing::pair::EpochChange;
-use hamesh_fencing::tie_breaker::Verdict;
+use hamesh_fencing::tie_breaker::RehearsalResult;
 use hamesh_gate::{Gate, lease_now};
 use hamesh_gossip::{Gossip, live_facts};
 use hamesh_kernel::realtime;
@@ -435,7 +435,10 @@ impl Failover {
     /// pair must be connected.
     ///
     /// Fails if the thread has exited, or if a later call has replaced this one.
-    pub async fn rehearse_tie_breaker(&self, address: IpAddr) -> Result<Verdict, FailoverError> {
+    pub async fn rehearse_tie_breaker(
+        &self,
+        address: IpAddr,
+    ) -> Result<RehearsalResult, FailoverError> {
         self.request(|reply| Command::Rehearse(address, reply))
             .await
     }

@@ -18,8 +18,8 @@ use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::message::{Carrier, Message, Ping, Pong};
 use hamesh_fencing::pair::{EpochChange, PairLog};
 use hamesh_fencing::tie_breaker::{
-    Beacon, Conditions, Mandate, PROBE_INTERVAL, Probe, Rehearsal, Responder, Status, Step,
-    TieBreaker, Verdict,
+    Beacon, Conditions, Mandate, PROBE_INTERVAL, ProbeKind, Rehearsal, RehearsalResult, Responder,
+    Status, Step, TieBreaker,
 };
 use hamesh_gate::lease_now;
 use hamesh_kernel::files::boot_id;
@@ -65,7 +65,7 @@ pub(super) struct TieBreakerDriver {
     active: Option<ActiveTieBreaker>,
     candidate: Option<Candidate>,
     /// The last candidate that has passed its rehearsal, until it becomes the tie-breaker.
-    approved: Option<(IpAddr, Verdict)>,
+    approved: Option<(IpAddr, RehearsalResult)>,
     /// The carriers in which a beacon of the peer's rehearsal has arrived since the last poll.
     due_echoes: BTreeSet<Carrier>,
     echoed_at: BTreeMap<Carrier, LeaseInstant>,
@@ -90,7 +90,7 @@ struct ActiveTieBreaker {
 struct Candidate {
     rehearsal: Rehearsal,
     host: ProbedHost,
-    reply: oneshot::Sender<Verdict>,
+    reply: oneshot::Sender<RehearsalResult>,
 }
 
 /// The tie-breaker or a candidate.
@@ -120,12 +120,12 @@ impl ProbedHost {
     }
 
     /// Sends `probe`, which must be due according to [`Self::prepare`].
-    fn send(&self, parts: &mut Parts<'_>, now: LeaseInstant, cluster: ClusterId, probe: Probe) {
+    fn send(&self, parts: &mut Parts<'_>, now: LeaseInstant, cluster: ClusterId, probe: ProbeKind) {
         let Some(port) = &self.port else { return };
         let beacon = match probe {
-            Probe::Beacon(beacon) => Some(beacon.encode(cluster)),
-            Probe::Rehearsal => Some(Beacon::rehearsal_tag(cluster)),
-            Probe::Idle => None,
+            ProbeKind::Beacon(beacon) => Some(beacon.encode(cluster)),
+            ProbeKind::Rehearsal => Some(Beacon::rehearsal_tag(cluster)),
+            ProbeKind::Idle => None,
         };
 
         // The frame comes first, so that no answer confirms a mandate whose beacon was never sent.
@@ -197,7 +197,7 @@ impl TieBreakerDriver {
     }
 
     /// Begins to rehearse with `address`, in place of any other candidate.
-    pub(super) fn rehearse(&mut self, address: IpAddr, reply: oneshot::Sender<Verdict>) {
+    pub(super) fn rehearse(&mut self, address: IpAddr, reply: oneshot::Sender<RehearsalResult>) {
         let Some(view) = &self.view else { return };
         let promise = self.config.longest_promise(&view.state);
 
@@ -239,7 +239,7 @@ impl TieBreakerDriver {
 
         if is_new_host {
             let approved = self.approved.take_if(|(approved, _)| *approved == address);
-            machine.set_verdict(now, approved.map(|(_, verdict)| verdict));
+            machine.set_last_rehearsal(now, approved.map(|(_, result)| result));
         }
 
         let host = ProbedHost {
@@ -454,7 +454,7 @@ impl TieBreakerDriver {
         }
     }
 
-    /// Sends the candidate's probe that is due, or reports its verdict.
+    /// Sends the candidate's probe that is due, or reports its result.
     fn poll_candidate(&mut self, parts: &mut Parts<'_>, now: LeaseInstant) {
         let Some(Candidate {
             rehearsal, host, ..
@@ -475,23 +475,23 @@ impl TieBreakerDriver {
         rehearsal.postpone(host.prepare(parts));
         match rehearsal.poll(now) {
             Step::Wait => {}
-            Step::Probe => host.send(parts, now, self.cluster, Probe::Rehearsal),
-            Step::Done(verdict) => self.finish_candidate(now, verdict),
+            Step::Probe => host.send(parts, now, self.cluster, ProbeKind::Rehearsal),
+            Step::Done(result) => self.finish_candidate(now, result),
         }
     }
 
-    fn finish_candidate(&mut self, now: LeaseInstant, verdict: Verdict) {
+    fn finish_candidate(&mut self, now: LeaseInstant, result: RehearsalResult) {
         let Some(Candidate { host, reply, .. }) = self.candidate.take() else {
             return;
         };
 
         match &mut self.active {
             Some(active) if active.host.address == host.address => {
-                active.machine.set_verdict(now, Some(verdict));
+                active.machine.set_last_rehearsal(now, Some(result));
             }
-            Some(_) | None => self.approved = verdict.is_ok().then_some((host.address, verdict)),
+            Some(_) | None => self.approved = result.is_ok().then_some((host.address, result)),
         }
-        reply.send(verdict).ok();
+        reply.send(result).ok();
     }
 
     /// Polls the state machine, and sends the ping and the probe that it requests.

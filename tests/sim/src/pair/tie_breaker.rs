@@ -7,7 +7,7 @@ use crate::executor::Context;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::message::{Carrier, Message as LeaseMessage, Ping};
 use hamesh_fencing::pair::EpochChange;
-use hamesh_fencing::tie_breaker::{Beacon, Conditions, Probe, Responder, Stage, TieBreaker};
+use hamesh_fencing::tie_breaker::{Beacon, Conditions, ProbeKind, Responder, Stage, TieBreaker};
 use hamesh_fencing::voter;
 use hamesh_state::command::NodeId;
 use std::time::Duration;
@@ -31,7 +31,7 @@ impl TieBreakerDriver {
             let status = machine.status(now);
             status.stage == Stage::Connected
                 && status.is_answering
-                && matches!(status.verdict, Some(Ok(_)))
+                && matches!(status.last_rehearsal, Some(Ok(_)))
         })
     }
 
@@ -92,9 +92,9 @@ impl TieBreakerDriver {
 
         let Some(probe) = round.probe else { return };
         let beacon = match probe {
-            Probe::Beacon(beacon) => Some(PairEvent::Beacon(beacon)),
-            Probe::Rehearsal => Some(PairEvent::RehearsalBeacon),
-            Probe::Idle => None,
+            ProbeKind::Beacon(beacon) => Some(PairEvent::Beacon(beacon)),
+            ProbeKind::Rehearsal => Some(PairEvent::RehearsalBeacon),
+            ProbeKind::Idle => None,
         };
         if let Some(beacon) = beacon
             && !cx.env.is_lan_cut(id, self.peer)

@@ -242,7 +242,7 @@ mod tests {
                 is_answering,
                 is_peer_active,
                 is_peer_serving: is_peer_active,
-                verdict: None,
+                last_rehearsal: None,
             })
         };
 

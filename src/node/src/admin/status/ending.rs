@@ -81,7 +81,7 @@ impl Ending {
             ProblemKind::TieBreakerDefect { address, .. }
             | ProblemKind::TieBreakerUntested(address) => {
                 Self::of_tie_breaker(snapshot, *address, |status| {
-                    matches!(status.verdict, Some(Ok(_)))
+                    matches!(status.last_rehearsal, Some(Ok(_)))
                 })
             }
             ProblemKind::InterfaceDown { name, family } => Self::of_interface(snapshot, |config| {

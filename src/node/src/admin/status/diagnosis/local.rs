@@ -296,12 +296,12 @@ pub fn check_tie_breaker(snapshot: &Snapshot, problems: &mut ProblemSet) {
         return;
     };
 
-    let verdict = if status.is_answering {
-        status.verdict
+    let result = if status.is_answering {
+        status.last_rehearsal
     } else {
         Some(Err(Defect::Silent))
     };
-    match verdict {
+    match result {
         Some(Err(defect)) => problems.add(ProblemKind::TieBreakerDefect { address, defect }),
         Some(Ok(Some(risk))) => problems.add(ProblemKind::TieBreakerRisk { address, risk }),
         // A rehearsal needs the peer, whose absence is a problem of its own.

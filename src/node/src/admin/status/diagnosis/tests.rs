@@ -127,7 +127,7 @@ fn silent_tie_breaker_is_no_reason_to_recover_at_a_new_address() {
         is_answering: false,
         is_peer_active: false,
         is_peer_serving: false,
-        verdict: None,
+        last_rehearsal: None,
     });
     let count_problems = |snapshot: &Snapshot| {
         let mut problems = ProblemSet::default();
