@@ -392,9 +392,9 @@ impl TieBreaker {
     /// It is true from the last idle probe before a rehearsal, so that the port's other packets
     /// can make room in time.
     pub fn needs_full_rate(&self, now: LeaseInstant) -> bool {
-        let is_rehearsal_next =
-            self.next_idle_probe.reached(self.next_rehearsal) && self.is_answering(now);
-        is_rehearsal_next || self.rehearsal.is_some() || !self.is_connected(now)
+        self.may_begin_rehearsal(now, self.next_idle_probe)
+            || self.rehearsal.is_some()
+            || !self.is_connected(now)
     }
 
     /// Whether the peer has answered a recent ping.
@@ -506,10 +506,7 @@ impl TieBreaker {
     fn poll_idle_probe(&mut self, now: LeaseInstant) -> Option<ProbeKind> {
         // A rehearsal begins in place of an idle probe, when no answer is outstanding.
         if self.rehearsal.is_none() && now.reached(self.next_idle_probe) {
-            let is_rehearsal_due = now.reached(self.next_rehearsal)
-                && self.is_connected(now)
-                && self.is_answering(now);
-            if !is_rehearsal_due {
+            if !self.may_begin_rehearsal(now, now) {
                 return Some(ProbeKind::Idle);
             }
 
@@ -524,6 +521,11 @@ impl TieBreaker {
                 None
             }
         }
+    }
+
+    /// Whether a rehearsal replaces the idle probe at `probe_at`, as far as is known `now`.
+    fn may_begin_rehearsal(&self, now: LeaseInstant, probe_at: LeaseInstant) -> bool {
+        probe_at.reached(self.next_rehearsal) && self.is_connected(now) && self.is_answering(now)
     }
 
     /// Handles a ping from the peer, and returns the answer to send. An answer confirms the peer's
