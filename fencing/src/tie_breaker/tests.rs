@@ -441,11 +441,15 @@ fn full_rate_is_needed_a_second_before_a_rehearsal() {
     voter.run(LONG, answer_all);
     assert!(!voter.machine.needs_full_rate(voter.now));
 
+    let deadline = voter.now + REHEARSAL_INTERVAL * 2;
     while !voter.machine.needs_full_rate(voter.now) {
+        assert!(!voter.now.reached(deadline), "no rehearsal is prepared");
         voter.run(1, answer_all);
     }
+
     let needed_at = voter.now;
     while voter.machine.rehearsal().is_none() {
+        assert!(!voter.now.reached(deadline), "no rehearsal begins");
         voter.run(1, answer_all);
         assert!(voter.machine.needs_full_rate(voter.now));
     }
@@ -465,6 +469,8 @@ fn rehearsal_neither_extends_a_mandate_nor_counts_as_a_wait() {
     let mut standby = Director::connected(ready(first_log(NonVoter)));
     standby.run(LONG / 2, answer_all);
     let last_pong = standby.now;
-    while standby.run(1, answer) != Stage::TakingOver {}
+    while standby.run(1, answer) != Stage::TakingOver {
+        assert!(standby.now.since(last_pong) < TTL * 10, "no takeover");
+    }
     assert!(standby.now.since(last_pong) >= wait_duration(TTL) + PEER_TIMEOUT);
 }
