@@ -211,13 +211,11 @@ impl TieBreakerDriver {
     /// Starts, updates or stops the state machine according to a new replicated state.
     pub(super) fn on_view(&mut self, parts: &mut Parts<'_>, view: &ClusterView) {
         let previous = self.view.replace(view.clone());
-        let (Some(address), Some(peer)) = (
-            view.state.active_tie_breaker(),
-            view.state.peer_of(self.node),
-        ) else {
-            self.active = None;
-            self.publish(parts);
-            return;
+        let Some(address) = view.state.active_tie_breaker() else {
+            return self.deactivate(parts);
+        };
+        let Some(peer) = view.state.peer_of(self.node) else {
+            return self.deactivate(parts);
         };
         let Some(conditions) = self.conditions(parts) else {
             return;
@@ -251,6 +249,11 @@ impl TieBreakerDriver {
             host,
             peer,
         });
+        self.publish(parts);
+    }
+
+    fn deactivate(&mut self, parts: &mut Parts<'_>) {
+        self.active = None;
         self.publish(parts);
     }
 
