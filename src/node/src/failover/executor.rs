@@ -227,7 +227,8 @@ impl Executor {
         address: IpAddr,
         reply: oneshot::Sender<tie_breaker::RehearsalResult>,
     ) {
-        self.tie_breaker.rehearse(address, reply);
+        let lan = self.director.lan_view();
+        self.tie_breaker.rehearse(lan, address, reply);
     }
 
     /// Completes `reply` when a search may send one probe through `interface`.

@@ -101,14 +101,14 @@ struct ProbedHost {
 }
 
 impl ProbedHost {
-    fn new(address: IpAddr) -> Self {
+    fn new(lan: LanView<'_>, address: IpAddr) -> Self {
         Self {
             address,
-            port: None,
+            port: lan.port_to(address),
         }
     }
 
-    /// Looks up the port, and returns when its budget allows the next probe.
+    /// Looks up the port again, and returns when its budget allows the next probe.
     fn prepare(&mut self, parts: &mut Parts<'_>) -> LeaseInstant {
         self.port = parts.director.lan_view().port_to(self.address);
         let Some(port) = &self.port else {
@@ -197,13 +197,18 @@ impl TieBreakerDriver {
     }
 
     /// Begins to rehearse with `address`, in place of any other candidate.
-    pub(super) fn rehearse(&mut self, address: IpAddr, reply: oneshot::Sender<RehearsalResult>) {
+    pub(super) fn rehearse(
+        &mut self,
+        lan: LanView<'_>,
+        address: IpAddr,
+        reply: oneshot::Sender<RehearsalResult>,
+    ) {
         let Some(view) = &self.view else { return };
         let promise = self.config.longest_promise(&view.state);
 
         self.candidate = Some(Candidate {
             rehearsal: Rehearsal::new(lease_now() + CANDIDATE_DELAY, promise),
-            host: ProbedHost::new(address),
+            host: ProbedHost::new(lan, address),
             reply,
         });
     }
@@ -240,10 +245,7 @@ impl TieBreakerDriver {
             machine.set_last_rehearsal(now, approved.map(|(_, result)| result));
         }
 
-        let host = ProbedHost {
-            address,
-            port: parts.director.lan_view().port_to(address),
-        };
+        let host = ProbedHost::new(parts.director.lan_view(), address);
         self.active = Some(ActiveTieBreaker {
             machine,
             host,
@@ -473,6 +475,10 @@ impl TieBreakerDriver {
                 self.candidate = None;
                 return;
             }
+        }
+
+        if !now.reached(rehearsal.next_deadline()) {
+            return;
         }
 
         rehearsal.postpone(host.prepare(parts));
