@@ -54,6 +54,11 @@ impl LanSearch {
         }
     }
 
+    /// The interface through which the probes leave.
+    pub fn interface(&self) -> &str {
+        &self.interface
+    }
+
     /// Returns one of `targets` for which any device replies, and that device's MAC address.
     pub fn find_responder(&self, targets: &BTreeSet<IpAddr>) -> io::Result<Option<(IpAddr, Mac)>> {
         let mut replies = self.probe(self.source, targets, 1)?;

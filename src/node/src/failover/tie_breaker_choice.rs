@@ -123,7 +123,7 @@ pub async fn choose_tie_breaker(
     // the result later.
     if let Some(source) = source {
         let search = new_search(&instance.interface, source);
-        verify_by_probe(search, instance.interface.clone(), address, members).await?;
+        verify_by_probe(search, address, members).await?;
     }
     Ok(address)
 }
@@ -131,10 +131,10 @@ pub async fn choose_tie_breaker(
 /// Probes `address`, and fails unless a host outside the cluster answers.
 async fn verify_by_probe(
     search: LanSearch,
-    interface: String,
     address: IpAddr,
     members: &MemberAddresses,
 ) -> Result<(), TieBreakerError> {
+    let interface = search.interface().to_owned();
     let probe = spawn_blocking(move || search.find_responder(&[address].into()));
     match probe.await.map_err(io::Error::from)?? {
         None => Err(TieBreakerError::Silent { address, interface }),
