@@ -6,9 +6,8 @@
 //! A packet that maps a VIP to an unknown MAC address makes its sender a *suspect*. The host first
 //! verifies that the MAC address is not one of its own, and [`Conflicts::defend`] then reacts.
 //!
-//! A proxy replies for addresses that it does not use. Before a reply counts as a conflict, a
-//! *proxy test* therefore broadcasts a probe for a director's own address. A device that replies
-//! to that one too is reported as a proxy.
+//! Before a reply counts as a conflict, a [`ProxyTest`] must show that its sender is no proxy. A
+//! proxy is only reported.
 //!
 //! A reply with another director's MAC address proves nothing, because a switch may have sent it.
 //! If that director is absent, the reply is recorded as an [`AbsentResponder`].
@@ -28,6 +27,7 @@ use hamesh_state::command::Family;
 use hamesh_vrrp::lan::budget::{Priority, ProbeRequest};
 use hamesh_vrrp::lan::conflict::{Conflict, ConflictDetector};
 use hamesh_vrrp::lan::deadline::Deadline;
+use hamesh_vrrp::lan::proxy::ProxyTest;
 use hamesh_vrrp::lan::reachability::Probe;
 use hamesh_vrrp::neighbour::format_mac;
 use hamesh_vrrp::router;
@@ -45,7 +45,7 @@ const PROXY_REPLY_TIMEOUT: Duration = Duration::from_millis(900);
 const PROXY_TEST_LIFETIME: Duration = Duration::from_secs(30);
 /// A proxy is reported for this long after its last reply.
 const PROXY_REPORT_DURATION: Duration = Duration::from_secs(60);
-/// The most proxies that one test records.
+/// The most proxies that are recorded for one LAN.
 const MAX_PROXIES: usize = 4;
 
 /// Probes the VIPs of MASTER instances, and defends them against other hosts.
@@ -60,7 +60,7 @@ pub(crate) struct Conflicts {
     recheck: Option<ProbedAddress>,
     was_recheck_last: bool,
     probe_at: Deadline,
-    proxy_tests: BTreeMap<LanId, ProxyTest>,
+    proxies: BTreeMap<LanId, LanProxies>,
     absent_responders: BTreeMap<InstanceName, AbsentResponder>,
     /// The suspect to verify at `verify_at`. Keeping only the latest bounds the cost of a flood.
     suspect: Option<SuspectedConflict>,
@@ -103,58 +103,46 @@ impl ProbedAddress {
     }
 }
 
-/// The latest proxy test of one LAN.
-struct ProxyTest {
-    /// The address of a director.
-    target: ProbedAddress,
-    /// That director's own MAC address.
-    target_mac: Mac,
-    /// The VIP from which to probe, if the target is this director. A proxy ignores a request for
-    /// the sender's own address.
+/// The proxies on one LAN, and the latest test for them.
+struct LanProxies {
+    test: ProxyTest,
+    /// The instance whose interface sends the test's probe.
+    instance: InstanceName,
+    /// The sender of that probe, if it is not the interface's own address.
     source: Option<IpAddr>,
     /// `None` while the probe waits for the budget.
     sent_at: Option<LeaseInstant>,
     /// The suspect that awaits the result.
     suspect: Option<SuspectedConflict>,
-    /// The devices that have replied for `target`, each with the time of its last reply for a VIP.
-    proxies: BTreeMap<Mac, LeaseInstant>,
+    /// The time of each proxy's last reply for a VIP.
+    replied_at: BTreeMap<Mac, LeaseInstant>,
 }
 
-impl ProxyTest {
-    /// Tests with another director's address if one is known, and otherwise with this director's.
-    ///
-    /// The latter is impossible with a virtual MAC, because a probe from `vip` would announce the
-    /// interface's own MAC address for it.
+impl LanProxies {
+    /// Prepares a test after a reply for `vip`. Returns `None` if no address is suitable for it.
     fn new(instance: &Instance, peers: &Peers, vip: IpAddr) -> Option<Self> {
-        let peer = peers
-            .others(instance)
-            .find_map(|(_, peer)| Some((peer.probe_address.or(peer.address)?, peer.mac?)));
-        let attachment = instance.attachment();
-        let own = attachment.probe_address.zip(attachment.link.mac);
-
-        let has_virtual_mac = instance.config().virtual_mac().is_some();
-        let (address, target_mac) = if has_virtual_mac {
-            peer?
-        } else {
-            peer.or(own)?
+        let (test, source) = match test_with_peer_address(instance, peers) {
+            Some(test) => (test, None),
+            // A proxy ignores a request for the sender's own address, so the VIP is the sender.
+            None => (test_with_own_address(instance)?, Some(vip)),
         };
 
         Some(Self {
-            target: ProbedAddress::new(instance, address),
-            target_mac,
-            source: peer.is_none().then_some(vip),
+            test,
+            instance: instance.name().clone(),
+            source,
             sent_at: None,
             suspect: None,
-            proxies: BTreeMap::new(),
+            replied_at: BTreeMap::new(),
         })
     }
 
-    fn is_running(&self, now: LeaseInstant) -> bool {
+    fn is_test_running(&self, now: LeaseInstant) -> bool {
         self.sent_at
             .is_none_or(|time| !now.reached(time + PROXY_REPLY_TIMEOUT))
     }
 
-    fn is_expired(&self, now: LeaseInstant) -> bool {
+    fn is_test_expired(&self, now: LeaseInstant) -> bool {
         self.sent_at
             .is_some_and(|time| now.reached(time + PROXY_TEST_LIFETIME))
     }
@@ -164,6 +152,30 @@ impl ProxyTest {
         self.suspect.as_ref()?;
         Some(self.sent_at? + PROXY_REPLY_TIMEOUT)
     }
+}
+
+/// Returns a test with the address of another director, if one is known.
+fn test_with_peer_address(instance: &Instance, peers: &Peers) -> Option<ProxyTest> {
+    peers.others(instance).find_map(|(_, peer)| {
+        Some(ProxyTest {
+            address: peer.probe_address.or(peer.address)?,
+            owner: peer.mac?,
+        })
+    })
+}
+
+/// Returns a test with this director's address, unless the instance has a virtual MAC. The test's
+/// probe would then announce the interface's MAC address for the VIP.
+fn test_with_own_address(instance: &Instance) -> Option<ProxyTest> {
+    if instance.config().virtual_mac().is_some() {
+        return None;
+    }
+
+    let attachment = instance.attachment();
+    Some(ProxyTest {
+        address: attachment.probe_address?,
+        owner: attachment.link.mac?,
+    })
 }
 
 impl Conflicts {
@@ -221,14 +233,15 @@ impl Conflicts {
         }
     }
 
-    /// Records the sender of `packet` if that replies to a proxy test in a director's name.
+    /// Records the sender of `packet` if a proxy test shows it to be a proxy.
     fn record_proxy(&mut self, now: LeaseInstant, packet: &NeighbourPacket) {
-        for (lan, test) in &mut self.proxy_tests {
-            let is_reply = packet.reply_to.is_some()
-                && packet.address == test.target.address
-                && packet.interface == lan.interface;
-            if is_reply && packet.mac != test.target_mac && test.proxies.len() < MAX_PROXIES {
-                test.proxies.entry(packet.mac).or_insert(now);
+        for (lan, proxies) in &mut self.proxies {
+            let is_reply = packet.reply_to.is_some() && packet.interface == lan.interface;
+            if is_reply
+                && proxies.test.reveals_proxy(packet.address, packet.mac)
+                && proxies.replied_at.len() < MAX_PROXIES
+            {
+                proxies.replied_at.entry(packet.mac).or_insert(now);
             }
         }
     }
@@ -242,23 +255,23 @@ impl Conflicts {
         suspect: SuspectedConflict,
     ) {
         let lan = lan_id(instance);
-        if let Some(test) = self.proxy_tests.get_mut(&lan)
-            && let Some(replied_at) = test.proxies.get_mut(&suspect.mac)
+        if let Some(proxies) = self.proxies.get_mut(&lan)
+            && let Some(replied_at) = proxies.replied_at.get_mut(&suspect.mac)
         {
             *replied_at = now;
             return;
         }
 
-        let known = self.proxy_tests.get(&lan);
-        if known.is_none_or(|test| test.is_expired(now))
-            && let Some(mut test) = ProxyTest::new(instance, peers, suspect.address)
+        let known = self.proxies.get(&lan);
+        if known.is_none_or(|proxies| proxies.is_test_expired(now))
+            && let Some(mut proxies) = LanProxies::new(instance, peers, suspect.address)
         {
-            test.proxies = known.map(|old| old.proxies.clone()).unwrap_or_default();
-            self.proxy_tests.insert(lan.clone(), test);
+            proxies.replied_at = known.map(|old| old.replied_at.clone()).unwrap_or_default();
+            self.proxies.insert(lan.clone(), proxies);
         }
 
-        match self.proxy_tests.get_mut(&lan) {
-            Some(test) if test.is_running(now) => test.suspect = Some(suspect),
+        match self.proxies.get_mut(&lan) {
+            Some(proxies) if proxies.is_test_running(now) => proxies.suspect = Some(suspect),
             Some(_) | None => self.add_suspect(now, suspect),
         }
     }
@@ -322,17 +335,17 @@ impl Conflicts {
 
     /// A proxy that has recently replied for a VIP on the LAN of `instance`, if that is MASTER.
     pub(crate) fn proxy_of(&self, now: LeaseInstant, instance: &Instance) -> Option<Mac> {
-        if self.proxy_tests.is_empty() || !instance.is_master() {
+        if self.proxies.is_empty() || !instance.is_master() {
             return None;
         }
 
-        let mut proxies = self.proxy_tests.get(&lan_id(instance))?.proxies.iter();
+        let mut proxies = self.proxies.get(&lan_id(instance))?.replied_at.iter();
         let (mac, _) = proxies.find(|(_, time)| now.since(**time) < PROXY_REPORT_DURATION)?;
         Some(*mac)
     }
 
     pub(crate) fn next_deadline(&self) -> Option<LeaseInstant> {
-        let tests = self.proxy_tests.values().map(ProxyTest::deadline);
+        let tests = self.proxies.values().map(LanProxies::deadline);
         earliest(tests.chain([self.verify_at, self.list_at]))
     }
 
@@ -357,10 +370,10 @@ impl Conflicts {
     /// proxies.
     fn finish_proxy_tests(&mut self, now: LeaseInstant) {
         let mut released = None;
-        for test in self.proxy_tests.values_mut() {
-            if !test.is_running(now)
-                && let Some(suspect) = test.suspect.take()
-                && !test.proxies.contains_key(&suspect.mac)
+        for proxies in self.proxies.values_mut() {
+            if !proxies.is_test_running(now)
+                && let Some(suspect) = proxies.suspect.take()
+                && !proxies.replied_at.contains_key(&suspect.mac)
             {
                 released = Some(suspect);
             }
@@ -376,8 +389,8 @@ impl Conflicts {
         let masters = instances.iter().filter(|instance| instance.is_master());
         let mut added: BTreeSet<_> = masters.flat_map(probed_vips).collect();
 
-        self.proxy_tests
-            .retain(|_, test| instances.get(&test.target.instance).is_some());
+        self.proxies
+            .retain(|_, proxies| instances.get(&proxies.instance).is_some());
         self.absent_responders
             .retain(|name, _| instances.get(name).is_some_and(Instance::is_master));
         self.recheck.take_if(|vip| !added.contains(vip));
@@ -392,13 +405,13 @@ impl Conflicts {
 
     /// The next probe, and the interface through which it leaves.
     pub(super) fn probe_request(&self) -> Option<(&str, ProbeRequest)> {
-        let mut tests = self.proxy_tests.values();
-        if let Some(test) = tests.find(|test| test.sent_at.is_none()) {
+        let mut lans = self.proxies.iter();
+        if let Some((lan, _)) = lans.find(|(_, proxies)| proxies.sent_at.is_none()) {
             let request = ProbeRequest {
                 deadline: Deadline::default(),
                 priority: Priority::Doubt,
             };
-            return Some((&test.target.interface, request));
+            return Some((&lan.interface, request));
         }
 
         let request = ProbeRequest {
@@ -412,10 +425,15 @@ impl Conflicts {
 
     /// Sends the probe of [`Self::probe_request`].
     pub(super) fn send_probe(&mut self, cx: &mut Context, instances: &Instances) {
-        let mut tests = self.proxy_tests.values_mut();
-        if let Some(test) = tests.find(|test| test.sent_at.is_none()) {
-            test.sent_at = Some(cx.now());
-            test.target.send(cx, instances, test.source);
+        let mut lans = self.proxies.iter_mut();
+        if let Some((lan, proxies)) = lans.find(|(_, proxies)| proxies.sent_at.is_none()) {
+            let target = ProbedAddress {
+                instance: proxies.instance.clone(),
+                interface: lan.interface.clone(),
+                address: proxies.test.address,
+            };
+            target.send(cx, instances, proxies.source);
+            proxies.sent_at = Some(cx.now());
             return;
         }
 

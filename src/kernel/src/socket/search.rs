@@ -3,6 +3,7 @@
 use super::neighbour::{Frames, NeighbourSocket, link_address};
 use hamesh_model::address::Mac;
 use hamesh_state::command::Family;
+use hamesh_vrrp::lan::proxy::ProxyTest;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::{Duration, Instant};
@@ -61,50 +62,78 @@ impl LanSearch {
 
     /// Returns one of `targets` for which any device replies, and that device's MAC address.
     pub fn find_responder(&self, targets: &BTreeSet<IpAddr>) -> io::Result<Option<(IpAddr, Mac)>> {
-        let mut replies = self.probe(self.source, targets, 1)?;
+        let Some(own_mac) = self.own_mac()? else {
+            return Ok(None);
+        };
+
+        let mut replies = self.probe(own_mac, self.source, targets, 1)?;
         let first = replies.pop_first();
         Ok(first.and_then(|(address, macs)| Some((address, *macs.first()?))))
     }
 
-    /// Returns the MAC address of each host that uses one of `targets`. A proxy is no such host.
+    /// Returns the MAC address of each other host that uses one of `targets`. Ignores the replies
+    /// of [proxies](hamesh_vrrp::lan::proxy).
     pub fn find_users(&self, targets: &BTreeSet<IpAddr>) -> io::Result<BTreeMap<IpAddr, Mac>> {
+        let mut users = BTreeMap::new();
+        let Some(own_mac) = self.own_mac()? else {
+            return Ok(users);
+        };
+
         // Most proxies ignore an ARP probe, which has no sender (RFC 5227 section 2.1.1).
         let sender = match self.source {
             IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
             IpAddr::V6(_) => self.source,
         };
-        let replies = self.probe(sender, targets, targets.len())?;
-
-        // A proxy that answers such probes also replies for this host's own address.
-        let mut proxies = BTreeSet::new();
-        if !replies.is_empty() && !self.source.is_unspecified() {
-            let own = self.probe(sender, &[self.source].into(), 1)?;
-            proxies.extend(own.into_values().flatten());
+        let replies = self.probe(own_mac, sender, targets, targets.len())?;
+        if replies.is_empty() {
+            return Ok(users);
         }
 
-        let mut users = BTreeMap::new();
+        let proxies = self.find_proxies(own_mac, sender)?;
         for (address, macs) in replies {
-            if let Some(mac) = macs.difference(&proxies).next() {
+            // A switch can reply with this host's MAC address, from an outdated table.
+            if let Some(mac) = macs.difference(&proxies).find(|mac| **mac != own_mac) {
                 users.insert(address, *mac);
             }
         }
         Ok(users)
     }
 
+    /// Returns the proxies that reply to probes from `sender`. The test needs an own address.
+    fn find_proxies(&self, own_mac: Mac, sender: IpAddr) -> io::Result<BTreeSet<Mac>> {
+        let mut proxies = BTreeSet::new();
+        if self.source.is_unspecified() {
+            return Ok(proxies);
+        }
+
+        let test = ProxyTest {
+            address: self.source,
+            owner: own_mac,
+        };
+        for (address, mut macs) in self.probe(own_mac, sender, &[test.address].into(), 1)? {
+            macs.retain(|mac| test.reveals_proxy(address, *mac));
+            proxies.append(&mut macs);
+        }
+        Ok(proxies)
+    }
+
+    /// The MAC address of the interface. No probe can be sent without one.
+    fn own_mac(&self) -> io::Result<Option<Mac>> {
+        Ok(link_address(&self.interface)?.and_then(|address| address.addr()))
+    }
+
     /// Probes `targets` in turn, until `wanted` of them have a reply.
     fn probe(
         &self,
+        own_mac: Mac,
         sender: IpAddr,
         targets: &BTreeSet<IpAddr>,
         wanted: usize,
     ) -> io::Result<Replies> {
-        let mut replies = Replies::new();
-        let Some(mac) = link_address(&self.interface)?.and_then(|address| address.addr()) else {
-            return Ok(replies);
-        };
         let family = Family::of(sender);
         let socket = NeighbourSocket::open(&self.interface, family, Frames::RepliesAndBroadcasts)?;
 
+        let mut replies = Replies::new();
         let deadline = Instant::now() + PROBE_TIMEOUT;
         let rounds = std::iter::repeat_n(targets, PROBE_COUNT).flatten();
         for target in rounds.take(MAX_PROBES) {
@@ -116,7 +145,7 @@ impl LanSearch {
             }
 
             // A full queue is like any other loss.
-            if let Err(error) = socket.probe(mac, sender, None, *target)
+            if let Err(error) = socket.probe(own_mac, sender, None, *target)
                 && !matches!(error.raw_os_error(), Some(libc::EAGAIN | libc::ENOBUFS))
             {
                 return Err(error);

@@ -4,4 +4,5 @@ pub mod beacon;
 pub mod budget;
 pub mod conflict;
 pub mod deadline;
+pub mod proxy;
 pub mod reachability;
