@@ -389,8 +389,10 @@ impl Conflicts {
         let masters = instances.iter().filter(|instance| instance.is_master());
         let mut added: BTreeSet<_> = masters.flat_map(probed_vips).collect();
 
-        self.proxies
-            .retain(|_, proxies| instances.get(&proxies.instance).is_some());
+        self.proxies.retain(|lan, proxies| {
+            let instance = instances.get(&proxies.instance);
+            instance.is_some_and(|instance| lan_id(instance) == *lan)
+        });
         self.absent_responders
             .retain(|name, _| instances.get(name).is_some_and(Instance::is_master));
         self.recheck.take_if(|vip| !added.contains(vip));
