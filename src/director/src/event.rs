@@ -34,13 +34,24 @@ pub struct LanId {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PortId(pub u32);
 
+/// The port below each configured interface, by the interface's name.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PortMap(pub BTreeMap<String, PortId>);
+
+impl PortMap {
+    /// The port below `interface`. The interfaces that are not listed share the default port.
+    pub(super) fn port_of(&self, interface: &str) -> PortId {
+        self.0.get(interface).copied().unwrap_or_default()
+    }
+}
+
 /// The facts about the LANs that come from the kernel's tables.
 #[derive(Clone, Debug, Default)]
 pub struct LanScan {
     /// The hosts to probe when no director replies.
     pub targets: BTreeMap<LanId, ProbeTargets>,
     /// The port of each configured interface.
-    pub ports: BTreeMap<String, PortId>,
+    pub ports: PortMap,
     /// The ports that have just received a unicast packet from another machine. Only a requested
     /// scan tests this.
     pub receiving: BTreeSet<PortId>,

@@ -46,7 +46,8 @@ pub use action::{
     VmacSpec,
 };
 pub use event::{
-    Event, KnownRevision, LanId, LanScan, NeighbourPacket, PortId, ResourceReport, VrrpPacket,
+    Event, KnownRevision, LanId, LanScan, NeighbourPacket, PortId, PortMap, ResourceReport,
+    VrrpPacket,
 };
 pub use groups::{
     lease_definition, localnode_addresses, resumable, resumed_addresses, resumed_services,
@@ -527,6 +528,9 @@ impl Director {
                     .defend(cx, instances, peers.links(), conflict);
             }
             Event::Scanned(scan) => {
+                if scan.ports != *self.probes.ports() {
+                    peers.invalidate();
+                }
                 self.probes.set_ports(scan.ports.clone());
                 peers.on_scan(cx.now(), scan);
             }
@@ -863,7 +867,7 @@ impl Director {
 
         self.gate_options.poll(cx, instances, peers);
         self.leases.poll_holder_query(cx, instances);
-        peers.poll(cx, instances, &self.cluster);
+        peers.poll(cx, instances, &self.cluster, self.probes.ports());
         self.conflicts.poll(cx, instances);
         self.probes.poll(cx, instances, peers, &mut self.conflicts);
     }

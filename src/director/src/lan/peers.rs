@@ -14,7 +14,7 @@
 use super::peer_links::{PeerLinkState, PeerLinks};
 use crate::action::{Action, OffLanVips};
 use crate::context::{Context, earliest};
-use crate::event::{LanId, LanScan, NeighbourPacket, PortId, VrrpPacket};
+use crate::event::{LanId, LanScan, NeighbourPacket, PortId, PortMap, VrrpPacket};
 use crate::instance::Instance;
 use crate::instances::Instances;
 use hamesh_fencing::clock::LeaseInstant;
@@ -41,8 +41,6 @@ pub(crate) struct Peers {
     links: PeerLinks,
     /// The LANs on which this director runs VRRP instances.
     lans: BTreeMap<LanId, Lan>,
-    /// The combined results of the LANs on each port, as of the last publication.
-    ports: BTreeMap<PortId, PortView>,
     /// When each port was last seen to receive a unicast packet.
     traffic: BTreeMap<PortId, LeaseInstant>,
     /// All configured VIPs. They can move between hosts, so probes never use them.
@@ -71,7 +69,8 @@ struct Lan {
     mac: Option<Mac>,
     /// The shortest advertisement interval of the instances.
     advert_interval: Duration,
-    port: PortId,
+    /// The combined results of all LANs on the same port, as of the last publication.
+    port: Option<PortView>,
 }
 
 /// The settings of one LAN, collected from the instances on it.
@@ -94,7 +93,6 @@ impl Peers {
             node,
             links: PeerLinks::default(),
             lans: BTreeMap::new(),
-            ports: BTreeMap::new(),
             traffic: BTreeMap::new(),
             vips: BTreeSet::new(),
             off_lan,
@@ -167,14 +165,11 @@ impl Peers {
         self.stale = true;
     }
 
-    /// Adopts the hosts to probe, and the facts about the ports.
+    /// Adopts the hosts to probe, and records which ports receive other packets.
     pub(crate) fn on_scan(&mut self, now: LeaseInstant, scan: LanScan) {
         for (id, targets) in scan.targets {
-            let port = scan.ports.get(&id.interface).copied().unwrap_or_default();
             let lan = self.lans.entry(id).or_default();
             lan.monitor.set_targets(targets);
-            self.stale |= lan.port != port;
-            lan.port = port;
         }
 
         for port in scan.receiving {
@@ -227,14 +222,20 @@ impl Peers {
     }
 
     /// Counts the probes that have timed out, and updates the link states if they are stale.
-    pub(crate) fn poll(&mut self, cx: &mut Context, instances: &mut Instances, state: &State) {
+    pub(crate) fn poll(
+        &mut self,
+        cx: &mut Context,
+        instances: &mut Instances,
+        state: &State,
+        ports: &PortMap,
+    ) {
         self.check_timeouts(cx);
         if !self.stale || !cx.now().reached(self.next_publication) {
             return;
         }
 
         self.update_monitors(cx, instances, state);
-        self.update_ports(cx.now());
+        self.update_ports(cx.now(), ports);
         self.update_off_lan(cx, instances, state);
         self.update_yielding(cx, instances, state);
         self.publish(cx, instances, state);
@@ -297,18 +298,21 @@ impl Peers {
     }
 
     /// Combines the results of the LANs on each port.
-    fn update_ports(&mut self, now: LeaseInstant) {
-        let mut monitors: BTreeMap<PortId, Vec<_>> = BTreeMap::new();
-        for lan in self.lans.values() {
-            monitors.entry(lan.port).or_default().push(&lan.monitor);
+    fn update_ports(&mut self, now: LeaseInstant, ports: &PortMap) {
+        let mut lans_by_port: BTreeMap<PortId, Vec<&mut Lan>> = BTreeMap::new();
+        for (id, lan) in &mut self.lans {
+            let port = ports.port_of(&id.interface);
+            lans_by_port.entry(port).or_default().push(lan);
         }
 
-        self.traffic.retain(|port, _| monitors.contains_key(port));
-        self.ports.clear();
-        for (port, monitors) in monitors {
-            let traffic_at = self.traffic.get(&port).copied();
-            self.ports
-                .insert(port, PortView::new(now, &monitors, traffic_at));
+        self.traffic
+            .retain(|port, _| lans_by_port.contains_key(port));
+        for (port, lans) in lans_by_port {
+            let monitors: Vec<_> = lans.iter().map(|lan| &lan.monitor).collect();
+            let view = PortView::new(now, &monitors, self.traffic.get(&port).copied());
+            for lan in lans {
+                lan.port = Some(view.clone());
+            }
         }
     }
 
@@ -440,7 +444,7 @@ impl Peers {
         let Some(lan) = self.lans.get(&lan_id(instance)) else {
             return LanReachability::Unknown;
         };
-        let Some(port) = self.ports.get(&lan.port) else {
+        let Some(port) = &lan.port else {
             return LanReachability::Unknown;
         };
         let Some(holder) = self.remote_holder(instance, state) else {

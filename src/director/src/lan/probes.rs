@@ -7,7 +7,7 @@ use super::conflicts::Conflicts;
 use super::peers::Peers;
 use crate::action::{Action, Announcement};
 use crate::context::{Context, earliest};
-use crate::event::{LanId, NeighbourPacket, PortId};
+use crate::event::{LanId, NeighbourPacket, PortId, PortMap};
 use crate::instance::Instance;
 use crate::instances::Instances;
 use crate::links::Links;
@@ -43,8 +43,7 @@ struct Plan {
 /// The budgets of this host's ports.
 #[derive(Debug, Default)]
 pub struct ProbeScheduler {
-    /// The port below each interface. The interfaces that are not listed share the default port.
-    ports: BTreeMap<String, PortId>,
+    ports: PortMap,
     budgets: BTreeMap<PortId, PortBudget>,
     /// The interface through which the tie-breaker is probed, and the share that it needs.
     tie_breaker: Option<(String, TieBreakerShare)>,
@@ -67,7 +66,7 @@ impl ProbeScheduler {
 
     /// The earliest time at which `packet` may be sent through `interface`.
     pub fn ready_at(&self, interface: &str, packet: Packet) -> LeaseInstant {
-        let budget = self.budgets.get(&self.port_of(interface));
+        let budget = self.budgets.get(&self.ports.port_of(interface));
         budget.map_or_else(LeaseInstant::default, |budget| budget.ready_at(packet))
     }
 
@@ -100,11 +99,12 @@ impl ProbeScheduler {
 impl ProbeScheduler {
     /// Replaces the mapping of interfaces to ports. A new port inherits the recent packets of the
     /// port to which its interface has belonged.
-    pub(crate) fn set_ports(&mut self, ports: BTreeMap<String, PortId>) {
+    pub(crate) fn set_ports(&mut self, ports: PortMap) {
         let mut budgets = BTreeMap::new();
-        for (interface, port) in &ports {
+        for (interface, port) in &ports.0 {
             let known = self.budgets.get(port);
-            if let Some(budget) = known.or(self.budgets.get(&self.port_of(interface))) {
+            let inherited = self.budgets.get(&self.ports.port_of(interface));
+            if let Some(budget) = known.or(inherited) {
                 budgets.insert(*port, budget.clone());
             }
         }
@@ -114,8 +114,8 @@ impl ProbeScheduler {
         self.apply_reservation();
     }
 
-    fn port_of(&self, interface: &str) -> PortId {
-        port_of(&self.ports, interface)
+    pub(crate) fn ports(&self) -> &PortMap {
+        &self.ports
     }
 
     /// Queues one probe of a search, which [`Action::AllowSearchProbe`] later allows.
@@ -169,7 +169,7 @@ impl ProbeScheduler {
         let search = self.searches.front().map(|(name, _)| name.as_str());
         for (port, budget) in &mut self.budgets {
             let mut interfaces = peers.interfaces_with_missing_peer().chain(search);
-            budget.is_extended = interfaces.any(|name| port_of(&self.ports, name) == *port);
+            budget.is_extended = interfaces.any(|name| self.ports.port_of(name) == *port);
         }
     }
 
@@ -194,7 +194,8 @@ impl ProbeScheduler {
     ) {
         let mut by_port: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for request in list_requests(cx.now(), peers, conflicts, self.searches.front()) {
-            let of_port = by_port.entry(self.port_of(request.interface)).or_default();
+            let port = self.ports.port_of(request.interface);
+            let of_port = by_port.entry(port).or_default();
             of_port.push((request.requester, request.probe));
         }
 
@@ -242,12 +243,9 @@ impl ProbeScheduler {
     }
 
     fn budget_of(&mut self, interface: &str) -> &mut PortBudget {
-        self.budgets.entry(self.port_of(interface)).or_default()
+        let port = self.ports.port_of(interface);
+        self.budgets.entry(port).or_default()
     }
-}
-
-fn port_of(ports: &BTreeMap<String, PortId>, interface: &str) -> PortId {
-    ports.get(interface).copied().unwrap_or_default()
 }
 
 /// The next probe of each part. `search` is the oldest entry of [`ProbeScheduler::searches`].

@@ -9,7 +9,7 @@
 use super::error::FailoverError;
 use crate::cluster::facts::{ADDRESSES, HostsByLan, LAN_HOSTS, LINK_STATES};
 use hamesh_config::Config;
-use hamesh_director::{LanId, LanScan, PortId};
+use hamesh_director::{LanId, LanScan, PortId, PortMap};
 use hamesh_gossip::{Facts, Gossip};
 use hamesh_kernel::link;
 use hamesh_kernel::neighbour::{NeighbourEntry, NeighbourTables};
@@ -117,7 +117,7 @@ impl Scanner {
             .retain(|port| tables.devices.contains_key(port));
         let mut scan = LanScan {
             targets: self.scan_lans(&host, &tables),
-            ports: find_ports(&config, &tables),
+            ports: PortMap(find_ports(&config, &tables)),
             receiving: BTreeSet::new(),
         };
 
