@@ -59,7 +59,7 @@ pub enum Action {
     VerifyConflict(SuspectedConflict),
     /// List the hosts to probe on each LAN, and reply with `Event::Scanned`.
     ScanNeighbours,
-    /// Send the probe of the oldest unanswered `Event::SearchProbe`.
+    /// Send the probe of the last `Event::SearchProbe`.
     AllowSearchProbe,
 
     /// Send a lease message to these nodes, which may include this one.

@@ -109,7 +109,8 @@ pub enum Event {
     Conflict(SuspectedConflict),
     /// The result of a scan.
     Scanned(LanScan),
-    /// A search for a host is waiting to send one probe through this interface.
+    /// A search for a host is waiting to send one probe through this interface. The next such
+    /// event must follow the `Action::AllowSearchProbe` for this one.
     SearchProbe(String),
 
     /// The combined result of an instance's trackers.

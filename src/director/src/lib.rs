@@ -534,7 +534,7 @@ impl Director {
                 self.probes.set_ports(scan.ports.clone());
                 peers.on_scan(cx.now(), scan);
             }
-            Event::SearchProbe(interface) => self.probes.add_search(cx.now(), interface),
+            Event::SearchProbe(interface) => self.probes.request_search_probe(cx.now(), interface),
             Event::Track(name, effect) => instances.set_track_effect(cx, &name, effect),
             Event::PathDegraded(name, degraded) => instances.set_path_degraded(cx, &name, degraded),
             Event::ServicesReady(name) => instances.set_services_ready(cx, &name),

@@ -16,7 +16,7 @@ use hamesh_vrrp::lan::budget::{
     Burst, Packet, PortBudget, Priority, ProbeRequest, TieBreakerShare,
 };
 use hamesh_vrrp::lan::deadline::Deadline;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 
 /// The part of the director that requests a probe.
 #[derive(Clone, Copy)]
@@ -33,6 +33,13 @@ struct Request<'a> {
     probe: ProbeRequest,
 }
 
+/// A search that waits to send one probe.
+#[derive(Debug)]
+struct WaitingSearch {
+    interface: String,
+    since: LeaseInstant,
+}
+
 /// The times at which the waiting probes are due.
 #[derive(Default)]
 struct Plan {
@@ -47,8 +54,7 @@ pub struct ProbeScheduler {
     budgets: BTreeMap<PortId, PortBudget>,
     /// The interface through which the tie-breaker is probed, and the share that it needs.
     tie_breaker: Option<(String, TieBreakerShare)>,
-    /// The interface of each probe that a search has requested, and since when it has waited.
-    searches: VecDeque<(String, LeaseInstant)>,
+    search: Option<WaitingSearch>,
     /// When the next probe is due and its budget allows it.
     deadline: Option<LeaseInstant>,
 }
@@ -118,9 +124,12 @@ impl ProbeScheduler {
         &self.ports
     }
 
-    /// Queues one probe of a search, which [`Action::AllowSearchProbe`] later allows.
-    pub(crate) fn add_search(&mut self, now: LeaseInstant, interface: String) {
-        self.searches.push_back((interface, now));
+    /// Requests one probe for a search, which [`Action::AllowSearchProbe`] later allows.
+    pub(crate) fn request_search_probe(&mut self, now: LeaseInstant, interface: String) {
+        self.search = Some(WaitingSearch {
+            interface,
+            since: now,
+        });
     }
 
     pub(crate) fn next_deadline(&self) -> Option<LeaseInstant> {
@@ -166,7 +175,7 @@ impl ProbeScheduler {
     }
 
     fn update_limits(&mut self, peers: &Peers) {
-        let search = self.searches.front().map(|(name, _)| name.as_str());
+        let search = self.search.as_ref().map(|search| search.interface.as_str());
         for (port, budget) in &mut self.budgets {
             let mut interfaces = peers.interfaces_with_missing_peer().chain(search);
             budget.is_extended = interfaces.any(|name| self.ports.port_of(name) == *port);
@@ -175,7 +184,7 @@ impl ProbeScheduler {
 
     fn plan(&self, now: LeaseInstant, peers: &Peers, conflicts: &Conflicts) -> Plan {
         let mut plan = Plan::default();
-        for request in list_requests(now, peers, conflicts, self.searches.front()) {
+        for request in list_requests(now, peers, conflicts, self.search.as_ref()) {
             let deadline = request.probe.deadline;
             let ready_at = self.ready_at(request.interface, Packet::Probe);
 
@@ -193,7 +202,7 @@ impl ProbeScheduler {
         conflicts: &mut Conflicts,
     ) {
         let mut by_port: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        for request in list_requests(cx.now(), peers, conflicts, self.searches.front()) {
+        for request in list_requests(cx.now(), peers, conflicts, self.search.as_ref()) {
             let port = self.ports.port_of(request.interface);
             let of_port = by_port.entry(port).or_default();
             of_port.push((request.requester, request.probe));
@@ -219,17 +228,8 @@ impl ProbeScheduler {
             conflicts.send_probe(cx, instances);
         }
         if is_search_probe_due {
-            self.allow_search_probe(cx);
-        }
-    }
-
-    fn allow_search_probe(&mut self, cx: &mut Context) {
-        self.searches.pop_front();
-        cx.emit(Action::AllowSearchProbe);
-
-        // The probe that has waited longest goes first, so a queue would starve the other parts.
-        if let Some((_, waiting_since)) = self.searches.front_mut() {
-            *waiting_since = cx.now();
+            self.search = None;
+            cx.emit(Action::AllowSearchProbe);
         }
     }
 
@@ -248,12 +248,12 @@ impl ProbeScheduler {
     }
 }
 
-/// The next probe of each part. `search` is the oldest entry of [`ProbeScheduler::searches`].
+/// The next probe of each part.
 fn list_requests<'a>(
     now: LeaseInstant,
     peers: &'a Peers,
     conflicts: &'a Conflicts,
-    search: Option<&'a (String, LeaseInstant)>,
+    search: Option<&'a WaitingSearch>,
 ) -> impl Iterator<Item = Request<'a>> {
     let of_lans = peers.probe_requests(now).map(|(lan, probe)| Request {
         requester: Requester::Reachability(lan),
@@ -265,11 +265,11 @@ fn list_requests<'a>(
         interface,
         probe,
     });
-    let of_search = search.map(|(interface, waiting_since)| Request {
+    let of_search = search.map(|search| Request {
         requester: Requester::Search,
-        interface,
+        interface: &search.interface,
         probe: ProbeRequest {
-            deadline: Deadline::exact(*waiting_since),
+            deadline: Deadline::exact(search.since),
             priority: Priority::Routine,
         },
     });

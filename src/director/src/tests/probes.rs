@@ -15,6 +15,10 @@ fn gossip() -> Event {
     })
 }
 
+fn search_probe() -> Event {
+    Event::SearchProbe("eth0".into())
+}
+
 /// The results of [`run`].
 #[derive(Default)]
 struct Traffic {
@@ -42,6 +46,16 @@ impl Traffic {
 
 /// Runs for `seconds`. `repliers` returns the MAC addresses that reply to a probe for an address.
 fn run(test: &mut Fixture, seconds: u32, repliers: impl Fn(IpAddr) -> Vec<[u8; 6]>) -> Traffic {
+    run_with_search(test, seconds, &mut 0, repliers)
+}
+
+/// As [`run`]. After each probe of a search, requests another while `further_probes` remain.
+fn run_with_search(
+    test: &mut Fixture,
+    seconds: u32,
+    further_probes: &mut usize,
+    repliers: impl Fn(IpAddr) -> Vec<[u8; 6]>,
+) -> Traffic {
     let mut traffic = Traffic::default();
     let end = test.now + SECOND * seconds;
     while !test.now.reached(end) {
@@ -52,6 +66,10 @@ fn run(test: &mut Fixture, seconds: u32, repliers: impl Fn(IpAddr) -> Vec<[u8; 6
             }
             if matches!(action, Action::AllowSearchProbe) {
                 traffic.probes.push((test.now, SEARCHED_ADDRESS.into()));
+                if *further_probes > 0 {
+                    *further_probes -= 1;
+                    test.director.handle_event(search_probe());
+                }
             }
             if let Action::Probe { source, target, .. } = action {
                 traffic.probes.push((test.now, target.address));
@@ -126,15 +144,13 @@ fn search_shares_the_budget_and_starves_no_other_probe() {
         };
         run(&mut test, 10, repliers);
 
-        for _ in 0..SEARCH_PROBES {
-            test.director
-                .handle_event(Event::SearchProbe("eth0".into()));
-        }
-        let start = run(&mut test, 3, repliers);
+        test.director.handle_event(search_probe());
+        let mut further_probes = SEARCH_PROBES - 1;
+        let start = run_with_search(&mut test, 3, &mut further_probes, repliers);
         assert!(start.peak() <= 8);
         assert_eq!(start.targets().len(), 3, "the peer, the VIP and the search");
 
-        let rest = run(&mut test, 30, repliers);
+        let rest = run_with_search(&mut test, 30, &mut further_probes, repliers);
         let probes = start.probes.iter().chain(&rest.probes);
         let searched = probes.filter(|(_, target)| *target == IpAddr::from(SEARCHED_ADDRESS));
         assert_eq!(searched.count(), SEARCH_PROBES);

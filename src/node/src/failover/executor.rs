@@ -71,6 +71,12 @@ pub(super) struct Outputs {
     pub(super) epoch_change: watch::Sender<Option<EpochChange>>,
 }
 
+/// A search's request to send one probe.
+struct SearchRequest {
+    interface: String,
+    reply: oneshot::Sender<()>,
+}
+
 /// Owns the director, and connects it to the gate, the netlink thread and the LAN.
 pub(super) struct Executor {
     director: Director,
@@ -100,8 +106,9 @@ pub(super) struct Executor {
     outputs: Outputs,
     /// The callers of the unfinished reloads, oldest first.
     reload_replies: VecDeque<oneshot::Sender<Result<(), ReloadError>>>,
-    /// The searches that are waiting to send a probe, oldest first.
-    search_replies: VecDeque<oneshot::Sender<()>>,
+    /// The searches that are waiting to send a probe, oldest first. Only the first is passed to the
+    /// director, so that searches cannot starve its other probes.
+    searches: VecDeque<SearchRequest>,
     stop_reply: Option<oneshot::Sender<Option<Gate>>>,
 }
 
@@ -157,7 +164,7 @@ impl Executor {
             off_lan,
             outputs,
             reload_replies: VecDeque::new(),
-            search_replies: VecDeque::new(),
+            searches: VecDeque::new(),
             stop_reply: None,
         };
 
@@ -233,8 +240,20 @@ impl Executor {
 
     /// Completes `reply` when a search may send one probe through `interface`.
     pub(super) fn request_search_probe(&mut self, interface: String, reply: oneshot::Sender<()>) {
-        self.search_replies.push_back(reply);
-        self.handle_event(Event::SearchProbe(interface));
+        if self.searches.is_empty() {
+            self.handle_event(Event::SearchProbe(interface.clone()));
+        }
+        self.searches.push_back(SearchRequest { interface, reply });
+    }
+
+    /// Lets the oldest search send its probe, and passes the next one to the director.
+    fn allow_search_probe(&mut self) {
+        if let Some(allowed) = self.searches.pop_front() {
+            allowed.reply.send(()).ok();
+        }
+        if let Some(next) = self.searches.front() {
+            self.handle_event(Event::SearchProbe(next.interface.clone()));
+        }
     }
 
     pub(super) fn handle_event(&mut self, event: Event) {
@@ -444,11 +463,7 @@ impl Executor {
             } => self.transmitter.probe(&interface, mac, source, target),
             Action::VerifyConflict(suspect) => self.netlink.send(Request::VerifyConflict(suspect)),
             Action::ScanNeighbours => self.outputs.scan_requests.notify_one(),
-            Action::AllowSearchProbe => {
-                if let Some(reply) = self.search_replies.pop_front() {
-                    reply.send(()).ok();
-                }
-            }
+            Action::AllowSearchProbe => self.allow_search_probe(),
             Action::Send(recipients, message) => {
                 if let Some(reply) = leases.send(&recipients, &message) {
                     self.handle_event(Event::Message(leases.node(), reply));
