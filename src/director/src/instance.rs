@@ -14,7 +14,8 @@ use super::groups::local_instances;
 use super::lan::peer_links::PeerLinks;
 use super::links::Links;
 use super::status::{
-    AbsentMaster, DirectorProblem, FailoverDurations, InstanceStatus, TransitionCounts,
+    AbsentAdvert, AbsentMember, DirectorProblem, FailoverDurations, InstanceStatus,
+    TransitionCounts,
 };
 use hamesh_config::{Config, InstanceConfig};
 use hamesh_fencing::clock::LeaseInstant;
@@ -135,7 +136,7 @@ struct ReceiveHistory {
     discard_counts: BTreeMap<&'static str, u64>,
     recent_discards: RecentSenders<Discard>,
     external_masters: RecentSenders<ExternalMaster>,
-    absent_masters: RecentSenders<AbsentMaster>,
+    absent_members: BTreeMap<NodeId, AbsentMember>,
     /// Limits warnings for each sender and kind of warning.
     log_limiter: LogLimiter<(IpAddr, &'static str)>,
 }
@@ -608,7 +609,7 @@ impl Instance {
         cx: &mut Context,
         packet: &VrrpPacket,
         from_member: bool,
-        absent: Option<AbsentMaster>,
+        absent: Option<(NodeId, AbsentAdvert)>,
     ) -> bool {
         let now = cx.now();
         let source = packet.header.source;
@@ -635,10 +636,11 @@ impl Instance {
         }
 
         self.record_advert(now, source, advert.priority, from_member);
-        if let Some(master) = absent
+        if let Some((node, absent_advert)) = absent
             && advert.priority != RESIGNING_PRIORITY
         {
-            self.received.absent_masters.record(now, source, master);
+            let member = self.received.absent_members.entry(node).or_default();
+            member.advert = Some(absent_advert);
         }
 
         let is_legacy_peer = !from_member && self.config.legacy_peers.accepts(source);
@@ -674,6 +676,19 @@ impl Instance {
         }
 
         Ok(advert)
+    }
+
+    /// Records a reply for a VIP that has the MAC address of the absent director `node`.
+    pub(super) fn record_absent_reply(&mut self, now: LeaseInstant, node: NodeId) {
+        let member = self.received.absent_members.entry(node).or_default();
+        member.replied_at = Some(now);
+    }
+
+    /// Drops those replies. They show no fault once this director has given up the VIPs.
+    fn forget_absent_replies(&mut self) {
+        for member in self.received.absent_members.values_mut() {
+            member.replied_at = None;
+        }
     }
 
     /// Drops the records of external routers. One that stays MASTER is recorded again within an
@@ -740,8 +755,8 @@ impl Instance {
             .external_masters
             .retain(|source, _| !is_member(source));
         received
-            .absent_masters
-            .retain(|source, _| peers.absent_member(&self.name, source).is_some());
+            .absent_members
+            .retain(|node, _| peers.get(&self.name, *node).is_some_and(|link| !link.up));
 
         // The other reasons also apply to a member's packets.
         received
@@ -778,6 +793,9 @@ impl Instance {
                 "VRRP state changed"
             );
             self.count_transition(cx.now(), after, failovers);
+        }
+        if was_master && !self.is_master() {
+            self.forget_absent_replies();
         }
         self.owner_start_deadline = self.find_owner_start_deadline(cx.now());
 
@@ -978,12 +996,11 @@ impl Instance {
             discard_counts: self.received.discard_counts.clone(),
             recent_discards: self.received.recent_discards.clone(),
             external_masters: self.received.external_masters.clone(),
-            absent_masters: self.received.absent_masters.clone(),
+            absent_members: self.received.absent_members.clone(),
             gate_open: false,
             is_isolated: false,
             conflict: None,
             proxy: None,
-            absent_responder: None,
             failed_removals: 0,
         }
     }

@@ -11,7 +11,7 @@ use super::instance::{Inherited, Instance, RouteStage, RouterEffects, StartMode}
 use super::instance_index::{InstanceIndex, Key};
 use super::lan::peer_links::PeerLinks;
 use super::links::Links;
-use super::status::{AbsentMaster, FailoverDurations};
+use super::status::{AbsentAdvert, FailoverDurations};
 use super::timer_queue::TimerQueue;
 use hamesh_config::{Config, InstanceConfig};
 use hamesh_fencing::clock::LeaseInstant;
@@ -242,15 +242,26 @@ impl Instances {
         };
 
         let is_from_member = peers.is_member_source(instance.name(), source);
-        let absent = peers
-            .absent_member(instance.name(), source)
-            .map(|node| AbsentMaster {
-                node,
+        let absent = peers.find_absent_member(instance.name(), |link| link.address == Some(source));
+        let absent = absent.map(|node| {
+            let advert = AbsentAdvert {
+                source,
+                received_at: cx.now(),
                 holder: state.holder_node(instance.group()),
-            });
+            };
+            (node, advert)
+        });
+
         let has_new_list = instance.receive(cx, packet, is_from_member, absent);
         if has_new_list {
             self.save_at.get_or_insert(cx.now() + SAVE_DELAY);
+        }
+    }
+
+    /// See [`Instance::record_absent_reply`].
+    pub(super) fn record_absent_reply(&mut self, now: LeaseInstant, name: &str, node: NodeId) {
+        if let Some(instance) = self.instances.get_mut(name) {
+            instance.record_absent_reply(now, node);
         }
     }
 

@@ -60,7 +60,7 @@ pub use leases::ActionSequence;
 pub use links::link_specs;
 pub use reconfiguration::InstanceChange;
 pub use status::{
-    AbsentMaster, AbsentResponder, ClaimError, DirectorProblem, DirectorStatus, FailoverDurations,
+    AbsentAdvert, AbsentMember, ClaimError, DirectorProblem, DirectorStatus, FailoverDurations,
     InstanceStatus, InterfaceStatus, TransitionCounts,
 };
 
@@ -397,7 +397,6 @@ impl Director {
                 gate_open: open && (lease_valid || instance.config().serves_without_quorum),
                 conflict: self.conflicts.last_conflict(name),
                 proxy: self.conflicts.proxy_of(now, instance),
-                absent_responder: self.conflicts.absent_responder(name),
                 failed_removals: self.addresses.failed_removals(name),
                 ..instance.status()
             };

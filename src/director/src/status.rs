@@ -105,40 +105,39 @@ pub struct InstanceStatus {
     pub recent_discards: RecentSenders<Discard>,
     /// Routers outside the cluster that recently advertised as MASTER.
     pub external_masters: RecentSenders<ExternalMaster>,
-    /// The hosts of absent directors that recently advertised as MASTER.
-    pub absent_masters: RecentSenders<AbsentMaster>,
+    /// The absent directors whose hosts have advertised the VIPs, or answered for them.
+    pub absent_members: BTreeMap<NodeId, AbsentMember>,
     /// The last address conflict.
     pub conflict: Option<Conflict>,
     /// A device on the LAN that answers ARP or NDP for the VIPs and for other hosts' addresses.
     pub proxy: Option<Mac>,
-    /// The last reply for a VIP that had the MAC address of an absent director.
-    pub absent_responder: Option<AbsentResponder>,
     /// The number of addresses whose removal has failed and is being retried.
     pub failed_removals: usize,
 }
 
-/// An advertisement from the address of a director that gossip reports as failed or in FAULT.
+/// The signs that a director's host has the VIPs, although gossip reports that director as failed
+/// or in FAULT.
 ///
 /// Either the director is cut off from the mesh and still has its lease, or another program on its
 /// host, such as keepalived, is MASTER.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct AbsentMaster {
-    /// The director.
-    pub node: NodeId,
-    /// The holder of the lease when the advertisement arrived.
-    pub holder: Option<NodeId>,
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct AbsentMember {
+    /// The last advertisement from the director's address.
+    pub advert: Option<AbsentAdvert>,
+    /// When a reply for a VIP last had the director's MAC address, while this node is MASTER. A
+    /// switch with an outdated table also sends such replies.
+    pub replied_at: Option<LeaseInstant>,
 }
 
-/// A reply to a MASTER's probe for its own VIP, in the name of a director that gossip lacks.
-///
-/// Either another program on that director's host has the VIP, or a switch answers from an
-/// outdated table.
+/// An advertisement from the host of an [`AbsentMember`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct AbsentResponder {
-    /// The director.
-    pub node: NodeId,
-    /// When the reply arrived.
-    pub replied_at: LeaseInstant,
+pub struct AbsentAdvert {
+    /// Its source address.
+    pub source: IpAddr,
+    /// When it arrived.
+    pub received_at: LeaseInstant,
+    /// The holder of the lease at that time.
+    pub holder: Option<NodeId>,
 }
 
 /// The state of an instance's primary interface.

@@ -10,7 +10,7 @@
 //! proxy is only reported.
 //!
 //! A reply with another director's MAC address proves nothing, because a switch may have sent it.
-//! If that director is absent, the reply is recorded as an [`AbsentResponder`].
+//! If that director is absent, its [`AbsentMember`](crate::AbsentMember) records the reply.
 
 use super::peer_links::PeerLinks;
 use super::peers::{Peers, lan_id};
@@ -19,7 +19,6 @@ use crate::context::{Context, earliest};
 use crate::event::{LanId, NeighbourPacket};
 use crate::instance::Instance;
 use crate::instances::Instances;
-use crate::status::AbsentResponder;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_model::InstanceName;
 use hamesh_model::address::Mac;
@@ -61,7 +60,6 @@ pub(crate) struct Conflicts {
     was_recheck_last: bool,
     probe_at: Deadline,
     proxies: BTreeMap<LanId, LanProxies>,
-    absent_responders: BTreeMap<InstanceName, AbsentResponder>,
     /// The suspect to verify at `verify_at`. Keeping only the latest bounds the cost of a flood.
     suspect: Option<SuspectedConflict>,
     verify_at: Option<LeaseInstant>,
@@ -188,7 +186,7 @@ impl Conflicts {
     pub(crate) fn receive(
         &mut self,
         cx: &Context,
-        instances: &Instances,
+        instances: &mut Instances,
         peers: &Peers,
         packet: &NeighbourPacket,
     ) {
@@ -202,16 +200,15 @@ impl Conflicts {
             return;
         }
 
+        let links = peers.links();
         if packet.reply_to.is_some()
-            && let Some(node) = peers.links().absent_member_with_mac(instance.name(), mac)
+            && let Some(node) =
+                links.find_absent_member(instance.name(), |link| link.mac == Some(mac))
         {
-            let responder = AbsentResponder {
-                node,
-                replied_at: cx.now(),
-            };
-            self.absent_responders
-                .insert(instance.name().clone(), responder);
             self.recheck = Some(ProbedAddress::new(instance, address));
+            let name = instance.name().clone();
+            instances.record_absent_reply(cx.now(), &name, node);
+            return;
         }
 
         let mut known_macs = peers
@@ -329,10 +326,6 @@ impl Conflicts {
         self.detector.last_conflict(instance)
     }
 
-    pub(crate) fn absent_responder(&self, instance: &str) -> Option<AbsentResponder> {
-        self.absent_responders.get(instance).copied()
-    }
-
     /// A proxy that has recently replied for a VIP on the LAN of `instance`, if that is MASTER.
     pub(crate) fn proxy_of(&self, now: LeaseInstant, instance: &Instance) -> Option<Mac> {
         if self.proxies.is_empty() || !instance.is_master() {
@@ -393,8 +386,6 @@ impl Conflicts {
             let instance = instances.get(&proxies.instance);
             instance.is_some_and(|instance| lan_id(instance) == *lan)
         });
-        self.absent_responders
-            .retain(|name, _| instances.get(name).is_some_and(Instance::is_master));
         self.recheck.take_if(|vip| !added.contains(vip));
         self.vips.retain(|vip| added.remove(vip));
         if !added.is_empty() {

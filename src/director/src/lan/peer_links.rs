@@ -104,18 +104,15 @@ impl PeerLinks {
             .any(|(_, state)| state.address == Some(source))
     }
 
-    /// The director with the source address `source`, if it has failed or `instance` is in FAULT
-    /// there.
-    pub(crate) fn absent_member(&self, instance: &str, source: IpAddr) -> Option<NodeId> {
+    /// The director whose link state satisfies `is_sender`, if it has failed or `instance` is in
+    /// FAULT there.
+    pub(crate) fn find_absent_member(
+        &self,
+        instance: &str,
+        is_sender: impl Fn(&PeerLinkState) -> bool,
+    ) -> Option<NodeId> {
         self.of_instance(instance)
-            .find(|(_, state)| state.address == Some(source) && !state.up)
-            .map(|(node, _)| node)
-    }
-
-    /// As [`Self::absent_member`], for the director with the MAC address `mac`.
-    pub(super) fn absent_member_with_mac(&self, instance: &str, mac: Mac) -> Option<NodeId> {
-        self.of_instance(instance)
-            .find(|(_, state)| state.mac == Some(mac) && !state.up)
+            .find(|(_, state)| !state.up && is_sender(state))
             .map(|(node, _)| node)
     }
 

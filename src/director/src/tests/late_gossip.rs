@@ -110,9 +110,9 @@ fn gossip_ends_only_a_conflict_with_a_member() {
 fn advertisement_of_a_member_is_recorded_only_while_gossip_lacks_it() {
     let mut test = Fixture::running(&vip("a", 1, &[1]));
     let recorded = |test: &Fixture| {
-        let records = test.status("a").absent_masters;
-        let all = records.within(test.now, Duration::MAX);
-        all.map(|(_, master)| *master).collect::<Vec<_>>()
+        let members = test.status("a").absent_members.into_iter();
+        let holders = members.map(|(node, member)| (node, member.advert.unwrap().holder));
+        holders.collect::<Vec<_>>()
     };
 
     // The last advertisement before a crash.
@@ -123,12 +123,9 @@ fn advertisement_of_a_member_is_recorded_only_while_gossip_lacks_it() {
 
     test.send(advert(MEMBER, 1, 255));
     test.send(advert(STRANGER, 1, 255));
-    let expected = AbsentMaster {
-        node: PEER,
-        holder: test.state.holder_node("a"),
-    };
-    assert!(expected.holder.is_some());
-    assert_eq!(recorded(&test), [expected]);
+    let holder = test.state.holder_node("a");
+    assert!(holder.is_some());
+    assert_eq!(recorded(&test), [(PEER, holder)]);
 
     test.send(gossip());
     assert!(recorded(&test).is_empty());

@@ -210,11 +210,15 @@ fn former_master_stops_probing_its_vips() {
 fn reply_in_the_name_of_a_director_is_recorded_only_while_that_is_absent() {
     let mut test = master_with_peer(1);
     run(&mut test, 5, |_| vec![PEER_MAC]);
-    assert_eq!(test.status("a").absent_responder, None);
+    assert!(test.status("a").absent_members.is_empty());
 
     test.director
         .handle_event(Event::Peers(PeerLinks::default()));
     let traffic = run(&mut test, 5, |_| vec![PEER_MAC]);
-    assert_eq!(test.status("a").absent_responder.unwrap().node, PEER);
+    assert!(test.status("a").absent_members[&PEER].replied_at.is_some());
     assert_eq!(traffic.suspects, []);
+
+    test.is_cut_off = true;
+    run(&mut test, 5, |_| vec![PEER_MAC]);
+    assert_eq!(test.status("a").absent_members[&PEER].replied_at, None);
 }

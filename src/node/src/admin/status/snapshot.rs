@@ -225,11 +225,14 @@ impl Snapshot {
         let is_unidentified = !self.facts.contains_key(&peer);
         let now = lease_now();
         self.failover.director.instances.values().any(|instance| {
-            let mut absent = instance.absent_masters.within(now, PACKET_WARNING_DURATION);
+            let members = instance.absent_members.values();
+            let has_advert = members
+                .filter_map(|member| member.advert)
+                .any(|advert| now.since(advert.received_at) < PACKET_WARNING_DURATION);
             let mut external = instance
                 .external_masters
                 .within(now, PACKET_WARNING_DURATION);
-            absent.next().is_some() || (is_unidentified && external.next().is_some())
+            has_advert || (is_unidentified && external.next().is_some())
         })
     }
 

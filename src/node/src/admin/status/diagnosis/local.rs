@@ -9,7 +9,7 @@ use crate::checks::track::{TrackHandle, TrackState};
 use crate::failover::GateStatus;
 use crate::host::resources::Statuses;
 use hamesh_config::{Config, NotifyTrigger, VipMode};
-use hamesh_director::{AbsentMaster, DirectorProblem, InstanceStatus, InterfaceStatus};
+use hamesh_director::{DirectorProblem, InstanceStatus, InterfaceStatus};
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::power::Stage;
 use hamesh_fencing::tie_breaker::{self, Defect};
@@ -651,22 +651,21 @@ fn check_absent_members(
     now: LeaseInstant,
     problems: &mut Vec<ProblemKind>,
 ) {
-    let mut responder = instance
-        .absent_responder
-        .filter(|responder| now.since(responder.replied_at) < PACKET_WARNING_DURATION);
+    let is_recent = |time| now.since(time) < PACKET_WARNING_DURATION;
 
-    let senders = instance.absent_masters.within(now, PACKET_WARNING_DURATION);
-    for (sender, master) in senders {
-        if is_second_owner(snapshot, *master) {
-            responder.take_if(|responder| responder.node == master.node);
+    for (&node, member) in &instance.absent_members {
+        if let Some(advert) = member.advert
+            && is_recent(advert.received_at)
+            && is_second_owner(snapshot, node, advert.holder)
+        {
             problems.push(ProblemKind::MasterWithoutLease {
-                node: snapshot.state.node_name(master.node),
-                sender,
+                node: snapshot.state.node_name(node),
+                sender: advert.source,
             });
+        } else if member.replied_at.is_some_and(is_recent) {
+            problems.extend(diagnose_responder(snapshot, node));
         }
     }
-
-    problems.extend(responder.and_then(|responder| diagnose_responder(snapshot, responder.node)));
 }
 
 /// Explains a reply for a VIP with the MAC address of `node`. Only a host that is up can have sent
@@ -685,15 +684,16 @@ fn diagnose_responder(snapshot: &Snapshot, node: NodeId) -> Option<ProblemKind> 
     }
 }
 
-/// Whether the host of a disconnected member has advertised while another node held the lease.
+/// Whether `node` is a disconnected member, and `holder`, which held the lease when the host of
+/// `node` advertised, is another node.
 ///
 /// Without a quorum, that member may have been granted the lease since. On the host of a connected
 /// member, the gate blocks the VIP.
-fn is_second_owner(snapshot: &Snapshot, master: AbsentMaster) -> bool {
+fn is_second_owner(snapshot: &Snapshot, node: NodeId, holder: Option<NodeId>) -> bool {
     snapshot.has_quorum()
-        && master.holder.is_some_and(|holder| holder != master.node)
-        && snapshot.state.members.contains_key(&master.node)
-        && snapshot.is_absent(master.node)
+        && holder.is_some_and(|holder| holder != node)
+        && snapshot.state.members.contains_key(&node)
+        && snapshot.is_absent(node)
 }
 
 /// Returns the directors that may be advertising `vip`, and whose source addresses gossip has not
@@ -754,9 +754,8 @@ mod tests {
 
     #[test]
     fn disconnected_member_that_advertises_beside_the_holder_is_a_second_owner() {
-        let is_reported = |cluster: &TestCluster, holder| {
-            is_second_owner(&cluster.snapshot(), AbsentMaster { node: LB2, holder })
-        };
+        let is_reported =
+            |cluster: &TestCluster, holder| is_second_owner(&cluster.snapshot(), LB2, holder);
         let mut cluster = TestCluster::with_holder(LB1);
         assert!(!is_reported(&cluster, Some(LB1)), "late gossip");
 
