@@ -14,7 +14,7 @@ mod rehearsal;
 mod timing;
 
 pub use rehearsal::{Defect, Rehearsal, RehearsalResult, Responder, SplitRisk, Step};
-pub use timing::{MANDATE_DURATION, MAX_ROUND_TRIP, PROBE_INTERVAL};
+pub use timing::{IDLE_PROBE_INTERVAL, MANDATE_DURATION, MAX_ROUND_TRIP, PROBE_INTERVAL};
 
 use crate::clock::LeaseInstant;
 use crate::message::{Ping, Pong};
@@ -31,8 +31,6 @@ const PING_INTERVAL: Duration = Duration::from_millis(250);
 const ROUND_INTERVAL: Duration = Duration::from_millis(125);
 /// The peer counts as absent this long after the last ping that it has answered.
 const PEER_TIMEOUT: Duration = PING_INTERVAL.saturating_add(ROUND_INTERVAL);
-/// The time between two probes that only show the operator whether the tie-breaker answers.
-const IDLE_PROBE_INTERVAL: Duration = Duration::from_millis(1125);
 /// The shortest time from a successful rehearsal to the next.
 const REHEARSAL_INTERVAL: Duration = Duration::from_secs(30);
 /// With a long lease, that time is this many times the duration of a rehearsal instead.
@@ -46,6 +44,13 @@ const SILENCE_TIMEOUT: Duration = Duration::from_millis(3500);
 const ADVANCE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Stands for a log that was never stored. No node ever reaches it.
 const LOST_LOG: LogOrigin = LogOrigin(u64::MAX);
+
+const _: () = {
+    // After the loss of the peer, the first beacon is answered before the mandate ends.
+    assert!(PEER_TIMEOUT.as_millis() + MAX_ROUND_TRIP.as_millis() < MANDATE_DURATION.as_millis());
+    // Two lost idle probes are no silence.
+    assert!(3 * IDLE_PROBE_INTERVAL.as_millis() < SILENCE_TIMEOUT.as_millis());
+};
 
 /// A director's permission to serve.
 ///

@@ -24,7 +24,7 @@ use hamesh_model::InstanceName;
 use hamesh_model::address::Mac;
 use hamesh_state::command::Family;
 use hamesh_vrrp::lan::budget::{Priority, ProbeRequest};
-use hamesh_vrrp::lan::conflict::{Conflict, ConflictDetector};
+use hamesh_vrrp::lan::conflict::{Conflict, ConflictDetector, PROBE_PERIOD};
 use hamesh_vrrp::lan::deadline::Deadline;
 use hamesh_vrrp::lan::proxy::ProxyTest;
 use hamesh_vrrp::lan::reachability::Probe;
@@ -34,8 +34,6 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 use std::time::Duration;
 
-/// The time between two probes.
-const PROBE_PERIOD: Duration = Duration::from_millis(1500);
 /// The minimum time between two listings of the VIPs, and between two verifications of a suspect.
 const MIN_INTERVAL: Duration = Duration::from_millis(50);
 /// The time to wait for a proxy's reply. Linux delays it by up to 800 ms.

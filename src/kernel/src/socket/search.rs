@@ -1,6 +1,7 @@
 //! Finds the hosts that answer ARP or NDP for given addresses.
 
 use super::neighbour::{Frames, NeighbourSocket, link_address};
+use hamesh_fencing::tie_breaker;
 use hamesh_model::address::Mac;
 use hamesh_state::command::Family;
 use hamesh_vrrp::lan::proxy::ProxyTest;
@@ -13,14 +14,17 @@ use std::{io, thread};
 const PROBE_COUNT: usize = 3;
 /// The most probes for one set of addresses.
 const MAX_PROBES: usize = 25;
-/// The time to wait for a reply after each probe. With five probes a second, the port stays within
-/// the rate of a [rehearsal](hamesh_vrrp::lan::budget).
-const PROBE_INTERVAL: Duration = Duration::from_millis(205);
+/// The time to wait for a reply after each probe. A search has the rate of a rehearsal, for which
+/// the [budget](hamesh_vrrp::lan::budget) of a port has room.
+const PROBE_INTERVAL: Duration = tie_breaker::PROBE_INTERVAL;
 /// How long the probes for one set of addresses may wait for the rate limit, which concurrent
 /// searches share.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(6);
 /// The number of messages read after each probe. This bounds the work on a flooded LAN.
 const MAX_MESSAGES_PER_PROBE: usize = 1024;
+
+// A search that never waits for the budget sends all of its probes.
+const _: () = assert!(MAX_PROBES as u128 * PROBE_INTERVAL.as_millis() < PROBE_TIMEOUT.as_millis());
 
 /// The MAC addresses that have replied for each address.
 type Replies = BTreeMap<IpAddr, BTreeSet<Mac>>;

@@ -26,7 +26,7 @@ use hamesh_kernel::files::boot_id;
 use hamesh_mesh::wall_now;
 use hamesh_state::command::{ClusterEpoch, ClusterId, NodeId};
 use hamesh_state::{ClusterView, LogStatus};
-use hamesh_vrrp::lan::budget::{Packet, TieBreakerShare};
+use hamesh_vrrp::lan::budget::{Packet, SWITCH_PERIOD, TieBreakerShare};
 use hamesh_vrrp::neighbour::Tag;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -45,6 +45,13 @@ const MIN_ECHO_INTERVAL: Duration = Duration::from_millis(100);
 /// The delay of a candidate's first probe, in which the probes that have found it leave the
 /// switch's count.
 const CANDIDATE_DELAY: Duration = Duration::from_millis(800);
+
+const _: () = {
+    // Each beacon of a rehearsal is echoed.
+    assert!(MIN_ECHO_INTERVAL.as_millis() < PROBE_INTERVAL.as_millis());
+    // A search ends one interval after its last probe.
+    assert!(PROBE_INTERVAL.as_millis() + CANDIDATE_DELAY.as_millis() > SWITCH_PERIOD.as_millis());
+};
 
 /// The parts of the lease thread that the driver uses.
 pub(super) struct Parts<'a> {

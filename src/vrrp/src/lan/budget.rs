@@ -6,26 +6,31 @@
 
 use super::deadline::Deadline;
 use hamesh_fencing::clock::LeaseInstant;
+use hamesh_fencing::tie_breaker;
 use std::collections::VecDeque;
 use std::net::IpAddr;
 use std::time::Duration;
 
-/// All limits apply to any span of this length. The margin covers the jitter on the way to the
-/// switch.
-const WINDOW: Duration = Duration::from_millis(1020);
+/// The time over which ARP inspection counts packets.
+pub const SWITCH_PERIOD: Duration = Duration::from_secs(1);
 /// The default limit of ARP inspection.
 const SWITCH_LIMIT: usize = 15;
 /// The shortest pause between packets that keeps them within [`SWITCH_LIMIT`].
-const SWITCH_LIMIT_INTERVAL: Duration = Duration::from_millis(67);
+const SWITCH_LIMIT_INTERVAL: Duration = interval_for(SWITCH_LIMIT);
+/// All limits apply to any span of this length. The margin covers the jitter on the way to the
+/// switch.
+const WINDOW: Duration = SWITCH_PERIOD.saturating_add(Duration::from_millis(20));
+
 /// The most probes while all peers reply.
-const IDLE_PROBES: usize = 3;
-/// The most probes at any other time.
-const MAX_PROBES: usize = 8;
+pub(super) const IDLE_PROBES: usize = 3;
+/// The most probes at any other time. Beside a takeover, the other probes keep their idle rate.
+const MAX_PROBES: usize = IDLE_PROBES + MAX_TIE_BREAKER_PROBES;
 /// The most probes of the tie-breaker.
 const MAX_TIE_BREAKER_PROBES: usize = 5;
 /// The shortest time between two other probes. A burst would make the tie-breaker wait for a
 /// whole window.
-const PROBE_SPACING: Duration = Duration::from_millis(125);
+const PROBE_SPACING: Duration = interval_for(MAX_PROBES);
+
 /// A first announcement waits while the port has sent this many packets, without its replies.
 const TOTAL_FOR_ANNOUNCEMENT: usize = 13;
 /// A probe waits while the port has sent this many packets, including its replies.
@@ -38,6 +43,40 @@ const MAX_COUNTED_REPLIES: usize = 4;
 const MAX_REPETITIONS: usize = 5;
 /// One probe in this many goes to the request that has waited longest, whatever its priority.
 const FAIR_TURN_PERIOD: u32 = 4;
+
+const _: () = {
+    // The tie-breaker's own rates fit into its shares.
+    assert!(fits(&[tie_breaker::PROBE_INTERVAL], MAX_TIE_BREAKER_PROBES));
+    assert!(fits(
+        &[tie_breaker::IDLE_PROBE_INTERVAL],
+        TieBreakerShare::Idle.probes()
+    ));
+
+    // Each kind of packet leaves room for the more urgent kinds, and all leave room for replies.
+    assert!(TOTAL_FOR_REPETITION < TOTAL_FOR_PROBE);
+    assert!(TOTAL_FOR_PROBE < TOTAL_FOR_ANNOUNCEMENT);
+    assert!(TOTAL_FOR_ANNOUNCEMENT < SWITCH_LIMIT);
+
+    // The replies and the tie-breaker's share reduce no limit to zero.
+    assert!(MAX_COUNTED_REPLIES + MAX_TIE_BREAKER_PROBES < TOTAL_FOR_REPETITION);
+    assert!(TieBreakerShare::Idle.probes() < IDLE_PROBES);
+};
+
+/// Whether periodic probes with these `periods` average at most `limit` per [`WINDOW`].
+pub(super) const fn fits(mut periods: &[Duration], limit: usize) -> bool {
+    let mut probes = 0.0;
+    while let [period, rest @ ..] = periods {
+        probes += WINDOW.div_duration_f64(*period);
+        periods = rest;
+    }
+    probes <= limit as f64
+}
+
+/// The pause that gives at most `packets` per [`SWITCH_PERIOD`], in whole milliseconds.
+const fn interval_for(packets: usize) -> Duration {
+    let period_ms = SWITCH_PERIOD.as_secs() * 1000;
+    Duration::from_millis(period_ms.div_ceil(packets as u64))
+}
 
 /// A kind of packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,7 +110,7 @@ pub enum TieBreakerShare {
 }
 
 impl TieBreakerShare {
-    fn probes(self) -> usize {
+    const fn probes(self) -> usize {
         match self {
             Self::None => 0,
             Self::Idle => 1,

@@ -4,14 +4,27 @@
 //! director therefore probes its own VIPs. A reply shows a conflict. The director logs it, and
 //! defends the VIP with an announcement.
 
+use super::budget::{IDLE_PROBES, fits};
+use super::reachability::IDLE_PERIOD;
 use crate::log_limiter::LogLimiter;
 use crate::schedule::MAX_BURST_GAP;
 use hamesh_fencing::clock::LeaseInstant;
+use hamesh_fencing::tie_breaker::IDLE_PROBE_INTERVAL;
 use hamesh_model::address::Mac;
 use hamesh_state::command::GroupName;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
+
+/// The time between two probes of a MASTER's own VIPs. They can share the wake-up of every second
+/// probe of a peer.
+pub const PROBE_PERIOD: Duration = IDLE_PERIOD.saturating_mul(2);
+
+// An idle port has room for the probes of a peer, of the VIPs and of the tie-breaker.
+const _: () = assert!(fits(
+    &[IDLE_PERIOD, PROBE_PERIOD, IDLE_PROBE_INTERVAL],
+    IDLE_PROBES
+));
 
 /// The first gap between two announcements that defend a VIP.
 ///

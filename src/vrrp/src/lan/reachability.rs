@@ -16,48 +16,62 @@ use super::budget::{Priority, ProbeRequest};
 use super::deadline::Deadline;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::placement::LanReachability;
+use hamesh_fencing::tie_breaker::MAX_ROUND_TRIP;
 use hamesh_model::address::Mac;
 use hamesh_state::command::NodeId;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 use std::time::Duration;
 
-/// A probe without a reply within this time is missed.
-const REPLY_TIMEOUT: Duration = Duration::from_millis(100);
+/// A probe without a reply within this time is missed. All probes assume the same LAN latency.
+const REPLY_TIMEOUT: Duration = MAX_ROUND_TRIP;
 /// The time between two probes of a holder that replies. A holder probes any peer this often.
-const IDLE_PERIOD: Duration = Duration::from_millis(750);
+pub(super) const IDLE_PERIOD: Duration = Duration::from_millis(750);
 /// In a large cluster the period is this much per peer instead, which limits the holder's replies.
 const IDLE_PERIOD_PER_PEER: Duration = Duration::from_millis(250);
 /// The time between two probes of any other peer that replies.
 const STANDBY_PERIOD: Duration = Duration::from_secs(10);
 /// The time between two probes while a fault persists.
 const FAULT_PERIOD: Duration = Duration::from_millis(250);
+
 /// A peer has stopped replying after this many consecutive misses.
 const PEER_MISSES: u32 = 4;
 /// The failure is attributed to that peer once this many of its misses have directly followed
 /// a reply from another host.
 const CONFIRMED_MISSES: u32 = 2;
-/// A holder's report that no host replies to it is not merely outdated if it outlasts this many
-/// replies in its name.
+/// A holder's report that no host replies to it is believed after this many replies in its name. A
+/// recovered holder would have withdrawn the report by then, so the replies come from a switch.
 const DISPUTED_REPLIES: u32 = 8;
 /// The LAN is silent after this many consecutive misses of any host.
 const SILENT_MISSES: u32 = 7;
 /// The search for a host that replies slows down after this many misses.
 const FAST_SEARCH_MISSES: u32 = 24;
+
 /// While no host replies, one probe in this many goes to a peer.
 const PEER_TURN_PERIOD: u32 = 3;
 /// In a search, one probe in this many goes to an observed sender.
 const SENDER_TURN_PERIOD: u32 = 3;
 /// The number of other hosts that are remembered from their own ARP or NDP packets.
 const MAX_OBSERVED_SENDERS: usize = 32;
+
 /// A reply this recent is newer than any fault that another director has had time to report.
-const RECENT_REPLY: Duration = Duration::from_millis(600);
-/// A packet this recent shows that the path from its sender works.
-const RECENT_PACKET: Duration = Duration::from_millis(1250);
+const RECENT_REPLY: Duration = REPLY_TIMEOUT.saturating_mul(SILENT_MISSES - 1);
+/// A packet this recent shows that the path from its sender works. It covers the default interval
+/// of advertisements.
+const RECENT_PACKET: Duration = Duration::from_secs(1).saturating_add(ADVERT_GRACE);
 /// An advertisement is overdue this long after its interval.
 const ADVERT_GRACE: Duration = Duration::from_millis(250);
 /// A holder counts as advertising for this many intervals after an advertisement.
 const ADVERT_TIMEOUT_INTERVALS: u32 = 3;
+
+const _: () = {
+    // The routine probes of a working holder always count as recent packets.
+    assert!(IDLE_PERIOD.as_millis() < RECENT_PACKET.as_millis());
+    // The first miss of a peer is never a confirmed one.
+    assert!(CONFIRMED_MISSES < PEER_MISSES);
+    // The fast search continues after the LAN has become silent.
+    assert!(SILENT_MISSES < FAST_SEARCH_MISSES);
+};
 
 /// The interface of another director.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
