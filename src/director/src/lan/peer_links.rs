@@ -169,16 +169,15 @@ mod tests {
     const LB1: NodeId = NodeId(1);
 
     fn state(reachability: LanReachability, up: bool) -> PeerLinkState {
-        let (interface, lease) = ("eth0".to_owned(), Some("edge".to_owned()));
         PeerLinkState {
-            interface,
+            interface: "eth0".to_owned(),
             up,
             address: None,
             probe_address: None,
             mac: None,
             in_vip_subnet: None,
             reachability,
-            lease,
+            lease: Some("edge".to_owned()),
             rejected: None,
         }
     }

@@ -134,7 +134,8 @@ mod tests {
 
     #[test]
     fn defence_backs_off_and_resets_after_silence() {
-        let (mut detector, web) = (ConflictDetector::default(), "web".to_owned());
+        let mut detector = ConflictDetector::default();
+        let web = "web".to_owned();
         let mut record = |ms| detector.record(at(ms), &web, VIP, [2; 6]);
         let announced: Vec<u64> = (0..40_000).step_by(500).filter(|ms| record(*ms)).collect();
         assert_eq!(
