@@ -3,7 +3,8 @@
 //! This crate performs no I/O and reads no clock.
 //!
 //! [`advert`] validates received packets. [`router`] runs the election and decides when to request
-//! the lease that a node needs in order to become MASTER.
+//! the lease that a node needs in order to become MASTER. [`lan`] is not part of VRRP: it tests the
+//! LAN with ARP and NDP probes.
 //!
 //! MASTER and BACKUP are keepalived's names for the Active and Backup states of RFC 9568. A
 //! *member* is a node of this cluster; any other VRRP router is *external*.
