@@ -288,7 +288,8 @@ pub async fn find_address_users(
         }
     }
 
-    // The LANs may share a port, so simultaneous searches would be no faster.
+    // The LANs may share a port, so simultaneous searches would be no faster. The deadline only
+    // limits the number of LANs. A search has its own, so that a late one still covers its LAN.
     let deadline = Instant::now() + PREFLIGHT_TIMEOUT;
     let mut users = BTreeMap::new();
     for (lan, addresses) in lans {
