@@ -135,12 +135,12 @@ mod tests {
     #[test]
     fn disk_is_slow_after_two_slow_writes_in_a_row() {
         let (mut monitor, now) = (DiskMonitor::default(), Instant::now());
-        let verdicts = [5, 900, 5, 200, 200, 5].map(|milliseconds| {
+        let is_slow = [5, 900, 5, 200, 200, 5].map(|milliseconds| {
             monitor.write_started(now);
             monitor.write_ended(now + Duration::from_millis(milliseconds), None);
             monitor.health(now).is_slow()
         });
-        assert_eq!(verdicts, [false, false, false, false, true, false]);
+        assert_eq!(is_slow, [false, false, false, false, true, false]);
     }
 
     #[test]

@@ -33,7 +33,7 @@ pub fn check_paths(status: &Status) -> Vec<Finding> {
     let mut findings = report_connections(status);
     match test_peers(status, local) {
         Ok(found) => findings.extend(found),
-        Err(error) => findings.push(Finding::skipped(format!("cannot send probes: {error}"))),
+        Err(error) => findings.push(Finding::skipped(format!("cannot test the paths: {error}"))),
     }
 
     or_ok(

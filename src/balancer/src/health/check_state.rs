@@ -270,7 +270,8 @@ impl CheckState {
         if let Some(Loss { failures, window }) = self.excessive_loss()
             && observed == TargetState::Up
         {
-            self.last_error = Some(format!("{failures} of the last {window} probes failed").into());
+            self.last_error =
+                Some(format!("{failures} of the last {window} attempts failed").into());
         }
     }
 
@@ -418,7 +419,7 @@ mod tests {
         assert_eq!(play(&mut check, "+-+-+-"), "uuuuud", "three of six");
         assert_eq!(check.last_error(), Some("refused"));
         assert_eq!(play(&mut check, "+"), "d", "still three of the last six");
-        assert_eq!(check.last_error(), Some("3 of the last 6 probes failed"));
+        assert_eq!(check.last_error(), Some("3 of the last 6 attempts failed"));
         assert_eq!(play(&mut check, "++"), "uu");
     }
 

@@ -179,9 +179,9 @@ pub struct ServerStatus {
     pub fallback: Option<String>,
     /// Explains which directors' results determine `state`.
     pub explanation: String,
-    /// The error from this director's latest probe.
+    /// The error from this director's latest check.
     pub reason: Option<String>,
-    /// The response time of the latest successful probe. With several checks, the longest.
+    /// The response time of the latest successful attempt. With several checks, the longest.
     pub response_ms: Option<f64>,
     /// The current connections, if the server is programmed on this node.
     pub connections: Option<Connections>,

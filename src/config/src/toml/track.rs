@@ -142,7 +142,7 @@ fn read_track_check(section: &Section<'_>, globals: &RawConfig) -> Option<Box<Tr
     } else {
         let error = Diagnostic::error(
             &section.span,
-            "a tracked check needs a network probe, such as `http` or `tcp`",
+            "a tracked check needs a network protocol, such as `http` or `tcp`",
         );
         return section
             .cx

@@ -228,7 +228,7 @@ fn filter(family: Family, frames: Frames) -> Vec<SockFilter> {
 
     // The arguments are the opcode, the number of instructions that a jump skips if its comparison
     // is true and if it is false, and the operand. A request continues with the common part, and a
-    // reply jumps to `other_verdict`.
+    // reply jumps to `other_action`.
     let mut program = match family {
         Family::V4 => vec![
             SockFilter::new(LOAD_BYTE, 0, 0, ARP_OPERATION_LOW_BYTE_OFFSET),
@@ -245,15 +245,15 @@ fn filter(family: Family, frames: Frames) -> Vec<SockFilter> {
         ],
     };
 
-    let (unicast_request_verdict, other_verdict) = match frames {
+    let (unicast_request_action, other_action) = match frames {
         Frames::RepliesAndBroadcasts => (DROP, ACCEPT),
         Frames::UnicastRequests => (ACCEPT, DROP),
     };
     program.extend([
         SockFilter::new(LOAD_BYTE, 0, 0, DESTINATION_MAC_OFFSET),
         SockFilter::new(JUMP_IF_SET, 1, 0, GROUP_BIT),
-        SockFilter::new(RETURN, 0, 0, unicast_request_verdict),
-        SockFilter::new(RETURN, 0, 0, other_verdict),
+        SockFilter::new(RETURN, 0, 0, unicast_request_action),
+        SockFilter::new(RETURN, 0, 0, other_action),
         SockFilter::new(RETURN, 0, 0, DROP),
     ]);
     program

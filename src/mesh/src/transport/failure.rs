@@ -45,7 +45,7 @@ pub enum FailureCause {
     BlockedLocally,
     #[error("the local routing table has no route")]
     NoRoute,
-    #[error("probes get a response, but a firewall drops the packets of connections")]
+    #[error("test packets get a response, but a firewall drops the packets of connections")]
     OneWay,
     /// `required` includes the IP and UDP headers.
     #[error("the path drops packets of {required} bytes, so its MTU is too small")]

@@ -7,7 +7,7 @@ use std::io;
 use std::net::SocketAddr;
 
 /// The `listen(2)` backlog of the API. It is large so that a burst of other connections does not
-/// make the kernel drop a health probe's connection.
+/// make the kernel drop the connection to a health URL.
 const API_BACKLOG: i32 = 4096;
 
 /// A listening address.
