@@ -1,6 +1,6 @@
 //! Attacks on an installed node by the daemon's user, by a local user and by a witness instance.
 
-use super::fixture::{Fixture, case, ci_case, ensure_property};
+use super::fixture::{Fixture, case, ensure_property};
 use super::setup::ensure_exit;
 use crate::harness::TestCase;
 use anyhow::{Result, ensure};
@@ -26,7 +26,7 @@ while (time - $^T < 60) {
 
 pub fn cases() -> Vec<TestCase> {
     vec![
-        ci_case("local_user_cannot_take_a_port", take_ports),
+        case("local_user_cannot_take_a_port", take_ports),
         case("daemons_user_cannot_redirect_root", redirect_root),
         case("witness_instance_cannot_reach_a_director", leave_instance),
     ]
