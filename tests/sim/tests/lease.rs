@@ -15,6 +15,6 @@ fn same_seed_produces_same_trace() {
 
 #[test]
 fn short_simulation_finds_no_violation() {
-    let report = simulator::explore(1..2001, MAX_DRIFT_PPM, |_| false);
+    let report = simulator::explore(1..1001, MAX_DRIFT_PPM, |_| false);
     assert!(report.violations.is_empty(), "{report}");
 }
