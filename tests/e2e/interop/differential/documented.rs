@@ -1,12 +1,12 @@
 //! The intended differences from keepalived, which `deploy/docs/reference/keepalived.md` lists.
 //!
-//! A difference is excused only if hamesh warns about it, and only in the value or the address that
-//! the warning is about.
+//! A difference is excused only if hamesh warns about it. A warning excuses one address, or one
+//! kind of value in one script or service.
 
-use super::effect::Effect;
 use anyhow::Result;
 use hamesh_config::Diagnostic;
 use regex::Regex;
+use std::collections::BTreeSet;
 
 /// Parts of warnings after which a line has another value, with a regular expression for the value.
 /// Its first group is the text before the value. Both programs must have the rest of the line.
@@ -52,23 +52,37 @@ const DROPPED_ADDRESSES: &[(&str, &str)] = &[
 /// The differences that the warnings about one file explain.
 #[derive(Default)]
 pub struct DocumentedDifferences {
-    changed_values: Vec<Regex>,
+    changed_values: Vec<ChangedValue>,
     dropped_lines: Vec<Regex>,
+}
+
+/// An entry of [`CHANGED_VALUES`] about which hamesh has warned.
+struct ChangedValue {
+    pattern: Regex,
+    warnings: usize,
+    /// The objects in which the value differs. Each needs a warning of its own.
+    objects: BTreeSet<String>,
 }
 
 impl DocumentedDifferences {
     pub fn new(warnings: &[Diagnostic]) -> Result<Self> {
         let mut differences = Self::default();
-        for Diagnostic { message, .. } in warnings {
-            for (warning, value) in CHANGED_VALUES {
-                if message.contains(warning) {
-                    differences.changed_values.push(Regex::new(value)?);
-                }
+        for (text, value) in CHANGED_VALUES {
+            let matching = warnings.iter().filter(|it| it.message.contains(text));
+            let warnings = matching.count();
+            if warnings > 0 {
+                differences.changed_values.push(ChangedValue {
+                    pattern: Regex::new(value)?,
+                    warnings,
+                    objects: BTreeSet::new(),
+                });
             }
+        }
 
+        for Diagnostic { message, .. } in warnings {
             let address = message.split('`').nth(1).unwrap_or_default();
-            for (warning, line) in DROPPED_ADDRESSES {
-                if message.contains(warning) {
+            for (text, line) in DROPPED_ADDRESSES {
+                if message.contains(text) {
                     let line = line.replace("IP", &regex::escape(address));
                     differences.dropped_lines.push(Regex::new(&line)?);
                 }
@@ -85,17 +99,46 @@ impl DocumentedDifferences {
             .any(|pattern| pattern.is_match(line))
     }
 
-    /// Whether `other` has `line`, except for the values that may differ.
-    pub fn has_counterpart(&self, line: &str, other: &Effect) -> bool {
-        let rest = self.remove_values(line);
-        other.lines().any(|other| self.remove_values(other) == rest)
+    /// Whether two lines are equal, except for the values about which hamesh has warned.
+    pub fn are_counterparts(&self, keepalived: &str, hamesh: &str) -> bool {
+        self.remove_values(keepalived, None) == self.remove_values(hamesh, None)
     }
 
-    fn remove_values(&self, line: &str) -> String {
+    /// Assigns a warning to each value in which two counterparts differ. Returns `false` if other
+    /// objects have used up the warnings.
+    pub fn assign_warnings(&mut self, keepalived: &str, hamesh: &str) -> bool {
+        let mut is_explained = true;
+        for index in 0..self.changed_values.len() {
+            let kept = Some(index);
+            if self.remove_values(keepalived, kept) == self.remove_values(hamesh, kept) {
+                continue;
+            }
+
+            let value = &mut self.changed_values[index];
+            value.objects.insert(find_object(keepalived).to_owned());
+            is_explained &= value.objects.len() <= value.warnings;
+        }
+        is_explained
+    }
+
+    /// Returns `line` without the changed values, except the one with the index `kept`.
+    fn remove_values(&self, line: &str, kept: Option<usize>) -> String {
         let mut rest = line.to_owned();
-        for value in &self.changed_values {
-            rest = value.replace(&rest, "$1").into_owned();
+        for (index, value) in self.changed_values.iter().enumerate() {
+            if Some(index) != kept {
+                rest = value.pattern.replace(&rest, "$1").into_owned();
+            }
         }
         rest
     }
+}
+
+/// Returns the script or the service that `line` describes. One setting can affect several lines:
+/// instances share scripts, and checks inherit from their service.
+fn find_object(line: &str) -> &str {
+    let (start, end) = match line.split_once(": track script ") {
+        Some((_, script)) => (script, " interval "),
+        None => (line, ", server "),
+    };
+    start.split_once(end).map_or(start, |(object, _)| object)
 }

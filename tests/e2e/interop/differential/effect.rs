@@ -14,10 +14,6 @@ impl Effect {
         self.0.insert(format!("{subject}: {property} {value}"));
     }
 
-    pub fn lines(&self) -> impl Iterator<Item = &String> {
-        self.0.iter()
-    }
-
     /// The lines that `other` lacks.
     pub fn without<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = &'a String> {
         self.0.difference(&other.0)

@@ -187,27 +187,43 @@ struct Difference<'a> {
     is_excused: bool,
 }
 
+impl<'a> Difference<'a> {
+    fn new(program: &'static str, line: &'a str, is_excused: bool) -> Self {
+        Self {
+            program,
+            line,
+            is_excused,
+        }
+    }
+}
+
 fn find_differences<'a>(
     keepalived: &'a Effect,
     hamesh: &'a Effect,
     warnings: &[Diagnostic],
 ) -> Result<Vec<Difference<'a>>> {
-    let documented = DocumentedDifferences::new(warnings)?;
+    let mut documented = DocumentedDifferences::new(warnings)?;
+    let mut unpaired: Vec<_> = hamesh.without(keepalived).collect();
 
     let mut differences = Vec::new();
     for line in keepalived.without(hamesh) {
-        differences.push(Difference {
-            program: "keepalived",
-            line,
-            is_excused: documented.is_dropped(line) || documented.has_counterpart(line, hamesh),
-        });
+        let counterpart = unpaired
+            .iter()
+            .position(|other| documented.are_counterparts(line, other));
+        let Some(index) = counterpart else {
+            let is_excused = documented.is_dropped(line);
+            differences.push(Difference::new("keepalived", line, is_excused));
+            continue;
+        };
+
+        let other = unpaired.remove(index);
+        let is_excused = documented.assign_warnings(line, other);
+        differences.push(Difference::new("keepalived", line, is_excused));
+        differences.push(Difference::new("hamesh", other, is_excused));
     }
-    for line in hamesh.without(keepalived) {
-        differences.push(Difference {
-            program: "hamesh",
-            line,
-            is_excused: documented.has_counterpart(line, keepalived),
-        });
+
+    for line in unpaired {
+        differences.push(Difference::new("hamesh", line, false));
     }
 
     Ok(differences)
