@@ -6,15 +6,16 @@
 
 mod config;
 mod daemons;
+mod rating;
 mod site;
 mod situations;
 mod table;
-mod verdict;
 
 use crate::program::Program;
 use anyhow::{Context, Result, anyhow, ensure};
 use clap::value_parser;
 use hamesh_lab::workdir::{save_logs, with_fresh_dir};
+use rating::{Comparison, Rating};
 use site::Site;
 use situations::Situation;
 use std::path::Path;
@@ -23,7 +24,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::Instant;
 use table::Row;
-use verdict::{Comparison, Verdict};
 
 #[derive(clap::Args, Debug)]
 pub struct Options {
@@ -132,7 +132,7 @@ fn play(situation: &Situation) -> Option<Comparison> {
     let summary = match &result {
         Ok(comparison) => format!(
             "{}\n    hamesh: {}\n    keepalived: {}",
-            comparison.verdict(situation.exception),
+            comparison.rating(situation.exception),
             comparison.hamesh,
             comparison.keepalived,
         ),
@@ -160,7 +160,7 @@ fn compare(situation: &Situation, dir: &Path) -> Result<Comparison> {
         keepalived: measured.1,
     };
 
-    if comparison.verdict(situation.exception) == Verdict::Missed {
+    if comparison.rating(situation.exception) == Rating::Missed {
         let saved = save_logs(&site_dir(Program::Hamesh), situation.name)?;
         println!(
             "hamesh's logs of {} are kept in {}",

@@ -354,11 +354,11 @@ pub fn run(dir: &Path) -> Result<()> {
     let ratio = hamesh
         .small_reload
         .div_duration_f64(keepalived.small_reload);
-    let verdict = if ratio <= MAX_SMALL_RELOAD_RATIO {
+    let rating = if ratio <= MAX_SMALL_RELOAD_RATIO {
         "met"
     } else {
         "missed"
     };
-    println!("\nTarget for the reload of one weight: ratio ≤ {MAX_SMALL_RELOAD_RATIO}, {verdict}");
+    println!("\nTarget for the reload of one weight: ratio ≤ {MAX_SMALL_RELOAD_RATIO}, {rating}");
     Ok(())
 }

@@ -20,7 +20,7 @@ pub struct Options {
 
 /// The event history and the Raft log grow up to fixed limits. In a shorter run, they are still
 /// growing after the warm-up, which is its first third.
-const MIN_MINUTES_FOR_VERDICT: u64 = 30;
+const MIN_MINUTES_FOR_RATING: u64 = 30;
 const PROGRESS_LINES: u32 = 30;
 
 pub fn run(options: &Options) -> Result<()> {
@@ -45,9 +45,9 @@ fn soak(dir: &Path, minutes: u64) -> Result<()> {
     }
     println!("\n{}\n", workload.finish()?);
     let growing = series.compare_thirds();
-    if minutes < MIN_MINUTES_FOR_VERDICT {
+    if minutes < MIN_MINUTES_FOR_RATING {
         println!(
-            "no verdict: the event history and the Raft log need a run of {MIN_MINUTES_FOR_VERDICT} minutes to fill"
+            "no rating: the event history and the Raft log need a run of {MIN_MINUTES_FOR_RATING} minutes to fill"
         );
         return Ok(());
     }

@@ -5,8 +5,8 @@
 
 use super::config::{Config, SCRIPT, TIE_BREAKER};
 use super::daemons::{Daemons, power_file, reload_keepalived};
+use super::rating::Measurement;
 use super::situations::Play;
-use super::verdict::Measurement;
 use crate::program::Program;
 use anyhow::{Context, Result};
 use hamesh_lab::cluster::{self, Cluster};

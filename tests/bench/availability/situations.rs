@@ -9,8 +9,8 @@ mod pairs;
 mod processes;
 
 use super::config::Config;
+use super::rating::Exception;
 use super::site::Site;
-use super::verdict::Exception;
 use anyhow::Result;
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
 //! The table of results, for the terminal and for the manual.
 
+use super::rating::{Comparison, Rating, seconds};
 use super::situations::{self, Situation};
-use super::verdict::{Comparison, Verdict, seconds};
 use crate::report;
 use anyhow::Result;
 
@@ -13,8 +13,8 @@ pub struct Row {
 }
 
 impl Row {
-    fn verdict(&self) -> Verdict {
-        self.comparison.verdict(self.situation.exception)
+    fn rating(&self) -> Rating {
+        self.comparison.rating(self.situation.exception)
     }
 
     /// Whether neither program had an outage or two owners.
@@ -34,7 +34,7 @@ impl Row {
             seconds(hamesh.two_owners),
             seconds(keepalived.two_owners),
             format!("{} / {}", hamesh.takeovers, keepalived.takeovers),
-            self.verdict().to_string(),
+            self.rating().to_string(),
         ]
     }
 
@@ -134,13 +134,13 @@ pub fn publish(measured: Vec<Row>) -> Result<()> {
 }
 
 fn summarise(rows: &[Row]) -> String {
-    let count = |verdict| rows.iter().filter(|row| row.verdict() == verdict).count();
-    let exceptions = rows.len() - count(Verdict::Met) - count(Verdict::Missed);
+    let count = |rating| rows.iter().filter(|row| row.rating() == rating).count();
+    let exceptions = rows.len() - count(Rating::Met) - count(Rating::Missed);
     format!(
         "Situations: {}. Met: {}. Expected exceptions: {exceptions}. Missed: {}.\n",
         rows.len(),
-        count(Verdict::Met),
-        count(Verdict::Missed),
+        count(Rating::Met),
+        count(Rating::Missed),
     )
 }
 
@@ -158,9 +158,8 @@ fn list_harmless(rows: &[&Row]) -> String {
 
 /// Up to two lists, each followed by a blank line.
 fn list_remarks(rows: &[Row]) -> String {
-    let (missed, others): (Vec<&Row>, Vec<&Row>) = rows
-        .iter()
-        .partition(|row| row.verdict() == Verdict::Missed);
+    let (missed, others): (Vec<&Row>, Vec<&Row>) =
+        rows.iter().partition(|row| row.rating() == Rating::Missed);
     let lists = [
         (
             "Missed rows",

@@ -71,8 +71,8 @@ fn bar(top: usize, work: &str, outcome: &Outcome) -> String {
   <text x="{label_start}" y="16">{}, {}</text>
 </g>
 "#,
-        outcome.verdict(),
+        outcome.rating(),
         outcome.text,
-        outcome.verdict(),
+        outcome.rating(),
     )
 }

@@ -36,7 +36,7 @@ pub struct Outcome {
 }
 
 impl Outcome {
-    pub fn verdict(&self) -> &'static str {
+    pub fn rating(&self) -> &'static str {
         if self.value <= self.limit {
             "met"
         } else {
@@ -123,7 +123,7 @@ impl Figure {
             self.ratio.map(round).unwrap_or_default(),
             self.target.map(target).unwrap_or_default(),
             self.outcome()
-                .map_or("", |outcome| outcome.verdict())
+                .map_or("", |outcome| outcome.rating())
                 .to_owned(),
         ]
     }

@@ -171,8 +171,9 @@ impl Series {
                     )
                 });
                 let is_flat = last <= second * (1.0 + tolerance_percent / 100.0) + slack;
-                let (node, verdict) = (node + 1, if is_flat { "flat" } else { "growing" });
-                println!("  lb{node}: {second:.decimals$} to {last:.decimals$}, {verdict}");
+                let node = node + 1;
+                let trend = if is_flat { "flat" } else { "growing" };
+                println!("  lb{node}: {second:.decimals$} to {last:.decimals$}, {trend}");
                 growing.extend((!is_flat).then(|| format!("lb{node} ({name})")));
             }
         }

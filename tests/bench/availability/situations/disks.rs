@@ -2,8 +2,8 @@
 //! affect it.
 
 use super::super::config::{Arbiter, Config, Storage};
+use super::super::rating::Exception;
 use super::super::site::{LB1, LB2, NODES, Site, WITNESS};
-use super::super::verdict::Exception;
 use super::processes::{power_cut, restart_in_turn};
 use super::{FAULT_DURATION, Play, Situation};
 use anyhow::{Context, Result, ensure};

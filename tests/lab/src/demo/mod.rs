@@ -117,7 +117,7 @@ fn run_scripted(console: &Console, dir: &Path, detect_ipvs: DetectIpvs) -> Resul
     let report = steps::run(console, &topology, &mut fleet, Some(service));
     println!("\n{}", table::render(&report.rows));
     let events = fleet.cluster().map_or(Ok(()), print_events);
-    println!("{}", report.verdict);
+    println!("{}", report.conclusion);
     events.map(|()| report.passed)
 }
 
@@ -131,7 +131,7 @@ fn run_keepalived(console: &Console, dir: &Path) -> Result<bool> {
     let mut fleet = Fleet::keepalived(&topology, program)?;
     wait_vip(console, &topology)?;
     let report = steps::run(console, &topology, &mut fleet, None);
-    println!("\n{}\n{}", table::render(&report.rows), report.verdict);
+    println!("\n{}\n{}", table::render(&report.rows), report.conclusion);
     Ok(report.passed)
 }
 

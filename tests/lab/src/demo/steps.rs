@@ -29,7 +29,7 @@ const FAILING_SERVER: usize = 1;
 pub(super) struct Report {
     pub(super) rows: Vec<Row>,
     pub(super) passed: bool,
-    pub(super) verdict: String,
+    pub(super) conclusion: String,
 }
 
 /// Injects all faults. `service` is the HTTP service of a hamesh fleet.
@@ -405,21 +405,22 @@ impl Demo<'_> {
         let hamesh = self.fleet.cluster().is_some();
         let passed =
             error.is_none() && (!hamesh || (overlap.is_zero() && self.unrecovered.is_empty()));
-        let mut verdict = describe_overlap(overlap, if hamesh { "hamesh" } else { "keepalived" });
+        let mut conclusion =
+            describe_overlap(overlap, if hamesh { "hamesh" } else { "keepalived" });
         if !self.unrecovered.is_empty() {
             let faults: Vec<&str> = self.unrecovered.into_iter().collect();
-            verdict += &format!(" No recovery from: {}.", faults.join(", "));
+            conclusion += &format!(" No recovery from: {}.", faults.join(", "));
         }
         if let Some(error) = error {
-            verdict += &format!(" The demo was aborted: {error:#}.");
+            conclusion += &format!(" The demo was aborted: {error:#}.");
         }
         if !passed {
-            verdict = format!("FAILED: {verdict}");
+            conclusion = format!("FAILED: {conclusion}");
         }
         Report {
             rows: self.rows,
             passed,
-            verdict,
+            conclusion,
         }
     }
 

@@ -65,7 +65,7 @@ pub enum Exception {
 }
 
 #[derive(Clone, Copy, Debug, Display, PartialEq, Eq)]
-pub enum Verdict {
+pub enum Rating {
     #[display("met")]
     Met,
     #[display("exception: majority unreachable")]
@@ -86,22 +86,22 @@ pub struct Comparison {
 
 impl Comparison {
     /// An exception excuses an outage only for as long as its cause lasted.
-    pub fn verdict(&self, exception: Option<Exception>) -> Verdict {
+    pub fn rating(&self, exception: Option<Exception>) -> Rating {
         if !self.hamesh.two_owners.is_zero() || self.hamesh.still_down {
-            return Verdict::Missed;
+            return Rating::Missed;
         }
 
         let excess = self.excess();
         match exception {
-            _ if excess <= TOLERANCE => Verdict::Met,
+            _ if excess <= TOLERANCE => Rating::Met,
             Some(Exception::MajorityUnreachable(time)) if excess <= time + MAJORITY_RETURN_TIME => {
-                Verdict::MajorityUnreachable
+                Rating::MajorityUnreachable
             }
             Some(Exception::SlowColdStart) if excess <= SLOW_COLD_START_TIME => {
-                Verdict::SlowColdStart
+                Rating::SlowColdStart
             }
-            _ if excess <= self.keepalived.two_owners + TOLERANCE => Verdict::SecondOwner,
-            Some(_) | None => Verdict::Missed,
+            _ if excess <= self.keepalived.two_owners + TOLERANCE => Rating::SecondOwner,
+            Some(_) | None => Rating::Missed,
         }
     }
 
