@@ -418,12 +418,24 @@ impl Observer {
         from: Instant,
         include_host: impl Fn(&str) -> bool,
     ) -> Option<Instant> {
+        let (_, at) = self.first_responder(from, include_host)?;
+        Some(at)
+    }
+
+    /// As [`Self::first_reply`], with the name of that host.
+    #[must_use]
+    pub fn first_responder(
+        &self,
+        from: Instant,
+        include_host: impl Fn(&str) -> bool,
+    ) -> Option<(String, Instant)> {
         let history = lock(&self.0);
-        let spans = history
+        let first = history
             .spans
             .iter()
-            .filter(|span| span.to >= from && include_host(&history.hosts[span.host]));
-        spans.map(|span| span.from.max(from)).min()
+            .filter(|span| span.to >= from && include_host(&history.hosts[span.host]))
+            .min_by_key(|span| span.from)?;
+        Some((history.hosts[first.host].clone(), first.from.max(from)))
     }
 
     /// The advertisements sent in `[from, to]`.

@@ -474,18 +474,8 @@ impl Demo<'_> {
     fn successor(&self, since: Instant, holder: usize, timeout: Duration) -> Result<String> {
         let holder = self.name(holder);
         while since.elapsed() < timeout {
-            if let Some(at) = self
-                .topology
-                .observer
-                .first_reply(since, |name| name != holder)
-            {
-                let by = self
-                    .topology
-                    .observer
-                    .owners()
-                    .into_iter()
-                    .find(|name| name != holder)
-                    .unwrap_or_default();
+            let observer = &self.topology.observer;
+            if let Some((by, at)) = observer.first_responder(since, |name| name != holder) {
                 return Ok(format!(
                     "{by} takes over after {}",
                     milliseconds(at.saturating_duration_since(since))
