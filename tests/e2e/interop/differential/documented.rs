@@ -3,10 +3,11 @@
 //! A difference is excused only if hamesh warns about it. A warning excuses one address, or one
 //! kind of value in one script or service.
 
+use super::from_hamesh::service_subject;
 use anyhow::Result;
-use hamesh_config::Diagnostic;
+use hamesh_config::{Config, Diagnostic};
 use regex::Regex;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Parts of warnings after which a line has another value, with a regular expression for the value.
 /// Its first group is the text before the value. Both programs must have the rest of the line.
@@ -54,6 +55,8 @@ const DROPPED_ADDRESSES: &[(&str, &str)] = &[
 pub struct DocumentedDifferences {
     changed_values: Vec<ChangedValue>,
     dropped_lines: Vec<Regex>,
+    /// The name of the service behind each subject. A `virtual_server_group` has several subjects.
+    services: BTreeMap<String, String>,
 }
 
 /// An entry of [`CHANGED_VALUES`] about which hamesh has warned.
@@ -65,10 +68,21 @@ struct ChangedValue {
 }
 
 impl DocumentedDifferences {
-    pub fn new(warnings: &[Diagnostic]) -> Result<Self> {
+    pub fn new(config: &Config) -> Result<Self> {
         let mut differences = Self::default();
+        for (name, service) in &config.services {
+            for key in &service.listen {
+                differences
+                    .services
+                    .insert(service_subject(*key), name.to_string());
+            }
+        }
+
         for (text, value) in CHANGED_VALUES {
-            let matching = warnings.iter().filter(|it| it.message.contains(text));
+            let matching = config
+                .warnings
+                .iter()
+                .filter(|it| it.message.contains(text));
             let warnings = matching.count();
             if warnings > 0 {
                 differences.changed_values.push(ChangedValue {
@@ -79,7 +93,7 @@ impl DocumentedDifferences {
             }
         }
 
-        for Diagnostic { message, .. } in warnings {
+        for Diagnostic { message, .. } in &config.warnings {
             let address = message.split('`').nth(1).unwrap_or_default();
             for (text, line) in DROPPED_ADDRESSES {
                 if message.contains(text) {
@@ -114,8 +128,9 @@ impl DocumentedDifferences {
                 continue;
             }
 
+            let object = self.find_object(keepalived);
             let value = &mut self.changed_values[index];
-            value.objects.insert(find_object(keepalived).to_owned());
+            value.objects.insert(object);
             is_explained &= value.objects.len() <= value.warnings;
         }
         is_explained
@@ -131,14 +146,20 @@ impl DocumentedDifferences {
         }
         rest
     }
+
+    /// Returns the script or the service that `line` describes. One setting can affect several
+    /// lines: instances share scripts, and checks inherit from their service.
+    fn find_object(&self, line: &str) -> String {
+        if let Some((_, script)) = line.split_once(": track script ") {
+            return text_before(script, " interval ").to_owned();
+        }
+
+        let subject = text_before(line, ", server ");
+        let service = self.services.get(subject).map_or(subject, String::as_str);
+        service.to_owned()
+    }
 }
 
-/// Returns the script or the service that `line` describes. One setting can affect several lines:
-/// instances share scripts, and checks inherit from their service.
-fn find_object(line: &str) -> &str {
-    let (start, end) = match line.split_once(": track script ") {
-        Some((_, script)) => (script, " interval "),
-        None => (line, ", server "),
-    };
-    start.split_once(end).map_or(start, |(object, _)| object)
+fn text_before<'a>(text: &'a str, separator: &str) -> &'a str {
+    text.split_once(separator).map_or(text, |(start, _)| start)
 }

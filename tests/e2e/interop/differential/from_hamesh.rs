@@ -164,8 +164,13 @@ fn add_tracks(effect: &mut Effect, subject: &str, instance: &InstanceConfig, con
     }
 }
 
+/// The start of each line about the virtual service `key`.
+pub fn service_subject(key: ServiceKey) -> String {
+    format!("service {key}")
+}
+
 fn add_service(effect: &mut Effect, key: ServiceKey, service: &ServiceConfig) {
-    let subject = format!("service {key}");
+    let subject = service_subject(key);
     effect.add(&subject, "scheduler", service.scheduler);
     effect.add(
         &subject,

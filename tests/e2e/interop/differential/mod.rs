@@ -13,7 +13,7 @@ use crate::harness::{TestCase, seed};
 use anyhow::{Context, Result, ensure};
 use documented::DocumentedDifferences;
 use effect::Effect;
-use hamesh_config::Diagnostic;
+use hamesh_config::{Config, Diagnostic};
 use oracle::{Oracle, Run};
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -147,7 +147,7 @@ impl Tally {
         };
         self.accepted += 1;
         let actual = from_hamesh::effect(&config);
-        let differences = find_differences(&expected, &actual, &config.warnings)?;
+        let differences = find_differences(&expected, &actual, &config)?;
         if differences.is_empty() {
             self.same_effect += 1;
         } else if differences.iter().all(|difference| difference.is_excused) {
@@ -200,9 +200,9 @@ impl<'a> Difference<'a> {
 fn find_differences<'a>(
     keepalived: &'a Effect,
     hamesh: &'a Effect,
-    warnings: &[Diagnostic],
+    config: &Config,
 ) -> Result<Vec<Difference<'a>>> {
-    let mut documented = DocumentedDifferences::new(warnings)?;
+    let mut documented = DocumentedDifferences::new(config)?;
     let mut unpaired: Vec<_> = hamesh.without(keepalived).collect();
 
     let mut differences = Vec::new();
