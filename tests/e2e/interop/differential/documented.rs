@@ -1,7 +1,7 @@
 //! The intended differences from keepalived, which `deploy/docs/reference/keepalived.md` lists.
 //!
-//! A difference is excused only if hamesh warns about it. A warning excuses one address, or one
-//! kind of value in one script or service.
+//! A difference is excused only if hamesh warns about it. A warning excuses one missing line, or
+//! one kind of value in one script or service.
 
 use super::from_hamesh::service_subject;
 use anyhow::Result;
@@ -22,7 +22,7 @@ const CHANGED_VALUES: &[(&str, &str)] = &[
     ),
     (
         "only the `host` blocks are checked",
-        r"(: check SMTP_CHECK) .*",
+        r"(: check SMTP_CHECK .*) timeout \S+",
     ),
     (
         "keepalived 2.2.7 rounds",
@@ -40,7 +40,7 @@ const CHANGED_VALUES: &[(&str, &str)] = &[
 
 /// Parts of warnings after which hamesh lacks a line, with a regular expression for that line. `IP`
 /// stands for the address that the warning quotes.
-const DROPPED_ADDRESSES: &[(&str, &str)] = &[
+const DROPPED_LINES: &[(&str, &str)] = &[
     (
         "is in two instances",
         "^instance .*: (excluded )?address IP/",
@@ -48,6 +48,8 @@ const DROPPED_ADDRESSES: &[(&str, &str)] = &[
     ("is also in `static_ipaddress`", "^static: address IP/"),
     ("is a VIP of this instance; advertisements", ": source IP$"),
     ("is a VIP of this instance; the peer", ": peer IP$"),
+    // keepalived also runs the enclosing check.
+    ("only the `host` blocks are checked", ": check SMTP_CHECK "),
 ];
 
 /// The differences that the warnings about one file explain.
@@ -74,7 +76,7 @@ impl DocumentedDifferences {
             for key in &service.listen {
                 differences
                     .services
-                    .insert(service_subject(*key), name.to_string());
+                    .insert(service_subject(*key), name.clone());
             }
         }
 
@@ -95,7 +97,7 @@ impl DocumentedDifferences {
 
         for Diagnostic { message, .. } in &config.warnings {
             let address = message.split('`').nth(1).unwrap_or_default();
-            for (text, line) in DROPPED_ADDRESSES {
+            for (text, line) in DROPPED_LINES {
                 if message.contains(text) {
                     let line = line.replace("IP", &regex::escape(address));
                     differences.dropped_lines.push(Regex::new(&line)?);
@@ -106,11 +108,14 @@ impl DocumentedDifferences {
         Ok(differences)
     }
 
-    /// Whether hamesh may lack keepalived's `line`.
-    pub fn is_dropped(&self, line: &str) -> bool {
-        self.dropped_lines
-            .iter()
-            .any(|pattern| pattern.is_match(line))
+    /// Assigns a warning to a `line` that only keepalived has. Returns `false` if none is left.
+    pub fn assign_warning_to_dropped(&mut self, line: &str) -> bool {
+        let Some(index) = self.dropped_lines.iter().position(|it| it.is_match(line)) else {
+            return false;
+        };
+
+        self.dropped_lines.remove(index);
+        true
     }
 
     /// Whether two lines are equal, except for the values about which hamesh has warned.

@@ -211,7 +211,7 @@ fn find_differences<'a>(
             .iter()
             .position(|other| documented.are_counterparts(line, other));
         let Some(index) = counterpart else {
-            let is_excused = documented.is_dropped(line);
+            let is_excused = documented.assign_warning_to_dropped(line);
             differences.push(Difference::new("keepalived", line, is_excused));
             continue;
         };
