@@ -157,10 +157,13 @@ impl PairLog {
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use hamesh_state::command::{ClusterId, NewMember, Role};
+    use hamesh_state::command::{ClusterId, Leadership, NewMember, Role};
+    use hamesh_state::membership::Membership;
     use hamesh_state::state::{Cluster, State};
     use std::sync::Arc;
 
+    pub(crate) const LOCAL: NodeId = NodeId(1);
+    pub(crate) const PEER: NodeId = NodeId(2);
     pub(crate) const NEXT_EPOCH: ClusterEpoch = ClusterEpoch {
         counter: 2,
         first_token: 1_000_000,
@@ -192,22 +195,27 @@ pub(crate) mod tests {
         }
     }
 
-    fn next_epoch(node: u64, latest_seen: ClusterEpoch) -> ClusterEpoch {
-        let member = NewMember {
-            name: String::new(),
+    /// The view of a pair of [`LOCAL`] and [`PEER`], which are named "lb1" and "lb2".
+    pub(crate) fn pair_view(voter: NodeId) -> ClusterView {
+        let member = |node: NodeId| NewMember {
+            name: format!("lb{}", node.0),
             role: Role::Director,
             rack: String::new(),
             address: ([192, 0, 2, 1], 7112).into(),
             key: [0; 32],
         };
-        let members = [(NodeId(1), member.clone()), (NodeId(2), member)];
+        let members = [LOCAL, PEER].map(|node| (node, member(node)));
         let cluster = Cluster::new(ClusterId(1), String::new(), ClusterEpoch::FIRST);
-        let view = ClusterView {
-            state: Arc::new(State::from_members(cluster, members.into())),
-            ..ClusterView::default()
-        };
 
-        let log = PairLog::new(&view, NodeId(node), latest_seen, WallTime::ZERO);
+        ClusterView {
+            state: Arc::new(State::from_members(cluster, members.into())),
+            effective: Membership::with_sole_voter(Leadership::default(), 1, voter, [LOCAL, PEER]),
+            ..ClusterView::default()
+        }
+    }
+
+    fn next_epoch(node: u64, latest_seen: ClusterEpoch) -> ClusterEpoch {
+        let log = PairLog::new(&pair_view(LOCAL), NodeId(node), latest_seen, WallTime::ZERO);
         log.unwrap().next_epoch
     }
 

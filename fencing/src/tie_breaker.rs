@@ -9,7 +9,9 @@
 //! "Tie-breaker" in the [crate documentation](crate).
 //!
 //! While the peer is connected, each director regularly tests the tie-breaker in a [`Rehearsal`].
+//! The daemon and the simulator use the state machine through its [`driver`].
 
+pub mod driver;
 mod rehearsal;
 mod timing;
 

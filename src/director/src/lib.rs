@@ -75,6 +75,7 @@ use hamesh_fencing::holder::{self, Holder, LeaseTiming};
 use hamesh_fencing::message::Message;
 use hamesh_fencing::placement::LanReachability;
 use hamesh_fencing::record::LeaseRecord;
+use hamesh_fencing::tie_breaker::Fitness;
 use hamesh_model::InstanceName;
 use hamesh_model::link::Link;
 use hamesh_state::command::{FencingToken, GroupDefinition, GroupName, NodeId};
@@ -82,6 +83,7 @@ use hamesh_state::state::State;
 use hamesh_vrrp::address_lists::AddressLists;
 use hamesh_vrrp::router;
 use host_routes::IncomingRoutes;
+use instance::Instance;
 use instances::Instances;
 use lan::conflicts::Conflicts;
 use lan::peers::Peers;
@@ -366,6 +368,19 @@ impl Director {
     /// The lease holder, for inspection.
     pub fn holder(&self) -> &Holder {
         self.leases.holder()
+    }
+
+    /// How useful this director would be without its peer, for the tie-breaker.
+    pub fn fitness(&self) -> Fitness {
+        if self.instances.iter().any(Instance::is_master) {
+            Fitness::Ready
+        } else if !self.instances.iter().any(Instance::is_available) {
+            Fitness::Faulty
+        } else if self.cluster.is_drained(self.node) {
+            Fitness::Drained
+        } else {
+            Fitness::Ready
+        }
     }
 
     /// The director's knowledge of its LANs, for the tie-breaker.

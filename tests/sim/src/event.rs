@@ -9,7 +9,6 @@ use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::message::Message as LeaseMessage;
 use hamesh_fencing::pair::EpochChange;
 use hamesh_fencing::power::Answer;
-use hamesh_fencing::tie_breaker::Beacon;
 use hamesh_state::command::{Command, Leadership, LogOrigin, NodeId};
 use hamesh_state::log_choice::LogSummary;
 
@@ -64,9 +63,8 @@ pub enum PairEvent {
     Timer,
     /// The peer's handshake, which is exchanged even between different logs, and its send time.
     Hello(LogSummary, Time),
-    Beacon(Beacon),
-    /// A beacon of the peer's rehearsal.
-    RehearsalBeacon,
+    /// The tag of a beacon, or of the peer's rehearsal.
+    Beacon([u8; 6]),
     /// The gateway has answered a probe that was sent at this time.
     GatewayAnswer(LeaseInstant),
     /// The run of the fence agent with this identifier has ended.

@@ -10,7 +10,7 @@ use crate::kernel::Kernel;
 use crate::log::{Disk, Snapshot};
 use crate::networks::Networks;
 use crate::node::Node;
-use crate::pair::Mechanism;
+use crate::pair::{GATEWAY, Mechanism};
 use crate::settings::Settings;
 use crate::version::Version;
 use hamesh_state::command::{
@@ -310,7 +310,7 @@ fn initial_disk(env: &mut Environment, ids: &[NodeId], voters: usize) -> Disk {
         }
     }
     if env.pair == Some(Mechanism::TieBreaker) {
-        let address = Some(Ipv4Addr::new(10, 0, 0, 254).into());
+        let address = Some(GATEWAY);
         commands.push(Command::SetTieBreaker { address });
     }
 

@@ -6,7 +6,6 @@ use super::peers::Peers;
 use crate::instance::Instance;
 use crate::instances::Instances;
 use hamesh_fencing::clock::LeaseInstant;
-use hamesh_fencing::tie_breaker::Fitness;
 use hamesh_model::address::Mac;
 use hamesh_state::command::Family;
 use std::net::IpAddr;
@@ -30,19 +29,6 @@ pub struct LanView<'a> {
 }
 
 impl<'a> LanView<'a> {
-    /// Returns how useful this director would be without its peer.
-    pub fn fitness(self, is_drained: bool) -> Fitness {
-        if self.instances.iter().any(Instance::is_master) {
-            Fitness::Ready
-        } else if !self.instances.iter().any(Instance::is_available) {
-            Fitness::Faulty
-        } else if is_drained {
-            Fitness::Drained
-        } else {
-            Fitness::Ready
-        }
-    }
-
     /// Returns the port through which `host` can be probed, if it is on the LAN of a VRRP instance.
     ///
     /// A link-local host is assumed to be on the first IPv6 LAN.

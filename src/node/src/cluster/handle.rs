@@ -34,17 +34,17 @@ impl ClusterHandle {
         self.raft.view().borrow().log_status != LogStatus::Unstored
     }
 
-    /// Returns the latest of `known` and the epochs of the directors that have another log.
-    pub fn latest_epoch(&self, known: ClusterEpoch) -> ClusterEpoch {
-        let mut latest = known;
+    /// Returns the latest epoch of the directors that have another log.
+    pub fn other_epoch(&self) -> Option<ClusterEpoch> {
+        let mut epochs = Vec::new();
         for refusal in self.mesh.refused_by().borrow().values() {
             if let HandshakeRefusal::OtherLog { expected, .. } = refusal.reason
                 && refusal.role == Role::Director
             {
-                latest = latest.later(expected.epoch);
+                epochs.push(expected.epoch);
             }
         }
 
-        latest
+        epochs.into_iter().reduce(ClusterEpoch::later)
     }
 }

@@ -4,7 +4,7 @@
 use super::error::FailoverError;
 use super::executor::Executor;
 use super::gate_driver::GateStatus;
-use super::lease_service::{LeaseInputs, LeaseService};
+use super::lease_service::{LeaseInputs, LeaseRequest, LeaseService};
 use crate::host::privsep::ReportWriter;
 use crate::host::privsep::bind_quic_port;
 use futures_util::future::OptionFuture;
@@ -237,9 +237,13 @@ impl EventLoop {
     }
 
     fn on_datagram(&mut self, datagram: &Datagram) {
-        let message = self.leases.receive(datagram);
-        if let Some(executor) = &mut self.executor {
-            executor.on_datagram(&self.leases, datagram.from, message);
+        let Some(request) = LeaseRequest::decode(datagram) else {
+            return;
+        };
+
+        match &mut self.executor {
+            Some(executor) => executor.on_message(&mut self.leases, datagram, request),
+            None => drop(self.leases.receive(datagram, request)),
         }
     }
 

@@ -9,13 +9,13 @@ use super::cpu_budget::CpuBudget;
 use super::error::FailoverError;
 use super::fault_injection::kill_point;
 use super::gate_driver::{GateDriver, GateStatus};
-use super::lease_service::{LeaseInputs, LeaseService, is_due};
+use super::lease_service::{LeaseInputs, LeaseRequest, LeaseService, is_due};
 use super::netlink::{Netlink, Request, Response};
 use super::off_lan_file;
 use super::resume::{self, AddressListFile, OpenLink, PreparedHost};
 use super::rx::PacketQueues;
 use super::sockets::LinkSockets;
-use super::tie_breaker::{Parts, TieBreakerDriver};
+use super::tie_breaker::{Parts, TieBreakerIo};
 use super::tx::Transmitter;
 use crate::host::privsep::{Report, ReportWriter};
 use hamesh_balancer::lvs::Lvs;
@@ -30,10 +30,10 @@ use hamesh_fencing::message::Message;
 use hamesh_fencing::pair::EpochChange;
 use hamesh_fencing::{grantor, tie_breaker};
 use hamesh_gate::{Gate, lease_now};
+use hamesh_mesh::transport::Datagram;
 use hamesh_mesh::wall_now;
 use hamesh_model::InstanceName;
 use hamesh_state::ClusterView;
-use hamesh_state::command::NodeId;
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -80,7 +80,7 @@ struct SearchRequest {
 /// Owns the director, and connects it to the gate, the netlink thread and the LAN.
 pub(super) struct Executor {
     director: Director,
-    tie_breaker: TieBreakerDriver,
+    tie_breaker: TieBreakerIo,
     /// True before the first time slice, and if the last one ended before the director was idle.
     has_pending_actions: bool,
     budget: CpuBudget,
@@ -127,8 +127,7 @@ impl Executor {
             .map_err(FailoverError::io("start the netlink thread"))?;
 
         let off_lan = off_lan_file::open(&config.node.data_dir);
-        let tie_breaker =
-            TieBreakerDriver::new(inputs, config.clone(), outputs.epoch_change.clone());
+        let tie_breaker = TieBreakerIo::new(inputs, &config, outputs.epoch_change.clone());
 
         let gate = host.gate.as_ref();
         let setup = Setup {
@@ -193,31 +192,34 @@ impl Executor {
     /// Passes a new replicated state to the gate driver, the tie-breaker and the director.
     pub(super) fn on_view(&mut self, leases: &LeaseService, view: ClusterView) {
         self.gate_driver.set_format_level(view.state.format_level());
-        self.with_tie_breaker(leases, |driver, parts| driver.on_view(parts, &view));
+        self.with_tie_breaker(leases, |tie_breaker, parts| {
+            tie_breaker.on_view(parts, &view)
+        });
         self.handle_event(Event::Applied(view.applied, view.state, view.effective));
     }
 
-    /// Handles a datagram from a member. `message` is `None` if the voter or the grantor has
-    /// consumed it.
-    pub(super) fn on_datagram(
+    /// Passes a lease message to the tie-breaker, and then to the part that it is for.
+    pub(super) fn on_message(
         &mut self,
-        leases: &LeaseService,
-        from: NodeId,
-        message: Option<Message>,
+        leases: &mut LeaseService,
+        datagram: &Datagram,
+        request: LeaseRequest,
     ) {
-        self.with_tie_breaker(leases, |driver, parts| {
-            driver.on_datagram(parts, from, message.as_ref());
+        let from = datagram.from;
+        self.with_tie_breaker(leases, |tie_breaker, parts| {
+            tie_breaker.on_message(parts, from, &request.message);
         });
-        if let Some(message) = message {
+
+        if let Some(message) = leases.receive(datagram, request) {
             self.handle_event(Event::Message(from, message));
         }
     }
 
-    /// Calls `step` with the tie-breaker's driver and the parts of this thread that it borrows.
+    /// Calls `step` with the tie-breaker and the parts of this thread that it borrows.
     fn with_tie_breaker(
         &mut self,
         leases: &LeaseService,
-        step: impl FnOnce(&mut TieBreakerDriver, &mut Parts<'_>),
+        step: impl FnOnce(&mut TieBreakerIo, &mut Parts<'_>),
     ) {
         let mut parts = Parts {
             leases,
@@ -344,7 +346,7 @@ impl Executor {
     /// Runs the director for at most one time slice, and then the tie-breaker.
     pub(super) fn run_slice(&mut self, leases: &mut LeaseService, reports: &mut ReportWriter) {
         self.run_director(leases, reports);
-        self.with_tie_breaker(leases, TieBreakerDriver::poll);
+        self.with_tie_breaker(leases, TieBreakerIo::poll);
     }
 
     /// Feeds the queued inputs to the director, and performs its actions for up to one time slice.
@@ -606,7 +608,7 @@ fn lease_timing(config: &Config) -> LeaseTiming {
 }
 
 /// Passes a received packet to the director. The tie-breaker also gets ARP and NDP packets.
-fn deliver(director: &mut Director, tie_breaker: &mut TieBreakerDriver, packet: Event) {
+fn deliver(director: &mut Director, tie_breaker: &mut TieBreakerIo, packet: Event) {
     if let Event::Neighbour(packet) = &packet {
         tie_breaker.on_neighbour(director.lan_view(), packet);
     }

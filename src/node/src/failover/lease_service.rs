@@ -7,6 +7,7 @@ use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::grantor::{self, Grantor};
 use hamesh_fencing::holder::STANDBY_ROUND;
 use hamesh_fencing::message::Message;
+use hamesh_fencing::tie_breaker::driver::PeerContact;
 use hamesh_fencing::voter::{self, Voter};
 use hamesh_gate::lease_now;
 use hamesh_kernel::thread::lock;
@@ -15,7 +16,7 @@ use hamesh_mesh::transport::{
     DATAGRAM_LIMIT, Datagram, LeaseEndpoint, PeerConnectivity, SendError,
 };
 use hamesh_state::ClusterView;
-use hamesh_state::codec::WIRE;
+use hamesh_state::codec::{FormatLevel, WIRE};
 use hamesh_state::command::{ClusterEpoch, Command, GroupName, Leadership, NodeId};
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -36,6 +37,25 @@ pub struct LeaseInputs {
     /// Commands for the leader. A command with a leadership may only be proposed under that
     /// leadership.
     pub proposals: mpsc::UnboundedSender<QueuedProposal>,
+}
+
+/// The contents of a received datagram.
+pub(super) struct LeaseRequest {
+    pub(super) message: Message,
+    /// The format level for the reply.
+    level: FormatLevel,
+}
+
+impl LeaseRequest {
+    /// Returns `None` if `datagram` is invalid.
+    pub(super) fn decode(datagram: &Datagram) -> Option<Self> {
+        let Datagram { from, bytes, .. } = datagram;
+        let (message, level) = WIRE
+            .decode_request(bytes, DATAGRAM_LIMIT)
+            .inspect_err(|error| tracing::debug!(%from, %error, "invalid lease message"))
+            .ok()?;
+        Some(Self { message, level })
+    }
 }
 
 /// Sends and receives lease messages, and drives the voter and the grantor.
@@ -74,12 +94,13 @@ impl LeaseService {
 
     /// Handles a datagram for the voter or the grantor, or returns the message if it is for the
     /// director.
-    pub(super) fn receive(&mut self, datagram: &Datagram) -> Option<Message> {
-        let Datagram { from, via, bytes } = datagram;
-        let (message, level) = WIRE
-            .decode_request(bytes, DATAGRAM_LIMIT)
-            .inspect_err(|error| tracing::debug!(%from, %error, "invalid lease message"))
-            .ok()?;
+    pub(super) fn receive(
+        &mut self,
+        datagram: &Datagram,
+        request: LeaseRequest,
+    ) -> Option<Message> {
+        let Datagram { from, via, .. } = datagram;
+        let LeaseRequest { message, level } = request;
 
         match message {
             Message::Renew(_) | Message::SessionQuery(_) => {
@@ -142,24 +163,23 @@ impl LeaseService {
         lock(&self.inputs.voter).handle(lease_now(), voter::Event::PromisesUntil(deadline));
     }
 
-    /// Whether this node is connected to `node` on the mesh port.
-    pub(super) fn is_on_mesh(&self, node: NodeId) -> bool {
+    /// The connection on the mesh port to the other director of a pair.
+    pub(super) fn peer_contact(&self) -> PeerContact {
         let connectivity = self.inputs.cluster.mesh.connectivity();
-        connectivity
-            .borrow()
-            .get(&node)
-            .is_some_and(|peer| peer.outgoing.is_some())
+        let peers = connectivity.borrow();
+
+        if !PeerConnectivity::participating_peers(&peers).is_empty() {
+            PeerContact::Usable
+        } else if peers.values().any(|peer| peer.outgoing.is_some()) {
+            PeerContact::Connected
+        } else {
+            PeerContact::Absent
+        }
     }
 
-    /// Whether a member with a usable log is connected on the mesh port.
-    pub(super) fn has_usable_peer(&self) -> bool {
-        let connectivity = self.inputs.cluster.mesh.connectivity();
-        !PeerConnectivity::participating_peers(&connectivity.borrow()).is_empty()
-    }
-
-    /// See [`ClusterHandle::latest_epoch`].
-    pub(super) fn latest_epoch(&self, known: ClusterEpoch) -> ClusterEpoch {
-        self.inputs.cluster.latest_epoch(known)
+    /// See [`ClusterHandle::other_epoch`].
+    pub(super) fn other_epoch(&self) -> Option<ClusterEpoch> {
+        self.inputs.cluster.other_epoch()
     }
 
     /// Passes a new replicated state to the lease port and the grantor.

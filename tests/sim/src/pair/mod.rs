@@ -5,6 +5,7 @@ mod power;
 mod tie_breaker;
 
 pub use power::AGENT_TIME;
+pub use tie_breaker::GATEWAY;
 
 use crate::clocks::Time;
 use crate::disk;
@@ -26,7 +27,7 @@ use hamesh_state::log_choice::{
 };
 use power::PowerDriver;
 use std::time::Duration;
-use tie_breaker::TieBreakerDriver;
+use tie_breaker::TieBreakerIo;
 
 /// How often a director dials a peer that has another log.
 const DIAL_INTERVAL: Duration = Duration::from_millis(250);
@@ -67,8 +68,8 @@ pub struct PairDirector {
     started_at: Time,
     driver: Driver,
     timer: Timer,
-    /// The latest epoch that this process has seen outside its log.
-    latest_epoch: ClusterEpoch,
+    /// The epoch that the peer has last presented for another log.
+    other_epoch: Option<ClusterEpoch>,
     grace: QuorumGrace,
     dial_at: Time,
     /// The earliest time of the next attempt to change the epoch.
@@ -78,7 +79,7 @@ pub struct PairDirector {
 
 enum Driver {
     PowerFencing(Box<PowerDriver>),
-    TieBreaker(Box<TieBreakerDriver>),
+    TieBreaker(Box<TieBreakerIo>),
 }
 
 /// The facts that either driver needs for an event.
@@ -86,6 +87,7 @@ enum Driver {
 struct Inputs<'a> {
     director: &'a Director,
     log: PairLog,
+    other_epoch: Option<ClusterEpoch>,
     now: LeaseInstant,
 }
 
@@ -95,18 +97,18 @@ impl PairDirector {
         let peer = *peer.expect("a pair has two directors");
         let driver = match mechanism {
             Mechanism::PowerFencing => Driver::PowerFencing(Box::new(PowerDriver::new(peer, pid))),
-            Mechanism::TieBreaker => Driver::TieBreaker(Box::new(TieBreakerDriver::new(peer))),
+            Mechanism::TieBreaker => {
+                Driver::TieBreaker(Box::new(TieBreakerIo::new(env, host, peer)))
+            }
         };
 
-        let followed = host.followed_log.epoch;
-        let mandate = host.pair_files.mandate;
         Self {
             pid,
             peer,
             started_at: env.now,
             driver,
             timer: Timer::default(),
-            latest_epoch: mandate.map_or(followed, |mandate| mandate.epoch.later(followed)),
+            other_epoch: None,
             grace: QuorumGrace::default(),
             dial_at: env.now,
             change_epoch_at: env.now,
@@ -159,20 +161,13 @@ impl PairDirector {
             (PairEvent::Beacon(beacon), Driver::TieBreaker(driver)) => {
                 driver.on_beacon(now, beacon);
             }
-            (PairEvent::RehearsalBeacon, Driver::TieBreaker(driver)) => driver.send_echo(cx),
             (PairEvent::GatewayAnswer(sent_at), Driver::TieBreaker(driver)) => {
-                driver.on_answer(now, sent_at);
+                driver.on_answer(inputs, sent_at);
             }
             (PairEvent::AgentExit(run), Driver::PowerFencing(driver)) => {
                 driver.on_agent_exit(cx, run);
             }
-            (
-                PairEvent::Beacon(_)
-                | PairEvent::RehearsalBeacon
-                | PairEvent::GatewayAnswer(_)
-                | PairEvent::AgentExit(_),
-                _,
-            ) => {}
+            (PairEvent::Beacon(_) | PairEvent::GatewayAnswer(_) | PairEvent::AgentExit(_), _) => {}
         }
     }
 
@@ -191,7 +186,10 @@ impl PairDirector {
             }
             Driver::TieBreaker(driver) => {
                 driver.update(cx, inputs);
-                (driver.epoch_change(now), driver.next_delay(now))
+                (
+                    driver.epoch_change(),
+                    driver.next_delay(now).unwrap_or(DIAL_INTERVAL),
+                )
             }
         };
 
@@ -210,10 +208,15 @@ impl PairDirector {
         now: LeaseInstant,
     ) -> Inputs<'a> {
         let view = cx.replica.view();
-        let log = PairLog::new(&view, cx.host.id, self.latest_epoch, cx.env.wall_time());
+        let followed = cx.host.followed_log.epoch;
+        let latest = self
+            .other_epoch
+            .map_or(followed, |other| other.later(followed));
+        let log = PairLog::new(&view, cx.host.id, latest, cx.env.wall_time());
         Inputs {
             director,
             log: log.expect("the cluster is a pair"),
+            other_epoch: self.other_epoch,
             now,
         }
     }
@@ -349,7 +352,7 @@ impl PairDirector {
         if other.origin == local.origin {
             return;
         }
-        self.latest_epoch = self.latest_epoch.later(other.epoch);
+        self.other_epoch = Some(other.epoch);
 
         let is_in_grace = self.grace.end().is_some();
         match choose(local, other, Listing::Member, is_in_grace) {

@@ -1,167 +1,166 @@
-//! Runs the real [`TieBreaker`] on the simulated LAN, whose gateway is [`NO_NODE`].
+//! Performs the actions of the tie-breaker's [`Driver`] on the simulated LAN, whose gateway is
+//! [`NO_NODE`].
 
-use super::{Inputs, promise, send};
-use crate::environment::NO_NODE;
+use super::{Inputs, send};
+use crate::environment::{Environment, NO_NODE};
 use crate::event::{Message, PairEvent, ProcessEvent};
 use crate::executor::Context;
+use crate::host::Host;
 use hamesh_fencing::clock::LeaseInstant;
-use hamesh_fencing::message::{Carrier, Message as LeaseMessage, Ping};
+use hamesh_fencing::message::{Carrier, Message as LeaseMessage};
 use hamesh_fencing::pair::EpochChange;
-use hamesh_fencing::tie_breaker::{Beacon, Conditions, ProbeKind, Responder, Stage, TieBreaker};
+use hamesh_fencing::tie_breaker::driver::{self, Action, Driver, PeerContact, Reply, Setup};
+use hamesh_fencing::tie_breaker::{Responder, Stage};
 use hamesh_fencing::voter;
-use hamesh_state::command::NodeId;
+use hamesh_state::ClusterView;
+use hamesh_state::command::{ClusterId, NodeId};
+use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
-pub(super) struct TieBreakerDriver {
+/// The address of the tie-breaker.
+pub const GATEWAY: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 254));
+
+pub(super) struct TieBreakerIo {
     peer: NodeId,
-    /// `None` until the first [`Self::update`].
-    machine: Option<TieBreaker>,
+    driver: Driver,
+    /// The last view that the driver has received.
+    view: ClusterView,
+    epoch_change: Option<EpochChange>,
 }
 
-impl TieBreakerDriver {
-    pub(super) fn new(peer: NodeId) -> Self {
+impl TieBreakerIo {
+    pub(super) fn new(env: &Environment, host: &Host, peer: NodeId) -> Self {
+        let driver = Driver::new(Setup {
+            node: host.id,
+            incarnation: host.incarnation,
+            cluster: ClusterId(1),
+            followed_epoch: host.followed_log.epoch,
+            stored_mandate: host.pair_files.mandate,
+            ttl: host.settings().profile.ttl,
+            has_power_fencing: false,
+            close_delay: env.close_delay,
+        });
+
         Self {
             peer,
-            machine: None,
+            driver,
+            view: ClusterView::default(),
+            epoch_change: None,
         }
     }
 
     pub(super) fn is_ready(&self, now: LeaseInstant) -> bool {
-        self.machine.as_ref().is_some_and(|machine| {
-            let status = machine.status(now);
+        self.driver.status(now).is_some_and(|status| {
             status.stage == Stage::Connected
                 && status.is_answering
                 && matches!(status.last_rehearsal, Some(Ok(_)))
         })
     }
 
-    pub(super) fn epoch_change(&self, now: LeaseInstant) -> Option<EpochChange> {
-        self.machine.as_ref()?.epoch_change(now)
+    pub(super) fn epoch_change(&self) -> Option<EpochChange> {
+        self.epoch_change
     }
 
-    pub(super) fn next_delay(&self, now: LeaseInstant) -> Duration {
-        let deadline = self.machine.as_ref().map(TieBreaker::next_deadline);
-        deadline.map_or(Duration::ZERO, |deadline| now.until(deadline))
+    pub(super) fn next_delay(&self, now: LeaseInstant) -> Option<Duration> {
+        Some(now.until(self.driver.next_deadline()?))
     }
 
-    /// Updates the conditions, stores the mandate, and passes it to the voter.
+    /// Passes on a changed view, and performs the driver's actions.
     pub(super) fn update(&mut self, cx: &mut Context<'_>, inputs: Inputs<'_>) {
-        let is_drained = cx.replica.raft.state.is_drained(cx.host.id);
-        let is_connected = cx.env.connected_peers(cx.host.id).contains(&self.peer);
-        let conditions = Conditions {
-            log: inputs.log,
-            fitness: inputs.director.lan_view().fitness(is_drained),
-            has_usable_peer: is_connected && !cx.env.rejoining.contains(&self.peer),
-            ttl: cx.host.settings().profile.ttl,
-            promise: promise(cx),
-        };
+        let view = cx.replica.view();
+        if view != self.view {
+            let facts = self.collect(cx, inputs);
+            self.driver.on_view(inputs.now, &view, facts);
+            self.view = view;
+        }
 
-        let files = &mut cx.host.pair_files;
-        let machine = self
-            .machine
-            .get_or_insert_with(|| TieBreaker::new(inputs.now, conditions, files.mandate));
-        machine.set_conditions(conditions);
-        files.mandate = machine.stored_mandate().or(files.mandate);
-
-        let deadline = machine.promises_until().unwrap_or_default();
-        cx.replica
-            .voter
-            .handle(inputs.now, voter::Event::PromisesUntil(deadline));
+        while let Some(action) = self.driver.poll_action(inputs.now) {
+            self.perform(cx, inputs.now, action);
+        }
     }
 
-    /// Sends the ping and the probe that are due.
     pub(super) fn on_timer(&mut self, cx: &mut Context<'_>, inputs: Inputs<'_>) {
-        let Some(machine) = &mut self.machine else {
-            return;
-        };
-        let id = cx.host.id;
-
         // The budget of the port delays a probe at times.
+        let mut ready_at = inputs.now;
         if cx.env.fault_occurs(20) {
-            machine.postpone_probe(inputs.now + cx.env.millis(0..130));
-        }
-        let round = machine.poll(inputs.now);
-
-        if round.ping && inputs.log.status.is_usable() {
-            let ping = LeaseMessage::Ping(Ping {
-                incarnation: cx.host.incarnation,
-                sent_at: inputs.now,
-            });
-            cx.env.send(id, self.peer, Message::Lease(ping));
+            ready_at = ready_at + cx.env.millis(0..130);
         }
 
-        let Some(probe) = round.probe else { return };
-        let beacon = match probe {
-            ProbeKind::Beacon(beacon) => Some(PairEvent::Beacon(beacon)),
-            ProbeKind::Rehearsal => Some(PairEvent::RehearsalBeacon),
-            ProbeKind::Idle => None,
+        let facts = self.collect(cx, inputs);
+        self.driver.on_timer(inputs.now, facts, |_| ready_at);
+    }
+
+    pub(super) fn receive(&mut self, cx: &Context<'_>, now: LeaseInstant, message: &Message) {
+        // A node with an unusable log has no connections on the lease port.
+        if let Message::Lease(message) = message
+            && cx.host.log_status().is_usable()
+        {
+            self.driver.on_message(now, self.peer, message);
+        }
+    }
+
+    pub(super) fn on_beacon(&mut self, now: LeaseInstant, tag: [u8; 6]) {
+        self.driver.on_tag(now, tag, Carrier::Probe);
+    }
+
+    pub(super) fn on_answer(&mut self, inputs: Inputs<'_>, sent_at: LeaseInstant) {
+        let reply = Reply {
+            host: GATEWAY,
+            responder: Responder {
+                mac: [2; 6],
+                is_on_director: false,
+            },
+            arrived_after: sent_at,
+            // The safety argument does not need advertisements, and they would hide its faults.
+            peer_advertised_at: None,
         };
-        if let Some(beacon) = beacon
+        self.driver.on_reply(inputs.now, reply);
+    }
+
+    fn collect(&self, cx: &Context<'_>, inputs: Inputs<'_>) -> driver::Inputs {
+        let peer = if !cx.env.connected_peers(cx.host.id).contains(&self.peer) {
+            PeerContact::Absent
+        } else if cx.env.rejoining.contains(&self.peer) {
+            PeerContact::Connected
+        } else {
+            PeerContact::Usable
+        };
+
+        driver::Inputs {
+            fitness: inputs.director.fitness(),
+            peer,
+            other_epoch: inputs.other_epoch,
+            wall_time: cx.env.wall_time(),
+        }
+    }
+
+    fn perform(&mut self, cx: &mut Context<'_>, now: LeaseInstant, action: Action) {
+        match action {
+            Action::Send(to, message) => cx.env.send(cx.host.id, to, Message::Lease(message)),
+            Action::Probe { beacon, .. } => self.probe(cx, now, beacon),
+            Action::StoreMandate(mandate) => cx.host.pair_files.mandate = Some(mandate),
+            Action::LimitPromises(deadline) => {
+                let event = voter::Event::PromisesUntil(deadline);
+                cx.replica.voter.handle(now, event);
+            }
+            Action::RequestEpochChange(change) => self.epoch_change = change,
+            Action::ScanNeighbours | Action::EndRehearsal(_) => {}
+        }
+    }
+
+    fn probe(&self, cx: &mut Context<'_>, now: LeaseInstant, beacon: Option<[u8; 6]>) {
+        let id = cx.host.id;
+        if let Some(tag) = beacon
             && !cx.env.is_lan_cut(id, self.peer)
         {
-            send(cx.env, self.peer, beacon);
+            send(cx.env, self.peer, PairEvent::Beacon(tag));
         }
+
         if !cx.env.is_lan_cut(id, NO_NODE) && !cx.env.is_lan_cut(NO_NODE, id) {
             // Longer than a beacon takes, even to a process that is resuming from a pause.
             let round_trip = cx.env.micros(1_000..5_000);
-            let answer = ProcessEvent::Pair(PairEvent::GatewayAnswer(inputs.now));
+            let answer = ProcessEvent::Pair(PairEvent::GatewayAnswer(now));
             cx.env.deliver(round_trip, id, None, answer);
         }
-    }
-
-    pub(super) fn receive(&mut self, cx: &mut Context<'_>, now: LeaseInstant, message: &Message) {
-        let (Some(machine), Message::Lease(message)) = (&mut self.machine, message) else {
-            return;
-        };
-        let id = cx.host.id;
-        if !cx.host.log_status().is_usable() {
-            return;
-        }
-
-        if let LeaseMessage::BeaconEcho(carrier) = message
-            && let Some(rehearsal) = machine.rehearsal()
-        {
-            rehearsal.on_echo(now, *carrier);
-        }
-
-        if let LeaseMessage::Ping(ping) = message {
-            if let Some(pong) = machine.on_ping(now, *ping) {
-                let pong = Message::Lease(LeaseMessage::Pong(pong));
-                cx.env.send(id, self.peer, pong);
-            }
-        } else if let LeaseMessage::Pong(pong) = message
-            && pong.ping.incarnation == cx.host.incarnation
-        {
-            machine.on_pong(now, *pong);
-        } else {
-            machine.on_message(now, cx.env.connected_peers(id).contains(&self.peer));
-        }
-    }
-
-    pub(super) fn on_beacon(&mut self, now: LeaseInstant, beacon: Beacon) {
-        if let Some(machine) = &mut self.machine {
-            machine.on_beacon(now, beacon);
-        }
-    }
-
-    pub(super) fn on_answer(&mut self, now: LeaseInstant, sent_at: LeaseInstant) {
-        let Some(machine) = &mut self.machine else {
-            return;
-        };
-
-        if let Some(rehearsal) = machine.rehearsal() {
-            let gateway = Responder {
-                mac: [2; 6],
-                is_on_director: false,
-            };
-            rehearsal.on_answer(now, gateway);
-        }
-        machine.on_answer(now, sent_at);
-    }
-
-    /// Reports a beacon of the peer's rehearsal.
-    pub(super) fn send_echo(&self, cx: &mut Context<'_>) {
-        let echo = Message::Lease(LeaseMessage::BeaconEcho(Carrier::Probe));
-        cx.env.send(cx.host.id, self.peer, echo);
     }
 }

@@ -275,7 +275,9 @@ impl PowerTask {
 
     /// Passes the current log to [`PowerFencing`], which it creates if necessary.
     fn update_log(&mut self) {
-        self.latest_epoch = self.cluster.latest_epoch(self.latest_epoch);
+        if let Some(other) = self.cluster.other_epoch() {
+            self.latest_epoch = self.latest_epoch.later(other);
+        }
         let view = self.view.borrow().clone();
         let Some(log) = PairLog::new(&view, self.cluster.node, self.latest_epoch, wall_now())
         else {

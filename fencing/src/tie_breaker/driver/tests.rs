@@ -1,0 +1,275 @@
+use super::*;
+use crate::clock::MAX_CLOSE_DELAY;
+use crate::pair::tests::{LOCAL, PEER, pair_view};
+use crate::tie_breaker::MANDATE_DURATION;
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+
+const GATEWAY: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 254));
+const SWITCH: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 253));
+const CLUSTER: ClusterId = ClusterId(1);
+const INCARNATION: u64 = 7;
+/// More rounds than a wait or a rehearsal takes.
+const LONG: u32 = 25;
+
+/// The state of a pair in which the process with `incarnation` is registered.
+fn view(tie_breaker: Option<IpAddr>, incarnation: u64) -> ClusterView {
+    let mut view = pair_view(LOCAL);
+    let state = Arc::make_mut(&mut view.state);
+    state.tie_breaker = tie_breaker;
+    state.members.get_mut(&LOCAL).unwrap().incarnation = incarnation;
+    view
+}
+
+fn ping(incarnation: u64, sent_at: LeaseInstant) -> Ping {
+    Ping {
+        incarnation,
+        sent_at,
+    }
+}
+
+/// The only voter of a pair.
+struct Director {
+    driver: Driver,
+    now: LeaseInstant,
+    inputs: Inputs,
+}
+
+impl Director {
+    fn new() -> Self {
+        let setup = Setup {
+            node: LOCAL,
+            incarnation: INCARNATION,
+            cluster: CLUSTER,
+            followed_epoch: ClusterEpoch::FIRST,
+            stored_mandate: None,
+            ttl: Duration::from_secs(1),
+            has_power_fencing: false,
+            close_delay: MAX_CLOSE_DELAY,
+        };
+        let inputs = Inputs {
+            fitness: Fitness::Ready,
+            peer: PeerContact::Usable,
+            other_epoch: None,
+            wall_time: WallTime::ZERO,
+        };
+
+        Self {
+            driver: Driver::new(setup),
+            now: LeaseInstant::default() + Duration::from_secs(1),
+            inputs,
+        }
+    }
+
+    /// A director that has started with the gateway as the tie-breaker.
+    fn started() -> Self {
+        let mut director = Self::new();
+        director.apply(&view(Some(GATEWAY), INCARNATION));
+        director
+    }
+
+    fn actions(&mut self) -> Vec<Action> {
+        std::iter::from_fn(|| self.driver.poll_action(self.now)).collect()
+    }
+
+    fn apply(&mut self, view: &ClusterView) -> Vec<Action> {
+        self.driver.on_view(self.now, view, self.inputs);
+        self.actions()
+    }
+
+    fn receive(&mut self, message: &Message) -> Vec<Action> {
+        self.driver.on_message(self.now, PEER, message);
+        self.actions()
+    }
+
+    fn receive_pong(&mut self, incarnation: u64) -> Vec<Action> {
+        self.receive(&Message::Pong(Pong {
+            ping: ping(incarnation, self.now),
+            has_mandate: true,
+        }))
+    }
+
+    /// Runs `count` rounds in which every probe is answered. `adjust` may change each reply.
+    fn run_with(&mut self, count: u32, adjust: impl Fn(&mut Reply)) -> Vec<Action> {
+        let mut all = Vec::new();
+        for _ in 0..count {
+            self.now = self.now + PROBE_INTERVAL;
+            self.driver
+                .on_timer(self.now, self.inputs, |_| LeaseInstant::default());
+
+            for action in self.actions() {
+                if let Action::Probe { host, .. } = action {
+                    let mut reply = self.reply_from(host);
+                    adjust(&mut reply);
+                    self.driver.on_reply(self.now, reply);
+                }
+                all.push(action);
+            }
+            all.extend(self.actions());
+        }
+        all
+    }
+
+    fn run(&mut self, count: u32) -> Vec<Action> {
+        self.run_with(count, |_| {})
+    }
+
+    fn reply_from(&self, host: IpAddr) -> Reply {
+        Reply {
+            host,
+            responder: Responder {
+                mac: [2; 6],
+                is_on_director: false,
+            },
+            arrived_after: self.now,
+            peer_advertised_at: None,
+        }
+    }
+}
+
+/// The first epoch of the takeover that `actions` request.
+fn requested_takeover(actions: &[Action]) -> Option<ClusterEpoch> {
+    actions.iter().find_map(|action| {
+        let Action::RequestEpochChange(Some(EpochChange::TakeOver(takeover))) = action else {
+            return None;
+        };
+        Some(takeover.epoch)
+    })
+}
+
+#[test]
+fn choice_of_a_tie_breaker_does_not_interrupt_the_promises() {
+    let mut director = Director::new();
+    director.apply(&view(None, INCARNATION));
+
+    let actions = director.apply(&view(Some(GATEWAY), INCARNATION));
+    assert!(actions.contains(&Action::LimitPromises(director.now + MANDATE_DURATION)));
+}
+
+#[test]
+fn tie_breaker_from_a_replayed_log_gives_no_mandate() {
+    let mut director = Director::new();
+    director.apply(&view(None, INCARNATION - 1));
+
+    assert_eq!(director.apply(&view(Some(GATEWAY), INCARNATION - 1)), []);
+}
+
+#[test]
+fn ping_is_answered_before_the_tie_breaker_is_applied() {
+    let mut director = Director::new();
+    director.apply(&view(None, INCARNATION));
+
+    let ping = ping(1, director.now);
+    let pong = Message::Pong(Pong {
+        ping,
+        has_mandate: false,
+    });
+    assert_eq!(
+        director.receive(&Message::Ping(ping)),
+        [Action::Send(PEER, pong)]
+    );
+}
+
+#[test]
+fn pong_for_an_earlier_process_confirms_nothing() {
+    let mut director = Director::started();
+    assert_eq!(director.receive_pong(INCARNATION - 1), []);
+
+    assert_eq!(
+        director.receive_pong(INCARNATION),
+        [Action::LimitPromises(director.now + MANDATE_DURATION)]
+    );
+}
+
+#[test]
+fn peer_is_pinged_only_while_it_is_on_the_mesh() {
+    let sends_ping = |contact| {
+        let mut director = Director::started();
+        director.inputs.peer = contact;
+        let is_ping = |action: &Action| matches!(action, Action::Send(PEER, Message::Ping(..)));
+        director.run(1).iter().any(is_ping)
+    };
+
+    assert!(sends_ping(PeerContact::Usable));
+    assert!(!sends_ping(PeerContact::Absent));
+}
+
+#[test]
+fn mandate_of_a_takeover_is_stored_before_the_request() {
+    let actions = Director::started().run(LONG);
+
+    let is_store = |action: &Action| matches!(action, Action::StoreMandate(_));
+    let stored_at = actions.iter().position(is_store).unwrap();
+    assert_eq!(requested_takeover(&actions[..stored_at]), None);
+    assert!(requested_takeover(&actions[stored_at..]).is_some());
+}
+
+#[test]
+fn advertisements_of_the_peer_prevent_a_takeover() {
+    let actions = Director::started().run_with(LONG, |reply| {
+        reply.peer_advertised_at = Some(reply.arrived_after);
+    });
+    assert_eq!(requested_takeover(&actions), None);
+}
+
+#[test]
+fn replies_of_another_host_confirm_nothing() {
+    let actions = Director::started().run_with(LONG, |reply| reply.host = SWITCH);
+    assert_eq!(requested_takeover(&actions), None);
+}
+
+#[test]
+fn takeover_exceeds_an_epoch_that_is_no_longer_presented() {
+    let seen = ClusterEpoch {
+        counter: 7,
+        first_token: 1 << 50,
+    };
+    let mut director = Director::started();
+    director.inputs.other_epoch = Some(seen);
+    director.run(1);
+
+    director.inputs.other_epoch = None;
+    let epoch = requested_takeover(&director.run(LONG)).unwrap();
+    assert!(epoch.supersedes(seen));
+}
+
+#[test]
+fn flood_of_rehearsal_beacons_causes_one_echo() {
+    let mut director = Director::started();
+    for _ in 0..10 {
+        let tag = Beacon::rehearsal_tag(CLUSTER);
+        director.driver.on_tag(director.now, tag, Carrier::Frame);
+    }
+
+    let echo = Message::BeaconEcho(Carrier::Frame);
+    assert_eq!(director.actions(), [Action::Send(PEER, echo)]);
+}
+
+#[test]
+fn approved_candidate_needs_no_second_rehearsal() {
+    let mut director = Director::new();
+    director.apply(&view(None, INCARNATION));
+    director.driver.rehearse(director.now, GATEWAY);
+
+    let mut actions = Vec::new();
+    for _ in 0..LONG {
+        actions.extend(director.run(1));
+        director.receive(&Message::BeaconEcho(Carrier::Probe));
+    }
+    assert!(actions.contains(&Action::EndRehearsal(Some(Ok(None)))));
+
+    director.apply(&view(Some(GATEWAY), INCARNATION));
+    let status = director.driver.status(director.now).unwrap();
+    assert_eq!(status.last_rehearsal, Some(Ok(None)));
+}
+
+#[test]
+fn loss_of_the_peer_ends_the_rehearsal_of_a_candidate() {
+    let mut director = Director::started();
+    director.receive_pong(INCARNATION);
+    director.driver.rehearse(director.now, SWITCH);
+
+    assert!(!director.run(1).contains(&Action::EndRehearsal(None)));
+    assert!(director.run(2).contains(&Action::EndRehearsal(None)));
+    assert!(director.driver.probed_hosts().eq([GATEWAY]));
+}
