@@ -4,11 +4,11 @@
 //! has a fence agent power it off when it fails. A node that has just booted only has the agent
 //! read the power state. The argument is under "Power fencing" in the [crate documentation](crate).
 //!
-//! The caller sends one heartbeat at a time, at most one per [`HEARTBEAT_INTERVAL`], and reports
-//! each result. After each call it stores the [`Record`], and starts or kills the agent to match
-//! [`PowerFencing::agent_task`].
-//! It also carries out any [`PowerFencing::epoch_change`]. Time is counted in heartbeats, so a node
-//! that was paused does not blame its peer.
+//! The daemon and the simulator use the state machine through its [`driver`]. They send one
+//! heartbeat at a time, at most one per [`HEARTBEAT_INTERVAL`], and report each result. Time is
+//! counted in heartbeats, so a node that was paused does not blame its peer.
+
+pub mod driver;
 
 use crate::pair::{EpochChange, PairLog, Suffrage};
 use hamesh_state::LogStatus;

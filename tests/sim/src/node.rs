@@ -260,11 +260,12 @@ impl Process {
                 return self.receive_forged(env, host, now, from, &message);
             }
             ProcessEvent::Received(from, message) => {
-                if let Some(pair) = &mut self.pair
+                if let (Some(pair), Some(executor)) = (&mut self.pair, &self.executor)
                     && from != host.id
                 {
                     let replica = &mut self.replica;
-                    pair.receive(&mut Context { env, host, replica }, now, &message);
+                    let cx = &mut Context { env, host, replica };
+                    pair.receive(cx, executor.director(), now, &message);
                 }
                 self.replica.receive(env, now, from, *message);
             }

@@ -17,7 +17,7 @@ use crate::log::Disk;
 use hamesh_director::Director;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::holder::longest_promise;
-use hamesh_fencing::pair::{EpochChange, PairLog, Takeover};
+use hamesh_fencing::pair::{EpochChange, Takeover};
 use hamesh_fencing::power::Record;
 use hamesh_fencing::tie_breaker::Mandate;
 use hamesh_state::LogFault;
@@ -25,7 +25,7 @@ use hamesh_state::command::{ClusterEpoch, NodeId};
 use hamesh_state::log_choice::{
     FollowedLog, Listing, LogChoice, LogSummary, QuorumGrace, choose, count_supporters,
 };
-use power::PowerDriver;
+use power::PowerIo;
 use std::time::Duration;
 use tie_breaker::TieBreakerIo;
 
@@ -78,7 +78,7 @@ pub struct PairDirector {
 }
 
 enum Driver {
-    PowerFencing(Box<PowerDriver>),
+    PowerFencing(Box<PowerIo>),
     TieBreaker(Box<TieBreakerIo>),
 }
 
@@ -86,7 +86,6 @@ enum Driver {
 #[derive(Clone, Copy)]
 struct Inputs<'a> {
     director: &'a Director,
-    log: PairLog,
     other_epoch: Option<ClusterEpoch>,
     now: LeaseInstant,
 }
@@ -96,7 +95,9 @@ impl PairDirector {
         let peer = env.directors.iter().find(|node| **node != host.id);
         let peer = *peer.expect("a pair has two directors");
         let driver = match mechanism {
-            Mechanism::PowerFencing => Driver::PowerFencing(Box::new(PowerDriver::new(peer, pid))),
+            Mechanism::PowerFencing => {
+                Driver::PowerFencing(Box::new(PowerIo::new(host, peer, pid)))
+            }
             Mechanism::TieBreaker => {
                 Driver::TieBreaker(Box::new(TieBreakerIo::new(env, host, peer)))
             }
@@ -136,9 +137,16 @@ impl PairDirector {
     }
 
     /// Handles a message from the peer, before the replica does.
-    pub fn receive(&mut self, cx: &mut Context<'_>, now: LeaseInstant, message: &Message) {
+    pub fn receive(
+        &mut self,
+        cx: &mut Context<'_>,
+        director: &Director,
+        now: LeaseInstant,
+        message: &Message,
+    ) {
+        let inputs = self.inputs(director, now);
         match &mut self.driver {
-            Driver::PowerFencing(driver) => driver.receive(cx, message),
+            Driver::PowerFencing(driver) => driver.receive(cx, inputs, message),
             Driver::TieBreaker(driver) => driver.receive(cx, now, message),
         }
     }
@@ -150,7 +158,7 @@ impl PairDirector {
         now: LeaseInstant,
         event: PairEvent,
     ) {
-        let inputs = self.inputs(cx, director, now);
+        let inputs = self.inputs(director, now);
         match (event, &mut self.driver) {
             (PairEvent::Timer, _) => self.on_timer(cx, inputs),
             // A handshake that has waited for a paused process does not reach the next one.
@@ -165,7 +173,7 @@ impl PairDirector {
                 driver.on_answer(inputs, sent_at);
             }
             (PairEvent::AgentExit(run), Driver::PowerFencing(driver)) => {
-                driver.on_agent_exit(cx, run);
+                driver.on_agent_exit(cx, inputs, run);
             }
             (PairEvent::Beacon(_) | PairEvent::GatewayAnswer(_) | PairEvent::AgentExit(_), _) => {}
         }
@@ -178,7 +186,7 @@ impl PairDirector {
             return;
         }
 
-        let inputs = self.inputs(cx, director, now);
+        let inputs = self.inputs(director, now);
         let (change, delay) = match &mut self.driver {
             Driver::PowerFencing(driver) => {
                 driver.update(cx, inputs);
@@ -201,21 +209,9 @@ impl PairDirector {
         }
     }
 
-    fn inputs<'a>(
-        &self,
-        cx: &Context<'_>,
-        director: &'a Director,
-        now: LeaseInstant,
-    ) -> Inputs<'a> {
-        let view = cx.replica.view();
-        let followed = cx.host.followed_log.epoch;
-        let latest = self
-            .other_epoch
-            .map_or(followed, |other| other.later(followed));
-        let log = PairLog::new(&view, cx.host.id, latest, cx.env.wall_time());
+    fn inputs<'a>(&self, director: &'a Director, now: LeaseInstant) -> Inputs<'a> {
         Inputs {
             director,
-            log: log.expect("the cluster is a pair"),
             other_epoch: self.other_epoch,
             now,
         }
@@ -275,7 +271,7 @@ impl PairDirector {
                 cx.replica.propose(cx.env, advance.command());
             }
             EpochChange::TakeOver(Takeover { replaces, epoch })
-                if replaces == inputs.log.origin =>
+                if replaces == cx.host.disk.followed_log().origin =>
             {
                 let was_storing = cx.host.lagging_disk.is_some();
                 cx.env.logs.insert(cx.host.id, epoch.log_origin());

@@ -1,4 +1,4 @@
-//! Runs the real [`PowerFencing`] with a simulated fence agent.
+//! Performs the actions of power fencing's [`Driver`], with a simulated fence agent.
 
 use super::Inputs;
 use crate::clocks::Time;
@@ -8,23 +8,28 @@ use crate::event::{Event, Message, PairEvent, ProcessEvent};
 use crate::executor::Context;
 use crate::host::Host;
 use hamesh_fencing::pair::EpochChange;
-use hamesh_fencing::power::{AgentTask, HEARTBEAT_INTERVAL, Power, PowerFencing, Record, Stage};
+use hamesh_fencing::power::driver::{self, Action, Driver, Settings};
+use hamesh_fencing::power::{AgentTask, HEARTBEAT_INTERVAL, Power, Record, Stage};
 use hamesh_state::command::NodeId;
 use std::time::Duration;
 
 /// The longest run of an agent that works normally.
 pub const AGENT_TIME: Duration = Duration::from_millis(300);
 
-pub(super) struct PowerDriver {
+pub(super) struct PowerIo {
     peer: NodeId,
     pid: u64,
-    /// `None` until the first [`Self::update`].
-    machine: Option<PowerFencing>,
+    driver: Driver,
+    /// The record that waits for the disk.
+    unwritten: Option<Record>,
+    /// The identifier of the peer's last heartbeat.
+    received: u64,
     /// The heartbeat that awaits its answer.
     heartbeat: Option<Heartbeat>,
     /// When the next heartbeat is sent, and the current one counts as missed.
     heartbeat_at: Time,
     agent: Option<AgentRun>,
+    has_agent_failed: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -40,106 +45,132 @@ struct AgentRun {
     task: AgentTask,
 }
 
-impl PowerDriver {
-    pub(super) fn new(peer: NodeId, pid: u64) -> Self {
+impl PowerIo {
+    pub(super) fn new(host: &Host, peer: NodeId, pid: u64) -> Self {
+        let files = &host.pair_files;
+        let stored = files
+            .durable_record
+            .map(|durable| files.current_record.unwrap_or(durable));
+
         Self {
             peer,
             pid,
-            machine: None,
+            driver: Driver::new(host.id, host.followed_log.epoch, stored),
+            unwritten: None,
+            received: 0,
             heartbeat: None,
             heartbeat_at: Time::ZERO,
             agent: None,
+            has_agent_failed: false,
         }
     }
 
     pub(super) fn is_ready(&self) -> bool {
-        let record = self.machine.as_ref().map(PowerFencing::record);
+        let record = self.driver.record();
         record.is_some_and(|record| record.stage == Stage::Cleared && record.is_ready())
     }
 
     pub(super) fn epoch_change(&self) -> Option<EpochChange> {
-        self.machine.as_ref()?.epoch_change()
+        self.driver.epoch_change()
     }
 
     pub(super) fn next_delay(&self, now: Time) -> Duration {
         self.heartbeat_at.saturating_sub(now)
     }
 
-    /// Passes on the log, stores the record, and starts or kills the agent.
+    /// Passes on the log, and completes a write to the disk.
     pub(super) fn update(&mut self, cx: &mut Context<'_>, inputs: Inputs<'_>) {
-        let can_write = !disk::is_device_stalled(cx.env, cx.host);
-        let files = &mut cx.host.pair_files;
-        let machine = self.machine.get_or_insert_with(|| {
-            let stored = files.current_record.or(files.durable_record);
-            PowerFencing::new(stored.unwrap_or(Record::NEW), inputs.log)
-        });
-        machine.set_log(inputs.log);
-
-        files.current_record = Some(machine.record());
-        if can_write {
-            files.durable_record = machine.record().for_disk().or(files.durable_record);
+        // The operator repairs the agent and reloads. Its next test would otherwise take a minute.
+        if self.has_agent_failed && !cx.env.faults_enabled {
+            self.has_agent_failed = false;
+            self.handle(cx, inputs, driver::Event::Reconfigured);
         }
-        cx.replica.may_register = machine.may_serve();
 
-        let task = machine.agent_task();
-        if self.agent.map(|run| run.task) != task {
-            self.kill_agent(cx.env, cx.host);
-            if let Some(task) = task {
-                self.start_agent(cx, task);
-            }
+        self.handle(cx, inputs, driver::Event::Changed);
+        cx.replica.may_register = self.driver.may_serve();
+
+        if !disk::is_device_stalled(cx.env, cx.host)
+            && let Some(record) = self.unwritten.take()
+        {
+            cx.host.pair_files.durable_record = Some(record);
         }
     }
 
     /// Counts an unanswered heartbeat as missed, and sends the next one.
     pub(super) fn on_timer(&mut self, cx: &mut Context<'_>, inputs: Inputs<'_>) {
-        let Some(machine) = &mut self.machine else {
-            return;
-        };
         if cx.env.now < self.heartbeat_at {
             return;
         }
 
         if self.heartbeat.is_some() {
-            let members = &cx.replica.raft.state.members;
-            let own = &members[&cx.host.id];
             let status = inputs.director.status(inputs.now);
-            let is_useful = status.could_restore_vip(inputs.now, cx.host.config())
-                && !own.drained
-                && !own.stopping
-                && !members[&self.peer].stopping;
-            machine.on_missed(failure_timeout(cx.host), is_useful);
+            let could_restore_vip = status.could_restore_vip(inputs.now, cx.host.config());
+            self.handle(cx, inputs, driver::Event::Missed { could_restore_vip });
         }
 
         let id = cx.env.new_id();
         self.heartbeat = Some(Heartbeat {
             id,
-            membership: inputs.log.membership,
+            membership: cx.replica.raft.effective().index,
         });
         self.heartbeat_at = cx.env.now + HEARTBEAT_INTERVAL;
         cx.env.send(cx.host.id, self.peer, Message::Heartbeat(id));
     }
 
-    pub(super) fn receive(&mut self, cx: &mut Context<'_>, message: &Message) {
-        let Some(machine) = &mut self.machine else {
-            return;
+    pub(super) fn receive(&mut self, cx: &mut Context<'_>, inputs: Inputs<'_>, message: &Message) {
+        if let Message::Heartbeat(id) = *message {
+            self.received = id;
+            self.handle(cx, inputs, driver::Event::HeartbeatReceived);
+        } else if let Message::HeartbeatAnswer(id, answer) = *message
+            && let Some(Heartbeat { membership, .. }) = self.heartbeat.take_if(|it| it.id == id)
+        {
+            self.handle(cx, inputs, driver::Event::Answered { answer, membership });
+        }
+    }
+
+    fn handle(&mut self, cx: &mut Context<'_>, inputs: Inputs<'_>, event: driver::Event) {
+        let view = cx.replica.view();
+        let facts = driver::Inputs {
+            view: &view,
+            settings: Some(Settings {
+                peer: &view.state.members[&self.peer].name,
+                failure_timeout: failure_timeout(cx.host),
+            }),
+            has_record_on_disk: cx.host.pair_files.durable_record.is_some(),
+            other_epoch: inputs.other_epoch,
+            wall_time: cx.env.wall_time(),
         };
 
-        if let Message::Heartbeat(id) = *message {
-            let is_on_disk = cx.host.pair_files.durable_record.is_some();
-            if let Some(answer) = machine.on_heartbeat(is_on_disk) {
-                let answer = Message::HeartbeatAnswer(id, answer);
+        let mut next = Some(event);
+        while let Some(event) = next.take() {
+            for action in self.driver.handle(facts, event) {
+                next = self.perform(cx, action).or(next);
+            }
+        }
+    }
+
+    /// Performs `action`, and returns the event that confirms it, if it has one.
+    fn perform(&mut self, cx: &mut Context<'_>, action: Action) -> Option<driver::Event> {
+        match action {
+            Action::KillAgent => self.kill_agent(cx.env, cx.host),
+            Action::Answer(answer) => {
+                let answer = Message::HeartbeatAnswer(self.received, answer);
                 cx.env.send(cx.host.id, self.peer, answer);
             }
-        } else if let Message::HeartbeatAnswer(id, answer) = *message
-            && let Some(heartbeat) = self.heartbeat.take_if(|heartbeat| heartbeat.id == id)
-        {
-            machine.on_answer(answer, heartbeat.membership, failure_timeout(cx.host));
+            Action::Store(_) if cx.env.fault_occurs(20) => {}
+            Action::Store(record) => {
+                cx.host.pair_files.current_record = record;
+                return Some(driver::Event::Stored(record));
+            }
+            Action::StoreOnDisk(record) => self.unwritten = record,
+            Action::StartAgent(task) => self.start_agent(cx, task),
         }
+        None
     }
 }
 
 // The fence agent.
-impl PowerDriver {
+impl PowerIo {
     fn start_agent(&mut self, cx: &mut Context<'_>, task: AgentTask) {
         let env = &mut *cx.env;
         if task == AgentTask::PowerOff {
@@ -175,17 +206,15 @@ impl PowerDriver {
         }
     }
 
-    pub(super) fn on_agent_exit(&mut self, cx: &mut Context<'_>, id: u64) {
-        let (Some(machine), Some(run)) = (&mut self.machine, self.agent) else {
+    pub(super) fn on_agent_exit(&mut self, cx: &mut Context<'_>, inputs: Inputs<'_>, id: u64) {
+        let Some(run) = self.agent.filter(|run| run.id == id) else {
             return;
         };
-        if run.id != id {
-            return;
-        }
 
         if cx.env.fault_occurs(100) {
-            machine.on_agent_exit(None);
-            return self.kill_agent(cx.env, cx.host);
+            self.has_agent_failed = true;
+            self.kill_agent(cx.env, cx.host);
+            return self.handle(cx, inputs, driver::Event::AgentExited(None));
         }
 
         self.agent = None;
@@ -197,7 +226,9 @@ impl PowerDriver {
                 is_off = true;
             }
         }
-        machine.on_agent_exit(Some(if is_off { Power::Off } else { Power::On }));
+
+        let power = if is_off { Power::Off } else { Power::On };
+        self.handle(cx, inputs, driver::Event::AgentExited(Some(power)));
     }
 }
 

@@ -1,7 +1,7 @@
 //! Power fencing for a cluster of two directors: the I/O of [`hamesh_fencing::power`].
 //!
 //! Two nodes have no majority after a failure, so the survivor makes sure that its peer is powered
-//! off before it takes over. [`task`] drives the decisions, [`agent`] runs the program that
+//! off before it takes over. [`task`] acts on the decisions, [`agent`] runs the program that
 //! switches the power, and [`record`] keeps the state across restarts.
 
 #[expect(missing_docs, reason = "public only for the commands")]

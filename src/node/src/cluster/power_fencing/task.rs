@@ -1,7 +1,5 @@
-//! Exchanges heartbeats with the peer, and runs the fence agent when [`PowerFencing`] requests it.
-//!
-//! [`PowerFencing`] makes the decisions. After each event, the task stores the resulting
-//! [`Record`], publishes it as a [`PowerStatus`], and starts or kills the agent to match.
+//! Performs the actions of power fencing's [`Driver`]: exchanges heartbeats with the peer, runs the
+//! fence agent, and stores the [`Record`].
 
 use super::agent::{self, AgentError};
 use super::record::RecordFiles;
@@ -10,13 +8,11 @@ use crate::cluster::rpc::{self, Heartbeat};
 use anyhow::Result;
 use futures_util::future::BoxFuture;
 use hamesh_config::{Config, PowerFencingConfig};
-use hamesh_fencing::pair::{EpochChange, PairLog};
-use hamesh_fencing::power::{
-    AgentTask, Answer, HEARTBEAT_INTERVAL, Power, PowerFencing, Record, Stage,
-};
+use hamesh_fencing::pair::EpochChange;
+use hamesh_fencing::power::driver::{Action, Driver, Event, Inputs, Settings};
+use hamesh_fencing::power::{AgentTask, Answer, HEARTBEAT_INTERVAL, Power, Record};
 use hamesh_mesh::wall_now;
-use hamesh_state::ClusterView;
-use hamesh_state::command::{ClusterEpoch, NodeId};
+use hamesh_state::command::NodeId;
 use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
@@ -70,16 +66,15 @@ impl PowerHandle {
         });
         let (heartbeats, queue) = mpsc::channel(MAX_QUEUED_HEARTBEATS);
         let task = PowerTask {
+            driver: Driver::new(cluster.node, cluster.mesh.log().summary.epoch, stored),
+            cluster,
             config,
-            view: cluster.raft.view(),
             could_restore_vip,
             status: status_sender,
-            fencing: None,
-            latest_epoch: cluster.mesh.log().summary.epoch,
-            cluster,
             durable: DurableRecord::spawn(files.clone(), stored),
             files,
-            stored,
+            store_error: None,
+            reply: None,
             agent: None,
             agent_error: None,
         };
@@ -122,19 +117,17 @@ impl PowerHandle {
 
 /// The state of the task behind a [`PowerHandle`].
 struct PowerTask {
+    driver: Driver,
     cluster: ClusterHandle,
     config: watch::Receiver<Arc<Config>>,
-    view: watch::Receiver<ClusterView>,
     could_restore_vip: VipCheck,
     status: watch::Sender<PowerStatus>,
-    /// `None` while power fencing is inactive.
-    fencing: Option<PowerFencing>,
-    /// The latest epoch that this node has seen outside its log.
-    latest_epoch: ClusterEpoch,
     files: RecordFiles,
-    /// The record that the next process would load.
-    stored: Option<Record>,
     durable: DurableRecord,
+    /// Why the current record is not in the runtime directory.
+    store_error: Option<String>,
+    /// Receives the answer to the heartbeat that is being handled.
+    reply: Option<oneshot::Sender<Answer>>,
     agent: Option<AgentRun>,
     /// The error of the agent's last run, if that failed.
     agent_error: Option<String>,
@@ -172,23 +165,6 @@ impl DurableRecord {
 
         Self { wanted, exists }
     }
-
-    /// Queues the write that `record` calls for, if any.
-    fn update(&self, record: Option<Record>) {
-        let wanted = match record.map(Record::for_disk) {
-            Some(None) => return,
-            Some(Some(durable)) => Some(durable),
-            None => None,
-        };
-        if *self.wanted.borrow() != wanted {
-            self.wanted.send_replace(wanted);
-        }
-    }
-
-    /// Whether the next boot is certain to find a record.
-    fn is_on_disk(&self) -> bool {
-        self.wanted.borrow().is_some() && *self.exists.borrow() == Ok(true)
-    }
 }
 
 /// A run of the fence agent in progress. Dropping it kills the agent.
@@ -197,204 +173,113 @@ struct AgentRun {
     result: BoxFuture<'static, Result<Power, AgentError>>,
 }
 
-/// The outcome of a heartbeat that this node has sent.
-enum HeartbeatResult {
-    /// The peer answered. `membership` is the index of the Raft membership at sending time.
-    Answered { answer: Answer, membership: u64 },
-    /// The request failed or timed out. `could_restore_vip` is the result of the [`VipCheck`].
-    Missed {
-        peer: NodeId,
-        could_restore_vip: bool,
-    },
-}
-
 impl PowerTask {
     /// Processes events until all handles are dropped. `received` has the peer's heartbeats.
     async fn run(mut self, mut received: mpsc::Receiver<oneshot::Sender<Answer>>) {
-        let mut heartbeat: Option<BoxFuture<'static, HeartbeatResult>> = None;
+        let mut views = self.cluster.raft.view();
+        let mut heartbeat: Option<BoxFuture<'static, Event>> = None;
         let mut next_heartbeat = Instant::now();
+        let mut event = Event::Changed;
 
         loop {
-            let config = self.config.borrow_and_update().clone();
-            let settings = config.power_fencing.as_ref();
-            let peer = settings.and_then(|settings| self.find_peer(settings));
+            self.handle(event);
+            self.publish();
 
-            // Power fencing is active only while the configured peer is this node's partner.
-            if let Some(peer) = peer {
-                self.update_log();
-                if heartbeat.is_none() {
+            match self.driver.peer() {
+                Some(peer) if heartbeat.is_none() => {
                     let send_at = next_heartbeat.max(Instant::now());
                     heartbeat = Some(self.send_heartbeat(peer, send_at));
                     next_heartbeat = send_at + HEARTBEAT_INTERVAL;
                 }
-            } else {
-                self.fencing = None;
-                self.agent_error = None;
-                heartbeat = None;
+                Some(_) => {}
+                None => heartbeat = None,
             }
 
-            self.store_and_publish();
-            self.update_agent(if peer.is_some() { settings } else { None });
-
-            tokio::select! {
+            let is_configured = self.config.borrow().power_fencing.is_some();
+            event = tokio::select! {
                 Some(result) = async { Some(heartbeat.as_mut()?.await) } => {
                     heartbeat = None;
-                    self.on_heartbeat_result(&result, &config);
+                    result
                 }
                 Some(result) = async { Some(self.agent.as_mut()?.result.as_mut().await) } => {
-                    self.on_agent_exit(result);
+                    Event::AgentExited(self.finish_agent(result))
                 }
-                reply = received.recv() => match reply {
-                    Some(reply) => self.answer(reply),
-                    None => return,
-                },
-                Ok(()) = self.config.changed() => {
-                    // A running agent has the old options.
-                    self.agent = None;
-                    if let Some(fencing) = &mut self.fencing {
-                        fencing.request_test();
-                    }
+                reply = received.recv() => {
+                    let Some(reply) = reply else { return };
+                    self.reply = Some(reply);
+                    Event::HeartbeatReceived
                 }
-                Ok(()) = self.view.changed(), if config.power_fencing.is_some() => {}
-            }
+                Ok(()) = self.config.changed() => Event::Reconfigured,
+                Ok(()) = views.changed(), if is_configured => Event::Changed,
+            };
         }
     }
 
-    /// Returns the configured peer, if it and this node are the two directors of a pair.
-    ///
-    /// Returns `None` if the cluster has a tie-breaker, which replaces power fencing on both nodes.
-    fn find_peer(&self, settings: &PowerFencingConfig) -> Option<NodeId> {
-        let state = self.cluster.state();
-        let peer = state.peer_of(self.cluster.node)?;
-        if state.tie_breaker.is_some() {
-            return None;
-        }
-
-        (state.member_named(&settings.peer) == Some(peer)).then_some(peer)
-    }
-
-    /// Passes the current log to [`PowerFencing`], which it creates if necessary.
-    fn update_log(&mut self) {
-        if let Some(other) = self.cluster.other_epoch() {
-            self.latest_epoch = self.latest_epoch.later(other);
-        }
-        let view = self.view.borrow().clone();
-        let Some(log) = PairLog::new(&view, self.cluster.node, self.latest_epoch, wall_now())
-        else {
-            return;
+    /// Passes `event` to the driver, and performs the resulting actions.
+    fn handle(&mut self, event: Event) {
+        let config = self.config.borrow().clone();
+        let view = self.cluster.raft.view().borrow().clone();
+        let inputs = Inputs {
+            view: &view,
+            settings: config.power_fencing.as_ref().map(|settings| Settings {
+                peer: &settings.peer,
+                failure_timeout: config.lease.ttl + settings.delay,
+            }),
+            has_record_on_disk: *self.durable.exists.borrow() == Ok(true),
+            other_epoch: self.cluster.other_epoch(),
+            wall_time: wall_now(),
         };
 
-        let record = self.stored.unwrap_or(Record::NEW);
-        self.fencing
-            .get_or_insert_with(|| PowerFencing::new(record, log))
-            .set_log(log);
+        self.store_error = None;
+        let mut next = Some(event);
+        while let Some(event) = next.take() {
+            for action in self.driver.handle(inputs, event) {
+                next = self.perform(&config, action).or(next);
+            }
+        }
+
+        // Without an answer, the peer's request fails.
+        self.reply = None;
     }
 
-    // Heartbeats.
+    /// Performs `action`, and returns the event that confirms it, if it has one.
+    fn perform(&mut self, config: &Config, action: Action) -> Option<Event> {
+        match action {
+            Action::KillAgent => self.agent = None,
+            Action::Answer(answer) => {
+                self.reply.take()?.send(answer).ok();
+            }
+            Action::Store(record) => match self.files.store_current(record) {
+                Ok(()) => return Some(Event::Stored(record)),
+                Err(cause) => self.store_error = Some(format!("{cause:#}")),
+            },
+            Action::StoreOnDisk(record) => {
+                self.durable.wanted.send_replace(record);
+            }
+            Action::StartAgent(task) => self.start_agent(config.power_fencing.clone()?, task),
+        }
+        None
+    }
 
     /// Returns a future that sends one heartbeat at `send_at`, and waits for the result.
-    fn send_heartbeat(
-        &self,
-        peer: NodeId,
-        send_at: Instant,
-    ) -> BoxFuture<'static, HeartbeatResult> {
+    fn send_heartbeat(&self, peer: NodeId, send_at: Instant) -> BoxFuture<'static, Event> {
         let mesh = self.cluster.mesh.clone();
-        let view = self.view.clone();
+        let view = self.cluster.raft.view();
         let could_restore_vip = self.could_restore_vip.clone();
 
         Box::pin(async move {
             sleep_until(send_at).await;
             let membership = view.borrow().effective.index;
             match rpc::call(&mesh, peer, Heartbeat, HEARTBEAT_INTERVAL).await {
-                Ok(answer) => HeartbeatResult::Answered { answer, membership },
-                Err(_) => HeartbeatResult::Missed {
-                    peer,
+                Ok(answer) => Event::Answered { answer, membership },
+                Err(_) => Event::Missed {
                     could_restore_vip: could_restore_vip().await,
                 },
             }
         })
     }
 
-    fn on_heartbeat_result(&mut self, result: &HeartbeatResult, config: &Config) {
-        self.update_log();
-        let Some(fencing) = &mut self.fencing else {
-            return;
-        };
-        let Some(settings) = &config.power_fencing else {
-            return;
-        };
-        let failure_timeout = config.lease.ttl + settings.delay;
-
-        match *result {
-            HeartbeatResult::Answered { answer, membership } => {
-                fencing.on_answer(answer, membership, failure_timeout);
-            }
-            HeartbeatResult::Missed {
-                peer,
-                could_restore_vip,
-            } => {
-                let state = self.cluster.state();
-                let is_in_service = state
-                    .members
-                    .get(&self.cluster.node)
-                    .is_some_and(|member| !member.drained && !member.stopping);
-                let has_peer_stopped = state.members.get(&peer).is_some_and(|peer| peer.stopping);
-
-                // Powering off the peer is justified only if this node would then restore a VIP.
-                let is_useful = could_restore_vip && is_in_service && !has_peer_stopped;
-                fencing.on_missed(failure_timeout, is_useful);
-            }
-        }
-    }
-
-    /// Answers the peer's heartbeat, or drops `reply` if the peer must not be allowed to serve.
-    fn answer(&mut self, reply: oneshot::Sender<Answer>) {
-        // The next process would still act on a stored confirmation.
-        if self
-            .stored
-            .is_some_and(|record| record.stage == Stage::PeerOff)
-        {
-            return;
-        }
-
-        let answer = match &mut self.fencing {
-            Some(fencing) => fencing.on_heartbeat(self.durable.is_on_disk()),
-            None => Some(Answer::inactive(self.view.borrow().log_status)),
-        };
-
-        let task = self.fencing.as_ref().and_then(PowerFencing::agent_task);
-        self.kill_other_agent(task);
-        if let Some(answer) = answer {
-            reply.send(answer).ok();
-        }
-    }
-
-    // The fence agent.
-
-    /// Starts or kills the agent to match [`PowerFencing::agent_task`].
-    ///
-    /// `settings` is `None` while power fencing is inactive.
-    fn update_agent(&mut self, settings: Option<&PowerFencingConfig>) {
-        // The peer is powered off only once that decision is stored. A node that cannot store its
-        // decision could not take over either.
-        let is_stored = self.stored == self.fencing.as_ref().map(PowerFencing::record);
-        let mut task = self.fencing.as_ref().and_then(PowerFencing::agent_task);
-        if task == Some(AgentTask::PowerOff) && !is_stored {
-            task = None;
-        }
-        self.kill_other_agent(task);
-
-        if self.agent.is_some() {
-            return;
-        }
-        let Some(task) = task else {
-            return;
-        };
-        let Some(settings) = settings else {
-            return;
-        };
-
-        let settings = settings.clone();
+    fn start_agent(&mut self, settings: PowerFencingConfig, task: AgentTask) {
         let result: BoxFuture<'static, _> = if task == AgentTask::PowerOff {
             tracing::warn!(peer = settings.peer, "peer is unreachable; powering it off");
             Box::pin(async move { agent::power_off(&settings).await.map(|()| Power::Off) })
@@ -404,29 +289,13 @@ impl PowerTask {
         self.agent = Some(AgentRun { task, result });
     }
 
-    /// Kills the running agent, unless it performs `task`.
-    fn kill_other_agent(&mut self, task: Option<AgentTask>) {
-        if let Some(run) = &self.agent
-            && Some(run.task) != task
-        {
-            self.agent = None;
-        }
-    }
-
-    /// Passes the agent's result to [`PowerFencing`], and logs any new error.
-    fn on_agent_exit(&mut self, result: Result<Power, AgentError>) {
-        let Some(run) = self.agent.take() else {
-            return;
-        };
-        let Some(fencing) = &mut self.fencing else {
-            return;
-        };
-
-        fencing.on_agent_exit(result.as_ref().ok().copied());
-
+    /// Logs the agent's `result` if it is news, and returns the power state in it.
+    fn finish_agent(&mut self, result: Result<Power, AgentError>) -> Option<Power> {
+        let task = self.agent.take().map(|run| run.task);
         let previous = self.agent_error.take();
-        match result {
-            Ok(Power::Off) if run.task == AgentTask::Test => {
+
+        match &result {
+            Ok(Power::Off) if task == Some(AgentTask::Test) => {
                 self.agent_error = Some("the agent reports the running peer as off".to_owned());
             }
             Ok(Power::Off) => tracing::warn!("fence agent confirms that the peer is off"),
@@ -438,34 +307,23 @@ impl PowerTask {
                 }
             }
         }
+        result.ok()
     }
 
-    // The record.
-
-    /// Stores the record if it has changed, and publishes the status.
-    ///
-    /// A failed write is repeated after the next event.
-    fn store_and_publish(&mut self) {
-        let fencing = self.fencing.as_ref();
-        let record = fencing.map(PowerFencing::record);
-        let disk_error = self.durable.exists.borrow().clone().err();
-        let mut error = self.agent_error.clone().or(disk_error);
-
-        if record != self.stored {
-            match self.files.store_current(record) {
-                Ok(()) => self.stored = record,
-                Err(cause) => error = Some(format!("{cause:#}")),
-            }
+    fn publish(&mut self) {
+        if self.driver.peer().is_none() {
+            self.agent_error = None;
         }
-        self.durable.update(record);
 
-        let epoch_change = fencing.and_then(PowerFencing::epoch_change);
+        let disk_error = self.durable.exists.borrow().clone().err();
+        let error = self.store_error.clone().or(self.agent_error.clone());
         let status = PowerStatus {
-            record,
-            error,
-            is_waiting: fencing.is_some_and(|fencing| !fencing.may_serve()),
-            epoch_change: epoch_change.filter(|_| record == self.stored),
+            record: self.driver.record(),
+            error: error.or(disk_error),
+            is_waiting: !self.driver.may_serve(),
+            epoch_change: self.driver.epoch_change(),
         };
+
         self.status.send_if_modified(|current| {
             let has_changed = *current != status;
             *current = status;
