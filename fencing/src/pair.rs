@@ -2,7 +2,9 @@
 //! the facts that they need about the log, and the changes of the epoch that they request.
 
 use hamesh_state::command::{ClusterEpoch, Command, FencingToken, LogOrigin, NodeId, WallTime};
+use hamesh_state::state::State;
 use hamesh_state::{ClusterView, LogStatus};
+use std::time::Duration;
 
 /// A director's log, in a cluster of two directors.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,6 +56,37 @@ pub struct Takeover {
     pub replaces: LogOrigin,
     /// The first epoch of the new log.
     pub epoch: ClusterEpoch,
+    /// Why the director takes over.
+    pub cause: TakeoverCause,
+}
+
+/// The evidence for a [`Takeover`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TakeoverCause {
+    /// Power fencing has confirmed that the peer cannot serve.
+    PeerOff,
+    /// The tie-breaker has answered, and the peer has been silent.
+    PeerSilent,
+}
+
+impl Takeover {
+    /// Returns how long a director with `state` must still wait before it begins the new log, or
+    /// `None` if the request is outdated.
+    ///
+    /// Every gate that an earlier process of the director has armed is closed after `old_leases`.
+    pub fn delay(self, state: &State, old_leases: Duration) -> Option<Duration> {
+        if state.cluster.as_ref()?.log_origin != self.replaces {
+            return None;
+        }
+
+        // The tie-breaker's wait already outlasts those leases.
+        let must_wait = self.cause == TakeoverCause::PeerOff;
+        Some(if must_wait {
+            old_leases
+        } else {
+            Duration::ZERO
+        })
+    }
 }
 
 /// The parameters of [`EpochChange::Advance`].
@@ -132,10 +165,11 @@ impl PairLog {
     }
 
     /// Returns the change that replaces this log with one that begins in `epoch`.
-    pub(crate) fn take_over_in(&self, epoch: ClusterEpoch) -> EpochChange {
+    pub(crate) fn take_over_in(&self, epoch: ClusterEpoch, cause: TakeoverCause) -> EpochChange {
         EpochChange::TakeOver(Takeover {
             replaces: self.origin,
             epoch,
+            cause,
         })
     }
 
@@ -159,7 +193,7 @@ pub(crate) mod tests {
     use super::*;
     use hamesh_state::command::{ClusterId, Leadership, NewMember, Role};
     use hamesh_state::membership::Membership;
-    use hamesh_state::state::{Cluster, State};
+    use hamesh_state::state::Cluster;
     use std::sync::Arc;
 
     pub(crate) const LOCAL: NodeId = NodeId(1);
@@ -234,5 +268,32 @@ pub(crate) mod tests {
             first_token: 1 << 50,
         };
         assert!(next_epoch(1, seen).supersedes(seen));
+    }
+
+    #[test]
+    fn request_to_replace_another_log_is_outdated() {
+        let takeover = Takeover {
+            replaces: NEXT_EPOCH.log_origin(),
+            epoch: NEXT_EPOCH.next(0, WallTime::ZERO),
+            cause: TakeoverCause::PeerSilent,
+        };
+        let state = pair_view(LOCAL).state;
+        assert_eq!(takeover.delay(&state, Duration::ZERO), None);
+    }
+
+    #[test]
+    fn only_power_fencing_waits_for_the_leases_of_an_earlier_process() {
+        let old_leases = Duration::from_secs(1);
+        let delay = |cause| {
+            let takeover = Takeover {
+                replaces: ClusterEpoch::FIRST.log_origin(),
+                epoch: NEXT_EPOCH,
+                cause,
+            };
+            takeover.delay(&pair_view(LOCAL).state, old_leases)
+        };
+
+        assert_eq!(delay(TakeoverCause::PeerOff), Some(old_leases));
+        assert_eq!(delay(TakeoverCause::PeerSilent), Some(Duration::ZERO));
     }
 }

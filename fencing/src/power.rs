@@ -10,7 +10,7 @@
 
 pub mod driver;
 
-use crate::pair::{EpochChange, PairLog, Suffrage};
+use crate::pair::{EpochChange, PairLog, Suffrage, TakeoverCause};
 use hamesh_state::LogStatus;
 use hamesh_state::command::{ClusterEpoch, LogOrigin};
 use serde::{Deserialize, Serialize};
@@ -225,9 +225,10 @@ impl PowerFencing {
     pub fn epoch_change(&self) -> Option<EpochChange> {
         match self.record.stage {
             Stage::Booted => self.log.advance_to(self.clearing_epoch?),
-            Stage::PeerOff if !self.has_taken_over() && self.log.status.allows_takeover() => {
-                Some(self.log.take_over_in(self.log.next_epoch))
-            }
+            Stage::PeerOff if !self.has_taken_over() && self.log.status.allows_takeover() => Some(
+                self.log
+                    .take_over_in(self.log.next_epoch, TakeoverCause::PeerOff),
+            ),
             Stage::Cleared | Stage::PoweringOff { .. } | Stage::PeerOff => None,
         }
     }

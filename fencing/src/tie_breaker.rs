@@ -20,7 +20,7 @@ pub use timing::{IDLE_PROBE_INTERVAL, MANDATE_DURATION, MAX_ROUND_TRIP, PROBE_IN
 
 use crate::clock::LeaseInstant;
 use crate::message::{Ping, Pong};
-use crate::pair::{EpochChange, PairLog};
+use crate::pair::{EpochChange, PairLog, TakeoverCause};
 use hamesh_state::LogStatus;
 use hamesh_state::command::{ClusterEpoch, ClusterId, LogOrigin};
 use serde::{Deserialize, Serialize};
@@ -343,7 +343,8 @@ impl TieBreaker {
         if self.is_yielding || self.has_lapsed(now, mandate) {
             None
         } else if self.is_taking_over() {
-            Some(self.conditions.log.take_over_in(mandate.epoch))
+            let cause = TakeoverCause::PeerSilent;
+            Some(self.conditions.log.take_over_in(mandate.epoch, cause))
         } else {
             self.conditions.log.advance_to(mandate.epoch)
         }

@@ -155,7 +155,7 @@ fn confirmation_lasts_until_the_new_log_is_stored() {
     let mut fencing = standby();
     lose_peer(&mut fencing);
     fencing.on_agent_exit(Some(Power::Off));
-    let takeover = Some(first_log(NonVoter).take_over_in(NEXT_EPOCH));
+    let takeover = Some(first_log(NonVoter).take_over_in(NEXT_EPOCH, TakeoverCause::PeerOff));
     assert_eq!(fencing.epoch_change(), takeover);
     assert!(!fencing.may_serve());
 

@@ -122,7 +122,7 @@ fn lapsed_voter_must_wait_and_begin_a_log() {
     assert_eq!(voter.run(LONG / 2, answer), Stage::TakingOver);
     assert_eq!(
         voter.epoch_change(),
-        Some(first_log(SoleVoter).take_over_in(NEXT_EPOCH))
+        Some(first_log(SoleVoter).take_over_in(NEXT_EPOCH, TakeoverCause::PeerSilent))
     );
     assert!(!voter.may_promise());
 

@@ -17,7 +17,7 @@ use crate::log::Disk;
 use hamesh_director::Director;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::holder::longest_promise;
-use hamesh_fencing::pair::{EpochChange, Takeover};
+use hamesh_fencing::pair::{EpochChange, Takeover, TakeoverCause};
 use hamesh_fencing::power::Record;
 use hamesh_fencing::tie_breaker::Mandate;
 use hamesh_state::LogFault;
@@ -247,11 +247,7 @@ impl PairDirector {
 impl PairDirector {
     /// Passes `change` to the daemon's main thread, which may act on it much later.
     fn request(&mut self, cx: &mut Context<'_>, change: EpochChange) {
-        let earliest = match (&self.driver, change) {
-            (Driver::PowerFencing(_), EpochChange::TakeOver(_)) => self.started_at + promise(cx),
-            _ => Time::ZERO,
-        };
-        if cx.env.now < earliest.max(self.change_epoch_at) {
+        if cx.env.now < self.change_epoch_at {
             return;
         }
 
@@ -270,24 +266,28 @@ impl PairDirector {
                 cx.env.coverage.add("pair: advance of the epoch proposed");
                 cx.replica.propose(cx.env, advance.command());
             }
-            EpochChange::TakeOver(Takeover { replaces, epoch })
-                if replaces == cx.host.disk.followed_log().origin =>
-            {
-                let was_storing = cx.host.lagging_disk.is_some();
-                cx.env.logs.insert(cx.host.id, epoch.log_origin());
-                cx.env.rejoining.remove(&cx.host.id);
-                cx.replica.take_over(cx.env, cx.host, inputs.now, epoch);
-
-                let step = match self.driver {
-                    Driver::PowerFencing(_) => "pair: takeover with power fencing",
-                    Driver::TieBreaker(_) => "pair: takeover with a tie-breaker",
-                };
-                cx.host.finish_log_step(cx.env, step);
-                if !was_storing {
-                    self.start_write(cx);
+            EpochChange::TakeOver(takeover) => {
+                let old_leases = (self.started_at + promise(cx)).saturating_sub(cx.env.now);
+                if takeover.delay(&cx.replica.raft.state, old_leases) == Some(Duration::ZERO) {
+                    self.take_over(cx, inputs.now, takeover);
                 }
             }
-            EpochChange::TakeOver(_) => {}
+        }
+    }
+
+    fn take_over(&self, cx: &mut Context<'_>, now: LeaseInstant, takeover: Takeover) {
+        let was_storing = cx.host.lagging_disk.is_some();
+        cx.env.logs.insert(cx.host.id, takeover.epoch.log_origin());
+        cx.env.rejoining.remove(&cx.host.id);
+        cx.replica.take_over(cx.env, cx.host, now, takeover.epoch);
+
+        let step = match takeover.cause {
+            TakeoverCause::PeerOff => "pair: takeover with power fencing",
+            TakeoverCause::PeerSilent => "pair: takeover with a tie-breaker",
+        };
+        cx.host.finish_log_step(cx.env, step);
+        if !was_storing {
+            self.start_write(cx);
         }
     }
 

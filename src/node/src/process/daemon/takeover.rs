@@ -11,15 +11,15 @@ use super::cluster_setup::Cluster;
 use crate::cluster::history::{EventKind, History, NewEvent, Severity};
 use crate::failover::Failover;
 use anyhow::{Context, Result};
-use hamesh_fencing::pair::{EpochChange, Takeover};
+use hamesh_fencing::pair::{EpochChange, Takeover, TakeoverCause};
 use hamesh_mesh::transport::LocalLog;
 use hamesh_state::LogStatus;
-use hamesh_state::command::{ClusterEpoch, NodeId};
+use hamesh_state::command::NodeId;
 use hamesh_state::log_choice::LogSummary;
 use std::future::pending;
 use std::time::Duration;
 use tokio::task::spawn_blocking;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep};
 
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
@@ -35,23 +35,10 @@ pub(super) struct EpochChanges<'a> {
     pub old_leases_end: Instant,
 }
 
-/// A takeover that is due.
-#[derive(Clone, Copy)]
-pub(super) struct DueTakeover {
-    epoch: ClusterEpoch,
-    mechanism: Mechanism,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Mechanism {
-    PowerFencing,
-    TieBreaker,
-}
-
 impl EpochChanges<'_> {
     /// Returns when a takeover is due. Meanwhile, stores the log of the previous takeover, and
     /// advances the epoch when that is requested.
-    pub(super) async fn wait_for_takeover(&self) -> DueTakeover {
+    pub(super) async fn wait_for_takeover(&self) -> Takeover {
         tokio::select! {
             takeover = self.wait_until_due() => takeover,
             never = self.store_new_log() => never,
@@ -60,7 +47,7 @@ impl EpochChanges<'_> {
     }
 
     /// Begins the new log in memory.
-    pub(super) async fn take_over(&self, takeover: DueTakeover) -> Result<()> {
+    pub(super) async fn take_over(&self, takeover: Takeover) -> Result<()> {
         let handle = &self.cluster.handle;
         let event = self.log_takeover(takeover);
 
@@ -78,22 +65,22 @@ impl EpochChanges<'_> {
         Ok(())
     }
 
-    async fn wait_until_due(&self) -> DueTakeover {
-        let due = self
-            .wait_for_request(|change, mechanism| {
-                let EpochChange::TakeOver(Takeover { replaces, epoch }) = change else {
+    async fn wait_until_due(&self) -> Takeover {
+        let (takeover, delay) = self
+            .wait_for_request(|change| {
+                let EpochChange::TakeOver(takeover) = change else {
                     return None;
                 };
-                let origin = self.cluster.handle.state().cluster.as_ref()?.log_origin;
-                (origin == replaces).then_some(DueTakeover { epoch, mechanism })
+                let old_leases = self.old_leases_end.duration_since(Instant::now());
+                let delay = takeover.delay(&self.cluster.handle.state(), old_leases)?;
+                Some((takeover, delay))
             })
             .await;
 
-        // The tie-breaker's wait already outlasts those leases.
-        if due.mechanism == Mechanism::PowerFencing {
-            sleep_until(self.old_leases_end).await;
+        if !delay.is_zero() {
+            sleep(delay).await;
         }
-        due
+        takeover
     }
 
     /// Waits until an unstored log is on disk, and then names it in `node.toml`. Never returns.
@@ -121,7 +108,7 @@ impl EpochChanges<'_> {
     async fn advance_on_request<T>(&self) -> T {
         loop {
             let command = self
-                .wait_for_request(|change, _| match change {
+                .wait_for_request(|change| match change {
                     EpochChange::Advance(advance) => Some(advance.command()),
                     EpochChange::TakeOver(_) => None,
                 })
@@ -141,17 +128,13 @@ impl EpochChanges<'_> {
     }
 
     /// Waits until either mechanism requests a change for which `select` returns a value.
-    async fn wait_for_request<T>(&self, select: impl Fn(EpochChange, Mechanism) -> Option<T>) -> T {
+    async fn wait_for_request<T>(&self, select: impl Fn(EpochChange) -> Option<T>) -> T {
         let mut power = self.cluster.power.subscribe();
         let mut tie_breaker = self.failover.epoch_change();
 
         loop {
-            let requests = [
-                (power.borrow().epoch_change, Mechanism::PowerFencing),
-                (*tie_breaker.borrow(), Mechanism::TieBreaker),
-            ];
-            let mut requests = requests.into_iter();
-            if let Some(value) = requests.find_map(|(change, source)| select(change?, source)) {
+            let requests = [power.borrow().epoch_change, *tie_breaker.borrow()];
+            if let Some(value) = requests.into_iter().flatten().find_map(&select) {
                 return value;
             }
 
@@ -164,14 +147,14 @@ impl EpochChanges<'_> {
     }
 
     /// Logs `takeover`, and returns its event.
-    fn log_takeover(&self, takeover: DueTakeover) -> NewEvent {
+    fn log_takeover(&self, takeover: Takeover) -> NewEvent {
         let node = self.cluster.handle.node;
         let state = self.cluster.handle.state();
         let peer = state.peer_of(node).unwrap_or(node);
-        let (code, reason) = match takeover.mechanism {
+        let (code, reason) = match takeover.cause {
             _ if self.has_unusable_log(peer) => ("peer_log_unusable", "cannot use its log"),
-            Mechanism::PowerFencing => ("peer_fenced", "the fence agent reports as off"),
-            Mechanism::TieBreaker => (PEER_SILENT, "was silent while the tie-breaker answered"),
+            TakeoverCause::PeerOff => ("peer_fenced", "the fence agent reports as off"),
+            TakeoverCause::PeerSilent => (PEER_SILENT, "was silent while the tie-breaker answered"),
         };
 
         let peer = state.node_name(peer);
