@@ -3,7 +3,8 @@
 //! [`state::State`] changes only by a [`command::Command`]. [`codec`] encodes both for the disk and
 //! the network. The other modules decide who votes ([`voters`]), which nodes can be trusted with
 //! the log ([`disk`], [`followers`], [`LogStatus`]), which of two logs continues ([`log_choice`]),
-//! what it takes from the other ([`setting`]), and how a member is reached ([`paths`]).
+//! what it takes from the other ([`setting`]), how a node returns to it ([`rejoin`]), and how a
+//! member is reached ([`paths`]).
 //!
 //! This crate performs no I/O and reads no clock. `hamesh-raft` replicates the state, and the
 //! simulator runs the same code on its own model of Raft.
@@ -23,6 +24,7 @@ pub mod membership;
 pub mod paths;
 pub mod pool;
 mod primitives;
+pub mod rejoin;
 mod revision;
 pub mod setting;
 pub mod state;

@@ -435,7 +435,9 @@ impl Environment {
             Message::Propose { .. } => 60,
             Message::Lease(_) => self.delay_rate,
             Message::Raft(_)
-            | Message::Demoted { .. }
+            | Message::Demoted(..)
+            | Message::FetchSnapshot
+            | Message::Snapshot(_)
             | Message::Heartbeat(_)
             | Message::HeartbeatAnswer(..)
             | Message::Forged(_) => NORMAL_DELAY_RATE,

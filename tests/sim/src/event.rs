@@ -9,8 +9,9 @@ use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::message::Message as LeaseMessage;
 use hamesh_fencing::pair::EpochChange;
 use hamesh_fencing::power::Answer;
-use hamesh_state::command::{Command, Leadership, LogOrigin, NodeId};
+use hamesh_state::command::{Command, LogOrigin, NodeId};
 use hamesh_state::log_choice::LogSummary;
+use hamesh_state::rejoin::Demotion;
 
 /// An entry of the event queue.
 #[derive(Clone, Debug)]
@@ -104,11 +105,10 @@ pub enum Worker {
 #[derive(Clone, Debug)]
 pub enum Message {
     /// The leader's reply to the `Rejoin` of the process with this incarnation.
-    Demoted {
-        incarnation: u64,
-        snapshot: Snapshot,
-        leadership: Leadership,
-    },
+    Demoted(u64, Demotion),
+    /// A rejoining node's request for the applied state.
+    FetchSnapshot,
+    Snapshot(Snapshot),
     Raft(Rpc),
     Lease(LeaseMessage),
     /// A command on its way to the leader.

@@ -267,7 +267,7 @@ impl Process {
                     let cx = &mut Context { env, host, replica };
                     pair.receive(cx, executor.director(), now, &message);
                 }
-                self.replica.receive(env, now, from, *message);
+                self.replica.receive(env, host, now, from, *message);
             }
             ProcessEvent::Pair(event) => {
                 if let (Some(pair), Some(executor)) = (&mut self.pair, &self.executor) {
@@ -323,7 +323,7 @@ impl Process {
                 .remaining
         };
         let (lease_before, promises_before) = (remaining(self), self.replica.voter.activities(now));
-        self.replica.receive(env, now, from, message.clone());
+        self.replica.receive(env, host, now, from, message.clone());
         let promises_changed = self.replica.voter.activities(now) != promises_before;
         self.finish_replica_event(env, host, now);
         if promises_changed || remaining(self) > lease_before {

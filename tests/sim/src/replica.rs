@@ -6,7 +6,7 @@ use crate::disk::{self, Writer};
 use crate::environment::{Environment, IDLE_TIMEOUT, LanReports, Timer};
 use crate::event::{Message, ProcessEvent};
 use crate::host::Host;
-use crate::log::{Disk, Payload, membership_of};
+use crate::log::{Disk, Payload, Snapshot, membership_of};
 use crate::raft::{Output, Raft, Rpc};
 use crate::version::Version;
 use hamesh_config::RaftTiming;
@@ -25,7 +25,7 @@ use hamesh_state::disk::DiskHealth;
 use hamesh_state::followers::Followers;
 use hamesh_state::leader_contact::LeaderContact;
 use hamesh_state::membership::Membership;
-use hamesh_state::state::State;
+use hamesh_state::rejoin::{Demotion, Rejoin, Step, UnusableLog};
 use hamesh_state::{ClusterView, LogStatus};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -46,10 +46,12 @@ pub struct Replica {
     /// False while power fencing keeps the node from serving.
     pub may_register: bool,
     log_status: LogStatus,
+    /// Set while the log is unusable.
+    rejoin: Option<Rejoin>,
     /// The log with which the process must restart, once it has been demoted.
     pub replacement: Option<Disk>,
     /// The `Rejoin` entries of demoted nodes that this leader has appended, but not yet applied.
-    demotions: Vec<Demotion>,
+    demotions: Vec<PendingDemotion>,
     id: NodeId,
     incarnation: u64,
     pid: u64,
@@ -82,11 +84,10 @@ struct GrantorInputs {
     lan_reports: LanReports,
 }
 
-struct Demotion {
+struct PendingDemotion {
     node: NodeId,
     incarnation: u64,
-    index: u64,
-    leadership: Leadership,
+    demotion: Demotion,
 }
 
 enum Lifecycle {
@@ -108,8 +109,10 @@ impl Replica {
 
         let mut voter = Voter::new(host.id, now);
         voter.handle(now, voter::Event::LogStatus(host.log_status()));
+        let raft = Raft::start(host.id, &host.disk, env.now + election_timeout(env, timing));
         Self {
-            raft: Raft::start(host.id, &host.disk, env.now + election_timeout(env, timing)),
+            rejoin: begin_rejoin(host, &raft),
+            raft,
             voter,
             director_events: Vec::new(),
             may_register: true,
@@ -195,7 +198,7 @@ impl Replica {
         if env.now >= self.poll_at {
             self.poll_at = env.now + POLL_INTERVAL;
             self.register(env, host);
-            self.request_demotion(env);
+            self.fetch_snapshot(env);
             self.plan_membership(env, now);
             self.update_lan_reports(env, now);
         }
@@ -237,6 +240,7 @@ impl Replica {
     pub fn receive(
         &mut self,
         env: &mut Environment,
+        host: &mut Host,
         now: LeaseInstant,
         from: NodeId,
         message: Message,
@@ -251,19 +255,19 @@ impl Replica {
             }
             Message::Raft(rpc) if !self.accepts(&rpc) => env.count("rejoin: Raft message refused"),
             Message::Raft(rpc) => self.receive_rpc(env, from, rpc),
-            Message::Demoted {
-                incarnation,
-                snapshot,
-                leadership,
-            } => {
-                if incarnation == self.incarnation && self.merge_log(env, &snapshot.state) {
-                    self.replacement = Some(Disk {
-                        vote: leadership,
-                        snapshot,
-                        ..Disk::default()
-                    });
+            Message::Demoted(incarnation, demotion) => {
+                if let Some(rejoin) = &mut self.rejoin
+                    && incarnation == self.incarnation
+                {
+                    rejoin.on_demoted(demotion);
+                    self.fetch_snapshot(env);
                 }
             }
+            Message::FetchSnapshot if !self.log_status.is_usable() => {}
+            Message::FetchSnapshot => {
+                env.send(self.id, from, Message::Snapshot(self.raft.snapshot()));
+            }
+            Message::Snapshot(snapshot) => self.continue_rejoin(env, host, now, snapshot),
             Message::Heartbeat(_) | Message::HeartbeatAnswer(..) => {}
             Message::Propose { command, hops } => match (self.raft.leading(), self.raft.leader) {
                 (Some(leadership), _) => {
@@ -804,11 +808,11 @@ impl Replica {
         } = command
             && is_demoted(&self.view(), node)
         {
-            self.demotions.push(Demotion {
+            let index = self.raft.last().1 + 1;
+            self.demotions.push(PendingDemotion {
                 node,
                 incarnation,
-                index: self.raft.last().1 + 1,
-                leadership,
+                demotion: Demotion { index, leadership },
             });
         }
         self.append_entry(env, leadership, Payload::Command(command));
@@ -977,6 +981,7 @@ impl Replica {
         host.lagging_disk.get_or_insert(previous);
 
         self.raft = Raft::start(self.id, &host.disk, env.now);
+        self.rejoin = None;
         self.idle_leader = None;
         self.log_generation += 1;
         self.writer = Writer::new(env.now);
@@ -1008,73 +1013,88 @@ impl Replica {
         }
     }
 
-    fn request_demotion(&self, env: &mut Environment) {
-        if self.log_status.fault().is_some() {
-            let address = self.raft.state.members[&self.id].address.clone();
-            self.propose_through_peer(
-                env,
-                Command::Rejoin {
-                    node: self.id,
-                    incarnation: self.incarnation,
-                    address,
-                },
-            );
+    fn fetch_snapshot(&self, env: &mut Environment) {
+        if self.rejoin.is_some() {
+            self.send_to_any_peer(env, Message::FetchSnapshot);
         }
     }
 
-    /// Proposes the changes of this node's log that the cluster's `state` lacks. Returns true if
-    /// there are none.
-    fn merge_log(&self, env: &mut Environment, state: &State) -> bool {
-        let missing = self.raft.latest_state().changes_missing_from(state);
-        if missing.is_empty() || !env.directors.contains(&self.id) {
-            return true;
+    /// Performs the step of the rejoin that follows from a fetched `snapshot`.
+    fn continue_rejoin(
+        &mut self,
+        env: &mut Environment,
+        host: &mut Host,
+        now: LeaseInstant,
+        snapshot: Snapshot,
+    ) {
+        let Some(rejoin) = &mut self.rejoin else {
+            return;
+        };
+        if snapshot.index < rejoin.required_index() {
+            return;
         }
 
-        env.coverage.add("rejoin: changes merged");
-        for command in missing {
-            self.propose_through_peer(env, command);
+        // A proposal has no reply in this model.
+        if snapshot.state.is_superseded(rejoin.last_token()) {
+            rejoin.on_tokens_raised();
         }
-        false
+
+        match rejoin.next_step(&snapshot.state, env.wall_time()) {
+            Step::SetFault(fault) => {
+                env.coverage.add("rejoin: pair has ended");
+                host.disk.fault = Some(fault);
+                self.update_log_status(env, host, now);
+            }
+            Step::RaiseTokens(command) => self.propose_through_peer(env, command),
+            Step::RequestDemotion => {
+                let command = Command::Rejoin {
+                    node: self.id,
+                    incarnation: self.incarnation,
+                    address: self.raft.state.members[&self.id].address.clone(),
+                };
+                self.propose_through_peer(env, command);
+            }
+            Step::Merge(commands) => {
+                env.coverage.add("rejoin: changes merged");
+                for command in commands {
+                    self.propose_through_peer(env, command);
+                }
+            }
+            Step::ReplaceLog(vote) => {
+                self.replacement = Some(Disk {
+                    vote,
+                    snapshot,
+                    ..Disk::default()
+                });
+            }
+        }
     }
 
     /// A rejoining node knows no leader, so it sends the command to any member.
     fn propose_through_peer(&self, env: &mut Environment, command: Command) {
-        let peers = self
-            .raft
-            .state
-            .members
-            .keys()
-            .copied()
-            .filter(|node| *node != self.id)
-            .collect::<Vec<_>>();
+        self.send_to_any_peer(env, Message::Propose { command, hops: 0 });
+    }
+
+    fn send_to_any_peer(&self, env: &mut Environment, message: Message) {
+        let members = self.raft.state.members.keys().copied();
+        let peers: Vec<_> = members.filter(|node| *node != self.id).collect();
         let peer = env.pick(&peers);
-        env.send(self.id, peer, Message::Propose { command, hops: 0 });
+        env.send(self.id, peer, message);
     }
 
     fn confirm_demotions(&mut self, env: &mut Environment) {
         let leading = self.raft.leading();
-        for demotion in std::mem::take(&mut self.demotions) {
-            let Demotion {
-                node,
-                incarnation,
-                index,
-                leadership,
-            } = demotion;
-            if leading != Some(leadership) {
+        for pending in std::mem::take(&mut self.demotions) {
+            let demotion = pending.demotion;
+            if leading != Some(demotion.leadership) {
                 continue;
             }
-            if index <= self.raft.applied {
-                env.send(
-                    self.id,
-                    node,
-                    Message::Demoted {
-                        incarnation,
-                        snapshot: self.raft.snapshot(),
-                        leadership,
-                    },
-                );
+
+            if demotion.index <= self.raft.applied {
+                let reply = Message::Demoted(pending.incarnation, demotion);
+                env.send(self.id, pending.node, reply);
             } else {
-                self.demotions.push(demotion);
+                self.demotions.push(pending);
             }
         }
     }
@@ -1096,6 +1116,22 @@ impl Replica {
             Payload::Membership(voter_sets, learners),
         );
     }
+}
+
+/// Returns `None` if the log of `host`, which `raft` has loaded, is usable.
+fn begin_rejoin(host: &Host, raft: &Raft) -> Option<Rejoin> {
+    let fault = host.disk.fault?;
+    let state = raft.latest_state();
+    let role = state.members[&host.id].role;
+
+    let log = UnusableLog {
+        fault,
+        epoch: host.followed_log.updated(&state).epoch,
+        state,
+        last_index: raft.last().1,
+        membership: Membership::clone(&raft.effective()),
+    };
+    Some(Rejoin::new(host.id, role, log))
 }
 
 fn election_timeout(env: &mut Environment, timing: RaftTiming) -> Duration {

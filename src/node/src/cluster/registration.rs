@@ -16,15 +16,14 @@ use hamesh_raft::{BootstrapError, ProposeError, Raft};
 use hamesh_state::ClusterView;
 use hamesh_state::address::MeshAddress;
 use hamesh_state::codec::LEVELS;
-use hamesh_state::command::{
-    ClusterEpoch, Command, FencingToken, Leadership, NewMember, NodeId, Outcome,
-};
+use hamesh_state::command::{ClusterEpoch, Command, FencingToken, NewMember, NodeId, Outcome};
+use hamesh_state::rejoin::Demotion;
 use hamesh_state::state::State;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
 /// The time for which one call of the proposer retries its command.
-const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(1);
+pub const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time to wait for a command to take effect in the replicated state.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time between two requests for demotion. It is long because each request adds a log entry.
@@ -140,14 +139,6 @@ pub async fn register_key(raft: &Raft, proposer: &Proposer, node: NodeId, key: K
             Err(error) => tracing::debug!(%error, "cannot register the key; retrying"),
         }
     }
-}
-
-/// A committed entry that follows a node's removal from the Raft membership.
-#[derive(Clone, Copy, Debug)]
-pub struct Demotion {
-    pub index: u64,
-    /// The leadership that has committed the entry.
-    pub leadership: Leadership,
 }
 
 /// Reports this node's log as unusable, and waits until the other voters have demoted the node.

@@ -20,11 +20,11 @@ use hamesh_fencing::holder::longest_promise;
 use hamesh_fencing::pair::{EpochChange, Takeover, TakeoverCause};
 use hamesh_fencing::power::Record;
 use hamesh_fencing::tie_breaker::Mandate;
-use hamesh_state::LogFault;
 use hamesh_state::command::{ClusterEpoch, NodeId};
 use hamesh_state::log_choice::{
     FollowedLog, Listing, LogChoice, LogSummary, QuorumGrace, choose, count_supporters,
 };
+use hamesh_state::rejoin::fault_after_following;
 use power::PowerIo;
 use std::time::Duration;
 use tie_breaker::TieBreakerIo;
@@ -370,7 +370,7 @@ impl PairDirector {
             return;
         }
 
-        host.disk.fault = Some(LogFault::Superseded);
+        host.disk.fault = Some(fault_after_following(host.disk.fault));
         let files = &mut host.pair_files;
         files.current_record = files.current_record.map(Record::after_following);
         self.must_restart = true;

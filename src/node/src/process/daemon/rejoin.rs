@@ -16,7 +16,9 @@ use crate::cluster::power_fencing::record::RecordFiles;
 use crate::cluster::power_fencing::task::PowerHandle;
 use crate::cluster::proposer::{ProposalError, Proposer};
 use crate::cluster::refusals::{LocalNode, Reaction, RefusalJudge, judge_refused};
-use crate::cluster::registration::{advance_epoch, register, register_key, request_demotion};
+use crate::cluster::registration::{
+    PROPOSAL_TIMEOUT, advance_epoch, register, register_key, request_demotion,
+};
 use anyhow::{Result, bail};
 use hamesh_config::NodeConfig;
 use hamesh_kernel::thread::lock;
@@ -25,10 +27,11 @@ use hamesh_mesh::transport::{HandshakeRefusal, LocalLog, Mesh, PeerConnectivity}
 use hamesh_mesh::wall_now;
 use hamesh_raft::{Raft, Store};
 use hamesh_state::LogFault;
-use hamesh_state::command::{ClusterEpoch, NodeId, Role};
+use hamesh_state::command::{ClusterEpoch, Command, NodeId};
 use hamesh_state::entry::Snapshot;
 use hamesh_state::log_choice::{FollowedLog, LogSummary, QuorumGrace, count_supporters};
 use hamesh_state::membership::{Membership, VoterSummary};
+use hamesh_state::rejoin::{Rejoin, Step, UnusableLog, fault_after_following};
 use hamesh_state::state::State;
 use std::collections::BTreeMap;
 use std::future::pending;
@@ -305,8 +308,7 @@ impl RefusalHandler {
     fn log_fault_of(&self, reaction: &Reaction) -> Option<LogFault> {
         let known = self.store.status().fault();
         match reaction {
-            Reaction::Follow(_) if known == Some(LogFault::PairEnded) => known,
-            Reaction::Follow(_) => Some(LogFault::Superseded),
+            Reaction::Follow(_) => Some(fault_after_following(known)),
             Reaction::Rejoin { .. } => known.or(Some(LogFault::Reverted)),
             Reaction::GiveUpVote => Some(LogFault::Reverted),
             Reaction::Stop(_) | Reaction::Renumber { .. } | Reaction::Overrule(_) => None,
@@ -468,8 +470,7 @@ impl RefusalHandler {
         replacement
     }
 
-    /// Has the leader demote this node, and fetches a snapshot that includes the demotion and the
-    /// changes of this node's log.
+    /// Performs the steps of a [`Rejoin`].
     async fn obtain_log(
         &self,
         fault: LogFault,
@@ -477,66 +478,49 @@ impl RefusalHandler {
         proposer: &Proposer,
         node: &NodeConfig,
     ) -> ReplacementLog {
-        let (_, own_state) = self.store.latest_state();
-        let current = self.fetch_snapshot(raft, 0).await;
-        if own_state.is_ended_pair(&current.state) {
-            raft.abandon_log(LogFault::PairEnded);
-        }
-
-        // A sole voter may have issued tokens between the revert and its detection.
-        let id = self.identity.record.id;
-        let may_have_higher_tokens = match fault {
-            LogFault::Reverted => self.store.latest_membership().voters() == [id].into(),
-            LogFault::Diverged | LogFault::PairEnded => true,
-            LogFault::Lost | LogFault::Superseded => false,
+        let record = &self.identity.record;
+        let (last_index, state) = self.store.latest_state();
+        let log = UnusableLog {
+            fault,
+            epoch: record.current_epoch(&state),
+            state,
+            last_index,
+            membership: self.store.latest_membership(),
         };
-        if may_have_higher_tokens {
-            self.preserve_tokens(proposer).await;
-        }
+        let mut rejoin = Rejoin::new(record.id, record.role, log);
 
-        let demotion = request_demotion(proposer, id, self.incarnation, &node.address).await;
-
-        // The node cannot take over while it stores the replacement, so it tests its disk first.
-        let fault = self.store.status().fault().unwrap_or(fault);
-        if let Err(error) = self.save_fault(fault).await {
-            tracing::debug!(%error, "cannot test the disk");
-        }
-
-        let merged = self.merge_log(&own_state, raft, proposer, demotion.index);
-        ReplacementLog {
-            snapshot: merged.await,
-            leadership: demotion.leadership,
+        loop {
+            let snapshot = self.fetch_snapshot(raft, rejoin.required_index()).await;
+            match rejoin.next_step(&snapshot.state, wall_now()) {
+                Step::SetFault(fault) => raft.abandon_log(fault),
+                Step::RaiseTokens(command) => {
+                    match proposer.propose(command, PROPOSAL_TIMEOUT).await {
+                        Ok(_) | Err(ProposalError::Refused(_)) => rejoin.on_tokens_raised(),
+                        Err(error) => tracing::debug!(%error, "cannot advance the epoch; retrying"),
+                    }
+                }
+                Step::RequestDemotion => {
+                    let demotion =
+                        request_demotion(proposer, record.id, self.incarnation, &node.address);
+                    rejoin.on_demoted(demotion.await);
+                    self.test_disk(fault).await;
+                }
+                Step::Merge(commands) => merge(proposer, commands).await,
+                Step::ReplaceLog(leadership) => {
+                    return ReplacementLog {
+                        snapshot,
+                        leadership,
+                    };
+                }
+            }
         }
     }
 
-    /// Proposes the changes of `own_state` that the cluster lacks. Returns a snapshot that includes
-    /// them all, and the entry at `index`.
-    async fn merge_log(
-        &self,
-        own_state: &State,
-        raft: &Raft,
-        proposer: &Proposer,
-        index: u64,
-    ) -> Snapshot {
-        loop {
-            let snapshot = self.fetch_snapshot(raft, index).await;
-            let missing = own_state.changes_missing_from(&snapshot.state);
-            if missing.is_empty() || self.identity.record.role == Role::Witness {
-                return snapshot;
-            }
-
-            tracing::info!(
-                count = missing.len(),
-                "merging changes that the cluster lacks"
-            );
-            for command in missing {
-                if let Err(error) = proposer.propose(command, MERGE_TIMEOUT).await {
-                    tracing::warn!(%error, "cannot merge a change; retrying");
-                    sleep(MERGE_TIMEOUT).await;
-                    break;
-                }
-            }
-            sleep(FETCH_RETRY_INTERVAL).await;
+    /// Waits for one write, because the node cannot take over while it stores the replacement.
+    async fn test_disk(&self, fault: LogFault) {
+        let fault = self.store.status().fault().unwrap_or(fault);
+        if let Err(error) = self.save_fault(fault).await {
+            tracing::debug!(%error, "cannot test the disk");
         }
     }
 
@@ -556,17 +540,21 @@ impl RefusalHandler {
             sleep(FETCH_RETRY_INTERVAL).await;
         }
     }
+}
 
-    /// Raises the cluster's tokens above those in this node's log, which the other voters lack.
-    async fn preserve_tokens(&self, proposer: &Proposer) {
-        let (last_index, state) = self.store.latest_state();
-        let epoch = self.identity.record.current_epoch(&state);
-        loop {
-            match advance_epoch(proposer, epoch, state.token_at(last_index).0).await {
-                // The cluster refuses if its epoch already begins above those tokens.
-                Ok(()) | Err(ProposalError::Refused(_)) => return,
-                Err(error) => tracing::debug!(%error, "cannot advance the epoch; retrying"),
-            }
+/// Makes one attempt to add the changes of this node's log to the cluster's.
+async fn merge(proposer: &Proposer, commands: Vec<Command>) {
+    tracing::info!(
+        count = commands.len(),
+        "merging changes that the cluster lacks"
+    );
+
+    for command in commands {
+        if let Err(error) = proposer.propose(command, MERGE_TIMEOUT).await {
+            tracing::warn!(%error, "cannot merge a change; retrying");
+            sleep(MERGE_TIMEOUT).await;
+            break;
         }
     }
+    sleep(FETCH_RETRY_INTERVAL).await;
 }
