@@ -81,6 +81,14 @@ impl Record {
         }
     }
 
+    /// The record after a forced recovery. The operator has confirmed that the peer is off, so the
+    /// node need not wait for it.
+    #[must_use]
+    pub fn after_recovery(mut self) -> Self {
+        self.stage = Stage::Cleared;
+        self
+    }
+
     /// The record to keep on disk, or `None` to leave the previous one there.
     ///
     /// It omits the progress of a takeover, which must neither wait for the disk nor outlast a

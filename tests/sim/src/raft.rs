@@ -405,11 +405,15 @@ impl Raft {
         self.durable < self.last().1
     }
 
-    /// Replaces the applied entries with a snapshot, which is durable immediately.
+    /// Stores a snapshot if enough entries have been applied since the last one.
     pub fn compact(&mut self, disk: &mut Disk) {
-        if self.applied < self.base.1 + SNAPSHOT_INTERVAL {
-            return;
+        if self.applied >= self.base.1 + SNAPSHOT_INTERVAL {
+            self.store_snapshot(disk);
         }
+    }
+
+    /// Replaces the applied entries with a snapshot, which is durable immediately.
+    pub fn store_snapshot(&mut self, disk: &mut Disk) {
         let snapshot = self.snapshot();
         let leadership = snapshot.leadership;
         self.log.drain(..self.offset(self.applied + 1));

@@ -10,7 +10,6 @@ use crate::kernel::Kernel;
 use crate::log::{Disk, Snapshot};
 use crate::networks::Networks;
 use crate::node::Node;
-use crate::pair::{GATEWAY, Mechanism};
 use crate::settings::Settings;
 use crate::version::Version;
 use hamesh_state::command::{
@@ -308,10 +307,6 @@ fn initial_disk(env: &mut Environment, ids: &[NodeId], voters: usize) -> Disk {
                 at: Duration::ZERO,
             });
         }
-    }
-    if env.pair == Some(Mechanism::TieBreaker) {
-        let address = Some(GATEWAY);
-        commands.push(Command::SetTieBreaker { address });
     }
 
     let (leadership, mut state) = (

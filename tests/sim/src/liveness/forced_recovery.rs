@@ -3,12 +3,14 @@
 
 use super::observe::owners;
 use super::recovery::{RECOVERY_TIMEOUT, end_faults};
+use crate::host::Host;
 use crate::log::{Disk, replay};
+use crate::pair::Mechanism;
 use crate::persistent_fault::PersistentFault::Killed;
 use crate::persistent_fault::PersistentFaults;
 use crate::world::World;
 use hamesh_fencing::holder::longest_promise;
-use hamesh_state::command::NodeId;
+use hamesh_state::command::WallTime;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -27,17 +29,25 @@ pub fn run(world: &mut World) {
         env.persistent_faults.add(Killed, id, env.now);
     }
     end_faults(world);
+
+    // The peer returns later. It must not resume its log before it has met the survivor.
+    if world.env.pair.is_some() {
+        world.env.coverage.add("pair: forced recovery");
+        world.cut_power(world.peers_of(survivor)[0], Duration::ZERO);
+    }
+
     let known = &world.node(survivor).host.disk.snapshot.state;
     world.run_for(longest_promise(
         known,
         world.env.longest_ttl(),
-        false,
+        world.env.pair == Some(Mechanism::PowerFencing),
         world.env.close_delay,
     ));
     world.run_until(world.node(survivor).host.paused_until);
 
     let now = world.env.now;
-    begin_epoch(&mut world.host(survivor).disk, survivor, now);
+    let wall_time = world.env.wall_time();
+    begin_epoch(world.host(survivor), wall_time);
     world.env.persistent_faults = PersistentFaults::default();
     world
         .peers_of(survivor)
@@ -56,18 +66,18 @@ pub fn run(world: &mut World) {
     }
 }
 
-/// Replaces the log as the real store does.
-fn begin_epoch(disk: &mut Disk, survivor: NodeId, now: Duration) {
+/// Rewrites the data directory as the daemon does.
+fn begin_epoch(host: &mut Host, now: WallTime) {
+    let disk = &host.disk;
     let state = replay(&disk.snapshot.state, disk.snapshot.index, &disk.log);
-    let epoch = state.cluster.as_ref().expect("the cluster exists").epoch;
-    let epoch = epoch.next(
-        state
-            .token_at(disk.snapshot.index + disk.log.len() as u64)
-            .0,
-        now,
-    );
+    let last_token = state.token_at(disk.snapshot.index + disk.log.len() as u64);
+    let epoch = host.followed_log.updated(&state).epoch;
+    let epoch = epoch.next(last_token.0, now);
+
     let state = state
-        .recovered(survivor, &BTreeSet::new(), epoch)
+        .recovered(host.id, &BTreeSet::new(), epoch)
         .expect("no node leaves the cluster");
-    *disk = Disk::with_new_log(state, epoch.first_token, survivor, disk.vote.term);
+    host.disk = Disk::with_new_log(state, epoch.first_token, host.id, disk.vote.term);
+    host.followed_log = host.disk.followed_log();
+    host.pair_files.recover();
 }

@@ -1,16 +1,18 @@
 //! Plays a pair with power fencing or a tie-breaker: random faults, a reunion, and then the loss of
 //! a director that the pair has reported to survive.
 
+use super::forced_recovery;
 use super::observe::{extra_close_delay, owners};
 use super::recovery::{RECOVERY_TIMEOUT, end_faults, wait_until_stable};
 use crate::disk::DiskFault;
 use crate::faults;
 use crate::node::Node;
-use crate::pair::{AGENT_TIME, Mechanism};
+use crate::pair::{AGENT_TIME, GATEWAY, Mechanism};
 use crate::persistent_fault::PersistentFault::Killed;
 use crate::persistent_fault::PersistentFaults;
 use crate::world::World;
 use hamesh_state::LogStatus;
+use hamesh_state::command::Command;
 use std::time::Duration;
 
 /// The longest outage with a tie-breaker, in addition to the lease duration.
@@ -26,6 +28,10 @@ pub fn run(world: &mut World) {
 
     world.env.faults_enabled = true;
     faults::run_on_pair(world);
+    if !world.has_failed() && world.env.one_in(5) {
+        forced_recovery::run(world);
+        world.env.persistent_faults = PersistentFaults::default();
+    }
     end_faults(world);
     wait_until_ok(world);
     check_changes(world);
@@ -59,25 +65,55 @@ fn wait_until_ok(world: &mut World) {
             if world.env.now >= deadline {
                 return world.env.fail("reunion: the pair stays apart".to_owned());
             }
+            choose_tie_breaker(world);
             world.run_for(POLL_INTERVAL);
         }
 
         wait_until_stable(world, RECOVERY_TIMEOUT);
         if world.has_failed() || is_united(world) {
-            return;
+            return confirm_choice(world);
         }
     }
 }
 
-/// Whether both directors have stored the same log, have applied all of it, and could take over.
-fn is_united(world: &World) -> bool {
+/// Makes both directors know a new tie-breaker at their next start, as `hamesh pair` does. The
+/// model stores no commit index, so it stores a snapshot instead.
+fn confirm_choice(world: &mut World) {
+    for Node { host, process } in &mut world.nodes {
+        if let Some(process) = process
+            && host.disk.snapshot.state.tie_breaker != process.replica.raft.state.tie_breaker
+        {
+            process.replica.raft.store_snapshot(&mut host.disk);
+            process.replica.raft.persist(&mut host.disk);
+        }
+    }
+}
+
+/// Acts as the operator of a pair that is new, or has lost its tie-breaker in a forced recovery.
+fn choose_tie_breaker(world: &mut World) {
+    let is_missing = world.env.pair == Some(Mechanism::TieBreaker)
+        && world.checks.committed.tie_breaker.is_none();
+    if is_missing && has_one_log(world) {
+        let address = Some(GATEWAY);
+        world.submit(Command::SetTieBreaker { address });
+    }
+}
+
+/// Whether both directors have stored the same log, and have applied all of it.
+fn has_one_log(world: &World) -> bool {
     let applied = |node: &Node| node.raft().map(|raft| raft.applied);
     world.nodes.iter().all(|node| {
-        let now = node.host.clocks.read(world.env.now);
-        applied(node) == applied(&world.nodes[0])
-            && node.host.log_status() == LogStatus::Intact
-            && node.pair().is_some_and(|pair| pair.is_ready(now))
+        applied(node) == applied(&world.nodes[0]) && node.host.log_status() == LogStatus::Intact
     })
+}
+
+/// Whether both directors have one log, and could take over.
+fn is_united(world: &World) -> bool {
+    let is_ready = |node: &Node| {
+        let now = node.host.clocks.read(world.env.now);
+        node.pair().is_some_and(|pair| pair.is_ready(now))
+    };
+    has_one_log(world) && world.nodes.iter().all(is_ready)
 }
 
 /// Cuts the power of a director, and requires the other one to serve in time, whatever its disk

@@ -53,6 +53,19 @@ pub struct PairFiles {
 }
 
 impl PairFiles {
+    /// Applies the effect of a forced recovery.
+    pub fn recover(&mut self) {
+        let stored = self.load_record();
+        self.current_record = None;
+        self.durable_record = stored.map(Record::after_recovery);
+    }
+
+    /// The record with which a process starts.
+    fn load_record(&self) -> Option<Record> {
+        let durable = self.durable_record?;
+        Some(self.current_record.unwrap_or(durable))
+    }
+
     /// Applies the effect of a reboot.
     pub fn clear_runtime_dir(&mut self) {
         *self = Self {

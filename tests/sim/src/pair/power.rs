@@ -47,11 +47,7 @@ struct AgentRun {
 
 impl PowerIo {
     pub(super) fn new(host: &Host, peer: NodeId, pid: u64) -> Self {
-        let files = &host.pair_files;
-        let stored = files
-            .durable_record
-            .map(|durable| files.current_record.unwrap_or(durable));
-
+        let stored = host.pair_files.load_record();
         Self {
             peer,
             pid,

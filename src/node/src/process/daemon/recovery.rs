@@ -9,7 +9,6 @@ use crate::cluster::history::{EventKind, NewEvent, Severity};
 use crate::cluster::power_fencing::record::RecordFiles;
 use anyhow::{Context, Result};
 use hamesh_config::Config;
-use hamesh_fencing::power::{Record as PowerRecord, Stage};
 use hamesh_mesh::pki::identity::{NodeRecord, peers, write_members, write_record};
 use hamesh_mesh::wall_now;
 use hamesh_raft::Store;
@@ -65,15 +64,10 @@ pub(super) fn recover(
     let (epoch, state) = last.continued(record, excluded)?;
     store_new_log(data_dir.path(), store, record, epoch, state)?;
 
-    // The operator has confirmed that the peer is off, so power fencing need not wait for it.
     let files = RecordFiles::new(config);
     if let Some(stored) = files.load()? {
-        let cleared = PowerRecord {
-            stage: Stage::Cleared,
-            ..stored
-        };
         files.store_current(None)?;
-        files.store_durable(Some(cleared))?;
+        files.store_durable(Some(stored.after_recovery()))?;
     }
     data_dir.remove_durably(Marker::Recover)?;
 
