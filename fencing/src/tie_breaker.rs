@@ -73,9 +73,12 @@ pub struct Mandate {
 /// How useful a director would be without its peer, from the least to the most useful.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fitness {
-    /// The director could serve no VIP. It does not take over.
+    /// The director is stopping, or its log forbids a takeover. Only such a director does not take
+    /// over when it is alone.
+    Barred,
+    /// The director could serve no VIP. With the vote, it accepts the commands that repair it.
     Faulty,
-    /// The director is drained. It takes over if it is alone, so that the operator can undrain it.
+    /// The director is drained.
     Drained,
     /// The director serves a VIP, or could serve one.
     Ready,
@@ -87,7 +90,7 @@ pub enum Fitness {
 /// fields are compared in the order of their declaration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Beacon {
-    /// [`Fitness::Faulty`] also for a director that waits in vain for the tie-breaker's answers.
+    /// [`Fitness::Barred`] also for a director that waits in vain for the tie-breaker's answers.
     fitness: Fitness,
     /// Whether the sender has a mandate. Otherwise it is waiting to take over.
     has_mandate: bool,
@@ -106,8 +109,14 @@ impl Beacon {
     const MARKER: u8 = 0x80;
     /// Set in no beacon, so that a rehearsal cannot restart a wait.
     const IS_REHEARSAL: u8 = 0x40;
-    const IS_READY: u8 = 0x20;
-    const IS_DRAINED: u8 = 0x10;
+    const FITNESS_SHIFT: u8 = 4;
+    /// The values of the two bits at [`Self::FITNESS_SHIFT`].
+    const FITNESS: [Fitness; 4] = [
+        Fitness::Barred,
+        Fitness::Faulty,
+        Fitness::Drained,
+        Fitness::Ready,
+    ];
     const HAS_USABLE_LOG: u8 = 0x08;
     const HAS_MANDATE: u8 = 0x04;
     const IS_SOLE_VOTER: u8 = 0x02;
@@ -117,8 +126,7 @@ impl Beacon {
     pub fn encode(self, cluster: ClusterId) -> [u8; 6] {
         let [a, b, c, d, ..] = cluster.0.to_le_bytes();
         let flag = |is_set, bit| if is_set { bit } else { 0 };
-        let flags = flag(self.fitness == Fitness::Ready, Self::IS_READY)
-            | flag(self.fitness == Fitness::Drained, Self::IS_DRAINED)
+        let flags = (self.fitness as u8) << Self::FITNESS_SHIFT
             | flag(self.has_usable_log, Self::HAS_USABLE_LOG)
             | flag(self.has_mandate, Self::HAS_MANDATE)
             | flag(self.is_sole_voter, Self::IS_SOLE_VOTER)
@@ -137,13 +145,7 @@ impl Beacon {
     pub fn decode(bytes: [u8; 6], cluster: ClusterId) -> Option<Self> {
         let [.., flags, epoch] = bytes;
         let has = |bit| flags & bit != 0;
-        let fitness = if has(Self::IS_READY) {
-            Fitness::Ready
-        } else if has(Self::IS_DRAINED) {
-            Fitness::Drained
-        } else {
-            Fitness::Faulty
-        };
+        let fitness = Self::FITNESS[usize::from((flags >> Self::FITNESS_SHIFT) & 0b11)];
 
         let beacon = Self {
             fitness,
@@ -766,7 +768,7 @@ impl TieBreaker {
     /// The only voter normally revokes the peer's grants in its present log, before the wait has
     /// ended. That takes two writes, so on a slow disk the takeover comes first.
     fn needs_takeover(&self) -> bool {
-        if self.is_taking_over() || self.fitness() == Fitness::Faulty {
+        if self.is_taking_over() || self.fitness() == Fitness::Barred {
             return false;
         }
 
@@ -781,7 +783,7 @@ impl TieBreaker {
         if status.allows_takeover() && !can_rejoin {
             self.conditions.fitness
         } else {
-            Fitness::Faulty
+            Fitness::Barred
         }
     }
 
@@ -801,7 +803,7 @@ impl TieBreaker {
             .unanswered_since
             .is_some_and(|since| now.reached(since + MANDATE_DURATION));
         let fitness = if is_unanswered && !has_mandate {
-            Fitness::Faulty
+            Fitness::Barred
         } else {
             self.fitness()
         };

@@ -218,7 +218,7 @@ fn unusable_log_allows_a_takeover_unless_the_pair_has_ended_or_the_node_can_rejo
 }
 
 #[test]
-fn faulty_director_does_not_take_over_but_a_drained_one_does() {
+fn faulty_or_drained_director_takes_over_but_a_stopping_one_does_not() {
     let stage_with = |fitness| {
         let conditions = Conditions {
             fitness,
@@ -227,7 +227,8 @@ fn faulty_director_does_not_take_over_but_a_drained_one_does() {
         Director::connected(conditions).run(LONG * 2, answer)
     };
 
-    assert_eq!(stage_with(Fitness::Faulty), Stage::Waiting);
+    assert_eq!(stage_with(Fitness::Barred), Stage::Waiting);
+    assert_eq!(stage_with(Fitness::Faulty), Stage::TakingOver);
     assert_eq!(stage_with(Fitness::Drained), Stage::TakingOver);
 }
 
@@ -260,6 +261,24 @@ fn peer_with_a_mandate_restarts_the_wait_even_if_it_cannot_serve() {
 fn voter_without_answers_does_not_hold_its_peer_back() {
     let mut voter = Director::connected(ready(first_log(SoleVoter)));
     voter.run(LONG, |_, _| {});
+
+    for fitness in [Fitness::Faulty, Fitness::Ready] {
+        let mut standby = Director::booted(Conditions {
+            fitness,
+            ..ready(first_log(NonVoter))
+        });
+        let stage = standby.run_beside(LONG, voter.beacon.unwrap());
+        assert_eq!(stage, Stage::TakingOver);
+    }
+}
+
+#[test]
+fn faulty_director_leaves_the_takeover_to_a_peer_that_can_serve() {
+    let mut voter = Director::booted(Conditions {
+        fitness: Fitness::Faulty,
+        ..ready(first_log(SoleVoter))
+    });
+    assert_eq!(voter.run_beside(LONG * 2, WAITING_PEER), Stage::Waiting);
 
     let mut standby = Director::booted(ready(first_log(NonVoter)));
     let stage = standby.run_beside(LONG, voter.beacon.unwrap());
@@ -337,7 +356,7 @@ fn mandate_from_the_peer_is_not_valid_in_a_log_that_began_too_late() {
 #[test]
 fn beacon_of_another_cluster_or_an_ordinary_request_is_ignored() {
     let cluster = ClusterId(0);
-    for fitness in [Fitness::Faulty, Fitness::Drained, Fitness::Ready] {
+    for fitness in Beacon::FITNESS {
         let beacon = Beacon {
             fitness,
             ..WAITING_PEER

@@ -374,6 +374,8 @@ impl Director {
     pub fn fitness(&self) -> Fitness {
         if self.instances.iter().any(Instance::is_master) {
             Fitness::Ready
+        } else if self.shutdown.is_some() {
+            Fitness::Barred
         } else if !self.instances.iter().any(Instance::is_available) {
             Fitness::Faulty
         } else if self.cluster.is_drained(self.node) {
