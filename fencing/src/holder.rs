@@ -30,7 +30,7 @@ mod relay;
 mod renewals;
 
 use crate::clock::LeaseInstant;
-use crate::message::{Ack, Renew, SessionQuery, SessionReport};
+use crate::message::{Ack, Renew, Service, SessionQuery, SessionReport};
 use crate::record::LeaseRecord;
 use action::RETRY_INTERVAL;
 use candidacy::Candidacy;
@@ -424,6 +424,39 @@ impl Holder {
     /// Whether `group` is being withdrawn, unclaimed or released.
     pub fn is_leaving(&self, group: &str) -> bool {
         self.claims.is_leaving(group)
+    }
+
+    /// Whether the session serves a group. Without one, it counts as interrupted while the Release
+    /// after a FAULT or a failed claim is pending.
+    pub fn service(&self) -> Service {
+        if !self.claims.are_all_closed() {
+            Service::Serving
+        } else if self.claims.has_failed() {
+            Service::Interrupted
+        } else {
+            Service::Standby
+        }
+    }
+
+    /// Whether this director lacks a group that it requests, and that it would be granted if the
+    /// group had no holder.
+    pub fn awaits_grant(&self, now: LeaseInstant) -> bool {
+        let session = self.live_session();
+        self.candidacies.iter().any(|(group, candidacy)| {
+            let is_requested = candidacy.is_wanted() && !candidacy.is_backing_off(now);
+            is_requested && session.is_none_or(|sid| self.could_be_granted(group, sid))
+        })
+    }
+
+    /// Whether `sid` has no claim on `group`, and the state has no reason to refuse it one.
+    fn could_be_granted(&self, group: &str, sid: SessionId) -> bool {
+        if self.claims.has_claim(group) {
+            return false;
+        }
+
+        let candidates = self.state.groups.get(group).map(|it| &it.candidates);
+        let is_declared = candidates.is_some_and(|candidates| candidates.contains_key(&sid));
+        !is_declared || self.state.ineligible_reason(group, sid).is_none()
     }
 
     /// Whether a session has ended and [`Event::GateClosed`] is still outstanding.

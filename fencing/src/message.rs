@@ -28,8 +28,8 @@ pub enum Message {
     /// Holder to voters: proposals that have stayed unapplied, for the leader to propose.
     Relay(Vec<RelayedProposal>),
     /// Director to its peer, in a pair with a tie-breaker: requests confirmation that the peer is
-    /// not taking over.
-    Ping(Ping),
+    /// not taking over, and reports whether the sender serves.
+    Ping(Ping, Service),
     /// Reply to [`Self::Ping`].
     Pong(Pong),
     /// Director to its peer: a beacon of the peer's rehearsal has arrived on the LAN.
@@ -52,6 +52,17 @@ pub struct Ping {
     pub incarnation: u64,
     /// The sender's clock.
     pub sent_at: LeaseInstant,
+}
+
+/// Whether a director serves, and if not, whether its groups need another holder.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Service {
+    /// The gate may be open for a group.
+    Serving,
+    /// The director has had no group, or has given up the last one in a planned change.
+    Standby,
+    /// The director serves no group because of a FAULT, a stop, a failed claim or a lost lease.
+    Interrupted,
 }
 
 /// The contents of a [`Message::Pong`].

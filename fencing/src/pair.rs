@@ -67,6 +67,9 @@ pub enum TakeoverCause {
     PeerOff,
     /// The tie-breaker has answered, and the peer has been silent.
     PeerSilent,
+    /// As `PeerSilent`, but the director has ignored its peer, because a failover has waited too
+    /// long for the log.
+    LogStalled,
 }
 
 impl Takeover {

@@ -8,6 +8,9 @@
 //! then begins a new log, as with [power fencing](crate::power). The argument is under
 //! "Tie-breaker" in the [crate documentation](crate).
 //!
+//! A failover within the log needs writes. If those stall, the director that could serve ignores
+//! its peer, and so takes over from memory.
+//!
 //! While the peer is connected, each director regularly tests the tie-breaker in a [`Rehearsal`].
 //! The daemon and the simulator use the state machine through its [`driver`].
 
@@ -19,7 +22,7 @@ pub use rehearsal::{Defect, Rehearsal, RehearsalResult, Responder, SplitRisk, St
 pub use timing::{IDLE_PROBE_INTERVAL, MANDATE_DURATION, MAX_ROUND_TRIP, PROBE_INTERVAL};
 
 use crate::clock::LeaseInstant;
-use crate::message::{Ping, Pong};
+use crate::message::{Ping, Pong, Service};
 use crate::pair::{EpochChange, PairLog, TakeoverCause};
 use hamesh_state::LogStatus;
 use hamesh_state::command::{ClusterEpoch, ClusterId, LogOrigin};
@@ -41,9 +44,9 @@ const REHEARSAL_INTERVAL_FACTOR: u32 = 10;
 const REHEARSAL_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// The tie-breaker and the peer are reported as silent after this long.
 const SILENCE_TIMEOUT: Duration = Duration::from_millis(3500);
-/// The only voter waits this long for its disk to store an advance of the epoch. It then takes over
-/// instead, from memory.
-const ADVANCE_TIMEOUT: Duration = Duration::from_secs(1);
+/// A director waits this long for the log to let it serve, or for one promise if that is longer.
+/// It then takes over instead, from memory.
+const MIN_STALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Stands for a log that was never stored. No node ever reaches it.
 const LOST_LOG: LogOrigin = LogOrigin(u64::MAX);
 
@@ -82,6 +85,20 @@ pub enum Fitness {
     Drained,
     /// The director serves a VIP, or could serve one.
     Ready,
+    /// The director is ready, and [ignores its peer](TieBreaker::ignores_peer). Only a [`Beacon`]
+    /// has this value.
+    Overdue,
+}
+
+/// The state of the director's groups.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Standing {
+    /// The director's use to the clients.
+    pub fitness: Fitness,
+    /// Whether it serves.
+    pub service: Service,
+    /// See [`crate::holder::Holder::awaits_grant`].
+    pub awaits_grant: bool,
 }
 
 /// The state that a director broadcasts while it does not reach its peer.
@@ -107,20 +124,21 @@ pub struct Beacon {
 impl Beacon {
     /// Always set in the flags byte.
     const MARKER: u8 = 0x80;
-    /// Set in no beacon, so that a rehearsal cannot restart a wait.
-    const IS_REHEARSAL: u8 = 0x40;
     const FITNESS_SHIFT: u8 = 4;
-    /// The values of the two bits at [`Self::FITNESS_SHIFT`].
-    const FITNESS: [Fitness; 4] = [
+    /// The values of the three bits at [`Self::FITNESS_SHIFT`].
+    const FITNESS: [Fitness; 5] = [
         Fitness::Barred,
         Fitness::Faulty,
         Fitness::Drained,
         Fitness::Ready,
+        Fitness::Overdue,
     ];
     const HAS_USABLE_LOG: u8 = 0x08;
     const HAS_MANDATE: u8 = 0x04;
     const IS_SOLE_VOTER: u8 = 0x02;
     const HAS_LOWER_ID: u8 = 0x01;
+    /// The flags of no beacon, so that a rehearsal cannot restart a wait.
+    const REHEARSAL: u8 = Self::MARKER | 0b111 << Self::FITNESS_SHIFT;
 
     /// Encodes the beacon as four bytes of the cluster ID, the flags, and the epoch.
     pub fn encode(self, cluster: ClusterId) -> [u8; 6] {
@@ -138,14 +156,14 @@ impl Beacon {
     /// The bytes that a [`Rehearsal`] sends in place of a beacon. They do not decode as one.
     pub fn rehearsal_tag(cluster: ClusterId) -> [u8; 6] {
         let [a, b, c, d, ..] = cluster.0.to_le_bytes();
-        [a, b, c, d, Self::MARKER | Self::IS_REHEARSAL, 0]
+        [a, b, c, d, Self::REHEARSAL, 0]
     }
 
     /// Returns `None` unless `bytes` are a beacon of `cluster`.
     pub fn decode(bytes: [u8; 6], cluster: ClusterId) -> Option<Self> {
         let [.., flags, epoch] = bytes;
         let has = |bit| flags & bit != 0;
-        let fitness = Self::FITNESS[usize::from((flags >> Self::FITNESS_SHIFT) & 0b11)];
+        let fitness = *Self::FITNESS.get(usize::from((flags >> Self::FITNESS_SHIFT) & 0b111))?;
 
         let beacon = Self {
             fitness,
@@ -166,20 +184,13 @@ struct SentBeacon {
     is_waiting: bool,
 }
 
-/// An [`EpochChange::Advance`] that the only voter has requested.
-#[derive(Clone, Copy, Debug)]
-struct PendingAdvance {
-    since: LeaseInstant,
-    epoch: ClusterEpoch,
-}
-
 /// The inputs that come from the rest of the node.
 #[derive(Clone, Copy, Debug)]
 pub struct Conditions {
     /// This node's log.
     pub log: PairLog,
-    /// This node's use to the clients.
-    pub fitness: Fitness,
+    /// This node's groups.
+    pub standing: Standing,
     /// Whether the peer is connected on the mesh port, and has a usable log.
     pub has_usable_peer: bool,
     /// This node's lease duration.
@@ -247,8 +258,13 @@ pub struct TieBreaker {
     /// Whether this node gives way to its peer, and so does not extend its mandate. This ends when
     /// the mandate lapses or the peer answers a ping.
     is_yielding: bool,
-    /// Outlasts the mandate that has needed it.
-    pending_advance: Option<PendingAdvance>,
+    /// The epoch of an [`EpochChange::Advance`] that the only voter has requested. It outlasts the
+    /// mandate that has needed it.
+    pending_advance: Option<ClusterEpoch>,
+    /// Since when this node could serve, but waits for the log.
+    stalled_since: Option<LeaseInstant>,
+    /// The report in the peer's last ping, and its arrival time.
+    peer_service: Option<(Service, LeaseInstant)>,
 
     /// The send time of the last ping that the peer has answered.
     confirmed_by_peer_at: Option<LeaseInstant>,
@@ -286,6 +302,8 @@ impl TieBreaker {
             mandate,
             is_yielding: false,
             pending_advance: None,
+            stalled_since: None,
+            peer_service: None,
             confirmed_by_peer_at: None,
             beacon: None,
             waiting_since: None,
@@ -320,7 +338,7 @@ impl TieBreaker {
         self.conditions = conditions;
         let log = conditions.log;
         self.pending_advance
-            .take_if(|advance| log.has_reached(advance.epoch) || !log.is_sole_voter());
+            .take_if(|epoch| log.has_reached(*epoch) || !log.is_sole_voter());
 
         let Some(mandate) = &mut self.mandate else {
             return;
@@ -345,7 +363,11 @@ impl TieBreaker {
         if self.is_yielding || self.has_lapsed(now, mandate) {
             None
         } else if self.is_taking_over() {
-            let cause = TakeoverCause::PeerSilent;
+            let cause = if self.ignores_peer(now) {
+                TakeoverCause::LogStalled
+            } else {
+                TakeoverCause::PeerSilent
+            };
             Some(self.conditions.log.take_over_in(mandate.epoch, cause))
         } else {
             self.conditions.log.advance_to(mandate.epoch)
@@ -407,10 +429,12 @@ impl TieBreaker {
             || !self.is_connected(now)
     }
 
-    /// Whether the peer has answered a recent ping.
+    /// Whether the peer has answered a recent ping, and is not being ignored.
     pub fn is_connected(&self, now: LeaseInstant) -> bool {
-        self.confirmed_by_peer_at
-            .is_some_and(|time| !now.reached(time + PEER_TIMEOUT))
+        let is_answered = self
+            .confirmed_by_peer_at
+            .is_some_and(|time| !now.reached(time + PEER_TIMEOUT));
+        is_answered && !self.ignores_peer(now)
     }
 
     /// Delays the next probe until at least `time`, for example to stay within a budget.
@@ -451,6 +475,7 @@ impl TieBreaker {
 
         self.expire(now);
         self.track_advance(now);
+        self.track_stall(now);
 
         let ping = self.poll_ping(now);
         let probe = self.poll_probe(now);
@@ -489,7 +514,7 @@ impl TieBreaker {
         } else {
             self.own_beacon(now)
         };
-        let is_waiting = beacon.is_some() && self.needs_takeover();
+        let is_waiting = beacon.is_some() && self.needs_takeover(now);
         if !is_waiting {
             self.waiting_since = None;
         }
@@ -540,7 +565,8 @@ impl TieBreaker {
 
     /// Handles a ping from the peer, and returns the answer to send. An answer confirms the peer's
     /// mandate.
-    pub fn on_ping(&mut self, now: LeaseInstant, ping: Ping) -> Option<Pong> {
+    pub fn on_ping(&mut self, now: LeaseInstant, ping: Ping, service: Service) -> Option<Pong> {
+        self.peer_service = Some((service, now));
         if self.ignores_peer(now) {
             return None;
         }
@@ -626,11 +652,17 @@ impl TieBreaker {
     pub fn on_beacon(&mut self, now: LeaseInstant, peer: Beacon) {
         self.expire(now);
 
-        if peer.has_mandate && peer.fitness == Fitness::Ready {
+        if peer.has_mandate && peer.fitness >= Fitness::Ready {
             self.peer_serving_at = Some(now);
         }
 
-        let Some(own) = self.own_beacon(now) else {
+        // Two directors that take over in turn would each restart the other's wait.
+        let own = self.own_beacon(now);
+        if peer.fitness == Fitness::Overdue && own.is_none_or(|own| own < peer) {
+            self.stalled_since = None;
+        }
+
+        let Some(own) = own else {
             self.on_peer_sign(now);
             return;
         };
@@ -639,7 +671,7 @@ impl TieBreaker {
         if peer.has_mandate || peer > own {
             self.on_peer_sign(now);
         }
-        if peer > own && own.has_mandate && !self.is_connected(now) {
+        if peer > own && own.has_mandate {
             self.is_yielding = true;
         }
     }
@@ -667,7 +699,7 @@ impl TieBreaker {
         if self.serving_mandate().is_some() {
             self.extend_mandate(confirmed_at);
         }
-        if beacon.is_waiting && self.needs_takeover() {
+        if beacon.is_waiting && self.needs_takeover(now) {
             self.continue_wait(now, confirmed_at);
         }
     }
@@ -686,31 +718,6 @@ impl TieBreaker {
             });
             self.waiting_since = None;
         }
-    }
-
-    fn track_advance(&mut self, now: LeaseInstant) {
-        if let Some(mandate) = self.mandate
-            && let Some(EpochChange::Advance(_)) = self.epoch_change(now)
-            && self.conditions.log.is_sole_voter()
-        {
-            self.pending_advance.get_or_insert(PendingAdvance {
-                since: now,
-                epoch: mandate.epoch,
-            });
-        }
-    }
-
-    /// Whether the node drops its peer's lease messages, in order to take over as if the mesh were
-    /// cut. Neither director can serve in a log whose voter cannot store the advance.
-    fn ignores_peer(&self, now: LeaseInstant) -> bool {
-        let is_overdue = self
-            .pending_advance
-            .is_some_and(|advance| now.reached(advance.since + ADVANCE_TIMEOUT));
-        let is_answered = self
-            .answered_at
-            .is_some_and(|time| now.since(time) < SILENCE_TIMEOUT);
-
-        is_overdue && is_answered && self.fitness() == Fitness::Ready
     }
 
     fn extend_mandate(&mut self, confirmed_at: LeaseInstant) {
@@ -767,12 +774,14 @@ impl TieBreaker {
     ///
     /// The only voter normally revokes the peer's grants in its present log, before the wait has
     /// ended. That takes two writes, so on a slow disk the takeover comes first.
-    fn needs_takeover(&self) -> bool {
+    fn needs_takeover(&self, now: LeaseInstant) -> bool {
         if self.is_taking_over() || self.fitness() == Fitness::Barred {
             return false;
         }
 
-        self.serving_mandate().is_none() || self.conditions.log.is_peer_granted
+        self.serving_mandate().is_none()
+            || self.conditions.log.is_peer_granted
+            || self.ignores_peer(now)
     }
 
     fn fitness(&self) -> Fitness {
@@ -781,7 +790,7 @@ impl TieBreaker {
         let can_rejoin = !status.is_usable() && self.conditions.has_usable_peer;
 
         if status.allows_takeover() && !can_rejoin {
-            self.conditions.fitness
+            self.conditions.standing.fitness
         } else {
             Fitness::Barred
         }
@@ -791,19 +800,24 @@ impl TieBreaker {
         now.since(self.answered_at.unwrap_or(self.started_at)) < SILENCE_TIMEOUT
     }
 
+    /// Whether the tie-breaker has left this node's beacons unanswered for too long for a wait.
+    fn is_unanswered(&self, now: LeaseInstant) -> bool {
+        self.unanswered_since
+            .is_some_and(|since| now.reached(since + MANDATE_DURATION))
+    }
+
     /// The beacon that describes this node. `None` if this node leaves the VIPs to its peer.
     fn own_beacon(&self, now: LeaseInstant) -> Option<Beacon> {
         let has_mandate = self.serving_mandate().is_some();
-        if self.is_yielding || !(has_mandate || self.needs_takeover()) {
+        if self.is_yielding || !(has_mandate || self.needs_takeover(now)) {
             return None;
         }
 
         // Without answers this node cannot end its wait, so it must not hold its peer back.
-        let is_unanswered = self
-            .unanswered_since
-            .is_some_and(|since| now.reached(since + MANDATE_DURATION));
-        let fitness = if is_unanswered && !has_mandate {
+        let fitness = if self.is_unanswered(now) && !has_mandate {
             Fitness::Barred
+        } else if self.ignores_peer(now) {
+            Fitness::Overdue
         } else {
             self.fitness()
         };
@@ -817,6 +831,91 @@ impl TieBreaker {
             is_sole_voter: log.is_sole_voter(),
             has_lower_id: log.has_lower_id,
         })
+    }
+}
+
+/// A failover that waits for the log.
+impl TieBreaker {
+    /// Whether the node drops its peer's lease messages, in order to take over as if the mesh were
+    /// cut. The caller must then keep them from the voter too.
+    pub fn ignores_peer(&self, now: LeaseInstant) -> bool {
+        self.stalled_since
+            .is_some_and(|since| now.reached(since + self.stall_timeout()))
+    }
+
+    /// With working disks, the log lets a director serve within one promise.
+    fn stall_timeout(&self) -> Duration {
+        self.conditions.promise.max(MIN_STALL_TIMEOUT)
+    }
+
+    fn track_advance(&mut self, now: LeaseInstant) {
+        if let Some(mandate) = self.mandate
+            && let Some(EpochChange::Advance(_)) = self.epoch_change(now)
+            && self.conditions.log.is_sole_voter()
+        {
+            self.pending_advance.get_or_insert(mandate.epoch);
+        }
+    }
+
+    fn track_stall(&mut self, now: LeaseInstant) {
+        let is_stalled = self.pending_advance.is_some() || self.is_failover_pending(now);
+        if !is_stalled || !self.could_take_over(now) {
+            self.stalled_since = None;
+            return;
+        }
+
+        // If the wait does not end either, the log gets another chance.
+        let since = *self.stalled_since.get_or_insert(now);
+        let limit = self.stall_timeout() + wait_duration(self.conditions.promise) * 2;
+        if now.reached(since + limit) && !self.is_taking_over() {
+            self.stalled_since = Some(now);
+        }
+    }
+
+    /// Whether a group has lost its holder without a plan, and this node waits for the grant.
+    ///
+    /// A planned move never counts, because a takeover ends pins and pending revisions.
+    fn is_failover_pending(&self, now: LeaseInstant) -> bool {
+        let Conditions { log, standing, .. } = self.conditions;
+        let Some(peer) = self.peer_service(now) else {
+            return false;
+        };
+        if !standing.awaits_grant || peer == Service::Serving || log.status != LogStatus::Intact {
+            return false;
+        }
+
+        // The fault may end before the failover does.
+        if self.stalled_since.is_some() {
+            return true;
+        }
+
+        match standing.service {
+            Service::Serving => peer == Service::Interrupted && log.is_peer_granted,
+            Service::Standby => peer == Service::Interrupted,
+            Service::Interrupted => true,
+        }
+    }
+
+    /// Whether the peer serves, if that is known.
+    fn peer_service(&self, now: LeaseInstant) -> Option<Service> {
+        if let Some((service, reported_at)) = self.peer_service
+            && now.since(reported_at) < MANDATE_DURATION
+        {
+            return Some(service);
+        }
+
+        let is_alone = self.serving_mandate().is_some() && !self.conditions.log.is_peer_granted;
+        is_alone.then_some(Service::Interrupted)
+    }
+
+    /// Whether a takeover would be safe, would succeed and would restore a VIP, as far as is known.
+    fn could_take_over(&self, now: LeaseInstant) -> bool {
+        let is_answered = self
+            .answered_at
+            .is_some_and(|time| now.since(time) < SILENCE_TIMEOUT);
+        let has_defect = self.is_unanswered(now) || matches!(self.last_rehearsal, Some(Err(_)));
+
+        is_answered && !has_defect && self.fitness() == Fitness::Ready
     }
 }
 

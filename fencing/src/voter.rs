@@ -354,7 +354,7 @@ impl Voter {
             | Message::TransferReady(_)
             | Message::Claimed(_)
             | Message::Relay(_)
-            | Message::Ping(_)
+            | Message::Ping(..)
             | Message::Pong(_)
             | Message::BeaconEcho(_) => None,
         }

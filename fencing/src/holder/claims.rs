@@ -649,6 +649,12 @@ impl Claims {
         self.groups.values().all(Claim::is_closed)
     }
 
+    /// Whether a group is being given up because of a FAULT or a failed claim.
+    pub(super) fn has_failed(&self) -> bool {
+        let mut causes = self.groups.values().map(|claim| claim.cause);
+        causes.any(|cause| matches!(cause, ReleaseCause::Fault(_) | ReleaseCause::ClaimFailed))
+    }
+
     /// Whether every group is held and no change is pending.
     pub(super) fn is_settled(&self) -> bool {
         self.registration_token.is_some()

@@ -5,12 +5,12 @@
 //! node has handed over its vote.
 
 use super::{
-    Beacon, Conditions, Fitness, Mandate, PROBE_INTERVAL, ProbeKind, Rehearsal, RehearsalResult,
-    Responder, Status, Step, TieBreaker,
+    Beacon, Conditions, Mandate, PROBE_INTERVAL, ProbeKind, Rehearsal, RehearsalResult, Responder,
+    Standing, Status, Step, TieBreaker,
 };
 use crate::clock::LeaseInstant;
 use crate::holder::longest_promise;
-use crate::message::{Carrier, Message, Ping, Pong};
+use crate::message::{Carrier, Message, Ping, Pong, Service};
 use crate::pair::{EpochChange, PairLog};
 use hamesh_state::command::{ClusterEpoch, ClusterId, NodeId, WallTime};
 use hamesh_state::state::State;
@@ -50,8 +50,8 @@ pub struct Setup {
 /// The facts that the caller collects from the rest of the node.
 #[derive(Clone, Copy, Debug)]
 pub struct Inputs {
-    /// This node's use to the clients.
-    pub fitness: Fitness,
+    /// This node's groups.
+    pub standing: Standing,
     /// The connection on the mesh port.
     pub peer: PeerContact,
     /// The latest epoch that a director with another log presents.
@@ -82,6 +82,16 @@ pub struct Reply {
     pub arrived_after: LeaseInstant,
     /// The time of the last VRRP advertisement that may have come from the peer.
     pub peer_advertised_at: Option<LeaseInstant>,
+}
+
+/// Whether the voter, the grantor and the director receive a lease message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[must_use]
+pub enum Filter {
+    /// They do.
+    Deliver,
+    /// They must not, because the message has not restarted the wait for a takeover.
+    Drop,
 }
 
 /// An output of [`Driver::poll_action`].
@@ -306,7 +316,7 @@ impl Driver {
         let node = self.setup.node;
         Some(Conditions {
             log: PairLog::new(&self.view, node, self.latest_epoch, inputs.wall_time)?,
-            fitness: inputs.fitness,
+            standing: inputs.standing,
             has_usable_peer: inputs.peer == PeerContact::Usable,
             ttl: self.setup.ttl,
             promise: self.longest_promise(),
@@ -330,8 +340,8 @@ impl Driver {
 
 /// The lease port.
 impl Driver {
-    /// Handles any lease message from a member.
-    pub fn on_message(&mut self, now: LeaseInstant, from: NodeId, message: &Message) {
+    /// Handles any lease message from a member, before any other part of the node does.
+    pub fn on_message(&mut self, now: LeaseInstant, from: NodeId, message: &Message) -> Filter {
         if let Message::BeaconEcho(carrier) = message
             && self.peer_id() == Some(from)
             && let Some((rehearsal, _)) = self.running_rehearsal()
@@ -341,16 +351,22 @@ impl Driver {
 
         let Some(active) = self.active.as_mut().filter(|active| active.peer == from) else {
             // The peer may have applied the tie-breaker first.
-            if let Message::Ping(ping) = *message {
+            if let Message::Ping(ping, _) = *message {
                 let has_mandate = false;
                 self.send_pong(from, Pong { ping, has_mandate });
             }
-            return;
+            return Filter::Deliver;
         };
 
         let machine = &mut active.machine;
-        if let Message::Ping(ping) = *message {
-            if let Some(pong) = machine.on_ping(now, ping) {
+        let filter = if machine.ignores_peer(now) {
+            Filter::Drop
+        } else {
+            Filter::Deliver
+        };
+
+        if let Message::Ping(ping, service) = *message {
+            if let Some(pong) = machine.on_ping(now, ping, service) {
                 self.send_pong(from, pong);
             }
         } else if let Message::Pong(pong) = *message
@@ -360,6 +376,7 @@ impl Driver {
         } else {
             machine.on_message(now, self.peer != PeerContact::Absent);
         }
+        filter
     }
 
     fn send_pong(&mut self, to: NodeId, pong: Pong) {
@@ -460,7 +477,7 @@ impl Driver {
         {
             active.machine.set_conditions(conditions);
             active.machine.postpone_probe(ready_at(active.host));
-            self.poll_round(now);
+            self.poll_round(now, inputs.standing.service);
         }
     }
 
@@ -500,7 +517,7 @@ impl Driver {
     }
 
     /// Queues the ping and the probe that the state machine requests.
-    fn poll_round(&mut self, now: LeaseInstant) {
+    fn poll_round(&mut self, now: LeaseInstant, service: Service) {
         let Some(active) = &mut self.active else {
             return;
         };
@@ -514,7 +531,7 @@ impl Driver {
                 sent_at: now,
             };
             self.actions
-                .push_back(Action::Send(active.peer, Message::Ping(ping)));
+                .push_back(Action::Send(active.peer, Message::Ping(ping, service)));
         }
 
         if let Some(kind) = round.probe {

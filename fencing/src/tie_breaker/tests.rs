@@ -1,6 +1,6 @@
 use super::*;
 use crate::message::Carrier;
-use crate::pair::Suffrage::{NonVoter, SoleVoter};
+use crate::pair::Suffrage::{self, NonVoter, SoleVoter};
 use crate::pair::tests::{NEXT_EPOCH, first_log, new_log};
 use hamesh_state::LogFault;
 
@@ -17,9 +17,17 @@ const WAITING_PEER: Beacon = Beacon {
 const LONG: u32 = 14;
 
 fn ready(log: PairLog) -> Conditions {
+    with_fitness(log, Fitness::Ready)
+}
+
+fn with_fitness(log: PairLog, fitness: Fitness) -> Conditions {
     Conditions {
         log,
-        fitness: Fitness::Ready,
+        standing: Standing {
+            fitness,
+            service: Service::Standby,
+            awaits_grant: false,
+        },
         has_usable_peer: false,
         ttl: TTL,
         promise: TTL,
@@ -141,7 +149,9 @@ fn voter_advances_the_epoch_unless_its_peer_has_kept_a_mandate() {
     voter.run(LONG, |machine, now| pong(machine, now, false));
     assert!(!voter.may_promise());
     assert_eq!(voter.epoch_change(), log.advance_to(NEXT_EPOCH));
-    let answer = voter.machine.on_ping(voter.now, ping(voter.now));
+    let answer = voter
+        .machine
+        .on_ping(voter.now, ping(voter.now), Service::Standby);
     assert!(!answer.unwrap().has_mandate);
 
     voter.machine.set_conditions(ready(PairLog {
@@ -220,10 +230,7 @@ fn unusable_log_allows_a_takeover_unless_the_pair_has_ended_or_the_node_can_rejo
 #[test]
 fn faulty_or_drained_director_takes_over_but_a_stopping_one_does_not() {
     let stage_with = |fitness| {
-        let conditions = Conditions {
-            fitness,
-            ..ready(first_log(NonVoter))
-        };
+        let conditions = with_fitness(first_log(NonVoter), fitness);
         Director::connected(conditions).run(LONG * 2, answer)
     };
 
@@ -235,10 +242,7 @@ fn faulty_or_drained_director_takes_over_but_a_stopping_one_does_not() {
 #[test]
 fn director_that_cannot_serve_gives_up_its_mandate_for_a_peer_that_can() {
     for fitness in [Fitness::Faulty, Fitness::Drained] {
-        let mut voter = Director::connected(Conditions {
-            fitness,
-            ..ready(first_log(SoleVoter))
-        });
+        let mut voter = Director::connected(with_fitness(first_log(SoleVoter), fitness));
         assert_eq!(voter.run(LONG, answer), Stage::Alone);
         assert_eq!(voter.run_beside(LONG * 2, WAITING_PEER), Stage::Waiting);
     }
@@ -263,10 +267,7 @@ fn voter_without_answers_does_not_hold_its_peer_back() {
     voter.run(LONG, |_, _| {});
 
     for fitness in [Fitness::Faulty, Fitness::Ready] {
-        let mut standby = Director::booted(Conditions {
-            fitness,
-            ..ready(first_log(NonVoter))
-        });
+        let mut standby = Director::booted(with_fitness(first_log(NonVoter), fitness));
         let stage = standby.run_beside(LONG, voter.beacon.unwrap());
         assert_eq!(stage, Stage::TakingOver);
     }
@@ -274,10 +275,7 @@ fn voter_without_answers_does_not_hold_its_peer_back() {
 
 #[test]
 fn faulty_director_leaves_the_takeover_to_a_peer_that_can_serve() {
-    let mut voter = Director::booted(Conditions {
-        fitness: Fitness::Faulty,
-        ..ready(first_log(SoleVoter))
-    });
+    let mut voter = Director::booted(with_fitness(first_log(SoleVoter), Fitness::Faulty));
     assert_eq!(voter.run_beside(LONG * 2, WAITING_PEER), Stage::Waiting);
 
     let mut standby = Director::booted(ready(first_log(NonVoter)));
@@ -306,7 +304,7 @@ fn ping_is_not_answered_until_an_unfinished_takeover_has_lapsed() {
     let mut answered_at = None;
     standby.run(LONG, |machine, now| {
         answer(machine, now);
-        if machine.on_ping(now, ping(now)).is_some() {
+        if machine.on_ping(now, ping(now), Service::Standby).is_some() {
             answered_at.get_or_insert(now);
         }
     });
@@ -332,7 +330,11 @@ fn next_process_lets_the_mandate_of_an_unstored_log_lapse() {
         };
         while !(next.now + PROBE_INTERVAL).reached(lapse) {
             assert_eq!(next.run(1, answer), Stage::Waiting);
-            assert_eq!(next.machine.on_ping(next.now, ping(next.now)), None);
+            assert_eq!(
+                next.machine
+                    .on_ping(next.now, ping(next.now), Service::Standby),
+                None
+            );
             assert!(!next.may_promise());
         }
         assert_eq!(next.run(LONG, answer), Stage::TakingOver);
@@ -384,7 +386,7 @@ fn voter_that_cannot_store_the_advance_takes_over_from_its_connected_peer() {
     for is_tie_breaker_alive in [false, true] {
         let mut voter = Director::booted(ready(first_log(SoleVoter)));
         let stage = voter.run(LONG * 2, |machine, now| {
-            machine.on_ping(now, ping(now));
+            machine.on_ping(now, ping(now), Service::Standby);
             pong(machine, now, false);
             machine.on_message(now, true);
             machine.on_beacon(now, WAITING_PEER);
@@ -412,7 +414,12 @@ fn late_advance_ends_the_wait_of_the_voter() {
         answer(machine, now);
     };
     voter.run(LONG * 3 / 4, receive);
-    assert!(voter.machine.on_ping(voter.now, ping(voter.now)).is_none());
+    assert!(
+        voter
+            .machine
+            .on_ping(voter.now, ping(voter.now), Service::Standby)
+            .is_none()
+    );
 
     voter.machine.set_conditions(ready(PairLog {
         epoch: NEXT_EPOCH,
@@ -420,6 +427,139 @@ fn late_advance_ends_the_wait_of_the_voter() {
     }));
     assert_eq!(voter.run(LONG, receive), Stage::Connected);
     assert!(voter.may_promise());
+}
+
+/// A director that requests a group, which its log has granted to the peer.
+fn requesting(suffrage: Suffrage, service: Service) -> Conditions {
+    let mut conditions = ready(first_log(suffrage));
+    conditions.log.is_peer_granted = true;
+    conditions.standing.service = service;
+    conditions.standing.awaits_grant = true;
+    conditions
+}
+
+/// Delivers the packets of an intact LAN, and the pings of a peer with `service`.
+fn beside(service: Service) -> impl Fn(&mut TieBreaker, LeaseInstant) {
+    move |machine, now| {
+        machine.on_ping(now, ping(now), service);
+        answer_all(machine, now);
+    }
+}
+
+/// The number of rounds after which a director ignores a peer that has stopped serving.
+const STALL: u32 = 8;
+
+#[test]
+fn director_takes_over_if_a_failover_waits_for_the_log() {
+    let cases = [
+        (Service::Standby, Service::Interrupted),
+        (Service::Serving, Service::Interrupted),
+        (Service::Interrupted, Service::Standby),
+    ];
+
+    for suffrage in [NonVoter, SoleVoter] {
+        for (own, peer) in cases {
+            let mut director = Director::connected(requesting(suffrage, own));
+            assert_eq!(director.run(STALL / 2, beside(peer)), Stage::Connected);
+            director.run(LONG, beside(peer));
+
+            let takeover = first_log(suffrage).take_over_in(NEXT_EPOCH, TakeoverCause::LogStalled);
+            assert_eq!(director.epoch_change(), Some(takeover), "{own:?}, {peer:?}");
+        }
+    }
+}
+
+#[test]
+fn planned_move_or_serving_peer_starts_no_takeover() {
+    let cases = [
+        (Service::Standby, Service::Standby),
+        (Service::Serving, Service::Standby),
+        (Service::Interrupted, Service::Serving),
+    ];
+
+    for (own, peer) in cases {
+        let mut director = Director::connected(requesting(NonVoter, own));
+        for _ in 0..LONG * 3 {
+            assert_eq!(director.run(1, beside(peer)), Stage::Connected);
+        }
+    }
+}
+
+#[test]
+fn director_that_requests_nothing_does_not_replace_a_faulty_peer() {
+    let mut standby = Director::connected(ready(first_log(NonVoter)));
+    let stage = standby.run(STALL, beside(Service::Interrupted));
+    assert_eq!(stage, Stage::Connected);
+}
+
+#[test]
+fn takeover_continues_after_the_fault_until_the_peer_serves() {
+    let stage_after = |peer| {
+        let mut standby = Director::connected(requesting(NonVoter, Service::Standby));
+        standby.run(STALL, beside(Service::Interrupted));
+        standby.run(LONG * 3 / 4, beside(peer))
+    };
+
+    assert_eq!(stage_after(Service::Standby), Stage::TakingOver);
+    assert_eq!(stage_after(Service::Serving), Stage::Connected);
+}
+
+#[test]
+fn lone_voter_takes_over_if_its_own_release_stalls() {
+    let mut conditions = requesting(SoleVoter, Service::Interrupted);
+    conditions.log.is_peer_granted = false;
+
+    let mut voter = Director::connected(conditions);
+    assert_eq!(voter.run(STALL, answer), Stage::Alone);
+    assert_eq!(voter.run(LONG * 3 / 4, answer), Stage::TakingOver);
+}
+
+#[test]
+fn voter_gives_way_at_once_to_the_peer_that_is_overdue_first() {
+    let mut standby = Director::connected(requesting(NonVoter, Service::Standby));
+    standby.run(STALL, beside(Service::Interrupted));
+    let overdue = standby.beacon.unwrap();
+
+    let mut voter = Director::connected(requesting(SoleVoter, Service::Interrupted));
+    voter.run(STALL / 2, beside(Service::Standby));
+    voter.machine.on_beacon(voter.now, overdue);
+
+    for _ in 0..LONG * 2 {
+        voter.run(1, |machine, now| {
+            machine.on_ping(now, ping(now), Service::Standby);
+            machine.on_beacon(now, overdue);
+            answer(machine, now);
+        });
+        let is_rival = |own: Beacon| own.has_mandate || own > overdue;
+        assert!(!voter.beacon.is_some_and(is_rival));
+    }
+}
+
+#[test]
+fn peer_is_not_ignored_after_a_failed_rehearsal() {
+    let mut standby = Director::connected(requesting(NonVoter, Service::Standby));
+    let failure = Some(Err(Defect::BeaconsLost));
+    standby.machine.set_last_rehearsal(standby.now, failure);
+
+    let stage = standby.run(STALL, beside(Service::Interrupted));
+    assert_eq!(stage, Stage::Connected);
+}
+
+#[test]
+fn peer_that_does_not_give_way_is_not_ignored_for_ever() {
+    let voter = Beacon {
+        fitness: Fitness::Faulty,
+        has_mandate: true,
+        ..WAITING_PEER
+    };
+    let receive = |machine: &mut TieBreaker, now| {
+        machine.on_beacon(now, voter);
+        beside(Service::Interrupted)(machine, now);
+    };
+
+    let mut standby = Director::connected(requesting(NonVoter, Service::Standby));
+    assert_eq!(standby.run(STALL, receive), Stage::Waiting);
+    assert!((0..LONG * 2).any(|_| standby.run(1, receive) == Stage::Connected));
 }
 
 /// Delivers the packets of an intact LAN with a connected peer.

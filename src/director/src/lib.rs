@@ -72,10 +72,10 @@ use gate_options::GateOptions;
 use hamesh_config::Config;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::holder::{self, Holder, LeaseTiming};
-use hamesh_fencing::message::Message;
+use hamesh_fencing::message::{Message, Service};
 use hamesh_fencing::placement::LanReachability;
 use hamesh_fencing::record::LeaseRecord;
-use hamesh_fencing::tie_breaker::Fitness;
+use hamesh_fencing::tie_breaker::{Fitness, Standing};
 use hamesh_model::InstanceName;
 use hamesh_model::link::Link;
 use hamesh_state::command::{FencingToken, GroupDefinition, GroupName, NodeId};
@@ -146,6 +146,8 @@ pub struct Director {
     // Which groups are served.
     instances: Instances,
     leases: Leases,
+    /// Whether a session has ended while it served a group, and the next one has no lease yet.
+    has_lost_lease: bool,
     activations: Activations,
     outdated: OutdatedGroups,
     anycast_fallback: AnycastFallback,
@@ -239,6 +241,7 @@ impl Director {
             inputs: VecDeque::new(),
             phase: Phase::Inputs,
             leases: Leases::new(&cx, holder),
+            has_lost_lease: false,
             anycast_fallback: AnycastFallback::new(&cx),
             cx,
             instances,
@@ -370,8 +373,23 @@ impl Director {
         self.leases.holder()
     }
 
-    /// How useful this director would be without its peer, for the tie-breaker.
-    pub fn fitness(&self) -> Fitness {
+    /// The state of this director's groups, for the tie-breaker.
+    pub fn standing(&self, now: LeaseInstant) -> Standing {
+        let fitness = self.fitness();
+        let mut service = self.holder().service();
+        if service == Service::Standby && (self.has_lost_lease || fitness <= Fitness::Faulty) {
+            service = Service::Interrupted;
+        }
+
+        Standing {
+            fitness,
+            service,
+            awaits_grant: self.holder().awaits_grant(now),
+        }
+    }
+
+    /// How useful this director would be without its peer.
+    fn fitness(&self) -> Fitness {
         if self.instances.iter().any(Instance::is_master) {
             Fitness::Ready
         } else if self.shutdown.is_some() {
@@ -638,7 +656,7 @@ impl Director {
             | Message::SessionQuery(_)
             | Message::Claimed(_)
             | Message::Relay(_)
-            | Message::Ping(_)
+            | Message::Ping(..)
             | Message::Pong(_)
             | Message::BeaconEcho(_) => {}
         }
@@ -711,6 +729,7 @@ impl Director {
             holder::Action::Propose(command) => cx.emit(Action::Propose(command)),
             holder::Action::WriteRecord(record) => cx.fence(FenceOp::WriteRecord(record)),
             holder::Action::Arm(deadline) => {
+                self.has_lost_lease = false;
                 self.standalone.set_leased(cx, true);
                 addresses.set_current_lease(self.leases.holder().ttl());
                 Activations::arm(cx, deadline);
@@ -733,6 +752,7 @@ impl Director {
             }
             holder::Action::CloseGate => {
                 if !activations.groups().is_empty() {
+                    self.has_lost_lease = true;
                     tracing::warn!(
                         "lease lost: no quorum renewed it in time, or the leader revoked it"
                     );

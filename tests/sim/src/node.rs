@@ -12,6 +12,7 @@ use crate::raft::Raft;
 use crate::replica::Replica;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::holder;
+use hamesh_fencing::tie_breaker::driver::Filter;
 use hamesh_state::command::{Command, NodeId};
 use std::time::Duration;
 
@@ -260,14 +261,17 @@ impl Process {
                 return self.receive_forged(env, host, now, from, &message);
             }
             ProcessEvent::Received(from, message) => {
+                let mut filter = Filter::Deliver;
                 if let (Some(pair), Some(executor)) = (&mut self.pair, &self.executor)
                     && from != host.id
                 {
                     let replica = &mut self.replica;
                     let cx = &mut Context { env, host, replica };
-                    pair.receive(cx, executor.director(), now, &message);
+                    filter = pair.receive(cx, executor.director(), now, &message);
                 }
-                self.replica.receive(env, host, now, from, *message);
+                if filter == Filter::Deliver {
+                    self.replica.receive(env, host, now, from, *message);
+                }
             }
             ProcessEvent::Pair(event) => {
                 if let (Some(pair), Some(executor)) = (&mut self.pair, &self.executor) {

@@ -338,7 +338,7 @@ impl Replica {
             LeaseMessage::Ack(_)
             | LeaseMessage::SessionReport(_)
             | LeaseMessage::TransferReady(_)
-            | LeaseMessage::Ping(_)
+            | LeaseMessage::Ping(..)
             | LeaseMessage::Pong(_)
             | LeaseMessage::BeaconEcho(_) => {
                 self.director_events

@@ -1,7 +1,7 @@
 use super::*;
 use crate::clock::MAX_CLOSE_DELAY;
 use crate::pair::tests::{LOCAL, PEER, pair_view};
-use crate::tie_breaker::MANDATE_DURATION;
+use crate::tie_breaker::{Fitness, MANDATE_DURATION};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
@@ -48,7 +48,11 @@ impl Director {
             close_delay: MAX_CLOSE_DELAY,
         };
         let inputs = Inputs {
-            fitness: Fitness::Ready,
+            standing: Standing {
+                fitness: Fitness::Ready,
+                service: Service::Standby,
+                awaits_grant: false,
+            },
             peer: PeerContact::Usable,
             other_epoch: None,
             wall_time: WallTime::ZERO,
@@ -78,7 +82,8 @@ impl Director {
     }
 
     fn receive(&mut self, message: &Message) -> Vec<Action> {
-        self.driver.on_message(self.now, PEER, message);
+        let filter = self.driver.on_message(self.now, PEER, message);
+        assert_eq!(filter, Filter::Deliver);
         self.actions()
     }
 
@@ -165,7 +170,7 @@ fn ping_is_answered_before_the_tie_breaker_is_applied() {
         has_mandate: false,
     });
     assert_eq!(
-        director.receive(&Message::Ping(ping)),
+        director.receive(&Message::Ping(ping, Service::Serving)),
         [Action::Send(PEER, pong)]
     );
 }
@@ -272,4 +277,16 @@ fn loss_of_the_peer_ends_the_rehearsal_of_a_candidate() {
     assert!(!director.run(1).contains(&Action::EndRehearsal(None)));
     assert!(director.run(2).contains(&Action::EndRehearsal(None)));
     assert!(director.driver.probed_hosts().eq([GATEWAY]));
+}
+
+#[test]
+fn voter_does_not_receive_the_messages_of_an_ignored_peer() {
+    let mut director = Director::started();
+    director.receive_pong(INCARNATION);
+    director.inputs.standing.awaits_grant = true;
+    director.run(LONG / 3);
+
+    let message = Message::Relay(Vec::new());
+    let filter = director.driver.on_message(director.now, PEER, &message);
+    assert_eq!(filter, Filter::Drop);
 }

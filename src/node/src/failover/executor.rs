@@ -28,6 +28,7 @@ use hamesh_fencing::clock::{LeaseInstant, MAX_CLOSE_DELAY, promise_duration};
 use hamesh_fencing::holder::{Identity, LeaseTiming};
 use hamesh_fencing::message::Message;
 use hamesh_fencing::pair::EpochChange;
+use hamesh_fencing::tie_breaker::driver::Filter;
 use hamesh_fencing::{grantor, tie_breaker};
 use hamesh_gate::{Gate, lease_now};
 use hamesh_mesh::transport::Datagram;
@@ -193,7 +194,7 @@ impl Executor {
     pub(super) fn on_view(&mut self, leases: &LeaseService, view: ClusterView) {
         self.gate_driver.set_format_level(view.state.format_level());
         self.with_tie_breaker(leases, |tie_breaker, parts| {
-            tie_breaker.on_view(parts, &view)
+            tie_breaker.on_view(parts, &view);
         });
         self.handle_event(Event::Applied(view.applied, view.state, view.effective));
     }
@@ -206,28 +207,30 @@ impl Executor {
         request: LeaseRequest,
     ) {
         let from = datagram.from;
-        self.with_tie_breaker(leases, |tie_breaker, parts| {
-            tie_breaker.on_message(parts, from, &request.message);
+        let filter = self.with_tie_breaker(leases, |tie_breaker, parts| {
+            tie_breaker.on_message(parts, from, &request.message)
         });
 
-        if let Some(message) = leases.receive(datagram, request) {
+        if filter == Filter::Deliver
+            && let Some(message) = leases.receive(datagram, request)
+        {
             self.handle_event(Event::Message(from, message));
         }
     }
 
     /// Calls `step` with the tie-breaker and the parts of this thread that it borrows.
-    fn with_tie_breaker(
+    fn with_tie_breaker<T>(
         &mut self,
         leases: &LeaseService,
-        step: impl FnOnce(&mut TieBreakerIo, &mut Parts<'_>),
-    ) {
+        step: impl FnOnce(&mut TieBreakerIo, &mut Parts<'_>) -> T,
+    ) -> T {
         let mut parts = Parts {
             leases,
             director: &mut self.director,
             transmitter: &self.transmitter,
             scan_requests: &self.outputs.scan_requests,
         };
-        step(&mut self.tie_breaker, &mut parts);
+        step(&mut self.tie_breaker, &mut parts)
     }
 
     /// Tests `address` as the tie-breaker, and sends the result to `reply`.

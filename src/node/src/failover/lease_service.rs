@@ -118,7 +118,7 @@ impl LeaseService {
             Message::SessionReport(_)
             | Message::Ack(_)
             | Message::TransferReady(_)
-            | Message::Ping(_)
+            | Message::Ping(..)
             | Message::Pong(_)
             | Message::BeaconEcho(_) => return Some(message),
         }

@@ -9,7 +9,7 @@ use hamesh_director::{Director, LanPort, LanView, NeighbourPacket};
 use hamesh_fencing::clock::{LeaseInstant, MAX_CLOSE_DELAY};
 use hamesh_fencing::message::{Carrier, Message};
 use hamesh_fencing::pair::EpochChange;
-use hamesh_fencing::tie_breaker::driver::{Action, Driver, Inputs, Reply, Setup};
+use hamesh_fencing::tie_breaker::driver::{Action, Driver, Filter, Inputs, Reply, Setup};
 use hamesh_fencing::tie_breaker::{Mandate, PROBE_INTERVAL, RehearsalResult, Responder, Status};
 use hamesh_gate::lease_now;
 use hamesh_kernel::files::boot_id;
@@ -47,7 +47,7 @@ pub(super) struct Parts<'a> {
 impl Parts<'_> {
     fn inputs(&self) -> Inputs {
         Inputs {
-            fitness: self.director.fitness(),
+            standing: self.director.standing(lease_now()),
             peer: self.leases.peer_contact(),
             other_epoch: self.leases.other_epoch(),
             wall_time: wall_now(),
@@ -120,9 +120,15 @@ impl TieBreakerIo {
     }
 
     /// Handles any lease message from a member.
-    pub(super) fn on_message(&mut self, parts: &mut Parts<'_>, from: NodeId, message: &Message) {
-        self.driver.on_message(lease_now(), from, message);
+    pub(super) fn on_message(
+        &mut self,
+        parts: &mut Parts<'_>,
+        from: NodeId,
+        message: &Message,
+    ) -> Filter {
+        let filter = self.driver.on_message(lease_now(), from, message);
         self.perform_actions(parts);
+        filter
     }
 
     /// Handles an ARP, NDP or beacon packet. The resulting actions wait for [`Self::poll`].

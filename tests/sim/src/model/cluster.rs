@@ -488,7 +488,7 @@ impl Cluster {
             | Message::TransferReady(_)
             | Message::Claimed(_)
             | Message::Relay(_)
-            | Message::Ping(_)
+            | Message::Ping(..)
             | Message::Pong(_)
             | Message::BeaconEcho(_) => {
                 vec![message.clone()]

@@ -20,6 +20,7 @@ use hamesh_fencing::holder::longest_promise;
 use hamesh_fencing::pair::{EpochChange, Takeover, TakeoverCause};
 use hamesh_fencing::power::Record;
 use hamesh_fencing::tie_breaker::Mandate;
+use hamesh_fencing::tie_breaker::driver::Filter;
 use hamesh_state::command::{ClusterEpoch, NodeId};
 use hamesh_state::log_choice::{
     FollowedLog, Listing, LogChoice, LogSummary, QuorumGrace, choose, count_supporters,
@@ -156,10 +157,13 @@ impl PairDirector {
         director: &Director,
         now: LeaseInstant,
         message: &Message,
-    ) {
+    ) -> Filter {
         let inputs = self.inputs(director, now);
         match &mut self.driver {
-            Driver::PowerFencing(driver) => driver.receive(cx, inputs, message),
+            Driver::PowerFencing(driver) => {
+                driver.receive(cx, inputs, message);
+                Filter::Deliver
+            }
             Driver::TieBreaker(driver) => driver.receive(cx, now, message),
         }
     }
@@ -297,6 +301,7 @@ impl PairDirector {
         let step = match takeover.cause {
             TakeoverCause::PeerOff => "pair: takeover with power fencing",
             TakeoverCause::PeerSilent => "pair: takeover with a tie-breaker",
+            TakeoverCause::LogStalled => "pair: takeover from a stalled log",
         };
         cx.host.finish_log_step(cx.env, step);
         if !was_storing {

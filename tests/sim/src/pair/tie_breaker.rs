@@ -7,9 +7,11 @@ use crate::event::{Message, PairEvent, ProcessEvent};
 use crate::executor::Context;
 use crate::host::Host;
 use hamesh_fencing::clock::LeaseInstant;
-use hamesh_fencing::message::{Carrier, Message as LeaseMessage};
+use hamesh_fencing::message::Carrier;
 use hamesh_fencing::pair::EpochChange;
-use hamesh_fencing::tie_breaker::driver::{self, Action, Driver, PeerContact, Reply, Setup};
+use hamesh_fencing::tie_breaker::driver::{
+    self, Action, Driver, Filter, PeerContact, Reply, Setup,
+};
 use hamesh_fencing::tie_breaker::{Responder, Stage};
 use hamesh_fencing::voter;
 use hamesh_state::ClusterView;
@@ -90,13 +92,19 @@ impl TieBreakerIo {
         self.driver.on_timer(inputs.now, facts, |_| ready_at);
     }
 
-    pub(super) fn receive(&mut self, cx: &Context<'_>, now: LeaseInstant, message: &Message) {
+    pub(super) fn receive(
+        &mut self,
+        cx: &Context<'_>,
+        now: LeaseInstant,
+        message: &Message,
+    ) -> Filter {
         // A node with an unusable log has no connections on the lease port.
         if let Message::Lease(message) = message
             && cx.host.log_status().is_usable()
         {
-            self.driver.on_message(now, self.peer, message);
+            return self.driver.on_message(now, self.peer, message);
         }
+        Filter::Deliver
     }
 
     pub(super) fn on_beacon(&mut self, now: LeaseInstant, tag: [u8; 6]) {
@@ -127,7 +135,7 @@ impl TieBreakerIo {
         };
 
         driver::Inputs {
-            fitness: inputs.director.fitness(),
+            standing: inputs.director.standing(inputs.now),
             peer,
             other_epoch: inputs.other_epoch,
             wall_time: cx.env.wall_time(),

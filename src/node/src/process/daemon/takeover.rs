@@ -155,6 +155,7 @@ impl EpochChanges<'_> {
             _ if self.has_unusable_log(peer) => ("peer_log_unusable", "cannot use its log"),
             TakeoverCause::PeerOff => ("peer_fenced", "the fence agent reports as off"),
             TakeoverCause::PeerSilent => (PEER_SILENT, "was silent while the tie-breaker answered"),
+            TakeoverCause::LogStalled => ("log_stalled", "served no VIP while the log stalled"),
         };
 
         let peer = state.node_name(peer);
