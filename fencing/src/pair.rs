@@ -6,6 +6,11 @@ use hamesh_state::state::State;
 use hamesh_state::{ClusterView, LogStatus};
 use std::time::Duration;
 
+/// How long the log of a takeover stays unstored for a director that still lacks a grant. It may
+/// have lost its mandate, and its peer can only follow a stored log. The time exceeds VRRP's default
+/// master down interval.
+const MAX_DEFERRAL: Duration = Duration::from_secs(5);
+
 /// A director's log, in a cluster of two directors.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PairLog {
@@ -90,6 +95,13 @@ impl Takeover {
             Duration::ZERO
         })
     }
+}
+
+/// Whether the writes of `state`'s log, which a takeover began `elapsed` ago, may wait for the disk
+/// again. `settled_log` is the log in which the director has claimed all that it can serve.
+pub fn may_end_deferral(state: &State, settled_log: Option<LogOrigin>, elapsed: Duration) -> bool {
+    let origin = state.cluster.as_ref().map(|cluster| cluster.log_origin);
+    settled_log == origin || elapsed >= MAX_DEFERRAL
 }
 
 /// The parameters of [`EpochChange::Advance`].
@@ -298,5 +310,16 @@ pub(crate) mod tests {
 
         assert_eq!(delay(TakeoverCause::PeerOff), Some(old_leases));
         assert_eq!(delay(TakeoverCause::PeerSilent), Some(Duration::ZERO));
+    }
+
+    #[test]
+    fn deferral_lasts_until_the_director_has_settled_but_not_for_ever() {
+        let state = pair_view(LOCAL).state;
+        let own = Some(ClusterEpoch::FIRST.log_origin());
+        let other = Some(NEXT_EPOCH.log_origin());
+
+        assert!(may_end_deferral(&state, own, Duration::ZERO));
+        assert!(!may_end_deferral(&state, other, Duration::ZERO));
+        assert!(may_end_deferral(&state, None, MAX_DEFERRAL));
     }
 }

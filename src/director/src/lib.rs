@@ -78,7 +78,7 @@ use hamesh_fencing::record::LeaseRecord;
 use hamesh_fencing::tie_breaker::{Fitness, Standing};
 use hamesh_model::InstanceName;
 use hamesh_model::link::Link;
-use hamesh_state::command::{FencingToken, GroupDefinition, GroupName, NodeId};
+use hamesh_state::command::{FencingToken, GroupDefinition, GroupName, LogOrigin, NodeId};
 use hamesh_state::state::State;
 use hamesh_vrrp::address_lists::AddressLists;
 use hamesh_vrrp::router;
@@ -388,6 +388,16 @@ impl Director {
         }
     }
 
+    /// The log of the applied state, once the director needs no more entries there in order to
+    /// serve. See [`hamesh_fencing::pair::may_end_deferral`].
+    pub fn settled_log(&self, now: LeaseInstant) -> Option<LogOrigin> {
+        let is_listening = |instance: &Instance| instance.router().state().is_listening();
+        if self.holder().awaits_grant(now) || self.instances.iter().any(is_listening) {
+            return None;
+        }
+        Some(self.cluster.cluster.as_ref()?.log_origin)
+    }
+
     /// How useful this director would be without its peer.
     fn fitness(&self) -> Fitness {
         if self.instances.iter().any(Instance::is_master) {
@@ -458,6 +468,7 @@ impl Director {
         DirectorStatus {
             session: lease.sid,
             inherited,
+            settled_log: self.settled_log(now),
             lease_remaining: lease.remaining,
             instances: instances.collect(),
             is_out_of_service: !self.instances.is_in_service(),

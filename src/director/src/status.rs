@@ -6,7 +6,7 @@ use hamesh_fencing::clock::LeaseInstant;
 use hamesh_model::InstanceName;
 use hamesh_model::address::Mac;
 use hamesh_model::histogram::Histogram;
-use hamesh_state::command::{FencingToken, GroupName, NodeId, SessionId};
+use hamesh_state::command::{FencingToken, GroupName, LogOrigin, NodeId, SessionId};
 use hamesh_vrrp::advert::Discard;
 use hamesh_vrrp::lan::conflict::Conflict;
 use hamesh_vrrp::log_limiter::RecentSenders;
@@ -27,6 +27,8 @@ pub struct DirectorStatus {
     pub lease_remaining: Option<Duration>,
     /// The groups that this director serves as their heir, while its log names the previous holder.
     pub inherited: BTreeMap<GroupName, FencingToken>,
+    /// See `Director::settled_log`.
+    pub settled_log: Option<LogOrigin>,
     /// The VRRP instances that have a priority on this node.
     pub instances: BTreeMap<InstanceName, InstanceStatus>,
     /// True while all instances are in FAULT because `keepalived.service` has been stopped.

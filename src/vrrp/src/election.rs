@@ -83,6 +83,17 @@ impl State {
         }
     }
 
+    /// Whether the router is a BACKUP that does not know yet whether there is a MASTER.
+    pub fn is_listening(self) -> bool {
+        matches!(
+            self,
+            Self::Backup {
+                substate: BackupState::Listening,
+                ..
+            }
+        )
+    }
+
     /// Whether the router is a BACKUP that listens for a MASTER or follows an external one. Only
     /// such a router can become a candidate through [`Event::HolderConfirmed`].
     pub fn awaits_member(self) -> bool {

@@ -17,7 +17,7 @@ use crate::log::Disk;
 use hamesh_director::Director;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::holder::longest_promise;
-use hamesh_fencing::pair::{EpochChange, Takeover, TakeoverCause};
+use hamesh_fencing::pair::{EpochChange, Takeover, TakeoverCause, may_end_deferral};
 use hamesh_fencing::power::Record;
 use hamesh_fencing::tie_breaker::Mandate;
 use hamesh_fencing::tie_breaker::driver::Filter;
@@ -88,6 +88,7 @@ pub struct PairDirector {
     dial_at: Time,
     /// The earliest time of the next attempt to change the epoch.
     change_epoch_at: Time,
+    taken_over_at: Time,
     must_restart: bool,
 }
 
@@ -127,6 +128,7 @@ impl PairDirector {
             grace: QuorumGrace::default(),
             dial_at: env.now,
             change_epoch_at: env.now,
+            taken_over_at: Time::ZERO,
             must_restart: false,
         }
     }
@@ -182,7 +184,7 @@ impl PairDirector {
             (PairEvent::Hello(_, sent_at), _) if sent_at < self.started_at => {}
             (PairEvent::Hello(other, _), _) => self.on_hello(cx, other),
             (PairEvent::ChangeEpoch(change), _) => self.change_epoch(cx, inputs, change),
-            (PairEvent::Store, _) => self.store_next_part(cx, now),
+            (PairEvent::Store, _) => self.store_next_part(cx, inputs),
             (PairEvent::Beacon(beacon), Driver::TieBreaker(driver)) => {
                 driver.on_beacon(now, beacon);
             }
@@ -292,7 +294,8 @@ impl PairDirector {
         }
     }
 
-    fn take_over(&self, cx: &mut Context<'_>, now: LeaseInstant, takeover: Takeover) {
+    fn take_over(&mut self, cx: &mut Context<'_>, now: LeaseInstant, takeover: Takeover) {
+        self.taken_over_at = cx.env.now;
         let was_storing = cx.host.lagging_disk.is_some();
         cx.env.logs.insert(cx.host.id, takeover.epoch.log_origin());
         cx.env.rejoining.remove(&cx.host.id);
@@ -319,11 +322,13 @@ impl PairDirector {
     }
 
     /// Completes one write of the new log: first its snapshot, then its entries, then `node.toml`.
-    fn store_next_part(&self, cx: &mut Context<'_>, now: LeaseInstant) {
+    fn store_next_part(&self, cx: &mut Context<'_>, inputs: Inputs<'_>) {
         if disk::is_device_stalled(cx.env, cx.host) {
             return self.start_write(cx);
         }
 
+        let settled_log = inputs.director.settled_log(inputs.now);
+        let elapsed = cx.env.now - self.taken_over_at;
         let host = &mut *cx.host;
         let log = host.disk.followed_log();
         match &host.lagging_disk {
@@ -335,9 +340,12 @@ impl PairDirector {
                 host.finish_log_step(cx.env, "pair: first snapshot stored");
                 self.start_write(cx);
             }
+            Some(_) if !may_end_deferral(&cx.replica.raft.state, settled_log, elapsed) => {
+                self.schedule(cx, RETRY_INTERVAL, PairEvent::Store);
+            }
             Some(_) => {
                 host.lagging_disk = None;
-                cx.replica.update_log_status(cx.env, host, now);
+                cx.replica.update_log_status(cx.env, host, inputs.now);
                 host.finish_log_step(cx.env, "pair: new log stored");
                 self.start_write(cx);
             }

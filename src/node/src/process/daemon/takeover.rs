@@ -5,13 +5,14 @@
 //! 1. The node presents the new log in its handshakes, which disconnects the peer.
 //! 2. Raft continues the latest state in that log, in memory. The node opens a session, receives
 //!    its grants and serves, as in any failover.
-//! 3. Once the log is on disk, the node confirms commands again, and the peer may follow it.
+//! 3. Once the node has claimed its VIPs and the log is on disk, it confirms commands again, and
+//!    the peer may follow it.
 
 use super::cluster_setup::Cluster;
 use crate::cluster::history::{EventKind, History, NewEvent, Severity};
 use crate::failover::Failover;
 use anyhow::{Context, Result};
-use hamesh_fencing::pair::{EpochChange, Takeover, TakeoverCause};
+use hamesh_fencing::pair::{EpochChange, Takeover, TakeoverCause, may_end_deferral};
 use hamesh_mesh::transport::LocalLog;
 use hamesh_state::LogStatus;
 use hamesh_state::command::NodeId;
@@ -90,6 +91,7 @@ impl EpochChanges<'_> {
             return pending().await;
         }
 
+        self.wait_until_settled().await;
         handle.raft.store_new_log().await;
         tracing::info!("stored the log of the takeover");
 
@@ -102,6 +104,19 @@ impl EpochChanges<'_> {
         }
 
         pending().await
+    }
+
+    /// Waits until the director needs no more entries of the present log in order to serve.
+    async fn wait_until_settled(&self) {
+        let started = Instant::now();
+        loop {
+            let status = self.failover.current_status().await;
+            let settled_log = status.and_then(|status| status.director.settled_log);
+            if may_end_deferral(&self.cluster.handle.state(), settled_log, started.elapsed()) {
+                return;
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
     }
 
     /// Proposes each [`EpochChange::Advance`]. Never returns.
