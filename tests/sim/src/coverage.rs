@@ -104,6 +104,7 @@ pub const REQUIRED_EVENTS: &[&str] = &[
     "pair: new log stored",
     "pair: other log followed",
     "pair: powered off by the peer",
+    "pair: service demanded",
     "pair: takeover from a stalled log",
     "pair: takeover with a tie-breaker",
     "pair: takeover with power fencing",

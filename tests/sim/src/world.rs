@@ -118,11 +118,7 @@ impl World {
                 env.networks.losses.remove(&id);
             }
             Event::Fault(id) => {
-                if let Some(fault) = self
-                    .deferred_faults
-                    .remove(&id)
-                    .filter(|_| env.faults_enabled)
-                {
+                if let Some(fault) = self.deferred_faults.remove(&id) {
                     fault(self);
                 }
             }
@@ -133,8 +129,17 @@ impl World {
 
     /// Runs `fault` after `delay`, unless the faults have ended by then.
     pub fn defer(&mut self, delay: Duration, fault: impl FnOnce(&mut Self) + 'static) {
+        self.defer_repair(delay, |world| {
+            if world.env.faults_enabled {
+                fault(world);
+            }
+        });
+    }
+
+    /// Runs `repair` after `delay`, even if the random faults have ended.
+    pub fn defer_repair(&mut self, delay: Duration, repair: impl FnOnce(&mut Self) + 'static) {
         let id = self.env.new_id();
-        self.deferred_faults.insert(id, Box::new(fault));
+        self.deferred_faults.insert(id, Box::new(repair));
         self.env.schedule(delay, Event::Fault(id));
     }
 

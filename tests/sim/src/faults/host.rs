@@ -69,31 +69,29 @@ pub fn disable_instance(world: &mut World, victim: NodeId) {
     } else {
         world.env.lease_percent(1..300)
     };
-    if world.host(victim).settings().instances[instance].has_tracker {
-        world.env.record(victim, "link: tracker failed");
-        world
-            .host(victim)
-            .faults
-            .failed_trackers
-            .insert(INSTANCES[instance]);
-        world.env.notify(victim, ExecutorEvent::TrackersChanged);
-        world.defer(duration, move |world| {
-            world
-                .host(victim)
-                .faults
-                .failed_trackers
-                .remove(INSTANCES[instance]);
-            world.env.notify(victim, ExecutorEvent::TrackersChanged);
-        });
-    } else {
+    set_fault(world, victim, instance, true);
+    world.defer(duration, move |world| {
+        set_fault(world, victim, instance, false);
+    });
+}
+
+/// Begins or ends a FAULT of `instance`, by its tracker if it has one, and otherwise by its link.
+pub fn set_fault(world: &mut World, victim: NodeId, instance: usize, is_faulty: bool) {
+    if !world.host(victim).settings().instances[instance].has_tracker {
         let interface = world.env.baseline.interface_of(instance);
-        world.env.record(victim, "link: down");
-        world.change_links(victim, |kernel| kernel.set_up(interface, false));
-        world.defer(duration, move |world| {
-            world.env.record(victim, "link: up");
-            world.change_links(victim, |kernel| kernel.set_up(interface, true));
-        });
+        let event = if is_faulty { "link: down" } else { "link: up" };
+        world.env.record(victim, event);
+        return world.change_links(victim, |kernel| kernel.set_up(interface, !is_faulty));
     }
+
+    let trackers = &mut world.host(victim).faults.failed_trackers;
+    if is_faulty {
+        trackers.insert(INSTANCES[instance]);
+        world.env.record(victim, "link: tracker failed");
+    } else {
+        trackers.remove(INSTANCES[instance]);
+    }
+    world.env.notify(victim, ExecutorEvent::TrackersChanged);
 }
 
 /// Deletes a virtual MAC device, or deletes an interface and creates it again with a new index.

@@ -11,6 +11,7 @@ mod rejoin;
 mod reload;
 
 pub use clock::step_wall_clock;
+pub use host::set_fault;
 pub use reload::MODES;
 
 use crate::clocks::Time;
@@ -104,7 +105,7 @@ const SHORTENING: Mix = &[
 const PAIRS: Mix = &[
     (cut_power, 5), (kill, 2), (kill_between_steps, 1), (stop, 2), (pause, 3), (crash_during_change_of_log, 6),
     (isolate, 2), (cut_one_way, 1), (unplug, 2), (silence_gateway, 2), (change_link_quality, 1),
-    (slow_disk, 2), (stall_disk, 3), (revert_director, 1), (boot_stale_director_first, 3),
+    (slow_disk, 2), (stall_disk, 3), (stall_all_disks, 1), (revert_director, 1), (boot_stale_director_first, 3),
     (drain, 1), (pin, 1), (disable_instance, 1), (fence_healthy_holder, 1),
 ];
 

@@ -5,6 +5,7 @@ pub mod forced_recovery;
 mod observe;
 pub mod overload;
 pub mod pair;
+mod pair_incident;
 pub mod persistent;
 pub mod recovery;
 pub mod status;

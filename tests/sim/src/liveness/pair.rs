@@ -1,25 +1,19 @@
-//! Plays a pair with power fencing or a tie-breaker: random faults, a reunion, and then the loss of
-//! a director that the pair has reported to survive.
+//! Plays a pair with power fencing or a tie-breaker: random faults, a reunion, and then lasting
+//! faults that the pair has reported to survive.
 
-use super::forced_recovery;
-use super::observe::{extra_close_delay, owners};
 use super::recovery::{RECOVERY_TIMEOUT, end_faults, wait_until_stable};
-use crate::disk::DiskFault;
+use super::{forced_recovery, pair_incident};
 use crate::faults;
 use crate::node::Node;
-use crate::pair::{AGENT_TIME, GATEWAY, Mechanism};
-use crate::persistent_fault::PersistentFault::Killed;
+use crate::pair::{GATEWAY, Mechanism};
 use crate::persistent_fault::PersistentFaults;
 use crate::world::World;
 use hamesh_state::LogStatus;
 use hamesh_state::command::Command;
 use std::time::Duration;
 
-/// The longest outage with a tie-breaker, in addition to the lease duration.
-const TIE_BREAKER_TIME: Duration = Duration::from_millis(1_600);
-/// The longest outage with power fencing, in addition to the lease duration and the agent's run.
-/// A director does not power off a peer that has advertised within two intervals.
-const POWER_FENCING_TIME: Duration = Duration::from_millis(2_000);
+/// The number of incidents in a schedule.
+const INCIDENTS: usize = 2;
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 pub fn run(world: &mut World) {
@@ -30,13 +24,18 @@ pub fn run(world: &mut World) {
     faults::run_on_pair(world);
     if !world.has_failed() && world.env.one_in(5) {
         forced_recovery::run(world);
-        world.env.persistent_faults = PersistentFaults::default();
     }
-    end_faults(world);
-    wait_until_ok(world);
-    check_changes(world);
+    repair(world);
 
-    lose_director(world);
+    for _ in 0..INCIDENTS {
+        if !world.has_failed() {
+            pair_incident::run(world);
+            repair(world);
+        }
+    }
+}
+
+fn repair(world: &mut World) {
     world.env.persistent_faults = PersistentFaults::default();
     end_faults(world);
     wait_until_ok(world);
@@ -114,45 +113,4 @@ fn is_united(world: &World) -> bool {
         node.pair().is_some_and(|pair| pair.is_ready(now))
     };
     has_one_log(world) && world.nodes.iter().all(is_ready)
-}
-
-/// Cuts the power of a director, and requires the other one to serve in time, whatever its disk
-/// does.
-fn lose_director(world: &mut World) {
-    let victim = world.random_node();
-    let survivor = world.peers_of(victim)[0];
-    let mechanism = world.env.pair.expect("the cluster is a pair");
-
-    // With power fencing, the voter replaces the other director in its present log.
-    let is_voter = world
-        .membership()
-        .is_some_and(|membership| membership.is_voter(survivor));
-    if mechanism == Mechanism::TieBreaker || !is_voter {
-        let slow = DiskFault::Slow(Duration::from_secs(2));
-        let faults = [
-            None,
-            Some(slow),
-            Some(DiskFault::Fails),
-            Some(DiskFault::Hangs),
-        ];
-        world.host(survivor).faults.disk = world.env.pick(&faults);
-    }
-
-    let start = world.env.now;
-    world.env.persistent_faults.add(Killed, victim, start);
-    world.cut_power(victim, Duration::ZERO);
-
-    let detection = match mechanism {
-        Mechanism::PowerFencing => POWER_FENCING_TIME + AGENT_TIME,
-        Mechanism::TieBreaker => TIE_BREAKER_TIME,
-    };
-    let bound = world.env.longest_ttl() + detection + extra_close_delay(world);
-    while !world.has_failed() && owners(world).iter().any(|owner| *owner != Some(survivor)) {
-        if world.env.now > start + bound {
-            return world.env.fail(format!(
-                "bounded failover: {survivor} does not serve {bound:?} after its peer has failed"
-            ));
-        }
-        world.run_for(POLL_INTERVAL);
-    }
 }
