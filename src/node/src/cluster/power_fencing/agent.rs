@@ -92,18 +92,21 @@ pub async fn read_power(config: &PowerFencingConfig) -> Result<Power, AgentError
     }
 }
 
-/// Powers off the peer, and confirms the result by reading its power state.
+/// Powers off the peer. Succeeds if the agent then reports the power as off.
 ///
-/// Exit code 0 alone proves nothing: a program that ignores its input also returns it.
+/// The result of `action=off` proves nothing: a program that ignores its input succeeds, and an
+/// agent can fail or hang after it has cut the power. It only explains a failure.
 pub async fn power_off(config: &PowerFencingConfig) -> Result<(), AgentError> {
     let completion = run(&config.off).await;
-    if !matches!(completion.outcome, Outcome::Exited(0)) {
-        return Err(AgentError::new(config, &config.off, "off", completion));
-    }
+    let has_failed = !matches!(completion.outcome, Outcome::Exited(0));
 
-    match read_power(config).await? {
-        Power::Off => Ok(()),
-        Power::On => Err(AgentError::StillOn(config.off.command.to_string())),
+    match read_power(config).await {
+        Ok(Power::Off) => Ok(()),
+        Ok(Power::On) | Err(_) if has_failed => {
+            Err(AgentError::new(config, &config.off, "off", completion))
+        }
+        Ok(Power::On) => Err(AgentError::StillOn(config.off.command.to_string())),
+        Err(error) => Err(error),
     }
 }
 
@@ -195,6 +198,33 @@ mod tests {
             power_off(&agent("exit 0")).await,
             Err(AgentError::StillOn(_))
         ));
+    }
+
+    #[tokio::test]
+    async fn power_state_alone_decides_whether_the_peer_is_off() {
+        const FAILS: &str = "exit 1";
+        const HANGS: &str = "exec sleep 60";
+        const REPORTS_OFF: &str = "echo Status: OFF; exit 2";
+        let failed_action = async |off: &str, status: &str| {
+            let mut config = agent(status);
+            config.off = agent(off).off;
+            if off == HANGS {
+                config.off.timeout = Duration::from_millis(50);
+            }
+
+            match power_off(&config).await {
+                Ok(()) => None,
+                Err(AgentError::Failed { action, .. }) => Some(action),
+                Err(error) => panic!("{error}"),
+            }
+        };
+
+        for off in [FAILS, HANGS] {
+            assert_eq!(failed_action(off, REPORTS_OFF).await, None);
+            assert_eq!(failed_action(off, "exit 0").await, Some("off"));
+            assert_eq!(failed_action(off, FAILS).await, Some("off"));
+        }
+        assert_eq!(failed_action("exit 0", FAILS).await, Some("status"));
     }
 
     #[tokio::test]
