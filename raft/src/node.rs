@@ -13,7 +13,7 @@ use crate::log_guard::LogGuard;
 use crate::observer::LogObserver;
 use crate::rpc::{self, ClientFactory, MAX_COMMAND, RaftTransport, Unreachable};
 use crate::status::{RaftStatus, ReplicationStatus, StatusWatches};
-use crate::store::Store;
+use crate::store::{Store, wait_for_flush};
 use futures_util::future::BoxFuture;
 use hamesh_state::ClusterView;
 use hamesh_state::Timing;
@@ -239,6 +239,30 @@ impl Raft {
 
             Ok(Applied::from_response(written))
         })
+    }
+
+    /// Waits until this node has applied the entry at `index`, and would apply it again at its next
+    /// start, even without a leader.
+    ///
+    /// This can wait indefinitely, so callers need a timeout.
+    ///
+    /// # Errors
+    /// The log is unusable, the disk has failed, or the store is closed.
+    pub async fn store_commit_index(&self, index: u64) -> io::Result<()> {
+        if let Some(fault) = self.store.status().fault() {
+            return Err(io::Error::other(fault.to_string()));
+        }
+        if let Some(fault) = self.disk_health().fault {
+            return Err(io::Error::other(fault));
+        }
+
+        // openraft passes the commit index to the store before it applies the entries.
+        self.view()
+            .wait_for(|view| view.applied >= index)
+            .await
+            .map(drop)
+            .map_err(io::Error::other)?;
+        wait_for_flush(|done| self.store.flush(done)).await
     }
 
     /// Returns `command` with the fields reset that the cluster's format level lacks, so that older

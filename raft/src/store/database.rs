@@ -88,6 +88,8 @@ pub(super) enum Write {
     Fault(Option<LogFault>, FlushCallback),
     /// Removes the entries, the snapshot and the fault, and sets the vote.
     Clear(Vote),
+    /// Flushes the earlier writes.
+    Flush(FlushCallback),
     /// Flushes the earlier writes and closes the file.
     Close(FlushCallback),
 }
@@ -106,11 +108,12 @@ impl Write {
             | Self::Incarnation(..)
             | Self::Fault(..)
             | Self::Clear(_)
+            | Self::Flush(_)
             | Self::Close(_) => None,
         }
     }
 
-    /// Whether this write starts a transaction. The others may be lost in a crash without harm, so
+    /// Whether this write starts a transaction. Raft does not need the others to be durable, so
     /// they wait for the next one.
     pub(super) fn needs_flush(&self) -> bool {
         !matches!(self, Self::Elected(_) | Self::Committed(_))
@@ -135,6 +138,7 @@ impl Write {
             | Self::Snapshot(_, done)
             | Self::Incarnation(_, done)
             | Self::Fault(_, done)
+            | Self::Flush(done)
             | Self::Close(done) => done(result),
             Self::Elected(_) | Self::Committed(_) | Self::Clear(_) => {}
         }
@@ -199,7 +203,7 @@ fn write_batch(
                 }
                 write_meta(&mut meta, VOTE, level, vote)?;
             }
-            Write::Committed(_) | Write::Close(_) => {}
+            Write::Committed(_) | Write::Flush(_) | Write::Close(_) => {}
         }
     }
 

@@ -459,11 +459,17 @@ impl Store {
         self.contents().committed
     }
 
-    /// Saves the commit index with the next flush. If a crash loses it, the leader sends it again.
+    /// Saves the commit index with the next flush, because a flush of its own would delay every
+    /// failover. If a crash loses it, only a leader can send it again.
     pub(crate) fn save_committed(&self, committed: Option<LogId>) {
         let mut contents = self.contents();
         contents.committed = committed;
         self.queue(&mut contents, Write::Committed(committed));
+    }
+
+    /// Calls `done` once all earlier writes are on disk, including the commit index.
+    pub(crate) fn flush(&self, done: FlushCallback) {
+        self.queue(&mut self.contents(), Write::Flush(done));
     }
 
     pub(crate) fn snapshot(&self) -> Option<Arc<Snapshot>> {

@@ -1,4 +1,4 @@
-//! A new log that begins in memory, and reaches the disk later.
+//! A node of a pair without its peer: its start, and a new log that reaches the disk later.
 
 use super::*;
 use crate::store::tests::FaultyDisk;
@@ -111,4 +111,38 @@ async fn takeover_makes_an_unusable_log_usable() {
     learner.stop(&network).await;
 
     assert_eq!(disks[1].store().status(), LogStatus::Intact);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn node_that_starts_alone_applies_the_entries_of_a_stored_commit_index() {
+    let (_network, members, disks) = pair().await;
+    let index = members[0].raft.propose(invite(1)).await.unwrap().index;
+    members[1].raft.store_commit_index(index).await.unwrap();
+
+    // A stop would flush the store.
+    let after_crash = disks[1].copy().store();
+    let alone = start_on(&Arc::default(), 2, after_crash, TIMING).await;
+    assert!(has_invitation(&alone.raft.view().borrow(), 1));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn commit_index_is_not_stored_without_the_entry_or_the_disk() {
+    let (network, members, disks) = pair().await;
+    let learner = &members[1].raft;
+    network.isolate(NodeId(2));
+    let index = members[0].raft.propose(invite(1)).await.unwrap().index;
+
+    let mut stored = std::pin::pin!(learner.store_commit_index(index));
+    assert!(poll_immediate(&mut stored).await.is_none());
+    learner.store_commit_index(0).await.unwrap();
+    assert!(poll_immediate(&mut stored).await.is_none());
+
+    disks[1].fail_after(0);
+    network.heal();
+    wait_until(|| learner.disk_health().fault.is_some()).await;
+    assert!(poll_immediate(&mut stored).await.is_none());
+    learner.store_commit_index(index).await.unwrap_err();
+
+    disks[1].repair();
+    stored.await.unwrap();
 }

@@ -32,6 +32,21 @@ impl FaultyDisk {
         Store::load(self.clone(), "in-memory".into()).unwrap()
     }
 
+    /// Returns another disk with the present contents, as after a crash.
+    pub(crate) fn copy(&self) -> Self {
+        let length = self.contents.len().unwrap();
+        let mut bytes = vec![0; usize::try_from(length).unwrap()];
+        self.contents.read(0, &mut bytes).unwrap();
+
+        let contents = InMemoryBackend::new();
+        contents.set_len(length).unwrap();
+        contents.write(0, &bytes).unwrap();
+        Self {
+            contents: Arc::new(contents),
+            faults: Arc::default(),
+        }
+    }
+
     pub(crate) fn set_flush_time(&self, flush_time: Duration) {
         self.faults.lock().unwrap().flush_time = flush_time;
     }
