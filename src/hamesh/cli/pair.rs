@@ -140,7 +140,7 @@ fn enable_power_fencing(agent: &Agent, options: &ChangeOptions) -> Result<(), Fa
     let path = &options.config.path;
     power_fencing::enable(path, peer, agent)?;
     reload(&client, path)?;
-    client.call(&AdminCommand::RemoveTieBreaker {
+    client.execute(&AdminCommand::RemoveTieBreaker {
         force: options.force,
     })?;
 
@@ -161,11 +161,11 @@ fn remove_choice(options: &ChangeOptions) -> Result<(), Failure> {
     if was_enabled {
         reload(&client, &options.config.path)?;
     }
-    client.call(&AdminCommand::RemoveTieBreaker {
+    client.execute(&AdminCommand::RemoveTieBreaker {
         force: options.force,
     })?;
 
-    println!("the cluster uses neither a tie-breaker nor power fencing");
+    println!("this node does not use power fencing");
     Ok(())
 }
 

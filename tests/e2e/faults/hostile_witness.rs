@@ -26,7 +26,7 @@ use hamesh_model::digest::digest_of;
 use hamesh_node::cluster::rpc::{
     self, Call, CheckText, ExportConfig, Forward, GetStoredText, MAX_MESSAGE_BYTES, PauseResources,
     ProposalReply, Propose, Reply, Request, Response, RolloutReply, RotateCa, SignCertificate,
-    StageText,
+    StageText, StoreCommitIndex,
 };
 use hamesh_raft::{LogObserver, Raft, Store};
 use hamesh_state::codec::{FIRST_LEVEL, WIRE};
@@ -122,6 +122,7 @@ fn send_requests(attacker: &Attacker, text: &str) -> Result<()> {
         })?;
         attacker.expect_refusal(director, "not a director", || trust.clone())?;
         attacker.expect_refusal(director, "not a director", || PauseResources(Vec::new()))?;
+        attacker.expect_refusal(director, "not a director", || StoreCommitIndex(0))?;
         attacker.expect_refusal(director, "not a director", || ExportConfig.into_request())?;
 
         let request = SignCertificate(attacker.identity.credentials().key.signing_request()?);

@@ -136,6 +136,12 @@ pub(super) fn cases() -> Vec<TestCase> {
             keepalived_on_the_peer_is_named_as_the_obstacle,
         )
         .needs(&["keepalived"]),
+        case(
+            "standby_knows_the_choice_after_a_power_cut",
+            ipv4,
+            "",
+            standby_knows_the_choice_after_a_power_cut,
+        ),
         case("two_owners_heal", ipv4, "", two_owners_heal),
         case(
             "choice_is_checked_and_can_be_changed",
@@ -648,6 +654,25 @@ fn reconnected_voter_serves_without_its_disk(pair: &mut Pair) -> Result<()> {
         set_flush(pair.bed.host(node), Flush::Normal)?;
     }
     pair.wait_protected()?;
+    pair.bed.ensure_never_two_owners()
+}
+
+fn standby_knows_the_choice_after_a_power_cut(pair: &mut Pair) -> Result<()> {
+    const NOTE: &str = "has not confirmed the change";
+
+    let gateway = router_addresses(false).peer.to_string();
+    let cluster = &pair.bed.cluster;
+    cluster.command(LB1, &["pair", "none"])?;
+    let output = cluster.command(LB1, &["pair", "tie-breaker", &gateway])?;
+    ensure!(!output.contains(NOTE), "the output is: {output}");
+
+    pair.cut_power(LB2)?;
+    pair.cut_power(LB1)?;
+    pair.bed.cluster.start(LB2, &[])?;
+    pair.wait_serving(LB2)?;
+
+    let output = pair.bed.cluster.command(LB2, &["node", "undrain", "lb2"])?;
+    ensure_contains(&output, &[&format!("lb1 {NOTE}")])?;
     pair.bed.ensure_never_two_owners()
 }
 

@@ -79,6 +79,11 @@ impl PeerConnectivity {
         self.outgoing.is_some() && self.incoming.is_some()
     }
 
+    /// Whether this node dials the member, and no attempt has failed since the last connection.
+    pub fn is_connecting(&self) -> bool {
+        self.outgoing.is_none() && self.last_error.is_none()
+    }
+
     /// The member's incarnation, if both connections are established and lead to the same one.
     pub(crate) fn incarnation(&self) -> Option<u64> {
         let incarnation = self.outgoing?.incarnation;

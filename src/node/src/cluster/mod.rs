@@ -10,6 +10,7 @@ mod authorisation;
 pub(crate) mod ca_rotation;
 pub(crate) mod certificate;
 pub(crate) mod delegate;
+pub(crate) mod durability;
 pub(crate) mod facts;
 pub(crate) mod formats;
 pub(crate) mod handle;

@@ -117,6 +117,7 @@ requests! {
     Rehearse(RehearseTieBreaker) -> RehearsalResult,
     Resources(GetResources) -> PeerResources,
     Pause(PauseResources) -> (),
+    Store(StoreCommitIndex) -> (),
 }
 
 requests! {
@@ -205,6 +206,11 @@ pub struct RehearseTieBreaker(pub IpAddr);
 /// have stopped. Only a director may send it.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct PauseResources(pub Vec<InstanceName>);
+
+/// Makes the recipient store a commit index of at least this value. The reply follows once that is
+/// on its disk. Only a director may send it.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct StoreCommitIndex(pub u64);
 
 /// Exchanges events with the recipient's [history](super::history). The request and the reply are
 /// JSON, so that an event can gain a field without a new format level.

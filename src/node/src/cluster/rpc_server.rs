@@ -4,13 +4,14 @@ use super::admission::Admission;
 use super::ca_rotation;
 use super::certificate::Certificates;
 use super::delegate::Delegates;
+use super::durability;
 use super::handle::ClusterHandle;
 use super::membership::relocation::Relocations;
 use super::power_fencing::task::PowerHandle;
 use super::proposer::Proposer;
 use super::rpc::{
     Forward, MAX_MESSAGE_BYTES, MemberList, Propose, Relocate, Reply, Request, Response, RpcError,
-    SignCertificate,
+    SignCertificate, StoreCommitIndex,
 };
 use futures_util::future::BoxFuture;
 use hamesh_mesh::transport::{HandlerError, MeshHandler, MessageKind};
@@ -103,6 +104,7 @@ impl RpcHandlers {
             | Request::Rehearse(_)
             | Request::Resources(_)
             | Request::Pause(_)
+            | Request::Store(_)
                 if !self.cluster.mesh.is_director(from) =>
             {
                 return Err(format!("{} is not a director", view.state.node_name(from)).into());
@@ -132,6 +134,9 @@ impl RpcHandlers {
             Request::Heartbeat(_) => {
                 let answer = self.power.answer_heartbeat().await;
                 Reply::Heartbeat(answer.ok_or("the node is taking over")?)
+            }
+            Request::Store(StoreCommitIndex(index)) => {
+                Reply::Store(durability::store_locally(&self.cluster, index).await?)
             }
 
             Request::History(request) => {

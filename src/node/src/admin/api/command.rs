@@ -155,6 +155,16 @@ impl AdminCommand {
         )
     }
 
+    /// Whether the command commits a change that outlasts a takeover, which ends pins and join
+    /// tokens.
+    pub(super) fn makes_lasting_change(&self) -> bool {
+        let ends_with_takeover = matches!(
+            self,
+            Self::CreateToken { .. } | Self::MoveVip { .. } | Self::UnpinVip { .. }
+        );
+        (self.needs_director() && !ends_with_takeover) || matches!(self, Self::RotateCertificate)
+    }
+
     /// Whether the command proposes a change that the leader accepts only from a director.
     pub(super) fn needs_director(&self) -> bool {
         match self {

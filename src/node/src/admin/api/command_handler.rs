@@ -15,6 +15,7 @@ use crate::admin::status::snapshot::Snapshot;
 use crate::cluster::admission::Admission;
 use crate::cluster::ca_rotation::{self, CaRotationError};
 use crate::cluster::certificate::{CertificateError, KeyRotationError};
+use crate::cluster::durability::store_on_directors;
 use crate::cluster::handle::ClusterHandle;
 use crate::cluster::history::summarize_names;
 use crate::cluster::membership::relocation::{RelocationError, Relocations};
@@ -249,6 +250,32 @@ impl CommandHandler {
             return Err(AdminError::Witness);
         }
 
+        let is_lasting = command.makes_lasting_change();
+        let mut response = self.dispatch(command).await?;
+        if is_lasting {
+            response.output += &self.store_change().await;
+        }
+
+        Ok(response)
+    }
+
+    /// Makes the directors store a committed change. Returns a note for each director of a pair
+    /// that has not, because it could serve alone without the change.
+    async fn store_change(&self) -> String {
+        let unconfirmed = store_on_directors(&self.cluster).await;
+        let state = self.cluster.state();
+        if !state.is_pair() {
+            return String::new();
+        }
+
+        let notes = unconfirmed.into_iter().map(|node| {
+            let name = state.node_name(node);
+            format!("\nNote: {name} has not confirmed the change, and may start without it")
+        });
+        notes.collect::<Vec<_>>().concat()
+    }
+
+    async fn dispatch(&self, command: AdminCommand) -> Result<CommandResponse, AdminError> {
         let output = match command {
             AdminCommand::CreateToken { role, ttl, count } => {
                 let count = count.map_or(1, |count| count.get().into());

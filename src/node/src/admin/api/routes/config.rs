@@ -11,9 +11,10 @@ use crate::admin::api::access::Peer;
 use crate::admin::api::error::{ApiError, ErrorResponse};
 use crate::admin::api::http::Connection;
 use crate::admin::api::revisions::{
-    ConfigText, Decision, MemberConfigs, RevisionEntry, RevisionList,
+    ConfigText, Decision, MemberConfigs, RevisionEntry, RevisionList, RevisionState,
 };
 use crate::admin::rollout::{Change, MAX_TEXT_BYTES, Plan, Rollout, RolloutError};
+use crate::cluster::durability::store_on_directors;
 use crate::cluster::proposer::ProposalError;
 use axum::body::{Body, to_bytes};
 use axum::extract::{FromRequestParts, Query, State};
@@ -150,6 +151,12 @@ pub(super) async fn list_revisions(
     let rollout = api.commands.rollout.clone();
     if peer.is_local_operator() {
         let list = collect_revisions(&rollout).await;
+
+        // `hamesh config apply` reads the confirmation of its revision from this list.
+        let last = list.revisions.last();
+        if last.is_some_and(|entry| entry.state == RevisionState::Confirmed) {
+            store_on_directors(&api.collector.cluster).await;
+        }
         return Ok(Json(list).into_response());
     }
 
@@ -200,6 +207,10 @@ pub(super) async fn decide_revision(
         .rollout
         .decide(decision.revision, decision.confirm, &operator.name().await)
         .await?;
+
+    if decision.confirm {
+        store_on_directors(&api.collector.cluster).await;
+    }
     Ok(Json(decision))
 }
 
