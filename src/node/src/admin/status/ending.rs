@@ -46,7 +46,7 @@ impl Ending {
             ProblemKind::NoLeader
             | ProblemKind::NoQuorum { .. }
             | ProblemKind::CutOff(_)
-            | ProblemKind::SoleVoterAbsent(_)
+            | ProblemKind::SoleVoterAbsent { .. }
             | ProblemKind::NoMeshAddress
             | ProblemKind::AddressChanged
             | ProblemKind::NoAdverts(_) => Self::resolved_if(snapshot.has_quorum()),

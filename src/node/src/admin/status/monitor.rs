@@ -405,7 +405,7 @@ fn confirmation_time(occurrence: &Occurrence) -> Duration {
         FIRST_START_TIME
     } else if matches!(
         kind,
-        ProblemKind::SoleVoterAbsent(_)
+        ProblemKind::SoleVoterAbsent { .. }
             | ProblemKind::WaitingForPeer { .. }
             | ProblemKind::NoTakeover { .. }
             | ProblemKind::PoweringOff(_)

@@ -242,8 +242,12 @@ pub enum ProblemKind {
     },
     #[error("has no quorum: {0}")]
     CutOff(LocalFault),
-    #[error("has no quorum: {0} has the only vote, and must come back")]
-    SoleVoterAbsent(String),
+    #[error("has no quorum: {voter} has the only vote, and must come back")]
+    SoleVoterAbsent {
+        voter: String,
+        /// Whether this node takes over once its fence agent reports the voter as off.
+        has_fence_agent: bool,
+    },
     #[error("neither votes nor serves until it has rejoined, because {0}")]
     Rejoining(LogFault),
     #[error("has no quorum, because it lacks the address of node.listen")]
@@ -496,7 +500,7 @@ pub enum TakeoverObstacle {
     #[display("that node serves alone")]
     PeerServing,
     #[display("has not taken over yet")]
-    NotReady,
+    WaitIncomplete,
 }
 
 impl ProblemKind {
@@ -510,7 +514,7 @@ impl ProblemKind {
             Self::NoLeader
             | Self::NoQuorum { .. }
             | Self::CutOff(_)
-            | Self::SoleVoterAbsent(_)
+            | Self::SoleVoterAbsent { .. }
             | Self::NoMeshAddress
             | Self::AddressChanged
             | Self::LeaseExpired => (NO_QUORUM, Critical),
@@ -768,9 +772,17 @@ impl ProblemKind {
                 "Start the other nodes. If they run and have new addresses too, run `hamesh node \
                  connect ADDRESS` with the address of one of them"
             }
-            Self::SoleVoterAbsent(voter) => &format!(
-                "Start or reconnect {voter}. If it is lost for good, run `hamesh recover` on one \
-                 director"
+            Self::SoleVoterAbsent {
+                voter,
+                has_fence_agent,
+            } => &format!(
+                "Start or reconnect {voter}{}. If it is lost for good, run `hamesh recover` on one \
+                 director",
+                if *has_fence_agent {
+                    ", or power it off"
+                } else {
+                    ""
+                }
             ),
             Self::NodeUnreachable { failure, .. } | Self::Unreachable { failure, .. } => {
                 &connection::advice(failure)
@@ -810,7 +822,10 @@ impl ProblemKind {
             Self::NoTakeover {
                 peer,
                 cause: TakeoverObstacle::PeerServing,
-            } => &format!("{peer} serves the VIPs. Check that UDP is not blocked between the two"),
+            } => &format!(
+                "{peer} serves the VIPs and accepts commands. Check that UDP is not blocked \
+                 between the two"
+            ),
             Self::NoTakeover {
                 peer,
                 cause: TakeoverObstacle::PeerActive,
@@ -827,9 +842,9 @@ impl ProblemKind {
                  remove {node}`"
             ),
             Self::NoTakeover {
-                cause: TakeoverObstacle::NotReady,
+                cause: TakeoverObstacle::WaitIncomplete,
                 ..
-            } => "That takes a few seconds, unless all its VIPs are in FAULT",
+            } => "That takes a few seconds",
             Self::PoweringOff(peer) => &format!(
                 "If the agent keeps failing, make sure that {peer} is off and run `hamesh recover`"
             ),
@@ -953,7 +968,7 @@ impl ProblemKind {
             Self::NoLeader
             | Self::NoQuorum { .. }
             | Self::CutOff(_)
-            | Self::SoleVoterAbsent(_)
+            | Self::SoleVoterAbsent { .. }
             | Self::NoMeshAddress
             | Self::AddressChanged => "has a quorum again".to_owned(),
             Self::NodeUnreachable { node, .. } => format!("reaches {node} again"),
@@ -1008,7 +1023,7 @@ impl ProblemKind {
             Self::NoLeader
             | Self::NoQuorum { .. }
             | Self::CutOff(_)
-            | Self::SoleVoterAbsent(_)
+            | Self::SoleVoterAbsent { .. }
             | Self::NoMeshAddress
             | Self::AddressChanged => "no quorum".to_owned(),
             Self::NodeUnreachable { node, .. } => format!("cannot reach {node}"),

@@ -207,7 +207,7 @@ impl Snapshot {
         } else if tie_breaker.is_peer_active {
             TakeoverObstacle::PeerActive
         } else {
-            TakeoverObstacle::NotReady
+            TakeoverObstacle::WaitIncomplete
         })
     }
 

@@ -2,7 +2,7 @@
 
 use crate::admin::status::connection;
 use crate::admin::status::problem_kind::{LocalFault, ProblemKind, ProblemSet, TakeoverObstacle};
-use crate::admin::status::report::QuorumObstacle;
+use crate::admin::status::report::{Guarantee, QuorumObstacle};
 use crate::admin::status::snapshot::{PACKET_WARNING_DURATION, Snapshot};
 use crate::balancing::pool_task::{LookupProblem, LookupProblems};
 use crate::checks::track::{TrackHandle, TrackState};
@@ -94,7 +94,10 @@ fn describe_missing_voters(snapshot: &Snapshot) -> ProblemKind {
     } = snapshot;
 
     match participants.absent_sole_voter {
-        Some(voter) => ProblemKind::SoleVoterAbsent(state.node_name(voter)),
+        Some(voter) => ProblemKind::SoleVoterAbsent {
+            voter: state.node_name(voter),
+            has_fence_agent: snapshot.guarantee() == Guarantee::PowerFencing,
+        },
         None => ProblemKind::NoQuorum {
             voters: voters.len(),
             unreachable: snapshot.node_names(voters.difference(&participants.nodes)),
