@@ -19,12 +19,13 @@ use hamesh_kernel::netns;
 use hamesh_mesh::pki::identity::{Identity, ensure_not_member, read_members};
 use hamesh_node::admin::api::command::AdminCommand;
 use hamesh_node::admin::status::recovery::{Obstacle, export_state};
-use hamesh_node::admin::status::report::Status;
+use hamesh_node::admin::status::report::{Status, VipState};
 use hamesh_node::cluster::history::summarize_names;
 use hamesh_node::process::daemon::backup::Backup;
 use hamesh_node::process::daemon::data_dir::DataDir;
 use hamesh_raft::{Store, store};
 use hamesh_state::command::Role;
+use hamesh_vrrp::router::StateKind;
 use std::collections::BTreeSet;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -124,8 +125,7 @@ pub struct RecoverArgs {
     config: ConfigOption,
     #[command(flatten)]
     epoch: EpochOptions,
-    /// Proceed even if this node seems to be cut off or is in FAULT, or another host seems to serve
-    /// a VIP.
+    /// Proceed even if this node seems to be cut off, or another host seems to serve a VIP.
     #[arg(long)]
     force: bool,
 }
@@ -253,7 +253,7 @@ fn warn_of_lost_log(config: &Config, running: Option<&Status>) {
 /// Fails if the LAN suggests that other members still serve the VIPs.
 ///
 /// A node that is cut off from the LAN cannot rule that out, so it is refused too. Other owners of
-/// a VIP are searched for only if the daemon is not running.
+/// a VIP are searched for only if the daemon cannot detect their advertisements.
 fn check_lan(config: &Config, running: Option<&Status>) -> Result<(), Failure> {
     netns::enter(config.net_namespace.as_deref())?;
     let members = DataDir::enter(&config.node.data_dir, |data_dir| {
@@ -266,7 +266,7 @@ fn check_lan(config: &Config, running: Option<&Status>) -> Result<(), Failure> {
         .collect();
 
     let mut obstacle = lan::find_disconnection(config, &addresses)?;
-    if obstacle.is_none() && running.is_none() {
+    if obstacle.is_none() && running.is_none_or(has_vip_in_fault) {
         obstacle = lan::find_other_owner(config)?;
     }
 
@@ -276,6 +276,12 @@ fn check_lan(config: &Config, running: Option<&Status>) -> Result<(), Failure> {
         }
         None => Ok(()),
     }
+}
+
+/// A router in FAULT ignores advertisements.
+fn has_vip_in_fault(status: &Status) -> bool {
+    let fault = VipState::Running(StateKind::Fault);
+    status.vips.iter().any(|vip| vip.state == fault)
 }
 
 /// Warns that the recovery of a pair removes its tie-breaker.

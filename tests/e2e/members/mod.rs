@@ -17,7 +17,7 @@ use crate::testbed::{
 };
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::GROUP;
-use hamesh_lab::cluster::{Cluster, MESH_PORT, WITNESS};
+use hamesh_lab::cluster::{Cluster, MESH_PORT, WITNESS, edit};
 use hamesh_lab::frame::FrameFilter;
 use hamesh_lab::host::{Host, Process};
 use hamesh_lab::keepalived;
@@ -39,6 +39,9 @@ use std::time::{Duration, Instant};
 
 /// Added to an expiry time, because expiry has a resolution of one second.
 const EXPIRY_MARGIN: Duration = Duration::from_secs(1);
+
+/// A key of a VIP group. The file is in the host's directory.
+const TRACKED_FILE: &str = "track = [{ file = \"failed\", weight = 0 }]\n";
 
 pub fn cases() -> Vec<TestCase> {
     let mut cases = vec![
@@ -702,6 +705,18 @@ fn start_cluster(dir: &Path) -> Result<Testbed> {
     bed.cluster.wait_all_connected()?;
     wait_candidates(&bed, LB2, &["lb1", "lb2", "lb3"])?;
     Ok(bed)
+}
+
+/// Makes only `node` track a file that reports a failure. Writing 0 to the returned file ends it.
+fn put_into_fault(bed: &Testbed, node: usize) -> Result<PathBuf> {
+    let file = bed.host(node).dir().join("failed");
+    fs::write(&file, "1")?;
+
+    let text = fs::read_to_string(bed.cluster.cluster_file(node))?;
+    let tracking = format!("[vip.web]\n{TRACKED_FILE}");
+    bed.reload(node, &edit(&text, "[vip.web]\n", &tracking))?;
+    bed.wait_state(node, "FAULT", &[])?;
+    Ok(file)
 }
 
 /// Waits until lb1 has the VIP and the only vote, and lb2 could take over from it.

@@ -2,8 +2,8 @@
 //! scripts receive.
 
 use super::{
-    ensure_fails, grow_to_trio, is_reachable, join_token, start_founder_with, start_pair, voters,
-    wait_candidates,
+    ensure_fails, grow_to_trio, is_reachable, join_token, put_into_fault, start_founder_with,
+    start_pair, voters, wait_candidates,
 };
 use crate::harness::{TestCase, hamesh, report_latency};
 use crate::testbed::{LB1, LB2, LB3, Testbed, base_config, ensure_contains, network};
@@ -33,6 +33,12 @@ pub(super) fn cases() -> Vec<TestCase> {
             "members::pair_recovers_from_loss_of_voter",
             pair_recovers_from_loss_of_voter,
         )
+        .full(),
+        TestCase::new(
+            "members::director_in_fault_recovers_unless_its_peer_serves",
+            director_in_fault_recovers_unless_its_peer_serves,
+        )
+        .needs_root()
         .full(),
         TestCase::new(
             "members::director_rejoins_after_witness",
@@ -261,6 +267,34 @@ fn pair_recovers_from_loss_of_voter(dir: &Path) -> Result<()> {
     // The old voter is a quorum by itself.
     cluster.start(LB1, &[])?;
     bed.topology.wait_owner("lb1")?;
+    bed.ensure_never_two_owners()
+}
+
+fn director_in_fault_recovers_unless_its_peer_serves(dir: &Path) -> Result<()> {
+    let mut bed = start_pair(dir)?;
+    let failure = put_into_fault(&bed, LB2)?;
+
+    let topology = &bed.topology;
+    let _partition = topology.mesh.cut(
+        &[topology.mesh_port(LB1)],
+        &[topology.mesh_port(LB2)],
+        FrameFilter::Any,
+    );
+    bed.cluster.wait(LB2, "the loss of the quorum", |status| {
+        !status.cluster.quorum
+    })?;
+    ensure_fails(
+        bed.cluster.command(LB2, &["recover", "--yes"]),
+        &[REFUSED, "still serves"],
+    )?;
+
+    bed.cluster.kill(LB1)?;
+    wait_until("the gate to close", || {
+        bed.topology.observer.owners().is_empty()
+    })?;
+    bed.cluster.command(LB2, &["recover", "--yes"])?;
+    fs::write(failure, "0")?;
+    bed.topology.wait_owner("lb2")?;
     bed.ensure_never_two_owners()
 }
 

@@ -8,7 +8,6 @@ use base64::engine::general_purpose::STANDARD;
 use hamesh_state::codec::{LEVELS, LOG};
 use hamesh_state::command::Role;
 use hamesh_state::state::State;
-use hamesh_vrrp::router::StateKind;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -35,21 +34,16 @@ pub enum Obstacle {
          Repair the mesh. If all other members are off, add --force"
     )]
     StillAdvertised(String),
-    #[error(
-        "vip.{0} is in FAULT on this node, so it could not serve. `hamesh explain {0}` gives the \
-         reason. Correct that, run the command on another director, or add --force"
-    )]
-    Fault(String),
 }
 
 /// Checks that this node may start a forced recovery, and waits briefly for any obstacle to end.
 ///
-/// `force` overrides [`Obstacle::StillAdvertised`] and [`Obstacle::Fault`].
+/// `force` overrides [`Obstacle::StillAdvertised`].
 pub async fn check(collector: &StatusCollector, force: bool) -> Result<(), Obstacle> {
     let start = Instant::now();
     loop {
         match find_obstacle(&collector.snapshot().await, force) {
-            Some(Obstacle::HasQuorum | Obstacle::StillAdvertised(_) | Obstacle::Fault(_))
+            Some(Obstacle::HasQuorum | Obstacle::StillAdvertised(_))
                 if start.elapsed() < SETTLING_TIME =>
             {
                 sleep(POLL_INTERVAL).await;
@@ -73,13 +67,6 @@ fn find_obstacle(snapshot: &Snapshot, force: bool) -> Option<Obstacle> {
     }
 
     let instances = &snapshot.failover.director.instances;
-    if let Some((name, _)) = instances
-        .iter()
-        .find(|(_, instance)| instance.vrrp.state.kind() == StateKind::Fault)
-    {
-        return Some(Obstacle::Fault(name.clone()));
-    }
-
     let (name, _) = instances
         .iter()
         .find(|(name, instance)| is_advertised(snapshot, name, instance))?;
