@@ -155,7 +155,10 @@ fn status_names_last_node(dir: &Path) -> Result<()> {
                 !status.cluster.quorum && status.warnings.concat().contains("lb1 has the only vote")
             })?;
     }
-    ensure_fails(bed.cluster.command(LB2, &["token"]), &["exit status: 4"])?;
+    ensure_fails(
+        bed.cluster.command(LB2, &["token"]),
+        &["exit status: 4", "needs a quorum", "Start or reconnect lb1"],
+    )?;
 
     bed.cluster.start(LB1, &[])?;
     wait_voters(&bed.cluster, LB2, &["lb1", "lb2", "witness"])?;

@@ -3,7 +3,7 @@
 //! The agent keeps each machine's power state in a file. When the file says `off`, the test kills
 //! the machine's processes and ends its boot. A wrapper holds back the agent's result until then.
 
-use super::{doctor, start_pair, voters, wait_candidates, wait_pair_ready};
+use super::{doctor, put_into_fault, start_pair, voters, wait_candidates, wait_pair_ready};
 use crate::harness::{TestCase, report_latency};
 use crate::testbed::{LB1, LB2, Testbed, base_config, ensure_contains, ensure_fails};
 use anyhow::{Context, Result, ensure};
@@ -51,6 +51,10 @@ pub(super) fn cases() -> Vec<TestCase> {
         case(
             "useless_takeover_powers_off_nothing",
             useless_takeover_powers_off_nothing,
+        ),
+        case(
+            "standby_in_fault_takes_over_from_a_peer_that_is_off",
+            standby_in_fault_takes_over_from_a_peer_that_is_off,
         ),
         case(
             "standby_with_hung_disk_takes_over",
@@ -391,6 +395,26 @@ fn useless_takeover_powers_off_nothing(pair: &mut Pair) -> Result<()> {
     pair.ensure_stay_on(&[LB1, LB2])
         .context("while lb2 reaches no host on its LAN")?;
     pair.bed.ensure_keeps_vip("lb1", start)
+}
+
+fn standby_in_fault_takes_over_from_a_peer_that_is_off(pair: &mut Pair) -> Result<()> {
+    let failure = put_into_fault(&pair.bed, LB2)?;
+    pair.bed.cluster.kill(LB1)?;
+    pair.wait_warning(LB2, "lb1 has the only vote")?;
+    ensure_fails(
+        pair.bed.cluster.command(LB2, &["token"]),
+        &["exit status: 4", "or power it off"],
+    )?;
+    pair.ensure_stay_on(&[LB1, LB2])?;
+
+    pair.cut_power(LB1)?;
+    pair.bed.cluster.wait(LB2, "the vote", |status| {
+        status.cluster.quorum && voters(status) == ["lb2"]
+    })?;
+    pair.bed.cluster.command(LB2, &["token"])?;
+
+    fs::write(failure, "0")?;
+    pair.wait_serving(LB2)
 }
 
 fn standby_with_hung_disk_takes_over(pair: &mut Pair) -> Result<()> {

@@ -755,6 +755,10 @@ fn choice_is_checked_and_can_be_changed(pair: &mut Pair) -> Result<()> {
         pair.bed.cluster.command(LB2, &["pair", "none"]),
         &["lb1 is unreachable"],
     )?;
+    ensure_fails(
+        pair.bed.cluster.command(LB2, &["pair", "none", "--force"]),
+        &["exit status: 4", "needs a quorum", "`hamesh recover`"],
+    )?;
     pair.bed
         .cluster
         .command(LB2, &["recover", "--yes", "--force"])?;

@@ -194,7 +194,7 @@ fn status_fails_while_no_node_serves(dir: &Path) -> Result<()> {
         &lb1,
         "node remove lb2",
         4,
-        &["cannot remove lb2 without a quorum", "`hamesh recover`"],
+        &["the command needs a quorum", "`hamesh recover`"],
     )?;
     drop(cut);
 

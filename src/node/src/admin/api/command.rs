@@ -155,6 +155,13 @@ impl AdminCommand {
         )
     }
 
+    /// Whether the command cannot succeed without a quorum. A CA rotation can, and so can the
+    /// removal of a tie-breaker that does not exist.
+    pub(super) fn needs_quorum(&self) -> bool {
+        let is_exempt = matches!(self, Self::RotateCa | Self::RemoveTieBreaker { .. });
+        (self.needs_director() && !is_exempt) || matches!(self, Self::RotateCertificate)
+    }
+
     /// Whether the command commits a change that outlasts a takeover, which ends pins and join
     /// tokens.
     pub(super) fn makes_lasting_change(&self) -> bool {

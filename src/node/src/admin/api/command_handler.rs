@@ -7,8 +7,9 @@ use super::command::{AdminCommand, CommandResponse, PoolServer};
 use super::error::NotFound;
 use crate::admin::rollout::Rollout;
 use crate::admin::status::collector::StatusCollector;
-use crate::admin::status::maintenance::{Risk, check_drain, check_removal, find_lost_quorum};
+use crate::admin::status::maintenance::{Risk, check_drain, check_removal};
 use crate::admin::status::problem_kind::ProblemKind;
+use crate::admin::status::quorum_wait::{NoQuorum, ensure_quorum, wait_for_quorum};
 use crate::admin::status::recovery::{self, Obstacle};
 use crate::admin::status::report::Status;
 use crate::admin::status::snapshot::Snapshot;
@@ -153,8 +154,10 @@ pub enum AdminError {
     RestartRejected(String),
     #[error("the daemon is stopping or restarting")]
     Stopping,
-    #[error("cannot remove {node} without a quorum. {problem}")]
-    NoQuorum { node: String, problem: String },
+    #[error(transparent)]
+    NoQuorum(#[from] NoQuorum),
+    #[error("{0}. The change may still take effect, but {1}")]
+    QuorumLost(ProposalError, NoQuorum),
     #[error("it is not safe to take {node} out of service: {risk}. To accept that, add --force")]
     Unsafe { node: String, risk: Risk },
     #[error(
@@ -215,7 +218,8 @@ impl AdminError {
             | Self::KeyRotation(KeyRotationError::Certificate(_))
             | Self::CaRotation(_) => StatusCode::CONFLICT,
             Self::Proposal(_)
-            | Self::NoQuorum { .. }
+            | Self::NoQuorum(_)
+            | Self::QuorumLost(..)
             | Self::PoolChangeUnconfirmed(_)
             | Self::KeyRotation(_) => StatusCode::SERVICE_UNAVAILABLE,
             Self::Stopping | Self::StopFailed { .. } => StatusCode::INTERNAL_SERVER_ERROR,
@@ -250,13 +254,32 @@ impl CommandHandler {
             return Err(AdminError::Witness);
         }
 
+        if command.needs_quorum() {
+            wait_for_quorum(&self.collector).await?;
+        }
+
         let is_lasting = command.makes_lasting_change();
-        let mut response = self.dispatch(command).await?;
+        let mut response = match self.dispatch(command).await {
+            Err(AdminError::Proposal(error)) => return Err(self.explain_failure(error).await),
+            result => result?,
+        };
         if is_lasting {
             response.output += &self.store_change().await;
         }
 
         Ok(response)
+    }
+
+    /// Adds the cause and the next step to `error`, if the quorum has ended during the command.
+    async fn explain_failure(&self, error: ProposalError) -> AdminError {
+        if matches!(error, ProposalError::Refused(_)) {
+            return error.into();
+        }
+
+        match ensure_quorum(&self.collector).await {
+            Ok(()) => error.into(),
+            Err(cause) => AdminError::QuorumLost(error, cause),
+        }
     }
 
     /// Makes the directors store a committed change. Returns a note for each director of a pair
@@ -897,13 +920,8 @@ impl CommandHandler {
             return Err(ProposalError::Refused(reason).into());
         }
 
-        let cluster = self.collector.collect().await.cluster;
-        if let Some(problem) = find_lost_quorum(cluster) {
-            return Err(AdminError::NoQuorum {
-                node: name,
-                problem: problem.to_string(),
-            });
-        }
+        // The peer of a voter that must not serve may have taken over.
+        ensure_quorum(&self.collector).await?;
 
         if !self.proposer.is_running(node) {
             // A node that has just failed keeps its session until its lease expires.
@@ -941,8 +959,7 @@ impl CommandHandler {
 
     /// Fails if `check` finds a risk in taking `node` out of service.
     ///
-    /// Without a quorum the status is out of date, so the check is skipped. The command's proposal
-    /// then fails for lack of a quorum instead.
+    /// Without a quorum the status is out of date, so the check is skipped.
     async fn ensure_safe(
         &self,
         node: &str,
@@ -1063,6 +1080,7 @@ impl CommandHandler {
             return Ok(());
         }
 
+        wait_for_quorum(&self.collector).await?;
         if let Some(peer) = snapshot.state.peer_of(snapshot.local)
             && !snapshot.participants.nodes.contains(&peer)
             && !force

@@ -129,9 +129,9 @@ pub fn check_removal(status: &Status, name: &str) -> Result<(), Risk> {
     })
 }
 
-/// Returns the reason why a removal cannot be committed. An election is no reason, because it ends
-/// by itself.
-pub fn find_lost_quorum(cluster: ClusterStatus) -> Option<Problem> {
+/// Returns the reason why this node has no quorum. An election is no reason, because it ends by
+/// itself.
+pub(super) fn find_lost_quorum(cluster: ClusterStatus) -> Option<Problem> {
     match cluster.quorum_obstacle? {
         QuorumObstacle::NoLeader | QuorumObstacle::LeasePortBlocked => None,
         QuorumObstacle::Rejoining

@@ -23,6 +23,7 @@ pub(crate) mod maintenance;
 pub(crate) mod monitor;
 mod pair;
 pub mod problem_kind;
+pub mod quorum_wait;
 pub mod recovery;
 mod redundancy;
 pub mod report;

@@ -14,6 +14,7 @@ use crate::admin::api::revisions::{
     ConfigText, Decision, MemberConfigs, RevisionEntry, RevisionList, RevisionState,
 };
 use crate::admin::rollout::{Change, MAX_TEXT_BYTES, Plan, Rollout, RolloutError};
+use crate::admin::status::quorum_wait::wait_for_quorum;
 use crate::cluster::durability::store_on_directors;
 use crate::cluster::proposer::ProposalError;
 use axum::body::{Body, to_bytes};
@@ -76,6 +77,19 @@ impl From<RolloutError> for ApiError {
     }
 }
 
+/// Waits for the quorum that a revision needs. The error also names the way that needs none.
+async fn require_quorum(api: &Api) -> Result<(), ApiError> {
+    const ADVICE: &str = "To change only this node, edit its cluster.toml and run `hamesh reload`";
+
+    let result = wait_for_quorum(&api.collector).await;
+    result.map_err(|error| {
+        ApiError::new(
+            StatusCode::SERVICE_UNAVAILABLE,
+            format!("{error}. {ADVICE}"),
+        )
+    })
+}
+
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
@@ -129,8 +143,12 @@ pub(super) async fn apply_config(
     let body = to_bytes(body, MAX_CHANGE_BYTES)
         .await
         .map_err(|_| RolloutError::TooLarge)?;
-    let change = serde_json::from_slice(&body)
+    let change: Change = serde_json::from_slice(&body)
         .map_err(|error| ApiError::new(StatusCode::BAD_REQUEST, error))?;
+
+    if !change.dry_run {
+        require_quorum(&api).await?;
+    }
 
     let author = operator.name().await;
     let plan = api.commands.rollout.apply(change, &author).await?;
@@ -203,6 +221,8 @@ pub(super) async fn decide_revision(
     Json(decision): Json<Decision>,
 ) -> Result<Json<Decision>, ApiError> {
     let _exemption = connection.exempt();
+    require_quorum(&api).await?;
+
     api.commands
         .rollout
         .decide(decision.revision, decision.confirm, &operator.name().await)
