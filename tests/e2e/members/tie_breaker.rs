@@ -2,7 +2,9 @@
 
 use super::{doctor, voters, wait_candidates};
 use crate::harness::{TestCase, hamesh};
-use crate::testbed::{FAILOVER_WINDOW, LB1, LB2, Testbed, ensure_contains, ensure_fails, ip};
+use crate::testbed::{
+    FAILOVER_WINDOW, LB1, LB2, Testbed, UPLINK, add_uplink, ensure_contains, ensure_fails, ip,
+};
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::cluster::{Cluster, MESH_PORT, cluster_toml};
 use hamesh_lab::disk::{Flush, Snapshot, build_flush_library, set_flush};
@@ -89,6 +91,12 @@ pub(super) fn cases() -> Vec<TestCase> {
             ipv4,
             "",
             drained_survivor_gives_way_without_the_mesh,
+        ),
+        case(
+            "survivor_in_fault_is_repaired_by_a_rollback",
+            ipv4,
+            "",
+            survivor_in_fault_is_repaired_by_a_rollback,
         ),
         case(
             "standby_takes_over_without_its_disk",
@@ -480,6 +488,29 @@ fn drained_survivor_can_be_undrained(pair: &mut Pair) -> Result<()> {
     lose_holder_of_drained_standby(pair)?;
 
     pair.bed.cluster.command(LB2, &["node", "undrain", "lb2"])?;
+    pair.wait_serving(LB2)?;
+    pair.bed.ensure_never_two_owners()
+}
+
+fn survivor_in_fault_is_repaired_by_a_rollback(pair: &mut Pair) -> Result<()> {
+    for node in [LB1, LB2] {
+        add_uplink(pair.bed.host(node))?;
+    }
+    let tracker = format!("track = [{{ interface = \"{UPLINK}\" }}]\n");
+    let file = pair.bed.host(LB1).dir().join("new.toml");
+    fs::write(&file, cluster_toml(VrrpVariant::V3, &PRIORITIES) + &tracker)?;
+    let apply = ["config", "apply", &file.display().to_string()];
+    pair.bed.cluster.command(LB1, &apply)?;
+
+    pair.bed.host(LB2).set_link_up(UPLINK, false)?;
+    pair.bed.wait_state(LB2, "FAULT", &[UPLINK])?;
+    pair.cut_power(LB1)?;
+
+    // The takeover need not be complete, because the command waits for it.
+    pair.bed.cluster.wait(LB2, "the loss of lb1", |status| {
+        status.nodes.iter().any(|node| !node.reachable)
+    })?;
+    pair.bed.cluster.command(LB2, &["config", "rollback"])?;
     pair.wait_serving(LB2)?;
     pair.bed.ensure_never_two_owners()
 }
