@@ -1,6 +1,6 @@
 //! A pair with a tie-breaker, which is a host on the LAN and the directors' gateway.
 
-use super::{doctor, voters, wait_candidates};
+use super::{TRACKED_FILE, doctor, voters, wait_candidates};
 use crate::harness::{TestCase, hamesh};
 use crate::testbed::{
     FAILOVER_WINDOW, LB1, LB2, Testbed, UPLINK, add_uplink, ensure_contains, ensure_fails, ip,
@@ -15,6 +15,7 @@ use hamesh_lab::topology::{PRIORITIES, Topology, router_addresses};
 use hamesh_lab::variant::VrrpVariant;
 use hamesh_lab::wait::{TIMEOUT, wait_for, wait_until};
 use hamesh_lab::{LAN_NIC, PREFIX};
+use nix::sys::signal::Signal;
 use std::fs;
 use std::net::Ipv4Addr;
 use std::path::Path;
@@ -103,6 +104,20 @@ pub(super) fn cases() -> Vec<TestCase> {
             ipv4,
             "",
             standby_takes_over_without_its_disk,
+        )
+        .needs(&["cc"]),
+        case(
+            "fault_or_stop_fails_over_on_bad_disks",
+            ipv4,
+            TRACKED_FILE,
+            fault_or_stop_fails_over_on_bad_disks,
+        )
+        .needs(&["cc"]),
+        case(
+            "planned_move_on_a_hung_disk_starts_no_takeover",
+            ipv4,
+            "",
+            planned_move_on_a_hung_disk_starts_no_takeover,
         )
         .needs(&["cc"]),
         case(
@@ -251,6 +266,12 @@ impl Pair {
             self.wait_protected()?;
         }
         Ok(())
+    }
+
+    /// Sets the flushes of lb1 and of lb2.
+    fn set_flushes(&self, flushes: [Flush; 2]) -> Result<()> {
+        set_flush(self.bed.host(LB1), flushes[LB1])?;
+        set_flush(self.bed.host(LB2), flushes[LB2])
     }
 
     /// Waits until `hamesh events` on `node` has `count` lines with `phrase`, and returns all lines.
@@ -541,6 +562,51 @@ fn standby_takes_over_without_its_disk(pair: &mut Pair) -> Result<()> {
     pair.bed.ensure_never_two_owners()
 }
 
+/// The disks stay bad until the clients are served again.
+fn fault_or_stop_fails_over_on_bad_disks(pair: &mut Pair) -> Result<()> {
+    pair.preload_flush_library()?;
+    let failure = pair.bed.host(LB1).dir().join("failed");
+
+    for flushes in [
+        [Flush::Hung, Flush::Normal],
+        [Flush::Normal, Flush::Failing],
+    ] {
+        pair.set_flushes(flushes)?;
+        fs::write(&failure, "1")?;
+        pair.expect_takeover(LB2, &format!("FAULT with {flushes:?}"))?;
+
+        pair.set_flushes([Flush::Normal; 2])?;
+        fs::write(&failure, "0")?;
+        pair.wait_protected()?;
+    }
+
+    pair.set_flushes([Flush::Hung; 2])?;
+    pair.bed.cluster.process(LB1)?.signal(Signal::SIGTERM)?;
+    pair.expect_takeover(LB2, "stop with both disks hung")?;
+    pair.bed.ensure_never_two_owners()
+}
+
+/// A takeover would begin an epoch, and end the pin.
+fn planned_move_on_a_hung_disk_starts_no_takeover(pair: &mut Pair) -> Result<()> {
+    pair.preload_flush_library()?;
+    let epoch = |node| anyhow::Ok(pair.bed.status_json(node)?["cluster"]["epoch"].as_u64());
+    let before = epoch(LB1)?.context("the status has no epoch")?;
+
+    // Whether the move completes depends on the writes that lb2 has pending.
+    pair.set_flushes([Flush::Normal, Flush::Hung])?;
+    let command = ["vip", "move", "web", "--to", "lb2"];
+    pair.bed.cluster.command(LB1, &command).ok();
+    let topology = &pair.bed.topology;
+    topology.wait_stable_service(FAILOVER_WINDOW, TIMEOUT)?;
+
+    pair.set_flushes([Flush::Normal; 2])?;
+    topology.wait_owner("lb2")?;
+    for node in [LB1, LB2] {
+        ensure!(epoch(node)? == Some(before), "a director has taken over");
+    }
+    pair.bed.ensure_never_two_owners()
+}
+
 /// Both directors return with the old log, in which the tokens are lower than those lb2 has used.
 fn tokens_increase_after_an_unstored_takeover(pair: &mut Pair) -> Result<()> {
     pair.preload_flush_library()?;
@@ -666,9 +732,7 @@ fn keepalived_on_the_peer_is_named_as_the_obstacle(pair: &mut Pair) -> Result<()
 /// Both mandates lapse, so the pair must reach a new epoch although no disk can store it.
 fn reconnected_voter_serves_without_its_disk(pair: &mut Pair) -> Result<()> {
     pair.preload_flush_library()?;
-    for node in [LB1, LB2] {
-        set_flush(pair.bed.host(node), Flush::Hung)?;
-    }
+    pair.set_flushes([Flush::Hung; 2])?;
 
     pair.set_tie_breaker_alive(false);
     let mesh = pair.block_mesh();
@@ -681,9 +745,7 @@ fn reconnected_voter_serves_without_its_disk(pair: &mut Pair) -> Result<()> {
     pair.set_tie_breaker_alive(true);
     pair.wait_serving(LB1)?;
 
-    for node in [LB1, LB2] {
-        set_flush(pair.bed.host(node), Flush::Normal)?;
-    }
+    pair.set_flushes([Flush::Normal; 2])?;
     pair.wait_protected()?;
     pair.bed.ensure_never_two_owners()
 }
