@@ -11,6 +11,8 @@ const TOLERANCE: Duration = Duration::from_millis(500);
 const MAJORITY_RETURN_TIME: Duration = Duration::from_secs(2);
 /// The time for the flushes of a cold start, at a second each.
 const SLOW_COLD_START_TIME: Duration = Duration::from_secs(35);
+/// The longest outage of a pair whose holder stops or is in FAULT while a disk is bad.
+const BAD_DISK_OUTAGE: Duration = Duration::from_secs(4);
 
 /// The result of one program in one situation.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -62,6 +64,8 @@ pub enum Exception {
     MajorityUnreachable(Duration),
     /// All nodes start at once, on disks that need a second for each flush.
     SlowColdStart,
+    /// A disk of a pair cannot store the handover, so the standby must wait and take over.
+    PairOnBadDisk,
 }
 
 #[derive(Clone, Copy, Debug, Display, PartialEq, Eq)]
@@ -74,6 +78,8 @@ pub enum Rating {
     SecondOwner,
     #[display("exception: cold start on slow disks")]
     SlowColdStart,
+    #[display("exception: pair with a bad disk")]
+    PairOnBadDisk,
     #[display("missed")]
     Missed,
 }
@@ -99,6 +105,9 @@ impl Comparison {
             }
             Some(Exception::SlowColdStart) if excess <= SLOW_COLD_START_TIME => {
                 Rating::SlowColdStart
+            }
+            Some(Exception::PairOnBadDisk) if self.hamesh.outage <= BAD_DISK_OUTAGE => {
+                Rating::PairOnBadDisk
             }
             _ if excess <= self.keepalived.two_owners + TOLERANCE => Rating::SecondOwner,
             Some(_) | None => Rating::Missed,

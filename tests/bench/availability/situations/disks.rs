@@ -168,7 +168,7 @@ fn write_entries(site: &mut Site, count: usize) {
 }
 
 /// The fault lasts beyond the steps.
-fn with_flushes(site: &mut Site, nodes: &[usize], flush: Flush, steps: Play) -> Result<()> {
+pub fn with_flushes(site: &mut Site, nodes: &[usize], flush: Flush, steps: Play) -> Result<()> {
     for &node in nodes {
         set_flush(site.host(node), flush)?;
     }
@@ -183,7 +183,7 @@ fn with_flushes(site: &mut Site, nodes: &[usize], flush: Flush, steps: Play) -> 
     Ok(())
 }
 
-fn repair_disks(site: &Site) -> Result<()> {
+pub fn repair_disks(site: &Site) -> Result<()> {
     NODES
         .into_iter()
         .try_for_each(|node| set_flush(site.host(node), Flush::Normal))

@@ -180,7 +180,7 @@ fn restart_server(site: &mut Site) -> Result<()> {
 
 /// Both programs watch a file with inotify. With a script, the phase of its timer would decide the
 /// comparison.
-const WITH_TRACKED_FILE: Config = Config {
+pub const WITH_TRACKED_FILE: Config = Config {
     cluster_toml: r#"track = [{ file = "/run/failed", weight = 0 }]"#,
     keepalived_blocks: "track_file failed {\nfile /run/failed\ninit_file 0\n}",
     keepalived_options: "track_file {\nfailed weight 0\n}",

@@ -1,13 +1,26 @@
 //! Two directors without a witness. The rows in the other files show the pair with a witness.
 
-use super::super::config::{Arbiter, Config};
-use super::super::site::{LB1, LB2, WITNESS};
+use super::super::config::{Arbiter, Config, Storage};
+use super::super::rating::Exception;
+use super::super::site::{LB1, LB2, Site, WITNESS};
+use super::disks::{repair_disks, with_flushes};
+use super::load::WITH_TRACKED_FILE;
 use super::network::{
     answer_arp_from_table, block_lan_port, block_vrrp, crash_behind_arp_limit, cut_mesh,
     lose_lan_carrier, split_lan, unplug,
 };
 use super::processes::{crash, freeze, kill_holder, power_cut, stop};
 use super::{FAULT_DURATION, Play, Situation};
+use anyhow::Result;
+use hamesh_lab::disk::Flush;
+use std::fs;
+use std::time::Duration;
+
+/// A bad disk lasts this much longer than other faults. An outage that only its repair ends then
+/// misses the target.
+const EXTRA_DISK_FAULT: Duration = Duration::from_secs(6);
+/// The length of a tracker's failure that ends while the disks still hang.
+const BRIEF_FAILURE: Duration = Duration::from_secs(2);
 
 pub const SITUATIONS: &[Situation] = &[
     tie_breaker(
@@ -90,6 +103,41 @@ pub const SITUATIONS: &[Situation] = &[
         |site| crash(site, &[LB2, WITNESS]),
     )
     .majority_unreachable(FAULT_DURATION),
+    bad_disk(
+        "tie-hung-holder-fault",
+        "tie-breaker; the holder's disk hangs, and its tracker fails",
+        |site| fail_tracker(site, &[LB1], Flush::Hung),
+    ),
+    bad_disk(
+        "tie-failed-holder-fault",
+        "tie-breaker; the holder's disk returns errors, and its tracker fails",
+        |site| fail_tracker(site, &[LB1], Flush::Failing),
+    ),
+    bad_disk(
+        "tie-failed-holder-stop",
+        "tie-breaker; the holder's disk returns errors, and it is stopped",
+        |site| stop_holder(site, &[LB1], Flush::Failing),
+    ),
+    bad_disk(
+        "tie-failed-standby-fault",
+        "tie-breaker; the standby's disk returns errors; the holder's tracker fails",
+        |site| fail_tracker(site, &[LB2], Flush::Failing),
+    ),
+    bad_disk(
+        "tie-failed-standby-stop",
+        "tie-breaker; the standby's disk returns errors; the holder is stopped",
+        |site| stop_holder(site, &[LB2], Flush::Failing),
+    ),
+    bad_disk(
+        "tie-hung-disks-fault",
+        "tie-breaker; both disks hang; the holder's tracker fails for 2 s",
+        fail_tracker_briefly,
+    ),
+    bad_disk(
+        "tie-hung-disks-stop",
+        "tie-breaker; both disks hang; the holder is stopped",
+        |site| stop_holder(site, &[LB1, LB2], Flush::Hung),
+    ),
     power_fencing(
         "power-holder-stop",
         "power fencing; the holder is stopped",
@@ -127,4 +175,50 @@ const fn power_fencing(name: &'static str, description: &'static str, play: Play
         arbiter: Arbiter::PowerFencing,
         ..Config::DEFAULT
     })
+}
+
+const fn bad_disk(name: &'static str, description: &'static str, play: Play) -> Situation {
+    Situation::new(name, description, play)
+        .config(Config {
+            arbiter: Arbiter::TieBreaker,
+            storage: Storage::Faulty,
+            ..WITH_TRACKED_FILE
+        })
+        .exception(Exception::PairOnBadDisk)
+}
+
+fn set_tracker_failed(site: &Site, has_failed: bool) -> Result<()> {
+    let value = if has_failed { "1" } else { "0" };
+    Ok(fs::write(site.run_file(LB1, "failed"), value)?)
+}
+
+fn fail_tracker(site: &mut Site, bad_disks: &[usize], flush: Flush) -> Result<()> {
+    with_flushes(site, bad_disks, flush, |site| {
+        set_tracker_failed(site, true)?;
+        site.wait(EXTRA_DISK_FAULT)
+    })?;
+
+    repair_disks(site)?;
+    set_tracker_failed(site, false)
+}
+
+fn fail_tracker_briefly(site: &mut Site) -> Result<()> {
+    with_flushes(site, &[LB1, LB2], Flush::Hung, |site| {
+        set_tracker_failed(site, true)?;
+        site.wait(BRIEF_FAILURE)?;
+        set_tracker_failed(site, false)?;
+        site.wait(EXTRA_DISK_FAULT.saturating_sub(BRIEF_FAILURE))
+    })?;
+
+    repair_disks(site)
+}
+
+fn stop_holder(site: &mut Site, bad_disks: &[usize], flush: Flush) -> Result<()> {
+    with_flushes(site, bad_disks, flush, |site| {
+        site.stop(LB1)?;
+        site.wait(EXTRA_DISK_FAULT)
+    })?;
+
+    repair_disks(site)?;
+    site.start(LB1)
 }
