@@ -1140,17 +1140,23 @@ impl Grantor {
         names: &[GroupName],
         actions: &mut Vec<Action>,
     ) {
-        let mut choices: Vec<HeirChoice> = Vec::new();
+        let mut choices: BTreeMap<SessionId, Vec<HeirChoice>> = BTreeMap::new();
         for name in names {
             let challenger = self.due_challenger(now, name);
             if challenger.is_some_and(|challenger| self.may_transfer(name, challenger.sid)) {
                 self.transfers.push(name.clone());
             }
 
-            choices.extend(self.due_heir_choice(now, name, challenger));
+            if let Some(choice) = self.due_heir_choice(now, name, challenger)
+                && let Some(holder) = self.state.holder(name)
+            {
+                choices.entry(holder.sid).or_default().push(choice);
+            }
         }
 
-        for batch in split_into_batches(choices) {
+        // An entry issues one token. If that covered the groups of two holders, the heir could not
+        // report it as claimed after a handover by one of them.
+        for batch in choices.into_values().flat_map(split_into_batches) {
             actions.push(Action::Propose(leadership, Command::ChooseHeirs(batch)));
         }
     }

@@ -992,17 +992,30 @@ impl Claims {
             return None;
         }
 
+        let incomplete = self.incomplete_tokens(inputs);
+        self.unreported
+            .extract_if(.., |token| !incomplete.contains(token))
+            .max()
+    }
+
+    /// The session's tokens that cover a group which it has yet to claim, or may not claim yet.
+    fn incomplete_tokens(&self, inputs: Inputs<'_>) -> BTreeSet<FencingToken> {
         let mut incomplete = BTreeSet::new();
-        for (group, grant) in self.usable_grants(inputs) {
-            let step = self.groups.get(group).map(|claim| claim.step);
-            if matches!(step, None | Some(Step::Resumed | Step::Claiming)) {
+        for (name, group) in &inputs.state.groups {
+            let mut grants = group.holder.iter().chain(&group.successor);
+            let Some(grant) = grants.find(|grant| grant.sid == inputs.sid) else {
+                continue;
+            };
+
+            let has_finished = self.groups.get(name).is_some_and(|claim| {
+                claim.token == grant.token && !matches!(claim.step, Step::Resumed | Step::Claiming)
+            });
+            if !has_finished {
                 incomplete.insert(grant.token);
             }
         }
 
-        self.unreported
-            .extract_if(.., |token| !incomplete.contains(token))
-            .max()
+        incomplete
     }
 
     /// A `TransferReady` for each successor and token whose groups are all closed here (rule "whole

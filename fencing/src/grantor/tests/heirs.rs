@@ -55,6 +55,31 @@ impl Fixture {
         proposals.contains(&Command::Fence { sid, cause })
     }
 
+    /// Grants `api` to the director at position `holder`, with the one at `standby` as a candidate.
+    fn grant_api(&mut self, holder: usize, standby: usize) {
+        let definition = GroupDefinition {
+            family: Family::V4,
+            vrid: 2,
+            addresses: Vec::new(),
+            zones: Vec::new(),
+        };
+        for position in [standby, holder] {
+            self.append(Command::DeclareCandidacy {
+                sid: self.sids[position],
+                declarations: vec![Declaration {
+                    group: "api".to_owned(),
+                    definition: definition.clone(),
+                    priority: 100,
+                    preempt: false,
+                }],
+            });
+        }
+
+        self.append(Command::Grant {
+            grants: vec![("api".to_owned(), self.sids[holder])],
+        });
+    }
+
     fn pin(&mut self, node: u64) {
         self.append(Command::Pin {
             group: "web".to_owned(),
@@ -99,6 +124,16 @@ fn promoted_heir_gets_an_heir_only_after_it_has_applied_the_promotion() {
     let current = activity(10, fixture.index, false);
     fixture.local_activity.insert(heir, current);
     assert_eq!(fixture.scan(200), [fixture.naming(1)]);
+}
+
+#[test]
+fn heirs_of_two_holders_are_named_in_separate_entries() {
+    let mut fixture = Fixture::new();
+    fixture.grant_api(1, 2);
+
+    let proposals = fixture.scan(100);
+    assert_eq!(proposals.len(), 2, "{proposals:?}");
+    assert!(proposals.contains(&fixture.naming(2)));
 }
 
 #[test]
@@ -172,26 +207,7 @@ fn holder_that_renews_with_other_voters_gets_an_heir() {
 #[test]
 fn stalled_heir_that_holds_groups_is_fenced_only_if_it_blocks_one() {
     let mut fixture = Fixture::new();
-    let definition = GroupDefinition {
-        family: Family::V4,
-        vrid: 2,
-        addresses: Vec::new(),
-        zones: Vec::new(),
-    };
-    for position in [0, 1] {
-        fixture.append(Command::DeclareCandidacy {
-            sid: fixture.sids[position],
-            declarations: vec![Declaration {
-                group: "api".to_owned(),
-                definition: definition.clone(),
-                priority: 100,
-                preempt: false,
-            }],
-        });
-    }
-    fixture.append(Command::Grant {
-        grants: vec![("api".to_owned(), fixture.sids[1])],
-    });
+    fixture.grant_api(1, 0);
     fixture.name_heir(1);
     let named_index = fixture.index;
 

@@ -245,6 +245,51 @@ fn heir_claims_when_the_holder_has_closed_its_gate() {
     assert!(heir.has_claim());
 }
 
+fn reports_claim(actions: &[Action]) -> bool {
+    actions
+        .iter()
+        .any(|action| matches!(action, Action::SendClaimed(..)))
+}
+
+#[test]
+fn token_is_not_reported_while_the_holder_keeps_one_of_its_groups() {
+    let mut heir = Heir::new();
+    heir.release();
+
+    let mut definition = candidate().definition;
+    definition.addresses = vec![Ipv4Addr::new(203, 0, 113, 2).into()];
+    for sid in [heir.holder, heir.sid] {
+        let declarations = vec![Declaration {
+            group: dns(),
+            definition: definition.clone(),
+            priority: 100,
+            preempt: false,
+        }];
+        heir.fixture
+            .append(&Command::DeclareCandidacy { sid, declarations });
+    }
+    let grants = vec![(dns(), heir.holder)];
+    heir.fixture.append(&Command::Grant { grants });
+
+    let choices = [web(), dns()].map(|group| HeirChoice {
+        token: heir.fixture.state.holder(&group).unwrap().token,
+        group,
+        heir: Some(heir.sid),
+    });
+    let release = Command::Release(vec![Release {
+        group: web(),
+        token: choices[0].token,
+        to: None,
+        cause: ReleaseCause::NotRequested,
+    }]);
+    let token = FencingToken(heir.fixture.append(&Command::ChooseHeirs(choices.into())));
+    heir.apply(at(10), &release);
+
+    let actions = heir.fixture.handle(at(11), Event::Claimed(web(), token));
+    assert_eq!(heir.fixture.holder.status(at(11)).held["web"], token);
+    assert!(!reports_claim(&actions));
+}
+
 /// A holder of `web` and `dns`, whose heir lb2 has one token for both.
 struct HolderWithHeir {
     fixture: Fixture,
