@@ -121,6 +121,9 @@ pub struct Grantor {
     transfers: TransferQueue,
     /// The sessions that hold groups.
     grant_indexes: BTreeMap<SessionId, GrantIndexes>,
+    /// The last grant of each group that its session has reported as claimed, whether or not this
+    /// node was the leader then.
+    claimed: BTreeMap<GroupName, Grant>,
     /// See [`State::grantees`].
     grantees: BTreeSet<SessionId>,
     /// The sessions that must release the token of an heir.
@@ -381,6 +384,7 @@ impl Grantor {
             ranked_at: BTreeMap::new(),
             transfers: TransferQueue::default(),
             grant_indexes: BTreeMap::new(),
+            claimed: BTreeMap::new(),
             grantees: BTreeSet::new(),
             dismissed_heirs: BTreeSet::new(),
             losses: LossHistory::new(max_hold_down),
@@ -474,6 +478,7 @@ impl Grantor {
             }
             Event::Claimed(from, token) => {
                 self.transfers.on_claimed(from, token);
+                self.record_claim(from, token);
                 Some(Scope::Free)
             }
             Event::ReportReceived(from, report) => {
@@ -533,6 +538,7 @@ impl Grantor {
             let Some(group) = self.state.groups.get(name) else {
                 self.groups.remove(name);
                 self.ranked_at.remove(name);
+                self.claimed.remove(name);
                 continue;
             };
 
@@ -606,6 +612,18 @@ impl Grantor {
                 at: now,
             };
             suspect.reports.insert(from, activity);
+        }
+    }
+
+    /// Notes that `from` serves its grants with `token`.
+    fn record_claim(&mut self, from: NodeId, token: FencingToken) {
+        for (name, group) in &self.state.groups {
+            let mut grants = group.holder.iter().chain(&group.successor);
+            if let Some(grant) = grants.find(|grant| grant.token == token)
+                && self.state.session_node(grant.sid) == Some(from)
+            {
+                self.claimed.insert(name.clone(), grant.clone());
+            }
         }
     }
 
@@ -948,16 +966,25 @@ impl Grantor {
         voters_are_stable && self.membership.intersects_every_majority(&elapsed)
     }
 
-    /// The index of the latest grant that `sid` should have acted on by now.
-    fn overdue_grant(&self, now: LeaseInstant, sid: SessionId, ttl: Duration) -> Option<u64> {
-        let timeout = ttl.max(MIN_ACT_TIMEOUT);
+    /// The index of the latest grant that `sid` has had for `timeout`, and has not reported as
+    /// claimed.
+    fn overdue_grant(&self, now: LeaseInstant, sid: SessionId, timeout: Duration) -> Option<u64> {
+        let timeout = timeout.max(MIN_ACT_TIMEOUT);
         let overdue = self.state.held_by(sid).filter_map(|(group, holder)| {
             let granted = self.groups.get(group)?.granted?;
             let is_overdue = granted.value == holder.since && now.since(granted.at) >= timeout;
-            is_overdue.then_some(holder.required_index)
+            (is_overdue && !self.is_claimed(group, holder)).then_some(holder.required_index)
         });
 
         overdue.max()
+    }
+
+    /// Whether `holder` has claimed `group`, perhaps before its promotion (rule "serving
+    /// successor"). An amendment keeps the token, but the holder must apply it.
+    fn is_claimed(&self, group: &str, holder: &Grant) -> bool {
+        self.claimed.get(group).is_some_and(|claimed| {
+            claimed.token == holder.token && claimed.definition == holder.definition
+        })
     }
 
     /// The index of an entry that moves a group to or from `sid`, if the session is to be fenced
@@ -972,7 +999,13 @@ impl Grantor {
             .replication
             .is_stalled(now, session.node, stall_limit(session));
         let index = if is_stalled {
-            self.grant_indexes.get(&sid)?.required
+            // A stalled successor can still claim, and needs time to report that.
+            let incoming = self.overdue_grant(now, sid, stall_limit(session));
+            let outgoing = self
+                .state
+                .held_by(sid)
+                .filter_map(|(group, _)| Some(self.state.transfer(group)?.since));
+            outgoing.chain(incoming).max()?
         } else {
             let timeout = self.act_timeout(now, session);
             let named = self

@@ -1175,7 +1175,13 @@ impl Holder {
             lapsed: self.lapses.lapsed(),
         };
 
+        // The leader fences a session that misses its promotion, unless it knows of the claim (rule
+        // "serving successor"). The renewal comes last, because the lease port keeps the newest
+        // datagrams.
         let voters = self.renewals.voters(&self.membership);
+        for token in self.claims.claimed_handovers() {
+            actions.push(Action::SendClaimed(voters.clone(), *token));
+        }
         actions.push(Action::SendRenew(voters, renew));
     }
 

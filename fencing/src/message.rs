@@ -23,7 +23,7 @@ pub enum Message {
     /// receives or inherits under this token.
     TransferReady(FencingToken),
     /// Holder to voters: the sender has finished claiming the groups that it was granted under this
-    /// token. The leader paces transfers by it.
+    /// token. The leader paces transfers by it, and does not fence the sender for these grants.
     Claimed(FencingToken),
     /// Holder to voters: proposals that have stayed unapplied, for the leader to propose.
     Relay(Vec<RelayedProposal>),

@@ -35,6 +35,8 @@ pub(super) struct Claims {
     ready_transfers: BTreeSet<(NodeId, FencingToken)>,
     /// The tokens under which a claim has succeeded since the last `Claimed` message for them.
     unreported: BTreeSet<FencingToken>,
+    /// See [`Self::claimed_handovers`].
+    claimed_handovers: BTreeSet<FencingToken>,
     /// The previous process may have released grants up to this token. `None` until the
     /// registration is applied.
     registration_token: Option<FencingToken>,
@@ -616,6 +618,7 @@ impl Claims {
 
         self.ready_transfers
             .retain(|(_, token)| *token > state.token_at(index) || is_pending(*token));
+        self.claimed_handovers.retain(|token| is_pending(*token));
     }
 }
 
@@ -642,6 +645,12 @@ impl Claims {
             .filter(|(_, claim)| claim.is_held())
             .map(|(group, claim)| (group.clone(), claim.token))
             .collect()
+    }
+
+    /// The tokens that were claimed after a `TransferReady`, and under which the applied state still
+    /// shows this session as a successor.
+    pub(super) fn claimed_handovers(&self) -> &BTreeSet<FencingToken> {
+        &self.claimed_handovers
     }
 
     /// Whether the gate is closed for all groups.
@@ -993,9 +1002,18 @@ impl Claims {
         }
 
         let incomplete = self.incomplete_tokens(inputs);
-        self.unreported
+        let complete: BTreeSet<_> = self
+            .unreported
             .extract_if(.., |token| !incomplete.contains(token))
-            .max()
+            .collect();
+
+        for (_, token) in &self.ready_transfers {
+            if complete.contains(token) {
+                self.claimed_handovers.insert(*token);
+            }
+        }
+
+        complete.last().copied()
     }
 
     /// The session's tokens that cover a group which it has yet to claim, or may not claim yet.

@@ -248,29 +248,140 @@ fn stalled_heir_is_kept_until_it_blocks_a_move() {
     assert!(fixture.is_fenced(5400, 2, named_index));
 }
 
-#[test]
-fn stalled_heir_keeps_the_group_only_if_the_voters_can_report_its_promotion() {
-    for is_session_end in [true, false] {
+/// The third director is the heir of `web`, and applies no entry after its naming.
+struct StalledHeir {
+    fixture: Fixture,
+    token: FencingToken,
+    named_index: u64,
+}
+
+impl StalledHeir {
+    fn new() -> Self {
         let mut fixture = Fixture::new();
         fixture.name_heir(2);
-        let named_index = fixture.index;
-
-        let holder = fixture.state.holder("web").unwrap().clone();
-        fixture.append(if is_session_end {
-            Command::CloseSession {
-                sid: holder.sid,
-                grants: Vec::new(),
-            }
-        } else {
-            Command::Release(vec![Release {
-                group: "web".to_owned(),
-                token: holder.token,
-                to: None,
-                cause: ReleaseCause::NotRequested,
-            }])
-        });
-        fixture.deliver_state(&voters(1, &[1, 2, 3]));
-
-        assert_eq!(fixture.is_fenced(5000, 2, named_index), !is_session_end);
+        Self {
+            token: fixture.state.heir("web").unwrap().token,
+            named_index: fixture.index,
+            fixture,
+        }
     }
+
+    fn apply(&mut self, command: Command) {
+        self.fixture.append(command);
+        self.fixture.deliver_state(&voters(1, &[1, 2, 3]));
+    }
+
+    fn release_holder(&mut self) {
+        self.apply(Command::Release(vec![Release {
+            group: "web".to_owned(),
+            token: self.fixture.state.holder("web").unwrap().token,
+            to: None,
+            cause: ReleaseCause::NotRequested,
+        }]));
+    }
+
+    fn close_holder(&mut self) {
+        self.apply(Command::CloseSession {
+            sid: self.fixture.sids[0],
+            grants: Vec::new(),
+        });
+    }
+
+    fn report_claim(&mut self) {
+        self.handle(Event::Claimed(NodeId(3), self.token));
+    }
+
+    fn handle(&mut self, event: Event) {
+        self.fixture.grantor.handle(self.fixture.now, event);
+    }
+
+    fn is_fenced(&mut self, millis: u64) -> bool {
+        self.fixture.is_fenced(millis, 2, self.named_index)
+    }
+}
+
+#[test]
+fn stalled_heir_without_a_claim_is_fenced_unless_the_voters_can_report_its_promotion() {
+    let mut heir = StalledHeir::new();
+    heir.close_holder();
+    assert!(!heir.is_fenced(5000));
+
+    let mut heir = StalledHeir::new();
+    heir.release_holder();
+    assert!(heir.is_fenced(5000));
+}
+
+#[test]
+fn serving_heir_is_not_fenced_for_missing_the_release() {
+    let mut heir = StalledHeir::new();
+    heir.report_claim();
+    heir.release_holder();
+    assert!(!heir.is_fenced(5000));
+}
+
+#[test]
+fn serving_heir_is_not_fenced_for_missing_the_transfer_of_a_stop() {
+    let mut heir = StalledHeir::new();
+    heir.apply(Command::PrepareTransfer {
+        sid: heir.fixture.sids[0],
+        successors: vec![Handover {
+            group: "web".to_owned(),
+            to: heir.fixture.sids[2],
+            cause: ReleaseCause::Stopped,
+        }],
+    });
+    heir.close_holder();
+    heir.report_claim();
+    assert!(!heir.is_fenced(5000));
+}
+
+#[test]
+fn serving_heir_is_not_fenced_by_a_later_leader() {
+    let mut heir = StalledHeir::new();
+    heir.handle(Event::LeadershipChanged(None));
+    heir.report_claim();
+    heir.release_holder();
+    heir.handle(Event::LeadershipChanged(Some(LEADERSHIP)));
+    assert!(!heir.is_fenced(5000));
+}
+
+#[test]
+fn heir_that_is_known_to_be_stalled_has_time_to_report_its_claim() {
+    for has_claimed in [true, false] {
+        let mut heir = StalledHeir::new();
+        heir.fixture.report_lag(0, 3);
+        heir.fixture.now = at(5000);
+        heir.release_holder();
+        assert!(!heir.is_fenced(5400));
+
+        if has_claimed {
+            heir.report_claim();
+        }
+        assert_eq!(heir.is_fenced(5500), !has_claimed);
+    }
+}
+
+#[test]
+fn claim_of_another_node_or_token_does_not_count() {
+    let mut heir = StalledHeir::new();
+    heir.handle(Event::Claimed(NodeId(2), heir.token));
+    heir.handle(Event::Claimed(NodeId(3), FencingToken(heir.token.0 + 1)));
+    heir.release_holder();
+    assert!(heir.is_fenced(5000));
+}
+
+#[test]
+fn serving_heir_is_fenced_for_missing_an_amendment() {
+    let mut heir = StalledHeir::new();
+    heir.report_claim();
+    heir.release_holder();
+
+    let mut grant = heir.fixture.state.holder("web").unwrap().clone();
+    grant.definition.addresses.push([203, 0, 113, 2].into());
+    heir.apply(Command::Amend {
+        group: "web".to_owned(),
+        since: grant.since,
+        definition: grant.definition,
+    });
+    assert!(heir.is_fenced(5000));
 }

@@ -252,6 +252,25 @@ fn reports_claim(actions: &[Action]) -> bool {
 }
 
 #[test]
+fn claim_after_a_handover_is_reported_until_the_promotion_is_applied() {
+    let mut heir = Heir::new();
+    let ready = Event::TransferReady(NodeId(2), heir.token);
+    heir.fixture.handle(at(10), ready);
+    assert!(!reports_claim(&heir.fixture.handle(at(210), Event::Tick)));
+
+    heir.fixture
+        .handle(at(220), Event::Claimed(web(), heir.token));
+    assert!(reports_claim(&heir.fixture.handle(at(410), Event::Tick)));
+
+    let close = Command::CloseSession {
+        sid: heir.holder,
+        grants: Vec::new(),
+    };
+    heir.apply(at(420), &close);
+    assert!(!reports_claim(&heir.fixture.handle(at(610), Event::Tick)));
+}
+
+#[test]
 fn token_is_not_reported_while_the_holder_keeps_one_of_its_groups() {
     let mut heir = Heir::new();
     heir.release();
