@@ -169,6 +169,7 @@ pub const REQUIRED_EVENTS: &[&str] = &[
     "trial: holder crashed during a move",
     "trial: holder crashed while disks stall",
     "trial: holder stopped while disks stall",
+    "trial: holder in FAULT while disks stall",
     "trial: holder isolated",
     "trial: holder paused",
     "trial: holder reloaded",

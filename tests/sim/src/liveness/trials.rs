@@ -9,6 +9,7 @@ use crate::faults::step_wall_clock;
 use crate::kernel::Kernel;
 use crate::networks::{LinkLoss, NETWORK_COUNT};
 use crate::persistent_fault::PersistentFault;
+use crate::settings::INTERFACES;
 use crate::world::World;
 use hamesh_state::cause::{Fault, ReleaseCause};
 use hamesh_state::command::{Command, FencingToken, NodeId};
@@ -563,9 +564,7 @@ fn lose_holder_without_disks(world: &mut World) -> Option<()> {
         random_target(world).filter(|_| tolerates_voter_loss(world))?;
     let (heir, token) = wait_for_heir(world, &group, holder)?;
 
-    // If the others can commit, they fence a stalled heir that misses the transfer of a stop.
-    let is_stop = world.env.rng.u8(0..3) == 0;
-    let stalled = if is_stop || world.env.rng.bool() {
+    let stalled = if world.env.rng.bool() {
         world.ids()
     } else {
         vec![heir]
@@ -576,19 +575,7 @@ fn lose_holder_without_disks(world: &mut World) -> Option<()> {
         world.host(*node).faults.disk = Some(fault);
     }
 
-    let bound = if is_stop {
-        world
-            .env
-            .record(holder, "trial: holder stopped while disks stall");
-        stop_for_good(world, holder);
-        TAKEOVER_TIME
-    } else {
-        world
-            .env
-            .record(holder, "trial: holder crashed while disks stall");
-        world.cut_power(holder, RECOVERY_TIMEOUT * 10);
-        ttl_of(world, holder) + extra_close_delay(world) + TAKEOVER_TIME
-    };
+    let bound = remove_holder(world, holder);
     let goal = format!("the heir {heir} to take {group} while the disks of {stalled:?} stall");
     expect_within(world, bound, &goal, |world| {
         owner(world, &group) == Some(heir)
@@ -597,9 +584,20 @@ fn lose_holder_without_disks(world: &mut World) -> Option<()> {
     let is_interrupted = |world: &World| owner(world, &group) != Some(heir);
     let stall = failover_bound(longest_ttl(world));
     watch(world, stall, is_interrupted);
-    for node in stalled {
+
+    // The others commit the promotion, perhaps under a new leader, long before the heir stores it.
+    for node in world.peers_of(heir) {
         world.host(node).faults.disk = None;
     }
+    let rivals = world
+        .ids_where(|node| node.id() != heir && node.raft().is_some() && is_voter(world, node.id()));
+    if world.env.rng.bool()
+        && let Some(rival) = world.env.rng.choice(rivals)
+    {
+        world.set_election_timer(rival, Duration::ZERO);
+    }
+    watch(world, stall + SLOW_FLUSH_TIME, is_interrupted);
+    world.host(heir).faults.disk = None;
 
     let is_promoted = |world: &World| {
         let granted = world.checks.committed.holder(&group);
@@ -614,6 +612,38 @@ fn lose_holder_without_disks(world: &mut World) -> Option<()> {
         ));
     }
     Some(())
+}
+
+/// Stops `holder`, puts all its groups into FAULT, or cuts its power. Returns the time that its heir
+/// may need to take over.
+fn remove_holder(world: &mut World, holder: NodeId) -> Duration {
+    match world.env.rng.u8(0..3) {
+        0 => {
+            world
+                .env
+                .record(holder, "trial: holder stopped while disks stall");
+            stop_for_good(world, holder);
+            TAKEOVER_TIME
+        }
+        1 => {
+            world
+                .env
+                .record(holder, "trial: holder in FAULT while disks stall");
+            world.change_links(holder, |kernel| {
+                for interface in INTERFACES {
+                    kernel.set_up(interface, false);
+                }
+            });
+            TAKEOVER_TIME
+        }
+        _ => {
+            world
+                .env
+                .record(holder, "trial: holder crashed while disks stall");
+            world.cut_power(holder, RECOVERY_TIMEOUT * 10);
+            ttl_of(world, holder) + extra_close_delay(world) + TAKEOVER_TIME
+        }
+    }
 }
 
 /// A move to the heir does not make the failover wait for the disks, whether the holder crashes
