@@ -6,6 +6,7 @@
 //! valid only under the [`Leadership`] that made it.
 
 mod candidates;
+mod head_start;
 mod heirs;
 mod losses;
 mod replication;
@@ -25,6 +26,7 @@ use hamesh_state::command::{
 };
 use hamesh_state::membership::Membership;
 use hamesh_state::state::{Grant, Group, Session, State, Succession};
+use head_start::HeadStart;
 use heirs::{choose_heir, dismissed_heirs, is_blocked_by_heir};
 use losses::LossHistory;
 use replication::Replication;
@@ -80,6 +82,8 @@ pub enum Event {
     /// [`Grantor::next_deadline`] was reached. Carries the local voter's current
     /// [`crate::voter::Voter::activities`]. Additional ticks are harmless.
     Tick(BTreeMap<SessionId, SessionActivity>),
+    /// Must follow each [`Event::Tick`] while [`crate::voter::Voter::lacks_mandate`] is true.
+    MandateMissing,
 }
 
 /// An output of [`Grantor::handle`].
@@ -103,6 +107,7 @@ pub struct Grantor {
     voters_since: LeaseInstant,
     /// When this node last had no quorum of reachable nodes, which includes not being the leader.
     quorum_since: LeaseInstant,
+    head_start: HeadStart,
     /// The sessions that could act on a grant at once, as of the last event.
     responsive: BTreeSet<SessionId>,
     /// The holders that have stopped renewing, as of the last event.
@@ -373,6 +378,7 @@ impl Grantor {
             membership: Membership::default(),
             voters_since: started_at,
             quorum_since: started_at,
+            head_start: HeadStart::default(),
             responsive: BTreeSet::new(),
             failing: BTreeSet::new(),
             unreported: BTreeSet::new(),
@@ -488,9 +494,25 @@ impl Grantor {
             Event::Tick(activity) => {
                 self.local_activity = activity;
                 self.schedule.ticked();
+                self.end_head_starts(now);
                 Some(Scope::Free)
             }
+            Event::MandateMissing => {
+                self.head_start
+                    .on_mandate_missing(now, &self.state, &self.local_activity);
+                None
+            }
         }
+    }
+
+    /// Ends the head starts whose time is over, or whose group has a holder that renews.
+    fn end_head_starts(&mut self, now: LeaseInstant) {
+        let mut head_start = std::mem::take(&mut self.head_start);
+        head_start.remove_ended(now, |group| {
+            let holder = self.state.holder(group);
+            holder.is_some_and(|holder| self.is_renewing(now, holder.sid))
+        });
+        self.head_start = head_start;
     }
 
     /// Adopts a new applied state, and returns the groups to examine.
@@ -570,6 +592,7 @@ impl Grantor {
         }
         self.suspects.clear();
         self.groups.clear();
+        self.head_start = HeadStart::default();
         self.transfers = TransferQueue::default();
         self.replication.reset_progress();
 
@@ -1055,7 +1078,7 @@ impl Grantor {
     /// The grantor only learns of renewals through ticks, so it polls while a session is stale or
     /// has yet to act on a grant.
     fn next_session_check(&self, now: LeaseInstant) -> Option<LeaseInstant> {
-        let mut timers = Vec::new();
+        let mut timers = Vec::from_iter(self.head_start.deadline());
         if self.replication.has_lagging_follower() {
             timers.push(now + LAG_CHECK_INTERVAL);
         }
@@ -1556,6 +1579,7 @@ impl Grantor {
             group,
             state,
             responsive: &self.responsive,
+            previous_holder: self.head_start.previous_holder(group),
             lan_reports: self.lan_reports.get(group),
             held_addresses,
             losses: &self.losses,

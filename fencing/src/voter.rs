@@ -10,6 +10,7 @@ use crate::message::{
     Ack, LapseReport, Message, Renew, SessionActivity, SessionQuery, SessionReport,
 };
 use crate::pace::{Pace, silence_limit};
+use crate::tie_breaker::PROBE_INTERVAL;
 use hamesh_state::LogStatus;
 use hamesh_state::command::{Command, GateId, Leadership, NodeId, SessionId};
 use hamesh_state::membership::Membership;
@@ -207,6 +208,12 @@ impl Voter {
         self.sessions()
             .filter_map(|sid| Some((sid, self.activity(now, sid)?)))
             .collect()
+    }
+
+    /// Whether this voter has been refusing renewals because neither its peer nor the tie-breaker
+    /// answers. A late probe after the loss of the peer does not count.
+    pub fn lacks_mandate(&self, now: LeaseInstant) -> bool {
+        self.has_tie_breaker && now.reached(self.promises_until + PROBE_INTERVAL)
     }
 
     /// When to call [`Self::poll_silence`]. Any event can change the result.

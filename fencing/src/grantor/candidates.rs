@@ -16,6 +16,8 @@ pub(super) struct Candidates<'a, 's> {
     pub(super) state: &'s State,
     /// The sessions that have a quorum, have renewed recently and follow the log.
     pub(super) responsive: &'a BTreeSet<SessionId>,
+    /// The node that has a head start. No other is eligible meanwhile.
+    pub(super) previous_holder: Option<NodeId>,
     pub(super) lan_reports: Option<&'a BTreeMap<NodeId, LanReachability>>,
     /// Caches [`State::held_addresses`] across groups.
     pub(super) held_addresses: &'a OnceCell<BTreeMap<IpAddr, &'s GroupName>>,
@@ -49,7 +51,12 @@ impl Candidates<'_, '_> {
         };
 
         let candidates = group.candidates.keys();
-        let directors = candidates.filter_map(|sid| self.director(group, *sid));
+        let directors = candidates
+            .filter_map(|sid| self.director(group, *sid))
+            .filter(|director| {
+                self.previous_holder
+                    .is_none_or(|node| node == director.node)
+            });
 
         placement::rank(None, directors.collect(), LanFailover::Suspended)
             .into_iter()

@@ -1,6 +1,7 @@
 mod deadlines;
 mod failback;
 mod flapping;
+mod head_start;
 mod heirs;
 mod reachability;
 mod stalled;

@@ -194,6 +194,14 @@ fn voter_of_a_pair_with_a_tie_breaker_promises_only_under_its_mandate() {
     voter.handle(at(2), Event::PromisesUntil(at(500)));
     assert!(renew(&mut voter, at(499)).is_some());
     assert_eq!(renew(&mut voter, at(500)), None);
+
+    assert!(!voter.lacks_mandate(at(704)), "one late probe");
+    assert!(voter.lacks_mandate(at(705)));
+}
+
+#[test]
+fn voter_without_a_tie_breaker_needs_no_mandate() {
+    assert!(!voter(&state()).lacks_mandate(at(5000)));
 }
 
 #[test]

@@ -205,6 +205,9 @@ impl Replica {
         self.force_voters(env);
         if self.is_grantor_due(now) {
             self.run_grantor(env, now, grantor::Event::Tick(self.voter.activities(now)));
+            if self.voter.lacks_mandate(now) {
+                self.run_grantor(env, now, grantor::Event::MandateMissing);
+            }
             if self.is_grantor_due(now) {
                 env.fail(format!(
                     "no busy loop: the grantor of {} is still due after a tick",

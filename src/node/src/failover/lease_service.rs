@@ -250,6 +250,11 @@ impl LeaseService {
         if is_due(now, self.grantor_deadline.get()) {
             let activities = lock(&self.inputs.voter).activities(lease_now());
             self.run_grantor(grantor::Event::Tick(activities));
+
+            let lacks_mandate = lock(&self.inputs.voter).lacks_mandate(lease_now());
+            if lacks_mandate {
+                self.run_grantor(grantor::Event::MandateMissing);
+            }
         }
     }
 
