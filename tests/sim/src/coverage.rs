@@ -100,6 +100,7 @@ pub const REQUIRED_EVENTS: &[&str] = &[
     "pair: director unplugged",
     "pair: first snapshot stored",
     "pair: forced recovery",
+    "pair: gap of the switch",
     "pair: lost change reported",
     "pair: new log stored",
     "pair: other log followed",

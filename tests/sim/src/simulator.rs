@@ -143,6 +143,9 @@ fn run_pair(mut env: Environment, mechanism: Mechanism) -> World {
     env.make_pair(mechanism);
     let mut world = World::new(env);
     liveness::pair::run(&mut world);
+    if mechanism == Mechanism::TieBreaker {
+        liveness::switch_gap::run(&mut world);
+    }
     world
 }
 

@@ -9,4 +9,5 @@ mod pair_incident;
 pub mod persistent;
 pub mod recovery;
 pub mod status;
+pub mod switch_gap;
 pub mod trials;

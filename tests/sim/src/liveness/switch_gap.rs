@@ -1,0 +1,62 @@
+//! Checks the rule "previous holder first" in a pair with a tie-breaker.
+
+use super::observe::{owner, owners, watch};
+use super::recovery::{RECOVERY_TIMEOUT, wait_until_stable};
+use crate::environment::{NO_NODE, links_between};
+use crate::world::World;
+use hamesh_config::LeaseProfile;
+use hamesh_state::command::Command;
+use std::time::Duration;
+
+/// The time for a move, or for the return of the groups after a gap.
+const SETTLE_TIME: Duration = Duration::from_secs(2);
+
+/// Lets the switch of a healthy pair forward nothing for about a lease or longer. No group may move.
+pub fn run(world: &mut World) {
+    // A shorter lease ends before the voter's mandate, as if the holder had failed.
+    if world.has_failed() || world.env.longest_ttl() < LeaseProfile::default().ttl {
+        return;
+    }
+    place_groups(world);
+
+    let longest = world.env.pick(&[1_300, 1_300, 4_000]);
+    let gap = world.env.millis(700..longest);
+    world.env.record(NO_NODE, "pair: gap of the switch");
+    for node in world.ids() {
+        let peers = world.peers_of(node);
+        let lan = links_between(node, peers.iter().copied().chain([NO_NODE]));
+        world.env.cut_lan(lan, gap);
+        world.env.cut_mesh(links_between(node, peers), gap);
+    }
+
+    let holders = owners(world);
+    let moved = watch(world, gap + SETTLE_TIME, |_| false).moved;
+    if !moved.is_empty() || owners(world) != holders {
+        let owners = owners(world);
+        world.env.fail(format!(
+            "no needless failover: {holders:?} became {owners:?} after a gap of {gap:?}, and {moved:?} moved"
+        ));
+    }
+}
+
+/// Disables preemption, and moves one group to the other director, which need not get the vote.
+fn place_groups(world: &mut World) {
+    for node in world.ids() {
+        world.reload(node, |settings| {
+            for instance in &mut settings.instances {
+                instance.preempt = false;
+            }
+        });
+    }
+
+    let group = world.random_group();
+    if let Some(holder) = owner(world, &group) {
+        let node = Some(world.peers_of(holder)[0]);
+        world.submit(Command::Pin { group, node });
+    }
+
+    world.run_for(SETTLE_TIME);
+    wait_until_stable(world, RECOVERY_TIMEOUT);
+    let phase = world.env.millis(0..1_000);
+    world.run_for(phase);
+}
