@@ -73,7 +73,7 @@ impl Candidates<'_, '_> {
             .filter(move |sid| *sid != holder)
     }
 
-    /// The standbys that the group can be transferred to, best first.
+    /// The standbys that can serve the holder's grant, best first.
     pub(super) fn successors(&self, holder: &Grant) -> impl Iterator<Item = SessionId> {
         self.standbys(holder)
             .filter(|sid| self.has_definition_of(holder, *sid))
@@ -90,7 +90,7 @@ impl Candidates<'_, '_> {
         for Ranked { director, reason } in self.rank_against(now, holder, lan_failover) {
             let sid = director.id;
             if let Reason::Displaces(cause) = reason
-                && self.may_succeed(holder, sid)
+                && self.may_move_to(sid)
             {
                 challengers.push(Challenger {
                     sid,
@@ -103,8 +103,18 @@ impl Candidates<'_, '_> {
         challengers
     }
 
-    /// Whether the state would accept `sid` as the successor, if the group had none.
-    pub(super) fn may_succeed(&self, holder: &Grant, sid: SessionId) -> bool {
+    /// Whether the state would accept a transfer to `sid`, if the group had no successor.
+    fn may_move_to(&self, sid: SessionId) -> bool {
+        let Some(group) = self.state.groups.get(self.group) else {
+            return false;
+        };
+
+        let candidate = group.candidates.get(&sid);
+        candidate.is_some_and(|candidate| group.may_move_to(candidate)) && self.is_eligible(sid)
+    }
+
+    /// Whether the state would accept `sid` as the heir, if the group had none.
+    pub(super) fn may_inherit(&self, holder: &Grant, sid: SessionId) -> bool {
         // With the holder's definition, `is_eligible` needs no other group's addresses.
         self.has_definition_of(holder, sid) && self.is_eligible(sid)
     }
@@ -190,7 +200,7 @@ impl Candidates<'_, '_> {
             .is_none()
     }
 
-    /// Whether `sid` defines the group exactly as the holder does, which a transfer requires.
+    /// Whether `sid` defines the group exactly as the holder does, which an heir must.
     fn has_definition_of(&self, holder: &Grant, sid: SessionId) -> bool {
         let group = self.state.groups.get(self.group);
         let candidate = group.and_then(|group| group.candidates.get(&sid));

@@ -75,7 +75,7 @@ fn may_have_heir(state: &State, group: &Group, holder: &Grant) -> bool {
 
 /// Whether `heir` is no longer eligible, or follows the log and is not the best standby.
 fn is_outranked(candidates: &Candidates<'_, '_>, holder: &Grant, heir: &Grant) -> bool {
-    if !candidates.may_succeed(holder, heir.sid) {
+    if !candidates.may_inherit(holder, heir.sid) {
         return true;
     }
 

@@ -3,6 +3,7 @@ mod failback;
 mod flapping;
 mod head_start;
 mod heirs;
+mod other_definition;
 mod reachability;
 mod stalled;
 

@@ -368,6 +368,13 @@ impl<'a> Inputs<'a> {
         Some(&candidacy.candidate.definition)
     }
 
+    /// Whether this director wants `group`, with the definition that the state has for its candidacy.
+    fn has_declared_wanted(&self, group: &str) -> bool {
+        let candidates = self.state.groups.get(group).map(|group| &group.candidates);
+        let declared = candidates.and_then(|candidates| candidates.get(&self.sid));
+        declared.is_some_and(|declared| self.wanted_definition(group) == Some(&declared.definition))
+    }
+
     /// Why this director does not want its grant of `group`.
     fn release_cause(&self, group: &str) -> ReleaseCause {
         let candidacy = self.candidacies.get(group);
@@ -892,7 +899,10 @@ impl Claims {
         };
 
         let is_inherited = inputs.state.heir(group) == Some(grant) || grant.is_inherited();
-        let claim = if !is_wanted {
+        let claim = if !is_wanted && inputs.has_declared_wanted(group) {
+            // The grant has the previous holder's definition. A new one has this session's.
+            Claim::exchange(token, inputs.sid)
+        } else if !is_wanted {
             Claim {
                 cause: inputs.release_cause(group),
                 ..Claim::new(token, Step::Releasing)

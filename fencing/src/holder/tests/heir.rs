@@ -450,6 +450,29 @@ fn serving_heir_changes_to_the_token_of_a_late_transfer() {
 }
 
 #[test]
+fn successor_with_other_addresses_exchanges_the_grant_once_it_has_declared_them() {
+    for is_declared in [true, false] {
+        let mut heir = Heir::new();
+        let mut wanted = candidate();
+        wanted.definition.addresses.push([203, 0, 113, 2].into());
+        let declaration = heir.fixture.handle(at(200), Event::Campaign(web(), wanted));
+        if is_declared {
+            heir.fixture.commit(&declaration);
+        }
+        heir.fixture.deliver_state(at(201));
+
+        let ready = Event::TransferReady(NodeId(2), heir.token);
+        let actions = heir.fixture.handle(at(202), ready);
+        assert!(!heir.has_claim());
+        assert_eq!(
+            actions.contains(&heir.exchange()),
+            is_declared,
+            "{actions:?}"
+        );
+    }
+}
+
+#[test]
 fn heir_claims_when_the_holder_fails_during_a_transfer() {
     let mut heir = Heir::new();
     let (_, token) = heir.fixture.prepare_transfer(at(10), heir.holder, heir.sid);

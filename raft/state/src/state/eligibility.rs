@@ -1,7 +1,7 @@
 //! Whether a session may hold a group, take it over or be pinned to it.
 
 use super::error::{CommandError, Result};
-use super::types::{Candidate, Group, State};
+use super::types::{Candidate, Group, State, Succession};
 use crate::command::{
     GroupDefinition, GroupName, NodeId, SessionId, may_share_addresses, split_anycast_group,
 };
@@ -97,16 +97,25 @@ impl State {
     }
 
     /// The definition under which `to` can take over the group from `from`, or `None` if it cannot.
+    ///
+    /// It is always the holder's. A successor with another one exchanges that grant for a new one.
     pub(super) fn successor_definition(
         &self,
         name: &str,
         from: SessionId,
         to: SessionId,
+        succession: Succession,
     ) -> Option<&GroupDefinition> {
         let group = self.groups.get(name)?;
         let holder = group.holder.as_ref()?;
         let candidate = group.candidates.get(&to)?;
-        if holder.sid != from || to == from || candidate.definition != holder.definition {
+        let is_compatible = match succession {
+            Succession::Transfer(_) => group.may_move_to(candidate),
+            Succession::Heir | Succession::DismissedHeir => {
+                candidate.definition == holder.definition
+            }
+        };
+        if holder.sid != from || to == from || !is_compatible {
             return None;
         }
 
@@ -125,7 +134,7 @@ impl State {
         // group.
         self.check_candidacy(name, to).ok()?;
 
-        Some(&candidate.definition)
+        Some(&holder.definition)
     }
 
     /// Fails unless `node` is an eligible candidate that holds the group or could take it over.
@@ -144,14 +153,13 @@ impl State {
             return Err(error);
         }
 
-        let definition = self
-            .groups
-            .get(name)
-            .and_then(|group| group.candidates.get(&sid))
-            .map(|candidate| &candidate.definition);
-        if let Some(holder) = self.holder(name)
-            && holder.sid != sid
-            && Some(&holder.definition) != definition
+        if let Some(group) = self.groups.get(name)
+            && let Some(candidate) = group.candidates.get(&sid)
+            && group
+                .holder
+                .as_ref()
+                .is_some_and(|holder| holder.sid != sid)
+            && !group.may_move_to(candidate)
         {
             return Err(CommandError::DefinitionMismatch {
                 node: member.name.clone(),

@@ -163,7 +163,9 @@ impl State {
             Some(_) | None => self.token_at(index),
         };
 
-        let definition = self.successor_definition(name, from, to).cloned();
+        let definition = self
+            .successor_definition(name, from, to, succession)
+            .cloned();
         let Some((definition, group)) = definition.zip(self.groups.get_mut(name)) else {
             return Err(CommandError::NoSuccessor {
                 node: self.session_owner(from),

@@ -246,6 +246,18 @@ impl Group {
         }
     }
 
+    /// Whether the definition of `candidate` allows a planned move to it. It must equal the holder's,
+    /// unless the holder yields with priority 0.
+    pub fn may_move_to(&self, candidate: &Candidate) -> bool {
+        let Some(holder) = &self.holder else {
+            return true;
+        };
+
+        let candidacy = self.candidates.get(&holder.sid);
+        let is_yielding = candidacy.is_some_and(|candidacy| candidacy.priority == 0);
+        candidate.definition == holder.definition || (is_yielding && candidate.priority > 0)
+    }
+
     /// The successor, if it is an heir. It may be dismissed.
     pub fn heir(&self) -> Option<&Grant> {
         match self.succession? {

@@ -283,9 +283,9 @@ impl<'a> Standings<'a> {
             };
         };
 
-        if let Some(holder) = state.holder(group)
-            && let Some(candidate) = self.candidate(group, id)
-            && candidate.definition != holder.definition
+        if let Some(candidate) = self.candidate(group, id)
+            && let Some(group) = state.groups.get(group)
+            && !group.may_move_to(candidate)
         {
             return Standing::DefinitionMismatch;
         }
@@ -351,7 +351,7 @@ mod tests {
     use super::*;
     use crate::admin::status::fixtures::{LB1, LB2, LB3, TestCluster, VIP, slow_disks};
     use hamesh_fencing::placement::LanReachability;
-    use hamesh_state::command::{Command, HeirChoice};
+    use hamesh_state::command::{Command, Declaration, HeirChoice};
 
     /// The members in the order of their rank, each with its standing and its reason.
     fn ranking(cluster: &TestCluster) -> Vec<(NodeId, String, Option<Reason>)> {
@@ -380,6 +380,28 @@ mod tests {
                 (LB1, "can take over".into(), Some(Reason::EqualPriority)),
             ]
         );
+    }
+
+    #[test]
+    fn director_with_other_addresses_can_take_over_only_from_a_yielding_holder() {
+        let mut cluster = TestCluster::with_holder(LB2);
+        let mut definition = cluster.snapshot().config.instances[VIP].definition();
+        definition.addresses.push([203, 0, 113, 11].into());
+        cluster.apply(&Command::DeclareCandidacy {
+            sid: cluster.session(LB3),
+            declarations: vec![Declaration {
+                group: VIP.to_owned(),
+                definition,
+                priority: 50,
+                preempt: false,
+            }],
+        });
+
+        let mismatch = Standing::DefinitionMismatch.to_string();
+        assert_eq!(ranking(&cluster)[2].1, mismatch);
+
+        cluster.declare_candidacy(LB2, 0);
+        assert_eq!(ranking(&cluster)[2].1, "can take over");
     }
 
     #[test]
