@@ -65,6 +65,8 @@ pub struct KnownRevision {
     pub number: u64,
     /// The running instances that the revision's text no longer contains.
     pub removed: BTreeSet<InstanceName>,
+    /// Whether a director provides the revision's text, and this node does not run it.
+    pub is_missing: bool,
 }
 
 /// The state of an instance's resources on this node.

@@ -53,6 +53,8 @@ pub(super) struct Instances {
     retiring: BTreeSet<InstanceName>,
     /// Groups that must not request their lease, because the cluster may have removed them.
     withheld: BTreeSet<GroupName>,
+    /// Groups that request their lease with priority 0, because the cluster has changed them.
+    yielded: BTreeSet<GroupName>,
     /// Includes instances that a reload has yet to create.
     track_effects: BTreeMap<InstanceName, TrackEffect>,
     /// Has no entry for the default report. Includes instances that a reload has yet to create.
@@ -111,6 +113,7 @@ impl Instances {
             timers: TimerQueue::default(),
             retiring: BTreeSet::new(),
             withheld: BTreeSet::new(),
+            yielded: BTreeSet::new(),
             track_effects: BTreeMap::new(),
             resource_reports: BTreeMap::new(),
             in_service,
@@ -383,7 +386,11 @@ impl Instances {
         };
         let candidate = Candidate {
             definition,
-            priority,
+            priority: if self.yielded.contains(group) {
+                0
+            } else {
+                priority
+            },
             preempt: self.preempts(group),
         };
 
@@ -775,6 +782,14 @@ impl Instances {
 
         let previous = std::mem::replace(&mut self.withheld, groups);
         for group in &previous - &self.withheld {
+            self.update_group(cx, &group);
+        }
+    }
+
+    /// Requests the leases of `groups` with priority 0, and all others with their usual priority.
+    pub(super) fn set_yielded(&mut self, cx: &mut Context, groups: BTreeSet<GroupName>) {
+        let previous = std::mem::replace(&mut self.yielded, groups);
+        for group in &previous ^ &self.yielded {
             self.update_group(cx, &group);
         }
     }

@@ -209,6 +209,7 @@ impl Reconciler {
             return Ok(());
         }
 
+        self.known.is_missing = false;
         let is_superseded = is_installed_on_director && revision.trial().is_none();
         if !is_superseded {
             return Err("no reachable director runs it".to_owned());
@@ -365,6 +366,7 @@ impl Reconciler {
         self.known = KnownRevision {
             number: revision.number,
             removed: &vip_names(node.running) - &vip_names(&text),
+            is_missing: text != node.running,
         };
         Some(text)
     }
@@ -507,8 +509,16 @@ mod tests {
             *reconciler.known_revision(),
             KnownRevision {
                 number: 1,
-                removed: ["old".to_owned()].into()
+                removed: ["old".to_owned()].into(),
+                is_missing: true,
             }
+        );
+
+        let revision = revisions.current().unwrap();
+        assert!(reconciler.receive(revision, Vec::new()).is_err());
+        assert!(
+            !reconciler.known_revision().is_missing,
+            "no director runs it"
         );
     }
 
