@@ -51,8 +51,6 @@ pub const DISK_FAILED: &str = "disk_failed";
 pub const DISK_SLOW: &str = "disk_slow";
 /// The code of nodes whose configurations differ.
 pub const CONFIG_DRIFT: &str = "config_drift";
-/// The code of a node that cannot install the current revision.
-pub(super) const CONFIG_BEHIND: &str = "config_behind";
 /// The code of a healthy node that a tracker with `role` keeps in FAULT.
 pub(super) const OTHER_ROLE: &str = "other_role";
 /// The code of a node without a quorum.
@@ -619,7 +617,7 @@ impl ProblemKind {
             Self::NotReloaded(_) | Self::EditIgnored(_) | Self::ReloadRejected => {
                 ("config_not_applied", Warning)
             }
-            Self::RevisionBehind(_) => (CONFIG_BEHIND, Warning),
+            Self::RevisionBehind(_) => (Problem::CONFIG_BEHIND, Warning),
             Self::RevisionPending(_) => ("config_pending", Info),
             Self::ChangeLost(_) => (Problem::CHANGE_LOST, Warning),
             Self::Config(_) | Self::PowerFencingInactive(_) => ("config_warning", Info),

@@ -45,6 +45,8 @@ impl Problem {
     pub const PATH_DEGRADED_MESSAGE: &str = "cannot reach real servers that other directors reach";
     /// The code of a resource that keeps failing on a director.
     pub const RESOURCE_FAILED: &str = "resource_failed";
+    /// The code of a node that cannot install the current revision.
+    pub const CONFIG_BEHIND: &str = "config_behind";
     /// The code of a router outside the cluster that is MASTER of a VIP without a holder.
     pub const EXTERNAL_MASTER: &str = "external_master";
     /// The code of a router outside the cluster that is MASTER of a VIP with a holder.

@@ -369,6 +369,10 @@ impl Release<'_> {
             let text = format!("on {holder}, {}", resource.message);
             return (TransferCause::Fault, text);
         }
+        if let Some(behind) = self.problems().find(|it| it.code == Problem::CONFIG_BEHIND) {
+            let text = format!("{holder} {}", behind.message);
+            return (TransferCause::Released, text);
+        }
 
         let text = format!("{holder} lowered its priority to 0 to hand it over");
         (TransferCause::Released, text)

@@ -6,9 +6,9 @@
 use super::cluster::MIN_REDUNDANT_VOTERS;
 use super::local::find_local_fault;
 use crate::admin::status::problem_kind::{
-    CONFIG_BEHIND, CONFIG_DRIFT, DISK_FAILED, HOLDER_UNREACHABLE, INTERFACE_DOWN, LocalFault,
-    NO_QUORUM, NODE_LAGGING, ProblemKind, ProblemSet, RAFT_STOPPED, TIE_BREAKER_NOT_READY,
-    TOO_FEW_VOTERS, WAITING_FOR_PEER,
+    CONFIG_DRIFT, DISK_FAILED, HOLDER_UNREACHABLE, INTERFACE_DOWN, LocalFault, NO_QUORUM,
+    NODE_LAGGING, ProblemKind, ProblemSet, RAFT_STOPPED, TIE_BREAKER_NOT_READY, TOO_FEW_VOTERS,
+    WAITING_FOR_PEER,
 };
 use crate::admin::status::snapshot::Snapshot;
 use crate::cluster::history::{Problem, Severity};
@@ -163,7 +163,7 @@ fn is_explained_by(problem: &Problem, causes: &[Problem]) -> bool {
 fn mark_drift_behind_revision(problems: &mut [Problem]) {
     let behind: BTreeSet<_> = problems
         .iter()
-        .filter(|problem| problem.code == CONFIG_BEHIND)
+        .filter(|problem| problem.code == Problem::CONFIG_BEHIND)
         .filter_map(|problem| problem.node.clone())
         .collect();
 

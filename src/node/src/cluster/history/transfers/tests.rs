@@ -530,6 +530,16 @@ fn priority_zero_is_a_degraded_path_only_if_the_holder_reports_one() {
 }
 
 #[test]
+fn handover_of_an_outdated_holder_names_its_revision() {
+    let mut cluster = Cluster::new();
+    let message = "cannot install configuration revision 5";
+    cluster.report(Problem::CONFIG_BEHIND, "web", false, message);
+    cluster.report.problems[0].vips.clear();
+    cluster.transfer_to_lb2(ReleaseCause::PriorityZero);
+    assert_eq!(cluster.messages(), [format!("lb1 -> lb2: lb1 {message}")]);
+}
+
+#[test]
 fn fault_that_ended_before_any_report_is_named() {
     let mut cluster = Cluster::new();
     cluster.release(ReleaseCause::Fault(Fault::LinkDown));
