@@ -178,6 +178,7 @@ pub const REQUIRED_EVENTS: &[&str] = &[
     "trial: leader lost",
     "trial: link re-created",
     "trial: quorum lost",
+    "trial: revision refused",
     "trial: stall after each takeover",
     "trial: stalled claim cancelled",
     "trial: standby lost",

@@ -12,6 +12,7 @@ mod reload;
 
 pub use clock::step_wall_clock;
 pub use host::set_fault;
+pub use network::force_lan_reports;
 pub use reload::MODES;
 
 use crate::clocks::Time;

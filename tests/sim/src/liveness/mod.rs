@@ -2,7 +2,7 @@
 //! README.md.
 
 pub mod forced_recovery;
-mod observe;
+pub mod observe;
 pub mod overload;
 pub mod pair;
 mod pair_incident;

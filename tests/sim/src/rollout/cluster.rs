@@ -24,6 +24,8 @@ pub struct Rollouts {
     /// quorum.
     undone: BTreeSet<u64>,
     isolation_timeout: Duration,
+    /// This director takes no part in trials, as if it had been off, and installs nothing.
+    pub refusing: Option<NodeId>,
 }
 
 impl Rollouts {
@@ -39,6 +41,7 @@ impl Rollouts {
             undone: BTreeSet::new(),
             // Shorter than the default, because a schedule lasts only seconds.
             isolation_timeout: world.env.lease_percent(50..200),
+            refusing: None,
         }
     }
 
@@ -92,7 +95,8 @@ impl Rollouts {
         };
         world.env.trace(author, || format!("applies {file:?}"));
         self.files.push(file);
-        let directors = reachable_directors(world, author);
+        let mut directors = reachable_directors(world, author);
+        directors.retain(|director| Some(*director) != self.refusing);
         for (_, agent) in self
             .agents
             .iter_mut()
@@ -194,7 +198,10 @@ impl Rollouts {
         else {
             return;
         };
-        if agent.job.is_some() {
+        if let Some(job) = &mut agent.job {
+            if self.refusing == Some(id) {
+                job.fail("a script is not allowed".to_owned());
+            }
             return agent.continue_job(world, store, &self.files);
         }
         let reachable = world.ids_where(|node| connects(world, id, node.id()));

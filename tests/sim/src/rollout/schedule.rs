@@ -3,9 +3,11 @@
 use super::cluster::Rollouts;
 use crate::cluster_file::Change;
 use crate::faults;
+use crate::liveness::observe::{owner, standbys};
 use crate::liveness::recovery::{RECOVERY_TIMEOUT, end_faults, wait_until_stable};
 use crate::settings::INSTANCES;
 use crate::world::World;
+use hamesh_fencing::placement::LanReachability;
 use hamesh_state::command::Trial;
 use hamesh_state::state::RevisionStatus;
 use std::time::Duration;
@@ -47,6 +49,8 @@ pub fn run(world: &mut World) {
         wait_until_stable(world, RECOVERY_TIMEOUT + world.env.baseline.legacy_wait());
         if world.env.one_in(3) {
             apply_without_faults(world, &mut rollouts);
+        } else if world.env.rng.bool() {
+            apply_without_holder(world, &mut rollouts);
         }
     }
 }
@@ -135,4 +139,61 @@ fn apply_without_faults(world: &mut World, rollouts: &mut Rollouts) {
         }
         wait_until_stable(world, RECOVERY_TIMEOUT + world.env.baseline.legacy_wait());
     }
+}
+
+/// A holder that cannot install a confirmed revision hands the changed groups over.
+fn apply_without_holder(world: &mut World, rollouts: &mut Rollouts) {
+    let group = world.random_group();
+    let Some(outdated) = owner(world, &group) else {
+        return;
+    };
+    if standbys(world, &group, outdated).is_empty() {
+        return;
+    }
+
+    // Only a director that reaches the holder takes a group from it.
+    for group in world.groups.clone() {
+        faults::force_lan_reports(world, group, LanReachability::Holder);
+    }
+
+    rollouts.refusing = Some(outdated);
+    let change = world.env.pick(&[Change::MovedAddress, Change::Renumbered]);
+    let trial = Trial {
+        vips: Vec::new(),
+        ..trial(world, RECOVERY_TIMEOUT)
+    };
+    if rollouts.apply(world, change, trial).is_none() {
+        return;
+    }
+
+    world.env.record(outdated, "trial: revision refused");
+    let end = world.env.now + RECOVERY_TIMEOUT + world.env.baseline.legacy_wait();
+    while world.env.now < end && !world.has_failed() {
+        rollouts.step(world);
+    }
+
+    for group in world.groups.clone() {
+        let owner = owner(world, &group);
+        if owner.is_none() || (owner == Some(outdated) && has_other_definition(world, &group)) {
+            world.env.fail(format!(
+                "same revision: {group} is on {owner:?}, and {outdated} is outdated"
+            ));
+        }
+    }
+}
+
+/// Whether a candidate for `group` could serve it with other addresses than its holder.
+fn has_other_definition(world: &World, group: &str) -> bool {
+    let state = &world.checks.committed;
+    let Some(holder) = state.holder(group) else {
+        return false;
+    };
+
+    state.groups[group]
+        .candidates
+        .iter()
+        .any(|(sid, candidate)| {
+            candidate.definition != holder.definition
+                && state.ineligible_reason(group, *sid).is_none()
+        })
 }
