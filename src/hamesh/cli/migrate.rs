@@ -332,7 +332,7 @@ fn check_tie_breaker(
     match runtime.block_on(choice) {
         Ok(_) => Ok(()),
         Err(error) => Err(refuse_pair(format!(
-            "{error}, with --pair tie-breaker=ADDRESS"
+            "{error}. Pass the choice as --pair tie-breaker=ADDRESS or --pair witness"
         ))),
     }
 }

@@ -200,7 +200,7 @@ impl Pair {
         let gateway = router_addresses(variant.ipv6).peer;
         ensure_fails(
             bed.cluster.command(LB2, &["pair", "tie-breaker"]),
-            &["no gateway"],
+            &["no gateway", "use a witness"],
         )?;
         ip(bed.host(LB2), &format!("route add default via {gateway}"))?;
         ensure_contains(
@@ -803,7 +803,10 @@ fn choice_is_checked_and_can_be_changed(pair: &mut Pair) -> Result<()> {
         (Ipv4Addr::new(10, 77, 0, 12), "belongs to the cluster"),
         (Ipv4Addr::new(10, 77, 0, 98), "belongs to the cluster"),
         (Ipv4Addr::new(10, 77, 0, 99), "does not answer"),
-        (Ipv4Addr::new(192, 0, 2, 1), "not on the LAN"),
+        (
+            Ipv4Addr::new(192, 0, 2, 1),
+            "not on the LAN where VRRP runs (IPv4 on eth0). Choose a host there, or use a witness",
+        ),
     ] {
         ensure_fails(
             choose(pair, &["tie-breaker", &address.to_string()]),

@@ -21,14 +21,18 @@ pub enum TieBreakerError {
     )]
     NoLan,
     #[error(
-        "this node has no gateway on the LAN of a VIP. Name the address of a router, switch or \
-         other host there"
+        "this node has no gateway that can be the tie-breaker on the LAN where VRRP runs \
+         ({interfaces}). Name the address of a router, switch or other host there, or use a \
+         witness"
     )]
-    NoGateway,
+    NoGateway { interfaces: String },
     #[error("{0} belongs to the cluster. Choose a host that stays up when either director fails")]
     OwnAddress(IpAddr),
-    #[error("{0} is not on the LAN of a VIP of the same address family. Choose a host there")]
-    OffLan(IpAddr),
+    #[error(
+        "{address} is not on the LAN where VRRP runs ({interfaces}). Choose a host there, or use a \
+         witness"
+    )]
+    OffLan { address: IpAddr, interfaces: String },
     #[error("{address} does not answer ARP or NDP on {interface}. Choose another host")]
     Silent { address: IpAddr, interface: String },
     #[error("tested from {node}, {address} {defect}. {}", defect_advice(*defect))]
@@ -74,8 +78,8 @@ pub struct MemberAddresses {
     pub macs: BTreeSet<Mac>,
 }
 
-/// Returns `requested`, or else the gateway of a VIP's LAN, once it has answered a probe. Needs
-/// `CAP_NET_RAW`.
+/// Returns `requested`, or else the gateway of a LAN where VRRP runs, once it has answered a probe.
+/// Needs `CAP_NET_RAW`.
 ///
 /// `new_search` has the arguments of [`LanSearch::new`].
 pub async fn choose_tie_breaker(
@@ -112,7 +116,10 @@ pub async fn choose_tie_breaker(
     let instance = instances
         .iter()
         .find(|instance| is_on_lan(instance, &own_addresses, address))
-        .ok_or(TieBreakerError::OffLan(address))?;
+        .ok_or_else(|| TieBreakerError::OffLan {
+            address,
+            interfaces: describe_interfaces(&instances),
+        })?;
     let source = own_addresses
         .iter()
         .filter(|own| own.interface == instance.interface)
@@ -154,14 +161,26 @@ async fn find_gateway(
         .map_err(io::Error::other)?;
 
     for gateway in tables.gateways {
-        let is_on_vip_interface = instances.iter().any(|instance| {
+        let is_on_vrrp_interface = instances.iter().any(|instance| {
             instance.interface == gateway.device && instance.family == Family::of(gateway.address)
         });
-        if is_on_vip_interface && !vips.contains(&gateway.address) {
+        if is_on_vrrp_interface && !vips.contains(&gateway.address) {
             return Ok(gateway.address);
         }
     }
-    Err(TieBreakerError::NoGateway)
+    Err(TieBreakerError::NoGateway {
+        interfaces: describe_interfaces(instances),
+    })
+}
+
+/// Lists the interfaces of the advertisements, such as "IPv4 on eth0, IPv6 on eth1".
+fn describe_interfaces(instances: &[&InstanceConfig]) -> String {
+    let describe = |instance: &&InstanceConfig| match instance.family {
+        Family::V4 => format!("IPv4 on {}", instance.interface),
+        Family::V6 => format!("IPv6 on {}", instance.interface),
+    };
+    let descriptions: BTreeSet<_> = instances.iter().map(describe).collect();
+    Vec::from_iter(descriptions).join(", ")
 }
 
 /// Whether `host` is on the LAN of `instance`, given this machine's `own` addresses. The running
