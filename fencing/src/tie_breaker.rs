@@ -18,7 +18,7 @@ pub mod driver;
 mod rehearsal;
 mod timing;
 
-pub use rehearsal::{Defect, Rehearsal, RehearsalResult, Responder, SplitRisk, Step};
+pub use rehearsal::{Defect, PortLoad, Rehearsal, RehearsalResult, Responder, SplitRisk, Step};
 pub use timing::{IDLE_PROBE_INTERVAL, MANDATE_DURATION, MAX_ROUND_TRIP, PROBE_INTERVAL};
 
 use crate::clock::LeaseInstant;
@@ -424,9 +424,27 @@ impl TieBreaker {
     /// It is true from the last idle probe before a rehearsal, so that the port's other packets
     /// can make room in time.
     pub fn needs_full_rate(&self, now: LeaseInstant) -> bool {
-        self.may_begin_rehearsal(now, self.next_idle_probe)
-            || self.rehearsal.is_some()
-            || !self.is_connected(now)
+        self.is_rehearsal_due(now) || !self.is_connected(now)
+    }
+
+    /// Whether a rehearsal is running, or is going to replace the next idle probe.
+    pub fn is_rehearsal_due(&self, now: LeaseInstant) -> bool {
+        self.rehearsal.is_some() || self.may_begin_rehearsal(now, self.next_idle_probe)
+    }
+
+    /// Postpones the rehearsal past the next idle probe, unless `load` leaves room for it.
+    ///
+    /// While [`Self::is_rehearsal_due`], call this between [`Self::poll`] and
+    /// [`Self::needs_full_rate`].
+    pub fn fit_rehearsal(&mut self, load: PortLoad) {
+        let must_wait = match load {
+            PortLoad::Light => false,
+            PortLoad::Replies => self.rehearsal.is_none(),
+            PortLoad::Announcements => true,
+        };
+        if must_wait {
+            self.suspend_rehearsals(self.next_idle_probe + PROBE_INTERVAL);
+        }
     }
 
     /// Whether the peer has answered a recent ping, and is not being ignored.
@@ -447,7 +465,7 @@ impl TieBreaker {
         self.rehearsal.as_mut()
     }
 
-    /// Ends any rehearsal, and begins none before `time`. Another host is being tested meanwhile.
+    /// Ends any rehearsal, and begins none before `time`.
     pub fn suspend_rehearsals(&mut self, time: LeaseInstant) {
         self.rehearsal = None;
         self.next_rehearsal = self.next_rehearsal.later(time);

@@ -5,8 +5,8 @@
 //! node has handed over its vote.
 
 use super::{
-    Beacon, Conditions, Mandate, PROBE_INTERVAL, ProbeKind, Rehearsal, RehearsalResult, Responder,
-    Standing, Status, Step, TieBreaker,
+    Beacon, Conditions, Mandate, PROBE_INTERVAL, PortLoad, ProbeKind, Rehearsal, RehearsalResult,
+    Responder, Standing, Status, Step, TieBreaker,
 };
 use crate::clock::LeaseInstant;
 use crate::holder::longest_promise;
@@ -478,6 +478,21 @@ impl Driver {
             active.machine.set_conditions(conditions);
             active.machine.postpone_probe(ready_at(active.host));
             self.poll_round(now, inputs.standing.service);
+        }
+    }
+
+    /// Postpones a rehearsal of the tie-breaker for which there is no room. `load` rates the port
+    /// of a host. Call this between [`Self::on_timer`] and [`Self::needs_full_rate`].
+    pub fn fit_rehearsal(
+        &mut self,
+        now: LeaseInstant,
+        load: impl FnOnce(IpAddr) -> Option<PortLoad>,
+    ) {
+        if let Some(active) = &mut self.active
+            && active.machine.is_rehearsal_due(now)
+            && let Some(load) = load(active.host)
+        {
+            active.machine.fit_rehearsal(load);
         }
     }
 

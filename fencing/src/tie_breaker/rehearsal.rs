@@ -69,6 +69,18 @@ pub struct Responder {
     pub is_on_director: bool,
 }
 
+/// The other ARP and NDP packets of the port through which a rehearsal probes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PortLoad {
+    /// They leave room for a rehearsal.
+    Light,
+    /// The replies to other hosts leave no room. A running rehearsal continues, because none might
+    /// end on a busy LAN otherwise.
+    Replies,
+    /// Announcements are about to need the room. They cannot wait, so a running rehearsal ends.
+    Announcements,
+}
+
 /// The result of [`Rehearsal::poll`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {

@@ -616,6 +616,49 @@ fn full_rate_is_needed_a_second_before_a_rehearsal() {
     assert_eq!(voter.now.since(needed_at).as_secs(), 1);
 }
 
+/// Runs `count` rounds on a port with `load`, and returns whether the full rate was ever needed.
+fn run_with_load(director: &mut Director, count: u32, load: PortLoad) -> bool {
+    let mut needs_full_rate = false;
+    director.run(count, |machine, now| {
+        answer_all(machine, now);
+        if machine.is_rehearsal_due(now) {
+            machine.fit_rehearsal(load);
+        }
+        needs_full_rate |= machine.needs_full_rate(now);
+    });
+    needs_full_rate
+}
+
+#[test]
+fn rehearsal_waits_for_room_and_reserves_nothing_meanwhile() {
+    for load in [PortLoad::Replies, PortLoad::Announcements] {
+        let mut voter = Director::connected(ready(first_log(SoleVoter)));
+        let second_probe = voter.now + IDLE_PROBE_INTERVAL;
+        voter.machine.suspend_rehearsals(second_probe);
+
+        assert!(!run_with_load(&mut voter, LONG * 4, load), "{load:?}");
+        assert_eq!(voter.machine.last_rehearsal, None);
+
+        run_with_load(&mut voter, LONG * 2, PortLoad::Light);
+        assert_eq!(voter.machine.last_rehearsal, Some(Ok(None)));
+    }
+}
+
+#[test]
+fn only_announcements_end_a_running_rehearsal() {
+    for (load, result) in [
+        (PortLoad::Replies, Some(Ok(None))),
+        (PortLoad::Announcements, None),
+    ] {
+        let mut voter = Director::connected(ready(first_log(SoleVoter)));
+        voter.run(2, answer_all);
+        assert!(voter.machine.rehearsal().is_some());
+
+        run_with_load(&mut voter, LONG, load);
+        assert_eq!(voter.machine.last_rehearsal, result, "{load:?}");
+    }
+}
+
 #[test]
 fn rehearsal_neither_extends_a_mandate_nor_counts_as_a_wait() {
     let mut voter = Director::connected(ready(first_log(SoleVoter)));

@@ -75,7 +75,7 @@ use hamesh_fencing::holder::{self, Holder, LeaseTiming};
 use hamesh_fencing::message::{Message, Service};
 use hamesh_fencing::placement::LanReachability;
 use hamesh_fencing::record::LeaseRecord;
-use hamesh_fencing::tie_breaker::{Fitness, Standing};
+use hamesh_fencing::tie_breaker::{Fitness, PortLoad, Standing};
 use hamesh_model::InstanceName;
 use hamesh_model::link::Link;
 use hamesh_state::command::{FencingToken, GroupDefinition, GroupName, LogOrigin, NodeId};
@@ -87,6 +87,7 @@ use instance::Instance;
 use instances::Instances;
 use lan::conflicts::Conflicts;
 use lan::peers::Peers;
+use lan::probes::expects_announcements;
 use leases::Leases;
 use links::Links;
 use outdated::OutdatedGroups;
@@ -426,6 +427,15 @@ impl Director {
         &mut self.probes
     }
 
+    /// Rates the room for a rehearsal of the tie-breaker on the port behind `interface`. The cost
+    /// can be linear in the number of instances.
+    pub fn port_load(&mut self, now: LeaseInstant, interface: &str) -> PortLoad {
+        self.probes.load(now, interface, || {
+            let mut instances = self.instances.iter();
+            instances.any(|instance| expects_announcements(instance, &self.cluster, self.node))
+        })
+    }
+
     /// Takes a snapshot. The cost is linear in the number of instances.
     pub fn status(&self, now: LeaseInstant) -> DirectorStatus {
         let lease = self.holder().status(now);
@@ -560,7 +570,7 @@ impl Director {
             }
             Event::Neighbour(packet) => {
                 self.probes
-                    .receive(cx.now(), instances, &self.links, &packet);
+                    .receive(cx.now(), instances, &self.links, peers, &packet);
                 self.conflicts.receive(cx, instances, peers, &packet);
                 peers.receive(cx.now(), packet);
             }

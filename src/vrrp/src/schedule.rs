@@ -44,6 +44,7 @@ pub struct Schedule {
 struct Burst {
     at: LeaseInstant,
     rounds: u8,
+    is_refresh: bool,
     /// The burst after this one. With `None`, the periodic refresh follows.
     follow_up: Option<FollowUp>,
 }
@@ -53,6 +54,7 @@ struct Burst {
 struct FollowUp {
     at: LeaseInstant,
     rounds: u8,
+    is_refresh: bool,
 }
 
 impl Burst {
@@ -61,9 +63,11 @@ impl Burst {
         Self {
             at,
             rounds,
+            is_refresh: false,
             follow_up: (!repeat_delay.is_zero()).then_some(FollowUp {
                 at: at + repeat_delay,
                 rounds,
+                is_refresh: false,
             }),
         }
     }
@@ -101,6 +105,11 @@ impl Schedule {
         }
     }
 
+    /// Whether the next burst is scheduled, and is not the periodic refresh.
+    pub fn has_pending_burst(&self) -> bool {
+        self.burst.is_some_and(|burst| !burst.is_refresh)
+    }
+
     /// Returns the packets that are due and advances the timers.
     pub fn take_due(&mut self, now: LeaseInstant, interval: Duration, garp: &Garp) -> Due {
         let advert = now.reached(self.advertise_at);
@@ -128,11 +137,13 @@ impl Schedule {
         let refresh = (!garp.refresh.is_zero()).then_some(FollowUp {
             at: now + garp.refresh,
             rounds: garp.refresh_repeat,
+            is_refresh: true,
         });
         self.burst = match burst.follow_up.or(refresh) {
-            Some(FollowUp { at, rounds }) if rounds > 0 => Some(Burst {
-                at,
-                rounds,
+            Some(next) if next.rounds > 0 => Some(Burst {
+                at: next.at,
+                rounds: next.rounds,
+                is_refresh: next.is_refresh,
                 follow_up: None,
             }),
             Some(_) | None => None,
@@ -178,6 +189,7 @@ impl Schedule {
             burst.follow_up = self.burst.map(|later| FollowUp {
                 at: later.at,
                 rounds: later.rounds,
+                is_refresh: later.is_refresh,
             });
         }
 
@@ -227,6 +239,22 @@ mod tests {
         );
         assert_eq!(bursts, [0, 5_000, 65_000, 125_000]);
         assert_eq!(adverts, (0..130).map(|s| s * 1000).collect::<Vec<_>>());
+    }
+
+    #[test]
+    fn refresh_is_no_pending_burst() {
+        let mut schedule = Schedule::start(at(0), &Garp::default());
+        run(&mut schedule, 0, 4_000, |_| false);
+        assert!(schedule.has_pending_burst());
+
+        run(&mut schedule, 4_000, 6_000, |_| false);
+        assert!(!schedule.has_pending_burst());
+
+        schedule.announce_soon(at(6_000), 1, Duration::ZERO);
+        assert!(schedule.has_pending_burst());
+
+        run(&mut schedule, 6_000, 7_000, |_| false);
+        assert!(!schedule.has_pending_burst());
     }
 
     #[test]

@@ -12,10 +12,14 @@ use crate::instance::Instance;
 use crate::instances::Instances;
 use crate::links::Links;
 use hamesh_fencing::clock::LeaseInstant;
+use hamesh_fencing::tie_breaker::PortLoad;
+use hamesh_state::command::NodeId;
+use hamesh_state::state::State;
 use hamesh_vrrp::lan::budget::{
     Burst, Packet, PortBudget, Priority, ProbeRequest, TieBreakerShare,
 };
 use hamesh_vrrp::lan::deadline::Deadline;
+use hamesh_vrrp::router;
 use std::collections::BTreeMap;
 
 /// The part of the director that requests a probe.
@@ -136,12 +140,23 @@ impl ProbeScheduler {
         self.deadline
     }
 
-    /// Counts the kernel's reply if `packet` is a request for an address of this host.
+    /// See [`PortBudget::load`].
+    pub(crate) fn load(
+        &mut self,
+        now: LeaseInstant,
+        interface: &str,
+        expects_announcements: impl FnOnce() -> bool,
+    ) -> PortLoad {
+        self.budget_of(interface).load(now, expects_announcements)
+    }
+
+    /// Counts `packet` if it is a request that the kernel answers, or would answer after a move.
     pub(crate) fn receive(
         &mut self,
         now: LeaseInstant,
         instances: &Instances,
         links: &Links,
+        peers: &Peers,
         packet: &NeighbourPacket,
     ) {
         let Some(target) = packet.request_for else {
@@ -153,6 +168,11 @@ impl ProbeScheduler {
         let instance = instances.with_vip(&packet.interface, target);
         if is_own || instance.is_some_and(Instance::is_master) {
             self.budget_of(&packet.interface).record_reply(now);
+        } else if let Some(instance) = instance
+            // The holder's probes for its own VIPs end with a move.
+            && !peers.director_macs(instance).any(|mac| mac == packet.mac)
+        {
+            self.budget_of(&packet.interface).record_request(now);
         }
     }
 
@@ -246,6 +266,38 @@ impl ProbeScheduler {
         let port = self.ports.port_of(interface);
         self.budgets.entry(port).or_default()
     }
+}
+
+/// Whether `instance` is about to announce its VIPs on `node`, other than in a periodic refresh.
+pub(crate) fn expects_announcements(instance: &Instance, state: &State, node: NodeId) -> bool {
+    if !instance.config().uses_vrrp() {
+        return false;
+    }
+
+    if let router::State::Master(schedule) = instance.router().state() {
+        schedule.has_pending_burst()
+    } else {
+        is_about_to_preempt(state, instance.group(), node)
+    }
+}
+
+/// Whether the leader is going to transfer `group` to `node` for its priority. The leader waits for
+/// a second first, in which the probes of a rehearsal leave the switch's count.
+fn is_about_to_preempt(state: &State, group: &str, node: NodeId) -> bool {
+    if let Some(entry) = state.groups.get(group)
+        && let Some(grant) = &entry.holder
+        && let Some(holder) = entry.candidates.get(&grant.sid)
+        && let Some(session) = state.candidate_on(group, node)
+        && let Some(own) = entry.candidates.get(&session)
+    {
+        let is_pinned_to_holder = entry.pinned == state.holder_node(group);
+        return own.preempt
+            && own.priority > holder.priority
+            && !is_pinned_to_holder
+            && !state.is_drained(node);
+    }
+
+    false
 }
 
 /// The next probe of each part.

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::action::SuspectedConflict;
+use hamesh_state::state::{Candidate, Group};
 
 const PEER_ADDRESS: [u8; 4] = [10, 0, 0, 200];
 const SEARCHED_ADDRESS: [u8; 4] = [10, 0, 0, 201];
@@ -155,6 +156,107 @@ fn search_shares_the_budget_and_starves_no_other_probe() {
         let searched = probes.filter(|(_, target)| *target == IpAddr::from(SEARCHED_ADDRESS));
         assert_eq!(searched.count(), SEARCH_PROBES);
     }
+}
+
+/// The load of the port after three requests for the VIP from `mac`.
+fn load_after_requests(test: &mut Fixture, mac: [u8; 6]) -> PortLoad {
+    for _ in 0..3 {
+        test.director
+            .handle_event(Event::Neighbour(NeighbourPacket {
+                interface: "eth0".into(),
+                address: address(31),
+                mac,
+                reply_to: None,
+                request_for: Some(address(1)),
+                tag: None,
+                arrived_after: Default::default(),
+            }));
+    }
+    while let Some(action) = test.director.poll_action(test.now, UNIX_TIME) {
+        test.perform(action);
+    }
+
+    test.director.port_load(test.now, "eth0")
+}
+
+fn group_of(state: &mut State) -> &mut Group {
+    Arc::make_mut(state.groups.get_mut("a").unwrap())
+}
+
+/// A standby with the default priority of 100. [`PEER`] holds the group with `holder_priority`.
+fn standby(holder_priority: u8, change: fn(&mut State)) -> Fixture {
+    let mut test = master_with_peer(1);
+    let own = test.state.holder("a").unwrap().sid;
+    let peer = SessionId(own.0 + 100);
+
+    let mut session = test.state.sessions[&own].clone();
+    session.node = PEER;
+    test.state.sessions.insert(peer, session);
+
+    let group = group_of(&mut test.state);
+    let candidate = Candidate {
+        priority: holder_priority,
+        ..group.candidates[&own].clone()
+    };
+    group.candidates.insert(peer, candidate);
+    group.holder.as_mut().unwrap().sid = peer;
+    change(&mut test.state);
+
+    test.is_cut_off = true;
+    test.send(Event::Applied(
+        test.index + 1,
+        Arc::new(test.state.clone()),
+        Fixture::membership(),
+    ));
+    test
+}
+
+#[test]
+fn standby_expects_announcements_only_if_it_is_about_to_preempt() {
+    let load = |priority, change: fn(&mut State)| {
+        load_after_requests(&mut standby(priority, change), STRANGER_MAC)
+    };
+    assert_eq!(load(99, |_| {}), PortLoad::Announcements);
+    assert_eq!(load(100, |_| {}), PortLoad::Light);
+
+    let obstacles: [fn(&mut State); 3] = [
+        |state| group_of(state).pinned = Some(PEER),
+        |state| state.members.get_mut(&NODE).unwrap().drained = true,
+        |state| {
+            for candidate in group_of(state).candidates.values_mut() {
+                candidate.preempt = false;
+            }
+        },
+    ];
+    for obstacle in obstacles {
+        assert_eq!(load(99, obstacle), PortLoad::Light);
+    }
+}
+
+#[test]
+fn holder_that_probes_its_vip_is_no_client() {
+    let mut test = standby(99, |_| {});
+    assert_eq!(load_after_requests(&mut test, PEER_MAC), PortLoad::Light);
+}
+
+#[test]
+fn master_expects_announcements_until_its_second_burst() {
+    let mut test = Fixture::new(&vip("a", 1, &[1]));
+    let deadline = test.now + SECOND * 10;
+    while !test.status("a").gate_open {
+        assert!(!test.now.reached(deadline), "the VIP is not claimed");
+        run(&mut test, 1, only_peer);
+    }
+    assert_eq!(
+        load_after_requests(&mut test, STRANGER_MAC),
+        PortLoad::Announcements
+    );
+
+    run(&mut test, 6, only_peer);
+    assert_eq!(
+        load_after_requests(&mut test, STRANGER_MAC),
+        PortLoad::Light
+    );
 }
 
 #[test]

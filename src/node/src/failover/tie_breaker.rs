@@ -178,6 +178,11 @@ impl TieBreakerIo {
         }
 
         self.perform_actions(parts);
+
+        self.driver.fit_rehearsal(now, |host| {
+            let port = self.ports.get(&host)?;
+            Some(parts.director.port_load(now, &port.interface))
+        });
         self.reserve_budget(parts, now);
     }
 

@@ -2,11 +2,17 @@
 //!
 //! A switch with dynamic ARP inspection disables a port that sends more than 15 ARP packets in a
 //! second. The probes therefore share one budget, and announcements are delayed to fit in beside
-//! them. Both leave room for the kernel's replies.
+//! them.
+//!
+//! The kernel's packets count too, and cannot be delayed. Its replies are counted by the requests
+//! that cause them. Its own requests are not visible, so the limits leave room for them.
+//!
+//! First announcements and the probes of a takeover cannot wait for room. Repetitions and
+//! rehearsals therefore leave it free in advance.
 
 use super::deadline::Deadline;
 use hamesh_fencing::clock::LeaseInstant;
-use hamesh_fencing::tie_breaker;
+use hamesh_fencing::tie_breaker::{self, PortLoad};
 use std::collections::VecDeque;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -14,12 +20,19 @@ use std::time::Duration;
 /// The time over which ARP inspection counts packets.
 pub const SWITCH_PERIOD: Duration = Duration::from_secs(1);
 /// The default limit of ARP inspection.
-const SWITCH_LIMIT: usize = 15;
+pub(super) const SWITCH_LIMIT: usize = 15;
 /// The shortest pause between packets that keeps them within [`SWITCH_LIMIT`].
 const SWITCH_LIMIT_INTERVAL: Duration = interval_for(SWITCH_LIMIT);
-/// All limits apply to any span of this length. The margin covers the jitter on the way to the
-/// switch.
-const WINDOW: Duration = SWITCH_PERIOD.saturating_add(Duration::from_millis(20));
+/// The variation of the time that a packet takes to or from the switch.
+const JITTER: Duration = Duration::from_millis(20);
+/// All limits apply to any span of this length.
+const WINDOW: Duration = SWITCH_PERIOD.saturating_add(JITTER);
+/// Requests are counted in spans of this length, so that a client with one a second counts once.
+const REQUEST_SPAN: Duration = SWITCH_PERIOD.saturating_sub(JITTER);
+/// Requests are remembered for this long, so that the pause between two batches is no room.
+const REQUEST_MEMORY: Duration = WINDOW.saturating_mul(2);
+/// More requests than this within [`REQUEST_MEMORY`] exceed the switch's limit in some span.
+const MAX_REMEMBERED_REQUESTS: usize = 3 * SWITCH_LIMIT;
 
 /// The most probes while all peers reply.
 pub(super) const IDLE_PROBES: usize = 3;
@@ -37,10 +50,18 @@ const TOTAL_FOR_ANNOUNCEMENT: usize = 13;
 const TOTAL_FOR_PROBE: usize = 11;
 /// A repeated announcement waits while the port has sent this many, including its replies.
 const TOTAL_FOR_REPETITION: usize = 10;
-/// Further replies delay no packet, so that other hosts cannot starve the probes.
+/// Further replies delay no probe, so that other hosts cannot starve the probes.
 const MAX_COUNTED_REPLIES: usize = 4;
 /// Announcements are repeated only while there are fewer than this many.
 const MAX_REPETITIONS: usize = 5;
+/// The room that a rehearsal leaves for the kernel's own requests.
+pub(super) const KERNEL_REQUESTS: usize = 1;
+/// The most probes of a port that also sends [`MAX_COUNTED_REPLIES`].
+const MAX_PROBES_BESIDE_REPLIES: usize = TOTAL_FOR_PROBE - MAX_COUNTED_REPLIES;
+/// The most replies that fit in beside a rehearsal.
+const REPLIES_BESIDE_REHEARSAL: usize = SWITCH_LIMIT - MAX_PROBES_BESIDE_REPLIES - KERNEL_REQUESTS;
+/// The most replies that fit in beside a rehearsal and announcements.
+const REPLIES_BESIDE_BOTH: usize = SWITCH_LIMIT - MAX_PROBES - MAX_REPETITIONS;
 /// One probe in this many goes to the request that has waited longest, whatever its priority.
 const FAIR_TURN_PERIOD: u32 = 4;
 
@@ -158,6 +179,9 @@ pub struct PortBudget {
     sent: VecDeque<(LeaseInstant, Packet)>,
     /// The times of the kernel's latest replies in the last [`WINDOW`], newest first.
     replies: VecDeque<LeaseInstant>,
+    /// The times of the latest requests that this host has answered, or would answer as the
+    /// holder. Those of the last [`REQUEST_MEMORY`], newest first.
+    requests: VecDeque<LeaseInstant>,
     /// The bursts of announcements that began in the last [`WINDOW`], newest first.
     bursts: VecDeque<(LeaseInstant, Burst)>,
     /// Counts the calls of [`Self::select`] that have selected a probe.
@@ -185,7 +209,7 @@ impl PortBudget {
                 .later(self.end_of_spacing()),
             Packet::Announcement => self.total_below(TOTAL_FOR_ANNOUNCEMENT),
             Packet::Repetition => self
-                .below(MAX_REPETITIONS, |sent| !sent.is_probe())
+                .below(self.repetition_limit(), |sent| !sent.is_probe())
                 .later(self.total_below(TOTAL_FOR_REPETITION - replies)),
         }
     }
@@ -195,7 +219,7 @@ impl PortBudget {
     /// # Errors
     /// Returns [`Self::ready_at`] and records nothing if the packet must wait.
     pub fn spend(&mut self, now: LeaseInstant, packet: Packet) -> Result<(), LeaseInstant> {
-        self.replies.retain(|time| now.since(*time) < WINDOW);
+        self.forget_replies(now);
         let ready_at = self.ready_at(packet);
         if !now.reached(ready_at) {
             return Err(ready_at);
@@ -211,6 +235,32 @@ impl PortBudget {
         self.replies.truncate(SWITCH_LIMIT);
         self.replies.retain(|time| now.since(*time) < WINDOW);
         self.replies.push_front(now);
+        self.record_request(now);
+    }
+
+    /// Records a client's request for a VIP of another director. The replies to such requests
+    /// begin together with the first announcement, too late to make room for them.
+    pub fn record_request(&mut self, now: LeaseInstant) {
+        self.requests.truncate(MAX_REMEMBERED_REQUESTS);
+        self.requests.push_front(now);
+    }
+
+    /// Rates the room for a rehearsal. `expects_announcements` is only called if that matters.
+    pub fn load(
+        &mut self,
+        now: LeaseInstant,
+        expects_announcements: impl FnOnce() -> bool,
+    ) -> PortLoad {
+        self.forget_replies(now);
+        let replies = self.expected_replies();
+
+        if replies > REPLIES_BESIDE_BOTH && expects_announcements() {
+            PortLoad::Announcements
+        } else if replies > REPLIES_BESIDE_REHEARSAL {
+            PortLoad::Replies
+        } else {
+            PortLoad::Light
+        }
     }
 
     /// Returns the one of `requests` whose probe is to be sent now, and records that probe.
@@ -257,6 +307,38 @@ impl PortBudget {
         }
 
         self.replies.len().min(MAX_COUNTED_REPLIES)
+    }
+
+    /// The most requests in any recent second. As in [`Self::counted_replies`], none count if they
+    /// alone exceed the limit.
+    fn expected_replies(&self) -> usize {
+        let count_back_from = |(index, last): (usize, &LeaseInstant)| {
+            let is_in_span = |time: &LeaseInstant| last.since(*time) < REQUEST_SPAN;
+            self.requests.partition_point(is_in_span) - index
+        };
+        let counts = self.requests.iter().enumerate().map(count_back_from);
+        let peak = counts.max().unwrap_or(0);
+
+        if peak > SWITCH_LIMIT { 0 } else { peak }
+    }
+
+    fn forget_replies(&mut self, now: LeaseInstant) {
+        self.replies.retain(|time| now.since(*time) < WINDOW);
+        self.requests
+            .retain(|time| now.since(*time) < REQUEST_MEMORY);
+    }
+
+    /// Announcements are repeated only while there are fewer than this many. At least one a window
+    /// is allowed, so that every burst ends.
+    fn repetition_limit(&self) -> usize {
+        // The peer can be lost at any time, and the tie-breaker then needs its full share.
+        let probes = match self.tie_breaker {
+            TieBreakerShare::None => self.probe_limit(),
+            TieBreakerShare::Idle | TieBreakerShare::Full => MAX_PROBES,
+        };
+
+        let room = TOTAL_FOR_ANNOUNCEMENT.saturating_sub(probes + self.expected_replies());
+        room.clamp(1, MAX_REPETITIONS)
     }
 
     fn probe_limit(&self) -> usize {
@@ -421,6 +503,61 @@ mod tests {
 
         assert!(peak_beside(5) <= 7);
         assert!(peak_beside(100) >= 10);
+    }
+
+    /// A port on which `clients` have sent their requests together, at 0 ms and at 1,000 ms.
+    fn with_clients(tie_breaker: TieBreakerShare, clients: usize) -> PortBudget {
+        let mut budget = budget(tie_breaker, false);
+        for ms in [0, 1000] {
+            for _ in 0..clients {
+                budget.record_request(at(ms));
+            }
+        }
+        budget
+    }
+
+    #[test]
+    fn repetitions_leave_room_for_expected_replies_and_a_takeover() {
+        for (share, clients, expected) in [
+            (TieBreakerShare::None, 0, 5),
+            (TieBreakerShare::None, 8, 2),
+            (TieBreakerShare::Idle, 0, 5),
+            (TieBreakerShare::Idle, 3, 2),
+            (TieBreakerShare::Idle, 15, 1),
+            (TieBreakerShare::Idle, 16, 5),
+        ] {
+            let mut budget = with_clients(share, clients);
+            let sent = saturate(&mut budget, &[Repetition], [1000, 2000]);
+            assert_eq!(sent.len(), expected, "{share:?}, {clients} clients");
+        }
+    }
+
+    #[test]
+    fn load_depends_on_the_requests_of_the_last_two_seconds() {
+        for (clients, ms, expects_announcements, expected) in [
+            (2, 1000, true, PortLoad::Light),
+            (3, 1000, true, PortLoad::Announcements),
+            (7, 1000, false, PortLoad::Light),
+            (8, 1000, false, PortLoad::Replies),
+            (8, 3000, false, PortLoad::Replies),
+            (8, 3100, true, PortLoad::Light),
+            (16, 1000, true, PortLoad::Light),
+        ] {
+            let mut budget = with_clients(TieBreakerShare::Idle, clients);
+            let load = budget.load(at(ms), || expects_announcements);
+            assert_eq!(load, expected, "{clients} clients at {ms} ms");
+        }
+    }
+
+    #[test]
+    fn requests_for_another_director_delay_no_probe() {
+        let probes_beside = |clients| {
+            let mut budget = with_clients(TieBreakerShare::Idle, clients);
+            budget.is_extended = true;
+            saturate(&mut budget, &[Probe], [1000, 3000])
+        };
+
+        assert_eq!(probes_beside(10), probes_beside(0));
     }
 
     #[test]

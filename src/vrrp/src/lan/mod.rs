@@ -50,7 +50,8 @@
 //! probes and announcements of all VLANs on a port therefore share one [`budget`]. It allows three
 //! probes a second, and eight while a peer is missing or a search or rehearsal runs. Up to five of
 //! those are reserved for the tie-breaker. The probes for a suspected failure precede the routine
-//! ones, whose [`deadline`] lets them share a wake-up.
+//! ones, whose [`deadline`] lets them share a wake-up. Repeated announcements and rehearsals wait
+//! while the replies to clients, or the announcements of a failback, need the room.
 //!
 //! [`LanReachability`]: hamesh_fencing::placement::LanReachability
 
@@ -60,3 +61,6 @@ pub mod conflict;
 pub mod deadline;
 pub mod proxy;
 pub mod reachability;
+
+#[cfg(test)]
+mod tests;

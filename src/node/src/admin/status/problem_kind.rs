@@ -801,7 +801,10 @@ impl ProblemKind {
                 if *is_ready { ", or power it off" } else { "" }
             ),
             Self::TieBreakerDefect { defect, .. } => defect_advice(*defect),
-            Self::TieBreakerUntested(_) => "That takes a few seconds",
+            Self::TieBreakerUntested(address) => &format!(
+                "That takes a few seconds, unless clients send many ARP or NDP requests. If the \
+                 switch has no limit for those, `hamesh pair tie-breaker {address}` tests it now"
+            ),
             Self::TieBreakerRisk { .. } => "A witness or power fencing has no such risk",
             Self::OutdatedArpEntry(node) => &format!(
                 "Clients that use its answer cannot reach the VIP. Remove that entry from the \
