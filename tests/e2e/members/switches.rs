@@ -6,12 +6,12 @@ use crate::testbed::{LB1, LB2, ensure_contains, ensure_fails, ip};
 use anyhow::{Result, ensure};
 use hamesh_lab::frame::{FrameFilter, NeighbourKind};
 use hamesh_lab::host::Host;
-use hamesh_lab::neighbours::{NeighbourFeatures, SentPacket, peak_rate};
+use hamesh_lab::neighbours::{ArpRequester, NeighbourFeatures, SentPacket, peak_rate};
 use hamesh_lab::switch::{Impairment, Switch};
 use hamesh_lab::topology::router_addresses;
 use hamesh_lab::variant::VrrpVariant;
 use hamesh_lab::wait::wait_for;
-use hamesh_lab::{LAN_NIC, PREFIX};
+use hamesh_lab::{LAN_NIC, PREFIX, VIP};
 use std::net::Ipv4Addr;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -48,6 +48,18 @@ pub(super) fn cases() -> Vec<TestCase> {
             IPV6,
             2,
             stays_within_the_limit,
+        ),
+        case(
+            "failback_of_one_address_stays_within_the_limit_beside_five_clients",
+            IPV4,
+            1,
+            |pair| failback_stays_within_the_limit(pair, 5),
+        ),
+        case(
+            "failback_of_two_addresses_stays_within_the_limit_beside_three_clients",
+            IPV4,
+            2,
+            |pair| failback_stays_within_the_limit(pair, 3),
         ),
         case(
             "answering_switch_has_one_owner_and_a_failover",
@@ -181,6 +193,56 @@ fn ensure_within_the_limit(pair: &Pair, holder: usize, start: Instant) -> Result
     println!("at most {probes} probes and {total} packets in a second");
     ensure!(probes <= 8 && total <= SWITCH_LIMIT, "{packets:#?}");
     Ok(())
+}
+
+/// Switches lb1 off and on, while `clients` each send a request for the VIP once a second.
+fn failback_stays_within_the_limit(pair: &mut Pair, clients: u32) -> Result<()> {
+    const FAILBACKS: usize = 3;
+    const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 15);
+
+    add_static_neighbours(pair)?;
+    let _requester = ArpRequester::start(&pair.bed.topology.peer, GATEWAY, VIP, clients)?;
+
+    for _ in 0..FAILBACKS {
+        let port = pair.bed.topology.directors[LB1].lan;
+        pair.bed.topology.lan.set_plugged(port, false);
+        pair.cut_power(LB1)?;
+        pair.wait_serving(LB2)?;
+
+        let start = Instant::now();
+        set_other_requests(pair, false);
+        pair.bed.topology.lan.set_plugged(port, true);
+        pair.bed.cluster.start(LB1, &[])?;
+
+        // The status is OK only after a rehearsal.
+        wait_for("the failback and a rehearsal", || {
+            let status = pair.bed.status_json(LB1)?;
+            ensure!(status["vips"][0]["holder"] == "lb1", "{status}");
+            ensure_contains(&pair.bed.cluster.status_text(LB1, &[])?, &[": OK"])
+        })?;
+
+        let packets = sent_by(pair, LB1, start);
+        let is_for_client = |sent: &&SentPacket| {
+            sent.packet.kind == NeighbourKind::Reply && sent.packet.sender == VIP
+        };
+        let replies = peak_rate(packets.iter().filter(is_for_client));
+        let total = peak_rate(&packets);
+        println!("at most {replies} replies to clients and {total} packets in a second");
+        ensure!(replies > 1 && total <= SWITCH_LIMIT, "{packets:#?}");
+
+        set_other_requests(pair, true);
+        pair.wait_protected()?;
+    }
+    Ok(())
+}
+
+/// Stops or resumes the requests of the observer and of the lab's own clients.
+fn set_other_requests(pair: &Pair, is_enabled: bool) {
+    let topology = &pair.bed.topology;
+    topology.observer.set_paused(!is_enabled);
+    for (_, port) in &topology.clients {
+        topology.lan.set_plugged(*port, is_enabled);
+    }
 }
 
 fn answering_switch(pair: &mut Pair) -> Result<()> {

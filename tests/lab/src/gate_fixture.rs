@@ -295,7 +295,7 @@ impl Drop for GateFixture {
 }
 
 /// Returns the client's packet socket and MAC address.
-fn client_socket(vip: IpAddr) -> Result<(Socket, Mac)> {
+pub(crate) fn client_socket(vip: IpAddr) -> Result<(Socket, Mac)> {
     const ETH_P_ARP: u16 = 0x0806;
     const ETH_P_IPV6: u16 = 0x86dd;
     let protocol = if vip.is_ipv4() { ETH_P_ARP } else { ETH_P_IPV6 };

@@ -1,9 +1,14 @@
 //! The ways in which switches interfere with ARP and neighbour discovery.
 
+use super::client::Worker;
 use super::frame::{self, Mac, NeighbourKind, NeighbourPacket};
+use super::gate_fixture::client_socket;
+use super::host::Host;
 use super::switch::Port;
+use anyhow::Result;
 use std::collections::HashMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
+use std::thread;
 use std::time::{Duration, Instant};
 
 /// The MAC address with which the proxy replies.
@@ -42,6 +47,28 @@ pub fn peak_rate<'a>(packets: impl IntoIterator<Item = &'a SentPacket>) -> usize
         times[index..].partition_point(|time| *time - *start < SECOND)
     };
     times.iter().enumerate().map(count_from).max().unwrap_or(0)
+}
+
+/// Broadcasts ARP requests at a steady rate, until it is dropped.
+#[derive(Debug)]
+pub struct ArpRequester(#[expect(dead_code, reason = "held for its drop")] Worker);
+
+impl ArpRequester {
+    /// Sends at most `rate` requests a second for `target`, from the address `source` of `host`.
+    ///
+    /// # Errors
+    /// The socket cannot be opened.
+    pub fn start(host: &Host, source: Ipv4Addr, target: Ipv4Addr, rate: u32) -> Result<Self> {
+        let (socket, mac) = host.netns().run(|| client_socket(target.into()))?;
+        let request = frame::arp_request(mac, source, target);
+
+        let worker = Worker::repeat(host, move || {
+            // After an error the test finds too few replies.
+            socket.send(&request).ok();
+            thread::sleep(SECOND / rate);
+        })?;
+        Ok(Self(worker))
+    }
 }
 
 /// The switch's reaction to a frame.

@@ -90,6 +90,7 @@ struct History {
     adverts: Vec<Advert>,
     announcements: Vec<(Instant, usize)>,
     lateness: Lateness,
+    is_paused: bool,
 }
 
 /// A handle for querying the recorded history.
@@ -120,6 +121,7 @@ pub fn observer(vip: IpAddr, interval: Duration) -> (Observer, Box<dyn Tap>) {
         adverts: Vec::new(),
         announcements: Vec::new(),
         lateness: Lateness::default(),
+        is_paused: false,
     };
     let history = Arc::new(Mutex::new(history));
     (
@@ -218,6 +220,10 @@ impl Tap for Prober {
             due + self.interval
         };
         let mut history = lock(&self.history);
+        if history.is_paused {
+            return None;
+        }
+
         let number = history.probe + 1;
         history.probe = number;
         history.lateness.record(due, now, self.interval);
@@ -313,6 +319,11 @@ impl History {
 }
 
 impl Observer {
+    /// Stops or resumes the probes. Their rate shows a director that its switch has no ARP limit.
+    pub fn set_paused(&self, is_paused: bool) {
+        lock(&self.0).is_paused = is_paused;
+    }
+
     /// The names of the hosts on the LAN, indexed by [`OwnershipSpan::host`].
     #[must_use]
     pub fn hosts(&self) -> Vec<String> {
