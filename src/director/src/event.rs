@@ -34,7 +34,7 @@ pub struct LanId {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PortId(pub u32);
 
-/// The port below each configured interface, by the interface's name.
+/// The switch port below each configured interface, by the interface's name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PortMap(pub BTreeMap<String, PortId>);
 

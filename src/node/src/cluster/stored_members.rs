@@ -57,7 +57,7 @@ fn add_uncommitted_starts(members: &mut BTreeMap<NodeId, Peer>, store: &Store) {
     }
 }
 
-/// Returns the keys in the whole log that replace those of `state`, by the key that each replaces.
+/// Maps each key of `state` that the whole log replaces to its successor.
 ///
 /// The stored commit index lags behind. A node uses its new key before it proposes that, so even an
 /// entry that is never committed shows that the old key is obsolete.
