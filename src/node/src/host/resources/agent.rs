@@ -28,10 +28,8 @@ pub enum AgentFlaw {
 
 /// Returns the most serious flaw of `agent` on this host. Starts no resource, but blocks.
 pub fn find_flaw(agent: &Agent) -> Option<AgentFlaw> {
-    for command in agent.commands() {
-        if let Err(error) = process::check_runnable(command) {
-            return Some(AgentFlaw::Unusable(error.to_string()));
-        }
+    if let Some(error) = find_start_error(agent) {
+        return Some(AgentFlaw::Unusable(error));
     }
 
     match &agent.kind {
@@ -41,13 +39,24 @@ pub fn find_flaw(agent: &Agent) -> Option<AgentFlaw> {
     }
 }
 
+/// Returns why `agent` cannot start on this host. Unlike [`find_flaw`], this reads no agent's source.
+pub fn find_start_error(agent: &Agent) -> Option<String> {
+    for command in agent.commands() {
+        if let Err(error) = process::check_runnable(command) {
+            return Some(error.to_string());
+        }
+    }
+
+    let AgentKind::Unit(unit) = &agent.kind else {
+        return None;
+    };
+    UnitProperties::parse(&show_unit(agent)?).load_error(unit)
+}
+
 /// Queries systemd about `unit`. Returns `None` if systemd does not answer.
 fn find_unit_flaw(agent: &Agent, unit: &str) -> Option<AgentFlaw> {
     let output = show_unit(agent)?;
     let properties = UnitProperties::parse(&output);
-    if let Some(error) = properties.load_error(unit) {
-        return Some(AgentFlaw::Unusable(error));
-    }
     if !properties.description().is_enabled {
         return None;
     }

@@ -33,7 +33,7 @@ mod task;
 mod tests;
 mod unit;
 
-pub use agent::{AgentFlaw, find_flaw, find_ocf_flaw};
+pub use agent::{AgentFlaw, find_flaw, find_ocf_flaw, find_start_error};
 pub use client::{follow_resources, stop_changed_resources, stop_resources};
 pub use peers::{serve_peers, stop_before_move, survey_peers};
 pub use resource::FAILURE_THRESHOLD;

@@ -13,7 +13,7 @@ use crate::host::privsep::{
     Connection, EditedFile, HeartbeatReader, Listener, LoadReply, MAX_REQUEST_BYTES, NotAllowed,
     PrivilegedTests, ReloadStep, ReportReader, Request, Startup,
 };
-use crate::host::resources::{AgentFlaw, find_flaw};
+use crate::host::resources::find_start_error;
 use futures_util::future::join_all;
 use hamesh_balancer::ServiceChange;
 use hamesh_config::{Config, ConfigSnapshot, trusted_path};
@@ -503,7 +503,7 @@ fn find_resource_faults(running: &Config, new: &Config) -> BTreeMap<String, Stri
         let old = running.local_instance(name);
         for resource in &instance.resources {
             let is_new = old.is_none_or(|old| !old.resources.contains(resource));
-            if is_new && let Some(AgentFlaw::Unusable(error)) = find_flaw(&resource.agent) {
+            if is_new && let Some(error) = find_start_error(&resource.agent) {
                 let fault = format!("resource {} cannot start: {error}", resource.name);
                 faults.insert(name.clone(), fault);
             }
