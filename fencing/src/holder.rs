@@ -448,9 +448,14 @@ impl Holder {
         })
     }
 
-    /// Whether `sid` has no claim on `group`, and the state has no reason to refuse it one.
+    /// Whether `sid` has no usable grant of `group`, and the state has no reason to refuse it one.
     fn could_be_granted(&self, group: &str, sid: SessionId) -> bool {
-        if self.claims.has_claim(group) {
+        // A grant may still wait for one of the concurrent claims to end.
+        let is_holder = self
+            .state
+            .holder(group)
+            .is_some_and(|grant| grant.sid == sid);
+        if self.claims.has_claim(group) || (is_holder && !self.claims.is_leaving(group)) {
             return false;
         }
 

@@ -670,13 +670,16 @@ impl TieBreaker {
     pub fn on_beacon(&mut self, now: LeaseInstant, peer: Beacon) {
         self.expire(now);
 
-        if peer.has_mandate && peer.fitness >= Fitness::Ready {
+        let is_serving = peer.has_mandate && peer.fitness >= Fitness::Ready;
+        if is_serving {
             self.peer_serving_at = Some(now);
         }
 
-        // Two directors that take over in turn would each restart the other's wait.
+        // Two directors that take over in turn would each interrupt the other.
         let own = self.own_beacon(now);
-        if peer.fitness == Fitness::Overdue && own.is_none_or(|own| own < peer) {
+        let is_first = peer.fitness == Fitness::Overdue && own.is_none_or(|own| own < peer);
+        let has_taken_over = is_serving && own.is_some_and(|own| own.epoch != peer.epoch);
+        if is_first || has_taken_over {
             self.stalled_since = None;
         }
 

@@ -632,6 +632,8 @@ fn many_grants_are_claimed_in_batches_with_one_record_each() {
         fixture.deliver_state(at(30)),
         BTreeSet::from([(web(), held)]),
     );
+    assert!(!fixture.holder.awaits_grant(at(30)));
+
     for _ in 0..names.len().div_ceil(MAX_CONCURRENT_CLAIMS) {
         actions.retain(|action| !matches!(action, Action::SendClaimed(..)));
         let Some((Action::WriteRecord(Some(record)), claims)) = actions.split_first() else {

@@ -536,6 +536,22 @@ fn voter_gives_way_at_once_to_the_peer_that_is_overdue_first() {
 }
 
 #[test]
+fn voter_with_a_stalled_advance_does_not_depose_a_peer_that_has_taken_over() {
+    let mut voter = Director::booted(ready(first_log(SoleVoter)));
+    voter.run(2, |machine, now| pong(machine, now, false));
+
+    let serving = Beacon {
+        has_mandate: true,
+        epoch: 2,
+        ..WAITING_PEER
+    };
+    for _ in 0..LONG * 2 {
+        voter.run_beside(1, serving);
+        assert!(voter.beacon.is_none_or(|own| own < serving));
+    }
+}
+
+#[test]
 fn peer_is_not_ignored_after_a_failed_rehearsal() {
     let mut standby = Director::connected(requesting(NonVoter, Service::Standby));
     let failure = Some(Err(Defect::BeaconsLost));
