@@ -1,4 +1,4 @@
-//! Makes a committed change known to each director that later starts without a leader.
+//! Makes a committed change known to a director of a pair that later starts without a leader.
 //!
 //! A starting node applies its log only up to its stored commit index, which lags behind so that
 //! failovers need no flush for it. Before an operator receives the confirmation of a change, the
@@ -9,7 +9,7 @@ use super::handle::ClusterHandle;
 use super::rpc::{self, GetMembers, StoreCommitIndex};
 use futures_util::future::join_all;
 use hamesh_mesh::transport::HandlerError;
-use hamesh_state::command::{NodeId, Role};
+use hamesh_state::command::NodeId;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -20,19 +20,20 @@ const STORE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the leader may take to report its last applied entry.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Makes all directors store the changes that are committed now. Returns the directors that have
-/// not confirmed that.
+/// Makes both directors of a pair store the changes that are committed now. Returns those that have
+/// not confirmed that. In a larger cluster, no node serves without a leader.
 pub async fn store_on_directors(cluster: &ClusterHandle) -> BTreeSet<NodeId> {
-    let index = find_commit_index(cluster).await;
     let state = cluster.state();
+    if !state.is_pair() {
+        return BTreeSet::new();
+    }
 
+    let index = find_commit_index(cluster).await;
     let members = state.members.keys().copied();
-    let requests = members
-        .filter(|node| state.has_role(*node, Role::Director))
-        .map(|node| async move {
-            let stored = timeout(STORE_TIMEOUT, store_on(cluster, node, index)).await;
-            (!matches!(stored, Ok(Ok(())))).then_some(node)
-        });
+    let requests = members.map(|node| async move {
+        let stored = timeout(STORE_TIMEOUT, store_on(cluster, node, index)).await;
+        (!matches!(stored, Ok(Ok(())))).then_some(node)
+    });
     join_all(requests).await.into_iter().flatten().collect()
 }
 

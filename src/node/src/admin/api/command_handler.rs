@@ -287,9 +287,6 @@ impl CommandHandler {
     async fn store_change(&self) -> String {
         let unconfirmed = store_on_directors(&self.cluster).await;
         let state = self.cluster.state();
-        if !state.is_pair() {
-            return String::new();
-        }
 
         let notes = unconfirmed.into_iter().map(|node| {
             let name = state.node_name(node);
