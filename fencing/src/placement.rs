@@ -8,7 +8,8 @@
 //! [`hamesh_state::state::State::ineligible_reason`], so callers skip those that may not.
 
 use hamesh_state::cause::ReleaseCause;
-use hamesh_state::command::NodeId;
+use hamesh_state::command::{NodeId, SessionId};
+use hamesh_state::state::{Group, State};
 use serde::{Deserialize, Serialize};
 use std::cmp::{Ordering, Reverse};
 
@@ -70,6 +71,26 @@ pub struct Director<Id> {
     pub is_held_down: bool,
     /// The director's latest report, if there is one.
     pub reachability: Option<LanReachability>,
+}
+
+impl Director<SessionId> {
+    /// Describes the session `sid` as `state` knows it: without a hold-down or a LAN report. `None`
+    /// if the session has ended.
+    pub fn of_session(state: &State, group: &Group, sid: SessionId) -> Option<Self> {
+        let node = state.session_node(sid)?;
+        let candidate = group.candidates.get(&sid);
+
+        Some(Self {
+            id: sid,
+            node,
+            priority: candidate.map(|candidate| candidate.priority),
+            preempt: candidate.is_some_and(|candidate| candidate.preempt),
+            is_pinned: group.pinned == Some(node),
+            is_drained: state.is_drained(node),
+            is_held_down: false,
+            reachability: None,
+        })
+    }
 }
 
 /// Whether the reports of [`LanReachability`] may displace the holder.

@@ -158,21 +158,14 @@ impl Candidates<'_, '_> {
 
     /// Describes the session `sid` for the placement rule, apart from its hold-down.
     fn director(&self, group: &Group, sid: SessionId) -> Option<Director<SessionId>> {
-        let node = self.state.session_node(sid)?;
-        let candidate = group.candidates.get(&sid);
+        let director = Director::of_session(self.state, group, sid)?;
+        let report = self
+            .lan_reports
+            .and_then(|reports| reports.get(&director.node));
 
         Some(Director {
-            id: sid,
-            node,
-            priority: candidate.map(|candidate| candidate.priority),
-            preempt: candidate.is_some_and(|candidate| candidate.preempt),
-            is_pinned: group.pinned == Some(node),
-            is_drained: self.state.is_drained(node),
-            is_held_down: false,
-            reachability: self
-                .lan_reports
-                .and_then(|reports| reports.get(&node))
-                .copied(),
+            reachability: report.copied(),
+            ..director
         })
     }
 

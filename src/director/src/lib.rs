@@ -432,7 +432,9 @@ impl Director {
     pub fn port_load(&mut self, now: LeaseInstant, interface: &str) -> PortLoad {
         self.probes.load(now, interface, || {
             let mut instances = self.instances.iter();
-            instances.any(|instance| expects_announcements(instance, &self.cluster, self.node))
+            instances.any(|instance| {
+                expects_announcements(now, instance, &self.peers, &self.cluster, self.node)
+            })
         })
     }
 

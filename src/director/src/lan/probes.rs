@@ -12,6 +12,7 @@ use crate::instance::Instance;
 use crate::instances::Instances;
 use crate::links::Links;
 use hamesh_fencing::clock::LeaseInstant;
+use hamesh_fencing::placement::{self, LanFailover, LanReachability, Reason};
 use hamesh_fencing::tie_breaker::PortLoad;
 use hamesh_state::command::NodeId;
 use hamesh_state::state::State;
@@ -269,7 +270,13 @@ impl ProbeScheduler {
 }
 
 /// Whether `instance` is about to announce its VIPs on `node`, other than in a periodic refresh.
-pub(crate) fn expects_announcements(instance: &Instance, state: &State, node: NodeId) -> bool {
+pub(crate) fn expects_announcements(
+    now: LeaseInstant,
+    instance: &Instance,
+    peers: &Peers,
+    state: &State,
+    node: NodeId,
+) -> bool {
     if !instance.config().uses_vrrp() {
         return false;
     }
@@ -277,24 +284,33 @@ pub(crate) fn expects_announcements(instance: &Instance, state: &State, node: No
     if let router::State::Master(schedule) = instance.router().state() {
         schedule.has_pending_burst()
     } else {
-        is_about_to_preempt(state, instance.group(), node)
+        let reachability = peers.reachability(now, instance, state);
+        is_about_to_receive(state, instance.group(), node, reachability)
     }
 }
 
-/// Whether the leader is going to transfer `group` to `node` for its priority. The leader waits for
-/// a second first, in which the probes of a rehearsal leave the switch's count.
-fn is_about_to_preempt(state: &State, group: &str, node: NodeId) -> bool {
+/// Whether the leader is going to transfer `group` to `node`, at once or after a hold-down. Before
+/// a preemption it waits for a second, in which the probes of a rehearsal leave the switch's count.
+fn is_about_to_receive(
+    state: &State,
+    group: &str,
+    node: NodeId,
+    reachability: LanReachability,
+) -> bool {
     if let Some(entry) = state.groups.get(group)
         && let Some(grant) = &entry.holder
-        && let Some(holder) = entry.candidates.get(&grant.sid)
-        && let Some(session) = state.candidate_on(group, node)
-        && let Some(own) = entry.candidates.get(&session)
+        && let Some(sid) = state.candidate_on(group, node)
+        && sid != grant.sid
+        && let Some(candidate) = entry.candidates.get(&sid)
+        && let Some(holder) = placement::Director::of_session(state, entry, grant.sid)
+        && let Some(mut own) = placement::Director::of_session(state, entry, sid)
     {
-        let is_pinned_to_holder = entry.pinned == state.holder_node(group);
-        return own.preempt
-            && own.priority > holder.priority
-            && !is_pinned_to_holder
-            && !state.is_drained(node);
+        own.reachability = Some(reachability);
+        let ranking = placement::rank(Some(&holder), vec![own], LanFailover::Suspended);
+
+        return matches!(ranking[0].reason, Reason::Displaces(_))
+            && entry.may_move_to(candidate)
+            && state.ineligible_reason(group, sid).is_none();
     }
 
     false

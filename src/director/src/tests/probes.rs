@@ -208,6 +208,7 @@ fn standby(holder_priority: u8, change: fn(&mut State)) -> Fixture {
         Arc::new(test.state.clone()),
         Fixture::membership(),
     ));
+    run(&mut test, 2, only_peer);
     test
 }
 
@@ -219,7 +220,7 @@ fn standby_expects_announcements_only_if_it_is_about_to_preempt() {
     assert_eq!(load(99, |_| {}), PortLoad::Announcements);
     assert_eq!(load(100, |_| {}), PortLoad::Light);
 
-    let obstacles: [fn(&mut State); 3] = [
+    let obstacles: [fn(&mut State); 4] = [
         |state| group_of(state).pinned = Some(PEER),
         |state| state.members.get_mut(&NODE).unwrap().drained = true,
         |state| {
@@ -227,10 +228,24 @@ fn standby_expects_announcements_only_if_it_is_about_to_preempt() {
                 candidate.preempt = false;
             }
         },
+        |state| {
+            let grant = group_of(state).holder.as_mut().unwrap();
+            grant.definition.addresses.push(address(2));
+        },
     ];
     for obstacle in obstacles {
         assert_eq!(load(99, obstacle), PortLoad::Light);
     }
+}
+
+#[test]
+fn standby_that_does_not_reach_the_holder_expects_no_announcements() {
+    let mut test = standby(99, |_| {});
+    run(&mut test, 5, |_| Vec::new());
+    assert_eq!(
+        load_after_requests(&mut test, STRANGER_MAC),
+        PortLoad::Light
+    );
 }
 
 #[test]
