@@ -109,14 +109,19 @@ impl Daemon {
         Ok(daemon)
     }
 
-    /// Joins and starts two more nodes, and waits until all three vote.
+    /// Joins and starts two more nodes, and waits until any two of the three are a quorum.
     pub fn admit(&self, director: &mut Self, witness: &mut Self) -> Result<()> {
         self.wait_status("a quorum", |status| status.cluster.quorum)?;
         self.join(director, "director")?;
         self.join(witness, "witness")?;
-        self.wait_status("three voters", |status| {
-            status.nodes.iter().filter(|node| node.voter).count() == 3
-        })
+
+        // A joint membership has three voters too, but still needs this node for a quorum.
+        for daemon in [self, director, witness] {
+            daemon.wait_status("a voter to spare", |status| {
+                status.cluster.failure_margin == Some(1)
+            })?;
+        }
+        Ok(())
     }
 
     /// Joins `daemon` to this node's cluster, and starts it.

@@ -22,6 +22,8 @@ pub struct Status {
 pub struct ClusterStatus {
     /// Whether the node reaches a quorum.
     pub quorum: bool,
+    /// How many more voters can fail. `None` if too few are in service already.
+    pub failure_margin: Option<usize>,
     /// The Raft leader's name.
     pub leader: Option<String>,
     /// The index of the last log entry that the node has applied.
