@@ -10,6 +10,7 @@
 
 use super::cluster_setup::Cluster;
 use crate::cluster::history::{EventKind, History, NewEvent, Severity};
+use crate::cluster::registration::PROPOSAL_TIMEOUT;
 use crate::failover::Failover;
 use anyhow::{Context, Result};
 use hamesh_fencing::pair::{EpochChange, Takeover, TakeoverCause, may_end_deferral};
@@ -22,7 +23,6 @@ use std::time::Duration;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
-const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// The event code of a takeover with the tie-breaker.
 const PEER_SILENT: &str = "peer_silent";
