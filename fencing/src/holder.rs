@@ -426,8 +426,8 @@ impl Holder {
         self.claims.is_leaving(group)
     }
 
-    /// Whether the session serves a group. Without one, it counts as interrupted while the Release
-    /// after a FAULT or a failed claim is pending.
+    /// Whether the session serves a group. [`Service::Interrupted`] lasts from a FAULT or a failed
+    /// claim until the log has recorded the release.
     pub fn service(&self) -> Service {
         if !self.claims.are_all_closed() {
             Service::Serving

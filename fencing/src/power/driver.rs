@@ -101,7 +101,8 @@ struct Active {
 }
 
 impl Driver {
-    /// Continues from the `stored` record, in the log that is known to have reached `followed_epoch`.
+    /// Creates the driver of `node`. `stored` is the record that it has loaded, and `followed_epoch`
+    /// the latest epoch that its log is known to have reached.
     pub fn new(node: NodeId, followed_epoch: ClusterEpoch, stored: Option<Record>) -> Self {
         Self {
             node,

@@ -385,7 +385,7 @@ impl Driver {
     }
 }
 
-/// The LAN.
+/// The beacons and replies that arrive on the LAN.
 impl Driver {
     /// Whether `tag` is a beacon of this cluster, or of one of its rehearsals.
     pub fn is_own_cluster(&self, tag: [u8; 6]) -> bool {

@@ -32,7 +32,7 @@ const OBSERVATION_TIME: Duration = Duration::from_secs(3);
 /// Outlasts any incident.
 const FOR_GOOD: Duration = Duration::from_secs(600);
 
-/// What happens to the victim.
+/// The failure or command that the affected director, the victim, undergoes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Incident {
     PowerLoss,

@@ -282,8 +282,8 @@ impl CommandHandler {
         }
     }
 
-    /// Makes the directors store a committed change. Returns a note for each director of a pair
-    /// that has not, because it could serve alone without the change.
+    /// Makes a pair's directors store a committed change. Returns a note for each director that has
+    /// not, because it could serve alone without the change.
     async fn store_change(&self) -> String {
         let unconfirmed = store_on_directors(&self.cluster).await;
         let state = self.cluster.state();
