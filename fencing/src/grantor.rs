@@ -711,7 +711,7 @@ impl Grantor {
 
     /// The candidacy of `sid` with a new `priority`, unless the applied state already has that.
     fn redeclare(&self, sid: SessionId, group: GroupName, priority: u8) -> Option<Declaration> {
-        let old = self.state.groups.get(&group)?.candidates.get(&sid)?;
+        let old = self.state.candidate(&group, sid)?;
         if old.priority == priority {
             return None;
         }

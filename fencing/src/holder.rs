@@ -459,8 +459,7 @@ impl Holder {
             return false;
         }
 
-        let candidates = self.state.groups.get(group).map(|it| &it.candidates);
-        let is_declared = candidates.is_some_and(|candidates| candidates.contains_key(&sid));
+        let is_declared = self.state.candidate(group, sid).is_some();
         !is_declared || self.state.ineligible_reason(group, sid).is_none()
     }
 
@@ -1093,11 +1092,7 @@ impl Holder {
         let mut declarations = Vec::new();
         let mut withdrawals = Vec::new();
         for (group, candidacy) in &mut self.candidacies {
-            let declared = self
-                .state
-                .groups
-                .get(group)
-                .and_then(|group| group.candidates.get(&sid));
+            let declared = self.state.candidate(group, sid);
 
             // The candidacy must be declared again when the backoff of preemption ends.
             let is_wanted = candidacy.is_wanted();

@@ -195,8 +195,7 @@ impl Candidates<'_, '_> {
 
     /// Whether `sid` defines the group exactly as the holder does, which an heir must.
     fn has_definition_of(&self, holder: &Grant, sid: SessionId) -> bool {
-        let group = self.state.groups.get(self.group);
-        let candidate = group.and_then(|group| group.candidates.get(&sid));
+        let candidate = self.state.candidate(self.group, sid);
         candidate.is_some_and(|candidate| candidate.definition == holder.definition)
     }
 }

@@ -147,7 +147,7 @@ impl Claim {
             }),
             Step::Held => {
                 let priority = candidacies.get(group)?.candidate.priority;
-                let applied = state.groups.get(group)?.candidates.get(&sid)?.priority;
+                let applied = state.candidate(group, sid)?.priority;
                 let has_changed = priority != applied;
                 has_changed.then_some(GrantChange::Priority(priority))
             }
@@ -370,8 +370,7 @@ impl<'a> Inputs<'a> {
 
     /// Whether this director wants `group`, with the definition that the state has for its candidacy.
     fn has_declared_wanted(&self, group: &str) -> bool {
-        let candidates = self.state.groups.get(group).map(|group| &group.candidates);
-        let declared = candidates.and_then(|candidates| candidates.get(&self.sid));
+        let declared = self.state.candidate(group, self.sid);
         declared.is_some_and(|declared| self.wanted_definition(group) == Some(&declared.definition))
     }
 

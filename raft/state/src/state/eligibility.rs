@@ -30,9 +30,7 @@ impl State {
     /// Returns the candidacy of `sid` if it is eligible apart from address conflicts.
     fn check_candidacy(&self, group: &str, sid: SessionId) -> Result<&Candidate> {
         let candidate = self
-            .groups
-            .get(group)
-            .and_then(|group| group.candidates.get(&sid))
+            .candidate(group, sid)
             .ok_or_else(|| self.not_candidate(sid, group))?;
         let session = self.sessions.get(&sid).ok_or(CommandError::SessionEnded)?;
 

@@ -123,6 +123,11 @@ impl State {
         self.releases.cause(group, token)
     }
 
+    /// Returns the candidacy that `sid` has declared for `group`.
+    pub fn candidate(&self, group: &str, sid: SessionId) -> Option<&Candidate> {
+        self.groups.get(group)?.candidates.get(&sid)
+    }
+
     /// Returns the newest session of `node` that is a candidate for `group`.
     pub fn candidate_on(&self, group: &str, node: NodeId) -> Option<SessionId> {
         let on_node = |sid: &&SessionId| {

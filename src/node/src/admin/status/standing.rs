@@ -250,7 +250,7 @@ impl<'a> Standings<'a> {
     fn candidate(&self, group: &str, node: NodeId) -> Option<&'a Candidate> {
         let state = &self.snapshot.state;
         let sid = state.candidate_on(group, node)?;
-        state.groups.get(group)?.candidates.get(&sid)
+        state.candidate(group, sid)
     }
 
     /// Whether the member `id` could take over `vip`, whose lease on that member is `group`.
