@@ -12,6 +12,7 @@ use super::table::styled_table;
 use anstyle::Style;
 use chrono::Local;
 use hamesh_config::{parse_duration, redact_lines};
+use hamesh_node::admin::api::command::CommandResponse;
 use hamesh_node::admin::api::revisions::{
     ConfigText, Decision, RevisionEntry, RevisionList, RevisionState,
 };
@@ -303,8 +304,8 @@ fn wait_for_trial(client: &Client, number: u64) -> Result<(), Failure> {
                 return Err(rolled_back(entry));
             }
             if entry.state == RevisionState::Confirmed {
-                print(&format!("revision {number} is confirmed"))?;
-                return Ok(());
+                // The reply names a director of a pair that has not stored the confirmation.
+                return decide(client, number, TrialDecision::Confirm);
             }
             if entry.needs_confirmation && entry.reason.is_none() {
                 print(&format!(
@@ -360,10 +361,8 @@ fn roll_back(revision: Option<u64>, options: &ApplyOptions) -> Result<(), Failur
 fn decide(client: &Client, revision: u64, decision: TrialDecision) -> Result<(), Failure> {
     let confirm = decision == TrialDecision::Confirm;
     let decision = Decision { revision, confirm };
-    client.post::<Decision>("/v1/config/decision", &decision, APPLY_TIMEOUT)?;
-
-    let outcome = if confirm { "confirmed" } else { "rolled back" };
-    print(&format!("revision {revision} is {outcome}"))?;
+    let response: CommandResponse = client.post("/v1/config/decision", &decision, APPLY_TIMEOUT)?;
+    print(&response.output)?;
     Ok(())
 }
 

@@ -766,6 +766,8 @@ fn standby_knows_the_choice_after_a_power_cut(pair: &mut Pair) -> Result<()> {
 
     let output = pair.bed.cluster.command(LB2, &["node", "undrain", "lb2"])?;
     ensure_contains(&output, &[&format!("lb1 {NOTE}")])?;
+    let output = pair.apply_priority(LB2, 101)?;
+    ensure_contains(&output, &["is confirmed", &format!("lb1 {NOTE}")])?;
     pair.bed.ensure_never_two_owners()
 }
 

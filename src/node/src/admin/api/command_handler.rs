@@ -284,7 +284,7 @@ impl CommandHandler {
 
     /// Makes a pair's directors store a committed change. Returns a note for each director that has
     /// not, because it could serve alone without the change.
-    async fn store_change(&self) -> String {
+    pub(super) async fn store_change(&self) -> String {
         let unconfirmed = store_on_directors(&self.cluster).await;
         let state = self.cluster.state();
 

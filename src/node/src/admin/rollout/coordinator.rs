@@ -221,6 +221,13 @@ impl Rollout {
         Ok(number)
     }
 
+    /// Whether this node has applied the confirmation of `revision`.
+    pub fn is_confirmed(&self, revision: u64) -> bool {
+        let state = self.state();
+        let stored = state.revisions.get(revision);
+        stored.is_some_and(|stored| stored.status == RevisionStatus::Confirmed)
+    }
+
     /// Confirms the pending `revision` at the request of `user`, or else rolls it back.
     pub async fn decide(
         &self,

@@ -8,14 +8,14 @@
 use super::commands::Operator;
 use super::context::{Api, NoParameters};
 use crate::admin::api::access::Peer;
+use crate::admin::api::command::CommandResponse;
 use crate::admin::api::error::{ApiError, ErrorResponse};
 use crate::admin::api::http::Connection;
 use crate::admin::api::revisions::{
-    ConfigText, Decision, MemberConfigs, RevisionEntry, RevisionList, RevisionState,
+    ConfigText, Decision, MemberConfigs, RevisionEntry, RevisionList,
 };
 use crate::admin::rollout::{Change, MAX_TEXT_BYTES, Plan, Rollout, RolloutError};
 use crate::admin::status::quorum_wait::wait_for_quorum;
-use crate::cluster::durability::store_on_directors;
 use crate::cluster::proposer::ProposalError;
 use axum::body::{Body, to_bytes};
 use axum::extract::{FromRequestParts, Query, State};
@@ -168,14 +168,7 @@ pub(super) async fn list_revisions(
 ) -> Result<Response, ApiError> {
     let rollout = api.commands.rollout.clone();
     if peer.is_local_operator() {
-        let list = collect_revisions(&rollout).await;
-
-        // `hamesh config apply` reads the confirmation of its revision from this list.
-        let last = list.revisions.last();
-        if last.is_some_and(|entry| entry.state == RevisionState::Confirmed) {
-            store_on_directors(&api.collector.cluster).await;
-        }
-        return Ok(Json(list).into_response());
+        return Ok(Json(collect_revisions(&rollout).await).into_response());
     }
 
     // The renderer limits the requests that readers can cause on the directors during a trial.
@@ -204,12 +197,15 @@ async fn collect_revisions(rollout: &Rollout) -> RevisionList {
 }
 
 /// Confirms a pending revision or rolls it back. Not permitted over TCP.
+///
+/// In a pair, the response waits until both directors have stored a confirmation, also one that the
+/// cluster has made by itself.
 #[utoipa::path(
     post,
     path = "/v1/config/decision",
     request_body = Decision,
     responses(
-        (status = OK, description = "The decision is committed", body = Decision),
+        (status = OK, description = "The decision is committed", body = CommandResponse),
         (status = SERVICE_UNAVAILABLE, description = "There is no quorum", body = ErrorResponse),
     )
 )]
@@ -219,19 +215,25 @@ pub(super) async fn decide_revision(
     Extension(connection): Extension<Connection>,
     _: Query<NoParameters>,
     Json(decision): Json<Decision>,
-) -> Result<Json<Decision>, ApiError> {
+) -> Result<Json<CommandResponse>, ApiError> {
     let _exemption = connection.exempt();
-    require_quorum(&api).await?;
+    let Decision { revision, confirm } = decision;
+    let rollout = &api.commands.rollout;
 
-    api.commands
-        .rollout
-        .decide(decision.revision, decision.confirm, &operator.name().await)
-        .await?;
-
-    if decision.confirm {
-        store_on_directors(&api.collector.cluster).await;
+    if !confirm || !rollout.is_confirmed(revision) {
+        require_quorum(&api).await?;
+        let user = operator.name().await;
+        rollout.decide(revision, confirm, &user).await?;
     }
-    Ok(Json(decision))
+
+    // A takeover ends a pending trial too, so a rollback cannot be lost.
+    let output = if confirm {
+        let notes = api.commands.store_change().await;
+        format!("revision {revision} is confirmed{notes}")
+    } else {
+        format!("revision {revision} is rolled back")
+    };
+    Ok(Json(CommandResponse::completed(output)))
 }
 
 /// Returns the configuration that each director runs, as TOML. Not permitted over TCP.
