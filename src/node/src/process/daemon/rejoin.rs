@@ -50,10 +50,8 @@ const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_millis(250);
 ///
 /// It is shorter than VRRP's default master down interval.
 pub(super) const DIAL_WAIT: Duration = Duration::from_secs(2);
-/// How long a rejoining node waits for its demotion before it logs that a quorum is missing.
-///
-/// With a quorum, a demotion takes about a second.
-const DEMOTION_WARNING_DELAY: Duration = Duration::from_secs(5);
+/// How long a node tries to rejoin before it logs an error. It normally needs about a second.
+const REJOIN_WARNING_DELAY: Duration = Duration::from_secs(5);
 /// The pause after each attempt to overrule another epoch.
 const OVERRULE_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// The pause after no connected member has had a recent enough snapshot.
@@ -440,10 +438,9 @@ impl RefusalHandler {
         );
 
         let warning = async {
-            sleep(DEMOTION_WARNING_DELAY).await;
+            sleep(REJOIN_WARNING_DELAY).await;
             tracing::error!(
-                "cannot rejoin without a quorum. Start the other voters, or run `hamesh recover` \
-                 on a director"
+                "cannot rejoin yet; that needs a quorum and a working disk. See `hamesh status`"
             );
             pending().await
         };
