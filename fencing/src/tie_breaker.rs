@@ -901,7 +901,13 @@ impl TieBreaker {
         let Some(peer) = self.peer_service(now) else {
             return false;
         };
-        if !standing.awaits_grant || peer == Service::Serving || log.status != LogStatus::Intact {
+        if peer == Service::Serving || log.status != LogStatus::Intact {
+            return false;
+        }
+
+        // A grant comes too late once the peer is ignored, because the lease needs its vote.
+        let is_lease_ending = self.ignores_peer(now) && !log.is_sole_voter();
+        if !standing.awaits_grant && !is_lease_ending {
             return false;
         }
 

@@ -536,6 +536,22 @@ fn voter_gives_way_at_once_to_the_peer_that_is_overdue_first() {
 }
 
 #[test]
+fn grant_after_the_stall_timeout_ends_the_takeover_only_on_the_voter() {
+    for (suffrage, takes_over) in [(NonVoter, true), (SoleVoter, false)] {
+        let mut conditions = requesting(suffrage, Service::Standby);
+        let mut director = Director::connected(conditions);
+        director.run(STALL, beside(Service::Interrupted));
+        assert!(director.machine.ignores_peer(director.now));
+
+        conditions.standing.awaits_grant = false;
+        conditions.standing.service = Service::Serving;
+        director.machine.set_conditions(conditions);
+        let stage = director.run(LONG, beside(Service::Interrupted));
+        assert_eq!(stage == Stage::TakingOver, takes_over, "{suffrage:?}");
+    }
+}
+
+#[test]
 fn voter_with_a_stalled_advance_does_not_depose_a_peer_that_has_taken_over() {
     let mut voter = Director::booted(ready(first_log(SoleVoter)));
     voter.run(2, |machine, now| pong(machine, now, false));
