@@ -280,6 +280,8 @@ pub struct TieBreaker {
     peer_sign_at: Option<LeaseInstant>,
     /// When the peer last sent a beacon that shows it to be serving.
     peer_serving_at: Option<LeaseInstant>,
+    /// The fitness in the peer's last beacon, until it answers a ping.
+    peer_fitness: Option<Fitness>,
 
     rehearsal: Option<Rehearsal>,
     /// See [`Status::last_rehearsal`].
@@ -311,6 +313,7 @@ impl TieBreaker {
             unanswered_since: None,
             peer_sign_at: None,
             peer_serving_at: None,
+            peer_fitness: None,
             rehearsal: None,
             last_rehearsal: None,
             next_round: now,
@@ -622,6 +625,7 @@ impl TieBreaker {
             .confirmed_by_peer_at
             .map_or(sent_at, |previous| previous.later(sent_at));
         self.confirmed_by_peer_at = Some(confirmed_at);
+        self.peer_fitness = None;
         self.is_yielding = false;
 
         // Unless one director has kept its mandate, the other may have taken over meanwhile, and
@@ -669,6 +673,7 @@ impl TieBreaker {
     /// Handles a beacon from the peer.
     pub fn on_beacon(&mut self, now: LeaseInstant, peer: Beacon) {
         self.expire(now);
+        self.peer_fitness = Some(peer.fitness);
 
         let is_serving = peer.has_mandate && peer.fitness >= Fitness::Ready;
         if is_serving {
@@ -806,12 +811,16 @@ impl TieBreaker {
     }
 
     fn fitness(&self) -> Fitness {
-        // A node that can rejoin must not replace the log that it is about to receive.
+        let own = self.conditions.standing.fitness;
         let status = self.conditions.log.status;
-        let can_rejoin = !status.is_usable() && self.conditions.has_usable_peer;
 
-        if status.allows_takeover() && !can_rejoin {
-            self.conditions.standing.fitness
+        // A node that can rejoin must not replace the log that it is about to receive. But a rejoin
+        // needs both disks, so it must not keep the only director that can serve from doing so.
+        let can_rejoin = !status.is_usable() && self.conditions.has_usable_peer;
+        let is_needed = own == Fitness::Ready && self.peer_fitness.is_some_and(|peer| peer < own);
+
+        if status.allows_takeover() && (!can_rejoin || is_needed) {
+            own
         } else {
             Fitness::Barred
         }

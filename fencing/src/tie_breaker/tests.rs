@@ -228,6 +228,38 @@ fn unusable_log_allows_a_takeover_unless_the_pair_has_ended_or_the_node_can_rejo
 }
 
 #[test]
+fn rejoining_director_takes_over_only_from_a_peer_that_cannot_serve() {
+    let stage_with = |own, peer| {
+        let log = PairLog {
+            status: LogStatus::Unusable(LogFault::Superseded),
+            ..first_log(NonVoter)
+        };
+        let mut director = Director::booted(Conditions {
+            has_usable_peer: true,
+            ..with_fitness(log, own)
+        });
+
+        let beacon = Beacon {
+            fitness: peer,
+            has_mandate: true,
+            ..WAITING_PEER
+        };
+        director.run_beside(1, beacon);
+        director.run(LONG, answer)
+    };
+
+    assert_eq!(
+        stage_with(Fitness::Ready, Fitness::Faulty),
+        Stage::TakingOver
+    );
+    assert_eq!(stage_with(Fitness::Ready, Fitness::Ready), Stage::Waiting);
+    assert_eq!(
+        stage_with(Fitness::Drained, Fitness::Faulty),
+        Stage::Waiting
+    );
+}
+
+#[test]
 fn faulty_or_drained_director_takes_over_but_a_stopping_one_does_not() {
     let stage_with = |fitness| {
         let conditions = with_fitness(first_log(NonVoter), fitness);
@@ -505,6 +537,22 @@ fn takeover_continues_after_the_fault_until_the_peer_serves() {
 }
 
 #[test]
+fn grant_after_the_stall_timeout_ends_the_takeover_only_on_the_voter() {
+    for (suffrage, takes_over) in [(NonVoter, true), (SoleVoter, false)] {
+        let mut conditions = requesting(suffrage, Service::Standby);
+        let mut director = Director::connected(conditions);
+        director.run(STALL, beside(Service::Interrupted));
+        assert!(director.machine.ignores_peer(director.now));
+
+        conditions.standing.awaits_grant = false;
+        conditions.standing.service = Service::Serving;
+        director.machine.set_conditions(conditions);
+        let stage = director.run(LONG, beside(Service::Interrupted));
+        assert_eq!(stage == Stage::TakingOver, takes_over, "{suffrage:?}");
+    }
+}
+
+#[test]
 fn lone_voter_takes_over_if_its_own_release_stalls() {
     let mut conditions = requesting(SoleVoter, Service::Interrupted);
     conditions.log.is_peer_granted = false;
@@ -532,22 +580,6 @@ fn voter_gives_way_at_once_to_the_peer_that_is_overdue_first() {
         });
         let is_rival = |own: Beacon| own.has_mandate || own > overdue;
         assert!(!voter.beacon.is_some_and(is_rival));
-    }
-}
-
-#[test]
-fn grant_after_the_stall_timeout_ends_the_takeover_only_on_the_voter() {
-    for (suffrage, takes_over) in [(NonVoter, true), (SoleVoter, false)] {
-        let mut conditions = requesting(suffrage, Service::Standby);
-        let mut director = Director::connected(conditions);
-        director.run(STALL, beside(Service::Interrupted));
-        assert!(director.machine.ignores_peer(director.now));
-
-        conditions.standing.awaits_grant = false;
-        conditions.standing.service = Service::Serving;
-        director.machine.set_conditions(conditions);
-        let stage = director.run(LONG, beside(Service::Interrupted));
-        assert_eq!(stage == Stage::TakingOver, takes_over, "{suffrage:?}");
     }
 }
 

@@ -420,7 +420,8 @@ impl Environment {
             return self.transmit(delay, from, to, message);
         }
         // A node with an unusable log has no connections on the lease port.
-        if matches!(message, Message::Lease(_)) && self.rejoining.contains(&from) {
+        let is_rejoining = self.rejoining.contains(&from) || self.rejoining.contains(&to);
+        if matches!(message, Message::Lease(_)) && is_rejoining {
             return;
         }
         if self.is_mesh_cut(from, to) || self.persistent_faults.drops(from, to, &message) {

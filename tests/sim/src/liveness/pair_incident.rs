@@ -54,6 +54,8 @@ enum Incident {
 enum Obstacle {
     TieBreakerSilent,
     MeshBlocked,
+    /// The survivor was cut off. If it has to rejoin, its disk stalls before it has done so.
+    Rejoin,
 }
 
 /// A case in which a VIP may be down.
@@ -64,6 +66,7 @@ enum Limit {
     BothHold,
     PartialFault,
     PlannedMove,
+    Restart,
     PowerFencing,
 }
 
@@ -84,6 +87,7 @@ impl Limit {
                 "A disk stalls, and only some of the holder's VIP groups are in FAULT"
             }
             Self::PlannedMove => "A disk stalls during a planned move or a failback",
+            Self::Restart => "The holder fails while its peer starts, or restarts to rejoin",
             Self::PowerFencing => {
                 "With power fencing: a disk stalls, and the holder fails but has no vote, stops, pauses or is in FAULT"
             }
@@ -156,9 +160,6 @@ impl Scenario {
         ];
         let incident = world.env.pick(&incidents);
 
-        let obstacles = [Obstacle::TieBreakerSilent, Obstacle::MeshBlocked];
-        let has_obstacle = mechanism == Mechanism::TieBreaker && world.env.one_in(6);
-
         let slow = Some(DiskFault::Slow(world.env.millis(100..2_500)));
         let disks = [
             None,
@@ -173,6 +174,13 @@ impl Scenario {
         } else {
             &disks
         };
+        let survivor_disk = world.env.pick(survivor_disks);
+
+        let mut obstacles = vec![Obstacle::TieBreakerSilent, Obstacle::MeshBlocked];
+        if matches!(survivor_disk, Some(DiskFault::Fails | DiskFault::Hangs)) {
+            obstacles.extend([Obstacle::Rejoin; 2]);
+        }
+        let has_obstacle = mechanism == Mechanism::TieBreaker && world.env.one_in(4);
 
         Self {
             mechanism,
@@ -181,7 +189,7 @@ impl Scenario {
             victim,
             survivor: world.peers_of(victim)[0],
             victim_disk: world.env.pick(&disks),
-            survivor_disk: world.env.pick(survivor_disks),
+            survivor_disk,
         }
     }
 
@@ -190,19 +198,28 @@ impl Scenario {
         expect_within(world, REOPEN_TIME, "a standby for each group", has_standbys);
         world.run_for(HEAD_START_TIME);
 
+        let settling_time = world.env.longest_ttl() + STALL_TIME;
         match self.obstacle {
             Some(Obstacle::TieBreakerSilent) => {
                 let links = links_between(NO_NODE, world.ids());
                 world.env.cut_lan(links, FOR_GOOD);
+                world.run_for(settling_time);
             }
             Some(Obstacle::MeshBlocked) => {
                 let links = links_between(self.victim, [self.survivor]);
                 world.env.cut_mesh(links, FOR_GOOD);
+                world.run_for(settling_time);
+            }
+            Some(Obstacle::Rejoin) => {
+                let links = links_between(self.survivor, [self.victim, NO_NODE]);
+                world.env.cut_mesh(links.clone(), settling_time);
+                world.env.cut_lan(links, settling_time);
+                world.run_for(settling_time);
+
+                let is_rejoining = |world: &World| world.env.rejoining.contains(&self.survivor);
+                watch(world, REOPEN_TIME, is_rejoining);
             }
             None => {}
-        }
-        if self.obstacle.is_some() {
-            world.run_for(world.env.longest_ttl() + STALL_TIME);
         }
 
         world.host(self.victim).faults.disk = self.victim_disk;
@@ -297,6 +314,9 @@ impl Scenario {
                 return Some(Limit::TieBreakerFails);
             }
             Some(Obstacle::MeshBlocked) if is_partial => return Some(Limit::MeshBlocked),
+            Some(Obstacle::Rejoin) if is_starting(world, self.survivor) => {
+                return Some(Limit::Restart);
+            }
             Some(_) | None => {}
         }
 
@@ -332,10 +352,7 @@ impl Scenario {
 
         match self.incident {
             Incident::PowerLoss => takeover,
-            // The routers listen for a MASTER meanwhile.
-            Incident::PowerCut => {
-                takeover.max(world.env.baseline.advert_interval * 4) + HANDOVER_TIME
-            }
+            Incident::PowerCut => takeover.max(listening_time(world)) + HANDOVER_TIME,
             Incident::Pause(duration) => takeover.max(failover) + duration,
             Incident::Stop
             | Incident::Fault(_)
@@ -385,6 +402,16 @@ impl Scenario {
     }
 }
 
+/// How long the routers of a new process listen for a MASTER, at most.
+fn listening_time(world: &World) -> Duration {
+    world.env.baseline.advert_interval * 4
+}
+
+fn is_starting(world: &World, node: NodeId) -> bool {
+    let process = world.node(node).process.as_ref();
+    process.is_none_or(|process| world.env.now < process.started_at + listening_time(world))
+}
+
 fn has_standbys(world: &World) -> bool {
     world.groups.iter().all(|group| {
         owner(world, group).is_some_and(|holder| !standbys(world, group, holder).is_empty())
@@ -417,6 +444,7 @@ mod tests {
             Limit::BothHold,
             Limit::PartialFault,
             Limit::PlannedMove,
+            Limit::Restart,
             Limit::PowerFencing,
         ];
         assert_eq!(cases, limits.map(Limit::case));
