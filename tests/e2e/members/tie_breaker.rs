@@ -233,14 +233,17 @@ impl Pair {
 
     /// Waits until `node` serves, with a token that is not below an earlier one.
     pub(super) fn wait_serving(&mut self, node: usize) -> Result<()> {
-        self.bed.topology.wait_owner(self.bed.cluster.name(node))?;
-        let token = self
-            .bed
-            .cluster
-            .status(node)?
-            .vip()
-            .and_then(|vip| vip.token)
-            .context("the VIP has no token")?;
+        let Testbed {
+            topology, cluster, ..
+        } = &self.bed;
+
+        // The gate of a killed process stays open for the rest of its lease.
+        let token = wait_for("a process that serves the VIP", || {
+            topology.wait_owner(cluster.name(node))?;
+            let status = cluster.status(node)?;
+            let vip = status.vip().filter(|vip| vip.gate == "open");
+            vip.and_then(|vip| vip.token).context("its gate is closed")
+        })?;
         ensure!(
             token >= self.token,
             "the token fell from {} to {token}",
