@@ -45,9 +45,11 @@ pub(crate) fn stale_limit(ttl: Duration, pace: Pace) -> Duration {
 }
 
 /// The age of its last renewal from which a holder may not complete another one within its lease.
-/// The rest of the lease covers the time between two attempts, and between two of the leader's ticks.
+///
+/// The lease is one interval shorter if the acknowledgement of that renewal was lost. Half an
+/// interval covers the time between two attempts, and between two of the leader's ticks.
 pub(crate) fn last_chance_age(ttl: Duration) -> Duration {
-    ttl - renew_interval(ttl) / 2
+    ttl - renew_interval(ttl) * 3 / 2
 }
 
 /// How long a director that has lost its lease waits for the previous holders, if its configured

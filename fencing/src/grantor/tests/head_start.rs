@@ -115,8 +115,15 @@ fn head_start_lasts_one_lease_from_the_return_of_the_mandate() {
 }
 
 #[test]
+fn holder_whose_last_acknowledgement_may_be_lost_gets_a_head_start() {
+    let mut pair = Pair::after_interruption(750);
+    pair.reopen();
+    assert_eq!(pair.grantee(3000), None);
+}
+
+#[test]
 fn holder_that_had_time_to_renew_gets_no_head_start() {
-    let mut pair = Pair::after_interruption(850);
+    let mut pair = Pair::after_interruption(650);
     pair.reopen();
     assert_eq!(pair.grantee(3000), Some(pair.fixture.sids[1]));
 }
