@@ -101,6 +101,16 @@ fn useless_takeover_powers_nothing_off() {
 }
 
 #[test]
+fn recovered_node_does_not_wait_for_its_peer() {
+    let log = first_log(SoleVoter);
+    let waiting = booted(log);
+    assert!(!waiting.may_serve());
+
+    let recovered = PowerFencing::new(waiting.record().after_recovery(), log);
+    assert!(recovered.may_serve());
+}
+
+#[test]
 fn booted_node_waits_until_its_peer_answers_or_is_off() {
     for suffrage in [SoleVoter, NonVoter] {
         let mut fencing = booted(first_log(suffrage));
