@@ -18,6 +18,7 @@ use hamesh_mesh::transport::HandlerError;
 use hamesh_mesh::wall_now;
 use hamesh_model::digest::digest_of;
 use hamesh_state::command::{Command, ConfigDigest, NewRevision, NodeId, Role, Trial};
+use hamesh_state::setting::SettingId;
 use hamesh_state::state::{CommandError, RevisionStatus, Revisions};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -221,11 +222,17 @@ impl Rollout {
         Ok(number)
     }
 
-    /// Whether this node has applied the confirmation of `revision`.
-    pub fn is_confirmed(&self, revision: u64) -> bool {
+    /// Whether a confirmation of `revision` would change anything. A repeated one only ends the
+    /// warning about a lost revision.
+    pub fn needs_confirmation(&self, revision: u64) -> bool {
         let state = self.state();
         let stored = state.revisions.get(revision);
-        stored.is_some_and(|stored| stored.status == RevisionStatus::Confirmed)
+        let is_confirmed = stored.is_some_and(|stored| stored.status == RevisionStatus::Confirmed);
+        let has_loss = state
+            .lost_settings()
+            .any(|lost| lost.id() == SettingId::Configuration);
+
+        !is_confirmed || has_loss
     }
 
     /// Confirms the pending `revision` at the request of `user`, or else rolls it back.

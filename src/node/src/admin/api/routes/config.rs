@@ -220,7 +220,7 @@ pub(super) async fn decide_revision(
     let Decision { revision, confirm } = decision;
     let rollout = &api.commands.rollout;
 
-    if !confirm || !rollout.is_confirmed(revision) {
+    if !confirm || rollout.needs_confirmation(revision) {
         require_quorum(&api).await?;
         let user = operator.name().await;
         rollout.decide(revision, confirm, &user).await?;
