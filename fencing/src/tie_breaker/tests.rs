@@ -600,6 +600,22 @@ fn voter_with_a_stalled_advance_does_not_depose_a_peer_that_has_taken_over() {
 }
 
 #[test]
+fn peer_is_not_ignored_while_the_tie_breaker_is_silent() {
+    let mut standby = Director::connected(requesting(NonVoter, Service::Standby));
+    let run_beside = |standby: &mut Director, count, service| {
+        standby.run(count, |machine, now| {
+            machine.on_ping(now, ping(now), service);
+            pong(machine, now, true);
+        })
+    };
+
+    answer(&mut standby.machine, standby.now);
+    run_beside(&mut standby, LONG * 2, Service::Serving);
+    let stage = run_beside(&mut standby, STALL, Service::Interrupted);
+    assert_eq!(stage, Stage::Connected);
+}
+
+#[test]
 fn peer_is_not_ignored_after_a_failed_rehearsal() {
     let mut standby = Director::connected(requesting(NonVoter, Service::Standby));
     let failure = Some(Err(Defect::BeaconsLost));
