@@ -411,6 +411,16 @@ const STANDALONE: &str =
     "[service.dns]\nlisten = \"10.0.0.7:53\"\nforwarding = \"nat\"\nserver = []\n";
 
 #[test]
+fn log_is_not_settled_while_a_router_listens() {
+    let mut test = Fixture::new(&vip("a", 1, &[1]));
+    assert!(!test.director.holder().awaits_grant(test.now));
+    assert_eq!(test.director.settled_log(test.now), None);
+
+    test.send(Event::Tick);
+    assert!(test.director.settled_log(test.now).is_some());
+}
+
+#[test]
 fn standalone_services_follow_the_lease() {
     let mut test = Fixture::running(STANDALONE);
     test.assert_order(&[
