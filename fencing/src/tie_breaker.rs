@@ -280,7 +280,7 @@ pub struct TieBreaker {
     peer_sign_at: Option<LeaseInstant>,
     /// When the peer last sent a beacon that shows it to be serving.
     peer_serving_at: Option<LeaseInstant>,
-    /// The fitness in the peer's last beacon, until it answers a ping.
+    /// The fitness in the peer's last beacon. An answered ping clears it.
     peer_fitness: Option<Fitness>,
 
     rehearsal: Option<Rehearsal>,

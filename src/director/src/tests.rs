@@ -407,9 +407,6 @@ fn gate_opens_last_and_closes_first() {
     ]);
 }
 
-const STANDALONE: &str =
-    "[service.dns]\nlisten = \"10.0.0.7:53\"\nforwarding = \"nat\"\nserver = []\n";
-
 #[test]
 fn log_is_not_settled_while_a_router_listens() {
     let mut test = Fixture::new(&vip("a", 1, &[1]));
@@ -419,6 +416,9 @@ fn log_is_not_settled_while_a_router_listens() {
     test.send(Event::Tick);
     assert!(test.director.settled_log(test.now).is_some());
 }
+
+const STANDALONE: &str =
+    "[service.dns]\nlisten = \"10.0.0.7:53\"\nforwarding = \"nat\"\nserver = []\n";
 
 #[test]
 fn standalone_services_follow_the_lease() {

@@ -54,7 +54,7 @@ enum Incident {
 enum Obstacle {
     TieBreakerSilent,
     MeshBlocked,
-    /// The survivor was cut off. If it has to rejoin, its disk stalls before it has done so.
+    /// The survivor was cut off before, so it may have to rejoin. Its disk stalls during that.
     Rejoin,
 }
 
