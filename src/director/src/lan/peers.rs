@@ -635,8 +635,7 @@ impl Peers {
 fn can_take_over(state: &State, group: &str, node: NodeId) -> bool {
     if let Some(member) = state.members.get(&node)
         && let Some(session) = state.candidate_on(group, node)
-        && let Some(entry) = state.groups.get(group)
-        && let Some(candidate) = entry.candidates.get(&session)
+        && let Some(candidate) = state.candidate(group, session)
     {
         return !member.drained && candidate.priority > 0;
     }

@@ -284,7 +284,7 @@ pub(crate) fn expects_announcements(
     if let router::State::Master(schedule) = instance.router().state() {
         schedule.has_pending_burst()
     } else {
-        let reachability = peers.reachability(now, instance, state);
+        let reachability = || peers.reachability(now, instance, state);
         is_about_to_receive(state, instance.group(), node, reachability)
     }
 }
@@ -295,22 +295,20 @@ fn is_about_to_receive(
     state: &State,
     group: &str,
     node: NodeId,
-    reachability: LanReachability,
+    reachability: impl FnOnce() -> LanReachability,
 ) -> bool {
     if let Some(entry) = state.groups.get(group)
         && let Some(grant) = &entry.holder
         && let Some(sid) = state.candidate_on(group, node)
         && sid != grant.sid
-        && let Some(candidate) = entry.candidates.get(&sid)
         && let Some(holder) = placement::Director::of_session(state, entry, grant.sid)
         && let Some(mut own) = placement::Director::of_session(state, entry, sid)
     {
-        own.reachability = Some(reachability);
+        own.reachability = Some(reachability());
         let ranking = placement::rank(Some(&holder), vec![own], LanFailover::Suspended);
 
         return matches!(ranking[0].reason, Reason::Displaces(_))
-            && entry.may_move_to(candidate)
-            && state.ineligible_reason(group, sid).is_none();
+            && state.check_pin(&group.to_owned(), node).is_ok();
     }
 
     false
