@@ -58,6 +58,11 @@ impl State {
             .flat_map(|provenance| &provenance.lost)
     }
 
+    /// Whether [`Self::lost_settings`] has a value of the setting `id`.
+    pub fn has_lost_setting(&self, id: &SettingId) -> bool {
+        self.lost_settings().any(|lost| lost.id() == *id)
+    }
+
     /// Returns the commands that add the changes of this state to `other`, which belongs to the same
     /// cluster. There are none once `other` has applied them.
     pub fn changes_missing_from(&self, other: &Self) -> Vec<Command> {

@@ -1069,10 +1069,7 @@ impl CommandHandler {
         force: bool,
     ) -> Result<(), AdminError> {
         let snapshot = self.collector.snapshot().await;
-        let is_disputed = snapshot
-            .state
-            .lost_settings()
-            .any(|lost| lost.id() == SettingId::TieBreaker);
+        let is_disputed = snapshot.state.has_lost_setting(&SettingId::TieBreaker);
         if snapshot.state.tie_breaker == address && self.cluster.is_state_stored() && !is_disputed {
             return Ok(());
         }

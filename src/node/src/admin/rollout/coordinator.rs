@@ -228,11 +228,8 @@ impl Rollout {
         let state = self.state();
         let stored = state.revisions.get(revision);
         let is_confirmed = stored.is_some_and(|stored| stored.status == RevisionStatus::Confirmed);
-        let has_loss = state
-            .lost_settings()
-            .any(|lost| lost.id() == SettingId::Configuration);
 
-        !is_confirmed || has_loss
+        !is_confirmed || state.has_lost_setting(&SettingId::Configuration)
     }
 
     /// Confirms the pending `revision` at the request of `user`, or else rolls it back.
