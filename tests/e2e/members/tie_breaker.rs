@@ -239,11 +239,12 @@ impl Pair {
 
         // The gate of a killed process stays open for the rest of its lease.
         let token = wait_for("a process that serves the VIP", || {
-            topology.wait_owner(cluster.name(node))?;
             let status = cluster.status(node)?;
             let vip = status.vip().filter(|vip| vip.gate == "open");
             vip.and_then(|vip| vip.token).context("its gate is closed")
         })?;
+        topology.wait_owner(cluster.name(node))?;
+
         ensure!(
             token >= self.token,
             "the token fell from {} to {token}",
