@@ -3,14 +3,14 @@
 use futures_util::future::{join_all, try_join_all};
 use hamesh_config::ServerName;
 use hamesh_state::command::Family;
-use hickory_resolver::TokioResolver;
 use hickory_resolver::config::{ResolverConfig, ResolverOpts};
 use hickory_resolver::net::runtime::TokioRuntimeProvider;
 use hickory_resolver::net::{DnsError, NetError};
-use hickory_resolver::proto::op::ResponseCode;
+use hickory_resolver::proto::op::{Query, ResponseCode};
 use hickory_resolver::proto::rr::rdata::SRV;
-use hickory_resolver::proto::rr::{IntoName, RData, Record, RecordType};
+use hickory_resolver::proto::rr::{IntoName, Name, RData, Record, RecordType};
 use hickory_resolver::system_conf::read_system_conf;
+use hickory_resolver::{Hosts, TokioResolver};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -42,10 +42,6 @@ pub struct TargetError(String, NetError);
 
 /// Looks up the addresses of `name` in `families`. A name without records has no servers.
 pub async fn look_up(name: &ServerName, families: &[Family]) -> Result<Answer, NetError> {
-    // A new resolver follows changes of /etc/resolv.conf and /etc/hosts, and has no cached answers.
-    let (config, options) = read_system_conf()?;
-    let resolver = Resolver::new(&config, &options)?;
-
     let mut answer = Answer {
         servers: BTreeMap::new(),
         ttl: Duration::MAX,
@@ -54,10 +50,16 @@ pub async fn look_up(name: &ServerName, families: &[Family]) -> Result<Answer, N
 
     match name {
         ServerName::Host { host, port } => {
-            let records = resolver.query_addresses(host.as_str(), families).await?;
+            let hosts = Hosts::from_system().unwrap_or_default();
+            let mut records = find_in_hosts(&hosts, &host.as_str().into_name()?, families);
+            if records.is_empty() {
+                let resolver = Resolver::from_system()?;
+                records = resolver.query_addresses(host.as_str(), families).await?;
+            }
             answer.add(&records, *port, Target::default());
         }
         ServerName::Srv(name) => {
+            let resolver = Resolver::from_system()?;
             let records = resolver.query(name.as_str(), RecordType::SRV).await?;
             answer.limit_ttl(&records);
 
@@ -72,6 +74,26 @@ pub async fn look_up(name: &ServerName, families: &[Family]) -> Result<Answer, N
     }
 
     Ok(answer)
+}
+
+/// Returns the addresses of `host` in /etc/hosts. As for getaddrinfo(3), an entry for either family
+/// makes a name server unnecessary.
+fn find_in_hosts(hosts: &Hosts, host: &Name, families: &[Family]) -> Vec<Record> {
+    let mut records = Vec::new();
+    for family in families {
+        let query = Query::query(host.clone(), address_type(*family));
+        if let Some(lookup) = hosts.lookup_static_host(&query) {
+            records.extend_from_slice(lookup.answers());
+        }
+    }
+    records
+}
+
+fn address_type(family: Family) -> RecordType {
+    match family {
+        Family::V4 => RecordType::A,
+        Family::V6 => RecordType::AAAA,
+    }
 }
 
 impl Answer {
@@ -131,6 +153,12 @@ struct Resolver {
 }
 
 impl Resolver {
+    /// A new resolver follows changes of /etc/resolv.conf, and has no cached answers.
+    fn from_system() -> Result<Self, NetError> {
+        let (config, options) = read_system_conf()?;
+        Self::new(&config, &options)
+    }
+
     fn new(config: &ResolverConfig, options: &ResolverOpts) -> Result<Self, NetError> {
         let build = |uses_edns| {
             let runtime = TokioRuntimeProvider::default();
@@ -151,13 +179,9 @@ impl Resolver {
         host: impl IntoName + Clone,
         families: &[Family],
     ) -> Result<Vec<Record>, NetError> {
-        let queries = families.iter().map(|family| {
-            let kind = match family {
-                Family::V4 => RecordType::A,
-                Family::V6 => RecordType::AAAA,
-            };
-            self.query(host.clone(), kind)
-        });
+        let queries = families
+            .iter()
+            .map(|family| self.query(host.clone(), address_type(*family)));
 
         Ok(try_join_all(queries).await?.concat())
     }
@@ -245,6 +269,16 @@ mod tests {
         let resolver = Resolver::new(&config, &options).unwrap();
         let records = resolver.query("web.example.org.", RecordType::A).await;
         records.unwrap().len()
+    }
+
+    #[test]
+    fn entry_in_hosts_for_one_family_is_an_answer() {
+        let mut hosts = Hosts::default();
+        hosts.read_hosts_conf(&b"192.0.2.7 web1\n"[..]).unwrap();
+        let find = |host: &str| find_in_hosts(&hosts, &host.parse().unwrap(), &Family::ALL);
+
+        assert_eq!(find("web1")[0].data.ip_addr(), Some([192, 0, 2, 7].into()));
+        assert_eq!(find("web2"), []);
     }
 
     #[tokio::test]
