@@ -2,7 +2,7 @@
 //!
 //! Each change is one comment line. A merge collects these lines from the directors' conversions.
 
-use crate::schema::{InstanceNotify, RealServerConfig, ServiceConfig};
+use crate::schema::{InstanceConfig, InstanceNotify, RealServerConfig, ServiceConfig};
 use std::fmt::Display;
 
 /// Starts each line that describes a change.
@@ -21,6 +21,25 @@ pub(super) fn describe_rename(name: &str, notify: &InstanceNotify) -> Option<Str
     let original = notify.original_name.as_ref()?.escape_debug();
     Some(format!(
         "notify scripts, FIFOs, mail and SNMP use the name `{name}` instead of `{original}`"
+    ))
+}
+
+/// Describes the instance `name`, if it advertises addresses that it does not assign.
+pub(super) fn describe_advertisements(name: &str, instance: &InstanceConfig) -> Option<String> {
+    let addresses = &instance.advertised_only;
+    let first = addresses.first()?;
+    let others = match addresses.len() - 1 {
+        0 => String::new(),
+        count => format!(" and {count} more"),
+    };
+    let consequence = if instance.addresses.is_empty() && first.is_ipv6() {
+        "and advertises over IPv4 instead of IPv6"
+    } else {
+        "so a keepalived peer may discard its advertisements"
+    };
+
+    Some(format!(
+        "`{name}` no longer advertises {first}{others}, {consequence}"
     ))
 }
 

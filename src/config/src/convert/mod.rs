@@ -23,7 +23,7 @@ use super::schema::{
 };
 use super::source::Disk;
 use super::validate::validate;
-use changes::{describe_first_failure, describe_rename, render_changes};
+use changes::{describe_advertisements, describe_first_failure, describe_rename, render_changes};
 use hamesh_state::command::to_hex;
 use hamesh_vrrp::Auth;
 use std::collections::BTreeMap;
@@ -229,6 +229,7 @@ fn list_changes(parts: &Parts<'_>) -> Vec<String> {
     let mut changes = Vec::new();
     for (name, instance) in parts.instances {
         changes.extend(describe_rename(name, &instance.notify));
+        changes.extend(describe_advertisements(name, instance));
     }
     for (name, group) in parts.sync_groups {
         changes.extend(describe_rename(name, &group.notify));

@@ -372,6 +372,23 @@ fn changed_name_in_notifications_is_reported() {
 }
 
 #[test]
+fn address_that_is_no_longer_advertised_is_reported() {
+    for (address, consequence) in [("fe80::10", "over IPv4"), ("10.0.0.1", "may discard")] {
+        let instance = |name, vrid| {
+            format!(
+                "vrrp_instance {name} {{\ninterface eth0\nvirtual_router_id {vrid}\n\
+                 virtual_ipaddress {{\n{address}\n}}\n}}\n"
+            )
+        };
+
+        let changes = reported_changes(&(instance("first", 1) + &instance("second", 2)));
+        assert_eq!(changes.len(), 1, "{changes:?}");
+        assert!(changes[0].starts_with(&format!("`second` no longer advertises {address}")));
+        assert!(changes[0].contains(consequence), "{changes:?}");
+    }
+}
+
+#[test]
 fn later_removal_of_a_server_that_is_dead_at_startup_is_reported() {
     for (alpha, retry, is_reported) in [("", 3, true), ("", 0, false), ("alpha", 3, false)] {
         let changes = reported_changes(&format!(
