@@ -1,7 +1,8 @@
-//! Finds scripts that do something to keepalived which has no equivalent under hamesh.
+//! Finds scripts that do something which has no equivalent under hamesh.
 //!
 //! A script may start, stop, reload, signal or look for keepalived, because `keepalived.service`
 //! keeps its meaning after a migration. It must not run the program itself, and gets no state dump.
+//! Its changes to the virtual servers with `ipvsadm` would be reverted.
 //!
 //! The scripts are read, never run. The search is a heuristic, so a script can silence it with
 //! [`IGNORE_MARK`]. It only gives advice, so the daemon and the supervisor skip it; see
@@ -39,11 +40,17 @@ const QUERY_OPTIONS: [&str; 9] = [
 /// The names of the signals that request a dump, and the option that prints their numbers.
 const DUMP_SIGNALS: [&str; 3] = ["USR1", "USR2", "--signum"];
 
+/// The short options of ipvsadm(8) that add, edit or delete services and servers.
+const TABLE_OPTIONS: [char; 8] = ['A', 'E', 'D', 'C', 'R', 'a', 'e', 'd'];
+/// The beginnings of their long forms.
+const LONG_TABLE_OPTIONS: [&str; 5] = ["add-", "edit-", "delete-", "clear", "restore"];
+
 /// An operation that hamesh cannot stand in for.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 enum Operation {
     Run,
     Dump,
+    ChangeTable,
 }
 
 impl Operation {
@@ -57,6 +64,10 @@ impl Operation {
                 "the script requests a state dump from keepalived, which hamesh does not write",
                 "record the state in a notify script, or read it from `hamesh status --json`",
             ),
+            Self::ChangeTable => (
+                "the script changes the IPVS table, and hamesh reverts changes to its services",
+                "use `hamesh service drain`, or a `sorry_server` for a spare server",
+            ),
         };
 
         let help = format!("{help}. If this is a false alarm, end the line with `# {IGNORE_MARK}`");
@@ -69,11 +80,16 @@ impl Operation {
 /// Warns about the `scripts` that would not work after a migration.
 ///
 /// Each entry is a line of the configuration, and the program and arguments that it runs.
-pub(super) fn report(scripts: &[(Statement, Vec<String>)], cx: &ParseContext) {
+pub(super) fn report(scripts: &[(Statement, Vec<String>)], has_services: bool, cx: &ParseContext) {
+    // The services of other programs are left alone.
+    let find = |line: &str| {
+        find_operation(line).filter(|found| has_services || *found != Operation::ChangeTable)
+    };
+
     let mut scanned = BTreeSet::new();
     for (line, argv) in scripts {
         let command_line = argv.join(" ");
-        if let Some(operation) = find_operation(&command_line) {
+        if let Some(operation) = find(&command_line) {
             cx.report(operation.warning(line.span()));
         }
 
@@ -82,16 +98,21 @@ pub(super) fn report(scripts: &[(Statement, Vec<String>)], cx: &ParseContext) {
             let path = Path::new("/").join(word);
             let is_new = scanned.insert(path.clone());
             if is_new && let Some(file) = cx.read_script(&path, MAX_SCRIPT_LEN) {
-                report_file(&file, line.span(), cx);
+                report_file(&file, line.span(), find, cx);
             }
         }
     }
 }
 
-fn report_file(file: &Arc<SourceFile>, origin: &Span, cx: &ParseContext) {
+fn report_file(
+    file: &Arc<SourceFile>,
+    origin: &Span,
+    find: impl Fn(&str) -> Option<Operation>,
+    cx: &ParseContext,
+) {
     let mut start = 0;
     for line in file.text.split_inclusive('\n') {
-        if let Some(operation) = find_operation(line) {
+        if let Some(operation) = find(line) {
             let span = Span::at(file, start..start + line.trim_end().len());
             cx.report(operation.warning(&span).related(origin, "run from here"));
         }
@@ -101,10 +122,16 @@ fn report_file(file: &Arc<SourceFile>, origin: &Span, cx: &ParseContext) {
 
 fn find_operation(line: &str) -> Option<Operation> {
     let code = line.split('#').next()?;
-    if line.contains(IGNORE_MARK) || !code.contains("keepalived") {
+    if line.contains(IGNORE_MARK) {
         return None;
     }
 
+    if changes_table(code) {
+        return Some(Operation::ChangeTable);
+    }
+    if !code.contains("keepalived") {
+        return None;
+    }
     if code.contains("kill") && DUMP_SIGNALS.iter().any(|signal| code.contains(signal)) {
         return Some(Operation::Dump);
     }
@@ -125,4 +152,31 @@ fn starts_daemon(command: &str) -> bool {
     };
     let is_query = |word: &str| QUERY_OPTIONS.iter().any(|option| word.starts_with(option));
     file_name(program) == "keepalived" && !program.contains("init.d/") && !words.any(is_query)
+}
+
+/// Whether `code` runs ipvsadm, also through a variable of that name, with an option that changes
+/// the table. ipvsadm expects that option first.
+fn changes_table(code: &str) -> bool {
+    let is_punctuation = |c: char| c.is_whitespace() || "\"',[]{}<;".contains(c);
+    let mut words = code.split(is_punctuation).filter(|word| !word.is_empty());
+
+    while let Some(word) = words.next() {
+        let program = word.to_lowercase();
+        let option = words.clone().next().unwrap_or_default();
+        if program.ends_with("ipvsadm-restore")
+            || (program.ends_with("ipvsadm") && is_table_option(option))
+        {
+            return true;
+        }
+    }
+    false
+}
+
+fn is_table_option(word: &str) -> bool {
+    if let Some(name) = word.strip_prefix("--") {
+        return LONG_TABLE_OPTIONS.iter().any(|it| name.starts_with(it));
+    }
+
+    let letters = word.strip_prefix('-').unwrap_or_default();
+    letters.starts_with(TABLE_OPTIONS)
 }

@@ -117,7 +117,8 @@ fn interpret(statements: &[Statement], cx: &ParseContext) -> RawConfig {
     config.notify = globals.notify.build(cx);
 
     if cx.scans_scripts {
-        control::report(&globals.scripts.accepted(), cx);
+        let has_services = !config.services.is_empty();
+        control::report(&globals.scripts.accepted(), has_services, cx);
     }
 
     config

@@ -12,7 +12,11 @@ fn files(conf: &str, script: &str) -> MemoryFiles {
 
 /// Returns the warnings that block a migration, if the instance tracks `command`.
 fn findings(command: &str, script: &str) -> Vec<Diagnostic> {
-    let files = files(&tracking(command), script);
+    findings_in(&tracking(command), script)
+}
+
+fn findings_in(conf: &str, script: &str) -> Vec<Diagnostic> {
+    let files = files(conf, script);
     let config = Loader::new(Path::new("/hamesh.toml"))
         .files(files)
         .scan_scripts()
@@ -86,6 +90,32 @@ fn commands_that_the_unit_handles_are_not_reported() {
         "# keepalived -D",
         "keepalived -D # hamesh: ignore",
     ] {
+        assert_eq!(findings("/etc/check", line), [], "{line}");
+    }
+}
+
+#[test]
+fn change_of_the_ipvs_table_is_reported_if_there_are_virtual_servers() {
+    let with_notify = |command: &str| {
+        format!(
+            "virtual_server 192.0.2.10 80 {{\nreal_server 192.0.2.20 80 {{\n\
+             notify_down \"{command}\"\n}}\n}}\n"
+        )
+    };
+    let inline = with_notify("/sbin/ipvsadm -a -t 192.0.2.10:80 -r 192.0.2.21");
+    assert_eq!(findings_in(&inline, "").len(), 1);
+
+    for (line, is_reported) in [
+        ("ipvsadm -e -t $VIP:80 -r $1 -g -w 0", true),
+        ("test -f x && sudo ${IPVSADM} --delete-server -f 7", true),
+        ("run(['/usr/sbin/ipvsadm', '-C'])", true),
+        ("ipvsadm-restore </etc/rules", true),
+        ("ipvsadm -Ln | grep -e $1", false),
+        ("ipvsadm --list --daemon", false),
+        ("ipvsadm -A -f 9 # hamesh: ignore", false),
+    ] {
+        let found = findings_in(&with_notify("/etc/check"), line);
+        assert_eq!(found.len(), usize::from(is_reported), "{line}");
         assert_eq!(findings("/etc/check", line), [], "{line}");
     }
 }
