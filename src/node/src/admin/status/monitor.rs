@@ -72,6 +72,7 @@ pub async fn run(collector: Arc<StatusCollector>, follows_crash: bool) {
     // Peers treat a missing list as an empty one.
     let mut published_inherited = Some(GroupTokens::new());
     let mut published_session = None;
+    let mut recorded_repairs = 0;
 
     let mut timer = Timer::default();
     let mut failover_status = None;
@@ -111,6 +112,12 @@ pub async fn run(collector: Arc<StatusCollector>, follows_crash: bool) {
         history.add_ended_grants(findings.ended_grants);
         for event in findings.events {
             history.record(event);
+        }
+
+        let repairs = collector.lvs.status().repaired;
+        if repairs > recorded_repairs {
+            history.record(describe_repair(history.node_name()));
+            recorded_repairs = repairs;
         }
 
         // A reload must be able to free the snapshot's configuration during the sleep.
@@ -154,6 +161,17 @@ fn describe_pause(node: &str, pause: Duration) -> NewEvent {
         message,
     );
     event.at(Utc::now() - TimeDelta::from_std(pause).unwrap_or_default())
+}
+
+/// Builds the event for the reversal of another program's changes to IPVS. The log has the details.
+fn describe_repair(node: &str) -> NewEvent {
+    NewEvent::new(
+        EventKind::Server,
+        "ipvs_change_reverted",
+        Severity::Warning,
+        node,
+        "reverted another program's change to IPVS. To drain a server, use `hamesh service drain`",
+    )
 }
 
 /// Describes the leases that this node holds, for the detection of service interruptions.
