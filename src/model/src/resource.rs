@@ -17,12 +17,49 @@ pub struct GetResources {
 }
 
 /// The reply to [`GetResources`].
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerResources {
     /// Whether the director may run any of the resources, or may still start one.
     pub may_run: bool,
     /// The result of the requested check. `None` if the director does not check that resource now.
     pub check: Option<CheckResult>,
+    /// How far the director is with the resources.
+    pub phase: Phase,
+}
+
+/// The state of all resources of an instance on a director.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Phase {
+    /// The director does not hold the VIP, or cannot report.
+    Standby,
+    /// The holder starts or repairs a resource.
+    Starting,
+    /// All resources run on the holder.
+    Running,
+    /// The holder stops them for a move.
+    HandingOver,
+    /// A resource has failed repeatedly, with this error.
+    Failing(String),
+}
+
+/// Makes a director perform one step for the resources that an operator is about to move.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct PrepareMove {
+    /// The step.
+    pub step: MoveStep,
+    /// The instances that move.
+    pub instances: Vec<InstanceName>,
+}
+
+/// The steps of a [`PrepareMove`], in order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum MoveStep {
+    /// The target fails if it lacks a unit or an agent.
+    CheckInstalled,
+    /// The holder stops the resources, and replies when that is done or has failed.
+    Pause,
+    /// The target forgets its failures, so that it does not yield the VIP again.
+    ClearFailures,
 }
 
 /// Whether the last few checks of a resource have worked on a director.

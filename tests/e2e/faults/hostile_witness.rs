@@ -23,10 +23,11 @@ use hamesh_mesh::transport::{
 };
 use hamesh_mesh::{peers, wall_now};
 use hamesh_model::digest::digest_of;
+use hamesh_model::resource::{MoveStep, PrepareMove};
 use hamesh_node::cluster::rpc::{
-    self, Call, CheckText, ExportConfig, Forward, GetStoredText, MAX_MESSAGE_BYTES, PauseResources,
-    ProposalReply, Propose, Reply, Request, Response, RolloutReply, RotateCa, SignCertificate,
-    StageText, StoreCommitIndex,
+    self, Call, CheckText, ExportConfig, Forward, GetStoredText, MAX_MESSAGE_BYTES, ProposalReply,
+    Propose, Reply, Request, Response, RolloutReply, RotateCa, SignCertificate, StageText,
+    StoreCommitIndex,
 };
 use hamesh_raft::{LogObserver, Raft, Store};
 use hamesh_state::codec::{FIRST_LEVEL, WIRE};
@@ -121,7 +122,10 @@ fn send_requests(attacker: &Attacker, text: &str) -> Result<()> {
             GetStoredText(digest_of(text)).into_request()
         })?;
         attacker.expect_refusal(director, "not a director", || trust.clone())?;
-        attacker.expect_refusal(director, "not a director", || PauseResources(Vec::new()))?;
+        attacker.expect_refusal(director, "not a director", || PrepareMove {
+            step: MoveStep::Pause,
+            instances: Vec::new(),
+        })?;
         attacker.expect_refusal(director, "not a director", || StoreCommitIndex(0))?;
         attacker.expect_refusal(director, "not a director", || ExportConfig.into_request())?;
 

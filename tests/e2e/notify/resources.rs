@@ -7,17 +7,18 @@ use crate::testbed::{
 };
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::variant::VrrpVariant;
-use hamesh_lab::wait::{holds_for, wait_for};
+use hamesh_lab::wait::{holds_for, wait_for, wait_until};
 use nix::sys::signal::Signal;
-use std::fs;
 use std::path::{Path, PathBuf};
+use std::{fs, thread};
 
 /// Runs the operation `$1` on the resource `$2`, which runs while `/run/$2` exists. Each start and
 /// stop is appended to a log that all hosts share. The stop is slow, so that a move must wait.
 const AGENT: &str = r#"
 case $1 in
-start) [ ! -e /run/broken ] || { echo "no licence"; exit 1; }; touch /run/$2 ;;
-stop) sleep 0.5; [ ! -e /run/busy ] || { rm /run/busy; exit 1; }; rm -f /run/$2 ;;
+start) [ ! -e /run/broken ] || { echo "no licence"; exit 1; }; [ -e /run/dies ] || touch /run/$2 ;;
+stop) sleep 0.5; while [ -e /run/held ]; do touch /run/stopping; sleep 0.1; done
+    [ ! -e /run/busy ] || { rm /run/busy; exit 1; }; rm -f /run/$2 ;;
 check) exec test -e /run/$2 ;;
 esac
 echo "$(cat /run/name) $1 $2 $HAMESH_TOKEN" >>LOG
@@ -32,6 +33,11 @@ pub fn cases() -> Vec<TestCase> {
         TestCase::new(
             "notify::resources_outlive_the_daemon_but_not_the_lease",
             resources_outlive_the_daemon_but_not_the_lease,
+        )
+        .full(),
+        TestCase::new(
+            "notify::move_succeeds_only_if_the_resources_run",
+            move_succeeds_only_if_the_resources_run,
         )
         .full(),
     ]
@@ -179,6 +185,40 @@ fn resources_move_in_order_and_are_repaired(dir: &Path) -> Result<()> {
         ensure_contains(&status, &["CRITICAL", "lb1", "is down"])
     })?;
     site.bed.ensure_never_two_owners()
+}
+
+fn move_succeeds_only_if_the_resources_run(dir: &Path) -> Result<()> {
+    let site = Site::start(dir)?;
+    let cluster = &site.bed.cluster;
+    let move_to = |from, to| cluster.command(from, &["vip", "move", "web", "--to", to]);
+
+    for (fault, reason) in [("broken", "no licence"), ("dies", "check failed")] {
+        site.bed.host(LB2).bash(&format!("touch /run/{fault}"))?;
+        ensure_fails(move_to(LB1, "lb2"), &["has failed", "disk", reason])?;
+        site.wait_running_on("lb1")?;
+        site.bed.host(LB2).bash(&format!("rm /run/{fault}"))?;
+    }
+
+    // lb2 is a last resort, until this move. A second one arrives while lb1 is stopping.
+    let lb1 = site.bed.host(LB1);
+    lb1.bash("touch /run/held")?;
+    thread::scope(|scope| {
+        let first = scope.spawn(|| move_to(LB1, "lb2"));
+        wait_until("the stop", || lb1.dir().join("run/stopping").exists())?;
+        let later = ["lb1", "lb3"].map(|to| move_to(LB3, to));
+        lb1.bash("rm /run/held")?;
+
+        for result in later {
+            ensure_fails(result, &["is already being moved"])?;
+        }
+        first.join().ok().context("the first move panicked")?
+    })?;
+
+    holds_for(FAILOVER_WINDOW, || {
+        let running = site.running_on();
+        ensure!(running == ["lb2"], "it runs on {running:?}");
+        Ok(())
+    })
 }
 
 fn resources_outlive_the_daemon_but_not_the_lease(dir: &Path) -> Result<()> {

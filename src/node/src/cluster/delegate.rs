@@ -1,11 +1,10 @@
 //! Passes a member's request to another thread, so that answering it cannot delay Raft.
 
 use super::rpc::{
-    Call, ExchangeHistory, GetCounters, GetReport, PauseResources, RehearseTieBreaker,
-    RolloutRequest, RpcError,
+    Call, ExchangeHistory, GetCounters, GetReport, RehearseTieBreaker, RolloutRequest, RpcError,
 };
 use hamesh_mesh::transport::HandlerError;
-use hamesh_model::resource::GetResources;
+use hamesh_model::resource::{GetResources, PrepareMove};
 use hamesh_state::command::NodeId;
 use std::sync::{Arc, OnceLock};
 use tokio::runtime::Handle;
@@ -32,7 +31,7 @@ pub struct Delegates {
     /// Only waits for the supervisor, and so needs no other thread.
     pub resources: Delegate<GetResources>,
     /// As [`Self::resources`].
-    pub pause: Delegate<PauseResources>,
+    pub moves: Delegate<PrepareMove>,
 }
 
 /// Spawns the handler for a request from a node. The task holds the permit until it finishes.

@@ -10,9 +10,8 @@ use hamesh_fencing::tie_breaker::RehearsalResult;
 use hamesh_mesh::pki::ca_rotation::RotationStep;
 use hamesh_mesh::pki::identity::Peer;
 use hamesh_mesh::transport::{CallError, Mesh, MessageKind};
-use hamesh_model::InstanceName;
 use hamesh_model::ipvs::ServiceCounters;
-use hamesh_model::resource::{GetResources, PeerResources};
+use hamesh_model::resource::{GetResources, PeerResources, PrepareMove};
 use hamesh_state::address::MeshAddress;
 use hamesh_state::codec::{DecodeError, WIRE};
 use hamesh_state::command::{Command, ConfigDigest, NodeId, Outcome};
@@ -116,7 +115,7 @@ requests! {
     Rollout(RolloutRequest) -> RolloutReply,
     Rehearse(RehearseTieBreaker) -> RehearsalResult,
     Resources(GetResources) -> PeerResources,
-    Pause(PauseResources) -> (),
+    Move(PrepareMove) -> (),
     Store(StoreCommitIndex) -> (),
 }
 
@@ -201,11 +200,6 @@ pub struct Heartbeat;
 /// Tests a host as the tie-breaker of the pair. Only a director may send it.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct RehearseTieBreaker(pub IpAddr);
-
-/// Stops the resources of these instances before an operator's move. The reply follows once they
-/// have stopped. Only a director may send it.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct PauseResources(pub Vec<InstanceName>);
 
 /// Makes the recipient store a commit index of at least this value. The reply follows once that is
 /// on its disk. Only a director may send it.

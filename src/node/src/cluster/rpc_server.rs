@@ -103,7 +103,7 @@ impl RpcHandlers {
             | Request::RotateCa(_)
             | Request::Rehearse(_)
             | Request::Resources(_)
-            | Request::Pause(_)
+            | Request::Move(_)
             | Request::Store(_)
                 if !self.cluster.mesh.is_director(from) =>
             {
@@ -152,7 +152,7 @@ impl RpcHandlers {
             Request::Resources(request) => {
                 Reply::Resources(delegates.resources.call(from, request).await?)
             }
-            Request::Pause(request) => Reply::Pause(delegates.pause.call(from, request).await?),
+            Request::Move(request) => Reply::Move(delegates.moves.call(from, request).await?),
             // The rollout checks the sender's role itself.
             Request::Rollout(request) => {
                 Reply::Rollout(delegates.rollout.call(from, request).await?)

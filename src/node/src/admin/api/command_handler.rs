@@ -23,13 +23,15 @@ use crate::cluster::membership::relocation::{RelocationError, Relocations};
 use crate::cluster::proposer::{ProposalError, Proposer};
 use crate::cluster::rpc::{self, RehearseTieBreaker};
 use crate::failover::{MemberAddresses, TieBreakerError, choose_tie_breaker};
-use crate::host::resources::{longest_stop, stop_before_move};
+use crate::host::resources::{longest_stop, prepare_move, query_phase};
 use axum::http::StatusCode;
 use hamesh_balancer::pools::ApprovalKey;
 use hamesh_config::{Config, RealServerConfig, ServiceConfig, UnusableServer, VipMode};
 use hamesh_fencing::tie_breaker::SplitRisk;
 use hamesh_mesh::wall_now;
+use hamesh_model::InstanceName;
 use hamesh_model::ipvs::MAX_WEIGHT;
+use hamesh_model::resource::{MoveStep, Phase};
 use hamesh_raft::RaftStatus;
 use hamesh_state::ClusterView;
 use hamesh_state::codec::LEVELS;
@@ -48,7 +50,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 /// How long a proposal may take to be committed.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(10);
@@ -63,6 +65,8 @@ const BASE_COMPLETION_TIMEOUT: Duration = Duration::from_secs(8);
 const POOL_CHANGE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often a director that leaves service is checked for VIPs that it still serves.
 const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// How often the target of a move is queried until its resources run.
+const START_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The longest lifetime of a join token.
 const MAX_TOKEN_TTL_HOURS: u64 = 365 * 24;
 /// The fewest voters that keep their quorum when one of them stops.
@@ -182,6 +186,16 @@ pub enum AdminError {
          the resources may then run twice"
     )]
     StopFailed { holder: String, reason: String },
+    #[error("{0} is already being moved, so nothing was changed. Try again when that has ended")]
+    MoveInProgress(GroupName),
+    #[error("nothing was moved, because {node} cannot start {reason}. Install it there")]
+    ResourceMissing { node: String, reason: String },
+    #[error("the move of {vip} to {node} has failed: {reason}. See `hamesh status`")]
+    MoveFailed {
+        vip: GroupName,
+        node: String,
+        reason: String,
+    },
     #[error("timed out moving {vip}: {reason}. See `hamesh status`")]
     MoveTimedOut { vip: GroupName, reason: String },
     #[error("{node} is marked as drained, but {reason}. See `hamesh status`")]
@@ -206,6 +220,8 @@ impl AdminError {
             | Self::TokenUsed { .. }
             | Self::Unsafe { .. }
             | Self::NotMovable(_)
+            | Self::MoveInProgress(_)
+            | Self::ResourceMissing { .. }
             | Self::Witness
             | Self::NoCaKey
             | Self::FixedPool
@@ -222,7 +238,9 @@ impl AdminError {
             | Self::QuorumLost(..)
             | Self::PoolChangeUnconfirmed(_)
             | Self::KeyRotation(_) => StatusCode::SERVICE_UNAVAILABLE,
-            Self::Stopping | Self::StopFailed { .. } => StatusCode::INTERNAL_SERVER_ERROR,
+            Self::Stopping | Self::StopFailed { .. } | Self::MoveFailed { .. } => {
+                StatusCode::INTERNAL_SERVER_ERROR
+            }
             Self::Relocation(_)
             | Self::MoveTimedOut { .. }
             | Self::DrainTimedOut { .. }
@@ -539,19 +557,16 @@ impl CommandHandler {
 
 /// VIPs and real servers.
 impl CommandHandler {
-    /// Pins the group of `vip` to the node `to`, and waits until that node holds it.
+    /// Pins the group of `vip` to the node `to`, and waits until that node holds it and runs its
+    /// resources.
     async fn move_vip(&self, vip: GroupName, to: &str) -> Result<String, AdminError> {
         let node = self.find_node(to)?;
         let group = self.find_group(&vip)?;
+        let instances = self.instances_with_resources(|moving| *moving == group);
 
         // The leader explains why it refuses a pin.
-        let state = self.cluster.state();
-        if let Some(holder) = state.holder_node(&group)
-            && holder != node
-            && state.check_pin(&group, node).is_ok()
-        {
-            self.stop_resources(holder, |moving| *moving == group)
-                .await?;
+        if self.cluster.state().check_pin(&group, node).is_ok() {
+            self.prepare_resources(&group, node, &instances).await?;
         }
 
         self.propose(Command::Pin {
@@ -560,27 +575,128 @@ impl CommandHandler {
         })
         .await?;
 
-        let has_moved = self
-            .wait_until(|view, _| view.state.holder_node(&group) == Some(node))
-            .await;
-        if has_moved {
-            let suffix = if group == vip {
-                String::new()
-            } else {
-                format!(", with the rest of sync group {group}")
-            };
-            return Ok(format!("{vip} is on {to}{suffix}"));
+        self.wait_for_holder(&group, node).await?;
+        for instance in &instances {
+            self.wait_for_resources(&group, node, instance).await?;
+        }
+
+        if group == vip {
+            Ok(format!("{vip} is on {to}"))
+        } else {
+            Ok(format!(
+                "{vip} is on {to}, with the rest of sync group {group}"
+            ))
+        }
+    }
+
+    /// Readies the resources of the `instances` in `group` for a move to `target`. They keep
+    /// running if the move is refused.
+    async fn prepare_resources(
+        &self,
+        group: &GroupName,
+        target: NodeId,
+        instances: &[InstanceName],
+    ) -> Result<(), AdminError> {
+        let state = self.cluster.state();
+        let holder = state.holder_node(group);
+
+        // The log does not show an earlier move until its resources have stopped.
+        for instance in instances {
+            if let Some(holder) = holder
+                && query_phase(&self.cluster, holder, instance, &[]).await == Phase::HandingOver
+            {
+                return Err(AdminError::MoveInProgress(group.clone()));
+            }
+        }
+
+        let checked = prepare_move(&self.cluster, target, MoveStep::CheckInstalled, instances);
+        checked
+            .await
+            .map_err(|reason| AdminError::ResourceMissing {
+                node: state.node_name(target),
+                reason,
+            })?;
+
+        if let Some(holder) = holder.filter(|holder| *holder != target) {
+            self.stop_resources(holder, instances).await?;
+        }
+
+        let cleared = prepare_move(&self.cluster, target, MoveStep::ClearFailures, instances);
+        cleared
+            .await
+            .map_err(|reason| self.move_failed(group, target, reason))
+    }
+
+    /// Waits until `node`, to which `group` has just been pinned, holds it and is not handing it on.
+    async fn wait_for_holder(&self, group: &GroupName, node: NodeId) -> Result<(), AdminError> {
+        let is_pinned = |view: &ClusterView, _: &RaftStatus| view.state.is_pinned(group, node);
+        let has_ended = |view: &ClusterView, _: &RaftStatus| {
+            !view.state.is_pinned(group, node) || is_settled_on(&view.state, group, node)
+        };
+        let is_in_time = self.wait_until(is_pinned).await && self.wait_until(has_ended).await;
+
+        self.ensure_pinned(group, node)?;
+        if is_in_time {
+            return Ok(());
         }
 
         let state = self.cluster.state();
-        let reason = match state.candidate_on(&group, node) {
-            Some(sid) => match state.ineligible_reason(&group, sid) {
-                Some(reason) => reason.to_string(),
-                None => format!("{to} did not take over"),
-            },
-            None => format!("{to} is no longer a candidate"),
+        let reason = match state.check_pin(group, node) {
+            Ok(()) => format!("{} did not take over", state.node_name(node)),
+            Err(error) => error.to_string(),
         };
+        let vip = group.clone();
         Err(AdminError::MoveTimedOut { vip, reason })
+    }
+
+    /// Waits until the resources of `instance` run on `node`, the new holder of `group`.
+    async fn wait_for_resources(
+        &self,
+        group: &GroupName,
+        node: NodeId,
+        instance: &str,
+    ) -> Result<(), AdminError> {
+        let config = self.config.borrow().clone();
+        let instance_config = config.instances.get(instance);
+        let resources = instance_config.map_or(&[][..], |it| &it.resources);
+
+        let mut deadline = Instant::now() + self.completion_timeout();
+        while Instant::now() < deadline {
+            match query_phase(&self.cluster, node, instance, resources).await {
+                Phase::Running => return Ok(()),
+                Phase::Failing(reason) => return Err(self.move_failed(group, node, reason)),
+                // The holder limits each command by its own timeouts.
+                Phase::Starting => deadline = Instant::now() + self.completion_timeout(),
+                Phase::Standby | Phase::HandingOver => {}
+            }
+
+            self.ensure_pinned(group, node)?;
+            sleep(START_POLL_INTERVAL).await;
+        }
+
+        Err(AdminError::MoveTimedOut {
+            vip: group.clone(),
+            reason: "its resources have not started".to_owned(),
+        })
+    }
+
+    /// Fails if a later command, or a fault of `node`, has ended the move of `group` to it.
+    fn ensure_pinned(&self, group: &GroupName, node: NodeId) -> Result<(), AdminError> {
+        let state = self.cluster.state();
+        let reason = match state.groups.get(group).and_then(|group| group.pinned) {
+            Some(pinned) if pinned == node => return Ok(()),
+            Some(other) => format!("another command moves it to {}", state.node_name(other)),
+            None => "that node has given it up, or it was unpinned".to_owned(),
+        };
+        Err(self.move_failed(group, node, reason))
+    }
+
+    fn move_failed(&self, group: &GroupName, node: NodeId, reason: String) -> AdminError {
+        AdminError::MoveFailed {
+            vip: group.clone(),
+            node: self.cluster.state().node_name(node),
+            reason,
+        }
     }
 
     async fn unpin_vip(&self, vip: &str) -> Result<String, AdminError> {
@@ -862,8 +978,8 @@ impl CommandHandler {
         }
 
         let state = self.cluster.state();
-        self.stop_resources(node, |group| can_hand_over(&state, node, group))
-            .await?;
+        let moving = self.instances_with_resources(|group| can_hand_over(&state, node, group));
+        self.stop_resources(node, &moving).await?;
 
         self.propose(Command::Drain {
             node,
@@ -1117,13 +1233,11 @@ impl CommandHandler {
             .unwrap_or(false)
     }
 
-    /// Stops the resources on `holder` of the groups that a command is about to move. The log
-    /// cannot take a move back, so a failed stop must be known before it.
-    async fn stop_resources(
+    /// The instances that have resources, in the groups that a command is about to move.
+    fn instances_with_resources(
         &self,
-        holder: NodeId,
         is_moving: impl Fn(&GroupName) -> bool,
-    ) -> Result<(), AdminError> {
+    ) -> Vec<InstanceName> {
         let config = self.config.borrow().clone();
         let mut instances = Vec::new();
         for (name, instance) in &config.instances {
@@ -1131,11 +1245,17 @@ impl CommandHandler {
                 instances.push(name.clone());
             }
         }
-        if instances.is_empty() {
-            return Ok(());
-        }
+        instances
+    }
 
-        let stopped = stop_before_move(&self.cluster, holder, instances).await;
+    /// Stops the resources of `instances` on `holder`. The log cannot take a move back, so a failed
+    /// stop must be known before it.
+    async fn stop_resources(
+        &self,
+        holder: NodeId,
+        instances: &[InstanceName],
+    ) -> Result<(), AdminError> {
+        let stopped = prepare_move(&self.cluster, holder, MoveStep::Pause, instances).await;
         stopped.map_err(|reason| AdminError::StopFailed {
             holder: self.cluster.state().node_name(holder),
             reason,
@@ -1199,6 +1319,12 @@ fn is_drain_complete(view: &ClusterView, status: &RaftStatus, node: NodeId) -> b
     held_groups(&view.state, node).is_empty()
         && status.leader != Some(node)
         && !is_needed_for_quorum
+}
+
+/// Whether `node` holds `group`, and no transfer of it has begun.
+fn is_settled_on(state: &State, group: &GroupName, node: NodeId) -> bool {
+    let transfer = state.groups.get(group).and_then(|group| group.transfer());
+    state.holder_node(group) == Some(node) && transfer.is_none()
 }
 
 /// Whether `node` holds `group`, and another director can take it over.

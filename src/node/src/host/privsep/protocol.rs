@@ -9,7 +9,7 @@ use super::port::Port;
 use hamesh_config::ConfigSnapshot;
 use hamesh_kernel::process::Job;
 use hamesh_model::InstanceName;
-use hamesh_model::resource::{GetResources, Survey, SurveyReplies};
+use hamesh_model::resource::{GetResources, PrepareMove, Survey, SurveyReplies};
 use hamesh_state::codec::FormatLevel;
 use hamesh_state::command::Role;
 use serde::{Deserialize, Serialize};
@@ -103,9 +103,9 @@ pub enum ResourceRequest {
     /// Stops the resources that the files on disk have changed or removed, and replies when that is
     /// done.
     StopChanged,
-    /// Stops the resources of these instances, and replies when that is done or has failed. They
-    /// start again when the connection is closed, unless the VIP has moved.
-    Pause(Vec<InstanceName>),
+    /// Performs a step of an operator's move. Paused resources start again when the connection is
+    /// closed, unless the VIP has moved.
+    Move(PrepareMove),
     /// Returns the [`PeerResources`](hamesh_model::resource::PeerResources) for another director.
     Query(GetResources),
     /// Ends a survey that the status of `instance` has listed.

@@ -5,9 +5,9 @@ use super::command::{
     Completion, Description, ErrorClass, Invocation, Operation, Outcome, time_limit,
 };
 use super::ocf;
-use super::status::ResourceProblem;
+use super::status::{ResourceFailure, ResourceProblem};
 use super::unit::UnitProperties;
-use hamesh_config::{Agent, AgentKind, ScriptCommand};
+use hamesh_config::{Agent, AgentKind, ResourceConfig, ScriptCommand};
 use hamesh_kernel::process::{self, Job, Output};
 use std::fs;
 use std::process::Command;
@@ -51,6 +51,22 @@ pub fn find_start_error(agent: &Agent) -> Option<String> {
         return None;
     };
     UnitProperties::parse(&show_unit(agent)?).load_error(unit)
+}
+
+/// Returns the first of an instance's `resources` that is not installed on this host. Blocks.
+pub(super) fn find_missing(resources: &[ResourceConfig]) -> Option<ResourceFailure> {
+    for (index, resource) in resources.iter().enumerate() {
+        // An operator's program may be on a file system that an earlier resource mounts.
+        if index > 0 && resource.agent.kind == AgentKind::Commands {
+            continue;
+        }
+
+        if let Some(error) = find_start_error(&resource.agent) {
+            let resource = resource.name.clone();
+            return Some(ResourceFailure { resource, error });
+        }
+    }
+    None
 }
 
 /// Queries systemd about `unit`. Returns `None` if systemd does not answer.

@@ -11,7 +11,7 @@ use super::resource::{Consequence, Resource, YIELDING_PRIORITY};
 use super::status::{GroupStatus, ResourceFailure, ResourceProblem, ResourceState};
 use hamesh_config::ResourceConfig;
 use hamesh_fencing::clock::LeaseInstant;
-use hamesh_model::resource::{CheckResult, Survey, SurveyReplies};
+use hamesh_model::resource::{CheckResult, Phase, Survey, SurveyReplies};
 use std::cmp::Reverse;
 use std::time::Duration;
 
@@ -112,16 +112,21 @@ impl Group {
                 resource.config.clone_from(config);
             }
         }
-        for resource in &mut self.resources {
-            resource.clear_failures();
-        }
 
+        self.clear_failures();
         if let Some(barrier) = &mut self.barrier {
             barrier.clear_failures();
         }
 
         if self.resources.is_empty() {
             self.adopt_configured();
+        }
+    }
+
+    /// Forgets the failures of all resources.
+    pub fn clear_failures(&mut self) {
+        for resource in &mut self.resources {
+            resource.clear_failures();
         }
     }
 
@@ -505,6 +510,32 @@ impl Group {
     pub fn overlaps(&self, other: &Self) -> bool {
         self.definitions()
             .any(|own| other.definitions().any(|it| it.is_same_as(own)))
+    }
+
+    pub fn configured(&self) -> &[ResourceConfig] {
+        &self.configured
+    }
+
+    /// The state that an operator's move waits for.
+    pub fn phase(&self) -> Phase {
+        let is_holder = self.goal.is_run();
+        for resource in self.listed() {
+            if let Some(problem) = resource.failure_problem(is_holder)
+                && let Some(failure) = problem.repeated_failure()
+            {
+                return Phase::Failing(failure.to_string());
+            }
+        }
+
+        let kept = &self.resources[..self.kept_count()];
+        let are_started = kept.len() == self.configured.len()
+            && kept.iter().all(|it| it.state == ResourceState::Started);
+        match self.goal {
+            Goal::Run(_) if are_started => Phase::Running,
+            Goal::Run(_) => Phase::Starting,
+            Goal::HandOver(_) => Phase::HandingOver,
+            Goal::Undecided | Goal::Stop => Phase::Standby,
+        }
     }
 
     /// The configured resources, and those in effect.

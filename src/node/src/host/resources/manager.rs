@@ -5,11 +5,11 @@
 use super::command::Completion;
 use super::group::{Action, Goal, Group};
 use super::status::{ResourceFailure, Statuses};
-use hamesh_config::{Config, VipMode};
+use hamesh_config::{Config, ResourceConfig, VipMode};
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_model::InstanceName;
 use hamesh_model::event::{Event, EventKind, LeaseEvent, Subject};
-use hamesh_model::resource::{GetResources, PeerResources, Survey, SurveyReplies};
+use hamesh_model::resource::{GetResources, PeerResources, Phase, Survey, SurveyReplies};
 use std::collections::BTreeMap;
 
 /// The token of an anycast group that is served without a lease, and so has no deadline.
@@ -120,6 +120,15 @@ impl Manager {
             .retain(|name, token| pauses.get(name) != Some(token));
     }
 
+    /// Forgets the failures of `instances`, because an operator moves them to this node.
+    pub fn clear_failures(&mut self, instances: &[InstanceName]) {
+        for name in instances {
+            if let Some(group) = self.groups.get_mut(name) {
+                group.clear_failures();
+            }
+        }
+    }
+
     /// Records the result of the running command of `instance`.
     pub fn finish(&mut self, now: LeaseInstant, instance: &str, completion: Completion) {
         if let Some(group) = self.groups.get_mut(instance) {
@@ -220,10 +229,20 @@ impl Manager {
         !self.groups.is_empty()
     }
 
+    /// The configured resources of `instance`.
+    pub fn configured(&self, instance: &str) -> &[ResourceConfig] {
+        self.groups.get(instance).map_or(&[], Group::configured)
+    }
+
     /// The reply to another director's `query`, or `None` while its check is outstanding.
     pub fn reply(&self, query: &GetResources) -> Option<PeerResources> {
         let Some(group) = self.groups.get(&query.instance) else {
-            return Some(PeerResources::default());
+            return Some(PeerResources {
+                may_run: false,
+                check: None,
+                // There is nothing to start.
+                phase: Phase::Running,
+            });
         };
 
         let resource = query.check.as_deref();
@@ -234,6 +253,7 @@ impl Manager {
         Some(PeerResources {
             may_run: group.may_run(self.groups.values()),
             check: resource.and_then(|name| group.check_result(name)),
+            phase: group.phase(),
         })
     }
 

@@ -4,17 +4,17 @@
 use super::status::Statuses;
 use crate::cluster::delegate::Delegates;
 use crate::cluster::handle::ClusterHandle;
-use crate::cluster::rpc::{self, PauseResources, RpcError};
+use crate::cluster::rpc::{self, RpcError};
 use crate::host::privsep::{self, Request, ResourceRequest};
 use futures_util::future::join_all;
-use hamesh_config::MAX_LEASE_TTL;
+use hamesh_config::{MAX_LEASE_TTL, ResourceConfig};
 use hamesh_mesh::transport::{CallError, HandlerError};
 use hamesh_model::InstanceName;
-use hamesh_model::resource::{GetResources, PeerResources, Survey};
+use hamesh_model::resource::{GetResources, MoveStep, PeerResources, Phase, PrepareMove, Survey};
 use hamesh_state::command::{NodeId, Role};
 use std::collections::BTreeMap;
-use std::io;
 use std::time::Duration;
+use std::{io, iter};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -26,13 +26,14 @@ const ABSENCE_LIMIT: Duration = MAX_LEASE_TTL.saturating_mul(2);
 const SUPERVISOR_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long paused resources stay stopped if the move does not follow.
 const PAUSE_DURATION: Duration = Duration::from_secs(10);
-/// The holder limits a pause by its own stop timeouts, and a lost connection ends the call.
-const PAUSE_CALL_TIMEOUT: Duration = Duration::from_secs(3600);
+/// The recipient limits a stop or a check by its own timeouts, and a lost connection ends the call.
+const MOVE_CALL_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// The reply for a director that is reachable, but cannot report on its resources.
 const UNKNOWN: PeerResources = PeerResources {
     may_run: true,
     check: None,
+    phase: Phase::Standby,
 };
 
 /// Performs each survey that appears in `statuses`. Returns when they end.
@@ -132,11 +133,9 @@ pub fn serve_peers(delegates: &Delegates) {
     delegates
         .resources
         .serve(&runtime, (), |(), _, query| query_supervisor(query));
-    delegates
-        .pause
-        .serve(&runtime, (), |(), _, PauseResources(instances)| async {
-            Ok(pause(instances).await?)
-        });
+    delegates.moves.serve(&runtime, (), |(), _, request| async {
+        Ok(prepare_locally(request).await?)
+    });
 }
 
 async fn query_supervisor(query: GetResources) -> Result<PeerResources, HandlerError> {
@@ -151,33 +150,73 @@ async fn query_supervisor(query: GetResources) -> Result<PeerResources, HandlerE
     }
 }
 
-/// Makes `holder` stop the resources of `instances` while it keeps their VIPs, so that a move can
-/// still be abandoned. They start again if no move follows within [`PAUSE_DURATION`].
-///
-/// Succeeds at once if the holder is not connected. After an error, the holder restarts the
-/// resources.
-pub async fn stop_before_move(
+/// Returns the phase of the resources of `instance` on `node`. They count as running only if each
+/// of `checked` then passes a new check.
+pub async fn query_phase(
     cluster: &ClusterHandle,
-    holder: NodeId,
-    instances: Vec<InstanceName>,
-) -> Result<(), String> {
-    if holder == cluster.node {
-        return pause(instances).await.map_err(|error| error.to_string());
+    node: NodeId,
+    instance: &str,
+    checked: &[ResourceConfig],
+) -> Phase {
+    let checks = checked.iter().map(|resource| Some(resource.name.clone()));
+    for check in iter::once(None).chain(checks) {
+        let query = GetResources {
+            instance: instance.to_owned(),
+            check,
+        };
+        let reply = if node == cluster.node {
+            query_supervisor(query).await.ok()
+        } else {
+            let call = rpc::call(&cluster.mesh, node, query, MOVE_CALL_TIMEOUT);
+            call.await.ok()
+        };
+
+        let phase = reply.unwrap_or(UNKNOWN).phase;
+        if phase != Phase::Running {
+            return phase;
+        }
     }
 
-    let request = PauseResources(instances);
-    match rpc::call(&cluster.mesh, holder, request, PAUSE_CALL_TIMEOUT).await {
+    Phase::Running
+}
+
+/// Makes `node` perform a `step` for the resources of `instances`. Succeeds at once if there are
+/// none, or if the node is not connected.
+///
+/// A holder keeps the VIPs during a pause, so that the move can still be abandoned. The resources
+/// start again after an error, or if no move follows within [`PAUSE_DURATION`].
+pub async fn prepare_move(
+    cluster: &ClusterHandle,
+    node: NodeId,
+    step: MoveStep,
+    instances: &[InstanceName],
+) -> Result<(), String> {
+    if instances.is_empty() {
+        return Ok(());
+    }
+
+    let request = PrepareMove {
+        step,
+        instances: instances.to_vec(),
+    };
+    if node == cluster.node {
+        let result = prepare_locally(request).await;
+        return result.map_err(|error| error.to_string());
+    }
+
+    match rpc::call(&cluster.mesh, node, request, MOVE_CALL_TIMEOUT).await {
         Ok(()) | Err(RpcError::Call(CallError::NotConnected { .. })) => Ok(()),
         Err(error) => Err(error.to_string()),
     }
 }
 
-/// Stops the local resources of `instances`, and keeps them stopped for [`PAUSE_DURATION`].
-async fn pause(instances: Vec<InstanceName>) -> io::Result<()> {
+/// Passes `request` to the supervisor. A pause lasts as long as its connection, which is closed
+/// after [`PAUSE_DURATION`].
+async fn prepare_locally(request: PrepareMove) -> io::Result<()> {
     let mut connection = privsep::connect().await?;
-    let request = Request::Resources(ResourceRequest::Pause(instances));
+    let request = Request::Resources(ResourceRequest::Move(request));
     tokio::select! {
-        stopped = connection.call::<()>(&request) => stopped?,
+        result = connection.call::<()>(&request) => result?,
         // A move is the remedy for this fault.
         () = wait_for_hung_supervisor() => return Ok(()),
     }

@@ -607,7 +607,7 @@ impl Resource {
         problems
     }
 
-    fn failure_problem(&self, is_holder: bool) -> Option<ResourceProblem> {
+    pub fn failure_problem(&self, is_holder: bool) -> Option<ResourceProblem> {
         let failures = self.failures.as_ref()?;
         let failure = self.failure(&failures.last_error);
         let count = failures.count;

@@ -38,13 +38,8 @@ pub struct GroupStatus {
 impl GroupStatus {
     /// The last failure of a resource that keeps failing.
     pub fn repeated_failure(&self) -> Option<&ResourceFailure> {
-        for problem in &self.problems {
-            if let ResourceProblem::Yielding(failure) | ResourceProblem::Down(failure) = problem {
-                return Some(failure);
-            }
-        }
-
-        None
+        let mut problems = self.problems.iter();
+        problems.find_map(ResourceProblem::repeated_failure)
     }
 }
 
@@ -57,7 +52,7 @@ pub struct ResourceStatus {
     pub state: ResourceState,
     /// The error of the last check, or else the last failure that has not expired.
     pub error: Option<String>,
-    /// The failures on this node as the holder, until they expire or hamesh is reloaded.
+    /// The failures on this node as the holder, until they expire or are cleared.
     #[serde(default)]
     pub failures: u32,
 }
@@ -116,6 +111,14 @@ fn describe_count(count: u32) -> String {
 }
 
 impl ResourceProblem {
+    /// The last failure, if the problem is that a resource keeps failing.
+    pub(super) fn repeated_failure(&self) -> Option<&ResourceFailure> {
+        let (Self::Yielding(failure) | Self::Down(failure)) = self else {
+            return None;
+        };
+        Some(failure)
+    }
+
     /// Identifies the problem while its details change.
     pub fn summary(&self) -> String {
         match self {

@@ -17,7 +17,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 use std::{fs, io};
 use tokio::sync::{Notify, watch};
-use tokio::task::{AbortHandle, JoinSet};
+use tokio::task::{AbortHandle, JoinSet, spawn_blocking};
 use tokio::time::{sleep, timeout};
 
 /// Contains a file `INSTANCE.env` while the resources of that instance may run, because a unit
@@ -90,6 +90,22 @@ impl Resources {
     pub async fn query(&self, query: &GetResources) -> PeerResources {
         self.update(|manager| manager.on_query(query));
         self.wait_for(|manager| manager.reply(query)).await
+    }
+
+    /// Fails if this host lacks the unit, agent or program of a resource of `instances`.
+    pub async fn check_installed(&self, instances: &[InstanceName]) -> io::Result<()> {
+        for instance in instances {
+            let resources = lock(&self.manager).configured(instance).to_vec();
+            if let Some(failure) = spawn_blocking(move || agent::find_missing(&resources)).await? {
+                return Err(io::Error::other(failure.to_string()));
+            }
+        }
+        Ok(())
+    }
+
+    /// Forgets the failures of the resources of `instances`.
+    pub fn clear_failures(&self, instances: &[InstanceName]) {
+        self.update(|manager| manager.clear_failures(instances));
     }
 
     /// Begins to stop the resources of those `instances` that this node holds.

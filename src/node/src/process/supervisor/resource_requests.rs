@@ -4,6 +4,7 @@ use super::state::{LoadedConfig, State};
 use crate::host::privsep::{Connection, ResourceRequest};
 use hamesh_config::ConfigSnapshot;
 use hamesh_model::InstanceName;
+use hamesh_model::resource::{MoveStep, PrepareMove};
 use std::io::{self, ErrorKind};
 use tokio::task::spawn_blocking;
 
@@ -19,7 +20,17 @@ pub async fn serve(
             connection.reply(Ok(())).await
         }
         ResourceRequest::StopChanged => connection.reply(stop_changed(state).await).await,
-        ResourceRequest::Pause(instances) => pause(state, connection, &instances).await,
+        ResourceRequest::Move(PrepareMove { step, instances }) => match step {
+            MoveStep::CheckInstalled => {
+                let result = state.resources.check_installed(&instances).await;
+                connection.reply(result).await
+            }
+            MoveStep::Pause => pause(state, connection, &instances).await,
+            MoveStep::ClearFailures => {
+                state.resources.clear_failures(&instances);
+                connection.reply(Ok(())).await
+            }
+        },
         ResourceRequest::Query(query) => {
             let reply = state.resources.query(&query).await;
             connection.reply(Ok(reply)).await

@@ -7,6 +7,7 @@ use super::barrier::SILENCE_LIMIT;
 use super::command::{ErrorClass, Outcome};
 use super::resource::{FAILURE_TIMEOUT, SECOND_CHANCE_DELAY};
 use super::status::{ResourceProblem, ResourceState};
+use hamesh_model::resource::Phase;
 use site::{Site, WEB, vip};
 use std::time::Duration;
 
@@ -355,6 +356,23 @@ mod moves {
         let commands = ["lb1 stop app", "lb1 stop db", "lb1 start app"];
         assert_eq!(site.run(100), commands);
         assert!(!site.is_last_resort(LB1));
+    }
+
+    #[test]
+    fn phases_show_when_a_move_is_complete() {
+        let mut site = Site::serving(2, &["fs", "db"]);
+        site.nodes[LB2].default_duration = seconds(1);
+        assert_eq!(site.phase(LB2), Phase::Standby);
+
+        site.nodes[LB1].manager.pause(&[WEB.to_owned()]);
+        site.run(0);
+        assert_eq!(site.phase(LB1), Phase::HandingOver);
+
+        site.hand_over(LB2);
+        site.run(1);
+        assert_eq!(site.phase(LB2), Phase::Starting);
+        site.run(1);
+        assert_eq!(site.phase(LB2), Phase::Running);
     }
 
     #[test]

@@ -11,7 +11,7 @@ use hamesh_config::Config;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_model::InstanceName;
 use hamesh_model::event::{Event, EventKind, LeaseEvent, Subject};
-use hamesh_model::resource::{GetResources, Survey, SurveyReplies};
+use hamesh_model::resource::{GetResources, Phase, Survey, SurveyReplies};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -559,6 +559,15 @@ impl Site {
     pub fn status(&self, node: usize) -> GroupStatus {
         let mut statuses = self.nodes[node].manager.statuses(self.now);
         statuses.remove(WEB).unwrap_or_default()
+    }
+
+    /// The phase of [`WEB`] that `node` reports to another director.
+    pub fn phase(&self, node: usize) -> Phase {
+        let query = GetResources {
+            instance: WEB.to_owned(),
+            check: None,
+        };
+        self.nodes[node].manager.reply(&query).unwrap().phase
     }
 
     /// Whether `node` leaves [`WEB`] to any healthy director.
