@@ -163,7 +163,18 @@ fn failures(lab: &Fixture) -> Result<()> {
     let [lb1, lb2, _witness] = start_group(lab)?;
     let invocation = || lb1.bash("systemctl show app --value --property=InvocationID");
 
+    // Each restart spans several checks. hamesh would cancel its job.
+    lb1.bash("for _ in 1 2 3; do systemctl restart app; done; hamesh status --check")?;
+
+    let unit = "/etc/systemd/system/app.service";
+    lb2.bash(&format!("mv {unit} /root; systemctl daemon-reload"))?;
     let first = invocation()?;
+    let phrases = ["nothing was moved", "app.service does not exist"];
+    ensure_exit(&lb1, "hamesh vip move web --to lb2", 7, &phrases)?;
+    ensure!(invocation()? == first, "a refused move restarted the unit");
+    lb2.write(unit, SLOW_UNIT)?;
+    lb2.bash("systemctl daemon-reload")?;
+
     lb1.bash("umount --lazy /srv/mount")?;
     wait_for("a restart of the unit", || {
         ensure!(invocation()? != first, "it still uses the old mount");

@@ -78,6 +78,8 @@ pub(super) struct Description {
     pub is_enabled: bool,
     /// How often systemd has restarted the unit by itself.
     pub restart_count: u32,
+    /// Whether systemd has a job that starts or stops the unit.
+    pub has_job: bool,
 }
 
 /// The time limit of `operation`: that of the operator, or else that in the `description`.

@@ -1,10 +1,12 @@
 //! Records the results of one resource's commands, and decides which of them are failures.
 //!
-//! The rules on the holder are Pacemaker's, with one addition:
+//! The rules on the holder are Pacemaker's, with two additions:
 //!
 //! - A failed resource is stopped and then started.
 //! - Failures count until none has occurred for [`FAILURE_TIMEOUT`]. At [`FAILURE_THRESHOLD`], or
 //!   after a hard error, the node yields the VIP.
+//! - Time alone is no repair, so the failures of a node that yields expire only while the resource
+//!   runs there.
 //! - An error may come from a system that all directors use, such as a cloud API. The other
 //!   directors therefore run their check first. If they fail too, nothing stops or moves. Their
 //!   errors may have another cause, such as a stale pidfile, so the start is repeated meanwhile.
@@ -61,6 +63,11 @@ pub(super) struct Resource {
     history: ErrorHistory,
     /// [`Description::restart_count`] at the last check since the start.
     restart_count: Option<u32>,
+    /// When a check first found the job of systemd that has not ended yet.
+    job_since: Option<LeaseInstant>,
+    /// Whether it has died after its last start under this lease. The start that repairs it then
+    /// does not show that it works on this node.
+    has_died: bool,
     failures: Option<Failures>,
     blame: Blame,
 }
@@ -137,6 +144,8 @@ impl Resource {
             check_error: None,
             history: ErrorHistory::default(),
             restart_count: None,
+            job_since: None,
+            has_died: false,
             failures: None,
             blame: Blame::None,
         }
@@ -175,9 +184,15 @@ impl Resource {
         let Some((class, cause)) = error_of(outcome) else {
             self.mark_started(now);
             self.restart_count = None;
+            if !self.has_died
+                && let Some(failures) = &mut self.failures
+            {
+                failures.yields = false;
+            }
             return;
         };
 
+        self.has_died = false;
         self.state = ResourceState::Failed;
         let count = self.count_error(now, class, format!("start failed: {cause}"));
         self.due = now + backoff(count);
@@ -228,9 +243,8 @@ impl Resource {
 
         match outcome {
             Outcome::Success => return self.pass_check(now),
-            Outcome::NotRunning(cause) | Outcome::Changing(cause) => {
-                self.fail_check(now, ErrorClass::Soft, &cause);
-            }
+            Outcome::Changing(cause) => self.wait_for_job(now, &cause),
+            Outcome::NotRunning(cause) => self.fail_check(now, ErrorClass::Soft, &cause),
             Outcome::Error(class, cause) if is_own_error => {
                 self.fail_check(now, class, &cause);
             }
@@ -250,16 +264,36 @@ impl Resource {
         }
 
         // With `Restart=always`, a unit in a crash loop is active at almost every check.
-        let count = self.description.unwrap_or_default().restart_count;
-        let previous = self.restart_count.replace(count);
-        if previous.is_none_or(|previous| count <= previous) {
+        let has_crashed = self.update_restart_count();
+        if !has_crashed {
             return Consequence::None;
         }
 
         let error = "it has exited, and systemd has restarted it".to_owned();
         self.count_failure(now, error);
         self.yield_if_due(ErrorClass::Soft);
+        self.has_died = true;
         Consequence::Restart
+    }
+
+    /// Allows a job such as `systemctl restart` the time for a stop and a start. A unit without a
+    /// job has crashed, and so has one that systemd restarts by itself.
+    fn wait_for_job(&mut self, now: LeaseInstant, cause: &str) {
+        let has_job = self.description.is_some_and(|it| it.has_job);
+        let has_crashed = self.update_restart_count();
+        let since = *self.job_since.get_or_insert(now);
+        let deadline = since + self.time_limit(Operation::Stop) + self.time_limit(Operation::Start);
+
+        if !has_job || has_crashed || now.reached(deadline) {
+            self.fail_check(now, ErrorClass::Soft, cause);
+        }
+    }
+
+    /// Returns whether systemd has restarted the unit by itself since the previous check.
+    fn update_restart_count(&mut self) -> bool {
+        let count = self.description.unwrap_or_default().restart_count;
+        let previous = self.restart_count.replace(count);
+        previous.is_some_and(|previous| count > previous)
     }
 
     fn fail_check(&mut self, now: LeaseInstant, class: ErrorClass, cause: &str) {
@@ -267,6 +301,7 @@ impl Resource {
         self.yield_if_due(class);
 
         self.state = ResourceState::Failed;
+        self.has_died = true;
         self.needs_stop = true;
         self.due = now;
         self.check_error = None;
@@ -319,6 +354,7 @@ impl Resource {
     fn mark_started(&mut self, now: LeaseInstant) {
         self.state = ResourceState::Started;
         self.has_run = true;
+        self.job_since = None;
         self.due = now + self.config.interval;
         self.check_error = None;
         self.blame = Blame::None;
@@ -360,6 +396,7 @@ impl Resource {
     pub fn change_role(&mut self, now: LeaseInstant, is_holder: bool) {
         self.is_check_requested = false;
         self.needs_repeated_start = false;
+        self.has_died = false;
         self.blame = Blame::None;
         if is_holder {
             self.due = now;
@@ -417,8 +454,13 @@ impl Resource {
     }
 
     fn failures_expire_at(&self) -> Option<LeaseInstant> {
+        let failures = self.failures.as_ref()?;
+        if failures.yields && self.state != ResourceState::Started {
+            return None;
+        }
+
         let intervals = self.config.interval.saturating_mul(FAILURE_THRESHOLD);
-        Some(self.failures.as_ref()?.last_at + FAILURE_TIMEOUT.max(intervals))
+        Some(failures.last_at + FAILURE_TIMEOUT.max(intervals))
     }
 
     /// Forgets the failures, and retries at once, because the operator may have repaired the cause.

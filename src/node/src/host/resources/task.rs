@@ -278,7 +278,11 @@ async fn run_and_log(
 
     let resource = &invocation.resource.name;
     let token = invocation.token;
+    let has_job = completion.description.is_some_and(|it| it.has_job);
     match (invocation.operation, &completion.outcome) {
+        (Operation::Check, Outcome::Changing(state)) if has_job => {
+            tracing::info!(%instance, resource, state, "waiting for the job of a unit");
+        }
         (Operation::Start, Outcome::Success) => {
             tracing::info!(%instance, resource, token, "resource started");
         }

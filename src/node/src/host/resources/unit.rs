@@ -31,10 +31,10 @@ impl<'a> UnitProperties<'a> {
             "inactive" | "failed" => {
                 if let Some(error) = self.load_error(unit) {
                     Outcome::Error(ErrorClass::Hard, error)
-                } else if self.get("Job").is_empty() {
-                    Outcome::NotRunning(description)
-                } else {
+                } else if self.has_job() {
                     Outcome::Changing(format!("{description}, and waits for other units"))
+                } else {
+                    Outcome::NotRunning(description)
                 }
             }
             "activating" | "deactivating" | "maintenance" => Outcome::Changing(description),
@@ -58,7 +58,12 @@ impl<'a> UnitProperties<'a> {
             stop_timeout: self.timeout("TimeoutStopUSec"),
             is_enabled: self.get("UnitFileState") == "enabled",
             restart_count: self.get("NRestarts").parse().unwrap_or_default(),
+            has_job: self.has_job(),
         }
+    }
+
+    fn has_job(&self) -> bool {
+        !self.get("Job").is_empty()
     }
 
     /// Returns `None` for `infinity`. Mounts, sockets and swap devices have only one timeout.

@@ -573,6 +573,109 @@ mod repairs {
     }
 }
 
+mod yielding {
+    use super::*;
+
+    /// The starts on lb1 fail, and lb2 has held the VIP for a long time.
+    fn site() -> Site {
+        let mut site = Site::serving(2, &["db"]);
+        site.break_command(LB1, "start db");
+        site.crash(LB1, "db");
+        site.run(20);
+
+        site.grant(WEB, LB2);
+        site.advance(10 * FAILURE_TIMEOUT);
+        site
+    }
+
+    #[test]
+    fn time_alone_is_no_repair() {
+        let site = site();
+        assert!(site.is_last_resort(LB1));
+        assert_eq!(site.problems(LB1), ["resource db keeps failing"]);
+        assert!(matches!(site.phase(LB1), Phase::Failing(_)));
+    }
+
+    #[test]
+    fn move_by_an_operator_ends_it() {
+        let mut site = site();
+        site.nodes[LB1].manager.clear_failures(&[WEB.to_owned()]);
+        assert!(!site.is_last_resort(LB1));
+    }
+
+    #[test]
+    fn successful_start_ends_it() {
+        let mut site = site();
+        site.grant(WEB, LB1);
+        site.run(100);
+        assert!(site.is_last_resort(LB1));
+
+        site.nodes[LB1].failing.clear();
+        site.run(30);
+        assert!(!site.is_last_resort(LB1));
+    }
+
+    #[test]
+    fn crashes_expire_only_where_the_resource_runs() {
+        for (holder, is_last_resort) in [(LB1, false), (LB2, true)] {
+            let mut site = Site::serving(2, &["db"]);
+            for _ in 0..3 {
+                site.crash(LB1, "db");
+                site.run(10);
+            }
+
+            site.grant(WEB, holder);
+            site.advance(FAILURE_TIMEOUT);
+            assert_eq!(site.is_last_resort(LB1), is_last_resort);
+        }
+    }
+}
+
+mod jobs {
+    use super::*;
+
+    /// The unit on lb1 is activating. Its stop and its start may take 5 s each, and it is checked
+    /// every second.
+    fn site(has_job: bool) -> Site {
+        let mut site = Site::serving(2, &["db"]);
+        site.reload(&vip(WEB, 1, &["db"]).replace("timeout", "interval = '1s', timeout"));
+        site.run(10);
+
+        let activating = Outcome::Changing("activating".to_owned());
+        let node = &mut site.nodes[LB1];
+        node.failing.insert("check db".into(), activating);
+        node.description.has_job = has_job;
+        site
+    }
+
+    #[test]
+    fn restart_by_an_operator_is_no_failure() {
+        let mut site = site(true);
+        let activating = site.nodes[LB1].failing.clone();
+        for _ in 0..3 {
+            assert_eq!(site.run(9), NOTHING);
+            site.nodes[LB1].failing.clear();
+            assert_eq!(site.run(1), NOTHING);
+            site.nodes[LB1].failing.clone_from(&activating);
+        }
+        assert_eq!(site.problems(LB1), NOTHING);
+    }
+
+    #[test]
+    fn job_fails_after_the_timeouts() {
+        assert!(has_stop(&site(true).run(11)));
+    }
+
+    #[test]
+    fn crash_is_not_waited_for() {
+        assert!(has_stop(&site(false).run(1)));
+
+        let mut restarted = site(true);
+        restarted.nodes[LB1].description.restart_count += 1;
+        assert!(has_stop(&restarted.run(1)));
+    }
+}
+
 mod reloads {
     use super::*;
 
