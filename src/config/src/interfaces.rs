@@ -1,8 +1,10 @@
 //! The addresses of the host's interfaces, and the selection of a VIP's interface from them.
 
+use hamesh_model::address::Mac;
 use ipnet::IpNet;
 use nix::sys::socket::SockaddrStorage;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 /// The value of `vip.NAME.interface` that lets each node select its own interface.
@@ -41,6 +43,19 @@ pub(super) fn list_addresses() -> Vec<InterfaceAddress> {
         .filter_map(convert_entry)
         .filter(|entry| is_routable(entry.address.addr()))
         .collect()
+}
+
+/// Lists the MAC address of each interface that has one.
+pub(super) fn list_macs() -> BTreeMap<String, Mac> {
+    let mut macs = BTreeMap::new();
+    for entry in nix::ifaddrs::getifaddrs().into_iter().flatten() {
+        if let Some(mac) = entry.address.and_then(|it| it.as_link_addr()?.addr())
+            && mac != Mac::default()
+        {
+            macs.insert(entry.interface_name, mac);
+        }
+    }
+    macs
 }
 
 /// Converts an entry of getifaddrs(3). Returns `None` unless it has an IP address and a netmask.

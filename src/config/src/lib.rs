@@ -20,6 +20,7 @@ mod host;
 mod interfaces;
 mod keepalived;
 mod load;
+mod local_servers;
 mod privileged;
 mod privileged_item;
 pub mod program;
@@ -46,6 +47,7 @@ pub use load::{
     CheckReport, ClusterConfig, Loader, check, load, load_node_settings, locate_cluster_file,
     witness_copy,
 };
+pub use local_servers::{BlockedServer, find_blocked_servers};
 pub use privileged::privileged_items;
 pub use privileged_item::PrivilegedItem;
 pub use program::ProgramError;

@@ -7,6 +7,7 @@
 use super::diagnostic::{ConfigErrors, Diagnostic, ParseContext, Span, Spanned};
 use super::format::FileFormat;
 use super::keepalived;
+use super::local_servers::{BlockedServer, find_blocked_for_any_node, find_blocked_servers};
 use super::raw::{RawConfig, RawNode};
 use super::schema::{
     AdminConfig, ClusterFile, Config, LeaseProfile, NodeConfig, ResourceConfig, longest_master_down,
@@ -262,6 +263,8 @@ pub struct CheckReport {
     pub master_down: Duration,
     /// The resources of each instance in a `cluster.toml`. Empty for the other files.
     pub resources: Vec<(InstanceName, ResourceConfig)>,
+    /// The real servers that would receive no traffic if this host were a director with this file.
+    pub blocked_servers: Vec<BlockedServer>,
 }
 
 /// Validates a `hamesh.toml`, `cluster.toml` or `keepalived.conf`.
@@ -279,6 +282,7 @@ pub fn check(path: &Path, config_id: Option<&str>) -> Result<CheckReport, Config
         FileFormat::Node => {
             let config = Loader::new(path).scan_scripts().load()?;
             return Ok(CheckReport {
+                blocked_servers: find_blocked_servers(&config),
                 warnings: config.warnings,
                 lease: Some(config.lease),
                 master_down: longest_master_down(&config.instances),
@@ -302,6 +306,7 @@ pub fn check(path: &Path, config_id: Option<&str>) -> Result<CheckReport, Config
             lease: (format == FileFormat::Cluster).then_some(validated.lease),
             master_down: longest_master_down(&validated.instances),
             resources,
+            blocked_servers: find_blocked_for_any_node(&validated.instances, &validated.services),
         })
     })
 }

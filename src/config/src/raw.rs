@@ -7,7 +7,7 @@
 use super::diagnostic::{Diagnostic, ParseContext, Span, Spanned};
 use super::schema::{
     AddressOptions, AdminConfig, BfdConfig, HealthConfig, InstanceConfig, InstanceNotify,
-    IpvsConfig, LeaseProfile, NamedServers, NodeConfig, NotifyConfig, RealServerConfig,
+    IpvsConfig, LeaseProfile, Localnode, NamedServers, NodeConfig, NotifyConfig, RealServerConfig,
     ResourceConfig, ServiceConfig, StaticConfig, Track, TrackScript, TrackTarget, UpDownDelays,
     VipEntry, VipMode, common_port,
 };
@@ -335,7 +335,11 @@ impl RawInstance {
             hmac: self.hmac,
             checksum: self.checksum,
             legacy_peers: self.legacy_peers,
-            localnode: self.localnode,
+            localnode: if self.localnode {
+                Localnode::Configured
+            } else {
+                Localnode::Off
+            },
             source: self.source.map(|source| source.value),
             track_src_ip: self.track_src_ip,
             multicast: match self.unicast {

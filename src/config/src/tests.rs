@@ -113,7 +113,7 @@ fn deploy_examples_are_valid() {
         mode: VipMode::Vrrp,
         withdrawal_delay: Duration::ZERO,
         anycast_group: None,
-        localnode: false,
+        localnode: Localnode::Off,
         interface: "eth0".into(),
         family: Family::V4,
         vrid: 51,

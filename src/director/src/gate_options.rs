@@ -81,7 +81,7 @@ impl GateOptions {
     fn update_localnode(&mut self, cx: &mut Context, instances: &Instances, peers: &Peers) {
         let real_servers = instances
             .iter()
-            .filter(|instance| instance.config().localnode);
+            .filter(|instance| instance.config().localnode.is_on());
         let directors: BTreeSet<_> = real_servers
             .flat_map(|instance| peers.director_macs(instance))
             .collect();

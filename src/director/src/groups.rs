@@ -52,7 +52,7 @@ pub fn localnode_addresses(config: &Config) -> Vec<IpAddr> {
     let instances = config
         .instances
         .values()
-        .filter(|instance| instance.localnode && instance.priority.is_some());
+        .filter(|instance| instance.localnode.is_on() && instance.priority.is_some());
     instances
         .flat_map(|instance| instance.definition().addresses)
         .collect()

@@ -132,6 +132,11 @@ fn check(file: &Path, id: Option<&str>, strict: bool) -> Result<(), Failure> {
         println!("{warning}");
     }
 
+    // The daemon runs such a file, because its other servers work.
+    if check_host && let Some(server) = report.blocked_servers.first() {
+        return Err(format!("{server}. {}", server.advice()).into());
+    }
+
     if strict && !warnings.is_empty() {
         return Err(format!(
             "{} has warnings, which --strict treats as errors",
@@ -318,6 +323,7 @@ mod tests {
                 lease,
                 master_down: Duration::from_secs(9),
                 resources: Vec::new(),
+                blocked_servers: Vec::new(),
             };
             describe_timing(&report).join(" ")
         };

@@ -10,7 +10,7 @@ use super::readiness::election_time;
 use super::stand_in;
 use super::systemd::{HAMESH, KEEPALIVED};
 use anyhow::{Context, Result};
-use hamesh_config::{Config, Diagnostic, NodeConfig};
+use hamesh_config::{Config, Diagnostic, NodeConfig, find_blocked_servers};
 use hamesh_gate::{Gate, GateError};
 use hamesh_kernel::ipvs::Ipvs;
 use hamesh_mesh::transport::lease_address;
@@ -118,6 +118,10 @@ pub fn host_blockers(keepalived: &Keepalived, config: &Config) -> Vec<String> {
                 instance.interface
             ));
         }
+    }
+
+    for server in find_blocked_servers(config) {
+        reasons.push(format!("{server}. {}", server.advice()));
     }
 
     // A running hamesh has bound the ports itself.

@@ -156,6 +156,29 @@ fn ensure_only_keepalived(node: &Container, enablement: &str) -> Result<()> {
     Ok(())
 }
 
+/// Adds two real servers on `node` itself to its `conf`, for a dry run.
+fn ensure_local_servers_are_reported(node: &Container, conf: &str) -> Result<()> {
+    let own = node.address();
+    let service = |port, method| {
+        format!(
+            "virtual_server {VIP} {port} {{\nprotocol TCP\nlb_kind {method}\n\
+             real_server {own} {port} {{\nweight 1\n}}\n}}\n"
+        )
+    };
+
+    node.write(
+        KEEPALIVED_CONF,
+        [conf, &service(81, "DR"), &service(82, "TUN")].concat(),
+    )?;
+    let phrases = [
+        "`localnode` applies to VI_1",
+        "While a keepalived host is MASTER",
+        "instead of a tunnel",
+    ];
+    ensure_exit(node, "hamesh migrate --dry-run", 7, &phrases)?;
+    node.write(KEEPALIVED_CONF, conf)
+}
+
 fn pair_with_witness_is_migrated_backup_first(lab: &Fixture) -> Result<()> {
     let [lb1, lb2, witness] = lab.install(["lb1", "lb2", "witness"])?;
     let [master, backup] =
@@ -168,6 +191,7 @@ fn pair_with_witness_is_migrated_backup_first(lab: &Fixture) -> Result<()> {
         0,
         &["VI_1", "(MASTER)", "witness", "nothing was changed"],
     )?;
+    ensure_local_servers_are_reported(&lb1, &master)?;
     ensure_only_keepalived(&lb1, "enabled")?;
     let migrate = under_traffic(&client, "migrate the BACKUP", "lb1", || {
         next_command(&lb2, "hamesh migrate")

@@ -11,7 +11,8 @@ use super::network::{
 };
 use super::table::saved_rules;
 use super::{Check, checks, run_and_report};
-use crate::harness::report_latency;
+use crate::harness::{hamesh, report_latency};
+use crate::testbed::{ensure_contains, ensure_fails};
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::host::Host;
 use hamesh_lab::keepalived;
@@ -83,9 +84,8 @@ fn cluster_toml() -> String {
         server = [{ address = "10.5.0.12:9899", upper_threshold = 100, lower_threshold = 10 }]
     "#;
 
-    let mut text = vips_toml(PRIORITIES)
-        + &group_toml("local", "eth0", 54, LOCALNODE_VIP, PRIORITIES)
-        + "localnode = true\n";
+    let mut text =
+        vips_toml(PRIORITIES) + &group_toml("local", "eth0", 54, LOCALNODE_VIP, PRIORITIES);
     for family in [V4, V6] {
         text += &service_toml(family);
         text += &format!(
@@ -215,8 +215,7 @@ pub fn services_follow_the_lease(dir: &Path) -> Result<()> {
         idle_connections_survive_a_failback,
         killed_holder_is_fenced,
         frozen_holder_is_fenced,
-        localnode_backup_serves_only_forwarded_traffic,
-        reload_disables_and_enables_localnode,
+        directors_are_servers_only_by_direct_routing,
         stop_removes_services_and_sync_daemon,
     ];
     steps.iter().try_for_each(|step| {
@@ -322,6 +321,11 @@ fn external_changes_are_repaired_and_counted(pair: &mut Pair) -> Result<()> {
             counted == expected,
             "the counter is {counted}, expected {expected}"
         );
+        Ok(())
+    })?;
+    wait_for("the event", || {
+        let events = pair.lb2.command(&["events"])?;
+        ensure_contains(&events, &["lb1", "change to IPVS", "hamesh service drain"])?;
         Ok(())
     })
 }
@@ -547,13 +551,31 @@ fn frozen_holder_is_fenced(pair: &mut Pair) -> Result<()> {
     check_fencing_and_cleanup(pair, |lb1| lb1.signal(Signal::SIGCONT))
 }
 
-fn localnode_backup_serves_only_forwarded_traffic(pair: &mut Pair) -> Result<()> {
+/// Nothing but hamesh makes lb2 accept the VIP.
+fn directors_are_servers_only_by_direct_routing(pair: &mut Pair) -> Result<()> {
+    let Pair { network, lb2, .. } = &*pair;
+    let incarnation = lb2.status::<Status>()?.incarnation("lb2")?;
+
+    let direct = "forwarding = \"direct\"\n        server = [{ address = \"10.5.0.1:80\"";
+    lb2.reload(&cluster_toml().replace(direct, &direct.replace("direct", "tunnel")))?;
+    pair.lb1.wait_warning("instead of a tunnel")?;
+    let file = lb2.host.dir().join("cluster.toml");
+    let check = [Path::new("config"), Path::new("check"), &file];
+    let refused = lb2.host.output(hamesh(), &check, TIMEOUT);
+    ensure_fails(refused, &["10.5.0.2", "vip.local", "instead of a tunnel"])?;
+    wait_for("the removal of the local route", || {
+        let routes = ip(&lb2.host, "route show table all")?;
+        ensure!(!routes.contains(LOCALNODE_VIP), "the routes are\n{routes}");
+        Ok(())
+    })?;
+
+    lb2.reload(&cluster_toml())?;
     let _servers = [
         TcpServer::start(&pair.lb1.host, "lb1")?,
-        TcpServer::start(&pair.lb2.host, "lb2")?,
+        TcpServer::start(&lb2.host, "lb2")?,
     ];
     wait_for("replies from both directors", || {
-        let probes = (0..4).map(|_| pair.network.probe(socket_addr(LOCALNODE_VIP, PORT)));
+        let probes = (0..4).map(|_| network.probe(socket_addr(LOCALNODE_VIP, PORT)));
         let mut replies = probes.collect::<Result<Vec<_>>>()?;
         replies.sort();
         ensure!(
@@ -562,31 +584,13 @@ fn localnode_backup_serves_only_forwarded_traffic(pair: &mut Pair) -> Result<()>
         );
         Ok(())
     })?;
+
     ensure!(
-        !pair.network.serves_at_mac(&pair.lb2.host, LOCALNODE_VIP)?,
+        !network.serves_at_mac(&lb2.host, LOCALNODE_VIP)?,
         "lb2 serves traffic that lb1 did not forward"
     );
-    Ok(())
-}
-
-fn reload_disables_and_enables_localnode(pair: &mut Pair) -> Result<()> {
-    let incarnation = pair.lb2.status::<Status>()?.incarnation("lb2")?;
-    for enabled in [false, true] {
-        pair.lb2.reload(
-            &cluster_toml().replace("localnode = true", &format!("localnode = {enabled}")),
-        )?;
-        wait_for(&format!("the routes for `localnode = {enabled}`"), || {
-            let routes = ip(&pair.lb2.host, "route show table all")?;
-            ensure!(
-                routes.contains(&format!("local {LOCALNODE_VIP} ")) == enabled,
-                "the routes are\n{routes}"
-            );
-            Ok(())
-        })?;
-    }
-    localnode_backup_serves_only_forwarded_traffic(pair)?;
     ensure!(
-        pair.lb2.status::<Status>()?.incarnation("lb2")? == incarnation,
+        lb2.status::<Status>()?.incarnation("lb2")? == incarnation,
         "a reload restarted the daemon"
     );
     Ok(())

@@ -3,7 +3,7 @@
 //! An answer can lack servers that exist, and name hosts that are no servers. A server therefore
 //! enters the list with its first answer, but leaves only after [`HOLD_TIME`].
 
-use hamesh_config::{Config, InstanceConfig, ServiceConfig};
+use hamesh_config::{Config, InstanceConfig, Localnode, ServiceConfig};
 use hamesh_model::address::has_broadcast;
 use hamesh_model::ipvs::{Forwarding, ServiceKey};
 use hamesh_state::pool::{MAX_LISTED_SERVERS, ServerList};
@@ -162,7 +162,8 @@ impl<'a> ServerFilter<'a> {
             .vip
             .as_ref()
             .and_then(|vip| config.instances.get(vip));
-        if forwarding == Forwarding::Direct && instance.is_some_and(|instance| instance.localnode) {
+        let allows_directors = instance.is_some_and(|it| it.localnode == Localnode::Configured);
+        if forwarding == Forwarding::Direct && allows_directors {
             directors.clear();
         }
 
@@ -353,10 +354,11 @@ mod tests {
     }
 
     fn is_accepted(vip_options: &str, forwarding: &str, server: &str) -> bool {
+        // With direct routing, the second server implies `localnode`.
         let config = resolve_config(&format!(
             "[vip.web]\ninterface = 'eth0'\nvrid = 1\naddresses = ['203.0.113.10/24']\n{vip_options}\n\
              [service.web]\nlisten = '203.0.113.10:80'\nforwarding = '{forwarding}'\n\
-             server = [{{ address = '_web._tcp.example.org' }}]\n\
+             server = [{{ address = '_web._tcp.example.org' }}, {{ address = '10.0.0.1:80' }}]\n\
              [service.standalone]\nlisten = '198.51.100.1:80'\nforwarding = 'direct'\n"
         ));
         let service = &config.services["web"];

@@ -96,8 +96,8 @@ pub struct InstanceConfig {
     pub checksum: ChecksumMode,
     /// The routers outside the cluster that may take part in the election.
     pub legacy_peers: LegacyPeers,
-    /// Whether BACKUP directors also act as real servers, through direct routing.
-    pub localnode: bool,
+    /// Whether this director also acts as a real server while it is BACKUP, through direct routing.
+    pub localnode: Localnode,
 
     /// The source address of advertisements. Defaults to the interface's first address.
     pub source: Option<IpAddr>,
@@ -130,6 +130,24 @@ pub struct InstanceConfig {
     /// Whether a healthy director serves this anycast instance even without a lease. The gate
     /// ignores its addresses.
     pub serves_without_quorum: bool,
+}
+
+/// Whether a BACKUP accepts the packets that another director forwards to it, and why.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Localnode {
+    /// The gate drops them.
+    Off,
+    /// A configured server has an address of this host.
+    Implied,
+    /// The key `localnode` is set. Only then may DNS name a director.
+    Configured,
+}
+
+impl Localnode {
+    /// Whether the packets are accepted.
+    pub fn is_on(self) -> bool {
+        self != Self::Off
+    }
 }
 
 impl InstanceConfig {

@@ -102,6 +102,14 @@ impl ServiceConfig {
             .chain(&self.server_defaults)
     }
 
+    /// The address and forwarding method of each real server, and of the sorry server.
+    pub fn destinations(&self) -> impl Iterator<Item = (SocketAddr, Forwarding)> {
+        let servers = self.servers.iter();
+        servers
+            .map(|server| (server.address, server.forwarding))
+            .chain(self.sorry_server)
+    }
+
     /// Whether the configuration lists a server with this `address`.
     pub fn has_server(&self, address: SocketAddr) -> bool {
         self.servers.iter().any(|server| server.address == address)

@@ -81,7 +81,7 @@ vrrp_instance VI_2 {
         mode: VipMode::Vrrp,
         withdrawal_delay: Duration::ZERO,
         anycast_group: None,
-        localnode: false,
+        localnode: Localnode::Off,
         interface: "eth0".into(),
         family: Family::V4,
         vrid: 51,

@@ -7,6 +7,7 @@ mod service;
 mod sync_group;
 
 use super::diagnostic::{Diagnostic, ParseContext, Spanned};
+use super::local_servers::imply_localnode;
 use super::raw::{RawConfig, RawInstance, RawNode};
 use super::schema::{
     BfdConfig, FileOrder, HealthConfig, InstanceConfig, IpvsConfig, LeaseProfile, NotifyConfig,
@@ -75,11 +76,18 @@ pub fn validate(
         anycast_service::check_tracked_services(instance, &services, cx);
     }
 
-    let instances = raw
+    let mut instances = raw
         .instances
         .into_iter()
         .filter_map(RawInstance::build)
         .collect();
+
+    // The daemon adds the static addresses, and a mesh address may appear after the start.
+    let statics = raw.statics.addresses.values().flatten();
+    let expected = statics
+        .map(|entry| entry.address)
+        .chain(listen.iter().map(|address| address.value.ip()));
+    imply_localnode(&mut instances, &services, expected, &*cx.files);
 
     Validated {
         lease: raw.lease.unwrap_or_default(),

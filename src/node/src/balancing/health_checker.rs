@@ -92,6 +92,7 @@ pub struct HealthHandles {
 /// A handle to the health check thread, which exits when the last clone is dropped.
 #[derive(Clone)]
 pub struct HealthChecker {
+    config: watch::Receiver<Arc<Config>>,
     monitor: Arc<Mutex<HealthMonitor>>,
     durations: Arc<Mutex<CheckDurations>>,
     lvs: Lvs,
@@ -122,10 +123,12 @@ impl HealthChecker {
         let lvs = handles.lvs.clone();
         let (shutdown, shutdown_rx) = mpsc::channel(1);
         let durations = Arc::new(Mutex::default());
+        let (published_config, config_receiver) = watch::channel(config.clone());
         let driver = Driver {
             handles,
             effective,
             config,
+            published_config,
             monitor: monitor.clone(),
             durations: durations.clone(),
             due: VecDeque::new(),
@@ -135,11 +138,17 @@ impl HealthChecker {
 
         thread::spawn("checks", move || driver.run(shutdown_rx))?;
         Ok(Self {
+            config: config_receiver,
             monitor,
             durations,
             lvs,
             shutdown,
         })
+    }
+
+    /// The running configuration, with the servers that DNS or an operator has added.
+    pub fn effective_config(&self) -> watch::Receiver<Arc<Config>> {
+        self.config.clone()
     }
 
     /// See [`HealthMonitor::status`].
@@ -191,6 +200,7 @@ struct Driver {
     effective: EffectiveConfig,
     /// The configuration that the monitor has, with the changes of the pools.
     config: Arc<Config>,
+    published_config: watch::Sender<Arc<Config>>,
     monitor: Arc<Mutex<HealthMonitor>>,
     durations: Arc<Mutex<CheckDurations>>,
     /// The attempts that have yet to start. The monitor requests no further attempt of their
@@ -309,6 +319,7 @@ impl Driver {
         // A monitor without services has not received the changes of the facts.
         self.apply_facts(facts).await;
 
+        self.published_config.send_replace(config.clone());
         self.config = config;
         self.dispatch(Event::Configure(self.config.clone())).await;
         self.update_watchdog();

@@ -1,7 +1,7 @@
 //! Detects host settings that bypass the gate or conflict with it.
 
 use crate::host::privsep::{self, Request};
-use hamesh_config::{Config, InstanceConfig};
+use hamesh_config::{BlockedServer, Config, InstanceConfig, find_blocked_servers};
 use hamesh_gate::{TABLE_NAME, find_service_addresses, is_mesh_untracked, unfenced_flowtables};
 use hamesh_kernel::address::Addresses;
 use hamesh_kernel::timer::Timer;
@@ -65,6 +65,8 @@ pub enum HostFinding {
          Service while another node holds it"
     )]
     KubernetesService { vip: IpAddr },
+    #[error("{0}")]
+    BlockedServer(BlockedServer),
     #[error("keepalived runs beside hamesh, so a VIP can have two owners")]
     KeepalivedRunning,
     #[error("cannot check this host for settings that bypass fencing: {cause}")]
@@ -108,6 +110,7 @@ impl HostFinding {
                  serve an ingress on a VIP"
                     .to_owned()
             }
+            Self::BlockedServer(server) => server.advice(),
             Self::KeepalivedRunning => {
                 "Stop that process, and run `hamesh migrate` so that keepalived.service controls \
                  hamesh instead"
@@ -196,6 +199,9 @@ pub async fn check(
     config: &Config,
     findings: &mut BTreeSet<HostFinding>,
 ) -> Result<(), Box<dyn Error + Send + Sync>> {
+    let blocked_servers = find_blocked_servers(config).into_iter();
+    findings.extend(blocked_servers.map(HostFinding::BlockedServer));
+
     let (links, addresses) = link::connect()?;
 
     let is_saved = |file: &&str| {
@@ -239,6 +245,8 @@ pub async fn check(
 /// Where hamesh itself would add a VIP.
 struct Placement<'a> {
     uses_vrrp: bool,
+    /// Whether this host is a real server, which may accept the VIP on `lo`.
+    is_server: bool,
     devices: Vec<&'a str>,
 }
 
@@ -254,6 +262,7 @@ async fn check_vip_copies(
         for entry in instance.entries() {
             let placement = placements.entry(entry.addr()).or_insert(Placement {
                 uses_vrrp: instance.uses_vrrp(),
+                is_server: instance.localnode.is_on(),
                 devices: Vec::new(),
             });
 
@@ -281,10 +290,10 @@ async fn check_vip_copies(
         let placement = &placements[&vip];
         if !placement.uses_vrrp && assigned.lifetime.is_none() {
             findings.insert(HostFinding::PermanentAnnouncement { vip, device });
-        } else if !placement.devices.contains(&device.as_str()) {
-            findings.insert(HostFinding::VipOnOtherDevice { vip, device });
-        } else {
+        } else if placement.devices.contains(&device.as_str()) {
             findings.insert(HostFinding::ForeignVip { vip, device });
+        } else if !placement.is_server {
+            findings.insert(HostFinding::VipOnOtherDevice { vip, device });
         }
     }
 

@@ -424,6 +424,8 @@ pub enum ProblemKind {
         has_holder: bool,
         accepted: bool,
     },
+    #[error("the gate drops the connections that the external MASTER {0} forwards to this host")]
+    ExternalDirector(IpAddr),
     #[error(
         "{sender} advertises priority {priority}, and may be an external router or the member {}",
         members.join(" or ")
@@ -597,6 +599,7 @@ impl ProblemKind {
             Self::ExternalMaster {
                 has_holder: false, ..
             } => (Problem::EXTERNAL_MASTER, Info),
+            Self::ExternalDirector(_) => (Problem::EXTERNAL_MASTER, Warning),
             Self::UnidentifiedMaster { .. } => ("unidentified_master", Info),
 
             // Services.
@@ -636,7 +639,9 @@ impl ProblemKind {
             Self::GateDisabled => ("gate_disabled", Warning),
             Self::GateFlushable | Self::AnnouncementsNotGated => ("old_kernel", Info),
             Self::Host(HostFinding::KeepalivedRunning) => ("keepalived_running", Warning),
-            Self::Host(HostFinding::KubernetesService { .. }) => ("host_setting", Warning),
+            Self::Host(HostFinding::KubernetesService { .. } | HostFinding::BlockedServer(_)) => {
+                ("host_setting", Warning)
+            }
             Self::Host(_) => ("host_setting", Info),
         }
     }
@@ -877,6 +882,9 @@ impl ProblemKind {
                  keepalived, run {STOP_KEEPALIVED} there"
             ),
             Self::ExternalMaster { accepted: true, .. } => "The cluster leaves the VIP to it",
+            Self::ExternalDirector(_) => {
+                "Migrate that host, or stop the real server here until then"
+            }
             Self::IpvsDisabled => "Start it without the flag to use IPVS",
             _ => return None,
         };

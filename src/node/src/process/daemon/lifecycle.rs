@@ -641,7 +641,7 @@ impl Wiring<'_> {
         let trackers = self.start_trackers(bfd, quorums)?;
 
         let (findings_sender, host_findings) = watch::channel(BTreeSet::new());
-        host_check::start(self.config.clone(), findings_sender)
+        host_check::start(health.effective_config(), findings_sender)
             .context("cannot start the host-check thread")?;
 
         let director = self.failover.clone();

@@ -644,6 +644,11 @@ fn check_packets(
             has_holder,
             accepted: master.accepted,
         });
+
+        let config = snapshot.config.instances.get(name);
+        if !has_holder && config.is_some_and(|config| config.localnode.is_on()) {
+            problems.push(ProblemKind::ExternalDirector(sender));
+        }
     }
 }
 
