@@ -20,6 +20,7 @@ mod pair;
 mod pool;
 mod recipe;
 mod schedulers;
+mod sites;
 mod standalone;
 mod table;
 mod tie_breaker;
@@ -73,8 +74,6 @@ const DEFAULT_BOOT: Boot = Boot {
         table::updates_keep_foreign_services,
         table::rejected_change_is_reported_and_others_apply,
         table::timeouts_and_sync_daemons_read_back_equal,
-        traffic::nat_balances_tcp_and_udp,
-        traffic::direct_routing_balances_tcp,
         traffic::every_tunnel_type_balances_tcp,
         node::serves_only_under_a_lease,
     ],
@@ -82,15 +81,19 @@ const DEFAULT_BOOT: Boot = Boot {
 
 const FULL_BOOTS: &[Boot] = &[
     Boot {
+        name: "vm::lvs_sites_serve_as_under_keepalived",
+        vm: GUEST,
+        programs: &["ip", "nft", "keepalived"],
+        checks: sites::CHECKS,
+    },
+    Boot {
         name: "vm::service_options_control_scheduling",
         vm: GUEST,
         programs: &["ip", "nft"],
         checks: checks![
             traffic::nat_balances_sctp,
-            traffic::synchronized_connections_survive_failover,
             schedulers::each_scheduler_follows_its_policy,
             schedulers::thresholds_limit_connections,
-            schedulers::persistence_binds_a_client_to_a_server,
             schedulers::persistence_granularity_groups_clients,
             schedulers::one_packet_schedules_each_datagram,
         ],

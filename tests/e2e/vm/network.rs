@@ -33,7 +33,7 @@ pub const ROUTER: DualStack = ["10.5.0.254", "fd05::fe"];
 /// The port of the real servers, and of most services.
 pub const PORT: u16 = 80;
 /// Limits a connection attempt that is polled, or that must fail.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+pub const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub fn parse_ip(literal: &str) -> IpAddr {
     literal.parse().expect("a valid address literal")
@@ -339,7 +339,7 @@ pub struct Connection {
 }
 
 impl Connection {
-    fn open(
+    pub fn open(
         client: &Host,
         source: Option<SocketAddr>,
         target: SocketAddr,
@@ -415,7 +415,7 @@ fn read_reply(stream: &mut BufReader<TcpStream>) -> Result<String> {
 }
 
 /// The connections and persistence templates that a host has received from an IPVS sync daemon.
-pub fn synchronized_entries(host: &Host) -> Result<Vec<String>> {
+fn synchronized_entries(host: &Host) -> Result<Vec<String>> {
     let table = host
         .netns()
         .run(|| Ok(fs::read_to_string("/proc/thread-self/net/ip_vs_conn_sync")?))?;

@@ -380,29 +380,6 @@ pub fn thresholds_limit_connections(dir: &Path) -> Result<()> {
     Ok(())
 }
 
-pub fn persistence_binds_a_client_to_a_server(dir: &Path) -> Result<()> {
-    let network = Network::for_nat(dir)?;
-    let mut ipvs = become_director(&network.director)?;
-    write_table(
-        &mut ipvs,
-        &persistent_table(Forwarding::Nat, Granularity::single_address),
-    )?;
-    for target in [V4, V6].map(service_addr) {
-        let counts = network.distribution(target, 8)?;
-        ensure!(
-            counts.contains(&8),
-            "{target} distributed one client as {counts:?}"
-        );
-        let bound: u32 = ipvs
-            .servers(&tcp_key(target))?
-            .iter()
-            .map(|entry| entry.connections.persistent)
-            .sum();
-        ensure!(bound == 1, "{target} counts {bound} persistent clients");
-    }
-    Ok(())
-}
-
 pub fn persistence_granularity_groups_clients(dir: &Path) -> Result<()> {
     let network = Network::for_nat(dir)?;
     add_client_addresses(&network)?;

@@ -1,13 +1,13 @@
-//! Client traffic through each forwarding method, over IPv4 and IPv6. The checks write the IPVS
-//! table themselves.
+//! Client traffic through the tunnel types and protocols that [`sites`](super::sites) lacks, over
+//! IPv4 and IPv6. The checks write the IPVS table themselves.
 
 use super::network::{
-    CLIENT, Connection, Network, PORT, SECOND_DIRECTOR, SERVER_NAMES, SERVERS, V4, V6, VIP,
-    add_addresses, ip, service_addr, socket_addr, synchronized_entries,
+    CLIENT, Network, PORT, SERVER_NAMES, SERVERS, V4, V6, VIP, add_addresses, ip, service_addr,
+    socket_addr,
 };
-use super::table::{open_ipvs, service, sync_daemon, tcp_key, write_table};
+use super::table::{open_ipvs, service, tcp_key, write_table};
 use anyhow::{Context, Result, ensure};
-use hamesh_kernel::ipvs::{Ipvs, SyncRole, resync_connections};
+use hamesh_kernel::ipvs::Ipvs;
 use hamesh_lab::host::Host;
 use hamesh_lab::wait::{TIMEOUT, wait_for};
 use hamesh_model::ipvs::{
@@ -16,7 +16,6 @@ use hamesh_model::ipvs::{
 };
 use hamesh_state::command::Family;
 use socket2::{Domain, Socket, Type};
-use std::collections::BTreeMap;
 use std::io::Read;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -112,37 +111,6 @@ fn wait_connections_counted(ipvs: &mut Ipvs, per_server: usize) -> Result<()> {
             Ok(())
         },
     )
-}
-
-pub fn nat_balances_tcp_and_udp(dir: &Path) -> Result<()> {
-    let network = Network::for_nat(dir)?;
-    let mut ipvs = become_director(&network.director)?;
-    let mut table = round_robin_table(Protocol::Tcp, Forwarding::Nat);
-    table.extend(round_robin_table(Protocol::Udp, Forwarding::Nat));
-    write_table(&mut ipvs, &table)?;
-    check_round_robin(&network)?;
-    for family in [V4, V6] {
-        let mut replies = [
-            network.send_datagrams(family, 5001, 1)?,
-            network.send_datagrams(family, 5002, 1)?,
-        ]
-        .concat();
-        replies.sort();
-        let expected = SERVER_NAMES.map(|name| (name.to_owned(), service_addr(family)));
-        ensure!(replies == expected, "the UDP replies are {replies:?}");
-    }
-    wait_connections_counted(&mut ipvs, CONNECTIONS_PER_SERVER)
-}
-
-pub fn direct_routing_balances_tcp(dir: &Path) -> Result<()> {
-    let network = Network::for_direct_routing(dir)?;
-    let mut ipvs = become_director(&network.director)?;
-    write_table(
-        &mut ipvs,
-        &round_robin_table(Protocol::Tcp, Forwarding::Direct),
-    )?;
-    check_round_robin(&network)?;
-    wait_connections_counted(&mut ipvs, CONNECTIONS_PER_SERVER)
 }
 
 pub fn every_tunnel_type_balances_tcp(dir: &Path) -> Result<()> {
@@ -246,84 +214,4 @@ fn bind_sctp(host: &Host, address: SocketAddr) -> Result<Socket> {
     socket.set_write_timeout(Some(TIMEOUT))?;
     socket.bind(&address.into())?;
     Ok(socket)
-}
-
-/// The backup has no services while it receives the connections, so it must bind them to their
-/// servers afterwards.
-pub fn synchronized_connections_survive_failover(dir: &Path) -> Result<()> {
-    const CLIENTS: [&str; 6] = [
-        "10.6.0.3", "10.6.0.4", "10.6.0.5", "10.6.0.6", "10.6.0.7", "10.6.0.8",
-    ];
-    const SYNC_ID: u8 = 5;
-
-    let network = Network::for_direct_routing(dir)?;
-    add_addresses(&network.client, "eth0", &CLIENTS)?;
-    network.director.bash("modprobe -a ipip ip6_tunnel")?;
-    for server in &network.servers {
-        ip(server, "link set tunl0 up; link set ip6tnl0 up")?;
-    }
-    let backup = network.add_host("lb2", SECOND_DIRECTOR)?;
-    let receiver = sync_daemon(SyncRole::Backup, SYNC_ID);
-    open_ipvs(&backup)?.start_sync(&receiver)?;
-    let mut master_ipvs = become_director(&network.director)?;
-    master_ipvs.start_sync(&sync_daemon(SyncRole::Master, SYNC_ID))?;
-    let table = persistent_table(
-        Forwarding::Tunnel(Tunnel::Ipip),
-        Granularity::single_address,
-    );
-    write_table(&mut master_ipvs, &table)?;
-
-    let connect = |client| network.connect_from(socket_addr(client, 0), service_addr(V4));
-    let mut connections = CLIENTS
-        .into_iter()
-        .map(connect)
-        .collect::<Result<Vec<_>>>()?;
-    connections.push(network.connect(service_addr(V6))?);
-    connections
-        .iter_mut()
-        .try_for_each(|connection| connection.wait_synchronized(&backup))?;
-    // Each connection has a persistence template.
-    let entries = 2 * connections.len();
-    wait_for("the persistence templates to be synchronized", || {
-        let received = synchronized_entries(&backup)?.len();
-        ensure!(
-            received == entries,
-            "the backup has {received} of {entries} entries"
-        );
-        Ok(())
-    })?;
-
-    ip(
-        &network.director,
-        &format!(
-            "addr del {}/32 dev eth0; addr del {}/128 dev eth0",
-            VIP[V4], VIP[V6]
-        ),
-    )?;
-    master_ipvs.flush()?;
-    write_table(&mut become_director(&backup)?, &table)?;
-    let replayed = backup
-        .netns()
-        .run(|| Ok(resync_connections(&receiver, &BTreeMap::new())?))?;
-    ensure!(
-        replayed == entries,
-        "{replayed} of {entries} entries were replayed"
-    );
-    ip(&network.router, "neigh flush dev lan")?;
-
-    connections
-        .iter_mut()
-        .try_for_each(Connection::ping)
-        .context("after the failover")?;
-    // In reverse order, round robin without the templates would give each client the other server.
-    for (client, old) in CLIENTS.into_iter().zip(&connections).rev() {
-        let new = connect(client)?;
-        ensure!(
-            new.server == old.server,
-            "{client} moved from {} to {}",
-            old.server,
-            new.server
-        );
-    }
-    Ok(())
 }
