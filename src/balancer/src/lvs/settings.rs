@@ -7,10 +7,9 @@
 use hamesh_config::{IpvsConfig, IpvsSyncConfig, IpvsTimeouts};
 use hamesh_kernel::KernelError;
 use hamesh_kernel::ipvs::{Ipvs, SyncDaemon, SyncRole, resync_connections};
-use hamesh_model::ipvs::{Endpoint, ServiceGroup, ServiceKey, Table};
-use std::collections::{BTreeMap, BTreeSet};
+use hamesh_model::ipvs::{ServiceGroup, Table};
+use std::collections::BTreeSet;
 use std::thread::{Builder, JoinHandle};
-use std::time::Duration;
 
 /// The configured timeouts and connection sync, and the state of the sync daemons.
 pub(super) struct GlobalSettings {
@@ -171,19 +170,6 @@ fn timeouts_differ(current: IpvsTimeouts, desired: IpvsTimeouts) -> bool {
         .any(|(current, desired)| !desired.is_zero() && current != desired)
 }
 
-/// The persistence timeout of each persistent service that listens on an address.
-fn persistence_timeouts(table: &Table) -> BTreeMap<Endpoint, Duration> {
-    let mut timeouts = BTreeMap::new();
-    for (key, service) in table {
-        if let ServiceKey::Address(_, endpoint) = key
-            && let Some(persistence) = &service.settings.persistence
-        {
-            timeouts.insert(*endpoint, persistence.timeout);
-        }
-    }
-    timeouts
-}
-
 /// Starts a resync on its own thread, so that a large connection table does not delay the removal
 /// of services. Returns `None` if no backup daemon is running, or the thread cannot be started.
 fn spawn_resync(running: &[SyncDaemon], table: &Table) -> Option<JoinHandle<()>> {
@@ -191,17 +177,17 @@ fn spawn_resync(running: &[SyncDaemon], table: &Table) -> Option<JoinHandle<()>>
         .iter()
         .find(|daemon| daemon.role == SyncRole::Backup)?
         .clone();
-    let timeouts = persistence_timeouts(table);
+    let services = table.clone();
 
     Builder::new()
         .name("ipvs-resync".to_owned())
-        .spawn(move || run_resync(&backup, &timeouts))
+        .spawn(move || run_resync(&backup, &services))
         .ok()
 }
 
 /// Performs a resync, and logs its result.
-fn run_resync(backup: &SyncDaemon, timeouts: &BTreeMap<Endpoint, Duration>) {
-    match resync_connections(backup, timeouts) {
+fn run_resync(backup: &SyncDaemon, services: &Table) {
+    match resync_connections(backup, services) {
         Ok(connections) => tracing::info!(connections, "synchronised IPVS connections taken over"),
         Err(error) => {
             tracing::warn!(
@@ -278,6 +264,7 @@ fn is_same_daemon(left: &SyncDaemon, right: &SyncDaemon) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::time::Duration;
 
     fn sync() -> IpvsSyncConfig {
         let interface = "bond1".to_owned();

@@ -12,11 +12,12 @@
 use super::sync_daemon::SyncDaemon;
 use crate::error::KernelError;
 use hamesh_model::ipvs::{Endpoint, Forwarding, Protocol, Service, ServiceKey, Table};
+use hamesh_state::command::Family;
 use socket2::{Domain, Socket, Type};
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::num::NonZeroU32;
 use std::thread::sleep;
 use std::time::Duration;
 
@@ -69,14 +70,10 @@ const INVALID_TEMPLATE_PORT: u16 = 0xffff;
 /// Replays all synchronised connections and persistence templates to `backup`, and returns their
 /// number. Blocks.
 ///
-/// The real servers must already be in the table. `persistence` holds the timeout of each
-/// persistent service.
-pub fn resync_connections(
-    backup: &SyncDaemon,
-    persistence: &BTreeMap<Endpoint, Duration>,
-) -> Result<usize, KernelError> {
+/// `services` must already be in the kernel's table.
+pub fn resync_connections(backup: &SyncDaemon, services: &Table) -> Result<usize, KernelError> {
     let count = replay(backup, LOOPBACK_TTL, |entry| {
-        entry.for_local_backup(persistence)
+        entry.for_local_backup(services)
     })
     .map_err(|error| KernelError::new("replay synchronised IPVS connections", error))?;
     sleep(LOCAL_DRAIN_DELAY);
@@ -207,7 +204,9 @@ fn encode_message(id: u8, entries: &[Vec<u8>]) -> Vec<u8> {
 /// An established connection, a UDP flow or a persistence template.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Entry {
-    protocol: Protocol,
+    /// `None` in the template of a firewall-mark service, which covers all protocols. Its `service`
+    /// is no address, but begins with the mark.
+    protocol: Option<Protocol>,
     client: Endpoint,
     service: Endpoint,
     server: Endpoint,
@@ -229,8 +228,7 @@ struct ServiceMatch<'a> {
 }
 
 impl Entry {
-    /// Parses a line of `ip_vs_conn_sync`. Skips connections that are opening or closing, and the
-    /// templates of firewall-mark services.
+    /// Parses a line of `ip_vs_conn_sync`. Skips connections that are opening or closing.
     fn parse(line: &str) -> Option<Self> {
         let fields: Vec<&str> = line.split_ascii_whitespace().collect();
         let [
@@ -250,9 +248,10 @@ impl Entry {
         };
 
         let protocol = match protocol {
-            "TCP" => Protocol::Tcp,
-            "UDP" => Protocol::Udp,
-            "SCTP" => Protocol::Sctp,
+            "TCP" => Some(Protocol::Tcp),
+            "UDP" => Some(Protocol::Udp),
+            "SCTP" => Some(Protocol::Sctp),
+            "IP" => None,
             _ => return None,
         };
         let client = parse_endpoint(client, client_port)?;
@@ -264,9 +263,9 @@ impl Entry {
         let (flags, state) = match (protocol, state) {
             (_, "NONE") if is_template => (TEMPLATE, TEMPLATE_NONE),
             (_, "ASSURED") if is_template => (TEMPLATE, TEMPLATE_ASSURED),
-            (Protocol::Tcp, "ESTABLISHED") => (0, TCP_ESTABLISHED),
-            (Protocol::Sctp, "ESTABLISHED") => (0, SCTP_ESTABLISHED),
-            (Protocol::Udp, "UDP") => (INACTIVE, UDP_NORMAL),
+            (Some(Protocol::Tcp), "ESTABLISHED") => (0, TCP_ESTABLISHED),
+            (Some(Protocol::Sctp), "ESTABLISHED") => (0, SCTP_ESTABLISHED),
+            (Some(Protocol::Udp), "UDP") => (INACTIVE, UDP_NORMAL),
             _ => return None,
         };
         let timeout = if flags == TEMPLATE { remaining } else { 0 };
@@ -289,20 +288,22 @@ impl Entry {
         self.flags & TEMPLATE != 0
     }
 
-    /// Raises a template's timeout to the service's `persistence` timeout. The kernel reuses this
+    /// Raises a template's timeout to the persistence timeout of `service`. The kernel reuses this
     /// value whenever it renews the template, so the remaining time would be too short.
-    fn extend_template(&mut self, persistence: Duration) {
-        if self.is_template() {
-            let seconds = u32::try_from(persistence.as_secs()).unwrap_or(u32::MAX);
+    fn extend_template(&mut self, service: &Service) {
+        if self.is_template()
+            && let Some(persistence) = &service.settings.persistence
+        {
+            let seconds = u32::try_from(persistence.timeout.as_secs()).unwrap_or(u32::MAX);
             self.timeout = self.timeout.max(seconds);
         }
     }
 
     /// Prepares the entry for this host's backup daemon. Returns `None` unless it came from another
     /// director. The kernel's entry keeps its forwarding method and mark, so those are left out.
-    fn for_local_backup(mut self, persistence: &BTreeMap<Endpoint, Duration>) -> Option<Self> {
-        if let Some(timeout) = persistence.get(&self.service) {
-            self.extend_template(*timeout);
+    fn for_local_backup(mut self, services: &Table) -> Option<Self> {
+        if let Some(found) = self.find_service(services) {
+            self.extend_template(found.service);
         }
         self.is_synchronised.then_some(self)
     }
@@ -329,34 +330,45 @@ impl Entry {
         // left a failed server.
         self.flags &= !INACTIVE;
 
-        if let Some(persistence) = &service.settings.persistence {
-            // The table does not show the key of a persistence engine either.
-            if self.is_template() && persistence.engine.is_some() {
-                return None;
-            }
-            self.extend_template(persistence.timeout);
+        // The table does not show the key of a persistence engine either.
+        let persistence = service.settings.persistence.as_ref();
+        if self.is_template() && persistence.is_some_and(|it| it.engine.is_some()) {
+            return None;
         }
 
+        self.extend_template(service);
         Some(self)
     }
 
-    /// Finds the service by its address, or else a firewall-mark service that has the entry's
-    /// server.
-    fn find_service<'a>(&self, services: &'a Table) -> Option<ServiceMatch<'a>> {
-        let any_port = |endpoint| Endpoint {
-            port: 0,
-            ..endpoint
+    /// The keys that the entry's service may have, as far as the connection table shows them.
+    fn service_keys(&self) -> Vec<ServiceKey> {
+        if let Some(protocol) = self.protocol {
+            let addresses = [self.service, any_port(self.service)];
+            return addresses.map(|it| ServiceKey::Address(protocol, it)).into();
+        }
+
+        let mark = match self.service.ip {
+            IpAddr::V4(address) => address.to_bits(),
+            IpAddr::V6(address) => {
+                let [a, b, c, d, ..] = address.octets();
+                u32::from_be_bytes([a, b, c, d])
+            }
         };
-        let keys = [self.service, any_port(self.service)]
-            .map(|address| ServiceKey::Address(self.protocol, address));
-        let by_address = keys.iter().filter_map(|key| services.get_key_value(key));
+        let key = |mark| ServiceKey::Mark(mark, Family::of(self.service.ip));
+        NonZeroU32::new(mark).map(key).into_iter().collect()
+    }
+
+    /// Finds the service by its key, or else a firewall-mark service that has the entry's server.
+    fn find_service<'a>(&self, services: &'a Table) -> Option<ServiceMatch<'a>> {
+        let keys = self.service_keys();
+        let by_key = keys.iter().filter_map(|key| services.get_key_value(key));
         // Marks sort after addresses.
-        let by_mark = services
+        let by_server = services
             .iter()
             .rev()
             .take_while(|(key, _)| matches!(key, ServiceKey::Mark(..)));
 
-        by_address.chain(by_mark).find_map(|(key, service)| {
+        by_key.chain(by_server).find_map(|(key, service)| {
             let server = service
                 .servers
                 .get(&self.server)
@@ -382,7 +394,8 @@ impl Entry {
 
         // `STYPE_F_INET6` is the lowest bit of the type.
         let entry_type = u8::from(is_ipv6);
-        let mut bytes = vec![entry_type, self.protocol as u8];
+        let protocol = self.protocol.map_or(0, |protocol| protocol as u8);
+        let mut bytes = vec![entry_type, protocol];
         bytes.extend(size.to_be_bytes());
         bytes.extend(self.flags.to_be_bytes());
         bytes.extend(self.state.to_be_bytes());
@@ -402,6 +415,13 @@ impl Entry {
     }
 }
 
+fn any_port(endpoint: Endpoint) -> Endpoint {
+    Endpoint {
+        port: 0,
+        ..endpoint
+    }
+}
+
 /// Parses two columns of the connection table. Ports and IPv4 addresses are hexadecimal.
 fn parse_endpoint(address: &str, port: &str) -> Option<Endpoint> {
     let ip = if address.contains(':') {
@@ -418,12 +438,50 @@ fn parse_endpoint(address: &str, port: &str) -> Option<Endpoint> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use hamesh_model::ipvs::{RealServer, Settings};
-    use hamesh_state::command::Family;
-    use std::num::NonZeroU32;
+    use hamesh_model::ipvs::{Granularity, Persistence, RealServer, Settings};
 
-    fn encode_entry(line: &str, persistence: &BTreeMap<Endpoint, Duration>) -> Option<Vec<u8>> {
-        Entry::parse(line)?.for_local_backup(persistence)?.encode()
+    fn encode_entry(line: &str, services: &Table) -> Option<Vec<u8>> {
+        Entry::parse(line)?.for_local_backup(services)?.encode()
+    }
+
+    fn persistent_service(server: &str, seconds: u64) -> Service {
+        let server: SocketAddr = server.parse().unwrap();
+        let mut settings = Settings::new("rr");
+        settings.persistence = Some(Persistence {
+            timeout: Duration::from_secs(seconds),
+            granularity: Granularity::single_address(Family::of(server.ip())),
+            engine: None,
+        });
+
+        let servers = [(server.into(), RealServer::new(Forwarding::Direct, 1))];
+        Service::new(settings, servers.into())
+    }
+
+    #[test]
+    fn template_of_a_mark_is_replayed_for_its_own_service() {
+        for (server, line) in [
+            (
+                "10.5.0.13:0",
+                "IP 0A060002 0000 00000007 0000 0A05000D 0000 ASSURED SYNC 19",
+            ),
+            (
+                "[fd05::13]:0",
+                "IP fd06::2 0000 0000:0007:: 0000 fd05::13 0000 ASSURED SYNC 19",
+            ),
+        ] {
+            let entry = Entry::parse(line).unwrap();
+            let family = Family::of(entry.client.ip);
+            let key = |mark| ServiceKey::Mark(NonZeroU32::new(mark).unwrap(), family);
+            let services = Table::from([
+                (key(7), persistent_service(server, 600)),
+                (key(8), persistent_service(server, 300)),
+            ]);
+
+            let local = entry.for_local_backup(&services).unwrap();
+            assert_eq!((local.encode().unwrap()[1], local.timeout), (0, 600));
+            let sent = entry.for_other_directors(&services).unwrap();
+            assert_eq!((sent.mark, sent.timeout), (7, 600));
+        }
     }
 
     #[test]
@@ -478,7 +536,7 @@ mod tests {
             0, 6, 0, 36, 0, 0, 0, 0, 0, 1, 0xa9, 0x9c, 0, 80, 0, 80, 0, 0, 0, 0, 0, 0, 0, 0, 10, 6,
             0, 2, 10, 5, 0, 100, 10, 5, 0, 13,
         ];
-        let none = BTreeMap::new();
+        let none = Table::new();
         assert_eq!(encode_entry(ipv4, &none).unwrap(), expected);
         let ipv6 = "TCP fd06:0000:0000:0000:0000:0000:0000:0002 0000 fd05:0000:0000:0000:0000:0000:0000:0100 0050 \
                    fd05:0000:0000:0000:0000:0000:0000:0013 0050 ASSURED     SYNC       119";
@@ -486,11 +544,10 @@ mod tests {
             ip: "fd05::100".parse().unwrap(),
             port: 80,
         };
-        for (persistence, timeout) in [
-            (none.clone(), 119),
-            (BTreeMap::from([(service, Duration::from_secs(200))]), 200),
-        ] {
-            let client = encode_entry(ipv6, &persistence).unwrap();
+        let key = ServiceKey::Address(Protocol::Tcp, service);
+        let persistent = Table::from([(key, persistent_service("[fd05::13]:80", 200))]);
+        for (services, timeout) in [(&none, 119), (&persistent, 200)] {
+            let client = encode_entry(ipv6, services).unwrap();
             assert_eq!(client.len(), 72);
             assert_eq!(
                 client[..24],
