@@ -121,11 +121,11 @@ fn report_file(
 }
 
 fn find_operation(line: &str) -> Option<Operation> {
-    let code = line.split('#').next()?;
     if line.contains(IGNORE_MARK) {
         return None;
     }
 
+    let code = strip_comment(line);
     if changes_table(code) {
         return Some(Operation::ChangeTable);
     }
@@ -141,6 +141,16 @@ fn find_operation(line: &str) -> Option<Operation> {
     None
 }
 
+/// A comment starts only at the beginning of a word, and so not in `$#`.
+fn strip_comment(line: &str) -> &str {
+    let starts_word = |index: &usize| {
+        let before = line[..*index].chars().next_back();
+        before.is_none_or(char::is_whitespace)
+    };
+    let mut marks = line.match_indices('#').map(|(index, _)| index);
+    &line[..marks.find(starts_word).unwrap_or(line.len())]
+}
+
 /// Whether the shell `command` runs the program keepalived as a daemon.
 fn starts_daemon(command: &str) -> bool {
     let file_name = |word: &str| word.rsplit('/').next().unwrap_or_default().to_owned();
@@ -154,18 +164,20 @@ fn starts_daemon(command: &str) -> bool {
     file_name(program) == "keepalived" && !program.contains("init.d/") && !words.any(is_query)
 }
 
-/// Whether `code` runs ipvsadm, also through a variable of that name, with an option that changes
-/// the table. ipvsadm expects that option first.
+/// Whether `code` runs ipvsadm, also through a variable with that name in it, and may change the
+/// table. ipvsadm expects its operation first.
 fn changes_table(code: &str) -> bool {
-    let is_punctuation = |c: char| c.is_whitespace() || "\"',[]{}<;".contains(c);
+    let is_punctuation = |c: char| c.is_whitespace() || "\"'`,[]{})<;".contains(c);
     let mut words = code.split(is_punctuation).filter(|word| !word.is_empty());
 
     while let Some(word) = words.next() {
-        let program = word.to_lowercase();
-        let option = words.clone().next().unwrap_or_default();
-        if program.ends_with("ipvsadm-restore")
-            || (program.ends_with("ipvsadm") && is_table_option(option))
-        {
+        let is_program =
+            word.ends_with("ipvsadm") || word.starts_with("$ipvsadm") || word.contains("IPVSADM");
+        let operation = words.clone().next().unwrap_or_default();
+        // The operation may be in a variable, or on the next line.
+        let may_change = operation.starts_with(['$', '\\']) || is_table_option(operation);
+
+        if (is_program && may_change) || word.ends_with("ipvsadm-restore") {
             return true;
         }
     }
