@@ -205,7 +205,11 @@ fn move_succeeds_only_if_the_resources_run(dir: &Path) -> Result<()> {
     thread::scope(|scope| {
         let first = scope.spawn(|| move_to(LB1, "lb2"));
         wait_until("the stop", || lb1.dir().join("run/stopping").exists())?;
-        let later = ["lb1", "lb3"].map(|to| move_to(LB3, to));
+        let later = [
+            move_to(LB3, "lb1"),
+            move_to(LB3, "lb3"),
+            cluster.command(LB3, &["vip", "unpin", "web"]),
+        ];
         lb1.bash("rm /run/held")?;
 
         for result in later {

@@ -597,18 +597,9 @@ impl CommandHandler {
         target: NodeId,
         instances: &[InstanceName],
     ) -> Result<(), AdminError> {
+        self.ensure_not_moving(group).await?;
+
         let state = self.cluster.state();
-        let holder = state.holder_node(group);
-
-        // The log does not show an earlier move until its resources have stopped.
-        for instance in instances {
-            if let Some(holder) = holder
-                && query_phase(&self.cluster, holder, instance, &[]).await == Phase::HandingOver
-            {
-                return Err(AdminError::MoveInProgress(group.clone()));
-            }
-        }
-
         let checked = prepare_move(&self.cluster, target, MoveStep::CheckInstalled, instances);
         checked
             .await
@@ -617,7 +608,7 @@ impl CommandHandler {
                 reason,
             })?;
 
-        if let Some(holder) = holder.filter(|holder| *holder != target) {
+        if let Some(holder) = state.holder_node(group).filter(|holder| *holder != target) {
             self.stop_resources(holder, instances).await?;
         }
 
@@ -625,6 +616,21 @@ impl CommandHandler {
         cleared
             .await
             .map_err(|reason| self.move_failed(group, target, reason))
+    }
+
+    /// Fails while the resources of `group` stop for a move. The log does not show that move yet,
+    /// so it would override a later command.
+    async fn ensure_not_moving(&self, group: &GroupName) -> Result<(), AdminError> {
+        let Some(holder) = self.cluster.state().holder_node(group) else {
+            return Ok(());
+        };
+
+        for instance in self.instances_with_resources(|moving| moving == group) {
+            if query_phase(&self.cluster, holder, &instance, &[]).await == Phase::HandingOver {
+                return Err(AdminError::MoveInProgress(group.clone()));
+            }
+        }
+        Ok(())
     }
 
     /// Waits until `node`, to which `group` has just been pinned, holds it and is not handing it on.
@@ -701,6 +707,7 @@ impl CommandHandler {
 
     async fn unpin_vip(&self, vip: &str) -> Result<String, AdminError> {
         let group = self.find_group(vip)?;
+        self.ensure_not_moving(&group).await?;
         self.propose(Command::Pin { group, node: None }).await?;
         Ok(format!("{vip} is unpinned; priorities apply again"))
     }
