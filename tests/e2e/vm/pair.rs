@@ -557,9 +557,14 @@ fn directors_are_servers_only_by_direct_routing(pair: &mut Pair) -> Result<()> {
     let incarnation = lb2.status::<Status>()?.incarnation("lb2")?;
 
     let direct = "forwarding = \"direct\"\n        server = [{ address = \"10.5.0.1:80\"";
-    lb2.reload(&cluster_toml().replace(direct, &direct.replace("direct", "tunnel")))?;
+    let tunnelled = cluster_toml().replace(direct, &direct.replace("direct", "tunnel"));
+    let file = lb2.host.dir().join("tunnel.toml");
+    fs::write(&file, &tunnelled)?;
+    let dry_run = ["config", "apply", "--dry-run", &file.display().to_string()];
+    ensure_fails(lb2.command(&dry_run), &["accept the risks"])?;
+
+    lb2.reload(&tunnelled)?;
     pair.lb1.wait_warning("instead of a tunnel")?;
-    let file = lb2.host.dir().join("cluster.toml");
     let check = [Path::new("config"), Path::new("check"), &file];
     let refused = lb2.host.output(hamesh(), &check, TIMEOUT);
     ensure_fails(refused, &["10.5.0.2", "vip.local", "instead of a tunnel"])?;

@@ -34,6 +34,8 @@ pub struct NodeCheck {
     pub failing_services: BTreeMap<String, ServiceFailure>,
     /// The services whose servers are changed both by the new text and by an operator at run time.
     pub overridden_services: Vec<String>,
+    /// Describes each real server on this director whose packets the gate would begin to drop.
+    pub blocked_servers: Vec<String>,
     /// The sync groups that the new text adds.
     pub added_sync_groups: Vec<GroupName>,
     /// The longest time in which an instance normally finds a new holder.

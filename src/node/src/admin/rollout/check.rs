@@ -10,7 +10,9 @@ use super::preflight::{
 use crate::checks::track::{TrackHandle, TrackState, effective_priority, priority_delta};
 use crate::failover::Failover;
 use crate::host::resources::FAILURE_THRESHOLD;
-use hamesh_config::{Config, InstanceConfig, Track, TrackTarget, diff, missing_interfaces};
+use hamesh_config::{
+    Config, InstanceConfig, Track, TrackTarget, diff, find_blocked_servers, missing_interfaces,
+};
 use hamesh_director::rollout::message::{NodeCheck, ServiceFailure, VipCheck};
 use hamesh_director::{DirectorStatus, InstanceChange};
 use hamesh_state::state::State;
@@ -71,6 +73,7 @@ pub async fn check_node(
         in_use,
         failing_services: failing_services.collect(),
         overridden_services: find_overridden_services(old, new, state),
+        blocked_servers: describe_blocked_servers(old, new),
         added_sync_groups: added_sync_groups.cloned().collect(),
         takeover_time: takeover_time(old, new),
         detection_time: detection_time(old, new),
@@ -100,6 +103,18 @@ fn addresses_of(instances: &BTreeMap<&str, &InstanceConfig>) -> BTreeSet<IpAddr>
     instances
         .values()
         .flat_map(|instance| instance.definition().addresses)
+        .collect()
+}
+
+/// See [`NodeCheck::blocked_servers`].
+fn describe_blocked_servers(old: &Config, new: &Config) -> Vec<String> {
+    let known = find_blocked_servers(old);
+
+    let mut added = find_blocked_servers(new);
+    added.retain(|server| !known.contains(server));
+    added
+        .iter()
+        .map(|server| format!("{server}. {}", server.advice()))
         .collect()
 }
 

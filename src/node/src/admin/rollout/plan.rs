@@ -216,6 +216,11 @@ impl Plan {
                 );
                 self.add_unserved(failure.is_served, message);
             }
+
+            for blocked in &check.blocked_servers {
+                self.risks
+                    .push(format!("{}: {blocked}", state.node_name(node)));
+            }
         }
     }
 
