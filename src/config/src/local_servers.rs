@@ -151,11 +151,17 @@ fn find_local_servers<'a>(
 
     let mut found = Vec::new();
     for service in services.values() {
+        // Each host's file may list its own server as 127.0.0.1, and the other hosts by address.
+        let loopback = service.servers.iter().filter(|server| {
+            server.address.ip().is_loopback() && server.forwarding == Forwarding::Direct
+        });
+        let loopback: Vec<_> = loopback.map(|server| server.address).collect();
+
         for (server, forwarding) in service.destinations() {
             let address = server.ip();
+            let is_own = own.contains(&address) || loopback.contains(&server);
             let server_group = vips.get(&address).map(|name| group_of(name));
-            if forwarding == Forwarding::Nat || (server_group.is_none() && !own.contains(&address))
-            {
+            if forwarding == Forwarding::Nat || (server_group.is_none() && !is_own) {
                 continue;
             }
 
@@ -230,6 +236,11 @@ impl Host {
     }
 
     fn find_obstacle(&self, server: &LocalServer<'_>, instances: &Instances) -> Option<Obstacle> {
+        // The other directors cannot forward to this address.
+        if server.address.is_loopback() {
+            return None;
+        }
+
         let instance = &instances[server.instance];
         match instance.mode {
             // Every healthy director holds the VIP.
@@ -345,8 +356,17 @@ mod tests {
     fn only_direct_routing_to_this_director_implies_localnode() {
         assert_eq!(implied(WEB, "direct", "10.0.0.1"), ["web"]);
         assert_eq!(implied(WEB, "direct", "10.0.0.101"), ["web"]);
-        let sorry = format!("{WEB}\nsorry_server = '10.0.0.1:80'");
-        assert_eq!(implied(&sorry, "direct", "10.0.0.2"), ["web"]);
+        assert_eq!(implied(WEB, "direct", "127.0.0.1"), ["web"]);
+
+        let with_sorry = |address| format!("{WEB}\nsorry_server = '{address}:80'");
+        assert_eq!(
+            implied(&with_sorry("10.0.0.1"), "direct", "10.0.0.2"),
+            ["web"]
+        );
+        assert_eq!(
+            implied(&with_sorry("127.0.0.1"), "direct", "10.0.0.2"),
+            [""; 0]
+        );
 
         for (forwarding, server) in [
             ("direct", "10.0.0.2"),
