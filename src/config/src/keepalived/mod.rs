@@ -112,6 +112,7 @@ fn interpret(statements: &[Statement], cx: &ParseContext) -> RawConfig {
 
     let services = lvs::parse(statements, &globals, &trackers, &config, cx);
     config.services = reconcile::services(services, cx);
+    reconcile::prefer_ipv6_vips(&mut config);
 
     config.router_id = globals.notify.router_id();
     config.notify = globals.notify.build(cx);

@@ -7,7 +7,7 @@ use crate::diagnostic::{Diagnostic, ParseContext, Spanned};
 use crate::raw::{RawConfig, RawInstance, RawService};
 use crate::schema::{InstanceNotify, VipEntry};
 use crate::syntax::{MAX_GROUP_NAME_LEN, is_group_name_char};
-use hamesh_model::ipvs::ServiceKey;
+use hamesh_model::ipvs::{Forwarding, ServiceKey};
 use hamesh_state::command::Family;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -285,6 +285,36 @@ pub(super) fn services(parsed: Vec<RawService>, cx: &ParseContext) -> Vec<RawSer
     }
 
     services
+}
+
+/// Lets the kernel choose IPv6 VIPs as source addresses, as keepalived does unless they are /128.
+///
+/// An instance whose packets are balanced without NAT is excepted. Its real servers have the VIPs
+/// too, so they could not reply to the holder's health checks.
+pub(super) fn prefer_ipv6_vips(config: &mut RawConfig) {
+    let keeps_vip = |service: &&RawService| {
+        let mut servers = service.destinations();
+        servers.any(|server| server.forwarding != Forwarding::Nat)
+    };
+    let services: Vec<_> = config.services.iter().filter(keeps_vip).collect();
+
+    for instance in &mut config.instances {
+        let is_balanced = |service: &&RawService| {
+            let mut listen = service.listen.iter();
+            !service.mark.is_empty()
+                || listen.any(|it| instance.find_address(it.value.ip()).is_some())
+        };
+        if services.iter().any(is_balanced) {
+            continue;
+        }
+
+        for entry in instance.addresses.iter_mut().chain(&mut instance.excluded) {
+            let VipEntry { net, options } = &mut entry.value;
+            if net.addr().is_ipv6() && net.prefix_len() < net.max_prefix_len() {
+                options.attributes.preferred.get_or_insert(true);
+            }
+        }
+    }
 }
 
 /// Whether a server without a tunnel has a different address family than one of `keys`.

@@ -185,7 +185,7 @@ impl VirtualAddresses {
                 ControlFlow::Break(())
             }
         };
-        let (address, mut options) = cx.recover("it is ignored", || {
+        let (address, options) = cx.recover("it is ignored", || {
             parse_address(&AddressLine::new(address, words, cx), on_unknown, cx)
         })?;
 
@@ -205,11 +205,6 @@ impl VirtualAddresses {
             let help =
                 "remove the duplicate on every router, because routers compare their address lists";
             return cx.recover("the first is used", || cx.reject(error.help(help)));
-        }
-
-        // keepalived deprecates only /128 addresses, so others may be chosen as source addresses.
-        if ip.is_ipv6() && address.value.prefix_len() < address.value.max_prefix_len() {
-            options.attributes.preferred.get_or_insert(true);
         }
 
         if let Some(option) = words.iter().find(|word| is_vmac(word)) {

@@ -341,3 +341,24 @@ fn zero_is_ignored_in_virtual_server_and_checker_options_override() {
         .count();
     assert_eq!(ignored_zeros, 2);
 }
+
+#[test]
+fn ipv6_vip_is_no_source_address_if_the_real_servers_have_it() {
+    let preferred = |option: &str, method: &str| {
+        let config = load_conf(&format!(
+            "vrrp_instance web {{\ninterface eth0\nvirtual_router_id 1\n\
+             virtual_ipaddress {{\nfd00::1/64 {option}\n}}\n}}\n\
+             virtual_server fd00::1 80 {{\nprotocol TCP\nlb_kind {method}\n\
+             real_server fd00::2 80 {{\nweight 1\n}}\n}}\n"
+        ));
+        config.instances["web"].addresses[0]
+            .options
+            .attributes
+            .preferred
+    };
+
+    assert_eq!(preferred("", "NAT"), Some(true));
+    assert_eq!(preferred("", "DR"), None);
+    assert_eq!(preferred("", "TUN"), None);
+    assert_eq!(preferred("preferred_lft forever", "DR"), Some(true));
+}
