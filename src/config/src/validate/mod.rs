@@ -68,6 +68,7 @@ pub fn validate(
     instance::assign_zones(&mut raw.instances);
     check_mail_delivery(&raw, cx);
     check_ipvs_sync(&raw, role, cx);
+    check_synchronised_persistence(&raw, cx);
     check_static_addresses(&raw, cx);
 
     let bfd = bfd::validate(raw.bfd, cx);
@@ -206,6 +207,25 @@ fn check_ipvs_sync(raw: &RawConfig, role: Option<Role>, cx: &ParseContext) {
              no director would receive"
         );
         cx.report(Diagnostic::error(&instance.name.span, message).help("remove `ipvs.sync.vip`"));
+    }
+}
+
+/// Warns about persistence that connection sync cannot keep. The template of a firewall mark has no
+/// server port, and the kernel's `ip_vs_find_dest` binds it only to a server with the same port.
+fn check_synchronised_persistence(raw: &RawConfig, cx: &ParseContext) {
+    if raw.ipvs.sync.is_none() {
+        return;
+    }
+
+    for service in &raw.services {
+        if !service.mark.is_empty()
+            && service.config.persistence.is_some()
+            && let Some(server) = service.destinations().find(|it| it.address.port() != 0)
+        {
+            let message = "a failover sends the persistent clients of this mark to other servers";
+            let help = "give the servers port 0, and their checks a port of their own";
+            cx.report(Diagnostic::warning(server.span, message).help(help));
+        }
     }
 }
 

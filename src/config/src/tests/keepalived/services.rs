@@ -362,3 +362,18 @@ fn ipv6_vip_is_no_source_address_if_the_real_servers_have_it() {
     assert_eq!(preferred("", "TUN"), None);
     assert_eq!(preferred("preferred_lft forever", "DR"), Some(true));
 }
+
+#[test]
+fn persistence_that_the_kernel_cannot_synchronise_is_reported() {
+    for (port, is_reported) in [(80, true), (0, false)] {
+        let config = load_conf(&format!(
+            "global_defs {{\nlvs_sync_daemon eth0\n}}\n\
+             virtual_server fwmark 7 {{\nlb_kind DR\npersistence_timeout 60\n\
+             real_server 10.0.0.2 {port} {{\nweight 1\n}}\n}}\n"
+        ));
+
+        let mut warnings = config.warnings.iter();
+        let is_found = warnings.any(|it| it.message.contains("persistent clients"));
+        assert_eq!(is_found, is_reported, "{:?}", config.warnings);
+    }
+}
