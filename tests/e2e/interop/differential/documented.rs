@@ -32,6 +32,7 @@ const CHANGED_VALUES: &[(&str, &str)] = &[
         "`weight` is out of range",
         r"(: track script .*) weight \S+",
     ),
+    ("real servers, which is 0", r"(: quorum) .*"),
     (
         "hamesh runs this check with bash",
         r"(: track script) .*/dev/(?:tcp|udp)/.*\]",
@@ -84,7 +85,7 @@ impl DocumentedDifferences {
             let matching = config
                 .warnings
                 .iter()
-                .filter(|it| it.message.contains(text));
+                .filter(|it| it.summary().contains(text));
             let warnings = matching.count();
             if warnings > 0 {
                 differences.changed_values.push(ChangedValue {
