@@ -59,8 +59,8 @@ fn server_port_matches_service_port_unless_nat() {
         load_keepalived(&format!("virtual_server fwmark 1 {{\n {servers} }}\n"));
     assert_eq!(
         addresses(&marked["fwmark 1"]),
-        ["10.1.0.1:0", "10.1.0.2:8080", "10.1.0.3:8080"],
-        "checks use these ports"
+        ["10.1.0.1:0", "10.1.0.2:0", "10.1.0.3:8080"],
+        "keepalived clears the port too"
     );
     assert_eq!(warnings, Vec::<String>::new());
     let service = |method: &str| {

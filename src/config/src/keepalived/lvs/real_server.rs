@@ -60,7 +60,7 @@ impl ServerDefaults {
 }
 
 /// Parses `real_server IP [PORT] { ... }`. `service_port` is set if the virtual server listens on
-/// exactly one port.
+/// exactly one port, and 0 if it has only marks.
 pub(super) fn parse(
     block: &Statement,
     mut settings: ServerDefaults,
@@ -183,7 +183,7 @@ pub(super) fn resolve_port(
         return server;
     }
 
-    if configured != 0 && configured != port {
+    if configured != 0 && port != 0 && configured != port {
         let message = format!(
             "only NAT can translate ports, so `{}` uses port {port}, as in keepalived",
             server.value

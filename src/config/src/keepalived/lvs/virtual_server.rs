@@ -70,7 +70,12 @@ pub(super) fn parse(
         .or(options.ip_family);
     options.resolve_persistence(&addresses, family, cx);
 
-    let port = single_port(&addresses.listen, &addresses.marks);
+    // Only with port 0 can a new holder bind the synchronised persistence of a mark to a server.
+    let port = if marks_only {
+        Some(0)
+    } else {
+        single_port(&addresses.listen, &addresses.marks)
+    };
     let servers = parse_servers(block, &options.defaults, port, &mut family, definitions, cx);
     let quorum = options
         .quorum

@@ -365,10 +365,10 @@ fn ipv6_vip_is_no_source_address_if_the_real_servers_have_it() {
 
 #[test]
 fn persistence_that_the_kernel_cannot_synchronise_is_reported() {
-    for (port, is_reported) in [(80, true), (0, false)] {
+    for (method, port, is_reported) in [("NAT", 80, true), ("NAT", 0, false), ("DR", 80, false)] {
         let config = load_conf(&format!(
             "global_defs {{\nlvs_sync_daemon eth0\n}}\n\
-             virtual_server fwmark 7 {{\nlb_kind DR\npersistence_timeout 60\n\
+             virtual_server fwmark 7 {{\nlb_kind {method}\npersistence_timeout 60\n\
              real_server 10.0.0.2 {port} {{\nweight 1\n}}\n}}\n"
         ));
 
@@ -376,4 +376,15 @@ fn persistence_that_the_kernel_cannot_synchronise_is_reported() {
         let is_found = warnings.any(|it| it.message.contains("persistent clients"));
         assert_eq!(is_found, is_reported, "{:?}", config.warnings);
     }
+}
+
+#[test]
+fn server_of_a_mark_has_its_port_only_in_checks() {
+    let config = load_conf(
+        "virtual_server fwmark 7 {\nlb_kind DR\nreal_server 10.0.0.2 80 {\nTCP_CHECK {\n}\n}\n}\n",
+    );
+
+    let server = &config.services["fwmark 7"].servers[0];
+    assert_eq!(server.address.port(), 0);
+    assert_eq!(server.checks[0].connect.port, Some(80));
 }
