@@ -7,7 +7,7 @@ use super::real_server::{self, ServerDefaults, parse_forwarding, resolve_port};
 use crate::diagnostic::{Diagnostic, ParseContext, Span, Spanned};
 use crate::keepalived::globals::Globals;
 use crate::keepalived::keywords::{KeywordSet, report_unexpected};
-use crate::keepalived::lexer::{Statement, Word, with_keyword};
+use crate::keepalived::lexer::{Statement, Word};
 use crate::keepalived::value;
 use crate::raw::{RawConfig, RawService, dedup_servers, single_port};
 use crate::schema::{RealServerConfig, ServiceConfig};
@@ -48,11 +48,7 @@ pub(super) fn parse(
 ) -> RawService {
     let mut options = ServiceOptions::default();
     options.config.mail = definitions.globals.notify.virtual_server_alert();
-    for line in block.children() {
-        if line.keyword() != "real_server" {
-            options.parse_line(line, definitions.globals, cx);
-        }
-    }
+    let server_blocks = options.parse_block(block, definitions.globals, cx);
 
     let marks_only = addresses.listen.is_empty();
     let protocol = options.resolve_protocol(block, marks_only, cx);
@@ -76,7 +72,14 @@ pub(super) fn parse(
     } else {
         single_port(&addresses.listen, &addresses.marks)
     };
-    let servers = parse_servers(block, &options.defaults, port, &mut family, definitions, cx);
+    let servers = parse_servers(
+        &server_blocks,
+        &options.defaults,
+        port,
+        &mut family,
+        definitions,
+        cx,
+    );
     let quorum = options
         .quorum
         .as_ref()
@@ -119,7 +122,7 @@ pub(super) fn parse(
 ///
 /// If `family` is unknown, the first server without a tunnel sets it.
 fn parse_servers(
-    block: &Statement,
+    blocks: &[ServerBlock<'_>],
     defaults: &ServerDefaults,
     port: Option<u16>,
     family: &mut Option<Family>,
@@ -127,9 +130,10 @@ fn parse_servers(
     cx: &ParseContext,
 ) -> Vec<Spanned<RealServerConfig>> {
     let mut servers = Vec::new();
-    for block in with_keyword(block.children(), "real_server") {
-        let Some(server) = real_server::parse(block, defaults.clone(), port, definitions, cx)
-        else {
+    for ServerBlock { block, method } in blocks {
+        let mut defaults = defaults.clone();
+        defaults.server.forwarding = method.unwrap_or(defaults.server.forwarding);
+        let Some(server) = real_server::parse(block, defaults, port, definitions, cx) else {
             continue;
         };
 
@@ -143,6 +147,14 @@ fn parse_servers(
         Diagnostic::warning(span, message + "; the first is used, as in keepalived")
     };
     dedup_servers(servers.into_iter(), duplicate, cx)
+}
+
+/// A `real_server` block that has not been parsed yet.
+struct ServerBlock<'a> {
+    block: &'a Statement,
+    /// The forwarding method that precedes the block. As in keepalived, a later one applies only if
+    /// there is none.
+    method: Option<Forwarding>,
 }
 
 /// The settings of one virtual server, before defaults are applied.
@@ -164,6 +176,32 @@ struct ServiceOptions {
 }
 
 impl ServiceOptions {
+    /// Parses the lines of a `virtual_server`, and returns its real servers.
+    fn parse_block<'a>(
+        &mut self,
+        block: &'a Statement,
+        globals: &Globals,
+        cx: &ParseContext,
+    ) -> Vec<ServerBlock<'a>> {
+        let mut servers = Vec::new();
+        let mut method = None;
+        for line in block.children() {
+            if line.keyword() == "real_server" {
+                servers.push(ServerBlock {
+                    block: line,
+                    method,
+                });
+                continue;
+            }
+
+            self.parse_line(line, globals, cx);
+            if matches!(line.keyword(), "lvs_method" | "lb_kind") {
+                method = Some(self.defaults.server.forwarding);
+            }
+        }
+        servers
+    }
+
     /// Parses a line other than `real_server`.
     ///
     /// As in keepalived, three keywords differ from those of a `real_server`: `alpha` and

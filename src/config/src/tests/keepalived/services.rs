@@ -1,6 +1,7 @@
 //! Virtual and real servers, and their checks.
 
 use super::*;
+use hamesh_model::ipvs::Forwarding;
 
 const VIRTUAL_SERVER: &str = "virtual_server 10.0.0.100 443 {
     delay_loop 6
@@ -387,4 +388,22 @@ fn server_of_a_mark_has_its_port_only_in_checks() {
     let server = &config.services["fwmark 7"].servers[0];
     assert_eq!(server.address.port(), 0);
     assert_eq!(server.checks[0].connect.port, Some(80));
+}
+
+#[test]
+fn server_uses_the_method_before_it_or_else_the_last() {
+    let server = |host| format!("real_server 10.0.0.{host} 80 {{\nweight 1\n}}\n");
+    let config = load_conf(&format!(
+        "virtual_server 10.0.1.1 80 {{\nprotocol TCP\n{}lb_kind NAT\n{}lb_kind DR\n{}}}\n",
+        server(1),
+        server(2),
+        server(3)
+    ));
+
+    let servers = &config.services["10.0.1.1:80/tcp"].servers;
+    let methods: Vec<_> = servers.iter().map(|server| server.forwarding).collect();
+    assert_eq!(
+        methods,
+        [Forwarding::Direct, Forwarding::Nat, Forwarding::Direct]
+    );
 }
