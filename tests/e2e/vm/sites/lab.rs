@@ -13,12 +13,15 @@ use hamesh_lab::wait::wait_for;
 use hamesh_lab::workdir::print_log_tails;
 use nix::ifaddrs::getifaddrs;
 use std::path::Path;
+use std::time::Duration;
 use std::{fs, thread};
 
 const DIFFERENCES: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
     "/deploy/docs/reference/keepalived.md"
 );
+/// Longer than the interval and the timeout of any site's health checks together.
+const CHECK_TIME: Duration = Duration::from_secs(3);
 const WITNESS: DualStack = ["10.5.0.14", "fd05::14"];
 
 /// The moments at which the clients connect, in the order of [`Results`](super::Results).
@@ -77,14 +80,14 @@ impl<'a> Lab<'a> {
         let network = (site.network)(dir)?;
         let lb2 = network.add_host("lb2", SECOND_DIRECTOR)?;
         let directors = [
-            (&network.director, "lb1", DIRECTOR, 200),
-            (&lb2, "lb2", SECOND_DIRECTOR, 100),
+            (&network.director, "lb1", DIRECTOR, 200, SECOND_DIRECTOR[V4]),
+            (&lb2, "lb2", SECOND_DIRECTOR, 100, DIRECTOR[V4]),
         ];
 
         let mut applications = Vec::new();
-        for (host, name, _, priority) in directors {
+        for (host, name, _, priority, peer) in directors {
             host.connect("eth1", &network.router, &format!("{name}-second"))?;
-            let config = format!("$PRIORITY={priority}\n{}", site.config);
+            let config = format!("$PRIORITY={priority}\n$PEER={peer}\n{}", site.config);
             fs::write(keepalived::config_path(host), config)?;
             if site.directors_are_servers {
                 applications.push(TcpServer::start(host, name)?);
@@ -92,7 +95,7 @@ impl<'a> Lab<'a> {
         }
 
         set_up(&network.router, "", site.router)?;
-        for (host, _, addresses, _) in directors {
+        for (host, _, addresses, ..) in directors {
             set_up(host, addresses[V4], site.director)?;
         }
         for (host, addresses) in network.servers.iter().zip(SERVERS) {
@@ -147,6 +150,8 @@ impl<'a> Lab<'a> {
 
         self.set_cables_of_lb1("up")?;
         wait_sole_holder(lb1, &self.lb2)?;
+        // The clients must not be faster than a check that fails only from the holder.
+        thread::sleep(CHECK_TIME);
         self.check_clients(&mut clients, program, Stage::Failback)
     }
 

@@ -15,7 +15,7 @@ use std::path::Path;
 
 /// One row of the table.
 struct Site {
-    /// Uses `$PRIORITY` for the priority of the director.
+    /// Uses `$PRIORITY` for the priority of the director, and `$PEER` for the other's IPv4 address.
     config: &'static str,
     network: fn(&Path) -> Result<Network>,
     /// The commands that set up the router, each director and each real server. `$N` is the last
@@ -152,21 +152,27 @@ const FIREWALL_MARKS: Site = Site {
     director: "nft 'add table inet site
         add chain inet site marks { type filter hook prerouting priority mangle; }
         add rule inet site marks ip daddr { 10.5.0.101, 10.5.0.102 } tcp dport 80 meta mark set 7
+        add rule inet site marks ip daddr 10.5.0.103 tcp dport 80 meta mark set 9
         add rule inet site marks ip6 daddr fd05::100 tcp dport 80 meta mark set 8'",
     clients: &[
         expect(Tcp(WEB), BALANCED),
         expect(Persistent(["10.5.0.101:80", "10.5.0.102:80"]), UNDISTURBED),
         expect(Persistent([WEB6; 2]), UNDISTURBED),
+        expect(Persistent(["10.5.0.103:80"; 2]), UNDISTURBED),
     ],
     ..PLAIN
 };
 
 const DIRECTORS_REDIRECT: Site = Site {
     config: include_str!("directors_redirect.conf"),
-    director: "nft 'add table ip site
-        add chain ip site redirection { type nat hook prerouting priority dstnat; }'",
+    director: "nft 'add table inet site
+        add chain inet site redirection { type nat hook prerouting priority dstnat; }'",
     directors_are_servers: true,
-    clients: &[expect(Tcp(WEB), ON_DIRECTORS)],
+    clients: &[
+        expect(Tcp(WEB), ON_DIRECTORS),
+        expect(Tcp(WEB6), ON_DIRECTORS),
+        expect(Tcp("10.5.0.101:80"), ON_DIRECTORS),
+    ],
     ..PLAIN
 };
 
