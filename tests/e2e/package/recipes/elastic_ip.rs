@@ -82,7 +82,8 @@ pub fn follows_the_holder(lab: &Fixture) -> Result<()> {
     wait_address_on(&first)?;
 
     // One that cannot fetch the address gives the VIP back.
-    lb1.bash("hamesh vip move main --to lb2")?;
+    let phrases = ["has failed", "resource elastic-ip: start failed"];
+    ensure_exit(lb1, "hamesh vip move main --to lb2", 1, &phrases)?;
     wait_status(lb1, &["lb2", "resource elastic-ip", "repeatedly"])?;
     wait_for("the VIP on lb1", || {
         let holder = lb1.status()?.vips.remove(0).holder;
