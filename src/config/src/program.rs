@@ -191,7 +191,9 @@ pub fn find_user(text: &str) -> Result<Account, ProgramError> {
 fn check_root_only(program: &Path) -> Result<PathBuf, ProgramError> {
     let failed = |error| ProgramError::NotRunnable(program.into(), error);
     let convert = |error| match error {
-        PathError::Untrusted(part) => ProgramError::InsecurePath(part),
+        PathError::Untrusted(part) | PathError::ForeignLink(part) | PathError::HardLink(part) => {
+            ProgramError::InsecurePath(part)
+        }
         PathError::Io(error) => failed(error),
     };
 

@@ -5,11 +5,12 @@
 
 use super::interfaces::{self, InterfaceAddress};
 use super::program::{Program, ProgramError};
-use super::trusted_path::{resolve, resolve_unwritable};
+use super::trusted_path::{open, resolve, resolve_unwritable};
+use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, ErrorKind, Read};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Component, Path, PathBuf};
@@ -98,7 +99,7 @@ pub struct Disk;
 
 impl FileSource for Disk {
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
-        let file = File::open(resolve_unwritable(path)?)?;
+        let file = open(&resolve_unwritable(path)?, OFlags::RDONLY)?;
         let expected = file.metadata()?.len().min(MAX_FILE_BYTES);
         let mut bytes = Vec::with_capacity(expected.try_into().unwrap_or_default());
         let length = file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)?;
@@ -111,7 +112,7 @@ impl FileSource for Disk {
 
     fn read_start(&self, path: &Path, limit: usize) -> io::Result<Vec<u8>> {
         let mut bytes = Vec::new();
-        File::open(resolve(path)?)?
+        open(&resolve(path)?, OFlags::RDONLY)?
             .take(limit as u64)
             .read_to_end(&mut bytes)?;
         Ok(bytes)

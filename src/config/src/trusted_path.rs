@@ -5,14 +5,18 @@
 //! supervisor and the commands therefore resolve each configured path with this module, which
 //! follows it one component at a time.
 //!
-//! The public functions distrust the daemon's user, and only if the calling thread is root.
+//! Other users may own a configured file or its directory, as with a tracked file. They can then
+//! change its contents anyway. But a link of theirs is followed only to something that they own.
+//!
+//! These rules apply only if the calling thread is root.
 
 use nix::unistd::{Gid, Uid, User};
-use rustix::fs::{StatVfsMountFlags, statvfs};
-use std::ffi::OsString;
-use std::fs::{self, File, Metadata, OpenOptions};
+use rustix::fs::{Mode, OFlags, StatVfsMountFlags, openat, statvfs};
+use std::ffi::OsStr;
+use std::fs::{self, File, Metadata};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Component, Path, PathBuf};
 use std::sync::OnceLock;
 
@@ -24,6 +28,10 @@ const DAEMON_USER: &str = "hamesh";
 pub const FALLBACK_ID: u32 = 65_521;
 /// The kernel's limit for the symbolic links in one path; see path_resolution(7).
 const MAX_LINKS: usize = 40;
+/// The kernel makes the links below this directory, and their text need not be a path.
+const PROC: &str = "/proc";
+/// The mode of a new file, before the umask applies.
+const NEW_FILE_MODE: Mode = Mode::from_raw_mode(0o666);
 
 /// The reason why a path cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -34,6 +42,18 @@ pub(crate) enum PathError {
          and writable only by root, or use another path"
     )]
     Untrusted(PathBuf),
+    /// This link leads to something that its owner does not own.
+    #[error(
+        "root does not follow the link {0}, because it belongs to another user than its target; \
+         use the target's path, or give the link to root with `chown -h`"
+    )]
+    ForeignLink(PathBuf),
+    /// This file has several names, and another user could have added this one.
+    #[error(
+        "root does not open {0}, because it is a hard link in a directory that another user can \
+         write; replace it with a copy"
+    )]
+    HardLink(PathBuf),
     #[error(transparent)]
     Io(#[from] io::Error),
 }
@@ -41,7 +61,9 @@ pub(crate) enum PathError {
 impl From<PathError> for io::Error {
     fn from(error: PathError) -> Self {
         match error {
-            PathError::Untrusted(_) => Self::other(error),
+            PathError::Untrusted(_) | PathError::ForeignLink(_) | PathError::HardLink(_) => {
+                Self::other(error)
+            }
             PathError::Io(error) => error,
         }
     }
@@ -58,11 +80,12 @@ pub fn daemon_ids() -> (Uid, Gid) {
     })
 }
 
-/// Returns `path` without symbolic links. The daemon may own its last component, so open the
-/// result with `O_NOFOLLOW`.
+/// Returns `path` without symbolic links. Another user can put a link there afterwards, so pass the
+/// result to [`open`].
 ///
 /// # Errors
-/// The path does not exist, or the daemon can replace a link or a directory in it.
+/// The path does not exist, the daemon can replace a link or a directory in it, or a user's link
+/// leads to something that this user does not own.
 pub fn resolve(path: &Path) -> io::Result<PathBuf> {
     Ok(Adversary::Daemon.resolve(path)?)
 }
@@ -83,30 +106,64 @@ pub fn resolve_new(path: &Path) -> io::Result<PathBuf> {
     Ok(directory.join(name))
 }
 
-/// Opens a regular file at a path from [`resolve`] or [`resolve_new`]. `options` must not truncate.
+/// Opens a path from [`resolve`] or [`resolve_new`], and follows no link that has appeared in it
+/// since. `flags` must not truncate.
 ///
 /// # Errors
-/// The file cannot be opened, is not regular, or is a link that the daemon may have made.
-pub fn open(resolved: &Path, options: &mut OpenOptions) -> io::Result<File> {
-    let file = options
-        .custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK | libc::O_NOCTTY)
-        .open(resolved)?;
+/// The file cannot be opened, or is a link that another user may have made.
+pub fn open(resolved: &Path, flags: OFlags) -> io::Result<File> {
+    let flags = flags | OFlags::CLOEXEC | OFlags::NOCTTY;
+    if resolved.starts_with(PROC) {
+        return Ok(rustix::fs::open(resolved, flags, NEW_FILE_MODE)?.into());
+    }
 
+    let (directory, name) = open_parent(resolved)?;
+    let file = File::from(openat(
+        directory,
+        name,
+        flags | OFlags::NOFOLLOW,
+        NEW_FILE_MODE,
+    )?);
+
+    // A hard link has the owner of its target, so neither that nor a sticky bit rules one out.
+    let parent = resolved.parent().unwrap_or(resolved);
     let metadata = file.metadata()?;
-    if !metadata.is_file() {
+    if metadata.nlink() > 1 && !metadata.is_dir() && Uid::effective().is_root() {
+        let directory = parent.metadata()?;
+        let is_own_file = directory.uid() != 0 && directory.uid() == metadata.uid();
+        if !is_own_file && Adversary::AnyUser.may_write(parent, &directory) {
+            return Err(PathError::HardLink(resolved.to_owned()).into());
+        }
+    }
+
+    Ok(file)
+}
+
+/// Like [`open`], but fails for anything but a regular file, and does not wait for a FIFO's writer.
+pub fn open_regular(resolved: &Path, flags: OFlags) -> io::Result<File> {
+    let file = open(resolved, flags | OFlags::NONBLOCK)?;
+    if !file.metadata()?.is_file() {
         return Err(io::Error::new(
             ErrorKind::InvalidInput,
             "not a regular file",
         ));
     }
 
-    // A hard link has the owner of its target, so a sticky bit does not rule one out.
-    let directory = resolved.parent().unwrap_or(resolved);
-    if metadata.nlink() > 1 && Adversary::Daemon.may_write(directory, &directory.metadata()?) {
-        return Err(PathError::Untrusted(directory.to_owned()).into());
+    Ok(file)
+}
+
+/// Opens the directory of `resolved` without following any link. Also returns the file's name.
+pub fn open_parent(resolved: &Path) -> io::Result<(OwnedFd, &OsStr)> {
+    let parent = resolved.parent().ok_or(ErrorKind::IsADirectory)?;
+    let name = resolved.file_name().ok_or(ErrorKind::IsADirectory)?;
+
+    let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let mut directory = rustix::fs::open("/", flags, Mode::empty())?;
+    for part in parent.iter().skip(1) {
+        directory = openat(directory, part, flags, Mode::empty())?;
     }
 
-    Ok(file)
+    Ok((directory, name))
 }
 
 /// The users who must have no influence on a path.
@@ -121,24 +178,29 @@ pub(crate) enum Adversary {
 impl Adversary {
     /// See [`resolve`].
     pub(crate) fn resolve(self, path: &Path) -> Result<PathBuf, PathError> {
-        let mut resolved = PathBuf::from("/");
-        let mut remaining = names_in_reverse(&std::path::absolute(path)?);
-        let mut links = 0;
+        self.follow(&std::path::absolute(path)?, true, &mut 0)
+    }
 
-        while let Some(name) = remaining.pop() {
-            if name == ".." {
+    /// Resolves the absolute `path`. `is_final` is false for the target of a link that further
+    /// names follow. `links` counts the links so far.
+    fn follow(self, path: &Path, is_final: bool, links: &mut usize) -> Result<PathBuf, PathError> {
+        let mut resolved = PathBuf::from("/");
+        let mut remaining = path.components();
+
+        while let Some(part) = remaining.next() {
+            if part == Component::ParentDir {
                 resolved.pop();
                 continue;
             }
 
-            let entry = resolved.join(name);
-            // The kernel makes the links in /proc, and their text need not be a path.
-            if entry == Path::new("/proc") {
-                return Ok(entry.join(remaining.iter().rev().collect::<PathBuf>()));
+            let entry = resolved.join(part);
+            if entry.starts_with(PROC) {
+                return Ok(entry.components().chain(remaining).collect());
             }
 
+            let is_last = is_final && remaining.as_path().as_os_str().is_empty();
             let metadata = entry.symlink_metadata()?;
-            if metadata.is_symlink() || !remaining.is_empty() {
+            if metadata.is_symlink() || !is_last {
                 self.check_irreplaceable(&entry, &metadata)?;
             }
             if !metadata.is_symlink() {
@@ -146,16 +208,14 @@ impl Adversary {
                 continue;
             }
 
-            links += 1;
-            if links > MAX_LINKS {
+            *links += 1;
+            if *links > MAX_LINKS {
                 return Err(io::Error::from_raw_os_error(libc::ELOOP).into());
             }
 
-            let target = fs::read_link(&entry)?;
-            if target.is_absolute() {
-                resolved = PathBuf::from("/");
-            }
-            remaining.extend(names_in_reverse(&target));
+            let target = resolved.join(fs::read_link(&entry)?);
+            resolved = self.follow(&target, is_last, links)?;
+            check_link_owner(&entry, &metadata, &resolved)?;
         }
 
         Ok(resolved)
@@ -166,7 +226,7 @@ impl Adversary {
         let resolved = self.resolve(path)?;
 
         // Only a path in /proc can still be a link.
-        let metadata = if resolved.starts_with("/proc") {
+        let metadata = if resolved.starts_with(PROC) {
             resolved.metadata()?
         } else {
             resolved.symlink_metadata()?
@@ -226,17 +286,28 @@ impl Adversary {
     }
 }
 
-fn is_on_read_only_mount(path: &Path) -> bool {
-    statvfs(path).is_ok_and(|mount| mount.f_flag.contains(StatVfsMountFlags::RDONLY))
+/// Fails if root would lend its rights to another user by following `link` to `target`. This is
+/// the rule of Apache's `SymLinksIfOwnerMatch`.
+fn check_link_owner(link: &Path, metadata: &Metadata, target: &Path) -> Result<(), PathError> {
+    // Only root can have put a link into a directory that no other user can write.
+    let is_foreign = Uid::effective().is_root()
+        && metadata.uid() != 0
+        && Adversary::AnyUser
+            .check_irreplaceable(link, metadata)
+            .is_err();
+    if !is_foreign {
+        return Ok(());
+    }
+
+    // Through its own entries in /proc, a user can name any file.
+    if target.starts_with(PROC) || target.symlink_metadata()?.uid() != metadata.uid() {
+        return Err(PathError::ForeignLink(link.to_owned()));
+    }
+    Ok(())
 }
 
-/// Returns the names and each `..` in `path`, from the last to the first.
-fn names_in_reverse(path: &Path) -> Vec<OsString> {
-    path.components()
-        .rev()
-        .filter(|part| matches!(part, Component::Normal(_) | Component::ParentDir))
-        .map(|part| part.as_os_str().to_owned())
-        .collect()
+fn is_on_read_only_mount(path: &Path) -> bool {
+    statvfs(path).is_ok_and(|mount| mount.f_flag.contains(StatVfsMountFlags::RDONLY))
 }
 
 #[cfg(test)]
@@ -245,17 +316,20 @@ mod tests {
     use std::fs::Permissions;
     use std::os::unix::fs::{PermissionsExt, lchown, symlink};
 
-    /// A directory with a `secret` of root, the daemon's `data`, and a sticky `tmp`.
+    const USER_ID: u32 = 4321;
+
+    /// A directory with a `secret` of root, the daemon's `data`, a user's `app` and a sticky `tmp`.
     struct Host(tempfile::TempDir);
 
     impl Host {
         fn new() -> Self {
             let host = Self(tempfile::tempdir().unwrap());
             fs::write(host.path("secret"), "").unwrap();
-            for directory in ["data", "data/inner", "tmp"] {
+            for directory in ["data", "data/inner", "app", "tmp"] {
                 fs::create_dir(host.path(directory)).unwrap();
             }
             host.give_to_daemon("data");
+            host.give_to_user("app");
             host.set_mode("tmp", 0o1777);
             host
         }
@@ -266,6 +340,16 @@ mod tests {
 
         fn give_to_daemon(&self, name: &str) {
             lchown(self.path(name), Some(daemon_ids().0.as_raw()), None).unwrap();
+        }
+
+        fn give_to_user(&self, name: &str) {
+            lchown(self.path(name), Some(USER_ID), None).unwrap();
+        }
+
+        /// Adds a link that a local user owns.
+        fn plant(&self, name: &str, target: &str) {
+            self.link(name, target);
+            self.give_to_user(name);
         }
 
         fn set_mode(&self, name: &str, mode: u32) {
@@ -280,7 +364,7 @@ mod tests {
         #[track_caller]
         fn assert_blames<T: std::fmt::Debug>(&self, result: io::Result<T>, culprit: &str) {
             let error = result.unwrap_err().to_string();
-            let expected = format!("trust {},", self.path(culprit).display());
+            let expected = format!(" {},", self.path(culprit).display());
             assert!(error.contains(&expected), "{error}");
         }
     }
@@ -297,7 +381,14 @@ mod tests {
         host.link("data/link", "../secret");
         host.link("indirect", "data/link");
         host.link("data/up", "..");
-        for name in ["data/link", "indirect", "data/up/secret", "data/inner/.."] {
+        host.link("inner", "data/inner");
+        for name in [
+            "data/link",
+            "indirect",
+            "data/up/secret",
+            "data/inner/..",
+            "inner/file",
+        ] {
             host.assert_blames(resolve(&host.path(name)), "data");
         }
 
@@ -336,15 +427,65 @@ mod tests {
         let host = Host::new();
         let open_new = |name| {
             let path = resolve_new(&host.path(name)).unwrap();
-            open(&path, File::options().write(true).create(true))
+            open(&path, OFlags::WRONLY | OFlags::CREATE)
         };
         open_new("data/new").unwrap();
 
         host.link("data/symbolic", "../secret");
         open_new("data/symbolic").unwrap_err();
 
-        fs::hard_link(host.path("secret"), host.path("tmp/hard")).unwrap();
-        host.assert_blames(open_new("tmp/hard"), "tmp");
+        for name in ["tmp/hard", "app/hard"] {
+            fs::hard_link(host.path("secret"), host.path(name)).unwrap();
+            host.assert_blames(open_new(name), name);
+        }
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn link_of_a_user_leads_only_to_what_that_user_owns_as_root() {
+        let host = Host::new();
+        host.link("own", "secret");
+        let through_proc = format!("/proc/self/root{}", host.path("secret").display());
+        for (name, target) in [
+            ("app/direct", "../secret"),
+            ("tmp/sticky", "../secret"),
+            ("app/indirect", "../own"),
+            ("app/proc", &through_proc),
+        ] {
+            host.plant(name, target);
+            host.assert_blames(resolve(&host.path(name)), name);
+        }
+
+        host.plant("app/up", "..");
+        host.assert_blames(resolve(&host.path("app/up/secret")), "app/up");
+        host.assert_blames(resolve_new(&host.path("app/up/new")), "app/up");
+
+        // Root may have created the file in the user's directory.
+        fs::create_dir(host.path("app/release")).unwrap();
+        fs::write(host.path("app/release/state"), "").unwrap();
+        host.give_to_user("app/release");
+        host.plant("app/current", "release");
+        let state = resolve(&host.path("app/current/state")).unwrap();
+        assert_eq!(state, host.path("app/release/state"));
+
+        host.plant("deployed", "secret");
+        resolve(&host.path("deployed")).unwrap();
+    }
+
+    #[test]
+    fn directory_that_becomes_a_link_after_the_check_is_not_followed() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = |name: &str| dir.path().join(name);
+        for name in ["app", "private"] {
+            fs::create_dir(path(name)).unwrap();
+            fs::write(path(name).join("state"), "").unwrap();
+        }
+        let resolved = resolve(&path("app/state")).unwrap();
+        open(&resolved, OFlags::RDONLY).unwrap();
+
+        fs::rename(path("app"), path("old")).unwrap();
+        symlink("private", path("app")).unwrap();
+        open(&resolved, OFlags::RDONLY).unwrap_err();
     }
 
     #[test]

@@ -51,8 +51,9 @@ const LOCAL_FILE_SYSTEMS: [FsType; 5] = [
 pub(super) enum FileError {
     #[error("cannot read the file, using 0: {0}")]
     Read(#[from] io::Error),
-    #[error("not a number, using 0: {0:?}")]
-    NotANumber(String),
+    /// The text is not quoted, because the status has more readers than the file.
+    #[error("the file does not start with a number, using 0")]
+    NotANumber,
 }
 
 /// The result of reading one file.
@@ -239,9 +240,7 @@ fn read_value(path: &Path) -> Result<Option<i64>, FileError> {
     // The number may be followed by a comment in any encoding.
     match String::from_utf8_lossy(&bytes).trim() {
         "" => Ok(None),
-        text => parse_number(text)
-            .map(Some)
-            .ok_or_else(|| FileError::NotANumber(text.to_owned())),
+        text => parse_number(text).map(Some).ok_or(FileError::NotANumber),
     }
 }
 
@@ -280,6 +279,15 @@ mod tests {
         expect_value(&mut watcher, 3).await;
         fs::remove_file(&path).unwrap();
         expect_value(&mut watcher, 0).await;
+    }
+
+    #[test]
+    fn tracked_file_is_not_quoted() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        fs::write(&file, "hunter2").unwrap();
+
+        let error = read_value(file.path()).unwrap_err();
+        assert!(!error.to_string().contains("hunter2"), "{error}");
     }
 
     #[tokio::test]

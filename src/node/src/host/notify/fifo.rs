@@ -3,9 +3,11 @@
 
 use hamesh_config::program::find_user;
 use hamesh_config::{Config, FifoConfig, FifoTopic, trusted_path};
+use rustix::fs::{Mode, OFlags, mkfifoat};
+use rustix::io::Errno;
 use std::fs::File;
 use std::io::{self, ErrorKind, Write};
-use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};
+use std::os::unix::fs::FileTypeExt;
 use std::path::PathBuf;
 
 /// A FIFO could not be created or opened.
@@ -84,18 +86,15 @@ fn open_pipe(config: &FifoConfig) -> io::Result<File> {
     let path = &trusted_path::resolve_new(&config.path)?;
     let owner = find_owner(config)?;
 
-    let is_new = match nix::unistd::mkfifo(path, nix::sys::stat::Mode::from_bits_truncate(0o600)) {
+    let (directory, name) = trusted_path::open_parent(path)?;
+    let is_new = match mkfifoat(directory, name, Mode::RUSR | Mode::WUSR) {
         Ok(()) => true,
-        Err(nix::errno::Errno::EEXIST) => false,
+        Err(Errno::EXIST) => false,
         Err(error) => return Err(error.into()),
     };
 
     // Holding the read end too makes the kernel keep the lines until the real reader starts.
-    let pipe = File::options()
-        .read(true)
-        .write(true)
-        .custom_flags(libc::O_NONBLOCK | libc::O_NOFOLLOW)
-        .open(path)?;
+    let pipe = trusted_path::open(path, OFlags::RDWR | OFlags::NONBLOCK)?;
     if !pipe.metadata()?.file_type().is_fifo() {
         return Err(io::Error::new(
             ErrorKind::AlreadyExists,

@@ -5,7 +5,7 @@ use hamesh_kernel::files::write_atomically;
 use hamesh_model::digest::digest_of;
 use hamesh_state::command::Role;
 use nix::unistd::Group;
-use rustix::fs::{Access, AtFlags, CWD, accessat};
+use rustix::fs::{Access, AtFlags, CWD, OFlags, accessat};
 use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
@@ -142,7 +142,7 @@ fn remove_old_copies(cluster_file: &Path) -> io::Result<()> {
 
 /// Opens a file that the configuration names, so that the daemon can read it.
 pub fn open_for_daemon(path: &Path) -> io::Result<File> {
-    trusted_path::open(&trusted_path::resolve(path)?, File::options().read(true))
+    trusted_path::open_regular(&trusted_path::resolve(path)?, OFlags::RDONLY)
 }
 
 /// Writes the initial values of the tracked files that `config` has and `previous` lacks.
@@ -158,10 +158,10 @@ pub fn initialize_tracked_files(config: &Config, previous: Option<&Config>) {
 /// Writes the initial value to `path`. An existing file is kept, unless `init.overwrite` is set.
 fn initialize_file(path: &Path, init: FileInit) {
     let write = || {
-        let mut options = File::options();
-        options.write(true).create(true).create_new(!init.overwrite);
+        let mut flags = OFlags::WRONLY | OFlags::CREATE;
+        flags.set(OFlags::EXCL, !init.overwrite);
 
-        let mut file = trusted_path::open(&trusted_path::resolve_new(path)?, &mut options)?;
+        let mut file = trusted_path::open_regular(&trusted_path::resolve_new(path)?, flags)?;
         file.set_len(0)?;
         writeln!(file, "{}", init.initial_value)
     };

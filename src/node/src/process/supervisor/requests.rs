@@ -592,7 +592,7 @@ mod tests {
     use hamesh_testing::TIMEOUT;
     use serde::de::DeserializeOwned;
     use std::fs;
-    use std::os::unix::fs::{chown, symlink};
+    use std::os::unix::fs::{chown, lchown, symlink};
     use std::os::unix::net::UnixStream;
     use std::path::PathBuf;
 
@@ -881,5 +881,25 @@ mod tests {
         let request = Request::OpenFile(supervisor.path("data/file"));
         let error = supervisor.call::<()>(request).await.unwrap_err();
         assert!(error.to_string().contains("does not trust"), "{error}");
+    }
+
+    #[tokio::test]
+    #[ignore = "needs root"]
+    async fn tracked_file_shows_no_other_file_as_root() {
+        let supervisor = Supervisor::start(&format!("{VIP}track = [{{ file = 'DIR/app/file' }}]"));
+        let path = |name| supervisor.path(name);
+        let open = || supervisor.call::<()>(Request::OpenFile(path("app/file")));
+        let give_to_user = |name| lchown(path(name), Some(4321), None).unwrap();
+
+        fs::create_dir(path("app")).unwrap();
+        fs::write(path("target"), "1").unwrap();
+        symlink("../target", path("app/file")).unwrap();
+        give_to_user("app");
+        give_to_user("app/file");
+        let error = open().await.unwrap_err();
+        assert!(error.to_string().contains("does not follow"), "{error}");
+
+        give_to_user("target");
+        open().await.unwrap();
     }
 }
