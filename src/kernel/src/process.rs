@@ -12,7 +12,7 @@ mod output;
 mod parent_death;
 mod table;
 
-pub use table::{list_command_lines, list_command_lines_in_namespace, network_namespace};
+pub use table::{list_command_lines, network_namespace};
 
 use crate::inherit;
 use derive_more::Display;

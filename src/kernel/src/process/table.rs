@@ -19,23 +19,6 @@ const MAX_PROCESSES: usize = 100_000;
 ///
 /// The arguments are separated by NUL bytes, and each command line is truncated to 128 KiB.
 pub fn list_command_lines(name: &str) -> io::Result<Vec<Vec<u8>>> {
-    list_matching(name, |_| true)
-}
-
-/// Like [`list_command_lines`], but only for the network namespace of the calling thread.
-pub fn list_command_lines_in_namespace(name: &str) -> io::Result<Vec<Vec<u8>>> {
-    let own = network_namespace(Path::new("/proc/thread-self"));
-    list_matching(name, |process| network_namespace(process) == own)
-}
-
-/// Identifies the network namespace of the process with the directory `process` in `/proc`.
-pub fn network_namespace(process: &Path) -> Option<u64> {
-    // The files in `net` have one inode per namespace, and unlike `ns/net` need no privileges.
-    let file = fs::metadata(process.join("net/dev")).ok()?;
-    Some(file.ino())
-}
-
-fn list_matching(name: &str, is_wanted: impl Fn(&Path) -> bool) -> io::Result<Vec<Vec<u8>>> {
     // Errors are kept, so that the loop returns them.
     let processes = fs::read_dir("/proc")?.filter(|entry| match entry {
         Ok(entry) => is_process_directory(entry),
@@ -50,14 +33,17 @@ fn list_matching(name: &str, is_wanted: impl Fn(&Path) -> bool) -> io::Result<Ve
         }
 
         let process = entry?.path();
-        if let Some(command_line) = command_line_if_named(&process, name)
-            && is_wanted(&process)
-        {
-            command_lines.push(command_line);
-        }
+        command_lines.extend(command_line_if_named(&process, name));
     }
 
     Ok(command_lines)
+}
+
+/// Identifies the network namespace of the process with the directory `process` in `/proc`.
+pub fn network_namespace(process: &Path) -> Option<u64> {
+    // The files in `net` have one inode per namespace, and unlike `ns/net` need no privileges.
+    let file = fs::metadata(process.join("net/dev")).ok()?;
+    Some(file.ino())
 }
 
 /// Whether an entry of `/proc` is named by a process ID.

@@ -4,11 +4,13 @@
 use anyhow::{Result, bail};
 use hamesh_config::{Config, keepalived_files};
 use hamesh_kernel::process::network_namespace;
+use rustix::thread::CapabilitySet;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+const PROGRAM: &str = "keepalived";
 /// The command of hamesh that runs under the name `keepalived`, as the main process of that unit.
 pub const STAND_IN_COMMAND: &str = "stand-in";
 /// Makes `keepalived.service` control hamesh. The name sorts last, so that the drop-in overrides
@@ -77,10 +79,8 @@ impl Keepalived {
 
     /// Lists the running daemons in the network namespace of the calling thread.
     pub fn running_in_this_namespace() -> Vec<Self> {
-        let namespace = |process: &str| network_namespace(&Path::new("/proc").join(process));
-
         let mut processes = main_processes();
-        processes.retain(|process| namespace(&process.pid.to_string()) == namespace("thread-self"));
+        processes.retain(Process::is_in_this_namespace);
         processes.iter().map(Self::of_process).collect()
     }
 
@@ -221,29 +221,47 @@ fn assigned_words(text: &str, prefix: &str) -> Vec<String> {
         .collect()
 }
 
+/// Whether keepalived runs in the network namespace of the calling thread, even in a container.
+pub fn is_running_in_this_namespace() -> bool {
+    list_processes().iter().any(Process::is_in_this_namespace)
+}
+
 /// A keepalived process, as listed in `/proc`.
 struct Process {
     pid: u32,
     parent: u32,
     arguments: Vec<String>,
+    is_in_container: bool,
+}
+
+impl Process {
+    fn is_in_this_namespace(&self) -> bool {
+        let namespace = |process: &str| network_namespace(&Path::new("/proc").join(process));
+        namespace(&self.pid.to_string()) == namespace("thread-self")
+    }
 }
 
 /// Lists the keepalived processes whose parent is not keepalived. Those in containers are left out.
 fn main_processes() -> Vec<Process> {
-    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    let mut processes: Vec<_> = entries
-        .filter_map(|entry| read_keepalived_process(&entry))
-        .collect();
+    let mut processes = list_processes();
 
     let pids: Vec<_> = processes.iter().map(|process| process.pid).collect();
-    processes.retain(|process| !pids.contains(&process.parent));
+    processes.retain(|process| !process.is_in_container && !pids.contains(&process.parent));
     processes
 }
 
-/// Reads an entry of `/proc`, if it is a keepalived process outside a container.
-fn read_keepalived_process(entry: &fs::DirEntry) -> Option<Process> {
-    let pid = entry.file_name().to_str()?.parse().ok()?;
-    let directory = entry.path();
+fn list_processes() -> Vec<Process> {
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    entries
+        .filter_map(|entry| read_keepalived_process(&entry.path()))
+        .collect()
+}
+
+/// Reads a `directory` of `/proc`, if it is that of a keepalived.
+///
+/// Any user can choose the name of a process, so only one that could take a VIP counts.
+fn read_keepalived_process(directory: &Path) -> Option<Process> {
+    let pid = directory.file_name()?.to_str()?.parse().ok()?;
 
     let command_line = fs::read_to_string(directory.join("cmdline")).ok()?;
     let arguments: Vec<_> = command_line
@@ -253,7 +271,7 @@ fn read_keepalived_process(entry: &fs::DirEntry) -> Option<Process> {
     let is_stand_in = arguments
         .get(1)
         .is_some_and(|word| word == STAND_IN_COMMAND);
-    if Path::new(arguments.first()?).file_name()? != "keepalived" || is_stand_in {
+    if Path::new(arguments.first()?).file_name()? != PROGRAM || is_stand_in {
         return None;
     }
 
@@ -264,22 +282,45 @@ fn read_keepalived_process(entry: &fs::DirEntry) -> Option<Process> {
             .find_map(|line| line.strip_prefix(name))
             .map(str::trim)
     };
-    // `NSpid` has one ID for each nested PID namespace.
-    if field("NSpid:").is_some_and(|ids| ids.contains('\t')) {
+    let capabilities = u64::from_str_radix(field("CapEff:")?, 16).ok()?;
+    let is_privileged = CapabilitySet::from_bits_retain(capabilities)
+        .contains(CapabilitySet::NET_ADMIN)
+        && is_in_this_user_namespace(directory);
+    if !is_privileged || runs_other_program(directory) {
         return None;
     }
 
-    let parent = field("PPid:")?.parse().ok()?;
     Some(Process {
         pid,
-        parent,
+        parent: field("PPid:")?.parse().ok()?,
         arguments,
+        // `NSpid` has one ID for each nested PID namespace.
+        is_in_container: field("NSpid:").is_some_and(|ids| ids.contains('\t')),
     })
+}
+
+/// Any user can have all capabilities in a user namespace of their own.
+fn is_in_this_user_namespace(process: &Path) -> bool {
+    fs::read(process.join("uid_map")).ok() == fs::read("/proc/self/uid_map").ok()
+}
+
+/// Any user can start a set-user-ID program, such as `su`, under another name. Only root can find
+/// the executable of a privileged process.
+fn runs_other_program(process: &Path) -> bool {
+    let Ok(executable) = fs::read_link(process.join("exe")) else {
+        return false;
+    };
+
+    let name = executable.file_name().unwrap_or_default();
+    !name.to_string_lossy().contains(PROGRAM)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::io::Read;
+    use std::os::unix::fs::PermissionsExt;
+    use std::process::{Command, Stdio};
 
     fn parse(arguments: &str) -> Keepalived {
         Keepalived::parse(arguments.split(' ').map(str::to_owned))
@@ -338,6 +379,38 @@ mod tests {
             write_after_merge(name, text);
             assert_eq!(keepalived.find_file_newer_than(merged), Some(path(name)));
         }
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn false_keepalived_is_ignored_as_root() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::set_permissions(&dir, fs::Permissions::from_mode(0o755)).unwrap();
+        let copy = dir.path().join(PROGRAM);
+        let is_copied = Command::new("cp").arg("/bin/sh").arg(&copy).status();
+        assert!(is_copied.unwrap().success());
+
+        let counts = |launcher: &str, program: &Path| {
+            let script = format!("exec -a keepalived {} -c 'echo; read x'", program.display());
+            let mut child = Command::new("env")
+                .args(launcher.split_whitespace())
+                .args(["bash", "-c", &script])
+                .stdin(Stdio::piped())
+                .stdout(Stdio::piped())
+                .spawn()
+                .unwrap();
+            let mut stdout = child.stdout.take().unwrap();
+            stdout.read_exact(&mut [0]).unwrap();
+
+            let process = read_keepalived_process(Path::new(&format!("/proc/{}", child.id())));
+            child.wait().unwrap();
+            process.is_some()
+        };
+
+        assert!(counts("", &copy));
+        assert!(!counts("setpriv --reuid 65534", &copy));
+        assert!(!counts("unshare --user --map-root-user", &copy));
+        assert!(!counts("", Path::new("/bin/sh")));
     }
 
     #[test]

@@ -7,7 +7,7 @@ use super::revisions::{self, Revision};
 use super::state::{LoadedConfig, State};
 use super::{files, resource_requests, systemd, upgrade};
 use crate::admin::rollout::{Outcome, PREFLIGHT_TIMEOUT};
-use crate::host::keepalived::{STAND_IN_COMMAND, find_ignored_edit};
+use crate::host::keepalived::{self, find_ignored_edit};
 use crate::host::notify::{Fifo, FinishReason, Notice, open_fifos};
 use crate::host::privsep::{
     Connection, EditedFile, HeartbeatReader, Listener, LoadReply, MAX_REQUEST_BYTES, NotAllowed,
@@ -125,7 +125,13 @@ impl Server {
             Request::CommandLines(name) => {
                 reply_blocking(connection, move || process::list_command_lines(&name)).await
             }
-            Request::FindKeepalived => reply_blocking(connection, is_keepalived_running).await,
+            Request::FindKeepalived => {
+                reply_blocking(
+                    connection,
+                    || Ok(keepalived::is_running_in_this_namespace()),
+                )
+                .await
+            }
 
             Request::Resources(request) => {
                 resource_requests::serve(state, connection, request).await
@@ -529,14 +535,6 @@ async fn run_track_scripts(config: &Config, names: &BTreeSet<String>) -> BTreeMa
     }
 
     join_all(runs).await.into_iter().flatten().collect()
-}
-
-fn is_keepalived_running() -> io::Result<bool> {
-    let command_lines = process::list_command_lines_in_namespace("keepalived")?;
-    Ok(command_lines.iter().any(|line| {
-        let first_argument = line.split(|byte| *byte == 0).nth(1);
-        first_argument != Some(STAND_IN_COMMAND.as_bytes())
-    }))
 }
 
 fn open_watchdog(config: &Config) -> io::Result<File> {
