@@ -6,7 +6,7 @@
 
 use super::privileged_item::PrivilegedItem;
 use super::redact::{enclosing_lines, redact_lines, redact_message};
-use super::source::{FileKind, FileSource, SourceFile};
+use super::source::{FileKind, FileSource, MemoryFiles, SourceFile};
 use annotate_snippets::{Annotation, AnnotationKind, Level, Origin, Renderer, Snippet};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -357,6 +357,8 @@ pub struct ParseContext {
     pub keeps_unusable_scripts: bool,
     /// Whether to warn about scripts in a `keepalived.conf` that need the real keepalived.
     pub scans_scripts: bool,
+    /// Whether only the text is examined. An error that depends on another file is then omitted.
+    pub ignores_files: bool,
     diagnostics: RefCell<Vec<Diagnostic>>,
     /// Whether each included file or pattern has any content.
     included: RefCell<BTreeMap<PathBuf, bool>>,
@@ -373,6 +375,7 @@ impl ParseContext {
             is_converting: false,
             keeps_unusable_scripts: false,
             scans_scripts: false,
+            ignores_files: false,
             diagnostics: RefCell::default(),
             included: RefCell::default(),
             privileged_items: RefCell::default(),
@@ -385,6 +388,14 @@ impl ParseContext {
         Self {
             scans_scripts: true,
             ..Self::new(files)
+        }
+    }
+
+    /// Creates a context without files, with [`Self::ignores_files`] set.
+    pub fn without_files() -> Self {
+        Self {
+            ignores_files: true,
+            ..Self::new(MemoryFiles::default())
         }
     }
 
@@ -436,9 +447,10 @@ impl ParseContext {
         self.privileged_items.borrow_mut().insert(item);
     }
 
-    /// Returns the items of [`Self::record_privileged`], and discards the diagnostics.
-    pub fn into_privileged_items(self) -> BTreeSet<PrivilegedItem> {
-        self.privileged_items.into_inner()
+    /// Ends parsing, and returns the items of [`Self::record_privileged`] unless there are errors.
+    pub fn into_privileged_items(self) -> Result<BTreeSet<PrivilegedItem>, ConfigErrors> {
+        let items = self.privileged_items.take();
+        self.finish(|_| Some(items))
     }
 
     // Reporting problems.

@@ -3,9 +3,9 @@
 //! The parser records each item where it reads the key, so the list cannot differ from what a load
 //! finds. Any new key that uses the parser's functions for paths and commands is covered.
 
-use super::diagnostic::ParseContext;
+use super::diagnostic::{ConfigErrors, ParseContext};
 use super::privileged_item::PrivilegedItem;
-use super::source::{MemoryFiles, SourceFile};
+use super::source::SourceFile;
 use super::toml::parse_cluster;
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -14,10 +14,12 @@ use std::sync::Arc;
 /// Returns the items of a `cluster.toml` that has `text` and is at `path`, for all nodes. Performs
 /// no I/O.
 ///
-/// Errors in `text` are ignored, and can hide items. Only a text that loads may be installed.
-pub fn privileged_items(path: &Path, text: &str) -> BTreeSet<PrivilegedItem> {
+/// # Errors
+/// `text` has a syntax error, an unknown key or an invalid value. Any of these can hide an item or
+/// change it: a misspelt `user` would turn a command into one of root.
+pub fn privileged_items(path: &Path, text: &str) -> Result<BTreeSet<PrivilegedItem>, ConfigErrors> {
     let file = Arc::new(SourceFile::decode(path, text.as_bytes()));
-    let cx = ParseContext::new(MemoryFiles::default());
+    let cx = ParseContext::without_files();
 
     parse_cluster(&file, &cx);
     cx.into_privileged_items()
@@ -31,7 +33,7 @@ mod tests {
 
     fn list(text: &str) -> Vec<String> {
         let items = privileged_items(Path::new("/etc/hamesh/cluster.toml"), text);
-        items.iter().map(ToString::to_string).collect()
+        items.unwrap().iter().map(ToString::to_string).collect()
     }
 
     #[test]
@@ -48,10 +50,13 @@ mod tests {
              resources = [{{ unit = 'a.service' }}, \
              {{ ocf = 'eip', parameters = {{ id = 1, Api_Key = 'k' }} }}, \
              {{ start = ['start'], check = ['check'], stop = ['stop'] }}]\n\
-             [vip.b]\nauthentication = {{ hmac_files = {{ 1 = 'k1', 2 = 'k2' }}, active_key = 1 }}\n\
+             [vip.b]\ninterface = 'eth0'\nvrid = 2\naddresses = ['10.0.0.101/24']\n\
+             routes = ['10.1.0.0/16 via 10.0.0.1 table named']\n\
+             authentication = {{ hmac_files = {{ 1 = 'k1', 2 = 'k2' }}, active_key = 1 }}\n\
              [sync.all]\nvips = ['web']\nnotify = {{ any = {{ command = ['any'] }} }}\n\
-             [service.s]\nlisten = '10.0.0.100:80'\nquorum_up = {{ command = ['up'] }}\n\
-             check = [{{ https = {{ ca = 'ca', certificate = 'cert', key = 'key' }} }}, \
+             [service.s]\nlisten = '10.0.0.100:80'\nforwarding = 'nat'\n\
+             quorum_up = {{ command = ['up'] }}\n\
+             check = [{{ https = {{ path = '/', ca = 'ca', certificate = 'cert', key = 'key' }} }}, \
              {{ script = {{ command = ['probe'] }} }}, {{ file = {{ path = 'weight' }} }}]\n\
              server = [{{ address = '10.0.5.1:80', notify_down = {{ command = ['down'] }} }}]\n\
              [static.lb1]\nfiles = [{{ path = '/run/own', overwrite = true }}]\n\
@@ -95,10 +100,24 @@ mod tests {
         let text = format!(
             "{VIP}priority = {{ lb1 = 200 }}\n\
              track = [{{ process = 'haproxy' }}, {{ check = {{ tcp = {{}}, port = 80 }} }}]\n\
-             [service.s]\nlisten = '10.0.0.100:80'\ncheck = {{ https = {{ path = '/ready' }} }}\n\
+             [service.s]\nlisten = '10.0.0.100:80'\nforwarding = 'nat'\n\
+             check = {{ https = {{ path = '/ready' }} }}\n\
              server = [{{ address = '10.0.5.1:80' }}]\n"
         );
         assert_eq!(list(&text), Vec::<String>::new());
+    }
+
+    #[test]
+    fn typing_error_hides_no_script() {
+        for text in [
+            "[notify]\nstartup = { command = ['true] }",
+            "[notfy]\nstartup = { command = ['true'] }",
+            "[notify]\nstartup = { command = ['true'], usr = 'nobody' }",
+            "[notify]\nstartup = { command = ['true'], user = 65534 }",
+            "[notify]\nstartup = { command = ['./true'] }",
+        ] {
+            privileged_items(Path::new("cluster.toml"), text).unwrap_err();
+        }
     }
 
     #[test]

@@ -1,11 +1,17 @@
-//! `hamesh config allow`: accepts the commands and files of a `cluster.toml` on this host.
+//! `hamesh config allow`: accepts the commands and files of a `cluster.toml` on this host. Also
+//! names those of a text from the daemon, before that can reach a file of root.
 //!
 //! Nothing here contacts the daemon, which is not trusted to describe a file.
 
 use super::exit::{ErrorCode, Failure};
 use super::options::ConfigOption;
-use hamesh_config::{ConfigSnapshot, Disk, FileSource, locate_cluster_file};
-use hamesh_node::host::allow_list::{AllowList, Items};
+use crate::setup::files::CLUSTER_FILE;
+use hamesh_config::{
+    Config, ConfigErrors, ConfigSnapshot, Disk, FileSource, locate_cluster_file, privileged_items,
+};
+use hamesh_kernel::process::check_runnable;
+use hamesh_node::host::allow_list::{AllowList, Items, list_items};
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -29,12 +35,10 @@ impl AllowArgs {
             return Ok(());
         };
 
-        // With a misspelt `user`, for example, a command would be allowed for root.
         let snapshot = ConfigSnapshot::new(node_file, Some(text.clone()));
-        if let Err(errors) = snapshot.load_privileged() {
-            let advice =
-                "Nothing was allowed. The errors are in the new text, not in this host's file";
-            return Err(Failure::from(errors).with_advice(advice));
+        let config = snapshot.load_privileged().map_err(explain_invalid)?;
+        for error in find_unrunnable(&config) {
+            eprintln!("warning: {error}. Correct that on this host before the file is applied");
         }
 
         let items = allow(&list, &text)?;
@@ -71,9 +75,65 @@ pub fn find_allow_list(node_file: &Path) -> Result<Option<AllowList>, Failure> {
 
 /// Allows the new items of `text`, and returns them.
 pub fn allow(list: &AllowList, text: &str) -> Result<Items, Failure> {
-    let items = list.find_new(text).map_err(explain)?;
-    list.add(&items).map_err(explain)?;
-    Ok(items)
+    let items = list.items_of(text).map_err(explain_invalid)?;
+    let new = list.find_new(items).map_err(explain)?;
+    list.add(&new).map_err(explain)?;
+    Ok(new)
+}
+
+/// Returns why this host could not start some scripts of `config`.
+fn find_unrunnable(config: &Config) -> BTreeSet<String> {
+    let mut errors = BTreeSet::new();
+    for script in config.all_scripts() {
+        if let Err(error) = check_runnable(script.command) {
+            errors.insert(error.to_string());
+        }
+    }
+    errors
+}
+
+fn explain_invalid(errors: ConfigErrors) -> Failure {
+    let advice = "Nothing was allowed. The errors are in the new text, not in this host's file";
+    Failure::new(ErrorCode::Refused, errors).with_advice(advice)
+}
+
+/// A `cluster.toml` from a daemon, which may be compromised or may have it from another director.
+pub struct DaemonText {
+    text: String,
+    /// The items that are not known to be allowed on this host.
+    pub new_items: Items,
+}
+
+impl DaemonText {
+    /// Compares `text` with `list`. Without one, all its items are new.
+    ///
+    /// Fails if `text` has errors, because their correction could reveal further items.
+    pub fn examine(text: String, list: Option<&AllowList>) -> Result<Self, Failure> {
+        let refuse = |errors| {
+            let message =
+                format!("the text from the daemon is not used, because it has errors:\n{errors}");
+            Failure::new(ErrorCode::Refused, message)
+        };
+
+        let new_items = match list {
+            Some(list) => list.find_new(list.items_of(&text).map_err(refuse)?)?,
+            None => privileged_items(Path::new(CLUSTER_FILE), &text).map_err(refuse)?,
+        };
+        Ok(Self { text, new_items })
+    }
+
+    /// Prints the text, and names its new items on standard error.
+    pub fn print(&self) {
+        print!("{}", self.text);
+        if !self.new_items.is_empty() {
+            eprintln!("warning: {}", self.describe_new_items());
+        }
+    }
+
+    pub fn describe_new_items(&self) -> String {
+        let listing = list_items(&self.new_items);
+        format!("besides what this host is known to allow, the text makes hamesh:{listing}")
+    }
 }
 
 fn explain(error: io::Error) -> Failure {
@@ -81,5 +141,35 @@ fn explain(error: io::Error) -> Failure {
         Failure::new(ErrorCode::NotPermitted, error).with_advice("Run the command as root")
     } else {
         error.into()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use hamesh_config::{ClusterConfig, NodeConfig};
+
+    const SCRIPT: &str = "[notify]\nstartup = { command = ['/missing/program'] }";
+
+    #[test]
+    fn text_from_the_daemon_is_refused_with_errors_and_otherwise_names_its_scripts() {
+        assert!(DaemonText::examine(SCRIPT.replace("']", "]"), None).is_err());
+
+        let text = DaemonText::examine(SCRIPT.to_owned(), None).ok().unwrap();
+        assert!(text.describe_new_items().contains("/missing/program"));
+    }
+
+    #[test]
+    fn program_that_this_host_lacks_is_reported() {
+        let node = NodeConfig::new("lb1", ([10, 0, 0, 1], 7112).into());
+        let cluster = ClusterConfig::from_toml(SCRIPT).unwrap();
+
+        let errors = find_unrunnable(&cluster.resolve(&node).unwrap());
+        assert!(
+            errors
+                .first()
+                .unwrap()
+                .starts_with("cannot run /missing/program")
+        );
     }
 }

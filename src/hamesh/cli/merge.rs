@@ -1,5 +1,6 @@
 //! `hamesh config merge`: turns the directors' keepalived.conf files into one cluster.toml.
 
+use super::allow::DaemonText;
 use super::client::Client;
 use super::exit::{ErrorCode, Failure};
 use super::options::ConfigOption;
@@ -38,7 +39,8 @@ impl MergeArgs {
         }
 
         let merged = merge_members(client.get(MEMBERS_PATH)?)?;
-        print!("{}", merged.text);
+        let own = hamesh_config::load(&self.config.path)?;
+        examine(&merged, &own, &self.config.path)?.print();
         for difference in merged.differences {
             eprintln!("warning: {difference}");
         }
@@ -147,18 +149,25 @@ fn ensure_no_differences(merged: &Merged, cluster_file: &Path) -> Result<(), Fai
     Err(Failure::new(ErrorCode::Refused, message))
 }
 
+/// Finds the items of `merged` that this host's `own` configuration lacks.
+fn examine(merged: &Merged, own: &Config, node_file: &Path) -> Result<DaemonText, Failure> {
+    let list = AllowList::new(node_file, &node_file.with_file_name(CLUSTER_FILE_NAME));
+    let own_items = list.items_of(&hamesh_config::convert_loaded(own));
+
+    let mut text = DaemonText::examine(merged.text.clone(), Some(&list))?;
+    text.new_items = &text.new_items - &own_items.unwrap_or_default();
+    Ok(text)
+}
+
 /// Fails if `merged`, which the daemon has supplied, would make root run or open anything that this
 /// host's own keepalived.conf does not.
 fn ensure_nothing_is_added(merged: &Merged, own: &Config, node_file: &Path) -> Result<(), Failure> {
-    let cluster_file = node_file.with_file_name(CLUSTER_FILE_NAME);
-    let list = AllowList::new(node_file, &cluster_file);
-
-    let own_items = list.items_of(&hamesh_config::convert_loaded(own));
-    let added = &list.find_new(&merged.text)? - &own_items;
+    let added = examine(merged, own, node_file)?.new_items;
     if added.is_empty() {
         return Ok(());
     }
 
+    let cluster_file = node_file.with_file_name(CLUSTER_FILE_NAME);
     let message = format!(
         "unlike this host's keepalived.conf, the merged file would make hamesh:{}\n\
          Nothing was changed. To accept that, run `hamesh config merge > {}`, read that file, and \
@@ -218,6 +227,9 @@ mod tests {
         };
         let honest = hamesh_config::convert_loaded(&config);
         assert!(!is_accepted(honest.replace("own", "injected")));
+        assert!(!is_accepted(format!(
+            "{honest}[notify]\nstartup = {{ command = ['x] }}"
+        )));
         assert!(is_accepted(honest));
     }
 }

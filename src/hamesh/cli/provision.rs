@@ -283,6 +283,10 @@ fn save_cluster_file(
         };
     };
 
+    let items = privileged_items(path, text).context(
+        "the cluster's configuration was not copied, because it has errors. Check that all nodes \
+         have the same version, or put a cluster.toml in place, and join with a new token",
+    )?;
     files::write_with_mode(path, text, mode & PUBLIC_MODE)?;
     println!("copied the cluster's configuration to {}", path.display());
 
@@ -290,7 +294,6 @@ fn save_cluster_file(
         println!("warning: that file is private. Give it to the user who runs the witness");
     }
 
-    let items = privileged_items(path, text);
     if node.role == Role::Director && !items.is_empty() {
         println!("with that file, hamesh will:{}", list_items(&items));
     }

@@ -3,7 +3,7 @@
 //! Each applied `cluster.toml` is a numbered revision. A new revision is first on trial, in the
 //! state `Pending`, until the cluster or the operator confirms it or rolls it back.
 
-use super::allow::{ALLOWED_HEADING, allow, find_allow_list, read_text};
+use super::allow::{ALLOWED_HEADING, DaemonText, allow, find_allow_list, read_text};
 use super::client::Client;
 use super::exit::{ErrorCode, Failure};
 use super::options::{DaemonOptions, QueryOptions};
@@ -179,23 +179,17 @@ fn apply_file(file: &Path, options: &ApplyOptions) -> Result<(), Failure> {
 /// running text with new items is therefore refused, and any other comes with a warning.
 fn show(revision: Option<u64>, daemon: &DaemonOptions) -> Result<(), Failure> {
     let text = fetch_text(&daemon.client()?, revision)?;
+    let list = local_allow_list(daemon)?;
+    let text = DaemonText::examine(text, list.as_ref())?;
 
-    if let Some(list) = local_allow_list(daemon)?
-        && let items = list.find_new(&text)?
-        && !items.is_empty()
-    {
-        let listing = list_items(&items);
-        let problem = format!("root on this host has not allowed the text to:{listing}");
-        if revision.is_none() {
-            return Err(refused(&problem).with_advice(
-                "If you have edited cluster.toml, run `hamesh reload`. Otherwise the daemon may be \
-                 compromised",
-            ));
-        }
-        eprintln!("warning: {problem}");
+    if revision.is_none() && list.is_some() && !text.new_items.is_empty() {
+        return Err(refused(&text.describe_new_items()).with_advice(
+            "If you have edited cluster.toml, run `hamesh reload`. Otherwise the daemon may be \
+             compromised",
+        ));
     }
 
-    print!("{text}");
+    text.print();
     Ok(())
 }
 
@@ -230,7 +224,7 @@ fn start_trial(
 
     if !plan.is_acceptable(options.force) {
         let advice = if plan.errors.is_empty() {
-            "Correct the file, or accept the risks with --force"
+            "To accept the risks, add --force"
         } else {
             "Resolve the errors above"
         };

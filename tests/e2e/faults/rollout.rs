@@ -139,7 +139,7 @@ pub fn wait_running(fixture: &Fixture, nodes: &[usize], text: &str) -> Result<()
         wait_for(
             &format!("the configuration on {}", fixture.cluster.name(node)),
             || {
-                let running = config(fixture, node, &["show"], 0, &[])?;
+                let running = fixture.cluster.command(node, &["config", "show"])?;
                 ensure!(running == text, "it runs:\n{running}");
                 let file = fs::read_to_string(fixture.cluster.cluster_file(node))?;
                 ensure!(node == WITNESS || file == text, "its file has:\n{file}");
@@ -242,7 +242,7 @@ fn typos(fixture: &mut Fixture) -> Result<()> {
     )?;
     wait_running(fixture, &NODES, &valid)?;
     ensure!(
-        config(fixture, LB3, &["show", "2"], 0, &[])? == failing,
+        fixture.cluster.command(LB3, &["config", "show", "2"])? == failing,
         "the rejected text was not kept"
     );
     wait_for("the event", || {

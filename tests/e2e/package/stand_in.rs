@@ -224,6 +224,7 @@ fn files_are_merged(lab: &Fixture) -> Result<()> {
     lb1.bash("chmod 600 /etc/keepalived/keepalived.conf")?;
     under_traffic(client, "merge the files", "lb1", || {
         lb1.bash(install)?;
+        merge_names_foreign_scripts(&site)?;
         lb2.bash(install)
     })?;
     ensure!(token(lb1)? == before, "the VIP has moved");
@@ -266,6 +267,21 @@ fn files_are_merged(lab: &Fixture) -> Result<()> {
 
     lb1.bash("systemd-run keepalived --dont-fork --pid /run/by-hand.pid")?;
     wait_output(lb1, "hamesh status", &["keepalived runs beside hamesh"])
+}
+
+/// lb1 uses a merged file, and lb2 its keepalived.conf.
+fn merge_names_foreign_scripts(Site { lb1, lb2, .. }: &Site) -> Result<()> {
+    let file = "/etc/hamesh/cluster.toml";
+    let honest = lb1.read(file)?;
+    let script = "[track_script.foreign]\ncommand = ['/bin/true', 'injected']\n";
+    lb1.write(file, honest.clone() + script)?;
+    lb1.bash("hamesh reload")?;
+
+    let warning = lb2.bash("hamesh config merge 2>&1 >/dev/null")?;
+    ensure_contains(&warning, &[r#"run ["/bin/true", "injected"] as root"#])?;
+
+    lb1.write(file, honest)?;
+    lb1.bash("hamesh reload").map(drop)
 }
 
 /// lb2 holds the VIP, and uses a merged file.

@@ -581,6 +581,11 @@ fn parse_id<T: TryFrom<u32>>(text: &str, names_file: &str, cx: &ParseContext) ->
     };
 
     let id = parse_integer(text).or_else(|| {
+        // The name may stand for any number.
+        if cx.ignores_files {
+            return Some(1);
+        }
+
         let file = cx.read(Path::new(names_file)).ok()?;
         file.text.lines().find_map(match_line)
     })?;

@@ -257,6 +257,10 @@ fn read_tls(section: &Section<'_>) -> Option<TlsConfig> {
         ca: section.path("ca"),
         client: certificate.zip(key),
     };
+    if section.cx.ignores_files {
+        return None;
+    }
+
     TlsConfig::load(server_name, files, section.cx.files.as_ref())
         .inspect_err(|error| section.error(error.to_string()))
         .ok()

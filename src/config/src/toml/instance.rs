@@ -457,6 +457,9 @@ fn read_password(section: &Section<'_>, version: Version) -> Option<Auth> {
         Auth::Pass
     };
     let path = pass_file.or(ah_file)?.path()?;
+    if section.cx.ignores_files {
+        return None;
+    }
 
     let message = match syntax::read_secret(&path.value, section.cx) {
         Err(error) => format!("cannot read the password: {error}"),
@@ -488,14 +491,20 @@ fn read_hmac(
         .unwrap_or(hmac::Mode::Enforce);
     let window = read_hmac_window(section, advert_interval);
 
-    let keys = files.entries()?.into_iter().filter_map(|(name, file)| {
+    let paths = files.entries()?.into_iter().filter_map(|(name, file)| {
         let Ok(id @ 1..) = name.value.parse::<u8>() else {
             return cx.fail(&name.span, "a key ID must be between 1 and 255");
         };
-        let path = file.path()?;
-        Some((id, syntax::read_hmac_key(&path.value, &path.span, cx)?))
+        Some((id, file.path()?))
     });
+    let paths: Vec<_> = paths.collect();
+    if cx.ignores_files {
+        return None;
+    }
 
+    let keys = paths
+        .into_iter()
+        .filter_map(|(id, path)| Some((id, syntax::read_hmac_key(&path.value, &path.span, cx)?)));
     syntax::hmac_settings(keys.collect(), active_key?, mode, window, cx)
 }
 

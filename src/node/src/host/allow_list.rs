@@ -5,7 +5,9 @@
 //! beside its `hamesh.toml`. The daemon can write neither file. The supervisor replaces
 //! `cluster.toml` only with a text whose items are all allowed. All functions block.
 
-use hamesh_config::{Disk, FileSource, PrivilegedItem, SourceFile, privileged_items, trusted_path};
+use hamesh_config::{
+    ConfigErrors, Disk, FileSource, PrivilegedItem, SourceFile, privileged_items, trusted_path,
+};
 use hamesh_kernel::files::{PRIVATE_MODE, write_atomically};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -52,29 +54,26 @@ impl AllowList {
         }
     }
 
-    /// Returns all items of the `cluster.toml` that has this `text`.
-    pub fn items_of(&self, text: &str) -> Items {
+    /// Returns all items of the `cluster.toml` that has this `text`. See [`privileged_items`].
+    pub fn items_of(&self, text: &str) -> Result<Items, ConfigErrors> {
         privileged_items(&self.cluster_file, text)
     }
 
-    /// Returns the items of this host's `cluster.toml`. An unreadable file has none.
+    /// Returns the items of this host's `cluster.toml`. An unreadable or invalid file has none.
     pub fn items_of_cluster_file(&self) -> Items {
-        match Disk.read(&self.cluster_file) {
-            Ok(bytes) => self.items_of(&SourceFile::decode(&self.cluster_file, &bytes).text),
-            Err(_) => Items::new(),
-        }
+        let Ok(bytes) = Disk.read(&self.cluster_file) else {
+            return Items::new();
+        };
+
+        let text = SourceFile::decode(&self.cluster_file, &bytes).text;
+        self.items_of(&text).unwrap_or_default()
     }
 
-    /// Returns the items of `text` that are not allowed.
+    /// Returns those of `items` that are not allowed.
     ///
     /// # Errors
     /// The answer depends on `allowed.toml`, which is unreadable or invalid.
-    pub fn find_new(&self, text: &str) -> io::Result<Items> {
-        self.find_missing(self.items_of(text))
-    }
-
-    /// Returns those of `items` that are not allowed. Fails as [`Self::find_new`] does.
-    pub fn find_missing(&self, mut items: Items) -> io::Result<Items> {
+    pub fn find_new(&self, mut items: Items) -> io::Result<Items> {
         if !items.is_empty() {
             items = &items - &self.items_of_cluster_file();
         }
@@ -142,7 +141,8 @@ mod tests {
     const OWN: &str = "[notify]\nstartup = { command = ['own'] }\n";
     const NEW: &str = "[notify]\nstartup = { command = ['own'] }\n\
                        shutdown = { command = ['new'], user = 'nobody' }\nfifo = [{ path = 'f' }]\n\
-                       [vip.web]\nresources = [{ ocf = 'eip', parameters = { id = '1' } }]\n";
+                       [vip.web]\ninterface = 'eth0'\nvrid = 1\naddresses = ['10.0.0.1']\n\
+                       resources = [{ ocf = 'eip', parameters = { id = '1' } }]\n";
 
     fn director() -> (tempfile::TempDir, AllowList) {
         let dir = tempfile::tempdir().unwrap();
@@ -153,18 +153,33 @@ mod tests {
         (dir, list)
     }
 
+    fn find_new(list: &AllowList, text: &str) -> io::Result<Items> {
+        list.find_new(list.items_of(text).unwrap())
+    }
+
+    #[test]
+    fn misspelt_user_allows_nothing() {
+        let (_dir, list) = director();
+        fs::write(
+            &list.cluster_file,
+            OWN.replace("] }", "], usr = 'nobody' }"),
+        )
+        .unwrap();
+        assert_eq!(find_new(&list, OWN).unwrap().len(), 1);
+    }
+
     #[test]
     fn item_is_new_until_it_is_added_and_after_it_is_removed() {
         let (_dir, list) = director();
-        assert_eq!(list.find_new(OWN).unwrap(), Items::new());
+        assert_eq!(find_new(&list, OWN).unwrap(), Items::new());
 
-        let new = list.find_new(NEW).unwrap();
+        let new = find_new(&list, NEW).unwrap();
         assert_eq!(new.len(), 3);
         list.add(&new).unwrap();
-        assert_eq!(list.find_new(NEW).unwrap(), Items::new());
+        assert_eq!(find_new(&list, NEW).unwrap(), Items::new());
 
         list.remove(&new).unwrap();
-        assert_eq!(list.find_new(NEW).unwrap(), new);
+        assert_eq!(find_new(&list, NEW).unwrap(), new);
         assert!(!list.path.exists());
     }
 
@@ -173,8 +188,8 @@ mod tests {
         let (_dir, list) = director();
         fs::write(&list.path, "argv = ['hunter2'").unwrap();
 
-        list.find_new(OWN).unwrap();
-        let error = list.find_new(NEW).unwrap_err().to_string();
+        find_new(&list, OWN).unwrap();
+        let error = find_new(&list, NEW).unwrap_err().to_string();
         assert!(error.contains(FILE_NAME) && !error.contains("hunter2"));
     }
 }

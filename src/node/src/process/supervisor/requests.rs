@@ -723,8 +723,8 @@ mod tests {
             let node_file = self.path("hamesh.toml");
             let cluster = locate_cluster_file(Disk, &node_file).unwrap().unwrap();
             let list = AllowList::new(&node_file, &cluster);
-            list.add(&list.find_new(&self.expand(text)).unwrap())
-                .unwrap();
+            let items = list.items_of(&self.expand(text)).unwrap();
+            list.add(&list.find_new(items).unwrap()).unwrap();
         }
     }
 

@@ -30,7 +30,7 @@ pub struct Revision {
 }
 
 impl Revision {
-    /// Tests `text`, before any file that it names is read.
+    /// Tests `text`, before any file that it names is read. Fails if it cannot be parsed.
     pub fn admit(
         node_file: &Path,
         running: &Config,
@@ -50,12 +50,14 @@ impl Revision {
         };
 
         let allow_list = AllowList::new(node_file, &cluster);
-        let items = allow_list.items_of(text);
+        let items = allow_list
+            .items_of(text)
+            .map_err(|errors| invalid(&errors))?;
         let running_text = running.cluster_text().unwrap_or_default();
         let running_items = if running_text == text {
             items.clone()
         } else {
-            allow_list.items_of(running_text)
+            allow_list.items_of(running_text).unwrap_or_default()
         };
 
         let revision = Self {
@@ -73,7 +75,7 @@ impl Revision {
             return Ok(Ok(()));
         };
 
-        let new = allow_list.find_missing(&self.items - &self.running_items)?;
+        let new = allow_list.find_new(&self.items - &self.running_items)?;
         if new.is_empty() {
             return Ok(Ok(()));
         }
@@ -106,7 +108,7 @@ pub fn store(node_file: &Path, running: &Config, text: &str, keeps_copy: bool) -
         return Err(io::ErrorKind::NotFound.into());
     };
 
-    // An error can hide a command, which would run once an operator had corrected that error.
+    // The node could not start again with a file that does not load.
     if running.cluster_text() != Some(text) {
         LoadedConfig::load(revision.snapshot.clone()).map_err(|errors| invalid(&errors))?;
     }
