@@ -1,6 +1,7 @@
 //! Resolves the program and the user of a script on this host.
 
 use super::trusted_path::{Adversary, PathError};
+use hamesh_model::private_text::PrivateText;
 use hamesh_model::serial_error;
 use nix::unistd::{Gid, Group, Uid, User, getgrouplist};
 use serde::{Deserialize, Serialize};
@@ -18,7 +19,7 @@ const ANY_EXECUTE: u32 = libc::S_IXUSR | libc::S_IXGRP | libc::S_IXOTH;
 #[derive(Debug, thiserror::Error, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum ProgramError {
-    #[error("{0} not found in PATH")]
+    #[error("{} not found in PATH", hide_arguments(.0))]
     NotInPath(String),
     #[error("unknown user {0}")]
     UnknownUser(String),
@@ -31,8 +32,17 @@ pub enum ProgramError {
          root, or set `user`"
     )]
     InsecurePath(PathBuf),
-    #[error("cannot run {0}: {1}")]
+    #[error("cannot run {}: {}", hide_arguments(&.0.to_string_lossy()), .1)]
     NotRunnable(PathBuf, #[serde(with = "serial_error")] io::Error),
+}
+
+/// Marks the end of a program's `name` as private if it has a space. It is then usually a whole
+/// command line that was written as one word, and may contain a password.
+pub fn hide_arguments(name: &str) -> String {
+    match name.split_once(char::is_whitespace) {
+        Some((program, arguments)) => format!("{program} {}", PrivateText::new(arguments)),
+        None => name.to_owned(),
+    }
 }
 
 /// A program and the account that runs it.
@@ -205,4 +215,18 @@ fn check_root_only(program: &Path) -> Result<PathBuf, ProgramError> {
     let others = Adversary::AnyUser;
     others.resolve_unwritable(program).map_err(convert)?;
     Ok(others.resolve(directory).map_err(convert)?.join(name))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn errors_hide_the_secrets_of_a_command_line_in_one_word() {
+        for name in ["/bin/missing -phunter2", "missing -phunter2"] {
+            let result = Program::resolve(name, None, false).and_then(|it| it.check_executable());
+            let error = result.unwrap_err().to_string();
+            assert!(error.contains("missing ⟦-phunter2⟧"), "{error}");
+        }
+    }
 }

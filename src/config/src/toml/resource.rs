@@ -122,7 +122,10 @@ fn read_commands(section: &Section<'_>) -> Option<(String, Agent)> {
         check: check?,
         stop: stop?,
     };
-    let program = Path::new(agent.start.argv.first()?).file_name()?;
+
+    // The name is public, and a command line that is written as one word may have a password.
+    let program = agent.start.argv.first()?.split_whitespace().next()?;
+    let program = Path::new(program).file_name()?;
     Some((program.to_string_lossy().into_owned(), agent))
 }
 

@@ -8,6 +8,7 @@ use crate::balancing::pool_task::{LookupProblem, LookupProblems};
 use crate::checks::track::{TrackHandle, TrackState};
 use crate::failover::GateStatus;
 use crate::host::resources::Statuses;
+use hamesh_config::program::hide_arguments;
 use hamesh_config::{Config, NotifyTrigger, VipMode};
 use hamesh_director::{DirectorProblem, InstanceStatus, InterfaceStatus};
 use hamesh_fencing::clock::LeaseInstant;
@@ -485,7 +486,7 @@ fn lengthened_lease(snapshot: &Snapshot) -> Option<ProblemKind> {
     });
 
     // Any local user can read the status, and the arguments may contain secrets.
-    let master_script = script.and_then(|script| script.argv.first()).cloned();
+    let master_script = script.and_then(|script| Some(hide_arguments(script.argv.first()?)));
     Some(ProblemKind::LeaseLengthened {
         ttl: session.ttl,
         configured: config.lease.ttl,
