@@ -23,12 +23,13 @@ use super::dashboard;
 use super::error::{ApiError, ErrorResponse, convert_rejection};
 use super::privacy::hide_private_text;
 use axum::extract::{Query, Request, State};
-use axum::http::header::{CACHE_CONTROL, X_CONTENT_TYPE_OPTIONS};
+use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
 use axum::http::{HeaderValue, Method, StatusCode, Uri};
 use axum::middleware::{Next, from_fn_with_state, map_request, map_response};
-use axum::response::Response;
-use axum::{Extension, Json, Router};
+use axum::response::{IntoResponse, Response};
+use axum::{Extension, Router};
 use context::NoParameters;
+use std::sync::LazyLock;
 use utoipa::OpenApi;
 use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityScheme};
 use utoipa::openapi::{Content, Ref, ResponseBuilder};
@@ -141,8 +142,13 @@ async fn add_default_headers(mut response: Response) -> Response {
     path = "/v1/openapi.json",
     responses((status = OK, description = "OpenAPI 3.1", body = Object))
 )]
-async fn get_openapi(_: Query<NoParameters>) -> Json<utoipa::openapi::OpenApi> {
-    Json(openapi_document())
+async fn get_openapi(_: Query<NoParameters>) -> impl IntoResponse {
+    // Generating it takes milliseconds, during which the health URLs would wait.
+    static DOCUMENT: LazyLock<String> =
+        LazyLock::new(|| openapi_document().to_json().unwrap_or_default());
+
+    let content_type = HeaderValue::from_static("application/json");
+    ([(CONTENT_TYPE, content_type)], DOCUMENT.as_str())
 }
 
 /// Generates the OpenAPI document, and adds the token scheme and every operation's error response.
@@ -181,11 +187,24 @@ fn openapi_document() -> utoipa::openapi::OpenApi {
 mod tests {
     use super::*;
     use crate::admin::api::command::AdminCommand;
+    use axum::Json;
     use axum::body::{Body, to_bytes};
     use axum::routing::{get, post};
     use hyper::service::Service;
     use hyper_util::service::TowerToHyperService;
     use regex::Regex;
+
+    #[tokio::test]
+    async fn openapi_document_is_generated_once() {
+        let fetch = async || {
+            let response = get_openapi(Query(NoParameters {})).await.into_response();
+            to_bytes(response.into_body(), usize::MAX).await.unwrap()
+        };
+
+        let first = fetch().await;
+        assert!(first.starts_with(b"{\"openapi\":"));
+        assert_eq!(first.as_ptr(), fetch().await.as_ptr());
+    }
 
     #[tokio::test]
     async fn invalid_requests_get_a_reason_in_json() {
