@@ -88,7 +88,7 @@ pub enum PoolChange {
     Resolve {
         /// The name that was looked up.
         name: String,
-        /// Empty only if the configuration no longer has the name.
+        /// Empty only if the configuration no longer has the name, or all its servers are refused.
         servers: ServerList,
     },
     /// Forgets the servers that have drained.

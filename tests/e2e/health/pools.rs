@@ -6,6 +6,7 @@ use crate::testbed::{
 };
 use anyhow::{Result, anyhow};
 use hamesh_balancer::health::ServiceStatus;
+use hamesh_lab::LAN_NIC;
 use hamesh_lab::cluster::WITNESS;
 use hamesh_lab::host::{Host, Process, find_program};
 use hamesh_lab::variant::VrrpVariant;
@@ -43,6 +44,13 @@ pub fn cases() -> Vec<TestCase> {
         TestCase::new(
             "health::wrong_dns_answers_are_reported",
             wrong_dns_answers_are_reported,
+        )
+        .full()
+        .needs(&["dnsmasq"])
+        .needs_root(),
+        TestCase::new(
+            "health::dns_cannot_name_absent_director",
+            dns_cannot_name_absent_director,
         )
         .full()
         .needs(&["dnsmasq"])
@@ -276,4 +284,30 @@ fn wrong_dns_answers_are_reported(dir: &Path) -> Result<()> {
     service(&bed, LB2, "remove web 10.9.0.4:80")?;
     wait_table(&bed, "1=0 2=1 4=0")?;
     ensure_contains(&service(&bed, LB2, "show web")?, &["backup (in use)"])
+}
+
+fn dns_cannot_name_absent_director(dir: &Path) -> Result<()> {
+    use_name_server(dir, "10.77.0.15")?;
+    let topology = network(dir)?;
+    let records =
+        ["10.9.0.1", "10.9.0.2", "10.77.0.12"].map(|ip| format!("--host-record=web.test,{ip} "));
+    let servers = "server = [{ address = 'web.test:80' }]\n";
+    let mut bed = Testbed::form_without_ipvs(topology, &config(servers))?;
+
+    bed.cluster.stop(LB2)?;
+    bed.cluster.wait(LB1, "lb2 to be unreachable", |status| {
+        status.nodes.iter().any(|node| !node.reachable)
+    })?;
+    let dns = start_dns(&bed.topology.peer, &records.concat())?;
+    let wait_servers = |expected: &str| {
+        bed.wait_service(&[LB1, LB3], "web", expected, |service| {
+            table(service) == expected
+        })
+    };
+    wait_servers("1=1 2=1")?;
+
+    // A listed server turns out to be a director, and the name server no longer answers.
+    drop(dns);
+    bed.host(LB3).add_address(LAN_NIC, [10, 9, 0, 2], 32)?;
+    wait_servers("1=1").map(drop)
 }

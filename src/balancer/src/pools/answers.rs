@@ -6,7 +6,7 @@
 use hamesh_config::{Config, InstanceConfig, Localnode, ServiceConfig};
 use hamesh_model::address::has_broadcast;
 use hamesh_model::ipvs::{Forwarding, ServiceKey};
-use hamesh_state::pool::{MAX_LISTED_SERVERS, ServerList};
+use hamesh_state::pool::{MAX_LISTED_SERVERS, Pool, PoolChange, ServerList, Source};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -194,6 +194,29 @@ impl<'a> ServerFilter<'a> {
         };
 
         Err(format!("{server} cannot be used: {cause}"))
+    }
+
+    /// Returns the change that ends the drains of the refused servers of the DNS `name`, if there
+    /// are any. A service would otherwise fall back on them.
+    pub fn end_refused_drains(&self, name: &str, pool: &Pool) -> Option<PoolChange> {
+        let mut until = None;
+        let mut kept = BTreeSet::new();
+        for (&server, drain) in &pool.draining {
+            let is_from_name =
+                matches!(&drain.former, Some((Source::Dns(former), _)) if former == name);
+            if is_from_name && self.check(server).is_err() {
+                until = until.max(Some(drain.since));
+            } else {
+                kept.insert(server);
+            }
+        }
+
+        let draining = pool.draining.keys().copied();
+        Some(PoolChange::FinishDrains {
+            until: until?,
+            kept,
+            configured: draining.filter(|it| self.service.has_server(*it)).collect(),
+        })
     }
 }
 

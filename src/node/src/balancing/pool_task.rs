@@ -205,13 +205,15 @@ impl PoolTask {
     /// Keeps the list of one name up to date, and never returns.
     async fn follow_name(&self, name: &FollowedName<'_>, history: &mut AnswerHistory) {
         loop {
-            let pause = match self.look_up(name).await {
-                Ok(answer) => self.apply_answer(name, history, answer).await,
-                Err(cause) => {
-                    self.record_result(name, Some(LookupProblem::Failed(cause)));
-                    RETRY_INTERVAL
-                }
-            };
+            let answer = self
+                .look_up(name)
+                .await
+                .unwrap_or_else(|cause| CheckedAnswer {
+                    servers: ServerList::new(),
+                    ttl: RETRY_INTERVAL,
+                    defect: Some(cause),
+                });
+            let pause = self.apply_answer(name, history, answer).await;
             sleep(pause).await;
         }
     }
@@ -231,10 +233,7 @@ impl PoolTask {
         let key = ApprovalKey::of(&self.inputs.identity, &self.inputs.cluster.state());
         let key = key.ok_or("this director has lost its CA key")?;
 
-        let mut directors =
-            find_own_addresses(answer.servers.keys().map(SocketAddr::ip).collect())?;
-        directors.extend(self.list_director_addresses());
-        let filter = ServerFilter::new(name.config, name.settings, forwarding, directors);
+        let filter = self.create_filter(name, answer.servers.keys())?;
 
         let mut servers = ServerList::new();
         let mut defect = answer.failed_target.map(|error| error.to_string());
@@ -265,15 +264,34 @@ impl PoolTask {
         })
     }
 
-    /// Returns the mesh addresses of all directors, and the other addresses that they gossip.
+    /// Creates the filter for `name`, which is to check `servers`.
+    fn create_filter<'a, 's>(
+        &self,
+        name: &FollowedName<'a>,
+        servers: impl Iterator<Item = &'s SocketAddr>,
+    ) -> Result<ServerFilter<'a>, String> {
+        let mut directors = find_own_addresses(servers.map(SocketAddr::ip).collect())?;
+        directors.extend(self.list_director_addresses());
+
+        let forwarding = name.named.settings.forwarding;
+        Ok(ServerFilter::new(
+            name.config,
+            name.settings,
+            forwarding,
+            directors,
+        ))
+    }
+
+    /// Returns the mesh addresses of all directors, and the other addresses that they have last
+    /// gossiped, even if they are absent now.
     fn list_director_addresses(&self) -> BTreeSet<IpAddr> {
         let cluster = &self.inputs.cluster;
-        let nodes = live_facts(&cluster.gossip.facts().borrow());
+        let nodes = cluster.gossip.facts().borrow().clone();
 
         let mut addresses = BTreeSet::new();
         for (node, member) in &cluster.state().members {
             if member.role == Role::Director {
-                let gossiped = nodes.get(node).and_then(|facts| ADDRESSES.read(facts));
+                let gossiped = nodes.get(node).and_then(|it| ADDRESSES.read(&it.values));
                 addresses.extend(gossiped.into_iter().flatten());
                 addresses.extend(member.address.listen().map(|address| address.ip()));
             }
@@ -299,8 +317,9 @@ impl PoolTask {
         let is_up_to_date = state.is_registered(cluster.node, cluster.incarnation);
         drop(state);
 
+        let permitted = self.remove_refused(name, current.clone()).await;
         let now = Instant::now();
-        let servers = history.record(now, &current, &answer);
+        let servers = history.record(now, &permitted, &answer);
         let proposer = self.find_other_proposer(name, answer.defect.is_none());
 
         let disputes = history.lasting_disputes(now);
@@ -326,6 +345,24 @@ impl PoolTask {
             self.propose(name.service, change).await;
         }
         history.lookup_interval(answer.ttl).min(RETRY_INTERVAL)
+    }
+
+    /// Returns `list` without the servers that the filter refuses by now, and ends their drains.
+    ///
+    /// A server can turn out to be a director only after it has entered the list.
+    async fn remove_refused(&self, name: &FollowedName<'_>, mut list: ServerList) -> ServerList {
+        let pool = self.inputs.cluster.state().pools.get(name.service).cloned();
+        let pool = pool.unwrap_or_default();
+        let Ok(filter) = self.create_filter(name, list.keys().chain(pool.draining.keys())) else {
+            return list;
+        };
+
+        if let Some(change) = filter.end_refused_drains(&name.name, &pool) {
+            self.propose(name.service, change).await;
+        }
+
+        list.retain(|server, _| filter.check(*server).is_ok());
+        list
     }
 
     fn record_result(&self, name: &FollowedName<'_>, problem: Option<LookupProblem>) {
