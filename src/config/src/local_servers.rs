@@ -53,6 +53,11 @@ impl fmt::Display for BlockedServer {
 }
 
 impl BlockedServer {
+    /// The problem, followed by [`Self::advice`].
+    pub fn with_advice(&self) -> String {
+        format!("{self}. {}", self.advice())
+    }
+
     /// The next step for the operator.
     pub fn advice(&self) -> String {
         match &self.obstacle {
@@ -72,7 +77,7 @@ impl BlockedServer {
     }
 }
 
-/// A real server on this director, and an instance whose packets it receives unchanged.
+/// A real server on this director, which receives packets that are addressed to a VIP of `instance`.
 struct LocalServer<'a> {
     address: IpAddr,
     forwarding: Forwarding,

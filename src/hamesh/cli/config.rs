@@ -134,7 +134,7 @@ fn check(file: &Path, id: Option<&str>, strict: bool) -> Result<(), Failure> {
 
     // The daemon runs such a file, because its other servers work.
     if check_host && let Some(server) = report.blocked_servers.first() {
-        return Err(format!("{server}. {}", server.advice()).into());
+        return Err(server.with_advice().into());
     }
 
     if strict && !warnings.is_empty() {

@@ -121,7 +121,7 @@ pub fn host_blockers(keepalived: &Keepalived, config: &Config) -> Vec<String> {
     }
 
     for server in find_blocked_servers(config) {
-        reasons.push(format!("{server}. {}", server.advice()));
+        reasons.push(server.with_advice());
     }
 
     // A running hamesh has bound the ports itself.

@@ -42,7 +42,7 @@ pub enum Phase {
     Failing(String),
 }
 
-/// Makes a director perform one step for the resources that an operator is about to move.
+/// A request to the holder or the target of an operator's move, before the lease is transferred.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct PrepareMove {
     /// The step.

@@ -2,7 +2,7 @@
 //!
 //! A script may start, stop, reload, signal or look for keepalived, because `keepalived.service`
 //! keeps its meaning after a migration. It must not run the program itself, and gets no state dump.
-//! Its changes to the virtual servers with `ipvsadm` would be reverted.
+//! Nor may a script change the virtual servers with `ipvsadm`, because hamesh would revert that.
 //!
 //! The scripts are read, never run. The search is a heuristic, so a script can silence it with
 //! [`IGNORE_MARK`]. It only gives advice, so the daemon and the supervisor skip it; see

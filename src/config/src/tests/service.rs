@@ -118,7 +118,7 @@ fn invalid_values_are_corrected_only_in_keepalived_format() {
         warnings,
         [
             "`ops` has no effect unless the protocol is UDP, as in keepalived",
-            "`quorum` is changed from 9 to 3, as in keepalived",
+            "`quorum` is changed from 9 to 3",
             "`hysteresis` is reduced from 3 to 2, as in keepalived",
             "a `url` without `path` is ignored, as in keepalived",
             "server `10.1.0.1:80` is listed twice; the first is used, as in keepalived",
@@ -132,7 +132,7 @@ fn invalid_values_are_corrected_only_in_keepalived_format() {
     assert_eq!(
         warnings,
         [
-            "`quorum` is changed from 0 to 1, as in keepalived",
+            "`quorum` is changed from 0 to 1",
             "`HTTP_GET` without a `url` is ignored, as in keepalived",
         ]
     );

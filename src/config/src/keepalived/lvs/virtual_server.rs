@@ -423,10 +423,7 @@ fn limit_quorum(
 
     let limited = quorum.value.clamp(1, total.max(1));
     if limited != quorum.value {
-        let message = format!(
-            "`quorum` is changed from {} to {limited}, as in keepalived",
-            quorum.value
-        );
+        let message = format!("`quorum` is changed from {} to {limited}", quorum.value);
         let help = format!(
             "it must be between 1 and the total weight of the real servers, which is {total}"
         );
