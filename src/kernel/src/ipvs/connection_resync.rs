@@ -302,7 +302,9 @@ impl Entry {
     /// Prepares the entry for this host's backup daemon. Returns `None` unless it came from another
     /// director. The kernel's entry keeps its forwarding method and mark, so those are left out.
     fn for_local_backup(mut self, services: &Table) -> Option<Self> {
-        if let Some(found) = self.find_service(services) {
+        if self.is_template()
+            && let Some(found) = self.find_service(services)
+        {
             self.extend_template(found.service);
         }
         self.is_synchronised.then_some(self)
