@@ -214,6 +214,7 @@ pub async fn prepare_move(
 /// after [`PAUSE_DURATION`].
 async fn prepare_locally(request: PrepareMove) -> io::Result<()> {
     let mut connection = privsep::connect().await?;
+    let is_pause = request.step == MoveStep::Pause;
     let request = Request::Resources(ResourceRequest::Move(request));
     tokio::select! {
         result = connection.call::<()>(&request) => result?,
@@ -221,10 +222,12 @@ async fn prepare_locally(request: PrepareMove) -> io::Result<()> {
         () = wait_for_hung_supervisor() => return Ok(()),
     }
 
-    tokio::spawn(async move {
-        sleep(PAUSE_DURATION).await;
-        drop(connection);
-    });
+    if is_pause {
+        tokio::spawn(async move {
+            sleep(PAUSE_DURATION).await;
+            drop(connection);
+        });
+    }
     Ok(())
 }
 
