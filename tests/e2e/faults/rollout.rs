@@ -25,6 +25,11 @@ pub fn cases() -> Vec<TestCase> {
     vec![
         scenario("applied_typo_is_refused_or_rolled_back", typos),
         handover_scenario("applied_change_reaches_node_that_was_down", catch_up).full(),
+        scenario(
+            "applied_change_survives_the_return_of_the_holder",
+            returning_holder,
+        )
+        .full(),
         handover_scenario("applied_change_needs_requested_confirmation", confirmation).full(),
         scenario(
             "applied_change_is_undone_after_its_node_is_killed",
@@ -477,6 +482,22 @@ fn catch_up(fixture: &mut Fixture) -> Result<()> {
         wait_running(fixture, &NODES, &old)?;
         fixture.wait_address(LB1, SECOND, false)
     })
+}
+
+/// lb1 is not one of the trial's directors, but takes the VIP during the trial.
+fn returning_holder(fixture: &mut Fixture) -> Result<()> {
+    fixture.cluster.stop(LB1)?;
+    fixture
+        .cluster
+        .wait(LB2, "lb1 to be unreachable", |status| {
+            status.nodes.iter().any(|node| !node.reachable)
+        })?;
+
+    let new = edit(&default_config(), "lb2 = 150", "lb2 = 140");
+    let options = ["--confirm-within", "30s"];
+    apply(fixture, LB2, &new, &options, 0, &["is in effect"])?;
+    fixture.cluster.start(LB1, &[])?;
+    wait_history(fixture, "rolled back: it was not confirmed")
 }
 
 fn confirmation(fixture: &mut Fixture) -> Result<()> {

@@ -14,8 +14,15 @@ const MAX_LISTED_VIPS: usize = 4;
 /// The longest error in the reason for a rollback. It bounds the size of the Raft entry.
 const MAX_ERROR_CHARS: usize = 500;
 
-/// The report of each director of a trial, by node name. `None` if the director did not respond.
-pub type Reports = BTreeMap<String, Option<TrialReport>>;
+/// The directors' reports at one moment.
+#[derive(Default)]
+pub struct Reports {
+    /// The report of each director of the trial, by node name. `None` if it did not respond.
+    pub directors: BTreeMap<String, Option<TrialReport>>,
+    /// The reports of the directors that have returned since the trial began. They count only as
+    /// holders.
+    pub others: Vec<TrialReport>,
+}
 
 /// The state of a trial at one moment.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,7 +43,7 @@ impl Condition {
     /// reason that concerns a VIP.
     pub fn assess(revision: u64, trial: &Trial, reports: &Reports) -> Self {
         let mut impairment = None;
-        for (node, report) in reports {
+        for (node, report) in &reports.directors {
             let Some(report) = report else {
                 impairment.get_or_insert_with(|| format!("{node} does not respond"));
                 continue;
@@ -73,9 +80,9 @@ impl Condition {
 /// Lists the first few VIPs of `trial` that no director reports as served, or nothing if all are.
 fn list_unserved_vips(trial: &Trial, reports: &Reports) -> String {
     let is_served = |vip: &String| {
-        reports
-            .values()
-            .flatten()
+        let directors = reports.directors.values().flatten();
+        directors
+            .chain(&reports.others)
             .any(|report| report.served.contains(vip))
     };
     list_first(
@@ -92,7 +99,7 @@ fn truncate_error(error: &str) -> String {
 /// that runs `revision`, or a VIP that no director can serve with it.
 fn find_harm(revision: u64, trial: &Trial, reports: &Reports) -> Option<String> {
     let mut running = BTreeMap::new();
-    for (node, report) in reports {
+    for (node, report) in &reports.directors {
         if let Some(report) = report
             && let Some(attempt) = &report.attempt
             && attempt.revision == revision
@@ -108,7 +115,7 @@ fn find_harm(revision: u64, trial: &Trial, reports: &Reports) -> Option<String> 
     }
 
     // A director that does not run the revision yet may still be able to serve a VIP.
-    if running.is_empty() || running.len() < reports.len() {
+    if running.is_empty() || running.len() < reports.directors.len() {
         return None;
     }
 
@@ -237,6 +244,13 @@ mod tests {
         })
     }
 
+    fn reports(lb1: Option<TrialReport>, lb2: Option<TrialReport>) -> Reports {
+        Reports {
+            directors: [("lb1".into(), lb1), ("lb2".into(), lb2)].into(),
+            others: Vec::new(),
+        }
+    }
+
     #[test]
     fn every_director_and_every_vip_counts() {
         let impaired = |reason: &str| Condition::Impaired(reason.to_owned());
@@ -267,9 +281,23 @@ mod tests {
                 Condition::Failed("lb2 could not apply it: full".into()),
             ),
         ] {
-            let reports = Reports::from([("lb1".into(), lb1), ("lb2".into(), lb2)]);
-            assert_eq!(Condition::assess(2, &trial(None), &reports), expected);
+            assert_eq!(
+                Condition::assess(2, &trial(None), &reports(lb1, lb2)),
+                expected
+            );
         }
+    }
+
+    #[test]
+    fn returning_director_counts_as_a_holder_even_without_the_revision() {
+        let reports = Reports {
+            others: report(1, None, "web").into_iter().collect(),
+            ..reports(report(2, None, ""), report(2, None, ""))
+        };
+        assert_eq!(
+            Condition::assess(2, &trial(None), &reports),
+            Condition::Healthy
+        );
     }
 
     #[test]
@@ -299,11 +327,7 @@ mod tests {
             (critical(2), None, Some("lb1 reported that x")),
             (critical(1), report(2, None, "web"), None),
         ] {
-            let condition = Condition::assess(
-                2,
-                &trial(None),
-                &[("lb1".into(), lb1), ("lb2".into(), lb2)].into(),
-            );
+            let condition = Condition::assess(2, &trial(None), &reports(lb1, lb2));
             let failure = if let Condition::Failed(reason) = &condition {
                 Some(reason.as_str())
             } else {

@@ -2,6 +2,7 @@
 
 use super::agent::{Agent, Store};
 use crate::cluster_file::{Change, ClusterFile};
+use crate::settings::INSTANCES;
 use crate::world::World;
 use hamesh_director::rollout::message::RunningText;
 use hamesh_director::rollout::reconciler::Purpose;
@@ -182,14 +183,39 @@ impl Rollouts {
                         .filter(|_| connects(world, id, director))?
                         .report(world)
                 };
-                trial
-                    .directors
-                    .iter()
-                    .map(|director| (director.to_string(), report(*director)))
-                    .collect::<Reports>()
+                let mut reports = Reports::default();
+                for &director in &world.env.directors {
+                    if trial.directors.contains(&director) {
+                        reports
+                            .directors
+                            .insert(director.to_string(), report(director));
+                    } else {
+                        reports.others.extend(report(director));
+                    }
+                }
+                self.add_faults(&mut reports);
+                reports
             });
         if let Some(agent) = self.agents.get_mut(&id) {
             agent.supervise(world, reports.as_ref());
+        }
+    }
+
+    /// Adds the FAULT that a bad file causes, if another director could serve with its old file.
+    ///
+    /// The daemon always reports it. Leaving it out otherwise tests the rule for a missing holder.
+    fn add_faults(&self, reports: &mut Reports) {
+        if reports.others.is_empty() {
+            return;
+        }
+
+        for (id, agent) in &self.agents {
+            if agent.running.is_bad()
+                && let Some(Some(report)) = reports.directors.get_mut(&id.to_string())
+            {
+                let instance = INSTANCES[agent.running.instance].to_owned();
+                report.faults.insert(instance, "no interface".to_owned());
+            }
         }
     }
 

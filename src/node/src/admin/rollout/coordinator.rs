@@ -346,17 +346,23 @@ impl Rollout {
         }
     }
 
-    /// Collects the reports of the trial's directors, and judges the pending `revision` by them.
+    /// Collects the reports of the directors, and judges the pending `revision` by them.
     pub(super) async fn assess(&self, revision: u64, trial: &Trial) -> Condition {
-        let replies = self
-            .call_each(&trial.directors, GetTrialReport, REPORT_TIMEOUT)
-            .await;
+        let mut others = self.reachable_directors();
+        others.retain(|node| !trial.directors.contains(node));
+        let (replies, other_replies) = tokio::join!(
+            self.call_each(&trial.directors, GetTrialReport, REPORT_TIMEOUT),
+            self.call_each(&others, GetTrialReport, REPORT_TIMEOUT)
+        );
 
         let state = self.state();
-        let reports: Reports = replies
+        let directors = replies
             .into_iter()
-            .map(|(node, reply)| (state.node_name(node), reply.ok()))
-            .collect();
+            .map(|(node, reply)| (state.node_name(node), reply.ok()));
+        let reports = Reports {
+            directors: directors.collect(),
+            others: other_replies.into_values().flatten().collect(),
+        };
 
         Condition::assess(revision, trial, &reports)
     }
