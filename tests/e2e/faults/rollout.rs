@@ -196,6 +196,14 @@ fn typos(fixture: &mut Fixture) -> Result<()> {
                 edit(&valid, "vip.web", "vip.www"),
                 ["risk: 10.77.0.100 would be down for about 3 s", "--force"],
             ),
+            (
+                edit(&edit(&valid, ", lb2 = 150", ""), ", lb3 = 100", ""),
+                ["risk: vip.web would be left without a standby", "--force"],
+            ),
+            (
+                edit(&valid, FIRST, "10.77.0.100/4"),
+                ["risk: lb1: 10.77.0.100/4", "Check the prefix length"],
+            ),
             (edit(&valid, "vrid", "vird"), ["error: lb3: ", "vird"]),
             (
                 edit(&valid, "profile = \"default\"", "ttl = \"3s\""),
@@ -476,9 +484,14 @@ fn catch_up(fixture: &mut Fixture) -> Result<()> {
             fixture,
             LB3,
             &["rollback"],
-            0,
-            &["+++ revision 1", "revision 3 is confirmed"],
+            REFUSED,
+            &[
+                "+++ revision 1",
+                "risk: 10.77.0.101 would no longer be served",
+            ],
         )?;
+        let forced = ["rollback", "--force"];
+        config(fixture, LB3, &forced, 0, &["revision 3 is confirmed"])?;
         wait_running(fixture, &NODES, &old)?;
         fixture.wait_address(LB1, SECOND, false)
     })

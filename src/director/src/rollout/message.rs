@@ -34,8 +34,8 @@ pub struct NodeCheck {
     pub failing_services: BTreeMap<String, ServiceFailure>,
     /// The services whose servers are changed both by the new text and by an operator at run time.
     pub overridden_services: Vec<String>,
-    /// Describes each real server on this director whose packets the gate would begin to drop.
-    pub blocked_servers: Vec<String>,
+    /// Describes each harm that the text would do to other traffic of this host.
+    pub host_risks: Vec<String>,
     /// The sync groups that the new text adds.
     pub added_sync_groups: Vec<GroupName>,
     /// The longest time in which an instance normally finds a new holder.
@@ -62,6 +62,8 @@ pub struct VipCheck {
     pub is_served: bool,
     /// Whether the running configuration gives the director a priority.
     pub had_priority: bool,
+    /// Whether the running instance is in FAULT.
+    pub had_fault: bool,
     /// The priority under the new text, including the current weights of the trackers that remain.
     /// `None` if the text gives the director no priority.
     pub priority: Option<u8>,
@@ -72,6 +74,11 @@ pub struct VipCheck {
 }
 
 impl VipCheck {
+    /// Whether the director can hold the VIP under the running configuration.
+    pub fn was_eligible(&self) -> bool {
+        self.had_priority && !self.had_fault
+    }
+
     /// Whether the director can hold the VIP: it has a priority and no fault.
     pub fn is_eligible(&self) -> bool {
         self.priority.is_some() && self.fault.is_none()

@@ -11,15 +11,19 @@ use crate::checks::track::{TrackHandle, TrackState, effective_priority, priority
 use crate::failover::Failover;
 use crate::host::resources::FAILURE_THRESHOLD;
 use hamesh_config::{
-    Config, InstanceConfig, Track, TrackTarget, diff, find_blocked_servers, missing_interfaces,
+    BlockedServer, Config, Disk, FileSource, InstanceConfig, InterfaceAddress, Track, TrackTarget,
+    diff, find_blocked_servers, missing_interfaces,
 };
 use hamesh_director::rollout::message::{NodeCheck, ServiceFailure, VipCheck};
 use hamesh_director::{DirectorStatus, InstanceChange};
 use hamesh_state::state::State;
 use hamesh_vrrp::OWNER_PRIORITY;
+use hamesh_vrrp::router::StateKind;
+use ipnet::IpNet;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
+use tokio::task::spawn_blocking;
 
 /// How many times the lease's TTL is allowed for the old lease to expire.
 const LEASE_EXPIRY_TTLS: u32 = 2;
@@ -36,10 +40,11 @@ pub async fn check_node(
     failover: &Failover,
 ) -> NodeCheck {
     let new = &*checked.config;
-    let (outcomes, service_errors, in_use) = tokio::join!(
+    let (outcomes, service_errors, in_use, host_addresses) = tokio::join!(
         test_trackers(old, new, &checked.tests.scripts),
         test_services(old, new, state),
-        find_address_users(old, new, state, failover)
+        find_address_users(old, new, state, failover),
+        spawn_blocking(|| Disk.interface_addresses())
     );
 
     // The instances whose VIPs this director serves now.
@@ -61,7 +66,14 @@ pub async fn check_node(
         let mut addresses = new.instances[name].all_addresses();
         vip.is_served = served.contains_key(name.as_str())
             || addresses.any(|net| served_addresses.contains(&net.addr()));
+
+        let running = director.instances.get(name);
+        vip.had_fault = running.is_some_and(|it| it.vrrp.state.kind() == StateKind::Fault);
     }
+
+    let mut host_risks = describe_blocked_servers(old, new);
+    let host_addresses = host_addresses.unwrap_or_default();
+    host_risks.extend(describe_short_prefixes(old, new, &host_addresses));
 
     let added_sync_groups = new
         .sync_groups
@@ -73,7 +85,7 @@ pub async fn check_node(
         in_use,
         failing_services: failing_services.collect(),
         overridden_services: find_overridden_services(old, new, state),
-        blocked_servers: describe_blocked_servers(old, new),
+        host_risks,
         added_sync_groups: added_sync_groups.cloned().collect(),
         takeover_time: takeover_time(old, new),
         detection_time: detection_time(old, new),
@@ -106,16 +118,44 @@ fn addresses_of(instances: &BTreeMap<&str, &InstanceConfig>) -> BTreeSet<IpAddr>
         .collect()
 }
 
-/// See [`NodeCheck::blocked_servers`].
+/// Describes each real server on this director whose packets the gate would begin to drop.
 fn describe_blocked_servers(old: &Config, new: &Config) -> Vec<String> {
     let known = find_blocked_servers(old);
 
     let mut added = find_blocked_servers(new);
     added.retain(|server| !known.contains(server));
-    added
-        .iter()
-        .map(|server| format!("{server}. {}", server.advice()))
-        .collect()
+    added.iter().map(BlockedServer::with_advice).collect()
+}
+
+/// Describes each new VIP whose subnet is larger than one of `host_addresses` within it. The holder
+/// would stop using its gateway for the rest of that subnet.
+fn describe_short_prefixes(
+    old: &Config,
+    new: &Config,
+    host_addresses: &[InterfaceAddress],
+) -> Vec<String> {
+    let nets_of = |config: &Config| -> BTreeSet<IpNet> {
+        let local = config.instances.values().filter(|it| it.priority.is_some());
+        local.flat_map(InstanceConfig::all_addresses).collect()
+    };
+
+    let mut risks = Vec::new();
+    for net in nets_of(new).difference(&nets_of(old)) {
+        let is_narrower = |own: &&InterfaceAddress| {
+            let lengths = net.prefix_len() + 1..net.max_prefix_len();
+            net.contains(&own.address) && lengths.contains(&own.address.prefix_len())
+        };
+        if let Some(own) = host_addresses.iter().find(is_narrower) {
+            risks.push(format!(
+                "{net} would put all of {} on the LAN, but {} has the subnet {}. Check the prefix \
+                 length",
+                net.trunc(),
+                own.interface,
+                own.address.trunc()
+            ));
+        }
+    }
+    risks
 }
 
 /// See [`NodeCheck::overridden_services`]. A new service inherits the pool of a former namesake.
@@ -397,6 +437,24 @@ mod tests {
             .map(|host| format!("10.7.0.{host}/24"))
             .collect::<Vec<_>>();
         format!("[vip.{name}]\ninterface = 'eth0'\nvrid = {vrid}\naddresses = {addresses:?}\n")
+    }
+
+    #[test]
+    fn new_prefix_is_a_risk_if_it_is_shorter_than_that_of_the_lan() {
+        let config = |length| resolve_config(&vip("a", 1, &[1]).replace("/24", length));
+        let count = |old, new, own: &str| {
+            let own = InterfaceAddress {
+                interface: "eth0".to_owned(),
+                address: own.parse().unwrap(),
+            };
+            describe_short_prefixes(&config(old), &config(new), &[own]).len()
+        };
+
+        assert_eq!(count("/24", "/4", "10.7.0.11/24"), 1);
+        assert_eq!(count("/4", "/4", "10.7.0.11/24"), 0);
+        assert_eq!(count("/32", "/24", "10.7.0.11/24"), 0);
+        assert_eq!(count("/32", "/24", "10.7.0.11/32"), 0);
+        assert_eq!(count("/24", "/16", "192.0.2.11/24"), 0);
     }
 
     #[test]

@@ -135,12 +135,9 @@ impl Rollout {
         let checks: Checks = self
             .call_each(&directors, CheckText(text.clone()), TRANSFER_TIMEOUT)
             .await;
-        let has_run_before = revisions
-            .iter()
-            .any(|old| old.has_run() && old.digest == digest);
         let plan = Plan {
             running,
-            ..Plan::new(&state, &checks, &priority_names(&text), has_run_before)
+            ..Plan::new(&state, &checks, &priority_names(&text))
         };
 
         if dry_run {

@@ -47,14 +47,8 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// `priority_names` has the pairs of VIP and node name from the text. `has_run_before` is
-    /// true if the text has been in effect before.
-    pub(super) fn new(
-        state: &State,
-        checks: &Checks,
-        priority_names: &[(String, String)],
-        has_run_before: bool,
-    ) -> Self {
+    /// `priority_names` has the pairs of VIP and node name from the text.
+    pub(super) fn new(state: &State, checks: &Checks, priority_names: &[(String, String)]) -> Self {
         let mut plan = Self::default();
         for (node, member) in &state.members {
             if member.role != Role::Director {
@@ -78,12 +72,14 @@ impl Plan {
 
         plan.forecast_conflicts(checks);
         let successful: Vec<_> = successful_checks(checks).map(|(_, check)| check).collect();
-        plan.forecast_outages(&successful, has_run_before);
+        plan.forecast_outages(&successful);
         plan.forecast_services(state, checks);
+        plan.forecast_hosts(state, checks);
 
         let vips = group_by_vip(checks);
         for (vip, directors) in &vips {
             plan.forecast_faults(state, vip, directors);
+            plan.forecast_standbys(state, vip, directors);
 
             let is_anycast = directors
                 .iter()
@@ -112,7 +108,7 @@ impl Plan {
         let mut plan = Self::default();
         plan.effects
             .push(format!("{}: {}", old.node.name, check.changes));
-        plan.forecast_outages(&[&check], false);
+        plan.forecast_outages(&[&check]);
         plan
     }
 
@@ -155,13 +151,10 @@ impl Plan {
         }
     }
 
-    /// A return to an earlier text needs no `--force` for these, because the operator may be ending
-    /// an incident.
-    fn forecast_outages(&mut self, checks: &[&NodeCheck], has_run_before: bool) {
-        let mut outages = Vec::new();
+    fn forecast_outages(&mut self, checks: &[&NodeCheck]) {
         let dropped: BTreeSet<_> = checks.iter().flat_map(|check| &check.dropped).collect();
         if !dropped.is_empty() {
-            outages.push(format!(
+            self.risks.push(format!(
                 "{} would no longer be served",
                 list_first(MAX_LISTED_ADDRESSES, dropped)
             ));
@@ -182,17 +175,11 @@ impl Plan {
                     "{addresses} would be down briefly, until a new lease is granted"
                 ));
             } else {
-                outages.push(format!(
+                self.risks.push(format!(
                     "{addresses} would be down for about {seconds} s. To avoid that, keep the \
                      name, `vrid`, `interface` and `virtual_mac` of the VIP group"
                 ));
             }
-        }
-
-        if has_run_before {
-            self.warnings.extend(outages);
-        } else {
-            self.risks.extend(outages);
         }
     }
 
@@ -216,10 +203,14 @@ impl Plan {
                 );
                 self.add_unserved(failure.is_served, message);
             }
+        }
+    }
 
-            for blocked in &check.blocked_servers {
+    fn forecast_hosts(&mut self, state: &State, checks: &Checks) {
+        for (node, check) in successful_checks(checks) {
+            for risk in &check.host_risks {
                 self.risks
-                    .push(format!("{}: {blocked}", state.node_name(node)));
+                    .push(format!("{}: {risk}", state.node_name(node)));
             }
         }
     }
@@ -234,6 +225,22 @@ impl Plan {
                 self.warnings
                     .push(format!("{name} could no longer hold vip.{vip}"));
             }
+        }
+    }
+
+    /// Adds a risk if a served VIP that has a standby would depend on a single director.
+    fn forecast_standbys(&mut self, state: &State, vip: &str, directors: &[(NodeId, &VipCheck)]) {
+        let count = |is_usable: fn(&VipCheck) -> bool| {
+            let in_service = directors
+                .iter()
+                .filter(|(node, _)| !state.is_drained(*node));
+            in_service.filter(|(_, check)| is_usable(check)).count()
+        };
+
+        let is_served = directors.iter().any(|(_, check)| check.is_served);
+        if is_served && count(VipCheck::was_eligible) > 1 && count(VipCheck::is_eligible) == 1 {
+            self.risks
+                .push(format!("vip.{vip} would be left without a standby"));
         }
     }
 
@@ -478,7 +485,7 @@ mod tests {
             .split_whitespace()
             .map(|name| ("web".to_owned(), name.to_owned()))
             .collect::<Vec<_>>();
-        Plan::new(&State::default(), &checks, &names, false)
+        Plan::new(&State::default(), &checks, &names)
     }
 
     fn priority(priority: u8) -> VipCheck {
@@ -514,8 +521,30 @@ mod tests {
                 plan.effects,
                 Vec::from_iter(moves.then_some("vip.web would move from n1 to n2"))
             );
-            assert!(plan.is_acceptable(false));
         }
+    }
+
+    #[test]
+    fn loss_of_the_last_standby_must_be_forced() {
+        let demoted = VipCheck {
+            priority: None,
+            ..priority(0)
+        };
+        for directors in [
+            [priority(100), faulty()],
+            [faulty(), priority(100)],
+            [priority(100), demoted],
+        ] {
+            let risks = plan(directors, "").risks;
+            assert_eq!(risks, ["vip.web would be left without a standby"]);
+        }
+
+        let still_faulty = VipCheck {
+            had_fault: true,
+            ..faulty()
+        };
+        assert!(plan([priority(100), still_faulty], "").is_acceptable(false));
+        assert!(plan([priority(100), priority(200)], "").is_acceptable(false));
     }
 
     #[test]
@@ -526,7 +555,7 @@ mod tests {
     }
 
     #[test]
-    fn outage_must_be_forced_unless_the_text_has_run_before() {
+    fn outage_must_be_forced() {
         let [first, second] = [100, 101].map(|host| IpAddr::from([10, 0, 0, host]));
         let interrupted = BTreeMap::from([(second, Duration::from_secs(3))]);
         let check = NodeCheck {
@@ -534,19 +563,9 @@ mod tests {
             interrupted,
             ..NodeCheck::default()
         };
-        let plan = |has_run_before| {
-            Plan::new(
-                &State::default(),
-                &[(NodeId(1), Ok(check.clone()))].into(),
-                &[],
-                has_run_before,
-            )
-        };
-
-        let risks = plan(false).risks;
+        let risks = Plan::new(&State::default(), &[(NodeId(1), Ok(check))].into(), &[]).risks;
         assert_eq!(risks[0], "10.0.0.100 would no longer be served");
         assert!(risks[1].starts_with("10.0.0.101 would be down for about 3 s"));
-        assert_eq!((plan(true).warnings, plan(true).risks), (risks, Vec::new()));
     }
 
     #[test]
@@ -603,7 +622,11 @@ mod tests {
             anycast([priority(100), priority(200)]).effects,
             ["n2 would announce vip.web"]
         );
-        let replaced = anycast([faulty(), priority(100)]);
+        let repaired = VipCheck {
+            had_fault: true,
+            ..priority(100)
+        };
+        let replaced = anycast([faulty(), repaired]);
         assert_eq!(
             replaced.effects,
             ["n1 would withdraw vip.web", "n2 would announce vip.web"]
@@ -628,8 +651,8 @@ mod tests {
             "lb22",
         );
         assert_eq!(
-            dropped.risks,
-            ["vip.web.priority names lb22, which is not a member. n2 would lose its priority"]
+            dropped.risks[1],
+            "vip.web.priority names lb22, which is not a member. n2 would lose its priority"
         );
         let added = plan([priority(200), priority(100)], "lb4");
         assert!(added.is_acceptable(false) && added.warnings.len() == 1);
