@@ -45,7 +45,7 @@ pub struct NodeArgs {
 pub struct CheckedNodeArgs {
     #[command(flatten)]
     target: NodeArgs,
-    /// Proceed even if the cluster would lose its quorum, or a VIP its last standby.
+    /// Proceed despite a risk to the quorum or to a VIP.
     #[arg(long)]
     force: bool,
 }

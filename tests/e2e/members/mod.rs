@@ -391,11 +391,7 @@ fn removal_leaves_director_as_only_voter(dir: &Path) -> Result<()> {
         run(&["node", "drain", "witness"]),
         &["exit status: 7", "lose its quorum", "Bring back lb2"],
     )?;
-    ensure_fails(
-        run(&["node", "remove", "lb2"]),
-        &["exit status: 7", "without a standby", "--force"],
-    )?;
-    run(&["node", "remove", "lb2", "--force"])?;
+    run(&["node", "remove", "lb2"])?;
     bed.cluster.kill(WITNESS)?;
     bed.ensure_keeps_vip("lb1", Instant::now())
 }

@@ -43,7 +43,9 @@ pub fn check_drain(status: &Status, name: &str) -> Result<(), Risk> {
     })?;
 
     require_none(status, Risk::LastStandby, |vip| {
-        vip.holders().len() <= 1 && vip.standbys == [name]
+        // The only standby of a drained holder becomes the holder.
+        let mut nodes = vip.holders().iter().chain(&vip.standbys);
+        vip.holders().len() <= 1 && vip.standbys.len() == 1 && nodes.any(|node| node == name)
     })
 }
 
@@ -112,8 +114,8 @@ fn is_available_without(node: &NodeStatus, name: &str) -> bool {
 
 /// Checks that the cluster can do without the stopped node `name` permanently.
 ///
-/// The votes need no check, because a stopped node is no part of the current quorum. Nor does a
-/// drained node: it has passed [`check_drain`], or the operator has overridden that check.
+/// A stopped node is neither a standby nor part of the quorum, so its removal takes nothing away.
+/// But a VIP that no other director serves may be waiting for its return.
 pub fn check_removal(status: &Status, name: &str) -> Result<(), Risk> {
     let is_expected_back = |node: &NodeStatus| node.role == Role::Director && !node.drained;
     if !status
@@ -124,8 +126,8 @@ pub fn check_removal(status: &Status, name: &str) -> Result<(), Risk> {
         return Ok(());
     }
 
-    require_none(status, Risk::LastStandby, |vip| {
-        vip.holders().len() <= 1 && vip.standbys.iter().all(|standby| standby == name)
+    require_none(status, Risk::NoSuccessor, |vip| {
+        vip.served == Some(false) && vip.standbys.is_empty() && vip.faults.is_empty()
     })
 }
 
@@ -217,12 +219,11 @@ mod tests {
     fn last_standby_and_holder_without_one_cannot_be_drained() {
         let mut status: Status = healthy_trio();
         status.vips[0].standbys.pop();
-        assert_eq!(check_drain(&status, "lb1"), Err(Risk::LastStandby(web())));
-        assert_eq!(
-            check_drain(&status, "lb2"),
-            Ok(()),
-            "the standby takes over"
-        );
+        for name in ["lb1", "lb2"] {
+            assert_eq!(check_drain(&status, name), Err(Risk::LastStandby(web())));
+        }
+        assert_eq!(check_drain(&status, "lb3"), Ok(()));
+
         status.vips[0].standbys.clear();
         assert_eq!(check_drain(&status, "lb2"), Err(Risk::NoSuccessor(web())));
     }
@@ -245,20 +246,14 @@ mod tests {
     }
 
     #[test]
-    fn anycast_director_is_removed_only_if_two_others_announce() {
-        assert_eq!(check_removal(&anycast_trio(&["lb1", "lb2"]), "lb3"), Ok(()));
-        assert_eq!(
-            check_removal(&anycast_trio(&["lb1"]), "lb3"),
-            Err(Risk::LastStandby(web()))
-        );
-    }
-
-    #[test]
-    fn director_is_removed_only_if_a_standby_remains_or_it_was_drained() {
+    fn stopped_director_is_removed_unless_a_vip_waits_for_it() {
         let mut status: Status = healthy_trio();
-        assert_eq!(check_removal(&status, "lb3"), Ok(()));
         status.vips[0].standbys.clear();
-        assert_eq!(check_removal(&status, "lb3"), Err(Risk::LastStandby(web())));
+        assert_eq!(check_removal(&status, "lb3"), Ok(()));
+
+        status.vips[0].served = Some(false);
+        assert_eq!(check_removal(&status, "lb3"), Err(Risk::NoSuccessor(web())));
+
         status.nodes[LB3].drained = true;
         assert_eq!(check_removal(&status, "lb3"), Ok(()));
     }
