@@ -63,6 +63,8 @@ pub(super) const NODE_LAGGING: &str = "node_lagging";
 pub(super) const TOO_FEW_VOTERS: &str = "too_few_voters";
 /// The code of a node that does not vote, because its log is damaged or reverted.
 pub(super) const REJOINING: &str = "rejoining";
+/// The code of a node whose clock is behind the fencing tokens.
+pub(super) const TOKENS_AHEAD: &str = "tokens_ahead";
 /// The code of a redundant link that has failed.
 pub const LINK_DOWN: &str = "link_down";
 /// The code of a node whose Raft task has failed.
@@ -553,7 +555,7 @@ impl ProblemKind {
             Self::ListenAddressMissing(_) => ("listen_address_missing", Warning),
             Self::CloneRefused { .. } => ("clone_refused", Warning),
             Self::RoleMismatch(_) => ("identity_mismatch", Warning),
-            Self::TokensAhead(_) => ("tokens_ahead", Warning),
+            Self::TokensAhead(_) => (TOKENS_AHEAD, Info),
             Self::CaRotationIncomplete => ("ca_rotation_needed", Warning),
 
             // VIPs.
@@ -798,7 +800,7 @@ impl ProblemKind {
             ),
             Self::CloneRefused { .. } => "Stop hamesh on that machine and erase its data directory",
             Self::TokensAhead(_) => {
-                "Correct the clocks of all nodes. If they are correct, the problem ends by itself"
+                "Check the clocks of all nodes. If they are correct, the problem ends by itself"
             }
             Self::RoleMismatch(_) => "Rejoin the node to change its role",
             Self::WaitingForPeer { peer, is_ready } => &format!(

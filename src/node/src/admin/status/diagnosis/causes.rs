@@ -7,8 +7,8 @@ use super::cluster::MIN_REDUNDANT_VOTERS;
 use super::local::find_local_fault;
 use crate::admin::status::problem_kind::{
     CONFIG_DRIFT, DISK_FAILED, HOLDER_UNREACHABLE, INTERFACE_DOWN, LocalFault, NO_QUORUM,
-    NODE_LAGGING, ProblemKind, ProblemSet, RAFT_STOPPED, TIE_BREAKER_NOT_READY, TOO_FEW_VOTERS,
-    WAITING_FOR_PEER,
+    NODE_LAGGING, ProblemKind, ProblemSet, RAFT_STOPPED, TIE_BREAKER_NOT_READY, TOKENS_AHEAD,
+    TOO_FEW_VOTERS, WAITING_FOR_PEER,
 };
 use crate::admin::status::snapshot::Snapshot;
 use crate::cluster::history::{Problem, Severity};
@@ -37,6 +37,7 @@ pub fn arrange(snapshot: &Snapshot, local: &str, problems: &mut Vec<Problem>) {
         mark_symptoms_of_local_fault(&fault, problems);
     }
     keep_outage_visible(problems);
+    warn_of_differing_clocks(snapshot, problems);
 
     problems.sort_by_key(|problem| Urgency {
         is_consequence: problem.consequence,
@@ -228,6 +229,19 @@ fn keep_outage_visible(problems: &mut [Problem]) {
     for problem in problems {
         if is_critical(problem) {
             problem.consequence = false;
+        }
+    }
+}
+
+/// A clock that is behind the fencing tokens needs a correction if that of another node is not.
+/// Otherwise the clock that was ahead has been corrected, and only time ends the problem.
+fn warn_of_differing_clocks(snapshot: &Snapshot, problems: &mut [Problem]) {
+    let reports = problems.iter_mut().filter(|it| it.code == TOKENS_AHEAD);
+    let reports: Vec<_> = reports.collect();
+
+    if reports.len() < snapshot.reachable.len() {
+        for report in reports {
+            report.severity = Severity::Warning;
         }
     }
 }
