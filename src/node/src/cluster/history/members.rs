@@ -17,8 +17,14 @@ pub(super) fn membership_events(before: &ClusterView, after: &ClusterView) -> Ve
     let mut events = Vec::new();
     for (node, member) in new {
         if !old.contains_key(node) {
+            let is_replacement = before.state.member_named(&member.name).is_some();
+            let verb = if is_replacement {
+                "replaced its previous machine, and joined"
+            } else {
+                "joined"
+            };
             let message = format!(
-                "joined as a {} in rack {}, at {}",
+                "{verb} as a {} in rack {}, at {}",
                 member.role, member.rack, member.address
             );
             events.push(event("node_joined", &member.name, &message));
@@ -33,8 +39,8 @@ pub(super) fn membership_events(before: &ClusterView, after: &ClusterView) -> Ve
         }
     }
 
-    for (node, member) in old {
-        if !new.contains_key(node) {
+    for member in old.values() {
+        if after.state.member_named(&member.name).is_none() {
             let message = "was removed from the cluster";
             events.push(event("node_removed", &member.name, message));
         }
