@@ -13,6 +13,9 @@ use std::path::Path;
 /// A summary lists at most this many names of one kind. Beyond that it gives a count.
 const MAX_LISTED_NAMES: usize = 8;
 
+/// The [`summary`] of two configurations that are equal.
+pub const NO_CHANGES: &str = "no changes";
+
 /// Changed settings that the running daemon cannot apply, and the procedure that applies them.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DisruptiveChange {
@@ -173,7 +176,7 @@ pub fn summary(old: &Config, new: &Config) -> String {
     .concat();
 
     if changes.is_empty() {
-        "no changes".to_owned()
+        NO_CHANGES.to_owned()
     } else {
         changes.join(", ")
     }

@@ -102,6 +102,8 @@ fn unit_controls_node(lab: &Fixture) -> Result<()> {
     lb1.bash("systemctl restart hamesh")?;
     wait_output(lb1, "hamesh status", &["keepalived.service is stopped"])?;
     ensure_unit(lb1, "keepalived", "inactive enabled")?;
+    let events = lb1.bash("hamesh events")?;
+    ensure!(!events.contains("reload"), "a start is a reload:\n{events}");
     let nodes = lb2.status()?.nodes;
     ensure!(nodes.iter().all(|node| node.voter), "{nodes:?}");
 

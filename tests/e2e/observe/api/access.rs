@@ -145,7 +145,7 @@ pub fn token(dir: &Path) -> Result<()> {
     )?;
     expect_command(host, TOKEN, PIN, 401)?;
     ensure_contains(
-        &bed.cluster.command(LB1, &["events"])?,
+        &bed.cluster.command(LB1, &["events", "--verbose"])?,
         &[
             "web command `vip move web --to lb1` from 127.0.0.1 on lb1: web is on lb1",
             "`node drain lb9` from 127.0.0.1 on lb1: failed: there is no node",

@@ -119,11 +119,12 @@ impl Reloader {
             }
             Ok(ReloadOutcome::Applied(changes)) => {
                 tracing::info!(changes, "configuration reloaded");
-                self.record(
-                    "config_reloaded",
-                    Severity::Info,
-                    format!("reloaded its configuration: {changes}"),
-                );
+
+                // Each start of keepalived.service reloads. Only the command is then recorded.
+                if changes != diff::NO_CHANGES {
+                    let message = format!("reloaded its configuration: {changes}");
+                    self.record("config_reloaded", Severity::Info, message);
+                }
             }
             Err(error) => {
                 tracing::error!(

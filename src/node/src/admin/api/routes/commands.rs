@@ -173,5 +173,12 @@ fn describe(
     };
 
     let message = format!("command `{command}` from {sender} on {local}: {outcome}");
-    NewEvent::new(EventKind::Command, code, severity, subject, message).with_vips(vips)
+    let event = NewEvent::new(EventKind::Command, code, severity, subject, message).with_vips(vips);
+
+    // A reload that changes something has an event of its own.
+    if matches!(command, AdminCommand::Reload) && result.is_ok() {
+        event.internal()
+    } else {
+        event
+    }
 }
