@@ -112,11 +112,7 @@ fn render_summary(explanation: &Explanation) -> String {
     } else {
         let holder = explanation.holder.as_deref().unwrap_or("none");
         let successor = explanation.successor.as_deref().unwrap_or("none");
-        let token = explanation
-            .token
-            .map(|token| format!(" (token {token})"))
-            .unwrap_or_default();
-        format!("Holder:     {holder}{since}{token}\nReason:     {reason}\nSuccessor:  {successor}")
+        format!("Holder:     {holder}{since}\nReason:     {reason}\nSuccessor:  {successor}")
     };
 
     let mut text = format!("Mode:       {mode}\n{summary}");

@@ -6,7 +6,7 @@
 
 use super::client::Client;
 use super::exit::{ErrorCode, Failure};
-use super::pair::{self, CHOICES, Choice};
+use super::pair::{self, Choice};
 use super::provision::{self, LeasePort, TokenOption};
 use super::revisions::print_forecast;
 use crate::setup::files::{self, NODE_FILE, NodeFile, VipSource};
@@ -36,6 +36,10 @@ use tokio::runtime::Builder;
 /// Stands in for the node's address in a configuration that is loaded for its other values.
 const PLACEHOLDER_ADDRESS: SocketAddr =
     SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), DEFAULT_PORT);
+
+/// The choice that the second director must make.
+const PAIR_OPTION: &str = "--pair witness, tie-breaker or power-fencing (see `hamesh pair` on the \
+    first host), or --pair none if a third director follows";
 
 #[derive(clap::Args)]
 #[command(after_help = "Examples:
@@ -178,10 +182,8 @@ impl MigrateArgs {
             && provision::would_form_bare_pair(config, token)?
         {
             return Err(refuse_pair(format!(
-                "this host would be the second director. Only one of two votes, and its \
-                 failure takes all VIPs down, unless you choose:\n\n{CHOICES}\n\nRun the \
-                 command again with --pair CHOICE. To do without, or if a third director \
-                 follows, use --pair none"
+                "this host would be the second director. Only one of two votes, and its failure \
+                 takes all VIPs down. Add {PAIR_OPTION}"
             )));
         }
 
@@ -198,7 +200,7 @@ impl MigrateArgs {
 
         match self.pair {
             Some(choice) => choice.apply(&Client::new(config.admin.socket.clone()))?,
-            None => pair::offer_choices(status),
+            None => pair::advise_if_needed(status),
         }
 
         let directors = status
@@ -286,8 +288,8 @@ impl MigrateArgs {
 /// Prints the command that migrates the second director. With a witness, it needs no `--pair`.
 fn print_next_command(status: &Status, token: &str) {
     if status.nodes.len() == 1 {
-        let advice = "If a third director follows, choose `none`";
-        pair::print_second_command("migrate", token, advice);
+        println!("\nOn the next keepalived host, run this with {PAIR_OPTION}:");
+        println!("\n  hamesh migrate --pair CHOICE {token}");
     } else {
         println!("\nOn the next keepalived host, run:\n\n  hamesh migrate {token}");
     }

@@ -18,8 +18,10 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::str::FromStr;
 
+/// The line for an operator who is setting up a pair.
+pub const ADVICE: &str = "Two directors need `hamesh pair` to survive the failure of either.";
 /// The three choices, as they are offered to the operator.
-pub const CHOICES: &str = "  witness        A small third machine votes too, so \
+const CHOICES: &str = "  witness        A small third machine votes too, so \
     failover takes a second and there are never two owners.
   tie-breaker    A director serves alone while the gateway answers, which needs no \
     hardware but is weaker than a quorum.
@@ -107,7 +109,11 @@ impl PairArgs {
 /// Prints the guarantee in force, and the available choices.
 fn show_choice(client: &Client) -> Result<(), Failure> {
     let status = client.summary()?;
-    println!("{}", guarantee_line(&status.cluster));
+    let owners = match status.cluster.guarantee {
+        Guarantee::Quorum | Guarantee::PowerFencing => "never two owners",
+        Guarantee::TieBreaker => "one owner, unless it answers in both halves of a split LAN",
+    };
+    println!("{} ({owners})", guarantee_line(&status.cluster));
     println!("\nTwo directors survive the failure of either with one of these:\n\n{CHOICES}");
     println!("\nChoose with `hamesh pair CHOICE`.");
     Ok(())
@@ -194,30 +200,11 @@ fn is_pair(status: &Status) -> bool {
     status.nodes.len() == 2 && status.nodes.iter().all(|node| node.role == Role::Director)
 }
 
-/// Offers the choices if the cluster is a pair that has made none.
-pub fn offer_choices(status: &Status) {
+/// Prints [`ADVICE`] if the cluster is a pair that has made no choice.
+pub fn advise_if_needed(status: &Status) {
     if is_pair(status) && status.cluster.guarantee == Guarantee::Quorum {
-        print_offer();
+        println!("\n{ADVICE}");
     }
-}
-
-/// Explains the risk of a pair, and lists the choices.
-pub fn print_offer() {
-    println!(
-        "\nOnly one of two directors votes. To survive its failure, the pair needs a third \
-         director, or one of these:"
-    );
-    println!("\n{CHOICES}\n\nRun `hamesh pair CHOICE` on either director, once both are running.");
-}
-
-/// Prints the choices, and the `command` that adds the second node with one of them.
-///
-/// `advice_for_more` applies to a larger cluster. The `token` is the last word, so that the whole
-/// output can be passed to the command.
-pub fn print_second_command(command: &str, token: &str, advice_for_more: &str) {
-    println!("\nTwo directors survive the failure of either with one of these:\n\n{CHOICES}\n");
-    println!("On the next host, run this with your choice. {advice_for_more}.\n");
-    println!("  hamesh {command} --pair CHOICE {token}");
 }
 
 /// The value of `--pair` in `hamesh join` and `hamesh migrate`.

@@ -206,11 +206,10 @@ fn print_join_command(config: &Config) -> Result<(), Failure> {
     let client = Client::new(config.admin.socket.clone());
     let token = provision::create_token(&client, Role::Director)?;
 
-    println!(
-        "\nFailover needs a second director. A token admits one node and expires after an hour;"
-    );
-    println!("`hamesh token` creates another.");
-    pair::print_second_command("join", &token, "If a third director follows, omit --pair");
+    // The token is the last word, so that the whole output can be passed to `hamesh join -`.
+    println!("\n{}", pair::ADVICE);
+    println!("On the next host, run this within an hour. `hamesh token` creates another token.");
+    println!("\n  hamesh join {token}");
     Ok(())
 }
 
@@ -282,13 +281,11 @@ impl JoinArgs {
         let file = join_with_detection(&host, overrides, &token)?;
         match (start_service(file.config.node.role)?, self.pair) {
             (Some(_), Some(choice)) => choice.apply(&Client::new(file.config.admin.socket))?,
-            (Some(status), None) => pair::offer_choices(&status),
+            (Some(status), None) => pair::advise_if_needed(&status),
             (None, Some(_)) => println!(
                 "warning: --pair needs a running daemon. Start it, and then run `hamesh pair`"
             ),
-            (None, None) => {
-                println!("if the cluster has only two directors, then run `hamesh pair`");
-            }
+            (None, None) => println!("{}", pair::ADVICE),
         }
         Ok(())
     }
@@ -467,7 +464,7 @@ fn join_with_config(path: &Path, token: &JoinToken) -> Result<(), Failure> {
             .map(|member| member.role)
             .eq([Role::Director; 2]);
         if is_pair && !joined.has_tie_breaker && config.power_fencing.is_none() {
-            pair::print_offer();
+            println!("\n{}", pair::ADVICE);
         }
 
         // Load again, because the copied `cluster.toml` may set the lease. Its errors are reported

@@ -31,7 +31,7 @@ pub fn cases() -> Vec<TestCase> {
 }
 
 /// Runs a command that ends by printing the command for the next node, and returns that without
-/// the placeholder for `--pair`.
+/// `migrate`'s placeholder for `--pair`.
 pub fn next_command(node: &Container, command: &str) -> Result<String> {
     Ok(node
         .bash(command)?
@@ -194,7 +194,12 @@ fn repeated_setup_changes_nothing(lab: &Fixture) -> Result<()> {
         0,
         &["created cluster", "hamesh run --config"],
     )?;
-    ensure_exit(&other, other_init, 0, &["hamesh join --pair CHOICE hm1."])?;
+    ensure_exit(
+        &other,
+        other_init,
+        0,
+        &["`hamesh pair`", "  hamesh join hm1."],
+    )?;
     let foreign_join = next_command(&other, other_init)?;
 
     let fingerprint = |node: &Container| {

@@ -241,16 +241,12 @@ fn raft_line(cluster: &ClusterStatus) -> String {
     )
 }
 
-/// States what prevents two nodes from serving one VIP.
+/// Names the mechanism that prevents two nodes from serving one VIP.
 pub fn guarantee_line(cluster: &ClusterStatus) -> String {
     match cluster.guarantee {
-        Guarantee::Quorum => "guarantee: quorum (never two owners)".to_owned(),
-        Guarantee::PowerFencing => "guarantee: power fencing (never two owners)".to_owned(),
-        Guarantee::TieBreaker => format!(
-            "guarantee: tie-breaker {} (one owner, unless it answers in both halves of a split \
-             LAN)",
-            or_dash(cluster.tie_breaker)
-        ),
+        Guarantee::Quorum => "guarantee: quorum".to_owned(),
+        Guarantee::PowerFencing => "guarantee: power fencing".to_owned(),
+        Guarantee::TieBreaker => format!("guarantee: tie-breaker {}", or_dash(cluster.tie_breaker)),
     }
 }
 

@@ -9,7 +9,7 @@ import { href } from "./route.js";
 import { serviceTable, sortServices } from "./services.js";
 import { timeline, transfersUrl } from "./timeline.js";
 import { sortVips, vipTable } from "./vips.js";
-import { HEALTH, UNKNOWN, icon, note, section, whenLoaded } from "./widgets.js";
+import { HEALTH, UNKNOWN, icon, section, whenLoaded } from "./widgets.js";
 
 const PREVIEW_ROWS = 6;
 
@@ -29,7 +29,6 @@ export const overviewPage = {
         "VIPs",
         linkToRest("vips", vips, "VIP"),
         vipTable(sortVips(vips).slice(0, PREVIEW_ROWS), status),
-        tieBreakerNote(status.cluster),
       ),
       problemSection(causes(status.problems), query),
       section("nodes", "Nodes", null, nodeTable(status)),
@@ -81,12 +80,4 @@ function stateOf(some, all, state) {
   if (some.length === 1) return `${some[0].name} is ${state}`;
   if (some.length < all.length) return `${formatNumber(some.length)} of ${formatCount(all.length, "VIP")} are ${state}`;
   return `${all.length === 2 ? "Both" : `All ${formatNumber(all.length)}`} VIPs are ${state}`;
-}
-
-/** A tie-breaker is a weaker guarantee than a quorum, so it is not left to the details. */
-function tieBreakerNote({ guarantee, tie_breaker: address }) {
-  if (guarantee !== "tie_breaker") return null;
-  return note(
-    `This pair uses ${address} as its tie-breaker. Both nodes serve if it answers both halves of a split LAN.`,
-  );
 }
