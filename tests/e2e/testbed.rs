@@ -75,6 +75,15 @@ impl Testbed {
         &self.topology.directors[director].host
     }
 
+    /// Deletes the runtime directory of the stopped `node`, as a reboot does.
+    pub fn remove_runtime_dir(&self, node: usize) -> Result<()> {
+        let runtime_dir = self.host(node).dir().join("hamesh.state");
+        if runtime_dir.exists() {
+            fs::remove_dir_all(runtime_dir)?;
+        }
+        Ok(())
+    }
+
     pub fn reload(&self, director: usize, config: &str) -> Result<()> {
         fs::write(self.cluster.cluster_file(director), config)?;
         self.cluster.command(director, &["reload"]).map(drop)

@@ -26,7 +26,7 @@ use hamesh_state::state::State;
 use std::ops::{Bound, RangeBounds};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Instant;
+use std::time::{Instant, SystemTime};
 use writer::Writer;
 
 /// The name of the file in the data directory.
@@ -36,6 +36,7 @@ pub const FILE: &str = "raft.redb";
 #[derive(Clone, Debug)]
 pub struct Store {
     inner: Arc<Inner>,
+    written_at: Option<SystemTime>,
 }
 
 #[derive(Debug)]
@@ -59,7 +60,13 @@ impl Store {
     /// Opens or creates the store in `dir`. Blocks while it verifies and loads the whole file.
     pub fn open(dir: &Path) -> Result<Self, StoreError> {
         let path = dir.join(FILE);
-        Self::load(StoreFile::lock(dir, &path)?, path)
+        let written_at = path.metadata().and_then(|file| file.modified()).ok();
+
+        let store = Self::load(StoreFile::lock(dir, &path)?, path)?;
+        Ok(Self {
+            written_at,
+            ..store
+        })
     }
 
     /// Moves the file in `dir` to `new_path`, so that [`Self::open`] creates an empty one. The
@@ -82,6 +89,7 @@ impl Store {
                 writer,
                 deferral: Arc::default(),
             }),
+            written_at: None,
         })
     }
 
@@ -224,6 +232,13 @@ impl Store {
     /// can open the file.
     pub fn format_level(&self) -> FormatLevel {
         self.contents().level
+    }
+
+    /// Returns when the file was last written before it was opened, or `None` if it is new.
+    ///
+    /// The disk test writes every 10 s, so the previous process ended soon after this time.
+    pub fn previous_write_time(&self) -> Option<SystemTime> {
+        self.written_at
     }
 
     /// Returns the last value of [`Self::save_incarnation`], or 0 before the first start.

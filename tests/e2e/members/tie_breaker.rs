@@ -140,6 +140,12 @@ pub(super) fn cases() -> Vec<TestCase> {
             history_has_one_event_per_takeover,
         ),
         case(
+            "history_blames_the_node_that_has_failed",
+            ipv4,
+            "",
+            history_blames_the_node_that_has_failed,
+        ),
+        case(
             "history_has_the_outage_of_a_blocked_takeover",
             ipv4,
             "",
@@ -299,11 +305,7 @@ impl Pair {
             owners.iter().all(|owner| *owner != name)
         })?;
 
-        let runtime_dir = self.bed.host(node).dir().join("hamesh.state");
-        if runtime_dir.exists() {
-            fs::remove_dir_all(runtime_dir)?;
-        }
-        Ok(())
+        self.bed.remove_runtime_dir(node)
     }
 
     pub(super) fn wait_warning(&self, node: usize, text: &str) -> Result<()> {
@@ -702,6 +704,37 @@ fn history_has_one_event_per_takeover(pair: &mut Pair) -> Result<()> {
         &pair.bed.cluster.command(LB2, &["events", "--verbose"])?,
         &["took over from lb1", "replaced its log", "(token "],
     )
+}
+
+/// lb2 fails before the thawed lb1 has replaced its outdated log.
+fn history_blames_the_node_that_has_failed(pair: &mut Pair) -> Result<()> {
+    pair.bed.cluster.freeze(LB1)?;
+    pair.wait_serving(LB2)?;
+    pair.wait_events(LB2, 1, "web lb1 -> lb2")?;
+    pair.bed.cluster.thaw(LB1)?;
+    pair.wait_events(LB1, 1, "web lb1 -> lb2")?;
+    pair.cut_power(LB2)?;
+    pair.wait_serving(LB1)?;
+
+    pair.wait_events(LB1, 1, "web lb2 -> lb1: lb2 stopped responding")?;
+    pair.bed.cluster.start(LB2, &[])?;
+    pair.wait_protected()?;
+
+    // This time, lb1 does not even learn that lb2 has served.
+    let _mesh = pair.block_mesh();
+    pair.bed.cluster.freeze(LB1)?;
+    pair.wait_serving(LB2)?;
+    pair.bed.cluster.thaw(LB1)?;
+    pair.cut_power(LB2)?;
+    pair.wait_serving(LB1)?;
+
+    wait_for("the last transfer", || {
+        let events = pair.bed.cluster.command(LB1, &["events", "--vip", "web"])?;
+        let last = events.lines().last().unwrap_or_default();
+        let is_blameless = last.contains("none -> lb1") || last.contains("without lb2");
+        ensure!(is_blameless, "the events are:\n{events}");
+        Ok(())
+    })
 }
 
 fn history_has_the_outage_of_a_blocked_takeover(pair: &mut Pair) -> Result<()> {

@@ -519,6 +519,18 @@ fn marks_stale_data_and_recovers(dir: &Path) -> Result<()> {
     bed.cluster
         .command(LB1, &["vip", "move", "web", "--to", "lb2"])?;
     wait_latest_period(&browser, &["lb1 -> lb2"])?;
+
+    // A node that starts alone has no evidence of the holder, neither now nor in retrospect.
+    for node in [LB3, LB1, LB2, WITNESS] {
+        bed.cluster.kill(node)?;
+    }
+    bed.cluster.start(LB3, &[])?;
+    wait_latest_period(&browser, &["unknown from", "no sign of the holder"])?;
+    for node in [LB1, WITNESS] {
+        bed.cluster.start(node, &[])?;
+    }
+    browser.wait_text(".period.unobserved[aria-label*='unknown for']", &[])?;
+    browser.save_screenshots("power-cut")?;
     ensure_clean(&browser, &["net::ERR_"])
 }
 

@@ -9,7 +9,7 @@ use hamesh_director::{PeerLinkState, PeerLinks};
 use hamesh_gossip::Facts;
 use hamesh_gossip::fact::{Fact, FactMap};
 use hamesh_model::InstanceName;
-use hamesh_state::command::{FencingToken, GroupName, NodeId};
+use hamesh_state::command::{FencingToken, GroupName, NodeId, SessionId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -35,8 +35,8 @@ registry! {
     LAGGING: Fact<MemberSet> = "lagging";
     /// The groups that a director serves as their heir, until its log shows that.
     INHERITED: Fact<GroupTokens> = "inherited";
-    /// Whether the node has a lease session. While disks stall, the log cannot record its end.
-    HAS_SESSION: Fact<bool> = "has-session";
+    /// The node's lease session, if it has one. The log records its end only later.
+    SESSION: Fact<Option<SessionId>> = "session";
     /// The node's own addresses, for the directors to probe.
     ADDRESSES: Fact<AddressList> = "addresses";
     /// The hosts that a director knows on its LANs, for the other directors to probe.

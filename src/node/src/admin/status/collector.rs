@@ -5,6 +5,7 @@
 
 use super::conclusions;
 use super::diagnosis::{causes, cluster, local};
+use super::evidence::find_evidence;
 use super::explain::{Explanation, explain};
 use super::heirs::ServingHeirs;
 use super::host_check::HostFinding;
@@ -73,6 +74,8 @@ pub struct StatusCollector {
     pub power: PowerHandle,
     pub history: History,
     pub serving_heirs: Mutex<ServingHeirs>,
+    /// The last evidence that the previous process was running.
+    pub previous_run: Option<DateTime<Utc>>,
 }
 
 impl StatusCollector {
@@ -589,6 +592,7 @@ impl<'a> StatusBuilder<'a> {
 
         let external_master = local.and_then(|local| local.vrrp.state.followed_master());
         let has_holder_or_master = !holder_ids.is_empty() || external_master.is_some();
+        let served = self.is_served(name, has_holder_or_master);
 
         let heir = group.and_then(|group| group.successor_as(Succession::Heir));
         let standbys: Vec<_> = self
@@ -621,7 +625,12 @@ impl<'a> StatusBuilder<'a> {
             holder,
             announced_by,
             external_master,
-            served: self.is_served(name, has_holder_or_master),
+            served,
+            last_seen: if served == Some(true) {
+                None
+            } else {
+                self.last_seen(name)
+            },
             pinned: group
                 .and_then(|group| group.pinned)
                 .map(|node| state.node_name(node)),
@@ -663,6 +672,13 @@ impl<'a> StatusBuilder<'a> {
             .problems_of(vip)
             .any(|problem| problem.code == NO_HOLDER);
         Some(has_holder_or_master && !is_down)
+    }
+
+    /// See [`VipStatus::last_seen`].
+    fn last_seen(&self, vip: &str) -> Option<DateTime<Utc>> {
+        let group = self.snapshot.group_of(vip);
+        let evidence = find_evidence(self.snapshot, &group, lease_now(), Utc::now())?;
+        evidence.last_sign().or(self.collector.previous_run)
     }
 
     fn vip_health(&self, vip: &str) -> Health {

@@ -335,6 +335,7 @@ mod tests {
             announced_by: Vec::new(),
             external_master: None,
             served: None,
+            last_seen: None,
             pinned: pinned.map(str::to_owned),
             token: None,
             session: None,

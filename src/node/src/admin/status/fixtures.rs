@@ -164,7 +164,7 @@ impl TestCluster {
 
     /// Makes `node` report that it has no session. The state still shows the session.
     pub(super) fn report_no_session(&mut self, node: NodeId) {
-        self.publish(node, "has-session", "false");
+        self.publish(node, "session", "null");
     }
 
     /// Makes `node` report which hosts it reaches on the LAN of [`VIP`].

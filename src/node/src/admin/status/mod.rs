@@ -13,6 +13,7 @@ pub mod connection;
 pub(crate) mod counters;
 mod diagnosis;
 mod ending;
+mod evidence;
 pub mod explain;
 #[cfg(test)]
 mod fixtures;

@@ -3,25 +3,24 @@
 //! [`run`] takes the samples. [`ProblemTracker`] turns the differences between them into events for
 //! the history, and [`LagTracker`] selects the members that are reported as lagging.
 
-use super::conclusions::is_evidently_down;
 use super::ending::Ending;
+use super::evidence::sample_evidence;
 use super::problem_kind::{Occurrence, ProblemKind, ProblemSet};
 use super::snapshot::Snapshot;
 use crate::admin::status::collector::StatusCollector;
-use crate::cluster::facts::{GroupTokens, HAS_SESSION, INHERITED, LAGGING};
+use crate::cluster::facts::{GroupTokens, INHERITED, LAGGING, SESSION};
 use crate::cluster::handle::ClusterHandle;
 use crate::cluster::history::{
-    EventKind, Evidence, HeldGroup, InterruptionTracker, LeaseSample, NewEvent, OutageTracker,
-    Problem, Severity, summarize_names,
+    EventKind, HeldGroup, InterruptionTracker, LeaseSample, NewEvent, OutageTracker, Problem,
+    Severity, summarize_names,
 };
 use crate::cluster::leases::{has_other_holder, lease_mode};
 use chrono::{DateTime, TimeDelta, Utc};
-use hamesh_config::VipMode;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_gate::lease_now;
 use hamesh_kernel::timer::Timer;
 use hamesh_state::LogFault;
-use hamesh_state::command::{GroupName, NodeId};
+use hamesh_state::command::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -66,8 +65,9 @@ pub async fn run(collector: Arc<StatusCollector>, follows_crash: bool) {
     let mut interfaces = failover.interface_states();
 
     let mut known_problems = ProblemTracker::default();
-    let mut interruptions = InterruptionTracker::new(history.node_name(), follows_crash);
-    let mut outages = OutageTracker::default();
+    let mut interruptions =
+        InterruptionTracker::new(history.node_name(), follows_crash, collector.previous_run);
+    let mut outages = OutageTracker::new(collector.previous_run);
     let mut lag = LagTracker::default();
     // Peers treat a missing list as an empty one.
     let mut published_inherited = Some(GroupTokens::new());
@@ -93,9 +93,8 @@ pub async fn run(collector: Arc<StatusCollector>, follows_crash: bool) {
         }
 
         let director = &snapshot.failover.director;
-        let has_session = director.session.is_some();
         INHERITED.publish_if_changed(gossip, &director.inherited, &mut published_inherited);
-        HAS_SESSION.publish_if_changed(gossip, &has_session, &mut published_session);
+        SESSION.publish_if_changed(gossip, &director.session, &mut published_session);
 
         let find_ending = |occurrence: &Occurrence| {
             Ending::find(occurrence, &snapshot, |vip| collector.trackers.status(vip))
@@ -223,60 +222,6 @@ fn sample_group(snapshot: &Snapshot, group: &str) -> Option<HeldGroup> {
         mode: lease_mode(group, &grant.definition),
         has_other_holder: has_other_holder(state, group),
         vips,
-    })
-}
-
-/// Collects the evidence about each group that has a holder. `now` and `time` are the same instant.
-fn sample_evidence(
-    snapshot: &Snapshot,
-    now: LeaseInstant,
-    time: DateTime<Utc>,
-) -> BTreeMap<GroupName, Evidence> {
-    let mut sample = BTreeMap::new();
-    for group in snapshot.state.groups.keys() {
-        if let Some(evidence) = find_evidence(snapshot, group, now, time) {
-            sample.insert(group.clone(), evidence);
-        }
-    }
-    sample
-}
-
-/// Returns `None` if `group` has no holder, or is one of several that announce an anycast VIP.
-fn find_evidence(
-    snapshot: &Snapshot,
-    group: &str,
-    now: LeaseInstant,
-    time: DateTime<Utc>,
-) -> Option<Evidence> {
-    let state = &snapshot.state;
-    let grant = state.holder(group)?;
-    let session = state.sessions.get(&grant.sid)?;
-    if lease_mode(group, &grant.definition) == VipMode::Anycast {
-        return None;
-    }
-
-    let director = &snapshot.failover.director;
-    let vips = snapshot.config.instances_of(group);
-    let vip = vips.first().map_or(group, String::as_str);
-    let served_at = match director.instances.get(vip) {
-        Some(own) if own.gate_open => director.lease_remaining.map(|remaining| time + remaining),
-        Some(own) => own.vrrp.advertised_at.map(|at| time - now.since(at)),
-        None => None,
-    };
-
-    let links = snapshot.links.get(&session.node).into_iter().flatten();
-    let silence = links.filter_map(|link| link.silence).min();
-
-    let has_quorum = snapshot.has_quorum();
-    Some(Evidence {
-        token: grant.token.0,
-        holder: state.node_name(session.node),
-        served_at,
-        heard_at: silence.map(|silence| time - silence),
-        is_down: session.is_fenced() || (!has_quorum && is_evidently_down(snapshot, vip)),
-        is_unattended: !has_quorum
-            && !session.is_fenced()
-            && !snapshot.reachable.contains(&session.node),
     })
 }
 

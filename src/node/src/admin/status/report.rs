@@ -281,6 +281,8 @@ pub struct VipStatus {
     /// Whether a node or `external_master` serves it. A holder that cannot renew its lease does
     /// not. Null while the local node has no quorum, unless it has evidence of an outage.
     pub served: Option<bool>,
+    /// The local node's last evidence that `holder` served it. Null if `served` is true.
+    pub last_seen: Option<DateTime<Utc>>,
     /// The target of `hamesh vip move`.
     pub pinned: Option<String>,
     /// The holder's fencing token.

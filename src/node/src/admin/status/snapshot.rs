@@ -3,7 +3,7 @@
 use crate::admin::status::pair;
 use crate::admin::status::problem_kind::TakeoverObstacle;
 use crate::admin::status::report::{Guarantee, PairState, QuorumObstacle};
-use crate::cluster::facts::{HAS_SESSION, LAGGING, peer_links};
+use crate::cluster::facts::{LAGGING, SESSION, peer_links};
 use crate::cluster::formats::{SupportedLevels, supported_levels};
 use crate::cluster::leases::{anycast_holders, lease_mode};
 use crate::cluster::power_fencing::task::PowerStatus;
@@ -16,7 +16,7 @@ use hamesh_gate::lease_now;
 use hamesh_gossip::{NodeFacts, live_facts};
 use hamesh_mesh::transport::{ConnectFailure, FailureCause, Mesh, PeerConnectivity};
 use hamesh_raft::RaftStatus;
-use hamesh_state::command::{GroupName, NodeId, SessionId, anycast_group, public_name};
+use hamesh_state::command::{GroupName, NodeId, Role, SessionId, anycast_group, public_name};
 use hamesh_state::paths::LinkState;
 use hamesh_state::state::{CommandError, Member, State};
 use hamesh_state::{ClusterView, LogFault};
@@ -315,7 +315,20 @@ impl Snapshot {
     /// Whether `node` reports that it has no lease session, whatever the log shows.
     pub(super) fn reports_no_session(&self, node: NodeId) -> bool {
         let facts = self.facts.get(&node);
-        facts.and_then(|facts| HAS_SESSION.read(&facts.values)) == Some(&false)
+        facts.and_then(|facts| SESSION.read(&facts.values)) == Some(&None)
+    }
+
+    /// Whether the last process of `node` that was connected has reported the session `sid`. A
+    /// process that has started after a power loss has not, although the log may still list it.
+    pub(super) fn reports_session(&self, node: NodeId, sid: SessionId) -> bool {
+        let Some(facts) = self.facts.get(&node) else {
+            return false;
+        };
+
+        let peer = self.connectivity.get(&node);
+        let connection = peer.and_then(|peer| peer.incoming.or(peer.outgoing));
+        connection.is_none_or(|connection| connection.incarnation == facts.incarnation)
+            && SESSION.read(&facts.values) == Some(&Some(sid))
     }
 
     /// The link states of the live directors.

@@ -6,6 +6,7 @@ use hamesh_config::VipMode;
 use hamesh_state::command::{GroupName, split_anycast_group};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
+use std::time::Duration;
 use utoipa::ToSchema;
 
 /// The maximum length of a subject or message, in characters. Longer texts are cut.
@@ -105,8 +106,8 @@ impl Event {
             return false;
         };
 
-        let outage = TimeDelta::milliseconds(later.outage_ms.unwrap_or(0).into());
-        if failover.code != MOVED || failover.time - self.time > outage {
+        let age_ms = u64::try_from((failover.time - self.time).num_milliseconds()).unwrap_or(0);
+        if failover.code != MOVED || age_ms > later.outage_ms.unwrap_or(0) {
             return false;
         }
 
@@ -171,10 +172,15 @@ pub struct Transfer {
     pub cause: TransferCause,
     /// The cause in words, such as `no renewal from lb1 reached a quorum`.
     pub reason: String,
-    /// After a failure of `from`: the milliseconds from its last sign of life until this event. A
-    /// frozen host still serves until its lease ends, so its outage is shorter.
+    /// After a failure of `from`: for how many milliseconds before this event the recording node
+    /// has seen no sign of it. A frozen host still serves until its lease ends, so its outage is
+    /// shorter.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub outage_ms: Option<u32>,
+    pub outage_ms: Option<u64>,
+    /// The milliseconds between the last sign of `from` and the start of `outage_ms`, or else this
+    /// event. The recording node was off, paused or possibly cut off during them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unknown_ms: Option<u64>,
     /// For an anycast VIP, the director's own lease, such as `web@lb1`. Otherwise absent: the
     /// subject names the lease.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -197,6 +203,7 @@ impl Transfer {
             cause,
             reason,
             outage_ms: None,
+            unknown_ms: None,
             lease: None,
         }
     }
@@ -299,12 +306,25 @@ impl NewEvent {
         })
     }
 
-    /// Appends `remark` to the message.
-    pub(super) fn with_remark(self, remark: &str) -> Self {
-        Self(Event {
-            message: single_line(&format!("{}; {remark}", self.0.message)),
-            ..self.0
-        })
+    /// Sets [`Transfer::outage_ms`] and [`Transfer::unknown_ms`], and states them in the message.
+    pub(super) fn with_gap(mut self, outage_ms: Option<u64>, unknown_ms: Option<u64>) -> Self {
+        let Some(transfer) = &mut self.0.transfer else {
+            return self;
+        };
+        transfer.outage_ms = outage_ms;
+        transfer.unknown_ms = unknown_ms;
+
+        let remark = match (outage_ms.map(format_ms), unknown_ms.map(format_ms)) {
+            (Some(outage), Some(unknown)) => {
+                format!("down for at least {outage}, and unknown for {unknown} before that")
+            }
+            (None, Some(unknown)) => format!("its service is unknown for the last {unknown}"),
+            // Without a next holder, the outage has not ended.
+            (Some(outage), None) if transfer.to.is_some() => format!("down for about {outage}"),
+            (_, None) => return self,
+        };
+        self.0.message = single_line(&format!("{}; {remark}", self.0.message));
+        self
     }
 
     /// Marks the event as [`Event::internal`].
@@ -322,6 +342,16 @@ impl NewEvent {
             ..self.0
         })
     }
+}
+
+/// Formats a duration as `1.9 s`, or from a minute on as `2h 5m 10s`.
+fn format_ms(milliseconds: u64) -> String {
+    let duration = Duration::from_millis(milliseconds);
+    if duration < Duration::from_mins(1) {
+        return format!("{:.1} s", duration.as_secs_f64());
+    }
+
+    humantime::format_duration(Duration::from_secs(duration.as_secs())).to_string()
 }
 
 /// Describes `transfer` in the terms of the VIP's mode: holders, routes or announcements.

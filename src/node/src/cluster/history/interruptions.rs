@@ -7,6 +7,7 @@
 use super::event::{
     ANNOUNCEMENT_INTERRUPTED, INTERRUPTED, NewEvent, RESUMED, Severity, Transfer, TransferCause,
 };
+use super::outages::gap_ms;
 use chrono::{DateTime, TimeDelta, Utc};
 use hamesh_config::VipMode;
 use hamesh_fencing::clock::LeaseInstant;
@@ -49,6 +50,8 @@ pub struct InterruptionTracker {
     node: String,
     /// Whether the previous process ended without a stop.
     follows_crash: bool,
+    /// The last evidence that the previous process was running.
+    previous_run: Option<DateTime<Utc>>,
     /// The leases in the previous sample. `None` before the first sample.
     leases: Option<BTreeMap<LeaseId, ServingState>>,
 }
@@ -83,11 +86,13 @@ enum ServingState {
 impl InterruptionTracker {
     /// Creates a tracker for the node called `node`.
     ///
-    /// `follows_crash` is true if the previous process ended without a stop.
-    pub fn new(node: &str, follows_crash: bool) -> Self {
+    /// `follows_crash` is true if the previous process ended without a stop. `previous_run` is
+    /// the last evidence that it was running.
+    pub fn new(node: &str, follows_crash: bool, previous_run: Option<DateTime<Utc>>) -> Self {
         Self {
             node: node.to_owned(),
             follows_crash,
+            previous_run,
             leases: None,
         }
     }
@@ -128,7 +133,7 @@ impl InterruptionTracker {
             };
 
             let next = if held.is_served {
-                if let Some(event) = self.describe_return(&lease, state) {
+                if let Some(event) = self.describe_return(&lease, state, time) {
                     events.push(event.at(time));
                 }
                 ServingState::Served(
@@ -146,7 +151,9 @@ impl InterruptionTracker {
                         confirmed_at,
                         is_inherited,
                     } if now.reached(confirmed_at) => {
-                        events.push(lease.describe_interruption(is_inherited).at(since));
+                        let unknown_ms = self.unknown_ms(since).filter(|_| is_inherited);
+                        let event = lease.describe_interruption(is_inherited);
+                        events.push(event.with_gap(None, unknown_ms).at(since));
                         ServingState::Interrupted
                     }
                     ServingState::New
@@ -162,14 +169,25 @@ impl InterruptionTracker {
     }
 
     /// Returns the event for a served `lease`, if its `previous` state may have been an outage.
-    fn describe_return(&self, lease: &OwnLease<'_>, previous: ServingState) -> Option<NewEvent> {
+    fn describe_return(
+        &self,
+        lease: &OwnLease<'_>,
+        previous: ServingState,
+        time: DateTime<Utc>,
+    ) -> Option<NewEvent> {
         match previous {
             ServingState::Interrupted => Some(lease.describe_resumption()),
             ServingState::Uncertain { is_inherited, .. } if is_inherited && self.follows_crash => {
-                Some(lease.describe_crash_recovery())
+                let event = lease.describe_crash_recovery();
+                Some(event.with_gap(None, self.unknown_ms(time)))
             }
             ServingState::New | ServingState::Served(_) | ServingState::Uncertain { .. } => None,
         }
+    }
+
+    /// The time from the previous process's last evidence `until` this one's first.
+    fn unknown_ms(&self, until: DateTime<Utc>) -> Option<u64> {
+        gap_ms(self.previous_run?, until)
     }
 }
 
@@ -225,13 +243,10 @@ impl OwnLease<'_> {
     fn describe_interruption(&self, is_inherited: bool) -> NewEvent {
         let node = self.node;
         let (cause, reason) = match (is_inherited, self.is_valid) {
-            (true, true) => (
-                TransferCause::Restarted,
-                "restarted and does not serve yet; the outage may have begun earlier",
-            ),
+            (true, true) => (TransferCause::Restarted, "restarted and does not serve yet"),
             (true, false) => (
                 TransferCause::LeaseExpired,
-                "restarted and cannot renew its lease; the outage may have begun earlier",
+                "restarted and cannot renew its lease",
             ),
             (false, true) => (
                 TransferCause::Released,
@@ -269,6 +284,9 @@ mod tests {
     use super::*;
     use crate::cluster::history::event::Event;
 
+    /// 40 s before the first sample.
+    const PREVIOUS_RUN: DateTime<Utc> = DateTime::from_timestamp(-40, 0).unwrap();
+
     /// Each sample is a time in seconds and the token with its gate, if there is a lease.
     type Samples<'a> = &'a [(u32, Option<(u64, bool)>)];
 
@@ -278,7 +296,7 @@ mod tests {
         has_other_holder: bool,
         samples: Samples<'_>,
     ) -> Vec<Event> {
-        let mut tracker = InterruptionTracker::new("lb1", follows_crash);
+        let mut tracker = InterruptionTracker::new("lb1", follows_crash, Some(PREVIOUS_RUN));
         let name = if mode == VipMode::Anycast {
             "web@lb1"
         } else {
@@ -399,10 +417,25 @@ mod tests {
         );
     }
 
+    #[test]
+    fn time_since_the_previous_run_is_unknown_only_for_an_inherited_lease() {
+        let unknown_ms = |samples| {
+            let events = track(true, VipMode::Vrrp, false, samples);
+            events[0].transfer.as_ref().unwrap().unknown_ms
+        };
+
+        assert_eq!(unknown_ms(&[(0, CLOSED), (3, CLOSED)]), Some(40_000));
+        assert_eq!(unknown_ms(&[(0, CLOSED), (1, OPEN)]), Some(41_000));
+        assert_eq!(
+            unknown_ms(&[(0, None), (1, OPEN), (5, CLOSED), (6, CLOSED)]),
+            None
+        );
+    }
+
     /// Returns the reasons of the events. Each sample is a time in seconds, whether the VIP is
     /// served, and the remaining time of the lease.
     fn reasons(follows_crash: bool, samples: &[(u32, bool, Duration)]) -> Vec<String> {
-        let mut tracker = InterruptionTracker::new("lb1", follows_crash);
+        let mut tracker = InterruptionTracker::new("lb1", follows_crash, Some(PREVIOUS_RUN));
         let mut reasons = Vec::new();
         for &(seconds, is_served, remaining) in samples {
             let held = HeldGroup {

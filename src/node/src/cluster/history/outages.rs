@@ -3,9 +3,12 @@
 //! A holder that has died reports nothing, and the replicated state changes only when the failover
 //! is complete. Each node therefore notes the last sign of life of each holder. That time dates the
 //! outage in the event of the failover. If no failover comes, the node records the outage itself.
+//!
+//! While this node is off, paused or possibly cut off, the lack of a sign proves nothing. That time
+//! counts neither as service nor as an outage, but as unknown.
 
 use super::event::{INTERRUPTED, NewEvent, RESUMED, Severity, Transfer, TransferCause};
-use chrono::{DateTime, TimeDelta, Utc};
+use chrono::{DateTime, SubsecRound, TimeDelta, Utc};
 use hamesh_config::VipMode;
 use hamesh_state::command::GroupName;
 use std::collections::BTreeMap;
@@ -15,6 +18,8 @@ use std::collections::BTreeMap;
 const MAX_UNCONFIRMED_SILENCE: TimeDelta = TimeDelta::seconds(5);
 /// A shorter outage is left to the event of its failover.
 const CONFIRMATION_TIME: TimeDelta = TimeDelta::seconds(4);
+/// A shorter time without a sign of the holder is no evidence of an outage.
+const MIN_GAP_MS: u64 = 100;
 
 /// This node's knowledge about the service of one granted group, at one instant.
 #[derive(Clone, Debug)]
@@ -25,7 +30,7 @@ pub struct Evidence {
     pub holder: String,
     /// Until when this node has seen the VIPs served: by an advertisement, or by its own lease.
     pub served_at: Option<DateTime<Utc>>,
-    /// When the last packet of another holder arrived on the mesh.
+    /// When the last packet arrived on the mesh from the peer's process that has the grant.
     pub heard_at: Option<DateTime<Utc>>,
     /// Whether the VIPs are known to be down.
     pub is_down: bool,
@@ -33,24 +38,48 @@ pub struct Evidence {
     pub is_unattended: bool,
 }
 
-/// The last time at which a grant seemed to be served.
+impl Evidence {
+    /// The latest time at which the holder seemed to serve.
+    pub fn last_sign(&self) -> Option<DateTime<Utc>> {
+        self.served_at.max(self.heard_at)
+    }
+}
+
+/// The end of the service under one grant, as far as this node has seen it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LastService {
     pub(super) token: u64,
-    pub(super) time: DateTime<Utc>,
-    /// Whether there was a sign of the holder at `time`. Otherwise this node could not see it before.
-    pub(super) is_observed: bool,
+    /// The last sign of the holder.
+    pub(super) seen_at: DateTime<Utc>,
+    /// Since when this node would have noticed a further sign. It is never before `seen_at`.
+    pub(super) silent_since: DateTime<Utc>,
     /// When this node first saw another holder. An heir serves before the log records the move.
     pub(super) replaced_at: Option<DateTime<Utc>>,
 }
 
 impl LastService {
-    fn advance(&mut self, time: DateTime<Utc>, is_observed: bool) {
-        if time > self.time {
-            self.time = time;
-            self.is_observed = is_observed;
-        }
+    fn record_sign(&mut self, time: DateTime<Utc>) {
+        self.seen_at = self.seen_at.max(time);
+        self.record_blindness(time);
     }
+
+    /// Notes that this node may have missed the holder's signs until `time`.
+    fn record_blindness(&mut self, time: DateTime<Utc>) {
+        self.silent_since = self.silent_since.max(time);
+    }
+
+    /// See [`Transfer::unknown_ms`].
+    pub(super) fn unknown_ms(&self) -> Option<u64> {
+        gap_ms(self.seen_at, self.silent_since)
+    }
+}
+
+/// The milliseconds from `start` to `end`, if those are enough to be evidence of a gap in service.
+pub(super) fn gap_ms(start: DateTime<Utc>, end: DateTime<Utc>) -> Option<u64> {
+    // Events have whole milliseconds.
+    let gap = end.trunc_subsecs(3) - start.trunc_subsecs(3);
+    let gap = u64::try_from(gap.num_milliseconds()).ok()?;
+    (gap >= MIN_GAP_MS).then_some(gap)
 }
 
 #[derive(Clone, Copy)]
@@ -70,13 +99,24 @@ pub struct Findings {
 }
 
 /// Turns successive samples into [`Findings`].
-#[derive(Default)]
 pub struct OutageTracker {
     grants: BTreeMap<GroupName, ObservedGrant>,
-    sampled_at: DateTime<Utc>,
+    /// `None` before the first sample.
+    sampled_at: Option<DateTime<Utc>>,
+    previous_run: Option<DateTime<Utc>>,
 }
 
 impl OutageTracker {
+    /// `previous_run` is the last evidence that the previous process was running. It is also the
+    /// last evidence of the grants that this process finds in its log.
+    pub fn new(previous_run: Option<DateTime<Utc>>) -> Self {
+        Self {
+            grants: BTreeMap::new(),
+            sampled_at: None,
+            previous_run,
+        }
+    }
+
     /// Takes the evidence at `time` for each group that has a holder. `vips_of` lists the VIPs of a
     /// group.
     pub fn update(
@@ -86,8 +126,18 @@ impl OutageTracker {
         vips_of: impl Fn(&str) -> Vec<String>,
     ) -> Findings {
         let mut previous = std::mem::take(&mut self.grants);
-        let was_paused = time - self.sampled_at > MAX_UNCONFIRMED_SILENCE;
-        self.sampled_at = time;
+        let sampled_at = self.sampled_at.replace(time);
+        if sampled_at.is_some_and(|at| time - at > MAX_UNCONFIRMED_SILENCE) {
+            // This node was paused.
+            for grant in previous.values_mut().filter(|grant| !grant.is_reported) {
+                grant.last.record_blindness(time);
+            }
+        }
+
+        let granted_at = match (sampled_at, self.previous_run) {
+            (None, Some(previous_run)) => previous_run.min(time),
+            (None, None) | (Some(_), _) => time,
+        };
 
         let mut findings = Findings::default();
         for (group, evidence) in sample {
@@ -100,15 +150,15 @@ impl OutageTracker {
                 Some(_) | None => ObservedGrant {
                     last: LastService {
                         token,
-                        time,
-                        is_observed: !was_paused && evidence.heard_at.is_some(),
+                        seen_at: granted_at,
+                        silent_since: time,
                         replaced_at: None,
                     },
                     is_reported: false,
                 },
             };
 
-            if let Some(event) = grant.update(time, &group, &evidence, was_paused) {
+            if let Some(event) = grant.update(time, &group, &evidence) {
                 findings.events.push(event.with_vips(vips_of(&group)));
             }
             self.grants.insert(group, grant);
@@ -116,11 +166,7 @@ impl OutageTracker {
 
         for (group, mut grant) in previous {
             grant.last.replaced_at = self.grants.contains_key(&group).then_some(time);
-
-            // A paused node has missed whatever happened to the VIPs.
-            if !was_paused {
-                findings.ended_grants.push((group, grant.last));
-            }
+            findings.ended_grants.push((group, grant.last));
         }
         findings
     }
@@ -133,33 +179,32 @@ impl ObservedGrant {
         time: DateTime<Utc>,
         group: &str,
         evidence: &Evidence,
-        was_paused: bool,
     ) -> Option<NewEvent> {
         // A holder that is back on the mesh does not serve yet, so only the LAN ends the outage.
         if self.is_reported {
-            let served_at = evidence.served_at.filter(|at| *at > self.last.time)?;
-            self.last.advance(served_at, true);
+            let served_at = evidence
+                .served_at
+                .filter(|at| *at > self.last.silent_since)?;
+            self.last.record_sign(served_at);
             self.is_reported = false;
-            return Some(describe_resumption(group, evidence).at(self.last.time));
+            return Some(describe_resumption(group, evidence).at(served_at));
         }
 
-        for sign in [evidence.served_at, evidence.heard_at]
-            .into_iter()
-            .flatten()
-        {
-            self.last.advance(sign, true);
+        if let Some(sign) = evidence.last_sign() {
+            self.last.record_sign(sign);
         }
-        if was_paused || !evidence.is_down {
-            self.last.advance(time - MAX_UNCONFIRMED_SILENCE, false);
+        if !evidence.is_down {
+            self.last.record_blindness(time - MAX_UNCONFIRMED_SILENCE);
         }
 
-        let is_lasting = time - self.last.time >= CONFIRMATION_TIME;
+        let is_lasting = time - self.last.silent_since >= CONFIRMATION_TIME;
         if !(evidence.is_down && evidence.is_unattended && is_lasting) {
             return None;
         }
 
         self.is_reported = true;
-        Some(describe_outage(group, evidence).at(self.last.time))
+        let event = describe_outage(group, evidence).with_gap(None, self.last.unknown_ms());
+        Some(event.at(self.last.silent_since))
     }
 }
 
@@ -233,23 +278,23 @@ mod tests {
         events
     }
 
-    /// Ends the grant at `second`, and returns the second until which it was served.
-    fn end_grant(tracker: &mut OutageTracker, second: i64) -> Option<i64> {
+    /// Ends the grant at `second`. Returns the seconds at which its service and the unknown time end.
+    fn end_grant(tracker: &mut OutageTracker, second: i64) -> (i64, i64) {
         let findings = tracker.update(at(second), BTreeMap::new(), |_| Vec::new());
-        let (_, last) = findings.ended_grants.first()?;
-        Some(last.time.timestamp())
+        let (_, last) = findings.ended_grants[0];
+        (last.seen_at.timestamp(), last.silent_since.timestamp())
     }
 
     #[test]
     fn short_outage_only_dates_its_failover() {
-        let tracker = &mut OutageTracker::default();
+        let tracker = &mut OutageTracker::new(None);
         assert_eq!(observe(tracker, 0..4, &silent(true)), []);
-        assert_eq!(end_grant(tracker, 4), Some(1));
+        assert_eq!(end_grant(tracker, 4), (1, 1));
     }
 
     #[test]
     fn lasting_outage_is_recorded_once_and_ends_with_an_advertisement() {
-        let tracker = &mut OutageTracker::default();
+        let tracker = &mut OutageTracker::new(None);
         let events = observe(tracker, 0..50, &silent(true));
         assert_eq!(events, [(1, INTERRUPTED.to_owned())]);
 
@@ -263,13 +308,24 @@ mod tests {
     }
 
     #[test]
-    fn node_that_was_cut_off_or_paused_claims_no_long_outage() {
-        let cut_off = &mut OutageTracker::default();
+    fn node_that_was_cut_off_or_paused_claims_neither_service_nor_a_long_outage() {
+        let cut_off = &mut OutageTracker::new(None);
         assert_eq!(observe(cut_off, 0..=50, &silent(false)), []);
-        assert_eq!(end_grant(cut_off, 51), Some(45));
+        assert_eq!(end_grant(cut_off, 51), (1, 45));
 
-        let paused = &mut OutageTracker::default();
+        let paused = &mut OutageTracker::new(None);
         observe(paused, [1], &silent(false));
-        assert_eq!(end_grant(paused, 50), None);
+        assert_eq!(end_grant(paused, 50), (1, 50));
+    }
+
+    #[test]
+    fn service_before_a_power_cut_ends_with_the_previous_run() {
+        let tracker = &mut OutageTracker::new(Some(at(10)));
+        let no_sign = Evidence {
+            served_at: None,
+            ..silent(false)
+        };
+        observe(tracker, 50..53, &no_sign);
+        assert_eq!(end_grant(tracker, 53), (10, 50));
     }
 }

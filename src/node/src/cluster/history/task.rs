@@ -355,7 +355,12 @@ impl Recorder {
         let facts = self.cluster.gossip.facts().borrow().clone();
         let links = LazyCell::new(|| peer_links(&live_facts(&facts)));
 
-        for change in changes {
+        for mut change in changes {
+            let known = self.history.last_transfer(&change.group);
+            if let Some(known) = &known {
+                change.continue_from(known);
+            }
+
             // This node may not have the group in its configuration, so fall back on the instances
             // that the directors gossip, and then on the group's name.
             let mut vips = config.instances_of(&change.group);
@@ -376,7 +381,6 @@ impl Recorder {
                 continue;
             };
 
-            let known = self.history.last_transfer(event.0.lease());
             log_transfer(&event.0);
             if known.is_none_or(|known| known.transfer_position() < event.0.transfer_position()) {
                 self.history.record(event);

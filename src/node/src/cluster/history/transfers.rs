@@ -4,40 +4,45 @@
 //! which tracker failed. A change therefore stays pending for a short time, in which the holder's
 //! report can arrive. A release and the grant that follows also become one event.
 
-use super::event::{LOST, MOVED, NewEvent, Severity, Transfer, TransferCause};
+use super::event::{Event, LOST, MOVED, NewEvent, Severity, Transfer, TransferCause};
 use super::handle::ProblemReport;
-use super::outages::LastService;
+use super::outages::{LastService, gap_ms};
 use super::problem::Problem;
 use crate::cluster::leases::{has_other_holder, lease_mode};
-use chrono::{DateTime, SubsecRound, TimeDelta, Utc};
+use chrono::{DateTime, TimeDelta, Utc};
 use hamesh_config::VipMode;
 use hamesh_state::cause::{Fault, FenceCause, ReleaseCause};
-use hamesh_state::command::{GroupName, NodeId};
-use hamesh_state::state::{Grant, State};
+use hamesh_state::command::{FencingToken, GroupName, NodeId};
+use hamesh_state::state::{Grant, Session, State};
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 /// How long a release by a takeover waits for its grant. A director that has just booted first
 /// listens for a MASTER.
 const TAKEOVER_GRANT_TIMEOUT: TimeDelta = TimeDelta::seconds(5);
-/// A shorter time without a sign of the holder is no evidence of an outage.
-const MIN_OUTAGE_MS: u32 = 100;
 
 /// One change of the holder of a group.
 pub(super) struct HolderChange {
     pub(super) group: GroupName,
     time: DateTime<Utc>,
     released_at: DateTime<Utc>,
-    /// Unknown if there was no holder, or if three grants of the group ended between two applied
-    /// states that this node has read.
-    cause: Option<ReleaseCause>,
+    /// The grant that has ended, if there was a holder.
+    previous: Option<EndedGrant>,
     /// Whether the grant has ended with its log, because this node has taken over from its peer.
     is_takeover: bool,
     /// The last state with the previous holder.
     before: Arc<State>,
     /// The first state with the next holder. Until there is one, the first without the previous.
     after: Arc<State>,
+}
+
+struct EndedGrant {
+    holder: String,
+    token: u64,
+    /// Unknown if this node's log lacks the grant, or has ended two later ones as well.
+    cause: Option<ReleaseCause>,
+    /// Set if this node knows the grant only from the history.
+    evidence: Option<LastService>,
 }
 
 /// Whether two successive states of a running node belong to different logs.
@@ -63,20 +68,24 @@ pub(super) fn find_changes(
     for change in pending.iter_mut() {
         if change.is_continued(before, after) && changed.contains(&change.group) {
             changed.remove(&change.group);
+            change.is_takeover |= is_takeover(&change.after, after);
             change.after = after.clone();
             change.time = time;
         }
     }
 
     for group in changed {
-        let cause = before
-            .holder(group)
-            .and_then(|grant| after.release_cause(group, grant.token));
+        let previous = before.holder(group).map(|grant| EndedGrant {
+            holder: before.session_owner(grant.sid),
+            token: grant.token.0,
+            cause: after.release_cause(group, grant.token),
+            evidence: None,
+        });
         pending.push(HolderChange {
             group: group.clone(),
             time,
             released_at: time,
-            cause,
+            previous,
             is_takeover: is_takeover(before, after),
             before: before.clone(),
             after: after.clone(),
@@ -103,7 +112,12 @@ impl HolderChange {
     /// its lease or withdrew together with the holder. The log promotes such an heir too.
     fn was_never_served(&self, next: &Grant, ended: &State) -> bool {
         if next.is_inherited() {
-            return !ended.sessions.contains_key(&next.sid);
+            // An heir that falls silent after its promotion has served until then.
+            let session = self.after.sessions.get(&next.sid);
+            let was_fenced = session.is_some_and(Session::is_fenced);
+            let cause = ended.release_cause(&self.group, next.token);
+            return !ended.sessions.contains_key(&next.sid)
+                && (was_fenced || !matches!(cause, Some(ReleaseCause::Fenced(_))));
         }
 
         let group = self.after.groups.get(&self.group);
@@ -115,7 +129,39 @@ impl HolderChange {
     }
 
     pub(super) fn previous_holder(&self) -> Option<NodeId> {
-        self.before.holder_node(&self.group)
+        self.before.member_named(&self.previous.as_ref()?.holder)
+    }
+
+    /// Continues from `known`, the last transfer in the history, if this node has missed it.
+    ///
+    /// A node that was frozen or cut off would otherwise blame the holder that it saw last.
+    pub(super) fn continue_from(&mut self, known: &Event) {
+        let Some(Transfer { to, token, .. }) = known.transfer.clone() else {
+            return;
+        };
+        let Some(new) = self.after.holder(&self.group) else {
+            return;
+        };
+        let is_seen = self.previous.as_ref().is_some_and(|it| token <= it.token);
+        if is_seen || token >= new.token.0 {
+            return;
+        }
+
+        let epoch = self.after.cluster.as_ref().map(|cluster| cluster.epoch);
+        let is_from_other_log = epoch.is_some_and(|epoch| token < epoch.first_token);
+        self.is_takeover |= is_from_other_log && self.after.is_pair();
+
+        self.previous = to.map(|holder| EndedGrant {
+            holder,
+            token,
+            cause: self.after.release_cause(&self.group, FencingToken(token)),
+            evidence: Some(LastService {
+                token,
+                seen_at: known.time.min(self.time),
+                silent_since: self.time,
+                replaced_at: None,
+            }),
+        });
     }
 
     /// Whether the grant that completes a takeover is still to be expected at `time`.
@@ -141,12 +187,11 @@ impl HolderChange {
         let latest = new.or(old)?;
         let mode = lease_mode(&self.group, &latest.definition);
 
-        let from = old.map(|grant| self.before.session_owner(grant.sid));
         let to = new.map(|grant| self.after.session_owner(grant.sid));
-        let (cause, reason) = match &from {
-            Some(holder) => {
+        let (cause, reason) = match &self.previous {
+            Some(previous) => {
                 let release = Release {
-                    holder,
+                    holder: &previous.holder,
                     next: to.as_deref(),
                     vips: &vips,
                     reports,
@@ -155,52 +200,48 @@ impl HolderChange {
                     let peer = self.after.peer_of(local).unwrap_or(local);
                     release.describe_takeover(&self.after.node_name(peer))
                 } else {
-                    release.describe(self.cause)
+                    release.describe(previous.cause)
                 }
             }
             None => describe_first_grant(to.as_deref()?, mode),
         };
 
         let (code, severity) = self.classify(cause, mode);
-        let time = self.served_again_at(last_service);
-        let outage_ms = last_service.and_then(|last| self.outage_ms(last, time));
-        let transfer = Transfer {
-            outage_ms,
-            ..Transfer::new(from, to, latest.token.0, cause, reason)
-        };
-
+        let from = self.previous.as_ref().map(|it| it.holder.clone());
+        let transfer = Transfer::new(from, to, latest.token.0, cause, reason);
         let mut event = NewEvent::transfer(code, severity, &self.group, mode, transfer);
-        if let (Some(_), Some(outage_ms), Some(last)) = (new, outage_ms, last_service) {
-            event = event.with_remark(&describe_outage(outage_ms, last));
+
+        let last_service = self.previous.as_ref().and_then(|previous| {
+            let own = last_service.filter(|last| last.token == previous.token);
+            own.or(previous.evidence)
+        });
+        let time = self.served_again_at(last_service);
+        if let Some(last) = last_service.filter(|_| self.has_holder_failed()) {
+            event = event.with_gap(gap_ms(last.silent_since, time), last.unknown_ms());
         }
         Some(event.with_vips(vips).at(time))
     }
 
     /// The time of the change. An heir may have served long before the disks stored its promotion.
     fn served_again_at(&self, last_service: Option<LastService>) -> DateTime<Utc> {
-        let old_token = self.before.holder(&self.group).map(|grant| grant.token.0);
         let new = self.after.holder(&self.group);
         let transfer = self.before.transfer(&self.group);
         let was_heir = new.is_some_and(|new| transfer.unwrap_or(new).is_inherited());
 
         let replaced_at = last_service
-            .filter(|last| Some(last.token) == old_token && was_heir)
+            .filter(|_| was_heir)
             .and_then(|last| last.replaced_at);
         replaced_at.map_or(self.time, |time| time.min(self.time))
     }
 
-    /// For how long the VIPs have been down at `time`, if the previous holder has failed.
-    fn outage_ms(&self, last: LastService, time: DateTime<Utc>) -> Option<u32> {
-        let has_failed =
-            self.is_takeover || self.cause == Some(ReleaseCause::Fenced(FenceCause::Idle));
-        if !has_failed || self.before.holder(&self.group)?.token.0 != last.token {
-            return None;
-        }
-
-        // Events have whole milliseconds.
-        let outage = time.trunc_subsecs(3) - last.time.trunc_subsecs(3);
-        let outage = u32::try_from(outage.num_milliseconds()).ok()?;
-        (outage >= MIN_OUTAGE_MS).then_some(outage)
+    /// Whether the previous holder's service has ended at some time before its grant.
+    fn has_holder_failed(&self) -> bool {
+        let cause = self.previous.as_ref().and_then(|previous| previous.cause);
+        self.is_takeover
+            || matches!(
+                cause,
+                Some(ReleaseCause::Fenced(_) | ReleaseCause::Restarted)
+            )
     }
 
     /// Returns the code and the severity of the event.
@@ -214,7 +255,7 @@ impl HolderChange {
         if self.after.holder(&self.group).is_some() {
             return if mode == VipMode::Anycast {
                 ("vip_announced", without_outage)
-            } else if self.before.holder(&self.group).is_some() {
+            } else if self.previous.is_some() {
                 (MOVED, without_outage)
             } else {
                 ("vip_acquired", Severity::Info)
@@ -232,16 +273,6 @@ impl HolderChange {
             (LOST, Severity::Critical)
         }
     }
-}
-
-fn describe_outage(outage_ms: u32, last: LastService) -> String {
-    let seconds = Duration::from_millis(outage_ms.into()).as_secs_f64();
-    let precision = if last.is_observed {
-        "about"
-    } else {
-        "at least"
-    };
-    format!("down for {precision} {seconds:.1} s")
 }
 
 fn describe_first_grant(holder: &str, mode: VipMode) -> (TransferCause, String) {
@@ -316,7 +347,7 @@ impl Release<'_> {
             ),
             ReleaseCause::Reconfigured => (
                 TransferCause::Reloaded,
-                format!("a reload on {holder} changed or removed it"),
+                format!("a reload on {holder} replaced or removed its addresses or its router"),
             ),
             ReleaseCause::NotRequested => (
                 TransferCause::Released,

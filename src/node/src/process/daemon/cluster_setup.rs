@@ -22,6 +22,7 @@ use crate::cluster::{facts, registration, settings, stored_members};
 use crate::failover::{LeaseInputs, lease_record_file};
 use crate::host::privsep;
 use anyhow::{Context, Result};
+use chrono::{DateTime, Utc};
 use hamesh_config::{Config, NodeConfig};
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::grantor::Grantor;
@@ -49,6 +50,8 @@ pub struct Cluster {
     pub relocations: Relocations,
     /// Passes the peers' requests to threads that start later.
     pub delegates: Arc<Delegates>,
+    /// The last evidence that the previous process was running.
+    pub previous_run: Option<DateTime<Utc>>,
     pub(super) refusals: RefusalHandler,
     /// Shared by the lease thread and the observer of the Raft log.
     voter: Arc<Mutex<Voter>>,
@@ -74,6 +77,7 @@ impl Cluster {
         let node = identity.record.id;
         let data_path = &config.node.data_dir;
 
+        let previous_run = store.previous_write_time().map(DateTime::from);
         let data_dir = DataDir::new(data_path);
         let stored_state = stored_members::replay_membership(&store);
         data_dir.check_log_origin(&store, &stored_state, &identity.record)?;
@@ -148,6 +152,7 @@ impl Cluster {
 
         let cluster = Self {
             handle,
+            previous_run,
             identity,
             proposer,
             admission,

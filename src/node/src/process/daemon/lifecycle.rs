@@ -735,6 +735,7 @@ impl Wiring<'_> {
             config: self.config.clone(),
             effective: EffectiveConfig::new(cluster.identity.clone()).into(),
             serving_heirs: Default::default(),
+            previous_run: cluster.previous_run,
             failover: self.failover.clone(),
             lvs: self.lvs.clone(),
             health: checks.health.clone(),

@@ -8,6 +8,7 @@ use hamesh_state::command::{
     HeirChoice, InvitationId, Leadership, NewMember, Outcome, Release, Role, SessionId,
     anycast_group,
 };
+use std::time::Duration;
 
 const LB1: NodeId = NodeId(1);
 const LB2: NodeId = NodeId(2);
@@ -297,8 +298,8 @@ fn assert_outage_ends_when_the_heir_serves(mut cluster: Cluster) {
     let replaced_at = cluster.time + TimeDelta::seconds(1);
     cluster.last_service = Some(LastService {
         token: cluster.state.holder("web").unwrap().token.0,
-        time: cluster.time,
-        is_observed: true,
+        seen_at: cluster.time,
+        silent_since: cluster.time,
         replaced_at: Some(replaced_at),
     });
 
@@ -314,12 +315,71 @@ fn assert_outage_ends_when_the_heir_serves(mut cluster: Cluster) {
 #[test]
 fn heir_that_has_failed_with_the_holder_is_not_reported_as_a_holder() {
     let mut cluster = Cluster::with_heir();
+    cluster.apply(Command::Fence {
+        sid: cluster.session(LB2),
+        cause: FenceCause::Idle,
+    });
     cluster.expire_silent(LB1);
     cluster.expire_silent(LB2);
     assert_eq!(
         cluster.messages(),
         ["lb1 -> none: no renewal from lb1 reached a quorum"]
     );
+}
+
+#[test]
+fn heir_that_fails_after_its_promotion_is_blamed_for_that() {
+    let mut cluster = Cluster::with_heir();
+    cluster.expire_silent(LB1);
+    cluster.start(LB1, 2);
+    cluster.campaign(LB1, 200);
+    cluster.expire_silent(LB2);
+    cluster.grant(LB1);
+    assert_eq!(
+        cluster.messages(),
+        [
+            "lb1 -> lb2: no renewal from lb1 reached a quorum",
+            "lb2 -> lb1: no renewal from lb2 reached a quorum"
+        ]
+    );
+}
+
+#[test]
+fn node_that_has_missed_a_holder_continues_from_the_history() {
+    let mut cluster = Cluster::with_heir();
+    let frozen = cluster.state.clone();
+    cluster.expire_silent(LB1);
+    let known = cluster.events().remove(0);
+
+    cluster.start(LB1, 2);
+    cluster.campaign(LB1, 200);
+    cluster.expire_silent(LB2);
+    cluster.grant(LB1);
+
+    cluster.pending.clear();
+    cluster.time += TimeDelta::seconds(3);
+    find_changes(&mut cluster.pending, &frozen, &cluster.state, cluster.time);
+    cluster.pending[0].continue_from(&known);
+    let expected = "lb2 -> lb1: no renewal from lb2 reached a quorum; its service is unknown for the \
+                    last 3.0 s";
+    assert_eq!(cluster.messages(), [expected]);
+}
+
+#[test]
+fn time_without_evidence_is_reported_as_unknown() {
+    let mut cluster = Cluster::new();
+    cluster.last_service = Some(LastService {
+        token: cluster.state.holder("web").unwrap().token.0,
+        seen_at: cluster.time,
+        silent_since: cluster.time + TimeDelta::seconds(70),
+        replaced_at: None,
+    });
+
+    cluster.time += TimeDelta::seconds(72);
+    cluster.expire_silent(LB1);
+    let expected = "lb1 -> none: no renewal from lb1 reached a quorum; down for at least 2.0 s, \
+                    and unknown for 1m 10s before that";
+    assert_eq!(cluster.messages(), [expected]);
 }
 
 #[test]
@@ -365,8 +425,8 @@ fn takeover_is_one_move_with_its_cause_and_its_outage() {
     let mut cluster = Cluster::new();
     cluster.last_service = Some(LastService {
         token: cluster.state.holder("web").unwrap().token.0,
-        time: cluster.time,
-        is_observed: true,
+        seen_at: cluster.time,
+        silent_since: cluster.time,
         replaced_at: None,
     });
 

@@ -23,6 +23,8 @@ const MAX_PERIODS_PER_ROW = 60;
 const MIN_RANGE_MS = 10_000;
 /** The number of `.node-N` classes in the style sheet. */
 const NODE_COLOURS = 6;
+/** The holder of a period for which no node has evidence. */
+const UNKNOWN = Symbol("unknown");
 const RANGES = [
   ["", "All transfers"],
   ["300", "5 minutes"],
@@ -61,21 +63,25 @@ export function timeline({ status, query, now }, vips, events, { maxRows } = {})
   for (const event of transfers) {
     for (const name of event.vips) byVip.get(name)?.push(event);
   }
-  const oldest = transfers[0].time - (transfers[0].transfer.outage_ms ?? 0);
+  const oldest = lastEvidence(transfers[0]);
   const end = Math.max(now, transfers.at(-1).time);
   const start = end - (Number(query.range) * 1000 || Math.max(end - oldest, MIN_RANGE_MS));
   const directors = status.nodes.filter((node) => node.role === "director").map((node) => node.name);
   const colourOf = (node) => {
     if (node === null) return "vacant";
+    if (node === UNKNOWN) return "unobserved";
     return directors.includes(node) ? `node-${directors.indexOf(node) % NODE_COLOURS}` : "former";
   };
 
-  const track = ({ director, holder, transfers }) => {
-    const periods = holdingPeriods(holder, transfers, oldest, end).filter((period) => period.end >= start);
-    if (!status.cluster.quorum && periods.at(-1)?.holder) periods.at(-1).isUnconfirmed = true;
+  const labelOf = (node) => (node === UNKNOWN ? "unknown" : (node ?? "no holder"));
+
+  const track = (lease) => {
+    const { director } = lease;
+    const periods = holdingPeriods(lease, oldest, end).filter((period) => period.end >= start);
+    if (director && !status.cluster.quorum && periods.at(-1)?.holder) periods.at(-1).isUnconfirmed = true;
     // One director's withdrawal of an anycast VIP is no outage.
     const withdrawn = { label: `${director} withdrawn`, colour: "withdrawn" };
-    const look = (node) => (director && !node ? withdrawn : { label: node ?? "no holder", colour: colourOf(node) });
+    const look = (node) => (director && !node ? withdrawn : { label: labelOf(node), colour: colourOf(node) });
     const bars = periods.slice(-MAX_PERIODS_PER_ROW).map((period) => bar(period, start, end, look(period.holder)));
     return h("div.track", { key: director ?? "" }, bars);
   };
@@ -84,8 +90,8 @@ export function timeline({ status, query, now }, vips, events, { maxRows } = {})
     return h("div.timeline-row", { key: vip.name, "data-vip": vip.name }, vipLink(vip.name), tracks);
   };
   const ticks = [0, 0.25, 0.5, 0.75, 1].map((fraction) => h("span", formatTime(start + fraction * (end - start))));
-  const legend = [...directors, null].map((node) =>
-    h("li", h("span.swatch", { class: colourOf(node) }), node ?? "no holder"),
+  const legend = [...directors, null, UNKNOWN].map((node) =>
+    h("li", h("span.swatch", { class: colourOf(node) }), labelOf(node)),
   );
   const chart = (page) =>
     h("div.timeline", page.map(row), h("div.timeline-row", h("span"), h("div.axis", ticks)), h("ul.legend", legend));
@@ -95,9 +101,16 @@ export function timeline({ status, query, now }, vips, events, { maxRows } = {})
   return maxRows ? chart(sorted.slice(0, maxRows)) : paged(sorted, query, chart, { size: ROWS_PER_PAGE });
 }
 
-/** Returns the current `holder` and the `transfers` of each lease. Those of an anycast VIP each have a `director`. */
+/**
+ * Returns the current `holder` and the `transfers` of each lease. Those of an anycast VIP each have a `director`.
+ * `lastSeen` is set if the holder is not known to serve now.
+ */
 function leasesOf(vip, transfers) {
-  if (!isAnycast(vip)) return [{ holder: vip.holder, transfers: transfers.filter(({ transfer }) => !transfer.lease) }];
+  if (!isAnycast(vip)) {
+    const lastSeen = vip.last_seen && Date.parse(vip.last_seen);
+    return [{ holder: vip.holder, lastSeen, transfers: transfers.filter(({ transfer }) => !transfer.lease) }];
+  }
+
   const own = transfers.filter(({ transfer }) => transfer.lease);
   return [...new Set([...vip.announced_by, ...own.map((event) => event.subject)])].sort().map((director) => ({
     director,
@@ -110,24 +123,36 @@ function leasesOf(vip, transfers) {
  * Returns `{ holder, start, end, event, key }` for each period, oldest first. `event` is the transfer that explains it.
  * Nothing is known about the time before `oldest`, the first transfer of any VIP in the loaded history.
  */
-function holdingPeriods(holder, transfers, oldest, now) {
+function holdingPeriods({ holder, lastSeen, transfers }, oldest, now) {
   // The events come from several nodes, whose clocks can differ. The sort is stable.
   transfers.sort((a, b) => a.transfer.token - b.transfer.token);
   const periods = [];
-  for (const event of transfers) {
-    const { to, outage_ms: outage } = event.transfer;
+  const endService = (period) => {
     const previous = periods.at(-1);
-    if (outage && previous?.holder !== null) {
-      const start = Math.max(event.time - outage, previous?.start ?? 0);
-      periods.push({ holder: null, start, event, key: `before ${event.sequence}` });
-    }
+    if (previous?.holder !== null) periods.push({ ...period, start: Math.max(period.start, previous?.start ?? 0) });
+  };
+
+  for (const event of transfers) {
+    const { to, outage_ms: outage, unknown_ms: unknown } = event.transfer;
+    if (unknown) endService({ holder: UNKNOWN, start: lastEvidence(event), event, key: `unknown ${event.sequence}` });
+    if (outage) endService({ holder: null, start: event.time - outage, event, key: `before ${event.sequence}` });
     if (to !== null || periods.at(-1)?.holder !== null) {
       periods.push({ holder: to, start: event.time, event, key: event.sequence });
     }
   }
+  if (lastSeen && lastSeen < now) {
+    const event = { message: "This node has had no sign of the holder since then." };
+    endService({ holder: UNKNOWN, start: lastSeen, event, key: "unknown" });
+  }
+
   const initial = transfers.length > 0 ? transfers[0].transfer.from : holder;
   if (initial && !(periods[0]?.start <= oldest)) periods.unshift({ holder: initial, start: oldest });
   return periods.map((period, index) => ({ ...period, end: Math.max(period.start, periods[index + 1]?.start ?? now) }));
+}
+
+/** The time at which the previous holder of a transfer was last known to serve. */
+function lastEvidence({ time, transfer }) {
+  return time - (transfer.outage_ms ?? 0) - (transfer.unknown_ms ?? 0);
 }
 
 function bar(period, start, end, { label, colour }) {
