@@ -4,7 +4,7 @@
 use super::service::two_server_service;
 use crate::harness::TestCase;
 use crate::testbed::{DIRECTORS, LB1, LB2, LB3, Testbed, base_config, ensure_contains, network};
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use hamesh_lab::cluster::WITNESS;
 use hamesh_lab::frame::FrameFilter;
 use hamesh_lab::variant::VrrpVariant;
@@ -14,6 +14,8 @@ use socket2::{Domain, Socket, Type};
 use std::fs;
 use std::net::SocketAddr;
 use std::path::Path;
+use std::thread;
+use std::time::Duration;
 
 const NODES: [usize; 4] = [LB1, LB2, LB3, WITNESS];
 
@@ -43,6 +45,11 @@ pub fn cases() -> Vec<TestCase> {
         case(
             "crash_of_all_nodes_is_in_the_history_of_the_vip",
             crash_of_all_nodes,
+        )
+        .full(),
+        case(
+            "power_cut_of_all_nodes_is_not_shown_as_service",
+            power_cut_of_all_nodes,
         )
         .full(),
         case("operator_actions_have_their_cause", operator_actions).full(),
@@ -151,6 +158,18 @@ fn tracker_faults(dir: &Path) -> Result<()> {
             &format!("FAULT: {REASON}"),
         ],
     )?;
+
+    // Neither penalty moves the VIP.
+    let wait_status = |phrases: &[&str]| {
+        wait_for("the status", || {
+            ensure_contains(&bed.cluster.status_text(LB1, &[])?, phrases)
+        })
+    };
+    fs::write(bed.host(LB3).dir().join("penalty"), "-1\n")?;
+    wait_status(&["lb2        lb3       doubtful"])?;
+    fs::write(bed.host(LB3).dir().join("penalty"), "0\n")?;
+    fs::write(bed.host(LB2).dir().join("penalty"), "-1\n")?;
+    wait_status(&["lb2 holds web, but may not serve its clients"])?;
 
     fs::write(bed.host(LB2).dir().join("penalty"), "-60\n")?;
     expect_event(
@@ -303,7 +322,10 @@ fn crash_of_all_nodes(dir: &Path) -> Result<()> {
     expect_event(
         &bed,
         LB1,
-        &["web lb1 -> none: lb1 restarted and cannot renew its lease"],
+        &[
+            "web lb1 -> none: lb1 restarted and cannot renew its lease",
+            "its service is unknown for the last",
+        ],
     )?;
     for node in [LB2, LB3, WITNESS] {
         bed.cluster.start(node, &[])?;
@@ -321,6 +343,35 @@ fn crash_of_all_nodes(dir: &Path) -> Result<()> {
         let has_ended = since_outage.is_some_and(|text| !holders(text).is_empty());
         ensure!(has_ended, "the events are:\n{events}");
         Ok(())
+    })
+}
+
+fn power_cut_of_all_nodes(dir: &Path) -> Result<()> {
+    const POWER_CUT: Duration = Duration::from_secs(12);
+
+    let mut bed = Testbed::form(network(dir)?, &config())?;
+    expect_holders(&bed, &NODES, &["lb1"])?;
+    for node in NODES {
+        bed.cluster.kill(node)?;
+    }
+    for node in DIRECTORS {
+        bed.remove_runtime_dir(node)?;
+    }
+    thread::sleep(POWER_CUT);
+    for node in NODES {
+        bed.cluster.start(node, &[])?;
+    }
+
+    wait_for("an event that covers the power cut", || {
+        let events = bed.cluster.command(LB2, &["events", "--json"])?;
+        for line in events.lines() {
+            let event: serde_json::Value = serde_json::from_str(line)?;
+            let unknown_ms = event["transfer"]["unknown_ms"].as_u64().unwrap_or(0);
+            if Duration::from_millis(unknown_ms) >= POWER_CUT {
+                return Ok(());
+            }
+        }
+        bail!("the events are:\n{}", vip_events(&bed, LB2)?)
     })
 }
 

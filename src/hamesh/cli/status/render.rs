@@ -13,7 +13,7 @@ use hamesh_node::admin::status::report::{
     Status, VipStatus,
 };
 use hamesh_node::checks::bfd::SessionStatus;
-use hamesh_node::cluster::history::Problem;
+use hamesh_node::cluster::history::{Problem, summarize_names};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,6 +27,8 @@ const MAX_STANDBYS: usize = 2;
 const MAX_ANNOUNCERS: usize = 4;
 /// The number of single points of failure that are named for a VIP.
 const MAX_SINGLE_POINTS: usize = 3;
+/// The number of lines about holders below the headline. The list of problems has all.
+const MAX_IMPAIRED_HOLDERS: usize = 3;
 
 /// How much of the status to show.
 #[derive(Clone, Copy, Debug, Default)]
@@ -44,7 +46,7 @@ pub fn render(status: &Status, detail: Detail) -> String {
     vips.sort_by_key(|vip| (Reverse(vip.health), vip.single_points_of_failure.is_empty()));
     vips.truncate(limit);
 
-    let mut sections = vec![headline(status)];
+    let mut sections = vec![headline(status) + &impaired_holder_lines(status)];
     if !vips.is_empty() {
         sections.push(vip_table(&vips, detail) + &vip_totals(&status.vips, limit));
     }
@@ -117,6 +119,35 @@ fn headline(status: &Status) -> String {
 
     parts.push(format!("seen from {node}"));
     parts.join("   ")
+}
+
+/// The lines below the headline for the holders that may not serve their clients, such as one with
+/// a failing weighted tracker.
+fn impaired_holder_lines(status: &Status) -> String {
+    let mut lines = Vec::new();
+    for problem in status.problems.iter().filter(|it| it.lowers_priority()) {
+        let Some(node) = &problem.node else {
+            continue;
+        };
+
+        let held = status
+            .vips
+            .iter()
+            .filter(|vip| vip.holders().contains(node));
+        let names = held.map(|vip| vip.name.clone());
+        let names: Vec<_> = names.filter(|name| problem.concerns(name)).collect();
+        if !names.is_empty() {
+            let names = summarize_names(&names);
+            let line = format!(
+                "{node} holds {names}, but may not serve its clients: {}",
+                problem.message
+            );
+            lines.push(format!("\n{}", paint(WARNING, line)));
+        }
+    }
+
+    lines.truncate(MAX_IMPAIRED_HOLDERS);
+    lines.concat()
 }
 
 /// Returns the line that stands for the items beyond `limit`.
@@ -438,12 +469,13 @@ fn standby_cell(vip: &VipStatus, standbys: &[String]) -> String {
 
 /// The NEXT FAILURE cell.
 fn next_failure_cell(vip: &VipStatus) -> String {
-    if vip.survives_next_failure.is_none() {
+    let Some(survives) = vip.survives_next_failure else {
         return "-".to_owned();
-    }
+    };
 
     match &vip.single_points_of_failure[..] {
-        [] => "survived".to_owned(),
+        [] if survives => "survived".to_owned(),
+        [] => "doubtful".to_owned(),
         [node] => format!("outage if {node} fails"),
         nodes if nodes.len() > MAX_SINGLE_POINTS => {
             format!("outage if any of {} nodes fails", nodes.len())
@@ -561,6 +593,26 @@ mod tests {
 
         status.vips[0].served = Some(false);
         assert!(headline(&status).contains("web is DOWN"));
+    }
+
+    #[test]
+    fn holder_with_a_failing_tracker_is_named_below_the_headline() {
+        let second_line = |node: &str| {
+            let mut status: Status = healthy_trio();
+            let problem = serde_json::json!({
+                "code": Problem::TRACKER_DOWN, "severity": "warning", "node": node,
+                "vips": ["web"], "fault": false, "message": "script haproxy is down",
+            });
+            status.problems = vec![serde_json::from_value(problem).unwrap()];
+            status.vips[0].survives_next_failure = Some(false);
+
+            let text = render(&status, Detail::default());
+            assert!(text.contains("doubtful"), "{text}");
+            text.lines().nth(1).unwrap().to_owned()
+        };
+
+        assert!(second_line("lb2").contains("lb2 holds web, but may not serve its clients"));
+        assert_eq!(second_line("lb1"), "");
     }
 
     #[test]

@@ -390,6 +390,15 @@ impl StatusCollector {
     }
 }
 
+/// The effect of the next failure on a VIP.
+enum Outlook {
+    Survived,
+    /// The VIP may stay up, but hamesh has reason to doubt that clients would be served.
+    Doubtful,
+    /// The failure of one of these nodes takes it down.
+    DependsOn(BTreeSet<NodeId>),
+}
+
 /// Builds the entries of the cluster, the nodes and the VIPs.
 struct StatusBuilder<'a> {
     collector: &'a StatusCollector,
@@ -607,13 +616,7 @@ impl<'a> StatusBuilder<'a> {
         let has_outlook = snapshot.quorum_obstacle().is_none()
             && !holder_ids.is_empty()
             && health != Health::Critical;
-        let single_points = if has_outlook {
-            let successors = self.standings.prompt_successors(name, &standbys);
-            self.redundancy
-                .single_points_of_failure(&holder_ids, &successors)
-        } else {
-            BTreeSet::new()
-        };
+        let outlook = has_outlook.then(|| self.outlook(name, &holder_ids, &standbys));
 
         VipStatus {
             name: name.to_owned(),
@@ -652,13 +655,33 @@ impl<'a> StatusBuilder<'a> {
             health,
             standbys: snapshot.node_names(&standbys),
             heir: heir.map(|heir| state.session_owner(heir.sid)),
-            survives_next_failure: has_outlook.then_some(single_points.is_empty()),
-            single_points_of_failure: snapshot.node_names(&single_points),
+            survives_next_failure: outlook.as_ref().map(|it| matches!(it, Outlook::Survived)),
+            single_points_of_failure: match &outlook {
+                Some(Outlook::DependsOn(nodes)) => snapshot.node_names(nodes),
+                Some(Outlook::Survived | Outlook::Doubtful) | None => Vec::new(),
+            },
             faults: self.faults(name),
             since: groups
                 .iter()
                 .filter_map(|group| self.last_change(group, state.holder(group)))
                 .max(),
+        }
+    }
+
+    fn outlook(&self, vip: &str, holders: &[NodeId], standbys: &[NodeId]) -> Outlook {
+        let successors = self.standings.prompt_successors(vip, standbys);
+        let single_points = self
+            .redundancy
+            .single_points_of_failure(holders, &successors);
+
+        if self.snapshot.is_first_migrated() && self.snapshot.mode_of(vip) == VipMode::Vrrp {
+            Outlook::Doubtful
+        } else if !single_points.is_empty() {
+            Outlook::DependsOn(single_points)
+        } else if self.standings.is_doubtful(vip, holders, &successors) {
+            Outlook::Doubtful
+        } else {
+            Outlook::Survived
         }
     }
 

@@ -228,14 +228,16 @@ impl Explainer<'_> {
     fn node(&self, member: &RankedMember<'_>) -> NodeExplanation {
         let (standing, mut reason) = if matches!(member.standing, Standing::Holder) {
             (NodeStanding::Holder, self.holder_reason(member).to_owned())
-        } else if member.is_standby() {
+        } else if matches!(member.standing, Standing::Standby) {
             (NodeStanding::Standby, self.standby_reason(member))
+        } else if member.is_standby() {
+            (NodeStanding::Standby, member.standing.to_string())
         } else {
             (NodeStanding::Ineligible, member.standing.to_string())
         };
 
         for problem in self.problems {
-            if problem.node.as_deref() == Some(member.name) && lowers_priority(problem) {
+            if problem.node.as_deref() == Some(member.name) && problem.lowers_priority() {
                 reason.push_str("; ");
                 reason.push_str(&problem.message);
             }
@@ -305,15 +307,6 @@ impl Explainer<'_> {
     fn is_pinned(&self, member: &RankedMember<'_>) -> bool {
         self.vip.pinned.as_deref() == Some(member.name)
     }
-}
-
-fn lowers_priority(problem: &Problem) -> bool {
-    let codes = [
-        Problem::TRACKER_DOWN,
-        Problem::PATH_DEGRADED,
-        Problem::RESOURCE_FAILED,
-    ];
-    !problem.fault && codes.contains(&&*problem.code)
 }
 
 #[cfg(test)]

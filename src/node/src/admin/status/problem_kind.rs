@@ -163,6 +163,8 @@ pub enum ProblemKind {
     HolderCannotRenew(String),
     #[error("no standby can take over")]
     NoStandby,
+    #[error("only keepalived on another host could take over, and hamesh cannot test that")]
+    UnknownStandby,
     #[error("no director announces it")]
     NotAnnounced,
     #[error("only one director announces it")]
@@ -174,7 +176,7 @@ pub enum ProblemKind {
         address: IpAddr,
     },
     #[error(
-        "cannot take over: it has {}, and the holder has {}",
+        "takes over only after a failure: it has {}, and the holder has {}",
         format_definition(candidate),
         format_definition(holder)
     )]
@@ -564,7 +566,9 @@ impl ProblemKind {
             | Self::FailoverAwaitsDisks { .. }
             | Self::HolderCannotRenew(_)
             | Self::NotAnnounced => (NO_HOLDER, Critical),
-            Self::NoStandby | Self::SingleAnnouncer => ("no_standby", Warning),
+            Self::NoStandby | Self::UnknownStandby | Self::SingleAnnouncer => {
+                ("no_standby", Warning)
+            }
             Self::Drained(_) | Self::OutOfService => ("out_of_service", Info),
             Self::Tracker(_) => (Problem::TRACKER_DOWN, Warning),
             Self::OtherRole(_) => (OTHER_ROLE, Info),
@@ -704,16 +708,18 @@ impl ProblemKind {
             Self::NoHolder | Self::NoStandby | Self::NotAnnounced | Self::SingleAnnouncer => {
                 &format!("`hamesh explain {vip}` gives the reason for each node")
             }
+            Self::UnknownStandby => "Migrate that host with `hamesh token` and `hamesh migrate`",
             Self::NameMismatch { .. } => "Use the same name on all nodes",
             Self::ConfigDrift { setting, .. } if setting == "lease.ttl" => {
                 "With unequal leases, both directors of a pair can serve a VIP. Set the same \
                  [lease] on each node, in cluster.toml or else in hamesh.toml, and restart hamesh \
                  there"
             }
-            Self::ConfigDrift { .. } | Self::FileDrift { .. } | Self::DefinitionMismatch { .. } => {
-                "Run `hamesh config apply` with the intended file, or make the configurations \
-                 equal and reload"
+            // `hamesh config apply` does not work with a keepalived.conf.
+            Self::ConfigDrift { .. } | Self::DefinitionMismatch { .. } => {
+                "Make the files equal, and run `hamesh reload` where you have changed one"
             }
+            Self::FileDrift { .. } => "Run `hamesh config apply` with the intended file",
             Self::RevisionPending(_) => "See `hamesh config history`",
             Self::ChangeLost(change) => &change.advice,
             Self::UpgradeNotFinalized { .. } => {

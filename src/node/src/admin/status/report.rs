@@ -308,10 +308,11 @@ pub struct VipStatus {
     pub standbys: Vec<String>,
     /// The director that takes over after a crash of the holder, even while no disk works.
     pub heir: Option<String>,
-    /// Whether it would survive the failure of any one node. Null if no member serves it, if it is
-    /// critical already, or if the local node cannot determine that.
+    /// Whether its clients would be served after the failure of any one node. Null if no member
+    /// serves it, if it is critical already, or if the local node cannot determine that.
     pub survives_next_failure: Option<bool>,
-    /// The nodes whose failure would take it down. Empty unless `survives_next_failure` is false.
+    /// The nodes whose failure would take it down. Empty unless `survives_next_failure` is false,
+    /// and also if survival is only doubtful, as with a failing weighted tracker on the standby.
     #[serde(default)]
     pub single_points_of_failure: Vec<String>,
     /// The reachable nodes on which it is in FAULT.

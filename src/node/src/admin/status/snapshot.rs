@@ -247,6 +247,14 @@ impl Snapshot {
         }
     }
 
+    /// Whether this node is the only director, and has replaced a keepalived. The other hosts then
+    /// normally still run keepalived, which sends nothing as BACKUP.
+    pub(super) fn is_first_migrated(&self) -> bool {
+        let members = self.state.members.values();
+        let directors = members.filter(|member| member.role == Role::Director);
+        self.config.uses_keepalived_conf && directors.count() == 1
+    }
+
     /// The voters that cannot help to complete a failover.
     pub(super) fn unusable_voters(&self) -> BTreeSet<NodeId> {
         let is_usable = |voter: &NodeId| {

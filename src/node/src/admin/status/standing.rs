@@ -41,8 +41,11 @@ pub(super) enum Standing<'a> {
     NotCandidate,
     #[error("its configuration lacks this VIP, or gives it no priority")]
     NotConfigured,
-    #[error("its VRID or addresses differ from the holder's")]
-    DefinitionMismatch,
+    #[error("takes over only after a failure, because its VRID or addresses differ")]
+    DefinitionMismatch {
+        /// Whether it has all addresses of the holder, and so is a standby.
+        is_complete: bool,
+    },
     #[error("{0}")]
     Refused(CommandError),
 }
@@ -60,7 +63,10 @@ pub(super) struct RankedMember<'a> {
 
 impl RankedMember<'_> {
     pub(super) fn is_standby(&self) -> bool {
-        matches!(self.standing, Standing::Standby)
+        matches!(
+            self.standing,
+            Standing::Standby | Standing::DefinitionMismatch { is_complete: true }
+        )
     }
 
     pub(super) fn priority(&self) -> Option<u8> {
@@ -75,6 +81,8 @@ pub(super) struct Standings<'a> {
     faults: BTreeMap<(&'a str, &'a str), &'a str>,
     /// Why a node cannot renew leases, by its name.
     blocked: BTreeMap<&'a str, &'a str>,
+    /// The VIPs and node names with a problem that only lowers the priority.
+    impaired: BTreeSet<(&'a str, &'a str)>,
     /// The voters whose disks delay every commit.
     stalling_voters: BTreeSet<NodeId>,
 }
@@ -91,6 +99,12 @@ impl<'a> Standings<'a> {
             }
         }
 
+        let mut impaired = BTreeSet::new();
+        for problem in problems.iter().filter(|problem| problem.lowers_priority()) {
+            let node = problem.node.as_deref().unwrap_or_default();
+            impaired.extend(problem.vips.iter().map(|vip| (&**vip, node)));
+        }
+
         let blocked = problems
             .iter()
             .filter(|problem| problem.prevents_renewal())
@@ -101,6 +115,7 @@ impl<'a> Standings<'a> {
             snapshot,
             faults,
             blocked,
+            impaired,
             stalling_voters: find_stalling_voters(snapshot, problems),
         }
     }
@@ -151,6 +166,17 @@ impl<'a> Standings<'a> {
             successors.retain(|node| Some(*node) == heir);
         }
         successors
+    }
+
+    /// Whether a node that would serve `vip` after one failure may not serve its clients, as with a
+    /// failing tracker that has a weight. `successors` are in the order of their rank.
+    pub(super) fn is_doubtful(&self, vip: &str, holders: &[NodeId], successors: &[NodeId]) -> bool {
+        let heir = self.heir_node(vip).filter(|heir| successors.contains(heir));
+        let mut nodes = holders.iter().chain(&heir).chain(successors.first());
+        nodes.any(|node| {
+            let name = self.snapshot.state.node_name(*node);
+            self.impaired.contains(&(vip, &*name))
+        })
     }
 
     fn heir_node(&self, vip: &str) -> Option<NodeId> {
@@ -283,17 +309,21 @@ impl<'a> Standings<'a> {
             };
         };
 
-        if let Some(candidate) = self.candidate(group, id)
-            && let Some(group) = state.groups.get(group)
-            && !group.may_move_to(candidate)
-        {
-            return Standing::DefinitionMismatch;
+        if let Some(reason) = snapshot.ineligible_reason(group, sid) {
+            return Standing::Refused(reason);
         }
 
-        match snapshot.ineligible_reason(group, sid) {
-            Some(reason) => Standing::Refused(reason),
-            None => Standing::Standby,
+        if let Some(candidate) = self.candidate(group, id)
+            && let Some(group) = state.groups.get(group)
+            && let Some(holder) = &group.holder
+            && !group.may_move_to(candidate)
+        {
+            let mut held = holder.definition.addresses.iter();
+            let is_complete = held.all(|address| candidate.definition.addresses.contains(address));
+            return Standing::DefinitionMismatch { is_complete };
         }
+
+        Standing::Standby
     }
 
     /// The first condition that keeps the member `id` from holding `vip`, whether or not it is a
@@ -350,8 +380,11 @@ fn find_stalling_voters(snapshot: &Snapshot, problems: &[Problem]) -> BTreeSet<N
 mod tests {
     use super::*;
     use crate::admin::status::fixtures::{LB1, LB2, LB3, TestCluster, VIP, slow_disks};
+    use crate::admin::status::problem_kind::{ProblemKind, ProblemSet};
+    use crate::checks::track::{TrackState, TrackStatus};
     use hamesh_fencing::placement::LanReachability;
     use hamesh_state::command::{Command, Declaration, HeirChoice};
+    use std::net::IpAddr;
 
     /// The members in the order of their rank, each with its standing and its reason.
     fn ranking(cluster: &TestCluster) -> Vec<(NodeId, String, Option<Reason>)> {
@@ -383,25 +416,66 @@ mod tests {
     }
 
     #[test]
-    fn director_with_other_addresses_can_take_over_only_from_a_yielding_holder() {
+    fn director_with_other_addresses_is_a_standby_only_if_it_has_those_of_the_holder() {
         let mut cluster = TestCluster::with_holder(LB2);
-        let mut definition = cluster.snapshot().config.instances[VIP].definition();
-        definition.addresses.push([203, 0, 113, 11].into());
-        cluster.apply(&Command::DeclareCandidacy {
-            sid: cluster.session(LB3),
-            declarations: vec![Declaration {
-                group: VIP.to_owned(),
-                definition,
-                priority: 50,
-                preempt: false,
-            }],
-        });
+        let mut is_standby_with = |change: fn(&mut Vec<IpAddr>)| {
+            let mut definition = cluster.snapshot().config.instances[VIP].definition();
+            change(&mut definition.addresses);
+            cluster.apply(&Command::DeclareCandidacy {
+                sid: cluster.session(LB3),
+                declarations: vec![Declaration {
+                    group: VIP.to_owned(),
+                    definition,
+                    priority: 50,
+                    preempt: false,
+                }],
+            });
 
-        let mismatch = Standing::DefinitionMismatch.to_string();
-        assert_eq!(ranking(&cluster)[2].1, mismatch);
+            let snapshot = cluster.snapshot();
+            Standings::new(&snapshot, &[]).rank(VIP)[2].is_standby()
+        };
+        assert!(is_standby_with(
+            |addresses| addresses.push([203, 0, 113, 11].into())
+        ));
+        assert!(!is_standby_with(
+            |addresses| addresses[0] = [203, 0, 113, 11].into()
+        ));
+        assert!(
+            ranking(&cluster)[2]
+                .1
+                .starts_with("takes over only after a failure")
+        );
 
         cluster.declare_candidacy(LB2, 0);
         assert_eq!(ranking(&cluster)[2].1, "can take over");
+    }
+
+    #[test]
+    fn failing_weighted_tracker_casts_doubt_only_on_a_node_that_would_serve() {
+        let snapshot = TestCluster::with_holder(LB2).snapshot();
+        let is_doubtful = |node| {
+            let tracker = ProblemKind::Tracker(TrackStatus {
+                object: "script haproxy".to_owned(),
+                state: TrackState::Down,
+                priority_delta: 0,
+                fault: false,
+                failing: true,
+                reason: None,
+            });
+            let mut problems = ProblemSet::default();
+            problems.add_for([VIP.to_owned()], tracker);
+            let problems: Vec<_> = problems.problems(Some(node)).collect();
+
+            let standings = Standings::new(&snapshot, &problems);
+            assert!(
+                standings.rank(VIP)[1..]
+                    .iter()
+                    .all(RankedMember::is_standby)
+            );
+            standings.is_doubtful(VIP, &[LB2], &[LB1, LB3])
+        };
+
+        assert_eq!(["lb1", "lb2", "lb3"].map(is_doubtful), [true, true, false]);
     }
 
     #[test]

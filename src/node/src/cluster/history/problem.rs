@@ -69,6 +69,17 @@ impl Problem {
         self.code == Self::LEASE_PORT_BLOCKED && self.peers.is_empty()
     }
 
+    /// Whether `node` can hold `vips`, but has a lower priority because it may not serve their
+    /// clients.
+    pub fn lowers_priority(&self) -> bool {
+        let codes = [
+            Self::TRACKER_DOWN,
+            Self::PATH_DEGRADED,
+            Self::RESOURCE_FAILED,
+        ];
+        !self.fault && codes.contains(&&*self.code)
+    }
+
     /// The message, preceded by the node and the VIPs.
     pub fn description(&self) -> String {
         let mut text = String::new();

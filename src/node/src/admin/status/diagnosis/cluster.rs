@@ -103,7 +103,7 @@ pub(super) fn check_voters(snapshot: &Snapshot, problems: &mut ProblemSet) {
     }
 
     if snapshot.voters.len() < MIN_REDUNDANT_VOTERS {
-        if snapshot.guarantee() == Guarantee::Quorum {
+        if snapshot.guarantee() == Guarantee::Quorum && !snapshot.is_first_migrated() {
             let state = &snapshot.state;
             problems.add(ProblemKind::TooFewVoters {
                 members: state.members.len(),
@@ -198,7 +198,7 @@ fn is_explained_by_nodes(ranking: &[RankedMember<'_>]) -> bool {
             | Standing::Lagging
             | Standing::Drained
             | Standing::Fault(_)
-            | Standing::DefinitionMismatch => has_problem = true,
+            | Standing::DefinitionMismatch { .. } => has_problem = true,
             Standing::Standby
             | Standing::Unknown
             | Standing::NoQuorum
@@ -270,6 +270,7 @@ fn find_holder_problem(
     if holders.len() <= 1 && !ranking.iter().any(|member| member.is_standby()) {
         return Some(match mode {
             VipMode::Anycast => ProblemKind::SingleAnnouncer,
+            VipMode::Vrrp if snapshot.is_first_migrated() => ProblemKind::UnknownStandby,
             VipMode::Vrrp | VipMode::Routed => ProblemKind::NoStandby,
         });
     }
@@ -284,7 +285,7 @@ fn find_standby_problem(
     member: &RankedMember<'_>,
     grant: &Grant,
 ) -> Option<ProblemKind> {
-    if matches!(member.standing, Standing::DefinitionMismatch)
+    if matches!(member.standing, Standing::DefinitionMismatch { .. })
         && let Some(candidate) = member.candidate
     {
         return Some(ProblemKind::DefinitionMismatch {

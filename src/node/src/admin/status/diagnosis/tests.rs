@@ -7,10 +7,12 @@ use crate::admin::status::fixtures::{LB1, LB2, LB3, TestCluster, VIP, failure, s
 use crate::admin::status::problem_kind::{ProblemKind, ProblemSet};
 use crate::admin::status::snapshot::Snapshot;
 use crate::admin::status::standing::Standings;
-use crate::cluster::history::Problem;
+use crate::cluster::history::{Problem, Severity};
 use hamesh_fencing::tie_breaker;
 use hamesh_mesh::transport::FailureCause;
-use hamesh_state::command::{Command, GroupDefinition};
+use hamesh_state::command::{Command, GroupDefinition, Role};
+use std::sync::Arc;
+use std::time::Duration;
 
 /// Runs the checks that need only a snapshot. Returns the problems ordered by code.
 fn diagnose(snapshot: &Snapshot) -> Vec<Problem> {
@@ -108,7 +110,7 @@ fn node_that_is_alone_at_a_new_address_is_advised_to_connect() {
     cluster.disconnect(LB2);
     cluster.disconnect(LB3);
     let mut snapshot = cluster.snapshot();
-    std::sync::Arc::make_mut(&mut snapshot.config).node.address = ([127, 0, 0, 31], 7112).into();
+    Arc::make_mut(&mut snapshot.config).node.address = ([127, 0, 0, 31], 7112).into();
 
     let causes = listed_causes(&snapshot, Vec::new()).concat();
     assert!(causes.contains("`hamesh node connect"), "{causes}");
@@ -120,9 +122,7 @@ fn silent_tie_breaker_is_no_reason_to_recover_at_a_new_address() {
     let mut cluster = TestCluster::tie_breaker_pair();
     cluster.disconnect(LB2);
     let mut snapshot = cluster.snapshot();
-    std::sync::Arc::get_mut(&mut snapshot.failover)
-        .unwrap()
-        .tie_breaker = Some(tie_breaker::Status {
+    Arc::get_mut(&mut snapshot.failover).unwrap().tie_breaker = Some(tie_breaker::Status {
         stage: tie_breaker::Stage::Waiting,
         is_answering: false,
         is_peer_active: false,
@@ -136,7 +136,7 @@ fn silent_tie_breaker_is_no_reason_to_recover_at_a_new_address() {
     };
     assert_eq!(count_problems(&snapshot), 2);
 
-    std::sync::Arc::make_mut(&mut snapshot.config).node.address = ([127, 0, 0, 31], 7112).into();
+    Arc::make_mut(&mut snapshot.config).node.address = ([127, 0, 0, 31], 7112).into();
     assert_eq!(count_problems(&snapshot), 1, "only the silence is reported");
 }
 
@@ -468,4 +468,37 @@ fn outage_stays_listed_beside_its_causes() {
 
     let causes = listed_causes(&cluster.snapshot(), Vec::new());
     assert!(causes[0].contains("no holder"), "{causes:?}");
+}
+
+#[test]
+fn tokens_ahead_is_a_warning_only_if_the_clocks_differ() {
+    let snapshot = TestCluster::with_holder(LB2).snapshot();
+    let severity = |nodes: &[&str]| {
+        let mut report = ProblemSet::default();
+        report.add(ProblemKind::TokensAhead(Duration::ZERO));
+        let reports = nodes.iter().flat_map(|node| report.problems(Some(node)));
+
+        let mut problems = reports.collect();
+        arrange(&snapshot, "lb1", &mut problems);
+        problems[0].severity
+    };
+
+    assert_eq!(severity(&["lb1", "lb2", "lb3"]), Severity::Info);
+    assert_eq!(severity(&["lb1", "lb3"]), Severity::Warning);
+}
+
+#[test]
+fn first_migrated_director_does_not_rule_out_keepalived() {
+    let mut snapshot = TestCluster::with_holder(LB1).snapshot();
+    Arc::make_mut(&mut snapshot.config).uses_keepalived_conf = true;
+    snapshot.voters = [LB1].into();
+    for (node, member) in &mut Arc::make_mut(&mut snapshot.state).members {
+        if *node != LB1 {
+            member.role = Role::Witness;
+        }
+    }
+
+    let problems = diagnose(&snapshot);
+    assert_eq!(codes(&problems), ["no_standby"]);
+    assert!(problems[0].message.starts_with("only keepalived"));
 }

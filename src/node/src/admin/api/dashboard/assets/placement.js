@@ -9,7 +9,7 @@ export function holders(vip) {
   return vip.holder ? [vip.holder] : vip.announced_by;
 }
 
-/** Whether the failure of one node can take `vip` down, by leaving it without a standby or without a quorum. */
+/** Whether the failure of one node can take `vip` down, by leaving it without a working standby or a quorum. */
 export function isExposed(vip) {
   return vip.survives_next_failure === false;
 }

@@ -160,7 +160,8 @@ function nextFailure(vip) {
   if (vip.survives_next_failure === null) return "–";
   if (!isExposed(vip)) return h("span.finding.ok", icon("ok"), "Survived");
 
-  const text = `Outage if ${formatAlternatives(vip.single_points_of_failure)} fails`;
+  const nodes = vip.single_points_of_failure;
+  const text = nodes.length > 0 ? `Outage if ${formatAlternatives(nodes)} fails` : "Doubtful";
   return h("span.finding.warning", icon("warning"), text);
 }
 
