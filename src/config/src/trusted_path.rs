@@ -42,10 +42,10 @@ pub(crate) enum PathError {
          and writable only by root, or use another path"
     )]
     Untrusted(PathBuf),
-    /// This link leads to something that its owner does not own.
+    /// A user controls this link, and does not own its target.
     #[error(
-        "root does not follow the link {0}, because it belongs to another user than its target; \
-         use the target's path, or give the link to root with `chown -h`"
+        "root does not follow the link {0}, because a user who does not own its target can change \
+         it; use the target's path"
     )]
     ForeignLink(PathBuf),
     /// This file has several names, and another user could have added this one.
@@ -131,7 +131,9 @@ pub fn open(resolved: &Path, flags: OFlags) -> io::Result<File> {
     if metadata.nlink() > 1 && !metadata.is_dir() && Uid::effective().is_root() {
         let directory = parent.metadata()?;
         let is_own_file = directory.uid() != 0 && directory.uid() == metadata.uid();
-        if !is_own_file && Adversary::AnyUser.may_write(parent, &directory) {
+        // The group's bits cover an ACL. A mount that is read-only here may be writable elsewhere.
+        let is_shared = directory.mode() & (libc::S_IWGRP | libc::S_IWOTH) != 0;
+        if !is_own_file && (directory.uid() != 0 || is_shared) {
             return Err(PathError::HardLink(resolved.to_owned()).into());
         }
     }
@@ -289,18 +291,21 @@ impl Adversary {
 /// Fails if root would lend its rights to another user by following `link` to `target`. This is
 /// the rule of Apache's `SymLinksIfOwnerMatch`.
 fn check_link_owner(link: &Path, metadata: &Metadata, target: &Path) -> Result<(), PathError> {
-    // Only root can have put a link into a directory that no other user can write.
-    let is_foreign = Uid::effective().is_root()
-        && metadata.uid() != 0
-        && Adversary::AnyUser
-            .check_irreplaceable(link, metadata)
-            .is_err();
-    if !is_foreign {
+    if !Uid::effective().is_root() {
+        return Ok(());
+    }
+
+    // The owner of a directory can rename even root's links in it.
+    let user = match metadata.uid() {
+        0 => link.parent().unwrap_or(link).metadata()?.uid(),
+        owner => owner,
+    };
+    if user == 0 {
         return Ok(());
     }
 
     // Through its own entries in /proc, a user can name any file.
-    if target.starts_with(PROC) || target.symlink_metadata()?.uid() != metadata.uid() {
+    if target.starts_with(PROC) || target.symlink_metadata()?.uid() != user {
         return Err(PathError::ForeignLink(link.to_owned()));
     }
     Ok(())
@@ -434,7 +439,10 @@ mod tests {
         host.link("data/symbolic", "../secret");
         open_new("data/symbolic").unwrap_err();
 
-        for name in ["tmp/hard", "app/hard"] {
+        // An ACL appears as the group's permission.
+        fs::create_dir(host.path("acl")).unwrap();
+        host.set_mode("acl", 0o775);
+        for name in ["tmp/hard", "app/hard", "acl/hard"] {
             fs::hard_link(host.path("secret"), host.path(name)).unwrap();
             host.assert_blames(open_new(name), name);
         }
@@ -468,8 +476,12 @@ mod tests {
         let state = resolve(&host.path("app/current/state")).unwrap();
         assert_eq!(state, host.path("app/release/state"));
 
-        host.plant("deployed", "secret");
-        resolve(&host.path("deployed")).unwrap();
+        // An ACL may have let the user create the first link. The user can rename the second.
+        host.plant("by-acl", "secret");
+        host.link("app/renamed", "../secret");
+        for name in ["by-acl", "app/renamed"] {
+            host.assert_blames(resolve(&host.path(name)), name);
+        }
     }
 
     #[test]
