@@ -6,6 +6,7 @@ use crate::setup::systemd::KEEPALIVED;
 use hamesh_config::Config;
 use hamesh_gate::Gate;
 use hamesh_kernel::address::find_unassigned;
+use hamesh_kernel::files::read_limited;
 use hamesh_node::admin::status::host_check;
 use hamesh_node::admin::status::problem_kind::{ASSIGN_ADDRESS, DISK_FAILED, DISK_SLOW, MAKE_ROOM};
 use hamesh_node::admin::status::report::Status;
@@ -278,7 +279,7 @@ fn find_competition(config: &Config, running: &[Keepalived]) -> Vec<Finding> {
 
 /// Lists the `vips` that a keepalived.conf mentions, if it is readable and mentions any.
 fn shared_vips(file: &Path, vips: &BTreeSet<IpAddr>) -> Option<String> {
-    let text = fs::read_to_string(file).ok()?;
+    let text = read_limited(file).ok()?;
     let shared = host_check::mentioned_vips(&text, vips);
 
     if shared.is_empty() {

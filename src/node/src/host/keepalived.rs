@@ -285,7 +285,8 @@ fn read_keepalived_process(directory: &Path) -> Option<Process> {
     let capabilities = u64::from_str_radix(field("CapEff:")?, 16).ok()?;
     let is_privileged = CapabilitySet::from_bits_retain(capabilities)
         .contains(CapabilitySet::NET_ADMIN)
-        && is_in_this_user_namespace(directory);
+        && is_in_this_user_namespace(directory)
+        && !is_set_user_id(field("Uid:")?);
     if !is_privileged || runs_other_program(directory) {
         return None;
     }
@@ -304,7 +305,14 @@ fn is_in_this_user_namespace(process: &Path) -> bool {
     fs::read(process.join("uid_map")).ok() == fs::read("/proc/self/uid_map").ok()
 }
 
-/// Any user can start a set-user-ID program, such as `su`, under another name. Only root can find
+/// Any user can start a program such as `su` under another name. `ids` starts with the real and the
+/// effective user ID.
+fn is_set_user_id(ids: &str) -> bool {
+    let mut ids = ids.split_whitespace();
+    ids.next() != ids.next()
+}
+
+/// A set-user-ID program, such as `sudo`, may have changed its real user ID too. Only root can find
 /// the executable of a privileged process.
 fn runs_other_program(process: &Path) -> bool {
     let Ok(executable) = fs::read_link(process.join("exe")) else {
@@ -391,10 +399,11 @@ mod tests {
         assert!(is_copied.unwrap().success());
 
         let counts = |launcher: &str, program: &Path| {
-            let script = format!("exec -a keepalived {} -c 'echo; read x'", program.display());
+            let program = program.display();
+            let script = format!("exec -a keepalived {program} -pc 'echo; read x'");
             let mut child = Command::new("env")
                 .args(launcher.split_whitespace())
-                .args(["bash", "-c", &script])
+                .args(["bash", "-pc", &script])
                 .stdin(Stdio::piped())
                 .stdout(Stdio::piped())
                 .spawn()
@@ -409,6 +418,7 @@ mod tests {
 
         assert!(counts("", &copy));
         assert!(!counts("setpriv --reuid 65534", &copy));
+        assert!(!counts("setpriv --ruid 65534", &copy));
         assert!(!counts("unshare --user --map-root-user", &copy));
         assert!(!counts("", Path::new("/bin/sh")));
     }
