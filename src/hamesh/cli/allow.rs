@@ -12,6 +12,7 @@ use hamesh_config::{
 use hamesh_kernel::process::check_runnable;
 use hamesh_node::host::allow_list::{AllowList, Items, list_items};
 use std::collections::BTreeSet;
+use std::fmt::Display;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -107,13 +108,12 @@ pub struct DaemonText {
 impl DaemonText {
     /// Compares `text` with `list`. Without one, all its items are new.
     ///
-    /// Fails if `text` has errors, because their correction could reveal further items.
+    /// Fails if `text` has errors, because their correction could reveal further items. So does a
+    /// control character, which could hide the warning on a terminal.
     pub fn examine(text: String, list: Option<&AllowList>) -> Result<Self, Failure> {
-        let refuse = |errors| {
-            let message =
-                format!("the text from the daemon is not used, because it has errors:\n{errors}");
-            Failure::new(ErrorCode::Refused, message)
-        };
+        if text.contains(|c: char| c.is_control() && !c.is_ascii_whitespace()) {
+            return Err(refuse("it contains a control character"));
+        }
 
         let new_items = match list {
             Some(list) => list.find_new(list.items_of(&text).map_err(refuse)?)?,
@@ -136,6 +136,11 @@ impl DaemonText {
     }
 }
 
+fn refuse(errors: impl Display) -> Failure {
+    let message = format!("the text from the daemon is not used, because it has errors:\n{errors}");
+    Failure::new(ErrorCode::Refused, message)
+}
+
 fn explain(error: io::Error) -> Failure {
     if error.kind() == io::ErrorKind::PermissionDenied {
         Failure::new(ErrorCode::NotPermitted, error).with_advice("Run the command as root")
@@ -154,6 +159,7 @@ mod tests {
     #[test]
     fn text_from_the_daemon_is_refused_with_errors_and_otherwise_names_its_scripts() {
         assert!(DaemonText::examine(SCRIPT.replace("']", "]"), None).is_err());
+        assert!(DaemonText::examine(format!("{SCRIPT} # \u{9b}8m"), None).is_err());
 
         let text = DaemonText::examine(SCRIPT.to_owned(), None).ok().unwrap();
         assert!(text.describe_new_items().contains("/missing/program"));
