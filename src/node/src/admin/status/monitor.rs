@@ -113,6 +113,11 @@ pub async fn run(collector: Arc<StatusCollector>, follows_crash: bool) {
             history.record(event);
         }
 
+        let own = snapshot.state.members.get(&snapshot.local);
+        if own.is_some_and(|own| own.incarnation >= cluster.incarnation) {
+            outages.on_caught_up();
+        }
+
         let repairs = collector.lvs.status().repaired;
         if repairs > recorded_repairs {
             history.record(describe_repair(history.node_name()));

@@ -23,6 +23,8 @@ const RESTARTING: &str = "node_restarting";
 /// The number of replaced reports to keep for each node. They are needed only until a transfer is
 /// recorded, which takes about two seconds.
 const MAX_REPLACED_REPORTS: usize = 8;
+/// One transfer can end the grants of a holder and of its heir.
+const MAX_ENDED_GRANTS: usize = 2;
 
 /// The current problems of a node, as it sends them to its peers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -56,8 +58,8 @@ struct State {
     reports: BTreeMap<NodeId, Arc<ProblemReport>>,
     /// The previous reports of each node, newest first.
     replaced_reports: BTreeMap<NodeId, VecDeque<ReplacedReport>>,
-    /// The last grant of each group that has ended.
-    ended_grants: BTreeMap<GroupName, LastService>,
+    /// The last grants of each group that have ended, newest first.
+    ended_grants: BTreeMap<GroupName, Vec<LastService>>,
 }
 
 struct ReplacedReport {
@@ -161,12 +163,18 @@ impl History {
 
     /// Stores until when grants that have just ended were served, for the events of their transfers.
     pub fn add_ended_grants(&self, grants: Vec<(GroupName, LastService)>) {
-        lock(&self.0.state).ended_grants.extend(grants);
+        let mut state = lock(&self.0.state);
+        for (group, last_service) in grants {
+            let ended = state.ended_grants.entry(group).or_default();
+            ended.insert(0, last_service);
+            ended.truncate(MAX_ENDED_GRANTS);
+        }
     }
 
-    /// The last evidence of service under the last grant of `group` that has ended.
-    pub(super) fn last_service(&self, group: &str) -> Option<LastService> {
-        lock(&self.0.state).ended_grants.get(group).copied()
+    /// The last evidence of service under the last grants of `group` that have ended.
+    pub(super) fn ended_grants(&self, group: &str) -> Vec<LastService> {
+        let state = lock(&self.0.state);
+        state.ended_grants.get(group).cloned().unwrap_or_default()
     }
 
     /// Calls `read` with the log, while holding the lock.

@@ -108,13 +108,18 @@ pub struct OutageTracker {
 
 impl OutageTracker {
     /// `previous_run` is the last evidence that the previous process was running. It is also the
-    /// last evidence of the grants that this process finds in its log.
+    /// last evidence of each grant that appears before [`Self::on_caught_up`].
     pub fn new(previous_run: Option<DateTime<Utc>>) -> Self {
         Self {
             grants: BTreeMap::new(),
             sampled_at: None,
             previous_run,
         }
+    }
+
+    /// Notes that the node has applied the log up to its start, so that further grants are new.
+    pub fn on_caught_up(&mut self) {
+        self.previous_run = None;
     }
 
     /// Takes the evidence at `time` for each group that has a holder. `vips_of` lists the VIPs of a
@@ -134,10 +139,7 @@ impl OutageTracker {
             }
         }
 
-        let granted_at = match (sampled_at, self.previous_run) {
-            (None, Some(previous_run)) => previous_run.min(time),
-            (None, None) | (Some(_), _) => time,
-        };
+        let granted_at = self.previous_run.unwrap_or(time).min(time);
 
         let mut findings = Findings::default();
         for (group, evidence) in sample {
@@ -325,7 +327,12 @@ mod tests {
             served_at: None,
             ..silent(false)
         };
+        tracker.update(at(49), BTreeMap::new(), |_| Vec::new());
         observe(tracker, 50..53, &no_sign);
         assert_eq!(end_grant(tracker, 53), (10, 50));
+
+        tracker.on_caught_up();
+        observe(tracker, [54], &no_sign);
+        assert_eq!(end_grant(tracker, 55), (54, 54));
     }
 }

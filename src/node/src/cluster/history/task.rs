@@ -375,8 +375,8 @@ impl Recorder {
             let reports = self
                 .history
                 .reports_since(holder, change.released_at() - REPORT_WINDOW);
-            let last_service = self.history.last_service(&change.group);
-            let Some(event) = change.into_event(self.cluster.node, vips, &reports, last_service)
+            let ended_grants = self.history.ended_grants(&change.group);
+            let Some(event) = change.into_event(self.cluster.node, vips, &reports, &ended_grants)
             else {
                 continue;
             };

@@ -13,7 +13,7 @@ use chrono::{DateTime, TimeDelta, Utc};
 use hamesh_config::VipMode;
 use hamesh_state::cause::{Fault, FenceCause, ReleaseCause};
 use hamesh_state::command::{FencingToken, GroupName, NodeId};
-use hamesh_state::state::{Grant, Session, State};
+use hamesh_state::state::{Grant, State};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -66,7 +66,7 @@ pub(super) fn find_changes(
     let mut changed: BTreeSet<_> = after.changed_holders(before).collect();
 
     for change in pending.iter_mut() {
-        if change.is_continued(before, after) && changed.contains(&change.group) {
+        if change.is_continued(before, after, time) && changed.contains(&change.group) {
             changed.remove(&change.group);
             change.is_takeover |= is_takeover(&change.after, after);
             change.after = after.clone();
@@ -98,26 +98,31 @@ impl HolderChange {
     ///
     /// A release is continued by the next grant, or by the removal of an heir that the log promoted
     /// but that never served.
-    fn is_continued(&self, before: &State, after: &State) -> bool {
+    fn is_continued(&self, before: &State, after: &State, time: DateTime<Utc>) -> bool {
         match (self.after.holder(&self.group), before.holder(&self.group)) {
             (None, None) => true,
             (Some(next), Some(current)) => {
-                next.token == current.token && self.was_never_served(next, after)
+                next.token == current.token && self.was_never_served(next, after, time)
             }
             (Some(_), None) | (None, Some(_)) => false,
         }
     }
 
-    /// Whether the grant `next`, which has ended in the state `ended`, belonged to an heir that lost
-    /// its lease or withdrew together with the holder. The log promotes such an heir too.
-    fn was_never_served(&self, next: &Grant, ended: &State) -> bool {
+    /// Whether the grant `next`, which has ended in the state `ended` at `time`, belonged to an heir
+    /// that lost its lease or withdrew together with the holder. The log promotes such an heir too.
+    fn was_never_served(&self, next: &Grant, ended: &State, time: DateTime<Utc>) -> bool {
         if next.is_inherited() {
-            // An heir that falls silent after its promotion has served until then.
-            let session = self.after.sessions.get(&next.sid);
-            let was_fenced = session.is_some_and(Session::is_fenced);
+            let Some(session) = self.after.sessions.get(&next.sid) else {
+                return true;
+            };
+
+            // An heir that falls silent after its promotion keeps its lease for a further TTL.
+            let held_for = (time - self.time).to_std().unwrap_or_default();
             let cause = ended.release_cause(&self.group, next.token);
-            return !ended.sessions.contains_key(&next.sid)
-                && (was_fenced || !matches!(cause, Some(ReleaseCause::Fenced(_))));
+            let failed_later = matches!(cause, Some(ReleaseCause::Fenced(_)))
+                && !session.is_fenced()
+                && held_for >= session.ttl;
+            return !ended.sessions.contains_key(&next.sid) && !failed_later;
         }
 
         let group = self.after.groups.get(&self.group);
@@ -174,13 +179,13 @@ impl HolderChange {
 
     /// Describes the change. `vips` are the VIPs that the group's lease covers. `reports` are those
     /// of the previous holder from about the time of the release, newest first. `local` is
-    /// this node, and `last_service` its evidence about the last grant that has ended.
+    /// this node, and `ended_grants` its evidence about the last grants that have ended.
     pub(super) fn into_event(
         self,
         local: NodeId,
         vips: Vec<String>,
         reports: &[Arc<ProblemReport>],
-        last_service: Option<LastService>,
+        ended_grants: &[LastService],
     ) -> Option<NewEvent> {
         let old = self.before.holder(&self.group);
         let new = self.after.holder(&self.group);
@@ -212,8 +217,10 @@ impl HolderChange {
         let mut event = NewEvent::transfer(code, severity, &self.group, mode, transfer);
 
         let last_service = self.previous.as_ref().and_then(|previous| {
-            let own = last_service.filter(|last| last.token == previous.token);
-            own.or(previous.evidence)
+            let own = ended_grants
+                .iter()
+                .find(|last| last.token == previous.token);
+            own.copied().or(previous.evidence)
         });
         let time = self.served_again_at(last_service);
         if let Some(last) = last_service.filter(|_| self.has_holder_failed()) {

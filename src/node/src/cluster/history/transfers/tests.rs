@@ -222,7 +222,12 @@ impl Cluster {
     fn events(&mut self) -> Vec<Event> {
         let reports = [Arc::new(self.report.clone())];
         let events = self.pending.drain(..).filter_map(|change| {
-            change.into_event(LB2, vec!["web".into()], &reports, self.last_service)
+            change.into_event(
+                LB2,
+                vec!["web".into()],
+                &reports,
+                self.last_service.as_slice(),
+            )
         });
         events.map(|event| event.0).collect()
     }
@@ -328,9 +333,22 @@ fn heir_that_has_failed_with_the_holder_is_not_reported_as_a_holder() {
 }
 
 #[test]
+fn heir_that_is_fenced_just_after_its_promotion_is_not_reported_as_a_holder() {
+    let mut cluster = Cluster::with_heir();
+    cluster.expire_silent(LB1);
+    cluster.time += TimeDelta::milliseconds(15);
+    cluster.expire_silent(LB2);
+    assert_eq!(
+        cluster.messages(),
+        ["lb1 -> none: no renewal from lb1 reached a quorum"]
+    );
+}
+
+#[test]
 fn heir_that_fails_after_its_promotion_is_blamed_for_that() {
     let mut cluster = Cluster::with_heir();
     cluster.expire_silent(LB1);
+    cluster.time += TimeDelta::seconds(2);
     cluster.start(LB1, 2);
     cluster.campaign(LB1, 200);
     cluster.expire_silent(LB2);
