@@ -151,6 +151,21 @@ fn file_value_is_multiplied_by_weight() {
 }
 
 #[test]
+fn unreadable_file_is_reported_but_has_no_effect() {
+    let file = tracked(TrackTarget::File("/run/x".into()), 0, false);
+    let instances = instance(100, vec![file]);
+    let name = instances.keys().next().unwrap();
+    let mut tracker = Tracker::new(start(), &instances, &BTreeMap::new());
+
+    let denied = std::io::Error::from(std::io::ErrorKind::PermissionDenied);
+    for (result, is_failing) in [(Err(denied.into()), true), (Ok(Some(0)), false)] {
+        tracker.handle(start(), Event::FileRead("/run/x".into(), result));
+        let status = tracker.status(name).remove(0);
+        assert_eq!((status.failing, status.fault), (is_failing, false));
+    }
+}
+
+#[test]
 fn empty_file_keeps_value_during_grace_period() {
     let file = tracked(TrackTarget::File("/run/x".into()), 1, false);
     let mut tracker = Tracker::new(start(), &instance(100, vec![file]), &BTreeMap::new());

@@ -103,8 +103,8 @@ pub struct TrackStatus {
     pub priority_delta: i64,
     /// Whether the object puts the instance into FAULT.
     pub fault: bool,
-    /// Whether the object causes FAULT, lowers the priority, or fails to add its positive weight.
-    /// Never true with `role`.
+    /// Whether the object causes FAULT, lowers the priority, fails to add its positive weight, or is
+    /// a file whose number cannot be read. Never true with `role`.
     pub failing: bool,
     /// The reason for the most recent failure.
     pub reason: Option<String>,
@@ -545,8 +545,10 @@ fn track_status(track: &Track, state: &TargetState) -> TrackStatus {
     };
 
     let delta = priority_delta(track, state.value);
+    let is_unreadable = matches!(track.target, TrackTarget::File(_)) && state.reason.is_some();
     let failing = match delta {
         _ if track.is_role => false,
+        _ if is_unreadable => true,
         None | Some(..0) => true,
         Some(0) => would_gain_in_opposite_state(track, state.value),
         Some(1..) => false,
