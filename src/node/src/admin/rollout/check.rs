@@ -5,14 +5,14 @@
 
 use super::inputs::Checked;
 use super::preflight::{
-    Outcome, TestedTracker, find_address_users, running_position, test_services, test_trackers,
+    TestedTrackers, find_address_users, running_position, test_services, test_trackers,
 };
-use crate::checks::track::{TrackHandle, TrackState, effective_priority, priority_delta};
+use crate::checks::track::{TrackHandle, effective_priority, priority_delta};
 use crate::failover::Failover;
 use crate::host::resources::FAILURE_THRESHOLD;
 use hamesh_config::{
-    BlockedServer, Config, Disk, FileSource, InstanceConfig, InterfaceAddress, Track, TrackTarget,
-    diff, find_blocked_servers, missing_interfaces,
+    BlockedServer, Config, Disk, FileSource, InstanceConfig, InterfaceAddress, TrackTarget, diff,
+    find_blocked_servers, missing_interfaces,
 };
 use hamesh_director::rollout::message::{NodeCheck, ServiceFailure, VipCheck};
 use hamesh_director::{DirectorStatus, InstanceChange};
@@ -193,7 +193,7 @@ fn check_vips(
     old: &Config,
     checked: &Checked,
     trackers: &TrackHandle,
-    outcomes: &[TestedTracker],
+    outcomes: &TestedTrackers<'_>,
 ) -> BTreeMap<String, VipCheck> {
     let new = &*checked.config;
 
@@ -254,7 +254,7 @@ fn predict_trackers(
     new: &Config,
     name: &str,
     trackers: &TrackHandle,
-    outcomes: &[TestedTracker],
+    outcomes: &TestedTrackers<'_>,
 ) -> TrackerEffect {
     let mut effect = TrackerEffect::default();
     let instance = &new.instances[name];
@@ -270,27 +270,15 @@ fn predict_trackers(
             if status.fault {
                 effect.fault = Some(format!("{} is {}", status.object, status.state));
             }
-        } else if let Some(tested) = outcomes.iter().find(|tested| tested.target == track.target) {
-            match predict_delta(track, &tested.outcome) {
-                Ok(delta) => effect.delta += delta,
-                Err(reason) => effect.fault = Some(reason),
+        } else if let Some((_, tested)) = outcomes.iter().find(|(it, _)| **it == track.target) {
+            match priority_delta(track, tested.state) {
+                Some(delta) => effect.delta += delta,
+                None => effect.fault = Some(tested.reason.clone()),
             }
         }
     }
 
     effect
-}
-
-/// Returns the amount that `track` adds to the priority, or the reason why it causes FAULT.
-fn predict_delta(track: &Track, outcome: &Outcome) -> Result<i64, String> {
-    if let Some(delta) = priority_delta(track, TrackState::up_if(outcome.is_ok())) {
-        return Ok(delta);
-    }
-
-    match outcome {
-        Ok(()) => Err("a tracker with `reverse` is up".to_owned()),
-        Err(reason) => Err(reason.clone()),
-    }
 }
 
 /// Finds the `served` addresses that `new` keeps, but under a new lease. See

@@ -8,6 +8,7 @@
 //!
 //! Throughout, `old` is the running configuration and `new` is the proposed one.
 
+use crate::checks::track::{TrackState, read_value};
 use crate::failover::Failover;
 use crate::host::privsep::SupervisedAccess;
 use futures_util::future::join_all;
@@ -26,6 +27,7 @@ use hamesh_state::state::State;
 use nix::net::if_::if_nametoindex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::spawn_blocking;
@@ -41,11 +43,27 @@ const MAX_SERVERS_PER_SERVICE: usize = 8;
 /// The outcome of a script or check. The error is the reason for its failure.
 pub type Outcome = Result<(), String>;
 
-/// A tracked object that does not run yet, and the outcome of testing it once.
+/// The result of testing a tracked object that does not run yet.
+#[derive(Debug, PartialEq, Eq)]
 pub struct TestedTracker {
-    pub target: TrackTarget,
-    pub outcome: Outcome,
+    pub state: TrackState,
+    /// Describes the state, for the case that it causes FAULT.
+    pub reason: String,
 }
+
+impl From<Outcome> for TestedTracker {
+    fn from(outcome: Outcome) -> Self {
+        Self {
+            state: TrackState::up_if(outcome.is_ok()),
+            reason: outcome
+                .err()
+                .unwrap_or_else(|| "a tracker with `reverse` is up".to_owned()),
+        }
+    }
+}
+
+/// The tracked objects whose state could be predicted.
+pub type TestedTrackers<'a> = Vec<(&'a TrackTarget, TestedTracker)>;
 
 /// Returns the index of `track` among the tracks of the running `instance`.
 ///
@@ -106,53 +124,65 @@ pub fn new_scripts(old: &Config, new: &Config) -> BTreeSet<String> {
 /// Tests each tracked object that `new` adds once, and omits those without a conclusive result.
 ///
 /// `scripts` holds the outcomes of the [`new_scripts`], which have already run.
-pub async fn test_trackers(
+pub async fn test_trackers<'a>(
     old: &Config,
-    new: &Config,
+    new: &'a Config,
     scripts: &BTreeMap<String, Outcome>,
-) -> Vec<TestedTracker> {
-    let targets = new_targets(old, new);
-    let results = join_all(targets.iter().map(|target| test_tracker(target, scripts))).await;
-
-    let mut tested = Vec::new();
-    for (target, result) in targets.into_iter().zip(results) {
-        if let Some(outcome) = result {
-            tested.push(TestedTracker {
-                target: target.clone(),
-                outcome,
-            });
-        }
-    }
-    tested
+) -> TestedTrackers<'a> {
+    let tests = new_targets(old, new)
+        .into_iter()
+        .map(async |target| Some((target, test_tracker(new, target, scripts).await?)));
+    join_all(tests).await.into_iter().flatten().collect()
 }
 
 /// Tests one tracked object. Returns `None` if a single attempt cannot predict its state.
 async fn test_tracker(
+    new: &Config,
     target: &TrackTarget,
     scripts: &BTreeMap<String, Outcome>,
-) -> Option<Outcome> {
-    match target {
+) -> Option<TestedTracker> {
+    let outcome = match target {
         TrackTarget::Interface(name) => match if_nametoindex(name.as_str()) {
-            Ok(_) => None,
-            Err(_) => Some(Err(format!("interface {name} does not exist"))),
+            Ok(_) => return None,
+            Err(_) => Err(format!("interface {name} does not exist")),
         },
         TrackTarget::Script(name) => {
             let outcome = scripts.get(name)?.clone();
-            Some(outcome.map_err(|reason| format!("script {name} fails: {reason}")))
+            outcome.map_err(|reason| format!("script {name} fails: {reason}"))
         }
         TrackTarget::Process(process) => {
             let count = count_processes(SupervisedAccess, process).await.ok()?;
             if count >= process.min_count {
                 return None;
             }
-            Some(Err(format!("process {process} is not running")))
+            Err(format!("process {process} is not running"))
         }
         TrackTarget::Check(tracked) => {
             let outcome = run_check(tracked.address, &tracked.check).await?;
-            Some(outcome.map_err(|reason| format!("check {tracked} fails: {reason}")))
+            outcome.map_err(|reason| format!("check {tracked} fails: {reason}"))
         }
-        TrackTarget::File(_) | TrackTarget::Bfd(_) | TrackTarget::Service(_) => None,
-    }
+        TrackTarget::File(path) => return test_file(new, path).await,
+        TrackTarget::Bfd(_) | TrackTarget::Service(_) => return None,
+    };
+
+    Some(outcome.into())
+}
+
+/// Predicts the value of a tracked file. The supervisor opens no file for a proposed configuration,
+/// so the result is `None` if only root can read it.
+async fn test_file(new: &Config, path: &Path) -> Option<TestedTracker> {
+    let init = new.statics.files.get(path).copied();
+    let file = path.to_owned();
+    let read = spawn_blocking(move || match init {
+        Some(init) if init.overwrite || !file.exists() => Some(init.initial_value.into()),
+        Some(_) | None => read_value(&file).ok()?,
+    });
+    let value = timeout(PREFLIGHT_TIMEOUT, read).await.ok()?.ok()??;
+
+    Some(TestedTracker {
+        state: TrackState::Value(value),
+        reason: format!("file {} is {value}", path.display()),
+    })
 }
 
 /// Checks `address` once. Returns `None` if the check could not run or took too long.
@@ -408,6 +438,7 @@ async fn probe_source(lan: &Lan, target: IpAddr) -> Option<IpAddr> {
 mod tests {
     use super::*;
     use crate::testing::resolve_config;
+    use hamesh_config::FileInit;
     use hamesh_state::pool::{Approval, ListedServer, ServerList, Source};
 
     /// Whether the preflight tests a new service that has two servers: 10.0.5.1:80 and `address`.
@@ -419,6 +450,28 @@ mod tests {
              server = [{{ address = '10.0.5.1:80' }}, {{ address = '{address}' }}]"
         ));
         needs_test(&old, &new, "web", &new.services["web"], pool)
+    }
+
+    #[tokio::test]
+    async fn new_tracked_file_is_read_unless_the_configuration_overwrites_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("state");
+        let state_under = async |config: &Config| test_file(config, &path).await.unwrap().state;
+
+        let mut config = Config::clone(&resolve_config(""));
+        assert_eq!(state_under(&config).await, TrackState::Value(0));
+
+        std::fs::write(&path, "1").unwrap();
+        assert_eq!(state_under(&config).await, TrackState::Value(1));
+
+        for (overwrite, expected) in [(false, 1), (true, 2)] {
+            let init = FileInit {
+                initial_value: 2,
+                overwrite,
+            };
+            config.statics.files.insert(path.clone(), init);
+            assert_eq!(state_under(&config).await, TrackState::Value(expected));
+        }
     }
 
     #[test]
