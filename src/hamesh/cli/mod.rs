@@ -301,6 +301,12 @@ fn execute(command: Command) -> Result<ExitCode, exit::Failure> {
 /// Tests whether IPVS is usable, by listing its services.
 #[cfg(feature = "demo")]
 fn detect_ipvs() -> Result<(), std::io::ErrorKind> {
+    // Linux 5.10 does not load the module on demand. If this fails, so does the test below.
+    std::process::Command::new("modprobe")
+        .args(["-q", "ip_vs"])
+        .status()
+        .ok();
+
     let mut ipvs = hamesh_kernel::ipvs::Ipvs::open().map_err(|error| error.kind())?;
     ipvs.services().map_err(|error| error.kind())?;
     Ok(())

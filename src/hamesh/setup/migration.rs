@@ -106,7 +106,7 @@ pub fn host_blockers(keepalived: &Keepalived, config: &Config) -> Vec<String> {
         && Ipvs::open().is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
     {
         reasons.push(
-            "the file has virtual servers, but this kernel has no IPVS. Run `modprobe ip_vs`"
+            "the file has virtual servers, but the kernel's IPVS is not loaded. Run `modprobe ip_vs`"
                 .to_owned(),
         );
     }

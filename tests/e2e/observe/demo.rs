@@ -64,6 +64,9 @@ fn demo_shows_gossip_failovers_and_events(dir: &Path) -> Result<()> {
 /// Runs in the virtual machine. It ends the demo before the failovers, which take minutes under
 /// emulation.
 pub fn demo_balances_with_ipvs(dir: &Path) -> Result<()> {
+    let unloaded = Command::new("modprobe").args(["-r", "ip_vs"]).status()?;
+    ensure!(unloaded.success(), "cannot unload ip_vs");
+
     let demo = Demo::start(dir, &[])?;
     demo.expect("IPVS balances 30 requests .*: web1 10, web2 10, web3 10$")?;
     demo.expect_web2_down_on_every_director()?;

@@ -40,8 +40,8 @@ const RESYNC_POLL_INTERVAL: Duration = Duration::from_millis(200);
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum LvsError {
     #[error(
-        "cannot program the configured services: this kernel has no IPVS. Run `modprobe ip_vs`, \
-         or use `hamesh run --no-ipvs` to run health checks without load balancing"
+        "cannot program the configured services: the kernel's IPVS is not loaded. Run `modprobe \
+         ip_vs`, or use `hamesh run --no-ipvs` to run health checks without load balancing"
     )]
     Unsupported,
     #[error(

@@ -35,7 +35,7 @@ impl WebService {
             .collect::<Result<_>>()?;
         let ipvs_note = ipvs.err().map(|kind| {
             let cause = if kind == io::ErrorKind::NotFound {
-                "this kernel has no IPVS".to_owned()
+                "the IPVS module cannot be loaded".to_owned()
             } else if kind == io::ErrorKind::PermissionDenied {
                 "IPVS needs root".to_owned()
             } else {
