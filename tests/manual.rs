@@ -98,9 +98,11 @@ fn relative_links_resolve() -> Result<()> {
 }
 
 #[test]
-fn security_page_names_existing_tests() -> Result<()> {
-    let page = fs::read_to_string(Path::new(ROOT).join(MANUAL).join("explanation/security.md"))?;
-    let (_, table) = page.split_once("## Tests").context("no table of tests")?;
+fn security_table_names_existing_tests() -> Result<()> {
+    let page = fs::read_to_string(Path::new(ROOT).join("tests/README.md"))?;
+    let mut sections = page.split("\n## ");
+    let table = sections.find(|section| section.starts_with("Security"));
+    let table = table.context("no table of tests")?;
 
     let mut code = String::new();
     for path in find_files(&["src", "tests"], |path| has_extension(path, "rs"))? {
