@@ -100,8 +100,13 @@ pub fn saved_ruleset_is_replaced(dir: &Path) -> Result<()> {
     daemon.host.bash("nft -f /etc/nftables.conf")?;
     daemon.start()?;
     daemon.wait_gate_open()?;
-    let reload = daemon.host.bash("nft -f /etc/nftables.conf");
-    ensure!(reload.is_err() == is_gate_protected(), "{reload:?}");
+    if is_gate_protected() {
+        let refusal = daemon.host.bash("! nft -f /etc/nftables.conf 2>&1")?;
+        ensure!(refusal.contains("Operation not permitted"), "{refusal}");
+    } else {
+        daemon.host.bash("nft -f /etc/nftables.conf")?;
+    }
+
     let _server = TcpServer::start(&daemon.host, "lb1")?;
     network.wait_served_by(["lb1"; 2])?;
     daemon.stop()?;
