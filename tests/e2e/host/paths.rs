@@ -288,7 +288,7 @@ fn add_flowtable(host: &Host) -> Result<()> {
     .map(drop)
 }
 
-/// Requires a warning about the [`FLOWTABLE`], and removes it again.
+/// Adds the [`FLOWTABLE`], requires a warning about it, and removes the flowtable.
 fn check_flowtable_is_reported(daemon: &Daemon) -> Result<()> {
     nft(&daemon.host, FLOWTABLE)?;
     daemon.wait_warning("flowtable fastpath are not fenced")?;

@@ -204,7 +204,7 @@ impl Rollouts {
     /// Reports each director that runs a bad revision as in FAULT.
     ///
     /// Unlike the daemon, this reports nothing unless a director outside the trial could serve.
-    /// The trial must then detect the harm from the missing holder alone.
+    /// Without a report, the trial must detect the harm from the missing holder alone.
     fn add_faults(&self, reports: &mut Reports) {
         if reports.others.is_empty() {
             return;
