@@ -203,8 +203,8 @@ impl Rollouts {
 
     /// Reports each director that runs a bad revision as in FAULT.
     ///
-    /// Unlike the daemon, this reports nothing unless a director outside the trial could serve.
-    /// Without a report, the trial must detect the harm from the missing holder alone.
+    /// Unlike the daemon, this omits the FAULT if no director outside the trial could serve.
+    /// The omission tests that a revision also fails its trial when a VIP loses its holder.
     fn add_faults(&self, reports: &mut Reports) {
         if reports.others.is_empty() {
             return;
