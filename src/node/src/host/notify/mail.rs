@@ -240,6 +240,7 @@ mod tests {
             "To: a@x.org, noc@localhost",
             "Content-Type: text/plain; charset=utf-8",
             "Content-Transfer-Encoding: 7bit",
+            "MIME-Version: 1.0",
             "",
             "one",
             "..",
