@@ -308,7 +308,7 @@ fn read_level(
 
 /// Writes an empty database to the new `file`.
 pub(super) fn initialize(file: File, path: &Path) -> Result<(), StoreError> {
-    let backend = FileBackend::new(file).map_err(|error| open_error(path, error))?;
+    let backend = FileBackend::new(file);
     let database = Database::builder()
         .create_with_backend(backend)
         .map_err(|error| open_error(path, error))?;

@@ -7,7 +7,7 @@
 use super::database;
 use super::error::StoreError;
 use hamesh_state::disk::DiskSpace;
-use redb::{Database, StorageBackend};
+use redb::{BackendError, Database, StorageBackend};
 use rustix::fs::{FallocateFlags, fallocate, fstatvfs};
 use std::fs::{DirBuilder, File, TryLockError};
 use std::io;
@@ -192,15 +192,15 @@ struct ReservingBackend {
 }
 
 impl StorageBackend for ReservingBackend {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         Ok(self.length.load(Ordering::Relaxed))
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        self.file.read_exact_at(out, offset)
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
+        Ok(self.file.read_exact_at(out, offset)?)
     }
 
-    fn set_len(&self, length: u64) -> io::Result<()> {
+    fn set_len(&self, length: u64) -> Result<(), BackendError> {
         let file_length = self.file.metadata()?.len();
 
         // redb requires that new space reads as zero.
@@ -219,11 +219,11 @@ impl StorageBackend for ReservingBackend {
         Ok(())
     }
 
-    fn sync_data(&self) -> io::Result<()> {
-        self.file.sync_data()
+    fn sync_data(&self) -> Result<(), BackendError> {
+        Ok(self.file.sync_data()?)
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.file.write_all_at(data, offset)
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
+        Ok(self.file.write_all_at(data, offset)?)
     }
 }

@@ -2,8 +2,8 @@
 
 use super::*;
 use hamesh_state::disk::DiskSpace;
-use redb::StorageBackend;
 use redb::backends::InMemoryBackend;
+use redb::{BackendError, StorageBackend};
 use std::io;
 
 #[derive(Clone, Debug)]
@@ -75,19 +75,19 @@ impl Medium for FaultyDisk {
 }
 
 impl StorageBackend for FaultyDisk {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         self.contents.len()
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         self.contents.read(offset, out)
     }
 
-    fn set_len(&self, length: u64) -> io::Result<()> {
+    fn set_len(&self, length: u64) -> Result<(), BackendError> {
         self.contents.set_len(length)
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         let mut faults = self.faults.lock().unwrap();
         if let Some(left) = &mut faults.flushes_left {
             *left = left
@@ -100,7 +100,7 @@ impl StorageBackend for FaultyDisk {
         Ok(())
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         self.contents.write(offset, data)
     }
 }

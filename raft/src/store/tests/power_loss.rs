@@ -2,7 +2,7 @@
 
 use super::*;
 use hamesh_state::disk::DiskSpace;
-use redb::StorageBackend;
+use redb::{BackendError, StorageBackend};
 use std::io;
 use std::sync::atomic::AtomicU64;
 
@@ -81,27 +81,27 @@ impl VolatileDisk {
 }
 
 impl StorageBackend for VolatileDisk {
-    fn len(&self) -> Result<u64, io::Error> {
+    fn len(&self) -> Result<u64, BackendError> {
         Ok(self.0.lock().unwrap().cached.len() as u64)
     }
-    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), io::Error> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         out.copy_from_slice(
             &self.0.lock().unwrap().cached[to_index(offset)..to_index(offset) + out.len()],
         );
         Ok(())
     }
-    fn set_len(&self, length: u64) -> Result<(), io::Error> {
+    fn set_len(&self, length: u64) -> Result<(), BackendError> {
         self.op(Op::Length(to_index(length)));
         Ok(())
     }
-    fn sync_data(&self) -> Result<(), io::Error> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         std::thread::sleep(FLUSH_DURATION);
         let mut disk = self.0.lock().unwrap();
         disk.flushed = disk.cached.clone();
         disk.unflushed.clear();
         Ok(())
     }
-    fn write(&self, offset: u64, data: &[u8]) -> Result<(), io::Error> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         self.op(Op::Write(to_index(offset), data.to_vec()));
         Ok(())
     }
