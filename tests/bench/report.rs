@@ -137,7 +137,7 @@ fn describe_conditions() -> Result<String> {
         .context("keepalived printed no version")?;
     Ok(format!(
         "{} with {} cores ({}), Linux {}, hamesh's `{}` build {} and keepalived {}",
-        chrono::Utc::now().date_naive(),
+        jiff::Timestamp::now().strftime("%F"),
         available_parallelism()?,
         model.unwrap_or(std::env::consts::ARCH),
         release.trim().split('-').next().unwrap_or_default(),

@@ -3,13 +3,12 @@
 use super::client::{Client, encode};
 use super::exit::{ErrorCode, Failure};
 use super::options::DaemonOptions;
-use chrono::{
-    DateTime, Local, NaiveDate, NaiveDateTime, NaiveTime, SecondsFormat, TimeDelta, TimeZone, Utc,
-};
 use hamesh_config::parse_duration;
 use hamesh_node::admin::api::routes::EventList;
 use hamesh_node::cluster::history::{Event, sort_by_time};
-use std::fmt::Display;
+use jiff::civil::{Date, DateTime, Time};
+use jiff::tz::AmbiguousOffset;
+use jiff::{Timestamp, ZonedDateTime};
 use std::io::{self, Write};
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -25,8 +24,8 @@ pub struct EventsArgs {
     follow: bool,
     /// Start this long ago (10m, 2h) or at this local time (14:30, 2026-03-01, "2026-03-01
     /// 14:30:05").
-    #[arg(long, value_name = "WHEN", value_parser = |text: &str| parse_since(text, &Local::now()))]
-    since: Option<DateTime<Utc>>,
+    #[arg(long, value_name = "WHEN", value_parser = |text: &str| parse_since(text, &ZonedDateTime::now()))]
+    since: Option<Timestamp>,
     /// Show only the events that concern this VIP group.
     #[arg(long, value_name = "NAME")]
     vip: Option<String>,
@@ -45,7 +44,7 @@ impl EventsArgs {
         let client = self.daemon.client()?;
         let EventList { mut events } = client.get(&format!("/v1/events?{}", self.query(0)))?;
         let last_sequence = events.last().map_or(0, |event| event.sequence);
-        sort_by_time(&mut events, Utc::now());
+        sort_by_time(&mut events, Timestamp::now());
 
         if let Err(error) = self.print_all(&events) {
             return ignore_closed_pipe(error);
@@ -100,8 +99,7 @@ impl EventsArgs {
     fn query(&self, after: u64) -> String {
         let mut query = format!("after={after}");
         if let Some(since) = self.since {
-            let since = since.to_rfc3339_opts(SecondsFormat::Millis, true);
-            query += &format!("&since={since}");
+            query += &format!("&since={since:.3}");
         }
         if let Some(vip) = &self.vip {
             query += &format!("&vip={}", encode(vip));
@@ -125,7 +123,7 @@ impl EventsArgs {
             return writeln!(io::stdout(), "{}", serde_json::to_string(event)?);
         }
 
-        let line = format_event(event, &Local::now());
+        let line = format_event(event, &ZonedDateTime::now());
         match &event.transfer {
             Some(transfer) if self.verbose => {
                 writeln!(io::stdout(), "{line} (token {})", transfer.token)
@@ -147,7 +145,7 @@ fn ignore_closed_pipe(error: io::Error) -> Result<(), Failure> {
 /// Formats `event` as `TIME SUBJECT MESSAGE`, in the time zone of `now`.
 ///
 /// The time includes the date, unless the event is from today.
-pub fn format_event<Z: TimeZone<Offset: Display>>(event: &Event, now: &DateTime<Z>) -> String {
+pub fn format_event(event: &Event, now: &ZonedDateTime) -> String {
     format!(
         "{} {} {}",
         format_time(event.time, now),
@@ -156,63 +154,72 @@ pub fn format_event<Z: TimeZone<Offset: Display>>(event: &Event, now: &DateTime<
     )
 }
 
-fn format_time<Z: TimeZone<Offset: Display>>(time: DateTime<Utc>, now: &DateTime<Z>) -> String {
-    let time = time.with_timezone(&now.timezone());
-    let format = if time.date_naive() == now.date_naive() {
-        "%H:%M:%S"
+fn format_time(time: Timestamp, now: &ZonedDateTime) -> String {
+    let time = now.time_zone().to_datetime(time);
+    let format = if time.date() == now.date() {
+        "%T"
     } else {
-        "%Y-%m-%d %H:%M:%S"
+        "%F %T"
     };
-    time.format(format).to_string()
+    time.strftime(format).to_string()
 }
 
 /// Parses the value of `--since`: a duration before `now`, an RFC 3339 time, or a local time.
-fn parse_since<Z: TimeZone>(text: &str, now: &DateTime<Z>) -> Result<DateTime<Utc>, &'static str> {
+fn parse_since(text: &str, now: &ZonedDateTime) -> Result<Timestamp, &'static str> {
+    const USAGE: &str =
+        "use a duration such as 10m, or a time such as 14:30 or \"2026-03-01 14:30\"";
+
     if let Ok(duration) = parse_duration(text) {
-        let start = TimeDelta::from_std(duration)
-            .ok()
-            .and_then(|duration| now.to_utc().checked_sub_signed(duration));
-        return Ok(start.unwrap_or_default().max(DateTime::UNIX_EPOCH));
+        let start = now.timestamp().checked_sub(duration);
+        return Ok(start.unwrap_or_default().max(Timestamp::UNIX_EPOCH));
     }
 
-    if let Ok(time) = DateTime::parse_from_rfc3339(text) {
-        return Ok(time.to_utc());
+    if let Ok(time) = text.parse() {
+        return Ok(time);
     }
 
-    let local = parse_local_time(text, now)
-        .ok_or("use a duration such as 10m, or a time such as 14:30 or \"2026-03-01 14:30\"")?;
-    let time = now.timezone().from_local_datetime(&local).earliest();
-    Ok(time.ok_or("the local time zone skips this time")?.to_utc())
+    let local = parse_local_time(text, now).ok_or(USAGE)?;
+    let time = now.time_zone().to_ambiguous_timestamp(local);
+    if matches!(time.offset(), AmbiguousOffset::Gap { .. }) {
+        return Err("the local time zone skips this time");
+    }
+    time.earlier().map_err(|_| USAGE)
 }
 
 /// Parses a date, a time of day, or both.
 ///
 /// A time of day means its latest occurrence, so that `23:50` also works after midnight.
-fn parse_local_time<Z: TimeZone>(text: &str, now: &DateTime<Z>) -> Option<NaiveDateTime> {
+fn parse_local_time(text: &str, now: &ZonedDateTime) -> Option<DateTime> {
+    // ISO 8601 would reject `9:30`, and take a duration without its unit for an hour.
+    let parse_date = |text| Date::strptime("%F", text).ok();
+    let parse_time = |text| {
+        Time::strptime("%T%.f", text)
+            .or_else(|_| Time::strptime("%R", text))
+            .ok()
+    };
+
     if let Some((date, time)) = text.split_once([' ', 'T']) {
-        return Some(NaiveDateTime::new(date.parse().ok()?, time.parse().ok()?));
+        return Some(parse_date(date)?.to_datetime(parse_time(time)?));
     }
-    if let Ok(date) = text.parse::<NaiveDate>() {
+    if let Some(date) = parse_date(text) {
         return Some(date.into());
     }
 
-    let time: NaiveTime = text.parse().ok()?;
-    let today = now.date_naive();
+    let time = parse_time(text)?;
     let date = if time <= now.time() {
-        today
+        now.date()
     } else {
-        today.pred_opt()?
+        now.date().yesterday().ok()?
     };
-    Some(date.and_time(time))
+    Some(date.to_datetime(time))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use chrono::FixedOffset;
 
-    fn now() -> DateTime<FixedOffset> {
-        "2026-03-02T00:30:00+02:00".parse().unwrap()
+    fn now() -> ZonedDateTime {
+        "2026-03-02T00:30:00+02:00[+02:00]".parse().unwrap()
     }
 
     #[test]
@@ -221,6 +228,7 @@ mod tests {
             ("10m", "2026-03-01T22:20:00Z"),
             ("500years", "1970-01-01T00:00:00Z"),
             ("00:10", "2026-03-01T22:10:00Z"),
+            ("9:30", "2026-03-01T07:30:00Z"),
             ("23:50:05", "2026-03-01T21:50:05Z"),
             ("2026-02-01", "2026-01-31T22:00:00Z"),
             ("2026-02-01 14:30", "2026-02-01T12:30:00Z"),

@@ -3,10 +3,11 @@
 use super::client::{Client, encode};
 use super::exit::{ErrorCode, Failure};
 use super::options::QueryOptions;
-use super::output::{self, HEADING, PLAIN, WARNING, health_style, paint, severity_style};
+use super::output::{
+    self, HEADING, PLAIN, WARNING, format_local_time, health_style, paint, severity_style,
+};
 use super::status::{RESPONSE_TIMEOUT, problem_list};
 use super::table::{or_dash, styled_table};
-use chrono::{DateTime, Local, Utc};
 use hamesh_config::VipMode;
 use hamesh_node::admin::status::explain::{Explanation, NodeStanding};
 use std::net::IpAddr;
@@ -50,12 +51,6 @@ fn find_vip_name(client: &Client, address: IpAddr) -> Result<String, Failure> {
     Err(Failure::new(ErrorCode::NotFound, message))
 }
 
-fn format_time(time: DateTime<Utc>) -> String {
-    time.with_timezone(&Local)
-        .format("%Y-%m-%d %H:%M:%S")
-        .to_string()
-}
-
 /// Formats the whole output: health, summary, nodes, problems and recent events.
 fn render(explanation: &Explanation) -> String {
     let Explanation {
@@ -84,7 +79,7 @@ fn render(explanation: &Explanation) -> String {
     for event in events {
         let line = format!(
             "{} {} {}",
-            format_time(event.time),
+            format_local_time(event.time),
             event.subject,
             event.message
         );
@@ -99,7 +94,7 @@ fn render_summary(explanation: &Explanation) -> String {
     let Explanation { mode, reason, .. } = explanation;
     let since = explanation
         .since
-        .map(|since| format!(", since {}", format_time(since)))
+        .map(|since| format!(", since {}", format_local_time(since)))
         .unwrap_or_default();
 
     let summary = if *mode == VipMode::Anycast {

@@ -5,6 +5,8 @@
 use anstyle::{AnsiColor, Style};
 use hamesh_node::admin::status::report::Health;
 use hamesh_node::cluster::history::Severity;
+use jiff::Timestamp;
+use jiff::tz::TimeZone;
 use std::io::{self, ErrorKind, Write};
 
 pub const PLAIN: Style = Style::new();
@@ -39,6 +41,12 @@ pub fn paint(style: Style, text: impl ToString) -> String {
         .to_string()
         .replace(|c: char| c.is_control() && c != '\n', " ");
     format!("{style}{text}{style:#}")
+}
+
+/// Formats `time` in the local time zone, as in `2026-03-01 14:30:05`.
+pub fn format_local_time(time: Timestamp) -> String {
+    let time = TimeZone::system().to_datetime(time);
+    time.strftime("%F %T").to_string()
 }
 
 /// The state of standard output after a [`print()`].

@@ -390,7 +390,11 @@ impl RestoreArgs {
             .into());
         }
 
-        println!("the backup of {} is from {}", backup.node, backup.created);
+        println!(
+            "the backup of {} is from {}",
+            backup.node,
+            backup.creation_time()
+        );
         let members = backup.members()?;
         let excluded = self.epoch.excluded(&backup.node, &members)?;
         self.epoch.confirm(&backup.node, &members)?;

@@ -7,10 +7,9 @@ use super::allow::{ALLOWED_HEADING, DaemonText, allow, find_allow_list, read_tex
 use super::client::Client;
 use super::exit::{ErrorCode, Failure};
 use super::options::{DaemonOptions, QueryOptions};
-use super::output::{BAD, GOOD, PLAIN, WARNING, paint, print};
+use super::output::{BAD, GOOD, PLAIN, WARNING, format_local_time, paint, print};
 use super::table::styled_table;
 use anstyle::Style;
-use chrono::Local;
 use hamesh_config::{parse_duration, redact_lines};
 use hamesh_node::admin::api::command::CommandResponse;
 use hamesh_node::admin::api::revisions::{
@@ -408,11 +407,7 @@ fn format_history(revisions: &[RevisionEntry]) -> String {
     }
 
     let rows = revisions.iter().map(|entry| {
-        let time = entry
-            .time
-            .with_timezone(&Local)
-            .format("%Y-%m-%d %H:%M:%S")
-            .to_string();
+        let time = format_local_time(entry.time);
         let state = match &entry.reason {
             Some(reason) => format!("{}: {reason}", entry.state),
             None => entry.state.to_string(),

@@ -2,9 +2,8 @@
 
 use super::exit::Failure;
 use super::options::{DaemonOptions, QueryOptions};
-use super::output::{PLAIN, print};
+use super::output::{PLAIN, format_local_time, print};
 use super::table::styled_table;
-use chrono::Local;
 use clap::{Args, Subcommand, ValueEnum};
 use hamesh_mesh::join::{JoinToken, JoinTokenError};
 use hamesh_node::admin::api::command::AdminCommand;
@@ -106,14 +105,10 @@ fn list(options: &QueryOptions) -> Result<(), Failure> {
         serde_json::to_string_pretty(&list)?
     } else {
         let rows = list.tokens.into_iter().map(|token| {
-            let expiry = token
-                .expires_at
-                .with_timezone(&Local)
-                .format("%Y-%m-%d %H:%M:%S");
             let cells = [
                 token.id,
                 token.role.to_string(),
-                expiry.to_string(),
+                format_local_time(token.expires_at),
                 token.remaining.to_string(),
             ];
             (PLAIN, cells)

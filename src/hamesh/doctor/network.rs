@@ -4,19 +4,19 @@
 //! for the faults that break no connection yet.
 
 use super::finding::{Finding, Outcome, abbreviate, or_ok};
-use chrono::TimeDelta;
 use hamesh_mesh::transport::{ConnectFailure, FailureCause, lease_address, test_path};
 use hamesh_node::admin::status::connection;
 use hamesh_node::admin::status::problem_kind::LINK_DOWN;
 use hamesh_node::admin::status::report::{NodeStatus, Status};
 use hamesh_node::admin::status::survey::Survey;
 use hamesh_node::cluster::history::Problem;
+use jiff::SignedDuration;
 use std::io;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 
 /// The largest difference between clocks that passes. Leases tolerate any skew, but a larger one
 /// puts the events of a failover out of order.
-const MAX_CLOCK_SKEW: TimeDelta = TimeDelta::seconds(1);
+const MAX_CLOCK_SKEW: SignedDuration = SignedDuration::from_secs(1);
 
 /// Reports the broken connections between all members, and tests the paths to them.
 pub fn check_paths(status: &Status) -> Vec<Finding> {
@@ -239,19 +239,20 @@ pub fn check_clocks(local: &str, survey: &Survey) -> Vec<Finding> {
         findings,
         format!(
             "all clocks are within {} s of this node's",
-            MAX_CLOCK_SKEW.num_seconds()
+            MAX_CLOCK_SKEW.as_secs()
         ),
     )
 }
 
 /// Formats a difference between clocks in the largest suitable unit.
-fn format_skew(skew: TimeDelta) -> String {
-    if skew.num_days() >= 2 {
-        format!("{} days", skew.num_days())
-    } else if skew.num_minutes() >= 2 {
-        format!("{} minutes", skew.num_minutes())
+fn format_skew(skew: SignedDuration) -> String {
+    let days = skew.as_hours() / 24;
+    if days >= 2 {
+        format!("{days} days")
+    } else if skew.as_mins() >= 2 {
+        format!("{} minutes", skew.as_mins())
     } else {
-        format!("{:.1} s", skew.as_seconds_f64())
+        format!("{:.1} s", skew.as_secs_f64())
     }
 }
 

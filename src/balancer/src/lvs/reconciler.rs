@@ -11,13 +11,13 @@ use super::progress::Progress;
 use super::replay::{ReplayRequest, Replayer};
 use super::settings::GlobalSettings;
 use super::tables::{Comparison, Tables};
-use chrono::Utc;
 use hamesh_config::{Config, IpvsConfig};
 use hamesh_kernel::KernelError;
 use hamesh_kernel::ipvs::{BATCH_SIZE, Ipvs};
 use hamesh_model::ipvs::{
     Change, DesiredServices, Scope, Service, ServiceGroup, ServiceKey, Table, TableStats, diff,
 };
+use jiff::Timestamp;
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
 use std::path::PathBuf;
@@ -478,7 +478,8 @@ impl Reconciler {
                 self.tables.set_programmed(table);
                 self.status.send_modify(|status| {
                     status.stats = Arc::new(stats);
-                    status.stats_read_at_ms = Utc::now().timestamp_millis().try_into().unwrap_or(0);
+                    status.stats_read_at_ms =
+                        Timestamp::now().as_millisecond().try_into().unwrap_or(0);
                 });
                 true
             }

@@ -31,3 +31,4 @@ pub mod rpc;
 pub(crate) mod rpc_server;
 pub(crate) mod settings;
 pub(crate) mod stored_members;
+pub(crate) mod timestamp;

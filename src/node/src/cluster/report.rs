@@ -1,7 +1,8 @@
 //! A member's view of the network, which `hamesh doctor` compares with those of the other members.
 
-use chrono::{DateTime, Utc};
+use super::timestamp;
 use ipnet::IpNet;
+use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use utoipa::ToSchema;
@@ -10,7 +11,8 @@ use utoipa::ToSchema;
 #[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct NodeReport {
     /// The node's wall clock.
-    pub time: DateTime<Utc>,
+    #[serde(serialize_with = "timestamp::serialize")]
+    pub time: Timestamp,
     /// Its VRRP instances that are not in FAULT, by name.
     pub instances: BTreeMap<String, InstanceReport>,
 }

@@ -1,10 +1,10 @@
 //! The request and response bodies of the routes below `/v1/config`.
 
-use chrono::{DateTime, Utc};
+use crate::cluster::timestamp;
 use hamesh_state::state::{Revision, RevisionStatus};
+use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::time::UNIX_EPOCH;
 use utoipa::ToSchema;
 
 /// The text of a `cluster.toml`.
@@ -29,7 +29,8 @@ pub struct RevisionEntry {
     pub digest: Option<String>,
     /// The user and node that applied it, as `root@lb1`.
     pub author: String,
-    pub time: DateTime<Utc>,
+    #[serde(serialize_with = "timestamp::serialize")]
+    pub time: Timestamp,
     pub state: RevisionState,
     /// Why the revision was rolled back, or why a pending one is not in full effect.
     pub reason: Option<String>,
@@ -71,9 +72,8 @@ impl From<&Revision> for RevisionEntry {
             RevisionStatus::RolledBack(reason) => (RevisionState::RolledBack, Some(reason.clone())),
             RevisionStatus::Lost => (RevisionState::Lost, None),
         };
-        let time = chrono::TimeDelta::from_std(revision.time)
-            .ok()
-            .and_then(|time| DateTime::<Utc>::from(UNIX_EPOCH).checked_add_signed(time))
+        let time = Timestamp::UNIX_EPOCH
+            .checked_add(revision.time)
             .unwrap_or_default();
 
         Self {

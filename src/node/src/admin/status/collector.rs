@@ -32,7 +32,6 @@ use crate::cluster::power_fencing::task::PowerHandle;
 use crate::failover::{Failover, FailoverStatus, GateStatus};
 use crate::host::privsep::{self, EditedFile};
 use crate::host::resources::Statuses;
-use chrono::{DateTime, Utc};
 use hamesh_balancer::health::{HealthMonitor, NodeNames, ServerQuery, ServicePage, ServiceStatus};
 use hamesh_balancer::lvs::Lvs;
 use hamesh_balancer::pools::EffectiveConfig;
@@ -45,6 +44,7 @@ use hamesh_state::codec::{LEVELS, LOG, RECORD, WIRE};
 use hamesh_state::command::{GroupDefinition, NodeId};
 use hamesh_state::state::{Grant, Member, State, Succession};
 use hamesh_state::voters;
+use jiff::Timestamp;
 use std::borrow::Cow;
 use std::cell::LazyCell;
 use std::cmp::Reverse;
@@ -75,7 +75,7 @@ pub struct StatusCollector {
     pub history: History,
     pub serving_heirs: Mutex<ServingHeirs>,
     /// The last evidence that the previous process was running.
-    pub previous_run: Option<DateTime<Utc>>,
+    pub previous_run: Option<Timestamp>,
 }
 
 impl StatusCollector {
@@ -698,9 +698,9 @@ impl<'a> StatusBuilder<'a> {
     }
 
     /// See [`VipStatus::last_seen`].
-    fn last_seen(&self, vip: &str) -> Option<DateTime<Utc>> {
+    fn last_seen(&self, vip: &str) -> Option<Timestamp> {
         let group = self.snapshot.group_of(vip);
-        let evidence = find_evidence(self.snapshot, &group, lease_now(), Utc::now())?;
+        let evidence = find_evidence(self.snapshot, &group, lease_now(), Timestamp::now())?;
         evidence.last_sign().or(self.collector.previous_run)
     }
 
@@ -792,7 +792,7 @@ impl<'a> StatusBuilder<'a> {
     }
 
     /// The time of the transfer that led to `grant`, or that left `group` without one.
-    fn last_change(&self, group: &str, grant: Option<&Grant>) -> Option<DateTime<Utc>> {
+    fn last_change(&self, group: &str, grant: Option<&Grant>) -> Option<Timestamp> {
         let event = self.collector.history.last_transfer(group)?;
         let transfer = event.transfer.as_ref()?;
 

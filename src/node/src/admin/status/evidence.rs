@@ -4,17 +4,17 @@ use super::conclusions::is_evidently_down;
 use super::snapshot::Snapshot;
 use crate::cluster::history::Evidence;
 use crate::cluster::leases::lease_mode;
-use chrono::{DateTime, Utc};
 use hamesh_config::VipMode;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_state::command::GroupName;
+use jiff::Timestamp;
 use std::collections::BTreeMap;
 
 /// Collects the evidence about each group that has a holder. `now` and `time` are the same instant.
 pub(super) fn sample_evidence(
     snapshot: &Snapshot,
     now: LeaseInstant,
-    time: DateTime<Utc>,
+    time: Timestamp,
 ) -> BTreeMap<GroupName, Evidence> {
     let mut sample = BTreeMap::new();
     for group in snapshot.state.groups.keys() {
@@ -30,7 +30,7 @@ pub(super) fn find_evidence(
     snapshot: &Snapshot,
     group: &str,
     now: LeaseInstant,
-    time: DateTime<Utc>,
+    time: Timestamp,
 ) -> Option<Evidence> {
     let state = &snapshot.state;
     let grant = state.holder(group)?;

@@ -5,11 +5,12 @@ use super::snapshot::Snapshot;
 use super::standing::{RankedMember, Standing, Standings};
 use crate::admin::status::report::{Health, VipStatus};
 use crate::cluster::history::{Event, EventFilter, History, Problem, TransferCause, sort_by_time};
+use crate::cluster::timestamp;
 use crate::host::resources::ResourceStatus;
-use chrono::{DateTime, Utc};
 use hamesh_config::VipMode;
 use hamesh_fencing::placement::Reason;
 use hamesh_state::cause::ReleaseCause;
+use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use utoipa::ToSchema;
@@ -33,7 +34,8 @@ pub struct Explanation {
     /// The holder's fencing token. For an anycast VIP, that of the local node.
     pub token: Option<u64>,
     /// When `holder` or `announced_by` last changed, if the history still has that event.
-    pub since: Option<DateTime<Utc>>,
+    #[serde(serialize_with = "timestamp::serialize_optional")]
+    pub since: Option<Timestamp>,
     /// Why the holder has the VIP, or why no node has it.
     pub reason: String,
     /// The node that would take over if the holder failed now.
@@ -99,7 +101,7 @@ pub(super) fn explain(
         vip: Some(vip.name.clone()),
         ..EventFilter::default()
     });
-    sort_by_time(&mut events, Utc::now());
+    sort_by_time(&mut events, Timestamp::now());
 
     Explanation {
         reason: explainer.placement(history),

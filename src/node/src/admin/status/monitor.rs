@@ -15,12 +15,12 @@ use crate::cluster::history::{
     Severity, summarize_names,
 };
 use crate::cluster::leases::{has_other_holder, lease_mode};
-use chrono::{DateTime, TimeDelta, Utc};
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_gate::lease_now;
 use hamesh_kernel::timer::Timer;
 use hamesh_state::LogFault;
 use hamesh_state::command::NodeId;
+use jiff::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -83,7 +83,7 @@ pub async fn run(collector: Arc<StatusCollector>, follows_crash: bool) {
         };
         let problems = collector.check_node(&snapshot);
         let now = lease_now();
-        let time = Utc::now();
+        let time = Timestamp::now();
 
         let own_fault = raft.disk_health().fault.map(|_| snapshot.local);
         let followers = raft.lagging_followers();
@@ -166,7 +166,7 @@ fn describe_pause(node: &str, pause: Duration) -> NewEvent {
         node,
         message,
     );
-    event.at(Utc::now() - TimeDelta::from_std(pause).unwrap_or_default())
+    event.at(Timestamp::now() - pause)
 }
 
 /// Builds the event for the reversal of another program's changes to IPVS. The log has the details.
@@ -286,7 +286,7 @@ struct ProblemTracker {
 struct ActiveProblem {
     /// The problem in its most recent form.
     occurrence: Occurrence,
-    first_seen: DateTime<Utc>,
+    first_seen: Timestamp,
     /// When the problem has lasted long enough to become an event. `None` once it is recorded.
     record_at: Option<LeaseInstant>,
 }
@@ -300,7 +300,7 @@ impl ProblemTracker {
     fn update(
         &mut self,
         now: LeaseInstant,
-        time: DateTime<Utc>,
+        time: Timestamp,
         node: &str,
         problems: &ProblemSet,
         find_ending: impl Fn(&Occurrence) -> Ending,
@@ -458,7 +458,7 @@ mod tests {
                 problems.add_for(vips.split_whitespace().map(str::to_owned), kind);
             }
             let now = LeaseInstant::default() + Duration::from_millis(milliseconds);
-            for event in tracker.update(now, Utc::now(), "lb1", &problems, |_| ending) {
+            for event in tracker.update(now, Timestamp::now(), "lb1", &problems, |_| ending) {
                 history.record(event);
             }
         }

@@ -5,15 +5,16 @@ use crate::balancing::CheckDurations;
 use crate::checks::bfd::SessionStatus;
 use crate::checks::track::TrackStatus;
 use crate::cluster::history::{Problem, Severity};
+use crate::cluster::timestamp;
 use crate::failover::FailoverStatus;
 use crate::host::resources::ResourceStatus;
-use chrono::{DateTime, Utc};
 use derive_more::Display;
 use hamesh_balancer::health::ServiceStatus;
 use hamesh_config::VipMode;
 use hamesh_state::command::Role;
 use hamesh_state::disk::DiskHealth;
 use hamesh_vrrp::router::StateKind;
+use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -282,7 +283,8 @@ pub struct VipStatus {
     /// not. Null while the local node has no quorum, unless it has evidence of an outage.
     pub served: Option<bool>,
     /// The local node's last evidence that `holder` served it. Null if `served` is true.
-    pub last_seen: Option<DateTime<Utc>>,
+    #[serde(serialize_with = "timestamp::serialize_optional")]
+    pub last_seen: Option<Timestamp>,
     /// The target of `hamesh vip move`.
     pub pinned: Option<String>,
     /// The holder's fencing token.
@@ -318,7 +320,8 @@ pub struct VipStatus {
     /// The reachable nodes on which it is in FAULT.
     pub faults: Vec<FaultStatus>,
     /// When `holder` or `announced_by` last changed, if the history still has that event.
-    pub since: Option<DateTime<Utc>>,
+    #[serde(serialize_with = "timestamp::serialize_optional")]
+    pub since: Option<Timestamp>,
 }
 
 impl VipStatus {

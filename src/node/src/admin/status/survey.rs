@@ -3,7 +3,7 @@
 use crate::admin::status::collector::StatusCollector;
 use crate::cluster::report::{InstanceReport, NodeReport};
 use crate::cluster::rpc::{self, GetReport, RpcError};
-use chrono::{DateTime, Utc};
+use crate::cluster::timestamp;
 use futures_util::future::join_all;
 use hamesh_config::{Config, Disk, FileSource, InstanceConfig, InterfaceAddress};
 use hamesh_director::{DirectorStatus, InstanceStatus};
@@ -12,6 +12,7 @@ use hamesh_mesh::transport::HandlerError;
 use hamesh_state::command::{Family, NodeId};
 use hamesh_vrrp::Auth;
 use hamesh_vrrp::router::StateKind;
+use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -38,9 +39,11 @@ pub struct SurveyedNode {
     /// The name of the member.
     pub name: String,
     /// When the request was sent, by the local clock.
-    pub requested: DateTime<Utc>,
+    #[serde(serialize_with = "timestamp::serialize")]
+    pub requested: Timestamp,
     /// When the request ended, by the local clock.
-    pub completed: DateTime<Utc>,
+    #[serde(serialize_with = "timestamp::serialize")]
+    pub completed: Timestamp,
     /// Null if the request failed.
     pub report: Option<NodeReport>,
     /// Why the request failed.
@@ -69,13 +72,13 @@ impl Survey {
 pub async fn collect(sources: &StatusCollector) -> Survey {
     let state = sources.cluster.state();
     let nodes = state.members.iter().map(async |(node, member)| {
-        let requested = Utc::now();
+        let requested = Timestamp::now();
         let result = request_report(sources, *node).await;
         let error = result.as_ref().err().map(ToString::to_string);
         SurveyedNode {
             name: member.name.clone(),
             requested,
-            completed: Utc::now(),
+            completed: Timestamp::now(),
             report: result.ok(),
             error,
         }
@@ -113,7 +116,7 @@ async fn local_report(sources: &StatusCollector) -> NodeReport {
 
     NodeReport {
         instances: instances.await.unwrap_or_default(),
-        time: Utc::now(),
+        time: Timestamp::now(),
     }
 }
 

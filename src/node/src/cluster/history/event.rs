@@ -1,9 +1,10 @@
 //! The entries of the history. Their JSON field names are a stable interface.
 
-use chrono::{DateTime, SubsecRound, TimeDelta, Utc};
+use crate::cluster::timestamp;
 use derive_more::Display;
 use hamesh_config::VipMode;
 use hamesh_state::command::{GroupName, split_anycast_group};
+use jiff::{SignedDuration, Timestamp, Unit};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,9 +13,7 @@ use utoipa::ToSchema;
 /// The maximum length of a subject or message, in characters. Longer texts are cut.
 const MAX_TEXT_LENGTH: usize = 1000;
 /// An event that is further in the future than this was recorded under a wrong clock.
-const MAX_FUTURE_OFFSET: TimeDelta = TimeDelta::minutes(1);
-/// The times of events are truncated to milliseconds.
-const SUBSECOND_DIGITS: u16 = 3;
+const MAX_FUTURE_OFFSET: SignedDuration = SignedDuration::from_mins(1);
 /// The event code for a holder that stopped serving while the replicated state could not change.
 pub(super) const INTERRUPTED: &str = "vip_interrupted";
 /// Like [`INTERRUPTED`], for one of several directors that announce an anycast VIP.
@@ -33,7 +32,8 @@ pub struct Event {
     /// which can differ from the order of `time` after a partition.
     pub sequence: u64,
     /// By the clock of `node`.
-    pub time: DateTime<Utc>,
+    #[serde(serialize_with = "timestamp::serialize")]
+    pub time: Timestamp,
     /// The node that recorded the event.
     pub node: String,
     /// The category.
@@ -68,7 +68,7 @@ pub(super) enum TransferPhase {
     Granted,
     /// The holder stopped or resumed serving at this time. Only the holder records these events, so
     /// the times come from one clock.
-    Held(DateTime<Utc>),
+    Held(Timestamp),
     /// The lease ended without a new holder.
     Ended,
 }
@@ -106,7 +106,7 @@ impl Event {
             return false;
         };
 
-        let age_ms = u64::try_from((failover.time - self.time).num_milliseconds()).unwrap_or(0);
+        let age_ms = u64::try_from((failover.time - self.time).as_millis()).unwrap_or(0);
         if failover.code != MOVED || age_ms > later.outage_ms.unwrap_or(0) {
             return false;
         }
@@ -257,7 +257,7 @@ impl NewEvent {
     ) -> Self {
         Self(Event {
             sequence: 0,
-            time: Utc::now().trunc_subsecs(SUBSECOND_DIGITS),
+            time: timestamp::truncate(Timestamp::now(), Unit::Millisecond),
             node: String::new(),
             kind,
             code: code.to_owned(),
@@ -336,9 +336,9 @@ impl NewEvent {
     }
 
     /// Sets the time at which the event happened, if that was before it was detected.
-    pub fn at(self, time: DateTime<Utc>) -> Self {
+    pub fn at(self, time: Timestamp) -> Self {
         Self(Event {
-            time: time.trunc_subsecs(SUBSECOND_DIGITS),
+            time: timestamp::truncate(time, Unit::Millisecond),
             ..self.0
         })
     }
@@ -410,7 +410,7 @@ pub(super) fn single_line(text: &str) -> String {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EventFilter {
     /// Only events at or after this time.
-    pub since: Option<DateTime<Utc>>,
+    pub since: Option<Timestamp>,
     /// Only events with a greater [`Event::sequence`].
     pub after: Option<u64>,
     /// Only events that concern this VIP or sync group.
@@ -440,8 +440,8 @@ impl EventFilter {
 ///
 /// An event that lies far ahead of `now` stays behind the one that arrived before it. By its own
 /// time, it would hide the latest events for as long as the clock was wrong.
-pub fn sort_by_time(events: &mut Vec<Arc<Event>>, now: DateTime<Utc>) {
-    let mut time = DateTime::<Utc>::MIN_UTC;
+pub fn sort_by_time(events: &mut Vec<Arc<Event>>, now: Timestamp) {
+    let mut time = Timestamp::MIN;
     let mut timed = Vec::new();
     for event in events.drain(..) {
         if event.time <= now + MAX_FUTURE_OFFSET {
@@ -460,10 +460,10 @@ mod tests {
 
     #[test]
     fn event_from_the_future_keeps_its_place_of_arrival() {
-        let now = Utc::now();
+        let now = Timestamp::now();
         let event = |minutes: i64| {
             let event = NewEvent::new(EventKind::Node, "test", Severity::Info, "lb1", "");
-            Arc::new(event.at(now + TimeDelta::minutes(minutes)).0)
+            Arc::new(event.at(now + SignedDuration::from_mins(minutes)).0)
         };
         let mut events = [-5, -9, 600, -2].map(event).to_vec();
 

@@ -7,9 +7,9 @@ use super::event::{Event, EventFilter, EventKind, NewEvent, Severity, single_lin
 use super::log::{EventLog, Record, Version, VersionVector};
 use super::outages::LastService;
 use super::problem::Problem;
-use chrono::{DateTime, Utc};
 use hamesh_kernel::thread::lock;
 use hamesh_state::command::{GroupName, NodeId};
+use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
@@ -64,7 +64,7 @@ struct State {
 
 struct ReplacedReport {
     report: Arc<ProblemReport>,
-    replaced_at: DateTime<Utc>,
+    replaced_at: Timestamp,
 }
 
 impl State {
@@ -78,7 +78,7 @@ impl State {
             let replaced = self.replaced_reports.entry(node).or_default();
             replaced.push_front(ReplacedReport {
                 report: previous,
-                replaced_at: Utc::now(),
+                replaced_at: Timestamp::now(),
             });
             replaced.truncate(MAX_REPLACED_REPORTS);
         }
@@ -323,11 +323,7 @@ impl History {
     }
 
     /// The reports of `node` that were current at `time` or later, newest first.
-    pub(super) fn reports_since(
-        &self,
-        node: NodeId,
-        time: DateTime<Utc>,
-    ) -> Vec<Arc<ProblemReport>> {
+    pub(super) fn reports_since(&self, node: NodeId, time: Timestamp) -> Vec<Arc<ProblemReport>> {
         let state = lock(&self.0.state);
         let mut reports = Vec::new();
         if let Some(current) = state.reports.get(&node) {
@@ -448,7 +444,7 @@ mod tests {
     #[test]
     fn replaced_report_is_kept_for_a_transfer_of_its_time() {
         let history = History::detached(LB1, "lb1");
-        let start = Utc::now();
+        let start = Timestamp::now();
         history.set_problems(vec![Problem::example()]);
         history.set_problems(Vec::new());
 
@@ -460,7 +456,7 @@ mod tests {
                 .collect::<Vec<_>>()
         };
         assert_eq!(since(start), [0, 1]);
-        assert_eq!(since(DateTime::<Utc>::MAX_UTC), [0]);
+        assert_eq!(since(Timestamp::MAX), [0]);
     }
 
     #[test]

@@ -8,10 +8,10 @@ use super::event::{
     ANNOUNCEMENT_INTERRUPTED, INTERRUPTED, NewEvent, RESUMED, Severity, Transfer, TransferCause,
 };
 use super::outages::gap_ms;
-use chrono::{DateTime, TimeDelta, Utc};
 use hamesh_config::VipMode;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_state::command::GroupName;
+use jiff::Timestamp;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -51,7 +51,7 @@ pub struct InterruptionTracker {
     /// Whether the previous process ended without a stop.
     follows_crash: bool,
     /// The last evidence that the previous process was running.
-    previous_run: Option<DateTime<Utc>>,
+    previous_run: Option<Timestamp>,
     /// The leases in the previous sample. `None` before the first sample.
     leases: Option<BTreeMap<LeaseId, ServingState>>,
 }
@@ -69,11 +69,11 @@ enum ServingState {
     /// The lease was granted, and its VIPs have not been served yet.
     New,
     /// The VIPs are served, and the lease runs at least until this time.
-    Served(DateTime<Utc>),
+    Served(Timestamp),
     /// The VIPs are not served, but no interruption has been reported yet.
     Uncertain {
         /// The time at which the gate may have closed.
-        since: DateTime<Utc>,
+        since: Timestamp,
         /// The time from which this counts as an interruption.
         confirmed_at: LeaseInstant,
         /// Whether the lease was granted to a previous process.
@@ -88,7 +88,7 @@ impl InterruptionTracker {
     ///
     /// `follows_crash` is true if the previous process ended without a stop. `previous_run` is
     /// the last evidence that it was running.
-    pub fn new(node: &str, follows_crash: bool, previous_run: Option<DateTime<Utc>>) -> Self {
+    pub fn new(node: &str, follows_crash: bool, previous_run: Option<Timestamp>) -> Self {
         Self {
             node: node.to_owned(),
             follows_crash,
@@ -103,7 +103,7 @@ impl InterruptionTracker {
     pub fn update(
         &mut self,
         now: LeaseInstant,
-        time: DateTime<Utc>,
+        time: Timestamp,
         sample: LeaseSample,
     ) -> Vec<NewEvent> {
         let previous = self.leases.take();
@@ -136,9 +136,7 @@ impl InterruptionTracker {
                 if let Some(event) = self.describe_return(&lease, state, time) {
                     events.push(event.at(time));
                 }
-                ServingState::Served(
-                    time + TimeDelta::from_std(sample.remaining).unwrap_or_default(),
-                )
+                ServingState::Served(time + sample.remaining)
             } else {
                 match state {
                     ServingState::Served(until) => ServingState::Uncertain {
@@ -173,7 +171,7 @@ impl InterruptionTracker {
         &self,
         lease: &OwnLease<'_>,
         previous: ServingState,
-        time: DateTime<Utc>,
+        time: Timestamp,
     ) -> Option<NewEvent> {
         match previous {
             ServingState::Interrupted => Some(lease.describe_resumption()),
@@ -186,7 +184,7 @@ impl InterruptionTracker {
     }
 
     /// The time from the previous process's last evidence `until` this one's first.
-    fn unknown_ms(&self, until: DateTime<Utc>) -> Option<u64> {
+    fn unknown_ms(&self, until: Timestamp) -> Option<u64> {
         gap_ms(self.previous_run?, until)
     }
 }
@@ -282,10 +280,11 @@ impl OwnLease<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use jiff::SignedDuration;
     use crate::cluster::history::event::Event;
 
     /// 40 s before the first sample.
-    const PREVIOUS_RUN: DateTime<Utc> = DateTime::from_timestamp(-40, 0).unwrap();
+    const PREVIOUS_RUN: Timestamp = Timestamp::constant(-40, 0);
 
     /// Each sample is a time in seconds and the token with its gate, if there is a lease.
     type Samples<'a> = &'a [(u32, Option<(u64, bool)>)];
@@ -317,7 +316,7 @@ mod tests {
             });
             let (remaining, ttl) = (Duration::from_secs(1), Duration::from_secs(3));
             let now = LeaseInstant::default() + Duration::from_secs(seconds.into());
-            let time = DateTime::UNIX_EPOCH + TimeDelta::seconds(seconds.into());
+            let time = Timestamp::UNIX_EPOCH + SignedDuration::from_secs(seconds.into());
             tracker.update(
                 now,
                 time,
@@ -337,7 +336,7 @@ mod tests {
         events
             .map(|event| {
                 (
-                    event.time.timestamp(),
+                    event.time.as_second(),
                     event.message.split(':').next().unwrap().into(),
                 )
             })
@@ -452,7 +451,7 @@ mod tests {
             };
 
             let now = LeaseInstant::default() + Duration::from_secs(seconds.into());
-            for NewEvent(event) in tracker.update(now, DateTime::UNIX_EPOCH, sample) {
+            for NewEvent(event) in tracker.update(now, Timestamp::UNIX_EPOCH, sample) {
                 reasons.push(event.transfer.unwrap().reason);
             }
         }

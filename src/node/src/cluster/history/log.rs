@@ -216,8 +216,8 @@ pub(super) mod tests {
     use crate::cluster::history::event::{
         INTERRUPTED, LOST, MOVED, NewEvent, Severity, Transfer, TransferCause,
     };
-    use chrono::{DateTime, TimeDelta};
     use hamesh_config::VipMode;
+    use jiff::{SignedDuration, Timestamp};
 
     pub(in crate::cluster::history) fn record(origin: u64, number: u64, kind: EventKind) -> Record {
         let event = NewEvent::new(
@@ -262,7 +262,7 @@ pub(super) mod tests {
                 outage_ms,
                 ..Transfer::new(from, to.map(str::to_owned), token, cause, String::new())
             };
-            let time = DateTime::UNIX_EPOCH + TimeDelta::seconds(seconds);
+            let time = Timestamp::UNIX_EPOCH + SignedDuration::from_secs(seconds);
             NewEvent::transfer(code, Severity::Info, "web", VipMode::Vrrp, transfer).at(time)
         };
 

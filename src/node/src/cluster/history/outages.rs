@@ -8,16 +8,16 @@
 //! counts neither as service nor as an outage, but as unknown.
 
 use super::event::{INTERRUPTED, NewEvent, RESUMED, Severity, Transfer, TransferCause};
-use chrono::{DateTime, SubsecRound, TimeDelta, Utc};
 use hamesh_config::VipMode;
 use hamesh_state::command::GroupName;
+use jiff::{SignedDuration, Timestamp};
 use std::collections::BTreeMap;
 
 /// A silence counts for at most this long while the node itself may be the one that is cut off. A
 /// router with the default interval declares its MASTER down before that.
-const MAX_UNCONFIRMED_SILENCE: TimeDelta = TimeDelta::seconds(5);
+const MAX_UNCONFIRMED_SILENCE: SignedDuration = SignedDuration::from_secs(5);
 /// A shorter outage is left to the event of its failover.
-const CONFIRMATION_TIME: TimeDelta = TimeDelta::seconds(4);
+const CONFIRMATION_TIME: SignedDuration = SignedDuration::from_secs(4);
 /// A shorter time without a sign of the holder is no evidence of an outage.
 const MIN_GAP_MS: u64 = 100;
 
@@ -29,9 +29,9 @@ pub struct Evidence {
     /// The name of the holder.
     pub holder: String,
     /// Until when this node has seen the VIPs served: by an advertisement, or by its own lease.
-    pub served_at: Option<DateTime<Utc>>,
+    pub served_at: Option<Timestamp>,
     /// When the last packet arrived on the mesh from the peer's process that has the grant.
-    pub heard_at: Option<DateTime<Utc>>,
+    pub heard_at: Option<Timestamp>,
     /// Whether the VIPs are known to be down.
     pub is_down: bool,
     /// Whether neither the holder nor a quorum is there to record an outage.
@@ -40,7 +40,7 @@ pub struct Evidence {
 
 impl Evidence {
     /// The latest time at which the holder seemed to serve.
-    pub fn last_sign(&self) -> Option<DateTime<Utc>> {
+    pub fn last_sign(&self) -> Option<Timestamp> {
         self.served_at.max(self.heard_at)
     }
 }
@@ -50,21 +50,21 @@ impl Evidence {
 pub struct LastService {
     pub(super) token: u64,
     /// The last sign of the holder.
-    pub(super) seen_at: DateTime<Utc>,
+    pub(super) seen_at: Timestamp,
     /// Since when this node would have noticed a further sign. It is never before `seen_at`.
-    pub(super) silent_since: DateTime<Utc>,
+    pub(super) silent_since: Timestamp,
     /// When this node first saw another holder. An heir serves before the log records the move.
-    pub(super) replaced_at: Option<DateTime<Utc>>,
+    pub(super) replaced_at: Option<Timestamp>,
 }
 
 impl LastService {
-    fn record_sign(&mut self, time: DateTime<Utc>) {
+    fn record_sign(&mut self, time: Timestamp) {
         self.seen_at = self.seen_at.max(time);
         self.record_blindness(time);
     }
 
     /// Notes that this node may have missed the holder's signs until `time`.
-    fn record_blindness(&mut self, time: DateTime<Utc>) {
+    fn record_blindness(&mut self, time: Timestamp) {
         self.silent_since = self.silent_since.max(time);
     }
 
@@ -75,10 +75,9 @@ impl LastService {
 }
 
 /// The milliseconds from `start` to `end`, if those are enough to be evidence of a gap in service.
-pub(super) fn gap_ms(start: DateTime<Utc>, end: DateTime<Utc>) -> Option<u64> {
+pub(super) fn gap_ms(start: Timestamp, end: Timestamp) -> Option<u64> {
     // Events have whole milliseconds.
-    let gap = end.trunc_subsecs(3) - start.trunc_subsecs(3);
-    let gap = u64::try_from(gap.num_milliseconds()).ok()?;
+    let gap = u64::try_from(end.as_millisecond() - start.as_millisecond()).ok()?;
     (gap >= MIN_GAP_MS).then_some(gap)
 }
 
@@ -102,14 +101,14 @@ pub struct Findings {
 pub struct OutageTracker {
     grants: BTreeMap<GroupName, ObservedGrant>,
     /// `None` before the first sample.
-    sampled_at: Option<DateTime<Utc>>,
-    previous_run: Option<DateTime<Utc>>,
+    sampled_at: Option<Timestamp>,
+    previous_run: Option<Timestamp>,
 }
 
 impl OutageTracker {
     /// `previous_run` is the last evidence that the previous process was running. It is also the
     /// last evidence of each grant that appears before [`Self::on_caught_up`].
-    pub fn new(previous_run: Option<DateTime<Utc>>) -> Self {
+    pub fn new(previous_run: Option<Timestamp>) -> Self {
         Self {
             grants: BTreeMap::new(),
             sampled_at: None,
@@ -126,7 +125,7 @@ impl OutageTracker {
     /// group.
     pub fn update(
         &mut self,
-        time: DateTime<Utc>,
+        time: Timestamp,
         sample: BTreeMap<GroupName, Evidence>,
         vips_of: impl Fn(&str) -> Vec<String>,
     ) -> Findings {
@@ -176,12 +175,7 @@ impl OutageTracker {
 
 impl ObservedGrant {
     /// Returns an event if an unattended outage has begun or ended.
-    fn update(
-        &mut self,
-        time: DateTime<Utc>,
-        group: &str,
-        evidence: &Evidence,
-    ) -> Option<NewEvent> {
+    fn update(&mut self, time: Timestamp, group: &str, evidence: &Evidence) -> Option<NewEvent> {
         // A holder that is back on the mesh does not serve yet, so only the LAN ends the outage.
         if self.is_reported {
             let served_at = evidence
@@ -247,8 +241,8 @@ fn describe_resumption(group: &str, evidence: &Evidence) -> NewEvent {
 mod tests {
     use super::*;
 
-    fn at(seconds: i64) -> DateTime<Utc> {
-        DateTime::UNIX_EPOCH + TimeDelta::seconds(seconds)
+    fn at(seconds: i64) -> Timestamp {
+        Timestamp::UNIX_EPOCH + SignedDuration::from_secs(seconds)
     }
 
     /// The holder lb1 last advertised at second 1.
@@ -274,7 +268,7 @@ mod tests {
             let sample = [("web".to_owned(), evidence.clone())].into();
             let findings = tracker.update(at(second), sample, |_| Vec::new());
             for NewEvent(event) in findings.events {
-                events.push((event.time.timestamp(), event.code));
+                events.push((event.time.as_second(), event.code));
             }
         }
         events
@@ -284,7 +278,7 @@ mod tests {
     fn end_grant(tracker: &mut OutageTracker, second: i64) -> (i64, i64) {
         let findings = tracker.update(at(second), BTreeMap::new(), |_| Vec::new());
         let (_, last) = findings.ended_grants[0];
-        (last.seen_at.timestamp(), last.silent_since.timestamp())
+        (last.seen_at.as_second(), last.silent_since.as_second())
     }
 
     #[test]

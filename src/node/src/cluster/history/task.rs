@@ -12,13 +12,13 @@ use crate::cluster::delegate::Delegates;
 use crate::cluster::facts::peer_links;
 use crate::cluster::handle::ClusterHandle;
 use crate::cluster::lost_changes::find_lost_changes;
-use chrono::{TimeDelta, Utc};
 use hamesh_config::Config;
 use hamesh_gossip::live_facts;
 use hamesh_kernel::thread::{self, lock};
 use hamesh_state::ClusterView;
 use hamesh_state::command::public_name;
 use hamesh_state::state::State;
+use jiff::{SignedDuration, Timestamp};
 use std::cell::LazyCell;
 use std::io;
 use std::pin::Pin;
@@ -36,7 +36,7 @@ const FOLLOWER_DELAY: Duration = Duration::from_millis(1000);
 /// How long a transfer waits for an exchange with the peers, which may be paused.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(1);
 /// A problem that ended this long before a release can still explain it.
-const REPORT_WINDOW: TimeDelta = TimeDelta::milliseconds(500);
+const REPORT_WINDOW: SignedDuration = SignedDuration::from_millis(500);
 /// Written events are synced to disk after this time, so that they do not compete with Raft's
 /// writes during a failover.
 const SYNC_DELAY: Duration = Duration::from_secs(1);
@@ -316,7 +316,7 @@ impl Recorder {
             &mut self.pending,
             &before.state,
             &self.view.state,
-            Utc::now(),
+            Timestamp::now(),
         );
     }
 
@@ -343,7 +343,7 @@ impl Recorder {
 
     /// Removes and returns the oldest `count` pending changes, except those that await a grant.
     fn take_due_changes(&mut self, count: usize) -> Vec<HolderChange> {
-        let now = Utc::now();
+        let now = Timestamp::now();
         self.pending
             .extract_if(..count, |change| !change.awaits_grant(now))
             .collect()

@@ -9,23 +9,24 @@ use super::handle::ProblemReport;
 use super::outages::{LastService, gap_ms};
 use super::problem::Problem;
 use crate::cluster::leases::{has_other_holder, lease_mode};
-use chrono::{DateTime, TimeDelta, Utc};
 use hamesh_config::VipMode;
 use hamesh_state::cause::{Fault, FenceCause, ReleaseCause};
 use hamesh_state::command::{FencingToken, GroupName, NodeId};
 use hamesh_state::state::{Grant, State};
+use jiff::{SignedDuration, Timestamp};
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// How long a release by a takeover waits for its grant. A director that has just booted first
 /// listens for a MASTER.
-const TAKEOVER_GRANT_TIMEOUT: TimeDelta = TimeDelta::seconds(5);
+const TAKEOVER_GRANT_TIMEOUT: SignedDuration = SignedDuration::from_secs(5);
 
 /// One change of the holder of a group.
 pub(super) struct HolderChange {
     pub(super) group: GroupName,
-    time: DateTime<Utc>,
-    released_at: DateTime<Utc>,
+    time: Timestamp,
+    released_at: Timestamp,
     /// The grant that has ended, if there was a holder.
     previous: Option<EndedGrant>,
     /// Whether the grant has ended with its log, because this node has taken over from its peer.
@@ -61,7 +62,7 @@ pub(super) fn find_changes(
     pending: &mut Vec<HolderChange>,
     before: &Arc<State>,
     after: &Arc<State>,
-    time: DateTime<Utc>,
+    time: Timestamp,
 ) {
     let mut changed: BTreeSet<_> = after.changed_holders(before).collect();
 
@@ -98,7 +99,7 @@ impl HolderChange {
     ///
     /// A release is continued by the next grant, or by the removal of an heir that the log promoted
     /// but that never served.
-    fn is_continued(&self, before: &State, after: &State, time: DateTime<Utc>) -> bool {
+    fn is_continued(&self, before: &State, after: &State, time: Timestamp) -> bool {
         match (self.after.holder(&self.group), before.holder(&self.group)) {
             (None, None) => true,
             (Some(next), Some(current)) => {
@@ -110,14 +111,14 @@ impl HolderChange {
 
     /// Whether the grant `next`, which has ended in the state `ended` at `time`, belonged to an heir
     /// that lost its lease or withdrew together with the holder. The log promotes such an heir too.
-    fn was_never_served(&self, next: &Grant, ended: &State, time: DateTime<Utc>) -> bool {
+    fn was_never_served(&self, next: &Grant, ended: &State, time: Timestamp) -> bool {
         if next.is_inherited() {
             let Some(session) = self.after.sessions.get(&next.sid) else {
                 return true;
             };
 
             // An heir that falls silent after its promotion keeps its lease for a further TTL.
-            let held_for = (time - self.time).to_std().unwrap_or_default();
+            let held_for = Duration::try_from(time - self.time).unwrap_or_default();
             let cause = ended.release_cause(&self.group, next.token);
             let failed_later = matches!(cause, Some(ReleaseCause::Fenced(_)))
                 && !session.is_fenced()
@@ -129,7 +130,7 @@ impl HolderChange {
         group.is_some_and(|group| !group.candidates.contains_key(&next.sid))
     }
 
-    pub(super) fn released_at(&self) -> DateTime<Utc> {
+    pub(super) fn released_at(&self) -> Timestamp {
         self.released_at
     }
 
@@ -170,11 +171,11 @@ impl HolderChange {
     }
 
     /// Whether the grant that completes a takeover is still to be expected at `time`.
-    pub(super) fn awaits_grant(&self, time: DateTime<Utc>) -> bool {
+    pub(super) fn awaits_grant(&self, time: Timestamp) -> bool {
         let waited = time - self.released_at;
         self.is_takeover
             && self.after.holder(&self.group).is_none()
-            && (TimeDelta::zero()..TAKEOVER_GRANT_TIMEOUT).contains(&waited)
+            && (SignedDuration::ZERO..TAKEOVER_GRANT_TIMEOUT).contains(&waited)
     }
 
     /// Describes the change. `vips` are the VIPs that the group's lease covers. `reports` are those
@@ -230,7 +231,7 @@ impl HolderChange {
     }
 
     /// The time of the change. An heir may have served long before the disks stored its promotion.
-    fn served_again_at(&self, last_service: Option<LastService>) -> DateTime<Utc> {
+    fn served_again_at(&self, last_service: Option<LastService>) -> Timestamp {
         let new = self.after.holder(&self.group);
         let transfer = self.before.transfer(&self.group);
         let was_heir = new.is_some_and(|new| transfer.unwrap_or(new).is_inherited());

@@ -2,16 +2,17 @@
 //! state.
 
 use crate::admin::status::recovery::import_state;
+use crate::cluster::timestamp;
 use crate::process::daemon::data_dir::DataDir;
 use crate::process::daemon::recovery::{LastState, store_new_log};
 use anyhow::{Context, Result, bail, ensure};
-use chrono::{DateTime, SubsecRound, Utc};
 use hamesh_config::{Config, trusted_path};
 use hamesh_kernel::files::{mode_of_copy, read_limited, write_atomically};
 use hamesh_mesh::pki::identity::{self, FILE_MODE, FILES, Identity, RECORD_FILE};
 use hamesh_raft::Store;
 use hamesh_state::command::ClusterEpoch;
 use hamesh_state::state::State;
+use jiff::{Timestamp, Unit};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder};
@@ -29,7 +30,7 @@ const STAGING_MODE: u32 = 0o700;
 #[derive(Serialize, Deserialize)]
 pub struct Backup {
     format: u32,
-    pub created: DateTime<Utc>,
+    created: Timestamp,
     /// The name of the node.
     pub node: String,
     /// `hamesh.toml`.
@@ -77,6 +78,11 @@ fn read_identity_files(data_dir: &DataDir) -> Result<BTreeMap<String, String>> {
 }
 
 impl Backup {
+    /// When the backup was made, as in `2026-03-01 14:30:05 UTC`.
+    pub fn creation_time(&self) -> String {
+        self.created.strftime("%F %T UTC").to_string()
+    }
+
     /// Reads the node's files. `config` was loaded from `config_file`.
     pub fn collect(config_file: &Path, config: &Config, state: String) -> Result<Self> {
         let (record, identity) = DataDir::enter(&config.node.data_dir, |data_dir| {
@@ -97,7 +103,7 @@ impl Backup {
         });
         Ok(Self {
             format: FORMAT,
-            created: Utc::now().trunc_subsecs(0),
+            created: timestamp::truncate(Timestamp::now(), Unit::Second),
             node: record.name,
             node_config: SavedFile::read(config_file)?,
             cluster_config,
@@ -174,10 +180,10 @@ impl Backup {
         let data_dir = data_dir.path();
         identity::ensure_not_member(data_dir)?;
         ensure!(
-            Utc::now() >= self.created,
+            Timestamp::now() >= self.created,
             "the backup is from {}, which is in the future. Set this host's clock, because \
              fencing tokens depend on it",
-            self.created
+            self.creation_time()
         );
 
         let record = self.validate_identity(data_dir)?;

@@ -22,7 +22,6 @@ use crate::cluster::{facts, registration, settings, stored_members};
 use crate::failover::{LeaseInputs, lease_record_file};
 use crate::host::privsep;
 use anyhow::{Context, Result};
-use chrono::{DateTime, Utc};
 use hamesh_config::{Config, NodeConfig};
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::grantor::Grantor;
@@ -33,6 +32,7 @@ use hamesh_mesh::pki::incarnation;
 use hamesh_mesh::transport::{ConnectionTiming, Mesh};
 use hamesh_raft::{Raft, Store};
 use hamesh_state::state::State;
+use jiff::Timestamp;
 use std::ops::ControlFlow;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -51,7 +51,7 @@ pub struct Cluster {
     /// Passes the peers' requests to threads that start later.
     pub delegates: Arc<Delegates>,
     /// The last evidence that the previous process was running.
-    pub previous_run: Option<DateTime<Utc>>,
+    pub previous_run: Option<Timestamp>,
     pub(super) refusals: RefusalHandler,
     /// Shared by the lease thread and the observer of the Raft log.
     voter: Arc<Mutex<Voter>>,
@@ -77,7 +77,9 @@ impl Cluster {
         let node = identity.record.id;
         let data_path = &config.node.data_dir;
 
-        let previous_run = store.previous_write_time().map(DateTime::from);
+        let previous_run = store
+            .previous_write_time()
+            .and_then(|time| Timestamp::try_from(time).ok());
         let data_dir = DataDir::new(data_path);
         let stored_state = stored_members::replay_membership(&store);
         data_dir.check_log_origin(&store, &stored_state, &identity.record)?;

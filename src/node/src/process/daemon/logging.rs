@@ -4,7 +4,7 @@
 //! The thread that logs an event formats it, and [`EventWriter`] queues it. The log thread writes
 //! the queue through [`LossReporter`], which adds a line if events were dropped.
 
-use chrono::{SecondsFormat, Utc};
+use jiff::Timestamp;
 use std::env;
 use std::io::{self, Write};
 use std::sync::{Arc, OnceLock, mpsc};
@@ -91,7 +91,7 @@ impl Style {
     /// Formats a message that bypasses the queue.
     fn format(self, level: Level, message: &str) -> Vec<u8> {
         let text = if self.json {
-            let timestamp = Utc::now().to_rfc3339_opts(SecondsFormat::Micros, true);
+            let timestamp = format!("{:.6}", Timestamp::now());
             let record = serde_json::json!({
                 "timestamp": timestamp,
                 "level": level.as_str(),

@@ -12,8 +12,8 @@ use axum::extract::{FromRequestParts, Query, State};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, StatusCode};
 use axum::{Extension, Json};
-use chrono::Utc;
 use hamesh_config::Config;
+use jiff::Timestamp;
 use serde::Serialize;
 use tokio::task::spawn_blocking;
 use utoipa::ToSchema;
@@ -104,7 +104,7 @@ async fn execute_and_record(
     peer: Peer,
     command: AdminCommand,
 ) -> Result<CommandResponse, AdminError> {
-    let received = Utc::now();
+    let received = Timestamp::now();
     let sender = spawn_blocking(move || peer.look_up_name());
 
     tracing::info!(command = command.to_string(), "command received");

@@ -14,8 +14,8 @@ use axum::extract::{Query, State};
 use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::response::sse::{self, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
-use chrono::{DateTime, Utc};
 use futures_util::{Stream, StreamExt, stream};
+use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,7 +37,7 @@ pub struct EventList {
 #[into_params(parameter_in = Query)]
 pub(super) struct EventParameters {
     /// Only events at or after this time.
-    since: Option<DateTime<Utc>>,
+    since: Option<Timestamp>,
     /// Only events with a greater `sequence`.
     after: Option<u64>,
     /// Only events that concern this VIP or sync group.
@@ -267,7 +267,7 @@ mod tests {
             ),
             (
                 EventFilter {
-                    since: Some(DateTime::UNIX_EPOCH),
+                    since: Some(Timestamp::UNIX_EPOCH),
                     ..all()
                 },
                 vec![1, 3],

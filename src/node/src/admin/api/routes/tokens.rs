@@ -3,13 +3,13 @@
 use super::context::{Api, NoParameters};
 use crate::admin::api::access::Peer;
 use crate::admin::api::error::ApiError;
+use crate::cluster::timestamp;
 use axum::extract::{Query, State};
 use axum::{Extension, Json};
-use chrono::{DateTime, Utc};
 use hamesh_mesh::wall_now;
 use hamesh_state::command::Role;
+use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
-use std::time::UNIX_EPOCH;
 use utoipa::ToSchema;
 
 /// The join tokens that can still admit a node.
@@ -28,7 +28,8 @@ pub struct TokenStatus {
     #[schema(value_type = String, pattern = "^(director|witness)$")]
     pub role: Role,
     /// The expiry time.
-    pub expires_at: DateTime<Utc>,
+    #[serde(serialize_with = "timestamp::serialize")]
+    pub expires_at: Timestamp,
     /// How many more nodes it admits.
     pub remaining: u32,
 }
@@ -52,7 +53,9 @@ pub(super) async fn list_tokens(
         .map(|(id, invitation)| TokenStatus {
             id: id.to_string(),
             role: invitation.role,
-            expires_at: (UNIX_EPOCH + invitation.expires_at).into(),
+            expires_at: Timestamp::UNIX_EPOCH
+                .checked_add(invitation.expires_at)
+                .unwrap_or(Timestamp::MAX),
             remaining: invitation.remaining(),
         })
         .collect();

@@ -20,7 +20,7 @@ struct Cluster {
     index: u64,
     vrid: u8,
     pending: Vec<HolderChange>,
-    time: DateTime<Utc>,
+    time: Timestamp,
     /// The report of the previous holder.
     report: ProblemReport,
     last_service: Option<LastService>,
@@ -300,7 +300,7 @@ fn outage_during_a_transfer_ends_when_the_heir_serves() {
 
 /// The heir serves 1 s after the failure of lb1, and the log promotes it after 20 s.
 fn assert_outage_ends_when_the_heir_serves(mut cluster: Cluster) {
-    let replaced_at = cluster.time + TimeDelta::seconds(1);
+    let replaced_at = cluster.time + SignedDuration::from_secs(1);
     cluster.last_service = Some(LastService {
         token: cluster.state.holder("web").unwrap().token.0,
         seen_at: cluster.time,
@@ -308,7 +308,7 @@ fn assert_outage_ends_when_the_heir_serves(mut cluster: Cluster) {
         replaced_at: Some(replaced_at),
     });
 
-    cluster.time += TimeDelta::seconds(20);
+    cluster.time += SignedDuration::from_secs(20);
     cluster.expire_silent(LB1);
     let [event] = &cluster.events()[..] else {
         panic!("expected exactly one event")
@@ -336,7 +336,7 @@ fn heir_that_has_failed_with_the_holder_is_not_reported_as_a_holder() {
 fn heir_that_is_fenced_just_after_its_promotion_is_not_reported_as_a_holder() {
     let mut cluster = Cluster::with_heir();
     cluster.expire_silent(LB1);
-    cluster.time += TimeDelta::milliseconds(15);
+    cluster.time += SignedDuration::from_millis(15);
     cluster.expire_silent(LB2);
     assert_eq!(
         cluster.messages(),
@@ -348,7 +348,7 @@ fn heir_that_is_fenced_just_after_its_promotion_is_not_reported_as_a_holder() {
 fn heir_that_fails_after_its_promotion_is_blamed_for_that() {
     let mut cluster = Cluster::with_heir();
     cluster.expire_silent(LB1);
-    cluster.time += TimeDelta::seconds(2);
+    cluster.time += SignedDuration::from_secs(2);
     cluster.start(LB1, 2);
     cluster.campaign(LB1, 200);
     cluster.expire_silent(LB2);
@@ -375,7 +375,7 @@ fn node_that_has_missed_a_holder_continues_from_the_history() {
     cluster.grant(LB1);
 
     cluster.pending.clear();
-    cluster.time += TimeDelta::seconds(3);
+    cluster.time += SignedDuration::from_secs(3);
     find_changes(&mut cluster.pending, &frozen, &cluster.state, cluster.time);
     cluster.pending[0].continue_from(&known);
     let expected = "lb2 -> lb1: no renewal from lb2 reached a quorum; its service is unknown for the \
@@ -389,11 +389,11 @@ fn time_without_evidence_is_reported_as_unknown() {
     cluster.last_service = Some(LastService {
         token: cluster.state.holder("web").unwrap().token.0,
         seen_at: cluster.time,
-        silent_since: cluster.time + TimeDelta::seconds(70),
+        silent_since: cluster.time + SignedDuration::from_secs(70),
         replaced_at: None,
     });
 
-    cluster.time += TimeDelta::seconds(72);
+    cluster.time += SignedDuration::from_secs(72);
     cluster.expire_silent(LB1);
     let expected = "lb1 -> none: no renewal from lb1 reached a quorum; down for at least 2.0 s, \
                     and unknown for 1m 10s before that";
@@ -448,7 +448,7 @@ fn takeover_is_one_move_with_its_cause_and_its_outage() {
         replaced_at: None,
     });
 
-    cluster.time += TimeDelta::seconds(2);
+    cluster.time += SignedDuration::from_secs(2);
     let before = cluster.state.clone();
     let epoch = ClusterEpoch::FIRST.next(cluster.index, Duration::ZERO);
     cluster.state = Arc::new(before.continued(epoch).unwrap());
@@ -457,7 +457,7 @@ fn takeover_is_one_move_with_its_cause_and_its_outage() {
     assert!(cluster.pending[0].awaits_grant(cluster.time));
     assert!(!cluster.pending[0].awaits_grant(cluster.time + TAKEOVER_GRANT_TIMEOUT));
 
-    cluster.time += TimeDelta::milliseconds(200);
+    cluster.time += SignedDuration::from_millis(200);
     cluster.start(LB2, 2);
     cluster.campaign(LB2, 100);
     cluster.grant(LB2);
