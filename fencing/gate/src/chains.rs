@@ -121,6 +121,10 @@ const AH_LENGTH: u32 = 24;
 // ICMPv6 types (RFC 4861 sections 4.3 and 4.4).
 const ND_SOLICITATION: u8 = 135;
 const ND_ADVERTISEMENT: u8 = 136;
+/// Destination Unreachable, Time Exceeded and Parameter Problem (RFC 792).
+const ICMP_ERRORS: [u8; 3] = [3, 11, 12];
+/// The same types, and Packet Too Big (RFC 4443 section 3).
+const ICMPV6_ERRORS: [u8; 4] = [1, 2, 3, 4];
 
 const ETHERTYPE_IPV4: u16 = 0x0800;
 const ETHERTYPE_ARP: u16 = 0x0806;
@@ -203,6 +207,9 @@ fn regular_chains(table: Table, features: KernelFeatures) -> Vec<Chain> {
         chains.extend(announcement_chains(table));
         chains.extend(Family::ALL.map(|family| destination_chain(table, family)));
         chains.push(verify_destination_chain(table));
+        for port in [Port::Destination, Port::Source] {
+            chains.extend(Family::ALL.map(|family| local_service_chain(table, family, port)));
+        }
     }
 
     match table {
@@ -305,12 +312,7 @@ impl Field {
     /// the lease is valid.
     fn fence_chain(self, table: Table) -> Chain {
         let mut rules = match self {
-            // A direct-routing real server replies from the VIP while another director holds it.
-            Self::Source(family) => vec![rule![
-                self.load(table),
-                is_in(Set::Localnode(family).name()),
-                leave_chain()
-            ]],
+            Self::Source(family) => vec![accept_from_localnode(table, family)],
             Self::InputDevice
             | Self::OutputDevice
             | Self::ArpSender
@@ -387,8 +389,61 @@ fn accept_for_localnode(table: Table, family: Family) -> Rule {
         is_in(Set::Localnode(family).name()),
         ethernet_source(),
         is_in(Set::DirectorMacs.name()),
-        accept(),
+        jump(local_service_chain_name(family, Port::Destination)),
     ]
+}
+
+/// Accepts a reply of that real server, which comes from the VIP while another director holds it.
+fn accept_from_localnode(table: Table, family: Family) -> Rule {
+    rule![
+        Field::Source(family).load(table),
+        is_in(Set::Localnode(family).name()),
+        jump(local_service_chain_name(family, Port::Source)),
+    ]
+}
+
+fn local_service_chain_name(family: Family, port: Port) -> &'static str {
+    match port {
+        Port::Destination => by_family(family, "to_server4", "to_server6"),
+        Port::Source => by_family(family, "from_server4", "from_server6"),
+    }
+}
+
+/// The chain that accepts a packet whose `port` belongs to a service with a server on this host.
+///
+/// Later fragments and ICMP errors have no port, so the VIP is enough for them. Such a fragment is
+/// useless without the first, and no host answers an error.
+fn local_service_chain(table: Table, family: Family, port: Port) -> Chain {
+    let vip = match port {
+        Port::Destination => Field::Destination(family),
+        Port::Source => Field::Source(family),
+    };
+    let key = || rule![vip.load(table), append_meta(family, MetaKey::L4Proto)];
+
+    let mut rules = vec![
+        rule![
+            key(),
+            append_port(family, port),
+            is_in(Set::LocalServices(family).name()),
+            accept()
+        ],
+        rule![
+            key(),
+            is_in(Set::WildcardLocalServices(family).name()),
+            accept()
+        ],
+    ];
+
+    let mut without_port = vec![is_later_fragment(family)];
+    match family {
+        Family::V4 => without_port.extend(ICMP_ERRORS.map(has_icmp_type)),
+        Family::V6 => without_port.extend(ICMPV6_ERRORS.map(has_icmpv6_type)),
+    }
+    for matches in without_port {
+        rules.push(rule![is_family(table, family), matches, accept()]);
+    }
+
+    regular(local_service_chain_name(family, port), rules)
 }
 
 /// The base chains of the `arp` table, which fence requests for a VIP and all ARP from a VIP.
@@ -583,11 +638,7 @@ fn postrouting_rules(tagging: Tagging) -> Vec<Rule> {
         let source = Field::Source(family);
         match tagging {
             Tagging::Off => rules.extend([
-                rule![
-                    source.load(table),
-                    is_in(Set::Localnode(family).name()),
-                    accept()
-                ],
+                accept_from_localnode(table, family),
                 rule![source.is(table, Scope::Guarded), goto(LEASE)],
             ]),
             Tagging::On => rules.push(source.fence(table)),
@@ -616,7 +667,7 @@ fn fence_services() -> Vec<Rule> {
         };
         rules.push(rule![
             key(),
-            append_destination_port(family),
+            append_port(family, Port::Destination),
             is_in(Set::Services(family).name()),
             jump(LEASE)
         ]);

@@ -22,12 +22,22 @@ pub struct GateConfig {
     /// The IPVS services that belong to no VIP group. Their packets are only delivered while the
     /// gate is armed.
     pub service_endpoints: BTreeSet<ServiceEndpoint>,
+    /// The services on VIPs for which this host is a direct-routing real server. Their packets need
+    /// no lease if [another director](crate::Gate::set_director_macs) forwards them, and neither
+    /// do the replies.
+    pub local_services: BTreeSet<ServiceEndpoint>,
     /// The anycast addresses that are served even without a lease. The gate ignores them, whether
     /// or not they are held.
     pub exempt_addresses: BTreeSet<IpAddr>,
 }
 
 impl GateConfig {
+    /// The VIPs of [`Self::local_services`].
+    pub(super) fn localnode_addresses(&self) -> BTreeSet<IpAddr> {
+        let services = self.local_services.iter();
+        services.map(|service| service.address.ip()).collect()
+    }
+
     /// Whether `group` has addresses, and the gate ignores all of them.
     pub(super) fn is_exempt(&self, group: &GroupDefinition) -> bool {
         !group.addresses.is_empty()

@@ -231,7 +231,11 @@ pub(super) fn options(socket: &mut NftSocket) -> io::Result<Elements> {
 }
 
 /// The contents of a set, encoded as in [`Elements`].
-fn members(socket: &mut NftSocket, table: Table, set: Set) -> io::Result<BTreeSet<Vec<u8>>> {
+pub(super) fn members(
+    socket: &mut NftSocket,
+    table: Table,
+    set: Set,
+) -> io::Result<BTreeSet<Vec<u8>>> {
     use {DataAttribute::Value, SetElementAttribute::*};
 
     let mut members = BTreeSet::new();

@@ -123,14 +123,21 @@ pub(super) fn append_meta(family: Family, key: MetaKey) -> Part {
     ])]
 }
 
-/// Concatenates an [`append_meta`] of at most four bytes with the destination port.
-pub(super) fn append_destination_port(family: Family) -> Part {
+/// A port in the header of TCP, UDP or SCTP. The value is its offset.
+#[derive(Clone, Copy)]
+pub(super) enum Port {
+    Source = 0,
+    Destination = 2,
+}
+
+/// Concatenates an [`append_meta`] of at most four bytes with `port`.
+pub(super) fn append_port(family: Family, port: Port) -> Part {
     let register = match family {
         Family::V4 => Register::Reg32_02,
         Family::V6 => Register::Reg32_05,
     };
 
-    payload(register, TRANSPORT_HEADER, 2, 2)
+    payload(register, TRANSPORT_HEADER, port as u32, 2)
 }
 
 /// Concatenates the loaded address with the source port.
@@ -140,14 +147,45 @@ pub(super) fn append_source_port(family: Family) -> Part {
 
 /// Computes `value & mask ^ xor` on 32 bits in host byte order.
 pub(super) fn and_xor(mask: u32, xor: u32) -> Part {
-    let data = |value: u32| DataAttribute::Value(value.to_ne_bytes().into());
+    bitwise(4, &mask.to_ne_bytes(), &xor.to_ne_bytes())
+}
+
+fn bitwise(length: u32, mask: &[u8], xor: &[u8]) -> Part {
     vec![Expressions::Bitwise(vec![
         Bitwise::SourceRegister(Register::Reg1),
         Bitwise::DestinationRegister(Register::Reg1),
-        Bitwise::Length(4),
-        Bitwise::Mask(data(mask)),
-        Bitwise::Xor(data(xor)),
+        Bitwise::Length(length),
+        Bitwise::Mask(DataAttribute::Value(mask.into())),
+        Bitwise::Xor(DataAttribute::Value(xor.into())),
     ])]
+}
+
+/// Matches a fragment other than the first (RFC 791 section 3.1, RFC 8200 section 4.5).
+pub(super) fn is_later_fragment(family: Family) -> Part {
+    const FRAGMENT_HEADER: u8 = 44;
+
+    let (field, offset_mask) = match family {
+        Family::V4 => (network(6, 2), [0x1f, 0xff]),
+        Family::V6 => (extension_header(FRAGMENT_HEADER, 2, 2), [0xff, 0xf8]),
+    };
+    [field, bitwise(2, &offset_mask, &[0; 2]), not_equal(&[0; 2])].concat()
+}
+
+/// Loads bytes of an IPv6 extension header. The rule ends here if the packet lacks that header.
+fn extension_header(kind: u8, offset: u32, length: u32) -> Part {
+    const NFTA_EXTHDR_DREG: u16 = 1;
+    const NFTA_EXTHDR_TYPE: u16 = 2;
+    const NFTA_EXTHDR_OFFSET: u16 = 3;
+    const NFTA_EXTHDR_LEN: u16 = 4;
+
+    let attributes = vec![
+        number(NFTA_EXTHDR_DREG, Register::Reg1.into()),
+        DefaultNla::new(NFTA_EXTHDR_TYPE, vec![kind]),
+        number(NFTA_EXTHDR_OFFSET, offset),
+        number(NFTA_EXTHDR_LEN, length),
+    ];
+
+    untyped("exthdr", attributes)
 }
 
 /// Loads the nanoseconds since the Unix epoch in network byte order, which [`less`] and
@@ -183,6 +221,11 @@ pub(super) fn has_ethertype(ethertype: u16) -> Part {
 
 pub(super) fn has_protocol(protocol: u8) -> Part {
     [meta(MetaKey::L4Proto), equal(&[protocol])].concat()
+}
+
+pub(super) fn has_icmp_type(kind: u8) -> Part {
+    const ICMP: u8 = 1;
+    [has_protocol(ICMP), transport(0, 1), equal(&[kind])].concat()
 }
 
 pub(super) fn has_icmpv6_type(kind: u8) -> Part {

@@ -63,7 +63,7 @@ pub struct Gate {
     config: GateConfig,
     /// The groups that are open while the gate is armed.
     held: Vec<GroupDefinition>,
-    /// The sets written by [`Gate::set_localnode`] and [`Gate::set_no_accept`].
+    /// The sets written by [`Gate::set_director_macs`] and [`Gate::set_no_accept`].
     options: Elements,
     /// The usage that the rules in the kernel were written for.
     usage: Usage,
@@ -169,6 +169,52 @@ impl Gate {
         let requests = dump::table_deletions(&mut self.socket).map_err(read_error)?;
         self.commit(&requests)
     }
+
+    /// As [`Self::remove`], but leaves a closed gate for the VIPs of
+    /// [`GateConfig::local_services`], which the host still accepts. Returns those VIPs.
+    pub fn shut_down(mut self) -> Result<BTreeSet<IpAddr>, GateError> {
+        let kept = self.config.localnode_addresses();
+        if kept.is_empty() {
+            self.remove()?;
+            return Ok(kept);
+        }
+
+        let config = GateConfig {
+            vrrp_interfaces: self.config.vrrp_interfaces.clone(),
+            local_services: self.config.local_services.clone(),
+            ..GateConfig::default()
+        };
+        let groups: Vec<_> = self
+            .groups
+            .iter()
+            .filter_map(|group| restrict_group(group, &kept))
+            .collect();
+
+        self.close()?;
+        self.set_no_accept(&[])?;
+        self.reconfigure(&groups, &config)?;
+        Ok(kept)
+    }
+}
+
+/// Returns `group` with only its `kept` addresses, or `None` if it has none of them.
+fn restrict_group(group: &GroupDefinition, kept: &BTreeSet<IpAddr>) -> Option<GroupDefinition> {
+    /// No virtual router has this VRID (RFC 9568 section 5.2.3).
+    const NO_VRID: u8 = 0;
+
+    let mut restricted = group.clone();
+    restricted.addresses.retain(|vip| kept.contains(vip));
+    restricted.zones.retain(|zone| kept.contains(&zone.address));
+    if restricted.addresses.is_empty() {
+        return None;
+    }
+
+    // A keepalived on this host could answer for the other addresses. Without its advertisements,
+    // it would do so beside the holder.
+    if restricted != *group {
+        restricted.vrid = NO_VRID;
+    }
+    Some(restricted)
 }
 
 /// Arming.
@@ -476,19 +522,18 @@ impl Gate {
         result
     }
 
-    /// Lets this host be a direct-routing real server for `addresses` without holding them. The
-    /// gate passes packets that arrive from `director_macs`, and the replies.
-    pub fn set_localnode(
-        &mut self,
-        addresses: &[IpAddr],
-        director_macs: &[[u8; 6]],
-    ) -> Result<(), GateError> {
-        let mut elements = sets::addresses(Set::Localnode, addresses);
-        elements.insert(
-            Set::DirectorMacs,
-            director_macs.iter().map(Vec::from).collect(),
-        );
-        self.set_options(elements)
+    /// Replaces the MAC addresses from which the packets of [`GateConfig::local_services`] pass.
+    pub fn set_director_macs(&mut self, macs: &[[u8; 6]]) -> Result<(), GateError> {
+        let macs = macs.iter().map(Vec::from).collect();
+        self.set_options([(Set::DirectorMacs, macs)].into())
+    }
+
+    /// As [`Self::set_director_macs`], but keeps the present addresses.
+    pub fn add_director_macs(&mut self, macs: &[[u8; 6]]) -> Result<(), GateError> {
+        let present = self.options.get(&Set::DirectorMacs);
+        let mut all = present.cloned().unwrap_or_default();
+        all.extend(macs.iter().map(Vec::from));
+        self.set_options([(Set::DirectorMacs, all)].into())
     }
 
     /// Drops packets to `addresses` even while they are held (VRRP's Accept_Mode false). Forwarded
@@ -911,12 +956,22 @@ impl LockedRuleset {
     }
 
     /// Installs a closed gate, atomically replacing any existing one.
+    ///
+    /// It inherits the directors' MAC addresses, so that a local real server is not interrupted.
     pub fn install(
         mut self,
         id: GateId,
         groups: &[GroupDefinition],
         config: &GateConfig,
     ) -> Result<Gate, GateError> {
+        let mut adopted = Adopted::default();
+        if self.existing.is_some() {
+            let macs = dump::members(&mut self.socket, Table::Inet, Set::DirectorMacs);
+            adopted
+                .options
+                .insert(Set::DirectorMacs, macs.unwrap_or_default());
+        }
+
         let deletions = dump::table_deletions(&mut self.socket).map_err(read_error)?;
         let build = |features, devices: &Devices, usage: &Usage| {
             let mut requests = deletions.clone();
@@ -927,7 +982,7 @@ impl LockedRuleset {
         // `into_gate` falls back to unprotected tables on an older kernel.
         let persistent = true;
         let features = KernelFeatures::all(persistent);
-        self.into_gate(id, features, groups, config, Adopted::default(), build)
+        self.into_gate(id, features, groups, config, adopted, build)
     }
 
     /// As [`Gate::close`], for the gate of an earlier process. This host can then reach the next

@@ -15,7 +15,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 /// The comment of each table. A gate with another layout number is replaced instead of adopted.
-const COMMENT: &str = "hamesh gate, layout 13. Do not edit or save this table.\0";
+const COMMENT: &str = "hamesh gate, layout 14. Do not edit or save this table.\0";
 
 /// The key of the only element in [`Set::Session`].
 const SESSION_KEY: [u8; 4] = [0; 4];

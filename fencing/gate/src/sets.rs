@@ -58,6 +58,10 @@ pub(super) enum Set {
     Tags(Family),
     /// The VIPs for which this host is a real server of other directors.
     Localnode(Family),
+    /// The address, protocol and port of the services on those VIPs that have a server here.
+    LocalServices(Family),
+    /// The address and protocol of such services that match all ports.
+    WildcardLocalServices(Family),
     /// The MAC addresses of the directors that may forward packets for [`Self::Localnode`].
     DirectorMacs,
     /// The VIPs with `accept = false`.
@@ -92,6 +96,8 @@ impl Set {
 
         if table != Table::Arp {
             sets.extend(Family::ALL.map(Self::Localnode));
+            sets.extend(Family::ALL.map(Self::LocalServices));
+            sets.extend(Family::ALL.map(Self::WildcardLocalServices));
             sets.push(Self::DirectorMacs);
             sets.extend(Family::ALL.map(Self::TagMap));
             sets.extend(Family::ALL.map(Self::Tags));
@@ -132,6 +138,10 @@ impl Set {
             Self::Tags(V6) => "tags6",
             Self::Localnode(V4) => "localnode4",
             Self::Localnode(V6) => "localnode6",
+            Self::LocalServices(V4) => "local_services4",
+            Self::LocalServices(V6) => "local_services6",
+            Self::WildcardLocalServices(V4) => "wildcard_local_services4",
+            Self::WildcardLocalServices(V6) => "wildcard_local_services6",
             Self::DirectorMacs => "director_macs",
             Self::NoAccept(V4) => "no_accept4",
             Self::NoAccept(V6) => "no_accept6",
@@ -169,8 +179,12 @@ impl Set {
             Self::Session | Self::ServiceMarks => vec![Mark],
             Self::Tags(family) => vec![Address(family), Priority],
             Self::DirectorMacs => vec![Mac],
-            Self::Services(family) => vec![Address(family), Protocol, Port],
-            Self::WildcardServices(family) => vec![Address(family), Protocol],
+            Self::Services(family) | Self::LocalServices(family) => {
+                vec![Address(family), Protocol, Port]
+            }
+            Self::WildcardServices(family) | Self::WildcardLocalServices(family) => {
+                vec![Address(family), Protocol]
+            }
             Self::Mesh(family) => vec![Address(family), Port],
             Self::MeshUntracked => vec![Protocol],
         }
@@ -222,12 +236,12 @@ pub(super) fn addresses<'a>(
     per_family(set, addresses.into_iter().map(|address| (*address, [])))
 }
 
-/// The sets that [`Gate::set_localnode`](super::Gate::set_localnode) and
+/// The sets that [`Gate::set_director_macs`](super::Gate::set_director_macs) and
 /// [`Gate::set_no_accept`](super::Gate::set_no_accept) write.
 pub(super) fn option_sets() -> impl Iterator<Item = Set> {
     Family::ALL
         .into_iter()
-        .flat_map(|family| [Set::Localnode(family), Set::NoAccept(family)])
+        .map(Set::NoAccept)
         .chain([Set::DirectorMacs])
 }
 
@@ -259,9 +273,31 @@ fn config_elements(config: &GateConfig) -> Elements {
         .map(|mark| mark.to_ne_bytes().into());
     elements.insert(Set::ServiceMarks, marks.collect());
 
+    elements.extend(endpoint_elements(
+        &config.service_endpoints,
+        Set::Services,
+        Set::WildcardServices,
+    ));
+
+    elements.extend(addresses(Set::Localnode, &config.localnode_addresses()));
+    elements.extend(endpoint_elements(
+        &config.local_services,
+        Set::LocalServices,
+        Set::WildcardLocalServices,
+    ));
+
+    elements
+}
+
+/// Divides `endpoints` between the sets for one port and those for all ports.
+fn endpoint_elements(
+    endpoints: &BTreeSet<ServiceEndpoint>,
+    one_port: fn(Family) -> Set,
+    all_ports: fn(Family) -> Set,
+) -> Elements {
     let mut services = Vec::new();
     let mut wildcards = Vec::new();
-    for &ServiceEndpoint { protocol, address } in &config.service_endpoints {
+    for &ServiceEndpoint { protocol, address } in endpoints {
         if address.port() == 0 {
             wildcards.push((address.ip(), [protocol, 0, 0, 0]));
         } else {
@@ -269,9 +305,9 @@ fn config_elements(config: &GateConfig) -> Elements {
             services.push((address.ip(), [protocol, 0, 0, 0, high, low, 0, 0]));
         }
     }
-    elements.extend(per_family(Set::Services, services));
-    elements.extend(per_family(Set::WildcardServices, wildcards));
 
+    let mut elements = per_family(one_port, services);
+    elements.extend(per_family(all_ports, wildcards));
     elements
 }
 

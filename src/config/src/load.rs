@@ -10,7 +10,8 @@ use super::keepalived;
 use super::local_servers::{BlockedServer, find_blocked_for_any_node, find_blocked_servers};
 use super::raw::{RawConfig, RawNode};
 use super::schema::{
-    AdminConfig, ClusterFile, Config, LeaseProfile, NodeConfig, ResourceConfig, longest_master_down,
+    AdminConfig, ClusterFile, Config, LeaseProfile, LocalService, NodeConfig, ResourceConfig,
+    longest_master_down,
 };
 use super::select_node::select_node;
 use super::source::{Disk, FileSource, MemoryFiles, SourceFile};
@@ -265,6 +266,8 @@ pub struct CheckReport {
     pub resources: Vec<(InstanceName, ResourceConfig)>,
     /// The real servers that would receive no traffic if this host were a director with this file.
     pub blocked_servers: Vec<BlockedServer>,
+    /// The services for which this host would then be a real server.
+    pub local_services: Vec<LocalService>,
 }
 
 /// Validates a `hamesh.toml`, `cluster.toml` or `keepalived.conf`.
@@ -283,6 +286,7 @@ pub fn check(path: &Path, config_id: Option<&str>) -> Result<CheckReport, Config
             let config = Loader::new(path).scan_scripts().load()?;
             return Ok(CheckReport {
                 blocked_servers: find_blocked_servers(&config),
+                local_services: config.local_services().copied().collect(),
                 warnings: config.warnings,
                 lease: Some(config.lease),
                 master_down: longest_master_down(&config.instances),
@@ -295,9 +299,11 @@ pub fn check(path: &Path, config_id: Option<&str>) -> Result<CheckReport, Config
     let validated = validate(raw, None, &[], &cx);
 
     let mut resources = Vec::new();
+    let mut local_services = Vec::new();
     for (name, instance) in &validated.instances {
         let named = |resource: &ResourceConfig| (name.clone(), resource.clone());
         resources.extend(instance.resources.iter().map(named));
+        local_services.extend(&instance.local_services);
     }
 
     cx.finish(|warnings| {
@@ -306,6 +312,7 @@ pub fn check(path: &Path, config_id: Option<&str>) -> Result<CheckReport, Config
             lease: (format == FileFormat::Cluster).then_some(validated.lease),
             master_down: longest_master_down(&validated.instances),
             resources,
+            local_services,
             blocked_servers: find_blocked_for_any_node(&validated.instances, &validated.services),
         })
     })

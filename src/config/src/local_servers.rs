@@ -2,19 +2,22 @@
 //!
 //! The gate of a standby drops the packets for a VIP, also those that the holder's IPVS has
 //! forwarded to it. Its only exception is `localnode`, which passes direct routing from the MAC
-//! addresses that the other directors have on the VIP's LAN. [`imply_localnode`] enables it where a
-//! configured server needs it, and [`find_blocked_servers`] reports the servers that it cannot help.
+//! addresses that the other directors have on the VIP's LAN. [`add_local_services`] selects the
+//! services that need it, and [`find_blocked_servers`] reports the servers that it cannot help.
 
 use super::interfaces::{self, InterfaceAddress};
-use super::schema::{Config, InstanceConfig, Localnode, ServiceConfig, VipMode};
+use super::schema::{Config, InstanceConfig, LocalService, ServiceConfig, VipMode};
 use super::source::FileSource;
 use hamesh_model::InstanceName;
 use hamesh_model::address::Mac;
-use hamesh_model::ipvs::{Forwarding, ServiceKey};
+use hamesh_model::ipvs::{Forwarding, Protocol, ServiceKey};
 use hamesh_state::command::{Family, Role};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
+
+/// A persistent TCP service on this port also balances the data connections, on other ports.
+const FTP_PORT: u16 = 21;
 
 type Instances = BTreeMap<InstanceName, InstanceConfig>;
 type Services = BTreeMap<String, ServiceConfig>;
@@ -82,34 +85,67 @@ struct LocalServer<'a> {
     address: IpAddr,
     forwarding: Forwarding,
     instance: &'a InstanceName,
+    service: LocalService,
 }
 
-/// Enables `localnode` for each instance that has a direct-routing server on this director.
+/// Fills in [`InstanceConfig::local_services`]: the services that have a direct-routing server on
+/// this director, and with the key `localnode`, those that can get one at run time.
 ///
 /// `expected` has the addresses that count as this host's although it may still lack them.
-pub(super) fn imply_localnode(
+pub(super) fn add_local_services(
     instances: &mut Instances,
     services: &Services,
     expected: impl Iterator<Item = IpAddr>,
     files: &dyn FileSource,
 ) {
-    if !keeps_vip_as_destination(services) {
-        return;
-    }
+    let mut found = find_allowed_services(instances, services);
 
-    let mut own: BTreeSet<_> = expected.collect();
-    own.extend(ips_of(&files.interface_addresses()));
-
-    let implied: BTreeSet<_> = find_local_servers(instances, services, &own)
-        .into_iter()
-        .filter(|server| server.forwarding == Forwarding::Direct)
-        .map(|server| server.instance.clone())
-        .collect();
-    for (name, instance) in instances {
-        if implied.contains(name) && instance.uses_vrrp() && !instance.localnode.is_on() {
-            instance.localnode = Localnode::Implied;
+    if keeps_vip_as_destination(services) {
+        let mut own: BTreeSet<_> = expected.collect();
+        own.extend(ips_of(&files.interface_addresses()));
+        for server in find_local_servers(instances, services, &own) {
+            if server.forwarding == Forwarding::Direct {
+                found.push((server.instance.clone(), server.service));
+            }
         }
     }
+
+    for (name, service) in found {
+        if let Some(instance) = instances.get_mut(&name)
+            && instance.uses_vrrp()
+        {
+            instance.local_services.insert(service);
+        }
+    }
+}
+
+/// Finds the services with direct routing on the VIPs of the instances that set `localnode`.
+fn find_allowed_services(
+    instances: &Instances,
+    services: &Services,
+) -> Vec<(InstanceName, LocalService)> {
+    let mut vips = index_vips(instances);
+    vips.retain(|_, name| instances[*name].localnode);
+
+    let mut found = Vec::new();
+    for service in services.values() {
+        let mut servers = service.server_settings();
+        if servers.any(|server| server.forwarding == Forwarding::Direct) {
+            for balanced in find_balanced(service, instances, &vips) {
+                found.push((vips[&balanced.vip].clone(), balanced));
+            }
+        }
+    }
+    found
+}
+
+/// Returns the instance of each VIP.
+fn index_vips(instances: &Instances) -> BTreeMap<IpAddr, &InstanceName> {
+    let mut vips = BTreeMap::new();
+    for (name, instance) in instances {
+        vips.extend(instance.all_addresses().map(|vip| (vip.addr(), name)));
+    }
+    vips
 }
 
 /// Compares the real servers of `config` with the present addresses of this host.
@@ -148,10 +184,7 @@ fn find_local_servers<'a>(
     services: &Services,
     own: &BTreeSet<IpAddr>,
 ) -> Vec<LocalServer<'a>> {
-    let mut vips = BTreeMap::new();
-    for (name, instance) in instances {
-        vips.extend(instance.all_addresses().map(|vip| (vip.addr(), name)));
-    }
+    let vips = index_vips(instances);
     let group_of = |name: &'a InstanceName| instances[name].group_name(name);
 
     let mut found = Vec::new();
@@ -170,12 +203,14 @@ fn find_local_servers<'a>(
                 continue;
             }
 
-            for instance in balanced_instances(service, instances, &vips) {
+            for service in find_balanced(service, instances, &vips) {
+                let instance = vips[&service.vip];
                 if server_group != Some(group_of(instance)) {
                     found.push(LocalServer {
                         address,
                         forwarding,
                         instance,
+                        service,
                     });
                 }
             }
@@ -184,32 +219,65 @@ fn find_local_servers<'a>(
     found
 }
 
-/// The instances whose packets `service` may balance. `vips` has the instance of each VIP.
-///
-/// A firewall mark can be set for any VIP of its family in the service's group, or in any group if
-/// the service is standalone.
-fn balanced_instances<'a>(
+/// Finds the packets for `vips` that `service` may balance.
+fn find_balanced(
     service: &ServiceConfig,
-    instances: &'a Instances,
-    vips: &BTreeMap<IpAddr, &'a InstanceName>,
-) -> BTreeSet<&'a InstanceName> {
-    let group_of = |name: &str| Some(instances.get(name)?.group_name(name).to_owned());
-    let group = service.vip.as_deref().and_then(group_of);
-
-    let mut balanced = BTreeSet::new();
+    instances: &Instances,
+    vips: &BTreeMap<IpAddr, &InstanceName>,
+) -> Vec<LocalService> {
+    let mut balanced = Vec::new();
     for key in &service.listen {
-        match key {
-            ServiceKey::Address(_, endpoint) => balanced.extend(vips.get(&endpoint.ip)),
+        match *key {
+            ServiceKey::Address(protocol, endpoint) if vips.contains_key(&endpoint.ip) => {
+                let is_ftp = protocol == Protocol::Tcp
+                    && endpoint.port == FTP_PORT
+                    && service.persistence.is_some();
+                balanced.push(LocalService {
+                    vip: endpoint.ip,
+                    protocol: Some(protocol),
+                    port: if is_ftp { 0 } else { endpoint.port },
+                });
+            }
+            ServiceKey::Address(..) => {}
             ServiceKey::Mark(_, family) => {
-                for (vip, name) in vips {
-                    if Family::of(*vip) == *family && (group.is_none() || group == group_of(name)) {
-                        balanced.insert(*name);
+                for (&vip, name) in vips {
+                    let is_link_local = matches!(vip, IpAddr::V6(ip) if ip.is_unicast_link_local());
+                    if Family::of(vip) == family
+                        && !is_link_local
+                        && may_be_marked(service, instances, name)
+                    {
+                        balanced.push(LocalService {
+                            vip,
+                            protocol: None,
+                            port: 0,
+                        });
                     }
                 }
             }
         }
     }
     balanced
+}
+
+/// Whether the firewall may set a mark of `service` for the VIPs of the instance `name`.
+fn may_be_marked(service: &ServiceConfig, instances: &Instances, name: &str) -> bool {
+    let instance = &instances[name];
+    let Some(own_name) = &service.vip else {
+        return true;
+    };
+    let Some(own) = instances.get(own_name) else {
+        return false;
+    };
+    if own.group_name(own_name) != instance.group_name(name) {
+        return false;
+    }
+
+    // Otherwise `vip` may follow from an address of the service, or fit only one of its families.
+    let is_own_mark =
+        |key: &ServiceKey| matches!(key, ServiceKey::Mark(_, family) if *family == own.family);
+    let vip_names_the_marked_instance = service.listen.iter().all(is_own_mark);
+
+    name == own_name || instance.localnode || !vip_names_the_marked_instance
 }
 
 /// The interfaces of a director.
@@ -256,7 +324,7 @@ impl Host {
 
         if server.forwarding != Forwarding::Direct {
             Some(Obstacle::Tunnel)
-        } else if !instance.localnode.is_on() {
+        } else if !instance.local_services.contains(&server.service) {
             Some(Obstacle::NotImplied)
         } else if let Some(interface) = self.find_other_lan(server.address, instances) {
             Some(Obstacle::OtherLan(interface.to_owned()))
@@ -281,7 +349,7 @@ impl Host {
         }
 
         let mac = self.macs.get(interface)?;
-        for instance in instances.values().filter(|it| it.localnode.is_on()) {
+        for instance in instances.values().filter(|it| it.is_real_server()) {
             if self.macs.get(&instance.interface)? == mac {
                 return None;
             }
@@ -331,7 +399,7 @@ mod tests {
 
     fn implied(service: &str, forwarding: &str, server: &str) -> Vec<String> {
         let mut instances = config("10.0.0.1", service, forwarding, server).instances;
-        instances.retain(|_, instance| instance.localnode == Localnode::Implied);
+        instances.retain(|_, instance| instance.is_real_server());
         instances.into_keys().collect()
     }
 
@@ -390,6 +458,57 @@ mod tests {
 
         let standalone = implied("mark = 7", "direct", "10.0.0.1");
         assert_eq!(standalone, ["db", "other", "web"]);
+    }
+
+    /// The VIPs and ports that need no lease on 10.0.0.1. `options` belong to the group `a`.
+    fn exceptions(options: &str, service: &str, server: &str) -> Vec<String> {
+        let text = format!(
+            "[vip.a]
+            interface = 'eth0'
+            vrid = 1
+            addresses = ['10.0.0.100/24', '10.0.0.101/24']
+            {options}
+            [vip.b]
+            interface = 'eth0'
+            vrid = 2
+            addresses = ['10.0.0.102/24']
+            [sync.both]
+            vips = ['a', 'b']
+            [service.test]
+            {service}
+            forwarding = 'direct'
+            server = [{{ address = '{server}' }}]"
+        );
+        let node = NodeConfig::new("lb1", "10.0.0.1:7112".parse().unwrap());
+        let config = ClusterConfig::from_toml(&text)
+            .unwrap()
+            .resolve(&node)
+            .unwrap();
+
+        let format = |service: &LocalService| format!("{}:{}", service.vip, service.port);
+        config.local_services().map(format).collect()
+    }
+
+    #[test]
+    fn exception_covers_only_the_balanced_address_and_port() {
+        assert_eq!(exceptions("", WEB, "10.0.0.1:80"), ["10.0.0.100:80"]);
+        assert_eq!(
+            exceptions("localnode = true", WEB, "10.0.0.2:80"),
+            ["10.0.0.100:80"]
+        );
+    }
+
+    #[test]
+    fn exception_for_persistent_ftp_covers_the_data_ports() {
+        let ftp = "listen = '10.0.0.100:21'\npersistence = '60s'";
+        assert_eq!(exceptions("", ftp, "10.0.0.1:21"), ["10.0.0.100:0"]);
+    }
+
+    #[test]
+    fn mark_covers_the_rest_of_its_sync_group_only_with_localnode() {
+        let mark = "mark = 7\nvip = 'b'";
+        assert_eq!(exceptions("", mark, "10.0.0.1:80"), ["10.0.0.102:0"]);
+        assert_eq!(exceptions("localnode = true", mark, "10.0.0.1:80").len(), 3);
     }
 
     #[test]

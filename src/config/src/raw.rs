@@ -7,7 +7,7 @@
 use super::diagnostic::{Diagnostic, ParseContext, Span, Spanned};
 use super::schema::{
     AddressOptions, AdminConfig, BfdConfig, HealthConfig, InstanceConfig, InstanceNotify,
-    IpvsConfig, LeaseProfile, Localnode, NamedServers, NodeConfig, NotifyConfig, RealServerConfig,
+    IpvsConfig, LeaseProfile, NamedServers, NodeConfig, NotifyConfig, RealServerConfig,
     ResourceConfig, ServiceConfig, StaticConfig, Track, TrackScript, TrackTarget, UpDownDelays,
     VipEntry, VipMode, common_port,
 };
@@ -335,11 +335,8 @@ impl RawInstance {
             hmac: self.hmac,
             checksum: self.checksum,
             legacy_peers: self.legacy_peers,
-            localnode: if self.localnode {
-                Localnode::Configured
-            } else {
-                Localnode::Off
-            },
+            localnode: self.localnode,
+            local_services: BTreeSet::new(),
             source: self.source.map(|source| source.value),
             track_src_ip: self.track_src_ip,
             multicast: match self.unicast {

@@ -122,12 +122,17 @@ pub enum FenceOp {
     /// (RFC 9568 section 6.1).
     SetNoAccept(Vec<IpAddr>),
     /// Let the other directors use this host as a real server.
-    SetLocalnode {
-        /// Packets for these addresses pass even while their group is closed.
-        addresses: Vec<IpAddr>,
-        /// The MAC addresses from which those packets must come.
-        directors: Vec<Mac>,
-    },
+    SetDirectorMacs(DirectorMacs),
+}
+
+/// The MAC addresses from which other directors forward packets to a real server on this host.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DirectorMacs {
+    /// The addresses that this process has learned, in ascending order.
+    pub known: Vec<Mac>,
+    /// Whether every director has reported. Until then, the gate also keeps its present addresses,
+    /// which may come from the previous process.
+    pub is_complete: bool,
 }
 
 /// A group's entry in the gate.

@@ -1,13 +1,12 @@
 //! Maintains the gate's sets for `accept = false` and `localnode`, which do not depend on a lease.
 
-use super::action::{FenceOp, HostError};
+use super::action::{DirectorMacs, FenceOp, HostError};
 use super::context::Context;
-use super::groups::localnode_addresses;
 use super::instance::Instance;
 use super::instances::Instances;
 use super::lan::peers::Peers;
 use hamesh_fencing::clock::LeaseInstant;
-use hamesh_model::address::Mac;
+use hamesh_state::state::State;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -20,19 +19,10 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) struct GateOptions {
     /// The VIPs whose packets are dropped. `None` if the gate's contents are unknown.
     no_accept: Option<BTreeSet<IpAddr>>,
-    /// The exceptions for `localnode`. `None` if the gate's contents are unknown.
-    localnode: Option<LocalnodeSets>,
+    /// The senders for `localnode`. `None` if the gate's contents are unknown.
+    director_macs: Option<DirectorMacs>,
     /// When to compare the sets with the configuration again.
     update_at: Option<LeaseInstant>,
-}
-
-/// The packets that pass the closed gate, because this host is a real server for other directors.
-#[derive(PartialEq, Eq)]
-struct LocalnodeSets {
-    /// The VIPs to which the packets are addressed.
-    addresses: Vec<IpAddr>,
-    /// The MAC addresses from which the other directors forward them.
-    directors: BTreeSet<Mac>,
 }
 
 impl GateOptions {
@@ -45,13 +35,19 @@ impl GateOptions {
         self.update_at
     }
 
-    pub(super) fn poll(&mut self, cx: &mut Context, instances: &Instances, peers: &Peers) {
+    pub(super) fn poll(
+        &mut self,
+        cx: &mut Context,
+        instances: &Instances,
+        peers: &Peers,
+        state: &State,
+    ) {
         if !cx.take_expired(&mut self.update_at) {
             return;
         }
 
         self.update_no_accept(cx, instances);
-        self.update_localnode(cx, instances, peers);
+        self.update_director_macs(cx, instances, peers, state);
     }
 
     /// Writes the addresses of the instances with `accept = false`, if they have changed.
@@ -77,28 +73,30 @@ impl GateOptions {
         }
     }
 
-    /// Writes the `localnode` addresses and the directors' MAC addresses, if they have changed.
-    fn update_localnode(&mut self, cx: &mut Context, instances: &Instances, peers: &Peers) {
-        let real_servers = instances
-            .iter()
-            .filter(|instance| instance.config().localnode.is_on());
-        let directors: BTreeSet<_> = real_servers
-            .flat_map(|instance| peers.director_macs(instance))
-            .collect();
-        let localnode = LocalnodeSets {
-            addresses: localnode_addresses(instances.config()),
-            directors,
-        };
+    /// Writes the other directors' MAC addresses, if they have changed.
+    fn update_director_macs(
+        &mut self,
+        cx: &mut Context,
+        instances: &Instances,
+        peers: &Peers,
+        state: &State,
+    ) {
+        let mut known = BTreeSet::new();
+        let mut is_complete = true;
+        for instance in instances.iter() {
+            if instance.config().is_real_server() {
+                known.extend(peers.director_macs(instance));
+                is_complete &= peers.has_all_macs(instance, state);
+            }
+        }
 
-        // An adopted gate keeps its list of directors until gossip provides one.
-        if !peers.links().instances.is_empty() && self.localnode.as_ref() != Some(&localnode) {
-            let addresses = localnode.addresses.clone();
-            let directors = localnode.directors.iter().copied().collect();
-            cx.fence(FenceOp::SetLocalnode {
-                addresses,
-                directors,
-            });
-            self.localnode = Some(localnode);
+        let macs = DirectorMacs {
+            known: known.into_iter().collect(),
+            is_complete,
+        };
+        if self.director_macs.as_ref() != Some(&macs) {
+            cx.fence(FenceOp::SetDirectorMacs(macs.clone()));
+            self.director_macs = Some(macs);
         }
     }
 

@@ -49,13 +49,8 @@ pub(super) fn merge_definitions(
 
 /// The VIPs for which this node is also a real server.
 pub fn localnode_addresses(config: &Config) -> Vec<IpAddr> {
-    let instances = config
-        .instances
-        .values()
-        .filter(|instance| instance.localnode.is_on() && instance.priority.is_some());
-    instances
-        .flat_map(|instance| instance.definition().addresses)
-        .collect()
+    let vips: BTreeSet<_> = config.local_services().map(|service| service.vip).collect();
+    vips.into_iter().collect()
 }
 
 /// Decides whether a new process may resume the session in `record` behind the existing `gate`.

@@ -41,9 +41,9 @@ mod timer_queue;
 mod withdrawals;
 
 pub use action::{
-    Action, AddressSet, Advertisement, Announcement, FenceOp, Hold, HostError, LinkSpec,
-    LinkWatchSet, OffLanVips, Operation, OperationId, Placement, ReloadError, SuspectedConflict,
-    VmacSpec,
+    Action, AddressSet, Advertisement, Announcement, DirectorMacs, FenceOp, Hold, HostError,
+    LinkSpec, LinkWatchSet, OffLanVips, Operation, OperationId, Placement, ReloadError,
+    SuspectedConflict, VmacSpec,
 };
 pub use event::{
     Event, KnownRevision, LanId, LanScan, NeighbourPacket, PortId, PortMap, ResourceReport,
@@ -326,7 +326,7 @@ impl Director {
                     .set_config(&mut self.cx, self.instances.config());
             }
             FenceOp::RefreshInterfaces => self.links.on_gate_refreshed(cx, &result),
-            FenceOp::SetNoAccept(_) | FenceOp::SetLocalnode { .. } => {
+            FenceOp::SetNoAccept(_) | FenceOp::SetDirectorMacs(_) => {
                 self.gate_options.on_written(cx, result);
             }
         }
@@ -924,7 +924,7 @@ impl Director {
             self.leases.schedule_holder_query(cx);
         }
 
-        self.gate_options.poll(cx, instances, peers);
+        self.gate_options.poll(cx, instances, peers, &self.cluster);
         self.leases.poll_holder_query(cx, instances);
         peers.poll(cx, instances, &self.cluster, self.probes.ports());
         self.conflicts.poll(cx, instances);

@@ -453,6 +453,6 @@ fn add_vrrp_needs<'a>(specs: &mut BTreeMap<&'a str, LinkSpec>, instance: &'a Ins
             .extend(families_on(&instance.interface).chain([instance.family]));
         spec.multicast_groups.insert(instance.multicast_group());
         spec.ah |= matches!(instance.auth, Auth::Ah(_));
-        spec.localnode |= instance.localnode.is_on() && *name == instance.interface;
+        spec.localnode |= instance.is_real_server() && *name == instance.interface;
     }
 }

@@ -7,8 +7,8 @@ use super::exit::{ErrorCode, Failure};
 use super::merge::MergeArgs;
 use super::revisions::RevisionCommand;
 use hamesh_config::{
-    AgentKind, CheckMethod, CheckReport, Config, ConvertOptions, LeaseProfile, ResourceConfig,
-    ServiceConfig,
+    AgentKind, CheckMethod, CheckReport, Config, ConvertOptions, LeaseProfile, LocalService,
+    ResourceConfig, ServiceConfig,
 };
 use hamesh_gate::{Gate, GateError};
 use hamesh_kernel::process::check_runnable;
@@ -17,6 +17,7 @@ use hamesh_node::host::resources::{AgentFlaw, find_flaw, find_ocf_flaw};
 use hamesh_node::process::daemon::format_check::is_upgrade_check;
 use hamesh_state::command::Role;
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -145,9 +146,44 @@ fn check(file: &Path, id: Option<&str>, strict: bool) -> Result<(), Failure> {
         .into());
     }
 
+    if check_host && !report.local_services.is_empty() {
+        println!("{}", describe_localnode(&report.local_services).join("\n"));
+    }
     println!("{}", describe_timing(&report).join("\n"));
     println!("{}: ok", file.display());
     Ok(())
+}
+
+/// The lines about the `services` for which this host is a real server.
+pub(super) fn describe_localnode(services: &[LocalService]) -> Vec<String> {
+    let mut vips = BTreeSet::new();
+    let mut marked = BTreeSet::new();
+    for service in services {
+        vips.insert(service.vip);
+        if service.protocol.is_none() {
+            marked.insert(service.vip);
+        }
+    }
+    let list = |vips: &BTreeSet<IpAddr>| {
+        let vips: Vec<_> = vips.iter().map(IpAddr::to_string).collect();
+        vips.join(", ")
+    };
+
+    let mut lines = vec![
+        format!(
+            "This host is also a real server, so `localnode` applies to {}.",
+            list(&vips)
+        ),
+        "Its own programs can connect to those addresses only while it is MASTER.".to_owned(),
+    ];
+    if !marked.is_empty() {
+        lines.push(format!(
+            "A firewall mark can select any port, so other directors always reach all ports of \
+             {} here.",
+            list(&marked)
+        ));
+    }
+    lines
 }
 
 /// The lines about the lease that `hamesh config check` prints.
@@ -324,6 +360,7 @@ mod tests {
                 master_down: Duration::from_secs(9),
                 resources: Vec::new(),
                 blocked_servers: Vec::new(),
+                local_services: Vec::new(),
             };
             describe_timing(&report).join(" ")
         };

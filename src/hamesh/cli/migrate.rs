@@ -458,23 +458,18 @@ fn print_differences(config: &Config, creates_cluster: bool, is_master: bool) {
 
 /// Prints the consequences if this host is also a real server.
 fn print_localnode(config: &Config) {
-    let mut names = Vec::new();
-    for (name, instance) in &config.instances {
-        if instance.localnode.is_on() {
-            names.push(name.as_str());
-        }
-    }
-    if names.is_empty() {
+    let services: Vec<_> = config.local_services().copied().collect();
+    if services.is_empty() {
         return;
     }
 
     println!(
-        "- This host is also a real server, so `localnode` applies to {}.\n  \
-         As BACKUP, it accepts packets for those VIPs only from other hamesh directors, and its \
-         own programs cannot connect to them.\n  \
-         While a keepalived host is MASTER, the connections that it forwards to this host hang. \
-         Migrate the host with the highest priority first, or stop the server here until then.",
-        names.join(", ")
+        "- {}",
+        super::config::describe_localnode(&services).join("\n  ")
+    );
+    println!(
+        "  While a keepalived host is MASTER, the connections that it forwards to this host hang. \
+         Migrate the host with the highest priority first, or stop the server here until then."
     );
 }
 

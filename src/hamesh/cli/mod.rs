@@ -88,7 +88,7 @@ enum Command {
     /// snmpd runs this command for `pass_persist`.
     #[command(after_help = "Examples:\n  hamesh snmp --socket /run/hamesh/hamesh.sock")]
     Snmp(options::DaemonOptions),
-    /// Remove the gate and the VIPs that a killed daemon has left.
+    /// Remove the gate, the VIPs and the routes that a daemon has left.
     ///
     /// The next start takes a leftover gate over, so remove it only if other software is to serve
     /// the VIPs on this host. Fails while hamesh runs.

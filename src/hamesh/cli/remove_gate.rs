@@ -1,4 +1,4 @@
-//! `hamesh remove-gate`: removes the gate and the VIPs that a killed daemon has left.
+//! `hamesh remove-gate`: removes the gate, the VIPs and the routes that a daemon has left.
 
 use super::exit::Failure;
 use super::options::ConfigOption;
@@ -25,6 +25,6 @@ pub fn run(config: &ConfigOption) -> Result<(), Failure> {
     let data_dir = settings.map(|(node, _)| node.data_dir);
     failover::remove_gate(data_dir.as_deref())?;
 
-    println!("removed hamesh's VIP addresses and its gate; this host is no longer fenced");
+    println!("removed hamesh's VIP addresses, routes and gate; this host is no longer fenced");
     Ok(())
 }

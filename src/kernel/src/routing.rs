@@ -159,22 +159,29 @@ impl Routes {
     /// These routes let a director that is also a real server accept packets for a VIP that
     /// another director holds.
     pub async fn set_local(&self, addresses: &[IpAddr]) -> Result<(), KernelError> {
-        for family in [Family::V4, Family::V6] {
-            for route in self.list_own(family).await? {
-                let is_needed = addresses.iter().any(|ip| has_destination(&route, *ip));
-                if route.header.table == LOCAL_TABLE && !is_needed {
-                    let operation = "remove a local route to a VIP".to_owned();
-                    self.delete(RouteNetlinkMessage::DelRoute(route), operation)
-                        .await?;
-                }
-            }
-        }
+        self.remove_local_except(addresses).await?;
 
         for &address in addresses {
             // Another program's local route has the same effect, and stays.
             self.add(&Route::local(address))
                 .await
                 .or_else(|error| error.ignore(&[libc::EEXIST]))?;
+        }
+
+        Ok(())
+    }
+
+    /// Removes hamesh's routes from the `local` table, except those to `kept`.
+    pub async fn remove_local_except(&self, kept: &[IpAddr]) -> Result<(), KernelError> {
+        for family in [Family::V4, Family::V6] {
+            for route in self.list_own(family).await? {
+                let is_needed = kept.iter().any(|ip| has_destination(&route, *ip));
+                if route.header.table == LOCAL_TABLE && !is_needed {
+                    let operation = "remove a local route to a VIP".to_owned();
+                    self.delete(RouteNetlinkMessage::DelRoute(route), operation)
+                        .await?;
+                }
+            }
         }
 
         Ok(())

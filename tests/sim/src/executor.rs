@@ -595,7 +595,7 @@ impl Executor {
                     .inspect_err(|_| self.checks.operation_failed = true)?;
                 cx.host.kernel.attach_gate();
             }
-            FenceOp::SetNoAccept(_) | FenceOp::SetLocalnode { .. } => {
+            FenceOp::SetNoAccept(_) | FenceOp::SetDirectorMacs(_) => {
                 cx.try_call(Call::ConfigureGate)?;
             }
         }

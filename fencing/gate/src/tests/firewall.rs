@@ -58,14 +58,17 @@ pub(super) fn populated_gate(lan: &Lan) -> Gate {
                 address: endpoint.parse().unwrap(),
             })
             .into(),
+        local_services: [OTHER_VIP.into(), ipv6.addresses[0]]
+            .into_iter()
+            .flat_map(|vip| [udp_service(vip, 0), udp_service(vip, ECHO)])
+            .collect(),
         ..config()
     };
     let mut gate = lan
         .director
         .run(move || acquire().install(ID, &groups, &config).unwrap());
     gate.hold(&[group(WEB, VIP), ipv6.clone()]).unwrap();
-    gate.set_localnode(&[OTHER_VIP.into(), ipv6.addresses[0]], &[[2; 6]])
-        .unwrap();
+    gate.set_director_macs(&[[2; 6]]).unwrap();
     gate.set_no_accept(&[OTHER_VIP.into(), ipv6.addresses[0]])
         .unwrap();
     gate.arm(lease_now() + LONG_LEASE).unwrap();

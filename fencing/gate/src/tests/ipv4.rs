@@ -90,17 +90,16 @@ fn localnode_accepts_only_packets_forwarded_by_directors() {
         "neigh replace {CLIENT} lladdr {client} dev eth0 nud permanent"
     ));
     let mut gate = installed(&lan);
-    gate.set_localnode(&[VIP.into()], &[member]).unwrap();
+    set_localnode(&mut gate, &[VIP.into()], &[member]);
     assert_eq!(
         (lan.echoes(VIP), lan.arp_replies(VIP)),
         (true, 0),
         "IP passes but ARP does not"
     );
     assert!(!lan.echoes(OTHER_VIP), "not a localnode address");
-    gate.set_localnode(&[VIP.into()], &[[2, 0, 0, 0, 0, 1]])
-        .unwrap();
+    set_localnode(&mut gate, &[VIP.into()], &[[2, 0, 0, 0, 0, 1]]);
     assert!(!lan.echoes(VIP), "the sender is not a director");
-    gate.set_localnode(&[], &[member]).unwrap();
+    set_localnode(&mut gate, &[], &[member]);
     assert!(!lan.echoes(VIP));
 }
 
@@ -423,12 +422,12 @@ fn closed_gate_passes_routed_traffic_but_blocks_source_nat() {
         !passes(Ipv4Addr::new(10, 8, 0, 2)),
         "source NAT to a VIP needs the lease"
     );
-    gate.set_localnode(&[VIP.into()], &[]).unwrap();
+    set_localnode(&mut gate, &[VIP.into()], &[]);
     assert!(
         passes(Ipv4Addr::new(10, 8, 0, 2)),
         "a local real server may reply from the VIP"
     );
-    gate.set_localnode(&[], &[]).unwrap();
+    set_localnode(&mut gate, &[], &[]);
     // The remote host becomes the MASTER, and its packets are routed through the BACKUP.
     lan.director.ip("addr del 10.9.0.10/24 dev eth0");
     remote.ip("addr add 10.9.0.10/32 dev lo");

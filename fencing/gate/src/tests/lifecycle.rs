@@ -259,7 +259,7 @@ fn damage_to_unprotected_gate_is_detected_and_repaired() {
     gate.hold(&web()).unwrap();
     gate.arm(lease_now() + LONG_LEASE).unwrap();
     assert!(gate.is_intact().unwrap());
-    gate.set_localnode(&[VIP.into()], &[[2; 6]]).unwrap();
+    set_localnode(&mut gate, &[VIP.into()], &[[2; 6]]);
     gate.set_no_accept(&[OTHER_VIP.into()]).unwrap();
     let nft = |command: &str| {
         assert!(
@@ -287,7 +287,7 @@ fn damage_to_unprotected_gate_is_detected_and_repaired() {
         gate.repair().unwrap();
         assert!(gate.is_intact().unwrap(), "after {damage}");
     }
-    gate.set_localnode(&[], &[]).unwrap();
+    set_localnode(&mut gate, &[], &[]);
     gate.set_no_accept(&[]).unwrap();
     for _ in 0..2 {
         assert!(

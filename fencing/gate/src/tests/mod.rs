@@ -7,6 +7,7 @@ mod ipv4;
 mod ipv6;
 mod lab;
 mod lifecycle;
+mod localnode;
 mod monitor;
 mod owner;
 mod tagging;
@@ -59,6 +60,23 @@ fn config() -> GateConfig {
     GateConfig {
         vrrp_interfaces: vec!["eth0".into()],
         ..GateConfig::default()
+    }
+}
+
+/// Makes the director a real server for all UDP ports of `vips`.
+fn set_localnode(gate: &mut Gate, vips: &[IpAddr], director_macs: &[[u8; 6]]) {
+    let config = GateConfig {
+        local_services: vips.iter().map(|vip| udp_service(*vip, 0)).collect(),
+        ..config()
+    };
+    gate.reconfigure(&groups(), &config).unwrap();
+    gate.set_director_macs(director_macs).unwrap();
+}
+
+fn udp_service(vip: IpAddr, port: u16) -> ServiceEndpoint {
+    ServiceEndpoint {
+        protocol: 17,
+        address: (vip, port).into(),
     }
 }
 

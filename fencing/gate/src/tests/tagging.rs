@@ -150,7 +150,7 @@ fn options_add_their_rules_without_tagging() {
     gate.set_no_accept(&[]).unwrap();
     assert_eq!(hooks(&mut gate), DIRECT_HOOKS);
 
-    gate.set_localnode(&[VIP.into()], &[member]).unwrap();
+    set_localnode(&mut gate, &[VIP.into()], &[member]);
     sleep_until(arm_briefly(&mut gate, || true));
     assert_eq!((lan.echoes(VIP), lan.echoes(OTHER_VIP)), (true, false));
 }

@@ -3,7 +3,7 @@
 //! An answer can lack servers that exist, and name hosts that are no servers. A server therefore
 //! enters the list with its first answer, but leaves only after [`HOLD_TIME`].
 
-use hamesh_config::{Config, InstanceConfig, Localnode, ServiceConfig};
+use hamesh_config::{Config, InstanceConfig, ServiceConfig};
 use hamesh_model::address::has_broadcast;
 use hamesh_model::ipvs::{Forwarding, ServiceKey};
 use hamesh_state::pool::{MAX_LISTED_SERVERS, Pool, PoolChange, ServerList, Source};
@@ -162,7 +162,7 @@ impl<'a> ServerFilter<'a> {
             .vip
             .as_ref()
             .and_then(|vip| config.instances.get(vip));
-        let allows_directors = instance.is_some_and(|it| it.localnode == Localnode::Configured);
+        let allows_directors = instance.is_some_and(|it| it.localnode);
         if forwarding == Forwarding::Direct && allows_directors {
             directors.clear();
         }

@@ -6,6 +6,7 @@ use super::track::Track;
 use derive_more::Display;
 use hamesh_model::InstanceName;
 use hamesh_model::address::{AddressAttributes, Mac, Vip};
+use hamesh_model::ipvs::Protocol;
 use hamesh_model::route::Routing;
 use hamesh_state::command::{Family, GroupDefinition, GroupName, Zone};
 use hamesh_vrrp::advert::{AdvertCodec, IpHeader};
@@ -96,8 +97,10 @@ pub struct InstanceConfig {
     pub checksum: ChecksumMode,
     /// The routers outside the cluster that may take part in the election.
     pub legacy_peers: LegacyPeers,
-    /// Whether this director also acts as a real server while it is BACKUP, through direct routing.
-    pub localnode: Localnode,
+    /// Whether DNS or an operator may make a director a real server, through direct routing.
+    pub localnode: bool,
+    /// The services for which this director acts as a real server while it is BACKUP.
+    pub local_services: BTreeSet<LocalService>,
 
     /// The source address of advertisements. Defaults to the interface's first address.
     pub source: Option<IpAddr>,
@@ -132,22 +135,15 @@ pub struct InstanceConfig {
     pub serves_without_quorum: bool,
 }
 
-/// Whether a BACKUP accepts the packets that another director forwards to it, and why.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Localnode {
-    /// The gate drops them.
-    Off,
-    /// A configured server has an address of this host.
-    Implied,
-    /// The key `localnode` is set. Only then may DNS name a director.
-    Configured,
-}
-
-impl Localnode {
-    /// Whether the packets are accepted.
-    pub fn is_on(self) -> bool {
-        self != Self::Off
-    }
+/// The packets for one VIP that another director's IPVS may forward to this host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct LocalService {
+    /// The destination address.
+    pub vip: IpAddr,
+    /// `None` for the service of a firewall mark, which can have any protocol.
+    pub protocol: Option<Protocol>,
+    /// The destination port, or 0 for all ports.
+    pub port: u16,
 }
 
 impl InstanceConfig {
@@ -182,6 +178,11 @@ impl InstanceConfig {
     /// Returns the advertised addresses, followed by the excluded ones.
     pub fn all_addresses(&self) -> impl Iterator<Item = IpNet> {
         self.entries().map(|entry| entry.net)
+    }
+
+    /// Whether this director acts as a real server for one of the VIPs while it is BACKUP.
+    pub fn is_real_server(&self) -> bool {
+        !self.local_services.is_empty()
     }
 
     /// Returns the `dev` of `entry`, or else the primary interface.

@@ -2,7 +2,7 @@
 
 use super::admin::AdminConfig;
 use super::bfd::BfdConfig;
-use super::instance::{InstanceConfig, SyncGroup};
+use super::instance::{InstanceConfig, LocalService, SyncGroup};
 use super::lease::LeaseProfile;
 use super::node::{NodeConfig, StaticConfig};
 use super::notify::NotifyConfig;
@@ -98,6 +98,14 @@ pub fn longest_master_down(instances: &BTreeMap<InstanceName, InstanceConfig>) -
 }
 
 impl Config {
+    /// The [`InstanceConfig::local_services`] of the instances that have a priority on this node.
+    pub fn local_services(&self) -> impl Iterator<Item = &LocalService> {
+        self.instances
+            .values()
+            .filter(|instance| instance.priority.is_some())
+            .flat_map(|instance| &instance.local_services)
+    }
+
     /// Returns the text of `cluster.toml`, if the node uses one.
     pub fn cluster_text(&self) -> Option<&str> {
         self.cluster_file.as_ref()?.text.as_deref()

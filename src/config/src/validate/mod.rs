@@ -7,7 +7,7 @@ mod service;
 mod sync_group;
 
 use super::diagnostic::{Diagnostic, ParseContext, Spanned};
-use super::local_servers::imply_localnode;
+use super::local_servers::add_local_services;
 use super::raw::{RawConfig, RawInstance, RawNode};
 use super::schema::{
     BfdConfig, FileOrder, HealthConfig, InstanceConfig, IpvsConfig, LeaseProfile, NotifyConfig,
@@ -88,7 +88,7 @@ pub fn validate(
     let expected = statics
         .map(|entry| entry.address)
         .chain(listen.iter().map(|address| address.value.ip()));
-    imply_localnode(&mut instances, &services, expected, &*cx.files);
+    add_local_services(&mut instances, &services, expected, &*cx.files);
 
     Validated {
         lease: raw.lease.unwrap_or_default(),

@@ -21,7 +21,7 @@ use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::placement::LanReachability;
 use hamesh_model::InstanceName;
 use hamesh_model::address::Mac;
-use hamesh_state::command::{Family, NodeId};
+use hamesh_state::command::{Family, NodeId, Role};
 use hamesh_state::state::State;
 use hamesh_vrrp::lan::budget::ProbeRequest;
 use hamesh_vrrp::lan::reachability::{
@@ -122,6 +122,17 @@ impl Peers {
         self.others(instance)
             .filter_map(|(_, peer)| peer.mac)
             .chain(instance.config().virtual_mac().map(|(_, mac)| mac))
+    }
+
+    /// Whether the directors are known, and each has reported its MAC address for `instance`.
+    pub(crate) fn has_all_macs(&self, instance: &Instance, state: &State) -> bool {
+        let is_missing = |&node: &NodeId| {
+            let link = self.links.get(instance.name(), node);
+            node != self.node
+                && state.has_role(node, Role::Director)
+                && link.is_none_or(|link| link.mac.is_none())
+        };
+        state.members.contains_key(&self.node) && !state.members.keys().any(is_missing)
     }
 
     /// Replaces the link states of all directors with the latest ones from gossip.

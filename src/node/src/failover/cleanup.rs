@@ -9,6 +9,8 @@ use hamesh_director::localnode_addresses;
 use hamesh_gate::{Gate, GateConfig, OwnerSocket, RecordFile};
 use hamesh_kernel::link;
 use hamesh_kernel::routing::Routes;
+use hamesh_model::address::format_addresses;
+use hamesh_model::route::Routing;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::Path;
@@ -16,10 +18,20 @@ use tokio::runtime::Builder;
 
 /// Removes this daemon's gate and the NAT mappings of its VIPs. Blocks.
 ///
-/// This is the last step of a clean stop, after addresses and services have been removed.
+/// This is the last step of a clean stop, after addresses and services have been removed. The
+/// local routes of a real server stay, and so does the closed gate for their addresses.
 pub(super) fn remove_own_gate(gate: Gate) -> Result<(), FailoverError> {
     delete_nat_mappings(&gate.addresses())?;
-    Ok(gate.remove()?)
+
+    let guarded: Vec<_> = gate.shut_down()?.into_iter().collect();
+    if !guarded.is_empty() {
+        tracing::info!(
+            addresses = %format_addresses(&guarded),
+            "this host stays a real server behind a closed gate; run `hamesh remove-gate` before \
+             starting keepalived here"
+        );
+    }
+    Ok(())
 }
 
 /// Removes the lease record, and the addresses, routes and rules of all VIPs. The gate is closed,
@@ -41,21 +53,26 @@ pub async fn remove_claims(
     let gate_closed = ruleset.close();
 
     let (links, addresses) = link::connect().map_err(FailoverError::netlink)?;
+    let guarded = ruleset.stale_addresses(&[])?;
     let mut vips = config.vips();
     // A reload may have been interrupted before it removed an address.
-    vips.extend(ruleset.stale_addresses(&[])?);
+    vips.extend(&guarded);
     let vips: Vec<_> = vips.into_iter().collect();
+
+    // Without the gate, a local route would make this host a second owner.
+    let mut local_routes = localnode_addresses(config);
+    local_routes.retain(|vip| guarded.contains(vip));
 
     let routes = Routes::new(links);
     let addresses_removed = addresses.remove_everywhere(&vips).await;
-    let local_routes_set = routes.set_local(&localnode_addresses(config)).await;
+    let local_routes_removed = routes.remove_local_except(&local_routes).await;
     routes.remove_all_except(&config.statics.routing).await?;
-    addresses_removed.and(local_routes_set)?;
+    addresses_removed.and(local_routes_removed)?;
     Ok(gate_closed?)
 }
 
-/// Removes the gate of a daemon that no longer runs, after its addresses, virtual MAC devices and
-/// NAT mappings. After an error, the gate stays in place.
+/// Removes the gate of a daemon that no longer runs, after its addresses, routes, rules, virtual
+/// MAC devices and NAT mappings. After an error, the gate stays in place.
 ///
 /// The daemon's IPVS services are recorded in `data_dir`, and remain if that is `None`.
 pub fn remove_gate(data_dir: Option<&Path>) -> Result<(), FailoverError> {
@@ -74,6 +91,10 @@ pub fn remove_gate(data_dir: Option<&Path>) -> Result<(), FailoverError> {
         released.extend(addresses.added_by_hamesh().await?);
         let vips: Vec<_> = released.iter().copied().collect();
         addresses.remove_everywhere(&vips).await?;
+
+        let routes = Routes::new(links.clone());
+        routes.remove_local_except(&[]).await?;
+        routes.remove_all_except(&Routing::default()).await?;
 
         if let Some(data_dir) = data_dir {
             privsep::as_owner_of(data_dir, lvs::remove_stale_services)

@@ -138,11 +138,11 @@ impl GateDriver {
             }
             FenceOp::RefreshInterfaces => self.update(Gate::interfaces_changed)?,
             FenceOp::SetNoAccept(addresses) => self.update(|gate| gate.set_no_accept(addresses))?,
-            FenceOp::SetLocalnode {
-                addresses,
-                directors,
-            } => {
-                self.update(|gate| gate.set_localnode(addresses, directors))?;
+            FenceOp::SetDirectorMacs(macs) if macs.is_complete => {
+                self.update(|gate| gate.set_director_macs(&macs.known))?;
+            }
+            FenceOp::SetDirectorMacs(macs) => {
+                self.update(|gate| gate.add_director_macs(&macs.known))?;
             }
         }
         Ok(())
@@ -366,10 +366,30 @@ pub(super) fn gate_config(configs: &[&Config]) -> GateConfig {
         mesh_endpoints: mesh_endpoints.collect(),
         service_marks,
         service_endpoints,
+        local_services: local_endpoints(configs),
         vrrp_interfaces: vrrp_interfaces.into_iter().map(str::to_owned).collect(),
         virtual_macs: virtual_macs.collect(),
         exempt_addresses: exempt_addresses(instances()),
     }
+}
+
+/// The services of `configs` for which this host is a real server.
+fn local_endpoints(configs: &[&Config]) -> BTreeSet<ServiceEndpoint> {
+    /// TCP, UDP, ESP, AH and SCTP.
+    const IPVS_PROTOCOLS: &[u8] = &[6, 17, 50, 51, 132];
+
+    let mut endpoints = BTreeSet::new();
+    for service in configs.iter().flat_map(|config| config.local_services()) {
+        let address = (service.vip, service.port).into();
+        let protocols = match service.protocol {
+            Some(protocol) => &[protocol as u8],
+            None => IPVS_PROTOCOLS,
+        };
+        for &protocol in protocols {
+            endpoints.insert(ServiceEndpoint { protocol, address });
+        }
+    }
+    endpoints
 }
 
 /// The services of `config`, except those whose instance serves without a quorum.

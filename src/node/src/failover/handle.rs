@@ -468,7 +468,8 @@ impl Failover {
         self.commands.send(Command::AttachWatchdog(watchdog)).ok();
     }
 
-    /// Hands over all groups, cleans up the host and removes the gate. Failures are logged.
+    /// Hands over all groups, cleans up the host and [removes the gate](remove_own_gate). Failures
+    /// are logged.
     pub async fn stop(&self) {
         self.stop_with(|gate| tokio::task::block_in_place(|| remove_own_gate(gate)))
             .await;

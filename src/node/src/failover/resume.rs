@@ -350,6 +350,11 @@ async fn take_over_gate(
         addresses.remove_everywhere(&stale).await?;
     }
 
+    let routes = Routes::new(links.clone());
+    routes
+        .remove_local_except(&localnode_addresses(config))
+        .await?;
+
     for device in ruleset.stale_devices(&gate_config)? {
         tracing::info!(
             device,

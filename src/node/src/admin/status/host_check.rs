@@ -262,7 +262,10 @@ async fn check_vip_copies(
         for entry in instance.entries() {
             let placement = placements.entry(entry.addr()).or_insert(Placement {
                 uses_vrrp: instance.uses_vrrp(),
-                is_server: instance.localnode.is_on(),
+                is_server: instance
+                    .local_services
+                    .iter()
+                    .any(|it| it.vip == entry.addr()),
                 devices: Vec::new(),
             });
 

@@ -647,7 +647,7 @@ fn check_packets(
         });
 
         let config = snapshot.config.instances.get(name);
-        if !has_holder && config.is_some_and(|config| config.localnode.is_on()) {
+        if !has_holder && config.is_some_and(|config| config.is_real_server()) {
             problems.push(ProblemKind::ExternalDirector(sender));
         }
     }
