@@ -13,9 +13,9 @@ use super::failover_timer::FailoverTimer;
 use super::groups::local_instances;
 use super::lan::peer_links::PeerLinks;
 use super::links::Links;
+use super::member_hosts::{AbsentAdvert, Sender};
 use super::status::{
-    AbsentAdvert, AbsentMember, DirectorProblem, FailoverDurations, InstanceStatus,
-    TransitionCounts,
+    AbsentMember, DirectorProblem, FailoverDurations, InstanceStatus, TransitionCounts,
 };
 use hamesh_config::{Config, InstanceConfig};
 use hamesh_fencing::clock::LeaseInstant;
@@ -126,7 +126,7 @@ struct Tracking {
 /// What an instance remembers about the packets that it has received.
 #[derive(Default)]
 struct ReceiveHistory {
-    /// When a member of the cluster last advertised. Cleared when this director claims the group.
+    /// When a member's host last advertised. Cleared when this director claims the group.
     last_member_advert: Option<LeaseInstant>,
     /// The last advertisement that another host has sent as MASTER.
     last_remote_advert: Option<LeaseInstant>,
@@ -601,19 +601,17 @@ impl Instance {
 impl Instance {
     /// Validates a packet and queues it for the router.
     ///
-    /// `from_member` is true if the sender has the address of a director of this cluster, and
-    /// `absent` is set if that director is absent. Returns true if the packet carried a new address
-    /// list, which the caller should save.
+    /// Returns true if the packet carried a new address list, which the caller should save.
     pub(super) fn receive(
         &mut self,
         cx: &mut Context,
         packet: &VrrpPacket,
-        from_member: bool,
-        absent: Option<(NodeId, AbsentAdvert)>,
+        sender: Sender,
     ) -> bool {
         let now = cx.now();
         let source = packet.header.source;
-        let advert = match self.decode(cx, packet, from_member) {
+        let has_member_address = sender != Sender::External;
+        let advert = match self.decode(cx, packet, has_member_address) {
             Ok(advert) => advert,
             Err(reason) => {
                 self.record_discard(now, source, reason);
@@ -635,13 +633,23 @@ impl Instance {
             );
         }
 
-        self.record_advert(now, source, advert.priority, from_member);
-        if let Some((node, absent_advert)) = absent
-            && advert.priority != RESIGNING_PRIORITY
-        {
-            let member = self.received.absent_members.entry(node).or_default();
-            member.advert = Some(absent_advert);
+        let from_member = match sender {
+            Sender::External => false,
+            Sender::Member => true,
+            Sender::Absent {
+                node,
+                has_other_holder,
+            } => {
+                let host = self.record_absent_advert(cx, node, source, &advert, has_other_holder);
+                !host.is_some_and(|host| host.is_keepalived())
+            }
+        };
+
+        // This restarts a tie-breaker's wait, whichever program has sent the packet.
+        if has_member_address {
+            self.received.last_member_advert = Some(now);
         }
+        self.record_advert(now, source, advert.priority, from_member);
 
         let is_legacy_peer = !from_member && self.config.legacy_peers.accepts(source);
         let learned = if is_legacy_peer {
@@ -676,6 +684,48 @@ impl Instance {
         }
 
         Ok(advert)
+    }
+
+    /// Records an advertisement from the host of the disconnected director `node`, and returns that
+    /// host's record if the advertisement belongs to it.
+    fn record_absent_advert(
+        &mut self,
+        cx: &mut Context,
+        node: NodeId,
+        source: IpAddr,
+        advert: &Advert,
+        has_other_holder: bool,
+    ) -> Option<AbsentAdvert> {
+        if are_disjoint(&self.definition.addresses, &advert.addresses) {
+            return None;
+        }
+
+        // The further interval covers the skew time of a BACKUP that follows this host.
+        let now = cx.now();
+        let intervals = u32::from(self.config.timing.down_timer_adverts) + 1;
+        let member = self.received.absent_members.entry(node).or_default();
+        member
+            .advert
+            .take_if(|last| now.since(last.received_at) > advert.interval * intervals);
+        if advert.priority == RESIGNING_PRIORITY {
+            return member.advert;
+        }
+
+        let record = member.advert.get_or_insert(AbsentAdvert::new(now, source));
+        let was_keepalived = record.is_keepalived();
+        record.record(now, advert.interval, has_other_holder);
+        let record = *record;
+
+        // Both hosts have answered ARP and NDP, so the one that stays must announce the VIPs.
+        if self.is_master() && !was_keepalived {
+            if record.is_keepalived() {
+                // keepalived responds to a lower priority with announcements.
+                self.advertise(cx, self.attachment.primary_address, self.priority());
+            } else if advert.priority <= self.priority() {
+                cx.push_router_event(&self.name, router::Event::Announce);
+            }
+        }
+        Some(record)
     }
 
     /// Records a reply for a VIP that has the MAC address of the absent director `node`.
@@ -721,10 +771,6 @@ impl Instance {
         priority: u8,
         from_member: bool,
     ) {
-        if from_member {
-            self.received.last_member_advert = Some(now);
-        }
-
         // A switch port in hairpin mode returns this node's own advertisements.
         if Some(source) == self.last_source {
             return;
@@ -752,11 +798,16 @@ impl Instance {
         let is_member = |source| peers.is_member_source(&self.name, source);
         let received = &mut self.received;
         received
-            .external_masters
-            .retain(|source, _| !is_member(source));
-        received
             .absent_members
             .retain(|node, _| peers.get(&self.name, *node).is_some_and(|link| !link.up));
+
+        let is_keepalived = |source| {
+            let mut members = received.absent_members.values();
+            members.any(|member| member.keepalived_source() == Some(source))
+        };
+        received
+            .external_masters
+            .retain(|source, _| !is_member(source) || is_keepalived(source));
 
         // The other reasons also apply to a member's packets.
         received

@@ -11,7 +11,8 @@ use super::instance::{Inherited, Instance, RouteStage, RouterEffects, StartMode}
 use super::instance_index::{InstanceIndex, Key};
 use super::lan::peer_links::PeerLinks;
 use super::links::Links;
-use super::status::{AbsentAdvert, FailoverDurations};
+use super::member_hosts::Sender;
+use super::status::FailoverDurations;
 use super::timer_queue::TimerQueue;
 use hamesh_config::{Config, InstanceConfig};
 use hamesh_fencing::clock::LeaseInstant;
@@ -219,8 +220,7 @@ impl Instances {
         &mut self,
         cx: &mut Context,
         packet: &VrrpPacket,
-        peers: &PeerLinks,
-        state: &State,
+        identify: impl FnOnce(&Instance) -> Sender,
     ) {
         let vrid = if packet.ah_ip_header.is_some() {
             ah::vrid(&packet.payload)
@@ -244,18 +244,8 @@ impl Instances {
             return;
         };
 
-        let is_from_member = peers.is_member_source(instance.name(), source);
-        let absent = peers.find_absent_member(instance.name(), |link| link.address == Some(source));
-        let absent = absent.map(|node| {
-            let advert = AbsentAdvert {
-                source,
-                received_at: cx.now(),
-                holder: state.holder_node(instance.group()),
-            };
-            (node, advert)
-        });
-
-        let has_new_list = instance.receive(cx, packet, is_from_member, absent);
+        let sender = identify(instance);
+        let has_new_list = instance.receive(cx, packet, sender);
         if has_new_list {
             self.save_at.get_or_insert(cx.now() + SAVE_DELAY);
         }

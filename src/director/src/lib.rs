@@ -28,6 +28,7 @@ mod instances;
 mod lan;
 mod leases;
 mod links;
+mod member_hosts;
 pub mod membership;
 mod outdated;
 mod reconfiguration;
@@ -58,10 +59,11 @@ pub use lan::probes::ProbeScheduler;
 pub use lan::view::{LanPort, LanView};
 pub use leases::ActionSequence;
 pub use links::link_specs;
+pub use member_hosts::AbsentAdvert;
 pub use reconfiguration::InstanceChange;
 pub use status::{
-    AbsentAdvert, AbsentMember, ClaimError, DirectorProblem, DirectorStatus, FailoverDurations,
-    InstanceStatus, InterfaceStatus, TransitionCounts,
+    AbsentMember, ClaimError, DirectorProblem, DirectorStatus, FailoverDurations, InstanceStatus,
+    InterfaceStatus, TransitionCounts,
 };
 
 use activation::{Activations, ReleaseOutcome, bypasses_gate};
@@ -452,7 +454,7 @@ impl Director {
             let status = InstanceStatus {
                 is_isolated: reachability == LanReachability::Isolated,
                 gate_open: open && (lease_valid || instance.config().serves_without_quorum),
-                conflict: self.conflicts.last_conflict(name),
+                conflict: self.conflicts.last_conflict(instance),
                 proxy: self.conflicts.proxy_of(now, instance),
                 failed_removals: self.addresses.failed_removals(name),
                 ..instance.status()
@@ -568,12 +570,16 @@ impl Director {
             }
             Event::Packet(packet) => {
                 peers.receive_advert(cx.now(), &packet);
-                instances.receive(cx, &packet, peers.links(), &self.cluster);
+                let now = cx.now();
+                instances.receive(cx, &packet, |instance| {
+                    peers.identify(now, instance, packet.header.source, &self.cluster)
+                });
             }
             Event::Neighbour(packet) => {
                 self.probes
                     .receive(cx.now(), instances, &self.links, peers, &packet);
                 self.conflicts.receive(cx, instances, peers, &packet);
+                peers.receive_beacon(cx.now(), &packet, instances, &self.cluster);
                 peers.receive(cx.now(), packet);
             }
             Event::Link(interface, link) => {

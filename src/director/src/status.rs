@@ -1,6 +1,7 @@
 //! A snapshot of the director for `hamesh status` and the metrics.
 
 use super::action::HostError;
+use super::member_hosts::AbsentAdvert;
 use hamesh_config::Config;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_model::InstanceName;
@@ -124,22 +125,18 @@ pub struct InstanceStatus {
 /// host, such as keepalived, is MASTER.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct AbsentMember {
-    /// The last advertisement from the director's address.
+    /// The recent advertisements from the director's address.
     pub advert: Option<AbsentAdvert>,
     /// When a reply for a VIP last had the director's MAC address, while this node is MASTER. A
     /// switch with an outdated table also sends such replies.
     pub replied_at: Option<LeaseInstant>,
 }
 
-/// An advertisement from the host of an [`AbsentMember`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct AbsentAdvert {
-    /// Its source address.
-    pub source: IpAddr,
-    /// When it arrived.
-    pub received_at: LeaseInstant,
-    /// The holder of the lease at that time.
-    pub holder: Option<NodeId>,
+impl AbsentMember {
+    /// The source address of the advertisements, if they count as keepalived's.
+    pub fn keepalived_source(&self) -> Option<IpAddr> {
+        Some(self.advert.filter(AbsentAdvert::is_keepalived)?.source)
+    }
 }
 
 /// The state of an instance's primary interface.

@@ -4,6 +4,7 @@
 mod connection_replay;
 mod host_routes;
 mod late_gossip;
+mod member_hosts;
 mod off_lan;
 mod out_of_service;
 mod outdated;
@@ -202,9 +203,14 @@ impl Fixture {
     }
 
     /// Delivers an event and records the actions of the following six seconds.
-    fn send(&mut self, mut event: Event) {
+    fn send(&mut self, event: Event) {
+        self.send_and_run(event, SECOND * 6);
+    }
+
+    /// Delivers an event, and runs until the first deadline after `duration`.
+    fn send_and_run(&mut self, mut event: Event, duration: Duration) {
         self.actions.clear();
-        let end = self.now + SECOND * 6;
+        let end = self.now + duration;
         while !self.now.reached(end) {
             self.director
                 .handle_event(std::mem::replace(&mut event, Event::Tick));
@@ -549,10 +555,12 @@ fn reload_joins_and_splits_a_sync_group() {
 
 #[test]
 fn reload_enables_ah_and_localnode_without_a_release() {
-    let plain = vip("a", 1, &[1]) + "version = 2\n";
-    let mut test = Fixture::running(&plain);
-    test.reload(&(plain + "localnode = true\nauthentication = { ah_file = \"/password\" }\n"))
-        .unwrap();
+    let with = |keys| with_service().replace("vrid", &format!("version = 2\n{keys}\nvrid"));
+    let mut test = Fixture::running(&with(""));
+    test.reload(&with(
+        "localnode = true\nauthentication = { ah_file = '/password' }",
+    ))
+    .unwrap();
     test.assert_order(&["OpenLink", "Configure", "SetLocalRoutes"]);
     assert_eq!(test.count("Close"), 0);
     assert!(test.last_advert().unwrap().ah);
@@ -566,7 +574,9 @@ fn failed_preparation_keeps_the_running_configuration() {
             ..Fixture::running(&vip("a", 1, &[1]))
         };
         assert!(matches!(
-            test.reload(&(vip("a", 2, &[2]) + "localnode = true\n")),
+            test.reload(
+                &(vip("a", 2, &[2]) + "version = 2\nauthentication = { ah_file = '/password' }")
+            ),
             Err(ReloadError::Host(_))
         ));
         assert!(test.status("a").gate_open);

@@ -763,7 +763,5 @@ fn print_departure(node: &NodeConfig, departure: &Departure, last_status: Option
         "warning: if hamesh runs on another host, run `hamesh node remove {}` there now.",
         node.name
     );
-    println!(
-        "Until then, both hosts can serve a VIP. If the other host has no quorum, roll it back too."
-    );
+    println!("If the other host has no quorum, roll it back too.");
 }

@@ -498,8 +498,9 @@ fn check_cluster_file_available(config: &Config, token: &JoinToken) -> anyhow::R
 
     ensure!(
         token.config_hash.is_some() || config.node.role == Role::Witness,
-        "the token is from a node without a cluster.toml to copy. If this host runs keepalived, \
-         use `hamesh migrate TOKEN`. Otherwise copy the file of another director to {}",
+        "the token is from a node without a cluster.toml to copy. If the directors use a \
+         keepalived.conf, install keepalived and this host's file, and run `hamesh migrate TOKEN`; \
+         keepalived need not be running. Otherwise copy the file of another director to {}",
         path.display()
     );
     Ok(())

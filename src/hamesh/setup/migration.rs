@@ -175,8 +175,8 @@ pub struct Departure {
 /// Stops hamesh, removes the node from its cluster, and starts keepalived. It can be repeated after
 /// an error.
 ///
-/// The removal must precede keepalived's first advertisement, because members do not yield to a
-/// member's address.
+/// The removal precedes keepalived's first advertisement, because members yield to a member's
+/// address only at the second.
 pub fn switch_to_keepalived(node: &NodeConfig, record: &Record) -> Result<Departure> {
     HAMESH.set_enabled(false)?;
     stand_in::remove()?;

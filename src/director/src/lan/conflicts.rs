@@ -200,8 +200,7 @@ impl Conflicts {
 
         let links = peers.links();
         if packet.reply_to.is_some()
-            && let Some(node) =
-                links.find_absent_member(instance.name(), |link| link.mac == Some(mac))
+            && let Some(node) = links.find_absent_member(instance.name(), mac)
         {
             self.recheck = Some(ProbedAddress::new(instance, address));
             let name = instance.name().clone();
@@ -320,8 +319,12 @@ impl Conflicts {
             .retain(|instance, conflict| !peers.is_member_mac(instance, conflict.mac));
     }
 
-    pub(crate) fn last_conflict(&self, instance: &str) -> Option<Conflict> {
-        self.detector.last_conflict(instance)
+    /// The last conflict of `instance`, unless it has since left the VIPs to an external router.
+    pub(crate) fn last_conflict(&self, instance: &Instance) -> Option<Conflict> {
+        if instance.router().state().followed_master().is_some() {
+            return None;
+        }
+        self.detector.last_conflict(instance.name())
     }
 
     /// A proxy that has recently replied for a VIP on the LAN of `instance`, if that is MASTER.

@@ -104,15 +104,11 @@ impl PeerLinks {
             .any(|(_, state)| state.address == Some(source))
     }
 
-    /// The director whose link state satisfies `is_sender`, if it has failed or `instance` is in
+    /// The director that has `mac`, if it has failed or `instance` is in
     /// FAULT there.
-    pub(crate) fn find_absent_member(
-        &self,
-        instance: &str,
-        is_sender: impl Fn(&PeerLinkState) -> bool,
-    ) -> Option<NodeId> {
+    pub(crate) fn find_absent_member(&self, instance: &str, mac: Mac) -> Option<NodeId> {
         self.of_instance(instance)
-            .find(|(_, state)| !state.up && is_sender(state))
+            .find(|(_, state)| !state.up && state.mac == Some(mac))
             .map(|(node, _)| node)
     }
 

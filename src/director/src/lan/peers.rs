@@ -17,8 +17,10 @@ use crate::context::{Context, earliest};
 use crate::event::{LanId, LanScan, NeighbourPacket, PortId, PortMap, VrrpPacket};
 use crate::instance::Instance;
 use crate::instances::Instances;
+use crate::member_hosts::Sender;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::placement::LanReachability;
+use hamesh_fencing::tie_breaker::{Beacon, MANDATE_DURATION};
 use hamesh_model::InstanceName;
 use hamesh_model::address::Mac;
 use hamesh_state::command::{Family, NodeId, Role};
@@ -39,6 +41,10 @@ pub(crate) struct Peers {
     node: NodeId,
     /// The link states that all directors have published.
     links: PeerLinks,
+    /// The directors that gossip reports as alive.
+    connected: BTreeSet<NodeId>,
+    /// Until when the other director of a pair may serve, according to its last beacon.
+    peer_runs_until: LeaseInstant,
     /// The LANs on which this director runs VRRP instances.
     lans: BTreeMap<LanId, Lan>,
     /// When each port was last seen to receive a unicast packet.
@@ -92,6 +98,8 @@ impl Peers {
         Self {
             node,
             links: PeerLinks::default(),
+            connected: BTreeSet::new(),
+            peer_runs_until: LeaseInstant::default(),
             lans: BTreeMap::new(),
             traffic: BTreeMap::new(),
             vips: BTreeSet::new(),
@@ -144,6 +152,12 @@ impl Peers {
             }
         }
 
+        self.connected = links
+            .instances
+            .values()
+            .flat_map(BTreeMap::keys)
+            .copied()
+            .collect();
         self.links = links.with_addresses_from(&self.links);
         self.forget_removed_nodes(state);
     }
@@ -253,6 +267,63 @@ impl Peers {
 
         self.next_publication = cx.now() + instances.min_pass_interval();
         self.stale = false;
+    }
+}
+
+/// The senders of advertisements.
+impl Peers {
+    /// Classifies the `source` of an advertisement for `instance`.
+    pub(crate) fn identify(
+        &self,
+        now: LeaseInstant,
+        instance: &Instance,
+        source: IpAddr,
+        state: &State,
+    ) -> Sender {
+        let mut sender = Sender::External;
+        for (node, link) in self.links.of_instance(instance.name()) {
+            if link.address != Some(source) {
+                continue;
+            }
+            if node == self.node
+                || self.connected.contains(&node)
+                || !now.reached(self.peer_runs_until)
+            {
+                return Sender::Member;
+            }
+
+            // A new member may have the same address, so the search continues.
+            sender = Sender::Absent {
+                node,
+                has_other_holder: self.has_connected_holder(instance, state),
+            };
+        }
+        sender
+    }
+
+    /// Whether this director or a connected one holds the lease. `state` alone does not show that,
+    /// because it is outdated on a director that is cut off.
+    fn has_connected_holder(&self, instance: &Instance, state: &State) -> bool {
+        let remote = self.remote_holder(instance, state);
+        instance.is_master() || remote.is_some_and(|holder| self.connected.contains(&holder.node))
+    }
+
+    /// Notes that hamesh runs on the other director of a pair, if `packet` has its beacon.
+    pub(crate) fn receive_beacon(
+        &mut self,
+        now: LeaseInstant,
+        packet: &NeighbourPacket,
+        instances: &Instances,
+        state: &State,
+    ) {
+        if let Some(tag) = packet.tag
+            && let Some(cluster) = &state.cluster
+            && Beacon::decode(tag, cluster.id).is_some()
+            // Some switches and bonds return a host's own broadcasts.
+            && self.lans.values().all(|lan| lan.mac != Some(packet.mac))
+        {
+            self.peer_runs_until = now + MANDATE_DURATION + instances.config().lease.ttl;
+        }
     }
 }
 

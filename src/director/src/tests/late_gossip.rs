@@ -14,13 +14,17 @@ fn gossip() -> Event {
 
 /// An advertisement with a low priority from the host `sender`, which lists the host `listed`.
 fn advert(sender: u8, listed: u8, ttl: u8) -> Event {
+    advert_with_priority(sender, listed, ttl, 1)
+}
+
+pub(super) fn advert_with_priority(sender: u8, listed: u8, ttl: u8, priority: u8) -> Event {
     let codec = config(&vip("a", 1, &[listed])).instances["a"].advert_codec();
     let header = IpHeader {
         source: address(sender),
         destination: [224, 0, 0, 18].into(),
         ttl,
     };
-    let payload = codec.encode(1, header.source, header.destination);
+    let payload = codec.encode(priority, header.source, header.destination);
 
     Event::Packet(VrrpPacket {
         interface: "eth0".into(),
@@ -104,29 +108,4 @@ fn gossip_ends_only_a_conflict_with_a_member() {
     test.send(conflict(STRANGER));
     test.send(gossip());
     assert!(test.status("a").conflict.is_some());
-}
-
-#[test]
-fn advertisement_of_a_member_is_recorded_only_while_gossip_lacks_it() {
-    let mut test = Fixture::running(&vip("a", 1, &[1]));
-    let recorded = |test: &Fixture| {
-        let members = test.status("a").absent_members.into_iter();
-        let holders = members.map(|(node, member)| (node, member.advert.unwrap().holder));
-        holders.collect::<Vec<_>>()
-    };
-
-    // The last advertisement before a crash.
-    test.send(gossip());
-    test.send(advert(MEMBER, 1, 255));
-    test.send(Event::Peers(PeerLinks::default()));
-    assert!(recorded(&test).is_empty());
-
-    test.send(advert(MEMBER, 1, 255));
-    test.send(advert(STRANGER, 1, 255));
-    let holder = test.state.holder_node("a");
-    assert!(holder.is_some());
-    assert_eq!(recorded(&test), [(PEER, holder)]);
-
-    test.send(gossip());
-    assert!(recorded(&test).is_empty());
 }

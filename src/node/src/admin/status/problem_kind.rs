@@ -406,8 +406,8 @@ pub enum ProblemKind {
     AdvertsDiscarded { sender: IpAddr, reason: Discard },
     #[error("CONFLICT: the host with MAC {} also uses {address}", format_mac(*mac))]
     AddressConflict { mac: Mac, address: IpAddr },
-    #[error("CONFLICT: the host of {node} ({sender}) advertises as MASTER without a lease")]
-    MasterWithoutLease { node: String, sender: IpAddr },
+    #[error("the host of {node} ({sender}) runs keepalived instead of hamesh")]
+    KeepalivedOnMember { node: String, sender: IpAddr },
     #[error("CONFLICT: the host of {node} answers for the VIP without a lease")]
     AnswersWithoutLease { node: String },
     #[error("a switch answers ARP or NDP for the VIP with the MAC address of {0}, which is absent")]
@@ -594,9 +594,9 @@ impl ProblemKind {
             Self::OffLan { .. } => ("off_lan", Warning),
             Self::NoAdverts(_) | Self::HolderUnreachable { .. } => (HOLDER_UNREACHABLE, Warning),
             Self::AdvertsDiscarded { .. } => ("adverts_discarded", Warning),
-            Self::AddressConflict { .. }
-            | Self::MasterWithoutLease { .. }
-            | Self::AnswersWithoutLease { .. } => ("address_conflict", Critical),
+            Self::AddressConflict { .. } | Self::AnswersWithoutLease { .. } => {
+                ("address_conflict", Critical)
+            }
             Self::ArpProxy(_) => ("arp_proxy", Info),
             Self::OutdatedArpEntry(_) => ("arp_proxy", Warning),
             Self::ExternalMaster {
@@ -605,7 +605,9 @@ impl ProblemKind {
             Self::ExternalMaster {
                 has_holder: false, ..
             } => (Problem::EXTERNAL_MASTER, Info),
-            Self::ExternalDirector(_) => (Problem::EXTERNAL_MASTER, Warning),
+            Self::ExternalDirector(_) | Self::KeepalivedOnMember { .. } => {
+                (Problem::EXTERNAL_MASTER, Warning)
+            }
             Self::UnidentifiedMaster { .. } => ("unidentified_master", Info),
 
             // Services.
@@ -850,10 +852,13 @@ impl ProblemKind {
                 peer: node,
                 cause: TakeoverObstacle::PeerHostAdvertises,
             }
-            | Self::MasterWithoutLease { node, .. }
             | Self::AnswersWithoutLease { node } => &format!(
-                "Run {STOP_KEEPALIVED} on {node}. Then start hamesh there, or run `hamesh node \
-                 remove {node}`"
+                "Run {STOP_KEEPALIVED} on {node}. Then start hamesh there. If that host was \
+                 rebuilt, run `hamesh token` on a director and `hamesh migrate TOKEN` there"
+            ),
+            Self::KeepalivedOnMember { node, .. } => &format!(
+                "Run `hamesh token` on a director, and `hamesh migrate TOKEN` on {node}. If {node} \
+                 still has its data directory, stop keepalived and start hamesh there instead"
             ),
             Self::NoTakeover {
                 cause: TakeoverObstacle::WaitIncomplete,

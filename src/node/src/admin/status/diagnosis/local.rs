@@ -645,6 +645,9 @@ fn check_packets(
             has_holder,
             accepted: master.accepted,
         });
+        if let Some(node) = find_member_host(snapshot, instance, sender) {
+            problems.push(ProblemKind::KeepalivedOnMember { node, sender });
+        }
 
         let config = snapshot.config.instances.get(name);
         if !has_holder && config.is_some_and(|config| config.is_real_server()) {
@@ -653,7 +656,7 @@ fn check_packets(
     }
 }
 
-/// Adds the disconnected members whose hosts advertise the VIPs of `instance`, or answer for them.
+/// Adds the disconnected members whose hosts answer for the VIPs of `instance`.
 fn check_absent_members(
     snapshot: &Snapshot,
     instance: &InstanceStatus,
@@ -663,15 +666,7 @@ fn check_absent_members(
     let is_recent = |time| now.since(time) < PACKET_WARNING_DURATION;
 
     for (&node, member) in &instance.absent_members {
-        if let Some(advert) = member.advert
-            && is_recent(advert.received_at)
-            && is_second_owner(snapshot, node, advert.holder)
-        {
-            problems.push(ProblemKind::MasterWithoutLease {
-                node: snapshot.state.node_name(node),
-                sender: advert.source,
-            });
-        } else if member.replied_at.is_some_and(is_recent) {
+        if member.replied_at.is_some_and(is_recent) {
             problems.extend(diagnose_responder(snapshot, node));
         }
     }
@@ -693,16 +688,29 @@ fn diagnose_responder(snapshot: &Snapshot, node: NodeId) -> Option<ProblemKind> 
     }
 }
 
-/// Whether `node` is a disconnected member, and `holder`, which held the lease when the host of
-/// `node` advertised, is another node.
+/// Returns the name of the disconnected member whose host is the external router `sender`.
 ///
-/// Without a quorum, that member may have been granted the lease since. On the host of a connected
-/// member, the gate blocks the VIP.
-fn is_second_owner(snapshot: &Snapshot, node: NodeId, holder: Option<NodeId>) -> bool {
-    snapshot.has_quorum()
-        && holder.is_some_and(|holder| holder != node)
-        && snapshot.state.members.contains_key(&node)
-        && snapshot.is_absent(node)
+/// Without a quorum, that member may have been granted the lease.
+fn find_member_host(
+    snapshot: &Snapshot,
+    instance: &InstanceStatus,
+    sender: IpAddr,
+) -> Option<String> {
+    if !snapshot.has_quorum() {
+        return None;
+    }
+
+    let (_, member) = snapshot.state.members.iter().find(|(node, member)| {
+        let record = instance.absent_members.get(node);
+        // After a restart, this node knows only the member's mesh addresses.
+        let is_sender = record.is_some_and(|record| record.keepalived_source() == Some(sender))
+            || member
+                .address
+                .listen()
+                .any(|address| address.ip() == sender);
+        is_sender && member.role == Role::Director && snapshot.is_absent(**node)
+    })?;
+    Some(member.name.clone())
 }
 
 /// Returns the directors that may be advertising `vip`, and whose source addresses gossip has not
@@ -759,22 +767,6 @@ mod tests {
         };
         assert!(diagnose(FailureCause::PortClosed).starts_with("CONFLICT: the host of lb2"));
         assert!(diagnose(FailureCause::Silent).starts_with("a switch answers"));
-    }
-
-    #[test]
-    fn disconnected_member_that_advertises_beside_the_holder_is_a_second_owner() {
-        let is_reported =
-            |cluster: &TestCluster, holder| is_second_owner(&cluster.snapshot(), LB2, holder);
-        let mut cluster = TestCluster::with_holder(LB1);
-        assert!(!is_reported(&cluster, Some(LB1)), "late gossip");
-
-        cluster.disconnect(LB2);
-        assert!(is_reported(&cluster, Some(LB1)));
-        assert!(!is_reported(&cluster, Some(LB2)), "the end of its lease");
-        assert!(!is_reported(&cluster, None), "the only owner");
-
-        cluster.disconnect(LB3);
-        assert!(!is_reported(&cluster, Some(LB1)), "an outdated holder");
     }
 
     #[test]
