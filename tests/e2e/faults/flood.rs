@@ -82,12 +82,11 @@ fn start_handshakes(ports: [SocketAddr; 2]) -> Result<u64> {
         let endpoint = Endpoint::client((ATTACKER, 0).into())?;
         let mut clients = JoinSet::new();
         for (port, protocol) in ports.into_iter().zip(PROTOCOLS) {
-            let mut tls = rustls::ClientConfig::builder_with_provider(Arc::new(
-                rustls::crypto::ring::default_provider(),
-            ))
-            .with_protocol_versions(&[&rustls::version::TLS13])?
-            .with_root_certificates(RootCertStore::empty())
-            .with_no_client_auth();
+            let mut tls =
+                rustls::ClientConfig::builder_with_provider(hamesh_config::crypto_provider())
+                    .with_protocol_versions(&[&rustls::version::TLS13])?
+                    .with_root_certificates(RootCertStore::empty())
+                    .with_no_client_auth();
             tls.alpn_protocols = vec![protocol.into()];
             let config = ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls)?));
             for _ in 0..HANDSHAKES_PER_PORT {

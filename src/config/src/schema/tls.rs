@@ -2,12 +2,21 @@
 
 use crate::source::FileSource;
 use rustls::RootCertStore;
-use rustls::crypto::ring;
+use rustls::crypto::{CryptoProvider, ring};
 use rustls::sign::CertifiedKey;
 use rustls_pki_types::pem::{self, PemObject};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+
+/// The algorithms for the TLS of health checks and of the API.
+#[expect(
+    deprecated,
+    reason = "ring lacks post-quantum algorithms, but is small and builds quickly"
+)]
+pub fn crypto_provider() -> Arc<CryptoProvider> {
+    Arc::new(ring::default_provider())
+}
 
 /// The TLS settings of a check.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -104,8 +113,8 @@ pub(crate) fn read_key_pair(
         .and_then(|pem| PrivateKeyDer::from_pem_slice(&pem));
     let key = key.map_err(|error| TlsError::PrivateKey(key_path.to_owned(), error))?;
 
-    let certified = CertifiedKey::from_der(chain, key.clone_key(), &ring::default_provider())
-        .map_err(|error| {
+    let certified =
+        CertifiedKey::from_der(chain, key.clone_key(), &crypto_provider()).map_err(|error| {
             TlsError::InvalidKeyPair(chain_path.to_owned(), key_path.to_owned(), error)
         })?;
     Ok((certified, key))

@@ -46,6 +46,10 @@ impl ParsedCredentials {
 
 /// Returns the cryptography provider that all TLS configurations share.
 pub(super) fn provider() -> Arc<CryptoProvider> {
+    #[expect(
+        deprecated,
+        reason = "ring lacks post-quantum algorithms, but is small and builds quickly"
+    )]
     static PROVIDER: LazyLock<Arc<CryptoProvider>> =
         LazyLock::new(|| rustls::crypto::ring::default_provider().into());
     PROVIDER.clone()

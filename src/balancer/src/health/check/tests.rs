@@ -566,7 +566,7 @@ async fn tls_server(
     let generated = rcgen::generate_simple_self_signed(["lb.example.org".to_owned()]).unwrap();
     let key =
         rustls_pki_types::PrivateKeyDer::try_from(generated.signing_key.serialize_der()).unwrap();
-    let provider = std::sync::Arc::new(rustls::crypto::ring::default_provider());
+    let provider = hamesh_config::crypto_provider();
     let config = rustls::ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(versions)
         .unwrap();

@@ -4,7 +4,7 @@ use hamesh_config::{TlsConfig, TlsMaterial};
 use hamesh_kernel::thread::lock;
 use rustls::client::Resumption;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{CryptoProvider, ring};
+use rustls::crypto::CryptoProvider;
 use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use std::sync::{Arc, Mutex};
@@ -37,7 +37,7 @@ pub(super) fn client_config(tls: &TlsConfig) -> Result<Arc<ClientConfig>, rustls
 }
 
 fn build_client(material: &TlsMaterial) -> Result<ClientConfig, rustls::Error> {
-    let provider = Arc::new(ring::default_provider());
+    let provider = hamesh_config::crypto_provider();
     let builder = ClientConfig::builder_with_provider(provider.clone())
         .with_safe_default_protocol_versions()?;
 

@@ -14,7 +14,6 @@ use hamesh_config::{AdminConfig, DEFAULT_API_ADDRESS, ServerCertificate};
 use hamesh_kernel::thread;
 use rustix::process::{Resource, getrlimit};
 use rustls::ServerConfig;
-use rustls::crypto::ring;
 use rustls::sign::SingleCertAndKey;
 use std::future::pending;
 use std::io;
@@ -248,7 +247,7 @@ async fn accept_tcp(
         return Ok((Box::new(stream), peer));
     };
 
-    let builder = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()));
+    let builder = ServerConfig::builder_with_provider(hamesh_config::crypto_provider());
     let builder = builder
         .with_safe_default_protocol_versions()
         .map_err(io::Error::other)?;

@@ -280,8 +280,8 @@ impl OwnLease<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use jiff::SignedDuration;
     use crate::cluster::history::event::Event;
+    use jiff::SignedDuration;
 
     /// 40 s before the first sample.
     const PREVIOUS_RUN: Timestamp = Timestamp::constant(-40, 0);

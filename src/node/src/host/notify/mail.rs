@@ -192,7 +192,10 @@ mod tests {
             }
             assert_eq!(plaintext, ["EHLO lb1", "STARTTLS"]);
             let key = PrivateKeyDer::Pkcs8(identity.signing_key.serialize_der().into());
-            let tls = rustls::ServerConfig::builder().with_no_client_auth();
+            let tls = rustls::ServerConfig::builder_with_provider(hamesh_config::crypto_provider())
+                .with_safe_default_protocol_versions()
+                .unwrap()
+                .with_no_client_auth();
             let tls = Arc::new(
                 tls.with_single_cert(vec![identity.cert.der().clone()], key)
                     .unwrap(),
