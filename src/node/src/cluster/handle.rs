@@ -5,6 +5,7 @@ use hamesh_mesh::transport::{HandshakeRefusal, Mesh};
 use hamesh_raft::Raft;
 use hamesh_state::LogStatus;
 use hamesh_state::command::{ClusterEpoch, NodeId, Role};
+use hamesh_state::log_choice::LogSummary;
 use hamesh_state::state::State;
 use std::sync::Arc;
 
@@ -36,15 +37,20 @@ impl ClusterHandle {
 
     /// Returns the latest epoch of the directors that have another log.
     pub fn other_epoch(&self) -> Option<ClusterEpoch> {
-        let mut epochs = Vec::new();
-        for refusal in self.mesh.refused_by().borrow().values() {
-            if let HandshakeRefusal::OtherLog { expected, .. } = refusal.reason
-                && refusal.role == Role::Director
-            {
-                epochs.push(expected.epoch);
-            }
-        }
-
-        epochs.into_iter().reduce(ClusterEpoch::later)
+        let epochs = other_logs(&self.mesh).into_iter().map(|log| log.epoch);
+        epochs.reduce(ClusterEpoch::later)
     }
+}
+
+/// Returns the logs of the directors that refuse this node because it has another log.
+pub fn other_logs(mesh: &Mesh) -> Vec<LogSummary> {
+    let mut logs = Vec::new();
+    for refusal in mesh.refused_by().borrow().values() {
+        if let HandshakeRefusal::OtherLog { expected, .. } = refusal.reason
+            && refusal.role == Role::Director
+        {
+            logs.push(expected);
+        }
+    }
+    logs
 }

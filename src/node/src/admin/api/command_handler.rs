@@ -9,7 +9,9 @@ use crate::admin::rollout::Rollout;
 use crate::admin::status::collector::StatusCollector;
 use crate::admin::status::maintenance::{Risk, check_drain, check_removal};
 use crate::admin::status::problem_kind::ProblemKind;
-use crate::admin::status::quorum_wait::{NoQuorum, ensure_quorum, wait_for_quorum};
+use crate::admin::status::quorum_wait::{
+    NoQuorum, ensure_not_deposed, ensure_quorum, wait_for_quorum,
+};
 use crate::admin::status::recovery::{self, Obstacle};
 use crate::admin::status::report::Status;
 use crate::admin::status::snapshot::Snapshot;
@@ -162,6 +164,8 @@ pub enum AdminError {
     NoQuorum(#[from] NoQuorum),
     #[error("{0}. The change may still take effect, but {1}")]
     QuorumLost(ProposalError, NoQuorum),
+    #[error("the peer has taken over. The change may still take effect, but {0}")]
+    Deposed(NoQuorum),
     #[error("it is not safe to take {node} out of service: {risk}. To accept that, add --force")]
     Unsafe { node: String, risk: Risk },
     #[error(
@@ -236,6 +240,7 @@ impl AdminError {
             Self::Proposal(_)
             | Self::NoQuorum(_)
             | Self::QuorumLost(..)
+            | Self::Deposed(_)
             | Self::PoolChangeUnconfirmed(_)
             | Self::KeyRotation(_) => StatusCode::SERVICE_UNAVAILABLE,
             Self::Stopping | Self::StopFailed { .. } | Self::MoveFailed { .. } => {
@@ -272,8 +277,11 @@ impl CommandHandler {
             return Err(AdminError::Witness);
         }
 
+        let uses_log = command.needs_quorum() || command.needs_director();
         if command.needs_quorum() {
             wait_for_quorum(&self.collector).await?;
+        } else if uses_log {
+            ensure_not_deposed(&self.collector).await?;
         }
 
         let is_lasting = command.makes_lasting_change();
@@ -284,8 +292,17 @@ impl CommandHandler {
         if is_lasting {
             response.output += &self.store_change().await;
         }
+        if uses_log {
+            self.ensure_log_continues().await?;
+        }
 
         Ok(response)
+    }
+
+    /// Fails if the peer has taken over during a command, as it may while the disk stalls.
+    pub(super) async fn ensure_log_continues(&self) -> Result<(), AdminError> {
+        let result = ensure_not_deposed(&self.collector).await;
+        result.map_err(AdminError::Deposed)
     }
 
     /// Adds the cause and the next step to `error`, if the quorum has ended during the command.

@@ -708,7 +708,8 @@ impl<'a> StatusBuilder<'a> {
         let health = Health::of(self.problems_of(vip));
         if self.snapshot.has_quorum() {
             health
-        } else if self.snapshot.takeover_obstacle() == Some(TakeoverObstacle::PeerServing) {
+        } else if let Some(TakeoverObstacle::PeerServing { .. }) = self.snapshot.takeover_obstacle()
+        {
             health.max(Health::Degraded)
         } else {
             Health::Critical

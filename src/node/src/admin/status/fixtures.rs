@@ -204,6 +204,7 @@ impl TestCluster {
         }
 
         let mesh = MeshStatus {
+            later_log: None,
             connectivity,
             links: BTreeMap::new(),
             log_fault: None,

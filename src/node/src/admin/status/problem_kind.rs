@@ -502,7 +502,10 @@ pub enum TakeoverObstacle {
     #[display("that host advertises as MASTER, although hamesh does not run there")]
     PeerHostAdvertises,
     #[display("that node serves alone")]
-    PeerServing,
+    PeerServing {
+        /// Whether the peer has yet to store its takeover.
+        awaits_disk: bool,
+    },
     #[display("has not taken over yet")]
     WaitIncomplete,
 }
@@ -532,7 +535,7 @@ impl ProblemKind {
 
             // Pairs.
             Self::NoTakeover {
-                cause: TakeoverObstacle::PeerServing,
+                cause: TakeoverObstacle::PeerServing { .. },
                 ..
             } => (WAITING_FOR_PEER, Warning),
             Self::WaitingForPeer { .. } | Self::NoTakeover { .. } | Self::PoweringOff(_) => {
@@ -837,7 +840,14 @@ impl ProblemKind {
             ),
             Self::NoTakeover {
                 peer,
-                cause: TakeoverObstacle::PeerServing,
+                cause: TakeoverObstacle::PeerServing { awaits_disk: true },
+            } => &format!(
+                "Check the disk of {peer}. Until it has stored the takeover, neither node confirms \
+                 commands, and this one cannot rejoin"
+            ),
+            Self::NoTakeover {
+                peer,
+                cause: TakeoverObstacle::PeerServing { awaits_disk: false },
             } => &format!(
                 "{peer} serves the VIPs and accepts commands. Check that UDP is not blocked \
                  between the two"

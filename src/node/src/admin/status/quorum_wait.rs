@@ -33,10 +33,19 @@ pub(crate) async fn wait_for_quorum(collector: &StatusCollector) -> Result<(), N
     }
 
     // The only voter accepts commands even while it must not serve. One may end that state.
-    if snapshot.participants.have_majority() {
+    if snapshot.participants.have_majority() && !snapshot.is_deposed() {
         return Ok(());
     }
     ensure_quorum(collector).await
+}
+
+/// Fails if the peer of this director has taken over. The only voter of the old log can still
+/// commit a change, but that has no effect on the node that serves.
+pub(crate) async fn ensure_not_deposed(collector: &StatusCollector) -> Result<(), NoQuorum> {
+    if collector.snapshot().await.is_deposed() {
+        return ensure_quorum(collector).await;
+    }
+    Ok(())
 }
 
 /// Fails if the status reports a missing quorum, for another reason than an election.

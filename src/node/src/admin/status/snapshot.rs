@@ -5,6 +5,7 @@ use crate::admin::status::problem_kind::TakeoverObstacle;
 use crate::admin::status::report::{Guarantee, PairState, QuorumObstacle};
 use crate::cluster::facts::{LAGGING, SESSION, peer_links};
 use crate::cluster::formats::{SupportedLevels, supported_levels};
+use crate::cluster::handle::other_logs;
 use crate::cluster::leases::{anycast_holders, lease_mode};
 use crate::cluster::power_fencing::task::PowerStatus;
 use crate::cluster::quorum::Participants;
@@ -17,6 +18,7 @@ use hamesh_gossip::{NodeFacts, live_facts};
 use hamesh_mesh::transport::{ConnectFailure, FailureCause, Mesh, PeerConnectivity};
 use hamesh_raft::RaftStatus;
 use hamesh_state::command::{GroupName, NodeId, Role, SessionId, anycast_group, public_name};
+use hamesh_state::log_choice::LogSummary;
 use hamesh_state::paths::LinkState;
 use hamesh_state::state::{CommandError, Member, State};
 use hamesh_state::{ClusterView, LogFault};
@@ -50,6 +52,8 @@ pub struct Snapshot {
     pub participants: Participants,
     /// Why the local node is rejoining, during which it neither votes nor serves.
     pub log_fault: Option<LogFault>,
+    /// The log of another director, if its epoch supersedes that of the local log.
+    pub later_log: Option<LogSummary>,
     pub connectivity: BTreeMap<NodeId, PeerConnectivity>,
     /// The format levels that each node's version supports.
     pub levels: SupportedLevels,
@@ -85,6 +89,7 @@ impl Snapshot {
             connectivity,
             links,
             log_fault,
+            later_log,
         } = mesh;
 
         let mut reachable = PeerConnectivity::connected_peers(&connectivity);
@@ -107,6 +112,7 @@ impl Snapshot {
             reachable,
             participants: Participants::new(local, log_fault, effective, &connectivity),
             log_fault,
+            later_log,
             connectivity,
             links,
             facts,
@@ -189,6 +195,15 @@ impl Snapshot {
         )
     }
 
+    /// Whether this director of a pair knows that its peer continues without it.
+    pub(super) fn is_deposed(&self) -> bool {
+        let is_peer_serving = self
+            .failover
+            .tie_breaker
+            .is_some_and(|it| it.is_peer_serving);
+        self.waits_for_peer() && (is_peer_serving || self.later_log.is_some())
+    }
+
     /// Why this director of a pair with a tie-breaker does not take over from its peer.
     ///
     /// `None` if it does not wait for the peer, or if its damaged log is the reason.
@@ -201,7 +216,9 @@ impl Snapshot {
         Some(if !tie_breaker.is_answering {
             TakeoverObstacle::TieBreakerSilent
         } else if tie_breaker.is_peer_serving {
-            TakeoverObstacle::PeerServing
+            TakeoverObstacle::PeerServing {
+                awaits_disk: self.later_log.is_some_and(|log| !log.is_intact),
+            }
         } else if tie_breaker.is_peer_active && self.is_peer_host_advertising() {
             TakeoverObstacle::PeerHostAdvertises
         } else if tie_breaker.is_peer_active {
@@ -454,17 +471,21 @@ pub(super) struct MeshStatus {
     pub(super) connectivity: BTreeMap<NodeId, PeerConnectivity>,
     pub(super) links: BTreeMap<NodeId, Vec<LinkState>>,
     pub(super) log_fault: Option<LogFault>,
+    pub(super) later_log: Option<LogSummary>,
 }
 
 impl MeshStatus {
     pub(super) fn read(mesh: &Mesh) -> Self {
         // The borrow blocks its sender, so it ends before the other calls.
         let connectivity = mesh.connectivity().borrow().clone();
+        let own = mesh.log();
+        let is_later = |log: &LogSummary| log.epoch.supersedes(own.summary.epoch);
 
         Self {
             connectivity,
             links: mesh.links(),
-            log_fault: mesh.log().fault,
+            log_fault: own.fault,
+            later_log: other_logs(mesh).into_iter().find(is_later),
         }
     }
 }

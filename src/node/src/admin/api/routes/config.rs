@@ -229,6 +229,9 @@ pub(super) async fn decide_revision(
     // A takeover ends a pending trial too, so a rollback cannot be lost.
     let output = if confirm {
         let notes = api.commands.store_change().await;
+        if let Err(error) = api.commands.ensure_log_continues().await {
+            return Err(ApiError::new(error.status(), error));
+        }
         format!("revision {revision} is confirmed{notes}")
     } else {
         format!("revision {revision} is rolled back")
