@@ -35,7 +35,7 @@ mod unit;
 
 pub use agent::{AgentFlaw, find_flaw, find_ocf_flaw, find_start_error};
 pub use client::{follow_resources, stop_changed_resources, stop_resources};
-pub use peers::{prepare_move, query_phase, serve_peers, survey_peers};
+pub use peers::{DeposedPeer, prepare_move, query_phase, serve_peers, survey_peers};
 pub use resource::FAILURE_THRESHOLD;
 pub use status::{
     GroupStatus, ResourceFailure, ResourceProblem, ResourceState, ResourceStatus, Statuses,

@@ -7,12 +7,15 @@ use crate::cluster::handle::ClusterHandle;
 use crate::cluster::rpc::{self, RpcError};
 use crate::host::privsep::{self, Request, ResourceRequest};
 use futures_util::future::join_all;
-use hamesh_config::{MAX_LEASE_TTL, ResourceConfig};
+use hamesh_config::{Config, MAX_LEASE_TTL, ResourceConfig};
+use hamesh_fencing::pair::TakeoverCause;
+use hamesh_kernel::thread::lock;
 use hamesh_mesh::transport::{CallError, HandlerError};
 use hamesh_model::InstanceName;
 use hamesh_model::resource::{GetResources, MoveStep, PeerResources, Phase, PrepareMove, Survey};
 use hamesh_state::command::{NodeId, Role};
 use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use std::{io, iter};
 use tokio::runtime::Handle;
@@ -24,6 +27,8 @@ use tokio::time::{Instant, sleep, timeout};
 const ABSENCE_LIMIT: Duration = MAX_LEASE_TTL.saturating_mul(2);
 /// The time limit for the supervisor's reply to a query that needs no check.
 const SUPERVISOR_TIMEOUT: Duration = Duration::from_millis(500);
+/// The longest time by which [`DeposedPeer::query`] delays a takeover.
+const TAKEOVER_QUERY_TIMEOUT: Duration = Duration::from_millis(200);
 /// How long paused resources stay stopped if the move does not follow.
 const PAUSE_DURATION: Duration = Duration::from_secs(10);
 /// The recipient limits a stop or a check by its own timeouts, and a lost connection ends the call.
@@ -36,8 +41,71 @@ const UNKNOWN: PeerResources = PeerResources {
     phase: Phase::Standby,
 };
 
+/// The instances whose resources the other director of a pair had not stopped when a takeover
+/// disconnected it, each with the time of that takeover. Clones share them.
+#[derive(Clone, Default)]
+pub struct DeposedPeer(Arc<Mutex<BTreeMap<InstanceName, Instant>>>);
+
+impl DeposedPeer {
+    /// Queries the peer for the last time, if it is connected. Afterwards, surveys cannot reach it
+    /// until it has rejoined, which needs both disks.
+    pub async fn query(&self, cluster: &ClusterHandle, config: &Config, cause: TakeoverCause) {
+        let Some(peer) = cluster.state().peer_of(cluster.node) else {
+            return;
+        };
+
+        let with_resources = config
+            .instances
+            .iter()
+            .filter(|(_, it)| !it.resources.is_empty());
+        let calls = with_resources.map(async |(instance, _)| {
+            let query = GetResources {
+                instance: instance.clone(),
+                check: None,
+            };
+            let reply = rpc::call(&cluster.mesh, peer, query, TAKEOVER_QUERY_TIMEOUT).await;
+            (instance, reply)
+        });
+
+        for (instance, result) in join_all(calls).await {
+            let is_connected =
+                !matches!(result, Err(RpcError::Call(CallError::NotConnected { .. })));
+            let may_run = match reply_of(result) {
+                Some(reply) => reply.may_run,
+                // With any other cause, the connection has merely outlasted a failed machine.
+                None => is_connected && cause == TakeoverCause::LogStalled,
+            };
+            if may_run {
+                lock(&self.0).insert(instance.clone(), Instant::now());
+            }
+        }
+    }
+
+    /// Forgets the instances whose stop timeouts have passed.
+    fn expire(&self, statuses: &Statuses) {
+        lock(&self.0).retain(|instance, since| {
+            statuses
+                .get(instance)
+                .is_some_and(|status| since.elapsed() < status.stop_limit)
+        });
+    }
+
+    /// Returns the `reply` about `instance`, or else the last one from before the takeover.
+    fn latest_reply(&self, instance: &str, reply: Option<PeerResources>) -> Option<PeerResources> {
+        let mut unstopped = lock(&self.0);
+        if reply.as_ref().is_some_and(|reply| !reply.may_run) {
+            unstopped.remove(instance);
+        }
+        reply.or(unstopped.contains_key(instance).then_some(UNKNOWN))
+    }
+}
+
 /// Performs each survey that appears in `statuses`. Returns when they end.
-pub async fn survey_peers(cluster: ClusterHandle, mut statuses: watch::Receiver<Statuses>) {
+pub async fn survey_peers(
+    cluster: ClusterHandle,
+    deposed: DeposedPeer,
+    mut statuses: watch::Receiver<Statuses>,
+) {
     let mut connectivity = cluster.mesh.connectivity();
     let mut disconnected_since = BTreeMap::new();
     let mut started = Vec::new();
@@ -51,6 +119,7 @@ pub async fn survey_peers(cluster: ClusterHandle, mut statuses: watch::Receiver<
             }
         }
 
+        deposed.expire(&statuses.borrow());
         let requested = list_surveys(&statuses.borrow_and_update());
         for (instance, survey) in requested.iter().filter(|it| !started.contains(*it)) {
             let mut directors = other_directors(&cluster);
@@ -62,6 +131,7 @@ pub async fn survey_peers(cluster: ClusterHandle, mut statuses: watch::Receiver<
             let cluster = cluster.clone();
             tokio::spawn(run_survey(
                 cluster,
+                deposed.clone(),
                 directors,
                 instance.clone(),
                 survey.clone(),
@@ -100,6 +170,7 @@ fn other_directors(cluster: &ClusterHandle) -> BTreeMap<NodeId, String> {
 /// Queries the `directors`, and passes their replies to the supervisor.
 async fn run_survey(
     cluster: ClusterHandle,
+    deposed: DeposedPeer,
     directors: BTreeMap<NodeId, String>,
     instance: InstanceName,
     survey: Survey,
@@ -111,11 +182,8 @@ async fn run_survey(
     let calls = directors
         .keys()
         .map(|node| rpc::call(&cluster.mesh, *node, query.clone(), survey.timeout));
-    let replies = join_all(calls).await.into_iter().map(|reply| match reply {
-        Ok(reply) => Some(reply),
-        Err(RpcError::Call(error)) if !matches!(error, CallError::Remote(_)) => None,
-        Err(_) => Some(UNKNOWN),
-    });
+    let results = join_all(calls).await.into_iter();
+    let replies = results.map(|result| deposed.latest_reply(&instance, reply_of(result)));
 
     let request = Request::Resources(ResourceRequest::Replies {
         replies: directors.into_values().zip(replies).collect(),
@@ -124,6 +192,15 @@ async fn run_survey(
     });
     if let Err(error) = privsep::call::<()>(&request).await {
         tracing::error!(%error, "cannot pass the replies about resources to the supervisor");
+    }
+}
+
+/// Returns `None` if the director is unreachable.
+fn reply_of(result: Result<PeerResources, RpcError>) -> Option<PeerResources> {
+    match result {
+        Ok(reply) => Some(reply),
+        Err(RpcError::Call(error)) if !matches!(error, CallError::Remote(_)) => None,
+        Err(_) => Some(UNKNOWN),
     }
 }
 

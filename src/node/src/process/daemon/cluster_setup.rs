@@ -21,6 +21,7 @@ use crate::cluster::rpc_server::{RpcHandlers, RpcServer};
 use crate::cluster::{facts, registration, settings, stored_members};
 use crate::failover::{LeaseInputs, lease_record_file};
 use crate::host::privsep;
+use crate::host::resources::DeposedPeer;
 use anyhow::{Context, Result};
 use hamesh_config::{Config, NodeConfig};
 use hamesh_fencing::clock::LeaseInstant;
@@ -50,6 +51,8 @@ pub struct Cluster {
     pub relocations: Relocations,
     /// Passes the peers' requests to threads that start later.
     pub delegates: Arc<Delegates>,
+    /// Passes the state of the peer's resources from a takeover to the surveys.
+    pub deposed_peer: DeposedPeer,
     /// The last evidence that the previous process was running.
     pub previous_run: Option<Timestamp>,
     pub(super) refusals: RefusalHandler,
@@ -154,6 +157,7 @@ impl Cluster {
 
         let cluster = Self {
             handle,
+            deposed_peer: DeposedPeer::default(),
             previous_run,
             identity,
             proposer,

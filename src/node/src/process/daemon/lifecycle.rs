@@ -450,7 +450,8 @@ impl Daemon {
                 }
             };
 
-            if let Err(error) = epochs.take_over(takeover).await {
+            let config = self.config.borrow().clone();
+            if let Err(error) = epochs.take_over(takeover, &config).await {
                 break Err(error);
             }
         };
@@ -650,6 +651,7 @@ impl Wiring<'_> {
         resources::serve_peers(&self.cluster.delegates);
         tokio::spawn(resources::survey_peers(
             self.cluster.handle.clone(),
+            self.cluster.deposed_peer.clone(),
             resources.clone(),
         ));
 

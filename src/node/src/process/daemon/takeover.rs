@@ -2,7 +2,8 @@
 //!
 //! A takeover happens in the running daemon, and never waits for the disk:
 //!
-//! 1. The node presents the new log in its handshakes, which disconnects the peer.
+//! 1. The node queries the peer's resources. It then presents the new log in its handshakes, which
+//!    disconnects the peer.
 //! 2. Raft continues the latest state in that log, in memory. The node opens a session, receives
 //!    its grants and serves, as in any failover.
 //! 3. Once the node has claimed its VIPs and the log is on disk, it confirms commands again, and
@@ -13,6 +14,7 @@ use crate::cluster::history::{EventKind, History, NewEvent, Severity};
 use crate::cluster::registration::PROPOSAL_TIMEOUT;
 use crate::failover::Failover;
 use anyhow::{Context, Result};
+use hamesh_config::Config;
 use hamesh_fencing::pair::{EpochChange, Takeover, TakeoverCause, may_end_deferral};
 use hamesh_mesh::transport::LocalLog;
 use hamesh_state::LogStatus;
@@ -48,8 +50,10 @@ impl EpochChanges<'_> {
     }
 
     /// Begins the new log in memory.
-    pub(super) async fn take_over(&self, takeover: Takeover) -> Result<()> {
+    pub(super) async fn take_over(&self, takeover: Takeover, config: &Config) -> Result<()> {
         let handle = &self.cluster.handle;
+        let peer = &self.cluster.deposed_peer;
+        peer.query(handle, config, takeover.cause).await;
         let event = self.log_takeover(takeover);
 
         let record = self.cluster.identity.record.in_new_log(takeover.epoch);
