@@ -760,7 +760,7 @@ fn print_departure(node: &NodeConfig, departure: &Departure, last_status: Option
     }
 
     println!(
-        "warning: if hamesh runs on another host, run `hamesh node remove {}` there now.",
+        "warning: if hamesh runs on another host, run `hamesh node remove {} --force` there now.",
         node.name
     );
     println!("If the other host has no quorum, roll it back too.");

@@ -16,7 +16,8 @@ pub enum NodeCommand {
     Undrain(NodeArgs),
     /// Permanently remove a stopped node, and free its name and address.
     #[command(
-        after_help = "Examples:\n  hamesh node remove lb3  # on a director, after stopping lb3"
+        after_help = "Examples:\n  hamesh node remove lb3  # on a director, after stopping lb3\n  \
+                      hamesh node remove lb2 --force  # in a pair, if lb2 is dead"
     )]
     Remove(CheckedNodeArgs),
     /// Connect to a member at its new address, after most or all nodes have changed theirs.

@@ -185,7 +185,7 @@ fn reset_advice(node: &NodeConfig) -> anyhow::Result<String> {
     let directory = node.data_dir.display();
     Ok(format!(
         "To start again, stop its service and move {directory} away. If other nodes still list \
-         this one, run `hamesh node remove {name}` on one of them"
+         this one, run `hamesh node remove {name} --force` on one of them"
     ))
 }
 

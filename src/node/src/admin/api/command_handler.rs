@@ -7,7 +7,7 @@ use super::command::{AdminCommand, CommandResponse, PoolServer};
 use super::error::NotFound;
 use crate::admin::rollout::Rollout;
 use crate::admin::status::collector::StatusCollector;
-use crate::admin::status::maintenance::{Risk, check_drain, check_removal};
+use crate::admin::status::maintenance::{Risk, check_drain, check_peer_has_stopped, check_removal};
 use crate::admin::status::problem_kind::ProblemKind;
 use crate::admin::status::quorum_wait::{
     NoQuorum, ensure_not_deposed, ensure_quorum, wait_for_quorum,
@@ -1065,11 +1065,18 @@ impl CommandHandler {
             self.wait_until(|view, _| !view.state.has_session(node))
                 .await;
             if !force {
+                if let Err(risk) = check_peer_has_stopped(&self.collector.snapshot().await, node) {
+                    return Err(AdminError::Unsafe { node: name, risk });
+                }
                 self.ensure_safe(&name, check_removal).await?;
             }
         }
 
         let is_director = self.cluster.state().has_role(node, Role::Director);
+        let has_takeovers = self.cluster.state().tie_breaker.is_some()
+            || self.config.borrow().power_fencing.is_some();
+        let could_serve_alone = is_director && has_takeovers;
+
         let result = self.propose(Command::Remove { node }).await;
         // A retry is refused if the first attempt succeeded and its reply was lost.
         if self.cluster.state().members.contains_key(&node) || !self.cluster.is_state_stored() {
@@ -1089,8 +1096,14 @@ impl CommandHandler {
         } else {
             ""
         };
+        let consequence = if could_serve_alone {
+            ". Until then, it can take over by itself and become a second owner"
+        } else {
+            ""
+        };
         Ok(format!(
-            "{name} was removed; its name and address can be reused{advice}"
+            "{name} was removed; its name and address can be reused{advice}\n\
+             On {name}, stop and disable hamesh, and erase its data directory{consequence}"
         ))
     }
 

@@ -50,7 +50,8 @@ pub fn advice(failure: &ConnectFailure) -> String {
              {ports} and set node.advertise there"
         ),
         FailureCause::OtherMember | FailureCause::OtherCluster => {
-            "Start the member at its new address, or run `hamesh node remove` if it is gone"
+            "Start the member at its new address. If it is gone, run `hamesh node remove`, in a \
+             pair with --force"
         }
         FailureCause::OtherVersion(_) => "Install the same version on both nodes",
         FailureCause::NotMember | FailureCause::Other(_) => {

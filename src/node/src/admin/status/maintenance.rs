@@ -1,9 +1,10 @@
 //! Decides whether a node can be drained or removed without putting the service at risk.
 
 use crate::admin::status::report::{ClusterStatus, NodeStatus, QuorumObstacle, Status, VipStatus};
+use crate::admin::status::snapshot::Snapshot;
 use crate::cluster::history::{Problem, summarize_names};
 use hamesh_config::VipMode;
-use hamesh_state::command::Role;
+use hamesh_state::command::{NodeId, Role};
 
 /// A small cluster has a single voter, which hands its vote to another director when it is drained.
 /// There are this many voters during that handover.
@@ -26,6 +27,11 @@ pub enum Risk {
     LastAnnouncer(Vec<String>),
     #[error("vip.{} would be left without a standby", summarize_names(.0))]
     LastStandby(Vec<String>),
+    #[error(
+        "it has not announced a stop. If it is only cut off, it can take over by itself, and both \
+         nodes would then serve. Make sure that it is off, or that hamesh is stopped there"
+    )]
+    PeerMayServe,
 }
 
 /// Checks that the node `name` can be stopped once it is drained.
@@ -129,6 +135,20 @@ pub fn check_removal(status: &Status, name: &str) -> Result<(), Risk> {
     require_none(status, Risk::NoSuccessor, |vip| {
         vip.served == Some(false) && vip.standbys.is_empty() && vip.faults.is_empty()
     })
+}
+
+/// Checks that the unreachable `node` is no director that could take over by itself. Once it is
+/// removed, the local node no longer gives way to it.
+pub fn check_peer_has_stopped(snapshot: &Snapshot, node: NodeId) -> Result<(), Risk> {
+    let may_run = snapshot
+        .state
+        .members
+        .get(&node)
+        .is_some_and(|it| !it.stopping);
+    if may_run && snapshot.pair_state().is_some() {
+        return Err(Risk::PeerMayServe);
+    }
+    Ok(())
 }
 
 /// Returns the reason why this node has no quorum. An election is no reason, because it ends by

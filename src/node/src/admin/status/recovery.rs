@@ -26,7 +26,7 @@ pub enum Obstacle {
     Witness,
     #[error(
         "this node reaches a majority of the voters. \
-         To remove a failed node, use `hamesh node remove`"
+         To remove a failed node, use `hamesh node remove`, in a pair with --force"
     )]
     HasQuorum,
     #[error(
