@@ -562,6 +562,15 @@ impl Raft {
         self.store.disk_health()
     }
 
+    /// Brings [`Self::disk_health`] up to date with two writes, because it ignores a single slow
+    /// one. Does not return while the disk hangs or fails.
+    pub async fn test_disk(&self) -> io::Result<()> {
+        for _ in 0..2 {
+            wait_for_flush(|done| self.store.flush(done)).await?;
+        }
+        Ok(())
+    }
+
     #[cfg(test)]
     pub(crate) fn is_idle(&self) -> bool {
         self.election

@@ -28,6 +28,7 @@ use std::path::PathBuf;
 use std::{env, io};
 use tokio::sync::mpsc;
 use tokio::task::JoinError;
+use tokio::time::timeout;
 
 /// The environment variable that marks a restart in place.
 ///
@@ -263,7 +264,11 @@ async fn check_leases_can_resume(
     old: &Config,
     new: &Config,
 ) -> Result<(), RestartError> {
-    let disk = reloader.cluster.raft.disk_health();
+    // A package manager loads the disk just before it requests the restart.
+    let raft = &reloader.cluster.raft;
+    let is_stalled = timeout(old.lease.ttl, raft.test_disk()).await.is_err();
+
+    let disk = raft.disk_health();
     if disk.fault.is_some() || !reloader.cluster.is_state_stored() {
         return Err(RestartError::DiskFailed);
     }
@@ -278,7 +283,7 @@ async fn check_leases_can_resume(
         return Err(RestartError::LeaseTtlChanged);
     }
     let write_budget = old.lease.ttl / WRITE_BUDGET_DIVISOR;
-    if disk.is_slow() && disk.write_time * WRITES_PER_RESTART >= write_budget {
+    if is_stalled || (disk.is_slow() && disk.write_time * WRITES_PER_RESTART >= write_budget) {
         return Err(RestartError::DiskSlow);
     }
 
