@@ -183,7 +183,8 @@ pub fn switch_to_keepalived(node: &NodeConfig, record: &Record) -> Result<Depart
     KEEPALIVED.set_enabled(record.keepalived_enabled)?;
 
     let was_removed = stop_and_leave(&node.data_dir)?;
-    failover::remove_gate(Some(&node.data_dir))
+    let ipvs = hamesh_config::load(Path::new(NODE_FILE)).map(|config| config.ipvs);
+    failover::remove_gate(Some(&node.data_dir), &ipvs.unwrap_or_default())
         .context("cannot remove the gate, which would block keepalived")?;
     DataDir::enter(&node.data_dir, |data_dir| data_dir.archive(ARCHIVE_NAME))?;
 

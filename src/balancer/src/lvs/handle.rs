@@ -102,7 +102,7 @@ impl Lvs {
         }
 
         if config.services.is_empty() {
-            return Ok(remove_stale_services(&config.node.data_dir)?);
+            return Ok(remove_stale_services(&config.node.data_dir, &config.ipvs)?);
         }
 
         self.spawn_reconciler(StartOptions::new(config, resumed))

@@ -4,7 +4,9 @@
 //! before any service is added, so the next run can remove services that are no longer configured.
 //! The file needs no fsync, because a reboot also clears the table.
 
+use super::settings::stop_stale_sync;
 use hamesh_config::Config;
+use hamesh_config::IpvsConfig;
 use hamesh_kernel::KernelError;
 use hamesh_kernel::files::read_limited;
 use hamesh_kernel::ipvs::Ipvs;
@@ -41,18 +43,21 @@ pub fn find_taken_service(old: &Config, new: &Config) -> Option<ServiceKey> {
         .find(|key| added.contains(key) && !recorded.contains(key))
 }
 
-/// Removes all services that an earlier run with this data directory has programmed.
-pub fn remove_stale_services(data_dir: &Path) -> Result<(), KernelError> {
+/// Removes all services that an earlier run with this data directory has programmed. If that run
+/// has not cleaned up, and `config` has connection sync, also stops the sync daemons.
+pub fn remove_stale_services(data_dir: &Path, config: &IpvsConfig) -> Result<(), KernelError> {
     let mut ownership = Ownership::load(data_dir);
     if ownership.is_empty() {
         return Ok(());
     }
 
-    match Ipvs::open() {
+    let mut ipvs = match Ipvs::open() {
         // A kernel without IPVS has no services.
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        ipvs => ownership.set_scope(&Scope::default(), &mut ipvs?),
-    }
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+        ipvs => ipvs?,
+    };
+    stop_stale_sync(&mut ipvs, config)?;
+    ownership.set_scope(&Scope::default(), &mut ipvs)
 }
 
 /// The managed scope and the file that stores it.

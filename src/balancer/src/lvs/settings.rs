@@ -22,6 +22,16 @@ pub(super) struct GlobalSettings {
     resync: Option<JoinHandle<()>>,
 }
 
+/// Stops the sync daemons of an earlier run. Without sync in `config`, they are another program's.
+pub(super) fn stop_stale_sync(ipvs: &mut Ipvs, config: &IpvsConfig) -> Result<(), KernelError> {
+    if config.sync.is_some() {
+        for daemon in ipvs.sync_daemons()? {
+            ipvs.stop_sync(daemon.role)?;
+        }
+    }
+    Ok(())
+}
+
 impl GlobalSettings {
     /// Sets the timeouts. Stops the sync daemons of an earlier run, whose settings may differ.
     pub(super) fn new(ipvs: &mut Ipvs, config: &IpvsConfig) -> Result<Self, KernelError> {
@@ -34,11 +44,7 @@ impl GlobalSettings {
         };
 
         settings.apply_timeouts(ipvs)?;
-        if settings.sync.is_some() {
-            for daemon in ipvs.sync_daemons()? {
-                ipvs.stop_sync(daemon.role)?;
-            }
-        }
+        stop_stale_sync(ipvs, config)?;
 
         Ok(settings)
     }

@@ -4,7 +4,7 @@ use super::error::FailoverError;
 use super::ruleset::{lock_ruleset, try_lock_ruleset};
 use crate::host::privsep;
 use hamesh_balancer::lvs;
-use hamesh_config::Config;
+use hamesh_config::{Config, IpvsConfig};
 use hamesh_director::localnode_addresses;
 use hamesh_gate::{Gate, GateConfig, OwnerSocket, RecordFile};
 use hamesh_kernel::link;
@@ -74,8 +74,9 @@ pub async fn remove_claims(
 /// Removes the gate of a daemon that no longer runs, after its addresses, routes, rules, virtual
 /// MAC devices and NAT mappings. After an error, the gate stays in place.
 ///
-/// The daemon's IPVS services are recorded in `data_dir`, and remain if that is `None`.
-pub fn remove_gate(data_dir: Option<&Path>) -> Result<(), FailoverError> {
+/// The daemon's IPVS services are recorded in `data_dir`, and remain if that is `None`. `ipvs`
+/// shows whether the sync daemons are its own.
+pub fn remove_gate(data_dir: Option<&Path>, ipvs: &IpvsConfig) -> Result<(), FailoverError> {
     let runtime = Builder::new_current_thread()
         .enable_all()
         .build()
@@ -97,7 +98,7 @@ pub fn remove_gate(data_dir: Option<&Path>) -> Result<(), FailoverError> {
         routes.remove_all_except(&Routing::default()).await?;
 
         if let Some(data_dir) = data_dir {
-            privsep::as_owner_of(data_dir, lvs::remove_stale_services)
+            privsep::as_owner_of(data_dir, |dir| lvs::remove_stale_services(dir, ipvs))
                 .map_err(FailoverError::io("remove the IPVS services"))??;
         }
         for device in &devices {
