@@ -121,3 +121,39 @@ impl fmt::Debug for Deferral {
         self.mode.borrow().fmt(f)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures_util::FutureExt;
+    use std::sync::mpsc;
+
+    #[test]
+    fn write_outside_a_deferral_completes_with_its_flush() {
+        let (sender, results) = mpsc::channel();
+        let deferral = Arc::new(Deferral::default());
+        let flush = deferral.track(Box::new(move |result| sender.send(result).unwrap()));
+        assert_eq!(results.try_iter().count(), 0);
+
+        flush(Ok(()));
+        assert_eq!(results.try_iter().count(), 1);
+    }
+
+    #[test]
+    fn deferral_ends_once_all_writes_are_on_disk() {
+        for result in [Ok(()), Err(StoreError::Closed { path: "log".into() })] {
+            let deferral = Arc::new(Deferral::default());
+            deferral.begin();
+            let flush_first = deferral.track(Box::new(drop));
+            let flush_last = deferral.track(Box::new(drop));
+            assert_eq!(deferral.end().now_or_never(), None);
+
+            flush_first(Ok(()));
+            assert!(deferral.is_active());
+
+            let has_failed = result.is_err();
+            flush_last(result);
+            assert_eq!(deferral.is_active(), has_failed);
+        }
+    }
+}

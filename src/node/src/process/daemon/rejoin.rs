@@ -555,3 +555,80 @@ async fn merge(proposer: &Proposer, commands: Vec<Command>) {
     }
     sleep(FETCH_RETRY_INTERVAL).await;
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::rpc_server::RpcServer;
+    use crate::testing::resolve_config;
+    use hamesh_mesh::pki::identity::RECORD_FILE;
+    use hamesh_mesh::transport::ConnectionTiming;
+    use hamesh_state::LogStatus;
+    use std::fs;
+    use std::path::Path;
+
+    fn new_handler(path: &Path) -> RefusalHandler {
+        let mut config = Arc::unwrap_or_clone(resolve_config(""));
+        config.node.data_dir = path.to_owned();
+        config.admin.socket = path.join("hamesh.sock");
+
+        let identity = Arc::new(Identity::bootstrap(path, "lb1", "pair").unwrap());
+        let address = ([127, 0, 0, 1], 0).into();
+        let server = Arc::new(RpcServer::default());
+        let mesh = Mesh::bind(
+            &address,
+            identity.clone(),
+            1,
+            ConnectionTiming::MESH,
+            server,
+        );
+
+        RefusalHandler {
+            identity,
+            incarnation: 1,
+            data_dir: DataDir::new(path),
+            store: Store::open(path).unwrap(),
+            mesh: mesh.unwrap(),
+            power_files: RecordFiles::new(&config),
+            record_lock: Arc::default(),
+            registers_at: Instant::now(),
+        }
+    }
+
+    fn later_log(handler: &RefusalHandler) -> LogSummary {
+        let record = &handler.identity.record;
+        let later = record.in_new_log(record.epoch.next(0, wall_now()));
+        LogSummary::new(later.followed_log(), LogStatus::Intact)
+    }
+
+    #[tokio::test]
+    async fn log_is_unusable_before_the_record_names_another() {
+        let directory = tempfile::tempdir().unwrap();
+        let handler = new_handler(directory.path());
+
+        // The failure of this write stands for a crash.
+        let record = directory.path().join(RECORD_FILE);
+        fs::remove_file(&record).unwrap();
+        fs::create_dir(&record).unwrap();
+
+        let reaction = Reaction::Follow(later_log(&handler));
+        assert!(handler.store_reaction(reaction).await.is_err());
+        assert_eq!(handler.store.status().fault(), Some(LogFault::Superseded));
+    }
+
+    #[tokio::test]
+    async fn late_record_of_a_takeover_keeps_the_followed_log() {
+        let directory = tempfile::tempdir().unwrap();
+        let handler = new_handler(directory.path());
+        let later = later_log(&handler);
+
+        handler
+            .store_reaction(Reaction::Follow(later))
+            .await
+            .unwrap();
+        handler.record_own_log(&State::default()).unwrap();
+
+        let record = Identity::load(directory.path()).unwrap().record;
+        assert_eq!(record.followed_log().origin, later.origin);
+    }
+}
