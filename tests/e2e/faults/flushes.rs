@@ -17,6 +17,7 @@ pub fn cases() -> Vec<TestCase> {
         "profile = \"fast\"",
     );
     let cases = [
+        scenario("upgrade_on_a_newly_slow_disk_is_refused", newly_slow_disk),
         scenario_with(
             "slow_disks_on_all_nodes_elect_and_fail_over",
             fast,
@@ -49,6 +50,19 @@ fn set_flushes(fixture: &Fixture, flush: Flush) -> Result<()> {
         set_flush(fixture.cluster.host(node), flush)?;
     }
     Ok(())
+}
+
+fn newly_slow_disk(fixture: &mut Fixture) -> Result<()> {
+    preload_flush_library(fixture)?;
+    fixture.cluster.stop(LB1)?;
+    fixture.cluster.start(LB1, &[])?;
+    fixture.wait_healthy()?;
+
+    for millis in [100, 300] {
+        set_flushes(fixture, Flush::Delayed(Duration::from_millis(millis)))?;
+        ensure_upgrade_is_refused(fixture, LB1, "too slow")?;
+    }
+    set_flushes(fixture, Flush::Normal)
 }
 
 fn all_slow(fixture: &mut Fixture) -> Result<()> {

@@ -115,14 +115,14 @@ pub fn cases() -> Vec<TestCase> {
         .full()
         .needs(&["faketime"]),
         TestCase::new(
-            "members::keepalived_on_stopped_member_is_a_conflict",
-            |dir| keepalived_on_stopped_member_is_a_conflict(dir, None),
+            "members::keepalived_on_failed_member_is_a_peer",
+            keepalived_on_failed_member_is_a_peer,
         )
         .full()
         .needs(&["keepalived"]),
         TestCase::new(
-            "members::keepalived_on_stopped_member_is_a_conflict_without_vrrp",
-            |dir| keepalived_on_stopped_member_is_a_conflict(dir, Some(FrameFilter::Vrrp)),
+            "members::keepalived_behind_a_vrrp_filter_is_a_conflict",
+            keepalived_behind_a_vrrp_filter_is_a_conflict,
         )
         .full()
         .needs(&["keepalived"]),
@@ -558,16 +558,35 @@ fn cluster_founded_with_wrong_clocks_keeps_its_witness(dir: &Path) -> Result<()>
     bed.topology.wait_owner("lb2")
 }
 
-fn keepalived_on_stopped_member_is_a_conflict(
-    dir: &Path,
-    blocked: Option<FrameFilter>,
-) -> Result<()> {
+fn keepalived_on_failed_member_is_a_peer(dir: &Path) -> Result<()> {
+    let mut bed = Testbed::form(network(dir)?, &base_config(VrrpVariant::V3))?;
+    bed.cluster.kill(LB1)?;
+    bed.cluster.command(LB1, &["remove-gate"])?;
+    bed.topology.wait_owner("lb2")?;
+
+    let program = keepalived::program()?;
+    let keepalived = keepalived::start(bed.host(LB1), &program, VrrpVariant::V3, 250)?;
+    bed.topology.wait_owner("lb1")?;
+    let yielded_at = Instant::now();
+    for _ in 0..2 {
+        bed.ensure_keeps_vip("lb1", yielded_at)?;
+    }
+    ensure_contains(
+        &bed.cluster.status_text(LB2, &[])?,
+        &["DEGRADED", "the host of lb1", "`hamesh migrate TOKEN`"],
+    )?;
+
+    keepalived.signal(Signal::SIGTERM)?;
+    bed.topology.wait_owner("lb2")
+}
+
+fn keepalived_behind_a_vrrp_filter_is_a_conflict(dir: &Path) -> Result<()> {
     let mut bed = start_trio(dir)?;
     bed.cluster.stop(LB1)?;
     bed.topology.wait_owner("lb2")?;
 
     let [lb1, lb2] = [LB1, LB2].map(|node| [bed.topology.directors[node].lan]);
-    let _fault = blocked.map(|frames| bed.topology.lan.cut(&lb1, &lb2, frames));
+    let _fault = bed.topology.lan.cut(&lb1, &lb2, FrameFilter::Vrrp);
 
     let program = keepalived::program()?;
     let _keepalived = keepalived::start(bed.host(LB1), &program, VrrpVariant::V3, 250)?;

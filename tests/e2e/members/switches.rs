@@ -56,10 +56,10 @@ pub(super) fn cases() -> Vec<TestCase> {
             |pair| failback_stays_within_the_limit(pair, 5),
         ),
         case(
-            "failback_of_two_addresses_stays_within_the_limit_beside_three_clients",
+            "failback_of_two_addresses_stays_within_the_limit_beside_five_clients",
             IPV4,
             2,
-            |pair| failback_stays_within_the_limit(pair, 3),
+            |pair| failback_stays_within_the_limit(pair, 5),
         ),
         case(
             "answering_switch_has_one_owner_and_a_failover",

@@ -34,6 +34,17 @@ priority = { lb1 = 200, lb2 = 150 }
 vips = ['web', 'second']
 ";
 
+/// A tracked file, and a resource that does not stop while /run/busy exists. Its timeout
+/// outlasts a test.
+const RESOURCE: &str = r#"
+track = [{ file = "failed", weight = 0 }]
+[[vip.web.resources]]
+start = ["sh", "-c", "touch /run/running"]
+check = ["sh", "-c", "test -e /run/running"]
+stop = ["sh", "-c", "cd /run; while [ -e busy ]; do sleep 0.1; done; rm -f running"]
+timeout = "5m"
+"#;
+
 pub(super) fn cases() -> Vec<TestCase> {
     let case = |name: &str,
                 variant: VrrpVariant,
@@ -170,6 +181,33 @@ pub(super) fn cases() -> Vec<TestCase> {
             ipv4,
             "",
             standby_knows_the_choice_after_a_power_cut,
+        ),
+        case(
+            "deposed_voter_confirms_no_command",
+            ipv4,
+            TRACKED_FILE,
+            deposed_voter_confirms_no_command,
+        )
+        .needs(&["cc"]),
+        case(
+            "takeover_waits_for_a_slow_resource",
+            ipv4,
+            RESOURCE,
+            takeover_waits_for_a_slow_resource,
+        )
+        .needs(&["cc"]),
+        case(
+            "takeover_does_not_wait_for_a_stopped_resource",
+            ipv4,
+            RESOURCE,
+            takeover_does_not_wait_for_a_stopped_resource,
+        )
+        .needs(&["cc"]),
+        case(
+            "peer_is_removed_only_after_a_clean_stop",
+            ipv4,
+            "",
+            peer_is_removed_only_after_a_clean_stop,
         ),
         case("two_owners_heal", ipv4, "", two_owners_heal),
         case(
@@ -590,6 +628,86 @@ fn fault_or_stop_fails_over_on_bad_disks(pair: &mut Pair) -> Result<()> {
     pair.bed.cluster.process(LB1)?.signal(Signal::SIGTERM)?;
     pair.expect_takeover(LB2, "stop with both disks hung")?;
     pair.bed.ensure_never_two_owners()
+}
+
+fn deposed_voter_confirms_no_command(pair: &mut Pair) -> Result<()> {
+    pair.preload_flush_library()?;
+    let failure = pair.bed.host(LB1).dir().join("failed");
+    pair.set_flushes([Flush::Normal, Flush::Failing])?;
+    fs::write(&failure, "1")?;
+    pair.wait_serving(LB2)?;
+    fs::write(&failure, "0")?;
+
+    pair.wait_warning(LB1, "Check the disk of lb2")?;
+    for command in [&["token"][..], &["node", "drain", "lb1"], &["ca", "rotate"]] {
+        ensure_fails(
+            pair.bed.cluster.command(LB1, command),
+            &["needs a quorum", "the disk of lb2"],
+        )?;
+    }
+
+    pair.set_flushes([Flush::Normal; 2])?;
+    pair.wait_protected()
+}
+
+fn runs_resource(pair: &Pair, node: usize) -> bool {
+    pair.bed.host(node).dir().join("run/running").exists()
+}
+
+/// Puts lb1 into FAULT while it runs the resource and its disk hangs.
+fn take_over_beside_resource(pair: &mut Pair) -> Result<()> {
+    wait_until("the resource on lb1", || runs_resource(pair, LB1))?;
+    pair.set_flushes([Flush::Hung, Flush::Normal])?;
+    fs::write(pair.bed.host(LB1).dir().join("failed"), "1")?;
+    pair.wait_serving(LB2)
+}
+
+fn takeover_waits_for_a_slow_resource(pair: &mut Pair) -> Result<()> {
+    /// Twice the time for which a holder waits for an unreachable director.
+    const WINDOW: Duration = Duration::from_secs(6);
+
+    pair.preload_flush_library()?;
+    let busy = pair.bed.host(LB1).dir().join("run/busy");
+    fs::write(&busy, "")?;
+    take_over_beside_resource(pair)?;
+
+    std::thread::sleep(WINDOW);
+    ensure!(runs_resource(pair, LB1), "the stop was not delayed");
+    ensure!(!runs_resource(pair, LB2), "the resource runs twice");
+
+    fs::remove_file(&busy)?;
+    pair.set_flushes([Flush::Normal; 2])?;
+    wait_until("the resource on lb2", || runs_resource(pair, LB2))
+}
+
+fn takeover_does_not_wait_for_a_stopped_resource(pair: &mut Pair) -> Result<()> {
+    pair.preload_flush_library()?;
+    take_over_beside_resource(pair)?;
+
+    wait_until("the resource on lb2", || runs_resource(pair, LB2))?;
+    ensure!(!runs_resource(pair, LB1), "the resource runs twice");
+    Ok(())
+}
+
+fn peer_is_removed_only_after_a_clean_stop(pair: &mut Pair) -> Result<()> {
+    const REMOVE: &[&str] = &["node", "remove", "lb2"];
+
+    let mesh = pair.block_mesh();
+    wait_for("the refusal for a peer that is cut off", || {
+        ensure_fails(
+            pair.bed.cluster.command(LB1, REMOVE),
+            &["take over by itself", "--force"],
+        )
+    })?;
+    drop(mesh);
+    pair.wait_protected()?;
+
+    pair.bed.cluster.stop(LB2)?;
+    let output = pair.bed.cluster.command(LB1, REMOVE)?;
+    ensure_contains(
+        &output,
+        &["On lb2", "erase its data directory", "second owner"],
+    )
 }
 
 /// A takeover would begin an epoch, and end the pin.
