@@ -5,6 +5,7 @@ mod faults;
 mod harness;
 mod health;
 mod host;
+mod host_checks;
 mod interop;
 mod members;
 mod notify;

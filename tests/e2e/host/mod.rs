@@ -2,6 +2,7 @@
 
 mod fixture;
 mod flow;
+mod localnode;
 pub mod paths;
 
 use crate::harness::{TestCase, report_latency};
@@ -72,6 +73,7 @@ pub fn cases() -> Vec<TestCase> {
                 .full(),
         );
     }
+    cases.extend(localnode::cases());
     cases
 }
 

@@ -143,7 +143,7 @@ fn remove(node: &Container, command: &str) -> Result<()> {
     let output = node.bash(&format!(
         "{command} 2>&1; test ! -e /usr/bin/hamesh; test -e /var/lib/hamesh/raft.redb"
     ))?;
-    ensure_contains(&output, &["hamesh node remove", "Do not start keepalived"])?;
+    ensure_contains(&output, &["hamesh node remove", "--force"])?;
     ensure_property(node, "ActiveState", "inactive")?;
     ensure!(
         !node.bash("ip address")?.contains(&VIP.to_string()),

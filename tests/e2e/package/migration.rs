@@ -3,6 +3,8 @@
 use super::fixture::{Fixture, case};
 use super::setup::{ensure_exit, next_command};
 use crate::harness::{TestCase, report_latency};
+use crate::host_checks::{NetworkState, ensure_sole_owner};
+use crate::testbed::ensure_contains;
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::container::Container;
 use hamesh_lab::tcp_client::TcpClient;
@@ -37,6 +39,10 @@ pub fn cases() -> Vec<TestCase> {
         case(
             "interrupted_migration_and_crash_are_recovered",
             interrupted_migration_and_crash_are_recovered,
+        ),
+        case(
+            "rebuilt_host_is_a_keepalived_peer_until_it_is_migrated",
+            rebuilt_host_is_a_keepalived_peer_until_it_is_migrated,
         ),
     ];
     cases
@@ -171,7 +177,7 @@ fn ensure_local_servers_are_reported(node: &Container, conf: &str) -> Result<()>
         [conf, &service(81, "DR"), &service(82, "TUN")].concat(),
     )?;
     let phrases = [
-        "`localnode` applies to VI_1",
+        &format!("`localnode` applies to {VIP}"),
         "While a keepalived host is MASTER",
         "instead of a tunnel",
     ];
@@ -184,6 +190,7 @@ fn pair_with_witness_is_migrated_backup_first(lab: &Fixture) -> Result<()> {
     let [master, backup] =
         ["state MASTER\npriority 101", "state BACKUP\npriority 100"].map(keepalived_conf);
     let client = start_pair(lab, [(&lb1, &master), (&lb2, &backup)])?;
+    let before = [NetworkState::record(&lb1)?, NetworkState::record(&lb2)?];
 
     ensure_exit(
         &lb1,
@@ -242,9 +249,57 @@ fn pair_with_witness_is_migrated_backup_first(lab: &Fixture) -> Result<()> {
         ensure_exit(&lb2, ROLLBACK, 0, &["on witness"])
     })?;
     ensure_exit(&lb2, ROLLBACK, 0, &["nothing to roll back"])?;
-    [&lb1, &lb2]
-        .into_iter()
-        .try_for_each(|node| ensure_only_keepalived(node, "enabled"))
+
+    for (node, before) in [&lb1, &lb2].into_iter().zip(before) {
+        ensure_only_keepalived(node, "enabled")?;
+        before.ensure_restored(node)?;
+    }
+    ensure_sole_owner(lab.client(), &[&lb1, &lb2], "lb1", (VIP, 80).into())
+}
+
+/// The site's old role rebuilds a failed host with keepalived.
+fn rebuilt_host_is_a_keepalived_peer_until_it_is_migrated(lab: &Fixture) -> Result<()> {
+    let [lb1, lb2, gateway] = lab.install(["lb1", "lb2", "gateway"])?;
+    let [master, backup] =
+        ["state MASTER\npriority 101", "state BACKUP\npriority 100"].map(keepalived_conf);
+    let client = start_pair(lab, [(&lb1, &master), (&lb2, &backup)])?;
+    let migrate = next_command(&lb1, "hamesh migrate")?;
+    lb2.bash(&format!(
+        "{migrate} --pair tie-breaker={}",
+        gateway.address()
+    ))?;
+
+    for starts_keepalived in [true, false] {
+        lb2.bash("hamesh status --wait=50s --check")?;
+        lab.wait_owner("lb1")?;
+        lb1.set_plugged(false);
+        lb1.bash("dpkg --purge hamesh")?;
+        lab.install_package(&lb1)?;
+        client.wait_reply_from("lb2")?;
+        lb1.set_plugged(true);
+
+        if starts_keepalived {
+            lb1.bash("systemctl start keepalived")?;
+            lab.wait_owner("lb1")?;
+            ensure_sole_owner(lab.client(), &[&lb1, &lb2], "lb1", (VIP, 80).into())?;
+            let status = lb2.try_bash("hamesh status")?.stdout;
+            ensure_contains(
+                &status,
+                &["DEGRADED", "the host of lb1", "`hamesh migrate TOKEN`"],
+            )?;
+        }
+
+        let token = next_command(&lb2, "hamesh token")?;
+        ensure_exit(
+            &lb1,
+            &format!("hamesh join {token}"),
+            1,
+            &["hamesh migrate TOKEN"],
+        )?;
+        lb1.bash(&format!("hamesh migrate {token}"))?;
+        client.wait_reply_from("lb1")?;
+    }
+    lb2.bash("hamesh status --wait=50s --check").map(drop)
 }
 
 fn pair_with_nopreempt_is_migrated_master_first(lab: &Fixture) -> Result<()> {

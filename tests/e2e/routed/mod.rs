@@ -4,6 +4,7 @@
 //! that two directors never served the routed VIP at the same time.
 
 use crate::harness::{TestCase, hamesh, report_latency};
+use crate::host_checks::NetworkState;
 use crate::testbed::{FAILOVER_WINDOW, LB1, LB2, LB3, ensure_contains};
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::racks::{Event, Recipe, RoutingDaemon, Site, Vip};
@@ -76,7 +77,12 @@ pub fn cases() -> Vec<TestCase> {
         cases.push(cluster_case(name, RoutingDaemon::Bird, scenario).full());
     }
 
-    let with_own_cluster: [(&str, RoutingDaemon, Scenario); 4] = [
+    let with_own_cluster: [(&str, RoutingDaemon, Scenario); 5] = [
+        (
+            "removed_director_leaves_nothing",
+            RoutingDaemon::Frr,
+            remove_director,
+        ),
         (
             "joined_director_receives_anycast_flows",
             RoutingDaemon::Frr,
@@ -108,6 +114,16 @@ pub fn cases() -> Vec<TestCase> {
     );
     cases.push(with_prerequisites(control, RoutingDaemon::Bird).full());
     cases
+}
+
+fn remove_director(site: &mut Site) -> Result<()> {
+    let host = site.network.racks[0].director.clone();
+    let before = NetworkState::record(&host)?;
+    site.form_cluster()?;
+
+    site.cluster.kill(0)?;
+    site.cluster.command(0, &["remove-gate"])?;
+    before.ensure_restored(&host)
 }
 
 /// Forms the recipe's cluster before the scenario.

@@ -432,9 +432,13 @@ pub struct TcpServer(TcpListener);
 
 impl TcpServer {
     pub fn start(host: &Host, name: &'static str) -> Result<Self> {
+        Self::start_on(host, name, PORT)
+    }
+
+    pub fn start_on(host: &Host, name: &'static str, port: u16) -> Result<Self> {
         let listener = host
             .netns()
-            .run(|| Ok(TcpListener::bind(socket_addr("::", PORT))?))?;
+            .run(|| Ok(TcpListener::bind(socket_addr("::", port))?))?;
         let server = Self(listener.try_clone()?);
         thread::spawn(move || {
             while let Ok((stream, _)) = listener.accept() {

@@ -6,6 +6,7 @@
 
 use super::daemon::{Daemon, lease_toml};
 use super::network::{attach_host, ip};
+use crate::host_checks::NetworkState;
 use crate::recipe::{self, HTTP_VIP, WEB_SERVERS};
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::host::{Host, Process};
@@ -58,6 +59,7 @@ pub fn direct_routing_balances_and_fails_over(dir: &Path) -> Result<()> {
         "10.0.0.13",
         "role = \"witness\"",
     )?;
+    let before = NetworkState::record(&lb1.host)?;
     lb1.command(&["init"])?;
     lb1.start()?;
     lb1.admit(&mut lb2, &mut witness)?;
@@ -65,6 +67,7 @@ pub fn direct_routing_balances_and_fails_over(dir: &Path) -> Result<()> {
     wait_served_by(&client, ["web1", "web2"])?;
 
     lb1.stop()?;
+    before.ensure_restored(&lb1.host)?;
     lb2.wait_gate_open()?;
     wait_served_by(&client, ["web1", "web2"])?;
 

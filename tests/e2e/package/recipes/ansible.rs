@@ -1,6 +1,7 @@
 //! The Ansible role, run by `ansible-playbook` on this machine.
 
-use super::{Fixture, renumber, wait_three_voters};
+use super::{Fixture, ensure_clean_removal, renumber, wait_three_voters};
+use crate::host_checks::NetworkState;
 use crate::package::fixture::run;
 use crate::recipe;
 use anyhow::{Context, Result, ensure};
@@ -28,6 +29,7 @@ pub fn role(lab: &Fixture) -> Result<()> {
         // The `apt` module would parse the machine's package lists in every run, which is slow.
         node.bash("rm -f /var/lib/apt/lists/*Packages*")?;
     }
+    let before = NetworkState::record(lb1)?;
     let playbook = Playbook::prepare(lab, &nodes)?;
 
     let error = playbook
@@ -83,7 +85,8 @@ pub fn role(lab: &Fixture) -> Result<()> {
         !lb2.read("/etc/hamesh/cluster.toml")?.contains("vird"),
         "an invalid configuration was installed"
     );
-    Ok(())
+
+    ensure_clean_removal(lb1, &before)
 }
 
 fn wait_address(node: &Container, address: &str) -> Result<()> {

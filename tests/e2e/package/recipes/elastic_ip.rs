@@ -1,6 +1,7 @@
 //! The recipe for an Elastic IP, and Debian's agent for it, against moto's emulation of EC2.
 
-use super::{Fixture, create_cluster, run_section};
+use super::{Fixture, create_cluster, ensure_clean_removal, run_section};
+use crate::host_checks::NetworkState;
 use crate::package::fixture::{configure, init_cluster, join_cluster};
 use crate::package::resources::wait_status;
 use crate::package::setup::ensure_exit;
@@ -65,6 +66,7 @@ pub fn follows_the_holder(lab: &Fixture) -> Result<()> {
         })
     };
 
+    let before = NetworkState::record(lb1)?;
     create_cluster(&nodes, "witness")?;
     wait_address_on(&first)?;
     lb1.bash("hamesh vip move main --to lb2")?;
@@ -90,7 +92,9 @@ pub fn follows_the_holder(lab: &Fixture) -> Result<()> {
         ensure!(holder.as_deref() == Some("lb1"), "it is on {holder:?}");
         Ok(())
     })?;
-    wait_address_on(&first)
+    wait_address_on(&first)?;
+
+    ensure_clean_removal(lb1, &before)
 }
 
 /// The agent `awseip` reports an unreachable API as a stopped resource.

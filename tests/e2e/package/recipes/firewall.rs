@@ -1,6 +1,7 @@
 //! The recipe for a stateful firewall pair with conntrackd.
 
-use super::{Fixture, create_cluster, renumber, run_section};
+use super::{Fixture, create_cluster, ensure_clean_removal, renumber, run_section};
+use crate::host_checks::NetworkState;
 use crate::recipe::VIP;
 use anyhow::{Result, ensure};
 use hamesh_lab::container::Container;
@@ -34,6 +35,7 @@ pub fn connection_survives(lab: &Fixture) -> Result<()> {
     lab.client()
         .bash(&format!("ip route add 192.0.2.0/24 via {VIP}"))?;
 
+    let before = NetworkState::record(&nodes[0])?;
     nodes[0].bash("hamesh init --address 10.0.0.11")?;
     create_cluster(&nodes, "witness")?;
     let [fw1, fw2, _] = &mut nodes;
@@ -55,7 +57,9 @@ pub fn connection_survives(lab: &Fixture) -> Result<()> {
 
     fw2.power_off()?;
     wait_holder(fw1)?;
-    echo(&mut connection)
+    echo(&mut connection)?;
+
+    ensure_clean_removal(fw1, &before)
 }
 
 fn wait_holder(node: &Container) -> Result<()> {

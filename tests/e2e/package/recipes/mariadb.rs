@@ -1,6 +1,7 @@
 //! The recipe for MariaDB.
 
-use super::{Fixture, create_cluster, renumber, run_section};
+use super::{Fixture, create_cluster, ensure_clean_removal, renumber, run_section};
+use crate::host_checks::NetworkState;
 use crate::recipe::VIP;
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::container::Container;
@@ -31,6 +32,7 @@ pub fn primary_switch(lab: &Fixture) -> Result<()> {
     for node in [db1, db2] {
         run_section(node, "mariadb", "Set up hamesh", "")?;
     }
+    let before = NetworkState::record(db1)?;
     create_cluster(&nodes, "witness")?;
     wait_promoted(db1)?;
     sql(db1, APPLICATION_SCHEMA)?;
@@ -51,7 +53,9 @@ pub fn primary_switch(lab: &Fixture) -> Result<()> {
             "the last order is missing"
         );
         Ok(())
-    })
+    })?;
+
+    ensure_clean_removal(db1, &before)
 }
 
 /// Freezes db2's hamesh and its running script, lets db1 take the VIP back, and then continues only

@@ -10,6 +10,7 @@ mod proxies;
 
 use super::fixture::{Fixture, case};
 use crate::harness::TestCase;
+use crate::host_checks::NetworkState;
 use crate::recipe;
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::container::Container;
@@ -79,6 +80,12 @@ fn run_section(node: &Container, recipe: &str, heading: &str, variables: &str) -
         "cd /usr/share/doc/hamesh/examples/{recipe}\n{variables}\n{commands}"
     ))
     .map(drop)
+}
+
+/// Purges the package, after which `node` must have the state from `before` its first start.
+fn ensure_clean_removal(node: &Container, before: &NetworkState) -> Result<()> {
+    node.bash("dpkg --purge hamesh")?;
+    before.ensure_restored(node)
 }
 
 /// Creates the cluster as the index page describes. `last_role` is the role of the third node.

@@ -1,6 +1,7 @@
 //! The recipe for PostgreSQL with Patroni.
 
-use super::{Fixture, create_cluster, renumber, run_section};
+use super::{Fixture, create_cluster, ensure_clean_removal, renumber, run_section};
+use crate::host_checks::NetworkState;
 use crate::recipe::VIP;
 use crate::testbed::ensure_contains;
 use anyhow::{Result, ensure};
@@ -52,6 +53,7 @@ pub fn switchover(lab: &Fixture) -> Result<()> {
         run_section(node, "patroni", "Set up", "")?;
     }
 
+    let before = NetworkState::record(db2)?;
     create_cluster(&nodes, "witness")?;
     wait_primary(lab, db1)?;
 
@@ -63,7 +65,9 @@ pub fn switchover(lab: &Fixture) -> Result<()> {
     wait_for("the failed replica in the status", || {
         let status = db2.try_bash("hamesh status")?.stdout;
         ensure_contains(&status, &["DEGRADED", "db1", "outage if"])
-    })
+    })?;
+
+    ensure_clean_removal(db2, &before)
 }
 
 /// Waits until the VIP leads to `primary`, which accepts writes, and the cluster is healthy.

@@ -1,6 +1,7 @@
 //! The recipes for HAProxy and nginx.
 
-use super::{Fixture, create_cluster, renumber, run_section};
+use super::{Fixture, create_cluster, ensure_clean_removal, renumber, run_section};
+use crate::host_checks::NetworkState;
 use crate::package::setup::{ensure_exit, next_command};
 use crate::recipe::{VIP, WEB_SERVERS};
 use crate::testbed::ensure_contains;
@@ -13,8 +14,11 @@ const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 1);
 const SECOND_VIP: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 101);
 
 pub fn haproxy(lab: &Fixture) -> Result<()> {
-    let (nodes, _web) = install(lab, "haproxy")?;
+    let nodes = lab.install(["lb1", "lb2", "lb3"])?;
+    let _web = install_on(lab, &nodes, "haproxy")?;
     let [lb1, lb2, _] = &nodes;
+    let before = NetworkState::record(lb1)?;
+    create_cluster(&nodes, "director")?;
     wait_served_by(lab, VIP, "lb1")?;
 
     lb1.bash("systemctl stop haproxy")?;
@@ -24,7 +28,9 @@ pub fn haproxy(lab: &Fixture) -> Result<()> {
     wait_served_by(lab, VIP, "lb3")?;
     lb2.bash("systemctl kill --signal CONT haproxy")?;
     lb1.bash("systemctl start haproxy")?;
-    wait_served_by(lab, VIP, "lb1")
+    wait_served_by(lab, VIP, "lb1")?;
+
+    ensure_clean_removal(lb1, &before)
 }
 
 /// The steps of `two-haproxy-hosts.md`.
@@ -47,6 +53,7 @@ pub fn haproxy_pair(lab: &Fixture) -> Result<()> {
     lb2.bash("rm /etc/hamesh/cluster.toml")?;
     ensure_exit(lb1, "hamesh init --node-name proxy1", 1, &["names proxy1"])?;
 
+    let before = NetworkState::record(lb1)?;
     let join = next_command(lb1, "hamesh init")?;
     ensure_contains(
         &lb2.bash(&format!("{join} --pair tie-breaker"))?,
@@ -67,7 +74,9 @@ pub fn haproxy_pair(lab: &Fixture) -> Result<()> {
     lb1.bash("systemctl kill --signal STOP hamesh")?;
     wait_served_by(lab, VIP, "lb2")?;
     lb1.bash("systemctl kill --signal CONT hamesh")?;
-    wait_served_by(lab, VIP, "lb1")
+    wait_served_by(lab, VIP, "lb1")?;
+
+    ensure_clean_removal(lb1, &before)
 }
 
 fn tutorial_cluster_file() -> Result<&'static str> {
@@ -78,8 +87,11 @@ fn tutorial_cluster_file() -> Result<&'static str> {
 }
 
 pub fn nginx(lab: &Fixture) -> Result<()> {
-    let (nodes, _web) = install(lab, "nginx")?;
+    let nodes = lab.install(["lb1", "lb2", "lb3"])?;
+    let _web = install_on(lab, &nodes, "nginx")?;
     let [lb1, _, lb3] = &nodes;
+    let before = NetworkState::record(lb1)?;
+    create_cluster(&nodes, "director")?;
     let wait_holders = |first, second| {
         wait_served_by(lab, VIP, first).and_then(|()| wait_served_by(lab, SECOND_VIP, second))
     };
@@ -90,15 +102,9 @@ pub fn nginx(lab: &Fixture) -> Result<()> {
     lb3.bash("systemctl stop nginx")?;
     wait_holders("lb2", "lb2")?;
     lb1.bash("systemctl start nginx")?;
-    wait_holders("lb1", "lb2")
-}
+    wait_holders("lb1", "lb2")?;
 
-/// Returns three nodes that run the recipe, and a host that has the addresses of both web servers.
-fn install(lab: &Fixture, recipe: &str) -> Result<([Container; 3], Container)> {
-    let nodes = lab.install(["lb1", "lb2", "lb3"])?;
-    let web = install_on(lab, &nodes, recipe)?;
-    create_cluster(&nodes, "director")?;
-    Ok((nodes, web))
+    ensure_clean_removal(lb1, &before)
 }
 
 /// Installs the recipe's files, and returns the host of the web servers.

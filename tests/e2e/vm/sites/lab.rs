@@ -2,6 +2,7 @@
 
 use super::clients::Clients;
 use super::{Expectation, Site};
+use crate::host_checks::NetworkState;
 use crate::vm::daemon::{Daemon, lease_toml};
 use crate::vm::network::{
     DIRECTOR, DualStack, Network, SECOND_DIRECTOR, SERVERS, TcpServer, V4, VIP, ip, parse_ip,
@@ -116,43 +117,58 @@ impl<'a> Lab<'a> {
         let program = keepalived::program()?;
         let _lb1 = keepalived::run_with_lvs(&self.network.director, &program)?;
         let _lb2 = keepalived::run_with_lvs(&self.lb2, &program)?;
-        self.fail_over_and_back(Program::Keepalived)
+        let mut clients = Clients::new(&self.network, &self.lb2)?;
+        self.fail_over_and_back(&mut clients, Program::Keepalived)
     }
 
     fn run_hamesh(&self) -> Result<()> {
         let option = |host| format!("keepalived_config = {:?}", keepalived::config_path(host));
         let director = &self.network.director;
+        let before = [
+            NetworkState::record(director)?,
+            NetworkState::record(&self.lb2)?,
+        ];
+
         let mut lb1 = Daemon::bootstrap(director, &option(director), &lease_toml())?;
         let mut lb2 = Daemon::configure(&self.lb2, SECOND_DIRECTOR[V4], &option(&self.lb2))?;
         let witness = self.network.add_host("witness", WITNESS)?;
         let mut witness = Daemon::configure(&witness, WITNESS[V4], "role = \"witness\"")?;
         lb1.admit(&mut lb2, &mut witness)?;
 
-        self.fail_over_and_back(Program::Hamesh)?;
+        let mut clients = Clients::new(&self.network, &self.lb2)?;
+        self.fail_over_and_back(&mut clients, Program::Hamesh)?;
         wait_for("the status OK", || lb2.command(&["status", "--check"]))?;
 
         if self.site.directors_are_servers {
-            self.ensure_only_the_holder_answers(&mut lb1)?;
+            self.ensure_only_the_holder_answers(&mut clients, &mut lb1, &mut lb2)?;
+        } else {
+            lb2.stop()?;
+        }
+
+        lb1.kill()?;
+        for (daemon, before) in [lb1, lb2].iter().zip(before) {
+            daemon.command(&["remove-gate"])?;
+            set_up(&daemon.host, "", self.site.undo_scripts)?;
+            before.ensure_restored(&daemon.host)?;
         }
         Ok(())
     }
 
-    fn fail_over_and_back(&self, program: Program) -> Result<()> {
+    fn fail_over_and_back(&self, clients: &mut Clients<'_>, program: Program) -> Result<()> {
         let lb1 = &self.network.director;
-        let mut clients = Clients::new(&self.network, &self.lb2)?;
 
         wait_sole_holder(lb1, &self.lb2)?;
-        self.check_clients(&mut clients, program, Stage::Start)?;
+        self.check_clients(clients, program, Stage::Start)?;
 
         self.set_cables_of_lb1("down")?;
         wait_sole_holder(&self.lb2, lb1)?;
-        self.check_clients(&mut clients, program, Stage::Failover)?;
+        self.check_clients(clients, program, Stage::Failover)?;
 
         self.set_cables_of_lb1("up")?;
         wait_sole_holder(lb1, &self.lb2)?;
         // The clients must not be faster than a check that fails only from the holder.
         thread::sleep(CHECK_TIME);
-        self.check_clients(&mut clients, program, Stage::Failback)
+        self.check_clients(clients, program, Stage::Failback)
     }
 
     fn set_cables_of_lb1(&self, state: &str) -> Result<()> {
@@ -184,11 +200,22 @@ impl<'a> Lab<'a> {
         Ok(())
     }
 
-    /// Sends a client's packets straight to the holder, to the standby and to a frozen holder.
-    fn ensure_only_the_holder_answers(&self, lb1: &mut Daemon) -> Result<()> {
+    /// Sends a client's packets straight to the holder, to the standby and to a frozen holder. The
+    /// standby is stopped meanwhile, which must change no result.
+    fn ensure_only_the_holder_answers(
+        &self,
+        clients: &mut Clients<'_>,
+        lb1: &mut Daemon,
+        lb2: &mut Daemon,
+    ) -> Result<()> {
         let answers = |host| self.network.serves_at_mac(host, VIP[V4]);
         ensure!(answers(&self.network.director)?, "the holder is silent");
         ensure!(!answers(&self.lb2)?, "the standby answers");
+
+        lb2.stop()?;
+        ensure!(!answers(&self.lb2)?, "the stopped standby answers");
+        self.check_clients(clients, Program::Hamesh, Stage::Failback)
+            .context("after the standby's stop")?;
 
         lb1.freeze_past_lease()?;
         // Round robin would send one of two connections to each server.
@@ -196,6 +223,16 @@ impl<'a> Lab<'a> {
             ensure!(!answers(&self.network.director)?, "a frozen holder answers");
         }
         Ok(())
+    }
+}
+
+impl Drop for Lab<'_> {
+    /// IPVS caches a route through `lo` to a local IPv6 server. Without Linux commit a0fe1a3f390a,
+    /// that route keeps a reference to `eth0`, and the deletion of the namespaces never ends.
+    fn drop(&mut self) {
+        for director in [&self.network.director, &self.lb2] {
+            director.set_link_up("lo", false).ok();
+        }
     }
 }
 

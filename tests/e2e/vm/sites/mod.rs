@@ -23,6 +23,8 @@ struct Site {
     router: &'static str,
     director: &'static str,
     server: &'static str,
+    /// The commands that revert the effects of the notify scripts on a director.
+    undo_scripts: &'static str,
     /// Whether the directors run the real servers' application too.
     directors_are_servers: bool,
     clients: &'static [Expectation],
@@ -74,11 +76,9 @@ pub(super) const CHECKS: &[Check] = rows![
     NAT_ON_TWO_NETWORKS,
     TUNNELS,
     FIREWALL_MARKS,
-    VLAN_ON_A_BOND,
-    // These come last. Under either program, the kernel can leak a reference to a director's eth0.
-    // The deletion of that namespace then never ends, and blocks the loading of network modules.
     DIRECTORS_REDIRECT,
     DIRECTORS_MARK,
+    VLAN_ON_A_BOND,
 ];
 
 /// The values that most rows share.
@@ -88,6 +88,7 @@ const PLAIN: Site = Site {
     router: "",
     director: "",
     server: "",
+    undo_scripts: "",
     directors_are_servers: false,
     clients: &[],
 };
@@ -169,6 +170,7 @@ const DIRECTORS_REDIRECT: Site = Site {
     config: include_str!("directors_redirect.conf"),
     director: "nft 'add table inet site
         add chain inet site redirection { type nat hook prerouting priority dstnat; }'",
+    undo_scripts: "nft flush chain inet site redirection",
     directors_are_servers: true,
     clients: &[
         expect(Tcp(WEB), ON_DIRECTORS),
