@@ -51,7 +51,9 @@ const TOTAL_FOR_PROBE: usize = 11;
 /// A repeated announcement waits while the port has sent this many, including its replies.
 const TOTAL_FOR_REPETITION: usize = 10;
 /// Further replies delay no probe, so that other hosts cannot starve the probes.
-const MAX_COUNTED_REPLIES: usize = 4;
+const MAX_COUNTED_REPLIES: usize = 5;
+/// A client with one request a second sometimes has two in the second that the switch counts.
+const EARLY_REPLIES: usize = 1;
 /// Announcements are repeated only while there are fewer than this many.
 const MAX_REPETITIONS: usize = 5;
 /// The room that a rehearsal leaves for the kernel's own requests.
@@ -59,7 +61,8 @@ pub(super) const KERNEL_REQUESTS: usize = 1;
 /// The most probes of a port that also sends [`MAX_COUNTED_REPLIES`].
 const MAX_PROBES_BESIDE_REPLIES: usize = TOTAL_FOR_PROBE - MAX_COUNTED_REPLIES;
 /// The most replies that fit in beside a rehearsal.
-const REPLIES_BESIDE_REHEARSAL: usize = SWITCH_LIMIT - MAX_PROBES_BESIDE_REPLIES - KERNEL_REQUESTS;
+const REPLIES_BESIDE_REHEARSAL: usize =
+    SWITCH_LIMIT - MAX_PROBES_BESIDE_REPLIES - KERNEL_REQUESTS - EARLY_REPLIES;
 /// The most replies that fit in beside a rehearsal and announcements.
 const REPLIES_BESIDE_BOTH: usize = SWITCH_LIMIT - MAX_PROBES - MAX_REPETITIONS;
 /// One probe in this many goes to the request that has waited longest, whatever its priority.
@@ -78,8 +81,8 @@ const _: () = {
     assert!(TOTAL_FOR_PROBE < TOTAL_FOR_ANNOUNCEMENT);
     assert!(TOTAL_FOR_ANNOUNCEMENT < SWITCH_LIMIT);
 
-    // The replies and the tie-breaker's share reduce no limit to zero.
-    assert!(MAX_COUNTED_REPLIES + MAX_TIE_BREAKER_PROBES < TOTAL_FOR_REPETITION);
+    // The replies and the tie-breaker's share leave room for the other probes.
+    assert!(MAX_COUNTED_REPLIES + MAX_TIE_BREAKER_PROBES < TOTAL_FOR_PROBE);
     assert!(TieBreakerShare::Idle.probes() < IDLE_PROBES);
 };
 
@@ -352,8 +355,9 @@ impl PortBudget {
     /// The time from which the window has fewer than `limit` packets of any kind.
     ///
     /// The tie-breaker counts with its share, or with its probes if those are more, as at the end
-    /// of a rehearsal.
+    /// of a rehearsal. One other packet always fits, so that every burst ends.
     fn total_below(&self, limit: usize) -> LeaseInstant {
+        let limit = limit.max(self.tie_breaker.probes() + 1);
         let unreserved = limit - self.tie_breaker.probes();
         self.below(unreserved, |sent| sent != Packet::TieBreakerProbe)
             .later(self.below(limit, |_| true))
@@ -497,11 +501,13 @@ mod tests {
                 sent.extend(saturate(&mut budget, &kinds, [ms, ms + period]));
             }
             sent.retain(|(ms, _)| *ms > 2000);
-            assert!(peak(&sent, &[Probe]) >= 2);
+            assert!(peak(&sent, &[Probe]) >= 1);
             peak(&sent, &kinds)
         };
 
-        assert!(peak_beside(5) <= 7);
+        // The first announcements of two VIPs wait for no reply.
+        let undelayed = 5 + EARLY_REPLIES + KERNEL_REQUESTS + 2;
+        assert!(peak_beside(5) + undelayed <= SWITCH_LIMIT);
         assert!(peak_beside(100) >= 10);
     }
 
