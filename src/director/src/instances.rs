@@ -220,7 +220,7 @@ impl Instances {
         &mut self,
         cx: &mut Context,
         packet: &VrrpPacket,
-        identify: impl FnOnce(&Instance) -> Sender,
+        identify: impl FnOnce(&Self, &Instance) -> Sender,
     ) {
         let vrid = if packet.ah_ip_header.is_some() {
             ah::vrid(&packet.payload)
@@ -240,11 +240,14 @@ impl Instances {
         };
         // A packet for none of them goes to the newest, which reports why it is discarded.
         let name = names.iter().rfind(is_recipient).or(names.last());
+        let Some(recipient) = name.and_then(|name| self.instances.get(name)) else {
+            return;
+        };
+        let sender = identify(self, recipient);
+
         let Some(instance) = name.and_then(|name| self.instances.get_mut(name)) else {
             return;
         };
-
-        let sender = identify(instance);
         let has_new_list = instance.receive(cx, packet, sender);
         if has_new_list {
             self.save_at.get_or_insert(cx.now() + SAVE_DELAY);

@@ -571,8 +571,14 @@ impl Director {
             Event::Packet(packet) => {
                 peers.receive_advert(cx.now(), &packet);
                 let now = cx.now();
-                instances.receive(cx, &packet, |instance| {
-                    peers.identify(now, instance, packet.header.source, &self.cluster)
+                instances.receive(cx, &packet, |instances, instance| {
+                    peers.identify(
+                        now,
+                        instances,
+                        instance,
+                        packet.header.source,
+                        &self.cluster,
+                    )
                 });
             }
             Event::Neighbour(packet) => {

@@ -19,7 +19,8 @@ pub(super) enum Sender {
     /// The host of a director that is disconnected.
     Absent {
         node: NodeId,
-        /// Whether another node is known to hold the lease.
+        /// Whether another node is known to hold the lease, or has yielded it to an external
+        /// router.
         has_other_holder: bool,
     },
 }

@@ -276,6 +276,7 @@ impl Peers {
     pub(crate) fn identify(
         &self,
         now: LeaseInstant,
+        instances: &Instances,
         instance: &Instance,
         source: IpAddr,
         state: &State,
@@ -292,10 +293,14 @@ impl Peers {
                 return Sender::Member;
             }
 
+            // A sync group gives up its lease as soon as one of its instances yields.
+            let mut group = instances.in_group(instance.group());
+            let has_yielded = group.any(|it| it.router().state().followed_master().is_some());
+
             // A new member may have the same address, so the search continues.
             sender = Sender::Absent {
                 node,
-                has_other_holder: self.has_connected_holder(instance, state),
+                has_other_holder: has_yielded || self.has_connected_holder(instance, state),
             };
         }
         sender

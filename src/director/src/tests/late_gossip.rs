@@ -14,11 +14,12 @@ fn gossip() -> Event {
 
 /// An advertisement with a low priority from the host `sender`, which lists the host `listed`.
 fn advert(sender: u8, listed: u8, ttl: u8) -> Event {
-    advert_with_priority(sender, listed, ttl, 1)
+    advert_for(&vip("a", 1, &[listed]), sender, ttl, 1)
 }
 
-pub(super) fn advert_with_priority(sender: u8, listed: u8, ttl: u8, priority: u8) -> Event {
-    let codec = config(&vip("a", 1, &[listed])).instances["a"].advert_codec();
+/// An advertisement for the instance "a" in `cluster`.
+pub(super) fn advert_for(cluster: &str, sender: u8, ttl: u8, priority: u8) -> Event {
+    let codec = config(cluster).instances["a"].advert_codec();
     let header = IpHeader {
         source: address(sender),
         destination: [224, 0, 0, 18].into(),

@@ -1,6 +1,6 @@
 //! Advertisements from the address of a member that has failed.
 
-use super::late_gossip::advert_with_priority;
+use super::late_gossip::advert_for;
 use super::*;
 
 const MEMBER: u8 = 77;
@@ -23,7 +23,7 @@ fn survivor(keys: &str) -> Fixture {
 }
 
 fn advert(priority: u8) -> Event {
-    advert_with_priority(MEMBER, 1, 255, priority)
+    advert_for(&vip("a", 1, &[1]), MEMBER, 255, priority)
 }
 
 /// Sends `count` advertisements, and returns whether the gate was open after each.
@@ -132,4 +132,26 @@ fn keepalived_restarts_the_wait_of_a_tie_breaker() {
     let sent_at = test.now;
     advertise(&mut test, HIGHER, 1);
     assert_eq!(test.director.lan_view().peer_advertised_at(), Some(sent_at));
+}
+
+#[test]
+fn whole_sync_group_follows_keepalived() {
+    let mut test = Fixture::running(&(vip("a", 1, &[1]) + &vip("b", 2, &[2]) + SYNC));
+    let mut links = PeerLinks::default();
+    for name in ["a", "b"] {
+        links.insert(name, PEER, peer_link(address(MEMBER), [MEMBER; 6]));
+    }
+    test.send(Event::Peers(links));
+    test.send(Event::Peers(PeerLinks::default()));
+
+    for vrid in [1, 2, 1, 2] {
+        let advert = advert_for(&vip("a", vrid, &[vrid]), MEMBER, 255, HIGHER);
+        test.send_and_run(advert, SECOND / 2);
+    }
+    for name in ["a", "b"] {
+        assert_eq!(
+            test.status(name).vrrp.state.followed_master(),
+            Some(address(MEMBER))
+        );
+    }
 }
