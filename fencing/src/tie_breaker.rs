@@ -244,6 +244,8 @@ pub struct Status {
     pub is_peer_active: bool,
     /// Whether the peer's beacons show that it may serve, and is able to.
     pub is_peer_serving: bool,
+    /// Whether the peer has sent a beacon since it last answered a ping.
+    pub has_peer_beacon: bool,
     /// The result of the last rehearsal. `None` if none has ended since the tie-breaker was chosen
     /// or last silent, or since the process started.
     pub last_rehearsal: Option<RehearsalResult>,
@@ -408,6 +410,7 @@ impl TieBreaker {
             is_peer_serving: self
                 .peer_serving_at
                 .is_some_and(|time| now.since(time) < MANDATE_DURATION),
+            has_peer_beacon: self.peer_fitness.is_some(),
             last_rehearsal: self.last_rehearsal,
         }
     }

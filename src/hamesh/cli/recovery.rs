@@ -199,7 +199,10 @@ fn report_recovery(config: &Config) {
         Ok(status) => print_ready(&status),
         Err(error) => println!("the cluster is recovered, but {error:#}"),
     }
-    println!("Run `hamesh node remove --force` for each readmitted member that will not return");
+    println!(
+        "Run `hamesh node remove` for each readmitted member that will not return, with --force \
+         under power fencing"
+    );
 }
 
 fn refused(reason: impl std::fmt::Display) -> Failure {

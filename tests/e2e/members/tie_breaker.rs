@@ -702,6 +702,16 @@ fn peer_is_removed_only_after_a_clean_stop(pair: &mut Pair) -> Result<()> {
     drop(mesh);
     pair.wait_protected()?;
 
+    // The log still shows the stop.
+    pair.bed.cluster.stop(LB2)?;
+    let mesh = pair.block_mesh();
+    pair.bed.cluster.start(LB2, &[])?;
+    pair.wait_warning(LB2, "that node serves alone")?;
+    pair.bed.ensure_keeps_vip("lb1", Instant::now())?;
+    ensure_fails(pair.bed.cluster.command(LB1, REMOVE), &["--force"])?;
+    drop(mesh);
+    pair.wait_protected()?;
+
     pair.bed.cluster.stop(LB2)?;
     let output = pair.bed.cluster.command(LB1, REMOVE)?;
     ensure_contains(

@@ -242,6 +242,7 @@ mod tests {
                 is_answering,
                 is_peer_active,
                 is_peer_serving: is_peer_active,
+                has_peer_beacon: false,
                 last_rehearsal: None,
             })
         };

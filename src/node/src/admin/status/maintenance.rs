@@ -28,8 +28,8 @@ pub enum Risk {
     #[error("vip.{} would be left without a standby", summarize_names(.0))]
     LastStandby(Vec<String>),
     #[error(
-        "it has not announced a stop. If it is only cut off, it can take over by itself, and both \
-         nodes would then serve. Make sure that it is off, or that hamesh is stopped there"
+        "it is not known to have stopped. Unless it is off, or hamesh is stopped there, it can \
+         take over by itself and become a second owner"
     )]
     PeerMayServe,
 }
@@ -140,12 +140,18 @@ pub fn check_removal(status: &Status, name: &str) -> Result<(), Risk> {
 /// Checks that the unreachable `node` is no director that could take over by itself. Once it is
 /// removed, the local node no longer gives way to it.
 pub fn check_peer_has_stopped(snapshot: &Snapshot, node: NodeId) -> Result<(), Risk> {
-    let may_run = snapshot
+    let has_stopped = snapshot
         .state
         .members
         .get(&node)
-        .is_some_and(|it| !it.stopping);
-    if may_run && snapshot.pair_state().is_some() {
+        .is_none_or(|it| it.stopping);
+    // Without the mesh, a new start does not reach the log.
+    let has_returned = snapshot
+        .failover
+        .tie_breaker
+        .is_some_and(|it| it.has_peer_beacon);
+
+    if snapshot.pair_state().is_some() && (!has_stopped || has_returned) {
         return Err(Risk::PeerMayServe);
     }
     Ok(())

@@ -114,6 +114,7 @@ mod tests {
         is_answering: true,
         is_peer_active: true,
         is_peer_serving: false,
+        has_peer_beacon: false,
         last_rehearsal: None,
     };
 

@@ -127,6 +127,7 @@ fn silent_tie_breaker_is_no_reason_to_recover_at_a_new_address() {
         is_answering: false,
         is_peer_active: false,
         is_peer_serving: false,
+        has_peer_beacon: false,
         last_rehearsal: None,
     });
     let count_problems = |snapshot: &Snapshot| {
