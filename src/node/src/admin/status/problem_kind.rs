@@ -856,7 +856,8 @@ impl ProblemKind {
                 peer,
                 cause: TakeoverObstacle::PeerActive,
             } => &format!(
-                "Run `hamesh status` on {peer}. Check that UDP is not blocked between the two"
+                "Run `hamesh status` on {peer}. Check that UDP is not blocked between the two. If \
+                 that host runs keepalived instead, stop it, and then migrate the host"
             ),
             Self::NoTakeover {
                 peer: node,
@@ -868,7 +869,8 @@ impl ProblemKind {
             ),
             Self::KeepalivedOnMember { node, .. } => &format!(
                 "Run `hamesh token` on a director, and `hamesh migrate TOKEN` on {node}. If {node} \
-                 still has its data directory, stop keepalived and start hamesh there instead"
+                 still has its data directory, stop keepalived and start hamesh there instead. A \
+                 leftover gate blocks keepalived's VIPs until `hamesh remove-gate`"
             ),
             Self::NoTakeover {
                 cause: TakeoverObstacle::WaitIncomplete,
