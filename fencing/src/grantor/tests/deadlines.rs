@@ -182,9 +182,13 @@ impl Driver {
             }
             activity.renewal_age = Some(activity.idle_time);
         }
-        if self.time_to_deadline().is_zero() {
-            self.ticks += 1;
-            self.handle(Event::Tick(self.fixture.local_activity.clone()));
+
+        // The voters reply at once here, and their reports can require a scan.
+        for _ in 0..2 {
+            if self.time_to_deadline().is_zero() {
+                self.ticks += 1;
+                self.handle(Event::Tick(self.fixture.local_activity.clone()));
+            }
         }
     }
 
