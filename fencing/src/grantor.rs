@@ -1481,7 +1481,6 @@ impl Grantor {
             | Command::AdvanceEpoch { .. }
             | Command::ReplaceKey { .. }
             | Command::OpenSession { .. }
-            | Command::ShortenLease { .. }
             | Command::DeclareCandidacy { .. }
             | Command::WithdrawCandidacy { .. }
             | Command::PrepareTransfer { .. }

@@ -15,7 +15,6 @@
 //! | `lapses` | Finds out whether the holders whose heir this session is have lost their lease |
 //! | `candidacy` | Tracks the groups that this director wants |
 //! | `head_start` | Lets other directors regain their groups after a loss of the quorum |
-//! | `lease_backoff` | Lengthens a lease that is lost repeatedly |
 //! | `relay` | Repeats proposals over the lease port |
 //!
 //! Names in quotation marks are rules of the safety argument in the [crate documentation](crate).
@@ -25,11 +24,10 @@ mod candidacy;
 mod claims;
 mod head_start;
 mod lapses;
-mod lease_backoff;
 mod relay;
 mod renewals;
 
-use crate::clock::LeaseInstant;
+use crate::clock::{LeaseInstant, promise_duration};
 use crate::message::{Ack, Renew, Service, SessionQuery, SessionReport};
 use crate::record::LeaseRecord;
 use action::RETRY_INTERVAL;
@@ -42,7 +40,6 @@ use hamesh_state::membership::Membership;
 use hamesh_state::state::{Candidate, State};
 use head_start::HeadStart;
 use lapses::Lapses;
-use lease_backoff::LeaseBackoff;
 use relay::RelayTimer;
 use renewals::Renewals;
 use std::collections::{BTreeMap, BTreeSet};
@@ -51,7 +48,6 @@ use std::time::Duration;
 
 pub use action::Action;
 pub use candidacy::MAX_PREEMPTION_BACKOFF;
-pub use lease_backoff::{MAX_LENGTHENED_TTL, longest_promise};
 pub use renewals::LeaseTiming;
 
 /// The [`SessionQuery::round`] of a standby's queries. The leader numbers its rounds from 1.
@@ -68,9 +64,9 @@ const FIRST_QUORUM_PROMISES: u32 = 2;
 const MAX_OPEN_RETRY_INTERVAL: Duration = RETRY_INTERVAL.saturating_mul(8);
 /// Replaces [`MAX_OPEN_RETRY_INTERVAL`] while attempts are committed too late, as on slow disks.
 const SLOW_OPEN_TIMEOUT: Duration = Duration::from_secs(15);
-/// The minimum time between two `ShortenLease` proposals. A lost one only prolongs the long lease,
-/// so the retry needs no timer and goes with a later renewal.
-const SHORTEN_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// A forced recovery or a restore waits for at least this lease. That covers a node with any named
+/// profile, and an epoch that has begun ahead of the clock.
+const MIN_RECOVERY_TTL: Duration = Duration::from_secs(3);
 
 /// Identifies the process that runs a holder.
 #[derive(Clone, Copy, Debug, Hash)]
@@ -202,11 +198,7 @@ impl Phase {
 #[derive(Clone, Debug, Hash)]
 pub struct Holder {
     identity: Identity,
-    /// The durations that deadlines are computed with. The state has longer ones while the lease is
-    /// being shortened.
     timing: LeaseTiming,
-    backoff: LeaseBackoff,
-    shortening: Option<Shortening>,
 
     phase: Phase,
     /// How many `OpenSession` commands this process has proposed.
@@ -242,14 +234,6 @@ pub struct Holder {
     timer: Option<LeaseInstant>,
 }
 
-/// A session that uses a shorter lease than the applied state shows.
-#[derive(Clone, Copy, Debug, Hash)]
-struct Shortening {
-    /// An upper bound for every deadline that the gate was armed for under the longer lease.
-    long_lease_end: LeaseInstant,
-    proposed_at: Option<LeaseInstant>,
-}
-
 /// When all groups are next compared with the applied state. Skipping that scan keeps the cost of a
 /// renewal independent of the number of groups.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -265,16 +249,10 @@ enum Scan {
 
 impl Holder {
     /// Creates a holder without a session. The gate must be closed.
-    ///
-    /// The lease is lengthened if it is lost twice within twice `damping`. It returns to `timing`
-    /// after a period of `damping` in which `timing` would have been enough. A `damping` of zero
-    /// keeps the lease fixed.
-    pub fn new(identity: Identity, timing: LeaseTiming, damping: Duration) -> Self {
+    pub fn new(identity: Identity, timing: LeaseTiming) -> Self {
         Self {
             identity,
             timing,
-            backoff: LeaseBackoff::new(timing, damping),
-            shortening: None,
             phase: Phase::UNOPENED,
             attempt: 0,
             stopping_since: None,
@@ -301,13 +279,11 @@ impl Holder {
     /// `record` names.
     ///
     /// The holder claims only the recorded grants and those made after its own registration. The
-    /// previous process may have released any other. `configured` and `damping` are as for
-    /// [`Self::new`].
+    /// previous process may have released any other.
     pub fn resume(
         now: LeaseInstant,
         identity: Identity,
         configured: LeaseTiming,
-        damping: Duration,
         record: LeaseRecord,
     ) -> Self {
         let timing = LeaseTiming {
@@ -316,9 +292,7 @@ impl Holder {
             ..configured
         };
 
-        let mut holder = Self::new(identity, configured, damping);
-        holder.timing = timing;
-        holder.backoff.on_session_started(now, timing.ttl);
+        let mut holder = Self::new(identity, timing);
         holder.phase = Phase::Live { sid: record.sid };
         holder.renewals = Renewals::new(now, record.deadline);
         holder.claims = Claims::resumed(record, now + timing.ttl);
@@ -398,12 +372,6 @@ impl Holder {
             remaining,
             held: self.claims.held(),
         }
-    }
-
-    /// The lease duration of the current or last session, which may be longer than the configured
-    /// one.
-    pub fn ttl(&self) -> Duration {
-        self.timing.ttl
     }
 
     /// The session that is being renewed, if there is one.
@@ -663,18 +631,13 @@ impl Holder {
             self.scan = Scan::Due;
         }
 
-        let previous_deadline = self.renewals.deadline();
+        let had_lapsed = self.has_lapsed(now);
         let Some(deadline) = self.renewals.handle_ack(now, from, ack, self.timing) else {
             return;
         };
 
-        if let Some(previous) = previous_deadline {
-            self.backoff
-                .on_renewed(now, self.timing.ttl, now.until(previous));
-            if now.reached(previous) {
-                self.head_start
-                    .on_lapse_ended(now, self.backoff.configured().ttl);
-            }
+        if had_lapsed {
+            self.head_start.on_lapse_ended(now, self.timing.ttl);
         }
 
         // Arming opens every held group, so groups that the session has lost must be closed first.
@@ -792,13 +755,7 @@ impl Holder {
                 && !session.is_fenced()
         });
 
-        if let Some((sid, session)) = opened {
-            let sid = *sid;
-            self.timing = LeaseTiming {
-                ttl: session.ttl,
-                promise: session.promise,
-                ..self.timing
-            };
+        if let Some((&sid, _)) = opened {
             self.start_session(now, sid);
             self.run_session(now, sid, actions);
         } else if self.is_registered() && proposed_at.is_none_or(|at| now.since(at) >= timeout) {
@@ -820,14 +777,12 @@ impl Holder {
             timeout,
         };
 
-        let timing = self.backoff.next_timing(now, &self.state);
         actions.push(Action::Propose(Command::OpenSession {
             node: self.identity.node,
             incarnation: self.identity.incarnation,
             attempt: self.attempt,
-            ttl: timing.ttl,
-            promise: timing.promise,
-            lengthened: timing != self.backoff.configured(),
+            ttl: self.timing.ttl,
+            promise: self.timing.promise,
             gate: self.identity.gate,
             closed_gate: Some(self.identity.gate),
         }));
@@ -866,15 +821,10 @@ impl Holder {
             .is_some_and(|member| member.incarnation == self.identity.incarnation)
     }
 
-    /// Enters [`Phase::Live`]. `self.timing` must already hold the durations of the new session.
+    /// Enters [`Phase::Live`].
     fn start_session(&mut self, now: LeaseInstant, sid: SessionId) {
-        self.backoff.on_session_started(now, self.timing.ttl);
-        self.head_start.on_session_opened(
-            now,
-            self.identity.node,
-            &self.state,
-            self.backoff.configured().ttl,
-        );
+        self.head_start
+            .on_session_opened(now, self.identity.node, &self.state, self.timing.ttl);
 
         self.phase = Phase::Live { sid };
         self.renewals = Renewals::new(now, now + self.timing.promise * FIRST_QUORUM_PROMISES);
@@ -911,25 +861,13 @@ impl Holder {
         self.serve_session(now, sid, actions);
     }
 
-    /// Informs the head start and the lease backoff that the session has expired or was fenced.
-    /// Call this before [`Self::end_session`].
+    /// Begins a head start if the session ends because its lease has run out. Call this before
+    /// [`Self::end_session`].
     fn note_loss(&mut self, now: LeaseInstant) {
         // After `Event::FencingFailed`, the holder lets the lease expire on purpose.
-        if self.renewals.is_stopped() {
-            return;
-        }
-        let Some(deadline) = self.renewals.deadline() else {
-            return;
-        };
-
-        if self.has_lapsed(now) {
+        if self.has_lapsed(now) && !self.renewals.is_stopped() {
             self.head_start
                 .on_lease_expired(now, self.identity.node, self.applied, &self.state);
-        }
-
-        if !self.claims.are_all_closed() {
-            self.backoff
-                .on_lease_lost(now.earlier(deadline), self.timing.ttl);
         }
     }
 
@@ -946,7 +884,6 @@ impl Holder {
         self.renewals = Renewals::default();
         self.acted_index = 0;
         self.lapses = Lapses::default();
-        self.shortening = None;
         self.relay = RelayTimer::default();
         self.catch_up_deadline = None;
         self.phase = Phase::ClosingGate { requested_at: now };
@@ -996,7 +933,6 @@ impl Holder {
 impl Holder {
     /// Brings the claims and candidacies of a live session up to date, and renews its lease.
     fn serve_session(&mut self, now: LeaseInstant, sid: SessionId, actions: &mut Vec<Action>) {
-        self.shorten_lease(now, sid, actions);
         if self.renewals.is_fresh() {
             self.acted_index = self.applied;
         }
@@ -1035,8 +971,7 @@ impl Holder {
 
     /// Whether the session has no grant, nothing to do, and no other use for its lease.
     ///
-    /// A lengthened lease needs every renewal to find out whether the stalls continue. A head
-    /// start needs them to announce its end on time.
+    /// A head start needs every renewal to announce its end on time.
     fn is_quiet_standby(&self, now: LeaseInstant) -> bool {
         self.scan == Scan::Idle
             && self.claims.are_all_closed()
@@ -1044,8 +979,6 @@ impl Holder {
             && !self.is_lease_needed
             && !self.gives_head_start
             && !self.head_start.follows_lapse(now)
-            && !self.is_lengthened()
-            && self.shortening.is_none()
     }
 
     /// Whether the applied state is new enough to act on.
@@ -1069,13 +1002,6 @@ impl Holder {
         if let Some(token) = self.claims.take_claimed_token(inputs) {
             let voters = self.renewals.voters(&self.membership);
             actions.push(Action::SendClaimed(voters, token));
-        }
-
-        // A claim may cause the next stall. Report the grant at once, so that the leader does not
-        // have to wait for that report during the stall.
-        let is_claim = |action: &Action| matches!(action, Action::Claim(..));
-        if self.is_lengthened() && actions.iter().any(is_claim) {
-            self.renewals.send_now(now);
         }
     }
 
@@ -1185,65 +1111,6 @@ impl Holder {
         actions.push(Action::SendRenew(voters, renew));
     }
 
-    /// Whether the lease in use is longer than the configured one.
-    fn is_lengthened(&self) -> bool {
-        self.timing.ttl > self.backoff.configured().ttl
-    }
-
-    /// Returns to the configured lease without closing the gate (rule "shorten last").
-    fn shorten_lease(&mut self, now: LeaseInstant, sid: SessionId, actions: &mut Vec<Action>) {
-        // A state that is still being replayed may show too few members.
-        if !self.claims.has_caught_up(self.applied) {
-            return;
-        }
-
-        if self.is_lengthened() && self.backoff.may_shorten(now, &self.state) {
-            self.backoff.on_shortened();
-            self.timing = self.backoff.configured();
-            self.renewals.limit_deadline(now + self.timing.ttl);
-            self.shortening = None;
-        }
-
-        self.propose_shortening(now, sid, actions);
-    }
-
-    /// Proposes `ShortenLease` if the state has a longer lease than the one in use.
-    ///
-    /// It waits until the deadline of the short lease has overtaken every deadline of the long one,
-    /// because the voters stop waiting for the long lease once the command is applied.
-    fn propose_shortening(&mut self, now: LeaseInstant, sid: SessionId, actions: &mut Vec<Action>) {
-        let session = self.state.sessions.get(&sid);
-        let Some(session) = session.filter(|session| session.ttl > self.timing.ttl) else {
-            self.shortening = None;
-            return;
-        };
-
-        let shortening = self.shortening.get_or_insert(Shortening {
-            long_lease_end: now + session.ttl,
-            proposed_at: None,
-        });
-
-        let long_lease_end = shortening.long_lease_end;
-        let is_overtaken = self
-            .renewals
-            .deadline()
-            .is_some_and(|short| short.wait_time(long_lease_end).is_zero());
-        let is_due = shortening
-            .proposed_at
-            .is_none_or(|at| now.since(at) >= SHORTEN_RETRY_INTERVAL);
-        if !is_overtaken || !is_due {
-            return;
-        }
-
-        shortening.proposed_at = Some(now);
-        let LeaseTiming { ttl, promise, .. } = self.timing;
-        let record = self.claims.write_record(&self.empty_record(sid));
-        actions.extend([
-            record,
-            Action::Propose(Command::ShortenLease { sid, ttl, promise }),
-        ]);
-    }
-
     /// A lease record of the session without any grants, which [`Claims`] adds.
     fn empty_record(&self, sid: SessionId) -> LeaseRecord {
         let LeaseTiming { ttl, promise, .. } = self.timing;
@@ -1257,6 +1124,20 @@ impl Holder {
             deadline: self.renewals.renewal_deadline().unwrap_or_default(),
         }
     }
+}
+
+/// The longest promise of the sessions in `state`, and of an unseen one with `configured_ttl`.
+///
+/// `close_delay` is as for [`promise_duration`].
+pub fn longest_promise(state: &State, configured_ttl: Duration, close_delay: Duration) -> Duration {
+    let known = state.sessions.values().map(|session| session.promise);
+    known.fold(promise_duration(configured_ttl, close_delay), Ord::max)
+}
+
+/// How long a forced recovery or a restore waits before it begins a new log: the
+/// [`longest_promise`], and at least 3 s.
+pub fn recovery_wait(state: &State, configured_ttl: Duration, close_delay: Duration) -> Duration {
+    longest_promise(state, configured_ttl.max(MIN_RECOVERY_TTL), close_delay)
 }
 
 /// Whether the states belong to different logs. Within one process, only a takeover causes that.

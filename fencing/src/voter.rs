@@ -273,7 +273,6 @@ impl Voter {
             | Command::AnnounceStop { .. }
             | Command::AdvanceEpoch { .. }
             | Command::ReplaceKey { .. }
-            | Command::ShortenLease { .. }
             | Command::DeclareCandidacy { .. }
             | Command::WithdrawCandidacy { .. }
             | Command::Release(_)

@@ -135,7 +135,6 @@ impl Fixture {
             attempt: 1,
             ttl: TTL,
             promise: PROMISE,
-            lengthened: false,
             gate,
             closed_gate: None,
         });

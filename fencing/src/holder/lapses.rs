@@ -28,12 +28,11 @@ pub(super) struct Lapses {
 }
 
 /// One transmission of a renewal. All values are those at that time, because a later entry may name
-/// another heir or shorten a promise.
+/// another heir.
 #[derive(Clone, Debug, Hash)]
 struct Query {
     sent_at: LeaseInstant,
     applied: u64,
-    promises: BTreeMap<SessionId, Duration>,
     elapsed: Vec<ElapsedPromise>,
 }
 
@@ -115,7 +114,6 @@ impl Lapses {
             let query = Query {
                 sent_at: now,
                 applied,
-                promises: self.watched.clone(),
                 elapsed: Vec::new(),
             };
             self.queries.insert(seq, query);
@@ -136,7 +134,7 @@ impl Lapses {
 
         let mut has_found_lapse = false;
         for (&holder, &report) in &ack.reports {
-            let Some(&promise) = query.promises.get(&holder) else {
+            let Some(&promise) = self.watched.get(&holder) else {
                 continue;
             };
 

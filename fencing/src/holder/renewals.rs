@@ -11,7 +11,7 @@ use std::time::Duration;
 /// How many times per [`LeaseTiming::renew_interval`] a renewal is sent until a quorum replies.
 const ATTEMPTS_PER_INTERVAL: u32 = 4;
 
-/// The durations of a session. They never increase while the session is open.
+/// The durations of a session. They never change while the session is open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct LeaseTiming {
     /// How long a renewal is valid, counted from its transmission.
@@ -169,12 +169,6 @@ impl Renewals {
 
     pub(super) fn is_stopped(&self) -> bool {
         self.stopped
-    }
-
-    /// Ends the lease at `limit` at the latest, so that the next renewal of a shorter lease counts
-    /// as an extension.
-    pub(super) fn limit_deadline(&mut self, limit: LeaseInstant) {
-        self.deadline = self.deadline.map(|deadline| deadline.earlier(limit));
     }
 
     /// Makes the next renewal due at once.

@@ -23,7 +23,6 @@ const TIMING: LeaseTiming = LeaseTiming {
     promise: Duration::from_millis(1013),
     renew_interval: Duration::from_millis(200),
 };
-const DAMPING: Duration = Duration::from_secs(30);
 const LEADERSHIP: Leadership = Leadership {
     term: 1,
     node: NODE,
@@ -79,7 +78,7 @@ impl Fixture {
             gate: GATE,
         };
         let mut fixture = Self {
-            holder: Holder::new(identity, TIMING, DAMPING),
+            holder: Holder::new(identity, TIMING),
             state: State::default(),
             index: 0,
             seq: 0,
@@ -276,7 +275,7 @@ fn quorum_after_the_deadline_does_not_revive_the_lease() {
 fn resumed_session_ends_at_the_recorded_deadline() {
     let (fixture, sid, _) = Fixture::holding();
     let record = fixture.holder.empty_record(sid);
-    let mut holder = Holder::resume(at(900), fixture.holder.identity, TIMING, DAMPING, record);
+    let mut holder = Holder::resume(at(900), fixture.holder.identity, TIMING, record);
 
     holder.handle(at(999), Event::Tick);
     assert_eq!(holder.live_session(), Some(sid));
@@ -485,7 +484,7 @@ fn resumed_session_claims_only_recorded_grants_that_are_still_valid() {
         address,
     };
     let claims_with = |grants: BTreeSet<(GroupName, FencingToken)>, replayed: bool| {
-        let mut holder = Holder::resume(at(100), identity, TIMING, DAMPING, record(grants));
+        let mut holder = Holder::resume(at(100), identity, TIMING, record(grants));
         holder.handle(at(100), Event::Campaign(web(), candidate()));
         let mut state = if replayed {
             fixture.state.clone()
@@ -556,7 +555,7 @@ fn resumed_grant_without_candidacy_is_kept_for_one_lease() {
         gate: GATE,
     };
     for wanted in [false, true] {
-        let mut holder = Holder::resume(at(100), identity, TIMING, DAMPING, record.clone());
+        let mut holder = Holder::resume(at(100), identity, TIMING, record.clone());
         let mut actions = Vec::new();
         let mut renew = |holder: &mut Holder, ms| {
             let sent = holder.handle(at(ms), Event::Tick);
@@ -806,7 +805,6 @@ impl Fixture {
             attempt: 1,
             ttl,
             promise,
-            lengthened: false,
             gate,
             closed_gate: None,
         }));
@@ -1315,7 +1313,7 @@ fn resumed_session_keeps_arming_if_a_release_is_applied_before_its_registration(
         applied: fixture.index,
         deadline: at(1000),
     };
-    fixture.holder = Holder::resume(at(100), identity, TIMING, DAMPING, record);
+    fixture.holder = Holder::resume(at(100), identity, TIMING, record);
     fixture.handle(at(100), Event::Unclaimed(web(), token));
     fixture.append(&Command::Release(vec![Release {
         group: web(),
@@ -1349,7 +1347,7 @@ fn resumed_session_ends_if_log_does_not_catch_up() {
         applied,
         deadline: at(1000),
     };
-    fixture.holder = Holder::resume(at(100), identity, TIMING, DAMPING, record);
+    fixture.holder = Holder::resume(at(100), identity, TIMING, record);
     fixture.deliver_state(at(600));
     for voter in [2, 3] {
         fixture.ack(at(600), sid, voter, &voters(1, &[1, 2, 3]));
@@ -1387,7 +1385,7 @@ fn resumed_grant_is_not_claimed_from_state_older_than_record() {
             applied,
             deadline: at(1000),
         };
-        let mut holder = Holder::resume(at(100), identity, TIMING, DAMPING, record);
+        let mut holder = Holder::resume(at(100), identity, TIMING, record);
         holder.handle(at(100), Event::Campaign(web(), candidate()));
         holder.handle(
             at(101),
@@ -1470,13 +1468,7 @@ fn resumed_session_that_cannot_register_releases_unrecorded_grant() {
         incarnation: 2,
         ..fixture.holder.identity
     };
-    fixture.holder = Holder::resume(
-        at(0),
-        identity,
-        TIMING,
-        DAMPING,
-        fixture.holder.empty_record(sid),
-    );
+    fixture.holder = Holder::resume(at(0), identity, TIMING, fixture.holder.empty_record(sid));
     for millis in [0, 500] {
         fixture.deliver_state(at(millis));
         for voter in [2, 3] {

@@ -42,8 +42,6 @@ pub struct Setup {
     /// The configured lease duration.
     pub ttl: Duration,
     /// See [`longest_promise`].
-    pub has_power_fencing: bool,
-    /// See [`longest_promise`].
     pub close_delay: Duration,
 }
 
@@ -324,12 +322,7 @@ impl Driver {
     }
 
     fn longest_promise(&self) -> Duration {
-        longest_promise(
-            &self.view.state,
-            self.setup.ttl,
-            self.setup.has_power_fencing,
-            self.setup.close_delay,
-        )
+        longest_promise(&self.view.state, self.setup.ttl, self.setup.close_delay)
     }
 
     /// The other director, if the cluster is a pair.

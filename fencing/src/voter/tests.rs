@@ -36,7 +36,6 @@ fn open(closed_gate: Option<GateId>, attempt: u64) -> Command {
         attempt,
         ttl,
         promise,
-        lengthened: false,
         gate: GATE,
         closed_gate,
     }

@@ -362,21 +362,11 @@ pub enum Command {
         ttl: Duration,
         /// How long after an acknowledgement a voter prevents expiry. At least `ttl`.
         promise: Duration,
-        /// Whether `ttl` exceeds the node's configuration, because leases were lost repeatedly.
-        lengthened: bool,
         /// The gate that enforces the session's leases.
         gate: GateId,
         /// A gate that this process has closed. The node's older sessions on that gate end
         /// immediately. Sessions on other gates remain until they are fenced and expire.
         closed_gate: Option<GateId>,
-    },
-    /// Returns a session to its configured durations. Neither may increase.
-    ///
-    /// The holder proposes this only once its gate can no longer be open under the longer lease.
-    ShortenLease {
-        sid: SessionId,
-        ttl: Duration,
-        promise: Duration,
     },
     /// Ends a session that has stopped serving all its groups.
     CloseSession {

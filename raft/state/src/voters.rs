@@ -366,7 +366,6 @@ mod tests {
             attempt: 1,
             ttl,
             promise: ttl,
-            lengthened: false,
             gate,
             fenced: None,
         };

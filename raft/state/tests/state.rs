@@ -45,7 +45,6 @@ fn open(node: u64, incarnation: u64, attempt: u64, closed_gate: bool) -> Command
         attempt,
         ttl,
         promise,
-        lengthened: false,
         gate,
         closed_gate,
     }

@@ -35,9 +35,6 @@ const MAX_CONCURRENT_REMOVALS: usize = 32;
 pub(super) struct Addresses {
     /// The configured lease duration.
     lease_duration: Duration,
-    /// The time by which the current lease is longer. It adds to each lifetime, but not to the
-    /// refresh interval.
-    lease_extension: Duration,
     /// True if other processes cannot change the gate.
     persistent_gate: bool,
     /// The addresses and routes of each instance that should be on the host.
@@ -110,7 +107,6 @@ impl Addresses {
     pub(super) fn new(lease_duration: Duration, persistent_gate: bool) -> Self {
         Self {
             lease_duration,
-            lease_extension: Duration::ZERO,
             persistent_gate,
             installed: BTreeMap::new(),
             in_use: AddressCounts::default(),
@@ -124,11 +120,6 @@ impl Addresses {
             refresh: None,
             restore: None,
         }
-    }
-
-    /// Makes the addresses outlast a lease of `ttl`, from their next refresh on.
-    pub(super) fn set_current_lease(&mut self, ttl: Duration) {
-        self.lease_extension = ttl.saturating_sub(self.lease_duration);
     }
 
     /// Records the instance's addresses as installed, without adding them. They are then refreshed,
@@ -223,9 +214,9 @@ impl Addresses {
         }
     }
 
-    /// The lifetime of an address before `lease_extension` is added: one lease, or more if there
-    /// are many addresses; see [`LIFETIME_PER_ADDRESS`].
-    fn base_lifetime(&self) -> Duration {
+    /// The lifetime of an address: one lease, or more if there are many addresses; see
+    /// [`LIFETIME_PER_ADDRESS`].
+    fn lifetime(&self) -> Duration {
         let may_linger = self.persistent_gate && self.announced.is_empty();
         if !may_linger {
             return self.lease_duration;
@@ -238,13 +229,13 @@ impl Addresses {
 
     /// Returns the lifetime for addresses that are set now, and schedules a refresh before it ends.
     fn assign_lifetime(&mut self, cx: &Context) -> Duration {
-        let lifetime = self.base_lifetime();
+        let lifetime = self.lifetime();
         self.shortest_lifetime = self.shortest_lifetime.min(lifetime);
 
         let due = cx.now() + refresh_interval(lifetime);
         self.refresh_after = self.refresh_after.earlier(due);
 
-        lifetime + self.lease_extension
+        lifetime
     }
 
     /// Refreshes the lifetime of the addresses if that is due. Call this after each renewal.
@@ -263,8 +254,7 @@ impl Addresses {
             return;
         }
 
-        let base_lifetime = self.base_lifetime();
-        let lifetime = base_lifetime + self.lease_extension;
+        let lifetime = self.lifetime();
         let placements = self
             .installed
             .values()
@@ -273,9 +263,9 @@ impl Addresses {
         self.refresh = Some(cx.start(Operation::RefreshAddresses(placements, lifetime)));
 
         // If this refresh fails, the addresses keep their earlier lifetimes, which may be shorter.
-        let shortest = self.shortest_lifetime.min(base_lifetime);
+        let shortest = self.shortest_lifetime.min(lifetime);
         self.refresh_after = cx.now() + refresh_interval(shortest);
-        self.shortest_lifetime = base_lifetime;
+        self.shortest_lifetime = lifetime;
     }
 
     /// Schedules a check that the addresses on `interface`, and all routes, still exist.

@@ -4,7 +4,6 @@
 //! The `resum*` functions select the state that a new process keeps from its predecessor's session.
 
 use hamesh_config::{Config, InstanceConfig};
-use hamesh_fencing::holder::MAX_LENGTHENED_TTL;
 use hamesh_fencing::record::LeaseRecord;
 use hamesh_model::InstanceName;
 use hamesh_model::ipvs::ServiceGroup;
@@ -69,12 +68,7 @@ pub fn resumable(
         .map(|(group, _)| config.instances_of(group))
         .collect();
 
-    // The holder may have lengthened the lease beyond the configured duration.
-    let possible_ttls = config.lease.ttl..=config.lease.ttl.max(MAX_LENGTHENED_TTL);
-    if record.gate != gate
-        || !possible_ttls.contains(&record.ttl)
-        || groups.iter().any(Vec::is_empty)
-    {
+    if record.gate != gate || record.ttl != config.lease.ttl || groups.iter().any(Vec::is_empty) {
         return None;
     }
 

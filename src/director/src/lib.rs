@@ -210,8 +210,8 @@ impl Director {
             .collect();
         let standalone = StandaloneServices::new(&config, resumed.is_some(), setup.in_service);
         let holder = match resumed {
-            Some(record) => Holder::resume(now, identity, timing, config.lease.damping, record),
-            None => Holder::new(identity, timing, config.lease.damping),
+            Some(record) => Holder::resume(now, identity, timing, record),
+            None => Holder::new(identity, timing),
         };
 
         let links = Links::new(&mut cx, &config, setup.links);
@@ -766,7 +766,6 @@ impl Director {
             holder::Action::Arm(deadline) => {
                 self.has_lost_lease = false;
                 self.standalone.set_leased(cx, true);
-                addresses.set_current_lease(self.leases.holder().ttl());
                 Activations::arm(cx, deadline);
             }
             holder::Action::Claim(group, token, granted) => {

@@ -292,7 +292,6 @@ mod tests {
             attempt: 1,
             ttl: Duration::from_secs(1),
             promise: Duration::from_secs(1),
-            lengthened: false,
             gate: GateId(u128::MAX),
             closed_gate: None,
         });

@@ -403,7 +403,7 @@ impl RestoreArgs {
         self.epoch.confirm(&backup.node, &members)?;
 
         // The gate of a node that has just been killed stays open until its lease ends.
-        let wait = config.longest_promise(&backup.cluster_state()?);
+        let wait = config.recovery_wait(&backup.cluster_state()?);
         println!("waiting {} s for the last leases to end", wait.as_secs());
         thread::sleep(wait);
 

@@ -316,11 +316,7 @@ impl Checks {
     fn check_new_sessions(&mut self, env: &mut Environment, state: &State) {
         for (sid, session) in &state.sessions {
             let opened_at = *self.session_opened_at.entry(*sid).or_insert_with(|| {
-                env.count(if session.lengthened {
-                    "lease: session lengthened"
-                } else {
-                    profile_event(session.ttl)
-                });
+                env.count(profile_event(session.ttl));
                 if state
                     .sessions
                     .values()

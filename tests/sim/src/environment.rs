@@ -199,13 +199,6 @@ impl Environment {
         self.profiles[self.rng.usize(0..2)]
     }
 
-    /// Replaces `lease.damping` in both profiles. Call this before the nodes are created.
-    pub fn set_damping(&mut self, damping: Duration) {
-        for profile in self.profiles.iter_mut().chain([&mut self.baseline.profile]) {
-            profile.damping = damping;
-        }
-    }
-
     /// Makes the cluster a pair with `mechanism`. Call this before the nodes are created.
     pub fn make_pair(&mut self, mechanism: Mechanism) {
         let ttl = self.pick(&[300, 1_000, 1_000]);

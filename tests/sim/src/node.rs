@@ -38,16 +38,9 @@ impl Node {
         self.host.id
     }
 
-    /// The configured lease duration, or the longer one that the node uses.
+    /// The configured lease duration.
     pub fn ttl(&self) -> Duration {
-        let current = self
-            .executor()
-            .map(|executor| executor.director().holder().ttl());
-        self.host
-            .settings()
-            .profile
-            .ttl
-            .max(current.unwrap_or_default())
+        self.host.settings().profile.ttl
     }
 
     pub fn raft(&self) -> Option<&Raft> {
@@ -192,11 +185,7 @@ impl Node {
                 None => {}
             }
         }
-        // A lease that is being shortened may still have its long deadline.
-        host.gate.must_close_by = host
-            .gate
-            .must_close_by
-            .max(env.now + process.max_open_time(env, host));
+        host.gate.must_close_by = env.now + max_open_time(env, host);
         process.handle(env, host, now, delivery.event);
         let has_abandoned_log = process
             .pair
@@ -219,18 +208,13 @@ impl Node {
     }
 }
 
-impl Process {
-    /// How long the gate may stay open after this process last ran: one lease.
-    fn max_open_time(&self, env: &Environment, host: &Host) -> Duration {
-        let current = self
-            .executor
-            .as_ref()
-            .map(|executor| executor.director().holder().ttl());
-        let ttl = host.settings().profile.ttl.max(current.unwrap_or_default());
-        let nominal = ttl + host.gate.close_delay();
-        nominal * (MILLION + 2 * env.max_drift_ppm) / MILLION
-    }
+/// How long the gate may stay open after its process last ran: one lease.
+fn max_open_time(env: &Environment, host: &Host) -> Duration {
+    let nominal = host.settings().profile.ttl + host.gate.close_delay();
+    nominal * (MILLION + 2 * env.max_drift_ppm) / MILLION
+}
 
+impl Process {
     fn handle(
         &mut self,
         env: &mut Environment,

@@ -784,10 +784,6 @@ impl Replica {
                 matches!(command, Command::OpenSession { .. }),
             ),
             (
-                "command: ShortenLease",
-                matches!(command, Command::ShortenLease { .. }),
-            ),
-            (
                 "command: Pin",
                 matches!(command, Command::Pin { node: Some(_), .. }),
             ),

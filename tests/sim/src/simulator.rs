@@ -156,17 +156,11 @@ fn run_cluster(mut env: Environment, seed: u64) -> World {
         env.baseline.instances[index].mode = env.pick(&faults::MODES[1..]);
     }
     env.baseline.serves_without_quorum = has_host_routes && seed % 20 == 3;
-    let has_overload = seed % 50 == 7 && !has_persistent_faults;
-    if has_overload {
-        env.set_damping(liveness::overload::damping(&env));
-    }
     let mut world = World::new(env);
     if has_persistent_faults && seed.is_multiple_of(7) {
         liveness::status::run(&mut world);
     } else if has_persistent_faults {
         liveness::persistent::run(&mut world);
-    } else if has_overload {
-        liveness::overload::run(&mut world);
     } else if has_host_routes {
         faults::run_with_mode_changes(&mut world);
     } else if world.env.one_in(16) {

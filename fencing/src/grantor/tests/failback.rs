@@ -269,7 +269,7 @@ fn resume_holder(fixture: &Fixture, director: usize) -> Holder {
         applied: 0,
         deadline: at(0) + TTL,
     };
-    Holder::resume(at(0), identity, timing, Duration::ZERO, record)
+    Holder::resume(at(0), identity, timing, record)
 }
 
 #[test]

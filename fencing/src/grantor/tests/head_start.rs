@@ -43,7 +43,6 @@ impl Pair {
             attempt: 2,
             ttl: TTL,
             promise: PROMISE,
-            lengthened: false,
             gate: GateId(1),
             closed_gate: Some(GateId(1)),
         });

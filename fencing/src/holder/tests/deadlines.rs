@@ -142,7 +142,7 @@ impl Driver {
                     incarnation,
                     ..fixture.holder.identity
                 };
-                fixture.holder = Holder::resume(self.now, identity, TIMING, DAMPING, record);
+                fixture.holder = Holder::resume(self.now, identity, TIMING, record);
                 self.operations.clear();
             }
             Step::Stop => self.handle(Event::Stop),

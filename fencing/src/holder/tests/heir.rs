@@ -204,21 +204,6 @@ fn round_trip_does_not_count_as_idle_time() {
 }
 
 #[test]
-fn promise_that_is_shortened_after_the_query_does_not_count() {
-    let mut heir = Heir::new();
-    heir.renew(806);
-    let shorten = Command::ShortenLease {
-        sid: heir.holder,
-        ttl: TTL / 2,
-        promise: TTL / 2,
-    };
-    heir.apply(at(807), &shorten);
-
-    heir.reply(at(808), &[(2, idle(600)), (3, idle(600))]);
-    assert!(!heir.has_claim());
-}
-
-#[test]
 fn lapse_from_before_the_naming_does_not_count() {
     let mut heir = Heir::new();
     heir.renew(806);
@@ -552,7 +537,7 @@ fn restarted_heir_releases_its_token() {
         incarnation: 2,
         ..heir.fixture.holder.identity
     };
-    heir.fixture.holder = Holder::resume(at(100), identity, TIMING, DAMPING, record);
+    heir.fixture.holder = Holder::resume(at(100), identity, TIMING, record);
 
     let register = Command::Register {
         node: NODE,

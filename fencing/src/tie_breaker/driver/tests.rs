@@ -44,7 +44,6 @@ impl Director {
             followed_epoch: ClusterEpoch::FIRST,
             stored_mandate: None,
             ttl: Duration::from_secs(1),
-            has_power_fencing: false,
             close_delay: MAX_CLOSE_DELAY,
         };
         let inputs = Inputs {

@@ -58,7 +58,6 @@ impl State {
                 attempt,
                 ttl,
                 promise,
-                lengthened,
                 gate,
                 closed_gate,
             } => {
@@ -68,13 +67,11 @@ impl State {
                     attempt,
                     ttl,
                     promise,
-                    lengthened,
                     gate,
                     fenced: None,
                 };
                 self.open_session(SessionId(index), session, closed_gate)
             }
-            &Command::ShortenLease { sid, ttl, promise } => self.shorten_lease(sid, ttl, promise),
             Command::CloseSession { sid, grants } => self.close_session(*sid, grants, index),
             Command::DeclareCandidacy { sid, declarations } => {
                 self.declare_candidacies(*sid, declarations)

@@ -57,8 +57,6 @@ pub enum CommandError {
     NotDirector { node: String },
     #[error("the lease duration must be positive and no longer than the promise")]
     InvalidLeaseTiming,
-    #[error("the lease of an open session cannot become longer")]
-    LeaseNotShorter,
     #[error("the session has ended")]
     SessionEnded,
     #[error("the lease of {node} is being revoked")]

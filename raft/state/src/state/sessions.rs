@@ -7,7 +7,6 @@ use super::types::{AppliedFence, Grant, Session, State};
 use crate::cause::{FenceCause, ReleaseCause};
 use crate::command::{GateId, GroupName, Leadership, NodeId, Outcome, Role, SessionId};
 use std::sync::Arc;
-use std::time::Duration;
 
 impl State {
     /// Whether `node` has a session, and so may still be serving VIPs.
@@ -60,7 +59,9 @@ impl State {
                 node: member.name.clone(),
             });
         }
-        check_lease_timing(session.ttl, session.promise)?;
+        if session.promise < session.ttl || session.ttl.is_zero() {
+            return Err(CommandError::InvalidLeaseTiming);
+        }
 
         member.attempt = session.attempt;
 
@@ -85,28 +86,6 @@ impl State {
 
         self.sessions.insert(sid, session);
         Ok(Outcome::Opened(sid))
-    }
-
-    pub(super) fn shorten_lease(
-        &mut self,
-        sid: SessionId,
-        ttl: Duration,
-        promise: Duration,
-    ) -> Result {
-        let session = self
-            .sessions
-            .get_mut(&sid)
-            .ok_or(CommandError::SessionEnded)?;
-        check_lease_timing(ttl, promise)?;
-        if ttl > session.ttl || promise > session.promise {
-            return Err(CommandError::LeaseNotShorter);
-        }
-
-        session.ttl = ttl;
-        session.promise = promise;
-        session.lengthened = false;
-
-        Ok(Outcome::Done)
     }
 
     pub(super) fn close_session(
@@ -193,12 +172,4 @@ impl State {
         self.remove_empty_groups();
         Ok(())
     }
-}
-
-fn check_lease_timing(ttl: Duration, promise: Duration) -> Result<()> {
-    if promise < ttl || ttl.is_zero() {
-        return Err(CommandError::InvalidLeaseTiming);
-    }
-
-    Ok(())
 }

@@ -91,7 +91,6 @@ impl Log {
             attempt,
             ttl,
             promise,
-            lengthened: false,
             gate,
             closed_gate,
         }) {
@@ -1144,26 +1143,6 @@ fn stale_items_do_not_fail_a_batch() {
     assert_eq!(log.apply(&withdrawal), Outcome::Done);
     assert_eq!(log.state.candidate_on("b", NodeId(1)), None);
     assert!(matches!(log.apply(&withdrawal), Outcome::Refused(_)));
-}
-
-#[test]
-fn lease_of_a_session_can_only_become_shorter() {
-    let mut log = Log::new();
-    let sid = log.open(1, 1, 1, true).unwrap();
-    let short = TTL / 2;
-    for (ttl, promise, is_accepted) in [
-        (short, TTL, true),
-        (TTL, TTL, false),
-        (short, TTL * 2, false),
-        (short, short / 2, false),
-    ] {
-        assert_eq!(
-            log.apply(&Command::ShortenLease { sid, ttl, promise }) == Outcome::Done,
-            is_accepted
-        );
-        let session = &log.state.sessions[&sid];
-        assert_eq!((session.ttl, session.promise), (short, TTL));
-    }
 }
 
 #[test]

@@ -172,8 +172,6 @@ pub struct Session {
     pub ttl: Duration,
     /// How long after an acknowledgement a voter prevents expiry.
     pub promise: Duration,
-    /// Whether `ttl` exceeds the node's configuration, because leases were lost repeatedly.
-    pub lengthened: bool,
     /// The gate that enforces the session's leases.
     pub gate: GateId,
     /// The first [`Command::Fence`] for this session. It is never replaced or cleared.

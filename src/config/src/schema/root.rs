@@ -114,12 +114,12 @@ impl Config {
     /// Returns how long this node must wait to be sure that every lease has ended, including a
     /// lease that its copy of the `state` does not show.
     pub fn longest_promise(&self, state: &State) -> Duration {
-        holder::longest_promise(
-            state,
-            self.lease.ttl,
-            self.power_fencing.is_some(),
-            MAX_CLOSE_DELAY,
-        )
+        holder::longest_promise(state, self.lease.ttl, MAX_CLOSE_DELAY)
+    }
+
+    /// Returns the [`holder::recovery_wait`] of this node, whose last known state is `state`.
+    pub fn recovery_wait(&self, state: &State) -> Duration {
+        holder::recovery_wait(state, self.lease.ttl, MAX_CLOSE_DELAY)
     }
 
     /// Returns the definitions of all instances.

@@ -569,7 +569,6 @@ pub(super) mod tests {
                 attempt: 1,
                 ttl,
                 promise: ttl,
-                lengthened: false,
                 gate,
                 fenced: None,
             };

@@ -49,7 +49,6 @@ impl Fixture {
             attempt: 1,
             ttl,
             promise,
-            lengthened: false,
             gate,
             closed_gate: None,
         });

@@ -44,7 +44,6 @@ pub(super) fn is_authorised(
             is_director && *node == origin && *promise < PROMISE_LIMIT
         }
         Command::CloseSession { sid, .. }
-        | Command::ShortenLease { sid, .. }
         | Command::DeclareCandidacy { sid, .. }
         | Command::WithdrawCandidacy { sid, .. }
         | Command::PrepareTransfer { sid, .. } => owns(sid),
@@ -249,14 +248,8 @@ mod tests {
                     attempt: 1,
                     ttl: LEASE,
                     promise: LEASE,
-                    lengthened: false,
                     gate: GateId(1),
                     closed_gate: None,
-                },
-                Command::ShortenLease {
-                    sid,
-                    ttl: LEASE,
-                    promise: LEASE,
                 },
                 Command::CloseSession {
                     sid,

@@ -121,7 +121,6 @@ fn affects_membership(command: &Command) -> bool {
         // Sessions and leases.
         Command::AnnounceStop { .. }
         | Command::OpenSession { .. }
-        | Command::ShortenLease { .. }
         | Command::CloseSession { .. }
         | Command::DeclareCandidacy { .. }
         | Command::WithdrawCandidacy { .. }

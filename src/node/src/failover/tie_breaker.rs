@@ -81,7 +81,6 @@ impl TieBreakerIo {
             followed_epoch: inputs.identity.record.epoch,
             stored_mandate: file.read(),
             ttl: config.lease.ttl,
-            has_power_fencing: config.power_fencing.is_some(),
             close_delay: MAX_CLOSE_DELAY,
         });
 

@@ -28,7 +28,6 @@ use pair::*;
 use process::*;
 use rejoin::*;
 use reload::*;
-use std::time::Duration;
 
 /// Injects one fault. Faults that affect the whole cluster ignore the victim.
 type Fault = fn(&mut World, NodeId);
@@ -94,13 +93,6 @@ const ROLLOUTS: Mix = &[
     (cut_one_way, 1), (lose_link, 1), (force_election, 1), (slow_disk, 1), (fail_call, 1),
 ];
 
-/// The theme of the time in which a lengthened lease returns to normal.
-#[rustfmt::skip]
-const SHORTENING: Mix = &[
-    (kill, 2), (kill_between_steps, 2), (kill_after_failed_record, 2), (fail_call, 2), (fence_healthy_holder, 1),
-    (force_election, 1), (isolate_with_late_acks, 1), (suspend, 1), (transfer, 1), (stall_disk, 1), (stall_all_disks, 1),
-];
-
 /// The theme of a pair that can take over. Its faults respect the assumptions of both mechanisms.
 #[rustfmt::skip]
 const PAIRS: Mix = &[
@@ -124,22 +116,6 @@ pub fn run_on_pair(world: &mut World) {
         world.defer(delay, change_setting);
         world.run_for(gap);
     }
-}
-
-/// Waits for up to `damping` until a holder starts to shorten its lease, and injects faults during
-/// the remaining steps.
-pub fn run_during_shortening(world: &mut World, damping: Duration) {
-    let is_shortening = |world: &World| {
-        let mut sessions = world.checks.committed.sessions.values();
-        sessions.any(|session| session.ttl > world.node(session.node).ttl())
-    };
-    let end = world.env.now + damping;
-    while !is_shortening(world) && world.step(end) {}
-
-    world.env.faults_enabled = true;
-    let start = world.env.lease_percent(1..400);
-    world.defer(start, |world| inject_next(world, SHORTENING, 250));
-    world.run_for(start + world.env.longest_ttl() * 6);
 }
 
 /// Injects faults from now on, with enough time between them for some trials to succeed. Returns

@@ -5,11 +5,10 @@ use super::observe::owners;
 use super::recovery::{RECOVERY_TIMEOUT, end_faults};
 use crate::host::Host;
 use crate::log::{Disk, replay};
-use crate::pair::Mechanism;
 use crate::persistent_fault::PersistentFault::Killed;
 use crate::persistent_fault::PersistentFaults;
 use crate::world::World;
-use hamesh_fencing::holder::longest_promise;
+use hamesh_fencing::holder::recovery_wait;
 use hamesh_state::command::WallTime;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -37,10 +36,9 @@ pub fn run(world: &mut World) {
     }
 
     let known = &world.node(survivor).host.disk.snapshot.state;
-    world.run_for(longest_promise(
+    world.run_for(recovery_wait(
         known,
         world.env.longest_ttl(),
-        world.env.pair == Some(Mechanism::PowerFencing),
         world.env.close_delay,
     ));
     world.run_until(world.node(survivor).host.paused_until);

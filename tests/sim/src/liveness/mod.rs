@@ -3,7 +3,6 @@
 
 pub mod forced_recovery;
 pub mod observe;
-pub mod overload;
 pub mod pair;
 mod pair_incident;
 pub mod persistent;

@@ -39,8 +39,8 @@ pub fn longest_ttl(world: &World) -> Duration {
         .unwrap_or_default()
 }
 
-/// The lease duration of `node`. While its lease is being shortened, the voters still wait for the
-/// longer one.
+/// The lease duration of `node`. After a change of its profile, a session with a longer one may
+/// remain.
 pub fn ttl_of(world: &World, node: NodeId) -> Duration {
     let sessions = world
         .checks

@@ -50,7 +50,7 @@ pub fn end_faults(world: &mut World) {
 /// Reports a violation unless the cluster becomes stable within `timeout`.
 pub fn wait_until_stable(world: &mut World, timeout: Duration) {
     let required = STABLE_TIME + world.nodes.iter().map(Node::ttl).max().unwrap_or_default() / 5;
-    // A session with a long lease may have to expire first, whether configured or lengthened.
+    // A session with a long lease may have to expire first.
     let sessions = world.checks.committed.sessions.values();
     let long_lease = sessions
         .map(|session| session.ttl)

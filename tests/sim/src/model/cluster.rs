@@ -3,12 +3,11 @@
 //! Only lb1, the followers, their disks and their links can be slow. The leader and lb2 react
 //! within the same step, which is the worst case for safety.
 
-use super::nodes::{Director, Entry, Failure, GROUP, LEASE, LONG_LEASE, Member, TICK, VOTERS};
+use super::nodes::{Director, Entry, Failure, GROUP, LEASE, Member, VOTERS};
 use super::nodes::{gate_id, identity, instant, lease_timing, membership, start_voter, voter_id};
 use super::shared::{Shared, digest};
 use super::step::{CoveragePoint, Delivery, FaultBudget, Step};
 use hamesh_director::ActionSequence;
-use hamesh_fencing::clock::{MAX_CLOSE_DELAY, promise_duration};
 use hamesh_fencing::grantor::{self, Grantor};
 use hamesh_fencing::holder::{self, Action, Holder};
 use hamesh_fencing::message::{Ack, Message, Renew, SessionQuery};
@@ -380,9 +379,8 @@ impl Cluster {
         // A message older than the lease cannot extend it. It could only delay expiry, which is
         // safe.
         let now = instant(self.tick);
-        let ttl = self.directors[0].holder.ttl();
         self.delayed
-            .retain(|_, (sent, _)| !now.reached(instant(*sent) + ttl));
+            .retain(|_, (sent, _)| !now.reached(instant(*sent) + LEASE));
 
         let renews = self.run_holder(1, holder::Event::Tick);
         self.exchange(1, &renews, [Delivery::Immediate; VOTERS]);
@@ -595,11 +593,11 @@ impl Cluster {
         {
             Some(record) => {
                 self.coverage.push(CoveragePoint::Resumed);
-                Holder::resume(now, me, lease_timing(), damping(self.faults), record)
+                Holder::resume(now, me, lease_timing(), record)
             }
             None => {
                 (director.armed, director.open) = (None, None);
-                Holder::new(me, lease_timing(), Duration::ZERO)
+                Holder::new(me, lease_timing())
             }
         };
         director.campaign(0, now);
@@ -734,15 +732,6 @@ impl Cluster {
             ));
         }
         self.newest_token = self.newest_token.max(token(&state));
-        let is_long = |state: &State| state.sessions.values().any(|session| session.lengthened);
-        if self
-            .states
-            .last()
-            .is_some_and(|previous| is_long(previous) && token(previous) == token(&state))
-            && !is_long(&state)
-        {
-            self.coverage.push(CoveragePoint::Shortened);
-        }
         Arc::make_mut(&mut self.states).push(state);
     }
 
@@ -1103,23 +1092,17 @@ impl Cluster {
         };
         let mut state = State::default();
         let mut index = 0;
-        for command in registrations(faults.long_lease) {
+        for command in registrations() {
             index += 1;
             state.apply(index, leadership, &command);
         }
-        let mut directors = [
-            Director::new(0, damping(faults)),
-            Director::new(1, Duration::ZERO),
-        ];
+        let mut directors = [Director::new(0), Director::new(1)];
         // Both directors open a session and become candidates.
         for _ in 0..3 {
             for director in &mut directors {
                 let event = holder::Event::Applied(index, Arc::new(state.clone()), membership());
                 for action in director.holder.handle(instant(0), event) {
-                    if let Action::Propose(mut command) = action {
-                        if faults.long_lease {
-                            lengthen_lease_of_lb1(&mut command);
-                        }
+                    if let Action::Propose(command) = action {
                         index += 1;
                         state.apply(index, leadership, &command);
                     }
@@ -1185,34 +1168,8 @@ impl Cluster {
     }
 }
 
-/// With a long lease, lb1 starts to shorten it in the last tick before the search. Otherwise its
-/// lease is fixed.
-fn damping(faults: FaultBudget) -> Duration {
-    if faults.long_lease {
-        TICK * WARM_UP_TICKS
-    } else {
-        Duration::ZERO
-    }
-}
-
-fn lengthen_lease_of_lb1(command: &mut Command) {
-    if let Command::OpenSession {
-        node: NodeId(1),
-        ttl,
-        promise,
-        lengthened,
-        ..
-    } = command
-    {
-        *ttl = LONG_LEASE;
-        *promise = promise_duration(LONG_LEASE, MAX_CLOSE_DELAY);
-        *lengthened = true;
-    }
-}
-
-/// Commands that admit both directors. The voters hold no lease, so the state need not list them. A
-/// `long_lease` needs a third member, because a pair has a fixed lease.
-fn registrations(long_lease: bool) -> Vec<Command> {
+/// Commands that admit both directors. The voters hold no lease, so the state need not list them.
+fn registrations() -> Vec<Command> {
     let address = MeshAddress::from((Ipv4Addr::LOCALHOST, 7112));
     let new_member = |node: u64| NewMember {
         name: format!("lb{node}"),
@@ -1233,21 +1190,20 @@ fn registrations(long_lease: bool) -> Vec<Command> {
         epoch: ClusterEpoch::FIRST,
         first_member: new_member(1),
     }];
-    for node in 2..=2 + u64::from(long_lease) {
-        let id = InvitationId(node);
-        commands.push(Command::Invite {
-            id,
-            secret_hash: [0; 32],
-            role: Role::Director,
-            expires_at: LEASE,
-            count: 1,
-        });
-        commands.push(Command::Join {
-            invitation: id,
-            member: new_member(node),
-            at: Duration::ZERO,
-        });
-    }
+
+    let id = InvitationId(2);
+    commands.push(Command::Invite {
+        id,
+        secret_hash: [0; 32],
+        role: Role::Director,
+        expires_at: LEASE,
+        count: 1,
+    });
+    commands.push(Command::Join {
+        invitation: id,
+        member: new_member(2),
+        at: Duration::ZERO,
+    });
     commands.extend([register(1), register(2)]);
     commands
 }

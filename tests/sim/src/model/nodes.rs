@@ -17,8 +17,6 @@ use std::time::Duration;
 /// The unit of time, which is also the renewal interval.
 pub const TICK: Duration = Duration::from_millis(100);
 pub const LEASE: Duration = Duration::from_millis(200);
-/// The lease that lb1 starts with in the spaces in which it shortens its lease.
-pub const LONG_LEASE: Duration = Duration::from_millis(400);
 pub const VOTERS: usize = 3;
 pub const GROUP: &str = "web";
 
@@ -81,9 +79,9 @@ pub enum Failure {
 }
 
 impl Director {
-    pub fn new(at: usize, damping: Duration) -> Self {
+    pub fn new(at: usize) -> Self {
         let mut director = Self {
-            holder: Holder::new(identity(at, 1, at as u64 + 1), lease_timing(), damping),
+            holder: Holder::new(identity(at, 1, at as u64 + 1), lease_timing()),
             process: at as u64 + 1,
             incarnation: 1,
             record: None,

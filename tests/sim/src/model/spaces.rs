@@ -154,14 +154,6 @@ fn spaces(long: bool) -> Vec<Space> {
             },
         ),
         (
-            5,
-            FaultBudget {
-                long_lease: true,
-                delays: 1,
-                ..heir
-            },
-        ),
-        (
             2,
             FaultBudget {
                 kills: 1,
@@ -212,14 +204,6 @@ fn spaces(long: bool) -> Vec<Space> {
                 catch_ups: 1,
                 moves: 1,
                 failures: 1,
-                ..none
-            },
-        ),
-        (
-            3,
-            FaultBudget {
-                long_lease: true,
-                kills: 1,
                 ..none
             },
         ),

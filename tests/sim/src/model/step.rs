@@ -69,8 +69,6 @@ pub struct FaultBudget {
     pub moves: u8,
     /// Failed fencing operations on lb1.
     pub failures: u8,
-    /// lb1 has a lengthened lease, which it has just started to shorten.
-    pub long_lease: bool,
     /// lb2 is the heir.
     pub heir: bool,
 }
@@ -87,7 +85,6 @@ impl fmt::Debug for FaultBudget {
             kills,
             moves,
             failures,
-            long_lease,
             heir,
         } = self;
         let all = [
@@ -100,7 +97,6 @@ impl fmt::Debug for FaultBudget {
             (kills, "kills"),
             (moves, "moves"),
             (failures, "failed operations"),
-            (&u8::from(*long_lease), "long lease"),
             (&u8::from(*heir), "heir"),
         ];
         let parts: Vec<_> = all
@@ -133,7 +129,6 @@ pub enum CoveragePoint {
     Killed,
     Resumed,
     TransferPrepared,
-    Shortened,
     ClosedByHolder,
     ClosedByTimeout,
     TransferReady,
@@ -143,7 +138,7 @@ pub enum CoveragePoint {
 }
 
 impl CoveragePoint {
-    pub const ALL: [(Self, &'static str); 24] = [
+    pub const ALL: [(Self, &'static str); 23] = [
         (Self::Renewed, "lease renewed"),
         (Self::NoQuorum, "renewal without a quorum"),
         (Self::RenewDelayed, "renewal delayed"),
@@ -164,7 +159,6 @@ impl CoveragePoint {
         (Self::Killed, "holder killed"),
         (Self::Resumed, "session resumed"),
         (Self::TransferPrepared, "successor named"),
-        (Self::Shortened, "lease shortened"),
         (Self::ClosedByHolder, "gate closed by the holder"),
         (Self::ClosedByTimeout, "gate closed by its timeout"),
         (Self::TransferReady, "successor received TransferReady"),

@@ -413,14 +413,8 @@ impl PairDirector {
 
 /// The longest promise that either director can make.
 fn promise(cx: &Context<'_>) -> Duration {
-    let has_power_fencing = cx.env.pair == Some(Mechanism::PowerFencing);
     let ttl = cx.host.settings().profile.ttl;
-    longest_promise(
-        &cx.replica.raft.state,
-        ttl,
-        has_power_fencing,
-        cx.env.close_delay,
-    )
+    longest_promise(&cx.replica.raft.state, ttl, cx.env.close_delay)
 }
 
 /// Passes `event` to whichever process runs on `to`.

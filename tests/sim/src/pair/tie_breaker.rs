@@ -39,7 +39,6 @@ impl TieBreakerIo {
             followed_epoch: host.followed_log.epoch,
             stored_mandate: host.pair_files.mandate,
             ttl: host.settings().profile.ttl,
-            has_power_fencing: false,
             close_delay: env.close_delay,
         });
 

@@ -410,7 +410,6 @@ fn removed_member_with_a_session_is_refused_until_that_ends() {
         attempt: 1,
         ttl: Duration::from_secs(1),
         promise: Duration::from_secs(1),
-        lengthened: false,
         gate: GateId(3),
         closed_gate: None,
     });

@@ -265,7 +265,6 @@ impl TestCluster {
             attempt: 1,
             ttl: TTL,
             promise: TTL,
-            lengthened: false,
             gate: GateId(node.0.into()),
             closed_gate: None,
         });

@@ -182,34 +182,21 @@ fn describe_repair(node: &str) -> NewEvent {
 
 /// Describes the leases that this node holds, for the detection of service interruptions.
 fn sample_leases(snapshot: &Snapshot) -> LeaseSample {
-    let Snapshot {
-        local,
-        config,
-        state,
-        failover,
-        ..
-    } = snapshot;
-
     let mut groups = BTreeMap::new();
-    for group in state.groups.keys() {
+    for group in snapshot.state.groups.keys() {
         if let Some(held) = sample_group(snapshot, group) {
             groups.insert(group.clone(), held);
         }
     }
 
-    let remaining = failover.director.lease_remaining.unwrap_or_default();
-    let sessions = state
-        .sessions
-        .values()
-        .filter(|session| session.node == *local);
-    let ttl = sessions
-        .map(|session| session.ttl)
-        .fold(config.lease.ttl, Ord::max);
-
     LeaseSample {
         groups,
-        remaining,
-        ttl,
+        remaining: snapshot
+            .failover
+            .director
+            .lease_remaining
+            .unwrap_or_default(),
+        ttl: snapshot.config.lease.ttl,
     }
 }
 

@@ -284,14 +284,6 @@ pub enum ProblemKind {
     },
     #[error("cannot renew leases, because it reaches no quorum on UDP port {port}")]
     NoLeaseQuorum { port: u16 },
-    #[error(
-        "uses a lease of {ttl:?} instead of {configured:?}, because leases were lost repeatedly"
-    )]
-    LeaseLengthened {
-        ttl: Duration,
-        configured: Duration,
-        master_script: Option<String>,
-    },
     #[error("rejected its last reload, and still runs the previous configuration")]
     ReloadRejected,
     #[error("{0} was edited but not reloaded")]
@@ -531,7 +523,6 @@ impl ProblemKind {
             Self::RaftStopped { .. } => (RAFT_STOPPED, Warning),
             Self::NodeLagging(_) => (NODE_LAGGING, Warning),
             Self::Rejoining(_) => (REJOINING, Warning),
-            Self::LeaseLengthened { .. } => ("lease_lengthened", Warning),
 
             // Pairs.
             Self::NoTakeover {
@@ -747,13 +738,6 @@ impl ProblemKind {
             Self::NoAdverts(_) => {
                 "Check that VRRP (IP protocol 112) is not blocked, or run `hamesh doctor`"
             }
-            Self::LeaseLengthened { master_script, .. } => &format!(
-                "A failover takes that much longer until renewals are punctual again. \
-                 Look for an overloaded link or CPU{}. If the stalls are expected, raise lease.ttl",
-                master_script.as_ref().map_or_else(String::new, |script| {
-                    format!(", and check whether the notify script {script} blocks the mesh")
-                })
-            ),
             Self::ReloadRejected => "Run `hamesh reload` there, which prints the reason",
             Self::ServiceDown { service, .. } | Self::ServersDown { service, .. } => &format!(
                 "`hamesh service show {service}` lists the servers and their failed checks"
@@ -1015,7 +999,6 @@ impl ProblemKind {
             Self::LinkDown { number, nodes, .. } => {
                 format!("link {number} is no longer down for {}", nodes.join(", "))
             }
-            Self::LeaseLengthened { ttl, .. } => format!("no longer uses a lease of {ttl:?}"),
             Self::NoLeaseQuorum { .. } => "can renew leases again".to_owned(),
             Self::InterfaceDown { name, .. } | Self::SecondaryInterfaceDown(name) => {
                 format!("interface {name} is no longer down")

@@ -43,7 +43,7 @@ impl NewLog {
         let last = read_last_state(config, &identity, &store)?;
 
         // A holder may have renewed its lease just before it lost its quorum.
-        sleep(config.longest_promise(&last.state)).await;
+        sleep(config.recovery_wait(&last.state)).await;
 
         let event = recovery::recover(config, &store, &identity.record, &last, &excluded)?;
         Ok(Some(Self { store, event }))

@@ -8,8 +8,7 @@ use crate::balancing::pool_task::{LookupProblem, LookupProblems};
 use crate::checks::track::{TrackHandle, TrackState};
 use crate::failover::GateStatus;
 use crate::host::resources::Statuses;
-use hamesh_config::program::hide_arguments;
-use hamesh_config::{Config, NotifyTrigger, VipMode};
+use hamesh_config::{Config, VipMode};
 use hamesh_director::{DirectorProblem, InstanceStatus, InterfaceStatus};
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::power::Stage;
@@ -357,7 +356,6 @@ pub fn check_director(snapshot: &Snapshot, trackers: &TrackHandle, problems: &mu
     if matches!(snapshot.failover.gate, Some(GateStatus::Disabled)) {
         problems.add(ProblemKind::GateDisabled);
     }
-    problems.extend(lengthened_lease(snapshot));
     if has_no_priority(&snapshot.config) {
         problems.add(ProblemKind::NoPriority);
     }
@@ -459,39 +457,6 @@ pub fn check_pools(
             });
         }
     }
-}
-
-/// Reports that this node uses a longer lease than configured, after repeated losses.
-fn lengthened_lease(snapshot: &Snapshot) -> Option<ProblemKind> {
-    let Snapshot {
-        config,
-        state,
-        failover,
-        ..
-    } = snapshot;
-
-    let session = state.sessions.get(&failover.director.session?)?;
-    if !session.lengthened {
-        return None;
-    }
-
-    // The advice names a script that runs on becoming MASTER, because it may block the mesh.
-    let instances = config.instances.values().map(|instance| &instance.notify);
-    let mut notifiers = instances.chain(config.sync_groups.values().map(|group| &group.notify));
-    let script = notifiers.find_map(|notify| {
-        notify
-            .scripts
-            .get(&NotifyTrigger::Master)
-            .or(notify.scripts.get(&NotifyTrigger::Any))
-    });
-
-    // Any local user can read the status, and the arguments may contain secrets.
-    let master_script = script.and_then(|script| Some(hide_arguments(script.argv.first()?)));
-    Some(ProblemKind::LeaseLengthened {
-        ttl: session.ttl,
-        configured: config.lease.ttl,
-        master_script,
-    })
 }
 
 /// Finds the problems of the local instance `name`.

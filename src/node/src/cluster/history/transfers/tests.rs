@@ -122,7 +122,6 @@ impl Cluster {
             attempt: 1,
             ttl,
             promise: ttl,
-            lengthened: false,
             gate,
             closed_gate,
         });
@@ -670,7 +669,6 @@ fn new_session_of_the_same_process_names_the_blocked_lease_port() {
         attempt: 2,
         ttl,
         promise: ttl,
-        lengthened: false,
         gate,
         closed_gate,
     });
