@@ -211,7 +211,7 @@ lease.ttl = '1s' # no complete example above
 ```toml
 # cluster.toml
 [lease]
-profile = 'vm'
+profile = 'dedicated'
 ```
 ```toml
 lease.ttl = '1s' # conflicts with the profile

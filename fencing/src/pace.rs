@@ -1,12 +1,26 @@
 //! How often a session renews, and how long its silence is normal.
 //!
 //! A *standby* is a session without a grant, whose gate has nothing to keep open. It renews only
-//! every four renewal intervals. These durations affect only liveness.
+//! once per lease. These durations affect only liveness.
 
 use std::time::Duration;
 
-/// The number of renewal intervals in a lease of the configured length.
-pub const RENEWALS_PER_LEASE: u32 = 5;
+/// The number of renewal intervals in a short lease.
+const MIN_RENEWALS_PER_LEASE: u32 = 5;
+/// A longer interval would reduce the tolerated gap without speeding up a failover.
+const MAX_RENEW_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The time between two renewals of a holder's lease of `ttl`: a fifth of it, and at most 200 ms.
+pub fn renew_interval(ttl: Duration) -> Duration {
+    (ttl / MIN_RENEWALS_PER_LEASE).min(MAX_RENEW_INTERVAL)
+}
+
+/// The longest network gap or pause that never ends a lease of `ttl`.
+///
+/// A gap can begin just before a renewal. Another interval is left to renew after it.
+pub fn tolerated_gap(ttl: Duration) -> Duration {
+    ttl - renew_interval(ttl) * 2
+}
 
 /// The rate at which a session is expected to renew.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -59,8 +73,4 @@ pub(crate) fn last_chance_age(ttl: Duration) -> Duration {
 /// next. The limits keep that failover within one lease plus 0.5 s.
 pub(crate) fn head_start_time(ttl: Duration) -> Duration {
     ttl.clamp(Duration::from_millis(400), Duration::from_secs(1))
-}
-
-fn renew_interval(ttl: Duration) -> Duration {
-    ttl / RENEWALS_PER_LEASE
 }

@@ -44,9 +44,8 @@ const REHEARSAL_INTERVAL_FACTOR: u32 = 10;
 const REHEARSAL_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// The tie-breaker and the peer are reported as silent after this long.
 const SILENCE_TIMEOUT: Duration = Duration::from_millis(3500);
-/// A director waits this long for the log to let it serve, or for one promise if that is longer.
-/// It then takes over instead, from memory.
-const MIN_STALL_TIMEOUT: Duration = Duration::from_secs(1);
+/// A director waits this long for the log to let it serve. It then takes over instead, from memory.
+const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Stands for a log that was never stored. No node ever reaches it.
 const LOST_LOG: LogOrigin = LogOrigin(u64::MAX);
 
@@ -873,12 +872,7 @@ impl TieBreaker {
     /// cut. The caller must then keep them from the voter too.
     pub fn ignores_peer(&self, now: LeaseInstant) -> bool {
         self.stalled_since
-            .is_some_and(|since| now.reached(since + self.stall_timeout()))
-    }
-
-    /// With working disks, the log lets a director serve within one promise.
-    fn stall_timeout(&self) -> Duration {
-        self.conditions.promise.max(MIN_STALL_TIMEOUT)
+            .is_some_and(|since| now.reached(since + STALL_TIMEOUT))
     }
 
     fn track_advance(&mut self, now: LeaseInstant) {
@@ -899,7 +893,7 @@ impl TieBreaker {
 
         // If the wait does not end either, the log gets another chance.
         let since = *self.stalled_since.get_or_insert(now);
-        let limit = self.stall_timeout() + wait_duration(self.conditions.promise) * 2;
+        let limit = STALL_TIMEOUT + wait_duration(self.conditions.promise) * 2;
         if now.reached(since + limit) && !self.is_taking_over() {
             self.stalled_since = Some(now);
         }

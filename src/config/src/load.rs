@@ -11,7 +11,7 @@ use super::local_servers::{BlockedServer, find_blocked_for_any_node, find_blocke
 use super::raw::{RawConfig, RawNode};
 use super::schema::{
     AdminConfig, ClusterFile, Config, LeaseProfile, LocalService, NodeConfig, ResourceConfig,
-    longest_master_down,
+    longest_vrrp_gap,
 };
 use super::select_node::select_node;
 use super::source::{Disk, FileSource, MemoryFiles, SourceFile};
@@ -260,8 +260,8 @@ pub struct CheckReport {
     pub warnings: Vec<Diagnostic>,
     /// The lease, or `None` for a `keepalived.conf`, which has no such setting.
     pub lease: Option<LeaseProfile>,
-    /// The longest time for which a BACKUP waits for an advertisement; see [`longest_master_down`].
-    pub master_down: Duration,
+    /// See [`longest_vrrp_gap`].
+    pub vrrp_gap: Option<Duration>,
     /// The resources of each instance in a `cluster.toml`. Empty for the other files.
     pub resources: Vec<(InstanceName, ResourceConfig)>,
     /// The real servers that would receive no traffic if this host were a director with this file.
@@ -289,7 +289,7 @@ pub fn check(path: &Path, config_id: Option<&str>) -> Result<CheckReport, Config
                 local_services: config.local_services().copied().collect(),
                 warnings: config.warnings,
                 lease: Some(config.lease),
-                master_down: longest_master_down(&config.instances),
+                vrrp_gap: longest_vrrp_gap(&config.instances),
                 resources: Vec::new(),
             });
         }
@@ -310,7 +310,7 @@ pub fn check(path: &Path, config_id: Option<&str>) -> Result<CheckReport, Config
         Some(CheckReport {
             warnings,
             lease: (format == FileFormat::Cluster).then_some(validated.lease),
-            master_down: longest_master_down(&validated.instances),
+            vrrp_gap: longest_vrrp_gap(&validated.instances),
             resources,
             local_services,
             blocked_servers: find_blocked_for_any_node(&validated.instances, &validated.services),

@@ -294,7 +294,7 @@ error: `lease.profile` cannot be "defualt"
   --> cluster.toml:11:11
    |
 11 | profile = "defualt"
-   |           ^^^^^^^^^ one of "fast", "default", "vm", "wan"
+   |           ^^^^^^^^^ one of "fast", "dedicated", "default", "wan"
    |
    = help: did you mean `default`?"#;
     assert_eq!(rendered, expected);

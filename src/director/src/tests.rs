@@ -737,8 +737,8 @@ fn session_is_resumed_only_if_its_groups_are_still_configured() {
             .collect();
         let record = LeaseRecord {
             sid: SessionId(1),
-            ttl: SECOND,
-            promise: SECOND,
+            ttl: config(cluster).lease.ttl,
+            promise: SECOND * 3,
             gate: GateId(1),
             grants,
             applied: 7,

@@ -10,6 +10,7 @@ use hamesh_config::{
     AgentKind, CheckMethod, CheckReport, Config, ConvertOptions, LeaseProfile, LocalService,
     ResourceConfig, ServiceConfig,
 };
+use hamesh_fencing::pace::tolerated_gap;
 use hamesh_gate::{Gate, GateError};
 use hamesh_kernel::process::check_runnable;
 use hamesh_node::admin::status::problem_kind::forwarding_problem;
@@ -189,11 +190,11 @@ pub(super) fn describe_localnode(services: &[LocalService]) -> Vec<String> {
 /// The lines about the lease that `hamesh config check` prints.
 fn describe_timing(report: &CheckReport) -> Vec<String> {
     if let Some(lease) = report.lease {
-        return describe_gaps(lease, report.master_down);
+        return describe_gaps(lease, report.vrrp_gap);
     }
 
-    let lease = LeaseProfile::for_master_down(report.master_down);
-    let mut lines = describe_gaps(lease, report.master_down);
+    let lease = LeaseProfile::for_vrrp_gap(report.vrrp_gap);
+    let mut lines = describe_gaps(lease, report.vrrp_gap);
     lines.push(
         "That is the lease of a cluster founded from this file. An existing cluster keeps its own."
             .to_owned(),
@@ -201,24 +202,21 @@ fn describe_timing(report: &CheckReport) -> Vec<String> {
     lines
 }
 
-/// Describes the gaps that end `lease`, and compares them with the `master_down` interval of VRRP,
-/// unless that is zero.
-pub fn describe_gaps(lease: LeaseProfile, master_down: Duration) -> Vec<String> {
-    // A gap can begin just before a renewal.
+/// Describes the gaps that `lease` tolerates, and compares them with the `vrrp_gap` that keepalived
+/// would.
+pub fn describe_gaps(lease: LeaseProfile, vrrp_gap: Option<Duration>) -> Vec<String> {
     let ttl = lease.ttl;
-    let shortest_gap = (ttl - lease.renew).as_secs_f64();
+    let gap = tolerated_gap(ttl);
 
     let mut lines = vec![
         format!(
-            "The lease is {ttl:?}, so a network gap or a pause of about {shortest_gap:.1}s or more \
-             can cause a transition."
+            "The lease is {ttl:?}, so a network gap or a pause of up to {gap:?} causes no transition."
         ),
-        "Notify scripts then run and resources restart, even if the VIP stays on its node."
-            .to_owned(),
+        "Trackers, health checks, BFD and keepalived peers keep their own timers.".to_owned(),
     ];
-    if !master_down.is_zero() {
+    if let Some(vrrp_gap) = vrrp_gap {
         lines.push(format!(
-            "With these VRRP timers, keepalived waits up to about {master_down:?}."
+            "With these VRRP timers, keepalived tolerates a gap of {vrrp_gap:?}."
         ));
     }
     lines
@@ -352,12 +350,12 @@ mod tests {
     }
 
     #[test]
-    fn check_names_the_gap_that_ends_the_lease() {
+    fn check_names_the_tolerated_gap() {
         let describe = |lease| {
             let report = CheckReport {
                 warnings: Vec::new(),
                 lease,
-                master_down: Duration::from_secs(9),
+                vrrp_gap: Some(Duration::from_secs(6)),
                 resources: Vec::new(),
                 blocked_servers: Vec::new(),
                 local_services: Vec::new(),
@@ -366,12 +364,12 @@ mod tests {
         };
 
         let configured = describe(Some(LeaseProfile::default()));
-        for phrase in ["lease is 1s", "about 0.8s or more", "about 9s"] {
+        for phrase in ["lease is 2.4s", "up to 2s", "gap of 6s"] {
             assert!(configured.contains(phrase), "{configured}");
         }
 
         let derived = describe(None);
-        for phrase in ["lease is 3s", "about 2.4s or more", "founded from"] {
+        for phrase in ["lease is 7.2s", "up to 6.8s", "founded from"] {
             assert!(derived.contains(phrase), "{derived}");
         }
     }

@@ -16,7 +16,7 @@ use crate::setup::readiness::{Faults, election_time};
 use crate::setup::stand_in;
 use crate::setup::systemd::{self, HAMESH, KEEPALIVED};
 use anyhow::{Context, ensure};
-use hamesh_config::{Config, NodeConfig, longest_master_down};
+use hamesh_config::{Config, NodeConfig, longest_vrrp_gap};
 use hamesh_kernel::netns;
 use hamesh_kernel::socket::LanSearch;
 use hamesh_mesh::join::JoinToken;
@@ -423,7 +423,7 @@ fn print_differences(config: &Config, creates_cluster: bool, is_master: bool) {
         "- VIPs are served only with a quorum. A pair needs a witness, a tie-breaker or power \
          fencing."
     );
-    let gaps = super::config::describe_gaps(config.lease, longest_master_down(&config.instances));
+    let gaps = super::config::describe_gaps(config.lease, longest_vrrp_gap(&config.instances));
     println!("- {}", gaps.join("\n  "));
     print_ports(config);
     println!("- Each instance must have the same name on all hosts.");

@@ -6,7 +6,7 @@
 use super::host::{Detected, Overrides};
 use anyhow::{Context, Result, bail, ensure};
 use hamesh_config::{
-    AUTO_INTERFACE, Config, InstanceConfig, LeaseProfile, Loader, longest_master_down, trusted_path,
+    AUTO_INTERFACE, Config, InstanceConfig, LeaseProfile, Loader, longest_vrrp_gap, trusted_path,
 };
 use hamesh_kernel::files::{PUBLIC_MODE, write_atomically};
 use hamesh_mesh::join::JoinToken;
@@ -125,7 +125,7 @@ impl NodeFile {
             return Ok(());
         }
 
-        let lease = LeaseProfile::for_master_down(longest_master_down(&self.config.instances));
+        let lease = LeaseProfile::for_vrrp_gap(longest_vrrp_gap(&self.config.instances));
         self.set_lease(lease.ttl, is_member)
     }
 
@@ -438,7 +438,7 @@ mod tests {
         assert_eq!(config.warnings, []);
     }
 
-    const SLOW_TTL: Duration = Duration::from_secs(3);
+    const SLOW_TTL: Duration = Duration::from_millis(7200);
 
     /// A director's files in a temporary directory.
     struct Director(tempfile::TempDir);
@@ -528,9 +528,9 @@ mod tests {
         let ttl = member.ttl_after(|file| file.adopt_lease(&token, true));
         assert_eq!(ttl, LeaseProfile::default().ttl);
 
-        let joiner = Director::new("", "[lease]\nprofile = 'vm'\n");
+        let joiner = Director::new("", "[lease]\nprofile = 'dedicated'\n");
         let ttl = joiner.ttl_after(|file| file.adopt_lease(&token, false));
-        assert_eq!(ttl, Duration::from_secs(2));
+        assert_eq!(ttl, Duration::from_secs(1));
     }
 
     #[test]

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-/// The inclusive upper bounds of the buckets, in milliseconds. They are denser around the default
-/// lease of 1 s.
+/// The inclusive upper bounds of the buckets, in milliseconds. They are denser around the usual
+/// lease durations.
 const BOUNDS_MS: [u64; 15] = [
     1, 2, 5, 10, 25, 50, 100, 250, 500, 1000, 1500, 2000, 3000, 5000, 10_000,
 ];

@@ -400,7 +400,7 @@ fn profile_event(ttl: Duration) -> &'static str {
     {
         Some(("fast", _)) => "lease: session with profile fast",
         Some(("default", _)) => "lease: session with profile default",
-        Some(("vm", _)) => "lease: session with profile vm",
+        Some(("dedicated", _)) => "lease: session with profile dedicated",
         Some(("wan", _)) => "lease: session with profile wan",
         Some(_) | None => "lease: session with a custom duration",
     }

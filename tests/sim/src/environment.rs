@@ -201,7 +201,7 @@ impl Environment {
 
     /// Makes the cluster a pair with `mechanism`. Call this before the nodes are created.
     pub fn make_pair(&mut self, mechanism: Mechanism) {
-        let ttl = self.pick(&[300, 1_000, 1_000]);
+        let ttl = self.pick(&[300, 1_000, 2_400]);
         let profile = LeaseProfile::with_ttl(Duration::from_millis(ttl));
         let profile = profile.expect("the duration is valid");
 

@@ -19,6 +19,7 @@ use hamesh_director::{
 use hamesh_fencing::clock::{LeaseInstant, promise_duration};
 use hamesh_fencing::holder::{Identity, LeaseTiming};
 use hamesh_fencing::message::Message as LeaseMessage;
+use hamesh_fencing::pace::renew_interval;
 use hamesh_model::ipvs::ServiceGroup;
 use hamesh_model::track::TrackEffect;
 use hamesh_state::command::GroupName;
@@ -110,7 +111,7 @@ impl Executor {
     pub fn new(env: &mut Environment, host: &mut Host, pid: u64, now: LeaseInstant) -> Self {
         let links = host.recover(env);
         let config = host.config().clone();
-        let (ttl, renew_interval) = (config.lease.ttl, config.lease.renew);
+        let ttl = config.lease.ttl;
         let setup = Setup {
             identity: Identity {
                 node: host.id,
@@ -121,7 +122,7 @@ impl Executor {
             timing: LeaseTiming {
                 ttl,
                 promise: promise_duration(ttl, env.close_delay),
-                renew_interval,
+                renew_interval: renew_interval(ttl),
             },
             config: config.clone(),
             in_service: true,

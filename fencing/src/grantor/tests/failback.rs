@@ -3,7 +3,7 @@
 use super::*;
 use crate::holder::{self, Holder, Identity, LeaseTiming};
 use crate::message::Ack;
-use crate::pace::RENEWALS_PER_LEASE;
+use crate::pace::renew_interval;
 use crate::record::LeaseRecord;
 use hamesh_state::state::Candidate;
 
@@ -258,7 +258,7 @@ fn resume_holder(fixture: &Fixture, director: usize) -> Holder {
     let timing = LeaseTiming {
         ttl: TTL,
         promise: PROMISE,
-        renew_interval: TTL / RENEWALS_PER_LEASE,
+        renew_interval: renew_interval(TTL),
     };
     let record = LeaseRecord {
         sid,

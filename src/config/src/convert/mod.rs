@@ -19,7 +19,7 @@ use super::format::FileFormat;
 use super::keepalived;
 use super::schema::{
     BfdConfig, Config, InstanceConfig, IpvsConfig, LeaseProfile, NotifyConfig, ServiceConfig,
-    StaticConfig, SyncGroup, TrackScript, UpDownDelays, longest_master_down,
+    StaticConfig, SyncGroup, TrackScript, UpDownDelays, longest_vrrp_gap,
 };
 use super::source::Disk;
 use super::validate::validate;
@@ -105,7 +105,7 @@ pub fn convert(path: &Path, options: ConvertOptions<'_>) -> Result<String, Confi
     let config = validate(raw, None, &[], &cx);
 
     let parts = Parts {
-        lease: LeaseProfile::for_master_down(longest_master_down(&config.instances)),
+        lease: LeaseProfile::for_vrrp_gap(longest_vrrp_gap(&config.instances)),
         notify: &config.notify,
         instances: &config.instances,
         sync_groups: &config.sync_groups,

@@ -1,6 +1,5 @@
 //! Lease durations and the matching Raft timers.
 
-use hamesh_fencing::pace::RENEWALS_PER_LEASE;
 use std::time::Duration;
 
 pub use hamesh_state::Timing as RaftTiming;
@@ -10,28 +9,23 @@ pub use hamesh_state::Timing as RaftTiming;
 pub struct LeaseProfile {
     /// The lease duration.
     pub ttl: Duration,
-    /// The interval between renewals, a fifth of `ttl`.
-    pub renew: Duration,
     /// Raft's timers.
     pub raft: RaftTiming,
-    /// The damping of a director that loses its lease repeatedly. This is both the longest
-    /// hold-down time, and the time for which the director keeps a longer lease after its last
-    /// stall. Zero disables damping.
+    /// The longest hold-down of a director that loses its VIPs repeatedly. Zero disables it.
     pub damping: Duration,
 }
 
 /// The named profiles, fastest first.
 pub const LEASE_PROFILES: [(&str, LeaseProfile); 4] = [
     ("fast", FAST),
+    ("dedicated", DEDICATED),
     ("default", DEFAULT),
-    ("vm", VM),
     ("wan", WAN),
 ];
 
 /// The shortest lease. A stall of 90 ms already closes the gate.
 const FAST: LeaseProfile = LeaseProfile {
     ttl: Duration::from_millis(125),
-    renew: Duration::from_millis(25),
     raft: RaftTiming {
         heartbeat: Duration::from_millis(30),
         election_min: Duration::from_millis(100),
@@ -40,10 +34,9 @@ const FAST: LeaseProfile = LeaseProfile {
     damping: DEFAULT_DAMPING,
 };
 
-/// The profile that applies without a `[lease]` section.
-const DEFAULT: LeaseProfile = LeaseProfile {
+/// A lease for hardware that never pauses.
+const DEDICATED: LeaseProfile = LeaseProfile {
     ttl: Duration::from_millis(1000),
-    renew: Duration::from_millis(200),
     raft: RaftTiming {
         heartbeat: Duration::from_millis(50),
         election_min: Duration::from_millis(150),
@@ -52,22 +45,16 @@ const DEFAULT: LeaseProfile = LeaseProfile {
     damping: DEFAULT_DAMPING,
 };
 
-/// A lease that outlasts the pause of a live migration.
-const VM: LeaseProfile = LeaseProfile {
-    ttl: Duration::from_millis(2000),
-    renew: Duration::from_millis(400),
-    raft: RaftTiming {
-        heartbeat: Duration::from_millis(100),
-        election_min: Duration::from_millis(300),
-        election_max: Duration::from_millis(600),
-    },
-    damping: DEFAULT_DAMPING,
+/// The profile that applies without a `[lease]` section. It outlasts a virtual machine's pause of
+/// 2 s. With a longer lease, a pair would fail over later than keepalived with its default timers.
+const DEFAULT: LeaseProfile = LeaseProfile {
+    ttl: Duration::from_millis(2400),
+    ..DEDICATED
 };
 
 /// Timers for links with a long round-trip time.
 const WAN: LeaseProfile = LeaseProfile {
     ttl: Duration::from_millis(3000),
-    renew: Duration::from_millis(600),
     raft: RaftTiming {
         heartbeat: Duration::from_millis(250),
         election_min: Duration::from_millis(600),
@@ -81,9 +68,6 @@ pub const MAX_LEASE_TTL: Duration = Duration::from_secs(60);
 
 /// The longest lease that follows from VRRP timers.
 const MAX_DERIVED_TTL: Duration = Duration::from_secs(8);
-/// The ratio of keepalived's default master down interval to the default lease. It keeps the
-/// slowest failover, of two leases and 1 s, within that interval.
-const LEASES_PER_MASTER_DOWN: u32 = 3;
 
 const DEFAULT_DAMPING: Duration = Duration::from_secs(30);
 
@@ -94,18 +78,24 @@ impl Default for LeaseProfile {
 }
 
 impl LeaseProfile {
-    /// Returns the lease of a cluster that is founded from a `keepalived.conf` with this master down
-    /// interval: a third of the interval, in whole milliseconds, from the default lease up to 8 s.
-    pub fn for_master_down(interval: Duration) -> Self {
-        let ttl = (interval / LEASES_PER_MASTER_DOWN).clamp(DEFAULT.ttl, MAX_DERIVED_TTL);
+    /// Returns the lease of a cluster that is founded from a `keepalived.conf` with this
+    /// [`crate::longest_vrrp_gap`]: 1.2 times the gap, in whole milliseconds, from 1 s to 8 s.
+    ///
+    /// keepalived's default timers give the default lease, and so does a file without VRRP.
+    pub fn for_vrrp_gap(gap: Option<Duration>) -> Self {
+        let Some(gap) = gap else {
+            return DEFAULT;
+        };
+
+        let ttl = (gap * 6 / 5).clamp(DEDICATED.ttl, MAX_DERIVED_TTL);
         let ttl = Duration::new(ttl.as_secs(), ttl.subsec_millis() * 1_000_000);
         Self::with_ttl(ttl).unwrap_or(DEFAULT)
     }
 
     /// Builds a profile for a custom lease duration.
     ///
-    /// Uses the slowest named Raft timing that fits two elections and a renewal into one lease. If
-    /// none fits, the fastest is used, which works because renewals need no leader.
+    /// Uses the slowest named Raft timing that fits two elections into four fifths of the lease.
+    /// If none fits, the fastest is used, which works because renewals need no leader.
     ///
     /// # Errors
     /// Returns the minimum duration if `ttl` is below it.
@@ -114,8 +104,7 @@ impl LeaseProfile {
             return Err(FAST.ttl);
         }
 
-        let renew = ttl / RENEWALS_PER_LEASE;
-        let fits = |raft: &RaftTiming| 2 * raft.election_max + renew <= ttl;
+        let fits = |raft: &RaftTiming| 2 * raft.election_max <= ttl * 4 / 5;
         let raft = LEASE_PROFILES
             .iter()
             .rev()
@@ -125,7 +114,6 @@ impl LeaseProfile {
 
         Ok(Self {
             ttl,
-            renew,
             raft,
             damping: DEFAULT_DAMPING,
         })
@@ -147,8 +135,7 @@ mod tests {
             (749, 0),
             (750, 1),
             (1000, 1),
-            (1500, 2),
-            (2000, 2),
+            (2999, 2),
             (3000, 3),
             (9000, 3),
         ] {
@@ -157,18 +144,31 @@ mod tests {
                 profile.raft, LEASE_PROFILES[profile_index].1.raft,
                 "{ttl} ms"
             );
-            assert_eq!(profile.renew, ttl * MS / 5);
         }
     }
 
     #[test]
-    fn only_slow_timers_lengthen_the_lease_up_to_the_limit() {
-        for (master_down, ttl) in [(4000, 1333), (6000, 2000), (24_000, 8000), (765_000, 8000)] {
-            let lease = LeaseProfile::for_master_down(master_down * MS);
-            assert_eq!(lease.ttl, ttl * MS, "{master_down} ms");
+    fn derived_lease_follows_the_vrrp_gap_within_limits() {
+        for (gap, ttl) in [
+            (0, 1000),
+            (400, 1000),
+            (1000, 1200),
+            (4000, 4800),
+            (510_000, 8000),
+        ] {
+            let lease = LeaseProfile::for_vrrp_gap(Some(gap * MS));
+            assert_eq!(lease.ttl, ttl * MS, "{gap} ms");
         }
-        for master_down in [0, 300, 3000] {
-            assert_eq!(LeaseProfile::for_master_down(master_down * MS), DEFAULT);
+        for gap in [None, Some(2000 * MS)] {
+            assert_eq!(LeaseProfile::for_vrrp_gap(gap), DEFAULT);
+        }
+    }
+
+    /// A join token carries only the duration.
+    #[test]
+    fn duration_of_a_named_profile_selects_its_timers() {
+        for (name, profile) in LEASE_PROFILES {
+            assert_eq!(LeaseProfile::with_ttl(profile.ttl), Ok(profile), "{name}");
         }
     }
 
@@ -178,9 +178,8 @@ mod tests {
     }
 
     #[test]
-    fn named_profiles_tolerate_lost_renewals_and_heartbeats() {
+    fn named_profiles_tolerate_lost_heartbeats() {
         for (name, profile) in LEASE_PROFILES {
-            assert_eq!(profile.renew * 5, profile.ttl, "{name}");
             assert!(
                 profile.raft.heartbeat * 2 < profile.raft.election_min,
                 "{name}"

@@ -86,15 +86,18 @@ pub struct FileOrder {
     pub sync_groups: Vec<GroupName>,
 }
 
-/// Returns the longest time for which a BACKUP of one of `instances` waits for an advertisement,
-/// without the skew time. It is zero without a VRRP instance.
-pub fn longest_master_down(instances: &BTreeMap<InstanceName, InstanceConfig>) -> Duration {
+/// Returns the longest network gap that the VRRP timers of one of `instances` always tolerate,
+/// without the skew time. `None` without a VRRP instance.
+pub fn longest_vrrp_gap(instances: &BTreeMap<InstanceName, InstanceConfig>) -> Option<Duration> {
     instances
         .values()
         .filter(|instance| instance.uses_vrrp())
-        .map(|instance| instance.interval * u32::from(instance.timing.down_timer_adverts))
+        .map(|instance| {
+            // A gap can begin just before an advertisement.
+            let intervals = instance.timing.down_timer_adverts.saturating_sub(1);
+            instance.interval * u32::from(intervals)
+        })
         .max()
-        .unwrap_or_default()
 }
 
 impl Config {

@@ -34,7 +34,7 @@ fn invalid_lease_is_rejected() {
         "cluster.toml:2:7: a lease of 61s is too long / VIPs are unreachable for this long after a crash; the maximum is 60s\n"
     );
     assert_eq!(
-        lease("profile = \"vm\"\nttl = \"2s\""),
+        lease("profile = \"wan\"\nttl = \"2s\""),
         "cluster.toml:3:7: `lease.profile` and `lease.ttl` are mutually exclusive\n"
     );
     assert_eq!(

@@ -2,7 +2,7 @@
 
 use super::*;
 
-const SLOW_CONF: &str = "vrrp_instance web {\ninterface eth0\nvirtual_router_id 1\nadvert_int 3\n\
+const SLOW_CONF: &str = "vrrp_instance web {\ninterface eth0\nvirtual_router_id 1\nadvert_int 2\n\
                          virtual_ipaddress {\n10.0.0.1\n}\n}\n";
 
 #[test]
@@ -14,7 +14,10 @@ fn lease_of_node_file_applies_unless_cluster_file_has_one() {
     };
 
     assert_eq!(ttl(WEB), Duration::from_secs(4));
-    assert_eq!(ttl("[lease]\nprofile = 'vm'"), Duration::from_secs(2));
+    assert_eq!(
+        ttl("[lease]\nprofile = 'dedicated'"),
+        Duration::from_secs(1)
+    );
 }
 
 #[test]
@@ -26,7 +29,7 @@ fn timers_of_keepalived_conf_do_not_change_the_loaded_lease() {
 fn conversion_has_the_lease_for_the_slowest_instance() {
     let text = format!(
         "{SLOW_CONF}vrrp_instance mail {{\ninterface eth0\nvirtual_router_id 2\n\
-         down_timer_adverts 12\nvirtual_ipaddress {{\n10.0.0.2\n}}\n}}\n"
+         down_timer_adverts 6\nvirtual_ipaddress {{\n10.0.0.2\n}}\n}}\n"
     );
     let options = ConvertOptions {
         node: Some("lb1"),
@@ -36,7 +39,7 @@ fn conversion_has_the_lease_for_the_slowest_instance() {
         convert(&dir.join("k.conf"), options).unwrap()
     });
 
-    assert_eq!(load_cluster(&converted).lease.ttl, Duration::from_secs(4));
+    assert_eq!(load_cluster(&converted).lease.ttl, Duration::from_secs(6));
 }
 
 #[test]

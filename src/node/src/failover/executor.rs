@@ -27,6 +27,7 @@ use hamesh_director::{
 use hamesh_fencing::clock::{LeaseInstant, MAX_CLOSE_DELAY, promise_duration};
 use hamesh_fencing::holder::{Identity, LeaseTiming};
 use hamesh_fencing::message::Message;
+use hamesh_fencing::pace::renew_interval;
 use hamesh_fencing::pair::EpochChange;
 use hamesh_fencing::tie_breaker::driver::Filter;
 use hamesh_fencing::{grantor, tie_breaker};
@@ -606,7 +607,7 @@ fn lease_timing(config: &Config) -> LeaseTiming {
     LeaseTiming {
         ttl,
         promise: promise_duration(ttl, MAX_CLOSE_DELAY),
-        renew_interval: config.lease.renew,
+        renew_interval: renew_interval(ttl),
     }
 }
 

@@ -8,7 +8,7 @@ use crate::node::Node;
 use crate::settings::INTERFACES;
 use crate::version::Version;
 use crate::world::World;
-use hamesh_config::LeaseProfile;
+use hamesh_fencing::pace::renew_interval;
 use hamesh_state::command::{Command, SessionId};
 use std::time::Duration;
 
@@ -54,7 +54,7 @@ pub fn wait_until_stable(world: &mut World, timeout: Duration) {
     let sessions = world.checks.committed.sessions.values();
     let long_lease = sessions
         .map(|session| session.ttl)
-        .filter(|ttl| *ttl > LeaseProfile::default().ttl)
+        .filter(|ttl| *ttl > Duration::from_secs(1))
         .max();
     let timeout = timeout + long_lease.unwrap_or_default();
 
@@ -190,11 +190,11 @@ fn is_renewed(world: &World, sid: SessionId) -> bool {
         .lease_status(world.env.now)
         .filter(|status| status.sid == Some(sid));
 
-    // A standby renews only when a fifth of its lease remains.
+    // A standby renews only when one renewal interval of its lease remains.
     let minimum = if world.checks.committed.grantees().contains(&sid) {
-        session.ttl * 3 / 4
+        session.ttl - renew_interval(session.ttl) * 5 / 4
     } else {
-        session.ttl * 3 / 20
+        renew_interval(session.ttl) * 3 / 4
     };
     !session.is_fenced() && status.and_then(|status| status.remaining) >= Some(minimum)
 }

@@ -4,7 +4,6 @@ use super::observe::{owner, owners, watch};
 use super::recovery::{RECOVERY_TIMEOUT, wait_until_stable};
 use crate::environment::{NO_NODE, links_between};
 use crate::world::World;
-use hamesh_config::LeaseProfile;
 use hamesh_state::command::Command;
 use std::time::Duration;
 
@@ -14,13 +13,13 @@ const SETTLE_TIME: Duration = Duration::from_secs(2);
 /// Lets the switch of a healthy pair forward nothing for about a lease or longer. No group may move.
 pub fn run(world: &mut World) {
     // A shorter lease ends before the voter's mandate, as if the holder had failed.
-    if world.has_failed() || world.env.longest_ttl() < LeaseProfile::default().ttl {
+    if world.has_failed() || world.env.longest_ttl() < Duration::from_secs(1) {
         return;
     }
     place_groups(world);
 
-    let longest = world.env.pick(&[1_300, 1_300, 4_000]);
-    let gap = world.env.millis(700..longest);
+    let longest = world.env.pick(&[130, 130, 400]);
+    let gap = world.env.lease_percent(70..longest);
     world.env.record(NO_NODE, "pair: gap of the switch");
     for node in world.ids() {
         let peers = world.peers_of(node);

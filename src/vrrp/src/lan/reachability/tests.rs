@@ -9,7 +9,7 @@ const STANDBY: u8 = 3;
 const CLIENT: u8 = 31;
 const GUEST: u8 = 41;
 const STEP_MS: u64 = 5;
-/// A failover may take two lease durations plus 1 s. By default, this leaves 1.4 s for gossip and
+/// A failover may take two lease durations plus 1 s. With 1 s, this leaves 1.4 s for gossip and
 /// the handover.
 const DETECTION_MS: u64 = 1600;
 const SECOND: Duration = Duration::from_secs(1);
