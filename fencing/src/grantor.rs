@@ -15,7 +15,7 @@ mod transfers;
 
 use crate::clock::{LeaseInstant, promise_duration};
 use crate::message::{GrantChange, RelayedProposal, SessionActivity, SessionQuery, SessionReport};
-use crate::pace::{Pace, head_start_time, silence_limit, stale_limit};
+use crate::pace::{Pace, head_start_time, silence_limit, stale_limit, tolerated_gap};
 use crate::placement::{LanFailover, LanReachability};
 use candidates::{Candidates, Challenger};
 use hamesh_state::batch::split_into_batches;
@@ -277,6 +277,8 @@ struct GroupTimers {
     is_blocked_by_heir: bool,
     /// The best candidate that outranks the holder.
     preemptor: Option<Seen<SessionId>>,
+    /// While LAN reports displace the holder: when they may move the group.
+    lan_fault_deadline: Option<LeaseInstant>,
     /// When LAN reports last caused a transfer.
     lan_transfer_at: Option<LeaseInstant>,
 }
@@ -286,11 +288,11 @@ impl GroupTimers {
         let timers = [
             (self.transfer_proposed_at, TRANSFER_RETRY_INTERVAL),
             (self.preemptor.map(|preemptor| preemptor.at), PREEMPT_DELAY),
-            (self.lan_transfer_at, LAN_TRANSFER_INTERVAL),
         ];
         timers
             .into_iter()
             .filter_map(|(start, duration)| Some(start? + duration))
+            .chain(self.lan_fault_deadline)
             .chain(self.retry.due_at())
             .chain(self.heir_retry.due_at())
     }
@@ -313,6 +315,7 @@ impl GroupTimers {
                 at: now,
             });
             self.grantee = None;
+            self.lan_fault_deadline = None;
             self.transfer_proposed_at = None;
             self.heir_retry = Retry::default();
         }
@@ -1265,8 +1268,15 @@ impl Grantor {
         handovers
     }
 
-    /// Updates the preemption timer of `group`, and returns the challenger to transfer it to now.
+    /// Updates the timers of `group`, and returns the challenger to transfer it to now.
     fn due_challenger(&mut self, now: LeaseInstant, group: &str) -> Option<Challenger> {
+        let lan_fault_deadline = self.lan_fault_deadline(now, group);
+        self.groups.get_mut(group)?.lan_fault_deadline = lan_fault_deadline;
+        let lan_failover = match lan_fault_deadline {
+            Some(deadline) if now.wait_time(deadline).is_zero() => LanFailover::Allowed,
+            Some(_) | None => LanFailover::Suspended,
+        };
+
         let holder = self.state.holder(group)?;
         if self.state.transfer(group).is_some() {
             return None;
@@ -1280,43 +1290,39 @@ impl Grantor {
         let held_addresses = OnceCell::new();
         let challengers = self
             .candidates(group, &self.state, &held_addresses)
-            .challengers(now, holder, self.lan_failover(now, group));
+            .challengers(now, holder, lan_failover);
         self.groups
             .get_mut(group)?
             .choose_challenger(now, &challengers)
     }
 
-    /// LAN reports do not move a group shortly after its grant, or after they last moved it.
-    fn lan_failover(&self, now: LeaseInstant, group: &str) -> LanFailover {
-        let last_transfer = self
-            .groups
-            .get(group)
-            .and_then(|timers| timers.lan_transfer_at);
-        let is_damped = last_transfer.is_some_and(|at| now.since(at) < LAN_TRANSFER_INTERVAL);
-        let is_new = self
-            .losses
-            .granted_at(group)
-            .is_none_or(|since| now.since(since) < LAN_GRACE_PERIOD);
-
-        if is_damped || is_new {
-            LanFailover::Suspended
-        } else {
-            LanFailover::Allowed
+    /// When LAN reports may move `group` (rule "tolerated gap"). `None` unless they displace a holder
+    /// that renews.
+    ///
+    /// The lease decides about a silent holder. After a gap, its renewals arrive before the reports
+    /// are corrected.
+    fn lan_fault_deadline(&self, now: LeaseInstant, group: &str) -> Option<LeaseInstant> {
+        let holder = self.state.holder(group)?;
+        let held_addresses = OnceCell::new();
+        let candidates = self.candidates(group, &self.state, &held_addresses);
+        if self.failing.contains(&holder.sid) || !candidates.can_replace_unreachable(now, holder) {
+            return None;
         }
+
+        let timers = self.groups.get(group)?;
+        let delay = lan_fault_delay(self.state.sessions.get(&holder.sid)?);
+        let waits = [
+            timers.lan_fault_deadline.or(Some(now + delay)),
+            Some(self.losses.granted_at(group)? + LAN_GRACE_PERIOD),
+            timers.lan_transfer_at.map(|at| at + LAN_TRANSFER_INTERVAL),
+        ];
+        waits.into_iter().flatten().reduce(LeaseInstant::later)
     }
 
     /// The earliest time at which the decision about a group may change without an event.
     fn next_group_timer(&self, now: LeaseInstant) -> Option<LeaseInstant> {
-        let grace_periods = self
-            .groups
-            .keys()
-            .filter_map(|name| Some(self.losses.granted_at(name)? + LAN_GRACE_PERIOD));
         let timers = self.groups.values().flat_map(GroupTimers::expiry_times);
-        now.next_expiry(
-            timers
-                .chain(grace_periods)
-                .chain(self.losses.hold_down_ends()),
-        )
+        now.next_expiry(timers.chain(self.losses.hold_down_ends()))
     }
 }
 
@@ -1592,6 +1598,16 @@ impl Grantor {
 /// catch up.
 fn stall_limit(session: &Session) -> Duration {
     session.ttl / 2
+}
+
+/// How long LAN reports must displace a holder before its group moves.
+///
+/// Probes take longer to report a fault than its end, so the reports of a gap do not outlast that
+/// gap's length. Late gossip can prolong them, so a short lease is awaited in full.
+fn lan_fault_delay(session: &Session) -> Duration {
+    tolerated_gap(session.ttl)
+        .max(PREEMPT_DELAY)
+        .min(session.ttl)
 }
 
 /// How long a voter's report counts towards a Fence.

@@ -98,7 +98,7 @@ impl Director<SessionId> {
 pub enum LanFailover {
     /// The reports describe the current holder.
     Allowed,
-    /// The group has just moved, so the reports may be out of date.
+    /// The reports may describe a previous holder, or a gap that the lease tolerates.
     Suspended,
 }
 
