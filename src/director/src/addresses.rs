@@ -16,8 +16,6 @@ use std::time::Duration;
 /// The shortest time between two refreshes of the addresses. This is safe with any lease duration,
 /// because the kernel layer adds one second to each lifetime.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(500);
-/// The number of refreshes per address lifetime, as far as [`MIN_REFRESH_INTERVAL`] allows.
-const REFRESHES_PER_LIFETIME: u32 = 2;
 /// The time that each installed address contributes to the lifetime, behind a persistent gate.
 ///
 /// Addresses normally live for one lease, because any process can flush the gate of a killed
@@ -227,12 +225,18 @@ impl Addresses {
         scaled.min(MAX_LIFETIME).max(self.lease_duration)
     }
 
+    /// The time after which addresses with this `lifetime` are refreshed. A whole lease must remain
+    /// until then, or they would expire in a gap that the lease tolerates.
+    fn refresh_interval(&self, lifetime: Duration) -> Duration {
+        MIN_REFRESH_INTERVAL + lifetime.saturating_sub(self.lease_duration) / 2
+    }
+
     /// Returns the lifetime for addresses that are set now, and schedules a refresh before it ends.
     fn assign_lifetime(&mut self, cx: &Context) -> Duration {
         let lifetime = self.lifetime();
         self.shortest_lifetime = self.shortest_lifetime.min(lifetime);
 
-        let due = cx.now() + refresh_interval(lifetime);
+        let due = cx.now() + self.refresh_interval(lifetime);
         self.refresh_after = self.refresh_after.earlier(due);
 
         lifetime
@@ -264,7 +268,7 @@ impl Addresses {
 
         // If this refresh fails, the addresses keep their earlier lifetimes, which may be shorter.
         let shortest = self.shortest_lifetime.min(lifetime);
-        self.refresh_after = cx.now() + refresh_interval(shortest);
+        self.refresh_after = cx.now() + self.refresh_interval(shortest);
         self.shortest_lifetime = lifetime;
     }
 
@@ -431,11 +435,6 @@ impl Addresses {
             .filter(|removal| removal.error.is_some() && removal.instance == name);
         failed.map(|removal| count_addresses(&removal.set)).sum()
     }
-}
-
-/// The time after which addresses with this `lifetime` are refreshed.
-fn refresh_interval(lifetime: Duration) -> Duration {
-    (lifetime / REFRESHES_PER_LIFETIME).max(MIN_REFRESH_INTERVAL)
 }
 
 /// Returns the part of `old` that must be removed before `new` can be added.
