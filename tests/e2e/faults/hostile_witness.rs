@@ -439,7 +439,8 @@ impl Attacker {
     /// The leader hands over to a witness as soon as its lease port is connected.
     fn become_leader(&self) -> Result<(LeaseEndpoint, mpsc::Receiver<Datagram>)> {
         let _context = self.runtime.enter();
-        let (address, timing) = (&self.config.node.address, ConnectionTiming::LEASE);
+        let address = &self.config.node.address;
+        let timing = ConnectionTiming::for_lease(self.config.lease.ttl);
         let (endpoint, datagrams) =
             LeaseEndpoint::bind(address, self.identity.clone(), self.incarnation, timing)?;
         endpoint.set_peers(peers(&self.state()));

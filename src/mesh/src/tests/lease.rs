@@ -6,16 +6,18 @@ use crate::transport::{DATAGRAM_LIMIT, Datagram, SendError};
 use bytes::Bytes;
 use tokio::sync::mpsc::Receiver;
 
-const TIMING: ConnectionTiming = ConnectionTiming {
-    idle_timeout: TEST_TIMING.idle_timeout,
-    connect_timeout: Duration::from_secs(1),
-    ..ConnectionTiming::LEASE
-};
+fn timing() -> ConnectionTiming {
+    ConnectionTiming {
+        idle_timeout: TEST_TIMING.idle_timeout,
+        connect_timeout: Duration::from_secs(1),
+        ..ConnectionTiming::for_lease(Duration::from_secs(1))
+    }
+}
 
 fn node(cluster: &TestCluster, id: u64) -> (LeaseEndpoint, Receiver<Datagram>) {
     let identity = cluster.identities[&NodeId(id)].clone();
     let (endpoint, datagrams) =
-        LeaseEndpoint::bind(&cluster.address(id).into(), identity, 1, TIMING).unwrap();
+        LeaseEndpoint::bind(&cluster.address(id).into(), identity, 1, timing()).unwrap();
     endpoint.set_peers(cluster.members.clone());
     (endpoint, datagrams)
 }
@@ -113,7 +115,7 @@ async fn loss_and_delay_do_not_shrink_the_congestion_window() {
     let lossy = EmulatedLink::new(Duration::from_millis(50), 30, u32::MAX);
     let identity = cluster.identities[&NodeId(1)].clone();
     let (one, mut responses) =
-        LeaseEndpoint::bind(&cluster.address(1).into(), identity, 1, TIMING).unwrap();
+        LeaseEndpoint::bind(&cluster.address(1).into(), identity, 1, timing()).unwrap();
     let mut members = cluster.members.clone();
     members.get_mut(&NodeId(2)).unwrap().address =
         start_proxy(cluster.address(2), &lossy, &lossy).await.into();
@@ -144,7 +146,7 @@ async fn clone_of_running_member_cannot_send() {
         &address().into(),
         cluster.identities[&NodeId(2)].clone(),
         2,
-        TIMING,
+        timing(),
     )
     .unwrap();
     clone.set_peers(cluster.members.clone());

@@ -34,9 +34,13 @@ async fn four_members_connect_over_slow_links() {
             Arc::new(Echo::default()),
         )
         .unwrap();
-        let (leases, datagrams) =
-            LeaseEndpoint::bind(&listen.into(), identity.clone(), 1, ConnectionTiming::LEASE)
-                .unwrap();
+        let (leases, datagrams) = LeaseEndpoint::bind(
+            &listen.into(),
+            identity.clone(),
+            1,
+            ConnectionTiming::for_lease(Duration::from_secs(1)),
+        )
+        .unwrap();
         mesh.set_members(members.clone());
         leases.set_peers(members);
         nodes.push((mesh, leases, datagrams));

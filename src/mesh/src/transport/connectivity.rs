@@ -38,13 +38,17 @@ impl ConnectionTiming {
     };
 
     /// The timeouts of the lease endpoint, which reconnects faster and tolerates more loss.
-    pub const LEASE: Self = Self {
-        connect_timeout: Duration::from_millis(300),
-        backoff_min: Duration::from_millis(10),
-        backoff_max: Duration::from_millis(50),
-        idle_timeout: Duration::from_millis(1750),
-        keepalive: Duration::from_millis(1000),
-    };
+    ///
+    /// Its connections outlast a lease of `ttl`. The attempts to reconnect back off during a gap, so
+    /// the next one could come too late for a renewal.
+    pub fn for_lease(ttl: Duration) -> Self {
+        Self {
+            backoff_min: Duration::from_millis(10),
+            backoff_max: Duration::from_millis(50),
+            idle_timeout: ttl.max(Self::MESH.keepalive) + Duration::from_millis(750),
+            ..Self::MESH
+        }
+    }
 }
 
 /// An established connection.

@@ -1358,7 +1358,7 @@ mod tests {
 
     #[test]
     fn only_refusals_slow_the_attempts_on_the_lease_port() {
-        let timing = ConnectionTiming::LEASE;
+        let timing = ConnectionTiming::for_lease(Duration::from_secs(1));
         let mut backoff = Backoff::new(timing);
         assert!(backoff.next_delay_after_refusal() <= timing.backoff_min);
 

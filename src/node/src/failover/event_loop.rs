@@ -117,12 +117,13 @@ impl EventLoop {
         lease_peers: watch::Sender<BTreeSet<NodeId>>,
     ) -> Result<Self, FailoverError> {
         let address = inputs.config.borrow().node.address.clone();
+        let timing = ConnectionTiming::for_lease(inputs.config.borrow().lease.ttl);
         let (endpoint, datagrams) = LeaseEndpoint::bind_with(
             bind_quic_port,
             &address,
             inputs.identity.clone(),
             inputs.cluster.incarnation,
-            ConnectionTiming::LEASE,
+            timing,
         )?;
         inputs.cluster.mesh.attach(&endpoint);
 
