@@ -658,6 +658,11 @@ impl TieBreaker {
         if is_on_mesh || self.serving_mandate().is_some() {
             self.on_peer_sign(now);
         }
+
+        // After a gap, the peer's lease may end before the next round confirms the mandate.
+        if self.promises_until().is_some_and(|end| now.reached(end)) {
+            self.next_round = now;
+        }
     }
 
     /// Records that the peer was running at `time`, which restarts the wait for a takeover.

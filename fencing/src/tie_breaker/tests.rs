@@ -120,6 +120,17 @@ fn dead_tie_breaker_changes_nothing_while_the_peer_answers() {
 }
 
 #[test]
+fn renewal_after_a_gap_makes_the_voter_ping_at_once() {
+    let mut voter = Director::connected(ready(first_log(SoleVoter)));
+    voter.run(3, |_, _| {});
+    assert!(!voter.may_promise());
+    assert!(!voter.machine.poll(voter.now).ping);
+
+    voter.machine.on_message(voter.now, true);
+    assert!(voter.machine.poll(voter.now).ping);
+}
+
+#[test]
 fn lapsed_voter_must_wait_and_begin_a_log() {
     let mut voter = Director::connected(ready(first_log(SoleVoter)));
     assert_eq!(voter.run(LONG, answer), Stage::Alone);
