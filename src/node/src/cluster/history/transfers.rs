@@ -21,6 +21,8 @@ use std::time::Duration;
 /// How long a release by a takeover waits for its grant. A director that has just booted first
 /// listens for a MASTER.
 const TAKEOVER_GRANT_TIMEOUT: SignedDuration = SignedDuration::from_secs(5);
+/// A lease that returns later than this was not lost to a mere gap.
+const REGAIN_TIMEOUT: SignedDuration = SignedDuration::from_secs(10);
 
 /// One change of the holder of a group.
 pub(super) struct HolderChange {
@@ -31,6 +33,8 @@ pub(super) struct HolderChange {
     previous: Option<EndedGrant>,
     /// Whether the grant has ended with its log, because this node has taken over from its peer.
     is_takeover: bool,
+    /// The node whose lease has just expired according to the history, without a successor.
+    lost_by: Option<String>,
     /// The last state with the previous holder.
     before: Arc<State>,
     /// The first state with the next holder. Until there is one, the first without the previous.
@@ -88,6 +92,7 @@ pub(super) fn find_changes(
             released_at: time,
             previous,
             is_takeover: is_takeover(before, after),
+            lost_by: None,
             before: before.clone(),
             after: after.clone(),
         });
@@ -142,9 +147,15 @@ impl HolderChange {
     ///
     /// A node that was frozen or cut off would otherwise blame the holder that it saw last.
     pub(super) fn continue_from(&mut self, known: &Event) {
-        let Some(Transfer { to, token, .. }) = known.transfer.clone() else {
+        let Some(transfer) = known.transfer.clone() else {
             return;
         };
+        let Transfer { to, token, .. } = transfer;
+        let is_recent_loss = known.code == LOST && self.time - known.time < REGAIN_TIMEOUT;
+        if is_recent_loss && transfer.cause == TransferCause::LeaseExpired {
+            self.lost_by = transfer.from;
+        }
+
         let Some(new) = self.after.holder(&self.group) else {
             return;
         };
@@ -194,7 +205,7 @@ impl HolderChange {
         let mode = lease_mode(&self.group, &latest.definition);
 
         let to = new.map(|grant| self.after.session_owner(grant.sid));
-        let (cause, reason) = match &self.previous {
+        let (cause, mut reason) = match &self.previous {
             Some(previous) => {
                 let release = Release {
                     holder: &previous.holder,
@@ -212,8 +223,14 @@ impl HolderChange {
             None => describe_first_grant(to.as_deref()?, mode),
         };
 
-        let (code, severity) = self.classify(cause, mode);
         let from = self.previous.as_ref().map(|it| it.holder.clone());
+        let has_expired = cause == TransferCause::LeaseExpired && !self.is_takeover;
+        let lost_by = if has_expired { &from } else { &self.lost_by };
+        if to.is_some() && to == *lost_by {
+            reason += " (if such gaps recur, use a longer lease)";
+        }
+
+        let (code, severity) = self.classify(cause, mode);
         let transfer = Transfer::new(from, to, latest.token.0, cause, reason);
         let mut event = NewEvent::transfer(code, severity, &self.group, mode, transfer);
 

@@ -678,6 +678,35 @@ fn new_session_of_the_same_process_names_the_blocked_lease_port() {
 }
 
 #[test]
+fn lost_and_regained_lease_advises_a_longer_one() {
+    let mut cluster = Cluster::new();
+    cluster.expire_silent(LB1);
+    cluster.start(LB1, 2);
+    cluster.elect_lb1();
+
+    let messages = cluster.messages();
+    assert!(
+        matches!(&messages[..], [only] if only.contains("use a longer lease")),
+        "{messages:?}"
+    );
+}
+
+#[test]
+fn return_in_a_later_event_has_the_advice_unless_the_outage_was_long() {
+    for (seconds, has_advice) in [(1, true), (60, false)] {
+        let mut cluster = Cluster::new();
+        cluster.expire_silent(LB1);
+        let loss = cluster.events().remove(0);
+
+        cluster.time += SignedDuration::from_secs(seconds);
+        cluster.start(LB1, 2);
+        cluster.elect_lb1();
+        cluster.pending[0].continue_from(&loss);
+        assert_eq!(cluster.messages()[0].contains("longer lease"), has_advice);
+    }
+}
+
+#[test]
 fn routed_vip_reports_its_route() {
     let mut cluster = Cluster::without_vips(0);
     cluster.elect_lb1();
