@@ -51,7 +51,7 @@ pub struct Cluster {
     pub relocations: Relocations,
     /// Passes the peers' requests to threads that start later.
     pub delegates: Arc<Delegates>,
-    /// Passes the state of the peer's resources from a takeover to the surveys.
+    /// The resources that the peer may still run after this node has taken over.
     pub deposed_peer: DeposedPeer,
     /// The last evidence that the previous process was running.
     pub previous_run: Option<Timestamp>,
