@@ -180,6 +180,7 @@ pub const REQUIRED_EVENTS: &[&str] = &[
     "trial: stalled claim cancelled",
     "trial: standby lost",
     "trial: sync group moved",
+    "trial: tolerated gap",
     "trial: wall clock stepped",
     "upgrade: build cannot read the disk",
     "upgrade: build switched",

@@ -112,6 +112,8 @@ pub struct Observations {
     /// The grants that the leader is moving to a candidate with a higher priority.
     pub preempted: Vec<(GroupName, FencingToken)>,
     pub changes: Changes,
+    /// The number of events so far that could have run a notify script.
+    pub notifications: u64,
     pub voters_changed_at: Time,
     pub lan: [LastPackets; INSTANCES.len()],
 }
@@ -202,14 +204,18 @@ impl Environment {
     /// Makes the cluster a pair with `mechanism`. Call this before the nodes are created.
     pub fn make_pair(&mut self, mechanism: Mechanism) {
         let ttl = self.pick(&[300, 1_000, 2_400]);
-        let profile = LeaseProfile::with_ttl(Duration::from_millis(ttl));
-        let profile = profile.expect("the duration is valid");
+        self.set_lease(Duration::from_millis(ttl));
 
         self.pair = Some(mechanism);
+        self.planner_selects_voters = true;
+    }
+
+    /// Puts all nodes on one site, with a lease of `ttl`. Call this before they are created.
+    pub fn set_lease(&mut self, ttl: Duration) {
+        let profile = LeaseProfile::with_ttl(ttl).expect("the duration is valid");
         self.profiles = [profile; 2];
         self.baseline.profile = profile;
         self.latency = Duration::ZERO;
-        self.planner_selects_voters = true;
     }
 
     /// The time on a correct clock.

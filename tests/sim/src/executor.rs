@@ -524,11 +524,11 @@ impl Executor {
                 }
                 cx.replica.stop(self.now);
             }
-            // Other hosts on the LAN and notifications are not simulated.
+            Action::ScanNeighbours => self.director.handle_event(Event::Scanned(lan::scan())),
+            Action::Notify(_) => cx.env.observed.notifications += 1,
+            // Conflicts and the supervisor are not simulated.
             Action::VerifyConflict(_)
-            | Action::ScanNeighbours
             | Action::AllowSearchProbe
-            | Action::Notify(_)
             | Action::LeaseChanged(_)
             | Action::AllowRefresh(_)
             | Action::SaveAddressLists(_)

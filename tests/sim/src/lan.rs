@@ -1,10 +1,11 @@
 //! Delivers VRRP packets and ARP probes between the directors.
 
-use crate::environment::{Environment, node_number};
+use crate::environment::{Environment, NO_NODE, node_number};
 use crate::event::{ExecutorEvent, Packet};
-use hamesh_director::NeighbourPacket;
+use crate::settings::INTERFACES;
+use hamesh_director::{LanId, LanScan, NeighbourPacket};
 use hamesh_model::address::Mac;
-use hamesh_state::command::NodeId;
+use hamesh_state::command::{Family, NodeId};
 use std::net::{IpAddr, Ipv4Addr};
 
 /// A node has the same address on every LAN.
@@ -29,7 +30,20 @@ pub fn multicast(env: &mut Environment, from: NodeId, packet: &Packet) {
     }
 }
 
-/// Returns the reply to an ARP request. A director always replies unless the LAN is cut.
+/// Finds one other host on each LAN, which has the address of [`NO_NODE`].
+pub fn scan() -> LanScan {
+    let mut scan = LanScan::default();
+    for interface in INTERFACES {
+        let lan = LanId {
+            interface: interface.into(),
+            family: Family::V4,
+        };
+        scan.targets.entry(lan).or_default().hosts = vec![address_of(NO_NODE).into()];
+    }
+    scan
+}
+
+/// Returns the reply to an ARP request. A host always replies unless the LAN is cut.
 pub fn probe(
     env: &Environment,
     from: NodeId,
@@ -39,6 +53,7 @@ pub fn probe(
     let to = *env
         .directors
         .iter()
+        .chain(&[NO_NODE])
         .find(|node| address_of(**node) == address)?;
     let reply = NeighbourPacket {
         interface,

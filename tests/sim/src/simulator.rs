@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Range;
 use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
 
 /// The combined result of many schedules.
 #[derive(Default)]
@@ -127,6 +128,7 @@ fn run(seed: u64, drift_ppm: u32, traced: bool) -> World {
     let mut world = match seed % 40 {
         0 => run_pair(env, Mechanism::PowerFencing),
         10 | 30 => run_pair(env, Mechanism::TieBreaker),
+        17 => run_gaps(env),
         _ => run_cluster(env, seed),
     };
 
@@ -146,6 +148,20 @@ fn run_pair(mut env: Environment, mechanism: Mechanism) -> World {
     if mechanism == Mechanism::TieBreaker {
         liveness::switch_gap::run(&mut world);
     }
+    world
+}
+
+fn run_gaps(mut env: Environment) -> World {
+    match env.rng.u8(0..5) {
+        0 => env.make_pair(Mechanism::PowerFencing),
+        1 | 2 => env.make_pair(Mechanism::TieBreaker),
+        _ => {}
+    }
+    let ttl = env.pick(&liveness::tolerated_gap::TTLS);
+    env.set_lease(Duration::from_millis(ttl));
+
+    let mut world = World::new(env);
+    liveness::tolerated_gap::run(&mut world);
     world
 }
 

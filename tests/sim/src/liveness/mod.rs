@@ -9,4 +9,5 @@ pub mod persistent;
 pub mod recovery;
 pub mod status;
 pub mod switch_gap;
+pub mod tolerated_gap;
 pub mod trials;

@@ -57,7 +57,7 @@ fn check_changes(world: &mut World) {
 }
 
 /// Reports a violation unless the pair reunites and serves without an operator.
-fn wait_until_ok(world: &mut World) {
+pub fn wait_until_ok(world: &mut World) {
     let deadline = world.env.now + RECOVERY_TIMEOUT * 2;
     loop {
         while !world.has_failed() && !is_united(world) {

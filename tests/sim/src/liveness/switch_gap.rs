@@ -38,9 +38,9 @@ pub fn run(world: &mut World) {
     }
 }
 
-/// Disables preemption, and moves one group to the other director, which need not get the vote.
-fn place_groups(world: &mut World) {
-    for node in world.ids() {
+/// Disables preemption, and moves one group to another director, which need not get the vote.
+pub fn place_groups(world: &mut World) {
+    for node in world.env.directors.clone() {
         world.reload(node, |settings| {
             for instance in &mut settings.instances {
                 instance.preempt = false;
@@ -50,7 +50,7 @@ fn place_groups(world: &mut World) {
 
     let group = world.random_group();
     if let Some(holder) = owner(world, &group) {
-        let node = Some(world.peers_of(holder)[0]);
+        let node = world.env.directors.iter().copied().find(|id| *id != holder);
         world.submit(Command::Pin { group, node });
     }
 
