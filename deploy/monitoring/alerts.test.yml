@@ -155,7 +155,7 @@ tests:
   - name: only a failover above the limit is slow
     interval: 1m
     input_series:
-      - series: 'hamesh_failover_duration_seconds_bucket{job="hamesh", instance="lb2", previous_holder="silent", le="5"}'
+      - series: 'hamesh_failover_duration_seconds_bucket{job="hamesh", instance="lb2", previous_holder="silent", le="10"}'
         values: 0 1 1 1
       - series: 'hamesh_failover_duration_seconds_bucket{job="hamesh", instance="lb2", previous_holder="silent", le="+Inf"}'
         values: 0 1 1 2
@@ -168,7 +168,7 @@ tests:
         exp_alerts:
           - exp_labels: { job: hamesh, severity: warning }
             exp_annotations:
-              summary: "A failover took more than 5 seconds."
+              summary: "A failover took more than 10 seconds."
               description: "Run `hamesh events`."
 
   - name: an isolated node is unreachable, and the others keep the quorum

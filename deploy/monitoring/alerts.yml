@@ -71,15 +71,15 @@ groups:
           summary: "{{ $labels.instance }} has announced the VIP {{ $labels.vip }} more than four times in 10 minutes."
           description: Run `hamesh events --vip {{ $labels.vip }}`.
 
-      # The limit suits the default lease and advertisement interval of 1 s. Prometheus 3 stores the bound as "5.0".
+      # The limit suits the default lease and advertisement interval. Prometheus 3 stores the bound as "10.0".
       - alert: HameshFailoverSlow
         expr: |
           sum by (job) (increase(hamesh_failover_duration_seconds_bucket{le="+Inf"}[15m]))
-            > sum by (job) (increase(hamesh_failover_duration_seconds_bucket{le=~"5|5.0"}[15m]))
+            > sum by (job) (increase(hamesh_failover_duration_seconds_bucket{le=~"10|10.0"}[15m]))
         labels:
           severity: warning
         annotations:
-          summary: A failover took more than 5 seconds.
+          summary: A failover took more than 10 seconds.
           description: Run `hamesh events`.
 
   - name: hamesh-cluster
