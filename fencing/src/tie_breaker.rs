@@ -761,12 +761,20 @@ impl TieBreaker {
 
     /// Drops the mandate if it has lapsed.
     fn expire(&mut self, now: LeaseInstant) {
-        if self
-            .mandate
-            .is_some_and(|mandate| self.has_lapsed(now, mandate))
-        {
-            self.drop_mandate();
+        let Some(mandate) = self.mandate else {
+            return;
+        };
+        if !self.has_lapsed(now, mandate) {
+            return;
         }
+
+        // The peer's wait is slightly longer than the mandate, and a beacon could restart it. It
+        // begins and ends up to one probe late.
+        if self.is_yielding && self.peer_fitness.is_some() {
+            let wait = wait_duration(self.conditions.promise) + PROBE_INTERVAL * 2;
+            self.postpone_probe(mandate.confirmed_at + wait);
+        }
+        self.drop_mandate();
     }
 
     fn drop_mandate(&mut self) {

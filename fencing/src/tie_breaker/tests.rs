@@ -131,6 +131,24 @@ fn renewal_after_a_gap_makes_the_voter_ping_at_once() {
 }
 
 #[test]
+fn voter_that_has_given_way_is_silent_until_the_wait_of_its_peer_ends() {
+    let log = first_log(SoleVoter);
+    let mut voter = Director::connected(with_fitness(log, Fitness::Faulty));
+    voter.run(LONG, answer);
+    voter.machine.on_beacon(voter.now, WAITING_PEER);
+    let end_of_wait = voter.now + wait_duration(TTL) + PROBE_INTERVAL;
+
+    voter.machine.set_conditions(ready(log));
+    while !voter.now.reached(end_of_wait) {
+        voter.run_beside(1, WAITING_PEER);
+        assert_eq!(voter.beacon, None);
+    }
+
+    // The peer has failed instead of taking over.
+    assert_eq!(voter.run(LONG, answer), Stage::TakingOver);
+}
+
+#[test]
 fn lapsed_voter_must_wait_and_begin_a_log() {
     let mut voter = Director::connected(ready(first_log(SoleVoter)));
     assert_eq!(voter.run(LONG, answer), Stage::Alone);
