@@ -33,3 +33,5 @@ mod rollout;
 mod settings;
 mod version;
 mod world;
+
+pub use liveness::pair_incident::Limit;

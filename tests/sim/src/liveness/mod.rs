@@ -4,7 +4,7 @@
 pub mod forced_recovery;
 pub mod observe;
 pub mod pair;
-mod pair_incident;
+pub mod pair_incident;
 pub mod persistent;
 pub mod recovery;
 pub mod status;

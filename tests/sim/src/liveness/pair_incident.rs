@@ -60,7 +60,8 @@ enum Obstacle {
 
 /// A case in which a VIP may be down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Limit {
+#[expect(missing_docs, reason = "`Self::case` describes them")]
+pub enum Limit {
     TieBreakerFails,
     MeshBlocked,
     BothHold,
@@ -72,7 +73,7 @@ enum Limit {
 
 impl Limit {
     /// The case, as the manual's table names it.
-    fn case(self) -> &'static str {
+    pub fn case(self) -> &'static str {
         match self {
             Self::TieBreakerFails => {
                 "The tie-breaker fails while one director is off or a disk stalls"
@@ -86,7 +87,9 @@ impl Limit {
             Self::PartialFault => {
                 "A disk stalls, and only some of the holder's VIP groups are in FAULT"
             }
-            Self::PlannedMove => "A disk stalls during a planned move or a failback",
+            Self::PlannedMove => {
+                "A disk stalls during a planned move, a failback, or a move for a tracker's `weight`"
+            }
             Self::Restart => "The holder fails while its peer starts, or restarts to rejoin",
             Self::PowerFencing => {
                 "With power fencing: a disk stalls, and the holder fails but has no vote, stops, pauses or is in FAULT"
@@ -421,32 +424,5 @@ fn has_standbys(world: &World) -> bool {
 fn set_all_faults(world: &mut World, victim: NodeId, is_faulty: bool) {
     for instance in 0..world.env.baseline.instances.len() {
         set_fault(world, victim, instance, is_faulty);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn manual_lists_exactly_the_exceptions() {
-        let page = include_str!("../../../../deploy/docs/how-to/pairs.md");
-        let (_, section) = page.split_once("# Limits\n").unwrap();
-        let lines = section.lines().skip_while(|line| !line.starts_with("|---"));
-        let cases: Vec<_> = lines
-            .skip(1)
-            .map_while(|row| Some(row.split('|').nth(1)?.trim()))
-            .collect();
-
-        let limits = [
-            Limit::TieBreakerFails,
-            Limit::MeshBlocked,
-            Limit::BothHold,
-            Limit::PartialFault,
-            Limit::PlannedMove,
-            Limit::Restart,
-            Limit::PowerFencing,
-        ];
-        assert_eq!(cases, limits.map(Limit::case));
     }
 }
