@@ -552,6 +552,7 @@ impl Director {
             peers,
             ..
         } = self;
+
         match event {
             Event::Tick => {}
             Event::Completed(id, result) => self.on_completed(id, &result),
@@ -747,6 +748,7 @@ impl Director {
             addresses,
             ..
         } = self;
+
         match action {
             holder::Action::SendRenew(voters, renew) => {
                 cx.emit(Action::Send(voters, Message::Renew(renew)));
