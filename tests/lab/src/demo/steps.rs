@@ -22,6 +22,11 @@ const KEEPALIVED_RECOVERY_TIMEOUT: Duration = Duration::from_secs(12);
 /// The next fault starts once the VIP has had one owner for this long.
 const STABLE_WINDOW: Duration = Duration::from_millis(700);
 
+/// A partition outlasts the slowest failover, of two leases and 1 s, by [`SERVICE_WINDOW`].
+const PARTITION_DURATION: Duration = Duration::from_secs(8);
+/// The VIP must be served during this last part of a partition.
+const SERVICE_WINDOW: Duration = Duration::from_secs(2);
+
 /// The index of the web server that fails.
 const FAILING_SERVER: usize = 1;
 
@@ -193,7 +198,8 @@ impl Demo<'_> {
             self.topology.clients[0].1,
         ];
         let line = format!(
-            "the LAN splits for 6 s: {} and client1 on one side",
+            "the LAN splits for {} s: {} and client1 on one side",
+            PARTITION_DURATION.as_secs(),
             self.name(holder)
         );
         self.step("LAN partition", &line, false, |demo| {
@@ -207,8 +213,9 @@ impl Demo<'_> {
     fn mesh_partition(&mut self) -> Result<()> {
         let holder = self.holder()?;
         let line = format!(
-            "{}, the holder, loses the mesh network for 6 s",
-            self.name(holder)
+            "{}, the holder, loses the mesh network for {} s",
+            self.name(holder),
+            PARTITION_DURATION.as_secs()
         );
         self.step("mesh partition", &line, false, |demo| {
             let others: Vec<Port> = demo.topology.mesh_ports_except(holder);
@@ -221,17 +228,16 @@ impl Demo<'_> {
         })
     }
 
-    /// Keeps a partition up for 6 s, in which the VIP must come back to the side of client2 and
-    /// stay there.
+    /// Keeps a partition up. The VIP must come back to the side of client2 and stay there.
     fn hold_partition(&mut self, cut: Fault, holder: usize) -> Result<String> {
         let at = Instant::now();
         let note = self
-            .successor(at, holder, Duration::from_secs(5))
+            .successor(at, holder, PARTITION_DURATION)
             .unwrap_or_else(|error| error.to_string());
-        sleep(Duration::from_secs(6).saturating_sub(at.elapsed()));
+        sleep(PARTITION_DURATION.saturating_sub(at.elapsed()));
         ensure!(cut.affected_frames() > 0, "the partition dropped no frame");
         let end = Instant::now();
-        let late = at + Duration::from_secs(4);
+        let late = at + PARTITION_DURATION - SERVICE_WINDOW;
         let unserved: Duration = self.topology.clients[1]
             .0
             .outages(late, end)
@@ -243,8 +249,9 @@ impl Demo<'_> {
         }
         self.unrecovered.insert(self.fault);
         Ok(format!(
-            "{note}; client2 had no service for {} of the last 2 s",
-            milliseconds(unserved)
+            "{note}; client2 had no service for {} of the last {} s",
+            milliseconds(unserved),
+            SERVICE_WINDOW.as_secs()
         ))
     }
 
