@@ -350,7 +350,7 @@ fn pair_with_nopreempt_is_migrated_master_first(lab: &Fixture) -> Result<()> {
 
 fn lease_for_slow_timers_is_adopted_and_kept(lab: &Fixture) -> Result<()> {
     const WAIT_OK: &str = "hamesh status --wait=50s --check";
-    const SLOW_LEASE: &str = "The lease is 2s";
+    const SLOW_LEASE: &str = "The lease is 3.6s";
 
     let [lb1, lb2] = lab.install(["lb1", "lb2"])?;
     let conf = |election: &str, timer: &str| keepalived_conf(&format!("{election}\n{timer}"));
@@ -358,11 +358,11 @@ fn lease_for_slow_timers_is_adopted_and_kept(lab: &Fixture) -> Result<()> {
     let backup = |timer| conf("state BACKUP\npriority 100", timer);
     let _client = start_pair(
         lab,
-        [(&lb1, &master), (&lb2, &backup("down_timer_adverts 6"))],
+        [(&lb1, &master), (&lb2, &backup("down_timer_adverts 4"))],
     )?;
     let ensure_slow_lease = |node: &Container| {
         let check = "hamesh config check /etc/hamesh/hamesh.toml";
-        ensure_exit(node, check, 0, &[SLOW_LEASE, "about 1.6s or more"])?;
+        ensure_exit(node, check, 0, &[SLOW_LEASE, "3.2s"])?;
         ensure_exit(node, WAIT_OK, 0, &[])
     };
 
@@ -383,7 +383,7 @@ fn lease_for_slow_timers_is_adopted_and_kept(lab: &Fixture) -> Result<()> {
     lb2.bash("systemctl restart hamesh")?;
     ensure_slow_lease(&lb2)?;
 
-    lb2.bash("sed -i '/^ttl/s/2s/3s/' /etc/hamesh/hamesh.toml; systemctl restart hamesh")?;
+    lb2.bash("sed -i '/^ttl/s/=.*/= \"3s\"/' /etc/hamesh/hamesh.toml; systemctl restart hamesh")?;
     for node in [&lb1, &lb2] {
         node.bash("until grep 'lease.ttl is' <(hamesh status --json); do sleep 0.2; done")?;
         node.bash("if hamesh status --check; then exit 1; fi")?;
