@@ -8,6 +8,7 @@ mod disk;
 mod fixture;
 mod flood;
 mod flushes;
+mod gaps;
 mod hostile_witness;
 mod lan_port;
 mod links;
@@ -36,6 +37,7 @@ pub fn cases() -> Vec<TestCase> {
         disk::cases(),
         flood::cases(),
         flushes::cases(),
+        gaps::cases(),
         hostile_witness::cases(),
         lan_port::cases(),
         links::cases(),

@@ -54,7 +54,7 @@ impl Worker {
         let stopping = Arc::new(AtomicBool::new(false));
         let stop_requested = Arc::clone(&stopping);
         let thread = thread::Builder::new()
-            .name(format!("udp {}", host.name()))
+            .name(format!("traffic {}", host.name()))
             .spawn(move || {
                 // Keep this thread's scheduling delays out of the measurements.
                 drop(sys::set_realtime_priority(sys::LAB_THREAD_PRIORITY));
