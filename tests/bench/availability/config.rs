@@ -61,6 +61,9 @@ pub struct Config {
     /// Whether the mesh shares the LAN with the VIP, instead of having a network of its own.
     pub mesh_on_lan: bool,
     pub storage: Storage,
+    /// Whether to measure a [`super::rating::Disruption`]. A notify script must then append each
+    /// new state to `/run/transitions`.
+    pub measures_disruption: bool,
     /// The text of an executable file at [`SCRIPT`].
     pub script: Option<&'static str>,
     /// Appended to the group's section in `cluster.toml`. It can start further sections.
@@ -80,6 +83,7 @@ impl Config {
         addresses: &[ADDRESS],
         mesh_on_lan: false,
         storage: Storage::Shared,
+        measures_disruption: false,
         script: None,
         cluster_toml: "",
         keepalived_options: "",

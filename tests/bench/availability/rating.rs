@@ -11,8 +11,21 @@ const TOLERANCE: Duration = Duration::from_millis(500);
 const MAJORITY_RETURN_TIME: Duration = Duration::from_secs(2);
 /// The time for the flushes of a cold start, at a second each.
 const SLOW_COLD_START_TIME: Duration = Duration::from_secs(35);
-/// The longest outage of a pair whose holder stops or is in FAULT while a disk is bad.
-const BAD_DISK_OUTAGE: Duration = Duration::from_secs(4);
+/// The longest outage of a pair whose holder stops or is in FAULT while a disk is bad: the default
+/// lease plus 3 s.
+const BAD_DISK_OUTAGE: Duration = Duration::from_millis(5400);
+
+/// Replaces a time that only reflects the length of the fault.
+const UNTIL_FAULT_END: &str = "until the fault ends";
+
+/// The effects of a gap or a pause besides the outage.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct Disruption {
+    /// The runs of the notify script on both directors.
+    pub transitions: usize,
+    /// Whether a busy TCP connection to the holder was reset.
+    pub is_reset: bool,
+}
 
 /// The result of one program in one situation.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -22,8 +35,14 @@ pub struct Measurement {
     /// Whether the service had not returned when the measurement ended. `outage` is then a lower
     /// bound.
     pub still_down: bool,
+    /// The part of `outage` after the fault, if a client had no service when the fault ended.
+    pub outage_after_fault: Option<Duration>,
     /// The total time in which both directors answered ARP probes for the VIP.
     pub two_owners: Duration,
+    #[serde(default)]
+    pub two_owners_until_fault_end: bool,
+    /// Measured only for gaps and pauses.
+    pub disruption: Option<Disruption>,
     /// How often another director began to answer.
     pub takeovers: usize,
     /// Failed commands and unrequested exits, each as a clause.
@@ -32,14 +51,27 @@ pub struct Measurement {
 
 impl Measurement {
     pub fn outage_text(&self) -> String {
-        let bound = if self.still_down { "over " } else { "" };
-        format!("{bound}{}", seconds(self.outage))
+        if self.still_down {
+            return format!("over {}", seconds(self.outage));
+        }
+        match self.outage_after_fault {
+            None => seconds(self.outage),
+            Some(Duration::ZERO) => UNTIL_FAULT_END.to_owned(),
+            Some(time) => format!("{UNTIL_FAULT_END}, plus {}", seconds(time)),
+        }
+    }
+
+    pub fn two_owners_text(&self) -> String {
+        if self.two_owners_until_fault_end {
+            return UNTIL_FAULT_END.to_owned();
+        }
+        seconds(self.two_owners)
     }
 }
 
 impl fmt::Display for Measurement {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let two_owners = seconds(self.two_owners);
+        let two_owners = self.two_owners_text();
         write!(
             formatter,
             "outage {}, two owners {two_owners}, takeovers {}",
@@ -50,7 +82,7 @@ impl fmt::Display for Measurement {
 }
 
 /// Only an exact zero is printed as `0`.
-pub fn seconds(time: Duration) -> String {
+fn seconds(time: Duration) -> String {
     if time.is_zero() {
         return "0".to_owned();
     }
@@ -93,7 +125,10 @@ pub struct Comparison {
 impl Comparison {
     /// An exception excuses an outage only for as long as its cause lasted.
     pub fn rating(&self, exception: Option<Exception>) -> Rating {
-        if !self.hamesh.two_owners.is_zero() || self.hamesh.still_down {
+        if !self.hamesh.two_owners.is_zero()
+            || self.hamesh.still_down
+            || self.excess_disruption().is_some()
+        {
             return Rating::Missed;
         }
 
@@ -123,8 +158,23 @@ impl Comparison {
             )
         } else if self.hamesh.still_down {
             "hamesh did not return to service".to_owned()
+        } else if let Some(clause) = self.excess_disruption() {
+            clause.to_owned()
         } else {
             format!("hamesh was down {} longer", seconds(self.excess()))
+        }
+    }
+
+    /// The kind of disruption that only hamesh had, as a clause.
+    fn excess_disruption(&self) -> Option<&'static str> {
+        let hamesh = self.hamesh.disruption?;
+        let keepalived = self.keepalived.disruption?;
+        if hamesh.is_reset && !keepalived.is_reset {
+            Some("only hamesh reset the connection")
+        } else if hamesh.transitions > 0 && keepalived.transitions == 0 {
+            Some("only hamesh had a transition")
+        } else {
+            None
         }
     }
 

@@ -5,15 +5,17 @@
 
 use super::config::{Config, SCRIPT, TIE_BREAKER};
 use super::daemons::{Daemons, power_file, reload_keepalived};
-use super::rating::Measurement;
+use super::rating::{Disruption, Measurement};
 use super::situations::Play;
 use crate::program::Program;
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
+use hamesh_lab::busy_connection::BusyConnection;
 use hamesh_lab::cluster::{self, Cluster};
 use hamesh_lab::disk::{LoopDisk, SmallDisk};
 use hamesh_lab::host::Host;
 use hamesh_lab::switch::Port;
 use hamesh_lab::topology::Topology;
+use hamesh_lab::wait::wait_for;
 use hamesh_lab::{ADVERT_SECONDS, LAN_NIC, PREFIX, VIP};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -38,11 +40,12 @@ pub const LAN_ADDRESSES: [Ipv4Addr; 3] = [
 const WITNESS_MAC: [u8; 6] = [2, 0, 10, 77, 0, 14];
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(5);
-/// The time from an advertisement until a fault.
-const FAULT_PHASE: Duration = Duration::from_millis(900 * ADVERT_SECONDS as u64);
+const ADVERT_INTERVAL: Duration = Duration::from_secs(ADVERT_SECONDS as u64);
+/// An outage or a second owner within this time before the end of a fault has lasted until that end.
+const FAULT_END_WINDOW: Duration = Duration::from_millis(120);
 /// The measurement continues at least this long after the last step. Both programs have detected
 /// any fault by then.
-const AFTERMATH: Duration = Duration::from_secs(4);
+const AFTERMATH: Duration = Duration::from_secs(6);
 /// It then continues until one director has served the VIP for this long.
 const STABLE_TIME: Duration = Duration::from_secs(1);
 /// If lb1 is running, the measurement waits this long after the last step for the VIP to return
@@ -67,6 +70,10 @@ pub struct Site {
     /// For each node, whether its daemon is restarted when it exits.
     supervised: [bool; 3],
     incidents: Vec<String>,
+    /// The end of the latest fault.
+    fault_end: Option<Instant>,
+    /// Open with [`Config::measures_disruption`].
+    connection: Option<BusyConnection>,
 }
 
 impl Site {
@@ -92,19 +99,66 @@ impl Site {
         let daemons = Daemons::launch(program, &hosts, config, dir)?;
 
         topology.wait_owner(hosts[LB1].0.name())?;
-        Ok(Self {
+        let mut site = Self {
             daemons,
             topology,
             program,
             witness_lan,
             supervised: [true; 3],
             incidents: Vec::new(),
-        })
+            fault_end: None,
+            connection: None,
+        };
+        if config.measures_disruption {
+            site.prepare_disruption()?;
+        }
+        Ok(site)
+    }
+
+    /// Discards the transitions of the start, and opens the connection.
+    fn prepare_disruption(&mut self) -> Result<()> {
+        for (node, state) in [(LB1, "MASTER"), (LB2, "BACKUP")] {
+            let file = self.run_file(node, "transitions");
+            wait_for(&format!("the notify script for {state}"), || {
+                let states = fs::read_to_string(&file)?;
+                ensure!(
+                    states.lines().any(|line| line == state),
+                    "it ran for {states:?}"
+                );
+                Ok(())
+            })?;
+        }
+
+        // keepalived starts its scripts concurrently, so an earlier one may finish last.
+        self.wait(STABLE_TIME)?;
+        for node in [LB1, LB2] {
+            fs::write(self.run_file(node, "transitions"), "")?;
+        }
+
+        let client = self.topology.clients[0].0.host();
+        self.connection = Some(BusyConnection::open(client, self.host(LB1), VIP.into())?);
+        Ok(())
+    }
+
+    fn disruption(&self) -> Result<Option<Disruption>> {
+        let Some(connection) = &self.connection else {
+            return Ok(None);
+        };
+
+        let mut transitions = 0;
+        for node in [LB1, LB2] {
+            let states = fs::read_to_string(self.run_file(node, "transitions"))?;
+            transitions += states.lines().count();
+        }
+        Ok(Some(Disruption {
+            transitions,
+            is_reset: connection.was_reset()?,
+        }))
     }
 
     /// Plays a situation, and waits for the service to return.
     pub fn measure(&mut self, play: Play) -> Result<Measurement> {
-        self.wait_until_advert_is_due()?;
+        self.wait_until_between_adverts()?;
         let from = Instant::now();
         play(self).with_context(|| format!("playing the situation on {}", self.program))?;
         let is_served = self.wait_for_recovery()?;
@@ -113,7 +167,10 @@ impl Site {
         Ok(Measurement {
             outage: self.outage(from, to),
             still_down: !is_served,
+            outage_after_fault: self.outage_after_fault(to),
             two_owners: self.topology.observer.overlap(from, to, |_| true),
+            two_owners_until_fault_end: self.had_two_owners_at_fault_end(),
+            disruption: self.disruption()?,
             takeovers: self.count_takeovers(from, to),
             incidents: self.incidents.clone(),
         })
@@ -155,6 +212,25 @@ impl Site {
                 .sum()
         });
         totals.max().unwrap_or_default()
+    }
+
+    fn outage_after_fault(&self, to: Instant) -> Option<Duration> {
+        let end = self.fault_end?;
+        if self.outage(end - FAULT_END_WINDOW, end).is_zero() {
+            return None;
+        }
+        Some(self.outage(end, to))
+    }
+
+    fn had_two_owners_at_fault_end(&self) -> bool {
+        let Some(end) = self.fault_end else {
+            return false;
+        };
+        let overlap = self
+            .topology
+            .observer
+            .overlap(end - FAULT_END_WINDOW, end, |_| true);
+        !overlap.is_zero()
     }
 
     pub fn host(&self, node: usize) -> &Host {
@@ -223,6 +299,17 @@ impl Site {
         Ok(())
     }
 
+    /// Like [`Site::wait`], for a fault that the caller ends next.
+    pub fn keep_fault(&mut self, time: Duration) -> Result<()> {
+        self.wait(time)?;
+        self.record_fault_end();
+        Ok(())
+    }
+
+    pub fn record_fault_end(&mut self) {
+        self.fault_end = Some(Instant::now());
+    }
+
     fn supervise(&mut self, node: usize) -> Result<()> {
         if !self.supervised[node] {
             return Ok(());
@@ -252,15 +339,23 @@ impl Site {
         self.daemons.start(node)
     }
 
-    /// VRRP's timeout runs from the last advertisement, so a fault just before the next one is
-    /// keepalived's best case.
-    fn wait_until_advert_is_due(&mut self) -> Result<()> {
+    /// VRRP's timeout runs from the last advertisement, so a fault midway between two gives
+    /// keepalived's mean failover time.
+    fn wait_until_between_adverts(&mut self) -> Result<()> {
         let now = Instant::now();
-        let adverts = self.topology.observer.adverts(now - FAULT_PHASE, now);
-        let remaining = adverts
-            .last()
-            .map_or(Duration::ZERO, |advert| advert.at + FAULT_PHASE - now);
-        self.wait(remaining)
+        let adverts = self
+            .topology
+            .observer
+            .adverts(now - ADVERT_INTERVAL * 3 / 2, now);
+        let Some(last) = adverts.last() else {
+            return Ok(());
+        };
+
+        let mut midpoint = last.at + ADVERT_INTERVAL / 2;
+        if midpoint < now {
+            midpoint += ADVERT_INTERVAL;
+        }
+        self.wait(midpoint - now)
     }
 
     /// Does nothing if the daemon is running.
@@ -336,7 +431,8 @@ impl Site {
             .set_carrier(self.mesh_port(node), carrier)
     }
 
-    fn set_plugged(&self, node: usize, plugged: bool) {
+    /// Affects the LAN and the mesh.
+    pub fn set_plugged(&self, node: usize, plugged: bool) {
         self.topology.lan.set_plugged(self.lan_port(node), plugged);
         self.topology
             .mesh
@@ -369,7 +465,7 @@ impl Site {
     /// Powers off the director that serves the VIP, if any, to show whether an earlier fault has
     /// cost the redundancy.
     pub fn crash_holder(&mut self) -> Result<()> {
-        self.wait_until_advert_is_due()?;
+        self.wait_until_between_adverts()?;
         let holder = self
             .topology
             .observer

@@ -3,6 +3,7 @@
 
 mod changes;
 mod disks;
+mod gaps;
 mod load;
 mod network;
 mod pairs;
@@ -15,8 +16,13 @@ use anyhow::Result;
 use std::time::Duration;
 
 /// The length of a fault, unless the situation states another. It exceeds the failover time of both
-/// programs.
-const FAULT_DURATION: Duration = Duration::from_secs(4);
+/// programs, which for hamesh is at most two leases and 1 s.
+const FAULT_DURATION: Duration = Duration::from_secs(8);
+
+/// Causes of a miss that several rows share.
+const TIE_BREAKER_WAIT: &str = "A pair's standby waits for a lease plus about 1 s.";
+const SILENT_PORT_WAIT: &str =
+    "A silent port is tolerated for a lease, and the probes can take 1 s more.";
 
 /// The steps of a situation. They begin with lb1 as the stable holder.
 pub type Play = fn(&mut Site) -> Result<()>;
@@ -85,6 +91,7 @@ pub fn all() -> impl Iterator<Item = &'static Situation> {
         disks::SITUATIONS,
         changes::SITUATIONS,
         pairs::SITUATIONS,
+        gaps::SITUATIONS,
     ]
     .into_iter()
     .flatten()

@@ -1,6 +1,6 @@
 //! The table of results, for the terminal and for the manual.
 
-use super::rating::{Comparison, Rating, seconds};
+use super::rating::{Comparison, Rating};
 use super::situations::{self, Situation};
 use crate::report;
 use anyhow::Result;
@@ -31,11 +31,24 @@ impl Row {
             situation,
             hamesh.outage_text(),
             keepalived.outage_text(),
-            seconds(hamesh.two_owners),
-            seconds(keepalived.two_owners),
+            hamesh.two_owners_text(),
+            keepalived.two_owners_text(),
             format!("{} / {}", hamesh.takeovers, keepalived.takeovers),
             self.rating().to_string(),
         ]
+    }
+
+    fn disruption_cells(&self, situation: String) -> Option<[String; 5]> {
+        let hamesh = self.comparison.hamesh.disruption?;
+        let keepalived = self.comparison.keepalived.disruption?;
+        let connection = |is_reset| if is_reset { "reset" } else { "kept" };
+        Some([
+            situation,
+            hamesh.transitions.to_string(),
+            keepalived.transitions.to_string(),
+            connection(hamesh.is_reset).to_owned(),
+            connection(keepalived.is_reset).to_owned(),
+        ])
     }
 
     /// A list item with the measured facts and the known cause.
@@ -84,16 +97,29 @@ const HEADER: [&str; 7] = [
     "Result",
 ];
 
+const DISRUPTION_HEADER: [&str; 5] = [
+    "Gap or pause",
+    "Transitions: hamesh",
+    "keepalived",
+    "Busy TCP connection: hamesh",
+    "keepalived",
+];
+
 pub fn print(rows: &[Row]) {
     let cells = rows
         .iter()
         .map(|row| row.cells(row.situation.name.to_owned()));
-    println!(
-        "{}\n\n{}\n{}",
-        report::terminal_table(HEADER, cells),
-        summarise(rows),
-        list_remarks(rows)
-    );
+    println!("{}\n", report::terminal_table(HEADER, cells));
+
+    let disruptions = rows
+        .iter()
+        .filter_map(|row| row.disruption_cells(row.situation.name.to_owned()));
+    let table = report::terminal_table(DISRUPTION_HEADER, disruptions);
+    if !table.is_empty() {
+        println!("{table}\n");
+    }
+
+    println!("{}\n{}", summarise(rows), list_remarks(rows));
 }
 
 /// Replaces the stored results of these rows, and regenerates the table.
@@ -122,11 +148,15 @@ pub fn publish(measured: Vec<Row>) -> Result<()> {
             row.situation.name, row.situation.description
         ))
     });
+    let disruptions = rows
+        .iter()
+        .filter_map(|row| row.disruption_cells(format!("`{}`", row.situation.name)));
     let section = format!(
-        "{}\n{}\n{}\n{}{}",
+        "{}\n{}\n{}\n{}\n{}{}",
         summarise(&rows),
         report::markdown_table(HEADER, cells),
         list_harmless(&harmless),
+        report::markdown_table(DISRUPTION_HEADER, disruptions),
         list_remarks(&rows),
         report::describe_runs(runs.into_iter()),
     );

@@ -114,7 +114,7 @@ virtual_ipaddress {
 fn apply_mistake(site: &mut Site, mistake: Config) -> Result<()> {
     let start = Instant::now();
     let is_in_effect = site.apply(mistake)?;
-    site.wait(REACTION_TIME.saturating_sub(start.elapsed()))?;
+    site.keep_fault(REACTION_TIME.saturating_sub(start.elapsed()))?;
 
     if is_in_effect {
         site.force_apply(Config::DEFAULT)?;

@@ -5,7 +5,7 @@ use super::super::config::{Arbiter, Config, Storage};
 use super::super::rating::Exception;
 use super::super::site::{LB1, LB2, NODES, Site, WITNESS};
 use super::processes::{power_cut, restart_in_turn};
-use super::{FAULT_DURATION, Play, Situation};
+use super::{FAULT_DURATION, Play, Situation, TIE_BREAKER_WAIT};
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::disk::{Flush, LoopDisk, Snapshot, affected_flushes, set_flush};
 use hamesh_lab::status::Status;
@@ -116,6 +116,7 @@ pub const SITUATIONS: &[Situation] = &[
         "tie-breaker; 1 s per flush; the holder loses power",
         |site| with_flushes(site, &[LB1, LB2], VERY_SLOW, Site::crash_holder),
     )
+    .cause_of_miss(TIE_BREAKER_WAIT)
     .config(PAIR_WITH_FAULTY_DISKS),
     Situation::new(
         "tie-hung-disks-crash",
@@ -125,6 +126,7 @@ pub const SITUATIONS: &[Situation] = &[
             repair_disks(site)
         },
     )
+    .cause_of_miss(TIE_BREAKER_WAIT)
     .config(PAIR_WITH_FAULTY_DISKS),
     Situation::new(
         "reverted-standby",
@@ -183,7 +185,8 @@ pub fn with_flushes(site: &mut Site, nodes: &[usize], flush: Flush, steps: Play)
     Ok(())
 }
 
-pub fn repair_disks(site: &Site) -> Result<()> {
+pub fn repair_disks(site: &mut Site) -> Result<()> {
+    site.record_fault_end();
     NODES
         .into_iter()
         .try_for_each(|node| set_flush(site.host(node), Flush::Normal))
@@ -220,7 +223,7 @@ fn crash_with_frozen_disks(site: &mut Site) -> Result<()> {
         .collect::<Result<Vec<_>>>()?;
 
     site.crash_holder()?;
-    site.wait(FAULT_DURATION)
+    site.keep_fault(FAULT_DURATION)
 }
 
 /// The holder leads while the other nodes are drained, and for a short time afterwards.
@@ -306,7 +309,7 @@ fn revert_together(site: &mut Site) -> Result<()> {
     for (node, snapshot) in snapshots {
         boot_from(site, node, snapshot)?;
     }
-    site.wait(FAULT_DURATION)?;
+    site.keep_fault(FAULT_DURATION)?;
 
     site.run_command(LB1, &["recover", "--yes"]);
     site.start(LB1)

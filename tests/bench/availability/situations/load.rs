@@ -30,21 +30,41 @@ const SERVER_PORT: u16 = 8080;
 const SERVER_PHASE: Duration = Duration::from_secs(3);
 
 pub const SITUATIONS: &[Situation] = &[
-    Situation::new("flood", "a flood to the VIP saturates a port that also carries the mesh", flood)
-        .config(Config { mesh_on_lan: true, ..Config::DEFAULT })
-        .cpu_bound(),
-    Situation::new("firewall-reload", "each new holder's notify script blocks all traffic for 1.5 s", reload_firewall)
-        .config(WITH_FIREWALL_SCRIPT)
-        .cause_of_miss(
-            "Each director must lose its lease twice before it has a longer one, and each loss runs the script again.",
-        ),
-    Situation::new("route-updates", "another program adds up to 100,000 routes on the holder", add_routes)
-        .config(WITH_ROUTE)
-        .cpu_bound(),
-    Situation::new("server-restart", "the only real server is restarted twice", restart_server)
-        .config(WITH_REAL_SERVER),
-    Situation::new("tracker-failure", "a tracked file reports a failure on the holder", fail_tracker)
-        .config(WITH_TRACKED_FILE),
+    Situation::new(
+        "flood",
+        "a flood to the VIP saturates a port that also carries the mesh",
+        flood,
+    )
+    .config(Config {
+        mesh_on_lan: true,
+        ..Config::DEFAULT
+    })
+    .cpu_bound(),
+    Situation::new(
+        "firewall-reload",
+        "each new holder's notify script blocks all traffic for 1.5 s",
+        reload_firewall,
+    )
+    .config(WITH_FIREWALL_SCRIPT),
+    Situation::new(
+        "route-updates",
+        "another program adds up to 100,000 routes on the holder",
+        add_routes,
+    )
+    .config(WITH_ROUTE)
+    .cpu_bound(),
+    Situation::new(
+        "server-restart",
+        "the only real server is restarted twice",
+        restart_server,
+    )
+    .config(WITH_REAL_SERVER),
+    Situation::new(
+        "tracker-failure",
+        "a tracked file reports a failure on the holder",
+        fail_tracker,
+    )
+    .config(WITH_TRACKED_FILE),
 ];
 
 /// The switch serves CS6 first, as many switches do. The clients bypass the queue too: otherwise
@@ -187,8 +207,8 @@ pub const WITH_TRACKED_FILE: Config = Config {
     ..Config::DEFAULT
 };
 
-fn fail_tracker(site: &mut Site) -> Result<()> {
+pub fn fail_tracker(site: &mut Site) -> Result<()> {
     fs::write(site.run_file(LB1, "failed"), "1")?;
-    site.wait(FAULT_DURATION)?;
+    site.keep_fault(FAULT_DURATION)?;
     Ok(fs::write(site.run_file(LB1, "failed"), "0")?)
 }

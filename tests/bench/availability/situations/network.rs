@@ -3,16 +3,13 @@
 use super::super::config::Config;
 use super::super::site::{LAN_ADDRESSES, LB1, LB2, NODES, Site, WITNESS};
 use super::processes::crash;
-use super::{FAULT_DURATION, Situation};
+use super::{FAULT_DURATION, SILENT_PORT_WAIT, Situation};
 use anyhow::{Result, ensure};
 use hamesh_lab::frame::FrameFilter;
 use hamesh_lab::neighbours::NeighbourFeatures;
-use hamesh_lab::switch::Fault;
 use hamesh_lab::{LAN_NIC, PREFIX, VIP};
 use std::net::Ipv4Addr;
-use std::time::Duration;
 
-const MESH_OUTAGE: Duration = Duration::from_secs(2);
 const LOSS_PERMILLE: u16 = 100;
 /// The default of dynamic ARP inspection, in packets per second.
 const ARP_LIMIT: usize = 15;
@@ -29,7 +26,7 @@ pub const SITUATIONS: &[Situation] = &[
         "holder-lan-silent",
         "the holder's LAN port stops forwarding",
         block_lan_port,
-    ),
+    ).cause_of_miss(SILENT_PORT_WAIT),
     Situation::new(
         "holder-unplugged",
         "both links of the holder lose their carrier",
@@ -57,10 +54,10 @@ pub const SITUATIONS: &[Situation] = &[
     ),
     Situation::new(
         "mesh-outage",
-        "the whole mesh network fails for 2 s",
+        "the whole mesh network fails",
         fail_mesh,
     )
-    .majority_unreachable(MESH_OUTAGE),
+    .majority_unreachable(FAULT_DURATION),
     Situation::new(
         "lan-split",
         "the LAN splits, with a director and a client on each side",
@@ -92,7 +89,7 @@ pub const SITUATIONS: &[Situation] = &[
             answer_arp_from_table(site);
             block_lan_port(site)
         },
-    ),
+    ).cause_of_miss(SILENT_PORT_WAIT),
     Situation::new("vip-deleted", "another program deletes the VIP", delete_vip),
     Situation::new(
         "new-addresses",
@@ -107,10 +104,6 @@ pub const SITUATIONS: &[Situation] = &[
         "Each node first probes its previous address for 2 s, in case it is a clone of a running node.",
     ),
 ];
-
-fn keep_fault(site: &mut Site, _fault: Fault) -> Result<()> {
-    site.wait(FAULT_DURATION)
-}
 
 pub fn crash_behind_arp_limit(site: &mut Site) -> Result<()> {
     site.topology.lan.set_neighbour_features(NeighbourFeatures {
@@ -129,63 +122,63 @@ pub fn answer_arp_from_table(site: &Site) {
 
 pub fn lose_lan_carrier(site: &mut Site) -> Result<()> {
     site.topology.lan.set_carrier(site.lan_port(LB1), false)?;
-    site.wait(FAULT_DURATION)?;
+    site.keep_fault(FAULT_DURATION)?;
     site.topology.lan.set_carrier(site.lan_port(LB1), true)
 }
 
 pub fn block_lan_port(site: &mut Site) -> Result<()> {
     site.topology.lan.set_plugged(site.lan_port(LB1), false);
-    site.wait(FAULT_DURATION)?;
+    site.keep_fault(FAULT_DURATION)?;
     site.topology.lan.set_plugged(site.lan_port(LB1), true);
     Ok(())
 }
 
 pub fn unplug(site: &mut Site, node: usize) -> Result<()> {
     site.set_carrier(node, false)?;
-    site.wait(FAULT_DURATION)?;
+    site.keep_fault(FAULT_DURATION)?;
     site.set_carrier(node, true)
 }
 
 pub fn cut_mesh(site: &mut Site, node: usize) -> Result<()> {
-    let fault = site.topology.mesh.cut(
+    let _fault = site.topology.mesh.cut(
         &[site.mesh_port(node)],
         &site.topology.mesh_ports(),
         FrameFilter::Any,
     );
-    keep_fault(site, fault)
+    site.keep_fault(FAULT_DURATION)
 }
 
 fn fail_mesh(site: &mut Site) -> Result<()> {
     let ports = site.topology.mesh_ports();
     let _fault = site.topology.mesh.cut(&ports, &ports, FrameFilter::Any);
-    site.wait(MESH_OUTAGE)
+    site.keep_fault(FAULT_DURATION)
 }
 
 pub fn split_lan(site: &mut Site) -> Result<()> {
     let client = site.topology.clients[0].1;
     let mut far_side = site.topology.lan_ports_except(LB1, &[client]);
     far_side.push(site.lan_port(WITNESS));
-    let fault = site
+    let _fault = site
         .topology
         .lan
         .cut(&[site.lan_port(LB1), client], &far_side, FrameFilter::Any);
-    keep_fault(site, fault)
+    site.keep_fault(FAULT_DURATION)
 }
 
 pub fn block_vrrp(site: &mut Site) -> Result<()> {
-    let fault = site.topology.lan.cut(
+    let _fault = site.topology.lan.cut(
         &[site.lan_port(LB1)],
         &[site.lan_port(LB2)],
         FrameFilter::Vrrp,
     );
-    keep_fault(site, fault)
+    site.keep_fault(FAULT_DURATION)
 }
 
-fn lose_packets(site: &mut Site) -> Result<()> {
+pub fn lose_packets(site: &mut Site) -> Result<()> {
     let mut ports = Vec::from(NODES.map(|node| site.lan_port(node)));
     ports.extend(site.topology.clients.iter().map(|(_, port)| *port));
-    let fault = site.topology.lan.lossy(&ports, LOSS_PERMILLE);
-    keep_fault(site, fault)
+    let _fault = site.topology.lan.lossy(&ports, LOSS_PERMILLE);
+    site.keep_fault(FAULT_DURATION)
 }
 
 fn delete_vip(site: &mut Site) -> Result<()> {
@@ -206,7 +199,7 @@ fn restart_with_new_addresses(site: &mut Site) -> Result<()> {
         site.host(node).remove_address(LAN_NIC, old)?;
         site.host(node).add_address(LAN_NIC, new, PREFIX)?;
     }
-    site.wait(FAULT_DURATION)?;
+    site.keep_fault(FAULT_DURATION)?;
 
     for node in NODES {
         site.power_on(node)?;

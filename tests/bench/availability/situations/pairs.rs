@@ -4,25 +4,90 @@ use super::super::config::{Arbiter, Config, Storage};
 use super::super::rating::Exception;
 use super::super::site::{LB1, LB2, Site, WITNESS};
 use super::disks::{repair_disks, with_flushes};
-use super::load::WITH_TRACKED_FILE;
+use super::load::{self, WITH_TRACKED_FILE};
 use super::network::{
     answer_arp_from_table, block_lan_port, block_vrrp, crash_behind_arp_limit, cut_mesh,
-    lose_lan_carrier, split_lan, unplug,
+    lose_lan_carrier, lose_packets, split_lan, unplug,
 };
 use super::processes::{crash, freeze, kill_holder, power_cut, stop};
-use super::{FAULT_DURATION, Play, Situation};
+use super::{FAULT_DURATION, Play, SILENT_PORT_WAIT, Situation, TIE_BREAKER_WAIT};
 use anyhow::Result;
 use hamesh_lab::disk::Flush;
 use std::fs;
 use std::time::Duration;
 
-/// A bad disk lasts this much longer than other faults. An outage that only its repair ends then
-/// misses the target.
-const EXTRA_DISK_FAULT: Duration = Duration::from_secs(6);
 /// The length of a tracker's failure that ends while the disks still hang.
 const BRIEF_FAILURE: Duration = Duration::from_secs(2);
 
 pub const SITUATIONS: &[Situation] = &[
+    one_network(
+        "tie-one-net-stop",
+        "tie-breaker, one network; the holder is stopped",
+        |site| stop(site, LB1),
+    ),
+    one_network(
+        "tie-one-net-crash",
+        "tie-breaker, one network; the holder loses power",
+        |site| crash(site, &[LB1]),
+    )
+    .cause_of_miss(TIE_BREAKER_WAIT),
+    one_network(
+        "tie-one-net-kill",
+        "tie-breaker, one network; all processes of the holder are killed",
+        kill_holder,
+    ),
+    one_network(
+        "tie-one-net-freeze",
+        "tie-breaker, one network; the holder's processes freeze",
+        |site| freeze(site, LB1),
+    ),
+    one_network(
+        "tie-one-net-standby-crash",
+        "tie-breaker, one network; the standby loses power",
+        |site| crash(site, &[LB2]),
+    ),
+    one_network(
+        "tie-one-net-carrier",
+        "tie-breaker, one network; the holder's link loses its carrier",
+        lose_lan_carrier,
+    )
+    .cause_of_miss(TIE_BREAKER_WAIT),
+    one_network(
+        "tie-one-net-silent",
+        "tie-breaker, one network; the holder's port stops forwarding",
+        block_lan_port,
+    )
+    .cause_of_miss(TIE_BREAKER_WAIT),
+    one_network(
+        "tie-one-net-split",
+        "tie-breaker, one network; it splits, with the tie-breaker beside the standby",
+        split_lan,
+    ),
+    one_network(
+        "tie-one-net-loss",
+        "tie-breaker, one network; 10 % loss",
+        lose_packets,
+    ),
+    one_network(
+        "tie-one-net-power-cut",
+        "tie-breaker, one network; all hosts lose power",
+        power_cut,
+    ),
+    one_network(
+        "tie-one-net-breaker-crash",
+        "one network; the tie-breaker loses power",
+        |site| crash(site, &[WITNESS]),
+    ),
+    Situation::new(
+        "tie-one-net-tracker",
+        "tie-breaker, one network; the holder's tracker fails",
+        load::fail_tracker,
+    )
+    .config(Config {
+        arbiter: Arbiter::TieBreaker,
+        mesh_on_lan: true,
+        ..WITH_TRACKED_FILE
+    }),
     tie_breaker(
         "tie-holder-stop",
         "tie-breaker; the holder is stopped",
@@ -32,7 +97,8 @@ pub const SITUATIONS: &[Situation] = &[
         "tie-holder-crash",
         "tie-breaker; the holder loses power",
         |site| crash(site, &[LB1]),
-    ),
+    )
+    .cause_of_miss(TIE_BREAKER_WAIT),
     tie_breaker(
         "tie-holder-kill",
         "tie-breaker; all processes of the holder are killed",
@@ -60,12 +126,14 @@ pub const SITUATIONS: &[Situation] = &[
         "tie-lan-silent",
         "tie-breaker; the holder's LAN port stops forwarding",
         block_lan_port,
-    ),
+    )
+    .cause_of_miss(SILENT_PORT_WAIT),
     tie_breaker(
         "tie-unplugged",
         "tie-breaker; both links of the holder lose their carrier",
         |site| unplug(site, LB1),
-    ),
+    )
+    .cause_of_miss(TIE_BREAKER_WAIT),
     tie_breaker("tie-mesh-cut", "tie-breaker; the mesh is blocked", |site| {
         cut_mesh(site, LB1)
     }),
@@ -83,7 +151,8 @@ pub const SITUATIONS: &[Situation] = &[
         "tie-arp-limit",
         "tie-breaker; the holder loses power behind a switch that allows 15 ARP packets a second",
         crash_behind_arp_limit,
-    ),
+    )
+    .cause_of_miss(TIE_BREAKER_WAIT),
     tie_breaker(
         "tie-arp-answered",
         "tie-breaker; the holder loses power, and the switch answers ARP for it",
@@ -91,7 +160,8 @@ pub const SITUATIONS: &[Situation] = &[
             answer_arp_from_table(site);
             crash(site, &[LB1])
         },
-    ),
+    )
+    .cause_of_miss(TIE_BREAKER_WAIT),
     tie_breaker(
         "tie-power-cut",
         "tie-breaker; all hosts lose power",
@@ -170,6 +240,14 @@ const fn tie_breaker(name: &'static str, description: &'static str, play: Play) 
     })
 }
 
+const fn one_network(name: &'static str, description: &'static str, play: Play) -> Situation {
+    Situation::new(name, description, play).config(Config {
+        arbiter: Arbiter::TieBreaker,
+        mesh_on_lan: true,
+        ..Config::DEFAULT
+    })
+}
+
 const fn power_fencing(name: &'static str, description: &'static str, play: Play) -> Situation {
     Situation::new(name, description, play).config(Config {
         arbiter: Arbiter::PowerFencing,
@@ -194,8 +272,7 @@ fn set_tracker_failed(site: &Site, has_failed: bool) -> Result<()> {
 
 fn fail_tracker(site: &mut Site, bad_disks: &[usize], flush: Flush) -> Result<()> {
     with_flushes(site, bad_disks, flush, |site| {
-        set_tracker_failed(site, true)?;
-        site.wait(EXTRA_DISK_FAULT)
+        set_tracker_failed(site, true)
     })?;
 
     repair_disks(site)?;
@@ -206,18 +283,14 @@ fn fail_tracker_briefly(site: &mut Site) -> Result<()> {
     with_flushes(site, &[LB1, LB2], Flush::Hung, |site| {
         set_tracker_failed(site, true)?;
         site.wait(BRIEF_FAILURE)?;
-        set_tracker_failed(site, false)?;
-        site.wait(EXTRA_DISK_FAULT.saturating_sub(BRIEF_FAILURE))
+        set_tracker_failed(site, false)
     })?;
 
     repair_disks(site)
 }
 
 fn stop_holder(site: &mut Site, bad_disks: &[usize], flush: Flush) -> Result<()> {
-    with_flushes(site, bad_disks, flush, |site| {
-        site.stop(LB1)?;
-        site.wait(EXTRA_DISK_FAULT)
-    })?;
+    with_flushes(site, bad_disks, flush, |site| site.stop(LB1))?;
 
     repair_disks(site)?;
     site.start(LB1)

@@ -72,7 +72,7 @@ pub const SITUATIONS: &[Situation] = &[
 
 pub fn stop(site: &mut Site, node: usize) -> Result<()> {
     site.stop(node)?;
-    site.wait(FAULT_DURATION)?;
+    site.keep_fault(FAULT_DURATION)?;
     site.start(node)
 }
 
@@ -80,7 +80,7 @@ pub fn crash(site: &mut Site, nodes: &[usize]) -> Result<()> {
     for &node in nodes {
         site.power_off(node)?;
     }
-    site.wait(FAULT_DURATION)?;
+    site.keep_fault(FAULT_DURATION)?;
     for &node in nodes {
         site.power_on(node)?;
     }
@@ -93,13 +93,13 @@ pub fn power_cut(site: &mut Site) -> Result<()> {
 
 pub fn kill_holder(site: &mut Site) -> Result<()> {
     site.kill(LB1)?;
-    site.wait(FAULT_DURATION)?;
+    site.keep_fault(FAULT_DURATION)?;
     site.start(LB1)
 }
 
 pub fn freeze(site: &mut Site, node: usize) -> Result<()> {
     site.freeze(node)?;
-    site.wait(FAULT_DURATION)?;
+    site.keep_fault(FAULT_DURATION)?;
     site.thaw(node)
 }
 
