@@ -6,7 +6,7 @@ use crate::vrrp::{ensure_owned_since, run_on};
 use anyhow::{Context, Result, bail, ensure};
 use hamesh_balancer::health::ServiceStatus;
 use hamesh_lab::VIP;
-use hamesh_lab::cluster::{Cluster, cluster_toml};
+use hamesh_lab::cluster::{Cluster, cluster_toml, edit};
 use hamesh_lab::host::Host;
 use hamesh_lab::topology::{PRIORITIES, Topology};
 use hamesh_lab::variant::VrrpVariant;
@@ -182,6 +182,12 @@ pub fn network(dir: &Path) -> Result<Topology> {
 /// overloaded machine.
 pub fn base_config(variant: VrrpVariant) -> String {
     cluster_toml(variant, &PRIORITIES).replace(r#"profile = "default""#, r#"profile = "wan""#)
+}
+
+/// Like [`base_config`], with a 1 s lease for tests that wait for many leases to expire.
+pub fn short_lease_config(variant: VrrpVariant) -> String {
+    let config = cluster_toml(variant, &PRIORITIES);
+    edit(&config, r#"profile = "default""#, r#"ttl = "1s""#)
 }
 
 /// Runs `ip` with space-separated arguments and returns its output.

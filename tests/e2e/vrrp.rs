@@ -35,7 +35,7 @@ pub const V2_AH: VrrpVariant = VrrpVariant {
 
 /// The advertisement interval of `cluster_toml` and FRR, and the shortest that VRRPv2 allows.
 pub const DEFAULT_INTERVAL: Duration = Duration::from_secs(hamesh_lab::ADVERT_SECONDS as u64);
-/// With this interval VRRP tolerates about the same scheduling delay as the default lease does.
+/// With this interval VRRP tolerates a scheduling delay of 0.8 s.
 pub const SHORT_INTERVAL: Duration = Duration::from_millis(400);
 
 /// This many advertisements span more than Active_Down_Interval (RFC 9568 section 6.1). A BACKUP

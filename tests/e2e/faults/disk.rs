@@ -2,9 +2,7 @@
 //! on a loop device.
 
 use super::cgroup::{self, Cgroup};
-use super::fixture::{
-    DEFAULT_LEASE, Fixture, LB1, LB2, LB3, NODES, SOAK_DURATION, Scenario, scenario,
-};
+use super::fixture::{Fixture, LB1, LB2, LB3, LEASE, NODES, SOAK_DURATION, Scenario, scenario};
 use super::members::append_entries;
 use super::stalled::{Trigger, expect_handover, make_holder_lead};
 use crate::harness::{TestCase, seed};
@@ -314,7 +312,7 @@ fn power_loss(fixture: &mut Fixture) -> Result<()> {
     NODES
         .into_iter()
         .try_for_each(|node| fixture.cluster.kill(node))?;
-    fixture.expect_silence_after(DEFAULT_LEASE)?;
+    fixture.expect_silence_after(LEASE)?;
     disks.iter().try_for_each(|disk| disk.remount("rw"))?;
     NODES
         .into_iter()

@@ -2,11 +2,12 @@
 
 use super::tokens::{RaftLogs, TokenSampler};
 use crate::harness::{TestCase, hamesh, report_latency, seed};
+use crate::testbed::short_lease_config;
 pub use crate::testbed::{LB1, LB2, LB3};
 use crate::vrrp::{ensure_no_director_overlap, ensure_owned_since};
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::GROUP;
-use hamesh_lab::cluster::{Cluster, WITNESS, cluster_toml, edit};
+use hamesh_lab::cluster::{Cluster, WITNESS, edit};
 use hamesh_lab::frame::FrameFilter;
 use hamesh_lab::host::Host;
 use hamesh_lab::switch::Fault;
@@ -23,23 +24,22 @@ use std::time::{Duration, Instant};
 pub const NODES: [usize; 4] = [WITNESS, LB3, LB2, LB1];
 
 /// The lease duration of [`default_config`].
-pub const DEFAULT_LEASE: Duration = Duration::from_secs(1);
-/// How long a fault is kept in place to see that nothing more happens: several times
-/// [`DEFAULT_LEASE`].
+pub const LEASE: Duration = Duration::from_secs(1);
+/// How long a fault is kept in place to see that nothing more happens: several times [`LEASE`].
 pub const FAULT_DURATION: Duration = Duration::from_secs(6);
 /// The same for faults whose effect is random or builds up.
 pub const SOAK_DURATION: Duration = Duration::from_secs(15);
 /// The value for [`Fixture::set_tracker`] that causes FAULT.
 pub const TRACK_FAULT: i16 = -254;
 
-/// A `cluster.toml` with one VIP group and the default lease.
+/// A `cluster.toml` with one VIP group and a lease of [`LEASE`].
 pub fn default_config() -> String {
-    cluster_toml(VrrpVariant::V3, &PRIORITIES)
+    short_lease_config(VrrpVariant::V3)
 }
 
 /// A `cluster.toml` whose lease outlasts a restart of the daemon, even on an overloaded machine.
 pub fn long_lease_config() -> String {
-    edit(&default_config(), "profile = \"default\"", "ttl = \"10s\"")
+    edit(&default_config(), "ttl = \"1s\"", "ttl = \"10s\"")
 }
 
 /// The section of the additional VIP group `extraN`. `priorities` is the content of its priority
@@ -56,7 +56,7 @@ pub fn extra_group(number: u8, addresses: &[&str], priorities: &str) -> String {
 pub trait Scenario: FnOnce(&mut Fixture) -> Result<()> + 'static {}
 impl<F: FnOnce(&mut Fixture) -> Result<()> + 'static> Scenario for F {}
 
-/// A test that runs `body` on a cluster with the default configuration.
+/// A test that runs `body` on a cluster with [`default_config`].
 pub fn scenario(name: &str, body: impl Scenario) -> TestCase {
     scenario_with(name, default_config(), body)
 }

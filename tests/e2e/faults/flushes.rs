@@ -11,11 +11,7 @@ use std::time::Duration;
 
 pub fn cases() -> Vec<TestCase> {
     // The elections of this profile are the shortest, compared with a flush.
-    let fast = edit(
-        &default_config(),
-        "profile = \"default\"",
-        "profile = \"fast\"",
-    );
+    let fast = edit(&default_config(), "ttl = \"1s\"", "profile = \"fast\"");
     let cases = [
         scenario("upgrade_on_a_newly_slow_disk_is_refused", newly_slow_disk),
         scenario_with(

@@ -1,7 +1,7 @@
 //! Daemons that stop, restart, crash or freeze, and kernel state that another program removes.
 
 use super::fixture::{
-    DEFAULT_LEASE, Fixture, LB1, LB2, LB3, NODES, default_config, extra_group, handover_scenario,
+    Fixture, LB1, LB2, LB3, LEASE, NODES, default_config, extra_group, handover_scenario,
     harmless_scenario, long_lease_config, scenario, scenario_with,
 };
 use crate::harness::TestCase;
@@ -403,7 +403,7 @@ fn kill_all(fixture: &mut Fixture) -> Result<()> {
     NODES
         .into_iter()
         .try_for_each(|node| fixture.cluster.kill(node))?;
-    fixture.expect_silence_after(DEFAULT_LEASE)?;
+    fixture.expect_silence_after(LEASE)?;
     fixture.recover()
 }
 

@@ -206,7 +206,7 @@ fn typos(fixture: &mut Fixture) -> Result<()> {
             ),
             (edit(&valid, "vrid", "vird"), ["error: lb3: ", "vird"]),
             (
-                edit(&valid, "profile = \"default\"", "ttl = \"3s\""),
+                edit(&valid, "ttl = \"1s\"", "ttl = \"3s\""),
                 ["error: lb1: ", "[lease] cannot change in a revision"],
             ),
         ] {

@@ -1,7 +1,7 @@
 //! A holder that renews its lease but cannot follow the Raft log must still give up its VIP when a
 //! handover is due.
 
-use super::fixture::{DEFAULT_LEASE, Fixture, LB1, LB2, LB3, heal, scenario};
+use super::fixture::{Fixture, LB1, LB2, LB3, LEASE, heal, scenario};
 use crate::harness::{TestCase, report_latency};
 use anyhow::Result;
 use hamesh_lab::GROUP;
@@ -61,7 +61,7 @@ pub fn cases() -> Vec<TestCase> {
 /// trigger.
 pub fn expect_handover(fixture: &mut Fixture, trigger: Trigger) -> Result<()> {
     let start = Instant::now();
-    holds_for(DEFAULT_LEASE * 3, || fixture.check_owned_since(LB1, start))?;
+    holds_for(LEASE * 3, || fixture.check_owned_since(LB1, start))?;
     let start = Instant::now();
     let _lan_fault = apply(fixture, trigger)?;
     fixture.wait_owner(LB2)?;

@@ -4,14 +4,15 @@ use super::{TRACKED_FILE, doctor, voters, wait_candidates};
 use crate::harness::{TestCase, hamesh};
 use crate::testbed::{
     FAILOVER_WINDOW, LB1, LB2, Testbed, UPLINK, add_uplink, ensure_contains, ensure_fails, ip,
+    short_lease_config,
 };
 use anyhow::{Context, Result, ensure};
-use hamesh_lab::cluster::{Cluster, MESH_PORT, cluster_toml};
+use hamesh_lab::cluster::{Cluster, MESH_PORT};
 use hamesh_lab::disk::{Flush, Snapshot, build_flush_library, set_flush};
 use hamesh_lab::frame::FrameFilter;
 use hamesh_lab::keepalived;
 use hamesh_lab::switch::{Fault, Port};
-use hamesh_lab::topology::{PRIORITIES, Topology, router_addresses};
+use hamesh_lab::topology::{Topology, router_addresses};
 use hamesh_lab::variant::VrrpVariant;
 use hamesh_lab::wait::{TIMEOUT, wait_for, wait_until};
 use hamesh_lab::{LAN_NIC, PREFIX};
@@ -219,7 +220,7 @@ pub(super) fn cases() -> Vec<TestCase> {
     ]
 }
 
-/// lb1 and lb2 with the default lease. Initially lb1 has the vote and the VIP.
+/// lb1 and lb2 with a 1 s lease. Initially lb1 has the vote and the VIP.
 pub(super) struct Pair {
     pub(super) bed: Testbed,
     /// The highest token so far.
@@ -229,7 +230,7 @@ pub(super) struct Pair {
 impl Pair {
     pub(super) fn start(dir: &Path, variant: VrrpVariant, sections: &str) -> Result<Self> {
         let topology = Topology::with_vip(dir, 1, variant.vip(), PROBE_INTERVAL)?;
-        let config = cluster_toml(variant, &PRIORITIES) + sections;
+        let config = short_lease_config(variant) + sections;
         let mut bed = Testbed::new(topology, "lb1", |net| {
             let mut cluster = Cluster::configure(net, hamesh(), &config)?;
             if sections.contains("[service.") {
@@ -563,7 +564,7 @@ fn survivor_in_fault_is_repaired_by_a_rollback(pair: &mut Pair) -> Result<()> {
     }
     let tracker = format!("track = [{{ interface = \"{UPLINK}\" }}]\n");
     let file = pair.bed.host(LB1).dir().join("new.toml");
-    fs::write(&file, cluster_toml(VrrpVariant::V3, &PRIORITIES) + &tracker)?;
+    fs::write(&file, short_lease_config(VrrpVariant::V3) + &tracker)?;
     let apply = ["config", "apply", &file.display().to_string()];
     pair.bed.cluster.command(LB1, &apply)?;
 
