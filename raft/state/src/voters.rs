@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 pub const MAX_VOTERS: usize = 5;
 
 /// The smallest number of voters that keeps a quorum when one of them fails.
-const MIN_REDUNDANT_VOTERS: usize = 3;
+pub const MIN_REDUNDANT_VOTERS: usize = 3;
 
 /// The number of learners that are promoted together, which keeps the number of voters odd.
 const GROWTH_STEP: usize = 2;
@@ -83,6 +83,32 @@ pub fn without_stopping(
     } else {
         select_sole_voter(state, voters, nodes, leader)
     }
+}
+
+/// Returns all three members, if the only voter is one of two directors and their witness is
+/// `running`.
+///
+/// That voter restores these voters when it stops, so that any two members can start. The change
+/// commits without the other director, because the voter and the witness are a majority.
+pub fn restored_with_witness(
+    state: &State,
+    voters: &BTreeSet<NodeId>,
+    running: &BTreeSet<NodeId>,
+) -> Option<BTreeSet<NodeId>> {
+    let members: BTreeSet<NodeId> = state.members.keys().copied().collect();
+    let has_rejoining = state.members.values().any(|member| member.rejoining);
+    if members.len() != MIN_REDUNDANT_VOTERS || voters.len() != 1 || has_rejoining {
+        return None;
+    }
+
+    let learners = &members - voters;
+    let has_director = learners
+        .iter()
+        .any(|node| state.has_role(*node, Role::Director));
+    let has_witness = learners
+        .intersection(running)
+        .any(|node| state.has_role(*node, Role::Witness));
+    (has_director && has_witness).then_some(members)
 }
 
 /// Whether `node` may replace `previous` as the only voter.
@@ -692,6 +718,22 @@ mod tests {
             next(&running(&[Director; 5]), &[1, 2, 3, 4, 5], &nodes, 5),
             Some(set(&[2, 3, 5]))
         );
+    }
+
+    #[test]
+    fn three_voters_are_restored_only_for_two_directors_and_a_running_witness() {
+        let restored = |state: &State, ids| restored_with_witness(state, &set(&[1]), &set(ids));
+        let mut trio = running(&[Director, Director, Witness]);
+        assert_eq!(restored(&trio, &[3]), Some(set(&[1, 2, 3])));
+        assert_eq!(restored(&trio, &[2]), None);
+        assert_eq!(restored(&running(&[Director, Witness]), &[2]), None);
+        assert_eq!(
+            restored(&running(&[Director, Witness, Witness]), &[2]),
+            None
+        );
+
+        trio.members.get_mut(&NodeId(2)).unwrap().rejoining = true;
+        assert_eq!(restored(&trio, &[3]), None);
     }
 
     #[test]

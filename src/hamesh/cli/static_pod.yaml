@@ -10,6 +10,7 @@ spec:
   hostNetwork: true
   priority: 2000001000
   priorityClassName: system-node-critical
+  terminationGracePeriodSeconds: 30
   containers:
     - name: hamesh
       image: $IMAGE

@@ -7,10 +7,11 @@ use crate::harness::TestCase;
 use crate::testbed::{LB1, LB2, LB3, Testbed, ensure_fails};
 use anyhow::{Result, ensure};
 use hamesh_lab::cluster::{Cluster, MESH_PORT, WITNESS};
+use hamesh_lab::wait::holds_for;
 use nix::sys::signal::Signal;
 use std::fs;
 use std::path::Path;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 pub(super) fn cases() -> Vec<TestCase> {
     let mut cases = vec![
@@ -34,6 +35,11 @@ pub(super) fn cases() -> Vec<TestCase> {
         )
         .full(),
         TestCase::new(
+            "members::sole_voter_that_stops_beside_the_witness_restores_three_voters",
+            sole_voter_stops_beside_witness,
+        )
+        .full(),
+        TestCase::new(
             "members::reinstalled_machine_takes_its_old_name",
             reinstalled_machine_takes_old_name,
         )
@@ -54,6 +60,13 @@ pub(super) fn cases() -> Vec<TestCase> {
             TestCase::new(format!("members::{name}_stop_in_turn"), move |dir| {
                 stop_in_turn(dir, order)
             })
+            .full(),
+        );
+        cases.push(
+            TestCase::new(
+                format!("members::{name}_start_after_a_shutdown"),
+                move |dir| start_after_shutdown(dir, order),
+            )
             .full(),
         );
     }
@@ -113,6 +126,54 @@ fn stop_in_turn(dir: &Path, order: [usize; 2]) -> Result<()> {
     }
     bed.ensure_keeps_vip(&name, start)?;
     restore_trio(&mut bed, order)
+}
+
+/// The nodes in `order` stop first, and return without the director that stopped last.
+fn start_after_shutdown(dir: &Path, order: [usize; 2]) -> Result<()> {
+    let mut bed = start_trio(dir)?;
+    let [first, second] = order;
+    let (last, owner) = if order.contains(&LB1) {
+        (LB2, "lb1")
+    } else {
+        (LB1, "lb2")
+    };
+
+    bed.cluster.stop(first)?;
+    bed.cluster.process(second)?.signal(Signal::SIGTERM)?;
+    holds_for(Duration::from_millis(500), || {
+        let count = voters(&bed.cluster.status(last)?).len();
+        ensure!(count == 3, "there are {count} voters");
+        Ok(())
+    })?;
+    bed.cluster.stop(last)?;
+    bed.cluster.stop(second)?;
+
+    for node in order {
+        bed.cluster.start(node, &[])?;
+    }
+    bed.topology.wait_owner(owner)?;
+    bed.ensure_never_two_owners()
+}
+
+/// lb1 returns with a log in which lb2 has the only vote.
+fn sole_voter_stops_beside_witness(dir: &Path) -> Result<()> {
+    let mut bed = start_trio(dir)?;
+    let cluster = &mut bed.cluster;
+    cluster.stop(WITNESS)?;
+    cluster.stop(LB1)?;
+    cluster.wait(LB2, "the warning about its vote", |status| {
+        status.warnings.concat().contains("must return first")
+    })?;
+    cluster.start(WITNESS, &[])?;
+    wait_voters(cluster, WITNESS, &["lb2"])?;
+
+    cluster.stop(LB2)?;
+    cluster.stop(WITNESS)?;
+    cluster.start(WITNESS, &[])?;
+    cluster.start(LB1, &[])?;
+    wait_voters(cluster, LB1, &["lb1", "lb2", "witness"])?;
+    bed.topology.wait_owner("lb1")?;
+    bed.ensure_never_two_owners()
 }
 
 fn voters_stop_together(dir: &Path) -> Result<()> {

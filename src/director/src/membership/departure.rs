@@ -3,14 +3,14 @@
 //! The node only announces its stop, and waits. The leader's [`Planner`](super::planner::Planner)
 //! changes the voters.
 
-use super::planner::ClusterSnapshot;
+use super::planner::{ClusterSnapshot, SHUTDOWN_WINDOW};
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_state::voters;
 use std::time::Duration;
 
 /// How long a node that the quorum depends on waits for a change of the voters. The time allows
 /// for slow disks.
-const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
+const HANDOVER_TIMEOUT: Duration = SHUTDOWN_WINDOW.saturating_add(Duration::from_secs(10));
 /// How long any other node tries to announce its stop. The announcement only matters if another
 /// node stops at the same time.
 const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -53,7 +53,7 @@ pub enum DepartureStep {
 }
 
 impl Departure {
-    /// Begins a departure at `now`. It ends within 10 s.
+    /// Begins a departure at `now`. It ends within 15 s.
     pub fn new(now: LeaseInstant) -> Self {
         Self {
             started_at: now,
@@ -133,8 +133,12 @@ fn is_needed(cluster: &ClusterSnapshot) -> bool {
         return false;
     }
 
-    // A joint membership, or one of exactly two voters, is an intermediate step of a change.
-    let is_changing = membership.voter_sets.len() > 1 || membership.voters().len() == 2;
+    // A joint membership, or one of exactly two voters, is an intermediate step of a change. Until
+    // the last step is committed, the other nodes may know only the joint membership.
+    let voters = membership.voters();
+    let is_changing = membership.voter_sets.len() > 1
+        || membership.voter_sets != cluster.view.membership.voter_sets
+        || voters.len() == 2;
 
     // The quorum would end with this node, but another node can take over its vote.
     let mut others = cluster.staying();
@@ -142,8 +146,10 @@ fn is_needed(cluster: &ClusterSnapshot) -> bool {
     let has_successor = others
         .iter()
         .any(|node| voters::may_succeed(&cluster.view.state, *node, cluster.node));
+    let can_restore =
+        voters::restored_with_witness(&cluster.view.state, &voters, &others).is_some();
 
-    is_changing || (has_successor && !membership.is_quorum(&others))
+    is_changing || can_restore || (has_successor && !membership.is_quorum(&others))
 }
 
 /// Returns a deadline while the local node is the only voter, and a director that could succeed it
@@ -189,7 +195,9 @@ pub fn successor_deadline(
 mod tests {
     use super::DepartureStep::{Announce, Done, Wait};
     use super::*;
-    use crate::membership::planner::tests::{announce_stop, at, cluster, disconnect, nodes};
+    use crate::membership::planner::tests::{
+        announce_stop, at, cluster, disconnect, nodes, sole_voter_beside_witness,
+    };
 
     #[test]
     fn voter_of_a_healthy_cluster_only_announces_its_stop() {
@@ -210,11 +218,23 @@ mod tests {
         let mut departure = Departure::new(at(0));
         announce_stop(&mut cluster, 3);
         announce_stop(&mut cluster, 1);
-        assert_eq!(departure.next_step(at(0), &cluster), Wait(at(10_000)));
+        assert_eq!(departure.next_step(at(0), &cluster), Wait(at(15_000)));
 
         cluster.view.effective.voter_sets.push(nodes(&[2]));
-        assert_eq!(departure.next_step(at(0), &cluster), Wait(at(10_000)));
+        assert_eq!(departure.next_step(at(0), &cluster), Wait(at(15_000)));
         cluster.view.effective.voter_sets.remove(0);
+        assert_eq!(departure.next_step(at(0), &cluster), Done);
+    }
+
+    #[test]
+    fn sole_voter_beside_a_witness_waits_until_three_voters_are_committed() {
+        let mut cluster = sole_voter_beside_witness();
+        let mut departure = Departure::new(at(0));
+        assert_eq!(departure.next_step(at(0), &cluster), Wait(at(15_000)));
+
+        cluster.view.effective.voter_sets = vec![nodes(&[1, 2, 3])];
+        assert_eq!(departure.next_step(at(0), &cluster), Wait(at(15_000)));
+        cluster.view.membership = cluster.view.effective.clone();
         assert_eq!(departure.next_step(at(0), &cluster), Done);
     }
 
@@ -226,9 +246,9 @@ mod tests {
         disconnect(&mut alone, 2);
 
         let mut departure = Departure::new(at(0));
-        assert_eq!(departure.next_step(at(0), &connected), Wait(at(10_000)));
+        assert_eq!(departure.next_step(at(0), &connected), Wait(at(15_000)));
         assert_eq!(departure.next_step(at(300), &alone), Wait(at(1300)));
-        assert_eq!(departure.next_step(at(400), &connected), Wait(at(10_000)));
+        assert_eq!(departure.next_step(at(400), &connected), Wait(at(15_000)));
 
         assert_eq!(departure.next_step(at(2000), &alone), Wait(at(3000)));
         assert_eq!(departure.next_step(at(3000), &alone), Done);

@@ -11,7 +11,7 @@
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_state::ClusterView;
 use hamesh_state::command::{NodeId, Role};
-use hamesh_state::voters::{self, Availability};
+use hamesh_state::voters::{self, Availability, MIN_REDUNDANT_VOTERS};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -35,6 +35,9 @@ const ACTION_DELAY: Duration = Duration::from_millis(250);
 /// Replaces [`ACTION_DELAY`] while a node waits to stop, or while there are two voters, of which
 /// the failure of either would end the quorum.
 const URGENT_ACTION_DELAY: Duration = Duration::from_millis(20);
+/// How long a stop waits before it shrinks three voters to one. If the last director announces its
+/// stop meanwhile, all three keep their votes, and any two can start the cluster.
+pub const SHUTDOWN_WINDOW: Duration = Duration::from_secs(5);
 /// The minimum time before a leader yields to a better placed voter.
 const MIN_LEADERSHIP: Duration = Duration::from_secs(5);
 /// The minimum time before a leader yields because its lease port is blocked. It is short, because
@@ -149,6 +152,28 @@ impl ClusterSnapshot {
     fn is_stop_blocked(&self) -> bool {
         self.view.effective.is_quorum(&self.connected())
             && !self.view.effective.is_quorum(&self.staying())
+    }
+
+    /// Whether `action` takes the vote from one of three members with intact logs, and gives it to
+    /// no other.
+    fn shrinks_three_voters(&self, action: &Action) -> bool {
+        let ClusterView {
+            state, effective, ..
+        } = &self.view;
+        let (Action::ChangeVoters(target), [current]) = (action, effective.voter_sets.as_slice())
+        else {
+            return false;
+        };
+
+        let is_intact = |node| {
+            state
+                .members
+                .get(node)
+                .is_some_and(|member| !member.rejoining)
+        };
+        current.len() == MIN_REDUNDANT_VOTERS
+            && target.len() < current.len()
+            && current.iter().all(is_intact)
     }
 
     /// How long an action must stay necessary before it is taken.
@@ -318,6 +343,9 @@ pub struct Planner {
     recheck_at: Option<LeaseInstant>,
     /// When a rejoining member was last seen as a voter. Cleared after [`REJOIN_TIMEOUT`].
     demoted_at: Option<LeaseInstant>,
+    /// Since when the quorum has depended on a stopping node. The [`SHUTDOWN_WINDOW`] counts from
+    /// then, so that neither a retry nor another choice of the voter prolongs it.
+    stop_blocked_since: Option<LeaseInstant>,
 }
 
 /// An action that is taken at `due`, provided that it stays necessary until then.
@@ -339,6 +367,9 @@ impl Planner {
         let leading_since = *self.leading_since.get_or_insert(now);
         self.track_unavailable(now, cluster);
         self.track_demotion(now, cluster);
+        self.stop_blocked_since = cluster
+            .is_stop_blocked()
+            .then(|| self.stop_blocked_since.unwrap_or(now));
 
         let min_leadership = if cluster.is_lease_port_blocked() {
             MIN_BLOCKED_LEADERSHIP
@@ -354,7 +385,7 @@ impl Planner {
 
         let due = match previous {
             Some(pending) if pending.action == action => pending.due,
-            _ => now + cluster.action_delay(),
+            _ => now + self.delay_of(&action, now, cluster),
         };
         if !now.reached(due) {
             self.pending = Some(PendingAction { action, due });
@@ -373,6 +404,17 @@ impl Planner {
             .as_ref()
             .map(|pending| pending.due)
             .or(self.recheck_at)
+    }
+
+    /// How long `action`, which has just become necessary, must wait.
+    fn delay_of(&self, action: &Action, now: LeaseInstant, cluster: &ClusterSnapshot) -> Duration {
+        let delay = cluster.action_delay();
+        match self.stop_blocked_since {
+            Some(since) if cluster.shrinks_three_voters(action) => {
+                delay.max(now.until(since + SHUTDOWN_WINDOW))
+            }
+            Some(_) | None => delay,
+        }
     }
 
     /// Keeps the planner polling while the mere passing of time can change its decision.
@@ -510,12 +552,18 @@ impl Planner {
             absent: self.unavailable_for(now, ABSENCE_TIMEOUT),
         };
 
+        let state = &cluster.view.state;
         let current = cluster.view.effective.voters();
         if cluster.is_stop_blocked() {
-            return voters::without_stopping(&cluster.view.state, &current, &nodes, cluster.node);
+            // A witness that has not stored the announcement may be unable to store the change.
+            let mut up_to_date = nodes.ready.clone();
+            up_to_date.retain(|node| cluster.reachable.get(node) >= Some(&cluster.last_log_index));
+
+            return voters::restored_with_witness(state, &current, &up_to_date)
+                .or_else(|| voters::without_stopping(state, &current, &nodes, cluster.node));
         }
 
-        let next = voters::next(&cluster.view.state, &current, &nodes, cluster.node)?;
+        let next = voters::next(state, &current, &nodes, cluster.node)?;
         let awaits_return = self.demoted_at.is_some();
         if awaits_return && next.len() < current.len() {
             return None;
@@ -827,16 +875,79 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn voters_shrink_at_once_if_a_stop_would_end_the_quorum() {
+    fn stop_shrinks_three_voters_after_the_shutdown_window() {
         for (stopping, voters) in [(2, nodes(&[1])), (1, nodes(&[1, 2]))] {
             let mut cluster = cluster(3, &[1, 2, 3]);
             disconnect(&mut cluster, 3);
             announce_stop(&mut cluster, stopping);
             assert_eq!(
                 first_action(&cluster),
-                Some((at(20), Action::ChangeVoters(voters)))
+                Some((at(5000), Action::ChangeVoters(voters)))
             );
         }
+    }
+
+    #[test]
+    fn last_stop_within_the_window_keeps_three_voters() {
+        let mut cluster = cluster(3, &[1, 2, 3]);
+        let mut planner = Planner::default();
+        disconnect(&mut cluster, 3);
+        announce_stop(&mut cluster, 2);
+        assert_eq!(planner.poll_action(at(0), &cluster), None);
+        assert_eq!(planner.poll_action(at(4999), &cluster), None);
+
+        announce_stop(&mut cluster, 1);
+        assert_eq!(planner.poll_action(at(5000), &cluster), None);
+        assert_eq!(planner.poll_action(at(20_000), &cluster), None);
+    }
+
+    #[test]
+    fn failed_shrink_is_retried_without_another_window() {
+        let mut cluster = cluster(3, &[1, 2, 3]);
+        let mut planner = Planner::default();
+        let mut now = at(0);
+        disconnect(&mut cluster, 3);
+        announce_stop(&mut cluster, 2);
+
+        for due in [5000, 5020] {
+            follow(&mut planner, &mut now, &mut cluster.clone());
+            assert_eq!(now, at(due));
+        }
+    }
+
+    #[test]
+    fn other_changes_at_a_stop_do_not_wait() {
+        let mut joint = cluster(3, &[1, 2, 3]);
+        joint.view.effective.voter_sets.push(nodes(&[1]));
+        let mut with_learners = cluster(5, &[1, 2, 3]);
+        disconnect(&mut with_learners, 3);
+
+        for mut cluster in [cluster(2, &[1]), cluster(3, &[1, 2]), joint, with_learners] {
+            announce_stop(&mut cluster, 1);
+            assert_eq!(first_action(&cluster).unwrap().0, at(20));
+        }
+    }
+
+    /// Node 1 has the only vote and stops. Node 2 is away, and node 3 is a running witness.
+    pub fn sole_voter_beside_witness() -> ClusterSnapshot {
+        let mut cluster = cluster(3, &[1]);
+        let state = Arc::make_mut(&mut cluster.view.state);
+        state.members.get_mut(&NodeId(3)).unwrap().role = Role::Witness;
+        disconnect(&mut cluster, 2);
+        announce_stop(&mut cluster, 1);
+        cluster
+    }
+
+    #[test]
+    fn stopping_sole_voter_restores_three_voters_if_the_witness_stores_the_log() {
+        let mut cluster = sole_voter_beside_witness();
+        assert_eq!(
+            first_action(&cluster),
+            Some((at(20), Action::ChangeVoters(nodes(&[1, 2, 3]))))
+        );
+
+        cluster.last_log_index += 1;
+        assert_eq!(Planner::default().choose_voters(at(0), &cluster), None);
     }
 
     #[test]

@@ -3,11 +3,13 @@
 use super::observe::{owner, owners};
 use crate::environment::NO_NODE;
 use crate::event::ExecutorEvent;
+use crate::executor::Executor;
 use crate::host::HostFaults;
 use crate::node::Node;
 use crate::settings::INTERFACES;
 use crate::version::Version;
 use crate::world::World;
+use hamesh_director::membership::planner::SHUTDOWN_WINDOW;
 use hamesh_fencing::pace::renew_interval;
 use hamesh_state::command::{Command, SessionId};
 use std::time::Duration;
@@ -59,10 +61,15 @@ pub fn wait_until_stable(world: &mut World, timeout: Duration) {
     let timeout = timeout + long_lease.unwrap_or_default();
 
     let start = world.env.now;
+    let mut deadline = start + timeout;
+    if world.nodes.iter().any(is_stopping) {
+        deadline += SHUTDOWN_WINDOW;
+    }
+
     let (mut stable_since, mut retry_at, mut last_owners) = (start, start, Vec::new());
     let mut last_problem = "";
     while !world.has_failed() && world.env.now <= stable_since + required {
-        if world.env.now >= start + timeout {
+        if world.env.now >= deadline {
             return world.env.fail(format!(
                 "bounded failover: the cluster is unstable after {timeout:?}: {last_problem}"
             ));
@@ -77,6 +84,12 @@ pub fn wait_until_stable(world: &mut World, timeout: Duration) {
             (stable_since, last_problem) = (world.env.now, problem);
         }
     }
+}
+
+fn is_stopping(node: &Node) -> bool {
+    let process = node.process.as_ref();
+    process.is_some_and(|process| process.replica.is_stopping())
+        || node.executor().is_some_and(Executor::is_stopping)
 }
 
 /// Acts as the operator: unpins, undrains, and repeats rejected reloads.

@@ -11,6 +11,7 @@ use crate::networks::{LinkLoss, NETWORK_COUNT};
 use crate::persistent_fault::PersistentFault;
 use crate::settings::INTERFACES;
 use crate::world::World;
+use hamesh_director::membership::planner::SHUTDOWN_WINDOW;
 use hamesh_state::cause::{Fault, ReleaseCause};
 use hamesh_state::command::{Command, FencingToken, NodeId};
 use hamesh_state::state::Succession;
@@ -492,7 +493,8 @@ fn stop_all_but_one(world: &mut World) -> Option<()> {
         let pause = world.env.millis(0..1000);
         world.run_for(pause);
     }
-    expect_within(world, RECOVERY_TIMEOUT, "the stops to finish", |world| {
+    let bound = RECOVERY_TIMEOUT + SHUTDOWN_WINDOW;
+    expect_within(world, bound, "the stops to finish", |world| {
         world.env.running.len() == 1
     });
 

@@ -45,6 +45,7 @@ use hamesh_state::pool::{
 };
 use hamesh_state::setting::SettingId;
 use hamesh_state::state::State;
+use hamesh_state::voters::MIN_REDUNDANT_VOTERS;
 use std::collections::BTreeSet;
 use std::error::Error;
 use std::mem;
@@ -71,8 +72,6 @@ const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 const START_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The longest lifetime of a join token.
 const MAX_TOKEN_TTL_HOURS: u64 = 365 * 24;
-/// The fewest voters that keep their quorum when one of them stops.
-const MIN_REDUNDANT_VOTERS: usize = 3;
 
 /// Requests a reload from the daemon.
 pub type ReloadRequest = oneshot::Sender<Result<ReloadOutcome, Box<dyn Error + Send + Sync>>>;

@@ -92,8 +92,18 @@ pub enum ProblemKind {
     // The cluster.
     #[error("cannot vote, because Raft has stopped: {cause}")]
     RaftStopped { node: String, cause: String },
-    #[error("fewer than 3 voters: the failure of one voter takes all VIPs down")]
-    TooFewVoters { members: usize, is_pair: bool },
+    #[error(
+        "fewer than 3 voters: the failure of one voter takes all VIPs down{}",
+        last_voter.as_ref().map_or_else(String::new, |voter| {
+            format!(". {voter} has the only vote, and must return first after a shutdown")
+        })
+    )]
+    TooFewVoters {
+        members: usize,
+        is_pair: bool,
+        /// This node, if it has the only vote while a member is away.
+        last_voter: Option<String>,
+    },
     #[error("one more failure of a voter takes all VIPs down")]
     NoFailureMargin { unusable: Vec<String> },
     #[error("only an heir can take over a VIP, because too few voters follow the Raft log")]

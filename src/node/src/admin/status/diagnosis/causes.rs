@@ -3,7 +3,7 @@
 //! One fault shows on several nodes and in several checks. These functions assign it to the node
 //! that has it, and mark its other symptoms as consequences.
 
-use super::cluster::MIN_REDUNDANT_VOTERS;
+use super::cluster::is_last_voter;
 use super::local::find_local_fault;
 use crate::admin::status::problem_kind::{
     CONFIG_DRIFT, DISK_FAILED, HOLDER_UNREACHABLE, INTERFACE_DOWN, LocalFault, NO_QUORUM,
@@ -12,6 +12,7 @@ use crate::admin::status::problem_kind::{
 };
 use crate::admin::status::snapshot::Snapshot;
 use crate::cluster::history::{Problem, Severity};
+use hamesh_state::voters::MIN_REDUNDANT_VOTERS;
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
@@ -190,6 +191,8 @@ fn mark_symptoms_of_lost_members(snapshot: &Snapshot, problems: &mut [Problem]) 
     for problem in problems {
         let is_symptom = match problem.code.as_str() {
             HOLDER_UNREACHABLE => problem.vips.iter().all(has_lost_holder),
+            // The operator must see which host has to return first.
+            TOO_FEW_VOTERS if is_last_voter(snapshot) => false,
             TOO_FEW_VOTERS => members >= MIN_REDUNDANT_VOTERS && snapshot.reachable.len() < members,
             _ => false,
         };

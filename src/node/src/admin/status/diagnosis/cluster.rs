@@ -15,10 +15,8 @@ use hamesh_fencing::placement::LanReachability;
 use hamesh_gossip::live_facts;
 use hamesh_state::command::public_name;
 use hamesh_state::state::Grant;
+use hamesh_state::voters::MIN_REDUNDANT_VOTERS;
 use std::collections::BTreeSet;
-
-/// The smallest number of voters whose quorum survives the failure of one.
-pub(super) const MIN_REDUNDANT_VOTERS: usize = 3;
 
 /// Adds the problems of the members and their configurations.
 pub fn check_cluster(snapshot: &Snapshot, problems: &mut ProblemSet) {
@@ -108,6 +106,7 @@ pub(super) fn check_voters(snapshot: &Snapshot, problems: &mut ProblemSet) {
             problems.add(ProblemKind::TooFewVoters {
                 members: state.members.len(),
                 is_pair: state.is_pair(),
+                last_voter: is_last_voter(snapshot).then(|| state.node_name(snapshot.local)),
             });
         }
         return;
@@ -124,6 +123,12 @@ pub(super) fn check_voters(snapshot: &Snapshot, problems: &mut ProblemSet) {
         Some(0) if !unusable.is_empty() => problems.add(ProblemKind::NoFailureMargin { unusable }),
         Some(_) => {}
     }
+}
+
+/// Whether this node has the only vote while a member is away.
+pub(super) fn is_last_voter(snapshot: &Snapshot) -> bool {
+    snapshot.voters == [snapshot.local].into()
+        && snapshot.reachable.len() < snapshot.state.members.len()
 }
 
 /// Adds the VIPs that are not served, or that would not survive a failure.

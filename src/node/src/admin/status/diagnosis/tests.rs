@@ -57,6 +57,24 @@ fn unreachable_voter_ends_the_failure_margin() {
 }
 
 #[test]
+fn last_voter_reports_that_it_must_return_first() {
+    let mut cluster = TestCluster::with_holder(LB1);
+    cluster.disconnect(LB2);
+    cluster.disconnect(LB3);
+    let mut snapshot = cluster.snapshot();
+    snapshot.voters = [LB1].into();
+
+    let mut problems = diagnose(&snapshot);
+    arrange(&snapshot, "lb1", &mut problems);
+    problems.retain(|problem| problem.code == "too_few_voters" && !problem.consequence);
+    assert!(
+        problems[0]
+            .message
+            .contains("lb1 has the only vote, and must return first")
+    );
+}
+
+#[test]
 fn lost_quorum_hides_the_problems_of_vips() {
     let mut cluster = TestCluster::without_holder();
     cluster.disconnect(LB2);
