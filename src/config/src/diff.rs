@@ -16,6 +16,13 @@ const MAX_LISTED_NAMES: usize = 8;
 /// The [`summary`] of two configurations that are equal.
 pub const NO_CHANGES: &str = "no changes";
 
+/// The procedure for changing `[lease]`. It works on every node, whether or not that holds a VIP.
+pub const LEASE_ADVICE: &str = "Set the same [lease] on each node: in cluster.toml, or as `ttl` in \
+    hamesh.toml on a node without that file. Then run `systemctl restart hamesh` on one node at a \
+    time";
+
+const LEASE_SECTION: &str = "[lease]";
+
 /// Changed settings that the running daemon cannot apply, and the procedure that applies them.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DisruptiveChange {
@@ -36,10 +43,19 @@ pub enum DisruptiveChange {
     /// A reload of the node's own files applies these settings by restarting in place. A rollout
     /// cannot, because it would restart all nodes at once, and again to roll back.
     #[error(
-        "{} cannot change in a revision. Edit cluster.toml on each node, and run `hamesh reload` there",
-        .0.join(", ")
+        "{} cannot change in a revision. {}",
+        .0.join(", "),
+        restart_advice(.0)
     )]
     Restart(Vec<&'static str>),
+}
+
+fn restart_advice(settings: &[&str]) -> &'static str {
+    if settings.contains(&LEASE_SECTION) {
+        LEASE_ADVICE
+    } else {
+        "Edit cluster.toml on each node, and run `hamesh reload` there"
+    }
 }
 
 /// Returns the most disruptive kind of change, or `None` if the running daemon can apply all.
@@ -71,7 +87,7 @@ pub fn disruptive_change(old: &Config, new: &Config) -> Option<DisruptiveChange>
         ),
         ("admin.socket", old.admin.socket != new.admin.socket),
         ("admin.listen", old.admin.listen != new.admin.listen),
-        ("[lease]", old.lease != new.lease),
+        (LEASE_SECTION, old.lease != new.lease),
         ("ipvs.flush", old.ipvs.flush != new.ipvs.flush),
     ]);
 

@@ -53,7 +53,7 @@ pub use privileged_item::PrivilegedItem;
 pub use program::ProgramError;
 pub use redact::{is_command_line, redact_cluster_file, redact_lines};
 pub use schema::*;
-pub use snapshot::ConfigSnapshot;
+pub use snapshot::{ConfigSnapshot, FileEdit};
 pub use source::{Disk, FileKind, FileSource, MemoryFiles, SourceFile};
 pub use syntax::parse_duration;
 

@@ -48,6 +48,14 @@ fn expand<'a>(name: &str, value: &'a Value) -> Vec<(String, &'a Value)> {
     }
 }
 
+/// Whether both texts are valid TOML, and differ in their `[lease]` sections.
+pub fn leases_differ(old: &str, new: &str) -> bool {
+    match (old.parse::<Table>(), new.parse::<Table>()) {
+        (Ok(old), Ok(new)) => old.get("lease") != new.get("lease"),
+        _ => false,
+    }
+}
+
 /// Returns the names of the `[vip.NAME]` sections.
 pub fn vip_names(text: &str) -> BTreeSet<String> {
     let root = text.parse::<Table>().unwrap_or_default();

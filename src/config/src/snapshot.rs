@@ -12,6 +12,7 @@ use super::interfaces::InterfaceAddress;
 use super::load::{ClusterSource, Loader, locate_cluster_file};
 use super::program::ProgramError;
 use super::schema::Config;
+use super::sections::leases_differ;
 use super::source::{Disk, FileKind, FileSource, SourceFile};
 use hamesh_model::serial_error::SerialError;
 use hamesh_state::codec::{decode_unversioned, encode_unversioned};
@@ -111,18 +112,18 @@ impl ConfigSnapshot {
             .load()
     }
 
-    /// Returns the path of a file whose contents have changed since the load, if there is one.
+    /// Returns a file whose contents have changed since the load, if there is one.
     /// `cluster_file` is the path of `cluster.toml`.
     ///
     /// This reads the files again, so it can block.
-    pub fn find_edited_file(&self, cluster_file: Option<&Path>) -> Option<PathBuf> {
+    pub fn find_edited_file(&self, cluster_file: Option<&Path>) -> Option<FileEdit> {
         let reads = self.recorded_reads();
 
         if let Some(path) = cluster_file
             && let Some(text) = &self.cluster_text
-            && is_edited(path, text.as_bytes())
+            && let Some(edit) = find_edit(path, text.as_bytes())
         {
-            return Some(path.to_owned());
+            return Some(edit);
         }
 
         for (path, encoded) in reads {
@@ -130,8 +131,8 @@ impl ConfigSnapshot {
             let Ok(Ok::<&[u8], SerialError>(loaded)) = decode_unversioned(&encoded) else {
                 continue;
             };
-            if is_edited(&path, loaded) {
-                return Some(path);
+            if let Some(edit) = find_edit(&path, loaded) {
+                return Some(edit);
             }
         }
 
@@ -193,17 +194,36 @@ impl ConfigSnapshot {
     }
 }
 
-/// Whether the file at `path` is now unreadable, or has a different text than `loaded`.
-fn is_edited(path: &Path, loaded: &[u8]) -> bool {
+/// A change of a file since the configuration was loaded.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FileEdit {
+    /// The file, which has another text or has become unreadable.
+    pub path: PathBuf,
+    /// Whether its `[lease]` section has changed.
+    pub changes_lease: bool,
+}
+
+/// Compares the file at `path` with its `loaded` contents.
+fn find_edit(path: &Path, loaded: &[u8]) -> Option<FileEdit> {
     // A FIFO or a device cannot be read again.
     if Disk.kind(path) == Some(FileKind::Other) {
-        return false;
+        return None;
     }
 
-    let Ok(now) = Disk.read(path) else {
-        return true;
+    let edit = |changes_lease| FileEdit {
+        path: path.to_owned(),
+        changes_lease,
     };
-    now != loaded && SourceFile::decode(path, &now) != SourceFile::decode(path, loaded)
+    let Ok(now) = Disk.read(path) else {
+        return Some(edit(false));
+    };
+    if now == loaded {
+        return None;
+    }
+
+    let old = SourceFile::decode(path, loaded);
+    let new = SourceFile::decode(path, &now);
+    (old != new).then(|| edit(leases_differ(&old.text, &new.text)))
 }
 
 impl FileSource for ConfigSnapshot {
@@ -287,7 +307,7 @@ mod tests {
         assert_eq!(snapshot.find_edited_file(None), None);
         fs::write(dir.path().join("web.vrrp"), "").unwrap();
         assert_eq!(
-            snapshot.find_edited_file(None),
+            snapshot.find_edited_file(None).map(|edit| edit.path),
             Some(dir.path().join("web.vrrp"))
         );
         drop(dir);

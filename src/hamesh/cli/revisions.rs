@@ -10,6 +10,7 @@ use super::options::{DaemonOptions, QueryOptions};
 use super::output::{BAD, GOOD, PLAIN, WARNING, format_local_time, paint, print};
 use super::table::styled_table;
 use anstyle::Style;
+use hamesh_config::sections::leases_differ;
 use hamesh_config::{parse_duration, redact_lines};
 use hamesh_node::admin::api::command::CommandResponse;
 use hamesh_node::admin::api::revisions::{
@@ -21,6 +22,7 @@ use similar::TextDiff;
 use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
+use toml_edit::{DocumentMut, TomlError};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The time to wait for the end of a trial. A trial lasts this long only without a leader, or with
@@ -318,7 +320,7 @@ fn wait_for_trial(client: &Client, number: u64) -> Result<(), Failure> {
     Err(Failure::from(format!("revision {number} is still pending")).with_advice(ADVICE))
 }
 
-/// Applies the text of `revision` again.
+/// Applies the text of `revision` again, with the running lease.
 ///
 /// Without a number, it ends a pending trial, or else returns to the revision before the
 /// one in effect.
@@ -346,8 +348,26 @@ fn roll_back(revision: Option<u64>, options: &ApplyOptions) -> Result<(), Failur
         }
     };
 
-    let text = fetch_text(&client, Some(number))?;
+    let mut text = fetch_text(&client, Some(number))?;
+    let running = fetch_text(&client, None)?;
+    if leases_differ(&text, &running) {
+        print(&format!(
+            "revision {number} has another [lease]; the running one is kept"
+        ))?;
+        text = copy_lease(&running, &text).map_err(|error| refused(error.message()))?;
+    }
+
     apply(&client, text, &format!("revision {number}"), options)
+}
+
+/// Returns `text` with the `[lease]` section of `running`, or without one if `running` has none.
+fn copy_lease(running: &str, text: &str) -> Result<String, TomlError> {
+    let mut document: DocumentMut = text.parse()?;
+    document.remove("lease");
+    if let Some(lease) = running.parse::<DocumentMut>()?.remove("lease") {
+        document.insert("lease", lease);
+    }
+    Ok(document.to_string())
 }
 
 /// Ends the trial of `revision` with `decision`.
@@ -425,4 +445,31 @@ fn format_history(revisions: &[RevisionEntry]) -> String {
         (PLAIN, cells)
     });
     styled_table(["REVISION", "TIME", "AUTHOR", "SHA-256", "STATE"], rows)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn copied_lease_replaces_only_the_lease() {
+        const VIP: &str = "[vip.web]\nvrid = 1 # comment\n";
+        let texts = [
+            VIP.to_owned(),
+            format!("[lease]\nprofile = 'wan'\ndamping = '0s'\n{VIP}"),
+            format!("{VIP}[lease]\nttl = '4s'"),
+            format!("lease.ttl = '5s'\n{VIP}"),
+            format!("lease = {{ ttl = '6s' }}\n{VIP}"),
+        ];
+        let parse = |text: &str| text.parse::<toml::Table>().unwrap();
+
+        for expected in &texts {
+            let running = expected.replace("vrid = 1", "vrid = 2");
+            for old in &texts {
+                let result = copy_lease(&running, old).unwrap();
+                assert_eq!(parse(&result), parse(expected));
+                assert!(result.contains(VIP), "{result}");
+            }
+        }
+    }
 }

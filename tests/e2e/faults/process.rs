@@ -272,7 +272,7 @@ fn refuse_reload_that_cannot_restart(fixture: &Fixture) -> Result<()> {
         &["exit status: 1", "lease.ttl", "systemctl restart hamesh"],
     )?;
 
-    fixture.wait_warning(LB1, &["rejected its last reload"])?;
+    fixture.wait_warning(LB1, &["[lease] in", "is not in effect"])?;
     ensure!(
         fixture.cluster.incarnation(LB1)? == before,
         "the daemon restarted"

@@ -7,6 +7,7 @@ use super::fixture::{
 use crate::harness::{TestCase, hamesh};
 use crate::testbed::{DIRECTORS, ensure_contains, ensure_fails};
 use anyhow::{Context, Result, ensure};
+use hamesh_config::diff::LEASE_ADVICE;
 use hamesh_lab::LAN_NIC;
 use hamesh_lab::cluster::{WITNESS, edit};
 use hamesh_lab::neighbours::NeighbourFeatures;
@@ -78,6 +79,7 @@ pub fn cases() -> Vec<TestCase> {
         .full(),
         handover_scenario("applied_script_needs_root_on_each_director", new_script).full(),
         scenario("applied_change_ends_reported_drift", drift).full(),
+        handover_scenario("changed_lease_survives_a_rollback", changed_lease).full(),
     ]
 }
 
@@ -786,4 +788,35 @@ fn drift(fixture: &mut Fixture) -> Result<()> {
         );
     }
     Ok(())
+}
+
+fn changed_lease(fixture: &mut Fixture) -> Result<()> {
+    let with_new_lease = |text: &str| edit(text, "ttl = \"10s\"", "ttl = \"12s\"");
+    let first = long_lease_config();
+    let second = edit(&first, "lb3 = 100", "lb3 = 90");
+    apply(fixture, LB1, &second, &[], 0, &["is confirmed"])?;
+
+    let edited = with_new_lease(&second);
+    apply(fixture, LB1, &edited, &[], REFUSED, &[LEASE_ADVICE])?;
+    fixture.write_config(LB1, &edited)?;
+    ensure_fails(fixture.cluster.command(LB1, &["reload"]), &[LEASE_ADVICE])?;
+
+    for node in NODES {
+        wait_for("the advice for the lease, and no other", || {
+            let status = fixture.cluster.command(LB1, &["status", "--json"])?;
+            let has_other = status.contains("hamesh reload") || status.contains("config apply");
+            ensure!(status.contains(LEASE_ADVICE) && !has_other, "{status}");
+            Ok(())
+        })?;
+        fixture.write_config(node, &edited)?;
+        fixture.cluster.stop(node)?;
+        fixture.recover()?;
+    }
+
+    config(fixture, LB1, &["rollback"], 0, &["is kept", "is confirmed"])?;
+    for node in [WITNESS, LB2] {
+        fixture.cluster.stop(node)?;
+        fixture.recover()?;
+    }
+    wait_running(fixture, &NODES, &with_new_lease(&first))
 }

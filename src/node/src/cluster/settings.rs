@@ -48,7 +48,12 @@ impl Drift {
         let mut file_settings = BTreeSet::new();
         for (name, digest) in files.keys().copied().flatten() {
             let differs = files.keys().any(|other| other.get(name) != Some(digest));
-            if differs && !values.contains_key(name) {
+            let published = if name == "lease.profile" {
+                "lease.ttl"
+            } else {
+                name
+            };
+            if differs && !values.contains_key(published) {
                 file_settings.insert(name.clone());
             }
         }
@@ -230,6 +235,17 @@ mod tests {
         assert_eq!(drift.values["vip.web.vrid"]["2"], [LB2]);
         assert!(drift.file_settings.iter().eq(["vip.web.track"]));
         assert_eq!(drift.file_groups, [vec![LB1, LB3], vec![LB2]]);
+    }
+
+    #[test]
+    fn other_profile_is_reported_only_as_its_duration() {
+        let director = |ttl, digests| node(&[("config/lease", ttl), ("config-digests", digests)]);
+        let edited = director(r#"{"ttl":"3s"}"#, r#"{"lease.profile":"aa"}"#);
+        let nodes = BTreeMap::from([(LB1, director(r#"{"ttl":"1s"}"#, "{}")), (LB2, edited)]);
+
+        let drift = Drift::find(&nodes);
+        assert!(drift.values.keys().eq(["lease.ttl"]));
+        assert!(drift.file_settings.is_empty());
     }
 
     #[test]

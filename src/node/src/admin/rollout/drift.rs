@@ -41,8 +41,13 @@ pub async fn run(rollout: &Rollout) {
 /// Keeps the status up to date with any configuration file whose last change is not in effect.
 async fn watch_files(rollout: &Rollout) {
     let mut timer = Timer::default();
+    let mut rejected = rollout.inputs.reload_rejected.clone();
     loop {
-        timer.sleep(FILE_POLL_INTERVAL).await;
+        // The advice after a rejected reload depends on the edit.
+        tokio::select! {
+            () = timer.sleep(FILE_POLL_INTERVAL) => {}
+            Ok(()) = rejected.changed() => if !*rejected.borrow() { continue },
+        }
 
         let edited = privsep::call(&Request::FindEditedFile)
             .await

@@ -41,6 +41,8 @@ pub struct RolloutInputs {
     pub resources: watch::Receiver<Statuses>,
     pub history: History,
     pub reload: Arc<dyn Reload>,
+    /// Whether the last reload failed.
+    pub reload_rejected: watch::Receiver<bool>,
     /// Publishes the differences that the rollout tasks find, for the node's status.
     pub status: watch::Sender<LocalStatus>,
 }

@@ -298,14 +298,15 @@ impl StatusCollector {
             edited_file,
             behind,
         } = self.rollout.borrow().clone();
-        if *self.reload_rejected.borrow() {
-            problems.add(ProblemKind::ReloadRejected);
-        } else if let Some(file) = edited_file {
-            problems.add(match file {
-                EditedFile::NotReloaded(path) => ProblemKind::NotReloaded(path),
-                EditedFile::Ignored(path) => ProblemKind::EditIgnored(path),
-            });
-        }
+        problems.extend(match edited_file {
+            Some(EditedFile::NotReloaded(edit)) if edit.changes_lease => {
+                Some(ProblemKind::LeaseEdited(edit.path))
+            }
+            _ if *self.reload_rejected.borrow() => Some(ProblemKind::ReloadRejected),
+            Some(EditedFile::NotReloaded(edit)) => Some(ProblemKind::NotReloaded(edit.path)),
+            Some(EditedFile::Ignored(path)) => Some(ProblemKind::EditIgnored(path)),
+            None => None,
+        });
         problems.extend(behind.map(ProblemKind::RevisionBehind));
 
         if !privsep::is_supervisor_responsive() {

@@ -11,6 +11,7 @@ use crate::cluster::lost_changes::LostChange;
 use crate::failover::defect_advice;
 use crate::host::keepalived::IGNORED_EDIT_ADVICE;
 use crate::host::resources::ResourceProblem;
+use hamesh_config::diff::LEASE_ADVICE;
 use hamesh_config::{Config, Diagnostic, is_command_line};
 use hamesh_director::{ClaimError, DirectorProblem};
 use hamesh_fencing::tie_breaker::{Defect, SplitRisk};
@@ -298,6 +299,8 @@ pub enum ProblemKind {
     ReloadRejected,
     #[error("{0} was edited but not reloaded")]
     NotReloaded(PathBuf),
+    #[error("[lease] in {0} was edited, but is not in effect")]
+    LeaseEdited(PathBuf),
     #[error("{0} was edited, but this node reads only cluster.toml")]
     EditIgnored(PathBuf),
     #[error("its supervisor does not respond, so no script can start")]
@@ -629,9 +632,10 @@ impl ProblemKind {
             | Self::NameMismatch { .. }
             | Self::DefinitionMismatch { .. }
             | Self::Director(DirectorProblem::AddressInUse { .. }) => (CONFIG_DRIFT, Warning),
-            Self::NotReloaded(_) | Self::EditIgnored(_) | Self::ReloadRejected => {
-                ("config_not_applied", Warning)
-            }
+            Self::NotReloaded(_)
+            | Self::LeaseEdited(_)
+            | Self::EditIgnored(_)
+            | Self::ReloadRejected => ("config_not_applied", Warning),
             Self::RevisionBehind(_) => (Problem::CONFIG_BEHIND, Warning),
             Self::RevisionPending(_) => ("config_pending", Info),
             Self::ChangeLost(_) => (Problem::CHANGE_LOST, Warning),
@@ -717,10 +721,14 @@ impl ProblemKind {
             Self::UnknownStandby => "Migrate that host with `hamesh token` and `hamesh migrate`",
             Self::NameMismatch { .. } => "Use the same name on all nodes",
             Self::ConfigDrift { setting, .. } if setting == "lease.ttl" => {
-                "With unequal leases, both directors of a pair can serve a VIP. Set the same \
-                 [lease] on each node, in cluster.toml or else in hamesh.toml, and restart hamesh \
-                 there"
+                &format!("{LEASE_ADVICE}. Until then, both directors of a pair can serve a VIP")
             }
+            Self::FileDrift { settings, .. }
+                if settings.iter().any(|name| name.starts_with("lease")) =>
+            {
+                LEASE_ADVICE
+            }
+            Self::LeaseEdited(_) => LEASE_ADVICE,
             // `hamesh config apply` does not work with a keepalived.conf.
             Self::ConfigDrift { .. } | Self::DefinitionMismatch { .. } => {
                 "Make the files equal, and run `hamesh reload` where you have changed one"

@@ -6,7 +6,7 @@
 //! [allowed](crate::host::allow_list).
 
 use super::port::Port;
-use hamesh_config::ConfigSnapshot;
+use hamesh_config::{ConfigSnapshot, FileEdit};
 use hamesh_kernel::process::Job;
 use hamesh_model::InstanceName;
 use hamesh_model::resource::{GetResources, PrepareMove, Survey, SurveyReplies};
@@ -171,7 +171,7 @@ pub struct PrivilegedTests {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum EditedFile {
     /// A file of the configuration in effect has changed since it was read.
-    NotReloaded(PathBuf),
+    NotReloaded(FileEdit),
     /// A file of keepalived has changed, but the node no longer reads it.
     Ignored(PathBuf),
 }

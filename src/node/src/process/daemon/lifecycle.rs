@@ -847,6 +847,7 @@ impl Wiring<'_> {
             health: checks.health.clone(),
             resources: checks.resources.clone(),
             history: self.history.clone(),
+            reload_rejected: reloader.rejected.subscribe(),
             reload: reloader,
             status,
         };

@@ -72,7 +72,10 @@ pub enum RestartError {
     Lvs(#[from] LvsError),
     #[error("the daemon is stopping")]
     Cancelled(#[from] JoinError),
-    #[error("lease.ttl has changed while this node holds VIPs; use `systemctl restart hamesh`")]
+    #[error(
+        "lease.ttl has changed while this node holds VIPs. {}",
+        diff::LEASE_ADVICE
+    )]
     LeaseTtlChanged,
     #[error(
         "vip.{0} has changed while this node holds it; reload that change on its own first, or \
