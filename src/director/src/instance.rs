@@ -712,18 +712,13 @@ impl Instance {
         }
 
         let record = member.advert.get_or_insert(AbsentAdvert::new(now, source));
-        let was_keepalived = record.is_keepalived();
         record.record(now, advert.interval, has_other_holder);
         let record = *record;
 
         // Both hosts have answered ARP and NDP, so the one that stays must announce the VIPs.
-        if self.is_master() && !was_keepalived {
-            if record.is_keepalived() {
-                // keepalived responds to a lower priority with announcements.
-                self.advertise(cx, self.attachment.primary_address, self.priority());
-            } else if advert.priority <= self.priority() {
-                cx.push_router_event(&self.name, router::Event::Announce);
-            }
+        // The election ensures that once the sender counts as keepalived.
+        if self.is_master() && !record.is_keepalived() && advert.priority <= self.priority() {
+            cx.push_router_event(&self.name, router::Event::Announce);
         }
         Some(record)
     }

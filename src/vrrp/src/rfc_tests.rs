@@ -537,7 +537,11 @@ fn master_yields_to_higher_priority() {
     let mut master = master();
     assert_eq!(
         master.handle(at(4_500), advert(101, 1, SECOND)),
-        [Action::WithdrawRequest, Action::ReleaseLease]
+        [
+            Action::SendAdvert,
+            Action::WithdrawRequest,
+            Action::ReleaseLease
+        ]
     );
     assert!(matches!(master.status().state, State::Backup { .. }));
 }
@@ -568,7 +572,11 @@ fn owner_yields_only_to_another_owner() {
     }
     assert_eq!(
         owner.handle(at(20_000), advert(255, 51, SECOND)),
-        [Action::WithdrawRequest, Action::ReleaseLease]
+        [
+            Action::SendAdvert,
+            Action::WithdrawRequest,
+            Action::ReleaseLease
+        ]
     );
 }
 
@@ -577,7 +585,11 @@ fn owner_yields_only_to_another_owner() {
 fn master_yields_to_equal_priority_from_higher_address() {
     assert_eq!(
         master().handle(at(4_500), advert(100, 51, SECOND)),
-        [Action::WithdrawRequest, Action::ReleaseLease]
+        [
+            Action::SendAdvert,
+            Action::WithdrawRequest,
+            Action::ReleaseLease
+        ]
     );
 }
 

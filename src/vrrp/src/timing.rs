@@ -15,7 +15,8 @@ pub struct Timing {
     pub delay_after_boot: Duration,
     /// Delays preemption, counted from the first advertisement with a lower priority. Up to 1000 s.
     pub preempt_delay: Duration,
-    /// Whether a MASTER sends one more advertisement before it yields to a higher priority.
+    /// Whether a MASTER sends one more advertisement before it yields to a higher priority. The other
+    /// router may have been MASTER all along, and announces the VIPs only in response.
     pub higher_prio_send_advert: bool,
     /// Suppresses the advertisement that a MASTER sends in response to a lower priority.
     /// Announcements are still sent.
@@ -46,14 +47,14 @@ pub struct Garp {
 }
 
 impl Default for Timing {
-    /// keepalived's defaults.
+    /// keepalived's defaults, except for `higher_prio_send_advert`.
     fn default() -> Self {
         Self {
             down_timer_adverts: 3,
             startup_delay: Duration::ZERO,
             delay_after_boot: Duration::ZERO,
             preempt_delay: Duration::ZERO,
-            higher_prio_send_advert: false,
+            higher_prio_send_advert: true,
             lower_prio_no_advert: false,
             garp: Garp::default(),
         }

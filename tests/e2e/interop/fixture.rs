@@ -200,8 +200,10 @@ impl Fixture {
                 .context("none was sent")
         })?;
         let late = count_adverts(observer, loser, first.at);
+        // Only the directors have `higher_prio_send_advert`.
+        let final_adverts = usize::from(is_director(loser));
         ensure!(
-            late <= MAX_ADVERTS_AFTER_PREEMPTION,
+            late <= MAX_ADVERTS_AFTER_PREEMPTION + final_adverts,
             "{loser} sent {late} advertisements after {winner} preempted it"
         );
         let label = if is_director(winner) {

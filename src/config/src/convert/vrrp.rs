@@ -179,7 +179,11 @@ fn timing(timing: &Timing) -> Table {
         .optional("startup_delay", timing.startup_delay)
         .optional("delay_after_boot", timing.delay_after_boot)
         .optional("preempt_delay", timing.preempt_delay)
-        .optional("higher_prio_send_advert", timing.higher_prio_send_advert)
+        .set_unless(
+            "higher_prio_send_advert",
+            timing.higher_prio_send_advert,
+            default.higher_prio_send_advert,
+        )
         .optional("lower_prio_no_advert", timing.lower_prio_no_advert)
         .optional("garp", garp(timing.garp))
 }

@@ -92,7 +92,10 @@ impl TimingOptions {
                     .max(1);
             }
             "lower_prio_no_advert" => timing.lower_prio_no_advert = flag(line, cx),
-            "higher_prio_send_advert" => timing.higher_prio_send_advert = flag(line, cx),
+            "higher_prio_send_advert" => {
+                timing.higher_prio_send_advert =
+                    value::boolean(line, cx).unwrap_or(timing.higher_prio_send_advert);
+            }
             "startup_delay" => timing.startup_delay = delay(line, cx).unwrap_or_default(),
             "delay_after_boot" => timing.delay_after_boot = delay(line, cx).unwrap_or_default(),
             // Only `preempt_delay` remains.

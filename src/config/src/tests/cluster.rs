@@ -182,7 +182,7 @@ fn invalid_instance_is_rejected() {
 fn delays_and_garp_settings_are_parsed() {
     use hamesh_vrrp::timing::{Garp, Timing};
     let second = Duration::from_secs(1);
-    let lines = "down_timer_adverts = 5\nstartup_delay = \"10s\"\ndelay_after_boot = \"2m\"\npreempt_delay = \"1m\"\nhigher_prio_send_advert = true\n\
+    let lines = "down_timer_adverts = 5\nstartup_delay = \"10s\"\ndelay_after_boot = \"2m\"\npreempt_delay = \"1m\"\nhigher_prio_send_advert = false\n\
          lower_prio_no_advert = true\ngarp = { delay = \"1s\", repeat = 2, refresh = \"0s\", interval = \"5ms\" }\n";
     let config = load_cluster(&format!("{WEB}{lines}"));
     let garp = Garp {
@@ -197,7 +197,7 @@ fn delays_and_garp_settings_are_parsed() {
         startup_delay: 10 * second,
         delay_after_boot: 120 * second,
         preempt_delay: 60 * second,
-        higher_prio_send_advert: true,
+        higher_prio_send_advert: false,
         lower_prio_no_advert: true,
         garp: Garp {
             lower_prio_repeat: 2,

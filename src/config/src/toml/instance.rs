@@ -552,7 +552,9 @@ fn read_timing(section: &Section<'_>) -> Timing {
         preempt_delay: section
             .duration_up_to("preempt_delay", MAX_DELAY)
             .unwrap_or(default.preempt_delay),
-        higher_prio_send_advert: section.flag("higher_prio_send_advert"),
+        higher_prio_send_advert: section
+            .boolean("higher_prio_send_advert")
+            .unwrap_or(default.higher_prio_send_advert),
         lower_prio_no_advert: section.flag("lower_prio_no_advert"),
         garp: section
             .read_table("garp", |table| Some(read_garp(table)))

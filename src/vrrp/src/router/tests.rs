@@ -150,26 +150,26 @@ fn event(name: &str) -> Event {
 
 /// Each cell holds the next state ("." if unchanged), followed by the abbreviated actions.
 const TABLE: &str = "
-event          | init             | delayed   | listening         | following        | candidate              | claiming               | master                       | fault     | resigning
-start          | listening        | .         | .                 | .                | .                      | .                      | .                            | .         | .
-resume         | claiming Request | .         | .                 | .                | .                      | .                      | .                            | .         | .
-tick early     | .                | .         | .                 | .                | .                      | .                      | .                            | .         | .
-tick due       | .                | listening | claiming Request  | claiming Request | claiming Request       | .                      | . Advert Announce            | .         | .
-granted        | . Release        | . Release | . Release         | . Release        | master Advert Announce | master Advert Announce | .                            | . Release | . Release
-revoked        | .                | .         | .                 | .                | .                      | .                      | candidate Zero               | .         | fault Zero
-link down      | .                | fault     | fault             | fault            | fault Withdraw         | fault Withdraw         | resigning Withdraw Release   | .         | .
-link up        | .                | .         | .                 | .                | .                      | .                      | .                            | listening | listening
-stop           | .                | init      | init              | init             | init Withdraw          | init Withdraw          | init Withdraw Release Zero   | init      | init
-announce       | .                | .         | .                 | .                | .                      | .                      | . Advert Announce            | .         | .
-member         | .                | .         | candidate Request | .                | .                      | candidate              | .                            | .         | .
-member higher  | .                | .         | candidate Request | .                | .                      | candidate              | .                            | .         | .
-member resigns | .                | .         | candidate Request | .                | .                      | .                      | . Advert                     | .         | .
-higher         | .                | .         | following         | .                | following Withdraw     | following Withdraw     | following Withdraw Release   | .         | .
-equal, above   | .                | .         | following         | .                | following Withdraw     | following Withdraw     | following Withdraw Release   | .         | .
-equal, below   | .                | .         | following         | .                | following Withdraw     | following Withdraw     | . Advert Announce            | .         | .
-lower          | .                | .         | .                 | .                | .                      | .                      | . Advert Announce            | .         | .
-resigns        | .                | .         | .                 | .                | .                      | .                      | . Advert                     | .         | .
-our address    | .                | .         | .                 | .                | .                      | .                      | .                            | .         | .
+event          | init             | delayed   | listening         | following        | candidate              | claiming               | master                            | fault     | resigning
+start          | listening        | .         | .                 | .                | .                      | .                      | .                                 | .         | .
+resume         | claiming Request | .         | .                 | .                | .                      | .                      | .                                 | .         | .
+tick early     | .                | .         | .                 | .                | .                      | .                      | .                                 | .         | .
+tick due       | .                | listening | claiming Request  | claiming Request | claiming Request       | .                      | . Advert Announce                 | .         | .
+granted        | . Release        | . Release | . Release         | . Release        | master Advert Announce | master Advert Announce | .                                 | . Release | . Release
+revoked        | .                | .         | .                 | .                | .                      | .                      | candidate Zero                    | .         | fault Zero
+link down      | .                | fault     | fault             | fault            | fault Withdraw         | fault Withdraw         | resigning Withdraw Release        | .         | .
+link up        | .                | .         | .                 | .                | .                      | .                      | .                                 | listening | listening
+stop           | .                | init      | init              | init             | init Withdraw          | init Withdraw          | init Withdraw Release Zero        | init      | init
+announce       | .                | .         | .                 | .                | .                      | .                      | . Advert Announce                 | .         | .
+member         | .                | .         | candidate Request | .                | .                      | candidate              | .                                 | .         | .
+member higher  | .                | .         | candidate Request | .                | .                      | candidate              | .                                 | .         | .
+member resigns | .                | .         | candidate Request | .                | .                      | .                      | . Advert                          | .         | .
+higher         | .                | .         | following         | .                | following Withdraw     | following Withdraw     | following Advert Withdraw Release | .         | .
+equal, above   | .                | .         | following         | .                | following Withdraw     | following Withdraw     | following Advert Withdraw Release | .         | .
+equal, below   | .                | .         | following         | .                | following Withdraw     | following Withdraw     | . Advert Announce                 | .         | .
+lower          | .                | .         | .                 | .                | .                      | .                      | . Advert Announce                 | .         | .
+resigns        | .                | .         | .                 | .                | .                      | .                      | . Advert                          | .         | .
+our address    | .                | .         | .                 | .                | .                      | .                      | .                                 | .         | .
 ";
 
 /// The rows that differ under nopreempt.
@@ -268,7 +268,7 @@ fn only_listed_legacy_peer_is_accepted() {
     );
     assert_eq!(
         router.handle(at(10_500), advert(101, PEER, false)),
-        [WithdrawRequest, ReleaseLease]
+        [SendAdvert, WithdrawRequest, ReleaseLease]
     );
 }
 
@@ -497,14 +497,20 @@ fn with_timing(change: impl FnOnce(&mut Timing)) -> Parameters {
 }
 
 #[test]
-fn yielding_master_sends_nothing() {
-    let mut router = router("master", parameters());
-    assert_eq!(
-        router.handle(at(10_100), advert(101, PEER, false)),
-        [WithdrawRequest, ReleaseLease]
-    );
-    assert_eq!(router.handle(at(10_101), Event::Revoked), []);
-    assert_eq!(router.handle(at(11_100), Event::Tick), []);
+fn yielding_master_advertises_only_once() {
+    for (own, other) in [(100, 101), (100, 100), (100, 255), (255, 255)] {
+        let mut router = router("master", parameters());
+        router.set_priority(own);
+        let winner = advert(other, PEER, false);
+        assert_eq!(
+            router.handle(at(10_100), winner.clone()),
+            [SendAdvert, WithdrawRequest, ReleaseLease]
+        );
+
+        assert_eq!(router.handle(at(10_101), winner), []);
+        assert_eq!(router.handle(at(10_102), Event::Revoked), []);
+        assert_eq!(router.handle(at(11_100), Event::Tick), []);
+    }
 }
 
 #[test]

@@ -19,13 +19,13 @@ fn timers_and_garp_settings_match_keepalived() {
     assert_eq!(timing("", ""), (Timing::default(), vec![]));
     let all_options = "garp_master_delay 7\ngarp_master_repeat 2\ngarp_master_refresh 30\ngarp_master_refresh_repeat 3\n\
          garp_lower_prio_delay 8\ngarp_lower_prio_repeat 0\ndown_timer_adverts 5\nlower_prio_no_advert\n\
-         higher_prio_send_advert yes\npreempt_delay 2.5";
+         higher_prio_send_advert no\npreempt_delay 2.5";
     let expected = Timing {
         down_timer_adverts: 5,
         startup_delay: Duration::ZERO,
         delay_after_boot: Duration::ZERO,
         preempt_delay: second * 5 / 2,
-        higher_prio_send_advert: true,
+        higher_prio_send_advert: false,
         lower_prio_no_advert: true,
         garp: Garp {
             repeat: 2,

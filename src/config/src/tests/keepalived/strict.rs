@@ -41,6 +41,7 @@ fn strict_mode_overrides_settings_beyond_the_rfc() {
         (Auth::None, LegacyPeers::Any)
     );
     let mut timing = Timing {
+        higher_prio_send_advert: false,
         lower_prio_no_advert: true,
         ..Timing::default()
     };

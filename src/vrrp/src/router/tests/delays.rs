@@ -197,13 +197,13 @@ fn down_timer_adverts_scales_master_down_interval() {
 
 #[test]
 fn options_control_responses_to_other_masters() {
-    let mut final_advert = router(
+    let mut yielding = router(
         "master",
-        with_timing(|timing| timing.higher_prio_send_advert = true),
+        with_timing(|timing| timing.higher_prio_send_advert = false),
     );
     assert_eq!(
-        final_advert.handle(at(10_500), advert(101, PEER, false)),
-        [SendAdvert, WithdrawRequest, ReleaseLease]
+        yielding.handle(at(10_500), advert(101, PEER, false)),
+        [WithdrawRequest, ReleaseLease]
     );
     let mut silent = router(
         "master",
