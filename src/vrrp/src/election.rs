@@ -129,7 +129,7 @@ pub enum BackupState {
     /// the wait early.
     Listening,
     /// The external router at this address is MASTER. The lease is not requested until that router
-    /// times out, or gossip identifies it as a member.
+    /// times out, a member preempts it, or gossip identifies it as a member.
     Following(IpAddr),
     /// The lease is requested, so that this router can take over as soon as it is free.
     Candidate,

@@ -80,6 +80,8 @@ enum Input {
     Announce,
     /// A member is MASTER.
     Member(Sender),
+    /// A member is MASTER with a higher priority than the external router that this one follows.
+    MemberPreempted(Sender),
     /// A member holds the lease, and no external router has taken over from it.
     HolderConfirmed,
     /// A member sent priority 0.
@@ -347,7 +349,15 @@ impl Router {
         }
 
         self.update_preempt_delay(now, self.takes_precedence(advert, source));
-        Input::Member(sender)
+
+        let has_preempted = self.external_master.is_some_and(|master| {
+            self.state.followed_master() == Some(master.source) && advert.priority > master.priority
+        });
+        if has_preempted {
+            Input::MemberPreempted(sender)
+        } else {
+            Input::Member(sender)
+        }
     }
 
     /// Classifies an advertisement from an external router, and records that router for the status.
@@ -465,6 +475,7 @@ impl Router {
             | Stop
             | Input::Announce
             | Member(_)
+            | MemberPreempted(_)
             | HolderConfirmed
             | MemberResigned(_)
             | Higher(_)
@@ -504,7 +515,7 @@ impl Router {
 
             // Other routers are ignored during the startup delay.
             _ if substate == StartupDelay => self.unchanged(),
-            // While an external router is MASTER, advertisements from members are ignored.
+            // A member that has not preempted the external MASTER is about to yield to it.
             Member(sender) | MemberResigned(sender) if follows_other(sender) => self.unchanged(),
 
             HolderConfirmed => {
@@ -514,7 +525,7 @@ impl Router {
                 };
                 (next, self.request_lease())
             }
-            Member(sender) => {
+            Member(sender) | MemberPreempted(sender) => {
                 let next = self.backup(now, sender.interval, Candidate);
                 (next, self.request_lease())
             }
@@ -546,7 +557,9 @@ impl Router {
                 vec![WithdrawRequest],
             ),
             Stop => (State::Init, vec![WithdrawRequest]),
-            Member(sender) => (self.backup(now, sender.interval, Candidate), vec![]),
+            Member(sender) | MemberPreempted(sender) => {
+                (self.backup(now, sender.interval, Candidate), vec![])
+            }
             Lower(_) if self.preempts() => self.unchanged(),
             Higher(sender) | Lower(sender) => (self.follow(now, sender), vec![WithdrawRequest]),
             Start
@@ -597,9 +610,8 @@ impl Router {
                 vec![WithdrawRequest, ReleaseLease, SendPriorityZero],
             ),
 
-            Start | Resume | Granted | LinkUp | Member(_) | HolderConfirmed | Ignored => {
-                self.unchanged()
-            }
+            Start | Resume | Granted | LinkUp | Member(_) | MemberPreempted(_)
+            | HolderConfirmed | Ignored => self.unchanged(),
         }
     }
 
@@ -623,6 +635,7 @@ impl Router {
             | LinkDown
             | Input::Announce
             | Member(_)
+            | MemberPreempted(_)
             | HolderConfirmed
             | MemberResigned(_)
             | Higher(_)

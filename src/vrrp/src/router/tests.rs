@@ -150,26 +150,26 @@ fn event(name: &str) -> Event {
 
 /// Each cell holds the next state ("." if unchanged), followed by the abbreviated actions.
 const TABLE: &str = "
-event          | init             | delayed   | listening         | following        | candidate              | claiming               | master                            | fault     | resigning
-start          | listening        | .         | .                 | .                | .                      | .                      | .                                 | .         | .
-resume         | claiming Request | .         | .                 | .                | .                      | .                      | .                                 | .         | .
-tick early     | .                | .         | .                 | .                | .                      | .                      | .                                 | .         | .
-tick due       | .                | listening | claiming Request  | claiming Request | claiming Request       | .                      | . Advert Announce                 | .         | .
-granted        | . Release        | . Release | . Release         | . Release        | master Advert Announce | master Advert Announce | .                                 | . Release | . Release
-revoked        | .                | .         | .                 | .                | .                      | .                      | candidate Zero                    | .         | fault Zero
-link down      | .                | fault     | fault             | fault            | fault Withdraw         | fault Withdraw         | resigning Withdraw Release        | .         | .
-link up        | .                | .         | .                 | .                | .                      | .                      | .                                 | listening | listening
-stop           | .                | init      | init              | init             | init Withdraw          | init Withdraw          | init Withdraw Release Zero        | init      | init
-announce       | .                | .         | .                 | .                | .                      | .                      | . Advert Announce                 | .         | .
-member         | .                | .         | candidate Request | .                | .                      | candidate              | .                                 | .         | .
-member higher  | .                | .         | candidate Request | .                | .                      | candidate              | .                                 | .         | .
-member resigns | .                | .         | candidate Request | .                | .                      | .                      | . Advert                          | .         | .
-higher         | .                | .         | following         | .                | following Withdraw     | following Withdraw     | following Advert Withdraw Release | .         | .
-equal, above   | .                | .         | following         | .                | following Withdraw     | following Withdraw     | following Advert Withdraw Release | .         | .
-equal, below   | .                | .         | following         | .                | following Withdraw     | following Withdraw     | . Advert Announce                 | .         | .
-lower          | .                | .         | .                 | .                | .                      | .                      | . Advert Announce                 | .         | .
-resigns        | .                | .         | .                 | .                | .                      | .                      | . Advert                          | .         | .
-our address    | .                | .         | .                 | .                | .                      | .                      | .                                 | .         | .
+event          | init             | delayed   | listening         | following         | candidate              | claiming               | master                            | fault     | resigning
+start          | listening        | .         | .                 | .                 | .                      | .                      | .                                 | .         | .
+resume         | claiming Request | .         | .                 | .                 | .                      | .                      | .                                 | .         | .
+tick early     | .                | .         | .                 | .                 | .                      | .                      | .                                 | .         | .
+tick due       | .                | listening | claiming Request  | claiming Request  | claiming Request       | .                      | . Advert Announce                 | .         | .
+granted        | . Release        | . Release | . Release         | . Release         | master Advert Announce | master Advert Announce | .                                 | . Release | . Release
+revoked        | .                | .         | .                 | .                 | .                      | .                      | candidate Zero                    | .         | fault Zero
+link down      | .                | fault     | fault             | fault             | fault Withdraw         | fault Withdraw         | resigning Withdraw Release        | .         | .
+link up        | .                | .         | .                 | .                 | .                      | .                      | .                                 | listening | listening
+stop           | .                | init      | init              | init              | init Withdraw          | init Withdraw          | init Withdraw Release Zero        | init      | init
+announce       | .                | .         | .                 | .                 | .                      | .                      | . Advert Announce                 | .         | .
+member         | .                | .         | candidate Request | .                 | .                      | candidate              | .                                 | .         | .
+member higher  | .                | .         | candidate Request | candidate Request | .                      | candidate              | .                                 | .         | .
+member resigns | .                | .         | candidate Request | .                 | .                      | .                      | . Advert                          | .         | .
+higher         | .                | .         | following         | .                 | following Withdraw     | following Withdraw     | following Advert Withdraw Release | .         | .
+equal, above   | .                | .         | following         | .                 | following Withdraw     | following Withdraw     | following Advert Withdraw Release | .         | .
+equal, below   | .                | .         | following         | .                 | following Withdraw     | following Withdraw     | . Advert Announce                 | .         | .
+lower          | .                | .         | .                 | .                 | .                      | .                      | . Advert Announce                 | .         | .
+resigns        | .                | .         | .                 | .                 | .                      | .                      | . Advert                          | .         | .
+our address    | .                | .         | .                 | .                 | .                      | .                      | .                                 | .         | .
 ";
 
 /// The rows that differ under nopreempt.
@@ -457,6 +457,15 @@ fn external_master_is_followed_until_timeout_despite_member_adverts() {
     assert_eq!(router.handle(at(15_610), Event::Tick), [RequestLease]);
     assert_eq!(router.handle(at(15_700), advert(50, LOW_ADDRESS, true)), []);
     assert_eq!(name(&router), "candidate");
+}
+
+#[test]
+fn final_advert_of_a_yielding_member_does_not_end_following() {
+    for priority in [150, 200] {
+        let mut router = router("following", parameters());
+        assert_eq!(router.handle(at(10_001), advert(priority, PEER, true)), []);
+        assert_eq!(name(&router), "following");
+    }
 }
 
 #[test]
