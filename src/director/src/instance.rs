@@ -126,6 +126,10 @@ struct Tracking {
 /// What an instance remembers about the packets that it has received.
 #[derive(Default)]
 struct ReceiveHistory {
+    /// See [`InstanceStatus::granted_at`].
+    granted_at: LeaseInstant,
+    /// When the router was last in INIT or FAULT, where its link may be down.
+    last_inactive: LeaseInstant,
     /// When a member's host last advertised. Cleared when this director claims the group.
     last_member_advert: Option<LeaseInstant>,
     /// The last advertisement that another host has sent as MASTER.
@@ -736,9 +740,10 @@ impl Instance {
         }
     }
 
-    /// Drops the records of external routers. One that stays MASTER is recorded again within an
-    /// advertisement interval.
-    pub(super) fn forget_external_masters(&mut self) {
+    /// Records a new grant of the group, and drops the records of external routers. A router that
+    /// stays MASTER is recorded again within an advertisement interval.
+    pub(super) fn record_grant(&mut self, now: LeaseInstant) {
+        self.received.granted_at = now;
         self.received.external_masters = RecentSenders::default();
     }
 
@@ -839,6 +844,9 @@ impl Instance {
                 "VRRP state changed"
             );
             self.count_transition(cx.now(), after, failovers);
+        }
+        if matches!(before, State::Init | State::Fault { .. }) {
+            self.received.last_inactive = cx.now();
         }
         if was_master && !self.is_master() {
             self.forget_absent_replies();
@@ -1028,6 +1036,15 @@ impl Instance {
         }));
     }
 
+    /// The time since which this instance has waited for an advertisement from the current holder.
+    pub(super) fn awaits_advert_since(&self) -> LeaseInstant {
+        let received = &self.received;
+        let last_advert = received.last_member_advert.unwrap_or_default();
+        last_advert
+            .later(received.granted_at)
+            .later(received.last_inactive)
+    }
+
     /// The status, without the fields that depend on other parts of the director.
     pub(super) fn status(&self) -> InstanceStatus {
         InstanceStatus {
@@ -1043,6 +1060,8 @@ impl Instance {
             recent_discards: self.received.recent_discards.clone(),
             external_masters: self.received.external_masters.clone(),
             absent_members: self.received.absent_members.clone(),
+            granted_at: self.received.granted_at,
+            holder_silence: Duration::ZERO,
             gate_open: false,
             is_isolated: false,
             conflict: None,

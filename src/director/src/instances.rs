@@ -268,9 +268,8 @@ impl Instances {
         }
     }
 
-    /// Drops the records of external routers for the groups that have been granted since
-    /// `previous`. Advertisements from before a grant are no conflict with its holder.
-    pub(super) fn forget_replaced_masters(&mut self, previous: &State, state: &State) {
+    /// Calls [`Instance::record_grant`] for the groups that have been granted since `previous`.
+    pub(super) fn record_grants(&mut self, now: LeaseInstant, previous: &State, state: &State) {
         for group in state.changed_holders(previous) {
             if state.holder(group).is_none() {
                 continue;
@@ -278,7 +277,7 @@ impl Instances {
 
             for name in self.index.in_group(group) {
                 if let Some(instance) = self.instances.get_mut(name) {
-                    instance.forget_external_masters();
+                    instance.record_grant(now);
                 }
             }
         }

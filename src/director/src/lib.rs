@@ -151,6 +151,8 @@ pub struct Director {
     leases: Leases,
     /// Whether a session has ended while it served a group, and the next one has no lease yet.
     has_lost_lease: bool,
+    /// The first renewal of the current session.
+    leased_since: Option<LeaseInstant>,
     activations: Activations,
     outdated: OutdatedGroups,
     anycast_fallback: AnycastFallback,
@@ -245,6 +247,7 @@ impl Director {
             phase: Phase::Inputs,
             leases: Leases::new(&cx, holder),
             has_lost_lease: false,
+            leased_since: None,
             anycast_fallback: AnycastFallback::new(&cx),
             cx,
             instances,
@@ -451,7 +454,14 @@ impl Director {
             let name = instance.name();
             let open = self.activations.is_open(instance.group());
             let reachability = self.peers.reachability(now, instance, &self.cluster);
+            let holder_silence = match self.leased_since {
+                Some(since) if lease_valid => {
+                    now.since(since.later(instance.awaits_advert_since()))
+                }
+                Some(_) | None => Duration::ZERO,
+            };
             let status = InstanceStatus {
+                holder_silence,
                 is_isolated: reachability == LanReachability::Isolated,
                 gate_open: open && (lease_valid || instance.config().serves_without_quorum),
                 conflict: self.conflicts.last_conflict(instance),
@@ -670,7 +680,7 @@ impl Director {
         self.outdated
             .update(cx, instances, self.leases.holder(), state);
 
-        instances.forget_replaced_masters(&self.cluster, state);
+        instances.record_grants(cx.now(), &self.cluster, state);
         replay_to_new_directors(cx, instances, activations, self.node, &self.cluster, state);
         self.cluster = state.clone();
     }
@@ -767,6 +777,7 @@ impl Director {
             holder::Action::WriteRecord(record) => cx.fence(FenceOp::WriteRecord(record)),
             holder::Action::Arm(deadline) => {
                 self.has_lost_lease = false;
+                self.leased_since.get_or_insert(cx.now());
                 self.standalone.set_leased(cx, true);
                 Activations::arm(cx, deadline);
             }
@@ -794,6 +805,7 @@ impl Director {
                     );
                 }
                 activations.close_all(cx);
+                self.leased_since = None;
                 self.standalone.set_leased(cx, false);
             }
             holder::Action::Stopped => {

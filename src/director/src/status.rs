@@ -89,6 +89,11 @@ pub struct InstanceStatus {
     pub transitions: TransitionCounts,
     /// True if the gate passes the instance's traffic.
     pub gate_open: bool,
+    /// When this director learned of the latest grant of the instance's group, to any node.
+    pub granted_at: LeaseInstant,
+    /// For how long no member has advertised under that grant. Only time in which this director had
+    /// a lease counts, because the holder may otherwise have lacked its own.
+    pub holder_silence: Duration,
     /// True if no host on the instance's LAN replies to this director's probes.
     pub is_isolated: bool,
     /// True if this director fails to reach real servers that other directors reach.
@@ -116,6 +121,20 @@ pub struct InstanceStatus {
     pub proxy: Option<Mac>,
     /// The number of addresses whose removal has failed and is being retried.
     pub failed_removals: usize,
+}
+
+impl InstanceStatus {
+    /// Whether this standby has missed more advertisements than a tolerated gap explains. Such a gap
+    /// is shorter than `lease`, and up to one advertisement `interval` precedes and follows it.
+    pub fn misses_adverts(&self, lease: Duration, interval: Duration) -> bool {
+        self.vrrp.state.kind() == StateKind::Claiming && self.holder_silence > lease + interval * 2
+    }
+
+    /// Whether `master` has been silent since the holder's first advertisement `interval`. A
+    /// preempted router can send a last advertisement in that time.
+    pub fn has_replaced(&self, master: &ExternalMaster, interval: Duration) -> bool {
+        master.accepted && !master.received_at.reached(self.granted_at + interval)
+    }
 }
 
 /// The signs that a director's host has the VIPs, although gossip reports that director as failed

@@ -2,6 +2,7 @@
 //! faults.
 
 mod connection_replay;
+mod holder_silence;
 mod host_routes;
 mod late_gossip;
 mod member_hosts;

@@ -85,6 +85,21 @@ fn external_master_from_before_a_grant_is_no_conflict() {
 }
 
 #[test]
+fn only_a_router_that_keeps_advertising_competes_with_a_new_holder() {
+    let mut test = Fixture::new(&vip("a", 1, &[1]));
+    while !test.status("a").gate_open {
+        test.send_and_run(Event::Tick, Duration::from_millis(1));
+    }
+
+    for is_replaced in [true, false] {
+        test.send_and_run(advert(STRANGER, 1, 255), SECOND);
+        let status = test.status("a");
+        let master = status.vrrp.external_master.unwrap();
+        assert_eq!(status.has_replaced(&master, SECOND), is_replaced);
+    }
+}
+
+#[test]
 fn invalid_packet_of_a_member_stays_on_record() {
     let mut test = Fixture::running(&vip("a", 1, &[1]));
     test.send(advert(MEMBER, 1, 64));

@@ -253,6 +253,12 @@ impl Snapshot {
         })
     }
 
+    /// The advertisement interval of `vip`, or zero if this node does not have that VIP.
+    pub(super) fn advert_interval(&self, vip: &str) -> Duration {
+        let config = self.config.instances.get(vip);
+        config.map(|config| config.interval).unwrap_or_default()
+    }
+
     /// The mechanism that keeps two nodes from serving one VIP.
     pub(super) fn guarantee(&self) -> Guarantee {
         if self.state.active_tie_breaker().is_some() {

@@ -479,11 +479,11 @@ fn instance_problems(
     check_interfaces(snapshot, name, instance, &mut problems);
     check_trackers(trackers, name, instance, &mut problems);
 
-    // A standby that requests a held lease has missed the holder's advertisements.
+    let interval = snapshot.advert_interval(name);
     if let Some(holder) = holder
         && holder != snapshot.local
         && snapshot.has_quorum()
-        && instance.vrrp.state.kind() == StateKind::Claiming
+        && instance.misses_adverts(snapshot.config.lease.ttl, interval)
         && snapshot.mode_of(name) == VipMode::Vrrp
     {
         problems.push(ProblemKind::NoAdverts(snapshot.state.node_name(holder)));
@@ -601,6 +601,10 @@ fn check_packets(
                 priority: master.priority,
                 members,
             });
+            continue;
+        }
+
+        if has_holder && instance.has_replaced(master, snapshot.advert_interval(name)) {
             continue;
         }
 
