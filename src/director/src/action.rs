@@ -329,4 +329,6 @@ pub struct SuspectedConflict {
     pub address: IpAddr,
     /// The unknown MAC address.
     pub mac: Mac,
+    /// When its packet was received.
+    pub received_at: LeaseInstant,
 }

@@ -850,7 +850,7 @@ impl Director {
         let Self { cx, instances, .. } = self;
         let effects = instances.handle(cx, name, event);
         if effects.changed_role {
-            self.conflicts.invalidate(cx);
+            self.conflicts.on_role_changed(cx, name);
         }
         if effects.started_listening {
             self.leases.schedule_holder_query(cx);

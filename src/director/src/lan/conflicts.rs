@@ -219,6 +219,7 @@ impl Conflicts {
             instance: instance.name().clone(),
             address,
             mac,
+            received_at: cx.now(),
         };
         if packet.reply_to.is_some() {
             self.receive_reply(cx.now(), instance, peers, suspect);
@@ -287,6 +288,7 @@ impl Conflicts {
             instance,
             address,
             mac,
+            received_at,
         } = conflict;
 
         // Gossip may have delivered the MAC address during the verification.
@@ -294,10 +296,15 @@ impl Conflicts {
             return;
         }
 
-        let master = instances.get(&instance);
-        self.recheck = master.map(|master| ProbedAddress::new(master, address));
+        // The instance may have yielded to the suspect.
+        let Some(master) = instances.get(&instance).filter(|it| it.is_master()) else {
+            return;
+        };
+        self.recheck = Some(ProbedAddress::new(master, address));
 
-        let should_defend = self.detector.record(cx.now(), &instance, address, mac);
+        let should_defend = self
+            .detector
+            .record(cx.now(), received_at, &instance, address, mac);
         if !should_defend {
             return;
         }
@@ -319,11 +326,13 @@ impl Conflicts {
             .retain(|instance, conflict| !peers.is_member_mac(instance, conflict.mac));
     }
 
-    /// The last conflict of `instance`, unless it has since left the VIPs to an external router.
+    /// Ends the conflict of the instance `name`, which has entered or left MASTER.
+    pub(crate) fn on_role_changed(&mut self, cx: &Context, name: &str) {
+        self.detector.end(name);
+        self.invalidate(cx);
+    }
+
     pub(crate) fn last_conflict(&self, instance: &Instance) -> Option<Conflict> {
-        if instance.router().state().followed_master().is_some() {
-            return None;
-        }
         self.detector.last_conflict(instance.name())
     }
 

@@ -40,6 +40,7 @@ fn conflict(sender: u8) -> Event {
         instance: "a".into(),
         address: address(1),
         mac: [sender; 6],
+        received_at: LeaseInstant::default(),
     })
 }
 

@@ -313,6 +313,27 @@ fn host_that_replies_only_for_the_vip_is_a_conflict() {
 }
 
 #[test]
+fn conflict_is_confirmed_by_its_repetition_and_only_while_master() {
+    let is_confirmed = |test: &mut Fixture| {
+        test.send(Event::Conflict(SuspectedConflict {
+            instance: "a".into(),
+            address: address(1),
+            mac: STRANGER_MAC,
+            received_at: test.now,
+        }));
+        test.status("a").conflict.unwrap().is_confirmed
+    };
+
+    let mut test = Fixture::running(&vip("a", 1, &[1]));
+    assert!(!is_confirmed(&mut test));
+    assert!(is_confirmed(&mut test));
+
+    test.send_and_run(link_down(), SECOND / 10);
+    assert!(!is_confirmed(&mut test));
+    assert!(!is_confirmed(&mut test));
+}
+
+#[test]
 fn former_master_stops_probing_its_vips() {
     let mut test = master_with_peer(1);
     assert!(run(&mut test, 5, only_peer).targets().contains(&address(1)));

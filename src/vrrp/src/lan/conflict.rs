@@ -3,6 +3,9 @@
 //! On a switched LAN, a MASTER does not see the ARP replies that another host sends to clients. The
 //! director therefore probes its own VIPs. A reply shows a conflict. The director logs it, and
 //! defends the VIP with an announcement.
+//!
+//! Two routers also use a VIP for a moment when one preempts the other. A conflict is therefore
+//! *confirmed* only if it outlasts the first defence.
 
 use super::budget::{IDLE_PROBES, fits};
 use super::reachability::IDLE_PERIOD;
@@ -41,12 +44,23 @@ pub struct Conflict {
     pub mac: Mac,
     /// The time of the most recent conflict.
     pub last_seen: LeaseInstant,
-    /// The number of conflicts recorded for the instance.
+    /// Whether the other host has kept the VIP after a defence, and the instance is still MASTER.
+    pub is_confirmed: bool,
+    /// The number of confirmed conflicts recorded for the instance.
     pub count: u64,
+    /// When the conflict began, unless the instance has left MASTER since.
+    started_at: Option<LeaseInstant>,
     /// When the VIPs were last announced in response.
     announced_at: LeaseInstant,
     /// The minimum time from `announced_at` to the next announcement.
     gap: Duration,
+}
+
+impl Conflict {
+    fn end(&mut self) {
+        self.started_at = None;
+        self.is_confirmed = false;
+    }
 }
 
 /// The key by which conflicts are logged.
@@ -65,10 +79,12 @@ pub struct ConflictDetector {
 }
 
 impl ConflictDetector {
-    /// Records that `mac` uses a VIP of `instance`. Returns whether to announce the VIPs now.
+    /// Records that `mac` used a VIP of `instance` at `received_at`. Returns whether to announce the
+    /// VIPs now.
     pub fn record(
         &mut self,
         now: LeaseInstant,
+        received_at: LeaseInstant,
         instance: &GroupName,
         address: IpAddr,
         mac: Mac,
@@ -78,7 +94,9 @@ impl ConflictDetector {
                 address,
                 mac,
                 last_seen: now,
-                count: 1,
+                is_confirmed: false,
+                count: 0,
+                started_at: Some(now),
                 announced_at: now,
                 gap: INITIAL_DEFENCE_GAP,
             };
@@ -90,7 +108,13 @@ impl ConflictDetector {
         conflict.address = address;
         conflict.mac = mac;
         conflict.last_seen = now;
-        conflict.count += 1;
+
+        if follows_quiet_period {
+            conflict.end();
+        }
+        let started_at = *conflict.started_at.get_or_insert(now);
+        conflict.is_confirmed |= received_at.reached(started_at + INITIAL_DEFENCE_GAP);
+        conflict.count += u64::from(conflict.is_confirmed);
 
         if !follows_quiet_period && now.since(conflict.announced_at) < conflict.gap {
             return false;
@@ -103,6 +127,13 @@ impl ConflictDetector {
             MAX_BURST_GAP.min(conflict.gap * 2)
         };
         true
+    }
+
+    /// Ends the conflict of `instance`, which has entered or left MASTER. Its count continues.
+    pub fn end(&mut self, instance: &str) {
+        if let Some(conflict) = self.conflicts.get_mut(instance) {
+            conflict.end();
+        }
     }
 
     /// Returns whether to log that `mac` uses `address`. Each pair is logged at most once a day.
@@ -133,10 +164,25 @@ mod tests {
     }
 
     #[test]
+    fn conflict_is_confirmed_only_by_a_packet_after_the_defence() {
+        let mut detector = ConflictDetector::default();
+        let web = "web".to_owned();
+        let mut is_confirmed = |now, received| {
+            detector.record(at(now), at(received), &web, VIP, [2; 6]);
+            detector.last_conflict(&web).unwrap().is_confirmed
+        };
+
+        assert!(!is_confirmed(50, 0));
+        assert!(!is_confirmed(1_200, 60), "delayed by a proxy test");
+        assert!(is_confirmed(1_550, 1_500));
+        assert!(!is_confirmed(20_050, 20_000), "another election");
+    }
+
+    #[test]
     fn defence_backs_off_and_resets_after_silence() {
         let mut detector = ConflictDetector::default();
         let web = "web".to_owned();
-        let mut record = |ms| detector.record(at(ms), &web, VIP, [2; 6]);
+        let mut record = |ms| detector.record(at(ms), at(ms), &web, VIP, [2; 6]);
         let announced: Vec<u64> = (0..40_000).step_by(500).filter(|ms| record(*ms)).collect();
         assert_eq!(
             announced,
@@ -145,7 +191,7 @@ mod tests {
         assert!(record(60_000));
         assert!(!record(60_500));
         assert!(record(61_000));
-        assert_eq!(detector.last_conflict("web").unwrap().count, 83);
+        assert_eq!(detector.last_conflict("web").unwrap().count, 79);
         assert_eq!(detector.last_conflict("api"), None);
     }
 }

@@ -576,6 +576,7 @@ fn check_packets(
     }
 
     if let Some(conflict) = instance.conflict
+        && conflict.is_confirmed
         && now.since(conflict.last_seen) < PACKET_WARNING_DURATION
     {
         problems.push(ProblemKind::AddressConflict {
