@@ -438,11 +438,13 @@ fn vip_label(vip: &VipStatus) -> String {
 
 /// The SERVED BY cell. Without a quorum, the holder may have changed unnoticed.
 fn holder_cell(vip: &VipStatus) -> String {
+    if let Some(router) = vip.external_master
+        && (vip.holders().is_empty() || vip.served.is_none())
+    {
+        return format!("{router} (external)");
+    }
     let Some(holders) = shorten(vip.holders(), MAX_ANNOUNCERS) else {
-        return match vip.external_master {
-            Some(router) => format!("{router} (external)"),
-            None => "none".to_owned(),
-        };
+        return "none".to_owned();
     };
 
     match vip.served {

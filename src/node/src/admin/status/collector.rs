@@ -600,7 +600,7 @@ impl<'a> StatusBuilder<'a> {
             VipMode::Anycast => (None, holders),
         };
 
-        let external_master = local.and_then(|local| local.vrrp.state.followed_master());
+        let external_master = conclusions::find_external_master(snapshot, name);
         let has_holder_or_master = !holder_ids.is_empty() || external_master.is_some();
         let served = self.is_served(name, has_holder_or_master);
 

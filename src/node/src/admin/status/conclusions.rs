@@ -1,6 +1,7 @@
 //! Draws the conclusions of the status from a snapshot and the problems of all nodes.
 
 use super::connection::{self, End};
+use super::diagnosis::local::find_unidentified_directors;
 use super::problem_kind::{
     DISK_FAILED, NO_QUORUM, NODE_LAGGING, POWER_FENCING_NOT_READY, RAFT_STOPPED, REJOINING,
     TIE_BREAKER_NOT_READY, TOO_FEW_VOTERS, WAITING_FOR_PEER,
@@ -15,6 +16,7 @@ use hamesh_gate::lease_now;
 use hamesh_mesh::transport::FailureCause;
 use hamesh_state::command::{NodeId, Role};
 use hamesh_vrrp::router::{State as RouterState, StateKind};
+use std::net::IpAddr;
 
 /// A router counts as advertising for this many advertisement intervals after its last packet.
 const ADVERT_TIMEOUT_INTERVALS: u32 = 3;
@@ -123,11 +125,31 @@ pub(super) fn is_advertised(snapshot: &Snapshot, name: &str, instance: &Instance
 
     // It also leaves BACKUP if it ignores the sender. Any sender counts here, because a node that
     // has restarted without a quorum takes the other members for external routers.
-    let config = snapshot.config.instances.get(name);
-    let interval = config.map(|config| config.interval).unwrap_or_default();
-    let timeout = interval * ADVERT_TIMEOUT_INTERVALS;
+    find_advertiser(snapshot, name, instance).is_some()
+}
+
+/// Returns the router outside the cluster that serves `vip`.
+pub(super) fn find_external_master(snapshot: &Snapshot, vip: &str) -> Option<IpAddr> {
+    let instance = snapshot.failover.director.instances.get(vip)?;
+    let followed = instance.vrrp.state.followed_master();
+    if snapshot.has_quorum() || instance.gate_open {
+        return followed;
+    }
+
+    if !find_unidentified_directors(snapshot, vip).is_empty() {
+        // The sender may be the last known holder.
+        return followed.filter(|_| snapshot.holders(vip).is_empty());
+    }
+
+    // A router with a lower priority is not followed, but only a quorum can preempt it.
+    followed.or_else(|| find_advertiser(snapshot, vip, instance))
+}
+
+/// Returns a router that advertises the instance `name`, and is not known to be a member.
+fn find_advertiser(snapshot: &Snapshot, name: &str, instance: &InstanceStatus) -> Option<IpAddr> {
+    let timeout = snapshot.advert_interval(name) * ADVERT_TIMEOUT_INTERVALS;
     let mut senders = instance.external_masters.within(lease_now(), timeout);
-    senders.next().is_some()
+    senders.next().map(|(sender, _)| sender)
 }
 
 /// Whether the lack of advertisements shows an outage. It does not if this node may be cut off.

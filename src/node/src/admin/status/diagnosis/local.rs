@@ -685,7 +685,7 @@ fn find_member_host(
 
 /// Returns the directors that may be advertising `vip`, and whose source addresses gossip has not
 /// delivered. A node that starts without a connection to them cannot recognise their packets.
-fn find_unidentified_directors(snapshot: &Snapshot, vip: &str) -> Vec<String> {
+pub fn find_unidentified_directors(snapshot: &Snapshot, vip: &str) -> Vec<String> {
     let holder = snapshot.state.holder_node(&snapshot.group_of(vip));
 
     let mut names = Vec::new();

@@ -150,7 +150,8 @@ function healthBadge(vip) {
 function servedBy(vip) {
   const pin = vip.pinned && tag(vip.pinned === vip.holder ? "pinned" : `pinned to ${vip.pinned}`);
   const names = formatList(holders(vip), MAX_LISTED_HOLDERS);
-  if (!names) return [vip.external_master ? `${vip.external_master} (external)` : h("span.bad", "none"), pin];
+  if (vip.external_master && (!names || vip.served === null)) return [`${vip.external_master} (external)`, pin];
+  if (!names) return [h("span.bad", "none"), pin];
   if (vip.served === null) return [names, tag("last known"), pin];
   return [vip.served ? servingBadge(names) : [names, tag("not serving")], pin];
 }
