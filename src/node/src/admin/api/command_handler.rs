@@ -20,7 +20,7 @@ use crate::cluster::ca_rotation::{self, CaRotationError};
 use crate::cluster::certificate::{CertificateError, KeyRotationError};
 use crate::cluster::durability::store_on_directors;
 use crate::cluster::handle::ClusterHandle;
-use crate::cluster::history::summarize_names;
+use crate::cluster::history::{Problem, summarize_names};
 use crate::cluster::membership::relocation::{RelocationError, Relocations};
 use crate::cluster::proposer::{ProposalError, Proposer};
 use crate::cluster::rpc::{self, RehearseTieBreaker};
@@ -172,6 +172,16 @@ pub enum AdminError {
          announces it. To take a director out of service, run `hamesh node drain NODE`"
     )]
     NotMovable(String),
+    #[error(
+        "cannot move {0}: keepalived or another router outside the cluster is its MASTER. Stop \
+         keepalived on the host that `hamesh status` names, and repeat the command"
+    )]
+    ExternalMaster(GroupName),
+    #[error(
+        "{cause}. A drain cannot move a VIP to keepalived. If keepalived is the standby, leave \
+         {node} undrained and stop hamesh there"
+    )]
+    NoMemberSuccessor { node: String, cause: Box<Self> },
     #[error("recovery refused: {0}")]
     Recovery(#[from] Obstacle),
     #[error(transparent)]
@@ -211,6 +221,7 @@ impl AdminError {
     /// The HTTP status code of the error response.
     pub(super) fn status(&self) -> StatusCode {
         match self {
+            Self::NoMemberSuccessor { cause, .. } => cause.status(),
             Self::NotFound(_) => StatusCode::NOT_FOUND,
             Self::TtlOutOfRange(_)
             | Self::WeightOutOfRange(_)
@@ -223,6 +234,7 @@ impl AdminError {
             | Self::TokenUsed { .. }
             | Self::Unsafe { .. }
             | Self::NotMovable(_)
+            | Self::ExternalMaster(_)
             | Self::MoveInProgress(_)
             | Self::ResourceMissing { .. }
             | Self::Witness
@@ -580,9 +592,11 @@ impl CommandHandler {
         let group = self.find_group(&vip)?;
         let instances = self.instances_with_resources(|moving| *moving == group);
 
-        // The leader explains why it refuses a pin.
+        // The leader explains why it refuses a pin, but has no record of external routers.
         if self.cluster.state().check_pin(&group, node).is_ok() {
             self.prepare_resources(&group, node, &instances).await?;
+        } else if is_left_to_external_master(&self.collector.collect().await, &group) {
+            return Err(AdminError::ExternalMaster(vip));
         }
 
         self.propose(Command::Pin {
@@ -997,7 +1011,8 @@ impl CommandHandler {
     async fn drain_node(&self, name: String, force: bool) -> Result<String, AdminError> {
         let node = self.find_node(&name)?;
         if !force {
-            self.ensure_safe(&name, check_drain).await?;
+            let checked = self.ensure_safe(&name, check_drain).await;
+            checked.map_err(|error| self.explain_failed_drain(node, error))?;
         }
 
         let state = self.cluster.state();
@@ -1025,7 +1040,30 @@ impl CommandHandler {
         } else {
             format!("it still holds {held}, because no other node is eligible")
         };
-        Err(AdminError::DrainTimedOut { node: name, reason })
+        let error = AdminError::DrainTimedOut { node: name, reason };
+        Err(self.explain_failed_drain(node, error))
+    }
+
+    /// Adds advice to `error` if `node` holds a VIP that only an external router could take over.
+    /// Such a router sends nothing as BACKUP, so its presence is unknown.
+    fn explain_failed_drain(&self, node: NodeId, error: AdminError) -> AdminError {
+        let state = self.cluster.state();
+        let config = self.config.borrow().clone();
+        let needs_external_router = config.instances.iter().any(|(name, instance)| {
+            let group = config.group_of(name).to_owned();
+            instance.uses_vrrp()
+                && !instance.legacy_peers.is_empty()
+                && state.holder_node(&group) == Some(node)
+                && !can_hand_over(&state, node, &group)
+        });
+        if !needs_external_router {
+            return error;
+        }
+
+        AdminError::NoMemberSuccessor {
+            node: state.node_name(node),
+            cause: Box::new(error),
+        }
     }
 
     async fn undrain_node(&self, name: &str) -> Result<String, AdminError> {
@@ -1355,6 +1393,20 @@ fn is_drain_complete(view: &ClusterView, status: &RaftStatus, node: NodeId) -> b
     held_groups(&view.state, node).is_empty()
         && status.leader != Some(node)
         && !is_needed_for_quorum
+}
+
+/// Whether no member holds `group`, and a router outside the cluster is MASTER for one of its VIPs.
+fn is_left_to_external_master(status: &Status, group: &str) -> bool {
+    let mut vacant = status
+        .vips
+        .iter()
+        .filter(|vip| vip.holder.is_none() && vip.sync.as_ref().unwrap_or(&vip.name) == group);
+
+    // A witness receives no advertisements, but has the problems of the directors.
+    vacant.any(|vip| {
+        let mut problems = status.problems.iter();
+        problems.any(|it| it.code == Problem::EXTERNAL_MASTER && it.concerns(&vip.name))
+    })
 }
 
 /// Whether `node` holds `group`, and no transfer of it has begun.
