@@ -9,6 +9,7 @@ mod differential;
 mod election;
 mod files;
 mod fixture;
+mod handover;
 mod hostile;
 mod inside_lan;
 mod lists;
@@ -22,6 +23,7 @@ use crate::harness::TestCase;
 pub fn cases() -> Vec<TestCase> {
     [
         election::cases(),
+        handover::cases(),
         options::cases(),
         files::cases(),
         lists::cases(),
