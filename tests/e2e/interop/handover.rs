@@ -38,6 +38,10 @@ pub fn cases() -> Vec<TestCase> {
             "keepalived_is_shown_without_a_quorum",
             keepalived_is_shown_without_a_quorum,
         ),
+        case(
+            "drained_director_shows_keepalived",
+            drained_director_shows_keepalived,
+        ),
         case("failed_drain_advises_a_stop", failed_drain_advises_a_stop),
     ]
 }
@@ -167,6 +171,20 @@ fn keepalived_is_shown_without_a_quorum(dir: &Path) -> Result<()> {
     for node in [LB1, LB2] {
         wait_status(&fixture, node, &["NO QUORUM", &served_by])?;
     }
+    fixture.finish()
+}
+
+fn drained_director_shows_keepalived(dir: &Path) -> Result<()> {
+    let fixture = start_pair(dir)?;
+    let between = PRIORITIES[LB1].midpoint(PRIORITIES[LB2]);
+    let _keepalived = fixture.start_keepalived(between, "")?;
+    fixture
+        .cluster
+        .command(LB1, &["node", "drain", "lb1", "--force"])?;
+    fixture.topology.wait_owner(PEER)?;
+
+    let served_by = format!("{} (external)", router_addresses(false).peer);
+    wait_status(&fixture, LB1, &[&served_by])?;
     fixture.finish()
 }
 

@@ -132,16 +132,17 @@ pub(super) fn is_advertised(snapshot: &Snapshot, name: &str, instance: &Instance
 pub(super) fn find_external_master(snapshot: &Snapshot, vip: &str) -> Option<IpAddr> {
     let instance = snapshot.failover.director.instances.get(vip)?;
     let followed = instance.vrrp.state.followed_master();
-    if snapshot.has_quorum() || instance.gate_open {
+    let has_holder = !snapshot.holders(vip).is_empty();
+    if instance.gate_open || (has_holder && snapshot.has_quorum()) {
         return followed;
     }
 
     if !find_unidentified_directors(snapshot, vip).is_empty() {
         // The sender may be the last known holder.
-        return followed.filter(|_| snapshot.holders(vip).is_empty());
+        return followed.filter(|_| !has_holder);
     }
 
-    // A router with a lower priority is not followed, but only a quorum can preempt it.
+    // A router with a lower priority is not followed, but only a holder can preempt it.
     followed.or_else(|| find_advertiser(snapshot, vip, instance))
 }
 

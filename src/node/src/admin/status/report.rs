@@ -276,8 +276,7 @@ pub struct VipStatus {
     /// The nodes that announce it as a host route, ordered by name. Always empty for a VRRP VIP.
     #[serde(default)]
     pub announced_by: Vec<String>,
-    /// The router outside the cluster that the local node follows, or cannot preempt without a
-    /// quorum.
+    /// The router outside the cluster that the local node follows, or cannot preempt.
     #[schema(value_type = Option<String>)]
     pub external_master: Option<IpAddr>,
     /// Whether a node or `external_master` serves it. A holder that cannot renew its lease does
