@@ -13,6 +13,7 @@ use super::schema::{
     AdminConfig, ClusterFile, Config, LeaseProfile, LocalService, NodeConfig, ResourceConfig,
     longest_vrrp_gap,
 };
+use super::sections::has_lease_section;
 use super::select_node::select_node;
 use super::source::{Disk, FileSource, MemoryFiles, SourceFile};
 use super::toml;
@@ -258,8 +259,10 @@ pub fn locate_cluster_file(
 pub struct CheckReport {
     /// The warnings, including those of [`Loader::scan_scripts`].
     pub warnings: Vec<Diagnostic>,
-    /// The lease, or `None` for a `keepalived.conf`, which has no such setting.
-    pub lease: Option<LeaseProfile>,
+    /// The lease of the node, or of a cluster that is founded from the file.
+    pub lease: LeaseProfile,
+    /// Whether the file determines the lease. Otherwise a node's `hamesh.toml` can set another.
+    pub sets_lease: bool,
     /// See [`longest_vrrp_gap`].
     pub vrrp_gap: Option<Duration>,
     /// The resources of each instance in a `cluster.toml`. Empty for the other files.
@@ -288,7 +291,8 @@ pub fn check(path: &Path, config_id: Option<&str>) -> Result<CheckReport, Config
                 blocked_servers: find_blocked_servers(&config),
                 local_services: config.local_services().copied().collect(),
                 warnings: config.warnings,
-                lease: Some(config.lease),
+                lease: config.lease,
+                sets_lease: true,
                 vrrp_gap: longest_vrrp_gap(&config.instances),
                 resources: Vec::new(),
             });
@@ -306,11 +310,18 @@ pub fn check(path: &Path, config_id: Option<&str>) -> Result<CheckReport, Config
         local_services.extend(&instance.local_services);
     }
 
+    let vrrp_gap = longest_vrrp_gap(&validated.instances);
+    let lease = match format {
+        FileFormat::Keepalived => LeaseProfile::for_vrrp_gap(vrrp_gap),
+        FileFormat::Node | FileFormat::Cluster => validated.lease,
+    };
+
     cx.finish(|warnings| {
         Some(CheckReport {
             warnings,
-            lease: (format == FileFormat::Cluster).then_some(validated.lease),
-            vrrp_gap: longest_vrrp_gap(&validated.instances),
+            lease,
+            sets_lease: has_lease_section(&file.text),
+            vrrp_gap,
             resources,
             local_services,
             blocked_servers: find_blocked_for_any_node(&validated.instances, &validated.services),

@@ -48,6 +48,11 @@ fn expand<'a>(name: &str, value: &'a Value) -> Vec<(String, &'a Value)> {
     }
 }
 
+/// Whether `text` is valid TOML with a `[lease]` section.
+pub fn has_lease_section(text: &str) -> bool {
+    leases_differ(text, "")
+}
+
 /// Whether both texts are valid TOML, and differ in their `[lease]` sections.
 pub fn leases_differ(old: &str, new: &str) -> bool {
     match (old.parse::<Table>(), new.parse::<Table>()) {

@@ -189,16 +189,10 @@ pub(super) fn describe_localnode(services: &[LocalService]) -> Vec<String> {
 
 /// The lines about the lease that `hamesh config check` prints.
 fn describe_timing(report: &CheckReport) -> Vec<String> {
-    if let Some(lease) = report.lease {
-        return describe_gaps(lease, report.vrrp_gap);
+    let mut lines = describe_gaps(report.lease, report.vrrp_gap);
+    if !report.sets_lease {
+        lines.push("This applies to a new cluster. For an existing one, check hamesh.toml.".into());
     }
-
-    let lease = LeaseProfile::for_vrrp_gap(report.vrrp_gap);
-    let mut lines = describe_gaps(lease, report.vrrp_gap);
-    lines.push(
-        "That is the lease of a cluster founded from this file. An existing cluster keeps its own."
-            .to_owned(),
-    );
     lines
 }
 
@@ -351,10 +345,11 @@ mod tests {
 
     #[test]
     fn check_names_the_tolerated_gap() {
-        let describe = |lease| {
+        let describe = |sets_lease| {
             let report = CheckReport {
                 warnings: Vec::new(),
-                lease,
+                lease: LeaseProfile::default(),
+                sets_lease,
                 vrrp_gap: Some(Duration::from_secs(6)),
                 resources: Vec::new(),
                 blocked_servers: Vec::new(),
@@ -363,15 +358,13 @@ mod tests {
             describe_timing(&report).join(" ")
         };
 
-        let configured = describe(Some(LeaseProfile::default()));
+        let configured = describe(true);
         for phrase in ["lease is 2.4s", "up to 2s", "gap of 6s"] {
             assert!(configured.contains(phrase), "{configured}");
         }
 
-        let derived = describe(None);
-        for phrase in ["lease is 7.2s", "up to 6.8s", "founded from"] {
-            assert!(derived.contains(phrase), "{derived}");
-        }
+        assert!(!configured.contains("check hamesh.toml"));
+        assert!(describe(false).contains("check hamesh.toml"));
     }
 
     #[test]

@@ -5,6 +5,7 @@
 
 use super::host::{Detected, Overrides};
 use anyhow::{Context, Result, bail, ensure};
+use hamesh_config::sections::has_lease_section;
 use hamesh_config::{
     AUTO_INTERFACE, Config, InstanceConfig, LeaseProfile, Loader, longest_vrrp_gap, trusted_path,
 };
@@ -193,11 +194,6 @@ impl NodeFile {
         println!("set the cluster's lease of {ttl:?} in {path}; keep its [lease] section");
         Ok(())
     }
-}
-
-fn has_lease_section(text: &str) -> bool {
-    text.parse::<toml::Table>()
-        .is_ok_and(|file| file.contains_key("lease"))
 }
 
 /// The `keepalived.conf` from which a node takes its VIPs.

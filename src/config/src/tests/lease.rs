@@ -55,3 +55,18 @@ fn merge_has_the_running_lease_whatever_the_timers_are() {
         assert_eq!(load_cluster(&merged.text).lease, config.lease);
     }
 }
+
+#[test]
+fn check_reports_whether_the_file_sets_its_lease() {
+    for (text, millis, sets_lease) in [
+        (SLOW_CONF, 4800, false),
+        (WEB, 2400, false),
+        ("[lease]\nttl = '4s'\n", 4000, true),
+    ] {
+        let (report, _) = in_temp_dir(&[("file", text)], |dir| {
+            check(&dir.join("file"), None).unwrap()
+        });
+        assert_eq!(report.lease.ttl, Duration::from_millis(millis));
+        assert_eq!(report.sets_lease, sets_lease);
+    }
+}
