@@ -679,7 +679,13 @@ impl ConnectionManager {
         };
 
         while connectivity.wait_for(is_silent).await.is_ok() {
-            let cause = self.find_path_fault(node, alias).await;
+            let mut cause = self.find_path_fault(node, alias).await;
+
+            // A member that is stopping, or whose gap has just ended, responds to the test too.
+            if cause == FailureCause::OneWay {
+                sleep(PATH_TEST_INTERVAL).await;
+                cause = self.find_path_fault(node, alias).await;
+            }
 
             // The member may have responded during the test.
             if is_silent(&connectivity.borrow()) {
