@@ -6,7 +6,7 @@
 
 use crate::clock::LeaseInstant;
 use crate::message::SessionActivity;
-use crate::pace::{head_start_time, last_chance_age};
+use crate::pace::{head_start_time, last_chance_age, renew_interval};
 use hamesh_state::command::{GroupName, NodeId, SessionId};
 use hamesh_state::state::State;
 use std::collections::BTreeMap;
@@ -23,8 +23,8 @@ pub(super) struct HeadStart {
 #[derive(Clone, Copy, Debug, Hash)]
 struct PreviousHolder {
     node: NodeId,
-    /// How long the other director waits.
-    lead: Duration,
+    /// Its lease duration.
+    ttl: Duration,
 }
 
 impl HeadStart {
@@ -49,7 +49,7 @@ impl HeadStart {
 
             let previous = PreviousHolder {
                 node: session.node,
-                lead: head_start_time(session.ttl),
+                ttl: session.ttl,
             };
             for (group, _) in state.held_by(*sid) {
                 self.groups.insert(group.clone(), previous);
@@ -60,8 +60,11 @@ impl HeadStart {
     /// Ends the head starts whose time is over, and those of the groups that are served again.
     pub(super) fn remove_ended(&mut self, now: LeaseInstant, is_served: impl Fn(&str) -> bool) {
         let elapsed = now.since(self.interrupted_at);
-        self.groups
-            .retain(|group, previous| elapsed < previous.lead && !is_served(group));
+        self.groups.retain(|group, previous| {
+            // The first renewal after the interruption may be acknowledged too late for the holder.
+            let has_returned = elapsed >= renew_interval(previous.ttl) && is_served(group);
+            elapsed < head_start_time(previous.ttl) && !has_returned
+        });
     }
 
     /// The only node that may receive `group`, while it has a head start.
@@ -71,7 +74,7 @@ impl HeadStart {
 
     /// When the next head start ends.
     pub(super) fn deadline(&self) -> Option<LeaseInstant> {
-        let shortest = self.groups.values().map(|previous| previous.lead).min()?;
-        Some(self.interrupted_at + shortest)
+        let shortest = self.groups.values().map(|previous| previous.ttl).min()?;
+        Some(self.interrupted_at + head_start_time(shortest))
     }
 }

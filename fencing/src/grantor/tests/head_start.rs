@@ -128,15 +128,18 @@ fn holder_that_had_time_to_renew_gets_no_head_start() {
 }
 
 #[test]
-fn renewal_of_the_holder_ends_the_head_start() {
-    let mut pair = Pair::after_interruption(950);
-    let holder = pair.fixture.sids[0];
-    let renewing = activity(10, 99, false);
-    pair.fixture.local_activity.insert(holder, renewing);
-    pair.fixture.tick(2990, &[]);
+fn renewal_ends_the_head_start_unless_it_may_have_come_too_late() {
+    for (millis, has_ended) in [(2990, false), (3150, true)] {
+        let mut pair = Pair::after_interruption(950);
+        let holder = pair.fixture.sids[0];
+        let renewing = activity(10, 99, false);
+        pair.fixture.local_activity.insert(holder, renewing);
+        pair.fixture.tick(millis, &[]);
 
-    pair.reopen();
-    assert_eq!(pair.grantee(3000), Some(pair.fixture.sids[1]));
+        pair.reopen();
+        let standby = pair.fixture.sids[1];
+        assert_eq!(pair.grantee(millis + 10), has_ended.then_some(standby));
+    }
 }
 
 #[test]
