@@ -123,6 +123,11 @@ impl Add<Duration> for LeaseInstant {
     }
 }
 
+/// The earliest of the `timers` that are set, chosen separately for each clock.
+pub fn earliest(timers: impl IntoIterator<Item = Option<LeaseInstant>>) -> Option<LeaseInstant> {
+    timers.into_iter().flatten().reduce(LeaseInstant::earlier)
+}
+
 /// How long a voter must wait until a lease of `ttl` has certainly ended, if the gate closes up to
 /// `close_delay` late.
 ///

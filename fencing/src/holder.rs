@@ -27,7 +27,7 @@ mod lapses;
 mod relay;
 mod renewals;
 
-use crate::clock::{LeaseInstant, promise_duration};
+use crate::clock::{LeaseInstant, earliest, promise_duration};
 use crate::message::{Ack, Renew, Service, SessionQuery, SessionReport};
 use crate::record::LeaseRecord;
 use action::RETRY_INTERVAL;
@@ -338,22 +338,18 @@ impl Holder {
 
     /// When to send [`Event::Tick`], or `now` if it is overdue. Any event can change the result.
     pub fn next_deadline(&self, now: LeaseInstant) -> Option<LeaseInstant> {
-        let earliest = if self.live_session().is_some() {
-            let deadlines = [
+        let deadline = if self.live_session().is_some() {
+            earliest([
                 self.renewals.next_deadline(self.lapses.next_query()),
                 self.relay.deadline(),
                 self.catch_up_deadline,
                 self.timer,
-            ];
-            deadlines
-                .into_iter()
-                .flatten()
-                .reduce(LeaseInstant::earlier)?
+            ])?
         } else {
             self.timer?
         };
 
-        Some(earliest.later(now))
+        Some(deadline.later(now))
     }
 
     /// The current session, lease and held groups.

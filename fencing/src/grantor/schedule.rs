@@ -3,7 +3,7 @@
 //! A plain tick checks the sessions. A *scan* also examines every group, which is expensive, so the
 //! grantor does not wake for scans too often.
 
-use crate::clock::LeaseInstant;
+use crate::clock::{LeaseInstant, earliest};
 use std::hash::{Hash, Hasher};
 use std::time::Duration;
 
@@ -27,14 +27,14 @@ impl Schedule {
     /// When the grantor needs its next tick.
     pub(super) fn deadline(&self) -> Option<LeaseInstant> {
         let scan_at = self.scan_at.map(|at| at.later(self.throttled_until));
-        earliest(self.tick_at, scan_at)
+        earliest([self.tick_at, scan_at])
     }
 
     /// Requests a tick at the time `at`, if there is one.
     ///
     /// An earlier request is never postponed, so a stream of other events cannot starve the tick.
     pub(super) fn request_tick(&mut self, at: Option<LeaseInstant>) {
-        self.tick_at = earliest(self.tick_at, at);
+        self.tick_at = earliest([self.tick_at, at]);
     }
 
     /// Records a tick, which satisfies all requests for one.
@@ -62,11 +62,6 @@ impl Schedule {
         self.throttled_until = now + interval.max(MIN_SCAN_INTERVAL);
         self.scan_at = next_scan;
     }
-}
-
-/// The earlier of two optional deadlines.
-fn earliest(a: Option<LeaseInstant>, b: Option<LeaseInstant>) -> Option<LeaseInstant> {
-    a.into_iter().chain(b).reduce(LeaseInstant::earlier)
 }
 
 /// Hashes nothing. The schedule only skips work that has no effect, so the model checker must not

@@ -1,6 +1,6 @@
 //! Schedules a session's renewals and derives the lease deadline from the voters' acknowledgements.
 
-use crate::clock::LeaseInstant;
+use crate::clock::{LeaseInstant, earliest};
 use crate::message::Ack;
 use crate::pace::Pace;
 use hamesh_state::command::NodeId;
@@ -184,10 +184,7 @@ impl Renewals {
             return end;
         }
 
-        end.into_iter()
-            .chain(self.next_send)
-            .chain(extra_send)
-            .reduce(LeaseInstant::earlier)
+        earliest([end, self.next_send, extra_send])
     }
 
     /// Returns the sequence number of a new renewal, if one is due.

@@ -5,9 +5,9 @@
 //! it, and a failed removal is simply retried.
 
 use super::action::{AddressSet, HostError, HostProgress, Operation, OperationId, Placement};
-use super::context::{Context, earliest};
+use super::context::Context;
 use super::instance::Instance;
-use hamesh_fencing::clock::LeaseInstant;
+use hamesh_fencing::clock::{LeaseInstant, earliest};
 use hamesh_model::InstanceName;
 use hamesh_model::address::{AddressIdentity, Interface, Vip};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

@@ -138,13 +138,6 @@ impl Context {
     }
 }
 
-/// Returns the earliest deadline among `timers`, ignoring those that are not set.
-pub(super) fn earliest(
-    timers: impl IntoIterator<Item = Option<LeaseInstant>>,
-) -> Option<LeaseInstant> {
-    timers.into_iter().flatten().reduce(LeaseInstant::earlier)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -7,7 +7,7 @@
 use super::action::{Action, AddressSet, HostError};
 use super::adverts::AdvertChannel;
 use super::attachment::Attachment;
-use super::context::{Context, earliest};
+use super::context::Context;
 use super::event::{ResourceReport, VrrpPacket};
 use super::failover_timer::FailoverTimer;
 use super::groups::local_instances;
@@ -18,7 +18,7 @@ use super::status::{
     AbsentMember, DirectorProblem, FailoverDurations, InstanceStatus, TransitionCounts,
 };
 use hamesh_config::{Config, InstanceConfig};
-use hamesh_fencing::clock::LeaseInstant;
+use hamesh_fencing::clock::{LeaseInstant, earliest};
 use hamesh_model::InstanceName;
 use hamesh_model::address::format_addresses;
 use hamesh_model::event::{Event, EventKind, Subject};

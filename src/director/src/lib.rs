@@ -69,10 +69,10 @@ pub use status::{
 use activation::{Activations, ReleaseOutcome, bypasses_gate};
 use addresses::Addresses;
 use anycast_fallback::AnycastFallback;
-use context::{Context, earliest};
+use context::Context;
 use gate_options::GateOptions;
 use hamesh_config::Config;
-use hamesh_fencing::clock::LeaseInstant;
+use hamesh_fencing::clock::{LeaseInstant, earliest};
 use hamesh_fencing::holder::{self, Holder, LeaseTiming};
 use hamesh_fencing::message::{Message, Service};
 use hamesh_fencing::placement::LanReachability;

@@ -9,9 +9,9 @@ use super::action::{
     Action, FenceOp, HostError, HostProgress, LinkSpec, LinkWatchSet, Operation, OperationId,
     VmacSpec,
 };
-use super::context::{Context, earliest};
+use super::context::Context;
 use hamesh_config::{Config, InstanceConfig, TrackTarget};
-use hamesh_fencing::clock::LeaseInstant;
+use hamesh_fencing::clock::{LeaseInstant, earliest};
 use hamesh_model::address::Interface;
 use hamesh_model::link::Link;
 use hamesh_state::command::Family;

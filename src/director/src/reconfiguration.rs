@@ -11,14 +11,14 @@ use super::action::{
 };
 use super::activation::Activations;
 use super::addresses::Addresses;
-use super::context::{Context, earliest};
+use super::context::Context;
 use super::groups::{local_instances, localnode_addresses, merge_definitions};
 use super::instance::Instance;
 use super::instances::Instances;
 use super::links::Links;
 use super::status::DirectorProblem;
 use hamesh_config::{Config, InstanceConfig};
-use hamesh_fencing::clock::LeaseInstant;
+use hamesh_fencing::clock::{LeaseInstant, earliest};
 use hamesh_fencing::holder::Holder;
 use hamesh_model::InstanceName;
 use hamesh_model::address::format_addresses;

@@ -10,9 +10,9 @@
 
 use super::action::{Action, Operation, OperationId};
 use super::activation::Activations;
-use super::context::{Context, earliest};
+use super::context::Context;
 use super::instances::Instances;
-use hamesh_fencing::clock::LeaseInstant;
+use hamesh_fencing::clock::{LeaseInstant, earliest};
 use hamesh_fencing::holder;
 use hamesh_model::InstanceName;
 use hamesh_model::event::{LeaseEvent, Subject};

@@ -15,11 +15,11 @@
 use super::peer_links::PeerLinks;
 use super::peers::{Peers, lan_id};
 use crate::action::{Action, SuspectedConflict};
-use crate::context::{Context, earliest};
+use crate::context::Context;
 use crate::event::{LanId, NeighbourPacket};
 use crate::instance::Instance;
 use crate::instances::Instances;
-use hamesh_fencing::clock::LeaseInstant;
+use hamesh_fencing::clock::{LeaseInstant, earliest};
 use hamesh_model::InstanceName;
 use hamesh_model::address::Mac;
 use hamesh_state::command::Family;

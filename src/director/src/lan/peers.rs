@@ -13,12 +13,12 @@
 
 use super::peer_links::{PeerLinkState, PeerLinks};
 use crate::action::{Action, OffLanVips};
-use crate::context::{Context, earliest};
+use crate::context::Context;
 use crate::event::{LanId, LanScan, NeighbourPacket, PortId, PortMap, VrrpPacket};
 use crate::instance::Instance;
 use crate::instances::Instances;
 use crate::member_hosts::Sender;
-use hamesh_fencing::clock::LeaseInstant;
+use hamesh_fencing::clock::{LeaseInstant, earliest};
 use hamesh_fencing::placement::LanReachability;
 use hamesh_fencing::tie_breaker::{Beacon, MANDATE_DURATION};
 use hamesh_model::InstanceName;

@@ -6,12 +6,12 @@
 use super::conflicts::Conflicts;
 use super::peers::Peers;
 use crate::action::{Action, Announcement};
-use crate::context::{Context, earliest};
+use crate::context::Context;
 use crate::event::{LanId, NeighbourPacket, PortId, PortMap};
 use crate::instance::Instance;
 use crate::instances::Instances;
 use crate::links::Links;
-use hamesh_fencing::clock::LeaseInstant;
+use hamesh_fencing::clock::{LeaseInstant, earliest};
 use hamesh_fencing::placement::{self, LanFailover, LanReachability, Reason};
 use hamesh_fencing::tie_breaker::PortLoad;
 use hamesh_state::command::NodeId;
