@@ -402,11 +402,7 @@ fn finds_conflicts_on_running_nodes(dir: &Path) -> Result<()> {
         )
     };
     lb1.bash("sysctl -qw net.ipv4.conf.all.arp_filter=1")?;
-    // An ARP request from the VIP also completes a pending entry.
-    wait_for("an unanswered ARP request", || {
-        ensure!(resolves()?.0 != 0, "the VIP still responds to ARP");
-        Ok(())
-    })?;
+    ensure!(resolves()?.0 != 0, "the VIP still responds to ARP");
     wait_finding(&lb1, "sysctls", "failed", "arp_filter")?.apply(&lb1)?;
     wait_for("an ARP reply", || {
         resolves().and_then(|(_, output)| ensure_contains(&output, &["lladdr"]))
