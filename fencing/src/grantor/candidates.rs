@@ -121,6 +121,11 @@ impl Candidates<'_, '_> {
 
     /// Whether a successor displaces a holder that is unreachable on the LAN.
     pub(super) fn can_replace_unreachable(&self, now: LeaseInstant, holder: &Grant) -> bool {
+        let mut reports = self.lan_reports.into_iter().flat_map(BTreeMap::values);
+        if !reports.any(|report| report.is_holder_unreachable()) {
+            return false;
+        }
+
         self.challengers(now, holder, LanFailover::Allowed)
             .iter()
             .filter(|challenger| challenger.is_responsive)
