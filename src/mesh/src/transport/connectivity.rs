@@ -42,10 +42,12 @@ impl ConnectionTiming {
     /// Its connections outlast a lease of `ttl`. The attempts to reconnect back off during a gap, so
     /// the next one could come too late for a renewal.
     pub fn for_lease(ttl: Duration) -> Self {
+        const RETRANSMISSION_MARGIN: Duration = Duration::from_millis(750);
+
         Self {
             backoff_min: Duration::from_millis(10),
             backoff_max: Duration::from_millis(50),
-            idle_timeout: ttl.max(Self::MESH.keepalive) + Duration::from_millis(750),
+            idle_timeout: ttl.max(Self::MESH.keepalive) + RETRANSMISSION_MARGIN,
             ..Self::MESH
         }
     }
@@ -116,5 +118,19 @@ impl PeerConnectivity {
             .filter(|(_, peer)| peer.is_up())
             .map(|(node, _)| *node)
             .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lease_connection_outlasts_the_lease_and_the_keepalive() {
+        for ttl in [400, 1_000, 2_400, 8_000].map(Duration::from_millis) {
+            let timing = ConnectionTiming::for_lease(ttl);
+            assert!(timing.idle_timeout > ttl);
+            assert!(timing.idle_timeout > timing.keepalive);
+        }
     }
 }
