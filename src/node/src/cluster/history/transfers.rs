@@ -33,7 +33,7 @@ pub(super) struct HolderChange {
     previous: Option<EndedGrant>,
     /// Whether the grant has ended with its log, because this node has taken over from its peer.
     is_takeover: bool,
-    /// The node whose lease has just expired according to the history, without a successor.
+    /// The node whose lease has just expired. If it regains the group, the event advises a longer one.
     lost_by: Option<String>,
     /// The last state with the previous holder.
     before: Arc<State>,
