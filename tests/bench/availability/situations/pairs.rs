@@ -19,6 +19,8 @@ use std::time::Duration;
 /// The length of a tracker's failure that ends while the disks still hang.
 const BRIEF_FAILURE: Duration = Duration::from_secs(2);
 
+const RESTART_WAIT: &str = "After a restart, the previous lease must expire first.";
+
 pub const SITUATIONS: &[Situation] = &[
     one_network(
         "tie-one-net-stop",
@@ -72,7 +74,8 @@ pub const SITUATIONS: &[Situation] = &[
         "tie-one-net-power-cut",
         "tie-breaker, one network; all hosts lose power",
         power_cut,
-    ),
+    )
+    .cause_of_miss(RESTART_WAIT),
     one_network(
         "tie-one-net-breaker-crash",
         "one network; the tie-breaker loses power",
@@ -166,7 +169,8 @@ pub const SITUATIONS: &[Situation] = &[
         "tie-power-cut",
         "tie-breaker; all hosts lose power",
         power_cut,
-    ),
+    )
+    .cause_of_miss(RESTART_WAIT),
     tie_breaker(
         "tie-two-crashes",
         "the standby and the tie-breaker lose power",
