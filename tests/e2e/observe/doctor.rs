@@ -392,12 +392,13 @@ fn finds_conflicts_on_running_nodes(dir: &Path) -> Result<()> {
         "track_script.check is failing: exit status: 1",
     )?;
 
-    // The filter really breaks the VIP, and the fix restores it.
+    // The filter really breaks the VIP, and the fix restores it. Only a reply makes the entry
+    // REACHABLE; an ARP request from the VIP would also complete it.
     let resolves = || {
         run(
             &bed.topology.peer,
             &format!(
-                "ip neigh flush all; echo > /dev/udp/{VIP}/9; sleep 0.3; ip neigh show {VIP} | grep lladdr"
+                "ip neigh flush all; echo > /dev/udp/{VIP}/9; sleep 0.3; ip neigh show {VIP} | grep REACHABLE"
             ),
         )
     };
