@@ -1,9 +1,9 @@
 //! The TLS settings, certificates and keys of HTTPS checks and the API.
 
 use crate::source::FileSource;
-use rustls::RootCertStore;
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::sign::CertifiedKey;
+use rustls::{CertificateError, RootCertStore};
 use rustls_pki_types::pem::{self, PemObject};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use std::path::{Path, PathBuf};
@@ -113,11 +113,20 @@ pub(crate) fn read_key_pair(
         .and_then(|pem| PrivateKeyDer::from_pem_slice(&pem));
     let key = key.map_err(|error| TlsError::PrivateKey(key_path.to_owned(), error))?;
 
-    let certified =
-        CertifiedKey::from_der(chain, key.clone_key(), &crypto_provider()).map_err(|error| {
-            TlsError::InvalidKeyPair(chain_path.to_owned(), key_path.to_owned(), error)
-        })?;
-    Ok((certified, key))
+    let with_paths =
+        |error| TlsError::InvalidKeyPair(chain_path.to_owned(), key_path.to_owned(), error);
+    let signer = crypto_provider()
+        .key_provider
+        .load_private_key(key.clone_key());
+    let certified = CertifiedKey::new(chain, signer.map_err(with_paths)?);
+
+    match certified.keys_match() {
+        // rustls cannot parse a version 1 certificate, but can send it.
+        Ok(()) | Err(rustls::Error::InvalidCertificate(CertificateError::Other(_))) => {
+            Ok((certified, key))
+        }
+        Err(error) => Err(with_paths(error)),
+    }
 }
 
 fn read_certificates(

@@ -5,6 +5,7 @@ use hamesh_kernel::thread::lock;
 use rustls::client::Resumption;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::CryptoProvider;
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use std::sync::{Arc, Mutex};
@@ -51,11 +52,16 @@ fn build_client(material: &TlsMaterial) -> Result<ClientConfig, rustls::Error> {
         }
         None => builder
             .dangerous()
-            .with_custom_certificate_verifier(Arc::new(NoVerification(provider))),
+            .with_custom_certificate_verifier(Arc::new(NoVerification(provider.clone()))),
     };
 
     let mut client = match &material.client {
-        Some((chain, key)) => builder.with_client_auth_cert(chain.clone(), key.clone_key())?,
+        Some((chain, key)) => {
+            // `with_client_auth_cert` would reject a version 1 certificate.
+            let signer = provider.key_provider.load_private_key(key.clone_key())?;
+            let certified = CertifiedKey::new(chain.clone(), signer);
+            builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(certified)))
+        }
         None => builder.with_no_client_auth(),
     };
 
