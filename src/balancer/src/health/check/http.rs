@@ -2,20 +2,18 @@
 
 use super::error::CheckError;
 use super::socket::connect_tcp;
-use super::tls::client_config;
+use super::tls;
 use hamesh_config::{ConnectOptions, HttpCheck, HttpVersion};
 use http_body_util::{BodyExt, Empty};
 use hyper::body::{Bytes, Incoming};
 use hyper::header::{CONNECTION, HOST, USER_AGENT};
 use hyper::{Request, Response, Version};
 use hyper_util::rt::TokioIo;
-use rustls_pki_types::ServerName;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio_rustls::TlsConnector;
 
 /// The size of the read buffer, which must hold the whole response header.
 const MAX_HEADER_LEN: usize = 16 << 10;
@@ -35,18 +33,8 @@ pub(super) async fn get(
         return send_request(AbruptClose(stream), address, http).await;
     };
 
-    // rustls sends no SNI for an IP address.
-    let name = match &tls.server_name {
-        Some(name) => ServerName::try_from(name.clone()).map_err(CheckError::skipped)?,
-        None => ServerName::from(address.ip()),
-    };
-    let client = client_config(tls).map_err(CheckError::skipped)?;
-
     // Boxing keeps the large TLS state out of the futures of all other checks.
-    let secure = Box::pin(TlsConnector::from(client).connect(name, stream)).await;
-    let stream =
-        secure.map_err(|error| CheckError::Failed(format!("TLS: {}", CheckError::from(error))))?;
-
+    let stream = Box::pin(tls::connect(stream, address.ip(), tls)).await?;
     Box::pin(send_request(AbruptClose(stream), address, http)).await
 }
 

@@ -1,14 +1,37 @@
 //! The TLS client of HTTPS checks.
 
+use super::error::CheckError;
 use hamesh_config::{TlsConfig, TlsMaterial};
 use hamesh_kernel::thread::lock;
 use rustls::client::Resumption;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::CryptoProvider;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
-use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
+use rustls::{
+    AlertDescription, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme,
+};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
+use std::io;
+use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+
+/// The signature schemes that ring lacks (RFC 8446 section 4.2.3). A server aborts the handshake
+/// unless the client offers a scheme for its key.
+const UNVERIFIABLE_SCHEMES: [SignatureScheme; 8] = [
+    SignatureScheme::ECDSA_NISTP521_SHA512,
+    SignatureScheme::ED448,
+    // RSASSA-PSS keys.
+    SignatureScheme::Unknown(0x0809),
+    SignatureScheme::Unknown(0x080a),
+    SignatureScheme::Unknown(0x080b),
+    // Brainpool curves (RFC 8734).
+    SignatureScheme::Unknown(0x081a),
+    SignatureScheme::Unknown(0x081b),
+    SignatureScheme::Unknown(0x081c),
+];
 
 /// The clients built so far, so that certificates and keys are not parsed again for every attempt.
 static CLIENT_CACHE: Mutex<Vec<CachedClient>> = Mutex::new(Vec::new());
@@ -19,8 +42,50 @@ struct CachedClient {
     client: Arc<ClientConfig>,
 }
 
+/// Performs the handshake with the server at `address`.
+pub(super) async fn connect(
+    stream: TcpStream,
+    address: IpAddr,
+    tls: &TlsConfig,
+) -> Result<TlsStream<TcpStream>, CheckError> {
+    // rustls sends no SNI for an IP address.
+    let name = match &tls.server_name {
+        Some(name) => ServerName::try_from(name.clone()).map_err(CheckError::skipped)?,
+        None => ServerName::from(address),
+    };
+
+    let client = client_config(tls).map_err(CheckError::skipped)?;
+    let handshake = TlsConnector::from(client).connect(name, stream);
+    handshake.await.map_err(handshake_error)
+}
+
+/// Explains a failed handshake, with a way out if rustls may lack the server's algorithms.
+fn handshake_error(error: io::Error) -> CheckError {
+    use AlertDescription::{HandshakeFailure, InsufficientSecurity, ProtocolVersion};
+    use rustls::Error::{AlertReceived, PeerIncompatible, PeerMisbehaved};
+
+    let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
+    let is_incompatible = matches!(
+        cause,
+        Some(
+            AlertReceived(HandshakeFailure | InsufficientSecurity | ProtocolVersion)
+                | PeerIncompatible(_)
+                | PeerMisbehaved(rustls::PeerMisbehaved::SignedKxWithWrongAlgorithm)
+        )
+    );
+    // IIS sends a reset instead of an alert.
+    let is_reset = error.kind() == io::ErrorKind::ConnectionReset;
+
+    let mut reason = format!("TLS: {}", CheckError::from(error));
+    if is_incompatible || is_reset {
+        reason += "; hamesh may lack the server's cipher suites or key type. Enable TLS 1.3 with \
+                   X25519 or P-256 there, or check with a script that runs curl";
+    }
+    CheckError::Failed(reason)
+}
+
 /// Returns a TLS 1.2 and 1.3 client. It verifies the server only if a CA is configured.
-pub(super) fn client_config(tls: &TlsConfig) -> Result<Arc<ClientConfig>, rustls::Error> {
+fn client_config(tls: &TlsConfig) -> Result<Arc<ClientConfig>, rustls::Error> {
     let mut cache = lock(&CLIENT_CACHE);
     if let Some(cached) = cache.iter().find(|cached| cached.material == tls.material) {
         return Ok(cached.client.clone());
@@ -105,6 +170,8 @@ impl ServerCertVerifier for NoVerification {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.signature_verification_algorithms.supported_schemes()
+        let mut schemes = self.0.signature_verification_algorithms.supported_schemes();
+        schemes.extend(UNVERIFIABLE_SCHEMES);
+        schemes
     }
 }
