@@ -2,12 +2,14 @@
 //! and `slow` settings.
 
 use super::target::{CheckReport, CheckResult};
-use hamesh_config::{Check, LossPolicy, SlowPolicy};
+use hamesh_config::{Check, CheckMethod, LossPolicy, SlowPolicy, TimerRules};
 use hamesh_gossip::observation::{Observation, ObservedWeight, TargetState, WeightAdjustment};
 use std::sync::Arc;
 use std::time::Duration;
 
 const FULL_WEIGHT_PERCENT: u8 = 100;
+/// A shorter attempt does not delay the next one, so that attempts stay in their batches.
+const NEGLIGIBLE_DURATION: Duration = Duration::from_millis(20);
 
 /// The local state of one target. Times are relative to the start of the monitor.
 #[derive(Clone, Debug)]
@@ -17,6 +19,8 @@ pub(super) struct CheckState {
     streak_state: Option<TargetState>,
     /// The number of consecutive results that differ from `streak_state`.
     streak: u8,
+    /// The number of consecutive failures, modulo `fall`.
+    retries: u8,
     /// Whether a failure counts at once while there is no `streak_state`.
     skips_first_retries: bool,
     /// When the running attempt started, or `None` between attempts.
@@ -49,6 +53,7 @@ impl CheckState {
             check,
             streak_state: None,
             streak: 0,
+            retries: 0,
             skips_first_retries: false,
             attempt_started: None,
             next_attempt: first_attempt,
@@ -207,12 +212,11 @@ impl CheckState {
         self.record_loss(observed);
         self.record_streak(observed);
 
-        let interval = if self.streak > 0 {
-            self.check.retry_interval
-        } else {
-            self.check.interval
+        self.retries = match observed {
+            TargetState::Up => 0,
+            TargetState::Down => (self.retries + 1) % self.check.fall,
         };
-        self.schedule_next(now, interval);
+        self.schedule_next(now, self.next_period(report.elapsed));
 
         if old_state != self.state() {
             self.down_reason.clone_from(&self.last_error);
@@ -299,6 +303,28 @@ impl CheckState {
         }
     }
 
+    /// The time from the start of an attempt that took `elapsed` to the start of the next.
+    fn next_period(&self, elapsed: Duration) -> Duration {
+        let check = &*self.check;
+        let follows_keepalived =
+            check.timers == TimerRules::Keepalived && check.method.uses_network();
+
+        // Two of keepalived's checkers also repeat their retries while the server is down.
+        let retries_while_down = follows_keepalived
+            && matches!(check.method, CheckMethod::Tcp | CheckMethod::Smtp { .. });
+        let interval = if self.streak > 0 || (retries_while_down && self.retries > 0) {
+            check.retry_interval
+        } else {
+            check.interval
+        };
+
+        if follows_keepalived && elapsed > NEGLIGIBLE_DURATION {
+            elapsed + interval
+        } else {
+            interval
+        }
+    }
+
     /// Ends the running attempt, and schedules the next one `interval` after its start.
     ///
     /// If that time has passed, the next attempt is due now. Missed attempts are not made up.
@@ -315,7 +341,6 @@ impl CheckState {
 mod tests {
     use super::*;
     use crate::health::fixtures;
-    use hamesh_config::CheckMethod;
 
     fn ms(millis: u64) -> Duration {
         Duration::from_millis(millis)
@@ -407,6 +432,34 @@ mod tests {
             (check.next_attempt(), check.last_error()),
             (Some(ms(9_000)), None)
         );
+    }
+
+    #[test]
+    fn keepalived_intervals_begin_at_the_end_of_an_attempt() {
+        let settings = Check {
+            retry_interval: ms(3_000),
+            timers: TimerRules::Keepalived,
+            ..settings()
+        };
+        let mut check = CheckState::new(settings.into(), ms(0));
+        play(&mut check, "+");
+
+        let mut starts = Vec::new();
+        for _ in 0..6 {
+            let start = check.next_attempt().unwrap();
+            starts.push(start.as_secs());
+
+            let elapsed = ms(1_000);
+            check.start_attempt(start);
+            check.record(
+                start + elapsed,
+                CheckReport {
+                    elapsed,
+                    ..failure()
+                },
+            );
+        }
+        assert_eq!(starts, [2, 6, 10, 13, 17, 21]);
     }
 
     #[test]

@@ -24,6 +24,7 @@ pub(super) fn encode_target(address: SocketAddr, check: &Check, source_index: us
         interval,
         retry_interval,
         timeout,
+        timers: _,
         warmup: _,
         fall,
         rise,
@@ -148,7 +149,7 @@ mod tests {
     use super::*;
     use crate::health::Target;
     use hamesh_config::ScriptCommand;
-    use hamesh_config::{DnsRecordType, TlsConfig};
+    use hamesh_config::{DnsRecordType, TimerRules, TlsConfig};
     use std::num::NonZeroU32;
 
     #[test]
@@ -163,6 +164,7 @@ mod tests {
             warmup: ms(0),
             fall: 3,
             rise: 2,
+            timers: TimerRules::Native,
             slow: None,
             loss: None,
         };

@@ -1,7 +1,9 @@
 //! Configuration values for tests.
 
 use crate::testing::resolve_config;
-use hamesh_config::{Check, CheckMethod, Config, ConnectOptions, RealServerConfig, ServiceConfig};
+use hamesh_config::{
+    Check, CheckMethod, Config, ConnectOptions, RealServerConfig, ServiceConfig, TimerRules,
+};
 use hamesh_model::ipvs::{Protocol, ServiceKey};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -20,6 +22,7 @@ pub(super) fn check(method: CheckMethod) -> Check {
         warmup: second,
         fall: 3,
         rise: 2,
+        timers: TimerRules::Native,
         slow: None,
         loss: None,
     }

@@ -58,6 +58,18 @@ pub(super) fn describe_first_failure(name: &str, service: &ServiceConfig) -> Opt
     ))
 }
 
+/// Describes the other timing of checks, if `service` has one that can wait for its server.
+pub(super) fn describe_timers(service: &ServiceConfig) -> Option<String> {
+    let mut checks = service.servers.iter().flat_map(|server| &*server.checks);
+    if !checks.any(|check| check.method.uses_network()) {
+        return None;
+    }
+
+    let change = "the intervals of checks count from the start of an attempt instead of its end, \
+                  and `connect_timeout` limits only the connection";
+    Some(change.to_owned())
+}
+
 /// Returns the descriptions of the changes in the converted `text`.
 pub fn find_changes(text: &str) -> impl Iterator<Item = &str> {
     text.lines().filter_map(|line| line.strip_prefix(PREFIX))

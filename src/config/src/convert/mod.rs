@@ -23,7 +23,10 @@ use super::schema::{
 };
 use super::source::Disk;
 use super::validate::validate;
-use changes::{describe_advertisements, describe_first_failure, describe_rename, render_changes};
+use changes::{
+    describe_advertisements, describe_first_failure, describe_rename, describe_timers,
+    render_changes,
+};
 use hamesh_state::command::to_hex;
 use hamesh_vrrp::Auth;
 use std::collections::BTreeMap;
@@ -237,5 +240,6 @@ fn list_changes(parts: &Parts<'_>) -> Vec<String> {
     for (name, service) in parts.services {
         changes.extend(describe_first_failure(name, service));
     }
+    changes.extend(parts.services.values().find_map(describe_timers));
     changes
 }

@@ -21,10 +21,12 @@ pub struct Check {
     pub connect: ConnectOptions,
     /// The interval between attempts.
     pub interval: Duration,
-    /// The interval while `rise` or `fall` is being counted. At most `interval`.
+    /// The interval while `rise` or `fall` is being counted.
     pub retry_interval: Duration,
     /// The time limit of an attempt. Attempts never overlap, even if this exceeds `interval`.
     pub timeout: Duration,
+    /// How the intervals and timeouts are counted.
+    pub timers: TimerRules,
     /// The period over which the first attempts are spread, unless the node holds the VIP.
     pub warmup: Duration,
     /// Consecutive failures that mark the server down, 1 to 100.
@@ -35,6 +37,16 @@ pub struct Check {
     pub slow: Option<SlowPolicy>,
     /// The handling of intermittent failures.
     pub loss: Option<LossPolicy>,
+}
+
+/// The meaning of a check's timers, which depends on the format of its file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TimerRules {
+    /// An interval begins at the start of an attempt.
+    Native,
+    /// An interval begins at the end of an attempt, except for a script. The connect timeout also
+    /// limits each later step.
+    Keepalived,
 }
 
 /// The test that a check performs.
@@ -113,6 +125,11 @@ impl CheckMethod {
             self,
             Self::Tcp | Self::Http(_) | Self::Udp { .. } | Self::Dns { .. } | Self::Smtp { .. }
         )
+    }
+
+    /// Returns true if each attempt sends packets to the server.
+    pub fn uses_network(&self) -> bool {
+        self.uses_port() || *self == Self::Ping
     }
 
     /// Builds a file check. `reverse` negates a non-zero weight.

@@ -133,7 +133,7 @@ fn convert_for_lb1(path: &Path) -> String {
     convert(path, options).unwrap_or_else(|errors| panic!("{errors}"))
 }
 
-/// Formats `value` as if its scripts had the native rules. The output of a conversion states that
+/// Formats `value` as if its scripts and checks had the native rules. The output of a conversion states that
 /// difference.
 fn with_native_rules(value: &impl std::fmt::Debug) -> String {
     let replace = |text: String, script_security| {
@@ -145,6 +145,7 @@ fn with_native_rules(value: &impl std::fmt::Debug) -> String {
     [false, true]
         .into_iter()
         .fold(format!("{value:?}"), replace)
+        .replace("timers: Keepalived", "timers: Native")
 }
 
 /// An example and its conversion, in a directory with the secrets and a node file for each.
@@ -399,4 +400,18 @@ fn later_removal_of_a_server_that_is_dead_at_startup_is_reported() {
         let is_found = changes.iter().any(|change| change.contains("dead server"));
         assert_eq!(is_found, is_reported, "{alpha} {retry}: {changes:?}");
     }
+}
+
+#[test]
+fn other_meaning_of_the_timers_is_reported_once() {
+    let service = |port| {
+        format!(
+            "virtual_server 10.0.0.1 {port} {{\nprotocol TCP\nalpha\n\
+             real_server 10.1.0.1 80 {{\nTCP_CHECK {{\n}}\n}}\n}}\n"
+        )
+    };
+
+    let changes = reported_changes(&(service(80) + &service(81)));
+    assert_eq!(changes.len(), 1, "{changes:?}");
+    assert!(changes[0].contains("from the start"), "{changes:?}");
 }

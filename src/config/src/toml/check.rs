@@ -7,7 +7,7 @@ use crate::diagnostic::{Diagnostic, Spanned};
 use crate::raw::RawBfd;
 use crate::schema::{
     Check, CheckMethod, ConnectOptions, DnsRecordType, HttpCheck, HttpVersion, LossPolicy,
-    MAX_REPLY_LENGTH, SlowPolicy, TlsConfig, TlsFiles, UdpReply,
+    MAX_REPLY_LENGTH, SlowPolicy, TimerRules, TlsConfig, TlsFiles, UdpReply,
 };
 use crate::syntax::{self, DNS_RECORD_TYPES, HTTP_VERSIONS};
 use std::num::NonZeroU32;
@@ -65,8 +65,8 @@ pub fn read_check(section: &Section<'_>, sessions: &[RawBfd]) -> Option<Check> {
     }
 
     let retry_interval = section.duration("retry_interval").unwrap_or(interval);
-    if retry_interval.is_zero() || retry_interval > interval {
-        section.error("a check's `retry_interval` must be above 0 and not above its `interval`");
+    if retry_interval.is_zero() {
+        section.error("a check's `retry_interval` must be above 0");
     }
 
     let method = read_method(section, sessions);
@@ -95,6 +95,7 @@ pub fn read_check(section: &Section<'_>, sessions: &[RawBfd]) -> Option<Check> {
         interval,
         retry_interval,
         timeout,
+        timers: TimerRules::Native,
         warmup,
         fall,
         rise,

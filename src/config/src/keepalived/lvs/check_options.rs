@@ -2,14 +2,13 @@
 //!
 //! keepalived repeats a failed check `retry` times and accepts the first success, which gives
 //! `fall = retry + 1` and `rise = 1`. It applies `connect_timeout` to the connection and again to
-//! each later step. hamesh applies it to the connection, and limits the whole check to the sum of
-//! these timeouts.
+//! each later step. hamesh also limits the whole attempt to the sum of these timeouts.
 
 use crate::diagnostic::ParseContext;
 use crate::keepalived::keywords::{KeywordSet, report_unexpected};
 use crate::keepalived::lexer::Statement;
 use crate::keepalived::value;
-use crate::schema::{Check, CheckMethod, ConnectOptions};
+use crate::schema::{Check, CheckMethod, ConnectOptions, TimerRules};
 use std::time::Duration;
 
 const DEFAULT_DELAY_LOOP: Duration = Duration::from_secs(60);
@@ -137,8 +136,9 @@ impl CheckOptions {
                 ..self.connect.clone()
             },
             interval,
-            retry_interval: interval.min(retry_delay),
+            retry_interval: retry_delay,
             timeout: step_timeout * (1 + steps_after_connect),
+            timers: TimerRules::Keepalived,
             warmup: self.warmup.unwrap_or(interval),
             fall: self.retry.unwrap_or(DEFAULT_RETRIES) + 1,
             rise: 1,

@@ -100,6 +100,7 @@ fn virtual_server_becomes_a_service_of_the_instance_with_its_address() {
         warmup,
         fall: 3,
         rise: 1,
+        timers: TimerRules::Keepalived,
         slow: None,
         loss: None,
     };
@@ -119,6 +120,7 @@ fn virtual_server_becomes_a_service_of_the_instance_with_its_address() {
         warmup,
         fall: 2,
         rise: 1,
+        timers: TimerRules::Keepalived,
         slow: None,
         loss: None,
     };
@@ -188,6 +190,7 @@ fn dns_and_smtp_checks_have_keepalived_defaults() {
         warmup,
         fall: 4,
         rise: 1,
+        timers: TimerRules::Keepalived,
         slow: None,
         loss: None,
     };
@@ -212,6 +215,7 @@ fn dns_and_smtp_checks_have_keepalived_defaults() {
             warmup,
             fall: 2,
             rise: 1,
+            timers: TimerRules::Keepalived,
             slow: None,
             loss: None
         }]

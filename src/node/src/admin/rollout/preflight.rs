@@ -16,8 +16,8 @@ use hamesh_balancer::health::check;
 use hamesh_balancer::health::check::local::count_processes;
 use hamesh_balancer::health::{CheckResult, Target};
 use hamesh_config::{
-    Check, CheckMethod, Config, Disk, FileSource, InstanceConfig, InterfaceAddress,
-    RealServerConfig, ServiceConfig, Track, TrackTarget, VipEntry, find_interface,
+    Check, Config, Disk, FileSource, InstanceConfig, InterfaceAddress, RealServerConfig,
+    ServiceConfig, Track, TrackTarget, VipEntry, find_interface,
 };
 use hamesh_kernel::link;
 use hamesh_model::address::Mac;
@@ -283,7 +283,7 @@ async fn find_service_failure(service: &ServiceConfig) -> Option<String> {
 async fn find_server_failure(server: &RealServerConfig) -> Option<String> {
     let mut checks = Vec::new();
     for check in server.checks.iter() {
-        if check.method.uses_port() || check.method == CheckMethod::Ping {
+        if check.method.uses_network() {
             let address = Target::new(server.address, Arc::new(check.clone())).address;
             checks.push(run_check(address, check));
         }
