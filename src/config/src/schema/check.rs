@@ -39,6 +39,13 @@ pub struct Check {
     pub loss: Option<LossPolicy>,
 }
 
+impl Check {
+    /// The time limit for establishing a connection.
+    pub fn connect_timeout(&self) -> Duration {
+        self.connect.timeout.unwrap_or(self.timeout)
+    }
+}
+
 /// The meaning of a check's timers, which depends on the format of its file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TimerRules {

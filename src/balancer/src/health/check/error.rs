@@ -2,6 +2,7 @@
 
 use std::fmt::Display;
 use std::io::{self, ErrorKind};
+use std::time::Duration;
 
 /// The reason why an attempt did not succeed. The text appears in the status output.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -17,6 +18,10 @@ pub enum CheckError {
 impl CheckError {
     pub(super) fn failed(reason: impl Display) -> Self {
         Self::Failed(reason.to_string())
+    }
+
+    pub(super) fn timed_out(limit: Duration) -> Self {
+        Self::Failed(format!("no response within {limit:?}"))
     }
 
     pub(super) fn skipped(cause: impl Display) -> Self {

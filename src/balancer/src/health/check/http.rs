@@ -1,9 +1,9 @@
 //! The HTTP and HTTPS check: sends one GET request, and checks the status and the body.
 
+use super::deadline::Deadline;
 use super::error::CheckError;
-use super::socket::connect_tcp;
 use super::tls;
-use hamesh_config::{ConnectOptions, HttpCheck, HttpVersion};
+use hamesh_config::{HttpCheck, HttpVersion};
 use http_body_util::{BodyExt, Empty};
 use hyper::body::{Bytes, Incoming};
 use hyper::header::{CONNECTION, HOST, USER_AGENT};
@@ -14,6 +14,7 @@ use std::net::SocketAddr;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
 
 /// The size of the read buffer, which must hold the whole response header.
 const MAX_HEADER_LEN: usize = 16 << 10;
@@ -24,18 +25,19 @@ const MAX_BODY_LEN: usize = 16 << 20;
 
 /// Requests the configured path from `address`, over TLS if configured, and checks the response.
 pub(super) async fn get(
+    stream: TcpStream,
     address: SocketAddr,
-    options: &ConnectOptions,
     http: &HttpCheck,
+    deadline: Deadline,
 ) -> Result<(), CheckError> {
-    let stream = connect_tcp(address, options).await?;
     let Some(tls) = &http.tls else {
-        return send_request(AbruptClose(stream), address, http).await;
+        return send_request(AbruptClose(stream), address, http, deadline).await;
     };
 
     // Boxing keeps the large TLS state out of the futures of all other checks.
-    let stream = Box::pin(tls::connect(stream, address.ip(), tls)).await?;
-    Box::pin(send_request(AbruptClose(stream), address, http)).await
+    let handshake = Box::pin(tls::connect(stream, address.ip(), tls));
+    let stream = deadline.limit(handshake).await??;
+    Box::pin(send_request(AbruptClose(stream), address, http, deadline)).await
 }
 
 /// A stream that neither requires nor performs a graceful shutdown.
@@ -80,6 +82,7 @@ async fn send_request(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     address: SocketAddr,
     http: &HttpCheck,
+    deadline: Deadline,
 ) -> Result<(), CheckError> {
     let mut builder = hyper::client::conn::http1::Builder::new();
     builder.max_buf_size(MAX_HEADER_LEN);
@@ -90,8 +93,10 @@ async fn send_request(
 
     let request = build_request(address, http)?;
     let response = async {
-        let response = sender.send_request(request).await.map_err(http_error)?;
-        check_response(response, http).await
+        let response = deadline.limit(sender.send_request(request)).await?;
+        deadline
+            .limit(check_response(response.map_err(http_error)?, http))
+            .await?
     };
 
     // The connection is polled here instead of in its own task, so it ends when the attempt is

@@ -3,6 +3,7 @@
 //! [`run()`] selects the method of a check, and each protocol has its own module. Every attempt has
 //! a timeout, reads a bounded amount of data and follows no redirects.
 
+mod deadline;
 pub mod dns;
 mod error;
 mod http;

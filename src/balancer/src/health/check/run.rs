@@ -1,5 +1,6 @@
 //! Runs one attempt of a check and enforces its timeout.
 
+use super::deadline::Deadline;
 use super::error::CheckError;
 use super::{dns, http, local, ping, smtp, socket, udp};
 use crate::HostAccess;
@@ -7,79 +8,110 @@ use crate::health::target::{CheckReport, CheckResult};
 use hamesh_config::{Check, CheckMethod};
 use hamesh_gossip::observation::WeightAdjustment;
 use std::net::SocketAddr;
-use std::pin::pin;
-use std::time::{Duration, Instant};
-use tokio::time::timeout;
+use std::time::Duration;
+use tokio::time::{Instant, timeout};
 
 /// The steps of a script check that each get the full timeout: lookup, execution and termination.
 const SCRIPT_STEPS: u32 = 3;
 
+/// The way in which an attempt has succeeded.
+enum Success {
+    /// The server has accepted the connection, or sent the expected reply.
+    Reply,
+    /// A UDP check that requires no reply has received no ICMP error.
+    Silence,
+    /// A script, file or process check has passed.
+    Local(WeightAdjustment),
+}
+
 /// Checks `address` once, and returns the result with the response time.
 pub async fn run(host: impl HostAccess, address: SocketAddr, check: &Check) -> CheckReport {
-    let start = Instant::now();
-    let Check {
-        method,
-        connect: options,
-        timeout: time_limit,
-        ..
-    } = check;
+    let started = Instant::now();
 
-    // The larger futures are boxed, so that they do not determine the size of every TCP check.
-    let future = async {
-        match method {
-            CheckMethod::Tcp => socket::test_tcp(address, options).await?,
-            CheckMethod::Http(http) => Box::pin(http::get(address, options, http)).await?,
-            CheckMethod::Udp { payload, reply } => {
-                let exchange = udp::exchange(address, options, payload.as_deref(), reply.as_ref());
-                Box::pin(exchange).await?;
-            }
-            CheckMethod::Dns { name, record } => {
-                Box::pin(dns::query(address, options, name, *record)).await?;
-            }
-            CheckMethod::Smtp { helo } => Box::pin(smtp::greet(address, options, helo)).await?,
-            CheckMethod::Ping => Box::pin(ping::echo(address.ip(), options)).await?,
-            CheckMethod::Script { command, dynamic } => {
-                return Box::pin(local::script(host, command, *time_limit, *dynamic)).await;
-            }
-            CheckMethod::File {
-                path,
-                weight,
-                reverse,
-            } => return Box::pin(local::file(host, path, *weight, *reverse)).await,
-            CheckMethod::Process(name) => Box::pin(local::process(host, name)).await?,
-            CheckMethod::Bfd(_) => {
-                return Err(CheckError::skipped("BFD results come from the session"));
+    // The other futures are boxed, so that they do not determine the size of every TCP check.
+    let outcome = if check.method == CheckMethod::Tcp {
+        let connected = socket::test_tcp(address, check).await;
+        connected.map(|()| Success::Reply)
+    } else {
+        Box::pin(attempt(host, address, check, started)).await
+    };
+
+    // The wait for an ICMP error must not count as a slow response.
+    let elapsed = if matches!(outcome, Ok(Success::Silence)) {
+        Duration::ZERO
+    } else {
+        started.elapsed()
+    };
+    let result = match outcome {
+        Ok(Success::Reply | Success::Silence) => CheckResult::Up(WeightAdjustment::Configured),
+        Ok(Success::Local(adjustment)) => CheckResult::Up(adjustment),
+        Err(CheckError::Failed(reason)) => CheckResult::Down(reason),
+        Err(CheckError::Skipped(reason)) => CheckResult::Skipped(reason),
+    };
+
+    CheckReport { result, elapsed }
+}
+
+/// Runs the method of `check` within its time limits.
+async fn attempt(
+    host: impl HostAccess,
+    address: SocketAddr,
+    check: &Check,
+    started: Instant,
+) -> Result<Success, CheckError> {
+    let deadline = Deadline::new(started, check);
+    let options = &check.connect;
+
+    match &check.method {
+        CheckMethod::Tcp => socket::test_tcp(address, check).await?,
+        CheckMethod::Http(http) => {
+            let stream = socket::connect_tcp(address, check).await?;
+            let exchange = Box::pin(http::get(stream, address, http, deadline));
+            exchange.await?;
+        }
+        CheckMethod::Smtp { helo } => {
+            let stream = socket::connect_tcp(address, check).await?;
+            let exchange = smtp::greet(stream, helo, deadline);
+            exchange.await?;
+        }
+        CheckMethod::Udp { payload, reply } => {
+            let exchange = udp::exchange(address, options, payload.as_deref(), reply.as_ref());
+            match deadline.limit(exchange).await {
+                Err(_) if reply.is_none() => return Ok(Success::Silence),
+                result => result??,
             }
         }
-        Ok(WeightAdjustment::Configured)
-    };
-
-    // A script check enforces the timeout itself, separately for each of its steps.
-    let outer_limit = if matches!(method, CheckMethod::Script { .. }) {
-        *time_limit * SCRIPT_STEPS
-    } else {
-        *time_limit
-    };
-
-    // Moving the future into `timeout` would double the size of each of thousands of tasks.
-    let future = pin!(future);
-    let result = match timeout(outer_limit, future).await {
-        Ok(Ok(adjustment)) => CheckResult::Up(adjustment),
-        Ok(Err(CheckError::Failed(reason))) => CheckResult::Down(reason),
-        Ok(Err(CheckError::Skipped(reason))) => CheckResult::Skipped(reason),
-        // A UDP check that expects no reply succeeds if no ICMP error arrives before the timeout.
-        // That wait must not count as a slow response.
-        Err(_) if matches!(method, CheckMethod::Udp { reply: None, .. }) => {
-            return CheckReport {
-                result: CheckResult::Up(WeightAdjustment::Configured),
-                elapsed: Duration::ZERO,
+        CheckMethod::Dns { name, record } => {
+            let query = dns::query(address, options, name, *record);
+            deadline.limit(query).await??;
+        }
+        CheckMethod::Ping => {
+            let echo = deadline.limit(ping::echo(address.ip(), options)).await;
+            echo??;
+        }
+        CheckMethod::Script { command, dynamic } => {
+            let script = local::script(host, command, check.timeout, *dynamic);
+            return match timeout(check.timeout * SCRIPT_STEPS, script).await {
+                Ok(result) => result.map(Success::Local),
+                Err(_) => Err(CheckError::timed_out(check.timeout)),
             };
         }
-        Err(_) => CheckResult::Down(format!("no response within {time_limit:?}")),
-    };
-
-    CheckReport {
-        result,
-        elapsed: start.elapsed(),
+        CheckMethod::File {
+            path,
+            weight,
+            reverse,
+        } => {
+            let read = local::file(host, path, *weight, *reverse);
+            return deadline.limit(read).await?.map(Success::Local);
+        }
+        CheckMethod::Process(name) => {
+            deadline.limit(local::process(host, name)).await??;
+            return Ok(Success::Local(WeightAdjustment::Configured));
+        }
+        CheckMethod::Bfd(_) => {
+            return Err(CheckError::skipped("BFD results come from the session"));
+        }
     }
+
+    Ok(Success::Reply)
 }

@@ -1,9 +1,7 @@
 //! The SMTP check (RFC 5321): reads the greeting, then sends HELO and QUIT.
 
+use super::deadline::Deadline;
 use super::error::CheckError;
-use super::socket::connect_tcp;
-use hamesh_config::ConnectOptions;
-use std::net::SocketAddr;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
@@ -32,20 +30,23 @@ pub enum ParsedReply {
 
 /// Runs an SMTP session without sending mail. `helo` is the host name to send with HELO.
 pub(super) async fn greet(
-    address: SocketAddr,
-    options: &ConnectOptions,
+    mut stream: TcpStream,
     helo: &str,
+    deadline: Deadline,
 ) -> Result<(), CheckError> {
-    let mut stream = connect_tcp(address, options).await?;
-    expect(&mut stream, "the greeting", SERVICE_READY).await?;
+    let greeting = expect(&mut stream, "the greeting", SERVICE_READY);
+    deadline.limit(greeting).await??;
 
     stream
         .write_all(format!("HELO {helo}\r\n").as_bytes())
         .await?;
-    expect(&mut stream, "HELO", ACTION_COMPLETED).await?;
+    let reply = expect(&mut stream, "HELO", ACTION_COMPLETED);
+    deadline.limit(reply).await??;
 
     stream.write_all(b"QUIT\r\n").await?;
-    expect(&mut stream, "QUIT", SERVICE_CLOSING).await
+    deadline
+        .limit(expect(&mut stream, "QUIT", SERVICE_CLOSING))
+        .await?
 }
 
 /// Reads a complete reply and checks its code. `stage` names the step in errors.

@@ -1,7 +1,7 @@
 //! Opens sockets with the source address, interface and firewall mark of a check.
 
 use super::error::CheckError;
-use hamesh_config::ConnectOptions;
+use hamesh_config::{Check, ConnectOptions};
 use socket2::{Domain, SockRef, Socket, Type};
 use std::io::{Error, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -15,27 +15,27 @@ use tokio::time::timeout;
 /// Dropping the stream sends a reset, so neither side accumulates TIME_WAIT sockets.
 pub(super) async fn connect_tcp(
     address: SocketAddr,
-    options: &ConnectOptions,
+    check: &Check,
 ) -> Result<TcpStream, CheckError> {
-    finish_connect(start_connect(address, options)?, options).await
+    let socket = start_connect(address, &check.connect)?;
+    finish_connect(socket, check.connect_timeout()).await
 }
 
 /// Connects and then resets the connection.
 ///
 /// Attempts start in batches, and a server on the LAN replies while the rest of the batch starts.
 /// Such a connection is never registered with epoll, which saves two of seven system calls.
-pub(super) async fn test_tcp(
-    address: SocketAddr,
-    options: &ConnectOptions,
-) -> Result<(), CheckError> {
-    let socket = start_connect(address, options)?;
+pub(super) async fn test_tcp(address: SocketAddr, check: &Check) -> Result<(), CheckError> {
+    let socket = start_connect(address, &check.connect)?;
     yield_now().await;
 
     // `getpeername` succeeds only on a connection that is established and was not reset.
     if socket.peer_addr().is_ok() {
         Ok(())
     } else {
-        finish_connect(socket, options).await.map(drop)
+        finish_connect(socket, check.connect_timeout())
+            .await
+            .map(drop)
     }
 }
 
@@ -62,8 +62,8 @@ fn open_tcp(address: SocketAddr, options: &ConnectOptions) -> Result<Socket, Err
     Ok(socket)
 }
 
-/// Waits for the end of the TCP handshake, for at most the connect timeout in `options`.
-async fn finish_connect(socket: Socket, options: &ConnectOptions) -> Result<TcpStream, CheckError> {
+/// Waits for the end of the TCP handshake.
+async fn finish_connect(socket: Socket, time_limit: Duration) -> Result<TcpStream, CheckError> {
     let connected = async {
         let stream = TcpStream::from_std(socket.into())?;
         stream.writable().await?;
@@ -73,14 +73,11 @@ async fn finish_connect(socket: Socket, options: &ConnectOptions) -> Result<TcpS
         }
     };
 
-    match options.timeout {
-        None => connected.await.map_err(connect_error),
-        Some(time_limit) => match timeout(time_limit, connected).await {
-            Ok(connected) => connected.map_err(connect_error),
-            Err(_) => Err(CheckError::Failed(format!(
-                "no connection within {time_limit:?}"
-            ))),
-        },
+    match timeout(time_limit, connected).await {
+        Ok(connected) => connected.map_err(connect_error),
+        Err(_) => Err(CheckError::Failed(format!(
+            "no connection within {time_limit:?}"
+        ))),
     }
 }
 

@@ -5,7 +5,7 @@ use crate::DirectAccess;
 use crate::health::{CheckResult, fixtures};
 use hamesh_config::{
     BodyPattern, Check, CheckMethod, ConnectOptions, Disk, DnsRecordType, HttpCheck, HttpVersion,
-    TlsConfig, TlsFiles, UdpReply,
+    TimerRules, TlsConfig, TlsFiles, UdpReply,
 };
 use hamesh_testing::TIMEOUT;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -91,6 +91,24 @@ async fn connect_timeout_applies_only_to_handshake() {
     );
     let reason = check_with(slow, &http(), &options, SHORT_TIMEOUT).await;
     assert_ne!(reason, Err("no connection within 100ms".to_owned()));
+}
+
+#[tokio::test]
+async fn keepalived_connect_timeout_also_limits_the_wait_for_a_reply() {
+    let hung = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+    for method in [http(), CheckMethod::Smtp { helo: "lb".into() }] {
+        let mut check = fixtures::check(method);
+        check.timers = TimerRules::Keepalived;
+        check.connect.timeout = Some(SHORT_TIMEOUT);
+        check.timeout = 2 * TIMEOUT;
+
+        let attempt = run(DirectAccess, hung.local_addr().unwrap(), &check);
+        let report = timeout(TIMEOUT, attempt).await.unwrap();
+        assert_eq!(
+            report.result,
+            CheckResult::Down("no response within 500ms".into())
+        );
+    }
 }
 
 /// Starts a server that sends `response`, then repeats `filler` until the client disconnects.
