@@ -17,7 +17,8 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
 /// The size of the read buffer, which must hold the whole response header.
-const MAX_HEADER_LEN: usize = 16 << 10;
+const MAX_HEADER_LEN: usize = 128 << 10;
+const MAX_HEADER_FIELDS: usize = 1000;
 /// Regular expressions are matched against this many bytes at the start of the body.
 const MAX_MATCH_LEN: usize = 64 << 10;
 /// The longest body whose digest is computed. A longer one fails the attempt.
@@ -31,49 +32,76 @@ pub(super) async fn get(
     deadline: Deadline,
 ) -> Result<(), CheckError> {
     let Some(tls) = &http.tls else {
-        return send_request(AbruptClose(stream), address, http, deadline).await;
+        return send_request(LenientStream::new(stream), address, http, deadline).await;
     };
 
     // Boxing keeps the large TLS state out of the futures of all other checks.
     let handshake = Box::pin(tls::connect(stream, address.ip(), tls));
     let stream = deadline.limit(handshake).await??;
-    Box::pin(send_request(AbruptClose(stream), address, http, deadline)).await
+    Box::pin(send_request(
+        LenientStream::new(stream),
+        address,
+        http,
+        deadline,
+    ))
+    .await
 }
 
-/// A stream that neither requires nor performs a graceful shutdown.
+/// A stream that hides two habits of servers from hyper.
 ///
-/// Many servers omit TLS's `close_notify`. hyper still detects a truncated body if its length was
-/// declared.
-struct AbruptClose<S>(S);
+/// Many omit TLS's `close_notify`. Scripts behind inetd respond before the request is sent.
+struct LenientStream<S> {
+    stream: S,
+    has_sent: bool,
+}
 
-impl<S: AsyncRead + Unpin> AsyncRead for AbruptClose<S> {
+impl<S> LenientStream<S> {
+    fn new(stream: S) -> Self {
+        Self {
+            stream,
+            has_sent: false,
+        }
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for LenientStream<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        match std::task::ready!(Pin::new(&mut self.0).poll_read(cx, buffer)) {
+        // The first write wakes this task.
+        if !self.has_sent {
+            return Poll::Pending;
+        }
+
+        match std::task::ready!(Pin::new(&mut self.stream).poll_read(cx, buffer)) {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Poll::Ready(Ok(())),
             read => Poll::Ready(read),
         }
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for AbruptClose<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for LenientStream<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_write(cx, bytes)
+        if !self.has_sent {
+            self.has_sent = true;
+            cx.waker().wake_by_ref();
+        }
+
+        Pin::new(&mut self.stream).poll_write(cx, bytes)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_flush(cx)
+        Pin::new(&mut self.stream).poll_flush(cx)
     }
 
-    fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(Ok(()))
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
     }
 }
 
@@ -84,9 +112,13 @@ async fn send_request(
     http: &HttpCheck,
     deadline: Deadline,
 ) -> Result<(), CheckError> {
-    let mut builder = hyper::client::conn::http1::Builder::new();
-    builder.max_buf_size(MAX_HEADER_LEN);
-    let (mut sender, connection) = builder
+    let (mut sender, connection) = hyper::client::conn::http1::Builder::new()
+        .max_buf_size(MAX_HEADER_LEN)
+        .max_headers(MAX_HEADER_FIELDS)
+        .title_case_headers(true)
+        .allow_obsolete_multiline_headers_in_responses(true)
+        .allow_spaces_after_header_name_in_responses(true)
+        .ignore_invalid_headers_in_responses(true)
         .handshake(TokioIo::new(stream))
         .await
         .map_err(http_error)?;
@@ -100,14 +132,11 @@ async fn send_request(
     };
 
     // The connection is polled here instead of in its own task, so it ends when the attempt is
-    // cancelled.
-    tokio::pin!(response, connection);
+    // cancelled. The response receives those of its errors that matter.
+    tokio::pin!(response);
     tokio::select! {
         response = &mut response => response,
-        ended = &mut connection => match ended {
-            Ok(()) => response.await,
-            Err(error) => Err(http_error(error)),
-        },
+        _ = connection => response.await,
     }
 }
 

@@ -1,5 +1,6 @@
 //! Runs the checks against well-behaved and hostile servers on the loopback interface.
 
+use super::deadline::Deadline;
 use super::run;
 use crate::DirectAccess;
 use crate::health::{CheckResult, fixtures};
@@ -163,6 +164,50 @@ async fn http_status_must_be_in_range() {
         check(redirect, &http(), TIMEOUT).await,
         Err("HTTP status 301".to_owned())
     );
+}
+
+#[tokio::test]
+async fn untidy_response_header_is_accepted() {
+    for fields in [
+        "X-Policy: first;\r\n  second\r\n".to_owned(),
+        "Sat Jan  2 12:00:00 UTC 2027\n".to_owned(),
+        "X-Name : value\r\n".to_owned(),
+        "Content-Length: 1\r\n".to_owned(),
+        "Set-Cookie: a=b\r\n".repeat(300),
+        format!("X-Long: {}\r\n", "a".repeat(50_000)),
+    ] {
+        let response = format!("HTTP/1.1 200 OK\r\n{fields}\r\nwell");
+        let address = server(response.leak().as_bytes(), b"").await;
+        assert_eq!(
+            check(address, &http(), TIMEOUT).await,
+            Ok(()),
+            "{fields:.40}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn response_that_precedes_the_request_is_accepted() {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+    let address = listener.local_addr().unwrap();
+    let client = tokio::net::TcpStream::connect(address).await.unwrap();
+    let (mut stream, _) = listener.accept().await.unwrap();
+    stream.write_all(b"HTTP/1.1 204 OK\r\n\r\n").await.unwrap();
+    client.readable().await.unwrap();
+
+    let check = Check {
+        timeout: TIMEOUT,
+        ..fixtures::check(http())
+    };
+    let deadline = Deadline::new(tokio::time::Instant::now(), &check);
+    assert_eq!(
+        super::http::get(client, address, &get(), deadline).await,
+        Ok(())
+    );
+
+    let mut request = String::new();
+    stream.read_to_string(&mut request).await.unwrap();
+    assert!(request.contains("\r\nHost: "), "{request}");
 }
 
 /// Thousands of these futures are allocated and moved every second.
