@@ -162,9 +162,9 @@ pub struct HttpCheck {
     pub status: Vec<RangeInclusive<u16>>,
     /// The expected MD5 of the body, as in keepalived. It detects changes and provides no security.
     pub digest: Option<[u8; 16]>,
-    /// A pattern that must occur in the first 64 KiB of the body.
+    /// A pattern that must occur in the first MiB of the body.
     pub regex: Option<BodyPattern>,
-    /// A pattern that must not occur in the first 64 KiB of the body.
+    /// A pattern that must not occur in the first MiB of the body.
     pub no_regex: Option<BodyPattern>,
     /// Set for HTTPS.
     pub tls: Option<TlsConfig>,

@@ -27,6 +27,15 @@ impl Deadline {
         }
     }
 
+    pub(super) fn has_passed(self) -> bool {
+        self.started.elapsed() >= self.total_limit
+    }
+
+    /// The longest wait for the server.
+    pub(super) fn step_limit(self) -> Duration {
+        self.step_limit
+    }
+
     /// Runs `step` within its own limit and that of the attempt.
     pub(super) async fn limit<T>(self, step: impl Future<Output = T>) -> Result<T, CheckError> {
         let step_end = Instant::now() + self.step_limit;

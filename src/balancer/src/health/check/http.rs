@@ -15,12 +15,13 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
+use tokio::time::timeout;
 
 /// The size of the read buffer, which must hold the whole response header.
 const MAX_HEADER_LEN: usize = 128 << 10;
 const MAX_HEADER_FIELDS: usize = 1000;
-/// Regular expressions are matched against this many bytes at the start of the body.
-const MAX_MATCH_LEN: usize = 64 << 10;
+/// Patterns are matched against this many bytes of the body. Without a digest, reading ends there.
+const MAX_MATCH_LEN: usize = 1 << 20;
 /// The longest body whose digest is computed. A longer one fails the attempt.
 const MAX_BODY_LEN: usize = 16 << 20;
 
@@ -126,9 +127,7 @@ async fn send_request(
     let request = build_request(address, http)?;
     let response = async {
         let response = deadline.limit(sender.send_request(request)).await?;
-        deadline
-            .limit(check_response(response.map_err(http_error)?, http))
-            .await?
+        check_response(response.map_err(http_error)?, http, deadline).await
     };
 
     // The connection is polled here instead of in its own task, so it ends when the attempt is
@@ -162,61 +161,110 @@ fn build_request(
         .map_err(|error| CheckError::skipped(format!("invalid request for {}: {error}", http.path)))
 }
 
-async fn check_response(response: Response<Incoming>, http: &HttpCheck) -> Result<(), CheckError> {
+async fn check_response(
+    response: Response<Incoming>,
+    http: &HttpCheck,
+    deadline: Deadline,
+) -> Result<(), CheckError> {
     let code = response.status().as_u16();
+
+    // Unread data would reset the connection, so the body of an error page is read too.
+    let body = read_body(response.into_body(), http, deadline).await;
     if !http.status.iter().any(|range| range.contains(&code)) {
         return Err(CheckError::Failed(format!("HTTP status {code}")));
     }
 
-    let has_patterns = http.regex.is_some() || http.no_regex.is_some();
-    if http.digest.is_none() && !has_patterns {
-        return Ok(());
-    }
-
-    check_body(response.into_body(), http).await
+    check_body(body?, http)
 }
 
-/// Reads as much of `body` as needed, and compares it with the configured digest and patterns.
-async fn check_body(mut body: Incoming, http: &HttpCheck) -> Result<(), CheckError> {
-    let mut hasher = md5::Context::new();
-    let mut length = 0;
-    let mut prefix = Vec::new();
-    while let Some(frame) = body.frame().await {
-        let frame = frame.map_err(http_error)?;
-        let Some(data) = frame.data_ref() else {
-            continue;
-        };
+/// The parts of a response body that a check compares.
+#[derive(Default)]
+struct BodySummary {
+    /// Up to [`MAX_MATCH_LEN`] bytes, if the check has a pattern.
+    prefix: Vec<u8>,
+    hasher: md5::Context,
+    /// Whether data was still arriving at the deadline.
+    is_late: bool,
+}
 
+/// Reads `body` until it ends, exceeds its limit or outlasts the deadline. Fails if it stalls.
+async fn read_body(
+    mut body: Incoming,
+    http: &HttpCheck,
+    deadline: Deadline,
+) -> Result<BodySummary, CheckError> {
+    let mut summary = BodySummary::default();
+    let mut length = 0;
+    while let Some(data) = read_data(&mut body, deadline).await? {
         length += data.len();
-        prefix.extend(data.iter().take(MAX_MATCH_LEN - prefix.len()));
+        if http.regex.is_some() || http.no_regex.is_some() {
+            let wanted = data.len().min(MAX_MATCH_LEN - summary.prefix.len());
+            summary.prefix.extend_from_slice(&data[..wanted]);
+        }
         if http.digest.is_some() {
-            hasher.consume(data);
-        } else if prefix.len() == MAX_MATCH_LEN {
+            summary.hasher.consume(&data);
+        } else if length > MAX_MATCH_LEN {
             break;
         }
 
         if length > MAX_BODY_LEN {
-            return Err(CheckError::Failed(format!(
-                "the body exceeds {} MiB",
-                MAX_BODY_LEN >> 20
-            )));
+            let limit = MAX_BODY_LEN >> 20;
+            return Err(CheckError::Failed(format!("the body exceeds {limit} MiB")));
+        }
+        if deadline.has_passed() {
+            summary.is_late = true;
+            break;
         }
     }
 
+    Ok(summary)
+}
+
+/// Returns the next bytes of `body`, or `None` at its end.
+///
+/// The wait can outlast the deadline, because only later data distinguishes a slow body from a
+/// stalled one.
+async fn read_data(body: &mut Incoming, deadline: Deadline) -> Result<Option<Bytes>, CheckError> {
+    let limit = deadline.step_limit();
+    let Ok(frame) = timeout(limit, body.frame()).await else {
+        return Err(CheckError::Failed(format!(
+            "the body stalled for {limit:?}"
+        )));
+    };
+
+    match frame {
+        None => Ok(None),
+        Some(Ok(frame)) => Ok(frame.into_data().ok()),
+        Some(Err(error)) => match io_error_kind(&error) {
+            // Like keepalived, accept a body that ends early or lacks its declared chunks.
+            Some(io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidInput) => Ok(None),
+            Some(_) | None => Err(http_error(error)),
+        },
+    }
+}
+
+/// Compares `body` with the configured digest and patterns.
+fn check_body(body: BodySummary, http: &HttpCheck) -> Result<(), CheckError> {
+    let lacks_pattern = http
+        .regex
+        .as_ref()
+        .is_some_and(|pattern| !pattern.is_match(&body.prefix));
+    if body.is_late && (lacks_pattern || http.digest.is_some() || http.no_regex.is_some()) {
+        return Err(CheckError::failed("the body is incomplete at the timeout"));
+    }
+
     if let Some(digest) = &http.digest {
-        let actual = hasher.finalize();
+        let actual = body.hasher.finalize();
         if actual.0 != *digest {
             return Err(CheckError::Failed(format!("unexpected digest {actual:x}")));
         }
     }
 
-    if let Some(pattern) = &http.regex
-        && !pattern.is_match(&prefix)
-    {
+    if lacks_pattern {
         return Err(CheckError::failed("the body does not match"));
     }
     if let Some(pattern) = &http.no_regex
-        && pattern.is_match(&prefix)
+        && pattern.is_match(&body.prefix)
     {
         return Err(CheckError::failed("the body matches a forbidden pattern"));
     }
@@ -230,10 +278,13 @@ fn http_error(error: hyper::Error) -> CheckError {
         return CheckError::failed("invalid HTTP response");
     }
 
-    let cause =
-        std::error::Error::source(&error).and_then(|source| source.downcast_ref::<io::Error>());
-    match cause {
-        Some(cause) => CheckError::failed(cause.kind()),
+    match io_error_kind(&error) {
+        Some(kind) => CheckError::failed(kind),
         None => CheckError::failed(&error),
     }
+}
+
+fn io_error_kind(error: &hyper::Error) -> Option<io::ErrorKind> {
+    let cause = std::error::Error::source(error)?;
+    Some(cause.downcast_ref::<io::Error>()?.kind())
 }

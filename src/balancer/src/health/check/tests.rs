@@ -249,13 +249,36 @@ async fn hostile_http_server_cannot_stall_check() {
     )
     .await;
     assert!(check(endless_head, &http(), SHORT_TIMEOUT).await.is_err());
-    // Without a digest or pattern, the body is not read.
-    let endless_body = server(
-        b"HTTP/1.1 200 OK\r\n\r\n",
-        b"bbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbb",
-    )
-    .await;
-    assert_eq!(check(endless_body, &http(), TIMEOUT).await, Ok(()));
+}
+
+#[tokio::test]
+async fn slow_or_endless_body_passes_but_a_stalled_one_fails() {
+    let slow = server(b"HTTP/1.1 200 OK\r\n\r\n", b"b").await;
+    assert_eq!(check(slow, &http(), 4 * SHORT_TIMEOUT).await, Ok(()));
+    let endless = server(b"HTTP/1.1 200 OK\r\n\r\n", &[b'b'; 1 << 16]).await;
+    assert_eq!(check(endless, &http(), TIMEOUT).await, Ok(()));
+
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+    let stall = async {
+        let (mut stream, _) = listener.accept().await.unwrap();
+        let response = b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nwe";
+        stream.write_all(response).await.unwrap();
+        stream
+    };
+    let method = http();
+    let attempt = check(listener.local_addr().unwrap(), &method, 4 * SHORT_TIMEOUT);
+    let (result, _stream) = tokio::join!(attempt, stall);
+    assert_eq!(result, Err("the body stalled for 2s".to_owned()));
+}
+
+#[tokio::test]
+async fn pattern_matches_at_the_end_of_the_first_mebibyte() {
+    let response = format!("HTTP/1.1 200 OK\r\n\r\n{}well", "b".repeat((1 << 20) - 4));
+    let address = server(response.leak().as_bytes(), b"").await;
+    let regex = BodyPattern::new("well").ok();
+
+    let method = CheckMethod::Http(HttpCheck { regex, ..get() });
+    assert_eq!(check(address, &method, TIMEOUT).await, Ok(()));
 }
 
 /// Starts a server that responds to each datagram with the datagrams that `replies` returns.
@@ -493,8 +516,8 @@ async fn endless_body_is_read_only_up_to_limit() {
         ..get()
     };
     assert_eq!(
-        check(endless, &CheckMethod::Http(digest), SHORT_TIMEOUT).await,
-        Err("no response within 500ms".to_owned())
+        check(endless, &CheckMethod::Http(digest), 4 * SHORT_TIMEOUT).await,
+        Err("the body is incomplete at the timeout".to_owned())
     );
     // The body is shorter than its Content-Length.
     let short = server(b"HTTP/1.1 200 OK\r\ncontent-length: 100\r\n\r\nwell", b"").await;
@@ -502,10 +525,9 @@ async fn endless_body_is_read_only_up_to_limit() {
         regex: pattern("well"),
         ..get()
     };
-    assert!(
-        check(short, &CheckMethod::Http(matching), TIMEOUT)
-            .await
-            .is_err()
+    assert_eq!(
+        check(short, &CheckMethod::Http(matching), TIMEOUT).await,
+        Ok(())
     );
 }
 
