@@ -2,6 +2,7 @@
 
 use super::error::CheckError;
 use hamesh_config::{Check, ConnectOptions};
+use nix::sys::socket::{setsockopt, sockopt};
 use socket2::{Domain, SockRef, Socket, Type};
 use std::io::{Error, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -11,51 +12,57 @@ use tokio::task::yield_now;
 use tokio::time::timeout;
 
 /// Opens a TCP connection to `address`.
-///
-/// Dropping the stream sends a reset, so neither side accumulates TIME_WAIT sockets.
 pub(super) async fn connect_tcp(
     address: SocketAddr,
     check: &Check,
 ) -> Result<TcpStream, CheckError> {
-    let socket = start_connect(address, &check.connect)?;
+    let socket = open_tcp(address, &check.connect).map_err(CheckError::skipped)?;
+    start_connect(&socket, address)?;
     finish_connect(socket, check.connect_timeout()).await
 }
 
-/// Connects and then resets the connection.
+/// Connects and then closes the connection.
 ///
 /// Attempts start in batches, and a server on the LAN replies while the rest of the batch starts.
 /// Such a connection is never registered with epoll, which saves two of seven system calls.
 pub(super) async fn test_tcp(address: SocketAddr, check: &Check) -> Result<(), CheckError> {
-    let socket = start_connect(address, &check.connect)?;
+    let socket = open_tcp(address, &check.connect).map_err(CheckError::skipped)?;
+
+    // The FIN then completes the handshake, which saves a packet.
+    socket
+        .set_tcp_quickack(false)
+        .map_err(CheckError::skipped)?;
+    start_connect(&socket, address)?;
     yield_now().await;
 
     // `getpeername` succeeds only on a connection that is established and was not reset.
-    if socket.peer_addr().is_ok() {
-        Ok(())
-    } else {
-        finish_connect(socket, check.connect_timeout())
-            .await
-            .map(drop)
+    if socket.peer_addr().is_err() {
+        finish_connect(socket, check.connect_timeout()).await?;
     }
+    Ok(())
 }
 
-/// Opens a socket and sends the SYN, without waiting for the reply.
-fn start_connect(address: SocketAddr, options: &ConnectOptions) -> Result<Socket, CheckError> {
-    let socket = open_tcp(address, options).map_err(CheckError::skipped)?;
+/// Sends the SYN, without waiting for the reply.
+fn start_connect(socket: &Socket, address: SocketAddr) -> Result<(), CheckError> {
     match socket.connect(&address.into()) {
         Err(error) if error.raw_os_error() != Some(libc::EINPROGRESS) => Err(connect_error(error)),
-        Ok(()) | Err(_) => Ok(socket),
+        Ok(()) | Err(_) => Ok(()),
     }
 }
 
 fn open_tcp(address: SocketAddr, options: &ConnectOptions) -> Result<Socket, Error> {
     let kind = Type::STREAM.nonblocking().cloexec();
     let socket = Socket::new(Domain::for_address(address), kind, None)?;
-    socket.set_linger(Some(Duration::ZERO))?;
     set_interface_and_mark(SockRef::from(&socket), options)?;
 
-    if options.source.is_some() || options.source_port != 0 {
+    if options.source_port != 0 {
+        // The connection ends with a reset, because TIME_WAIT could block the next attempt.
+        socket.set_linger(Some(Duration::ZERO))?;
         socket.set_reuse_address(true)?;
+        socket.bind(&source_address(address.ip(), options).into())?;
+    } else if options.source.is_some() {
+        // Unlike `bind`, `connect` can choose a port that is in TIME_WAIT for another server.
+        setsockopt(&socket, sockopt::IpBindAddressNoPort, &true)?;
         socket.bind(&source_address(address.ip(), options).into())?;
     }
 

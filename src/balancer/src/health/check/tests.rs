@@ -219,6 +219,30 @@ fn check_future_is_small() {
 }
 
 #[tokio::test]
+async fn server_sees_an_orderly_end_of_the_connection() {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+    let address = listener.local_addr().unwrap();
+    let page = |status| {
+        let body = "b".repeat(500_000);
+        format!("HTTP/1.1 {status} X\r\nContent-Length: 500000\r\n\r\n{body}")
+    };
+
+    for (method, response) in [
+        (CheckMethod::Tcp, String::new()),
+        (http(), page(200)),
+        (http(), page(503)),
+    ] {
+        let serve = async {
+            let (mut stream, _) = listener.accept().await?;
+            stream.write_all(response.as_bytes()).await?;
+            stream.read_to_end(&mut Vec::new()).await
+        };
+        let (_, served) = tokio::join!(check(address, &method, TIMEOUT), serve);
+        assert!(served.is_ok(), "{response:.12}: {served:?}");
+    }
+}
+
+#[tokio::test]
 async fn open_port_passes_and_closed_port_fails() {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     let address = listener.local_addr().unwrap();
