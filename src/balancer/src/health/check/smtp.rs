@@ -14,7 +14,6 @@ const CODE_LEN: usize = 3;
 
 // The reply codes of RFC 5321 section 4.2.3.
 const SERVICE_READY: u16 = 220;
-const SERVICE_CLOSING: u16 = 221;
 const ACTION_COMPLETED: u16 = 250;
 
 /// The result of parsing the bytes of a reply that have arrived so far.
@@ -43,10 +42,13 @@ pub(super) async fn greet(
     let reply = expect(&mut stream, "HELO", ACTION_COMPLETED);
     deadline.limit(reply).await??;
 
+    // Like keepalived, accept any reply to QUIT.
     stream.write_all(b"QUIT\r\n").await?;
-    deadline
-        .limit(expect(&mut stream, "QUIT", SERVICE_CLOSING))
-        .await?
+    let mut buffer = [0; READ_BUFFER_LEN];
+    match deadline.limit(stream.read(&mut buffer)).await?? {
+        0 => Err(CheckError::failed("connection closed at QUIT")),
+        _ => Ok(()),
+    }
 }
 
 /// Reads a complete reply and checks its code. `stage` names the step in errors.

@@ -423,6 +423,8 @@ async fn smtp_checks_each_reply() {
     )
     .await;
     assert_eq!(check(good, &smtp, TIMEOUT).await, Ok(()));
+    let terse = smtp_server("220 mx\r\n", "250 mx\r\n", "250 ok\r\n").await;
+    assert_eq!(check(terse, &smtp, TIMEOUT).await, Ok(()));
     let busy = smtp_server("421 busy\r\n", "", "").await;
     assert_eq!(
         check(busy, &smtp, TIMEOUT).await,
