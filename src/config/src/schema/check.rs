@@ -63,7 +63,7 @@ pub enum CheckMethod {
     Tcp,
     /// Sends an HTTP GET request.
     Http(HttpCheck),
-    /// Sends a UDP datagram. ICMP port unreachable is a failure.
+    /// Sends a UDP datagram. An ICMP error is a failure.
     Udp {
         /// The payload, which may be empty. `None` sends 32 random bytes.
         payload: Option<Vec<u8>>,

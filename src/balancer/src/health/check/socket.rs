@@ -106,6 +106,12 @@ fn open_udp(address: SocketAddr, options: &ConnectOptions) -> Result<UdpSocket, 
     set_interface_and_mark(SockRef::from(&socket), options)?;
     socket.bind(&source_address(address.ip(), options).into())?;
 
+    // Without this option, Linux does not report "host unreachable" or "network unreachable".
+    match address {
+        SocketAddr::V4(_) => setsockopt(&socket, sockopt::Ipv4RecvErr, &true)?,
+        SocketAddr::V6(_) => setsockopt(&socket, sockopt::Ipv6RecvErr, &true)?,
+    }
+
     UdpSocket::from_std(socket.into())
 }
 
