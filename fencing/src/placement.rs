@@ -241,7 +241,7 @@ fn compare<Id>(
         Reason::Displaces(ReleaseCause::LanUnreachable)
     } else if holder.is_drained {
         Reason::Displaces(ReleaseCause::Drained)
-    } else if standby.is_pinned && !holder.is_pinned {
+    } else if standby.is_pinned && !holder.is_pinned && priority > 0 {
         Reason::Displaces(ReleaseCause::Pinned)
     } else {
         check_preemption(holder, standby, priority)
@@ -404,6 +404,16 @@ mod tests {
             ),
             Reason::Displaces(ReleaseCause::Drained)
         );
+    }
+
+    #[test]
+    fn pin_does_not_return_a_group_to_a_director_that_yields() {
+        let yielding: Change = |standby| {
+            standby.priority = Some(0);
+            standby.is_pinned = true;
+        };
+
+        assert_eq!(reason_after(|_| {}, yielding), Reason::LowerPriority);
     }
 
     #[test]
