@@ -340,7 +340,7 @@ impl CheckState {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::health::fixtures;
+    use crate::health::{PathEvidence, fixtures};
 
     fn ms(millis: u64) -> Duration {
         Duration::from_millis(millis)
@@ -367,6 +367,7 @@ mod tests {
         CheckReport {
             result: CheckResult::Up(WeightAdjustment::Configured),
             elapsed: ms(1),
+            path: PathEvidence::None,
         }
     }
 
@@ -374,6 +375,7 @@ mod tests {
         CheckReport {
             result: CheckResult::Down("refused".to_owned()),
             elapsed: ms(1),
+            path: PathEvidence::None,
         }
     }
 
@@ -550,6 +552,7 @@ mod tests {
             let skipped = CheckReport {
                 result: CheckResult::Skipped("no socket".to_owned()),
                 elapsed: ms(0),
+                path: PathEvidence::None,
             };
             assert!(!check.record(ms(0), skipped));
         }
@@ -570,6 +573,7 @@ mod tests {
         let report = |adjustment| CheckReport {
             result: CheckResult::Up(adjustment),
             elapsed: ms(3),
+            path: PathEvidence::None,
         };
         let changes = [
             WeightAdjustment::Absolute(7),

@@ -42,4 +42,4 @@ pub use status::{
     NodeNames, ObservationStatus, ServerCounts, ServerQuery, ServerState, ServerStatus,
     ServicePage, ServiceStatus,
 };
-pub use target::{CheckReport, CheckResult, Target};
+pub use target::{CheckReport, CheckResult, PathEvidence, Target};

@@ -15,7 +15,7 @@ use super::status::{
     NodeNames, ObservationStatus, ServerQuery, ServerState, ServerStatus, ServicePage,
     ServiceStatus, describe_fallback, describe_override,
 };
-use super::target::{CheckReport, CheckResult, Target};
+use super::target::{CheckReport, CheckResult, PathEvidence, Target};
 use super::verdict::{Tally, Verdict, combine_states, combine_weights};
 use crate::ServiceChange;
 use hamesh_config::{CheckMethod, Config, ServiceConfig};
@@ -1158,6 +1158,7 @@ impl HealthMonitor {
         let report = CheckReport {
             result,
             elapsed: Duration::ZERO,
+            path: PathEvidence::None,
         };
         self.record_result(now, target, report);
     }

@@ -56,6 +56,19 @@ pub struct CheckReport {
     pub result: CheckResult,
     /// The response time.
     pub elapsed: Duration,
+    /// What the attempt has shown about the network path.
+    pub path: PathEvidence,
+}
+
+/// The evidence that one attempt gives on the network path to its server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PathEvidence {
+    /// The connection was established or the server has replied, even with an error.
+    Reached,
+    /// The connection or a ping has timed out, or a route or an ICMP error has rejected it.
+    Unreachable,
+    /// There was a reset, a UDP server was silent, or the check sends no packets itself.
+    None,
 }
 
 /// The result of one attempt.

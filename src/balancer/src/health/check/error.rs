@@ -1,15 +1,21 @@
 //! Distinguishes a failed server from an attempt that could not run.
 
 use std::fmt::Display;
-use std::io::{self, ErrorKind};
+use std::io;
 use std::time::Duration;
 
 /// The reason why an attempt did not succeed. The text appears in the status output.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CheckError {
-    /// The server or the network path failed.
+    /// The attempt failed in a way that reveals nothing about the network path.
     #[error("{0}")]
     Failed(String),
+    /// The server accepted the connection or replied, but did not pass the check.
+    #[error("{0}")]
+    Unhealthy(String),
+    /// The connection timed out, or a route, a firewall or an ICMP error rejected the packets.
+    #[error("{0}")]
+    Unreachable(String),
     /// A local problem prevented the attempt.
     #[error("{0}")]
     Skipped(String),
@@ -24,23 +30,45 @@ impl CheckError {
         Self::Failed(format!("no response within {limit:?}"))
     }
 
+    /// Attributes an error on an established connection to the server.
+    pub(super) fn after_connect(self) -> Self {
+        match self {
+            Self::Failed(reason) | Self::Unreachable(reason) => Self::Unhealthy(reason),
+            Self::Unhealthy(_) | Self::Skipped(_) => self,
+        }
+    }
+
     pub(super) fn skipped(cause: impl Display) -> Self {
         Self::Skipped(format!("check skipped: {cause}"))
     }
 }
 
-/// Common network errors are displayed without their errno.
+/// Classifies the error of a socket. Common errors are displayed without their errno.
 impl From<io::Error> for CheckError {
     fn from(error: io::Error) -> Self {
-        use ErrorKind::{ConnectionRefused, ConnectionReset, HostUnreachable, NetworkUnreachable};
-        let common = matches!(
-            error.kind(),
-            ConnectionRefused | ConnectionReset | HostUnreachable | NetworkUnreachable
-        );
-        if common {
-            Self::failed(error.kind())
-        } else {
-            Self::failed(error)
+        use libc::{EACCES, EADDRINUSE, EADDRNOTAVAIL, EHOSTDOWN, EINVAL, EPERM, ETIMEDOUT};
+
+        match error.raw_os_error() {
+            Some(libc::ECONNREFUSED | libc::ECONNRESET) => Self::failed(error.kind()),
+            Some(libc::EHOSTUNREACH | libc::ENETUNREACH) => {
+                Self::Unreachable(error.kind().to_string())
+            }
+            // A blackhole route causes EINVAL, and this host's firewall EPERM.
+            Some(EACCES | EHOSTDOWN | EINVAL | EPERM | ETIMEDOUT) => {
+                Self::Unreachable(error.to_string())
+            }
+            Some(EADDRINUSE | EADDRNOTAVAIL) => Self::skipped(error),
+            _ if is_exhaustion(&error) => Self::skipped(error),
+            _ => Self::failed(error),
         }
     }
+}
+
+/// Whether this host has run out of descriptors, memory, neighbour entries or epoll watches.
+pub(super) fn is_exhaustion(error: &io::Error) -> bool {
+    use libc::{EMFILE, ENFILE, ENOBUFS, ENOMEM, ENOSPC};
+    matches!(
+        error.raw_os_error(),
+        Some(EMFILE | ENFILE | ENOBUFS | ENOMEM | ENOSPC)
+    )
 }

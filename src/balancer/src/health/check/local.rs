@@ -1,6 +1,6 @@
 //! Checks that run on this host: scripts, files and processes.
 
-use super::error::CheckError;
+use super::error::{CheckError, is_exhaustion};
 use crate::HostAccess;
 use hamesh_config::{ArgumentMatch, ScriptCommand, TrackProcess};
 use hamesh_gossip::observation::WeightAdjustment;
@@ -97,7 +97,7 @@ fn read_number(host: impl HostAccess, path: &Path) -> io::Result<i64> {
     let file = match host.open_file(path) {
         Ok(file) => file,
         // The operating system refused to open the file.
-        Err(error) if error.raw_os_error().is_some() => return Ok(0),
+        Err(error) if error.raw_os_error().is_some() && !is_exhaustion(&error) => return Ok(0),
         Err(error) => return Err(error),
     };
 

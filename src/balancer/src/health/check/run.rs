@@ -4,7 +4,7 @@ use super::deadline::Deadline;
 use super::error::CheckError;
 use super::{dns, http, local, ping, smtp, socket, udp};
 use crate::HostAccess;
-use crate::health::target::{CheckReport, CheckResult};
+use crate::health::target::{CheckReport, CheckResult, PathEvidence};
 use hamesh_config::{Check, CheckMethod};
 use hamesh_gossip::observation::WeightAdjustment;
 use std::net::SocketAddr;
@@ -42,14 +42,24 @@ pub async fn run(host: impl HostAccess, address: SocketAddr, check: &Check) -> C
     } else {
         started.elapsed()
     };
-    let result = match outcome {
-        Ok(Success::Reply | Success::Silence) => CheckResult::Up(WeightAdjustment::Configured),
-        Ok(Success::Local(adjustment)) => CheckResult::Up(adjustment),
-        Err(CheckError::Failed(reason)) => CheckResult::Down(reason),
-        Err(CheckError::Skipped(reason)) => CheckResult::Skipped(reason),
+    let passed = CheckResult::Up(WeightAdjustment::Configured);
+    let (result, path) = match outcome {
+        Ok(Success::Reply) => (passed, PathEvidence::Reached),
+        Ok(Success::Silence) => (passed, PathEvidence::None),
+        Ok(Success::Local(adjustment)) => (CheckResult::Up(adjustment), PathEvidence::None),
+        Err(CheckError::Failed(reason)) => (CheckResult::Down(reason), PathEvidence::None),
+        Err(CheckError::Unhealthy(reason)) => (CheckResult::Down(reason), PathEvidence::Reached),
+        Err(CheckError::Unreachable(reason)) => {
+            (CheckResult::Down(reason), PathEvidence::Unreachable)
+        }
+        Err(CheckError::Skipped(reason)) => (CheckResult::Skipped(reason), PathEvidence::None),
     };
 
-    CheckReport { result, elapsed }
+    CheckReport {
+        result,
+        elapsed,
+        path,
+    }
 }
 
 /// Runs the method of `check` within its time limits.
@@ -67,12 +77,12 @@ async fn attempt(
         CheckMethod::Http(http) => {
             let stream = socket::connect_tcp(address, check).await?;
             let exchange = Box::pin(http::get(stream, address, http, deadline));
-            exchange.await?;
+            exchange.await.map_err(CheckError::after_connect)?;
         }
         CheckMethod::Smtp { helo } => {
             let stream = socket::connect_tcp(address, check).await?;
             let exchange = smtp::greet(stream, helo, deadline);
-            exchange.await?;
+            exchange.await.map_err(CheckError::after_connect)?;
         }
         CheckMethod::Udp { payload, reply } => {
             let exchange = udp::exchange(address, options, payload.as_deref(), reply.as_ref());
@@ -87,7 +97,7 @@ async fn attempt(
         }
         CheckMethod::Ping => {
             let echo = deadline.limit(ping::echo(address.ip(), options)).await;
-            echo??;
+            echo.map_err(|timed_out| CheckError::Unreachable(timed_out.to_string()))??;
         }
         CheckMethod::Script { command, dynamic } => {
             let script = local::script(host, command, check.timeout, *dynamic);

@@ -45,7 +45,7 @@ pub(super) async fn test_tcp(address: SocketAddr, check: &Check) -> Result<(), C
 /// Sends the SYN, without waiting for the reply.
 fn start_connect(socket: &Socket, address: SocketAddr) -> Result<(), CheckError> {
     match socket.connect(&address.into()) {
-        Err(error) if error.raw_os_error() != Some(libc::EINPROGRESS) => Err(connect_error(error)),
+        Err(error) if error.raw_os_error() != Some(libc::EINPROGRESS) => Err(error.into()),
         Ok(()) | Err(_) => Ok(()),
     }
 }
@@ -54,6 +54,10 @@ fn open_tcp(address: SocketAddr, options: &ConnectOptions) -> Result<Socket, Err
     let kind = Type::STREAM.nonblocking().cloexec();
     let socket = Socket::new(Domain::for_address(address), kind, None)?;
     set_interface_and_mark(SockRef::from(&socket), options)?;
+    if address.is_ipv6() {
+        // `has_icmp_error` needs no such option for IPv4.
+        setsockopt(&socket, sockopt::Ipv6RecvErr, &true)?;
+    }
 
     if options.source_port != 0 {
         // The connection ends with a reset, because TIME_WAIT could block the next attempt.
@@ -71,21 +75,28 @@ fn open_tcp(address: SocketAddr, options: &ConnectOptions) -> Result<Socket, Err
 
 /// Waits for the end of the TCP handshake.
 async fn finish_connect(socket: Socket, time_limit: Duration) -> Result<TcpStream, CheckError> {
-    let connected = async {
-        let stream = TcpStream::from_std(socket.into())?;
-        stream.writable().await?;
-        match stream.take_error()? {
-            Some(error) => Err(error),
-            None => Ok(stream),
-        }
-    };
-
-    match timeout(time_limit, connected).await {
-        Ok(connected) => connected.map_err(connect_error),
-        Err(_) => Err(CheckError::Failed(format!(
+    let stream = TcpStream::from_std(socket.into())?;
+    let Ok(writable) = timeout(time_limit, stream.writable()).await else {
+        return Err(CheckError::Unreachable(format!(
             "no connection within {time_limit:?}"
-        ))),
+        )));
+    };
+    writable?;
+
+    match stream.take_error()? {
+        None => Ok(stream),
+        // A reset and the default reply of a rejecting firewall have the same errno.
+        Some(error) if error.kind() == ErrorKind::ConnectionRefused && has_icmp_error(&stream) => {
+            Err(CheckError::Unreachable("port unreachable".to_owned()))
+        }
+        Some(error) => Err(error.into()),
     }
+}
+
+/// Whether an ICMP error has ended the handshake. Linux queues these since version 5.8.
+fn has_icmp_error(stream: &TcpStream) -> bool {
+    let socket = SockRef::from(stream);
+    socket.recv_with_flags(&mut [], libc::MSG_ERRQUEUE).is_ok()
 }
 
 /// Opens a UDP socket that is connected to `address`, and therefore receives its ICMP errors.
@@ -94,7 +105,7 @@ pub(super) async fn connect_udp(
     options: &ConnectOptions,
 ) -> Result<UdpSocket, CheckError> {
     let socket = open_udp(address, options).map_err(CheckError::skipped)?;
-    socket.connect(address).await.map_err(connect_error)?;
+    socket.connect(address).await?;
     Ok(socket)
 }
 
@@ -136,20 +147,4 @@ pub(super) fn source_address(destination: IpAddr, options: &ConnectOptions) -> S
         IpAddr::V6(_) => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
     };
     SocketAddr::new(options.source.unwrap_or(any), options.source_port)
-}
-
-/// Classifies an error from `connect`.
-///
-/// A source address that is missing or in use is a local problem, so the attempt counts as skipped.
-/// Any other error counts against the server.
-fn connect_error(error: Error) -> CheckError {
-    let is_local = matches!(
-        error.kind(),
-        ErrorKind::AddrNotAvailable | ErrorKind::AddrInUse
-    );
-    if is_local {
-        CheckError::skipped(error)
-    } else {
-        error.into()
-    }
 }

@@ -3,7 +3,7 @@
 use super::deadline::Deadline;
 use super::run;
 use crate::DirectAccess;
-use crate::health::{CheckResult, fixtures};
+use crate::health::{CheckResult, PathEvidence, fixtures};
 use hamesh_config::{
     BodyPattern, Check, CheckMethod, ConnectOptions, Disk, DnsRecordType, HttpCheck, HttpVersion,
     TimerRules, TlsConfig, TlsFiles, UdpReply,
@@ -810,5 +810,50 @@ fn ping_succeeds_on_loopback_and_times_out_on_unused_address() {
             ping("192.0.2.1", Some("lo"), SHORT_TIMEOUT).await,
             Err("no response within 500ms".to_owned())
         );
+    });
+}
+
+#[test]
+#[ignore = "needs network namespaces and nft"]
+fn only_replies_connection_timeouts_and_icmp_errors_are_path_evidence() {
+    const FILTER: &str =
+        "add table inet t; add chain inet t c { type filter hook input priority 0; };
+        add rule inet t c th dport 1 drop;
+        add rule inet t c th dport 2 reject;
+        add rule inet t c th dport 3 reject with icmpx host-unreachable";
+
+    hamesh_testing::veth::with_veth_pair(async |_| {
+        use PathEvidence::{Reached, Unreachable};
+
+        let status = std::process::Command::new("nft").arg(FILTER).status();
+        assert!(status.unwrap().success());
+        let busy = server(b"HTTP/1.1 503 Busy\r\n\r\n", b"").await.to_string();
+        let _hung = TcpListener::bind("127.0.0.1:5").await.unwrap();
+        let udp = || CheckMethod::Udp {
+            payload: None,
+            reply: None,
+        };
+
+        for (address, method, timeout, expected) in [
+            (&*busy, CheckMethod::Tcp, TIMEOUT, Reached),
+            (&*busy, http(), TIMEOUT, Reached),
+            ("127.0.0.1:5", http(), SHORT_TIMEOUT, Reached),
+            ("127.0.0.1:1", http(), SHORT_TIMEOUT, Unreachable),
+            ("127.0.0.1:2", http(), TIMEOUT, Unreachable),
+            ("[::1]:2", CheckMethod::Tcp, TIMEOUT, Unreachable),
+            ("127.0.0.1:3", CheckMethod::Tcp, TIMEOUT, Unreachable),
+            ("127.0.0.1:3", udp(), TIMEOUT, Unreachable),
+            ("[::1]:3", udp(), TIMEOUT, Unreachable),
+            ("203.0.113.1:80", CheckMethod::Ping, TIMEOUT, Unreachable),
+            ("127.0.0.1:4", CheckMethod::Tcp, TIMEOUT, PathEvidence::None),
+            ("127.0.0.1:1", udp(), SHORT_TIMEOUT, PathEvidence::None),
+        ] {
+            let check = Check {
+                timeout,
+                ..fixtures::check(method)
+            };
+            let report = run(DirectAccess, address.parse().unwrap(), &check).await;
+            assert_eq!(report.path, expected, "{address}: {report:?}");
+        }
     });
 }

@@ -29,7 +29,7 @@ pub(super) async fn exchange(
     let length = socket.recv(&mut datagram).await.map_err(udp_error)?;
     if reply.is_some_and(|reply| !matches_reply(reply, &datagram[..length])) {
         let reason = format!("unexpected reply of {length} bytes");
-        return Err(CheckError::Failed(reason));
+        return Err(CheckError::Unhealthy(reason));
     }
 
     Ok(())
@@ -59,7 +59,7 @@ fn matches_reply(reply: &UdpReply, datagram: &[u8]) -> bool {
 /// Converts the error of a UDP socket, on which `ECONNREFUSED` means ICMP "port unreachable".
 pub(super) fn udp_error(error: Error) -> CheckError {
     if error.kind() == ErrorKind::ConnectionRefused {
-        CheckError::failed("port unreachable")
+        CheckError::Unreachable("port unreachable".to_owned())
     } else {
         error.into()
     }

@@ -132,6 +132,7 @@ impl Cluster {
                             CheckReport {
                                 result,
                                 elapsed: self.response_time,
+                                path: PathEvidence::None,
                             },
                         ));
                     }
@@ -721,6 +722,7 @@ fn reload(
         let report = CheckReport {
             result,
             elapsed: cluster.response_time,
+            path: PathEvidence::None,
         };
         cluster.event(NodeId(1), Event::CheckCompleted(id, report), &responds);
     }
@@ -1101,6 +1103,7 @@ fn results_are_batched_even_if_an_evaluation_outlasts_the_interval() {
         let report = CheckReport {
             result: CheckResult::Up(WeightAdjustment::Configured),
             elapsed: Duration::ZERO,
+            path: PathEvidence::None,
         };
         monitor.handle(now, Event::CheckCompleted(id, report));
         if monitor.evaluation.running_since.is_some() {

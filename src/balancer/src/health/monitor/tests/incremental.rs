@@ -136,6 +136,7 @@ impl Inputs {
                     CheckReport {
                         result,
                         elapsed: Duration::ZERO,
+                        path: PathEvidence::None,
                     },
                 )
             }
@@ -191,6 +192,7 @@ fn failed_server_updates_only_its_services() {
         let report = CheckReport {
             result: CheckResult::Down("refused".to_owned()),
             elapsed: Duration::ZERO,
+            path: PathEvidence::None,
         };
         for action in monitor.handle(now, Event::CheckCompleted(id, report)) {
             if let Action::UpdateServices(services) = action {
