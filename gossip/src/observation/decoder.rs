@@ -101,7 +101,7 @@ impl Decoder {
         // The state and the weight of a target can arrive in different rounds.
         let weight = match state {
             TargetState::Up => self.weights.get(&target).copied().unwrap_or_default(),
-            TargetState::Down => ObservedWeight::default(),
+            TargetState::Down | TargetState::Unreachable => ObservedWeight::default(),
         };
 
         Some(Observation { state, weight })

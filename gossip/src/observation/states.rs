@@ -1,8 +1,8 @@
 //! The states of the targets in one bucket, and their text.
 //!
-//! A target has two bits: 0 for no result, 1 for up and 2 for down. Three targets form a digit,
-//! with the first in the lowest bits. Facts are strings, so digit `n` is written as the ASCII
-//! character `'0' + n`.
+//! A target has two bits: 0 for no result, 1 for up, 2 for down and 3 for unreachable. Three
+//! targets form a digit, with the first in the lowest bits. Facts are strings, so digit `n` is
+//! written as the ASCII character `'0' + n`.
 
 use super::layout::{Bucket, format_targets};
 use super::values::{TARGET_DIGITS, TargetId, TargetState};
@@ -12,6 +12,7 @@ const STATE_BITS: usize = 2;
 const STATE_MASK: u8 = 0b11;
 const UP: u8 = 1;
 const DOWN: u8 = 2;
+const UNREACHABLE: u8 = 3;
 const STATES_PER_DIGIT: usize = 3;
 const FIRST_CHARACTER: u8 = b'0';
 const LAST_CHARACTER: u8 = FIRST_CHARACTER + 63;
@@ -91,6 +92,7 @@ impl Bitmap {
         let bits = match state {
             Some(TargetState::Up) => UP,
             Some(TargetState::Down) => DOWN,
+            Some(TargetState::Unreachable) => UNREACHABLE,
             None => 0,
         };
         let digit = &mut self.digits[index / STATES_PER_DIGIT];
@@ -133,6 +135,7 @@ impl Bitmap {
         match (self.digits[index / STATES_PER_DIGIT] >> shift(index)) & STATE_MASK {
             UP => Some(TargetState::Up),
             DOWN => Some(TargetState::Down),
+            UNREACHABLE => Some(TargetState::Unreachable),
             _ => None,
         }
     }

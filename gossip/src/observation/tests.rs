@@ -162,6 +162,15 @@ fn observations_round_trip_in_both_forms() {
 }
 
 #[test]
+fn unreachable_target_has_both_bits_set() {
+    let observations = [(TargetId(1), TargetState::Unreachable.into())].into();
+    let facts = encode(&observations);
+
+    assert!(facts["seen/00"].ends_with(" 3 0000000000000001"));
+    assert_eq!(decode(&Layout::default(), &facts), observations);
+}
+
+#[test]
 fn down_target_has_no_weight() {
     let down = Observation {
         state: TargetState::Down,
@@ -327,7 +336,6 @@ fn malformed_states_are_skipped() {
         ("seen/0", "0 1 0000000000000001"),
         ("seen/01", "0 1 0000000000000001"),
         ("seen/00", "x 1 0000000000000001"),
-        ("seen/00", "0 3 0000000000000001"),
         ("seen/00", "0 q 0000000000000001"),
         ("seen/00", "0 11 0000000000000001"),
         ("seen/00", "0  0000000000000001"),

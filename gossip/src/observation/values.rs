@@ -35,6 +35,8 @@ pub enum TargetState {
     Up,
     /// The check fails.
     Down,
+    /// The check fails, and its latest attempts have all failed in the network path.
+    Unreachable,
 }
 
 /// How a check result changes the configured weight of a real server.

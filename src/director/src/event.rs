@@ -8,7 +8,7 @@ use hamesh_fencing::message::Message;
 use hamesh_model::InstanceName;
 use hamesh_model::address::Mac;
 use hamesh_model::link::Link;
-use hamesh_model::track::TrackEffect;
+use hamesh_model::track::{PathState, TrackEffect};
 use hamesh_state::command::{Family, NodeId};
 use hamesh_state::membership::Membership;
 use hamesh_state::state::State;
@@ -117,9 +117,8 @@ pub enum Event {
 
     /// The combined result of an instance's trackers.
     Track(InstanceName, TrackEffect),
-    /// True if this director reaches far fewer of an instance's real servers than other directors
-    /// do.
-    PathDegraded(InstanceName, bool),
+    /// The state of the path to an instance's real servers.
+    Path(InstanceName, PathState),
     /// An anycast instance's services now equal those of the other directors. The instance may
     /// therefore be announced.
     ServicesReady(InstanceName),

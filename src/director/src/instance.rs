@@ -24,7 +24,7 @@ use hamesh_model::address::format_addresses;
 use hamesh_model::event::{Event, EventKind, Subject};
 use hamesh_model::link::Link;
 use hamesh_model::route::{Route, Routing};
-use hamesh_model::track::TrackEffect;
+use hamesh_model::track::{PathState, TrackEffect};
 use hamesh_state::cause::Fault;
 use hamesh_state::command::{Family, FencingToken, GroupDefinition, NodeId};
 use hamesh_vrrp::OWNER_PRIORITY;
@@ -119,8 +119,8 @@ struct Tracking {
     /// True until the anycast services equal those of the other directors. Like
     /// `trackers_pending`, this is a silent FAULT.
     services_pending: bool,
-    /// True if this director reaches far fewer real servers than the other directors do.
-    path_degraded: bool,
+    /// The path to the real servers.
+    path: PathState,
 }
 
 /// What an instance remembers about the packets that it has received.
@@ -221,7 +221,7 @@ impl Instance {
                 fault: trackers_pending,
                 trackers_pending,
                 services_pending,
-                path_degraded: false,
+                path: PathState::Normal,
             },
             router: Router::new(parameters),
             adverts: AdvertChannel::new(cx, instance_config, inherited.address_lists),
@@ -254,7 +254,7 @@ impl Instance {
 
     /// Takes over the counters and the path state of the instance that a reload has replaced.
     fn inherit_from(&mut self, replaced: Self) {
-        self.tracking.path_degraded = replaced.tracking.path_degraded;
+        self.tracking.path = replaced.tracking.path;
         self.router.set_priority(self.priority());
 
         self.router.inherit_counters(&replaced.router.status());
@@ -523,12 +523,8 @@ impl Instance {
 
     /// The advertised priority. The address owner always uses 255 (RFC 9568 section 5.2.4).
     pub(super) fn priority(&self) -> u8 {
-        let Tracking {
-            priority,
-            path_degraded,
-            ..
-        } = self.tracking;
-        if path_degraded && priority != OWNER_PRIORITY {
+        let Tracking { priority, path, .. } = self.tracking;
+        if path == PathState::Yielding && priority != OWNER_PRIORITY {
             DEGRADED_PRIORITY
         } else {
             priority
@@ -539,7 +535,7 @@ impl Instance {
     ///
     /// Priority 0 makes the leader move the lease away even if no other candidate would preempt.
     pub(super) fn candidate_priority(&self, resources: ResourceReport) -> u8 {
-        if self.tracking.path_degraded || self.yields {
+        if self.tracking.path == PathState::Yielding || self.yields {
             return 0;
         }
 
@@ -556,8 +552,8 @@ impl Instance {
         self.tracking.services_pending = false;
     }
 
-    pub(super) fn set_path_degraded(&mut self, cx: &mut Context, degraded: bool) {
-        self.update_tracking(cx, |tracking| tracking.path_degraded = degraded);
+    pub(super) fn set_path_state(&mut self, cx: &mut Context, path: PathState) {
+        self.update_tracking(cx, |tracking| tracking.path = path);
     }
 
     /// Applies the combined result of the instance's trackers to its priority and FAULT state.
@@ -1051,7 +1047,7 @@ impl Instance {
             vrrp: self.router.status(),
             priority: self.priority(),
             transitions: self.transitions,
-            path_degraded: self.tracking.path_degraded,
+            path_degraded: self.tracking.path != PathState::Normal,
             services_pending: self.tracking.services_pending,
             interface: self.attachment.status,
             off_lan: self.off_lan,

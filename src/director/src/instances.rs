@@ -20,7 +20,7 @@ use hamesh_fencing::holder;
 use hamesh_model::InstanceName;
 use hamesh_model::event::{EventKind, Subject};
 use hamesh_model::ipvs::ServiceGroup;
-use hamesh_model::track::TrackEffect;
+use hamesh_model::track::{PathState, TrackEffect};
 use hamesh_state::cause::ReleaseCause;
 use hamesh_state::command::{Family, FencingToken, GroupName, NodeId, split_anycast_group};
 use hamesh_state::state::{Candidate, State};
@@ -573,9 +573,9 @@ impl Instances {
         }
     }
 
-    pub(super) fn set_path_degraded(&mut self, cx: &mut Context, name: &str, degraded: bool) {
+    pub(super) fn set_path_state(&mut self, cx: &mut Context, name: &str, path: PathState) {
         if let Some(instance) = self.instances.get_mut(name) {
-            instance.set_path_degraded(cx, degraded);
+            instance.set_path_state(cx, path);
             let group = instance.group().to_owned();
             self.update_group(cx, &group);
         }

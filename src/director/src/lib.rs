@@ -616,7 +616,7 @@ impl Director {
             }
             Event::SearchProbe(interface) => self.probes.request_search_probe(cx.now(), interface),
             Event::Track(name, effect) => instances.set_track_effect(cx, &name, effect),
-            Event::PathDegraded(name, degraded) => instances.set_path_degraded(cx, &name, degraded),
+            Event::Path(name, path) => instances.set_path_state(cx, &name, path),
             Event::ServicesReady(name) => instances.set_services_ready(cx, &name),
             Event::Resources(name, report) => instances.set_resource_report(cx, &name, report),
             Event::InService(in_service) => {

@@ -18,7 +18,7 @@ use hamesh_config::{ClusterConfig, MemoryFiles, NodeConfig};
 use hamesh_fencing::message::Ack;
 use hamesh_model::address::Interface;
 use hamesh_model::event::{EventKind, Subject};
-use hamesh_model::track::TrackEffect;
+use hamesh_model::track::{PathState, TrackEffect};
 use hamesh_state::command::{
     ClusterEpoch, ClusterId, Command, Family, FencingToken, GateId, Leadership, NewMember, Role,
     SessionId,
@@ -630,11 +630,12 @@ fn sync_group_is_not_notified_before_the_first_tracking_result() {
 }
 
 #[test]
-fn degraded_path_lowers_the_priority_except_for_the_owner() {
+fn only_a_yielding_path_lowers_the_priority_except_for_the_owner() {
     for (configured, degraded) in [(150, 1), (255, 255)] {
         let mut test = Fixture::running(&format!("{}priority = {configured}\n", vip("a", 1, &[1])));
+        test.send(Event::Path("a".into(), PathState::Degraded));
         assert_eq!(test.last_advert().unwrap().bytes[2], configured);
-        test.send(Event::PathDegraded("a".into(), true));
+        test.send(Event::Path("a".into(), PathState::Yielding));
         assert_eq!(test.last_advert().unwrap().bytes[2], degraded);
     }
 }

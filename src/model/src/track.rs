@@ -1,4 +1,4 @@
-//! The effect of tracking on a VRRP instance.
+//! The effects of tracking and of health checks on a VRRP instance.
 
 /// The combined effect of all objects that a VRRP instance tracks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -10,4 +10,16 @@ pub enum TrackEffect {
     Provisional(u8),
     /// The instance is in FAULT.
     Fault,
+}
+
+/// The state of a director's network path to the real servers of a VRRP instance.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum PathState {
+    /// No fault is confirmed.
+    #[default]
+    Normal,
+    /// The director misses servers that another one reaches, but keeps its priority.
+    Degraded,
+    /// The path is degraded, and the director leaves the instance to the others.
+    Yielding,
 }

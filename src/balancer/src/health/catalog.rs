@@ -3,6 +3,7 @@
 //! A target is one check of one address. Services that check the same server in the same way share
 //! the target, and the monitor uses this index to find the services that a result affects.
 
+use super::paths::PoolName;
 use super::target::Target;
 use hamesh_config::{
     Check, CheckMethod, Config, HealthConfig, RealServerConfig, ServiceConfig, TrackTarget,
@@ -73,7 +74,8 @@ pub(super) struct ServiceEntry<'a> {
     pub(super) index: ServiceIndex,
     pub(super) name: &'a str,
     pub(super) config: &'a ServiceConfig,
-    targets: &'a [TargetIndex],
+    /// The targets of all its servers.
+    pub(super) targets: &'a [TargetIndex],
 }
 
 /// A view of one real server of a service.
@@ -87,6 +89,16 @@ pub(super) struct ServerEntry<'a> {
 }
 
 impl<'a> ServiceEntry<'a> {
+    /// The pool of the service's servers, or `None` if it has no VIP.
+    pub(super) fn pool(self) -> Option<PoolName> {
+        let vip = self.config.vip.as_ref()?;
+        Some(if self.config.anycast {
+            PoolName::Anycast(vip.clone())
+        } else {
+            PoolName::Service(self.name.to_owned())
+        })
+    }
+
     /// The real servers in configuration order, each with its part of the service's targets.
     pub(super) fn servers(self) -> impl Iterator<Item = ServerEntry<'a>> {
         let servers = self.config.servers.iter().enumerate();
@@ -161,6 +173,10 @@ impl Catalog {
         }
     }
 
+    pub(super) fn config(&self) -> &Config {
+        &self.config
+    }
+
     pub(super) fn settings(&self) -> HealthConfig {
         self.config.health
     }
@@ -189,6 +205,19 @@ impl Catalog {
             .binary_search_by_key(&name, |service| &service.name)
             .ok()?;
         Some(self.service(index))
+    }
+
+    /// The services whose servers form `pool`.
+    pub(super) fn services_in(&self, pool: &PoolName) -> Vec<ServiceEntry<'_>> {
+        let is_member = |service: &ServiceEntry<'_>| service.pool().as_ref() == Some(pool);
+        match pool {
+            PoolName::Service(name) => self
+                .find_service(name)
+                .into_iter()
+                .filter(is_member)
+                .collect(),
+            PoolName::Anycast(_) => self.services().filter(is_member).collect(),
+        }
     }
 
     /// The services whose quorum an instance tracks.

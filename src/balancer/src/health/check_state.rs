@@ -1,7 +1,7 @@
 //! Turns a check's results into a state and a weight, using the `rise`, `fall`, `loss`
 //! and `slow` settings.
 
-use super::target::{CheckReport, CheckResult};
+use super::target::{CheckReport, CheckResult, PathEvidence};
 use hamesh_config::{Check, CheckMethod, LossPolicy, SlowPolicy, TimerRules};
 use hamesh_gossip::observation::{Observation, ObservedWeight, TargetState, WeightAdjustment};
 use std::sync::Arc;
@@ -39,6 +39,31 @@ pub(super) struct CheckState {
     history: u128,
     /// The number of results in `history`, saturating. Skipped attempts do not count.
     result_count: u8,
+    path: PathStreak,
+}
+
+/// The latest attempts that gave the same [`PathEvidence`].
+#[derive(Clone, Copy, Debug)]
+enum PathStreak {
+    None,
+    /// The start of the streak, and the end of its latest attempt.
+    Reached {
+        first: Duration,
+        latest: Duration,
+    },
+    /// The number of attempts, saturating.
+    Unreachable(u8),
+}
+
+/// How well a director's attempts show that it reaches a server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Reach {
+    /// The latest attempt has not reached the server.
+    Unproven,
+    /// The latest attempt has reached it.
+    Recent,
+    /// All attempts have reached it for so long that every working path would have done so too.
+    Steady,
 }
 
 /// The number of failures among the last `window` results.
@@ -65,6 +90,7 @@ impl CheckState {
             slow_streak: 0,
             history: 0,
             result_count: 0,
+            path: PathStreak::None,
         }
     }
 
@@ -131,6 +157,9 @@ impl CheckState {
     /// The result as other directors receive it. A target that is down has no weight.
     pub(super) fn observation(&self) -> Option<Observation> {
         let state = self.state()?;
+        if self.is_unreachable() {
+            return Some(TargetState::Unreachable.into());
+        }
         if state != TargetState::Up {
             return Some(state.into());
         }
@@ -160,36 +189,50 @@ impl CheckState {
         }
     }
 
-    /// Makes the next attempt due at `time` or earlier. This has no effect while an attempt is
-    /// running.
-    pub(super) fn start_by(&mut self, time: Duration) {
-        self.next_attempt = self.next_attempt.min(time);
+    /// Whether the last `fall` attempts have failed in the network path.
+    pub(super) fn is_unreachable(&self) -> bool {
+        matches!(self.path, PathStreak::Unreachable(count) if count >= self.check.fall)
     }
 
-    /// When the running attempt started.
-    pub(super) fn attempt_started(&self) -> Option<Duration> {
-        self.attempt_started
+    pub(super) fn reach(&self) -> Reach {
+        let PathStreak::Reached { first, latest } = self.path else {
+            return Reach::Unproven;
+        };
+
+        // A peer notices a recovery within one cycle. The further interval allows for gossip.
+        if latest - first >= self.check.longest_cycle() + self.check.interval {
+            Reach::Steady
+        } else {
+            Reach::Recent
+        }
     }
 
-    /// Whether the latest attempt that could run has failed.
-    pub(super) fn has_latest_failed(&self) -> bool {
-        self.history & 1 == 1
+    /// Counts only later attempts towards [`Reach::Steady`].
+    pub(super) fn restart_reach(&mut self, now: Duration) {
+        if let PathStreak::Reached { .. } = self.path {
+            self.path = PathStreak::Reached {
+                first: now,
+                latest: now,
+            };
+        }
     }
 
-    /// Whether the target is down, and its latest successes count towards `rise`.
-    pub(super) fn is_rising(&self) -> bool {
-        self.streak_state == Some(TargetState::Down) && self.streak > 0
+    /// Counts only later attempts towards [`Self::is_unreachable`].
+    pub(super) fn forget_unreachable(&mut self) {
+        if let PathStreak::Unreachable(_) = self.path {
+            self.path = PathStreak::None;
+        }
     }
 
     pub(super) fn start_attempt(&mut self, now: Duration) {
         self.attempt_started = Some(now);
     }
 
-    /// Records a result. Returns whether the state, the weight or [`Self::was_always_skipped`] has
+    /// Records a result. Returns whether [`Self::observation`] or [`Self::was_always_skipped`] has
     /// changed.
     pub(super) fn record(&mut self, now: Duration, report: CheckReport) -> bool {
         let old_state = self.state();
-        let old_weight = self.weight();
+        let old_observation = self.observation();
         let always_skipped = self.was_always_skipped();
 
         let observed = match self.apply_slow_policy(report.result, report.elapsed) {
@@ -211,10 +254,11 @@ impl CheckState {
         };
         self.record_loss(observed);
         self.record_streak(observed);
+        self.record_path(now, report.path);
 
         self.retries = match observed {
             TargetState::Up => 0,
-            TargetState::Down => (self.retries + 1) % self.check.fall,
+            TargetState::Down | TargetState::Unreachable => (self.retries + 1) % self.check.fall,
         };
         self.schedule_next(now, self.next_period(report.elapsed));
 
@@ -223,7 +267,22 @@ impl CheckState {
         }
 
         // This attempt has run, so `was_always_skipped` has changed if it was true.
-        old_state != self.state() || old_weight != self.weight() || always_skipped
+        old_observation != self.observation() || always_skipped
+    }
+
+    fn record_path(&mut self, now: Duration, evidence: PathEvidence) {
+        use PathStreak::{Reached, Unreachable};
+
+        self.path = match (evidence, self.path) {
+            (PathEvidence::Reached, Reached { first, .. }) => Reached { first, latest: now },
+            (PathEvidence::Reached, _) => Reached {
+                first: now,
+                latest: now,
+            },
+            (PathEvidence::Unreachable, Unreachable(count)) => Unreachable(count.saturating_add(1)),
+            (PathEvidence::Unreachable, _) => Unreachable(1),
+            (PathEvidence::None, _) => PathStreak::None,
+        };
     }
 
     /// Records the speed of a success. A slow success becomes a failure if `weight_percent` is 0.
@@ -340,7 +399,7 @@ impl CheckState {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::health::{PathEvidence, fixtures};
+    use crate::health::fixtures;
 
     fn ms(millis: u64) -> Duration {
         Duration::from_millis(millis)
@@ -388,7 +447,7 @@ mod tests {
             states.push(match check.state() {
                 None => '?',
                 Some(TargetState::Up) => 'u',
-                Some(TargetState::Down) => 'd',
+                Some(TargetState::Down | TargetState::Unreachable) => 'd',
             });
         }
         states

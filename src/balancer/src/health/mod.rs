@@ -14,8 +14,8 @@
 //! 1. `monitor` schedules a check, and the caller runs it through [`check`].
 //! 2. `check_state` applies `rise` and `fall`. A changed state is published by gossip at once, and
 //!    first successes are published once a second.
-//! 3. `verdict` combines it with the results of the other directors. If a check fails only here,
-//!    `cross_check` tests whether the server or this director's path has failed.
+//! 3. `verdict` combines it with the results of the other directors. If many servers are
+//!    unreachable only from here, `paths` decides whether the VIP should move.
 //! 4. `policy` selects the tier of real servers to use, and derives their weights.
 //! 5. [`crate::lvs`] applies the difference to the kernel's table, if this node holds the VIP.
 //!
@@ -25,11 +25,11 @@
 mod catalog;
 pub mod check;
 mod check_state;
-mod cross_check;
 mod encoding;
 #[cfg(test)]
 mod fixtures;
 mod monitor;
+mod paths;
 mod peers;
 mod policy;
 mod status;
@@ -37,6 +37,7 @@ mod target;
 mod verdict;
 
 pub use monitor::{Action, Event, HealthChange, HealthMonitor};
+pub use paths::GroupPlacement;
 pub use peers::STALLED_KEY;
 pub use status::{
     NodeNames, ObservationStatus, ServerCounts, ServerQuery, ServerState, ServerStatus,

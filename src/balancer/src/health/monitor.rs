@@ -6,9 +6,12 @@
 //! services. It combines the local and the peers' results into a [`Verdict`] for each target, and
 //! passes the verdicts to each service's [`ServicePolicy`], which returns the IPVS entries.
 
+use hamesh_model::track::PathState;
+mod path_evidence;
+
 use super::catalog::{Catalog, ServerEntry, ServiceEntry, ServiceIndex, TargetEntry, TargetIndex};
 use super::check_state::CheckState;
-use super::cross_check::CrossChecks;
+use super::paths::{GroupPlacement, Paths};
 use super::peers::{DIRECTOR_KEY, ObservationChange, Peers};
 use super::policy::{Evaluation, ServerInput, ServicePolicy, find_needed_servers};
 use super::status::{
@@ -25,7 +28,7 @@ use hamesh_gossip::assignment::is_observer;
 use hamesh_gossip::observation::{Encoder, Observation, ObservedWeight, TargetId, TargetState};
 use hamesh_model::InstanceName;
 use hamesh_model::ipvs::{DesiredServices, ServiceGroup, Table, TableStats};
-use hamesh_state::command::{NodeId, RealServerOverride};
+use hamesh_state::command::{GroupName, NodeId, RealServerOverride};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -44,8 +47,6 @@ const WARMUP_SLOTS: u32 = 64;
 /// a file descriptor.
 const HOLDER_BATCH_SIZE: u32 = 250;
 const HOLDER_BATCH_INTERVAL: Duration = Duration::from_millis(50);
-/// An instance's network path is suspected once one in this many of its targets fails only here.
-const DEGRADED_PATH_DIVISOR: usize = 4;
 
 /// The administrator's overrides, by service name and real server.
 type Overrides = BTreeMap<(String, SocketAddr), RealServerOverride>;
@@ -62,6 +63,10 @@ pub enum Event {
     /// The anycast instances that this node takes part in, each with the directors that announce
     /// it.
     AnycastInstances(BTreeMap<InstanceName, BTreeSet<NodeId>>),
+    /// The holder and the candidates of each group that has services.
+    Placements(BTreeMap<GroupName, GroupPlacement>),
+    /// The groups in which a tracker costs each live director priority.
+    LoweredGroups(BTreeMap<NodeId, BTreeSet<GroupName>>),
     /// All overrides in effect.
     Overrides(Overrides),
     /// The result of each BFD session that has one, by session name.
@@ -89,9 +94,8 @@ pub enum Action {
     Notify(ServiceChange),
     /// The state in effect on this director has changed.
     Changed(HealthChange),
-    /// Whether at least a quarter of an instance's targets fail only on this director. Sent on each
-    /// change.
-    PathDegraded(InstanceName, bool),
+    /// The state of this director's path to the servers of an instance has changed.
+    PathChanged(InstanceName, PathState),
     /// The desired services of an anycast instance now equal those of the other directors. Sent
     /// once per configuration.
     ServicesReady(InstanceName),
@@ -128,7 +132,7 @@ pub struct HealthMonitor {
     local: LocalChecks,
     remote: RemoteResults,
     instances: Instances,
-    paths: PathHealth,
+    paths: Paths,
     /// The administrator's overrides, by service name and then by real server.
     overrides: BTreeMap<String, BTreeMap<SocketAddr, RealServerOverride>>,
     evaluation: EvaluationState,
@@ -199,16 +203,6 @@ struct Instances {
     quorums: BTreeMap<String, bool>,
 }
 
-/// The evidence of faults in this director's own network paths to the real servers.
-#[derive(Debug, Default)]
-struct PathHealth {
-    /// The targets that fail only on this director, for each instance that has any.
-    local_failures: BTreeMap<InstanceName, BTreeSet<TargetIndex>>,
-    cross_checks: CrossChecks,
-    /// The instances that were reported as degraded with [`Action::PathDegraded`].
-    degraded: BTreeSet<InstanceName>,
-}
-
 /// When the next evaluation runs, and what it has to visit.
 #[derive(Debug, Default)]
 struct EvaluationState {
@@ -217,7 +211,7 @@ struct EvaluationState {
     changed: Changed,
     /// The next slow-start step or drain timeout of each service that has one.
     service_deadlines: BTreeMap<ServiceIndex, Duration>,
-    /// The earliest of `service_deadlines`.
+    /// The earliest of `service_deadlines` and [`Paths::deadline`].
     first_deadline: Option<Duration>,
     /// The earliest time of the next evaluation that is not urgent.
     not_before: Duration,
@@ -345,7 +339,7 @@ impl HealthMonitor {
                 tallies: vec![Tally::default(); catalog.targets().len()],
             },
             instances: Instances::default(),
-            paths: PathHealth::default(),
+            paths: Paths::new(node),
             overrides: BTreeMap::new(),
             evaluation: EvaluationState {
                 is_needed: true,
@@ -375,7 +369,10 @@ impl HealthMonitor {
         let mut actions = Vec::new();
         let urgent = matches!(
             event,
-            Event::Configure(..) | Event::HeldInstances(_) | Event::Overrides(_)
+            Event::Configure(..)
+                | Event::HeldInstances(_)
+                | Event::Placements(_)
+                | Event::Overrides(_)
         );
 
         match event {
@@ -386,6 +383,11 @@ impl HealthMonitor {
             }
             Event::HeldInstances(held) => self.update_held(held),
             Event::AnycastInstances(anycast) => self.update_anycast(anycast),
+            Event::Placements(placements) => self.update_placements(placements),
+            Event::LoweredGroups(lowered) => {
+                self.paths.set_lowered(lowered);
+                self.evaluation.is_needed |= self.paths.is_active();
+            }
             Event::Overrides(overrides) => self.update_overrides(overrides),
             Event::CheckCompleted(id, report) => {
                 if let Some(target) = self.catalog.find_target(id) {
@@ -471,10 +473,8 @@ impl HealthMonitor {
         // A reload can replace an instance, which then waits for its services again.
         self.instances.unready = self.instances.anycast.keys().cloned().collect();
         self.evaluation.service_deadlines.clear();
-        self.paths.local_failures.clear();
         self.paths
-            .cross_checks
-            .retain(|id| self.catalog.find_target(id).is_some());
+            .retain_pools(|pool| !self.catalog.services_in(pool).is_empty());
 
         self.desired = None;
         self.evaluation.changed = Changed::everything(&self.catalog);
@@ -536,14 +536,9 @@ impl HealthMonitor {
         [removed_servers, removed_services].concat()
     }
 
-    /// Applies the results and cross-check messages in the gossip facts of the live `nodes`.
+    /// Applies the results in the gossip facts of the live `nodes`.
     fn update_peers(&mut self, now: Duration, mut nodes: BTreeMap<NodeId, Arc<Facts>>) {
         nodes.remove(&self.node);
-        for id in self.paths.cross_checks.receive(now, self.node, &nodes) {
-            if let Some(target) = self.catalog.find_target(id) {
-                self.schedule_cross_check(now, target);
-            }
-        }
 
         let directors: Vec<NodeId> = self.remote.peers.nodes().collect();
         let changes = self.remote.peers.update(self.catalog.layout(), nodes);
@@ -555,8 +550,8 @@ impl HealthMonitor {
         let readers = self.remote.peers.decoders();
         self.publication.encoder.set_readers(readers);
 
-        // The results of a peer can become complete without a change of any verdict.
-        self.evaluation.is_needed |= !self.instances.unready.is_empty();
+        // A peer can complete its results or confirm a fault without a change of any verdict.
+        self.evaluation.is_needed |= !self.instances.unready.is_empty() || self.paths.is_active();
     }
 
     /// Handles the timeouts of the services.
@@ -596,10 +591,17 @@ impl HealthMonitor {
             // A director trusts only its own result, so it verifies a peer's report without waiting
             // for the interval.
             let went_down = change.old.is_some_and(|old| old.state == TargetState::Up)
-                && change.new.is_some_and(|new| new.state == TargetState::Down);
+                && change.new.is_some_and(|new| new.state != TargetState::Up);
             if went_down && let Some(check) = &mut self.local.states[target] {
                 check.suspect_failure(now);
                 self.local.schedule_next(target);
+            }
+
+            // Earlier attempts do not show that the server has outlived the peer's failure.
+            if change.new == Some(TargetState::Unreachable.into())
+                && let Some(check) = &mut self.local.states[target]
+            {
+                check.restart_reach(now);
             }
 
             // Most results at the start of a cluster only confirm those of other directors.
@@ -696,7 +698,6 @@ impl HealthMonitor {
             let affected = self.catalog.services_of(target);
             services.extend(affected.map(|service| service.index));
             self.encode_result(target);
-            self.update_local_failures(target);
         }
 
         for (service, due) in &self.evaluation.service_deadlines {
@@ -705,57 +706,55 @@ impl HealthMonitor {
             }
         }
 
-        self.evaluate_services(now, services, actions);
-        self.update_degraded_paths(actions);
+        self.evaluate_services(now, &services, actions);
+        self.update_paths(now, &services, actions);
         self.update_readiness(now, actions);
         self.update_tracked_quorums(actions);
 
-        for (key, fact) in self.paths.cross_checks.take_changes() {
-            actions.push(Action::Publish(key, fact));
-        }
+        let deadlines = self.evaluation.service_deadlines.values().copied();
+        self.evaluation.first_deadline = deadlines.chain(self.paths.deadline()).min();
     }
 
     /// Starts the checks that this director has become responsible for. Stops the others, and
     /// returns their targets.
     fn assign_targets(&mut self, now: Duration) -> Vec<TargetIndex> {
-        // A director that gave up a VIP because of a degraded path keeps checking its targets.
-        // Otherwise the path would appear to have recovered, and the director would take the VIP
-        // back.
         let instances = self
             .instances
             .held
             .iter()
-            .chain(&self.paths.degraded)
             .chain(self.instances.anycast.keys());
-        let mut is_held = vec![false; self.catalog.targets().len()];
+        let mut is_required = vec![false; self.catalog.targets().len()];
         for target in instances.flat_map(|instance| self.catalog.targets_of(instance)) {
-            is_held[*target] = true;
+            is_required[*target] = true;
+        }
+        for target in self.extra_targets() {
+            is_required[target] = true;
         }
         let peers: Vec<_> = self.remote.peers.nodes().collect();
 
         // Targets with adjacent IDs share a gossip fact. They also share a slot, so that each
         // publication of first results changes few facts.
-        let slot_size = is_held.len().div_ceil(WARMUP_SLOTS as usize);
+        let slot_size = is_required.len().div_ceil(WARMUP_SLOTS as usize);
         let slots = (0..WARMUP_SLOTS).flat_map(|slot| iter::repeat_n(slot, slot_size));
 
         let mut stopped = Vec::new();
-        let mut started_as_holder = 0;
+        let mut started_at_once = 0;
         for (slot, (index, entry)) in slots.zip(self.catalog.targets_by_id()) {
-            let held = is_held[index];
-            let assigned = held || entry.standalone || self.is_observer(entry, &peers);
+            let required = is_required[index];
+            let assigned = required || entry.standalone || self.is_observer(entry, &peers);
 
             let is_running = self.local.states[index].is_some();
             if is_running && !assigned {
                 self.local.states[index] = None;
                 stopped.push(index);
             } else if assigned && !is_running {
-                // Spread the first attempts: a holder's in quick batches, others over the warm-up.
-                let delay = if held {
-                    HOLDER_BATCH_INTERVAL * (started_as_holder / HOLDER_BATCH_SIZE)
+                // Spread the first attempts: required ones in batches, others over the warm-up.
+                let delay = if required {
+                    HOLDER_BATCH_INTERVAL * (started_at_once / HOLDER_BATCH_SIZE)
                 } else {
                     entry.target.check.warmup * slot / WARMUP_SLOTS
                 };
-                started_as_holder += u32::from(held);
+                started_at_once += u32::from(required);
 
                 let mut check = CheckState::new(entry.target.check.clone(), now + delay);
                 check.set_skips_first_retries(self.local.skips_first_retries);
@@ -795,51 +794,15 @@ impl HealthMonitor {
         self.publication.encoder.set(entry.id, observation, reason);
     }
 
-    /// Records whether `target` fails only on this director, for each instance that uses it.
-    ///
-    /// A confirmed failure lasts until the target is up here. Otherwise a restart of the server
-    /// would end it, and the VIP would return to a director whose path is still broken.
-    fn update_local_failures(&mut self, target: TargetIndex) {
-        let id = self.catalog.targets()[target].id;
-        if self.local_check(target).and_then(CheckState::state) != Some(TargetState::Down) {
-            self.paths.cross_checks.forget(id);
-        }
-
-        let is_confirmed = self.paths.cross_checks.is_confirmed(id);
-        for service in self.catalog.services_of(target) {
-            let Some(instance) = &service.config.vip else {
-                continue;
-            };
-
-            let authority = if self.instances.anycast.contains_key(instance) {
-                Authority::Majority
-            } else {
-                Authority::Local
-            };
-            if is_confirmed || self.verdict(target, authority).fails_only_here {
-                self.paths
-                    .local_failures
-                    .entry(instance.clone())
-                    .or_default()
-                    .insert(target);
-            } else if let Some(failures) = self.paths.local_failures.get_mut(instance) {
-                failures.remove(&target);
-                if failures.is_empty() {
-                    self.paths.local_failures.remove(instance);
-                }
-            }
-        }
-    }
-
     /// Evaluates `services`, and passes those whose IPVS entries have changed to the reconciler.
     fn evaluate_services(
         &mut self,
         now: Duration,
-        services: BTreeSet<ServiceIndex>,
+        services: &BTreeSet<ServiceIndex>,
         actions: &mut Vec<Action>,
     ) {
         let mut updates = DesiredServices::new();
-        for index in services {
+        for &index in services {
             let table = self.evaluate_service(now, index, actions);
             let group = self.catalog.service(index).config.group();
             if !self.is_desired(&group, &table) {
@@ -847,7 +810,6 @@ impl HealthMonitor {
             }
         }
 
-        self.evaluation.first_deadline = self.evaluation.service_deadlines.values().copied().min();
         match &mut self.desired {
             None => {
                 self.desired = Some(updates.clone());
@@ -940,52 +902,6 @@ impl HealthMonitor {
             .map(str::to_owned)
     }
 
-    /// Requests cross-checks for suspected paths, and reports the paths that became or
-    /// stopped being degraded.
-    ///
-    /// A path is suspected if a quarter of an instance's targets fail only here, and degraded once
-    /// cross-checks have confirmed that many.
-    fn update_degraded_paths(&mut self, actions: &mut Vec<Action>) {
-        let mut suspected_targets = BTreeSet::new();
-        let mut degraded = BTreeSet::new();
-        for (instance, failing) in &self.paths.local_failures {
-            let threshold = self
-                .catalog
-                .targets_of(instance)
-                .len()
-                .div_ceil(DEGRADED_PATH_DIVISOR);
-            if failing.len() < threshold {
-                continue;
-            }
-
-            let mut confirmed = 0;
-            for target in failing {
-                let id = self.catalog.targets()[*target].id;
-                if self.paths.cross_checks.is_confirmed(id) {
-                    confirmed += 1;
-                } else if !self.local_check(*target).is_some_and(CheckState::is_rising) {
-                    suspected_targets.insert(id);
-                }
-            }
-            if confirmed >= threshold {
-                degraded.insert(instance.clone());
-            }
-        }
-        self.paths.cross_checks.request(&suspected_targets);
-
-        for instance in degraded.symmetric_difference(&self.paths.degraded) {
-            actions.push(Action::PathDegraded(
-                instance.clone(),
-                degraded.contains(instance),
-            ));
-        }
-
-        if degraded != self.paths.degraded {
-            self.paths.degraded = degraded;
-            self.mark_assignment();
-        }
-    }
-
     /// Sends [`Action::ServicesReady`] for each anycast instance that may now be announced.
     ///
     /// That requires the results of the directors that already announce it, and this director's
@@ -1076,65 +992,13 @@ impl HealthMonitor {
             check.set_skips_first_retries(false);
         }
 
-        let was_rising = check.is_rising();
-        let was_skipped = matches!(report.result, CheckResult::Skipped(_));
-        let started = check.attempt_started();
+        let old_reach = check.reach();
         let changed = check.record(now, report);
-        let is_rising = check.is_rising();
+        let affects_paths = self.paths.is_active() && check.reach() != old_reach;
         self.local.schedule_next(target);
 
-        // A target that stops rising needs a new cross-check.
-        if changed || was_rising != is_rising {
+        if changed || affects_paths {
             self.mark_target(target);
-        }
-        if !was_skipped && let Some(started) = started {
-            self.advance_cross_checks(now, target, started);
-        }
-    }
-
-    /// Passes the result of the attempt that began at `started` to the cross-checks.
-    fn advance_cross_checks(&mut self, now: Duration, target: TargetIndex, started: Duration) {
-        let Some(check) = &self.local.states[target] else {
-            return;
-        };
-        let id = self.catalog.targets()[target].id;
-        let measured_at = started.saturating_sub(self.result_age(target));
-
-        if check.is_rising() {
-            self.paths.cross_checks.cancel(id);
-        }
-        let has_advanced = if check.has_latest_failed() {
-            self.paths.cross_checks.record_failure(id, measured_at)
-        } else {
-            self.paths.cross_checks.record_success(id, measured_at)
-        };
-        if has_advanced {
-            self.mark_target(target);
-        }
-
-        if self.paths.cross_checks.has_message_after(id, measured_at) {
-            self.schedule_cross_check(now, target);
-        }
-    }
-
-    /// Schedules the earliest attempt whose result is not older than `now`.
-    fn schedule_cross_check(&mut self, now: Duration, target: TargetIndex) {
-        let due = now + self.result_age(target);
-        if let Some(check) = &mut self.local.states[target] {
-            check.start_by(due);
-            self.local.schedule_next(target);
-        }
-    }
-
-    /// How old a result of `target` can already be when its attempt starts.
-    ///
-    /// This is zero except for a BFD check, which only reads the last known state of a session.
-    fn result_age(&self, target: TargetIndex) -> Duration {
-        let check = &self.catalog.targets()[target].target.check;
-        if matches!(check.method, CheckMethod::Bfd(_)) {
-            check.interval
-        } else {
-            Duration::ZERO
         }
     }
 
@@ -1463,7 +1327,7 @@ impl HealthMonitor {
         for &target in server.targets {
             let id = self.catalog.targets()[target].id;
             for (node, Observation { state, weight }) in self.remote.peers.observations(id) {
-                let reason = if state == TargetState::Down {
+                let reason = if state != TargetState::Up {
                     self.remote.peers.failure_reason(node, id)
                 } else {
                     None

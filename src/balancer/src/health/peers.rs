@@ -121,6 +121,14 @@ impl Peers {
             .filter_map(move |(node, peer)| Some((*node, peer.results.get(id)?)))
     }
 
+    /// The peers that publish the fact `key`, and are not stalled.
+    pub(super) fn publishers(&self, key: &str) -> impl Iterator<Item = NodeId> {
+        self.0
+            .iter()
+            .filter(move |(_, peer)| !peer.is_stalled() && peer.facts.contains_key(key))
+            .map(|(node, _)| *node)
+    }
+
     /// The error that took the target down on `node`.
     pub(super) fn failure_reason(&self, node: NodeId, id: TargetId) -> Option<&str> {
         self.0.get(&node)?.results.reason(id)

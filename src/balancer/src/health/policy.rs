@@ -50,7 +50,7 @@ impl ServerInput {
     }
 
     /// Whether the overrides and the weight let the server receive connections while it is up.
-    fn is_eligible(&self) -> bool {
+    pub(super) fn is_eligible(&self) -> bool {
         !self.is_withdrawn() && self.full_weight() > 0
     }
 

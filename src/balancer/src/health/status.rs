@@ -221,7 +221,7 @@ impl From<Option<TargetState>> for ServerState {
     fn from(state: Option<TargetState>) -> Self {
         match state {
             Some(TargetState::Up) => Self::Up,
-            Some(TargetState::Down) => Self::Down,
+            Some(TargetState::Down | TargetState::Unreachable) => Self::Down,
             None => Self::Unknown,
         }
     }

@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 pub(super) struct Tally {
     /// The number of directors that report a result.
     total: usize,
-    /// The number of directors that report the target down.
+    /// The number of directors that report the target down or unreachable.
     down: usize,
     /// The reported weights that differ from the configured one, by director.
     weights: BTreeMap<NodeId, ObservedWeight>,
@@ -30,8 +30,7 @@ pub(super) struct Tally {
 pub(super) struct Verdict {
     /// `None` until some director has a result.
     pub(super) state: Option<TargetState>,
-    /// The target is down locally but up according to the peers, which points to a fault in the
-    /// network path.
+    /// The target is down locally but up according to the peers.
     pub(super) fails_only_here: bool,
 }
 
@@ -39,7 +38,7 @@ impl Tally {
     /// Counts the observation of `node`, which must not be in the tally yet.
     pub(super) fn add(&mut self, node: NodeId, observation: Observation) {
         self.total += 1;
-        self.down += usize::from(observation.state == TargetState::Down);
+        self.down += usize::from(observation.state != TargetState::Up);
         if observation.weight != ObservedWeight::default() {
             self.weights.insert(node, observation.weight);
         }
@@ -48,7 +47,7 @@ impl Tally {
     /// Reverts an earlier [`Self::add`].
     pub(super) fn remove(&mut self, node: NodeId, observation: Observation) {
         self.total -= 1;
-        self.down -= usize::from(observation.state == TargetState::Down);
+        self.down -= usize::from(observation.state != TargetState::Up);
         self.weights.remove(&node);
     }
 
@@ -141,7 +140,7 @@ pub(super) fn combine_states(
     states: impl Iterator<Item = Option<TargetState>>,
 ) -> Option<TargetState> {
     let rank = |state: &Option<TargetState>| match state {
-        Some(TargetState::Down) => 0,
+        Some(TargetState::Down | TargetState::Unreachable) => 0,
         None => 1,
         Some(TargetState::Up) => 2,
     };
@@ -201,7 +200,7 @@ mod tests {
         let state = match state {
             None => "?",
             Some(TargetState::Up) => "u",
-            Some(TargetState::Down) => "d",
+            Some(TargetState::Down | TargetState::Unreachable) => "d",
         };
         format!("{state}{}", if fails_only_here { "!" } else { "" })
     }

@@ -44,6 +44,11 @@ impl Check {
     pub fn connect_timeout(&self) -> Duration {
         self.connect.timeout.unwrap_or(self.timeout)
     }
+
+    /// The longest time between two attempts to connect to a server that does not respond.
+    pub fn longest_cycle(&self) -> Duration {
+        self.connect_timeout() + self.interval.max(self.retry_interval)
+    }
 }
 
 /// The meaning of a check's timers, which depends on the format of its file.

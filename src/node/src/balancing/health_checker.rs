@@ -3,17 +3,19 @@
 
 use super::watchdog::{ARM_INTERVAL, STALL_TIMEOUT, Watchdog};
 use crate::checks::bfd::SessionStatus;
+use crate::cluster::facts::LOWERED_GROUPS;
 use crate::cluster::history::{EventKind, History, NewEvent, Severity};
 use crate::cluster::leases::anycast_holders;
 use crate::host::notify::NotifyClient;
 use crate::host::privsep::SupervisedAccess;
 use hamesh_balancer::health::{
-    Action, CheckReport, CheckResult, Event, HealthChange, HealthMonitor, NodeNames, STALLED_KEY,
-    ServerQuery, ServicePage, ServiceStatus, Target, check,
+    Action, CheckReport, CheckResult, Event, GroupPlacement, HealthChange, HealthMonitor,
+    NodeNames, STALLED_KEY, ServerQuery, ServicePage, ServiceStatus, Target, check,
 };
 use hamesh_balancer::lvs::Lvs;
 use hamesh_balancer::pools::EffectiveConfig;
 use hamesh_config::{Config, VipMode};
+use hamesh_fencing::placement::Director;
 use hamesh_gate::lease_now;
 use hamesh_gossip::observation::{TargetId, WeightAdjustment};
 use hamesh_gossip::{Gossip, NodeFacts, live_facts};
@@ -21,6 +23,7 @@ use hamesh_kernel::thread::{self, lock};
 use hamesh_mesh::pki::identity::Identity;
 use hamesh_model::InstanceName;
 use hamesh_model::histogram::Histogram;
+use hamesh_model::track::PathState;
 use hamesh_state::ClusterView;
 use hamesh_state::command::NodeId;
 use hamesh_state::state::State;
@@ -81,8 +84,8 @@ pub struct HealthHandles {
     pub notifications: NotifyClient,
     /// Receives the same changes, if this director is responsible for the service.
     pub history: History,
-    /// Called for each [`Action::PathDegraded`].
-    pub on_path_degraded: Box<dyn Fn(InstanceName, bool) + Send>,
+    /// Called for each [`Action::PathChanged`].
+    pub on_path_change: Box<dyn Fn(InstanceName, PathState) + Send>,
     /// Called for each [`Action::ServicesReady`].
     pub on_services_ready: Box<dyn Fn(InstanceName) + Send>,
     /// Receives each [`Action::Quorums`].
@@ -327,6 +330,11 @@ impl Driver {
 
     async fn apply_facts(&mut self, facts: &mut FactsReceiver) {
         let live = live_facts(&facts.borrow_and_update());
+        let lowered = live
+            .iter()
+            .filter_map(|(node, facts)| Some((*node, LOWERED_GROUPS.read(facts)?.clone())));
+
+        self.dispatch(Event::LoweredGroups(lowered.collect())).await;
         self.dispatch(Event::Gossip(live)).await;
     }
 
@@ -347,6 +355,13 @@ impl Driver {
         self.dispatch(Event::Overrides(state.server_overrides.clone()))
             .await;
         self.dispatch(Event::HeldInstances(held)).await;
+
+        let vips = config.services.values().flat_map(|service| &service.vip);
+        let groups: BTreeSet<_> = vips.map(|vip| config.group_of(vip)).collect();
+        let placements = groups
+            .into_iter()
+            .filter_map(|group| Some((group.to_owned(), find_placement(&state, group)?)));
+        self.dispatch(Event::Placements(placements.collect())).await;
 
         // A state without this node's session can be too old to list the announcing directors and
         // the overrides.
@@ -394,7 +409,7 @@ impl Driver {
                 Action::UpdateServices(services) => self.handles.lvs.update_services(services),
                 Action::ServicesReady(instance) => (self.handles.on_services_ready)(instance),
                 Action::Quorums(quorums) => drop(self.handles.quorums.send_replace(quorums)),
-                Action::PathDegraded(instance, degraded) => self.report_path(instance, degraded),
+                Action::PathChanged(instance, path) => self.report_path(instance, path),
             }
         }
 
@@ -420,18 +435,27 @@ impl Driver {
         responsible.is_none_or(|node| node == self.handles.node)
     }
 
-    fn report_path(&self, instance: InstanceName, degraded: bool) {
-        if degraded {
-            tracing::warn!(
-                %instance,
-                "path to real servers degraded: checks fail only on this director"
-            );
-        } else {
+    fn report_path(&self, instance: InstanceName, path: PathState) {
+        if path == PathState::Normal {
             tracing::info!(%instance, "path to real servers is no longer degraded");
+        } else {
+            let yields = path == PathState::Yielding;
+            tracing::warn!(%instance, yields, "path to real servers degraded");
         }
 
-        (self.handles.on_path_degraded)(instance, degraded);
+        (self.handles.on_path_change)(instance, path);
     }
+}
+
+/// Describes the placement of the group `name`, or returns `None` if it has no candidate.
+fn find_placement(state: &State, name: &str) -> Option<GroupPlacement> {
+    let group = state.groups.get(name)?;
+    let sessions = group.candidates.keys();
+    let directors = sessions.filter_map(|sid| Director::of_session(state, group, *sid));
+    Some(GroupPlacement::new(
+        state.holder_node(name),
+        directors.collect(),
+    ))
 }
 
 /// Marks this director's published results as outdated, or as valid again.

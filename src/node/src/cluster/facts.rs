@@ -49,9 +49,12 @@ registry! {
     CONFIG_DIGESTS: Fact<Settings> = "config-digests";
     /// Whether a director's last lookup of each DNS name of its real servers has succeeded.
     LOOKUPS: Fact<LookupResults> = "lookups";
+    /// The groups in which a tracker costs a director priority. Empty if it has no services.
+    LOWERED_GROUPS: Fact<GroupSet> = "lowered";
 }
 
 pub type MemberSet = BTreeSet<NodeId>;
+pub type GroupSet = BTreeSet<GroupName>;
 pub type GroupTokens = BTreeMap<GroupName, FencingToken>;
 pub type AddressList = Vec<IpAddr>;
 /// Hosts by LAN. A LAN is identified by the name of one of its instances, because interface names

@@ -20,7 +20,7 @@ use hamesh_kernel::realtime;
 use hamesh_kernel::socket::LanSearch;
 use hamesh_kernel::watchdog::Watchdog;
 use hamesh_model::InstanceName;
-use hamesh_model::track::TrackEffect;
+use hamesh_model::track::{PathState, TrackEffect};
 use hamesh_state::command::{NodeId, Role};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -394,10 +394,9 @@ impl Failover {
         self.send_event(Event::Track(instance, effect));
     }
 
-    /// Reports whether this director reaches far fewer of an instance's real servers than other
-    /// directors do.
-    pub fn set_path_degraded(&self, instance: InstanceName, degraded: bool) {
-        self.send_event(Event::PathDegraded(instance, degraded));
+    /// Reports the state of the path to an instance's real servers.
+    pub fn set_path_state(&self, instance: InstanceName, path: PathState) {
+        self.send_event(Event::Path(instance, path));
     }
 
     /// Reports that the services of an anycast instance equal those of the other directors.

@@ -50,6 +50,15 @@ fn update_services(desired: &mut DesiredServices, updates: DesiredServices) {
     }
 }
 
+/// Every failure in these tests is a fault of the network path.
+fn path_evidence(result: &CheckResult) -> PathEvidence {
+    match result {
+        CheckResult::Up(_) => PathEvidence::Reached,
+        CheckResult::Down(_) => PathEvidence::Unreachable,
+        CheckResult::Skipped(_) => PathEvidence::None,
+    }
+}
+
 struct Cluster {
     now: LeaseInstant,
     monitors: BTreeMap<NodeId, HealthMonitor>,
@@ -125,14 +134,15 @@ impl Cluster {
                                 CheckResult::Skipped("no such file".to_owned())
                             }
                             (_, true) => CheckResult::Up((self.adjustment)(node, server)),
-                            (_, false) => CheckResult::Down("refused".to_owned()),
+                            (_, false) => CheckResult::Down("timed out".to_owned()),
                         };
+                        let path = path_evidence(&result);
                         events.push(Event::CheckCompleted(
                             id,
                             CheckReport {
                                 result,
                                 elapsed: self.response_time,
-                                path: PathEvidence::None,
+                                path,
                             },
                         ));
                     }
@@ -163,8 +173,10 @@ impl Cluster {
                             .or_default()
                             .extend(quorums.values());
                     }
-                    Action::PathDegraded(_, true) => assert!(self.degraded.insert(node)),
-                    Action::PathDegraded(_, false) => assert!(self.degraded.remove(&node)),
+                    Action::PathChanged(_, PathState::Normal) => {
+                        assert!(self.degraded.remove(&node));
+                    }
+                    Action::PathChanged(..) => drop(self.degraded.insert(node)),
                 }
             }
         }
@@ -269,24 +281,6 @@ fn unrunnable_script_does_not_block_recovery() {
     assert_eq!(cluster.pool_size(1), 3);
 }
 
-#[test]
-fn holder_that_notices_a_failed_server_first_keeps_its_path() {
-    let mut cluster = Cluster::new(3, 2, 0);
-    cluster.run_for(5 * SECOND, |_, _| true);
-    cluster.run_for(SECOND, |node, server| (node, server) != (NodeId(1), 2));
-    for _ in 0..100 {
-        cluster.run_for(STEP, |_, server| server != 2);
-        assert!(cluster.degraded.is_empty());
-    }
-    cluster.run_for(5 * SECOND, |_, _| true);
-    cluster.run_for(6 * SECOND, |node, server| (node, server) != (NodeId(1), 2));
-    assert_eq!(
-        cluster.degraded,
-        [NodeId(1)].into(),
-        "a lasting difference is a broken path"
-    );
-}
-
 /// One server with keepalived's usual timing: an interval of 6 s, and one retry after a second.
 fn single_server(rise: u8) -> BTreeMap<String, ServiceConfig> {
     let mut services = services(1, 0);
@@ -333,14 +327,14 @@ fn outdated_result_of_a_stalled_peer_degrades_no_path() {
 fn broken_path_stays_degraded_while_the_server_restarts() {
     let mut cluster = Cluster::with_services(2, &single_server(1));
     cluster.run_for(10 * SECOND, |_, _| true);
-    cluster.run_for(8 * SECOND, |node, _| node != NodeId(1));
+    cluster.run_for(30 * SECOND, |node, _| node != NodeId(1));
     for is_up in [false, true] {
         for _ in 0..200 {
             cluster.run_for(STEP, |node, _| is_up && node != NodeId(1));
             assert_eq!(cluster.degraded, [NodeId(1)].into());
         }
     }
-    cluster.run_for(7 * SECOND, |_, _| true);
+    cluster.run_for(25 * SECOND, |_, _| true);
     assert_eq!(cluster.degraded, BTreeSet::new());
 }
 
@@ -348,7 +342,7 @@ fn broken_path_stays_degraded_while_the_server_restarts() {
 fn failures_on_one_director_degrade_only_its_path() {
     let mut cluster = Cluster::new(3, 4, 0);
     cluster.run_for(5 * SECOND, |_, _| true);
-    cluster.run_for(6 * SECOND, |node, _| node != NodeId(1));
+    cluster.run_for(8 * SECOND, |node, _| node != NodeId(1));
     assert_eq!([2, 3].map(|node| cluster.pool_size(node)), [4, 4]);
     assert_eq!(cluster.degraded, [NodeId(1)].into());
     cluster.run_for(6 * SECOND, |_, _| true);
@@ -462,7 +456,7 @@ fn distinct_sources_yield_distinct_targets_with_cluster_wide_ids() {
             | Action::UpdateServices(_)
             | Action::Notify(_)
             | Action::Changed(_)
-            | Action::PathDegraded(..)
+            | Action::PathChanged(..)
             | Action::Quorums(_)
             | Action::ServicesReady(_) => None,
         });
@@ -617,7 +611,7 @@ fn status_explains_state_and_includes_peer_reasons() {
         director: "lb1".to_owned(),
         state: ServerState::Down,
         weight: None,
-        reason: Some("refused".to_owned()),
+        reason: Some("timed out".to_owned()),
     };
     assert_eq!(
         (status.state, &status.reason, status.effective_weight),
@@ -705,7 +699,7 @@ fn reload(
             | Action::UpdateServices(_)
             | Action::Notify(_)
             | Action::Changed(_)
-            | Action::PathDegraded(..)
+            | Action::PathChanged(..)
             | Action::Quorums(_)
             | Action::ServicesReady(_) => {}
         }
@@ -717,7 +711,7 @@ fn reload(
         let result = if up {
             CheckResult::Up(WeightAdjustment::Configured)
         } else {
-            CheckResult::Down("refused".to_owned())
+            CheckResult::Down("timed out".to_owned())
         };
         let report = CheckReport {
             result,
@@ -826,7 +820,7 @@ fn monitor_is_idle_without_services_and_starts_with_the_first() {
 fn removing_services_clears_degraded_path() {
     let mut cluster = Cluster::new(3, 4, 0);
     cluster.run_for(5 * SECOND, |_, _| true);
-    cluster.run_for(6 * SECOND, |node, _| node != NodeId(1));
+    cluster.run_for(8 * SECOND, |node, _| node != NodeId(1));
     assert_eq!(cluster.degraded, [NodeId(1)].into());
     cluster.event(
         NodeId(1),
@@ -844,7 +838,7 @@ fn status_lists_result_of_each_director() {
     let server = &list_servers(&cluster.monitors[&NodeId(1)], &names)[1];
     assert_eq!(
         (server.state, server.reason.as_deref()),
-        (ServerState::Down, Some("refused"))
+        (ServerState::Down, Some("timed out"))
     );
     let results: Vec<_> = server
         .observations
@@ -896,7 +890,7 @@ fn bfd_result_applies_immediately_without_attempt() {
                 Action::Publish(..)
                 | Action::Notify(_)
                 | Action::Changed(_)
-                | Action::PathDegraded(..)
+                | Action::PathChanged(..)
                 | Action::Quorums(_)
                 | Action::ServicesReady(_) => {}
             }
@@ -987,7 +981,7 @@ fn every_director_reports_a_failure_and_a_recovery_once_with_the_reason() {
             .iter()
             .map(|c| (c.server.is_some(), c.up, c.reason.as_deref()));
         let expected = [
-            (true, false, Some("refused")),
+            (true, false, Some("timed out")),
             (false, false, None),
             (true, true, None),
             (false, true, None),

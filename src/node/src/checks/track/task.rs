@@ -3,6 +3,7 @@
 use super::files::{FileWatcher, Reading};
 use super::tracker::{Action, Event, TrackStatus, Tracker};
 use crate::checks::bfd::SessionStatus;
+use crate::cluster::facts::GroupSet;
 use crate::host::privsep::{self, SupervisedAccess};
 use hamesh_balancer::health::CheckResult;
 use hamesh_balancer::health::check::{self, local};
@@ -34,6 +35,8 @@ pub struct TrackInputs {
     pub quorums: watch::Receiver<BTreeMap<String, bool>>,
     /// Called when the effect on an instance changes, and again after each reload.
     pub report: Box<dyn Fn(InstanceName, TrackEffect) + Send>,
+    /// Called after each event with the groups in which a tracker costs this director priority.
+    pub report_lowered: Box<dyn FnMut(GroupSet) + Send>,
 }
 
 impl TrackInputs {
@@ -246,6 +249,23 @@ impl TrackTask {
                 }
             }
         }
+
+        let lowered = self.lowered_groups();
+        (self.inputs.report_lowered)(lowered);
+    }
+
+    /// The groups that health checks must not move to this director.
+    fn lowered_groups(&self) -> GroupSet {
+        let config = self.inputs.config.borrow().clone();
+        if config.services.is_empty() {
+            return GroupSet::new();
+        }
+
+        self.tracker
+            .lock()
+            .lowered_instances()
+            .map(|instance| config.group_of(instance).to_owned())
+            .collect()
     }
 
     /// Spawns a run of the script or check `target`, and aborts its previous run.

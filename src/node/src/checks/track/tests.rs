@@ -649,6 +649,7 @@ async fn thread_follows_objects_added_by_reload() {
         interfaces: interfaces.subscribe(),
         bfd,
         quorums: watch::channel(BTreeMap::new()).1,
+        report_lowered: Box::new(drop),
         report,
     })
     .unwrap();
@@ -714,6 +715,7 @@ async fn http_and_tcp_checks_follow_their_server() {
         interfaces,
         bfd,
         quorums: watch::channel(BTreeMap::new()).1,
+        report_lowered: Box::new(drop),
         report,
     })
     .unwrap();

@@ -410,6 +410,15 @@ impl Tracker {
             .map(|track| track_status(track, &self.targets[&track.target]))
             .collect()
     }
+
+    /// The instances in which any tracker costs priority, including one with `role`.
+    pub fn lowered_instances(&self) -> impl Iterator<Item = &InstanceName> {
+        let is_costly = |track: &Track| costs_priority(track, self.targets[&track.target].value);
+        self.instances
+            .iter()
+            .filter(move |(_, instance)| instance.tracks.iter().any(is_costly))
+            .map(|(name, _)| name)
+    }
 }
 
 /// Records results in the states of the targets.
@@ -546,13 +555,7 @@ fn track_status(track: &Track, state: &TargetState) -> TrackStatus {
 
     let delta = priority_delta(track, state.value);
     let is_unreadable = matches!(track.target, TrackTarget::File(_)) && state.reason.is_some();
-    let failing = match delta {
-        _ if track.is_role => false,
-        _ if is_unreadable => true,
-        None | Some(..0) => true,
-        Some(0) => would_gain_in_opposite_state(track, state.value),
-        Some(1..) => false,
-    };
+    let failing = !track.is_role && (is_unreadable || costs_priority(track, state.value));
 
     TrackStatus {
         object,
@@ -561,6 +564,15 @@ fn track_status(track: &Track, state: &TargetState) -> TrackStatus {
         fault: delta.is_none(),
         failing,
         reason: state.reason.clone(),
+    }
+}
+
+/// Whether the object causes FAULT, lowers the priority, or fails to add its positive weight.
+fn costs_priority(track: &Track, state: TrackState) -> bool {
+    match priority_delta(track, state) {
+        None | Some(..0) => true,
+        Some(0) => would_gain_in_opposite_state(track, state),
+        Some(1..) => false,
     }
 }
 

@@ -69,8 +69,8 @@ impl Problem {
         self.code == Self::LEASE_PORT_BLOCKED && self.peers.is_empty()
     }
 
-    /// Whether `node` can hold `vips`, but has a lower priority because it may not serve their
-    /// clients.
+    /// Whether `node` can hold `vips`, but may not serve their clients. That usually lowers its
+    /// priority.
     pub fn lowers_priority(&self) -> bool {
         let codes = [
             Self::TRACKER_DOWN,

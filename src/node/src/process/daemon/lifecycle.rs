@@ -26,7 +26,7 @@ use crate::balancing::pool_task::{self, LookupProblems, PoolInputs};
 use crate::balancing::{HealthChecker, HealthHandles};
 use crate::checks::bfd::Bfd;
 use crate::checks::track::{self, TrackHandle, TrackInputs};
-use crate::cluster::facts::RAFT_ERROR;
+use crate::cluster::facts::{LOWERED_GROUPS, RAFT_ERROR};
 use crate::cluster::handle::ClusterHandle;
 use crate::cluster::history::{History, HistoryTask};
 use crate::cluster::membership::manager::MembershipManager;
@@ -693,9 +693,7 @@ impl Wiring<'_> {
             lvs: self.lvs.clone(),
             notifications: notify.clone(),
             history: self.history.clone(),
-            on_path_degraded: Box::new(move |instance, degraded| {
-                director.set_path_degraded(instance, degraded);
-            }),
+            on_path_change: Box::new(move |instance, path| director.set_path_state(instance, path)),
             on_services_ready: Box::new(move |instance| {
                 anycast_director.set_services_ready(instance);
             }),
@@ -711,6 +709,8 @@ impl Wiring<'_> {
         quorums: watch::Receiver<BTreeMap<String, bool>>,
     ) -> Result<TrackHandle> {
         let director = self.failover.clone();
+        let gossip = self.cluster.handle.gossip.clone();
+        let mut published = Some(BTreeSet::new());
         let inputs = TrackInputs {
             config: self.config.clone(),
             in_service: self.in_service.subscribe(),
@@ -718,6 +718,9 @@ impl Wiring<'_> {
             bfd: bfd.status(),
             quorums,
             report: Box::new(move |instance, effect| director.set_track_effect(instance, effect)),
+            report_lowered: Box::new(move |groups| {
+                LOWERED_GROUPS.publish_if_changed(&gossip, &groups, &mut published);
+            }),
         };
 
         Ok(track::start(inputs)?)

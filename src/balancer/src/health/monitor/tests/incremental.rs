@@ -110,7 +110,13 @@ impl Inputs {
                     },
                 };
                 match random
-                    .choice([None, Some(up), Some(up), Some(TargetState::Down.into())])
+                    .choice([
+                        None,
+                        Some(up),
+                        Some(up),
+                        Some(TargetState::Down.into()),
+                        Some(TargetState::Unreachable.into()),
+                    ])
                     .unwrap()
                 {
                     Some(observation) => observations.insert(target, observation),
@@ -134,9 +140,9 @@ impl Inputs {
                 Event::CheckCompleted(
                     target,
                     CheckReport {
+                        path: path_evidence(&result),
                         result,
                         elapsed: Duration::ZERO,
-                        path: PathEvidence::None,
                     },
                 )
             }
@@ -158,7 +164,6 @@ proptest! {
             now = now + Duration::from_millis(inputs.random.u64(..150));
             let event = inputs.next_event(full.catalog.targets().iter().map(|entry| entry.id).collect());
             full.evaluation.changed = Changed::everything(&full.catalog);
-            full.paths.local_failures.clear();
             let actions = incremental.handle(now, event.clone());
             prop_assert_eq!(&actions, &full.handle(now, event), "step {}", step);
             prop_assert_eq!(incremental.next_deadline(), full.next_deadline());

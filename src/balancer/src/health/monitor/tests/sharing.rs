@@ -64,7 +64,7 @@ fn failure_and_recovery_are_published_without_waiting_for_first_results() {
 
             let monitor = &cluster.monitors[&NodeId(2)];
             let published = cluster.published_results(2).into_values();
-            let down = published.filter(|result| result.state == TargetState::Down);
+            let down = published.filter(|result| result.state != TargetState::Up);
             let policy = &monitor.policies[0];
             assert_eq!(
                 down.count(),
