@@ -39,6 +39,8 @@ pub(super) struct CheckState {
     history: u128,
     /// The number of results in `history`, saturating. Skipped attempts do not count.
     result_count: u8,
+    /// The number of consecutive attempts that could not run, saturating.
+    skipped: u8,
     path: PathStreak,
 }
 
@@ -90,6 +92,7 @@ impl CheckState {
             slow_streak: 0,
             history: 0,
             result_count: 0,
+            skipped: 0,
             path: PathStreak::None,
         }
     }
@@ -127,6 +130,21 @@ impl CheckState {
         self.result_count == 0 && self.last_error.is_some()
     }
 
+    /// Whether the last `fall` attempts could not run. The state is then not this director's result.
+    pub(super) fn is_blocked(&self) -> bool {
+        self.skipped >= self.check.fall
+    }
+
+    /// Replaces the state of a blocked check with that of the peers. Later attempts continue from it.
+    pub(super) fn adopt(&mut self, state: TargetState, weight: ObservedWeight) {
+        self.streak_state = Some(state);
+        self.streak = 0;
+        self.history = 0;
+        self.down_reason = None;
+        self.adjustment = weight.adjustment;
+        self.is_slow = weight.percent < FULL_WEIGHT_PERCENT;
+    }
+
     /// The error from the latest attempt.
     pub(super) fn last_error(&self) -> Option<&str> {
         self.last_error.as_deref()
@@ -156,6 +174,10 @@ impl CheckState {
 
     /// The result as other directors receive it. A target that is down has no weight.
     pub(super) fn observation(&self) -> Option<Observation> {
+        if self.is_blocked() {
+            return None;
+        }
+
         let state = self.state()?;
         if self.is_unreachable() {
             return Some(TargetState::Unreachable.into());
@@ -228,12 +250,26 @@ impl CheckState {
         self.attempt_started = Some(now);
     }
 
-    /// Records a result. Returns whether [`Self::observation`] or [`Self::was_always_skipped`] has
-    /// changed.
+    /// Records a result. Returns whether [`Self::observation`], [`Self::down_reason`],
+    /// [`Self::is_blocked`] or [`Self::was_always_skipped`] has changed.
     pub(super) fn record(&mut self, now: Duration, report: CheckReport) -> bool {
+        let outputs = |check: &Self| {
+            (
+                check.observation(),
+                check.down_reason().is_some(),
+                check.is_blocked(),
+                check.was_always_skipped(),
+            )
+        };
+
+        let previous = outputs(self);
+        self.apply_report(now, report);
+        outputs(self) != previous
+    }
+
+    fn apply_report(&mut self, now: Duration, report: CheckReport) {
         let old_state = self.state();
-        let old_observation = self.observation();
-        let always_skipped = self.was_always_skipped();
+        self.record_path(now, report.path);
 
         let observed = match self.apply_slow_policy(report.result, report.elapsed) {
             CheckResult::Up(adjustment) => {
@@ -249,12 +285,13 @@ impl CheckState {
             CheckResult::Skipped(error) => {
                 self.last_error = Some(error.into());
                 self.schedule_next(now, self.check.interval);
-                return always_skipped != self.was_always_skipped();
+                self.skipped = self.skipped.saturating_add(1);
+                return;
             }
         };
+        self.skipped = 0;
         self.record_loss(observed);
         self.record_streak(observed);
-        self.record_path(now, report.path);
 
         self.retries = match observed {
             TargetState::Up => 0,
@@ -262,12 +299,9 @@ impl CheckState {
         };
         self.schedule_next(now, self.next_period(report.elapsed));
 
-        if old_state != self.state() {
+        if old_state != self.state() || self.down_reason.is_none() {
             self.down_reason.clone_from(&self.last_error);
         }
-
-        // This attempt has run, so `was_always_skipped` has changed if it was true.
-        old_observation != self.observation() || always_skipped
     }
 
     fn record_path(&mut self, now: Duration, evidence: PathEvidence) {
@@ -603,17 +637,18 @@ mod tests {
     }
 
     #[test]
-    fn skipped_attempt_changes_nothing() {
+    fn skipped_attempts_keep_the_state_but_withdraw_the_observation() {
         let mut check = check();
         assert_eq!(play(&mut check, "+--"), "uuu");
-        for _ in 0..5 {
+        for count in 1..=5 {
             check.start_attempt(ms(0));
             let skipped = CheckReport {
                 result: CheckResult::Skipped("no socket".to_owned()),
                 elapsed: ms(0),
                 path: PathEvidence::None,
             };
-            assert!(!check.record(ms(0), skipped));
+            assert_eq!(check.record(ms(0), skipped), count == 3);
+            assert_eq!(check.observation().is_some(), count < 3);
         }
         assert_eq!(
             (check.state(), check.last_error()),

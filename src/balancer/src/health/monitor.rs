@@ -6,7 +6,6 @@
 //! services. It combines the local and the peers' results into a [`Verdict`] for each target, and
 //! passes the verdicts to each service's [`ServicePolicy`], which returns the IPVS entries.
 
-use hamesh_model::track::PathState;
 mod path_evidence;
 
 use super::catalog::{Catalog, ServerEntry, ServiceEntry, ServiceIndex, TargetEntry, TargetIndex};
@@ -28,7 +27,9 @@ use hamesh_gossip::assignment::is_observer;
 use hamesh_gossip::observation::{Encoder, Observation, ObservedWeight, TargetId, TargetState};
 use hamesh_model::InstanceName;
 use hamesh_model::ipvs::{DesiredServices, ServiceGroup, Table, TableStats};
+use hamesh_model::track::PathState;
 use hamesh_state::command::{GroupName, NodeId, RealServerOverride};
+use std::cell::LazyCell;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -47,6 +48,8 @@ const WARMUP_SLOTS: u32 = 64;
 /// a file descriptor.
 const HOLDER_BATCH_SIZE: u32 = 250;
 const HOLDER_BATCH_INTERVAL: Duration = Duration::from_millis(50);
+/// Orders the reported weights of a target, whose configured weight differs between services.
+const NOMINAL_WEIGHT: u32 = 100;
 
 /// The administrator's overrides, by service name and real server.
 type Overrides = BTreeMap<(String, SocketAddr), RealServerOverride>;
@@ -96,6 +99,8 @@ pub enum Action {
     Changed(HealthChange),
     /// The state of this director's path to the servers of an instance has changed.
     PathChanged(InstanceName, PathState),
+    /// The error of a check that cannot run on this director, or `None` once all run again.
+    ChecksBlocked(Option<String>),
     /// The desired services of an anycast instance now equal those of the other directors. Sent
     /// once per configuration.
     ServicesReady(InstanceName),
@@ -148,6 +153,10 @@ struct LocalChecks {
     states: Vec<Option<CheckState>>,
     /// Upcoming attempts. An entry is stale if it differs from [`CheckState::next_attempt`].
     schedule: BTreeSet<ScheduledAttempt>,
+    /// The targets whose attempts cannot run.
+    blocked: BTreeSet<TargetIndex>,
+    /// The value of the latest [`Action::ChecksBlocked`].
+    blocked_reason: Option<String>,
     /// The latest result of each BFD session, by session name.
     bfd_sessions: BTreeMap<String, CheckResult>,
     /// Whether the checks that start next take their target down after a failed first attempt.
@@ -497,6 +506,7 @@ impl HealthMonitor {
         let targets = self.catalog.targets();
         let old_checks = mem::replace(&mut self.local.states, vec![None; targets.len()]);
         self.local.schedule.clear();
+        self.local.blocked.clear();
 
         for (entry, check) in old.targets().iter().zip(old_checks) {
             let Some(index) = self.catalog.find_target(entry.id) else {
@@ -697,6 +707,7 @@ impl HealthMonitor {
         for target in targets {
             let affected = self.catalog.services_of(target);
             services.extend(affected.map(|service| service.index));
+            self.update_blocked(target);
             self.encode_result(target);
         }
 
@@ -710,6 +721,7 @@ impl HealthMonitor {
         self.update_paths(now, &services, actions);
         self.update_readiness(now, actions);
         self.update_tracked_quorums(actions);
+        self.report_blocked(actions);
 
         let deadlines = self.evaluation.service_deadlines.values().copied();
         self.evaluation.first_deadline = deadlines.chain(self.paths.deadline()).min();
@@ -778,6 +790,50 @@ impl HealthMonitor {
 
         let count = self.catalog.settings().observers;
         is_observer(entry.id, self.node, peers, count)
+    }
+
+    /// Makes `target` follow the peers' results while its attempts cannot run here.
+    fn update_blocked(&mut self, target: TargetIndex) {
+        let check = self.local.states[target].as_mut();
+        let Some(check) = check.filter(|check| check.is_blocked()) else {
+            self.local.blocked.remove(&target);
+            return;
+        };
+
+        let peers = &self.remote.tallies[target];
+        let min_agreement = self.catalog.settings().min_agreement;
+        if let Some(state) = peers.verdict(None, min_agreement).state {
+            check.adopt(state, peers.agreed_weight(NOMINAL_WEIGHT, min_agreement));
+        }
+
+        self.local.blocked.insert(target);
+    }
+
+    /// Sends [`Action::ChecksBlocked`] if its value has changed.
+    fn report_blocked(&mut self, actions: &mut Vec<Action>) {
+        let vips = LazyCell::new(|| self.catalog.config().vips());
+        let reason = self.local.blocked.iter().find_map(|index| {
+            let Target { address, check } = &self.catalog.targets()[*index].target;
+
+            // A BFD session takes time to start, and only the holder can send from a VIP.
+            let is_expected = matches!(check.method, CheckMethod::Bfd(_))
+                || check
+                    .connect
+                    .source
+                    .is_some_and(|source| vips.contains(&source));
+            if is_expected {
+                return None;
+            }
+            Some(format!(
+                "{address}: {}",
+                self.local_check(*index)?.last_error()?
+            ))
+        });
+
+        if reason != self.local.blocked_reason {
+            self.local.blocked_reason.clone_from(&reason);
+            actions.push(Action::ChecksBlocked(reason));
+        }
     }
 
     /// Updates the gossip fact of `target`. Results that concern only this host are not shared.
@@ -896,8 +952,9 @@ impl HealthMonitor {
     /// Returns the error of a failed `server`, preferring this director's own to a peer's.
     fn failure_reason(&self, server: ServerEntry<'_>) -> Option<String> {
         let results = self.results_by_director(server);
-        let mut local_first = results.get(&self.node).into_iter().chain(results.values());
+        let local_first = results.get(&self.node).into_iter().chain(results.values());
         local_first
+            .filter(|results| results.state() == ServerState::Down)
             .find_map(|results| results.reason)
             .map(str::to_owned)
     }
@@ -1337,7 +1394,8 @@ impl HealthMonitor {
 
             if let Some(check) = self.local_check(target) {
                 let reason = check.down_reason().or(check.last_error());
-                add(self.node, check.state(), check.weight(), reason);
+                let state = check.observation().map(|observation| observation.state);
+                add(self.node, state, check.weight(), reason);
             }
         }
 
@@ -1414,7 +1472,12 @@ impl HealthMonitor {
                 format!("up here, but down on {down} of {total} other directors")
             }
             ServerState::Up | ServerState::Down => "checked by this director".to_owned(),
-            ServerState::Unknown if total == 0 => explain_missing_result(server),
+            ServerState::Unknown if total == 0 => {
+                match self.combined_state(server, Authority::Local) {
+                    Some(_) => "no director can check it; the last result applies".to_owned(),
+                    None => explain_missing_result(server),
+                }
+            }
             ServerState::Unknown => {
                 format!(
                     "no local result; down on {down} of {total} other directors \

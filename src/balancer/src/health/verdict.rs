@@ -1,7 +1,8 @@
 //! Combines check results across directors, and across the checks of one server.
 //!
 //! A director's own result always wins, because its own path to the server is the one that carries
-//! the traffic. It uses the results of its peers only while it has none, as after a failover.
+//! the traffic. It uses the results of its peers only while it has none, as after a failover
+//! or while its attempts cannot run.
 //!
 //! Anycast services are the exception. Their directors must all select the same servers, so
 //! the majority decides.
@@ -75,7 +76,7 @@ impl Tally {
     /// reports would let the directors of one disconnected rack remove the servers everywhere.
     pub(super) fn majority_verdict(&self, local: Option<TargetState>) -> Verdict {
         let state = match self.total {
-            0 => None,
+            0 => local,
             total if self.down > total / 2 => Some(TargetState::Down),
             _ => Some(TargetState::Up),
         };

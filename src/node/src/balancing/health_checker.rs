@@ -28,10 +28,10 @@ use hamesh_state::ClusterView;
 use hamesh_state::command::NodeId;
 use hamesh_state::state::State;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
+use std::{io, mem};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{JoinError, JoinSet, yield_now};
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
@@ -98,6 +98,7 @@ pub struct HealthChecker {
     config: watch::Receiver<Arc<Config>>,
     monitor: Arc<Mutex<HealthMonitor>>,
     durations: Arc<Mutex<CheckDurations>>,
+    blocked_reason: Arc<Mutex<Option<String>>>,
     lvs: Lvs,
     shutdown: mpsc::Sender<oneshot::Sender<()>>,
 }
@@ -126,6 +127,7 @@ impl HealthChecker {
         let lvs = handles.lvs.clone();
         let (shutdown, shutdown_rx) = mpsc::channel(1);
         let durations = Arc::new(Mutex::default());
+        let blocked_reason = Arc::new(Mutex::default());
         let (published_config, config_receiver) = watch::channel(config.clone());
         let driver = Driver {
             handles,
@@ -134,6 +136,7 @@ impl HealthChecker {
             published_config,
             monitor: monitor.clone(),
             durations: durations.clone(),
+            blocked_reason: blocked_reason.clone(),
             due: VecDeque::new(),
             attempts: JoinSet::new(),
             watchdog,
@@ -144,6 +147,7 @@ impl HealthChecker {
             config: config_receiver,
             monitor,
             durations,
+            blocked_reason,
             lvs,
             shutdown,
         })
@@ -176,6 +180,11 @@ impl HealthChecker {
         lock(&self.durations).clone()
     }
 
+    /// The error of a check that cannot run on this director, if there is one.
+    pub fn blocked_reason(&self) -> Option<String> {
+        lock(&self.blocked_reason).clone()
+    }
+
     /// See [`HealthMonitor::service_page`].
     pub fn service_page(
         &self,
@@ -206,6 +215,7 @@ struct Driver {
     published_config: watch::Sender<Arc<Config>>,
     monitor: Arc<Mutex<HealthMonitor>>,
     durations: Arc<Mutex<CheckDurations>>,
+    blocked_reason: Arc<Mutex<Option<String>>>,
     /// The attempts that have yet to start. The monitor requests no further attempt of their
     /// targets.
     due: VecDeque<(TargetId, Target)>,
@@ -409,6 +419,7 @@ impl Driver {
                 Action::UpdateServices(services) => self.handles.lvs.update_services(services),
                 Action::ServicesReady(instance) => (self.handles.on_services_ready)(instance),
                 Action::Quorums(quorums) => drop(self.handles.quorums.send_replace(quorums)),
+                Action::ChecksBlocked(reason) => self.report_blocked(reason),
                 Action::PathChanged(instance, path) => self.report_path(instance, path),
             }
         }
@@ -433,6 +444,15 @@ impl Driver {
         let responsible =
             holder.or_else(|| state.sessions.values().map(|session| session.node).min());
         responsible.is_none_or(|node| node == self.handles.node)
+    }
+
+    fn report_blocked(&self, reason: Option<String>) {
+        let previous = mem::replace(&mut *lock(&self.blocked_reason), reason.clone());
+        if reason.is_none() {
+            tracing::info!("health checks run again");
+        } else if previous.is_none() {
+            tracing::warn!(reason, "health checks cannot run");
+        }
     }
 
     fn report_path(&self, instance: InstanceName, path: PathState) {

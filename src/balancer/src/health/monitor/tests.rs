@@ -66,6 +66,10 @@ struct Cluster {
     desired: BTreeMap<NodeId, DesiredServices>,
     degraded: BTreeSet<NodeId>,
     ready: BTreeSet<NodeId>,
+    /// The directors whose attempts cannot run.
+    exhausted: BTreeSet<NodeId>,
+    /// The latest [`Action::ChecksBlocked`] of each director.
+    blocked: BTreeMap<NodeId, Option<String>>,
     /// Each quorum that a director has reported for a tracked service.
     quorums: BTreeMap<NodeId, Vec<bool>>,
     attempts: BTreeMap<NodeId, usize>,
@@ -98,6 +102,8 @@ impl Cluster {
             desired: BTreeMap::new(),
             degraded: BTreeSet::new(),
             ready: BTreeSet::new(),
+            exhausted: BTreeSet::new(),
+            blocked: BTreeMap::new(),
             quorums: BTreeMap::new(),
             attempts: BTreeMap::new(),
             changes: BTreeMap::new(),
@@ -133,6 +139,9 @@ impl Cluster {
                             (CheckMethod::Script { .. }, _) => {
                                 CheckResult::Skipped("no such file".to_owned())
                             }
+                            _ if self.exhausted.contains(&node) => {
+                                CheckResult::Skipped("no port".to_owned())
+                            }
                             (_, true) => CheckResult::Up((self.adjustment)(node, server)),
                             (_, false) => CheckResult::Down("timed out".to_owned()),
                         };
@@ -166,6 +175,7 @@ impl Cluster {
                         assert_eq!((script, mail), (None, None));
                     }
                     Action::Changed(change) => self.changes.entry(node).or_default().push(change),
+                    Action::ChecksBlocked(reason) => drop(self.blocked.insert(node, reason)),
                     Action::ServicesReady(_) => drop(self.ready.insert(node)),
                     Action::Quorums(quorums) => {
                         self.quorums
@@ -457,6 +467,7 @@ fn distinct_sources_yield_distinct_targets_with_cluster_wide_ids() {
             | Action::Notify(_)
             | Action::Changed(_)
             | Action::PathChanged(..)
+            | Action::ChecksBlocked(_)
             | Action::Quorums(_)
             | Action::ServicesReady(_) => None,
         });
@@ -700,6 +711,7 @@ fn reload(
             | Action::Notify(_)
             | Action::Changed(_)
             | Action::PathChanged(..)
+            | Action::ChecksBlocked(_)
             | Action::Quorums(_)
             | Action::ServicesReady(_) => {}
         }
@@ -891,6 +903,7 @@ fn bfd_result_applies_immediately_without_attempt() {
                 | Action::Notify(_)
                 | Action::Changed(_)
                 | Action::PathChanged(..)
+                | Action::ChecksBlocked(_)
                 | Action::Quorums(_)
                 | Action::ServicesReady(_) => {}
             }

@@ -281,6 +281,9 @@ impl StatusCollector {
         let lookup_problems = self.lookup_problems.borrow().clone();
         local::check_pools(snapshot, &effective, lookup_problems, &mut problems);
 
+        let blocked = self.health.as_ref().and_then(HealthChecker::blocked_reason);
+        problems.extend(blocked.map(ProblemKind::ChecksBlocked));
+
         for (node, address) in self.cluster.mesh.recent_clones() {
             problems.add(ProblemKind::CloneRefused {
                 node: snapshot.state.node_name(node),

@@ -239,6 +239,8 @@ pub enum ProblemKind {
     },
     #[error("service.{service} ignores {servers}, which no director has added or it cannot use")]
     ServersIgnored { service: String, servers: String },
+    #[error("cannot run health checks, and uses other directors' results or the last state ({0})")]
+    ChecksBlocked(String),
 
     // One node's connections and identity.
     #[error("has no quorum: no leader has been elected")]
@@ -623,6 +625,7 @@ impl ProblemKind {
             Self::PathDegraded => (Problem::PATH_DEGRADED, Warning),
             Self::LookupFailed { .. } | Self::LookupDiffers { .. } => ("lookup_failed", Warning),
             Self::ServersIgnored { .. } => ("servers_ignored", Warning),
+            Self::ChecksBlocked(_) => ("checks_blocked", Warning),
             Self::ForwardingDisabled(_) => ("forwarding_disabled", Warning),
             Self::IpvsDisabled => ("ipvs_disabled", Info),
 
@@ -896,6 +899,9 @@ impl ProblemKind {
             Self::ServersIgnored { service, .. } => {
                 &format!("Run `hamesh service remove {service} SERVER` or `add` on a director")
             }
+            Self::ChecksBlocked(_) => {
+                "Check its free ports and descriptors, and the check's source address or script"
+            }
             Self::PathDegraded => "Check its network path to the real servers",
             Self::AdvertsDiscarded { .. } => "Check that router's VRID and configuration",
             Self::AddressConflict { .. } => &format!(
@@ -1066,6 +1072,7 @@ impl ProblemKind {
             Self::TieBreakerDefect { address, defect } if *defect != Defect::Silent => {
                 format!("the tie-breaker {address} fails its test")
             }
+            Self::ChecksBlocked(_) => "cannot run health checks".to_owned(),
             Self::DiskSlow(_) => "its disk is slow".to_owned(),
             Self::NoTakeover { peer, .. } => format!("waits for {peer}"),
             Self::Tracker(TrackStatus {

@@ -151,3 +151,49 @@ fn result_that_only_confirms_others_causes_no_evaluation() {
     assert!(!is_evaluated(Some(TargetState::Up)));
     assert!(is_evaluated(Some(TargetState::Down)));
 }
+
+#[test]
+fn director_that_cannot_check_follows_its_peers_and_reports_it() {
+    let holder = NodeId(1);
+    let mut cluster = Cluster::new(3, 3, 0);
+    cluster.run_for(6 * SECOND, |_, server| server != 1);
+
+    cluster.exhausted.insert(holder);
+    cluster.adjustment = |_, _| WeightAdjustment::Absolute(7);
+    cluster.run_for(6 * SECOND, |_, server| server != 2);
+    assert_eq!(
+        [1, 2].map(|server| cluster.weight(1, server)),
+        [Some(7), None]
+    );
+    assert_eq!(
+        cluster.blocked[&holder].as_deref(),
+        Some("10.0.5.1:80: no port")
+    );
+    assert_eq!(cluster.published_results(1), BTreeMap::new());
+
+    let failure = cluster.changes[&holder].iter().rfind(|change| !change.up);
+    assert_eq!(failure.unwrap().reason.as_deref(), Some("timed out"));
+
+    cluster.exhausted.clear();
+    cluster.run_for(4 * SECOND, |_, _| true);
+    assert_eq!(cluster.pool_size(1), 3);
+    assert_eq!(cluster.blocked[&holder], None);
+}
+
+#[test]
+fn last_state_stays_if_no_director_can_check() {
+    let mut cluster = Cluster::new(3, 3, 0);
+    cluster.run_for(5 * SECOND, |_, _| true);
+    cluster.exhausted.insert(NodeId(1));
+    cluster.run_for(6 * SECOND, |_, server| server != 2);
+
+    cluster.exhausted.extend([NodeId(2), NodeId(3)]);
+    cluster.run_for(10 * SECOND, |_, _| true);
+    assert_eq!([1, 2, 3].map(|node| cluster.pool_size(node)), [2; 3]);
+    assert!(
+        cluster
+            .server_status(1, 2)
+            .explanation
+            .contains("last result")
+    );
+}
