@@ -120,7 +120,7 @@ pub struct HealthChange {
     pub server: Option<SocketAddr>,
     /// The new state.
     pub up: bool,
-    /// The error of a failed server, from any director.
+    /// The error of a failed server from any director, or the number of a service's usable servers.
     pub reason: Option<String>,
 }
 
@@ -939,7 +939,11 @@ impl HealthMonitor {
             actions.push(change(Some(server.config.address), !is_down, reason));
         }
         if policy.has_quorum() != had_quorum {
-            actions.push(change(None, !had_quorum, None));
+            let is_usable =
+                |server: &usize| !policy.is_down(*server) && inputs[*server].is_eligible();
+            let usable = (0..inputs.len()).filter(is_usable).count();
+            let reason = format!("{usable} of {} real servers are usable", inputs.len());
+            actions.push(change(None, !had_quorum, Some(reason)));
         }
 
         match deadline {

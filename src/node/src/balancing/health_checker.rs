@@ -41,6 +41,8 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 /// How many attempts start before the thread polls for their replies. Thousands can be due at once,
 /// and starting them together would inflate their response times and the number of open sockets.
 const ATTEMPT_BATCH_SIZE: usize = 32;
+/// The most changes of servers, and of quorums, that one evaluation logs individually.
+const MAX_LOGGED_CHANGES: usize = 32;
 
 type FactsReceiver = watch::Receiver<BTreeMap<NodeId, NodeFacts>>;
 
@@ -403,6 +405,8 @@ impl Driver {
     /// Passes `event` to the monitor, and performs the resulting actions in order.
     async fn dispatch(&mut self, event: Event) {
         let actions = lock(&self.monitor).handle(lease_now(), event);
+        log_changes(&actions);
+
         for action in actions {
             match action {
                 Action::RunCheck(id, target) => self.due.push_back((id, target)),
@@ -486,6 +490,47 @@ fn report_stall(gossip: &Gossip, is_stalled: bool) {
     } else {
         tracing::info!("health checks resumed");
         gossip.remove_fact(STALLED_KEY);
+    }
+}
+
+/// Logs the changes of servers and quorums among `actions`, and summarises a mass failure.
+fn log_changes(actions: &[Action]) {
+    let mut servers = Vec::new();
+    let mut quorums = Vec::new();
+    for action in actions {
+        if let Action::Changed(change) = action {
+            match change.server {
+                Some(_) => servers.push(change),
+                None => quorums.push(change),
+            }
+        }
+    }
+
+    for (kind, changes) in [("server", servers), ("quorum", quorums)] {
+        let (listed, omitted) = changes.split_at(changes.len().min(MAX_LOGGED_CHANGES));
+        for change in listed {
+            log_change(change);
+        }
+
+        if !omitted.is_empty() {
+            let up = omitted.iter().filter(|change| change.up).count();
+            let down = omitted.len() - up;
+            tracing::warn!(kind, down, up, "further health changes omitted");
+        }
+    }
+}
+
+fn log_change(change: &HealthChange) {
+    let HealthChange {
+        service, reason, ..
+    } = change;
+    match (change.server, change.up) {
+        (Some(server), true) => {
+            tracing::info!(%service, %server, reason = "no check fails", "real server is up");
+        }
+        (Some(server), false) => tracing::warn!(%service, %server, reason, "real server is down"),
+        (None, true) => tracing::info!(%service, reason, "service gained its quorum"),
+        (None, false) => tracing::warn!(%service, reason, "service lost its quorum"),
     }
 }
 

@@ -995,9 +995,9 @@ fn every_director_reports_a_failure_and_a_recovery_once_with_the_reason() {
             .map(|c| (c.server.is_some(), c.up, c.reason.as_deref()));
         let expected = [
             (true, false, Some("timed out")),
-            (false, false, None),
+            (false, false, Some("0 of 1 real servers are usable")),
             (true, true, None),
-            (false, true, None),
+            (false, true, Some("1 of 1 real servers are usable")),
         ];
         assert_eq!(changes.collect::<Vec<_>>(), expected, "{node}");
     }
