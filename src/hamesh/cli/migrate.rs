@@ -9,6 +9,7 @@ use super::exit::{ErrorCode, Failure};
 use super::pair::{self, Choice};
 use super::provision::{self, LeasePort, TokenOption};
 use super::revisions::print_forecast;
+use crate::setup::check_trial::CheckTrial;
 use crate::setup::files::{self, NODE_FILE, NodeFile, VipSource};
 use crate::setup::host::{DEFAULT_PORT, Detected, Host, Overrides};
 use crate::setup::migration::{self, Departure, Record};
@@ -58,8 +59,9 @@ pub struct MigrateArgs {
     /// Leave the cluster and return this host to keepalived.
     #[arg(long, conflicts_with_all = ["join_token", "dry_run", "name", "pair", "Overrides"])]
     rollback: bool,
-    /// Roll back even if keepalived.conf would drop or interrupt an address of cluster.toml.
-    #[arg(long, requires = "rollback")]
+    /// Migrate even if a check fails for a server in use, or roll back even if keepalived.conf would
+    /// drop or interrupt an address of cluster.toml.
+    #[arg(long)]
     force: bool,
     /// Stop keepalived.service from controlling hamesh, and mask it. keepalived can then be
     /// uninstalled.
@@ -123,7 +125,10 @@ impl MigrateArgs {
 
         let creates_cluster = token.is_none() && !is_member;
         print_plan(&keepalived, config, creates_cluster);
-        ensure_no_blockers(&keepalived, config)?;
+        let trial = CheckTrial::run(&keepalived, config)?;
+        print_trial(&trial);
+        let dropped = if self.force { 0 } else { trial.dropped.len() };
+        ensure_no_blockers(&keepalived, config, dropped)?;
         if self.dry_run {
             println!("this host can be migrated; nothing was changed");
             return Ok(());
@@ -345,12 +350,24 @@ fn refuse_pair(reason: String) -> Failure {
 }
 
 /// Fails with a list of everything in the configuration or on the host that prevents a migration.
-fn ensure_no_blockers(keepalived: &Keepalived, config: &Config) -> Result<(), Failure> {
-    let blockers = [
+/// `dropped` is the number of real servers that would leave their pools.
+fn ensure_no_blockers(
+    keepalived: &Keepalived,
+    config: &Config,
+    dropped: usize,
+) -> Result<(), Failure> {
+    let mut blockers = [
         migration::config_blockers(keepalived, config),
         migration::host_blockers(keepalived, config),
     ]
     .concat();
+    if dropped > 0 {
+        blockers.push(format!(
+            "hamesh would drop {dropped} of the real servers that keepalived uses, as shown above. \
+             Correct them or their checks, or add --force"
+        ));
+    }
+
     if !blockers.is_empty() {
         let message = format!(
             "cannot migrate this host, and nothing was changed:\n  {}",
@@ -360,6 +377,18 @@ fn ensure_no_blockers(keepalived: &Keepalived, config: &Config) -> Result<(), Fa
     }
 
     Ok(())
+}
+
+fn print_trial(trial: &CheckTrial) {
+    if trial.passed > 0 {
+        println!("checks      pass for {} of the real servers", trial.passed);
+    }
+    for remark in &trial.remarks {
+        println!("not passed  {remark}");
+    }
+    for server in &trial.dropped {
+        println!("would drop  {server}");
+    }
 }
 
 /// Prints what will be migrated, the warnings, and how hamesh will differ from keepalived.

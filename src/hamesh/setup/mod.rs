@@ -1,6 +1,7 @@
 //! Prepares a host for the daemon. These are the building blocks of `hamesh init`, `join` and
 //! `migrate`.
 
+pub mod check_trial;
 pub mod files;
 pub mod host;
 pub mod lan;
