@@ -232,7 +232,11 @@ fn udp_options(payload: Option<&[u8]>, reply: Option<&UdpReply>) -> Table {
         table.set("reply", prefix)
     };
     table
-        .optional("min_reply_length", *length.start())
+        .set_unless(
+            "min_reply_length",
+            *length.start(),
+            defaults::min_reply_length(prefix),
+        )
         .set_unless("max_reply_length", *length.end(), MAX_REPLY_LENGTH)
 }
 

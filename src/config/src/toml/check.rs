@@ -268,9 +268,7 @@ fn read_tls(section: &Section<'_>) -> Option<TlsConfig> {
 }
 
 fn read_udp(section: &Section<'_>) -> Option<CheckMethod> {
-    let min_length = section
-        .integer("min_reply_length", 0..=MAX_REPLY_LENGTH)
-        .unwrap_or(0);
+    let min_length = section.integer("min_reply_length", 0..=MAX_REPLY_LENGTH);
     let max_length = section
         .integer("max_reply_length", 0..=MAX_REPLY_LENGTH)
         .unwrap_or(MAX_REPLY_LENGTH);
@@ -286,8 +284,8 @@ fn read_udp(section: &Section<'_>) -> Option<CheckMethod> {
     Some(CheckMethod::Udp {
         payload,
         reply: reply_prefix.map(|prefix| UdpReply {
+            length: min_length.unwrap_or(defaults::min_reply_length(&prefix))..=max_length,
             prefix,
-            length: min_length..=max_length,
         }),
     })
 }

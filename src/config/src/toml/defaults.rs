@@ -54,3 +54,8 @@ pub fn argument_match(command: &[String]) -> ArgumentMatch {
 pub fn bfd_max_hops(multihop: bool) -> u8 {
     if multihop { ANY_HOPS } else { 0 }
 }
+
+/// The length of the hexadecimal `prefix` in bytes.
+pub fn min_reply_length(prefix: &str) -> u16 {
+    u16::try_from(prefix.len().div_ceil(2)).unwrap_or(u16::MAX)
+}

@@ -37,10 +37,11 @@ pub(super) async fn exchange(
 
 /// Whether `datagram` has the length and the prefix that `reply` expects.
 ///
-/// The prefix is a string of hexadecimal digits, in which `X` matches any digit.
+/// The prefix is a string of hexadecimal digits, in which `X` matches any digit. As in keepalived,
+/// only the length can reject a datagram that ends within the prefix.
 fn matches_reply(reply: &UdpReply, datagram: &[u8]) -> bool {
     let fits = u16::try_from(datagram.len()).is_ok_and(|length| reply.length.contains(&length));
-    if !fits || datagram.len() * 2 < reply.prefix.len() {
+    if !fits {
         return false;
     }
 
@@ -78,7 +79,8 @@ mod tests {
         assert!(matches_reply(&reply("", 0..=255), b""));
         assert!(matches_reply(&reply("706FX7", 0..=255), b"poggle"));
         assert!(!matches_reply(&reply("706FX8", 0..=255), b"poggle"));
-        assert!(!matches_reply(&reply("706F", 0..=255), b"p"));
+        assert!(matches_reply(&reply("706F", 0..=255), b"p"));
+        assert!(!matches_reply(&reply("706F", 2..=255), b"p"));
         assert!(
             !matches_reply(&reply("70", 4..=5), b"pon")
                 && matches_reply(&reply("70", 4..=5), b"pong")
