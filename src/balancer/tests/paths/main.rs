@@ -1,0 +1,259 @@
+//! Simulates which faults of servers and of network paths move a VIP.
+#![cfg(test)]
+
+mod site;
+
+use fastrand::Rng;
+use hamesh_model::track::PathState;
+use site::Response::{Busy, ConnectTimeout, Healthy, Hung, Reset};
+use site::{Attempt, Layout, Response, Site, Timers};
+use std::time::Duration;
+
+const HOUR: Duration = Duration::from_secs(3600);
+/// Longer than any reaction with the [`TIMERS`].
+const PHASE: Duration = Duration::from_secs(90);
+const TIMERS: [Timers; 3] = [
+    Timers::Toml,
+    Timers::Keepalived {
+        delay_loop: 6,
+        connect_timeout: 3,
+    },
+    Timers::Keepalived {
+        delay_loop: 1,
+        connect_timeout: 5,
+    },
+];
+
+/// Two directors that preempt, with TOML's defaults.
+fn pair(pools: &[u16]) -> Layout {
+    Layout {
+        directors: 2,
+        pools: pools.to_vec(),
+        timers: Timers::Toml,
+        preempt: true,
+        seed: 1,
+    }
+}
+
+/// Layouts with one service, whose size cycles from 1 to 20, and with two to five directors.
+fn layouts(count: u64) -> impl Iterator<Item = Layout> {
+    (0..count).zip((1..=20).cycle()).map(|(seed, size)| {
+        let mut random = Rng::with_seed(seed);
+        Layout {
+            directors: random.usize(2..=5),
+            pools: vec![size],
+            timers: random.choice(TIMERS).unwrap(),
+            preempt: random.bool(),
+            seed,
+        }
+    })
+}
+
+fn healthy_site(layout: &Layout) -> Site {
+    let mut site = Site::new(layout);
+    site.run(PHASE / 3, |_| Healthy);
+    site
+}
+
+/// Drops all packets of the `directors`.
+fn cut(directors: &[usize]) -> impl Fn(&Attempt) -> Response {
+    |attempt| ConnectTimeout.when(directors.contains(&attempt.director))
+}
+
+#[test]
+fn servers_that_fail_at_random_move_no_vip() {
+    // Large pools take long to simulate, and are the least likely to lose a majority at once.
+    for layout in layouts(20).filter(|layout| matches!(layout.pools[0], 1..=6 | 20)) {
+        let mut random = Rng::with_seed(layout.seed);
+        let mut site = Site::new(&layout);
+        site.run(HOUR, |attempt| {
+            random
+                .choice([Busy, Hung, Reset])
+                .unwrap()
+                .when(attempt.chance < 0.5)
+        });
+        assert_eq!(site.holders, [0], "{layout:?}");
+    }
+}
+
+#[test]
+fn outages_for_all_directors_move_no_vip() {
+    for layout in layouts(20) {
+        let mut random = Rng::with_seed(layout.seed);
+        let mut site = Site::new(&layout);
+        let mut elapsed = Duration::ZERO;
+        while elapsed < HOUR {
+            let some = random.u32(..);
+            let failed = random.choice([0, some, u32::MAX]).unwrap();
+            let duration = Duration::from_millis(random.u64(1_000..40_000));
+            site.run(duration, |attempt| {
+                ConnectTimeout.when(failed >> attempt.server & 1 == 1)
+            });
+            elapsed += duration;
+        }
+        assert_eq!(site.holders, [0], "{layout:?}");
+    }
+}
+
+/// The manual states the rates of a run with `HAMESH_SIM_HOURS=200`.
+#[test]
+fn random_connection_timeouts_rarely_move_a_vip() {
+    let hours = std::env::var("HAMESH_SIM_HOURS").map_or(1, |hours| hours.parse().unwrap());
+
+    for (size, limit_per_hour) in [(1, 5), (2, 1), (3, 1), (5, 0), (10, 0), (20, 0)] {
+        for share in [0.1, 0.5] {
+            let mut site = Site::new(&Layout {
+                preempt: false,
+                ..pair(&[size])
+            });
+            site.run(HOUR * hours, |attempt| {
+                ConnectTimeout.when(attempt.chance < share)
+            });
+
+            let moves = site.holders.len() - 1;
+            println!("{size} servers, {share} of connections time out: {moves} moves in {hours} h");
+            assert!(moves <= limit_per_hour * hours as usize);
+        }
+    }
+}
+
+#[test]
+fn holder_yields_only_if_it_loses_more_than_half_of_a_service() {
+    for mut layout in layouts(80) {
+        let half = layout.pools[0] / 2;
+        layout.pools.push(8);
+        let cut_first = |count| {
+            move |it: &Attempt| {
+                ConnectTimeout.when(it.director == 0 && it.service == 0 && it.server < count)
+            }
+        };
+
+        let mut site = healthy_site(&layout);
+        site.run(PHASE, cut_first(half));
+        assert_eq!(site.holders, [0], "{layout:?}");
+        site.run(2 * PHASE, cut_first(half + 1));
+        assert_eq!(site.holders, [0, 1], "{layout:?}");
+
+        site.run(PHASE, |_| Healthy);
+        assert_eq!(site.path(0), PathState::Normal, "{layout:?}");
+        assert_eq!(
+            site.holders.len(),
+            2 + usize::from(layout.preempt),
+            "{layout:?}"
+        );
+    }
+}
+
+#[test]
+fn holder_that_starts_without_a_path_yields_even_to_busy_and_lossy_servers() {
+    for layout in layouts(40) {
+        let mut site = Site::new(&layout);
+        site.run(2 * PHASE, |attempt| {
+            if attempt.director == 0 || attempt.chance < 0.05 {
+                ConnectTimeout
+            } else {
+                Busy.when(attempt.chance < 0.5)
+            }
+        });
+        assert_eq!(site.holders, [0, 1], "{layout:?}");
+    }
+}
+
+#[test]
+fn vip_skips_a_standby_with_the_same_fault() {
+    for layout in layouts(40).filter(|layout| layout.directors > 2) {
+        let mut site = healthy_site(&layout);
+        site.run(2 * PHASE, cut(&[0, 1]));
+        assert_eq!(site.holders, [0, 2], "{layout:?}");
+    }
+}
+
+#[test]
+fn vip_stays_if_the_standbys_have_lost_another_service() {
+    for mut layout in layouts(40) {
+        layout.pools.push(3);
+        let mut site = healthy_site(&layout);
+        site.run(2 * PHASE, |it| {
+            ConnectTimeout.when((it.director == 0) == (it.service == 0))
+        });
+        assert_eq!(site.holders, [0], "{layout:?}");
+    }
+}
+
+#[test]
+fn fault_that_follows_the_vip_makes_only_one_holder_yield() {
+    for layout in layouts(40) {
+        let mut site = healthy_site(&layout);
+        site.run(6 * PHASE, |attempt| ConnectTimeout.when(attempt.is_holder));
+        let expected: &[_] = if layout.preempt { &[0, 1, 0] } else { &[0, 1] };
+        assert_eq!(site.holders, expected, "{layout:?}");
+
+        site.run(PHASE, |_| Healthy);
+        site.run(PHASE, cut(&expected[expected.len() - 1..]));
+        assert_eq!(site.holders.len(), expected.len() + 1, "{layout:?}");
+    }
+}
+
+#[test]
+fn path_that_passes_a_rare_packet_does_not_regain_the_vip() {
+    let mut site = healthy_site(&pair(&[1]));
+    site.run(HOUR, |it| {
+        ConnectTimeout.when(it.director == 0 && it.time.as_secs() % 60 > 3)
+    });
+    assert_eq!(site.holders, [0, 1]);
+}
+
+#[test]
+fn failing_tracker_outweighs_the_path_of_the_other_director() {
+    let mut site = healthy_site(&pair(&[3]));
+    site.run(PHASE, cut(&[1]));
+    site.set_tracker(0, true);
+    site.run(Duration::from_secs(2), cut(&[1]));
+    assert_eq!(site.holders, [0, 1]);
+
+    site.run(PHASE, cut(&[1]));
+    assert_eq!(site.holders, [0, 1]);
+    assert_eq!(site.path(1), PathState::Degraded);
+}
+
+#[test]
+fn holder_yields_again_after_a_tracker_has_sent_the_vip_back() {
+    let mut site = healthy_site(&pair(&[3]));
+    site.run(Duration::from_secs(16), cut(&[0]));
+    for is_failing in [true, false] {
+        site.set_tracker(1, is_failing);
+        site.run(PHASE, cut(&[0]));
+    }
+    assert_eq!(site.holders, [0, 1, 0, 1]);
+}
+
+#[test]
+fn dead_servers_count_as_enabled_and_disabled_ones_do_not() {
+    let respond =
+        |it: &Attempt| ConnectTimeout.when(it.director == 0 || it.server > 1 || it.service == 1);
+    let mut site = healthy_site(&pair(&[4, 1]));
+    site.run(PHASE, respond);
+    assert_eq!(site.holders, [0]);
+
+    site.disable(&[3]);
+    site.run(PHASE, respond);
+    assert_eq!(site.holders, [0, 1]);
+}
+
+#[test]
+fn pinned_holder_yields_once() {
+    let mut site = healthy_site(&pair(&[3]));
+    site.pin(0);
+    site.run(2 * PHASE, cut(&[0]));
+    assert_eq!(site.holders, [0, 1]);
+}
+
+#[test]
+fn operator_can_move_the_vip_to_a_standby_whose_path_needs_the_vip() {
+    let respond = |attempt: &Attempt| ConnectTimeout.when(!attempt.is_holder);
+    let mut site = Site::new(&pair(&[3]));
+    site.run(PHASE, respond);
+    site.pin(1);
+    site.run(PHASE, respond);
+    assert_eq!(site.holders, [0, 1]);
+}

@@ -1,0 +1,408 @@
+//! A discrete-event simulation of directors with the real health monitor and placement rule.
+
+use fastrand::Rng;
+use hamesh_balancer::health::{
+    Action, CheckReport, CheckResult, Event, GroupPlacement, HealthMonitor, PathEvidence, Target,
+};
+use hamesh_config::{Config, Loader, MemoryFiles};
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_fencing::placement::{self, LanFailover, LanReachability, Reason};
+use hamesh_gossip::Facts;
+use hamesh_gossip::observation::{TargetId, WeightAdjustment};
+use hamesh_model::track::PathState;
+use hamesh_state::command::{NodeId, RealServerOverride};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+const VIP: &str = "web";
+/// The port of a server is its service times this, plus its number.
+const PORTS_PER_SERVICE: u16 = 100;
+const TRACKER_WEIGHT: u8 = 50;
+const MAX_GOSSIP_DELAY_MS: u64 = 400;
+const MAX_PLACEMENT_DELAY_MS: u64 = 1000;
+
+/// The timers of all checks.
+#[derive(Clone, Copy, Debug)]
+pub enum Timers {
+    /// The defaults of `cluster.toml`.
+    Toml,
+    /// A `keepalived.conf` with one retry, and these values in seconds.
+    Keepalived { delay_loop: u8, connect_timeout: u8 },
+}
+
+/// One VIP with its directors and services.
+#[derive(Clone, Debug)]
+pub struct Layout {
+    /// Director 0 has the highest priority, and starts as the holder.
+    pub directors: usize,
+    /// The number of servers of each service.
+    pub pools: Vec<u16>,
+    pub timers: Timers,
+    pub preempt: bool,
+    pub seed: u64,
+}
+
+impl Layout {
+    fn config(&self) -> Config {
+        let (key, text) = match self.timers {
+            Timers::Toml => ("cluster", self.cluster_toml()),
+            Timers::Keepalived {
+                delay_loop,
+                connect_timeout,
+            } => (
+                "keepalived_config",
+                self.keepalived_conf(delay_loop, connect_timeout),
+            ),
+        };
+
+        let node = format!("[node]\nname = 'lb'\nlisten = '10.0.0.11:7112'\n{key} = '/site'");
+        let files = MemoryFiles::from_iter([("/hamesh.toml", &*node), ("/site", &*text)]);
+        Loader::new(Path::new("/hamesh.toml"))
+            .files(files)
+            .load()
+            .unwrap()
+    }
+
+    fn cluster_toml(&self) -> String {
+        let mut text =
+            format!("[vip.{VIP}]\ninterface = 'eth0'\nvrid = 1\naddresses = ['10.0.0.1/24']\n");
+        for (service, size) in (0..).zip(&self.pools) {
+            text += &format!(
+                "[service.s{service}]\nlisten = '10.0.0.1:8{service}'\nforwarding = 'nat'\n\
+                 check = {{ http = {{ path = '/' }} }}\n"
+            );
+            for server in 0..*size {
+                let address = server_address(service, server);
+                text += &format!("[[service.s{service}.server]]\naddress = '{address}'\n");
+            }
+        }
+        text
+    }
+
+    fn keepalived_conf(&self, delay_loop: u8, connect_timeout: u8) -> String {
+        let mut text = format!(
+            "vrrp_instance {VIP} {{\ninterface eth0\nvirtual_router_id 1\n\
+             virtual_ipaddress {{\n10.0.0.1/24\n}}\n}}\n"
+        );
+        for (service, size) in (0..).zip(&self.pools) {
+            text += &format!(
+                "virtual_server 10.0.0.1 8{service} {{\nprotocol TCP\nlb_kind NAT\n\
+                 delay_loop {delay_loop}\nconnect_timeout {connect_timeout}\n"
+            );
+            for server in 0..*size {
+                let address = server_address(service, server)
+                    .to_string()
+                    .replace(':', " ");
+                text +=
+                    &format!("real_server {address} {{\nHTTP_GET {{\nurl {{\npath /\n}}\n}}\n}}\n");
+            }
+            text += "}\n";
+        }
+        text
+    }
+}
+
+fn server_address(service: u16, server: u16) -> SocketAddr {
+    ([10, 0, 5, 1], (service + 1) * PORTS_PER_SERVICE + server).into()
+}
+
+/// An attempt that is about to start. Directors, services and servers are numbered from 0.
+pub struct Attempt {
+    pub time: Duration,
+    pub director: usize,
+    pub is_holder: bool,
+    pub service: u16,
+    pub server: u16,
+    /// A random number from 0 to 1.
+    pub chance: f64,
+}
+
+/// The outcome of an attempt.
+#[derive(Clone, Copy, Debug)]
+pub enum Response {
+    Healthy,
+    Busy,
+    Hung,
+    Reset,
+    ConnectTimeout,
+}
+
+impl Response {
+    /// This response if `is_faulty`, and otherwise a healthy one.
+    pub fn when(self, is_faulty: bool) -> Self {
+        if is_faulty { self } else { Self::Healthy }
+    }
+
+    fn report(self, target: &Target) -> CheckReport {
+        let quick = Duration::from_millis(2);
+        let timeout = target.check.connect_timeout();
+        let (elapsed, path) = match self {
+            Self::Healthy | Self::Busy => (quick, PathEvidence::Reached),
+            Self::Hung => (timeout, PathEvidence::Reached),
+            Self::Reset => (quick, PathEvidence::None),
+            Self::ConnectTimeout => (timeout, PathEvidence::Unreachable),
+        };
+
+        let result = if matches!(self, Self::Healthy) {
+            CheckResult::Up(WeightAdjustment::Configured)
+        } else {
+            CheckResult::Down(format!("{self:?}"))
+        };
+        CheckReport {
+            result,
+            elapsed,
+            path,
+        }
+    }
+}
+
+struct Director {
+    monitor: HealthMonitor,
+    published: Arc<Facts>,
+    path: PathState,
+    has_failing_tracker: bool,
+    /// Whether a [`Task::Gossip`] is queued.
+    awaits_gossip: bool,
+}
+
+enum Task {
+    Deliver(usize, Event),
+    StartAttempt(usize, TargetId, Target),
+    Gossip(usize),
+    Place,
+}
+
+/// The running directors of a [`Layout`].
+pub struct Site {
+    /// Each holder so far, in order.
+    pub holders: Vec<usize>,
+    now: Duration,
+    random: Rng,
+    preempt: bool,
+    pinned: Option<usize>,
+    directors: Vec<Director>,
+    /// By time, and then in the order of their creation.
+    tasks: BTreeMap<(Duration, u64), Task>,
+    task_count: u64,
+}
+
+impl Site {
+    pub fn new(layout: &Layout) -> Self {
+        let config = Arc::new(layout.config());
+        let directors = (0..layout.directors).map(|index| Director {
+            monitor: HealthMonitor::new(LeaseInstant::default(), node(index), config.clone()),
+            published: Arc::default(),
+            path: PathState::Normal,
+            has_failing_tracker: false,
+            awaits_gossip: false,
+        });
+
+        let mut site = Self {
+            holders: vec![0],
+            now: Duration::ZERO,
+            random: Rng::with_seed(layout.seed),
+            preempt: layout.preempt,
+            pinned: None,
+            directors: directors.collect(),
+            tasks: BTreeMap::new(),
+            task_count: 0,
+        };
+        site.announce_placement();
+        site
+    }
+
+    pub fn path(&self, director: usize) -> PathState {
+        self.directors[director].path
+    }
+
+    pub fn set_tracker(&mut self, director: usize, is_failing: bool) {
+        self.directors[director].has_failing_tracker = is_failing;
+        self.spread_facts();
+        self.announce_placement();
+    }
+
+    pub fn pin(&mut self, director: usize) {
+        self.pinned = Some(director);
+        self.announce_placement();
+    }
+
+    /// Disables `servers` of the first service of a TOML layout.
+    pub fn disable(&mut self, servers: &[u16]) {
+        let overrides = servers.iter().map(|server| {
+            (
+                ("s0".to_owned(), server_address(0, *server)),
+                RealServerOverride::Disable,
+            )
+        });
+        for director in 0..self.directors.len() {
+            self.deliver(director, Event::Overrides(overrides.clone().collect()));
+        }
+    }
+
+    /// Advances the time by `duration`.
+    pub fn run(&mut self, duration: Duration, mut respond: impl FnMut(&Attempt) -> Response) {
+        let end = self.now + duration;
+        while self.now < end {
+            match self.next_task() {
+                Task::Deliver(director, event) => self.deliver(director, event),
+                Task::StartAttempt(director, id, target) => {
+                    let report = respond(&self.attempt(director, &target)).report(&target);
+                    let elapsed = report.elapsed;
+                    let event = Event::CheckCompleted(id, report);
+                    self.schedule(elapsed, Task::Deliver(director, event));
+                }
+                Task::Gossip(director) => self.receive_facts(director),
+                Task::Place => self.place(),
+            }
+        }
+    }
+
+    /// Advances the time to the next task or deadline.
+    fn next_task(&mut self) -> Task {
+        let deadlines = self
+            .directors
+            .iter()
+            .enumerate()
+            .filter_map(|(index, director)| {
+                let deadline = director.monitor.next_deadline()?;
+                Some((deadline.since(LeaseInstant::default()), index))
+            });
+        let (deadline, director) = deadlines.min().unwrap_or((Duration::MAX, 0));
+
+        let (time, task) = match self.tasks.first_entry() {
+            Some(first) if first.key().0 <= deadline => (first.key().0, first.remove()),
+            Some(_) | None => (deadline, Task::Deliver(director, Event::Tick)),
+        };
+        self.now = self.now.max(time);
+        task
+    }
+
+    fn schedule(&mut self, delay: Duration, task: Task) {
+        self.task_count += 1;
+        self.tasks.insert((self.now + delay, self.task_count), task);
+    }
+
+    fn schedule_within(&mut self, milliseconds: u64, task: Task) {
+        let delay = Duration::from_millis(self.random.u64(1..=milliseconds));
+        self.schedule(delay, task);
+    }
+
+    fn attempt(&mut self, director: usize, target: &Target) -> Attempt {
+        Attempt {
+            time: self.now,
+            director,
+            is_holder: director == self.holder(),
+            service: target.address.port() / PORTS_PER_SERVICE - 1,
+            server: target.address.port() % PORTS_PER_SERVICE,
+            chance: self.random.f64(),
+        }
+    }
+
+    fn deliver(&mut self, index: usize, event: Event) {
+        let now = LeaseInstant::default() + self.now;
+        for action in self.directors[index].monitor.handle(now, event) {
+            if let Action::RunCheck(id, target) = action {
+                self.schedule(Duration::ZERO, Task::StartAttempt(index, id, target));
+            } else if let Action::Publish(key, value) = action {
+                let facts = Arc::make_mut(&mut self.directors[index].published);
+                match value {
+                    Some(value) => facts.insert(key, value.into()),
+                    None => facts.remove(&key),
+                };
+                self.spread_facts();
+            } else if let Action::PathChanged(_, path) = action {
+                self.directors[index].path = path;
+                self.announce_placement();
+            }
+        }
+    }
+
+    fn spread_facts(&mut self) {
+        for index in 0..self.directors.len() {
+            if !self.directors[index].awaits_gossip {
+                self.directors[index].awaits_gossip = true;
+                self.schedule_within(MAX_GOSSIP_DELAY_MS, Task::Gossip(index));
+            }
+        }
+    }
+
+    fn receive_facts(&mut self, receiver: usize) {
+        let mut facts = BTreeMap::new();
+        let mut lowered = BTreeMap::new();
+        for (index, director) in self.directors.iter().enumerate() {
+            facts.insert(node(index), director.published.clone());
+            if director.has_failing_tracker {
+                lowered.insert(node(index), [VIP.to_owned()].into());
+            }
+        }
+
+        self.directors[receiver].awaits_gossip = false;
+        self.deliver(receiver, Event::LoweredGroups(lowered));
+        self.deliver(receiver, Event::Gossip(facts));
+    }
+
+    fn holder(&self) -> usize {
+        *self.holders.last().unwrap()
+    }
+
+    fn candidates(&self) -> Vec<placement::Director<usize>> {
+        let priorities = [200, 180, 160, 140, 120];
+        let candidates = self.directors.iter().enumerate().map(|(index, director)| {
+            let priority = if director.path == PathState::Yielding {
+                0
+            } else {
+                priorities[index] - TRACKER_WEIGHT * u8::from(director.has_failing_tracker)
+            };
+
+            placement::Director {
+                id: index,
+                node: node(index),
+                priority: Some(priority),
+                preempt: self.preempt,
+                is_pinned: self.pinned == Some(index),
+                is_drained: false,
+                is_held_down: false,
+                reachability: Some(LanReachability::Holder),
+            }
+        });
+        candidates.collect()
+    }
+
+    /// Commits the current priorities and the holder. The leader acts on them a little later.
+    fn announce_placement(&mut self) {
+        let placement = GroupPlacement::new(Some(node(self.holder())), self.candidates());
+
+        for index in 0..self.directors.len() {
+            let held: BTreeSet<_> = (index == self.holder())
+                .then(|| VIP.to_owned())
+                .into_iter()
+                .collect();
+            let placements = [(VIP.to_owned(), placement.clone())].into();
+            for event in [Event::HeldInstances(held), Event::Placements(placements)] {
+                self.schedule(Duration::ZERO, Task::Deliver(index, event));
+            }
+        }
+        self.schedule_within(MAX_PLACEMENT_DELAY_MS, Task::Place);
+    }
+
+    fn place(&mut self) {
+        let mut standbys = self.candidates();
+        let holder = standbys.remove(self.holder());
+        let ranked = placement::rank(Some(&holder), standbys, LanFailover::Allowed);
+
+        if let Some(next) = ranked
+            .iter()
+            .find(|it| matches!(it.reason, Reason::Displaces(_)))
+        {
+            self.holders.push(next.director.id);
+            self.announce_placement();
+        }
+    }
+}
+
+fn node(director: usize) -> NodeId {
+    NodeId(director as u64 + 1)
+}
