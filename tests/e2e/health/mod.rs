@@ -8,6 +8,8 @@ mod checks;
 mod metrics;
 mod policy;
 pub mod pools;
+mod servers;
+mod verdicts;
 
 use crate::harness::{TestCase, report_latency};
 use crate::testbed::{
@@ -99,6 +101,7 @@ pub fn cases() -> Vec<TestCase> {
     cases.extend(checks::cases());
     cases.extend(policy::cases());
     cases.extend(pools::cases());
+    cases.extend(verdicts::cases());
     cases
 }
 

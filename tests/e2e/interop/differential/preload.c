@@ -1,4 +1,5 @@
-/* Preloaded into keepalived, so that it reads any configuration on any kernel and runs none of its scripts. */
+/* Preloaded into keepalived, so that it reads any configuration on any kernel.
+ * Unless RUN_SCRIPTS is defined, keepalived runs none of its scripts. */
 
 #include <string.h>
 #include <sys/socket.h>
@@ -25,6 +26,8 @@ int setsockopt(int socket, int level, int option, const void *value, socklen_t l
     return is_ipvs(level, option) ? 0 : syscall(SYS_setsockopt, socket, level, option, value, length);
 }
 
+#ifndef RUN_SCRIPTS
 /* keepalived calls these only after a fork. */
 int execve(const char *path, char *const arguments[], char *const environment[]) { _exit(0); }
 int system(const char *command) { _exit(0); }
+#endif
