@@ -13,8 +13,7 @@ mod verdicts;
 
 use crate::harness::{TestCase, report_latency};
 use crate::testbed::{
-    DIRECTORS, FAILOVER_WINDOW, FifoReader, LB1, LB2, LB3, Testbed, base_config, ensure_contains,
-    network,
+    DIRECTORS, FifoReader, LB1, LB2, LB3, Testbed, base_config, ensure_contains, network,
 };
 use anyhow::{Context, Result, ensure};
 use hamesh_balancer::health::{ObservationStatus, ServerState, ServiceStatus};
@@ -23,9 +22,10 @@ use hamesh_lab::frame::FrameFilter;
 use hamesh_lab::host::Host;
 use hamesh_lab::switch::Fault;
 use hamesh_lab::variant::VrrpVariant;
-use hamesh_lab::wait::{holds_for, wait_for};
+use hamesh_lab::wait::wait_for;
 use socket2::{Domain, Socket, Type};
 use std::collections::BTreeMap;
+use std::fs;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Instant;
@@ -73,13 +73,13 @@ pub fn cases() -> Vec<TestCase> {
             no_ipvs_reports_checks_and_warns,
         ),
         TestCase::new(
-            "health::backup_cut_from_servers_affects_only_itself",
-            backup_cut_from_servers_affects_only_itself,
+            "health::backup_cut_from_servers_takes_over_only_for_a_tracker",
+            backup_cut_from_servers_takes_over_only_for_a_tracker,
         )
         .full(),
         TestCase::new(
-            "health::restart_of_all_servers_moves_no_vip",
-            restart_of_all_servers_moves_no_vip,
+            "health::holder_without_free_ports_follows_its_peers",
+            holder_without_free_ports_follows_its_peers,
         )
         .full(),
         TestCase::new(
@@ -148,7 +148,17 @@ fn failed_server_is_removed_and_reported(dir: &Path) -> Result<()> {
 
     pool.start(&PORTS[..1])?;
     wait_states(&bed, &DIRECTORS, ALL_UP)?;
-    wait_fifo_events(&bed, RECOVERY_EVENT)
+    wait_fifo_events(&bed, RECOVERY_EVENT)?;
+
+    wait_for("one log line for each change", || {
+        let log = fs::read_to_string(bed.cluster.log(LB1))?;
+        let lines: Vec<_> = log
+            .lines()
+            .filter(|line| line.contains("real server is"))
+            .collect();
+        ensure!(lines.len() == 2, "{lines:#?}");
+        ensure_contains(lines[0], &["down", "10.77.0.15:8001", "connection refused"])
+    })
 }
 
 fn owner_cut_from_servers_gives_up_vip(dir: &Path) -> Result<()> {
@@ -185,51 +195,39 @@ fn no_ipvs_reports_checks_and_warns(dir: &Path) -> Result<()> {
     verify(&bed).context("after a restart in place")
 }
 
-fn backup_cut_from_servers_affects_only_itself(dir: &Path) -> Result<()> {
+fn backup_cut_from_servers_takes_over_only_for_a_tracker(dir: &Path) -> Result<()> {
     let (bed, _pool) = start(dir)?;
+    let tracker = "[vip.web]\ntrack = [{ file = \"failed\", weight = -150 }]\n";
+    bed.reload_all(&edit(&config(), "[vip.web]\n", tracker))?;
+    bed.cluster.command(LB1, &["node", "drain", "lb3"])?;
+
     let since = Instant::now();
-    let cut = cut_from_servers(&bed, LB3);
-    wait_states(&bed, &[LB3], ALL_DOWN)?;
-    holds_for(FAILOVER_WINDOW, || {
-        for director in [LB1, LB2] {
-            let service = bed.service(director, "web")?;
-            ensure!(
-                states(&service) == ALL_UP,
-                "{} followed lb3: {service:?}",
-                bed.cluster.name(director)
-            );
-        }
-        Ok(())
-    })?;
-    ensure!(cut.affected_frames() > 0, "the cut dropped no frames");
-    drop(cut);
-    wait_states(&bed, &[LB3], ALL_UP)?;
+    let _cut = cut_from_servers(&bed, LB2);
+    wait_warning(&bed, LB2, "cannot reach real servers")?;
+    wait_states(&bed, &[LB1], ALL_UP)?;
+    bed.ensure_keeps_vip("lb1", since)?;
+
+    fs::write(bed.host(LB1).dir().join("failed"), "1")?;
+    bed.topology.wait_owner("lb2")?;
+    bed.ensure_never_two_owners()
+}
+
+fn holder_without_free_ports_follows_its_peers(dir: &Path) -> Result<()> {
+    let (bed, mut pool) = start(dir)?;
+    let since = Instant::now();
+    bed.host(LB1)
+        .bash("sysctl -qw net.ipv4.ip_local_reserved_ports=1024-65535")?;
+    wait_warning(&bed, LB2, "lb1: cannot run health checks")?;
+
+    pool.stop(&PORTS[..1]);
+    wait_states(&bed, &[LB1], FIRST_DOWN)?;
     bed.ensure_keeps_vip("lb1", since)
 }
 
-/// The retry keeps a director's result "up" for two seconds after the first director has reported
-/// the failure.
-fn restart_of_all_servers_moves_no_vip(dir: &Path) -> Result<()> {
-    let (bed, mut pool) = start(dir)?;
-    bed.reload_all(&edit(
-        &config(),
-        "interval = \"500ms\"",
-        "interval = \"6s\", retry_interval = \"2s\"",
-    ))?;
-    let since = Instant::now();
-    for _ in 0..3 {
-        pool.stop(&PORTS);
-        wait_states(&bed, &DIRECTORS, ALL_DOWN)?;
-        pool.start(&PORTS)?;
-        wait_states(&bed, &DIRECTORS, ALL_UP)?;
-    }
-
-    let events = bed.cluster.command(LB1, &["events"])?;
-    ensure!(
-        !events.contains("cannot reach real servers"),
-        "a path was reported as degraded:\n{events}"
-    );
-    bed.ensure_keeps_vip("lb1", since)
+fn wait_warning(bed: &Testbed, director: usize, text: &str) -> Result<()> {
+    wait_for(text, || {
+        ensure_contains(&bed.cluster.status(director)?.warnings.join("\n"), &[text])
+    })
 }
 
 fn drain_applies_on_every_director(dir: &Path) -> Result<()> {
