@@ -13,6 +13,7 @@ mod clocks;
 pub mod daemon;
 mod failed_server;
 mod interfaces;
+mod migration;
 pub mod network;
 mod nftables;
 mod node;
@@ -85,6 +86,12 @@ const FULL_BOOTS: &[Boot] = &[
         vm: GUEST,
         programs: &["ip", "nft", "keepalived"],
         checks: sites::CHECKS,
+    },
+    Boot {
+        name: "vm::migration_compares_checks_with_keepalived",
+        vm: GUEST,
+        programs: &["ip", "ipvsadm", "keepalived"],
+        checks: checks![migration::dropped_server_blocks_a_migration_without_force],
     },
     Boot {
         name: "vm::service_options_control_scheduling",
