@@ -392,6 +392,28 @@ fn expire_requires_fence_and_same_leadership() {
 }
 
 #[test]
+fn expire_grants_the_group_on_every_replica() {
+    let mut log = Log::new();
+    let [holder, standby] = [1, 2].map(|node| {
+        let sid = log.open(node, 1, 1, false).unwrap();
+        log.declare(sid, "web", 1);
+        sid
+    });
+    assert!(log.grant("web", holder));
+    log.apply(&Command::Fence {
+        sid: holder,
+        cause: FenceCause::Idle,
+    });
+
+    for index in log.index..log.index + 8 {
+        let state = log.state.clone();
+        let mut replica = Log { state, index };
+        assert!(replica.expire(holder, LEADERSHIP, standby));
+        assert_eq!(replica.holder("web"), Some((standby, replica.index)));
+    }
+}
+
+#[test]
 fn fenced_session_cannot_be_candidate_or_grantee() {
     let mut log = Log::new();
     let one = log.open(1, 1, 1, false).unwrap();
