@@ -53,7 +53,9 @@ async fn takeover_commits_without_the_disk_but_confirms_only_what_is_stored() {
         disks[position].fail_after(0);
 
         node.raft.take_over(EPOCH).await.unwrap();
-        node.wait_until_leader().await;
+        // The status can still show the leadership of the old log.
+        node.wait_for_view(|view| view.applied > EPOCH.first_token)
+            .await;
         let proposer = node.raft.clone();
         let mut proposal = tokio::spawn(async move { proposer.propose(invite(1)).await });
         let view = node.wait_for_view(|view| has_invitation(view, 1)).await;
