@@ -4,3 +4,4 @@ hamesh:
     lb2:
     lb3:
       hamesh_role: witness
+      hamesh_rack: office

@@ -59,6 +59,7 @@ impl StaticPodArgs {
             node_name,
             address,
             interface,
+            rack,
         } = self.overrides.clone();
         let is_first_node = !self.vips.is_empty();
         let options = [
@@ -75,6 +76,7 @@ impl StaticPodArgs {
             ("node-name", node_name),
             ("address", address.map(|address| address.to_string())),
             ("interface", interface),
+            ("rack", rack),
         ];
 
         let mut arguments = vec!["run".to_owned()];

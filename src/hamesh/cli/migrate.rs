@@ -314,6 +314,7 @@ fn load_keepalived_conf(keepalived: &Keepalived) -> anyhow::Result<Config> {
         listen: PLACEHOLDER_ADDRESS,
         second_link: None,
         interface: String::new(),
+        rack: None,
     };
     Ok(NodeFile::draft(&placeholder, vip_source(keepalived))?.config)
 }

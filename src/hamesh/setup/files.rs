@@ -252,6 +252,9 @@ pub fn node_toml(node: &Detected, source: VipSource<'_>) -> String {
         ("name", Value::from(node.name.as_str())),
         ("listen", listen),
     ];
+    if let Some(rack) = &node.rack {
+        keys.push(("rack", rack.as_str().into()));
+    }
 
     match source {
         VipSource::None => keys.push(("role", "witness".into())),
@@ -345,6 +348,10 @@ fn check_overrides(path: &Path, config: &Config, overrides: &Overrides) -> Resul
         && !uses_interface(interface)
     {
         format!("does not use the interface {interface}")
+    } else if let Some(rack) = &overrides.rack
+        && *rack != node.rack
+    {
+        format!("has the rack {}, not {rack}", node.rack)
     } else {
         return Ok(());
     };
@@ -400,6 +407,7 @@ mod tests {
             listen: "10.0.0.11:7112".parse().unwrap(),
             second_link: None,
             interface: "ens5".into(),
+            rack: Some("r1".into()),
         };
         let files = [
             (NODE_FILE, node_toml(&node, VipSource::ClusterFile)),
@@ -577,6 +585,7 @@ mod tests {
             node_name: Some("lb1".into()),
             address: Some(config.node.address.first().listen),
             interface: Some("ens5".into()),
+            rack: Some("r1".into()),
         };
         check_overrides(Path::new(NODE_FILE), &config, &same).unwrap();
         for (overrides, message) in [
@@ -586,6 +595,13 @@ mod tests {
                     ..same.clone()
                 },
                 "lb1, not lb2",
+            ),
+            (
+                Overrides {
+                    rack: Some("r2".into()),
+                    ..same.clone()
+                },
+                "r1, not r2",
             ),
             (
                 Overrides {

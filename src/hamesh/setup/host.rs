@@ -1,6 +1,7 @@
 //! Detects a node's name, address and interface.
 
 use anyhow::{Context, Result, ensure};
+use clap::builder::NonEmptyStringValueParser;
 use hamesh_config::{Disk, FileSource, InterfaceAddress, find_interface};
 use hamesh_kernel::socket::LanSearch;
 use hamesh_mesh::join::JoinToken;
@@ -17,6 +18,8 @@ pub const DEFAULT_PORT: u16 = 7112;
 /// A documentation address (RFC 5737), which normally matches only the default route.
 const DISTANT_PEER: SocketAddr =
     SocketAddr::new(IpAddr::V4(Ipv4Addr::new(203, 0, 113, 254)), DEFAULT_PORT);
+/// A subnet with at most this many host bits connects one host to its router, and is not a rack.
+const POINT_TO_POINT_HOST_BITS: u8 = 2;
 
 /// Values that replace the detected ones. The doc comments are the `--help` texts.
 #[derive(Clone, Default, clap::Args)]
@@ -31,6 +34,9 @@ pub struct Overrides {
     /// This node's interface on the LAN of the VIPs. Defaults to the interface in their subnet.
     #[arg(long, value_name = "NAME")]
     pub interface: Option<String>,
+    /// The rack or other failure domain of this node. Defaults to the subnet of its address.
+    #[arg(long, value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
+    pub rack: Option<String>,
 }
 
 /// Parses `IP[:PORT]`.
@@ -63,6 +69,7 @@ pub struct Detected {
     pub second_link: Option<SocketAddr>,
     /// The interface on the LAN of the VIPs, or else the one that has `listen`.
     pub interface: String,
+    pub rack: Option<String>,
 }
 
 impl Host {
@@ -171,7 +178,20 @@ impl Host {
             listen,
             second_link: None,
             interface: lan.unwrap_or(own_interface).to_owned(),
+            rack: overrides
+                .rack
+                .clone()
+                .or_else(|| self.default_rack(listen.ip())),
         })
+    }
+
+    /// Returns the subnet of this host's `address`, unless it has no room for another node.
+    fn default_rack(&self, address: IpAddr) -> Option<String> {
+        let mut subnets = self.addresses.iter().map(|own| own.address);
+        let subnet = subnets.find(|subnet| subnet.addr() == address)?.trunc();
+
+        let host_bits = subnet.max_prefix_len() - subnet.prefix_len();
+        (host_bits > POINT_TO_POINT_HOST_BITS).then(|| subnet.to_string())
     }
 
     /// As [`Self::detect`], with a second mesh link if the host has one and the address was not
@@ -415,6 +435,26 @@ mod tests {
     }
 
     #[test]
+    fn default_rack_is_a_subnet_that_nodes_can_share() {
+        for (address, expected) in [
+            ("10.0.1.11/24", Some("10.0.1.0/24")),
+            ("10.0.1.11/29", Some("10.0.1.8/29")),
+            ("2001:db8:1::11/64", Some("2001:db8:1::/64")),
+            ("10.0.1.10/30", None),
+            ("10.0.1.11/31", None),
+            ("10.0.1.11/32", None),
+            ("2001:db8:1::11/127", None),
+        ] {
+            let mut host = host(None, false);
+            host.addresses.truncate(1);
+            host.addresses[0].address = address.parse().unwrap();
+
+            let detected = host.detect(&Overrides::default(), &[]).unwrap();
+            assert_eq!(detected.rack.as_deref(), expected, "{address}");
+        }
+    }
+
+    #[test]
     fn overrides_replace_detected_values() {
         let host = host(None, false);
         let address = parse_address("10.9.0.11:8000").ok();
@@ -422,7 +462,9 @@ mod tests {
             node_name: Some("a".into()),
             address,
             interface: Some("eth0".into()),
+            rack: Some("r1".into()),
         };
+        assert_eq!(host.detect(&overrides, &[]).unwrap().rack, overrides.rack);
         assert_eq!(
             detect(&host, &overrides, "10.0.0.100"),
             "a 10.9.0.11:8000 eth0"

@@ -236,6 +236,7 @@ mod tests {
             listen: "10.0.0.11:7112".parse().unwrap(),
             second_link: None,
             interface: "eth0".into(),
+            rack: None,
         };
         let path = "/etc/my \"keepalived\".conf";
         let node_file = files::node_toml(

@@ -44,7 +44,7 @@ pub fn role(lab: &Fixture) -> Result<()> {
     let output = playbook.run("-vvv")?;
     wait_three_voters(lb1)?;
     wait_address(lb1, "10.0.0.100/24")?;
-    lb3.bash("hamesh status | grep 'lb3.*witness'")?;
+    lb3.bash("hamesh status --verbose | grep 'lb3.*witness *office'")?;
     // All join tokens start with the same format identifier.
     let token = lb1.bash("hamesh token")?;
     let prefix = token

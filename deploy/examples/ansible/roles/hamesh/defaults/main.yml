@@ -10,5 +10,8 @@ hamesh_group: hamesh
 # director or witness. Used only when the node joins.
 hamesh_role: director
 
+# The node's failure domain, or empty for its subnet. Used only when the node joins.
+hamesh_rack: ""
+
 # Further options of `hamesh init` and `hamesh join`, such as [--address, 10.0.0.11].
 hamesh_setup_options: []

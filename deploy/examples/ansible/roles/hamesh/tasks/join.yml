@@ -26,10 +26,12 @@
 
 # no_log keeps the join tokens out of Ansible's output and the nodes' journals.
 - name: Create or join the cluster
+  vars:
+    hamesh_options: "{{ hamesh_setup_options + (['--rack=' ~ hamesh_rack] if hamesh_rack not in ['', none] else []) }}"
   block:
     - name: Create the cluster
       ansible.builtin.command:
-        argv: "{{ ['hamesh', 'init'] + hamesh_setup_options }}"
+        argv: "{{ ['hamesh', 'init'] + hamesh_options }}"
       changed_when: true
       no_log: true
       when: inventory_hostname == hamesh_issuer
@@ -44,7 +46,7 @@
 
     - name: Join the cluster
       ansible.builtin.command:
-        argv: "{{ ['hamesh', 'join', '-'] + hamesh_setup_options }}"
+        argv: "{{ ['hamesh', 'join', '-'] + hamesh_options }}"
         stdin: "{{ hamesh_token.stdout.split() | last }}"
       changed_when: true
       no_log: true
