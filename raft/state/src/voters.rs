@@ -1,4 +1,4 @@
-//! Voter selection: the largest odd number of running members up to five, spread across racks.
+//! Voter selection: an odd number of running members up to five, spread across racks.
 //!
 //! The quorum is dynamic, as with corosync's `last_man_standing`. The voters shrink when a stop
 //! would otherwise end the quorum, or when a node stays away, and grow when nodes return. An even
@@ -6,17 +6,14 @@
 //! during a change.
 
 use crate::command::{NodeId, Role};
-use crate::state::{Member, State};
-use std::collections::BTreeSet;
+use crate::state::State;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The maximum number of voters. Further members are learners, which replicate without voting.
 pub const MAX_VOTERS: usize = 5;
 
 /// The smallest number of voters that keeps a quorum when one of them fails.
 pub const MIN_REDUNDANT_VOTERS: usize = 3;
-
-/// The number of learners that are promoted together, which keeps the number of voters odd.
-const GROWTH_STEP: usize = 2;
 
 /// The leader's knowledge of the members.
 #[derive(Clone, Debug, Default)]
@@ -38,31 +35,62 @@ pub fn next(
     nodes: &Availability,
     leader: NodeId,
 ) -> Option<BTreeSet<NodeId>> {
-    let member_voters: BTreeSet<NodeId> = voters
-        .iter()
-        .copied()
-        .filter(|node| state.members.contains_key(node))
-        .collect();
+    let members: BTreeSet<NodeId> = state.members.keys().copied().collect();
+    let member_voters = voters & &members;
     let kept = &member_voters - &nodes.failed;
-    let filled = fill(state, kept, round_up_to_odd(voters.len()), nodes, leader);
 
-    let next = if filled.len() < MIN_REDUNDANT_VOTERS {
+    // A voter that is briefly away keeps its vote, and would count towards any better set.
+    let is_complete = kept == *voters && !voters.len().is_multiple_of(2);
+    let is_all_ready = voters.is_subset(&nodes.ready);
+    if is_complete && !is_all_ready && voters.len() >= MIN_REDUNDANT_VOTERS {
+        return None;
+    }
+
+    // Among several voters, one that is not ready stays only as the leader or to complete three.
+    let mut candidates = &nodes.ready & &members;
+    if voters.len() > 1 {
+        candidates.extend(kept.get(&leader));
+        let lacking = MIN_REDUNDANT_VOTERS.saturating_sub(candidates.len());
+        candidates.extend((&kept - &candidates).into_iter().take(lacking));
+    }
+
+    let next = if candidates.len() >= MIN_REDUNDANT_VOTERS {
+        select(state, voters, &candidates, leader)
+    } else {
         // Do not shrink to one voter during a short outage: three voters tolerate a failure again
         // as soon as the missing one is back.
-        let missing = &member_voters - &filled;
-        let awaits_voter =
-            member_voters.len() >= MIN_REDUNDANT_VOTERS && !missing.is_subset(&nodes.absent);
-        if awaits_voter {
+        let missing = &member_voters - &kept;
+        if member_voters.len() >= MIN_REDUNDANT_VOTERS && !missing.is_subset(&nodes.absent) {
             return None;
         }
-        improve_sole_voter(state, voters, nodes, leader)?
-    } else if filled == *voters {
-        grow(state, voters, nodes).or_else(|| rebalance(state, voters, nodes, leader))?
-    } else {
-        filled
+        select_sole_voter(state, voters, nodes, leader)?
     };
 
     (next != *voters).then_some(next)
+}
+
+/// The number of voters among nodes with these `racks`, of which there is one item per node.
+///
+/// Five voters tolerate two failed nodes. Three are better only if they alone can keep a quorum
+/// after the loss of any rack.
+pub fn ideal_count<'a>(racks: impl IntoIterator<Item = &'a str>) -> usize {
+    let mut sizes = BTreeMap::<_, usize>::new();
+    for rack in racks {
+        *sizes.entry(rack).or_default() += 1;
+    }
+
+    // No rack may have more than a minority of the voters.
+    let survives_rack_loss = |count: &usize| {
+        let seats = sizes.values().map(|size| (count / 2).min(*size));
+        seats.sum::<usize>() >= *count
+    };
+    let is_possible = |count: &usize| sizes.values().sum::<usize>() >= *count;
+
+    let counts = || [MAX_VOTERS, MIN_REDUNDANT_VOTERS].into_iter();
+    counts()
+        .find(survives_rack_loss)
+        .or_else(|| counts().find(is_possible))
+        .unwrap_or(1)
 }
 
 /// Returns voters that keep a quorum after the stopping nodes have gone.
@@ -74,12 +102,8 @@ pub fn without_stopping(
     nodes: &Availability,
     leader: NodeId,
 ) -> Option<BTreeSet<NodeId>> {
-    let kept = voters & &nodes.ready;
-    let count = round_up_to_odd(voters.len().max(MIN_REDUNDANT_VOTERS));
-    let filled = fill(state, kept, count, nodes, leader);
-
-    if filled.len() >= MIN_REDUNDANT_VOTERS {
-        Some(filled)
+    if nodes.ready.len() >= MIN_REDUNDANT_VOTERS {
+        Some(select(state, voters, &nodes.ready, leader))
     } else {
         select_sole_voter(state, voters, nodes, leader)
     }
@@ -123,69 +147,46 @@ pub fn may_succeed(state: &State, node: NodeId, previous: NodeId) -> bool {
     member.role == Role::Director && (!member.drained || !state.has_role(previous, Role::Director))
 }
 
-fn round_up_to_odd(count: usize) -> usize {
-    count | 1
-}
-
-/// Promotes learners until there are `count` voters, or no ready learner is left.
-///
-/// An even number of four or more voters is then reduced by one.
-fn fill(
+/// Selects [`ideal_count`] voters among the `candidates`, as evenly across their racks as possible.
+fn select(
     state: &State,
-    mut voters: BTreeSet<NodeId>,
-    count: usize,
-    nodes: &Availability,
+    current: &BTreeSet<NodeId>,
+    candidates: &BTreeSet<NodeId>,
     leader: NodeId,
 ) -> BTreeSet<NodeId> {
-    while voters.len() < count
-        && let Some(learner) = best_learner(state, &voters, nodes)
-    {
-        voters.insert(learner);
+    let mut racks = BTreeMap::<&str, Vec<VoterRank>>::new();
+    for (&node, member) in &state.members {
+        if candidates.contains(&node) {
+            racks.entry(&member.rack).or_default().push(VoterRank {
+                is_follower: node != leader,
+                is_director: member.role != Role::Witness,
+                is_learner: !current.contains(&node),
+                node,
+            });
+        }
     }
 
-    if voters.len() > MIN_REDUNDANT_VOTERS && voters.len().is_multiple_of(2) {
-        // Demote a follower, preferably one that is not ready.
-        let followers = voters.iter().copied().filter(|node| *node != leader);
-        let demoted = followers.max_by_key(|node| (!nodes.ready.contains(node), *node));
-        voters.retain(|node| Some(*node) != demoted);
+    // The best node of each rack precedes the second of any rack, and so on.
+    let mut order = Vec::new();
+    for mut ranks in racks.into_values() {
+        ranks.sort();
+        order.extend(ranks.into_iter().enumerate());
     }
+    order.sort();
 
-    voters
+    let nodes = order.iter().map(|(_, rank)| rank.node);
+    let count = ideal_count(nodes.clone().map(|node| &*state.members[&node].rack));
+    nodes.take(count).collect()
 }
 
-/// Promotes two learners. Returns `None` at the maximum size, without two ready learners, or while
-/// a voter is unavailable, because that voter would count towards the larger set.
-fn grow(
-    state: &State,
-    voters: &BTreeSet<NodeId>,
-    nodes: &Availability,
-) -> Option<BTreeSet<NodeId>> {
-    if !voters.is_subset(&nodes.ready) || voters.len() + GROWTH_STEP > MAX_VOTERS {
-        return None;
-    }
-
-    let mut grown = voters.clone();
-    for _ in 0..GROWTH_STEP {
-        grown.insert(best_learner(state, &grown, nodes)?);
-    }
-
-    Some(grown)
-}
-
-/// Returns three voters if the only one can grow to that, and otherwise the best single voter.
-fn improve_sole_voter(
-    state: &State,
-    voters: &BTreeSet<NodeId>,
-    nodes: &Availability,
-    leader: NodeId,
-) -> Option<BTreeSet<NodeId>> {
-    if voters.len() == 1
-        && let Some(grown) = grow(state, voters, nodes)
-    {
-        return Some(grown);
-    }
-
-    select_sole_voter(state, voters, nodes, leader)
+/// The nodes with the lowest ranks vote. Fields are compared in order.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct VoterRank {
+    is_follower: bool,
+    /// Witnesses are the preferred leaders, because they hold no VIPs.
+    is_director: bool,
+    is_learner: bool,
+    node: NodeId,
 }
 
 /// Selects the only voter of a cluster that cannot have three.
@@ -233,98 +234,21 @@ struct SoleVoterRank {
     is_leader: bool,
 }
 
-/// Swaps a voter in the fullest rack for a learner, if that evens out the racks, or replaces a
-/// director with a witness without making them less even. Witnesses are the preferred leaders
-/// because they hold no VIPs.
-fn rebalance(
-    state: &State,
-    voters: &BTreeSet<NodeId>,
-    nodes: &Availability,
-    leader: NodeId,
-) -> Option<BTreeSet<NodeId>> {
-    let rack_voters = |member: &Member| voters_in_rack(state, voters, &member.rack);
-    let promoted = best_learner(state, voters, nodes)?;
-    let new = state.members.get(&promoted)?;
-
-    let (demoted, old) = voters
-        .iter()
-        .filter(|node| **node != leader)
-        .filter_map(|node| Some((node, state.members.get(node)?)))
-        .max_by_key(|(_, member)| DemotionRank {
-            voters_in_rack: rack_voters(member),
-            is_director: member.role != Role::Witness,
-            shares_rack_with_promoted: member.rack == new.rack,
-        })?;
-
-    // With a difference of one voter, the two racks would only trade their counts.
-    let improves_spread = rack_voters(old) >= rack_voters(new) + 2;
-    let keeps_spread = rack_voters(old) > rack_voters(new) || old.rack == new.rack;
-    let adds_witness = new.role == Role::Witness && old.role != Role::Witness;
-    let is_better = improves_spread || (adds_witness && keeps_spread);
-    if !is_better {
-        return None;
-    }
-
-    let mut next = voters.clone();
-    next.remove(demoted);
-    next.insert(promoted);
-    Some(next)
-}
-
-/// The voter with the highest rank is demoted. Fields are compared in order.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct DemotionRank {
-    voters_in_rack: usize,
-    is_director: bool,
-    shares_rack_with_promoted: bool,
-}
-
 /// Explains to the operator why the remaining members are learners.
 pub fn learner_reason(state: &State, voters: &BTreeSet<NodeId>) -> String {
+    let members = state.members.len();
+    let ideal = ideal_count(state.members.values().map(|member| &*member.rack));
+
     match voters.len() {
         MAX_VOTERS.. => format!("the cluster has the maximum of {MAX_VOTERS} voters"),
-        voting if voting + GROWTH_STEP <= state.members.len() => {
-            "learners are promoted in pairs, once they and all voters \
+        voting if voting < ideal => "learners are promoted in pairs, once they and all voters \
              have caught up and are reachable"
-                .to_owned()
+            .to_owned(),
+        _ if members >= MAX_VOTERS => {
+            format!("one rack would have the majority of {MAX_VOTERS} voters")
         }
-        voting => format!(
-            "the number of voters must be odd: {voting} of {}",
-            state.members.len()
-        ),
+        voting => format!("the number of voters must be odd: {voting} of {members}"),
     }
-}
-
-fn voters_in_rack(state: &State, voters: &BTreeSet<NodeId>, rack: &str) -> usize {
-    voters
-        .iter()
-        .filter_map(|node| state.members.get(node))
-        .filter(|member| member.rack == rack)
-        .count()
-}
-
-/// Returns the ready learner whose rack has the fewest voters.
-///
-/// Ties go to a witness, and then to the lowest ID.
-fn best_learner(state: &State, voters: &BTreeSet<NodeId>, nodes: &Availability) -> Option<NodeId> {
-    nodes
-        .ready
-        .difference(voters)
-        .filter_map(|node| Some((*node, state.members.get(node)?)))
-        .min_by_key(|(node, member)| PromotionRank {
-            voters_in_rack: voters_in_rack(state, voters, &member.rack),
-            is_director: member.role != Role::Witness,
-            node: *node,
-        })
-        .map(|(node, _)| node)
-}
-
-/// The learner with the lowest rank is promoted. Fields are compared in order.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct PromotionRank {
-    voters_in_rack: usize,
-    is_director: bool,
-    node: NodeId,
 }
 
 #[cfg(test)]
@@ -336,6 +260,7 @@ mod tests {
         InvitationId, Leadership, NewMember, Outcome, SessionId,
     };
     use crate::state::Session;
+    use std::iter::repeat_n;
     use std::time::Duration;
 
     fn set(ids: &[u64]) -> BTreeSet<NodeId> {
@@ -535,9 +460,115 @@ mod tests {
             ("a", Witness),
         ]);
         assert_eq!(
-            next(&state, &[1], &ready(&[1, 2, 3, 4, 5]), 1),
-            Some(set(&[1, 4, 5]))
+            next(&state, &[1], &ready(&[1, 2, 3, 5]), 1),
+            Some(set(&[1, 3, 5]))
         );
+        assert_eq!(
+            next(&state, &[1], &ready(&[1, 2, 3, 4]), 1),
+            Some(set(&[1, 2, 4]))
+        );
+    }
+
+    /// Whether a majority of `voters` is outside each rack.
+    fn survives_any_rack(state: &State, voters: &BTreeSet<NodeId>) -> bool {
+        let racks = || voters.iter().map(|node| &state.members[node].rack);
+        racks().all(|lost| racks().filter(|rack| *rack != lost).count() > voters.len() / 2)
+    }
+
+    /// Whether `count` more of `nodes` can complete `chosen` to a surviving set. Tries all subsets.
+    fn can_survive(state: &State, chosen: &[u64], nodes: &[u64], count: usize) -> bool {
+        if count == 0 {
+            return survives_any_rack(state, &set(chosen));
+        }
+        (0..nodes.len()).any(|index| {
+            let chosen = [chosen, &[nodes[index]]].concat();
+            can_survive(state, &chosen, &nodes[index + 1..], count - 1)
+        })
+    }
+
+    /// Every layout of up to `nodes` nodes in `racks`, by their numbers of directors and witnesses.
+    /// No rack is larger than its predecessor, or than `max_size`.
+    fn layouts(
+        racks: &[&'static str],
+        nodes: usize,
+        max_size: usize,
+    ) -> Vec<Vec<(&'static str, Role)>> {
+        let mut all = vec![Vec::new()];
+        let Some((&rack, others)) = racks.split_first() else {
+            return all;
+        };
+
+        for size in 1..=nodes.min(max_size) {
+            for witnesses in 0..=size {
+                for mut layout in layouts(others, nodes - size, size) {
+                    layout.extend(repeat_n((rack, Director), size - witnesses));
+                    layout.extend(repeat_n((rack, Witness), witnesses));
+                    all.push(layout);
+                }
+            }
+        }
+        all
+    }
+
+    /// Checks the voters that follow `voters` if only the nodes in `running` are available.
+    fn check_choice(
+        state: &State,
+        voters: &BTreeSet<NodeId>,
+        running: &[u64],
+        leader: NodeId,
+    ) -> BTreeSet<NodeId> {
+        let nodes = Availability {
+            failed: voters - &set(running),
+            ..ready(running)
+        };
+        let chosen = super::next(state, voters, &nodes, leader).unwrap_or(voters.clone());
+        assert_eq!(super::next(state, &chosen, &nodes, leader), None);
+        assert!(chosen.contains(&leader) && chosen.is_subset(&nodes.ready));
+
+        let surviving = [5, 3]
+            .into_iter()
+            .find(|count| can_survive(state, &[], running, *count));
+        let largest = if running.len() >= 5 { 5 } else { 3 };
+        assert_eq!(
+            (chosen.len(), survives_any_rack(state, &chosen)),
+            (surviving.unwrap_or(largest), surviving.is_some()),
+            "{voters:?} became {chosen:?} among {running:?} of {:?}",
+            state.members
+        );
+        chosen
+    }
+
+    #[test]
+    fn voters_survive_any_rack_in_every_layout_that_allows_it() {
+        let mut random = fastrand::Rng::with_seed(1);
+        for mut layout in layouts(&["a", "b", "c", "d"], 9, 9) {
+            if layout.len() < 3 {
+                continue;
+            }
+            random.shuffle(&mut layout);
+            let mut state = state(&layout);
+            let mut running: Vec<_> = (1..=layout.len() as u64).collect();
+
+            let mut voters = set(&[1]);
+            for joined in 3..=running.len() {
+                let leader = *random.choice(&voters).unwrap();
+                voters = check_choice(&state, &voters, &running[..joined], leader);
+            }
+
+            // One node after another fails, returns and is removed.
+            random.shuffle(&mut running);
+            while let [remaining @ .., lost] = &running[..]
+                && remaining.len() >= 3
+            {
+                let leader = random.choice(&voters & &set(remaining)).unwrap();
+                voters = check_choice(&state, &voters, remaining, leader);
+                voters = check_choice(&state, &voters, &running, leader);
+
+                state.members.remove(&NodeId(*lost));
+                voters = check_choice(&state, &voters, remaining, leader);
+                running.pop();
+            }
+        }
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use hamesh_config::{Config, InstanceConfig, VipMode};
 use hamesh_node::admin::status::report::{Status, VipState, VipStatus};
 use hamesh_node::checks::track::TrackState;
-use hamesh_state::voters::MAX_VOTERS;
+use hamesh_state::voters::ideal_count;
 use hamesh_vrrp::router::StateKind;
 use std::time::Duration;
 
@@ -71,12 +71,8 @@ fn cluster_obstacle(status: &Status) -> Option<String> {
     }
 
     let voters = nodes.iter().filter(|node| node.voter).count();
-    let reachable = nodes
-        .iter()
-        .filter(|node| node.lease_port_reachable)
-        .count();
-    // Voters are added in pairs.
-    if voters + 2 <= reachable.min(MAX_VOTERS) {
+    let reachable = nodes.iter().filter(|node| node.lease_port_reachable);
+    if voters < ideal_count(reachable.map(|node| &*node.rack)) {
         return Some("the new voters have not been promoted".to_owned());
     }
     None
