@@ -172,6 +172,13 @@ impl World {
         self.ids_where(|node| node.id() != id)
     }
 
+    /// The nodes in the rack of `id`, including that node.
+    pub fn rack_of(&self, id: NodeId) -> Vec<NodeId> {
+        let members = &self.checks.committed.members;
+        let rack = |id| members.get(&id).map(|member| &member.rack);
+        self.ids_where(|node| rack(node.id()) == rack(id))
+    }
+
     /// The nodes with an open gate.
     pub fn holders(&self) -> Vec<NodeId> {
         self.ids_where(|node| node.host.has_open_gate(self.env.now))

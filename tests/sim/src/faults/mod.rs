@@ -12,7 +12,7 @@ mod reload;
 
 pub use clock::step_wall_clock;
 pub use host::set_fault;
-pub use network::force_lan_reports;
+pub use network::{force_lan_reports, uplinks};
 pub use reload::MODES;
 
 use crate::clocks::Time;
@@ -41,6 +41,7 @@ const ALL: Mix = &[
     (pause, 1), (suspend, 1), (suspend_in_isolation, 1), (slew, 1), (set_wall_clock, 1),
     (partition, 2), (cut_one_way, 2), (cut_off_leader, 1), (isolate_with_late_acks, 3), (isolate, 1),
     (change_link_quality, 1), (lose_link, 1), (partition_lan, 1), (distort_lan_reports, 1),
+    (cut_rack_power, 1), (isolate_rack, 1),
     (force_election, 1), (fence_healthy_holder, 1), (fence_and_kill_voters, 4), (transfer, 1), (pin, 1), (drain, 1),
     (force_voters, 2), (replace_and_restore_voter, 1), (partition_during_voter_change, 1),
     (slow_disk, 1), (stall_disk, 1), (stall_all_disks, 1), (revert_disk, 1), (overrule_recovery, 1),

@@ -37,6 +37,20 @@ pub fn partition(world: &mut World, _: NodeId) {
     cut(world, links);
 }
 
+/// The links between `rack` and all other nodes.
+pub fn uplinks(world: &World, rack: &[NodeId]) -> Links {
+    let others = world.ids_where(|node| !rack.contains(&node.id()));
+    rack.iter()
+        .flat_map(|id| links_between(*id, others.clone()))
+        .collect()
+}
+
+pub fn isolate_rack(world: &mut World, victim: NodeId) {
+    world.env.count("network: rack isolated");
+    let links = uplinks(world, &world.rack_of(victim));
+    cut(world, links);
+}
+
 /// Disables one network, often for the victim only. A second loss soon afterwards may cut some
 /// pairs of nodes off.
 pub fn lose_link(world: &mut World, victim: NodeId) {

@@ -53,6 +53,13 @@ pub fn cut_power(world: &mut World, victim: NodeId) {
     world.cut_power(victim, downtime);
 }
 
+pub fn cut_rack_power(world: &mut World, victim: NodeId) {
+    world.env.count("process: rack lost power");
+    for id in world.rack_of(victim) {
+        cut_power(world, id);
+    }
+}
+
 pub fn stop(world: &mut World, victim: NodeId) {
     world.env.notify(victim, ExecutorEvent::Stop);
 }

@@ -5,7 +5,7 @@ use super::recovery::{RECOVERY_TIMEOUT, end_faults, wait_until_stable};
 use crate::disk::DiskFault;
 use crate::environment::{NO_NODE, links_between};
 use crate::event::ExecutorEvent;
-use crate::faults::step_wall_clock;
+use crate::faults::{step_wall_clock, uplinks};
 use crate::kernel::Kernel;
 use crate::networks::{LinkLoss, NETWORK_COUNT};
 use crate::persistent_fault::PersistentFault;
@@ -15,6 +15,7 @@ use hamesh_director::membership::planner::SHUTDOWN_WINDOW;
 use hamesh_state::cause::{Fault, ReleaseCause};
 use hamesh_state::command::{Command, FencingToken, NodeId};
 use hamesh_state::state::Succession;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// A trial returns `None` if the cluster does not meet its preconditions.
@@ -46,6 +47,7 @@ pub fn run(world: &mut World) {
         lose_standby,
         lose_each_network,
         lose_quorum,
+        lose_rack,
         restart_holder,
         disrupt_holder,
         block_holder_input,
@@ -557,6 +559,49 @@ fn crash_holder(world: &mut World) -> Option<()> {
     expect_within(world, bound, &goal, |world| {
         groups.iter().all(|group| owner(world, group).is_some())
     });
+    Some(())
+}
+
+/// With nodes in three racks, the planner must have chosen voters that survive the loss of any.
+fn lose_rack(world: &mut World) -> Option<()> {
+    let racks: BTreeSet<_> = world
+        .ids()
+        .into_iter()
+        .map(|id| world.rack_of(id))
+        .collect();
+    if racks.len() < 3 {
+        return None;
+    }
+    world.env.planner_selects_voters = true;
+    let bound = failover_bound(longest_ttl(world));
+    world.run_for(bound);
+
+    let rack = world.env.rng.choice(racks)?;
+    let mut groups = world.groups.clone();
+    groups.retain(|group| {
+        let candidates = standbys(world, group, NO_NODE);
+        candidates.iter().any(|id| !rack.contains(id))
+    });
+
+    world.env.record(rack[0], "trial: rack lost");
+    if world.env.rng.bool() {
+        world
+            .env
+            .cut_mesh(uplinks(world, &rack), bound + EXCHANGE_TIME);
+    } else {
+        for id in &rack {
+            world.cut_power(*id, bound + EXCHANGE_TIME);
+        }
+    }
+
+    world.run_for(bound);
+    for group in groups {
+        if owner(world, &group).is_none_or(|owner| rack.contains(&owner)) {
+            world.env.fail(format!(
+                "bounded failover: {group} is down without the rack of {rack:?}"
+            ));
+        }
+    }
     Some(())
 }
 
