@@ -105,11 +105,11 @@ const MAX_MESSAGES_IN_FLIGHT: usize = 256;
 const MAX_NON_MEMBERS: usize = 32;
 /// The time that an unauthenticated client has to send its request.
 const JOIN_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-/// The maximum number of join requests processed concurrently.
+/// The maximum number of join requests processed concurrently. Further ones wait.
 const MAX_JOINS: usize = 4;
 /// The time limit for sending or receiving a one-way message.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The time limit for handling a join: the dial-back, the Raft commit and the response.
+/// The time limit for handling a join: its wait, the dial-back, the Raft commit and the response.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
 /// The time limit for [`Mesh::dial_back`].
 const DIAL_BACK_TIMEOUT: Duration = Duration::from_secs(2);
@@ -699,12 +699,9 @@ async fn serve_join(connection: &Connection, handler: &dyn MeshHandler, join_slo
         }
     };
 
-    let Ok(slot) = join_slots.try_acquire() else {
-        connection.close(REJECTED, b"too many joins at once, try again");
-        return;
-    };
-
     let responding = async {
+        // The caller limits the number of waiting requests. The semaphore is never closed.
+        let slot = join_slots.acquire().await;
         let response = handler.handle_join(connection.remote_address(), body).await;
         // Free the slot before waiting for the client to read the response.
         drop(slot);
