@@ -3,8 +3,8 @@
 //!
 //! Renewals of VIP leases bypass the log, so a healthy cluster needs no leader most of the time.
 //! The leader is *idle* while nothing has needed it for [`Timing::idle_delay`] and every follower
-//! has confirmed the log. It then sends a heartbeat only every [`IDLE_HEARTBEAT_INTERVAL`].
-//! [`crate::leader_contact`] has the followers' side.
+//! has confirmed the log, except for a minority that is absent. It then sends a heartbeat only every
+//! [`IDLE_HEARTBEAT_INTERVAL`]. [`crate::leader_contact`] has the followers' side.
 
 use crate::command::{Leadership, NodeId};
 use crate::entry::LogId;
@@ -216,11 +216,25 @@ impl Followers {
         self.is_idle = false;
     }
 
-    /// Whether a member has yet to confirm the committed entries.
+    /// Whether a member that is present, or that the quorum needs, has yet to confirm the committed
+    /// entries.
     fn awaits_confirmation(&self, membership: &Membership) -> bool {
-        self.unconfirmed_since
-            .keys()
-            .any(|follower| membership.has_member(*follower))
+        let mut present = membership.members();
+        present.retain(|member| !self.is_absent(*member));
+
+        let mut unconfirmed = self.unconfirmed_since.keys();
+        unconfirmed.any(|follower| present.contains(follower)) || !membership.is_quorum(&present)
+    }
+
+    /// Whether `follower` had not responded for [`LAG_TIMEOUT`] at the last heartbeat.
+    fn is_absent(&self, follower: NodeId) -> bool {
+        let Some(&unconfirmed_since) = self.unconfirmed_since.get(&follower) else {
+            return false;
+        };
+
+        let silent_since = *self.accepted.get(&follower).unwrap_or(&unconfirmed_since);
+        self.last_heartbeat
+            .is_some_and(|last| last >= silent_since + LAG_TIMEOUT)
     }
 }
 
@@ -314,6 +328,29 @@ mod tests {
         heartbeat(&mut followers, &[2, 3]);
         heartbeat(&mut followers, &[2, 3]);
         assert!(followers.is_idle());
+    }
+
+    #[test]
+    fn leader_idles_without_an_absent_follower_until_it_responds() {
+        let (mut followers, start) = idle_leader();
+        while heartbeat(&mut followers, &[2]) < start + LAG_TIMEOUT * 2 {}
+        let now = heartbeat(&mut followers, &[2]);
+        assert!(followers.is_idle());
+        assert_eq!(followers.lagging(now), [NodeId(3)].into());
+        assert_eq!(
+            followers.next_heartbeat(&voters(3)),
+            now + IDLE_HEARTBEAT_INTERVAL
+        );
+
+        followers.response_received(now, NodeId(3), false);
+        assert_eq!(followers.next_heartbeat(&voters(3)), now + TIMING.heartbeat);
+    }
+
+    #[test]
+    fn leader_without_a_quorum_never_idles() {
+        let (mut followers, start) = idle_leader();
+        while heartbeat(&mut followers, &[]) < start + LAG_TIMEOUT * 2 {}
+        assert!(!followers.is_idle());
     }
 
     #[test]
