@@ -1,6 +1,6 @@
 //! Reports whether the quorum survives the next failure, according to the daemon.
 
-use super::finding::{Finding, Outcome, SEE_STATUS, or_ok};
+use super::finding::{Finding, Outcome, SEE_STATUS};
 use hamesh_node::admin::status::report::{ClusterStatus, Guarantee};
 
 pub fn check(cluster: &ClusterStatus) -> Vec<Finding> {
@@ -15,21 +15,13 @@ pub fn check(cluster: &ClusterStatus) -> Vec<Finding> {
         return vec![explain(cluster, Outcome::Warning, &message)];
     }
 
-    let mut findings = Vec::new();
-    for rack in &cluster.critical_racks {
-        findings.push(Finding::warning(
-            format!("the quorum ends if rack {rack} fails"),
-            "Add a witness in a third rack with `hamesh token` and `hamesh join`",
-        ));
-    }
-
     let summary = match (cluster.guarantee, cluster.failure_margin) {
         (Guarantee::TieBreaker, _) => "the tie-breaker lets either director continue alone",
         (Guarantee::PowerFencing, _) => "power fencing lets either director continue alone",
         (Guarantee::Quorum, Some(margin @ 2..)) => &format!("any {margin} nodes may fail"),
         (Guarantee::Quorum, _) => "any one node may fail",
     };
-    or_ok(findings, summary)
+    vec![Finding::ok(summary)]
 }
 
 /// Returns a finding with `message`, and with the cause and the advice of the daemon.

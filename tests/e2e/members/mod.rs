@@ -630,7 +630,7 @@ impl ExtraNode {
         let config = format!(
             r#"[node]
 name = "{name}"
-rack = "r4"
+rack = "r1"
 role = "director"
 listen = "{address}:{listen_port}"
 data_dir = "{dir}/{name}"

@@ -4,7 +4,7 @@
 use super::browser::{Browser, ENTER, ESCAPE, PROGRAMS};
 use super::host_routes;
 use crate::harness::{TestCase, hamesh};
-use crate::testbed::{LB1, LB2, LB3, Testbed, base_config, ip, network};
+use crate::testbed::{LB1, LB2, LB3, Testbed, base_config, ensure_contains, ip, network};
 use anyhow::{Result, ensure};
 use hamesh_lab::cluster::{Cluster, WITNESS};
 use hamesh_lab::host::Host;
@@ -96,6 +96,10 @@ pub fn cases() -> Vec<TestCase> {
             "observe::dashboard_shows_configuration_only_with_the_token",
             shows_configuration_only_with_the_token,
         ),
+        TestCase::new(
+            "observe::dashboard_and_status_follow_corrected_racks",
+            follows_corrected_racks,
+        ),
         TestCase::new("observe::dashboard_fits_a_phone", fits_a_phone).needs_root(),
         TestCase::new(
             "observe::dashboard_shows_faults_with_their_causes",
@@ -121,6 +125,38 @@ pub fn cases() -> Vec<TestCase> {
         .needs(&["ip"]),
     ];
     cases.map(|case| case.needs(&PROGRAMS).full()).into()
+}
+
+fn follows_corrected_racks(dir: &Path) -> Result<()> {
+    let bed = Testbed::form(network(dir)?, &base_config(VrrpVariant::V3))?;
+    let browser = open_dashboard(bed.host(LB3), "")?;
+    let status = || bed.cluster.status_text(LB3, &[]);
+    let set_rack = |node, rack: &str| {
+        let file = bed.cluster.config_file(node);
+        let edit = format!("sed -i 's|^rack.*|rack = \"{rack}\"|' {}", file.display());
+        bed.cluster.host(node).bash(&edit)?;
+        bed.cluster.command(node, &["reload"])
+    };
+    ensure!(!status()?.to_lowercase().contains("rack"));
+
+    set_rack(LB2, "r2")?;
+    browser.wait_text(
+        "#problems",
+        &["the quorum ends if rack r1 fails", "third rack"],
+    )?;
+    browser.wait_text(NEXT_FAILURE, &["Outage if rack r1 fails"])?;
+    ensure_contains(
+        &status()?,
+        &["DEGRADED", "RACK", "loss of a rack: outage if r1"],
+    )?;
+
+    set_rack(WITNESS, "10.9.0.0/24")?;
+    browser.wait_text("#nodes", &["Loss of a rack: survived", "r2", "subnet"])?;
+    ensure_contains(
+        &status()?,
+        &["subnet 10.9.0.0/24", "loss of a rack: survived"],
+    )?;
+    bed.ensure_never_two_owners()
 }
 
 fn opens_with_the_vips_and_blames_the_failed_node(dir: &Path) -> Result<()> {

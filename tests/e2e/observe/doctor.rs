@@ -362,12 +362,6 @@ fn finds_conflicts_on_running_nodes(dir: &Path) -> Result<()> {
                   [track_script.check]\ncommand = [\"/bin/test\", \"!\", \"-e\", \"/run/fail\"]\ninterval = \"200ms\"\n";
     let mut bed = Testbed::new(network(dir)?, "lb1", |topology| {
         let mut cluster = Cluster::configure(topology, hamesh(), &(base_config(variant) + script))?;
-        for director in &topology.directors {
-            director.host.bash(&format!(
-                "sed -i 's/^rack.*/rack = \"a\"/' {}/hamesh.toml",
-                director.host.dir().display()
-            ))?;
-        }
         cluster.init_and_join(&mut |_| {}).map(|()| cluster)
     })?;
     let [lb1, lb2] = [LB1, LB2].map(|node| bed.host(node).clone());
@@ -382,7 +376,6 @@ fn finds_conflicts_on_running_nodes(dir: &Path) -> Result<()> {
     ];
     bed.cluster.start(LB3, &faketime)?;
     wait_finding(&lb1, "clocks", "warning", "s ahead of that of lb1")?;
-    wait_finding(&lb1, "quorum", "warning", "rack a fails")?;
 
     fs::write(lb1.dir().join("run/fail"), "")?;
     wait_finding(

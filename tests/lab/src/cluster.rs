@@ -231,9 +231,9 @@ impl Cluster {
             run_options: &[],
             environment: Vec::new(),
         };
-        for (index, (node, (_, address))) in cluster.nodes.iter().zip(hosts).enumerate() {
+        for (node, (_, address)) in cluster.nodes.iter().zip(hosts) {
             let file = node.config();
-            let text = node_toml(node, &format!("{address}:{MESH_PORT}"), index);
+            let text = node_toml(node, &format!("{address}:{MESH_PORT}"));
             fs::write(&file, text).with_context(|| file.display().to_string())?;
             let file = node.host.dir().join(PASS_FILE);
             fs::write(&file, VrrpVariant::PASSWORD).with_context(|| file.display().to_string())?;
@@ -639,13 +639,13 @@ fn mesh_hosts(topology: &Topology) -> Vec<(Host, Ipv4Addr)> {
         .collect()
 }
 
-fn node_toml(node: &Node, listen: &str, index: usize) -> String {
+fn node_toml(node: &Node, listen: &str) -> String {
     let dir = node.host.dir().display();
     let role = node.role();
     format!(
         "[node]
 name = \"{name}\"
-rack = \"r{rack}\"
+rack = \"r1\"
 role = \"{role}\"
 listen = \"{listen}\"
 data_dir = \"{dir}/data\"
@@ -656,7 +656,6 @@ socket = \"{socket}\"
 listen = \"{METRICS_ADDRESS}\"
 ",
         name = node.host.name(),
-        rack = index + 1,
         socket = node.socket().display(),
     )
 }

@@ -8,7 +8,8 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-pub(crate) const DEFAULT_RACK: &str = "default";
+/// The rack of a node without `node.rack`.
+pub const DEFAULT_RACK: &str = "default";
 pub(crate) const DEFAULT_DATA_DIR: &str = "/var/lib/hamesh";
 
 /// The `[node]` section.

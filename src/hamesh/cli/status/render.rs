@@ -10,10 +10,11 @@ use hamesh_balancer::health::ServiceStatus;
 use hamesh_config::VipMode;
 use hamesh_node::admin::status::report::{
     ClusterFormats, ClusterStatus, Guarantee, Health, NodeState, NodeStatus, QuorumObstacle,
-    Status, VipStatus,
+    RackKind, Status, VipStatus,
 };
 use hamesh_node::checks::bfd::SessionStatus;
 use hamesh_node::cluster::history::{Problem, summarize_names};
+use hamesh_state::command::Role;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -76,7 +77,7 @@ pub fn render(status: &Status, detail: Detail) -> String {
 /// The sections that `--verbose` shows instead of the short table of nodes.
 fn internal_sections(status: &Status, vips: &[&VipStatus]) -> Vec<String> {
     let cluster = [
-        member_table(status),
+        member_table(status) + &rack_loss_line(&status.cluster),
         raft_line(&status.cluster),
         guarantee_line(&status.cluster),
         format_level_line(status),
@@ -181,10 +182,23 @@ fn node_table(status: &Status) -> String {
             node.state.to_string(),
             node.role.to_string(),
             node.address.to_string(),
+            rack_cell(node),
         ];
         (node_style(node), cells)
     });
-    let table = styled_table(["NODE", "STATE", "ROLE", "ADDRESS"], rows);
+
+    let directors = status
+        .nodes
+        .iter()
+        .filter(|node| node.role == Role::Director);
+    let racks: BTreeSet<_> = directors.map(|node| &node.rack).collect();
+    let table = if racks.len() > 1 {
+        styled_table(["NODE", "STATE", "ROLE", "ADDRESS", "RACK"], rows)
+            + &rack_loss_line(&status.cluster)
+    } else {
+        let rows = rows.map(|(style, [cells @ .., _rack])| (style, cells));
+        styled_table(["NODE", "STATE", "ROLE", "ADDRESS"], rows)
+    };
 
     match status.cluster.guarantee {
         Guarantee::Quorum => table,
@@ -194,6 +208,26 @@ fn node_table(status: &Status) -> String {
     }
 }
 
+fn rack_cell(node: &NodeStatus) -> String {
+    match node.rack_kind {
+        RackKind::Named | RackKind::Unset => node.rack.clone(),
+        RackKind::Subnet => format!("subnet {}", node.rack),
+    }
+}
+
+/// The line below the members, if the directors are in several racks.
+fn rack_loss_line(cluster: &ClusterStatus) -> String {
+    let outcome = match cluster.survives_rack_loss {
+        None => return String::new(),
+        Some(true) if cluster.guarantee == Guarantee::TieBreaker => {
+            "survived, unless the tie-breaker fails with it"
+        }
+        Some(true) => "survived",
+        Some(false) => &format!("outage if {} fails", cluster.critical_racks.join(" or ")),
+    };
+    paint(PLAIN, format!("\nloss of a rack: {outcome}"))
+}
+
 /// The full table of members, followed by their notes.
 fn member_table(status: &Status) -> String {
     let rows = status.nodes.iter().map(|node| {
@@ -201,7 +235,7 @@ fn member_table(status: &Status) -> String {
             node_label(node, status),
             node.state.to_string(),
             node.role.to_string(),
-            node.rack.clone(),
+            rack_cell(node),
             node.address.to_string(),
             yes_no(node.voter),
             or_dash(node.version.as_ref()),
@@ -477,6 +511,9 @@ fn next_failure_cell(vip: &VipStatus) -> String {
 
     match &vip.single_points_of_failure[..] {
         [] if survives => "survived".to_owned(),
+        [] if !vip.critical_racks.is_empty() => {
+            format!("outage if rack {} fails", vip.critical_racks.join(" or "))
+        }
         [] => "doubtful".to_owned(),
         [node] => format!("outage if {node} fails"),
         nodes if nodes.len() > MAX_SINGLE_POINTS => {

@@ -13,13 +13,14 @@ use super::maintenance::check_drain;
 use super::problem_kind::{
     NO_HOLDER, NO_QUORUM, ProblemKind, ProblemSet, TakeoverObstacle, forwarding_problem,
 };
-use super::redundancy::{Redundancy, find_critical_racks};
+use super::racks::RackLosses;
+use super::redundancy::Redundancy;
 use super::snapshot::{MeshStatus, Snapshot};
-use super::standing::{RankedMember, Standings};
+use super::standing::Standings;
 use crate::admin::rollout::LocalStatus;
 use crate::admin::status::report::{
     CandidateStatus, ClusterFormats, ClusterStatus, FaultStatus, GateState, Health, LinkStatus,
-    LocalMetrics, NodeFormats, NodeStatus, QuorumObstacle, Status, VipState, VipStatus,
+    LocalMetrics, NodeFormats, NodeStatus, QuorumObstacle, RackKind, Status, VipState, VipStatus,
 };
 use crate::balancing::HealthChecker;
 use crate::balancing::pool_task::LookupProblems;
@@ -332,14 +333,13 @@ impl StatusCollector {
         let mut problems = self.collect_own_problems(snapshot);
         self.add_peer_problems(snapshot, &mut problems);
 
+        let standings = Standings::new(snapshot, &problems);
         let mut cluster_wide = ProblemSet::default();
         cluster::check_cluster(snapshot, &mut cluster_wide);
-        cluster::check_vips(
-            snapshot,
-            &Standings::new(snapshot, &problems),
-            &problems,
-            &mut cluster_wide,
-        );
+        cluster::check_vips(snapshot, &standings, &problems, &mut cluster_wide);
+        if let Some(racks) = RackLosses::find(snapshot, &standings, &problems) {
+            racks.add_problems(&mut cluster_wide);
+        }
         cluster::check_services(snapshot, services, &mut cluster_wide);
         problems.extend(cluster_wide.problems(None));
 
@@ -401,6 +401,8 @@ enum Outlook {
     Doubtful,
     /// The failure of one of these nodes takes it down.
     DependsOn(BTreeSet<NodeId>),
+    /// The loss of one of these racks takes it down.
+    DependsOnRacks(Vec<String>),
 }
 
 /// Builds the entries of the cluster, the nodes and the VIPs.
@@ -409,6 +411,7 @@ struct StatusBuilder<'a> {
     snapshot: &'a Snapshot,
     standings: Standings<'a>,
     redundancy: Redundancy,
+    racks: Option<RackLosses<'a>>,
     problems: &'a [Problem],
     problems_by_vip: BTreeMap<&'a str, Vec<&'a Problem>>,
 }
@@ -429,10 +432,12 @@ impl<'a> StatusBuilder<'a> {
             }
         }
 
+        let standings = Standings::new(snapshot, problems);
         Self {
             collector,
             snapshot,
-            standings: Standings::new(snapshot, problems),
+            racks: RackLosses::find(snapshot, &standings, problems),
+            standings,
             redundancy: Redundancy::new(snapshot, problems),
             problems,
             problems_by_vip,
@@ -454,6 +459,7 @@ impl<'a> StatusBuilder<'a> {
         } else {
             None
         };
+        let critical_racks = self.racks.as_ref().map(RackLosses::critical_racks);
 
         ClusterStatus {
             name: record.cluster_name.clone(),
@@ -463,7 +469,8 @@ impl<'a> StatusBuilder<'a> {
             quorum_obstacle,
             failure_margin: snapshot.failure_margin(),
             single_points_of_failure: snapshot.node_names(&single_points),
-            critical_racks: find_critical_racks(snapshot),
+            survives_rack_loss: critical_racks.as_ref().map(Vec::is_empty),
+            critical_racks: critical_racks.unwrap_or_default(),
             quorum_problem: quorum_problem.cloned(),
             guarantee: snapshot.guarantee(),
             pair: snapshot.pair_state(),
@@ -511,6 +518,7 @@ impl<'a> StatusBuilder<'a> {
             state: conclusions::node_state(snapshot, id, self.problems),
             role: member.role,
             rack: member.rack.clone(),
+            rack_kind: RackKind::of(&member.rack),
             address: if id == snapshot.local {
                 first_link.listen
             } else {
@@ -608,13 +616,7 @@ impl<'a> StatusBuilder<'a> {
         let served = self.is_served(name, has_holder_or_master);
 
         let heir = group.and_then(|group| group.successor_as(Succession::Heir));
-        let standbys: Vec<_> = self
-            .standings
-            .rank(name)
-            .into_iter()
-            .filter(RankedMember::is_standby)
-            .map(|member| member.id)
-            .collect();
+        let standbys = self.standings.standbys(name);
 
         let health = self.vip_health(name);
         let has_outlook = snapshot.quorum_obstacle().is_none()
@@ -662,7 +664,11 @@ impl<'a> StatusBuilder<'a> {
             survives_next_failure: outlook.as_ref().map(|it| matches!(it, Outlook::Survived)),
             single_points_of_failure: match &outlook {
                 Some(Outlook::DependsOn(nodes)) => snapshot.node_names(nodes),
-                Some(Outlook::Survived | Outlook::Doubtful) | None => Vec::new(),
+                Some(_) | None => Vec::new(),
+            },
+            critical_racks: match outlook {
+                Some(Outlook::DependsOnRacks(racks)) => racks,
+                Some(_) | None => Vec::new(),
             },
             faults: self.faults(name),
             since: groups
@@ -677,11 +683,18 @@ impl<'a> StatusBuilder<'a> {
         let single_points = self
             .redundancy
             .single_points_of_failure(holders, &successors);
+        let racks = self
+            .racks
+            .as_ref()
+            .map(|racks| racks.critical_for(vip))
+            .unwrap_or_default();
 
         if self.snapshot.is_first_migrated() && self.snapshot.mode_of(vip) == VipMode::Vrrp {
             Outlook::Doubtful
         } else if !single_points.is_empty() {
             Outlook::DependsOn(single_points)
+        } else if !racks.is_empty() {
+            Outlook::DependsOnRacks(racks)
         } else if self.standings.is_doubtful(vip, holders, &successors) {
             Outlook::Doubtful
         } else {

@@ -346,6 +346,7 @@ mod tests {
             heir: None,
             survives_next_failure: None,
             single_points_of_failure: Vec::new(),
+            critical_racks: Vec::new(),
             faults: Vec::new(),
             since: None,
         }

@@ -55,7 +55,7 @@ pub(super) struct TestCluster {
     sessions: BTreeMap<NodeId, SessionId>,
     mesh_peers: BTreeSet<NodeId>,
     lease_peers: BTreeSet<NodeId>,
-    voters: BTreeSet<NodeId>,
+    pub(super) voters: BTreeSet<NodeId>,
     failures: BTreeMap<NodeId, ConnectFailure>,
     facts: BTreeMap<NodeId, NodeFacts>,
 }

@@ -25,6 +25,7 @@ pub(crate) mod monitor;
 mod pair;
 pub mod problem_kind;
 pub mod quorum_wait;
+mod racks;
 pub mod recovery;
 mod redundancy;
 pub mod report;

@@ -5,6 +5,7 @@
 
 use super::connection;
 use super::host_check::HostFinding;
+use super::report::RackKind;
 use crate::checks::track::{TrackState, TrackStatus};
 use crate::cluster::history::{Problem, Severity, summarize_names};
 use crate::cluster::lost_changes::LostChange;
@@ -109,6 +110,13 @@ pub enum ProblemKind {
     NoFailureMargin { unusable: Vec<String> },
     #[error("only an heir can take over a VIP, because too few voters follow the Raft log")]
     NoFailover { unusable: Vec<String> },
+    #[error("{}", format_critical_rack(rack, *remedy))]
+    CriticalRack {
+        rack: String,
+        /// Whether the operator's labels show that the loss of this rack is to be survived.
+        is_declared: bool,
+        remedy: RackRemedy,
+    },
     #[error(
         "does not follow the Raft log, so it can neither take over a VIP nor help with a failover"
     )]
@@ -499,6 +507,28 @@ pub enum LocalFault {
     Connections(ConnectFailure),
 }
 
+/// The step after which the cluster would survive the loss of a rack.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
+pub enum RackRemedy {
+    #[display("Give a director in another rack a priority, or bring one back into service")]
+    Standby,
+    #[display("Add a witness or a director in a third rack with `hamesh token` and `hamesh join`")]
+    ThirdRack,
+    #[display("A fence device fails with its rack. Add a witness in a third rack")]
+    WitnessForFenceDevice,
+    #[display("Bring the nodes in the other racks back into service. The votes then move there")]
+    Repair,
+}
+
+fn format_critical_rack(rack: &str, remedy: RackRemedy) -> String {
+    let kind = RackKind::of(rack);
+    if remedy == RackRemedy::Standby {
+        format!("no director outside {kind} {rack} can serve it")
+    } else {
+        format!("the quorum ends if {kind} {rack} fails")
+    }
+}
+
 /// Why a director with a tie-breaker does not take over from its peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
 pub enum TakeoverObstacle {
@@ -534,6 +564,9 @@ impl ProblemKind {
             | Self::LeaseExpired => (NO_QUORUM, Critical),
             Self::TooFewVoters { .. } | Self::NoFailureMargin { .. } | Self::NoFailover { .. } => {
                 (TOO_FEW_VOTERS, Warning)
+            }
+            Self::CriticalRack { is_declared, .. } => {
+                ("critical_rack", if *is_declared { Warning } else { Info })
             }
             Self::RaftStopped { .. } => (RAFT_STOPPED, Warning),
             Self::NodeLagging(_) => (NODE_LAGGING, Warning),
@@ -689,6 +722,14 @@ impl ProblemKind {
             Self::NoFailureMargin { unusable } | Self::NoFailover { unusable } => {
                 &format!("Bring {} back into service", unusable.join(", "))
             }
+            Self::CriticalRack {
+                is_declared: true,
+                remedy,
+                ..
+            } => &remedy.to_string(),
+            Self::CriticalRack { remedy, .. } => &format!(
+                "{remedy}. If the listed racks are wrong, set node.rack and run `hamesh reload`"
+            ),
             Self::FailoverAwaitsDisks { slow, .. } => {
                 &format!("Check the storage of {}", slow.join(", "))
             }

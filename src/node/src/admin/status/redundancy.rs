@@ -1,4 +1,4 @@
-//! Finds the nodes whose failure would take a VIP down.
+//! Finds the nodes and racks whose failure would take a VIP down.
 
 use super::problem_kind::{
     DISK_FAILED, ON_DIRECTOR, POWER_FENCING_NOT_READY, TIE_BREAKER_NOT_READY,
@@ -7,77 +7,42 @@ use super::report::Guarantee;
 use super::snapshot::Snapshot;
 use crate::cluster::history::Problem;
 use hamesh_state::command::NodeId;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The effect of each node's failure on the other nodes, which is the same for all VIPs.
 pub(super) struct Redundancy {
     /// The members that the local node considers to be running.
     running: BTreeSet<NodeId>,
-    /// The failures after which a node could still renew its lease.
-    can_renew: BTreeSet<Failure>,
-    /// The failures after which a node could be granted a lease, and renew it.
-    can_take_over: BTreeSet<Failure>,
-}
-
-/// The failure of one node, from the view of another.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Failure {
-    failed: NodeId,
-    survivor: NodeId,
+    /// By the member that fails.
+    survivors: BTreeMap<NodeId, Survivors>,
 }
 
 impl Redundancy {
     /// `problems` are those of all reachable nodes.
     pub(super) fn new(snapshot: &Snapshot, problems: &[Problem]) -> Self {
-        let mut redundancy = Self {
+        let connections = Connections::new(snapshot, problems);
+        let survivors = snapshot.state.members.keys().map(|&failed| {
+            let continues_alone = continues_alone(snapshot, failed, problems);
+            (
+                failed,
+                connections.survivors(&[failed].into(), continues_alone),
+            )
+        });
+
+        Self {
             running: snapshot.reachable.clone(),
-            can_renew: BTreeSet::new(),
-            can_take_over: BTreeSet::new(),
-        };
-
-        for &survivor in snapshot.state.members.keys() {
-            let connected = connected_members(snapshot, survivor, problems);
-            for &failed in snapshot.state.members.keys() {
-                if failed != survivor {
-                    let failure = Failure { failed, survivor };
-                    redundancy.evaluate(snapshot, failure, &connected, problems);
-                }
-            }
-        }
-
-        redundancy
-    }
-
-    /// Records what the survivor can do after `failure`. It reaches the members in `connected`.
-    fn evaluate(
-        &mut self,
-        snapshot: &Snapshot,
-        failure: Failure,
-        connected: &BTreeSet<NodeId>,
-        problems: &[Problem],
-    ) {
-        let mut remaining = connected.clone();
-        remaining.remove(&failure.failed);
-        let continues_alone = continues_alone(snapshot, failure.failed, problems);
-
-        // A renewal needs no disk, so a lagging voter counts for it.
-        if continues_alone.unwrap_or_else(|| snapshot.is_quorum(&remaining)) {
-            self.can_renew.insert(failure);
-        }
-        let usable = &remaining - &snapshot.lagging;
-        if continues_alone.unwrap_or_else(|| snapshot.is_quorum(&usable)) {
-            self.can_take_over.insert(failure);
+            survivors: survivors.collect(),
         }
     }
 
     /// Returns the running members after whose failure no other could obtain a lease.
     pub(super) fn single_points_of_quorum(&self) -> BTreeSet<NodeId> {
-        let is_survived = |failed| {
-            let continues = |&survivor| self.can_take_over.contains(&Failure { failed, survivor });
-            self.running.iter().any(continues)
-        };
-        let nodes = self.running.iter().copied();
-        nodes.filter(|node| !is_survived(*node)).collect()
+        let is_survived = |failed| self.survivors.get(failed).is_some_and(|it| it.has_quorum);
+        self.running
+            .iter()
+            .filter(|node| !is_survived(*node))
+            .copied()
+            .collect()
     }
 
     /// Returns the single points of failure of a VIP. Only an anycast VIP has several `holders`.
@@ -91,37 +56,92 @@ impl Redundancy {
         }
 
         let is_survived = |failed| {
-            let keeps = |&survivor| self.can_renew.contains(&Failure { failed, survivor });
-            let takes_over = |&survivor| self.can_take_over.contains(&Failure { failed, survivor });
-            holders.iter().any(keeps) || standbys.iter().any(takes_over)
+            let survivors = self.survivors.get(&failed);
+            survivors.is_some_and(|survivors| survivors.can_serve(holders, standbys))
         };
         let nodes = self.running.iter().chain(holders).copied();
         nodes.filter(|node| !is_survived(*node)).collect()
     }
 }
 
-/// Returns the racks outside which the voters are no quorum.
-pub(super) fn find_critical_racks(snapshot: &Snapshot) -> Vec<String> {
-    let members = &snapshot.state.members;
-    let racks: BTreeSet<_> = members.values().map(|member| &member.rack).collect();
+/// The members that could serve after one failure.
+#[derive(Default)]
+pub(super) struct Survivors {
+    /// The members that could still renew their leases.
+    can_renew: BTreeSet<NodeId>,
+    /// The members that could be granted a lease, and renew it.
+    can_take_over: BTreeSet<NodeId>,
+    /// Whether one of the latter is running.
+    pub(super) has_quorum: bool,
+}
 
-    // A cluster in one rack is not meant to survive the loss of that rack, and the survivor of a
-    // pair needs no other voter.
-    if racks.len() <= 1 || snapshot.guarantee() != Guarantee::Quorum {
-        return Vec::new();
+impl Survivors {
+    /// The survivors of the loss of a `rack`. `problems` are those of all reachable nodes.
+    pub(super) fn of_rack(
+        snapshot: &Snapshot,
+        rack: &BTreeSet<NodeId>,
+        problems: &[Problem],
+    ) -> Self {
+        let continues_alone = match snapshot.guarantee() {
+            Guarantee::TieBreaker => rack
+                .first()
+                .and_then(|failed| continues_alone(snapshot, *failed, problems)),
+            // A fence device fails with its rack.
+            Guarantee::PowerFencing | Guarantee::Quorum => None,
+        };
+        Connections::new(snapshot, problems).survivors(rack, continues_alone)
     }
 
-    let mut critical = Vec::new();
-    for rack in racks {
-        let outside = members
-            .iter()
-            .filter(|(_, member)| member.rack != *rack)
-            .map(|(node, _)| *node);
-        if !snapshot.is_quorum(&outside.collect()) {
-            critical.push(rack.clone());
+    /// Whether a VIP with these `holders` and `standbys` would be served.
+    pub(super) fn can_serve(&self, holders: &[NodeId], standbys: &[NodeId]) -> bool {
+        holders.iter().any(|node| self.can_renew.contains(node))
+            || standbys
+                .iter()
+                .any(|node| self.can_take_over.contains(node))
+    }
+}
+
+/// The [`connected_members`] of each member.
+struct Connections<'a> {
+    snapshot: &'a Snapshot,
+    connected: BTreeMap<NodeId, BTreeSet<NodeId>>,
+}
+
+impl<'a> Connections<'a> {
+    fn new(snapshot: &'a Snapshot, problems: &[Problem]) -> Self {
+        let members = snapshot.state.members.keys();
+        let connected = members.map(|&node| (node, connected_members(snapshot, node, problems)));
+        Self {
+            snapshot,
+            connected: connected.collect(),
         }
     }
-    critical
+
+    /// The survivors of the `failed` members. In a pair, [`continues_alone`] overrides the voters.
+    fn survivors(&self, failed: &BTreeSet<NodeId>, continues_alone: Option<bool>) -> Survivors {
+        let snapshot = self.snapshot;
+
+        let mut survivors = Survivors::default();
+        for (&node, connected) in &self.connected {
+            if failed.contains(&node) {
+                continue;
+            }
+
+            // A renewal needs no disk, so a lagging voter counts for it.
+            let remaining = connected - failed;
+            if continues_alone.unwrap_or_else(|| snapshot.is_quorum(&remaining)) {
+                survivors.can_renew.insert(node);
+            }
+
+            let usable = &remaining - &snapshot.lagging;
+            if continues_alone.unwrap_or_else(|| snapshot.is_quorum(&usable)) {
+                survivors.can_take_over.insert(node);
+                survivors.has_quorum |= snapshot.reachable.contains(&node);
+            }
+        }
+
+        survivors
+    }
 }
 
 /// Returns `node`, and the running members to which it is connected on both ports.
@@ -192,7 +212,6 @@ mod tests {
     use crate::admin::status::fixtures::{LB1, LB2, LB3, TestCluster};
     use crate::admin::status::problem_kind::{ProblemKind, ProblemSet};
     use hamesh_fencing::tie_breaker::Defect;
-    use std::sync::Arc;
 
     fn single_points(snapshot: &Snapshot, holders: &[NodeId], standbys: &[NodeId]) -> Vec<NodeId> {
         let nodes = Redundancy::new(snapshot, &[]).single_points_of_failure(holders, standbys);
@@ -244,18 +263,6 @@ mod tests {
 
         let redundancy = Redundancy::new(&TestCluster::tie_breaker_pair().snapshot(), &problems);
         assert!(redundancy.single_points_of_quorum().contains(&LB1));
-    }
-
-    #[test]
-    fn rack_with_a_majority_is_critical_unless_it_is_the_only_one() {
-        let mut snapshot = TestCluster::with_holder(LB1).snapshot();
-        assert!(find_critical_racks(&snapshot).is_empty());
-
-        let members = &mut Arc::make_mut(&mut snapshot.state).members;
-        for (node, rack) in [(LB1, "a"), (LB2, "a"), (LB3, "b")] {
-            members.get_mut(&node).unwrap().rack = rack.to_owned();
-        }
-        assert_eq!(find_critical_racks(&snapshot), ["a"]);
     }
 
     #[test]

@@ -10,10 +10,11 @@ use crate::failover::FailoverStatus;
 use crate::host::resources::ResourceStatus;
 use derive_more::Display;
 use hamesh_balancer::health::ServiceStatus;
-use hamesh_config::VipMode;
+use hamesh_config::{DEFAULT_RACK, VipMode};
 use hamesh_state::command::Role;
 use hamesh_state::disk::DiskHealth;
 use hamesh_vrrp::router::StateKind;
+use ipnet::IpNet;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::net::{IpAddr, SocketAddr};
@@ -88,7 +89,10 @@ pub struct ClusterStatus {
     /// Empty while there is a `quorum_obstacle`.
     #[serde(default)]
     pub single_points_of_failure: Vec<String>,
-    /// The racks whose loss would end the quorum. Empty if all nodes are in one rack.
+    /// Whether the quorum and the served VIPs would survive the loss of any one rack. Null if all
+    /// directors share a rack, and while there is a `quorum_obstacle`.
+    pub survives_rack_loss: Option<bool>,
+    /// The racks whose loss they would not survive.
     #[serde(default)]
     pub critical_racks: Vec<String>,
     /// The entry of `problems` that explains `quorum_obstacle` or `single_points_of_failure`.
@@ -186,6 +190,8 @@ pub struct NodeStatus {
     #[schema(value_type = String)]
     pub role: Role,
     pub rack: String,
+    #[serde(default)]
+    pub rack_kind: RackKind,
     /// The mesh address on the first link, as seen from the local node.
     #[schema(value_type = String)]
     pub address: SocketAddr,
@@ -222,6 +228,34 @@ pub struct NodeStatus {
     pub faults: Vec<String>,
     /// Increases with each start of the node.
     pub incarnation: u64,
+}
+
+/// The origin of a node's `rack`. It is displayed as the noun before that label.
+#[derive(Clone, Copy, Debug, Default, Display, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum RackKind {
+    /// The operator has chosen it.
+    #[default]
+    #[display("rack")]
+    Named,
+    /// It is the subnet of the node's address, which need not be one rack.
+    #[display("subnet")]
+    Subnet,
+    /// The node has no `node.rack`.
+    #[display("rack")]
+    Unset,
+}
+
+impl RackKind {
+    pub fn of(rack: &str) -> Self {
+        if rack == DEFAULT_RACK {
+            Self::Unset
+        } else if rack.parse::<IpNet>().is_ok() {
+            Self::Subnet
+        } else {
+            Self::Named
+        }
+    }
 }
 
 /// The most serious condition of a member.
@@ -310,13 +344,18 @@ pub struct VipStatus {
     pub standbys: Vec<String>,
     /// The director that takes over after a crash of the holder, even while no disk works.
     pub heir: Option<String>,
-    /// Whether its clients would be served after the failure of any one node. Null if no member
-    /// serves it, if it is critical already, or if the local node cannot determine that.
+    /// Whether its clients would be served after the failure of any one node, and it has no
+    /// `critical_racks`. Null if no member serves it, if it is critical already, or if the local
+    /// node cannot determine that.
     pub survives_next_failure: Option<bool>,
     /// The nodes whose failure would take it down. Empty unless `survives_next_failure` is false,
     /// and also if survival is only doubtful, as with a failing weighted tracker on the standby.
     #[serde(default)]
     pub single_points_of_failure: Vec<String>,
+    /// The named racks whose loss would take it down, if the directors are in several. Empty if it
+    /// has `single_points_of_failure`.
+    #[serde(default)]
+    pub critical_racks: Vec<String>,
     /// The reachable nodes on which it is in FAULT.
     pub faults: Vec<FaultStatus>,
     /// When `holder` or `announced_by` last changed, if the history still has that event.

@@ -156,6 +156,12 @@ impl<'a> Standings<'a> {
             || ranking.iter().any(|member| member.reason == lan_failure)
     }
 
+    /// The members that can take over `vip`, in the order in which they would.
+    pub(super) fn standbys(&self, vip: &str) -> Vec<NodeId> {
+        let standbys = self.rank(vip).into_iter().filter(RankedMember::is_standby);
+        standbys.map(|member| member.id).collect()
+    }
+
     /// Those `standbys` that could serve `vip` without waiting for a stalled disk or for their LAN.
     pub(super) fn prompt_successors(&self, vip: &str, standbys: &[NodeId]) -> Vec<NodeId> {
         let mut successors = standbys.to_vec();

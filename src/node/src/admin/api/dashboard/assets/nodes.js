@@ -2,7 +2,7 @@
 
 import { confirmDrain, confirmUndrain } from "./commands.js";
 import { h } from "./dom.js";
-import { formatCount, formatList } from "./format.js";
+import { formatAlternatives, formatCount, formatList } from "./format.js";
 import { holders } from "./placement.js";
 import { href } from "./route.js";
 import { badge, servingBadge, table, tag } from "./widgets.js";
@@ -19,7 +19,8 @@ const STATES = {
 };
 
 export function nodeTable(status) {
-  const hasRacks = new Set(status.nodes.map((node) => node.rack)).size > 1;
+  const directors = status.nodes.filter((node) => node.role === "director");
+  const hasRacks = new Set(directors.map((node) => node.rack)).size > 1;
   const row = (node) =>
     h(
       "tr",
@@ -28,12 +29,21 @@ export function nodeTable(status) {
       h("td.bare", badge(STATES[node.state]), node.drained && node.state !== "drained" && tag("drained")),
       h("td.bare", servedVips(node, status)),
       h("td.unlabelled", node.role),
-      hasRacks && h("td.rack.unlabelled", node.rack),
+      hasRacks && h("td.rack.unlabelled", node.rack, node.rack_kind === "subnet" && tag("subnet")),
       h("td.mono.unlabelled", node.address),
       h("td.actions", drainButton(node, status)),
     );
   const headers = ["Node", "State", "VIPs", "Role", hasRacks && "Rack", "Address", h("span.hidden", "Actions")];
   return table(headers, status.nodes.map(row), "This node has not received the list of members yet.");
+}
+
+/** Returns null unless the directors are in several racks. */
+export function rackOutlook({ survives_rack_loss: survives, critical_racks: racks, guarantee }) {
+  if (survives === null) return null;
+
+  const condition = guarantee === "tie_breaker" ? ", unless the tie-breaker fails with it" : "";
+  const outcome = survives ? `survived${condition}` : `outage if ${formatAlternatives(racks)} fails`;
+  return h("span.muted", `Loss of a rack: ${outcome}`);
 }
 
 function servedVips(node, status) {

@@ -2,7 +2,7 @@
 
 import { h } from "./dom.js";
 import { formatCount, formatNumber } from "./format.js";
-import { nodeTable } from "./nodes.js";
+import { nodeTable, rackOutlook } from "./nodes.js";
 import { isDown, isExposed } from "./placement.js";
 import { causes, problemSection } from "./problems.js";
 import { href } from "./route.js";
@@ -31,7 +31,7 @@ export const overviewPage = {
         vipTable(sortVips(vips).slice(0, PREVIEW_ROWS), status),
       ),
       problemSection(causes(status.problems), query),
-      section("nodes", "Nodes", null, nodeTable(status)),
+      section("nodes", "Nodes", rackOutlook(status.cluster), nodeTable(status)),
       services.length > 0 &&
         section(
           "services",

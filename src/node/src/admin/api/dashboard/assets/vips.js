@@ -161,8 +161,8 @@ function nextFailure(vip) {
   if (vip.survives_next_failure === null) return "–";
   if (!isExposed(vip)) return h("span.finding.ok", icon("ok"), "Survived");
 
-  const nodes = vip.single_points_of_failure;
-  const text = nodes.length > 0 ? `Outage if ${formatAlternatives(nodes)} fails` : "Doubtful";
+  const causes = [...vip.single_points_of_failure, ...vip.critical_racks.map((rack) => `rack ${rack}`)];
+  const text = causes.length > 0 ? `Outage if ${formatAlternatives(causes)} fails` : "Doubtful";
   return h("span.finding.warning", icon("warning"), text);
 }
 
