@@ -83,13 +83,13 @@ impl Network {
     /// # Errors
     /// That does not happen within [`crate::wait::TIMEOUT`].
     pub fn wait_converged(&self) -> Result<()> {
-        let subnets = "198.51.100.2 2001:db8:c::2 10.0.{1,2,3}.11 2001:db8:{1,2,3}::11";
+        let subnets = "198.51.100.0/24 2001:db8:c::/64 10.0.{1,2,3}.0/24 2001:db8:{1,2,3}::/64";
         self.racks.iter().try_for_each(|rack| {
             wait_for(
                 &format!("the sessions and routes of {}", rack.router.name()),
                 || {
                     rack.router.bash(&format!(
-                        "for address in {subnets}; do ip route get $address; done"
+                        "for subnet in {subnets}; do ip route show table all | grep ^$subnet; done"
                     ))?;
                     self.recipe.check_sessions(&rack.director)?;
                     // The director and the spine, in both families.

@@ -19,7 +19,7 @@ pub const ANYCAST_VIPS: [IpAddr; 2] = [
     IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0xf, 0, 0, 0, 0, 0x20)),
 ];
 
-const TRACK_SCRIPT: &str = "bgp-established";
+const TRACK_SCRIPTS: [&str; 2] = ["bgp-established", "bgp-upstream"];
 /// The routing daemons and the tracking script share their CPUs with all other tests, and would
 /// time out behind them.
 const ROUTING_NICENESS: i32 = -15;
@@ -57,28 +57,30 @@ impl Recipe {
         }
     }
 
-    /// Installs the tracking script in `dir`, and returns a `cluster.toml` that runs it from there.
+    /// Installs the tracking scripts in `dir`, and returns a `cluster.toml` that runs them there.
     pub(super) fn install_cluster_toml(&self, dir: &Path) -> Result<String> {
-        let script = dir.join(TRACK_SCRIPT);
-        fs::copy(self.dir.join(TRACK_SCRIPT), &script).context("installing the tracking script")?;
-        let command = format!(
-            r#""/usr/bin/nice", "-n", "{ROUTING_NICENESS}", "{}""#,
-            script.display()
+        for script in TRACK_SCRIPTS {
+            fs::copy(self.dir.join(script), dir.join(script)).context(script)?;
+        }
+
+        let prefix = format!(
+            r#"/usr/bin/nice", "-n", "{ROUTING_NICENESS}", "{}"#,
+            dir.display()
         );
         Ok(self
             .read("cluster.toml")?
-            .replace(&format!(r#""/usr/local/sbin/{TRACK_SCRIPT}""#), &command))
+            .replace("/usr/local/sbin", &prefix))
     }
 
-    /// Runs the tracking script, which fails unless the director has a BGP session for both
-    /// families.
+    /// Fails unless the director has a BGP session and an upstream route for both families.
     pub(super) fn check_sessions(&self, director: &Host) -> Result<()> {
-        director
-            .bash(&format!(
+        for script in TRACK_SCRIPTS {
+            director.bash(&format!(
                 "sh '{}' ipv4 ipv6",
-                self.dir.join(TRACK_SCRIPT).display()
-            ))
-            .map(drop)
+                self.dir.join(script).display()
+            ))?;
+        }
+        Ok(())
     }
 
     pub(super) fn apply_sysctls(&self, host: &Host, file: &str) -> Result<()> {
