@@ -253,6 +253,7 @@ fn ensure_tcp_reaches(site: &Site, director: usize) -> Result<()> {
     site.routed.iter().try_for_each(|vip| {
         let mut client = site
             .network
+            .fabric
             .client
             .netns()
             .run(|| Ok(TcpStream::connect((vip.address, port))?))?;
@@ -397,7 +398,7 @@ fn serve_without_quorum(site: &mut Site) -> Result<()> {
     };
     let lose_quorum = |site: &Site| {
         for director in [LB1, LB2, LB3] {
-            site.network.cut_mesh(director)?;
+            site.network.fabric.cut_mesh(director)?;
         }
         wait_until("the routed VIP to be withdrawn", || {
             !is_announced(site, LB1, &site.routed)

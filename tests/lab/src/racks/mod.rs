@@ -14,11 +14,13 @@
 //! links as the clients. A neighbour sends its requests directly to the director in its rack, so it
 //! detects an open gate to which no route leads. FRR changes its user, so this network needs root.
 
+mod fabric;
 mod network;
 mod probe;
 mod recipe;
 mod site;
 
+pub use fabric::{Fabric, ROUTER_ID};
 pub use network::{Network, Rack};
 pub use probe::Probe;
 pub use recipe::{ANYCAST_VIPS, ROUTED_VIPS, Recipe, RoutingDaemon};

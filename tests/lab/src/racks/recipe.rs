@@ -91,8 +91,16 @@ impl Recipe {
         .map(drop)
     }
 
-    pub(super) fn start_spine(&self, host: &Host) -> Result<Vec<Process>> {
-        prioritise(|| frr::start_bgp(host, &self.read("spine.conf")?))
+    /// `subnet` replaces the 255 in the addresses of the links to the racks.
+    pub(super) fn start_spine(&self, host: &Host, subnet: u8) -> Result<Vec<Process>> {
+        let configuration = self
+            .read("spine.conf")?
+            .replace("router-id 198.51.100.1", "router-id 10.255.1.1")
+            .replace("10.255.", &format!("10.{subnet}."))
+            .replace("db8:ff:", &format!("db8:{subnet:x}:"));
+
+        self.apply_sysctls(host, "60-router.conf")?;
+        prioritise(|| frr::start_bgp(host, &configuration))
     }
 
     pub(super) fn start_rack_router(&self, host: &Host, rack: u8) -> Result<Vec<Process>> {

@@ -96,7 +96,12 @@ impl Vip {
         let neighbours = neighbours.collect::<Result<_>>()?;
         Ok(Self {
             address,
-            client: Probe::start(&network.client, address, CLIENT_FLOWS, PROBE_INTERVAL)?,
+            client: Probe::start(
+                &network.fabric.client,
+                address,
+                CLIENT_FLOWS,
+                PROBE_INTERVAL,
+            )?,
             neighbours,
         })
     }
@@ -239,8 +244,8 @@ impl Site {
             }
             Event::Kill => self.cluster.kill(LB1)?,
             Event::Freeze => self.cluster.freeze(LB1)?,
-            Event::RackPartition => self.network.cut_uplink(LB1)?,
-            Event::MeshPartition => self.network.cut_mesh(LB1)?,
+            Event::RackPartition => self.network.fabric.cut_uplink(LB1)?,
+            Event::MeshPartition => self.network.fabric.cut_mesh(LB1)?,
             Event::RoutingFailure => self.network.kill_routing_daemon(LB1),
             Event::Drain => self.command(&["node", "drain", "lb1"])?,
             Event::Move => self.command(&["vip", "move", "db", "--to", "lb2"])?,
@@ -264,7 +269,7 @@ impl Site {
             }
             Event::Kill | Event::Stop => self.cluster.start(LB1, &[])?,
             Event::Freeze => self.cluster.thaw(LB1)?,
-            Event::RackPartition | Event::MeshPartition => self.network.heal()?,
+            Event::RackPartition | Event::MeshPartition => self.network.fabric.heal()?,
             Event::RoutingFailure => self.network.start_routing_daemon(LB1)?,
             Event::Drain => self.command(&["node", "undrain", "lb1"])?,
             Event::Move => self.command(&["vip", "unpin", "db"])?,
