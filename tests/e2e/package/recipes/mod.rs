@@ -7,6 +7,7 @@ mod firewall;
 mod mariadb;
 mod patroni;
 mod proxies;
+mod racks;
 
 use super::fixture::{Fixture, case};
 use crate::harness::TestCase;
@@ -55,6 +56,14 @@ pub fn cases() -> Vec<TestCase> {
             firewall::connection_survives,
         )
         .needs(&["conntrackd", "conntrack", "busybox"]),
+        case("recipe_racks_survive_their_faults_with_frr", |lab| {
+            racks::survive_their_faults(lab, "Install FRR")
+        })
+        .needs(&["bgpd", "nft"]),
+        case("recipe_racks_survive_their_faults_with_bird", |lab| {
+            racks::survive_their_faults(lab, "Or install BIRD")
+        })
+        .needs(&["bgpd", "bird", "nft"]),
         case("recipe_ansible_second_run_changes_nothing", ansible::role)
             .needs(&["ansible-playbook", ansible::PYTHON_APT]),
     ]

@@ -51,6 +51,7 @@ struct System {
     nspawn: Process,
     /// The container's systemd.
     init: Pid,
+    host: Host,
     port: Port,
     #[expect(dead_code, reason = "held for its drop")]
     cgroup: Cgroup,
@@ -87,11 +88,21 @@ impl Container {
     /// # Errors
     /// The container is powered off.
     pub fn pid(&self) -> Result<Pid> {
-        Ok(self
-            .system
+        Ok(self.system()?.init)
+    }
+
+    /// The network namespace of the current boot, without the container's files.
+    ///
+    /// # Errors
+    /// The container is powered off.
+    pub fn host(&self) -> Result<&Host> {
+        Ok(&self.system()?.host)
+    }
+
+    fn system(&self) -> Result<&System> {
+        self.system
             .as_ref()
-            .with_context(|| format!("{} is powered off", self.name))?
-            .init)
+            .with_context(|| format!("{} is powered off", self.name))
     }
 
     /// Boots in a new network namespace, and waits until systemd has started all units.
@@ -109,6 +120,7 @@ impl Container {
         self.system = Some(System {
             nspawn,
             init,
+            host,
             port,
             cgroup,
         });

@@ -3,7 +3,8 @@
 use crate::client::{ECHO_PORT, Worker, bind_udp};
 use crate::host::Host;
 use crate::lock;
-use anyhow::Result;
+use crate::wait::wait_for;
+use anyhow::{Context, Result, ensure};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::collections::BTreeSet;
 use std::net::{IpAddr, UdpSocket};
@@ -33,6 +34,7 @@ struct Reply {
 pub struct Probe {
     /// Indexed by sequence number.
     requests: Arc<Mutex<Vec<Request>>>,
+    vip: IpAddr,
     flows: usize,
     interval: Duration,
     #[expect(dead_code, reason = "held for its drop")]
@@ -40,12 +42,11 @@ pub struct Probe {
 }
 
 impl Probe {
-    pub(super) fn start(
-        host: &Host,
-        vip: IpAddr,
-        flows: usize,
-        interval: Duration,
-    ) -> Result<Self> {
+    /// Sends a request from `host` to the echo server at `vip` every `interval`.
+    ///
+    /// # Errors
+    /// A socket cannot be created.
+    pub fn start(host: &Host, vip: IpAddr, flows: usize, interval: Duration) -> Result<Self> {
         let sockets: Vec<UdpSocket> = (0..flows)
             .map(|_| bind_udp(host, vip, 0))
             .collect::<Result<_>>()?;
@@ -64,9 +65,23 @@ impl Probe {
         })?;
         Ok(Self {
             requests,
+            vip,
             flows,
             interval,
             worker,
+        })
+    }
+
+    /// Waits until every flow is answered after `since`, and exactly `directors` answer them.
+    ///
+    /// # Errors
+    /// That does not happen within [`crate::wait::TIMEOUT`].
+    pub fn wait_served_by(&self, directors: &[&str], since: Instant) -> Result<()> {
+        let expected: BTreeSet<String> = directors.iter().map(|&name| name.to_owned()).collect();
+        wait_for(&format!("{directors:?} to serve {}", self.vip), || {
+            let servers = self.current_servers(since).context("requests are lost")?;
+            ensure!(servers == expected, "the servers are {servers:?}");
+            Ok(())
         })
     }
 

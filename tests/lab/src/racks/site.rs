@@ -7,9 +7,7 @@ use super::recipe::{ANYCAST_VIPS, ROUTED_VIPS, Recipe, RoutingDaemon};
 use crate::client::EchoServer;
 use crate::cluster::Cluster;
 use crate::host::Host;
-use crate::wait::wait_for;
 use anyhow::{Result, ensure};
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -127,20 +125,6 @@ impl Vip {
             })
             .sum()
     }
-
-    /// Waits until every flow of the client is answered, and exactly `directors` answer them.
-    fn wait_served_by(&self, directors: &[&str], since: Instant) -> Result<()> {
-        let expected: BTreeSet<String> = directors.iter().map(|&name| name.to_owned()).collect();
-        wait_for(&format!("{directors:?} to serve {}", self.address), || {
-            let servers = self.client.current_servers(since);
-            ensure!(servers.is_some(), "requests are lost");
-            ensure!(
-                servers.as_ref() == Some(&expected),
-                "the servers are {servers:?}"
-            );
-            Ok(())
-        })
-    }
 }
 
 /// Three directors that run the recipe's `cluster.toml`, each with a UDP echo server.
@@ -224,10 +208,10 @@ impl Site {
         let since = Instant::now();
         self.routed
             .iter()
-            .try_for_each(|vip| vip.wait_served_by(&[routed], since))?;
+            .try_for_each(|vip| vip.client.wait_served_by(&[routed], since))?;
         self.anycast
             .iter()
-            .try_for_each(|vip| vip.wait_served_by(anycast, since))
+            .try_for_each(|vip| vip.client.wait_served_by(anycast, since))
     }
 
     /// Causes the event, and waits until the client reaches its [expected
