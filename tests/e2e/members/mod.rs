@@ -17,6 +17,7 @@ use crate::testbed::{
 };
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::GROUP;
+use hamesh_lab::bridge::Bridge;
 use hamesh_lab::cluster::{Cluster, MESH_PORT, WITNESS, edit};
 use hamesh_lab::frame::FrameFilter;
 use hamesh_lab::host::{Host, Process};
@@ -34,7 +35,7 @@ use std::net::Ipv4Addr;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
-use std::thread::sleep;
+use std::thread::{self, sleep};
 use std::time::{Duration, Instant};
 
 /// Added to an expiry time, because expiry has a resolution of one second.
@@ -56,6 +57,11 @@ pub fn cases() -> Vec<TestCase> {
         TestCase::new(
             "members::removed_node_joins_again_under_its_name",
             removed_node_joins_again_under_its_name,
+        )
+        .full(),
+        TestCase::new(
+            "members::sixteen_simultaneous_joins_succeed",
+            sixteen_simultaneous_joins_succeed,
         )
         .full(),
         TestCase::new(
@@ -821,4 +827,28 @@ fn is_reachable(status: &Status, name: &str) -> bool {
         .nodes
         .iter()
         .any(|node| node.name == name && node.reachable)
+}
+
+fn sixteen_simultaneous_joins_succeed(dir: &Path) -> Result<()> {
+    let bridge = Bridge::new(dir, 17)?;
+    let config = "[vip.db]\nmode = 'routed'\naddresses = ['203.0.113.10/32']\n";
+    let mut cluster = Cluster::configure_hosts(&bridge.hosts, hamesh(), config)?;
+    cluster.init(&mut |_| {})?;
+    let output = cluster.command(LB1, &["token", "--count", "16"])?;
+    let token = output.split_whitespace().last().context("no token")?;
+
+    thread::scope(|scope| {
+        let cluster = &cluster;
+        let start_join = |node| scope.spawn(move || cluster.command(node, &["join", token]));
+        let joins: Vec<_> = (1..cluster.size()).map(start_join).collect();
+        for join in joins {
+            join.join().ok().context("a thread panicked")??;
+        }
+        anyhow::Ok(())
+    })?;
+
+    for node in 1..cluster.size() {
+        cluster.start(node, &[])?;
+    }
+    cluster.wait_all_connected()
 }

@@ -6,6 +6,7 @@
 //! test. The end-to-end tests, the benchmarks and the [`demo`] use this crate. It starts the hamesh
 //! binary and does not link the daemon. [`racks`] is a second, routed network.
 
+pub mod bridge;
 pub mod busy_connection;
 pub mod client;
 pub mod cluster;
