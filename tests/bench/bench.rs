@@ -7,6 +7,7 @@ mod check_rate;
 mod cost;
 mod failover;
 mod gate;
+mod growth;
 mod ipvs;
 mod ipvs_table;
 mod lan;
@@ -60,6 +61,8 @@ enum Benchmark {
     Failover(failover::Options),
     /// Outage of routed and anycast VIPs after each fault and planned change, with FRR and BIRD
     Routed(routed::Options),
+    /// Idle CPU, packets, memory and failover of a cluster that grows to 3, 9 and 17 nodes
+    Growth,
     /// CPU, memory, advertisement jitter and failover time with many virtual routers, compared with
     /// keepalived
     Scale(scale::Options),
@@ -88,6 +91,7 @@ fn main() -> Result<ExitCode> {
         Some(Benchmark::Gate(options)) => return run_in_sandbox(|| gate::run(&options)),
         Some(Benchmark::Failover(options)) => return run_in_sandbox(|| failover::run(&options)),
         Some(Benchmark::Routed(options)) => return run_in_sandbox(|| routed::run(&options)),
+        Some(Benchmark::Growth) => return run_in_sandbox(growth::run),
         Some(Benchmark::Scale(options)) => return run_in_sandbox(|| scale::run(&options)),
         Some(Benchmark::Api(options)) => return run_in_sandbox(|| api::run(&options)),
         Some(Benchmark::IpvsTable) => run_in_vm("ipvs-table", ipvs_table::run)?,

@@ -26,6 +26,8 @@ pub struct ClusterStatus {
     pub failure_margin: Option<usize>,
     /// The Raft leader's name.
     pub leader: Option<String>,
+    /// The Raft term.
+    pub term: u64,
     /// The index of the last log entry that the node has applied.
     pub applied: u64,
 }
