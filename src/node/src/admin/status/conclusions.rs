@@ -133,7 +133,8 @@ pub(super) fn find_external_master(snapshot: &Snapshot, vip: &str) -> Option<IpA
     let instance = snapshot.failover.director.instances.get(vip)?;
     let followed = instance.vrrp.state.followed_master();
     let has_holder = !snapshot.holders(vip).is_empty();
-    if instance.gate_open || (has_holder && snapshot.has_quorum()) {
+    let is_contested = has_holder || !snapshot.state.is_drained(snapshot.local);
+    if instance.gate_open || (is_contested && snapshot.has_quorum()) {
         return followed;
     }
 
