@@ -167,6 +167,12 @@ impl Pool {
             }
         }
 
+        // An early return of the VIP would hide whether the fault has followed it.
+        let is_settling = |moved: &Move| moved.from == local && moved.settles_at.is_some();
+        if self.unsettled_move.as_ref().is_some_and(is_settling) {
+            return;
+        }
+
         self.missed.retain(|server| {
             let reach = evidence.local.get(server);
             reach.is_some_and(|reach| *reach != Reach::Steady)
@@ -202,8 +208,7 @@ impl Pool {
         };
 
         let has_followed = holder.is_some_and(|holder| {
-            self.evidence.is_lost_by(holder)
-                && (holder == *from || !self.evidence.is_lost_by(*from))
+            self.evidence.is_lost_by(holder) && !self.evidence.is_lost_by(*from)
         });
         match *settles_at {
             _ if has_followed => *settles_at = None,
@@ -333,11 +338,11 @@ impl Paths {
         untested: &BTreeSet<GroupName>,
     ) -> PathChanges {
         for (name, pool) in &mut self.pools {
-            let key = name.confirmation_key(self.node);
-            pool.update_fault(self.node, peers.publishers(&key));
-
             let placement = self.placements.get(&pool.evidence.group);
             pool.settle_move(now, placement.and_then(|placement| placement.holder));
+
+            let key = name.confirmation_key(self.node);
+            pool.update_fault(self.node, peers.publishers(&key));
         }
         self.pools.retain(|_, pool| pool.is_relevant());
 

@@ -195,6 +195,19 @@ fn fault_that_follows_the_vip_makes_only_one_holder_yield() {
 }
 
 #[test]
+fn path_that_fails_again_loses_the_vip_again() {
+    for healthy_seconds in 1..60 {
+        let mut site = healthy_site(&pair(&[2]));
+        site.run(Duration::from_secs(16), cut(&[0]));
+        assert_eq!(site.holders, [0, 1]);
+
+        site.run(Duration::from_secs(healthy_seconds), |_| Healthy);
+        site.run(PHASE, cut(&[0]));
+        assert_eq!(site.holders.last(), Some(&1), "{healthy_seconds}");
+    }
+}
+
+#[test]
 fn path_that_passes_a_rare_packet_does_not_regain_the_vip() {
     let mut site = healthy_site(&pair(&[1]));
     site.run(HOUR, |it| {
