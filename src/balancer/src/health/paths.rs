@@ -138,7 +138,16 @@ struct Move {
 
 impl Pool {
     fn is_degraded(&self) -> bool {
-        self.missed.len() >= self.evidence.threshold
+        !self.missed.is_empty() && self.missed.len() >= self.evidence.threshold
+    }
+
+    /// A degraded path also misses each added server, until it has reached that.
+    fn set_evidence(&mut self, evidence: PoolEvidence) {
+        if self.is_degraded() {
+            let is_added = |server: &&SocketAddr| !self.evidence.local.contains_key(server);
+            self.missed.extend(evidence.local.keys().filter(is_added));
+        }
+        self.evidence = evidence;
     }
 
     fn is_relevant(&self) -> bool {
@@ -281,7 +290,7 @@ impl Paths {
     }
 
     pub(super) fn set_evidence(&mut self, name: PoolName, evidence: PoolEvidence) {
-        self.pools.entry(name).or_default().evidence = evidence;
+        self.pools.entry(name).or_default().set_evidence(evidence);
     }
 
     /// Forgets the pools that a reload has removed.

@@ -254,6 +254,18 @@ fn dead_servers_count_as_enabled_and_disabled_ones_do_not() {
 }
 
 #[test]
+fn added_servers_do_not_return_the_vip_to_a_broken_path() {
+    let mut site = healthy_site(&pair(&[2]));
+    site.run(PHASE, cut(&[0]));
+    site.reload(&pair(&[5]));
+    site.run(PHASE, cut(&[0]));
+    assert_eq!(site.holders, [0, 1]);
+
+    site.run(PHASE, |_| Healthy);
+    assert_eq!(site.holders, [0, 1, 0]);
+}
+
+#[test]
 fn pinned_holder_yields_once() {
     let mut site = healthy_site(&pair(&[3]));
     site.pin(0);

@@ -229,6 +229,14 @@ impl Site {
         self.announce_placement();
     }
 
+    /// Gives all directors the services of `layout`.
+    pub fn reload(&mut self, layout: &Layout) {
+        let config = Arc::new(layout.config());
+        for director in 0..self.directors.len() {
+            self.deliver(director, Event::Configure(config.clone()));
+        }
+    }
+
     /// Disables `servers` of the first service of a TOML layout.
     pub fn disable(&mut self, servers: &[u16]) {
         let overrides = servers.iter().map(|server| {
