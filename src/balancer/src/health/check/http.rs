@@ -195,7 +195,7 @@ async fn read_body(
 ) -> Result<BodySummary, CheckError> {
     let mut summary = BodySummary::default();
     let mut length = 0;
-    while let Some(data) = read_data(&mut body, deadline).await? {
+    while let Some(data) = read_data(&mut body, http, deadline).await? {
         length += data.len();
         if http.regex.is_some() || http.no_regex.is_some() {
             let wanted = data.len().min(MAX_MATCH_LEN - summary.prefix.len());
@@ -224,7 +224,11 @@ async fn read_body(
 ///
 /// The wait can outlast the deadline, because only later data distinguishes a slow body from a
 /// stalled one.
-async fn read_data(body: &mut Incoming, deadline: Deadline) -> Result<Option<Bytes>, CheckError> {
+async fn read_data(
+    body: &mut Incoming,
+    http: &HttpCheck,
+    deadline: Deadline,
+) -> Result<Option<Bytes>, CheckError> {
     let limit = deadline.step_limit();
     let Ok(frame) = timeout(limit, body.frame()).await else {
         return Err(CheckError::Failed(format!(
@@ -237,7 +241,11 @@ async fn read_data(body: &mut Incoming, deadline: Deadline) -> Result<Option<Byt
         Some(Ok(frame)) => Ok(frame.into_data().ok()),
         Some(Err(error)) => match io_error_kind(&error) {
             // Like keepalived, accept a body that ends early or lacks its declared chunks.
-            Some(io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidInput) => Ok(None),
+            Some(io::ErrorKind::UnexpectedEof) => Ok(None),
+            Some(io::ErrorKind::InvalidInput) => match (&http.regex, &http.no_regex) {
+                (None, None) => Ok(None),
+                _ => Err(CheckError::failed("the body has invalid chunks")),
+            },
             Some(_) | None => Err(http_error(error)),
         },
     }
