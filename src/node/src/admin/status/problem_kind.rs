@@ -943,7 +943,10 @@ impl ProblemKind {
             Self::ChecksBlocked(_) => {
                 "Check its free ports and descriptors, and the check's source address or script"
             }
-            Self::PathDegraded => "Check its network path to the real servers",
+            Self::PathDegraded => {
+                "Check its network path to the real servers. If it keeps a VIP, the next standby has \
+                 a fault too, or the fault has followed the VIP; `hamesh vip move` overrides that"
+            }
             Self::AdvertsDiscarded { .. } => "Check that router's VRID and configuration",
             Self::AddressConflict { .. } => &format!(
                 "Remove the address from that host, with {STOP_KEEPALIVED} if keepalived has \
