@@ -16,6 +16,7 @@ use crate::setup::witness::WitnessInstance;
 use anyhow::{Context, bail, ensure};
 use clap::Args;
 use hamesh_config::{ClusterConfig, Config, Disk, Loader, NodeConfig};
+use hamesh_kernel::process::list_command_lines;
 use hamesh_mesh::join::JoinToken;
 use hamesh_model::address::has_broadcast;
 use hamesh_node::admin::status::report::Status;
@@ -47,7 +48,7 @@ struct NodeOptions {
 
 #[derive(Args)]
 #[command(after_help = "Examples:
-  hamesh init --vip 192.0.2.10/24
+  hamesh init --vip 192.0.2.10/24 --track haproxy
   hamesh init --vip 192.0.2.10/24 --interface bond0 --node-name lb1 --address 10.0.0.11
   hamesh init --name edge    # with the existing files in /etc/hamesh")]
 pub struct InitArgs {
@@ -64,6 +65,9 @@ pub struct InitArgs {
     /// Prefer the nodes whose Kubernetes API server on this port is ready.
     #[arg(long, value_name = "PORT", requires = "vips")]
     kubernetes_port: Option<u16>,
+    /// Serve the VIPs only on nodes that run this process. May be repeated.
+    #[arg(long = "track", value_name = "PROCESS", requires = "vips")]
+    processes: Vec<String>,
     #[command(flatten)]
     node: NodeOptions,
 }
@@ -101,6 +105,17 @@ fn check_unused(host: &Host, vip: IpAddr) -> anyhow::Result<()> {
         ),
         None => Ok(()),
     }
+}
+
+/// Fails unless the tracker of `process` would pass on this host.
+fn check_running(process: &str) -> anyhow::Result<()> {
+    let matches = list_command_lines(process).context("cannot list the processes")?;
+    ensure!(
+        !matches.is_empty(),
+        "no process named {process} is running, so this host would not serve the VIP. Start it, or \
+         pass a name from `ps -e` to --track. Nothing was changed"
+    );
+    Ok(())
 }
 
 impl InitArgs {
@@ -171,7 +186,7 @@ impl InitArgs {
         config: &'a Config,
     ) -> anyhow::Result<Option<(&'a Path, String)>> {
         let Some(path) = find_missing_cluster_file(config) else {
-            files::check_vips(config, &self.vips, self.vrid)?;
+            files::check_vips(config, &self.vips, self.vrid, &self.processes)?;
             return Ok(None);
         };
         ensure!(
@@ -180,8 +195,13 @@ impl InitArgs {
             path.display()
         );
 
+        for process in &self.processes {
+            check_running(process)?;
+        }
+
         let addresses: Vec<_> = self.vips.iter().map(IpNet::addr).collect();
-        let text = files::cluster_toml(&self.vips, self.vrid, self.kubernetes_port);
+        let text =
+            files::cluster_toml(&self.vips, self.vrid, self.kubernetes_port, &self.processes);
         let interface = config
             .node
             .interface
@@ -375,6 +395,7 @@ impl FirstStart {
                 vrid: None,
                 name: None,
                 kubernetes_port: self.kubernetes_port,
+                processes: Vec::new(),
                 node: NodeOptions {
                     overrides: self.overrides,
                     config: None,

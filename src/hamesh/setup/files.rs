@@ -7,7 +7,8 @@ use super::host::{Detected, Overrides};
 use anyhow::{Context, Result, bail, ensure};
 use hamesh_config::sections::has_lease_section;
 use hamesh_config::{
-    AUTO_INTERFACE, Config, InstanceConfig, LeaseProfile, Loader, longest_vrrp_gap, trusted_path,
+    AUTO_INTERFACE, Config, InstanceConfig, LeaseProfile, Loader, TrackTarget, longest_vrrp_gap,
+    trusted_path,
 };
 use hamesh_kernel::files::{PUBLIC_MODE, write_atomically};
 use hamesh_mesh::join::JoinToken;
@@ -282,8 +283,26 @@ pub fn node_toml(node: &Detected, source: VipSource<'_>) -> String {
 /// Generates a `cluster.toml` in which every director can hold `vips`.
 ///
 /// A virtual router has one address family, so a mixed list becomes the two groups `main` and
-/// `main6`. With `kubernetes_port`, each prefers the nodes whose API server is ready.
-pub fn cluster_toml(vips: &[IpNet], vrid: Option<u8>, kubernetes_port: Option<u16>) -> String {
+/// `main6`. With `kubernetes_port`, each prefers the nodes whose API server is ready. A node
+/// that lacks one of the `processes` is in FAULT.
+pub fn cluster_toml(
+    vips: &[IpNet],
+    vrid: Option<u8>,
+    kubernetes_port: Option<u16>,
+    processes: &[String],
+) -> String {
+    let mut trackers = Vec::new();
+    for process in processes {
+        trackers.push(format!("{{ process = {} }}", Value::from(process.as_str())));
+    }
+    // A weight instead of FAULT, because kubeadm needs the VIP before any API server is ready.
+    if let Some(port) = kubernetes_port {
+        trackers.push(format!(
+            "{{ check = {{ https = {{ path = \"/readyz\" }}, port = {port}, \
+             interval = \"1s\", fall = 2 }}, weight = -60 }}"
+        ));
+    }
+
     let (v4, v6): (Vec<&IpNet>, Vec<_>) = vips.iter().partition(|vip| vip.addr().is_ipv4());
     let families = [v4, v6]
         .into_iter()
@@ -301,13 +320,8 @@ pub fn cluster_toml(vips: &[IpNet], vrid: Option<u8>, kubernetes_port: Option<u1
              vrid = {vrid}\n\
              addresses = {addresses}\n"
         );
-
-        // A weight instead of FAULT, because kubeadm needs the VIP before any API server is ready.
-        if let Some(port) = kubernetes_port {
-            text += &format!(
-                "track = [{{ check = {{ https = {{ path = \"/readyz\" }}, port = {port}, \
-                 interval = \"1s\", fall = 2 }}, weight = -60 }}]\n"
-            );
+        if !trackers.is_empty() {
+            text += &format!("track = [{}]\n", trackers.join(", "));
         }
     }
 
@@ -362,8 +376,14 @@ fn check_overrides(path: &Path, config: &Config, overrides: &Overrides) -> Resul
     )
 }
 
-/// Fails unless `config` has each of `vips`, in a group with `vrid` if that is given.
-pub fn check_vips(config: &Config, vips: &[IpNet], vrid: Option<u8>) -> Result<()> {
+/// Fails unless `config` has each of `vips`, in a group with `vrid` if that is given, which tracks
+/// the `processes`.
+pub fn check_vips(
+    config: &Config,
+    vips: &[IpNet],
+    vrid: Option<u8>,
+    processes: &[String],
+) -> Result<()> {
     let advice =
         "Omit the option, or edit the configuration and run `hamesh reload`. Nothing was changed";
 
@@ -380,6 +400,16 @@ pub fn check_vips(config: &Config, vips: &[IpNet], vrid: Option<u8>) -> Result<(
             "{vip} is configured with VRID {}. {advice}",
             group.vrid
         );
+
+        for name in processes {
+            let is_tracked = group.track.iter().any(|track| {
+                matches!(&track.target, TrackTarget::Process(process) if process.command[0] == *name)
+            });
+            ensure!(
+                is_tracked,
+                "{vip} does not track the process {name}. {advice}"
+            );
+        }
     }
 
     Ok(())
@@ -411,7 +441,10 @@ mod tests {
         };
         let files = [
             (NODE_FILE, node_toml(&node, VipSource::ClusterFile)),
-            (CLUSTER_FILE, cluster_toml(&nets(vips), vrid, Some(6443))),
+            (
+                CLUSTER_FILE,
+                cluster_toml(&nets(vips), vrid, Some(6443), &["haproxy".into()]),
+            ),
         ];
         Loader::new(Path::new(NODE_FILE))
             .files(MemoryFiles::from_iter(files))
@@ -626,14 +659,14 @@ mod tests {
                 "{message}"
             );
         }
-        check_vips(&config, &nets(&["10.0.0.100/24"]), Some(7)).unwrap();
+        check_vips(&config, &nets(&["10.0.0.100/24"]), Some(7), &[]).unwrap();
         for (vip, vrid) in [
             ("10.0.0.101/24", None),
             ("10.0.0.100/32", None),
             ("10.0.0.100/24", Some(8)),
         ] {
             assert!(
-                check_vips(&config, &nets(&[vip]), vrid).is_err(),
+                check_vips(&config, &nets(&[vip]), vrid, &[]).is_err(),
                 "{vip} {vrid:?}"
             );
         }

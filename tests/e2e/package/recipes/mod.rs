@@ -30,6 +30,8 @@ pub fn cases() -> Vec<TestCase> {
             proxies::haproxy_pair,
         )
         .needs(&["haproxy", "nginx", "curl"]),
+        case("quick_start_follows_its_service", proxies::quick_start)
+            .needs(&["haproxy", "nginx", "curl"]),
         case("recipe_nginx_vips_move_independently", proxies::nginx).needs(&["nginx", "curl"]),
         case(
             "recipe_mariadb_rejects_a_late_former_holder",

@@ -79,6 +79,37 @@ pub fn haproxy_pair(lab: &Fixture) -> Result<()> {
     ensure_clean_removal(lb1, &before)
 }
 
+/// The commands and the `cluster.toml` of the README.
+pub fn quick_start(lab: &Fixture) -> Result<()> {
+    const README: &str = include_str!("../../../../README.md");
+    let nodes = lab.install(["lb1", "lb2"])?;
+    let _web = install_on(lab, &nodes, "haproxy")?;
+    let [lb1, lb2] = &nodes;
+    lab.client().add_address("eth0", GATEWAY, 24)?;
+    for node in &nodes {
+        node.bash(&format!(
+            "rm /etc/hamesh/cluster.toml; ip route replace default via {GATEWAY}"
+        ))?;
+    }
+
+    let init = README.lines().find(|line| line.starts_with("hamesh init"));
+    let init = init.context("the README has no `hamesh init`")?;
+    let misspelt = init.replace("haproxy", "haprox");
+    ensure_exit(lb1, &misspelt, 1, &["no process named haprox"])?;
+    lb2.bash(&next_command(lb1, init)?)?;
+    ensure_exit(lb1, &misspelt, 1, &["does not track"])?;
+    lb2.bash("hamesh pair tie-breaker")?;
+
+    let file = lb2.bash("sed -n '/^\\[/,$p' /etc/hamesh/cluster.toml")?;
+    let status = lb1.bash("hamesh status --wait=30s --check >/dev/null; hamesh status")?;
+    let table = status.split("\n\n").nth(1).context("no table of VIPs")?;
+    ensure_contains(README, &[&file, table])?;
+
+    wait_served_by(lab, VIP, "lb1")?;
+    lb1.bash("systemctl stop haproxy")?;
+    wait_served_by(lab, VIP, "lb2")
+}
+
 fn tutorial_cluster_file() -> Result<&'static str> {
     let page = include_str!("../../../../deploy/docs/tutorials/two-haproxy-hosts.md");
     let (_, rest) = page.split_once("```toml\n").context("no TOML block")?;
