@@ -354,3 +354,22 @@ fn interface_delays_are_parsed_and_bounded() {
         assert!(output.contains(expected), "{line}: {output}");
     }
 }
+
+#[test]
+fn one_mistake_in_a_tracker_gives_one_error() {
+    for (entry, section, expected) in [
+        ("script = 'killall -0 haproxy'", "", "takes a name"),
+        ("script = ['killall', 'haproxy']", "", "a string"),
+        (
+            "script = 'a'",
+            "[track_script.a]\ncommand = 'killall haproxy'",
+            "a list",
+        ),
+        ("bfd = 'a'", "[bfd.a]\nneighbour = 'router'", "an address"),
+    ] {
+        let text = format!("{WEB}track = [{{ {entry} }}]\n{section}");
+        let errors = ClusterConfig::from_toml(&text).err().unwrap();
+        assert_eq!(errors.iter().count(), 1, "{errors}");
+        assert!(errors.to_string().contains(expected), "{errors}");
+    }
+}

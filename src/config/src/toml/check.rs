@@ -4,7 +4,6 @@ use super::defaults;
 use super::notify::read_command;
 use super::reader::{Section, Value};
 use crate::diagnostic::{Diagnostic, Spanned};
-use crate::raw::RawBfd;
 use crate::schema::{
     Check, CheckMethod, ConnectOptions, DnsRecordType, HttpCheck, HttpVersion, LossPolicy,
     MAX_REPLY_LENGTH, SlowPolicy, TimerRules, TlsConfig, TlsFiles, UdpReply,
@@ -38,7 +37,7 @@ const METHODS: [(&str, ReadMethod); 10] = [
 ];
 
 /// Reads one check or a list of checks.
-pub fn read_checks(parent: &Section<'_>, sessions: &[RawBfd]) -> Option<Vec<Check>> {
+pub fn read_checks(parent: &Section<'_>) -> Option<Vec<Check>> {
     let tables = match parent.get("check")? {
         value if value.is_table() => vec![value],
         value if value.is_list() => value.list()?,
@@ -47,13 +46,13 @@ pub fn read_checks(parent: &Section<'_>, sessions: &[RawBfd]) -> Option<Vec<Chec
 
     let checks = tables
         .into_iter()
-        .filter_map(|table| table.read_table(|section| read_check(section, sessions)))
+        .filter_map(|table| table.read_table(read_check))
         .collect();
     Some(checks)
 }
 
 /// Reads the table of one check.
-pub fn read_check(section: &Section<'_>, sessions: &[RawBfd]) -> Option<Check> {
+pub fn read_check(section: &Section<'_>) -> Option<Check> {
     let interval = section
         .duration("interval")
         .unwrap_or(defaults::CHECK_INTERVAL);
@@ -69,7 +68,7 @@ pub fn read_check(section: &Section<'_>, sessions: &[RawBfd]) -> Option<Check> {
         section.error("a check's `retry_interval` must be above 0");
     }
 
-    let method = read_method(section, sessions);
+    let method = read_method(section);
     let connect = read_connect_options(section);
     if connect
         .timeout
@@ -105,7 +104,7 @@ pub fn read_check(section: &Section<'_>, sessions: &[RawBfd]) -> Option<Check> {
 }
 
 /// Reads the key that selects the check method, and reports an error unless there is exactly one.
-fn read_method(section: &Section<'_>, sessions: &[RawBfd]) -> Option<CheckMethod> {
+fn read_method(section: &Section<'_>) -> Option<CheckMethod> {
     // One element per key that is present. It is `None` if the value is invalid.
     let mut methods = Vec::new();
     for (key, read) in METHODS {
@@ -114,7 +113,7 @@ fn read_method(section: &Section<'_>, sessions: &[RawBfd]) -> Option<CheckMethod
         }
     }
     if section.get("bfd").is_some() {
-        methods.push(read_bfd_reference(section, sessions).map(CheckMethod::Bfd));
+        methods.push(section.reference("bfd", "bfd").map(CheckMethod::Bfd));
     }
 
     if methods.len() != 1 {
@@ -125,15 +124,6 @@ fn read_method(section: &Section<'_>, sessions: &[RawBfd]) -> Option<CheckMethod
     }
 
     methods.pop()?
-}
-
-/// Reads `bfd = "NAME"`.
-pub fn read_bfd_reference(section: &Section<'_>, sessions: &[RawBfd]) -> Option<String> {
-    section.reference(
-        "bfd",
-        "bfd",
-        sessions.iter().map(|session| &session.name.value),
-    )
 }
 
 /// Reads `"300ms"` or `{ threshold = "300ms", weight_percent = 50 }`.

@@ -26,25 +26,16 @@ pub fn parse_cluster(file: &Arc<SourceFile>, cx: &ParseContext) -> RawConfig {
 }
 
 fn read_cluster(root: &Section<'_>) -> RawConfig {
-    // These sections are read first because the others refer to them.
-    let globals = RawConfig {
-        lease: root.read_section("lease", read_lease),
-        scripts: root.read_sections("track_script", |name, section| {
-            Some((name.value, read_track_script(section)?))
-        }),
-        bfd: root.read_sections("bfd", read_bfd),
-        ..RawConfig::default()
-    };
+    let lease = root.read_section("lease", read_lease);
+    let scripts = root.read_sections("track_script", |name, section| {
+        Some((name.value, read_track_script(section)?))
+    });
+    let bfd = root.read_sections("bfd", read_bfd);
 
-    let instances = root.read_sections("vip", |name, section| {
-        Some(read_instance(name, section, &globals))
-    });
-    let sync_groups = root.read_sections("sync", |name, section| {
-        Some(read_sync_group(name, section, &globals))
-    });
-    let services = root.read_sections("service", |name, section| {
-        Some(read_service(name, section, &globals.bfd))
-    });
+    let instances = root.read_sections("vip", |name, section| Some(read_instance(name, section)));
+    let sync_groups =
+        root.read_sections("sync", |name, section| Some(read_sync_group(name, section)));
+    let services = root.read_sections("service", |name, section| Some(read_service(name, section)));
 
     let health = root.read_section("health", read_health);
     let notify = root.read_section("notify", read_global_notify);
@@ -69,7 +60,10 @@ fn read_cluster(root: &Section<'_>) -> RawConfig {
         ipvs_span,
         interface_delays,
         node_statics,
-        ..globals
+        lease,
+        scripts,
+        bfd,
+        ..RawConfig::default()
     }
 }
 

@@ -5,7 +5,7 @@ use super::reader::{PerNode, Section, Value};
 use super::resource::read_resources;
 use super::track::read_track_list;
 use crate::diagnostic::{Diagnostic, ParseContext, Spanned};
-use crate::raw::{NodeOverrides, RawConfig, RawInstance, RawSyncGroup};
+use crate::raw::{NodeOverrides, RawInstance, RawSyncGroup};
 use crate::schema::{DEFAULT_ADVERT_INTERVAL, DEFAULT_PRIORITY, VipEntry, VipMode};
 use crate::syntax::{self, HMAC_MODES, HMAC_WINDOW_SECS, MAX_DELAY, MAX_GARP_REFRESH};
 use hamesh_model::link::LOOPBACK;
@@ -66,12 +66,8 @@ const MAX_WITHDRAWAL_DELAY: Duration = Duration::from_secs(2);
 const MAX_RACK_WEIGHT: i16 = 254;
 const MAX_DOWN_TIMER_ADVERTS: u8 = 100;
 
-/// Reads `[vip.NAME]`. `globals` provides the scripts and BFD sessions that it can track.
-pub fn read_instance(
-    name: Spanned<String>,
-    section: &Section<'_>,
-    globals: &RawConfig,
-) -> RawInstance {
+/// Reads `[vip.NAME]`.
+pub fn read_instance(name: Spanned<String>, section: &Section<'_>) -> RawInstance {
     let cx = section.cx;
     let mode = section.choice("mode", &MODES).unwrap_or_default();
     reject_other_modes_keys(section, mode);
@@ -136,7 +132,7 @@ pub fn read_instance(
             .and_then(|value| value.parse("an address", "224.0.0.77")),
         timing: read_timing(section),
         garp_group: section.string("garp_group"),
-        track: read_track_list(section, globals),
+        track: read_track_list(section),
         notify,
         routing: read_routing(section),
         resources: read_resources(section),
@@ -152,12 +148,8 @@ pub fn read_instance(
     }
 }
 
-/// Reads `[sync.NAME]`. `globals` provides the scripts and BFD sessions that it can track.
-pub fn read_sync_group(
-    name: Spanned<String>,
-    section: &Section<'_>,
-    globals: &RawConfig,
-) -> RawSyncGroup {
+/// Reads `[sync.NAME]`.
+pub fn read_sync_group(name: Spanned<String>, section: &Section<'_>) -> RawSyncGroup {
     let members = section
         .required("vips")
         .and_then(Value::list)
@@ -167,7 +159,7 @@ pub fn read_sync_group(
     RawSyncGroup {
         name,
         instances: members.into_iter().filter_map(Value::string).collect(),
-        track: read_track_list(section, globals),
+        track: read_track_list(section),
         keep_instance_weights: true,
         notify,
     }

@@ -47,6 +47,7 @@ pub fn read_document<T>(
     let table = table.into_inner();
     let root = Section {
         table: &table,
+        root: &table,
         name: String::new(),
         known_keys: RefCell::default(),
         span: Span::whole_file(file),
@@ -58,6 +59,8 @@ pub fn read_document<T>(
 /// A TOML table.
 pub struct Section<'a> {
     table: &'a DeTable<'a>,
+    /// The table of the whole document.
+    root: &'a DeTable<'a>,
     /// The dotted key, such as `vip.web`. Empty for the root.
     name: String,
     /// The keys that were looked up so far, whether or not the table has them.
@@ -121,21 +124,29 @@ impl<'a> Section<'a> {
         Some(self.get(key)?.choice(choices)?.value)
     }
 
-    /// Reads `key = "NAME"`, and checks that `[target_section.NAME]` is among the `defined` names.
-    pub fn reference<'n>(
-        &self,
-        key: &'static str,
-        target_section: &str,
-        defined: impl Iterator<Item = &'n String> + Clone,
-    ) -> Option<String> {
+    /// Reads `key = "NAME"`, and checks that the document has `[target_section.NAME]`. That section
+    /// reports its own errors.
+    pub fn reference(&self, key: &'static str, target_section: &str) -> Option<String> {
         let Spanned { value: name, span } = self.get(key)?.string()?;
-        if !defined.clone().any(|defined| *defined == name) {
-            let message = format!("there is no section [{target_section}.{name}]");
-            let error = Diagnostic::error(&span, message);
-            self.cx
-                .report(error.did_you_mean(&name, defined.map(String::as_str)));
+        let sections = self.root.get(target_section);
+        let sections = sections.and_then(|value| value.get_ref().as_table());
+        let keys = sections.into_iter().flat_map(DeTable::keys);
+        let defined: Vec<&str> = keys.map(|key| &**key.get_ref()).collect();
+        if defined.contains(&&*name) {
+            return Some(name);
         }
 
+        let message = format!("there is no section [{target_section}.{name}]");
+        let error = Diagnostic::error(&span, message);
+        let is_command = key == "script" && name.contains([' ', '/']);
+        self.cx.report(if is_command {
+            error.help(
+                "`script` takes a name, not a command: write `script = \"NAME\"`, and add \
+                 [track_script.NAME] with `command = [\"PROGRAM\", \"ARGUMENT\"]`",
+            )
+        } else {
+            error.did_you_mean(&name, defined)
+        });
         Some(name)
     }
 
@@ -241,6 +252,7 @@ impl<'a> Section<'a> {
             value: value.get_ref(),
             name,
             span: Span::at(&self.span.file, value.span()),
+            root: self.root,
             cx: self.cx,
         }
     }
@@ -267,6 +279,7 @@ impl<T> PerNode<T> {
 /// A TOML value of any type.
 pub struct Value<'a> {
     value: &'a DeValue<'a>,
+    root: &'a DeTable<'a>,
     /// The dotted key, such as `vip.web.addresses[0]`.
     name: String,
     pub span: Span,
@@ -294,6 +307,7 @@ impl<'a> Value<'a> {
             name: self.name.clone(),
             known_keys: RefCell::default(),
             span,
+            root: self.root,
             cx: self.cx,
         })
     }
@@ -336,6 +350,7 @@ impl<'a> Value<'a> {
             value: value.get_ref(),
             name: format!("{}[{i}]", self.name),
             span: Span::at(&self.span.file, value.span()),
+            root: self.root,
             cx: self.cx,
         };
         Some(array.iter().enumerate().map(item).collect())

@@ -5,7 +5,7 @@ use super::defaults;
 use super::notify::read_command;
 use super::reader::{Section, Value};
 use crate::diagnostic::{Diagnostic, Spanned};
-use crate::raw::{Mark, RawBfd, RawService, dedup_servers};
+use crate::raw::{Mark, RawService, dedup_servers};
 use crate::schema::{
     HealthConfig, IpvsConfig, IpvsSyncConfig, IpvsTimeouts, NamedServers, RealServerConfig,
     ServerName, ServiceConfig,
@@ -35,15 +35,11 @@ const PROTOCOLS: [(&str, Protocol); 3] = [
     ("sctp", Protocol::Sctp),
 ];
 
-/// Reads `[service.NAME]`. `sessions` are the BFD sessions that its checks can refer to.
-pub fn read_service(
-    name: Spanned<String>,
-    section: &Section<'_>,
-    sessions: &[RawBfd],
-) -> RawService {
+/// Reads `[service.NAME]`.
+pub fn read_service(name: Spanned<String>, section: &Section<'_>) -> RawService {
     // `forwarding` is optional for a server, but the service must provide its default.
     section.required("forwarding");
-    let defaults = read_inherited(section, RealServerConfig::default(), sessions);
+    let defaults = read_inherited(section, RealServerConfig::default());
     let flags = read_scheduler_flags(section);
 
     let server_tables = section.list("server");
@@ -61,7 +57,7 @@ pub fn read_service(
     let mut servers = Vec::new();
     let mut named_servers = Vec::new();
     for table in server_tables {
-        match table.read_table(|table| read_server(table, &defaults, sessions)) {
+        match table.read_table(|table| read_server(table, &defaults)) {
             Some(ServerEntry::Address(server)) => servers.push(server),
             Some(ServerEntry::Name(named)) => named_servers.push(named),
             None => {}
@@ -221,11 +217,7 @@ impl FromStr for ServerAddress {
 }
 
 /// Reads an entry of `server`. `defaults` holds the values that it inherits from the service.
-fn read_server(
-    section: &Section<'_>,
-    defaults: &RealServerConfig,
-    sessions: &[RawBfd],
-) -> Option<ServerEntry> {
+fn read_server(section: &Section<'_>, defaults: &RealServerConfig) -> Option<ServerEntry> {
     let description = "an address and port, a host name and port, or an SRV name";
     let address = section
         .required("address")
@@ -247,7 +239,7 @@ fn read_server(
         .integer("weight", 0..=MAX_WEIGHT)
         .unwrap_or(defaults.weight);
     let is_backup = section.flag("backup");
-    let inherited = read_inherited(section, defaults.clone(), sessions);
+    let inherited = read_inherited(section, defaults.clone());
 
     let settings = RealServerConfig {
         weight,
@@ -274,17 +266,13 @@ fn read_server(
 }
 
 /// Reads the keys that a service sets for all its real servers, and that each server can override.
-fn read_inherited(
-    section: &Section<'_>,
-    defaults: RealServerConfig,
-    sessions: &[RawBfd],
-) -> RealServerConfig {
+fn read_inherited(section: &Section<'_>, defaults: RealServerConfig) -> RealServerConfig {
     RealServerConfig {
         forwarding: section
             .get("forwarding")
             .and_then(read_forwarding)
             .unwrap_or(defaults.forwarding),
-        checks: read_checks(section, sessions).map_or(defaults.checks, Arc::from),
+        checks: read_checks(section).map_or(defaults.checks, Arc::from),
         inhibit_on_failure: section
             .boolean("inhibit_on_failure")
             .unwrap_or(defaults.inhibit_on_failure),

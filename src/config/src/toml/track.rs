@@ -1,11 +1,10 @@
 //! Reads `track` lists, `[track_script.NAME]` and `[interface.NAME]`.
 
-use super::check::{read_bfd_reference, read_check};
+use super::check::read_check;
 use super::defaults;
 use super::notify::{read_command, read_script_duration};
 use super::reader::{Section, Value};
 use crate::diagnostic::Diagnostic;
-use crate::raw::RawConfig;
 use crate::schema::{
     CheckMethod, MAX_INTERFACE_DELAY, Track, TrackCheck, TrackProcess, TrackScript, TrackTarget,
     UpDownDelays,
@@ -17,6 +16,15 @@ use std::net::{Ipv4Addr, SocketAddr};
 const MAX_WEIGHT: i16 = 253;
 /// The largest absolute weight of a tracked file. With -254, the value 1 in the file causes FAULT.
 const MAX_FILE_WEIGHT: i16 = 254;
+const TARGET_KEYS: [&str; 7] = [
+    "check",
+    "interface",
+    "script",
+    "file",
+    "bfd",
+    "process",
+    "service",
+];
 
 /// Reads `[interface.NAME]`. `down_delay` is required, and is the default of `up_delay`.
 pub fn read_interface_delays(section: &Section<'_>) -> Option<UpDownDelays> {
@@ -49,12 +57,12 @@ pub fn read_track_script(section: &Section<'_>) -> Option<TrackScript> {
     })
 }
 
-/// Reads the `track` key. `globals` provides the scripts and BFD sessions that it can refer to.
-pub fn read_track_list(parent: &Section<'_>, globals: &RawConfig) -> Vec<Track> {
+/// Reads the `track` key.
+pub fn read_track_list(parent: &Section<'_>) -> Vec<Track> {
     let mut tracks: Vec<Track> = Vec::new();
     for item in parent.list("track") {
         let span = item.span.clone();
-        let Some(track) = item.read_table(|section| read_track(section, globals)) else {
+        let Some(track) = item.read_table(read_track) else {
             continue;
         };
 
@@ -68,7 +76,7 @@ pub fn read_track_list(parent: &Section<'_>, globals: &RawConfig) -> Vec<Track> 
 }
 
 /// Reads one entry of a `track` list, which must name exactly one target.
-fn read_track(section: &Section<'_>, globals: &RawConfig) -> Option<Track> {
+fn read_track(section: &Section<'_>) -> Option<Track> {
     let file = section.path("file");
     let weight = if file.is_some() {
         read_weight(section, MAX_FILE_WEIGHT).unwrap_or(defaults::FILE_WEIGHT)
@@ -78,19 +86,14 @@ fn read_track(section: &Section<'_>, globals: &RawConfig) -> Option<Track> {
     let reverse = section.flag("reverse");
     let is_role = section.flag("role");
 
-    let check_table = section.get("check");
-    let has_check = check_table.is_some();
-    let check =
-        check_table.and_then(|value| value.read_table(|check| read_track_check(check, globals)));
-    let has_invalid_check = has_check && check.is_none();
-
+    let check = section.read_table("check", read_track_check);
     let targets = [
         section.string("interface").map(TrackTarget::Interface),
         section
-            .reference("script", "track_script", globals.scripts.keys())
+            .reference("script", "track_script")
             .map(TrackTarget::Script),
         file.map(TrackTarget::File),
-        read_bfd_reference(section, &globals.bfd).map(TrackTarget::Bfd),
+        section.reference("bfd", "bfd").map(TrackTarget::Bfd),
         read_process(section).map(TrackTarget::Process),
         check.map(TrackTarget::Check),
         section.string("service").map(TrackTarget::Service),
@@ -98,8 +101,13 @@ fn read_track(section: &Section<'_>, globals: &RawConfig) -> Option<Track> {
 
     let mut targets: Vec<_> = targets.into_iter().flatten().collect();
     if targets.len() != 1 {
-        // An invalid check has already been reported.
-        if !has_invalid_check {
+        // An invalid value has already been reported.
+        if TARGET_KEYS
+            .into_iter()
+            .filter_map(|key| section.get(key))
+            .count()
+            != 1
+        {
             section.error(
                 "a `track` entry needs exactly one of `check`, `interface`, `script`, `file`, \
                  `bfd`, `process` and `service`",
@@ -121,7 +129,7 @@ fn read_weight(section: &Section<'_>, max: i16) -> Option<i16> {
 }
 
 /// Reads a health check that uses the network. It connects to this host by default.
-fn read_track_check(section: &Section<'_>, globals: &RawConfig) -> Option<Box<TrackCheck>> {
+fn read_track_check(section: &Section<'_>) -> Option<Box<TrackCheck>> {
     for key in ["retry_interval", "warmup", "slow", "loss"] {
         if let Some(value) = section.get(key) {
             section.cx.error(
@@ -131,7 +139,7 @@ fn read_track_check(section: &Section<'_>, globals: &RawConfig) -> Option<Box<Tr
         }
     }
 
-    let check = read_check(section, &globals.bfd)?;
+    let check = read_check(section)?;
     let port = if check.method.uses_port() {
         section.required("port")?;
         check.connect.port?
