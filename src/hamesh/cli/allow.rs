@@ -16,9 +16,6 @@ use std::fmt::Display;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// Precedes the items that a command has allowed.
-pub const ALLOWED_HEADING: &str = "this host now allows hamesh to:";
-
 #[derive(clap::Args)]
 pub struct AllowArgs {
     /// The cluster.toml that is to be applied, or `-` for standard input.
@@ -29,26 +26,29 @@ pub struct AllowArgs {
 
 impl AllowArgs {
     pub fn run(self) -> Result<(), Failure> {
-        let text = read_text(&self.file)?;
+        let new = NewText::read(&self.file)?;
         let node_file = self.config.existing_path()?;
         let Some(list) = find_allow_list(node_file)? else {
             println!("this node runs nothing from a cluster.toml; nothing was changed");
             return Ok(());
         };
 
-        let snapshot = ConfigSnapshot::new(node_file, Some(text.clone()));
-        let config = snapshot.load_privileged().map_err(explain_invalid)?;
+        let snapshot = ConfigSnapshot::new(node_file, Some(new.text.clone()));
+        let config = snapshot
+            .load_privileged()
+            .map_err(|errors| new.explain_invalid(&errors, &list))?;
         for error in find_unrunnable(&config) {
             eprintln!("warning: {error}. Correct that on this host before the file is applied");
         }
 
-        let items = allow(&list, &text)?;
+        let items = new.find_new_items(&list)?;
+        list.add(&items).map_err(explain)?;
         if items.is_empty() {
             println!("everything in the file is already allowed on this host");
             return Ok(());
         }
 
-        println!("{ALLOWED_HEADING}");
+        println!("this host now allows hamesh to:");
         for item in items {
             println!("  {item:#}");
         }
@@ -56,15 +56,57 @@ impl AllowArgs {
     }
 }
 
-/// Reads the `cluster.toml` that an operator has named.
-pub fn read_text(file: &Path) -> Result<String, Failure> {
-    let text = if file == Path::new("-") {
-        io::read_to_string(io::stdin())
-    } else {
-        Disk.read_to_string(file)
-    };
+/// A `cluster.toml` that is to replace the running one.
+pub struct NewText {
+    pub text: String,
+    /// Its name in differences and errors.
+    pub label: String,
+}
 
-    Ok(text.map_err(|error| format!("cannot read {}: {error}", file.display()))?)
+impl NewText {
+    /// Reads the file that an operator has named.
+    pub fn read(file: &Path) -> Result<Self, Failure> {
+        let label = file.display().to_string();
+        let text = if file == Path::new("-") {
+            io::read_to_string(io::stdin())
+        } else {
+            Disk.read_to_string(file)
+        };
+
+        let text = text.map_err(|error| format!("cannot read {label}: {error}"))?;
+        Ok(Self { text, label })
+    }
+
+    /// Returns the items of this text that `list` does not allow.
+    pub fn find_new_items(&self, list: &AllowList) -> Result<Items, Failure> {
+        let items = list
+            .items_of(&self.text)
+            .map_err(|errors| self.explain_invalid(&errors, list))?;
+        list.find_new(items).map_err(explain)
+    }
+
+    /// Makes the line numbers in `message` refer to this text.
+    ///
+    /// A text is loaded under the name of the `cluster_file`, on which its relative paths depend.
+    pub fn relabel(&self, message: &str, cluster_file: &Path) -> String {
+        let prefix = format!("{}:", cluster_file.display());
+        let mut parts = message.split(&prefix);
+
+        let mut relabelled = parts.next().unwrap_or_default().to_owned();
+        for part in parts {
+            if part.starts_with(|c: char| c.is_ascii_digit()) {
+                relabelled += &format!("{}:{part}", self.label);
+            } else {
+                relabelled += &format!("{prefix}{part}");
+            }
+        }
+        relabelled
+    }
+
+    fn explain_invalid(&self, errors: &ConfigErrors, list: &AllowList) -> Failure {
+        let errors = self.relabel(&errors.to_string(), list.cluster_file());
+        Failure::new(ErrorCode::Refused, errors).with_advice("Nothing was changed")
+    }
 }
 
 /// Returns the list of the node with the file `node_file`, if it is a director with a
@@ -74,12 +116,19 @@ pub fn find_allow_list(node_file: &Path) -> Result<Option<AllowList>, Failure> {
     Ok(cluster.map(|cluster| AllowList::new(node_file, &cluster)))
 }
 
-/// Allows the new items of `text`, and returns them.
-pub fn allow(list: &AllowList, text: &str) -> Result<Items, Failure> {
-    let items = list.items_of(text).map_err(explain_invalid)?;
-    let new = list.find_new(items).map_err(explain)?;
-    list.add(&new).map_err(explain)?;
-    Ok(new)
+/// Allows `items`, and revokes them unless `start_trial` then starts a revision.
+pub fn allow_for_trial(
+    list: &AllowList,
+    items: &Items,
+    start_trial: impl FnOnce() -> Result<u64, Failure>,
+) -> Result<u64, Failure> {
+    list.add(items).map_err(explain)?;
+
+    let started = start_trial();
+    if started.is_err() && !items.is_empty() {
+        list.remove(items)?;
+    }
+    started
 }
 
 /// Returns why this host could not start some scripts of `config`.
@@ -93,14 +142,9 @@ fn find_unrunnable(config: &Config) -> BTreeSet<String> {
     errors
 }
 
-fn explain_invalid(errors: ConfigErrors) -> Failure {
-    let advice = "Nothing was allowed. The errors are in the new text, not in this host's file";
-    Failure::new(ErrorCode::Refused, errors).with_advice(advice)
-}
-
 /// A `cluster.toml` from a daemon, which may be compromised or may have it from another director.
 pub struct DaemonText {
-    text: String,
+    pub text: String,
     /// The items that are not known to be allowed on this host.
     pub new_items: Items,
 }
@@ -141,7 +185,8 @@ fn refuse(errors: impl Display) -> Failure {
     Failure::new(ErrorCode::Refused, message)
 }
 
-fn explain(error: io::Error) -> Failure {
+/// Advises root if the user lacks a permission.
+pub fn explain(error: io::Error) -> Failure {
     if error.kind() == io::ErrorKind::PermissionDenied {
         Failure::new(ErrorCode::NotPermitted, error).with_advice("Run the command as root")
     } else {

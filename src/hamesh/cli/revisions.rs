@@ -3,12 +3,13 @@
 //! Each applied `cluster.toml` is a numbered revision. A new revision is first on trial, in the
 //! state `Pending`, until the cluster or the operator confirms it or rolls it back.
 
-use super::allow::{ALLOWED_HEADING, DaemonText, allow, find_allow_list, read_text};
+use super::allow::{DaemonText, NewText, allow_for_trial, find_allow_list};
 use super::client::Client;
 use super::exit::{ErrorCode, Failure};
 use super::options::{DaemonOptions, QueryOptions};
 use super::output::{BAD, GOOD, PLAIN, WARNING, format_local_time, paint, print};
 use super::table::styled_table;
+use crate::setup::files::CLUSTER_FILE;
 use anstyle::Style;
 use hamesh_config::sections::leases_differ;
 use hamesh_config::{parse_duration, redact_lines};
@@ -104,6 +105,18 @@ pub struct ApplyOptions {
     daemon: DaemonOptions,
 }
 
+impl ApplyOptions {
+    /// The request for the plan of `new`.
+    fn change(&self, new: &NewText) -> Change {
+        Change {
+            text: new.text.clone(),
+            dry_run: true,
+            force: self.force,
+            confirm_within_secs: self.confirm_within,
+        }
+    }
+}
+
 impl RevisionCommand {
     pub fn run(self) -> Result<(), Failure> {
         match self {
@@ -152,104 +165,111 @@ fn local_allow_list(daemon: &DaemonOptions) -> Result<Option<AllowList>, Failure
 
 /// Applies an operator's `file`, whose commands and files this host thereby allows.
 fn apply_file(file: &Path, options: &ApplyOptions) -> Result<(), Failure> {
-    let text = read_text(file)?;
+    let new = NewText::read(file)?;
     let client = options.daemon.client()?;
-    let label = file.display().to_string();
-
     let list = local_allow_list(&options.daemon)?;
     let Some(list) = list.filter(|_| !options.dry_run) else {
-        return apply(&client, text, &label, options);
+        return apply(&client, &new, options);
     };
 
-    let added = allow(&list, &text)?;
-    if !added.is_empty() {
-        println!("{ALLOWED_HEADING}{}", list_items(&added));
+    let items = new.find_new_items(&list)?;
+    if !items.is_empty() {
+        println!("{} makes hamesh:{}", new.label, list_items(&items));
     }
 
-    let started = start_trial(&client, text, &label, options);
-    if started.is_err() && !added.is_empty() {
-        list.remove(&added)?;
-        println!("this host no longer allows the new commands and files");
-    }
-    finish_trial(&client, started?)
+    let revision = allow_for_trial(&list, &items, || {
+        print_plan(&client, &new, options)?;
+        start_trial(&client, options.change(&new))
+    })?;
+    wait_for_trial(&client, revision)
 }
 
-/// Prints the text of `revision`, or else the running text.
-///
-/// The text comes from the daemon, and `hamesh config apply` would allow whatever it names. A
-/// running text with new items is therefore refused, and any other comes with a warning.
+/// Prints the text of `revision`, with a warning if it has new items, or else the running text.
 fn show(revision: Option<u64>, daemon: &DaemonOptions) -> Result<(), Failure> {
-    let text = fetch_text(&daemon.client()?, revision)?;
+    let client = daemon.client()?;
     let list = local_allow_list(daemon)?;
-    let text = DaemonText::examine(text, list.as_ref())?;
-
-    if revision.is_none() && list.is_some() && !text.new_items.is_empty() {
-        return Err(refused(&text.describe_new_items()).with_advice(
-            "If you have edited cluster.toml, run `hamesh reload`. Otherwise the daemon may be \
-             compromised",
-        ));
-    }
+    let text = match revision {
+        Some(_) => DaemonText::examine(fetch_text(&client, revision)?, list.as_ref())?,
+        None => fetch_running(&client, list.as_ref())?,
+    };
 
     text.print();
     Ok(())
 }
 
-/// Prints the plan for `text` and, if that is acceptable, applies it and waits for the trial.
+/// Fetches the running text, and refuses it if it has items that `list` does not allow.
 ///
-/// `label` names the text in the diff.
-fn apply(
-    client: &Client,
-    text: String,
-    label: &str,
-    options: &ApplyOptions,
-) -> Result<(), Failure> {
-    let revision = start_trial(client, text, label, options)?;
-    finish_trial(client, revision)
+/// The text comes from the daemon, and `hamesh config apply` would allow whatever it names.
+fn fetch_running(client: &Client, list: Option<&AllowList>) -> Result<DaemonText, Failure> {
+    let running = DaemonText::examine(fetch_text(client, None)?, list)?;
+    match list {
+        None if running.text.is_empty() => Err(Failure::new(
+            ErrorCode::NotFound,
+            "this node runs no cluster.toml. Edit its keepalived.conf and run `hamesh reload`, or \
+             switch to a cluster.toml with `hamesh config merge`. On a witness, use a director",
+        )),
+        Some(_) if !running.new_items.is_empty() => Err(refused(&running.describe_new_items())
+            .with_advice(
+                "If you have edited cluster.toml, run `hamesh reload`. Otherwise the daemon may be \
+                 compromised",
+            )),
+        Some(_) | None => Ok(running),
+    }
 }
 
-/// The first half of [`apply`]. Returns the new revision, or `None` after a dry run.
-fn start_trial(
-    client: &Client,
-    text: String,
-    label: &str,
-    options: &ApplyOptions,
-) -> Result<Option<u64>, Failure> {
-    let change = Change {
-        text,
-        dry_run: true,
-        force: options.force,
-        confirm_within_secs: options.confirm_within,
-    };
-    let plan: Plan = client.post("/v1/config", &change, APPLY_TIMEOUT)?;
-    print_plan(&plan, &change.text, label)?;
-
-    if !plan.is_acceptable(options.force) {
-        let advice = if plan.errors.is_empty() {
-            "To accept the risks, add --force"
-        } else {
-            "Resolve the errors above"
-        };
-        return Err(refused(&format!("nothing was changed. {advice}")));
-    }
+/// Prints the plan for `new` and, if that is acceptable, applies it and waits for the trial.
+fn apply(client: &Client, new: &NewText, options: &ApplyOptions) -> Result<(), Failure> {
+    print_plan(client, new, options)?;
     if options.dry_run {
-        return Ok(None);
+        return Ok(());
     }
 
+    let revision = start_trial(client, options.change(new))?;
+    wait_for_trial(client, revision)
+}
+
+/// Prints the differences and the effects of `new`. Fails unless they are acceptable.
+fn print_plan(client: &Client, new: &NewText, options: &ApplyOptions) -> Result<(), Failure> {
+    let plan: Plan = client.post("/v1/config", &options.change(new), APPLY_TIMEOUT)?;
+    print_diff(&plan.running, new)?;
+    review_plan(plan, new, options)
+}
+
+/// Prints the effects and problems of `new`. Fails unless they are acceptable.
+fn review_plan(mut plan: Plan, new: &NewText, options: &ApplyOptions) -> Result<(), Failure> {
+    let list = local_allow_list(&options.daemon)?;
+    let cluster_file = list
+        .as_ref()
+        .map_or(Path::new(CLUSTER_FILE), AllowList::cluster_file);
+    for message in plan.errors.iter_mut().chain(&mut plan.warnings) {
+        *message = new.relabel(message, cluster_file);
+    }
+    print_forecast(&plan)?;
+
+    if plan.is_acceptable(options.force) {
+        return Ok(());
+    }
+    let advice = if plan.errors.is_empty() {
+        "To accept the risks, add --force"
+    } else {
+        "Resolve the errors above"
+    };
+    Err(refused(&format!("nothing was changed. {advice}")))
+}
+
+/// Commits `change`, and returns the number of its revision.
+fn start_trial(client: &Client, change: Change) -> Result<u64, Failure> {
     let change = Change {
         dry_run: false,
         ..change
     };
     let plan: Plan = client.post("/v1/config", &change, APPLY_TIMEOUT)?;
-    Ok(Some(plan.revision.ok_or("the daemon named no revision")?))
+    Ok(plan.revision.ok_or("the daemon named no revision")?)
 }
 
-fn finish_trial(client: &Client, revision: Option<u64>) -> Result<(), Failure> {
-    revision.map_or(Ok(()), |number| wait_for_trial(client, number))
-}
-
-/// Prints the diff from the running text with secrets redacted, and then the effects and problems.
-fn print_plan(plan: &Plan, text: &str, label: &str) -> Result<(), Failure> {
-    let running = redact_lines(&plan.running, 0..plan.running.len());
+/// Prints the differences from the `running` text, with secrets redacted.
+fn print_diff(running: &str, NewText { text, label }: &NewText) -> Result<(), Failure> {
+    let running = redact_lines(running, 0..running.len());
     let text = redact_lines(text, 0..text.len());
     let diff = TextDiff::from_lines(&running, &text)
         .unified_diff()
@@ -265,7 +285,7 @@ fn print_plan(plan: &Plan, text: &str, label: &str) -> Result<(), Failure> {
         print(&paint(style, line))?;
     }
 
-    print_forecast(plan)
+    Ok(())
 }
 
 /// Prints the effects and problems of `plan`.
@@ -357,7 +377,8 @@ fn roll_back(revision: Option<u64>, options: &ApplyOptions) -> Result<(), Failur
         text = copy_lease(&running, &text).map_err(|error| refused(error.message()))?;
     }
 
-    apply(&client, text, &format!("revision {number}"), options)
+    let label = format!("revision {number}");
+    apply(&client, &NewText { text, label }, options)
 }
 
 /// Returns `text` with the `[lease]` section of `running`, or without one if `running` has none.

@@ -54,6 +54,11 @@ impl AllowList {
         }
     }
 
+    /// The path of this host's `cluster.toml`.
+    pub fn cluster_file(&self) -> &Path {
+        &self.cluster_file
+    }
+
     /// Returns all items of the `cluster.toml` that has this `text`. See [`privileged_items`].
     pub fn items_of(&self, text: &str) -> Result<Items, ConfigErrors> {
         privileged_items(&self.cluster_file, text)
