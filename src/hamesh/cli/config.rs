@@ -3,9 +3,10 @@
 //! The subcommands that change the configuration of the cluster are in [`super::revisions`].
 
 use super::allow::AllowArgs;
+use super::edit;
 use super::exit::{ErrorCode, Failure};
 use super::merge::MergeArgs;
-use super::revisions::RevisionCommand;
+use super::revisions::{ApplyOptions, RevisionCommand};
 use hamesh_config::{
     AgentKind, CheckMethod, CheckReport, Config, ConvertOptions, LeaseProfile, LocalService,
     ResourceConfig, ServiceConfig,
@@ -24,6 +25,14 @@ use std::time::Duration;
 
 #[derive(clap::Subcommand)]
 pub enum ConfigCommand {
+    /// Change the cluster.toml of all nodes in $VISUAL or $EDITOR.
+    ///
+    /// Shows the differences and their effects, and after a confirmation acts as `hamesh config
+    /// apply`. A text that does not take effect is kept beside hamesh.toml.
+    #[command(after_help = "Examples:
+  hamesh config edit
+  hamesh config edit --confirm-within 5m")]
+    Edit(ApplyOptions),
     #[command(flatten)]
     Revision(RevisionCommand),
     /// Let a cluster.toml run its scripts and open its files here.
@@ -78,6 +87,7 @@ pub struct InputArgs {
 impl ConfigCommand {
     pub fn run(self) -> Result<(), Failure> {
         match self {
+            Self::Edit(options) => edit::run(&options)?,
             Self::Revision(command) => command.run()?,
             Self::Allow(args) => args.run()?,
             Self::Check { input, strict } => check(&input.file, input.id.as_deref(), strict)?,

@@ -10,6 +10,7 @@ mod allow;
 mod client;
 mod config;
 mod doctor;
+mod edit;
 mod events;
 mod exit;
 mod explain;

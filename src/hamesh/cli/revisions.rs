@@ -30,7 +30,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// very long advertisement intervals.
 const TRIAL_TIMEOUT: Duration = Duration::from_mins(5);
 /// The time limit for a change: its validation and transfer on all directors, and the commit.
-const APPLY_TIMEOUT: Duration = Duration::from_secs(90);
+pub const APPLY_TIMEOUT: Duration = Duration::from_secs(90);
 /// The number of characters of a digest that the history shows.
 const DIGEST_CHARS: usize = 8;
 
@@ -94,7 +94,7 @@ pub enum RevisionCommand {
 pub struct ApplyOptions {
     /// Only print the differences and their effects.
     #[arg(long)]
-    dry_run: bool,
+    pub dry_run: bool,
     /// Roll the change back unless `hamesh config confirm` is run within this time.
     #[arg(long, value_name = "DURATION", value_parser = parse_seconds)]
     confirm_within: Option<u32>,
@@ -102,17 +102,18 @@ pub struct ApplyOptions {
     #[arg(long)]
     force: bool,
     #[command(flatten)]
-    daemon: DaemonOptions,
+    pub daemon: DaemonOptions,
 }
 
 impl ApplyOptions {
     /// The request for the plan of `new`.
-    fn change(&self, new: &NewText) -> Change {
+    pub fn change(&self, new: &NewText) -> Change {
         Change {
             text: new.text.clone(),
             dry_run: true,
             force: self.force,
             confirm_within_secs: self.confirm_within,
+            base_digest: None,
         }
     }
 }
@@ -159,7 +160,7 @@ fn confirm_last(client: &Client) -> Result<(), Failure> {
 }
 
 /// Returns the allow list of the director that `daemon` reaches, if its `hamesh.toml` is known.
-fn local_allow_list(daemon: &DaemonOptions) -> Result<Option<AllowList>, Failure> {
+pub fn local_allow_list(daemon: &DaemonOptions) -> Result<Option<AllowList>, Failure> {
     daemon.node_file().map_or(Ok(None), find_allow_list)
 }
 
@@ -200,7 +201,7 @@ fn show(revision: Option<u64>, daemon: &DaemonOptions) -> Result<(), Failure> {
 /// Fetches the running text, and refuses it if it has items that `list` does not allow.
 ///
 /// The text comes from the daemon, and `hamesh config apply` would allow whatever it names.
-fn fetch_running(client: &Client, list: Option<&AllowList>) -> Result<DaemonText, Failure> {
+pub fn fetch_running(client: &Client, list: Option<&AllowList>) -> Result<DaemonText, Failure> {
     let running = DaemonText::examine(fetch_text(client, None)?, list)?;
     match list {
         None if running.text.is_empty() => Err(Failure::new(
@@ -236,7 +237,7 @@ fn print_plan(client: &Client, new: &NewText, options: &ApplyOptions) -> Result<
 }
 
 /// Prints the effects and problems of `new`. Fails unless they are acceptable.
-fn review_plan(mut plan: Plan, new: &NewText, options: &ApplyOptions) -> Result<(), Failure> {
+pub fn review_plan(mut plan: Plan, new: &NewText, options: &ApplyOptions) -> Result<(), Failure> {
     let list = local_allow_list(&options.daemon)?;
     let cluster_file = list
         .as_ref()
@@ -258,7 +259,7 @@ fn review_plan(mut plan: Plan, new: &NewText, options: &ApplyOptions) -> Result<
 }
 
 /// Commits `change`, and returns the number of its revision.
-fn start_trial(client: &Client, change: Change) -> Result<u64, Failure> {
+pub fn start_trial(client: &Client, change: Change) -> Result<u64, Failure> {
     let change = Change {
         dry_run: false,
         ..change
@@ -268,7 +269,7 @@ fn start_trial(client: &Client, change: Change) -> Result<u64, Failure> {
 }
 
 /// Prints the differences from the `running` text, with secrets redacted.
-fn print_diff(running: &str, NewText { text, label }: &NewText) -> Result<(), Failure> {
+pub fn print_diff(running: &str, NewText { text, label }: &NewText) -> Result<(), Failure> {
     let running = redact_lines(running, 0..running.len());
     let text = redact_lines(text, 0..text.len());
     let diff = TextDiff::from_lines(&running, &text)
@@ -306,7 +307,7 @@ fn print_lines(style: Style, prefix: &str, lines: &[String]) -> Result<(), Failu
 /// Waits until revision `number` is confirmed, or is in full effect and awaits the operator.
 ///
 /// Fails if it is rolled back, or is still pending after [`TRIAL_TIMEOUT`].
-fn wait_for_trial(client: &Client, number: u64) -> Result<(), Failure> {
+pub fn wait_for_trial(client: &Client, number: u64) -> Result<(), Failure> {
     const ADVICE: &str =
         "The cluster confirms or rolls back the revision by itself. See `hamesh config history`";
 
@@ -415,7 +416,7 @@ fn fetch_text(client: &Client, revision: Option<u64>) -> Result<String, Failure>
     Ok(config.text)
 }
 
-fn refused(message: &str) -> Failure {
+pub fn refused(message: &str) -> Failure {
     Failure::new(ErrorCode::Refused, message)
 }
 

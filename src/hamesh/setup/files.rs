@@ -309,7 +309,7 @@ pub fn cluster_toml(
         .filter(|addresses| !addresses.is_empty());
 
     let mut text = schema_line("cluster");
-    text += "# VIPs and services. Change it on all nodes with `hamesh config apply`.\n";
+    text += "# VIPs and services. Change it on all nodes with `hamesh config edit`.\n";
     for (name, addresses) in ["main", "main6"].into_iter().zip(families) {
         let vrid = vrid.unwrap_or_else(|| default_vrid(addresses[0].addr()));
         let addresses: Vec<_> = addresses.iter().map(ToString::to_string).collect();

@@ -3,6 +3,7 @@
 mod administration;
 mod attacks;
 mod contents;
+mod edit;
 mod fixture;
 mod maintenance;
 mod migration;
@@ -20,6 +21,7 @@ pub fn cases() -> Vec<TestCase> {
     let modules = [
         administration::cases(),
         attacks::cases(),
+        edit::cases(),
         contents::cases(),
         maintenance::cases(),
         migration::cases(),

@@ -51,6 +51,9 @@ pub struct Change {
     pub force: bool,
     /// Rolls the revision back unless an operator confirms it within this many seconds.
     pub confirm_within_secs: Option<u32>,
+    /// The SHA-256 of the text from which this one was made, in lower-case hexadecimal. The change
+    /// is refused if that text has been replaced.
+    pub base_digest: Option<String>,
 }
 
 /// The reason why an operator's command failed.
@@ -107,6 +110,7 @@ impl Rollout {
             dry_run,
             force,
             confirm_within_secs,
+            base_digest,
         } = change;
         if text.len() > MAX_TEXT_BYTES {
             return Err(RolloutError::TooLarge);
@@ -130,6 +134,10 @@ impl Rollout {
                 revision: (!dry_run).then_some(pending.number),
                 ..Plan::default()
             });
+        }
+
+        if let Some(base) = base_digest {
+            self.ensure_latest(&base, digest_of(&running), revisions)?;
         }
 
         let checks: Checks = self
@@ -183,6 +191,31 @@ impl Rollout {
             revision: Some(number),
             ..plan
         })
+    }
+
+    /// Fails unless `base` is the `running` text, and none of `revisions` is to replace that. The
+    /// state refuses a new revision if a further one has been added since.
+    fn ensure_latest(
+        &self,
+        base: &str,
+        running: ConfigDigest,
+        revisions: &Revisions,
+    ) -> Result<(), RolloutError> {
+        let is_superseded = revisions.iter().any(|old| old.digest == running)
+            && revisions
+                .current()
+                .is_some_and(|current| current.digest != running);
+
+        let reason = if running.to_string() != base {
+            "the configuration has changed since this edit began. See `hamesh config history`, and \
+             start a new edit"
+        } else if is_superseded || self.inputs.status.borrow().behind.is_some() {
+            "this node does not run the current revision. See `hamesh status`, or edit on another \
+             director"
+        } else {
+            return Ok(());
+        };
+        Err(RolloutError::Rejected(vec![reason.to_owned()]))
     }
 
     /// Sends `text` to `directors`, so that they have it when its revision is committed.
