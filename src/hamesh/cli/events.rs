@@ -29,7 +29,7 @@ pub struct EventsArgs {
     /// Show only the events that concern this VIP group.
     #[arg(long, value_name = "NAME")]
     vip: Option<String>,
-    /// Also show elections, changes of voters and logs, and fencing tokens.
+    /// Also show elections, changes of voters and logs, the steps of a revision, and fencing tokens.
     #[arg(short, long)]
     verbose: bool,
     /// Print one JSON object per line. Its field names are stable.

@@ -661,6 +661,8 @@ fn new_script(fixture: &mut Fixture) -> Result<()> {
         })?;
     fixture.cluster.command(LB1, &["config", "apply", &file])?;
     let events = fixture.cluster.command(LB2, &["events"])?;
+    ensure!(!events.contains("ran track_script") && !events.contains("installed revision"));
+    let events = fixture.cluster.command(LB2, &["events", "--verbose"])?;
     ensure_contains(
         &events,
         &["refused a configuration from lb1", "ran track_script.new"],

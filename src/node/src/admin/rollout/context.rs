@@ -190,8 +190,7 @@ impl Rollout {
         let names: Vec<_> = scripts.iter().cloned().collect();
         let names = summarize_names(&names);
         let message = format!("ran track_script.{names} to test a configuration from {requester}");
-        let node = self.inputs.history.node_name();
-        self.record("config_rehearsed", Severity::Info, node, message);
+        self.record_step("config_rehearsed", message);
     }
 
     /// Describes this director's state for the node that assesses a trial.
@@ -268,6 +267,19 @@ impl Rollout {
     /// Returns the text of the `cluster.toml` that is in effect, or an empty string if none is.
     pub(super) fn running_text(&self) -> String {
         self.config().cluster_text().unwrap_or_default().to_owned()
+    }
+
+    /// Adds a routine step of this node to the history, as an internal event.
+    pub(super) fn record_step(&self, code: &str, message: String) {
+        let history = &self.inputs.history;
+        let event = NewEvent::new(
+            EventKind::Config,
+            code,
+            Severity::Info,
+            history.node_name(),
+            message,
+        );
+        history.record(event.internal());
     }
 
     /// Adds a configuration event to the history.

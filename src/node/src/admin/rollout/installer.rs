@@ -226,7 +226,7 @@ impl Installer<'_> {
             Purpose::Try | Purpose::Adopt => {
                 tracing::info!(revision, changes, "configuration installed");
                 let message = format!("installed revision {revision}: {changes}");
-                self.record("config_installed", message);
+                self.rollout.record_step("config_installed", message);
             }
         }
     }
