@@ -320,7 +320,7 @@ impl NewEvent {
             }
             (None, Some(unknown)) => format!("its service is unknown for the last {unknown}"),
             // Without a next holder, the outage has not ended.
-            (Some(outage), None) if transfer.to.is_some() => format!("down for about {outage}"),
+            (Some(outage), None) if transfer.to.is_some() => format!("down for up to {outage}"),
             (_, None) => return self,
         };
         self.0.message = single_line(&format!("{}; {remark}", self.0.message));

@@ -463,7 +463,7 @@ fn takeover_is_one_move_with_its_cause_and_its_outage() {
     assert!(!cluster.pending[0].awaits_grant(cluster.time));
     assert_eq!(
         cluster.messages(),
-        ["lb1 -> lb2: lb1 stopped responding; down for about 2.2 s"]
+        ["lb1 -> lb2: lb1 stopped responding; down for up to 2.2 s"]
     );
 }
 
