@@ -144,6 +144,7 @@ fn follows_corrected_racks(dir: &Path) -> Result<()> {
         "#problems",
         &["the quorum ends if rack r1 fails", "third rack"],
     )?;
+    browser.wait_text(".headline", &["Degraded", "Cause: the quorum ends"])?;
     browser.wait_text(NEXT_FAILURE, &["Outage if rack r1 fails"])?;
     ensure_contains(
         &status()?,

@@ -53,7 +53,16 @@ function headline({ status, isStale }) {
   const health = HEALTH[status.health];
   const { tone, label } = isStale ? UNKNOWN : health;
   const text = isStale ? `Last known: ${health.label}.` : summarizeVips(status);
-  return h("div.panel.headline", { class: tone }, icon(tone), h("div", h("h1", { tabindex: -1 }, label), h("p", text)));
+  const cause = !isStale && status.health !== "ok" && describeCause(status.problems);
+  const content = h("div", h("h1", { tabindex: -1 }, label), cause && h("p", cause), h("p", text));
+  return h("div.panel.headline", { class: tone }, icon(tone), content);
+}
+
+/** The most urgent problem that lowers the health. */
+function describeCause(problems) {
+  const { node, vips, message } = problems.find((problem) => problem.severity !== "info");
+  const subject = node ?? (vips.length > 1 ? formatCount(vips.length, "VIP") : vips[0]);
+  return `Cause: ${subject ? `${subject}: ` : ""}${message}.`;
 }
 
 /** Covers all VIPs, also those for which the table has no room. */
