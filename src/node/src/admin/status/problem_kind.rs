@@ -501,6 +501,8 @@ pub(crate) fn summarize_warning(warning: &Diagnostic) -> String {
 /// A fault of a node that keeps it from reaching any other member.
 #[derive(Clone, Debug, derive_more::Display)]
 pub enum LocalFault {
+    #[display("this node was removed from the cluster")]
+    Removed,
     #[display("its own interface {_0} is down")]
     InterfaceDown(String),
     #[display("it reaches no other member, because {}", _0.cause)]
@@ -809,6 +811,10 @@ impl ProblemKind {
                 "That takes seconds if the other voters have a quorum. If they cannot form one, \
                  run `hamesh recover` on one director. If they no longer list this node, move its \
                  data directory aside and run `hamesh join`"
+            }
+            Self::CutOff(LocalFault::Removed) => {
+                "Run `systemctl disable --now hamesh`. To return, move its data directory aside \
+                 and run `hamesh join`"
             }
             Self::CutOff(LocalFault::InterfaceDown(name)) => {
                 &format!("Reconnect {name}; the other nodes may be serving")

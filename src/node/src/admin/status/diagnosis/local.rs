@@ -190,6 +190,16 @@ pub(super) fn find_local_fault(snapshot: &Snapshot) -> Option<LocalFault> {
         return Some(LocalFault::InterfaceDown(interface));
     }
 
+    // A single member may only have missed this node's join.
+    let voters = snapshot.voters.iter().copied();
+    if snapshot.is_quorum(
+        &voters
+            .filter(|node| snapshot.denies_membership(*node))
+            .collect(),
+    ) {
+        return Some(LocalFault::Removed);
+    }
+
     let mut failures = Vec::new();
     for &node in snapshot.state.members.keys() {
         if node != snapshot.local {
@@ -704,6 +714,20 @@ pub fn find_unidentified_directors(snapshot: &Snapshot, vip: &str) -> Vec<String
 mod tests {
     use super::*;
     use crate::admin::status::fixtures::{LB1, LB2, LB3, TestCluster, VIP};
+
+    #[test]
+    fn node_counts_as_removed_once_a_quorum_denies_its_membership() {
+        let mut cluster = TestCluster::with_holder(LB2);
+        cluster.fail(LB2, FailureCause::NotMember);
+        cluster.fail(LB3, FailureCause::TimedOut);
+        assert!(find_local_fault(&cluster.snapshot()).is_none());
+
+        cluster.fail(LB3, FailureCause::NotMember);
+        assert!(matches!(
+            find_local_fault(&cluster.snapshot()),
+            Some(LocalFault::Removed)
+        ));
+    }
 
     #[test]
     fn unknown_sender_may_be_the_holder_or_without_a_quorum_any_director() {
