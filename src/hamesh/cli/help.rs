@@ -1,6 +1,7 @@
 //! Groups the commands by task in `hamesh --help`. clap itself prints only one flat list.
 
 use clap::Command;
+use clap::error::{ContextKind, ContextValue};
 
 /// The commands under one heading.
 struct Group {
@@ -55,6 +56,24 @@ pub fn group_commands(root: Command) -> Command {
             let position = grouped_names().position(|name| name == command.get_name());
             command.display_order(position)
         })
+}
+
+/// Names the right command if `error` is about a subcommand that other programs have.
+pub fn add_hint(mut error: clap::Error) -> clap::Error {
+    let unknown = error
+        .get(ContextKind::InvalidSubcommand)
+        .map(ToString::to_string);
+    let hint = match unknown.as_deref() {
+        Some("list") => "`hamesh status` lists the VIPs, the nodes and the services",
+        Some("version") => "run `hamesh --version`",
+        Some(_) | None => return error,
+    };
+
+    error.insert(
+        ContextKind::Suggested,
+        ContextValue::StyledStrs(vec![hint.into()]),
+    );
+    error
 }
 
 fn grouped_names() -> impl Iterator<Item = &'static str> {

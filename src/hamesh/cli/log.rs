@@ -156,7 +156,10 @@ fn open_store(data_dir: &Path) -> Result<Store, Failure> {
     match Store::open(data_dir) {
         Err(error @ StoreError::InUse { .. }) => Err(Failure::new(
             ErrorCode::Failed,
-            format!("{error}; stop the daemon to read its Raft log"),
+            format!(
+                "{error}. This command prints the Raft log of a stopped node. For a running one, \
+                 see `hamesh events` or `journalctl -u hamesh`"
+            ),
         )),
         store => Ok(store?),
     }

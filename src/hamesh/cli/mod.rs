@@ -253,8 +253,9 @@ fn definition() -> clap::Command {
 
 /// Parses the process arguments. Exits after `--help` or a usage error.
 fn parse_arguments() -> Command {
-    let matches = definition().get_matches();
-    Command::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
+    let matches = definition().try_get_matches();
+    let command = matches.and_then(|matches| Command::from_arg_matches(&matches));
+    command.unwrap_or_else(|error| help::add_hint(error).exit())
 }
 
 /// Runs `command`. A command that has no exit code of its own succeeds with 0.
@@ -357,6 +358,20 @@ mod tests {
             .filter(|subcommand| !subcommand.is_hide_set())
         {
             check_examples(subcommand, &path);
+        }
+    }
+
+    #[test]
+    fn guessed_command_gets_a_hint() {
+        for (line, hint) in [
+            ("hamesh vip list", "`hamesh status`"),
+            ("hamesh node list", "`hamesh status`"),
+            ("hamesh version", "`hamesh --version`"),
+        ] {
+            let error = definition()
+                .try_get_matches_from(line.split(' '))
+                .unwrap_err();
+            assert!(help::add_hint(error).to_string().contains(hint), "{line}");
         }
     }
 
