@@ -125,6 +125,9 @@ impl MigrateArgs {
 
         let creates_cluster = token.is_none() && !is_member;
         print_plan(&keepalived, config, creates_cluster);
+        if self.dry_run {
+            print_differences(config);
+        }
         let trial = CheckTrial::run(&keepalived, config)?;
         print_trial(&trial);
         let dropped = if self.force { 0 } else { trial.dropped.len() };
@@ -392,7 +395,7 @@ fn print_trial(trial: &CheckTrial) {
     }
 }
 
-/// Prints what will be migrated, the warnings, and how hamesh will differ from keepalived.
+/// Prints what will be migrated, the warnings, and the effects on this host.
 fn print_plan(keepalived: &Keepalived, config: &Config, creates_cluster: bool) {
     let id = keepalived
         .config_id
@@ -437,30 +440,35 @@ fn print_plan(keepalived: &Keepalived, config: &Config, creates_cluster: bool) {
         println!("warning: {warning}");
     }
 
-    print_differences(config, creates_cluster, is_master);
+    print_consequences(config, creates_cluster, is_master);
 }
 
-/// Prints how hamesh will differ from keepalived, and the outages that the switch causes.
-fn print_differences(config: &Config, creates_cluster: bool, is_master: bool) {
+/// Prints how hamesh differs from keepalived on any host.
+fn print_differences(config: &Config) {
     println!("What will differ:");
-    if creates_cluster {
-        println!(
-            "- This host creates a new cluster. If another host has been migrated, pass a token \
-             from that host."
-        );
-    }
     println!(
         "- VIPs are served only with a quorum. A pair needs a witness, a tie-breaker or power \
          fencing."
     );
-    let gaps = super::config::describe_gaps(config.lease, longest_vrrp_gap(&config.instances));
-    println!("- {}", gaps.join("\n  "));
     print_ports(config);
     println!("- Each instance must have the same name on all hosts.");
     println!("- Split brain remains possible until keepalived is replaced on all hosts.");
     println!(
         "- Scripts run with the umask 0022 instead of keepalived's, which is 0177 by default."
     );
+    println!();
+}
+
+/// Prints the effects of the switch on this host, including its outages.
+fn print_consequences(config: &Config, creates_cluster: bool, is_master: bool) {
+    if creates_cluster {
+        println!(
+            "- This host creates a new cluster. If another host has been migrated, pass a token \
+             from that host."
+        );
+    }
+    let gaps = super::config::describe_gaps(config.lease, longest_vrrp_gap(&config.instances));
+    println!("- {}", gaps.join("\n  "));
     print_localnode(config);
 
     if is_master {
