@@ -23,6 +23,7 @@ use crate::cluster::handle::ClusterHandle;
 use crate::cluster::history::{Problem, summarize_names};
 use crate::cluster::membership::relocation::{RelocationError, Relocations};
 use crate::cluster::proposer::{ProposalError, Proposer};
+use crate::cluster::rpc::RpcError;
 use crate::cluster::rpc::{self, RehearseTieBreaker};
 use crate::failover::{MemberAddresses, TieBreakerError, choose_tie_breaker};
 use crate::host::resources::{longest_stop, prepare_move, query_phase};
@@ -631,12 +632,14 @@ impl CommandHandler {
 
         let state = self.cluster.state();
         let checked = prepare_move(&self.cluster, target, MoveStep::CheckInstalled, instances);
-        checked
-            .await
-            .map_err(|reason| AdminError::ResourceMissing {
-                node: state.node_name(target),
-                reason,
-            })?;
+        match checked.await {
+            Ok(()) => {}
+            Err(RpcError::Remote(reason)) => {
+                let node = state.node_name(target);
+                return Err(AdminError::ResourceMissing { node, reason });
+            }
+            Err(error) => return Err(self.move_failed(group, target, error.to_string())),
+        }
 
         if let Some(holder) = state.holder_node(group).filter(|holder| *holder != target) {
             self.stop_resources(holder, instances).await?;
@@ -645,7 +648,7 @@ impl CommandHandler {
         let cleared = prepare_move(&self.cluster, target, MoveStep::ClearFailures, instances);
         cleared
             .await
-            .map_err(|reason| self.move_failed(group, target, reason))
+            .map_err(|error| self.move_failed(group, target, error.to_string()))
     }
 
     /// Fails while the resources of `group` stop for a move. The log does not show that move yet,
@@ -1330,9 +1333,9 @@ impl CommandHandler {
         instances: &[InstanceName],
     ) -> Result<(), AdminError> {
         let stopped = prepare_move(&self.cluster, holder, MoveStep::Pause, instances).await;
-        stopped.map_err(|reason| AdminError::StopFailed {
+        stopped.map_err(|error| AdminError::StopFailed {
             holder: self.cluster.state().node_name(holder),
-            reason,
+            reason: error.to_string(),
         })
     }
 

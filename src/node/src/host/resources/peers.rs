@@ -267,7 +267,7 @@ pub async fn prepare_move(
     node: NodeId,
     step: MoveStep,
     instances: &[InstanceName],
-) -> Result<(), String> {
+) -> Result<(), RpcError> {
     if instances.is_empty() {
         return Ok(());
     }
@@ -278,12 +278,12 @@ pub async fn prepare_move(
     };
     if node == cluster.node {
         let result = prepare_locally(request).await;
-        return result.map_err(|error| error.to_string());
+        return result.map_err(|error| RpcError::Remote(error.to_string()));
     }
 
     match rpc::call(&cluster.mesh, node, request, MOVE_CALL_TIMEOUT).await {
-        Ok(()) | Err(RpcError::Call(CallError::NotConnected { .. })) => Ok(()),
-        Err(error) => Err(error.to_string()),
+        Err(RpcError::Call(CallError::NotConnected { .. })) => Ok(()),
+        result => result,
     }
 }
 
