@@ -148,7 +148,9 @@ impl GlobalSettings {
     /// Stops the sync daemons, and keeps them stopped until the next [`Self::configure`].
     pub(super) fn stop_sync(&mut self, ipvs: &mut Ipvs) {
         for daemon in self.daemons.drain(..) {
-            ipvs.stop_sync(daemon.role).ok();
+            if let Err(error) = ipvs.stop_sync(daemon.role) {
+                tracing::warn!(%error, "cannot stop the IPVS sync daemon");
+            }
         }
         self.sync = None;
     }
@@ -188,6 +190,7 @@ fn spawn_resync(running: &[SyncDaemon], table: &Table) -> Option<JoinHandle<()>>
     Builder::new()
         .name("ipvs-resync".to_owned())
         .spawn(move || run_resync(&backup, &services))
+        .inspect_err(|error| tracing::warn!(%error, "cannot start the IPVS connection resync"))
         .ok()
 }
 
