@@ -117,6 +117,7 @@ pub fn run(world: &mut World) {
 
     let logs = world.env.logs.clone();
     let demands = scenario.demands(world);
+    let awaits_restart = scenario.find_limit(world) == Some(Limit::Restart);
     let forbids_takeover = scenario.forbids_takeover(world);
 
     scenario.begin(world);
@@ -136,6 +137,10 @@ pub fn run(world: &mut World) {
         world
             .env
             .fail(format!("needless takeover: in {scenario:?}"));
+    }
+
+    if awaits_restart {
+        scenario.expect_service_with_working_disks(world);
     }
 }
 
@@ -303,6 +308,19 @@ impl Scenario {
 
         world.env.coverage.add("pair: service demanded");
         demands
+    }
+
+    /// Bounds [`Limit::Restart`]: the survivor needs only its disk, and the time to listen.
+    fn expect_service_with_working_disks(self, world: &mut World) {
+        for node in [self.victim, self.survivor] {
+            world.host(node).faults.disk = None;
+        }
+
+        let bound = listening_time(world) + self.longest_outage(world);
+        let goal = format!("service after the disks were repaired in {self:?}");
+        expect_within(world, bound, &goal, |world| {
+            owners(world).iter().all(Option::is_some)
+        });
     }
 
     fn find_limit(self, world: &World) -> Option<Limit> {
