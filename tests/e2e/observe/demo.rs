@@ -2,9 +2,9 @@
 //! ports.
 
 use crate::harness::{TestCase, hamesh};
-use crate::testbed::ensure_contains;
+use crate::testbed::{ensure_contains, ensure_fails};
 use anyhow::{Context, Result, ensure};
-use hamesh_lab::host::Netns;
+use hamesh_lab::host::{Host, Netns};
 use hamesh_lab::sandbox;
 use hamesh_lab::wait::{TIMEOUT, wait_for};
 use nix::sys::signal::{Signal, killpg};
@@ -30,6 +30,13 @@ const NO_OVERLAP: &str = "^At no time did two hamesh nodes answer";
 
 pub fn cases() -> Vec<TestCase> {
     vec![
+        TestCase::new(
+            "observe::demo_runs_as_root_of_a_container",
+            runs_as_root_of_a_container,
+        )
+        .full()
+        .needs_root()
+        .needs(&["setpriv"]),
         TestCase::new(
             "observe::demo_shows_gossip_failovers_and_events",
             demo_shows_gossip_failovers_and_events,
@@ -59,6 +66,22 @@ fn demo_shows_gossip_failovers_and_events(dir: &Path) -> Result<()> {
     demo.expect(NO_OVERLAP)?;
     demo.ensure_success()?;
     demo.wait_nothing_left()
+}
+
+fn runs_as_root_of_a_container(dir: &Path) -> Result<()> {
+    let host = Host::new("container", dir)?;
+    let demo = format!(
+        "env -u {} setpriv --bounding-set -sys_admin,-net_admin {} demo --interactive",
+        sandbox::STAGE,
+        hamesh().display()
+    );
+    ensure_contains(&host.bash(&demo)?, &[READY])?;
+
+    let forbid = "echo 0 >/proc/sys/user/max_user_namespaces";
+    let refused = host.bash(&format!(
+        "unshare --map-root-user sh -ec '{forbid}; {demo}'"
+    ));
+    ensure_fails(refused, &["--privileged"])
 }
 
 /// Runs in the virtual machine. It ends the demo before the failovers, which take minutes under

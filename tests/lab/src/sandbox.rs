@@ -5,12 +5,13 @@
 //! the kernel kills all other processes in the sandbox, which releases their network namespaces.
 
 use super::sys;
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::wait::{WaitStatus, wait};
 use nix::unistd::{Pid, getegid, geteuid};
 use rustix::io::{FdFlags, fcntl_setfd};
+use rustix::thread::{CapabilitySet, capabilities};
 use std::fs;
 use std::net::{Ipv4Addr, TcpListener};
 use std::os::fd::AsRawFd;
@@ -31,7 +32,7 @@ const LISTENERS: &str = "HAMESH_LAB_LISTENERS";
 /// Call this first in `main`: only a single-threaded process can create a user namespace.
 ///
 /// # Errors
-/// Namespaces are not permitted (not root, and unprivileged user namespaces are off), or the
+/// Namespaces are not permitted (no capabilities, and user namespaces are off), or the
 /// program cannot be started again.
 pub fn enter() -> Result<Option<ExitCode>> {
     Ok(match enter_with_listeners(0)? {
@@ -85,21 +86,14 @@ fn bind_inheritable() -> Result<TcpListener> {
 
 fn create_namespaces(listeners: &[TcpListener]) -> Result<ExitCode> {
     let (user, group) = (geteuid(), getegid());
-    let mut flags = CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWPID;
-    if !user.is_root() {
-        flags |= CloneFlags::CLONE_NEWUSER;
-    }
-    if let Err(error) = unshare(flags) {
-        let reason = if user.is_root() {
-            "root without CAP_SYS_ADMIN"
-        } else {
-            "unprivileged user namespaces are not allowed"
-        };
-        bail!(
-            "cannot create the namespaces for the test network: {reason} ({error}); run this as root on the host"
-        );
-    }
-    if !user.is_root() {
+    let flags = CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWPID;
+    let needed = CapabilitySet::SYS_ADMIN | CapabilitySet::NET_ADMIN | CapabilitySet::NET_RAW;
+
+    if user.is_root() && capabilities(None)?.effective.contains(needed) {
+        unshare(flags).with_context(|| refusal("create namespaces"))?;
+    } else {
+        unshare(flags | CloneFlags::CLONE_NEWUSER)
+            .with_context(|| refusal("create a user namespace"))?;
         fs::write("/proc/self/setgroups", "deny").context("setgroups")?;
         fs::write("/proc/self/uid_map", format!("0 {user} 1")).context("uid_map")?;
         fs::write("/proc/self/gid_map", format!("0 {group} 1")).context("gid_map")?;
@@ -112,6 +106,13 @@ fn create_namespaces(listeners: &[TcpListener]) -> Result<ExitCode> {
         .env(LISTENERS, descriptors.join(" "))
         .status();
     Ok(exit_code(status.context("starting the sandbox")?))
+}
+
+fn refusal(operation: &str) -> String {
+    format!(
+        "cannot {operation} for the test network. On a host, run this as root; start a Docker or \
+         Podman container with --privileged. The kernel's error"
+    )
 }
 
 fn stage_command(stage: &str) -> Result<Command> {
@@ -136,7 +137,7 @@ fn init() -> Result<ExitCode> {
         .context("PR_SET_PDEATHSIG")?;
     let none = None::<&str>;
     mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none)
-        .context("making mounts private")?;
+        .with_context(|| refusal("make the mounts private"))?;
     mount(
         Some("proc"),
         "/proc",
@@ -144,7 +145,7 @@ fn init() -> Result<ExitCode> {
         MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC,
         none,
     )
-    .context("mounting /proc for the new PID namespace")?;
+    .with_context(|| refusal("mount /proc"))?;
     let main = stage_command(MAIN)?
         .spawn()
         .context("starting the program in the sandbox")?;
