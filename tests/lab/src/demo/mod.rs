@@ -116,6 +116,13 @@ fn run_scripted(console: &Console, dir: &Path, detect_ipvs: DetectIpvs) -> Resul
     let mut fleet = Fleet::hamesh(cluster, keepalived::program().ok());
     let report = steps::run(console, &topology, &mut fleet, Some(service));
     println!("\n{}", table::render(&report.rows));
+    let install = if keepalived::program().is_ok() {
+        ""
+    } else {
+        "install keepalived, and "
+    };
+    println!("For a comparison, {install}run the demo with `--versus keepalived`.\n");
+
     let events = fleet.cluster().map_or(Ok(()), print_events);
     println!("{}", report.conclusion);
     events.map(|()| report.passed)

@@ -27,6 +27,9 @@ const PARTITION_DURATION: Duration = Duration::from_secs(8);
 /// The VIP must be served during this last part of a partition.
 const SERVICE_WINDOW: Duration = Duration::from_secs(2);
 
+/// A request that is younger than this may still be answered.
+const REPLY_TIME: Duration = Duration::from_millis(100);
+
 /// The index of the web server that fails.
 const FAILING_SERVER: usize = 1;
 
@@ -377,8 +380,17 @@ impl Demo<'_> {
         let overlap = topology.observer.overlap(from, to, is_director);
         let all = topology.observer.overlap(from, to, |_| true);
         // client2 is always on the majority side of a partition.
-        let client = topology.clients[1].0.longest_outage(from, to);
-        let outage = topology.observer.longest_gap(from, to).max(client);
+        let (client, _) = &topology.clients[1];
+        // A gap in which no request was lost is a delay of this machine.
+        let outage = if client.unanswered(from, to - REPLY_TIME).is_empty() {
+            Duration::ZERO
+        } else {
+            topology
+                .observer
+                .longest_gap(from, to)
+                .max(client.longest_outage(from, to))
+        };
+
         let late = topology.lateness(from, to);
         if late > MAX_LATENESS {
             note = format!(

@@ -40,11 +40,18 @@ pub(super) fn render(rows: &[Row]) -> String {
         all.chain([HEADER[column].len()]).max().unwrap_or(0)
     };
     let widths: [usize; 5] = std::array::from_fn(width);
+    let has_peer = rows.iter().any(|row| row.peer_overlap.is_some());
+
     let mut text = String::new();
     let mut line = |row: [&str; 5]| {
         let [a, b, c, d, e] = row;
         let [wa, wb, wc, wd, _] = widths;
-        let padded = format!("{a:wa$}   {b:>wb$}   {c:>wc$}   {d:>wd$}   {e}");
+        let peer = if has_peer {
+            format!("{d:>wd$}   ")
+        } else {
+            String::new()
+        };
+        let padded = format!("{a:wa$}   {b:>wb$}   {c:>wc$}   {peer}{e}");
         // Writing to a String cannot fail.
         writeln!(text, "{}", padded.trim_end()).ok();
     };
@@ -77,5 +84,6 @@ mod tests {
         let ends: Vec<Option<usize>> = text.lines().skip(2).map(|line| line.find(" ms")).collect();
         assert_eq!(ends[0], ends[1]);
         assert!(text.lines().nth(3).is_some_and(|line| line.ends_with('-')));
+        assert!(!render(&[row("steady", 0, None)]).contains("keepalived"));
     }
 }
