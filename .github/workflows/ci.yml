@@ -23,7 +23,7 @@ jobs:
       options: --privileged
     steps:
       - uses: actions/checkout@v4
-      - run: tests/run
+      - run: .ci/run
       - if: failure()
         uses: actions/upload-artifact@v4
         with:
