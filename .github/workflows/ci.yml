@@ -4,9 +4,9 @@ on:
   push:
     branches: [main]
   pull_request:
-  # A new advisory needs no commit.
   schedule:
     - cron: "17 5 * * *"
+  workflow_dispatch:
 
 permissions:
   contents: read
@@ -23,6 +23,7 @@ jobs:
       options: --privileged
     steps:
       - uses: actions/checkout@v4
+      - uses: Swatinem/rust-cache@v2
       - run: .ci/run
       - if: failure()
         uses: actions/upload-artifact@v4
@@ -30,6 +31,56 @@ jobs:
           name: logs
           path: target/tests-run/
 
+  stable:
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+      - run: rustup update stable
+      - uses: Swatinem/rust-cache@v2
+      - run: cargo +stable test --locked
+
+  # The steps of `tests/run full` and the fuzzers, with seeds from the date.
+  nightly:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-latest
+    timeout-minutes: 300
+    container:
+      image: rust:1.95-bookworm
+      options: --privileged
+    strategy:
+      fail-fast: false
+      matrix:
+        command:
+          - lint
+          - lint-extra
+          - manual
+          - unit
+          - e2e -- --skip mutated_files
+          - sim --from "${HAMESH_TEST_SEED}000000" --minutes 60
+          - model
+          - mutants
+          - fuzz
+        include:
+          # Other seeds find the known differences between the parsers; see tests/README.md.
+          - command: interop mutated_files
+            environment: HAMESH_TEST_SEED=1
+    steps:
+      - uses: actions/checkout@v4
+      - uses: Swatinem/rust-cache@v2
+        with:
+          key: ${{ strategy.job-index }}
+      - run: date -u +HAMESH_TEST_SEED=%Y%m%d | tee -a "$GITHUB_ENV"
+      - run: ${{ matrix.environment }} tests/run ${{ matrix.command }}
+      - if: failure()
+        uses: actions/upload-artifact@v4
+        with:
+          name: logs-${{ strategy.job-index }}
+          path: |
+            /tmp/hamesh-e2e-*/*/*.log
+            target/fuzz/artifacts/
+
+  # A new advisory needs no commit, so this job also runs every night.
   advisories:
     runs-on: ubuntu-latest
     timeout-minutes: 15
