@@ -5,7 +5,6 @@
 //! if it misses a target.
 
 mod change;
-mod chart;
 mod checks;
 mod clients;
 mod figure;
@@ -31,7 +30,7 @@ use std::time::{Duration, Instant};
 pub struct Options {
     /// The rows to measure [default: all]
     rows: Vec<Row>,
-    /// Write the results of these rows into the manual's table and chart
+    /// Write the results of these rows into the manual's table
     #[arg(long)]
     publish: bool,
     /// Duration of each steady-state measurement; `clients` and `change` have fixed durations

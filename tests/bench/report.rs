@@ -92,11 +92,6 @@ pub fn write_section(benchmark: &str, text: &str) -> Result<()> {
     )
 }
 
-/// Writes an image of the manual. `path` is relative to the page.
-pub fn write_image(path: &str, svg: &str) -> Result<()> {
-    write(&manual_file(path), svg)
-}
-
 /// One sentence for each set of conditions. `runs` has the name of each row.
 pub fn describe_runs<'a, T: 'a>(runs: impl Iterator<Item = (String, &'a Run<T>)>) -> String {
     let mut rows = BTreeMap::<&str, Vec<String>>::new();

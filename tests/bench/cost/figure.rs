@@ -26,25 +26,6 @@ pub enum Target {
     Ratio(f64),
 }
 
-/// A figure compared with its target.
-pub struct Outcome {
-    /// The value or the ratio that the target limits.
-    pub value: f64,
-    pub limit: f64,
-    /// `value` with its unit.
-    pub text: String,
-}
-
-impl Outcome {
-    pub fn rating(&self) -> &'static str {
-        if self.value <= self.limit {
-            "met"
-        } else {
-            "missed"
-        }
-    }
-}
-
 impl Figure {
     /// `unit` follows each number directly, so it usually starts with a space.
     pub fn new(work: impl Into<String>, hamesh: f64, unit: &str) -> Self {
@@ -82,27 +63,13 @@ impl Figure {
         }
     }
 
-    pub fn work(&self) -> &str {
-        &self.work
-    }
-
     /// `None` if the figure has no target.
-    pub fn outcome(&self) -> Option<Outcome> {
-        Some(match self.target? {
-            Target::Value(limit) => Outcome {
-                value: self.hamesh,
-                limit,
-                text: self.quantity(self.hamesh),
-            },
-            Target::Ratio(limit) => {
-                let value = self.ratio?;
-                Outcome {
-                    value,
-                    limit,
-                    text: format!("{}× keepalived", round(value)),
-                }
-            }
-        })
+    fn rating(&self) -> Option<&'static str> {
+        let is_met = match self.target? {
+            Target::Value(limit) => self.hamesh <= limit,
+            Target::Ratio(limit) => self.ratio? <= limit,
+        };
+        Some(if is_met { "met" } else { "missed" })
     }
 
     fn quantity(&self, value: f64) -> String {
@@ -122,9 +89,7 @@ impl Figure {
                 .unwrap_or_default(),
             self.ratio.map(round).unwrap_or_default(),
             self.target.map(target).unwrap_or_default(),
-            self.outcome()
-                .map_or("", |outcome| outcome.rating())
-                .to_owned(),
+            self.rating().unwrap_or_default().to_owned(),
         ]
     }
 }

@@ -1,28 +1,27 @@
-//! Writes the cost table and its chart into the manual.
+//! Writes the cost table into the manual.
 
+use super::Row;
 use super::figure::{Figure, HEADER};
-use super::{Row, chart};
 use crate::report;
 use anyhow::Result;
 use std::collections::BTreeMap;
 
 const BENCHMARK: &str = "cost";
-/// Relative to the page.
-const CHART: &str = "images/cost.svg";
 
-/// Replaces the stored results of these rows, and regenerates the table and the chart.
+/// Replaces the stored results of these rows, and regenerates the table.
 pub fn publish(measured: BTreeMap<Row, Vec<Figure>>) -> Result<()> {
     let runs = report::store_results(BENCHMARK, measured)?;
-    let figures = runs
-        .values()
-        .flat_map(|run| &run.figures)
-        .cloned()
-        .collect::<Vec<_>>();
+    let figures = runs.values().flat_map(|run| &run.figures);
+    let rows = figures.map(|figure| without_target(figure.cells()));
     let section = format!(
-        "![Each result of the table below, relative to its target](../{CHART})\n\n{}\n{}",
-        report::markdown_table(HEADER, figures.iter().map(Figure::cells)),
+        "{}\n{}",
+        report::markdown_table(without_target(HEADER), rows),
         report::describe_runs(runs.iter().map(|(row, run)| (row.name(), run))),
     );
-    report::write_image(CHART, &chart::render(&figures))?;
     report::write_section(BENCHMARK, &section)
+}
+
+/// The targets detect regressions, and do not help a reader.
+fn without_target<T>([cells @ .., _target, _result]: [T; 6]) -> [T; 4] {
+    cells
 }
