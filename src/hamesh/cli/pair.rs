@@ -114,6 +114,11 @@ fn show_choice(client: &Client) -> Result<(), Failure> {
         Guarantee::TieBreaker => "one owner, unless it answers in both halves of a split LAN",
     };
     println!("{} ({owners})", guarantee_line(&status.cluster));
+    if let nodes @ 3.. = status.nodes.len() {
+        println!("A cluster of {nodes} nodes decides by majority, so there is nothing to choose.");
+        return Ok(());
+    }
+
     println!("\nTwo directors survive the failure of either with one of these:\n\n{CHOICES}");
     println!("\nChoose with `hamesh pair CHOICE`.");
     Ok(())
