@@ -266,8 +266,10 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_TIMEOUT_FACTOR: u32 = 8;
 /// The delay between refused attempts doubles up to this value.
 const REFUSAL_BACKOFF_MAX: Duration = Duration::from_millis(500);
-/// The pause between two tests of the path to a member that does not respond.
+/// The shortest pause between two tests of the path to a member that does not respond.
 const PATH_TEST_INTERVAL: Duration = Duration::from_secs(3);
+/// A test sends until it has a result, so its pause is at least this multiple of its duration.
+const PATH_TEST_PAUSE_FACTOR: u32 = 4;
 /// How long to try a member's registered address before accepting that the member has moved.
 const CLONE_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 const CLONE_CHECK_INTERVAL: Duration = Duration::from_millis(10);
@@ -679,7 +681,9 @@ impl ConnectionManager {
         };
 
         while connectivity.wait_for(is_silent).await.is_ok() {
+            let started = Instant::now();
             let mut cause = self.find_path_fault(node, alias).await;
+            let pause = PATH_TEST_INTERVAL.max(started.elapsed() * PATH_TEST_PAUSE_FACTOR);
 
             // A member that is stopping, or whose gap has just ended, responds to the test too.
             if cause == FailureCause::OneWay {
@@ -691,7 +695,9 @@ impl ConnectionManager {
             if is_silent(&connectivity.borrow()) {
                 self.set_last_error(node, self.describe_failure(&peer, alias, cause));
             }
-            sleep(PATH_TEST_INTERVAL).await;
+
+            let has_responded = connectivity.wait_for(|peers| !is_silent(peers));
+            timeout(pause, has_responded).await.ok();
         }
     }
 
