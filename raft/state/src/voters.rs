@@ -37,7 +37,17 @@ pub fn next(
 ) -> Option<BTreeSet<NodeId>> {
     let members: BTreeSet<NodeId> = state.members.keys().copied().collect();
     let member_voters = voters & &members;
-    let kept = &member_voters - &nodes.failed;
+    let mut kept = &member_voters - &nodes.failed;
+
+    // A stopped voter could make another rack critical, which nodes in three racks can prevent.
+    let mut candidates = &nodes.ready & &members;
+    let racks: BTreeSet<_> = candidates
+        .iter()
+        .map(|node| &state.members[node].rack)
+        .collect();
+    if racks.len() >= MIN_REDUNDANT_VOTERS {
+        kept.retain(|node| *node == leader || !state.members[node].stopping);
+    }
 
     // A voter that is briefly away keeps its vote, and would count towards any better set.
     let is_complete = kept == *voters && !voters.len().is_multiple_of(2);
@@ -47,7 +57,6 @@ pub fn next(
     }
 
     // Among several voters, one that is not ready stays only as the leader or to complete three.
-    let mut candidates = &nodes.ready & &members;
     if voters.len() > 1 {
         candidates.extend(kept.get(&leader));
         let lacking = MIN_REDUNDANT_VOTERS.saturating_sub(candidates.len());
@@ -569,6 +578,20 @@ mod tests {
                 running.pop();
             }
         }
+    }
+
+    #[test]
+    fn stopped_voter_is_replaced_at_once_only_if_three_racks_remain() {
+        let mut state = state(&["a", "a", "b", "b", "c"].map(|rack| (rack, Director)));
+        let voters = [1, 2, 3, 4, 5];
+        assert_eq!(next(&state, &voters, &ready(&[1, 2, 3, 5]), 1), None);
+
+        state.members.get_mut(&NodeId(4)).unwrap().stopping = true;
+        assert_eq!(
+            next(&state, &voters, &ready(&[1, 2, 3, 5]), 1),
+            Some(set(&[1, 3, 5]))
+        );
+        assert_eq!(next(&state, &voters, &ready(&[1, 2, 3]), 1), None);
     }
 
     #[test]
