@@ -225,14 +225,20 @@ async fn save_lists(data_dir: PathBuf, mut lists: watch::Receiver<BTreeMap<NodeI
 /// Wakes Raft when a connection changes, and makes it contact a peer as soon as that reconnects.
 pub async fn report_connections_to_raft(mesh: Mesh, raft: Raft) {
     let mut connectivity = mesh.connectivity();
-    let mut previous = BTreeSet::new();
+    let mut previous = BTreeMap::<NodeId, PeerConnectivity>::new();
     while connectivity.changed().await.is_ok() {
-        let connected = PeerConnectivity::connected_peers(&connectivity.borrow_and_update());
-        raft.wake();
-        for node in connected.difference(&previous) {
-            raft.reset_backoff(*node);
+        let current = connectivity.borrow_and_update().clone();
+        for (node, peer) in &current {
+            // Another error of a peer that stays absent needs no leader.
+            let old = previous.remove(node).unwrap_or_default();
+            if (old.outgoing, old.incoming) != (peer.outgoing, peer.incoming) {
+                raft.wake();
+            }
+            if peer.is_up() && !old.is_up() {
+                raft.reset_backoff(*node);
+            }
         }
-        previous = connected;
+        previous = current;
     }
 }
 
