@@ -82,7 +82,12 @@ impl<'a> RackLosses<'a> {
         if holders.is_empty() {
             return;
         }
-        let successors = standings.prompt_successors(vip, &standings.standbys(vip));
+
+        // A standby with a failing tracker may have lost its uplink, unless the holder has one too.
+        let mut successors = standings.prompt_successors(vip, &standings.standbys(vip));
+        if !holders.iter().any(|node| standings.is_impaired(vip, *node)) {
+            successors.retain(|node| !standings.is_impaired(vip, *node));
+        }
         let single_points = redundancy.single_points_of_failure(&holders, &successors);
 
         for loss in self.losses.values_mut() {
@@ -157,12 +162,16 @@ mod tests {
         problems: Vec<Problem>,
     }
 
-    fn find(mut snapshot: Snapshot, racks: &[&str]) -> Option<Findings> {
+    fn with_racks(mut snapshot: Snapshot, racks: &[&str]) -> Snapshot {
         let members = Arc::make_mut(&mut snapshot.state).members.values_mut();
         for (member, rack) in members.zip(racks) {
             (*rack).clone_into(&mut member.rack);
         }
+        snapshot
+    }
 
+    fn find(snapshot: Snapshot, racks: &[&str]) -> Option<Findings> {
+        let snapshot = with_racks(snapshot, racks);
         let losses = RackLosses::find(&snapshot, &Standings::new(&snapshot, &[]), &[])?;
         let mut problems = ProblemSet::default();
         losses.add_problems(&mut problems);
@@ -191,6 +200,26 @@ mod tests {
             let found = find(snapshot, &["a", "b", "c"]).unwrap();
             assert!(found.racks.is_empty() && found.problems.is_empty());
         }
+    }
+
+    #[test]
+    fn impaired_standbys_count_only_if_the_holder_is_impaired_too() {
+        let mut report = ProblemSet::default();
+        report.add_for([VIP.to_owned()], ProblemKind::PathDegraded);
+        let snapshot = with_racks(trio(), &["a", "b", "c"]);
+        let critical_racks = |nodes: &[&str]| {
+            let problems: Vec<_> = nodes
+                .iter()
+                .flat_map(|node| report.problems(Some(node)))
+                .collect();
+            let standings = Standings::new(&snapshot, &problems);
+            RackLosses::find(&snapshot, &standings, &problems)
+                .unwrap()
+                .critical_racks()
+        };
+
+        assert_eq!(critical_racks(&["lb2", "lb3"]), ["a"]);
+        assert!(critical_racks(&["lb1", "lb2", "lb3"]).is_empty());
     }
 
     #[test]

@@ -248,7 +248,7 @@ pub enum RackKind {
 
 impl RackKind {
     pub fn of(rack: &str) -> Self {
-        if rack == DEFAULT_RACK {
+        if rack.is_empty() || rack == DEFAULT_RACK {
             Self::Unset
         } else if rack.parse::<IpNet>().is_ok() {
             Self::Subnet

@@ -179,10 +179,13 @@ impl<'a> Standings<'a> {
     pub(super) fn is_doubtful(&self, vip: &str, holders: &[NodeId], successors: &[NodeId]) -> bool {
         let heir = self.heir_node(vip).filter(|heir| successors.contains(heir));
         let mut nodes = holders.iter().chain(&heir).chain(successors.first());
-        nodes.any(|node| {
-            let name = self.snapshot.state.node_name(*node);
-            self.impaired.contains(&(vip, &*name))
-        })
+        nodes.any(|node| self.is_impaired(vip, *node))
+    }
+
+    /// Whether `node` has a problem that only lowers its priority for `vip`.
+    pub(super) fn is_impaired(&self, vip: &str, node: NodeId) -> bool {
+        self.impaired
+            .contains(&(vip, &*self.snapshot.state.node_name(node)))
     }
 
     fn heir_node(&self, vip: &str) -> Option<NodeId> {
