@@ -305,7 +305,10 @@ impl JoinArgs {
             (None, Some(_)) => println!(
                 "warning: --pair needs a running daemon. Start it, and then run `hamesh pair`"
             ),
-            (None, None) => println!("{}", pair::ADVICE),
+            (None, None) if token.role == Role::Director && token.director_keys.len() == 1 => {
+                println!("{}", pair::ADVICE);
+            }
+            (None, None) => {}
         }
         Ok(())
     }
