@@ -9,7 +9,7 @@
 use super::action::{
     Action, FenceOp, Hold, HostError, HostProgress, Operation, OperationId, ReloadError,
 };
-use super::activation::Activations;
+use super::activation::{Activations, bypasses_gate};
 use super::addresses::Addresses;
 use super::context::Context;
 use super::groups::{local_instances, localnode_addresses, merge_definitions};
@@ -426,7 +426,7 @@ impl Reconfiguration {
             ..hold
         };
 
-        if before == after.definitions {
+        if before == after.definitions || bypasses_gate(&after) {
             self.adopt_addresses(parts, &after);
         } else {
             parts.cx.fence(FenceOp::Amend { before, after });

@@ -306,6 +306,19 @@ fn anycast_fallback_keeps_only_its_own_address_and_never_opens_the_gate() {
 }
 
 #[test]
+fn reload_does_not_add_the_anycast_fallback_to_the_gate() {
+    let two_addresses = anycast_and_vrrp().replace("'10.0.0.1'", "'10.0.0.1', '10.0.0.3'");
+    let mut test = Fixture::running(&two_addresses);
+    test.is_cut_off = true;
+    test.send(Event::Tick);
+    assert_eq!(test.assigned, [address(1), address(3)].into());
+
+    test.reload(&anycast_and_vrrp()).unwrap();
+    assert_eq!(test.assigned, [address(1)].into());
+    assert_eq!(["Amend", "Open"].map(|label| test.count(label)), [0, 0]);
+}
+
+#[test]
 fn anycast_fallback_follows_the_health_of_the_director() {
     let mut test = without_quorum();
     test.send(Event::Link("lo".into(), None));
