@@ -41,7 +41,7 @@ const _: () = assert!(MAX_COMMAND >= 3 * hamesh_state::batch::MAX_BATCH_BYTES);
 /// maximum size.
 pub const MAX_MESSAGE: usize = 64 << 20;
 
-/// The timeout for an append that carries entries, in heartbeat intervals.
+/// The timeout for an append or a heartbeat, in heartbeat intervals.
 ///
 /// The follower waits for its disk during one of them. With four, the next heartbeat still arrives
 /// within the leader lease.
@@ -688,24 +688,19 @@ impl Client {
         count: usize,
         heartbeat: Duration,
     ) -> RpcResult<AppendResult> {
-        let kind = RPCTypes::AppendEntries;
-        let response = if count == 0 {
-            self.call(kind, request, heartbeat).await
-        } else {
-            let started = Instant::now();
-            let timeout = heartbeat * APPEND_TIMEOUT_HEARTBEATS;
-            let response = self.call(kind, request, timeout).await;
+        let started = Instant::now();
+        let timeout = heartbeat * APPEND_TIMEOUT_HEARTBEATS;
+        let response = self.call(RPCTypes::AppendEntries, request, timeout).await;
 
-            self.max_entries = match &response {
-                // A batch below the limit is no evidence for a higher one.
-                Ok(_) if count < self.max_entries => self.max_entries,
-                Ok(_) if started.elapsed() < heartbeat => self.max_entries.saturating_mul(2),
-                Ok(_) => self
-                    .max_entries
-                    .saturating_add(self.max_entries / SLOW_GROWTH_DIVISOR + 1),
-                Err(_) => (count / 2).max(1),
-            };
-            response
+        self.max_entries = match &response {
+            _ if count == 0 => self.max_entries,
+            // A batch below the limit is no evidence for a higher one.
+            Ok(_) if count < self.max_entries => self.max_entries,
+            Ok(_) if started.elapsed() < heartbeat => self.max_entries.saturating_mul(2),
+            Ok(_) => self
+                .max_entries
+                .saturating_add(self.max_entries / SLOW_GROWTH_DIVISOR + 1),
+            Err(_) => (count / 2).max(1),
         };
 
         let Response::Append(result) = response? else {

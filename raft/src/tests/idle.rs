@@ -34,6 +34,22 @@ async fn wait_until_idle(leader: &TestNode, is_idle: bool) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leader_keeps_its_role_if_responses_outlast_a_heartbeat_interval() {
+    let dir = tempfile::tempdir().unwrap();
+    let (network, members) = idle_cluster(dir.path()).await;
+    let leader = &members[0];
+    let leadership = leader.wait_until_leader().await;
+
+    *network.response_delay.lock().unwrap() = IDLE_TIMING.heartbeat * 3 / 2;
+    sleep(IDLE_TIMING.election_max * 3).await;
+    leader
+        .raft
+        .propose_under(leadership, invite(1))
+        .await
+        .unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn idle_leader_keeps_its_role_and_commits() {
     let dir = tempfile::tempdir().unwrap();
     let (_network, members) = idle_cluster(dir.path()).await;
