@@ -592,7 +592,9 @@ fn maintenance_powers_off_nothing(pair: &mut Pair) -> Result<()> {
         &[topology.mesh_port(LB2)],
         FrameFilter::Udp(7113),
     );
-    pair.wait_warning(LB2, "Open UDP 7113")?;
+    pair.bed.cluster.wait(LB2, "a blocked port", |status| {
+        status.nodes.iter().any(|node| !node.lease_port_reachable)
+    })?;
     pair.bed.cluster.stop(LB2)?;
     pair.wait_warning(LB1, "has no quorum")?;
     pair.ensure_stay_on(&[LB1, LB2])?;

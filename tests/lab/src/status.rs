@@ -39,6 +39,8 @@ pub struct NodeStatus {
     pub name: String,
     /// Whether the reporting node can reach the member.
     pub reachable: bool,
+    /// Whether the reporting node can also reach the member's lease port.
+    pub lease_port_reachable: bool,
     /// Why the member is unreachable or cannot vote.
     pub reason: Option<String>,
     /// Whether the member counts towards the quorum.
