@@ -352,6 +352,7 @@ fn shows_faults_with_their_causes(dir: &Path) -> Result<()> {
         browser.count("main img, main b")? == 0,
         "the script's output was interpreted as HTML"
     );
+    browser.wait_text("#timeline .note", &["lb1 -> lb2", "script check"])?;
     wait_latest_period(&browser, &["lb1 -> lb2", "script check"])?;
     browser.save_screenshots("overview")?;
 

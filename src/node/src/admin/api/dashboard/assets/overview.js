@@ -1,6 +1,7 @@
 // The first page: who serves each VIP and whether it survives the next failure, then the problems and the nodes.
 
 import { h } from "./dom.js";
+import { inOrderOfTime } from "./events.js";
 import { formatCount, formatNumber } from "./format.js";
 import { nodeTable, rackOutlook } from "./nodes.js";
 import { isDown, isExposed } from "./placement.js";
@@ -9,7 +10,7 @@ import { href } from "./route.js";
 import { serviceTable, sortServices } from "./services.js";
 import { timeline, transfersUrl } from "./timeline.js";
 import { sortVips, vipTable } from "./vips.js";
-import { HEALTH, UNKNOWN, icon, section, whenLoaded } from "./widgets.js";
+import { HEALTH, UNKNOWN, icon, section, timestamp, whenLoaded } from "./widgets.js";
 
 const PREVIEW_ROWS = 6;
 
@@ -43,11 +44,19 @@ export const overviewPage = {
         "timeline",
         "Timeline",
         link("timeline", "Full timeline"),
-        whenLoaded(resources.transfers, ({ events }) => timeline(context, vips, events, { maxRows: PREVIEW_ROWS })),
+        whenLoaded(resources.transfers, ({ events }) => [
+          timeline(context, vips, events, { maxRows: PREVIEW_ROWS }),
+          latestTransfer(events),
+        ]),
       ),
     ];
   },
 };
+
+function latestTransfer(events) {
+  const latest = inOrderOfTime(events.filter((event) => event.transfer)).at(-1)?.event;
+  return latest && h("p.note.message", "Latest transfer, ", timestamp(latest.time), `: ${latest.message}`);
+}
 
 function headline({ status, isStale }) {
   const health = HEALTH[status.health];
