@@ -75,7 +75,8 @@ fn runs_as_root_of_a_container(dir: &Path) -> Result<()> {
         sandbox::STAGE,
         hamesh().display()
     );
-    ensure_contains(&host.bash(&demo)?, &[READY])?;
+    let volume = format!("mount --bind {0} {0}", hamesh().display());
+    ensure_contains(&host.bash(&format!("{volume}; exec {demo}"))?, &[READY])?;
 
     let forbid = "echo 0 >/proc/sys/user/max_user_namespaces";
     let refused = host.bash(&format!(

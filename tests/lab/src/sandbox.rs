@@ -85,6 +85,9 @@ fn bind_inheritable() -> Result<TcpListener> {
 }
 
 fn create_namespaces(listeners: &[TcpListener]) -> Result<ExitCode> {
+    // The executable's path loses its mount point when the last process leaves the mount namespace.
+    let mut init = stage_command(INIT)?;
+
     let (user, group) = (geteuid(), getegid());
     let flags = CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWPID;
     let needed = CapabilitySet::SYS_ADMIN | CapabilitySet::NET_ADMIN | CapabilitySet::NET_RAW;
@@ -102,9 +105,7 @@ fn create_namespaces(listeners: &[TcpListener]) -> Result<ExitCode> {
         .iter()
         .map(|listener| listener.as_raw_fd().to_string())
         .collect::<Vec<_>>();
-    let status = stage_command(INIT)?
-        .env(LISTENERS, descriptors.join(" "))
-        .status();
+    let status = init.env(LISTENERS, descriptors.join(" ")).status();
     Ok(exit_code(status.context("starting the sandbox")?))
 }
 
