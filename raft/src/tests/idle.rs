@@ -33,14 +33,14 @@ async fn wait_until_idle(leader: &TestNode, is_idle: bool) {
     wait_until(|| leader.raft.is_idle() == is_idle).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leader_keeps_its_role_if_responses_outlast_a_heartbeat_interval() {
+/// Checks that an idle leader still commits in its term after three election timeouts.
+async fn assert_leader_keeps_its_role(response_delay: Duration) {
     let dir = tempfile::tempdir().unwrap();
     let (network, members) = idle_cluster(dir.path()).await;
     let leader = &members[0];
     let leadership = leader.wait_until_leader().await;
 
-    *network.response_delay.lock().unwrap() = IDLE_TIMING.heartbeat * 3 / 2;
+    *network.response_delay.lock().unwrap() = response_delay;
     sleep(IDLE_TIMING.election_max * 3).await;
     leader
         .raft
@@ -51,17 +51,12 @@ async fn leader_keeps_its_role_if_responses_outlast_a_heartbeat_interval() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn idle_leader_keeps_its_role_and_commits() {
-    let dir = tempfile::tempdir().unwrap();
-    let (_network, members) = idle_cluster(dir.path()).await;
-    let leader = &members[0];
-    let leadership = leader.wait_until_leader().await;
+    assert_leader_keeps_its_role(Duration::ZERO).await;
+}
 
-    sleep(IDLE_TIMING.election_max * 3).await;
-    leader
-        .raft
-        .propose_under(leadership, invite(1))
-        .await
-        .unwrap();
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leader_keeps_its_role_if_responses_outlast_a_heartbeat_interval() {
+    assert_leader_keeps_its_role(IDLE_TIMING.heartbeat * 3 / 2).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
