@@ -49,7 +49,8 @@ registry! {
     CONFIG_DIGESTS: Fact<Settings> = "config-digests";
     /// Whether a director's last lookup of each DNS name of its real servers has succeeded.
     LOOKUPS: Fact<LookupResults> = "lookups";
-    /// The groups in which a tracker costs a director priority. Empty if it has no services.
+    /// The groups in which a tracker has lowered a director's priority. A director without
+    /// services reports none.
     LOWERED_GROUPS: Fact<GroupSet> = "lowered";
 }
 

@@ -411,7 +411,7 @@ impl Tracker {
             .collect()
     }
 
-    /// The instances in which any tracker costs priority, including one with `role`.
+    /// The instances whose priority a tracker has lowered. Trackers with `role` count too.
     pub fn lowered_instances(&self) -> impl Iterator<Item = &InstanceName> {
         let is_costly = |track: &Track| costs_priority(track, self.targets[&track.target].value);
         self.instances
