@@ -474,14 +474,19 @@ impl Driver {
         }
     }
 
-    /// Postpones a rehearsal of the tie-breaker for which there is no room. `load` rates the port
-    /// of a host. Call this between [`Self::on_timer`] and [`Self::needs_full_rate`].
+    /// Postpones a rehearsal for which there is no room. `load` rates the port of a host. Call this
+    /// between [`Self::on_timer`] and [`Self::needs_full_rate`].
     pub fn fit_rehearsal(
         &mut self,
         now: LeaseInstant,
         load: impl FnOnce(IpAddr) -> Option<PortLoad>,
     ) {
-        if let Some(active) = &mut self.active
+        if let Some(candidate) = &mut self.candidate {
+            // An operator waits for the result, and the replies to other hosts may never end.
+            if load(candidate.host) == Some(PortLoad::Announcements) {
+                candidate.rehearsal.delay_attempt(now);
+            }
+        } else if let Some(active) = &mut self.active
             && active.machine.is_rehearsal_due(now)
             && let Some(load) = load(active.host)
         {

@@ -147,6 +147,15 @@ impl Rehearsal {
         self.next_probe = self.next_probe.later(time);
     }
 
+    /// Delays the next attempt, so that announcements can leave the switch's count first. A running
+    /// attempt continues, and none is delayed after [`RETRY_TIMEOUT`].
+    pub fn delay_attempt(&mut self, now: LeaseInstant) {
+        let time = now + RETRY_PAUSE;
+        if self.attempt.is_none() && !time.reached(self.started_at + RETRY_TIMEOUT) {
+            self.postpone(time);
+        }
+    }
+
     /// Whether any answer has arrived.
     pub fn is_answered(&self) -> bool {
         self.mac.is_some()

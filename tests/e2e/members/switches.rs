@@ -147,6 +147,10 @@ fn stays_within_the_limit(pair: &mut Pair) -> Result<()> {
 
     add_static_neighbours(pair)?;
 
+    // The observer's requests hide the clients' from the budget, so the command would not wait for
+    // the second burst of announcements.
+    wait_for_announcements(pair, LB1)?;
+
     // The command rehearses, so the next rehearsal is 30 s away.
     let gateway = router_addresses(pair.bed.topology.vip().is_ipv6()).peer;
     choose(pair, &gateway.to_string())?;
@@ -179,13 +183,17 @@ fn stays_within_the_limit(pair: &mut Pair) -> Result<()> {
     ensure_within_the_limit(pair, LB1, start)
 }
 
-/// Checks the packets of the new `holder` from `start` until it has finished its announcements.
-fn ensure_within_the_limit(pair: &Pair, holder: usize, start: Instant) -> Result<()> {
-    // Two windows include the second burst of announcements.
+/// Waits for two windows, which include the new `holder`'s second burst of announcements.
+fn wait_for_announcements(pair: &Pair, holder: usize) -> Result<()> {
     let name = pair.bed.cluster.name(holder);
     let served_at = Instant::now();
     pair.bed.ensure_keeps_vip(name, served_at)?;
-    pair.bed.ensure_keeps_vip(name, served_at)?;
+    pair.bed.ensure_keeps_vip(name, served_at)
+}
+
+/// Checks the packets of the new `holder` from `start` until it has finished its announcements.
+fn ensure_within_the_limit(pair: &Pair, holder: usize, start: Instant) -> Result<()> {
+    wait_for_announcements(pair, holder)?;
 
     let packets = sent_by(pair, holder, start);
     let probes = peak_probe_rate(&packets);

@@ -268,6 +268,28 @@ fn approved_candidate_needs_no_second_rehearsal() {
 }
 
 #[test]
+fn candidate_waits_for_announcements_but_not_indefinitely() {
+    let rounds_until_probe = |load, rounds_with_load| {
+        let mut director = Director::new();
+        director.apply(&view(None, INCARNATION));
+        director.driver.rehearse(director.now, GATEWAY);
+
+        (1..100).find(|round| {
+            if *round <= rounds_with_load {
+                director.driver.fit_rehearsal(director.now, |_| Some(load));
+            }
+            let actions = director.run(1);
+            actions.iter().any(|it| matches!(it, Action::Probe { .. }))
+        })
+    };
+    let delay = |load, rounds| PROBE_INTERVAL * rounds_until_probe(load, rounds).unwrap();
+
+    assert_eq!(delay(PortLoad::Replies, 100), PROBE_INTERVAL);
+    assert!(delay(PortLoad::Announcements, 10) > PROBE_INTERVAL * 12);
+    assert!(delay(PortLoad::Announcements, 100) <= Duration::from_secs(10) + PROBE_INTERVAL);
+}
+
+#[test]
 fn loss_of_the_peer_ends_the_rehearsal_of_a_candidate() {
     let mut director = Director::started();
     director.receive_pong(INCARNATION);
