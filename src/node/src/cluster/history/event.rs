@@ -94,6 +94,17 @@ impl Event {
         Some((transfer.token, phase))
     }
 
+    /// Whether this reports the silence of a holder whose grant `release` had already ended. Nodes
+    /// that were off during a release learn of it only when the holder returns.
+    pub(super) fn is_explained_by(&self, release: &Self) -> bool {
+        let token = |event: &Self| event.transfer.as_ref().map(|transfer| transfer.token);
+
+        self.code == INTERRUPTED
+            && release.code == LOST
+            && token(self) == token(release)
+            && release.time <= self.time
+    }
+
     /// Whether `failover`, a later transfer of the same lease, accounts for the time of this one.
     ///
     /// A holder that was frozen or cut off records the end of its lease without knowing of the

@@ -183,7 +183,7 @@ impl EventLog {
         later
             .take_while(|(later, _)| later.lease == key.lease)
             .take(MAX_COVERED_TRANSFERS)
-            .any(|(_, later)| event.is_covered_by(later))
+            .any(|(_, later)| event.is_covered_by(later) || event.is_explained_by(later))
     }
 
     /// The latest known change of the holder of `group`, whenever it arrived.
@@ -274,6 +274,10 @@ pub(super) mod tests {
             transfer(INTERRUPTED, None, 2, 9, None),
             transfer(MOVED, Some("lb2"), 3, 9, None),
             transfer(LOST, None, 3, 60, None),
+            // The first outage precedes the release, and the second is noticed after it.
+            transfer(INTERRUPTED, None, 200, 70, None),
+            transfer(LOST, None, 200, 80, None),
+            transfer(INTERRUPTED, None, 200, 90, None),
             NewEvent::new(EventKind::Node, "test", Severity::Info, "lb1", "").internal(),
         ];
 
@@ -296,8 +300,8 @@ pub(super) mod tests {
                 .map(|event| event.sequence)
                 .collect::<Vec<_>>()
         };
-        assert_eq!(sequences(false), [1, 2, 3]);
-        assert_eq!(sequences(true), [1, 2, 3, 4, 5, 6, 7]);
+        assert_eq!(sequences(false), [1, 2, 3, 7, 8]);
+        assert_eq!(sequences(true), [1, 2, 3, 4, 5, 6, 7, 8, 9, 10]);
     }
 
     fn messages(log: &EventLog, filter: EventFilter) -> Vec<String> {
