@@ -175,6 +175,10 @@ fn opens_with_the_vips_and_blames_the_failed_node(dir: &Path) -> Result<()> {
         browser.count("nav a[href='#/services'], nav a[href='#/trackers']")? == 0,
         "an empty page is offered"
     );
+    ensure!(
+        browser.count("nav a[href='#/vips'], nav a[href='#/timeline']")? == 0,
+        "a list is offered for one VIP"
+    );
     let internals = browser.evaluate(INTERNAL_TERMS)?;
     ensure!(internals.is_null(), "the overview mentions {internals}");
 

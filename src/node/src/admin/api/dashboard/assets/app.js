@@ -16,14 +16,14 @@ import { currentRoute, href } from "./route.js";
 import { hasServices, servicePage, servicesPage } from "./services.js";
 import { timelinePage } from "./timeline.js";
 import { hasTrackers, trackersPage } from "./trackers.js";
-import { vipPage, vipsPage } from "./vips.js";
+import { hasSeveralVips, vipPage, vipsPage } from "./vips.js";
 import { HEALTH, UNKNOWN, badge, icon, note } from "./widgets.js";
 
 /** A tab with `hasContent` is offered only if that function accepts the status. */
 const TABS = [
   { path: "", label: "Overview", list: overviewPage },
-  { path: "vips", label: "VIPs", list: vipsPage, detail: vipPage },
-  { path: "timeline", label: "Timeline", list: timelinePage },
+  { path: "vips", label: "VIPs", list: vipsPage, detail: vipPage, hasContent: hasSeveralVips },
+  { path: "timeline", label: "Timeline", list: timelinePage, hasContent: hasSeveralVips },
   { path: "events", label: "Events", list: eventsPage },
   { path: "services", label: "Services", list: servicesPage, detail: servicePage, hasContent: hasServices },
   { path: "trackers", label: "Trackers", list: trackersPage, hasContent: hasTrackers },

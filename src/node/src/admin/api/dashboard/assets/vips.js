@@ -39,6 +39,11 @@ const STANDINGS = {
   ineligible: { tone: "warning", label: "Ineligible" },
 };
 
+/** The overview has everything that a list of VIPs would show about a single one. */
+export function hasSeveralVips(status) {
+  return status.vips.length > 1;
+}
+
 export const vipsPage = {
   render({ status, query }) {
     const isMatch = (vip) =>
