@@ -101,8 +101,13 @@ impl Rollout {
     }
 
     /// Validates a text on all reachable directors, and starts its trial. Repeating the call
-    /// returns the same revision.
-    pub async fn apply(&self, change: Change, user: &str) -> Result<Plan, RolloutError> {
+    /// returns the same revision. The nodes named in `out_of_service` do not count as standbys.
+    pub async fn apply(
+        &self,
+        change: Change,
+        user: &str,
+        out_of_service: &[String],
+    ) -> Result<Plan, RolloutError> {
         self.ensure_director()?;
 
         let Change {
@@ -145,7 +150,7 @@ impl Rollout {
             .await;
         let plan = Plan {
             running,
-            ..Plan::new(&state, &checks, &priority_names(&text))
+            ..Plan::new(&state, &checks, &priority_names(&text), out_of_service)
         };
 
         if dry_run {

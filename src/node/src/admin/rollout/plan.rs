@@ -47,8 +47,14 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// `priority_names` has the pairs of VIP and node name from the text.
-    pub(super) fn new(state: &State, checks: &Checks, priority_names: &[(String, String)]) -> Self {
+    /// `priority_names` has the pairs of VIP and node name from the text. The nodes named in
+    /// `out_of_service` do not count as standbys.
+    pub(super) fn new(
+        state: &State,
+        checks: &Checks,
+        priority_names: &[(String, String)],
+        out_of_service: &[String],
+    ) -> Self {
         let mut plan = Self::default();
         for (node, member) in &state.members {
             if member.role != Role::Director {
@@ -79,7 +85,7 @@ impl Plan {
         let vips = group_by_vip(checks);
         for (vip, directors) in &vips {
             plan.forecast_faults(state, vip, directors);
-            plan.forecast_standbys(state, vip, directors);
+            plan.forecast_standbys(state, vip, directors, out_of_service);
 
             let is_anycast = directors
                 .iter()
@@ -228,17 +234,29 @@ impl Plan {
         }
     }
 
-    /// Adds a risk if a served VIP that has a standby would depend on a single director.
-    fn forecast_standbys(&mut self, state: &State, vip: &str, directors: &[(NodeId, &VipCheck)]) {
+    /// Adds a risk if a served VIP would lose a director, and then depend on a single one.
+    fn forecast_standbys(
+        &mut self,
+        state: &State,
+        vip: &str,
+        directors: &[(NodeId, &VipCheck)],
+        out_of_service: &[String],
+    ) {
         let count = |is_usable: fn(&VipCheck) -> bool| {
-            let in_service = directors
+            let undrained = directors
                 .iter()
                 .filter(|(node, _)| !state.is_drained(*node));
-            in_service.filter(|(_, check)| is_usable(check)).count()
+            undrained.filter(|(_, check)| is_usable(check)).count()
         };
+        let before = count(VipCheck::was_eligible);
+        let after = count(VipCheck::is_eligible);
+        let in_service = directors.iter().filter(|(node, check)| {
+            check.is_eligible() && !out_of_service.contains(&state.node_name(*node))
+        });
 
+        // `forecast_holder` reports the loss of all directors.
         let is_served = directors.iter().any(|(_, check)| check.is_served);
-        if is_served && count(VipCheck::was_eligible) > 1 && count(VipCheck::is_eligible) == 1 {
+        if is_served && (1..before).contains(&after) && in_service.count() <= 1 {
             self.risks
                 .push(format!("vip.{vip} would be left without a standby"));
         }
@@ -459,9 +477,9 @@ mod tests {
     use super::*;
     use crate::testing::resolve_config;
 
-    /// Plans for the VIP `web`, which the first director serves.
-    fn plan(directors: [VipCheck; 2], named: &str) -> Plan {
-        let checks = (1..)
+    /// The checks of the VIP `web`, which the first director serves.
+    fn checks_of(directors: impl IntoIterator<Item = VipCheck>) -> Checks {
+        (1..)
             .zip(directors)
             .map(|(node, vip)| {
                 let vips = BTreeMap::from([(
@@ -479,13 +497,17 @@ mod tests {
                     }),
                 )
             })
-            .collect::<Checks>();
+            .collect()
+    }
+
+    fn plan(directors: [VipCheck; 2], named: &str) -> Plan {
+        let checks = checks_of(directors);
         assert_eq!(define_trial(&checks, None).vips, ["web"]);
         let names = named
             .split_whitespace()
             .map(|name| ("web".to_owned(), name.to_owned()))
             .collect::<Vec<_>>();
-        Plan::new(&State::default(), &checks, &names)
+        Plan::new(&State::default(), &checks, &names, &[])
     }
 
     fn priority(priority: u8) -> VipCheck {
@@ -548,6 +570,19 @@ mod tests {
     }
 
     #[test]
+    fn director_out_of_service_replaces_no_standby() {
+        let is_acceptable = |second, out_of_service: &[String]| {
+            let checks = checks_of([priority(100), second, priority(50)]);
+            Plan::new(&State::default(), &checks, &[], out_of_service).is_acceptable(false)
+        };
+        let third = ["n3".to_owned()];
+
+        assert!(is_acceptable(faulty(), &[]));
+        assert!(is_acceptable(priority(90), &third));
+        assert!(!is_acceptable(faulty(), &third));
+    }
+
+    #[test]
     fn loss_of_a_served_vip_must_be_forced() {
         let plan = plan([faulty(), faulty()], "");
         assert_eq!(plan.risks, ["vip.web would be left without a holder"]);
@@ -563,7 +598,13 @@ mod tests {
             interrupted,
             ..NodeCheck::default()
         };
-        let risks = Plan::new(&State::default(), &[(NodeId(1), Ok(check))].into(), &[]).risks;
+        let risks = Plan::new(
+            &State::default(),
+            &[(NodeId(1), Ok(check))].into(),
+            &[],
+            &[],
+        )
+        .risks;
         assert_eq!(risks[0], "10.0.0.100 would no longer be served");
         assert!(risks[1].starts_with("10.0.0.101 would be down for about 3 s"));
     }

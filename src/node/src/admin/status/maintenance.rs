@@ -115,7 +115,17 @@ fn is_running(node: &NodeStatus) -> bool {
 
 /// Whether `node` stays in service when the node `name` and all drained nodes stop.
 fn is_available_without(node: &NodeStatus, name: &str) -> bool {
-    node.name != name && is_running(node) && !node.drained
+    node.name != name && is_in_service(node)
+}
+
+fn is_in_service(node: &NodeStatus) -> bool {
+    is_running(node) && !node.drained
+}
+
+/// The names of the nodes that could take over no VIP, whatever their configuration.
+pub fn nodes_out_of_service(status: &Status) -> Vec<String> {
+    let nodes = status.nodes.iter().filter(|node| !is_in_service(node));
+    nodes.map(|node| node.name.clone()).collect()
 }
 
 /// Checks that the cluster can do without the stopped node `name` permanently.

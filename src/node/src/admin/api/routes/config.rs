@@ -15,6 +15,7 @@ use crate::admin::api::revisions::{
     ConfigText, Decision, MemberConfigs, RevisionEntry, RevisionList,
 };
 use crate::admin::rollout::{Change, MAX_TEXT_BYTES, Plan, Rollout, RolloutError};
+use crate::admin::status::maintenance::nodes_out_of_service;
 use crate::admin::status::quorum_wait::wait_for_quorum;
 use crate::cluster::proposer::ProposalError;
 use axum::body::{Body, to_bytes};
@@ -151,7 +152,12 @@ pub(super) async fn apply_config(
     }
 
     let author = operator.name().await;
-    let plan = api.commands.rollout.apply(change, &author).await?;
+    let out_of_service = nodes_out_of_service(&api.collector.collect().await);
+    let plan = api
+        .commands
+        .rollout
+        .apply(change, &author, &out_of_service)
+        .await?;
     Ok(Json(plan))
 }
 
