@@ -37,7 +37,7 @@ struct Setting {
     priorities: [u8; 2],
 }
 
-const SETTINGS: [Setting; 4] = [
+const SETTINGS: [Setting; 5] = [
     Setting {
         interval: "1",
         profile: "default",
@@ -46,6 +46,11 @@ const SETTINGS: [Setting; 4] = [
     Setting {
         interval: "1",
         profile: "default",
+        priorities: [254, 253],
+    },
+    Setting {
+        interval: "1",
+        profile: "dedicated",
         priorities: [254, 253],
     },
     Setting {
@@ -186,8 +191,8 @@ pub fn run(options: &Options) -> Result<()> {
     let dir = fresh_dir("failover")?;
     println!("Median and maximum outage in {} runs", options.runs);
     println!(
-        "{:>8} {:>9} {:8} {:>22} {:>22} {:>18}",
-        "interval", "priority", "event", "hamesh", "keepalived", "keepalived/hamesh"
+        "{:9} {:>8} {:>9} {:8} {:>22} {:>22} {:>18}",
+        "profile", "interval", "priority", "event", "hamesh", "keepalived", "keepalived/hamesh"
     );
     let mut number = 0;
     for setting in &SETTINGS {
@@ -235,7 +240,8 @@ pub fn run(options: &Options) -> Result<()> {
                 format!("{} ms, {} ms", median.as_millis(), worst.as_millis())
             };
             println!(
-                "{:>6} s {:>9} {:8} {:>22} {:>22} {ratio:>18.1}",
+                "{:9} {:>6} s {:>9} {:8} {:>22} {:>22} {ratio:>18.1}",
+                setting.profile,
                 setting.interval,
                 format!("{}/{}", setting.priorities[0], setting.priorities[1]),
                 format!("{shutdown:?}").to_lowercase(),

@@ -60,6 +60,7 @@ pub struct Config {
     pub addresses: &'static [&'static str],
     /// Whether the mesh shares the LAN with the VIP, instead of having a network of its own.
     pub mesh_on_lan: bool,
+    pub lease_profile: &'static str,
     pub storage: Storage,
     /// Whether to measure a [`super::rating::Disruption`]. A notify script must then append each
     /// new state to `/run/transitions`.
@@ -82,6 +83,7 @@ impl Config {
         vrid: VRID,
         addresses: &[ADDRESS],
         mesh_on_lan: false,
+        lease_profile: "default",
         storage: Storage::Shared,
         measures_disruption: false,
         script: None,
@@ -96,12 +98,16 @@ impl Config {
             interface,
             vrid,
             addresses,
+            lease_profile,
             cluster_toml,
             ..
         } = self;
         let [lb1, lb2] = PRIORITIES;
         format!(
-            "[vip.{group}]
+            "[lease]
+profile = {lease_profile:?}
+
+[vip.{group}]
 interface = {interface:?}
 vrid = {vrid}
 version = 3

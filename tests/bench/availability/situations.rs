@@ -6,6 +6,7 @@ mod disks;
 mod gaps;
 mod load;
 mod network;
+mod one_network;
 mod pairs;
 mod processes;
 
@@ -90,6 +91,7 @@ pub fn all() -> impl Iterator<Item = &'static Situation> {
         load::SITUATIONS,
         disks::SITUATIONS,
         changes::SITUATIONS,
+        one_network::SITUATIONS,
         pairs::SITUATIONS,
         gaps::SITUATIONS,
     ]

@@ -10,6 +10,8 @@ use std::time::{Duration, Instant};
 const GAP: Duration = Duration::from_millis(1900);
 /// The default lease must tolerate this pause.
 const PAUSE: Duration = Duration::from_secs(2);
+/// The `dedicated` profile must tolerate this network gap.
+const SHORT_GAP: Duration = Duration::from_millis(550);
 /// Neither program tolerates a gap or a pause of this length.
 const LONG_GAP: Duration = Duration::from_secs(3);
 
@@ -132,6 +134,24 @@ pub const SITUATIONS: &[Situation] = &[
     )
     .config(PAIR_ON_ONE_NETWORK)
     .cause_of_miss(LEASE_EXPIRY),
+    Situation::new(
+        "gap-dedicated",
+        "1 s lease, one network; the LAN drops all frames for 0.55 s",
+        |site| block_ports(site, &NODES, SHORT_GAP),
+    )
+    .config(Config {
+        lease_profile: "dedicated",
+        ..QUORUM_ON_ONE_NETWORK
+    }),
+    Situation::new(
+        "gap-dedicated-tie",
+        "1 s lease, tie-breaker, one network; the LAN drops all frames for 0.55 s",
+        |site| block_ports(site, &NODES, SHORT_GAP),
+    )
+    .config(Config {
+        lease_profile: "dedicated",
+        ..PAIR_ON_ONE_NETWORK
+    }),
 ];
 
 fn block_ports(site: &mut Site, nodes: &[usize], time: Duration) -> Result<()> {
