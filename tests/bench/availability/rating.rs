@@ -127,7 +127,7 @@ impl Comparison {
     pub fn rating(&self, exception: Option<Exception>) -> Rating {
         if !self.hamesh.two_owners.is_zero()
             || self.hamesh.still_down
-            || self.excess_disruption().is_some()
+            || self.has_excess_disruption()
         {
             return Rating::Missed;
         }
@@ -149,33 +149,14 @@ impl Comparison {
         }
     }
 
-    /// The measurement that makes a row miss, as a clause.
-    pub fn shortfall(&self) -> String {
-        if !self.hamesh.two_owners.is_zero() {
-            format!(
-                "hamesh had two owners for {}",
-                seconds(self.hamesh.two_owners)
-            )
-        } else if self.hamesh.still_down {
-            "hamesh did not return to service".to_owned()
-        } else if let Some(clause) = self.excess_disruption() {
-            clause.to_owned()
-        } else {
-            format!("hamesh was down {} longer", seconds(self.excess()))
-        }
-    }
-
-    /// The kind of disruption that only hamesh had, as a clause.
-    fn excess_disruption(&self) -> Option<&'static str> {
-        let hamesh = self.hamesh.disruption?;
-        let keepalived = self.keepalived.disruption?;
-        if hamesh.is_reset && !keepalived.is_reset {
-            Some("only hamesh reset the connection")
-        } else if hamesh.transitions > 0 && keepalived.transitions == 0 {
-            Some("only hamesh had a transition")
-        } else {
-            None
-        }
+    /// Whether only hamesh reset the connection, or only hamesh had a transition.
+    fn has_excess_disruption(&self) -> bool {
+        let (Some(hamesh), Some(keepalived)) = (self.hamesh.disruption, self.keepalived.disruption)
+        else {
+            return false;
+        };
+        (hamesh.is_reset && !keepalived.is_reset)
+            || (hamesh.transitions > 0 && keepalived.transitions == 0)
     }
 
     fn excess(&self) -> Duration {

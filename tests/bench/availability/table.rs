@@ -4,6 +4,7 @@ use super::rating::{Comparison, Rating};
 use super::situations::{self, Situation};
 use crate::report;
 use anyhow::Result;
+use std::collections::BTreeMap;
 
 const BENCHMARK: &str = "availability";
 
@@ -51,23 +52,13 @@ impl Row {
         ])
     }
 
-    /// A list item with the measured facts and the known cause.
-    fn describe_miss(&self) -> String {
-        let mut facts = vec![self.comparison.shortfall()];
-        facts.extend_from_slice(&self.comparison.hamesh.incidents);
-
-        // A known cause explains a longer outage, but not a second owner or an outage without an
-        // end.
+    /// A known cause explains a longer outage, but not a second owner or an outage without an end.
+    fn cause_of_miss(&self) -> &'static str {
         let hamesh = &self.comparison.hamesh;
-        let cause = match self.situation.cause_of_miss {
+        match self.situation.cause_of_miss {
             Some(cause) if hamesh.two_owners.is_zero() && !hamesh.still_down => cause,
             Some(_) | None => "The cause has not been analysed.",
-        };
-        format!(
-            "- `{}`: {}.\n  {cause}\n",
-            self.situation.name,
-            facts.join("; ")
-        )
+        }
     }
 
     fn describe_incidents(&self) -> Option<String> {
@@ -186,25 +177,26 @@ fn list_harmless(rows: &[&Row]) -> String {
     )
 }
 
+/// One list item for each cause, with its rows.
+fn list_misses(rows: &[Row]) -> String {
+    let mut by_cause = BTreeMap::<_, Vec<_>>::new();
+    for row in rows.iter().filter(|row| row.rating() == Rating::Missed) {
+        let name = format!("`{}`", row.situation.name);
+        by_cause.entry(row.cause_of_miss()).or_default().push(name);
+    }
+
+    let items = by_cause.iter();
+    items
+        .map(|(cause, names)| format!("- {}: {cause}\n", names.join(", ")))
+        .collect()
+}
+
 /// Up to two lists, each followed by a blank line.
 fn list_remarks(rows: &[Row]) -> String {
-    let (missed, others): (Vec<&Row>, Vec<&Row>) =
-        rows.iter().partition(|row| row.rating() == Rating::Missed);
+    let incidents = rows.iter().filter_map(Row::describe_incidents).collect();
     let lists = [
-        (
-            "Missed rows",
-            missed
-                .into_iter()
-                .map(Row::describe_miss)
-                .collect::<String>(),
-        ),
-        (
-            "Commands and exits in the other rows",
-            others
-                .into_iter()
-                .filter_map(Row::describe_incidents)
-                .collect(),
-        ),
+        ("Missed rows", list_misses(rows)),
+        ("Commands and exits", incidents),
     ];
     let filled = lists.iter().filter(|(_, items)| !items.is_empty());
     filled
