@@ -199,9 +199,14 @@ impl Site {
     /// Waits until the first of `directors` serves the routed VIP, and all serve the anycast VIP.
     fn wait_served_by(&self, directors: &[&str]) -> Result<()> {
         let since = Instant::now();
+        let routes = || self.fabric.describe_routes();
         for (routed, anycast) in self.routed.iter().zip(&self.anycast) {
-            routed.wait_served_by(&directors[..1], since)?;
-            anycast.wait_served_by(directors, since)?;
+            routed
+                .wait_served_by(&directors[..1], since)
+                .with_context(routes)?;
+            anycast
+                .wait_served_by(directors, since)
+                .with_context(routes)?;
         }
         Ok(())
     }

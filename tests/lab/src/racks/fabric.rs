@@ -150,6 +150,24 @@ impl Fabric {
         )
     }
 
+    /// The routes of the spine and the rack routers in bgpd, zebra and the kernel, for the report
+    /// of a failed test.
+    #[must_use]
+    pub fn describe_routes(&self) -> String {
+        const COMMANDS: &str = "vtysh -c 'show bgp summary' -c 'show bgp ipv4' -c 'show bgp ipv6' \
+                                -c 'show ip route' -c 'show ipv6 route'; \
+                                ip -4 route; ip -6 route; ip nexthop";
+
+        let mut text = String::new();
+        for router in self.routers.iter().chain([&self.spine]) {
+            let routes = router
+                .bash(COMMANDS)
+                .unwrap_or_else(|error| format!("{error:#}"));
+            text += &format!("The routes of {}:\n{routes}\n", router.name());
+        }
+        text
+    }
+
     /// Silently drops all packets between a rack and the spine, until [`Self::heal`].
     ///
     /// # Errors
