@@ -26,6 +26,10 @@ const DROP_EVERYTHING: &str = "nft 'table inet cut {
     chain from_racks { type filter hook prerouting priority 0; policy drop; }
     chain to_racks { type filter hook postrouting priority 0; policy drop; }
 }'";
+/// Traffic during a fault leaves some IPv6 neighbours in this state.
+const FAIL_NEIGHBOURS: &str = "ip -6 neighbour | while read -r address _ device _; do
+    ip neighbour replace $address dev $device nud failed
+done";
 
 /// `section` is the heading of the commands that install the routing daemon.
 pub fn survive_their_faults(lab: &Fixture, section: &str) -> Result<()> {
@@ -137,6 +141,7 @@ impl Site {
             spine.bash(DROP_EVERYTHING)?;
             self.ensure_no_transition(&tokens)?;
 
+            spine.bash(FAIL_NEIGHBOURS)?;
             spine.bash("nft flush ruleset")?;
             self.set_management_plugged(true);
             self.wait_healthy(2)?;
