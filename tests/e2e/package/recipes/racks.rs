@@ -183,7 +183,7 @@ impl Site {
 
     fn wait_healthy(&self, spines: usize) -> Result<()> {
         for (rack, directors) in [2, 1, 1].into_iter().enumerate() {
-            self.fabric.wait_converged(rack, directors + spines)?;
+            self.fabric.wait_converged(rack, directors, spines)?;
         }
         self.wait_served_by(&DIRECTORS)?;
 

@@ -127,24 +127,38 @@ impl Fabric {
         Ok(())
     }
 
-    /// Waits until a rack's router has routes to the client and the other racks, and BFD sessions
-    /// in both families with this number of `peers`.
+    /// Waits until a rack's router has BFD sessions in both families with these numbers of
+    /// `directors` and `spines`, a route to the client, and routes through each spine to the rest.
     ///
     /// # Errors
     /// That does not happen within [`crate::wait::TIMEOUT`].
-    pub fn wait_converged(&self, rack: usize, peers: usize) -> Result<()> {
+    pub fn wait_converged(&self, rack: usize, directors: usize, spines: usize) -> Result<()> {
+        let mut next_hop_counts = vec![
+            (4, "198.51.100.0/24".to_owned(), 1),
+            (6, "2001:db8:c::/64".to_owned(), 1),
+            (4, "default".to_owned(), spines),
+            (6, "default".to_owned(), spines),
+        ];
+        for number in (1..=3).filter(|number| *number != rack + 1) {
+            next_hop_counts.push((4, format!("10.0.{number}.0/24"), spines));
+            next_hop_counts.push((6, format!("2001:db8:{number}::/64"), spines));
+        }
+
         let router = &self.routers[rack];
-        let subnets = "198.51.100.0/24 2001:db8:c::/64 10.0.{1,2,3}.0/24 2001:db8:{1,2,3}::/64";
         wait_for(
             &format!("the sessions and routes of {}", router.name()),
             || {
-                router.bash(&format!(
-                    "for subnet in {subnets}; do ip route show table all | grep ^$subnet; done"
-                ))?;
+                for (family, subnet, count) in &next_hop_counts {
+                    let route = router.bash(&format!("ip -{family} route show {subnet}"))?;
+                    ensure!(
+                        route.matches(" via ").count() == *count,
+                        "{subnet}: {route}"
+                    );
+                }
 
                 let sessions = router.bash("vtysh -d bfdd -c 'show bfd peers brief'")?;
                 let up = sessions.split_whitespace().filter(|word| *word == "up");
-                ensure!(up.count() == 2 * peers, "{sessions}");
+                ensure!(up.count() == 2 * (directors + spines), "{sessions}");
                 Ok(())
             },
         )

@@ -66,8 +66,7 @@ impl Network {
     /// That does not happen within [`crate::wait::TIMEOUT`].
     pub fn wait_converged(&self) -> Result<()> {
         for (index, rack) in self.racks.iter().enumerate() {
-            // The peers are the director and the spine.
-            self.fabric.wait_converged(index, 2)?;
+            self.fabric.wait_converged(index, 1, 1)?;
             wait_for("the director's sessions", || {
                 self.recipe.check_sessions(&rack.director)
             })?;
