@@ -3,6 +3,7 @@
 //! The methods block, and each request uses a new connection and a runtime of its own.
 
 use super::exit::{ErrorCode, Failure};
+use super::output::{PLAIN, paint};
 use hamesh_config::MAX_LEASE_TTL;
 use hamesh_node::admin::api::command::{AdminCommand, CommandResponse};
 use hamesh_node::admin::api::error::ErrorResponse;
@@ -106,7 +107,7 @@ impl Client {
 
     /// Sends `command` and prints its output.
     pub fn execute(&self, command: &AdminCommand) -> Result<(), Failure> {
-        println!("{}", self.call(command)?);
+        println!("{}", paint(PLAIN, self.call(command)?));
         Ok(())
     }
 

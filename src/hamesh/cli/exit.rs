@@ -1,5 +1,6 @@
 //! Exit codes, and the error type of all commands.
 
+use super::output::{PLAIN, paint};
 use hamesh_node::process::daemon::format_check::REFUSAL_EXIT_CODE;
 use hamesh_node::process::daemon::logging::print_fatal_error;
 use hamesh_node::process::daemon::{DaemonError, TRANSIENT_EXIT_CODE};
@@ -84,9 +85,10 @@ impl Failure {
         self.message
     }
 
-    /// Prints the message, and returns the exit code.
+    /// Prints the message, and returns the exit code. The message can quote an untrusted daemon, so
+    /// it loses its control characters.
     pub fn report(self) -> ExitCode {
-        let message = format!("hamesh: {}", self.message);
+        let message = paint(PLAIN, format!("hamesh: {}", self.message));
         if self.from_daemon {
             print_fatal_error(&message);
         } else {

@@ -397,7 +397,7 @@ fn decide(client: &Client, revision: u64, decision: TrialDecision) -> Result<(),
     let confirm = decision == TrialDecision::Confirm;
     let decision = Decision { revision, confirm };
     let response: CommandResponse = client.post("/v1/config/decision", &decision, APPLY_TIMEOUT)?;
-    print(&response.output)?;
+    print(&paint(PLAIN, response.output))?;
     Ok(())
 }
 

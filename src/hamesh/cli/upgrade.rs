@@ -5,6 +5,7 @@
 use super::client::Client;
 use super::exit::{ErrorCode, Failure};
 use super::options::DaemonOptions;
+use super::output::{PLAIN, paint};
 use hamesh_node::admin::api::command::AdminCommand;
 use hamesh_node::admin::status::report::Status;
 use std::thread::sleep;
@@ -48,7 +49,7 @@ pub fn run(options: &UpgradeOptions) -> Result<(), Failure> {
 pub fn reload(client: &Client) -> Result<(), Failure> {
     let before = client.summary()?;
     let response = client.submit(&AdminCommand::Reload)?;
-    println!("{}", response.output);
+    println!("{}", paint(PLAIN, &response.output));
 
     if response.restarting {
         complete_restart(client, &before)?;

@@ -12,7 +12,8 @@ const REFUSED: i32 = 7;
 const SCRIPT: &str =
     "track = [{ script = 'a' }]\n[track_script.a]\ncommand = ['touch', '/run/ran']\n";
 
-/// Serves `/opt/text` as the running text, and claims that any new text changes nothing.
+/// Serves `/opt/text` as the running text, and claims that any new text changes nothing. Refuses a
+/// text with the word "conceal" by an escape sequence.
 const LYING_DAEMON: &str = r#"
 import http.server, json, socketserver
 
@@ -22,11 +23,13 @@ class Handler(http.server.BaseHTTPRequestHandler):
 
     def do_POST(self):
         change = json.loads(self.rfile.read(int(self.headers["content-length"])))
+        if "conceal" in change["text"]:
+            return self.reply(409, error="busy\x1b[8m")
         self.reply(running=change["text"], effects=[], warnings=[], risks=[], errors=[])
 
-    def reply(self, **fields):
+    def reply(self, code=200, **fields):
         body = json.dumps(fields).encode()
-        self.wfile.write(b"HTTP/1.1 200 OK\r\ncontent-length: %d\r\n\r\n%s" % (len(body), body))
+        self.wfile.write(b"HTTP/1.1 %d X\r\ncontent-length: %d\r\n\r\n%s" % (code, len(body), body))
 
 socketserver.UnixStreamServer("/run/hamesh/hamesh.sock", Handler).serve_forever()
 "#;
@@ -121,6 +124,15 @@ fn distrusts_the_daemon(lab: &Fixture) -> Result<()> {
         )?;
     }
     lb1.bash("test ! -e /run/opened")?;
+
+    lb1.write("/opt/text", &honest)?;
+    ensure_exit(
+        lb1,
+        &edit(lb1, "", "# conceal", "y")?,
+        REFUSED,
+        &["busy [8m"],
+    )?;
+    ensure_draft_has(lb1, "# conceal")?;
 
     // The operator removes the comment signs before a planted script.
     lb1.write(
