@@ -116,19 +116,27 @@ pub fn find_allow_list(node_file: &Path) -> Result<Option<AllowList>, Failure> {
     Ok(cluster.map(|cluster| AllowList::new(node_file, &cluster)))
 }
 
-/// Allows `items`, and revokes them unless `start_trial` then starts a revision.
-pub fn allow_for_trial(
+/// Allows `items`, and revokes them if `operation` then fails.
+pub fn allow_until_failure<T>(
     list: &AllowList,
     items: &Items,
-    start_trial: impl FnOnce() -> Result<u64, Failure>,
-) -> Result<u64, Failure> {
+    operation: impl FnOnce() -> Result<T, Failure>,
+) -> Result<T, Failure> {
     list.add(items).map_err(explain)?;
 
-    let started = start_trial();
-    if started.is_err() && !items.is_empty() {
+    let result = operation();
+    if result.is_err() {
+        revoke(list, items)?;
+    }
+    result
+}
+
+/// Removes `items` from `list`.
+pub fn revoke(list: &AllowList, items: &Items) -> Result<(), Failure> {
+    if !items.is_empty() {
         list.remove(items)?;
     }
-    started
+    Ok(())
 }
 
 /// Returns why this host could not start some scripts of `config`.

@@ -3,7 +3,7 @@
 //! The daemon is not trusted. Its text is examined before the editor opens, and this process finds
 //! the differences and the new commands and files. Only the forecast comes from the daemon.
 
-use super::allow::{NewText, allow_for_trial, explain};
+use super::allow::{NewText, allow_until_failure, explain, revoke};
 use super::client::Client;
 use super::exit::{ErrorCode, Failure};
 use super::output::{WARNING, paint, print};
@@ -110,11 +110,13 @@ impl Edit<'_> {
             confirm("Allow and test this on this host?")?;
         }
 
-        let revision = allow_for_trial(&self.list, &items, || {
-            let change = self.forecast(new)?;
-            confirm("Apply the change?")?;
-            start_trial(&self.client, change)
-        })?;
+        // Nothing stays allowed during the question, which Ctrl-C may end.
+        let change = allow_until_failure(&self.list, &items, || self.forecast(new))?;
+        revoke(&self.list, &items)?;
+        confirm("Apply the change?")?;
+
+        let revision =
+            allow_until_failure(&self.list, &items, || start_trial(&self.client, change))?;
         wait_for_trial(&self.client, revision)
     }
 

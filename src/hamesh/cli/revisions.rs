@@ -3,7 +3,7 @@
 //! Each applied `cluster.toml` is a numbered revision. A new revision is first on trial, in the
 //! state `Pending`, until the cluster or the operator confirms it or rolls it back.
 
-use super::allow::{DaemonText, NewText, allow_for_trial, find_allow_list};
+use super::allow::{DaemonText, NewText, allow_until_failure, find_allow_list};
 use super::client::Client;
 use super::exit::{ErrorCode, Failure};
 use super::options::{DaemonOptions, QueryOptions};
@@ -178,7 +178,7 @@ fn apply_file(file: &Path, options: &ApplyOptions) -> Result<(), Failure> {
         println!("{} makes hamesh:{}", new.label, list_items(&items));
     }
 
-    let revision = allow_for_trial(&list, &items, || {
+    let revision = allow_until_failure(&list, &items, || {
         print_plan(&client, &new, options)?;
         start_trial(&client, options.change(&new))
     })?;

@@ -148,6 +148,15 @@ fn distrusts_the_daemon(lab: &Fixture) -> Result<()> {
     )?;
     lb1.bash("test ! -e /etc/hamesh/allowed.toml")?;
 
+    // The command is killed while it waits for the second answer.
+    lb1.bash(
+        "mkfifo /run/answers; exec 3<>/run/answers; echo y >&3
+        EDITOR='sh -e /root/editor' hamesh config edit <&3 &>/run/output &
+        until grep -q 'Apply the' /run/output; do kill -0 $!; sleep 0.1; done
+        kill $!; rm -r /etc/hamesh/draft-*-$!
+        if grep -s /run/ran /etc/hamesh/allowed.toml; then exit 1; fi",
+    )?;
+
     for attack in [
         "cat $draft/cluster.toml",
         "touch $draft/other",
