@@ -78,15 +78,20 @@ impl Edit<'_> {
         loop {
             draft.open_editor()?;
             match self.apply(&draft.read()?) {
-                Err(failure)
-                    if failure.code() == ErrorCode::Refused && io::stdin().is_terminal() =>
-                {
+                Err(failure) if self.can_retry_after(&failure) => {
                     failure.report();
                     confirm("Edit the text again?")?;
                 }
                 result => return result,
             }
         }
+    }
+
+    /// No correction helps once another revision has replaced `base`.
+    fn can_retry_after(&self, failure: &Failure) -> bool {
+        failure.code() == ErrorCode::Refused
+            && io::stdin().is_terminal()
+            && fetch_running(&self.client, Some(&self.list)).is_ok_and(|it| it.text == self.base)
     }
 
     fn apply(&self, new: &NewText) -> Result<(), Failure> {

@@ -53,6 +53,13 @@ fn edit(node: &Container, action: &str, lines: &str, answers: &str) -> Result<St
     ))
 }
 
+fn on_terminal(command: &str) -> String {
+    command.replace(
+        "hamesh config edit",
+        "script -qec 'hamesh config edit' /dev/null",
+    )
+}
+
 fn ensure_draft_has(node: &Container, text: &str) -> Result<()> {
     ensure_exit(
         node,
@@ -87,14 +94,16 @@ fn loses_nothing(lab: &Fixture) -> Result<()> {
     ensure_exit(lb1, &forced, REFUSED, &["has changed since"])?;
     ensure_draft_has(lb1, "# late")?;
 
+    // Nor does a terminal offer another attempt then.
+    let command = on_terminal(&edit(lb1, rival, "# later", "y y")?) + " | tee /run/output";
+    ensure_exit(lb1, &command, REFUSED, &["has changed since"])?;
+    lb1.bash("! grep 'text again' /run/output")?;
+    ensure_draft_has(lb1, "# later")?;
+
     // On a terminal, the second run of the editor corrects the first.
     let correct = r#"if grep -q ^usr "$1"; then exec sed -i /^usr/d "$1"; fi"#;
     let command = edit(lb1, correct, &format!("{SCRIPT}usr = 'x'"), "y y y")?;
-    let command = command.replace(
-        "hamesh config edit",
-        "script -qec 'hamesh config edit' /dev/null",
-    );
-    ensure_exit(lb1, &command, 0, &["again?", "is confirmed"])?;
+    ensure_exit(lb1, &on_terminal(&command), 0, &["again?", "is confirmed"])?;
     ensure_exit(lb1, "cat /etc/hamesh/cluster.toml", 0, &["# rival", SCRIPT])?;
     lb1.bash("! ls /etc/hamesh/draft-*").map(drop)
 }
