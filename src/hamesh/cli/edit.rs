@@ -50,13 +50,13 @@ pub fn run(options: &ApplyOptions) -> Result<(), Failure> {
 
     // A revision that awaits its confirmation stays in the history, even after a rollback.
     let is_applied = result.is_ok() && !options.dry_run;
-    if is_applied || draft.read().is_ok_and(|new| new.text == edit.base) {
+    if is_applied || draft.read().is_ok_and(|new| edit.is_abandoned(&new)) {
         fs::remove_dir_all(&draft.directory)?;
         return result;
     }
 
     let notice = format!(
-        "Your text is kept in {}. `hamesh config apply --dry-run` compares it with the running one",
+        "Your text is kept. To compare it with the running one, run `hamesh config apply --dry-run {}`",
         draft.file().display()
     );
     result.map_err(|failure| failure.with_advice(&notice))?;
@@ -87,6 +87,10 @@ impl Edit<'_> {
         }
     }
 
+    fn is_abandoned(&self, new: &NewText) -> bool {
+        new.text == self.base || new.text.trim().is_empty()
+    }
+
     /// No correction helps once another revision has replaced `base`.
     fn can_retry_after(&self, failure: &Failure) -> bool {
         failure.code() == ErrorCode::Refused
@@ -95,8 +99,8 @@ impl Edit<'_> {
     }
 
     fn apply(&self, new: &NewText) -> Result<(), Failure> {
-        if new.text == self.base {
-            print("the text is unchanged")?;
+        if self.is_abandoned(new) {
+            print("the text is unchanged or empty; nothing was changed")?;
             return Ok(());
         }
 

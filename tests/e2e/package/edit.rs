@@ -74,6 +74,8 @@ fn loses_nothing(lab: &Fixture) -> Result<()> {
     lb1.bash(&format!("hamesh init --vip {VIP}/{PREFIX}"))?;
     ensure_exit(lb1, &edit(lb1, "", "", "y")?, 0, &["unchanged"])?;
 
+    ensure_exit(lb1, &edit(lb1, ": >\"$1\"", "", "y")?, 0, &["empty"])?;
+
     // The command finds the first error, and the daemon the second.
     for lines in ["nopremt = true", "[sync.all]\nvips = ['missing']"] {
         let command = edit(lb1, "", lines, "y")? + " 2>&1 | grep 'draft-.*/cluster.toml:[0-9]'";
