@@ -204,6 +204,11 @@ impl HolderChange {
         let latest = new.or(old)?;
         let mode = lease_mode(&self.group, &latest.definition);
 
+        let own_evidence = self.previous.as_ref().and_then(|previous| {
+            let mut grants = ended_grants.iter().copied();
+            grants.find(|last| last.token == previous.token)
+        });
+
         let to = new.map(|grant| self.after.session_owner(grant.sid));
         let (cause, mut reason) = match &self.previous {
             Some(previous) => {
@@ -215,7 +220,9 @@ impl HolderChange {
                 };
                 if self.is_takeover {
                     let peer = self.after.peer_of(local).unwrap_or(local);
-                    release.describe_takeover(&self.after.node_name(peer))
+                    release.describe_takeover(&self.after.node_name(peer), own_evidence)
+                } else if self.is_shutdown(previous) {
+                    release.describe(Some(ReleaseCause::Stopped))
                 } else {
                     release.describe(previous.cause)
                 }
@@ -234,17 +241,21 @@ impl HolderChange {
         let transfer = Transfer::new(from, to, latest.token.0, cause, reason);
         let mut event = NewEvent::transfer(code, severity, &self.group, mode, transfer);
 
-        let last_service = self.previous.as_ref().and_then(|previous| {
-            let own = ended_grants
-                .iter()
-                .find(|last| last.token == previous.token);
-            own.copied().or(previous.evidence)
-        });
+        let last_service = own_evidence.or_else(|| self.previous.as_ref()?.evidence);
         let time = self.served_again_at(last_service);
         if let Some(last) = last_service.filter(|_| self.has_holder_failed()) {
             event = event.with_gap(gap_ms(last.silent_since, time), last.unknown_ms());
         }
         Some(event.with_vips(vips).at(time))
+    }
+
+    /// Whether a tracker failed while the holder was stopping. A poweroff stops all services at once.
+    fn is_shutdown(&self, previous: &EndedGrant) -> bool {
+        let holder = self
+            .previous_holder()
+            .and_then(|id| self.after.members.get(&id));
+        previous.cause == Some(ReleaseCause::Fault(Fault::Tracker))
+            && holder.is_some_and(|member| member.stopping)
     }
 
     /// The time of the change. An heir may have served long before the disks stored its promotion.
@@ -405,11 +416,20 @@ impl Release<'_> {
     }
 
     /// Describes a release by a takeover from `peer`, which need not have been the holder.
-    fn describe_takeover(&self, peer: &str) -> (TransferCause, String) {
-        let reason = if self.holder == peer {
-            format!("{peer} stopped responding")
-        } else {
+    fn describe_takeover(
+        &self,
+        peer: &str,
+        evidence: Option<LastService>,
+    ) -> (TransferCause, String) {
+        // While this node was off, the peer may have stopped in order.
+        let has_missed_the_end = evidence.is_some_and(|last| last.unknown_ms().is_some());
+
+        let reason = if self.holder != peer {
             format!("{} continues without {peer}", self.holder)
+        } else if has_missed_the_end {
+            format!("{peer} was absent")
+        } else {
+            format!("{peer} stopped responding")
         };
         (TransferCause::LeaseExpired, reason)
     }

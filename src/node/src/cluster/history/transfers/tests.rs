@@ -438,11 +438,27 @@ fn cause_is_known_if_holder_and_heir_release_between_two_states() {
 }
 
 #[test]
-fn takeover_is_one_move_with_its_cause_and_its_outage() {
+fn tracker_failure_during_a_stop_is_a_stop() {
+    let mut cluster = Cluster::new();
+    let incarnation = cluster.state.members[&LB1].incarnation;
+    cluster.apply(Command::AnnounceStop {
+        node: LB1,
+        incarnation,
+    });
+    cluster.release(TRACKER_FAULT);
+
+    assert_eq!(
+        cluster.messages(),
+        ["lb1 -> none: hamesh was stopped on lb1"]
+    );
+}
+
+/// The messages of a takeover by lb2, which was off for `unknown` before it noticed a silence.
+fn take_over(unknown: SignedDuration) -> Vec<String> {
     let mut cluster = Cluster::new();
     cluster.last_service = Some(LastService {
         token: cluster.state.holder("web").unwrap().token.0,
-        seen_at: cluster.time,
+        seen_at: cluster.time - unknown,
         silent_since: cluster.time,
         replaced_at: None,
     });
@@ -461,10 +477,21 @@ fn takeover_is_one_move_with_its_cause_and_its_outage() {
     cluster.campaign(LB2, 100);
     cluster.grant(LB2);
     assert!(!cluster.pending[0].awaits_grant(cluster.time));
+    cluster.messages()
+}
+
+#[test]
+fn takeover_is_one_move_with_its_cause_and_its_outage() {
     assert_eq!(
-        cluster.messages(),
+        take_over(SignedDuration::ZERO),
         ["lb1 -> lb2: lb1 stopped responding; down for up to 2.2 s"]
     );
+}
+
+#[test]
+fn takeover_after_a_boot_claims_no_failure_of_the_peer() {
+    let messages = take_over(SignedDuration::from_secs(60));
+    assert!(messages[0].starts_with("lb1 -> lb2: lb1 was absent; "));
 }
 
 #[test]
