@@ -61,8 +61,11 @@ pub enum Purpose {
     Try,
     /// Installs a confirmed revision.
     Adopt,
-    /// Undoes a revision, for this reason.
-    Restore(&'static str),
+    /// Undoes a revision.
+    Restore {
+        /// Whether this node has lost the quorum. Otherwise the cluster has rolled the revision back.
+        is_isolated: bool,
+    },
 }
 
 /// The operations of one step. It ends at the first failure.
@@ -103,7 +106,7 @@ impl Job {
 
         // Each half of a restore is useful alone. The reload helps if the disk is full, and the
         // file helps if the old text only applies after a restart.
-        let is_restore = matches!(self.purpose, Purpose::Restore(_));
+        let is_restore = matches!(self.purpose, Purpose::Restore { .. });
         self.operations
             .retain(|operation| is_restore && matches!(operation, Operation::WriteFile(_)));
     }
@@ -322,12 +325,13 @@ impl Reconciler {
 
     /// Builds the job that returns to the text from before the trial of `undo.revision`.
     fn restore(&mut self, node: &NodeState<'_>, undo: Undo, contact: Contact) -> Job {
-        let cause = if contact == Contact::Isolated {
+        let is_isolated = contact == Contact::Isolated;
+        let cause = if is_isolated {
             "it lost the quorum"
         } else {
             "the revision was rolled back"
         };
-        let mut job = Job::new(undo.revision, Purpose::Restore(cause), []);
+        let mut job = Job::new(undo.revision, Purpose::Restore { is_isolated }, []);
         let Some(text) = node.replaced else {
             job.fail("the previous text is missing from the data directory".to_owned());
             return job;
@@ -527,7 +531,7 @@ mod tests {
         for (purpose, is_written) in [
             (Purpose::Try, false),
             (Purpose::Adopt, false),
-            (Purpose::Restore(""), true),
+            (Purpose::Restore { is_isolated: false }, true),
         ] {
             let save = Operation::Save(Progress::default(), Vec::new());
             let mut job = Job::new(1, purpose, [Operation::WriteFile(String::new()), save]);

@@ -106,8 +106,8 @@ impl Agent {
                 env.count(match job.purpose {
                     Purpose::Try => "rollout: pending revision tried",
                     Purpose::Adopt => "rollout: confirmed revision adopted",
-                    Purpose::Restore(_) if state.has_quorum => "rollout: revision undone",
-                    Purpose::Restore(_) => "rollout: revision undone without a quorum",
+                    Purpose::Restore { .. } if state.has_quorum => "rollout: revision undone",
+                    Purpose::Restore { .. } => "rollout: revision undone without a quorum",
                 });
                 self.job = Some(job);
             }

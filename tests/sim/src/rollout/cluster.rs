@@ -236,7 +236,7 @@ impl Rollouts {
         if let Some(job) = agent
             .job
             .as_ref()
-            .filter(|job| matches!(job.purpose, Purpose::Restore(_)))
+            .filter(|job| matches!(job.purpose, Purpose::Restore { .. }))
         {
             self.undone.insert(job.revision);
         }

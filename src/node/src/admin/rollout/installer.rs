@@ -164,7 +164,7 @@ impl Installer<'_> {
                 let number = job.revision;
                 let verb = match job.purpose {
                     Purpose::Try | Purpose::Adopt => "install",
-                    Purpose::Restore(_) => "undo",
+                    Purpose::Restore { .. } => "undo",
                 };
 
                 let result = self.run_job(job).await;
@@ -218,10 +218,16 @@ impl Installer<'_> {
     fn report_success(&self, job: &Job, changes: &str) {
         let revision = job.revision;
         match job.purpose {
-            Purpose::Restore(cause) => {
-                tracing::warn!(revision, cause, changes, "configuration restored");
-                let message = format!("undid revision {revision}, because {cause}: {changes}");
-                self.record("config_restored", message);
+            Purpose::Restore { is_isolated } => {
+                tracing::warn!(revision, is_isolated, changes, "configuration restored");
+                if is_isolated {
+                    let message =
+                        format!("undid revision {revision}, because it lost the quorum: {changes}");
+                    self.record("config_restored", message);
+                } else {
+                    let message = format!("undid revision {revision}: {changes}");
+                    self.rollout.record_step("config_restored", message);
+                }
             }
             Purpose::Try | Purpose::Adopt => {
                 tracing::info!(revision, changes, "configuration installed");
