@@ -14,7 +14,8 @@ use std::path::{Path, PathBuf};
 /// # Errors
 /// keepalived is not installed.
 pub fn program() -> Result<PathBuf> {
-    find_program("keepalived").context("keepalived is not installed")
+    find_program("keepalived")
+        .context("keepalived is not installed; on Debian, run `apt install keepalived`")
 }
 
 /// Starts keepalived with one instance for the VIP.

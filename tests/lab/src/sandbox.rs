@@ -97,9 +97,13 @@ fn create_namespaces(listeners: &[TcpListener]) -> Result<ExitCode> {
     } else {
         unshare(flags | CloneFlags::CLONE_NEWUSER)
             .with_context(|| refusal("create a user namespace"))?;
-        fs::write("/proc/self/setgroups", "deny").context("setgroups")?;
-        fs::write("/proc/self/uid_map", format!("0 {user} 1")).context("uid_map")?;
-        fs::write("/proc/self/gid_map", format!("0 {group} 1")).context("gid_map")?;
+        for (file, text) in [
+            ("/proc/self/setgroups", "deny".to_owned()),
+            ("/proc/self/uid_map", format!("0 {user} 1")),
+            ("/proc/self/gid_map", format!("0 {group} 1")),
+        ] {
+            fs::write(file, text).with_context(|| refusal(&format!("write {file}")))?;
+        }
     }
     let descriptors = listeners
         .iter()
