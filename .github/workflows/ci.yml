@@ -78,6 +78,7 @@ jobs:
           name: logs-${{ strategy.job-index }}
           path: |
             /tmp/hamesh-e2e-*/*/*.log
+            target/fuzz/*.log
             target/fuzz/artifacts/
 
   # A new advisory needs no commit, so this job also runs every night.
