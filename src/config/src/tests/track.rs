@@ -109,6 +109,11 @@ fn invalid_track_entries_are_rejected() {
         ),
         ("[track_script.x]\n", "", "`track_script.x` needs `command`"),
         (
+            "[track_script.x]\ncommand = \"killall -0 haproxy\"\n",
+            "",
+            "`command` must be a list of words",
+        ),
+        (
             "[track_script.x]\ncommand = [\"./pgrep\"]\n",
             "",
             "a command must start with an absolute path",

@@ -91,8 +91,15 @@ pub fn read_script(
 
 /// Reads a program and its arguments from the required `key`.
 fn read_argv(section: &Section<'_>, key: &'static str) -> Option<Vec<String>> {
+    const HELP: &str = r#"no shell is used; for example ["/usr/bin/pgrep", "-x", "haproxy"]"#;
+
     let command = section.required(key)?;
     let span = command.span.clone();
+    if !command.is_list() {
+        let error = Diagnostic::error(&span, format!("`{key}` must be a list of words"));
+        return section.cx.reject(error.help(HELP));
+    }
+
     let argv: Vec<String> = command
         .list()?
         .into_iter()
@@ -109,9 +116,7 @@ fn read_argv(section: &Section<'_>, key: &'static str) -> Option<Vec<String>> {
             &span,
             "a command must start with an absolute path or a program in `PATH`",
         );
-        return section.cx.reject(
-            error.help("no shell is used; for example [\"/usr/bin/pgrep\", \"-x\", \"haproxy\"]"),
-        );
+        return section.cx.reject(error.help(HELP));
     }
 
     Some(argv)
