@@ -1,6 +1,6 @@
 //! The table of results, for the terminal and for the manual.
 
-use super::rating::{Comparison, Rating};
+use super::rating::{Comparison, Measurement, Rating};
 use super::situations::{self, Situation};
 use crate::report;
 use anyhow::Result;
@@ -24,6 +24,18 @@ impl Row {
         [hamesh, keepalived]
             .iter()
             .all(|it| it.outage.is_zero() && it.two_owners.is_zero() && !it.still_down)
+    }
+
+    /// Whether this is a gap or a pause in which neither program moved the VIP or ran a script.
+    fn is_tolerated_gap(&self) -> bool {
+        let Comparison { hamesh, keepalived } = &self.comparison;
+        let is_quiet = |it: &&Measurement| {
+            it.takeovers == 0
+                && it
+                    .disruption
+                    .is_some_and(|it| it.transitions == 0 && !it.is_reset)
+        };
+        self.rating() == Rating::Met && [hamesh, keepalived].iter().all(is_quiet)
     }
 
     fn cells(&self, situation: String) -> [String; 7] {
@@ -133,20 +145,29 @@ pub fn publish(measured: Vec<Row>) -> Result<()> {
     }
 
     let (harmless, others): (Vec<&Row>, Vec<&Row>) = rows.iter().partition(|row| row.is_harmless());
+    let (tolerated, others): (Vec<&Row>, Vec<&Row>) =
+        others.iter().partition(|row| row.is_tolerated_gap());
     let cells = others.iter().map(|row| {
         row.cells(format!(
             "`{}`: {}",
             row.situation.name, row.situation.description
         ))
     });
-    let disruptions = rows
+    let disruptions = others
         .iter()
         .filter_map(|row| row.disruption_cells(format!("`{}`", row.situation.name)));
     let section = format!(
-        "{}\n{}\n{}\n{}\n{}{}",
+        "{}\n{}\n{}\n{}\n{}\n{}{}",
         summarise(&rows),
         report::markdown_table(HEADER, cells),
-        list_harmless(&harmless),
+        list_names(
+            &harmless,
+            "further situations, neither program had an outage or two owners"
+        ),
+        list_names(
+            &tolerated,
+            "gaps and pauses, neither had a transition or reset a connection"
+        ),
         report::markdown_table(DISRUPTION_HEADER, disruptions),
         list_remarks(&rows),
         report::describe_runs(runs.into_iter()),
@@ -165,16 +186,13 @@ fn summarise(rows: &[Row]) -> String {
     )
 }
 
-fn list_harmless(rows: &[&Row]) -> String {
+/// `result` continues a sentence that begins with the number of `rows`.
+fn list_names(rows: &[&Row], result: &str) -> String {
     let names: Vec<_> = rows
         .iter()
         .map(|row| format!("`{}`", row.situation.name))
         .collect();
-    format!(
-        "In the other {} situations, neither program had an outage or two owners:\n{}.\n",
-        names.len(),
-        names.join(", ")
-    )
+    format!("In {} {result}:\n{}.\n", names.len(), names.join(", "))
 }
 
 /// One list item for each cause, with its rows.
