@@ -226,7 +226,7 @@ impl History {
     /// Records the start of this process. Returns whether the previous process crashed, that is,
     /// ended without recording a stop or a restart.
     pub(super) fn record_start(&self) -> bool {
-        let last = self.last_lifecycle_event();
+        let last = self.last_lifecycle_event(self.0.node);
         let has_crashed = last.as_ref().is_some_and(|last| last.code == STARTED);
 
         let (severity, remark) = if has_crashed {
@@ -247,12 +247,18 @@ impl History {
         has_crashed
     }
 
-    /// The latest start, stop or restart that this node has recorded.
-    fn last_lifecycle_event(&self) -> Option<Arc<Event>> {
+    /// Whether `node` has recorded a stop since its last start.
+    pub(super) fn is_stopping(&self, node: NodeId) -> bool {
+        let last = self.last_lifecycle_event(node);
+        last.is_some_and(|event| event.code == STOPPING)
+    }
+
+    /// The latest start, stop or restart that `node` has recorded.
+    fn last_lifecycle_event(&self, node: NodeId) -> Option<Arc<Event>> {
         self.read_log(|log| {
             for record in log.after(0).rev() {
                 let code = record.event.code.as_str();
-                if record.origin == self.0.node && matches!(code, STARTED | STOPPING | RESTARTING) {
+                if record.origin == node && matches!(code, STARTED | STOPPING | RESTARTING) {
                     return Some(record.event.clone());
                 }
             }

@@ -372,6 +372,8 @@ impl Recorder {
             }
 
             let holder = change.previous_holder().unwrap_or_default();
+            change.attribute_to_stop(|| self.history.is_stopping(holder));
+
             let reports = self
                 .history
                 .reports_since(holder, change.released_at() - REPORT_WINDOW);

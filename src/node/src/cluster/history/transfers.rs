@@ -181,6 +181,17 @@ impl HolderChange {
         });
     }
 
+    /// Counts a failed tracker as a stop if the holder `is_stopping`. A poweroff stops the tracked
+    /// service together with hamesh.
+    pub(super) fn attribute_to_stop(&mut self, is_stopping: impl FnOnce() -> bool) {
+        if let Some(previous) = &mut self.previous
+            && previous.cause == Some(ReleaseCause::Fault(Fault::Tracker))
+            && is_stopping()
+        {
+            previous.cause = Some(ReleaseCause::Stopped);
+        }
+    }
+
     /// Whether the grant that completes a takeover is still to be expected at `time`.
     pub(super) fn awaits_grant(&self, time: Timestamp) -> bool {
         let waited = time - self.released_at;
@@ -221,8 +232,6 @@ impl HolderChange {
                 if self.is_takeover {
                     let peer = self.after.peer_of(local).unwrap_or(local);
                     release.describe_takeover(&self.after.node_name(peer), own_evidence)
-                } else if self.is_shutdown(previous) {
-                    release.describe(Some(ReleaseCause::Stopped))
                 } else {
                     release.describe(previous.cause)
                 }
@@ -247,15 +256,6 @@ impl HolderChange {
             event = event.with_gap(gap_ms(last.silent_since, time), last.unknown_ms());
         }
         Some(event.with_vips(vips).at(time))
-    }
-
-    /// Whether a tracker failed while the holder was stopping. A poweroff stops all services at once.
-    fn is_shutdown(&self, previous: &EndedGrant) -> bool {
-        let holder = self
-            .previous_holder()
-            .and_then(|id| self.after.members.get(&id));
-        previous.cause == Some(ReleaseCause::Fault(Fault::Tracker))
-            && holder.is_some_and(|member| member.stopping)
     }
 
     /// The time of the change. An heir may have served long before the disks stored its promotion.

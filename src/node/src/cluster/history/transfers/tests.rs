@@ -440,12 +440,8 @@ fn cause_is_known_if_holder_and_heir_release_between_two_states() {
 #[test]
 fn tracker_failure_during_a_stop_is_a_stop() {
     let mut cluster = Cluster::new();
-    let incarnation = cluster.state.members[&LB1].incarnation;
-    cluster.apply(Command::AnnounceStop {
-        node: LB1,
-        incarnation,
-    });
     cluster.release(TRACKER_FAULT);
+    cluster.pending[0].attribute_to_stop(|| true);
 
     assert_eq!(
         cluster.messages(),
