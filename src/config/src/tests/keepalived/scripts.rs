@@ -124,7 +124,7 @@ fn script_that_cannot_be_run_is_ignored_with_a_warning() {
         ("", "no-such-program", "not found in PATH"),
         ("", "/etc", "Permission denied"),
         ("", &not_executable, "Permission denied"),
-        ("script_user nobody", &private, "Permission denied"),
+        ("script_user daemon", &private, "Permission denied"),
         (
             "script_user no-such-user",
             "/bin/false",
