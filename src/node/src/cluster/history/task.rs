@@ -20,6 +20,7 @@ use hamesh_state::command::public_name;
 use hamesh_state::state::State;
 use jiff::{SignedDuration, Timestamp};
 use std::cell::LazyCell;
+use std::collections::HashMap;
 use std::io;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
@@ -354,6 +355,7 @@ impl Recorder {
         let config = self.config.borrow().clone();
         let facts = self.cluster.gossip.facts().borrow().clone();
         let links = LazyCell::new(|| peer_links(&live_facts(&facts)));
+        let mut stopping_holders = HashMap::new();
 
         for mut change in changes {
             let known = self.history.last_transfer(&change.group);
@@ -372,7 +374,11 @@ impl Recorder {
             }
 
             let holder = change.previous_holder().unwrap_or_default();
-            change.attribute_to_stop(|| self.history.is_stopping(holder));
+            change.attribute_to_stop(|| {
+                *stopping_holders
+                    .entry(holder)
+                    .or_insert_with(|| self.history.is_stopping(holder))
+            });
 
             let reports = self
                 .history
