@@ -151,10 +151,13 @@ impl Comparison {
 
     /// Whether only hamesh reset the connection, or only hamesh had a transition.
     fn has_excess_disruption(&self) -> bool {
-        let (Some(hamesh), Some(keepalived)) = (self.hamesh.disruption, self.keepalived.disruption)
-        else {
+        let Some(hamesh) = self.hamesh.disruption else {
             return false;
         };
+        let Some(keepalived) = self.keepalived.disruption else {
+            return false;
+        };
+
         (hamesh.is_reset && !keepalived.is_reset)
             || (hamesh.transitions > 0 && keepalived.transitions == 0)
     }
