@@ -312,7 +312,8 @@ impl Checks {
         }
     }
 
-    /// A session that was opened after the faults ended is not fenced during its first lease.
+    /// A session that was opened after the faults ended is not fenced during its first lease,
+    /// unless a trial kills its node. A dead heir misses its dismissal (rule "stalled heir").
     fn check_new_sessions(&mut self, env: &mut Environment, state: &State) {
         for (sid, session) in &state.sessions {
             let opened_at = *self.session_opened_at.entry(*sid).or_insert_with(|| {
@@ -343,6 +344,7 @@ impl Checks {
             if session.is_fenced()
                 && !was_fenced
                 && age < session.ttl
+                && env.running.contains(&session.node)
                 && self
                     .healed_at
                     .is_some_and(|healed_at| opened_at > healed_at)
