@@ -164,10 +164,10 @@ pub(super) fn cases() -> Vec<TestCase> {
             history_has_the_outage_of_a_blocked_takeover,
         ),
         case(
-            "reconnected_voter_serves_without_its_disk",
+            "reconnected_pair_serves_without_its_disks",
             ipv4,
             "",
-            reconnected_voter_serves_without_its_disk,
+            reconnected_pair_serves_without_its_disks,
         )
         .needs(&["cc"]),
         case(
@@ -896,7 +896,7 @@ fn keepalived_on_the_peer_is_named_as_the_obstacle(pair: &mut Pair) -> Result<()
 }
 
 /// Both mandates lapse, so the pair must reach a new epoch although no disk can store it.
-fn reconnected_voter_serves_without_its_disk(pair: &mut Pair) -> Result<()> {
+fn reconnected_pair_serves_without_its_disks(pair: &mut Pair) -> Result<()> {
     pair.preload_flush_library()?;
     pair.set_flushes([Flush::Hung; 2])?;
 
@@ -908,8 +908,15 @@ fn reconnected_voter_serves_without_its_disk(pair: &mut Pair) -> Result<()> {
         status.nodes.iter().all(|node| node.reachable)
     })?;
 
+    // Either director can take over, depending on whose idle probe is answered first.
     pair.set_tie_breaker_alive(true);
-    pair.wait_serving(LB1)?;
+    let owner = wait_for("an owner", || {
+        let owners = pair.bed.topology.observer.owners();
+        let is_owner = |node: &usize| owners == [pair.bed.cluster.name(*node)];
+        let owner = [LB1, LB2].into_iter().find(is_owner);
+        owner.with_context(|| format!("the owners are {owners:?}"))
+    })?;
+    pair.wait_serving(owner)?;
 
     pair.set_flushes([Flush::Normal; 2])?;
     pair.wait_protected()?;
