@@ -34,6 +34,9 @@ others() { printf '%s\n' "${members[@]}" | grep -vx "$1"; }
 
 is_api_ready() { curl -fsSk --max-time 2 "${credentials[@]}" "https://${1:-$api_vip}:6443/readyz"; }
 
+# This read needs etcd's leader, whereas /readyz can still succeed just after its loss.
+has_etcd_leader() { kubectl --request-timeout 5s get namespace default; }
+
 # Waits until all members are voters, all checks pass, and every API server is ready.
 wait_until_healthy() {
     local machine count=${#members[@]}
@@ -52,6 +55,7 @@ expect_moved() {
 # expect_api_write NAME
 expect_api_write() {
     wait_for is_api_ready
+    wait_for has_etcd_leader
     kubectl create configmap "$1" >/dev/null
     wait_for kubectl --server "https://[$api_vip6]:6443" get configmap "$1"
 }
@@ -238,9 +242,12 @@ replace_first_node() {
     expect_service_without cp1
 
     image_hamesh "${members[0]}" node remove cp1 >/dev/null
+    kubectl delete node cp1 >/dev/null
+
+    # etcd can stall for seconds while it disconnects a dead member. The VIP may then move, which breaks a pending request.
     etcd_member=$(etcd_control "${members[0]}" member list | awk -F ', ' '$3 == "cp1" { print $1 }')
     etcd_control "${members[0]}" member remove "$etcd_member" >/dev/null
-    kubectl delete node cp1 >/dev/null
+    wait_for has_etcd_leader
 
     join_with_token_file cp4
     wait_until_healthy
