@@ -81,6 +81,37 @@ jobs:
             target/fuzz/*.log
             target/fuzz/artifacts/
 
+  # The remaining tests that a release needs; see deploy/package/RELEASING.md.
+  nightly-release:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-latest
+    timeout-minutes: 180
+    container:
+      image: rust:1.95-bookworm
+      options: --privileged
+      # The Kubernetes machines keep the upper layers of their overlays here, which cannot be on the container's own overlay.
+      volumes: [/tmp]
+    strategy:
+      fail-fast: false
+      matrix:
+        command: [fresh, kubernetes, release]
+    steps:
+      - uses: actions/checkout@v4
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      # The runner's user owns the checkout, so git would refuse to read it as root.
+      - run: chown -R root .
+      - run: tests/run ${{ matrix.command }}
+      - if: failure()
+        uses: actions/upload-artifact@v4
+        with:
+          name: logs-${{ matrix.command }}
+          path: |
+            /tmp/hamesh-kubernetes-*/*/*.log
+            /tmp/hamesh-kubernetes-*/*/var/log/*.log
+            /var/tmp/hamesh-*/*.log
+
   # A new advisory needs no commit, so this job also runs every night.
   advisories:
     runs-on: ubuntu-latest
