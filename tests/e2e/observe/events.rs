@@ -459,7 +459,7 @@ fn server_faults(dir: &Path) -> Result<()> {
     expect_event(
         &bed,
         WITNESS,
-        &["shop real server 10.77.0.15:8001 is down: connection refused"],
+        &["shop real server 10.77.0.15:8001 is down: connection refused (seen from lb1)"],
     )?;
     drop(second);
     expect_event(

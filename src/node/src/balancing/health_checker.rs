@@ -416,7 +416,8 @@ impl Driver {
                     self.handles.notifications.send_service_change(change).await;
                 }
                 Action::Changed(change) if self.is_responsible_for(change.vip.as_deref()) => {
-                    self.handles.history.record(describe(change));
+                    let history = &self.handles.history;
+                    history.record(describe(change, history.node_name()));
                 }
                 Action::Changed(_) => {}
                 Action::SetServices(services) => self.handles.lvs.set_services(services),
@@ -535,7 +536,9 @@ fn log_change(change: &HealthChange) {
 }
 
 /// Converts a change into an event for the history.
-fn describe(change: HealthChange) -> NewEvent {
+///
+/// The event names the director `observer`, because the next holder may reach the same servers.
+fn describe(change: HealthChange, observer: &str) -> NewEvent {
     let HealthChange {
         service,
         vip,
@@ -547,7 +550,8 @@ fn describe(change: HealthChange) -> NewEvent {
         .map(|reason| format!(": {reason}"))
         .unwrap_or_default();
 
-    let new_event = |code, severity, message| {
+    let new_event = |code, severity, message: String| {
+        let message = format!("{message} (seen from {observer})");
         NewEvent::new(EventKind::Server, code, severity, &service, message)
     };
     let event = match server {
