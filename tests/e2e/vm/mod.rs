@@ -26,6 +26,7 @@ mod standalone;
 mod table;
 mod tie_breaker;
 mod traffic;
+mod tunnels;
 
 use crate::harness::TestCase;
 use crate::host::paths::{Fault, all_paths_are_fenced};
@@ -143,6 +144,12 @@ const FULL_BOOTS: &[Boot] = &[
             interfaces::vips_on_vlan_vrf_and_ipvlan_are_fenced,
             node::watchdog_fires_only_while_frozen,
         ],
+    },
+    Boot {
+        name: "vm::tunnels_carry_vips",
+        vm: GUEST,
+        programs: &["ip", "wg"],
+        checks: checks![tunnels::vips_on_wireguard_and_gre_are_served_and_fenced],
     },
     Boot {
         name: "vm::services_fail_over_between_two_directors",

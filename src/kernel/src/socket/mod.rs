@@ -9,7 +9,7 @@ mod tests;
 mod traffic;
 mod vrrp;
 
-pub use neighbour::{Frames, NeighbourSocket, is_local_mac};
+pub use neighbour::{Frames, NeighbourSocket, is_local_mac, mac_address};
 pub use search::LanSearch;
 pub use sys::register_descriptor;
 pub use traffic::{Arrival, sample_unicast_traffic};

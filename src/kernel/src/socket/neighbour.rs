@@ -48,7 +48,8 @@ impl NeighbourSocket {
     /// Opens a socket that receives `frames` on `interface`.
     ///
     /// # Errors
-    /// `PermissionDenied` without CAP_NET_RAW; `NotFound` if the interface does not exist.
+    /// `PermissionDenied` without CAP_NET_RAW; `NotFound` if the interface does not exist, or has no
+    /// [`mac_address`].
     pub fn open(interface: &str, family: Family, frames: Frames) -> io::Result<Self> {
         let protocol = match family {
             Family::V4 => Protocol::Arp,
@@ -196,10 +197,18 @@ impl NeighbourSocket {
     }
 }
 
-/// Returns the link-layer address of `interface` from getifaddrs(3), if there is one.
-pub(super) fn link_address(interface: &str) -> io::Result<Option<LinkAddr>> {
+/// Returns the MAC address of `interface`. A layer 3 tunnel has none, and nor does a missing
+/// interface.
+pub fn mac_address(interface: &str) -> io::Result<Option<Mac>> {
+    Ok(link_address(interface)?.and_then(|address| address.addr()))
+}
+
+/// Returns the link-layer address of `interface` from getifaddrs(3), if it is a MAC address. That of
+/// a GRE or IP-in-IP tunnel is an IP address.
+fn link_address(interface: &str) -> io::Result<Option<LinkAddr>> {
     let mut entries = getifaddrs()?.filter(|entry| entry.interface_name == interface);
-    Ok(entries.find_map(|entry| entry.address?.as_link_addr().copied()))
+    let address = entries.find_map(|entry| entry.address?.as_link_addr().copied());
+    Ok(address.filter(|address| address.halen() == size_of::<Mac>()))
 }
 
 /// Returns a classic BPF program that accepts only `frames`.

@@ -1,6 +1,6 @@
 //! Finds the hosts that answer ARP or NDP for given addresses.
 
-use super::neighbour::{Frames, NeighbourSocket, link_address};
+use super::neighbour::{Frames, NeighbourSocket, mac_address};
 use hamesh_fencing::tie_breaker;
 use hamesh_model::address::Mac;
 use hamesh_state::command::Family;
@@ -33,7 +33,7 @@ type Replies = BTreeMap<IpAddr, BTreeSet<Mac>>;
 ///
 /// Its methods block for up to 0.6 s per address, and probe only the lowest 25 addresses. They fail
 /// as [`NeighbourSocket::open`] and [`NeighbourSocket::probe`] do. In particular, all addresses
-/// must have the same family.
+/// must have the same family. They find nothing on an interface without a MAC address.
 pub struct LanSearch {
     interface: String,
     source: IpAddr,
@@ -66,7 +66,7 @@ impl LanSearch {
 
     /// Returns one of `targets` for which any device replies, and that device's MAC address.
     pub fn find_responder(&self, targets: &BTreeSet<IpAddr>) -> io::Result<Option<(IpAddr, Mac)>> {
-        let Some(own_mac) = self.own_mac()? else {
+        let Some(own_mac) = mac_address(&self.interface)? else {
             return Ok(None);
         };
 
@@ -79,7 +79,7 @@ impl LanSearch {
     /// of [proxies](hamesh_vrrp::lan::proxy).
     pub fn find_users(&self, targets: &BTreeSet<IpAddr>) -> io::Result<BTreeMap<IpAddr, Mac>> {
         let mut users = BTreeMap::new();
-        let Some(own_mac) = self.own_mac()? else {
+        let Some(own_mac) = mac_address(&self.interface)? else {
             return Ok(users);
         };
 
@@ -119,11 +119,6 @@ impl LanSearch {
             proxies.append(&mut macs);
         }
         Ok(proxies)
-    }
-
-    /// The MAC address of the interface. No probe can be sent without one.
-    fn own_mac(&self) -> io::Result<Option<Mac>> {
-        Ok(link_address(&self.interface)?.and_then(|address| address.addr()))
     }
 
     /// Probes `targets` in turn, until `wanted` of them have a reply.

@@ -4,7 +4,7 @@ use super::error::FailoverError;
 use hamesh_director::LinkSpec;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_gate::lease_now;
-use hamesh_kernel::socket::{Encapsulation, Frames, NeighbourSocket, VrrpSocket};
+use hamesh_kernel::socket::{Encapsulation, Frames, NeighbourSocket, VrrpSocket, mac_address};
 use hamesh_kernel::sysctl;
 use hamesh_kernel::thread::lock;
 use hamesh_model::address::Interface;
@@ -91,38 +91,57 @@ impl LinkSockets {
             send_only: spec.vmac.is_some(),
             ..Self::default()
         };
+        sockets.open_vrrp(interface, spec)?;
+
+        // A layer 3 tunnel carries no ARP, NDP or beacon frames.
+        if !spec.families.is_empty()
+            && mac_address(name)
+                .map_err(FailoverError::io(format!("read the MAC address of {name}")))?
+                .is_some()
+        {
+            sockets.open_packet_sockets(name, spec)?;
+        }
+
+        Ok(sockets)
+    }
+
+    fn open_vrrp(&mut self, interface: &Interface, spec: &LinkSpec) -> Result<(), FailoverError> {
+        let name = &interface.name;
         for &family in &spec.families {
-            let open_neighbour = |frames| {
+            let open = |encapsulation| {
+                open_vrrp_socket(interface, spec, family, encapsulation)
+                    .map_err(FailoverError::io(format!("open a VRRP socket on {name}")))
+            };
+            if multicast_groups(spec, family).next().is_some() {
+                self.vrrp.insert(family, open(Encapsulation::Plain)?);
+            }
+            if spec.ah && family == Family::V4 {
+                self.ah = Some(open(Encapsulation::Ah)?);
+            }
+        }
+        Ok(())
+    }
+
+    fn open_packet_sockets(&mut self, name: &str, spec: &LinkSpec) -> Result<(), FailoverError> {
+        for &family in &spec.families {
+            let open = |frames| {
                 NeighbourSocket::open(name, family, frames).map_err(FailoverError::io(format!(
                     "open an ARP or NDP socket on {name}"
                 )))
             };
-            let socket = open_neighbour(Frames::RepliesAndBroadcasts)?;
-            sockets.neighbour.insert(family, TimedSocket::new(socket));
-            if !sockets.send_only {
-                let socket = open_neighbour(Frames::UnicastRequests)?;
-                sockets.unicast_requests.push(socket);
-            }
-
-            let open = |encapsulation| {
-                open_vrrp(interface, spec, family, encapsulation)
-                    .map_err(FailoverError::io(format!("open a VRRP socket on {name}")))
-            };
-            if multicast_groups(spec, family).next().is_some() {
-                sockets.vrrp.insert(family, open(Encapsulation::Plain)?);
-            }
-            if spec.ah && family == Family::V4 {
-                sockets.ah = Some(open(Encapsulation::Ah)?);
+            let socket = open(Frames::RepliesAndBroadcasts)?;
+            self.neighbour.insert(family, TimedSocket::new(socket));
+            if !self.send_only {
+                self.unicast_requests.push(open(Frames::UnicastRequests)?);
             }
         }
 
-        if !spec.families.is_empty() && !sockets.send_only {
+        if !self.send_only {
             let socket = NeighbourSocket::open_for_beacons(name)
                 .map_err(FailoverError::io(format!("open a beacon socket on {name}")))?;
-            sockets.beacon = Some(TimedSocket::new(socket));
+            self.beacon = Some(TimedSocket::new(socket));
         }
-
-        Ok(sockets)
+        Ok(())
     }
 
     /// Closes the sockets on another thread, because closing a packet socket waits for an RCU grace
@@ -133,7 +152,7 @@ impl LinkSockets {
 }
 
 /// Opens one VRRP socket. Unless it only sends, it joins the multicast groups of `family`.
-fn open_vrrp(
+fn open_vrrp_socket(
     interface: &Interface,
     spec: &LinkSpec,
     family: Family,
