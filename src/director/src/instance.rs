@@ -1041,8 +1041,23 @@ impl Instance {
             .later(received.last_inactive)
     }
 
-    /// The status, without the fields that depend on other parts of the director.
-    pub(super) fn status(&self) -> InstanceStatus {
+    /// See [`InstanceStatus::interface_errors`].
+    fn interface_errors(&self, links: &Links) -> BTreeMap<String, HostError> {
+        let primary = &self.config.interface;
+        let primary_device = self.config.virtual_mac.as_ref().unwrap_or(primary);
+        let secondary = self.attachment.unavailable.iter().map(|name| (name, name));
+
+        let mut errors = BTreeMap::new();
+        for (name, device) in secondary.chain([(primary, primary_device)]) {
+            if let Some(error) = links.failure(device) {
+                errors.insert(name.clone(), error.clone());
+            }
+        }
+        errors
+    }
+
+    /// The status, without the fields that depend on the lease or on probes.
+    pub(super) fn status(&self, links: &Links) -> InstanceStatus {
         InstanceStatus {
             vrrp: self.router.status(),
             priority: self.priority(),
@@ -1052,6 +1067,7 @@ impl Instance {
             interface: self.attachment.status,
             off_lan: self.off_lan,
             unavailable_interfaces: self.attachment.unavailable.clone(),
+            interface_errors: self.interface_errors(links),
             discard_counts: self.received.discard_counts.clone(),
             recent_discards: self.received.recent_discards.clone(),
             external_masters: self.received.external_masters.clone(),

@@ -122,6 +122,8 @@ pub struct Setup {
     pub persistent_gate: bool,
     /// The interfaces that are already set up according to [`link_specs`].
     pub links: Vec<Link>,
+    /// The interfaces whose set-up has failed. The director repeats it.
+    pub failed_links: Vec<(Link, HostError)>,
     /// The last [`Action::SaveAddressLists`] of the previous process.
     pub address_lists: BTreeMap<InstanceName, AddressLists>,
     /// The last [`Action::SaveOffLan`] of any earlier process.
@@ -216,7 +218,7 @@ impl Director {
             None => Holder::new(identity, timing),
         };
 
-        let links = Links::new(&mut cx, &config, setup.links);
+        let links = Links::new(&mut cx, &config, setup.links, setup.failed_links);
         let is_resumed = |group: &str| grants.contains_key(group);
         let instances = Instances::start(
             &mut cx,
@@ -467,7 +469,7 @@ impl Director {
                 conflict: self.conflicts.last_conflict(instance),
                 proxy: self.conflicts.proxy_of(now, instance),
                 failed_removals: self.addresses.failed_removals(name),
-                ..instance.status()
+                ..instance.status(&self.links)
             };
             (name.clone(), status)
         });

@@ -121,8 +121,13 @@ impl Entry {
 
 impl Links {
     /// Requires the interfaces of `config`. `open` lists those that the caller has already set up
-    /// according to [`link_specs`].
-    pub(super) fn new(cx: &mut Context, config: &Config, open: Vec<Link>) -> Self {
+    /// according to [`link_specs`], and `failed` those for which it could not.
+    pub(super) fn new(
+        cx: &mut Context,
+        config: &Config,
+        open: Vec<Link>,
+        failed: Vec<(Link, HostError)>,
+    ) -> Self {
         let mut links = Self::default();
         links.require(cx, &[config], config.instances.values());
 
@@ -134,7 +139,22 @@ impl Links {
                 entry.stage = Stage::Open;
             }
         }
+
+        for (link, error) in failed {
+            if let Some(entry) = links.entries.get_mut(&link.interface.name) {
+                entry.fail(cx.now(), &link.interface.name, &error);
+                entry.link = Some(link);
+                entry.reported = true;
+            }
+        }
         links
+    }
+
+    /// Why the interface `name`, or the parent of that virtual MAC device, cannot be made usable.
+    pub(super) fn failure(&self, name: &str) -> Option<&HostError> {
+        let entry = self.entries.get(name)?;
+        let own = entry.error.as_ref().filter(|_| !entry.usable);
+        own.or_else(|| self.failure(&entry.spec.vmac.as_ref()?.parent))
     }
 
     /// The interface, if it exists, is attached to the gate and has sockets.
@@ -346,7 +366,14 @@ impl Links {
     }
 
     /// The progress of opening the existing interfaces of `config`.
-    pub(super) fn open_progress(&self, config: &Config) -> HostProgress {
+    ///
+    /// An interface that also fails under the `running` configuration does not hold up a reload.
+    pub(super) fn open_progress(&self, config: &Config, running: &Config) -> HostProgress {
+        let fails_already = |name: &str| {
+            let mut instances = running.instances.values();
+            self.failure(name).is_some()
+                && instances.any(|it| it.required_interfaces().contains(name))
+        };
         let is_unfinished = |entry: &&Entry| {
             !entry.reported || (entry.link.is_some() && entry.stage != Stage::Open)
         };
@@ -355,6 +382,7 @@ impl Links {
             .instances
             .values()
             .flat_map(InstanceConfig::required_interfaces)
+            .filter(|name| !fails_already(name))
             .filter_map(|name| self.entries.get(name))
             .filter(is_unfinished);
         progress_of(unfinished)

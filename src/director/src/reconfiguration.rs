@@ -241,13 +241,13 @@ impl Reconfiguration {
             Stage::Preparing(_) => {}
         }
 
-        match parts.links.open_progress(&config) {
+        let current = parts.instances.config().clone();
+        match parts.links.open_progress(&config, &current) {
             HostProgress::Pending => return Ok(()),
             HostProgress::Failed(error) => return Err(ReloadError::Host(error)),
             HostProgress::Complete => {}
         }
 
-        let current = parts.instances.config().clone();
         parts.cx.fence(FenceOp::Configure(vec![current, config]));
         Ok(())
     }

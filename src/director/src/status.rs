@@ -107,6 +107,9 @@ pub struct InstanceStatus {
     pub off_lan: Option<NodeId>,
     /// Tracked secondary interfaces that are down or missing.
     pub unavailable_interfaces: Vec<String>,
+    /// Why the primary interface or one of `unavailable_interfaces` cannot be used, if it exists.
+    /// The primary interface stands for its virtual MAC device too.
+    pub interface_errors: BTreeMap<String, HostError>,
     /// Discarded packets by reason.
     pub discard_counts: BTreeMap<&'static str, u64>,
     /// The senders of recently discarded packets.
@@ -165,7 +168,7 @@ pub enum InterfaceStatus {
     Up,
     /// The interface has no carrier or no source address.
     Down,
-    /// The interface or the virtual MAC device does not exist.
+    /// The interface or the virtual MAC device does not exist, or cannot be set up.
     Absent,
 }
 

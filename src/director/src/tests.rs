@@ -2,6 +2,7 @@
 //! faults.
 
 mod connection_replay;
+mod failed_links;
 mod holder_silence;
 mod host_routes;
 mod late_gossip;
@@ -108,11 +109,15 @@ struct Fixture {
 
 impl Fixture {
     fn new(cluster: &str) -> Self {
-        Self::with_off_lan_vips(cluster, OffLanVips::new())
+        Self::with_setup(cluster, |_| {})
     }
 
     fn with_off_lan_vips(cluster: &str, off_lan: OffLanVips) -> Self {
-        let setup = Setup {
+        Self::with_setup(cluster, |setup| setup.off_lan = off_lan)
+    }
+
+    fn with_setup(cluster: &str, adjust: impl FnOnce(&mut Setup)) -> Self {
+        let mut setup = Setup {
             identity: holder::Identity {
                 node: NODE,
                 incarnation: 1,
@@ -129,11 +134,14 @@ impl Fixture {
             open_definitions: Vec::new(),
             persistent_gate: true,
             links: vec![link("lo", 1), link("eth0", 2)],
+            failed_links: Vec::new(),
             address_lists: BTreeMap::new(),
-            off_lan,
+            off_lan: OffLanVips::new(),
             mode: StartMode::Cold,
             in_service: true,
         };
+        adjust(&mut setup);
+
         let (now, address) = (
             LeaseInstant::default() + SECOND,
             setup.config.node.address.clone(),

@@ -29,6 +29,11 @@ pub fn cases() -> Vec<TestCase> {
             "track::group_added_by_reload_waits_for_interface",
             group_added_by_reload_waits_for_interface,
         ),
+        TestCase::new(
+            "track::unusable_tunnel_stops_only_its_own_groups",
+            unusable_tunnel_stops_only_its_own_groups,
+        )
+        .needs_root(),
     ];
     for (suffix, variant) in [("", VrrpVariant::V3), ("_with_vmac", VIRTUAL_MAC)] {
         cases.push(TestCase::new(
@@ -134,6 +139,33 @@ fn group_added_by_reload_waits_for_interface(dir: &Path) -> Result<()> {
     );
     wait_states(&["MASTER"])?;
     wait_address(bed.host(LB1), UPLINK, "10.99.0.100")?;
+    bed.ensure_never_two_owners()
+}
+
+fn unusable_tunnel_stops_only_its_own_groups(dir: &Path) -> Result<()> {
+    let topology = network(dir)?;
+    let host = &topology.directors[LB1].host;
+    // A link with this MTU has no IPv6.
+    host.bash(
+        "ip tuntap add tun0 mode tun; ip link set tun0 mtu 1000; ip tuntap add tun1 mode tun",
+    )?;
+
+    let config = base_config(VrrpVariant::V3)
+        + "[vip.six]\ninterface = 'tun0'\nvrid = 60\naddresses = ['fd09::100/64']\n\
+           [vip.mac]\ninterface = 'tun1'\nvrid = 61\naddresses = ['10.9.0.100/24']\nvirtual_mac = true\n";
+    let bed = Testbed::form(topology, &config)?;
+    let wait_reasons = |reasons: &[&str]| {
+        wait_for("the reasons", || {
+            ensure_contains(&bed.cluster.status_text(LB1, &["--verbose"])?, reasons)
+        })
+    };
+    wait_reasons(&[
+        "lb1: vip.six: FAULT, interface tun0 cannot be used: cannot open a VRRP socket on tun0",
+        "lb1: vip.mac: FAULT, interface tun1 cannot be used: create the virtual MAC interface",
+    ])?;
+
+    ip(bed.host(LB1), "link set tun0 mtu 1400")?;
+    wait_reasons(&["lb1: vip.six: FAULT, interface tun0 is down"])?;
     bed.ensure_never_two_owners()
 }
 

@@ -125,6 +125,7 @@ impl Executor {
                 renew_interval: renew_interval(ttl),
             },
             config: config.clone(),
+            failed_links: Vec::new(),
             in_service: true,
             resumed: host.record.clone(),
             open_definitions: host

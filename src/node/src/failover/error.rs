@@ -52,6 +52,11 @@ impl FailoverError {
         move |cause| Self::Io(operation.to_string(), cause)
     }
 
+    /// Whether a socket has failed because of its interface. A missing capability affects all.
+    pub(super) fn is_socket_failure(&self) -> bool {
+        matches!(self, Self::Io(_, cause) if cause.kind() != io::ErrorKind::PermissionDenied)
+    }
+
     /// Wraps a failure to connect to route netlink.
     pub(super) fn netlink(cause: io::Error) -> Self {
         Self::io("open a route netlink socket")(cause)

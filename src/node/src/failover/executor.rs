@@ -140,6 +140,7 @@ impl Executor {
             open_definitions: gate.map(|gate| gate.held().to_vec()).unwrap_or_default(),
             persistent_gate: gate.is_some_and(Gate::is_persistent),
             links: host.links.iter().map(|open| open.link.clone()).collect(),
+            failed_links: host.failed_links,
             address_lists: host.address_list_file.read(),
             off_lan: off_lan.borrow().clone(),
             mode,

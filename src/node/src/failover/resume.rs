@@ -14,7 +14,7 @@ use super::{fault_injection, static_network};
 use crate::host::privsep;
 use hamesh_balancer::lvs::Lvs;
 use hamesh_config::Config;
-use hamesh_director::{LinkSpec, link_specs, localnode_addresses};
+use hamesh_director::{HostError, LinkSpec, link_specs, localnode_addresses};
 use hamesh_fencing::record::LeaseRecord;
 use hamesh_gate::{Gate, RecordFile};
 use hamesh_kernel::address::Addresses;
@@ -45,6 +45,8 @@ pub(super) struct PreparedHost {
     pub(super) record_file: RecordFile,
     pub(super) address_list_file: AddressListFile,
     pub(super) links: Vec<OpenLink>,
+    /// The interfaces whose sockets could not be opened.
+    pub(super) failed_links: Vec<(Link, HostError)>,
 }
 
 /// A configured interface that exists, and its sockets.
@@ -150,6 +152,7 @@ pub(super) async fn prepare_host(
 
     let leftovers = Leftovers::new(config, resumed.as_ref());
     let mut open_links = Vec::new();
+    let mut failed_links = Vec::new();
     for (name, link) in existing_links {
         leftovers
             .remove_stale_addresses(&addresses, name, &link.interface)
@@ -159,8 +162,13 @@ pub(super) async fn prepare_host(
         if specs[name].vmac.is_some() {
             links.set_up(&link.interface).await?;
         }
-        let sockets = LinkSockets::open(&link.interface, &specs[name])?;
-        open_links.push(OpenLink { link, sockets });
+        match LinkSockets::open(&link.interface, &specs[name]) {
+            Ok(sockets) => open_links.push(OpenLink { link, sockets }),
+            Err(error) if error.is_socket_failure() => {
+                failed_links.push((link, HostError::new(error)));
+            }
+            Err(error) => return Err(error),
+        }
     }
     routes.remove_all_except(&leftovers.kept_routing).await?;
 
@@ -170,10 +178,12 @@ pub(super) async fn prepare_host(
         record_file,
         address_list_file: AddressListFile(runtime_directory(config).join("address-lists")),
         links: open_links,
+        failed_links,
     })
 }
 
-/// Returns the interfaces of `specs` that exist. Creates each virtual MAC device that has a parent.
+/// Returns the interfaces of `specs` that exist. Creates each virtual MAC device whose parent has a
+/// MAC address. The director attempts the others, and reports the failure.
 async fn find_links<'a>(
     config: &Config,
     specs: &'a BTreeMap<String, LinkSpec>,
@@ -192,6 +202,7 @@ async fn find_links<'a>(
     for (name, spec) in specs {
         if let Some(hamesh_director::VmacSpec { parent, mac }) = &spec.vmac
             && let Some(parent) = existing.get(parent.as_str())
+            && parent.mac.is_some()
         {
             let link = Link {
                 interface: links.ensure_macvlan(name, &parent.interface, *mac).await?,

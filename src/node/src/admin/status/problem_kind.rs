@@ -14,7 +14,7 @@ use crate::host::keepalived::IGNORED_EDIT_ADVICE;
 use crate::host::resources::ResourceProblem;
 use hamesh_config::diff::LEASE_ADVICE;
 use hamesh_config::{Config, Diagnostic, is_command_line};
-use hamesh_director::{ClaimError, DirectorProblem};
+use hamesh_director::{ClaimError, DirectorProblem, HostError};
 use hamesh_fencing::tie_breaker::{Defect, SplitRisk};
 use hamesh_kernel::{KernelError, sysctl};
 use hamesh_mesh::transport::{ConnectFailure, FailureCause, lease_address};
@@ -389,6 +389,8 @@ pub enum ProblemKind {
     InterfaceDown { name: String, family: Family },
     #[error("interface {0} does not exist")]
     InterfaceMissing(String),
+    #[error("interface {name} cannot be used: {error}")]
+    InterfaceUnusable { name: String, error: HostError },
     #[error(
         "not on the VIP's LAN: {peer} has the VIP's subnet, and {interface} is on another \
          network. Connect {interface} to the LAN of {peer}, set mode = \"routed\", or remove this \
@@ -634,6 +636,7 @@ impl ProblemKind {
             // The LAN.
             Self::InterfaceDown { .. }
             | Self::InterfaceMissing(_)
+            | Self::InterfaceUnusable { .. }
             | Self::SecondaryInterfaceDown(_) => (INTERFACE_DOWN, Warning),
             Self::OffLan { .. } => ("off_lan", Warning),
             Self::NoAdverts(_) | Self::HolderUnreachable { .. } => (HOLDER_UNREACHABLE, Warning),
@@ -799,6 +802,10 @@ impl ProblemKind {
                 "Check the switch ports and VLANs of both. \
                  If clients can reach only {standby}, run `hamesh vip move {vip} --to {standby}`"
             ),
+            Self::InterfaceUnusable { .. } => {
+                "Check that it has the VIP's address family, and a MAC address if `virtual_mac` is \
+                 set. hamesh keeps retrying"
+            }
             Self::NoAdverts(_) => {
                 "Check that VRRP (IP protocol 112) is not blocked, or run `hamesh doctor`"
             }
@@ -1041,6 +1048,7 @@ impl ProblemKind {
             self,
             InterfaceDown { .. }
                 | InterfaceMissing(_)
+                | InterfaceUnusable { .. }
                 | OffLan { .. }
                 | SecondaryInterfaceDown(_)
                 | OutOfService

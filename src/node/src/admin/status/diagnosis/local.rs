@@ -510,13 +510,21 @@ fn instance_problems(
     problems
 }
 
-/// Adds the interfaces of an instance that are down, missing or on the wrong LAN.
+/// Adds the interfaces of an instance that are down, missing, unusable or on the wrong LAN.
 fn check_interfaces(
     snapshot: &Snapshot,
     name: &str,
     instance: &InstanceStatus,
     problems: &mut Vec<ProblemKind>,
 ) {
+    let errors = &instance.interface_errors;
+    for (name, error) in errors {
+        problems.push(ProblemKind::InterfaceUnusable {
+            name: name.clone(),
+            error: error.clone(),
+        });
+    }
+
     if let Some(config) = snapshot.config.instances.get(name) {
         let primary = config.interface.clone();
         if let Some(peer) = instance.off_lan {
@@ -532,12 +540,15 @@ fn check_interfaces(
                 name: primary,
                 family: config.family,
             }),
+            InterfaceStatus::Absent if errors.contains_key(&primary) => {}
             InterfaceStatus::Absent => problems.push(ProblemKind::InterfaceMissing(primary)),
         }
     }
 
     for interface in &instance.unavailable_interfaces {
-        problems.push(ProblemKind::SecondaryInterfaceDown(interface.clone()));
+        if !errors.contains_key(interface) {
+            problems.push(ProblemKind::SecondaryInterfaceDown(interface.clone()));
+        }
     }
 }
 
