@@ -7,11 +7,17 @@ use std::io;
 
 /// Keeps the other addresses of an IPv4 network when its primary address is removed. By default,
 /// removing one VIP also removes all VIPs in the same network that were added later.
+///
+/// If /proc/sys is read-only, the setting for all interfaces suffices. The kernel uses either.
 pub fn promote_secondaries(interface: &str) -> Result<(), KernelError> {
-    set(
+    let result = set(
         &format!("net/ipv4/conf/{interface}/promote_secondaries"),
         "1",
-    )
+    );
+    if result.is_err() && is_enabled("net/ipv4/conf/all/promote_secondaries") {
+        return Ok(());
+    }
+    result
 }
 
 /// Answers ARP requests only for the interface's own addresses. Otherwise the parent of a virtual
@@ -86,8 +92,7 @@ pub fn schedule_established_flows() -> Result<(), KernelError> {
 /// Sets the boolean sysctl `net.ipv4.vs.NAME`, and returns its previous value.
 pub fn replace_ipvs_flag(name: &str, value: bool) -> Result<bool, KernelError> {
     let name = format!("net/ipv4/vs/{name}");
-    let previous =
-        fs::read_to_string(format!("/proc/sys/{name}")).is_ok_and(|text| text.trim() != "0");
+    let previous = is_enabled(&name);
     set(&name, if value { "1" } else { "0" })?;
     Ok(previous)
 }
@@ -103,6 +108,11 @@ pub fn is_forwarding_enabled(family: Family) -> bool {
         Ok(value) => value.trim() != "0",
         Err(_) => true,
     }
+}
+
+/// Whether the boolean sysctl at the path `name` below /proc/sys can be read, and is set.
+fn is_enabled(name: &str) -> bool {
+    fs::read_to_string(format!("/proc/sys/{name}")).is_ok_and(|text| text.trim() != "0")
 }
 
 /// Sets the sysctl at the path `name` below /proc/sys.

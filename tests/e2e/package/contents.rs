@@ -161,9 +161,8 @@ fn image_serves_a_vip(dir: &Path) -> Result<()> {
         command.join(" ")
     );
     let lan = Lan::new(dir)?;
-    lan.client().bash(&format!(
-        "echo 1 >/proc/sys/net/ipv4/conf/{LAN_NIC}/promote_secondaries"
-    ))?;
+    lan.client()
+        .bash("echo 1 >/proc/sys/net/ipv4/conf/all/promote_secondaries")?;
     let _daemon = lan.client().start(
         "hamesh",
         Path::new("sh"),
