@@ -10,15 +10,18 @@ use super::pair::{self, Choice};
 use super::provision::{self, LeasePort, TokenOption, check_membership, find_missing_cluster_file};
 use crate::setup::files::{self, CLUSTER_FILE, NODE_FILE, NodeFile, VipSource};
 use crate::setup::host::{Host, Overrides};
+use crate::setup::lan;
 use crate::setup::readiness::Faults;
 use crate::setup::systemd::{self, HAMESH, Unit};
 use crate::setup::witness::WitnessInstance;
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, anyhow, bail, ensure};
 use clap::Args;
 use hamesh_config::{ClusterConfig, Config, Disk, Loader, NodeConfig};
+use hamesh_kernel::netns;
 use hamesh_kernel::process::list_command_lines;
 use hamesh_mesh::join::JoinToken;
 use hamesh_model::address::has_broadcast;
+use hamesh_model::link::LOOPBACK;
 use hamesh_node::admin::status::report::Status;
 use hamesh_node::process::daemon::data_dir::DataDir;
 use hamesh_state::command::Role;
@@ -36,12 +39,16 @@ const UNUSED_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIF
 const TOKEN_VARIABLE: &str = "HAMESH_JOIN_TOKEN";
 const ADD_NODE_ADVICE: &str =
     "to add a node, run `hamesh token` here and `hamesh join TOKEN` on that node";
+const VIP_IN_USE_ADVICE: &str = "Nothing was changed.
+If a cluster serves it, run `hamesh token` on one of its directors, and `hamesh join TOKEN` here.
+If keepalived serves it, run `hamesh migrate`. Otherwise choose an unused address.
+`hamesh init --config FILE` skips this check, but a second cluster gives the VIP two owners";
 
 #[derive(Args)]
 struct NodeOptions {
     #[command(flatten)]
     overrides: Overrides,
-    /// Use this node configuration, and neither generate files nor start the service.
+    /// Use this node configuration. Do not generate files, probe the VIPs or start the service.
     #[arg(long, value_name = "FILE", conflicts_with = "Overrides")]
     config: Option<PathBuf>,
 }
@@ -86,21 +93,32 @@ pub fn parse_vip(text: &str) -> Result<IpNet, &'static str> {
     Ok(vip)
 }
 
-/// Fails if `vip` is assigned to this host, or to another host on the LAN.
-fn check_unused(host: &Host, vip: IpAddr) -> anyhow::Result<()> {
-    let advice = "Choose an unused address. To add this host to an existing cluster, \
-                  use `hamesh join`. To take over from keepalived, use `hamesh migrate`";
-    ensure!(
-        host.interface_with(vip).is_none(),
-        "{vip} is already assigned to this host. {advice}"
-    );
+/// Fails if one of `vips` is assigned to this host. A real server may have it on `lo`.
+fn check_unassigned(host: &Host, vips: impl IntoIterator<Item = IpAddr>) -> anyhow::Result<()> {
+    for vip in vips {
+        ensure!(
+            host.interface_with(vip).is_none_or(|name| name == LOOPBACK),
+            "{vip} is already assigned to this host. {VIP_IN_USE_ADVICE}"
+        );
+    }
+    Ok(())
+}
 
-    let user = host
-        .find_user_of(vip)
-        .with_context(|| format!("cannot probe the LAN for {vip}"))?;
+/// Fails if a VRRP VIP of `config` is in use, here or on its LAN. A host that has lost its identity
+/// would otherwise found a second cluster.
+fn check_vips_unused(config: &Config) -> anyhow::Result<()> {
+    netns::enter(config.net_namespace.as_deref())?;
+
+    let instances = config.instances.values().filter(|it| it.uses_vrrp());
+    let vips = instances.flat_map(|instance| instance.definition().addresses);
+    check_unassigned(&Host::inspect(&[]), vips)?;
+
+    let user = lan::find_used_vip(config).map_err(|error| {
+        anyhow!("{error:#}. Correct that, or skip this check with `hamesh init --config FILE`")
+    })?;
     match user {
-        Some(mac) => bail!(
-            "{vip} is in use by the host with the MAC address {}. {advice}",
+        Some((vip, mac)) => bail!(
+            "{vip} is in use by the host with the MAC address {}. {VIP_IN_USE_ADVICE}",
             format_mac(mac)
         ),
         None => Ok(()),
@@ -125,25 +143,12 @@ impl InitArgs {
         }
 
         provision::require_root()?;
-        let host = Host::inspect(&[]);
-        // With an existing configuration, the VIPs may be in use by this very cluster.
-        if !Path::new(NODE_FILE).exists() {
-            self.check_vips_unused(&host)?;
-        }
-
-        let config = self.create_files(&host)?;
+        let config = self.create_files(&Host::inspect(&[]))?;
         match start_service(config.node.role)? {
             // A repeated command must not leave a valid token behind once the cluster has formed.
             Some(status) if status.nodes.len() > 1 => println!("{ADD_NODE_ADVICE}"),
             Some(_) => print_join_command(&config)?,
             None => println!("{ADD_NODE_ADVICE}"),
-        }
-        Ok(())
-    }
-
-    fn check_vips_unused(&self, host: &Host) -> anyhow::Result<()> {
-        for vip in &self.vips {
-            check_unused(host, vip.addr())?;
         }
         Ok(())
     }
@@ -155,18 +160,23 @@ impl InitArgs {
 
         let mut file = match NodeFile::load(&self.node.overrides)? {
             Some(file) => file,
-            None => draft_node_file(host, &self.node.overrides, None, &vips)?,
+            None => {
+                // Detection would otherwise fail for lack of an address that is not a VIP.
+                check_unassigned(host, vips.iter().copied())?;
+                draft_node_file(host, &self.node.overrides, None, &vips)?
+            }
         };
-        let cluster_file = self.draft_cluster_file(host, &file.config)?;
+        let draft = self.draft_cluster_file(host, &file.config)?;
         provision::print_node(&file.config.node);
 
         let is_member = check_membership(&file.config.node, None, name)?;
         if !is_member {
             provision::ensure_node_can_serve(&file.config)?;
+            check_vips_unused(draft.as_ref().map_or(&file.config, |draft| &draft.config))?;
         }
 
-        if let Some((path, text)) = cluster_file {
-            files::write(path, &text)?;
+        if let Some(draft) = draft {
+            files::write(draft.path, &draft.text)?;
         }
         file.derive_lease(is_member)?;
         file.save()?;
@@ -177,14 +187,14 @@ impl InitArgs {
         Ok(file.config)
     }
 
-    /// Drafts a `cluster.toml` for the requested VIPs, and returns its path and text.
+    /// Drafts a `cluster.toml` for the requested VIPs.
     ///
     /// Returns `None` if there is already a configuration, which must then have these VIPs.
     fn draft_cluster_file<'a>(
         &self,
         host: &Host,
         config: &'a Config,
-    ) -> anyhow::Result<Option<(&'a Path, String)>> {
+    ) -> anyhow::Result<Option<ClusterFileDraft<'a>>> {
         let Some(path) = find_missing_cluster_file(config) else {
             files::check_vips(config, &self.vips, self.vrid, &self.processes)?;
             return Ok(None);
@@ -216,9 +226,17 @@ impl InitArgs {
             interface: Some(interface.to_owned()),
             ..config.node.clone()
         };
-        ClusterConfig::from_toml(&text)?.resolve(&node)?;
-        Ok(Some((path, text)))
+        let config = ClusterConfig::from_toml(&text)?.resolve(&node)?;
+        Ok(Some(ClusterFileDraft { path, text, config }))
     }
+}
+
+/// A `cluster.toml` that has yet to be written.
+struct ClusterFileDraft<'a> {
+    path: &'a Path,
+    text: String,
+    /// The configuration that `text` gives this node.
+    config: Config,
 }
 
 /// Creates a token on the running node, and prints the command for the second director.
@@ -404,11 +422,7 @@ impl FirstStart {
                     config: None,
                 },
             };
-
-            // A node that has lost its identity must not found a second cluster for the same VIP.
-            let host = Host::inspect(&[]);
-            init.check_vips_unused(&host)?;
-            return init.create_files(&host).map(drop);
+            return init.create_files(&Host::inspect(&[])).map(drop);
         }
 
         let token = token.read()?.context("no join token was given")?;

@@ -103,17 +103,6 @@ impl Host {
         find_interface(&self.addresses, vips)
     }
 
-    /// Probes the LAN of `vip`, and returns the MAC address of another host that uses it. Needs
-    /// `CAP_NET_RAW`.
-    pub fn find_user_of(&self, vip: IpAddr) -> io::Result<Option<Mac>> {
-        let Some(own) = self.addresses.iter().find(|own| own.address.contains(&vip)) else {
-            return Ok(None);
-        };
-
-        let search = LanSearch::new(&own.interface, own.address.addr());
-        Ok(search.find_users(&[vip].into())?.remove(&vip))
-    }
-
     /// Probes the LAN of `interface`, and returns one of `targets` for which a reply arrives. Needs
     /// `CAP_NET_RAW`.
     ///

@@ -1,16 +1,18 @@
-//! Checks that this host is connected to the LANs of its VIPs, before it continues a cluster alone.
+//! Examines the LANs of the VIPs, before this host creates a cluster or continues one alone.
 
 use super::host::Host;
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use hamesh_config::{Config, VipMode};
 use hamesh_kernel::link;
 use hamesh_kernel::neighbour::NeighbourTables;
+use hamesh_kernel::socket::LanSearch;
 use hamesh_model::address::Mac;
-use hamesh_model::link::LOOPBACK;
+use hamesh_model::link::{LOOPBACK, Link};
+use hamesh_state::command::Family;
 use hamesh_vrrp::neighbour::format_mac;
 use nix::ifaddrs::getifaddrs;
 use nix::net::if_::InterfaceFlags;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use tokio::runtime::Builder;
 
@@ -150,4 +152,59 @@ pub fn find_other_owner(config: &Config) -> Result<Option<LanObstacle>> {
     }
 
     Ok(None)
+}
+
+/// Returns a VRRP VIP of `config` that another host uses, and that host's MAC address.
+///
+/// Skips the interfaces that are missing or have no MAC address. Takes 0.2 to 0.6 s per unused VIP,
+/// and needs `CAP_NET_RAW`.
+pub fn find_used_vip(config: &Config) -> Result<Option<(IpAddr, Mac)>> {
+    let mut lans = BTreeMap::<_, Vec<_>>::new();
+    for instance in config.instances.values().filter(|it| it.uses_vrrp()) {
+        for entry in instance.entries() {
+            let lan = (instance.lan_interface_of(entry), Family::of(entry.addr()));
+            lans.entry(lan).or_default().push(entry.addr());
+        }
+    }
+
+    for ((interface, _), vips) in lans {
+        let user = find_user(interface, &vips)
+            .with_context(|| format!("cannot probe {interface} for the VIPs"))?;
+        if user.is_some() {
+            return Ok(user);
+        }
+    }
+    Ok(None)
+}
+
+/// As [`find_used_vip`], for one or more `vips` of one family.
+fn find_user(interface: &str, vips: &[IpAddr]) -> Result<Option<(IpAddr, Mac)>> {
+    let Some(link) = read_link(interface)? else {
+        return Ok(None);
+    };
+    if link.mac.is_none() {
+        return Ok(None);
+    }
+
+    ensure!(link.up, "it has no carrier");
+    for chunk in vips.chunks(LanSearch::MAX_TARGETS) {
+        let source = link
+            .probe_source(chunk[0])
+            .context("it has no IPv6 address")?;
+        let targets = chunk.iter().copied().collect();
+
+        let mut users = LanSearch::new(interface, source).find_users(&targets)?;
+        if let Some(user) = users.pop_first() {
+            return Ok(Some(user));
+        }
+    }
+    Ok(None)
+}
+
+fn read_link(interface: &str) -> Result<Option<Link>> {
+    let runtime = Builder::new_current_thread().enable_all().build()?;
+    runtime.block_on(async {
+        let (links, _) = link::connect()?;
+        Ok(links.get(interface, &[]).await?)
+    })
 }

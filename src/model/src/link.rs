@@ -49,6 +49,20 @@ impl Link {
         }
     }
 
+    /// The source address of a search for a host that uses `target`.
+    pub fn probe_source(&self, target: IpAddr) -> Option<IpAddr> {
+        // Prefer the target's subnet, because a host may ignore a request from outside it.
+        for (address, network) in self.own_addresses.iter().zip(&self.networks) {
+            if network.contains(&target) {
+                return Some(*address);
+            }
+        }
+
+        // ARP also works without a source address (RFC 5227 section 2.1.1).
+        self.primary_address(Family::of(target))
+            .or_else(|| target.is_ipv4().then_some(Ipv4Addr::UNSPECIFIED.into()))
+    }
+
     /// Whether `address` is in one of the interface's subnets. The link-local subnet, which every
     /// link has, does not count.
     pub fn is_in_subnet(&self, address: IpAddr) -> bool {

@@ -1,12 +1,12 @@
 //! `hamesh init` and `hamesh join` on hosts that have only the package.
 
-use super::fixture::{Fixture, case, ensure_property, unit_property};
+use super::fixture::{Fixture, case, configure, ensure_property, unit_property};
 use crate::harness::TestCase;
 use crate::testbed::ensure_contains;
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::container::Container;
 use hamesh_lab::wait::wait_for;
-use hamesh_lab::{PREFIX, VIP};
+use hamesh_lab::{LAN_NIC, PREFIX, VIP};
 
 pub fn cases() -> Vec<TestCase> {
     vec![
@@ -21,6 +21,10 @@ pub fn cases() -> Vec<TestCase> {
         case(
             "repeated_setup_changes_nothing",
             repeated_setup_changes_nothing,
+        ),
+        case(
+            "rebuilt_host_founds_no_second_cluster",
+            rebuilt_host_founds_no_second_cluster,
         ),
         case(
             "failed_join_names_its_cause_and_can_be_retried",
@@ -268,6 +272,51 @@ fn repeated_setup_changes_nothing(lab: &Fixture) -> Result<()> {
         &["already a member", "other is ready"],
     )?;
     ensure_property(&other, "UnitFileState", "enabled")
+}
+
+fn rebuilt_host_founds_no_second_cluster(lab: &Fixture) -> Result<()> {
+    const OTHER_SUBNET: &str = "192.0.2.9";
+    const IPV6: &str = "fd77::100";
+
+    let group = |name: &str, vrid: u8, addresses: &[String]| {
+        format!("[vip.{name}]\ninterface = '{LAN_NIC}'\nvrid = {vrid}\naddresses = {addresses:?}\n")
+    };
+    let vip = VIP.to_string();
+    let served = group("main", 1, &[vip.clone(), OTHER_SUBNET.to_owned()])
+        + &group("main6", 2, &[IPV6.to_owned()]);
+
+    let [survivor, rebuilt] = lab.install(["lb1", "lb2"])?;
+    survivor.write("/etc/hamesh/cluster.toml", served)?;
+    let join = next_command(&survivor, "hamesh init")?;
+
+    // One search does not cover the last address of this list.
+    let mut long_list: Vec<_> = (1..=30).map(|host| format!("10.1.1.{host}")).collect();
+    long_list.push(vip.clone());
+    let lists = [
+        vec![vip],
+        vec![OTHER_SUBNET.to_owned()],
+        vec![IPV6.to_owned()],
+        long_list,
+    ];
+    for addresses in lists {
+        rebuilt.write("/etc/hamesh/cluster.toml", group("main", 1, &addresses))?;
+        let refusal = format!("{} is in use by", addresses[addresses.len() - 1]);
+        let messages = [&refusal, "hamesh join", "hamesh migrate", "init --config"];
+        ensure_exit(&rebuilt, "hamesh init", 1, &messages)?;
+    }
+
+    // A host that has lost only its data directory.
+    configure(&rebuilt, "director", "")?;
+    ensure_exit(&rebuilt, &init(), 1, &["is in use by"])?;
+    rebuilt.bash(&format!("ip link set {LAN_NIC} down"))?;
+    ensure_exit(&rebuilt, &init(), 1, &["has no carrier"])?;
+    rebuilt.bash(&format!("ip link set {LAN_NIC} up; rm /etc/hamesh/*.toml"))?;
+
+    ensure_exit(&rebuilt, &join, 0, &["lb2 is ready"])?;
+    for member in [&survivor, &rebuilt] {
+        ensure_exit(member, "hamesh init", 0, &["already a member"])?;
+    }
+    Ok(())
 }
 
 fn failed_join_names_its_cause_and_can_be_retried(lab: &Fixture) -> Result<()> {

@@ -190,6 +190,12 @@ impl InstanceConfig {
         entry.options.device.as_deref().unwrap_or(&self.interface)
     }
 
+    /// As [`Self::interface_of`], but returns the parent of a macvlan, which may not exist yet.
+    pub fn lan_interface_of<'a>(&'a self, entry: &'a VipEntry) -> &'a str {
+        let parent = entry.options.parent.as_deref();
+        parent.unwrap_or(self.interface_of(entry))
+    }
+
     /// Returns the device to which `entry` is added: its `dev`, or else the instance's macvlan, or
     /// else the primary interface.
     pub fn device_of<'a>(&'a self, entry: &'a VipEntry) -> &'a str {

@@ -41,6 +41,9 @@ pub struct LanSearch {
 }
 
 impl LanSearch {
+    /// The most addresses that one call probes.
+    pub const MAX_TARGETS: usize = MAX_PROBES;
+
     /// `source` is an address of this host on `interface`, or 0.0.0.0 if there is none.
     pub fn new(interface: &str, source: IpAddr) -> Self {
         Self {

@@ -26,7 +26,7 @@ use hamesh_state::pool::Pool;
 use hamesh_state::state::State;
 use nix::net::if_::if_nametoindex;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -389,9 +389,7 @@ fn lan_interface<'a>(
         return find_interface(host_addresses, &[entry.addr()]);
     }
 
-    // A macvlan does not exist yet, so its parent stands in for it.
-    let parent = entry.options.parent.as_deref();
-    Some(parent.unwrap_or(instance.interface_of(entry)))
+    Some(instance.lan_interface_of(entry))
 }
 
 /// Probes `lan` for `addresses`, and returns the MAC address of each host that uses one.
@@ -419,19 +417,7 @@ async fn probe_source(lan: &Lan, target: IpAddr) -> Option<IpAddr> {
     let Ok(Some(link)) = links.get(&lan.interface, &[]).await else {
         return None;
     };
-
-    // Prefer the target's subnet, because a host may ignore a request from outside it.
-    for (address, network) in link.own_addresses.iter().zip(&link.networks) {
-        if network.contains(&target) {
-            return Some(*address);
-        }
-    }
-    if let Some(primary) = link.primary_address(lan.family) {
-        return Some(primary);
-    }
-
-    // ARP also works without a source address (RFC 5227 section 2.1.1).
-    target.is_ipv4().then_some(Ipv4Addr::UNSPECIFIED.into())
+    link.probe_source(target)
 }
 
 #[cfg(test)]
