@@ -201,6 +201,15 @@ impl Store {
         (snapshot.state.clone(), entries)
     }
 
+    /// Returns the entries that follow those of [`Self::history`].
+    pub fn uncommitted_entries(&self) -> Vec<LogEntry> {
+        let last_in_snapshot = self.snapshot().and_then(|snapshot| snapshot.last);
+        let known = last_in_snapshot.into_iter().chain(self.committed());
+        let first = known.map(|id| id.index + 1).max().unwrap_or(0);
+
+        self.entries(first..)
+    }
+
     /// Returns the last membership in the log, committed or not.
     pub fn latest_membership(&self) -> Membership {
         let contents = self.contents();

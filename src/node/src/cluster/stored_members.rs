@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 
 /// Returns the members that `node` contacts when it starts.
 ///
-/// They normally come from `state`, the result of [`replay_membership`]. The list `saved`, from
+/// They normally come from `state`, the result of [`replay_committed`]. The list `saved`, from
 /// `members.toml`, is used instead while the log does not contain `node`.
 pub fn last_known_members(
     node: NodeId,
@@ -57,13 +57,13 @@ fn add_uncommitted_starts(members: &mut BTreeMap<NodeId, Peer>, store: &Store) {
     }
 }
 
-/// Maps each key of `state` that the whole log replaces to its successor.
+/// Maps each key of the committed `state` that the rest of the log replaces to its successor.
 ///
 /// The stored commit index lags behind. A node uses its new key before it proposes that, so even an
 /// entry that is never committed shows that the old key is obsolete.
 pub fn find_newer_keys(store: &Store, state: &State) -> BTreeMap<KeyHash, KeyHash> {
-    let (snapshot, entries) = store.whole_log();
-    let latest = replay_members(&snapshot, &entries);
+    let entries = store.uncommitted_entries();
+    let latest = state.replayed(entries.iter().filter_map(LogEntry::command));
 
     let mut keys = BTreeMap::new();
     for (node, member) in &state.members {
@@ -86,61 +86,13 @@ fn forget_incarnations(members: &mut BTreeMap<NodeId, Peer>) {
     }
 }
 
-/// Rebuilds the members and the epoch from the committed entries in `store`, before Raft runs.
+/// Returns the state after the committed entries in `store`, before Raft runs.
 ///
-/// The other parts of the returned state are out of date. Entries about leases are skipped, because
-/// replaying them would delay a restarted daemon that must renew its lease in time.
-pub fn replay_membership(store: &Store) -> State {
+/// No entry can be skipped. Even the sessions decide whether a join or a removal is accepted.
+pub fn replay_committed(store: &Store) -> State {
     let (snapshot, entries) = store.history();
-    replay_members(&snapshot, &entries)
+    snapshot.replayed(entries.iter().filter_map(LogEntry::command))
 }
 
-fn replay_members(snapshot: &State, entries: &[LogEntry]) -> State {
-    let commands = entries
-        .iter()
-        .filter_map(LogEntry::command)
-        .filter(|(_, _, command)| affects_membership(command));
-
-    snapshot.replayed(commands)
-}
-
-/// Whether `command` is needed to reconstruct the members or the epoch.
-fn affects_membership(command: &Command) -> bool {
-    match command {
-        Command::Bootstrap { .. }
-        | Command::Invite { .. }
-        | Command::RevokeInvitation { .. }
-        | Command::Join { .. }
-        | Command::Register { .. }
-        | Command::Rejoin { .. }
-        | Command::AdvanceEpoch { .. }
-        | Command::ReplaceKey { .. }
-        | Command::Remove { .. }
-        | Command::Merge(_) => true,
-
-        // Sessions and leases.
-        Command::AnnounceStop { .. }
-        | Command::OpenSession { .. }
-        | Command::CloseSession { .. }
-        | Command::DeclareCandidacy { .. }
-        | Command::WithdrawCandidacy { .. }
-        | Command::Release(_)
-        | Command::PrepareTransfer { .. }
-        | Command::ChooseHeirs(_)
-        | Command::Amend { .. }
-        | Command::Fence { .. }
-        | Command::Expire { .. }
-        | Command::Grant { .. } => false,
-
-        // Settings that the mesh does not need in order to accept a peer.
-        Command::Pin { .. }
-        | Command::Drain { .. }
-        | Command::OverrideRealServer { .. }
-        | Command::ChangePool { .. }
-        | Command::StartTrial(_)
-        | Command::EndTrial { .. }
-        | Command::SetTieBreaker { .. }
-        | Command::RaiseFormatLevel(_)
-        | Command::AddSealedKey(_) => false,
-    }
-}
+#[cfg(test)]
+mod tests;

@@ -84,7 +84,7 @@ impl Cluster {
             .previous_write_time()
             .and_then(|time| Timestamp::try_from(time).ok());
         let data_dir = DataDir::new(data_path);
-        let stored_state = stored_members::replay_membership(&store);
+        let stored_state = stored_members::replay_committed(&store);
         data_dir.check_log_origin(&store, &stored_state, &identity.record)?;
         let incarnation = begin_incarnation(&identity, &store)?;
 
