@@ -127,9 +127,17 @@ fn failed_majority(fixture: &mut Fixture) -> Result<()> {
         ensure_upgrade_is_refused(fixture, LB2, "Repair the disk")?;
         fixture.expect_owner_stays(LB1)?;
         set_flushes(fixture, Flush::Normal)?;
+        fixture.cluster.wait(LB1, "all logs to resume", |status| {
+            let mut warnings = status.warnings.iter();
+            !warnings.any(|warning| warning.contains("Raft log"))
+        })?;
+        ensure!(incarnations(fixture) == before, "a daemon has restarted");
+
+        // The refusal is reported until the upgrade has succeeded.
+        fixture.wait_warning(LB1, &["lb2", "refused an upgrade"])?;
+        fixture.cluster.command(LB2, &["upgrade"])?;
         wait_until_ok(fixture)
     })?;
-    ensure!(incarnations(fixture) == before, "a daemon has restarted");
     fixture.expect_failover(|fixture| fixture.cluster.kill(LB1))
 }
 

@@ -13,6 +13,7 @@ use hamesh_lab::tcp_client::TcpClient;
 use hamesh_lab::wait::wait_for;
 
 const INSTALL_DEB: &str = "dpkg --install /root/hamesh.deb";
+const LONG_LEASE: &str = "[lease]\nttl = '10s'";
 
 pub fn cases() -> Vec<TestCase> {
     vec![
@@ -48,7 +49,13 @@ fn deb_is_installed_upgraded_and_purged(lab: &Fixture) -> Result<()> {
     )?;
     ensure_property(&lb1, "MainPID", &pid)?;
     client.wait_reply_from("lb1")?;
-    configure(&lb1, "director", "")?;
+    expect_refused_upgrade(&lb1)?;
+
+    // The new binary cannot even find the daemon.
+    lb1.bash(&format!(
+        "echo 'no_such_key = 1' >>/etc/hamesh/hamesh.toml; {INSTALL_DEB}"
+    ))?;
+    expect_refused_upgrade(&lb1)?;
 
     remove(&lb1, "dpkg --remove hamesh")?;
     lb1.bash(&format!(
@@ -75,6 +82,21 @@ fn deb_is_installed_upgraded_and_purged(lab: &Fixture) -> Result<()> {
     lb1.bash(INSTALL_DEB)?;
     let output = lb1.bash("dpkg --purge hamesh 2>&1")?;
     ensure!(!output.contains("cannot load"), "{output}");
+    Ok(())
+}
+
+/// Requires a warning that outlasts a reload of corrected files, and ends with an upgrade.
+fn expect_refused_upgrade(node: &Container) -> Result<()> {
+    let status = "hamesh status --socket /run/hamesh/hamesh.sock";
+    let is_reported = || ensure_contains(&node.bash(status)?, &["has refused an upgrade"]);
+    wait_for("the warning", is_reported)?;
+
+    configure(node, "director", LONG_LEASE)?;
+    node.bash("hamesh reload")?;
+    is_reported()?;
+
+    node.bash("hamesh upgrade")?;
+    ensure!(is_reported().is_err(), "the warning outlasts the upgrade");
     Ok(())
 }
 
@@ -105,7 +127,7 @@ fn start_after_installation(lab: &Fixture, node: &Container) -> Result<()> {
     ensure_property(node, "ActiveState", "inactive")?;
     ensure_property(node, "UnitFileState", "disabled")?;
     node.bash("id hamesh; test ! -e /etc/systemd/system/keepalived.service.requires")?;
-    configure(node, "director", "[lease]\nttl = '10s'")?;
+    configure(node, "director", LONG_LEASE)?;
     init_cluster(node)?;
     lab.wait_owner(node.name())
 }

@@ -71,6 +71,8 @@ pub struct StatusCollector {
     pub lookup_problems: watch::Receiver<LookupProblems>,
     /// Whether the last reload failed.
     pub reload_rejected: watch::Receiver<bool>,
+    /// Whether this process has refused an upgrade.
+    pub upgrade_refused: watch::Receiver<bool>,
     pub rollout: watch::Receiver<LocalStatus>,
     pub power: PowerHandle,
     pub history: History,
@@ -313,6 +315,9 @@ impl StatusCollector {
         });
         problems.extend(behind.map(ProblemKind::RevisionBehind));
 
+        if *self.upgrade_refused.borrow() {
+            problems.add(ProblemKind::UpgradeRefused);
+        }
         if !privsep::is_supervisor_responsive() {
             problems.add(ProblemKind::SupervisorUnresponsive);
         }

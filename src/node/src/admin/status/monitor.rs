@@ -378,12 +378,12 @@ fn confirmation_time(occurrence: &Occurrence) -> Duration {
 /// Whether a problem belongs in the history.
 ///
 /// Most informational problems are permanent properties of the host, and would be repeated at every
-/// start. An expired lease and a rejected reload have events of their own.
+/// start. An expired lease, a rejected reload and a refused upgrade have events of their own.
 fn is_notable(Occurrence { kind, problem }: &Occurrence) -> bool {
     (problem.severity > Severity::Info || problem.code == Problem::EXTERNAL_MASTER)
         && !matches!(
             kind,
-            ProblemKind::LeaseExpired | ProblemKind::ReloadRejected
+            ProblemKind::LeaseExpired | ProblemKind::ReloadRejected | ProblemKind::UpgradeRefused
         )
 }
 

@@ -307,6 +307,8 @@ pub enum ProblemKind {
     NoLeaseQuorum { port: u16 },
     #[error("rejected its last reload, and still runs the previous configuration")]
     ReloadRejected,
+    #[error("has refused an upgrade, so the installed version may not start after a reboot")]
+    UpgradeRefused,
     #[error("{0} was edited but not reloaded")]
     NotReloaded(PathBuf),
     #[error("[lease] in {0} was edited, but is not in effect")]
@@ -682,7 +684,9 @@ impl ProblemKind {
             Self::ChangeLost(_) => (Problem::CHANGE_LOST, Warning),
             Self::Config(_) | Self::PowerFencingInactive(_) => ("config_warning", Info),
             Self::NoPriority => ("no_priority", Warning),
-            Self::FormatUnsupported { .. } => ("upgrade_incomplete", Warning),
+            Self::FormatUnsupported { .. } | Self::UpgradeRefused => {
+                ("upgrade_incomplete", Warning)
+            }
             Self::UpgradeNotFinalized { .. } => ("upgrade_incomplete", Info),
 
             // The host.
@@ -789,6 +793,9 @@ impl ProblemKind {
                 "Once all nodes run the new version, run `hamesh upgrade --finalize`"
             }
             Self::FormatUnsupported { node, .. } => &format!("Upgrade hamesh on {node}"),
+            Self::UpgradeRefused => {
+                "Run `hamesh upgrade` there, which prints the reason or completes the upgrade"
+            }
             Self::SupervisorUnresponsive => "Drain the node, and kill and start hamesh there",
             Self::NotReloaded(_) => "Run `hamesh reload` there, or undo the edit",
             Self::EditIgnored(_) => IGNORED_EDIT_ADVICE,

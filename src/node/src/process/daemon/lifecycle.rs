@@ -344,13 +344,12 @@ impl Daemon {
             Checks::for_witness()
         };
 
-        let (rejected, reload_rejected) = watch::channel(false);
-        let (rollout_sender, rollout_status) = watch::channel(LocalStatus::default());
-        let collector = wiring.create_collector(&checks, &bfd, reload_rejected, rollout_status);
-        let monitor_task = wiring.start_problem_monitor(&history_task, &collector);
-
         let static_network = is_director.then(|| StaticNetwork::start(&initial.statics));
-        let reloader = wiring.create_reloader(config_sender, rejected, bfd, static_network);
+        let reloader = wiring.create_reloader(config_sender, bfd, static_network);
+
+        let (rollout_sender, rollout_status) = watch::channel(LocalStatus::default());
+        let collector = wiring.create_collector(&checks, &reloader, rollout_status);
+        let monitor_task = wiring.start_problem_monitor(&history_task, &collector);
         let rollout = wiring
             .load_rollout(&checks, reloader.clone(), rollout_sender)
             .await;
@@ -729,8 +728,7 @@ impl Wiring<'_> {
     fn create_collector(
         &self,
         checks: &Checks,
-        bfd: &Bfd,
-        reload_rejected: watch::Receiver<bool>,
+        reloader: &Reloader,
         rollout: watch::Receiver<LocalStatus>,
     ) -> Arc<StatusCollector> {
         let cluster = self.cluster;
@@ -745,11 +743,12 @@ impl Wiring<'_> {
             lvs: self.lvs.clone(),
             health: checks.health.clone(),
             trackers: checks.trackers.clone(),
-            bfd: bfd.status(),
+            bfd: reloader.bfd.status(),
             host_findings: checks.host_findings.clone(),
             resources: checks.resources.clone(),
             lookup_problems: checks.lookup_problems.clone(),
-            reload_rejected,
+            reload_rejected: reloader.rejected.subscribe(),
+            upgrade_refused: reloader.upgrade_refused.subscribe(),
             rollout,
             power: cluster.power.clone(),
             history: self.history.clone(),
@@ -817,13 +816,13 @@ impl Wiring<'_> {
     fn create_reloader(
         &self,
         config: watch::Sender<Arc<Config>>,
-        rejected: watch::Sender<bool>,
         bfd: Bfd,
         static_network: Option<StaticNetwork>,
     ) -> Arc<Reloader> {
         Arc::new(Reloader {
             config,
-            rejected,
+            rejected: watch::Sender::new(false),
+            upgrade_refused: watch::Sender::new(false),
             cluster: self.cluster.handle.clone(),
             failover: self.failover.clone(),
             lvs: self.lvs.clone(),

@@ -85,6 +85,8 @@ pub struct Reloader {
     pub config: watch::Sender<Arc<Config>>,
     /// Publishes whether the last reload failed.
     pub rejected: watch::Sender<bool>,
+    /// Publishes whether this process has refused an upgrade. Only a restart ends that.
+    pub upgrade_refused: watch::Sender<bool>,
     pub cluster: ClusterHandle,
     pub failover: Failover,
     pub lvs: Lvs,

@@ -143,8 +143,14 @@ pub(super) async fn wait_for_request(
                 Severity::Warning,
                 format!("rejected a restart: {}", error.summary()),
             );
-            if matches!(purpose, Some(RestartPurpose::Reload)) {
-                reloader.rejected.send_replace(true);
+            match purpose {
+                Some(RestartPurpose::Reload) => {
+                    reloader.rejected.send_replace(true);
+                }
+                Some(RestartPurpose::Upgrade) | None => {
+                    reloader.upgrade_refused.send_replace(true);
+                }
+                Some(RestartPurpose::Recover { .. }) => {}
             }
         }
         if let Some(request) = request {
