@@ -278,6 +278,7 @@ impl StatusCollector {
         local::check_identity(snapshot, &self.identity, &mut problems);
         local::check_tokens(snapshot, hamesh_mesh::wall_now(), &mut problems);
         local::check_director(snapshot, &self.trackers, &mut problems);
+        local::check_bfd(&self.bfd.borrow(), &mut problems);
         local::check_resources(&self.resources.borrow(), &mut problems);
 
         let effective = self.effective_config(&snapshot.state);

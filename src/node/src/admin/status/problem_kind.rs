@@ -407,6 +407,8 @@ pub enum ProblemKind {
     OtherRole(String),
     #[error("{0} has no result yet")]
     TrackerPending(String),
+    #[error("bfd {0} does not monitor its path, because the neighbour has shut the session down")]
+    BfdShutDown(String),
     #[error("{}", Problem::PATH_DEGRADED_MESSAGE)]
     PathDegraded,
     #[error("is out of service, because keepalived.service is stopped")]
@@ -621,6 +623,7 @@ impl ProblemKind {
             Self::Tracker(_) => (Problem::TRACKER_DOWN, Warning),
             Self::OtherRole(_) => (OTHER_ROLE, Info),
             Self::TrackerPending(_) => ("tracker_pending", Info),
+            Self::BfdShutDown(_) => ("tracker_pending", Warning),
             Self::Resource(problem) => match problem {
                 ResourceProblem::CheckError(_)
                 | ResourceProblem::RecentFailure { .. }
@@ -952,6 +955,10 @@ impl ProblemKind {
                 &format!("Add [power_fencing] to hamesh.toml on {peer}, and reload")
             }
             Self::Tracker(TrackStatus { fault: true, .. }) => "Start or repair it there",
+            Self::BfdShutDown(_) => {
+                "Enable it on the neighbour. It counts as up until this node restarts or is \
+                 upgraded, and then as down, which can cause FAULT"
+            }
             Self::OutOfService => "Run `systemctl start keepalived` there",
             Self::NoPriority => "Give it a priority, or let it join as a witness instead",
             Self::Resource(problem) => &problem.advice(),

@@ -74,6 +74,13 @@ pub struct SessionStatus {
     pub detection_ms: f64,
 }
 
+impl SessionStatus {
+    /// Whether the path counts as up although the session is not Up. Only AdminDown causes that.
+    pub fn has_outdated_result(&self) -> bool {
+        self.up == Some(true) && self.state != State::Up
+    }
+}
+
 /// All sessions of this node, by name.
 #[derive(Debug)]
 pub(super) struct SessionTable {

@@ -350,6 +350,7 @@ fn poll_gets_immediate_final_and_final_ends_polling() {
 #[test]
 fn remote_admin_down_keeps_path_up() {
     let (mut sessions, remote) = established();
+    assert!(!sessions.status()[0].has_outdated_result());
     let sent = receive(
         &mut sessions,
         2,
@@ -370,6 +371,7 @@ fn remote_admin_down_keeps_path_up() {
     );
     sessions.tick(at(Duration::from_secs(60)));
     assert_eq!(status(&sessions).up, Some(true));
+    assert!(status(&sessions).has_outdated_result());
     assert_eq!(
         status(&sessions).reason.as_deref(),
         Some("neighbour is administratively down")

@@ -5,6 +5,7 @@ use crate::admin::status::problem_kind::{LocalFault, ProblemKind, ProblemSet, Ta
 use crate::admin::status::report::{Guarantee, QuorumObstacle};
 use crate::admin::status::snapshot::{PACKET_WARNING_DURATION, Snapshot};
 use crate::balancing::pool_task::{LookupProblem, LookupProblems};
+use crate::checks::bfd::SessionStatus;
 use crate::checks::track::{TrackHandle, TrackState};
 use crate::failover::GateStatus;
 use crate::host::resources::Statuses;
@@ -415,6 +416,13 @@ fn has_no_priority(config: &Config) -> bool {
         && !config.instances.is_empty()
         && instances.all(|instance| instance.priority.is_none())
         && config.standalone_services().next().is_none()
+}
+
+/// Adds the BFD sessions that count as up only because their neighbour has shut them down.
+pub fn check_bfd(sessions: &[SessionStatus], problems: &mut ProblemSet) {
+    for session in sessions.iter().filter(|it| it.has_outdated_result()) {
+        problems.add(ProblemKind::BfdShutDown(session.name.clone()));
+    }
 }
 
 /// Adds the problems that the supervisor has found with the resources.
