@@ -17,7 +17,7 @@ use super::member_hosts::{AbsentAdvert, Sender};
 use super::status::{
     AbsentMember, DirectorProblem, FailoverDurations, InstanceStatus, TransitionCounts,
 };
-use hamesh_config::{Config, InstanceConfig};
+use hamesh_config::{Config, InstanceConfig, VipEntry};
 use hamesh_fencing::clock::{LeaseInstant, earliest};
 use hamesh_model::InstanceName;
 use hamesh_model::address::format_addresses;
@@ -140,6 +140,8 @@ struct ReceiveHistory {
     discard_counts: BTreeMap<&'static str, u64>,
     recent_discards: RecentSenders<Discard>,
     external_masters: RecentSenders<ExternalMaster>,
+    /// The addresses in the last advertisement of each external router.
+    external_lists: RecentSenders<Vec<IpAddr>>,
     absent_members: BTreeMap<NodeId, AbsentMember>,
     /// Limits warnings for each sender and kind of warning.
     log_limiter: LogLimiter<(IpAddr, &'static str)>,
@@ -653,6 +655,8 @@ impl Instance {
 
         let is_legacy_peer = !from_member && self.config.legacy_peers.accepts(source);
         let learned = if is_legacy_peer {
+            let lists = &mut self.received.external_lists;
+            lists.record(now, source, advert.addresses.clone());
             self.adverts.learn_addresses(cx, &advert)
         } else {
             false
@@ -1041,6 +1045,19 @@ impl Instance {
             .later(received.last_inactive)
     }
 
+    /// See [`InstanceStatus::unadvertised`].
+    fn unadvertised_addresses(&self) -> Vec<IpAddr> {
+        let master = self.router.state().followed_master();
+        let Some(list) = master.and_then(|master| self.received.external_lists.get(master)) else {
+            return Vec::new();
+        };
+
+        let configured = self.config.addresses.iter().map(VipEntry::addr);
+        configured
+            .filter(|address| !list.contains(address))
+            .collect()
+    }
+
     /// See [`InstanceStatus::interface_errors`].
     fn interface_errors(&self, links: &Links) -> BTreeMap<String, HostError> {
         let primary = &self.config.interface;
@@ -1071,6 +1088,7 @@ impl Instance {
             discard_counts: self.received.discard_counts.clone(),
             recent_discards: self.received.recent_discards.clone(),
             external_masters: self.received.external_masters.clone(),
+            unadvertised: self.unadvertised_addresses(),
             absent_members: self.received.absent_members.clone(),
             granted_at: self.received.granted_at,
             holder_silence: Duration::ZERO,

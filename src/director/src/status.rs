@@ -116,6 +116,9 @@ pub struct InstanceStatus {
     pub recent_discards: RecentSenders<Discard>,
     /// Routers outside the cluster that recently advertised as MASTER.
     pub external_masters: RecentSenders<ExternalMaster>,
+    /// The VIPs that the external MASTER, which this BACKUP follows, does not advertise. Excluded
+    /// addresses never appear in an advertisement, and are omitted.
+    pub unadvertised: Vec<IpAddr>,
     /// The absent directors whose hosts have advertised the VIPs, or answered for them.
     pub absent_members: BTreeMap<NodeId, AbsentMember>,
     /// The last address conflict.

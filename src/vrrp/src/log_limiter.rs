@@ -80,6 +80,11 @@ impl<T> RecentSenders<T> {
         self.0.insert(source, entry);
     }
 
+    /// The latest value from `source`, of any age.
+    pub fn get(&self, source: IpAddr) -> Option<&T> {
+        Some(&self.0.get(&source)?.value)
+    }
+
     /// Removes the entries for which `keep` returns false.
     pub fn retain(&mut self, mut keep: impl FnMut(IpAddr, &T) -> bool) {
         self.0.retain(|source, entry| keep(*source, &entry.value));

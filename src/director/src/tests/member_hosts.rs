@@ -155,3 +155,22 @@ fn whole_sync_group_follows_keepalived() {
         );
     }
 }
+
+#[test]
+fn address_that_the_followed_master_lacks_is_reported() {
+    let cluster = vip("a", 1, &[1, 2]) + "excluded_addresses = [\"10.0.0.3/24\"]\n";
+    let mut test = Fixture::running(&cluster);
+
+    advertise(&mut test, LOWER, 2);
+    assert!(
+        test.status("a").unadvertised.is_empty(),
+        "this node serves all"
+    );
+
+    advertise(&mut test, HIGHER, 2);
+    assert_eq!(test.status("a").unadvertised, [address(2)]);
+
+    test.send_and_run(advert_for(&cluster, MEMBER, 255, HIGHER), SECOND);
+    assert!(test.status("a").vrrp.state.followed_master().is_some());
+    assert!(test.status("a").unadvertised.is_empty());
+}

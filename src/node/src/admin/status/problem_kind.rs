@@ -451,6 +451,8 @@ pub enum ProblemKind {
     },
     #[error("the gate drops the connections that the external MASTER {0} forwards to this host")]
     ExternalDirector(IpAddr),
+    #[error("no owner for {addresses}, which the external MASTER {master} does not advertise")]
+    AddressesUnserved { master: IpAddr, addresses: String },
     #[error(
         "{sender} advertises priority {priority}, and may be an external router or the member {}",
         members.join(" or ")
@@ -615,6 +617,7 @@ impl ProblemKind {
             | Self::FailoverLacksVoters { .. }
             | Self::FailoverAwaitsDisks { .. }
             | Self::HolderCannotRenew(_)
+            | Self::AddressesUnserved { .. }
             | Self::NotAnnounced => (NO_HOLDER, Critical),
             Self::NoStandby | Self::UnknownStandby | Self::SingleAnnouncer => {
                 ("no_standby", Warning)
@@ -986,6 +989,9 @@ impl ProblemKind {
                  keepalived, run {STOP_KEEPALIVED} there"
             ),
             Self::ExternalMaster { accepted: true, .. } => "The cluster leaves the VIP to it",
+            Self::AddressesUnserved { .. } => {
+                &format!("Give that router the same addresses, or run {STOP_KEEPALIVED} there")
+            }
             Self::ExternalDirector(_) => {
                 "Migrate that host, or stop the real server here until then"
             }

@@ -29,6 +29,8 @@ use std::net::IpAddr;
 
 /// The most real servers that one message names.
 const MAX_LISTED_SERVERS: usize = 3;
+/// The most VIPs that one message names.
+const MAX_LISTED_ADDRESSES: usize = 8;
 
 /// Adds the failed connections of the local node.
 pub fn check_connections(snapshot: &Snapshot, problems: &mut ProblemSet) {
@@ -646,6 +648,14 @@ fn check_packets(
         });
         if let Some(node) = find_member_host(snapshot, instance, sender) {
             problems.push(ProblemKind::KeepalivedOnMember { node, sender });
+        }
+
+        let is_followed = instance.vrrp.state.followed_master() == Some(sender);
+        if !has_holder && is_followed && !instance.unadvertised.is_empty() {
+            problems.push(ProblemKind::AddressesUnserved {
+                master: sender,
+                addresses: list_first(MAX_LISTED_ADDRESSES, &instance.unadvertised),
+            });
         }
 
         let config = snapshot.config.instances.get(name);
