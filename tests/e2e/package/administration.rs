@@ -5,6 +5,7 @@ use super::fixture::{Fixture, case, ci_case};
 use super::migration::{KEEPALIVED_CONF, keepalived_conf, start_pair};
 use super::setup::{ensure_exit, next_command};
 use crate::harness::{TestCase, seed};
+use crate::testbed::ensure_contains;
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::container::Container;
 use hamesh_lab::wait::wait_for;
@@ -33,6 +34,10 @@ pub fn cases() -> Vec<TestCase> {
         case("administered_pair_with_witness_fails_over", |lab| {
             Site::with_witness(lab)?.run_random_sequences()
         }),
+        case(
+            "status_waits_for_the_vip_after_a_cold_start",
+            status_waits_for_the_vip_after_a_cold_start,
+        ),
     ]
 }
 
@@ -52,6 +57,33 @@ fn reloaded_pair_fails_over(lab: &Fixture) -> Result<()> {
         (Operation::Reload, LB2),
         (Operation::Reload, LB1),
     ])
+}
+
+fn status_waits_for_the_vip_after_a_cold_start(lab: &Fixture) -> Result<()> {
+    let mut site = Site::with_witness(lab)?;
+    let wait = "hamesh status --wait=50s --check";
+    site.nodes[LB1].bash(wait)?;
+
+    // The nodes boot together, so that the leases of the previous boot are still in the log.
+    for node in &mut site.nodes {
+        node.bash("systemctl disable hamesh; sync")?;
+    }
+    for node in &mut site.nodes {
+        node.power_off()?;
+    }
+    for node in &mut site.nodes {
+        node.power_on()?;
+    }
+    for node in &site.nodes {
+        node.bash("systemctl start --no-block hamesh")?;
+    }
+
+    site.nodes[LB2].bash(wait)?;
+    let mut addresses = String::new();
+    for director in DIRECTORS {
+        addresses += &site.nodes[director].bash("ip address show")?;
+    }
+    ensure_contains(&addresses, &[&format!("{VIP}/")])
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

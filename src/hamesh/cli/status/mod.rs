@@ -137,10 +137,14 @@ impl StatusArgs {
         }
     }
 
-    /// Fails with the problems that keep the exit code from being 0.
+    /// Fails with the problems that keep the exit code from being 0, or with a VIP whose state is
+    /// unknown.
     fn check_ready(&self, status: &Status) -> Result<(), Failure> {
         let Some(code) = self.error_code(status) else {
-            return Ok(());
+            return match status.vips.iter().find(|vip| vip.served.is_none()) {
+                Some(vip) => Err(format!("the holder of vip.{} has not reported", vip.name).into()),
+                None => Ok(()),
+            };
         };
 
         let obstacles = status

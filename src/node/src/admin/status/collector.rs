@@ -717,7 +717,11 @@ impl<'a> StatusBuilder<'a> {
         let is_down = self
             .problems_of(vip)
             .any(|problem| problem.code == NO_HOLDER);
-        Some(has_holder_or_master && !is_down)
+        if is_down || !has_holder_or_master {
+            return Some(false);
+        }
+
+        self.snapshot.has_running_holder(vip).map(|_| true)
     }
 
     /// See [`VipStatus::last_seen`].

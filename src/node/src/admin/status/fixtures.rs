@@ -167,6 +167,18 @@ impl TestCluster {
         self.publish(node, "session", "null");
     }
 
+    /// Makes gossip show a later process of `node`, which has published nothing yet.
+    pub(super) fn restart(&mut self, node: NodeId) {
+        let facts = self.facts.entry(node).or_default();
+        facts.incarnation = INCARNATION + 1;
+        facts.values = Arc::default();
+    }
+
+    /// Makes `node` report the session `sid`.
+    pub(super) fn report_session(&mut self, node: NodeId, sid: SessionId) {
+        self.publish(node, "session", &sid.0.to_string());
+    }
+
     /// Makes `node` report which hosts it reaches on the LAN of [`VIP`].
     pub(super) fn report_lan(&mut self, node: NodeId, reachability: LanReachability) {
         let link = serde_json::json!({
@@ -223,6 +235,7 @@ impl TestCluster {
     fn publish(&mut self, node: NodeId, key: &str, json: &str) {
         let facts = self.facts.entry(node).or_default();
         facts.alive = true;
+        facts.incarnation = facts.incarnation.max(INCARNATION);
         Arc::make_mut(&mut facts.values).insert(key.to_owned(), json.into());
     }
 

@@ -180,6 +180,11 @@ pub enum ProblemKind {
     FailoverAwaitsDisks { holder: String, slow: Vec<String> },
     #[error("its holder {0} does not serve it, because it cannot renew the lease")]
     HolderCannotRenew(String),
+    #[error(
+        "no holder until the lease ends that {} had before a restart",
+        .0.join(", ")
+    )]
+    HolderRestarted(Vec<String>),
     #[error("no standby can take over")]
     NoStandby,
     #[error("only keepalived on another host could take over, and hamesh cannot test that")]
@@ -617,6 +622,7 @@ impl ProblemKind {
             | Self::FailoverLacksVoters { .. }
             | Self::FailoverAwaitsDisks { .. }
             | Self::HolderCannotRenew(_)
+            | Self::HolderRestarted(_)
             | Self::AddressesUnserved { .. }
             | Self::NotAnnounced => (NO_HOLDER, Critical),
             Self::NoStandby | Self::UnknownStandby | Self::SingleAnnouncer => {
@@ -947,7 +953,8 @@ impl ProblemKind {
             Self::NoTakeover {
                 cause: TakeoverObstacle::WaitIncomplete,
                 ..
-            } => "That takes a few seconds",
+            }
+            | Self::HolderRestarted(_) => "That takes a few seconds",
             Self::PoweringOff(peer) => &format!(
                 "If the agent keeps failing, make sure that {peer} is off and run `hamesh recover`"
             ),

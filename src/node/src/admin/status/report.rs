@@ -314,7 +314,8 @@ pub struct VipStatus {
     #[schema(value_type = Option<String>)]
     pub external_master: Option<IpAddr>,
     /// Whether a node or `external_master` serves it. A holder that cannot renew its lease does
-    /// not. Null while the local node has no quorum, unless it has evidence of an outage.
+    /// not. Null while the local node has no quorum, unless it has evidence of an outage. Also
+    /// null after a start, until the holder's first report has arrived.
     pub served: Option<bool>,
     /// The local node's last evidence that `holder` served it. Null if `served` is true.
     #[serde(serialize_with = "timestamp::serialize_optional")]

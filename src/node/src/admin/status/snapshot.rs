@@ -362,6 +362,35 @@ impl Snapshot {
             && SESSION.read(&facts.values) == Some(&Some(sid))
     }
 
+    /// Whether the holder of `vip`, or any of them, still has the session of its grant. A node that
+    /// has booted since has not, but its grant stays in the log until the lease has expired.
+    ///
+    /// `None` until gossip has delivered the answer.
+    pub(super) fn has_running_holder(&self, vip: &str) -> Option<bool> {
+        let mut answer = Some(false);
+        for node in self.holders(vip) {
+            let grant = self.state.holder(&self.group_on(vip, node));
+            match grant.and_then(|grant| self.is_session_running(grant.sid)) {
+                Some(true) => return Some(true),
+                Some(false) => {}
+                None => answer = None,
+            }
+        }
+        answer
+    }
+
+    /// Whether the process that has opened `sid` is its node's latest, or that one has resumed it.
+    fn is_session_running(&self, sid: SessionId) -> Option<bool> {
+        let session = self.state.sessions.get(&sid)?;
+        let facts = self.facts.get(&session.node)?;
+
+        // The report of the opening process may be older than the session.
+        if facts.incarnation <= session.incarnation {
+            return Some(true);
+        }
+        Some(*SESSION.read(&facts.values)? == Some(sid))
+    }
+
     /// The link states of the live directors.
     pub fn peer_links(&self) -> &PeerLinks {
         self.peer_links

@@ -272,6 +272,10 @@ fn find_holder_problem(
         });
     }
 
+    if !has_external_master && snapshot.has_running_holder(vip) == Some(false) {
+        return Some(ProblemKind::HolderRestarted(snapshot.node_names(&holders)));
+    }
+
     if holders.len() <= 1 && !ranking.iter().any(|member| member.is_standby()) {
         return Some(match mode {
             VipMode::Anycast => ProblemKind::SingleAnnouncer,

@@ -10,7 +10,7 @@ use crate::admin::status::standing::Standings;
 use crate::cluster::history::{Problem, Severity};
 use hamesh_fencing::tie_breaker;
 use hamesh_mesh::transport::FailureCause;
-use hamesh_state::command::{Command, GroupDefinition, Role};
+use hamesh_state::command::{Command, GroupDefinition, Role, SessionId};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -189,6 +189,38 @@ fn vip_without_holder_is_reported() {
     let problems = diagnose(&TestCluster::without_holder().snapshot());
     assert_eq!(codes(&problems), ["no_holder"]);
     assert_eq!(problems[0].vips, [VIP]);
+}
+
+#[test]
+fn grant_from_before_a_boot_is_no_holder() {
+    let mut cluster = TestCluster::with_holder(LB2);
+    cluster.restart(LB2);
+    cluster.report_no_session(LB2);
+    assert_eq!(codes(&diagnose(&cluster.snapshot())), ["no_holder"]);
+
+    cluster.report_session(LB2, SessionId(1000));
+    assert_eq!(codes(&diagnose(&cluster.snapshot())), ["no_holder"]);
+}
+
+#[test]
+fn late_report_and_restart_in_place_are_no_problem() {
+    let expect = |cluster: &TestCluster, is_running| {
+        let snapshot = cluster.snapshot();
+        assert_eq!(snapshot.has_running_holder(VIP), is_running);
+        assert!(diagnose(&snapshot).is_empty());
+    };
+
+    let mut cluster = TestCluster::with_holder(LB2);
+    expect(&cluster, None);
+
+    cluster.report_no_session(LB2);
+    expect(&cluster, Some(true));
+
+    cluster.restart(LB2);
+    expect(&cluster, None);
+
+    cluster.report_session(LB2, cluster.session(LB2));
+    expect(&cluster, Some(true));
 }
 
 #[test]
