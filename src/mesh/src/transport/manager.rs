@@ -686,9 +686,14 @@ impl ConnectionManager {
             let pause = PATH_TEST_INTERVAL.max(started.elapsed() * PATH_TEST_PAUSE_FACTOR);
 
             // A member that is stopping, or whose gap has just ended, responds to the test too.
-            if cause == FailureCause::OneWay {
+            // One that stops during the test responds only to the small datagrams.
+            while matches!(cause, FailureCause::OneWay | FailureCause::SmallMtu { .. }) {
                 sleep(PATH_TEST_INTERVAL).await;
-                cause = self.find_path_fault(node, alias).await;
+                let repeated = self.find_path_fault(node, alias).await;
+                if repeated == cause {
+                    break;
+                }
+                cause = repeated;
             }
 
             // The member may have responded during the test.
