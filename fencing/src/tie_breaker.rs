@@ -23,6 +23,7 @@ pub use timing::{IDLE_PROBE_INTERVAL, MANDATE_DURATION, MAX_ROUND_TRIP, PROBE_IN
 
 use crate::clock::LeaseInstant;
 use crate::message::{Ping, Pong, Service};
+use crate::pace::tolerated_gap;
 use crate::pair::{EpochChange, PairLog, TakeoverCause};
 use hamesh_state::LogStatus;
 use hamesh_state::command::{ClusterEpoch, ClusterId, LogOrigin};
@@ -42,7 +43,7 @@ const REHEARSAL_INTERVAL: Duration = Duration::from_secs(30);
 const REHEARSAL_INTERVAL_FACTOR: u32 = 10;
 /// The time from a failed rehearsal to the next.
 const REHEARSAL_RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// The tie-breaker and the peer are reported as silent after this long.
+/// The tie-breaker and the peer count as silent after this long.
 const SILENCE_TIMEOUT: Duration = Duration::from_millis(3500);
 /// A director waits this long for the log to let it serve. It then takes over instead, from memory.
 const STALL_TIMEOUT: Duration = Duration::from_secs(1);
@@ -239,6 +240,8 @@ pub struct Status {
     pub stage: Stage,
     /// Whether the tie-breaker has answered within the last few seconds.
     pub is_answering: bool,
+    /// Whether it has been silent for longer than a gap that the lease tolerates can explain.
+    pub has_failed: bool,
     /// Whether there has been a sign of the peer within the last few seconds.
     pub is_peer_active: bool,
     /// Whether the peer's beacons show that it may serve, and is able to.
@@ -246,7 +249,7 @@ pub struct Status {
     /// Whether the peer has sent a beacon since it last answered a ping.
     pub has_peer_beacon: bool,
     /// The result of the last rehearsal. `None` if none has ended since the tie-breaker was chosen
-    /// or last silent, or since the process started.
+    /// or the process started. A silence discards a defect, which it may have caused.
     pub last_rehearsal: Option<RehearsalResult>,
 }
 
@@ -405,6 +408,7 @@ impl TieBreaker {
         Status {
             stage,
             is_answering: self.is_answering(now),
+            has_failed: self.has_failed(now),
             is_peer_active: self.peer_sign_at.is_some_and(is_recent),
             is_peer_serving: self
                 .peer_serving_at
@@ -529,7 +533,10 @@ impl TieBreaker {
             self.rehearsal = None;
         }
         if !self.is_answering(now) {
-            self.set_last_rehearsal(now, None);
+            // A success is kept, because a busy port may have no room for another rehearsal.
+            self.rehearsal = None;
+            self.last_rehearsal.take_if(|result| result.is_err());
+            self.next_rehearsal = now;
         }
 
         let beacon = if is_connected {
@@ -568,7 +575,8 @@ impl TieBreaker {
                 return Some(ProbeKind::Idle);
             }
 
-            self.rehearsal = Some(Rehearsal::new(now, self.conditions.promise));
+            let rehearsal = Rehearsal::new(now, self.conditions.promise);
+            self.rehearsal = Some(rehearsal.tolerating(tolerated_gap(self.conditions.ttl)));
         }
 
         match self.rehearsal.as_mut()?.poll(now) {
@@ -842,7 +850,21 @@ impl TieBreaker {
     }
 
     fn is_answering(&self, now: LeaseInstant) -> bool {
-        now.since(self.answered_at.unwrap_or(self.started_at)) < SILENCE_TIMEOUT
+        self.silence(now) < SILENCE_TIMEOUT
+    }
+
+    /// See [`Status::has_failed`].
+    fn has_failed(&self, now: LeaseInstant) -> bool {
+        // A gap can begin just before one idle probe, and end just after another. A round delays
+        // each of them.
+        let probe_interval = IDLE_PROBE_INTERVAL + ROUND_INTERVAL;
+        let explained = tolerated_gap(self.conditions.ttl) + probe_interval * 2 + MAX_ROUND_TRIP;
+        self.silence(now) >= SILENCE_TIMEOUT.max(explained)
+    }
+
+    /// The time since the tie-breaker's last answer.
+    fn silence(&self, now: LeaseInstant) -> Duration {
+        now.since(self.answered_at.unwrap_or(self.started_at))
     }
 
     /// Whether the tie-breaker has left this node's beacons unanswered for too long for a wait.

@@ -112,6 +112,9 @@ pub struct Rehearsal {
     started_at: LeaseInstant,
     attempt: Option<Attempt>,
     failures: u32,
+    first_failure_at: Option<LeaseInstant>,
+    /// See [`Self::tolerating`].
+    tolerated_gap: Duration,
     next_probe: LeaseInstant,
     /// The sender of the first answer.
     mac: Option<[u8; 6]>,
@@ -126,9 +129,20 @@ impl Rehearsal {
             started_at: now,
             attempt: None,
             failures: 0,
+            first_failure_at: None,
+            tolerated_gap: Duration::ZERO,
             next_probe: now,
             mac: None,
             has_other_mac: false,
+        }
+    }
+
+    /// Makes the rehearsal continue until its failures cannot all be due to one `gap` in the network.
+    #[must_use]
+    pub fn tolerating(self, gap: Duration) -> Self {
+        Self {
+            tolerated_gap: gap,
+            ..self
         }
     }
 
@@ -175,7 +189,7 @@ impl Rehearsal {
             defect: None,
         });
         if let Some(defect) = self.find_defect(now, attempt) {
-            return self.fail_attempt(now, defect);
+            return self.fail_attempt(now, attempt, defect);
         }
         if now.reached(attempt.started_at + self.duration) {
             return Step::Done(Ok(self.find_risk(attempt)));
@@ -230,10 +244,13 @@ impl Rehearsal {
         }
     }
 
-    fn fail_attempt(&mut self, now: LeaseInstant, defect: Defect) -> Step {
+    fn fail_attempt(&mut self, now: LeaseInstant, attempt: Attempt, defect: Defect) -> Step {
         self.failures += 1;
-        let is_last = self.failures == MAX_ATTEMPTS || now.reached(self.started_at + RETRY_TIMEOUT);
-        if is_last || defect == Defect::OnDirector {
+        let first_failure_at = *self.first_failure_at.get_or_insert(now);
+
+        let is_last = self.failures >= MAX_ATTEMPTS || now.reached(self.started_at + RETRY_TIMEOUT);
+        let may_be_gap = attempt.started_at.since(first_failure_at) < self.tolerated_gap;
+        if (is_last && !may_be_gap) || defect == Defect::OnDirector {
             return Step::Done(Err(defect));
         }
 

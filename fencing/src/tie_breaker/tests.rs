@@ -674,6 +674,14 @@ fn peer_that_does_not_give_way_is_not_ignored_for_ever() {
 /// Delivers the packets of an intact LAN with a connected peer.
 fn answer_all(machine: &mut TieBreaker, now: LeaseInstant) {
     pong(machine, now, true);
+    answer_without_echo(machine, now);
+
+    if let Some(rehearsal) = machine.rehearsal() {
+        rehearsal.on_echo(now, Carrier::Probe);
+    }
+}
+
+fn answer_without_echo(machine: &mut TieBreaker, now: LeaseInstant) {
     answer(machine, now);
 
     if let Some(rehearsal) = machine.rehearsal() {
@@ -682,25 +690,68 @@ fn answer_all(machine: &mut TieBreaker, now: LeaseInstant) {
             is_on_director: false,
         };
         rehearsal.on_answer(now, responder);
-        rehearsal.on_echo(now, Carrier::Probe);
     }
 }
 
 #[test]
-fn silence_discards_the_result_of_the_last_rehearsal() {
-    let mut voter = Director::connected(ready(first_log(SoleVoter)));
-    let result = |voter: &Director| voter.machine.status(voter.now).last_rehearsal;
-    assert_eq!(result(&voter), None);
+fn silence_keeps_a_success_discards_a_defect_and_makes_a_rehearsal_due() {
+    for (before, after) in [(Ok(None), Some(Ok(None))), (Err(Defect::Gaps), None)] {
+        let mut voter = Director::connected(ready(first_log(SoleVoter)));
+        voter.run(1, answer_all);
+        voter.machine.set_last_rehearsal(voter.now, Some(before));
 
-    voter.run(LONG, answer_all);
-    assert_eq!(result(&voter), Some(Ok(None)));
+        voter.run(LONG * 2, |machine, now| pong(machine, now, true));
+        assert!(voter.machine.status(voter.now).has_failed);
 
-    voter.run(LONG * 2, |machine, now| pong(machine, now, true));
-    voter.run(1, answer_all);
-    assert_eq!(result(&voter), None);
+        voter.run(1, answer_all);
+        let status = voter.machine.status(voter.now);
+        assert!(!status.has_failed);
+        assert_eq!(status.last_rehearsal, after);
+        assert!(voter.machine.is_rehearsal_due(voter.now));
+    }
+}
 
-    voter.run(LONG * 2, answer_all);
-    assert_eq!(result(&voter), Some(Ok(None)));
+/// Runs a connected director for a minute, with a tolerated gap from `start`. The gap drops the
+/// echoes of its beacons, and also the answers if it is `at_own_port`.
+fn check_tolerated_gap(ttl: Duration, start: Duration, at_own_port: bool) {
+    let mut director = Director::connected(Conditions {
+        ttl,
+        promise: ttl,
+        ..ready(first_log(SoleVoter))
+    });
+    let Director { machine, now, .. } = &mut director;
+    machine.set_last_rehearsal(*now, Some(Ok(None)));
+    machine.next_rehearsal = *now;
+
+    let gap_start = *now + start;
+    let end = *now + Duration::from_mins(1);
+    while !now.reached(end) {
+        *now = machine.next_deadline().later(*now);
+        pong(machine, *now, true);
+
+        let is_in_gap = now.reached(gap_start) && !now.reached(gap_start + tolerated_gap(ttl));
+        if machine.poll(*now).probe.is_some() {
+            if !is_in_gap {
+                answer_all(machine, *now);
+            } else if !at_own_port {
+                answer_without_echo(machine, *now);
+            }
+        }
+
+        let status = machine.status(*now);
+        let is_blamed = status.has_failed || status.last_rehearsal != Some(Ok(None));
+        assert!(!is_blamed, "{ttl:?}, {start:?}, {at_own_port}: {status:?}");
+    }
+}
+
+#[test]
+fn tolerated_gap_is_never_blamed_on_the_tie_breaker() {
+    for ttl in [1_000, 2_400, 4_000, 8_000, 20_000].map(Duration::from_millis) {
+        for start in (1..100).map(|step| Duration::from_millis(130) * step) {
+            check_tolerated_gap(ttl, start, true);
+            check_tolerated_gap(ttl, start, false);
+        }
+    }
 }
 
 #[test]

@@ -264,6 +264,7 @@ mod tests {
             Some(tie_breaker::Status {
                 stage: Stage::Waiting,
                 is_answering,
+                has_failed: !is_answering,
                 is_peer_active,
                 is_peer_serving: is_peer_active,
                 has_peer_beacon: false,

@@ -112,6 +112,7 @@ mod tests {
     const WAITING: tie_breaker::Status = tie_breaker::Status {
         stage: Stage::Waiting,
         is_answering: true,
+        has_failed: false,
         is_peer_active: true,
         is_peer_serving: false,
         has_peer_beacon: false,

@@ -312,10 +312,10 @@ pub fn check_tie_breaker(snapshot: &Snapshot, problems: &mut ProblemSet) {
         return;
     };
 
-    let result = if status.is_answering {
-        status.last_rehearsal
-    } else {
+    let result = if status.has_failed {
         Some(Err(Defect::Silent))
+    } else {
+        status.last_rehearsal
     };
     match result {
         Some(Err(defect)) => problems.add(ProblemKind::TieBreakerDefect { address, defect }),

@@ -143,6 +143,7 @@ fn silent_tie_breaker_is_no_reason_to_recover_at_a_new_address() {
     Arc::get_mut(&mut snapshot.failover).unwrap().tie_breaker = Some(tie_breaker::Status {
         stage: tie_breaker::Stage::Waiting,
         is_answering: false,
+        has_failed: true,
         is_peer_active: false,
         is_peer_serving: false,
         has_peer_beacon: false,
