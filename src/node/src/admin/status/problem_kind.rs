@@ -103,7 +103,7 @@ pub enum ProblemKind {
     TooFewVoters {
         members: usize,
         is_pair: bool,
-        /// This node, if it has the only vote while a member is away.
+        /// This node, if it has the only vote while a member is away, and would keep it.
         last_voter: Option<String>,
     },
     #[error("one more failure of a voter takes all VIPs down")]

@@ -15,7 +15,7 @@ use hamesh_fencing::placement::LanReachability;
 use hamesh_gossip::live_facts;
 use hamesh_state::command::public_name;
 use hamesh_state::state::Grant;
-use hamesh_state::voters::MIN_REDUNDANT_VOTERS;
+use hamesh_state::voters::{MIN_REDUNDANT_VOTERS, restored_with_witness};
 use std::collections::BTreeSet;
 
 /// Adds the problems of the members and their configurations.
@@ -125,10 +125,18 @@ pub(super) fn check_voters(snapshot: &Snapshot, problems: &mut ProblemSet) {
     }
 }
 
-/// Whether this node has the only vote while a member is away.
+/// Whether this node has the only vote while a member is away, and would keep it when it stops.
 pub(super) fn is_last_voter(snapshot: &Snapshot) -> bool {
-    snapshot.voters == [snapshot.local].into()
-        && snapshot.reachable.len() < snapshot.state.members.len()
+    let Snapshot {
+        state,
+        voters,
+        reachable,
+        ..
+    } = snapshot;
+
+    *voters == [snapshot.local].into()
+        && reachable.len() < state.members.len()
+        && restored_with_witness(state, voters, reachable).is_none()
 }
 
 /// Adds the VIPs that are not served, or that would not survive a failure.

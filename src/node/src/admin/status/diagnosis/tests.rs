@@ -75,6 +75,20 @@ fn last_voter_reports_that_it_must_return_first() {
 }
 
 #[test]
+fn last_voter_need_not_return_first_while_its_witness_runs() {
+    let mut cluster = TestCluster::with_holder(LB1);
+    cluster.disconnect(LB2);
+    cluster.voters = [LB1].into();
+    let mut snapshot = cluster.snapshot();
+    let state = Arc::make_mut(&mut snapshot.state);
+    state.members.get_mut(&LB3).unwrap().role = Role::Witness;
+
+    let problems = diagnose(&snapshot);
+    assert!(codes(&problems).contains(&"too_few_voters"));
+    assert!(!format!("{problems:?}").contains("must return first"));
+}
+
+#[test]
 fn lost_quorum_hides_the_problems_of_vips() {
     let mut cluster = TestCluster::without_holder();
     cluster.disconnect(LB2);
