@@ -288,12 +288,7 @@ impl StatusCollector {
         let blocked = self.health.as_ref().and_then(HealthChecker::blocked_reason);
         problems.extend(blocked.map(ProblemKind::ChecksBlocked));
 
-        for (node, address) in self.cluster.mesh.recent_clones() {
-            problems.add(ProblemKind::CloneRefused {
-                node: snapshot.state.node_name(node),
-                address,
-            });
-        }
+        local::check_clones(snapshot, self.cluster.mesh.recent_clones(), &mut problems);
 
         if let Some(kind) = forwarding_problem(&snapshot.config)
             && !self.lvs.is_disabled()

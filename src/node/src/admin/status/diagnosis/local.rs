@@ -24,8 +24,8 @@ use hamesh_state::command::{NodeId, Role};
 use hamesh_state::disk::DiskHealth;
 use hamesh_state::pool::ServerList;
 use hamesh_vrrp::router::StateKind;
-use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
 
 /// The most real servers that one message names.
 const MAX_LISTED_SERVERS: usize = 3;
@@ -361,6 +361,27 @@ pub fn check_identity(snapshot: &Snapshot, identity: &Identity, problems: &mut P
         && member.role != snapshot.config.node.role
     {
         problems.add(ProblemKind::RoleMismatch(member.role));
+    }
+}
+
+/// Adds the refused `clones`, except those whose machine has since joined as another member.
+pub fn check_clones(
+    snapshot: &Snapshot,
+    clones: BTreeMap<NodeId, SocketAddr>,
+    problems: &mut ProblemSet,
+) {
+    for (node, address) in clones {
+        let has_joined = snapshot.state.members.iter().any(|(other, member)| {
+            *other != node
+                && snapshot.reachable.contains(other)
+                && member.address.listen().any(|own| own == address)
+        });
+        if !has_joined {
+            problems.add(ProblemKind::CloneRefused {
+                node: snapshot.state.node_name(node),
+                address,
+            });
+        }
     }
 }
 
@@ -814,5 +835,22 @@ mod tests {
         let state = std::sync::Arc::make_mut(&mut snapshot.state);
         state.members.get_mut(&LB3).unwrap().incarnation = 0;
         assert!(is_joining(&snapshot));
+    }
+
+    #[test]
+    fn clone_is_reported_until_another_member_connects_from_its_address() {
+        let mut cluster = TestCluster::with_holder(LB1);
+        let count = |cluster: &TestCluster, address_of| {
+            let snapshot = cluster.snapshot();
+            let address = snapshot.state.members[&address_of].address.first().listen;
+            let mut problems = ProblemSet::default();
+            check_clones(&snapshot, [(LB2, address)].into(), &mut problems);
+            problems.problems(None).count()
+        };
+        assert_eq!(count(&cluster, LB2), 1);
+        assert_eq!(count(&cluster, LB3), 0);
+
+        cluster.disconnect(LB3);
+        assert_eq!(count(&cluster, LB3), 1);
     }
 }
