@@ -718,7 +718,8 @@ fn diagnose_responder(snapshot: &Snapshot, node: NodeId) -> Option<ProblemKind> 
     }
 }
 
-/// Returns the name of the disconnected member whose host is the external router `sender`.
+/// Returns the name of the disconnected member whose host is the external router `sender`, unless
+/// that host belongs to another cluster now.
 ///
 /// Without a quorum, that member may have been granted the lease.
 fn find_member_host(
@@ -738,7 +739,10 @@ fn find_member_host(
                 .address
                 .listen()
                 .any(|address| address.ip() == sender);
-        is_sender && member.role == Role::Director && snapshot.is_absent(**node)
+        let runs_hamesh = snapshot
+            .last_error(**node)
+            .is_some_and(|failure| failure.cause == FailureCause::OtherCluster);
+        is_sender && member.role == Role::Director && snapshot.is_absent(**node) && !runs_hamesh
     })?;
     Some(member.name.clone())
 }
