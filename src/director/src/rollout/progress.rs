@@ -79,6 +79,16 @@ impl Progress {
         }
     }
 
+    /// Whether the node has yet to replace its `running` text with the current revision, or to undo
+    /// a trial. A file that was edited or restored after the installation stays.
+    pub fn is_to_replace(&self, running: ConfigDigest, revisions: &Revisions) -> bool {
+        match self.next_step(revisions, Contact::Current, None) {
+            Some(Step::Try(revision) | Step::Adopt(revision)) => revision.digest != running,
+            Some(Step::Restore(undo)) => undo.replaced != running,
+            None => false,
+        }
+    }
+
     /// Returns the next step, or `None` if the node is up to date or has to wait.
     ///
     /// `attempted` is the last pending revision that this process has tried or given up.
@@ -303,5 +313,15 @@ mod tests {
                 "{outcomes}"
             );
         }
+    }
+
+    #[test]
+    fn restored_file_is_to_be_replaced_only_before_the_installation() {
+        assert!(!progress(2, None).is_to_replace(OWN, &revisions("cc")));
+        assert!(progress(1, None).is_to_replace(OWN, &revisions("cc")));
+
+        let tried = ConfigDigest([0; 32]);
+        assert!(!progress(1, Some(2)).is_to_replace(tried, &revisions("cc")));
+        assert!(progress(1, Some(2)).is_to_replace(tried, &revisions("cr")));
     }
 }

@@ -206,10 +206,7 @@ impl Rollout {
         running: ConfigDigest,
         revisions: &Revisions,
     ) -> Result<(), RolloutError> {
-        let is_superseded = revisions.iter().any(|old| old.digest == running)
-            && revisions
-                .current()
-                .is_some_and(|current| current.digest != running);
+        let is_superseded = self.store().progress.is_to_replace(running, revisions);
 
         let reason = if running.to_string() != base {
             "the configuration has changed since this edit began. See `hamesh config history`, and \
