@@ -67,6 +67,7 @@ fn render(explanation: &Explanation) -> String {
     );
     let summary = paint(PLAIN, render_summary(explanation));
     let nodes = render_nodes(explanation);
+    let vip = paint(PLAIN, vip);
     let mut text = format!("vip {vip}: {health}\n{summary}\n\n{nodes}");
 
     if !problems.is_empty() {

@@ -5,6 +5,7 @@
 
 use super::exit::{ErrorCode, Failure};
 use super::options::ConfigOption;
+use super::output::{PLAIN, paint};
 use hamesh_config::load_node_settings;
 use hamesh_node::process::daemon::data_dir::DataDir;
 use hamesh_raft::{Store, StoreError};
@@ -78,7 +79,8 @@ impl LogArgs {
             } else {
                 format!(" -> {}", json!(outcome))
             };
-            println!("{index:>6} {term:>4} {leader:<8} {payload}{suffix}");
+            let line = format!("{index:>6} {term:>4} {leader:<8} {payload}{suffix}");
+            println!("{}", paint(PLAIN, line));
         }
 
         Ok(())
@@ -114,7 +116,8 @@ impl LogArgs {
                 });
                 println!("{line}");
             } else {
-                println!("       granted {group} to {node} with token {token}");
+                let line = format!("       granted {group} to {node} with token {token}");
+                println!("{}", paint(PLAIN, line));
             }
         }
     }

@@ -2,6 +2,7 @@
 
 use super::client::Client;
 use super::exit::{ErrorCode, Failure};
+use super::output::{PLAIN, paint};
 use crate::setup::files;
 use crate::setup::migration::Record;
 use crate::setup::readiness::{self, Faults};
@@ -410,7 +411,7 @@ fn explain_not_ready(
 
 /// Prints the location of each VIP, and the reasons why this node cannot hold one.
 pub fn print_ready(status: &Status) {
-    println!("{}", describe_start(status).join("\n"));
+    println!("{}", paint(PLAIN, describe_start(status).join("\n")));
 }
 
 /// The lines of [`print_ready`]. The node is called ready only if every VIP is served.
@@ -493,11 +494,12 @@ pub fn ensure_node_can_serve(config: &Config) -> anyhow::Result<()> {
 
 /// Creates a token that admits one node within an hour.
 pub fn create_token(client: &Client, role: Role) -> Result<String, Failure> {
-    client.call(&AdminCommand::CreateToken {
+    let token = client.call(&AdminCommand::CreateToken {
         role,
         ttl: TOKEN_TTL,
         count: None,
-    })
+    })?;
+    Ok(paint(PLAIN, token))
 }
 
 #[cfg(test)]

@@ -2,7 +2,8 @@
 
 use super::exit::{ErrorCode, Failure};
 use super::options::{DaemonOptions, QueryOptions};
-use super::table::{new_table, or_dash, yes_no};
+use super::output::{PLAIN, paint, print};
+use super::table::{or_dash, styled_table, yes_no};
 use hamesh_balancer::health::{ObservationStatus, ServerState, ServerStatus, ServiceStatus};
 use hamesh_model::ipvs::{MAX_WEIGHT, Traffic};
 use hamesh_node::admin::api::command::{AdminCommand, PoolServer};
@@ -135,20 +136,11 @@ fn list(options: &QueryOptions) -> Result<(), Failure> {
         return Ok(());
     }
 
-    let mut table = new_table([
-        "SERVICE",
-        "VIP",
-        "LISTEN",
-        "PROTOCOL",
-        "SCHEDULER",
-        "UP",
-        "QUORUM",
-    ]);
-    for service in client.summary()?.services {
+    let rows = client.summary()?.services.into_iter().map(|service| {
         let counts = &service.server_counts;
         // A server without a result stays in the pool, so it counts as up.
         let up = counts.up + counts.unknown;
-        table.add_row([
+        let cells = [
             service.name,
             or_dash(service.vip),
             service.listen,
@@ -156,10 +148,20 @@ fn list(options: &QueryOptions) -> Result<(), Failure> {
             service.scheduler,
             format!("{up} of {}", counts.total()),
             yes_no(service.quorum),
-        ]);
-    }
+        ];
+        (PLAIN, cells)
+    });
 
-    println!("{table}");
+    let header = [
+        "SERVICE",
+        "VIP",
+        "LISTEN",
+        "PROTOCOL",
+        "SCHEDULER",
+        "UP",
+        "QUORUM",
+    ];
+    print(&styled_table(header, rows))?;
     Ok(())
 }
 
@@ -177,12 +179,17 @@ fn show(name: &str, options: &QueryOptions) -> Result<(), Failure> {
     if options.json {
         println!("{}", serde_json::to_string_pretty(service)?);
     } else {
-        print_service(service);
+        print(&paint(PLAIN, describe_service(service)))?;
+        print(&server_table(&service.servers))?;
+        if !service.added.is_empty() || !service.removed.is_empty() {
+            print(&paint(PLAIN, describe_run_time_changes(service)))?;
+        }
     }
     Ok(())
 }
 
-fn print_service(service: &ServiceStatus) {
+/// The lines above the table of real servers.
+fn describe_service(service: &ServiceStatus) -> String {
     let ServiceStatus {
         name,
         vip,
@@ -199,17 +206,32 @@ fn print_service(service: &ServiceStatus) {
     let vip = vip
         .as_ref()
         .map_or_else(|| "standalone".to_owned(), |vip| format!("vip {vip}"));
-    println!("service {name}   {protocol} {listen}   {vip}   {scheduler}   {quorum}");
+    let mut text =
+        format!("service {name}   {protocol} {listen}   {vip}   {scheduler}   {quorum}\n");
 
     match &service.traffic {
-        Some(traffic) => println!("active on this node: {}\n", format_traffic(traffic)),
-        None => println!("not active on this node\n"),
+        Some(traffic) => text += &format!("active on this node: {}\n", format_traffic(traffic)),
+        None => text += "not active on this node\n",
     }
     if let Some(weight) = service.sorry_server_weight {
-        println!("the sorry server is in use, with weight {weight}\n");
+        text += &format!("\nthe sorry server is in use, with weight {weight}\n");
     }
+    text
+}
 
-    let mut table = new_table([
+fn describe_run_time_changes(service: &ServiceStatus) -> String {
+    let name = &service.name;
+    let mut text = format!("\nChanges at run time, which `hamesh service reset {name}` undoes:");
+    for (change, servers) in [("added", &service.added), ("removed", &service.removed)] {
+        for server in servers {
+            text += &format!("\n  {change} {server}");
+        }
+    }
+    text
+}
+
+fn server_table(servers: &[ServerStatus]) -> String {
+    let header = [
         "SERVER",
         "WEIGHT",
         "STATE",
@@ -218,30 +240,11 @@ fn print_service(service: &ServiceStatus) {
         "LATENCY",
         "OBSERVATIONS",
         "REASON",
-    ]);
-    for server in &service.servers {
-        table.add_row(server_cells(server));
-    }
-    println!("{table}");
-
-    print_run_time_changes(service);
+    ];
+    let rows = servers.iter().map(|server| (PLAIN, server_cells(server)));
+    styled_table(header, rows)
 }
 
-fn print_run_time_changes(service: &ServiceStatus) {
-    if service.added.is_empty() && service.removed.is_empty() {
-        return;
-    }
-
-    let name = &service.name;
-    println!("\nChanges at run time, which `hamesh service reset {name}` undoes:");
-    for (change, servers) in [("added", &service.added), ("removed", &service.removed)] {
-        for server in servers {
-            println!("  {change} {server}");
-        }
-    }
-}
-
-/// Returns the row of `server` in the table of [`print_service`].
 fn server_cells(server: &ServerStatus) -> [String; 8] {
     let mut state = vec![server.state.to_string()];
     state.extend(server.fallback.clone());

@@ -1,25 +1,21 @@
 //! Formatting of tabular output.
 
-use super::output::{HEADING, PLAIN, paint};
+use super::output::{HEADING, paint};
 use anstyle::Style;
 use comfy_table::{Table, presets};
+use hamesh_model::text::single_line;
 
-/// Creates a table without borders.
-pub fn new_table<const N: usize>(header: [&str; N]) -> Table {
-    let mut table = Table::new();
-    table.load_style(presets::NOTHING).set_header(header);
-    table
-}
-
-/// Renders a table with one line and one style per row.
+/// Renders a table without borders, with one line and one style per row.
 pub fn styled_table<const N: usize>(
     header: [&str; N],
     rows: impl Iterator<Item = (Style, [String; N])>,
 ) -> String {
-    let mut table = new_table(header);
+    let mut table = Table::new();
+    table.load_style(presets::NOTHING).set_header(header);
+
     let mut styles = vec![HEADING];
     for (style, cells) in rows {
-        table.add_row(cells.map(|cell| paint(PLAIN, cell.replace('\n', " "))));
+        table.add_row(cells.map(|cell| single_line(&cell)));
         styles.push(style);
     }
 
@@ -43,4 +39,19 @@ pub fn yes_no(value: bool) -> String {
 /// Formats `value`, or `-` for an empty cell.
 pub fn or_dash(value: Option<impl ToString>) -> String {
     value.map_or_else(|| "-".to_owned(), |value| value.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cell_has_no_control_characters_and_a_limited_length() {
+        let cell = "a\x1b]0;title\x07b".repeat(1000);
+        let table = styled_table(["REASON"], [(Style::new(), [cell])].into_iter());
+
+        let row = table.lines().last().unwrap();
+        assert!(!row.contains(char::is_control), "{row:?}");
+        assert!(row.chars().count() <= 1000);
+    }
 }

@@ -6,6 +6,7 @@ use super::client::Client;
 use super::exit::{ErrorCode, Failure};
 use super::options::DaemonOptions;
 use super::output::{PLAIN, paint};
+use hamesh_model::text::single_line;
 use hamesh_node::admin::api::command::AdminCommand;
 use hamesh_node::admin::status::report::Status;
 use std::thread::sleep;
@@ -36,8 +37,7 @@ pub struct UpgradeOptions {
 pub fn run(options: &UpgradeOptions) -> Result<(), Failure> {
     let client = options.daemon.client()?;
     if options.finalize {
-        println!("{}", client.call(&AdminCommand::FinalizeUpgrade)?);
-        return Ok(());
+        return client.execute(&AdminCommand::FinalizeUpgrade);
     }
 
     let before = client.summary()?;
@@ -67,10 +67,11 @@ fn complete_restart(client: &Client, before: &Status) -> Result<(), Failure> {
     };
     let after = wait_for_restart(client, before, goal)?;
 
-    println!(
+    let result = format!(
         "{} has restarted with version {} (previously {})",
         after.node, after.version, before.version
     );
+    println!("{}", single_line(&result));
     Ok(())
 }
 

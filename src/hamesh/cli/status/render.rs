@@ -8,6 +8,7 @@ use crate::cli::table::{or_dash, styled_table, yes_no};
 use anstyle::Style;
 use hamesh_balancer::health::ServiceStatus;
 use hamesh_config::VipMode;
+use hamesh_model::text::single_line;
 use hamesh_node::admin::status::report::{
     ClusterFormats, ClusterStatus, Guarantee, Health, NodeState, NodeStatus, QuorumObstacle,
     RackKind, Status, VipStatus,
@@ -100,7 +101,7 @@ fn headline(status: &Status) -> String {
         health_style(status.health).bold(),
         status.health.to_string().to_uppercase(),
     );
-    let mut parts = vec![format!("cluster {}: {health}", cluster.name)];
+    let mut parts = vec![format!("cluster {}: {health}", single_line(&cluster.name))];
 
     let down = status.vips.iter().filter(|vip| vip.served == Some(false));
     let down: Vec<_> = down.map(|vip| &vip.name).collect();
@@ -118,7 +119,7 @@ fn headline(status: &Status) -> String {
         Some(_) => parts.push(paint(BAD, "NO QUORUM")),
     }
 
-    parts.push(format!("seen from {node}"));
+    parts.push(format!("seen from {}", single_line(node)));
     parts.join("   ")
 }
 

@@ -7,6 +7,7 @@ use crate::HostAccess;
 use crate::health::target::{CheckReport, CheckResult, PathEvidence};
 use hamesh_config::{Check, CheckMethod};
 use hamesh_gossip::observation::WeightAdjustment;
+use hamesh_model::text::single_line;
 use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
@@ -43,15 +44,15 @@ pub async fn run(host: impl HostAccess, address: SocketAddr, check: &Check) -> C
         started.elapsed()
     };
     let passed = CheckResult::Up(WeightAdjustment::Configured);
+    // A reason can quote the server, for example the names in its certificate.
+    let down = |reason: String| CheckResult::Down(single_line(&reason));
     let (result, path) = match outcome {
         Ok(Success::Reply) => (passed, PathEvidence::Reached),
         Ok(Success::Silence) => (passed, PathEvidence::None),
         Ok(Success::Local(adjustment)) => (CheckResult::Up(adjustment), PathEvidence::None),
-        Err(CheckError::Failed(reason)) => (CheckResult::Down(reason), PathEvidence::None),
-        Err(CheckError::Unhealthy(reason)) => (CheckResult::Down(reason), PathEvidence::Reached),
-        Err(CheckError::Unreachable(reason)) => {
-            (CheckResult::Down(reason), PathEvidence::Unreachable)
-        }
+        Err(CheckError::Failed(reason)) => (down(reason), PathEvidence::None),
+        Err(CheckError::Unhealthy(reason)) => (down(reason), PathEvidence::Reached),
+        Err(CheckError::Unreachable(reason)) => (down(reason), PathEvidence::Unreachable),
         Err(CheckError::Skipped(reason)) => (CheckResult::Skipped(reason), PathEvidence::None),
     };
 

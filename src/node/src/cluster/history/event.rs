@@ -3,6 +3,7 @@
 use crate::cluster::timestamp;
 use derive_more::Display;
 use hamesh_config::VipMode;
+use hamesh_model::text::single_line;
 use hamesh_state::command::{GroupName, split_anycast_group};
 use jiff::{SignedDuration, Timestamp, Unit};
 use serde::{Deserialize, Serialize};
@@ -10,8 +11,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use utoipa::ToSchema;
 
-/// The maximum length of a subject or message, in characters. Longer texts are cut.
-const MAX_TEXT_LENGTH: usize = 1000;
 /// An event that is further in the future than this was recorded under a wrong clock.
 const MAX_FUTURE_OFFSET: SignedDuration = SignedDuration::from_mins(1);
 /// The event code for a holder that stopped serving while the replicated state could not change.
@@ -396,27 +395,6 @@ fn describe_change(transfer: &Transfer, mode: VipMode, vip: &str) -> String {
     }
 }
 
-/// Makes text from a script or another node safe to print on a terminal.
-///
-/// Control characters become spaces, and a text longer than [`MAX_TEXT_LENGTH`] ends in `…`.
-pub(super) fn single_line(text: &str) -> String {
-    let mut characters = text.trim().chars().map(|character| {
-        if character.is_control() {
-            ' '
-        } else {
-            character
-        }
-    });
-
-    let mut line: String = characters.by_ref().take(MAX_TEXT_LENGTH - 1).collect();
-    if let Some(last) = characters.next() {
-        let is_cut = characters.next().is_some();
-        line.push(if is_cut { '…' } else { last });
-    }
-
-    line
-}
-
 /// Selects events. The default selects all that concern an operator.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EventFilter {
@@ -480,16 +458,5 @@ mod tests {
 
         sort_by_time(&mut events, now);
         assert_eq!(events, [-9, 600, -5, -2].map(event));
-    }
-
-    #[test]
-    fn text_becomes_one_bounded_line() {
-        assert_eq!(single_line("a\nb\x1b[2Jc\n"), "a b [2Jc");
-        let cut = single_line(&"é".repeat(5000));
-        assert_eq!(
-            (cut.chars().count(), cut.ends_with('…')),
-            (MAX_TEXT_LENGTH, true)
-        );
-        assert_eq!(single_line(&cut), cut);
     }
 }

@@ -1,7 +1,8 @@
 //! Conditions that currently need an operator's attention.
 
-use super::event::{Severity, single_line};
+use super::event::Severity;
 use hamesh_model::text::list_first;
+use hamesh_model::text::single_line;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use utoipa::ToSchema;
