@@ -207,7 +207,7 @@ fn process_faults(dir: &Path) -> Result<()> {
     bed.cluster.freeze(LB1)?;
     expect_holders(&bed, &[LB3], &["lb1", "lb2", "lb1", "lb2"])?;
     bed.cluster.thaw(LB1)?;
-    expect_event(&bed, LB3, &["lb1 was paused"])?;
+    expect_event(&bed, LB3, &["lb1 was paused", "use a longer lease"])?;
     expect_holders(&bed, &NODES, &["lb1", "lb2", "lb1", "lb2", "lb1"])?;
 
     bed.cluster.stop(LB1)?;

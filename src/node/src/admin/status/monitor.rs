@@ -15,11 +15,13 @@ use crate::cluster::history::{
     Severity, summarize_names,
 };
 use crate::cluster::leases::{has_other_holder, lease_mode};
+use crate::failover::Failover;
 use hamesh_fencing::clock::LeaseInstant;
+use hamesh_fencing::pace::tolerated_gap;
 use hamesh_gate::lease_now;
 use hamesh_kernel::timer::Timer;
 use hamesh_state::LogFault;
-use hamesh_state::command::NodeId;
+use hamesh_state::command::{NodeId, SessionId};
 use jiff::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -126,6 +128,8 @@ pub async fn run(collector: Arc<StatusCollector>, follows_crash: bool) {
             recorded_repairs = repairs;
         }
 
+        let session = director.session;
+
         // A reload must be able to free the snapshot's configuration during the sleep.
         drop(snapshot);
         history.set_problems(problems.problems(Some(history.node_name())).collect());
@@ -146,19 +150,33 @@ pub async fn run(collector: Arc<StatusCollector>, follows_crash: bool) {
 
         // A sample that is much too late shows that the process was not scheduled.
         let pause = lease_now().since(now).saturating_sub(MAX_SAMPLE_INTERVAL);
-        let threshold = MIN_PAUSE.max(config.borrow().lease.ttl / PAUSE_TTL_DIVISOR);
-        if pause >= threshold {
-            history.record(describe_pause(history.node_name(), pause));
+        let ttl = config.borrow().lease.ttl;
+        if pause >= MIN_PAUSE.max(ttl / PAUSE_TTL_DIVISOR) {
+            // The pause may have been a sample interval longer, so its effect counts too.
+            let is_too_long = pause > tolerated_gap(ttl) || has_expired(failover, session).await;
+            history.record(describe_pause(history.node_name(), pause, is_too_long));
         }
     }
 }
 
-/// Builds the event for a `pause` of the process that has just ended, dated to its start.
-fn describe_pause(node: &str, pause: Duration) -> NewEvent {
-    let message = format!(
+/// Whether the lease of `session` has ended.
+async fn has_expired(failover: &Failover, session: Option<SessionId>) -> bool {
+    let director = &failover.status().await.director;
+    let remaining = director.lease_remaining.unwrap_or_default();
+    session.is_some() && (director.session != session || remaining.is_zero())
+}
+
+/// Builds the event for a `pause` of the process that has just ended, dated to its start. It
+/// `is_too_long` if the lease does not tolerate it.
+fn describe_pause(node: &str, pause: Duration, is_too_long: bool) -> NewEvent {
+    let mut message = format!(
         "was paused or starved of CPU for at least {:.1} s",
         pause.as_secs_f64()
     );
+    if is_too_long {
+        message += " (if such pauses recur, use a longer lease)";
+    }
+
     let event = NewEvent::new(
         EventKind::Node,
         "node_paused",
