@@ -611,13 +611,15 @@ impl CommandHandler {
             self.wait_for_resources(&group, node, instance).await?;
         }
 
-        if group == vip {
-            Ok(format!("{vip} is on {to}"))
+        let companions = if group == vip {
+            String::new()
         } else {
-            Ok(format!(
-                "{vip} is on {to}, with the rest of sync group {group}"
-            ))
-        }
+            format!(", with the rest of sync group {group}")
+        };
+        Ok(format!(
+            "{vip} is on {to}{companions}. Priorities and weighted trackers do not move it until \
+             `hamesh vip unpin {vip}`"
+        ))
     }
 
     /// Readies the resources of the `instances` in `group` for a move to `target`. They keep
