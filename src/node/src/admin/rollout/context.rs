@@ -176,7 +176,7 @@ impl Rollout {
         let listing = &refusal.listing;
         format!(
             "root on {node} has not allowed hamesh to:{listing}\n\
-             Run `hamesh config allow FILE` on {node}, with the same file"
+             Run `ssh {node} hamesh config allow - < FILE`, where FILE has the new text"
         )
         .into()
     }
