@@ -1,6 +1,7 @@
 //! Combines the directors' checks of a text into a forecast for the cluster, without I/O.
 
 use super::check::check_outages;
+use hamesh_config::diff::NO_CHANGES;
 use hamesh_config::{Config, InstanceConfig, VipEntry};
 use hamesh_director::rollout::message::{NodeCheck, VipCheck};
 use hamesh_fencing::placement::{self, Director, LanFailover, LanReachability, Reason};
@@ -67,6 +68,11 @@ impl Plan {
                     "{name} is unreachable, and installs the file when it returns"
                 )),
                 Some(Err(error)) => plan.errors.push(format!("{name}: {error}")),
+                Some(Ok(check)) if check.changes == NO_CHANGES && !check.is_running => {
+                    plan.effects.push(format!(
+                        "{name}: installs the file; its own settings stay the same"
+                    ));
+                }
                 Some(Ok(check)) => plan.effects.push(format!("{name}: {}", check.changes)),
             }
         }
