@@ -9,13 +9,17 @@ use super::output::{
 use super::status::{RESPONSE_TIMEOUT, problem_list};
 use super::table::{or_dash, styled_table};
 use hamesh_config::VipMode;
+use hamesh_model::text::list_first;
 use hamesh_node::admin::status::explain::{Explanation, NodeStanding};
 use std::net::IpAddr;
 
+/// The most VIPs that an error names.
+const MAX_LISTED_VIPS: usize = 10;
+
 #[derive(clap::Args)]
 pub struct ExplainArgs {
-    /// The name of the VIP group, or one of its addresses.
-    vip: String,
+    /// The name of the VIP group, or one of its addresses. Optional if there is only one.
+    vip: Option<String>,
     #[command(flatten)]
     query: QueryOptions,
 }
@@ -23,9 +27,12 @@ pub struct ExplainArgs {
 impl ExplainArgs {
     pub fn run(&self) -> Result<(), Failure> {
         let client = self.query.daemon.client()?.with_timeout(RESPONSE_TIMEOUT);
-        let name = match self.vip.parse::<IpAddr>() {
-            Ok(address) => find_vip_name(&client, address)?,
-            Err(_) => self.vip.clone(),
+        let name = match &self.vip {
+            Some(vip) => match vip.parse::<IpAddr>() {
+                Ok(address) => find_vip_name(&client, address)?,
+                Err(_) => vip.clone(),
+            },
+            None => find_only_vip(&client)?,
         };
         let explanation: Explanation = client.get(&format!("/v1/vips/{}", encode(&name)))?;
 
@@ -37,6 +44,18 @@ impl ExplainArgs {
         output::print(&text)?;
         Ok(())
     }
+}
+
+fn find_only_vip(client: &Client) -> Result<String, Failure> {
+    let message = match &client.summary()?.vips[..] {
+        [only] => return Ok(only.name.clone()),
+        [] => "the cluster has no VIP".to_owned(),
+        vips => {
+            let names = list_first(MAX_LISTED_VIPS, vips.iter().map(|vip| &vip.name));
+            format!("the cluster has several VIPs. Name one of {names}")
+        }
+    };
+    Err(Failure::new(ErrorCode::NotFound, message))
 }
 
 /// Returns the name of the VIP that has `address`.

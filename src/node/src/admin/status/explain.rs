@@ -1,6 +1,7 @@
 //! The answer of `hamesh explain`: who holds a VIP and why, and why the other nodes do not.
 
 use super::conclusions::find_quorum_problem;
+use super::problem_kind::EXPLAIN_COMMAND;
 use super::snapshot::Snapshot;
 use super::standing::{RankedMember, Standing, Standings};
 use crate::admin::status::report::{Health, VipStatus};
@@ -88,7 +89,13 @@ pub(super) fn explain(
     let holder = ranking
         .iter()
         .find(|member| vip.holder.as_deref() == Some(member.name));
-    let problems = select_problems(snapshot, &vip, problems);
+    let mut problems = select_problems(snapshot, &vip, problems);
+    for problem in &mut problems {
+        problem
+            .advice
+            .take_if(|advice| advice.starts_with(EXPLAIN_COMMAND));
+    }
+
     let explainer = Explainer {
         snapshot,
         vip: &vip,

@@ -47,6 +47,9 @@ pub const MAKE_ROOM: &str =
 /// The command that ends keepalived's claim to a VIP, also after a reboot.
 const STOP_KEEPALIVED: &str = "`systemctl disable --now keepalived`";
 
+/// The start of the advice that an explanation omits, because it refers to that explanation.
+pub(super) const EXPLAIN_COMMAND: &str = "`hamesh explain";
+
 /// The code of a node that cannot write its Raft log.
 pub const DISK_FAILED: &str = "disk_failed";
 /// The code of a node whose disk delays planned moves and commands.
@@ -781,7 +784,7 @@ impl ProblemKind {
             Self::Host(finding) => &finding.advice(),
             Self::CaRotationIncomplete => "Run `hamesh ca rotate` on a director",
             Self::NoHolder | Self::NoStandby | Self::NotAnnounced | Self::SingleAnnouncer => {
-                &format!("`hamesh explain {vip}` gives the reason for each node")
+                &format!("{EXPLAIN_COMMAND} {vip}` gives the reason for each node")
             }
             Self::UnknownStandby => "Migrate that host with `hamesh token` and `hamesh migrate`",
             Self::NameMismatch { .. } => "Use the same name on all nodes",
