@@ -337,6 +337,7 @@ fn hung_supervisor_and_lease_thread_are_restarted(lab: &Fixture) -> Result<()> {
         &lb1.journal("hamesh")?,
         &["the daemon is hung", "the lease thread"],
     )?;
+    ensure_contains(&lb1.bash("hamesh events")?, &["had killed a hung daemon"])?;
     lab.wait_owner("lb1")?;
     ensure_property(&lb1, "NRestarts", "1")
 }

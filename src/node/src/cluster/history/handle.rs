@@ -226,11 +226,16 @@ impl History {
 impl History {
     /// Records the start of this process. Returns whether the previous process crashed, that is,
     /// ended without recording a stop or a restart.
-    pub(super) fn record_start(&self) -> bool {
+    pub(super) fn record_start(&self, follows_hang: bool) -> bool {
         let last = self.last_lifecycle_event(self.0.node);
         let has_crashed = last.as_ref().is_some_and(|last| last.code == STARTED);
 
-        let (severity, remark) = if has_crashed {
+        let (severity, remark) = if follows_hang {
+            (
+                Severity::Warning,
+                " after its supervisor had killed a hung daemon",
+            )
+        } else if has_crashed {
             (Severity::Warning, " after a crash or power loss")
         } else {
             (Severity::Info, "")
@@ -238,7 +243,8 @@ impl History {
         let message = format!("started{remark} (version {})", env!("CARGO_PKG_VERSION"));
         let event = self.own_event(STARTED, severity, message);
 
-        let completes_internal_restart = !has_crashed && last.is_some_and(|last| last.internal);
+        let completes_internal_restart =
+            severity == Severity::Info && last.is_some_and(|last| last.internal);
         if completes_internal_restart {
             self.record(event.internal());
         } else {
@@ -413,7 +419,7 @@ mod tests {
     fn restart(previous: &History, incarnation: u64) -> History {
         let log = previous.read_log(|log| EventLog::restore(log.after(0).cloned()));
         let history = History::new(LB1, "lb1", incarnation, log);
-        history.record_start();
+        history.record_start(false);
         history
     }
 

@@ -69,7 +69,9 @@ pub struct HistoryTask {
 
 impl HistoryTask {
     /// Loads the stored history, records the start of this process, and starts the thread.
-    pub async fn start(inputs: HistoryInputs) -> io::Result<Self> {
+    ///
+    /// `follows_hang` is true if the supervisor has killed the previous process.
+    pub async fn start(inputs: HistoryInputs, follows_hang: bool) -> io::Result<Self> {
         let HistoryInputs {
             cluster,
             name,
@@ -81,7 +83,7 @@ impl HistoryTask {
         let (file, log) = spawn_blocking(move || HistoryFile::load(&directory)).await?;
         let file = Arc::new(Mutex::new(file));
         let history = History::new(cluster.node, &name, cluster.incarnation, log);
-        let follows_crash = history.record_start();
+        let follows_crash = history.record_start(follows_hang);
 
         let replicator = Replicator {
             history: history.clone(),

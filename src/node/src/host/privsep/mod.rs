@@ -28,7 +28,7 @@ pub use connection::{
 pub use heartbeats::{HeartbeatReader, connect_heartbeats, is_supervisor_responsive};
 pub use port::{Port, Protocol};
 pub use protocol::{
-    EditedFile, FailedCheck, LoadReply, NotAllowed, PrivilegedTests, ReloadStep, Request,
-    ResourceRequest, Startup,
+    DaemonFailure, EditedFile, FailedCheck, LoadReply, NotAllowed, PrivilegedTests, ReloadStep,
+    Request, ResourceRequest, Startup,
 };
 pub use reports::{MASTER_HEARTBEAT_INTERVAL, Report, ReportReader, ReportWriter};

@@ -154,8 +154,16 @@ pub struct Startup {
     pub runtime_dir: OsString,
     /// The configuration to run. After a crash, this is the one that was in effect.
     pub config: ConfigSnapshot,
-    /// Whether the previous daemon of this supervisor ended without its shutdown sequence.
-    pub follows_crash: bool,
+    /// How the previous daemon of this supervisor has failed, unless it ran its shutdown sequence.
+    pub previous_failure: Option<DaemonFailure>,
+}
+
+/// The way in which a daemon has ended without its shutdown sequence.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum DaemonFailure {
+    Crashed,
+    /// The supervisor has killed it, because its heartbeats had stopped.
+    Hung,
 }
 
 /// The reply to [`ReloadStep::Preflight`]. A test that takes too long has no entry.

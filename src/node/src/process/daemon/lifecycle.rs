@@ -35,7 +35,7 @@ use crate::cluster::registration::deregister;
 use crate::cluster::rpc::RehearseTieBreaker;
 use crate::failover::{self, Failover, FailoverError, StaticNetwork};
 use crate::host::notify::{self, NotifyClient};
-use crate::host::privsep::{self, Confinement, ReportWriter, Request, Startup};
+use crate::host::privsep::{self, Confinement, DaemonFailure, ReportWriter, Request, Startup};
 use crate::host::resources::{self, Statuses};
 use anyhow::{Context, Result, anyhow};
 use hamesh_balancer::lvs::{IpvsMode, Lvs};
@@ -88,11 +88,11 @@ fn run_process(ipvs: IpvsMode) -> Result<()> {
     let (startup, _) = privsep::call_blocking::<Startup>(&Request::Start)?;
     let confinement = give_up_privileges(&startup)?;
     let config = parse_snapshot(&startup.config)?;
-    let follows_crash = startup.follows_crash;
+    let previous_failure = startup.previous_failure;
     drop(startup);
 
     main_thread::serve("lifecycle", || {
-        run_confined(config, confinement, follows_crash, ipvs)
+        run_confined(config, confinement, previous_failure, ipvs)
     })?
 }
 
@@ -100,7 +100,7 @@ fn run_process(ipvs: IpvsMode) -> Result<()> {
 fn run_confined(
     config: Arc<Config>,
     confinement: Confinement,
-    follows_crash: bool,
+    previous_failure: Option<DaemonFailure>,
     ipvs: IpvsMode,
 ) -> Result<()> {
     let log = logging::init();
@@ -132,7 +132,7 @@ fn run_confined(
     let mut restarting = None;
     let result = runtime.block_on(run_node(
         config,
-        follows_crash,
+        previous_failure,
         ipvs,
         reports,
         &mut exit,
@@ -186,7 +186,7 @@ fn give_up_privileges(startup: &Startup) -> Result<Confinement> {
 /// A daemon that has left the mesh, and is ready to be replaced, is moved to `restarting`.
 async fn run_node(
     mut config: Arc<Config>,
-    follows_crash: bool,
+    previous_failure: Option<DaemonFailure>,
     ipvs: IpvsMode,
     reports: ReportWriter,
     signals: &mut ExitSignals,
@@ -202,7 +202,7 @@ async fn run_node(
         failover::check_no_other_master(&config).await?;
     }
 
-    if is_director && needs_startup_script(&config, follows_crash) {
+    if is_director && needs_startup_script(&config, previous_failure) {
         tokio::select! {
             () = notify::run_lifecycle_script("startup", config.notify.startup.as_ref()) => {}
             () = signals.stop.recv() => return Ok(Exit::Stop),
@@ -216,7 +216,11 @@ async fn run_node(
         () = signals.stop.recv() => return Ok(Exit::Stop),
     }
 
-    let start = Daemon::start(config, listen, identity, new_log, ipvs, reports, hangup);
+    let origin = Origin {
+        previous_failure,
+        new_log,
+    };
+    let start = Daemon::start(config, listen, identity, origin, ipvs, reports, hangup);
     let mut daemon = match start.await? {
         ControlFlow::Continue(daemon) => daemon,
         ControlFlow::Break(exit) => return Ok(exit),
@@ -240,8 +244,10 @@ async fn run_node(
 
 /// Whether this start is neither a restart nor able to resume a lease, which would expire during
 /// the script.
-fn needs_startup_script(config: &Config, follows_crash: bool) -> bool {
-    !follows_crash && !restart::is_restarted_in_place() && !failover::has_lease_record(config)
+fn needs_startup_script(config: &Config, previous_failure: Option<DaemonFailure>) -> bool {
+    previous_failure.is_none()
+        && !restart::is_restarted_in_place()
+        && !failover::has_lease_record(config)
 }
 
 /// Returns how this process has come to start, which determines how its routers begin.
@@ -251,6 +257,12 @@ fn start_mode() -> StartMode {
     } else {
         StartMode::Cold
     }
+}
+
+/// The events that have led to this start.
+struct Origin {
+    previous_failure: Option<DaemonFailure>,
+    new_log: Option<NewLog>,
 }
 
 /// The components that take part in a shutdown.
@@ -287,7 +299,7 @@ impl Daemon {
         initial: Arc<Config>,
         listen: ListenAddress,
         identity: Arc<Identity>,
-        new_log: Option<NewLog>,
+        origin: Origin,
         ipvs: IpvsMode,
         reports: ReportWriter,
         hangup: Signal,
@@ -310,7 +322,7 @@ impl Daemon {
 
         ports::release_unused(&initial).await;
 
-        let store = match &new_log {
+        let store = match &origin.new_log {
             Some(log) => log.store.clone(),
             None => DataDir::new(&initial.node.data_dir).open_store(&identity.record)?,
         };
@@ -327,7 +339,7 @@ impl Daemon {
         let membership = MembershipManager::new(&cluster.handle, failover.lease_peers());
 
         // Reading the stored events takes time, so the lease thread is started first.
-        let history_task = start_history(&cluster, config.clone(), new_log).await?;
+        let history_task = start_history(&cluster, config.clone(), origin).await?;
         let history = history_task.history().clone();
 
         let wiring = Wiring {
@@ -865,17 +877,18 @@ async fn reload_on_signal(mut signal: Signal, commands: Arc<CommandHandler>) {
     }
 }
 
-/// Starts the history thread, and records the events that have led to `new_log`.
+/// Starts the history thread, and records the `origin` of this start.
 async fn start_history(
     cluster: &Cluster,
     config: watch::Receiver<Arc<Config>>,
-    new_log: Option<NewLog>,
+    origin: Origin,
 ) -> Result<HistoryTask> {
-    let task = HistoryTask::start(cluster.connect_history(config))
+    let follows_hang = origin.previous_failure == Some(DaemonFailure::Hung);
+    let task = HistoryTask::start(cluster.connect_history(config), follows_hang)
         .await
         .context("cannot start the history thread")?;
 
-    if let Some(log) = new_log {
+    if let Some(log) = origin.new_log {
         task.history().record(log.event);
     }
 

@@ -83,6 +83,7 @@ fn run_process(node_file: &Path, ipvs: IpvsMode) -> Result<ExitCode> {
             predecessor,
             daemon: None,
             last_exit: None,
+            has_killed_daemon: false,
         };
         supervisor.run().await
     });
@@ -110,6 +111,8 @@ struct Supervisor {
     ///
     /// A daemon that died or could not be started counts as [`TRANSIENT_EXIT_CODE`].
     last_exit: Option<u8>,
+    /// Whether the last daemon was killed as hung.
+    has_killed_daemon: bool,
 }
 
 /// A running daemon, and the task that serves its requests.
@@ -144,6 +147,7 @@ impl Supervisor {
                 Some(Action::Kill(threads)) => {
                     tracing::error!(threads = threads.as_str(), "the daemon is hung; killing it");
                     self.signal_daemon(Signal::KILL);
+                    self.has_killed_daemon = true;
                     self.state.inbox.disconnect();
                 }
                 Some(Action::CleanUp) => self.clean_up().await,
@@ -233,7 +237,7 @@ impl Supervisor {
         }
     }
 
-    fn spawn_daemon(&self) -> Result<Daemon> {
+    fn spawn_daemon(&mut self) -> Result<Daemon> {
         let (listener, input) = Listener::new().context("cannot create a socket")?;
 
         // This is the running binary even if an upgrade has replaced the file.
@@ -263,6 +267,7 @@ impl Supervisor {
             state: self.state.clone(),
             daemon_id: process.id().unwrap_or_default(),
             predecessor: self.predecessor.clone(),
+            follows_hang: std::mem::take(&mut self.has_killed_daemon),
             restart_requested: Notify::new(),
         });
         Ok(Daemon {

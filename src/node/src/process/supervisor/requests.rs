@@ -10,8 +10,8 @@ use crate::admin::rollout::{Outcome, PREFLIGHT_TIMEOUT};
 use crate::host::keepalived::{self, find_ignored_edit};
 use crate::host::notify::{Fifo, FinishReason, Notice, open_fifos};
 use crate::host::privsep::{
-    Connection, EditedFile, HeartbeatReader, Listener, LoadReply, MAX_REQUEST_BYTES, NotAllowed,
-    PrivilegedTests, ReloadStep, ReportReader, Request, Startup,
+    Connection, DaemonFailure, EditedFile, HeartbeatReader, Listener, LoadReply, MAX_REQUEST_BYTES,
+    NotAllowed, PrivilegedTests, ReloadStep, ReportReader, Request, Startup,
 };
 use crate::host::resources::find_start_error;
 use futures_util::future::join_all;
@@ -45,6 +45,8 @@ pub struct Server {
     pub daemon_id: u32,
     /// The daemon that this one replaces in a restart in place.
     pub predecessor: Arc<upgrade::Predecessor>,
+    /// Whether the previous daemon was killed as hung.
+    pub follows_hang: bool,
     /// Wakes the main loop when the daemon requests a restart in place.
     pub restart_requested: Notify,
 }
@@ -186,14 +188,19 @@ impl Server {
     /// The settings and the configuration with which the daemon starts.
     fn startup(&self) -> Startup {
         let config = self.state.config();
+        let previous_failure = if self.follows_hang {
+            Some(DaemonFailure::Hung)
+        } else {
+            // A daemon that stops or restarts in place ends the notification thread.
+            self.state.notifier().map(|_| DaemonFailure::Crashed)
+        };
 
         Startup {
             role: config.node.role,
             data_dir: config.node.data_dir.clone().into(),
             runtime_dir: config.admin.runtime_dir().into(),
             config: self.state.loaded().snapshot.clone(),
-            // A daemon that stops or restarts in place ends the notification thread.
-            follows_crash: self.state.notifier().is_some(),
+            previous_failure,
         }
     }
 
@@ -669,6 +676,7 @@ mod tests {
                 state: Arc::new(state),
                 daemon_id: std::process::id(),
                 predecessor: Arc::default(),
+                follows_hang: false,
                 restart_requested: Notify::new(),
             });
             Self { dir, server }
