@@ -253,6 +253,14 @@ pub fn join_cluster(
             file.path.display()
         );
     }
+    if joined.is_replacement && record.role == Role::Director {
+        println!(
+            "warning: this node replaces the former {}. If that machine still has its data \
+             directory, stop and disable hamesh there, and erase it. In a pair, it can otherwise \
+             take over by itself and become a second owner",
+            record.name
+        );
+    }
     if joined.has_tie_breaker && joined.members.len() > 2 {
         println!(
             "warning: the tie-breaker has no effect with more than two members, even if one of \

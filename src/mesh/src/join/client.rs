@@ -79,6 +79,8 @@ pub struct Joined {
     pub members: BTreeMap<NodeId, Peer>,
     /// Whether a tie-breaker is chosen. It applies only while the members are two directors.
     pub has_tie_breaker: bool,
+    /// Whether this node has taken the place of a member with the same name.
+    pub is_replacement: bool,
     /// The cluster.toml of a member, if it was missing and the token has its hash.
     pub cluster_file: Option<FileCopy>,
     credentials: Credentials,
@@ -195,6 +197,7 @@ pub async fn join(token: &JoinToken, joiner: &Joiner) -> Result<Joined, JoinErro
         record,
         members: admitted.members,
         has_tie_breaker: admitted.has_tie_breaker,
+        is_replacement: admitted.is_replacement,
         cluster_file: config,
         credentials,
     })

@@ -106,6 +106,8 @@ pub struct Admitted {
     pub members: BTreeMap<NodeId, Peer>,
     /// Whether a tie-breaker is chosen. It applies only while the members are two directors.
     pub has_tie_breaker: bool,
+    /// Whether the node has taken the place of a member with the same name.
+    pub is_replacement: bool,
 }
 
 /// The reason for refusing a join.

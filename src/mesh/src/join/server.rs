@@ -316,6 +316,7 @@ async fn add_member(
         address: request.address.clone(),
         key,
     };
+    let namesake = registrar.state().member_named(&request.name);
     let node = registrar
         .propose(request.invitation, member, now)
         .await
@@ -346,6 +347,7 @@ async fn add_member(
         epoch: cluster.epoch,
         members: peers(&state),
         has_tie_breaker: state.tie_breaker.is_some(),
+        is_replacement: namesake.is_some_and(|previous| previous != node),
     })
 }
 
