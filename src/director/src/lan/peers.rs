@@ -708,9 +708,9 @@ impl Peers {
 
             match lan.monitor.shares_link(peer_port(node, peer)) {
                 Some(true) => return None,
-                Some(false) => found = found.or(Some(node)),
-                // The first probes are still outstanding.
-                None => {}
+                Some(false) if lan.mac.is_some() => found = found.or(Some(node)),
+                // A tunnel sends no probes, or the first ones are still outstanding.
+                Some(false) | None => {}
             }
         }
 

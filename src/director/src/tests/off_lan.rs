@@ -68,6 +68,18 @@ fn any_sign_of_a_shared_lan_allows_the_vip() {
 }
 
 #[test]
+fn missing_replies_on_a_tunnel_cause_no_fault() {
+    let mut test = Fixture::running(&outside_the_subnet());
+    let tunnel = Link {
+        mac: None,
+        ..link("eth0", 2)
+    };
+    test.send(Event::Link("eth0".into(), Some(tunnel)));
+    test.send(gossip(IN_VIP_SUBNET, Some(true)));
+    assert!(serves(&test));
+}
+
+#[test]
 fn saved_off_lan_entry_applies_without_the_peer_and_only_to_its_vip() {
     let mut test = Fixture::running(&outside_the_subnet());
     test.send(gossip(IN_VIP_SUBNET, Some(true)));
