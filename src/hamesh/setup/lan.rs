@@ -156,8 +156,8 @@ pub fn find_other_owner(config: &Config) -> Result<Option<LanObstacle>> {
 
 /// Returns a VRRP VIP of `config` that another host uses, and that host's MAC address.
 ///
-/// Skips the interfaces that are missing or have no MAC address. Takes 0.2 to 0.6 s per unused VIP,
-/// and needs `CAP_NET_RAW`.
+/// Prints a warning for each interface that is missing or has no MAC address. Takes 0.2 to 0.6 s
+/// per unused VIP, and needs `CAP_NET_RAW`.
 pub fn find_used_vip(config: &Config) -> Result<Option<(IpAddr, Mac)>> {
     let mut lans = BTreeMap::<_, Vec<_>>::new();
     for instance in config.instances.values().filter(|it| it.uses_vrrp()) {
@@ -179,12 +179,14 @@ pub fn find_used_vip(config: &Config) -> Result<Option<(IpAddr, Mac)>> {
 
 /// As [`find_used_vip`], for one or more `vips` of one family.
 fn find_user(interface: &str, vips: &[IpAddr]) -> Result<Option<(IpAddr, Mac)>> {
-    let Some(link) = read_link(interface)? else {
+    let Some(link) = read_link(interface)?.filter(|link| link.mac.is_some()) else {
+        eprintln!(
+            "warning: cannot check whether {} is in use, because {interface} is missing or has no \
+             MAC address. If another cluster serves it, it gets two owners; join that cluster instead",
+            vips[0]
+        );
         return Ok(None);
     };
-    if link.mac.is_none() {
-        return Ok(None);
-    }
 
     ensure!(link.up, "it has no carrier");
     for chunk in vips.chunks(LanSearch::MAX_TARGETS) {
