@@ -5,6 +5,7 @@ use crate::log::Snapshot;
 use crate::raft::Rpc;
 use hamesh_director::KnownRevision;
 use hamesh_director::VrrpPacket;
+use hamesh_fencing::arming::Frame;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::message::Message as LeaseMessage;
 use hamesh_fencing::pair::EpochChange;
@@ -25,6 +26,8 @@ pub enum Event {
     PowerOff(NodeId),
     /// Wake the node from suspend.
     Resume(NodeId),
+    /// A delayed frame for this deadline reaches the node's gate.
+    GateFrame(NodeId, Box<Frame>, LeaseInstant),
     /// Repair the cut with this identifier.
     Repair(u64),
     /// Run the deferred fault with this identifier.

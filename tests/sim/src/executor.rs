@@ -5,8 +5,8 @@
 //! complete later.
 
 use crate::environment::{Environment, Timer};
-use crate::event::{ExecutorEvent, Message, Packet, ProcessEvent, Worker};
-use crate::gate::{Arming, Gate};
+use crate::event::{self, ExecutorEvent, Message, Packet, ProcessEvent, Worker};
+use crate::gate::Gate;
 use crate::host::{Call, Host};
 use crate::replica::Replica;
 use crate::settings::{INSTANCES, instance_index};
@@ -16,6 +16,7 @@ use hamesh_director::{
     Action, Advertisement, Announcement, Director, Event, FenceOp, Hold, HostError, InstanceChange,
     Operation, OperationId, PeerLinkState, ReloadError, Setup, StartMode, VrrpPacket,
 };
+use hamesh_fencing::arming::{self, Arming, Frame, Next, Readings};
 use hamesh_fencing::clock::{LeaseInstant, promise_duration};
 use hamesh_fencing::holder::{Identity, LeaseTiming};
 use hamesh_fencing::message::Message as LeaseMessage;
@@ -32,6 +33,8 @@ use std::time::Duration;
 const UNIX_TIME: Duration = Duration::ZERO;
 /// The director must retry a failed cleanup within this time.
 const RETRY_TIMEOUT: Duration = Duration::from_millis(600);
+/// The time between two attempts to confirm frames.
+const CONFIRM_INTERVAL: Duration = Duration::from_millis(1);
 /// More actions than this without becoming idle count as a busy loop.
 const MAX_CONSECUTIVE_ACTIONS: u32 = 2_000;
 /// So do more consecutive ticks than this that leave the deadline in the past.
@@ -58,6 +61,82 @@ impl Context<'_> {
     fn read_clock(&self) -> LeaseInstant {
         self.host.clocks.read(self.env.now)
     }
+
+    fn read_clocks(&self) -> Readings {
+        Readings {
+            wall: self.host.clocks.wall(self.env.now),
+            lease: self.read_clock(),
+        }
+    }
+
+    /// Performs one step of an arming in the kernel.
+    fn write_gate(&mut self, step: &arming::Step) {
+        let now = self.env.now;
+        let Host { gate, clocks, .. } = self.host;
+        self.env.observed.gate_opened |= !gate.is_open(clocks, now);
+        if clocks.drift() * 2 >= self.env.max_drift_ppm {
+            self.env.count("clock: armed while drifting");
+        }
+        if clocks.is_slewed() {
+            self.env.count("clock: armed while slewed");
+        }
+
+        match step {
+            arming::Step::AcceptFrames(_, mark) => gate.accept_frames(Some(*mark)),
+            arming::Step::Extend(plan, frames) => {
+                gate.extend_deadline(plan.deadline);
+                for frame in frames {
+                    self.send_frame(*frame, plan.deadline);
+                }
+            }
+            arming::Step::Replace(plan) => gate.replace_slots(clocks, now, plan),
+            arming::Step::Disarm(layout) => {
+                self.env.record(self.host.id, "kernel: late arming undone");
+                self.host.gate.disarm(*layout);
+            }
+        }
+    }
+
+    /// Sends a frame on `lo`, where it may be lost, delayed or repeated.
+    fn send_frame(&mut self, frame: Frame, deadline: LeaseInstant) {
+        let Host {
+            gate, clocks, id, ..
+        } = self.host;
+        if self.env.fault_occurs(2) {
+            return self.env.record(*id, "kernel: frame lost");
+        }
+
+        let is_delayed = self.env.fault_occurs(4);
+        let is_repeated = !is_delayed && self.env.fault_occurs(1);
+        if is_repeated {
+            self.env.record(*id, "kernel: frame repeated");
+            gate.note_repeated_frame();
+        }
+
+        if !is_delayed {
+            gate.receive(clocks, self.env.now, &frame, deadline);
+        }
+        if is_delayed || is_repeated {
+            let longest_percent = self.env.pick(&[2, 300]);
+            let delay = self.env.lease_percent(0..longest_percent);
+            let event = event::Event::GateFrame(*id, Box::new(frame), deadline);
+            self.env.schedule(delay, event);
+        }
+    }
+
+    /// Whether the gate shows the effect of `step`. Transactions always succeed.
+    fn is_confirmed(&self, step: &arming::Step) -> bool {
+        let arming::Step::Extend(plan, frames) = step else {
+            return true;
+        };
+
+        let has_slot = |slot| {
+            self.host
+                .gate
+                .has_slot(&self.host.clocks, self.env.now, slot)
+        };
+        has_slot(plan.present_slot) && frames.iter().all(|frame| has_slot(frame.new_slot))
+    }
 }
 
 pub struct Executor {
@@ -70,6 +149,7 @@ pub struct Executor {
     step: Option<Step>,
     /// One queue per [`Worker`].
     jobs: [VecDeque<Job>; 2],
+    arming: Arming,
     must_rearm: bool,
     watched_links: BTreeSet<String>,
     /// The last configuration that the director accepted.
@@ -82,11 +162,10 @@ pub struct Executor {
 
 enum Step {
     Perform(Action),
-    /// Pass the timeouts to the kernel. There is no [`FenceOp`] to complete when rearming after a
-    /// wall clock step.
-    Arm(Arming, Option<FenceOp>),
-    /// Undo the arming if it took too long.
-    VerifyArming(Arming, Option<FenceOp>),
+    /// Write to the gate. There is no [`FenceOp`] to complete when rearming after a wall clock step.
+    Arm(arming::Step, Option<FenceOp>),
+    /// Read the result of that write, and then the clocks.
+    VerifyArming(arming::Step, Option<FenceOp>),
 }
 
 enum Job {
@@ -149,6 +228,7 @@ impl Executor {
             timer: Timer::default(),
             step: None,
             jobs: Default::default(),
+            arming: Arming::new(env.rng.u32(..)),
             must_rearm: false,
             watched_links: BTreeSet::new(),
             config,
@@ -173,11 +253,6 @@ impl Executor {
 
     pub fn has_loaded(&self, config: &Arc<Config>) -> bool {
         Arc::ptr_eq(&self.config, config)
-    }
-
-    /// Whether timeouts have been computed and are about to reach the kernel.
-    pub fn is_arming(&self) -> bool {
-        matches!(self.step, Some(Step::Arm(..)))
     }
 
     /// Whether the director has no work, retry or claim outstanding.
@@ -347,11 +422,13 @@ impl Executor {
     /// Performs actions until one needs a step of its own, or the director is idle.
     fn poll(&mut self, cx: &mut Context<'_>) {
         while self.step.is_none() {
-            if std::mem::take(&mut self.must_rearm)
-                && let Some(deadline) = cx.host.gate.deadline(self.now)
-                && let Some(arming) = Arming::new(&cx.host.clocks, cx.env.now, deadline)
-            {
-                return self.begin_step(cx, Step::Arm(arming, None));
+            if std::mem::take(&mut self.must_rearm) {
+                self.arming.invalidate();
+                if let Some(deadline) = cx.host.gate.deadline(self.now)
+                    && let Some(step) = self.start_arming(cx, deadline)
+                {
+                    return self.begin_step(cx, Step::Arm(step, None));
+                }
             }
             let Some(action) = self.director.poll_action(self.now, UNIX_TIME) else {
                 return self.on_idle(cx);
@@ -430,34 +507,47 @@ impl Executor {
     }
 
     fn finish_step(&mut self, cx: &mut Context<'_>) {
-        let Host {
-            gate, clocks, id, ..
-        } = cx.host;
         match self.step.take().expect("a step is in progress") {
             Step::Perform(action) => self.perform(cx, action),
-            Step::Arm(arming, op) => {
-                cx.env.observed.gate_opened |= !gate.is_open(clocks, cx.env.now);
-                gate.arm(clocks, cx.env.now, arming);
-                if clocks.drift() * 2 >= cx.env.max_drift_ppm {
-                    cx.env.count("clock: armed while drifting");
-                }
-                if clocks.is_slewed() {
-                    cx.env.count("clock: armed while slewed");
-                }
-                self.begin_step(cx, Step::VerifyArming(arming, op));
+            Step::Arm(step, op) => {
+                cx.write_gate(&step);
+                self.begin_step(cx, Step::VerifyArming(step, op));
             }
-            Step::VerifyArming(arming, op) => {
-                let mut result = Ok(());
-                if arming.is_late(clocks, cx.env.now) {
-                    cx.env.record(*id, "kernel: late arming undone");
-                    gate.disarm();
-                    result = Err(HostError::new("arming took too long"));
-                }
-                if let Some(op) = op {
-                    self.director
-                        .complete_fence(self.now, UNIX_TIME, op, result);
-                }
+            Step::VerifyArming(step, op) => self.verify_arming(cx, step, op),
+        }
+    }
+
+    fn start_arming(
+        &mut self,
+        cx: &mut Context<'_>,
+        deadline: LeaseInstant,
+    ) -> Option<arming::Step> {
+        let step = self.arming.start(cx.read_clocks(), deadline)?;
+        cx.host.gate.is_being_armed = true;
+        Some(step)
+    }
+
+    fn verify_arming(&mut self, cx: &mut Context<'_>, step: arming::Step, op: Option<FenceOp>) {
+        let is_confirmed = cx.is_confirmed(&step);
+        if !is_confirmed && let arming::Step::Extend(plan, _) = &step {
+            let wait = cx.read_clock().until(plan.write_limit);
+            if !wait.is_zero() {
+                self.step = Some(Step::VerifyArming(step, op));
+                return self.schedule(cx, CONFIRM_INTERVAL, ExecutorEvent::Step);
             }
+            cx.env
+                .record(cx.host.id, "kernel: unconfirmed frames replaced");
+        }
+
+        let result = match self.arming.complete(&step, is_confirmed, cx.read_clocks()) {
+            Next::Step(next) => return self.begin_step(cx, Step::Arm(next, op)),
+            Next::Done => Ok(()),
+            Next::Disarmed => Err(HostError::new("arming took too long")),
+        };
+        cx.host.gate.is_being_armed = false;
+        if let Some(op) = op {
+            self.director
+                .complete_fence(self.now, UNIX_TIME, op, result);
         }
     }
 
@@ -471,7 +561,7 @@ impl Executor {
         });
         match action {
             Action::Fence(op) => match self.fence(cx, &op) {
-                Ok(Some(arming)) => self.begin_step(cx, Step::Arm(arming, Some(op))),
+                Ok(Some(step)) => self.begin_step(cx, Step::Arm(step, Some(op))),
                 result => self
                     .director
                     .complete_fence(self.now, UNIX_TIME, op, result.map(drop)),
@@ -537,8 +627,12 @@ impl Executor {
         }
     }
 
-    /// Performs a fence operation. For `Arm` it only computes the timeouts.
-    fn fence(&mut self, cx: &mut Context<'_>, op: &FenceOp) -> Result<Option<Arming>, HostError> {
+    /// Performs a fence operation. For `Arm` it only chooses the first step.
+    fn fence(
+        &mut self,
+        cx: &mut Context<'_>,
+        op: &FenceOp,
+    ) -> Result<Option<arming::Step>, HostError> {
         self.checks.changed |= !matches!(op, FenceOp::Arm(_));
         match op {
             FenceOp::Arm(deadline) => {
@@ -547,8 +641,8 @@ impl Executor {
                     record.deadline = *deadline;
                 }
 
-                let arming = Arming::new(&cx.host.clocks, cx.env.now, *deadline);
-                return arming
+                return self
+                    .start_arming(cx, *deadline)
                     .map(Some)
                     .ok_or_else(|| HostError::new("the deadline is too close"));
             }
@@ -573,6 +667,7 @@ impl Executor {
                 }
             }
             FenceOp::CloseAll => {
+                self.arming.invalidate();
                 cx.try_call(Call::CloseGate)?;
                 cx.host.gate.close();
             }

@@ -2,18 +2,16 @@
 
 use crate::clocks::{Clocks, Time};
 use hamesh_director::Hold;
+use hamesh_fencing::arming::{Frame, Layout, Plan, Slot};
 use hamesh_fencing::clock::{LeaseInstant, MAX_CLOSE_DELAY};
 use hamesh_state::command::{FencingToken, GateId, GroupDefinition, GroupName};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-/// Like the real gate, the model arms for this share of the remaining time, less [`MARGIN`].
-const ARMED_PERCENT: u32 = 89;
-const MARGIN: Duration = Duration::from_millis(20);
-
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GateKind {
-    /// Closes early, by a relative timeout or a wall clock limit, like the real gate.
+    /// Closes early, when the wall clock leaves the slots or they time out, like the real gate.
     Nftables,
     /// Closes this long after the deadline, the latest that the protocol allows. The real margin
     /// would hide bugs.
@@ -26,9 +24,12 @@ pub struct Gate {
     pub kind: GateKind,
     /// For the checks: the time by which the gate must close if its process does not run again.
     pub must_close_by: Time,
+    /// For the faults: a process has begun an arming, and has not finished it.
+    pub is_being_armed: bool,
     guarded: Vec<GroupDefinition>,
     held: Vec<Held>,
-    expiry: Option<Expiry>,
+    /// `None` while the gate is closed.
+    slots: Option<SlotSet>,
 }
 
 /// An instance whose traffic passes while the gate is armed. Only the checks use the group and the
@@ -40,45 +41,43 @@ pub struct Held {
     pub token: FencingToken,
 }
 
+/// The set of slots, and the rules that refer to it.
+#[derive(Clone, Debug)]
+struct SlotSet {
+    layout: Layout,
+    elements: BTreeMap<Slot, Element>,
+    /// The mark of the frames that add elements, if any.
+    mark: Option<u32>,
+    /// The latest deadline that the set was written for.
+    deadline: Option<LeaseInstant>,
+    /// For the faults: a copy of a frame was queued, which no process confirms.
+    has_repeated_frame: bool,
+}
+
 #[derive(Clone, Copy, Debug)]
-struct Expiry {
-    deadline: LeaseInstant,
-    jiffies: Duration,
-    wall: Duration,
-    /// [`Clocks::suspend_time`] when the gate was armed.
+struct Element {
+    /// The value of [`Clocks::jiffies`] at which the element expires.
+    expiry: Duration,
+    /// [`Clocks::suspend_time`] when the element was written.
     suspend_time: Duration,
-    /// [`Clocks::backward_steps`] when the gate was armed.
+    /// [`Clocks::backward_steps`] when the element was written.
     backward_steps: u32,
 }
 
-/// Timeouts that have been computed but may not have reached the kernel.
-#[derive(Clone, Copy, Debug)]
-pub struct Arming {
-    computed_at: Time,
-    deadline: LeaseInstant,
-    timeout: Duration,
-    wall: Duration,
-}
-
-impl Arming {
-    /// Returns `None` if the deadline is too close.
-    pub fn new(clocks: &Clocks, now: Time, deadline: LeaseInstant) -> Option<Self> {
-        let remaining = clocks.read(now).until(deadline) * ARMED_PERCENT / 100;
-        let timeout = remaining
-            .checked_sub(MARGIN)
-            .filter(|timeout| !timeout.is_zero())?;
-        Some(Self {
-            computed_at: now,
-            deadline,
-            timeout,
-            wall: clocks.wall(now) + timeout,
-        })
+impl SlotSet {
+    fn add(&mut self, clocks: &Clocks, now: Time, slot: Slot, timeout: Duration) {
+        let element = Element {
+            expiry: clocks.jiffies(now) + timeout,
+            suspend_time: clocks.suspend_time(now),
+            backward_steps: clocks.backward_steps(),
+        };
+        self.elements.insert(slot, element);
     }
 
-    /// Whether the system call has taken so long that it must be undone.
-    pub fn is_late(&self, clocks: &Clocks, now: Time) -> bool {
-        let limit = MARGIN / 2 + (self.timeout + MARGIN) / ARMED_PERCENT;
-        clocks.jiffies(now) > clocks.jiffies(self.computed_at) + limit
+    fn contains(&self, clocks: &Clocks, now: Time, slot: Slot) -> bool {
+        self.elements
+            .get(&slot)
+            .is_some_and(|element| clocks.jiffies(now) < element.expiry)
     }
 }
 
@@ -89,35 +88,85 @@ impl Gate {
             id,
             kind,
             must_close_by: Time::ZERO,
+            is_being_armed: false,
             guarded: Vec::new(),
             held: Vec::new(),
-            expiry: None,
+            slots: None,
         }
     }
 
-    pub fn arm(
-        &mut self,
-        clocks: &Clocks,
-        now: Time,
-        Arming {
-            deadline,
-            timeout,
-            wall,
-            ..
-        }: Arming,
-    ) {
-        let (jiffies, suspend_time) = (clocks.jiffies(now) + timeout, clocks.suspend_time(now));
-        self.expiry = Some(Expiry {
-            deadline,
-            jiffies,
-            wall,
-            suspend_time,
-            backward_steps: clocks.backward_steps(),
+    /// Recreates the set without elements, and removes the rules for frames.
+    pub fn disarm(&mut self, layout: Layout) {
+        self.slots = Some(SlotSet {
+            layout,
+            elements: BTreeMap::new(),
+            mark: None,
+            deadline: None,
+            has_repeated_frame: false,
         });
     }
 
-    pub fn disarm(&mut self) {
-        self.expiry = None;
+    pub fn replace_slots(&mut self, clocks: &Clocks, now: Time, plan: &Plan) {
+        self.disarm(plan.layout);
+        self.extend_deadline(plan.deadline);
+        if let Some(set) = &mut self.slots {
+            for slot in plan.slots() {
+                set.add(clocks, now, slot, plan.timeout());
+            }
+        }
+    }
+
+    /// Adds the rules for frames with `mark`, or removes them.
+    pub fn accept_frames(&mut self, mark: Option<u32>) {
+        if let Some(set) = &mut self.slots {
+            set.mark = mark;
+        }
+    }
+
+    /// Processes a frame that was sent for `deadline`. Returns whether the rules accepted it.
+    pub fn receive(
+        &mut self,
+        clocks: &Clocks,
+        now: Time,
+        frame: &Frame,
+        deadline: LeaseInstant,
+    ) -> bool {
+        let Some(set) = &mut self.slots else {
+            return false;
+        };
+        if set.mark != Some(frame.mark) {
+            return false;
+        }
+
+        let jiffies = clocks.jiffies(now);
+        set.elements.retain(|_, element| jiffies < element.expiry);
+        for slot in frame.refreshed_slots {
+            set.add(clocks, now, slot, set.layout.refresh_timeout());
+        }
+        let timeout = set.layout.timeout(frame.timeout_index);
+        set.add(clocks, now, frame.new_slot, timeout);
+
+        self.extend_deadline(deadline);
+        true
+    }
+
+    /// Records that the slots stand for `deadline`, unless they were written for a later one.
+    pub fn extend_deadline(&mut self, deadline: LeaseInstant) {
+        if let Some(set) = &mut self.slots {
+            set.deadline = Some(deadline.later(set.deadline.unwrap_or_default()));
+        }
+    }
+
+    pub fn note_repeated_frame(&mut self) {
+        if let Some(set) = &mut self.slots {
+            set.has_repeated_frame = true;
+        }
+    }
+
+    pub fn has_slot(&self, clocks: &Clocks, now: Time, slot: Slot) -> bool {
+        self.slots
+            .as_ref()
+            .is_some_and(|set| set.contains(clocks, now, slot))
     }
 
     /// Replaces the guarded definitions, and releases the held ones that they do not cover.
@@ -167,7 +216,7 @@ impl Gate {
     }
 
     pub fn close(&mut self) {
-        self.disarm();
+        self.slots = None;
         self.held.clear();
     }
 
@@ -199,19 +248,18 @@ impl Gate {
     }
 
     fn is_armed(&self, clocks: &Clocks, now: Time) -> bool {
-        self.expiry.is_some_and(|expiry| match self.kind {
-            GateKind::Nftables => {
-                clocks.jiffies(now) < expiry.jiffies && clocks.wall(now) < expiry.wall
-            }
-            GateKind::WorstCase(delay) => !clocks.read(now).reached(expiry.deadline + delay),
+        self.slots.as_ref().is_some_and(|set| match self.kind {
+            GateKind::Nftables => set.contains(clocks, now, set.layout.slot_at(clocks.wall(now))),
+            GateKind::WorstCase(delay) => set
+                .deadline
+                .is_some_and(|deadline| !clocks.read(now).reached(deadline + delay)),
         })
     }
 
     /// The deadline for which the gate was last armed, unless it has passed.
     pub fn deadline(&self, now: LeaseInstant) -> Option<LeaseInstant> {
-        self.expiry
-            .map(|expiry| expiry.deadline)
-            .filter(|deadline| !now.reached(*deadline))
+        let deadline = self.slots.as_ref()?.deadline?;
+        (!now.reached(deadline)).then_some(deadline)
     }
 
     pub fn close_delay(&self) -> Duration {
@@ -221,15 +269,23 @@ impl Gate {
         }
     }
 
-    /// Whether a suspend since the last arming has delayed the relative timeout.
+    /// Whether a suspend, an unfinished arming or a repeated frame may have delayed a timeout.
     pub fn is_timeout_late(&self, clocks: &Clocks, now: Time) -> bool {
-        self.expiry
-            .is_some_and(|expiry| expiry.suspend_time != clocks.suspend_time(now))
+        let suspend_time = clocks.suspend_time(now);
+        self.is_being_armed
+            || self.slots.iter().any(|set| set.has_repeated_frame)
+            || self
+                .elements()
+                .any(|element| element.suspend_time != suspend_time)
     }
 
-    /// Whether a clock step since the last arming has delayed the wall clock limit.
+    /// Whether a clock step has delayed the end of a slot.
     pub fn is_wall_limit_late(&self, clocks: &Clocks) -> bool {
-        self.expiry
-            .is_some_and(|expiry| expiry.backward_steps != clocks.backward_steps())
+        self.elements()
+            .any(|element| element.backward_steps != clocks.backward_steps())
+    }
+
+    fn elements(&self) -> impl Iterator<Item = &Element> {
+        self.slots.iter().flat_map(|set| set.elements.values())
     }
 }

@@ -272,6 +272,7 @@ impl Host {
         let resumed = resumed.unwrap_or_default();
         self.gate.retain(|held| resumed.contains(&held.definition));
         self.gate.guard(self.config.definitions());
+        self.gate.accept_frames(None);
 
         let Self { kernel, config, .. } = self;
         let specs = link_specs(config);

@@ -112,6 +112,15 @@ impl World {
                 nodes[position(id)].host.clocks.resume(env.now);
                 env.observed.gate_opened = true;
             }
+            Event::GateFrame(id, frame, deadline) => {
+                let Host { gate, clocks, .. } = &mut nodes[position(id)].host;
+                if gate.receive(clocks, env.now, &frame, deadline) {
+                    env.record(id, "kernel: delayed frame accepted");
+                    env.observed.gate_opened = true;
+                } else {
+                    env.record(id, "kernel: stale frame ignored");
+                }
+            }
             Event::Repair(id) => {
                 env.mesh_cuts.remove(&id);
                 env.lan_cuts.remove(&id);

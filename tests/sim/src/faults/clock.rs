@@ -61,8 +61,7 @@ pub fn set_wall_clock(world: &mut World, victim: NodeId) {
         pause(world, victim);
     }
     let (node, env) = world.node_and_env(victim);
-    let timeout_may_be_late = node.executor().is_some_and(|executor| executor.is_arming())
-        || node.host.clocks.is_suspended()
+    let timeout_may_be_late = node.host.clocks.is_suspended()
         || node
             .host
             .gates()
