@@ -38,7 +38,7 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(1);
 const PROBE_TAIL: Duration = Duration::from_millis(100);
 /// A longer gap between two probes could hide a late reply.
 const MAX_PROBE_GAP: Duration = Duration::from_millis(5);
-/// The gate is programmed to close after this percentage of the lease, minus [`ARMED_MARGIN`].
+/// The gate is programmed to close by this percentage of the lease, minus [`ARMED_MARGIN`].
 const ARMED_PERCENT: u32 = 89;
 const ARMED_MARGIN: Duration = Duration::from_millis(20);
 
@@ -54,7 +54,7 @@ fn wall_clock() -> Duration {
 struct Trial {
     /// The arrival of the last reply.
     last: i64,
-    /// When the gate was programmed to close.
+    /// The latest time for which the gate was programmed.
     nominal: i64,
     inconclusive: bool,
 }

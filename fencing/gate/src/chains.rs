@@ -17,7 +17,7 @@
 //! see [`Tagging`].
 //!
 //! The lookups use sets, not verdict maps. The kernel validates every element of a verdict map
-//! whenever a rule is added, which would take a renewal 0.8 ms with 4,000 VIPs instead of 12 µs.
+//! whenever a rule is added, which would take a transaction 0.8 ms with 4,000 VIPs instead of 12 µs.
 //!
 //! The `arp` and `inet` tables match on every interface, because Linux answers for an address on
 //! all of them. The `netdev` table covers packet sockets and flowtables, which bypass the other
@@ -25,6 +25,16 @@
 //!
 //! Several groups can have one link-local address, each in its own *zone*, which is a link. Such an
 //! address counts as held while any of its groups is, and further rules close its idle zones.
+//!
+//! # The lease
+//!
+//! ```text
+//! prerouting:  iif lo jump renew    # the last rule, which packets for a VIP do not reach
+//! renew:       update @slots { SLOT timeout 2s115ms }    # SLOT comes from a frame of the daemon
+//! lease:       meta time & MASK @slots return; drop
+//! ```
+//!
+//! `frame.rs` describes the frames, and [`hamesh_fencing::arming`] the slots.
 //!
 //! # Address translation
 //!
@@ -57,21 +67,29 @@
 //! protocol match.
 
 use super::expression::*;
+use super::frame::{
+    ETHERTYPE_ARP, ETHERTYPE_IPV4, LOOPBACK_INDEX, NEW_SLOT_OFFSET, SLOT_LENGTH,
+    TIMEOUT_INDEX_OFFSET,
+};
 use super::sets::{
     DESTINATION_TAG, ND_TARGET_LENGTH, ND_TARGET_OFFSET, PRIORITY_OFFSET, Scope, Set, TAG_NUMBER,
     VRID_OFFSET,
 };
 use super::table::{KernelFeatures, Table};
 use super::usage::{Tagging, Usage};
+use hamesh_fencing::arming::{Layout, REFRESHED_SLOTS};
 use hamesh_state::command::Family;
 use netlink_packet_netfilter::nftables::{Expressions, MetaKey};
 use std::ops::RangeInclusive;
 
 /// Returns while the lease is valid, and drops otherwise.
 pub(super) const LEASE: &str = "lease";
+/// Adds the slots of the daemon's frames, and returns for all other packets.
+pub(super) const RENEW: &str = "renew";
 
 // The base chains of the `netdev` table.
 const EGRESS: &str = "egress";
+const LOOPBACK: &str = "loopback";
 const FLOW_INGRESS: &str = "flow_ingress";
 pub(super) const FLOW_EGRESS: &str = "flow_egress";
 
@@ -126,8 +144,6 @@ const ICMP_ERRORS: [u8; 3] = [3, 11, 12];
 /// The same types, and Packet Too Big (RFC 4443 section 3).
 const ICMPV6_ERRORS: [u8; 4] = [1, 2, 3, 4];
 
-const ETHERTYPE_IPV4: u16 = 0x0800;
-const ETHERTYPE_ARP: u16 = 0x0806;
 const ETHERTYPE_IPV6: u16 = 0x86dd;
 /// The `meta pkttype` of a frame for this host's MAC address.
 const PACKET_HOST: u8 = 0;
@@ -157,7 +173,7 @@ pub(super) struct ChainHook {
     pub(super) priority: i32,
 }
 
-fn regular(name: &'static str, rules: Vec<Rule>) -> Chain {
+pub(super) fn regular(name: &'static str, rules: Vec<Rule>) -> Chain {
     Chain {
         name,
         hook: None,
@@ -176,8 +192,8 @@ fn base(name: &'static str, hook: u32, priority: i32, rules: Vec<Rule>) -> Chain
     }
 }
 
-/// The chains of `table`, except [`LEASE`] and the base chains of the `netdev` table, which are
-/// rewritten separately.
+/// The chains of `table`, except [`LEASE`], [`RENEW`] and the base chains of the `netdev` table,
+/// which are rewritten separately.
 pub(super) fn chains(
     table: Table,
     features: KernelFeatures,
@@ -446,6 +462,69 @@ fn local_service_chain(table: Table, family: Family, port: Port) -> Chain {
     regular(local_service_chain_name(family, port), rules)
 }
 
+/// The chain [`LEASE`] of a gate that can be armed.
+pub(super) fn lease_chain(layout: Layout) -> Chain {
+    let is_valid = rule![
+        masked_wall_time(layout.slot_mask()),
+        is_in(Set::Slots.name())
+    ];
+    regular(LEASE, vec![rule![is_valid, leave_chain()], drop_packet()])
+}
+
+/// The chain [`RENEW`] for frames with `mark`. Only the `netdev` table can check their `user`.
+pub(super) fn renew_chain(table: Table, layout: Layout, mark: u32, user: u32) -> Chain {
+    let add_slot = |offset, timeout| update_from_packet(Set::Slots.name(), offset, timeout);
+    // The other two tables receive a frame after the egress hook.
+    let (is_trusted, verdict) = if table == Table::Netdev {
+        let is_own = rule![meta(MetaKey::SocketUserId), equal(&user.to_ne_bytes())];
+        (is_own, accept())
+    } else {
+        (Rule::new(), drop_packet())
+    };
+
+    let has_other_mark = rule![meta(MetaKey::Mark), not_equal(&mark.to_ne_bytes())];
+    let mut rules = vec![rule![has_other_mark, leave_chain()]];
+
+    let mut refresh = is_trusted.clone();
+    for position in (1..).take(REFRESHED_SLOTS) {
+        let offset = NEW_SLOT_OFFSET + position * SLOT_LENGTH;
+        refresh.extend(add_slot(offset, layout.refresh_timeout()));
+    }
+    rules.push(refresh);
+
+    for index in Layout::timeout_indexes() {
+        rules.push(rule![
+            is_trusted.clone(),
+            network(TIMEOUT_INDEX_OFFSET, 1),
+            equal(&[index]),
+            add_slot(NEW_SLOT_OFFSET, layout.timeout(index)),
+            verdict.clone()
+        ]);
+    }
+    rules.push(drop_packet());
+
+    regular(RENEW, rules)
+}
+
+/// The number of rules in the [`RENEW`] chain while it accepts frames.
+pub(super) fn count_renew_rules() -> usize {
+    // The mark, the refreshed slots and the final drop have one rule each.
+    Layout::timeout_indexes().count() + 3
+}
+
+fn receive_frames() -> Rule {
+    rule![
+        meta(MetaKey::Iif),
+        equal(&LOOPBACK_INDEX.to_ne_bytes()),
+        jump(RENEW)
+    ]
+}
+
+/// The chain [`LOOPBACK`], through which frames reach the `netdev` table.
+pub(super) fn loopback_chain() -> Chain {
+    base(LOOPBACK, NETDEV_EGRESS, LAST, vec![jump(RENEW)])
+}
+
 /// The base chains of the `arp` table, which fence requests for a VIP and all ARP from a VIP.
 fn arp_base_chains() -> [Chain; 2] {
     const INPUT: u32 = 0;
@@ -470,7 +549,7 @@ fn arp_base_chains() -> [Chain; 2] {
     ];
 
     [
-        base("input", INPUT, FIRST, vec![requests]),
+        base("input", INPUT, FIRST, vec![requests, receive_frames()]),
         base("output", OUTPUT, LAST, output),
     ]
 }
@@ -493,6 +572,7 @@ pub(super) fn inet_base_chains(usage: &Usage, tagging: Tagging) -> Vec<Chain> {
     ];
     let mut prerouting = vec![Field::InputDevice.fence(Table::Inet), to_idle_zone];
     prerouting.extend(check_destination(tagging));
+    prerouting.push(receive_frames());
 
     let mut chains = vec![
         base("prerouting", PREROUTING, FIRST, prerouting),

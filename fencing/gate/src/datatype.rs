@@ -14,6 +14,8 @@ pub(super) enum Datatype {
     Mark,
     Priority,
     InterfaceName,
+    /// Nanoseconds since the Unix epoch.
+    Time,
     /// Raw bytes of the transport header.
     Raw {
         offset: u32,
@@ -34,6 +36,7 @@ impl Datatype {
             Self::Mark => 19,
             Self::Priority => 23,
             Self::InterfaceName => 41,
+            Self::Time => 43,
         }
     }
 
@@ -44,6 +47,7 @@ impl Datatype {
             Self::Port => 2,
             Self::Address(Family::V4) | Self::Mark | Self::Priority => 4,
             Self::Mac => 6,
+            Self::Time => 8,
             Self::Address(Family::V6) | Self::InterfaceName => 16,
             Self::Raw { length, .. } => length,
         }
@@ -54,7 +58,10 @@ impl Datatype {
         const HOST: u32 = 1;
         const NETWORK: u32 = 2;
 
-        if matches!(self, Self::Mark | Self::Priority | Self::InterfaceName) {
+        if matches!(
+            self,
+            Self::Mark | Self::Priority | Self::InterfaceName | Self::Time
+        ) {
             HOST
         } else {
             NETWORK
@@ -111,32 +118,33 @@ pub(super) fn set_user_data(key: &[Datatype], value: Option<Datatype>) -> Vec<u8
     data
 }
 
-/// Encodes the `typeof` expression for a key of raw bytes. `None` for other keys.
+/// Encodes the `typeof` expression for a key whose type nft cannot name. `None` for other keys.
 ///
-/// Raw bytes have no type name, so nft declares such a key by an example expression, as
-/// in `typeof @th,8,8`.
+/// nft declares such a key by an example expression, as in `typeof @th,8,8`.
 fn type_expression(key: &[Datatype]) -> Option<Vec<u8>> {
     const EXPR_PAYLOAD: u32 = 7;
+    const EXPR_META: u32 = 9;
     const PROTO_BASE_TRANSPORT_HDR: u32 = 3;
+    const NFT_META_TIME_NS: u32 = 30;
 
-    let [Datatype::Raw { offset, length }] = *key else {
-        return None;
-    };
+    if let [Datatype::Raw { offset, length }] = *key {
+        // No protocol, no named field, then the base, offset and length in bits.
+        let values = [0, 0, PROTO_BASE_TRANSPORT_HDR, offset * 8, length * 8];
+        return Some(expression(EXPR_PAYLOAD, &values));
+    }
 
-    // No protocol, no named field, then the base, offset and length in bits.
-    let values = [0, 0, PROTO_BASE_TRANSPORT_HDR, offset * 8, length * 8];
-    let fields: Vec<_> = (0..)
-        .zip(values)
-        .map(|(kind, value)| number(kind, value))
-        .collect();
-    Some(expression(EXPR_PAYLOAD, &fields))
+    (key == [Datatype::Time]).then(|| expression(EXPR_META, &[NFT_META_TIME_NS]))
 }
 
-/// Encodes an expression of the given `kind`. Each of its `fields` is a [`record`].
-fn expression(kind: u32, fields: &[Vec<u8>]) -> Vec<u8> {
+/// Encodes an expression of the given `kind`. Its fields are numbered from zero.
+fn expression(kind: u32, values: &[u32]) -> Vec<u8> {
     const TYPEOF_EXPR: u8 = 0;
     const TYPEOF_DATA: u8 = 1;
 
+    let fields: Vec<_> = (0..)
+        .zip(values)
+        .map(|(field, value)| number(field, *value))
+        .collect();
     [
         number(TYPEOF_EXPR, kind),
         record(TYPEOF_DATA, &fields.concat()),

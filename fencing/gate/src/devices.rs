@@ -2,6 +2,7 @@
 
 use super::config::GateConfig;
 use super::flowtable::{self, Flowtable};
+use super::frame::LOOPBACK_NAME;
 use super::netlink::NftSocket;
 use super::table::KernelFeatures;
 use std::collections::BTreeSet;
@@ -14,6 +15,8 @@ use std::io;
 pub(super) struct Devices {
     /// The devices on which the frames of packet sockets are fenced.
     pub(super) egress: Vec<String>,
+    /// `lo`, on which the daemon sends its frames.
+    pub(super) loopback: Vec<String>,
     /// The devices on which packets enter a flowtable.
     pub(super) flow_ingress: Vec<String>,
     /// The devices on which a flowtable's packets are expected to leave: its own, and those of
@@ -92,6 +95,7 @@ impl Devices {
 
         Self {
             egress,
+            loopback: attachable([LOOPBACK_NAME.to_owned()].into()),
             flow_ingress,
             flow_egress,
             flow_indexes,

@@ -1,12 +1,13 @@
 //! Reads the gate's current state from the kernel.
 
-use super::chains::{FLOW_EGRESS, LEASE};
+use super::chains::{self, FLOW_EGRESS, LEASE, RENEW};
 use super::expression::drop_packet;
 use super::flowtable;
 use super::netlink::{self, NFNL_SUBSYS_NFTABLES, NftSocket, Request};
 use super::requests;
 use super::sets::{self, Elements, Resources, RouterId, Scope, Set, device_name};
 use super::table::{TABLE_NAME, Table};
+use hamesh_fencing::arming::Slot;
 use hamesh_state::command::{Family, GateId, Zone};
 use netlink_packet_core::{DecodeError, NetlinkBuffer, NlasIterator, Parseable};
 use netlink_packet_netfilter::nftables::*;
@@ -150,14 +151,20 @@ fn rules(
 
 /// Whether the tables contain exactly `elements`, and the expected number of rules.
 ///
-/// `expected_rules` excludes the rules of the [`LEASE`] chains.
+/// `expected_rules` excludes the rules of the [`LEASE`] and [`RENEW`] chains. They are only counted
+/// while the gate `accepts_frames`, because the next arming rewrites them otherwise.
 pub(super) fn is_intact(
     socket: &mut NftSocket,
     expected_rules: usize,
     elements: &Elements,
+    accepts_frames: bool,
 ) -> io::Result<bool> {
-    let lease_chain = RuleAttribute::Chain(LEASE.into());
-    let is_lease_rule = |rule: &RuleMessage| rule.attributes.contains(&lease_chain);
+    let arming_chains = [LEASE, RENEW].map(|name| RuleAttribute::Chain(name.into()));
+    let is_arming_rule = |rule: &&RuleMessage| {
+        arming_chains
+            .iter()
+            .any(|chain| rule.attributes.contains(chain))
+    };
 
     let mut rule_count = 0;
     for table in Table::ALL {
@@ -167,7 +174,11 @@ pub(super) fn is_intact(
         }
 
         let rules = rules(socket, table, None)?;
-        rule_count += rules.iter().filter(|rule| !is_lease_rule(rule)).count();
+        let arming_rules = rules.iter().filter(is_arming_rule).count();
+        if accepts_frames && arming_rules != ARMED_LEASE_RULES + chains::count_renew_rules() {
+            return Ok(false);
+        }
+        rule_count += rules.len() - arming_rules;
     }
     if rule_count != expected_rules {
         return Ok(false);
@@ -181,6 +192,19 @@ pub(super) fn is_intact(
     }
 
     Ok(true)
+}
+
+/// Whether the set of `table` has an unexpired element for each of `slots`.
+pub(super) fn has_slots(socket: &mut NftSocket, table: Table, slots: &[Slot]) -> io::Result<bool> {
+    let keys = slots.iter().map(|slot| vec![requests::slot_key(*slot)]);
+    let query = NfTablesMessage::GetSetElement(sets::element_message(Set::Slots, keys.collect()));
+
+    match socket.get_with(table.family(), query, parse_elements) {
+        // The kernel sends one message for each element.
+        Ok(messages) => Ok(messages.len() == slots.len()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        Err(error) => Err(error),
+    }
 }
 
 /// Reads the addresses, zones, VRIDs and devices that the gate guards or holds.

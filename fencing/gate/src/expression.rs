@@ -9,6 +9,7 @@
 use hamesh_state::command::Family;
 use netlink_packet_core::DefaultNla;
 use netlink_packet_netfilter::nftables::*;
+use std::time::Duration;
 
 /// Consecutive expressions of a rule.
 type Part = Vec<Expressions>;
@@ -29,7 +30,7 @@ fn payload(register: Register, base: u32, offset: u32, length: u32) -> Part {
 }
 
 /// Loads bytes of the IP or ARP header.
-fn network(offset: u32, length: u32) -> Part {
+pub(super) fn network(offset: u32, length: u32) -> Part {
     payload(Register::Reg1, NETWORK_HEADER, offset, length)
 }
 
@@ -188,27 +189,10 @@ fn extension_header(kind: u8, offset: u32, length: u32) -> Part {
     untyped("exthdr", attributes)
 }
 
-/// Loads the nanoseconds since the Unix epoch in network byte order, which [`less`] and
-/// [`at_least`] need.
-pub(super) fn wall_time() -> Part {
-    const NFTA_BYTEORDER_SREG: u16 = 1;
-    const NFTA_BYTEORDER_DREG: u16 = 2;
-    const NFTA_BYTEORDER_OP: u16 = 3;
-    const NFTA_BYTEORDER_LEN: u16 = 4;
-    const NFTA_BYTEORDER_SIZE: u16 = 5;
-
-    const HTON: u32 = 1;
-    const TIME_LEN: u32 = 8;
-
-    let attributes = vec![
-        number(NFTA_BYTEORDER_SREG, Register::Reg1.into()),
-        number(NFTA_BYTEORDER_DREG, Register::Reg1.into()),
-        number(NFTA_BYTEORDER_OP, HTON),
-        number(NFTA_BYTEORDER_LEN, TIME_LEN),
-        number(NFTA_BYTEORDER_SIZE, TIME_LEN),
-    ];
-
-    [meta(MetaKey::TimeNs), untyped("byteorder", attributes)].concat()
+/// Loads the nanoseconds since the Unix epoch in host byte order, and applies `mask`.
+pub(super) fn masked_wall_time(mask: u64) -> Part {
+    let masked = bitwise(8, &mask.to_ne_bytes(), &[0; 8]);
+    [meta(MetaKey::TimeNs), masked].concat()
 }
 
 pub(super) fn has_ethertype(ethertype: u16) -> Part {
@@ -250,10 +234,6 @@ pub(super) fn not_equal(value: &[u8]) -> Part {
     compare(Operator::NotEqual, value)
 }
 
-pub(super) fn less(value: &[u8]) -> Part {
-    compare(Operator::LessThan, value)
-}
-
 pub(super) fn at_least(value: &[u8]) -> Part {
     compare(Operator::GreatherThanEqual, value)
 }
@@ -287,18 +267,50 @@ pub(super) fn map(name: &str) -> Part {
 
 /// Adds the loaded key to a dynamic set.
 pub(super) fn update(set: &str) -> Part {
+    dynset(set, Register::Reg1, None)
+}
+
+/// Adds the eight bytes at `offset` of the network header to a set of times, or restarts the
+/// `timeout` of that element. nft lists this as `update @set { meta time timeout ... }`.
+///
+/// nft 1.1 cannot load a saved rule whose key is raw payload while the set has another type. The
+/// key's register is therefore loaded with the time first. A load that starts one register earlier
+/// then overwrites it, which nft does not track.
+pub(super) fn update_from_packet(set: &str, offset: u32, timeout: Duration) -> Part {
+    const REGISTER_LENGTH: u32 = 4;
+    const TIME_LENGTH: u32 = 8;
+
+    let time = vec![Expressions::Meta(vec![
+        Meta::DestinationRegister(Register::Reg32_01),
+        Meta::Key(MetaKey::TimeNs),
+    ])];
+    let key = network(offset - REGISTER_LENGTH, REGISTER_LENGTH + TIME_LENGTH);
+    [time, key, dynset(set, Register::Reg32_01, Some(timeout))].concat()
+}
+
+fn dynset(set: &str, key: Register, timeout: Option<Duration>) -> Part {
     const NFTA_DYNSET_SET_NAME: u16 = 1;
     const NFTA_DYNSET_OP: u16 = 3;
     const NFTA_DYNSET_SREG_KEY: u16 = 4;
+    const NFTA_DYNSET_TIMEOUT: u16 = 6;
     const UPDATE: u32 = 1;
 
-    let attributes = vec![
+    let mut attributes = vec![
         DefaultNla::new(NFTA_DYNSET_SET_NAME, format!("{set}\0").into_bytes()),
         number(NFTA_DYNSET_OP, UPDATE),
-        number(NFTA_DYNSET_SREG_KEY, Register::Reg1.into()),
+        number(NFTA_DYNSET_SREG_KEY, key.into()),
     ];
+    if let Some(timeout) = timeout {
+        let value = millis(timeout).to_be_bytes().into();
+        attributes.push(DefaultNla::new(NFTA_DYNSET_TIMEOUT, value));
+    }
 
     untyped("dynset", attributes)
+}
+
+/// Converts a timeout to the kernel's unit, rounding down.
+pub(super) fn millis(timeout: Duration) -> u64 {
+    u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Exempts the packet from connection tracking and NAT. Unlike `ct`, this does not turn connection

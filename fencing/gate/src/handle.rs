@@ -1,15 +1,16 @@
-//! Installs, adopts, arms and repairs the gate.
+//! Installs, adopts and repairs the gate.
 //!
 //! [`Gate::acquire`] takes the lock and returns a [`LockedRuleset`], which becomes a [`Gate`] by
 //! adopting the tables of an earlier process or by installing new ones. The `Gate` keeps a copy of
 //! everything that it has written. It can therefore recreate the tables if another process damages
 //! them, which is possible before Linux 6.9.
 
-use super::chains;
+use super::chains::{self, RENEW};
 use super::config::GateConfig;
 use super::devices::Devices;
 use super::dump::{self, TableInfo};
 use super::error::GateError;
+use super::frame::FrameSocket;
 use super::lock::Lock;
 use super::netlink::{CommitError, NftSocket, Rejection, Request};
 use super::owner::OwnerSocket;
@@ -17,8 +18,8 @@ use super::requests;
 use super::sets::{self, Elements, Resources, Scope, Set};
 use super::table::{KernelFeatures, Table};
 use super::usage::{Tagging, Usage};
-use super::wall_clock::WallClock;
-use crate::clock::lease_now;
+use super::wall_clock::{WallClock, read_clocks};
+use hamesh_fencing::arming::Arming;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_state::command::{GateId, GroupDefinition};
 use netlink_packet_netfilter::nftables::NfTablesMessageType;
@@ -26,20 +27,6 @@ use rustix::io::Errno;
 use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;
-use std::os::fd::BorrowedFd;
-use std::time::Duration;
-
-/// The share of the remaining lease that the gate is armed for. NTP can slow the kernel's timers by
-/// 10.1 %, which leaves room for [`LATENCY_PERCENT`].
-const ARMED_PERCENT: u32 = 89;
-/// The share of the remaining lease that arming may take. See [`max_arm_latency`].
-const LATENCY_PERCENT: u32 = 1;
-/// Subtracted from the armed time. Half covers timer granularity and queued packets, and half the
-/// arming itself.
-const ARM_MARGIN: Duration = Duration::from_millis(20);
-/// The gate closes if the wall clock is this far behind the last renewal. That keeps a saved copy
-/// of the rules closed on a machine that boots with its clock in the past.
-const MAX_BACKWARD_STEP: Duration = Duration::from_secs(5);
 
 /// The exclusive handle to the gate of this network namespace. Dropping it leaves the rules in
 /// place.
@@ -56,6 +43,9 @@ pub struct Gate {
     pub(super) socket: NftSocket,
     pub(super) _lock: Lock,
     pub(super) wall_clock: WallClock,
+    /// Without this socket, transactions renew the gate.
+    pub(super) frame_socket: io::Result<FrameSocket>,
+    pub(super) arming: Arming,
     id: GateId,
     pub(super) features: KernelFeatures,
     /// The guarded groups, which are all configured ones.
@@ -76,7 +66,7 @@ pub struct Gate {
     /// The devices that the chains in the kernel were attached to.
     devices: Devices,
     /// The deadline that the gate was last armed for.
-    deadline: Option<LeaseInstant>,
+    pub(super) deadline: Option<LeaseInstant>,
     /// The last generation of the ruleset at which the gate was known to be intact.
     generation: Option<u32>,
     /// `None` if the gate is persistent, and so never needs a repair.
@@ -217,85 +207,6 @@ fn restrict_group(group: &GroupDefinition, kept: &BTreeSet<IpAddr>) -> Option<Gr
     Some(restricted)
 }
 
-/// Arming.
-impl Gate {
-    /// Opens the held groups until shortly before `deadline`. The cost does not depend on the
-    /// number of VIPs.
-    ///
-    /// # Errors
-    /// [`GateError::Late`] if less than 23 ms remain, in which case nothing changes. Also if arming
-    /// took more than 10 ms plus 1 % of the remaining time, in which case the gate is disarmed.
-    pub fn arm(&mut self, deadline: LeaseInstant) -> Result<(), GateError> {
-        // The tables may have been replaced by a saved copy, which holds other VIPs.
-        if self.is_intact()? {
-            let result = self.commit_and_arm(deadline, Vec::new());
-            if !self.needs_repair(&result) {
-                return result;
-            }
-        }
-
-        // The repair arms the new tables for this deadline.
-        self.deadline = Some(deadline);
-        self.repair()
-    }
-
-    /// A descriptor that becomes readable when the wall clock is stepped. The caller must then
-    /// call [`Gate::rearm_wall_clock`] immediately.
-    pub fn wall_clock(&self) -> BorrowedFd<'_> {
-        self.wall_clock.as_fd()
-    }
-
-    /// Arms the gate again for its last deadline if the wall clock was stepped. A forward step
-    /// closes the gate early, and a backward step leaves only the timeout to close it.
-    ///
-    /// # Errors
-    /// As [`Gate::arm`].
-    pub fn rearm_wall_clock(&mut self) -> Result<(), GateError> {
-        let has_stepped = self.wall_clock.has_stepped()?;
-        if has_stepped
-            && let Some(deadline) = self.deadline
-            && !lease_now().reached(deadline)
-        {
-            return self.arm(deadline);
-        }
-
-        Ok(())
-    }
-
-    /// Commits `requests` and arms the gate in one transaction.
-    ///
-    /// Disarms the gate again if that took longer than [`max_arm_latency`].
-    pub(super) fn commit_and_arm(
-        &mut self,
-        deadline: LeaseInstant,
-        mut requests: Vec<Request>,
-    ) -> Result<(), GateError> {
-        // The latency counts from before both of the following readings.
-        let start = lease_now();
-
-        // The wall clock is read first, so that a pause between the two readings can only shorten
-        // the lease.
-        let wall_time = WallClock::now();
-        let timeout = arm_timeout(lease_now(), deadline).ok_or(GateError::Late)?;
-
-        let valid = wall_time.saturating_sub(MAX_BACKWARD_STEP)..wall_time + timeout;
-        requests.extend(for_all_tables(|table| {
-            requests::arm(table, timeout, valid.clone())
-        }));
-
-        let result = self.commit_change(&requests);
-        if lease_now().reached(start + max_arm_latency(start.until(deadline))) {
-            self.deadline = None;
-            self.commit_change(&for_all_tables(requests::disarm))?;
-            return Err(GateError::Late);
-        }
-
-        result?;
-        self.deadline = Some(deadline);
-        Ok(())
-    }
-}
-
 /// Holding and releasing groups.
 impl Gate {
     /// Opens `groups` whenever the gate is armed, until they are released.
@@ -420,6 +331,7 @@ impl Gate {
     pub fn close(&mut self) -> Result<(), GateError> {
         let held_before = std::mem::take(&mut self.held);
         let deadline_before = self.deadline.take();
+        self.arming.invalidate();
 
         let result = self.commit_release(close_requests());
         let result = self.repair_if_rejected(result);
@@ -651,7 +563,8 @@ impl Gate {
         let rule_count =
             requests::count_rules(self.features, &self.devices, &self.usage, self.tagging);
         let elements = self.expected_elements();
-        match dump::is_intact(&mut self.socket, rule_count, &elements) {
+        let accepts_frames = self.arming.accepts_frames();
+        match dump::is_intact(&mut self.socket, rule_count, &elements, accepts_frames) {
             Ok(true) => self.generation = Some(generation),
             Ok(false) => return Ok(false),
             // Another process is still committing, which causes another check.
@@ -662,7 +575,7 @@ impl Gate {
         Ok(true)
     }
 
-    /// The contents that the sets of an intact gate have, except for the session and dynamic sets.
+    /// The contents that the sets of an intact gate have, except for the dynamic sets.
     fn expected_elements(&self) -> Elements {
         let mut elements = self.options.clone();
         elements.extend(sets::group_elements(&self.groups, &self.held, &self.config));
@@ -680,19 +593,20 @@ impl Gate {
         let requests = self.repair_requests();
 
         let generation = self.socket.generation().map_err(read_error)?;
-        // Arming needs its own transaction, because registering hooks takes longer than
-        // `max_arm_latency`.
+        self.arming.invalidate();
+        // Arming needs its own transaction, because registering hooks takes longer than it may.
         self.socket.commit(&requests)?;
         self.generation = Some(next_generation(generation));
         self.tagging = Tagging::On;
         self.needs_idle_check = true;
 
-        match self.deadline {
-            Some(deadline) if arm_timeout(lease_now(), deadline).is_some() => {
-                self.commit_and_arm(deadline, Vec::new())
-            }
-            Some(_) | None => Ok(()),
+        if let Some(deadline) = self.deadline
+            && let Some(step) = self.arming.start(read_clocks(), deadline)
+        {
+            return self.finish_arming(step, deadline);
         }
+
+        Ok(())
     }
 
     /// The transaction that replaces all tables with a disarmed gate.
@@ -717,7 +631,7 @@ impl Gate {
 
     /// Whether `result` shows that another process has altered the tables, which is why the kernel
     /// rejects a valid change to unprotected ones.
-    fn needs_repair(&self, result: &Result<(), GateError>) -> bool {
+    pub(super) fn needs_repair(&self, result: &Result<(), GateError>) -> bool {
         matches!(result, Err(GateError::Rejected { .. })) && !self.is_persistent()
     }
 
@@ -739,7 +653,7 @@ impl Gate {
     }
 
     /// Commits requests that certainly change the ruleset, and therefore increment its generation.
-    fn commit_change(&mut self, requests: &[Request]) -> Result<(), GateError> {
+    pub(super) fn commit_change(&mut self, requests: &[Request]) -> Result<(), GateError> {
         if requests.is_empty() {
             return Ok(());
         }
@@ -781,19 +695,6 @@ pub(super) fn next_generation(generation: u32) -> u32 {
     generation.checked_add(1).unwrap_or(1)
 }
 
-/// The timeout that closes the gate by `deadline`, or `None` if the deadline is too near.
-pub(super) fn arm_timeout(now: LeaseInstant, deadline: LeaseInstant) -> Option<Duration> {
-    let timeout = (now.until(deadline) * ARMED_PERCENT / 100).checked_sub(ARM_MARGIN)?;
-    // A timeout of zero would never expire.
-    (timeout.as_millis() > 0).then_some(timeout)
-}
-
-/// How long arming may take. The timeout starts at the commit, so a longer delay could extend it
-/// past the deadline.
-pub(super) fn max_arm_latency(remaining: Duration) -> Duration {
-    ARM_MARGIN / 2 + remaining * LATENCY_PERCENT / 100
-}
-
 /// Disarms the gate, and empties its held sets.
 fn close_requests() -> Vec<Request> {
     let mut requests = for_all_tables(requests::disarm);
@@ -806,7 +707,7 @@ pub(super) fn for_all_tables(requests: impl Fn(Table) -> Vec<Request>) -> Vec<Re
     Table::ALL.into_iter().flat_map(requests).collect()
 }
 
-fn read_error(cause: io::Error) -> GateError {
+pub(super) fn read_error(cause: io::Error) -> GateError {
     GateError::Io {
         operation: "read the nftables ruleset",
         cause,
@@ -948,6 +849,8 @@ impl LockedRuleset {
                 let set_changes = requests::resize_sets(table, usage);
                 requests::replace_chains(table, &chains, old_hooks, set_changes)
             }));
+            // No process would confirm a delayed frame of the previous one.
+            requests.extend(Table::ALL.map(|table| requests::flush_chain(table, RENEW)));
             requests.extend(requests::create_device_chains(features, devices));
             requests
         };
@@ -1047,6 +950,8 @@ impl LockedRuleset {
             socket: self.socket,
             _lock: self.lock,
             wall_clock,
+            frame_socket: FrameSocket::open(),
+            arming: Arming::new(fastrand::u32(..)),
             id,
             features: committed.features,
             groups: groups.to_vec(),

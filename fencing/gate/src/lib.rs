@@ -4,9 +4,9 @@
 //! gate *guards* all configured VIPs. It is open for one of them while three conditions hold:
 //!
 //! 1. The VIP is *held* ([`Gate::hold`]).
-//! 2. The timeout set by [`Gate::arm`] has not expired.
-//! 3. The wall clock is before the end time set by the same call. This covers a suspend, which
-//!    stops the timeout, and a process that was paused while arming.
+//! 2. The wall clock is in one of the slots that [`Gate::arm`] has written. This covers a suspend,
+//!    and a process that was paused while arming.
+//! 3. The timeout of that slot has not expired. This covers a step of the wall clock.
 //!
 //! A closed gate drops:
 //!
@@ -30,6 +30,7 @@
 //! This crate also has the other system calls of the lease protocol: [`lease_now`] and
 //! [`RecordFile`].
 
+mod arming;
 mod chains;
 mod clock;
 mod config;
@@ -40,6 +41,7 @@ mod dump;
 mod error;
 mod expression;
 mod flowtable;
+mod frame;
 mod handle;
 mod kube_proxy;
 mod lock;

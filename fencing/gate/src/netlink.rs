@@ -354,6 +354,24 @@ impl NftSocket {
         Err(io::Error::from(io::ErrorKind::Interrupted))
     }
 
+    /// Requests the objects that `query` names. The kernel takes no lock for this.
+    ///
+    /// # Errors
+    /// `NotFound` if one of them does not exist.
+    pub(super) fn get_with<T>(
+        &mut self,
+        family: NetfilterProtoFamily,
+        query: NfTablesMessage,
+        parse: impl Fn(&[u8]) -> io::Result<Option<T>>,
+    ) -> io::Result<Vec<T>> {
+        let mut objects = Vec::new();
+        for message in self.query(&encode(family, NO_RESOURCE, query, 0))? {
+            objects.extend(parse(&message)?);
+        }
+
+        Ok(objects)
+    }
+
     /// Reads the ruleset's generation, a counter of the transactions that have changed anything in
     /// the network namespace.
     pub(super) fn generation(&mut self) -> io::Result<u32> {

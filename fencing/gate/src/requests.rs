@@ -1,24 +1,21 @@
 //! The requests that create, arm and disarm the gate's tables.
 
-use super::chains::{self, Chain, ChainHook, LEASE, Rule};
+use super::chains::{self, Chain, ChainHook, LEASE, RENEW, Rule};
 use super::datatype::record;
 use super::devices::Devices;
-use super::expression::*;
+use super::expression::{drop_packet, millis};
 use super::netlink::{NFTA_DEVICE_NAME, NFTA_DEVICE_PREFIX, Request};
-use super::sets::{self, Set, element_message, flush};
+use super::sets::{self, Set, element_message};
 use super::table::{KernelFeatures, TABLE_NAME, Table};
 use super::usage::{Tagging, Usage};
+use hamesh_fencing::arming::{Layout, Plan, Slot};
 use hamesh_state::command::GateId;
 use netlink_packet_core::{DefaultNla, NLM_F_APPEND, NLM_F_CREATE};
 use netlink_packet_netfilter::nftables::*;
-use std::ops::Range;
 use std::time::Duration;
 
 /// The comment of each table. A gate with another layout number is replaced instead of adopted.
-const COMMENT: &str = "hamesh gate, layout 14. Do not edit or save this table.\0";
-
-/// The key of the only element in [`Set::Session`].
-const SESSION_KEY: [u8; 4] = [0; 4];
+const COMMENT: &str = "hamesh gate, layout 15. Do not edit or save this table.\0";
 
 /// Creates a closed gate with empty sets and [`Tagging::On`]. The tables must not exist.
 pub(super) fn create_gate(
@@ -36,11 +33,8 @@ pub(super) fn create_gate(
         }
 
         let mut chains = chains::chains(table, features, usage, Tagging::On);
-        chains.push(Chain {
-            name: LEASE,
-            hook: None,
-            rules: vec![drop_packet()],
-        });
+        chains.push(chains::regular(LEASE, vec![drop_packet()]));
+        chains.push(chains::regular(RENEW, Vec::new()));
 
         // All chains must exist before a rule can jump to one.
         requests.extend(chains.iter().map(|chain| create_chain(table, chain, &[])));
@@ -51,7 +45,7 @@ pub(super) fn create_gate(
     requests
 }
 
-/// The number of rules in an intact gate, without those of the [`LEASE`] chains.
+/// The number of rules in an intact gate, without those of the [`LEASE`] and [`RENEW`] chains.
 pub(super) fn count_rules(
     features: KernelFeatures,
     devices: &Devices,
@@ -123,6 +117,7 @@ fn device_chains(
 ) -> impl Iterator<Item = (Chain, &Vec<String>)> {
     let chains = [
         (chains::egress_chain(features), &devices.egress),
+        (chains::loopback_chain(), &devices.loopback),
         (chains::flow_ingress_chain(), &devices.flow_ingress),
         (chains::flow_egress_chain(), &devices.flow_egress),
     ];
@@ -294,57 +289,56 @@ pub(super) fn rule(table: Table, chain: &str, expressions: Rule) -> Request {
     )
 }
 
-/// Makes the lease valid for `timeout` from now, but only while the wall clock is within `valid`.
-///
-/// The session set is flushed first, because adding an existing element does not restart its
-/// timeout, and deleting an expired one fails.
-pub(super) fn arm(table: Table, timeout: Duration, valid: Range<Duration>) -> Vec<Request> {
-    let element = vec![
-        SetElementAttribute::Key(DataAttribute::Value(SESSION_KEY.to_vec())),
-        SetElementAttribute::Timeout(u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX)),
+/// Lets frames with `mark` from a socket of `user` add slots.
+pub(super) fn accept_frames(table: Table, layout: Layout, mark: u32, user: u32) -> Vec<Request> {
+    let chains = [
+        chains::lease_chain(layout),
+        chains::renew_chain(table, layout, mark, user),
     ];
-    let add_session = NfTablesMessage::NewSetElement(element_message(Set::Session, vec![element]));
-    let is_valid = is_lease_valid(valid);
-
-    let mut requests = clear_lease(table);
-    requests.extend([
-        Request::new(table, add_session, NLM_F_CREATE),
-        rule(table, LEASE, [is_valid, leave_chain()].concat()),
-        rule(table, LEASE, drop_packet()),
-    ]);
-    requests
+    replace_chains(table, &chains, &[], Vec::new())
 }
 
-/// Matches while the wall clock is within `valid` and the session's element has not timed out.
-fn is_lease_valid(valid: Range<Duration>) -> Rule {
-    let nanos = |time: Duration| u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
-    let start = nanos(valid.start);
-    let end = nanos(valid.end);
-
-    // nft has no syntax for looking up a constant, so the mark is masked to `SESSION_KEY`.
-    let has_session = [
-        meta(MetaKey::Mark),
-        and_xor(0, 0),
-        is_in(Set::Session.name()),
-    ]
-    .concat();
-
-    [
-        wall_time(),
-        at_least(&start.to_be_bytes()),
-        less(&end.to_be_bytes()),
-        has_session,
-    ]
-    .concat()
+/// Makes the slots of `plan` the only ones, and ignores all frames.
+pub(super) fn replace_slots(table: Table, plan: &Plan) -> Vec<Request> {
+    let slots = add_slots(table, plan.slots(), plan.timeout());
+    recreate_slots(table, chains::lease_chain(plan.layout), Some(slots))
 }
 
-/// Ends the lease at once.
+/// Ends the lease at once, and ignores all frames.
 pub(super) fn disarm(table: Table) -> Vec<Request> {
-    [clear_lease(table), vec![rule(table, LEASE, drop_packet())]].concat()
+    recreate_slots(table, chains::regular(LEASE, vec![drop_packet()]), None)
 }
 
-/// Empties the [`LEASE`] chain and the session set. The same transaction must add rules again,
-/// because an empty chain passes every packet.
-fn clear_lease(table: Table) -> Vec<Request> {
-    vec![flush_chain(table, LEASE), flush(table, Set::Session)]
+/// Deletes [`Set::Slots`] and creates it again. A flush would miss the elements that frames add
+/// until the commit.
+fn recreate_slots(table: Table, lease: Chain, elements: Option<Request>) -> Vec<Request> {
+    const SET_ID: u32 = 1;
+
+    let mut set_changes = vec![
+        sets::delete(table, Set::Slots),
+        sets::declare(table, Set::Slots, SET_ID, None),
+    ];
+    set_changes.extend(elements);
+
+    let chains = [lease, chains::regular(RENEW, Vec::new())];
+    replace_chains(table, &chains, &[], set_changes)
+}
+
+pub(super) fn add_slots(
+    table: Table,
+    slots: impl IntoIterator<Item = Slot>,
+    timeout: Duration,
+) -> Request {
+    let to_element = |slot| {
+        vec![
+            slot_key(slot),
+            SetElementAttribute::Timeout(millis(timeout)),
+        ]
+    };
+    let message = element_message(Set::Slots, slots.into_iter().map(to_element).collect());
+    Request::new(table, NfTablesMessage::NewSetElement(message), NLM_F_CREATE)
+}
+
+pub(super) fn slot_key(slot: Slot) -> SetElementAttribute {
+    SetElementAttribute::Key(DataAttribute::Value(slot.to_ne_bytes().into()))
 }

@@ -50,8 +50,8 @@ pub(super) enum Set {
     Devices(Scope),
     /// The link-local VIPs that several groups have, each with the name of its interface.
     Zones(Scope),
-    /// Contains one element, which times out with the lease.
-    Session,
+    /// The slots of the wall clock in which the lease is valid. Each has a timeout.
+    Slots,
     /// Maps each guarded address to the tag that the chains use to detect address translation.
     TagMap(Family),
     /// The same pairs as a set, because a rule cannot compare a map's value with a packet.
@@ -83,7 +83,7 @@ impl Set {
     pub(super) fn all(table: Table) -> Vec<Self> {
         use Family::{V4, V6};
 
-        let mut sets = vec![Self::Session];
+        let mut sets = vec![Self::Slots];
 
         for scope in [Scope::Guarded, Scope::Held] {
             sets.extend([Self::Devices(scope), Self::Addresses(scope, V4)]);
@@ -131,7 +131,7 @@ impl Set {
             Self::Devices(Held) => "vmac_held",
             Self::Zones(Guarded) => "zone",
             Self::Zones(Held) => "zone_held",
-            Self::Session => "session",
+            Self::Slots => "slots",
             Self::TagMap(V4) => "tag_of4",
             Self::TagMap(V6) => "tag_of6",
             Self::Tags(V4) => "tags4",
@@ -176,7 +176,8 @@ impl Set {
             }],
             Self::Devices(_) => vec![InterfaceName],
             Self::Zones(_) => vec![Address(Family::V6), InterfaceName],
-            Self::Session | Self::ServiceMarks => vec![Mark],
+            Self::Slots => vec![Time],
+            Self::ServiceMarks => vec![Mark],
             Self::Tags(family) => vec![Address(family), Priority],
             Self::DirectorMacs => vec![Mac],
             Self::Services(family) | Self::LocalServices(family) => {
@@ -440,8 +441,11 @@ pub(super) fn device_name(key: &[u8]) -> Option<String> {
 pub(super) fn declare(table: Table, set: Set, id: u32, capacity: Option<u32>) -> Request {
     let mut flags = SetFlags::empty();
     flags.set(SetFlags::Map, set.is_map());
-    flags.set(SetFlags::Timeout, set == Set::Session);
-    flags.set(SetFlags::Eval, set == Set::MeshUntracked);
+    flags.set(SetFlags::Timeout, set == Set::Slots);
+    flags.set(
+        SetFlags::Eval,
+        matches!(set, Set::Slots | Set::MeshUntracked),
+    );
 
     let key = set.key();
     let value = set.is_map().then_some(Datatype::Priority);
@@ -516,7 +520,7 @@ pub(super) fn replace(elements: &Elements) -> Vec<Request> {
 }
 
 /// Removes all elements of a set.
-pub(super) fn flush(table: Table, set: Set) -> Request {
+fn flush(table: Table, set: Set) -> Request {
     let attributes = vec![
         SetElementList::Table(TABLE_NAME.into()),
         SetElementList::Set(set.name().into()),

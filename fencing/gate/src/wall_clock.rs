@@ -1,7 +1,9 @@
 //! Reads the wall clock and detects when it is stepped. It is the only absolute clock that nftables
 //! rules can use.
 
+use super::clock::lease_now;
 use super::error::GateError;
+use hamesh_fencing::arming::Readings;
 use rustix::io::Errno;
 use rustix::time::{
     ClockId, Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, clock_gettime,
@@ -61,6 +63,12 @@ impl WallClock {
     pub(super) fn as_fd(&self) -> BorrowedFd<'_> {
         self.0.as_fd()
     }
+}
+
+pub(super) fn read_clocks() -> Readings {
+    let wall = WallClock::now();
+    let lease = lease_now();
+    Readings { wall, lease }
 }
 
 fn watch_error(errno: Errno) -> GateError {

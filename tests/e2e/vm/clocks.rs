@@ -14,6 +14,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 const LEASE: Duration = Duration::from_secs(3);
+const RENEW_INTERVAL: Duration = Duration::from_millis(200);
 const PROBE_INTERVAL: Duration = Duration::from_millis(5);
 const PROBES_AFTER_DEADLINE: u32 = 100;
 
@@ -40,9 +41,16 @@ fn probe(gate: &GateFixture) -> Result<bool> {
 fn open_gate_and_freeze(gate: &mut GateFixture) -> Result<LeaseInstant> {
     // The gate discards an update that was delayed. Like the daemon, renew until one takes effect.
     wait_for("the gate to open", || {
-        let deadline = lease_now() + LEASE;
         gate.thaw()?;
-        ensure!(gate.arm(deadline)?, "the update of the gate was too slow");
+        ensure!(
+            gate.arm(lease_now() + LEASE)?,
+            "the first update was too slow"
+        );
+
+        // The first update may be a transaction. This one adds slots by frames.
+        sleep(RENEW_INTERVAL);
+        let deadline = lease_now() + LEASE;
+        ensure!(gate.arm(deadline)?, "the renewal was too slow");
         gate.freeze()?;
         ensure!(probe(gate)?, "no reply during the lease");
         Ok(deadline)
@@ -68,9 +76,9 @@ fn check_gate_closes(fault: impl FnOnce() -> Result<()>) -> Result<u32> {
 }
 
 /// A large step in either direction closes the gate at once. After a small backward step, the
-/// element's timeout closes it.
+/// timeouts of the slots close it.
 pub fn stepped_clock_does_not_extend_a_lease(_: &Path) -> Result<()> {
-    const SMALL_STEP: i64 = -3;
+    const SMALL_STEP: i64 = -1;
     for seconds in CLOCK_STEPS.into_iter().chain([SMALL_STEP]) {
         let replies = check_gate_closes(|| step_clock(seconds))
             .with_context(|| format!("step of {seconds} s"))?;
@@ -100,7 +108,7 @@ pub fn slewed_clock_does_not_extend_a_lease(_: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The kernel's timers stop during suspend, so most of the set element's timeout remains after the
+/// The kernel's timers stop during suspend, so most of each slot's timeout remains after the
 /// resume.
 pub fn suspend_does_not_extend_a_lease(_: &Path) -> Result<()> {
     /// The RTC follows the host's clock. The alarm must not fire before a slow guest has finished

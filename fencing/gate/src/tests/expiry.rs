@@ -74,7 +74,7 @@ fn arming_too_close_to_deadline_changes_nothing() {
     gate.hold(&web()).unwrap();
     assert!(matches!(gate.arm(lease_now()), Err(GateError::Late)));
     assert!(matches!(
-        gate.arm(lease_now() + Duration::from_millis(22)),
+        gate.arm(lease_now() + Duration::from_millis(35)),
         Err(GateError::Late)
     ));
     assert_eq!(lan.arp_replies(VIP), 0);
@@ -85,32 +85,16 @@ fn arming_too_close_to_deadline_changes_nothing() {
 }
 
 #[test]
-fn timeout_meets_deadline_at_maximum_latency_and_slew() {
-    let jiffy = Duration::from_millis(10);
-    for remaining in [SECOND / 10, SECOND / 3, SECOND, 10 * SECOND, 60 * SECOND] {
-        let now = LeaseInstant::from_parts(SECOND, SECOND);
-        let span = arm_timeout(now, now + remaining).unwrap();
-        assert!(
-            max_arm_latency(remaining) + jiffy + span * 1000 / 899 <= remaining,
-            "{remaining:?}"
-        );
-    }
-}
-
-#[test]
 #[ignore = "needs network namespaces"]
 fn slow_arming_is_undone() {
     let lan = Lan::new();
     let mut gate = installed(&lan);
     gate.hold(&web()).unwrap();
-    gate.arm(lease_now() + LONG_LEASE).unwrap();
-    // These elements make the transaction exceed the permitted latency.
-    let addresses: Vec<_> = (0..60_000u32)
-        .map(|i| IpAddr::from(Ipv4Addr::from(0x0b00_0000 + i)))
-        .collect();
-    let slow = sets::add(&sets::addresses(Set::Localnode, &addresses));
+    let deadline = lease_now() + 10 * SECOND;
+    let step = gate.arming.start(read_clocks(), deadline).unwrap();
+    thread::sleep(SECOND / 5);
     assert!(matches!(
-        gate.commit_and_arm(lease_now() + SECOND, slow),
+        gate.finish_arming(step, deadline),
         Err(GateError::Late)
     ));
     assert_eq!(lan.arp_replies(VIP), 0);
@@ -124,13 +108,11 @@ fn wall_clock_alone_closes_gate() {
     let lan = Lan::new();
     let mut gate = installed(&lan);
     gate.hold(&web()).unwrap();
-    let end = WallClock::now() + SECOND / 2;
-    gate.commit(&for_all_tables(|table| {
-        requests::arm(table, LONG_LEASE, Duration::ZERO..end)
-    }))
-    .unwrap();
-    assert!(lan.arp_replies(VIP) == 3 || WallClock::now() >= end);
-    thread::sleep(end.saturating_sub(WallClock::now()));
+    let start = WallClock::now();
+    let plan = plan(start, SECOND);
+    write_slots(&mut gate, &plan, LONG_LEASE);
+    assert!(lan.arp_replies(VIP) == 3 || WallClock::now() >= start + SECOND * 3 / 4);
+    sleep_until(plan.deadline);
     assert_eq!(lan.arp_replies(VIP), 0);
 }
 
@@ -140,11 +122,8 @@ fn timeout_alone_closes_gate() {
     let lan = Lan::new();
     let mut gate = installed(&lan);
     gate.hold(&web()).unwrap();
-    let (start, end) = (Instant::now(), WallClock::now() + LONG_LEASE);
-    gate.commit(&for_all_tables(|table| {
-        requests::arm(table, SECOND / 2, Duration::ZERO..end)
-    }))
-    .unwrap();
+    let start = Instant::now();
+    write_slots(&mut gate, &plan(WallClock::now(), LONG_LEASE), SECOND / 2);
     let deadline = lease_now() + SECOND / 2 + MAX_CLOSE_DELAY;
     assert!(lan.arp_replies(VIP) == 3 || start.elapsed() >= SECOND / 2 - MAX_CLOSE_DELAY);
     sleep_until(deadline);
@@ -172,37 +151,13 @@ fn arming_works_before_and_just_after_expiry() {
 
 #[test]
 #[ignore = "needs network namespaces"]
-fn renewal_of_a_thousand_vips_is_one_transaction() {
-    let lan = Lan::new();
-    let addresses = (0..1000u32)
-        .map(|i| IpAddr::from(Ipv4Addr::from(0x0a09_0100 + i)))
-        .collect();
-    let many = vec![GroupDefinition {
-        family: Family::V4,
-        vrid: WEB,
-        addresses,
-        zones: Vec::new(),
-    }];
-    let mut gate = lan.director.run({
-        let many = many.clone();
-        move || acquire().install(ID, &many, &config()).unwrap()
-    });
-    gate.hold(&many).unwrap();
-    let before = gate.socket.generation().unwrap();
-    gate.arm(lease_now() + LONG_LEASE).unwrap();
-    assert_eq!(gate.socket.generation().unwrap(), next_generation(before));
-}
-
-#[test]
-#[ignore = "needs network namespaces"]
 fn transaction_sent_after_its_deadline_opens_nothing() {
     let lan = Lan::new();
     let mut gate = installed(&lan);
     gate.hold(&web()).unwrap();
-    let end = WallClock::now() + SECOND / 2;
-    let computed = for_all_tables(|table| requests::arm(table, SECOND / 2, Duration::ZERO..end));
-    thread::sleep(SECOND / 2);
-    gate.commit(&computed).unwrap();
+    let plan = plan(WallClock::now(), SECOND);
+    sleep_until(plan.deadline);
+    gate.perform(&Step::Replace(plan)).unwrap();
     assert_eq!(
         lan.arp_replies(VIP),
         0,

@@ -85,14 +85,15 @@ fn saved_ruleset_loads_at_boot_and_stays_closed() {
     // restarts in both cases.
     let (now, day) = (WallClock::now(), SECOND * 86_400);
     for saved_at in [now - day, now + day] {
-        gate.commit(&for_all_tables(|table| {
-            requests::arm(table, LONG_LEASE, saved_at..saved_at + SECOND)
-        }))
-        .unwrap();
+        write_slots(&mut gate, &plan(saved_at, SECOND), LONG_LEASE);
         let saved = nft(&lan.director, "list ruleset");
         assert!(
             saved.contains("\"vrrp.200\"") && saved.contains("typeof @th,8,8"),
             "{saved}"
+        );
+        assert!(
+            saved.contains("update @slots { meta time timeout"),
+            "nft 1.1 cannot load a key of another type: {saved}"
         );
         // Before Linux 6.9 the tables have no owner, and a loaded copy outlives nft.
         let unowned: Vec<_> = saved

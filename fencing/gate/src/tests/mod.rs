@@ -3,6 +3,7 @@
 mod accept_mode;
 mod expiry;
 mod firewall;
+mod frames;
 mod ipv4;
 mod ipv6;
 mod lab;
@@ -14,16 +15,15 @@ mod tagging;
 mod virtual_mac;
 
 use super::devices::Devices;
-use super::handle::{
-    Adopted, arm_timeout, fallback_features, for_all_tables, max_arm_latency, next_generation,
-};
+use super::handle::{Adopted, fallback_features, for_all_tables};
 use super::lock::Lock;
 use super::netlink::{CommitError, Rejection, Request};
 use super::sets::Set;
 use super::table::{KernelFeatures, Table};
 use super::usage::Usage;
-use super::wall_clock::WallClock;
+use super::wall_clock::{WallClock, read_clocks};
 use super::*;
+use hamesh_fencing::arming::{Arming, Plan, Readings, Step};
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_state::command::{Family, GateId, GroupDefinition};
 use lab::*;
@@ -155,6 +155,29 @@ fn arm_briefly(gate: &mut Gate, is_open: impl FnOnce() -> bool) -> LeaseInstant 
         );
     }
     start + SECOND
+}
+
+/// The slots for a `lease` that starts at the time `wall`.
+fn plan(wall: Duration, lease: Duration) -> Plan {
+    let now = Readings {
+        wall,
+        lease: lease_now(),
+    };
+    match Arming::new(0).start(now, now.lease + lease) {
+        Some(Step::Replace(plan)) => plan,
+        step => panic!("unexpected first step {step:?}"),
+    }
+}
+
+/// Gives the gate the slots of `plan` with another `timeout`, and the rules for frames.
+fn write_slots(gate: &mut Gate, plan: &Plan, timeout: Duration) {
+    gate.commit(&for_all_tables(requests::disarm)).unwrap();
+    gate.commit(&for_all_tables(|table| {
+        let mut requests = requests::accept_frames(table, plan.layout, 1, 0);
+        requests.push(requests::add_slots(table, plan.slots(), timeout));
+        requests
+    }))
+    .unwrap();
 }
 
 fn sleep_until(deadline: LeaseInstant) {

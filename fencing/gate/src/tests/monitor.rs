@@ -50,7 +50,7 @@ fn monitor_reports_lost_notifications() {
     rustix::net::sockopt::set_socket_recv_buffer_size(&monitor, 0).unwrap();
     // Before the first drain, the gate's own transactions are queued too.
     for _ in 0..20 {
-        gate.arm(lease_now() + LONG_LEASE).unwrap();
+        gate.close().unwrap();
     }
     assert!(monitor.drain(&gate));
     assert!(!is_readable(&monitor) && !monitor.drain(&gate));

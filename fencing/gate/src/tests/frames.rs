@@ -1,0 +1,281 @@
+//! Frames on `lo` renew the gate, and no other frame opens it.
+
+use super::firewall::nft;
+use super::*;
+use crate::frame::FrameSocket;
+use hamesh_fencing::arming::{Frame, Next};
+use nix::unistd::{Uid, setfsuid};
+use std::sync::atomic::{AtomicBool, Ordering};
+
+/// Empties the gate's set, and returns the step whose frames would arm it for `lease`.
+fn prepare_frames(gate: &mut Gate, lease: Duration) -> (Plan, Vec<Frame>) {
+    let now = read_clocks();
+    let deadline = now.lease + lease;
+    let disarm = Step::Disarm(plan(now.wall, lease).layout);
+    gate.perform(&disarm).unwrap();
+    gate.arming.complete(&disarm, true, now);
+
+    let accept = gate.arming.start(now, deadline).unwrap();
+    gate.perform(&accept).unwrap();
+    let Next::Step(Step::Extend(plan, frames)) = gate.arming.complete(&accept, true, now) else {
+        panic!("no frames follow their rules");
+    };
+    (plan, frames)
+}
+
+fn frame_socket(lan: &Lan) -> FrameSocket {
+    lan.director.run(|| FrameSocket::open().unwrap())
+}
+
+fn send_all(socket: &FrameSocket, frames: &[Frame]) {
+    for frame in frames {
+        socket.send(frame).unwrap();
+    }
+}
+
+fn count_slots(gate: &mut Gate) -> usize {
+    Table::ALL
+        .map(|table| {
+            dump::members(&mut gate.socket, table, Set::Slots)
+                .unwrap()
+                .len()
+        })
+        .iter()
+        .sum()
+}
+
+fn holding_gate(lan: &Lan) -> Gate {
+    let mut gate = installed(lan);
+    gate.hold(&web()).unwrap();
+    gate
+}
+
+#[test]
+#[ignore = "needs network namespaces"]
+fn frames_open_all_tables_without_a_transaction() {
+    let lan = Lan::new();
+    let mut gate = holding_gate(&lan);
+    let (plan, frames) = prepare_frames(&mut gate, LONG_LEASE);
+    let raw = lan.director.packet_socket("eth0", ARP);
+    let capture = lan.client.packet_socket("br0", ARP);
+    let passes = || {
+        raw.send(&arp(1, raw.mac, VIP, VIP));
+        let frames = capture.frames_within(DROP_WINDOW);
+        let is_announced = frames.iter().any(|frame| is_arp_from(frame, VIP));
+        [is_announced, lan.arp_replies(VIP) > 0, lan.echoes(VIP)]
+    };
+    assert_eq!(passes(), [!gate.fences_packet_sockets(), false, false]);
+
+    let generation = gate.socket.generation().unwrap();
+    gate.finish_arming(Step::Extend(plan, frames), plan.deadline)
+        .unwrap();
+    gate.arm(lease_now() + LONG_LEASE).unwrap();
+    assert_eq!(passes(), [true; 3]);
+    assert_eq!(gate.socket.generation().unwrap(), generation);
+}
+
+#[test]
+#[ignore = "needs network namespaces"]
+fn slots_of_frames_time_out_by_the_deadline() {
+    let lan = Lan::new();
+    let mut gate = holding_gate(&lan);
+    let (plan, frames) = prepare_frames(&mut gate, 3 * SECOND);
+    send_all(&frame_socket(&lan), &frames);
+    let is_in_time = !lease_now().reached(plan.write_limit);
+    assert!(count_slots(&mut gate) > 0 || !is_in_time);
+
+    sleep_until(plan.deadline);
+    assert!(count_slots(&mut gate) == 0 || !is_in_time);
+}
+
+#[test]
+#[ignore = "needs network namespaces"]
+fn frames_after_a_freeze_open_nothing_beyond_the_deadline() {
+    let lan = Lan::new();
+    let mut gate = holding_gate(&lan);
+    let (plan, frames) = prepare_frames(&mut gate, SECOND);
+    sleep_until(plan.deadline);
+
+    send_all(&frame_socket(&lan), &frames);
+    assert_eq!(lan.arp_replies(VIP), 0);
+
+    let result = gate.finish_arming(Step::Extend(plan, frames), plan.deadline);
+    assert!(matches!(result, Err(GateError::Late)));
+    assert_eq!(count_slots(&mut gate), 0);
+}
+
+#[test]
+#[ignore = "needs network namespaces"]
+fn frames_replayed_after_a_close_open_nothing() {
+    let lan = Lan::new();
+    let mut gate = holding_gate(&lan);
+    let socket = frame_socket(&lan);
+    let (_, old_frames) = prepare_frames(&mut gate, LONG_LEASE);
+
+    gate.close().unwrap();
+    gate.hold(&web()).unwrap();
+    send_all(&socket, &old_frames);
+    assert_eq!(lan.arp_replies(VIP), 0);
+    assert_eq!(count_slots(&mut gate), 0);
+
+    let (_, new_frames) = prepare_frames(&mut gate, LONG_LEASE);
+    send_all(&socket, &old_frames);
+    assert_eq!(lan.arp_replies(VIP), 0);
+
+    send_all(&socket, &new_frames);
+    assert_eq!(lan.arp_replies(VIP), 3);
+}
+
+#[test]
+#[ignore = "needs network namespaces"]
+fn frames_replayed_after_a_restart_open_nothing() {
+    let lan = Lan::new();
+    let mut gate = holding_gate(&lan);
+    let (_, frames) = prepare_frames(&mut gate, LONG_LEASE);
+    drop(gate);
+
+    let mut gate = lan
+        .director
+        .run(|| acquire().adopt(&groups(), &config()).unwrap());
+    assert_eq!(gate.held(), web());
+    send_all(&frame_socket(&lan), &frames);
+    assert_eq!(lan.arp_replies(VIP), 0);
+
+    prepare_frames(&mut gate, LONG_LEASE);
+    send_all(&frame_socket(&lan), &frames);
+    assert_eq!(lan.arp_replies(VIP), 0);
+}
+
+#[test]
+#[ignore = "needs network namespaces"]
+fn frames_that_stream_during_a_close_leave_no_slot() {
+    const ROUNDS: usize = 50;
+    const MAX_FRAMES: u64 = 10_000;
+
+    let lan = Lan::new();
+    let mut gate = holding_gate(&lan);
+    let socket = frame_socket(&lan);
+    for _ in 0..ROUNDS {
+        let (_, frames) = prepare_frames(&mut gate, LONG_LEASE);
+        send_all(&socket, &frames);
+
+        let is_closed = AtomicBool::new(false);
+        let stream = || {
+            let slots = (0..MAX_FRAMES).take_while(|_| !is_closed.load(Ordering::Relaxed));
+            for new_slot in slots {
+                send_all(
+                    &socket,
+                    &[Frame {
+                        new_slot,
+                        ..frames[0]
+                    }],
+                );
+            }
+        };
+        thread::scope(|scope| {
+            scope.spawn(stream);
+            thread::sleep(SECOND / 1000);
+            gate.close().unwrap();
+            is_closed.store(true, Ordering::Relaxed);
+        });
+        assert_eq!(count_slots(&mut gate), 0);
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn frames_of_another_user_open_nothing_as_root() {
+    const NOBODY: Uid = Uid::from_raw(65_534);
+
+    let lan = Lan::new();
+    let mut gate = holding_gate(&lan);
+    let (_, frames) = prepare_frames(&mut gate, LONG_LEASE);
+    // A socket belongs to the filesystem user of its thread, which keeps its network capabilities.
+    let forger = lan.director.run(|| {
+        let own_user = setfsuid(NOBODY);
+        let socket = FrameSocket::open();
+        setfsuid(own_user);
+        socket.unwrap()
+    });
+
+    let rejected = frames.iter().filter(|frame| forger.send(frame).is_err());
+    if gate.fences_packet_sockets() {
+        assert_eq!(rejected.count(), frames.len());
+        assert_eq!(lan.arp_replies(VIP), 0);
+        assert_eq!(count_slots(&mut gate), 0);
+    }
+
+    send_all(&frame_socket(&lan), &frames);
+    assert_eq!(lan.arp_replies(VIP), 3);
+}
+
+#[test]
+#[ignore = "needs network namespaces"]
+fn transactions_renew_the_gate_while_frames_have_no_effect() {
+    let filter = "table arp own { chain input { type filter hook input priority -2147483648; \
+                  iif lo drop; }; }";
+    let faults = [
+        ("ip", "link set lo down", "link set lo up"),
+        ("nft", filter, "delete table arp own"),
+    ];
+
+    for (program, fault, repair) in faults {
+        let lan = Lan::new();
+        let mut gate = holding_gate(&lan);
+        let run = |arguments| match program {
+            "ip" => lan.director.ip(arguments),
+            _ => drop(nft(&lan.director, arguments)),
+        };
+        let falls_back = |gate: &mut Gate| {
+            try_arm(gate, lease_now() + SECOND);
+            gate.arming.has_fallen_back()
+        };
+
+        run(fault);
+        assert!(eventually(|| falls_back(&mut gate)), "{fault}");
+        arm_briefly(&mut gate, || lan.arp_replies(VIP) == 3);
+
+        run(repair);
+        assert!(eventually(|| !falls_back(&mut gate)), "{repair}");
+    }
+}
+
+#[test]
+#[ignore = "needs network namespaces"]
+fn damage_to_the_slots_or_their_rules_ends_at_the_next_renewal() {
+    const LEASE: Duration = Duration::from_secs(60);
+
+    let lan = Lan::new();
+    let mut gate = lan.director.run(install_unprotected);
+    gate.hold(&web()).unwrap();
+    for damage in [
+        "flush set arp hamesh slots",
+        "flush chain arp hamesh renew; flush set arp hamesh slots",
+        "flush chain arp hamesh lease; add rule arp hamesh lease drop",
+    ] {
+        let (plan, frames) = prepare_frames(&mut gate, LEASE);
+        gate.finish_arming(Step::Extend(plan, frames), plan.deadline)
+            .unwrap();
+        nft(&lan.director, damage);
+        assert_eq!(lan.arp_replies(VIP), 0, "{damage}");
+
+        gate.arm(lease_now() + LEASE).unwrap();
+        assert_eq!(lan.arp_replies(VIP), 3, "{damage}");
+    }
+}
+
+#[test]
+#[ignore = "needs network namespaces"]
+fn changes_of_other_tables_cause_no_transaction() {
+    let lan = Lan::new();
+    let mut gate = lan.director.run(install_unprotected);
+    let (plan, frames) = prepare_frames(&mut gate, LONG_LEASE);
+    nft(&lan.director, "add table inet own");
+
+    let generation = gate.socket.generation().unwrap();
+    gate.finish_arming(Step::Extend(plan, frames), plan.deadline)
+        .unwrap();
+    gate.arm(lease_now() + LONG_LEASE).unwrap();
+    gate.adapt().unwrap();
+    assert_eq!(gate.socket.generation().unwrap(), generation);
+}
