@@ -1,7 +1,7 @@
 //! The operations of local checks that can need more privileges than the caller has.
 
 use hamesh_kernel::files;
-use hamesh_kernel::process::{self, Completion, Job};
+use hamesh_kernel::process::{self, Completion, FoundProcess, Job};
 use std::fs::File;
 use std::io;
 use std::path::Path;
@@ -16,8 +16,8 @@ pub trait HostAccess: Copy + Send + Sync + 'static {
     /// Opens a regular file for reading. May block.
     fn open_file(self, path: &Path) -> io::Result<File>;
 
-    /// Returns the NUL-separated command line of each process called `name`. May block.
-    fn list_command_lines(self, name: &str) -> io::Result<Vec<Vec<u8>>>;
+    /// As [`process::find_processes`]. May block.
+    fn find_processes(self, name: &str, among: Option<&[u32]>) -> io::Result<Vec<FoundProcess>>;
 }
 
 /// Accesses the host with the privileges of this process.
@@ -33,7 +33,7 @@ impl HostAccess for DirectAccess {
         files::open_regular(path)
     }
 
-    fn list_command_lines(self, name: &str) -> io::Result<Vec<Vec<u8>>> {
-        process::list_command_lines(name)
+    fn find_processes(self, name: &str, among: Option<&[u32]>) -> io::Result<Vec<FoundProcess>> {
+        process::find_processes(name, among)
     }
 }

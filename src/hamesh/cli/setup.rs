@@ -18,7 +18,7 @@ use anyhow::{Context, anyhow, bail, ensure};
 use clap::Args;
 use hamesh_config::{ClusterConfig, Config, Disk, Loader, NodeConfig};
 use hamesh_kernel::netns;
-use hamesh_kernel::process::list_command_lines;
+use hamesh_kernel::process::find_processes;
 use hamesh_mesh::join::JoinToken;
 use hamesh_model::address::has_broadcast;
 use hamesh_model::link::LOOPBACK;
@@ -127,7 +127,7 @@ fn check_vips_unused(config: &Config) -> anyhow::Result<()> {
 
 /// Fails unless the tracker of `process` would pass on this host.
 fn check_running(process: &str) -> anyhow::Result<()> {
-    let matches = list_command_lines(process).context("cannot list the processes")?;
+    let matches = find_processes(process, None).context("cannot list the processes")?;
     ensure!(
         !matches.is_empty(),
         "no process named {process} is running, so this host would not serve the VIP. Start it, or \

@@ -3,7 +3,7 @@
 
 use super::finding::{Finding, abbreviate};
 use hamesh_config::{Config, InstanceConfig};
-use hamesh_kernel::process::list_command_lines;
+use hamesh_kernel::process::find_processes;
 use std::{fs, io};
 
 /// For each supported routing suite: the process that reads the kernel's addresses, and
@@ -61,7 +61,7 @@ fn find_daemon() -> io::Result<Option<&'static str>> {
     fs::metadata("/proc/1/cmdline")?;
 
     for (process, suite) in DAEMONS {
-        if !list_command_lines(process)?.is_empty() {
+        if !find_processes(process, None)?.is_empty() {
             return Ok(Some(suite));
         }
     }

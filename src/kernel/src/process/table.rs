@@ -1,5 +1,6 @@
 //! Finds running processes by name, in `/proc`.
 
+use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
@@ -15,28 +16,43 @@ const TRUNCATED_COMM_LEN: usize = 15;
 /// A scan fails if there are more processes than this, which bounds its duration.
 const MAX_PROCESSES: usize = 100_000;
 
-/// Returns the command lines of all processes called `name`.
-///
-/// The arguments are separated by NUL bytes, and each command line is truncated to 128 KiB.
-pub fn list_command_lines(name: &str) -> io::Result<Vec<Vec<u8>>> {
-    // Errors are kept, so that the loop returns them.
-    let processes = fs::read_dir("/proc")?.filter(|entry| match entry {
-        Ok(entry) => is_process_directory(entry),
-        Err(_) => true,
-    });
+/// A running process.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FoundProcess {
+    /// The process ID.
+    pub pid: u32,
+    /// The program and its arguments, separated by NUL bytes and truncated to 128 KiB.
+    pub command_line: Vec<u8>,
+}
 
-    let mut command_lines = Vec::new();
-    for (index, entry) in processes.enumerate() {
-        if index >= MAX_PROCESSES {
+/// Returns the processes called `name`. With `among`, only those process IDs are read.
+pub fn find_processes(name: &str, among: Option<&[u32]>) -> io::Result<Vec<FoundProcess>> {
+    let pids = match among {
+        Some(pids) => pids.to_vec(),
+        None => list_pids()?,
+    };
+
+    let find = |pid| {
+        let command_line = command_line_if_named(format!("/proc/{pid}").as_ref(), name)?;
+        Some(FoundProcess { pid, command_line })
+    };
+    Ok(pids.into_iter().filter_map(find).collect())
+}
+
+fn list_pids() -> io::Result<Vec<u32>> {
+    let mut pids = Vec::new();
+    for entry in fs::read_dir("/proc")? {
+        if let Ok(pid) = entry?.file_name().to_string_lossy().parse() {
+            pids.push(pid);
+        }
+
+        if pids.len() > MAX_PROCESSES {
             let message = format!("there are more than {MAX_PROCESSES}");
             return Err(io::Error::other(message));
         }
-
-        let process = entry?.path();
-        command_lines.extend(command_line_if_named(&process, name));
     }
 
-    Ok(command_lines)
+    Ok(pids)
 }
 
 /// Identifies the network namespace of the process with the directory `process` in `/proc`.
@@ -44,12 +60,6 @@ pub fn network_namespace(process: &Path) -> Option<u64> {
     // The files in `net` have one inode per namespace, and unlike `ns/net` need no privileges.
     let file = fs::metadata(process.join("net/dev")).ok()?;
     Some(file.ino())
-}
-
-/// Whether an entry of `/proc` is named by a process ID.
-fn is_process_directory(entry: &fs::DirEntry) -> bool {
-    let name = entry.file_name();
-    name.as_encoded_bytes().iter().all(u8::is_ascii_digit)
 }
 
 /// Returns the command line from the directory `process`, if that process is called `name`.

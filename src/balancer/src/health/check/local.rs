@@ -4,7 +4,7 @@ use super::error::{CheckError, is_exhaustion};
 use crate::HostAccess;
 use hamesh_config::{ArgumentMatch, ScriptCommand, TrackProcess};
 use hamesh_gossip::observation::WeightAdjustment;
-use hamesh_kernel::process::{Job, Outcome, Output};
+use hamesh_kernel::process::{FoundProcess, Job, Outcome, Output};
 use hamesh_kernel::thread;
 use std::collections::BTreeMap;
 use std::io::{self, Read};
@@ -137,32 +137,47 @@ pub fn parse_number(text: &str) -> Option<i64> {
 
 /// Succeeds if a process with this name is running.
 pub(super) async fn process(host: impl HostAccess, name: &str) -> Result<(), CheckError> {
-    if list_command_lines(host, name).await?.is_empty() {
+    if find_processes(host, name, None).await?.is_empty() {
         return Err(CheckError::Failed(format!("process {name} is not running")));
     }
     Ok(())
 }
 
-/// Counts the running processes with the name and arguments of `process`.
-pub async fn count_processes(
+/// Returns the IDs of the running processes with the name and arguments of `process`.
+///
+/// If `known` is not empty and all of those processes still match, no others are read.
+pub async fn match_processes(
     host: impl HostAccess,
     process: &TrackProcess,
-) -> Result<u32, CheckError> {
-    let lines = list_command_lines(host, &process.command[0]).await?;
-    Ok(lines
-        .iter()
-        .map(|line| u32::from(has_arguments(process, line)))
-        .sum())
+    known: &[u32],
+) -> Result<Vec<u32>, CheckError> {
+    let name = &process.command[0];
+    let select = |mut found: Vec<FoundProcess>| -> Vec<u32> {
+        found.retain(|found| has_arguments(process, &found.command_line));
+        found.iter().map(|found| found.pid).collect()
+    };
+
+    if !known.is_empty() {
+        let remaining = select(find_processes(host, name, Some(known.to_vec())).await?);
+        if remaining == known {
+            return Ok(remaining);
+        }
+    }
+
+    Ok(select(find_processes(host, name, None).await?))
 }
 
-/// Returns the NUL-separated command line of each process called `name`.
-async fn list_command_lines(host: impl HostAccess, name: &str) -> Result<Vec<Vec<u8>>, CheckError> {
+async fn find_processes(
+    host: impl HostAccess,
+    name: &str,
+    among: Option<Vec<u32>>,
+) -> Result<Vec<FoundProcess>, CheckError> {
     // This path is never opened. It gives each process name a lock of its own.
     let lock_key = format!("/proc/{name}");
     let name = name.to_owned();
-    let list = move || host.list_command_lines(&name);
+    let find = move || host.find_processes(&name, among.as_deref());
 
-    run_serialised(lock_key.as_ref(), list)
+    run_serialised(lock_key.as_ref(), find)
         .await
         .map_err(|error| CheckError::Skipped(format!("cannot list processes: {error}")))
 }
@@ -342,7 +357,13 @@ mod tests {
             // A process has no command line during execve(2).
             wait_until(
                 &format!("{found} processes match {words:?} {arguments:?}"),
-                async || count_processes(DirectAccess, &process).await == Ok(found),
+                async || {
+                    match_processes(DirectAccess, &process, &[])
+                        .await
+                        .unwrap()
+                        .len()
+                        == found
+                },
             )
             .await;
         }
@@ -350,6 +371,41 @@ mod tests {
             child.kill().unwrap();
             child.wait().unwrap();
         }
+    }
+
+    #[tokio::test]
+    async fn other_processes_are_read_only_if_a_known_one_no_longer_matches() {
+        let duration = format!("601.{:07}", std::process::id());
+        let [mut first, mut second] = [(); 2].map(|()| {
+            let mut sleep = std::process::Command::new("/bin/sleep");
+            sleep.arg(&duration).spawn().unwrap()
+        });
+        let process = TrackProcess {
+            command: command(&["sleep", &duration]),
+            arguments: ArgumentMatch::Exact,
+            min_count: 1,
+            max_count: None,
+            delays: UpDownDelays::default(),
+        };
+        let matches = async |known: &[u32]| {
+            match_processes(DirectAccess, &process, known)
+                .await
+                .unwrap()
+        };
+        wait_until("both processes match", async || {
+            matches(&[]).await.len() == 2
+        })
+        .await;
+
+        assert_eq!(matches(&[first.id()]).await, [first.id()]);
+        assert_eq!(matches(&[std::process::id()]).await.len(), 2, "a reused ID");
+
+        first.kill().unwrap();
+        first.wait().unwrap();
+        assert_eq!(matches(&[first.id()]).await, [second.id()]);
+
+        second.kill().unwrap();
+        second.wait().unwrap();
     }
 
     #[tokio::test]

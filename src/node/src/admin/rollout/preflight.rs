@@ -13,7 +13,7 @@ use crate::failover::Failover;
 use crate::host::privsep::SupervisedAccess;
 use futures_util::future::join_all;
 use hamesh_balancer::health::check;
-use hamesh_balancer::health::check::local::count_processes;
+use hamesh_balancer::health::check::local::match_processes;
 use hamesh_balancer::health::{CheckResult, Target};
 use hamesh_config::{
     Check, Config, Disk, FileSource, InstanceConfig, InterfaceAddress, RealServerConfig,
@@ -151,8 +151,8 @@ async fn test_tracker(
             outcome.map_err(|reason| format!("script {name} fails: {reason}"))
         }
         TrackTarget::Process(process) => {
-            let count = count_processes(SupervisedAccess, process).await.ok()?;
-            if count >= process.min_count {
+            let pids = match_processes(SupervisedAccess, process, &[]).await.ok()?;
+            if pids.len() >= process.min_count as usize {
                 return None;
             }
             Err(format!("process {process} is not running"))

@@ -237,10 +237,10 @@ impl TrackTask {
                 Action::RunCheck(tracked) => {
                     self.start_run(TrackTarget::Check(tracked.clone()), run_check(tracked));
                 }
-                Action::CountProcesses(process) => {
+                Action::MatchProcesses(process, known) => {
                     self.tasks.spawn(async move {
-                        let count = local::count_processes(SupervisedAccess, &process).await;
-                        Event::ProcessesCounted(process, count)
+                        let pids = local::match_processes(SupervisedAccess, &process, &known).await;
+                        Event::ProcessesMatched(process, pids)
                     });
                 }
                 Action::Report(instance, effect) => {

@@ -81,7 +81,7 @@ fn bfd_result(up: bool) -> Event {
 fn reported(actions: &[Action]) -> Option<TrackEffect> {
     actions.iter().find_map(|action| match action {
         Action::Report(_, effect) => Some(*effect),
-        Action::RunScript(..) | Action::RunCheck(_) | Action::CountProcesses(_) => None,
+        Action::RunScript(..) | Action::RunCheck(_) | Action::MatchProcesses(..) => None,
     })
 }
 
@@ -212,20 +212,20 @@ fn reload_keeps_running_process_delay() {
     let mut tracker = Tracker::new(start(), &instances, &BTreeMap::new());
     let at = |second| start() + Duration::from_secs(second);
     assert_eq!(
-        reported(&tracker.handle(at(0), Event::ProcessesCounted(process.clone(), Ok(1)))),
+        reported(&tracker.handle(at(0), Event::ProcessesMatched(process.clone(), Ok(vec![7])))),
         Some(TrackEffect::Priority(100))
     );
     assert_eq!(
-        reported(&tracker.handle(at(1), Event::ProcessesCounted(process.clone(), Ok(0)))),
+        reported(&tracker.handle(at(1), Event::ProcessesMatched(process.clone(), Ok(vec![])))),
         None
     );
     tracker.reconfigure(at(2), &instances, &BTreeMap::new());
     assert_eq!(
-        reported(&tracker.handle(at(3), Event::ProcessesCounted(process.clone(), Ok(0)))),
+        reported(&tracker.handle(at(3), Event::ProcessesMatched(process.clone(), Ok(vec![])))),
         None
     );
     assert_eq!(
-        reported(&tracker.handle(at(11), Event::ProcessesCounted(process, Ok(0)))),
+        reported(&tracker.handle(at(11), Event::ProcessesMatched(process, Ok(vec![])))),
         Some(TrackEffect::Fault)
     );
 }
@@ -412,11 +412,15 @@ fn process_count_outside_range_is_down_after_delay() {
     let track = vec![tracked(TrackTarget::Process(process.clone()), -50, false)];
     let mut tracker = Tracker::new(start(), &instance(100, track), &BTreeMap::new());
     let actions = tracker.handle(start(), Event::Tick);
-    assert_eq!(actions, [Action::CountProcesses(process.clone())]);
-    let mut at = |second, count| {
+    assert_eq!(
+        actions,
+        [Action::MatchProcesses(process.clone(), Vec::new())]
+    );
+    let mut at = |second, count: Result<u32, _>| {
+        let pids = count.map(|count| (1..=count).collect());
         let actions = tracker.handle(
             start() + Duration::from_secs(second),
-            Event::ProcessesCounted(process.clone(), count),
+            Event::ProcessesMatched(process.clone(), pids),
         );
         (reported(&actions), tracker.status("web")[0].reason.clone())
     };
@@ -436,6 +440,32 @@ fn process_count_outside_range_is_down_after_delay() {
     assert_eq!(at(4, Ok(3)).0, Some(TrackEffect::Priority(100)));
     at(5, Ok(4));
     assert_eq!(at(7, Ok(4)).0, Some(TrackEffect::Priority(50)));
+}
+
+#[test]
+fn only_sufficient_processes_are_read_again_unless_their_number_is_limited() {
+    for (max_count, matched, expected) in [
+        (None, vec![5, 6, 7], vec![5, 6]),
+        (None, vec![5], vec![]),
+        (Some(3), vec![5, 6, 7], vec![]),
+    ] {
+        let process = TrackProcess {
+            command: vec!["haproxy".to_owned()],
+            arguments: ArgumentMatch::Any,
+            min_count: 2,
+            max_count,
+            delays: UpDownDelays::default(),
+        };
+        let track = vec![tracked(TrackTarget::Process(process.clone()), 0, false)];
+        let mut tracker = Tracker::new(start(), &instance(100, track), &BTreeMap::new());
+        tracker.handle(
+            start(),
+            Event::ProcessesMatched(process.clone(), Ok(matched)),
+        );
+
+        let actions = tracker.handle(start() + Duration::from_secs(1), Event::Tick);
+        assert_eq!(actions, [Action::MatchProcesses(process, expected)]);
+    }
 }
 
 #[test]

@@ -48,8 +48,8 @@ pub(super) enum Event {
     },
     /// Whether the service has its quorum.
     Service { name: String, has_quorum: bool },
-    /// The number of running processes that match.
-    ProcessesCounted(TrackProcess, Result<u32, CheckError>),
+    /// The IDs of the running processes that match.
+    ProcessesMatched(TrackProcess, Result<Vec<u32>, CheckError>),
     /// [`Tracker::next_deadline`] was reached.
     Tick,
 }
@@ -61,8 +61,9 @@ pub(super) enum Action {
     RunScript(String, TrackScript),
     /// Run the check, then send [`Event::RunFinished`].
     RunCheck(Box<TrackCheck>),
-    /// Count the matching processes, then send [`Event::ProcessesCounted`].
-    CountProcesses(TrackProcess),
+    /// Find the matching processes, then send [`Event::ProcessesMatched`]. If there are IDs and all
+    /// of them still match, they suffice as the result.
+    MatchProcesses(TrackProcess, Vec<u32>),
     /// Pass the new effect to the director.
     Report(InstanceName, TrackEffect),
 }
@@ -197,6 +198,8 @@ struct TargetState {
     reason: Option<String>,
     /// When a file with a non-zero value was first read as empty.
     empty_since: Option<LeaseInstant>,
+    /// Processes that keep the object up as long as they match. Empty if all must be counted.
+    sufficient_pids: Vec<u32>,
 }
 
 /// The periodic runs of a script or check.
@@ -377,9 +380,10 @@ impl Tracker {
 
         if self.next_process_poll.is_some_and(|due| due <= elapsed) {
             self.next_process_poll = Some(elapsed + PROCESS_POLL_INTERVAL);
-            for target in self.targets.keys() {
+            for (target, state) in &self.targets {
                 if let TrackTarget::Process(process) = target {
-                    actions.push(Action::CountProcesses(process.clone()));
+                    let known = state.sufficient_pids.clone();
+                    actions.push(Action::MatchProcesses(process.clone(), known));
                 }
             }
         }
@@ -443,11 +447,11 @@ impl Tracker {
                     reason,
                 );
             }
-            Event::ProcessesCounted(process, Ok(count)) => {
-                self.record_process_count(now, process, count);
+            Event::ProcessesMatched(process, Ok(pids)) => {
+                self.record_processes(now, process, &pids);
             }
             // A failure to list processes leaves the state unchanged.
-            Event::ProcessesCounted(process, Err(error)) => {
+            Event::ProcessesMatched(process, Err(error)) => {
                 if let Some(state) = self.targets.get_mut(&TrackTarget::Process(process)) {
                     state.reason = Some(error.to_string());
                 }
@@ -495,7 +499,8 @@ impl Tracker {
         self.record(file, TrackState::Value(0), None);
     }
 
-    fn record_process_count(&mut self, now: LeaseInstant, process: TrackProcess, count: u32) {
+    fn record_processes(&mut self, now: LeaseInstant, process: TrackProcess, pids: &[u32]) {
+        let count = u32::try_from(pids.len()).unwrap_or(u32::MAX);
         let in_range =
             count >= process.min_count && process.max_count.is_none_or(|max| count <= max);
         let up = self.process_debounce.update(now, &process, in_range);
@@ -504,11 +509,20 @@ impl Tracker {
             Some(max) => format!("{count} running, expected {} to {max}", process.min_count),
             None => format!("{count} running, expected at least {}", process.min_count),
         });
-        self.record(
-            &TrackTarget::Process(process),
-            TrackState::up_if(up),
-            reason,
-        );
+        let sufficient_pids = if up && in_range && process.max_count.is_none() {
+            pids[..process.min_count as usize].to_vec()
+        } else {
+            Vec::new()
+        };
+
+        if let Some(state) = self.targets.get_mut(&TrackTarget::Process(process)) {
+            *state = TargetState {
+                value: TrackState::up_if(up),
+                reason,
+                sufficient_pids,
+                ..TargetState::default()
+            };
+        }
     }
 
     /// Records the result of a script or check.

@@ -5,7 +5,7 @@ use super::port::{Port, Protocol};
 use super::protocol::Request;
 use hamesh_balancer::HostAccess;
 use hamesh_gate::OwnerSocket;
-use hamesh_kernel::process::{self, Completion, Job};
+use hamesh_kernel::process::{self, Completion, FoundProcess, Job};
 use hamesh_kernel::{memory, realtime};
 use hamesh_mesh::transport::BindMode;
 use nix::unistd::Uid;
@@ -151,15 +151,27 @@ pub fn request_gate_socket() -> io::Result<Option<OwnerSocket>> {
     }
 }
 
-/// As [`process::list_command_lines`]. The supervisor reads `/proc`, which may hide other users'
+/// As [`process::find_processes`]. The supervisor reads `/proc`, which may hide other users'
 /// processes. Blocks.
-fn list_command_lines(name: &str) -> io::Result<Vec<Vec<u8>>> {
+fn find_processes(name: &str, among: Option<&[u32]>) -> io::Result<Vec<FoundProcess>> {
     if !is_supervised() {
-        return process::list_command_lines(name);
+        return process::find_processes(name, among);
     }
 
-    let (command_lines, _) = call_blocking(&Request::CommandLines(name.to_owned()))?;
-    Ok(command_lines)
+    // A request costs more than reading a few processes, and is needless if none of them is hidden.
+    if let Some(pids) = among {
+        let found = process::find_processes(name, among)?;
+        if found.len() == pids.len() {
+            return Ok(found);
+        }
+    }
+
+    let request = Request::FindProcesses {
+        name: name.to_owned(),
+        among: among.map(Vec::from),
+    };
+    let (found, _) = call_blocking(&request)?;
+    Ok(found)
 }
 
 /// Gives checks their access to the host through the supervisor.
@@ -175,8 +187,8 @@ impl HostAccess for SupervisedAccess {
         open_file(path)
     }
 
-    fn list_command_lines(self, name: &str) -> io::Result<Vec<Vec<u8>>> {
-        list_command_lines(name)
+    fn find_processes(self, name: &str, among: Option<&[u32]>) -> io::Result<Vec<FoundProcess>> {
+        find_processes(name, among)
     }
 }
 

@@ -58,8 +58,13 @@ pub enum Request {
     /// Runs a configured script, and returns its
     /// [`Completion`](hamesh_kernel::process::Completion).
     Run(Job),
-    /// Returns the command lines of the processes with this name, as `Vec<Vec<u8>>`.
-    CommandLines(String),
+    /// Returns the result of [`find_processes`](hamesh_kernel::process::find_processes).
+    FindProcesses {
+        /// The name of the processes.
+        name: String,
+        /// The process IDs to read, or `None` for all.
+        among: Option<Vec<u32>>,
+    },
     /// Returns whether keepalived runs in this network namespace, as `bool`.
     FindKeepalived,
     /// Concerns the resources of this node's VIPs.

@@ -124,8 +124,9 @@ impl Server {
             }
 
             Request::Run(job) => self.serve_script(connection, &job).await,
-            Request::CommandLines(name) => {
-                reply_blocking(connection, move || process::list_command_lines(&name)).await
+            Request::FindProcesses { name, among } => {
+                let find = move || process::find_processes(&name, among.as_deref());
+                reply_blocking(connection, find).await
             }
             Request::FindKeepalived => {
                 reply_blocking(
