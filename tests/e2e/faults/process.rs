@@ -11,7 +11,7 @@ use hamesh_lab::cluster::{WITNESS, edit};
 use hamesh_lab::frame::FrameFilter;
 use hamesh_lab::topology::router_addresses;
 use hamesh_lab::wait::{TIMEOUT, wait_for, wait_until};
-use hamesh_lab::{LAN_NIC, VIP};
+use hamesh_lab::{LAN_NIC, VIP, ruleset};
 use nix::sys::signal::Signal;
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
@@ -67,6 +67,13 @@ pub fn cases() -> Vec<TestCase> {
             long_lease_config(),
             restart_after_kill,
         )
+        .full(),
+        scenario_with(
+            "idle_directors_commit_no_transaction",
+            long_lease_config(),
+            stay_idle,
+        )
+        .needs(&["ip", "nft"])
         .full(),
         scenario("removed_address_is_restored", remove_address).full(),
         scenario(
@@ -321,6 +328,26 @@ fn restart_after_kill(fixture: &mut Fixture) -> Result<()> {
 fn outlast_long_lease(fixture: &Fixture) -> Result<()> {
     fixture.expect_owner_stays(LB1)?;
     fixture.expect_owner_stays(LB1)
+}
+
+fn stay_idle(fixture: &mut Fixture) -> Result<()> {
+    let directors = [LB1, LB2, LB3].map(|node| fixture.host(node));
+    let generations =
+        || -> Result<Vec<u32>> { directors.into_iter().map(ruleset::generation).collect() };
+    for director in directors {
+        ruleset::wait_for_frames(director)?;
+    }
+    // The holder removes the hooks for idle VIPs at a renewal after its claim.
+    fixture.expect_owner_stays(LB1)?;
+
+    let before = generations()?;
+    outlast_long_lease(fixture)?;
+    let after = generations()?;
+    ensure!(
+        before == after,
+        "the generations changed from {before:?} to {after:?}"
+    );
+    Ok(())
 }
 
 fn remove_address(fixture: &mut Fixture) -> Result<()> {

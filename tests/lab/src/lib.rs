@@ -24,6 +24,7 @@ pub mod neighbours;
 pub mod observer;
 mod pcap;
 pub mod racks;
+pub mod ruleset;
 pub mod sandbox;
 pub mod status;
 pub mod switch;
