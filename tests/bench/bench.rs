@@ -6,6 +6,7 @@ mod availability;
 mod check_rate;
 mod cost;
 mod failover;
+mod firewall;
 mod gate;
 mod growth;
 mod ipvs;
@@ -57,6 +58,8 @@ enum Benchmark {
     Soak(soak::Options),
     /// When the kernel closes the gate of a frozen process, and the cost of a lease renewal
     Gate(gate::Options),
+    /// Time of nft and iptables-nft commands on a holder, compared with a host without hamesh
+    Firewall(firewall::Options),
     /// Outage after the MASTER stops or crashes, compared with keepalived
     Failover(failover::Options),
     /// Outage of routed and anycast VIPs after each fault and planned change, with FRR and BIRD
@@ -89,6 +92,7 @@ fn main() -> Result<ExitCode> {
         Some(Benchmark::Cost(options)) => return run_in_sandbox(|| cost::run(&options)),
         Some(Benchmark::Soak(options)) => return run_in_sandbox(|| soak::run(&options)),
         Some(Benchmark::Gate(options)) => return run_in_sandbox(|| gate::run(&options)),
+        Some(Benchmark::Firewall(options)) => return run_in_sandbox(|| firewall::run(&options)),
         Some(Benchmark::Failover(options)) => return run_in_sandbox(|| failover::run(&options)),
         Some(Benchmark::Routed(options)) => return run_in_sandbox(|| routed::run(&options)),
         Some(Benchmark::Growth) => return run_in_sandbox(growth::run),

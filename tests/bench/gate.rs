@@ -214,7 +214,10 @@ fn measure_lease(options: &Options, vip: IpAddr, lease: Duration) -> Result<usiz
 /// Prints the time to renew and to rewrite the gate, by number of VIPs (half of them IPv6) and of
 /// interfaces.
 fn measure_updates() -> Result<()> {
-    const RENEWALS: usize = 200;
+    const RENEWALS: usize = 100;
+    /// Longer than a slot, so that each renewal sends frames.
+    const INTERVAL: Duration = Duration::from_millis(40);
+
     println!("\n  VIPs  interfaces     renewal: median      p99      max       rewrite");
     for (vips, interfaces) in [(2_u32, 1_usize), (200, 1), (2000, 1), (8000, 1), (2000, 8)] {
         let netns = Netns::new()?;
@@ -263,6 +266,7 @@ fn measure_updates() -> Result<()> {
                 // A renewal that was reverted for being too slow is still a valid sample.
                 gate.arm(lease_now() + Duration::from_secs(1)).ok();
                 times.push(start.elapsed());
+                thread::sleep(INTERVAL);
             }
             let start = Instant::now();
             gate.repair()?;

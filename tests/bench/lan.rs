@@ -17,7 +17,7 @@ const NETWORK: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 0);
 pub struct Lan {
     /// The hosts with their addresses.
     hosts: Vec<(Host, Ipv4Addr)>,
-    _bridge: Host,
+    bridge: Host,
 }
 
 impl Lan {
@@ -25,24 +25,27 @@ impl Lan {
     pub fn new(dir: &Path, names: &[impl AsRef<str>]) -> Result<Self> {
         let bridge = Host::new("bridge", dir)?;
         bridge.bash("ip link add lan up type bridge mcast_snooping 0")?;
-        let attach = |(number, name): (u32, &str)| {
-            let (host, address) = (
-                Host::new(name, dir)?,
-                Ipv4Addr::from_bits(NETWORK.to_bits() + number),
-            );
-            bridge.connect(name, &host, LAN_NIC)?;
-            bridge.bash(&format!("ip link set dev {name} master lan up"))?;
-            host.add_address(LAN_NIC, address, PREFIX)?;
-            Ok((host, address))
+        let mut lan = Self {
+            hosts: Vec::new(),
+            bridge,
         };
-        let hosts = (1..)
-            .zip(names.iter().map(AsRef::as_ref))
-            .map(attach)
-            .collect::<Result<_>>()?;
-        Ok(Self {
-            hosts,
-            _bridge: bridge,
-        })
+
+        for (number, name) in (1..).zip(names) {
+            let host = lan.add_host(name.as_ref(), dir)?;
+            let address = Ipv4Addr::from_bits(NETWORK.to_bits() + number);
+            host.add_address(LAN_NIC, address, PREFIX)?;
+            lan.hosts.push((host, address));
+        }
+        Ok(lan)
+    }
+
+    /// Connects a host that has no address and is no node.
+    pub fn add_host(&self, name: &str, dir: &Path) -> Result<Host> {
+        let host = Host::new(name, dir)?;
+        self.bridge.connect(name, &host, LAN_NIC)?;
+        self.bridge
+            .bash(&format!("ip link set dev {name} master lan up"))?;
+        Ok(host)
     }
 
     /// Creates the hosts lb1 to lb`count`.
