@@ -549,6 +549,10 @@ impl Gate {
 /// Detecting and repairing damage.
 impl Gate {
     /// Whether the tables are unchanged by other processes. If not, call [`Gate::repair`].
+    ///
+    /// This takes no lock, and only one request while the ruleset is unchanged. Poll it instead of
+    /// subscribing to nftables events: with a subscriber, the kernel allocates 8 KiB for each set
+    /// element that any transaction changes.
     pub fn is_intact(&mut self) -> Result<bool, GateError> {
         if self.is_persistent() {
             return Ok(true);
@@ -596,6 +600,7 @@ impl Gate {
         self.arming.invalidate();
         // Arming needs its own transaction, because registering hooks takes longer than it may.
         self.socket.commit(&requests)?;
+        tracing::warn!("gate restored after another process changed the nftables ruleset");
         self.generation = Some(next_generation(generation));
         self.tagging = Tagging::On;
         self.needs_idle_check = true;

@@ -23,7 +23,7 @@
 //! passes the packets that other directors forward to a local real server
 //! ([`GateConfig::local_services`]). `chains.rs` explains the rules.
 //!
-//! Limits: another process can change the tables before Linux 6.9 ([`RulesetMonitor`]), and on any
+//! Limits: another process can change the tables before Linux 6.9 ([`Gate::is_intact`]), and on any
 //! kernel once their [`OwnerSocket`] is closed. [`unfenced_flowtables`], XDP and tc programs bypass
 //! the gate. So do packet sockets before Linux 5.16.
 //!
@@ -45,7 +45,6 @@ mod frame;
 mod handle;
 mod kube_proxy;
 mod lock;
-mod monitor;
 mod netlink;
 mod owner;
 mod record_file;
@@ -64,7 +63,6 @@ pub use dump::{is_mesh_untracked, unfenced_flowtables};
 pub use error::GateError;
 pub use handle::{Gate, LockedRuleset};
 pub use kube_proxy::find_service_addresses;
-pub use monitor::RulesetMonitor;
 pub use owner::OwnerSocket;
 pub use record_file::RecordFile;
 pub use table::TABLE_NAME;

@@ -230,7 +230,7 @@ impl NftSocket {
         self.socket
     }
 
-    /// The netlink port, which identifies this socket's transactions in notifications.
+    /// The netlink port, which identifies this socket as the owner of a table.
     pub(super) fn port(&self) -> u32 {
         self.port
     }

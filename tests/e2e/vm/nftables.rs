@@ -18,8 +18,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 const FLUSHES: usize = 5;
-/// Logged when an nftables event triggers a repair of the gate, but not when a lease renewal
-/// repairs it.
+/// Logged at each repair of the gate.
 const GATE_RESTORED: &str = "gate restored";
 
 /// Whether the kernel refuses changes by other processes to the gate of a running daemon.
@@ -77,7 +76,7 @@ fn check_flushed_gate_is_restored(network: &Network, daemon: &Daemon) -> Result<
     }
     ensure!(
         daemon.log()?.contains(GATE_RESTORED),
-        "only lease renewals restored the gate"
+        "the repair of the gate was not logged"
     );
     Ok(())
 }

@@ -9,7 +9,6 @@ mod ipv6;
 mod lab;
 mod lifecycle;
 mod localnode;
-mod monitor;
 mod owner;
 mod tagging;
 mod virtual_mac;

@@ -5,7 +5,7 @@ use hamesh_config::{Config, InstanceConfig, ServiceConfig};
 use hamesh_director::{FenceOp, Hold, HostError};
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_gate::{
-    Gate, GateConfig, GateError, RecordFile, RulesetMonitor, ServiceEndpoint, VirtualMac, lease_now,
+    Gate, GateConfig, GateError, RecordFile, ServiceEndpoint, VirtualMac, lease_now,
 };
 use hamesh_kernel::socket::register_descriptor;
 use hamesh_mesh::transport::lease_address;
@@ -16,11 +16,13 @@ use std::cell::OnceCell;
 use std::collections::{BTreeSet, HashSet};
 use std::io;
 use std::net::IpAddr;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::time::Duration;
 use tokio::io::unix::AsyncFd;
 use tokio::time::{Instant, sleep_until};
 
+/// The time between two checks of a gate that other processes can change.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const REPAIR_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The capabilities of a director's gate.
@@ -55,17 +57,8 @@ struct MonitoredGate {
     held_addresses: OnceCell<HashSet<IpAddr>>,
     /// Becomes readable when the wall clock is set, after which the gate must be armed again.
     clock_step: AsyncFd<OwnedFd>,
-    /// Reports changes by other processes. `None` if they cannot change the gate.
-    ruleset: Option<RulesetWatch>,
-    /// When to check and repair the gate next, if a check is outstanding.
-    repair_at: Option<Instant>,
-}
-
-/// A subscription to the changes of the nftables ruleset.
-struct RulesetWatch {
-    monitor: RulesetMonitor,
-    /// A copy of the monitor's descriptor that is registered with the runtime.
-    descriptor: AsyncFd<OwnedFd>,
+    /// When to check and repair the gate next. `None` if other processes cannot change it.
+    check_at: Option<Instant>,
 }
 
 impl GateDriver {
@@ -157,6 +150,13 @@ impl GateDriver {
             result => result,
         })?;
         self.armed_until = deadline;
+        // Arming has checked the gate.
+        if let Some(monitored) = &mut self.monitored
+            && let Some(check_at) = &mut monitored.check_at
+        {
+            *check_at = Instant::now() + CHECK_INTERVAL;
+        }
+
         // A standby has no record. Any other failure only makes a restart cause a failover.
         self.record.write_deadline(deadline).ok();
 
@@ -207,26 +207,16 @@ impl GateDriver {
         self.monitored.take().map(|monitored| monitored.gate)
     }
 
-    /// Waits for one external change that affects the gate, and handles it. Cancel safe.
+    /// Waits for a step of the wall clock or the next check of the gate, and handles it. Cancel safe.
     pub(super) async fn maintain(&mut self) {
         let Some(MonitoredGate {
             gate,
             clock_step,
-            ruleset,
-            repair_at,
+            check_at,
             ..
         }) = &mut self.monitored
         else {
             return std::future::pending().await;
-        };
-
-        let ruleset_event = async {
-            let RulesetWatch {
-                monitor,
-                descriptor,
-            } = ruleset.as_mut()?;
-            descriptor.readable().await.ok()?.clear_ready();
-            Some(monitor)
         };
 
         tokio::select! {
@@ -236,14 +226,9 @@ impl GateDriver {
                     tracing::warn!(%error, "cannot rearm the gate after a wall clock step");
                 }
             }
-            Some(monitor) = ruleset_event, if repair_at.is_none() => {
-                let needs_check = monitor.drain(gate);
-                if needs_check {
-                    *repair_at = repair(gate);
-                }
-            }
-            () = sleep_until(repair_at.unwrap_or_else(Instant::now)), if repair_at.is_some() => {
-                *repair_at = repair(gate);
+            () = sleep_until(check_at.unwrap_or_else(Instant::now)), if check_at.is_some() => {
+                let delay = repair(gate);
+                *check_at = Some(Instant::now() + delay);
             }
         }
     }
@@ -251,23 +236,9 @@ impl GateDriver {
 
 impl MonitoredGate {
     fn new(gate: Gate) -> io::Result<Self> {
-        let clock_step = register_descriptor(gate.wall_clock().try_clone_to_owned()?)?;
-        let ruleset = if gate.is_persistent() {
-            None
-        } else {
-            let monitor = RulesetMonitor::new()?;
-            let descriptor = register_descriptor(monitor.as_fd().try_clone_to_owned()?)?;
-            Some(RulesetWatch {
-                monitor,
-                descriptor,
-            })
-        };
-
         Ok(Self {
-            clock_step,
-            ruleset,
-            // The ruleset may have changed before the subscription.
-            repair_at: Some(Instant::now()),
+            clock_step: register_descriptor(gate.wall_clock().try_clone_to_owned()?)?,
+            check_at: (!gate.is_persistent()).then(Instant::now),
             gate,
             held_addresses: OnceCell::new(),
         })
@@ -281,28 +252,23 @@ impl MonitoredGate {
     }
 }
 
-/// Rewrites the gate if another process has changed it. After a failure, returns the time of the
-/// next attempt.
-fn repair(gate: &mut Gate) -> Option<Instant> {
+/// Rewrites the gate if another process has changed it. Returns the time until the next check.
+fn repair(gate: &mut Gate) -> Duration {
     let result = match gate.is_intact() {
-        Ok(true) => return None,
+        Ok(true) => Ok(()),
         Ok(false) => gate.repair(),
         Err(error) => Err(error),
     };
 
     match result {
-        Ok(()) => {
-            tracing::warn!("gate restored after another process changed the nftables ruleset");
-        }
-        Err(GateError::Late) => {
-            tracing::warn!("gate restored; it stays closed until the next renewal");
-        }
+        Ok(()) => {}
+        Err(GateError::Late) => tracing::warn!("the gate stays closed until the next renewal"),
         Err(error) => {
             tracing::error!(%error, "cannot restore the gate; retrying");
-            return Some(Instant::now() + REPAIR_RETRY_INTERVAL);
+            return REPAIR_RETRY_INTERVAL;
         }
     }
-    None
+    CHECK_INTERVAL
 }
 
 /// Whether `address` is `held`, and the lease that ends at `deadline` is valid.
