@@ -89,7 +89,8 @@ pub(super) const RENEW: &str = "renew";
 
 // The base chains of the `netdev` table.
 const EGRESS: &str = "egress";
-const LOOPBACK: &str = "loopback";
+pub(super) const LOOPBACK_EGRESS: &str = "loopback_egress";
+const LOOPBACK_INGRESS: &str = "loopback_ingress";
 const FLOW_INGRESS: &str = "flow_ingress";
 pub(super) const FLOW_EGRESS: &str = "flow_egress";
 
@@ -472,9 +473,15 @@ pub(super) fn lease_chain(layout: Layout) -> Chain {
 }
 
 /// The chain [`RENEW`] for frames with `mark`. Only the `netdev` table can check their `user`.
+///
+/// That table sees a frame twice. On the egress hook it adds the slots. On the ingress hook, where
+/// the frame has no socket, it passes the frame to the other tables only if it has all its slots.
+/// That stops AF_XDP, which bypasses the egress hook.
 pub(super) fn renew_chain(table: Table, layout: Layout, mark: u32, user: u32) -> Chain {
-    let add_slot = |offset, timeout| update_from_packet(Set::Slots.name(), offset, timeout);
-    // The other two tables receive a frame after the egress hook.
+    let add_slot = |offset, timeout| update_packet_time(Set::Slots.name(), offset, timeout);
+    let slot_offsets = (0..)
+        .take(1 + REFRESHED_SLOTS)
+        .map(|position| NEW_SLOT_OFFSET + position * SLOT_LENGTH);
     let (is_trusted, verdict) = if table == Table::Netdev {
         let is_own = rule![meta(MetaKey::SocketUserId), equal(&user.to_ne_bytes())];
         (is_own, accept())
@@ -486,8 +493,7 @@ pub(super) fn renew_chain(table: Table, layout: Layout, mark: u32, user: u32) ->
     let mut rules = vec![rule![has_other_mark, leave_chain()]];
 
     let mut refresh = is_trusted.clone();
-    for position in (1..).take(REFRESHED_SLOTS) {
-        let offset = NEW_SLOT_OFFSET + position * SLOT_LENGTH;
+    for offset in slot_offsets.clone().skip(1) {
         refresh.extend(add_slot(offset, layout.refresh_timeout()));
     }
     rules.push(refresh);
@@ -501,28 +507,37 @@ pub(super) fn renew_chain(table: Table, layout: Layout, mark: u32, user: u32) ->
             verdict.clone()
         ]);
     }
+
+    if table == Table::Netdev {
+        let has_slots =
+            slot_offsets.flat_map(|offset| is_packet_time_in(Set::Slots.name(), offset));
+        rules.push(rule![is_from_loopback(), has_slots.collect(), accept()]);
+    }
     rules.push(drop_packet());
 
     regular(RENEW, rules)
 }
 
-/// The number of rules in the [`RENEW`] chain while it accepts frames.
-pub(super) fn count_renew_rules() -> usize {
+/// The number of rules in the [`RENEW`] chain of `table` while it accepts frames.
+pub(super) fn count_renew_rules(table: Table) -> usize {
     // The mark, the refreshed slots and the final drop have one rule each.
-    Layout::timeout_indexes().count() + 3
+    Layout::timeout_indexes().count() + 3 + usize::from(table == Table::Netdev)
+}
+
+fn is_from_loopback() -> Rule {
+    rule![meta(MetaKey::Iif), equal(&LOOPBACK_INDEX.to_ne_bytes())]
 }
 
 fn receive_frames() -> Rule {
-    rule![
-        meta(MetaKey::Iif),
-        equal(&LOOPBACK_INDEX.to_ne_bytes()),
-        jump(RENEW)
-    ]
+    rule![is_from_loopback(), jump(RENEW)]
 }
 
-/// The chain [`LOOPBACK`], through which frames reach the `netdev` table.
-pub(super) fn loopback_chain() -> Chain {
-    base(LOOPBACK, NETDEV_EGRESS, LAST, vec![jump(RENEW)])
+/// The chains through which frames reach the `netdev` table.
+pub(super) fn loopback_chains() -> [Chain; 2] {
+    [
+        base(LOOPBACK_EGRESS, NETDEV_EGRESS, LAST, vec![jump(RENEW)]),
+        base(LOOPBACK_INGRESS, NETDEV_INGRESS, FIRST, vec![jump(RENEW)]),
+    ]
 }
 
 /// The base chains of the `arp` table, which fence requests for a VIP and all ARP from a VIP.

@@ -175,7 +175,7 @@ pub(super) fn is_intact(
 
         let rules = rules(socket, table, None)?;
         let arming_rules = rules.iter().filter(is_arming_rule).count();
-        if accepts_frames && arming_rules != ARMED_LEASE_RULES + chains::count_renew_rules() {
+        if accepts_frames && arming_rules != ARMED_LEASE_RULES + chains::count_renew_rules(table) {
             return Ok(false);
         }
         rule_count += rules.len() - arming_rules;

@@ -270,22 +270,42 @@ pub(super) fn update(set: &str) -> Part {
     dynset(set, Register::Reg1, None)
 }
 
-/// Adds the eight bytes at `offset` of the network header to a set of times, or restarts the
-/// `timeout` of that element. nft lists this as `update @set { meta time timeout ... }`.
+/// The register that [`packet_time`] loads.
+const TIME_REGISTER: Register = Register::Reg32_01;
+
+/// Loads the eight bytes at `offset` of the network header. nft lists them as `meta time`.
 ///
-/// nft 1.1 cannot load a saved rule whose key is raw payload while the set has another type. The
-/// key's register is therefore loaded with the time first. A load that starts one register earlier
-/// then overwrites it, which nft does not track.
-pub(super) fn update_from_packet(set: &str, offset: u32, timeout: Duration) -> Part {
+/// nft cannot load a saved rule whose key is raw payload while the set has another type. The
+/// register is therefore loaded with the time first. A load that starts one register earlier then
+/// overwrites it, which nft does not track.
+fn packet_time(offset: u32) -> Part {
     const REGISTER_LENGTH: u32 = 4;
     const TIME_LENGTH: u32 = 8;
 
     let time = vec![Expressions::Meta(vec![
-        Meta::DestinationRegister(Register::Reg32_01),
+        Meta::DestinationRegister(TIME_REGISTER),
         Meta::Key(MetaKey::TimeNs),
     ])];
-    let key = network(offset - REGISTER_LENGTH, REGISTER_LENGTH + TIME_LENGTH);
-    [time, key, dynset(set, Register::Reg32_01, Some(timeout))].concat()
+    let bytes = network(offset - REGISTER_LENGTH, REGISTER_LENGTH + TIME_LENGTH);
+    [time, bytes].concat()
+}
+
+/// Adds the [`packet_time`] at `offset` to `set`, or restarts the `timeout` of that element.
+pub(super) fn update_packet_time(set: &str, offset: u32, timeout: Duration) -> Part {
+    [
+        packet_time(offset),
+        dynset(set, TIME_REGISTER, Some(timeout)),
+    ]
+    .concat()
+}
+
+/// Ends the rule unless the [`packet_time`] at `offset` is in `set`.
+pub(super) fn is_packet_time_in(set: &str, offset: u32) -> Part {
+    let lookup = vec![Expressions::Lookup(vec![
+        Lookup::Set(set.into()),
+        Lookup::SourceRegister(TIME_REGISTER),
+    ])];
+    [packet_time(offset), lookup].concat()
 }
 
 fn dynset(set: &str, key: Register, timeout: Option<Duration>) -> Part {

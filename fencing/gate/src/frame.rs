@@ -1,7 +1,7 @@
 //! The frames on `lo` that add slots to the gate.
 //!
 //! Each [`Frame`] is sent twice: as IPv4 for the `inet` table, and as ARP for the `arp` table. The
-//! `netdev` table sees both on the egress hook. Offsets count bytes from the network header:
+//! `netdev` table sees both. Offsets count bytes from the network header:
 //!
 //! | Offset | Content |
 //! |---|---|

@@ -115,9 +115,11 @@ fn device_chains(
     features: KernelFeatures,
     devices: &Devices,
 ) -> impl Iterator<Item = (Chain, &Vec<String>)> {
+    let [loopback_egress, loopback_ingress] = chains::loopback_chains();
     let chains = [
         (chains::egress_chain(features), &devices.egress),
-        (chains::loopback_chain(), &devices.loopback),
+        (loopback_egress, &devices.loopback),
+        (loopback_ingress, &devices.loopback),
         (chains::flow_ingress_chain(), &devices.flow_ingress),
         (chains::flow_egress_chain(), &devices.flow_egress),
     ];

@@ -209,6 +209,33 @@ fn frames_of_another_user_open_nothing_as_root() {
     assert_eq!(lan.arp_replies(VIP), 3);
 }
 
+/// Without its chain, the egress hook is bypassed as AF_XDP does it.
+#[test]
+#[ignore = "needs network namespaces"]
+fn frames_that_bypass_the_egress_hook_add_no_slot() {
+    let lan = Lan::new();
+    let mut gate = holding_gate(&lan);
+    if !gate.fences_packet_sockets() {
+        return;
+    }
+
+    let socket = frame_socket(&lan);
+    let (_, frames) = prepare_frames(&mut gate, LONG_LEASE);
+    let genuine = frames[0];
+    send_all(&socket, &[genuine]);
+    let slots = count_slots(&mut gate);
+
+    let bypass = requests::flush_chain(Table::Netdev, chains::LOOPBACK_EGRESS);
+    gate.commit(&[bypass]).unwrap();
+    send_all(&socket, &frames[1..]);
+    for position in 0..genuine.refreshed_slots.len() {
+        let mut forged = genuine;
+        forged.refreshed_slots[position] = frames[1].new_slot;
+        send_all(&socket, &[forged]);
+    }
+    assert_eq!(count_slots(&mut gate), slots);
+}
+
 #[test]
 #[ignore = "needs network namespaces"]
 fn transactions_renew_the_gate_while_frames_have_no_effect() {
