@@ -163,7 +163,7 @@ fn log_fallback(result: &Result<(), GateError>) {
         Err(error) => tracing::warn!(
             %error,
             "the gate is renewed by nftables transactions, which can delay other firewall tools; \
-             check that lo is up and unfiltered"
+             check that lo is up and unfiltered, and that no flood overflows the CPUs' backlog"
         ),
     }
 }
