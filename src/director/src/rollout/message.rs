@@ -9,6 +9,7 @@ use crate::{DirectorStatus, InstanceStatus};
 use hamesh_model::address::Mac;
 use hamesh_model::digest::digest_of;
 use hamesh_state::command::{ConfigDigest, GroupName};
+use hamesh_vrrp::router::StateKind;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -132,7 +133,10 @@ impl TrialReport {
     /// of the revision.
     pub fn new(attempt: Option<Attempt>, director: &DirectorStatus) -> Self {
         let is_served = |instance: &InstanceStatus| {
-            instance.gate_open || instance.vrrp.state.followed_master().is_some()
+            // A holder in FAULT keeps its gate open until it can release the group.
+            let state = &instance.vrrp.state;
+            (instance.gate_open && state.kind() != StateKind::Fault)
+                || state.followed_master().is_some()
         };
 
         let served = director
