@@ -107,7 +107,7 @@ pub fn follow(dir: &Path) -> Result<()> {
         socket.display()
     );
     let output = host.bash(&format!(
-        "exec 3> >(:); wait $!; {events} --follow 2>&1 >&3
+        "exec 3> >(:); wait $! 2>/dev/null || true; {events} --follow 2>&1 >&3
          {events} --since 2100-01-01
          {events} --vip wbe 2>&1 || echo exit $?"
     ))?;
