@@ -2,9 +2,9 @@
 
 use super::config::GateConfig;
 use super::flowtable::{self, Flowtable};
-use super::frame::LOOPBACK_NAME;
 use super::netlink::NftSocket;
 use super::table::KernelFeatures;
+use hamesh_model::link::LOOPBACK;
 use std::collections::BTreeSet;
 use std::io;
 
@@ -95,7 +95,7 @@ impl Devices {
 
         Self {
             egress,
-            loopback: attachable([LOOPBACK_NAME.to_owned()].into()),
+            loopback: attachable([LOOPBACK.to_owned()].into()),
             flow_ingress,
             flow_egress,
             flow_indexes,

@@ -10,6 +10,7 @@
 //! | 32 | The new slot, and then the refreshed ones, in host byte order |
 
 use hamesh_fencing::arming::{Frame, Slot};
+use hamesh_model::link::LOOPBACK;
 use nix::ifaddrs::getifaddrs;
 use nix::sys::socket::{LinkAddr, bind};
 use rustix::io::Errno;
@@ -20,7 +21,6 @@ use std::os::fd::AsRawFd;
 pub(super) const ETHERTYPE_IPV4: u16 = 0x0800;
 pub(super) const ETHERTYPE_ARP: u16 = 0x0806;
 
-pub(super) const LOOPBACK_NAME: &str = "lo";
 /// The index of the loopback device in every network namespace.
 pub(super) const LOOPBACK_INDEX: u32 = 1;
 
@@ -69,13 +69,13 @@ impl FrameSocket {
 
 fn loopback_address() -> io::Result<LinkAddr> {
     getifaddrs()?
-        .filter(|entry| entry.interface_name == LOOPBACK_NAME)
+        .filter(|entry| entry.interface_name == LOOPBACK)
         .find_map(|entry| entry.address?.as_link_addr().copied())
         .ok_or(Errno::NODEV.into())
 }
 
 /// The two Ethernet frames that carry `frame`.
-pub(super) fn encode(frame: &Frame) -> [Vec<u8>; 2] {
+fn encode(frame: &Frame) -> [Vec<u8>; 2] {
     [(ETHERTYPE_IPV4, IPV4_HEADER), (ETHERTYPE_ARP, ARP_HEADER)].map(|(ethertype, header)| {
         let mut packet = header.to_vec();
         packet.resize(NEW_SLOT_OFFSET as usize, 0);
