@@ -54,7 +54,7 @@ pub struct Readings {
 }
 
 /// The constants of the gate's rules: the width of a slot, and the timeouts that frames select.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Layout {
     longest_timeout: Duration,
 }

@@ -520,8 +520,8 @@ pub(super) fn renew_chain(table: Table, layout: Layout, mark: u32, user: u32) ->
 
 /// The number of rules in the [`RENEW`] chain of `table` while it accepts frames.
 pub(super) fn count_renew_rules(table: Table) -> usize {
-    // The mark, the refreshed slots and the final drop have one rule each.
-    Layout::timeout_indexes().count() + 3 + usize::from(table == Table::Netdev)
+    // The layout, the mark and the user only change the constants in the rules.
+    renew_chain(table, Layout::default(), 0, 0).rules.len()
 }
 
 fn is_from_loopback() -> Rule {
