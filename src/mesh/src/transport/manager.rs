@@ -270,6 +270,8 @@ const REFUSAL_BACKOFF_MAX: Duration = Duration::from_millis(500);
 const PATH_TEST_INTERVAL: Duration = Duration::from_secs(3);
 /// A test sends until it has a result, so its pause is at least this multiple of its duration.
 const PATH_TEST_PAUSE_FACTOR: u32 = 4;
+/// The most repeats of a test whose result changes. A member that stops causes two changes.
+const PATH_TEST_REPEATS: usize = 2;
 /// How long to try a member's registered address before accepting that the member has moved.
 const CLONE_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 const CLONE_CHECK_INTERVAL: Duration = Duration::from_millis(10);
@@ -687,7 +689,11 @@ impl ConnectionManager {
 
             // A member that is stopping, or whose gap has just ended, responds to the test too.
             // One that stops during the test responds only to the small datagrams.
-            while matches!(cause, FailureCause::OneWay | FailureCause::SmallMtu { .. }) {
+            for _ in 0..PATH_TEST_REPEATS {
+                if !matches!(cause, FailureCause::OneWay | FailureCause::SmallMtu { .. }) {
+                    break;
+                }
+
                 sleep(PATH_TEST_INTERVAL).await;
                 let repeated = self.find_path_fault(node, alias).await;
                 if repeated == cause {
