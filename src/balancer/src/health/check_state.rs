@@ -41,6 +41,8 @@ pub(super) struct CheckState {
     result_count: u8,
     /// The number of consecutive attempts that could not run, saturating.
     skipped: u8,
+    /// The peers' result at the latest attempt that could run, or at the latest adoption.
+    peer_result: Option<Observation>,
     path: PathStreak,
 }
 
@@ -93,6 +95,7 @@ impl CheckState {
             history: 0,
             result_count: 0,
             skipped: 0,
+            peer_result: None,
             path: PathStreak::None,
         }
     }
@@ -135,8 +138,23 @@ impl CheckState {
         self.skipped >= self.check.fall
     }
 
-    /// Replaces the state of a blocked check with that of the peers. Later attempts continue from it.
-    pub(super) fn adopt(&mut self, state: TargetState, weight: ObservedWeight) {
+    /// Records the peers' result, with which [`Self::follow_peers`] compares later ones.
+    pub(super) fn set_peer_result(&mut self, result: Option<Observation>) {
+        self.peer_result = result;
+    }
+
+    /// Gives a blocked check the peers' `result`, if that has changed or the check has none itself.
+    /// Later attempts continue from it.
+    ///
+    /// A result that differed while the attempts could run describes the peers, and not the server.
+    pub(super) fn follow_peers(&mut self, result: Observation) {
+        let previous = self.peer_result.replace(result);
+        let has_changed = previous.is_some_and(|previous| previous != result);
+        if self.state().is_some() && !has_changed {
+            return;
+        }
+
+        let Observation { state, weight } = result;
         self.streak_state = Some(state);
         self.streak = 0;
         self.history = 0;
@@ -177,7 +195,11 @@ impl CheckState {
         if self.is_blocked() {
             return None;
         }
+        self.last_observation()
+    }
 
+    /// Like [`Self::observation`], but also while the check is blocked.
+    pub(super) fn last_observation(&self) -> Option<Observation> {
         let state = self.state()?;
         if self.is_unreachable() {
             return Some(TargetState::Unreachable.into());

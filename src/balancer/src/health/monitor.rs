@@ -48,8 +48,6 @@ const WARMUP_SLOTS: u32 = 64;
 /// a file descriptor.
 const HOLDER_BATCH_SIZE: u32 = 250;
 const HOLDER_BATCH_INTERVAL: Duration = Duration::from_millis(50);
-/// Orders the reported weights of a target, whose configured weight differs between services.
-const NOMINAL_WEIGHT: u32 = 100;
 
 /// The administrator's overrides, by service name and real server.
 type Overrides = BTreeMap<(String, SocketAddr), RealServerOverride>;
@@ -800,10 +798,9 @@ impl HealthMonitor {
             return;
         };
 
-        let peers = &self.remote.tallies[target];
         let min_agreement = self.catalog.settings().min_agreement;
-        if let Some(state) = peers.verdict(None, min_agreement).state {
-            check.adopt(state, peers.agreed_weight(NOMINAL_WEIGHT, min_agreement));
+        if let Some(result) = self.remote.tallies[target].agreed_result(min_agreement) {
+            check.follow_peers(result);
         }
 
         self.local.blocked.insert(target);
@@ -1049,8 +1046,12 @@ impl HealthMonitor {
         };
 
         // One lost packet must not outweigh the results of the directors that already run.
-        if self.remote.tallies[target].total() > 0 {
+        let peers = &self.remote.tallies[target];
+        if peers.total() > 0 {
             check.set_skips_first_retries(false);
+        }
+        if !matches!(report.result, CheckResult::Skipped(_)) {
+            check.set_peer_result(peers.agreed_result(self.catalog.settings().min_agreement));
         }
 
         let old_reach = check.reach();
@@ -1157,7 +1158,8 @@ impl HealthMonitor {
     /// The observations of all directors, including this one.
     fn cluster_tally(&self, target: TargetIndex) -> Tally {
         let mut tally = self.remote.tallies[target].clone();
-        if let Some(observation) = self.local_check(target).and_then(CheckState::observation) {
+        let local = self.local_check(target);
+        if let Some(observation) = local.and_then(CheckState::last_observation) {
             tally.add(self.node, observation);
         }
         tally

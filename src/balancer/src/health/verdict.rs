@@ -12,6 +12,9 @@ use hamesh_model::ipvs::MAX_WEIGHT;
 use hamesh_state::command::NodeId;
 use std::collections::BTreeMap;
 
+/// Orders the reported weights of a target, whose configured weight differs between services.
+const NOMINAL_WEIGHT: u32 = 100;
+
 /// A summary of several directors' observations of one target.
 ///
 /// `min_agreement`, a parameter of some methods, is the number of directors that must agree on a
@@ -68,6 +71,17 @@ impl Tally {
             state: local.or(peers),
             fails_only_here,
         }
+    }
+
+    /// The state and the weight on which the directors agree, or `None` if none has a result.
+    pub(super) fn agreed_result(&self, min_agreement: usize) -> Option<Observation> {
+        let state = self.verdict(None, min_agreement).state?;
+        if state != TargetState::Up {
+            return Some(state.into());
+        }
+
+        let weight = self.agreed_weight(NOMINAL_WEIGHT, min_agreement);
+        Some(Observation { state, weight })
     }
 
     /// Decides by majority: the target is down if more than half of the directors report it down.

@@ -181,6 +181,37 @@ fn director_that_cannot_check_follows_its_peers_and_reports_it() {
 }
 
 #[test]
+fn holder_that_cannot_check_ignores_results_that_already_differed() {
+    let blind_standby = |node, _| node == NodeId(1);
+    let mut cluster = Cluster::new(2, 3, 0);
+    cluster.run_for(6 * SECOND, blind_standby);
+
+    cluster.exhausted.insert(NodeId(1));
+    cluster.run_for(10 * SECOND, blind_standby);
+    assert_eq!(cluster.pool_size(1), 3);
+
+    cluster.run_for(5 * SECOND, |_, server| server == 2);
+    cluster.run_for(5 * SECOND, blind_standby);
+    assert_eq!(
+        [1, 2, 3].map(|server| cluster.weight(1, server)),
+        [Some(1), None, Some(1)]
+    );
+}
+
+#[test]
+fn holder_that_could_never_check_uses_its_peers_results() {
+    let mut cluster = Cluster::with_services(2, &BTreeMap::new());
+    cluster.exhausted.insert(NodeId(1));
+    for node in [1, 2].map(NodeId) {
+        let event = Event::Configure(fixtures::config(&services(3, 0)));
+        cluster.event(node, event, &|_, server| server != 2);
+    }
+
+    cluster.run_for(8 * SECOND, |_, server| server != 2);
+    assert_eq!(cluster.pool_size(1), 2);
+}
+
+#[test]
 fn last_state_stays_if_no_director_can_check() {
     let mut cluster = Cluster::new(3, 3, 0);
     cluster.run_for(5 * SECOND, |_, _| true);
