@@ -48,6 +48,8 @@ const WARMUP_SLOTS: u32 = 64;
 /// a file descriptor.
 const HOLDER_BATCH_SIZE: u32 = 250;
 const HOLDER_BATCH_INTERVAL: Duration = Duration::from_millis(50);
+/// How long after the start an instance that serves without a quorum waits for the other directors.
+const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The administrator's overrides, by service name and real server.
 type Overrides = BTreeMap<(String, SocketAddr), RealServerOverride>;
@@ -218,7 +220,7 @@ struct EvaluationState {
     changed: Changed,
     /// The next slow-start step or drain timeout of each service that has one.
     service_deadlines: BTreeMap<ServiceIndex, Duration>,
-    /// The earliest of `service_deadlines` and [`Paths::deadline`].
+    /// The earliest of `service_deadlines`, [`Paths::deadline`] and [`PEER_TIMEOUT`].
     first_deadline: Option<Duration>,
     /// The earliest time of the next evaluation that is not urgent.
     not_before: Duration,
@@ -332,7 +334,7 @@ impl HealthMonitor {
         let mut publication = Publication::default();
         publication.encoder.set_layout(catalog.layout());
 
-        Self {
+        let mut monitor = Self {
             started: now,
             node,
             policies: vec![ServicePolicy::default(); catalog.service_count()],
@@ -356,7 +358,9 @@ impl HealthMonitor {
             publication,
             desired: None,
             catalog,
-        }
+        };
+        monitor.add_quorumless_instances();
+        monitor
     }
 
     /// Takes the initial server states from the IPVS table of the previous run. Call this before
@@ -476,6 +480,8 @@ impl HealthMonitor {
         self.migrate_gossip();
         self.migrate_checks(&old);
         let notifications = self.migrate_policies(&old);
+
+        self.add_quorumless_instances();
 
         // A reload can replace an instance, which then waits for its services again.
         self.instances.unready = self.instances.anycast.keys().cloned().collect();
@@ -653,6 +659,19 @@ impl HealthMonitor {
         self.evaluation.changed = Changed::everything(&self.catalog);
     }
 
+    /// Adds the anycast instances that serve without a quorum. [`Event::AnycastInstances`] may
+    /// never arrive for them.
+    fn add_quorumless_instances(&mut self) {
+        let mut anycast = self.instances.anycast.clone();
+        for (name, instance) in &self.catalog.config().instances {
+            if instance.serves_without_quorum && instance.priority.is_some() {
+                anycast.entry(name.clone()).or_default();
+            }
+        }
+
+        self.update_anycast(anycast);
+    }
+
     fn update_overrides(&mut self, overrides: Overrides) {
         let old = mem::take(&mut self.overrides);
         for ((name, server), admin_override) in overrides {
@@ -722,7 +741,11 @@ impl HealthMonitor {
         self.report_blocked(actions);
 
         let deadlines = self.evaluation.service_deadlines.values().copied();
-        self.evaluation.first_deadline = deadlines.chain(self.paths.deadline()).min();
+        let awaits_peers = now < PEER_TIMEOUT && !self.instances.unready.is_empty();
+        self.evaluation.first_deadline = deadlines
+            .chain(self.paths.deadline())
+            .chain(awaits_peers.then_some(PEER_TIMEOUT))
+            .min();
     }
 
     /// Starts the checks that this director has become responsible for. Stops the others, and
@@ -965,24 +988,39 @@ impl HealthMonitor {
     /// That requires the results of the directors that already announce it, and this director's
     /// own. Without the latter, it could attract traffic that it cannot forward.
     fn update_readiness(&mut self, now: Duration, actions: &mut Vec<Action>) {
-        let is_ready = |instance: &InstanceName| {
-            let mut announcers = self.instances.anycast.get(instance).into_iter().flatten();
-            let has_peer_results =
-                announcers.all(|node| *node == self.node || self.remote.peers.has_results(*node));
-
-            let targets = self.catalog.targets_of(instance);
-            let is_settled = |target: &TargetIndex| self.local.is_settled(*target);
-
-            // An instance without checks has no results to wait for.
-            targets.is_empty() || (has_peer_results && targets.iter().all(is_settled))
+        let is_ready = |instance: &&InstanceName| {
+            let mut targets = self.catalog.targets_of(instance).iter();
+            targets.all(|target| self.local.is_settled(*target))
+                && !self.awaits_peers(now, instance)
         };
+        let unready = self.instances.unready.iter();
+        let ready: Vec<_> = unready.filter(is_ready).cloned().collect();
 
-        for instance in self.instances.unready.extract_if(.., is_ready) {
+        for instance in ready {
+            self.instances.unready.remove(&instance);
             actions.push(Action::ServicesReady(instance));
 
             // The peers need this director's results to reach the same majority.
             self.publication.not_before = now;
         }
+    }
+
+    /// Whether the anycast `instance` still needs the results of a director that announces it.
+    fn awaits_peers(&self, now: Duration, instance: &str) -> bool {
+        let Some(announcers) = self.instances.anycast.get(instance) else {
+            return false;
+        };
+        let lacks_results = announcers
+            .iter()
+            .any(|node| *node != self.node && !self.remote.peers.has_results(*node));
+
+        // Without a quorum, the list of announcers stays outdated or empty.
+        let config = self.catalog.config().instances.get(instance);
+        if config.is_some_and(|config| config.serves_without_quorum) {
+            return now < PEER_TIMEOUT && (lacks_results || announcers.is_empty());
+        }
+
+        lacks_results && !self.catalog.targets_of(instance).is_empty()
     }
 
     /// Sends [`Action::Quorums`] if a tracked service has a first or a different result.

@@ -14,6 +14,18 @@ fn anycast_services() -> BTreeMap<String, ServiceConfig> {
     services
 }
 
+/// The [`anycast_services`], with a VIP that has the additional `keys`.
+fn anycast_config(keys: &str) -> Arc<Config> {
+    let config = resolve_config(&format!(
+        "[vip.web]\nmode = 'anycast'\naddresses = ['203.0.113.10']\n{keys}\n\
+         [service.web]\nlisten = '203.0.113.10:80'\nforwarding = 'direct'\n",
+    ));
+    Arc::new(Config {
+        services: anycast_services(),
+        ..Arc::unwrap_or_clone(config)
+    })
+}
+
 impl Cluster {
     /// Directors 1 to `count`, which all take part in the anycast VIP `web`.
     fn anycast(count: u64) -> Self {
@@ -220,15 +232,29 @@ fn waiting_director_is_ready_when_a_reload_removes_the_services() {
 }
 
 #[test]
+fn director_that_starts_alone_is_ready_only_if_it_serves_without_a_quorum() {
+    for (quorum_loss, is_ready) in [("serve", true), ("release", false)] {
+        for knows_announcers in [true, false] {
+            let config = anycast_config(&format!("quorum_loss = '{quorum_loss}'"));
+            let mut cluster = Cluster::with_services(1, &BTreeMap::new());
+            let monitor = HealthMonitor::new(cluster.now, NodeId(2), config);
+            cluster.monitors.insert(NodeId(2), monitor);
+            cluster.event(NodeId(2), Event::Tick, &|_, _| true);
+            if knows_announcers {
+                cluster.set_announcers(2, &[2, 3], |_, _| true);
+            }
+
+            cluster.run_for(PEER_TIMEOUT - SECOND, |_, _| true);
+            assert_eq!(cluster.ready, BTreeSet::new());
+            cluster.run_for(2 * SECOND, |_, _| true);
+            assert_eq!(cluster.ready.contains(&NodeId(2)), is_ready);
+        }
+    }
+}
+
+#[test]
 fn tracked_quorum_is_reported_only_from_results() {
-    let config = resolve_config(
-        "[vip.web]\nmode = 'anycast'\naddresses = ['203.0.113.10']\ntrack = [{ service = 'web' }]\n\
-         [service.web]\nlisten = '203.0.113.10:80'\nforwarding = 'direct'\n",
-    );
-    let config = Arc::new(Config {
-        services: anycast_services(),
-        ..Arc::unwrap_or_clone(config)
-    });
+    let config = anycast_config("track = [{ service = 'web' }]");
     let mut cluster = Cluster::anycast(1);
     cluster.run_for(8 * SECOND, |_, _| false);
 
