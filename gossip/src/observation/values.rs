@@ -35,7 +35,7 @@ pub enum TargetState {
     Up,
     /// The check fails.
     Down,
-    /// The check fails, and its latest attempts have all failed in the network path.
+    /// The check fails because it gets no answer from the server.
     Unreachable,
 }
 

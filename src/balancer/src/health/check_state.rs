@@ -43,6 +43,9 @@ pub(super) struct CheckState {
     skipped: u8,
     /// The peers' result at the latest attempt that could run, or at the latest adoption.
     peer_result: Option<Observation>,
+    /// Whether the target went down or stays down for lack of an answer. Successes do not reset
+    /// this, so that a returning path reports no failed reply before its `rise`.
+    lacks_answer: bool,
     path: PathStreak,
 }
 
@@ -96,6 +99,7 @@ impl CheckState {
             result_count: 0,
             skipped: 0,
             peer_result: None,
+            lacks_answer: false,
             path: PathStreak::None,
         }
     }
@@ -159,6 +163,7 @@ impl CheckState {
         self.streak = 0;
         self.history = 0;
         self.down_reason = None;
+        self.lacks_answer = false;
         self.adjustment = weight.adjustment;
         self.is_slow = weight.percent < FULL_WEIGHT_PERCENT;
     }
@@ -201,7 +206,7 @@ impl CheckState {
     /// Like [`Self::observation`], but also while the check is blocked.
     pub(super) fn last_observation(&self) -> Option<Observation> {
         let state = self.state()?;
-        if self.is_unreachable() {
+        if state != TargetState::Up && self.lacks_answer {
             return Some(TargetState::Unreachable.into());
         }
         if state != TargetState::Up {
@@ -314,6 +319,9 @@ impl CheckState {
         self.skipped = 0;
         self.record_loss(observed);
         self.record_streak(observed);
+        if observed == TargetState::Down {
+            self.record_failure_cause(old_state, report.path);
+        }
 
         self.retries = match observed {
             TargetState::Up => 0,
@@ -323,6 +331,15 @@ impl CheckState {
 
         if old_state != self.state() || self.down_reason.is_none() {
             self.down_reason.clone_from(&self.last_error);
+        }
+    }
+
+    /// A server that has failed with replies needs `fall` attempts to become unreachable.
+    fn record_failure_cause(&mut self, old_state: Option<TargetState>, evidence: PathEvidence) {
+        if evidence != PathEvidence::Unreachable {
+            self.lacks_answer = false;
+        } else if old_state != Some(TargetState::Down) || self.is_unreachable() {
+            self.lacks_answer = true;
         }
     }
 

@@ -5,7 +5,8 @@
 //! their results. A new holder therefore starts with a correct IPVS table, and a director can
 //! distinguish a failed server from a fault in its own network path.
 //!
-//! The targets of an anycast VIP are checked by all its directors, and the majority decides.
+//! The targets of an anycast VIP are checked by all its directors, and the majority decides about
+//! replies.
 //!
 //! [`HealthMonitor`] is the sans-I/O state machine. Its caller performs the [`Action`]s.
 //!

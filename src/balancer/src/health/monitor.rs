@@ -295,8 +295,8 @@ impl DirectorResults<'_> {
 struct MajorityResult {
     is_down: bool,
     fails_only_here: bool,
-    down: usize,
-    total: usize,
+    rejected: usize,
+    up: usize,
 }
 
 /// Orders the servers on a page. The greatest value is listed first.
@@ -312,7 +312,7 @@ struct Urgency {
 enum Authority {
     /// This director's own result, or the agreement of its peers while it has none.
     Local,
-    /// The majority of all directors, so that the directors of an anycast VIP use the same servers.
+    /// The majority of the directors that get an answer, unless this director gets none.
     Majority,
 }
 
@@ -1119,10 +1119,15 @@ impl HealthMonitor {
     }
 
     fn record_bfd_result(&mut self, now: Duration, target: TargetIndex, result: CheckResult) {
+        let path = match result {
+            CheckResult::Up(_) => PathEvidence::Reached,
+            CheckResult::Down(_) => PathEvidence::Unreachable,
+            CheckResult::Skipped(_) => PathEvidence::None,
+        };
         let report = CheckReport {
             result,
             elapsed: Duration::ZERO,
-            path: PathEvidence::None,
+            path,
         };
         self.record_result(now, target, report);
     }
@@ -1205,10 +1210,15 @@ impl HealthMonitor {
 
     /// Decides the state of `target` from the local result and those of the peers.
     fn verdict(&self, target: TargetIndex, authority: Authority) -> Verdict {
-        let local = self.local_check(target).and_then(CheckState::state);
+        let check = self.local_check(target);
         match authority {
-            Authority::Majority => self.cluster_tally(target).majority_verdict(local),
+            Authority::Majority => {
+                let local = check.and_then(CheckState::last_observation);
+                let tally = self.cluster_tally(target);
+                tally.majority_verdict(local.map(|observation| observation.state))
+            }
             Authority::Local => {
+                let local = check.and_then(CheckState::state);
                 self.remote.tallies[target].verdict(local, self.catalog.settings().min_agreement)
             }
         }
@@ -1461,24 +1471,28 @@ impl HealthMonitor {
             MajorityResult {
                 is_down: verdict.state == Some(TargetState::Down),
                 fails_only_here: verdict.fails_only_here,
-                down: tally.down(),
-                total: tally.total(),
+                rejected: tally.rejected(),
+                up: tally.total() - tally.down(),
             }
         });
         let MajorityResult {
             is_down,
             fails_only_here,
-            down,
-            total,
+            rejected,
+            up,
         } = checks.max().unwrap_or_default();
 
-        let up = total - down;
-        if is_down {
-            format!("down on {down} of {total} directors; the majority decides")
+        let directors = format!("{} directors that get an answer", rejected + up);
+        if rejected + up == 0 {
+            "no director gets an answer".to_owned()
+        } else if rejected > up {
+            format!("down on {rejected} of {directors}; the majority decides")
+        } else if is_down {
+            format!("no answer here, but up on {up} of {directors}: check the network path")
         } else if fails_only_here {
-            format!("down here, but up on {up} of {total} directors: check the network path")
+            format!("down here, but up on {up} of {directors}; the majority decides")
         } else {
-            format!("up on {up} of {total} directors; the majority decides")
+            format!("up on {up} of {directors}; the majority decides")
         }
     }
 

@@ -65,9 +65,9 @@ pub struct CheckReport {
 pub enum PathEvidence {
     /// The connection was established or the server has replied, even with an error.
     Reached,
-    /// The connection or a ping has timed out, or a route or an ICMP error has rejected it.
+    /// A connection, a datagram or a BFD session has timed out, or a route or an ICMP error has rejected it.
     Unreachable,
-    /// There was a reset, a UDP server was silent, or the check sends no packets itself.
+    /// There was a reset, a UDP check has passed in silence, or the check sends no packets itself.
     None,
 }
 

@@ -4,8 +4,8 @@
 //! the traffic. It uses the results of its peers only while it has none, as after a failover
 //! or while its attempts cannot run.
 //!
-//! Anycast services are the exception. Their directors must all select the same servers, so
-//! the majority decides.
+//! Anycast services are the exception. Their directors should select the same servers, so the
+//! majority decides about replies. A server that gives no answer is down only on that director.
 
 use hamesh_gossip::observation::{Observation, ObservedWeight, TargetState, WeightAdjustment};
 use hamesh_model::ipvs::MAX_WEIGHT;
@@ -25,6 +25,8 @@ pub(super) struct Tally {
     total: usize,
     /// The number of directors that report the target down or unreachable.
     down: usize,
+    /// The number of directors that report the target unreachable.
+    unreachable: usize,
     /// The reported weights that differ from the configured one, by director.
     weights: BTreeMap<NodeId, ObservedWeight>,
 }
@@ -43,6 +45,7 @@ impl Tally {
     pub(super) fn add(&mut self, node: NodeId, observation: Observation) {
         self.total += 1;
         self.down += usize::from(observation.state != TargetState::Up);
+        self.unreachable += usize::from(observation.state == TargetState::Unreachable);
         if observation.weight != ObservedWeight::default() {
             self.weights.insert(node, observation.weight);
         }
@@ -52,6 +55,7 @@ impl Tally {
     pub(super) fn remove(&mut self, node: NodeId, observation: Observation) {
         self.total -= 1;
         self.down -= usize::from(observation.state != TargetState::Up);
+        self.unreachable -= usize::from(observation.state == TargetState::Unreachable);
         self.weights.remove(&node);
     }
 
@@ -84,14 +88,16 @@ impl Tally {
         Some(Observation { state, weight })
     }
 
-    /// Decides by majority: the target is down if more than half of the directors report it down.
+    /// Decides the state of an anycast target. The tally must include the `local` result.
     ///
-    /// The tally must include the `local` result. A majority is required because a fixed number of
-    /// reports would let the directors of one disconnected rack remove the servers everywhere.
+    /// The target is down if it is unreachable from here, or if it fails on more than half of the
+    /// directors that get an answer. The others describe only their own paths.
     pub(super) fn majority_verdict(&self, local: Option<TargetState>) -> Verdict {
+        let up = self.total - self.down;
+        let is_down = local == Some(TargetState::Unreachable) || up == 0 || up < self.rejected();
         let state = match self.total {
-            0 => local,
-            total if self.down > total / 2 => Some(TargetState::Down),
+            0 => None,
+            _ if is_down => Some(TargetState::Down),
             _ => Some(TargetState::Up),
         };
 
@@ -115,6 +121,11 @@ impl Tally {
     /// The number of directors that report the target down.
     pub(super) fn down(&self) -> usize {
         self.down
+    }
+
+    /// The number of directors that get an answer, and report the target down.
+    pub(super) fn rejected(&self) -> usize {
+        self.down - self.unreachable
     }
 
     /// The number of directors that report a result.

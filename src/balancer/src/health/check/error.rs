@@ -13,7 +13,7 @@ pub enum CheckError {
     /// The server accepted the connection or replied, but did not pass the check.
     #[error("{0}")]
     Unhealthy(String),
-    /// The connection timed out, or a route, a firewall or an ICMP error rejected the packets.
+    /// A connection or a datagram timed out, or a route, a firewall or an ICMP error rejected the packets.
     #[error("{0}")]
     Unreachable(String),
     /// A local problem prevented the attempt.
@@ -28,6 +28,11 @@ impl CheckError {
 
     pub(super) fn timed_out(limit: Duration) -> Self {
         Self::Failed(format!("no response within {limit:?}"))
+    }
+
+    /// Attributes the timeout of a datagram to the network path.
+    pub(super) fn into_unreachable(self) -> Self {
+        Self::Unreachable(self.to_string())
     }
 
     /// Attributes an error on an established connection to the server.

@@ -89,16 +89,17 @@ async fn attempt(
             let exchange = udp::exchange(address, options, payload.as_deref(), reply.as_ref());
             match deadline.limit(exchange).await {
                 Err(_) if reply.is_none() => return Ok(Success::Silence),
-                result => result??,
+                result => result.map_err(CheckError::into_unreachable)??,
             }
         }
         CheckMethod::Dns { name, record } => {
             let query = dns::query(address, options, name, *record);
-            deadline.limit(query).await??;
+            let response = deadline.limit(query).await;
+            response.map_err(CheckError::into_unreachable)??;
         }
         CheckMethod::Ping => {
             let echo = deadline.limit(ping::echo(address.ip(), options)).await;
-            echo.map_err(|timed_out| CheckError::Unreachable(timed_out.to_string()))??;
+            echo.map_err(CheckError::into_unreachable)??;
         }
         CheckMethod::Script { command, dynamic } => {
             let script = local::script(host, command, check.timeout, *dynamic);

@@ -833,6 +833,17 @@ fn only_replies_connection_timeouts_and_icmp_errors_are_path_evidence() {
             payload: None,
             reply: None,
         };
+        let udp_with_reply = CheckMethod::Udp {
+            payload: None,
+            reply: Some(UdpReply {
+                prefix: String::new(),
+                length: 0..=255,
+            }),
+        };
+        let dns = CheckMethod::Dns {
+            name: ".".to_owned(),
+            record: DnsRecordType::Soa,
+        };
 
         for (address, method, timeout, expected) in [
             (&*busy, CheckMethod::Tcp, TIMEOUT, Reached),
@@ -844,6 +855,8 @@ fn only_replies_connection_timeouts_and_icmp_errors_are_path_evidence() {
             ("127.0.0.1:3", CheckMethod::Tcp, TIMEOUT, Unreachable),
             ("127.0.0.1:3", udp(), TIMEOUT, Unreachable),
             ("[::1]:3", udp(), TIMEOUT, Unreachable),
+            ("127.0.0.1:1", udp_with_reply, SHORT_TIMEOUT, Unreachable),
+            ("127.0.0.1:1", dns, SHORT_TIMEOUT, Unreachable),
             ("203.0.113.1:80", CheckMethod::Ping, TIMEOUT, Unreachable),
             ("127.0.0.1:4", CheckMethod::Tcp, TIMEOUT, PathEvidence::None),
             ("127.0.0.1:1", udp(), SHORT_TIMEOUT, PathEvidence::None),

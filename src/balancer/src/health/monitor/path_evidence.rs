@@ -132,10 +132,7 @@ impl HealthMonitor {
                 if let Some(reach) = self.local_reach(server) {
                     evidence.local.insert(server.config.address, reach);
                 }
-                // No anycast director uses a server that is down for the majority.
-                if !service.config.anycast || input.state != Some(TargetState::Down) {
-                    self.add_failures(server, &mut evidence);
-                }
+                self.add_failures(server, &mut evidence);
             }
         }
 

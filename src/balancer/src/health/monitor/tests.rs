@@ -50,7 +50,7 @@ fn update_services(desired: &mut DesiredServices, updates: DesiredServices) {
     }
 }
 
-/// Every failure in these tests is a fault of the network path.
+/// By default, a failure in these tests is a fault of the network path.
 fn path_evidence(result: &CheckResult) -> PathEvidence {
     match result {
         CheckResult::Up(_) => PathEvidence::Reached,
@@ -77,6 +77,8 @@ struct Cluster {
     /// The director and the time of each fact that was set.
     publications: Vec<(NodeId, LeaseInstant)>,
     response_time: Duration,
+    /// Whether the servers answer the attempts that fail.
+    answers_failures: bool,
     /// The weight adjustment that a director's check of a server returns.
     adjustment: fn(NodeId, u8) -> WeightAdjustment,
 }
@@ -109,6 +111,7 @@ impl Cluster {
             changes: BTreeMap::new(),
             publications: Vec::new(),
             response_time: Duration::from_millis(1),
+            answers_failures: false,
             adjustment: |_, _| WeightAdjustment::Configured,
         };
         cluster.event(
@@ -145,7 +148,12 @@ impl Cluster {
                             (_, true) => CheckResult::Up((self.adjustment)(node, server)),
                             (_, false) => CheckResult::Down("timed out".to_owned()),
                         };
-                        let path = path_evidence(&result);
+                        let path =
+                            if self.answers_failures && matches!(result, CheckResult::Down(_)) {
+                                PathEvidence::Reached
+                            } else {
+                                path_evidence(&result)
+                            };
                         events.push(Event::CheckCompleted(
                             id,
                             CheckReport {

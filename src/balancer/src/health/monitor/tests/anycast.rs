@@ -1,4 +1,4 @@
-//! The directors of an anycast service must all derive the same table.
+//! The directors of an anycast service derive the same table, apart from unreachable servers.
 
 use super::*;
 use crate::testing::resolve_config;
@@ -70,23 +70,24 @@ impl Cluster {
 }
 
 #[test]
-fn majority_decides_on_every_director() {
+fn majority_decides_about_replies_on_every_director() {
     let mut cluster = Cluster::anycast(5);
+    cluster.answers_failures = true;
     // Server n fails on n directors.
     cluster.run_for(8 * SECOND, |node, server| node.0 > server.into());
     assert_eq!(cluster.common_weights(), [10, 10, 0, 0]);
     let explanation = |node, server| cluster.server_status(node, server).explanation;
     assert_eq!(
         explanation(5, 3),
-        "down on 3 of 5 directors; the majority decides"
+        "down on 3 of 5 directors that get an answer; the majority decides"
     );
     assert_eq!(
         explanation(5, 2),
-        "up on 3 of 5 directors; the majority decides"
+        "up on 3 of 5 directors that get an answer; the majority decides"
     );
     assert_eq!(
         explanation(1, 2),
-        "down here, but up on 3 of 5 directors: check the network path"
+        "down here, but up on 3 of 5 directors that get an answer; the majority decides"
     );
     assert_eq!(cluster.server_status(1, 2).state, ServerState::Up);
 }
@@ -94,6 +95,7 @@ fn majority_decides_on_every_director() {
 #[test]
 fn weight_is_the_median_on_every_director() {
     let mut cluster = Cluster::anycast(3);
+    cluster.answers_failures = true;
     cluster.adjustment =
         |node, _| WeightAdjustment::Absolute([2, 7, 30][usize::try_from(node.0).unwrap() - 1]);
     cluster.run_for(3 * SECOND, |_, _| true);
@@ -105,13 +107,46 @@ fn weight_is_the_median_on_every_director() {
 }
 
 #[test]
-fn disconnected_minority_degrades_and_removes_no_server() {
-    let mut cluster = Cluster::anycast(5);
-    cluster.run_for(8 * SECOND, |node, _| node.0 > 2);
+fn unreachable_server_is_down_only_on_its_director() {
+    let mut cluster = Cluster::anycast(3);
+    cluster.run_for(8 * SECOND, |node, server| node.0 == u64::from(server));
+    for node in 1..=3 {
+        for server in 1..=4 {
+            let expected = if server == node { 10 } else { 0 };
+            assert_eq!(cluster.weight(node.into(), server), Some(expected));
+        }
+    }
+
+    let explanation = |server| cluster.server_status(1, server).explanation;
+    assert_eq!(
+        explanation(2),
+        "no answer here, but up on 1 of 1 directors that get an answer: check the network path"
+    );
+    assert_eq!(explanation(4), "no director gets an answer");
+}
+
+#[test]
+fn majority_that_loses_and_regains_its_paths_removes_no_server_elsewhere() {
+    let mut cluster = Cluster::anycast(3);
+    cluster.run_for(3 * SECOND, |_, _| true);
+    for is_connected in [false, true] {
+        cluster.run_for(8 * SECOND, |node, _| is_connected || node == NodeId(3));
+    }
+
     assert_eq!(cluster.common_weights(), [10; 4]);
-    assert_eq!(cluster.degraded, [NodeId(1), NodeId(2)].into());
-    cluster.run_for(5 * SECOND, |_, _| true);
-    assert_eq!(cluster.degraded, BTreeSet::new());
+    assert_eq!(cluster.changes.get(&NodeId(3)), None);
+}
+
+#[test]
+fn director_that_cannot_check_keeps_its_vote() {
+    let rejects_peer = |node, _| node == NodeId(1);
+    let mut cluster = Cluster::anycast(2);
+    cluster.answers_failures = true;
+    cluster.run_for(6 * SECOND, rejects_peer);
+
+    cluster.exhausted.insert(NodeId(1));
+    cluster.run_for(8 * SECOND, rejects_peer);
+    assert_eq!(cluster.weight(1, 1), Some(10));
 }
 
 #[test]
