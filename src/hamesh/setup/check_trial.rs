@@ -7,12 +7,14 @@ use hamesh_config::{Config, RealServerConfig, ServiceConfig};
 use hamesh_kernel::ipvs::Ipvs;
 use hamesh_model::ipvs::{Scope, Table};
 use hamesh_node::host::keepalived::Keepalived;
+use std::collections::BTreeMap;
 use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use tokio::runtime::Builder;
 
 /// Keeps the sockets well below the usual limit of 1,024 descriptors.
-const MAX_CONCURRENT_SERVERS: usize = 64;
+const MAX_CONCURRENT_CHECKS: usize = 64;
 
 /// The servers that did not pass, each as a line with its service and the reason.
 #[derive(Debug, Default)]
@@ -40,34 +42,26 @@ impl CheckTrial {
 
     /// Without a `table`, every server counts as used.
     async fn compare(config: &Config, table: Option<&Table>) -> Self {
-        let servers = config.services.iter().flat_map(|(name, service)| {
-            service
-                .servers
-                .iter()
-                .map(move |server| (name, service, server))
-        });
-        let mut results = stream::iter(servers)
-            .map(async |(name, service, server)| {
-                (name, service, server, check_server(server).await)
-            })
-            .buffer_unordered(MAX_CONCURRENT_SERVERS);
+        let results = Results::collect(config).await;
 
         let mut trial = Self::default();
-        while let Some((name, service, server, result)) = results.next().await {
-            let subject = format!("{} of {}", server.address, service.keepalived_name(name));
-            let is_used = table.is_none_or(|table| is_in_use(table, service, server));
-            match result {
-                None => {}
-                Some(CheckResult::Up(_)) => trial.passed += 1,
-                Some(CheckResult::Down(reason)) if is_used => {
-                    trial.dropped.push(format!("{subject}: {reason}"));
-                }
-                Some(CheckResult::Down(reason)) => {
-                    let remark = format!("{subject}, which keepalived does not use: {reason}");
-                    trial.remarks.push(remark);
-                }
-                Some(CheckResult::Skipped(reason)) => {
-                    trial.remarks.push(format!("{subject}: {reason}"));
+        for (name, service) in &config.services {
+            for server in &service.servers {
+                let subject = format!("{} of {}", server.address, service.keepalived_name(name));
+                let is_used = table.is_none_or(|table| is_in_use(table, service, server));
+                match results.worst_of(server) {
+                    None => {}
+                    Some(CheckResult::Up(_)) => trial.passed += 1,
+                    Some(CheckResult::Down(reason)) if is_used => {
+                        trial.dropped.push(format!("{subject}: {reason}"));
+                    }
+                    Some(CheckResult::Down(reason)) => {
+                        let remark = format!("{subject}, which keepalived does not use: {reason}");
+                        trial.remarks.push(remark);
+                    }
+                    Some(CheckResult::Skipped(reason)) => {
+                        trial.remarks.push(format!("{subject}: {reason}"));
+                    }
                 }
             }
         }
@@ -96,19 +90,60 @@ fn is_in_use(table: &Table, service: &ServiceConfig, server: &RealServerConfig) 
         .any(|entry| entry.weight > 0)
 }
 
-/// Returns the worst result of the network checks of `server`, or `None` if it has none.
-async fn check_server(server: &RealServerConfig) -> Option<CheckResult> {
-    let mut worst = None;
-    for check in server.checks.iter().filter(|it| it.method.uses_network()) {
-        let address = Target::new(server.address, Arc::new(check.clone())).address;
-        let result = check::run(DirectAccess, address, check).await.result;
-        match result {
-            CheckResult::Down(_) => return Some(result),
-            CheckResult::Skipped(_) => worst = Some(result),
-            CheckResult::Up(_) => worst = worst.or(Some(result)),
+/// The result of each distinct target, by its address.
+struct Results(BTreeMap<SocketAddr, Vec<(Target, CheckResult)>>);
+
+impl Results {
+    /// Checks each target once, however many services share it, as the daemon does.
+    async fn collect(config: &Config) -> Self {
+        let servers = config
+            .services
+            .values()
+            .flat_map(|service| &service.servers);
+        let mut targets = BTreeMap::<SocketAddr, Vec<Target>>::new();
+        for target in servers.flat_map(network_targets) {
+            let known = targets.entry(target.address).or_default();
+            if !known.contains(&target) {
+                known.push(target);
+            }
         }
+
+        let mut attempts = stream::iter(targets.into_values().flatten())
+            .map(async |target| {
+                let report = check::run(DirectAccess, target.address, &target.check).await;
+                (target, report.result)
+            })
+            .buffer_unordered(MAX_CONCURRENT_CHECKS);
+
+        let mut results = BTreeMap::<_, Vec<_>>::new();
+        while let Some((target, result)) = attempts.next().await {
+            results
+                .entry(target.address)
+                .or_default()
+                .push((target, result));
+        }
+        Self(results)
     }
-    worst
+
+    /// Returns the worst result of the network checks of `server`, or `None` if it has none.
+    fn worst_of(&self, server: &RealServerConfig) -> Option<&CheckResult> {
+        let results = network_targets(server).filter_map(|target| {
+            let mut candidates = self.0.get(&target.address)?.iter();
+            let (_, result) = candidates.find(|(checked, _)| *checked == target)?;
+            Some(result)
+        });
+
+        results.min_by_key(|result| match result {
+            CheckResult::Down(_) => 0,
+            CheckResult::Skipped(_) => 1,
+            CheckResult::Up(_) => 2,
+        })
+    }
+}
+
+fn network_targets(server: &RealServerConfig) -> impl Iterator<Item = Target> {
+    let checks = server.checks.iter().filter(|it| it.method.uses_network());
+    checks.map(|check| Target::new(server.address, Arc::new(check.clone())))
 }
 
 #[cfg(test)]
@@ -128,10 +163,12 @@ mod tests {
                  MISC_CHECK {{\nmisc_path /bin/false\n}}\n}}\n"
             );
         }
-        text += "}\n";
+        load(&(text + "}\n"))
+    }
 
+    fn load(text: &str) -> Config {
         let node = "[node]\nname = 'a'\nlisten = '10.0.0.11:7112'\nkeepalived_config = '/k.conf'";
-        let files = MemoryFiles::from_iter([("/hamesh.toml", node), ("/k.conf", &text)]);
+        let files = MemoryFiles::from_iter([("/hamesh.toml", node), ("/k.conf", text)]);
         Loader::new(Path::new("/hamesh.toml"))
             .files(files)
             .load()
@@ -169,5 +206,23 @@ mod tests {
         );
 
         assert_eq!(CheckTrial::compare(&config, None).await.dropped.len(), 3);
+    }
+
+    #[tokio::test]
+    async fn check_that_services_share_runs_once() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let services = (80..90).map(|service| {
+            format!(
+                "virtual_server 10.0.0.1 {service} {{\nprotocol TCP\n\
+                 real_server 127.0.0.1 {service} {{\nTCP_CHECK {{\nconnect_port {port}\n}}\n}}\n}}\n"
+            )
+        });
+
+        let trial = CheckTrial::compare(&load(&services.collect::<String>()), None).await;
+        assert_eq!(trial.passed, 10);
+
+        listener.set_nonblocking(true).unwrap();
+        assert_eq!(listener.incoming().map_while(Result::ok).count(), 1);
     }
 }
