@@ -83,11 +83,19 @@ fn read_table(config: &Config) -> Option<Table> {
 }
 
 fn is_in_use(table: &Table, service: &ServiceConfig, server: &RealServerConfig) -> bool {
-    service
-        .listen
-        .iter()
-        .filter_map(|key| table.get(key)?.servers.get(&server.address.into()))
-        .any(|entry| entry.weight > 0)
+    let mut programmed = service.listen.iter().filter_map(|key| table.get(key));
+    programmed.any(|programmed| {
+        let entry = match server.address.port() {
+            // IPVS lists such a server with the port of each service.
+            0 => {
+                let mut entries = programmed.servers.iter();
+                let entry = entries.find(|(endpoint, _)| endpoint.ip == server.address.ip());
+                entry.map(|(_, entry)| entry)
+            }
+            _ => programmed.servers.get(&server.address.into()),
+        };
+        entry.is_some_and(|entry| entry.weight > 0)
+    })
 }
 
 /// The result of each distinct target, by its address.
@@ -224,5 +232,23 @@ mod tests {
 
         listener.set_nonblocking(true).unwrap();
         assert_eq!(listener.incoming().map_while(Result::ok).count(), 1);
+    }
+
+    #[tokio::test]
+    async fn server_without_a_port_is_found_under_the_port_of_its_service() {
+        let config = load(
+            "virtual_server_group web {\n10.0.0.1 80\n10.0.0.1 443\n}\n\
+             virtual_server group web {\nprotocol TCP\nlb_kind DR\n\
+             real_server 127.0.0.1 0 {\nTCP_CHECK {\nconnect_port 1\n}\n}\n}\n",
+        );
+        let service = config.services.values().next().unwrap();
+
+        let address = SocketAddr::from(([127, 0, 0, 1], 80));
+        let entry = RealServer::new(service.servers[0].forwarding, 1);
+        let programmed = Service::new(Settings::new("rr"), [(address.into(), entry)].into());
+        let table = Table::from([(service.listen[0], programmed)]);
+
+        let trial = CheckTrial::compare(&config, Some(&table)).await;
+        assert_eq!(trial.dropped.len(), 1, "{trial:?}");
     }
 }
