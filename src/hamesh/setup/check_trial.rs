@@ -1,5 +1,6 @@
 //! Runs the network checks of a `keepalived.conf` once, before hamesh replaces keepalived.
 
+use super::host::Host;
 use futures_util::{StreamExt, stream};
 use hamesh_balancer::DirectAccess;
 use hamesh_balancer::health::{CheckResult, Target, check};
@@ -9,7 +10,7 @@ use hamesh_model::ipvs::{Scope, Table};
 use hamesh_node::host::keepalived::Keepalived;
 use std::collections::BTreeMap;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use tokio::runtime::Builder;
 
@@ -23,7 +24,7 @@ pub struct CheckTrial {
     pub passed: usize,
     /// The failed servers that keepalived uses, or may use.
     pub dropped: Vec<String>,
-    /// The servers that keepalived does not use either, or whose check cannot run here.
+    /// The servers that keepalived does not use or check, or whose check cannot run here.
     pub remarks: Vec<String>,
 }
 
@@ -36,22 +37,35 @@ impl CheckTrial {
             Some(Table::new())
         };
 
+        let host = Host::inspect(&[]);
+        let is_held = |address| host.interface_with(address).is_some();
+
         let runtime = Builder::new_current_thread().enable_all().build()?;
-        Ok(runtime.block_on(Self::compare(config, table.as_ref())))
+        Ok(runtime.block_on(Self::compare(config, table.as_ref(), is_held)))
     }
 
-    /// Without a `table`, every server counts as used.
-    async fn compare(config: &Config, table: Option<&Table>) -> Self {
+    /// Without a `table`, every server counts as used. `is_held` selects this host's addresses.
+    async fn compare(
+        config: &Config,
+        table: Option<&Table>,
+        is_held: impl Fn(IpAddr) -> bool,
+    ) -> Self {
         let results = Results::collect(config).await;
 
         let mut trial = Self::default();
         for (name, service) in &config.services {
+            let is_suspended = is_suspended(config, service, &is_held);
             for server in &service.servers {
                 let subject = format!("{} of {}", server.address, service.keepalived_name(name));
                 let is_used = table.is_none_or(|table| is_in_use(table, service, server));
                 match results.worst_of(server) {
                     None => {}
                     Some(CheckResult::Up(_)) => trial.passed += 1,
+                    Some(CheckResult::Down(reason)) if is_suspended => {
+                        let remark =
+                            format!("{subject}, which keepalived does not check here: {reason}");
+                        trial.remarks.push(remark);
+                    }
                     Some(CheckResult::Down(reason)) if is_used => {
                         trial.dropped.push(format!("{subject}: {reason}"));
                     }
@@ -80,6 +94,20 @@ fn read_table(config: &Config) -> Option<Table> {
         ..Scope::default()
     };
     Ipvs::open().ok()?.table(&scope).ok()
+}
+
+/// Whether keepalived lists all servers of `service` unchecked, because another host has its VIP.
+fn is_suspended(
+    config: &Config,
+    service: &ServiceConfig,
+    is_held: impl Fn(IpAddr) -> bool,
+) -> bool {
+    let instance = service
+        .vip
+        .as_ref()
+        .and_then(|vip| config.instances.get(vip));
+    service.ha_suspend
+        && instance.is_some_and(|instance| !instance.all_addresses().any(|vip| is_held(vip.addr())))
 }
 
 fn is_in_use(table: &Table, service: &ServiceConfig, server: &RealServerConfig) -> bool {
@@ -202,7 +230,7 @@ mod tests {
         let programmed = Service::new(Settings::new("rr"), entries.collect());
         let table = Table::from([(service.listen[0], programmed)]);
 
-        let trial = CheckTrial::compare(&config, Some(&table)).await;
+        let trial = CheckTrial::compare(&config, Some(&table), |_| true).await;
         assert_eq!(
             (trial.passed, trial.dropped.len(), trial.remarks.len()),
             (1, 1, 2)
@@ -213,7 +241,13 @@ mod tests {
             "{trial:?}"
         );
 
-        assert_eq!(CheckTrial::compare(&config, None).await.dropped.len(), 3);
+        assert_eq!(
+            CheckTrial::compare(&config, None, |_| true)
+                .await
+                .dropped
+                .len(),
+            3
+        );
     }
 
     #[tokio::test]
@@ -227,7 +261,7 @@ mod tests {
             )
         });
 
-        let trial = CheckTrial::compare(&load(&services.collect::<String>()), None).await;
+        let trial = CheckTrial::compare(&load(&services.collect::<String>()), None, |_| true).await;
         assert_eq!(trial.passed, 10);
 
         listener.set_nonblocking(true).unwrap();
@@ -248,7 +282,22 @@ mod tests {
         let programmed = Service::new(Settings::new("rr"), [(address.into(), entry)].into());
         let table = Table::from([(service.listen[0], programmed)]);
 
-        let trial = CheckTrial::compare(&config, Some(&table)).await;
+        let trial = CheckTrial::compare(&config, Some(&table), |_| true).await;
         assert_eq!(trial.dropped.len(), 1, "{trial:?}");
+    }
+
+    #[tokio::test]
+    async fn failed_server_with_ha_suspend_is_dropped_only_on_the_master() {
+        let config = load(
+            "vrrp_instance web {\ninterface eth0\nvirtual_router_id 1\n\
+             virtual_ipaddress {\n10.0.0.1/24\n}\n}\n\
+             virtual_server 10.0.0.1 80 {\nprotocol TCP\nha_suspend\n\
+             real_server 127.0.0.1 1 {\nTCP_CHECK {\n}\n}\n}\n",
+        );
+
+        for (is_master, expected) in [(true, (1, 0)), (false, (0, 1))] {
+            let trial = CheckTrial::compare(&config, None, |_| is_master).await;
+            assert_eq!((trial.dropped.len(), trial.remarks.len()), expected);
+        }
     }
 }
