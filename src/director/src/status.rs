@@ -96,7 +96,7 @@ pub struct InstanceStatus {
     pub holder_silence: Duration,
     /// True if no host on the instance's LAN replies to this director's probes.
     pub is_isolated: bool,
-    /// True if this director fails to reach real servers that other directors reach.
+    /// True if this director cannot serve a service whose real servers pass on another director.
     pub path_degraded: bool,
     /// True while an anycast instance is in FAULT because it awaits the first check results.
     pub services_pending: bool,

@@ -18,8 +18,8 @@ pub enum PathState {
     /// No fault is confirmed.
     #[default]
     Normal,
-    /// The director misses servers that another one reaches, but keeps its priority.
+    /// The director cannot serve a service whose servers pass on another one, but keeps its priority.
     Degraded,
-    /// The path is degraded, and the director leaves the instance to the others.
+    /// The director cannot reach its servers, and leaves the instance to the others.
     Yielding,
 }

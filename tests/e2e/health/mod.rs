@@ -163,6 +163,7 @@ fn failed_server_is_removed_and_reported(dir: &Path) -> Result<()> {
 
 fn owner_cut_from_servers_gives_up_vip(dir: &Path) -> Result<()> {
     let (bed, _pool) = start(dir)?;
+    bed.reload_all(&edit(&config(), "min_up = 1\n", ""))?;
     let cut = cut_from_servers(&bed, LB1);
     bed.wait_failover(
         "lb2",
@@ -203,7 +204,10 @@ fn backup_cut_from_servers_takes_over_only_for_a_tracker(dir: &Path) -> Result<(
 
     let since = Instant::now();
     let _cut = cut_from_servers(&bed, LB2);
-    wait_warning(&bed, LB2, "cannot reach real servers")?;
+    for director in [LB1, LB2] {
+        wait_warning(&bed, director, "lb2: vip.web: cannot use real servers")?;
+    }
+    ensure_contains(&bed.cluster.status_text(LB1, &[])?, &["doubtful"])?;
     wait_states(&bed, &[LB1], ALL_UP)?;
     bed.ensure_keeps_vip("lb1", since)?;
 

@@ -445,7 +445,7 @@ fn server_faults(dir: &Path) -> Result<()> {
     expect_event(
         &bed,
         WITNESS,
-        &["web lb1 -> lb2: lb1 cannot reach real servers that other directors reach"],
+        &["web lb1 -> lb2: lb1 cannot use real servers that other directors can use"],
     )?;
     let warnings = bed.cluster.status(LB1)?.warnings.concat();
     ensure!(

@@ -3,13 +3,13 @@
 //! A target is one check of one address. Services that check the same server in the same way share
 //! the target, and the monitor uses this index to find the services that a result affects.
 
-use super::paths::PoolName;
 use super::target::Target;
 use hamesh_config::{
     Check, CheckMethod, Config, HealthConfig, RealServerConfig, ServiceConfig, TrackTarget,
 };
 use hamesh_gossip::observation::{Layout, TargetId};
 use hamesh_model::InstanceName;
+use hamesh_state::command::GroupName;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -33,6 +33,8 @@ pub(super) struct Catalog {
     uses: Vec<TargetUse>,
     /// The targets of all services of each instance.
     instance_targets: BTreeMap<InstanceName, Vec<TargetIndex>>,
+    /// The services of each VIP group that has any.
+    group_services: BTreeMap<GroupName, Vec<ServiceIndex>>,
     /// The targets whose check reads the state of a BFD session.
     bfd_targets: Vec<TargetIndex>,
     /// The services whose quorum an instance tracks.
@@ -89,16 +91,6 @@ pub(super) struct ServerEntry<'a> {
 }
 
 impl<'a> ServiceEntry<'a> {
-    /// The pool of the service's servers, or `None` if it has no VIP.
-    pub(super) fn pool(self) -> Option<PoolName> {
-        let vip = self.config.vip.as_ref()?;
-        Some(if self.config.anycast {
-            PoolName::Anycast(vip.clone())
-        } else {
-            PoolName::Service(self.name.to_owned())
-        })
-    }
-
     /// The real servers in configuration order, each with its part of the service's targets.
     pub(super) fn servers(self) -> impl Iterator<Item = ServerEntry<'a>> {
         let servers = self.config.servers.iter().enumerate();
@@ -120,6 +112,7 @@ impl Catalog {
         let mut uses = Vec::new();
         let mut factory = TargetFactory::default();
         let mut instance_targets = BTreeMap::<InstanceName, Vec<TargetIndex>>::new();
+        let mut group_services = BTreeMap::<GroupName, Vec<ServiceIndex>>::new();
 
         for (index, (name, service)) in config.services.iter().enumerate() {
             let mut used = Vec::new();
@@ -138,6 +131,8 @@ impl Catalog {
                     .entry(instance.clone())
                     .or_default()
                     .extend(&used);
+                let group = config.group_of(instance).to_owned();
+                group_services.entry(group).or_default().push(index);
             }
             services.push(IndexedService {
                 name: name.clone(),
@@ -168,6 +163,7 @@ impl Catalog {
             target_indices: list.indices,
             uses,
             instance_targets,
+            group_services,
             bfd_targets,
             layout,
         }
@@ -207,17 +203,19 @@ impl Catalog {
         Some(self.service(index))
     }
 
-    /// The services whose servers form `pool`.
-    pub(super) fn services_in(&self, pool: &PoolName) -> Vec<ServiceEntry<'_>> {
-        let is_member = |service: &ServiceEntry<'_>| service.pool().as_ref() == Some(pool);
-        match pool {
-            PoolName::Service(name) => self
-                .find_service(name)
-                .into_iter()
-                .filter(is_member)
-                .collect(),
-            PoolName::Anycast(_) => self.services().filter(is_member).collect(),
-        }
+    /// The VIP group of a service, or `None` if it has no VIP.
+    pub(super) fn group_of(&self, service: ServiceIndex) -> Option<&str> {
+        let instance = self.service(service).config.vip.as_ref()?;
+        Some(self.config.group_of(instance))
+    }
+
+    pub(super) fn service_indices_in(&self, group: &str) -> &[ServiceIndex] {
+        self.group_services.get(group).map_or(&[], Vec::as_slice)
+    }
+
+    pub(super) fn services_in(&self, group: &str) -> impl Iterator<Item = ServiceEntry<'_>> {
+        let indices = self.service_indices_in(group).iter();
+        indices.map(|index| self.service(*index))
     }
 
     /// The services whose quorum an instance tracks.

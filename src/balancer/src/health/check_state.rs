@@ -4,6 +4,7 @@
 use super::target::{CheckReport, CheckResult, PathEvidence};
 use hamesh_config::{Check, CheckMethod, LossPolicy, SlowPolicy, TimerRules};
 use hamesh_gossip::observation::{Observation, ObservedWeight, TargetState, WeightAdjustment};
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -43,33 +44,22 @@ pub(super) struct CheckState {
     skipped: u8,
     /// The peers' result at the latest attempt that could run, or at the latest adoption.
     peer_result: Option<Observation>,
-    /// Whether the target went down or stays down for lack of an answer. Successes do not reset
-    /// this, so that a returning path reports no failed reply before its `rise`.
+    /// Whether the latest failure was a lack of an answer. Successes do not reset this, so that a
+    /// returning path reports no failed reply before its `rise`.
     lacks_answer: bool,
-    path: PathStreak,
+    /// The number of consecutive attempts without an answer, saturating.
+    unanswered: u8,
+    /// The time in which the target has been up, and all attempts have passed.
+    passing: Option<Range<Duration>>,
 }
 
-/// The latest attempts that gave the same [`PathEvidence`].
-#[derive(Clone, Copy, Debug)]
-enum PathStreak {
-    None,
-    /// The start of the streak, and the end of its latest attempt.
-    Reached {
-        first: Duration,
-        latest: Duration,
-    },
-    /// The number of attempts, saturating.
-    Unreachable(u8),
-}
-
-/// How well a director's attempts show that it reaches a server.
+/// How well a director's own attempts show that a server works.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Reach {
-    /// The latest attempt has not reached the server.
+pub(super) enum Stability {
+    /// The check is not up, or cannot run.
     Unproven,
-    /// The latest attempt has reached it.
-    Recent,
-    /// All attempts have reached it for so long that every working path would have done so too.
+    Up,
+    /// All attempts have passed for so long that the check is up on every working path.
     Steady,
 }
 
@@ -100,7 +90,8 @@ impl CheckState {
             skipped: 0,
             peer_result: None,
             lacks_answer: false,
-            path: PathStreak::None,
+            unanswered: 0,
+            passing: None,
         }
     }
 
@@ -240,50 +231,46 @@ impl CheckState {
 
     /// Whether the last `fall` attempts have failed in the network path.
     pub(super) fn is_unreachable(&self) -> bool {
-        matches!(self.path, PathStreak::Unreachable(count) if count >= self.check.fall)
+        self.unanswered >= self.check.fall
     }
 
-    pub(super) fn reach(&self) -> Reach {
-        let PathStreak::Reached { first, latest } = self.path else {
-            return Reach::Unproven;
-        };
+    pub(super) fn stability(&self) -> Stability {
+        if self.state() != Some(TargetState::Up) || self.is_blocked() {
+            return Stability::Unproven;
+        }
 
         // A peer notices a recovery within one cycle. The further interval allows for gossip.
-        if latest - first >= self.check.longest_cycle() + self.check.interval {
-            Reach::Steady
-        } else {
-            Reach::Recent
+        let required = self.check.longest_cycle() + self.check.interval;
+        match &self.passing {
+            Some(time) if time.end - time.start >= required => Stability::Steady,
+            Some(_) | None => Stability::Up,
         }
     }
 
-    /// Counts only later attempts towards [`Reach::Steady`].
-    pub(super) fn restart_reach(&mut self, now: Duration) {
-        if let PathStreak::Reached { .. } = self.path {
-            self.path = PathStreak::Reached {
-                first: now,
-                latest: now,
-            };
+    /// Counts only later attempts towards [`Stability::Steady`].
+    pub(super) fn restart_stability(&mut self, now: Duration) {
+        if let Some(time) = &mut self.passing {
+            *time = now..now;
         }
     }
 
     /// Counts only later attempts towards [`Self::is_unreachable`].
     pub(super) fn forget_unreachable(&mut self) {
-        if let PathStreak::Unreachable(_) = self.path {
-            self.path = PathStreak::None;
-        }
+        self.unanswered = 0;
     }
 
     pub(super) fn start_attempt(&mut self, now: Duration) {
         self.attempt_started = Some(now);
     }
 
-    /// Records a result. Returns whether [`Self::observation`], [`Self::down_reason`],
-    /// [`Self::is_blocked`] or [`Self::was_always_skipped`] has changed.
+    /// Records a result. Returns whether anything but the [`Stability`] has changed for its users.
     pub(super) fn record(&mut self, now: Duration, report: CheckReport) -> bool {
         let outputs = |check: &Self| {
             (
                 check.observation(),
                 check.down_reason().is_some(),
+                check.weight(),
+                check.is_unreachable(),
                 check.is_blocked(),
                 check.was_always_skipped(),
             )
@@ -296,7 +283,12 @@ impl CheckState {
 
     fn apply_report(&mut self, now: Duration, report: CheckReport) {
         let old_state = self.state();
-        self.record_path(now, report.path);
+        let passing_since = self.passing.take().map_or(now, |time| time.start);
+        self.unanswered = if report.path == PathEvidence::Unreachable {
+            self.unanswered.saturating_add(1)
+        } else {
+            0
+        };
 
         let observed = match self.apply_slow_policy(report.result, report.elapsed) {
             CheckResult::Up(adjustment) => {
@@ -320,7 +312,9 @@ impl CheckState {
         self.record_loss(observed);
         self.record_streak(observed);
         if observed == TargetState::Down {
-            self.record_failure_cause(old_state, report.path);
+            self.lacks_answer = report.path == PathEvidence::Unreachable;
+        } else if self.state() == Some(TargetState::Up) {
+            self.passing = Some(passing_since..now);
         }
 
         self.retries = match observed {
@@ -332,30 +326,6 @@ impl CheckState {
         if old_state != self.state() || self.down_reason.is_none() {
             self.down_reason.clone_from(&self.last_error);
         }
-    }
-
-    /// A server that has failed with replies needs `fall` attempts to become unreachable.
-    fn record_failure_cause(&mut self, old_state: Option<TargetState>, evidence: PathEvidence) {
-        if evidence != PathEvidence::Unreachable {
-            self.lacks_answer = false;
-        } else if old_state != Some(TargetState::Down) || self.is_unreachable() {
-            self.lacks_answer = true;
-        }
-    }
-
-    fn record_path(&mut self, now: Duration, evidence: PathEvidence) {
-        use PathStreak::{Reached, Unreachable};
-
-        self.path = match (evidence, self.path) {
-            (PathEvidence::Reached, Reached { first, .. }) => Reached { first, latest: now },
-            (PathEvidence::Reached, _) => Reached {
-                first: now,
-                latest: now,
-            },
-            (PathEvidence::Unreachable, Unreachable(count)) => Unreachable(count.saturating_add(1)),
-            (PathEvidence::Unreachable, _) => Unreachable(1),
-            (PathEvidence::None, _) => PathStreak::None,
-        };
     }
 
     /// Records the speed of a success. A slow success becomes a failure if `weight_percent` is 0.

@@ -15,9 +15,9 @@
 //! 1. `monitor` schedules a check, and the caller runs it through [`check`].
 //! 2. `check_state` applies `rise` and `fall`. A changed state is published by gossip at once, and
 //!    first successes are published once a second.
-//! 3. `verdict` combines it with the results of the other directors. If many servers are
-//!    unreachable only from here, `paths` decides whether the VIP should move.
-//! 4. `policy` selects the tier of real servers to use, and derives their weights.
+//! 3. `verdict` combines it with the results of the other directors.
+//! 4. `policy` selects the tier of real servers to use, and derives their weights. If none has a
+//!    weight, `paths` decides whether the VIP should move.
 //! 5. [`crate::lvs`] applies the difference to the kernel's table, if this node holds the VIP.
 //!
 //! Steps 3 to 5 visit only the services that use the changed target; `catalog` is the index for

@@ -10,7 +10,7 @@ mod path_evidence;
 
 use super::catalog::{Catalog, ServerEntry, ServiceEntry, ServiceIndex, TargetEntry, TargetIndex};
 use super::check_state::CheckState;
-use super::paths::{GroupPlacement, Paths};
+use super::paths::{GroupPlacement, PathReport, Paths, ServiceFault};
 use super::peers::{DIRECTOR_KEY, ObservationChange, Peers};
 use super::policy::{Evaluation, ServerInput, ServicePolicy, find_needed_servers};
 use super::status::{
@@ -137,7 +137,10 @@ pub struct HealthMonitor {
     local: LocalChecks,
     remote: RemoteResults,
     instances: Instances,
+    faults: BTreeMap<ServiceIndex, ServiceFault>,
     paths: Paths,
+    /// The outputs of the path rule at the latest evaluation.
+    path_report: PathReport,
     /// The administrator's overrides, by service name and then by real server.
     overrides: BTreeMap<String, BTreeMap<SocketAddr, RealServerOverride>>,
     evaluation: EvaluationState,
@@ -348,7 +351,9 @@ impl HealthMonitor {
                 tallies: vec![Tally::default(); catalog.targets().len()],
             },
             instances: Instances::default(),
+            faults: BTreeMap::new(),
             paths: Paths::new(node),
+            path_report: PathReport::default(),
             overrides: BTreeMap::new(),
             evaluation: EvaluationState {
                 is_needed: true,
@@ -397,7 +402,7 @@ impl HealthMonitor {
             Event::Placements(placements) => self.update_placements(placements),
             Event::LoweredGroups(lowered) => {
                 self.paths.set_lowered(lowered);
-                self.evaluation.is_needed |= self.paths.is_active();
+                self.evaluation.is_needed |= self.has_path_faults();
             }
             Event::Overrides(overrides) => self.update_overrides(overrides),
             Event::CheckCompleted(id, report) => {
@@ -486,8 +491,9 @@ impl HealthMonitor {
         // A reload can replace an instance, which then waits for its services again.
         self.instances.unready = self.instances.anycast.keys().cloned().collect();
         self.evaluation.service_deadlines.clear();
+        self.faults.clear();
         self.paths
-            .retain_pools(|pool| !self.catalog.services_in(pool).is_empty());
+            .retain_groups(|group| !self.catalog.service_indices_in(group).is_empty());
 
         self.desired = None;
         self.evaluation.changed = Changed::everything(&self.catalog);
@@ -565,7 +571,7 @@ impl HealthMonitor {
         self.publication.encoder.set_readers(readers);
 
         // A peer can complete its results or confirm a fault without a change of any verdict.
-        self.evaluation.is_needed |= !self.instances.unready.is_empty() || self.paths.is_active();
+        self.evaluation.is_needed |= !self.instances.unready.is_empty() || self.has_path_faults();
     }
 
     /// Handles the timeouts of the services.
@@ -612,10 +618,10 @@ impl HealthMonitor {
             }
 
             // Earlier attempts do not show that the server has outlived the peer's failure.
-            if change.new == Some(TargetState::Unreachable.into())
+            if change.new.is_some_and(|new| new.state != TargetState::Up)
                 && let Some(check) = &mut self.local.states[target]
             {
-                check.restart_reach(now);
+                check.restart_stability(now);
             }
 
             // Most results at the start of a cluster only confirm those of other directors.
@@ -628,7 +634,9 @@ impl HealthMonitor {
     /// Whether the peers report `target` as up with its configured weight, and the local result, if
     /// any, is the same. The number of reports then affects no verdict and no weight.
     fn is_undisputed(&self, target: TargetIndex) -> bool {
-        let local = self.local_check(target).and_then(CheckState::observation);
+        let local = self
+            .local_check(target)
+            .and_then(CheckState::last_observation);
         self.remote.tallies[target].is_unanimously_up()
             && local.is_none_or(|observation| observation == TargetState::Up.into())
     }
@@ -735,7 +743,7 @@ impl HealthMonitor {
         }
 
         self.evaluate_services(now, &services, actions);
-        self.update_paths(now, &services, actions);
+        self.update_paths(now, actions);
         self.update_readiness(now, actions);
         self.update_tracked_quorums(actions);
         self.report_blocked(actions);
@@ -966,6 +974,7 @@ impl HealthMonitor {
             actions.push(change(None, !had_quorum, Some(reason)));
         }
 
+        self.update_fault(index);
         match deadline {
             Some(deadline) => self.evaluation.service_deadlines.insert(index, deadline),
             None => self.evaluation.service_deadlines.remove(&index),
@@ -1092,12 +1101,12 @@ impl HealthMonitor {
             check.set_peer_result(peers.agreed_result(self.catalog.settings().min_agreement));
         }
 
-        let old_reach = check.reach();
+        let old_stability = check.stability();
         let changed = check.record(now, report);
-        let affects_paths = self.paths.is_active() && check.reach() != old_reach;
+        let affects_paths = check.stability() != old_stability;
         self.local.schedule_next(target);
 
-        if changed || affects_paths {
+        if changed || (affects_paths && self.has_path_faults()) {
             self.mark_target(target);
         }
     }

@@ -301,6 +301,7 @@ pub(super) struct ServicePolicy {
     quorum: Option<bool>,
     /// The tier whose servers receive new connections.
     tier: Tier,
+    has_usable_server: bool,
     /// In the order of the service's servers. An entry is missing or `None` before the server's
     /// first evaluation.
     servers: Vec<Option<ServerHistory>>,
@@ -341,6 +342,11 @@ impl ServicePolicy {
     /// Whether the service has enough healthy servers. True before the first evaluation.
     pub(super) fn has_quorum(&self) -> bool {
         self.quorum.unwrap_or(true)
+    }
+
+    /// Whether a real server had a weight at the latest evaluation. The sorry server does not count.
+    pub(super) fn has_usable_server(&self) -> bool {
+        self.has_usable_server
     }
 
     /// Whether the service used the tier of `server` at the latest evaluation.
@@ -398,6 +404,7 @@ impl ServicePolicy {
 
             pool.add_server(now, service, server, input, history, use_sorry_server);
         }
+        self.has_usable_server = pool.servers.values().any(|server| server.weight > 0);
         pool.add_sorry_server(service, use_sorry_server);
 
         Evaluation {

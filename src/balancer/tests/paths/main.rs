@@ -1,6 +1,7 @@
 //! Simulates which faults of servers and of network paths move a VIP.
 #![cfg(test)]
 
+mod schedules;
 mod site;
 
 use fastrand::Rng;
@@ -30,8 +31,19 @@ fn pair(pools: &[u16]) -> Layout {
         directors: 2,
         pools: pools.to_vec(),
         timers: Timers::Toml,
+        anycast: false,
+        service_keys: "",
         preempt: true,
         seed: 1,
+    }
+}
+
+/// Three directors that announce an anycast VIP.
+fn anycast(pools: &[u16]) -> Layout {
+    Layout {
+        directors: 3,
+        anycast: true,
+        ..pair(pools)
     }
 }
 
@@ -41,10 +53,10 @@ fn layouts(count: u64) -> impl Iterator<Item = Layout> {
         let mut random = Rng::with_seed(seed);
         Layout {
             directors: random.usize(2..=5),
-            pools: vec![size],
             timers: random.choice(TIMERS).unwrap(),
             preempt: random.bool(),
             seed,
+            ..pair(&[size])
         }
     })
 }
@@ -62,7 +74,7 @@ fn cut(directors: &[usize]) -> impl Fn(&Attempt) -> Response {
 
 #[test]
 fn servers_that_fail_at_random_move_no_vip() {
-    // Large pools take long to simulate, and are the least likely to lose a majority at once.
+    // Large pools take long to simulate, and are the least likely to lose all servers at once.
     for layout in layouts(20).filter(|layout| matches!(layout.pools[0], 1..=6 | 20)) {
         let mut random = Rng::with_seed(layout.seed);
         let mut site = Site::new(&layout);
@@ -95,13 +107,13 @@ fn outages_for_all_directors_move_no_vip() {
     }
 }
 
-/// The manual states the rates of a run with `HAMESH_SIM_HOURS=200`.
+/// The manual states the rates of a run with `HAMESH_SIM_HOURS=50`.
 #[test]
 fn random_connection_timeouts_rarely_move_a_vip() {
     let hours = std::env::var("HAMESH_SIM_HOURS").map_or(1, |hours| hours.parse().unwrap());
 
-    for (size, limit_per_hour) in [(1, 5), (2, 1), (3, 1), (5, 0), (10, 0), (20, 0)] {
-        for share in [0.1, 0.5] {
+    for (size, limit_per_hour) in [(1, 5), (2, 5), (3, 5), (5, 2), (10, 0), (20, 0)] {
+        for (share, limit_per_hour) in [(0.1, 0), (0.5, limit_per_hour)] {
             let mut site = Site::new(&Layout {
                 preempt: false,
                 ..pair(&[size])
@@ -118,20 +130,17 @@ fn random_connection_timeouts_rarely_move_a_vip() {
 }
 
 #[test]
-fn holder_yields_only_if_it_loses_more_than_half_of_a_service() {
+fn holder_yields_only_if_it_loses_every_server_of_every_service() {
     for mut layout in layouts(80) {
-        let half = layout.pools[0] / 2;
-        layout.pools.push(8);
-        let cut_first = |count| {
-            move |it: &Attempt| {
-                ConnectTimeout.when(it.director == 0 && it.service == 0 && it.server < count)
-            }
-        };
-
+        layout.pools.push(3);
         let mut site = healthy_site(&layout);
-        site.run(PHASE, cut_first(half));
+        site.run(PHASE, |it| {
+            ConnectTimeout.when(it.director == 0 && (it.service == 0 || it.server > 0))
+        });
         assert_eq!(site.holders, [0], "{layout:?}");
-        site.run(2 * PHASE, cut_first(half + 1));
+        assert_eq!(site.path(0), PathState::Degraded, "{layout:?}");
+
+        site.run(2 * PHASE, cut(&[0]));
         assert_eq!(site.holders, [0, 1], "{layout:?}");
 
         site.run(PHASE, |_| Healthy);
@@ -145,27 +154,132 @@ fn holder_yields_only_if_it_loses_more_than_half_of_a_service() {
 }
 
 #[test]
-fn holder_that_starts_without_a_path_yields_even_to_busy_and_lossy_servers() {
+fn holder_that_starts_without_a_path_yields_even_to_lossy_servers() {
     for layout in layouts(40) {
         let mut site = Site::new(&layout);
-        site.run(2 * PHASE, |attempt| {
-            if attempt.director == 0 || attempt.chance < 0.05 {
-                ConnectTimeout
-            } else {
-                Busy.when(attempt.chance < 0.5)
-            }
+        site.run(2 * PHASE, |it| {
+            ConnectTimeout.when(it.director == 0 || it.chance < 0.05)
         });
         assert_eq!(site.holders, [0, 1], "{layout:?}");
     }
 }
 
 #[test]
-fn vip_skips_a_standby_with_the_same_fault() {
-    for layout in layouts(40).filter(|layout| layout.directors > 2) {
+fn vip_stays_if_the_next_standby_has_the_same_fault() {
+    for layout in layouts(40) {
         let mut site = healthy_site(&layout);
         site.run(2 * PHASE, cut(&[0, 1]));
-        assert_eq!(site.holders, [0, 2], "{layout:?}");
+        assert_eq!(site.holders, [0], "{layout:?}");
     }
+}
+
+#[test]
+fn vip_of_a_database_moves_only_if_the_holder_loses_the_primary() {
+    for (lost, holders) in [([1, 2].as_slice(), [0].as_slice()), (&[0], &[0, 1])] {
+        let mut site = Site::new(&pair(&[3]));
+        site.run(2 * PHASE, |it| {
+            if it.director == 0 && lost.contains(&it.server) {
+                ConnectTimeout
+            } else {
+                Busy.when(it.server > 0)
+            }
+        });
+        assert_eq!(site.holders, holders, "{lost:?}");
+    }
+}
+
+#[test]
+fn vip_stays_if_the_servers_reject_the_successor() {
+    let mut site = healthy_site(&pair(&[3]));
+    site.run(2 * PHASE, |it| {
+        if it.director == 0 {
+            ConnectTimeout
+        } else {
+            Busy
+        }
+    });
+    assert_eq!(site.holders, [0]);
+}
+
+#[test]
+fn director_that_has_yielded_returns_after_one_success_if_the_holder_serves_nothing() {
+    let mut site = healthy_site(&pair(&[1]));
+    site.run(PHASE, cut(&[0]));
+    site.run(PHASE, cut(&[0, 1]));
+    assert_eq!(site.holders, [0, 1]);
+
+    // Two of three attempts pass, so the server is never steady.
+    let mut attempts = 0;
+    site.run(PHASE, |it| {
+        attempts += u32::from(it.director == 0);
+        ConnectTimeout.when(it.director == 1 || attempts % 3 == 0)
+    });
+    assert_eq!(site.holders, [0, 1, 0]);
+}
+
+#[test]
+fn restart_of_the_server_does_not_return_the_vip_to_a_broken_path() {
+    let mut site = healthy_site(&pair(&[1]));
+    for directors in [[0].as_slice(), &[0, 1], &[0]] {
+        site.run(PHASE, cut(directors));
+    }
+    assert_eq!(site.holders, [0, 1]);
+}
+
+#[test]
+fn priorities_move_the_vip_if_only_the_holder_reaches_the_servers() {
+    for layout in layouts(20).filter(|layout| layout.preempt) {
+        let mut site = Site::new(&layout);
+        for is_failing in [false, true, false] {
+            site.set_tracker(0, is_failing);
+            site.run(PHASE, |attempt| ConnectTimeout.when(!attempt.is_holder));
+        }
+        assert_eq!(site.holders, [0, 1, 0], "{layout:?}");
+    }
+}
+
+#[test]
+fn anycast_director_withdraws_only_if_it_loses_a_whole_service() {
+    let mut site = healthy_site(&anycast(&[4, 2]));
+    site.run(PHASE, |it| {
+        ConnectTimeout.when(it.director == 0 && it.server > 0)
+    });
+    assert_eq!(site.announcers, [0, 1, 2].into());
+
+    site.run(PHASE, |it| {
+        ConnectTimeout.when(it.director == 0 && it.service == 1)
+    });
+    assert_eq!(site.announcers, [1, 2].into());
+
+    // No director serves both services any longer.
+    site.run(PHASE, |it| {
+        ConnectTimeout.when((it.director == 0) == (it.service == 1))
+    });
+    assert_eq!(site.announcers, [0, 1, 2].into());
+}
+
+#[test]
+fn anycast_path_that_passes_a_rare_packet_stays_withdrawn() {
+    let mut site = healthy_site(&anycast(&[1, 1]));
+    site.run(HOUR, |it| {
+        ConnectTimeout.when(it.director == 0 && it.service == 0 && it.time.as_secs() % 60 > 3)
+    });
+    assert_eq!(site.announcers, [1, 2].into());
+    assert!(site.path_changes <= 2, "{}", site.path_changes);
+}
+
+#[test]
+fn outages_for_all_directors_withdraw_no_anycast_director() {
+    let mut random = Rng::with_seed(1);
+    let mut site = healthy_site(&anycast(&[2, 1]));
+    for _ in 0..200 {
+        let failed = random.u8(..);
+        let duration = Duration::from_millis(random.u64(1_000..40_000));
+        site.run(duration, |it| {
+            ConnectTimeout.when(failed >> (2 * it.service + it.server) & 1 == 1)
+        });
+    }
+    assert_eq!(site.path_changes, 0);
 }
 
 #[test]
@@ -241,14 +355,14 @@ fn holder_yields_again_after_a_tracker_has_sent_the_vip_back() {
 }
 
 #[test]
-fn dead_servers_count_as_enabled_and_disabled_ones_do_not() {
+fn dead_and_disabled_servers_do_not_keep_the_vip() {
     let respond =
-        |it: &Attempt| ConnectTimeout.when(it.director == 0 || it.server > 1 || it.service == 1);
-    let mut site = healthy_site(&pair(&[4, 1]));
+        |it: &Attempt| ConnectTimeout.when(it.server == 1 || (it.director, it.server) == (0, 0));
+    let mut site = healthy_site(&pair(&[3]));
     site.run(PHASE, respond);
     assert_eq!(site.holders, [0]);
 
-    site.disable(&[3]);
+    site.disable(&[2]);
     site.run(PHASE, respond);
     assert_eq!(site.holders, [0, 1]);
 }

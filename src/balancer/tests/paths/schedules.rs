@@ -118,31 +118,31 @@ impl Network {
         site.used_servers(director).is_empty() && self.served(site, successor).iter().any(is_missed)
     }
 
-    /// The second anycast rule: `director` lacks a service, and `successor` serves them all.
-    fn lacks_service(&self, site: &Site, director: usize, successor: usize) -> bool {
-        let count_services = |servers: BTreeSet<Server>| {
+    /// The second anycast rule: the `used` servers omit a service, and `successor` serves them all.
+    fn lacks_service(&self, site: &Site, used: &BTreeSet<Server>, successor: usize) -> bool {
+        let is_complete = |servers: &BTreeSet<Server>| {
             let services: BTreeSet<_> = servers.iter().map(|server| server.service).collect();
-            services.len()
+            services.len() == self.layout.pools.len()
         };
 
-        let all = self.layout.pools.len();
-        count_services(site.used_servers(director)) < all
-            && count_services(self.served(site, successor)) == all
+        !is_complete(used) && is_complete(&self.served(site, successor))
     }
 }
 
 /// Shared health takes nothing from a director that it would serve alone.
 fn assert_no_harm(network: &Network, site: &Site, director: usize) {
     let mut alone = network.used_alone(director);
-    alone.retain(|server| !network.is_outvoted(director, server.service));
+    let mut announcers = site.announcers.iter();
+    let is_replaced = announcers.any(|other| {
+        network.lacks_service(site, &alone, *other)
+            || network.lacks_service(site, &site.used_servers(director), *other)
+    });
 
-    if site.path(director) == PathState::Yielding {
-        let is_replaced = |other: &usize| network.lacks_service(site, director, *other);
-        assert!(
-            alone.is_empty() || site.announcers.iter().any(is_replaced),
-            "director {director} yields, but alone it would use {alone:?}"
-        );
-    }
+    alone.retain(|server| !network.is_outvoted(director, server.service));
+    assert!(
+        site.path(director) != PathState::Yielding || alone.is_empty() || is_replaced,
+        "director {director} yields, but alone it would use {alone:?}"
+    );
 
     // A standby forwards nothing, and checks only its share.
     if network.layout.anycast || director == site.holder() {
@@ -158,7 +158,7 @@ fn assert_required_moves(network: &Network, site: &Site) {
             for &other in &site.announcers {
                 assert!(
                     !network.has_nothing_to_lose(site, director, other)
-                        && !network.lacks_service(site, director, other),
+                        && !network.lacks_service(site, &site.used_servers(director), other),
                     "director {director} must withdraw in favour of {other}"
                 );
             }

@@ -12,14 +12,14 @@ use hamesh_gossip::observation::{TargetId, WeightAdjustment};
 use hamesh_model::track::PathState;
 use hamesh_state::command::{NodeId, RealServerOverride};
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 const VIP: &str = "web";
-/// The port of a server is its service times this, plus its number.
-const PORTS_PER_SERVICE: u16 = 100;
+/// The port of the first service and of its servers.
+const FIRST_PORT: u16 = 80;
 const TRACKER_WEIGHT: u8 = 50;
 const MAX_GOSSIP_DELAY_MS: u64 = 400;
 const MAX_PLACEMENT_DELAY_MS: u64 = 1000;
@@ -41,6 +41,10 @@ pub struct Layout {
     /// The number of servers of each service.
     pub pools: Vec<u16>,
     pub timers: Timers,
+    /// Needs [`Timers::Toml`], as does `service_keys`.
+    pub anycast: bool,
+    /// Further keys of the first service.
+    pub service_keys: &'static str,
     pub preempt: bool,
     pub seed: u64,
 }
@@ -67,12 +71,18 @@ impl Layout {
     }
 
     fn cluster_toml(&self) -> String {
-        let mut text =
-            format!("[vip.{VIP}]\ninterface = 'eth0'\nvrid = 1\naddresses = ['10.0.0.1/24']\n");
+        let mode = if self.anycast {
+            "mode = 'anycast'\naddresses = ['10.0.0.1']"
+        } else {
+            "interface = 'eth0'\nvrid = 1\naddresses = ['10.0.0.1/24']"
+        };
+
+        let mut text = format!("[vip.{VIP}]\n{mode}\n");
         for (service, size) in (0..).zip(&self.pools) {
+            let keys = if service == 0 { self.service_keys } else { "" };
             text += &format!(
-                "[service.s{service}]\nlisten = '10.0.0.1:8{service}'\nforwarding = 'nat'\n\
-                 check = {{ http = {{ path = '/' }} }}\n"
+                "[service.s{service}]\nlisten = '10.0.0.1:8{service}'\nforwarding = 'direct'\n\
+                 check = {{ http = {{ path = '/' }} }}\n{keys}\n"
             );
             for server in 0..*size {
                 let address = server_address(service, server);
@@ -106,7 +116,32 @@ impl Layout {
 }
 
 fn server_address(service: u16, server: u16) -> SocketAddr {
-    ([10, 0, 5, 1], (service + 1) * PORTS_PER_SERVICE + server).into()
+    let host = u8::try_from(server + 1).unwrap();
+    ([10, 0, 5, host], FIRST_PORT + service).into()
+}
+
+/// A real server, as the numbers of its service and of itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Server {
+    pub service: u16,
+    pub number: u16,
+}
+
+impl Server {
+    /// Returns `None` for any other address, such as that of a sorry server.
+    fn at(address: SocketAddr) -> Option<Self> {
+        let IpAddr::V4(ip) = address.ip() else {
+            return None;
+        };
+        let [10, 0, 5, host] = ip.octets() else {
+            return None;
+        };
+
+        Some(Self {
+            service: address.port() - FIRST_PORT,
+            number: u16::from(host) - 1,
+        })
+    }
 }
 
 /// An attempt that is about to start. Directors, services and servers are numbered from 0.
@@ -121,7 +156,7 @@ pub struct Attempt {
 }
 
 /// The outcome of an attempt.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Response {
     Healthy,
     Busy,
@@ -179,6 +214,10 @@ enum Task {
 pub struct Site {
     /// Each holder so far, in order.
     pub holders: Vec<usize>,
+    /// The directors that announce an anycast VIP. Empty for an exclusive one.
+    pub announcers: BTreeSet<usize>,
+    /// How often any director has changed its [`PathState`].
+    pub path_changes: usize,
     now: Duration,
     random: Rng,
     preempt: bool,
@@ -202,6 +241,8 @@ impl Site {
 
         let mut site = Self {
             holders: vec![0],
+            announcers: (0..layout.directors).filter(|_| layout.anycast).collect(),
+            path_changes: 0,
             now: Duration::ZERO,
             random: Rng::with_seed(layout.seed),
             preempt: layout.preempt,
@@ -216,6 +257,28 @@ impl Site {
 
     pub fn path(&self, director: usize) -> PathState {
         self.directors[director].path
+    }
+
+    /// The real servers that have a weight on `director`.
+    pub fn used_servers(&self, director: usize) -> BTreeSet<Server> {
+        let monitor = &self.directors[director].monitor;
+        let mut used = BTreeSet::new();
+        for status in monitor.status(&BTreeMap::new()) {
+            let listing = monitor.service_listing(&status.name, &BTreeMap::new(), &BTreeMap::new());
+            for server in listing.unwrap().servers {
+                if server.effective_weight > Some(0) {
+                    used.extend(Server::at(server.address));
+                }
+            }
+        }
+        used
+    }
+
+    /// The director that would take an exclusive VIP over.
+    pub fn successor(&self) -> Option<usize> {
+        (0..self.directors.len()).find(|director| {
+            *director != self.holder() && self.path(*director) != PathState::Yielding
+        })
     }
 
     pub fn set_tracker(&mut self, director: usize, is_failing: bool) {
@@ -299,12 +362,13 @@ impl Site {
     }
 
     fn attempt(&mut self, director: usize, target: &Target) -> Attempt {
+        let server = Server::at(target.address).unwrap();
         Attempt {
             time: self.now,
             director,
             is_holder: director == self.holder(),
-            service: target.address.port() / PORTS_PER_SERVICE - 1,
-            server: target.address.port() % PORTS_PER_SERVICE,
+            service: server.service,
+            server: server.number,
             chance: self.random.f64(),
         }
     }
@@ -323,6 +387,7 @@ impl Site {
                 self.spread_facts();
             } else if let Action::PathChanged(_, path) = action {
                 self.directors[index].path = path;
+                self.path_changes += 1;
                 self.announce_placement();
             }
         }
@@ -352,7 +417,7 @@ impl Site {
         self.deliver(receiver, Event::Gossip(facts));
     }
 
-    fn holder(&self) -> usize {
+    pub fn holder(&self) -> usize {
         *self.holders.last().unwrap()
     }
 
@@ -381,22 +446,52 @@ impl Site {
 
     /// Commits the current priorities and the holder. The leader acts on them a little later.
     fn announce_placement(&mut self) {
-        let placement = GroupPlacement::new(Some(node(self.holder())), self.candidates());
-
         for index in 0..self.directors.len() {
-            let held: BTreeSet<_> = (index == self.holder())
-                .then(|| VIP.to_owned())
-                .into_iter()
-                .collect();
-            let placements = [(VIP.to_owned(), placement.clone())].into();
-            for event in [Event::HeldInstances(held), Event::Placements(placements)] {
+            for event in self.placement_events(index) {
                 self.schedule(Duration::ZERO, Task::Deliver(index, event));
             }
         }
         self.schedule_within(MAX_PLACEMENT_DELAY_MS, Task::Place);
     }
 
+    fn placement_events(&self, director: usize) -> Vec<Event> {
+        if !self.announcers.is_empty() {
+            let announcers = self.announcers.iter().copied().map(node).collect();
+            return vec![Event::AnycastInstances(
+                [(VIP.to_owned(), announcers)].into(),
+            )];
+        }
+
+        let held = (director == self.holder()).then(|| VIP.to_owned());
+        let placement = GroupPlacement::new(Some(node(self.holder())), self.candidates());
+        vec![
+            Event::HeldInstances(held.into_iter().collect()),
+            Event::Placements([(VIP.to_owned(), placement)].into()),
+        ]
+    }
+
     fn place(&mut self) {
+        if self.announcers.is_empty() {
+            self.place_exclusive();
+        } else {
+            self.place_anycast();
+        }
+    }
+
+    /// As in the replicated state, the last announcers stay until another director is fit.
+    fn place_anycast(&mut self) {
+        let directors = 0..self.directors.len();
+        let fit: BTreeSet<_> = directors
+            .filter(|director| self.path(*director) != PathState::Yielding)
+            .collect();
+
+        if !fit.is_empty() && fit != self.announcers {
+            self.announcers = fit;
+            self.announce_placement();
+        }
+    }
+
+    fn place_exclusive(&mut self) {
         let mut standbys = self.candidates();
         let holder = standbys.remove(self.holder());
         let ranked = placement::rank(Some(&holder), standbys, LanFailover::Allowed);

@@ -1,13 +1,16 @@
-//! Collects the evidence for [`Paths`](crate::health::paths::Paths) from the check results.
+//! Collects the evidence for [`Paths`](crate::health::paths::Paths) from the check results, and
+//! reports its decisions.
 
 use super::{Action, HealthMonitor};
 use crate::health::catalog::{ServerEntry, ServiceEntry, ServiceIndex, TargetIndex};
-use crate::health::check_state::{CheckState, Reach};
-use crate::health::paths::{GroupPlacement, PoolEvidence, PoolName};
+use crate::health::check_state::{CheckState, Stability};
+use crate::health::paths::{Announcers, Evidence, Fact, GroupPlacement, PathReport, ServiceFault};
 use hamesh_config::CheckMethod;
 use hamesh_gossip::observation::TargetState;
+use hamesh_model::track::PathState;
 use hamesh_state::command::{GroupName, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
 use std::time::Duration;
 
 /// A fault that begins within this many attempts after a move may have followed the VIP.
@@ -15,183 +18,293 @@ const SETTLING_ATTEMPTS: u32 = 3;
 
 impl HealthMonitor {
     pub(super) fn update_placements(&mut self, placements: BTreeMap<GroupName, GroupPlacement>) {
-        for pool in self.paths.set_placements(placements) {
-            let services = self.catalog.services_in(&pool);
-            for &target in services.iter().flat_map(|service| service.targets) {
-                if let Some(check) = &mut self.local.states[target] {
-                    check.forget_unreachable();
+        for group in self.paths.set_placements(placements) {
+            let services = self.catalog.services_in(&group);
+            for &target in services.flat_map(|service| service.targets) {
+                let Some(check) = &mut self.local.states[target] else {
+                    continue;
+                };
+                if check.is_unreachable() {
                     self.evaluation.changed.targets.insert(target);
+                    self.evaluation.is_needed = true;
                 }
+                check.forget_unreachable();
             }
         }
 
-        self.evaluation.is_needed |= self.paths.is_active();
+        self.evaluation.is_needed |= self.has_path_faults();
     }
 
-    /// Applies the path rule after a change of `services`.
-    pub(super) fn update_paths(
-        &mut self,
-        now: Duration,
-        services: &BTreeSet<ServiceIndex>,
-        actions: &mut Vec<Action>,
-    ) {
-        let pools: BTreeSet<_> = services
-            .iter()
-            .filter_map(|index| self.catalog.service(*index).pool())
-            .collect();
-        for pool in pools {
-            if let Some(evidence) = self.collect_evidence(&pool) {
-                self.paths.set_evidence(pool, evidence);
-            }
+    /// Whether a service fails on any director, now or recently.
+    pub(super) fn has_path_faults(&self) -> bool {
+        !self.faults.is_empty() || self.paths.active_groups().next().is_some()
+    }
+
+    /// The targets that the path rule needs this director to check, possibly with repetitions.
+    pub(super) fn extra_targets(&self) -> impl Iterator<Item = TargetIndex> {
+        let names = self.path_report.extra_services.iter();
+        names
+            .filter_map(|name| self.catalog.find_service(name))
+            .flat_map(|service| service.targets.iter().copied())
+            .filter(|target| !self.catalog.targets()[*target].holder_only)
+    }
+
+    /// Applies the path rule to all groups with a fault, and reports the changes.
+    pub(super) fn update_paths(&mut self, now: Duration, actions: &mut Vec<Action>) {
+        let mut groups: BTreeSet<_> = self.paths.active_groups().cloned().collect();
+        let faulty = self.faults.keys();
+        groups.extend(faulty.filter_map(|index| self.catalog.group_of(*index).map(str::to_owned)));
+
+        let mut report = PathReport::default();
+        for group in groups {
+            let evidence = self.collect_evidence(&group, &mut report);
+            let announcers = self.compare_announcers(&group, &mut report);
+            self.paths
+                .update(now, &group, announcers.as_ref(), &evidence);
+            self.report_services(&group, &evidence, &mut report);
         }
 
-        let untested = self.untested_groups();
-        let changes = self.paths.update(now, &self.remote.peers, &untested);
-        for (instance, state) in changes.states {
-            actions.push(Action::PathChanged(instance, state));
+        let old = mem::replace(&mut self.path_report, report);
+        let new = &self.path_report;
+        let instances: BTreeSet<_> = old.states.keys().chain(new.states.keys()).collect();
+        for instance in instances {
+            let state = new.states.get(instance);
+            if state != old.states.get(instance) {
+                let state = state.copied().unwrap_or_default();
+                actions.push(Action::PathChanged(instance.clone(), state));
+            }
         }
-        for (key, fact) in changes.facts {
-            actions.push(Action::Publish(key, fact));
+        for key in old.facts.symmetric_difference(&new.facts) {
+            let value = new.facts.contains(key).then(|| "true".to_owned());
+            actions.push(Action::Publish(key.clone(), value));
         }
-        if changes.needs_assignment {
+        if old.extra_services != new.extra_services {
             self.mark_assignment();
         }
     }
 
-    /// The targets that the path rule needs this director to check, possibly with repetitions.
-    pub(super) fn extra_targets(&self) -> Vec<TargetIndex> {
-        let pools = self.paths.extra_checks().pools.iter();
-        pools
-            .flat_map(|pool| self.catalog.services_in(pool))
-            .chain(self.movable_services().map(|(_, service)| service))
-            .flat_map(|service| self.path_targets(service))
-            .collect()
+    fn publishers(&self, fact: Fact<'_>) -> BTreeSet<NodeId> {
+        self.remote.peers.publishers(&fact.to_string()).collect()
     }
 
-    /// The groups that may move, and in which a check of this director has no result yet.
-    fn untested_groups(&self) -> BTreeSet<GroupName> {
-        let mut untested = BTreeSet::new();
-        if self.paths.extra_checks().groups.is_empty() {
-            return untested;
-        }
-
-        for (group, service) in self.movable_services() {
-            let mut targets = self.path_targets(service);
-            if !targets.all(|target| self.local.is_settled(target)) {
-                untested.insert(group.clone());
-            }
-        }
-        untested
-    }
-
-    /// The services of the groups that may move, each with its group.
-    fn movable_services(&self) -> impl Iterator<Item = (&GroupName, ServiceEntry<'_>)> {
-        self.catalog.services().filter_map(|service| {
-            let group = self
-                .catalog
-                .config()
-                .group_of(service.config.vip.as_deref()?);
-            Some((self.paths.extra_checks().groups.get(group)?, service))
-        })
-    }
-
-    /// The targets of `service` with which any director can test its path.
-    fn path_targets(&self, service: ServiceEntry<'_>) -> impl Iterator<Item = TargetIndex> {
-        service.targets.iter().copied().filter(|target| {
-            let entry = &self.catalog.targets()[*target];
-            !entry.holder_only && entry.target.check.method.uses_network()
-        })
-    }
-
-    /// Returns `None` if the pool has no failure, and had none that still matters.
-    fn collect_evidence(&self, pool: &PoolName) -> Option<PoolEvidence> {
-        let services = self.catalog.services_in(pool);
-        let mut targets = services.iter().flat_map(|service| service.targets);
-        if !self.paths.extra_checks().pools.contains(pool)
-            && !targets.any(|target| self.is_reported_down(*target))
-        {
-            return None;
-        }
-
-        let instance = services.first()?.config.vip.as_ref()?;
-        let mut evidence = PoolEvidence {
-            instance: instance.clone(),
-            group: self.catalog.config().group_of(instance).to_owned(),
-            ..PoolEvidence::default()
+    /// Collects the evidence on `group`, and adds this director's part of it to `report`.
+    fn collect_evidence(&self, group: &str, report: &mut PathReport) -> Evidence {
+        let mut evidence = Evidence {
+            lost_by: self.publishers(Fact::Lost(group)),
+            ..Evidence::default()
         };
 
-        let mut enabled = BTreeSet::new();
-        for service in services {
-            for server in service.servers() {
-                let input = self.server_input(service, server);
-                if !input.is_eligible() || server.config.departure.is_some() {
-                    continue;
-                }
-                enabled.insert(server.config.address);
+        let mut has_usable_server = false;
+        for index in self.catalog.service_indices_in(group) {
+            let is_usable = self.policies[*index].has_usable_server();
+            has_usable_server |= is_usable;
 
-                if let Some(reach) = self.local_reach(server) {
-                    evidence.local.insert(server.config.address, reach);
+            let Some(fault) = self.faults.get(index) else {
+                continue;
+            };
+            report.facts.extend(fault.confirmations.iter().cloned());
+            evidence.settling_time = evidence.settling_time.max(fault.settling_time);
+            if fault.misses_server && !is_usable {
+                let reached = Fact::Reached(self.node, self.catalog.service(*index).name);
+                evidence.confirmed_by.extend(self.publishers(reached));
+            }
+        }
+        if !has_usable_server {
+            evidence.lost_by.insert(self.node);
+            report.facts.insert(Fact::Lost(group).to_string());
+        }
+
+        if self.paths.is_yielding(group) {
+            for service in self.catalog.services_in(group) {
+                if self.uses_failed_server(service) {
+                    evidence.stabilities.insert(Stability::Steady);
+                } else {
+                    evidence.stabilities.extend(self.service_stability(service));
                 }
-                self.add_failures(server, &mut evidence);
             }
         }
 
-        evidence.threshold = pool.threshold(enabled.len());
-        Some(evidence)
+        evidence
     }
 
-    /// Adds the directors that cannot reach `server`, and the time that they need to notice.
-    fn add_failures(&self, server: ServerEntry<'_>, evidence: &mut PoolEvidence) {
-        for (target, check) in server.targets.iter().zip(&*server.config.checks) {
-            if !check.method.uses_network() {
+    /// Returns the other announcers if `group` is an anycast group, and adds to `report` how much
+    /// of it this director serves.
+    fn compare_announcers(&self, group: &str, report: &mut PathReport) -> Option<Announcers> {
+        let vip = self
+            .catalog
+            .services_in(group)
+            .next()?
+            .config
+            .vip
+            .as_ref()?;
+        let mut all = self.instances.anycast.get(vip)?.clone();
+        all.remove(&self.node);
+        let partial = &all & &self.publishers(Fact::Partial(vip));
+        let complete = &all & &self.publishers(Fact::Complete(vip));
+
+        let services = self.catalog.services_in(group);
+        match services
+            .map(|service| self.service_stability(service))
+            .min()?
+        {
+            None | Some(Stability::Unproven) => report.facts.insert(Fact::Partial(vip).to_string()),
+            Some(Stability::Steady) => report.facts.insert(Fact::Complete(vip).to_string()),
+            Some(Stability::Up) => false,
+        };
+
+        Some(Announcers {
+            all,
+            partial,
+            complete,
+        })
+    }
+
+    /// Adds the states of the instances of `group`, and the services that need all their checks.
+    fn report_services(&self, group: &str, evidence: &Evidence, report: &mut PathReport) {
+        let is_yielding = self.paths.is_yielding(group);
+        let holder = self.paths.holder_of(group);
+        let needs_all_checks =
+            is_yielding || holder.is_some_and(|node| evidence.lost_by.contains(&node));
+
+        for index in self.catalog.service_indices_in(group) {
+            let fault = self.faults.get(index);
+            if fault.is_none() && !needs_all_checks {
                 continue;
             }
 
-            for node in self.cut_off_directors(*target) {
-                let servers = evidence.unreachable.entry(node).or_default();
-                servers.insert(server.config.address);
+            let service = self.catalog.service(*index);
+            let is_confirmed = !self
+                .publishers(Fact::Passes(self.node, service.name))
+                .is_empty();
+
+            // Extra checks last as long as the fault, because their results affect confirmations.
+            let was_extra = self.path_report.extra_services.contains(service.name);
+            if needs_all_checks || is_confirmed || was_extra {
+                report.extra_services.insert(service.name.to_owned());
             }
 
-            let settling_time = check.longest_cycle() * (SETTLING_ATTEMPTS + u32::from(check.fall));
-            evidence.settling_time = evidence.settling_time.max(settling_time);
+            let is_degraded = is_confirmed
+                && fault.is_some_and(|fault| !fault.is_served)
+                && service
+                    .targets
+                    .iter()
+                    .all(|target| self.local.is_settled(*target));
+            let state = if is_yielding {
+                PathState::Yielding
+            } else {
+                PathState::Degraded
+            };
+            if let Some(instance) = &service.config.vip
+                && (is_yielding || is_degraded)
+            {
+                report.states.insert(instance.clone(), state);
+            }
         }
     }
 
-    /// The directors from which `target` is unreachable, including this one.
-    fn cut_off_directors(&self, target: TargetIndex) -> Vec<NodeId> {
-        let mut nodes = Vec::new();
-        if self
-            .local_check(target)
-            .is_some_and(CheckState::is_unreachable)
+    /// Replaces the fault of a service that has just been evaluated.
+    pub(super) fn update_fault(&mut self, index: ServiceIndex) {
+        let service = self.catalog.service(index);
+        if !service
+            .targets
+            .iter()
+            .any(|target| self.is_reported_down(*target))
         {
-            nodes.push(self.node);
+            self.faults.remove(&index);
+            return;
         }
 
-        // The tally saves most targets a lookup for each peer.
-        if self.remote.tallies[target].down() > 0 {
-            let id = self.catalog.targets()[target].id;
-            for (node, observation) in self.remote.peers.observations(id) {
+        let mut checks = service
+            .targets
+            .iter()
+            .filter_map(|target| self.local_check(*target));
+        let is_up = |server| self.server_stability(service, server) > Some(Stability::Unproven);
+        let mut fault = ServiceFault {
+            is_served: service.servers().any(is_up),
+            misses_server: checks.any(CheckState::is_unreachable),
+            ..ServiceFault::default()
+        };
+        for server in service.servers() {
+            for check in &*server.config.checks {
+                let time = check.longest_cycle() * (SETTLING_ATTEMPTS + u32::from(check.fall));
+                fault.settling_time = fault.settling_time.max(time);
+            }
+            self.confirm_server(service, server, &mut fault.confirmations);
+        }
+
+        self.faults.insert(index, fault);
+    }
+
+    /// Adds the confirmations to the peers on which `server` fails, if it is steady here.
+    fn confirm_server(
+        &self,
+        service: ServiceEntry<'_>,
+        server: ServerEntry<'_>,
+        facts: &mut BTreeSet<String>,
+    ) {
+        for &target in server.targets {
+            // A UDP check also passes in silence if this director's packets are dropped.
+            let entry = &self.catalog.targets()[target];
+            let may_be_silent = matches!(
+                entry.target.check.method,
+                CheckMethod::Udp { reply: None, .. }
+            );
+            if may_be_silent
+                || self.remote.tallies[target].down() == 0
+                || self.server_stability(service, server) != Some(Stability::Steady)
+            {
+                continue;
+            }
+
+            for (peer, observation) in self.remote.peers.observations(entry.id) {
+                if observation.state != TargetState::Up {
+                    facts.insert(Fact::Passes(peer, service.name).to_string());
+                }
                 if observation.state == TargetState::Unreachable {
-                    nodes.push(node);
+                    facts.insert(Fact::Reached(peer, service.name).to_string());
                 }
             }
         }
-
-        nodes
     }
 
-    /// The least reach among the network checks of `server`. `None` unless they all run here.
-    fn local_reach(&self, server: ServerEntry<'_>) -> Option<Reach> {
-        let mut reaches = Vec::new();
-        for (target, check) in server.targets.iter().zip(&*server.config.checks) {
-            // A UDP check that passes in silence must not hide the evidence of the other checks.
-            let may_be_silent = matches!(check.method, CheckMethod::Udp { reply: None, .. })
-                && self.cut_off_directors(*target).is_empty();
-            if check.method.uses_network() && !may_be_silent {
-                reaches.push(self.local_check(*target)?.reach());
-            }
+    /// Whether `min_up` or the majority keeps a server in use that fails here. No success is then
+    /// needed to serve again.
+    fn uses_failed_server(&self, service: ServiceEntry<'_>) -> bool {
+        service.servers().any(|server| {
+            let mut checks = server.targets.iter().filter_map(|it| self.local_check(*it));
+            checks.any(|check| check.state() == Some(TargetState::Down))
+                && self.effective_weight(service.config, server.config.address) > Some(0)
+        })
+    }
+
+    /// The stability of the best enabled server of `service`, or `None` if it has none.
+    fn service_stability(&self, service: ServiceEntry<'_>) -> Option<Stability> {
+        let servers = service.servers();
+        servers
+            .filter_map(|server| self.server_stability(service, server))
+            .max()
+    }
+
+    /// The least stability among this director's results for `server`. `None` unless it is enabled.
+    fn server_stability(
+        &self,
+        service: ServiceEntry<'_>,
+        server: ServerEntry<'_>,
+    ) -> Option<Stability> {
+        let policy = &self.policies[service.index];
+        if !self.server_input(service, server).is_eligible() {
+            return None;
+        }
+        if policy.is_down(server.index) || !policy.has_usable_server() {
+            return Some(Stability::Unproven);
         }
 
-        reaches.into_iter().min()
+        let targets = server.targets.iter().copied();
+        let checks = targets
+            .filter(|target| !self.is_unrunnable_script(*target))
+            .map(|target| self.local_check(target));
+        let stabilities =
+            checks.map(|check| check.map_or(Stability::Unproven, CheckState::stability));
+        Some(stabilities.min().unwrap_or(Stability::Steady))
     }
 }

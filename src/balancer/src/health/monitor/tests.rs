@@ -342,21 +342,6 @@ fn outdated_result_of_a_stalled_peer_degrades_no_path() {
 }
 
 #[test]
-fn broken_path_stays_degraded_while_the_server_restarts() {
-    let mut cluster = Cluster::with_services(2, &single_server(1));
-    cluster.run_for(10 * SECOND, |_, _| true);
-    cluster.run_for(30 * SECOND, |node, _| node != NodeId(1));
-    for is_up in [false, true] {
-        for _ in 0..200 {
-            cluster.run_for(STEP, |node, _| is_up && node != NodeId(1));
-            assert_eq!(cluster.degraded, [NodeId(1)].into());
-        }
-    }
-    cluster.run_for(25 * SECOND, |_, _| true);
-    assert_eq!(cluster.degraded, BTreeSet::new());
-}
-
-#[test]
 fn failures_on_one_director_degrade_only_its_path() {
     let mut cluster = Cluster::new(3, 4, 0);
     cluster.run_for(5 * SECOND, |_, _| true);
@@ -365,6 +350,19 @@ fn failures_on_one_director_degrade_only_its_path() {
     assert_eq!(cluster.degraded, [NodeId(1)].into());
     cluster.run_for(6 * SECOND, |_, _| true);
     assert!(cluster.degraded.is_empty());
+}
+
+#[test]
+fn standby_that_the_servers_reject_is_degraded_whatever_its_share_of_the_checks() {
+    for (directors, min_up) in [(2, 0), (2, 1), (8, 0)] {
+        let mut cluster = Cluster::new(directors, 12, min_up);
+        cluster.answers_failures = true;
+        cluster.run_for(15 * SECOND, |node, server| node != NodeId(2) || server == 1);
+        assert_eq!(cluster.degraded, BTreeSet::new());
+
+        cluster.run_for(15 * SECOND, |node, _| node != NodeId(2));
+        assert_eq!(cluster.degraded, [NodeId(2)].into());
+    }
 }
 
 #[test]

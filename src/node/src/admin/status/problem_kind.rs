@@ -984,8 +984,8 @@ impl ProblemKind {
                 "Check its free ports and descriptors, and the check's source address or script"
             }
             Self::PathDegraded => {
-                "Check its network path to the real servers. If it keeps a VIP, the next standby has \
-                 a fault too, or the fault has followed the VIP; `hamesh vip move` overrides that"
+                "Run `hamesh service show` for each director's results. Check its network path, and \
+                 that the servers' firewalls and access lists admit it"
             }
             Self::AdvertsDiscarded { .. } => "Check that router's VRID and configuration",
             Self::AddressConflict { .. } => &format!(

@@ -40,10 +40,10 @@ impl Problem {
     pub const TRACKER_DOWN: &str = "tracker_down";
     /// The code of a change to addresses, the gate or IPVS that has failed.
     pub const KERNEL_ERROR: &str = "kernel_error";
-    /// The code of a director that cannot reach real servers that others reach.
+    /// The code of a director that cannot serve a service whose servers pass on another one.
     pub const PATH_DEGRADED: &str = "path_degraded";
     /// The message of [`Self::PATH_DEGRADED`].
-    pub const PATH_DEGRADED_MESSAGE: &str = "cannot reach real servers that other directors reach";
+    pub const PATH_DEGRADED_MESSAGE: &str = "cannot use real servers that other directors can use";
     /// The code of a resource that keeps failing on a director.
     pub const RESOURCE_FAILED: &str = "resource_failed";
     /// The code of a node that cannot install the current revision.
