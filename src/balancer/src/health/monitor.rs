@@ -3,7 +3,7 @@
 //!
 //! Each [`Event`] updates the inputs, and marks the targets and services that it affects. An
 //! *evaluation* then visits only those, so its cost does not depend on the number of other
-//! services. It combines the local and the peers' results into a [`Verdict`] for each target, and
+//! services. It combines the local and the peers' results into a verdict for each target, and
 //! passes the verdicts to each service's [`ServicePolicy`], which returns the IPVS entries.
 
 mod path_evidence;
@@ -18,7 +18,7 @@ use super::status::{
     ServiceStatus, describe_fallback, describe_override,
 };
 use super::target::{CheckReport, CheckResult, PathEvidence, Target};
-use super::verdict::{Tally, Verdict, combine_states, combine_weights};
+use super::verdict::{Tally, combine_states, combine_weights};
 use crate::ServiceChange;
 use hamesh_config::{CheckMethod, Config, ServiceConfig};
 use hamesh_fencing::clock::LeaseInstant;
@@ -289,17 +289,6 @@ impl DirectorResults<'_> {
     fn state(&self) -> ServerState {
         combine_states(self.states.iter().copied()).into()
     }
-}
-
-/// The cluster's results for one check of an anycast server.
-///
-/// The field order makes the check that is closest to taking the server down compare greatest.
-#[derive(Default, PartialEq, Eq, PartialOrd, Ord)]
-struct MajorityResult {
-    is_down: bool,
-    fails_only_here: bool,
-    rejected: usize,
-    up: usize,
 }
 
 /// Orders the servers on a page. The greatest value is listed first.
@@ -1189,7 +1178,7 @@ impl HealthMonitor {
     fn combined_state(&self, server: ServerEntry<'_>, authority: Authority) -> Option<TargetState> {
         // A script that no director can run must not keep the server's state unknown.
         combine_states(server.targets.iter().filter_map(|target| {
-            match self.verdict(*target, authority).state {
+            match self.verdict(*target, authority) {
                 None if self.is_unrunnable_script(*target) => None,
                 state => Some(state),
             }
@@ -1218,19 +1207,22 @@ impl HealthMonitor {
     }
 
     /// Decides the state of `target` from the local result and those of the peers.
-    fn verdict(&self, target: TargetIndex, authority: Authority) -> Verdict {
+    fn verdict(&self, target: TargetIndex, authority: Authority) -> Option<TargetState> {
         let check = self.local_check(target);
         match authority {
             Authority::Majority => {
                 let local = check.and_then(CheckState::last_observation);
                 let tally = self.cluster_tally(target);
-                tally.majority_verdict(local.map(|observation| observation.state))
+                tally.majority_state(local.map(|observation| observation.state))
             }
-            Authority::Local => {
-                let local = check.and_then(CheckState::state);
-                self.remote.tallies[target].verdict(local, self.catalog.settings().min_agreement)
-            }
+            Authority::Local => check
+                .and_then(CheckState::state)
+                .or(self.peer_state(target)),
         }
+    }
+
+    fn peer_state(&self, target: TargetIndex) -> Option<TargetState> {
+        self.remote.tallies[target].agreed_state(self.catalog.settings().min_agreement)
     }
 
     /// Decides how the results for `target` adjust the `configured` weight of its server.
@@ -1470,27 +1462,18 @@ impl HealthMonitor {
     /// Each check has its own majority. The text describes the check that is closest to taking
     /// the server down.
     fn explain_majority(&self, server: ServerEntry<'_>) -> String {
-        if self.combined_state(server, Authority::Majority).is_none() {
-            return explain_missing_result(server);
-        }
-
-        let checks = server.targets.iter().map(|target| {
-            let verdict = self.verdict(*target, Authority::Majority);
-            let tally = self.cluster_tally(*target);
-            MajorityResult {
-                is_down: verdict.state == Some(TargetState::Down),
-                fails_only_here: verdict.fails_only_here,
-                rejected: tally.rejected(),
-                up: tally.total() - tally.down(),
-            }
+        let tallies = server.targets.iter().map(|target| {
+            let is_down = self.verdict(*target, Authority::Majority) == Some(TargetState::Down);
+            (is_down, self.cluster_tally(*target))
         });
-        let MajorityResult {
-            is_down,
-            fails_only_here,
-            rejected,
-            up,
-        } = checks.max().unwrap_or_default();
+        let worst = tallies.max_by_key(|(is_down, tally)| (*is_down, tally.down()));
+        let has_result = self.combined_state(server, Authority::Majority).is_some();
+        let Some((is_down, tally)) = worst.filter(|_| has_result) else {
+            return explain_missing_result(server);
+        };
 
+        let up = tally.up();
+        let rejected = tally.rejected();
         let directors = format!("{} directors that get an answer", rejected + up);
         if rejected + up == 0 {
             "no director gets an answer".to_owned()
@@ -1498,8 +1481,6 @@ impl HealthMonitor {
             format!("down on {rejected} of {directors}; the majority decides")
         } else if is_down {
             format!("no answer here, but up on {up} of {directors}: check the network path")
-        } else if fails_only_here {
-            format!("down here, but up on {up} of {directors}; the majority decides")
         } else {
             format!("up on {up} of {directors}; the majority decides")
         }
@@ -1527,8 +1508,10 @@ impl HealthMonitor {
         let local = results
             .get(&self.node)
             .map_or(ServerState::Unknown, DirectorResults::state);
-        let fails_only_here =
-            |target: &TargetIndex| self.verdict(*target, Authority::Local).fails_only_here;
+        let fails_only_here = |target: &TargetIndex| {
+            self.verdict(*target, Authority::Local) == Some(TargetState::Down)
+                && self.peer_state(*target) == Some(TargetState::Up)
+        };
         match local {
             ServerState::Down if server.targets.iter().any(fails_only_here) => {
                 format!(

@@ -31,15 +31,6 @@ pub(super) struct Tally {
     weights: BTreeMap<NodeId, ObservedWeight>,
 }
 
-/// The state of a target, taking all directors into account.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Verdict {
-    /// `None` until some director has a result.
-    pub(super) state: Option<TargetState>,
-    /// The target is down locally but up according to the peers.
-    pub(super) fails_only_here: bool,
-}
-
 impl Tally {
     /// Counts the observation of `node`, which must not be in the tally yet.
     pub(super) fn add(&mut self, node: NodeId, observation: Observation) {
@@ -59,27 +50,18 @@ impl Tally {
         self.weights.remove(&node);
     }
 
-    /// Combines the `local` result with those of the peers in this tally.
-    ///
-    /// The local result wins. Without one, the target is down if `min_agreement` peers
-    /// report it down.
-    pub(super) fn verdict(&self, local: Option<TargetState>, min_agreement: usize) -> Verdict {
-        let peers = match self.total {
+    /// The state on which the directors agree, or `None` if none has a result.
+    pub(super) fn agreed_state(&self, min_agreement: usize) -> Option<TargetState> {
+        match self.total {
             0 => None,
             total if self.down >= min_agreement.min(total) => Some(TargetState::Down),
             _ => Some(TargetState::Up),
-        };
-
-        let fails_only_here = local == Some(TargetState::Down) && peers == Some(TargetState::Up);
-        Verdict {
-            state: local.or(peers),
-            fails_only_here,
         }
     }
 
     /// The state and the weight on which the directors agree, or `None` if none has a result.
     pub(super) fn agreed_result(&self, min_agreement: usize) -> Option<Observation> {
-        let state = self.verdict(None, min_agreement).state?;
+        let state = self.agreed_state(min_agreement)?;
         if state != TargetState::Up {
             return Some(state.into());
         }
@@ -92,30 +74,30 @@ impl Tally {
     ///
     /// The target is down if it is unreachable from here, or if it fails on more than half of the
     /// directors that get an answer. The others describe only their own paths.
-    pub(super) fn majority_verdict(&self, local: Option<TargetState>) -> Verdict {
-        let up = self.total - self.down;
+    pub(super) fn majority_state(&self, local: Option<TargetState>) -> Option<TargetState> {
+        let up = self.up();
         let is_down = local == Some(TargetState::Unreachable) || up == 0 || up < self.rejected();
-        let state = match self.total {
+        match self.total {
             0 => None,
             _ if is_down => Some(TargetState::Down),
             _ => Some(TargetState::Up),
-        };
-
-        Verdict {
-            state,
-            fails_only_here: local == Some(TargetState::Down) && state == Some(TargetState::Up),
         }
     }
 
     /// Returns the median of the weights from the directors that report the target up. A tie
     /// selects the higher one.
     pub(super) fn majority_weight(&self, configured: u32) -> ObservedWeight {
-        self.agreed_weight(configured, (self.total - self.down) / 2 + 1)
+        self.agreed_weight(configured, self.up() / 2 + 1)
     }
 
     /// Whether there are reports, and all have the target up with its configured weight.
     pub(super) fn is_unanimously_up(&self) -> bool {
         self.total > 0 && self.down == 0 && self.weights.is_empty()
+    }
+
+    /// The number of directors that report the target up.
+    pub(super) fn up(&self) -> usize {
+        self.total - self.down
     }
 
     /// The number of directors that report the target down.
@@ -203,46 +185,25 @@ pub(super) fn combine_weights(configured: u32, weights: &[ObservedWeight]) -> u3
 mod tests {
     use super::*;
 
-    /// Each letter is one director's result: `u` for up, `d` for down. `!` in the output means
-    /// "fails only here".
-    fn verdict(local: &str, peers: &str) -> String {
-        let state = |c: char| {
-            if c == 'u' {
-                TargetState::Up
-            } else {
-                TargetState::Down
-            }
-        };
-        let mut tally = Tally::default();
-        for (node, peer) in (1..).map(NodeId).zip(peers.chars()) {
-            tally.add(node, state(peer).into());
-            tally.remove(node, state(peer).into());
-            tally.add(node, state(peer).into());
-        }
-        let Verdict {
-            state,
-            fails_only_here,
-        } = tally.verdict(local.chars().next().map(state), 2);
-        let state = match state {
-            None => "?",
-            Some(TargetState::Up) => "u",
-            Some(TargetState::Down | TargetState::Unreachable) => "d",
-        };
-        format!("{state}{}", if fails_only_here { "!" } else { "" })
-    }
-
     #[test]
-    fn local_result_wins_and_peers_need_agreement() {
-        assert_eq!(verdict("", ""), "?");
-        assert_eq!(verdict("", "u"), "u");
-        assert_eq!(verdict("", "d"), "d", "a single peer decides");
-        assert_eq!(verdict("", "du"), "u", "one of two peers is not enough");
-        assert_eq!(verdict("", "ddu"), "d");
-        assert_eq!(verdict("u", "ddd"), "u", "the local result wins");
-        assert_eq!(verdict("d", "uu"), "d!");
-        assert_eq!(verdict("d", "du"), "d!");
-        assert_eq!(verdict("d", "dd"), "d");
-        assert_eq!(verdict("d", ""), "d");
+    fn failure_needs_agreement() {
+        use TargetState::{Down, Up};
+
+        let agreed = |states: &[TargetState]| {
+            let mut tally = Tally::default();
+            for (node, state) in (1..).map(NodeId).zip(states) {
+                tally.add(node, (*state).into());
+                tally.remove(node, (*state).into());
+                tally.add(node, (*state).into());
+            }
+            tally.agreed_state(2)
+        };
+
+        assert_eq!(agreed(&[]), None);
+        assert_eq!(agreed(&[Up]), Some(Up));
+        assert_eq!(agreed(&[Down]), Some(Down), "a single peer decides");
+        assert_eq!(agreed(&[Down, Up]), Some(Up), "one of two is not enough");
+        assert_eq!(agreed(&[Down, Down, Up]), Some(Down));
     }
 
     #[test]

@@ -87,7 +87,7 @@ fn majority_decides_about_replies_on_every_director() {
     );
     assert_eq!(
         explanation(1, 2),
-        "down here, but up on 3 of 5 directors that get an answer; the majority decides"
+        "up on 3 of 5 directors that get an answer; the majority decides"
     );
     assert_eq!(cluster.server_status(1, 2).state, ServerState::Up);
 }
