@@ -1,7 +1,7 @@
 //! Turns a check's results into a state and a weight, using the `rise`, `fall`, `loss`
 //! and `slow` settings.
 
-use super::target::{CheckReport, CheckResult, PathEvidence};
+use super::target::{CheckReport, CheckResult};
 use hamesh_config::{Check, CheckMethod, LossPolicy, SlowPolicy, TimerRules};
 use hamesh_gossip::observation::{Observation, ObservedWeight, TargetState, WeightAdjustment};
 use std::ops::Range;
@@ -284,7 +284,7 @@ impl CheckState {
     fn apply_report(&mut self, now: Duration, report: CheckReport) {
         let old_state = self.state();
         let passing_since = self.passing.take().map_or(now, |time| time.start);
-        self.unanswered = if report.path == PathEvidence::Unreachable {
+        self.unanswered = if report.is_unreachable {
             self.unanswered.saturating_add(1)
         } else {
             0
@@ -312,7 +312,7 @@ impl CheckState {
         self.record_loss(observed);
         self.record_streak(observed);
         if observed == TargetState::Down {
-            self.lacks_answer = report.path == PathEvidence::Unreachable;
+            self.lacks_answer = report.is_unreachable;
         } else if self.state() == Some(TargetState::Up) {
             self.passing = Some(passing_since..now);
         }
@@ -469,7 +469,7 @@ mod tests {
         CheckReport {
             result: CheckResult::Up(WeightAdjustment::Configured),
             elapsed: ms(1),
-            path: PathEvidence::None,
+            is_unreachable: false,
         }
     }
 
@@ -477,7 +477,7 @@ mod tests {
         CheckReport {
             result: CheckResult::Down("refused".to_owned()),
             elapsed: ms(1),
-            path: PathEvidence::None,
+            is_unreachable: false,
         }
     }
 
@@ -654,7 +654,7 @@ mod tests {
             let skipped = CheckReport {
                 result: CheckResult::Skipped("no socket".to_owned()),
                 elapsed: ms(0),
-                path: PathEvidence::None,
+                is_unreachable: false,
             };
             assert_eq!(check.record(ms(0), skipped), count == 3);
             assert_eq!(check.observation().is_some(), count < 3);
@@ -676,7 +676,7 @@ mod tests {
         let report = |adjustment| CheckReport {
             result: CheckResult::Up(adjustment),
             elapsed: ms(3),
-            path: PathEvidence::None,
+            is_unreachable: false,
         };
         let changes = [
             WeightAdjustment::Absolute(7),

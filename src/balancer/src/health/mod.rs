@@ -44,4 +44,4 @@ pub use status::{
     NodeNames, ObservationStatus, ServerCounts, ServerQuery, ServerState, ServerStatus,
     ServicePage, ServiceStatus,
 };
-pub use target::{CheckReport, CheckResult, PathEvidence, Target};
+pub use target::{CheckReport, CheckResult, Target};

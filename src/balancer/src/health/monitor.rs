@@ -17,7 +17,7 @@ use super::status::{
     NodeNames, ObservationStatus, ServerQuery, ServerState, ServerStatus, ServicePage,
     ServiceStatus, describe_fallback, describe_override,
 };
-use super::target::{CheckReport, CheckResult, PathEvidence, Target};
+use super::target::{CheckReport, CheckResult, Target};
 use super::verdict::{Tally, combine_states, combine_weights};
 use crate::ServiceChange;
 use hamesh_config::{CheckMethod, Config, ServiceConfig};
@@ -1117,15 +1117,10 @@ impl HealthMonitor {
     }
 
     fn record_bfd_result(&mut self, now: Duration, target: TargetIndex, result: CheckResult) {
-        let path = match result {
-            CheckResult::Up(_) => PathEvidence::Reached,
-            CheckResult::Down(_) => PathEvidence::Unreachable,
-            CheckResult::Skipped(_) => PathEvidence::None,
-        };
         let report = CheckReport {
+            is_unreachable: matches!(result, CheckResult::Down(_)),
             result,
             elapsed: Duration::ZERO,
-            path,
         };
         self.record_result(now, target, report);
     }

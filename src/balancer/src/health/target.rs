@@ -56,19 +56,9 @@ pub struct CheckReport {
     pub result: CheckResult,
     /// The response time.
     pub elapsed: Duration,
-    /// What the attempt has shown about the network path.
-    pub path: PathEvidence,
-}
-
-/// The evidence that one attempt gives on the network path to its server.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PathEvidence {
-    /// The connection was established or the server has replied, even with an error.
-    Reached,
-    /// A connection, a datagram or a BFD session has timed out, or a route or an ICMP error has rejected it.
-    Unreachable,
-    /// There was a reset, a UDP check has passed in silence, or the check sends no packets itself.
-    None,
+    /// Whether the attempt got no answer: a connection, a datagram or a BFD session has timed out,
+    /// or a route or an ICMP error has rejected it.
+    pub is_unreachable: bool,
 }
 
 /// The result of one attempt.

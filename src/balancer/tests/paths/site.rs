@@ -2,7 +2,7 @@
 
 use fastrand::Rng;
 use hamesh_balancer::health::{
-    Action, CheckReport, CheckResult, Event, GroupPlacement, HealthMonitor, PathEvidence, Target,
+    Action, CheckReport, CheckResult, Event, GroupPlacement, HealthMonitor, Target,
 };
 use hamesh_config::{Config, Loader, MemoryFiles};
 use hamesh_fencing::clock::LeaseInstant;
@@ -172,13 +172,9 @@ impl Response {
     }
 
     fn report(self, target: &Target) -> CheckReport {
-        let quick = Duration::from_millis(2);
-        let timeout = target.check.connect_timeout();
-        let (elapsed, path) = match self {
-            Self::Healthy | Self::Busy => (quick, PathEvidence::Reached),
-            Self::Hung => (timeout, PathEvidence::Reached),
-            Self::Reset => (quick, PathEvidence::None),
-            Self::ConnectTimeout => (timeout, PathEvidence::Unreachable),
+        let elapsed = match self {
+            Self::Healthy | Self::Busy | Self::Reset => Duration::from_millis(2),
+            Self::Hung | Self::ConnectTimeout => target.check.connect_timeout(),
         };
 
         let result = if matches!(self, Self::Healthy) {
@@ -189,7 +185,7 @@ impl Response {
         CheckReport {
             result,
             elapsed,
-            path,
+            is_unreachable: self == Self::ConnectTimeout,
         }
     }
 }

@@ -62,9 +62,7 @@ pub fn parse_response(id: u16, response: &[u8]) -> Option<Result<(), CheckError>
         5 => "REFUSED",
         code => &code.to_string(),
     };
-    Some(Err(CheckError::Unhealthy(format!(
-        "DNS response code {code}"
-    ))))
+    Some(Err(CheckError::Failed(format!("DNS response code {code}"))))
 }
 
 /// Encodes a recursive query with one question of class IN.

@@ -7,12 +7,9 @@ use std::time::Duration;
 /// The reason why an attempt did not succeed. The text appears in the status output.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CheckError {
-    /// The attempt failed in a way that reveals nothing about the network path.
+    /// The server has answered, but did not pass the check. Also any failure of a local check.
     #[error("{0}")]
     Failed(String),
-    /// The server accepted the connection or replied, but did not pass the check.
-    #[error("{0}")]
-    Unhealthy(String),
     /// A connection or a datagram timed out, or a route, a firewall or an ICMP error rejected the packets.
     #[error("{0}")]
     Unreachable(String),
@@ -38,8 +35,8 @@ impl CheckError {
     /// Attributes an error on an established connection to the server.
     pub(super) fn after_connect(self) -> Self {
         match self {
-            Self::Failed(reason) | Self::Unreachable(reason) => Self::Unhealthy(reason),
-            Self::Unhealthy(_) | Self::Skipped(_) => self,
+            Self::Unreachable(reason) => Self::Failed(reason),
+            Self::Failed(_) | Self::Skipped(_) => self,
         }
     }
 

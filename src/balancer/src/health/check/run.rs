@@ -4,7 +4,7 @@ use super::deadline::Deadline;
 use super::error::CheckError;
 use super::{dns, http, local, ping, smtp, socket, udp};
 use crate::HostAccess;
-use crate::health::target::{CheckReport, CheckResult, PathEvidence};
+use crate::health::target::{CheckReport, CheckResult};
 use hamesh_config::{Check, CheckMethod};
 use hamesh_gossip::observation::WeightAdjustment;
 use hamesh_model::text::single_line;
@@ -17,12 +17,10 @@ const SCRIPT_STEPS: u32 = 3;
 
 /// The way in which an attempt has succeeded.
 enum Success {
-    /// The server has accepted the connection, or sent the expected reply.
-    Reply,
+    /// The server has sent the expected reply, or a script, file or process check has passed.
+    Passed(WeightAdjustment),
     /// A UDP check that requires no reply has received no ICMP error.
     Silence,
-    /// A script, file or process check has passed.
-    Local(WeightAdjustment),
 }
 
 /// Checks `address` once, and returns the result with the response time.
@@ -32,7 +30,7 @@ pub async fn run(host: impl HostAccess, address: SocketAddr, check: &Check) -> C
     // The other futures are boxed, so that they do not determine the size of every TCP check.
     let outcome = if check.method == CheckMethod::Tcp {
         let connected = socket::test_tcp(address, check).await;
-        connected.map(|()| Success::Reply)
+        connected.map(|()| Success::Passed(WeightAdjustment::Configured))
     } else {
         Box::pin(attempt(host, address, check, started)).await
     };
@@ -43,23 +41,21 @@ pub async fn run(host: impl HostAccess, address: SocketAddr, check: &Check) -> C
     } else {
         started.elapsed()
     };
-    let passed = CheckResult::Up(WeightAdjustment::Configured);
-    // A reason can quote the server, for example the names in its certificate.
-    let down = |reason: String| CheckResult::Down(single_line(&reason));
-    let (result, path) = match outcome {
-        Ok(Success::Reply) => (passed, PathEvidence::Reached),
-        Ok(Success::Silence) => (passed, PathEvidence::None),
-        Ok(Success::Local(adjustment)) => (CheckResult::Up(adjustment), PathEvidence::None),
-        Err(CheckError::Failed(reason)) => (down(reason), PathEvidence::None),
-        Err(CheckError::Unhealthy(reason)) => (down(reason), PathEvidence::Reached),
-        Err(CheckError::Unreachable(reason)) => (down(reason), PathEvidence::Unreachable),
-        Err(CheckError::Skipped(reason)) => (CheckResult::Skipped(reason), PathEvidence::None),
+    let is_unreachable = matches!(outcome, Err(CheckError::Unreachable(_)));
+    let result = match outcome {
+        Ok(Success::Passed(adjustment)) => CheckResult::Up(adjustment),
+        Ok(Success::Silence) => CheckResult::Up(WeightAdjustment::Configured),
+        // A reason can quote the server, for example the names in its certificate.
+        Err(CheckError::Failed(reason) | CheckError::Unreachable(reason)) => {
+            CheckResult::Down(single_line(&reason))
+        }
+        Err(CheckError::Skipped(reason)) => CheckResult::Skipped(reason),
     };
 
     CheckReport {
         result,
         elapsed,
-        path,
+        is_unreachable,
     }
 }
 
@@ -104,7 +100,7 @@ async fn attempt(
         CheckMethod::Script { command, dynamic } => {
             let script = local::script(host, command, check.timeout, *dynamic);
             return match timeout(check.timeout * SCRIPT_STEPS, script).await {
-                Ok(result) => result.map(Success::Local),
+                Ok(result) => result.map(Success::Passed),
                 Err(_) => Err(CheckError::timed_out(check.timeout)),
             };
         }
@@ -114,16 +110,13 @@ async fn attempt(
             reverse,
         } => {
             let read = local::file(host, path, *weight, *reverse);
-            return deadline.limit(read).await?.map(Success::Local);
+            return deadline.limit(read).await?.map(Success::Passed);
         }
-        CheckMethod::Process(name) => {
-            deadline.limit(local::process(host, name)).await??;
-            return Ok(Success::Local(WeightAdjustment::Configured));
-        }
+        CheckMethod::Process(name) => deadline.limit(local::process(host, name)).await??,
         CheckMethod::Bfd(_) => {
             return Err(CheckError::skipped("BFD results come from the session"));
         }
     }
 
-    Ok(Success::Reply)
+    Ok(Success::Passed(WeightAdjustment::Configured))
 }

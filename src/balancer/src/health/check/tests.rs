@@ -3,7 +3,7 @@
 use super::deadline::Deadline;
 use super::run;
 use crate::DirectAccess;
-use crate::health::{CheckResult, PathEvidence, fixtures};
+use crate::health::{CheckResult, fixtures};
 use hamesh_config::{
     BodyPattern, Check, CheckMethod, ConnectOptions, Disk, DnsRecordType, HttpCheck, HttpVersion,
     TimerRules, TlsConfig, TlsFiles, UdpReply,
@@ -823,8 +823,6 @@ fn only_replies_connection_timeouts_and_icmp_errors_are_path_evidence() {
         add rule inet t c th dport 3 reject with icmpx host-unreachable";
 
     hamesh_testing::veth::with_veth_pair(async |_| {
-        use PathEvidence::{Reached, Unreachable};
-
         let status = std::process::Command::new("nft").arg(FILTER).status();
         assert!(status.unwrap().success());
         let busy = server(b"HTTP/1.1 503 Busy\r\n\r\n", b"").await.to_string();
@@ -846,27 +844,27 @@ fn only_replies_connection_timeouts_and_icmp_errors_are_path_evidence() {
         };
 
         for (address, method, timeout, expected) in [
-            (&*busy, CheckMethod::Tcp, TIMEOUT, Reached),
-            (&*busy, http(), TIMEOUT, Reached),
-            ("127.0.0.1:5", http(), SHORT_TIMEOUT, Reached),
-            ("127.0.0.1:1", http(), SHORT_TIMEOUT, Unreachable),
-            ("127.0.0.1:2", http(), TIMEOUT, Unreachable),
-            ("[::1]:2", CheckMethod::Tcp, TIMEOUT, Unreachable),
-            ("127.0.0.1:3", CheckMethod::Tcp, TIMEOUT, Unreachable),
-            ("127.0.0.1:3", udp(), TIMEOUT, Unreachable),
-            ("[::1]:3", udp(), TIMEOUT, Unreachable),
-            ("127.0.0.1:1", udp_with_reply, SHORT_TIMEOUT, Unreachable),
-            ("127.0.0.1:1", dns, SHORT_TIMEOUT, Unreachable),
-            ("203.0.113.1:80", CheckMethod::Ping, TIMEOUT, Unreachable),
-            ("127.0.0.1:4", CheckMethod::Tcp, TIMEOUT, PathEvidence::None),
-            ("127.0.0.1:1", udp(), SHORT_TIMEOUT, PathEvidence::None),
+            (&*busy, CheckMethod::Tcp, TIMEOUT, false),
+            (&*busy, http(), TIMEOUT, false),
+            ("127.0.0.1:5", http(), SHORT_TIMEOUT, false),
+            ("127.0.0.1:1", http(), SHORT_TIMEOUT, true),
+            ("127.0.0.1:2", http(), TIMEOUT, true),
+            ("[::1]:2", CheckMethod::Tcp, TIMEOUT, true),
+            ("127.0.0.1:3", CheckMethod::Tcp, TIMEOUT, true),
+            ("127.0.0.1:3", udp(), TIMEOUT, true),
+            ("[::1]:3", udp(), TIMEOUT, true),
+            ("127.0.0.1:1", udp_with_reply, SHORT_TIMEOUT, true),
+            ("127.0.0.1:1", dns, SHORT_TIMEOUT, true),
+            ("203.0.113.1:80", CheckMethod::Ping, TIMEOUT, true),
+            ("127.0.0.1:4", CheckMethod::Tcp, TIMEOUT, false),
+            ("127.0.0.1:1", udp(), SHORT_TIMEOUT, false),
         ] {
             let check = Check {
                 timeout,
                 ..fixtures::check(method)
             };
             let report = run(DirectAccess, address.parse().unwrap(), &check).await;
-            assert_eq!(report.path, expected, "{address}: {report:?}");
+            assert_eq!(report.is_unreachable, expected, "{address}: {report:?}");
         }
     });
 }

@@ -29,7 +29,7 @@ pub(super) async fn exchange(
     let length = socket.recv(&mut datagram).await.map_err(udp_error)?;
     if reply.is_some_and(|reply| !matches_reply(reply, &datagram[..length])) {
         let reason = format!("unexpected reply of {length} bytes");
-        return Err(CheckError::Unhealthy(reason));
+        return Err(CheckError::Failed(reason));
     }
 
     Ok(())

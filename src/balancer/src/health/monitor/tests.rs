@@ -50,15 +50,6 @@ fn update_services(desired: &mut DesiredServices, updates: DesiredServices) {
     }
 }
 
-/// By default, a failure in these tests is a fault of the network path.
-fn path_evidence(result: &CheckResult) -> PathEvidence {
-    match result {
-        CheckResult::Up(_) => PathEvidence::Reached,
-        CheckResult::Down(_) => PathEvidence::Unreachable,
-        CheckResult::Skipped(_) => PathEvidence::None,
-    }
-}
-
 struct Cluster {
     now: LeaseInstant,
     monitors: BTreeMap<NodeId, HealthMonitor>,
@@ -148,18 +139,14 @@ impl Cluster {
                             (_, true) => CheckResult::Up((self.adjustment)(node, server)),
                             (_, false) => CheckResult::Down("timed out".to_owned()),
                         };
-                        let path =
-                            if self.answers_failures && matches!(result, CheckResult::Down(_)) {
-                                PathEvidence::Reached
-                            } else {
-                                path_evidence(&result)
-                            };
+                        let is_unreachable =
+                            !self.answers_failures && matches!(result, CheckResult::Down(_));
                         events.push(Event::CheckCompleted(
                             id,
                             CheckReport {
                                 result,
                                 elapsed: self.response_time,
-                                path,
+                                is_unreachable,
                             },
                         ));
                     }
@@ -734,7 +721,7 @@ fn reload(
         let report = CheckReport {
             result,
             elapsed: cluster.response_time,
-            path: PathEvidence::None,
+            is_unreachable: false,
         };
         cluster.event(NodeId(1), Event::CheckCompleted(id, report), &responds);
     }
@@ -1116,7 +1103,7 @@ fn results_are_batched_even_if_an_evaluation_outlasts_the_interval() {
         let report = CheckReport {
             result: CheckResult::Up(WeightAdjustment::Configured),
             elapsed: Duration::ZERO,
-            path: PathEvidence::None,
+            is_unreachable: false,
         };
         monitor.handle(now, Event::CheckCompleted(id, report));
         if monitor.evaluation.running_since.is_some() {

@@ -140,7 +140,8 @@ impl Inputs {
                 Event::CheckCompleted(
                     target,
                     CheckReport {
-                        path: path_evidence(&result),
+                        is_unreachable: matches!(result, CheckResult::Down(_))
+                            && random.u8(..4) > 0,
                         result,
                         elapsed: Duration::ZERO,
                     },
@@ -197,7 +198,7 @@ fn failed_server_updates_only_its_services() {
         let report = CheckReport {
             result: CheckResult::Down("refused".to_owned()),
             elapsed: Duration::ZERO,
-            path: PathEvidence::None,
+            is_unreachable: false,
         };
         for action in monitor.handle(now, Event::CheckCompleted(id, report)) {
             if let Action::UpdateServices(services) = action {
