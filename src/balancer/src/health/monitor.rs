@@ -1405,7 +1405,7 @@ impl HealthMonitor {
 
     /// Whether any director reports the target as down.
     fn is_reported_down(&self, target: TargetIndex) -> bool {
-        self.cluster_tally(target).down() > 0
+        self.cluster_tally(target).down > 0
     }
 
     /// The weight in the desired IPVS table, or `None` if the server is not in the table.
@@ -1461,14 +1461,13 @@ impl HealthMonitor {
             let is_down = self.verdict(*target, Authority::Majority) == Some(TargetState::Down);
             (is_down, self.cluster_tally(*target))
         });
-        let worst = tallies.max_by_key(|(is_down, tally)| (*is_down, tally.down()));
+        let worst = tallies.max_by_key(|(is_down, tally)| (*is_down, tally.down));
         let has_result = self.combined_state(server, Authority::Majority).is_some();
         let Some((is_down, tally)) = worst.filter(|_| has_result) else {
             return explain_missing_result(server);
         };
 
-        let up = tally.up();
-        let rejected = tally.rejected();
+        let Tally { up, rejected, .. } = tally;
         let directors = format!("{} directors that get an answer", rejected + up);
         if rejected + up == 0 {
             "no director gets an answer".to_owned()

@@ -21,12 +21,12 @@ const NOMINAL_WEIGHT: u32 = 100;
 /// result. If fewer directors report at all, they must be unanimous.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Tally {
-    /// The number of directors that report a result.
-    total: usize,
+    /// The number of directors that report the target up.
+    pub(super) up: usize,
     /// The number of directors that report the target down or unreachable.
-    down: usize,
-    /// The number of directors that report the target unreachable.
-    unreachable: usize,
+    pub(super) down: usize,
+    /// The number of directors that get an answer, and report the target down.
+    pub(super) rejected: usize,
     /// The reported weights that differ from the configured one, by director.
     weights: BTreeMap<NodeId, ObservedWeight>,
 }
@@ -34,9 +34,9 @@ pub(super) struct Tally {
 impl Tally {
     /// Counts the observation of `node`, which must not be in the tally yet.
     pub(super) fn add(&mut self, node: NodeId, observation: Observation) {
-        self.total += 1;
+        self.up += usize::from(observation.state == TargetState::Up);
         self.down += usize::from(observation.state != TargetState::Up);
-        self.unreachable += usize::from(observation.state == TargetState::Unreachable);
+        self.rejected += usize::from(observation.state == TargetState::Down);
         if observation.weight != ObservedWeight::default() {
             self.weights.insert(node, observation.weight);
         }
@@ -44,15 +44,15 @@ impl Tally {
 
     /// Reverts an earlier [`Self::add`].
     pub(super) fn remove(&mut self, node: NodeId, observation: Observation) {
-        self.total -= 1;
+        self.up -= usize::from(observation.state == TargetState::Up);
         self.down -= usize::from(observation.state != TargetState::Up);
-        self.unreachable -= usize::from(observation.state == TargetState::Unreachable);
+        self.rejected -= usize::from(observation.state == TargetState::Down);
         self.weights.remove(&node);
     }
 
     /// The state on which the directors agree, or `None` if none has a result.
     pub(super) fn agreed_state(&self, min_agreement: usize) -> Option<TargetState> {
-        match self.total {
+        match self.total() {
             0 => None,
             total if self.down >= min_agreement.min(total) => Some(TargetState::Down),
             _ => Some(TargetState::Up),
@@ -75,9 +75,9 @@ impl Tally {
     /// The target is down if it is unreachable from here, or if it fails on more than half of the
     /// directors that get an answer. The others describe only their own paths.
     pub(super) fn majority_state(&self, local: Option<TargetState>) -> Option<TargetState> {
-        let up = self.up();
-        let is_down = local == Some(TargetState::Unreachable) || up == 0 || up < self.rejected();
-        match self.total {
+        let is_down =
+            local == Some(TargetState::Unreachable) || self.up == 0 || self.up < self.rejected;
+        match self.total() {
             0 => None,
             _ if is_down => Some(TargetState::Down),
             _ => Some(TargetState::Up),
@@ -87,32 +87,17 @@ impl Tally {
     /// Returns the median of the weights from the directors that report the target up. A tie
     /// selects the higher one.
     pub(super) fn majority_weight(&self, configured: u32) -> ObservedWeight {
-        self.agreed_weight(configured, self.up() / 2 + 1)
+        self.agreed_weight(configured, self.up / 2 + 1)
     }
 
     /// Whether there are reports, and all have the target up with its configured weight.
     pub(super) fn is_unanimously_up(&self) -> bool {
-        self.total > 0 && self.down == 0 && self.weights.is_empty()
-    }
-
-    /// The number of directors that report the target up.
-    pub(super) fn up(&self) -> usize {
-        self.total - self.down
-    }
-
-    /// The number of directors that report the target down.
-    pub(super) fn down(&self) -> usize {
-        self.down
-    }
-
-    /// The number of directors that get an answer, and report the target down.
-    pub(super) fn rejected(&self) -> usize {
-        self.down - self.unreachable
+        self.up > 0 && self.down == 0 && self.weights.is_empty()
     }
 
     /// The number of directors that report a result.
     pub(super) fn total(&self) -> usize {
-        self.total
+        self.up + self.down
     }
 
     /// Returns the n-th lowest reported weight, where n is `min_agreement`.
@@ -121,7 +106,7 @@ impl Tally {
             return ObservedWeight::default();
         }
 
-        let unadjusted = self.total.saturating_sub(self.down + self.weights.len());
+        let unadjusted = self.up.saturating_sub(self.weights.len());
         let mut weights: Vec<_> = self.weights.values().copied().collect();
         weights.extend(std::iter::repeat_n(ObservedWeight::default(), unadjusted));
         weights.sort_by_key(|weight| combine_weights(configured, &[*weight]));

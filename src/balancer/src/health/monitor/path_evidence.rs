@@ -250,7 +250,7 @@ impl HealthMonitor {
                 CheckMethod::Udp { reply: None, .. }
             );
             if may_be_silent
-                || self.remote.tallies[target].down() == 0
+                || self.remote.tallies[target].down == 0
                 || self.server_stability(service, server) != Some(Stability::Steady)
             {
                 continue;
