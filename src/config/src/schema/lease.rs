@@ -186,4 +186,19 @@ mod tests {
             );
         }
     }
+
+    /// A cluster's files name a profile or none, so an upgrade would give its nodes different
+    /// leases. See tests/formats/README.md.
+    #[test]
+    fn released_profiles_keep_their_durations() {
+        let durations = LEASE_PROFILES.map(|(name, profile)| (name, profile.ttl.as_millis()));
+        let released = [
+            ("fast", 125),
+            ("dedicated", 1000),
+            ("default", 2400),
+            ("wan", 3000),
+        ];
+        assert_eq!(durations, released);
+        assert_eq!(LeaseProfile::default().ttl, 2400 * MS);
+    }
 }
