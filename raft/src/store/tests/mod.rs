@@ -680,3 +680,33 @@ fn uncommitted_raise_keeps_older_build_from_opening_the_file() {
         matches!(Store::open(dir.path()), Err(StoreError::UnsupportedVersion { found, .. }) if found == next)
     );
 }
+
+/// A log in another file format of redb counts as damaged. See tests/formats/README.md.
+#[test]
+fn golden_log_opens_and_has_the_file_format_of_a_new_one() {
+    /// Where each of redb's two commit slots has the version of the file format.
+    const VERSION_OFFSETS: [usize; 2] = [64, 192];
+
+    let new_dir = tempfile::tempdir().unwrap();
+    drop(populated_store(new_dir.path()));
+    let new = std::fs::read(new_dir.path().join(FILE)).unwrap();
+    if let Some(directory) = std::env::var_os("HAMESH_WRITE_GOLDEN")
+        && !Path::new(&directory).join(FILE).exists()
+    {
+        std::fs::write(Path::new(&directory).join(FILE), &new).unwrap();
+    }
+
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/formats/golden");
+    let golden = std::fs::read(directory.join(FILE)).unwrap();
+    assert_eq!(
+        VERSION_OFFSETS.map(|offset| new[offset]),
+        VERSION_OFFSETS.map(|offset| golden[offset])
+    );
+
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join(FILE), golden).unwrap();
+    let store = Store::open(dir.path()).unwrap();
+    assert_eq!(store.status(), LogStatus::default());
+    assert_eq!(store.vote().map(|vote| vote.leadership), Some(LEADERSHIP));
+    assert_eq!(store.entries(..), (0..40).map(entry).collect::<Vec<_>>());
+}
