@@ -3,6 +3,7 @@
 mod sampler;
 
 use crate::admin::rollout;
+use crate::admin::status::report::Status;
 use crate::cluster::facts::{self, KindVisitor};
 use crate::cluster::history;
 use crate::cluster::power_fencing::record::StoredRecord;
@@ -199,6 +200,24 @@ fn json_of_golden_files_is_still_read() {
     );
 }
 
+/// `hamesh upgrade` decodes the status of the daemon that it replaces. The file has real responses.
+#[test]
+fn golden_status_is_still_read() {
+    let golden = include_str!("../../../../tests/formats/golden/status.jsonl");
+    assert_still_read::<Status>("status.jsonl", golden);
+}
+
+/// Requires that each line of the `golden` file is read, and is written again with all its fields.
+fn assert_still_read<T: Serialize + DeserializeOwned>(name: &str, golden: &str) {
+    for line in golden.lines() {
+        let value: T =
+            serde_json::from_str(line).unwrap_or_else(|error| panic!("{name}: {error}; {ADVICE}"));
+        let new = serde_json::to_value(value).unwrap();
+        let old: Value = serde_json::from_str(line).unwrap();
+        assert!(extends(&new, &old), "{name}: {old} became {new}; {ADVICE}");
+    }
+}
+
 /// Compares types with their `.jsonl` files.
 #[derive(Default)]
 struct JsonFiles {
@@ -217,13 +236,7 @@ impl JsonFiles {
             .collect();
         let golden = golden_file(&name, &actual);
 
-        for line in golden.lines() {
-            let value: T = serde_json::from_str(line)
-                .unwrap_or_else(|error| panic!("{name}: {error}; {ADVICE}"));
-            let new = serde_json::to_value(value).unwrap();
-            let old: Value = serde_json::from_str(line).unwrap();
-            assert!(extends(&new, &old), "{name}: {old} became {new}; {ADVICE}");
-        }
+        assert_still_read::<T>(&name, &golden);
 
         // Older builds reject a new variant, which has a sample of its own.
         if golden.lines().count() != actual.lines().count() {
