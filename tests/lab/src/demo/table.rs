@@ -17,7 +17,13 @@ pub(super) struct Row {
     pub(super) note: String,
 }
 
-const HEADER: [&str; 5] = ["fault", "outage", "two owners", "keepalived overlap", ""];
+const HEADER: [&str; 5] = [
+    "fault",
+    "outage",
+    "two owners",
+    "shared with the keepalived peer",
+    "",
+];
 
 pub(super) fn render(rows: &[Row]) -> String {
     let cells: Vec<[String; 5]> = rows
