@@ -7,12 +7,12 @@ use crate::testbed::{
     short_lease_config,
 };
 use anyhow::{Context, Result, ensure};
-use hamesh_lab::cluster::{Cluster, MESH_PORT};
+use hamesh_lab::cluster::{Cluster, MESH_PORT, cluster_toml};
 use hamesh_lab::disk::{Flush, Snapshot, build_flush_library, set_flush};
 use hamesh_lab::frame::FrameFilter;
 use hamesh_lab::keepalived;
 use hamesh_lab::switch::{Fault, Port};
-use hamesh_lab::topology::{Topology, router_addresses};
+use hamesh_lab::topology::{PRIORITIES, Topology, router_addresses};
 use hamesh_lab::variant::VrrpVariant;
 use hamesh_lab::wait::{TIMEOUT, wait_for, wait_until};
 use hamesh_lab::{LAN_NIC, PREFIX};
@@ -118,12 +118,15 @@ pub(super) fn cases() -> Vec<TestCase> {
             standby_takes_over_without_its_disk,
         )
         .needs(&["cc"]),
-        case(
-            "fault_or_stop_fails_over_on_bad_disks",
-            ipv4,
-            TRACKED_FILE,
-            fault_or_stop_fails_over_on_bad_disks,
+        // The default lease is longer than the time that a director waits for its log.
+        TestCase::new(
+            "members::tie_breaker::fault_or_stop_fails_over_on_bad_disks",
+            move |dir| {
+                let config = cluster_toml(ipv4, &PRIORITIES) + TRACKED_FILE;
+                fault_or_stop_fails_over_on_bad_disks(&mut Pair::with_config(dir, ipv4, &config)?)
+            },
         )
+        .full()
         .needs(&["cc"]),
         case(
             "planned_move_on_a_hung_disk_starts_no_takeover",
@@ -220,7 +223,7 @@ pub(super) fn cases() -> Vec<TestCase> {
     ]
 }
 
-/// lb1 and lb2 with a 1 s lease. Initially lb1 has the vote and the VIP.
+/// lb1 and lb2. Initially lb1 has the vote and the VIP.
 pub(super) struct Pair {
     pub(super) bed: Testbed,
     /// The highest token so far.
@@ -228,12 +231,16 @@ pub(super) struct Pair {
 }
 
 impl Pair {
+    /// Starts a pair with a 1 s lease.
     pub(super) fn start(dir: &Path, variant: VrrpVariant, sections: &str) -> Result<Self> {
+        Self::with_config(dir, variant, &(short_lease_config(variant) + sections))
+    }
+
+    fn with_config(dir: &Path, variant: VrrpVariant, config: &str) -> Result<Self> {
         let topology = Topology::with_vip(dir, 1, variant.vip(), PROBE_INTERVAL)?;
-        let config = short_lease_config(variant) + sections;
         let mut bed = Testbed::new(topology, "lb1", |net| {
-            let mut cluster = Cluster::configure(net, hamesh(), &config)?;
-            if sections.contains("[service.") {
+            let mut cluster = Cluster::configure(net, hamesh(), config)?;
+            if config.contains("[service.") {
                 cluster.disable_ipvs();
             }
             cluster.init(&mut |_| {})?;
