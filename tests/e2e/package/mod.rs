@@ -14,6 +14,7 @@ mod setup;
 mod snmp;
 mod stand_in;
 mod unit;
+mod upgrade;
 
 use crate::harness::TestCase;
 
@@ -32,6 +33,7 @@ pub fn cases() -> Vec<TestCase> {
         snmp::cases(),
         stand_in::cases(),
         unit::cases(),
+        upgrade::cases(),
     ];
     modules.into_iter().flatten().collect()
 }
