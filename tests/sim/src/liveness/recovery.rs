@@ -20,6 +20,8 @@ pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(8);
 /// Stability must last for this long plus a renewal interval, which exposes a lease that is no
 /// longer renewed.
 const STABLE_TIME: Duration = Duration::from_millis(150);
+/// The last problem of [`find_problem`], so all groups are served.
+const UNRENEWED_SESSION: &str = "a session is not being renewed";
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const OPERATOR_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -69,7 +71,9 @@ pub fn wait_until_stable(world: &mut World, timeout: Duration) {
     let (mut stable_since, mut retry_at, mut last_owners) = (start, start, Vec::new());
     let mut last_problem = "";
     while !world.has_failed() && world.env.now <= stable_since + required {
-        if world.env.now >= deadline {
+        // The session of a dead standby times out only after almost two leases.
+        let extension = long_lease.filter(|_| last_problem == UNRENEWED_SESSION);
+        if world.env.now >= deadline + extension.unwrap_or_default() {
             return world.env.fail(format!(
                 "bounded failover: the cluster is unstable after {timeout:?}: {last_problem}"
             ));
@@ -161,8 +165,6 @@ fn find_problem(world: &World) -> Option<&'static str> {
         Some("a holder has a token of an earlier epoch")
     } else if !undo_commands(world).is_empty() {
         Some("a pin or drain remains")
-    } else if !state.sessions.keys().all(|sid| is_renewed(world, *sid)) {
-        Some("a session is not being renewed")
     } else if !world.groups.iter().all(is_served) {
         Some("a group is not served by its holder")
     } else if !world
@@ -173,6 +175,8 @@ fn find_problem(world: &World) -> Option<&'static str> {
         Some("a group is served with outdated addresses")
     } else if world.env.selects_voters() && !has_vote_followed_groups(world) {
         Some("the only vote is not on the director that holds most groups")
+    } else if !state.sessions.keys().all(|sid| is_renewed(world, *sid)) {
+        Some(UNRENEWED_SESSION)
     } else {
         None
     }
