@@ -2,7 +2,7 @@
 
 use super::notify::ScriptCommand;
 use super::tls::TlsConfig;
-use regex::bytes::Regex;
+use regex::bytes::{Regex, RegexBuilder};
 use std::net::IpAddr;
 use std::num::NonZeroU32;
 use std::ops::RangeInclusive;
@@ -191,9 +191,11 @@ pub enum HttpVersion {
 pub struct BodyPattern(Regex);
 
 impl BodyPattern {
-    /// Compiles a pattern.
+    /// Compiles a pattern. As in keepalived, it matches bytes unless it has the flag `u`.
+    ///
+    /// A Unicode `\b` would select the slowest engine for every page that is not ASCII.
     pub fn new(text: &str) -> Result<Self, regex::Error> {
-        Regex::new(text).map(Self)
+        RegexBuilder::new(text).unicode(false).build().map(Self)
     }
 
     /// Returns true if the pattern occurs anywhere in `body`.

@@ -868,3 +868,14 @@ fn only_replies_connection_timeouts_and_icmp_errors_are_path_evidence() {
         }
     });
 }
+
+#[test]
+fn pattern_matches_bytes_unless_it_enables_unicode() {
+    let is_match = |pattern| {
+        BodyPattern::new(pattern)
+            .unwrap()
+            .is_match("Größe".as_bytes())
+    };
+    assert!(is_match("Größe") && is_match(r"Gr\b"));
+    assert!(!is_match(r"(?u)Gr\b"));
+}

@@ -274,7 +274,7 @@ impl RegexOptions {
     /// Compiles `regex` with the options as inline flags, and the offsets as a prefix that
     /// skips that many bytes.
     fn compile(&self, regex: Word, cx: &ParseContext) -> Option<BodyPattern> {
-        let flags = self.flags.clone() + if self.unicode { "" } else { "-u" };
+        let flags = self.flags.clone() + if self.unicode { "u" } else { "" };
         let flags = if flags.is_empty() {
             flags
         } else {
