@@ -44,11 +44,11 @@ pub(super) struct CheckState {
     skipped: u8,
     /// The peers' result at the latest attempt that could run, or at the latest adoption.
     peer_result: Option<Observation>,
-    /// Whether the latest failure was a lack of an answer. Successes do not reset this, so that a
-    /// returning path reports no failed reply before its `rise`.
+    /// Whether the latest failure was a timeout or an unreachable server. Successes do not reset
+    /// this, so that a returning path reports no failed reply before its `rise`.
     lacks_answer: bool,
-    /// The number of consecutive attempts without an answer, saturating.
-    unanswered: u8,
+    /// The number of consecutive attempts that found the server unreachable, saturating.
+    unreachable: u8,
     /// The time in which the target has been up, and all attempts have passed.
     passing: Option<Range<Duration>>,
 }
@@ -90,7 +90,7 @@ impl CheckState {
             skipped: 0,
             peer_result: None,
             lacks_answer: false,
-            unanswered: 0,
+            unreachable: 0,
             passing: None,
         }
     }
@@ -231,7 +231,7 @@ impl CheckState {
 
     /// Whether the last `fall` attempts have failed in the network path.
     pub(super) fn is_unreachable(&self) -> bool {
-        self.unanswered >= self.check.fall
+        self.unreachable >= self.check.fall
     }
 
     pub(super) fn stability(&self) -> Stability {
@@ -256,7 +256,7 @@ impl CheckState {
 
     /// Counts only later attempts towards [`Self::is_unreachable`].
     pub(super) fn forget_unreachable(&mut self) {
-        self.unanswered = 0;
+        self.unreachable = 0;
     }
 
     pub(super) fn start_attempt(&mut self, now: Duration) {
@@ -284,8 +284,8 @@ impl CheckState {
     fn apply_report(&mut self, now: Duration, report: CheckReport) {
         let old_state = self.state();
         let passing_since = self.passing.take().map_or(now, |time| time.start);
-        self.unanswered = if report.is_unreachable {
-            self.unanswered.saturating_add(1)
+        self.unreachable = if report.is_unreachable {
+            self.unreachable.saturating_add(1)
         } else {
             0
         };
@@ -312,7 +312,7 @@ impl CheckState {
         self.record_loss(observed);
         self.record_streak(observed);
         if observed == TargetState::Down {
-            self.lacks_answer = report.is_unreachable;
+            self.lacks_answer = report.is_unreachable || report.elapsed >= self.check.timeout;
         } else if self.state() == Some(TargetState::Up) {
             self.passing = Some(passing_since..now);
         }

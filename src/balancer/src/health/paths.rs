@@ -74,7 +74,8 @@ pub(super) enum Fact<'a> {
 pub(super) struct ServiceFault {
     /// Whether a server with a weight passes here.
     pub(super) is_served: bool,
-    /// Whether a server has been unreachable from here for `fall` attempts.
+    /// Whether a server has been unreachable from here for `fall` attempts. An anycast director also
+    /// yields after other timeouts, because its withdrawal ends few connections.
     pub(super) misses_server: bool,
     /// See [`Evidence::settling_time`].
     pub(super) settling_time: Duration,

@@ -56,7 +56,7 @@ pub struct CheckReport {
     pub result: CheckResult,
     /// The response time.
     pub elapsed: Duration,
-    /// Whether the attempt got no answer: a connection, a datagram or a BFD session has timed out,
+    /// Whether the server was not reached: a connection, a datagram or a BFD session has timed out,
     /// or a route or an ICMP error has rejected it.
     pub is_unreachable: bool,
 }

@@ -1,6 +1,6 @@
 //! Runs random schedules of faults, and compares each director with itself checking alone.
 
-use crate::site::Response::{Busy, ConnectTimeout, Healthy, Reset};
+use crate::site::Response::{Busy, ConnectTimeout, Healthy, Hung, Reset};
 use crate::site::{Attempt, Layout, Response, Server, Site, Timers};
 use crate::{PHASE, TIMERS};
 use fastrand::Rng;
@@ -53,7 +53,7 @@ impl Network {
         let chosen = *random.choice(&servers).unwrap();
         let rack = random.usize(..self.racks);
         let response = random
-            .choice([ConnectTimeout, ConnectTimeout, Busy, Reset, Healthy])
+            .choice([ConnectTimeout, ConnectTimeout, Hung, Busy, Reset, Healthy])
             .unwrap();
         let kind = random.u8(..7);
 
@@ -88,7 +88,7 @@ impl Network {
     /// Whether `server` passes for most of the directors that get an answer, or for half of them.
     fn has_majority(&self, server: Server) -> bool {
         let responses = (0..self.layout.directors).map(|director| self.response(director, server));
-        let answers = responses.filter(|response| *response != ConnectTimeout);
+        let answers = responses.filter(|response| response.is_answer());
         let passes = answers.clone().filter(|answer| *answer == Healthy).count();
         2 * passes >= answers.count()
     }
@@ -100,7 +100,7 @@ impl Network {
             && servers.any(|server| {
                 let response = self.response(director, server);
                 server.service == service
-                    && response != ConnectTimeout
+                    && response.is_answer()
                     && (response == Healthy) != self.has_majority(server)
             })
     }
@@ -114,7 +114,10 @@ impl Network {
 
     /// The first rule: `director` uses no server, and `successor` serves one that it cannot reach.
     fn has_nothing_to_lose(&self, site: &Site, director: usize, successor: usize) -> bool {
-        let is_missed = |server: &Server| self.response(director, *server) == ConnectTimeout;
+        let is_missed = |server: &Server| {
+            let response = self.response(director, *server);
+            response == ConnectTimeout || (response == Hung && self.layout.anycast)
+        };
         site.used_servers(director).is_empty() && self.served(site, successor).iter().any(is_missed)
     }
 

@@ -171,6 +171,10 @@ impl Response {
         if is_faulty { self } else { Self::Healthy }
     }
 
+    pub fn is_answer(self) -> bool {
+        !matches!(self, Self::Hung | Self::ConnectTimeout)
+    }
+
     fn report(self, target: &Target) -> CheckReport {
         let elapsed = match self {
             Self::Healthy | Self::Busy | Self::Reset => Duration::from_millis(2),

@@ -221,7 +221,7 @@ impl HealthMonitor {
         let is_up = |server| self.server_stability(service, server) > Some(Stability::Unproven);
         let mut fault = ServiceFault {
             is_served: service.servers().any(is_up),
-            misses_server: checks.any(CheckState::is_unreachable),
+            misses_server: service.config.anycast || checks.any(CheckState::is_unreachable),
             ..ServiceFault::default()
         };
         for server in service.servers() {
