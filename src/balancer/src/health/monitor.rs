@@ -1506,6 +1506,10 @@ impl HealthMonitor {
             self.verdict(*target, Authority::Local) == Some(TargetState::Down)
                 && self.peer_state(*target) == Some(TargetState::Up)
         };
+        let keeps_last_result = |target: &TargetIndex| {
+            let check = self.local_check(*target);
+            check.is_some_and(|check| check.is_blocked() && check.state().is_some())
+        };
         match local {
             ServerState::Down if server.targets.iter().any(fails_only_here) => {
                 format!(
@@ -1516,12 +1520,10 @@ impl HealthMonitor {
                 format!("up here, but down on {down} of {total} other directors")
             }
             ServerState::Up | ServerState::Down => "checked by this director".to_owned(),
-            ServerState::Unknown if total == 0 => {
-                match self.combined_state(server, Authority::Local) {
-                    Some(_) => "no director can check it; the last result applies".to_owned(),
-                    None => explain_missing_result(server),
-                }
+            ServerState::Unknown if server.targets.iter().any(keeps_last_result) => {
+                "cannot be checked here; the last result applies".to_owned()
             }
+            ServerState::Unknown if total == 0 => explain_missing_result(server),
             ServerState::Unknown => {
                 format!(
                     "no local result; down on {down} of {total} other directors \
