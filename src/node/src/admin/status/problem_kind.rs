@@ -984,7 +984,7 @@ impl ProblemKind {
                 "Check its free ports and descriptors, and the check's source address or script"
             }
             Self::PathDegraded => {
-                "Run `hamesh service show` for each director's results. Check its network path, and \
+                "Run `hamesh service list` on that node. Check its network path, and \
                  that the servers' firewalls and access lists admit it"
             }
             Self::AdvertsDiscarded { .. } => "Check that router's VRID and configuration",
