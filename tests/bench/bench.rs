@@ -23,6 +23,7 @@ mod single_node;
 mod soak;
 mod statistics;
 mod status;
+mod tracked_process;
 
 use anyhow::Result;
 use clap::{CommandFactory, Parser, Subcommand};

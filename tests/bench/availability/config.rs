@@ -60,6 +60,8 @@ pub struct Config {
     pub addresses: &'static [&'static str],
     /// Whether the mesh shares the LAN with the VIP, instead of having a network of its own.
     pub mesh_on_lan: bool,
+    /// Whether each director runs a process that hamesh tracks.
+    pub tracks_process: bool,
     pub lease_profile: &'static str,
     pub storage: Storage,
     /// Whether to measure a [`super::rating::Disruption`]. A notify script must then append each
@@ -83,6 +85,7 @@ impl Config {
         vrid: VRID,
         addresses: &[ADDRESS],
         mesh_on_lan: false,
+        tracks_process: false,
         lease_profile: "default",
         storage: Storage::Shared,
         measures_disruption: false,
@@ -90,6 +93,13 @@ impl Config {
         cluster_toml: "",
         keepalived_options: "",
         keepalived_blocks: "",
+    };
+
+    /// The set-up that the README teaches, but with a witness.
+    pub const ONE_NETWORK: Self = Self {
+        mesh_on_lan: true,
+        tracks_process: true,
+        ..Self::DEFAULT
     };
 
     pub fn to_cluster_toml(self) -> String {

@@ -8,11 +8,13 @@ use super::daemons::{Daemons, power_file, reload_keepalived};
 use super::rating::{Disruption, Measurement};
 use super::situations::Play;
 use crate::program::Program;
+use crate::tracked_process;
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::busy_connection::BusyConnection;
+use hamesh_lab::client::EchoServer;
 use hamesh_lab::cluster::{self, Cluster};
 use hamesh_lab::disk::{LoopDisk, SmallDisk};
-use hamesh_lab::host::Host;
+use hamesh_lab::host::{Host, Process};
 use hamesh_lab::switch::Port;
 use hamesh_lab::topology::Topology;
 use hamesh_lab::wait::wait_for;
@@ -74,6 +76,8 @@ pub struct Site {
     fault_end: Option<Instant>,
     /// Open with [`Config::measures_disruption`].
     connection: Option<BusyConnection>,
+    /// One for each director with [`Config::tracks_process`].
+    tracked: Vec<Process>,
 }
 
 impl Site {
@@ -108,11 +112,30 @@ impl Site {
             incidents: Vec::new(),
             fault_end: None,
             connection: None,
+            tracked: Vec::new(),
         };
+        if config.tracks_process {
+            site.track_processes(config)?;
+        }
         if config.measures_disruption {
             site.prepare_disruption()?;
         }
         Ok(site)
+    }
+
+    /// The directors' files differ from here on, which `hamesh join` would not accept.
+    fn track_processes(&mut self, config: Config) -> Result<()> {
+        for node in [LB1, LB2] {
+            let process = tracked_process::start(self.host(node))?;
+            self.tracked.push(process);
+
+            if let Some(cluster) = self.cluster() {
+                let text = config.to_cluster_toml() + &tracked_process::track_toml(self.host(node));
+                fs::write(cluster.cluster_file(node), text)?;
+                cluster.command(node, &["reload"])?;
+            }
+        }
+        self.wait(STABLE_TIME)
     }
 
     /// Discards the transitions of the start, and opens the connection.
@@ -407,6 +430,19 @@ impl Site {
                 .parse()?,
         };
         Ok(kill(Pid::from_raw(id), Signal::SIGKILL)?)
+    }
+
+    /// Ends the tracked process of a director, whose clients then get no replies.
+    pub fn kill_tracked_process(&mut self, node: usize) -> Result<()> {
+        self.topology.directors[node].echo_server = None;
+        self.tracked[node].kill()
+    }
+
+    pub fn start_tracked_process(&mut self, node: usize) -> Result<()> {
+        let echo_server = EchoServer::start(self.host(node), VIP.into())?;
+        self.topology.directors[node].echo_server = Some(echo_server);
+        self.tracked[node] = tracked_process::start(self.host(node))?;
+        Ok(())
     }
 
     pub fn freeze(&mut self, node: usize) -> Result<()> {

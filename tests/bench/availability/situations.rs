@@ -22,6 +22,7 @@ const FAULT_DURATION: Duration = Duration::from_secs(8);
 
 /// Causes of a miss that several rows share.
 const TIE_BREAKER_WAIT: &str = "A pair's standby waits for a lease plus about 1 s.";
+const PROCESS_POLL: &str = "hamesh counts a tracked process twice a second.";
 const SILENT_PORT_WAIT: &str =
     "A silent port is tolerated for a lease, and the probes can take 1 s more.";
 

@@ -1,8 +1,9 @@
-//! The wake-ups, CPU time and memory of the holder of one VIP, in a four-node cluster with the
-//! default lease profile.
+//! The wake-ups, CPU time and memory of the holder of one VIP with the default lease profile: in a
+//! four-node cluster, and in the pair that the README teaches.
 
 use super::figure::{Figure, Target};
 use crate::lan::Lan;
+use crate::tracked_process;
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::cluster::{Cluster, cluster_toml};
 use hamesh_lab::host::Process;
@@ -11,8 +12,9 @@ use hamesh_lab::topology::PRIORITIES;
 use hamesh_lab::usage::Memory;
 use hamesh_lab::variant::VrrpVariant;
 use hamesh_lab::wait::wait_for;
-use hamesh_lab::{LAN_NIC, VIP, keepalived};
+use hamesh_lab::{LAN_NIC, PREFIX, VIP, keepalived};
 use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
 use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -25,6 +27,7 @@ const SETTLE_TIME: Duration = Duration::from_secs(6);
 const HOLDER: usize = 0;
 /// The status is read from this node, so that rendering it does not add to the holder's memory.
 const STANDBY: usize = 1;
+const TIE_BREAKER: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 254);
 
 struct Usage {
     /// Per second.
@@ -38,6 +41,7 @@ pub fn measure(dir: &Path, window: Duration) -> Result<Vec<Figure>> {
     let keepalived = measure_keepalived(&dir.join("keepalived"), window)?;
     let follower = measure_follower(&dir.join("follower"), window)?;
     let leader = measure_leader(&dir.join("leader"), window)?;
+    let pair = measure_pair(&dir.join("pair"), window)?;
     let figures = |(holder, usage): (&str, Usage)| {
         [
             Figure::new(format!("{holder}: wake-ups"), usage.wakeups, "/s")
@@ -58,6 +62,7 @@ pub fn measure(dir: &Path, window: Duration) -> Result<Vec<Figure>> {
     Ok([
         ("Idle holder", follower),
         ("Idle holder and Raft leader", leader),
+        ("Idle holder in a pair, with a tracked process", pair),
     ]
     .into_iter()
     .flat_map(figures)
@@ -97,6 +102,27 @@ fn measure_leader(dir: &Path, window: Duration) -> Result<Usage> {
         cluster.command(node, &["node", "drain", cluster.name(node), "--force"])?;
     }
     measure_holder(&cluster, cluster.name(HOLDER), window)
+}
+
+/// keepalived's figures are without a tracker, because `vrrp_track_process` does not work in a
+/// network namespace. It does not poll.
+fn measure_pair(dir: &Path, window: Duration) -> Result<Usage> {
+    let lan = Lan::with_directors(dir, 2)?;
+    let gateway = lan.add_host("gateway", dir)?;
+    gateway.add_address(LAN_NIC, TIE_BREAKER, PREFIX)?;
+
+    let holder = lan.host(HOLDER);
+    let _tracked = tracked_process::start(holder)?;
+    let config =
+        cluster_toml(VrrpVariant::V3, &PRIORITIES[..2]) + &tracked_process::track_toml(holder);
+    let mut cluster = lan.configure_cluster(&config)?;
+    cluster.init_and_join(&mut |_| {})?;
+    cluster.command(HOLDER, &["pair", "tie-breaker", &TIE_BREAKER.to_string()])?;
+
+    cluster.restart(HOLDER)?;
+    cluster.status_text(STANDBY, &["--wait=60s", "--check"])?;
+    let leader = cluster.leader().context("the pair has no leader")?;
+    measure_holder(&cluster, cluster.name(leader), window)
 }
 
 /// Restarts the holder at the end, because it has issued the join tokens and has been the first

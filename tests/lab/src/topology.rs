@@ -35,8 +35,8 @@ pub struct Director {
     pub mesh: Port,
     /// VRRP priority.
     pub priority: u8,
-    #[expect(dead_code, reason = "held for its drop")]
-    echo_server: EchoServer,
+    /// `None` while a test has stopped it.
+    pub echo_server: Option<EchoServer>,
 }
 
 /// Three directors on both networks, two clients and a VRRP peer on the LAN, and a witness on the
@@ -156,7 +156,7 @@ impl Topology {
             host.add_address(SECOND_NIC, lan_ipv4(number + SECOND_NIC_OFFSET), 32)?;
             lan.set_plugged(second_lan, false);
             let mesh = join_mesh(&host, number)?;
-            let echo_server = EchoServer::start(&host, vip)?;
+            let echo_server = Some(EchoServer::start(&host, vip)?);
             directors.push(Director {
                 host,
                 lan: port,

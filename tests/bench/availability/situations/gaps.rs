@@ -26,6 +26,7 @@ const QUORUM: Config = Config {
 };
 const QUORUM_ON_ONE_NETWORK: Config = Config {
     mesh_on_lan: true,
+    tracks_process: true,
     ..QUORUM
 };
 const PAIR: Config = Config {
@@ -34,6 +35,7 @@ const PAIR: Config = Config {
 };
 const PAIR_ON_ONE_NETWORK: Config = Config {
     mesh_on_lan: true,
+    tracks_process: true,
     ..PAIR
 };
 

@@ -207,8 +207,25 @@ pub const WITH_TRACKED_FILE: Config = Config {
     ..Config::DEFAULT
 };
 
-pub fn fail_tracker(site: &mut Site) -> Result<()> {
+fn fail_tracker(site: &mut Site) -> Result<()> {
     fs::write(site.run_file(LB1, "failed"), "1")?;
     site.keep_fault(FAULT_DURATION)?;
+    Ok(fs::write(site.run_file(LB1, "failed"), "0")?)
+}
+
+/// keepalived's `vrrp_track_process` receives events from the kernel, but not in a network
+/// namespace. A tracked file that changes at the same moment gives it the same reaction time.
+pub const WITH_PROCESS_EVENTS: Config = Config {
+    keepalived_blocks: WITH_TRACKED_FILE.keepalived_blocks,
+    keepalived_options: WITH_TRACKED_FILE.keepalived_options,
+    ..Config::ONE_NETWORK
+};
+
+pub fn end_tracked_process(site: &mut Site) -> Result<()> {
+    site.kill_tracked_process(LB1)?;
+    fs::write(site.run_file(LB1, "failed"), "1")?;
+    site.keep_fault(FAULT_DURATION)?;
+
+    site.start_tracked_process(LB1)?;
     Ok(fs::write(site.run_file(LB1, "failed"), "0")?)
 }

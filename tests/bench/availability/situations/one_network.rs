@@ -3,18 +3,14 @@
 
 use super::super::config::{Arbiter, Config};
 use super::super::site::LB1;
-use super::Situation;
-use super::load::{WITH_TRACKED_FILE, fail_tracker};
+use super::load::{WITH_PROCESS_EVENTS, end_tracked_process};
 use super::network::split_lan;
 use super::processes::{crash, freeze};
+use super::{PROCESS_POLL, Situation};
 
-const ONE_NETWORK: Config = Config {
-    mesh_on_lan: true,
-    ..Config::DEFAULT
-};
 const DEDICATED: Config = Config {
     lease_profile: "dedicated",
-    ..ONE_NETWORK
+    ..Config::ONE_NETWORK
 };
 
 pub const SITUATIONS: &[Situation] = &[
@@ -23,23 +19,22 @@ pub const SITUATIONS: &[Situation] = &[
         "one network; the holder loses power",
         |site| crash(site, &[LB1]),
     )
-    .config(ONE_NETWORK),
+    .config(Config::ONE_NETWORK),
     Situation::new(
         "one-net-freeze",
         "one network; the holder's processes freeze",
         |site| freeze(site, LB1),
     )
-    .config(ONE_NETWORK),
-    Situation::new("one-net-split", "one network; it splits", split_lan).config(ONE_NETWORK),
+    .config(Config::ONE_NETWORK),
+    Situation::new("one-net-split", "one network; it splits", split_lan)
+        .config(Config::ONE_NETWORK),
     Situation::new(
         "one-net-tracker",
-        "one network; the holder's tracker fails",
-        fail_tracker,
+        "one network; the holder's tracked process exits",
+        end_tracked_process,
     )
-    .config(Config {
-        mesh_on_lan: true,
-        ..WITH_TRACKED_FILE
-    }),
+    .config(WITH_PROCESS_EVENTS)
+    .cause_of_miss(PROCESS_POLL),
     Situation::new(
         "dedicated-crash",
         "1 s lease, one network; the holder loses power",

@@ -4,13 +4,13 @@ use super::super::config::{Arbiter, Config, Storage};
 use super::super::rating::Exception;
 use super::super::site::{LB1, LB2, Site, WITNESS};
 use super::disks::{repair_disks, with_flushes};
-use super::load::{self, WITH_TRACKED_FILE};
+use super::load::{WITH_PROCESS_EVENTS, WITH_TRACKED_FILE, end_tracked_process};
 use super::network::{
     answer_arp_from_table, block_lan_port, block_vrrp, crash_behind_arp_limit, cut_mesh,
     lose_lan_carrier, lose_packets, split_lan, unplug,
 };
 use super::processes::{crash, freeze, kill_holder, power_cut, stop};
-use super::{FAULT_DURATION, Play, SILENT_PORT_WAIT, Situation, TIE_BREAKER_WAIT};
+use super::{FAULT_DURATION, PROCESS_POLL, Play, SILENT_PORT_WAIT, Situation, TIE_BREAKER_WAIT};
 use anyhow::Result;
 use hamesh_lab::disk::Flush;
 use std::fs;
@@ -83,14 +83,14 @@ pub const SITUATIONS: &[Situation] = &[
     ),
     Situation::new(
         "tie-one-net-tracker",
-        "tie-breaker, one network; the holder's tracker fails",
-        load::fail_tracker,
+        "tie-breaker, one network; the holder's tracked process exits",
+        end_tracked_process,
     )
     .config(Config {
         arbiter: Arbiter::TieBreaker,
-        mesh_on_lan: true,
-        ..WITH_TRACKED_FILE
-    }),
+        ..WITH_PROCESS_EVENTS
+    })
+    .cause_of_miss(PROCESS_POLL),
     tie_breaker(
         "tie-holder-stop",
         "tie-breaker; the holder is stopped",
@@ -247,8 +247,7 @@ const fn tie_breaker(name: &'static str, description: &'static str, play: Play) 
 const fn one_network(name: &'static str, description: &'static str, play: Play) -> Situation {
     Situation::new(name, description, play).config(Config {
         arbiter: Arbiter::TieBreaker,
-        mesh_on_lan: true,
-        ..Config::DEFAULT
+        ..Config::ONE_NETWORK
     })
 }
 
