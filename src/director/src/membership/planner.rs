@@ -59,7 +59,7 @@ pub struct ClusterSnapshot {
     pub reachable: BTreeMap<NodeId, u64>,
     /// The followers that responded to one of the last few heartbeats.
     pub responsive: BTreeSet<NodeId>,
-    /// The other members that are connected on the mesh port, in either direction.
+    /// The other members that are connected on the mesh port, in both directions.
     pub mesh_peers: BTreeSet<NodeId>,
     /// The other members that are connected on the lease port.
     pub lease_peers: BTreeSet<NodeId>,

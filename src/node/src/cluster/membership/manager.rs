@@ -137,11 +137,7 @@ impl MembershipManager {
         reachable.retain(|node, _| self.raft.responded_within(*node, REACHABLE_WINDOW));
 
         let lease_peers = self.lease_peers.borrow_and_update().clone();
-        let connectivity = self.connectivity.borrow_and_update();
-        let connected = connectivity
-            .iter()
-            .filter(|(_, peer)| peer.incoming.is_some() || peer.outgoing.is_some());
-        let mesh_peers = connected.map(|(node, _)| *node).collect();
+        let mesh_peers = PeerConnectivity::connected_peers(&self.connectivity.borrow_and_update());
 
         ClusterSnapshot {
             node: self.node,
