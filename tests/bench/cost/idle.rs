@@ -20,6 +20,8 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 const WAKEUP_TARGET: Target = Target::Value(40.0);
+/// The tracker and the probes of the tie-breaker have timers of their own.
+const PAIR_WAKEUP_TARGET: Target = Target::Value(60.0);
 const CPU_TARGET: Target = Target::Value(0.68);
 const MEMORY_TARGET: Target = Target::Value(48.0);
 /// Lets the repeated gratuitous ARP of a new MASTER pass, which both programs send after 5 s.
@@ -42,11 +44,11 @@ pub fn measure(dir: &Path, window: Duration) -> Result<Vec<Figure>> {
     let follower = measure_follower(&dir.join("follower"), window)?;
     let leader = measure_leader(&dir.join("leader"), window)?;
     let pair = measure_pair(&dir.join("pair"), window)?;
-    let figures = |(holder, usage): (&str, Usage)| {
+    let figures = |(holder, usage, wakeup_target): (&str, Usage, Target)| {
         [
             Figure::new(format!("{holder}: wake-ups"), usage.wakeups, "/s")
                 .keepalived(keepalived.wakeups)
-                .target(WAKEUP_TARGET),
+                .target(wakeup_target),
             Figure::new(format!("{holder}: CPU"), usage.cpu, " %")
                 .keepalived(keepalived.cpu)
                 .target(CPU_TARGET),
@@ -60,9 +62,13 @@ pub fn measure(dir: &Path, window: Duration) -> Result<Vec<Figure>> {
         ]
     };
     Ok([
-        ("Idle holder", follower),
-        ("Idle holder and Raft leader", leader),
-        ("Idle holder in a pair, with a tracked process", pair),
+        ("Idle holder", follower, WAKEUP_TARGET),
+        ("Idle holder and Raft leader", leader, WAKEUP_TARGET),
+        (
+            "Idle holder in a pair, with a tracked process",
+            pair,
+            PAIR_WAKEUP_TARGET,
+        ),
     ]
     .into_iter()
     .flat_map(figures)
