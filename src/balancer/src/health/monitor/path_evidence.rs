@@ -57,7 +57,7 @@ impl HealthMonitor {
 
         let mut report = PathReport::default();
         for group in groups {
-            let evidence = self.collect_evidence(&group, &mut report);
+            let evidence = self.exchange_evidence(&group, &mut report);
             let announcers = self.compare_announcers(&group, &mut report);
             self.paths
                 .update(now, &group, announcers.as_ref(), &evidence);
@@ -87,8 +87,8 @@ impl HealthMonitor {
         self.remote.peers.publishers(&fact.to_string()).collect()
     }
 
-    /// Collects the evidence on `group`, and adds this director's part of it to `report`.
-    fn collect_evidence(&self, group: &str, report: &mut PathReport) -> Evidence {
+    /// Returns all directors' evidence on `group`, and adds this director's part to `report`.
+    fn exchange_evidence(&self, group: &str, report: &mut PathReport) -> Evidence {
         let mut evidence = Evidence {
             lost_by: self.publishers(Fact::Lost(group)),
             ..Evidence::default()
@@ -143,14 +143,15 @@ impl HealthMonitor {
         let complete = &all & &self.publishers(Fact::Complete(vip));
 
         let services = self.catalog.services_in(group);
-        match services
-            .map(|service| self.service_stability(service))
-            .min()?
-        {
-            None | Some(Stability::Unproven) => report.facts.insert(Fact::Partial(vip).to_string()),
-            Some(Stability::Steady) => report.facts.insert(Fact::Complete(vip).to_string()),
-            Some(Stability::Up) => false,
+        let stabilities = services.map(|service| self.service_stability(service));
+        let own_fact = match stabilities.min()? {
+            None | Some(Stability::Unproven) => Some(Fact::Partial(vip)),
+            Some(Stability::Up) => None,
+            Some(Stability::Steady) => Some(Fact::Complete(vip)),
         };
+        if let Some(fact) = own_fact {
+            report.facts.insert(fact.to_string());
+        }
 
         Some(Announcers {
             all,
@@ -242,6 +243,13 @@ impl HealthMonitor {
         server: ServerEntry<'_>,
         facts: &mut BTreeSet<String>,
     ) {
+        let is_down_elsewhere = |target: TargetIndex| self.remote.tallies[target].down > 0;
+        if !server.targets.iter().copied().any(is_down_elsewhere)
+            || self.server_stability(service, server) != Some(Stability::Steady)
+        {
+            return;
+        }
+
         for &target in server.targets {
             // A UDP check also passes in silence if this director's packets are dropped.
             let entry = &self.catalog.targets()[target];
@@ -249,10 +257,7 @@ impl HealthMonitor {
                 entry.target.check.method,
                 CheckMethod::Udp { reply: None, .. }
             );
-            if may_be_silent
-                || self.remote.tallies[target].down == 0
-                || self.server_stability(service, server) != Some(Stability::Steady)
-            {
+            if may_be_silent || !is_down_elsewhere(target) {
                 continue;
             }
 
