@@ -25,9 +25,9 @@ pub struct Options {
     /// Duration of each steady-state measurement
     #[arg(long, default_value_t = 20)]
     seconds: u64,
-    /// hamesh's lease profile [default: `fast` for intervals of 100 to 999 ms, otherwise `default`]
-    #[arg(long)]
-    profile: Option<String>,
+    /// hamesh's lease profile
+    #[arg(long, default_value = "default")]
+    profile: String,
 }
 
 pub const VIPS_PER_ROUTER: u8 = 4;
@@ -71,7 +71,7 @@ pub fn run(options: &Options) -> Result<()> {
 
 /// Returns the columns of one line.
 fn measure(dir: &Path, program: Program, routers: Routers, options: &Options) -> Result<String> {
-    let mut testbed = Testbed::start(dir, program, routers, options.profile.as_deref())?;
+    let mut testbed = Testbed::start(dir, program, routers, &options.profile)?;
     let SteadyState {
         cpu,
         memory,

@@ -28,12 +28,11 @@ pub fn start(program: Program, host: &Host) -> Result<Process> {
     host.start("hamesh", Path::new(HAMESH), &args, &[])
 }
 
-/// Writes the configuration and runs `hamesh init`. The lease is long because the emulated machine
-/// is slow.
+/// Writes the configuration and runs `hamesh init`.
 pub fn init(host: &Host) -> Result<()> {
     let dir = host.dir().display();
     let config = host.dir().join("hamesh.toml");
-    fs::write(host.dir().join("cluster.toml"), "[lease]\nttl = \"10s\"\n")?;
+    fs::write(host.dir().join("cluster.toml"), "")?;
     let text = format!(
         "[node]\nname = \"lb1\"\nlisten = \"10.5.0.1:7112\"\ndata_dir = \"{dir}/data\"\ncluster = \"{dir}/cluster.toml\"\n\
          keepalived_config = \"{dir}/keepalived.conf\"\n[admin]\nsocket = \"{dir}/run/hamesh.sock\"\n"

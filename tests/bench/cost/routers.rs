@@ -110,7 +110,7 @@ fn run_both<T>(
     let run = |program: Program| {
         println!("{program} at {interval:?}");
         let dir = dir.join(program.to_string());
-        let result = Testbed::start(&dir, program, routers, Some(profile))
+        let result = Testbed::start(&dir, program, routers, profile)
             .and_then(|mut testbed| work(&mut testbed));
         result.with_context(|| format!("{program} at {interval:?}"))
     };

@@ -9,7 +9,6 @@ use crate::routers::{self, Routers, list_vips, vip_count};
 use anyhow::{Result, ensure};
 use hamesh_lab::cluster::Cluster;
 use hamesh_lab::host::Process;
-use std::ops::Range;
 use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -21,9 +20,6 @@ const PHASE_PAUSE: Duration = Duration::from_secs(5);
 /// A new MASTER repeats its gratuitous ARP after 5 s. During a failback, that would look like
 /// another change of owner.
 const REPEAT_PAUSE: Duration = Duration::from_secs(7);
-/// The advertisement intervals at which hamesh uses the lease profile `fast`. Shorter intervals
-/// overload the machine, so that its 125 ms lease would expire.
-const FAST_INTERVALS: Range<Duration> = Duration::from_millis(100)..Duration::from_secs(1);
 const PRIORITIES: [u8; 2] = [150, 100];
 const MASTER: usize = 0;
 const BACKUP: usize = 1;
@@ -59,25 +55,14 @@ pub struct Testbed {
 }
 
 impl Testbed {
-    /// Returns when the first director has all addresses. `profile` overrides hamesh's lease
-    /// profile.
-    pub fn start(
-        dir: &Path,
-        program: Program,
-        routers: Routers,
-        profile: Option<&str>,
-    ) -> Result<Self> {
+    /// Returns when the first director has all addresses. `profile` is hamesh's lease profile.
+    pub fn start(dir: &Path, program: Program, routers: Routers, profile: &str) -> Result<Self> {
         let lan = Lan::new(dir, &["lb1", "lb2", "lb3", "witness"])?;
         routers::connect(lan.host(MASTER), lan.host(BACKUP))?;
         // lb3 is not a candidate, but shares the configuration and therefore needs the interfaces.
         routers::connect(lan.host(2), lan.host(3))?;
         let daemons = match program {
             Program::Hamesh => {
-                let profile = profile.unwrap_or(if FAST_INTERVALS.contains(&routers.interval) {
-                    "fast"
-                } else {
-                    "default"
-                });
                 let toml = format!(
                     "[lease]\nprofile = \"{profile}\"\n{}",
                     routers.cluster_toml(&PRIORITIES)
