@@ -7,6 +7,7 @@ mod frames;
 mod ipv4;
 mod ipv6;
 mod lab;
+mod layout;
 mod lifecycle;
 mod localnode;
 mod owner;
@@ -211,15 +212,4 @@ fn child_process() {
         }
         println!("> done");
     }
-}
-
-/// The next release adopts a gate only if it recognises these bytes. See tests/formats/README.md.
-#[test]
-fn gate_with_the_released_layout_is_recognised() {
-    let comment = b"\x00\x38hamesh gate, layout 15. Do not edit or save this table.\x00";
-    let id = [b"\x70\x10".as_slice(), &ID.0.to_be_bytes()].concat();
-    assert_eq!(
-        requests::gate_id(&[comment.as_slice(), &id].concat()),
-        Some(ID)
-    );
 }
