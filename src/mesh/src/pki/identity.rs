@@ -755,6 +755,23 @@ mod tests {
         }
     }
 
+    /// The next and the previous release read these files. See tests/formats/README.md.
+    #[test]
+    fn golden_files_are_read_and_written_unchanged() {
+        let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/formats/golden");
+        let record = read_record(&golden).unwrap().unwrap();
+        let members = read_members(&golden).unwrap();
+
+        let dir = tempfile::tempdir().unwrap();
+        write_record(dir.path(), &record).unwrap();
+        write_members(dir.path(), &members).unwrap();
+
+        for name in [RECORD_FILE, MEMBERS_FILE] {
+            let text = |directory: &Path| fs::read_to_string(directory.join(name)).unwrap();
+            assert_eq!(text(dir.path()), text(&golden));
+        }
+    }
+
     #[test]
     fn flipped_bit_in_record_is_detected() {
         let dir = tempfile::tempdir().unwrap();
