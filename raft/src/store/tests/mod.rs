@@ -687,8 +687,19 @@ fn golden_log_opens_and_has_the_file_format_of_a_new_one() {
     /// Where each of redb's two commit slots has the version of the file format.
     const VERSION_OFFSETS: [usize; 2] = [64, 192];
 
+    let snapshot = Snapshot {
+        last: Some(log_id(10)),
+        ..Snapshot::default()
+    };
     let new_dir = tempfile::tempdir().unwrap();
-    drop(populated_store(new_dir.path()));
+    let store = populated_store(new_dir.path());
+    write_and_wait(|done| store.save_snapshot(Arc::new(snapshot.clone()), done)).unwrap();
+    write_and_wait(|done| store.purge(log_id(9), done)).unwrap();
+    store.save_committed(Some(log_id(20)));
+    store.save_incarnation(7).unwrap();
+    store.save_fault(LogFault::Reverted).unwrap();
+    drop(store);
+
     let new = std::fs::read(new_dir.path().join(FILE)).unwrap();
     if let Some(directory) = std::env::var_os("HAMESH_WRITE_GOLDEN")
         && !Path::new(&directory).join(FILE).exists()
@@ -706,7 +717,11 @@ fn golden_log_opens_and_has_the_file_format_of_a_new_one() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join(FILE), golden).unwrap();
     let store = Store::open(dir.path()).unwrap();
-    assert_eq!(store.status(), LogStatus::default());
+    assert_eq!(store.status(), LogStatus::Unusable(LogFault::Reverted));
     assert_eq!(store.vote().map(|vote| vote.leadership), Some(LEADERSHIP));
-    assert_eq!(store.entries(..), (0..40).map(entry).collect::<Vec<_>>());
+    assert_eq!(store.snapshot().as_deref(), Some(&snapshot));
+    assert_eq!(store.log_bounds().purged, Some(log_id(9)));
+    assert_eq!(store.entries(..), (10..40).map(entry).collect::<Vec<_>>());
+    assert_eq!(store.committed(), Some(log_id(20)));
+    assert_eq!(store.incarnation(), 7);
 }
