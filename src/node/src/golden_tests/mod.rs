@@ -9,6 +9,8 @@ use crate::cluster::history;
 use crate::cluster::power_fencing::record::StoredRecord;
 use crate::cluster::rpc;
 use crate::process::daemon::backup::Backup;
+use crate::process::daemon::format_check;
+use crate::process::daemon::restart::RESTARTED_VARIABLE;
 use hamesh_fencing::message::Message;
 use hamesh_fencing::record::LeaseRecord;
 use hamesh_mesh::join::{JoinRequest, JoinResponse, JoinToken};
@@ -191,6 +193,8 @@ fn json_of_golden_files_is_still_read() {
     files.check::<rollout::Store>("revisions");
     files.check::<StoredRecord>("power-fencing");
     files.check::<Backup>("backup");
+    // `hamesh upgrade` decodes the status of the daemon that it replaces.
+    files.check::<Status>("status");
     facts::visit_kinds(&mut files);
 
     assert!(
@@ -200,11 +204,12 @@ fn json_of_golden_files_is_still_read() {
     );
 }
 
-/// `hamesh upgrade` decodes the status of the daemon that it replaces. The file has real responses.
+/// One version runs the other's binary with these. See tests/formats/README.md.
 #[test]
-fn golden_status_is_still_read() {
-    let golden = include_str!("../../../../tests/formats/golden/status.jsonl");
-    assert_still_read::<Status>("status.jsonl", golden);
+fn restart_in_place_has_the_released_interface() {
+    assert_eq!(RESTARTED_VARIABLE, "HAMESH_RESTARTED_IN_PLACE");
+    assert_eq!(format_check::VARIABLE, "HAMESH_FORMAT_VERSION");
+    assert_eq!(format_check::REFUSAL_EXIT_CODE, 7);
 }
 
 /// Requires that each line of the `golden` file is read, and is written again with all its fields.

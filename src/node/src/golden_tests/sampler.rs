@@ -62,6 +62,8 @@ struct Sampler {
     choices: BTreeMap<EnumId, usize>,
     /// The enums in the value, with their numbers of variants.
     enums: Vec<(EnumId, usize)>,
+    /// The name of the struct that was begun last.
+    structure: &'static str,
     /// The innermost field name.
     field: &'static str,
     counter: u8,
@@ -114,12 +116,19 @@ impl<'de> Deserializer<'de> for &mut Sampler {
         deserialize_i16 visit_i16 i16 100;
         deserialize_i32 visit_i32 i32 100;
         deserialize_i64 visit_i64 i64 10_000;
+        deserialize_f64 visit_f64 f64 0.5;
     }
 
-    serde::forward_to_deserialize_any!(i8 i128 f32 f64 char bytes byte_buf identifier ignored_any);
+    serde::forward_to_deserialize_any!(i8 i128 f32 char bytes byte_buf identifier ignored_any);
 
-    fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Error> {
-        Err(de::Error::custom("the sampler does not support this type"))
+    /// An enum with an untagged variant does not list its variants, so it gets one known value.
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        self.next_number("str");
+        match (self.structure, self.field) {
+            ("TrackStatus", "state") => visitor.visit_str("up"),
+            (_, "state") => visitor.visit_str("MASTER"),
+            _ => Err(de::Error::custom("the sampler does not support this type")),
+        }
     }
 
     fn is_human_readable(&self) -> bool {
@@ -135,7 +144,7 @@ impl<'de> Deserializer<'de> for &mut Sampler {
         // Some types are parsed from a string.
         visitor.visit_string(match self.field {
             "advertise" | "address" => format!("lb{number}.example.com:7112"),
-            "time" | "created" => format!("2030-01-01T00:00:{number:02}Z"),
+            "time" | "created" | "since" | "last_seen" => format!("2030-01-01T00:00:{number:02}Z"),
             _ => format!("s{number}"),
         })
     }
@@ -213,10 +222,11 @@ impl<'de> Deserializer<'de> for &mut Sampler {
 
     fn deserialize_struct<V: Visitor<'de>>(
         self,
-        _: &'static str,
+        name: &'static str,
         fields: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Error> {
+        self.structure = name;
         let (value, layouts) = self.elements(fields, visitor)?;
         self.layout = format!("{{{}}}", layouts.join(", "));
         Ok(value)
