@@ -26,6 +26,9 @@ const PAIR_WITH_FAULTY_DISKS: Config = Config {
 };
 const SLOW: Flush = Flush::Delayed(Duration::from_millis(100));
 const VERY_SLOW: Flush = Flush::Delayed(Duration::from_secs(1));
+/// Prolongs a cold start on [`VERY_SLOW`] disks, so that it ends within the measurement even if the
+/// leader changes.
+const SECOND_ELECTION_TIME: Duration = Duration::from_secs(20);
 
 /// The time that a node gets to repair itself before the next fault.
 const REPAIR_TIME: Duration = Duration::from_secs(7);
@@ -52,7 +55,10 @@ pub const SITUATIONS: &[Situation] = &[
     Situation::new(
         "slow-disks-power-cut",
         "1 s per flush; all nodes lose power",
-        |site| with_flushes(site, &NODES, VERY_SLOW, power_cut),
+        |site| {
+            with_flushes(site, &NODES, VERY_SLOW, power_cut)?;
+            site.wait(SECOND_ELECTION_TIME)
+        },
     )
     .config(FAULTY_DISKS)
     .exception(Exception::SlowColdStart),
