@@ -62,7 +62,7 @@ struct Sampler {
     choices: BTreeMap<EnumId, usize>,
     /// The enums in the value, with their numbers of variants.
     enums: Vec<(EnumId, usize)>,
-    /// The name of the struct that was begun last.
+    /// The name of the most recently entered struct. It distinguishes fields with the same name.
     structure: &'static str,
     /// The innermost field name.
     field: &'static str,
@@ -121,7 +121,8 @@ impl<'de> Deserializer<'de> for &mut Sampler {
 
     serde::forward_to_deserialize_any!(i8 i128 f32 char bytes byte_buf identifier ignored_any);
 
-    /// An enum with an untagged variant does not list its variants, so it gets one known value.
+    /// serde calls this for an enum with an untagged variant, and passes no list of the variants.
+    /// Each such field therefore gets one fixed value.
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         self.next_number("str");
         match (self.structure, self.field) {
