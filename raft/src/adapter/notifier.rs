@@ -202,7 +202,7 @@ mod tests {
         let truncated = notifier.truncated(6);
         let after = notifier.appended(&[blank(6)]);
         notifier.flushed(before, 6); // refers to the truncated entry 6
-        assert_eq!(*flushes.0.lock().unwrap(), []);
+        assert_eq!(*flushes.0.lock().unwrap(), Vec::<u64>::new());
         notifier.flushed(truncated, 5);
         notifier.flushed(after, 6);
         assert_eq!(*flushes.0.lock().unwrap(), [5, 6]);

@@ -1,5 +1,6 @@
 //! Helpers shared by the unit tests of several crates.
 
+pub mod golden;
 pub mod ipvs;
 mod property;
 pub mod status;

@@ -7,10 +7,7 @@ use crate::sets::{self, Set};
 use crate::table::{KernelFeatures, Table};
 use crate::usage::{Tagging, Usage};
 use hamesh_state::command::to_hex;
-use std::path::Path;
-use std::{env, fs};
-
-const GOLDEN_FILE: &str = "gate.txt";
+use hamesh_testing::golden;
 
 #[test]
 fn gate_with_the_released_layout_number_is_recognised() {
@@ -25,15 +22,8 @@ fn gate_with_the_released_layout_number_is_recognised() {
 #[test]
 fn sets_and_chains_match_golden_file() {
     let actual: Vec<_> = Table::ALL.into_iter().flat_map(describe_table).collect();
-    if let Some(directory) = env::var_os("HAMESH_WRITE_GOLDEN")
-        && let path = Path::new(&directory).join(GOLDEN_FILE)
-        && !path.exists()
-    {
-        fs::write(path, actual.join("\n") + "\n").unwrap();
-    }
+    let golden = golden::read_text("gate.txt", &(actual.join("\n") + "\n"));
 
-    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/formats/golden");
-    let golden = fs::read_to_string(directory.join(GOLDEN_FILE)).unwrap();
     for (actual, golden) in actual.iter().zip(golden.lines()) {
         assert_eq!(actual, golden, "see tests/formats/README.md");
     }

@@ -701,14 +701,7 @@ fn golden_log_opens_and_has_the_file_format_of_a_new_one() {
     drop(store);
 
     let new = std::fs::read(new_dir.path().join(FILE)).unwrap();
-    if let Some(directory) = std::env::var_os("HAMESH_WRITE_GOLDEN")
-        && !Path::new(&directory).join(FILE).exists()
-    {
-        std::fs::write(Path::new(&directory).join(FILE), &new).unwrap();
-    }
-
-    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/formats/golden");
-    let golden = std::fs::read(directory.join(FILE)).unwrap();
+    let golden = hamesh_testing::golden::read(FILE, &new);
     assert_eq!(
         VERSION_OFFSETS.map(|offset| new[offset]),
         VERSION_OFFSETS.map(|offset| golden[offset])

@@ -758,7 +758,7 @@ mod tests {
     /// The next and the previous release read these files. See tests/formats/README.md.
     #[test]
     fn golden_files_are_read_and_written_unchanged() {
-        let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/formats/golden");
+        let golden = hamesh_testing::golden::directory();
         let record = read_record(&golden).unwrap().unwrap();
         let members = read_members(&golden).unwrap();
 

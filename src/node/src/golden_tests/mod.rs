@@ -20,34 +20,16 @@ use hamesh_state::LogFault;
 use hamesh_state::codec::{FIRST_LEVEL, Format, HANDSHAKE, LEVELS, LOG, RECORD, WIRE};
 use hamesh_state::command::{ClusterId, InvitationId, Role, to_hex};
 use hamesh_state::entry::{LogEntry, Snapshot, Vote};
+use hamesh_testing::golden;
 use hamesh_vrrp::address_lists::AddressLists;
 use sampler::samples;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::time::Duration;
-use std::{env, fs};
 
-/// Names a directory in which the tests create the golden files that it lacks.
-const WRITE_VARIABLE: &str = "HAMESH_WRITE_GOLDEN";
 const ADVICE: &str = "see tests/formats/README.md";
-
-/// Returns the contents of the golden file `name`. `actual` is its text according to this build.
-fn golden_file(name: &str, actual: &str) -> String {
-    if let Some(directory) = env::var_os(WRITE_VARIABLE) {
-        let path = Path::new(&directory).join(name);
-        if !path.exists() {
-            fs::write(path, actual).unwrap();
-        }
-    }
-
-    let path = Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("../../tests/formats/golden")
-        .join(name);
-    fs::read_to_string(path).unwrap_or_default()
-}
 
 /// The text of a golden file, and the text that this build produces for it.
 struct Comparison {
@@ -86,7 +68,7 @@ fn assert_format(format: Format, sections: &[(&str, Section)]) {
         }
 
         let name = format!("{}-{version}.txt", format.name.replace(' ', "-"));
-        let expected = golden_file(&name, &actual);
+        let expected = golden::read_text(&name, &actual);
         comparisons.push(Comparison {
             name,
             expected,
@@ -239,7 +221,7 @@ impl JsonFiles {
             .into_iter()
             .map(|(_, value)| serde_json::to_string(&value).unwrap() + "\n")
             .collect();
-        let golden = golden_file(&name, &actual);
+        let golden = golden::read_text(&name, &actual);
 
         assert_still_read::<T>(&name, &golden);
 
