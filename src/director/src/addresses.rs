@@ -13,14 +13,19 @@ use hamesh_model::address::{AddressIdentity, Interface, Vip};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-/// The shortest time between two refreshes of the addresses. This is safe with any lease duration,
-/// because the kernel layer adds one second to each lifetime.
-const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(500);
+/// The time between two refreshes of addresses whose lifetime is one lease. This is safe with any
+/// lease duration, because the kernel layer adds one second to each lifetime.
+const BASE_REFRESH_INTERVAL: Duration = Duration::from_millis(500);
+/// The shortest time between two refreshes, unless an address is announced.
+///
+/// Each refresh is an address event, and some programs wait for a pause in those. ntpd scans its
+/// interfaces only 2 s after the last one.
+const QUIET_REFRESH_INTERVAL: Duration = Duration::from_secs(4);
 /// The time that each installed address contributes to the lifetime, behind a persistent gate.
 ///
-/// Addresses normally live for one lease, because any process can flush the gate of a killed
-/// daemon. A persistent gate cannot be flushed. The lifetime can then grow with the number of
-/// addresses, which saves refreshing thousands of them every lease.
+/// Lifetimes are normally as short as the refreshes allow, because any process can flush the gate
+/// of a killed daemon. A persistent gate cannot be flushed. The lifetime can then grow with the
+/// number of addresses, which saves refreshing thousands of them every few seconds.
 const LIFETIME_PER_ADDRESS: Duration = Duration::from_millis(15);
 /// The limit of the lifetime that [`LIFETIME_PER_ADDRESS`] can add up to.
 const MAX_LIFETIME: Duration = Duration::from_secs(60);
@@ -51,12 +56,18 @@ pub(super) struct Addresses {
     unverified: BTreeSet<String>,
     /// The first renewal after this instant refreshes the addresses.
     refresh_after: LeaseInstant,
-    /// The shortest lifetime assigned since the last refresh.
-    shortest_lifetime: Duration,
+    /// The shortest refresh interval that an address has needed since the last refresh.
+    shortest_interval: Duration,
     /// The running [`Operation::RefreshAddresses`], if there is one.
     refresh: Option<OperationId>,
     /// The running [`Operation::RestoreAddresses`], if there is one.
     restore: Option<OperationId>,
+}
+
+/// The lifetime of the addresses, and the time between two refreshes of it.
+struct RefreshTiming {
+    lifetime: Duration,
+    interval: Duration,
 }
 
 /// Addresses or routes of one instance that must be removed from the host.
@@ -114,7 +125,7 @@ impl Addresses {
             retries: Vec::new(),
             unverified: BTreeSet::new(),
             refresh_after: LeaseInstant::default(),
-            shortest_lifetime: Duration::MAX,
+            shortest_interval: Duration::MAX,
             refresh: None,
             restore: None,
         }
@@ -212,32 +223,42 @@ impl Addresses {
         }
     }
 
-    /// The lifetime of an address: one lease, or more if there are many addresses; see
-    /// [`LIFETIME_PER_ADDRESS`].
-    fn lifetime(&self) -> Duration {
-        let may_linger = self.persistent_gate && self.announced.is_empty();
-        if !may_linger {
-            return self.lease_duration;
+    /// The timing for the installed addresses. A whole lease of their lifetime must remain when a
+    /// refresh is due, or they would expire in a gap that the lease tolerates.
+    fn refresh_timing(&self) -> RefreshTiming {
+        if !self.announced.is_empty() {
+            return RefreshTiming {
+                lifetime: self.lease_duration,
+                interval: BASE_REFRESH_INTERVAL,
+            };
+        }
+
+        let margin = self.refresh_margin();
+        let interval = QUIET_REFRESH_INTERVAL.max(BASE_REFRESH_INTERVAL + margin);
+        let extension = interval - BASE_REFRESH_INTERVAL;
+        RefreshTiming {
+            lifetime: self.lease_duration + extension + margin,
+            interval,
+        }
+    }
+
+    /// The extra time that a refresh of many addresses may take: half of what
+    /// [`LIFETIME_PER_ADDRESS`] adds to a lease. The other half lengthens the interval.
+    fn refresh_margin(&self) -> Duration {
+        if !self.persistent_gate {
+            return Duration::ZERO;
         }
 
         let count: usize = self.installed.values().map(count_addresses).sum();
         let scaled = LIFETIME_PER_ADDRESS.saturating_mul(u32::try_from(count).unwrap_or(u32::MAX));
-        scaled.min(MAX_LIFETIME).max(self.lease_duration)
-    }
-
-    /// The time after which addresses with this `lifetime` are refreshed. A whole lease must remain
-    /// until then, or they would expire in a gap that the lease tolerates.
-    fn refresh_interval(&self, lifetime: Duration) -> Duration {
-        MIN_REFRESH_INTERVAL + lifetime.saturating_sub(self.lease_duration) / 2
+        scaled.min(MAX_LIFETIME).saturating_sub(self.lease_duration) / 2
     }
 
     /// Returns the lifetime for addresses that are set now, and schedules a refresh before it ends.
     fn assign_lifetime(&mut self, cx: &Context) -> Duration {
-        let lifetime = self.lifetime();
-        self.shortest_lifetime = self.shortest_lifetime.min(lifetime);
-
-        let due = cx.now() + self.refresh_interval(lifetime);
-        self.refresh_after = self.refresh_after.earlier(due);
+        let RefreshTiming { lifetime, interval } = self.refresh_timing();
+        self.shortest_interval = self.shortest_interval.min(interval);
+        self.refresh_after = self.refresh_after.earlier(cx.now() + interval);
 
         lifetime
     }
@@ -258,7 +279,7 @@ impl Addresses {
             return;
         }
 
-        let lifetime = self.lifetime();
+        let RefreshTiming { lifetime, interval } = self.refresh_timing();
         let placements = self
             .installed
             .values()
@@ -267,9 +288,8 @@ impl Addresses {
         self.refresh = Some(cx.start(Operation::RefreshAddresses(placements, lifetime)));
 
         // If this refresh fails, the addresses keep their earlier lifetimes, which may be shorter.
-        let shortest = self.shortest_lifetime.min(lifetime);
-        self.refresh_after = cx.now() + self.refresh_interval(shortest);
-        self.shortest_lifetime = lifetime;
+        self.refresh_after = cx.now() + self.shortest_interval.min(interval);
+        self.shortest_interval = interval;
     }
 
     /// Schedules a check that the addresses on `interface`, and all routes, still exist.

@@ -1,6 +1,7 @@
 //! Tests of a director in a one-node cluster. The simulator covers larger clusters and random
 //! faults.
 
+mod address_refresh;
 mod connection_replay;
 mod failed_links;
 mod holder_silence;

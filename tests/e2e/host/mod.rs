@@ -3,6 +3,7 @@
 mod fixture;
 mod flow;
 mod localnode;
+mod ntpd;
 pub mod paths;
 
 use crate::harness::{TestCase, report_latency};
@@ -46,6 +47,13 @@ pub fn cases() -> Vec<TestCase> {
             status_explains_conflicting_settings,
         )
         .needs(&["tc"])
+        .full(),
+        case(
+            "ntpd_answers_on_the_vip_after_each_move",
+            ntpd::answers_on_the_vip_after_each_move,
+        )
+        .needs(&["ntpd", "setpriv"])
+        .needs_root()
         .full(),
     ];
     for (name, fault) in [
@@ -118,8 +126,8 @@ fn addresses_expire_after_kill_and_flush(dir: &Path) -> Result<()> {
         .filter_map(|rest| rest.split_once("sec")?.0.parse::<u64>().ok());
     let longest = lifetimes.max().context("no address has a lifetime")?;
     ensure!(
-        longest <= LEASE.as_secs() + 1,
-        "an address outlives the lease: {addresses}"
+        longest <= LEASE.as_secs() + 5,
+        "an address outlives the lease by more than 5 s: {addresses}"
     );
 
     fixture.lb2.daemon.wait_gate_open()?;
