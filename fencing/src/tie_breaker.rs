@@ -438,7 +438,7 @@ impl TieBreaker {
 
     /// Whether a rehearsal is running, or is going to replace the next idle probe.
     pub fn is_rehearsal_due(&self, now: LeaseInstant) -> bool {
-        self.rehearsal.is_some() || self.may_begin_rehearsal(now, self.next_idle_probe)
+        self.rehearsal.is_some() || self.may_begin_rehearsal(now)
     }
 
     /// Postpones the rehearsal past the next idle probe, unless `load` leaves room for it.
@@ -571,7 +571,7 @@ impl TieBreaker {
     fn poll_idle_probe(&mut self, now: LeaseInstant) -> Option<ProbeKind> {
         // A rehearsal begins in place of an idle probe, when no answer is outstanding.
         if self.rehearsal.is_none() && now.reached(self.next_idle_probe) {
-            if !self.may_begin_rehearsal(now, now) {
+            if !self.may_begin_rehearsal(now) {
                 return Some(ProbeKind::Idle);
             }
 
@@ -589,9 +589,11 @@ impl TieBreaker {
         }
     }
 
-    /// Whether a rehearsal replaces the idle probe at `probe_at`, as far as is known `now`.
-    fn may_begin_rehearsal(&self, now: LeaseInstant, probe_at: LeaseInstant) -> bool {
-        probe_at.reached(self.next_rehearsal) && self.is_connected(now) && self.is_answering(now)
+    /// Whether a rehearsal replaces the next idle probe, as far as is known `now`. The answer does
+    /// not depend on how late that probe is sent, so that the port can make room in advance.
+    fn may_begin_rehearsal(&self, now: LeaseInstant) -> bool {
+        let is_due = self.next_idle_probe.reached(self.next_rehearsal);
+        is_due && self.is_connected(now) && self.is_answering(now)
     }
 
     /// Handles a ping from the peer, and returns the answer to send. An answer confirms the peer's
