@@ -37,10 +37,9 @@ const PING_INTERVAL: Duration = Duration::from_millis(250);
 const ROUND_INTERVAL: Duration = Duration::from_millis(125);
 /// The peer counts as absent this long after the last ping that it has answered.
 const PEER_TIMEOUT: Duration = PING_INTERVAL.saturating_add(ROUND_INTERVAL);
-/// The shortest time from a successful rehearsal to the next.
-const REHEARSAL_INTERVAL: Duration = Duration::from_secs(30);
-/// With a long lease, that time is this many times the duration of a rehearsal instead.
-const REHEARSAL_INTERVAL_FACTOR: u32 = 10;
+/// The time from a successful rehearsal to the next. Every other Linux host on the LAN counts each
+/// beacon of a rehearsal as a dropped packet, which monitoring tools report.
+const REHEARSAL_INTERVAL: Duration = Duration::from_mins(10);
 /// The time from a failed rehearsal to the next.
 const REHEARSAL_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// The tie-breaker and the peer count as silent after this long.
@@ -486,9 +485,8 @@ impl TieBreaker {
         self.rehearsal = None;
         self.last_rehearsal = result;
 
-        let duration = Rehearsal::duration(self.conditions.promise);
         self.next_rehearsal = match result {
-            Some(Ok(_)) => now + REHEARSAL_INTERVAL.max(duration * REHEARSAL_INTERVAL_FACTOR),
+            Some(Ok(_)) => now + REHEARSAL_INTERVAL,
             Some(Err(_)) => now + REHEARSAL_RETRY_INTERVAL,
             None => now,
         };

@@ -125,7 +125,7 @@ impl Rehearsal {
     /// `promise` is the longest promise of either node, which determines the wait of a takeover.
     pub fn new(now: LeaseInstant, promise: Duration) -> Self {
         Self {
-            duration: Self::duration(promise),
+            duration: wait_duration(promise).min(MAX_DURATION),
             started_at: now,
             attempt: None,
             failures: 0,
@@ -144,11 +144,6 @@ impl Rehearsal {
             tolerated_gap: gap,
             ..self
         }
-    }
-
-    /// How long a rehearsal with `promise` takes if no packet is lost.
-    pub(super) fn duration(promise: Duration) -> Duration {
-        wait_duration(promise).min(MAX_DURATION)
     }
 
     /// When [`Self::poll`] is due.

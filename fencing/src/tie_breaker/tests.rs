@@ -776,6 +776,38 @@ fn full_rate_is_needed_a_second_before_a_rehearsal() {
     assert_eq!(voter.now.since(needed_at).as_secs(), 1);
 }
 
+#[test]
+fn idle_pair_sends_at_most_five_beacons_a_minute() {
+    const MINUTES: u64 = 60;
+    const DEFAULT_TTL: Duration = Duration::from_millis(2_400);
+
+    let mut director = Director::connected(Conditions {
+        ttl: DEFAULT_TTL,
+        promise: DEFAULT_TTL + Duration::from_millis(100),
+        ..ready(first_log(SoleVoter))
+    });
+    let Director { machine, now, .. } = &mut director;
+
+    let mut beacons = Vec::new();
+    let end = *now + Duration::from_mins(MINUTES);
+    while !now.reached(end) {
+        *now = machine.next_deadline().later(*now);
+        pong(machine, *now, true);
+
+        let Some(probe) = machine.poll(*now).probe else {
+            continue;
+        };
+        answer_all(machine, *now);
+        if probe != ProbeKind::Idle {
+            beacons.push(*now);
+        }
+    }
+
+    // The other director sends as many.
+    assert!(2 * beacons.len() as u64 <= 5 * MINUTES);
+    assert!(end.since(*beacons.last().unwrap()) < Duration::from_mins(11));
+}
+
 /// Runs `count` rounds on a port with `load`, and returns whether the full rate was ever needed.
 fn run_with_load(director: &mut Director, count: u32, load: PortLoad) -> bool {
     let mut needs_full_rate = false;

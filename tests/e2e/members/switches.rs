@@ -86,10 +86,10 @@ pub(super) fn cases() -> Vec<TestCase> {
             guest_is_refused,
         ),
         case(
-            "later_rate_limit_is_reported",
+            "rate_limit_after_a_silence_is_reported",
             IPV4,
             1,
-            later_rate_limit_is_reported,
+            rate_limit_after_a_silence_is_reported,
         ),
     ]
 }
@@ -151,7 +151,7 @@ fn stays_within_the_limit(pair: &mut Pair) -> Result<()> {
     // the second burst of announcements.
     wait_for_announcements(pair, LB1)?;
 
-    // The command rehearses, so the next rehearsal is 30 s away.
+    // The command rehearses, so the next rehearsal is minutes away.
     let gateway = router_addresses(pair.bed.topology.vip().is_ipv6()).peer;
     choose(pair, &gateway.to_string())?;
     pair.bed.ensure_keeps_vip("lb1", Instant::now())?;
@@ -347,14 +347,20 @@ fn guest_is_refused(pair: &mut Pair) -> Result<()> {
     )
 }
 
-fn later_rate_limit_is_reported(pair: &mut Pair) -> Result<()> {
+/// The gateway is replaced by one with a rate limit, long before the next periodic rehearsal.
+fn rate_limit_after_a_silence_is_reported(pair: &mut Pair) -> Result<()> {
     let start = Instant::now();
+    pair.set_tie_breaker_alive(false);
+    pair.wait_warning(LB2, "does not answer")?;
+
     let topology = &pair.bed.topology;
     let standby = [topology.directors[LB2].lan];
     let limit = topology
         .lan
         .impair(&[topology.peer_lan], &standby, FrameFilter::Arp, RATE_LIMIT);
+    pair.set_tie_breaker_alive(true);
 
+    pair.wait_warning(LB2, "does not answer 5 probes a second")?;
     wait_for("the failed rehearsal", || {
         let status = pair.bed.cluster.status_text(LB1, &[])?;
         ensure_contains(
