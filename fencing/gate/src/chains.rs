@@ -476,7 +476,8 @@ pub(super) fn lease_chain(layout: Layout) -> Chain {
 ///
 /// That table sees a frame twice. On the egress hook it adds the slots. On the ingress hook, where
 /// the frame has no socket, it passes the frame to the other tables only if it has all its slots.
-/// That stops AF_XDP, which bypasses the egress hook.
+/// That stops AF_XDP, which bypasses the egress hook. The frame must also be untagged: the kernel
+/// removes inner VLAN tags after this hook, so the other tables would read its slots elsewhere.
 pub(super) fn renew_chain(table: Table, layout: Layout, mark: u32, user: u32) -> Chain {
     let add_slot = |offset, timeout| update_packet_time(Set::Slots.name(), offset, timeout);
     let slot_offsets = (0..)
@@ -509,9 +510,17 @@ pub(super) fn renew_chain(table: Table, layout: Layout, mark: u32, user: u32) ->
     }
 
     if table == Table::Netdev {
-        let has_slots =
-            slot_offsets.flat_map(|offset| is_packet_time_in(Set::Slots.name(), offset));
-        rules.push(rule![is_from_loopback(), has_slots.collect(), accept()]);
+        let has_slots: Rule = slot_offsets
+            .flat_map(|offset| is_packet_time_in(Set::Slots.name(), offset))
+            .collect();
+        for ethertype in [ETHERTYPE_IPV4, ETHERTYPE_ARP] {
+            rules.push(rule![
+                is_from_loopback(),
+                has_outer_ethertype(ethertype),
+                has_slots.clone(),
+                accept()
+            ]);
+        }
     }
     rules.push(drop_packet());
 

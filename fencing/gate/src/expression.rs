@@ -203,6 +203,16 @@ pub(super) fn has_ethertype(ethertype: u16) -> Part {
     .concat()
 }
 
+/// Matches the EtherType in the Ethernet header. Unlike [`has_ethertype`], this sees a VLAN tag that
+/// the kernel has already removed.
+pub(super) fn has_outer_ethertype(ethertype: u16) -> Part {
+    [
+        payload(Register::Reg1, LINK_HEADER, 12, 2),
+        equal(&ethertype.to_be_bytes()),
+    ]
+    .concat()
+}
+
 pub(super) fn has_protocol(protocol: u8) -> Part {
     [meta(MetaKey::L4Proto), equal(&[protocol])].concat()
 }

@@ -75,7 +75,7 @@ fn loopback_address() -> io::Result<LinkAddr> {
 }
 
 /// The two Ethernet frames that carry `frame`.
-fn encode(frame: &Frame) -> [Vec<u8>; 2] {
+pub(super) fn encode(frame: &Frame) -> [Vec<u8>; 2] {
     [(ETHERTYPE_IPV4, IPV4_HEADER), (ETHERTYPE_ARP, ARP_HEADER)].map(|(ethertype, header)| {
         let mut packet = header.to_vec();
         packet.resize(NEW_SLOT_OFFSET as usize, 0);

@@ -1,9 +1,10 @@
 //! Frames on `lo` renew the gate, and no other frame opens it.
 
 use super::firewall::nft;
+use super::xdp::XdpSocket;
 use super::*;
-use crate::frame::FrameSocket;
-use hamesh_fencing::arming::{Frame, Next};
+use crate::frame::{FrameSocket, NEW_SLOT_OFFSET, encode};
+use hamesh_fencing::arming::{Frame, Next, Slot};
 use nix::unistd::{Uid, setfsuid};
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -234,6 +235,59 @@ fn frames_that_bypass_the_egress_hook_add_no_slot() {
         send_all(&socket, &[forged]);
     }
     assert_eq!(count_slots(&mut gate), slots);
+}
+
+/// Inserts `count` VLAN tags with ID 0 into the Ethernet frame `bytes`, and replaces its slots.
+///
+/// The ingress hook reads its four slots before the inner tags are removed, and finds `known` in
+/// each. `forged` follows them.
+fn with_vlan_tags(bytes: &[u8], count: usize, known: Slot, forged: Slot) -> Vec<u8> {
+    const MAC_ADDRESSES_LENGTH: usize = 12;
+    const ETHERNET_HEADER_LENGTH: usize = 14;
+    const TAG: [u8; 4] = [0x81, 0, 0, 0];
+
+    let (mac_addresses, rest) = bytes.split_at(MAC_ADDRESSES_LENGTH);
+    let mut tagged = [mac_addresses, &TAG.repeat(count), rest].concat();
+    tagged.truncate(ETHERNET_HEADER_LENGTH + TAG.len() + NEW_SLOT_OFFSET as usize);
+    for slot in [known, known, known, known, forged] {
+        tagged.extend(slot.to_ne_bytes());
+    }
+    tagged
+}
+
+#[test]
+#[ignore = "needs network namespaces"]
+fn tagged_frames_from_af_xdp_add_no_slot() {
+    let lan = Lan::new();
+    let mut gate = lan.director.run(install_unprotected);
+    if !gate.fences_packet_sockets() {
+        return;
+    }
+
+    let (_, frames) = prepare_frames(&mut gate, LONG_LEASE);
+    let genuine = frames[0];
+    send_all(&frame_socket(&lan), &[genuine]);
+    let all_slots = count_slots(&mut gate);
+
+    // Any frame that now reaches the other two tables adds a slot.
+    let flush = "flush set inet hamesh slots; flush set arp hamesh slots";
+    nft(&lan.director, flush);
+    let netdev_slots = count_slots(&mut gate);
+
+    let mut forger = lan.director.run(move || XdpSocket::open(genuine.mark));
+    for count in [3, 2, 1, 4] {
+        for bytes in encode(&genuine) {
+            let tagged = with_vlan_tags(&bytes, count, genuine.new_slot, frames[1].new_slot);
+            forger.send(&tagged);
+        }
+        assert_eq!(count_slots(&mut gate), netdev_slots, "{count} tags");
+    }
+
+    // Without a tag, the same socket can repeat the daemon's frame.
+    for bytes in encode(&genuine) {
+        forger.send(&bytes);
+    }
+    assert!(eventually(|| count_slots(&mut gate) == all_slots));
 }
 
 #[test]

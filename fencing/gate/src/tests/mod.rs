@@ -13,6 +13,7 @@ mod localnode;
 mod owner;
 mod tagging;
 mod virtual_mac;
+mod xdp;
 
 use super::devices::Devices;
 use super::handle::{Adopted, fallback_features, for_all_tables};
