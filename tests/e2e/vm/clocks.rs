@@ -22,6 +22,8 @@ const HOUR: i64 = 3600;
 const TWENTY_YEARS: i64 = 20 * 365 * 24 * HOUR;
 /// The steps of the wall clock that are tested, in seconds.
 pub const CLOCK_STEPS: [i64; 4] = [-HOUR, HOUR, -TWENTY_YEARS, TWENTY_YEARS];
+/// The gate stays open after this step, because it still has the present slot.
+const SMALL_STEP: i64 = -1;
 
 /// Moves the guest's wall clock.
 pub fn step_clock(seconds: i64) -> Result<()> {
@@ -67,18 +69,21 @@ fn check_gate_closes(fault: impl FnOnce() -> Result<()>) -> Result<u32> {
     while !lease_now().reached(deadline) {
         replies += u32::from(probe(&gate)?);
     }
+    check_gate_is_closed(&mut gate)?;
+    Ok(replies)
+}
+
+fn check_gate_is_closed(gate: &mut GateFixture) -> Result<()> {
     for _ in 0..PROBES_AFTER_DEADLINE {
-        ensure!(!probe(&gate)?, "the gate is open after its deadline");
+        ensure!(!probe(gate)?, "the gate is open after its deadline");
     }
     // Shows that the gate caused the silence, and not a broken link.
-    open_gate_and_freeze(&mut gate)?;
-    Ok(replies)
+    open_gate_and_freeze(gate).map(drop)
 }
 
 /// A large step in either direction closes the gate at once. After a small backward step, the
 /// timeouts of the slots close it.
 pub fn stepped_clock_does_not_extend_a_lease(_: &Path) -> Result<()> {
-    const SMALL_STEP: i64 = -1;
     for seconds in CLOCK_STEPS.into_iter().chain([SMALL_STEP]) {
         let replies = check_gate_closes(|| step_clock(seconds))
             .with_context(|| format!("step of {seconds} s"))?;
@@ -89,6 +94,20 @@ pub fn stepped_clock_does_not_extend_a_lease(_: &Path) -> Result<()> {
         );
     }
     Ok(())
+}
+
+/// After the step, the earlier slots lie beyond the deadline, so a running process must remove them.
+pub fn small_backward_step_leaves_no_slot_beyond_the_deadline(_: &Path) -> Result<()> {
+    let mut gate = GateFixture::start(VIP.into())?;
+    open_gate_and_freeze(&mut gate)?;
+    step_clock(SMALL_STEP)?;
+    open_gate_and_freeze(&mut gate)?;
+
+    // As in a suspend, the wall clock passes the deadline while no timeout advances.
+    let lease = LEASE.as_secs().cast_signed();
+    step_clock(lease)?;
+    check_gate_is_closed(&mut gate)?;
+    step_clock(-lease - SMALL_STEP)
 }
 
 /// Uses the limits of adjtimex(2): 10% of the tick length, and 500 ppm.

@@ -140,6 +140,7 @@ const FULL_BOOTS: &[Boot] = &[
         programs: &["ip", "nft"],
         checks: checks![
             nftables::gate_outlasts_a_flush,
+            nftables::flushed_gate_is_restored_without_a_renewal,
             nftables::saved_ruleset_is_replaced,
             interfaces::vips_on_vlan_vrf_and_ipvlan_are_fenced,
             node::watchdog_fires_only_while_frozen,
@@ -220,6 +221,7 @@ const FULL_BOOTS: &[Boot] = &[
         // Suspend comes last, because the kernel cannot load modules afterwards.
         checks: checks![
             clocks::stepped_clock_does_not_extend_a_lease,
+            clocks::small_backward_step_leaves_no_slot_beyond_the_deadline,
             clocks::slewed_clock_does_not_extend_a_lease,
             clocks::suspend_does_not_extend_a_lease,
         ],

@@ -1,7 +1,7 @@
 //! The gate on a kernel without nf_tables, and when another process replaces the rule set.
 
 use super::daemon::Daemon;
-use super::network::{Network, SERVER_NAMES, TcpServer, V4, VIP, nft, parse_ip};
+use super::network::{Network, SECOND_DIRECTOR, SERVER_NAMES, TcpServer, V4, VIP, nft, parse_ip};
 use super::node::{config_with_services, config_without_services};
 use crate::harness::{kernel_version, report_latency};
 use anyhow::{Context, Result, anyhow, ensure};
@@ -78,6 +78,27 @@ fn check_flushed_gate_is_restored(network: &Network, daemon: &Daemon) -> Result<
         daemon.log()?.contains(GATE_RESTORED),
         "the repair of the gate was not logged"
     );
+    Ok(())
+}
+
+/// A renewal repairs the gate too. Without a quorum there is none, so only the periodic check can.
+pub fn flushed_gate_is_restored_without_a_renewal(dir: &Path) -> Result<()> {
+    if is_gate_protected() {
+        return Ok(());
+    }
+
+    let network = Network::for_nat(dir)?;
+    let mut voter = Daemon::bootstrap(&network.director, "", &config_without_services())?;
+    voter.wait_gate_open()?;
+    let host = network.add_host("lb2", SECOND_DIRECTOR)?;
+    let mut standby = Daemon::configure(&host, SECOND_DIRECTOR[V4], "")?;
+    voter.join(&mut standby, "director")?;
+
+    voter.kill()?;
+    standby.wait_status("the loss of the quorum", |status| !status.cluster.quorum)?;
+    for _ in 0..FLUSHES {
+        flush_and_wait_for_gate(&standby.host)?;
+    }
     Ok(())
 }
 

@@ -34,7 +34,7 @@ const CLIENT_IPV4: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 200);
 const CLIENT_IPV6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0x200);
 
 /// Installs the gate for the VIP in the second argument, and arms it for each deadline on standard
-/// input.
+/// input. A step of the wall clock is handled before the next arming.
 ///
 /// # Errors
 /// The input is malformed, or a gate operation fails.
@@ -71,7 +71,8 @@ pub fn run_child() -> Result<()> {
         let line = line?;
         let (boottime, raw) = line.split_once(' ').context("expected two timestamps")?;
         let at = |text: &str| anyhow::Ok(Duration::from_nanos(text.parse()?));
-        match gate.arm(LeaseInstant::from_parts(at(boottime)?, at(raw)?)) {
+        let deadline = LeaseInstant::from_parts(at(boottime)?, at(raw)?);
+        match gate.rearm_wall_clock().and_then(|()| gate.arm(deadline)) {
             Ok(()) => println!("armed"),
             // The process was delayed, so the gate stayed closed.
             Err(GateError::Late) => println!("late"),
