@@ -7,6 +7,7 @@
 mod change;
 mod checks;
 mod clients;
+mod effects;
 mod figure;
 mod guest;
 mod idle;
@@ -33,7 +34,7 @@ pub struct Options {
     /// Write the results of these rows into the manual's table
     #[arg(long)]
     publish: bool,
-    /// Duration of each steady-state measurement; `clients` and `change` have fixed durations
+    /// Duration of each steady-state measurement; `effects`, `clients` and `change` have fixed durations
     #[arg(long, default_value_t = 10, value_parser = value_parser!(u64).range(1..))]
     seconds: u64,
     /// On a kernel without IPVS, skip the comparisons in the virtual machine
@@ -76,6 +77,8 @@ enum Row {
     Packets,
     /// Wake-ups, CPU and memory of an idle holder
     Idle,
+    /// Address events, broadcasts and disk writes of an idle pair, during 10 minutes
+    Effects,
     /// CPU time per TCP check, and memory
     Checks,
     /// Memory with 37,205 real servers, after the start and after many reloads
@@ -102,6 +105,7 @@ impl Row {
         with_fresh_dir(&self.name(), |dir| match self {
             Self::Packets => packets::measure(dir, options.window()),
             Self::Idle => idle::measure(dir, options.window()),
+            Self::Effects => effects::measure(dir),
             Self::Checks => checks::measure(dir, options),
             Self::Table => table::measure(dir, options),
             Self::Clients => clients::measure(dir),

@@ -25,11 +25,11 @@ const PAIR_WAKEUP_TARGET: Target = Target::Value(60.0);
 const CPU_TARGET: Target = Target::Value(0.68);
 const MEMORY_TARGET: Target = Target::Value(48.0);
 /// Lets the repeated gratuitous ARP of a new MASTER pass, which both programs send after 5 s.
-const SETTLE_TIME: Duration = Duration::from_secs(6);
-const HOLDER: usize = 0;
+pub(super) const SETTLE_TIME: Duration = Duration::from_secs(6);
+pub(super) const HOLDER: usize = 0;
 /// The status is read from this node, so that rendering it does not add to the holder's memory.
-const STANDBY: usize = 1;
-const TIE_BREAKER: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 254);
+pub(super) const STANDBY: usize = 1;
+pub(super) const TIE_BREAKER: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 254);
 
 struct Usage {
     /// Per second.

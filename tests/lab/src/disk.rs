@@ -147,7 +147,8 @@ impl LoopDisk {
         File::create(&disk.image)?.set_len(LOOP_DISK_BYTES)?;
 
         let paths = [mount_point, &disk.image];
-        run(&["mkfs.ext4", "-q", "-m", "0", "-d"], &paths)?;
+        // A file system as small as this would get smaller blocks than a real one.
+        run(&["mkfs.ext4", "-q", "-b", "4096", "-m", "0", "-d"], &paths)?;
         disk.mount_as("rw")?;
         Ok(disk)
     }
@@ -171,6 +172,20 @@ impl LoopDisk {
     pub fn device_number(&self) -> Result<String> {
         let output = self.run(&["findmnt", "-n", "-o", "MAJ:MIN"])?;
         Ok(output.trim().to_owned())
+    }
+
+    /// Writes all cached data, and returns the number of bytes that the device has received since
+    /// it was created. They include the journal.
+    pub fn sync_and_count_written_bytes(&self) -> Result<u64> {
+        /// See the kernel's `Documentation/block/stat.rst`.
+        const WRITTEN_SECTORS: usize = 6;
+        const SECTOR_SIZE: u64 = 512;
+
+        self.run(&["sync", "--file-system"])?;
+        let counters =
+            fs::read_to_string(format!("/sys/dev/block/{}/stat", self.device_number()?))?;
+        let sectors = counters.split_whitespace().nth(WRITTEN_SECTORS);
+        Ok(sectors.context("a counter is missing")?.parse::<u64>()? * SECTOR_SIZE)
     }
 
     /// Mounts it again, with the `mode` `rw` or `ro`.
