@@ -131,6 +131,7 @@ impl Site {
         let gateway = lan.add_host("gateway", dir)?;
         gateway.add_address(LAN_NIC, TIE_BREAKER, PREFIX)?;
         let listener = lan.add_host("listener", dir)?;
+        listener.set_link_up(LAN_NIC, true)?;
 
         Ok(Self {
             lan,
