@@ -36,6 +36,25 @@ pub fn connect() -> io::Result<(Links, Addresses)> {
     Ok((Links(handle.clone()), Addresses::new(handle)))
 }
 
+/// Like [`connect`], for a connection that the daemon needs for as long as the runtime exists.
+///
+/// One failed send ends a connection, and all later requests would fail. The process then aborts
+/// instead, so that the supervisor restarts it.
+pub fn connect_permanently() -> io::Result<(Links, Addresses)> {
+    let (connection, handle, _) = new_connection()?;
+
+    // Without a handle, the connection would also end.
+    let kept_handle = handle.clone();
+    tokio::spawn(async move {
+        connection.await;
+        drop(kept_handle);
+        tracing::error!("the netlink connection has failed; aborting");
+        std::process::abort();
+    });
+
+    Ok((Links(handle.clone()), Addresses::new(handle)))
+}
+
 impl Links {
     /// Creates or reuses the macvlan `name` on `parent`. A new interface is down until
     /// [`Self::set_up`] is called.

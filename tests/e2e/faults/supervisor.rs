@@ -45,6 +45,13 @@ pub fn cases() -> Vec<TestCase> {
         )
         .full(),
         scenario_with(
+            "failed_netlink_request_does_not_end_the_refreshes",
+            long_lease_config(),
+            fail_netlink_request,
+        )
+        .needs(&["strace"])
+        .full(),
+        scenario_with(
             "failed_upgrade_is_demoted_by_the_new_supervisor",
             config(),
             fail_during_upgrade,
@@ -211,6 +218,21 @@ fn fail_during_upgrade(fixture: &mut Fixture) -> Result<()> {
 }
 
 /// The restart uses the configuration in effect, so a half-edited file does not prevent it.
+/// Lets one system call of the netlink thread fail, as it can when memory is short.
+fn fail_netlink_request(fixture: &mut Fixture) -> Result<()> {
+    fixture.expect_undisturbed(|fixture| {
+        fixture.cluster.restart_with(LB1, |cluster| {
+            let daemon = cluster.process(LB1)?.daemon_id()?;
+            let script = format!(
+                "thread=$(grep -lx netlink /proc/{daemon}/task/*/comm | cut -d / -f 5)
+                 strace --trace=sendto --inject=sendto:error=ENOBUFS:when=1 --attach=$thread"
+            );
+            cluster.host(LB1).bash(&script).map(drop)
+        })?;
+        fixture.expect_owner_stays(LB1)
+    })
+}
+
 fn resume(fixture: &mut Fixture) -> Result<()> {
     wait_last_call(fixture, "MASTER", fixture.grant(LB1)?.token)?;
     let before = calls(fixture).matches("BACKUP").count();

@@ -124,7 +124,7 @@ fn spawn_link_monitor(
     };
 
     // A netlink socket supports one dump at a time, so the monitor has its own.
-    let (links, _) = link::connect()?;
+    let (links, _) = link::connect_permanently()?;
     let monitor = LinkMonitor::start()?;
     tokio::spawn(link_monitor::run(
         monitor,
@@ -179,7 +179,7 @@ impl Worker {
         lease_runtime: Handle,
         responses: mpsc::UnboundedSender<Response>,
     ) -> io::Result<(Netlink, Self)> {
-        let (links, addresses) = link::connect()?;
+        let (links, addresses) = link::connect_permanently()?;
         let (sender, requests) = mpsc::unbounded_channel();
         let (refresh_sender, refresh_results) = mpsc::unbounded_channel();
 
