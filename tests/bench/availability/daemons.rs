@@ -10,7 +10,6 @@ use hamesh_lab::host::{Host, Process};
 use hamesh_lab::keepalived;
 use hamesh_lab::status::Status;
 use hamesh_lab::wait::wait_for;
-use nix::mount::{MntFlags, umount2};
 use nix::sys::signal::Signal;
 use std::fs;
 use std::net::Ipv4Addr;
@@ -133,8 +132,8 @@ impl Drop for Daemons {
         };
 
         for disk in loop_disks {
-            if let Err(error) = umount2(disk.mount_point(), MntFlags::MNT_DETACH) {
-                println!("unmounting {}: {error}", disk.mount_point().display());
+            if let Err(error) = disk.unmount() {
+                println!("{error:#}");
             }
         }
     }

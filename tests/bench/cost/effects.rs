@@ -104,6 +104,7 @@ fn count_hamesh(dir: &Path) -> Result<Counts> {
 
     let counts = site.count(&disk)?;
     cluster.status_text(STANDBY, &["--check"])?;
+    disk.unmount()?;
     Ok(counts)
 }
 
@@ -122,7 +123,10 @@ fn count_keepalived(dir: &Path) -> Result<Counts> {
             priority,
         )?);
     }
-    site.count(&disk)
+
+    let counts = site.count(&disk)?;
+    disk.unmount()?;
+    Ok(counts)
 }
 
 impl Site {

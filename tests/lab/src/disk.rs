@@ -162,6 +162,12 @@ impl LoopDisk {
         run(command, &[&self.mount_point])
     }
 
+    /// Detaches it, so that its directory can be removed. Open files stay usable.
+    pub fn unmount(&self) -> Result<()> {
+        umount2(&self.mount_point, MntFlags::MNT_DETACH)
+            .with_context(|| format!("unmounting {}", self.mount_point.display()))
+    }
+
     /// The directory on which it is mounted.
     #[must_use]
     pub fn mount_point(&self) -> &Path {
