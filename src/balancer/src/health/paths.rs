@@ -55,12 +55,6 @@ pub(super) enum Fact<'a> {
     /// No real server of this group has a weight here.
     #[display("lost/{_0}")]
     Lost(&'a str),
-    /// This director cannot serve some service of this anycast VIP.
-    #[display("partial/{_0}")]
-    Partial(&'a str),
-    /// Each service of this anycast VIP has a steady server here.
-    #[display("complete/{_0}")]
-    Complete(&'a str),
     /// A server of this service fails on that director, and passes steadily here.
     #[display("passes/{}/{_1}", _0.0)]
     Passes(NodeId, &'a str),
@@ -101,20 +95,10 @@ pub(super) struct Evidence {
     pub(super) lost_by: BTreeSet<NodeId>,
     /// The peers with [`Fact::Reached`] for a service that this director cannot use.
     pub(super) confirmed_by: BTreeSet<NodeId>,
-    /// The stability of each service's best server here. Empty unless this director yields.
-    pub(super) stabilities: BTreeSet<Stability>,
+    /// The stability of the best server here. `None` unless this director yields.
+    pub(super) stability: Option<Stability>,
     /// The time within which a new holder reports a fault that has arrived with the VIP.
     pub(super) settling_time: Duration,
-}
-
-/// The other directors that announce an anycast VIP.
-#[derive(Debug)]
-pub(super) struct Announcers {
-    pub(super) all: BTreeSet<NodeId>,
-    /// Those with [`Fact::Partial`].
-    pub(super) partial: BTreeSet<NodeId>,
-    /// Those with [`Fact::Complete`].
-    pub(super) complete: BTreeSet<NodeId>,
 }
 
 impl Evidence {
@@ -123,7 +107,7 @@ impl Evidence {
     /// A single success suffices only if they serve nothing. It could be a rare packet that passes
     /// a broken path.
     fn has_recovered(&self, holders: &BTreeSet<NodeId>) -> bool {
-        match self.stabilities.last() {
+        match self.stability {
             Some(Stability::Steady) => true,
             Some(Stability::Up) => holders.is_subset(&self.lost_by),
             Some(Stability::Unproven) | None => false,
@@ -262,12 +246,13 @@ impl Paths {
         outdated
     }
 
-    /// Applies the rule to the group `name`. `announcers` is `None` for an exclusive group.
+    /// Applies the rule to the group `name`. `announcers` are the other directors that announce an
+    /// anycast group, and `None` for an exclusive one.
     pub(super) fn update(
         &mut self,
         now: Duration,
         name: &str,
-        announcers: Option<&Announcers>,
+        announcers: Option<&BTreeSet<NodeId>>,
         evidence: &Evidence,
     ) {
         let mut group = self.groups.remove(name).unwrap_or_default();
@@ -310,20 +295,17 @@ impl Paths {
         group.is_yielding && (is_settling || !evidence.has_recovered(&holders))
     }
 
-    /// Any other announcer is a successor. One that serves every service also replaces a director
-    /// that lacks a single service.
-    fn yields_anycast(&self, group: &Group, others: &Announcers, evidence: &Evidence) -> bool {
-        let successors = if evidence.lost_by.contains(&self.node) {
-            &others.all
-        } else {
-            &others.complete
-        };
-        if !successors.is_disjoint(&evidence.confirmed_by) {
+    /// Each of the `others` that announce the VIP is a successor.
+    fn yields_anycast(
+        &self,
+        group: &Group,
+        others: &BTreeSet<NodeId>,
+        evidence: &Evidence,
+    ) -> bool {
+        if evidence.lost_by.contains(&self.node) && !others.is_disjoint(&evidence.confirmed_by) {
             return true;
         }
 
-        let lacks_service = evidence.stabilities.first() < Some(&Stability::Steady);
-        let is_replaced = lacks_service && others.partial != others.all;
-        group.is_yielding && (is_replaced || !evidence.has_recovered(&others.all))
+        group.is_yielding && !evidence.has_recovered(others)
     }
 }

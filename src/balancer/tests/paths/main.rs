@@ -239,30 +239,42 @@ fn priorities_move_the_vip_if_only_the_holder_reaches_the_servers() {
 }
 
 #[test]
-fn anycast_director_withdraws_only_if_it_loses_a_whole_service() {
+fn anycast_director_withdraws_only_if_it_loses_every_server_of_every_service() {
     let mut site = healthy_site(&anycast(&[4, 2]));
     site.run(PHASE, |it| {
-        ConnectTimeout.when(it.director == 0 && it.server > 0)
+        ConnectTimeout.when(it.director == 0 && (it.service == 1 || it.server > 0))
     });
     assert_eq!(site.announcers, [0, 1, 2].into());
+    assert_eq!(site.path(0), PathState::Degraded);
+
+    site.run(PHASE, cut(&[0]));
+    assert_eq!(site.announcers, [1, 2].into());
 
     site.run(PHASE, |it| {
         ConnectTimeout.when(it.director == 0 && it.service == 1)
     });
-    assert_eq!(site.announcers, [1, 2].into());
-
-    // No director serves both services any longer.
-    site.run(PHASE, |it| {
-        ConnectTimeout.when((it.director == 0) == (it.service == 1))
-    });
     assert_eq!(site.announcers, [0, 1, 2].into());
+}
+
+/// Director N shares a rack with server N of each service, and the mesh has a link of its own.
+#[test]
+fn rack_without_an_uplink_withdraws_no_other_anycast_director() {
+    for pools in [[3, 1].as_slice(), &[1, 3], &[3, 2, 1]] {
+        for rack in 0..3 {
+            let mut site = healthy_site(&anycast(pools));
+            site.run(2 * PHASE, |it| {
+                ConnectTimeout.when((it.director == rack) != (usize::from(it.server) == rack))
+            });
+            assert_eq!(site.announcers, [0, 1, 2].into(), "{pools:?}, {rack}");
+        }
+    }
 }
 
 #[test]
 fn anycast_path_that_passes_a_rare_packet_stays_withdrawn() {
-    let mut site = healthy_site(&anycast(&[1, 1]));
+    let mut site = healthy_site(&anycast(&[1]));
     site.run(HOUR, |it| {
-        ConnectTimeout.when(it.director == 0 && it.service == 0 && it.time.as_secs() % 60 > 3)
+        ConnectTimeout.when(it.director == 0 && it.time.as_secs() % 60 > 3)
     });
     assert_eq!(site.announcers, [1, 2].into());
     assert!(site.path_changes <= 2, "{}", site.path_changes);

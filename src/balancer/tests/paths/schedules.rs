@@ -112,7 +112,7 @@ impl Network {
         used
     }
 
-    /// The first rule: `director` uses no server, and `successor` serves one that it cannot reach.
+    /// Whether `director` uses no server, and `successor` serves one that it cannot reach.
     fn has_nothing_to_lose(&self, site: &Site, director: usize, successor: usize) -> bool {
         let is_missed = |server: &Server| {
             let response = self.response(director, *server);
@@ -120,30 +120,14 @@ impl Network {
         };
         site.used_servers(director).is_empty() && self.served(site, successor).iter().any(is_missed)
     }
-
-    /// The second anycast rule: the `used` servers omit a service, and `successor` serves them all.
-    fn lacks_service(&self, site: &Site, used: &BTreeSet<Server>, successor: usize) -> bool {
-        let is_complete = |servers: &BTreeSet<Server>| {
-            let services: BTreeSet<_> = servers.iter().map(|server| server.service).collect();
-            services.len() == self.layout.pools.len()
-        };
-
-        !is_complete(used) && is_complete(&self.served(site, successor))
-    }
 }
 
 /// Shared health takes nothing from a director that it would serve alone.
 fn assert_no_harm(network: &Network, site: &Site, director: usize) {
     let mut alone = network.used_alone(director);
-    let mut announcers = site.announcers.iter();
-    let is_replaced = announcers.any(|other| {
-        network.lacks_service(site, &alone, *other)
-            || network.lacks_service(site, &site.used_servers(director), *other)
-    });
-
     alone.retain(|server| !network.is_outvoted(director, server.service));
     assert!(
-        site.path(director) != PathState::Yielding || alone.is_empty() || is_replaced,
+        site.path(director) != PathState::Yielding || alone.is_empty(),
         "director {director} yields, but alone it would use {alone:?}"
     );
 
@@ -160,8 +144,7 @@ fn assert_required_moves(network: &Network, site: &Site) {
         for &director in &site.announcers {
             for &other in &site.announcers {
                 assert!(
-                    !network.has_nothing_to_lose(site, director, other)
-                        && !network.lacks_service(site, &site.used_servers(director), other),
+                    !network.has_nothing_to_lose(site, director, other),
                     "director {director} must withdraw in favour of {other}"
                 );
             }
@@ -238,6 +221,6 @@ fn exclusive_vip_moves_exactly_if_its_holder_has_nothing_to_lose() {
 }
 
 #[test]
-fn anycast_director_withdraws_exactly_if_another_serves_more() {
+fn anycast_director_withdraws_exactly_if_it_has_nothing_to_lose() {
     run_schedules(true);
 }

@@ -4,7 +4,7 @@
 use super::{Action, HealthMonitor};
 use crate::health::catalog::{ServerEntry, ServiceEntry, ServiceIndex, TargetIndex};
 use crate::health::check_state::{CheckState, Stability};
-use crate::health::paths::{Announcers, Evidence, Fact, GroupPlacement, PathReport, ServiceFault};
+use crate::health::paths::{Evidence, Fact, GroupPlacement, PathReport, ServiceFault};
 use hamesh_config::CheckMethod;
 use hamesh_gossip::observation::TargetState;
 use hamesh_model::track::PathState;
@@ -58,7 +58,7 @@ impl HealthMonitor {
         let mut report = PathReport::default();
         for group in groups {
             let evidence = self.exchange_evidence(&group, &mut report);
-            let announcers = self.compare_announcers(&group, &mut report);
+            let announcers = self.other_announcers(&group);
             self.paths
                 .update(now, &group, announcers.as_ref(), &evidence);
             self.report_services(&group, &evidence, &mut report);
@@ -115,49 +115,23 @@ impl HealthMonitor {
         }
 
         if self.paths.is_yielding(group) {
-            for service in self.catalog.services_in(group) {
-                if self.uses_failed_server(service) {
-                    evidence.stabilities.insert(Stability::Steady);
-                } else {
-                    evidence.stabilities.extend(self.service_stability(service));
-                }
-            }
+            let services = self.catalog.services_in(group);
+            evidence.stability = services
+                .filter_map(|service| self.service_stability(service))
+                .max();
         }
 
         evidence
     }
 
-    /// Returns the other announcers if `group` is an anycast group, and adds to `report` how much
-    /// of it this director serves.
-    fn compare_announcers(&self, group: &str, report: &mut PathReport) -> Option<Announcers> {
-        let vip = self
-            .catalog
-            .services_in(group)
-            .next()?
-            .config
-            .vip
-            .as_ref()?;
-        let mut all = self.instances.anycast.get(vip)?.clone();
-        all.remove(&self.node);
-        let partial = &all & &self.publishers(Fact::Partial(vip));
-        let complete = &all & &self.publishers(Fact::Complete(vip));
+    /// The other directors that announce `group`, or `None` unless it is an anycast group.
+    fn other_announcers(&self, group: &str) -> Option<BTreeSet<NodeId>> {
+        let service = self.catalog.services_in(group).next()?;
+        let vip = service.config.vip.as_ref()?;
 
-        let services = self.catalog.services_in(group);
-        let stabilities = services.map(|service| self.service_stability(service));
-        let own_fact = match stabilities.min()? {
-            None | Some(Stability::Unproven) => Some(Fact::Partial(vip)),
-            Some(Stability::Up) => None,
-            Some(Stability::Steady) => Some(Fact::Complete(vip)),
-        };
-        if let Some(fact) = own_fact {
-            report.facts.insert(fact.to_string());
-        }
-
-        Some(Announcers {
-            all,
-            partial,
-            complete,
-        })
+        let mut announcers = self.instances.anycast.get(vip)?.clone();
+        announcers.remove(&self.node);
+        Some(announcers)
     }
 
     /// Adds the states of the instances of `group`, and the services that need all their checks.
@@ -284,6 +258,10 @@ impl HealthMonitor {
 
     /// The stability of the best enabled server of `service`, or `None` if it has none.
     fn service_stability(&self, service: ServiceEntry<'_>) -> Option<Stability> {
+        if self.uses_failed_server(service) {
+            return Some(Stability::Steady);
+        }
+
         let servers = service.servers();
         servers
             .filter_map(|server| self.server_stability(service, server))
