@@ -128,6 +128,11 @@ impl CheckState {
         self.result_count == 0 && self.last_error.is_some()
     }
 
+    /// Whether the first attempt has yet to start.
+    pub(super) fn is_untried(&self) -> bool {
+        self.attempt_started.is_none() && self.result_count == 0 && self.last_error.is_none()
+    }
+
     /// Whether the last `fall` attempts could not run. The state is then not this director's result.
     pub(super) fn is_blocked(&self) -> bool {
         self.skipped >= self.check.fall

@@ -156,6 +156,9 @@ struct LocalChecks {
     states: Vec<Option<CheckState>>,
     /// Upcoming attempts. An entry is stale if it differs from [`CheckState::next_attempt`].
     schedule: BTreeSet<ScheduledAttempt>,
+    /// The targets whose servers keep their state from before a restart or a reload, whatever the
+    /// peers report. A target leaves the set when it is [settled](Self::is_settled).
+    inherited: BTreeSet<TargetIndex>,
     /// The targets whose attempts cannot run.
     blocked: BTreeSet<TargetIndex>,
     /// The value of the latest [`Action::ChecksBlocked`].
@@ -174,6 +177,16 @@ impl LocalChecks {
         match &self.states[target] {
             Some(check) => check.state().is_some() || check.was_always_skipped(),
             None => false,
+        }
+    }
+
+    /// Adds `target` to [`Self::inherited`], unless it is settled.
+    fn inherit(&mut self, target: TargetIndex) {
+        if !self.is_settled(target) {
+            self.inherited.insert(target);
+
+            // The next assignment starts the check again, without its warm-up.
+            self.states[target].take_if(|check| check.is_untried());
         }
     }
 
@@ -213,6 +226,14 @@ struct Instances {
     unready: BTreeSet<InstanceName>,
     /// The value of the latest [`Action::Quorums`].
     quorums: BTreeMap<String, bool>,
+}
+
+impl Instances {
+    /// Whether this director forwards the traffic of `service`, and its own results decide.
+    fn forwards_alone(&self, service: &ServiceConfig) -> bool {
+        let is_held = |vip| self.held.contains(vip);
+        !service.anycast && service.vip.as_ref().is_none_or(is_held)
+    }
 }
 
 /// When the next evaluation runs, and what it has to visit.
@@ -357,15 +378,23 @@ impl HealthMonitor {
         monitor
     }
 
-    /// Takes the initial server states from the IPVS table of the previous run. Call this before
-    /// the first event.
+    /// Takes the initial server states from the IPVS table of the previous run, which has only the
+    /// services that this director still forwards. Call this before the first event.
     pub fn resume(&mut self, table: &Table) {
         self.local.skips_first_retries &= table.is_empty();
         for (service, policy) in self.catalog.services().zip(&mut self.policies) {
-            if let Some(programmed) = service.config.listen.iter().find_map(|key| table.get(key)) {
-                policy.resume(service.config, programmed);
+            let Some(programmed) = service.config.listen.iter().find_map(|key| table.get(key))
+            else {
+                continue;
+            };
+
+            policy.resume(service.config, programmed);
+            if !service.config.anycast {
+                self.instances.held.extend(service.config.vip.clone());
             }
         }
+
+        self.inherit_server_states();
     }
 
     /// Processes an event. The returned actions must be performed in order.
@@ -474,6 +503,7 @@ impl HealthMonitor {
         self.migrate_gossip();
         self.migrate_checks(&old);
         let notifications = self.migrate_policies(&old);
+        self.inherit_server_states();
 
         self.add_quorumless_instances();
 
@@ -543,6 +573,23 @@ impl HealthMonitor {
         }
 
         [removed_servers, removed_services].concat()
+    }
+
+    /// Makes the servers of the held and the standalone services keep their present state until
+    /// this director has its own results. A peer's results may only describe that peer's path.
+    fn inherit_server_states(&mut self) {
+        self.local.inherited.clear();
+        for service in self.catalog.services() {
+            if !self.instances.forwards_alone(service.config) {
+                continue;
+            }
+
+            let policy = &self.policies[service.index];
+            let servers = service.servers().filter(|it| policy.has_state(it.index));
+            for &target in servers.flat_map(|server| server.targets) {
+                self.local.inherit(target);
+            }
+        }
     }
 
     /// Applies the results in the gossip facts of the live `nodes`.
@@ -631,9 +678,20 @@ impl HealthMonitor {
     }
 
     fn update_held(&mut self, held: BTreeSet<InstanceName>) {
-        if held != self.instances.held {
-            self.instances.held = held;
-            self.mark_assignment();
+        if held == self.instances.held {
+            return;
+        }
+        self.instances.held = held;
+        self.mark_assignment();
+
+        // A standby follows the shared results.
+        for target in mem::take(&mut self.local.inherited) {
+            let mut services = self.catalog.services_of(target);
+            if services.any(|service| self.instances.forwards_alone(service.config)) {
+                self.local.inherited.insert(target);
+            } else {
+                self.evaluation.changed.targets.insert(target);
+            }
         }
     }
 
@@ -757,7 +815,8 @@ impl HealthMonitor {
         for target in instances.flat_map(|instance| self.catalog.targets_of(instance)) {
             is_required[*target] = true;
         }
-        for target in self.extra_targets() {
+        let inherited = self.local.inherited.iter().copied();
+        for target in self.extra_targets().chain(inherited) {
             is_required[target] = true;
         }
         let peers: Vec<_> = self.remote.peers.nodes().collect();
@@ -1094,6 +1153,9 @@ impl HealthMonitor {
         let changed = check.record(now, report);
         let affects_paths = check.stability() != old_stability;
         self.local.schedule_next(target);
+        if self.local.is_settled(target) {
+            self.local.inherited.remove(&target);
+        }
 
         if changed || (affects_paths && self.has_path_faults()) {
             self.mark_target(target);
@@ -1210,9 +1272,14 @@ impl HealthMonitor {
                 let tally = self.cluster_tally(target);
                 tally.majority_state(local.map(|observation| observation.state))
             }
-            Authority::Local => check
-                .and_then(CheckState::state)
-                .or(self.peer_state(target)),
+            Authority::Local => {
+                let own = check.and_then(CheckState::state);
+                if self.local.inherited.contains(&target) {
+                    own
+                } else {
+                    own.or(self.peer_state(target))
+                }
+            }
         }
     }
 
@@ -1235,6 +1302,9 @@ impl HealthMonitor {
             && check.state().is_some()
         {
             return check.weight();
+        }
+        if self.local.inherited.contains(&target) {
+            return ObservedWeight::default();
         }
 
         self.remote.tallies[target].agreed_weight(configured, self.catalog.settings().min_agreement)
@@ -1510,6 +1580,7 @@ impl HealthMonitor {
             let check = self.local_check(*target);
             check.is_some_and(|check| check.is_blocked() && check.state().is_some())
         };
+        let is_inherited = |target: &TargetIndex| self.local.inherited.contains(target);
         match local {
             ServerState::Down if server.targets.iter().any(fails_only_here) => {
                 format!(
@@ -1522,6 +1593,10 @@ impl HealthMonitor {
             ServerState::Up | ServerState::Down => "checked by this director".to_owned(),
             ServerState::Unknown if server.targets.iter().any(keeps_last_result) => {
                 "cannot be checked here; the last result applies".to_owned()
+            }
+            ServerState::Unknown if server.targets.iter().any(is_inherited) => {
+                "no local result yet; the state from before the restart or reload applies"
+                    .to_owned()
             }
             ServerState::Unknown if total == 0 => explain_missing_result(server),
             ServerState::Unknown => {

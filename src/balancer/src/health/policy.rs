@@ -354,6 +354,11 @@ impl ServicePolicy {
         server.tier() == self.tier
     }
 
+    /// Whether the server at this position has been evaluated or resumed.
+    pub(super) fn has_state(&self, server: usize) -> bool {
+        matches!(self.servers.get(server), Some(Some(_)))
+    }
+
     /// Whether the server at this position was down at the latest evaluation.
     pub(super) fn is_down(&self, server: usize) -> bool {
         matches!(self.servers.get(server), Some(Some(history)) if !history.up)

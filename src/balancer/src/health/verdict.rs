@@ -2,7 +2,8 @@
 //!
 //! A director's own result always wins, because its own path to the server is the one that carries
 //! the traffic. It uses the results of its peers only while it has none, as after a failover
-//! or while its attempts cannot run.
+//! or while its attempts cannot run. After a restart or a reload, the servers of a service that it
+//! forwards keep their state instead.
 //!
 //! Anycast services are the exception. Their directors should select the same servers, so the
 //! majority decides about replies. A server that gives no answer is down only on that director.

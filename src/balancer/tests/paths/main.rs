@@ -1,6 +1,7 @@
 //! Simulates which faults of servers and of network paths move a VIP.
 #![cfg(test)]
 
+mod restarts;
 mod schedules;
 mod site;
 
@@ -33,6 +34,7 @@ fn pair(pools: &[u16]) -> Layout {
         timers: Timers::Toml,
         anycast: false,
         service_keys: "",
+        check_revision: 0,
         preempt: true,
         seed: 1,
     }

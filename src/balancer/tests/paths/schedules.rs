@@ -176,6 +176,7 @@ fn random_layout(random: &mut Rng, anycast: bool) -> Layout {
         timers,
         anycast,
         service_keys,
+        check_revision: 0,
         preempt: random.bool(),
         seed: random.u64(..),
     }

@@ -9,6 +9,7 @@ use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::placement::{self, LanFailover, LanReachability, Reason};
 use hamesh_gossip::Facts;
 use hamesh_gossip::observation::{TargetId, WeightAdjustment};
+use hamesh_model::ipvs::Table;
 use hamesh_model::track::PathState;
 use hamesh_state::command::{NodeId, RealServerOverride};
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,6 +34,16 @@ pub enum Timers {
     Keepalived { delay_loop: u8, connect_timeout: u8 },
 }
 
+impl Timers {
+    /// The number of failures that take a server down.
+    pub fn fall(self) -> u8 {
+        match self {
+            Self::Toml => 3,
+            Self::Keepalived { .. } => 2,
+        }
+    }
+}
+
 /// One VIP with its directors and services.
 #[derive(Clone, Debug)]
 pub struct Layout {
@@ -45,6 +56,8 @@ pub struct Layout {
     pub anycast: bool,
     /// Further keys of the first service.
     pub service_keys: &'static str,
+    /// Each value gives the checks another path, and so makes them new targets.
+    pub check_revision: u8,
     pub preempt: bool,
     pub seed: u64,
 }
@@ -77,12 +90,13 @@ impl Layout {
             "interface = 'eth0'\nvrid = 1\naddresses = ['10.0.0.1/24']"
         };
 
+        let revision = self.check_revision;
         let mut text = format!("[vip.{VIP}]\n{mode}\n");
         for (service, size) in (0..).zip(&self.pools) {
             let keys = if service == 0 { self.service_keys } else { "" };
             text += &format!(
                 "[service.s{service}]\nlisten = '10.0.0.1:8{service}'\nforwarding = 'direct'\n\
-                 check = {{ http = {{ path = '/' }} }}\n{keys}\n"
+                 check = {{ http = {{ path = '/{revision}' }} }}\n{keys}\n"
             );
             for server in 0..*size {
                 let address = server_address(service, server);
@@ -93,6 +107,7 @@ impl Layout {
     }
 
     fn keepalived_conf(&self, delay_loop: u8, connect_timeout: u8) -> String {
+        let revision = self.check_revision;
         let mut text = format!(
             "vrrp_instance {VIP} {{\ninterface eth0\nvirtual_router_id 1\n\
              virtual_ipaddress {{\n10.0.0.1/24\n}}\n}}\n"
@@ -106,8 +121,9 @@ impl Layout {
                 let address = server_address(service, server)
                     .to_string()
                     .replace(':', " ");
-                text +=
-                    &format!("real_server {address} {{\nHTTP_GET {{\nurl {{\npath /\n}}\n}}\n}}\n");
+                text += &format!(
+                    "real_server {address} {{\nHTTP_GET {{\nurl {{\npath /{revision}\n}}\n}}\n}}\n"
+                );
             }
             text += "}\n";
         }
@@ -196,6 +212,9 @@ impl Response {
 
 struct Director {
     monitor: HealthMonitor,
+    config: Arc<Config>,
+    /// The IPVS services that the monitor has requested.
+    table: Table,
     published: Arc<Facts>,
     path: PathState,
     has_failing_tracker: bool,
@@ -218,6 +237,8 @@ pub struct Site {
     pub announcers: BTreeSet<usize>,
     /// How often any director has changed its [`PathState`].
     pub path_changes: usize,
+    /// Each server that has gone down or come up on a director, in order.
+    server_changes: Vec<(usize, Server)>,
     now: Duration,
     random: Rng,
     preempt: bool,
@@ -233,6 +254,8 @@ impl Site {
         let config = Arc::new(layout.config());
         let directors = (0..layout.directors).map(|index| Director {
             monitor: HealthMonitor::new(LeaseInstant::default(), node(index), config.clone()),
+            config: config.clone(),
+            table: Table::new(),
             published: Arc::default(),
             path: PathState::Normal,
             has_failing_tracker: false,
@@ -243,6 +266,7 @@ impl Site {
             holders: vec![0],
             announcers: (0..layout.directors).filter(|_| layout.anycast).collect(),
             path_changes: 0,
+            server_changes: Vec::new(),
             now: Duration::ZERO,
             random: Rng::with_seed(layout.seed),
             preempt: layout.preempt,
@@ -253,6 +277,11 @@ impl Site {
         };
         site.announce_placement();
         site
+    }
+
+    /// The time since the start.
+    pub fn now(&self) -> Duration {
+        self.now
     }
 
     pub fn path(&self, director: usize) -> PathState {
@@ -294,10 +323,35 @@ impl Site {
 
     /// Gives all directors the services of `layout`.
     pub fn reload(&mut self, layout: &Layout) {
-        let config = Arc::new(layout.config());
         for director in 0..self.directors.len() {
-            self.deliver(director, Event::Configure(config.clone()));
+            self.reload_one(director, layout);
         }
+    }
+
+    pub fn reload_one(&mut self, director: usize, layout: &Layout) {
+        let config = Arc::new(layout.config());
+        self.directors[director].config = config.clone();
+        self.deliver(director, Event::Configure(config));
+    }
+
+    /// Restarts the holder in place. The peers' results arrive before the replicated state.
+    pub fn restart_holder(&mut self) {
+        let index = self.holder();
+        self.tasks.retain(|_, task| match task {
+            Task::Deliver(director, _) | Task::StartAttempt(director, ..) => *director != index,
+            Task::Gossip(_) | Task::Place => true,
+        });
+
+        let director = &mut self.directors[index];
+        let now = LeaseInstant::default() + self.now;
+        director.monitor = HealthMonitor::new(now, node(index), director.config.clone());
+        director.monitor.resume(&director.table);
+        director.published = Arc::default();
+        director.path = PathState::Normal;
+
+        self.receive_facts(index);
+        self.spread_facts();
+        self.announce_placement();
     }
 
     /// Disables `servers` of the first service of a TOML layout.
@@ -313,10 +367,10 @@ impl Site {
         }
     }
 
-    /// Advances the time by `duration`.
+    /// Advances the time by `duration`, and starts the attempts that are due by then.
     pub fn run(&mut self, duration: Duration, mut respond: impl FnMut(&Attempt) -> Response) {
         let end = self.now + duration;
-        while self.now < end {
+        while self.now < end || self.has_due_task() {
             match self.next_task() {
                 Task::Deliver(director, event) => self.deliver(director, event),
                 Task::StartAttempt(director, id, target) => {
@@ -329,6 +383,11 @@ impl Site {
                 Task::Place => self.place(),
             }
         }
+    }
+
+    fn has_due_task(&self) -> bool {
+        let first = self.tasks.first_key_value();
+        first.is_some_and(|((time, _), _)| *time <= self.now)
     }
 
     /// Advances the time to the next task or deadline.
@@ -389,8 +448,24 @@ impl Site {
                 self.directors[index].path = path;
                 self.path_changes += 1;
                 self.announce_placement();
+            } else if let Action::SetServices(services) | Action::UpdateServices(services) = action
+            {
+                let table = &mut self.directors[index].table;
+                table.extend(services.into_values().flatten());
+            } else if let Action::Changed(change) = action {
+                let server = change.server.and_then(Server::at);
+                self.server_changes.extend(server.map(|it| (index, it)));
             }
         }
+    }
+
+    /// The servers that have gone down or come up on the holder since the last call.
+    pub fn take_holder_changes(&mut self) -> Vec<Server> {
+        let holder = self.holder();
+        let changes = self.server_changes.drain(..);
+        changes
+            .filter_map(|(director, server)| (director == holder).then_some(server))
+            .collect()
     }
 
     fn spread_facts(&mut self) {

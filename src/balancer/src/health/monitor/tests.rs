@@ -2,6 +2,7 @@
 
 mod anycast;
 mod incremental;
+mod inherited;
 mod sharing;
 
 use super::*;
