@@ -11,6 +11,9 @@ use std::time::Duration;
 const FULL_WEIGHT_PERCENT: u8 = 100;
 /// A shorter attempt does not delay the next one, so that attempts stay in their batches.
 const NEGLIGIBLE_DURATION: Duration = Duration::from_millis(20);
+/// The number of results for which a failure counts as recent. An overloaded server passes a few
+/// attempts in a row by chance, but rarely this many.
+const RECENT_RESULTS: u8 = 16;
 
 /// The local state of one target. Times are relative to the start of the monitor.
 #[derive(Clone, Debug)]
@@ -117,10 +120,20 @@ impl CheckState {
             max_failures,
         } = self.check.loss?;
 
-        let window_mask = !(u128::MAX << window);
-        let failures = (self.history & window_mask).count_ones();
+        let failures = self.count_failures(window);
         let is_excessive = self.result_count >= window && failures > u32::from(max_failures);
         is_excessive.then_some(Loss { failures, window })
+    }
+
+    /// The number of failures among the last `window` results.
+    fn count_failures(&self, window: u8) -> u32 {
+        let window_mask = !(u128::MAX << window);
+        (self.history & window_mask).count_ones()
+    }
+
+    /// Whether one of the last [`RECENT_RESULTS`] is a failure.
+    pub(super) fn has_failed_recently(&self) -> bool {
+        self.count_failures(RECENT_RESULTS) > 0
     }
 
     /// Whether attempts were started, but none could run.
@@ -268,7 +281,8 @@ impl CheckState {
         self.attempt_started = Some(now);
     }
 
-    /// Records a result. Returns whether anything but the [`Stability`] has changed for its users.
+    /// Records a result. Returns whether anything has changed for its users, apart from the
+    /// [`Stability`] and [`Self::has_failed_recently`].
     pub(super) fn record(&mut self, now: Duration, report: CheckReport) -> bool {
         let outputs = |check: &Self| {
             (

@@ -1149,9 +1149,10 @@ impl HealthMonitor {
             check.set_peer_result(peers.agreed_result(self.catalog.settings().min_agreement));
         }
 
-        let old_stability = check.stability();
+        let path_evidence = |check: &CheckState| (check.stability(), check.has_failed_recently());
+        let old_evidence = path_evidence(check);
         let changed = check.record(now, report);
-        let affects_paths = check.stability() != old_stability;
+        let affects_paths = path_evidence(check) != old_evidence;
         self.local.schedule_next(target);
         if self.local.is_settled(target) {
             self.local.inherited.remove(&target);

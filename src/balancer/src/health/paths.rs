@@ -58,7 +58,7 @@ pub(super) enum Fact<'a> {
     /// A server of this service fails on that director, and passes steadily here.
     #[display("passes/{}/{_1}", _0.0)]
     Passes(NodeId, &'a str),
-    /// The same for a server that is unreachable from that director.
+    /// The same for a server that is unreachable from that director, and has no recent failure here.
     #[display("reached/{}/{_1}", _0.0)]
     Reached(NodeId, &'a str),
 }

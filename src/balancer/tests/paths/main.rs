@@ -109,26 +109,70 @@ fn outages_for_all_directors_move_no_vip() {
     }
 }
 
+/// Returns the number of moves of the VIP while `share` of all connections time out.
+fn count_moves(layout: &Layout, share: f64, hours: u32) -> usize {
+    let mut site = Site::new(layout);
+    site.run(HOUR * hours, |attempt| {
+        ConnectTimeout.when(attempt.chance < share)
+    });
+
+    let moves = site.holders.len() - 1;
+    println!("{moves} moves in {hours} h with {share} of timeouts: {layout:?}");
+    moves
+}
+
 /// The manual states the rates of a run with `HAMESH_SIM_HOURS=50`.
 #[test]
-fn random_connection_timeouts_rarely_move_a_vip() {
+fn random_connection_timeouts_move_a_vip_at_most_once_in_ten_hours() {
     let hours = std::env::var("HAMESH_SIM_HOURS").map_or(1, |hours| hours.parse().unwrap());
 
-    for (size, limit_per_hour) in [(1, 5), (2, 5), (3, 5), (5, 2), (10, 0), (20, 0)] {
-        for (share, limit_per_hour) in [(0.1, 0), (0.5, limit_per_hour)] {
-            let mut site = Site::new(&Layout {
-                preempt: false,
-                ..pair(&[size])
-            });
-            site.run(HOUR * hours, |attempt| {
-                ConnectTimeout.when(attempt.chance < share)
-            });
+    let defaults = [1, 2, 3, 5, 10, 20].map(|size| (Timers::Toml, size));
+    let mut pools = defaults.to_vec();
+    if hours >= 50 {
+        // A single retry causes a few moves, whose rate only a long run can show.
+        pools.extend([(TIMERS[1], 1), (TIMERS[2], 1)]);
+    }
 
-            let moves = site.holders.len() - 1;
-            println!("{size} servers, {share} of connections time out: {moves} moves in {hours} h");
-            assert!(moves <= limit_per_hour * hours as usize);
+    for (timers, size) in pools {
+        let layout = Layout {
+            timers,
+            preempt: false,
+            ..pair(&[size])
+        };
+        for share in [0.1, 0.2, 0.3, 0.5, 0.7] {
+            assert!(count_moves(&layout, share, hours) * 10 <= hours as usize);
         }
     }
+}
+
+/// The time from a cut of the holder's path until the VIP has moved.
+fn time_to_move(site: &mut Site) -> Duration {
+    const STEP: Duration = Duration::from_millis(100);
+
+    let start = site.now();
+    while site.holders == [0] {
+        assert!(site.now() - start < 2 * PHASE, "the VIP does not move");
+        site.run(STEP, cut(&[0]));
+    }
+    site.now() - start
+}
+
+#[test]
+fn broken_path_moves_the_vip_later_only_after_a_recent_failure_on_the_successor() {
+    // `fall` attempts, about three intervals for the confirmation, and the delays of the cluster.
+    const USUAL_TIME: Duration = Duration::from_secs(16);
+
+    for directors in 2..=5 {
+        let layout = Layout {
+            directors,
+            ..pair(&[1])
+        };
+        assert!(time_to_move(&mut healthy_site(&layout)) <= USUAL_TIME);
+    }
+
+    let mut site = healthy_site(&pair(&[1]));
+    site.run(Duration::from_secs(2), cut(&[1]));
+    assert!(time_to_move(&mut site) > USUAL_TIME);
 }
 
 #[test]

@@ -235,11 +235,15 @@ impl HealthMonitor {
                 continue;
             }
 
+            // An overloaded server loses attempts from every director.
+            let check = self.local_check(target);
+            let is_reliable = !check.is_some_and(CheckState::has_failed_recently);
+
             for (peer, observation) in self.remote.peers.observations(entry.id) {
                 if observation.state != TargetState::Up {
                     facts.insert(Fact::Passes(peer, service.name).to_string());
                 }
-                if observation.state == TargetState::Unreachable {
+                if observation.state == TargetState::Unreachable && is_reliable {
                     facts.insert(Fact::Reached(peer, service.name).to_string());
                 }
             }
