@@ -275,7 +275,7 @@ async fn another_cluster_with_the_same_names_is_refused() {
             peers[&NodeId(1)]
                 .last_error
                 .as_ref()
-                .is_some_and(|reason| reason.to_string().contains("certificate"))
+                .is_some_and(|failure| failure.cause == FailureCause::OtherCa)
         },
     )
     .await;

@@ -9,10 +9,18 @@ use rustls::AlertDescription;
 impl FailureCause {
     /// Classifies a failure of the membership handshake.
     pub(super) fn of_handshake(error: &HandshakeError) -> Self {
+        use HandshakeRefusal::{KeyMismatch, ReplacedKey};
+
         match error {
             HandshakeError::Connection(error) => Self::of_connection(error),
             HandshakeError::Malformed(_) => Self::OtherVersion(error.to_string()),
             HandshakeError::RefusedByPeer(HandshakeRefusal::Unknown) => Self::NotMember,
+            HandshakeError::Refused(KeyMismatch(_) | ReplacedKey(_)) => {
+                Self::PeerKeyRefused(error.to_string())
+            }
+            HandshakeError::RefusedByPeer(KeyMismatch(_) | ReplacedKey(_)) => {
+                Self::OwnKeyRefused(error.to_string())
+            }
             HandshakeError::Refused(reason) | HandshakeError::RefusedByPeer(reason) => {
                 if matches!(reason, HandshakeRefusal::FormatMismatch { .. }) {
                     Self::OtherVersion(error.to_string())
@@ -52,14 +60,25 @@ impl FailureCause {
         if is_alert(code, AlertDescription::BadCertificate) {
             return Some(Self::OtherMember);
         }
+        if is_signed_by_other_ca(code) {
+            return Some(Self::OtherCa);
+        }
         is_alert(code, AlertDescription::UnknownCA).then_some(Self::OtherCluster)
     }
 
     /// Interprets a TLS alert from the server.
     fn of_peer_alert(code: TransportErrorCode) -> Option<Self> {
+        if is_signed_by_other_ca(code) {
+            return Some(Self::OtherCa);
+        }
         is_alert(code, AlertDescription::NoApplicationProtocol)
             .then(|| Self::OtherVersion("it supports none of this node's protocols".to_owned()))
     }
+}
+
+/// All CAs of a cluster have the same name, so a certificate from another one has a bad signature.
+fn is_signed_by_other_ca(code: TransportErrorCode) -> bool {
+    is_alert(code, AlertDescription::DecryptError)
 }
 
 /// Whether `code` carries the TLS `alert` (RFC 9001 section 4.8).
@@ -80,6 +99,18 @@ mod tests {
 
         let own = HandshakeError::Refused(HandshakeRefusal::Unknown);
         assert_ne!(FailureCause::of_handshake(&own), FailureCause::NotMember);
+    }
+
+    #[test]
+    fn refused_key_is_attributed_to_its_owner() {
+        let refusals = [HandshakeRefusal::KeyMismatch, HandshakeRefusal::ReplacedKey];
+        for refusal in refusals.map(|refusal| refusal("lb2".to_owned())) {
+            let own = FailureCause::of_handshake(&HandshakeError::Refused(refusal.clone()));
+            let by_peer = FailureCause::of_handshake(&HandshakeError::RefusedByPeer(refusal));
+
+            assert!(matches!(own, FailureCause::PeerKeyRefused(_)));
+            assert!(matches!(by_peer, FailureCause::OwnKeyRefused(_)));
+        }
     }
 
     #[test]

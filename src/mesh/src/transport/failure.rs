@@ -58,6 +58,15 @@ pub enum FailureCause {
     OtherMember,
     #[error("the node there belongs to another cluster, according to its certificate")]
     OtherCluster,
+    /// Either node may be the one that has missed a rotation.
+    #[error("the two nodes have different CAs")]
+    OtherCa,
+    /// This node has refused the key of the other. The text is the refusal.
+    #[error("{0}")]
+    PeerKeyRefused(String),
+    /// The other node has refused the key of this one. The text is the refusal.
+    #[error("{0}")]
+    OwnKeyRefused(String),
     /// This node was removed, or its join has not been replicated yet.
     #[error("refused by the peer: the node is not a member")]
     NotMember,
@@ -68,6 +77,14 @@ pub enum FailureCause {
 }
 
 impl FailureCause {
+    /// Whether one node no longer accepts the other's certificate or key.
+    pub fn is_about_credentials(&self) -> bool {
+        matches!(
+            self,
+            Self::OtherCa | Self::PeerKeyRefused(_) | Self::OwnKeyRefused(_)
+        )
+    }
+
     /// Whether the node does not respond at all, so that only a path test can find the reason.
     pub(super) fn is_on_path(&self) -> bool {
         matches!(

@@ -5,6 +5,10 @@
 use hamesh_mesh::transport::{ConnectFailure, FailureCause, lease_address};
 use std::net::SocketAddr;
 
+/// The repair of a node whose credentials the cluster no longer accepts. It follows "On NODE, ".
+pub(super) const REJOIN: &str =
+    "stop hamesh, move its data directory aside, and run `hamesh join` with a new token";
+
 /// One end of a connection.
 pub(super) enum End {
     Local,
@@ -53,6 +57,16 @@ pub fn advice(failure: &ConnectFailure) -> String {
             "Start the member at its new address. If it is gone, run `hamesh node remove`, in a \
              pair with --force"
         }
+        FailureCause::OtherCa => &format!(
+            "One of them was restored from before `hamesh ca rotate`, and cannot rejoin by itself. \
+             On the restored node, {REJOIN}"
+        ),
+        FailureCause::PeerKeyRefused(_) => {
+            &format!("It was restored from before `hamesh cert rotate`. On that node, {REJOIN}")
+        }
+        FailureCause::OwnKeyRefused(_) => &format!(
+            "The refused node was restored from before `hamesh cert rotate`. On that node, {REJOIN}"
+        ),
         FailureCause::OtherVersion(_) => "Install the same version on both nodes",
         FailureCause::NotMember | FailureCause::Other(_) => {
             "See `journalctl -u hamesh` on both nodes"
@@ -100,6 +114,12 @@ pub(super) fn locate_firewall(cause: &FailureCause) -> Option<End> {
 /// Whether the fault is on this host if the connections to all its `peers` fail with `cause`.
 pub(super) fn is_local(cause: &FailureCause, peers: usize) -> bool {
     let is_always_local = matches!(cause, FailureCause::BlockedLocally | FailureCause::NoRoute);
-    let is_local_if_shared = matches!(cause, FailureCause::OneWay | FailureCause::SmallMtu { .. });
+    let is_local_if_shared = matches!(
+        cause,
+        FailureCause::OneWay
+            | FailureCause::SmallMtu { .. }
+            | FailureCause::OtherCa
+            | FailureCause::OwnKeyRefused(_)
+    );
     is_always_local || (is_local_if_shared && peers > 1)
 }

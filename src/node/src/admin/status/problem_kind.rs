@@ -3,7 +3,7 @@
 //! The diagnosis adds each [`ProblemKind`] that it finds to a [`ProblemSet`]. The set merges equal
 //! ones, and converts them to the [`Problem`]s that appear in the status.
 
-use super::connection;
+use super::connection::{self, REJOIN};
 use super::host_check::HostFinding;
 use super::report::RackKind;
 use crate::checks::track::{TrackState, TrackStatus};
@@ -387,6 +387,8 @@ pub enum ProblemKind {
     NoTakeover {
         peer: String,
         cause: TakeoverObstacle,
+        /// Whether the peer is reachable, but one node refuses the credentials of the other.
+        is_refused: bool,
     },
 
     // One node's VRRP instances.
@@ -519,6 +521,8 @@ pub(crate) fn summarize_warning(warning: &Diagnostic) -> String {
 pub enum LocalFault {
     #[display("this node was removed from the cluster")]
     Removed,
+    #[display("the other members no longer accept its credentials")]
+    OutdatedCredentials,
     #[display("its own interface {_0} is down")]
     InterfaceDown(String),
     #[display("it reaches no other member, because {}", _0.cause)]
@@ -845,6 +849,9 @@ impl ProblemKind {
                 "Run `systemctl disable --now hamesh`. To return, move its data directory aside \
                  and run `hamesh join`"
             }
+            Self::CutOff(LocalFault::OutdatedCredentials) => &format!(
+                "It was restored from before a rotation of its key or of the CA. On this node, {REJOIN}"
+            ),
             Self::CutOff(LocalFault::InterfaceDown(name)) => {
                 &format!("Reconnect {name}; the other nodes may be serving")
             }
@@ -881,6 +888,15 @@ impl ProblemKind {
                     ""
                 }
             ),
+            // The reporters reach each other, so their CA is the current one.
+            Self::Unreachable {
+                node,
+                reporters,
+                failure,
+                ..
+            } if failure.cause == FailureCause::OtherCa && reporters.len() > 1 => {
+                &format!("It was restored from before `hamesh ca rotate`. On {node}, {REJOIN}")
+            }
             Self::NodeUnreachable { failure, .. } | Self::Unreachable { failure, .. } => {
                 &connection::advice(failure)
             }
@@ -915,6 +931,7 @@ impl ProblemKind {
             Self::NoTakeover {
                 peer,
                 cause: TakeoverObstacle::TieBreakerSilent,
+                ..
             } => &format!(
                 "Reconnect this node, the tie-breaker or {peer}. \
                  If {peer} is certainly not serving, run `hamesh recover`"
@@ -922,20 +939,28 @@ impl ProblemKind {
             Self::NoTakeover {
                 peer,
                 cause: TakeoverObstacle::PeerServing { awaits_disk: true },
+                ..
             } => &format!(
                 "Check the disk of {peer}. Until it has stored the takeover, neither node confirms \
                  commands, and this one cannot rejoin"
             ),
             Self::NoTakeover {
                 peer,
+                cause: TakeoverObstacle::PeerServing { .. } | TakeoverObstacle::PeerActive,
+                is_refused: true,
+            } => &format!("One of the two must join again, as the problem of {peer} describes"),
+            Self::NoTakeover {
+                peer,
                 cause: TakeoverObstacle::PeerServing { awaits_disk: false },
+                ..
             } => &format!(
-                "{peer} serves the VIPs and accepts commands. Check that UDP is not blocked \
+                "{peer} serves alone and accepts commands. Check that UDP is not blocked \
                  between the two"
             ),
             Self::NoTakeover {
                 peer,
                 cause: TakeoverObstacle::PeerActive,
+                ..
             } => &format!(
                 "Run `hamesh status` on {peer}. Check that UDP is not blocked between the two. If \
                  that host runs keepalived instead, stop it, and then migrate the host"
@@ -943,6 +968,7 @@ impl ProblemKind {
             Self::NoTakeover {
                 peer: node,
                 cause: TakeoverObstacle::PeerHostAdvertises,
+                ..
             }
             | Self::AnswersWithoutLease { node } => &format!(
                 "Run {STOP_KEEPALIVED} on {node}. Then start hamesh there. If that host was \

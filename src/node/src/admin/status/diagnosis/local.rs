@@ -216,6 +216,9 @@ pub(super) fn find_local_fault(snapshot: &Snapshot) -> Option<LocalFault> {
         return None;
     }
 
+    if first.cause.is_about_credentials() {
+        return Some(LocalFault::OutdatedCredentials);
+    }
     Some(LocalFault::Connections(first.clone()))
 }
 
@@ -333,9 +336,11 @@ pub fn check_tie_breaker(snapshot: &Snapshot, problems: &mut ProblemSet) {
     if let Some(cause) = snapshot.takeover_obstacle()
         && !is_explained(cause)
     {
+        let failure = snapshot.last_error(peer);
         problems.add(ProblemKind::NoTakeover {
             peer: state.node_name(peer),
             cause,
+            is_refused: failure.is_some_and(|failure| failure.cause.is_about_credentials()),
         });
     }
 }

@@ -568,3 +568,33 @@ fn first_migrated_director_does_not_rule_out_keepalived() {
     assert_eq!(codes(&problems), ["no_standby"]);
     assert!(problems[0].message.starts_with("only keepalived"));
 }
+
+#[test]
+fn node_whose_credentials_all_members_refuse_must_join_again() {
+    let refusal = FailureCause::OwnKeyRefused("refused".to_owned());
+    for cause in [FailureCause::OtherCa, refusal] {
+        let mut cluster = TestCluster::with_holder(LB2);
+        cluster.fail(LB2, cause.clone());
+        cluster.fail(LB3, cause);
+
+        let causes = listed_causes(&cluster.snapshot(), Vec::new());
+        assert!(causes[0].contains("no longer accept its"), "{causes:?}");
+        assert!(causes[0].contains("On this node, stop"), "{causes:?}");
+    }
+}
+
+#[test]
+fn member_with_another_ca_is_named_only_if_a_third_node_agrees() {
+    let mut cluster = TestCluster::with_holder(LB1);
+    cluster.fail(LB2, FailureCause::OtherCa);
+    let causes = listed_causes(&cluster.snapshot(), Vec::new()).concat();
+    assert!(causes.contains("On the restored node, stop"), "{causes}");
+
+    let report = ProblemKind::NodeUnreachable {
+        node: "lb2".to_owned(),
+        failure: failure(FailureCause::OtherCa),
+        is_joining: false,
+    };
+    let causes = listed_causes(&cluster.snapshot(), vec![("lb3", report)]).concat();
+    assert!(causes.contains("On lb2, stop"), "{causes}");
+}
