@@ -1,10 +1,9 @@
 //! Draws the conclusions of the status from a snapshot and the problems of all nodes.
 
 use super::connection::{self, End};
-use super::diagnosis::local::find_unidentified_directors;
 use super::problem_kind::{
     DISK_FAILED, NO_QUORUM, NODE_LAGGING, POWER_FENCING_NOT_READY, RAFT_STOPPED, REJOINING,
-    TIE_BREAKER_NOT_READY, TOO_FEW_VOTERS, WAITING_FOR_PEER,
+    TIE_BREAKER_NOT_READY, TOO_FEW_VOTERS, TakeoverObstacle, WAITING_FOR_PEER,
 };
 use super::report::{NodeState, QuorumObstacle};
 use super::snapshot::Snapshot;
@@ -108,7 +107,46 @@ pub(super) fn is_evidently_down(snapshot: &Snapshot, vip: &str) -> bool {
     snapshot.mode_of(vip) == VipMode::Vrrp
         && instance.vrrp.state.kind() == StateKind::Claiming
         && !is_advertised(snapshot, vip, instance)
-        && is_silence_conclusive(snapshot, vip)
+        && (is_silence_conclusive(snapshot, vip) || is_omitted_by_peer(snapshot, vip))
+}
+
+/// Whether the peer of a pair serves alone, and the advertisements for `vip` are missing while its
+/// others arrive on the same interface. Its beacons do not show which VIPs it has.
+pub(super) fn is_omitted_by_peer(snapshot: &Snapshot, vip: &str) -> bool {
+    let Some(TakeoverObstacle::PeerServing { .. }) = snapshot.takeover_obstacle() else {
+        return false;
+    };
+    let instances = &snapshot.failover.director.instances;
+    let interface_of = |name: &str| {
+        let config = snapshot.config.instances.get(name)?;
+        config.uses_vrrp().then_some(&config.interface)
+    };
+
+    // A router leaves BACKUP when its MASTER has timed out, and receives nothing in FAULT.
+    let is_missing = instances.get(vip).is_some_and(|instance| {
+        instance.vrrp.state.kind() == StateKind::Claiming
+            && !has_recent_advert(snapshot, vip, instance)
+    });
+    let Some(interface) = interface_of(vip).filter(|_| is_missing) else {
+        return false;
+    };
+
+    instances.iter().any(|(name, instance)| {
+        interface_of(name) == Some(interface) && is_advertised_by_peer(snapshot, name, instance)
+    })
+}
+
+fn has_recent_advert(snapshot: &Snapshot, name: &str, instance: &InstanceStatus) -> bool {
+    let timeout = snapshot.advert_interval(name) * ADVERT_TIMEOUT_INTERVALS;
+    let advertised_at = instance.vrrp.advertised_at;
+    advertised_at.is_some_and(|time| lease_now().since(time) < timeout)
+}
+
+/// Whether the instance `name` is advertised, and not by a router that is known to be external.
+fn is_advertised_by_peer(snapshot: &Snapshot, name: &str, instance: &InstanceStatus) -> bool {
+    let is_external = find_advertiser(snapshot, name, instance).is_some()
+        && find_unidentified_directors(snapshot, name).is_empty();
+    has_recent_advert(snapshot, name, instance) && !is_external
 }
 
 /// Whether another router seems to be sending advertisements for the instance `name`.
@@ -152,6 +190,23 @@ fn find_advertiser(snapshot: &Snapshot, name: &str, instance: &InstanceStatus) -
     let timeout = snapshot.advert_interval(name) * ADVERT_TIMEOUT_INTERVALS;
     let mut senders = instance.external_masters.within(lease_now(), timeout);
     senders.next().map(|(sender, _)| sender)
+}
+
+/// Returns the directors that may be advertising `vip`, and whose source addresses gossip has not
+/// delivered. A node that starts without a connection to them cannot recognise their packets.
+pub(super) fn find_unidentified_directors(snapshot: &Snapshot, vip: &str) -> Vec<String> {
+    let holder = snapshot.state.holder_node(&snapshot.group_of(vip));
+
+    let mut names = Vec::new();
+    for (&node, member) in &snapshot.state.members {
+        // Without a quorum, the replicated state may not show the current holder.
+        let may_hold =
+            member.role == Role::Director && (!snapshot.has_quorum() || holder == Some(node));
+        if may_hold && node != snapshot.local && !snapshot.facts.contains_key(&node) {
+            names.push(member.name.clone());
+        }
+    }
+    names
 }
 
 /// Whether the lack of advertisements shows an outage. It does not if this node may be cut off.

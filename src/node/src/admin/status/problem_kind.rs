@@ -188,6 +188,8 @@ pub enum ProblemKind {
         .0.join(", ")
     )]
     HolderRestarted(Vec<String>),
+    #[error("no holder: {0} serves alone, and advertises only other VIPs")]
+    OmittedByPeer(String),
     #[error("no standby can take over")]
     NoStandby,
     #[error("only keepalived on another host could take over, and hamesh cannot test that")]
@@ -630,6 +632,7 @@ impl ProblemKind {
             | Self::FailoverAwaitsDisks { .. }
             | Self::HolderCannotRenew(_)
             | Self::HolderRestarted(_)
+            | Self::OmittedByPeer(_)
             | Self::AddressesUnserved { .. }
             | Self::NotAnnounced => (NO_HOLDER, Critical),
             Self::NoStandby | Self::UnknownStandby | Self::SingleAnnouncer => {
@@ -790,6 +793,10 @@ impl ProblemKind {
             Self::NoHolder | Self::NoStandby | Self::NotAnnounced | Self::SingleAnnouncer => {
                 &format!("{EXPLAIN_COMMAND} {vip}` gives the reason for each node")
             }
+            Self::OmittedByPeer(peer) => &format!(
+                "Run `hamesh status` on {peer}. If that node has an old configuration, stop hamesh \
+                 there, and this node takes over"
+            ),
             Self::UnknownStandby => "Migrate that host with `hamesh token` and `hamesh migrate`",
             Self::NameMismatch { .. } => "Use the same name on all nodes",
             Self::ConfigDrift { setting, .. } if setting == "lease.ttl" => {

@@ -1,5 +1,6 @@
 //! Finds the problems of the local node, which are also sent to its peers.
 
+use crate::admin::status::conclusions::{find_unidentified_directors, is_omitted_by_peer};
 use crate::admin::status::connection;
 use crate::admin::status::problem_kind::{LocalFault, ProblemKind, ProblemSet, TakeoverObstacle};
 use crate::admin::status::report::{Guarantee, QuorumObstacle};
@@ -342,6 +343,13 @@ pub fn check_tie_breaker(snapshot: &Snapshot, problems: &mut ProblemSet) {
             cause,
             is_refused: failure.is_some_and(|failure| failure.cause.is_about_credentials()),
         });
+    }
+
+    for vip in failover.director.instances.keys() {
+        if is_omitted_by_peer(snapshot, vip) {
+            let kind = ProblemKind::OmittedByPeer(state.node_name(peer));
+            problems.add_for([vip.clone()], kind);
+        }
     }
 }
 
@@ -750,23 +758,6 @@ fn find_member_host(
         is_sender && member.role == Role::Director && snapshot.is_absent(**node) && !runs_hamesh
     })?;
     Some(member.name.clone())
-}
-
-/// Returns the directors that may be advertising `vip`, and whose source addresses gossip has not
-/// delivered. A node that starts without a connection to them cannot recognise their packets.
-pub fn find_unidentified_directors(snapshot: &Snapshot, vip: &str) -> Vec<String> {
-    let holder = snapshot.state.holder_node(&snapshot.group_of(vip));
-
-    let mut names = Vec::new();
-    for (&node, member) in &snapshot.state.members {
-        // Without a quorum, the replicated state may not show the current holder.
-        let may_hold =
-            member.role == Role::Director && (!snapshot.has_quorum() || holder == Some(node));
-        if may_hold && node != snapshot.local && !snapshot.facts.contains_key(&node) {
-            names.push(member.name.clone());
-        }
-    }
-    names
 }
 
 #[cfg(test)]
