@@ -22,7 +22,7 @@ use nix::ifaddrs::getifaddrs;
 use nix::net::if_::if_indextoname;
 use rtnetlink::Handle;
 use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr, UdpSocket};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -532,6 +532,23 @@ fn parse_host_address(message: &AddressMessage) -> Option<HostAddress> {
         is_lasting: origin == Origin::Foreign && !is_transient,
         is_dynamic: !message.header.flags.contains(AddressHeaderFlags::Permanent),
     })
+}
+
+/// Whether this host can send from `address` to itself. That takes one route lookup and no packet,
+/// and does not depend on `ip_nonlocal_bind`. It is also false if no socket can be opened.
+pub fn is_local(address: IpAddr) -> bool {
+    // IPv4 validates a bound source. IPv6 does not, but prefers the destination as the source.
+    let source = match address {
+        IpAddr::V4(_) => address,
+        IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+    };
+
+    let find_source = || {
+        let socket = UdpSocket::bind((source, 0))?;
+        socket.connect((address, socket.local_addr()?.port()))?;
+        socket.local_addr()
+    };
+    find_source().is_ok_and(|used| used.ip() == address)
 }
 
 /// Returns those of `addresses` that no interface has. Blocks while it lists all addresses of the

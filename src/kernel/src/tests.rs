@@ -364,6 +364,28 @@ fn ipv6_source_excludes_vips_and_tentative_addresses() {
 
 #[test]
 #[ignore = "needs network namespaces"]
+fn only_assigned_addresses_are_local_despite_nonlocal_bind() {
+    with_veth_pair(async |_| {
+        for family in ["ipv4", "ipv6"] {
+            std::fs::write(format!("/proc/sys/net/{family}/ip_nonlocal_bind"), "1").unwrap();
+        }
+        ip("addr add 10.8.0.1/24 dev eth0");
+        ip("addr add 10.8.0.2/24 dev eth0");
+        ip("addr add fd08::1/64 dev eth0 nodad");
+        ip("addr add fd08::2/64 dev eth0 nodad");
+
+        let is_local = |text: &str| crate::address::is_local(text.parse().unwrap());
+        for address in ["10.8.0.1", "10.8.0.2", "fd08::1", "fd08::2"] {
+            assert!(is_local(address), "{address}");
+        }
+        for address in ["10.8.0.3", "192.0.2.1", "fd08::3", "2001:db8::1"] {
+            assert!(!is_local(address), "{address}");
+        }
+    });
+}
+
+#[test]
+#[ignore = "needs network namespaces"]
 fn refreshed_address_outlives_its_first_lifetime() {
     with_veth_pair(async |_| {
         let (_, addresses, eth0) = eth0().await;

@@ -16,7 +16,7 @@ use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::power::Stage;
 use hamesh_fencing::tie_breaker::{self, Defect};
 use hamesh_gate::lease_now;
-use hamesh_kernel::address::find_unassigned;
+use hamesh_kernel::address::{find_unassigned, is_local};
 use hamesh_mesh::pki::identity::Identity;
 use hamesh_mesh::transport::{FailureCause, lease_address};
 use hamesh_model::text::list_first;
@@ -234,16 +234,14 @@ fn find_down_interface(snapshot: &Snapshot) -> Option<String> {
 ///
 /// With `ip_nonlocal_bind`, the mesh can listen on such an address without an error.
 fn missing_listen_addresses(snapshot: &Snapshot) -> Vec<IpAddr> {
-    // Listing thousands of VIPs takes time, and a connection proves that its address exists.
-    let is_fully_connected = snapshot.reachable.len() == snapshot.state.members.len()
-        && snapshot.reachable.len() > 1
-        && snapshot.links.values().flatten().all(|link| link.up);
-    if is_fully_connected {
+    // Connections outlast their address for a moment, so they are no evidence of it.
+    let addresses = || snapshot.config.node.address.listen().map(|it| it.ip());
+
+    // Listing thousands of VIPs takes time.
+    if addresses().all(is_local) {
         return Vec::new();
     }
-
-    let addresses = snapshot.config.node.address.listen();
-    find_unassigned(addresses.map(|address| address.ip())).unwrap_or_default()
+    find_unassigned(addresses()).unwrap_or_default()
 }
 
 /// Adds the problems of the local node's disk.

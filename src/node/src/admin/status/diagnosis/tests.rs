@@ -598,3 +598,10 @@ fn member_with_another_ca_is_named_only_if_a_third_node_agrees() {
     let causes = listed_causes(&cluster.snapshot(), vec![("lb3", report)]).concat();
     assert!(causes.contains("On lb2, stop"), "{causes}");
 }
+
+#[test]
+fn missing_listen_address_is_reported_while_the_connections_still_count_as_up() {
+    let mut snapshot = TestCluster::with_holder(LB2).snapshot();
+    Arc::make_mut(&mut snapshot.config).node.address = ([192, 0, 2, 77], 7112).into();
+    assert_eq!(codes(&diagnose(&snapshot)), ["listen_address_missing"]);
+}
