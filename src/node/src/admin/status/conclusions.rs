@@ -68,7 +68,7 @@ pub(super) fn node_state(snapshot: &Snapshot, node: NodeId, problems: &[Problem]
     let lacks_lease_port = if snapshot.quorum_obstacle() == Some(QuorumObstacle::LeasePortBlocked) {
         node == snapshot.local
     } else {
-        node != snapshot.local && !snapshot.failover.lease_peers.contains(&node)
+        snapshot.peers_without_lease_port().contains(&node)
     };
 
     if !snapshot.reachable.contains(&node) {

@@ -147,7 +147,8 @@ impl<'a> Connections<'a> {
 /// Returns `node`, and the running members to which it is connected on both ports.
 fn connected_members(snapshot: &Snapshot, node: NodeId, problems: &[Problem]) -> BTreeSet<NodeId> {
     let state = &snapshot.state;
-    let mut connected = snapshot.reachable.clone();
+    // A member that is rejoining takes no part in a quorum.
+    let mut connected = &snapshot.reachable & &snapshot.participants.nodes;
 
     for problem in problems {
         let code = problem.code.as_str();
@@ -233,6 +234,13 @@ mod tests {
         let snapshot = cluster.snapshot();
         assert_eq!(single_points(&snapshot, &[LB2], &[LB1]), [LB1, LB2]);
         assert_eq!(single_points(&snapshot, &[], &[LB1]), []);
+    }
+
+    #[test]
+    fn rejoining_voter_counts_as_lost() {
+        let mut snapshot = TestCluster::with_holder(LB2).snapshot();
+        snapshot.participants.nodes.remove(&LB3);
+        assert_eq!(single_points(&snapshot, &[LB2], &[LB1]), [LB1, LB2]);
     }
 
     #[test]

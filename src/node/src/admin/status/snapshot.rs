@@ -278,6 +278,18 @@ impl Snapshot {
         self.config.uses_keepalived_conf && directors.count() == 1
     }
 
+    /// The peers that are connected on the mesh port, but not on the lease port. A node that is
+    /// rejoining does not use that port, so its absence there shows nothing.
+    pub(super) fn peers_without_lease_port(&self) -> BTreeSet<NodeId> {
+        if self.log_fault.is_some() {
+            return BTreeSet::new();
+        }
+
+        let mut peers = &self.reachable & &self.participants.nodes;
+        peers.retain(|node| *node != self.local && !self.failover.lease_peers.contains(node));
+        peers
+    }
+
     /// The voters that cannot help to complete a failover.
     pub(super) fn unusable_voters(&self) -> BTreeSet<NodeId> {
         let is_usable = |voter: &NodeId| {

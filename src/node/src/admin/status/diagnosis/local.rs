@@ -142,8 +142,7 @@ fn check_members(snapshot: &Snapshot, problems: &mut ProblemSet) {
 
 /// Adds the members that are connected on the mesh port, but not on the lease port.
 fn check_lease_port(snapshot: &Snapshot, problems: &mut ProblemSet) {
-    let mut blocked = &snapshot.reachable - &snapshot.failover.lease_peers;
-    blocked.remove(&snapshot.local);
+    let blocked = snapshot.peers_without_lease_port();
     if blocked.is_empty() {
         return;
     }

@@ -605,3 +605,17 @@ fn missing_listen_address_is_reported_while_the_connections_still_count_as_up() 
     Arc::make_mut(&mut snapshot.config).node.address = ([192, 0, 2, 77], 7112).into();
     assert_eq!(codes(&diagnose(&snapshot)), ["listen_address_missing"]);
 }
+
+#[test]
+fn lease_port_of_a_rejoining_node_is_not_reported_as_blocked() {
+    let mut cluster = TestCluster::with_holder(LB2);
+    cluster.block_lease_port(LB3);
+
+    let mut snapshot = cluster.snapshot();
+    snapshot.participants.nodes.remove(&LB3);
+    assert_eq!(codes(&diagnose(&snapshot)), ["too_few_voters"]);
+
+    let mut snapshot = cluster.snapshot();
+    snapshot.log_fault = Some(hamesh_state::LogFault::Reverted);
+    assert_eq!(codes(&diagnose(&snapshot)), ["rejoining"]);
+}
