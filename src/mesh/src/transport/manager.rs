@@ -17,7 +17,7 @@ use super::handshake::{
     PeerRefusal, RefusedPeer,
 };
 use super::path_test::test_path;
-use super::quic::{self, STOP_REASON, describe};
+use super::quic::{self, IDENTIFIED_REASON, STOP_REASON, describe};
 use super::runtime::QuicRuntime;
 use super::socket::{BindError, RedundantSocket, SharedPaths};
 use crate::pki::authority::{KeyHash, node_name};
@@ -902,8 +902,13 @@ impl ConnectionManager {
             .borrow()
             .get(&certificate.node)
             .is_some_and(PeerConnectivity::is_up);
+        let was_identification = matches!(
+            connection.close_reason(),
+            Some(quinn::ConnectionError::ApplicationClosed(close)) if close.reason == IDENTIFIED_REASON
+        );
         if let Err(error) = &result
             && !connected
+            && !was_identification
         {
             let failure = ConnectFailure {
                 address: self.network_address(source).to_string(),
@@ -1196,7 +1201,7 @@ impl ConnectionManager {
         let connection = timeout(attempt.timeout, connecting).await.ok()?.ok()?;
 
         let certificate = PeerCertificate::of(&connection, cluster).ok();
-        connection.close(SHUTDOWN, b"identified");
+        connection.close(SHUTDOWN, IDENTIFIED_REASON);
         certificate
     }
 
