@@ -11,7 +11,7 @@ use super::exit::{ErrorCode, Failure};
 use super::options::QueryOptions;
 use super::output::{self, BAD, Pipe, paint};
 use hamesh_node::admin::status::report::{Health, Status};
-use hamesh_node::cluster::history::Severity;
+use hamesh_node::cluster::history::{Problem, Severity};
 use std::io::{IsTerminal, stdout};
 use std::process::ExitCode;
 use std::thread::sleep;
@@ -147,10 +147,14 @@ impl StatusArgs {
             };
         };
 
+        // A drain is only a notice, but often the cause of the others.
+        let is_obstacle = |problem: &&Problem| {
+            problem.severity > Severity::Info || problem.code == Problem::OUT_OF_SERVICE
+        };
         let obstacles = status
             .problems
             .iter()
-            .filter(|problem| problem.severity > Severity::Info)
+            .filter(is_obstacle)
             .take(MAX_OBSTACLES);
         let list: String = obstacles.map(|problem| format!("\n  {problem}")).collect();
         Err(Failure::new(

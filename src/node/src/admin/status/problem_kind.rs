@@ -638,7 +638,7 @@ impl ProblemKind {
             Self::NoStandby | Self::UnknownStandby | Self::SingleAnnouncer => {
                 ("no_standby", Warning)
             }
-            Self::Drained(_) | Self::OutOfService => ("out_of_service", Info),
+            Self::Drained(_) | Self::OutOfService => (Problem::OUT_OF_SERVICE, Info),
             Self::Tracker(_) => (Problem::TRACKER_DOWN, Warning),
             Self::OtherRole(_) => (OTHER_ROLE, Info),
             Self::TrackerPending(_) => ("tracker_pending", Info),

@@ -58,6 +58,8 @@ impl Problem {
     pub const NODE_UNREACHABLE: &str = "node_unreachable";
     /// The code of an operator's change that has lost against a concurrent one.
     pub const CHANGE_LOST: &str = "change_lost";
+    /// The code of a node that is drained, or whose keepalived.service is stopped.
+    pub const OUT_OF_SERVICE: &str = "out_of_service";
 
     /// Whether the problem lists `vip`.
     pub fn concerns(&self, vip: &str) -> bool {

@@ -37,7 +37,7 @@ pub fn arrange(snapshot: &Snapshot, local: &str, problems: &mut Vec<Problem>) {
     if let Some(fault) = find_local_fault(snapshot) {
         mark_symptoms_of_local_fault(&fault, problems);
     }
-    keep_outage_visible(problems);
+    keep_health_explained(problems);
     warn_of_differing_clocks(snapshot, problems);
 
     problems.sort_by_key(|problem| Urgency {
@@ -219,18 +219,20 @@ fn mark_symptoms_of_local_fault(fault: &LocalFault, problems: &mut [Problem]) {
     }
 }
 
-/// Lists the critical consequences as problems of their own if none of the causes is critical.
-fn keep_outage_visible(problems: &mut [Problem]) {
-    let is_critical = |problem: &Problem| problem.severity == Severity::Critical;
-    let has_critical_cause = problems
+/// Lists the most severe consequences as problems of their own if no cause is as severe. A drain is
+/// only a notice, but the lack of a standby degrades the cluster.
+fn keep_health_explained(problems: &mut [Problem]) {
+    let worst = problems.iter().map(|problem| problem.severity).max();
+    let is_worst = |problem: &Problem| Some(problem.severity) == worst;
+    let has_worst_cause = problems
         .iter()
-        .any(|problem| is_critical(problem) && !problem.consequence);
-    if has_critical_cause {
+        .any(|problem| is_worst(problem) && !problem.consequence);
+    if has_worst_cause {
         return;
     }
 
     for problem in problems {
-        if is_critical(problem) {
+        if is_worst(problem) {
             problem.consequence = false;
         }
     }

@@ -403,7 +403,7 @@ fn blocked_port_belongs_to_the_node_that_lost_most_peers() {
 }
 
 #[test]
-fn local_cause_comes_first_and_lack_of_standbys_follows_from_drains() {
+fn local_cause_comes_first_and_lack_of_standbys_is_listed_beside_drains() {
     let mut cluster = TestCluster::with_holder(LB2);
     for node in [LB1, LB3] {
         cluster.apply(&Command::Drain {
@@ -411,7 +411,8 @@ fn local_cause_comes_first_and_lack_of_standbys_follows_from_drains() {
             drained: true,
         });
     }
-    assert_eq!(listed_causes(&cluster.snapshot(), Vec::new()), [""; 0]);
+    let causes = listed_causes(&cluster.snapshot(), Vec::new());
+    assert!(causes[0].contains("no standby"), "{causes:?}");
 
     let received = vec![
         ("lb2", ProblemKind::PoweringOff("lb3".to_owned())),
