@@ -412,6 +412,8 @@ struct StatusBuilder<'a> {
     snapshot: &'a Snapshot,
     standings: Standings<'a>,
     redundancy: Redundancy,
+    /// See [`Redundancy::if_tested`].
+    redundancy_if_tested: Option<Redundancy>,
     racks: Option<RackLosses<'a>>,
     problems: &'a [Problem],
     problems_by_vip: BTreeMap<&'a str, Vec<&'a Problem>>,
@@ -440,6 +442,7 @@ impl<'a> StatusBuilder<'a> {
             racks: RackLosses::find(snapshot, &standings, problems),
             standings,
             redundancy: Redundancy::new(snapshot, problems),
+            redundancy_if_tested: Redundancy::if_tested(snapshot, problems),
             problems,
             problems_by_vip,
         }
@@ -690,7 +693,16 @@ impl<'a> StatusBuilder<'a> {
             .map(|racks| racks.critical_for(vip))
             .unwrap_or_default();
 
-        if self.snapshot.is_first_migrated() && self.snapshot.mode_of(vip) == VipMode::Vrrp {
+        let relies_on_keepalived =
+            self.snapshot.is_first_migrated() && self.snapshot.mode_of(vip) == VipMode::Vrrp;
+        let lacks_only_test = !single_points.is_empty()
+            && self.redundancy_if_tested.as_ref().is_some_and(|tested| {
+                tested
+                    .single_points_of_failure(holders, &successors)
+                    .is_empty()
+            });
+
+        if relies_on_keepalived || lacks_only_test {
             Outlook::Doubtful
         } else if !single_points.is_empty() {
             Outlook::DependsOn(single_points)

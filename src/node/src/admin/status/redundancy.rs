@@ -35,6 +35,17 @@ impl Redundancy {
         }
     }
 
+    /// As [`Self::new`], if each untested tie-breaker passed its test. `None` if there is none.
+    pub(super) fn if_tested(snapshot: &Snapshot, problems: &[Problem]) -> Option<Self> {
+        if !problems.iter().any(is_tie_breaker_untested) {
+            return None;
+        }
+
+        let mut others = problems.to_vec();
+        others.retain(|problem| !is_tie_breaker_untested(problem));
+        Some(Self::new(snapshot, &others))
+    }
+
     /// Returns the running members after whose failure no other could obtain a lease.
     pub(super) fn single_points_of_quorum(&self) -> BTreeSet<NodeId> {
         let is_survived = |failed| self.survivors.get(failed).is_some_and(|it| it.has_quorum);
@@ -202,6 +213,11 @@ fn continues_alone(snapshot: &Snapshot, failed: NodeId, problems: &[Problem]) ->
     }
 }
 
+/// A known defect has a subcode.
+fn is_tie_breaker_untested(problem: &Problem) -> bool {
+    problem.code == TIE_BREAKER_NOT_READY && problem.subcode.is_none()
+}
+
 /// Only the director that hosts the tie-breaker can report that, but the other one would lose it.
 fn is_tie_breaker_on_director(problem: &Problem) -> bool {
     problem.code == TIE_BREAKER_NOT_READY && problem.subcode.as_deref() == Some(ON_DIRECTOR)
@@ -255,6 +271,12 @@ mod tests {
         report.add(ProblemKind::TieBreakerUntested([10, 0, 0, 1].into()));
         let problems: Vec<_> = report.problems(Some("lb2")).collect();
         assert_eq!(quorum_points(&snapshot, &problems), [LB1].into());
+
+        let if_tested = Redundancy::if_tested(&snapshot, &problems).unwrap();
+        assert_eq!(
+            if_tested.single_points_of_failure(&[LB1], &[LB2]),
+            [].into()
+        );
 
         snapshot.reachable.remove(&LB2);
         assert_eq!(quorum_points(&snapshot, &[]), [LB1].into());
