@@ -248,8 +248,8 @@ pub fn join_cluster(
             .is_some_and(|hash| hash != sha256(text.as_bytes()))
     {
         println!(
-            "warning: {} differs from the cluster's file. Run `hamesh config apply` with the \
-             intended one",
+            "note: {} differs from the cluster's file. This node installs the last applied \
+             revision by itself. If there is none, `hamesh status` reports the difference",
             file.path.display()
         );
     }
