@@ -322,7 +322,16 @@ impl Snapshot {
 
     /// Like [`Self::last_error`] for `member`, but a timeout until an attempt has ended.
     pub(super) fn failure_of(&self, node: NodeId, member: &Member) -> ConnectFailure {
+        // While `hamesh join` runs, the member's port offers only the protocol of its address test.
+        let is_from_join = |failure: &ConnectFailure| {
+            member.incarnation == 0 && matches!(failure.cause, FailureCause::OtherVersion(_))
+        };
+
         match self.last_error(node) {
+            Some(failure) if is_from_join(failure) => ConnectFailure {
+                address: failure.address.clone(),
+                cause: FailureCause::PortClosed,
+            },
             Some(failure) => failure.clone(),
             None => ConnectFailure {
                 address: member.address.first().listen.to_string(),

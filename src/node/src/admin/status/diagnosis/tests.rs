@@ -620,3 +620,15 @@ fn lease_port_of_a_rejoining_node_is_not_reported_as_blocked() {
     snapshot.log_fault = Some(hamesh_state::LogFault::Reverted);
     assert_eq!(codes(&diagnose(&snapshot)), ["rejoining"]);
 }
+
+#[test]
+fn joining_member_is_not_reported_as_another_version() {
+    let mut cluster = TestCluster::with_holder(LB2);
+    cluster.fail(LB3, FailureCause::OtherVersion(String::new()));
+    let mut snapshot = cluster.snapshot();
+    assert!(listed_causes(&snapshot, Vec::new())[0].contains("another version"));
+
+    let state = Arc::make_mut(&mut snapshot.state);
+    state.members.get_mut(&LB3).unwrap().incarnation = 0;
+    assert!(listed_causes(&snapshot, Vec::new())[0].contains("nothing listens"));
+}
