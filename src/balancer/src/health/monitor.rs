@@ -229,8 +229,9 @@ struct Instances {
 }
 
 impl Instances {
-    /// Whether this director forwards the traffic of `service`, and its own results decide.
-    fn forwards_alone(&self, service: &ServiceConfig) -> bool {
+    /// Whether `service` is held or standalone. This director then forwards its traffic, and
+    /// selects its servers without a majority.
+    fn is_locally_decided(&self, service: &ServiceConfig) -> bool {
         let is_held = |vip| self.held.contains(vip);
         !service.anycast && service.vip.as_ref().is_none_or(is_held)
     }
@@ -580,7 +581,7 @@ impl HealthMonitor {
     fn inherit_server_states(&mut self) {
         self.local.inherited.clear();
         for service in self.catalog.services() {
-            if !self.instances.forwards_alone(service.config) {
+            if !self.instances.is_locally_decided(service.config) {
                 continue;
             }
 
@@ -687,7 +688,7 @@ impl HealthMonitor {
         // A standby follows the shared results.
         for target in mem::take(&mut self.local.inherited) {
             let mut services = self.catalog.services_of(target);
-            if services.any(|service| self.instances.forwards_alone(service.config)) {
+            if services.any(|service| self.instances.is_locally_decided(service.config)) {
                 self.local.inherited.insert(target);
             } else {
                 self.evaluation.changed.targets.insert(target);
