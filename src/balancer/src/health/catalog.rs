@@ -203,6 +203,20 @@ impl Catalog {
         Some(self.service(index))
     }
 
+    /// Finds the service that continues `old` of the `previous` catalog. It has the same name, or a
+    /// new name and the same IPVS services.
+    pub(super) fn find_successor(
+        &self,
+        old: ServiceEntry<'_>,
+        previous: &Self,
+    ) -> Option<ServiceEntry<'_>> {
+        let is_renamed = |new: &ServiceEntry<'_>| {
+            new.config.listen == old.config.listen && previous.find_service(new.name).is_none()
+        };
+        self.find_service(old.name)
+            .or_else(|| self.services().find(is_renamed))
+    }
+
     /// The VIP group of a service, or `None` if it has no VIP.
     pub(super) fn group_of(&self, service: ServiceIndex) -> Option<&str> {
         let instance = self.service(service).config.vip.as_ref()?;

@@ -562,7 +562,7 @@ impl HealthMonitor {
         let mut removed_servers = Vec::new();
         let mut removed_services = Vec::new();
         for (old, mut policy) in old_catalog.services().zip(old_policies) {
-            let Some(new) = self.catalog.find_service(old.name) else {
+            let Some(new) = self.catalog.find_successor(old, old_catalog) else {
                 removed_services.extend(policy.service_removed(old.name, old.config));
                 continue;
             };

@@ -152,6 +152,22 @@ fn reload_during_the_warmup_starts_the_remaining_attempts() {
 }
 
 #[test]
+fn renamed_service_with_another_check_keeps_its_servers() {
+    let mut services = pool(1, Some("web"));
+    let mut service = services.remove("web").unwrap();
+    services.insert("old".to_owned(), service.clone());
+    let mut director = Director::new(&services);
+    director.hold(&["web"]);
+    director.complete(&CheckResult::Up(WeightAdjustment::Configured));
+
+    first_check(&mut service.servers[0]).fall = 2;
+    let renamed = BTreeMap::from([("web".to_owned(), service)]);
+    director.send(Event::Configure(fixtures::config(&renamed)));
+    director.receive(TargetState::Unreachable);
+    assert_eq!(director.used_servers(), 1);
+}
+
+#[test]
 fn director_that_loses_the_vip_follows_its_peers_again() {
     let mut director = Director::restarted(&pool(3, Some("web")));
     director.receive(TargetState::Down);
