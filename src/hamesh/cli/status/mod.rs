@@ -57,11 +57,12 @@ impl StatusArgs {
         if self.watch {
             return self.watch(&client);
         }
-        if let Some(timeout) = self.wait {
-            self.wait(&client, timeout.into())?;
-        }
+        let summary = match self.wait {
+            Some(timeout) => self.wait(&client, timeout.into())?,
+            None => client.summary()?,
+        };
 
-        let status = self.fetch(&client)?;
+        let status = self.add_servers(summary)?;
         output::print(&self.format(&status)?)?;
 
         match self.error_code(&status) {
@@ -70,9 +71,8 @@ impl StatusArgs {
         }
     }
 
-    /// Requests the status. Only JSON output includes the real servers.
-    fn fetch(&self, client: &Client) -> Result<Status, Failure> {
-        let summary = client.summary()?;
+    /// Requests the real servers if the output includes them, which only JSON does.
+    fn add_servers(&self, summary: Status) -> Result<Status, Failure> {
         // Listing all real servers can be slow. The summary has shown that the daemon responds, so
         // use a new client with the longer default timeout.
         if self.query.json && !summary.services.is_empty() {
@@ -112,15 +112,17 @@ impl StatusArgs {
         }
     }
 
-    /// Implements `--wait`: polls until the exit code would be 0, for at most `timeout`.
-    fn wait(&self, client: &Client, timeout: Duration) -> Result<(), Failure> {
+    /// Implements `--wait`: polls until the exit code would be 0, for at most `timeout`, and returns
+    /// that summary.
+    fn wait(&self, client: &Client, timeout: Duration) -> Result<Status, Failure> {
         let start = Instant::now();
         loop {
             let readiness = client
                 .summary()
-                .and_then(|status| self.check_ready(&status));
-            let Err(failure) = readiness else {
-                return Ok(());
+                .and_then(|status| self.check_ready(&status).map(|()| status));
+            let failure = match readiness {
+                Ok(status) => return Ok(status),
+                Err(failure) => failure,
             };
 
             if failure.code() == ErrorCode::NotPermitted {
@@ -170,7 +172,10 @@ impl StatusArgs {
         let redraws = stdout().is_terminal() && !self.query.json;
         let mut previous = String::new();
         loop {
-            let mut frame = match self.fetch(client) {
+            let status = client
+                .summary()
+                .and_then(|summary| self.add_servers(summary));
+            let mut frame = match status {
                 Ok(status) => self.format(&status)?,
                 Err(failure) if failure.code() == ErrorCode::NotPermitted => return Err(failure),
                 Err(failure) if self.query.json => {
