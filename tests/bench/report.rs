@@ -8,8 +8,6 @@ use comfy_table::{Table, presets};
 use hamesh_lab::host::local_output;
 use hamesh_lab::keepalived;
 use hamesh_lab::wait::TIMEOUT;
-use hamesh_model::digest::sha256;
-use hamesh_state::command::to_hex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -131,7 +129,7 @@ fn describe_conditions() -> Result<String> {
         .nth(1)
         .context("keepalived printed no version")?;
     Ok(format!(
-        "{} with {} cores ({}), Linux {}, hamesh's `{}` build {} and keepalived {}",
+        "{} with {} cores ({}), Linux {}, hamesh's `{}` build of {} and keepalived {}",
         jiff::Timestamp::now().strftime("%F"),
         available_parallelism()?,
         model.unwrap_or(std::env::consts::ARCH),
@@ -141,15 +139,31 @@ fn describe_conditions() -> Result<String> {
         } else {
             directory.to_string_lossy()
         },
-        identify_build()?,
+        identify_commit()?,
         version.trim_start_matches('v'),
     ))
 }
 
-/// The first eight hexadecimal digits of the SHA-256 of the measured binary.
-fn identify_build() -> Result<String> {
-    let binary = fs::read(HAMESH).with_context(|| format!("reading {HAMESH}"))?;
-    Ok(to_hex(&sha256(&binary)[..4]))
+/// The commit from which cargo has built the measured binary. Results that were published since do
+/// not count as changes.
+fn identify_commit() -> Result<String> {
+    let git = |args: &[&str]| -> Result<String> {
+        let args = [&["-C", ROOT], args].concat();
+        let (_, output, _) = local_output(Path::new("git"), &args, TIMEOUT)?;
+        Ok(output.trim().to_owned())
+    };
+
+    let commit = git(&["rev-parse", "--short=8", "HEAD"]).unwrap_or_default();
+    if commit.is_empty() {
+        return Ok("an unknown commit".to_owned());
+    }
+
+    let changes = git(&["status", "--porcelain", ":!*.md", ":!*/results.json"])?;
+    if changes.is_empty() {
+        Ok(format!("commit {commit}"))
+    } else {
+        Ok(format!("commit {commit} with changes"))
+    }
 }
 
 fn manual_file(path: &str) -> PathBuf {
