@@ -13,6 +13,7 @@ mod schemas;
 mod setup;
 mod snmp;
 mod stand_in;
+mod tasks;
 mod unit;
 mod upgrade;
 
@@ -32,6 +33,7 @@ pub fn cases() -> Vec<TestCase> {
         schemas::cases(),
         snmp::cases(),
         stand_in::cases(),
+        tasks::cases(),
         unit::cases(),
         upgrade::cases(),
     ];

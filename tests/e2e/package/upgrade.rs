@@ -19,7 +19,7 @@ const PREVIOUS_VARIABLE: &str = "HAMESH_TEST_PREVIOUS_DEB";
 /// Names the .deb of the new release. By default, it is built from the binary under test.
 const NEW_VARIABLE: &str = "HAMESH_TEST_NEW_DEB";
 /// Allows for a busy server. The shortest outage of a failed restart in place costs more.
-const MAX_UNANSWERED_REQUESTS: u64 = 15;
+pub const MAX_UNANSWERED_REQUESTS: u64 = 15;
 const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 200);
 const WAIT_HEALTHY: &str = "hamesh status --wait=30s --check";
 

@@ -1,0 +1,189 @@
+//! The README's pair under traffic, on which a reader follows the manual.
+
+use super::page::{Step, Task};
+use crate::package::fixture::{Fixture, run};
+use crate::package::setup::next_command;
+use anyhow::{Context, Result};
+use hamesh_lab::container::Container;
+use hamesh_lab::tcp_client::TcpClient;
+use hamesh_lab::{LAN_NIC, PREFIX, VIP};
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 1);
+const PACKAGE: &str = "/root/hamesh_0.1.0_amd64.deb";
+const NEXT_PACKAGE: &str = "/root/hamesh_0.1.1_amd64.deb";
+/// The part of a disk image that matters to hamesh.
+const IMAGE_CONTENTS: &str = "/etc/hamesh /var/lib/hamesh";
+
+pub struct Site<'a> {
+    lab: &'a Fixture,
+    hosts: BTreeMap<String, Container>,
+    next_package: PathBuf,
+    /// The join token that a command has printed last.
+    token: String,
+    /// Sends requests to the VIP. A reply is the name of the host.
+    pub client: TcpClient,
+}
+
+impl<'a> Site<'a> {
+    /// Runs the commands of the README on lb1 and lb2.
+    pub fn new(lab: &'a Fixture) -> Result<Self> {
+        lab.client().add_address(LAN_NIC, GATEWAY, PREFIX)?;
+        let mut site = Self {
+            lab,
+            hosts: BTreeMap::new(),
+            next_package: relabel_package(lab.deb())?,
+            token: String::new(),
+            client: TcpClient::http(lab.client(), (VIP, 80).into(), "/")?,
+        };
+        for name in ["lb1", "lb2"] {
+            site.add_host(name)?;
+            lab.install_package(site.host(name)?)?;
+        }
+
+        let init = format!("hamesh init --vip {VIP}/{PREFIX} --track haproxy");
+        let join = next_command(site.host("lb1")?, &init)?;
+        site.host("lb2")?.bash(&join)?;
+        site.host("lb2")?.bash("hamesh pair tie-breaker")?;
+        site.wait_healthy()?;
+        site.client.wait_reply_from("lb1")?;
+        Ok(site)
+    }
+
+    /// Boots a new machine that has HAProxy and the package files, but not hamesh.
+    pub fn add_host(&mut self, name: &str) -> Result<()> {
+        let [host] = self.lab.boot([name])?;
+        host.copy(self.lab.deb(), PACKAGE)?;
+        host.copy(&self.next_package, NEXT_PACKAGE)?;
+        host.write("/etc/apt/apt.conf.d/yes", "APT::Get::Assume-Yes true;\n")?;
+
+        let proxy = format!(
+            "frontend name\n  mode http\n  timeout client 5s\n  bind :80\n  \
+             http-request return status 200 content-type text/plain string {name}\n"
+        );
+        host.write("/etc/haproxy/haproxy.cfg", proxy)?;
+        host.bash(&format!(
+            "systemctl enable --now haproxy; ip route add default via {GATEWAY}"
+        ))?;
+
+        self.hosts.insert(name.to_owned(), host);
+        Ok(())
+    }
+
+    /// Cuts the power of a machine, and discards its disk.
+    pub fn destroy_host(&mut self, name: &str) {
+        self.hosts.remove(name);
+    }
+
+    pub fn host(&self, name: &str) -> Result<&Container> {
+        self.hosts.get(name).context("no such host")
+    }
+
+    pub fn host_mut(&mut self, name: &str) -> Result<&mut Container> {
+        self.hosts.get_mut(name).context("no such host")
+    }
+
+    pub fn wait_healthy(&self) -> Result<()> {
+        for name in ["lb1", "lb2"] {
+            self.host(name)?.bash("hamesh status --wait --check")?;
+        }
+        Ok(())
+    }
+
+    /// Moves the VIP to the host on which a task is hardest.
+    pub fn move_vip(&self, name: &str) -> Result<()> {
+        self.host(name)?.bash(&format!(
+            "hamesh vip move main --to {name}; hamesh vip unpin main"
+        ))?;
+        self.wait_healthy()?;
+        self.client.wait_reply_from(name)
+    }
+
+    pub fn take_image(&self, name: &str) -> Result<()> {
+        self.host(name)?.bash(&format!(
+            "systemctl stop hamesh; tar -cPf /root/image {IMAGE_CONTENTS}; systemctl start hamesh"
+        ))?;
+        self.wait_healthy()
+    }
+
+    pub fn restore_image(&mut self, name: &str) -> Result<()> {
+        let host = self.host_mut(name)?;
+        host.bash(&format!(
+            "systemctl stop hamesh; rm -r {IMAGE_CONTENTS}; tar -xPf /root/image"
+        ))?;
+        host.reboot()
+    }
+
+    /// Runs all commands of a task.
+    pub fn follow(&mut self, task: &Task) -> Result<()> {
+        for block in &task.blocks {
+            self.follow_block(task, block)?;
+        }
+        Ok(())
+    }
+
+    pub fn follow_block(&mut self, task: &Task, block: &[Step]) -> Result<()> {
+        for step in block {
+            let printed = self.run(task, step)?;
+            println!("{}# {}\n{printed}", step.host, step.command);
+            step.check_output(&printed)?;
+        }
+        Ok(())
+    }
+
+    /// Returns what a terminal would show.
+    fn run(&mut self, task: &Task, step: &Step) -> Result<String> {
+        let command = step.command.replace("TOKEN", &self.token);
+        let host = self.host_mut(&step.host)?;
+
+        let printed = match command.as_str() {
+            "reboot" => host.reboot().map(|()| String::new())?,
+            "hamesh config edit" => edit_configuration(host, task)?,
+            _ => host.bash(&format!("cd /root; exec 2>&1; {command}"))?,
+        };
+
+        if let Some(token) = printed.split_whitespace().find(|word| is_token(word)) {
+            token.clone_into(&mut self.token);
+        }
+        Ok(printed)
+    }
+}
+
+fn is_token(word: &str) -> bool {
+    word.starts_with("hm1")
+}
+
+/// Enters the task's configuration, which is either a complete file or a new section, and confirms.
+fn edit_configuration(host: &Container, task: &Task) -> Result<String> {
+    let text = task.configuration.as_ref().context("no text to enter")?;
+    let (text, editor) = match text.strip_prefix("# cluster.toml\n") {
+        Some(file) => (
+            file.to_owned(),
+            r#"sed -i '/^\[/,$d' "$1"; cat /root/text >>"$1""#,
+        ),
+        None => (format!("\n{text}"), r#"cat /root/text >>"$1""#),
+    };
+    host.write("/root/text", text)?;
+    host.write("/root/editor", editor)?;
+
+    host.bash("echo y | EDITOR='sh -e /root/editor' hamesh config edit 2>&1")
+}
+
+/// Returns a copy of the package with the next version number.
+fn relabel_package(deb: &Path) -> Result<PathBuf> {
+    let next = deb.with_file_name("next.deb");
+    let script = r#"
+        dpkg-deb --raw-extract "$1" "$2.contents"
+        sed -i 's/^Version: .*/Version: 0.1.1/' "$2.contents/DEBIAN/control"
+        dpkg-deb --build -Znone "$2.contents" "$2"
+        rm -r "$2.contents"
+    "#;
+    run(Command::new("sh")
+        .args(["-ec", script, "sh"])
+        .args([deb, &next]))?;
+
+    Ok(next)
+}
