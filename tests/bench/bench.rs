@@ -12,6 +12,7 @@ mod growth;
 mod ipvs;
 mod ipvs_table;
 mod lan;
+mod pacemaker;
 mod program;
 mod report;
 mod routed;
@@ -63,6 +64,8 @@ enum Benchmark {
     Firewall(firewall::Options),
     /// Outage after the MASTER stops or crashes, compared with keepalived
     Failover(failover::Options),
+    /// Power loss, frozen daemons and idle cost on three nodes, compared with Pacemaker
+    Pacemaker,
     /// Outage of routed and anycast VIPs after each fault and planned change, with FRR and BIRD
     Routed(routed::Options),
     /// Idle CPU, packets, memory and failover of a cluster that grows to 3, 9 and 17 nodes
@@ -95,6 +98,7 @@ fn main() -> Result<ExitCode> {
         Some(Benchmark::Gate(options)) => return run_in_sandbox(|| gate::run(&options)),
         Some(Benchmark::Firewall(options)) => return run_in_sandbox(|| firewall::run(&options)),
         Some(Benchmark::Failover(options)) => return run_in_sandbox(|| failover::run(&options)),
+        Some(Benchmark::Pacemaker) => return run_in_sandbox(pacemaker::run),
         Some(Benchmark::Routed(options)) => return run_in_sandbox(|| routed::run(&options)),
         Some(Benchmark::Growth) => return run_in_sandbox(growth::run),
         Some(Benchmark::Scale(options)) => return run_in_sandbox(|| scale::run(&options)),

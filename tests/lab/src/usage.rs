@@ -99,6 +99,25 @@ impl Process {
         })
     }
 
+    /// The resident memory of all processes in bytes, including libraries and shared memory. A page
+    /// that several processes map counts once.
+    #[must_use]
+    pub fn memory_with_libraries(&self) -> u64 {
+        let mut anonymous = 0;
+        let mut pages = BTreeMap::<PathBuf, BTreeSet<u64>>::new();
+        for id in self.process_tree() {
+            // A descendant can exit at any time.
+            anonymous += status_field(&format!("/proc/{id}"), "RssAnon:").unwrap_or_default() << 10;
+            for file in mapped_files(id) {
+                let resident = resident_pages(id, &file).unwrap_or_default();
+                pages.entry(file).or_default().extend(resident);
+            }
+        }
+
+        let page_count: usize = pages.values().map(BTreeSet::len).sum();
+        anonymous + page_count as u64 * sys::page_size()
+    }
+
     /// Whether a process has its main heap locked in memory, according to `VmFlags` in
     /// proc_pid_smaps(5).
     #[must_use]
@@ -183,6 +202,13 @@ fn status_field(dir: &str, key: &str) -> Option<u64> {
         .next()?
         .parse()
         .ok()
+}
+
+fn mapped_files(id: u32) -> BTreeSet<PathBuf> {
+    let maps = fs::read_to_string(format!("/proc/{id}/maps")).unwrap_or_default();
+    maps.lines()
+        .filter_map(|line| Some(line[line.find('/')?..].into()))
+        .collect()
 }
 
 /// The pages of `file` that are resident in a process, as page numbers within the file.
