@@ -303,7 +303,7 @@ fn revoke_and_remove(fixture: &mut Fixture) -> Result<()> {
     fs::remove_dir_all(&data_dir)?;
     fs::rename(&moved, &data_dir)?;
     cluster.start(LB3, &[])?;
-    wait_refused(fixture, LB3, "invalid peer certificate")?;
+    wait_refused(fixture, LB3, "different CAs")?;
 
     fixture.cluster.kill(LB3)?;
     fs::remove_dir_all(&data_dir)?;

@@ -5,7 +5,7 @@
 use hamesh_mesh::transport::{ConnectFailure, FailureCause, lease_address};
 use std::net::SocketAddr;
 
-/// The repair of a node whose credentials the cluster no longer accepts. It follows "On NODE, ".
+/// The repair of a node whose credentials the cluster no longer accepts.
 pub(super) const REJOIN: &str =
     "stop hamesh, move its data directory aside, and run `hamesh join` with a new token";
 
@@ -57,9 +57,10 @@ pub fn advice(failure: &ConnectFailure) -> String {
             "Start the member at its new address. If it is gone, run `hamesh node remove`, in a \
              pair with --force"
         }
+        // A CA has no date, and two outdated nodes agree as well as two current ones.
         FailureCause::OtherCa => &format!(
-            "One of them was restored from before `hamesh ca rotate`, and cannot rejoin by itself. \
-             On the restored node, {REJOIN}"
+            "One of them has missed `hamesh ca rotate`, usually because it was restored from an \
+             older image. On that node, {REJOIN}"
         ),
         FailureCause::PeerKeyRefused(_) => {
             &format!("It was restored from before `hamesh cert rotate`. On that node, {REJOIN}")

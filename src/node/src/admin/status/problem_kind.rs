@@ -857,7 +857,8 @@ impl ProblemKind {
                  and run `hamesh join`"
             }
             Self::CutOff(LocalFault::OutdatedCredentials) => &format!(
-                "It was restored from before a rotation of its key or of the CA. On this node, {REJOIN}"
+                "If this node was restored from before a rotation of its key or of the CA, {REJOIN}. \
+                 If the others were restored instead, do that there"
             ),
             Self::CutOff(LocalFault::InterfaceDown(name)) => {
                 &format!("Reconnect {name}; the other nodes may be serving")
@@ -895,15 +896,6 @@ impl ProblemKind {
                     ""
                 }
             ),
-            // The reporters reach each other, so their CA is the current one.
-            Self::Unreachable {
-                node,
-                reporters,
-                failure,
-                ..
-            } if failure.cause == FailureCause::OtherCa && reporters.len() > 1 => {
-                &format!("It was restored from before `hamesh ca rotate`. On {node}, {REJOIN}")
-            }
             Self::NodeUnreachable { failure, .. } | Self::Unreachable { failure, .. } => {
                 &connection::advice(failure)
             }
@@ -952,10 +944,10 @@ impl ProblemKind {
                  commands, and this one cannot rejoin"
             ),
             Self::NoTakeover {
-                peer,
                 cause: TakeoverObstacle::PeerServing { .. } | TakeoverObstacle::PeerActive,
                 is_refused: true,
-            } => &format!("One of the two must join again, as the problem of {peer} describes"),
+                ..
+            } => "The node with the outdated credentials must join again",
             Self::NoTakeover {
                 peer,
                 cause: TakeoverObstacle::PeerServing { awaits_disk: false },

@@ -580,16 +580,19 @@ fn node_whose_credentials_all_members_refuse_must_join_again() {
 
         let causes = listed_causes(&cluster.snapshot(), Vec::new());
         assert!(causes[0].contains("no longer accept its"), "{causes:?}");
-        assert!(causes[0].contains("On this node, stop"), "{causes:?}");
+        assert!(
+            causes[0].contains("If this node was restored"),
+            "{causes:?}"
+        );
     }
 }
 
 #[test]
-fn member_with_another_ca_is_named_only_if_a_third_node_agrees() {
+fn member_with_another_ca_is_not_blamed_even_if_a_third_node_agrees() {
     let mut cluster = TestCluster::with_holder(LB1);
     cluster.fail(LB2, FailureCause::OtherCa);
     let causes = listed_causes(&cluster.snapshot(), Vec::new()).concat();
-    assert!(causes.contains("On the restored node, stop"), "{causes}");
+    assert!(causes.contains("One of them has missed"), "{causes}");
 
     let report = ProblemKind::NodeUnreachable {
         node: "lb2".to_owned(),
@@ -597,7 +600,7 @@ fn member_with_another_ca_is_named_only_if_a_third_node_agrees() {
         is_joining: false,
     };
     let causes = listed_causes(&cluster.snapshot(), vec![("lb3", report)]).concat();
-    assert!(causes.contains("On lb2, stop"), "{causes}");
+    assert!(causes.contains("One of them has missed"), "{causes}");
 }
 
 #[test]
