@@ -794,8 +794,8 @@ impl ProblemKind {
                 &format!("{EXPLAIN_COMMAND} {vip}` gives the reason for each node")
             }
             Self::OmittedByPeer(peer) => &format!(
-                "Run `hamesh status` on {peer}. If that node has an old configuration, stop hamesh \
-                 there, and this node takes over"
+                "Restore the connection to {peer}. If that node must join again, stop hamesh there, \
+                 and this node takes over"
             ),
             Self::UnknownStandby => "Migrate that host with `hamesh token` and `hamesh migrate`",
             Self::NameMismatch { .. } => "Use the same name on all nodes",
