@@ -875,6 +875,8 @@ impl ProblemKind {
                 "{} {}. If a majority is lost for good, run `hamesh recover` on one director",
                 if lagging.is_empty() {
                     "Start or reconnect"
+                } else if unreachable.is_empty() {
+                    "See the problems of"
                 } else {
                     "Start or repair"
                 },

@@ -92,6 +92,7 @@ fn describe_missing_voters(snapshot: &Snapshot) -> ProblemKind {
     let Snapshot {
         state,
         voters,
+        reachable,
         participants,
         lagging,
         ..
@@ -102,11 +103,14 @@ fn describe_missing_voters(snapshot: &Snapshot) -> ProblemKind {
             voter: state.node_name(voter),
             has_fence_agent: snapshot.guarantee() == Guarantee::PowerFencing,
         },
-        None => ProblemKind::NoQuorum {
-            voters: voters.len(),
-            unreachable: snapshot.node_names(voters.difference(&participants.nodes)),
-            lagging: snapshot.node_names(voters.intersection(lagging)),
-        },
+        None => {
+            let rejoining = reachable - &participants.nodes;
+            ProblemKind::NoQuorum {
+                voters: voters.len(),
+                unreachable: snapshot.node_names(voters.difference(reachable)),
+                lagging: snapshot.node_names(voters.intersection(&(lagging | &rejoining))),
+            }
+        }
     }
 }
 

@@ -136,6 +136,18 @@ fn election_after_the_loss_of_one_voter_needs_no_recovery_unless_another_lags() 
 }
 
 #[test]
+fn voters_that_are_rejoining_need_no_start_or_connection() {
+    let mut cluster = TestCluster::with_holder(LB2);
+    cluster.leader = None;
+    let mut snapshot = cluster.snapshot();
+    snapshot.participants.nodes = [LB1].into();
+
+    let causes = listed_causes(&snapshot, Vec::new()).concat();
+    assert!(causes.contains("it reaches 3 of 3 voters"), "{causes}");
+    assert!(causes.contains("See the problems of lb2, lb3"), "{causes}");
+}
+
+#[test]
 fn node_that_is_alone_at_a_new_address_is_advised_to_connect() {
     let mut cluster = TestCluster::with_holder(LB2);
     cluster.leader = None;
