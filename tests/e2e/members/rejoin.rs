@@ -284,10 +284,18 @@ fn replaced_key_stays_refused(dir: &Path) -> Result<()> {
     cluster.restart(LB2)?;
 
     revert(cluster, LB2, snapshot)?;
+    // While the old connections count as up, a refusal is taken for that of a clone.
+    cluster.wait(LB1, "the end of lb2's connections", |status| {
+        status.warnings.concat().contains("nothing listens")
+    })?;
+
     ensure_fails(
         cluster.command(LB2, &["run"]),
         &[REFUSED, "a key that has been replaced", "`hamesh join`"],
     )?;
+    cluster.wait(LB1, "the cause of lb2's exit", |status| {
+        status.warnings.concat().contains("`hamesh cert rotate`")
+    })?;
     test.bed.ensure_keeps_vip("lb1", start)
 }
 

@@ -563,9 +563,7 @@ impl ConnectionManager {
                 return false;
             };
 
-            // Another timeout adds nothing to the result of a path test.
-            let is_explained = error.cause == FailureCause::TimedOut && needs_path_test(entry);
-            if is_explained || entry.last_error.as_ref() == Some(&error) {
+            if is_explained(&error, entry) || entry.last_error.as_ref() == Some(&error) {
                 return false;
             }
 
@@ -1371,6 +1369,19 @@ fn needs_path_test(peer: &PeerConnectivity) -> bool {
     peer.outgoing.is_none() && error.is_some_and(|error| error.cause.is_on_path())
 }
 
+/// Whether `error` only follows from the last error of `peer`, which is the better one to report.
+fn is_explained(error: &ConnectFailure, peer: &PeerConnectivity) -> bool {
+    // Another timeout adds nothing to the result of a path test.
+    let is_repeated_timeout = error.cause == FailureCause::TimedOut && needs_path_test(peer);
+
+    // A daemon exits if its key is refused, and then no longer responds.
+    let was_refused = peer.last_error.as_ref().is_some_and(|last| {
+        matches!(last.cause, FailureCause::PeerKeyRefused(_)) && last.address == error.address
+    });
+
+    is_repeated_timeout || (was_refused && error.cause.is_on_path())
+}
+
 fn connection_info(hello: &Hello) -> ConnectionInfo {
     ConnectionInfo {
         incarnation: hello.incarnation,
@@ -1397,5 +1408,29 @@ mod tests {
 
         // The member has become unreachable, and must be found soon after its return.
         assert!(backoff.next_delay() <= timing.backoff_max);
+    }
+
+    #[test]
+    fn refused_key_explains_only_the_silence_of_the_same_address() {
+        let failure = |address: &str, cause| ConnectFailure {
+            address: address.to_owned(),
+            cause,
+        };
+        let refusal = FailureCause::PeerKeyRefused(String::new());
+        let peer = PeerConnectivity {
+            last_error: Some(failure("10.0.0.12:7112", refusal)),
+            ..PeerConnectivity::default()
+        };
+
+        for cause in [FailureCause::TimedOut, FailureCause::PortClosed] {
+            assert!(is_explained(
+                &failure("10.0.0.12:7112", cause.clone()),
+                &peer
+            ));
+            assert!(!is_explained(&failure("10.0.0.13:7112", cause), &peer));
+        }
+
+        let response = failure("10.0.0.12:7112", FailureCause::OtherCa);
+        assert!(!is_explained(&response, &peer));
     }
 }
