@@ -7,6 +7,7 @@ use crate::event::ExecutorEvent;
 use crate::persistent_fault::PersistentFault::{self, *};
 use crate::persistent_fault::{HANDOVER_REASONS, LOG_FAULTS, NODE_FAULTS};
 use crate::world::World;
+use hamesh_fencing::pace::tolerated_gap;
 use hamesh_fencing::placement::LanReachability;
 use hamesh_state::cause::{FenceCause, ReleaseCause};
 use hamesh_state::command::{Command, GroupName, NodeId};
@@ -111,6 +112,12 @@ fn check_fault_pair(world: &mut World, target @ Target { group, holder, .. }: &T
     // To a leader that has just restarted, every holder is new.
     if faults.includes(&[Restarted]) && faults.includes(&[LanDropsFrames]) {
         bound = bound.max(WARM_UP + TAKEOVER_TIME * 2);
+    }
+    // The leader confirms the LAN reports, waits for the holder to apply the transfer, and fences it.
+    if faults.has(*holder, &LOG_FAULTS) && faults.has(*holder, &[LanDropsFrames]) {
+        let ttl = longest_ttl(world);
+        let fenced_after = tolerated_gap(ttl) + ttl / 2;
+        bound = bound.max(fenced_after + ttl + extra_close_delay(world) + TAKEOVER_TIME);
     }
     advance(world, bound, target);
     let is_served =
