@@ -295,7 +295,7 @@ impl Paths {
         group.is_yielding && (is_settling || !evidence.has_recovered(&holders))
     }
 
-    /// Each of the `others` that announce the VIP is a successor.
+    /// Any of the `others` that announces the VIP can take over the traffic.
     fn yields_anycast(
         &self,
         group: &Group,

@@ -354,7 +354,8 @@ impl ServicePolicy {
         server.tier() == self.tier
     }
 
-    /// Whether the server at this position has been evaluated or resumed.
+    /// Whether the server at this position has a state, from an evaluation or from the IPVS table
+    /// of the previous run.
     pub(super) fn has_state(&self, server: usize) -> bool {
         matches!(self.servers.get(server), Some(Some(_)))
     }

@@ -93,7 +93,7 @@ impl<'a> Site<'a> {
         Ok(())
     }
 
-    /// Moves the VIP to the host on which a task is hardest.
+    /// Moves the VIP to the host `name`, and waits until that host replies.
     pub fn move_vip(&self, name: &str) -> Result<()> {
         self.host(name)?.bash(&format!(
             "hamesh vip move main --to {name}; hamesh vip unpin main"
