@@ -15,7 +15,9 @@ use hamesh_gate::lease_now;
 use hamesh_mesh::transport::FailureCause;
 use hamesh_state::command::{NodeId, Role};
 use hamesh_vrrp::router::{State as RouterState, StateKind};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::time::Duration;
 
 /// A router counts as advertising for this many advertisement intervals after its last packet.
 const ADVERT_TIMEOUT_INTERVALS: u32 = 3;
@@ -116,28 +118,42 @@ pub(super) fn is_omitted_by_peer(snapshot: &Snapshot, vip: &str) -> bool {
     let Some(TakeoverObstacle::PeerServing { .. }) = snapshot.takeover_obstacle() else {
         return false;
     };
-    let instances = &snapshot.failover.director.instances;
-    let interface_of = |name: &str| {
-        let config = snapshot.config.instances.get(name)?;
-        config.uses_vrrp().then_some(&config.interface)
+    let Some(instance) = snapshot.failover.director.instances.get(vip) else {
+        return false;
     };
-
-    // A router leaves BACKUP when its MASTER has timed out, and receives nothing in FAULT.
-    let is_missing = instances.get(vip).is_some_and(|instance| {
-        instance.vrrp.state.kind() == StateKind::Claiming
-            && !has_recent_advert(snapshot, vip, instance)
-    });
-    let Some(interface) = interface_of(vip).filter(|_| is_missing) else {
+    let Some(interface) = vrrp_interface(snapshot, vip) else {
         return false;
     };
 
-    instances.iter().any(|(name, instance)| {
-        interface_of(name) == Some(interface) && is_advertised_by_peer(snapshot, name, instance)
+    // A router leaves BACKUP when its MASTER has timed out, and receives nothing in FAULT.
+    instance.vrrp.state.kind() == StateKind::Claiming
+        && !has_recent_advert(snapshot, vip, instance)
+        && advertised_interfaces(snapshot).contains(interface)
+}
+
+/// Returns the interfaces that receive advertisements from a router that may be a member.
+fn advertised_interfaces(snapshot: &Snapshot) -> &BTreeSet<String> {
+    snapshot.advertised_interfaces.get_or_init(|| {
+        let instances = snapshot.failover.director.instances.iter();
+        instances
+            .filter(|(name, instance)| is_advertised_by_peer(snapshot, name, instance))
+            .filter_map(|(name, _)| vrrp_interface(snapshot, name))
+            .map(str::to_owned)
+            .collect()
     })
 }
 
+fn vrrp_interface<'a>(snapshot: &'a Snapshot, name: &str) -> Option<&'a str> {
+    let config = snapshot.config.instances.get(name)?;
+    config.uses_vrrp().then_some(&config.interface)
+}
+
+fn advert_timeout(snapshot: &Snapshot, name: &str) -> Duration {
+    snapshot.advert_interval(name) * ADVERT_TIMEOUT_INTERVALS
+}
+
 fn has_recent_advert(snapshot: &Snapshot, name: &str, instance: &InstanceStatus) -> bool {
-    let timeout = snapshot.advert_interval(name) * ADVERT_TIMEOUT_INTERVALS;
+    let timeout = advert_timeout(snapshot, name);
     let advertised_at = instance.vrrp.advertised_at;
     advertised_at.is_some_and(|time| lease_now().since(time) < timeout)
 }
@@ -187,7 +203,7 @@ pub(super) fn find_external_master(snapshot: &Snapshot, vip: &str) -> Option<IpA
 
 /// Returns a router that advertises the instance `name`, and is not known to be a member.
 fn find_advertiser(snapshot: &Snapshot, name: &str, instance: &InstanceStatus) -> Option<IpAddr> {
-    let timeout = snapshot.advert_interval(name) * ADVERT_TIMEOUT_INTERVALS;
+    let timeout = advert_timeout(snapshot, name);
     let mut senders = instance.external_masters.within(lease_now(), timeout);
     senders.next().map(|(sender, _)| sender)
 }

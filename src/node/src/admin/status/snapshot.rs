@@ -67,6 +67,8 @@ pub struct Snapshot {
     peer_links: OnceLock<PeerLinks>,
     /// Caches the index behind [`Self::group_holding`].
     held_addresses: OnceLock<BTreeMap<IpAddr, GroupName>>,
+    /// Caches the interfaces that receive a peer's advertisements, which the conclusions derive.
+    pub(super) advertised_interfaces: OnceLock<BTreeSet<String>>,
 }
 
 impl Snapshot {
@@ -120,6 +122,7 @@ impl Snapshot {
             power: PowerStatus::default(),
             peer_links: OnceLock::new(),
             held_addresses: OnceLock::new(),
+            advertised_interfaces: OnceLock::new(),
         }
     }
 
