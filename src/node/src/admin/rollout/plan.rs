@@ -304,9 +304,12 @@ impl Plan {
             (None, None) => self
                 .warnings
                 .push(format!("vip.{vip} would have no holder")),
-            (None, Some(next)) => self
-                .effects
-                .push(format!("vip.{vip} would start on {}", name(next))),
+            (None, Some(next)) => {
+                let nodes = equal_directors(state, directors, next);
+                let names: Vec<_> = nodes.into_iter().map(name).collect();
+                self.effects
+                    .push(format!("vip.{vip} would start on {}", names.join(" or ")));
+            }
             (Some(holder), Some(next)) if holder == next => {}
             (Some(holder), Some(next)) => {
                 self.effects.push(format!(
@@ -400,6 +403,23 @@ fn next_holder(state: &State, directors: &[(NodeId, &VipCheck)]) -> Option<NodeI
         .map(|ranked| ranked.director);
 
     successor.or(holder).map(|director| director.node)
+}
+
+/// The directors with the pin and the priority of `best`, which is one of them. A VIP without a
+/// holder starts on the one whose VRRP timer expires first, and the others do not preempt it.
+fn equal_directors(state: &State, directors: &[(NodeId, &VipCheck)], best: NodeId) -> Vec<NodeId> {
+    let mut ranks = BTreeMap::new();
+    for (node, check) in directors {
+        if check.is_eligible() && !state.is_drained(*node) {
+            let is_pinned = state.is_pinned(&check.group, *node);
+            ranks.insert(*node, (is_pinned, check.priority));
+        }
+    }
+
+    let nodes = ranks.keys().copied();
+    nodes
+        .filter(|node| ranks.get(node) == ranks.get(&best))
+        .collect()
 }
 
 fn loses_priority(check: &VipCheck) -> bool {
@@ -549,6 +569,20 @@ mod tests {
                 plan.effects,
                 Vec::from_iter(moves.then_some("vip.web would move from n1 to n2"))
             );
+        }
+    }
+
+    #[test]
+    fn new_vip_can_start_on_each_director_with_the_highest_priority() {
+        for (directors, names) in [
+            ([priority(100), priority(100), priority(50)], "n1 or n2"),
+            ([priority(100), priority(101), priority(100)], "n2"),
+            ([faulty(), priority(200), priority(200)], "n2 or n3"),
+        ] {
+            let directors: Vec<_> = (1..).map(NodeId).zip(&directors).collect();
+            let mut plan = Plan::default();
+            plan.forecast_holder(&State::default(), "web", &directors);
+            assert_eq!(plan.effects, [format!("vip.web would start on {names}")]);
         }
     }
 
