@@ -321,6 +321,11 @@ impl Admission {
             return Err(HandshakeRefusal::WrongCertificate);
         }
 
+        // A removed node cannot rejoin by giving up its vote, so its removal is the cause to report.
+        if self.listing(certificate) == Listing::Excluded {
+            return Err(HandshakeRefusal::Unknown);
+        }
+
         self.check_voters(certificate, hello)?;
         self.check_member(certificate, hello)?;
 
@@ -780,6 +785,20 @@ mod tests {
             later,
         };
         assert_eq!(admission.admit(certificate(2, 2), &reverted), Err(refusal));
+    }
+
+    #[test]
+    fn removed_sole_voter_is_refused_as_no_member() {
+        let mut admission = admission();
+        admission.log.voters = Some(voters(9, None));
+
+        let removed = Hello {
+            node: NodeId(3),
+            voters: Some(voters(5, Some(3))),
+            ..hello()
+        };
+        let result = admission.admit(certificate(3, 3), &removed);
+        assert_eq!(result, Err(HandshakeRefusal::Unknown));
     }
 
     #[test]
