@@ -67,7 +67,7 @@ pub enum FailureCause {
     /// The other node has refused the key of this one. The text is the refusal.
     #[error("{0}")]
     OwnKeyRefused(String),
-    /// This node was removed, or its join has not been replicated yet.
+    /// This node was removed or replaced, or the other node has not received its join.
     #[error("refused by the peer: the node is not a member")]
     NotMember,
     #[error("it runs another version of hamesh ({0})")]
@@ -77,11 +77,15 @@ pub enum FailureCause {
 }
 
 impl FailureCause {
-    /// Whether one node no longer accepts the other's certificate or key.
+    /// Whether one node does not accept the other's certificate or key.
     pub fn is_about_credentials(&self) -> bool {
         matches!(
             self,
-            Self::OtherCa | Self::PeerKeyRefused(_) | Self::OwnKeyRefused(_)
+            Self::OtherCa
+                | Self::PeerKeyRefused(_)
+                | Self::OwnKeyRefused(_)
+                | Self::NotMember
+                | Self::OtherMember
         )
     }
 

@@ -8,6 +8,9 @@ use std::net::SocketAddr;
 /// The repair of a node whose credentials the cluster no longer accepts.
 pub(super) const REJOIN: &str =
     "stop hamesh, move its data directory aside, and run `hamesh join` with a new token";
+/// The next step if another node has a member's address.
+const LOCATE_MEMBER: &str = "Start the member at its new address. If it is gone, run `hamesh node \
+                             remove`, in a pair with --force";
 
 /// One end of a connection.
 pub(super) enum End {
@@ -53,10 +56,12 @@ pub fn advice(failure: &ConnectFailure) -> String {
             "A new address is registered as soon as there is a quorum. Behind NAT, forward \
              {ports} and set node.advertise there"
         ),
-        FailureCause::OtherMember | FailureCause::OtherCluster => {
-            "Start the member at its new address. If it is gone, run `hamesh node remove`, in a \
-             pair with --force"
-        }
+        FailureCause::OtherCluster => LOCATE_MEMBER,
+        FailureCause::OtherMember => &format!("{LOCATE_MEMBER}. {}", missed_join_advice()),
+        FailureCause::NotMember => &format!(
+            "{}. Otherwise see `journalctl -u hamesh` on both nodes",
+            missed_join_advice()
+        ),
         // A CA has no date, and two outdated nodes agree as well as two current ones.
         FailureCause::OtherCa => &format!(
             "One of them has missed `hamesh ca rotate`, usually because it was restored from an \
@@ -69,11 +74,15 @@ pub fn advice(failure: &ConnectFailure) -> String {
             "The refused node was restored from before `hamesh cert rotate`. On that node, {REJOIN}"
         ),
         FailureCause::OtherVersion(_) => "Install the same version on both nodes",
-        FailureCause::NotMember | FailureCause::Other(_) => {
-            "See `journalctl -u hamesh` on both nodes"
-        }
+        FailureCause::Other(_) => "See `journalctl -u hamesh` on both nodes",
     };
     advice.to_owned()
+}
+
+/// Each join assigns a new node ID. An image from before the join of either node causes the same
+/// two failures, so the advice cannot name the restored node.
+fn missed_join_advice() -> String {
+    format!("If one of the two was restored from before either last joined, repair it: {REJOIN}")
 }
 
 /// The next steps for a joining node that has reached no director, one per line.

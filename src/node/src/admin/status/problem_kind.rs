@@ -949,15 +949,12 @@ impl ProblemKind {
                 cause: TakeoverObstacle::PeerServing { .. } | TakeoverObstacle::PeerActive,
                 is_refused: true,
                 ..
-            } => "The node with the outdated credentials must join again",
+            } => "A node with outdated credentials must join again",
             Self::NoTakeover {
                 peer,
                 cause: TakeoverObstacle::PeerServing { awaits_disk: false },
                 ..
-            } => &format!(
-                "{peer} serves alone and accepts commands. Check that UDP is not blocked \
-                 between the two"
-            ),
+            } => &format!("{peer} accepts commands. Check that UDP is not blocked between the two"),
             Self::NoTakeover {
                 peer,
                 cause: TakeoverObstacle::PeerActive,

@@ -616,6 +616,29 @@ fn member_with_another_ca_is_not_blamed_even_if_a_third_node_agrees() {
 }
 
 #[test]
+fn both_sides_of_a_missed_join_name_the_repair_instead_of_the_firewall() {
+    for cause in [FailureCause::NotMember, FailureCause::OtherMember] {
+        let mut cluster = TestCluster::tie_breaker_pair();
+        cluster.fail(LB2, cause);
+        let mut snapshot = cluster.snapshot();
+        Arc::get_mut(&mut snapshot.failover).unwrap().tie_breaker = Some(tie_breaker::Status {
+            stage: tie_breaker::Stage::Waiting,
+            is_answering: true,
+            has_failed: false,
+            is_peer_active: true,
+            is_peer_serving: true,
+            has_peer_beacon: true,
+            last_rehearsal: None,
+        });
+
+        let causes = listed_causes(&snapshot, Vec::new()).concat();
+        assert!(causes.contains("must join again"), "{causes}");
+        assert!(causes.contains("run `hamesh join`"), "{causes}");
+        assert!(!causes.contains("UDP"), "{causes}");
+    }
+}
+
+#[test]
 fn missing_listen_address_is_reported_while_the_connections_still_count_as_up() {
     let mut snapshot = TestCluster::with_holder(LB2).snapshot();
     Arc::make_mut(&mut snapshot.config).node.address = ([192, 0, 2, 77], 7112).into();
