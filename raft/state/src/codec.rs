@@ -30,13 +30,13 @@ pub const FIRST_LEVEL: FormatLevel = 1;
 /// The levels at which this build can be a member of a cluster.
 pub const LEVELS: LevelRange = LevelRange {
     oldest: 1,
-    newest: 1,
+    newest: 2,
 };
 
 /// Messages between members: Raft RPCs, requests and lease datagrams.
 pub const WIRE: Format = Format {
     name: "wire",
-    versions: &[1],
+    versions: &[1, 2],
 };
 /// The Raft log and its snapshot, and the state in a backup.
 pub const LOG: Format = Format {
