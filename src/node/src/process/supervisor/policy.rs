@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 /// The scripts that the daemon may have the supervisor run, and the files that it may have opened.
 ///
 /// The default policy permits nothing.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, PartialEq, Eq)]
 pub struct Policy {
     /// A command must match with all its arguments, its user and its input.
     commands: BTreeSet<ScriptCommand>,

@@ -333,7 +333,7 @@ impl Server {
         cluster_text: Option<String>,
     ) -> io::Result<()> {
         let exclusive = PARSER.lock().await;
-        let running = self.state.config();
+        let running = self.state.loaded();
         let revision = match self.admit_revision(cluster_text).await {
             Ok(Ok(revision)) => revision,
             Ok(Err(refusal)) => return connection.reply(Ok(LoadReply::Err(refusal))).await,
@@ -395,15 +395,19 @@ impl Server {
     async fn serve_reload_steps(
         &self,
         mut connection: Connection,
-        running: Arc<Config>,
+        previous: Arc<LoadedConfig>,
         loaded: LoadedConfig,
         revision: Option<Arc<Revision>>,
     ) -> io::Result<()> {
+        let running = previous.config.clone();
         let mut fifos = Vec::new();
         loop {
             let config = loaded.config.clone();
             let step = connection.receive_up_to(MAX_REQUEST_BYTES).await?;
-            if let Err(error) = self.check_still_valid(&running, revision.clone()).await {
+            if let Err(error) = self
+                .check_still_valid(&previous, &loaded, revision.clone())
+                .await
+            {
                 return connection.reply::<()>(Err(error)).await;
             }
 
@@ -442,18 +446,25 @@ impl Server {
         }
     }
 
-    /// Fails if root may have revoked a script of a configuration that was loaded while `running`
-    /// was in effect. The daemon can delay the next step for as long as it likes.
+    /// Fails if root may have revoked a script of `candidate`, which was loaded while `previous` was
+    /// in effect. The daemon can delay the next step for as long as it likes.
     async fn check_still_valid(
         &self,
-        running: &Arc<Config>,
+        previous: &Arc<LoadedConfig>,
+        candidate: &LoadedConfig,
         revision: Option<Arc<Revision>>,
     ) -> io::Result<()> {
+        let is_revision = revision.is_some();
         if let Some(revision) = revision {
             blocking(move || revision.check_allowed()?.map_err(io::Error::other)).await?;
         }
 
-        if Arc::ptr_eq(running, &self.state.config()) {
+        // Even a reload that changes nothing revokes other contents that the files had before it.
+        let current = self.state.loaded();
+        let is_still_allowed = is_revision || candidate.has_same_contents(&current);
+        let is_unchanged = is_still_allowed && previous.has_same_contents(&current);
+
+        if Arc::ptr_eq(previous, &current) || is_unchanged {
             Ok(())
         } else {
             Err(io::Error::other(
@@ -765,6 +776,26 @@ mod tests {
             assert!(error.to_string().contains(expected), "{error}");
         }
         assert!(supervisor.path("configured").exists() && !supervisor.path("injected").exists());
+    }
+
+    #[tokio::test]
+    async fn only_a_reload_that_changes_something_invalidates_a_candidate() {
+        let supervisor = Supervisor::start(VIP);
+        supervisor.install(VIP).await;
+
+        let mut connection = supervisor.connect();
+        let cluster_text = Some(format!("{VIP}priority = 7"));
+        let request = Request::LoadConfig { cluster_text };
+        let loaded = connection.call::<LoadReply>(&request).await.unwrap();
+        assert!(loaded.is_ok());
+
+        supervisor.reload(None).await.unwrap();
+        let step = ReloadStep::Prepare;
+        connection.call::<()>(&step).await.unwrap();
+
+        supervisor.install(&format!("{VIP}priority = 8")).await;
+        let error = connection.call::<()>(&step).await.unwrap_err();
+        assert!(error.to_string().contains("meanwhile"), "{error}");
     }
 
     #[tokio::test]

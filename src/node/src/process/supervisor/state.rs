@@ -50,6 +50,11 @@ impl LoadedConfig {
         loaded
     }
 
+    /// Whether both give the supervisor the same settings, scripts and files.
+    pub fn has_same_contents(&self, other: &Self) -> bool {
+        self.config == other.config && self.policy == other.policy
+    }
+
     fn new(snapshot: ConfigSnapshot, mut config: Config) -> Self {
         // The policy includes the scripts of services, so it is derived before they are dropped.
         let policy = Arc::new(Policy::new(&config));
