@@ -152,7 +152,7 @@ fn confirm_last(client: &Client) -> Result<(), Failure> {
     let newest = list.iter().max_by_key(|entry| entry.time).unwrap_or(last);
     for entry in [last, newest] {
         if entry.state == RevisionState::RolledBack && last.state != RevisionState::Pending {
-            return Err(rolled_back(entry));
+            return Err(wait_for_rollback(client, entry));
         }
     }
 
@@ -317,7 +317,7 @@ pub fn wait_for_trial(client: &Client, number: u64) -> Result<(), Failure> {
         let list = fetch_revisions(client).map_err(|failure| failure.with_advice(ADVICE))?;
         if let Some(entry) = list.iter().find(|entry| entry.number == number) {
             if entry.state == RevisionState::RolledBack {
-                return Err(rolled_back(entry));
+                return Err(wait_for_rollback(client, entry));
             }
             if entry.state == RevisionState::Confirmed {
                 // The reply names a director of a pair that has not stored the confirmation.
@@ -392,13 +392,22 @@ fn copy_lease(running: &str, text: &str) -> Result<String, TomlError> {
     Ok(document.to_string())
 }
 
-/// Ends the trial of `revision` with `decision`.
+/// Ends the trial of `revision` with `decision`, and prints the result.
 fn decide(client: &Client, revision: u64, decision: TrialDecision) -> Result<(), Failure> {
-    let confirm = decision == TrialDecision::Confirm;
-    let decision = Decision { revision, confirm };
-    let response: CommandResponse = client.post("/v1/config/decision", &decision, APPLY_TIMEOUT)?;
+    let response = submit_decision(client, revision, decision)?;
     print(&paint(PLAIN, response.output))?;
     Ok(())
+}
+
+/// Returns once `decision` is in effect. It may repeat the decision of the cluster.
+fn submit_decision(
+    client: &Client,
+    revision: u64,
+    decision: TrialDecision,
+) -> Result<CommandResponse, Failure> {
+    let confirm = decision == TrialDecision::Confirm;
+    let decision = Decision { revision, confirm };
+    client.post("/v1/config/decision", &decision, APPLY_TIMEOUT)
 }
 
 /// Fetches the recent revisions, oldest first.
@@ -420,13 +429,15 @@ pub fn refused(message: &str) -> Failure {
     Failure::new(ErrorCode::Refused, message)
 }
 
-fn rolled_back(entry: &RevisionEntry) -> Failure {
+/// Waits until the directors have undone the revision of `entry`, and returns why it has failed.
+fn wait_for_rollback(client: &Client, entry: &RevisionEntry) -> Failure {
+    let number = entry.number;
     let reason = paint(PLAIN, entry.reason.as_deref().unwrap_or_default());
-    format!(
-        "revision {} was rolled back: {reason}. See `hamesh events`",
-        entry.number
-    )
-    .into()
+
+    match submit_decision(client, number, TrialDecision::RollBack) {
+        Ok(_) => format!("revision {number} was rolled back: {reason}. See `hamesh events`").into(),
+        Err(failure) => failure.with_advice(&format!("Revision {number} has failed: {reason}")),
+    }
 }
 
 fn print_history(options: &QueryOptions) -> Result<(), Failure> {

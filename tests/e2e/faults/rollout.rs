@@ -15,6 +15,7 @@ use hamesh_lab::wait::{holds_for, wait_for};
 use std::fs;
 use std::net::TcpListener;
 use std::process::Command;
+use std::thread;
 
 const FIRST: &str = "10.77.0.100/24";
 const SECOND: &str = "10.77.0.101/24";
@@ -25,6 +26,7 @@ pub const REFUSED: i32 = 7;
 pub fn cases() -> Vec<TestCase> {
     vec![
         scenario("applied_typo_is_refused_or_rolled_back", typos),
+        scenario("applied_change_is_unaffected_by_reloads", repeated_reloads).full(),
         handover_scenario("applied_change_reaches_node_that_was_down", catch_up).full(),
         scenario(
             "applied_change_survives_the_return_of_the_holder",
@@ -142,18 +144,22 @@ fn allow(fixture: &Fixture, directors: &[usize], text: &str) -> Result<()> {
 
 /// Waits until `nodes` run `text`, and the directors among them also have it in their files.
 pub fn wait_running(fixture: &Fixture, nodes: &[usize], text: &str) -> Result<()> {
-    nodes.iter().try_for_each(|&node| {
-        wait_for(
-            &format!("the configuration on {}", fixture.cluster.name(node)),
-            || {
-                let running = fixture.cluster.command(node, &["config", "show"])?;
-                ensure!(running == text, "it runs:\n{running}");
-                let file = fs::read_to_string(fixture.cluster.cluster_file(node))?;
-                ensure!(node == WITNESS || file == text, "its file has:\n{file}");
-                Ok(())
-            },
-        )
-    })
+    for &node in nodes {
+        let name = fixture.cluster.name(node);
+        wait_for(&format!("the configuration on {name}"), || {
+            ensure_running(fixture, node, text)
+        })?;
+    }
+    Ok(())
+}
+
+fn ensure_running(fixture: &Fixture, node: usize, text: &str) -> Result<()> {
+    let running = fixture.cluster.command(node, &["config", "show"])?;
+    ensure!(running == text, "it runs:\n{running}");
+
+    let file = fs::read_to_string(fixture.cluster.cluster_file(node))?;
+    ensure!(node == WITNESS || file == text, "its file has:\n{file}");
+    Ok(())
 }
 
 fn wait_history(fixture: &Fixture, phrase: &str) -> Result<()> {
@@ -168,6 +174,40 @@ pub fn with_second_address(config: &str) -> String {
         &format!("{:?}", [FIRST]),
         &format!("{:?}", [FIRST, SECOND]),
     )
+}
+
+/// Reloads that change nothing run during dry runs, trials and rollbacks.
+fn repeated_reloads(fixture: &mut Fixture) -> Result<()> {
+    let fixture = &*fixture;
+    let valid = with_second_address(&default_config());
+    let invalid = format!("{valid}track = [{{ process = \"haprxy\" }}]\n");
+
+    let change = || {
+        for _ in 0..10 {
+            apply(fixture, LB1, &valid, &["--dry-run"], 0, &[])?;
+        }
+        apply(fixture, LB1, &valid, &[], 0, &["is confirmed"])?;
+
+        for _ in 0..3 {
+            let phrases = ["was rolled back: no director can serve"];
+            apply(fixture, LB1, &invalid, &["--force"], FAILED, &phrases)?;
+            for node in [LB1, LB2, LB3] {
+                ensure_running(fixture, node, &valid)?;
+            }
+            fixture.wait_owner(LB1)?;
+        }
+        Ok(())
+    };
+
+    thread::scope(|scope| {
+        let changes = scope.spawn(change);
+        while !changes.is_finished() {
+            for node in [LB1, LB2] {
+                fixture.cluster.command(node, &["reload"])?;
+            }
+        }
+        changes.join().ok().context("the thread has panicked")?
+    })
 }
 
 fn typos(fixture: &mut Fixture) -> Result<()> {

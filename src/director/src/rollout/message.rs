@@ -8,6 +8,7 @@ use super::progress::Progress;
 use crate::{DirectorStatus, InstanceStatus};
 use hamesh_model::address::Mac;
 use hamesh_model::digest::digest_of;
+use hamesh_state::codec::Since;
 use hamesh_state::command::{ConfigDigest, GroupName};
 use hamesh_vrrp::router::StateKind;
 use serde::{Deserialize, Serialize};
@@ -124,6 +125,9 @@ pub struct TrialReport {
     pub faults: BTreeMap<String, String>,
     /// A critical problem that the director did not have before the revision.
     pub critical: Option<String>,
+    /// See [`Progress::settled_revision`]. `None` from a build of format level 1.
+    #[serde(with = "Since::<2>")]
+    pub settled: Option<u64>,
 }
 
 impl TrialReport {

@@ -89,6 +89,18 @@ impl Progress {
         }
     }
 
+    /// The number up to which the node has no revision left to try or to undo. It is only valid
+    /// between two steps.
+    pub fn settled_revision(&self, revisions: &Revisions) -> u64 {
+        let tried = self.undo.map(|undo| undo.revision);
+        let pending = revisions.pending().map(|(revision, _)| revision.number);
+
+        match tried.or(pending) {
+            Some(number) => number.saturating_sub(1),
+            None => revisions.last_number(),
+        }
+    }
+
     /// Returns the next step, or `None` if the node is up to date or has to wait.
     ///
     /// `attempted` is the last pending revision that this process has tried or given up.
@@ -268,6 +280,22 @@ mod tests {
             ..lost
         };
         assert_eq!(step(kept, "ccc", Contact::Current, None), "none");
+    }
+
+    #[test]
+    fn rolled_back_revision_is_settled_once_it_is_undone() {
+        for (tried, outcomes, expected) in [
+            // The node lags, and may still try revision 2.
+            (None, "c", 1),
+            (None, "cp", 1),
+            (Some(2), "cp", 1),
+            (Some(2), "cr", 1),
+            (None, "cr", 2),
+            (None, "crp", 2),
+        ] {
+            let settled = progress(1, tried).settled_revision(&revisions(outcomes));
+            assert_eq!(settled, expected, "{tried:?} {outcomes}");
+        }
     }
 
     #[test]

@@ -21,6 +21,7 @@ use hamesh_mesh::transport::HandlerError;
 use hamesh_state::command::{NodeId, Role};
 use hamesh_state::state::State;
 use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -38,6 +39,8 @@ pub struct Rollout {
     pub(super) reconciler: Mutex<Reconciler>,
     /// This director's state before it installed the last pending revision.
     pub(super) baseline: Mutex<Option<Baseline>>,
+    /// The installer has no revision up to this number left to try or to undo.
+    pub(super) settled: AtomicU64,
     /// The value that [`Self::publish_known_revision`] last passed to the director.
     published: Mutex<KnownRevision>,
 }
@@ -63,6 +66,7 @@ impl Rollout {
             store: watch::Sender::new(Arc::new(store)),
             reconciler,
             baseline: Mutex::default(),
+            settled: AtomicU64::default(),
             published: Mutex::new(known),
         }
     }
@@ -197,6 +201,7 @@ impl Rollout {
     async fn report(&self) -> TrialReport {
         // The attempt is read first, so that the VIPs are those after it.
         let attempt = lock(&self.reconciler).attempt();
+        let settled = self.settled.load(Ordering::Acquire);
         let status = self.inputs.failover.status().await;
 
         let baseline = lock(&self.baseline);
@@ -205,6 +210,7 @@ impl Rollout {
             critical: baseline
                 .as_ref()
                 .and_then(|before| before.find_critical_problem(&self.inputs, &status.director)),
+            settled: Some(settled),
             ..TrialReport::new(attempt, &status.director)
         }
     }

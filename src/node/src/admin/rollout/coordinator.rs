@@ -5,7 +5,7 @@
 
 use super::context::Rollout;
 use super::plan::{Checks, Plan, define_trial};
-use crate::cluster::history::Severity;
+use crate::cluster::history::{Severity, summarize_names};
 use crate::cluster::proposer::ProposalError;
 use crate::cluster::rpc::{
     Call, CheckText, ExportConfig, ExportedConfig, GetStoredText, GetTrialReport, RolloutReply,
@@ -23,7 +23,7 @@ use hamesh_state::state::{CommandError, RevisionStatus, Revisions};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 use utoipa::ToSchema;
 
 /// The size limit for `cluster.toml`, which must fit into one request on the mesh.
@@ -34,6 +34,9 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(20);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time limit for committing a command, and again for applying it on this node.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the directors have to undo a revision that is rolled back.
+const UNDO_TIMEOUT: Duration = Duration::from_secs(20);
+const UNDO_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The subject of the events that concern all nodes.
 const EVENT_SUBJECT: &str = "cluster.toml";
 
@@ -74,6 +77,14 @@ pub enum RolloutError {
     UnknownRevision(u64),
     #[error("no reachable director has the text of revision {0}")]
     TextUnavailable(u64),
+    #[error(
+        "revision {revision} is being rolled back, but still in effect on {}. See `hamesh status`",
+        summarize_names(.directors)
+    )]
+    NotUndone {
+        revision: u64,
+        directors: Vec<String>,
+    },
     #[error(transparent)]
     Proposal(#[from] ProposalError),
 }
@@ -254,14 +265,56 @@ impl Rollout {
         Ok(number)
     }
 
-    /// Whether a confirmation of `revision` would change anything. A repeated one only ends the
-    /// warning about a lost revision.
-    pub fn needs_confirmation(&self, revision: u64) -> bool {
+    /// Whether a decision about `revision` would change anything. A repeated confirmation only ends
+    /// the warning about a lost revision.
+    pub fn needs_decision(&self, revision: u64, confirm: bool) -> bool {
         let state = self.state();
-        let stored = state.revisions.get(revision);
-        let is_confirmed = stored.is_some_and(|stored| stored.status == RevisionStatus::Confirmed);
+        let status = state.revisions.get(revision).map(|stored| &stored.status);
 
-        !is_confirmed || state.has_lost_setting(&SettingId::Configuration)
+        if confirm {
+            status != Some(&RevisionStatus::Confirmed)
+                || state.has_lost_setting(&SettingId::Configuration)
+        } else {
+            !matches!(status, Some(RevisionStatus::RolledBack(_)))
+        }
+    }
+
+    /// Waits until no reachable director runs `revision`, which has been rolled back.
+    pub async fn wait_until_undone(&self, revision: u64) -> Result<(), RolloutError> {
+        let deadline = Instant::now() + UNDO_TIMEOUT;
+
+        loop {
+            let directors = self.find_unsettled_directors(revision).await;
+            if directors.is_empty() {
+                return Ok(());
+            }
+            if Instant::now() >= deadline {
+                return Err(RolloutError::NotUndone {
+                    revision,
+                    directors,
+                });
+            }
+
+            sleep(UNDO_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Names the reachable directors that may still run `revision` on trial.
+    async fn find_unsettled_directors(&self, revision: u64) -> Vec<String> {
+        let replies = self
+            .call_each(&self.reachable_directors(), GetTrialReport, REPORT_TIMEOUT)
+            .await;
+
+        let state = self.state();
+        let mut names = Vec::new();
+        for (node, reply) in replies {
+            let is_settled =
+                reply.is_ok_and(|report| report.settled.is_none_or(|number| number >= revision));
+            if !is_settled {
+                names.push(state.node_name(node));
+            }
+        }
+        names
     }
 
     /// Confirms the pending `revision` at the request of `user`, or else rolls it back.

@@ -12,13 +12,16 @@ use futures_util::future::BoxFuture;
 use hamesh_config::Config;
 use hamesh_mesh::transport::HandlerError;
 use std::sync::Arc;
-use tokio::sync::watch;
+use tokio::sync::{Mutex, watch};
 
 /// Loads this node's configuration with `text` in place of its `cluster.toml`, and changes no file.
 pub trait Reload: Send + Sync {
     /// Validates the configuration as a reload would, and tests its new scripts and resources.
     fn check(&self, text: String) -> BoxFuture<'_, Result<Checked, HandlerError>>;
-    /// Puts the configuration into effect, and returns a summary of the changes.
+    /// The lock that each of the operator's reloads takes.
+    fn exclusive(&self) -> &Mutex<()>;
+    /// Puts the configuration into effect, and returns a summary of the changes. The caller holds
+    /// [`Self::exclusive`].
     fn apply(&self, text: String) -> BoxFuture<'_, Result<String, HandlerError>>;
 }
 

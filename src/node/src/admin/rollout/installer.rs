@@ -18,6 +18,7 @@ use hamesh_mesh::transport::HandlerError;
 use hamesh_state::ClusterView;
 use hamesh_state::state::{Revision, Revisions};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -47,6 +48,9 @@ pub async fn run(rollout: &Rollout) {
         let revisions = &view.state.revisions;
         let progress = store.progress;
         let replaced = find_replaced_text(rollout, &store).await;
+
+        let settled = progress.settled_revision(revisions);
+        rollout.settled.store(settled, Ordering::Release);
 
         let node = NodeState {
             revisions,
@@ -193,6 +197,9 @@ impl Installer<'_> {
 
     /// Performs the operations of `job` in order, and reports the result to the reconciler.
     async fn run_job(&self, mut job: Job) -> Result<(), String> {
+        // Between the reload of a text and its write, an operator's reload would load the old file.
+        let _exclusive = self.rollout.inputs.reload.exclusive().lock().await;
+
         if job.purpose == Purpose::Try {
             *lock(&self.rollout.baseline) = Some(Baseline::take(&self.rollout.inputs));
         }

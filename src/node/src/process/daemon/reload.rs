@@ -330,10 +330,12 @@ impl Reload for Reloader {
         })
     }
 
+    fn exclusive(&self) -> &Mutex<()> {
+        &self.exclusive
+    }
+
     fn apply(&self, text: String) -> BoxFuture<'_, Result<String, HandlerError>> {
         Box::pin(async move {
-            let _exclusive = self.exclusive.lock().await;
-
             // The candidate of `check` is not reused, because the files may have changed since.
             let loaded = self.load_revision(text).await;
             let transition = loaded.map_err(ReloadError::into_handler_error)?;

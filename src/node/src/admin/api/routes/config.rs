@@ -72,6 +72,7 @@ impl From<RolloutError> for ApiError {
             RolloutError::Rejected(_)
             | RolloutError::ExportFailed(..)
             | RolloutError::Proposal(ProposalError::Refused(_)) => StatusCode::CONFLICT,
+            RolloutError::NotUndone { .. } => StatusCode::GATEWAY_TIMEOUT,
             RolloutError::Proposal(_) => StatusCode::SERVICE_UNAVAILABLE,
         };
         Self::new(status, error)
@@ -204,15 +205,21 @@ async fn collect_revisions(rollout: &Rollout) -> RevisionList {
 
 /// Confirms a pending revision or rolls it back. Not permitted over TCP.
 ///
-/// In a pair, the response waits until both directors have stored a confirmation, also one that the
-/// cluster has made by itself.
+/// The response waits until the reachable directors have performed a rollback, or until both
+/// directors of a pair have stored a confirmation. That also applies to a decision that the cluster
+/// has made by itself.
 #[utoipa::path(
     post,
     path = "/v1/config/decision",
     request_body = Decision,
     responses(
-        (status = OK, description = "The decision is committed", body = CommandResponse),
+        (status = OK, description = "The decision is in effect", body = CommandResponse),
         (status = SERVICE_UNAVAILABLE, description = "There is no quorum", body = ErrorResponse),
+        (
+            status = GATEWAY_TIMEOUT,
+            description = "A director has not performed the rollback in time",
+            body = ErrorResponse
+        ),
     )
 )]
 pub(super) async fn decide_revision(
@@ -226,7 +233,7 @@ pub(super) async fn decide_revision(
     let Decision { revision, confirm } = decision;
     let rollout = &api.commands.rollout;
 
-    if !confirm || rollout.needs_confirmation(revision) {
+    if rollout.needs_decision(revision, confirm) {
         require_quorum(&api).await?;
         let user = operator.name().await;
         rollout.decide(revision, confirm, &user).await?;
@@ -240,6 +247,7 @@ pub(super) async fn decide_revision(
         }
         format!("revision {revision} is confirmed{notes}")
     } else {
+        rollout.wait_until_undone(revision).await?;
         format!("revision {revision} is rolled back")
     };
     Ok(Json(CommandResponse::completed(output)))
