@@ -56,6 +56,7 @@ pub use schema::*;
 pub use snapshot::{ConfigSnapshot, FileEdit};
 pub use source::{Disk, FileKind, FileSource, MemoryFiles, SourceFile};
 pub use syntax::parse_duration;
+pub use toml::mismatch_advice;
 
 #[cfg(test)]
 mod tests;

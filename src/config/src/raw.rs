@@ -155,6 +155,7 @@ pub struct NodeOverrides {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RawInstance {
     pub name: Spanned<String>,
+    pub is_from_keepalived: bool,
     pub mode: VipMode,
     pub withdrawal_delay: Duration,
     pub anycast_group: Option<GroupName>,
@@ -353,6 +354,7 @@ impl RawInstance {
             sync_group: self.sync_group,
             zoned_addresses: self.zoned_addresses,
             serves_without_quorum: self.serves_without_quorum,
+            is_from_keepalived: self.is_from_keepalived,
         };
 
         Some((self.name.value, instance))

@@ -146,6 +146,7 @@ fn deploy_examples_are_valid() {
         resources: Vec::new(),
         zoned_addresses: std::collections::BTreeSet::new(),
         serves_without_quorum: false,
+        is_from_keepalived: false,
     };
     assert_eq!(config.instances, BTreeMap::from([("web".to_owned(), web)]));
     assert_eq!(config.warnings, []);

@@ -87,7 +87,7 @@ impl AdvertChannel {
         let VrrpPacket {
             header, payload, ..
         } = packet;
-        if header.destination.is_multicast() && header.destination != config.multicast_group() {
+        if config.is_other_multicast_group(header.destination) {
             return Err(Discard::Destination);
         }
 

@@ -31,6 +31,7 @@ use hamesh_vrrp::OWNER_PRIORITY;
 use hamesh_vrrp::address_lists::{AddressLists, are_disjoint};
 use hamesh_vrrp::advert::{Advert, Discard};
 use hamesh_vrrp::log_limiter::{LogLimiter, RecentSenders};
+use hamesh_vrrp::mismatch::IncompatibleAdvert;
 use hamesh_vrrp::router::{self, BackupState, ExternalMaster, Parameters, Router, State};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -616,7 +617,11 @@ impl Instance {
         let advert = match self.decode(cx, packet, has_member_address) {
             Ok(advert) => advert,
             Err(reason) => {
-                self.record_discard(now, source, reason);
+                self.count_discard(now, source, reason);
+                match self.decode_incompatible(cx, packet, sender) {
+                    Some(advert) => self.yield_to(cx, source, advert),
+                    None => self.received.recent_discards.record(now, source, reason),
+                }
                 return false;
             }
         };
@@ -635,17 +640,7 @@ impl Instance {
             );
         }
 
-        let from_member = match sender {
-            Sender::External => false,
-            Sender::Member => true,
-            Sender::Absent {
-                node,
-                has_other_holder,
-            } => {
-                let host = self.record_absent_advert(cx, node, source, &advert, has_other_holder);
-                !host.is_some_and(|host| host.is_keepalived())
-            }
-        };
+        let from_member = self.is_from_member(cx, sender, source, &advert);
 
         // This restarts a tie-breaker's wait, whichever program has sent the packet.
         if has_member_address {
@@ -688,6 +683,58 @@ impl Instance {
         }
 
         Ok(advert)
+    }
+
+    /// Decodes a discarded `packet`, if it is from an external router to which the instance yields.
+    fn decode_incompatible(
+        &mut self,
+        cx: &mut Context,
+        packet: &VrrpPacket,
+        sender: Sender,
+    ) -> Option<IncompatibleAdvert> {
+        let header = &packet.header;
+        let message = packet.unverified_message()?;
+        let decoded = self.config.decode_incompatible(header, message)?;
+
+        // Members differ for a moment while a change of the settings reaches them.
+        let from_member = self.is_from_member(cx, sender, header.source, &decoded.advert);
+        (!from_member).then_some(decoded)
+    }
+
+    /// Makes the router follow the external router `source`. Its address list is not learned,
+    /// because it would discard any advertisement.
+    fn yield_to(&mut self, cx: &mut Context, source: IpAddr, advert: IncompatibleAdvert) {
+        let now = cx.now();
+        let from_member = false;
+        self.record_advert(now, source, advert.advert.priority, from_member);
+
+        let addresses = advert.advert.addresses.clone();
+        self.received.external_lists.record(now, source, addresses);
+
+        let event = router::Event::IncompatibleAdvertisement { advert, source };
+        cx.push_router_event(&self.name, event);
+    }
+
+    /// Whether a member's hamesh has sent `advert`. Records it if it is from an absent member's
+    /// host, where keepalived may run instead.
+    fn is_from_member(
+        &mut self,
+        cx: &mut Context,
+        sender: Sender,
+        source: IpAddr,
+        advert: &Advert,
+    ) -> bool {
+        match sender {
+            Sender::External => false,
+            Sender::Member => true,
+            Sender::Absent {
+                node,
+                has_other_holder,
+            } => {
+                let host = self.record_absent_advert(cx, node, source, advert, has_other_holder);
+                !host.is_some_and(|host| host.is_keepalived())
+            }
+        }
     }
 
     /// Records an advertisement from the host of the disconnected director `node`, and returns that
@@ -748,10 +795,9 @@ impl Instance {
     }
 
     /// Counts a discarded packet, and logs it at a limited rate.
-    fn record_discard(&mut self, now: LeaseInstant, source: IpAddr, reason: Discard) {
+    fn count_discard(&mut self, now: LeaseInstant, source: IpAddr, reason: Discard) {
         let received = &mut self.received;
         *received.discard_counts.entry(reason.name()).or_default() += 1;
-        received.recent_discards.record(now, source, reason);
 
         if received.log_limiter.allow(now, (source, reason.name())) {
             tracing::warn!(
@@ -1115,9 +1161,12 @@ fn external_master_source(event: &router::Event) -> Option<IpAddr> {
     if let router::Event::AdvertisementReceived {
         advert,
         source,
-        member,
+        member: false,
+    }
+    | router::Event::IncompatibleAdvertisement {
+        advert: IncompatibleAdvert { advert, .. },
+        source,
     } = event
-        && !member
         && advert.priority != RESIGNING_PRIORITY
     {
         return Some(*source);

@@ -25,7 +25,7 @@ use hamesh_state::cause::ReleaseCause;
 use hamesh_state::command::{Family, FencingToken, GroupName, NodeId, split_anycast_group};
 use hamesh_state::state::{Candidate, State};
 use hamesh_vrrp::address_lists::AddressLists;
-use hamesh_vrrp::{advert, ah, router};
+use hamesh_vrrp::{advert, router};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -222,12 +222,7 @@ impl Instances {
         packet: &VrrpPacket,
         identify: impl FnOnce(&Self, &Instance) -> Sender,
     ) {
-        let vrid = if packet.ah_ip_header.is_some() {
-            ah::vrid(&packet.payload)
-        } else {
-            advert::vrid(&packet.payload)
-        };
-        let Some(vrid) = vrid else {
+        let Some(vrid) = packet.unverified_message().and_then(advert::vrid) else {
             return;
         };
 
@@ -339,15 +334,12 @@ impl Instances {
             return ReleaseCause::NotRequested;
         };
 
-        let status = router.status();
-        match status.external_master {
-            Some(master) if status.state.followed_master() == Some(master.source) => {
-                ReleaseCause::ExternalMaster {
-                    source: master.source,
-                    priority: master.priority,
-                }
-            }
-            Some(_) | None => ReleaseCause::NotRequested,
+        match router.status().followed_router() {
+            Some(master) => ReleaseCause::ExternalMaster {
+                source: master.source,
+                priority: master.priority,
+            },
+            None => ReleaseCause::NotRequested,
         }
     }
 

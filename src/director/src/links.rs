@@ -480,7 +480,8 @@ fn add_vrrp_needs<'a>(specs: &mut BTreeMap<&'a str, LinkSpec>, instance: &'a Ins
         spec.families
             .extend(families_on(&instance.interface).chain([instance.family]));
         spec.multicast_groups.insert(instance.multicast_group());
-        spec.ah |= matches!(instance.auth, Auth::Ah(_));
+        spec.ah |= matches!(instance.auth, Auth::Ah(_))
+            || (instance.family == Family::V4 && instance.yields_to_incompatible_routers());
         spec.localnode |= instance.is_real_server() && *name == instance.interface;
     }
 }

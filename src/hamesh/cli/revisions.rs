@@ -18,8 +18,11 @@ use hamesh_node::admin::api::revisions::{
     ConfigText, Decision, RevisionEntry, RevisionList, RevisionState,
 };
 use hamesh_node::admin::rollout::{Change, Plan};
+use hamesh_node::admin::status::problem_kind::INCOMPATIBLE_ROUTER;
+use hamesh_node::cluster::history::Problem;
 use hamesh_node::host::allow_list::{AllowList, list_items};
 use similar::TextDiff;
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -321,13 +324,14 @@ pub fn wait_for_trial(client: &Client, number: u64) -> Result<(), Failure> {
             }
             if entry.state == RevisionState::Confirmed {
                 // The reply names a director of a pair that has not stored the confirmation.
-                return decide(client, number, TrialDecision::Confirm);
+                decide(client, number, TrialDecision::Confirm)?;
+                return print_incompatible_routers(client);
             }
             if entry.needs_confirmation && entry.reason.is_none() {
                 print(&format!(
                     "revision {number} is in effect. Run `hamesh config confirm` to keep it"
                 ))?;
-                return Ok(());
+                return print_incompatible_routers(client);
             }
         }
 
@@ -339,6 +343,31 @@ pub fn wait_for_trial(client: &Client, number: u64) -> Result<(), Failure> {
     }
 
     Err(Failure::from(format!("revision {number} is still pending")).with_advice(ADVICE))
+}
+
+/// Warns about the VIPs that are left to a router with other VRRP settings. The plan lacks a router
+/// that was BACKUP, and so sent nothing.
+fn print_incompatible_routers(client: &Client) -> Result<(), Failure> {
+    // The change has succeeded in any case.
+    let Ok(status) = client.summary() else {
+        return Ok(());
+    };
+
+    let mut warnings = BTreeSet::new();
+    for problem in status.problems {
+        if problem.code == INCOMPATIBLE_ROUTER {
+            let advice = problem.advice.clone().unwrap_or_default();
+            // Each director reports the same router.
+            let problem = Problem {
+                node: None,
+                ..problem
+            };
+            warnings.insert(format!("{}. {advice}", problem.description()));
+        }
+    }
+
+    let warnings: Vec<_> = warnings.into_iter().collect();
+    print_lines(WARNING, "warning: ", &warnings)
 }
 
 /// Applies the text of `revision` again, with the running lease.

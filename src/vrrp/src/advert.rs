@@ -6,7 +6,7 @@
 //! ```
 //!
 //! A discarded packet never reaches the [router](super::router), so it changes no state and no
-//! timer.
+//! timer. [`mismatch`](super::mismatch) has the one exception.
 
 use super::address_lists;
 use super::checksum::{self, ChecksumMode};

@@ -46,9 +46,9 @@ pub fn initial_sequence(unix_time: Duration) -> u32 {
     u32::try_from(seconds.saturating_mul(NUMBERS_PER_SECOND)).unwrap_or(u32::MAX)
 }
 
-/// Reads the VRID that follows the authentication header in `payload`, without verifying it.
-pub fn vrid(payload: &[u8]) -> Option<u8> {
-    super::advert::vrid(payload.get(HEADER_LEN..)?)
+/// Returns the message that follows the authentication header in `payload`, without verifying it.
+pub fn unverified_message(payload: &[u8]) -> Option<&[u8]> {
+    payload.get(HEADER_LEN..)
 }
 
 /// Signs and verifies the advertisements of one virtual router.
@@ -239,7 +239,7 @@ mod tests {
         for (ip, ah) in CAPTURED {
             let (mut ip, payload) = (bytes(ip), [bytes(ah), message.clone()].concat());
             assert_eq!(verifier.verify(&ip, &payload, &HEADER), Ok(&message[..]));
-            assert_eq!(vrid(&payload), Some(51));
+            assert_eq!(unverified_message(&payload), Some(&message[..]));
             ip[10..12].fill(0); // The kernel fills in the checksum.
             assert_eq!(
                 signer.sign(SOURCE, GROUP, 255, &message),

@@ -1,6 +1,7 @@
 //! The parameters, states, events and actions of a virtual router.
 
 use super::advert::Advert;
+use super::mismatch::{IncompatibleAdvert, Mismatch};
 use super::protocol::{LegacyPeers, Version};
 use super::schedule::Schedule;
 use super::timing::Timing;
@@ -154,6 +155,14 @@ pub enum Event {
         /// Whether the sender is a cluster member.
         member: bool,
     },
+    /// An external router advertises some of the VIPs, and discards this router's advertisements.
+    /// It cannot be preempted, so it takes precedence with any priority.
+    IncompatibleAdvertisement {
+        /// The advertisement.
+        advert: IncompatibleAdvert,
+        /// The source address.
+        source: IpAddr,
+    },
     /// A voter has confirmed that a member holds the lease. A BACKUP then becomes a candidate
     /// without waiting for that member's next advertisement.
     HolderConfirmed {
@@ -205,6 +214,8 @@ pub struct ExternalMaster {
     pub accepted: bool,
     /// The arrival time of the advertisement.
     pub received_at: LeaseInstant,
+    /// Set if the router cannot understand the local one.
+    pub mismatch: Option<Mismatch>,
 }
 
 /// A snapshot of a router's state and counters.
@@ -228,4 +239,12 @@ pub struct Status {
     pub advertised_at: Option<LeaseInstant>,
     /// The most recent external MASTER.
     pub external_master: Option<ExternalMaster>,
+}
+
+impl Status {
+    /// The external router that this BACKUP follows.
+    pub fn followed_router(&self) -> Option<ExternalMaster> {
+        self.external_master
+            .filter(|master| self.state.followed_master() == Some(master.source))
+    }
 }

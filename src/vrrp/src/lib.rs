@@ -18,6 +18,7 @@ mod election;
 pub mod hmac;
 pub mod lan;
 pub mod log_limiter;
+pub mod mismatch;
 pub mod ndp;
 pub mod neighbour;
 mod protocol;

@@ -84,6 +84,12 @@ impl Password {
     }
 }
 
+impl From<[u8; Self::MAX_LEN]> for Password {
+    fn from(padded: [u8; Self::MAX_LEN]) -> Self {
+        Self(padded)
+    }
+}
+
 impl fmt::Debug for Password {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Password(..)")

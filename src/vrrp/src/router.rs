@@ -12,6 +12,7 @@ pub use super::election::{
 };
 
 use super::advert::Advert;
+use super::mismatch::{IncompatibleAdvert, Mismatch};
 use super::protocol::{OWNER_PRIORITY, Version};
 use super::schedule::{Due, Schedule};
 use super::timing::Timing;
@@ -141,7 +142,12 @@ impl Router {
 
     /// Processes an event and returns the actions to perform, in order.
     pub fn handle(&mut self, now: LeaseInstant, event: Event) -> Vec<Action> {
-        if let Event::AdvertisementReceived { advert, .. } = &event {
+        if let Event::AdvertisementReceived { advert, .. }
+        | Event::IncompatibleAdvertisement {
+            advert: IncompatibleAdvert { advert, .. },
+            ..
+        } = &event
+        {
             self.advertised_at = (advert.priority > 0).then_some(now);
         }
 
@@ -332,8 +338,11 @@ impl Router {
                 if member {
                     self.classify_member(now, &advert, source)
                 } else {
-                    self.classify_external(now, &advert, source)
+                    self.classify_external(now, &advert, source, None)
                 }
+            }
+            Event::IncompatibleAdvertisement { advert, source } => {
+                self.classify_external(now, &advert.advert, source, Some(advert.mismatch))
             }
         }
     }
@@ -350,9 +359,9 @@ impl Router {
 
         self.update_preempt_delay(now, self.takes_precedence(advert, source));
 
-        let has_preempted = self.external_master.is_some_and(|master| {
-            self.state.followed_master() == Some(master.source) && advert.priority > master.priority
-        });
+        let followed = self.status().followed_router();
+        let has_preempted = followed
+            .is_some_and(|master| master.mismatch.is_none() && advert.priority > master.priority);
         if has_preempted {
             Input::MemberPreempted(sender)
         } else {
@@ -361,7 +370,13 @@ impl Router {
     }
 
     /// Classifies an advertisement from an external router, and records that router for the status.
-    fn classify_external(&mut self, now: LeaseInstant, advert: &Advert, source: IpAddr) -> Input {
+    fn classify_external(
+        &mut self,
+        now: LeaseInstant,
+        advert: &Advert,
+        source: IpAddr,
+        mismatch: Option<Mismatch>,
+    ) -> Input {
         let accepted = self.parameters.legacy_peers.accepts(source);
         if advert.priority > 0 {
             self.external_master = Some(ExternalMaster {
@@ -369,6 +384,7 @@ impl Router {
                 priority: advert.priority,
                 accepted,
                 received_at: now,
+                mismatch,
             });
         }
 
@@ -386,7 +402,7 @@ impl Router {
             return Input::Resigned(sender);
         }
 
-        let takes_precedence = self.takes_precedence(advert, source);
+        let takes_precedence = mismatch.is_none() && self.takes_precedence(advert, source);
         self.update_preempt_delay(now, takes_precedence);
         if takes_precedence {
             Input::Lower(sender)

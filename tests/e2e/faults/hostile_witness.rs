@@ -539,7 +539,7 @@ impl MeshHandler for Handler {
                 return Err("ignored".into());
             };
             let running = RolloutReply::Running(RunningText { text, installed: 0 });
-            let response: Response = Ok(Reply::Rollout(running));
+            let response: Response = Ok(Reply::Rollout(Box::new(running)));
             Ok(WIRE.encode(FIRST_LEVEL, &response))
         })
     }

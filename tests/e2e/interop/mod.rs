@@ -11,6 +11,7 @@ mod files;
 mod fixture;
 mod handover;
 mod hostile;
+mod incompatible;
 mod inside_lan;
 mod lists;
 mod namespace;
@@ -25,6 +26,7 @@ pub fn cases() -> Vec<TestCase> {
         election::cases(),
         handover::cases(),
         options::cases(),
+        incompatible::cases(),
         files::cases(),
         lists::cases(),
         sync::cases(),

@@ -169,7 +169,7 @@ pub fn vrrp_advert(input: &[u8]) {
 pub fn vrrp_ah(input: &[u8]) {
     let (ip, payload) = input.split_at(input.len().min(IPV4_HEADER_LEN));
     consume(vrrp::ah_authenticator().verify(ip, payload, &vrrp::ip_header(Family::V4)));
-    consume(ah::vrid(payload));
+    consume(ah::unverified_message(payload));
 }
 
 /// VRRP advertisements with an HMAC trailer.

@@ -12,6 +12,7 @@ use hamesh_state::command::{Family, GroupDefinition, GroupName, Zone};
 use hamesh_vrrp::advert::{AdvertCodec, IpHeader};
 use hamesh_vrrp::checksum::ChecksumMode;
 use hamesh_vrrp::hmac;
+use hamesh_vrrp::mismatch::{self, IncompatibleAdvert};
 use hamesh_vrrp::router::Parameters;
 use hamesh_vrrp::timing::Timing;
 use hamesh_vrrp::unicast::Unicast;
@@ -133,6 +134,8 @@ pub struct InstanceConfig {
     /// Whether a healthy director serves this anycast instance even without a lease. The gate
     /// ignores its addresses.
     pub serves_without_quorum: bool,
+    /// Whether a `keepalived.conf` defines the instance, which then behaves as under keepalived.
+    pub is_from_keepalived: bool,
 }
 
 /// The packets for one VIP that another director's IPVS may forward to this host.
@@ -231,6 +234,11 @@ impl InstanceConfig {
     pub fn multicast_group(&self) -> IpAddr {
         self.multicast
             .unwrap_or(hamesh_vrrp::multicast_group(self.family))
+    }
+
+    /// Whether `destination` is a multicast group that this instance does not use.
+    pub fn is_other_multicast_group(&self, destination: IpAddr) -> bool {
+        destination.is_multicast() && destination != self.multicast_group()
     }
 
     /// Whether a packet with `header` is addressed to this instance, by one of its peers.
@@ -342,6 +350,36 @@ impl InstanceConfig {
             addresses,
             unicast: self.unicast.clone(),
         }
+    }
+
+    /// Whether the instance stays BACKUP beside an external router that discards its
+    /// advertisements. Without authentication, any host could make it yield anyway.
+    pub fn yields_to_incompatible_routers(&self) -> bool {
+        self.uses_vrrp()
+            && !self.is_from_keepalived
+            && self.auth == Auth::None
+            && self.hmac.is_none()
+            && !self.legacy_peers.is_empty()
+    }
+
+    /// Decodes `message` if it is from a router to which the instance
+    /// [yields](Self::yields_to_incompatible_routers), and lists one of the VIPs.
+    pub fn decode_incompatible(
+        &self,
+        header: &IpHeader,
+        message: &[u8],
+    ) -> Option<IncompatibleAdvert> {
+        if !self.yields_to_incompatible_routers()
+            || !self.legacy_peers.accepts(header.source)
+            || self.is_other_multicast_group(header.destination)
+        {
+            return None;
+        }
+
+        let decoded = mismatch::decode(&self.advert_codec(), message, header)?;
+        let listed = &decoded.advert.addresses;
+        let shares_address = self.entries().any(|vip| listed.contains(&vip.addr()));
+        shares_address.then_some(decoded)
     }
 
     /// Returns the parameters of the VRRP state machine, or `None` if this node has no priority.

@@ -257,6 +257,9 @@ fn converted_file_loads_to_the_same_configuration() {
         for service in new.services.values_mut() {
             service.server_defaults = None;
         }
+        for instance in new.instances.values_mut() {
+            instance.is_from_keepalived = true;
+        }
 
         assert_eq!(
             with_native_rules(&old.instances),

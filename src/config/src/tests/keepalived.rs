@@ -123,6 +123,7 @@ vrrp_instance VI_2 {
         resources: Vec::new(),
         zoned_addresses: std::collections::BTreeSet::new(),
         serves_without_quorum: false,
+        is_from_keepalived: true,
     };
     let second = InstanceConfig {
         interface: "eth1".into(),

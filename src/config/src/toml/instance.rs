@@ -116,6 +116,7 @@ pub fn read_instance(name: Spanned<String>, section: &Section<'_>) -> RawInstanc
         advertised_only: Vec::new(),
         priority: priority.shared,
         starts_as_master: None,
+        is_from_keepalived: false,
         accept: section.boolean("accept").unwrap_or(true),
         nopreempt: section.flag("nopreempt"),
         auth: authentication.auth,

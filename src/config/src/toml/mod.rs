@@ -11,6 +11,7 @@ mod check;
 mod cluster;
 pub mod defaults;
 mod instance;
+mod mismatch;
 mod node;
 mod notify;
 mod power_fencing;
@@ -23,5 +24,6 @@ mod track;
 
 pub use admin::load_credentials;
 pub use cluster::parse_cluster;
+pub use mismatch::mismatch_advice;
 pub use node::parse_node;
 pub use power_fencing::load_power_fencing;

@@ -44,6 +44,10 @@ pub struct NodeCheck {
     pub takeover_time: Duration,
     /// The longest time in which a tracker detects a failure.
     pub detection_time: Duration,
+    /// Describes each external router to which the director would have to leave a VIP, because
+    /// their VRRP settings differ.
+    #[serde(with = "Since::<2>")]
+    pub incompatible_routers: BTreeSet<String>,
 }
 
 /// A service of a new text that would have no healthy server.

@@ -9,7 +9,7 @@ use nix::sys::socket::{setsockopt, sockopt};
 use rustix::net::sockopt::{
     Ipv4PathMtuDiscovery, set_ip_mtu_discover, set_socket_recv_buffer_size_force,
 };
-use socket2::{Domain, InterfaceIndexOrAddress, Protocol, SockAddr, Socket, Type};
+use socket2::{Domain, InterfaceIndexOrAddress, Protocol, SockAddr, SockFilter, Socket, Type};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4, SocketAddrV6};
 
@@ -75,6 +75,10 @@ impl VrrpSocket {
                 setsockopt(socket, sockopt::Ipv6RecvPacketInfo, &true)?;
                 setsockopt(socket, sockopt::Ipv6RecvHopLimit, &true)?;
             }
+        }
+
+        if encapsulation == Encapsulation::Ah {
+            socket.attach_filter(&vrrp_in_ah_filter())?;
         }
 
         // The fallback is for a user namespace, which may not exceed net.core.rmem_max.
@@ -253,6 +257,27 @@ impl VrrpSocket {
             }
         }
     }
+}
+
+/// A socket filter for IPv4 that drops the AH packets of other protocols, such as an IPsec tunnel.
+fn vrrp_in_ah_filter() -> [SockFilter; 5] {
+    // Classic BPF opcodes.
+    const LOAD_IP_HEADER_LEN: u16 = 0xb1;
+    const LOAD_U8_AFTER_IP_HEADER: u16 = 0x50;
+    const JUMP_IF_EQUAL: u16 = 0x15;
+    const RETURN: u16 = 0x06;
+    // A filter returns the number of bytes to keep.
+    const ACCEPT: u32 = u32::MAX;
+    const DROP: u32 = 0;
+
+    // The authentication header begins with the protocol that follows it.
+    [
+        SockFilter::new(LOAD_IP_HEADER_LEN, 0, 0, 0),
+        SockFilter::new(LOAD_U8_AFTER_IP_HEADER, 0, 0, 0),
+        SockFilter::new(JUMP_IF_EQUAL, 0, 1, PROTOCOL.into()),
+        SockFilter::new(RETURN, 0, 0, ACCEPT),
+        SockFilter::new(RETURN, 0, 0, DROP),
+    ]
 }
 
 /// Describes a packet in a receive buffer, without borrowing the buffer.

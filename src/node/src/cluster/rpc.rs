@@ -112,7 +112,7 @@ requests! {
     History(ExchangeHistory) -> Vec<u8>,
     Counters(GetCounters) -> Option<ServiceCounters>,
     Report(GetReport) -> NodeReport,
-    Rollout(RolloutRequest) -> RolloutReply,
+    Rollout(RolloutRequest) -> Box<RolloutReply>,
     Rehearse(RehearseTieBreaker) -> RehearsalResult,
     Resources(GetResources) -> PeerResources,
     Move(PrepareMove) -> (),

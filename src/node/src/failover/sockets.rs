@@ -59,7 +59,8 @@ impl TimedSocket {
 #[derive(Default)]
 pub(super) struct LinkSockets {
     pub(super) vrrp: BTreeMap<Family, Arc<VrrpSocket>>,
-    /// The socket for VRRPv2 with an IPsec authentication header (AH), if an instance uses that.
+    /// The socket for VRRPv2 with an IPsec authentication header (AH), if an instance uses or
+    /// yields to that.
     pub(super) ah: Option<Arc<VrrpSocket>>,
     /// The ARP socket for IPv4, and the NDP socket for IPv6.
     pub(super) neighbour: BTreeMap<Family, Arc<TimedSocket>>,

@@ -250,6 +250,7 @@ fn external_advert_is_only_counted_without_legacy_peers() {
             priority: 255,
             accepted: false,
             received_at: at(10_500),
+            mismatch: None,
         };
         assert_eq!(status.external_master, Some(external));
     }

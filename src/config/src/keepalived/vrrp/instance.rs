@@ -412,6 +412,7 @@ impl InstanceOptions {
             sync_group: None,
             zoned_addresses: BTreeSet::new(),
             serves_without_quorum: false,
+            is_from_keepalived: true,
             overrides: NodeOverrides::default(),
         }
     }

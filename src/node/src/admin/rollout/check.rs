@@ -3,6 +3,7 @@
 //! [`check_node`] combines the results of the `preflight` with the state of the running instances.
 //! Throughout, `old` is the running configuration and `new` is the proposed one.
 
+use super::external_routers::find_incompatible_routers;
 use super::inputs::Checked;
 use super::preflight::{
     TestedTrackers, find_address_users, running_position, test_services, test_trackers,
@@ -47,6 +48,9 @@ pub async fn check_node(
         spawn_blocking(|| Disk.interface_addresses())
     );
 
+    let incompatible_routers =
+        find_incompatible_routers(new, director, |address| in_use.contains_key(&address)).await;
+
     // The instances whose VIPs this director serves now.
     let served: BTreeMap<_, _> = director
         .instances
@@ -83,6 +87,7 @@ pub async fn check_node(
     NodeCheck {
         is_running: old.cluster_text() == new.cluster_text(),
         in_use,
+        incompatible_routers,
         failing_services: failing_services.collect(),
         overridden_services: find_overridden_services(old, new, state),
         host_risks,

@@ -85,8 +85,8 @@ impl Rollout {
         self: Arc<Self>,
         from: NodeId,
         request: RolloutRequest,
-    ) -> Result<RolloutReply, HandlerError> {
-        self.serve(from, request).await
+    ) -> Result<Box<RolloutReply>, HandlerError> {
+        self.serve(from, request).await.map(Box::new)
     }
 
     /// Handles a request from any node, including this one.
@@ -232,7 +232,7 @@ impl Rollout {
         let reply = if to == self.inputs.cluster.node {
             self.serve(to, request).await?
         } else {
-            rpc::call(&self.inputs.cluster.mesh, to, request, timeout).await?
+            *rpc::call(&self.inputs.cluster.mesh, to, request, timeout).await?
         };
 
         Ok(C::extract_reply(reply)?)

@@ -15,6 +15,7 @@ mod check;
 mod context;
 mod coordinator;
 mod drift;
+mod external_routers;
 mod harm;
 mod inputs;
 mod installer;

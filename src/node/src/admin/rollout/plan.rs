@@ -161,6 +161,11 @@ impl Plan {
                 format_mac(*mac)
             ));
         }
+
+        let routers: BTreeSet<_> = successful_checks(checks)
+            .flat_map(|(_, check)| &check.incompatible_routers)
+            .collect();
+        self.warnings.extend(routers.into_iter().cloned());
     }
 
     fn forecast_outages(&mut self, checks: &[&NodeCheck]) {

@@ -13,7 +13,7 @@ use crate::failover::defect_advice;
 use crate::host::keepalived::IGNORED_EDIT_ADVICE;
 use crate::host::resources::ResourceProblem;
 use hamesh_config::diff::LEASE_ADVICE;
-use hamesh_config::{Config, Diagnostic, is_command_line};
+use hamesh_config::{Config, Diagnostic, is_command_line, mismatch_advice};
 use hamesh_director::{ClaimError, DirectorProblem, HostError};
 use hamesh_fencing::tie_breaker::{Defect, SplitRisk};
 use hamesh_kernel::{KernelError, sysctl};
@@ -27,6 +27,7 @@ use hamesh_state::codec::{FormatLevel, LevelRange};
 use hamesh_state::command::{Family, GroupDefinition, GroupName, Role, WallTime, Zone};
 use hamesh_state::disk::DiskFault;
 use hamesh_vrrp::advert::Discard;
+use hamesh_vrrp::mismatch::Mismatch;
 use hamesh_vrrp::neighbour::format_mac;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -56,6 +57,8 @@ pub const DISK_FAILED: &str = "disk_failed";
 pub const DISK_SLOW: &str = "disk_slow";
 /// The code of nodes whose configurations differ.
 pub const CONFIG_DRIFT: &str = "config_drift";
+/// The code of a VIP group that leaves its VIPs to a router with other VRRP settings.
+pub const INCOMPATIBLE_ROUTER: &str = "incompatible_router";
 /// The code of a healthy node that a tracker with `role` keeps in FAULT.
 pub(super) const OTHER_ROLE: &str = "other_role";
 /// The code of a node without a quorum.
@@ -437,6 +440,11 @@ pub enum ProblemKind {
     RemovalFailed,
     #[error("discarding advertisements from {sender}: {reason}")]
     AdvertsDiscarded { sender: IpAddr, reason: Discard },
+    #[error(
+        "stays BACKUP, because the external router {sender} has other VRRP settings and would not \
+         yield"
+    )]
+    IncompatibleRouter { sender: IpAddr, mismatch: Mismatch },
     #[error("CONFLICT: the host with MAC {} also uses {address}", format_mac(*mac))]
     AddressConflict { mac: Mac, address: IpAddr },
     #[error("the host of {node} ({sender}) runs keepalived instead of hamesh")]
@@ -665,6 +673,7 @@ impl ProblemKind {
             Self::OffLan { .. } => ("off_lan", Warning),
             Self::NoAdverts(_) | Self::HolderUnreachable { .. } => (HOLDER_UNREACHABLE, Warning),
             Self::AdvertsDiscarded { .. } => ("adverts_discarded", Warning),
+            Self::IncompatibleRouter { .. } => (INCOMPATIBLE_ROUTER, Warning),
             Self::AddressConflict { .. } | Self::AnswersWithoutLease { .. } => {
                 ("address_conflict", Critical)
             }
@@ -1012,6 +1021,9 @@ impl ProblemKind {
                  that the servers' firewalls and access lists admit it"
             }
             Self::AdvertsDiscarded { .. } => "Check that router's VRID and configuration",
+            Self::IncompatibleRouter { mismatch, .. } => {
+                &format!("To agree with that router, {}", mismatch_advice(*mismatch))
+            }
             Self::AddressConflict { .. } => &format!(
                 "Remove the address from that host, with {STOP_KEEPALIVED} if keepalived has \
                  added it. This problem ends 10 s later"

@@ -641,6 +641,15 @@ fn check_packets(
         });
     }
 
+    if let Some(master) = instance.vrrp.followed_router()
+        && let Some(mismatch) = master.mismatch
+    {
+        problems.push(ProblemKind::IncompatibleRouter {
+            sender: master.source,
+            mismatch,
+        });
+    }
+
     if let Some(conflict) = instance.conflict
         && conflict.is_confirmed
         && now.since(conflict.last_seen) < PACKET_WARNING_DURATION
