@@ -210,6 +210,8 @@ pub struct ExternalMaster {
     pub source: IpAddr,
     /// The advertised priority.
     pub priority: u8,
+    /// The advertised interval.
+    pub interval: Duration,
     /// False if `legacy_peers` excludes the router from the election.
     pub accepted: bool,
     /// The arrival time of the advertisement.

@@ -40,6 +40,9 @@ pub struct Router {
     /// When the router began to listen for a MASTER. It has missed no advertisement since then.
     listening_since: LeaseInstant,
     preempt_delay: PreemptDelay,
+    /// An interval that an external MASTER has kept between two advertisements. It is adopted
+    /// regardless of [`MAX_INTERVAL_FACTOR`].
+    observed_interval: Duration,
 
     // The statistics of `Status`.
     sent: u64,
@@ -107,6 +110,7 @@ impl Router {
             advertised_at: None,
             listening_since: LeaseInstant::default(),
             preempt_delay: PreemptDelay::NotStarted,
+            observed_interval: Duration::ZERO,
             sent: 0,
             received: 0,
             ignored: 0,
@@ -378,10 +382,14 @@ impl Router {
         mismatch: Option<Mismatch>,
     ) -> Input {
         let accepted = self.parameters.legacy_peers.accepts(source);
+        if accepted {
+            self.observe_interval(now, source, advert.interval);
+        }
         if advert.priority > 0 {
             self.external_master = Some(ExternalMaster {
                 source,
                 priority: advert.priority,
+                interval: advert.interval,
                 accepted,
                 received_at: now,
                 mismatch,
@@ -408,6 +416,18 @@ impl Router {
             Input::Lower(sender)
         } else {
             Input::Higher(sender)
+        }
+    }
+
+    /// Records `interval` if the previous advertisement of `source` has announced it, and has
+    /// arrived about that long ago.
+    fn observe_interval(&mut self, now: LeaseInstant, source: IpAddr, interval: Duration) {
+        if let Some(previous) = self.external_master
+            && previous.source == source
+            && previous.interval == interval
+            && (interval / 2..=interval * 2).contains(&now.since(previous.received_at))
+        {
+            self.observed_interval = interval;
         }
     }
 
@@ -813,7 +833,10 @@ impl Router {
 
     /// Limits the MASTER's advertisement `interval`; see [`MAX_INTERVAL_FACTOR`].
     fn adopted_interval(&self, interval: Duration) -> Duration {
-        interval.min((self.parameters.interval * MAX_INTERVAL_FACTOR).max(MIN_INTERVAL_LIMIT))
+        let limit = (self.parameters.interval * MAX_INTERVAL_FACTOR)
+            .max(MIN_INTERVAL_LIMIT)
+            .max(self.observed_interval);
+        interval.min(limit)
     }
 
     /// `Skew_Time` of RFC 9568 section 6.1. RFC 3768 scales one second instead of the interval.

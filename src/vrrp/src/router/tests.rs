@@ -248,6 +248,7 @@ fn external_advert_is_only_counted_without_legacy_peers() {
         let external = ExternalMaster {
             source: PEER,
             priority: 255,
+            interval: SECOND,
             accepted: false,
             received_at: at(10_500),
             mismatch: None,
@@ -389,6 +390,25 @@ fn adopted_interval_is_limited_to_three_local_intervals() {
             waited_ms,
             "every {interval_ms} ms"
         );
+    }
+}
+
+#[test]
+fn long_interval_is_adopted_once_the_master_has_kept_it() {
+    let mut router = router("candidate", parameters());
+    for (seconds, interval, waited) in [
+        (0, 15, 10),
+        // An immediate repetition shows nothing.
+        (1, 15, 10),
+        (16, 15, 54),
+        (17, 15, 54),
+        // One forged advertisement does not extend the wait.
+        (47, 40, 54),
+    ] {
+        let now = at(seconds * 1000);
+        router.handle(now, advert_with_interval(interval * SECOND));
+        let wait = now.until(router.next_deadline().unwrap());
+        assert_eq!(wait.as_secs(), waited, "at {seconds} s");
     }
 }
 
