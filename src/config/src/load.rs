@@ -103,6 +103,7 @@ impl ClusterConfig {
 
         let net_namespace = self.raw.net_namespace.clone();
         let router_id = self.raw.router_id.clone();
+        let dynamic_interfaces = self.raw.dynamic_interfaces;
         let role = node.as_ref().map(|node| node.role);
         let raw = select_node(self.raw, node.as_ref(), &cx);
         let validated = validate(raw, role, listen, &cx);
@@ -128,6 +129,7 @@ impl ClusterConfig {
                 ipvs: validated.ipvs,
                 net_namespace,
                 router_id,
+                dynamic_interfaces,
                 cluster_file: self.file,
                 uses_keepalived_conf: false,
                 included,

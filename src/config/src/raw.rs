@@ -83,6 +83,7 @@ pub struct RawConfig {
     pub ipvs_span: Option<Span>,
     pub net_namespace: Option<String>,
     pub router_id: Option<String>,
+    pub dynamic_interfaces: bool,
 }
 
 impl RawConfig {
@@ -130,6 +131,7 @@ impl RawConfig {
 
         self.net_namespace = other.net_namespace;
         self.router_id = other.router_id;
+        self.dynamic_interfaces = other.dynamic_interfaces;
         self.instances.extend(other.instances);
         self.sync_groups.extend(other.sync_groups);
         self.services.extend(other.services);

@@ -193,6 +193,11 @@ impl Port {
     }
 }
 
+/// Rates `link` as the primary interface of an instance that does not run on it yet.
+pub fn predict_interface_status(config: &InstanceConfig, link: &Link) -> InterfaceStatus {
+    interface_status(config, link, Some(link), advert_source(config, link))
+}
+
 /// Rates the `primary` interface together with the `device` that carries its VIPs.
 ///
 /// `source` is the source address of advertisements, which only VRRP needs.

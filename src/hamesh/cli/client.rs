@@ -124,7 +124,7 @@ impl Client {
         );
         let may_wait_for_leases = !matches!(
             command,
-            AdminCommand::Reload | AdminCommand::CreateToken { .. }
+            AdminCommand::Reload | AdminCommand::ForceReload | AdminCommand::CreateToken { .. }
         );
 
         let limit = if waits_for_resources {

@@ -86,7 +86,7 @@ fn install(client: &Client, node_file: &Path) -> Result<(), Failure> {
     let original = fs::read_to_string(node_file)
         .with_context(|| format!("cannot read {}", node_file.display()))?;
     files::rewrite(node_file, &use_cluster_file(&original)?)?;
-    if let Err(failure) = reload(client) {
+    if let Err(failure) = reload(client, &AdminCommand::Reload) {
         files::rewrite(node_file, &original)?;
         // This clears the warning about the rejected reload.
         client.call(&AdminCommand::Reload).ok();

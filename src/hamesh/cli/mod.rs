@@ -131,7 +131,7 @@ enum Command {
     /// The daemon restarts in place if a setting needs that. If the change is rejected, the running
     /// configuration stays in effect and the command exits with 1.
     #[command(after_help = "Examples:\n  hamesh reload")]
-    Reload(options::DaemonOptions),
+    Reload(upgrade::ReloadOptions),
     /// Restart in place with the installed binary. No VIP moves.
     ///
     /// If the new binary rejects the configuration or the cluster's format level, the old daemon
@@ -280,7 +280,7 @@ fn execute(command: Command) -> Result<ExitCode, exit::Failure> {
         Command::Status(args) => return args.run(),
         Command::Explain(args) => args.run()?,
         Command::Doctor(args) => return args.run(),
-        Command::Reload(daemon) => upgrade::reload(&daemon.client()?)?,
+        Command::Reload(options) => options.run()?,
         Command::Upgrade(options) => upgrade::run(&options)?,
         Command::Recover(args) => args.run()?,
         Command::Backup(args) => args.run()?,

@@ -197,7 +197,7 @@ fn reload(client: &Client, path: &Path) -> Result<(), Failure> {
         "{} was changed. Correct the cause, and run `hamesh reload`",
         path.display()
     );
-    upgrade::reload(client).map_err(|failure| failure.with_advice(&advice))
+    upgrade::reload(client, &AdminCommand::Reload).map_err(|failure| failure.with_advice(&advice))
 }
 
 /// Whether the cluster consists of exactly two directors.

@@ -94,7 +94,8 @@ fn run(node: &Node) -> Result<(), Failure> {
     signals.thread_block()?;
     rustix::thread::set_name(c"keepalived")?;
 
-    upgrade::reload(&node.client)?;
+    // Like any start, this accepts a file that causes FAULT.
+    upgrade::reload(&node.client, &AdminCommand::ForceReload)?;
     node.set_in_service(true)?;
 
     // The start must succeed. A role restarts the unit on every host, and a failed unit is out of
@@ -112,7 +113,7 @@ fn run(node: &Node) -> Result<(), Failure> {
 }
 
 fn reload(node: &Node) -> Result<(), Failure> {
-    upgrade::reload(&node.client)?;
+    upgrade::reload(&node.client, &AdminCommand::Reload)?;
     ensure_no_ignored_edit()
 }
 

@@ -25,6 +25,26 @@ pub enum RestartGoal {
 }
 
 #[derive(clap::Args)]
+pub struct ReloadOptions {
+    /// Reload even if a VIP group that this node serves would enter FAULT.
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    daemon: DaemonOptions,
+}
+
+impl ReloadOptions {
+    pub fn run(&self) -> Result<(), Failure> {
+        let command = if self.force {
+            AdminCommand::ForceReload
+        } else {
+            AdminCommand::Reload
+        };
+        reload(&self.daemon.client()?, &command)
+    }
+}
+
+#[derive(clap::Args)]
 pub struct UpgradeOptions {
     /// Do not restart, but switch the whole cluster to this version's formats. This rules out a
     /// downgrade.
@@ -45,10 +65,10 @@ pub fn run(options: &UpgradeOptions) -> Result<(), Failure> {
     complete_restart(&client, &before)
 }
 
-/// Puts the node's files into effect, and prints the result. Returns after any restart in place.
-pub fn reload(client: &Client) -> Result<(), Failure> {
+/// Sends the reload `command`, and prints the result. Returns after any restart in place.
+pub fn reload(client: &Client, command: &AdminCommand) -> Result<(), Failure> {
     let before = client.summary()?;
-    let response = client.submit(&AdminCommand::Reload)?;
+    let response = client.submit(command)?;
     println!("{}", paint(PLAIN, &response.output));
 
     if response.restarting {

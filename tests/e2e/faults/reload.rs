@@ -2,10 +2,12 @@
 
 use super::admin::AdminConnection;
 use super::fixture::{
-    Fixture, LB1, LB2, LB3, NODES, extra_group, handover_scenario, long_lease_config,
+    Fixture, LB1, LB2, LB3, NODES, default_config, extra_group, handover_scenario,
+    long_lease_config,
 };
 use super::tokens::SYNC_GROUP;
 use crate::harness::{TestCase, report_latency};
+use crate::testbed::{ensure_fails, ip};
 use anyhow::{Result, ensure};
 use hamesh_lab::GROUP;
 use hamesh_lab::cluster::{WITNESS, edit};
@@ -26,6 +28,8 @@ const EXTRA_GROUP: &str = "extra1";
 pub fn cases() -> Vec<TestCase> {
     vec![
         seamless_reload("invalid_reload_changes_nothing", invalid_files),
+        seamless_reload("typing_error_on_all_nodes_keeps_the_vip", typing_errors).full(),
+        handover_scenario("forced_reload_accepts_a_fault", forced_fault).full(),
         seamless_reload("reloaded_settings_keep_the_lease", changed_settings).full(),
         seamless_reload(
             "added_and_removed_address_keep_the_lease",
@@ -125,6 +129,43 @@ fn invalid_files(fixture: &mut Fixture) -> Result<()> {
     );
     fixture.write_config(LB1, &valid)?;
     expect_nothing_to_reload(fixture)
+}
+
+fn typing_errors(fixture: &mut Fixture) -> Result<()> {
+    let valid = long_lease_config();
+    let script = "track = [{ script = 'app' }]\n[track_script.app]\ncommand = ['/bin/false']\n";
+    ip(
+        fixture.host(LB1),
+        "link add spare type veth peer name spare1",
+    )?;
+
+    for (text, reason) in [
+        (edit(&valid, LAN_NIC, "eht0"), "eht0 does not exist"),
+        (edit(&valid, LAN_NIC, "spare"), "spare is down"),
+        (
+            format!("{valid}track = [{{ process = 'haprxy' }}]\n"),
+            "haprxy is not running",
+        ),
+        (format!("{valid}{script}"), "script app fails"),
+    ] {
+        fixture.reload(LB2, &text)?;
+        fixture.reload(LB3, &text)?;
+        fixture.write_config(LB1, &text)?;
+        let result = fixture.cluster.command(LB1, &["reload"]);
+        ensure_fails(result, &[reason, "hamesh reload --force"])?;
+    }
+
+    fixture.write_config(LB1, &valid)?;
+    expect_nothing_to_reload(fixture)?;
+    fixture.reload_all(&valid)
+}
+
+fn forced_fault(fixture: &mut Fixture) -> Result<()> {
+    let valid = long_lease_config();
+    fixture.write_config(LB1, &format!("{valid}track = [{{ process = 'haprxy' }}]\n"))?;
+    fixture.cluster.command(LB1, &["reload", "--force"])?;
+    fixture.wait_owner(LB2)?;
+    fixture.reload(LB1, &valid)
 }
 
 fn expect_nothing_to_reload(fixture: &Fixture) -> Result<()> {

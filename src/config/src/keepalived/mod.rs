@@ -114,6 +114,7 @@ fn interpret(statements: &[Statement], cx: &ParseContext) -> RawConfig {
     config.services = reconcile::services(services, cx);
     reconcile::prefer_ipv6_vips(&mut config);
 
+    config.dynamic_interfaces = globals.dynamic_interfaces;
     config.router_id = globals.notify.router_id();
     config.notify = globals.notify.build(cx);
 

@@ -331,6 +331,25 @@ impl InstanceConfig {
         secondary.chain([self.interface.as_str()]).collect()
     }
 
+    /// Returns the primary interface, and the secondary ones without `no_track`.
+    ///
+    /// A macvlan is replaced by its parent, because hamesh creates the macvlan itself.
+    pub fn tracked_interfaces(&self) -> BTreeSet<&str> {
+        let macvlans = self.macvlans();
+        let mut interfaces = BTreeSet::from([self.interface.as_str()]);
+
+        for name in self.secondary_interfaces() {
+            if self.is_untracked_interface(name) {
+                continue;
+            }
+
+            let macvlan = macvlans.iter().find(|macvlan| macvlan.name == name);
+            interfaces.insert(macvlan.map_or(name, |macvlan| macvlan.parent));
+        }
+
+        interfaces
+    }
+
     /// Returns the codec for this instance's advertisements.
     pub fn advert_codec(&self) -> AdvertCodec {
         let addresses = self

@@ -65,6 +65,9 @@ pub struct Config {
     pub net_namespace: Option<String>,
     /// The `router_id` of `keepalived.conf`, which names this host in SNMP.
     pub router_id: Option<String>,
+    /// Whether `keepalived.conf` has `dynamic_interfaces`. A reload may then name an interface that
+    /// is not usable yet.
+    pub dynamic_interfaces: bool,
 
     /// The `cluster.toml`, if the node uses one.
     pub cluster_file: Option<ClusterFile>,
@@ -202,7 +205,7 @@ impl Config {
                 continue;
             }
 
-            for interface in tracked_interfaces(instance) {
+            for interface in instance.tracked_interfaces() {
                 pairs.push((name.as_str(), interface));
             }
         }
@@ -235,25 +238,6 @@ impl Config {
             .values()
             .filter(|service| service.vip.is_none())
     }
-}
-
-/// Returns the primary interface of `instance`, and the secondary ones without `no_track`.
-///
-/// A macvlan is replaced by its parent, because hamesh creates the macvlan itself.
-fn tracked_interfaces(instance: &InstanceConfig) -> BTreeSet<&str> {
-    let macvlans = instance.macvlans();
-    let mut interfaces = BTreeSet::from([instance.interface.as_str()]);
-
-    for name in instance.secondary_interfaces() {
-        if instance.is_untracked_interface(name) {
-            continue;
-        }
-
-        let macvlan = macvlans.iter().find(|macvlan| macvlan.name == name);
-        interfaces.insert(macvlan.map_or(name, |macvlan| macvlan.parent));
-    }
-
-    interfaces
 }
 
 /// The location and contents of `cluster.toml`.

@@ -31,6 +31,7 @@ pub(super) struct Globals {
     pub vrrp_version: Option<Version>,
     pub v3_checksum_as_v2: bool,
     pub default_interface: Option<String>,
+    pub dynamic_interfaces: bool,
     pub vmac_prefix: Option<String>,
     pub vmac_addr_prefix: Option<String>,
     pub check_unicast_src: bool,
@@ -76,8 +77,9 @@ impl Globals {
             "vrrp_strict" => self.strict = value::switch(line, cx),
             "vrrp_owner_ignore_adverts" => self.owner_ignore_adverts = value::flag(line, cx),
             "vrrp_check_unicast_src" => self.check_unicast_src = value::flag(line, cx),
-            // hamesh always behaves as if these were set.
-            "vrrp_skip_check_adv_addr" | "dynamic_interfaces" => {}
+            "dynamic_interfaces" => self.dynamic_interfaces = true,
+            // hamesh always behaves as if this were set.
+            "vrrp_skip_check_adv_addr" => {}
             keyword if ipvs::KEYWORDS.contains(keyword) => self.ipvs.parse_line(line, cx),
             keyword if timing::GLOBAL_KEYWORDS.contains(keyword) => {
                 self.timing.parse_line(line, cx);

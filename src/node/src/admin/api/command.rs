@@ -33,6 +33,8 @@ pub enum AdminCommand {
     RotateCa,
     /// Reloads this node's configuration, with a restart in place if a change needs one.
     Reload,
+    /// Like `reload`, even if a group that this node serves would enter FAULT.
+    ForceReload,
     /// Restarts this node's daemon in place, with the binary on disk. The response precedes the
     /// restart. Not permitted over TCP.
     Upgrade,
@@ -193,6 +195,7 @@ impl AdminCommand {
             | Self::ResetServers { .. } => true,
             Self::RotateCertificate
             | Self::Reload
+            | Self::ForceReload
             | Self::Upgrade
             | Self::Recover { .. }
             | Self::ExportState
@@ -241,6 +244,7 @@ impl fmt::Display for AdminCommand {
             Self::RotateCertificate => write!(f, "cert rotate"),
             Self::RotateCa => write!(f, "ca rotate"),
             Self::Reload => write!(f, "reload"),
+            Self::ForceReload => write!(f, "reload --force"),
             Self::Upgrade => write!(f, "upgrade"),
             Self::FinalizeUpgrade => write!(f, "upgrade --finalize"),
             Self::Recover { force, exclude } => {

@@ -75,7 +75,11 @@ const START_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_TOKEN_TTL_HOURS: u64 = 365 * 24;
 
 /// Requests a reload from the daemon.
-pub type ReloadRequest = oneshot::Sender<Result<ReloadOutcome, Box<dyn Error + Send + Sync>>>;
+pub struct ReloadRequest {
+    /// Whether a group that this node serves may enter FAULT.
+    pub force: bool,
+    pub reply: oneshot::Sender<Result<ReloadOutcome, Box<dyn Error + Send + Sync>>>,
+}
 
 /// The result of a reload whose files are valid.
 pub enum ReloadOutcome {
@@ -351,7 +355,10 @@ impl CommandHandler {
             AdminCommand::RevokeToken { id } => self.revoke_token(&id).await,
             AdminCommand::RotateCertificate => self.rotate_certificate().await,
             AdminCommand::RotateCa => self.rotate_ca().await,
-            AdminCommand::Reload => return self.reload().await,
+            AdminCommand::Reload | AdminCommand::ForceReload => {
+                let force = matches!(command, AdminCommand::ForceReload);
+                return self.reload(force).await;
+            }
             AdminCommand::Upgrade => {
                 self.restart(RestartPurpose::Upgrade).await?;
                 return Ok(CommandResponse::before_restart("restarting in place"));
@@ -515,15 +522,16 @@ impl CommandHandler {
 
 /// Reloads, restarts and upgrades.
 impl CommandHandler {
-    /// Puts this node's files into effect, with a restart in place if they need one.
-    pub async fn reload(&self) -> Result<CommandResponse, AdminError> {
-        let (request, reply) = oneshot::channel();
+    /// Puts this node's files into effect, with a restart in place if they need one. See
+    /// [`ReloadRequest::force`].
+    pub async fn reload(&self, force: bool) -> Result<CommandResponse, AdminError> {
+        let (reply, response) = oneshot::channel();
         self.reloads
-            .send(request)
+            .send(ReloadRequest { force, reply })
             .await
             .map_err(|_| AdminError::Stopping)?;
 
-        let outcome = reply
+        let outcome = response
             .await
             .map_err(|_| AdminError::Stopping)?
             .map_err(AdminError::ReloadRejected)?;

@@ -19,6 +19,7 @@ mod external_routers;
 mod harm;
 mod inputs;
 mod installer;
+mod new_faults;
 mod plan;
 mod preflight;
 mod store;
@@ -28,6 +29,7 @@ pub(crate) use context::Rollout;
 pub use coordinator::Change;
 pub(crate) use coordinator::{MAX_TEXT_BYTES, RolloutError};
 pub(crate) use inputs::{Checked, LocalStatus, Reload, RolloutInputs};
+pub(crate) use new_faults::{NewFault, ServedChanges};
 pub use plan::Plan;
 pub(crate) use preflight::{Outcome, PREFLIGHT_TIMEOUT, new_scripts};
 #[cfg(test)]

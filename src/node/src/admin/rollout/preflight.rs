@@ -21,10 +21,10 @@ use hamesh_config::{
 };
 use hamesh_kernel::link;
 use hamesh_model::address::Mac;
+use hamesh_model::link::Link;
 use hamesh_state::command::Family;
 use hamesh_state::pool::Pool;
 use hamesh_state::state::State;
-use nix::net::if_::if_nametoindex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
@@ -136,16 +136,13 @@ pub async fn test_trackers<'a>(
 }
 
 /// Tests one tracked object. Returns `None` if a single attempt cannot predict its state.
-async fn test_tracker(
+pub async fn test_tracker(
     new: &Config,
     target: &TrackTarget,
     scripts: &BTreeMap<String, Outcome>,
 ) -> Option<TestedTracker> {
     let outcome = match target {
-        TrackTarget::Interface(name) => match if_nametoindex(name.as_str()) {
-            Ok(_) => return None,
-            Err(_) => Err(format!("interface {name} does not exist")),
-        },
+        TrackTarget::Interface(name) => Err(test_interface(name, |link| link.up).await?),
         TrackTarget::Script(name) => {
             let outcome = scripts.get(name)?.clone();
             outcome.map_err(|reason| format!("script {name} fails: {reason}"))
@@ -166,6 +163,20 @@ async fn test_tracker(
     };
 
     Some(outcome.into())
+}
+
+/// Describes the interface `name` if it is missing, or if `is_usable` rejects it. Returns `None`
+/// otherwise, also if the kernel cannot be queried.
+pub async fn test_interface(name: &str, is_usable: impl FnOnce(&Link) -> bool) -> Option<String> {
+    let (links, _) = link::connect().ok()?;
+    let state = match links.get(name, &[]).await.ok()? {
+        None => "does not exist",
+        Some(link) if is_usable(&link) => return None,
+        Some(link) if link.up => "has no source address for advertisements",
+        Some(_) => "is down",
+    };
+
+    Some(format!("interface {name} {state}"))
 }
 
 /// Predicts the value of a tracked file. The supervisor opens no file for a proposed configuration,

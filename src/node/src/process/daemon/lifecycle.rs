@@ -873,7 +873,8 @@ impl Wiring<'_> {
 /// Performs `hamesh reload` for each signal. The result appears in the log and in the history.
 async fn reload_on_signal(mut signal: Signal, commands: Arc<CommandHandler>) {
     while signal.recv().await.is_some() {
-        commands.reload().await.ok();
+        let force = false;
+        commands.reload(force).await.ok();
     }
 }
 

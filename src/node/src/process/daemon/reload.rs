@@ -7,14 +7,14 @@
 use super::candidate::{Candidate, LoadError};
 use super::ports;
 use crate::admin::api::command_handler::{ReloadOutcome, ReloadRequest};
-use crate::admin::rollout::{Checked, Reload, new_scripts};
+use crate::admin::rollout::{Checked, NewFault, Reload, ServedChanges, new_scripts};
 use crate::admin::status::problem_kind::summarize_warning;
 use crate::checks::bfd::{Bfd, BfdError};
 use crate::cluster::handle::ClusterHandle;
 use crate::cluster::history::{EventKind, History, NewEvent, Severity};
 use crate::cluster::settings::publish_config;
 use crate::failover::{self, Failover, FailoverError, StaticNetwork};
-use crate::host::privsep::ReloadStep;
+use crate::host::privsep::{PrivilegedTests, ReloadStep};
 use futures_util::future::BoxFuture;
 use hamesh_balancer::lvs::{Lvs, LvsError, find_taken_service};
 use hamesh_config::diff::{self, DisruptiveChange};
@@ -56,6 +56,8 @@ enum ReloadError {
          apply the change"
     )]
     HeldSyncGroup(GroupName),
+    #[error(transparent)]
+    Fault(#[from] NewFault),
     #[error(transparent)]
     Supervisor(#[from] io::Error),
     #[error(transparent)]
@@ -103,12 +105,12 @@ pub struct Reloader {
 impl Reloader {
     /// Handles the operator's reloads, one at a time.
     pub async fn run(self: Arc<Self>, mut requests: mpsc::Receiver<ReloadRequest>) {
-        while let Some(client) = requests.recv().await {
-            let result = self.reload().await;
+        while let Some(ReloadRequest { force, reply }) = requests.recv().await {
+            let result = self.reload(force).await;
             self.rejected.send_replace(result.is_err());
             self.report_result(&result);
 
-            client.send(result.map_err(Into::into)).ok();
+            reply.send(result.map_err(Into::into)).ok();
         }
     }
 
@@ -153,12 +155,16 @@ impl Reloader {
         ));
     }
 
-    /// Puts the files on disk into effect, unless they need a restart in place.
-    async fn reload(&self) -> Result<ReloadOutcome, ReloadError> {
+    /// Puts the files on disk into effect, unless they need a restart in place. `force` accepts a
+    /// FAULT of a served group.
+    async fn reload(&self, force: bool) -> Result<ReloadOutcome, ReloadError> {
         let _exclusive = self.exclusive.lock().await;
 
-        let transition = self.load(None).await?;
+        let mut transition = self.load(None).await?;
         transition.check_complete()?;
+        if !force {
+            self.check_no_new_fault(&mut transition).await?;
+        }
 
         match self.validate(&transition).await {
             Ok(()) => Ok(ReloadOutcome::Applied(self.activate(transition).await?)),
@@ -251,6 +257,25 @@ impl Reloader {
         }
 
         Ok(())
+    }
+
+    /// Fails if `transition` would put a group that this node serves into FAULT.
+    async fn check_no_new_fault(&self, transition: &mut Transition) -> Result<(), ReloadError> {
+        let Transition { old, candidate } = transition;
+        let new = candidate.config.clone();
+        let changes = ServedChanges::between(old, &new, &self.held_instances(old).await);
+
+        let scripts = changes.scripts();
+        let tests = if scripts.is_empty() {
+            PrivilegedTests::default()
+        } else {
+            candidate.run_preflight(scripts).await?
+        };
+
+        match changes.find_fault(&tests.scripts).await {
+            Some(fault) => Err(fault.into()),
+            None => Ok(()),
+        }
     }
 
     /// Fails if a file other than `cluster.toml` appears to be partly written.

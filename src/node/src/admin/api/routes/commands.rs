@@ -162,6 +162,7 @@ fn describe(
         | AdminCommand::RotateCertificate
         | AdminCommand::RotateCa
         | AdminCommand::Reload
+        | AdminCommand::ForceReload
         | AdminCommand::Upgrade
         | AdminCommand::FinalizeUpgrade
         | AdminCommand::Recover { .. }
@@ -176,7 +177,7 @@ fn describe(
     let event = NewEvent::new(EventKind::Command, code, severity, subject, message).with_vips(vips);
 
     // A reload that changes something has an event of its own.
-    if matches!(command, AdminCommand::Reload) && result.is_ok() {
+    if matches!(command, AdminCommand::Reload | AdminCommand::ForceReload) && result.is_ok() {
         event.internal()
     } else {
         event
