@@ -62,7 +62,7 @@ impl Attachment {
 
         for name in config.secondary_interfaces() {
             if let Some(device) = links.usable(name) {
-                let is_vmac = macvlan_parent(config, name).is_some();
+                let is_vmac = config.macvlan_parent(name).is_some();
                 ports.push(Port::new(config, name, device, is_vmac));
             }
         }
@@ -227,20 +227,13 @@ fn unavailable_interfaces(config: &InstanceConfig, links: &Links) -> Vec<String>
     let mut unavailable = Vec::new();
     for name in config.secondary_interfaces() {
         // Some drivers do not propagate a carrier loss to their macvlan devices.
-        let up = is_up(name) && macvlan_parent(config, name).is_none_or(is_up);
+        let up = is_up(name) && config.macvlan_parent(name).is_none_or(is_up);
         if !up && !config.is_untracked_interface(name) {
             unavailable.push(name.to_owned());
         }
     }
 
     unavailable
-}
-
-/// Returns the parent of the interface `name`, if that is one of the instance's macvlans.
-fn macvlan_parent<'a>(config: &'a InstanceConfig, name: &str) -> Option<&'a str> {
-    let mut macvlans = config.macvlans().into_iter();
-    let macvlan = macvlans.find(|macvlan| macvlan.name == name)?;
-    Some(macvlan.parent)
 }
 
 /// Chooses the source address of advertisements: the configured `source`, or else this node's entry

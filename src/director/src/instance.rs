@@ -33,6 +33,7 @@ use hamesh_vrrp::advert::{Advert, Discard};
 use hamesh_vrrp::log_limiter::{LogLimiter, RecentSenders};
 use hamesh_vrrp::mismatch::IncompatibleAdvert;
 use hamesh_vrrp::router::{self, BackupState, ExternalMaster, Parameters, Router, State};
+use hamesh_vrrp::statistics::{Counter, Statistics};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
@@ -93,6 +94,9 @@ pub(super) struct Instance {
     /// While an address owner waits for its first lease, the time at which it notifies BACKUP.
     owner_start_deadline: Option<LeaseInstant>,
     transitions: TransitionCounts,
+    /// See [`InstanceStatus::last_transition`].
+    last_transition: Duration,
+    statistics: Statistics,
     failover_timer: FailoverTimer,
 }
 
@@ -242,6 +246,8 @@ impl Instance {
             owner_start_deadline: None,
             received: ReceiveHistory::default(),
             transitions: TransitionCounts::default(),
+            last_transition: cx.unix_time(),
+            statistics: Statistics::default(),
             failover_timer: FailoverTimer::Idle,
         };
 
@@ -263,6 +269,7 @@ impl Instance {
         self.router.inherit_counters(&replaced.router.status());
         self.received.discard_counts = replaced.received.discard_counts;
         self.transitions = replaced.transitions;
+        self.statistics = replaced.statistics;
     }
 
     /// Applies a configuration for the same virtual router. The VRRP state is kept.
@@ -626,19 +633,7 @@ impl Instance {
             }
         };
 
-        // RFC 9568 section 7.1 only requires a mismatch to be logged.
-        let log_key = (source, "address_list");
-        if !self.adverts.has_same_addresses(&advert)
-            && self.received.log_limiter.allow(now, log_key)
-        {
-            tracing::warn!(
-                instance = %self.name,
-                %source,
-                received = %format_addresses(&advert.addresses),
-                configured = %format_addresses(&self.definition.addresses),
-                "advertisement has a different address list"
-            );
-        }
+        self.count_advert(now, source, &advert);
 
         let from_member = self.is_from_member(cx, sender, source, &advert);
 
@@ -794,8 +789,37 @@ impl Instance {
         self.received.external_masters = RecentSenders::default();
     }
 
+    /// Counts a valid advertisement, and logs a different address list at a limited rate.
+    fn count_advert(&mut self, now: LeaseInstant, source: IpAddr, advert: &Advert) {
+        self.statistics.count(Counter::AdvertRcvd);
+        if advert.priority == RESIGNING_PRIORITY {
+            self.statistics.count(Counter::PriZeroRcvd);
+        }
+        if self.adverts.has_same_addresses(advert) {
+            return;
+        }
+
+        // RFC 9568 section 7.1 only requires a mismatch to be logged.
+        self.statistics.count(Counter::AddrListErr);
+        if self
+            .received
+            .log_limiter
+            .allow(now, (source, "address_list"))
+        {
+            tracing::warn!(
+                instance = %self.name,
+                %source,
+                received = %format_addresses(&advert.addresses),
+                configured = %format_addresses(&self.definition.addresses),
+                "advertisement has a different address list"
+            );
+        }
+    }
+
     /// Counts a discarded packet, and logs it at a limited rate.
     fn count_discard(&mut self, now: LeaseInstant, source: IpAddr, reason: Discard) {
+        self.statistics.count_discard(reason);
+
         let received = &mut self.received;
         *received.discard_counts.entry(reason.name()).or_default() += 1;
 
@@ -889,12 +913,14 @@ impl Instance {
                 to = %after,
                 "VRRP state changed"
             );
+            self.last_transition = cx.unix_time();
             self.count_transition(cx.now(), after, failovers);
         }
         if matches!(before, State::Init | State::Fault { .. }) {
             self.received.last_inactive = cx.now();
         }
         if was_master && !self.is_master() {
+            self.statistics.count(Counter::ReleaseMaster);
             self.forget_absent_replies();
         }
         self.owner_start_deadline = self.find_owner_start_deadline(cx.now());
@@ -951,6 +977,7 @@ impl Instance {
             State::Fault { .. } => self.transitions.fault += 1,
             State::Master(_) => {
                 self.transitions.master += 1;
+                self.statistics.count(Counter::BecomeMaster);
                 self.failover_timer.finish(now, failovers);
             }
         }
@@ -962,6 +989,11 @@ impl Instance {
             && self.attachment.link.up
         {
             self.adverts.send(cx, &self.config, source, priority);
+
+            self.statistics.count(Counter::AdvertSent);
+            if priority == RESIGNING_PRIORITY {
+                self.statistics.count(Counter::PriZeroSent);
+            }
         }
     }
 
@@ -1125,6 +1157,8 @@ impl Instance {
             vrrp: self.router.status(),
             priority: self.priority(),
             transitions: self.transitions,
+            last_transition: self.last_transition,
+            statistics: self.statistics.clone(),
             path_degraded: self.tracking.path != PathState::Normal,
             services_pending: self.tracking.services_pending,
             interface: self.attachment.status,

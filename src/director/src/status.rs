@@ -12,6 +12,7 @@ use hamesh_vrrp::advert::Discard;
 use hamesh_vrrp::lan::conflict::Conflict;
 use hamesh_vrrp::log_limiter::RecentSenders;
 use hamesh_vrrp::router::{self, ExternalMaster, StateKind};
+use hamesh_vrrp::statistics::Statistics;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -87,6 +88,10 @@ pub struct InstanceStatus {
     pub priority: u8,
     /// The state changes since the process started.
     pub transitions: TransitionCounts,
+    /// The time of the last of those changes, since the Unix epoch.
+    pub last_transition: Duration,
+    /// The standard counters, since the process started.
+    pub statistics: Statistics,
     /// True if the gate passes the instance's traffic.
     pub gate_open: bool,
     /// When this director learned of the latest grant of the instance's group, to any node.

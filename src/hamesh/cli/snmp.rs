@@ -52,12 +52,7 @@ impl Value {
 
     /// Encodes a `KEEPALIVED-MIB::VrrpState`.
     fn state(state: RouterState) -> Self {
-        Self::Integer(match state {
-            RouterState::Init => 0,
-            RouterState::Backup => 1,
-            RouterState::Master => 2,
-            RouterState::Fault => 3,
-        })
+        Self::Integer(state.number())
     }
 
     /// Encodes a `TruthValue` (RFC 2579), or an enumeration with the same numbers.

@@ -26,6 +26,7 @@ mod protocol;
 mod rfc_tests;
 pub mod router;
 pub mod schedule;
+pub mod statistics;
 pub mod timing;
 pub mod unicast;
 

@@ -322,6 +322,13 @@ impl InstanceConfig {
         secondary.chain(primary).collect()
     }
 
+    /// Returns the parent of the interface `name`, if that is one of the instance's macvlans.
+    pub fn macvlan_parent(&self, name: &str) -> Option<&str> {
+        let mut macvlans = self.macvlans().into_iter();
+        let macvlan = macvlans.find(|macvlan| macvlan.name == name)?;
+        Some(macvlan.parent)
+    }
+
     /// Returns the interfaces that the instance uses and that hamesh does not create.
     pub fn required_interfaces(&self) -> BTreeSet<&str> {
         let secondary = self
@@ -335,16 +342,12 @@ impl InstanceConfig {
     ///
     /// A macvlan is replaced by its parent, because hamesh creates the macvlan itself.
     pub fn tracked_interfaces(&self) -> BTreeSet<&str> {
-        let macvlans = self.macvlans();
         let mut interfaces = BTreeSet::from([self.interface.as_str()]);
 
         for name in self.secondary_interfaces() {
-            if self.is_untracked_interface(name) {
-                continue;
+            if !self.is_untracked_interface(name) {
+                interfaces.insert(self.macvlan_parent(name).unwrap_or(name));
             }
-
-            let macvlan = macvlans.iter().find(|macvlan| macvlan.name == name);
-            interfaces.insert(macvlan.map_or(name, |macvlan| macvlan.parent));
         }
 
         interfaces

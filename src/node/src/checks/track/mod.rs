@@ -16,5 +16,5 @@ mod tracker;
 
 pub(crate) use files::read_value;
 pub use task::{TrackHandle, TrackInputs, start};
-pub use tracker::{TrackState, TrackStatus};
+pub use tracker::{ScriptStatus, TrackState, TrackStatus};
 pub(crate) use tracker::{effective_priority, priority_delta};

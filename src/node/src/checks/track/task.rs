@@ -1,7 +1,7 @@
 //! The tracking thread, which supplies the [`Tracker`] with results and performs its actions.
 
 use super::files::{FileWatcher, Reading};
-use super::tracker::{Action, Event, TrackStatus, Tracker};
+use super::tracker::{Action, Event, ScriptStatus, TrackStatus, Tracker};
 use crate::checks::bfd::SessionStatus;
 use crate::cluster::facts::GroupSet;
 use crate::host::privsep::{self, SupervisedAccess};
@@ -62,6 +62,11 @@ impl TrackHandle {
     /// The objects that `instance` tracks.
     pub fn status(&self, instance: &str) -> Vec<TrackStatus> {
         self.lock().status(instance)
+    }
+
+    /// The scripts that any instance tracks.
+    pub fn scripts(&self) -> Vec<ScriptStatus> {
+        self.lock().scripts()
     }
 
     /// Ignores all further results, so that the last reported effects stay in force.

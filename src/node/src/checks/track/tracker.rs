@@ -111,6 +111,17 @@ pub struct TrackStatus {
     pub reason: Option<String>,
 }
 
+/// A tracked script, whichever instances track it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct ScriptStatus {
+    /// As in the configuration file.
+    pub name: String,
+    /// Whether it counts as successful. False until it has a result.
+    pub is_up: bool,
+    /// Whether a run is in progress.
+    pub is_running: bool,
+}
+
 /// The tracked objects of all local instances. Timers are stored as offsets from `started`.
 #[derive(Debug, Default)]
 pub(super) struct Tracker {
@@ -413,6 +424,21 @@ impl Tracker {
             .iter()
             .map(|track| track_status(track, &self.targets[&track.target]))
             .collect()
+    }
+
+    /// The status of each tracked script.
+    pub fn scripts(&self) -> Vec<ScriptStatus> {
+        let mut scripts = Vec::new();
+        for (target, schedule) in &self.schedules {
+            if let TrackTarget::Script(name) = target {
+                scripts.push(ScriptStatus {
+                    name: name.clone(),
+                    is_up: self.targets[target].value == TrackState::Up,
+                    is_running: schedule.running,
+                });
+            }
+        }
+        scripts
     }
 
     /// The instances whose priority a tracker has lowered. Trackers with `role` count too.

@@ -1,13 +1,18 @@
-//! The route behind `hamesh snmp`.
+//! The route behind `hamesh snmp`, and behind the dumps of `keepalived.service`.
 
 use super::context::{Api, NoParameters};
+use crate::checks::track::ScriptStatus;
+use crate::cluster::timestamp;
 use axum::Json;
 use axum::extract::{Query, State};
+use derive_more::Display;
 use hamesh_config::{Config, InstanceConfig, InstanceNotify, VipEntry};
 use hamesh_director::DirectorStatus;
 use hamesh_vrrp::router::StateKind;
+use hamesh_vrrp::statistics::Statistics;
+use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use utoipa::ToSchema;
 
 /// The instances and sync groups of one node, in the order of its configuration file.
@@ -22,6 +27,12 @@ pub struct RouterList {
     pub instances: Vec<RouterEntry>,
     /// The sync groups whose first instance has a priority on this node.
     pub sync_groups: Vec<RouterGroup>,
+    /// The scripts that these instances track, by name.
+    #[serde(default)]
+    pub scripts: Vec<ScriptStatus>,
+    /// The number of the daemon's start. Each start resets the statistics.
+    #[serde(default)]
+    pub incarnation: u64,
 }
 
 /// An instance.
@@ -44,8 +55,23 @@ pub struct RouterEntry {
     pub effective_priority: u8,
     /// The virtual MAC device, or else the primary interface.
     pub interface: String,
+    /// The primary interface, if `interface` is a virtual MAC device.
+    pub parent: Option<String>,
+    /// Whether advertisements are sent from `parent`.
+    #[serde(default)]
+    pub vmac_xmit_base: bool,
     /// The advertised addresses, followed by the excluded ones.
     pub addresses: Vec<RouterAddress>,
+    /// The whole seconds before the second burst of gratuitous ARP.
+    #[serde(default)]
+    pub garp_delay_secs: u64,
+    /// The last change of `state`, or else the start of the daemon.
+    #[serde(default, serialize_with = "timestamp::serialize")]
+    pub last_transition: Timestamp,
+    /// The counters of RFC 2787 that are not 0, with keepalived's names, such as `advert_sent`.
+    #[serde(default)]
+    #[schema(value_type = BTreeMap<String, u64>)]
+    pub statistics: Statistics,
 }
 
 /// A VIP of an instance.
@@ -58,6 +84,14 @@ pub struct RouterAddress {
     pub prefix_length: u8,
     /// The device to which the MASTER adds the address.
     pub interface: String,
+    /// The parent of `interface`, if that is a virtual MAC device.
+    pub parent: Option<String>,
+    /// The `brd` of an IPv4 address.
+    #[schema(value_type = Option<String>)]
+    pub broadcast: Option<Ipv4Addr>,
+    /// The scope: 0 is global, 253 link and 254 host.
+    #[serde(default)]
+    pub scope: u8,
     /// The `label` of an IPv4 address.
     pub label: Option<String>,
     /// False for an excluded address.
@@ -74,13 +108,26 @@ pub struct RouterGroup {
 }
 
 /// The states that keepalived has. CLAIMING counts as BACKUP.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Copy, Debug, Display, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "UPPERCASE")]
+#[display(rename_all = "UPPERCASE")]
 pub enum RouterState {
     Init,
     Backup,
     Master,
     Fault,
+}
+
+impl RouterState {
+    /// keepalived's number for the state, in SNMP and in its JSON dump.
+    pub fn number(self) -> u8 {
+        match self {
+            Self::Init => 0,
+            Self::Backup => 1,
+            Self::Master => 2,
+            Self::Fault => 3,
+        }
+    }
 }
 
 impl From<StateKind> for RouterState {
@@ -108,6 +155,7 @@ pub(super) async fn list_routers(
 ) -> Json<RouterList> {
     let mut list = RouterList {
         version: env!("CARGO_PKG_VERSION").to_owned(),
+        incarnation: api.collector.cluster.incarnation,
         ..RouterList::default()
     };
     let status = api.collector.failover.current_status().await;
@@ -118,6 +166,7 @@ pub(super) async fn list_routers(
     let config = api.config();
     let router_id = config.router_id.as_ref().unwrap_or(&config.node.name);
     list.router_id = Some(router_id.clone());
+    list.scripts = api.collector.trackers.scripts();
 
     for name in &config.file_order.instances {
         list.instances
@@ -170,7 +219,14 @@ fn describe_instance(
         base_priority: instance.priority?,
         effective_priority: status.priority,
         interface: interface.clone(),
+        parent: parent_of(instance, interface),
+        vmac_xmit_base: instance.vmac_xmit_base,
         addresses,
+        garp_delay_secs: instance.timing.garp.delay.as_secs(),
+        last_transition: Timestamp::UNIX_EPOCH
+            .checked_add(status.last_transition)
+            .unwrap_or_default(),
+        statistics: status.statistics.clone(),
     })
 }
 
@@ -179,14 +235,22 @@ fn describe_address(
     entry: &VipEntry,
     advertised: bool,
 ) -> RouterAddress {
-    let label = entry.options.attributes.label;
+    let attributes = entry.options.attributes;
+    let interface = instance.device_of(entry);
     RouterAddress {
         address: entry.addr(),
         prefix_length: entry.net.prefix_len(),
-        interface: instance.device_of(entry).to_owned(),
-        label: label.map(|label| label.to_string()),
+        interface: interface.to_owned(),
+        parent: parent_of(instance, interface),
+        broadcast: attributes.broadcast,
+        scope: attributes.scope,
+        label: attributes.label.map(|label| label.to_string()),
         advertised,
     }
+}
+
+fn parent_of(instance: &InstanceConfig, interface: &str) -> Option<String> {
+    instance.macvlan_parent(interface).map(str::to_owned)
 }
 
 /// Describes the sync group `name`, if its first instance runs on this node.
