@@ -42,7 +42,7 @@ pub use convert::{
 pub use diagnostic::{ConfigErrors, Diagnostic, Severity, Span};
 pub use host::missing_interfaces;
 pub use interfaces::{AUTO_INTERFACE, InterfaceAddress, find_interface};
-pub use keepalived::keepalived_files;
+pub use keepalived::{DumpOptions, keepalived_files, parse_umask};
 pub use load::{
     CheckReport, ClusterConfig, Loader, check, load, load_node_settings, locate_cluster_file,
     witness_copy,

@@ -12,6 +12,7 @@
 
 use nix::unistd::{Gid, Uid, User};
 use rustix::fs::{Mode, OFlags, StatVfsMountFlags, openat, statvfs};
+use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::fs::{self, File, Metadata};
 use std::io::{self, ErrorKind};
@@ -166,6 +167,28 @@ pub fn open_parent(resolved: &Path) -> io::Result<(OwnedFd, &OsStr)> {
     }
 
     Ok((directory, name))
+}
+
+/// Lists the files and directories through which a user other than root can change the file at the
+/// absolute `path`.
+pub fn find_untrusted_parts(path: &Path) -> BTreeSet<PathBuf> {
+    let target = path.canonicalize().unwrap_or_default();
+    let others = Adversary::AnyUser;
+
+    let mut parts = BTreeSet::new();
+    for part in path.ancestors().chain(target.ancestors()) {
+        let Ok(metadata) = part.symlink_metadata() else {
+            continue;
+        };
+
+        if let Err(PathError::Untrusted(cause)) = others.check_irreplaceable(part, &metadata) {
+            parts.insert(cause);
+        }
+        if metadata.is_file() && others.may_write(part, &metadata) {
+            parts.insert(part.to_owned());
+        }
+    }
+    parts
 }
 
 /// The users who must have no influence on a path.

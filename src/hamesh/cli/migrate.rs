@@ -6,6 +6,7 @@
 
 use super::client::Client;
 use super::exit::{ErrorCode, Failure};
+use super::migration_plan::{print_differences, print_plan, print_trial};
 use super::pair::{self, Choice};
 use super::provision::{self, LeasePort, TokenOption};
 use super::revisions::print_forecast;
@@ -14,14 +15,13 @@ use crate::setup::files::{self, NODE_FILE, NodeFile, VipSource};
 use crate::setup::host::{DEFAULT_PORT, Detected, Host, Overrides};
 use crate::setup::migration::{self, Departure, Record};
 use crate::setup::readiness::{Faults, election_time};
-use crate::setup::stand_in;
 use crate::setup::systemd::{self, HAMESH, KEEPALIVED};
+use crate::setup::{script_security, stand_in};
 use anyhow::{Context, ensure};
-use hamesh_config::{Config, NodeConfig, longest_vrrp_gap};
+use hamesh_config::{Config, NodeConfig};
 use hamesh_kernel::netns;
 use hamesh_kernel::socket::LanSearch;
 use hamesh_mesh::join::JoinToken;
-use hamesh_mesh::transport::lease_address;
 use hamesh_node::admin::api::command::AdminCommand;
 use hamesh_node::admin::rollout::Plan;
 use hamesh_node::admin::status::report::{NodeStatus, Status};
@@ -59,8 +59,8 @@ pub struct MigrateArgs {
     /// Leave the cluster and return this host to keepalived.
     #[arg(long, conflicts_with_all = ["join_token", "dry_run", "name", "pair", "Overrides"])]
     rollback: bool,
-    /// Migrate even if a check fails for a server in use, or roll back even if keepalived.conf would
-    /// drop or interrupt an address of cluster.toml.
+    /// Migrate even if a check fails for a server in use, or another user can change a script of
+    /// root. Roll back even if keepalived.conf would drop or interrupt an address of cluster.toml.
     #[arg(long)]
     force: bool,
     /// Stop keepalived.service from controlling hamesh, and mask it. keepalived can then be
@@ -130,8 +130,7 @@ impl MigrateArgs {
         }
         let trial = CheckTrial::run(&keepalived, config)?;
         print_trial(&trial);
-        let dropped = if self.force { 0 } else { trial.dropped.len() };
-        ensure_no_blockers(&keepalived, config, dropped)?;
+        self.ensure_no_blockers(&keepalived, config, &trial)?;
         if self.dry_run {
             println!("this host can be migrated; nothing was changed");
             return Ok(());
@@ -156,6 +155,38 @@ impl MigrateArgs {
 
         let status = take_over(&keepalived, config, &record)?;
         self.finish(config, &status)
+    }
+
+    /// Fails with a list of everything in the configuration or on the host that prevents a
+    /// migration.
+    fn ensure_no_blockers(
+        &self,
+        keepalived: &Keepalived,
+        config: &Config,
+        trial: &CheckTrial,
+    ) -> Result<(), Failure> {
+        let mut blockers = migration::config_blockers(keepalived, config);
+        blockers.extend(migration::host_blockers(keepalived, config));
+
+        if !self.force {
+            blockers.extend(script_security::find_blockers(config));
+        }
+        if !self.force && !trial.dropped.is_empty() {
+            blockers.push(format!(
+                "hamesh would drop {} of the real servers that keepalived uses, as shown above. \
+                 Correct them or their checks, or add --force",
+                trial.dropped.len()
+            ));
+        }
+
+        if blockers.is_empty() {
+            return Ok(());
+        }
+        let message = format!(
+            "cannot migrate this host, and nothing was changed:\n  {}",
+            blockers.join("\n  ")
+        );
+        Err(Failure::new(ErrorCode::Refused, message))
     }
 
     /// Performs the last steps again on a host where hamesh has already replaced keepalived.
@@ -353,178 +384,6 @@ fn refuse_pair(reason: String) -> Failure {
         .with_advice("keepalived is untouched, and nothing was changed")
 }
 
-/// Fails with a list of everything in the configuration or on the host that prevents a migration.
-/// `dropped` is the number of real servers that would leave their pools.
-fn ensure_no_blockers(
-    keepalived: &Keepalived,
-    config: &Config,
-    dropped: usize,
-) -> Result<(), Failure> {
-    let mut blockers = [
-        migration::config_blockers(keepalived, config),
-        migration::host_blockers(keepalived, config),
-    ]
-    .concat();
-    if dropped > 0 {
-        blockers.push(format!(
-            "hamesh would drop {dropped} of the real servers that keepalived uses, as shown above. \
-             Correct them or their checks, or add --force"
-        ));
-    }
-
-    if !blockers.is_empty() {
-        let message = format!(
-            "cannot migrate this host, and nothing was changed:\n  {}",
-            blockers.join("\n  ")
-        );
-        return Err(Failure::new(ErrorCode::Refused, message));
-    }
-
-    Ok(())
-}
-
-fn print_trial(trial: &CheckTrial) {
-    if trial.passed > 0 {
-        println!("checks      pass for {} of the real servers", trial.passed);
-    }
-    for remark in &trial.remarks {
-        println!("not passed  {remark}");
-    }
-    for server in &trial.dropped {
-        println!("would drop  {server}");
-    }
-}
-
-/// Prints what will be migrated, the warnings, and the effects on this host.
-fn print_plan(keepalived: &Keepalived, config: &Config, creates_cluster: bool) {
-    let id = keepalived
-        .config_id
-        .as_ref()
-        .map(|id| format!(", ID {id}"))
-        .unwrap_or_default();
-    let state = if keepalived.pid.is_some() {
-        "running"
-    } else {
-        "not running"
-    };
-    println!(
-        "keepalived  {}{id} ({state})",
-        keepalived.config_file.display()
-    );
-    provision::print_node(&config.node);
-
-    let host = Host::inspect(&[]);
-    let mut is_master = false;
-    for (name, instance) in &config.instances {
-        let is_held = instance
-            .all_addresses()
-            .any(|vip| host.interface_with(vip.addr()).is_some());
-        let addresses: Vec<_> = instance
-            .all_addresses()
-            .map(|vip| vip.to_string())
-            .collect();
-        println!(
-            "instance    {name}: {} on {}{}",
-            addresses.join(" "),
-            instance.interface,
-            if is_held { " (MASTER)" } else { "" }
-        );
-        is_master |= is_held;
-    }
-    println!("services    {}\n", config.services.len());
-
-    for warning in &config.warnings {
-        println!("{warning}");
-    }
-    for warning in super::config::host_warnings(config) {
-        println!("warning: {warning}");
-    }
-
-    print_consequences(config, creates_cluster, is_master);
-}
-
-/// Prints how hamesh differs from keepalived on any host.
-fn print_differences(config: &Config) {
-    println!("What will differ:");
-    println!(
-        "- VIPs are served only with a quorum. A pair needs a witness, a tie-breaker or power \
-         fencing."
-    );
-    print_ports(config);
-    println!("- Each instance must have the same name on all hosts.");
-    println!("- Split brain remains possible until keepalived is replaced on all hosts.");
-    println!(
-        "- Scripts run with the umask 0022 instead of keepalived's, which is 0177 by default."
-    );
-    println!();
-}
-
-/// Prints the effects of the switch on this host, including its outages.
-fn print_consequences(config: &Config, creates_cluster: bool, is_master: bool) {
-    if creates_cluster {
-        println!(
-            "- This host creates a new cluster. If another host has been migrated, pass a token \
-             from that host."
-        );
-    }
-    let gaps = super::config::describe_gaps(config.lease, longest_vrrp_gap(&config.instances));
-    println!("- {}", gaps.join("\n  "));
-    print_localnode(config);
-
-    if is_master {
-        println!(
-            "- This host is MASTER. Its VIPs move to a BACKUP while keepalived stops and hamesh \
-             starts."
-        );
-        println!(
-            "  Without a healthy BACKUP, they are down for about {} s.",
-            election_time(config).as_secs() + 1
-        );
-    }
-    if config
-        .services
-        .values()
-        .any(|service| service.vip.is_none())
-    {
-        println!(
-            "- Virtual servers without a VRRP instance are down on this host until hamesh has \
-             started."
-        );
-    }
-    println!();
-}
-
-/// Prints the consequences if this host is also a real server.
-fn print_localnode(config: &Config) {
-    let services: Vec<_> = config.local_services().copied().collect();
-    if services.is_empty() {
-        return;
-    }
-
-    println!(
-        "- {}",
-        super::config::describe_localnode(&services).join("\n  ")
-    );
-    println!(
-        "  While a keepalived host is MASTER, the connections that it forwards to this host hang. \
-         Migrate the host with the highest priority first, or stop the server here until then."
-    );
-}
-
-/// Prints the ports that keepalived does not have, and who can use them.
-fn print_ports(config: &Config) {
-    let mesh = config.node.address.first().listen;
-    let lease = lease_address(mesh).port();
-    println!(
-        "- hamesh listens on UDP ports {} and {lease} for its members.",
-        mesh.port()
-    );
-
-    if let Some(api) = config.admin.listen {
-        println!("- Any user who can connect to {api} can read the status, without script output.");
-    }
-}
-
 /// Stops keepalived and starts hamesh. Returns to keepalived unless the node becomes ready.
 fn take_over(keepalived: &Keepalived, config: &Config, record: &Record) -> Result<Status, Failure> {
     println!("stopping keepalived and starting hamesh");
@@ -574,9 +433,13 @@ fn retire_keepalived() -> Result<(), Failure> {
 
     stand_in::remove()?;
     KEEPALIVED.mask()?;
-    node.set_in_service(true)?;
+    node.enter_service()?;
 
     println!("{KEEPALIVED} is masked, and keepalived can be uninstalled");
+    println!(
+        "keepalived's dumps and log lines have ended, and the dump files are removed. Monitor \
+         `hamesh status --check` or hamesh's metrics instead"
+    );
     if let Some(source) = files::configured_keepalived(NODE_FILE.as_ref())? {
         println!(
             "warning: hamesh still reads {}. Keep that file, or run `hamesh config merge --install`",

@@ -20,6 +20,7 @@ mod kubernetes;
 mod log;
 mod merge;
 mod migrate;
+mod migration_plan;
 mod node;
 mod options;
 mod output;

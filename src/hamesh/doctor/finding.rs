@@ -123,17 +123,3 @@ pub fn abbreviate<T: ToString>(items: impl IntoIterator<Item = T>) -> String {
     const MAX_LISTED: usize = 3;
     list_first(MAX_LISTED, items)
 }
-
-/// Quotes `word` for a POSIX shell, if it needs that.
-pub fn quote(word: impl ToString) -> String {
-    let word = word.to_string();
-    let is_plain = word
-        .chars()
-        .all(|c| c.is_ascii_alphanumeric() || "/._-=".contains(c));
-
-    if is_plain {
-        word
-    } else {
-        format!("'{}'", word.replace('\'', r"'\''"))
-    }
-}

@@ -1,12 +1,13 @@
 //! Checks the host's interfaces and disk, and looks for other software that interferes with hamesh.
 
-use super::finding::{Finding, Outcome, abbreviate, or_ok, quote};
+use super::finding::{Finding, Outcome, abbreviate, or_ok};
 use crate::setup::stand_in;
 use crate::setup::systemd::KEEPALIVED;
 use hamesh_config::Config;
 use hamesh_gate::Gate;
 use hamesh_kernel::address::find_unassigned;
 use hamesh_kernel::files::read_limited;
+use hamesh_model::text::quote;
 use hamesh_node::admin::status::host_check;
 use hamesh_node::admin::status::problem_kind::{ASSIGN_ADDRESS, DISK_FAILED, DISK_SLOW, MAKE_ROOM};
 use hamesh_node::admin::status::report::Status;

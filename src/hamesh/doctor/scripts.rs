@@ -1,15 +1,18 @@
 //! Checks that the configured scripts can start, and that no tracked script is failing. No
 //! script is run.
 
-use super::finding::{Finding, abbreviate, or_ok, quote};
+use super::finding::{Finding, abbreviate, or_ok};
+use crate::setup::script_security::restrict_to_root;
 use hamesh_config::program::{Program, find_program};
 use hamesh_config::{Config, ProgramError, ScriptCommand, ScriptOrigin};
+use hamesh_model::text::quote;
 use hamesh_node::admin::status::report::Status;
 use nix::unistd::Uid;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{ErrorKind, Read};
 use std::path::Path;
+use std::slice;
 
 /// The kernel reads this much of a `#!` line.
 const MAX_INTERPRETER_LINE: u64 = 256;
@@ -139,7 +142,7 @@ fn check_path_security(name: &str, user: Option<&str>) -> Result<(), Finding> {
                 part.display()
             );
             Err(Finding::warning(message, "Let only root change it")
-                .with_command(restrict_to_root(&part)))
+                .with_command(restrict_to_root(&[part])))
         }
         Ok(_) | Err(_) => Ok(()),
     }
@@ -157,7 +160,7 @@ fn start_failure(error: &ProgramError) -> Finding {
                 message,
                 "Set `user` for the script, or let only root change it",
             )
-            .with_command(restrict_to_root(part))
+            .with_command(restrict_to_root(slice::from_ref(part)))
         }
         ProgramError::NotRunnable(path, cause)
             if cause.kind() == ErrorKind::PermissionDenied && path.is_file() =>
@@ -179,11 +182,6 @@ fn start_failure(error: &ProgramError) -> Finding {
             )
         }
     }
-}
-
-/// The shell command after which only root can change `path`.
-fn restrict_to_root(path: &Path) -> String {
-    format!("chown root {0} && chmod go-w {0}", quote(path.display()))
 }
 
 /// Checks the `#!` line of `script`, if it has one.

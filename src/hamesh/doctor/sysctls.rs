@@ -1,9 +1,10 @@
 //! Checks for sysctls that keep a VIP or its services from working. Those that hamesh sets itself
 //! are not checked.
 
-use super::finding::{Finding, abbreviate, or_ok, quote};
+use super::finding::{Finding, abbreviate, or_ok};
 use crate::setup::host::source_address;
 use hamesh_config::{Config, Disk, FileSource, InstanceConfig, InterfaceAddress};
+use hamesh_model::text::quote;
 use hamesh_node::admin::status::problem_kind::unforwarded_services;
 use hamesh_state::command::Family;
 use std::collections::{BTreeMap, BTreeSet};

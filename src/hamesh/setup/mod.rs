@@ -2,12 +2,14 @@
 //! `migrate`.
 
 pub mod check_trial;
+pub mod dump_files;
 pub mod files;
 pub mod host;
 pub mod lan;
 pub mod migration;
 pub mod power_fencing;
 pub mod readiness;
+pub mod script_security;
 pub mod stand_in;
 pub mod systemd;
 pub mod witness;

@@ -2,6 +2,7 @@
 //!
 //! [`crate::cli`] has the commands that they run.
 
+use super::dump_files::DumpFiles;
 use super::files;
 use super::systemd::{self, KEEPALIVED};
 use anyhow::{Context, Result};
@@ -9,6 +10,8 @@ use hamesh_node::host::keepalived::STAND_IN_DROP_IN;
 use std::path::Path;
 use std::{fs, io};
 
+/// Has the ID of the unit's main process.
+pub const PID_FILE: &str = "/run/keepalived.pid";
 const HAMESH_DROP_IN: &str = "/etc/systemd/system/hamesh.service.d/keepalived.conf";
 const HAMESH_SETTINGS: &str = "\
 # Starts keepalived.service again after hamesh has been stopped. See the drop-in of that unit.
@@ -32,12 +35,14 @@ pub fn install() -> Result<()> {
     KEEPALIVED.start()
 }
 
-/// Removes the drop-ins, and leaves the unit stopped and disabled. A node that is in service stays
-/// so.
+/// Removes the drop-ins and the dumps, and leaves the unit stopped and disabled. A node that is in
+/// service stays so.
 pub fn remove() -> Result<()> {
     if !is_installed() {
         return Ok(());
     }
+
+    let dumps = DumpFiles::of_stand_in(KEEPALIVED.main_pid());
 
     // Without the drop-in, the next boot would otherwise start keepalived itself.
     KEEPALIVED.set_enabled(false)?;
@@ -50,5 +55,16 @@ pub fn remove() -> Result<()> {
 
     // After the reload, the stop no longer runs the command that takes the node out of service.
     systemd::reload_units()?;
-    KEEPALIVED.stop()
+    KEEPALIVED.stop()?;
+
+    remove_runtime_files(&dumps);
+    Ok(())
+}
+
+/// Removes the files that would mislead monitoring once the unit's main process has ended.
+pub fn remove_runtime_files(dumps: &DumpFiles) {
+    fs::remove_file(PID_FILE).ok();
+    if let Err(error) = dumps.remove_all() {
+        eprintln!("warning: {error:#}");
+    }
 }

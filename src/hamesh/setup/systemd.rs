@@ -48,6 +48,11 @@ impl Unit<'_> {
             .is_ok_and(|state| state == "inactive" || state == "failed")
     }
 
+    /// Whether systemd is starting, stopping or reloading the unit on request.
+    pub fn has_job(self) -> bool {
+        self.property("Job").is_ok_and(|job| !job.is_empty())
+    }
+
     /// Prevents any start of the unit.
     pub fn mask(self) -> Result<()> {
         systemctl(&["mask", self.0]).map(drop)
@@ -113,6 +118,12 @@ pub fn apply_role(role: Role) -> Result<()> {
     changed.with_context(|| format!("cannot change {}", link.display()))?;
 
     reload_units()
+}
+
+/// Whether the host is shutting down or rebooting.
+pub fn is_shutting_down() -> bool {
+    systemctl(&["show", "--value", "--property", "SystemState"])
+        .is_ok_and(|state| state == "stopping")
 }
 
 /// Makes systemd read the unit files again.

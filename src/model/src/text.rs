@@ -38,6 +38,20 @@ pub fn single_line(text: &str) -> String {
     line
 }
 
+/// Quotes `word` for a POSIX shell, if it needs that.
+pub fn quote(word: impl ToString) -> String {
+    let word = word.to_string();
+    let is_plain = word
+        .chars()
+        .all(|c| c.is_ascii_alphanumeric() || "/._-=".contains(c));
+
+    if is_plain {
+        word
+    } else {
+        format!("'{}'", word.replace('\'', r"'\''"))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,8 +1,8 @@
 //! Finds scripts that do something which has no equivalent under hamesh.
 //!
 //! A script may start, stop, reload, signal or look for keepalived, because `keepalived.service`
-//! keeps its meaning after a migration. It must not run the program itself, and gets no state dump.
-//! Nor may a script change the virtual servers with `ipvsadm`, because hamesh would revert that.
+//! keeps its meaning after a migration. It must not run the program itself, and its dumps have fewer
+//! fields. Nor may it change the virtual servers with `ipvsadm`, because hamesh would revert that.
 //!
 //! The scripts are read, never run. The search is a heuristic, so a script can silence it with
 //! [`IGNORE_MARK`]. It only gives advice, so the daemon and the supervisor skip it; see
@@ -45,7 +45,7 @@ const TABLE_OPTIONS: [char; 8] = ['A', 'E', 'D', 'C', 'R', 'a', 'e', 'd'];
 /// The beginnings of their long forms.
 const LONG_TABLE_OPTIONS: [&str; 5] = ["add-", "edit-", "delete-", "clear", "restore"];
 
-/// An operation that hamesh cannot stand in for.
+/// An operation that has another effect under hamesh.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Operation {
     Run,
@@ -61,8 +61,8 @@ impl Operation {
                 "use `systemctl start keepalived`, which works under both",
             ),
             Self::Dump => (
-                "the script requests a state dump from keepalived, which hamesh does not write",
-                "record the state in a notify script, or read it from `hamesh status --json`",
+                "the script requests a state dump, which has fewer fields under hamesh",
+                "check that it reads only states, addresses, script results or statistics",
             ),
             Self::ChangeTable => (
                 "the script changes the IPVS table, and hamesh reverts changes to its services",
@@ -71,13 +71,15 @@ impl Operation {
         };
 
         let help = format!("{help}. If this is a false alarm, end the line with `# {IGNORE_MARK}`");
-        Diagnostic::warning(span, message)
-            .help(help)
-            .blocking_migration()
+        let warning = Diagnostic::warning(span, message).help(help);
+        match self {
+            Self::Run | Self::ChangeTable => warning.blocking_migration(),
+            Self::Dump => warning,
+        }
     }
 }
 
-/// Warns about the `scripts` that would not work after a migration.
+/// Warns about the `scripts` that may not work after a migration.
 ///
 /// Each entry is a line of the configuration, and the program and arguments that it runs.
 pub(super) fn report(scripts: &[(Statement, Vec<String>)], has_services: bool, cx: &ParseContext) {

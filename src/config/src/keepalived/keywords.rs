@@ -59,8 +59,6 @@ const UNSUPPORTED: &[(Handling, &str, &str)] = &[
         enable_snmp_keepalived enable_traps snmp_socket snmp_name snmp_vs_stats_update_interval
         snmp_rs_stats_update_interval enable_dbus dbus_service_name dbus_no_interface_name",
         "hamesh has no D-Bus interface and no traps; `hamesh snmp` serves the VRRP states to snmpd"),
-    (Ignored, "state_dump_file stats_dump_file json_dump_file json_version data_use_instance",
-        "hamesh writes no dump files; use `hamesh status --json`"),
     (Ignored,
         "vrrp_netlink_cmd_rcv_bufs vrrp_netlink_cmd_rcv_bufs_force vrrp_netlink_monitor_rcv_bufs
         vrrp_netlink_monitor_rcv_bufs_force lvs_netlink_cmd_rcv_bufs
@@ -84,7 +82,7 @@ const UNSUPPORTED: &[(Handling, &str, &str)] = &[
         "a delayed MASTER is fenced when its lease expires"),
     (Ignored, "nat_mask", "it is also obsolete in keepalived"),
     (Ignored,
-        "native_ipv6 debug hashed use_symlink_paths umask iproute_usr_dir iproute_etc_dir
+        "native_ipv6 debug hashed use_symlink_paths iproute_usr_dir iproute_etc_dir
         log_unknown_vrids random_seed lvs_flush_onstop namespace_with_ipsets",
         "it does not apply to hamesh"),
     (Rejected,

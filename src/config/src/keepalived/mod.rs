@@ -15,6 +15,7 @@
 
 mod command;
 mod control;
+mod dumps;
 mod globals;
 mod keywords;
 mod lexer;
@@ -25,6 +26,7 @@ mod trackers;
 mod value;
 mod vrrp;
 
+pub use dumps::{DumpOptions, parse_umask};
 pub(super) use lexer::is_top_level_block;
 
 use super::diagnostic::{Diagnostic, ParseContext, Span};

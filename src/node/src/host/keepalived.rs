@@ -34,13 +34,15 @@ const REQUIRED_VALUE: &str = "AbcfiprSsu";
 /// Short options that take only the rest of the word as their value.
 const OPTIONAL_VALUE: &str = "gMt";
 /// The long options that matter to hamesh, with their short names.
-const LONG_OPTIONS: [(&str, char); 6] = [
+const LONG_OPTIONS: [(&str, char); 8] = [
     ("use-file", 'f'),
     ("config-id", 'i'),
     ("namespace", 's'),
     ("vrrp", 'P'),
     ("check", 'C'),
     ("dont-release-vrrp", 'V'),
+    ("log-facility", 'S'),
+    ("umask", 'u'),
 ];
 
 /// A running or stopped keepalived.
@@ -60,6 +62,10 @@ pub struct Keepalived {
     pub checkers_only: bool,
     /// `--dont-release-vrrp`: a stop neither removes the VIPs nor sends priority 0.
     pub keeps_vips: bool,
+    /// `--log-facility`.
+    pub log_facility: Option<String>,
+    /// `--umask`.
+    pub umask: Option<String>,
 }
 
 impl Keepalived {
@@ -67,7 +73,7 @@ impl Keepalived {
     /// pass.
     pub fn find() -> Result<Self> {
         match main_processes().as_slice() {
-            [] => Ok(Self::parse(configured_options())),
+            [] => Ok(Self::of_unit()),
             [process] => Ok(Self::of_process(process)),
             several => bail!(
                 "{} keepalived daemons run on this host, but one hamesh replaces one keepalived. \
@@ -75,6 +81,11 @@ impl Keepalived {
                 several.len()
             ),
         }
+    }
+
+    /// Reads the options that the distribution's unit would pass.
+    pub fn of_unit() -> Self {
+        Self::parse(configured_options())
     }
 
     /// Lists the running daemons in the network namespace of the calling thread.
@@ -116,6 +127,8 @@ impl Keepalived {
                     'f' => keepalived.config_file = Path::new("/").join(value.unwrap_or_default()),
                     'i' => keepalived.config_id = value,
                     's' => keepalived.namespace = value,
+                    'S' => keepalived.log_facility = value,
+                    'u' => keepalived.umask = value,
                     'P' => keepalived.vrrp_only = true,
                     'C' => keepalived.checkers_only = true,
                     'V' => keepalived.keeps_vips = true,
@@ -147,7 +160,7 @@ pub fn find_ignored_edit(node_file: &Path, config: &Config) -> Option<PathBuf> {
 
     let cluster_file = &config.cluster_file.as_ref()?.path;
     let last_change = change_time(node_file).max(change_time(cluster_file))?;
-    Keepalived::parse(configured_options()).find_file_newer_than(last_change)
+    Keepalived::of_unit().find_file_newer_than(last_change)
 }
 
 /// The file's ctime. Unlike its modification time, `cp -p` and `rsync -t` cannot set that back.
@@ -344,8 +357,8 @@ mod tests {
         for arguments in [
             "--dont-fork -f /a.conf -i b",
             "-nDf/a.conf -ib",
-            "-Dnf a.conf -S 7 -i b",
-            "--use-file=/a.conf --config-id b --log-facility 7",
+            "-Dnf a.conf -r 7 -i b",
+            "--use-file=/a.conf --config-id b --vrrp_pid 7",
             "-p -V -g/var/log/CPfi --use-file /a.conf --config-id=b",
         ] {
             assert_eq!(parse(arguments), expected, "{arguments}");
@@ -358,6 +371,10 @@ mod tests {
         assert!(keepalived.vrrp_only && keepalived.keeps_vips && !keepalived.checkers_only);
         assert_eq!(keepalived.namespace.as_deref(), Some("blue"));
         assert!(parse("--check").checkers_only);
+
+        let keepalived = parse("-D -S 7 --umask=022");
+        assert_eq!(keepalived.log_facility.as_deref(), Some("7"));
+        assert_eq!(keepalived.umask.as_deref(), Some("022"));
     }
 
     #[test]

@@ -7,6 +7,7 @@ mod ipvs;
 mod notify;
 
 use super::command::Scripts;
+use super::dumps;
 use super::keywords::{KeywordSet, report_unexpected};
 use super::lexer::{Statement, with_keyword};
 use super::timing::{self, TimingOptions};
@@ -22,7 +23,7 @@ const KEYWORDS: KeywordSet = KeywordSet(
     "vrrp_strict vrrp_owner_ignore_adverts vrrp_mcast_group4 vrrp_mcast_group6 vmac_prefix
      vmac_addr_prefix default_interface dynamic_interfaces vrrp_check_unicast_src vrrp_version
      v3_checksum_as_v2 vrrp_skip_check_adv_addr enable_script_security script_user
-     set_supplementary_groups",
+     set_supplementary_groups umask",
 );
 
 /// The merged contents of all `global_defs` blocks. Fields are named after their keywords.
@@ -80,6 +81,8 @@ impl Globals {
             "dynamic_interfaces" => self.dynamic_interfaces = true,
             // hamesh always behaves as if this were set.
             "vrrp_skip_check_adv_addr" => {}
+            "umask" => cx.warn(line.span(), "`umask` applies only to the dump files"),
+            keyword if dumps::KEYWORDS.contains(keyword) => {}
             keyword if ipvs::KEYWORDS.contains(keyword) => self.ipvs.parse_line(line, cx),
             keyword if timing::GLOBAL_KEYWORDS.contains(keyword) => {
                 self.timing.parse_line(line, cx);
@@ -93,6 +96,7 @@ impl Globals {
                     timing::GLOBAL_KEYWORDS,
                     ipvs::KEYWORDS,
                     notify::KEYWORDS,
+                    dumps::KEYWORDS,
                 ];
                 report_unexpected(&line.head, &expected, cx);
             }

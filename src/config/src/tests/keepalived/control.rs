@@ -16,16 +16,14 @@ fn findings(command: &str, script: &str) -> Vec<Diagnostic> {
 }
 
 fn findings_in(conf: &str, script: &str) -> Vec<Diagnostic> {
-    let files = files(conf, script);
-    let config = Loader::new(Path::new("/hamesh.toml"))
-        .files(files)
-        .scan_scripts()
-        .load()
-        .unwrap();
-
-    let mut warnings = config.warnings;
+    let mut warnings = scan(conf, script);
     warnings.retain(Diagnostic::blocks_migration);
     warnings
+}
+
+fn scan(conf: &str, script: &str) -> Vec<Diagnostic> {
+    let loader = Loader::new(Path::new("/hamesh.toml")).files(files(conf, script));
+    loader.scan_scripts().load().unwrap().warnings
 }
 
 fn tracking(command: &str) -> String {
@@ -48,23 +46,28 @@ fn ordinary_load_does_not_scan_scripts() {
 }
 
 #[test]
-fn running_the_program_and_requesting_a_dump_are_reported_with_their_line() {
-    for (line, expected) in [
-        ("keepalived -D", "runs keepalived"),
-        (
-            "pidof keepalived || /usr/sbin/keepalived",
-            "runs keepalived",
-        ),
-        ("if false; then sudo -n keepalived; fi", "runs keepalived"),
-        ("kill -USR1 $(cat /run/keepalived.pid)", "state dump"),
-        (
-            "killall -s $(keepalived --signum=JSON) keepalived",
-            "state dump",
-        ),
+fn request_of_a_dump_is_reported_but_blocks_nothing() {
+    for line in [
+        "kill -USR1 $(cat /run/keepalived.pid)",
+        "killall -s $(keepalived --signum=JSON) keepalived",
+    ] {
+        let warnings = scan(&tracking("/etc/check"), line);
+        let is_dump = |warning: &Diagnostic| warning.message.contains("state dump");
+        assert!(warnings.iter().any(is_dump), "{line}");
+        assert_eq!(findings("/etc/check", line), [], "{line}");
+    }
+}
+
+#[test]
+fn running_the_program_is_reported_with_its_line() {
+    for line in [
+        "keepalived -D",
+        "pidof keepalived || /usr/sbin/keepalived",
+        "if false; then sudo -n keepalived; fi",
     ] {
         let found = findings("\"/bin/sh etc/check\"", &format!("#!/bin/sh\n{line}\n"));
         assert_eq!(found.len(), 1, "{line}");
-        assert!(found[0].message.contains(expected), "{line}");
+        assert!(found[0].message.contains("runs keepalived"), "{line}");
         assert_eq!(found[0].span.file.path, Path::new("/etc/check"));
         assert_eq!(found[0].span.line_column().0, 2);
     }

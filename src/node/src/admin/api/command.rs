@@ -119,7 +119,12 @@ pub enum AdminCommand {
     ResetServers { service: String },
     /// Starts or stops this director's VIPs and services on behalf of `keepalived.service`. Not
     /// permitted over TCP.
-    SetInService { in_service: bool },
+    SetInService {
+        in_service: bool,
+        /// Why the unit has ended, unless an operator has stopped it.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        cause: Option<String>,
+    },
 }
 
 /// A real server to add. Its other settings are those of the service.
@@ -300,8 +305,11 @@ impl fmt::Display for AdminCommand {
             }
             Self::ReplaceServers { service, .. } => write!(f, "replace_servers {service}"),
             Self::ResetServers { service } => write!(f, "service reset {service}"),
-            Self::SetInService { in_service: true } => write!(f, "systemctl start keepalived"),
-            Self::SetInService { in_service: false } => write!(f, "systemctl stop keepalived"),
+            Self::SetInService { cause: Some(_), .. } => write!(f, "stand-in stopped"),
+            Self::SetInService { in_service, .. } => {
+                let verb = if *in_service { "start" } else { "stop" };
+                write!(f, "systemctl {verb} keepalived")
+            }
         }
     }
 }

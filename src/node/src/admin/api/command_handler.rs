@@ -395,8 +395,12 @@ impl CommandHandler {
                 self.replace_servers(&service, &servers).await
             }
             AdminCommand::ResetServers { service } => self.reset_servers(&service).await,
-            AdminCommand::SetInService { in_service: true } => Ok(self.enter_service()),
-            AdminCommand::SetInService { in_service: false } => self.leave_service().await,
+            AdminCommand::SetInService {
+                in_service: true, ..
+            } => Ok(self.enter_service()),
+            AdminCommand::SetInService {
+                in_service: false, ..
+            } => self.leave_service().await,
         };
 
         output.map(CommandResponse::completed)

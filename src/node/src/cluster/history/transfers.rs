@@ -362,7 +362,7 @@ impl Release<'_> {
             ),
             ReleaseCause::Fault(Fault::OutOfService) => (
                 TransferCause::Stopped,
-                format!("keepalived.service was stopped on {holder}"),
+                format!("keepalived.service has stopped on {holder}"),
             ),
             ReleaseCause::Fault(fault) => (TransferCause::Fault, self.describe_fault(fault)),
             ReleaseCause::ClaimFailed => match self.find_problem(Problem::KERNEL_ERROR) {

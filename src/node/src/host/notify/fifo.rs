@@ -82,7 +82,7 @@ fn find_owner(config: &FifoConfig) -> io::Result<Option<u32>> {
 }
 
 /// Creates the FIFO if it is missing, and opens it in non-blocking mode.
-fn open_pipe(config: &FifoConfig) -> io::Result<File> {
+pub(super) fn open_pipe(config: &FifoConfig) -> io::Result<File> {
     let path = &trusted_path::resolve_new(&config.path)?;
     let owner = find_owner(config)?;
 

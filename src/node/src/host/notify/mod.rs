@@ -7,6 +7,7 @@
 //! `client` is the daemon's side. In the supervisor, `notifier` turns events into actions, and
 //! `task` performs them through `scripts` and `fifo`, once `leases` has confirmed that a MASTER
 //! notification is still true. Mail goes back to the daemon, where `mail` sends it.
+//! `transition_log` supplies the log of `keepalived.service`.
 
 mod client;
 mod fifo;
@@ -18,6 +19,7 @@ mod scripts;
 mod task;
 #[cfg(test)]
 mod tests;
+pub mod transition_log;
 
 pub use client::{Notice, NotifyClient};
 pub use fifo::{Fifo, FifoError, open_fifos};

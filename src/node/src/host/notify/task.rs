@@ -4,6 +4,7 @@ use super::fifo::Fifo;
 use super::leases::{LeaseTracker, RequiredLease};
 use super::notifier::{Action, Input, Mail, Notifier};
 use super::scripts::{STOP_GRACE, ScriptRunner};
+use super::transition_log;
 use hamesh_balancer::ServiceChange;
 use hamesh_config::{Config, FifoTopic, InstanceNotify, MailConfig};
 use hamesh_kernel::process::{self, RunningCommand};
@@ -181,6 +182,10 @@ impl NotifyTask {
     }
 
     async fn handle(&mut self, input: Input) {
+        if let Input::Vrrp(event) = &input {
+            transition_log::write(&self.config, event);
+        }
+
         let actions = self.notifier.handle(input);
         self.perform(actions).await;
     }

@@ -173,7 +173,14 @@ fn describe(
         | AdminCommand::ExportState => (local, Vec::new()),
     };
 
-    let message = format!("command `{command}` from {sender} on {local}: {outcome}");
+    let message = if let AdminCommand::SetInService {
+        cause: Some(cause), ..
+    } = command
+    {
+        format!("keepalived.service has ended on {local}, because {cause}: {outcome}")
+    } else {
+        format!("command `{command}` from {sender} on {local}: {outcome}")
+    };
     let event = NewEvent::new(EventKind::Command, code, severity, subject, message).with_vips(vips);
 
     // A reload that changes something has an event of its own.

@@ -3,23 +3,31 @@
 //! The unit is active exactly while this node is in service. Its main process only represents the
 //! daemon, which keeps running and voting while the unit is stopped. A marker in the data directory
 //! carries that state across restarts of hamesh.
+//!
+//! For the site's monitoring, the main process also writes keepalived's `dumps` and its `log`.
+
+mod dump_formats;
+mod dumps;
+mod log;
+mod signals;
 
 use super::client::Client;
 use super::exit::{ErrorCode, Failure};
 use super::upgrade;
+use crate::setup::dump_files::DumpFiles;
 use crate::setup::files::{self, NODE_FILE};
-use crate::setup::systemd::{HAMESH, KEEPALIVED};
+use crate::setup::stand_in::{PID_FILE, remove_runtime_files};
+use crate::setup::systemd::{self, HAMESH, KEEPALIVED};
+use hamesh_config::AdminConfig;
 use hamesh_node::admin::api::command::AdminCommand;
 use hamesh_node::admin::status::problem_kind::ProblemKind;
 use hamesh_node::host::keepalived::{IGNORED_EDIT_ADVICE, find_ignored_edit};
 use hamesh_node::process::daemon::data_dir::DataDir;
-use nix::sys::signal::{SigSet, Signal};
 use sd_notify::NotifyState;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use std::{env, fs, process, thread};
+use std::{env, process, thread};
 
-const PID_FILE: &str = "/run/keepalived.pid";
 /// How often the main process checks that hamesh still runs.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The exit code of the main process once hamesh has stopped. Any other exit takes the node out of
@@ -40,6 +48,9 @@ pub enum StandInCommand {
 
 impl StandInCommand {
     pub fn run(self) -> Result<(), Failure> {
+        // `systemctl kill` signals all of these commands. Later threads inherit the mask.
+        signals::block()?;
+
         let node = Node::load()?;
         match self {
             Self::Run => run(&node),
@@ -53,6 +64,7 @@ impl StandInCommand {
 
 /// The local node.
 pub struct Node {
+    admin: AdminConfig,
     client: Client,
     data_dir: PathBuf,
 }
@@ -61,7 +73,8 @@ impl Node {
     pub fn load() -> Result<Self, Failure> {
         let (node, admin) = hamesh_config::load_node_settings(NODE_FILE.as_ref())?;
         Ok(Self {
-            client: Client::new(admin.socket).wait_for_startup(),
+            client: Client::new(admin.socket.clone()).wait_for_startup(),
+            admin,
             data_dir: node.data_dir,
         })
     }
@@ -70,9 +83,15 @@ impl Node {
         DataDir::enter(&self.data_dir, |data_dir| Ok(data_dir.is_in_service()))
     }
 
-    /// Changes the state of the running daemon, if there is one, and of the next ones.
-    pub fn set_in_service(&self, in_service: bool) -> Result<(), Failure> {
-        let command = AdminCommand::SetInService { in_service };
+    /// Puts the node into service.
+    pub fn enter_service(&self) -> Result<(), Failure> {
+        self.set_in_service(true, None)
+    }
+
+    /// Changes the state of the running daemon, if there is one, and of the next ones. The history
+    /// names the `cause` instead of a command.
+    fn set_in_service(&self, in_service: bool, cause: Option<String>) -> Result<(), Failure> {
+        let command = AdminCommand::SetInService { in_service, cause };
         let first_attempt = self.client.execute(&command);
         DataDir::enter(&self.data_dir, |data_dir| {
             data_dir.set_in_service(in_service)
@@ -89,14 +108,15 @@ impl Node {
 
 /// Represents the daemon until a signal ends this process, or until hamesh has stopped.
 fn run(node: &Node) -> Result<(), Failure> {
-    // The thread for the signals must inherit this mask.
-    let signals = SigSet::from_iter([Signal::SIGHUP, Signal::SIGUSR1, Signal::SIGUSR2]);
-    signals.thread_block()?;
     rustix::thread::set_name(c"keepalived")?;
+    remove_runtime_files(&dump_files());
 
     // Like any start, this accepts a file that causes FAULT.
     upgrade::reload(&node.client, &AdminCommand::ForceReload)?;
-    node.set_in_service(true)?;
+    if let Err(error) = log::start(&node.admin, &node.client) {
+        eprintln!("warning: transitions will not be logged here: {error:#}");
+    }
+    node.enter_service()?;
 
     // The start must succeed. A role restarts the unit on every host, and a failed unit is out of
     // service.
@@ -104,10 +124,14 @@ fn run(node: &Node) -> Result<(), Failure> {
         failure.report();
     }
 
+    let dump_requests = signals::DumpRequests::open()?;
+    let socket = node.admin.socket.clone();
+    thread::spawn(move || dumps::serve(dump_requests, socket, dump_files));
+    thread::spawn(reload_on_signal);
+
     files::write(PID_FILE.as_ref(), &format!("{}\n", process::id()))?;
     sd_notify::notify(&[NotifyState::Ready])?;
 
-    thread::spawn(move || handle_signals(signals));
     wait_until_hamesh_stops();
     Err(Failure::new(HAMESH_GONE, "hamesh.service has stopped"))
 }
@@ -129,17 +153,17 @@ fn ensure_no_ignored_edit() -> Result<(), Failure> {
     }
 }
 
-fn handle_signals(signals: SigSet) {
-    while let Ok(signal) = signals.wait() {
-        if signal != Signal::SIGHUP {
-            eprintln!("hamesh writes no state dump; use `hamesh status --json`");
-            continue;
-        }
-
+fn reload_on_signal() {
+    while signals::wait_for_hangup().is_ok() {
         if let Err(failure) = Node::load().and_then(|node| reload(&node)) {
             failure.report();
         }
     }
+}
+
+/// Locates the dumps. All commands of the unit have the same environment.
+fn dump_files() -> DumpFiles {
+    DumpFiles::of_stand_in(Some(process::id()))
 }
 
 /// Returns once `hamesh.service` is inactive. A crash or a restart of it does not count.
@@ -157,13 +181,24 @@ fn wait_until_hamesh_stops() {
 }
 
 fn on_stopped(node: &Node) -> Result<(), Failure> {
-    fs::remove_file(PID_FILE).ok();
+    remove_runtime_files(&dump_files());
 
-    // systemd passes the exit code, or the name of a signal; see systemd.exec(5).
-    let status = env::var("EXIT_STATUS").unwrap_or_default();
+    // See systemd.exec(5) for these variables. The status is an exit code, or the name of a signal.
+    let variable = |name| env::var(name).unwrap_or_default();
+    let status = variable("EXIT_STATUS");
     if status.parse() == Ok(HAMESH_GONE as u8) {
         return Ok(());
     }
 
-    node.set_in_service(false)
+    // SIGTERM counts as a success, whether systemd or `killall` has sent it.
+    let is_requested = variable("SERVICE_RESULT") == "success" && KEEPALIVED.has_job();
+    let cause = if is_requested {
+        systemd::is_shutting_down().then(|| "the host is shutting down".to_owned())
+    } else if matches!(&*variable("EXIT_CODE"), "killed" | "dumped") {
+        Some(format!("its process was killed by the signal {status}"))
+    } else {
+        Some("its process has failed (see `journalctl -u keepalived`)".to_owned())
+    };
+
+    node.set_in_service(false, cause)
 }
