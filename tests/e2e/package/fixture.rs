@@ -19,14 +19,9 @@ pub fn case(name: &str, body: impl FnOnce(&Fixture) -> Result<()> + 'static) -> 
 
 /// Like [`case`], but CI runs it too.
 pub fn ci_case(name: &str, body: impl FnOnce(&Fixture) -> Result<()> + 'static) -> TestCase {
-    TestCase::new(format!("package::{name}"), |dir| {
-        body(&Fixture {
-            deb: cached_deb(dir)?,
-            lan: Lan::new(dir)?,
-        })
-    })
-    .needs_root()
-    .needs(&["systemd-nspawn", "dh"])
+    TestCase::new(format!("package::{name}"), |dir| body(&Fixture::new(dir)?))
+        .needs_root()
+        .needs(&["systemd-nspawn", "dh"])
 }
 
 pub struct Fixture {
@@ -43,6 +38,13 @@ impl Deref for Fixture {
 }
 
 impl Fixture {
+    pub fn new(dir: &Path) -> Result<Self> {
+        Ok(Self {
+            deb: cached_deb(dir)?,
+            lan: Lan::new(dir)?,
+        })
+    }
+
     /// The Debian package, on this machine.
     pub fn deb(&self) -> &Path {
         &self.deb

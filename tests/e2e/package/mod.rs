@@ -3,6 +3,7 @@
 mod administration;
 mod attacks;
 mod contents;
+mod dumps;
 mod edit;
 mod fixture;
 mod maintenance;
@@ -18,11 +19,14 @@ mod unit;
 mod upgrade;
 
 use crate::harness::TestCase;
+pub use fixture::cached_deb;
+pub use tasks::racks;
 
 pub fn cases() -> Vec<TestCase> {
     let modules = [
         administration::cases(),
         attacks::cases(),
+        dumps::cases(),
         edit::cases(),
         contents::cases(),
         maintenance::cases(),

@@ -31,6 +31,7 @@ mod tunnels;
 use crate::harness::TestCase;
 use crate::host::paths::{Fault, all_paths_are_fenced};
 use crate::observe::demo;
+use crate::package::{cached_deb, racks};
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::gate_fixture;
 use hamesh_lab::vm::{REQUIRED_PROGRAMS, Vm};
@@ -79,6 +80,14 @@ const DEFAULT_BOOT: Boot = Boot {
         traffic::every_tunnel_type_balances_tcp,
         node::serves_only_under_a_lease,
     ],
+};
+
+/// Installs the package, which is built before the guest starts.
+const PACKAGE_BOOT: Boot = Boot {
+    name: "vm::tutorial_builds_directors_in_three_racks",
+    vm: GUEST,
+    programs: &["systemd-nspawn", "dh", "keepalived", "nginx", "curl"],
+    checks: checks![racks::tutorial_is_followed],
 };
 
 const FULL_BOOTS: &[Boot] = &[
@@ -238,19 +247,26 @@ const FULL_BOOTS: &[Boot] = &[
 ];
 
 impl Boot {
-    fn test_case(&'static self) -> TestCase {
+    /// `prepare` runs on this machine, before the boot.
+    fn test_case(&'static self, prepare: fn(&Path) -> Result<()>) -> TestCase {
         let names: Vec<&str> = self.checks.iter().map(|check| check.name).collect();
-        TestCase::new(self.name, move |_| self.vm.run_current_exe(&names))
+        let body = move |dir: &Path| {
+            prepare(dir)?;
+            self.vm.run_current_exe(&names)
+        };
+
+        TestCase::new(self.name, body)
             .needs(REQUIRED_PROGRAMS)
             .needs(self.programs)
     }
 }
 
 pub fn cases() -> Vec<TestCase> {
+    let package_case = PACKAGE_BOOT.test_case(|dir| cached_deb(dir).map(drop));
     FULL_BOOTS
         .iter()
-        .map(|boot| boot.test_case().full())
-        .chain([DEFAULT_BOOT.test_case()])
+        .map(|boot| boot.test_case(|_| Ok(())).full())
+        .chain([package_case.full(), DEFAULT_BOOT.test_case(|_| Ok(()))])
         .collect()
 }
 
@@ -264,8 +280,8 @@ pub fn guest_main() -> Result<()> {
     for name in names {
         let mut checks = FULL_BOOTS
             .iter()
-            .flat_map(|boot| boot.checks)
-            .chain(DEFAULT_BOOT.checks);
+            .chain([&DEFAULT_BOOT, &PACKAGE_BOOT])
+            .flat_map(|boot| boot.checks);
         let check = checks
             .find(|check| check.name == name)
             .with_context(|| format!("no check is named {name}"))?;

@@ -1,7 +1,9 @@
 //! The routine tasks of the manual, with its commands and its output, under traffic.
 
 mod page;
+pub mod racks;
 mod site;
+mod terminals;
 
 use super::fixture::{Fixture, case};
 use super::upgrade::MAX_UNANSWERED_REQUESTS;

@@ -1,4 +1,4 @@
-//! Reads the commands of a task, and their output, from a how-to page.
+//! Reads the commands of a task, and their output, from a page of the manual.
 
 use anyhow::{Context, Result, ensure};
 use regex::Regex;
@@ -18,6 +18,8 @@ pub struct Task {
     pub blocks: Vec<Vec<Step>>,
     /// The first `toml` block.
     pub configuration: Option<String>,
+    /// The first `keepalived` block.
+    pub keepalived_conf: Option<String>,
 }
 
 /// A line such as `lb1# hamesh status`, and the lines below it.
@@ -44,13 +46,19 @@ impl Task {
         let (_, section) = sections()
             .find(|(found, _)| *found == heading)
             .with_context(|| format!("the manual has no task `{heading}`"))?;
+        Self::parse(section)
+    }
+
+    pub fn parse(section: &str) -> Result<Self> {
         let section = section.replace(MANUAL_SUBNET, LAB_SUBNET);
+        let first_block = |language| code_blocks(&section, language).next().map(str::to_owned);
 
         Ok(Self {
             blocks: code_blocks(&section, "console")
                 .map(parse_steps)
                 .collect::<Result<_>>()?,
-            configuration: code_blocks(&section, "toml").next().map(str::to_owned),
+            configuration: first_block("toml"),
+            keepalived_conf: first_block("keepalived"),
         })
     }
 }

@@ -1,13 +1,13 @@
 //! The README's pair under traffic, on which a reader follows the manual.
 
 use super::page::{Step, Task};
+use super::terminals::Terminals;
 use crate::package::fixture::{Fixture, run};
 use crate::package::setup::next_command;
 use anyhow::{Context, Result};
 use hamesh_lab::container::Container;
 use hamesh_lab::tcp_client::TcpClient;
 use hamesh_lab::{LAN_NIC, PREFIX, VIP};
-use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -20,10 +20,8 @@ const IMAGE_CONTENTS: &str = "/etc/hamesh /var/lib/hamesh";
 
 pub struct Site<'a> {
     lab: &'a Fixture,
-    hosts: BTreeMap<String, Container>,
+    terminals: Terminals,
     next_package: PathBuf,
-    /// The join token that a command has printed last.
-    token: String,
     /// Sends requests to the VIP. A reply is the name of the host.
     pub client: TcpClient,
 }
@@ -34,9 +32,8 @@ impl<'a> Site<'a> {
         lab.client().add_address(LAN_NIC, GATEWAY, PREFIX)?;
         let mut site = Self {
             lab,
-            hosts: BTreeMap::new(),
+            terminals: Terminals::default(),
             next_package: relabel_package(lab.deb())?,
-            token: String::new(),
             client: TcpClient::http(lab.client(), (VIP, 80).into(), "/")?,
         };
         for name in ["lb1", "lb2"] {
@@ -69,21 +66,21 @@ impl<'a> Site<'a> {
             "systemctl enable --now haproxy; ip route add default via {GATEWAY}"
         ))?;
 
-        self.hosts.insert(name.to_owned(), host);
+        self.terminals.hosts.insert(name.to_owned(), host);
         Ok(())
     }
 
     /// Cuts the power of a machine, and discards its disk.
     pub fn destroy_host(&mut self, name: &str) {
-        self.hosts.remove(name);
+        self.terminals.hosts.remove(name);
     }
 
     pub fn host(&self, name: &str) -> Result<&Container> {
-        self.hosts.get(name).context("no such host")
+        self.terminals.hosts.get(name).context("no such host")
     }
 
     pub fn host_mut(&mut self, name: &str) -> Result<&mut Container> {
-        self.hosts.get_mut(name).context("no such host")
+        self.terminals.hosts.get_mut(name).context("no such host")
     }
 
     pub fn wait_healthy(&self) -> Result<()> {
@@ -127,49 +124,10 @@ impl<'a> Site<'a> {
 
     pub fn follow_block(&mut self, task: &Task, block: &[Step]) -> Result<()> {
         for step in block {
-            let printed = self.run(task, step)?;
-            println!("{}# {}\n{printed}", step.host, step.command);
-            step.check_output(&printed)?;
+            self.terminals.follow(task, step)?;
         }
         Ok(())
     }
-
-    /// Returns what a terminal would show.
-    fn run(&mut self, task: &Task, step: &Step) -> Result<String> {
-        let command = step.command.replace("TOKEN", &self.token);
-        let host = self.host_mut(&step.host)?;
-
-        let printed = match command.as_str() {
-            "reboot" => host.reboot().map(|()| String::new())?,
-            "hamesh config edit" => edit_configuration(host, task)?,
-            _ => host.bash(&format!("cd /root; exec 2>&1; {command}"))?,
-        };
-
-        if let Some(token) = printed.split_whitespace().find(|word| is_token(word)) {
-            token.clone_into(&mut self.token);
-        }
-        Ok(printed)
-    }
-}
-
-fn is_token(word: &str) -> bool {
-    word.starts_with("hm1")
-}
-
-/// Enters the task's configuration, which is either a complete file or a new section, and confirms.
-fn edit_configuration(host: &Container, task: &Task) -> Result<String> {
-    let text = task.configuration.as_ref().context("no text to enter")?;
-    let (text, editor) = match text.strip_prefix("# cluster.toml\n") {
-        Some(file) => (
-            file.to_owned(),
-            r#"sed -i '/^\[/,$d' "$1"; cat /root/text >>"$1""#,
-        ),
-        None => (format!("\n{text}"), r#"cat /root/text >>"$1""#),
-    };
-    host.write("/root/text", text)?;
-    host.write("/root/editor", editor)?;
-
-    host.bash("echo y | EDITOR='sh -e /root/editor' hamesh config edit 2>&1")
 }
 
 /// Returns a copy of the package with the next version number.
