@@ -184,6 +184,8 @@ pub enum Event {
     Stop,
     /// Neighbour caches may be stale, for example after a partition has healed.
     Announce,
+    /// Another host has kept a VIP since this time, in spite of the announcements.
+    LastingConflict(LeaseInstant),
 }
 
 /// An output of the state machine.

@@ -28,6 +28,9 @@ const MAX_INTERVAL_FACTOR: u32 = 3;
 /// default of 1 s.
 const MIN_INTERVAL_LIMIT: Duration = Duration::from_secs(3);
 
+/// How long a MASTER listens for a router that its advertisements have silenced.
+const LISTENING_TIME: Duration = Duration::from_secs(10);
+
 /// The state machine of one virtual router.
 #[derive(Clone, Debug)]
 pub struct Router {
@@ -43,6 +46,8 @@ pub struct Router {
     /// An interval that an external MASTER has kept between two advertisements. It is adopted
     /// regardless of [`MAX_INTERVAL_FACTOR`].
     observed_interval: Duration,
+    /// The start of the last conflict for which the router has paused its advertisements.
+    examined_conflict: Option<LeaseInstant>,
 
     // The statistics of `Status`.
     sent: u64,
@@ -111,6 +116,7 @@ impl Router {
             listening_since: LeaseInstant::default(),
             preempt_delay: PreemptDelay::NotStarted,
             observed_interval: Duration::ZERO,
+            examined_conflict: None,
             sent: 0,
             received: 0,
             ignored: 0,
@@ -125,6 +131,9 @@ impl Router {
 
     /// Replaces the parameters. The state and running timers are unaffected.
     pub fn reconfigure(&mut self, parameters: Parameters) {
+        if parameters.legacy_peers != self.parameters.legacy_peers {
+            self.examined_conflict = None;
+        }
         self.parameters = parameters;
     }
 
@@ -327,6 +336,10 @@ impl Router {
             Event::LinkUp => Input::LinkUp,
             Event::Stop => Input::Stop,
             Event::Announce => Input::Announce,
+            Event::LastingConflict(since) => {
+                self.listen_for_silenced_router(now, since);
+                Input::Ignored
+            }
             Event::HolderConfirmed { holder, source }
                 if self.is_last_master(now, holder, source) =>
             {
@@ -370,6 +383,26 @@ impl Router {
             Input::MemberPreempted(sender)
         } else {
             Input::Member(sender)
+        }
+    }
+
+    /// Pauses the advertisements of a MASTER, once for the conflict that has lasted `since`.
+    ///
+    /// keepalived restarts its timer with each packet that it discards. As MASTER beside a router
+    /// with other settings, it therefore sends nothing until that router pauses.
+    fn listen_for_silenced_router(&mut self, now: LeaseInstant, since: LeaseInstant) {
+        // A router that still advertises needs no pause.
+        let has_advertised = self
+            .external_master
+            .is_some_and(|master| now.since(master.received_at) < MIN_INTERVAL_LIMIT);
+        let is_examined = self.examined_conflict == Some(since);
+        if has_advertised || is_examined || self.parameters.legacy_peers.is_empty() {
+            return;
+        }
+
+        if let State::Master(schedule) = &mut self.state {
+            schedule.pause_adverts(now + LISTENING_TIME);
+            self.examined_conflict = Some(since);
         }
     }
 
@@ -753,7 +786,10 @@ impl Router {
     /// Advertises and announces, for [`Event::Announce`].
     fn announce_again(&self, now: LeaseInstant, mut schedule: Schedule) -> Transition {
         let garp = &self.parameters.timing.garp;
-        schedule.advertise_soon(now);
+        // The defence of a VIP continues during the pause that its conflict has caused.
+        if !schedule.are_adverts_paused(now) {
+            schedule.advertise_soon(now);
+        }
         schedule.announce_soon(now, garp.repeat, garp.delay);
         self.send_due(now, schedule)
     }

@@ -31,6 +31,8 @@ pub struct Schedule {
     advertise_at: LeaseInstant,
     /// The earliest time for the next response advertisement.
     advert_holdoff: LeaseInstant,
+    /// The end of the last pause of the advertisements.
+    paused_until: LeaseInstant,
     /// The next burst of announcements, if one is scheduled.
     burst: Option<Burst>,
     /// The earliest time for the next response burst.
@@ -91,6 +93,7 @@ impl Schedule {
         Self {
             advertise_at: now,
             advert_holdoff: burst_holdoff,
+            paused_until: now,
             burst,
             burst_holdoff,
             burst_gap: MIN_RESPONSE_GAP,
@@ -166,6 +169,17 @@ impl Schedule {
         self.advert_holdoff = self
             .advert_holdoff
             .later(self.advertise_at + MIN_RESPONSE_GAP);
+    }
+
+    /// Sends no advertisement before `until`, unless [`Self::advertise_soon`] requests one.
+    pub fn pause_adverts(&mut self, until: LeaseInstant) {
+        self.advertise_at = self.advertise_at.later(until);
+        self.paused_until = until;
+    }
+
+    /// Whether the time of [`Self::pause_adverts`] has not come yet.
+    pub fn are_adverts_paused(&self, now: LeaseInstant) -> bool {
+        !now.reached(self.paused_until)
     }
 
     /// Schedules a burst as early as the backoff allows. A request during the backoff doubles it.

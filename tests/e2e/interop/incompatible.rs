@@ -13,6 +13,7 @@ use hamesh_lab::host::Process;
 use hamesh_lab::keepalived;
 use hamesh_lab::topology::PRIORITIES;
 use hamesh_lab::variant::VrrpVariant;
+use hamesh_lab::wait::wait_for;
 use std::fs;
 use std::path::Path;
 use std::time::Instant;
@@ -53,6 +54,13 @@ pub fn cases() -> Vec<TestCase> {
         "interop::config_apply_names_the_version_of_keepalived",
         apply_names_version,
     ));
+
+    for interval in ["1", "8"] {
+        let name = format!("interop::silenced_keepalived_with_interval_{interval}_is_found");
+        cases.push(TestCase::new(name, move |dir| {
+            is_found_after_a_split(dir, interval)
+        }));
+    }
 
     let finish = |case: TestCase| case.needs(&["keepalived"]).full();
     cases.into_iter().map(finish).collect()
@@ -99,6 +107,24 @@ fn is_not_contested(dir: &Path, pairing: Pairing) -> Result<()> {
     stop_keepalived(peer)?;
     fixture.topology.wait_owner("lb1")?;
     fixture.finish()
+}
+
+/// The peer becomes MASTER while it is cut off. The directors' packets then keep it from advertising.
+fn is_found_after_a_split(dir: &Path, interval: &str) -> Result<()> {
+    let fixture = Fixture::start(dir, Protocol::with_default_interval(V3), "")?;
+    let topology = &fixture.topology;
+    topology.lan.set_plugged(topology.peer_lan, false);
+    let _peer = start_peer(&fixture, V2, interval)?;
+    wait_for("keepalived to add the VIP", || {
+        let addresses = topology.peer.bash("ip -brief address")?;
+        ensure_contains(&addresses, &[&V2.vip().to_string()])
+    })?;
+
+    topology.lan.set_plugged(topology.peer_lan, true);
+    topology.wait_owner(PEER)?;
+    wait_for("the advice", || {
+        ensure_contains(&fixture.cluster.status_text(0, &[])?, &[VERSION_2])
+    })
 }
 
 fn apply_names_version(dir: &Path) -> Result<()> {

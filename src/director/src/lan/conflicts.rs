@@ -305,6 +305,13 @@ impl Conflicts {
         let should_defend = self
             .detector
             .record(cx.now(), received_at, &instance, address, mac);
+        if master.config().yields_to_incompatible_routers()
+            && let Some(since) = self
+                .last_conflict(master)
+                .and_then(|it| it.confirmed_since())
+        {
+            cx.push_router_event(&instance, router::Event::LastingConflict(since));
+        }
         if !should_defend {
             return;
         }

@@ -81,3 +81,28 @@ fn keepalived_on_the_host_of_an_absent_member_gets_the_vip() {
     let is_open = repeat(&mut test, 5, || advert(MEMBER, 1, 255));
     assert_eq!(is_open, [true, false, false, false, false]);
 }
+
+#[test]
+fn lasting_conflict_pauses_the_advertisements_once() {
+    let hmac = "authentication = { hmac_files = { 1 = '/key' }, active_key = 1 }";
+    for (keys, pauses) in [("", true), ("legacy_peers = []", false), (hmac, false)] {
+        let mut test = Fixture::running(&(vip("a", 1, &[1]) + keys));
+
+        let mut is_silent = Vec::new();
+        for _ in 0..20 {
+            let before = test.status("a").vrrp.sent;
+            let conflict = SuspectedConflict {
+                instance: "a".into(),
+                address: address(1),
+                mac: [STRANGER; 6],
+                received_at: test.now,
+            };
+            test.send_and_run(Event::Conflict(conflict), SECOND * 3 / 2);
+            is_silent.push(test.status("a").vrrp.sent == before);
+        }
+
+        // The second conflict confirms the first.
+        let expected: Vec<bool> = (0..20).map(|i| pauses && (1..7).contains(&i)).collect();
+        assert_eq!(is_silent, expected, "{keys}");
+    }
+}

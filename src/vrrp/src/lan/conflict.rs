@@ -57,6 +57,11 @@ pub struct Conflict {
 }
 
 impl Conflict {
+    /// When the conflict began, if it is confirmed.
+    pub fn confirmed_since(&self) -> Option<LeaseInstant> {
+        self.started_at.filter(|_| self.is_confirmed)
+    }
+
     fn end(&mut self) {
         self.started_at = None;
         self.is_confirmed = false;

@@ -1026,7 +1026,7 @@ impl ProblemKind {
             }
             Self::AddressConflict { .. } => &format!(
                 "Remove the address from that host, with {STOP_KEEPALIVED} if keepalived has \
-                 added it. This problem ends 10 s later"
+                 added it. This problem ends 10 s after the last reply of that host"
             ),
             Self::ExternalMaster {
                 has_holder: true, ..
