@@ -78,8 +78,9 @@ impl<'a> ServedChanges<'a> {
             let running = &old.instances[predecessor];
             let known = running.tracked_interfaces();
             for interface in instance.tracked_interfaces() {
-                let is_new_primary =
-                    interface == instance.interface && interface != running.interface;
+                let is_changed =
+                    interface != running.interface || instance.source != running.source;
+                let is_new_primary = interface == instance.interface && is_changed;
                 if is_new_primary || !known.contains(interface) {
                     self.interfaces.push((name, interface));
                 }

@@ -302,13 +302,18 @@ impl Plan {
             .map(|(node, _)| *node);
 
         let name = |node| state.node_name(node);
+        // After a rollback, the VIP has no holder until its election has ended.
+        let loses_director = directors
+            .iter()
+            .any(|(_, check)| check.was_eligible() && !check.is_eligible());
+
         match (holder, next_holder(state, directors)) {
-            (Some(_), None) => self
-                .risks
-                .push(format!("vip.{vip} would be left without a holder")),
-            (None, None) => self
+            (None, None) if !loses_director => self
                 .warnings
                 .push(format!("vip.{vip} would have no holder")),
+            (_, None) => self
+                .risks
+                .push(format!("vip.{vip} would be left without a holder")),
             (None, Some(next)) => {
                 let nodes = equal_directors(state, directors, next);
                 let names: Vec<_> = nodes.into_iter().map(name).collect();
