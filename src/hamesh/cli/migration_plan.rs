@@ -162,7 +162,9 @@ fn print_monitoring(keepalived: &Keepalived) {
         "- The log of keepalived.service keeps the lines such as \"Entering MASTER STATE\". All \
          other messages differ, and are in `journalctl -u hamesh`."
     );
-    println!("- Only one process is called keepalived. Its ID is in {PID_FILE}.");
+    println!(
+        "- Only one process is called keepalived. Its ID is in {PID_FILE}, the only PID file."
+    );
     println!("- SNMP needs `hamesh snmp`, and has no traps. There is no D-Bus interface.\n");
 }
 

@@ -14,6 +14,11 @@ const INTERPRETERS: [&str; 9] = [
     "sh", "bash", "dash", "ksh", "zsh", "python", "perl", "ruby", "php",
 ];
 
+/// The programs that run a command from their later arguments.
+const WRAPPERS: [&str; 9] = [
+    "timeout", "env", "nice", "ionice", "chrt", "taskset", "flock", "nohup", "setsid",
+];
+
 /// Returns a reason to refuse the migration for each script of root that another user can change.
 pub fn find_blockers(config: &Config) -> Vec<String> {
     // Thousands of real servers can share one script.
@@ -55,12 +60,24 @@ fn files_run_as_root(command: &ScriptCommand) -> Vec<PathBuf> {
     if !find_user(user).is_ok_and(|account| account.uid.is_root()) {
         return Vec::new();
     }
-    let Some(program) = command.argv.first().and_then(|it| find_program(it).ok()) else {
+
+    find_executed_files(&command.argv)
+}
+
+fn find_executed_files(argv: &[String]) -> Vec<PathBuf> {
+    let Some(program) = argv.first().and_then(|it| find_program(it).ok()) else {
         return Vec::new();
     };
 
-    let script = find_interpreted_script(&program, &command.argv[1..]);
-    [program].into_iter().chain(script).collect()
+    let is_wrapper = WRAPPERS.iter().any(|name| program.ends_with(name));
+    let mut files = if is_wrapper {
+        let mut commands = (1..argv.len()).map(|start| find_executed_files(&argv[start..]));
+        commands.find(|files| !files.is_empty()).unwrap_or_default()
+    } else {
+        Vec::from_iter(find_interpreted_script(&program, &argv[1..]))
+    };
+    files.push(program);
+    files
 }
 
 fn find_interpreted_script(program: &Path, arguments: &[String]) -> Option<PathBuf> {
@@ -120,6 +137,7 @@ mod tests {
         assert_eq!(blockers(r#""/bin/echo SCRIPT" root"#), [""; 0]);
         let reasons = blockers(r#""SCRIPT" root"#);
         assert_eq!(blockers(r#""/bin/sh -e SCRIPT" root"#), reasons);
+        assert_eq!(blockers(r#""/bin/timeout 5 sh SCRIPT" root"#), reasons);
 
         let command = reasons[0].lines().last().unwrap();
         let status = Command::new("sh").args(["-c", command]).status().unwrap();

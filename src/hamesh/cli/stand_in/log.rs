@@ -8,6 +8,7 @@ use hamesh_model::text::single_line;
 use hamesh_node::admin::api::routes::{RouterList, RouterState};
 use hamesh_node::host::keepalived::Keepalived;
 use hamesh_node::host::notify::transition_log;
+use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader};
 use std::os::unix::net::UnixDatagram;
 use std::{process, thread};
@@ -26,11 +27,27 @@ pub fn start(admin: &AdminConfig, client: &Client) -> Result<()> {
 
     thread::spawn(move || {
         let later = transitions.lines().map_while(Result::ok);
+        let mut states = LoggedStates::default();
         for line in current.into_iter().chain(later) {
-            log(facility, &single_line(&line));
+            if states.record(&line) {
+                log(facility, &single_line(&line));
+            }
         }
     });
     Ok(())
+}
+
+/// The last line for each instance and sync group. A daemon that restarts repeats it.
+#[derive(Default)]
+struct LoggedStates(BTreeMap<String, String>);
+
+impl LoggedStates {
+    /// Returns whether `line` is a transition.
+    fn record(&mut self, line: &str) -> bool {
+        let (subject, state) = line.rsplit_once(')').unwrap_or(("", line));
+        let previous = self.0.insert(subject.to_owned(), state.to_owned());
+        previous.is_none_or(|previous| previous != state)
+    }
 }
 
 fn current_lines(routers: RouterList) -> Vec<String> {
@@ -77,6 +94,21 @@ fn parse_facility(option: Option<&str>) -> i32 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn repeated_state_is_no_transition() {
+        let mut states = LoggedStates::default();
+        for (name, kind, expected) in [
+            ("a", EventKind::Backup, true),
+            ("b", EventKind::Backup, true),
+            ("a", EventKind::Backup, false),
+            ("a", EventKind::Master, true),
+            ("a", EventKind::Backup, true),
+        ] {
+            let line = transition_log::format_line(&Subject::Instance(name.into()), kind);
+            assert_eq!(states.record(&line.unwrap()), expected, "{name} {kind}");
+        }
+    }
 
     #[test]
     fn facility_follows_the_option_of_keepalived() {
