@@ -20,7 +20,7 @@ use hamesh_vrrp::advert::IpHeader;
 use hamesh_vrrp::lan::reachability::Probe;
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -43,6 +43,8 @@ pub enum Action {
     Advertise(Advertisement),
     /// Send gratuitous ARP or unsolicited neighbour advertisements.
     Announce(Announcement),
+    /// Send an ARP packet that makes the hosts learn the MAC address of an external router.
+    Redirect(Redirection),
     /// Send an ARP request or a neighbour solicitation.
     Probe {
         /// The outgoing interface.
@@ -318,6 +320,19 @@ pub struct Announcement {
     pub interval: Duration,
     /// Bursts with a pause and the same queue name are sent one after the other.
     pub queue: String,
+}
+
+/// An ARP packet for a VIP that this director leaves to an external router.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Redirection {
+    /// The outgoing interface.
+    pub interface: String,
+    /// The MAC address of that interface.
+    pub sender: Mac,
+    /// The VIP.
+    pub address: Ipv4Addr,
+    /// The MAC address of that router, if it is known.
+    pub owner: Option<Mac>,
 }
 
 /// An unknown MAC address that answered for a VIP of a MASTER instance.

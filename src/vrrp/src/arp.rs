@@ -34,6 +34,22 @@ pub fn gratuitous(mac: Mac, vip: Ipv4Addr) -> [u8; FRAME_LEN] {
     request(mac, vip, BROADCAST, vip)
 }
 
+/// Builds a request that makes the LAN's hosts learn which other host has `vip`.
+///
+/// If that `owner` is known, the request is [`gratuitous`] on its behalf. Otherwise it is an ARP
+/// probe (RFC 5227) whose reply goes to the broadcast address. Hosts update an existing entry from
+/// any ARP packet (RFC 826), but Linux accepts only a gratuitous one for 1 s after a change.
+pub fn redirection(sender: Mac, owner: Option<Mac>, vip: Ipv4Addr) -> [u8; FRAME_LEN] {
+    let mut frame = match owner {
+        Some(owner) => gratuitous(owner, vip),
+        None => probe(BROADCAST, Ipv4Addr::UNSPECIFIED, vip),
+    };
+
+    // Switches learn the source of the frame.
+    frame[FRAME_SOURCE].copy_from_slice(&sender);
+    frame
+}
+
 /// Builds a broadcast request for `target`. `source` must not be a VIP, so that the request passes
 /// a closed gate and does not change the VIP's entry in any ARP cache.
 pub fn probe(mac: Mac, source: Ipv4Addr, target: Ipv4Addr) -> [u8; FRAME_LEN] {

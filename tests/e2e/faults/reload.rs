@@ -2,8 +2,7 @@
 
 use super::admin::AdminConnection;
 use super::fixture::{
-    Fixture, LB1, LB2, LB3, NODES, default_config, extra_group, handover_scenario,
-    long_lease_config,
+    Fixture, LB1, LB2, LB3, NODES, extra_group, handover_scenario, long_lease_config,
 };
 use super::tokens::SYNC_GROUP;
 use crate::harness::{TestCase, report_latency};

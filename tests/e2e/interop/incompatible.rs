@@ -8,6 +8,7 @@ use crate::vrrp::{
     start_keepalived, stop_keepalived, wait_adverts,
 };
 use anyhow::{Result, ensure};
+use hamesh_lab::LAN_NIC;
 use hamesh_lab::cluster::edit;
 use hamesh_lab::host::Process;
 use hamesh_lab::keepalived;
@@ -121,10 +122,20 @@ fn is_found_after_a_split(dir: &Path, interval: &str) -> Result<()> {
     })?;
 
     topology.lan.set_plugged(topology.peer_lan, true);
-    topology.wait_owner(PEER)?;
     wait_for("the advice", || {
         ensure_contains(&fixture.cluster.status_text(0, &[])?, &[VERSION_2])
-    })
+    })?;
+
+    // Without a redirection, the clients would recover only when their ARP entries expire.
+    let show_mac = format!("ip link show {LAN_NIC} | grep -o 'ether [^ ]*' | cut -c 7-");
+    let peer_mac = topology.peer.bash(&show_mac)?;
+    for (client, _) in &topology.clients {
+        let entry = client
+            .host()
+            .bash(&format!("ip neighbour show {}", V2.vip()))?;
+        ensure_contains(&entry, &[&format!("lladdr {} ", peer_mac.trim())])?;
+    }
+    topology.wait_owner(PEER)
 }
 
 fn apply_names_version(dir: &Path) -> Result<()> {

@@ -14,7 +14,7 @@
 
 use super::peer_links::PeerLinks;
 use super::peers::{Peers, lan_id};
-use crate::action::{Action, SuspectedConflict};
+use crate::action::{Action, Redirection, SuspectedConflict};
 use crate::context::Context;
 use crate::event::{LanId, NeighbourPacket};
 use crate::instance::Instance;
@@ -30,6 +30,7 @@ use hamesh_vrrp::lan::proxy::ProxyTest;
 use hamesh_vrrp::lan::reachability::Probe;
 use hamesh_vrrp::neighbour::format_mac;
 use hamesh_vrrp::router;
+use hamesh_vrrp::schedule::MAX_BURST_GAP;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 use std::time::Duration;
@@ -325,6 +326,33 @@ impl Conflicts {
             );
         }
         cx.push_router_event(&instance, router::Event::Announce);
+    }
+
+    /// Directs the LAN's hosts to an external router for the VIPs in `listed`, if `instance` is
+    /// MASTER. A router that discards the advertisements does not announce them again by itself.
+    pub(crate) fn concede(&self, cx: &mut Context, instance: &Instance, listed: &[IpAddr]) {
+        let own_mac = instance.attachment().link.mac;
+        let Some(sender) = own_mac.filter(|_| instance.is_master()) else {
+            return;
+        };
+
+        let conflict = self.last_conflict(instance);
+        let owner = conflict
+            .filter(|it| cx.now().since(it.last_seen) <= MAX_BURST_GAP)
+            .map(|it| it.mac);
+
+        for vip in probed_vips(instance) {
+            if let IpAddr::V4(address) = vip.address
+                && listed.contains(&vip.address)
+            {
+                cx.emit(Action::Redirect(Redirection {
+                    interface: vip.interface,
+                    sender,
+                    address,
+                    owner,
+                }));
+            }
+        }
     }
 
     /// Drops the conflicts with hosts that have turned out to be members.

@@ -106,3 +106,27 @@ fn lasting_conflict_pauses_the_advertisements_once() {
         assert_eq!(is_silent, expected, "{keys}");
     }
 }
+
+#[test]
+fn yielding_master_redirects_the_listed_vip() {
+    for (age, expected) in [(SECOND, Some([STRANGER; 6])), (SECOND * 20, None)] {
+        let mut test = Fixture::running(&vip("a", 1, &[1, 2]));
+        let conflict = SuspectedConflict {
+            instance: "a".into(),
+            address: address(1),
+            mac: [STRANGER; 6],
+            received_at: test.now,
+        };
+        test.send_and_run(Event::Conflict(conflict), age);
+
+        repeat(&mut test, 3, || advert(STRANGER, 1, 255));
+
+        let mut redirected = Vec::new();
+        for action in &test.actions {
+            if let Action::Redirect(it) = action {
+                redirected.push((it.address.into(), it.owner));
+            }
+        }
+        assert_eq!(redirected, [(address(1), expected)]);
+    }
+}

@@ -14,7 +14,7 @@ use nix::sys::socket::LinkAddr;
 use socket2::{Domain, SockFilter, Socket, Type};
 use std::io;
 use std::mem::MaybeUninit;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 /// Longer frames are truncated. The parsers need only the start of a frame.
 const RECEIVE_BUFFER_BYTES: usize = 128;
@@ -100,6 +100,11 @@ impl NeighbourSocket {
                 Err(io::ErrorKind::InvalidInput.into())
             }
         }
+    }
+
+    /// Sends an [`arp::redirection`]. Fails as [`Self::announce`] does.
+    pub fn redirect(&self, sender: Mac, owner: Option<Mac>, vip: Ipv4Addr) -> io::Result<()> {
+        self.send(&arp::redirection(sender, owner, vip))
     }
 
     /// Sends an ARP request or neighbour solicitation for `target`, from `mac` and `source`.

@@ -462,6 +462,7 @@ impl Executor {
                 let budgets = self.director.probe_scheduler();
                 self.announcer.push(lease_now(), budgets, announcement);
             }
+            Action::Redirect(redirection) => self.transmitter.redirect(redirection),
             Action::Probe {
                 interface,
                 mac,

@@ -1,7 +1,7 @@
 //! Sends advertisements, announcements and probes.
 
 use super::sockets::{LinkSockets, TimedSocket};
-use hamesh_director::{Advertisement, Announcement, LanPort};
+use hamesh_director::{Advertisement, Announcement, LanPort, Redirection};
 use hamesh_kernel::socket::VrrpSocket;
 use hamesh_model::address::Mac;
 use hamesh_state::command::Family;
@@ -147,6 +147,21 @@ impl Transmitter {
             tracing::warn!(interface, %address, %error, "announcement not sent");
         }
         false
+    }
+
+    /// Sends the ARP packet of `redirection`.
+    pub(super) fn redirect(&self, redirection: Redirection) {
+        let Redirection {
+            interface,
+            sender,
+            address,
+            owner,
+        } = redirection;
+        if let Some(timed) = self.neighbour_socket(&interface, address.into())
+            && let Err(error) = timed.socket.redirect(sender, owner, address)
+        {
+            log_send_error(&interface, address.into(), &error);
+        }
     }
 
     /// Sends an ARP request or neighbour solicitation for `target`, from `mac` and `source`.
