@@ -22,6 +22,12 @@ pub fn tolerated_gap(ttl: Duration) -> Duration {
     ttl - renew_interval(ttl) * 2
 }
 
+/// The shortest lease whose [`tolerated_gap`] is `gap`.
+pub fn lease_for_gap(gap: Duration) -> Duration {
+    let interval = gap / (MIN_RENEWALS_PER_LEASE - 2);
+    gap + interval.min(MAX_RENEW_INTERVAL) * 2
+}
+
 /// The rate at which a session is expected to renew.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Pace {

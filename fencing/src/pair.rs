@@ -31,6 +31,8 @@ pub struct PairLog {
     pub has_lower_id: bool,
     /// Whether the log has granted a group to the peer.
     pub is_peer_granted: bool,
+    /// Whether the log has a further member, whose join the director has not applied yet.
+    pub has_pending_member: bool,
 }
 
 /// A director's part in the quorum of a pair.
@@ -166,6 +168,7 @@ impl PairLog {
             suffrage,
             has_lower_id,
             is_peer_granted,
+            has_pending_member: view.effective.members().last() > Some(&state.last_node()),
         })
     }
 
@@ -229,6 +232,7 @@ pub(crate) mod tests {
             suffrage,
             has_lower_id: true,
             is_peer_granted: false,
+            has_pending_member: false,
         }
     }
 

@@ -27,7 +27,7 @@ use std::ops::{Bound, RangeBounds};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Instant, SystemTime};
-use writer::Writer;
+use writer::{Progress, Writer};
 
 /// The name of the file in the data directory.
 pub const FILE: &str = "raft.redb";
@@ -79,8 +79,12 @@ impl Store {
         let database = medium.open()?;
         let contents = database::load(&database, &path)?;
 
-        let flushed_vote = contents.vote.map(|vote| vote.leadership);
-        let writer = Writer::start(medium, database, path.clone(), flushed_vote)?;
+        let progress = Progress {
+            flushed_vote: contents.vote.map(|vote| vote.leadership),
+            flushed_level: contents.level,
+            ..Progress::default()
+        };
+        let writer = Writer::start(medium, database, path.clone(), progress)?;
 
         Ok(Self {
             inner: Arc::new(Inner {
@@ -241,6 +245,11 @@ impl Store {
     /// can open the file.
     pub fn format_level(&self) -> FormatLevel {
         self.contents().level
+    }
+
+    /// Like [`Self::format_level`], but without the writes that a crash would lose.
+    pub(crate) fn flushed_format_level(&self) -> FormatLevel {
+        self.inner.writer.progress().flushed_level
     }
 
     /// Returns when the file was last written before it was opened, or `None` if it is new.

@@ -7,6 +7,7 @@
 use super::database::{CommitUpdate, FlushCallback, Write, commit};
 use super::error::StoreError;
 use super::file::Medium;
+use hamesh_state::codec::FormatLevel;
 use hamesh_state::command::Leadership;
 use hamesh_state::disk::{DISK_TEST_INTERVAL, DiskMonitor};
 use redb::Database;
@@ -45,6 +46,8 @@ pub(super) struct Progress {
     pub unflushed_appends: VecDeque<u64>,
     /// The leadership of the vote on the disk.
     pub flushed_vote: Option<Leadership>,
+    /// The format level of the file on the disk.
+    pub flushed_level: FormatLevel,
     /// When this process last finished flushing a vote.
     pub voted_at: Option<Instant>,
 }
@@ -54,6 +57,10 @@ impl Progress {
     fn record_flush(&mut self, write: &Write) {
         if write.first_index().is_some() {
             self.unflushed_appends.pop_front();
+        }
+
+        if let Some(level) = write.required_level() {
+            self.flushed_level = self.flushed_level.max(level);
         }
 
         if let Write::Vote(vote, _) = write {
@@ -76,18 +83,15 @@ pub(super) struct Writer {
 }
 
 impl Writer {
-    /// Spawns the thread. `database` must be open on `medium`, and contain `flushed_vote`.
+    /// Spawns the thread. `database` must be open on `medium`, and be as `progress` describes it.
     pub(super) fn start(
         medium: impl Medium,
         database: Database,
         path: PathBuf,
-        flushed_vote: Option<Leadership>,
+        progress: Progress,
     ) -> Result<Self, StoreError> {
         let (sender, writes) = channel();
-        let progress = Arc::new(Mutex::new(Progress {
-            flushed_vote,
-            ..Progress::default()
-        }));
+        let progress = Arc::new(Mutex::new(progress));
 
         let worker = Worker {
             database: Some(database),

@@ -27,6 +27,9 @@ pub type FormatLevel = u8;
 /// The level of a cluster that has never raised it.
 pub const FIRST_LEVEL: FormatLevel = 1;
 
+/// From this level on, a forced recovery suspends the tie-breaker instead of removing it.
+pub const SUSPENSION_LEVEL: FormatLevel = 2;
+
 /// The levels at which this build can be a member of a cluster.
 pub const LEVELS: LevelRange = LevelRange {
     oldest: 1,
@@ -41,7 +44,7 @@ pub const WIRE: Format = Format {
 /// The Raft log and its snapshot, and the state in a backup.
 pub const LOG: Format = Format {
     name: "log",
-    versions: &[1],
+    versions: &[1, 2],
 };
 /// The lease record, and the other files in `/run` that pass from one process to the next.
 pub const RECORD: Format = Format {

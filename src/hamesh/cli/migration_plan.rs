@@ -6,7 +6,7 @@ use crate::setup::dump_files::{Dump, DumpFiles};
 use crate::setup::host::Host;
 use crate::setup::readiness::election_time;
 use crate::setup::stand_in::PID_FILE;
-use hamesh_config::{Config, longest_vrrp_gap};
+use hamesh_config::{Config, LeaseProfile, longest_vrrp_gap};
 use hamesh_mesh::transport::lease_address;
 use hamesh_node::host::keepalived::Keepalived;
 
@@ -98,8 +98,7 @@ fn print_consequences(config: &Config, creates_cluster: bool, held: &[&str]) {
              from that host."
         );
     }
-    let gaps = super::config::describe_gaps(config.lease, longest_vrrp_gap(&config.instances));
-    println!("- {}", gaps.join("\n  "));
+    print_lease(config);
     print_localnode(config);
 
     if !held.is_empty() {
@@ -124,6 +123,23 @@ fn print_consequences(config: &Config, creates_cluster: bool, held: &[&str]) {
         );
     }
     println!();
+}
+
+/// Prints the gaps that the lease tolerates, and a shorter lease if the VRRP timers allow one.
+fn print_lease(config: &Config) {
+    let vrrp_gap = longest_vrrp_gap(&config.instances);
+    let gaps = super::config::describe_gaps(config.lease, vrrp_gap);
+    println!("- {}", gaps.join("\n  "));
+
+    if let Some(shortest) = vrrp_gap.map(LeaseProfile::shortest_ttl)
+        && shortest < config.lease.ttl
+    {
+        println!(
+            "  For a faster failover, set `ttl = \"{}\"` under [lease] in hamesh.toml, on all hosts. \
+             Below 1 s, an upgrade can move the VIPs, and a tie-breaker is no faster.",
+            humantime::format_duration(shortest)
+        );
+    }
 }
 
 /// Prints which of the `held` instances may return to this host.

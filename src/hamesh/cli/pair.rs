@@ -14,6 +14,7 @@ use hamesh_node::admin::api::command::AdminCommand;
 use hamesh_node::admin::api::command_handler::AdminError;
 use hamesh_node::admin::status::report::{Guarantee, Status};
 use hamesh_state::command::Role;
+use std::io::{self, IsTerminal, Write};
 use std::net::IpAddr;
 use std::path::Path;
 use std::str::FromStr;
@@ -21,10 +22,9 @@ use std::str::FromStr;
 /// The line for an operator who is setting up a pair.
 pub const ADVICE: &str = "Two directors need `hamesh pair` to survive the failure of either.";
 /// The three choices, as they are offered to the operator.
-const CHOICES: &str = "  witness        A small third machine votes too, so \
-    failover takes a second and there are never two owners.
-  tie-breaker    A director serves alone while the gateway answers, which needs no \
-    hardware but is weaker than a quorum.
+const CHOICES: &str = "  tie-breaker    A director serves alone while the gateway answers. \
+    That needs no hardware, but allows two owners in rare splits.
+  witness        A small third machine votes too, so there are never two owners.
   power-fencing  The survivor powers the other host off through its BMC or hypervisor, and \
     then takes over.";
 
@@ -209,6 +209,35 @@ fn is_pair(status: &Status) -> bool {
 pub fn advise_if_needed(status: &Status) {
     if is_pair(status) && status.cluster.guarantee == Guarantee::Quorum {
         println!("\n{ADVICE}");
+    }
+}
+
+/// Whether an operator is at the terminal.
+pub fn can_ask() -> bool {
+    io::stdin().is_terminal() && io::stdout().is_terminal()
+}
+
+/// Asks for the [`Choice`] of a new pair. There is no default, because each has its risk.
+pub fn ask() -> Result<Choice, Failure> {
+    println!(
+        "This host will be the second director. To survive the failure of either, a pair needs one \
+         of these:\n\n{CHOICES}\n  none           No failover from the voter, unless a third \
+         director follows.\n"
+    );
+
+    loop {
+        print!("Type your choice, such as tie-breaker: ");
+        io::stdout().flush()?;
+
+        let mut answer = String::new();
+        if io::stdin().read_line(&mut answer)? == 0 {
+            let reason = "no choice was made, and nothing was changed. Pass one with --pair";
+            return Err(Failure::new(ErrorCode::Refused, reason));
+        }
+        match answer.trim().parse() {
+            Ok(choice) => return Ok(choice),
+            Err(expected) => println!("{expected}"),
+        }
     }
 }
 

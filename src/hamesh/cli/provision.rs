@@ -257,14 +257,8 @@ pub fn join_cluster(
         println!(
             "warning: this node replaces the former {}. If that machine still has its data \
              directory, stop and disable hamesh there, and erase it. In a pair, it can otherwise \
-             take over by itself and become a second owner",
+             take over by itself whenever it reaches no member",
             record.name
-        );
-    }
-    if joined.has_tie_breaker && joined.members.len() > 2 {
-        println!(
-            "warning: the tie-breaker has no effect with more than two members, even if one of \
-             them is off. If this node replaces another, run `hamesh node remove` for that one"
         );
     }
 

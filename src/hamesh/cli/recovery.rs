@@ -24,6 +24,7 @@ use hamesh_node::cluster::history::summarize_names;
 use hamesh_node::process::daemon::backup::Backup;
 use hamesh_node::process::daemon::data_dir::DataDir;
 use hamesh_raft::{Store, store};
+use hamesh_state::codec::SUSPENSION_LEVEL;
 use hamesh_state::command::Role;
 use hamesh_vrrp::router::StateKind;
 use std::collections::BTreeSet;
@@ -157,7 +158,7 @@ impl RecoverArgs {
         }
 
         warn_of_host_routes(&config);
-        warn_of_tie_breaker(&members);
+        warn_of_tie_breaker(running.as_ref());
         warn_of_lost_log(&config, running.as_ref());
         self.epoch.confirm(name, &members)?;
 
@@ -287,14 +288,21 @@ fn has_vip_in_fault(status: &Status) -> bool {
     status.vips.iter().any(|vip| vip.state == fault)
 }
 
-/// Warns that the recovery of a pair removes its tie-breaker.
-fn warn_of_tie_breaker(members: &BTreeSet<String>) {
-    let is_pair = members.len() == 2;
-    if is_pair {
+/// Prints what the recovery does to the tie-breaker, if the `running` daemon reports one.
+fn warn_of_tie_breaker(running: Option<&Status>) {
+    let Some(cluster) = running.map(|status| &status.cluster) else {
+        return;
+    };
+    let Some(address) = cluster.tie_breaker else {
+        return;
+    };
+
+    if cluster.formats.level >= SUSPENSION_LEVEL {
         println!(
-            "If the pair has a tie-breaker, the recovery removes it. Choose it again with \
-             `hamesh pair`."
+            "The tie-breaker {address} is suspended until two directors have tested it again."
         );
+    } else {
+        println!("The tie-breaker {address} is removed. Choose it again with `hamesh pair`.");
     }
 }
 

@@ -245,8 +245,10 @@ fn print_join_command(config: &Config) -> Result<(), Failure> {
     let token = provision::create_token(&client, Role::Director)?;
 
     // The token is the last word, so that the whole output can be passed to `hamesh join -`.
-    println!("\n{}", pair::ADVICE);
-    println!("On the next host, run this within an hour. `hamesh token` creates another token.");
+    println!("\nOn the next host, run one of these within an hour.");
+    println!("For a pair, in which the gateway decides who serves:");
+    println!("\n  hamesh join {token} --pair tie-breaker\n");
+    println!("For three or more nodes, where `hamesh token` creates each further token:");
     println!("\n  hamesh join {token}");
     Ok(())
 }
@@ -316,8 +318,15 @@ impl JoinArgs {
             return join_as_instance(&instance, &host, overrides, &token);
         }
 
-        let file = join_with_detection(&host, overrides, &token)?;
-        match (start_service(file.config.node.role)?, self.pair) {
+        let mut choice = self.pair;
+        let file = join_with_detection(&host, overrides, &token, |config| {
+            if choice.is_none() && pair::can_ask() && is_choice_needed(config, &token)? {
+                choice = Some(pair::ask()?);
+            }
+            Ok(())
+        })?;
+
+        match (start_service(file.config.node.role)?, choice) {
             (Some(_), Some(choice)) => choice.apply(&Client::new(file.config.admin.socket))?,
             (Some(status), None) => pair::advise_if_needed(&status),
             (None, Some(_)) => println!(
@@ -332,11 +341,18 @@ impl JoinArgs {
     }
 }
 
-/// Joins the cluster and writes the configuration files, unless that has been done.
+/// Whether a join with `token` would form a pair that does not survive the failure of its voter.
+fn is_choice_needed(config: &Config, token: &JoinToken) -> Result<bool, Failure> {
+    Ok(config.power_fencing.is_none() && provision::would_form_bare_pair(config, token)?)
+}
+
+/// Joins the cluster and writes the configuration files, unless that has been done. `before_join`
+/// runs while nothing has been changed.
 fn join_with_detection(
     host: &Host,
     overrides: &Overrides,
     token: &JoinToken,
+    before_join: impl FnOnce(&Config) -> Result<(), Failure>,
 ) -> Result<NodeFile, Failure> {
     let load = || match NodeFile::load(overrides)? {
         Some(file) => Ok(file),
@@ -347,6 +363,7 @@ fn join_with_detection(
     if !is_member {
         check_cluster_file_available(&file.config, token)?;
         provision::ensure_node_can_serve(&file.config)?;
+        before_join(&file.config)?;
         println!(
             "joining as {} with the address {}",
             file.config.node.name, file.config.node.address
@@ -431,7 +448,7 @@ impl FirstStart {
         }
 
         let host = Host::inspect(&token.addresses);
-        join_with_detection(&host, &self.overrides, &token).map(drop)
+        join_with_detection(&host, &self.overrides, &token, |_| Ok(())).map(drop)
     }
 }
 

@@ -475,7 +475,7 @@ mod tests {
         assert_eq!(config.warnings, []);
     }
 
-    const SLOW_TTL: Duration = Duration::from_millis(7200);
+    const SLOW_TTL: Duration = Duration::from_millis(6400);
 
     /// A director's files in a temporary directory.
     struct Director(tempfile::TempDir);

@@ -21,10 +21,10 @@ use std::time::Duration;
 const FAULT_DURATION: Duration = Duration::from_secs(8);
 
 /// Causes of a miss that several rows share.
-const TIE_BREAKER_WAIT: &str = "A pair's standby waits for a lease plus about 1 s.";
+const TIE_BREAKER_WAIT: &str = "A pair's standby waits for a lease.";
 const PROCESS_POLL: &str = "hamesh counts a tracked process twice a second.";
 const SILENT_PORT_WAIT: &str =
-    "A silent port is tolerated for a lease, and the probes can take 1 s more.";
+    "A silent port is tolerated for a lease, and the probes can take 0.5 s more.";
 
 /// The steps of a situation. They begin with lb1 as the stable holder.
 pub type Play = fn(&mut Site) -> Result<()>;

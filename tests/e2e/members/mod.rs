@@ -3,10 +3,12 @@
 mod clones;
 mod dynamic_quorum;
 mod new_addresses;
+mod pair_upgrade;
 mod power_fencing;
 mod random_pair;
 mod recovery;
 mod rejoin;
+mod repairs;
 mod reunion;
 mod switches;
 mod tie_breaker;
@@ -140,6 +142,8 @@ pub fn cases() -> Vec<TestCase> {
     cases.extend(recovery::cases());
     cases.extend(rejoin::cases());
     cases.extend(tie_breaker::cases());
+    cases.extend(pair_upgrade::cases());
+    cases.extend(repairs::cases());
     cases.extend(reunion::cases());
     cases.extend(switches::cases());
     cases.extend(random_pair::cases());

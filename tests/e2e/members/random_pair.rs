@@ -98,7 +98,11 @@ struct Game {
 }
 
 fn play(dir: &Path) -> Result<()> {
-    let mut pair = Pair::start(dir, VrrpVariant::V3, SERVICE)?;
+    play_rounds(Pair::start(dir, VrrpVariant::V3, SERVICE)?, ROUNDS)
+}
+
+/// `pair` must have the [`SERVICE`].
+pub(super) fn play_rounds(mut pair: Pair, rounds: u32) -> Result<()> {
     pair.preload_flush_library()?;
     pair.apply_priority(LB1, 100)?;
 
@@ -111,7 +115,7 @@ fn play(dir: &Path) -> Result<()> {
         weight: Values::new(1),
         priority: Values::new(100),
     };
-    for round in 0..ROUNDS {
+    for round in 0..rounds {
         println!("round {round}");
         game.play_round()
             .with_context(|| format!("round {round}"))?;
@@ -225,7 +229,7 @@ impl Game {
                 .priority
                 .change(|priority| pair.apply_priority(node, priority)),
             4 => println!("  key: {:?}", pair.run(node, "cert rotate")),
-            _ => {}
+            _ => println!("  level: {:?}", pair.run(node, "upgrade --finalize")),
         }
         Ok(())
     }

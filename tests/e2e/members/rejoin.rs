@@ -291,7 +291,7 @@ fn replaced_key_stays_refused(dir: &Path) -> Result<()> {
 
     ensure_fails(
         cluster.command(LB2, &["run"]),
-        &[REFUSED, "a key that has been replaced", "`hamesh join`"],
+        &[REFUSED, "is revoked", "`hamesh join`"],
     )?;
     cluster.wait(LB1, "the cause of lb2's exit", |status| {
         status.warnings.concat().contains("`hamesh cert rotate`")

@@ -14,7 +14,7 @@ use hamesh_lab::keepalived;
 use hamesh_lab::switch::{Fault, Port};
 use hamesh_lab::topology::{PRIORITIES, Topology, router_addresses};
 use hamesh_lab::variant::VrrpVariant;
-use hamesh_lab::wait::{TIMEOUT, wait_for, wait_until};
+use hamesh_lab::wait::{TIMEOUT, holds_for, wait_for, wait_until};
 use hamesh_lab::{LAN_NIC, PREFIX};
 use nix::sys::signal::Signal;
 use std::fs;
@@ -213,6 +213,12 @@ pub(super) fn cases() -> Vec<TestCase> {
             "",
             peer_is_removed_only_after_a_clean_stop,
         ),
+        case(
+            "holder_behind_its_own_firewall_gives_way",
+            ipv4,
+            "",
+            holder_behind_its_own_firewall_gives_way,
+        ),
         case("two_owners_heal", ipv4, "", two_owners_heal),
         case(
             "choice_is_checked_and_can_be_changed",
@@ -237,11 +243,23 @@ impl Pair {
     }
 
     fn with_config(dir: &Path, variant: VrrpVariant, config: &str) -> Result<Self> {
+        Self::with_build(dir, variant, config, hamesh())
+    }
+
+    pub(super) fn with_build(
+        dir: &Path,
+        variant: VrrpVariant,
+        config: &str,
+        build: &Path,
+    ) -> Result<Self> {
         let topology = Topology::with_vip(dir, 1, variant.vip(), PROBE_INTERVAL)?;
         let mut bed = Testbed::new(topology, "lb1", |net| {
             let mut cluster = Cluster::configure(net, hamesh(), config)?;
             if config.contains("[service.") {
                 cluster.disable_ipvs();
+            }
+            for node in [LB1, LB2] {
+                cluster.install(node, build)?;
             }
             cluster.init(&mut |_| {})?;
             Ok(cluster)
@@ -306,7 +324,7 @@ impl Pair {
         Ok(())
     }
 
-    fn expect_takeover(&mut self, node: usize, label: &str) -> Result<()> {
+    pub(super) fn expect_takeover(&mut self, node: usize, label: &str) -> Result<()> {
         self.bed.wait_failover(self.bed.cluster.name(node), label)?;
         self.wait_serving(node)
     }
@@ -724,7 +742,7 @@ fn peer_is_removed_only_after_a_clean_stop(pair: &mut Pair) -> Result<()> {
     let output = pair.bed.cluster.command(LB1, REMOVE)?;
     ensure_contains(
         &output,
-        &["On lb2", "erase its data directory", "second owner"],
+        &["On lb2", "erase its data directory", "take over by itself"],
     )
 }
 
@@ -952,6 +970,28 @@ fn standby_knows_the_choice_after_a_power_cut(pair: &mut Pair) -> Result<()> {
 }
 
 /// A redundant gateway answers in both halves of a split, which is outside the guarantee.
+fn holder_behind_its_own_firewall_gives_way(pair: &mut Pair) -> Result<()> {
+    let block = |node, hook| {
+        let chain = format!("{{ type filter hook {hook} priority 0; policy drop; }}");
+        let rules = format!("add table inet own; add chain inet own {hook} {chain}");
+        pair.bed.host(node).bash(&format!("nft '{rules}'"))
+    };
+
+    block(LB1, "input")?;
+    block(LB2, "output")?;
+    holds_for(FAILOVER_WINDOW * 2, || {
+        let status = pair.bed.cluster.status(LB1)?;
+        ensure!(status.vip().is_some_and(|vip| vip.gate == "open"));
+        Ok(())
+    })?;
+
+    pair.bed.host(LB2).bash("nft delete table inet own")?;
+    pair.wait_serving(LB2)?;
+    pair.bed.host(LB1).bash("nft delete table inet own")?;
+    pair.wait_protected()?;
+    pair.bed.ensure_never_two_owners()
+}
+
 fn two_owners_heal(pair: &mut Pair) -> Result<()> {
     let topology = &pair.bed.topology;
     let second_gateway = &topology.directors[2];

@@ -15,6 +15,11 @@ pub fn cases() -> Vec<TestCase> {
             four_commands_let_three_nodes_serve_a_vip,
         ),
         case(
+            "join_on_a_terminal_asks_for_the_pair",
+            join_asks_on_a_terminal,
+        )
+        .needs(&["script"]),
+        case(
             "one_host_is_the_witness_of_three_clusters",
             one_host_is_the_witness_of_three_clusters,
         ),
@@ -60,6 +65,36 @@ pub fn ensure_exit(node: &Container, command: &str, code: i32, messages: &[&str]
 
 fn init() -> String {
     format!("hamesh init --vip {VIP}/{PREFIX}")
+}
+
+fn join_asks_on_a_terminal(lab: &Fixture) -> Result<()> {
+    let [lb1, lb2, lb3] = lab.install(["lb1", "lb2", "lb3"])?;
+    let on_terminal = |input: &str, command: &str| {
+        format!("printf '{input}' | script --quiet --return --command '{command}' /dev/null")
+    };
+    for node in [&lb1, &lb2] {
+        node.bash("ip route add default via 10.77.0.250")?;
+    }
+
+    let output = lb1.bash(&init())?;
+    let token = output.split_whitespace().last().context("no token")?;
+    let join = format!("hamesh join {token}");
+    ensure_contains(&output, &[&format!("{join} --pair tie-breaker")])?;
+
+    let no_answer = on_terminal("\\n\\004", &join);
+    ensure_exit(&lb2, &no_answer, 7, &["nothing was changed"])?;
+    let answer = on_terminal("yes\\ntie-breaker\\n", &join);
+    ensure_exit(&lb2, &answer, 0, &["10.77.0.250 is the tie-breaker"])?;
+    lb1.bash("hamesh status --wait --check")?;
+
+    lb1.bash("hamesh pair none")?;
+    ensure_exit(&lb1, "hamesh status", 0, &["DEGRADED", " degraded "])?;
+    lb1.bash("hamesh pair tie-breaker")?;
+
+    let join = format!("hamesh join {}", next_command(&lb1, "hamesh token")?);
+    let output = lb3.bash(&on_terminal("", &join))?;
+    ensure!(!output.contains("tie-breaker"), "{output}");
+    lb1.bash("hamesh status --wait --check").map(drop)
 }
 
 fn four_commands_let_three_nodes_serve_a_vip(lab: &Fixture) -> Result<()> {

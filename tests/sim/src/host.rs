@@ -59,6 +59,8 @@ pub struct HostFaults {
     pub slow_disk_until: Time,
     pub disk: Option<DiskFault>,
     pub slow_kernel_until: Time,
+    /// Datagrams to the host's own address are lost until then.
+    pub firewall_until: Time,
     /// The process is killed after this many more executor steps.
     pub kill_after_steps: Option<u32>,
     /// The host crashes after this many more steps of a takeover or a rejoin.

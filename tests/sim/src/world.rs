@@ -12,6 +12,7 @@ use crate::networks::Networks;
 use crate::node::Node;
 use crate::settings::Settings;
 use crate::version::Version;
+use hamesh_state::codec::LEVELS;
 use hamesh_state::command::{
     ClusterEpoch, ClusterId, Command, GroupName, InvitationId, Leadership, NewMember, NodeId, Role,
 };
@@ -328,6 +329,11 @@ fn initial_disk(env: &mut Environment, ids: &[NodeId], voters: usize) -> Disk {
                 at: Duration::ZERO,
             });
         }
+    }
+
+    // Only the takeover of a pair depends on the level.
+    if env.pair.is_some() && !env.one_in(4) {
+        commands.push(Command::RaiseFormatLevel(LEVELS.newest));
     }
 
     let (leadership, mut state) = (

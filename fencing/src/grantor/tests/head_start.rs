@@ -13,6 +13,11 @@ impl Pair {
     /// The voter has no mandate until the holder's last renewal is `age` milliseconds old. The
     /// holder's session then ends.
     fn after_interruption(age: u64) -> Self {
+        Self::after_interruption_of(NodeId(1), age)
+    }
+
+    /// Like [`Self::after_interruption`], while `voter` leads.
+    fn after_interruption_of(voter: NodeId, age: u64) -> Self {
         let mut fixture = Fixture::new();
         fixture.append(Command::CloseSession {
             sid: fixture.sids[2],
@@ -27,7 +32,10 @@ impl Pair {
         let silent = activity(age, 99, false);
         fixture.local_activity.insert(holder, silent);
         fixture.tick(2000 + age, &[]);
+        let leadership = fixture.grantor.leadership;
+        fixture.grantor.leadership = leadership.map(|it| Leadership { node: voter, ..it });
         fixture.grantor.handle(fixture.now, Event::MandateMissing);
+        fixture.grantor.leadership = leadership;
 
         Self {
             fixture,
@@ -115,14 +123,21 @@ fn head_start_lasts_one_lease_from_the_return_of_the_mandate() {
 
 #[test]
 fn holder_whose_last_acknowledgement_may_be_lost_gets_a_head_start() {
-    let mut pair = Pair::after_interruption(750);
+    let mut pair = Pair::after_interruption_of(NodeId(2), 750);
+    pair.reopen();
+    assert_eq!(pair.grantee(3000), None);
+}
+
+#[test]
+fn voter_whose_lease_ends_with_its_mandate_gets_a_head_start() {
+    let mut pair = Pair::after_interruption(650);
     pair.reopen();
     assert_eq!(pair.grantee(3000), None);
 }
 
 #[test]
 fn holder_that_had_time_to_renew_gets_no_head_start() {
-    let mut pair = Pair::after_interruption(650);
+    let mut pair = Pair::after_interruption_of(NodeId(2), 650);
     pair.reopen();
     assert_eq!(pair.grantee(3000), Some(pair.fixture.sids[1]));
 }

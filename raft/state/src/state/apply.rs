@@ -108,7 +108,7 @@ impl State {
                 .end_trial(*revision, failure.as_deref())
                 .map(|()| Outcome::Done),
             Command::SetTieBreaker { address } => {
-                self.tie_breaker = *address;
+                self.set_tie_breaker(*address);
                 Ok(Outcome::Done)
             }
             Command::RaiseFormatLevel(level) => {

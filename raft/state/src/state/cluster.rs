@@ -3,7 +3,7 @@
 use super::error::{CommandError, Result};
 use super::releases::Releases;
 use super::types::{Cluster, State};
-use crate::codec::{FIRST_LEVEL, FormatLevel};
+use crate::codec::{FIRST_LEVEL, FormatLevel, SUSPENSION_LEVEL};
 use crate::command::{ClusterEpoch, ClusterId, FencingToken, NewMember, NodeId, Outcome};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -64,6 +64,9 @@ impl State {
 
         // The survivor must serve even if the tie-breaker is lost too.
         state.tie_breaker = None;
+        if self.format_level() >= SUSPENSION_LEVEL {
+            state.suspended_tie_breaker = self.chosen_tie_breaker();
+        }
 
         // The members may return from backups or snapshots of any age.
         for member in state.members.values_mut() {

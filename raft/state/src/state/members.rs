@@ -5,6 +5,7 @@ use super::types::{Member, State};
 use crate::address::MeshAddress;
 use crate::command::{Leadership, NewMember, NodeId, Outcome, Role};
 use crate::setting::{KeyHash, SettingId};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -63,6 +64,22 @@ impl State {
     pub fn active_tie_breaker(&self) -> Option<IpAddr> {
         let address = self.tie_breaker?;
         self.is_pair().then_some(address)
+    }
+
+    /// The operator's choice of a tie-breaker, even if it is suspended or has no effect.
+    pub fn chosen_tie_breaker(&self) -> Option<IpAddr> {
+        self.tie_breaker.or(self.suspended_tie_breaker)
+    }
+
+    pub(super) fn set_tie_breaker(&mut self, address: Option<IpAddr>) {
+        self.tie_breaker = address;
+        self.suspended_tie_breaker = None;
+    }
+
+    /// The keys of the members that have been removed or replaced.
+    pub fn removed_keys(&self) -> BTreeSet<KeyHash> {
+        let members = self.revocations.members.iter();
+        members.map(|(_, key)| *key).collect()
     }
 
     /// Looks up a member by name.

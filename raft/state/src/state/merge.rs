@@ -23,7 +23,7 @@ impl State {
                 let revisions = self.revisions.iter().filter(|revision| revision.has_run());
                 Setting::Configuration(revisions.cloned().collect())
             }
-            SettingId::TieBreaker => Setting::TieBreaker(self.tie_breaker),
+            SettingId::TieBreaker => Setting::TieBreaker(self.chosen_tie_breaker()),
             &SettingId::Drain(node) => Setting::Drain {
                 node,
                 drained: self.is_drained(node),
@@ -214,7 +214,7 @@ impl State {
     fn adopt(&mut self, value: &Setting, index: u64) -> Result<()> {
         match value {
             Setting::Configuration(revisions) => self.revisions.adopt(revisions),
-            Setting::TieBreaker(address) => self.tie_breaker = *address,
+            Setting::TieBreaker(address) => self.set_tie_breaker(*address),
             &Setting::Drain { node, drained } => {
                 self.drain(node, drained)?;
             }

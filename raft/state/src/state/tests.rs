@@ -1260,3 +1260,22 @@ fn cause_of_a_release_outlives_its_group() {
         None
     );
 }
+
+#[test]
+fn recovery_suspends_the_tie_breaker_until_the_next_choice() {
+    let address = Some([192, 0, 2, 254].into());
+    let epoch = ClusterEpoch::FIRST.next(100, Duration::ZERO);
+    let recover = |state: &State| state.recovered(NodeId(1), &[].into(), epoch).unwrap();
+
+    let mut log = Log::new();
+    log.state.tie_breaker = address;
+    assert_eq!(recover(&log.state).chosen_tie_breaker(), None);
+
+    log.state.raised_level = crate::codec::SUSPENSION_LEVEL;
+    let mut state = recover(&recover(&log.state));
+    assert_eq!(state.tie_breaker, None);
+    assert_eq!(state.suspended_tie_breaker, address);
+
+    state.set_tie_breaker(None);
+    assert_eq!(state.chosen_tie_breaker(), None);
+}

@@ -43,6 +43,10 @@ pub struct State {
     pub revisions: Revisions,
     /// The tie-breaker that the operator has chosen. It has an effect only in a pair.
     pub tie_breaker: Option<IpAddr>,
+    /// The tie-breaker from before a forced recovery. It returns once both directors of a pair have
+    /// tested it.
+    #[serde(default, with = "crate::codec::Since::<2>")]
+    pub suspended_tie_breaker: Option<IpAddr>,
     /// The settings that an operator has ever changed.
     pub(super) provenance: Arc<BTreeMap<SettingId, Provenance>>,
     pub(super) revocations: Arc<Revocations>,

@@ -1,5 +1,6 @@
 //! Lease durations and the matching Raft timers.
 
+use hamesh_fencing::pace::lease_for_gap;
 use std::time::Duration;
 
 pub use hamesh_state::Timing as RaftTiming;
@@ -79,7 +80,7 @@ impl Default for LeaseProfile {
 
 impl LeaseProfile {
     /// Returns the lease of a cluster that is founded from a `keepalived.conf` with this
-    /// [`crate::longest_vrrp_gap`]: 1.2 times the gap, in whole milliseconds, from 1 s to 8 s.
+    /// [`crate::longest_vrrp_gap`]: the shortest that tolerates the gap, from 1 s to 8 s.
     ///
     /// keepalived's default timers give the default lease, and so does a file without VRRP.
     pub fn for_vrrp_gap(gap: Option<Duration>) -> Self {
@@ -87,9 +88,14 @@ impl LeaseProfile {
             return DEFAULT;
         };
 
-        let ttl = (gap * 6 / 5).clamp(DEDICATED.ttl, MAX_DERIVED_TTL);
-        let ttl = Duration::new(ttl.as_secs(), ttl.subsec_millis() * 1_000_000);
+        let ttl = Self::shortest_ttl(gap).clamp(DEDICATED.ttl, MAX_DERIVED_TTL);
         Self::with_ttl(ttl).unwrap_or(DEFAULT)
+    }
+
+    /// The shortest valid lease duration that tolerates `gap`, in whole milliseconds.
+    pub fn shortest_ttl(gap: Duration) -> Duration {
+        let millis = lease_for_gap(gap).as_nanos().div_ceil(1_000_000);
+        Duration::from_millis(millis.try_into().unwrap_or(u64::MAX)).max(FAST.ttl)
     }
 
     /// Builds a profile for a custom lease duration.
@@ -152,8 +158,9 @@ mod tests {
         for (gap, ttl) in [
             (0, 1000),
             (400, 1000),
-            (1000, 1200),
-            (4000, 4800),
+            (800, 1200),
+            (1000, 1400),
+            (4000, 4400),
             (510_000, 8000),
         ] {
             let lease = LeaseProfile::for_vrrp_gap(Some(gap * MS));

@@ -39,7 +39,10 @@ fn conversion_has_the_lease_for_the_slowest_instance() {
         convert(&dir.join("k.conf"), options).unwrap()
     });
 
-    assert_eq!(load_cluster(&converted).lease.ttl, Duration::from_secs(6));
+    assert_eq!(
+        load_cluster(&converted).lease.ttl,
+        Duration::from_millis(5400)
+    );
 }
 
 #[test]
@@ -59,7 +62,7 @@ fn merge_has_the_running_lease_whatever_the_timers_are() {
 #[test]
 fn check_reports_whether_the_file_sets_its_lease() {
     for (text, millis, sets_lease) in [
-        (SLOW_CONF, 4800, false),
+        (SLOW_CONF, 4400, false),
         (WEB, 2400, false),
         ("[lease]\nttl = '4s'\n", 4000, true),
     ] {

@@ -199,7 +199,9 @@ impl ProbeScheduler {
         let search = self.search.as_ref().map(|search| search.interface.as_str());
         for (port, budget) in &mut self.budgets {
             let mut interfaces = peers.interfaces_with_missing_peer().chain(search);
-            budget.is_extended = interfaces.any(|name| self.ports.port_of(name) == *port);
+            let is_on_port = |name| self.ports.port_of(name) == *port;
+            budget.is_extended = interfaces.any(is_on_port);
+            budget.is_locating_fault = peers.interfaces_locating_a_fault().any(is_on_port);
         }
     }
 

@@ -241,7 +241,14 @@ fn standby_expects_announcements_only_if_it_is_about_to_preempt() {
 #[test]
 fn standby_that_does_not_reach_the_holder_expects_no_announcements() {
     let mut test = standby(99, |_| {});
-    run(&mut test, 5, |_| Vec::new());
+    let mut loads = Vec::new();
+    for _ in 0..20 {
+        run(&mut test, 1, |_| Vec::new());
+        loads.push(test.director.port_load(test.now, "eth0"));
+    }
+    assert!(loads.contains(&PortLoad::Search), "{loads:?}");
+
+    // A peer that never replies must not prevent all rehearsals.
     assert_eq!(
         load_after_requests(&mut test, STRANGER_MAC),
         PortLoad::Light

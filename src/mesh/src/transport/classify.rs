@@ -9,16 +9,16 @@ use rustls::AlertDescription;
 impl FailureCause {
     /// Classifies a failure of the membership handshake.
     pub(super) fn of_handshake(error: &HandshakeError) -> Self {
-        use HandshakeRefusal::{KeyMismatch, ReplacedKey};
+        use HandshakeRefusal::{KeyMismatch, RevokedKey};
 
         match error {
             HandshakeError::Connection(error) => Self::of_connection(error),
             HandshakeError::Malformed(_) => Self::OtherVersion(error.to_string()),
             HandshakeError::RefusedByPeer(HandshakeRefusal::Unknown) => Self::NotMember,
-            HandshakeError::Refused(KeyMismatch(_) | ReplacedKey(_)) => {
+            HandshakeError::Refused(KeyMismatch(_) | RevokedKey(_)) => {
                 Self::PeerKeyRefused(error.to_string())
             }
-            HandshakeError::RefusedByPeer(KeyMismatch(_) | ReplacedKey(_)) => {
+            HandshakeError::RefusedByPeer(KeyMismatch(_) | RevokedKey(_)) => {
                 Self::OwnKeyRefused(error.to_string())
             }
             HandshakeError::Refused(reason) | HandshakeError::RefusedByPeer(reason) => {
@@ -103,7 +103,7 @@ mod tests {
 
     #[test]
     fn refused_key_is_attributed_to_its_owner() {
-        let refusals = [HandshakeRefusal::KeyMismatch, HandshakeRefusal::ReplacedKey];
+        let refusals = [HandshakeRefusal::KeyMismatch, HandshakeRefusal::RevokedKey];
         for refusal in refusals.map(|refusal| refusal("lb2".to_owned())) {
             let own = FailureCause::of_handshake(&HandshakeError::Refused(refusal.clone()));
             let by_peer = FailureCause::of_handshake(&HandshakeError::RefusedByPeer(refusal));

@@ -21,7 +21,7 @@ use hamesh_state::{LogFault, LogStatus};
 use quinn::{Connection, RecvStream, VarInt};
 use rustls_pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -161,8 +161,11 @@ pub enum HandshakeRefusal {
         original: SocketAddr,
         clone: SocketAddr,
     },
-    #[error("{0} runs from an old copy of its disk, with a key that has been replaced")]
-    ReplacedKey(String),
+    #[error(
+        "the key of {0} is revoked: that node was removed or replaced, or runs from an old copy of \
+         its disk"
+    )]
+    RevokedKey(String),
     /// `node` is either side of the connection, and `later` is the membership of the other side.
     #[error("node {node} runs from an old copy of its disk, in which it is the only voter")]
     FormerSoleVoter { node: NodeId, later: VoterSummary },
@@ -211,6 +214,8 @@ pub struct Admission {
     members: BTreeMap<NodeId, Peer>,
     /// The keys that replace those of the member list, by the key that each replaces.
     pub newer_keys: BTreeMap<KeyHash, KeyHash>,
+    /// The keys of the members whose removal is committed.
+    pub removed_keys: BTreeSet<KeyHash>,
     /// The highest admitted or listed incarnation of each member.
     incarnations: BTreeMap<NodeId, u64>,
     /// The last accepted certificate of each node. An entry outlasts the removal of its node, so
@@ -226,6 +231,7 @@ impl Admission {
             log,
             members: BTreeMap::new(),
             newer_keys: BTreeMap::new(),
+            removed_keys: BTreeSet::new(),
             incarnations: BTreeMap::new(),
             certificates: BTreeMap::new(),
         }
@@ -323,7 +329,7 @@ impl Admission {
 
         // A removed node cannot rejoin by giving up its vote, so its removal is the cause to report.
         if self.listing(certificate) == Listing::Excluded {
-            return Err(HandshakeRefusal::Unknown);
+            return Err(self.refusal_of_excluded(certificate));
         }
 
         self.check_voters(certificate, hello)?;
@@ -331,6 +337,16 @@ impl Admission {
 
         self.certificates.insert(hello.node, certificate);
         Ok(())
+    }
+
+    /// Only the first refusal stops the peer. A new member can be missing from the list for a
+    /// moment, so that alone is no evidence of a removal.
+    fn refusal_of_excluded(&self, certificate: PeerCertificate) -> HandshakeRefusal {
+        if self.removed_keys.contains(&certificate.keys.current) {
+            HandshakeRefusal::RevokedKey(format!("node {}", certificate.node))
+        } else {
+            HandshakeRefusal::Unknown
+        }
     }
 
     /// Compares the peer's key, incarnation and role with its entry in the member list.
@@ -350,7 +366,7 @@ impl Admission {
         let is_stale = incarnation::is_stale(hello.incarnation, known);
         if !certificate.has_key(member.key) {
             return Err(if is_stale {
-                HandshakeRefusal::ReplacedKey(name())
+                HandshakeRefusal::RevokedKey(name())
             } else {
                 HandshakeRefusal::KeyMismatch(name())
             });
@@ -758,7 +774,7 @@ mod tests {
                     ..hello()
                 }
             ),
-            HandshakeRefusal::ReplacedKey("lb2".into())
+            HandshakeRefusal::RevokedKey("lb2".into())
         );
     }
 
@@ -788,7 +804,7 @@ mod tests {
     }
 
     #[test]
-    fn removed_sole_voter_is_refused_as_no_member() {
+    fn missing_member_is_refused_as_unknown_until_its_key_is_revoked() {
         let mut admission = admission();
         admission.log.voters = Some(voters(9, None));
 
@@ -799,6 +815,10 @@ mod tests {
         };
         let result = admission.admit(certificate(3, 3), &removed);
         assert_eq!(result, Err(HandshakeRefusal::Unknown));
+
+        admission.removed_keys = [certificate(3, 3).keys.current].into();
+        let result = admission.admit(certificate(3, 3), &removed);
+        assert_eq!(result, Err(HandshakeRefusal::RevokedKey("node n3".into())));
     }
 
     #[test]

@@ -31,7 +31,7 @@ use hamesh_state::command::NodeId;
 use hamesh_state::paths::PathTable;
 use hamesh_state::paths::ResolvedNames;
 use quinn::{Connection, Endpoint, TransportConfig, VarInt};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -430,6 +430,11 @@ impl ConnectionManager {
     /// See [`Admission::newer_keys`].
     pub fn set_newer_keys(&self, keys: BTreeMap<KeyHash, KeyHash>) {
         self.state().admission.newer_keys = keys;
+    }
+
+    /// See [`Admission::removed_keys`].
+    pub fn set_removed_keys(&self, keys: BTreeSet<KeyHash>) {
+        self.state().admission.removed_keys = keys;
     }
 
     /// The log that this node presents in handshakes.

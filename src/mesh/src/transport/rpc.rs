@@ -27,7 +27,7 @@ use hamesh_state::codec::FormatLevel;
 use hamesh_state::command::{NodeId, Role};
 use hamesh_state::paths::LinkState;
 use quinn::{Connection, RecvStream, SendStream, VarInt};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -205,6 +205,11 @@ impl Mesh {
     /// Makes later member lists use each value of `keys` in place of its key, which it replaces.
     pub fn set_newer_keys(&self, keys: BTreeMap<KeyHash, KeyHash>) {
         self.manager.set_newer_keys(keys);
+    }
+
+    /// Sets the keys of the members whose removal is committed. Such a node stops when it is refused.
+    pub fn set_removed_keys(&self, keys: BTreeSet<KeyHash>) {
+        self.manager.set_removed_keys(keys);
     }
 
     /// The log that this node presents in handshakes.

@@ -8,6 +8,7 @@ use hamesh_state::command::{ClusterEpoch, NodeId, Role};
 use hamesh_state::log_choice::LogSummary;
 use hamesh_state::state::State;
 use std::sync::Arc;
+use tokio::sync::Mutex;
 
 /// This node's place in the cluster, and its connections to the other members. Clones are cheap.
 #[derive(Clone)]
@@ -22,6 +23,8 @@ pub struct ClusterHandle {
     pub mesh: Mesh,
     /// Provides the latest facts of each member.
     pub gossip: Gossip,
+    /// Held while the leader plans and performs a change of the Raft membership.
+    pub membership_lock: Arc<Mutex<()>>,
 }
 
 impl ClusterHandle {

@@ -31,4 +31,5 @@ pub mod rpc;
 pub(crate) mod rpc_server;
 pub(crate) mod settings;
 pub(crate) mod stored_members;
+mod third_member;
 pub(crate) mod timestamp;

@@ -8,6 +8,7 @@ use super::authorisation::is_authorised;
 use super::formats::{check_raise, supported_levels};
 use super::handle::ClusterHandle;
 use super::rpc::{self, Forward, ProposalReply, Propose, RpcError};
+use super::third_member::{describe_absence, find_affected_peer, require_both_votes};
 use hamesh_director::membership::planner::is_demoted;
 use hamesh_fencing::grantor::Grantor;
 use hamesh_kernel::thread::lock;
@@ -67,6 +68,8 @@ pub enum ProposalError {
     StillConnected(String),
     #[error("{0} is still in the Raft membership")]
     NotDemoted(String),
+    #[error("{0} must store the join of a third member, but does not follow the Raft log")]
+    PeerNotReady(String),
     #[error(transparent)]
     Raft(#[from] ProposeError),
     #[error(transparent)]
@@ -331,6 +334,14 @@ impl Proposer {
             return Ok(ProposalReply::Refused(reason));
         }
 
+        let _both_votes = match find_affected_peer(&state, self.cluster.node, &command) {
+            Some(peer) => {
+                let votes = require_both_votes(&self.cluster, peer).await;
+                Some(votes.ok_or_else(|| ProposalError::PeerNotReady(state.node_name(peer)))?)
+            }
+            None => None,
+        };
+
         let command = lock(&self.grantor).assign_next_holders(command);
         let proposal = self.cluster.raft.propose_under(leadership, command);
         let Ok(result) = timeout(self.attempt_timeout(), proposal).await else {
@@ -378,6 +389,12 @@ impl Proposer {
             && self.is_running(previous)
         {
             return Some(format!("{} is still running", member.name));
+        }
+
+        if let Some(peer) = find_affected_peer(state, self.cluster.node, command)
+            && !self.is_running(peer)
+        {
+            return Some(describe_absence(&state.node_name(peer)));
         }
 
         if let Command::RaiseFormatLevel(level) = *command {

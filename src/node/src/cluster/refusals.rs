@@ -137,7 +137,7 @@ impl RefusalJudge {
         let is_director = refusal.role == Role::Director;
         match refusal.reason {
             HandshakeRefusal::Stale { known, .. } => self.judge_stale(local, peer, known),
-            HandshakeRefusal::Duplicate { .. } | HandshakeRefusal::ReplacedKey(_) => {
+            HandshakeRefusal::Duplicate { .. } | HandshakeRefusal::RevokedKey(_) => {
                 let has_authority = is_director || local.role == Role::Witness;
                 // A copy of the only voter is a quorum by itself, so only the support of other
                 // members counts.
@@ -301,7 +301,7 @@ mod tests {
         let forged = incarnation::next(&KEY, local.incarnation, 0) ^ 1;
         let mut claims = vec![
             duplicate(),
-            HandshakeRefusal::ReplacedKey("lb1".into()),
+            HandshakeRefusal::RevokedKey("lb1".into()),
             stale(forged),
         ];
         for listing in [Listing::Member, Listing::Unlisted, Listing::Excluded] {

@@ -18,6 +18,7 @@ use hamesh_gate::{Gate, lease_now};
 use hamesh_kernel::timer::Timer;
 use hamesh_kernel::watchdog::Watchdog;
 use hamesh_mesh::transport::{ConnectionTiming, Datagram, LeaseEndpoint, PeerConnectivity};
+use hamesh_model::address::Mac;
 use hamesh_raft::{RaftStatus, ReplicationStatus};
 use hamesh_state::ClusterView;
 use hamesh_state::command::{GroupName, NodeId};
@@ -74,6 +75,8 @@ pub struct FailoverStatus {
     pub gate: Option<GateStatus>,
     /// The state of the tie-breaker. `None` unless the cluster is a pair that has one.
     pub tie_breaker: Option<tie_breaker::Status>,
+    /// See [`tie_breaker::driver::Driver::former_director`].
+    pub former_director: Option<Mac>,
     /// The members that are connected on the lease port.
     pub lease_peers: BTreeSet<NodeId>,
     /// The recent lease losses of each node, by group.
@@ -385,6 +388,7 @@ impl EventLoop {
             status.director = executor.director().status(now);
             status.gate = Some(executor.gate_status());
             status.tie_breaker = executor.tie_breaker_status(now);
+            status.former_director = executor.former_director(now);
             status.dropped_adverts = executor.packets().dropped_adverts();
             status.dropped_neighbour_packets = executor.packets().dropped_neighbour_packets();
         }

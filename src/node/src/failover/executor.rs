@@ -35,6 +35,7 @@ use hamesh_gate::{Gate, lease_now};
 use hamesh_mesh::transport::Datagram;
 use hamesh_mesh::wall_now;
 use hamesh_model::InstanceName;
+use hamesh_model::address::Mac;
 use hamesh_state::ClusterView;
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
@@ -190,6 +191,10 @@ impl Executor {
 
     pub(super) fn tie_breaker_status(&self, now: LeaseInstant) -> Option<tie_breaker::Status> {
         self.tie_breaker.status(now)
+    }
+
+    pub(super) fn former_director(&self, now: LeaseInstant) -> Option<Mac> {
+        self.tie_breaker.former_director(now)
     }
 
     /// Passes a new replicated state to the gate driver, the tie-breaker and the director.

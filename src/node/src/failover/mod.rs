@@ -18,6 +18,7 @@ mod error;
 mod event_loop;
 mod executor;
 pub(crate) mod fault_injection;
+mod firewall_test;
 mod foreign;
 mod gate_driver;
 mod handle;

@@ -193,6 +193,8 @@ pub struct PortBudget {
     pub tie_breaker: TieBreakerShare,
     /// Raises the limit for probes, while a peer does not reply or a search is running.
     pub is_extended: bool,
+    /// Whether a peer has just begun to miss its probes.
+    pub is_locating_fault: bool,
 }
 
 impl PortBudget {
@@ -259,6 +261,8 @@ impl PortBudget {
 
         if replies > REPLIES_BESIDE_BOTH && expects_announcements() {
             PortLoad::Announcements
+        } else if self.is_locating_fault {
+            PortLoad::Search
         } else if replies > REPLIES_BESIDE_REHEARSAL {
             PortLoad::Replies
         } else {

@@ -686,6 +686,12 @@ impl ReachabilityMonitor {
         self.peers.values().any(|peer| peer.misses > 0)
     }
 
+    /// Whether a peer has missed a probe, but too few to decide where the fault is.
+    pub fn is_locating_fault(&self) -> bool {
+        let mut peers = self.peers.values();
+        peers.any(|peer| (1..=SILENT_MISSES).contains(&peer.misses))
+    }
+
     /// Whether every peer replies and reports no fault. Further replies then change no result.
     pub fn is_settled(&self) -> bool {
         self.peers.values().all(|peer| {

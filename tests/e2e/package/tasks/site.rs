@@ -43,8 +43,8 @@ impl<'a> Site<'a> {
 
         let init = format!("hamesh init --vip {VIP}/{PREFIX} --track haproxy");
         let join = next_command(site.host("lb1")?, &init)?;
-        site.host("lb2")?.bash(&join)?;
-        site.host("lb2")?.bash("hamesh pair tie-breaker")?;
+        site.host("lb2")?
+            .bash(&format!("{join} --pair tie-breaker"))?;
         site.wait_healthy()?;
         site.client.wait_reply_from("lb1")?;
         Ok(site)

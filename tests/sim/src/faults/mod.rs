@@ -100,7 +100,7 @@ const PAIRS: Mix = &[
     (cut_power, 5), (kill, 2), (kill_between_steps, 1), (stop, 2), (pause, 3), (crash_during_change_of_log, 6),
     (isolate, 2), (cut_one_way, 1), (unplug, 2), (silence_gateway, 2), (change_link_quality, 1),
     (slow_disk, 2), (stall_disk, 3), (stall_all_disks, 1), (revert_director, 1), (boot_stale_director_first, 3),
-    (drain, 1), (pin, 1), (disable_instance, 1), (fence_healthy_holder, 1),
+    (drain, 1), (pin, 1), (disable_instance, 1), (fence_healthy_holder, 1), (block_by_firewall, 2), (finalize_upgrade, 1),
 ];
 
 /// Runs a pair under random faults for long enough to take over and reunite several times.

@@ -5,7 +5,8 @@ use crate::environment::{NO_NODE, links_between};
 use crate::log::Disk;
 use crate::world::World;
 use hamesh_state::LogFault;
-use hamesh_state::command::NodeId;
+use hamesh_state::codec::LEVELS;
+use hamesh_state::command::{Command, NodeId};
 
 /// Makes a director crash or lose its power after one of the next steps of a takeover or a rejoin.
 /// Usually causes a takeover too.
@@ -45,6 +46,30 @@ pub fn silence_gateway(world: &mut World, victim: NodeId) {
     let duration = world.env.millis(100..5_000);
     let links = deaf.into_iter().map(|node| (NO_NODE, node)).collect();
     world.env.cut_lan(links, duration);
+}
+
+/// Drops all IP traffic of the victim, or of both directors. Beacons and probes still pass.
+pub fn block_by_firewall(world: &mut World, victim: NodeId) {
+    world
+        .env
+        .record(victim, "pair: firewall drops all IP traffic");
+    let blocked = if world.env.one_in(3) {
+        world.ids()
+    } else {
+        vec![victim]
+    };
+
+    let duration = world.env.millis(500..8_000);
+    for node in blocked {
+        world.host(node).faults.firewall_until = world.env.now + duration;
+    }
+    let links = links_between(victim, world.peers_of(victim));
+    world.env.cut_mesh(links, duration);
+}
+
+/// Raises the format level, which shortens the wait for a takeover.
+pub fn finalize_upgrade(world: &mut World, victim: NodeId) {
+    world.submit_at(victim, Command::RaiseFormatLevel(LEVELS.newest));
 }
 
 /// Has an operator change a setting on a random director.

@@ -3,18 +3,18 @@
 //! Most commands validate their arguments, propose a change to the Raft log, and then wait until
 //! the local state shows the result. Reloads and restarts are passed to the daemon instead.
 
+mod tie_breaker;
+
 use super::command::{AdminCommand, CommandResponse, PoolServer};
 use super::error::NotFound;
 use crate::admin::rollout::Rollout;
 use crate::admin::status::collector::StatusCollector;
 use crate::admin::status::maintenance::{Risk, check_drain, check_peer_has_stopped, check_removal};
-use crate::admin::status::problem_kind::ProblemKind;
 use crate::admin::status::quorum_wait::{
     NoQuorum, ensure_not_deposed, ensure_quorum, wait_for_quorum,
 };
 use crate::admin::status::recovery::{self, Obstacle};
 use crate::admin::status::report::Status;
-use crate::admin::status::snapshot::Snapshot;
 use crate::cluster::admission::Admission;
 use crate::cluster::ca_rotation::{self, CaRotationError};
 use crate::cluster::certificate::{CertificateError, KeyRotationError};
@@ -24,13 +24,11 @@ use crate::cluster::history::{Problem, summarize_names};
 use crate::cluster::membership::relocation::{RelocationError, Relocations};
 use crate::cluster::proposer::{ProposalError, Proposer};
 use crate::cluster::rpc::RpcError;
-use crate::cluster::rpc::{self, RehearseTieBreaker};
-use crate::failover::{MemberAddresses, TieBreakerError, choose_tie_breaker};
+use crate::failover::TieBreakerError;
 use crate::host::resources::{longest_stop, prepare_move, query_phase};
 use axum::http::StatusCode;
 use hamesh_balancer::pools::ApprovalKey;
 use hamesh_config::{Config, RealServerConfig, ServiceConfig, UnusableServer, VipMode};
-use hamesh_fencing::tie_breaker::SplitRisk;
 use hamesh_mesh::wall_now;
 use hamesh_model::InstanceName;
 use hamesh_model::ipvs::MAX_WEIGHT;
@@ -44,13 +42,12 @@ use hamesh_state::command::{
 use hamesh_state::pool::{
     ListedServer, MAX_LISTED_SERVERS, Pool, PoolChange, PoolFull, ServerList,
 };
-use hamesh_state::setting::SettingId;
 use hamesh_state::state::State;
 use hamesh_state::voters::MIN_REDUNDANT_VOTERS;
 use std::collections::BTreeSet;
 use std::error::Error;
 use std::mem;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -58,8 +55,6 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// How long a proposal may take to be committed.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(10);
-/// Outlasts all attempts of a rehearsal with the longest lease.
-const REHEARSAL_TIMEOUT: Duration = Duration::from_secs(22);
 /// The most that slow disks add to [`QUORUM_TIMEOUT`]. The CLI waits 30 s for a response.
 const MAX_DISK_ALLOWANCE: Duration = Duration::from_secs(10);
 /// How long a committed command may take to have its effect, in addition to two lease durations.
@@ -1127,7 +1122,7 @@ impl CommandHandler {
         }
 
         let is_director = self.cluster.state().has_role(node, Role::Director);
-        let has_takeovers = self.cluster.state().tie_breaker.is_some()
+        let has_takeovers = self.cluster.state().chosen_tie_breaker().is_some()
             || self.config.borrow().power_fencing.is_some();
         let could_serve_alone = is_director && has_takeovers;
 
@@ -1151,7 +1146,7 @@ impl CommandHandler {
             ""
         };
         let consequence = if could_serve_alone {
-            ". Until then, it can take over by itself and become a second owner"
+            ". Until then, it can take over by itself whenever it reaches no member"
         } else {
             ""
         };
@@ -1188,111 +1183,6 @@ impl CommandHandler {
             .connect(&self.cluster.mesh, address, &local_address)
             .await?;
         Ok(format!("connected to {name} at {address}"))
-    }
-
-    /// Makes `requested` the tie-breaker, or the default choice if it is `None`.
-    async fn set_tie_breaker(
-        &self,
-        requested: Option<IpAddr>,
-        force: bool,
-    ) -> Result<String, AdminError> {
-        let snapshot = self.collector.snapshot().await;
-        let members = collect_member_addresses(&snapshot);
-        let new_search =
-            |interface: &str, source| self.collector.failover.search(interface, source);
-        let address = choose_tie_breaker(&snapshot.config, requested, &members, new_search).await?;
-
-        // Without a connected peer, the status shows the result once there is one.
-        let is_connected = |peer: &NodeId| {
-            let has_lease_port = snapshot.failover.lease_peers.contains(peer);
-            snapshot.participants.nodes.contains(peer) && (has_lease_port || !force)
-        };
-        let risk = match snapshot.state.peer_of(snapshot.local).filter(is_connected) {
-            Some(peer) => self.rehearse_tie_breaker(&snapshot, peer, address).await?,
-            None => None,
-        };
-        self.replace_tie_breaker(Some(address), force).await?;
-
-        let condition = if self.cluster.state().is_pair() {
-            ""
-        } else {
-            ", but has no effect until the cluster has exactly two members, both directors"
-        };
-        let mut output = format!("{address} is the tie-breaker{condition}");
-        if let Some(risk) = risk {
-            output += &format!("\nNote: {}", ProblemKind::TieBreakerRisk { address, risk });
-        }
-        Ok(output)
-    }
-
-    /// Rehearses a takeover with `address` on both directors at once, and returns any risk.
-    async fn rehearse_tie_breaker(
-        &self,
-        snapshot: &Snapshot,
-        peer: NodeId,
-        address: IpAddr,
-    ) -> Result<Option<SplitRisk>, TieBreakerError> {
-        let request = RehearseTieBreaker(address);
-        let (local, remote) = tokio::join!(
-            self.collector.failover.rehearse_tie_breaker(address),
-            rpc::call(&self.cluster.mesh, peer, request, REHEARSAL_TIMEOUT),
-        );
-        let results = [
-            (
-                snapshot.local,
-                local.map_err(|_| "the test was interrupted".to_owned()),
-            ),
-            (peer, remote.map_err(|error| error.to_string())),
-        ];
-
-        let mut risk = None;
-        for (node, result) in results {
-            let node = snapshot.state.node_name(node);
-            match result {
-                Ok(Ok(found)) => risk = risk.or(found),
-                Ok(Err(defect)) => {
-                    return Err(TieBreakerError::Defective {
-                        node,
-                        address,
-                        defect,
-                    });
-                }
-                Err(cause) => {
-                    return Err(TieBreakerError::Untested {
-                        node,
-                        address,
-                        cause,
-                    });
-                }
-            }
-        }
-        Ok(risk)
-    }
-
-    /// Commits the tie-breaker `address`, or removes the tie-breaker if it is `None`.
-    async fn replace_tie_breaker(
-        &self,
-        address: Option<IpAddr>,
-        force: bool,
-    ) -> Result<(), AdminError> {
-        let snapshot = self.collector.snapshot().await;
-        let is_disputed = snapshot.state.has_lost_setting(&SettingId::TieBreaker);
-        if snapshot.state.tie_breaker == address && self.cluster.is_state_stored() && !is_disputed {
-            return Ok(());
-        }
-
-        wait_for_quorum(&self.collector).await?;
-        if let Some(peer) = snapshot.state.peer_of(snapshot.local)
-            && !snapshot.participants.nodes.contains(&peer)
-            && !force
-        {
-            return Err(AdminError::PeerUnreachable(snapshot.state.node_name(peer)));
-        }
-
-        self.propose(Command::SetTieBreaker { address }).await?;
-        self.wait_until(|view, _| view.state.tie_breaker == address)
-            .await;
-        Ok(())
     }
 }
 
@@ -1380,26 +1270,6 @@ impl CommandHandler {
             .member_named(name)
             .ok_or_else(|| NotFound::new("node", name, names).into())
     }
-}
-
-/// Collects the members' own IP and MAC addresses, which cannot serve as a tie-breaker.
-fn collect_member_addresses(snapshot: &Snapshot) -> MemberAddresses {
-    let mut members = MemberAddresses::default();
-    for member in snapshot.state.members.values() {
-        members
-            .ips
-            .extend(member.address.listen().map(|listen| listen.ip()));
-    }
-
-    for peers in snapshot.peer_links().instances.values() {
-        for link in peers.values() {
-            members.ips.extend(link.address);
-            members.ips.extend(link.probe_address);
-            members.macs.extend(link.mac);
-        }
-    }
-
-    members
 }
 
 /// Whether `node` holds no VIP, is not the leader, and can stop without ending the quorum.

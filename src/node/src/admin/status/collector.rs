@@ -740,7 +740,9 @@ impl<'a> StatusBuilder<'a> {
 
     fn vip_health(&self, vip: &str) -> Health {
         let health = Health::of(self.problems_of(vip));
-        if self.snapshot.has_quorum() {
+        if self.snapshot.has_quorum() && self.snapshot.is_unprotected_pair() {
+            health.max(Health::Degraded)
+        } else if self.snapshot.has_quorum() {
             health
         } else if let Some(TakeoverObstacle::PeerServing { .. }) = self.snapshot.takeover_obstacle()
         {

@@ -79,7 +79,8 @@ impl Ending {
                 defect: Defect::Silent,
             } => Self::of_tie_breaker(snapshot, *address, |status| status.is_answering),
             ProblemKind::TieBreakerDefect { address, .. }
-            | ProblemKind::TieBreakerUntested(address) => {
+            | ProblemKind::TieBreakerUntested(address)
+            | ProblemKind::TieBreakerSuspended(address) => {
                 Self::of_tie_breaker(snapshot, *address, |status| {
                     matches!(status.last_rehearsal, Some(Ok(_)))
                 })

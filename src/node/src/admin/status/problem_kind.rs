@@ -384,6 +384,13 @@ pub enum ProblemKind {
     #[error("has not tested the tie-breaker {0} yet")]
     TieBreakerUntested(IpAddr),
     #[error(
+        "the tie-breaker {0} is suspended after a recovery, so the failure of the only voter takes \
+         all VIPs down"
+    )]
+    TieBreakerSuspended(IpAddr),
+    #[error("a director that was replaced or removed still runs, at the MAC address {0}")]
+    FormerDirector(String),
+    #[error(
         "the tie-breaker {address} could answer on both sides of a split LAN, because {risk}. \
          Both directors would then serve"
     )]
@@ -612,9 +619,10 @@ impl ProblemKind {
             Self::WaitingForPeer { .. } | Self::NoTakeover { .. } | Self::PoweringOff(_) => {
                 (WAITING_FOR_PEER, Critical)
             }
-            Self::TieBreakerDefect { .. } | Self::TieBreakerUntested(_) => {
-                (TIE_BREAKER_NOT_READY, Warning)
-            }
+            Self::TieBreakerDefect { .. }
+            | Self::TieBreakerUntested(_)
+            | Self::TieBreakerSuspended(_) => (TIE_BREAKER_NOT_READY, Warning),
+            Self::FormerDirector(_) => ("former_director", Warning),
             Self::TieBreakerRisk { .. } => ("tie_breaker_risk", Info),
             Self::PowerFencingFailed(_)
             | Self::PeerWithoutPowerFencing(_)
@@ -930,6 +938,14 @@ impl ProblemKind {
                 "That takes a few seconds, unless clients send many ARP or NDP requests. If the \
                  switch has no limit for those, `hamesh pair tie-breaker {address}` tests it now"
             ),
+            Self::TieBreakerSuspended(_) => {
+                "It returns by itself once both directors are connected and have tested it. If it \
+                 is gone, choose again with `hamesh pair`"
+            }
+            Self::FormerDirector(_) => {
+                "It can serve with its old configuration. On that host, stop and disable hamesh, \
+                 and erase its data directory"
+            }
             Self::TieBreakerRisk { .. } => "A witness or power fencing has no such risk",
             Self::OutdatedArpEntry(node) => &format!(
                 "Clients that use its answer cannot reach the VIP. Remove that entry from the \
@@ -1166,7 +1182,9 @@ impl ProblemKind {
                 address,
                 defect: Defect::Silent,
             } => format!("the tie-breaker {address} answers again"),
-            Self::TieBreakerDefect { address, .. } | Self::TieBreakerUntested(address) => {
+            Self::TieBreakerDefect { address, .. }
+            | Self::TieBreakerUntested(address)
+            | Self::TieBreakerSuspended(address) => {
                 format!("the tie-breaker {address} has passed its test")
             }
             Self::PoweringOff(peer) => format!("no longer tries to power off {peer}"),

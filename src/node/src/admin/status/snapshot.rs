@@ -273,6 +273,11 @@ impl Snapshot {
         }
     }
 
+    /// Whether the cluster is a pair that does not survive the failure of its voter.
+    pub(super) fn is_unprotected_pair(&self) -> bool {
+        self.state.is_pair() && self.guarantee() == Guarantee::Quorum
+    }
+
     /// Whether this node is the only director, and has replaced a keepalived. The other hosts then
     /// normally still run keepalived, which sends nothing as BACKUP.
     pub(super) fn is_first_migrated(&self) -> bool {

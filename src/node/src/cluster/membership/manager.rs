@@ -16,8 +16,9 @@ use hamesh_state::ClusterView;
 use hamesh_state::command::{Command, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
+use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::watch;
+use tokio::sync::{Mutex, watch};
 use tokio::time::error::Elapsed;
 use tokio::time::{sleep, timeout};
 
@@ -34,6 +35,7 @@ const MIN_STEP_INTERVAL: Duration = Duration::from_millis(20);
 pub struct MembershipManager {
     node: NodeId,
     raft: Raft,
+    membership_lock: Arc<Mutex<()>>,
     view: watch::Receiver<ClusterView>,
     status: watch::Receiver<RaftStatus>,
     replication: watch::Receiver<ReplicationStatus>,
@@ -47,6 +49,7 @@ impl MembershipManager {
         Self {
             node: cluster.node,
             raft: cluster.raft.clone(),
+            membership_lock: cluster.membership_lock.clone(),
             view: cluster.raft.view(),
             status: cluster.raft.status(),
             replication: cluster.raft.replication(),
@@ -59,10 +62,16 @@ impl MembershipManager {
     pub async fn run(mut self) {
         let mut planner = Planner::default();
         loop {
+            let guard = self.membership_lock.clone().lock_owned().await;
             let cluster = self.snapshot();
-            match planner.poll_action(lease_now(), &cluster) {
-                Some(action) => self.execute(&action, &cluster).await,
-                None => self.wait_for_change(planner.next_deadline()).await,
+            let action = planner.poll_action(lease_now(), &cluster);
+            if let Some(action) = &action {
+                self.execute(action, &cluster).await;
+            }
+            drop(guard);
+
+            if action.is_none() {
+                self.wait_for_change(planner.next_deadline()).await;
             }
             sleep(MIN_STEP_INTERVAL).await;
         }

@@ -17,7 +17,7 @@ use hamesh_mesh::transport::{HandshakeRefusal, Mesh, PeerConnectivity, RefusedPe
 use hamesh_raft::Raft;
 use hamesh_state::LogFault;
 use hamesh_state::command::{NodeId, Role};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -51,7 +51,6 @@ pub async fn maintain(
         installed: BTreeMap::new(),
         unsaved,
     };
-    let mut reported_removed = BTreeSet::new();
     let mut next_request = Instant::now();
     let is_rejoining = !views.borrow().log_status.is_usable();
 
@@ -74,20 +73,13 @@ pub async fn maintain(
         };
 
         let newest = newer_list(cluster.node, &local, &received).members.clone();
+        cluster.mesh.set_removed_keys(view.state.removed_keys());
         installer.install(&cluster, newest);
 
-        let mut has_unknown_peer = false;
-        for (peer, refusal) in &refused {
-            if refusal.reason != HandshakeRefusal::Unknown || installer.is_installed(*peer) {
-                continue;
-            }
-
-            if view.state.was_removed(*peer) {
-                report_removed_peer(&mut reported_removed, *peer, refusal);
-            } else {
-                has_unknown_peer = true;
-            }
-        }
+        let has_unknown_peer = refused.iter().any(|(peer, refusal)| {
+            let is_known = installer.is_installed(*peer) || view.state.was_removed(*peer);
+            refusal.reason == HandshakeRefusal::Unknown && !is_known
+        });
 
         tokio::select! {
             Ok(()) = views.changed() => {}
@@ -136,17 +128,6 @@ impl Installer {
 
     fn is_installed(&self, node: NodeId) -> bool {
         self.installed.contains_key(&node)
-    }
-}
-
-/// Logs the refusal of the removed node `peer`, unless it is already in `reported`.
-fn report_removed_peer(reported: &mut BTreeSet<NodeId>, peer: NodeId, refusal: &RefusedPeer) {
-    let is_first_refusal = reported.insert(peer);
-    if is_first_refusal {
-        tracing::warn!(
-            address = %refusal.address,
-            "refused a connection from a removed node; stop hamesh there"
-        );
     }
 }
 

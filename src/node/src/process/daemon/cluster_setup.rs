@@ -142,6 +142,7 @@ impl Cluster {
             raft,
             mesh,
             gossip,
+            membership_lock: Arc::default(),
         };
 
         let proposer = Proposer::new(handle.clone(), grantor.clone());

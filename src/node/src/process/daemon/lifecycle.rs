@@ -382,12 +382,13 @@ impl Daemon {
         }
 
         let reload_loop = reloader.clone().run(reload_requests);
-        let hangup_loop = reload_on_signal(hangup, commands);
+        let hangup_loop = reload_on_signal(hangup, commands.clone());
         let membership_task = tokio::spawn(membership.clone().run());
         let lease_thread_exit = tokio::spawn(lease_thread_exit);
         let address_change = admin_thread.spawn(listen.wait_for_change(config.clone()));
         let reload_task = admin_thread.spawn(async move {
-            tokio::join!(reload_loop, hangup_loop, rollout::run(&rollout));
+            let resumption = commands.resume_tie_breaker();
+            tokio::join!(reload_loop, hangup_loop, rollout::run(&rollout), resumption);
         });
 
         Ok(ControlFlow::Continue(Self {

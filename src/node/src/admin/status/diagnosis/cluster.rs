@@ -101,8 +101,12 @@ pub(super) fn check_voters(snapshot: &Snapshot, problems: &mut ProblemSet) {
     }
 
     if snapshot.voters.len() < MIN_REDUNDANT_VOTERS {
-        if snapshot.guarantee() == Guarantee::Quorum && !snapshot.is_first_migrated() {
-            let state = &snapshot.state;
+        let state = &snapshot.state;
+        if let Some(address) = state.suspended_tie_breaker
+            && state.is_pair()
+        {
+            problems.add(ProblemKind::TieBreakerSuspended(address));
+        } else if snapshot.guarantee() == Guarantee::Quorum && !snapshot.is_first_migrated() {
             problems.add(ProblemKind::TooFewVoters {
                 members: state.members.len(),
                 is_pair: state.is_pair(),

@@ -24,6 +24,7 @@ use hamesh_state::command::WallTime;
 use hamesh_state::command::{NodeId, Role};
 use hamesh_state::disk::DiskHealth;
 use hamesh_state::pool::ServerList;
+use hamesh_vrrp::neighbour::format_mac;
 use hamesh_vrrp::router::StateKind;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -307,6 +308,10 @@ pub fn check_tie_breaker(snapshot: &Snapshot, problems: &mut ProblemSet) {
         failover,
         ..
     } = snapshot;
+    if let Some(mac) = failover.former_director {
+        problems.add(ProblemKind::FormerDirector(format_mac(mac)));
+    }
+
     let Some(status) = failover.tie_breaker else {
         return;
     };
