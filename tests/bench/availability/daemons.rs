@@ -14,10 +14,13 @@ use nix::sys::signal::Signal;
 use std::fs;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
+use std::thread::sleep;
 use std::time::Duration;
 
 const DIRECTORS: [usize; 2] = [0, 1];
 const FENCE_DUMMY: &str = "/usr/sbin/fence_dummy";
+/// A takeover is 0.4 s slower for this long after the tie-breaker was chosen.
+const FIRST_MANDATE: Duration = Duration::from_millis(2300);
 const SMALL_DISK_MIB: u32 = 64;
 
 /// Nodes are numbered as in [`super::site`].
@@ -152,6 +155,7 @@ fn set_up_arbiter(cluster: &Cluster, arbiter: Arbiter) -> Result<()> {
         }
         Arbiter::TieBreaker => {
             cluster.command(0, &["pair", "tie-breaker", &TIE_BREAKER.to_string()])?;
+            sleep(FIRST_MANDATE);
         }
         Arbiter::PowerFencing => {
             for node in DIRECTORS {
