@@ -12,6 +12,7 @@ use super::upgrade;
 use crate::setup::power_fencing::{self, Agent};
 use hamesh_node::admin::api::command::AdminCommand;
 use hamesh_node::admin::api::command_handler::AdminError;
+use hamesh_node::admin::status::problem_kind::TIE_BREAKER_NOT_READY;
 use hamesh_node::admin::status::report::{Guarantee, Status};
 use hamesh_state::command::Role;
 use std::io::{self, IsTerminal, Write};
@@ -114,6 +115,12 @@ fn show_choice(client: &Client) -> Result<(), Failure> {
         Guarantee::TieBreaker => "one owner, unless it answers in both halves of a split LAN",
     };
     println!("{} ({owners})", guarantee_line(&status.cluster));
+    for problem in &status.problems {
+        if problem.code == TIE_BREAKER_NOT_READY {
+            println!("warning: {}", problem.message);
+        }
+    }
+
     if let nodes @ 3.. = status.nodes.len() {
         println!("A cluster of {nodes} nodes decides by majority, so there is nothing to choose.");
         return Ok(());
@@ -273,6 +280,18 @@ impl FromStr for Choice {
 }
 
 impl Choice {
+    /// The command that makes this choice on a running pair.
+    pub fn command(self) -> String {
+        let arguments = match self {
+            Self::Witness => "witness",
+            Self::TieBreaker(None) => "tie-breaker",
+            Self::TieBreaker(Some(address)) => &format!("tie-breaker {address}"),
+            Self::PowerFencing => "power-fencing --agent ...",
+            Self::None => "none",
+        };
+        format!("hamesh pair {arguments}")
+    }
+
     /// Carries out the choice on a node that is ready, or prints the step that remains.
     pub fn apply(self, client: &Client) -> Result<(), Failure> {
         println!();

@@ -24,11 +24,12 @@ use hamesh_node::cluster::history::summarize_names;
 use hamesh_node::process::daemon::backup::Backup;
 use hamesh_node::process::daemon::data_dir::DataDir;
 use hamesh_raft::{Store, store};
-use hamesh_state::codec::SUSPENSION_LEVEL;
+use hamesh_state::codec::{FormatLevel, SUSPENSION_LEVEL};
 use hamesh_state::command::Role;
 use hamesh_vrrp::router::StateKind;
 use std::collections::BTreeSet;
 use std::io::{self, Write};
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::thread;
 
@@ -158,7 +159,9 @@ impl RecoverArgs {
         }
 
         warn_of_host_routes(&config);
-        warn_of_tie_breaker(running.as_ref());
+        if let Some(Status { cluster, .. }) = &running {
+            warn_of_tie_breaker(cluster.tie_breaker, cluster.formats.level);
+        }
         warn_of_lost_log(&config, running.as_ref());
         self.epoch.confirm(name, &members)?;
 
@@ -288,16 +291,13 @@ fn has_vip_in_fault(status: &Status) -> bool {
     status.vips.iter().any(|vip| vip.state == fault)
 }
 
-/// Prints what the recovery does to the tie-breaker, if the `running` daemon reports one.
-fn warn_of_tie_breaker(running: Option<&Status>) {
-    let Some(cluster) = running.map(|status| &status.cluster) else {
-        return;
-    };
-    let Some(address) = cluster.tie_breaker else {
+/// Prints what a recovery at the format `level` does to the tie-breaker, if there is one.
+fn warn_of_tie_breaker(address: Option<IpAddr>, level: FormatLevel) {
+    let Some(address) = address else {
         return;
     };
 
-    if cluster.formats.level >= SUSPENSION_LEVEL {
+    if level >= SUSPENSION_LEVEL {
         println!(
             "The tie-breaker {address} is suspended until two directors have tested it again."
         );
@@ -408,10 +408,12 @@ impl RestoreArgs {
         );
         let members = backup.members()?;
         let excluded = self.epoch.excluded(&backup.node, &members)?;
+        let state = backup.cluster_state()?;
+        warn_of_tie_breaker(state.chosen_tie_breaker(), state.format_level());
         self.epoch.confirm(&backup.node, &members)?;
 
         // The gate of a node that has just been killed stays open until its lease ends.
-        let wait = config.recovery_wait(&backup.cluster_state()?);
+        let wait = config.recovery_wait(&state);
         println!("waiting {} s for the last leases to end", wait.as_secs());
         thread::sleep(wait);
 

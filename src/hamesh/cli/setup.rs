@@ -329,8 +329,9 @@ impl JoinArgs {
         match (start_service(file.config.node.role)?, choice) {
             (Some(_), Some(choice)) => choice.apply(&Client::new(file.config.admin.socket))?,
             (Some(status), None) => pair::advise_if_needed(&status),
-            (None, Some(_)) => println!(
-                "warning: --pair needs a running daemon. Start it, and then run `hamesh pair`"
+            (None, Some(choice)) => println!(
+                "warning: the pair has no failover yet. Start the daemon, and then run `{}`",
+                choice.command()
             ),
             (None, None) if token.role == Role::Director && token.director_keys.len() == 1 => {
                 println!("{}", pair::ADVICE);

@@ -86,7 +86,8 @@ pub(super) const HOLDER_UNREACHABLE: &str = "holder_unreachable";
 /// The code of a director of a pair that does not serve without its peer.
 pub(super) const WAITING_FOR_PEER: &str = "waiting_for_peer";
 /// The code of a director of a pair that could not take over with its tie-breaker.
-pub(super) const TIE_BREAKER_NOT_READY: &str = "tie_breaker_not_ready";
+/// The code of a tie-breaker that is chosen, but would not allow a takeover.
+pub const TIE_BREAKER_NOT_READY: &str = "tie_breaker_not_ready";
 /// The subcode of [`TIE_BREAKER_NOT_READY`] from a director that hosts the tie-breaker.
 pub(super) const ON_DIRECTOR: &str = "on_director";
 /// The code of a director of a pair that could not power off its peer.
