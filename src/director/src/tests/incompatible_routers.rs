@@ -119,7 +119,7 @@ fn yielding_master_redirects_the_listed_vip() {
         };
         test.send_and_run(Event::Conflict(conflict), age);
 
-        repeat(&mut test, 3, || advert(STRANGER, 1, 255));
+        test.send(advert(STRANGER, 1, 255));
 
         let mut redirected = Vec::new();
         for action in &test.actions {

@@ -239,16 +239,29 @@ fn standby_expects_announcements_only_if_it_is_about_to_preempt() {
 }
 
 #[test]
-fn standby_that_does_not_reach_the_holder_expects_no_announcements() {
-    let mut test = standby(99, |_| {});
+fn port_is_busy_only_while_a_fault_is_being_located() {
+    let mut test = master_with_peer(1);
+    run(&mut test, 15, only_peer);
+    assert_eq!(test.director.port_load(test.now, "eth0"), PortLoad::Light);
+
     let mut loads = Vec::new();
-    for _ in 0..20 {
-        run(&mut test, 1, |_| Vec::new());
+    for _ in 0..100 {
+        test.send_and_run(Event::Tick, SECOND / 10);
         loads.push(test.director.port_load(test.now, "eth0"));
     }
-    assert!(loads.contains(&PortLoad::Search), "{loads:?}");
 
     // A peer that never replies must not prevent all rehearsals.
+    loads.dedup();
+    assert!(
+        loads.ends_with(&[PortLoad::Search, PortLoad::Light]),
+        "{loads:?}"
+    );
+}
+
+#[test]
+fn standby_that_does_not_reach_the_holder_expects_no_announcements() {
+    let mut test = standby(99, |_| {});
+    run(&mut test, 5, |_| Vec::new());
     assert_eq!(
         load_after_requests(&mut test, STRANGER_MAC),
         PortLoad::Light
