@@ -2,7 +2,8 @@
 //!
 //! Each node publishes *facts*, which are string keys with string values. They reach the other
 //! members within a few rounds, in no particular order. Facts inform health checks and status; the
-//! safety of leases never depends on them. [`fact`] gives types to the values that are JSON.
+//! safety of leases never depends on them. [`fact`] gives types to the values that are JSON. A
+//! value can have any length (`parts`).
 //!
 //! A node that has published or received a change contacts a few peers at once, and more in each
 //! round, until every connected peer has that change (`schedule`). An idle node has only chitchat's
@@ -17,6 +18,7 @@ pub mod fact;
 pub mod observation;
 
 mod liveness;
+mod parts;
 mod schedule;
 mod transport;
 mod value;
@@ -176,7 +178,7 @@ impl Gossip {
         })
     }
 
-    /// Publishes a fact about this node. The key must be ASCII.
+    /// Publishes a fact about this node. The key must be ASCII, and at most 4 KiB long.
     pub fn set_fact(&self, key: impl Into<String>, value: impl Into<String>) {
         self.queue_change(key.into(), Some(value.into()));
     }
@@ -525,14 +527,12 @@ fn apply_changes(chitchat: &mut Chitchat, changes: BTreeMap<String, Option<Strin
             tracing::error!(key, "gossip fact dropped: key is not ASCII");
             continue;
         }
-
-        // chitchat ignores an unchanged value, but counts a repeated deletion as a change.
-        let state = chitchat.self_node_state();
-        match value {
-            Some(value) => state.set(key, value),
-            None if state.contains_key(&key) => state.delete(&key),
-            None => {}
+        if key.len() > parts::MAX_KEY_BYTES {
+            tracing::error!(length = key.len(), "gossip fact dropped: key is too long");
+            continue;
         }
+
+        parts::write(chitchat.self_node_state(), key, value);
     }
 }
 
@@ -541,21 +541,20 @@ fn apply_changes(chitchat: &mut Chitchat, changes: BTreeMap<String, Option<Strin
 /// Values that have not changed since `known` are shared with it, because a director's check
 /// results can amount to hundreds of kilobytes.
 fn copy_facts(state: &NodeState, known: Option<&NodeFacts>) -> Facts {
-    let copy_value = |key: &str, fact: &VersionedValue| -> FactValue {
-        if let Some(known) = known
-            && fact.version <= known.version
-            && let Some(unchanged) = known.values.get(key)
-        {
-            return unchanged.clone();
+    let copy_value = |key: &str, fact: &VersionedValue| -> Option<FactValue> {
+        let previous = known.and_then(|known| known.values.get(key));
+        if previous.is_some() && known.is_some_and(|known| fact.version <= known.version) {
+            return previous.cloned();
         }
 
-        fact.value.as_str().into()
+        let text = parts::read(state, key);
+        text.map(FactValue::from).or_else(|| previous.cloned())
     };
 
     state
         .key_values_including_deleted()
-        .filter(|(_, fact)| !fact.is_deleted())
-        .map(|(key, fact)| (key.to_owned(), copy_value(key, fact)))
+        .filter(|(key, fact)| !fact.is_deleted() && !parts::is_part(key))
+        .filter_map(|(key, fact)| Some((key.to_owned(), copy_value(key, fact)?)))
         .collect()
 }
 

@@ -398,3 +398,18 @@ async fn malformed_messages_are_ignored() {
     }
     cluster.spread(2, "k", "v").await;
 }
+
+#[tokio::test]
+async fn fact_above_the_message_size_arrives_and_blocks_no_later_one() {
+    let cluster = Cluster::new(3, NEVER).await;
+    let mut random = fastrand::Rng::with_seed(1);
+
+    for length in [200_000, 70_000, 10] {
+        let value: String = (0..length).map(|_| random.alphanumeric()).collect();
+        cluster.spread(1, "large", &value).await;
+        cluster.spread(1, "later", &length.to_string()).await;
+    }
+
+    cluster.node(1).set_fact("k".repeat(70_000), "1");
+    cluster.spread(1, "later", "last").await;
+}

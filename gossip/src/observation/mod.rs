@@ -33,4 +33,5 @@ mod weights;
 pub use decoder::{Decoder, decode};
 pub use encoder::{Encoder, encode};
 pub use layout::Layout;
+pub(crate) use values::hash;
 pub use values::{Observation, ObservedWeight, TargetId, TargetState, WeightAdjustment};

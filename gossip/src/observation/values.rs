@@ -88,7 +88,7 @@ impl From<TargetState> for Observation {
 }
 
 /// FNV-1a with a final mix. This is part of the wire format.
-pub(super) fn hash(text: &str) -> u64 {
+pub(crate) fn hash(text: &str) -> u64 {
     const FNV_OFFSET_BASIS: u64 = 0xCBF2_9CE4_8422_2325;
     const FNV_PRIME: u64 = 0x0000_0100_0000_01B3;
     const MIX_MULTIPLIER: u64 = 0xBF58_476D_1CE4_E5B9;

@@ -3,7 +3,7 @@
 //! A fact is a value that a node publishes about itself under a key, and that gossip copies to all
 //! members. Each kind has a golden file, `tests/formats/golden/gossip-KEY.jsonl`. Health checks
 //! publish further facts in compact encodings of their own; see [`hamesh_gossip::observation`].
-//! Gossip itself uses the key `neighbours`.
+//! Gossip itself uses the key `neighbours` and the prefix `part/`.
 
 use hamesh_director::{PeerLinkState, PeerLinks};
 use hamesh_gossip::Facts;
