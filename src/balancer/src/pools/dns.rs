@@ -9,11 +9,16 @@ use hickory_resolver::net::{DnsError, NetError};
 use hickory_resolver::proto::op::{Query, ResponseCode};
 use hickory_resolver::proto::rr::rdata::SRV;
 use hickory_resolver::proto::rr::{IntoName, Name, RData, Record, RecordType};
-use hickory_resolver::system_conf::read_system_conf;
+use hickory_resolver::system_conf::parse_resolv_conf;
 use hickory_resolver::{Hosts, TokioResolver};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
+use std::{fs, io};
+
+const RESOLV_CONF: &str = "/etc/resolv.conf";
+/// The number of name servers that the C library uses (resolv.conf(5)).
+const MAX_NAME_SERVERS: usize = 3;
 
 /// The result of a lookup.
 #[derive(Debug)]
@@ -144,33 +149,47 @@ fn sorted_targets(records: &[Record]) -> Vec<&SRV> {
     targets
 }
 
-/// Sends queries with EDNS (RFC 6891), even if /etc/resolv.conf does not enable it.
+/// Parses the contents of /etc/resolv.conf. Without a name server, the local host is used
+/// (resolv.conf(5)).
+fn parse_settings(text: &[u8]) -> Result<(ResolverConfig, ResolverOpts), NetError> {
+    parse_resolv_conf(text)
+        .or_else(|_| parse_resolv_conf([text, b"\nnameserver 127.0.0.1\n"].concat()))
+}
+
+/// Queries one name server at a time, in the order of /etc/resolv.conf. A later server can have
+/// another view of the same name, so it is used only if the earlier ones fail.
 ///
-/// Without EDNS, some name servers return a part of the records and do not mark it as truncated.
+/// hickory cannot do this itself: its timeout covers all servers, and a silent one uses it up.
 struct Resolver {
-    with_edns: TokioResolver,
-    without_edns: TokioResolver,
+    servers: Vec<NameServer>,
+    /// How often each server is tried.
+    attempts: usize,
 }
 
 impl Resolver {
     /// A new resolver follows changes of /etc/resolv.conf, and has no cached answers.
     fn from_system() -> Result<Self, NetError> {
-        let (config, options) = read_system_conf()?;
+        let text = match fs::read(RESOLV_CONF) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+            result => result?,
+        };
+
+        let (config, options) = parse_settings(&text)?;
         Self::new(&config, &options)
     }
 
     fn new(config: &ResolverConfig, options: &ResolverOpts) -> Result<Self, NetError> {
-        let build = |uses_edns| {
-            let runtime = TokioRuntimeProvider::default();
-            let mut builder = TokioResolver::builder_with_config(config.clone(), runtime)
-                .with_options(options.clone());
-            builder.options_mut().edns0 = uses_edns;
-            builder.build()
-        };
+        let mut servers = Vec::new();
+        for server in config.name_servers().iter().take(MAX_NAME_SERVERS) {
+            let domain = config.domain().cloned();
+            let search = config.search().to_vec();
+            let single = ResolverConfig::from_parts(domain, search, vec![server.clone()]);
+            servers.push(NameServer::new(&single, options)?);
+        }
 
         Ok(Self {
-            with_edns: build(true)?,
-            without_edns: build(false)?,
+            servers,
+            attempts: options.attempts.max(1),
         })
     }
 
@@ -184,6 +203,50 @@ impl Resolver {
             .map(|family| self.query(host.clone(), address_type(*family)));
 
         Ok(try_join_all(queries).await?.concat())
+    }
+
+    /// Returns the first answer, even an empty one, or else the first error.
+    async fn query(
+        &self,
+        name: impl IntoName + Clone,
+        kind: RecordType,
+    ) -> Result<Vec<Record>, NetError> {
+        let mut first_error = None;
+        for server in (0..self.attempts).flat_map(|_| &self.servers) {
+            match server.query(name.clone(), kind).await {
+                Ok(records) => return Ok(records),
+                Err(error) => first_error.get_or_insert(error),
+            };
+        }
+
+        Err(first_error.unwrap_or(NetError::NoConnections))
+    }
+}
+
+/// Sends queries to one server with EDNS (RFC 6891), even if /etc/resolv.conf does not enable it.
+///
+/// Without EDNS, some name servers return a part of the records and do not mark it as truncated.
+struct NameServer {
+    with_edns: TokioResolver,
+    without_edns: TokioResolver,
+}
+
+impl NameServer {
+    fn new(config: &ResolverConfig, options: &ResolverOpts) -> Result<Self, NetError> {
+        let build = |uses_edns| {
+            let runtime = TokioRuntimeProvider::default();
+            let mut builder = TokioResolver::builder_with_config(config.clone(), runtime)
+                .with_options(options.clone());
+            builder.options_mut().edns0 = uses_edns;
+            // A retry must follow the other servers.
+            builder.options_mut().attempts = 0;
+            builder.build()
+        };
+
+        Ok(Self {
+            with_edns: build(true)?,
+            without_edns: build(false)?,
+        })
     }
 
     async fn query(
@@ -221,9 +284,21 @@ mod tests {
     use hickory_resolver::proto::rr::rdata::A;
     use tokio::net::UdpSocket;
 
-    /// Replies with six addresses to a query with EDNS, or else rejects it. Like Consul, it gives
-    /// other queries three addresses, and no sign of truncation.
-    async fn serve(socket: UdpSocket, has_edns: bool) {
+    const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+
+    /// The behaviour of a simulated name server.
+    #[derive(Clone, Copy)]
+    enum Server {
+        /// Replies with this many addresses, after this many milliseconds.
+        Answers(u8, u64),
+        /// Rejects a query with EDNS.
+        LacksEdns,
+        Fails(ResponseCode),
+        Silent,
+    }
+
+    /// Like Consul, gives a query without EDNS three addresses, and no sign of truncation.
+    async fn serve(socket: UdpSocket, server: Server) {
         let mut buffer = [0; 512];
         loop {
             let (length, client) = socket.recv_from(&mut buffer).await.unwrap();
@@ -231,14 +306,19 @@ mod tests {
                 .unwrap()
                 .into_response();
 
-            let count = match reply.edns.take() {
-                Some(_) if has_edns => 6,
-                Some(_) => {
-                    reply.metadata.response_code = ResponseCode::FormErr;
-                    0
+            let has_edns = reply.edns.take().is_some();
+            let (code, count) = match server {
+                Server::Silent => continue,
+                Server::Fails(code) => (code, 0),
+                Server::Answers(..) | Server::LacksEdns if !has_edns => (ResponseCode::NoError, 3),
+                Server::LacksEdns => (ResponseCode::FormErr, 0),
+                Server::Answers(count, delay) => {
+                    tokio::time::sleep(Duration::from_millis(delay)).await;
+                    (ResponseCode::NoError, count)
                 }
-                None => 3,
             };
+
+            reply.metadata.response_code = code;
             for octet in 1..=count {
                 let name = reply.queries[0].name().clone();
                 reply.add_answer(Record::from_rdata(
@@ -255,16 +335,22 @@ mod tests {
         }
     }
 
-    async fn count_addresses(server_has_edns: bool) -> usize {
-        let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-        let address = socket.local_addr().unwrap();
-        tokio::spawn(serve(socket, server_has_edns));
+    async fn count_addresses(servers: &[Server]) -> usize {
+        let mut configs = Vec::new();
+        for server in servers {
+            let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+            let address = socket.local_addr().unwrap();
+            tokio::spawn(serve(socket, *server));
 
-        let mut server = NameServerConfig::udp(address.ip());
-        server.connections[0].port = address.port();
-        let config = ResolverConfig::from_parts(None, Vec::new(), vec![server]);
+            let mut config = NameServerConfig::udp(address.ip());
+            config.connections[0].port = address.port();
+            configs.push(config);
+        }
+
+        let config = ResolverConfig::from_parts(None, Vec::new(), configs);
         let mut options = ResolverOpts::default();
         options.edns0 = false;
+        options.timeout = QUERY_TIMEOUT;
 
         let resolver = Resolver::new(&config, &options).unwrap();
         let records = resolver.query("web.example.org.", RecordType::A).await;
@@ -283,11 +369,40 @@ mod tests {
 
     #[tokio::test]
     async fn query_uses_edns_although_the_system_does_not() {
-        assert_eq!(count_addresses(true).await, 6);
+        assert_eq!(count_addresses(&[Server::Answers(6, 0)]).await, 6);
     }
 
     #[tokio::test]
     async fn query_is_repeated_without_edns_if_the_server_rejects_it() {
-        assert_eq!(count_addresses(false).await, 3);
+        assert_eq!(count_addresses(&[Server::LacksEdns]).await, 3);
+    }
+
+    #[tokio::test]
+    async fn answer_of_the_first_server_applies_although_the_second_is_faster() {
+        let second = Server::Answers(2, 0);
+        assert_eq!(count_addresses(&[Server::Answers(1, 50), second]).await, 1);
+
+        let unknown_name = Server::Fails(ResponseCode::NXDomain);
+        assert_eq!(count_addresses(&[unknown_name, second]).await, 0);
+    }
+
+    #[tokio::test]
+    async fn next_server_is_queried_after_a_failure_or_a_timeout() {
+        for first in [
+            Server::Fails(ResponseCode::ServFail),
+            Server::Fails(ResponseCode::Refused),
+            Server::Silent,
+        ] {
+            let servers = [first, Server::Answers(1, 50), Server::Answers(2, 0)];
+            assert_eq!(count_addresses(&servers).await, 1);
+        }
+    }
+
+    #[test]
+    fn local_host_is_the_name_server_if_none_is_listed() {
+        for text in ["", "search example.org"] {
+            let (config, _) = parse_settings(text.as_bytes()).unwrap();
+            assert!(config.name_servers()[0].ip.is_loopback(), "{text}");
+        }
     }
 }
