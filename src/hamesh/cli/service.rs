@@ -1,5 +1,7 @@
 //! `hamesh service`: shows the virtual services, and changes their real servers.
 
+mod wait;
+
 use super::exit::{ErrorCode, Failure};
 use super::options::{DaemonOptions, QueryOptions};
 use super::output::{PLAIN, paint, print};
@@ -10,6 +12,7 @@ use hamesh_node::admin::api::command::{AdminCommand, PoolServer};
 use hamesh_node::admin::api::error::NotFound;
 use hamesh_state::command::RealServerOverride;
 use std::net::SocketAddr;
+use wait::{Goal, WaitOption};
 
 #[derive(clap::Subcommand)]
 pub enum ServiceCommand {
@@ -40,7 +43,7 @@ pub enum ServiceCommand {
     /// Remove a server on all directors. Its connections may finish within the service's
     /// `drain_timeout`, or else five minutes.
     #[command(after_help = "Examples:\n  hamesh service remove web 10.0.5.11:80")]
-    Remove(ServerArgs),
+    Remove(WithdrawalArgs),
     /// Undo all `add` and `remove`, and return to the servers of cluster.toml and DNS.
     #[command(after_help = "Examples:\n  hamesh service reset web")]
     Reset {
@@ -53,21 +56,37 @@ pub enum ServiceCommand {
     #[command(after_help = "Examples:\n  hamesh service weight web 10.0.5.11:80 5")]
     Weight {
         #[command(flatten)]
-        server: ServerArgs,
+        server: WithdrawalArgs,
         /// The new weight. 0 stops new connections.
         #[arg(value_parser = clap::value_parser!(u32).range(0..=i64::from(MAX_WEIGHT)))]
         weight: u32,
     },
     /// Stop new connections to a server. Existing ones may finish within the service's
     /// `drain_timeout`.
-    #[command(after_help = "Examples:\n  hamesh service drain web 10.0.5.11:80")]
-    Drain(ServerArgs),
+    ///
+    /// With --wait, returns when no director has a connection or a persistent client on it.
+    #[command(after_help = "Examples:
+  hamesh service drain web 10.0.5.11:80
+  hamesh service drain web 10.0.5.11:80 --wait=2m")]
+    Drain {
+        #[command(flatten)]
+        server: WithdrawalArgs,
+        #[command(flatten)]
+        wait: WaitOption,
+    },
     /// Take a server out of the pool immediately, until `enable`.
     #[command(after_help = "Examples:\n  hamesh service disable web 10.0.5.11:80")]
-    Disable(ServerArgs),
-    /// Undo `weight`, `drain` or `disable`.
-    #[command(after_help = "Examples:\n  hamesh service enable web 10.0.5.11:80")]
-    Enable(ServerArgs),
+    Disable(WithdrawalArgs),
+    /// Undo `weight`, `drain` or `disable`. The server is used again after its next check.
+    ///
+    /// With --wait, returns when it receives connections again.
+    #[command(after_help = "Examples:\n  hamesh service enable web 10.0.5.11:80 --wait")]
+    Enable {
+        #[command(flatten)]
+        server: ServerArgs,
+        #[command(flatten)]
+        wait: WaitOption,
+    },
 }
 
 #[derive(clap::Args)]
@@ -80,6 +99,16 @@ pub struct ServerArgs {
     daemon: DaemonOptions,
 }
 
+/// The arguments of a command that can stop the connections to a server.
+#[derive(clap::Args)]
+pub struct WithdrawalArgs {
+    #[command(flatten)]
+    server: ServerArgs,
+    /// Do it even if the service has no other usable server.
+    #[arg(long)]
+    force: bool,
+}
+
 impl ServiceCommand {
     pub fn run(self) -> Result<(), Failure> {
         match self {
@@ -90,12 +119,16 @@ impl ServiceCommand {
             Self::Reset { service, daemon } => daemon
                 .client()?
                 .execute(&AdminCommand::ResetServers { service }),
-            Self::Weight { server, weight } => {
-                server.set_override(Some(RealServerOverride::Weight(weight)))
+            Self::Weight { server, weight } => server.apply(RealServerOverride::Weight(weight)),
+            Self::Drain { server, wait } => {
+                server.apply(RealServerOverride::Drain)?;
+                wait.run(&server.server, Goal::Drained)
             }
-            Self::Drain(server) => server.set_override(Some(RealServerOverride::Drain)),
-            Self::Disable(server) => server.set_override(Some(RealServerOverride::Disable)),
-            Self::Enable(server) => server.set_override(None),
+            Self::Disable(server) => server.apply(RealServerOverride::Disable),
+            Self::Enable { server, wait } => {
+                server.set_override(None, false)?;
+                wait.run(&server, Goal::InUse)
+            }
         }
     }
 }
@@ -109,20 +142,36 @@ impl ServerArgs {
         })
     }
 
-    fn remove(self) -> Result<(), Failure> {
-        self.daemon.client()?.execute(&AdminCommand::RemoveServer {
-            service: self.service,
-            server: self.server,
-        })
-    }
-
-    fn set_override(self, setting: Option<RealServerOverride>) -> Result<(), Failure> {
+    fn set_override(
+        &self,
+        setting: Option<RealServerOverride>,
+        force: bool,
+    ) -> Result<(), Failure> {
         self.daemon
             .client()?
             .execute(&AdminCommand::OverrideServer {
-                service: self.service,
+                service: self.service.clone(),
                 server: self.server,
                 setting,
+                force,
+            })
+    }
+}
+
+impl WithdrawalArgs {
+    fn apply(&self, setting: RealServerOverride) -> Result<(), Failure> {
+        self.server.set_override(Some(setting), self.force)
+    }
+
+    fn remove(self) -> Result<(), Failure> {
+        let Self { server, force } = self;
+        server
+            .daemon
+            .client()?
+            .execute(&AdminCommand::RemoveServer {
+                service: server.service,
+                server: server.server,
+                force,
             })
     }
 }
@@ -147,6 +196,7 @@ fn list(options: &QueryOptions) -> Result<(), Failure> {
             service.protocol,
             service.scheduler,
             format!("{up} of {}", counts.total()),
+            counts.drained.to_string(),
             yes_no(service.quorum),
         ];
         (PLAIN, cells)
@@ -159,6 +209,7 @@ fn list(options: &QueryOptions) -> Result<(), Failure> {
         "PROTOCOL",
         "SCHEDULER",
         "UP",
+        "DRAINED",
         "QUORUM",
     ];
     print(&styled_table(header, rows))?;

@@ -4,7 +4,7 @@ use crate::harness::TestCase;
 use crate::testbed::{
     DIRECTORS, LB1, LB2, LB3, Testbed, base_config, ensure_contains, ensure_fails, network,
 };
-use anyhow::{Result, anyhow};
+use anyhow::{Result, anyhow, ensure};
 use hamesh_balancer::health::ServiceStatus;
 use hamesh_lab::LAN_NIC;
 use hamesh_lab::cluster::WITNESS;
@@ -27,6 +27,11 @@ const ONE_SERVER: &str = "server = [{ address = '10.9.0.1:80' }]\n";
 
 pub fn cases() -> Vec<TestCase> {
     vec![
+        TestCase::new(
+            "health::last_usable_server_needs_force",
+            last_usable_server_needs_force,
+        )
+        .full(),
         TestCase::new(
             "health::pool_changes_reach_all_directors_and_last",
             pool_changes_reach_all_directors_and_last,
@@ -141,6 +146,54 @@ fn pool_changes_reach_all_directors_and_last(dir: &Path) -> Result<()> {
 
     service(&bed, LB2, "add web 10.9.0.1:80")?;
     wait_table(&bed, "1=1 3=5 4=7")
+}
+
+fn last_usable_server_needs_force(dir: &Path) -> Result<()> {
+    let servers = "server = [{ address = '10.9.0.1:80' }, { address = '10.9.0.2:80' }]\n";
+    let bed = Testbed::form_without_ipvs(network(dir)?, &config(servers))?;
+
+    service(&bed, LB2, "drain web 10.9.0.1:80 --wait")?;
+    for words in [
+        "drain web 10.9.0.2:80",
+        "disable web 10.9.0.2:80",
+        "remove web 10.9.0.2:80",
+        "weight web 10.9.0.2:80 0",
+        "add web 10.9.0.2:80 --weight 0",
+    ] {
+        ensure_fails(
+            service(&bed, LB3, words),
+            &["last usable server", "--force"],
+        )?;
+    }
+
+    service(&bed, LB3, "drain web 10.9.0.2:80 --force --wait")?;
+    let status = bed.cluster.command(LB3, &["status"])?;
+    ensure_contains(&status, &["CRITICAL", "0 of 2 are down, 2 drained"])?;
+
+    for verb in ["drain", "remove", "disable"] {
+        service(&bed, LB1, "reset web")?;
+        service(&bed, LB1, "enable web 10.9.0.1:80 --wait")?;
+        service(&bed, LB1, "enable web 10.9.0.2:80 --wait")?;
+        wait_table(&bed, "1=1 2=1")?;
+
+        let succeeded = thread::scope(|scope| {
+            let take = |node, server| {
+                let words = format!("{verb} web 10.9.0.{server}:80");
+                let bed = &bed;
+                scope.spawn(move || service(bed, node, &words))
+            };
+            let threads = [take(LB2, 1), take(LB3, 2)];
+            threads.map(|thread| thread.join().is_ok_and(|result| result.is_ok()))
+        });
+        ensure!(succeeded != [true, true], "{verb} took both servers");
+
+        // A command that fails leaves its server in use.
+        bed.wait_service(&DIRECTORS, "web", "the results of the race", |service| {
+            let table = table(service);
+            ["1=1", "2=1"].map(|entry| !table.contains(entry)) == succeeded
+        })?;
+    }
+    Ok(())
 }
 
 fn pool_is_replaced_through_the_api(dir: &Path) -> Result<()> {

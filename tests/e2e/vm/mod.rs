@@ -11,6 +11,7 @@
 mod anycast;
 mod clocks;
 pub mod daemon;
+mod deployment;
 mod failed_server;
 mod interfaces;
 mod migration;
@@ -142,6 +143,15 @@ const FULL_BOOTS: &[Boot] = &[
         vm: GUEST,
         programs: &["ip", "dnsmasq"],
         checks: checks![pool::healthy_servers_are_never_traded_for_none],
+    },
+    Boot {
+        name: "vm::deployment_waits_for_clients_and_checks",
+        vm: GUEST,
+        programs: &["ip"],
+        checks: checks![
+            deployment::rolling_deployment_loses_no_request,
+            deployment::unfinished_drain_reports_its_clients,
+        ],
     },
     Boot {
         name: "vm::gate_and_watchdog_fence_a_frozen_node",

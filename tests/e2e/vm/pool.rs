@@ -84,7 +84,7 @@ pub fn healthy_servers_are_never_traded_for_none(dir: &Path) -> Result<()> {
     // A removed server loses its persistent client, and is no fallback.
     daemon.command(&["service", "remove", "web", &first.to_string()])?;
     connect_to(&network, 1)?;
-    daemon.command(&["service", "disable", "web", &second.to_string()])?;
+    daemon.command(&["service", "disable", "web", &second.to_string(), "--force"])?;
     daemon.wait_warning("too few healthy real servers")?;
     wait_for("new connections to fail", || {
         let reply = network.probe(service_addr(V4));

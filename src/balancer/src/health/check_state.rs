@@ -54,6 +54,15 @@ pub(super) struct CheckState {
     unreachable: u8,
     /// The time in which the target has been up, and all attempts have passed.
     passing: Option<Range<Duration>>,
+    retest: Option<Retest>,
+}
+
+/// The attempts since [`CheckState::start_retest`].
+#[derive(Clone, Copy, Debug)]
+struct Retest {
+    /// Whether the running attempt began earlier, and so does not count.
+    is_attempt_outdated: bool,
+    failures: u8,
 }
 
 /// How well a director's own attempts show that a server works.
@@ -95,6 +104,7 @@ impl CheckState {
             lacks_answer: false,
             unreachable: 0,
             passing: None,
+            retest: None,
         }
     }
 
@@ -141,9 +151,12 @@ impl CheckState {
         self.result_count == 0 && self.last_error.is_some()
     }
 
-    /// Whether the first attempt has yet to start.
+    /// Whether the first attempt has yet to start, and no retest waits for it.
     pub(super) fn is_untried(&self) -> bool {
-        self.attempt_started.is_none() && self.result_count == 0 && self.last_error.is_none()
+        self.attempt_started.is_none()
+            && self.result_count == 0
+            && self.last_error.is_none()
+            && self.retest.is_none()
     }
 
     /// Whether the last `fall` attempts could not run. The state is then not this director's result.
@@ -247,6 +260,49 @@ impl CheckState {
         }
     }
 
+    /// Requires a result from attempts that start after this call, and makes the first one due at
+    /// `first_attempt` or earlier.
+    pub(super) fn start_retest(&mut self, first_attempt: Duration) {
+        self.next_attempt = self.next_attempt.min(first_attempt);
+        self.retest = Some(Retest {
+            is_attempt_outdated: self.attempt_started.is_some(),
+            failures: 0,
+        });
+    }
+
+    /// Whether a retest runs. It ends when an attempt passes and the target is up, when `fall`
+    /// attempts have failed and the target is down, or when an attempt cannot run.
+    pub(super) fn is_retesting(&self) -> bool {
+        self.retest.is_some()
+    }
+
+    /// Counts the attempt that has just been applied towards the retest.
+    fn update_retest(&mut self, now: Duration) {
+        let state = self.state();
+        let has_failed = self.count_failures(1) > 0;
+        let Some(retest) = &mut self.retest else {
+            return;
+        };
+
+        if retest.is_attempt_outdated {
+            retest.is_attempt_outdated = false;
+            self.next_attempt = now;
+            return;
+        }
+
+        let has_ended = if self.skipped > 0 {
+            true
+        } else if has_failed {
+            retest.failures = retest.failures.saturating_add(1);
+            retest.failures >= self.check.fall && state == Some(TargetState::Down)
+        } else {
+            state == Some(TargetState::Up)
+        };
+        if has_ended {
+            self.retest = None;
+        }
+    }
+
     /// Whether the last `fall` attempts have failed in the network path.
     pub(super) fn is_unreachable(&self) -> bool {
         self.unreachable >= self.check.fall
@@ -292,11 +348,13 @@ impl CheckState {
                 check.is_unreachable(),
                 check.is_blocked(),
                 check.was_always_skipped(),
+                check.is_retesting(),
             )
         };
 
         let previous = outputs(self);
         self.apply_report(now, report);
+        self.update_retest(now);
         outputs(self) != previous
     }
 

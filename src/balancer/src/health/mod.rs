@@ -40,8 +40,9 @@ mod verdict;
 pub use monitor::{Action, Event, HealthChange, HealthMonitor};
 pub use paths::GroupPlacement;
 pub use peers::STALLED_KEY;
+pub use policy::stops_connections;
 pub use status::{
-    NodeNames, ObservationStatus, ServerCounts, ServerQuery, ServerState, ServerStatus,
-    ServicePage, ServiceStatus,
+    NodeNames, ObservationStatus, ServerCounts, ServerPhase, ServerQuery, ServerState,
+    ServerStatus, ServerUse, ServicePage, ServiceStatus,
 };
 pub use target::{CheckReport, CheckResult, Target};

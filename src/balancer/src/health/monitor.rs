@@ -7,16 +7,14 @@
 //! passes the verdicts to each service's [`ServicePolicy`], which returns the IPVS entries.
 
 mod path_evidence;
+mod reports;
+mod untested;
 
 use super::catalog::{Catalog, ServerEntry, ServiceEntry, ServiceIndex, TargetEntry, TargetIndex};
 use super::check_state::CheckState;
 use super::paths::{GroupPlacement, PathReport, Paths, ServiceFault};
 use super::peers::{DIRECTOR_KEY, ObservationChange, Peers};
 use super::policy::{Evaluation, ServerInput, ServicePolicy, find_needed_servers};
-use super::status::{
-    NodeNames, ObservationStatus, ServerQuery, ServerState, ServerStatus, ServicePage,
-    ServiceStatus, describe_fallback, describe_override,
-};
 use super::target::{CheckReport, CheckResult, Target};
 use super::verdict::{Tally, combine_states, combine_weights};
 use crate::ServiceChange;
@@ -24,18 +22,18 @@ use hamesh_config::{CheckMethod, Config, ServiceConfig};
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_gossip::Facts;
 use hamesh_gossip::assignment::is_observer;
-use hamesh_gossip::observation::{Encoder, Observation, ObservedWeight, TargetId, TargetState};
+use hamesh_gossip::observation::{Encoder, ObservedWeight, TargetId, TargetState};
 use hamesh_model::InstanceName;
-use hamesh_model::ipvs::{DesiredServices, ServiceGroup, Table, TableStats};
+use hamesh_model::ipvs::{DesiredServices, ServiceGroup, Table};
 use hamesh_model::track::PathState;
 use hamesh_state::command::{GroupName, NodeId, RealServerOverride};
 use std::cell::LazyCell;
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use std::{iter, mem};
+use untested::UntestedServers;
 
 /// The minimum time between evaluations caused by check results, so that simultaneous failures are
 /// batched.
@@ -143,6 +141,7 @@ pub struct HealthMonitor {
     path_report: PathReport,
     /// The administrator's overrides, by service name and then by real server.
     overrides: BTreeMap<String, BTreeMap<SocketAddr, RealServerOverride>>,
+    untested: UntestedServers,
     evaluation: EvaluationState,
     publication: Publication,
     /// The services last passed to IPVS. `None` until the configuration has been evaluated.
@@ -299,28 +298,6 @@ impl Changed {
     }
 }
 
-/// One director's results for the targets of one server.
-#[derive(Default)]
-struct DirectorResults<'a> {
-    states: Vec<Option<TargetState>>,
-    weights: Vec<ObservedWeight>,
-    reason: Option<&'a str>,
-}
-
-impl DirectorResults<'_> {
-    fn state(&self) -> ServerState {
-        combine_states(self.states.iter().copied()).into()
-    }
-}
-
-/// Orders the servers on a page. The greatest value is listed first.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Urgency {
-    is_down: bool,
-    /// Whether any director reports a failed check, even if the server stays in use.
-    is_reported_down: bool,
-}
-
 /// Whose results decide the state of a target.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Authority {
@@ -366,6 +343,7 @@ impl HealthMonitor {
             paths: Paths::new(node),
             path_report: PathReport::default(),
             overrides: BTreeMap::new(),
+            untested: UntestedServers::default(),
             evaluation: EvaluationState {
                 is_needed: true,
                 changed: Changed::everything(&catalog),
@@ -477,6 +455,12 @@ impl HealthMonitor {
         Some(self.started + deadlines.into_iter().flatten().min()?)
     }
 
+    /// Whether this director checks the target `id`.
+    pub fn is_checking(&self, id: TargetId) -> bool {
+        let target = self.catalog.find_target(id);
+        target.is_some_and(|target| self.local_check(target).is_some())
+    }
+
     /// Publishes the results that are due, and whether this director has services.
     fn publish(&mut self, now: Duration, actions: &mut Vec<Action>) {
         for (key, fact) in self.publication.take_results(now) {
@@ -569,10 +553,15 @@ impl HealthMonitor {
 
             let changes = policy.servers_removed(old.name, old.config, &new.config.servers);
             removed_servers.extend(changes);
+            // The servers of a starting director arrive in several steps, and are not added ones.
+            if policy.has_results() {
+                self.untested.record_added(old.config, new);
+            }
             policy.reconfigure(old.config, new.config);
             self.policies[new.index] = policy;
         }
 
+        self.untested.forget_removed_services(&self.catalog);
         [removed_servers, removed_services].concat()
     }
 
@@ -742,6 +731,8 @@ impl HealthMonitor {
             .chain(self.overrides.keys())
             .filter(|name| old.get(*name) != self.overrides.get(*name));
         for service in changed.filter_map(|name| self.catalog.find_service(name)) {
+            let [old, new] = [&old, &self.overrides].map(|all| all.get(service.name));
+            self.untested.record_enabled(service.name, old, new);
             self.evaluation.changed.services.insert(service.index);
             self.evaluation.is_needed = true;
         }
@@ -776,6 +767,7 @@ impl HealthMonitor {
             let stopped = self.assign_targets(now);
             targets.extend(stopped);
         }
+        self.start_retests(now);
 
         for target in targets {
             let affected = self.catalog.services_of(target);
@@ -977,6 +969,8 @@ impl HealthMonitor {
         index: ServiceIndex,
         actions: &mut Vec<Action>,
     ) -> Table {
+        self.finish_retests(index);
+
         let service @ ServiceEntry { name, config, .. } = self.catalog.service(index);
         let inputs: Vec<_> = service
             .servers()
@@ -1029,16 +1023,6 @@ impl HealthMonitor {
             None => self.evaluation.service_deadlines.remove(&index),
         };
         table
-    }
-
-    /// Returns the error of a failed `server`, preferring this director's own to a peer's.
-    fn failure_reason(&self, server: ServerEntry<'_>) -> Option<String> {
-        let results = self.results_by_director(server);
-        let local_first = results.get(&self.node).into_iter().chain(results.values());
-        local_first
-            .filter(|results| results.state() == ServerState::Down)
-            .find_map(|results| results.reason)
-            .map(str::to_owned)
     }
 
     /// Sends [`Action::ServicesReady`] for each anycast instance that may now be announced.
@@ -1218,19 +1202,27 @@ impl HealthMonitor {
             .map(|target| self.target_weight(*target, configured, authority))
             .collect();
 
-        let overrides = self.overrides.get(service.name);
-        let mut admin_override = overrides
-            .and_then(|overrides| overrides.get(&server.config.address))
-            .copied();
-        if server.config.is_removed() && admin_override != Some(RealServerOverride::Disable) {
-            admin_override = Some(RealServerOverride::Drain);
-        }
-
         ServerInput {
             state: self.combined_state(server, authority),
             weight: combine_weights(configured, &weights),
-            admin_override,
+            admin_override: self.find_override(service, server),
+            is_untested: self.untested.contains(service.name, server.config.address),
         }
+    }
+
+    /// Returns the administrator's override of `server`. A removed server drains.
+    fn find_override(
+        &self,
+        service: ServiceEntry<'_>,
+        server: ServerEntry<'_>,
+    ) -> Option<RealServerOverride> {
+        let overrides = self.overrides.get(service.name);
+        let setting = overrides.and_then(|overrides| overrides.get(&server.config.address));
+        if server.config.is_removed() && setting != Some(&RealServerOverride::Disable) {
+            return Some(RealServerOverride::Drain);
+        }
+
+        setting.copied()
     }
 
     /// Combines the verdicts on all checks of `server`. `None` means that the state is unknown.
@@ -1311,314 +1303,6 @@ impl HealthMonitor {
 
         self.remote.tallies[target].agreed_weight(configured, self.catalog.settings().min_agreement)
     }
-}
-
-/// Reports for the operator.
-impl HealthMonitor {
-    /// Returns the state of all services, with their counters taken from `stats`. The real servers
-    /// are counted, but not listed.
-    pub fn status(&self, stats: &TableStats) -> Vec<ServiceStatus> {
-        self.catalog
-            .services()
-            .map(|service| self.service_status(service, Vec::new(), stats))
-            .collect()
-    }
-
-    /// Returns the service `name` with all its real servers in configuration order, or `None` if
-    /// there is no such service.
-    pub fn service_listing(
-        &self,
-        name: &str,
-        names: &NodeNames,
-        stats: &TableStats,
-    ) -> Option<ServiceStatus> {
-        let service = self.catalog.find_service(name)?;
-        let servers = service
-            .servers()
-            .map(|server| self.server_status(service, server, names))
-            .collect();
-
-        Some(self.service_status(service, servers, stats))
-    }
-
-    /// Returns the service `name` with the real servers that `query` selects, or `None` if there is
-    /// no such service.
-    pub fn service_page(
-        &self,
-        name: &str,
-        query: &ServerQuery,
-        names: &NodeNames,
-        stats: &TableStats,
-    ) -> Option<ServicePage> {
-        let service = self.catalog.find_service(name)?;
-
-        let mut matches = Vec::new();
-        for server in service.servers() {
-            let state = self.server_state(service, server);
-            if query.matches(server.config.address, state) {
-                let is_reported_down = server
-                    .targets
-                    .iter()
-                    .any(|target| self.is_reported_down(*target));
-                let rank = Reverse(Urgency {
-                    is_down: state == ServerState::Down,
-                    is_reported_down,
-                });
-                matches.push((rank, server));
-            }
-        }
-
-        matches.sort_by_key(|(rank, _)| *rank);
-        let page = matches.iter().skip(query.offset).take(query.limit);
-        let servers = page
-            .map(|(_, server)| self.server_status(service, *server, names))
-            .collect();
-
-        Some(ServicePage {
-            service: self.service_status(service, servers, stats),
-            matched: matches.len(),
-        })
-    }
-
-    fn service_status(
-        &self,
-        service: ServiceEntry<'_>,
-        servers: Vec<ServerStatus>,
-        stats: &TableStats,
-    ) -> ServiceStatus {
-        let ServiceEntry {
-            index,
-            name,
-            config,
-            ..
-        } = service;
-        let counts = service
-            .servers()
-            .filter(|server| server.config.departure.is_none())
-            .map(|server| self.server_state(service, server))
-            .collect();
-        let sorry_weight = config
-            .sorry_server
-            .and_then(|(address, _)| self.effective_weight(config, address));
-
-        ServiceStatus::new(
-            name,
-            config,
-            self.policies[index].has_quorum(),
-            sorry_weight,
-            counts,
-            servers,
-            stats,
-        )
-    }
-
-    fn server_status(
-        &self,
-        service: ServiceEntry<'_>,
-        server: ServerEntry<'_>,
-        names: &NodeNames,
-    ) -> ServerStatus {
-        let address = server.config.address;
-        let configured = server.config.weight;
-        let input = self.server_input(service, server);
-        let results = self.results_by_director(server);
-
-        let checks = || {
-            server
-                .targets
-                .iter()
-                .filter_map(|target| self.local_check(*target))
-        };
-        let response_time = checks().filter_map(CheckState::response_time).max();
-
-        let observations = results.iter().map(|(node, results)| ObservationStatus {
-            director: names.get(node).cloned().unwrap_or_else(|| node.to_string()),
-            state: results.state(),
-            weight: (results.state() == ServerState::Up)
-                .then(|| combine_weights(configured, &results.weights)),
-            reason: results.reason.map(str::to_owned),
-        });
-
-        let effective_weight = self.effective_weight(service.config, address);
-        let is_in_use = self.policies[service.index].uses_tier_of(server.config)
-            && effective_weight.is_some_and(|weight| weight > 0);
-
-        ServerStatus {
-            address,
-            weight: input.weight,
-            state: self.server_state(service, server),
-            effective_weight,
-            fallback: describe_fallback(server.config, is_in_use),
-            admin_override: if server.config.is_removed() {
-                Some("removed".to_owned())
-            } else {
-                input.admin_override.map(describe_override)
-            },
-            explanation: match Authority::of(service.config) {
-                Authority::Majority => self.explain_majority(server),
-                Authority::Local => self.explain_local(server, &results),
-            },
-            reason: checks().find_map(CheckState::last_error).map(str::to_owned),
-            response_ms: response_time.map(|time| time.as_secs_f64() * 1000.0),
-            connections: None,
-            traffic: None,
-            observations: observations.collect(),
-        }
-    }
-
-    /// The state to display. A server without a result is down if its service treats it as down.
-    fn server_state(&self, service: ServiceEntry<'_>, server: ServerEntry<'_>) -> ServerState {
-        let state = self.combined_state(server, Authority::of(service.config));
-        if state.is_none() && self.policies[service.index].is_down(server.index) {
-            return ServerState::Down;
-        }
-        state.into()
-    }
-
-    /// Whether any director reports the target as down.
-    fn is_reported_down(&self, target: TargetIndex) -> bool {
-        self.cluster_tally(target).down > 0
-    }
-
-    /// The weight in the desired IPVS table, or `None` if the server is not in the table.
-    fn effective_weight(&self, service: &ServiceConfig, address: SocketAddr) -> Option<u32> {
-        let desired = self
-            .desired
-            .as_ref()?
-            .get(&service.group())?
-            .get(service.listen.first()?)?;
-        Some(desired.servers.get(&address.into())?.weight)
-    }
-
-    /// Groups the results for the targets of `server` by the director that measured them.
-    fn results_by_director<'a>(
-        &'a self,
-        server: ServerEntry<'_>,
-    ) -> BTreeMap<NodeId, DirectorResults<'a>> {
-        let mut directors = BTreeMap::<NodeId, DirectorResults<'a>>::new();
-        let mut add = |node, state, weight, reason| {
-            let results = directors.entry(node).or_default();
-            results.states.push(state);
-            results.weights.push(weight);
-            results.reason = results.reason.or(reason);
-        };
-
-        for &target in server.targets {
-            let id = self.catalog.targets()[target].id;
-            for (node, Observation { state, weight }) in self.remote.peers.observations(id) {
-                let reason = if state != TargetState::Up {
-                    self.remote.peers.failure_reason(node, id)
-                } else {
-                    None
-                };
-                add(node, Some(state), weight, reason);
-            }
-
-            if let Some(check) = self.local_check(target) {
-                let reason = check.down_reason().or(check.last_error());
-                let state = check.observation().map(|observation| observation.state);
-                add(self.node, state, check.weight(), reason);
-            }
-        }
-
-        directors
-    }
-
-    /// Explains the state of an anycast `server` to the operator.
-    ///
-    /// Each check has its own majority. The text describes the check that is closest to taking
-    /// the server down.
-    fn explain_majority(&self, server: ServerEntry<'_>) -> String {
-        let tallies = server.targets.iter().map(|target| {
-            let is_down = self.verdict(*target, Authority::Majority) == Some(TargetState::Down);
-            (is_down, self.cluster_tally(*target))
-        });
-        let worst = tallies.max_by_key(|(is_down, tally)| (*is_down, tally.down));
-        let has_result = self.combined_state(server, Authority::Majority).is_some();
-        let Some((is_down, tally)) = worst.filter(|_| has_result) else {
-            return explain_missing_result(server);
-        };
-
-        let Tally { up, rejected, .. } = tally;
-        let directors = format!("{} directors that get an answer", rejected + up);
-        if rejected + up == 0 {
-            "no director gets an answer".to_owned()
-        } else if rejected > up {
-            format!("down on {rejected} of {directors}; the majority decides")
-        } else if is_down {
-            format!("no answer here, but up on {up} of {directors}: check the network path")
-        } else {
-            format!("up on {up} of {directors}; the majority decides")
-        }
-    }
-
-    /// Explains the state of `server` by comparing this director's result with those of its peers.
-    fn explain_local(
-        &self,
-        server: ServerEntry<'_>,
-        results: &BTreeMap<NodeId, DirectorResults<'_>>,
-    ) -> String {
-        if server.targets.is_empty() {
-            return explain_missing_result(server);
-        }
-
-        let peers = results
-            .iter()
-            .filter(|(node, _)| **node != self.node)
-            .map(|(_, results)| results.state());
-        let total = peers.clone().count();
-        let down = peers.filter(|state| *state == ServerState::Down).count();
-        let up = total - down;
-        let required = self.catalog.settings().min_agreement.min(total);
-
-        let local = results
-            .get(&self.node)
-            .map_or(ServerState::Unknown, DirectorResults::state);
-        let fails_only_here = |target: &TargetIndex| {
-            self.verdict(*target, Authority::Local) == Some(TargetState::Down)
-                && self.peer_state(*target) == Some(TargetState::Up)
-        };
-        let keeps_last_result = |target: &TargetIndex| {
-            let check = self.local_check(*target);
-            check.is_some_and(|check| check.is_blocked() && check.state().is_some())
-        };
-        let is_inherited = |target: &TargetIndex| self.local.inherited.contains(target);
-        match local {
-            ServerState::Down if server.targets.iter().any(fails_only_here) => {
-                format!(
-                    "down here, but up on {up} of {total} other directors: check the network path"
-                )
-            }
-            ServerState::Up if down > 0 => {
-                format!("up here, but down on {down} of {total} other directors")
-            }
-            ServerState::Up | ServerState::Down => "checked by this director".to_owned(),
-            ServerState::Unknown if server.targets.iter().any(keeps_last_result) => {
-                "cannot be checked here; the last result applies".to_owned()
-            }
-            ServerState::Unknown if server.targets.iter().any(is_inherited) => {
-                "no local result yet; the state from before the restart or reload applies"
-                    .to_owned()
-            }
-            ServerState::Unknown if total == 0 => explain_missing_result(server),
-            ServerState::Unknown => {
-                format!(
-                    "no local result; down on {down} of {total} other directors \
-                     ({required} required)"
-                )
-            }
-        }
-    }
-}
-
-/// Explains the state of a `server` for which no result is available.
-fn explain_missing_result(server: ServerEntry<'_>) -> String {
-    if server.targets.is_empty() {
-        return "no checks configured".to_owned();
-    }
-
-    let assumed = if server.config.alpha { "down" } else { "up" };
-    format!("no result yet: assumed {assumed}")
 }
 
 #[cfg(test)]

@@ -30,15 +30,14 @@ pub(super) struct ServerInput {
     /// The configured weight, adjusted by the checks.
     pub(super) weight: u32,
     pub(super) admin_override: Option<RealServerOverride>,
+    /// Whether the server was added or enabled, and its checks have no result from since then.
+    pub(super) is_untested: bool,
 }
 
 impl ServerInput {
     /// Whether the administrator has taken the server out of service.
     pub(super) fn is_withdrawn(&self) -> bool {
-        matches!(
-            self.admin_override,
-            Some(RealServerOverride::Disable | RealServerOverride::Drain)
-        )
+        self.admin_override.is_some_and(is_withdrawal)
     }
 
     /// The weight of a server that is up and past its slow start, including any override.
@@ -66,11 +65,26 @@ impl ServerInput {
     }
 }
 
+/// Whether `setting` takes its server out of service.
+pub(super) fn is_withdrawal(setting: RealServerOverride) -> bool {
+    matches!(
+        setting,
+        RealServerOverride::Disable | RealServerOverride::Drain
+    )
+}
+
+/// Whether `setting` stops all new connections to its server.
+pub fn stops_connections(setting: RealServerOverride) -> bool {
+    is_withdrawal(setting) || setting == RealServerOverride::Weight(0)
+}
+
 /// The state that one real server keeps between evaluations.
 #[derive(Clone, Copy, Debug, Default)]
 struct ServerHistory {
     up: bool,
-    /// Whether `up` has ever come from a check, and is not just the initial assumption.
+    /// The state that notifications and events have last reported, or else the initial assumption.
+    reported_up: bool,
+    /// Whether `reported_up` has ever come from a check.
     has_result: bool,
     /// When the server recovered or stopped draining. Slow start begins then.
     restored_at: Option<Duration>,
@@ -79,9 +93,14 @@ struct ServerHistory {
     failed_since: Option<Duration>,
     /// Whether the service uses the servers of another tier.
     is_standing_by: bool,
+    /// Whether the server is untested, and the tested ones suffice.
+    awaits_test: bool,
+    /// Whether the server was in the table at the previous evaluation, and so may have connections.
+    was_in_table: bool,
 }
 
 /// The consequences of [`ServerHistory::update_health`].
+#[derive(Default)]
 struct HealthUpdate {
     /// The server has failed or recovered.
     is_transition: bool,
@@ -98,12 +117,18 @@ impl ServerHistory {
     ) -> HealthUpdate {
         // A reload that removes all checks resets the server to its initial state.
         let up = input.is_up(server).unwrap_or(self.up);
-        let changed = up != self.up;
-        if changed {
+        if up != self.up {
             self.up = up;
             self.restored_at = up.then_some(now);
         }
 
+        // A server is expected to stop while it is withdrawn.
+        if input.is_withdrawn() || input.is_untested {
+            return HealthUpdate::default();
+        }
+
+        let changed = up != self.reported_up;
+        self.reported_up = up;
         let is_first_result = input.state.is_some() && !self.has_result;
         self.has_result |= input.state.is_some();
 
@@ -131,6 +156,15 @@ impl ServerHistory {
 struct ServerUpdates {
     changes: Vec<ServiceChange>,
     changed_servers: BTreeSet<usize>,
+}
+
+/// The result of [`ServicePolicy::select_tier`].
+struct Selection {
+    tier: Tier,
+    /// The total weight of its healthy servers.
+    weight: u64,
+    /// Whether `min_up` keeps its failed servers in use.
+    fails_open: bool,
 }
 
 /// The result of [`ServicePolicy::evaluate`].
@@ -204,6 +238,11 @@ impl Pool {
             0
         } else if failed || use_sorry_server {
             if !server.inhibit_on_failure {
+                return;
+            }
+            0
+        } else if history.awaits_test {
+            if !history.was_in_table && !server.inhibit_on_failure {
                 return;
             }
             0
@@ -316,6 +355,8 @@ impl ServicePolicy {
             let up = entry.is_some_and(|entry| entry.weight > 0 || !server.inhibit_on_failure);
             Some(ServerHistory {
                 up,
+                reported_up: up,
+                was_in_table: entry.is_some(),
                 // The table does not show whether a server that stands by is down.
                 has_result: up || server.tier() == Tier::PRIMARY,
                 ..ServerHistory::default()
@@ -360,6 +401,12 @@ impl ServicePolicy {
         matches!(self.servers.get(server), Some(Some(_)))
     }
 
+    /// Whether the checks of any server have had a result.
+    pub(super) fn has_results(&self) -> bool {
+        let mut histories = self.servers.iter().flatten();
+        histories.any(|history| history.has_result)
+    }
+
     /// Whether the server at this position was down at the latest evaluation.
     pub(super) fn is_down(&self, server: usize) -> bool {
         matches!(self.servers.get(server), Some(Some(history)) if !history.up)
@@ -378,22 +425,21 @@ impl ServicePolicy {
             changed_servers,
         } = self.update_servers(now, name, service, inputs);
 
-        let first_tier = find_first_tier(service, inputs);
-        self.tier = self
-            .find_healthy_tier(service, inputs)
-            .unwrap_or(first_tier);
+        // Untested servers are used only if the service would fail without them.
+        let mut selection = self.select_tier(service, inputs, |input| !input.is_untested);
+        let delays_untested =
+            selection.weight >= self.required_weight(service).max(1) && !selection.fails_open;
+        if !delays_untested {
+            selection = self.select_tier(service, inputs, |_| true);
+        }
 
-        let available = self
-            .available_servers(service, inputs)
-            .filter(|(server, _)| self.uses_tier_of(server));
-        // If this many servers fail at once, the check is probably broken, so all of them stay in
-        // the pool. They never replace the healthy servers of a later tier.
-        let fail_open = self.tier == first_tier && available.clone().count() < service.min_up;
-
-        let total_weight = available
-            .map(|(_, input)| u64::from(input.full_weight()))
-            .sum();
-        changes.extend(self.update_quorum(name, service, total_weight, fail_open));
+        let Selection {
+            tier,
+            weight,
+            fails_open,
+        } = selection;
+        self.tier = tier;
+        changes.extend(self.update_quorum(name, service, weight, fails_open));
         let use_sorry_server = service.sorry_server.is_some() && !self.has_quorum();
 
         let mut pool = Pool::new(service);
@@ -401,14 +447,17 @@ impl ServicePolicy {
         {
             let Some(history) = history else { continue };
             history.is_standing_by = server.tier() != self.tier;
-            let failed = !history.up && (history.is_standing_by || !fail_open);
+            history.awaits_test = input.is_untested && delays_untested;
+            let failed = !history.up && (history.is_standing_by || !fails_open);
             history.failed_since = failed.then(|| history.failed_since.unwrap_or(now));
 
             let is_drained = input.admin_override == Some(RealServerOverride::Drain);
             let is_leaving = server.is_dropped() && (history.is_standing_by || failed);
-            history.update_drain(now, is_drained || is_leaving);
+            let keeps_draining = history.awaits_test && history.draining_since.is_some();
+            history.update_drain(now, is_drained || is_leaving || keeps_draining);
 
             pool.add_server(now, service, server, input, history, use_sorry_server);
+            history.was_in_table = pool.servers.contains_key(&server.address.into());
         }
         self.has_usable_server = pool.servers.values().any(|server| server.weight > 0);
         pool.add_sorry_server(service, use_sorry_server);
@@ -421,24 +470,49 @@ impl ServicePolicy {
         }
     }
 
-    /// The servers that are neither down nor withdrawn, in all tiers.
-    fn available_servers<'a>(
+    /// Selects the least tier with a server that can accept connections, among the servers for which
+    /// `is_included` holds.
+    fn select_tier(
         &self,
-        service: &'a ServiceConfig,
-        inputs: &'a [ServerInput],
-    ) -> impl Iterator<Item = (&'a RealServerConfig, &'a ServerInput)> + Clone {
-        let servers = service.servers.iter().zip(inputs).enumerate();
-        servers
-            .filter(|(index, (_, input))| !input.is_withdrawn() && !self.is_down(*index))
-            .map(|(_, server)| server)
+        service: &ServiceConfig,
+        inputs: &[ServerInput],
+        is_included: fn(&ServerInput) -> bool,
+    ) -> Selection {
+        let mut available = Vec::new();
+        for (index, (server, input)) in service.servers.iter().zip(inputs).enumerate() {
+            if is_included(input) && !input.is_withdrawn() && !self.is_down(index) {
+                available.push((server.tier(), input));
+            }
+        }
+
+        let first_tier = find_first_tier(service, inputs);
+        let eligible = available.iter().filter(|(_, input)| input.is_eligible());
+        let tier = eligible.map(|(tier, _)| *tier).min().unwrap_or(first_tier);
+        available.retain(|(other, _)| *other == tier);
+
+        // If this many servers fail at once, the check is probably broken, so all of them stay in
+        // the pool. They never replace the healthy servers of a later tier.
+        let fails_open = tier == first_tier
+            && available.len() < service.min_up
+            && inputs.iter().any(ServerInput::is_eligible);
+
+        let weights = available.iter().map(|(_, input)| input.full_weight());
+        Selection {
+            tier,
+            weight: weights.map(u64::from).sum(),
+            fails_open,
+        }
     }
 
-    /// Returns the least tier with a server that can accept connections.
-    fn find_healthy_tier(&self, service: &ServiceConfig, inputs: &[ServerInput]) -> Option<Tier> {
-        self.available_servers(service, inputs)
-            .filter(|(_, input)| input.is_eligible())
-            .map(|(server, _)| server.tier())
-            .min()
+    /// The weight with which the service keeps or regains its quorum.
+    fn required_weight(&self, service: &ServiceConfig) -> u64 {
+        let quorum = u64::from(service.quorum);
+        let hysteresis = u64::from(service.hysteresis);
+        if self.has_quorum() {
+            quorum.saturating_sub(hysteresis)
+        } else {
+            quorum + hysteresis
+        }
     }
 
     /// Updates the history of each server, and returns the notifications and the servers that
@@ -459,6 +533,7 @@ impl ServicePolicy {
         for (index, (server, input)) in service.servers.iter().zip(inputs).enumerate() {
             let initial = ServerHistory {
                 up: input.is_up(server).unwrap_or(!server.alpha),
+                reported_up: !server.alpha,
                 ..ServerHistory::default()
             };
             let history = self.servers[index].get_or_insert(initial);
@@ -499,8 +574,7 @@ impl ServicePolicy {
         let lower = quorum.saturating_sub(hysteresis);
         let upper = quorum + hysteresis;
 
-        let required = if self.has_quorum() { lower } else { upper };
-        let up = fail_open || weight >= required;
+        let up = fail_open || weight >= self.required_weight(service);
         let previous = self.quorum.replace(up);
 
         // Like keepalived, report the initial quorum. Scripts that announce the service need it.
@@ -562,7 +636,7 @@ impl ServicePolicy {
             .servers
             .iter()
             .zip(&self.servers)
-            .filter(|(_, history)| history.is_some_and(|history| history.up))
+            .filter(|(_, history)| history.is_some_and(|history| history.reported_up))
             .filter(|(server, _)| !remaining.contains(&server.address))
             .map(|(server, _)| server_change(name, service, server, false, SHUTDOWN_REASON))
             .collect()
@@ -579,7 +653,8 @@ pub(super) fn find_needed_servers(
     let mut has_healthy_member = false;
     for (server, input) in service.servers.iter().zip(inputs) {
         if input.is_eligible() && input.state != Some(TargetState::Down) {
-            has_healthy_member |= input.is_up(server) == Some(true) && !server.is_dropped();
+            let is_healthy = input.is_up(server) == Some(true) && !input.is_untested;
+            has_healthy_member |= is_healthy && !server.is_dropped();
             candidates.push(server);
         }
     }

@@ -94,7 +94,7 @@ impl ServiceStatus {
     }
 }
 
-/// The number of real servers in each state.
+/// The number of real servers in each state. Each server is counted once.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ServerCounts {
     /// All checks pass.
@@ -103,33 +103,67 @@ pub struct ServerCounts {
     pub down: usize,
     /// There is no check or no result.
     pub unknown: usize,
+    /// An operator has drained or disabled the server, whatever its checks find.
+    #[serde(default)]
+    pub drained: usize,
 }
 
 impl ServerCounts {
     /// The number of real servers.
     pub fn total(self) -> usize {
-        self.up + self.down + self.unknown
+        self.up + self.down + self.unknown + self.drained
     }
 }
 
-impl FromIterator<ServerState> for ServerCounts {
-    fn from_iter<I: IntoIterator<Item = ServerState>>(states: I) -> Self {
+/// `None` is a drained or disabled server.
+impl FromIterator<Option<ServerState>> for ServerCounts {
+    fn from_iter<I: IntoIterator<Item = Option<ServerState>>>(states: I) -> Self {
         let mut counts = Self::default();
         for state in states {
             match state {
-                ServerState::Up => counts.up += 1,
-                ServerState::Down => counts.down += 1,
-                ServerState::Unknown => counts.unknown += 1,
+                Some(ServerState::Up) => counts.up += 1,
+                Some(ServerState::Down) => counts.down += 1,
+                Some(ServerState::Unknown) => counts.unknown += 1,
+                None => counts.drained += 1,
             }
         }
         counts
     }
 }
 
+/// The part that a real server has in its service, on one director.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServerUse {
+    /// Whether the server should receive connections, and if not, why.
+    pub phase: ServerPhase,
+    /// The error from this director's latest check.
+    pub reason: Option<String>,
+    /// Whether the service uses the server, or would if the others failed.
+    pub is_usable: bool,
+    /// Other servers that are usable. The list of a large pool is incomplete.
+    pub alternatives: Vec<SocketAddr>,
+}
+
+/// The progress of a real server from a drain back into use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum ServerPhase {
+    /// It is drained, disabled or removed.
+    Drained,
+    /// It was added or enabled, and its checks have no result from since then.
+    Untested,
+    /// A check fails.
+    Down,
+    /// It is healthy, but has no weight: a backup, for example.
+    Idle,
+    /// It is healthy, and has a weight.
+    InUse,
+}
+
 /// Selects one page of the real servers of a service.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ServerQuery {
-    /// Only servers in this state.
+    /// Only servers in this state that are neither drained nor disabled.
     pub state: Option<ServerState>,
     /// Only servers whose address and port contain this text.
     pub search: String,
@@ -141,8 +175,8 @@ pub struct ServerQuery {
 
 impl ServerQuery {
     /// Whether a server passes the `state` and `search` filters. The caller applies the paging.
-    pub(super) fn matches(&self, address: SocketAddr, state: ServerState) -> bool {
-        self.state.is_none_or(|wanted| wanted == state)
+    pub(super) fn matches(&self, address: SocketAddr, state: Option<ServerState>) -> bool {
+        (self.state.is_none() || self.state == state)
             && (self.search.is_empty() || address.to_string().contains(&self.search))
     }
 }
@@ -151,7 +185,7 @@ impl ServerQuery {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct ServicePage {
     /// Lists the servers that are down first, then those that any director reports as down, then
-    /// the others.
+    /// the drained ones, then the others.
     pub service: ServiceStatus,
     /// The number of matching servers on all pages.
     pub matched: usize,
@@ -213,7 +247,7 @@ pub enum ServerState {
     Up,
     /// A check fails, or an `alpha` server has not passed yet.
     Down,
-    /// The server has no checks or no result yet. It stays in the pool.
+    /// The server has no checks or no result yet.
     Unknown,
 }
 

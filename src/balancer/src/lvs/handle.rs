@@ -2,13 +2,16 @@
 
 use super::ownership::{remove_stale_services, scope};
 use super::progress::Progress;
-use super::reconciler::{Command, IpvsStatus, LvsError, Reconciler, StartOptions, schedulers};
+use super::reconciler::{
+    Command, IpvsStatus, LvsError, Reconciler, ServerReading, StartOptions, schedulers,
+};
 use futures_util::future::join_all;
 use hamesh_config::{Config, ServiceConfig};
-use hamesh_kernel::sysctl;
 use hamesh_kernel::thread::lock;
+use hamesh_kernel::{KernelError, sysctl};
 use hamesh_model::ipvs::{DesiredServices, ServiceCounters, ServiceGroup, Table};
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
@@ -242,6 +245,22 @@ impl Lvs {
         }
 
         counters
+    }
+
+    /// Reads the entries of `server` from the kernel. The statistics of [`Self::status`] can be
+    /// older than a drain.
+    pub async fn read_server(
+        &self,
+        service: &ServiceConfig,
+        server: SocketAddr,
+    ) -> Result<ServerReading, KernelError> {
+        let (done, reading) = oneshot::channel();
+        self.send(Command::ReadServer(
+            service.listen.clone(),
+            server.into(),
+            done,
+        ));
+        reading.await.unwrap_or(Ok(ServerReading::NotReady))
     }
 
     /// Returns the latest errors and statistics.

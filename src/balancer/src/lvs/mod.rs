@@ -19,4 +19,4 @@ mod tables;
 
 pub use handle::{IpvsMode, Lvs};
 pub use ownership::{find_taken_service, remove_stale_services};
-pub use reconciler::{IpvsStatus, LvsError};
+pub use reconciler::{IpvsStatus, LvsError, ServerReading};

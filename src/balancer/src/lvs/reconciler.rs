@@ -15,9 +15,11 @@ use hamesh_config::{Config, IpvsConfig};
 use hamesh_kernel::KernelError;
 use hamesh_kernel::ipvs::{BATCH_SIZE, Ipvs};
 use hamesh_model::ipvs::{
-    Change, DesiredServices, Scope, Service, ServiceGroup, ServiceKey, Table, TableStats, diff,
+    Change, Connections, DesiredServices, Endpoint, Scope, Service, ServiceGroup, ServiceKey,
+    Table, TableStats, diff,
 };
 use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
 use std::path::PathBuf;
@@ -86,6 +88,22 @@ pub struct IpvsStatus {
     pub stats_read_at_ms: u64,
 }
 
+/// The entries of one real server in the kernel, summed over the addresses of its service.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ServerReading {
+    /// The service is not programmed, or its synchronised connections are not counted yet.
+    NotReady,
+    /// The service lacks the server.
+    Absent,
+    /// The service has the server.
+    Present {
+        /// Whether it receives new connections.
+        has_weight: bool,
+        /// Its current connections.
+        connections: Connections,
+    },
+}
+
 /// Requests from the methods of `Lvs`.
 pub(super) enum Command {
     Enable(ServiceGroup, oneshot::Sender<()>),
@@ -96,6 +114,11 @@ pub(super) enum Command {
     UpdateServices(DesiredServices),
     Configure(Scope, IpvsConfig),
     LoadSchedulers(BTreeSet<&'static str>, Sender<Result<(), LvsError>>),
+    ReadServer(
+        Vec<ServiceKey>,
+        Endpoint,
+        oneshot::Sender<Result<ServerReading, KernelError>>,
+    ),
 }
 
 /// Whether a command may interrupt [`Reconciler::read_table`].
@@ -103,7 +126,7 @@ pub(super) enum Command {
 enum ReadMode {
     /// All commands wait.
     Uninterrupted,
-    /// Only changes of the desired services wait.
+    /// Only changes of the desired services, and readings, wait.
     Interruptible,
 }
 
@@ -113,7 +136,7 @@ impl ReadMode {
             Self::Uninterrupted => false,
             Self::Interruptible => !matches!(
                 command,
-                Command::SetServices(_) | Command::UpdateServices(_)
+                Command::SetServices(_) | Command::UpdateServices(_) | Command::ReadServer(..)
             ),
         }
     }
@@ -314,6 +337,9 @@ impl Reconciler {
                 let result = load_schedulers(&mut self.ipvs, &schedulers);
                 done.send(result).ok();
             }
+            Command::ReadServer(keys, server, done) => {
+                done.send(self.read_server(&keys, server)).ok();
+            }
         }
     }
 
@@ -442,6 +468,36 @@ impl Reconciler {
     }
 
     // Reading from the kernel.
+
+    /// Reads the entries that the services `keys` have for `server`.
+    fn read_server(
+        &mut self,
+        keys: &[ServiceKey],
+        server: Endpoint,
+    ) -> Result<ServerReading, KernelError> {
+        let is_programmed = keys.iter().all(|key| self.programmed().contains_key(key));
+        if !is_programmed || self.settings.has_unbound_connections() {
+            return Ok(ServerReading::NotReady);
+        }
+
+        let mut entries = Vec::new();
+        for key in keys {
+            let servers = self.ipvs.servers(key)?;
+            entries.extend(servers.into_iter().find(|entry| entry.endpoint == server));
+        }
+        if entries.is_empty() {
+            return Ok(ServerReading::Absent);
+        }
+
+        let mut connections = Connections::default();
+        for entry in &entries {
+            connections += entry.connections;
+        }
+        Ok(ServerReading::Present {
+            has_weight: entries.iter().any(|entry| entry.server.weight > 0),
+            connections,
+        })
+    }
 
     /// Refreshes the copy of the kernel's table, and the statistics. Returns whether it finished.
     ///

@@ -124,6 +124,11 @@ impl GlobalSettings {
         self.resync.is_some()
     }
 
+    /// Whether the counters of the real servers can lack synchronised connections.
+    pub(super) fn has_unbound_connections(&self) -> bool {
+        self.sync.is_some() && (self.resync_requested || self.is_resyncing())
+    }
+
     /// Makes the next [`Self::reconcile`] bind synchronised connections to newly added real
     /// servers.
     pub(super) fn request_resync(&mut self) {

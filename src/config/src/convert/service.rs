@@ -28,6 +28,7 @@ pub(super) fn service(config: &ServiceConfig) -> Table {
     let forwarding = service_forwarding(config);
     let sorry_server = config.sorry_server.map(|(address, _)| address);
     let shared_checks = shared_checks(&config.servers);
+    let is_unchecked = config.servers.iter().all(|server| server.checks.is_empty());
     let servers = config
         .servers
         .iter()
@@ -53,6 +54,7 @@ pub(super) fn service(config: &ServiceConfig) -> Table {
         .set_unless("quorum", config.quorum, 1)
         .optional("hysteresis", config.hysteresis)
         .one_or_many("check", array(shared_checks, check))
+        .set("check", is_unchecked.then(Vec::<Table>::new))
         .rows("server", servers)
 }
 

@@ -20,6 +20,9 @@ pub struct ServiceConfig {
     /// Whether `vip` is an anycast group. If so, all its directors select the same real server
     /// for any given client.
     pub anycast: bool,
+    /// Whether the director synchronises its connections. IPVS then refuses a server of another
+    /// address family than its service.
+    pub is_synchronised: bool,
     /// One or more address and port pairs or firewall marks.
     pub listen: Vec<ServiceKey>,
     /// The transport protocol.
@@ -40,6 +43,8 @@ pub struct ServiceConfig {
     ///
     /// `None` for a `virtual_server` of keepalived, in which only the real servers have checks.
     pub server_defaults: Option<RealServerConfig>,
+    /// Whether a TOML service has no `check` key, not even in a server. `check = []` is such a key.
+    pub omits_check: bool,
     /// The servers that an operator has added at run time. Never set by a file.
     pub added: Vec<SocketAddr>,
     /// The servers that an operator has removed at run time. Never set by a file.
@@ -117,8 +122,16 @@ impl ServiceConfig {
 
     /// Whether servers of `family` can be reached with `forwarding`.
     pub fn reaches_family(&self, family: Family, forwarding: Forwarding) -> bool {
-        matches!(forwarding, Forwarding::Tunnel(_))
+        (matches!(forwarding, Forwarding::Tunnel(_)) && !self.is_synchronised)
             || self.listen.iter().all(|key| key.family() == family)
+    }
+
+    /// Returns a configured server that IPVS refuses because of connection sync.
+    pub fn find_unsynchronisable_server(&self) -> Option<SocketAddr> {
+        let (address, _) = self.destinations().find(|(address, forwarding)| {
+            !self.reaches_family(Family::of(address.ip()), *forwarding)
+        })?;
+        Some(address)
     }
 
     /// Checks that the service could use a server at `address` with `forwarding`.
@@ -132,7 +145,12 @@ impl ServiceConfig {
             return Err(UnusableServer::NotUnicast);
         }
         if !self.reaches_family(Family::of(ip), forwarding) {
-            return Err(UnusableServer::OtherFamily);
+            return Err(match forwarding {
+                Forwarding::Tunnel(_) => UnusableServer::SynchronisedFamily,
+                Forwarding::Nat | Forwarding::Direct | Forwarding::Other(_) => {
+                    UnusableServer::OtherFamily
+                }
+            });
         }
 
         let service_port = common_port(self.listen.iter().map(|key| match key {
@@ -204,6 +222,8 @@ pub enum UnusableServer {
     NotUnicast,
     #[error("it has another address family than the service, and so needs a tunnel")]
     OtherFamily,
+    #[error("it has another address family than the service, which IPVS refuses with `ipvs.sync`")]
+    SynchronisedFamily,
     #[error("it would receive packets on port {0}, because only `nat` can change the port")]
     OtherPort(u16),
     #[error("its port is 0")]

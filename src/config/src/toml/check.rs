@@ -9,6 +9,7 @@ use crate::schema::{
     MAX_REPLY_LENGTH, SlowPolicy, TimerRules, TlsConfig, TlsFiles, UdpReply,
 };
 use crate::syntax::{self, DNS_RECORD_TYPES, HTTP_VERSIONS};
+use std::net::Ipv6Addr;
 use std::num::NonZeroU32;
 use std::ops::RangeInclusive;
 
@@ -183,7 +184,7 @@ fn read_http(section: &Section<'_>, tls: Option<TlsConfig>) -> Option<CheckMetho
     let cx = section.cx;
     let read_pattern = |key| syntax::parse_body_pattern(&section.get(key)?.string()?, cx);
 
-    let host = section.string("host");
+    let host = read_host(section);
     let version = section
         .choice("version", &HTTP_VERSIONS)
         .unwrap_or(HttpVersion::Http11);
@@ -227,15 +228,22 @@ fn read_status_ranges(section: &Section<'_>) -> Option<Vec<RangeInclusive<u16>>>
     ranges
 }
 
+/// Reads the `Host` header, in which an IPv6 address needs brackets (RFC 9110 section 7.2).
+fn read_host(section: &Section<'_>) -> Option<String> {
+    let host = section.string("host")?;
+    match host.parse::<Ipv6Addr>() {
+        Ok(_) => Some(format!("[{host}]")),
+        Err(_) => Some(host),
+    }
+}
+
 /// Reads the TLS keys of an `https` check, and loads the files that they name.
 fn read_tls(section: &Section<'_>) -> Option<TlsConfig> {
     // An empty string disables SNI.
     let server_name = match section.string("sni") {
         Some(name) if name.is_empty() => None,
         Some(name) => Some(name),
-        None => section
-            .string("host")
-            .map(|host| defaults::server_name(&host).to_owned()),
+        None => read_host(section).map(|host| defaults::server_name(&host).to_owned()),
     };
 
     let certificate = section.path("certificate");

@@ -37,8 +37,12 @@ fn is_bfd(method: Option<&CheckMethod>) -> bool {
     matches!(method, Some(CheckMethod::Bfd(_)))
 }
 
-/// The TLS server name for the HTTP `host`, which is that host without its port.
+/// The TLS server name for the HTTP `host`, which is that host without its port or brackets.
 pub fn server_name(host: &str) -> &str {
+    if let Some((address, _)) = host.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
+        return address;
+    }
+
     host.split(':').next().unwrap_or_default()
 }
 

@@ -52,12 +52,18 @@ pub fn read_service(name: Spanned<String>, section: &Section<'_>) -> RawService 
         mark.extend(read_marks(value));
     }
 
-    let config = read_service_options(section, flags, &defaults);
+    let mut config = read_service_options(section, flags, &defaults);
+    config.omits_check = section.get("check").is_none();
 
     let mut servers = Vec::new();
     let mut named_servers = Vec::new();
     for table in server_tables {
-        match table.read_table(|table| read_server(table, &defaults)) {
+        let entry = table.read_table(|table| {
+            config.omits_check &= table.get("check").is_none();
+            read_server(table, &defaults)
+        });
+
+        match entry {
             Some(ServerEntry::Address(server)) => servers.push(server),
             Some(ServerEntry::Name(named)) => named_servers.push(named),
             None => {}

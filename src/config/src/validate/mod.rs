@@ -72,6 +72,9 @@ pub fn validate(
     check_static_addresses(&raw, cx);
 
     let bfd = bfd::validate(raw.bfd, cx);
+    for service in &mut raw.services {
+        service.config.is_synchronised = raw.ipvs.sync.is_some();
+    }
     let services = service::validate(raw.services, &raw.instances, listen, cx);
     for instance in &raw.instances {
         anycast_service::check_tracked_services(instance, &services, cx);

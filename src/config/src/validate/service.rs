@@ -297,14 +297,23 @@ fn check_families(service: &RawService, keys: &[Spanned<ServiceKey>], cx: &Parse
         span,
     } in service.destinations()
     {
-        if !matches!(forwarding, Forwarding::Tunnel(_))
-            && let Some(key) = key_of_other_family(Family::of(address.ip()))
-        {
-            let message = format!(
-                "`{address}` has a different address family than `{}` and needs a tunnel",
-                key.value
-            );
-            cx.report(Diagnostic::error(span, message).related(&key.span, "the service"));
+        let Some(key) = key_of_other_family(Family::of(address.ip())) else {
+            continue;
+        };
+
+        let difference = format!(
+            "`{address}` has a different address family than `{}`",
+            key.value
+        );
+        if !matches!(forwarding, Forwarding::Tunnel(_)) {
+            let error = Diagnostic::error(span, format!("{difference} and needs a tunnel"));
+            cx.report(error.related(&key.span, "the service"));
+        } else if service.config.is_synchronised {
+            // An error would also keep the other services of this file from starting.
+            let message =
+                format!("{difference}, so IPVS refuses it while connections are synchronised");
+            let help = "remove the server, or `ipvs.sync` (`lvs_sync_daemon` in keepalived.conf)";
+            cx.report(Diagnostic::warning(span, message).help(help));
         }
     }
 }

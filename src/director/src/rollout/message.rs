@@ -48,6 +48,9 @@ pub struct NodeCheck {
     /// their VRRP settings differ.
     #[serde(with = "Since::<2>")]
     pub incompatible_routers: BTreeSet<String>,
+    /// Describes each fault that the text would introduce into a service.
+    #[serde(with = "Since::<2>")]
+    pub service_risks: BTreeSet<String>,
 }
 
 /// A service of a new text that would have no healthy server.

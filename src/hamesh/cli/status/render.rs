@@ -565,10 +565,13 @@ fn tally<T: Ord + std::fmt::Display>(values: impl Iterator<Item = T>) -> String 
 }
 
 /// The table of the first `limit` services: those without a server quorum, then those with the
-/// most servers down.
+/// most servers down, then those with the most drained.
 fn service_table(services: &[ServiceStatus], limit: usize) -> String {
     let mut sorted: Vec<_> = services.iter().collect();
-    sorted.sort_by_key(|service| (service.quorum, Reverse(service.server_counts.down)));
+    sorted.sort_by_key(|service| {
+        let counts = service.server_counts;
+        (service.quorum, Reverse((counts.down, counts.drained)))
+    });
 
     let rows = sorted.into_iter().take(limit).map(|service| {
         let counts = &service.server_counts;
@@ -580,6 +583,7 @@ fn service_table(services: &[ServiceStatus], limit: usize) -> String {
             counts.up.to_string(),
             counts.down.to_string(),
             counts.unknown.to_string(),
+            counts.drained.to_string(),
             yes_no(service.quorum),
         ];
         let style = if !service.quorum {
@@ -593,7 +597,7 @@ fn service_table(services: &[ServiceStatus], limit: usize) -> String {
     });
 
     let header = [
-        "SERVICE", "VIP", "LISTEN", "UP", "DOWN", "UNKNOWN", "QUORUM",
+        "SERVICE", "VIP", "LISTEN", "UP", "DOWN", "UNKNOWN", "DRAINED", "QUORUM",
     ];
     styled_table(header, rows) + &omitted_line(services.len(), limit, "services")
 }

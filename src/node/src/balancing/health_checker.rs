@@ -8,9 +8,10 @@ use crate::cluster::history::{EventKind, History, NewEvent, Severity};
 use crate::cluster::leases::anycast_holders;
 use crate::host::notify::NotifyClient;
 use crate::host::privsep::SupervisedAccess;
+use hamesh_balancer::health::check::LateErrors;
 use hamesh_balancer::health::{
     Action, CheckReport, CheckResult, Event, GroupPlacement, HealthChange, HealthMonitor,
-    NodeNames, STALLED_KEY, ServerQuery, ServicePage, ServiceStatus, Target, check,
+    NodeNames, STALLED_KEY, ServerQuery, ServerUse, ServicePage, ServiceStatus, Target, check,
 };
 use hamesh_balancer::lvs::Lvs;
 use hamesh_balancer::pools::EffectiveConfig;
@@ -62,6 +63,7 @@ struct CompletedAttempt {
     id: TargetId,
     check_type: &'static str,
     report: CheckReport,
+    late_errors: LateErrors,
 }
 
 /// The inputs and outputs of the health check thread.
@@ -141,6 +143,7 @@ impl HealthChecker {
             blocked_reason: blocked_reason.clone(),
             due: VecDeque::new(),
             attempts: JoinSet::new(),
+            late_errors: BTreeMap::new(),
             watchdog,
         };
 
@@ -175,6 +178,11 @@ impl HealthChecker {
     /// See [`HealthMonitor::needed_servers`].
     pub fn needed_servers(&self, name: &str) -> BTreeSet<SocketAddr> {
         lock(&self.monitor).needed_servers(name)
+    }
+
+    /// See [`HealthMonitor::server_use`].
+    pub fn server_use(&self, name: &str, server: SocketAddr) -> Option<ServerUse> {
+        lock(&self.monitor).server_use(name, server)
     }
 
     /// Returns the durations of the attempts that this node has run.
@@ -222,6 +230,8 @@ struct Driver {
     /// targets.
     due: VecDeque<(TargetId, Target)>,
     attempts: JoinSet<CompletedAttempt>,
+    /// The state of the UDP checks between their attempts.
+    late_errors: BTreeMap<TargetId, LateErrors>,
     /// Armed while the monitor has services.
     watchdog: Watchdog,
 }
@@ -260,6 +270,7 @@ impl Driver {
                 Ok(()) = self.handles.bfd.changed() => self.apply_bfd_state().await,
                 _ = watchdog_timer.tick(), if !self.config.services.is_empty() => {
                     self.watchdog.arm();
+                    self.forget_stopped_checks();
                 }
                 request = shutdown.recv() => {
                     let Some(done) = request else { return };
@@ -286,14 +297,23 @@ impl Driver {
     fn start_attempts(&mut self) {
         let batch_size = ATTEMPT_BATCH_SIZE.min(self.due.len());
         for (id, Target { address, check }) in self.due.drain(..batch_size) {
+            let mut late_errors = self.late_errors.remove(&id).unwrap_or_default();
             self.attempts.spawn(async move {
+                let attempt = check::run_next(SupervisedAccess, address, &check, &mut late_errors);
                 CompletedAttempt {
                     id,
                     check_type: check.method.type_name(),
-                    report: check::run(SupervisedAccess, address, &check).await,
+                    report: attempt.await,
+                    late_errors,
                 }
             });
         }
+    }
+
+    /// Closes the sockets of the UDP checks that this director no longer runs.
+    fn forget_stopped_checks(&mut self) {
+        let monitor = lock(&self.monitor);
+        self.late_errors.retain(|id, _| monitor.is_checking(*id));
     }
 
     async fn complete_attempt(&mut self, result: Result<CompletedAttempt, JoinError>) {
@@ -302,7 +322,11 @@ impl Driver {
                 id,
                 check_type,
                 report,
+                late_errors,
             }) => {
+                if !late_errors.is_empty() {
+                    self.late_errors.insert(id, late_errors);
+                }
                 self.record_duration(check_type, &report);
                 self.dispatch(Event::CheckCompleted(id, report)).await;
             }
@@ -338,6 +362,7 @@ impl Driver {
         self.config = config;
         self.dispatch(Event::Configure(self.config.clone())).await;
         self.update_watchdog();
+        self.forget_stopped_checks();
     }
 
     async fn apply_facts(&mut self, facts: &mut FactsReceiver) {

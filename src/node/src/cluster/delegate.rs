@@ -1,7 +1,8 @@
 //! Passes a member's request to another thread, so that answering it cannot delay Raft.
 
 use super::rpc::{
-    Call, ExchangeHistory, GetCounters, GetReport, RehearseTieBreaker, RolloutRequest, RpcError,
+    Call, ExchangeHistory, GetCounters, GetReport, GetServer, RehearseTieBreaker, RolloutRequest,
+    RpcError,
 };
 use hamesh_mesh::transport::HandlerError;
 use hamesh_model::resource::{GetResources, PrepareMove};
@@ -26,6 +27,8 @@ pub struct Delegates {
     pub rollout: Delegate<RolloutRequest>,
     /// Runs on the admin thread.
     pub counters: Delegate<GetCounters>,
+    /// Runs on the admin thread, which waits for the IPVS thread.
+    pub server: Delegate<GetServer>,
     /// Runs on the admin thread, which waits for the lease thread.
     pub rehearsal: Delegate<RehearseTieBreaker>,
     /// Only waits for the supervisor, and so needs no other thread.

@@ -4,6 +4,8 @@
 //! it is a variant of [`Request`], and is answered with a [`Response`].
 
 use super::report::NodeReport;
+use hamesh_balancer::health::ServerUse;
+use hamesh_balancer::lvs::ServerReading;
 use hamesh_director::rollout::message::{self as rollout, NodeCheck, RunningText};
 use hamesh_fencing::power::Answer;
 use hamesh_fencing::tie_breaker::RehearsalResult;
@@ -13,11 +15,11 @@ use hamesh_mesh::transport::{CallError, Mesh, MessageKind};
 use hamesh_model::ipvs::ServiceCounters;
 use hamesh_model::resource::{GetResources, PeerResources, PrepareMove};
 use hamesh_state::address::MeshAddress;
-use hamesh_state::codec::{DecodeError, WIRE};
+use hamesh_state::codec::{DecodeError, FormatLevel, Since, WIRE};
 use hamesh_state::command::{Command, ConfigDigest, NodeId, Outcome};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 /// The limit for an encoded request or response.
@@ -117,6 +119,8 @@ requests! {
     Resources(GetResources) -> PeerResources,
     Move(PrepareMove) -> (),
     Store(StoreCommitIndex) -> (),
+    #[serde(deserialize_with = "Since::<2>::require")]
+    Server(GetServer) -> ServerReport,
 }
 
 requests! {
@@ -215,6 +219,25 @@ pub struct ExchangeHistory(pub Vec<u8>);
 /// not programmed on the recipient.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct GetCounters(pub String);
+
+/// Requests the recipient's use of one real server.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct GetServer {
+    pub service: String,
+    pub server: SocketAddr,
+}
+
+impl GetServer {
+    /// The first format level that has this request.
+    pub const LEVEL: FormatLevel = 2;
+}
+
+/// The reply to [`GetServer`].
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ServerReport {
+    pub decision: ServerUse,
+    pub kernel: ServerReading,
+}
 
 /// Requests the recipient's view of the network.
 #[derive(Debug, Serialize, Deserialize)]

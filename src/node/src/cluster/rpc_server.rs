@@ -145,6 +145,7 @@ impl RpcHandlers {
             Request::Counters(request) => {
                 Reply::Counters(delegates.counters.call(from, request).await?)
             }
+            Request::Server(request) => Reply::Server(delegates.server.call(from, request).await?),
             Request::Report(request) => Reply::Report(delegates.report.call(from, request).await?),
             Request::Rehearse(request) => {
                 Reply::Rehearse(delegates.rehearsal.call(from, request).await?)

@@ -11,6 +11,7 @@ pub(super) struct Deadline {
     started: Instant,
     total_limit: Duration,
     step_limit: Duration,
+    rules: TimerRules,
 }
 
 impl Deadline {
@@ -24,7 +25,13 @@ impl Deadline {
             started,
             total_limit: check.timeout,
             step_limit,
+            rules: check.timers,
         }
+    }
+
+    /// Whether the check comes from a `keepalived.conf`.
+    pub(super) fn follows_keepalived(self) -> bool {
+        self.rules == TimerRules::Keepalived
     }
 
     pub(super) fn has_passed(self) -> bool {

@@ -240,6 +240,12 @@ async fn read_data(
         None => Ok(None),
         Some(Ok(frame)) => Ok(frame.into_data().ok()),
         Some(Err(error)) => match io_error_kind(&error) {
+            // The forbidden pattern may be in the missing part.
+            Some(io::ErrorKind::UnexpectedEof)
+                if http.no_regex.is_some() && !deadline.follows_keepalived() =>
+            {
+                Err(CheckError::failed("the body ends early"))
+            }
             // Like keepalived, accept a body that ends early or lacks its declared chunks.
             Some(io::ErrorKind::UnexpectedEof) => Ok(None),
             Some(io::ErrorKind::InvalidInput) => match (&http.regex, &http.no_regex) {

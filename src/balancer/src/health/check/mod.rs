@@ -18,4 +18,5 @@ mod tls;
 mod udp;
 
 pub use error::CheckError;
-pub use run::run;
+pub use run::{run, run_next};
+pub use udp::LateErrors;

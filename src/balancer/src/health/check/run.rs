@@ -2,6 +2,7 @@
 
 use super::deadline::Deadline;
 use super::error::CheckError;
+use super::udp::{LateErrors, Response};
 use super::{dns, http, local, ping, smtp, socket, udp};
 use crate::HostAccess;
 use crate::health::target::{CheckReport, CheckResult};
@@ -25,6 +26,16 @@ enum Success {
 
 /// Checks `address` once, and returns the result with the response time.
 pub async fn run(host: impl HostAccess, address: SocketAddr, check: &Check) -> CheckReport {
+    run_next(host, address, check, &mut LateErrors::default()).await
+}
+
+/// Like [`run`], for a check that repeats. `late` must come from its previous attempt.
+pub async fn run_next(
+    host: impl HostAccess,
+    address: SocketAddr,
+    check: &Check,
+    late: &mut LateErrors,
+) -> CheckReport {
     let started = Instant::now();
 
     // The other futures are boxed, so that they do not determine the size of every TCP check.
@@ -32,7 +43,7 @@ pub async fn run(host: impl HostAccess, address: SocketAddr, check: &Check) -> C
         let connected = socket::test_tcp(address, check).await;
         connected.map(|()| Success::Passed(WeightAdjustment::Configured))
     } else {
-        Box::pin(attempt(host, address, check, started)).await
+        Box::pin(attempt(host, address, check, started, late)).await
     };
 
     // The wait for an ICMP error must not count as a slow response.
@@ -65,6 +76,7 @@ async fn attempt(
     address: SocketAddr,
     check: &Check,
     started: Instant,
+    late: &mut LateErrors,
 ) -> Result<Success, CheckError> {
     let deadline = Deadline::new(started, check);
     let options = &check.connect;
@@ -81,11 +93,22 @@ async fn attempt(
             let exchange = smtp::greet(stream, helo, deadline);
             exchange.await.map_err(CheckError::after_connect)?;
         }
-        CheckMethod::Udp { payload, reply } => {
-            let exchange = udp::exchange(address, options, payload.as_deref(), reply.as_ref());
-            match deadline.limit(exchange).await {
-                Err(_) if reply.is_none() => return Ok(Success::Silence),
-                result => result.map_err(CheckError::into_unreachable)??,
+        CheckMethod::Udp {
+            payload,
+            reply: Some(reply),
+        } => {
+            let exchange = udp::expect_reply(address, options, payload.as_deref(), reply);
+            let response = deadline.limit(exchange).await;
+            response.map_err(CheckError::into_unreachable)??;
+        }
+        CheckMethod::Udp {
+            payload,
+            reply: None,
+        } => {
+            let exchange =
+                udp::expect_no_error(address, options, payload.as_deref(), deadline, late);
+            if let Response::Silence = exchange.await? {
+                return Ok(Success::Silence);
             }
         }
         CheckMethod::Dns { name, record } => {

@@ -1,7 +1,7 @@
 //! Runs the checks against well-behaved and hostile servers on the loopback interface.
 
 use super::deadline::Deadline;
-use super::run;
+use super::{LateErrors, run, run_next};
 use crate::DirectAccess;
 use crate::health::{CheckResult, fixtures};
 use hamesh_config::{
@@ -674,16 +674,24 @@ fn udp_check_can_use_link_local_source() {
 async fn tls_server(
     versions: &[&'static rustls::SupportedProtocolVersion],
 ) -> (SocketAddr, String) {
-    let generated = rcgen::generate_simple_self_signed(["lb.example.org".to_owned()]).unwrap();
-    let key =
-        rustls_pki_types::PrivateKeyDer::try_from(generated.signing_key.serialize_der()).unwrap();
+    let params = rcgen::CertificateParams::new(["lb.example.org".to_owned()]).unwrap();
+    tls_server_with(versions, &params).await
+}
+
+async fn tls_server_with(
+    versions: &[&'static rustls::SupportedProtocolVersion],
+    params: &rcgen::CertificateParams,
+) -> (SocketAddr, String) {
+    let key = rcgen::KeyPair::generate().unwrap();
+    let certificate = params.self_signed(&key).unwrap();
+    let key = rustls_pki_types::PrivateKeyDer::try_from(key.serialize_der()).unwrap();
     let provider = hamesh_config::crypto_provider();
     let config = rustls::ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(versions)
         .unwrap();
     let config = config
         .with_no_client_auth()
-        .with_single_cert(vec![generated.cert.der().clone()], key)
+        .with_single_cert(vec![certificate.der().clone()], key)
         .unwrap();
     let acceptor = tokio_rustls::TlsAcceptor::from(std::sync::Arc::new(config));
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
@@ -712,7 +720,26 @@ async fn tls_server(
             });
         }
     });
-    (address, generated.cert.pem())
+    (address, certificate.pem())
+}
+
+#[tokio::test]
+async fn ca_certificate_on_the_server_is_explained() {
+    let mut params = rcgen::CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
+    params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+    let (address, pem) = tls_server_with(&[&rustls::version::TLS13], &params).await;
+
+    let ca = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&ca, pem).unwrap();
+    let files = TlsFiles {
+        ca: Some(ca.path().into()),
+        client: None,
+    };
+    let tls = Some(TlsConfig::load(None, files, &Disk).unwrap());
+
+    let method = CheckMethod::Http(HttpCheck { tls, ..get() });
+    let reason = check(address, &method, TIMEOUT).await.unwrap_err();
+    assert!(reason.contains("CA:FALSE"), "{reason}");
 }
 
 #[tokio::test]
@@ -878,4 +905,77 @@ fn pattern_matches_bytes_unless_it_enables_unicode() {
     };
     assert!(is_match("Größe") && is_match(r"Gr\b"));
     assert!(!is_match(r"(?u)Gr\b"));
+}
+
+#[tokio::test]
+async fn body_that_ends_early_fails_only_no_regex_in_toml() {
+    let pattern = |text: &str| Some(BodyPattern::new(text).unwrap());
+    let forbidding = CheckMethod::Http(HttpCheck {
+        no_regex: pattern("error"),
+        ..get()
+    });
+    let requiring = CheckMethod::Http(HttpCheck {
+        regex: pattern("status"),
+        ..get()
+    });
+
+    let responses: [&[u8]; 2] = [
+        b"HTTP/1.1 200 OK\r\nContent-Length: 500\r\n\r\nstatus: ",
+        b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n8\r\nstatus: \r\n",
+    ];
+    for response in responses {
+        let page = server(response, b"").await;
+        let result = check(page, &forbidding, TIMEOUT).await;
+        assert_eq!(result, Err("the body ends early".to_owned()));
+        assert_eq!(check(page, &requiring, TIMEOUT).await, Ok(()));
+        assert_eq!(check(page, &http(), TIMEOUT).await, Ok(()));
+
+        let keepalived = Check {
+            timers: TimerRules::Keepalived,
+            timeout: TIMEOUT,
+            ..fixtures::check(forbidding.clone())
+        };
+        let report = run(DirectAccess, page, &keepalived).await;
+        assert!(matches!(report.result, CheckResult::Up(_)), "{report:?}");
+    }
+}
+
+/// Runs attempts of a UDP check without `reply`, and returns whether each has passed.
+async fn repeat_udp_check(address: SocketAddr, timers: TimerRules, count: usize) -> Vec<bool> {
+    let check = Check {
+        timers,
+        timeout: SHORT_TIMEOUT,
+        ..fixtures::check(CheckMethod::Udp {
+            payload: None,
+            reply: None,
+        })
+    };
+
+    let mut late = LateErrors::default();
+    let mut results = Vec::new();
+    for _ in 0..count {
+        let report = run_next(DirectAccess, address, &check, &mut late).await;
+        results.push(matches!(report.result, CheckResult::Up(_)));
+        tokio::time::sleep(SHORT_TIMEOUT + SHORT_TIMEOUT / 2).await;
+    }
+    results
+}
+
+/// ARP fails after 3 s, between two attempts. The later attempts must not pass in silence.
+#[test]
+#[ignore = "needs network namespaces"]
+fn udp_check_keeps_failing_for_a_host_that_answers_no_arp() {
+    hamesh_testing::veth::with_veth_pair(async |_| {
+        let silent = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+        let absent = SocketAddr::from(([10, 9, 0, 77], 53));
+        let (silent, absent, keepalived) = tokio::join!(
+            repeat_udp_check(silent.local_addr().unwrap(), TimerRules::Native, 7),
+            repeat_udp_check(absent, TimerRules::Native, 7),
+            repeat_udp_check(absent, TimerRules::Keepalived, 7),
+        );
+
+        assert_eq!(silent, [true; 7]);
+        assert_eq!(absent[3..], [false; 4]);
+        assert!(keepalived[3..].contains(&true), "{keepalived:?}");
+    });
 }

@@ -8,7 +8,8 @@ use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, Server
 use rustls::crypto::CryptoProvider;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{
-    AlertDescription, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme,
+    AlertDescription, CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore,
+    SignatureScheme,
 };
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use std::io;
@@ -65,6 +66,13 @@ fn handshake_error(error: io::Error) -> CheckError {
     use rustls::Error::{AlertReceived, PeerIncompatible, PeerMisbehaved};
 
     let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
+    if cause.is_some_and(is_ca_used_as_server) {
+        return CheckError::failed(
+            "TLS: the server's certificate is marked as a CA, and so cannot be its own `ca`. \
+             Create it with `-addext basicConstraints=critical,CA:FALSE`, or have a CA sign it",
+        );
+    }
+
     let is_incompatible = matches!(
         cause,
         Some(
@@ -82,6 +90,15 @@ fn handshake_error(error: io::Error) -> CheckError {
                    X25519 or P-256 there, or check with a script that runs curl";
     }
     CheckError::Failed(reason)
+}
+
+/// Whether the server has presented a CA certificate, as `openssl req -x509` creates by default.
+fn is_ca_used_as_server(error: &rustls::Error) -> bool {
+    let rustls::Error::InvalidCertificate(CertificateError::Other(other)) = error else {
+        return false;
+    };
+
+    other.0.downcast_ref() == Some(&webpki::Error::CaUsedAsEndEntity)
 }
 
 /// Returns a TLS 1.2 and 1.3 client. It verifies the server only if a CA is configured.

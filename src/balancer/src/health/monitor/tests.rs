@@ -4,12 +4,16 @@ mod anycast;
 mod incremental;
 mod inherited;
 mod sharing;
+mod untested;
 
 use super::*;
 use crate::health::fixtures;
 use crate::health::peers::STALLED_KEY;
+use crate::health::status::{
+    NodeNames, ObservationStatus, ServerQuery, ServerState, ServerStatus, ServicePage,
+};
 use hamesh_config::{Check, Departure, RealServerConfig, ScriptCommand, SlowPolicy};
-use hamesh_gossip::observation::WeightAdjustment;
+use hamesh_gossip::observation::{Observation, WeightAdjustment};
 use hamesh_model::ipvs::ServiceGroup;
 use std::net::IpAddr;
 

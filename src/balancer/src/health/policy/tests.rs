@@ -56,6 +56,7 @@ impl Fixture {
                 state,
                 weight: server.weight,
                 admin_override: self.admin_override.filter(|_| number == 1),
+                is_untested: false,
             });
         }
 
@@ -112,6 +113,7 @@ fn input(state: Option<TargetState>, admin_override: Option<RealServerOverride>)
     ServerInput {
         state,
         weight: 1,
+        is_untested: false,
         admin_override,
     }
 }
@@ -471,6 +473,7 @@ fn anycast_layout_is_unchanged_by_failures_and_drains() {
             state: Some(state),
             weight,
             admin_override,
+            is_untested: false,
         });
         let evaluation = Fixture::new(service.clone()).evaluate_inputs(&inputs);
         assert_eq!(format_pool(&evaluation), pool);

@@ -92,7 +92,8 @@ pub enum AdminCommand {
         #[serde(default)]
         force: bool,
     },
-    /// Overrides the configuration of a real server. A null `setting` clears the override.
+    /// Overrides the configuration of a real server. A null `setting` clears the override. Without
+    /// `force`, the service must keep a usable server.
     OverrideServer {
         service: String,
         #[schema(value_type = String, example = "10.0.5.11:80")]
@@ -101,14 +102,19 @@ pub enum AdminCommand {
         #[serde(deserialize_with = "Option::deserialize")]
         #[schema(required, value_type = Option<OverrideSchema>)]
         setting: Option<RealServerOverride>,
+        #[serde(default)]
+        force: bool,
     },
     /// Adds a real server to a service, or returns a removed one.
     AddServer { service: String, server: PoolServer },
-    /// Drains a real server, and then removes it from a service.
+    /// Drains a real server, and then removes it from a service. Without `force`, the service must
+    /// keep a usable server.
     RemoveServer {
         service: String,
         #[schema(value_type = String, example = "10.0.5.11:80")]
         server: SocketAddr,
+        #[serde(default)]
+        force: bool,
     },
     /// Makes `servers` the real servers of a service, in one step. All others drain.
     ReplaceServers {
@@ -283,16 +289,22 @@ impl fmt::Display for AdminCommand {
                 service,
                 server,
                 setting,
-            } => match setting {
-                Some(RealServerOverride::Weight(weight)) => {
-                    write!(f, "service weight {service} {server} {weight}")
-                }
-                Some(RealServerOverride::Drain) => write!(f, "service drain {service} {server}"),
-                Some(RealServerOverride::Disable) => {
-                    write!(f, "service disable {service} {server}")
-                }
-                None => write!(f, "service enable {service} {server}"),
-            },
+                force,
+            } => {
+                match setting {
+                    Some(RealServerOverride::Weight(weight)) => {
+                        write!(f, "service weight {service} {server} {weight}")
+                    }
+                    Some(RealServerOverride::Drain) => {
+                        write!(f, "service drain {service} {server}")
+                    }
+                    Some(RealServerOverride::Disable) => {
+                        write!(f, "service disable {service} {server}")
+                    }
+                    None => write!(f, "service enable {service} {server}"),
+                }?;
+                f.write_str(force_flag(force))
+            }
             Self::AddServer { service, server } => {
                 write!(f, "service add {service} {}", server.address)?;
                 if let Some(weight) = server.weight {
@@ -300,8 +312,12 @@ impl fmt::Display for AdminCommand {
                 }
                 Ok(())
             }
-            Self::RemoveServer { service, server } => {
-                write!(f, "service remove {service} {server}")
+            Self::RemoveServer {
+                service,
+                server,
+                force,
+            } => {
+                write!(f, "service remove {service} {server}{}", force_flag(force))
             }
             Self::ReplaceServers { service, .. } => write!(f, "replace_servers {service}"),
             Self::ResetServers { service } => write!(f, "service reset {service}"),

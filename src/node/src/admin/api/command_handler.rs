@@ -3,9 +3,13 @@
 //! Most commands validate their arguments, propose a change to the Raft log, and then wait until
 //! the local state shows the result. Reloads and restarts are passed to the daemon instead.
 
+mod last_server;
+mod servers;
 mod tie_breaker;
 
-use super::command::{AdminCommand, CommandResponse, PoolServer};
+pub(super) use servers::find_service;
+
+use super::command::{AdminCommand, CommandResponse};
 use super::error::NotFound;
 use crate::admin::rollout::Rollout;
 use crate::admin::status::collector::StatusCollector;
@@ -27,8 +31,7 @@ use crate::cluster::rpc::RpcError;
 use crate::failover::TieBreakerError;
 use crate::host::resources::{longest_stop, prepare_move, query_phase};
 use axum::http::StatusCode;
-use hamesh_balancer::pools::ApprovalKey;
-use hamesh_config::{Config, RealServerConfig, ServiceConfig, UnusableServer, VipMode};
+use hamesh_config::{Config, UnusableServer, VipMode};
 use hamesh_mesh::wall_now;
 use hamesh_model::InstanceName;
 use hamesh_model::ipvs::MAX_WEIGHT;
@@ -36,12 +39,8 @@ use hamesh_model::resource::{MoveStep, Phase};
 use hamesh_raft::RaftStatus;
 use hamesh_state::ClusterView;
 use hamesh_state::codec::LEVELS;
-use hamesh_state::command::{
-    Command, GroupName, InvitationId, NodeId, RealServerOverride, Role, public_name,
-};
-use hamesh_state::pool::{
-    ListedServer, MAX_LISTED_SERVERS, Pool, PoolChange, PoolFull, ServerList,
-};
+use hamesh_state::command::{Command, GroupName, InvitationId, NodeId, Role, public_name};
+use hamesh_state::pool::PoolFull;
 use hamesh_state::state::State;
 use hamesh_state::voters::MIN_REDUNDANT_VOTERS;
 use std::collections::BTreeSet;
@@ -60,8 +59,6 @@ const MAX_DISK_ALLOWANCE: Duration = Duration::from_secs(10);
 /// How long a committed command may take to have its effect, in addition to two lease durations.
 /// This allows for a leadership transfer, which can be deferred for five seconds.
 const BASE_COMPLETION_TIMEOUT: Duration = Duration::from_secs(8);
-/// How long a committed change of a pool may take to reach this node.
-const POOL_CHANGE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often a director that leaves service is checked for VIPs that it still serves.
 const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How often the target of a move is queried until its resources run.
@@ -134,6 +131,21 @@ pub enum AdminError {
     PoolFollowsDns(String),
     #[error("{0} has been removed, and is draining. To return it, use `hamesh service add`")]
     ServerRemoved(SocketAddr),
+    #[error(
+        "{server} is the last usable server of {service}, so its clients would be refused. Enable \
+         or add another server first. To accept the outage, add --force"
+    )]
+    LastServer { service: String, server: SocketAddr },
+    #[error(
+        "{server} is the last usable server of {service}. To give it weight 0 anyway, use \
+         `hamesh service weight --force`"
+    )]
+    LastServerAdded { service: String, server: SocketAddr },
+    #[error(
+        "another command has just taken the other servers of {service}, so the change of {server} \
+         was undone. See `hamesh service show`"
+    )]
+    LastServerRestored { service: String, server: SocketAddr },
     #[error(
         "no quorum has confirmed the change: {0}. It may still take effect, and is safe to repeat"
     )]
@@ -242,6 +254,9 @@ impl AdminError {
             | Self::FixedPool
             | Self::PoolFollowsDns(_)
             | Self::ServerRemoved(_)
+            | Self::LastServer { .. }
+            | Self::LastServerAdded { .. }
+            | Self::LastServerRestored { .. }
             | Self::Recovery(_)
             | Self::TieBreaker(_)
             | Self::PeerUnreachable(_)
@@ -381,11 +396,14 @@ impl CommandHandler {
                 service,
                 server,
                 setting,
-            } => self.override_server(service, server, setting).await,
+                force,
+            } => self.override_server(&service, server, setting, force).await,
             AdminCommand::AddServer { service, server } => self.add_server(&service, server).await,
-            AdminCommand::RemoveServer { service, server } => {
-                self.remove_server(&service, server).await
-            }
+            AdminCommand::RemoveServer {
+                service,
+                server,
+                force,
+            } => self.remove_server(&service, server, force).await,
             AdminCommand::ReplaceServers { service, servers } => {
                 self.replace_servers(&service, &servers).await
             }
@@ -591,7 +609,7 @@ impl CommandHandler {
     }
 }
 
-/// VIPs and real servers.
+/// VIPs.
 impl CommandHandler {
     /// Pins the group of `vip` to the node `to`, and waits until that node holds it and runs its
     /// resources.
@@ -782,211 +800,6 @@ impl CommandHandler {
 
         Ok(group)
     }
-
-    /// Overrides the weight or state of a real server. A `setting` of `None` clears the override.
-    async fn override_server(
-        &self,
-        service: String,
-        server: SocketAddr,
-        setting: Option<RealServerOverride>,
-    ) -> Result<String, AdminError> {
-        let effect = match setting {
-            Some(RealServerOverride::Weight(weight)) if weight > MAX_WEIGHT => {
-                return Err(AdminError::WeightOutOfRange(weight));
-            }
-            Some(RealServerOverride::Weight(weight)) => &format!("has weight {weight}"),
-            Some(RealServerOverride::Drain) => "receives no new connections",
-            Some(RealServerOverride::Disable) => "is disabled",
-            None => "is enabled",
-        };
-
-        if self.find_server(&service, server)?.is_removed() && setting.is_none() {
-            return Err(AdminError::ServerRemoved(server));
-        }
-
-        let output = format!("server {server} of {service} {effect}");
-        self.propose(Command::OverrideRealServer {
-            service,
-            server,
-            setting,
-        })
-        .await?;
-        Ok(output)
-    }
-
-    /// Finds a `server` that the configuration or the pool gives the service `name`.
-    fn find_server(&self, name: &str, server: SocketAddr) -> Result<RealServerConfig, NotFound> {
-        let config = self.collector.effective_config(&self.cluster.state());
-        let service = find_service(&config, name)?;
-        if let Some(found) = service.servers.iter().find(|it| it.address == server) {
-            return Ok(found.clone());
-        }
-
-        let addresses = service.servers.iter().map(|known| known.address);
-        Err(NotFound::new("server", server, addresses))
-    }
-}
-
-/// Server pools.
-impl CommandHandler {
-    async fn add_server(&self, name: &str, server: PoolServer) -> Result<String, AdminError> {
-        let config = self.config.borrow().clone();
-        let service = find_service(&config, name)?;
-        let entry = approve_server(&self.approval_key()?, name, service, server)?;
-
-        // A removed server that returns keeps following the configuration or DNS.
-        let address = server.address;
-        let is_restored = server.weight.is_none()
-            && self.cluster.state().pools.get(name).is_some_and(|pool| {
-                pool.excluded.contains(&address)
-                    && (service.has_server(address) || pool.is_listed(address))
-            });
-        let change = if is_restored {
-            PoolChange::Restore(address)
-        } else {
-            PoolChange::Add(address, entry)
-        };
-
-        self.change_pool(name, change).await?;
-        Ok(format!("server {address} was added to {name}"))
-    }
-
-    async fn remove_server(&self, name: &str, server: SocketAddr) -> Result<String, AdminError> {
-        let config = self.config.borrow().clone();
-        let service = find_service(&config, name)?;
-        if service.server_defaults.is_none() {
-            return Err(AdminError::FixedPool);
-        }
-
-        // `find_server` would miss a server that is excluded already, or that the directors ignore.
-        let state = self.cluster.state();
-        let pool = state.pools.get(name);
-        let is_configured = service.has_server(server);
-        let is_listed = pool.is_some_and(|pool| pool.is_listed(server));
-        if !is_configured && !is_listed {
-            self.find_server(name, server)?;
-        }
-
-        let change = PoolChange::Remove {
-            server,
-            is_configured,
-        };
-        self.change_pool(name, change).await?;
-        Ok(format!(
-            "server {server} was removed from {name}; its connections may finish"
-        ))
-    }
-
-    async fn replace_servers(
-        &self,
-        name: &str,
-        servers: &[PoolServer],
-    ) -> Result<String, AdminError> {
-        let config = self.config.borrow().clone();
-        let service = find_service(&config, name)?;
-        let key = self.approval_key()?;
-        if service.server_defaults.is_none() {
-            return Err(AdminError::FixedPool);
-        }
-        if let Some(named) = service.named_servers.first() {
-            return Err(AdminError::PoolFollowsDns(named.name.to_string()));
-        }
-        if servers.len() > MAX_LISTED_SERVERS {
-            return Err(PoolFull.into());
-        }
-
-        let mut list = ServerList::new();
-        for &server in servers {
-            let entry = approve_server(&key, name, service, server)?;
-            let previous = list.insert(server.address, entry);
-            if previous.is_some() {
-                return Err(AdminError::RepeatedServer(server.address));
-            }
-        }
-
-        let configured = service.servers.iter().map(|server| server.address);
-        let change = PoolChange::Replace {
-            servers: list,
-            configured: configured.collect(),
-        };
-        self.change_pool(name, change).await?;
-        Ok(format!("servers of {name}: {}", servers.len()))
-    }
-
-    async fn reset_servers(&self, name: &str) -> Result<String, AdminError> {
-        // The pool of a service outlasts its removal from the configuration.
-        if !self.cluster.state().pools.contains_key(name) {
-            find_service(&self.config.borrow(), name)?;
-        }
-
-        self.change_pool(name, PoolChange::Reset).await?;
-        Ok(format!("{name} has its configured servers again"))
-    }
-
-    fn approval_key(&self) -> Result<ApprovalKey, AdminError> {
-        let key = ApprovalKey::of(&self.admission.identity, &self.cluster.state());
-        key.ok_or(AdminError::NoCaKey)
-    }
-
-    /// Commits `change`, and waits until this node has applied it.
-    async fn change_pool(&self, service: &str, change: PoolChange) -> Result<(), AdminError> {
-        let command = Command::ChangePool {
-            service: service.to_owned(),
-            change: change.clone(),
-        };
-        match self.propose(command).await {
-            Ok(()) => {}
-            Err(refusal @ ProposalError::Refused(_)) => return Err(refusal.into()),
-            Err(error) => return Err(AdminError::PoolChangeUnconfirmed(error)),
-        }
-
-        // The change has been applied once repeating it has no effect. If a later change has
-        // already undone it, the wait ends with the timeout.
-        let is_applied = |view: &ClusterView, _: &RaftStatus| {
-            let pool = view.state.pools.get(service).cloned().unwrap_or_default();
-            let mut changed = Pool::clone(&pool);
-            changed.apply(&change, view.applied).is_ok() && changed == *pool
-        };
-        timeout(POOL_CHANGE_TIMEOUT, self.wait_until(is_applied))
-            .await
-            .ok();
-        Ok(())
-    }
-}
-
-fn find_service<'a>(config: &'a Config, name: &str) -> Result<&'a ServiceConfig, NotFound> {
-    let service = config.services.get(name);
-    service.ok_or_else(|| NotFound::new("service", name, config.services.keys()))
-}
-
-/// Checks that the `service` called `name` can use `server`, and returns its entry for the pool.
-fn approve_server(
-    key: &ApprovalKey,
-    name: &str,
-    service: &ServiceConfig,
-    PoolServer { address, weight }: PoolServer,
-) -> Result<ListedServer, AdminError> {
-    let defaults = service.server_defaults.as_ref();
-    let forwarding = defaults.ok_or(AdminError::FixedPool)?.forwarding;
-
-    // A configured server keeps its own settings.
-    if !service.has_server(address)
-        && let Err(cause) = service.check_server(address, forwarding)
-    {
-        return Err(AdminError::UnusableServer(address, cause));
-    }
-    if let Some(weight) = weight
-        && weight > MAX_WEIGHT
-    {
-        return Err(AdminError::WeightOutOfRange(weight));
-    }
-
-    let approval = key.approve(name, address);
-    Ok(ListedServer {
-        weight,
-        priority: 0,
-        approval,
-    })
 }
 
 /// The start and the stop of `keepalived.service`.

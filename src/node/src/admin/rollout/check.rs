@@ -8,6 +8,7 @@ use super::inputs::Checked;
 use super::preflight::{
     TestedTrackers, find_address_users, running_position, test_services, test_trackers,
 };
+use super::service_risks::find_service_risks;
 use crate::checks::track::{TrackHandle, effective_priority, priority_delta};
 use crate::failover::Failover;
 use crate::host::resources::FAILURE_THRESHOLD;
@@ -90,6 +91,7 @@ pub async fn check_node(
         incompatible_routers,
         failing_services: failing_services.collect(),
         overridden_services: find_overridden_services(old, new, state),
+        service_risks: find_service_risks(old, new),
         host_risks,
         added_sync_groups: added_sync_groups.cloned().collect(),
         takeover_time: takeover_time(old, new),

@@ -22,6 +22,7 @@ mod installer;
 mod new_faults;
 mod plan;
 mod preflight;
+mod service_risks;
 mod store;
 mod trial_runner;
 

@@ -211,6 +211,11 @@ impl Plan {
             ));
         }
 
+        let risks: BTreeSet<_> = successful_checks(checks)
+            .flat_map(|(_, check)| &check.service_risks)
+            .collect();
+        self.risks.extend(risks.into_iter().cloned());
+
         for (node, check) in successful_checks(checks) {
             for (name, failure) in &check.failing_services {
                 let director = state.node_name(node);

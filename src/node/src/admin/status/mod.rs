@@ -10,13 +10,13 @@
 pub(crate) mod collector;
 mod conclusions;
 pub mod connection;
-pub(crate) mod counters;
 mod diagnosis;
 mod ending;
 mod evidence;
 pub mod explain;
 #[cfg(test)]
 mod fixtures;
+pub(crate) mod forwarders;
 pub(crate) mod full;
 pub(crate) mod heirs;
 pub mod host_check;

@@ -229,16 +229,24 @@ pub enum ProblemKind {
         interface: String,
         isolated: bool,
     },
-    #[error("service.{service} has too few healthy real servers ({down} of {total} are down)")]
+    #[error(
+        "service.{service} has too few healthy real servers ({down} of {total} are down{})",
+        describe_drained(*drained)
+    )]
     ServiceDown {
         service: String,
         down: usize,
+        drained: usize,
         total: usize,
     },
-    #[error("service.{service} has {down} of {total} real servers down")]
+    #[error(
+        "service.{service} has {down} of {total} real servers down{}",
+        describe_drained(*drained)
+    )]
     ServersDown {
         service: String,
         down: usize,
+        drained: usize,
         total: usize,
     },
 
@@ -861,6 +869,14 @@ impl ProblemKind {
                 "Check that VRRP (IP protocol 112) is not blocked, or run `hamesh doctor`"
             }
             Self::ReloadRejected => "Run `hamesh reload` there, which prints the reason",
+            Self::ServiceDown {
+                service,
+                drained: 1..,
+                ..
+            } => &format!(
+                "`hamesh service show {service}` lists the servers, and `hamesh service enable` \
+                 returns a drained one"
+            ),
             Self::ServiceDown { service, .. } | Self::ServersDown { service, .. } => &format!(
                 "`hamesh service show {service}` lists the servers and their failed checks"
             ),
@@ -1242,6 +1258,13 @@ impl ProblemKind {
             } => "only an external router is MASTER".to_owned(),
             _ => self.to_string(),
         }
+    }
+}
+
+fn describe_drained(count: usize) -> String {
+    match count {
+        0 => String::new(),
+        _ => format!(", {count} drained or disabled"),
     }
 }
 

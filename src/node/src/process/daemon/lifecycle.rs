@@ -21,7 +21,7 @@ use crate::admin::api::server::ApiServer;
 use crate::admin::rollout::{self, LocalStatus, Rollout, RolloutInputs};
 use crate::admin::status::collector::StatusCollector;
 use crate::admin::status::host_check::HostFinding;
-use crate::admin::status::{counters, host_check, monitor, survey};
+use crate::admin::status::{forwarders, host_check, monitor, survey};
 use crate::balancing::pool_task::{self, LookupProblems, PoolInputs};
 use crate::balancing::{HealthChecker, HealthHandles};
 use crate::checks::bfd::Bfd;
@@ -794,7 +794,10 @@ impl Wiring<'_> {
             .serve(admin_thread, rollout.clone(), Rollout::respond);
         delegates
             .counters
-            .serve(admin_thread, collector.clone(), counters::respond);
+            .serve(admin_thread, collector.clone(), forwarders::report_counters);
+        delegates
+            .server
+            .serve(admin_thread, collector.clone(), forwarders::report_server);
         delegates.rehearsal.serve(
             admin_thread,
             self.failover.clone(),

@@ -469,7 +469,12 @@ fn add_services(page: &mut Page, status: &Status) {
         "Number of real servers in the state.",
     );
     for service in checked_services(status) {
-        let ServerCounts { up, down, unknown } = service.server_counts;
+        let ServerCounts {
+            up,
+            down,
+            unknown,
+            drained,
+        } = service.server_counts;
         for (state, count) in [
             (ServerState::Up, up),
             (ServerState::Down, down),
@@ -477,6 +482,7 @@ fn add_services(page: &mut Page, status: &Status) {
         ] {
             servers.add([&service.name, &state], count);
         }
+        servers.add([&service.name, &"drained"], drained);
     }
 }
 

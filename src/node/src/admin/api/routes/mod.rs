@@ -8,6 +8,7 @@ mod context;
 mod events;
 mod health_urls;
 mod routers;
+mod server;
 mod status;
 mod survey;
 mod tokens;
@@ -16,6 +17,7 @@ mod traffic;
 pub(super) use context::Api;
 pub use events::EventList;
 pub use routers::{RouterAddress, RouterEntry, RouterGroup, RouterList, RouterState};
+pub use server::{DirectorProgress, ServerProgress};
 pub use tokens::TokenList;
 
 use super::access::{Peer, check_host};
@@ -55,6 +57,7 @@ fn documented_routes() -> OpenApiRouter<Api> {
     OpenApiRouter::with_openapi(Document::openapi())
         .routes(routes!(status::get_status))
         .routes(routes!(status::get_service))
+        .routes(routes!(server::get_server))
         .routes(routes!(traffic::get_traffic))
         .routes(routes!(status::get_vip))
         .routes(routes!(routers::list_routers))

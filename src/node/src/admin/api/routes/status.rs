@@ -61,7 +61,7 @@ pub(super) struct ServiceParameters {
     /// The maximum number of servers to return.
     #[param(default = 100, maximum = 1000)]
     limit: Option<usize>,
-    /// Only servers in this state.
+    /// Only servers in this state that are neither drained nor disabled.
     state: Option<ServerState>,
     /// Only servers whose address and port contain this text.
     search: Option<String>,
@@ -69,7 +69,8 @@ pub(super) struct ServiceParameters {
 
 /// Returns a service with one page of its real servers.
 ///
-/// Servers that are down come first, then those that any director reports as down, then the others.
+/// Servers that are down come first, then those that any director reports as down, then the drained
+/// ones, then the others.
 #[utoipa::path(
     get,
     path = "/v1/services/{name}",

@@ -2,21 +2,18 @@
 
 use super::context::{Api, NoParameters};
 use crate::admin::api::error::{ApiError, NotFound};
-use crate::admin::status::counters;
+use crate::admin::status::forwarders;
 use axum::Json;
 use axum::extract::{Path, Query, State};
 use futures_util::future::join_all;
-use hamesh_config::{Config, ServiceConfig};
 use hamesh_model::ipvs::ServiceCounters;
-use hamesh_state::command::{NodeId, Role, anycast_group};
-use hamesh_state::state::State as ClusterState;
 use serde::Serialize;
 use utoipa::ToSchema;
 
 #[derive(Serialize, ToSchema)]
 pub(super) struct ServiceTraffic {
     /// The nodes that hold a lease for the service's VIP. For a service without a VIP, every
-    /// director.
+    /// director with a lease.
     nodes: Vec<NodeTraffic>,
 }
 
@@ -51,10 +48,10 @@ pub(super) async fn get_traffic(
         .get(&name)
         .ok_or_else(|| NotFound::new("service", &name, config.services.keys()))?;
 
-    let serving = serving_nodes(&config, &state, service);
+    let serving = forwarders::find(&config, &state, service);
     let requests = serving
         .iter()
-        .map(|node| counters::read(&api.collector, *node, &name, service));
+        .map(|node| forwarders::read_counters(&api.collector, *node, &name, service));
     let results = join_all(requests).await;
 
     let mut nodes = Vec::new();
@@ -73,21 +70,4 @@ pub(super) async fn get_traffic(
     }
 
     Ok(Json(ServiceTraffic { nodes }))
-}
-
-/// Returns the holders of the service's VIP, or every director if it has no VIP.
-fn serving_nodes(config: &Config, state: &ClusterState, service: &ServiceConfig) -> Vec<NodeId> {
-    let mut nodes = Vec::new();
-    for (&node, member) in &state.members {
-        let holds = |group: &str| state.holder_node(group) == Some(node);
-        let is_serving = match &service.vip {
-            Some(vip) => holds(config.group_of(vip)) || holds(&anycast_group(vip, &member.name)),
-            None => member.role == Role::Director,
-        };
-
-        if is_serving {
-            nodes.push(node);
-        }
-    }
-    nodes
 }

@@ -379,6 +379,7 @@ pub fn check_services(snapshot: &Snapshot, services: &[ServiceStatus], problems:
 
         let name = service.name.clone();
         let down = service.server_counts.down;
+        let drained = service.server_counts.drained;
         let total = service.server_counts.total();
         if !service.quorum {
             problems.add_for(
@@ -386,6 +387,7 @@ pub fn check_services(snapshot: &Snapshot, services: &[ServiceStatus], problems:
                 ProblemKind::ServiceDown {
                     service: name,
                     down,
+                    drained,
                     total,
                 },
             );
@@ -395,6 +397,7 @@ pub fn check_services(snapshot: &Snapshot, services: &[ServiceStatus], problems:
                 ProblemKind::ServersDown {
                     service: name,
                     down,
+                    drained,
                     total,
                 },
             );

@@ -136,15 +136,15 @@ function hasProblem(service) {
   return !service.quorum || service.server_counts.down > 0;
 }
 
-function serviceState({ quorum, server_counts: { up, down, unknown } }) {
-  if (down > 0 && up + unknown === 0) return { tone: "critical", label: "All down" };
+function serviceState({ quorum, server_counts: { up, down, unknown, drained } }) {
+  if (down > 0 && up + unknown + drained === 0) return { tone: "critical", label: "All down" };
   if (!quorum) return { tone: "critical", label: "Below quorum" };
   if (down > 0) return { tone: "warning", label: "Degraded" };
   return up > 0 ? { tone: "ok", label: "Healthy" } : { tone: "unknown", label: "Unchecked" };
 }
 
 function serverCounts({ server_counts: counts }) {
-  const states = Object.keys(SERVER_STATES).filter((state) => counts[state] > 0);
+  const states = [...Object.keys(SERVER_STATES), "drained"].filter((state) => counts[state] > 0);
   const parts = states.map((state) => h("span", { key: state, class: state, style: { flexGrow: counts[state] } }));
   const text = states.map((state) => `${formatNumber(counts[state])} ${state}`).join(", ");
   return h("span.counts", h("span.meter", { "aria-hidden": "true" }, parts), text || formatCount(0, "server"));

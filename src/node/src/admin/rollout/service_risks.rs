@@ -1,0 +1,111 @@
+//! Finds the faults that a new configuration introduces into its services.
+//!
+//! A service that already runs with such a fault does not prevent other changes.
+
+use hamesh_config::{Config, ServiceConfig, UnusableServer};
+use hamesh_model::ipvs::Protocol;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Describes each fault that a service has in `new`, and not in `old`.
+pub(super) fn find_service_risks(old: &Config, new: &Config) -> BTreeSet<String> {
+    let by_listen: BTreeMap<_, _> = old.services.values().map(|it| (&it.listen, it)).collect();
+
+    let mut risks = BTreeSet::new();
+    for (name, service) in &new.services {
+        let renamed = || by_listen.get(&service.listen).copied();
+        let running = old.services.get(name).or_else(renamed);
+
+        if service.omits_check && running.is_none_or(has_check) {
+            let method = match service.protocol {
+                Protocol::Tcp => "tcp",
+                Protocol::Udp => "udp",
+                Protocol::Sctp => "ping",
+            };
+            risks.insert(format!(
+                "service.{name} has no `check`, so a dead server would keep its clients. Add \
+                 `check = {{ {method} = {{}} }}`, or `check = []` for none"
+            ));
+        }
+
+        if let Some(server) = service.find_unsynchronisable_server()
+            && running.is_none_or(|running| running.find_unsynchronisable_server().is_none())
+        {
+            let cause = UnusableServer::SynchronisedFamily;
+            risks.insert(format!("service.{name} cannot use {server}: {cause}"));
+        }
+    }
+
+    risks
+}
+
+fn has_check(service: &ServiceConfig) -> bool {
+    service
+        .server_settings()
+        .any(|server| !server.checks.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use hamesh_config::{ClusterConfig, NodeConfig};
+
+    const CHECKED: &str = "check = { tcp = {} }";
+    const SYNC: &str = "[ipvs]\nsync = { interface = 'eth0' }\n";
+
+    fn service(name: &str, server_keys: &str, keys: &str) -> String {
+        format!(
+            "[service.{name}]\nlisten = '203.0.113.10:80'\nforwarding = 'tunnel'\n\
+             server = [{{ address = '[fd05::1]:80', {server_keys} }}]\n{keys}\n"
+        )
+    }
+
+    fn find_risks(old: &str, new: &str) -> String {
+        let node = NodeConfig::new("lb1", ([10, 0, 0, 1], 7112).into());
+        let [old, new] = [old, new].map(|text| {
+            ClusterConfig::from_toml(text)
+                .unwrap()
+                .resolve(&node)
+                .unwrap()
+        });
+        Vec::from_iter(find_service_risks(&old, &new)).join("\n")
+    }
+
+    #[test]
+    fn new_service_without_a_check_key_is_a_risk() {
+        let unchecked = service("web", "weight = 1", "");
+        assert!(find_risks("", &unchecked).contains("Add `check = { tcp = {} }`"));
+
+        let udp = service("web", "weight = 1", "protocol = 'udp'");
+        assert!(find_risks("", &udp).contains("Add `check = { udp = {} }`"));
+
+        let checked = service("web", "weight = 1", CHECKED);
+        assert!(find_risks(&checked, &unchecked).contains("has no `check`"));
+    }
+
+    #[test]
+    fn any_check_key_is_accepted() {
+        for new in [
+            service("web", "weight = 1", CHECKED),
+            service("web", "weight = 1", "check = []"),
+            service("web", CHECKED, ""),
+        ] {
+            assert_eq!(find_risks("", &new), "");
+        }
+    }
+
+    #[test]
+    fn running_service_without_a_check_may_change() {
+        let old = service("web", "weight = 1", "");
+        assert_eq!(find_risks(&old, &service("web", "weight = 2", "")), "");
+        assert_eq!(find_risks(&old, &service("shop", "weight = 1", "")), "");
+    }
+
+    #[test]
+    fn sync_with_a_server_of_the_other_family_is_a_risk_when_introduced() {
+        let plain = service("web", "weight = 1", CHECKED);
+        let synchronised = format!("{plain}{SYNC}");
+
+        assert!(find_risks(&plain, &synchronised).contains("cannot use [fd05::1]:80"));
+        assert_eq!(find_risks(&synchronised, &synchronised), "");
+    }
+}
