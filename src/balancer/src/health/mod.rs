@@ -35,6 +35,7 @@ mod peers;
 mod policy;
 mod status;
 mod target;
+mod untested;
 mod verdict;
 
 pub use monitor::{Action, Event, HealthChange, HealthMonitor};

@@ -8,7 +8,7 @@
 
 mod path_evidence;
 mod reports;
-mod untested;
+mod retests;
 
 use super::catalog::{Catalog, ServerEntry, ServiceEntry, ServiceIndex, TargetEntry, TargetIndex};
 use super::check_state::CheckState;
@@ -16,6 +16,7 @@ use super::paths::{GroupPlacement, PathReport, Paths, ServiceFault};
 use super::peers::{DIRECTOR_KEY, ObservationChange, Peers};
 use super::policy::{Evaluation, ServerInput, ServicePolicy, find_needed_servers};
 use super::target::{CheckReport, CheckResult, Target};
+use super::untested::UntestedServers;
 use super::verdict::{Tally, combine_states, combine_weights};
 use crate::ServiceChange;
 use hamesh_config::{CheckMethod, Config, ServiceConfig};
@@ -33,7 +34,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use std::{iter, mem};
-use untested::UntestedServers;
 
 /// The minimum time between evaluations caused by check results, so that simultaneous failures are
 /// batched.

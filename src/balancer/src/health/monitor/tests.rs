@@ -683,6 +683,7 @@ fn drained_server_is_removed_after_timeout() {
     let servers = list_servers(&cluster.monitors[&NodeId(1)], &NodeNames::new());
     assert_eq!(servers[1].admin_override.as_deref(), Some("drained"));
     cluster.event(NodeId(1), Event::Overrides(Overrides::new()), &|_, _| true);
+    cluster.run_for(EVALUATION_INTERVAL, |_, _| true);
     assert_eq!(cluster.weight(1, 2), Some(1));
 }
 

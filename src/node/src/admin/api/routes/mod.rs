@@ -323,7 +323,10 @@ mod tests {
         let manual = include_str!("../../../../../../deploy/docs/reference/api.md");
         for path in openapi_document().paths.paths.keys() {
             assert!(
-                manual.contains(&format!(" {}`", path.replace("{name}", "NAME"))),
+                manual.contains(&format!(
+                    " {}`",
+                    path.replace("{name}", "NAME").replace("{server}", "SERVER")
+                )),
                 "api.md lacks {path}"
             );
         }
