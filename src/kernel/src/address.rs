@@ -4,10 +4,9 @@
 //! an idle kernel may remove an expired address arbitrarily late.
 
 use super::error::KernelError;
-use super::netlink::{address_family, io_error, request};
+use super::netlink::{Netlink, address_family};
 use super::ownership::{Origin, STATIC_PROTOCOL, VIP_PROTOCOL};
 use super::thread::lock;
-use futures_util::TryStreamExt;
 use futures_util::future::join_all;
 use hamesh_model::address::{AddressAttributes, AddressIdentity, Interface, Vip};
 use hamesh_state::command::Family;
@@ -20,8 +19,8 @@ use netlink_packet_route::address::{
 };
 use nix::ifaddrs::getifaddrs;
 use nix::net::if_::if_indextoname;
-use rtnetlink::Handle;
 use std::collections::BTreeSet;
+use std::io;
 use std::net::{IpAddr, Ipv6Addr, UdpSocket};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -66,7 +65,7 @@ pub struct HostAddress {
 /// [adopted](Self::adopt) it.
 #[derive(Clone, Debug)]
 pub struct Addresses {
-    handle: Handle,
+    netlink: Netlink,
     /// The VIPs that are known to be hamesh's. Without this cache, each refresh and removal would
     /// need a dump.
     own: Arc<Mutex<BTreeSet<AddressKey>>>,
@@ -90,9 +89,9 @@ impl AddressKey {
 }
 
 impl Addresses {
-    pub(super) fn new(handle: Handle) -> Self {
+    pub(super) fn new(netlink: Netlink) -> Self {
         Self {
-            handle,
+            netlink,
             own: Arc::default(),
         }
     }
@@ -196,7 +195,7 @@ impl Addresses {
         let flags = NLM_F_CREATE | if is_own { NLM_F_REPLACE } else { NLM_F_EXCL };
 
         let operation = format!("add {vip} to {}", interface.name);
-        request(&self.handle, message, flags, operation).await?;
+        self.netlink.request(message, flags, operation).await?;
         if !is_own {
             self.adopt(interface, [vip]);
         }
@@ -263,7 +262,7 @@ impl Addresses {
         let send = async |vip: &Vip| {
             let message = RouteNetlinkMessage::DelAddress(base_message(interface.index, *vip));
             let operation = format!("remove {vip} from {}", interface.name);
-            match request(&self.handle, message, 0, operation).await {
+            match self.netlink.request(message, 0, operation).await {
                 Ok(()) => Ok(None),
                 Err(error) if is_gone(&error) => Ok(Some(*vip)),
                 Err(error) => Err(error),
@@ -327,8 +326,8 @@ impl Addresses {
     }
 
     async fn dump_all(&self) -> Result<Vec<AddressMessage>, KernelError> {
-        let replies: Result<Vec<_>, _> = self.handle.address().get().execute().try_collect().await;
-        replies.map_err(|error| KernelError::new("list all addresses", io_error(error)))
+        let replies = self.dump_matching(|_| true).await;
+        replies.map_err(|error| KernelError::new("list all addresses", error))
     }
 
     /// Adds the missing `addresses` with an unlimited lifetime.
@@ -348,7 +347,10 @@ impl Addresses {
                 (vip.attributes.preferred == Some(false)).then(|| lifetimes(INFINITE_LIFETIME, 0));
             let message = add_message(interface.index, *vip, STATIC_PROTOCOL, deprecated);
             let operation = format!("add {vip} to {}", interface.name);
-            let added = request(&self.handle, message, NLM_F_CREATE | NLM_F_EXCL, operation).await;
+            let added = self
+                .netlink
+                .request(message, NLM_F_CREATE | NLM_F_EXCL, operation)
+                .await;
             result = result.and(added);
         }
 
@@ -379,20 +381,29 @@ impl Addresses {
     }
 
     async fn dump(&self, interface: &Interface) -> Result<Vec<AddressMessage>, KernelError> {
-        let failed = |error| {
+        let replies = self.dump_matching(|index| index == interface.index).await;
+        replies.map_err(|error| {
             KernelError::new(
-                format!("list the addresses of {}", interface.name),
-                io_error(error),
+                format_args!("list the addresses of {}", interface.name),
+                error,
             )
+        })
+    }
+
+    /// Lists the addresses of the interfaces whose index `is_wanted` accepts.
+    async fn dump_matching(
+        &self,
+        is_wanted: impl Fn(u32) -> bool,
+    ) -> io::Result<Vec<AddressMessage>> {
+        let select = |reply| {
+            let RouteNetlinkMessage::NewAddress(address) = reply else {
+                return None;
+            };
+            is_wanted(address.header.index).then_some(address)
         };
-        self.handle
-            .address()
-            .get()
-            .set_link_index_filter(interface.index)
-            .execute()
-            .try_collect()
-            .await
-            .map_err(failed)
+
+        let request = RouteNetlinkMessage::GetAddress(AddressMessage::default());
+        self.netlink.dump(request, select).await
     }
 }
 

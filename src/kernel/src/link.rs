@@ -3,23 +3,26 @@
 
 use super::address::Addresses;
 use super::error::KernelError;
-use super::netlink::{ROUTE_PROTOCOL, io_error};
+use super::netlink::{Message, Netlink, ROUTE_PROTOCOL};
 use super::ownership::{self, Origin, VIP_PROTOCOL};
 use super::sysctl;
-use futures_util::{StreamExt, TryStreamExt};
+use futures_util::StreamExt;
+use futures_util::stream::BoxStream;
 use hamesh_model::address::{Interface, Mac, Vip};
 use hamesh_model::link::Link;
-use netlink_packet_core::{NetlinkMessage, NetlinkPayload};
+use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NetlinkMessage, NetlinkPayload};
 use netlink_packet_route::link::{
     InfoData, InfoMacVlan, LinkAttribute, LinkFlags, LinkInfo, LinkMessage, LinkXdp, MacVlanMode,
     XdpAttached,
 };
 use netlink_packet_route::rule::RuleAttribute;
+use netlink_packet_route::tc::{TcHandle, TcMessage};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use netlink_sys::AsyncSocket;
-use rtnetlink::{
-    Handle, LinkMacVlan, LinkUnspec, MulticastGroup, new_connection, new_multicast_connection,
-};
+use netlink_sys::protocols::NETLINK_ROUTE;
+use nix::net::if_::{if_indextoname, if_nametoindex};
+use rtnetlink::proto::new_connection;
+use rtnetlink::{LinkMacVlan, LinkUnspec, MulticastGroup};
 use socket2::{SockFilter, SockRef};
 use std::fs;
 use std::io;
@@ -27,32 +30,26 @@ use std::net::IpAddr;
 
 /// A netlink client for interfaces.
 #[derive(Clone, Debug)]
-pub struct Links(Handle);
+pub struct Links(Netlink);
 
 /// Opens a route netlink connection, driven by a task on the current tokio runtime.
 pub fn connect() -> io::Result<(Links, Addresses)> {
-    let (connection, handle, _) = new_connection()?;
-    tokio::spawn(connection);
-    Ok((Links(handle.clone()), Addresses::new(handle)))
+    let netlink = Netlink::connect()?;
+    Ok((Links(netlink.clone()), Addresses::new(netlink)))
 }
 
-/// Like [`connect`], for a connection that the daemon needs for as long as the runtime exists.
-///
-/// One failed send ends a connection, and all later requests would fail. The process then aborts
-/// instead, so that the supervisor restarts it.
-pub fn connect_permanently() -> io::Result<(Links, Addresses)> {
-    let (connection, handle, _) = new_connection()?;
+/// Describes the mistake if `name` is only an alternative name of an interface. /proc/sys and
+/// nftables know an interface by its primary name.
+pub fn explain_alternative_name(name: &str) -> Option<String> {
+    let primary = if_indextoname(if_nametoindex(name).ok()?).ok()?;
+    let primary = primary.to_string_lossy();
 
-    // Without a handle, the connection would also end.
-    let kept_handle = handle.clone();
-    tokio::spawn(async move {
-        connection.await;
-        drop(kept_handle);
-        tracing::error!("the netlink connection has failed; aborting");
-        std::process::abort();
-    });
-
-    Ok((Links(handle.clone()), Addresses::new(handle)))
+    // The kernel also resolves an address label such as `eth0:1`.
+    (primary != name && !name.contains(':')).then(|| {
+        format!(
+            "{name} is an alternative name of the interface {primary}; configure {primary} instead"
+        )
+    })
 }
 
 impl Links {
@@ -119,7 +116,8 @@ impl Links {
             let link = LinkMacVlan::new(name, parent.index, MacVlanMode::Bridge)
                 .address(mac.to_vec())
                 .build();
-            self.0.link().add(link).execute().await.map_err(io_error)?;
+            let request = RouteNetlinkMessage::NewLink(link);
+            self.0.execute(request, NLM_F_CREATE | NLM_F_EXCL).await?;
             existing = self.find(name).await?;
         }
         let message = existing.ok_or(io::ErrorKind::NotFound)?;
@@ -157,16 +155,18 @@ impl Links {
         let message = LinkUnspec::new_with_index(index)
             .append_extra_attribute(attribute)
             .build();
-        let result = self.0.link().change(message).execute().await;
-        result.map_err(io_error)
+        self.0
+            .execute(RouteNetlinkMessage::NewLink(message), 0)
+            .await
     }
 
     /// Brings an interface up.
     pub async fn set_up(&self, interface: &Interface) -> Result<(), KernelError> {
         let up = LinkUnspec::new_with_index(interface.index).up().build();
-        let failed =
-            |error| KernelError::new(format_args!("bring {} up", interface.name), io_error(error));
-        self.0.link().change(up).execute().await.map_err(failed)
+        let operation = format!("bring {} up", interface.name);
+        self.0
+            .request(RouteNetlinkMessage::NewLink(up), 0, operation)
+            .await
     }
 
     /// Whether [`Self::ensure_macvlan`] would refuse `name`, because an unrelated interface has it.
@@ -200,8 +200,12 @@ impl Links {
     }
 
     async fn delete(&self, link: &LinkMessage) -> io::Result<()> {
-        let result = self.0.link().del(link.header.index).execute().await;
-        match result.map_err(io_error) {
+        let message = LinkUnspec::new_with_index(link.header.index).build();
+        match self
+            .0
+            .execute(RouteNetlinkMessage::DelLink(message), 0)
+            .await
+        {
             Err(error) if error.raw_os_error() == Some(libc::ENODEV) => Ok(()),
             result => result,
         }
@@ -223,29 +227,31 @@ impl Links {
             return Ok(true);
         }
 
-        let filters = self
-            .0
-            .traffic_filter(link.header.index.cast_signed())
-            .get()
-            .ingress()
-            .execute();
-        match filters.try_collect::<Vec<_>>().await.map_err(io_error) {
+        let mut query = TcMessage::with_index(link.header.index.cast_signed());
+        query.header.parent = TcHandle {
+            major: TcHandle::CLSACT.major,
+            minor: TcHandle::MIN_INGRESS,
+        };
+        let request = RouteNetlinkMessage::GetTrafficFilter(query);
+        match self.0.dump(request, Some).await {
             // The kernel has no tc.
             Err(error) if error.raw_os_error() == Some(libc::EOPNOTSUPP) => Ok(false),
             filters => Ok(!filters.map_err(failed)?.is_empty()),
         }
     }
 
-    pub(super) fn handle(&self) -> &Handle {
+    pub(super) fn netlink(&self) -> &Netlink {
         &self.0
     }
 
     /// Looks up the interface `name`. Returns `None` if it does not exist.
     pub(super) async fn find(&self, name: &str) -> io::Result<Option<LinkMessage>> {
-        let mut found = self.0.link().get().match_name(name.to_owned()).execute();
-        match found.try_next().await.map_err(io_error) {
+        let query = LinkUnspec::new_with_name(name).build();
+        match self.0.get(RouteNetlinkMessage::GetLink(query)).await {
+            Ok(RouteNetlinkMessage::NewLink(link)) => Ok(Some(link)),
+            Ok(_) => Err(io::Error::other("the kernel's reply is no interface")),
             Err(error) if error.raw_os_error() == Some(libc::ENODEV) => Ok(None),
-            result => result,
+            Err(error) => Err(error),
         }
     }
 
@@ -258,10 +264,12 @@ impl Links {
             return Ok(None);
         };
 
+        // A dormant link, as before 802.1X has authenticated it, has a carrier but is not running.
+        // That flag can outlast the carrier by a second.
         let up = message
             .header
             .flags
-            .contains(LinkFlags::Up | LinkFlags::LowerUp);
+            .contains(LinkFlags::Up | LinkFlags::LowerUp | LinkFlags::Running);
         let interface = Interface {
             index: message.header.index,
             name: name.to_owned(),
@@ -387,13 +395,13 @@ pub enum LinkChange {
     Address(u32),
     /// A route or rule added by hamesh was deleted.
     RoutingRemoved,
-    /// The socket buffer overflowed, so anything may have changed.
+    /// Notifications were lost, so anything may have changed.
     Overrun,
 }
 
 /// A subscription to netlink notifications about interfaces, addresses, routes and rules.
 pub struct LinkMonitor {
-    messages: futures_util::stream::BoxStream<'static, NetlinkMessage<RouteNetlinkMessage>>,
+    messages: BoxStream<'static, NetlinkMessage<Message>>,
 }
 
 impl LinkMonitor {
@@ -406,8 +414,13 @@ impl LinkMonitor {
             Link, Ipv4Ifaddr, Ipv6Ifaddr, Ipv4Route, Ipv6Route, Ipv4Rule, Ipv6Rule,
         ];
 
-        let (mut connection, _, messages) = new_multicast_connection(&groups)?;
-        SockRef::from(connection.socket_mut().socket_ref()).attach_filter(&notification_filter())?;
+        let (mut connection, _, messages) = new_connection(NETLINK_ROUTE)?;
+        let socket = connection.socket_mut().socket_mut();
+        SockRef::from(&*socket).attach_filter(&notification_filter())?;
+        socket.bind_auto()?;
+        for group in groups {
+            socket.add_membership(group as u32)?;
+        }
         tokio::spawn(connection);
 
         Ok(Self {
@@ -415,12 +428,20 @@ impl LinkMonitor {
         })
     }
 
-    /// Waits for the next change. Returns `None` if the connection has closed.
+    /// Waits for the next change. Returns `None` if the subscription has failed and cannot be
+    /// renewed. The next call tries again.
     pub async fn next(&mut self) -> Option<LinkChange> {
         loop {
-            let change = match self.messages.next().await?.payload {
-                NetlinkPayload::InnerMessage(message) => parse_change(&message),
-                NetlinkPayload::Overrun(_) => Some(LinkChange::Overrun),
+            let Some(message) = self.messages.next().await else {
+                *self = Self::start().ok()?;
+                return Some(LinkChange::Overrun);
+            };
+
+            let change = match message.payload {
+                NetlinkPayload::InnerMessage(Message(Some(message))) => parse_change(&message),
+                NetlinkPayload::InnerMessage(Message(None)) | NetlinkPayload::Overrun(_) => {
+                    Some(LinkChange::Overrun)
+                }
                 NetlinkPayload::Done(_) | NetlinkPayload::Error(_) | NetlinkPayload::Noop | _ => {
                     None
                 }

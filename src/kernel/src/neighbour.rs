@@ -2,15 +2,13 @@
 
 use super::error::KernelError;
 use super::link::Links;
-use super::netlink::io_error;
-use futures_util::TryStreamExt;
 use hamesh_model::address::Mac;
 use hamesh_state::command::Family;
-use netlink_packet_route::AddressFamily;
 use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkMessage};
 use netlink_packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
 };
+use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
@@ -84,16 +82,7 @@ pub struct NeighbourTables {
 impl NeighbourTables {
     /// Reads the tables.
     pub async fn read(links: &Links) -> Result<Self, KernelError> {
-        let devices = links
-            .handle()
-            .link()
-            .get()
-            .execute()
-            .map_ok(|link| (link.header.index, parse_device(&link)));
-        let devices: BTreeMap<u32, Device> = devices
-            .try_collect()
-            .await
-            .map_err(|error| KernelError::new("list interfaces", io_error(error)))?;
+        let devices = read_devices(links).await?;
         let neighbours = read_entries(links, AddressFamily::Unspec).await?;
         let forwarding = read_entries(links, AddressFamily::Bridge).await?;
 
@@ -110,22 +99,40 @@ impl NeighbourTables {
     }
 }
 
+async fn read_devices(links: &Links) -> Result<BTreeMap<u32, Device>, KernelError> {
+    let select = |reply| {
+        let RouteNetlinkMessage::NewLink(link) = reply else {
+            return None;
+        };
+        Some((link.header.index, parse_device(&link)))
+    };
+
+    let request = RouteNetlinkMessage::GetLink(LinkMessage::default());
+    match links.netlink().dump(request, select).await {
+        Ok(devices) => Ok(devices.into_iter().collect()),
+        Err(error) => Err(KernelError::new("list interfaces", error)),
+    }
+}
+
 /// Dumps the bridge forwarding entries for `Bridge`, or the ARP and NDP caches for `Unspec`.
 async fn read_entries(
     links: &Links,
     family: AddressFamily,
 ) -> Result<Vec<NeighbourEntry>, KernelError> {
-    let messages = links
-        .handle()
-        .neighbours()
-        .get()
-        .set_address_family(family)
-        .execute();
-    let entries = messages.try_filter_map(|message| std::future::ready(Ok(parse_entry(&message))));
-    entries
-        .try_collect()
-        .await
-        .map_err(|error| KernelError::new("list neighbours", io_error(error)))
+    let select = |reply| {
+        let RouteNetlinkMessage::NewNeighbour(message) = reply else {
+            return None;
+        };
+        parse_entry(&message)
+    };
+
+    let mut query = NeighbourMessage::default();
+    query.header.family = family;
+    let entries = links
+        .netlink()
+        .dump(RouteNetlinkMessage::GetNeighbour(query), select)
+        .await;
+    entries.map_err(|error| KernelError::new("list neighbours", error))
 }
 
 fn parse_device(link: &LinkMessage) -> Device {

@@ -3,18 +3,16 @@
 
 use super::error::KernelError;
 use super::link::Links;
-use super::netlink::{ROUTE_PROTOCOL, address_family, io_error, request};
+use super::netlink::{Netlink, ROUTE_PROTOCOL, address_family};
 use super::route_message::{
     encode_route, encode_rule, route_destination, route_matches, rule_matches, rule_priority,
 };
-use futures_util::TryStreamExt;
 use hamesh_model::route::{LOCAL_TABLE, Route, Routing, Rule};
 use hamesh_state::command::Family;
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::route::{RouteAttribute, RouteMessage, RouteScope};
-use netlink_packet_route::rule::RuleAttribute;
-use rtnetlink::{IpVersion, new_connection_with_strict_check};
+use netlink_packet_route::rule::{RuleAttribute, RuleMessage};
 use std::net::IpAddr;
 
 /// A netlink client for routes and rules.
@@ -45,7 +43,11 @@ impl Routes {
             let message = RouteNetlinkMessage::NewRule(encode_rule(rule));
             let flags = NLM_F_CREATE | NLM_F_EXCL;
             let operation = format!("add the rule {rule}");
-            let added = request(self.links.handle(), message, flags, operation).await;
+            let added = self
+                .links
+                .netlink()
+                .request(message, flags, operation)
+                .await;
             result = result.and(added.or_else(|error| error.ignore(&[libc::EEXIST])));
         }
 
@@ -107,13 +109,21 @@ impl Routes {
 
     /// Removes hamesh's rules of `family` that are not in `kept`.
     async fn remove_stale_rules(&self, family: Family, kept: &[Rule]) -> Result<(), KernelError> {
-        let handle = self.links.handle();
-        let version = match family {
-            Family::V4 => IpVersion::V4,
-            Family::V6 => IpVersion::V6,
+        let select = |reply| {
+            let RouteNetlinkMessage::NewRule(rule) = reply else {
+                return None;
+            };
+            Some(rule)
         };
-        let rules: Result<Vec<_>, _> = handle.rule().get(version).execute().try_collect().await;
-        let rules = rules.map_err(|error| KernelError::new("list rules", io_error(error)))?;
+
+        let mut query = RuleMessage::default();
+        query.header.family = address_family(family);
+        let rules = self
+            .links
+            .netlink()
+            .dump(RouteNetlinkMessage::GetRule(query), select)
+            .await;
+        let rules = rules.map_err(|error| KernelError::new("list rules", error))?;
 
         for message in rules {
             let is_own = message
@@ -198,7 +208,12 @@ impl Routes {
             Family::V6 => NLM_F_CREATE | NLM_F_EXCL,
         };
 
-        let conflict = match request(self.links.handle(), message, flags, operation).await {
+        let conflict = match self
+            .links
+            .netlink()
+            .request(message, flags, operation)
+            .await
+        {
             Err(error) if error.errno() == Some(libc::EEXIST) => error,
             result => return result,
         };
@@ -221,7 +236,7 @@ impl Routes {
         message: RouteNetlinkMessage,
         operation: String,
     ) -> Result<(), KernelError> {
-        request(self.links.handle(), message, 0, operation).await
+        self.links.netlink().request(message, 0, operation).await
     }
 
     /// Returns the routes of `family` that hamesh has added, from all tables.
@@ -240,27 +255,21 @@ impl Routes {
         family: Family,
         keep: fn(&RouteMessage) -> bool,
     ) -> Result<Vec<RouteMessage>, KernelError> {
-        // The connection closes when this handle is dropped, even in the middle of a dump.
-        let handle = match new_connection_with_strict_check() {
-            Ok((connection, handle, _)) => {
-                tokio::spawn(connection);
-                handle
-            }
-            Err(_) => self.links.handle().clone(),
+        let netlink = Netlink::connect_strict().unwrap_or_else(|_| self.links.netlink().clone());
+        let select = |reply| {
+            let RouteNetlinkMessage::NewRoute(route) = reply else {
+                return None;
+            };
+            keep(&route).then_some(route)
         };
 
         let mut query = RouteMessage::default();
         query.header.address_family = address_family(family);
         query.header.protocol = ROUTE_PROTOCOL;
-        let routes = handle
-            .route()
-            .get(query)
-            .execute()
-            .try_filter(|route| std::future::ready(keep(route)));
-        routes
-            .try_collect()
-            .await
-            .map_err(|error| KernelError::new("list routes", io_error(error)))
+        let routes = netlink
+            .dump(RouteNetlinkMessage::GetRoute(query), select)
+            .await;
+        routes.map_err(|error| KernelError::new("list routes", error))
     }
 }
 

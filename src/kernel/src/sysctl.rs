@@ -1,6 +1,7 @@
 //! The sysctl settings that VIPs need. Errors include the equivalent `sysctl -w` command.
 
 use super::error::KernelError;
+use super::link::explain_alternative_name;
 use hamesh_state::command::Family;
 use std::fs;
 use std::io;
@@ -17,7 +18,11 @@ pub fn promote_secondaries(interface: &str) -> Result<(), KernelError> {
     if result.is_err() && is_enabled("net/ipv4/conf/all/promote_secondaries") {
         return Ok(());
     }
-    result
+
+    result.map_err(|error| match explain_alternative_name(interface) {
+        Some(cause) => KernelError::new("prepare the interface", io::Error::other(cause)),
+        None => error,
+    })
 }
 
 /// Answers ARP requests only for the interface's own addresses. Otherwise the parent of a virtual

@@ -1036,3 +1036,79 @@ fn removing_vip_keeps_prefix_route_of_slaac_address() {
         assert_eq!(link.without_duplicate_route(vip), vip);
     });
 }
+
+#[test]
+#[ignore = "needs network namespaces"]
+fn link_with_a_latin_1_alias_is_looked_up_and_monitored() {
+    use std::os::unix::ffi::OsStrExt;
+
+    with_veth_pair(async |_| {
+        let mut monitor = LinkMonitor::start().unwrap();
+        let mut command = std::process::Command::new("ip");
+        command.args(["link", "set", "eth0", "alias"]);
+        let status = command
+            .arg(std::ffi::OsStr::from_bytes(b"B\xfcro"))
+            .status();
+        assert!(status.unwrap().success());
+
+        let (links, _) = link::connect().unwrap();
+        let eth0 = links.get("eth0", &[]).await.unwrap().unwrap();
+        assert!(eth0.up && eth0.mac.is_some());
+
+        let tables = crate::neighbour::NeighbourTables::read(&links)
+            .await
+            .unwrap();
+        assert_eq!(tables.devices[&eth0.interface.index].name, "eth0");
+
+        ip("link set eth0 down");
+        while monitor.next().await.unwrap() != LinkChange::Link(eth0.interface.index) {}
+    });
+}
+
+#[test]
+#[ignore = "needs network namespaces"]
+fn dormant_link_is_down() {
+    with_veth_pair(async |_| {
+        ip("link set eth0 mode dormant state dormant");
+        let (links, _) = link::connect().unwrap();
+        assert!(!links.get("eth0", &[]).await.unwrap().unwrap().up);
+    });
+}
+
+#[test]
+#[ignore = "needs network namespaces"]
+fn alternative_name_is_explained() {
+    with_veth_pair(async |_| {
+        ip("link property add dev eth0 altname uplink");
+        let explanation = link::explain_alternative_name("uplink").unwrap();
+        assert!(explanation.ends_with("configure eth0 instead"));
+        assert_eq!(link::explain_alternative_name("eth0"), None);
+        assert_eq!(link::explain_alternative_name("eth9"), None);
+    });
+}
+
+#[test]
+#[ignore = "needs network namespaces"]
+fn list_of_addresses_is_complete_while_others_are_deleted() {
+    with_veth_pair(async |_| {
+        let (links, addresses) = link::connect().unwrap();
+        let eth0 = links.get("eth0", &[]).await.unwrap().unwrap().interface;
+        let vip = |host| Vip::new([0xfd09, 0, 0, 0, 0, 0, 0, host].into(), 128);
+        let vips: Vec<_> = (1..=1200).map(vip).collect();
+        addresses.set(&eth0, &vips, LONG_LIFETIME).await.unwrap();
+
+        // The kernel lists the newest address first, so each deletion shifts the kept ones.
+        let (kept, deleted) = vips.split_at(1100);
+        let (_, other_client) = link::connect().unwrap();
+        other_client.adopt(&eth0, deleted.iter().copied());
+        let delete = async {
+            for vip in deleted {
+                other_client.remove(&eth0, &[*vip]).await.unwrap();
+            }
+        };
+
+        let (listed, ()) = tokio::join!(addresses.list(&eth0), delete);
+        let listed: Vec<_> = listed.unwrap().iter().map(|it| it.vip.address).collect();
+        assert!(kept.iter().all(|vip| listed.contains(&vip.address)));
+    });
+}

@@ -44,7 +44,7 @@ pub(super) async fn run(
             biased;
             changed = watched.changed() => changed.map_or(Wakeup::Closed, |()| Wakeup::Refresh),
             () = sleep(timeout.unwrap_or_default()), if timeout.is_some() => Wakeup::Refresh,
-            change = monitor.next() => change.map_or(Wakeup::Closed, Wakeup::Notification),
+            change = monitor.next() => change.map_or(Wakeup::Unsubscribed, Wakeup::Notification),
         };
 
         let mut changes = Vec::new();
@@ -52,6 +52,10 @@ pub(super) async fn run(
         match wakeup {
             Wakeup::Notification(change) => changes.push(change),
             Wakeup::Refresh => needs_all = true,
+            Wakeup::Unsubscribed => {
+                sleep(RETRY_INTERVAL).await;
+                needs_all = true;
+            }
             Wakeup::Closed => {
                 tracing::debug!("link monitor stopped");
                 return;
@@ -77,7 +81,9 @@ enum Wakeup {
     Notification(LinkChange),
     /// The watch set has changed, or a debounce delay or the retry interval has ended.
     Refresh,
-    /// The netlink subscription or the channel of the watch set has closed.
+    /// The netlink subscription has failed. Polling replaces it until it is renewed.
+    Unsubscribed,
+    /// The channel of the watch set has closed.
     Closed,
 }
 
@@ -240,16 +246,14 @@ mod tests {
 
     #[test]
     #[ignore = "needs network namespaces"]
-    fn failed_lookup_is_not_reported_as_a_missing_interface() {
+    fn lookup_replaces_a_failed_connection() {
         // The connection ends with its runtime.
         let closed = tokio::runtime::Runtime::new()
             .unwrap()
             .block_on(async { link::connect().unwrap().0 });
         with_veth_pair(async |_| {
             let mut reports = watch_interface("eth0", closed);
-            ip("link set eth0 mtu 1400");
-            let report = timeout(RETRY_INTERVAL * 3, reports.recv()).await;
-            assert!(report.is_err(), "{report:?}");
+            assert!(reports.recv().await.unwrap().is_some());
         });
     }
 

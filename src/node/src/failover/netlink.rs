@@ -27,6 +27,10 @@ use std::net::IpAddr;
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, timeout_at};
+
+/// The pause before a failed refresh is repeated. The next regular one could come too late.
+const REFRESH_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Work for the netlink thread.
 pub(super) enum Request {
@@ -124,7 +128,7 @@ fn spawn_link_monitor(
     };
 
     // A netlink socket supports one dump at a time, so the monitor has its own.
-    let (links, _) = link::connect_permanently()?;
+    let (links, _) = link::connect()?;
     let monitor = LinkMonitor::start()?;
     tokio::spawn(link_monitor::run(
         monitor,
@@ -179,7 +183,7 @@ impl Worker {
         lease_runtime: Handle,
         responses: mpsc::UnboundedSender<Response>,
     ) -> io::Result<(Netlink, Self)> {
-        let (links, addresses) = link::connect_permanently()?;
+        let (links, addresses) = link::connect()?;
         let (sender, requests) = mpsc::unbounded_channel();
         let (refresh_sender, refresh_results) = mpsc::unbounded_channel();
 
@@ -207,7 +211,16 @@ impl Worker {
         loop {
             self.refresh_while_idle().await;
 
-            match self.requests.recv().await {
+            let request = match self.refresh.retry_at {
+                Some(deadline) => timeout_at(deadline, self.requests.recv()).await,
+                None => Ok(self.requests.recv().await),
+            };
+            let Ok(request) = request else {
+                self.refresh.retry();
+                continue;
+            };
+
+            match request {
                 Some(Request::Perform(id, operation)) => {
                     let is_refresh = matches!(operation, Operation::RefreshAddresses(..));
                     let result = self.perform(id, operation).await.map_err(HostError::new);
@@ -240,8 +253,15 @@ impl Worker {
             }
 
             let lifetime = self.refresh.lifetime;
-            if let Err(error) = self.refresh_addresses(&placement, lifetime).await {
+            let known_rejections = self.rejected.len();
+            let result = self.refresh_addresses(&placement, lifetime).await;
+            if let Err(error) = &result {
                 tracing::error!(%error, "address refresh failed");
+            }
+
+            // A new rejection can be a lack of memory, and so gets a second attempt.
+            if result.is_err() || self.rejected.len() > known_rejections {
+                self.refresh.postpone(placement);
             }
         }
     }
@@ -547,6 +567,9 @@ fn find_leading_vips(assigned: &[AssignedAddress], vips: &[Vip]) -> Vec<Vip> {
 struct Refresh {
     /// The placements still to refresh, with the next one last.
     remaining: Vec<Placement>,
+    /// The placements whose refresh has failed, and is repeated at `retry_at`.
+    failed: Vec<Placement>,
+    retry_at: Option<Instant>,
     lifetime: Duration,
 }
 
@@ -562,13 +585,27 @@ impl Refresh {
             placements.rotate_left(index + 1);
         }
 
-        self.remaining = placements;
-        self.lifetime = lifetime;
+        *self = Self {
+            remaining: placements,
+            lifetime,
+            ..Self::default()
+        };
+    }
+
+    fn postpone(&mut self, failed: Placement) {
+        self.failed.push(failed);
+        self.retry_at
+            .get_or_insert(Instant::now() + REFRESH_RETRY_INTERVAL);
+    }
+
+    fn retry(&mut self) {
+        self.remaining.append(&mut self.failed);
+        self.retry_at = None;
     }
 
     /// Keeps the refresh from adding addresses again after their removal.
     fn exclude(&mut self, removed: &Placement) {
-        for placement in &mut self.remaining {
+        for placement in self.remaining.iter_mut().chain(&mut self.failed) {
             if placement.interface != removed.interface {
                 continue;
             }
