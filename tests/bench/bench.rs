@@ -21,6 +21,7 @@ mod scale;
 mod servers;
 mod services;
 mod single_node;
+mod sizes;
 mod soak;
 mod statistics;
 mod status;
@@ -76,6 +77,9 @@ enum Benchmark {
     /// Response times, memory and cluster stability while many clients use the HTTP API of a large
     /// cluster
     Api(api::Options),
+    /// Time of each command and API route at three sizes of the configuration, with and without
+    /// warnings
+    Sizes,
     /// Time to load, change and remove a large IPVS table, compared with keepalived (in a VM)
     IpvsTable,
     /// Highest health check rate that hamesh and keepalived both sustain, and CPU time per check
@@ -103,6 +107,7 @@ fn main() -> Result<ExitCode> {
         Some(Benchmark::Growth) => return run_in_sandbox(growth::run),
         Some(Benchmark::Scale(options)) => return run_in_sandbox(|| scale::run(&options)),
         Some(Benchmark::Api(options)) => return run_in_sandbox(|| api::run(&options)),
+        Some(Benchmark::Sizes) => return run_in_sandbox(sizes::run),
         Some(Benchmark::IpvsTable) => run_in_vm("ipvs-table", ipvs_table::run)?,
         Some(Benchmark::CheckRate) => run_in_vm("check-rate", check_rate::run)?,
         Some(Benchmark::GateProcess { .. }) => gate_fixture::run_child()?,

@@ -8,7 +8,8 @@ use super::privileged_item::PrivilegedItem;
 use super::redact::{enclosing_lines, redact_lines, redact_message};
 use super::source::{FileKind, FileSource, MemoryFiles, SourceFile};
 use annotate_snippets::{Annotation, AnnotationKind, Level, Origin, Renderer, Snippet};
-use std::cell::RefCell;
+use hamesh_model::text::{UNDECODABLE, is_damaged, name_misleading};
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::io;
@@ -16,8 +17,17 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// Parsing stops once there are more diagnostics than this.
-const MAX_DIAGNOSTICS: usize = 1000;
+/// After this many diagnostics, no more corrections are suggested.
+const MAX_SUGGESTIONS: usize = 1000;
+/// The most errors, and the most warnings, that are kept until the end of parsing. Further ones are
+/// only counted.
+const MAX_STORED: usize = 100_000;
+/// The most different errors, and the most different warnings, that a result lists.
+const MAX_LISTED: usize = 100;
+/// An excerpt that is longer is left out.
+const MAX_EXCERPT_BYTES: usize = 1 << 20;
+/// The total size of the files of one configuration. A file counts each time that it is included.
+const MAX_TOTAL_BYTES: usize = 256 << 20;
 
 /// A location in a configuration file.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -73,10 +83,13 @@ impl<T> Spanned<T> {
 }
 
 /// The consequence of a [`Diagnostic`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Severity {
     /// The configuration is rejected.
     Error,
+    /// A part cannot work as intended. `config check` and the change that introduces it are refused,
+    /// but a node that already has it starts. It is listed among the warnings.
+    Fault,
     /// The configuration is accepted, but may not work as intended.
     Warning,
 }
@@ -102,25 +115,38 @@ pub struct Diagnostic {
     blocks_migration: bool,
     /// Whether the problem is a block that is still open at the end of the input.
     is_unclosed_block: bool,
+    /// The number of further places with the same warning.
+    repetitions: usize,
+    /// The line and the column, once parsing has ended. Finding them scans the file.
+    position: Option<(usize, usize)>,
 }
 
 impl Diagnostic {
     pub(super) fn error(span: &Span, message: impl Into<String>) -> Self {
-        let message = match &span.range {
-            Some(range) => redact_message(message.into(), &span.file.text, range),
-            None => message.into(),
-        };
-
         Self {
             severity: Severity::Error,
             span: span.clone(),
-            message,
+            message: message.into(),
             label: None,
             help: None,
             related: None,
             blocks_migration: false,
             is_unclosed_block: false,
+            repetitions: 0,
+            position: None,
         }
+    }
+
+    pub(super) fn fault(span: &Span, message: impl Into<String>) -> Self {
+        Self {
+            severity: Severity::Fault,
+            ..Self::error(span, message)
+        }
+    }
+
+    /// Whether the severity is [`Severity::Fault`].
+    pub fn is_fault(&self) -> bool {
+        self.severity == Severity::Fault
     }
 
     pub(super) fn warning(span: &Span, message: impl Into<String>) -> Self {
@@ -139,7 +165,7 @@ impl Diagnostic {
 
     /// Returns `FILE:LINE:COLUMN: MESSAGE; HELP`. Unlike `Display`, it quotes no line.
     pub fn summary(&self) -> String {
-        let (line, column) = self.span.line_column();
+        let (line, column) = self.position.unwrap_or_else(|| self.span.line_column());
         let position = if self.span.range.is_some() {
             format!(":{line}:{column}")
         } else {
@@ -154,8 +180,41 @@ impl Diagnostic {
         format!(
             "{}{position}: {}{help}",
             self.span.file.path.display(),
-            self.message
+            self.title()
         )
+    }
+
+    fn title(&self) -> String {
+        match self.repetitions {
+            0 => self.message.clone(),
+            others => format!("{} (in {} places)", self.message, others + 1),
+        }
+    }
+
+    /// Names a misleading character between the start of the line and the end of the span.
+    fn find_misleading_character(&self) -> Option<String> {
+        let text = &self.span.file.text;
+        let range = self.span.range.as_ref()?;
+
+        // A syntax error can have an empty span before the character.
+        let start = enclosing_lines(text, range).start;
+        let end = text.ceil_char_boundary(range.end + 1);
+        text[start..end].chars().find_map(name_misleading)
+    }
+
+    /// Prepares the diagnostic for its readers. These steps are too slow for unlisted ones.
+    fn complete(mut self) -> Self {
+        if let Some(range) = &self.span.range {
+            self.message = redact_message(self.message, &self.span.file.text, range);
+        }
+        if !self.is_fault()
+            && let Some(character) = self.find_misleading_character()
+        {
+            self.help = Some(format!("the line has {character}; type it again"));
+        }
+
+        self.position = Some(self.span.line_column());
+        self
     }
 
     /// Marks a warning as one that [blocks migration](Self::blocks_migration).
@@ -260,12 +319,17 @@ impl Diagnostic {
 impl fmt::Display for Diagnostic {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let level = match self.severity {
-            Severity::Error => Level::ERROR,
+            Severity::Error | Severity::Fault => Level::ERROR,
             Severity::Warning => Level::WARNING,
         };
-        let title = level.primary_title(self.message.as_str());
+        let title = level.primary_title(self.title());
 
+        let text = &self.span.file.text;
         let mut group = match &self.span.range {
+            Some(range) if enclosing_lines(text, range).len() > MAX_EXCERPT_BYTES => {
+                let (line, _) = self.position.unwrap_or_else(|| self.span.line_column());
+                title.element(Origin::path(self.span.file.path.to_string_lossy()).line(line))
+            }
             Some(range) => {
                 let primary = Underline {
                     range,
@@ -327,7 +391,8 @@ fn excerpt<'a>(file: &'a SourceFile, underlines: &[Underline<'a>]) -> Snippet<'a
         .annotations(annotations)
 }
 
-/// All errors in a configuration, ordered by file and position.
+/// The errors in a configuration, ordered by file and position. A warning is included if it names a
+/// misleading character, because that can be their cause.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{}", .0.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n\n"))]
 pub struct ConfigErrors(Vec<Diagnostic>);
@@ -360,6 +425,9 @@ pub struct ParseContext {
     /// Whether only the text is examined. An error that depends on another file is then omitted.
     pub ignores_files: bool,
     diagnostics: RefCell<Vec<Diagnostic>>,
+    /// The number of diagnostics of each severity, including those that were not stored.
+    counts: RefCell<BTreeMap<Severity, usize>>,
+    bytes_read: Cell<usize>,
     /// Whether each included file or pattern has any content.
     included: RefCell<BTreeMap<PathBuf, bool>>,
     /// The commands and files that a TOML file names.
@@ -377,6 +445,8 @@ impl ParseContext {
             scans_scripts: false,
             ignores_files: false,
             diagnostics: RefCell::default(),
+            counts: RefCell::default(),
+            bytes_read: Cell::default(),
             included: RefCell::default(),
             privileged_items: RefCell::default(),
             fallback: RefCell::default(),
@@ -402,7 +472,16 @@ impl ParseContext {
     // Reading files.
 
     pub fn read(&self, path: &Path) -> io::Result<Arc<SourceFile>> {
-        Ok(Arc::new(SourceFile::decode(path, &self.files.read(path)?)))
+        if self.bytes_read.get() > MAX_TOTAL_BYTES {
+            let limit = MAX_TOTAL_BYTES >> 20;
+            return Err(io::Error::other(format!(
+                "the files exceed {limit} MiB in total"
+            )));
+        }
+
+        let bytes = self.files.read(path)?;
+        self.bytes_read.update(|total| total + bytes.len());
+        Ok(Arc::new(SourceFile::decode(path, &bytes)))
     }
 
     /// Reads up to `limit` bytes of a script. Returns `None` for a binary, or anything but a
@@ -464,7 +543,31 @@ impl ParseContext {
             diagnostic.message = format!("{}; {fallback}", diagnostic.message);
         }
 
-        self.diagnostics.borrow_mut().push(diagnostic);
+        let mut counts = self.counts.borrow_mut();
+        let count = counts.entry(diagnostic.severity).or_default();
+        *count += 1;
+        if *count <= MAX_STORED {
+            self.diagnostics.borrow_mut().push(diagnostic);
+        }
+    }
+
+    /// Reports a fault if `text`, the value of `key`, had undecodable bytes.
+    pub fn require_decodable(&self, key: &str, text: &str, span: &Span) {
+        if !is_damaged(text) {
+            return;
+        }
+
+        // Without backticks, the message is not redacted.
+        let fault = Diagnostic::fault(span, format!("the value of {key} {UNDECODABLE}"));
+        self.report_fault(fault);
+    }
+
+    /// Reports a [`Severity::Fault`]. A conversion would make it permanent, and so fails.
+    pub fn report_fault(&self, mut fault: Diagnostic) {
+        if self.is_converting {
+            fault.severity = Severity::Error;
+        }
+        self.without_recovery(|| self.report(fault));
     }
 
     pub fn error(&self, span: &Span, message: impl Into<String>) {
@@ -519,11 +622,11 @@ impl ParseContext {
         self.diagnostics.borrow().clone()
     }
 
-    /// Whether there are so many diagnostics that parsing should stop.
+    /// Whether there are so many diagnostics that no more corrections should be searched for.
     ///
     /// keepalived's `~SEQ` can repeat an invalid line half a million times.
     pub fn has_too_many_diagnostics(&self) -> bool {
-        self.diagnostics.borrow().len() > MAX_DIAGNOSTICS
+        self.diagnostics.borrow().len() > MAX_SUGGESTIONS
     }
 
     /// Ends parsing. Passes the warnings to `build`, and returns its result
@@ -546,14 +649,91 @@ impl ParseContext {
         });
 
         // Report a line only once even if `~SEQ` repeats it.
-        diagnostics.dedup_by(|a, b| a.span == b.span && a.message == b.message);
+        diagnostics.dedup_by(|a, b| a.message == b.message && a.span == b.span);
 
+        let counts = self.counts.into_inner();
+        let unstored = |severity| {
+            counts
+                .get(&severity)
+                .map_or(0, |it| it.saturating_sub(MAX_STORED))
+        };
         let (errors, warnings): (Vec<_>, Vec<_>) = diagnostics
             .into_iter()
             .partition(|diagnostic| diagnostic.severity == Severity::Error);
+        let warnings = shorten(merge_equal(warnings), unstored(Severity::Warning));
+
+        let mut causes = Vec::new();
+        if !errors.is_empty() {
+            let is_cause =
+                |it: &&Diagnostic| it.is_fault() || it.find_misleading_character().is_some();
+            causes.extend(warnings.iter().filter(is_cause).cloned());
+        }
+
         match build(warnings) {
             Some(value) if errors.is_empty() => Ok(value),
-            Some(_) | None => Err(ConfigErrors(errors)),
+            Some(_) | None => {
+                let errors = shorten(errors, unstored(Severity::Error));
+                Err(ConfigErrors([errors, causes].concat()))
+            }
         }
     }
+}
+
+/// Replaces equal warnings with the first of them, which then counts the others.
+fn merge_equal(warnings: Vec<Diagnostic>) -> Vec<Diagnostic> {
+    let mut merged: Vec<Diagnostic> = Vec::new();
+    let mut indices = BTreeMap::new();
+    for warning in warnings {
+        // A reload must see each file that may be truncated.
+        let truncated_file = warning
+            .suggests_truncation()
+            .then(|| warning.span.file.path.clone());
+        let key = (
+            warning.message.clone(),
+            warning.help.clone(),
+            truncated_file,
+        );
+
+        let index = *indices.entry(key).or_insert(merged.len());
+        match merged.get_mut(index) {
+            Some(first) => first.repetitions += 1,
+            None => merged.push(warning),
+        }
+    }
+
+    merged
+}
+
+/// Keeps the first [`MAX_LISTED`] diagnostics, and adds one that counts the others. Those on which a
+/// refusal depends have a limit of their own, so that they are never crowded out.
+fn shorten(diagnostics: Vec<Diagnostic>, mut omitted: usize) -> Vec<Diagnostic> {
+    let mut listed = Vec::new();
+    let mut counts = BTreeMap::<_, usize>::new();
+    for diagnostic in diagnostics {
+        let kind = (
+            diagnostic.severity,
+            diagnostic.blocks_migration,
+            diagnostic.severity == Severity::Warning && diagnostic.suggests_truncation(),
+        );
+        let count = counts.entry(kind).or_default();
+        *count += 1;
+
+        if *count <= MAX_LISTED {
+            listed.push(diagnostic.complete());
+        } else {
+            omitted += diagnostic.repetitions + 1;
+        }
+    }
+
+    if omitted > 0
+        && let Some(last) = listed.last()
+    {
+        let message = format!("{omitted} more problems are not listed; correct those above first");
+        let mut remainder = Diagnostic::warning(&Span::whole_file(&last.span.file), message);
+        if last.severity == Severity::Error {
+            remainder.severity = Severity::Error;
+        }
+        listed.push(remainder);
+    }
+    listed
 }

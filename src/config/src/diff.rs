@@ -135,6 +135,17 @@ pub fn truncation<'a>(old: &Config, new: &'a Config) -> Option<&'a Diagnostic> {
     })
 }
 
+/// Finds a [fault](Diagnostic::is_fault) that `new` has in a file, and `old` has not.
+pub fn new_fault<'a>(old: &Config, new: &'a Config) -> Option<&'a Diagnostic> {
+    let is_known = |fault: &Diagnostic| {
+        let mut known = old.warnings.iter();
+        known.any(|it| it.message == fault.message && it.span.file.path == fault.span.file.path)
+    };
+
+    let mut faults = new.warnings.iter().filter(|warning| warning.is_fault());
+    faults.find(|fault| !is_known(fault))
+}
+
 fn truncation_warnings(config: &Config) -> impl Iterator<Item = &Diagnostic> {
     config
         .warnings

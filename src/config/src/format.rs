@@ -1,6 +1,7 @@
-//! Detects the format of a configuration file from its contents.
+//! Detects the format of a configuration file from its name and contents.
 
 use super::keepalived::is_top_level_block;
+use super::source::SourceFile;
 
 /// The kinds of configuration file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -14,10 +15,14 @@ pub enum FileFormat {
 }
 
 impl FileFormat {
-    /// Guesses the format of `text`, which need not be valid. A file with nothing but comments
-    /// counts as `hamesh.toml`.
-    pub fn detect(text: &str) -> Self {
-        let mut lines = text
+    /// Guesses the format of `file`, which need not be valid. A name that ends in `.toml` rules out
+    /// `keepalived.conf`. A file with nothing but comments counts as `hamesh.toml`.
+    pub fn detect(file: &SourceFile) -> Self {
+        let extension = file.path.extension();
+        let is_toml = extension.is_some_and(|it| it.eq_ignore_ascii_case("toml"));
+
+        let mut lines = file
+            .text
             .lines()
             .map(str::trim)
             .filter(|line| !line.is_empty() && !line.starts_with(['#', '!']));
@@ -27,8 +32,7 @@ impl FileFormat {
 
         // Search all lines, because keepalived skips stray text before its first block, such as a
         // pasted shell prompt.
-        let has_keepalived_block = lines.clone().any(starts_keepalived_block);
-        if has_keepalived_block || !can_start_toml(first) {
+        if !is_toml && (!can_start_toml(first) || lines.clone().any(starts_keepalived_block)) {
             return Self::Keepalived;
         }
 

@@ -54,7 +54,7 @@ pub use program::ProgramError;
 pub use redact::{is_command_line, redact_cluster_file, redact_lines};
 pub use schema::*;
 pub use snapshot::{ConfigSnapshot, FileEdit};
-pub use source::{Disk, FileKind, FileSource, MemoryFiles, SourceFile};
+pub use source::{Disk, FileKind, FileSource, MemoryFiles, SourceFile, read_standard_input};
 pub use syntax::parse_duration;
 pub use toml::mismatch_advice;
 

@@ -285,7 +285,7 @@ pub fn check(path: &Path, config_id: Option<&str>) -> Result<CheckReport, Config
         return cx.finish(|_| None);
     };
 
-    let format = FileFormat::detect(&file.text);
+    let format = FileFormat::detect(&file);
     let raw = match format {
         FileFormat::Node => {
             let config = Loader::new(path).scan_scripts().load()?;

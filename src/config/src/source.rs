@@ -6,6 +6,7 @@
 use super::interfaces::{self, InterfaceAddress};
 use super::program::{Program, ProgramError};
 use super::trusted_path::{open, resolve, resolve_unwritable};
+use hamesh_model::text;
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,9 +26,9 @@ pub trait FileSource {
     /// Reads a whole file.
     fn read(&self, path: &Path) -> io::Result<Vec<u8>>;
 
-    /// Reads a whole file as text. Fails with [`ErrorKind::InvalidData`] if it is not UTF-8.
+    /// Reads a whole file, and [decodes](text::decode) it.
     fn read_to_string(&self, path: &Path) -> io::Result<String> {
-        io::read_to_string(self.read(path)?.as_slice())
+        Ok(text::decode(&self.read(path)?))
     }
 
     /// Reads the first `limit` bytes of a file.
@@ -100,14 +101,11 @@ pub struct Disk;
 impl FileSource for Disk {
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
         let file = open(&resolve_unwritable(path)?, OFlags::RDONLY)?;
-        let expected = file.metadata()?.len().min(MAX_FILE_BYTES);
-        let mut bytes = Vec::with_capacity(expected.try_into().unwrap_or_default());
-        let length = file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)?;
-        if length as u64 > MAX_FILE_BYTES {
-            return Err(ErrorKind::FileTooLarge.into());
+        if file.metadata()?.len() > MAX_FILE_BYTES {
+            return Err(too_large());
         }
 
-        Ok(bytes)
+        read_limited(file)
     }
 
     fn read_start(&self, path: &Path, limit: usize) -> io::Result<Vec<u8>> {
@@ -172,6 +170,26 @@ impl FileSource for Disk {
         let program = Program::resolve(name, user, protect_root)?;
         program.check_executable().map(|()| program.name)
     }
+}
+
+/// Reads standard input like a file, and [decodes](text::decode) it.
+pub fn read_standard_input() -> io::Result<String> {
+    Ok(text::decode(&read_limited(io::stdin())?))
+}
+
+fn read_limited(source: impl Read) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    let length = source.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)?;
+    if length as u64 > MAX_FILE_BYTES {
+        return Err(too_large());
+    }
+
+    Ok(bytes)
+}
+
+fn too_large() -> io::Error {
+    let message = format!("it exceeds the limit of {} MiB", MAX_FILE_BYTES >> 20);
+    io::Error::new(ErrorKind::FileTooLarge, message)
 }
 
 /// An in-memory set of files, collected from `(path, contents)` pairs.
@@ -248,17 +266,11 @@ pub struct SourceFile {
 }
 
 impl SourceFile {
-    /// Decodes UTF-8. Invalid bytes are read as Latin-1, which occurs in the comments of old files.
+    /// See [`text::decode`].
     pub fn decode(path: &Path, bytes: &[u8]) -> Self {
-        let mut text = String::new();
-        for chunk in bytes.utf8_chunks() {
-            text += chunk.valid();
-            text.extend(chunk.invalid().iter().copied().map(char::from));
-        }
-
         Self {
             path: path.to_owned(),
-            text,
+            text: text::decode(bytes),
         }
     }
 

@@ -460,7 +460,8 @@ fn format_is_detected_from_contents() {
         ("vrrp_instance a { state MASTER }\n", FileFormat::Keepalived),
         ("$X=5\n", FileFormat::Keepalived),
     ] {
-        assert_eq!(FileFormat::detect(text), expected, "{text}");
+        let file = crate::SourceFile::decode(std::path::Path::new("file"), text.as_bytes());
+        assert_eq!(FileFormat::detect(&file), expected, "{text}");
     }
 }
 
@@ -469,6 +470,7 @@ mod bfd;
 mod cluster;
 mod convert;
 mod in_memory;
+mod input;
 mod keepalived;
 mod lease;
 mod modes;

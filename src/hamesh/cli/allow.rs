@@ -68,7 +68,7 @@ impl NewText {
     pub fn read(file: &Path) -> Result<Self, Failure> {
         let label = file.display().to_string();
         let text = if file == Path::new("-") {
-            io::read_to_string(io::stdin())
+            hamesh_config::read_standard_input()
         } else {
             Disk.read_to_string(file)
         };

@@ -144,7 +144,10 @@ fn check(file: &Path, id: Option<&str>, strict: bool) -> Result<(), Failure> {
         println!("{warning}");
     }
 
-    // The daemon runs such a file, because its other servers work.
+    // The daemon runs such a file, because its other parts work.
+    if check_host && report.warnings.iter().any(|warning| warning.is_fault()) {
+        return Err(format!("{} has errors", file.display()).into());
+    }
     if check_host && let Some(server) = report.blocked_servers.first() {
         return Err(server.with_advice().into());
     }

@@ -83,7 +83,7 @@ fn install(client: &Client, node_file: &Path) -> Result<(), Failure> {
         write_atomically(&node_file.with_file_name(name), &secret, PRIVATE_MODE)?;
     }
 
-    let original = fs::read_to_string(node_file)
+    let original = hamesh_kernel::files::read_limited(node_file)
         .with_context(|| format!("cannot read {}", node_file.display()))?;
     files::rewrite(node_file, &use_cluster_file(&original)?)?;
     if let Err(failure) = reload(client, &AdminCommand::Reload) {

@@ -72,12 +72,9 @@ impl TokenOption {
 
     /// Reads the token from the argument, standard input or a file. Returns `None` if
     /// none was given.
-    ///
-    /// Only the last word of the input is used, so the whole output of `hamesh init`
-    /// is accepted too.
     pub fn read(&self) -> anyhow::Result<Option<JoinToken>> {
         let text = match (self.token.as_deref(), &self.token_file) {
-            (Some("-"), _) => io::read_to_string(io::stdin())
+            (Some("-"), _) => hamesh_config::read_standard_input()
                 .context("cannot read the token from standard input")?,
             (Some(token), _) => token.to_owned(),
             (None, Some(file)) => Disk
@@ -86,8 +83,15 @@ impl TokenOption {
             (None, None) => return Ok(None),
         };
 
-        let last_word = text.split_whitespace().last().unwrap_or_default();
-        Ok(Some(JoinToken::parse(last_word)?))
+        Ok(Some(JoinToken::extract(&text)?))
+    }
+}
+
+/// Fails if `config` has a fault with which only an existing node may start.
+pub fn ensure_no_faults(config: &Config) -> Result<(), Failure> {
+    match config.warnings.iter().find(|warning| warning.is_fault()) {
+        Some(fault) => Err(fault.summary().into()),
+        None => Ok(()),
     }
 }
 

@@ -171,6 +171,7 @@ impl InitArgs {
 
         let is_member = check_membership(&file.config.node, None, name)?;
         if !is_member {
+            provision::ensure_no_faults(&file.config)?;
             provision::ensure_node_can_serve(&file.config)?;
             check_vips_unused(draft.as_ref().map_or(&file.config, |draft| &draft.config))?;
         }
@@ -258,6 +259,7 @@ fn print_join_command(config: &Config) -> Result<(), Failure> {
 fn init_with_config(path: &Path, name: Option<&str>) -> Result<(), Failure> {
     let mut file = NodeFile::existing(path.to_owned(), hamesh_config::load(path)?);
     if !check_membership(&file.config.node, None, name)? {
+        provision::ensure_no_faults(&file.config)?;
         file.derive_lease(false)?;
         file.save()?;
 

@@ -168,7 +168,7 @@ impl NodeFile {
     fn read_text(&self) -> Result<String> {
         match &self.contents {
             Contents::Draft(text) | Contents::Edited(text) => Ok(text.clone()),
-            Contents::Saved => fs::read_to_string(&self.path)
+            Contents::Saved => hamesh_kernel::files::read_limited(&self.path)
                 .with_context(|| format!("cannot read {}", self.path.display())),
         }
     }
@@ -207,7 +207,7 @@ pub struct KeepalivedSource {
 /// Returns `keepalived_config` and `keepalived_id` of the existing `node_file`, if it uses a
 /// `keepalived.conf`.
 pub fn configured_keepalived(node_file: &Path) -> Result<Option<KeepalivedSource>> {
-    let file: toml::Table = fs::read_to_string(node_file)
+    let file: toml::Table = hamesh_kernel::files::read_limited(node_file)
         .with_context(|| format!("cannot read {}", node_file.display()))?
         .parse()?;
     let value = |key| file.get("node")?.get(key)?.as_str();

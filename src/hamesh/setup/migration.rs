@@ -64,6 +64,9 @@ pub fn config_blockers(keepalived: &Keepalived, config: &Config) -> Vec<String> 
     if config.warnings.iter().any(Diagnostic::blocks_migration) {
         reasons.push("a script would stop working under hamesh. Change it as shown above");
     }
+    if config.warnings.iter().any(Diagnostic::is_fault) {
+        reasons.push("hamesh would misread a part of the file. Correct the error above");
+    }
     if keepalived.vrrp_only && !config.services.is_empty() {
         reasons.push(
             "keepalived runs with --vrrp, but hamesh would also run the virtual servers. Remove \

@@ -62,8 +62,8 @@ pub fn disable(path: &Path) -> Result<bool> {
 /// Applies `change` to the file, and keeps its owner and mode. Returns whether the text has
 /// changed. Fails without writing if the result is not a valid configuration.
 fn edit(path: &Path, change: impl FnOnce(&mut DocumentMut)) -> Result<bool> {
-    let before =
-        fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
+    let before = hamesh_kernel::files::read_limited(path)
+        .with_context(|| format!("cannot read {}", path.display()))?;
     let mut document: DocumentMut = before
         .parse()
         .with_context(|| format!("cannot parse {}", path.display()))?;

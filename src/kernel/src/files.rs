@@ -209,17 +209,26 @@ pub fn open_regular(path: &Path) -> io::Result<File> {
         .open(path)
 }
 
-/// Reads a regular text file of at most 64 MiB. Use it for a file that the daemon can write, which
-/// could otherwise block or exhaust a command of root.
+/// Reads and decodes a regular text file of at most 64 MiB. A file that the daemon can write could
+/// otherwise block or exhaust a command of root.
 pub fn read_limited(path: &Path) -> io::Result<String> {
-    let mut text = String::new();
-    let mut file = open_regular(path)?.take(MAX_READ_BYTES + 1);
-    file.read_to_string(&mut text)?;
+    let too_large = || {
+        let message = format!("it exceeds the limit of {} MiB", MAX_READ_BYTES >> 20);
+        io::Error::new(ErrorKind::FileTooLarge, message)
+    };
 
-    if file.limit() == 0 {
-        return Err(ErrorKind::FileTooLarge.into());
+    let file = open_regular(path)?;
+    if file.metadata()?.len() > MAX_READ_BYTES {
+        return Err(too_large());
     }
-    Ok(text)
+
+    let mut bytes = Vec::new();
+    let mut file = file.take(MAX_READ_BYTES + 1);
+    file.read_to_end(&mut bytes)?;
+    if file.limit() == 0 {
+        return Err(too_large());
+    }
+    Ok(hamesh_model::text::decode(&bytes))
 }
 
 /// Returns the mode for a copy of the file `source`, which no more users can read than the source.

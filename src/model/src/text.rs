@@ -1,7 +1,58 @@
-//! Formatting that several kinds of message share.
+//! Decodes the text that people save or paste, and formats the parts that several messages share.
 
 /// The maximum length of a [`single_line`], in characters.
 const MAX_TEXT_LENGTH: usize = 1000;
+
+/// Completes a message about text that [`decode`] has replaced.
+pub const UNDECODABLE: &str = "has bytes that are not UTF-8; save the file as UTF-8";
+
+/// Decodes a file or an input as UTF-8, or as UTF-16 after its byte order mark. The mark is removed,
+/// and undecodable bytes become U+FFFD.
+pub fn decode(bytes: &[u8]) -> String {
+    let (text, _, _) = encoding_rs::UTF_8.decode(bytes);
+    text.into_owned()
+}
+
+/// Whether [`decode`] has replaced a part of `text`.
+pub fn is_damaged(text: &str) -> bool {
+    text.contains(char::REPLACEMENT_CHARACTER)
+}
+
+/// A line of a password file cannot be decoded.
+#[derive(Debug, thiserror::Error)]
+#[error("line {0} {UNDECODABLE}")]
+pub struct UndecodableLine(usize);
+
+/// Decodes the contents of a key or password file, without trailing line breaks.
+pub fn decode_secret(bytes: &[u8]) -> Result<String, UndecodableLine> {
+    let text = decode(bytes);
+    match text.lines().position(is_damaged) {
+        Some(index) => Err(UndecodableLine(index + 1)),
+        None => Ok(text.trim_end_matches(['\r', '\n']).to_owned()),
+    }
+}
+
+/// Names `character` if a reader would overlook it or take it for ASCII, as in `a no-break space
+/// (U+00A0)`. Editors, mail programs and web pages insert such characters.
+pub fn name_misleading(character: char) -> Option<String> {
+    let name = match character {
+        '\t' | '\n' | '\r' | ' ' => return None,
+        '\0' => "a NUL byte, as in a binary file or in UTF-16 without a byte order mark",
+        '\u{a0}' | '\u{202f}' => "a no-break space",
+        '\u{ad}' => "a soft hyphen",
+        '\u{200b}'..='\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2060}'..='\u{2069}' => {
+            "an invisible character"
+        }
+        '\u{2010}'..='\u{2015}' | '\u{2212}' => "a typographic dash",
+        '\u{2018}'..='\u{201f}' => "a typographic quote",
+        '\u{feff}' => "a byte order mark",
+        char::REPLACEMENT_CHARACTER => return Some("a byte that is not UTF-8".to_owned()),
+        _ if character.is_whitespace() || character.is_control() => "an invisible character",
+        _ => return None,
+    };
+
+    Some(format!("{name} (U+{:04X})", u32::from(character)))
+}
 
 /// Joins the first `shown` items and counts the others, as in `a, b and 3 more`. Without items, the
 /// result is empty.
@@ -65,5 +116,26 @@ mod tests {
             (MAX_TEXT_LENGTH, true)
         );
         assert_eq!(single_line(&cut), cut);
+    }
+
+    #[test]
+    fn byte_order_mark_selects_the_encoding_and_is_removed() {
+        let files: [&[u8]; 4] = [
+            b"B\xc3\xbc",
+            b"\xef\xbb\xbfB\xc3\xbc",
+            b"\xff\xfeB\0\xfc\0",
+            b"\xfe\xff\0B\0\xfc",
+        ];
+        for bytes in files {
+            assert_eq!(decode(bytes), "Bü");
+        }
+    }
+
+    #[test]
+    fn undecodable_secret_is_refused_with_its_line() {
+        assert_eq!(decode_secret(b"\xef\xbb\xbfsecret\r\n").unwrap(), "secret");
+
+        let error = decode_secret(b"geh\xe4im\n").unwrap_err().to_string();
+        assert!(error.starts_with("line 1 has bytes that are not UTF-8"));
     }
 }

@@ -89,7 +89,7 @@ pub fn convert(path: &Path, options: ConvertOptions<'_>) -> Result<String, Confi
     let Some(file) = cx.open(path) else {
         return cx.finish(|_| None);
     };
-    if FileFormat::detect(&file.text) != FileFormat::Keepalived {
+    if FileFormat::detect(&file) != FileFormat::Keepalived {
         let error = Diagnostic::error(
             &Span::whole_file(&file),
             "this is a hamesh TOML file, not a keepalived.conf",

@@ -171,14 +171,6 @@ fn describe_unknown(word: &Word, expected: &[KeywordSet], cx: &ParseContext) -> 
     let keyword = &word.value;
     let error = Diagnostic::error(&word.span, format!("unknown keyword `{keyword}`"));
 
-    let invisible = keyword
-        .chars()
-        .find(|c| c.is_whitespace() || *c == '\u{feff}');
-    if let Some(c) = invisible {
-        let code = u32::from(c);
-        return error.help(format!("it contains the invisible character U+{code:04X}"));
-    }
-
     // The search for a similar keyword is expensive.
     if cx.has_too_many_diagnostics() {
         return error;

@@ -67,9 +67,30 @@ pub(super) fn parse(
 
     let config_id = config_id.map_or_else(|| cx.files.short_host_name(), str::to_owned);
     let mut statements = lexer::parse(file, &config_id, cx);
+    check_understood(file, &statements, cx);
     vrrp::remove_forward_references(&mut statements, cx);
 
     cx.recover("the line is ignored", || interpret(&statements, cx))
+}
+
+/// Reports a file that has contents, of which nothing would take effect.
+fn check_understood(file: &Arc<SourceFile>, statements: &[Statement], cx: &ParseContext) {
+    let span = Span::whole_file(file);
+    if file.text.trim_end().contains('\r') && !file.text.trim_end().contains('\n') {
+        let fault = Diagnostic::fault(&span, "the lines end with a carriage return only");
+        cx.report_fault(fault.help("save the file with Unix or Windows line ends"));
+        return;
+    }
+
+    let is_known = |statement: &Statement| is_top_level_keyword(statement.keyword());
+    if !statements.is_empty() && !statements.iter().any(is_known) {
+        let fault = Diagnostic::fault(&span, "the file has no block of a keepalived.conf");
+        cx.report_fault(fault.help("if it is TOML, give it a name that ends in `.toml`"));
+    }
+}
+
+fn is_top_level_keyword(word: &str) -> bool {
+    KEYWORDS.contains(word) || is_top_level_block(word)
 }
 
 /// Returns `path`, followed by the files and patterns that this `keepalived.conf` includes. Ignores

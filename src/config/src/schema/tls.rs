@@ -108,9 +108,9 @@ pub(crate) fn read_key_pair(
     let chain = read_certificates(chain_path, source)?;
 
     let key = source
-        .read(key_path)
+        .read_to_string(key_path)
         .map_err(pem::Error::Io)
-        .and_then(|pem| PrivateKeyDer::from_pem_slice(&pem));
+        .and_then(|pem| PrivateKeyDer::from_pem_slice(pem.as_bytes()));
     let key = key.map_err(|error| TlsError::PrivateKey(key_path.to_owned(), error))?;
 
     let with_paths =
@@ -135,11 +135,11 @@ fn read_certificates(
 ) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let with_path = |error| TlsError::Certificates(path.to_owned(), error);
     let pem = source
-        .read(path)
+        .read_to_string(path)
         .map_err(pem::Error::Io)
         .map_err(with_path)?;
 
-    let certificates: Vec<_> = CertificateDer::pem_slice_iter(&pem)
+    let certificates: Vec<_> = CertificateDer::pem_slice_iter(pem.as_bytes())
         .collect::<Result<_, _>>()
         .map_err(with_path)?;
     if certificates.is_empty() {

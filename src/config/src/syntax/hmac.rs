@@ -2,6 +2,7 @@
 
 use super::value::decode_hex;
 use crate::diagnostic::{Diagnostic, ParseContext, Span, Spanned};
+use hamesh_model::text::decode_secret;
 use hamesh_vrrp::hmac::{KEY_LEN, Key, Mode, Settings};
 use std::collections::BTreeMap;
 use std::io;
@@ -48,8 +49,7 @@ pub fn hmac_settings(
 
 /// Reads a key or password file, without trailing line breaks.
 pub fn read_secret(path: &Path, cx: &ParseContext) -> io::Result<String> {
-    let text = cx.files.read_to_string(path)?;
-    Ok(text.trim_end_matches(['\r', '\n']).to_owned())
+    decode_secret(&cx.files.read(path)?).map_err(io::Error::other)
 }
 
 /// Reads a key from the file at `path`, and reports errors at `span`. See [`parse_hmac_key`].

@@ -17,6 +17,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use toml::de::{DeTable, DeValue};
 
+/// The size of the largest TOML file. Parsing needs up to 30 times as much memory.
+const MAX_DOCUMENT_BYTES: usize = 16 << 20;
+/// The keys whose text only people read.
+const LABEL_KEYS: [&str; 2] = ["node.rack", "notify.mail.from"];
+
 #[cfg(test)]
 thread_local! {
     /// The dotted name and the known keys of each table read, to compare with the JSON Schemas.
@@ -31,6 +36,14 @@ pub fn read_document<T>(
     cx: &ParseContext,
     read: impl FnOnce(&Section<'_>) -> T,
 ) -> Option<T> {
+    if file.text.len() > MAX_DOCUMENT_BYTES {
+        let message = format!(
+            "the file exceeds the limit of {} MiB",
+            MAX_DOCUMENT_BYTES >> 20
+        );
+        return cx.fail(&Span::whole_file(file), message);
+    }
+
     let (table, errors) = DeTable::parse_recoverable(&file.text);
     for error in &errors {
         let span = Span {
@@ -369,6 +382,10 @@ impl<'a> Value<'a> {
 
     pub fn string(self) -> Option<Spanned<String>> {
         let text = self.value.as_str().or_else(|| self.expected("a string"))?;
+        if !LABEL_KEYS.contains(&self.name.as_str()) {
+            self.cx.require_decodable(&self.name, text, &self.span);
+        }
+
         self.accept(text.to_owned())
     }
 

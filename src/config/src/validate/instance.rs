@@ -31,6 +31,7 @@ const RENAME_MACVLAN_HELP: &str =
 
 /// Checks all instances. `listen` holds this node's mesh addresses, which must not be VIPs.
 pub fn validate(instances: &[RawInstance], listen: &[Spanned<SocketAddr>], cx: &ParseContext) {
+    let mut first_uses = FirstUses::new();
     for (index, instance) in instances.iter().enumerate() {
         let earlier = &instances[..index];
         let Spanned { value: name, span } = &instance.name;
@@ -55,7 +56,7 @@ pub fn validate(instances: &[RawInstance], listen: &[Spanned<SocketAddr>], cx: &
             check_host_routes(instance, cx);
         }
 
-        check_addresses(instance, earlier, listen, cx);
+        check_addresses(instance, &mut first_uses, listen, cx);
 
         if let (None, Some(span)) = (&instance.virtual_mac, &instance.vmac_xmit_base) {
             cx.warn(span, "`vmac_xmit_base` has no effect without a virtual MAC");
@@ -324,10 +325,13 @@ fn check_host_route(instance: &RawInstance, address: &Spanned<VipEntry>, cx: &Pa
     }
 }
 
+/// The first instance that has each address, and its entry there.
+type FirstUses<'a> = BTreeMap<ScopedAddress, (&'a RawInstance, &'a Spanned<VipEntry>)>;
+
 /// Checks that each VIP is unique, and that the VIPs fit into one advertisement.
-fn check_addresses(
-    instance: &RawInstance,
-    earlier: &[RawInstance],
+fn check_addresses<'a>(
+    instance: &'a RawInstance,
+    first_uses: &mut FirstUses<'a>,
     listen: &[Spanned<SocketAddr>],
     cx: &ParseContext,
 ) {
@@ -336,10 +340,14 @@ fn check_addresses(
         let span = &address.span;
         check_no_track(instance, address, cx);
 
-        let link = instance.interface_of(&address.value);
-        if let Some(first) = find_conflicting(instance, ip, link)
-            && !std::ptr::eq(first, address)
-        {
+        let scoped = ScopedAddress::new(ip, instance.interface_of(&address.value));
+        let (owner, first) = *first_uses.entry(scoped).or_insert((instance, address));
+        if !std::ptr::eq(owner, instance) {
+            let error = Diagnostic::error(span, format!("`{ip}` is in two VIP groups"));
+            let label = format!("first used by `{}`", owner.name.value);
+            let help = "only one lease can cover an address: remove it from one group";
+            cx.report(error.related(&first.span, label).help(help));
+        } else if !std::ptr::eq(first, address) {
             let error = Diagnostic::error(span, format!("`{ip}` is listed twice"));
             let help =
                 "remove the duplicate on every router, because routers compare their address lists";
@@ -347,7 +355,6 @@ fn check_addresses(
             continue;
         }
 
-        check_other_groups(instance, earlier, address, cx);
         check_mesh_address(listen, ip, span, cx);
     }
 
@@ -371,44 +378,6 @@ fn check_no_track(instance: &RawInstance, address: &Spanned<VipEntry>, cx: &Pars
         let help = "it only ignores failures of a separate `dev`; deleted VIPs are always restored";
         cx.report(warning.help(help));
     }
-}
-
-/// Rejects `address` of `instance` if an `earlier` instance has it too.
-fn check_other_groups(
-    instance: &RawInstance,
-    earlier: &[RawInstance],
-    address: &Spanned<VipEntry>,
-    cx: &ParseContext,
-) {
-    let Spanned { value: entry, span } = address;
-    let ip = entry.addr();
-    let link = instance.interface_of(entry);
-
-    let first_use = earlier
-        .iter()
-        .find_map(|other| Some((other, find_conflicting(other, ip, link)?)));
-    let Some((other, first)) = first_use else {
-        return;
-    };
-
-    let error = Diagnostic::error(span, format!("`{ip}` is in two VIP groups"));
-    let label = format!("first used by `{}`", other.name.value);
-    let help = "only one lease can cover an address: remove it from one group";
-    cx.report(error.related(&first.span, label).help(help));
-}
-
-/// Returns the first entry of `instance` that rules out another use of `ip` on `link`.
-fn find_conflicting<'a>(
-    instance: &'a RawInstance,
-    ip: IpAddr,
-    link: Option<&String>,
-) -> Option<&'a Spanned<VipEntry>> {
-    let scoped = ScopedAddress::new(ip, link);
-    instance
-        .all_addresses()
-        .find(|Spanned { value: entry, .. }| {
-            ScopedAddress::new(entry.addr(), instance.interface_of(entry)) == scoped
-        })
 }
 
 /// Finds the link-local addresses that several leases cover, and limits each to its interface.

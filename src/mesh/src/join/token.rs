@@ -9,6 +9,7 @@ use base64::alphabet::URL_SAFE;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use hamesh_kernel::random;
 use hamesh_model::digest::sha256;
+use hamesh_model::text::name_misleading;
 use hamesh_state::codec::{DecodeError, FIRST_LEVEL, HANDSHAKE};
 use hamesh_state::command::{ClusterId, InvitationId, Role};
 use std::fmt;
@@ -56,7 +57,7 @@ pub enum JoinTokenError {
         "invalid join token: the role `{0}` is neither `director` nor `witness`; copy it again"
     )]
     Role(String),
-    #[error("invalid join token: unexpected character {found:?} at position {at}; copy it again")]
+    #[error("invalid join token: unexpected {} at position {at}; copy it again", describe_character(*found))]
     Character { found: char, at: usize },
     #[error(
         "the join token is truncated: the last {missing} characters are missing; copy it again"
@@ -151,9 +152,36 @@ impl JoinToken {
         format!("{PREFIX}.{}.{}", self.role, ENGINE.encode(bytes))
     }
 
+    /// Parses the last token in `text`, which may be the whole output of `hamesh init`. A terminal or
+    /// a mail program may have broken it into several lines.
+    pub fn extract(text: &str) -> Result<Self, JoinTokenError> {
+        let Some(start) = text.rfind(&format!("{PREFIX}.")) else {
+            let last_word = text.split_whitespace().last().unwrap_or_default();
+            return Self::parse(last_word);
+        };
+
+        let mut joined = String::new();
+        let mut result = Err(JoinTokenError::WrongPrefix);
+        for word in text[start..].split_whitespace().take(MAX_PAYLOAD_LEN) {
+            joined += word;
+            result = Self::parse(&joined);
+
+            let lacks_role = joined.matches('.').count() < 2;
+            if !lacks_role && !matches!(result, Err(JoinTokenError::Truncated { .. })) {
+                break;
+            }
+        }
+        result
+    }
+
     /// Parses a token, ignoring surrounding whitespace.
     pub fn parse(text: &str) -> Result<Self, JoinTokenError> {
         let text = text.trim();
+        let mut characters = text.chars().zip(1..);
+        if let Some((found, at)) = characters.find(|(it, _)| name_misleading(*it).is_some()) {
+            return Err(JoinTokenError::Character { found, at });
+        }
+
         let mut parts = text.splitn(3, '.');
         check_prefix(parts.next().unwrap_or_default())?;
         let role = match parts.next().unwrap_or_default() {
@@ -186,6 +214,13 @@ impl JoinToken {
             config_hash,
             lease_ttl,
         })
+    }
+}
+
+fn describe_character(character: char) -> String {
+    match name_misleading(character) {
+        Some(name) => format!("character, {name},"),
+        None => format!("character {character:?}"),
     }
 }
 
@@ -373,5 +408,28 @@ mod tests {
             !format!("{:?}", sample()).contains("9, 9"),
             "the secret is not printed"
         );
+    }
+
+    #[test]
+    fn pasted_token_is_extracted_or_its_damage_is_named() {
+        let token = JoinToken::generate(Role::Witness, ClusterId(1), Vec::new(), Vec::new());
+        let text = token.unwrap().encode();
+        let extract = |pasted: String| match JoinToken::extract(&pasted) {
+            Ok(token) => token.encode(),
+            Err(error) => error.to_string(),
+        };
+
+        for position in [6, 12, 40] {
+            let (start, end) = text.split_at(position);
+            assert_eq!(
+                extract(format!("hamesh join {start}\r\n  {end}\nRegards")),
+                text
+            );
+            assert!(extract(format!("{start}\u{200b}{end}")).contains("(U+200B)"));
+        }
+
+        let (start, end) = text.split_at(40);
+        assert!(extract(format!("{start}=\n{end}")).contains("'='"));
+        assert!(extract(start.to_owned()).contains("truncated"));
     }
 }

@@ -730,6 +730,25 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs network namespaces"]
+    fn failed_refresh_is_repeated_without_a_new_request() {
+        with_worker(async |mut test| {
+            test.eth0.index = 77;
+            test.start_refresh(1).await;
+            tokio::time::sleep(REFRESH_RETRY_INTERVAL / 2).await;
+
+            ip("link add veth0 index 77 type veth peer name veth1");
+            let refreshed = async {
+                while test.count_refreshed() == 0 {
+                    tokio::time::sleep(REFRESH_RETRY_INTERVAL).await;
+                }
+            };
+            let result = tokio::time::timeout(hamesh_testing::TIMEOUT, refreshed).await;
+            assert!(result.is_ok(), "the refresh was not repeated");
+        });
+    }
+
+    #[test]
     fn only_vips_before_the_first_host_address_of_their_subnet_are_leading() {
         let vip = |subnet, host| Vip::new(Ipv4Addr::new(10, subnet, 0, host).into(), 24);
         let assigned = [

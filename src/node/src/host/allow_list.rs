@@ -6,7 +6,7 @@
 //! `cluster.toml` only with a text whose items are all allowed. All functions block.
 
 use hamesh_config::{
-    ConfigErrors, Disk, FileSource, PrivilegedItem, SourceFile, privileged_items, trusted_path,
+    ConfigErrors, Disk, FileSource, PrivilegedItem, privileged_items, trusted_path,
 };
 use hamesh_kernel::files::{PRIVATE_MODE, write_atomically};
 use serde::{Deserialize, Serialize};
@@ -66,11 +66,10 @@ impl AllowList {
 
     /// Returns the items of this host's `cluster.toml`. An unreadable or invalid file has none.
     pub fn items_of_cluster_file(&self) -> Items {
-        let Ok(bytes) = Disk.read(&self.cluster_file) else {
+        let Ok(text) = Disk.read_to_string(&self.cluster_file) else {
             return Items::new();
         };
 
-        let text = SourceFile::decode(&self.cluster_file, &bytes).text;
         self.items_of(&text).unwrap_or_default()
     }
 
@@ -112,8 +111,8 @@ impl AllowList {
 
     fn read(&self) -> io::Result<Items> {
         let path = self.path.display();
-        let bytes = match Disk.read(&self.path) {
-            Ok(bytes) => bytes,
+        let text = match Disk.read_to_string(&self.path) {
+            Ok(text) => text,
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Items::new()),
             Err(error) => {
                 let message = format!("cannot read {path}: {error}");
@@ -121,7 +120,7 @@ impl AllowList {
             }
         };
 
-        let contents: Contents = toml::from_slice(&bytes).map_err(|error| {
+        let contents: Contents = toml::from_str(&text).map_err(|error| {
             // The whole error would quote the file, which can contain passwords.
             let cause = error.message();
             io::Error::other(format!("{path} is invalid: {cause}. Correct or delete it"))

@@ -214,7 +214,7 @@ fn split_options(word: &str) -> Vec<ShortOption<'_>> {
 /// The options that keepalived's unit would pass, from the first of [`OPTION_FILES`] that exists.
 fn configured_options() -> Vec<String> {
     for (file, prefix) in OPTION_FILES {
-        if let Ok(text) = fs::read_to_string(file) {
+        if let Ok(text) = hamesh_kernel::files::read_limited(Path::new(file)) {
             return assigned_words(&text, prefix);
         }
     }

@@ -106,7 +106,7 @@ fn read_number(host: impl HostAccess, path: &Path) -> io::Result<i64> {
         return Ok(0);
     }
 
-    Ok(parse_number(&String::from_utf8_lossy(&text)).unwrap_or(0))
+    Ok(parse_number(&hamesh_model::text::decode(&text)).unwrap_or(0))
 }
 
 /// Parses the leading integer like keepalived, which uses strtol(3) with base 0: `1 maintenance` is

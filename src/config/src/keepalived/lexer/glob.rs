@@ -8,28 +8,30 @@ use std::path::{Path, PathBuf};
 /// The maximum number of paths, and of brace alternatives, that one pattern expands to.
 const MAX_MATCHES: usize = 10_000;
 
+#[derive(Debug, thiserror::Error)]
+#[error("the pattern matches more than {MAX_MATCHES} paths")]
+pub(super) struct TooManyMatches;
+
 pub(super) fn has_wildcard(pattern: &str) -> bool {
     pattern.contains(['*', '?', '['])
 }
 
 /// Expands `a{b,c{d,e}}` to `ab`, `acd` and `ace`.
-pub(super) fn expand_braces(pattern: &str) -> Vec<String> {
+pub(super) fn expand_braces(pattern: &str) -> Result<Vec<String>, TooManyMatches> {
     let mut done = Vec::new();
     let mut pending = vec![pattern.to_owned()];
     while let Some(text) = pending.pop() {
-        let parts = if pending.len() + done.len() < MAX_MATCHES {
-            expand_first_braces(&text)
-        } else {
-            None
-        };
-
-        match parts {
+        match expand_first_braces(&text) {
             Some(parts) => pending.extend(parts.into_iter().rev()),
             None => done.push(text),
         }
+
+        if pending.len() + done.len() > MAX_MATCHES {
+            return Err(TooManyMatches);
+        }
     }
 
-    done
+    Ok(done)
 }
 
 /// Expands only the first pair of braces: `a{b,c{d,e}}` becomes `ab` and `ac{d,e}`. Returns `None`
@@ -60,12 +62,15 @@ fn expand_first_braces(text: &str) -> Option<Vec<String>> {
 }
 
 /// Returns the existing paths that match a pattern with `*`, `?` and `[...]`, sorted by name.
-pub(super) fn find_paths(pattern: &Path, files: &dyn FileSource) -> Vec<PathBuf> {
+pub(super) fn find_paths(
+    pattern: &Path,
+    files: &dyn FileSource,
+) -> Result<Vec<PathBuf>, TooManyMatches> {
     let mut found = vec![PathBuf::new()];
     for component in pattern.components() {
         let name = component.as_os_str().to_string_lossy();
         if has_wildcard(&name) {
-            found = find_entries(&found, &name, files);
+            found = find_entries(&found, &name, files)?;
         } else {
             for path in &mut found {
                 path.push(component);
@@ -74,11 +79,15 @@ pub(super) fn find_paths(pattern: &Path, files: &dyn FileSource) -> Vec<PathBuf>
     }
 
     found.retain(|path| files.kind(path).is_some());
-    found
+    Ok(found)
 }
 
 /// Returns the entries of `directories` whose names match `pattern`, sorted by path.
-fn find_entries(directories: &[PathBuf], pattern: &str, files: &dyn FileSource) -> Vec<PathBuf> {
+fn find_entries(
+    directories: &[PathBuf],
+    pattern: &str,
+    files: &dyn FileSource,
+) -> Result<Vec<PathBuf>, TooManyMatches> {
     let pattern: Vec<char> = pattern.chars().collect();
     let mut entries = Vec::new();
     for directory in directories {
@@ -88,7 +97,7 @@ fn find_entries(directories: &[PathBuf], pattern: &str, files: &dyn FileSource) 
             directory.as_path()
         };
 
-        for file in files.list(listed).into_iter().take(MAX_MATCHES) {
+        for file in files.list(listed) {
             let name: Vec<char> = file.to_string_lossy().chars().collect();
             // As in the shell, a wildcard does not match a leading dot.
             let is_hidden = name.first() == Some(&'.') && pattern.first() != Some(&'.');
@@ -96,11 +105,14 @@ fn find_entries(directories: &[PathBuf], pattern: &str, files: &dyn FileSource) 
                 entries.push(directory.join(file));
             }
         }
+
+        if entries.len() > MAX_MATCHES {
+            return Err(TooManyMatches);
+        }
     }
 
     entries.sort();
-    entries.truncate(MAX_MATCHES);
-    entries
+    Ok(entries)
 }
 
 /// The latest `*` in a pattern. After a mismatch, it takes one more character and matching resumes.

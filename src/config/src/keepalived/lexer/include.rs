@@ -1,6 +1,6 @@
 //! Finds and reads the files of an `include` directive.
 
-use super::glob::{expand_braces, find_paths, has_wildcard};
+use super::glob::{TooManyMatches, expand_braces, find_paths, has_wildcard};
 use crate::diagnostic::{Diagnostic, ParseContext, Span};
 use crate::source::{FileKind, SourceFile};
 use std::path::{Path, PathBuf};
@@ -94,8 +94,13 @@ pub(super) fn read_matching(
     span: &Span,
     cx: &ParseContext,
 ) -> Vec<Arc<SourceFile>> {
+    let paths = find_matching(pattern, checks, span, cx).unwrap_or_else(|error| {
+        cx.error(span, error.to_string());
+        Vec::new()
+    });
+
     let mut files = Vec::new();
-    for path in find_matching(pattern, checks, span, cx) {
+    for path in paths {
         match cx.read(&path) {
             Ok(file) => {
                 cx.record_include(&path, !file.text.trim().is_empty());
@@ -117,13 +122,13 @@ fn find_matching(
     checks: IncludeChecks,
     span: &Span,
     cx: &ParseContext,
-) -> Vec<PathBuf> {
-    let alternatives = expand_braces(pattern);
+) -> Result<Vec<PathBuf>, TooManyMatches> {
+    let alternatives = expand_braces(pattern)?;
     let mut paths = Vec::new();
     let mut any_missing = false;
     for alternative in &alternatives {
         let resolved = span.file.resolve(alternative);
-        let matches = find_paths(&resolved, cx.files.as_ref());
+        let matches = find_paths(&resolved, cx.files.as_ref())?;
 
         let missing = matches.is_empty() && !may_match_nothing(alternative, &resolved, cx);
         any_missing |= missing;
@@ -162,7 +167,7 @@ fn find_matching(
         }
     }
 
-    paths
+    Ok(paths)
 }
 
 /// Whether `pattern` is a wildcard in an existing directory, and so does not count as missing if

@@ -20,8 +20,11 @@ const MAX_GENERATED_LINES: usize = 500_000;
 const MAX_INCLUDED_FILES: usize = 10_000;
 /// The maximum number of substitutions in one line, which stops recursive parameters.
 const MAX_SUBSTITUTIONS: usize = 1_000;
-/// The maximum length of a line after a substitution.
+/// The maximum length of a line without its comment, before and after a substitution.
 const MAX_LINE_CHARS: usize = 65_536;
+/// The maximum total length of the generated lines, and of the lines after each substitution. It
+/// bounds the time of an expansion.
+const MAX_EXPANDED_CHARS: usize = 500_000_000;
 /// The maximum nesting depth of includes and multi-line parameters.
 const MAX_NESTING: usize = 32;
 
@@ -88,8 +91,8 @@ enum Substitution {
     Consumed,
 }
 
-/// The input has exceeded [`MAX_GENERATED_LINES`], which has been reported.
-struct TooManyLines;
+/// The input has exceeded a limit, which has been reported.
+struct LimitExceeded;
 
 /// An iterator over the expanded lines of a file and its includes.
 pub(super) struct Preprocessor<'a> {
@@ -102,6 +105,9 @@ pub(super) struct Preprocessor<'a> {
     definitions: BTreeMap<String, String>,
     include_checks: IncludeChecks,
     generated_lines: usize,
+    expanded_chars: usize,
+    /// The substitutions in the current line.
+    substitutions: usize,
     included_files: usize,
     /// Undefined parameters that already have a diagnostic.
     reported_names: BTreeSet<String>,
@@ -121,6 +127,8 @@ impl<'a> Preprocessor<'a> {
             definitions: BTreeMap::new(),
             include_checks: IncludeChecks::default(),
             generated_lines: 0,
+            expanded_chars: 0,
+            substitutions: 0,
             included_files: 0,
             reported_names: BTreeSet::new(),
         }
@@ -144,9 +152,16 @@ impl<'a> Preprocessor<'a> {
                 });
 
                 let line = Line { text, file, depth };
+                if line.text.len() > MAX_LINE_CHARS {
+                    let message = format!("the line has more than {MAX_LINE_CHARS} characters");
+                    self.give_up(&line.span(&line.text[..1]), message);
+                    return None;
+                }
+
                 // Included lines count, because a file can be included many times.
                 if depth > 0 {
-                    self.count_line(&line.span(&line.text)).ok()?;
+                    self.count_line(&line.span(&line.text), line.text.len())
+                        .ok()?;
                 }
                 Some(line)
             }
@@ -155,7 +170,8 @@ impl<'a> Preprocessor<'a> {
                 rest,
             } => {
                 self.definitions.extend(repetition.next()?);
-                self.count_line(&rest.span(&rest.text)).ok()?;
+                self.count_line(&rest.span(&rest.text), rest.text.len())
+                    .ok()?;
 
                 self.inputs.push(Input::Repeat {
                     repetition,
@@ -166,25 +182,41 @@ impl<'a> Preprocessor<'a> {
         }
     }
 
-    /// Counts a generated line. Above the limit, discards all input.
-    fn count_line(&mut self, span: &Span) -> Result<(), TooManyLines> {
+    /// Counts a generated line of `length` characters.
+    fn count_line(&mut self, span: &Span, length: usize) -> Result<(), LimitExceeded> {
         self.generated_lines += 1;
         if self.generated_lines > MAX_GENERATED_LINES {
-            self.cx.error(
-                span,
-                format!("the configuration expands to more than {MAX_GENERATED_LINES} lines"),
-            );
-            self.inputs.clear();
-            return Err(TooManyLines);
+            let message =
+                format!("the configuration expands to more than {MAX_GENERATED_LINES} lines");
+            self.give_up(span, message);
+            return Err(LimitExceeded);
+        }
+
+        self.count_characters(span, length)
+    }
+
+    fn count_characters(&mut self, span: &Span, length: usize) -> Result<(), LimitExceeded> {
+        self.expanded_chars += length;
+        if self.expanded_chars > MAX_EXPANDED_CHARS {
+            let message = format!("the expansion takes more than {MAX_EXPANDED_CHARS} characters");
+            self.give_up(span, message);
+            return Err(LimitExceeded);
         }
 
         Ok(())
+    }
+
+    /// Reports an exceeded limit, and discards all input.
+    fn give_up(&mut self, span: &Span, message: String) {
+        self.cx.error(span, message);
+        self.inputs.clear();
     }
 
     /// Applies the conditions, definitions, repetitions and parameters in a line.
     ///
     /// Returns `None` if the line produces no output, or if its expansion was pushed as new input.
     fn expand(&mut self, mut line: Line) -> Option<Line> {
+        self.substitutions = 0;
         loop {
             trim(&mut line.text);
             if line.text.first()?.c == '@' {
@@ -225,7 +257,7 @@ impl Preprocessor<'_> {
     /// Replaces each reference to a defined parameter with its value.
     fn substitute(&mut self, line: &mut Line) -> Substitution {
         let mut offset = 0;
-        let mut replaced = 0;
+        let mut result = Substitution::Unchanged;
         while let Some(Reference { range, name }) = find_reference(&line.text, offset) {
             let span = line.span(&line.text[range.clone()]);
             let Some(value) = self.parameter_value(&name, &line.file, &span) else {
@@ -240,15 +272,23 @@ impl Preprocessor<'_> {
             }
 
             line.replace(range, &value);
-            replaced += 1;
+            result = Substitution::Changed;
+            self.substitutions += 1;
+            if self.count_characters(&span, line.text.len()).is_err() {
+                return Substitution::Consumed;
+            }
 
-            if replaced > MAX_SUBSTITUTIONS
+            if self.substitutions > MAX_SUBSTITUTIONS
                 || line.text.len() > MAX_LINE_CHARS
                 || line.depth > MAX_NESTING
             {
                 self.cx.error(
                     &span,
-                    format!("the expansion of `{name}` is recursive or too large"),
+                    format!(
+                        "the expansion of `{name}` is recursive or too large: a line takes \
+                         {MAX_SUBSTITUTIONS} substitutions, {MAX_LINE_CHARS} characters and \
+                         {MAX_NESTING} levels"
+                    ),
                 );
                 // Avoid repeating the costly expansion in every iteration of a sequence.
                 self.definitions.insert(name, String::new());
@@ -261,11 +301,7 @@ impl Preprocessor<'_> {
             }
         }
 
-        if replaced > 0 {
-            Substitution::Changed
-        } else {
-            Substitution::Unchanged
-        }
+        result
     }
 
     /// Pushes the non-empty lines of a multi-line expansion as new input.
@@ -275,7 +311,7 @@ impl Preprocessor<'_> {
             if text.is_empty() {
                 continue;
             }
-            if self.count_line(span).is_err() {
+            if self.count_line(span, text.len()).is_err() {
                 break;
             }
 
@@ -395,6 +431,8 @@ impl Preprocessor<'_> {
     /// Pushes the files that the directive `KEYWORD PATTERN` on `line` includes.
     fn include_files(&mut self, line: &Line, keyword: &str, pattern: &str, checks: IncludeChecks) {
         let span = line.span(&line.text);
+        self.cx.require_decodable(keyword, pattern, &span);
+
         if pattern.starts_with(['"', '\'']) {
             let message = format!(
                 "the quotes are part of the path {pattern}; the include is skipped, \
@@ -412,7 +450,10 @@ impl Preprocessor<'_> {
                 format!("`{keyword}` needs a path; the line is ignored"),
             );
         } else if line.depth >= MAX_NESTING {
-            self.cx.error(&span, "includes are nested too deeply");
+            self.cx.error(
+                &span,
+                format!("includes are nested too deeply, beyond {MAX_NESTING} levels"),
+            );
         } else {
             let files = include::read_matching(pattern, checks, &span, self.cx);
             self.push_files(files, line.depth + 1, &span);
@@ -432,11 +473,9 @@ impl Preprocessor<'_> {
 
             self.included_files += 1;
             if self.included_files > MAX_INCLUDED_FILES {
-                self.cx.error(
-                    span,
-                    format!("the configuration includes more than {MAX_INCLUDED_FILES} files"),
-                );
-                self.inputs.clear();
+                let message =
+                    format!("the configuration includes more than {MAX_INCLUDED_FILES} files");
+                self.give_up(span, message);
                 break;
             }
 
@@ -493,7 +532,7 @@ fn read_logical_line(file: &SourceFile, offset: &mut usize) -> Option<Vec<Source
     }
 
     let mut continues = strip_continuation(&mut text);
-    while continues {
+    while continues && text.len() <= MAX_LINE_CHARS {
         let begin = *offset;
         let Some(mut more) = read_physical_line(file, offset) else {
             break;
@@ -565,7 +604,14 @@ fn read_physical_line(file: &SourceFile, offset: &mut usize) -> Option<Vec<Sourc
         // `FileSource` limits files to far less than 4 GiB.
         let from = u32::try_from(begin + index).unwrap_or(u32::MAX);
         let to = u32::try_from(begin + index + c.len_utf8()).unwrap_or(u32::MAX);
-        text.push(SourceChar { c, from, to });
+        if !text.is_empty() || !is_space(c) {
+            text.push(SourceChar { c, from, to });
+        }
+
+        // The caller refuses such a line.
+        if text.len() > MAX_LINE_CHARS {
+            return Some(text);
+        }
     }
 
     trim(&mut text);

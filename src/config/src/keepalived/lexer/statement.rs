@@ -10,6 +10,11 @@ use crate::source::SourceFile;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+/// The maximum number of words and braces. 100,000 real servers with checks have 2,000,000.
+const MAX_WORDS: usize = 4_000_000;
+/// The maximum number of lines outside all blocks. A file with more is of another kind.
+const MAX_STRAY_LINES: usize = 10_000;
+
 /// A line of the form `HEAD [ARGUMENT ...] [{ BLOCK }]`.
 #[derive(Clone, Debug)]
 pub struct Statement {
@@ -66,6 +71,14 @@ pub fn with_keyword<'a>(
 pub fn parse(file: &Arc<SourceFile>, config_id: &str, cx: &ParseContext) -> Vec<Statement> {
     let mut open_braces = Vec::new();
     let tokens = Preprocessor::new(file, config_id, cx).flat_map(|line| tokenize(&line, cx));
+    let mut words = 0;
+    let tokens = tokens.take_while(|token| {
+        words += match token {
+            Token::Words { arguments, .. } => arguments.len() + 1,
+            Token::Open(_) | Token::Close(_) => 1,
+        };
+        words <= MAX_WORDS
+    });
     let tokens = tokens.inspect(|token| track_braces(token, &mut open_braces, cx));
     let parser = Parser {
         tokens,
@@ -75,6 +88,22 @@ pub fn parse(file: &Arc<SourceFile>, config_id: &str, cx: &ParseContext) -> Vec<
         cx,
     };
     let statements = parser.parse_file();
+
+    let whole_file = Span::whole_file(file);
+    let Some(statements) = statements else {
+        let message = format!(
+            "this is no keepalived.conf: more than {MAX_STRAY_LINES} lines are outside all blocks"
+        );
+        cx.error(&whole_file, message);
+        return Vec::new();
+    };
+    if words > MAX_WORDS {
+        cx.error(
+            &whole_file,
+            format!("the configuration has more than {MAX_WORDS} words"),
+        );
+        return Vec::new();
+    }
 
     if let Some(span) = open_braces.first() {
         let warning = Diagnostic::warning(
@@ -128,8 +157,9 @@ impl<I: Iterator<Item = Token>> Parser<'_, I> {
     /// Reads the file once for each of keepalived's [processes](Process).
     ///
     /// The process that is furthest behind reads next. Statements are therefore found in file
-    /// order, and only the tokens of about one block are in memory.
-    fn parse_file(mut self) -> Vec<Statement> {
+    /// order, and only the tokens of about one block are in memory. Returns `None` if the file
+    /// exceeds [`MAX_STRAY_LINES`].
+    fn parse_file(mut self) -> Option<Vec<Statement>> {
         let mut cursors =
             [Process::Parent, Process::Vrrp, Process::Checker].map(|process| ProcessCursor {
                 process,
@@ -138,8 +168,9 @@ impl<I: Iterator<Item = Token>> Parser<'_, I> {
         let mut statements = Vec::new();
         // Each token before `parsed_end` has been parsed or skipped.
         let mut parsed_end = 0;
+        let mut stray_lines = 0;
 
-        loop {
+        while stray_lines <= MAX_STRAY_LINES {
             cursors.sort_by_key(|cursor| cursor.position);
             let ProcessCursor {
                 process,
@@ -147,7 +178,7 @@ impl<I: Iterator<Item = Token>> Parser<'_, I> {
             } = cursors[0];
             self.restart_at(start);
             let Some(token) = self.next_token() else {
-                return statements;
+                return Some(statements);
             };
 
             if let Token::Words { head, arguments } = token.clone() {
@@ -161,6 +192,7 @@ impl<I: Iterator<Item = Token>> Parser<'_, I> {
                     }
                     // A line outside all blocks is parsed only by the first process to reach it.
                     None if start >= parsed_end => {
+                        stray_lines += 1;
                         Some(self.parse_statement(head, arguments, None))
                     }
                     None => None,
@@ -174,6 +206,8 @@ impl<I: Iterator<Item = Token>> Parser<'_, I> {
 
             cursors[0].position = self.position;
         }
+
+        None
     }
 
     /// Continues at `position`, and discards the tokens before it.

@@ -202,16 +202,6 @@ fn recursive_or_malformed_input_is_reported_at_its_source() {
 }
 
 #[test]
-fn latin_1_comment_is_decoded() {
-    let file = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(&file, b"# B\xfcro, 5 \xe2\x82\xac\n").unwrap();
-    assert_eq!(
-        ParseContext::new(Disk).read(file.path()).unwrap().text,
-        "# B\u{fc}ro, 5 \u{20ac}\n"
-    );
-}
-
-#[test]
 fn memory_source_has_no_environment() {
     let cx = ParseContext::new(MemoryFiles::from_iter([(
         "k.conf",

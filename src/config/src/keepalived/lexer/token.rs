@@ -27,6 +27,25 @@ const SHELL_QUOTED_KEYWORDS: &[&str] = &[
     "regex",
 ];
 
+/// The other keywords whose argument is a secret, a path or a text to compare. Like a command, it
+/// must have been decoded exactly.
+const EXACT_KEYWORDS: &[&str] = &[
+    "auth_pass",
+    "key",
+    "password",
+    "file",
+    "path",
+    "process",
+    "ca",
+    "certificate",
+    "notify_fifo",
+    "vrrp_notify_fifo",
+    "lvs_notify_fifo",
+    "state_dump_file",
+    "stats_dump_file",
+    "json_dump_file",
+];
+
 /// The offsets of the digits in `\xHH`, counted from the character after the backslash.
 const HEX_DIGITS: Range<usize> = 1..3;
 /// The offsets of the digits in the octal escape `\NNN`.
@@ -77,7 +96,14 @@ pub(super) fn tokenize(line: &Line, cx: &ParseContext) -> Vec<Token> {
             } else {
                 Quoting::Plain
             };
-            arguments.extend(scan_word(line, &mut index, quoting, cx));
+            let word = scan_word(line, &mut index, quoting, cx);
+
+            if let Some(word) = &word
+                && (quoting == Quoting::Shell || EXACT_KEYWORDS.contains(&head.value.as_str()))
+            {
+                cx.require_decodable(&head.value, &word.value, &word.span);
+            }
+            arguments.extend(word);
         } else {
             let head = scan_word(line, &mut index, Quoting::Plain, cx);
             tokens.extend(head.map(|head| Token::Words {

@@ -1,5 +1,7 @@
 //! The error responses of the API.
 
+use super::http::MAX_BODY_BYTES;
+use crate::admin::rollout::MAX_TEXT_BYTES;
 use axum::Json;
 use axum::body::to_bytes;
 use axum::http::StatusCode;
@@ -94,7 +96,13 @@ pub(super) async fn convert_rejection(response: Response) -> Response {
 
     let (mut head, body) = response.into_parts();
     let text = to_bytes(body, usize::MAX).await.unwrap_or_default();
-    let error = if text.is_empty() {
+    let error = if head.status == StatusCode::PAYLOAD_TOO_LARGE {
+        format!(
+            "the request exceeds the limit of {} KiB, or {} KiB for a configuration",
+            MAX_BODY_BYTES >> 10,
+            MAX_TEXT_BYTES >> 10
+        )
+    } else if text.is_empty() {
         head.status.to_string()
     } else {
         String::from_utf8_lossy(&text).into_owned()

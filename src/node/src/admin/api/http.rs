@@ -24,7 +24,8 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 const MAX_HEADER_BYTES: usize = 16 << 10;
-const MAX_BODY_BYTES: usize = 64 << 10;
+/// A list of 1,000 servers with IPv6 addresses and weights fits, even if it is indented.
+pub(super) const MAX_BODY_BYTES: usize = 256 << 10;
 /// The shortest pause in accepting connections. The timer has a resolution of 1 ms.
 const MIN_ACCEPT_PAUSE: Duration = Duration::from_millis(2);
 /// The longest pause in accepting connections, so that other work on the thread delays no client.

@@ -163,7 +163,7 @@ fn would_keepalived_compete(config: &Config) -> bool {
     }
 
     // The former file of a merged node is usually still there.
-    match fs::read_to_string(KEEPALIVED_CONF) {
+    match hamesh_kernel::files::read_limited(KEEPALIVED_CONF.as_ref()) {
         Ok(text) => !mentioned_vips(&text, &config.vips()).is_empty(),
         Err(error) => error.kind() != io::ErrorKind::NotFound,
     }

@@ -238,7 +238,7 @@ pub(crate) fn read_value(path: &Path) -> Result<Option<i64>, FileError> {
     file.take(MAX_READ_BYTES).read_to_end(&mut bytes)?;
 
     // The number may be followed by a comment in any encoding.
-    match String::from_utf8_lossy(&bytes).trim() {
+    match hamesh_model::text::decode(&bytes).trim() {
         "" => Ok(None),
         text => parse_number(text).map(Some).ok_or(FileError::NotANumber),
     }

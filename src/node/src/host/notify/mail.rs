@@ -3,13 +3,17 @@
 use super::notifier::Mail;
 use crate::host::privsep::{self, Request};
 use hamesh_config::{MailConfig, MailLogin};
+use hamesh_model::text::decode_secret;
 use lettre::message::header::{ContentType, HeaderName, HeaderValue};
 use lettre::transport::smtp::authentication::Credentials;
 use lettre::transport::smtp::client::{Certificate, Tls, TlsParameters};
 use lettre::transport::smtp::extension::ClientId;
 use lettre::{Address, AsyncSmtpTransport, AsyncTransport, Message, Tokio1Executor};
+use std::io::{self, Read};
 use std::path::PathBuf;
 use tokio::time::timeout;
+
+const MAX_PASSWORD_BYTES: u64 = 65_536;
 
 #[derive(Debug, thiserror::Error)]
 enum MailError {
@@ -91,18 +95,24 @@ fn build_transport(
 }
 
 fn read_credentials(login: &MailLogin) -> Result<Credentials, MailError> {
-    let contents = privsep::open_file(&login.password_file)
-        .and_then(std::io::read_to_string)
-        .map_err(|cause| MailError::PasswordFile {
-            path: login.password_file.clone(),
-            cause,
-        })?;
-    let password = contents.trim_end_matches(['\r', '\n']);
+    let read = || {
+        let mut bytes = Vec::new();
+        let file = privsep::open_file(&login.password_file)?;
+        file.take(MAX_PASSWORD_BYTES + 1).read_to_end(&mut bytes)?;
+        if bytes.len() as u64 > MAX_PASSWORD_BYTES {
+            return Err(io::Error::other(format!(
+                "it exceeds the limit of {MAX_PASSWORD_BYTES} bytes"
+            )));
+        }
 
-    Ok(Credentials::new(
-        login.username.clone(),
-        password.to_owned(),
-    ))
+        decode_secret(&bytes).map_err(io::Error::other)
+    };
+    let password = read().map_err(|cause| MailError::PasswordFile {
+        path: login.password_file.clone(),
+        cause,
+    })?;
+
+    Ok(Credentials::new(login.username.clone(), password))
 }
 
 fn build_message(config: &MailConfig, node: &str, mail: &Mail) -> Result<Message, MailError> {

@@ -6,7 +6,7 @@ use crate::cluster::timestamp;
 use crate::process::daemon::data_dir::DataDir;
 use crate::process::daemon::recovery::{LastState, store_new_log};
 use anyhow::{Context, Result, bail, ensure};
-use hamesh_config::{Config, trusted_path};
+use hamesh_config::{Config, Disk, FileSource, trusted_path};
 use hamesh_kernel::files::{mode_of_copy, read_limited, write_atomically};
 use hamesh_mesh::pki::identity::{self, FILE_MODE, FILES, Identity, RECORD_FILE};
 use hamesh_raft::Store;
@@ -139,12 +139,12 @@ impl Backup {
 
     /// Reads a backup, and checks its format and its replicated state.
     pub fn read(path: &Path) -> Result<Self> {
-        let bytes = trusted_path::resolve_unwritable(path)
-            .and_then(fs::read)
+        let text = Disk
+            .read_to_string(path)
             .with_context(|| format!("cannot read {}", path.display()))?;
 
         let parse = || -> Result<Self> {
-            let backup: Self = serde_json::from_slice(&bytes)?;
+            let backup: Self = serde_json::from_str(&text)?;
             ensure!(
                 backup.format == FORMAT,
                 "it has format {}, and this version reads {FORMAT}",

@@ -51,6 +51,8 @@ enum ReloadError {
         summarize_warning(.0)
     )]
     Truncated(Box<Diagnostic>),
+    #[error("{}", summarize_warning(.0))]
+    Misread(Box<Diagnostic>),
     #[error(
         "the sync group of vip.{0} cannot change while this node holds it; restart hamesh to \
          apply the change"
@@ -392,7 +394,7 @@ impl Transition {
             .all(|config| config.cluster_file.is_some() && !config.uses_keepalived_conf)
     }
 
-    /// Rejects a candidate that appears to come from partly written files.
+    /// Rejects a candidate that appears to come from partly written or misread files.
     fn check_complete(&self) -> Result<(), ReloadError> {
         let old = &self.old;
         let new = &self.candidate.config;
@@ -402,6 +404,9 @@ impl Transition {
         }
         if let Some(warning) = diff::truncation(old, new) {
             return Err(ReloadError::Truncated(Box::new(warning.clone())));
+        }
+        if let Some(fault) = diff::new_fault(old, new) {
+            return Err(ReloadError::Misread(Box::new(fault.clone())));
         }
         if new.instances.is_empty() && !old.instances.is_empty() {
             return Err(ReloadError::NoGroups);

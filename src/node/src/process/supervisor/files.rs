@@ -107,7 +107,7 @@ pub fn replace_cluster_file(config: &Config, text: &str, keeps_copy: bool) -> io
 
     if keeps_copy {
         let previous = fs::read(&target)?;
-        let digest = digest_of(&String::from_utf8_lossy(&previous));
+        let digest = digest_of(&hamesh_model::text::decode(&previous));
         let copy = target.with_added_extension(format!("{COPY_EXTENSION}{}", digest.abbreviated()));
         remove_old_copies(&target)?;
         write_atomically(&copy, &previous, mode)?;
