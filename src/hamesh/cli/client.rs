@@ -14,6 +14,7 @@ use hyper::body::{Bytes, Incoming};
 use hyper::client::conn::http1::handshake;
 use hyper::{Method, Request, StatusCode};
 use hyper_util::rt::TokioIo;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use rustix::fs::{Mode, OFlags};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -327,14 +328,7 @@ impl Client {
 
 /// Percent-encodes a name for use in a path or a query (RFC 3986 section 2.1).
 pub fn encode(name: &str) -> String {
-    let encode_byte = |byte: u8| {
-        if byte.is_ascii_alphanumeric() {
-            char::from(byte).to_string()
-        } else {
-            format!("%{byte:02X}")
-        }
-    };
-    name.bytes().map(encode_byte).collect()
+    utf8_percent_encode(name, NON_ALPHANUMERIC).to_string()
 }
 
 /// Connects to the socket at `path`, unless that is a link.
