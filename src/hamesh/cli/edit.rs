@@ -14,6 +14,7 @@ use super::revisions::{
 use hamesh_config::trusted_path;
 use hamesh_kernel::files::{PRIVATE_MODE, write_atomically};
 use hamesh_model::digest::sha256;
+use hamesh_model::text::quote_path;
 use hamesh_node::admin::rollout::Change;
 use hamesh_node::host::allow_list::AllowList;
 use hamesh_state::command::ConfigDigest;
@@ -57,7 +58,7 @@ pub fn run(options: &ApplyOptions) -> Result<(), Failure> {
 
     let notice = format!(
         "Your text is kept. To compare it with the running one, run `hamesh config apply --dry-run {}`",
-        draft.file().display()
+        quote_path(draft.file())
     );
     result.map_err(|failure| failure.with_advice(&notice))?;
     print(&notice)?;

@@ -9,6 +9,7 @@ use crate::setup::files;
 use anyhow::Context;
 use hamesh_config::{Config, Merged, keepalived_files};
 use hamesh_kernel::files::{PRIVATE_MODE, PUBLIC_MODE, mode_of_copy, write_atomically};
+use hamesh_model::text::quote_path;
 use hamesh_node::admin::api::command::AdminCommand;
 use hamesh_node::admin::api::revisions::MemberConfigs;
 use hamesh_node::host::allow_list::{AllowList, list_items};
@@ -144,7 +145,7 @@ fn ensure_no_differences(merged: &Merged, cluster_file: &Path) -> Result<(), Fai
         "the directors' files differ, and nothing was changed:\n  {}\nRun `hamesh config merge > \
          {}`, edit that file, and run this command again",
         merged.differences.join("\n  "),
-        cluster_file.display()
+        quote_path(cluster_file)
     );
     Err(Failure::new(ErrorCode::Refused, message))
 }
@@ -173,7 +174,7 @@ fn ensure_nothing_is_added(merged: &Merged, own: &Config, node_file: &Path) -> R
          Nothing was changed. To accept that, run `hamesh config merge > {}`, read that file, and \
          run this command again",
         list_items(&added),
-        cluster_file.display()
+        quote_path(&cluster_file)
     );
     Err(Failure::new(ErrorCode::Refused, message))
 }

@@ -17,6 +17,7 @@ use anyhow::anyhow;
 use hamesh_config::{Config, Loader, VipMode};
 use hamesh_kernel::netns;
 use hamesh_mesh::pki::identity::{Identity, ensure_not_member, read_members};
+use hamesh_model::text::quote_path;
 use hamesh_node::admin::api::command::AdminCommand;
 use hamesh_node::admin::status::recovery::{Obstacle, export_state};
 use hamesh_node::admin::status::report::{Status, VipState};
@@ -183,7 +184,7 @@ impl RecoverArgs {
                 if !runs_as_unit {
                     println!(
                         "\nnext: hamesh run --config {}, which completes the recovery",
-                        path.display()
+                        quote_path(path)
                     );
                     return Ok(());
                 }
@@ -437,7 +438,7 @@ impl RestoreArgs {
         );
         println!(
             "\nnext: systemctl enable --now hamesh, or hamesh run --config {}",
-            path.display()
+            quote_path(path)
         );
         Ok(())
     }

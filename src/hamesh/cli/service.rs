@@ -8,6 +8,7 @@ use super::output::{PLAIN, paint, print};
 use super::table::{or_dash, styled_table, yes_no};
 use hamesh_balancer::health::{ObservationStatus, ServerState, ServerStatus, ServiceStatus};
 use hamesh_model::ipvs::{MAX_WEIGHT, Traffic};
+use hamesh_model::text::quote_operand;
 use hamesh_node::admin::api::command::{AdminCommand, PoolServer};
 use hamesh_node::admin::api::error::NotFound;
 use hamesh_state::command::RealServerOverride;
@@ -271,7 +272,7 @@ fn describe_service(service: &ServiceStatus) -> String {
 }
 
 fn describe_run_time_changes(service: &ServiceStatus) -> String {
-    let name = &service.name;
+    let name = quote_operand(&service.name);
     let mut text = format!("\nChanges at run time, which `hamesh service reset {name}` undoes:");
     for (change, servers) in [("added", &service.added), ("removed", &service.removed)] {
         for server in servers {

@@ -22,6 +22,7 @@ use hamesh_kernel::process::find_processes;
 use hamesh_mesh::join::JoinToken;
 use hamesh_model::address::has_broadcast;
 use hamesh_model::link::LOOPBACK;
+use hamesh_model::text::quote_path;
 use hamesh_node::admin::status::report::Status;
 use hamesh_node::process::daemon::data_dir::DataDir;
 use hamesh_state::command::Role;
@@ -266,7 +267,7 @@ fn init_with_config(path: &Path, name: Option<&str>) -> Result<(), Failure> {
         println!("its CA and identity are in {}", node.data_dir.display());
     }
 
-    println!("\nnext: hamesh run --config {}", path.display());
+    println!("\nnext: hamesh run --config {}", quote_path(path));
     println!("{ADD_NODE_ADVICE}");
     Ok(())
 }
@@ -536,10 +537,10 @@ fn join_with_config(path: &Path, token: &JoinToken) -> Result<(), Failure> {
 
     // The copied file can refer to files that are missing on this node.
     match hamesh_config::load(path) {
-        Ok(_) => println!("\nnext: hamesh run --config {}", path.display()),
+        Ok(_) => println!("\nnext: hamesh run --config {}", quote_path(path)),
         Err(errors) => println!(
             "\n{errors}\nnext: fix these errors, then hamesh run --config {}",
-            path.display()
+            quote_path(path)
         ),
     }
     Ok(())
@@ -622,7 +623,7 @@ fn try_start_unit(unit: Unit<'_>, file: &Path) -> anyhow::Result<Option<Status>>
             "\nthis host has no systemd unit {unit}. Start the daemon with your service \
              manager:"
         );
-        println!("\n  hamesh run --config {}\n", file.display());
+        println!("\n  hamesh run --config {}\n", quote_path(file));
         return Ok(None);
     }
 

@@ -115,7 +115,7 @@ fn check_link(interface: &str, flags: Option<InterfaceFlags>, vips: &[&str]) -> 
             "Create it, or correct the name in the configuration",
         )),
         Some(flags) if !flags.contains(InterfaceFlags::IFF_UP) => {
-            let command = format!("ip link set {} up", quote(interface));
+            let command = format!("ip link set dev {} up", quote(interface));
             Some(failed("is down", "Set it up").with_command(command))
         }
         Some(flags) if !flags.contains(InterfaceFlags::IFF_RUNNING) => Some(failed(

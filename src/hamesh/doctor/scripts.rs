@@ -5,7 +5,7 @@ use super::finding::{Finding, abbreviate, or_ok};
 use crate::setup::script_security::restrict_to_root;
 use hamesh_config::program::{Program, find_program};
 use hamesh_config::{Config, ProgramError, ScriptCommand, ScriptOrigin};
-use hamesh_model::text::quote;
+use hamesh_model::text::{quote, quote_path};
 use hamesh_node::admin::status::report::Status;
 use nix::unistd::Uid;
 use std::collections::{BTreeMap, BTreeSet};
@@ -169,7 +169,7 @@ fn start_failure(error: &ProgramError) -> Finding {
                 error,
                 "Make it executable, and its directories accessible, for the script's user",
             )
-            .with_command(format!("chmod a+rx {}", quote(path.display())))
+            .with_command(format!("chmod a+rx {}", quote_path(path)))
         }
         ProgramError::NotRunnable(..) | ProgramError::NotInPath(_) => Finding::failed(
             error,
@@ -205,7 +205,7 @@ fn check_interpreter(script: &Path) -> Result<(), Finding> {
             format!("{name} has DOS line endings"),
             "Remove the carriage returns",
         );
-        return Err(finding.with_command(format!(r"sed -i 's/\r$//' {}", quote(name))));
+        return Err(finding.with_command(format!(r"sed -i 's/\r$//' {}", quote_path(script))));
     }
 
     let words: Vec<_> = line.split_whitespace().collect();

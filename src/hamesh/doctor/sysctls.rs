@@ -312,7 +312,8 @@ fn set_command(settings: &[impl AsRef<str>], value: u32) -> String {
             .split('/')
             .map(|part| part.replace('.', "/"))
             .collect();
-        assignments.push(quote(format!("net.{}={value}", parts.join("."))));
+        let name = quote(format!("net.{}", parts.join(".")));
+        assignments.push(format!("{name}={value}"));
     }
 
     format!("sysctl -w {}", assignments.join(" "))

@@ -5,7 +5,7 @@
 
 use hamesh_config::program::{find_program, find_user};
 use hamesh_config::{Config, ScriptCommand, trusted_path};
-use hamesh_model::text::quote;
+use hamesh_model::text::quote_path;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
@@ -43,7 +43,7 @@ pub fn find_blockers(config: &Config) -> Vec<String> {
 
 /// The shell command after which only root can change `paths`.
 pub fn restrict_to_root(paths: &[PathBuf]) -> String {
-    let words: Vec<_> = paths.iter().map(|path| quote(path.display())).collect();
+    let words: Vec<_> = paths.iter().map(quote_path).collect();
     // Without this option, chown changes the target of a link.
     let option = if paths.iter().any(|path| path.is_symlink()) {
         " -h"

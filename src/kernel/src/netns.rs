@@ -1,5 +1,6 @@
 //! Named network namespaces, as created by `ip netns add` (`ip-netns(8)`).
 
+use hamesh_model::text::quote;
 use nix::sched::{CloneFlags, setns};
 use std::fs::{self, File};
 use std::io;
@@ -10,8 +11,9 @@ use std::os::unix::fs::MetadataExt;
 pub enum NamespaceError {
     /// `/run/netns` has no such entry.
     #[error(
-        "the network namespace `{0}` does not exist. Create it with `ip netns add {0}`, or remove \
-         `net_namespace`"
+        "the network namespace `{0}` does not exist. Create it with `ip netns add {name}`, or remove \
+         `net_namespace`",
+        name = quote(.0)
     )]
     Missing(String),
     /// The process lacks `CAP_SYS_ADMIN`, or a sandbox forbids `setns(2)`.
@@ -22,7 +24,8 @@ pub enum NamespaceError {
     NotPermitted(String),
     /// Any other cause, for example an entry that is not a namespace.
     #[error(
-        "cannot enter the network namespace `{0}`: {1}. Check it with `ip netns exec {0} true`"
+        "cannot enter the network namespace `{0}`: {1}. Check it with `ip netns exec {name} true`",
+        name = quote(.0)
     )]
     Other(String, io::Error),
 }

@@ -1,6 +1,7 @@
 //! The sysctl settings that VIPs need. Errors include the equivalent `sysctl -w` command.
 
 use super::error::KernelError;
+use hamesh_model::text::quote;
 use hamesh_state::command::Family;
 use std::fs;
 use std::io;
@@ -122,7 +123,10 @@ fn set(name: &str, value: &str) -> Result<(), KernelError> {
     let path = format!("/proc/sys/{name}");
     let failed = |source: io::Error| {
         KernelError::new(
-            format_args!("set {path} to {value} (as `sysctl -w {name}={value}` does)"),
+            format_args!(
+                "set {path} to {value} (as `sysctl -w {}={value}` does)",
+                quote(name)
+            ),
             source,
         )
     };

@@ -1,5 +1,7 @@
 //! Formatting that several kinds of message share.
 
+use std::path::Path;
+
 /// The maximum length of a [`single_line`], in characters.
 const MAX_TEXT_LENGTH: usize = 1000;
 
@@ -38,18 +40,57 @@ pub fn single_line(text: &str) -> String {
     line
 }
 
+/// Writes each control character as an escape sequence, such as `\n` or `\u{1b}`.
+pub fn escape_controls(text: &str) -> String {
+    let mut escaped = String::with_capacity(text.len());
+    for character in text.chars() {
+        if character.is_control() {
+            escaped.extend(character.escape_default());
+        } else {
+            escaped.push(character);
+        }
+    }
+
+    escaped
+}
+
 /// Quotes `word` for a POSIX shell, if it needs that.
 pub fn quote(word: impl ToString) -> String {
-    let word = word.to_string();
-    let is_plain = word
-        .chars()
-        .all(|c| c.is_ascii_alphanumeric() || "/._-=".contains(c));
+    // A NUL is the only cause of an error.
+    let quoter = shlex::Quoter::new().allow_nul(true);
+    quoter
+        .quote(&word.to_string())
+        .unwrap_or_default()
+        .into_owned()
+}
 
-    if is_plain {
-        word
+/// Quotes `path` for a shell. `./` keeps a leading `-` from starting an option.
+pub fn quote_path(path: impl AsRef<Path>) -> String {
+    let path = path.as_ref().to_string_lossy();
+    if path.starts_with('-') {
+        quote(format!("./{path}"))
     } else {
-        format!("'{}'", word.replace('\'', r"'\''"))
+        quote(path)
     }
+}
+
+/// Quotes the arguments of a command for a shell, as in `web --to lb2`.
+///
+/// If an operand starts with `-`, the result has the form `--to lb2 -- -web`.
+pub fn quote_arguments(operands: &[&str], options: &[&str]) -> String {
+    let words = if operands.iter().any(|operand| operand.starts_with('-')) {
+        [options, &["--"], operands].concat()
+    } else {
+        [operands, options].concat()
+    };
+
+    let words: Vec<_> = words.into_iter().map(quote).collect();
+    words.join(" ")
+}
+
+/// As [`quote_arguments`], for one operand that no option follows.
+pub fn quote_operand(operand: &str) -> String {
+    quote_arguments(&[operand], &[])
 }
 
 #[cfg(test)]
@@ -65,5 +106,37 @@ mod tests {
             (MAX_TEXT_LENGTH, true)
         );
         assert_eq!(single_line(&cut), cut);
+    }
+
+    #[test]
+    fn quoted_name_is_one_word_of_a_shell() {
+        for name in [
+            "web shop; echo $(id)",
+            "it's",
+            r"a\b",
+            "[fd00::1]:80",
+            "a=b",
+            "",
+        ] {
+            assert_ne!(quote(name), name);
+            assert_eq!(shlex::split(&quote(name)).unwrap(), [name]);
+        }
+        assert_eq!(quote("10.0.0.1:80/tcp"), "10.0.0.1:80/tcp");
+    }
+
+    #[test]
+    fn leading_hyphen_starts_no_option() {
+        assert_eq!(quote_arguments(&["web"], &["--to", "lb2"]), "web --to lb2");
+        assert_eq!(
+            quote_arguments(&["-web"], &["--to", "lb2"]),
+            "--to lb2 -- -web"
+        );
+        assert_eq!(quote_operand("-a b"), "-- '-a b'");
+        assert_eq!(quote_path("-a b"), "'./-a b'");
+    }
+
+    #[test]
+    fn only_control_characters_are_escaped() {
+        assert_eq!(escape_controls("é\"\n\x1b\u{9b}"), r#"é"\n\u{1b}\u{9b}"#);
     }
 }

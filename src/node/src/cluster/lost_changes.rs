@@ -1,6 +1,6 @@
 //! Describes the changes that have lost when two logs were merged, for the status and the history.
 
-use hamesh_model::text::list_first;
+use hamesh_model::text::{list_first, quote_operand};
 use hamesh_state::command::RealServerOverride;
 use hamesh_state::setting::Setting;
 use hamesh_state::state::{Revision, State};
@@ -90,8 +90,9 @@ fn describe_service(service: &str, lost: &Setting, present: &Setting) -> Option<
         change: format!("service.{service} with {differences}"),
         service: Some(service.to_owned()),
         advice: format!(
-            "Check `hamesh service show {service}`. The next {commands} for that service ends \
-             this problem"
+            "Check `hamesh service show {}`. The next {commands} for that service ends \
+             this problem",
+            quote_operand(service)
         ),
     })
 }

@@ -1,5 +1,6 @@
 //! The request and response bodies of `POST /v1/commands`.
 
+use hamesh_model::text::{quote, quote_arguments, quote_operand};
 use hamesh_state::command::{RealServerOverride, Role};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -251,7 +252,7 @@ impl fmt::Display for AdminCommand {
                 }
                 Ok(())
             }
-            Self::RevokeToken { id } => write!(f, "token revoke {id}"),
+            Self::RevokeToken { id } => write!(f, "token revoke {}", quote_operand(id)),
             Self::RotateCertificate => write!(f, "cert rotate"),
             Self::RotateCa => write!(f, "ca rotate"),
             Self::Reload => write!(f, "reload"),
@@ -261,19 +262,23 @@ impl fmt::Display for AdminCommand {
             Self::Recover { force, exclude } => {
                 write!(f, "recover{}", force_flag(force))?;
                 for name in exclude {
-                    write!(f, " --exclude {name}")?;
+                    write!(f, " --exclude {}", quote(name))?;
                 }
                 Ok(())
             }
             Self::ExportState => write!(f, "backup"),
-            Self::MoveVip { vip, to } => write!(f, "vip move {vip} --to {to}"),
-            Self::UnpinVip { vip } => write!(f, "vip unpin {vip}"),
-            Self::DrainNode { node, force } => write!(f, "node drain {node}{}", force_flag(force)),
-            Self::UndrainNode { node } => write!(f, "node undrain {node}"),
-            Self::RemoveNode { node, force } => {
-                write!(f, "node remove {node}{}", force_flag(force))
+            Self::MoveVip { vip, to } => {
+                write!(f, "vip move {}", quote_arguments(&[vip], &["--to", to]))
             }
-            Self::ConnectNode { address } => write!(f, "node connect {address}"),
+            Self::UnpinVip { vip } => write!(f, "vip unpin {}", quote_operand(vip)),
+            Self::DrainNode { node, force } => {
+                write!(f, "node drain {}", with_force(&[node], *force))
+            }
+            Self::UndrainNode { node } => write!(f, "node undrain {}", quote_operand(node)),
+            Self::RemoveNode { node, force } => {
+                write!(f, "node remove {}", with_force(&[node], *force))
+            }
+            Self::ConnectNode { address } => write!(f, "node connect {}", quote(address)),
             Self::SetTieBreaker {
                 address: Some(address),
                 force,
@@ -291,36 +296,40 @@ impl fmt::Display for AdminCommand {
                 setting,
                 force,
             } => {
-                match setting {
+                let (verb, weight) = match setting {
                     Some(RealServerOverride::Weight(weight)) => {
-                        write!(f, "service weight {service} {server} {weight}")
+                        ("weight", Some(weight.to_string()))
                     }
-                    Some(RealServerOverride::Drain) => {
-                        write!(f, "service drain {service} {server}")
-                    }
-                    Some(RealServerOverride::Disable) => {
-                        write!(f, "service disable {service} {server}")
-                    }
-                    None => write!(f, "service enable {service} {server}"),
-                }?;
-                f.write_str(force_flag(force))
+                    Some(RealServerOverride::Drain) => ("drain", None),
+                    Some(RealServerOverride::Disable) => ("disable", None),
+                    None => ("enable", None),
+                };
+
+                let server = server.to_string();
+                let mut operands = vec![service.as_str(), &server];
+                operands.extend(weight.as_deref());
+                write!(f, "service {verb} {}", with_force(&operands, *force))
             }
             Self::AddServer { service, server } => {
-                write!(f, "service add {service} {}", server.address)?;
-                if let Some(weight) = server.weight {
-                    write!(f, " --weight {weight}")?;
-                }
-                Ok(())
+                let operands = [service.as_str(), &server.address.to_string()];
+                let arguments = match server.weight {
+                    Some(weight) => quote_arguments(&operands, &["--weight", &weight.to_string()]),
+                    None => quote_arguments(&operands, &[]),
+                };
+                write!(f, "service add {arguments}")
             }
             Self::RemoveServer {
                 service,
                 server,
                 force,
             } => {
-                write!(f, "service remove {service} {server}{}", force_flag(force))
+                let arguments = with_force(&[service, &server.to_string()], *force);
+                write!(f, "service remove {arguments}")
             }
-            Self::ReplaceServers { service, .. } => write!(f, "replace_servers {service}"),
-            Self::ResetServers { service } => write!(f, "service reset {service}"),
+            Self::ReplaceServers { service, .. } => {
+                write!(f, "replace_servers {}", quote_operand(service))
+            }
+            Self::ResetServers { service } => write!(f, "service reset {}", quote_operand(service)),
             Self::SetInService { cause: Some(_), .. } => write!(f, "stand-in stopped"),
             Self::SetInService { in_service, .. } => {
                 let verb = if *in_service { "start" } else { "stop" };
@@ -328,6 +337,11 @@ impl fmt::Display for AdminCommand {
             }
         }
     }
+}
+
+/// Quotes `operands`, and adds `--force` if `force` is set.
+fn with_force(operands: &[&str], force: bool) -> String {
+    quote_arguments(operands, force.then_some("--force").as_slice())
 }
 
 /// Sent once the command has taken effect, or before the restart that completes it.
@@ -352,5 +366,30 @@ impl CommandResponse {
             output: output.to_owned(),
             restarting: true,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_in_the_command_line_stay_operands() {
+        let command = AdminCommand::MoveVip {
+            vip: "-web".into(),
+            to: "lb2".into(),
+        };
+        assert_eq!(command.to_string(), "vip move --to lb2 -- -web");
+
+        let command = AdminCommand::OverrideServer {
+            service: "web shop; echo $(id)".into(),
+            server: "[fd00::1]:80".parse().unwrap(),
+            setting: Some(RealServerOverride::Weight(5)),
+            force: true,
+        };
+        assert_eq!(
+            command.to_string(),
+            "service weight 'web shop; echo $(id)' '[fd00::1]:80' 5 --force"
+        );
     }
 }

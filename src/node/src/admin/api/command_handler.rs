@@ -36,6 +36,7 @@ use hamesh_mesh::wall_now;
 use hamesh_model::InstanceName;
 use hamesh_model::ipvs::MAX_WEIGHT;
 use hamesh_model::resource::{MoveStep, Phase};
+use hamesh_model::text::quote_operand;
 use hamesh_raft::RaftStatus;
 use hamesh_state::ClusterView;
 use hamesh_state::codec::LEVELS;
@@ -643,7 +644,8 @@ impl CommandHandler {
         };
         Ok(format!(
             "{vip} is on {to}{companions}. Priorities and weighted trackers do not move it until \
-             `hamesh vip unpin {vip}`"
+             `hamesh vip unpin {}`",
+            quote_operand(&vip)
         ))
     }
 

@@ -5,7 +5,7 @@ use hamesh_config::diff::NO_CHANGES;
 use hamesh_config::{Config, InstanceConfig, VipEntry};
 use hamesh_director::rollout::message::{NodeCheck, VipCheck};
 use hamesh_fencing::placement::{self, Director, LanFailover, LanReachability, Reason};
-use hamesh_model::text::list_first;
+use hamesh_model::text::{list_first, quote_operand};
 use hamesh_state::command::{NodeId, Role, Trial, split_anycast_group};
 use hamesh_state::state::State;
 use hamesh_vrrp::Version;
@@ -207,7 +207,8 @@ impl Plan {
         for name in overridden {
             self.warnings.push(format!(
                 "service.{name} keeps the servers that were added or removed at run time. To use \
-                 only those of the file, run `hamesh service reset {name}`"
+                 only those of the file, run `hamesh service reset {}`",
+                quote_operand(name)
             ));
         }
 

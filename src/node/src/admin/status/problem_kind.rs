@@ -21,7 +21,7 @@ use hamesh_mesh::transport::{ConnectFailure, FailureCause, lease_address};
 use hamesh_model::InstanceName;
 use hamesh_model::address::Mac;
 use hamesh_model::private_text::PrivateText;
-use hamesh_model::text::list_first;
+use hamesh_model::text::{list_first, quote_arguments, quote_operand};
 use hamesh_state::LogFault;
 use hamesh_state::codec::{FormatLevel, LevelRange};
 use hamesh_state::command::{Family, GroupDefinition, GroupName, Role, WallTime, Zone};
@@ -859,7 +859,8 @@ impl ProblemKind {
             } => &format!("Check the switch port and VLAN of {standby} first"),
             Self::HolderUnreachable { standby, .. } => &format!(
                 "Check the switch ports and VLANs of both. \
-                 If clients can reach only {standby}, run `hamesh vip move {vip} --to {standby}`"
+                 If clients can reach only {standby}, run `hamesh vip move {}`",
+                quote_arguments(&[vip], &["--to", standby])
             ),
             Self::InterfaceUnusable { .. } => {
                 "Check that it has the VIP's address family, and a MAC address if `virtual_mac` is \
@@ -874,11 +875,13 @@ impl ProblemKind {
                 drained: 1..,
                 ..
             } => &format!(
-                "`hamesh service show {service}` lists the servers, and `hamesh service enable` \
-                 returns a drained one"
+                "`hamesh service show {}` lists the servers, and `hamesh service enable` \
+                 returns a drained one",
+                quote_operand(service)
             ),
             Self::ServiceDown { service, .. } | Self::ServersDown { service, .. } => &format!(
-                "`hamesh service show {service}` lists the servers and their failed checks"
+                "`hamesh service show {}` lists the servers and their failed checks",
+                quote_operand(service)
             ),
             Self::NoLeader => "If this lasts more than a few seconds, check the voters' logs",
             Self::Rejoining(_) => {
@@ -1043,9 +1046,10 @@ impl ProblemKind {
             Self::Resource(problem) => &problem.advice(),
             Self::LookupFailed { .. } => "Check the name's records, and /etc/resolv.conf there",
             Self::LookupDiffers { .. } => "Compare /etc/hosts and /etc/resolv.conf on both nodes",
-            Self::ServersIgnored { service, .. } => {
-                &format!("Run `hamesh service remove {service} SERVER` or `add` on a director")
-            }
+            Self::ServersIgnored { service, .. } => &format!(
+                "Run `hamesh service remove {} SERVER` or `add` on a director",
+                quote_operand(service)
+            ),
             Self::ChecksBlocked(_) => {
                 "Check its free ports and descriptors, and the check's source address or script"
             }

@@ -9,6 +9,7 @@ use super::status::{ResourceFailure, ResourceProblem};
 use super::unit::UnitProperties;
 use hamesh_config::{Agent, AgentKind, ResourceConfig, ScriptCommand};
 use hamesh_kernel::process::{self, Job, Output};
+use hamesh_model::text::quote_operand;
 use std::fs;
 use std::process::Command;
 use std::time::Duration;
@@ -79,7 +80,8 @@ fn find_unit_flaw(agent: &Agent, unit: &str) -> Option<AgentFlaw> {
 
     let problem = ResourceProblem::UnitEnabled(unit.to_owned());
     Some(AgentFlaw::Hazard(format!(
-        "{problem}. Run `systemctl disable {unit}`"
+        "{problem}. Run `systemctl disable {}`",
+        quote_operand(unit)
     )))
 }
 

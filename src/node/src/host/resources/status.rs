@@ -3,6 +3,7 @@
 use derive_more::Display;
 use hamesh_model::InstanceName;
 use hamesh_model::resource::Survey;
+use hamesh_model::text::quote_operand;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -155,7 +156,9 @@ impl ResourceProblem {
                 "Stop them on {nodes}. If hamesh does not run there, then run `hamesh reload` on \
                  the holder"
             ),
-            Self::UnitEnabled(unit) => format!("Run `systemctl disable {unit}` there"),
+            Self::UnitEnabled(unit) => {
+                format!("Run `systemctl disable {}` there", quote_operand(unit))
+            }
         }
     }
 }

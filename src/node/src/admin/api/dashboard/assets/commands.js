@@ -11,6 +11,12 @@ const dialog = document.getElementById("command");
 /** The open dialog. A response to an earlier one must not replace it. */
 let current = null;
 
+/** The name of a VIP group needs no quotes in a shell, but may start with `-`. */
+function formatVipCommand(verb, name, ...options) {
+  const words = name.startsWith("-") ? [...options, "--", name] : [name, ...options];
+  return `hamesh vip ${verb} ${words.join(" ")}`;
+}
+
 export function confirmMove(vip, status) {
   const others = status.nodes
     .filter((node) => node.role === "director" && node.name !== vip.holder)
@@ -33,7 +39,7 @@ export function confirmMove(vip, status) {
     warning: vip.standbys.length === 0 && `${vip.name} has no standby, so the move is likely to be refused.`,
     choices,
     command: (to) => ({ move_vip: { vip: vip.name, to } }),
-    cli: (to) => `hamesh vip move ${vip.name} --to ${to ?? "NODE"}`,
+    cli: (to) => formatVipCommand("move", vip.name, "--to", to ?? "NODE"),
   });
 }
 
@@ -43,7 +49,7 @@ export function confirmUnpin(vip) {
     action: "Unpin",
     text: [`Priorities apply again, so ${vip.name} may move from ${vip.pinned} to a node with a higher priority.`],
     command: () => ({ unpin_vip: { vip: vip.name } }),
-    cli: () => `hamesh vip unpin ${vip.name}`,
+    cli: () => formatVipCommand("unpin", vip.name),
   });
 }
 
