@@ -3,6 +3,8 @@
 use super::exit::Failure;
 use super::setup::parse_vip;
 use crate::setup::host::Overrides;
+use anyhow::ensure;
+use hamesh_model::text::escape_controls;
 use ipnet::IpNet;
 use std::path::PathBuf;
 
@@ -45,11 +47,7 @@ impl StaticPodArgs {
             );
         }
 
-        // JSON is valid YAML, and takes care of the quoting.
-        let manifest = include_str!("static_pod.yaml")
-            .replace("$IMAGE", &serde_json::to_string(&self.image)?)
-            .replace("$ARGS", &serde_json::to_string(&self.arguments())?);
-        print!("{manifest}");
+        print!("{}", render_manifest(&self.image, &self.arguments())?);
         Ok(())
     }
 
@@ -87,5 +85,54 @@ impl StaticPodArgs {
             }
         }
         arguments
+    }
+}
+
+/// Returns the manifest of a pod that runs `image` with `arguments`.
+fn render_manifest(image: &str, arguments: &[String]) -> anyhow::Result<String> {
+    for text in arguments.iter().map(String::as_str).chain([image]) {
+        ensure!(
+            !text.contains(char::is_control),
+            "`{}` contains a control character. Remove it",
+            escape_controls(text)
+        );
+    }
+
+    // Kubernetes expands `$(NAME)` in an argument, and turns `$$` into `$`.
+    let arguments: Vec<_> = arguments
+        .iter()
+        .map(|text| text.replace('$', "$$"))
+        .collect();
+
+    // Without control characters, JSON is valid YAML.
+    Ok(format!(
+        include_str!("static_pod.yaml"),
+        image = serde_json::to_string(image)?,
+        arguments = serde_json::to_string(&arguments)?,
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn placeholders_and_variables_in_options_stay_text() {
+        let arguments = ["--rack={image} $(A)".to_owned()];
+        let manifest = render_manifest("x:$ARGS{arguments}", &arguments).unwrap();
+        assert!(
+            manifest.contains(" image: \"x:$ARGS{arguments}\"\n"),
+            "{manifest}"
+        );
+        assert!(
+            manifest.contains(" args: [\"--rack={image} $$(A)\"]\n"),
+            "{manifest}"
+        );
+    }
+
+    #[test]
+    fn control_character_in_an_option_is_refused() {
+        let error = render_manifest("x\x7f", &[]).unwrap_err().to_string();
+        assert!(error.starts_with(r"`x\u{7f}` contains"), "{error}");
     }
 }

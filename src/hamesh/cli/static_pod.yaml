@@ -13,10 +13,10 @@ spec:
   terminationGracePeriodSeconds: 30
   containers:
     - name: hamesh
-      image: $IMAGE
+      image: {image}
       imagePullPolicy: IfNotPresent
       # The options only apply to the first start.
-      args: $ARGS
+      args: {arguments}
       resources:
         requests:
           cpu: 100m
@@ -26,10 +26,10 @@ spec:
           # The last two give the lease thread real-time priority, and lock the program in memory.
           add: [NET_ADMIN, NET_RAW, SYS_NICE, IPC_LOCK]
       volumeMounts:
-        - { name: config, mountPath: /etc/hamesh }
-        - { name: data, mountPath: /var/lib/hamesh }
-        - { name: runtime, mountPath: /run/hamesh }
+        - {{ name: config, mountPath: /etc/hamesh }}
+        - {{ name: data, mountPath: /var/lib/hamesh }}
+        - {{ name: runtime, mountPath: /run/hamesh }}
   volumes:
-    - { name: config, hostPath: { path: /etc/hamesh, type: DirectoryOrCreate } }
-    - { name: data, hostPath: { path: /var/lib/hamesh, type: DirectoryOrCreate } }
-    - { name: runtime, hostPath: { path: /run/hamesh, type: DirectoryOrCreate } }
+    - {{ name: config, hostPath: {{ path: /etc/hamesh, type: DirectoryOrCreate }} }}
+    - {{ name: data, hostPath: {{ path: /var/lib/hamesh, type: DirectoryOrCreate }} }}
+    - {{ name: runtime, hostPath: {{ path: /run/hamesh, type: DirectoryOrCreate }} }}
