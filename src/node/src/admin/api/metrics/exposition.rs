@@ -107,7 +107,7 @@ impl<const N: usize> Family<'_, N> {
             .labels
             .into_iter()
             .zip(values)
-            .map(|(name, value)| Label::new(name, value.to_string()));
+            .map(|(name, value)| Label::new(name, double_backslashes(value.to_string())));
         let key = Key::from_parts(self.name, labels.collect::<Vec<_>>());
         LabelSet::from_key_and_global(&key, &Default::default())
     }
@@ -129,6 +129,16 @@ impl<const N: usize> Family<'_, N> {
             value,
             None,
         );
+    }
+}
+
+/// The exporter takes a backslash before another one or before a quote for an escape, and so writes
+/// `a\b` and `a\\b` alike. It passes each pair of backslashes on unchanged.
+fn double_backslashes(value: String) -> String {
+    if value.contains('\\') {
+        value.replace('\\', r"\\")
+    } else {
+        value
     }
 }
 
@@ -167,5 +177,23 @@ mod tests {
             page.ends_with("h_sum{x=\"y\"} 62.001\nh_count{x=\"y\"} 3\n"),
             "{page}"
         );
+    }
+
+    #[test]
+    fn each_backslash_in_a_label_value_is_escaped() {
+        for (value, escaped) in [
+            (r"a\b", r"a\\b"),
+            (r"a\\b", r"a\\\\b"),
+            (r#"a\""#, r#"a\\\""#),
+            (r"a\", r"a\\"),
+        ] {
+            let mut page = Page::default();
+            page.gauge("a", ["x"], "A.").add([&value], 1);
+            let page = page.finish();
+            assert!(
+                page.ends_with(&format!("a{{x=\"{escaped}\"}} 1\n")),
+                "{page}"
+            );
+        }
     }
 }
