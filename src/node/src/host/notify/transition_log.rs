@@ -6,6 +6,7 @@
 use super::fifo::open_pipe;
 use hamesh_config::{AdminConfig, Config, FifoConfig, trusted_path};
 use hamesh_model::event::{Event, EventKind, Subject};
+use hamesh_model::text::escape_controls;
 use rustix::fs::OFlags;
 use std::fs::File;
 use std::io::{self, Write};
@@ -51,7 +52,7 @@ pub(super) fn write(config: &Config, event: &Event) {
     };
 
     // A line is shorter than PIPE_BUF, so the write is atomic.
-    if let Err(error) = pipe.write_all(format!("{line}\n").as_bytes()) {
+    if let Err(error) = pipe.write_all(format!("{}\n", escape_controls(&line)).as_bytes()) {
         tracing::warn!(%error, line, "log line for keepalived.service dropped");
     }
 }

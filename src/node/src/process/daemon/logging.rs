@@ -4,6 +4,7 @@
 //! The thread that logs an event formats it, and [`EventWriter`] queues it. The log thread writes
 //! the queue through [`LossReporter`], which adds a line if events were dropped.
 
+use hamesh_model::text::escape_controls;
 use jiff::Timestamp;
 use std::env;
 use std::io::{self, Write};
@@ -25,6 +26,8 @@ const DEFAULT_FILTER: &str = "info,openraft=off,chitchat=off,quinn=warn";
 /// The capacity of the queue. When it is full, further lines are dropped and counted.
 const MAX_QUEUED_LINES: usize = 4096;
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(200);
+/// Precedes each further line of a text record, such as those of a configuration error.
+const CONTINUATION: &str = "\n  > ";
 
 /// Starts the log thread, and installs the global subscriber. Dropping the guard flushes the log.
 pub fn init() -> LogGuard {
@@ -182,14 +185,27 @@ impl MakeWriter<'_> for EventWriter {
 
 impl Write for EventWriter {
     fn write(&mut self, text: &[u8]) -> io::Result<usize> {
+        let record = if self.style.json {
+            text.to_vec()
+        } else {
+            escape_record(&String::from_utf8_lossy(text)).into_bytes()
+        };
+
         self.queue
-            .write_all(&self.style.add_priority(self.level, text))
+            .write_all(&self.style.add_priority(self.level, &record))
             .map(|()| text.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }
+}
+
+/// Escapes the control characters of a text record, and marks its further lines. A field can then
+/// neither control a terminal nor pass for a record of its own.
+fn escape_record(record: &str) -> String {
+    let lines: Vec<_> = record.lines().map(escape_controls).collect();
+    lines.join(CONTINUATION) + "\n"
 }
 
 /// Starts the thread that writes to `output`, and returns its queue.
@@ -286,7 +302,7 @@ mod tests {
         });
         assert_eq!(
             output,
-            "<6> INFO claimed vip=web token=7\n<3>ERROR rejected error=first\n<3>second\n"
+            "<6> INFO claimed vip=web token=7\n<3>ERROR rejected error=first\n<3>  > second\n"
         );
     }
 
@@ -345,5 +361,13 @@ mod tests {
             rustix::io::ioctl_fionread(&reader).unwrap() > 0 || start.elapsed() >= FLUSH_TIMEOUT
         );
         assert_eq!(io::read_to_string(reader).unwrap(), "stopping\n");
+    }
+
+    #[test]
+    fn control_characters_in_a_field_forge_no_record() {
+        assert_eq!(
+            escape_record(" WARN down service=a\x1b[2K\rb\n INFO claimed\n"),
+            " WARN down service=a\\u{1b}[2K\\rb\n  >  INFO claimed\n"
+        );
     }
 }
