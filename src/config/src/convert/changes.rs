@@ -3,6 +3,7 @@
 //! Each change is one comment line. A merge collects these lines from the directors' conversions.
 
 use crate::schema::{InstanceConfig, InstanceNotify, RealServerConfig, ServiceConfig};
+use hamesh_model::text::escape_controls;
 use std::fmt::Display;
 
 /// Starts each line that describes a change.
@@ -12,7 +13,7 @@ const PREFIX: &str = "# CHANGED: ";
 pub(super) fn render_changes(changes: impl IntoIterator<Item = impl Display>) -> String {
     let lines = changes
         .into_iter()
-        .map(|change| format!("{PREFIX}{change}\n"));
+        .map(|change| format!("{PREFIX}{}\n", escape_controls(&change.to_string())));
     lines.collect()
 }
 

@@ -5,7 +5,7 @@
 
 use super::changes::{find_changes, render_changes};
 use super::notify::script_notice;
-use super::table::quote_key;
+use super::table::{comment_line, quote_key};
 use std::collections::{BTreeMap, BTreeSet};
 use toml::{Table, Value};
 
@@ -39,9 +39,12 @@ pub fn merge(texts: &BTreeMap<String, String>) -> Result<Merged, toml::de::Error
     let merged = merge_tables(&[], &roots.collect(), &mut differences);
 
     let nodes: Vec<_> = files.keys().copied().collect();
-    let mut text = format!("# Merged from keepalived.conf on {}.\n", nodes.join(", "));
+    let mut text = comment_line(&format!(
+        "Merged from keepalived.conf on {}.",
+        nodes.join(", ")
+    ));
     for difference in &differences {
-        text += &format!("# CHECK: {difference}\n");
+        text += &comment_line(&format!("CHECK: {difference}"));
     }
 
     let changes: BTreeSet<_> = texts.values().flat_map(|text| find_changes(text)).collect();

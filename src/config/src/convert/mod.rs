@@ -31,7 +31,7 @@ use hamesh_state::command::to_hex;
 use hamesh_vrrp::Auth;
 use std::collections::BTreeMap;
 use std::path::Path;
-use table::Table;
+use table::{Table, comment_line};
 
 pub use changes::find_changes;
 pub use merge::{Merged, merge};
@@ -171,18 +171,18 @@ pub fn secret_files(config: &Config) -> BTreeMap<String, Vec<u8>> {
 /// Returns the leading comment: the source file, the parser's warnings, and how to replace
 /// `net_namespace` if the file sets it.
 fn render_header(path: &Path, warnings: &[Diagnostic], namespace: Option<&str>) -> String {
-    let mut header = format!("# Converted from {}.\n", path.display());
+    let mut header = comment_line(&format!("Converted from {}.", path.display()));
     for Diagnostic { span, message, .. } in warnings {
         let (line, column) = span.line_column();
         let file = span.file.path.display();
-        header += &format!("# {file}:{line}:{column}: {message}\n");
+        header += &comment_line(&format!("{file}:{line}:{column}: {message}"));
     }
 
     if let Some(name) = namespace {
-        header += &format!(
-            "# TOML has no `net_namespace`: \
-             set `NetworkNamespacePath=/run/netns/{name}` in the unit.\n"
-        );
+        header += &comment_line(&format!(
+            "TOML has no `net_namespace`: \
+             set `NetworkNamespacePath=/run/netns/{name}` in the unit."
+        ));
     }
 
     header

@@ -2,10 +2,12 @@
 //!
 //! Unlike the `toml` serialiser, it keeps nested tables inline and supports comments.
 
+use hamesh_model::text::escape_controls;
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU32;
 use std::path::PathBuf;
 use std::time::Duration;
+use toml_writer::{ToTomlKey, ToTomlValue, TomlKeyBuilder, TomlStringBuilder};
 
 /// A value that can be written as TOML.
 pub(super) trait ToToml {
@@ -111,17 +113,25 @@ pub(super) fn name_of<T: PartialEq>(choices: &[(&'static str, T)], value: T) -> 
         .map_or("", |(name, _)| name)
 }
 
+/// Writes a string on one line, so that no part of it can be taken for a comment line.
 fn quote(text: impl ToString) -> String {
-    toml::Value::String(text.to_string()).to_string()
+    let text = text.to_string();
+    let builder = TomlStringBuilder::new(&text);
+    if text.contains('\n') {
+        builder.as_basic().to_toml_value()
+    } else {
+        builder.as_default().to_toml_value()
+    }
 }
 
 /// Quotes `key`, unless TOML allows it as a bare key.
 pub(super) fn quote_key(key: &str) -> String {
-    let is_bare = !key.is_empty()
-        && key
-            .chars()
-            .all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_'));
-    if is_bare { key.to_owned() } else { quote(key) }
+    TomlKeyBuilder::new(key).as_default().to_toml_key()
+}
+
+/// Returns a comment of one line. TOML allows no control character in it.
+pub(super) fn comment_line(text: &str) -> String {
+    format!("# {}\n", escape_controls(text))
 }
 
 /// Implements [`ToToml`] for each listed type with the function after the arrow.
@@ -166,5 +176,22 @@ impl<T: ToToml> ToToml for Option<T> {
 impl<T: ToToml> ToToml for &T {
     fn to_toml(&self) -> Option<String> {
         T::to_toml(self)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn any_text_is_read_back_from_one_line() {
+        for text in ["a.b", "a'b\"c", "a\\b", "a\n# CHANGED: b", "\x1b\x7f", ""] {
+            let entry = format!("{} = {}\n", quote_key(text), quote(text));
+            let document = comment_line(text) + &entry;
+            assert_eq!(document.lines().count(), 2, "{document}");
+
+            let table: toml::Table = document.parse().unwrap();
+            assert_eq!(table[text].as_str(), Some(text));
+        }
     }
 }
