@@ -32,6 +32,7 @@ pub(super) use lexer::is_top_level_block;
 use super::diagnostic::{Diagnostic, ParseContext, Span};
 use super::raw::RawConfig;
 use super::source::{Disk, SourceFile};
+use super::syntax::check_free_name;
 use globals::Globals;
 use keywords::{KeywordSet, report_unexpected};
 use lexer::{Statement, with_keyword};
@@ -69,6 +70,7 @@ pub(super) fn parse(
     let mut statements = lexer::parse(file, &config_id, cx);
     vrrp::remove_forward_references(&mut statements, cx);
 
+    check_block_names(&statements, cx);
     cx.recover("the line is ignored", || interpret(&statements, cx))
 }
 
@@ -126,6 +128,16 @@ fn interpret(statements: &[Statement], cx: &ParseContext) -> RawConfig {
     }
 
     config
+}
+
+/// Rejects control characters in the names that hamesh uses unchanged. The names of instances and
+/// sync groups are encoded instead.
+fn check_block_names(statements: &[Statement], cx: &ParseContext) {
+    for keyword in ["vrrp_script", "bfd_instance", "virtual_server_group"] {
+        for name in with_keyword(statements, keyword).filter_map(|block| block.arguments.first()) {
+            check_free_name(name, cx);
+        }
+    }
 }
 
 /// Returns the first `net_namespace`, and reports any further ones.

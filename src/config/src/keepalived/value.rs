@@ -7,7 +7,7 @@
 
 use super::lexer::{Statement, Word};
 use crate::diagnostic::{Diagnostic, ParseContext, Spanned};
-use crate::syntax::is_advert_group;
+use crate::syntax::{check_free_name, is_advert_group};
 use hamesh_vrrp::Version;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -50,6 +50,12 @@ pub(super) fn ignore_surplus(line: &Statement, count: usize, cx: &ParseContext) 
 /// Like [`optional_argument`], without the position.
 pub(super) fn string(line: &Statement, cx: &ParseContext) -> Option<String> {
     Some(optional_argument(line, cx)?.value)
+}
+
+/// As [`string`], for a name without control characters.
+pub(super) fn free_name(line: &Statement, cx: &ParseContext) -> Option<String> {
+    let name = optional_argument(line, cx)?;
+    check_free_name(&name, cx).then_some(name.value)
 }
 
 /// Converts the first argument. `expected` completes the error message "KEYWORD must be ...".

@@ -6,6 +6,7 @@
 use crate::diagnostic::{Diagnostic, ParseContext, Span, Spanned};
 use crate::schema::BFD_IDLE_TX;
 use hamesh_model::ipvs::Granularity;
+use hamesh_model::text::escape_controls;
 use ipnet::IpNet;
 use std::net::{AddrParseError, IpAddr};
 use std::str::FromStr;
@@ -90,6 +91,20 @@ pub fn is_advert_group(ip: IpAddr) -> bool {
 /// Whether `c` may appear in the name of an instance or sync group.
 pub fn is_group_name_char(c: char) -> bool {
     c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.')
+}
+
+/// Checks a name that may be any text without control characters. Returns whether it is valid.
+pub fn check_free_name(name: &Spanned<String>, cx: &ParseContext) -> bool {
+    if !name.value.contains(char::is_control) {
+        return true;
+    }
+
+    let message = format!(
+        "the name `{}` contains a control character",
+        escape_controls(&name.value)
+    );
+    cx.report(Diagnostic::error(&name.span, message).help("remove that character"));
+    false
 }
 
 /// Whether `name` is a valid name for a Linux network interface.

@@ -749,3 +749,31 @@ check = { http = { path = "healthz", status = "600" }, timeout = "0s", fall = 0,
         "cluster.toml:10:9: a check needs one of `tcp`, `http`, `https`, `udp`, `dns`, `smtp`, `ping`, `script`, `file`, `process` and `bfd`\n"
     );
 }
+
+#[test]
+fn name_with_a_control_character_is_rejected() {
+    let node = format!("{NODE}rack = \"a\\u001b\"\n");
+    let check =
+        "[service.s]\nlisten = '10.0.0.1:80'\ncheck.http = { path = '/', host = \"a\\u001b\" }";
+
+    for (file, text) in [
+        ("cluster.toml", r#"[service."a\u001b"]"#),
+        ("cluster.toml", r#"[track_script."a\u001b"]"#),
+        ("cluster.toml", r#"[bfd."a\u001b"]"#),
+        ("cluster.toml", check),
+        ("hamesh.toml", &node),
+        ("k.conf", "vrrp_script a\x1b {\nscript /bin/true\n}\n"),
+    ] {
+        let output = diagnostics(&[(file, text)]);
+        let expected = r": the name `a\u{1b}` contains a control character";
+        assert!(output.contains(expected), "{text}: {output}");
+    }
+}
+
+#[test]
+fn name_with_the_syntax_of_a_shell_is_accepted() {
+    let config = load_cluster(&format!(
+        "{WEB}[service.'-web shop; echo $(id)']\nlisten = '203.0.113.10:80'\n"
+    ));
+    assert!(config.services.contains_key("-web shop; echo $(id)"));
+}

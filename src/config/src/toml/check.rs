@@ -230,7 +230,7 @@ fn read_status_ranges(section: &Section<'_>) -> Option<Vec<RangeInclusive<u16>>>
 
 /// Reads the `Host` header, in which an IPv6 address needs brackets (RFC 9110 section 7.2).
 fn read_host(section: &Section<'_>) -> Option<String> {
-    let host = section.string("host")?;
+    let host = section.free_name("host")?;
     match host.parse::<Ipv6Addr>() {
         Ok(_) => Some(format!("[{host}]")),
         Err(_) => Some(host),

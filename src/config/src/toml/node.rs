@@ -46,7 +46,9 @@ fn read_node(
 ) -> RawNode {
     let name = read_name(node);
     let listen = read_listen(node);
-    let rack = node.string("rack").unwrap_or_else(|| DEFAULT_RACK.into());
+    let rack = node
+        .free_name("rack")
+        .unwrap_or_else(|| DEFAULT_RACK.into());
     let role = node.choice("role", &ROLES).unwrap_or(Role::Director);
     let data_dir = node
         .path("data_dir")

@@ -6,7 +6,7 @@
 use crate::diagnostic::{Diagnostic, ParseContext, Span, Spanned};
 use crate::privileged_item::PrivilegedItem;
 use crate::source::SourceFile;
-use crate::syntax::{limit_duration, lookup, parse_duration};
+use crate::syntax::{check_free_name, limit_duration, lookup, parse_duration};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -105,6 +105,12 @@ impl<'a> Section<'a> {
 
     pub fn string(&self, key: &'static str) -> Option<String> {
         Some(self.get(key)?.string()?.value)
+    }
+
+    /// Reads a string without control characters.
+    pub fn free_name(&self, key: &'static str) -> Option<String> {
+        let name = self.get(key)?.string()?;
+        check_free_name(&name, self.cx).then_some(name.value)
     }
 
     pub fn path(&self, key: &'static str) -> Option<PathBuf> {
@@ -317,9 +323,11 @@ impl<'a> Value<'a> {
         self.section(self.span.clone())?.read(read)
     }
 
-    /// Returns the entries of a table with arbitrary keys, in file order.
+    /// Returns the entries of a table whose keys are names, in file order.
     pub fn entries(self) -> Option<Vec<(Spanned<String>, Self)>> {
-        Some(self.section(self.span.clone())?.entries())
+        let mut entries = self.section(self.span.clone())?.entries();
+        entries.retain(|(name, _)| check_free_name(name, self.cx));
+        Some(entries)
     }
 
     /// Reads each value of a table with arbitrary keys.

@@ -40,7 +40,7 @@ pub(super) fn parse(
             ),
             "nb_get_retry" => options.parse_retries(line, cx),
             "http_protocol" => version = value::choice(line, &HTTP_VERSIONS, cx).unwrap_or(version),
-            "virtualhost" => options.virtualhost = value::string(line, cx),
+            "virtualhost" => options.virtualhost = value::free_name(line, cx),
             "enable_sni" => sni.enabled = value::flag(line, cx),
             "sni_name" => sni.name = value::string(line, cx),
             // hamesh always checks URLs independently, and accepts a TLS connection that ends
@@ -132,7 +132,7 @@ fn parse_url(
     for line in block.children() {
         match line.keyword() {
             "path" => path = value::argument(line, cx),
-            "virtualhost" => host = value::string(line, cx),
+            "virtualhost" => host = value::free_name(line, cx),
             "digest" => digest = value::argument(line, cx).and_then(|word| parse_digest(&word, cx)),
             "status_code" if line.arguments.is_empty() => {
                 cx.error(line.span(), "`status_code` needs a value");

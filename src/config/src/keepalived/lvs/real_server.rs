@@ -37,7 +37,7 @@ impl ServerDefaults {
         match line.keyword() {
             "lvs_method" => self.parse_method(line, cx),
             "alpha" => server.alpha = value::boolean(line, cx).unwrap_or(server.alpha),
-            "virtualhost" => self.check.virtualhost = value::string(line, cx),
+            "virtualhost" => self.check.virtualhost = value::free_name(line, cx),
             _ => return self.check.parse_timing(line, cx),
         }
 
