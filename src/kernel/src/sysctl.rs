@@ -2,6 +2,7 @@
 
 use super::error::KernelError;
 use super::link::explain_alternative_name;
+use hamesh_model::text::quote;
 use hamesh_state::command::Family;
 use std::fs;
 use std::io;
@@ -127,7 +128,10 @@ fn set(name: &str, value: &str) -> Result<(), KernelError> {
     let path = format!("/proc/sys/{name}");
     let failed = |source: io::Error| {
         KernelError::new(
-            format_args!("set {path} to {value} (as `sysctl -w {name}={value}` does)"),
+            format_args!(
+                "set {path} to {value} (as `sysctl -w {}={value}` does)",
+                quote(name)
+            ),
             source,
         )
     };
