@@ -23,7 +23,7 @@ use hamesh_node::admin::api::command::AdminCommand;
 use hamesh_node::admin::status::problem_kind::ProblemKind;
 use hamesh_node::host::keepalived::{IGNORED_EDIT_ADVICE, find_ignored_edit};
 use hamesh_node::process::daemon::data_dir::DataDir;
-use sd_notify::NotifyState;
+use hamesh_node::process::supervisor::report_ready;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{env, process, thread};
@@ -130,7 +130,7 @@ fn run(node: &Node) -> Result<(), Failure> {
     thread::spawn(reload_on_signal);
 
     files::write(PID_FILE.as_ref(), &format!("{}\n", process::id()))?;
-    sd_notify::notify(&[NotifyState::Ready])?;
+    report_ready()?;
 
     wait_until_hamesh_stops();
     Err(Failure::new(HAMESH_GONE, "hamesh.service has stopped"))

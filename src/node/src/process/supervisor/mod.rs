@@ -26,3 +26,4 @@ mod systemd;
 mod upgrade;
 
 pub use lifecycle::run;
+pub use systemd::report_ready;

@@ -3,9 +3,11 @@
 
 use crate::host::privsep::send_with_descriptor;
 use rustix::net::SendFlags;
-use sd_notify::NotifyState;
+use std::ffi::OsStr;
 use std::os::fd::{AsFd, BorrowedFd};
-use std::os::unix::net::UnixDatagram;
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::sync::Arc;
 use std::time::Duration;
 use std::{env, io};
@@ -22,22 +24,21 @@ const MAX_FEEDS_PER_TIMEOUT: u32 = 12;
 /// systemd's `DefaultTimeoutStopSec`, which suffices for everything but the resources.
 const DEFAULT_STOP_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// Reports that the unit has started, and clears the message of an earlier failure.
+/// Reports to systemd that the unit has started, and clears the message of an earlier failure.
 pub fn report_ready() -> io::Result<()> {
-    sd_notify::notify(&[NotifyState::Ready, NotifyState::Status("")])
+    notify("READY=1\nSTATUS=\n")
 }
 
 /// Reports that the unit is stopping, and extends its stop timeout by the `stop_limit` of the
 /// resources.
 pub fn report_stopping(stop_limit: Duration) -> io::Result<()> {
     if stop_limit.is_zero() {
-        return sd_notify::notify(&[NotifyState::Stopping]);
+        return notify("STOPPING=1\n");
     }
 
-    // `NotifyState::ExtendTimeoutUsec` ends at 71 minutes.
     let timeout = stop_limit.saturating_add(DEFAULT_STOP_TIMEOUT);
-    let extension = format!("EXTEND_TIMEOUT_USEC={}", timeout.as_micros());
-    sd_notify::notify(&[NotifyState::Stopping, NotifyState::Custom(&extension)])
+    let micros = timeout.as_micros();
+    notify(&format!("STOPPING=1\nEXTEND_TIMEOUT_USEC={micros}\n"))
 }
 
 /// Shows the first two lines of `error` in `systemctl status`.
@@ -47,7 +48,7 @@ pub fn report_failure(error: &str) -> io::Result<()> {
     let lines: Vec<_> = error.lines().take(2).map(str::trim).collect();
     // The text comes from the daemon, and systemd also starts a new assignment after `\r`.
     let summary = lines.join(" ").replace(char::is_control, " ");
-    sd_notify::notify(&[NotifyState::Status(&summary)])
+    notify(&format!("STATUS={summary}\n"))
 }
 
 /// Makes systemd keep a copy of `descriptor` while the unit runs or restarts, and pass it to each
@@ -69,19 +70,33 @@ pub fn store_descriptor(name: &str, descriptor: BorrowedFd<'_>) -> io::Result<()
 
 /// Makes systemd close the descriptors that it has stored under `name`.
 pub fn remove_descriptor(name: &str) -> io::Result<()> {
-    let message = format!("FDSTOREREMOVE=1\nFDNAME={name}");
-    sd_notify::notify(&[NotifyState::Custom(&message)])
+    notify(&format!("FDSTOREREMOVE=1\nFDNAME={name}\n"))
+}
+
+/// Sends `message`. `sd_notify::notify` would use the name of an abstract socket as a path.
+fn notify(message: &str) -> io::Result<()> {
+    if let Some(socket) = connect()? {
+        socket.send(message.as_bytes())?;
+    }
+    Ok(())
 }
 
 /// Connects to systemd. Returns `None` if systemd has not started this process.
 fn connect() -> io::Result<Option<UnixDatagram>> {
-    let Some(path) = env::var_os("NOTIFY_SOCKET") else {
-        return Ok(None);
+    let name = env::var_os("NOTIFY_SOCKET");
+    name.as_deref().map(connect_to).transpose()
+}
+
+/// Connects to a path, or to an abstract socket if `name` begins with `@`.
+fn connect_to(name: &OsStr) -> io::Result<UnixDatagram> {
+    let address = match name.as_bytes().strip_prefix(b"@") {
+        Some(name) => SocketAddr::from_abstract_name(name)?,
+        None => SocketAddr::from_pathname(name)?,
     };
 
     let socket = UnixDatagram::unbound()?;
-    socket.connect(path)?;
-    Ok(Some(socket))
+    socket.connect_addr(&address)?;
+    Ok(socket)
 }
 
 /// Feeds the unit's watchdog, if it has one, while the supervisor's main thread makes progress.
@@ -120,4 +135,23 @@ async fn send_feed() -> io::Result<()> {
         spawn_blocking(move || socket.send(MESSAGE)).await??;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn name_with_at_sign_reaches_abstract_socket() {
+        let name = format!("hamesh-test-{}", fastrand::u64(..));
+        let address = SocketAddr::from_abstract_name(&name).unwrap();
+        let manager = UnixDatagram::bind_addr(&address).unwrap();
+
+        let socket = connect_to(format!("@{name}").as_ref()).unwrap();
+        socket.send(b"READY=1").unwrap();
+
+        let mut message = [0; 16];
+        let length = manager.recv(&mut message).unwrap();
+        assert_eq!(&message[..length], b"READY=1");
+    }
 }
