@@ -11,7 +11,7 @@ use hamesh_lab::topology::{RouterAddresses, router_addresses};
 use hamesh_lab::variant::VrrpVariant;
 use hamesh_lab::wait::{wait_for, wait_until};
 use hamesh_lab::{LAN_NIC, PREFIX6};
-use hamesh_node::checks::bfd::SessionStatus;
+use hamesh_node::checks::bfd::{SessionStatus, State};
 use nix::unistd::User;
 use std::ffi::OsString;
 use std::fs;
@@ -43,6 +43,11 @@ pub fn cases() -> Vec<TestCase> {
         )
         .full()
         .needs(&["keepalived"]),
+        TestCase::new(
+            "track::bfd_neighbour_is_down_after_stop_but_not_upgrade",
+            bfd_neighbour_is_down_after_stop_but_not_upgrade,
+        )
+        .full(),
     ]
 }
 
@@ -109,10 +114,14 @@ fn reload_removes_and_adds_bfd_sessions(dir: &Path) -> Result<()> {
     let incarnation = bed.cluster.incarnation(LB1)?;
     wait_session(&bed, &[LB2], "lb1", true)?;
     bed.reload(LB1, &base_config(VrrpVariant::V3))?;
-    wait_session(&bed, &[LB2], "lb1", false)?;
+    wait_for("lb2 to receive AdminDown", || {
+        let session = session(&bed, LB2, "lb1")?;
+        ensure!(session.has_outdated_result(), "last status: {session:?}");
+        Ok(())
+    })?;
 
     bed.reload(LB1, &config())?;
-    wait_session(&bed, &[LB2], "lb1", true)?;
+    wait_established(&bed, LB2, "lb1")?;
     wait_session(&bed, &[LB1], "router", true)?;
     bed.topology.wait_owner("lb1")?;
     // The health check and the tracker must follow the new session.
@@ -123,6 +132,33 @@ fn reload_removes_and_adds_bfd_sessions(dir: &Path) -> Result<()> {
         bed.cluster.incarnation(LB1)? == incarnation,
         "a reload restarted the daemon"
     );
+    bed.ensure_never_two_owners()
+}
+
+fn bfd_neighbour_is_down_after_stop_but_not_upgrade(dir: &Path) -> Result<()> {
+    let base = base_config(VrrpVariant::V3);
+    let [lb1, lb2, _] = router_addresses(false).directors;
+    let config = |track: &str, neighbour| {
+        format!(
+            "{base}{track}\n[bfd.peer]\nneighbour = \"{neighbour}\"\n{}",
+            timers()
+        )
+    };
+
+    let mut bed = Testbed::form_without_ipvs(network(dir)?, &base)?;
+    bed.reload(LB2, &config("", lb1))?;
+    bed.reload(LB1, &config("", lb2))?;
+    wait_established(&bed, LB1, "peer")?;
+    bed.reload(LB1, &config(r#"track = [{ bfd = "peer" }]"#, lb2))?;
+    bed.topology.wait_owner("lb1")?;
+
+    let since = Instant::now();
+    bed.cluster.command(LB2, &["upgrade"])?;
+    wait_established(&bed, LB1, "peer")?;
+    bed.ensure_keeps_vip("lb1", since)?;
+
+    bed.cluster.stop(LB2)?;
+    bed.wait_state(LB1, "FAULT", &["bfd peer is down"])?;
     bed.ensure_never_two_owners()
 }
 
@@ -144,6 +180,10 @@ fn start(dir: &Path) -> Result<(Testbed, Process)> {
     Ok((bed, keepalived))
 }
 
+fn timers() -> String {
+    format!("min_tx = \"{INTERVAL_MS}ms\"\nmin_rx = \"{INTERVAL_MS}ms\"\nmultiplier = {MULTIPLIER}")
+}
+
 fn config() -> String {
     let base = base_config(VrrpVariant::V3);
     let RouterAddresses {
@@ -151,9 +191,7 @@ fn config() -> String {
         directors: [lb1, lb2, lb3],
     } = router_addresses(false);
     let router6 = router_addresses(true).peer;
-    let timers = format!(
-        "min_tx = \"{INTERVAL_MS}ms\"\nmin_rx = \"{INTERVAL_MS}ms\"\nmultiplier = {MULTIPLIER}"
-    );
+    let timers = timers();
     format!(
         r#"{base}track = [{{ bfd = "router" }}]
 [bfd.router]
@@ -206,6 +244,15 @@ fn wait_session(bed: &Testbed, directors: &[usize], name: &str, up: bool) -> Res
                 Ok(())
             },
         )
+    })
+}
+
+/// Waits for the state Up. After AdminDown, [`wait_session`] would accept the previous result.
+fn wait_established(bed: &Testbed, director: usize, name: &str) -> Result<()> {
+    wait_for(&format!("session {name} to be Up"), || {
+        let session = session(bed, director, name)?;
+        ensure!(session.state == State::Up, "last status: {session:?}");
+        Ok(())
     })
 }
 

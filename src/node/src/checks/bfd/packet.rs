@@ -49,6 +49,8 @@ impl Diagnostic {
     pub const EXPIRED: Self = Self(1);
     /// Neighbor Signaled Session Down.
     pub const NEIGHBOUR_DOWN: Self = Self(3);
+    /// Administratively Down.
+    pub const ADMIN_DOWN: Self = Self(7);
 
     /// The name of the code in RFC 5880 section 4.1.
     pub fn description(self) -> &'static str {

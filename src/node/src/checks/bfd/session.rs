@@ -9,6 +9,8 @@ use std::time::Duration;
 /// How long a new session has to come Up before it reports its path as down. The handshake is slow,
 /// because it sends only one packet per second.
 const STARTUP_GRACE: Duration = Duration::from_secs(3);
+/// The shortest transmit interval of a session that is not Up (section 6.8.3).
+const MIN_IDLE_TX: Duration = Duration::from_secs(1);
 /// One percent of the transmit interval, in the units in which the jitter is drawn.
 const JITTER_PERCENT: u32 = 1000;
 /// The largest reduction of the transmit interval (section 6.8.7).
@@ -123,6 +125,19 @@ impl Session {
         self.next_packet(now, must_reply)
     }
 
+    /// Ends the session, and returns the AdminDown packet to send, if any (section 6.8.16).
+    pub fn shut_down(mut self) -> Option<Packet> {
+        self.state = State::AdminDown;
+        self.diagnostic = Diagnostic::ADMIN_DOWN;
+
+        // The remote system uses this session's discriminator for one more detection time. A
+        // passive successor cannot come Up until then, so that time is made as short as possible.
+        self.config.multiplier = 1;
+        self.config.idle_tx = MIN_IDLE_TX;
+
+        self.may_send().then(|| self.packet())
+    }
+
     /// When [`Event::Tick`] is due.
     pub fn next_deadline(&self) -> Option<LeaseInstant> {
         let next_tx = self.may_send().then_some(self.next_tx);
@@ -188,6 +203,11 @@ impl Session {
 
     /// Applies the steps of section 6.8.6 that follow the session lookup.
     fn receive(&mut self, now: LeaseInstant, packet: Packet) {
+        // Allow a full grace period after the remote system leaves AdminDown.
+        if self.remote.state == State::AdminDown && self.path_up.is_some() {
+            self.grace_deadline = Some(now + STARTUP_GRACE);
+        }
+
         let previous = self.state;
         self.remote = packet;
         self.state = next_state(previous, packet.state);
@@ -244,9 +264,8 @@ impl Session {
                 self.path_up = Some(true);
                 self.grace_deadline = None;
             }
-            // Allow a full grace period after the remote system leaves AdminDown.
             (State::AdminDown | State::Down, State::AdminDown) if self.path_up.is_some() => {
-                self.grace_deadline = Some(now + STARTUP_GRACE);
+                self.grace_deadline = None;
             }
             (State::AdminDown | State::Down | State::Init, _) => {
                 if self

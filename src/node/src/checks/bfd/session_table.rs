@@ -7,7 +7,14 @@ use hamesh_config::{ANY_HOPS, BfdConfig};
 use hamesh_fencing::clock::LeaseInstant;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::iter;
 use std::net::IpAddr;
+
+/// The number of AdminDown packets for a removed session.
+///
+/// RFC 5880 section 6.8.16 recommends sending them for a detection time. That would delay a
+/// restart, and take down a successor with the same endpoints, so they are sent at once.
+const ADMIN_DOWN_COPIES: usize = 3;
 
 /// A UDP datagram received on a BFD port.
 #[derive(Clone, Copy, Debug)]
@@ -48,7 +55,7 @@ impl Datagram<'_> {
 }
 
 /// A packet to send from the socket of the named session.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Transmit {
     pub session: String,
     pub packet: [u8; PACKET_LEN],
@@ -98,12 +105,29 @@ impl SessionTable {
     }
 
     /// Adds, updates and removes sessions. A session keeps its state unless its endpoints change.
-    pub fn configure(&mut self, now: LeaseInstant, configs: &BTreeMap<String, BfdConfig>) {
-        self.sessions.retain(|name, session| {
+    ///
+    /// Returns the AdminDown packets of the removed sessions, to be sent to their old endpoints.
+    pub fn configure(
+        &mut self,
+        now: LeaseInstant,
+        configs: &BTreeMap<String, BfdConfig>,
+    ) -> Vec<Transmit> {
+        let removed = self.sessions.extract_if(.., |name, session| {
             configs
                 .get(name)
-                .is_some_and(|new| same_endpoints(session.config(), new))
+                .is_none_or(|new| !same_endpoints(session.config(), new))
         });
+
+        let mut transmits = Vec::new();
+        for (name, session) in removed {
+            if let Some(packet) = session.shut_down() {
+                let transmit = Transmit {
+                    session: name,
+                    packet: packet.to_bytes(),
+                };
+                transmits.extend(iter::repeat_n(transmit, ADMIN_DOWN_COPIES));
+            }
+        }
 
         for (name, config) in configs {
             if let Some(session) = self.sessions.get_mut(name) {
@@ -114,6 +138,8 @@ impl SessionTable {
                 self.sessions.insert(name.clone(), session);
             }
         }
+
+        transmits
     }
 
     /// Passes a datagram to its session (RFC 5880 section 6.8.6) and returns the reply, if any.

@@ -97,6 +97,14 @@ impl Bfd {
         self.setup.send_replace(setup);
     }
 
+    /// Removes all sessions, and waits until they have sent AdminDown.
+    ///
+    /// The neighbours then keep their last result, so a node that stops must not call this.
+    pub async fn shut_down(&self) {
+        self.apply(BfdSetup::default());
+        self.status().wait_for(Vec::is_empty).await.ok();
+    }
+
     /// Subscribes to the status of all sessions.
     pub fn status(&self) -> watch::Receiver<Vec<SessionStatus>> {
         self.status.clone()
@@ -112,7 +120,8 @@ async fn run(
     let mut senders = BTreeMap::<String, TxSocket>::new();
     loop {
         let setup = setups.borrow_and_update().clone();
-        sessions.configure(lease_now(), &setup.sessions);
+        let transmits = sessions.configure(lease_now(), &setup.sessions);
+        send_packets(transmits, &mut senders);
 
         senders.retain(|name, _| setup.sessions.contains_key(name));
         for (name, config) in &setup.sessions {
@@ -159,6 +168,10 @@ fn exchange_packets(
     }
     transmits.extend(sessions.tick(lease_now()));
 
+    send_packets(transmits, senders);
+}
+
+fn send_packets(transmits: Vec<Transmit>, senders: &mut BTreeMap<String, TxSocket>) {
     for Transmit { session, packet } in transmits {
         if let Some(sender) = senders.get_mut(&session) {
             sender.send(&session, &packet);

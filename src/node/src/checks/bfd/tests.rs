@@ -101,10 +101,10 @@ impl Link {
                 .partition(|(_, when, _)| *when <= self.now);
             self.in_flight = in_flight;
             for (from, _, packet) in arrived {
-                let packets = self.ends[1 - from]
-                    .receive(at(self.now), &datagram(from, &packet))
-                    .unwrap();
-                self.send(1 - from, packets);
+                match self.ends[1 - from].receive(at(self.now), &datagram(from, &packet)) {
+                    Ok(reply) => self.send(1 - from, reply),
+                    Err(reason) => assert_eq!(reason, Discard::NoSession),
+                }
             }
             for end in 0..2 {
                 let packets = self.ends[end].tick(at(self.now));
@@ -423,7 +423,7 @@ fn failed_handshake_after_admin_down_takes_path_down() {
             ..remote
         },
     );
-    for (millis, up) in [(100, true), (1_000, true), (2_000, true), (3_050, false)] {
+    for (millis, up) in [(100, true), (1_000, true), (2_000, true), (3_100, false)] {
         receive(
             &mut sessions,
             millis,
@@ -434,6 +434,68 @@ fn failed_handshake_after_admin_down_takes_path_down() {
         );
         assert_eq!(sessions.status()[0].up, Some(up), "after {millis} ms");
     }
+}
+
+/// Returns a link whose session was up until end 0 removed it.
+fn link_after_removal(first: BfdConfig, second: BfdConfig) -> Link {
+    let mut link = Link::new(first, second);
+    link.run(Duration::from_secs(3));
+    assert_eq!(link.up(), [Some(true); 2]);
+
+    let packets = link.ends[0].configure(at(link.now), &BTreeMap::new());
+    link.send(0, packets);
+    link
+}
+
+#[test]
+fn removed_session_sends_admin_down_and_neighbour_keeps_path_up() {
+    let interval = Duration::from_millis(100);
+    let mut link = link_after_removal(config(1, interval, 3), config(0, interval, 3));
+    let (_, last) = link.sent[0].last().unwrap();
+    assert_eq!(last.state, State::AdminDown);
+    assert_eq!(last.diagnostic, Diagnostic::ADMIN_DOWN);
+
+    link.run(Duration::from_secs(10));
+    assert!(link.ends[1].status()[0].has_outdated_result());
+}
+
+#[test]
+fn restart_after_admin_down_takes_neither_end_down() {
+    let interval = Duration::from_millis(100);
+    for passive in [[false, false], [true, false], [false, true]] {
+        let [first, second] = [0, 1].map(|end| BfdConfig {
+            passive: passive[end],
+            ..config(1 - end, interval, 5)
+        });
+        let mut link = link_after_removal(first.clone(), second);
+        link.run(interval);
+        link.ends[0].configure(at(link.now), &named(first));
+
+        for _ in 0..50 {
+            link.run(interval);
+            assert!(!link.up().contains(&Some(false)), "{passive:?}");
+        }
+        assert_eq!(link.ends[1].status()[0].state, State::Up, "{passive:?}");
+    }
+}
+
+#[test]
+fn simultaneous_restarts_take_neither_end_down() {
+    let interval = Duration::from_millis(100);
+    let mut link = link_after_removal(config(1, interval, 3), config(0, interval, 3));
+    let packets = link.ends[1].configure(at(link.now), &BTreeMap::new());
+    link.send(1, packets);
+
+    for end in 0..2 {
+        link.run(Duration::from_secs(1));
+        link.ends[end].configure(at(link.now), &named(config(1 - end, interval, 3)));
+    }
+
+    for _ in 0..50 {
+        link.run(interval);
+        assert!(!link.up().contains(&Some(false)));
+    }
+    assert_eq!(link.up(), [Some(true); 2]);
 }
 
 #[test]

@@ -507,6 +507,7 @@ impl Daemon {
             self.notify.finish().await;
         }
 
+        self.reloader.bfd.shut_down().await;
         self.leave_mesh().await;
 
         if let Exit::ReplaceLog(log) = restart {
