@@ -3,6 +3,7 @@
 
 use crate::InstanceName;
 use hamesh_fencing::clock::LeaseInstant;
+use hamesh_state::codec::Since;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -25,6 +26,10 @@ pub struct PeerResources {
     pub check: Option<CheckResult>,
     /// How far the director is with the resources.
     pub phase: Phase,
+    /// Whether the director's stops are making progress, and include a unit that may extend its
+    /// timeout. The new holder then waits beyond the stop timeouts.
+    #[serde(with = "Since::<2>")]
+    pub may_extend_stop: bool,
 }
 
 /// The state of all resources of an instance on a director.

@@ -40,11 +40,21 @@ Restart=always
 WantedBy=multi-user.target
 ";
 
+/// Extends its stop to 25 s, and records the times as [`SLOW_UNIT`] does.
+const EXTENDING_UNIT: &str = "[Service]
+TimeoutSec=4s
+NotifyAccess=all
+ExecStartPre=/bin/sh -c 'date +%%s%%N >/run/started'
+ExecStart=/bin/sleep infinity
+ExecStop=/bin/sh -c 'systemd-notify EXTEND_TIMEOUT_USEC=60000000; sleep 25; date +%%s%%N >/run/stopped'
+";
+
 pub fn cases() -> Vec<TestCase> {
     let agent = "/usr/lib/ocf/resource.d/heartbeat/symlink";
     vec![
         case("unit_and_ocf_agent_follow_the_vip", follow_the_vip).needs(&[agent]),
         case("slow_unit_never_runs_on_two_directors", slow_unit_runs_once).needs(&[agent]),
+        case("extended_stop_delays_the_next_holder", extended_stop).needs(&[agent]),
         case("failing_unit_is_repaired_and_then_moved", failures).needs(&[agent]),
     ]
 }
@@ -99,16 +109,16 @@ fn wait_running(node: &Container) -> Result<()> {
     })
 }
 
-/// Starts two directors with the resources of [`GROUP`], and a witness. They run on the first.
-fn start_group(lab: &Fixture) -> Result<[Container; 3]> {
+/// Starts two directors and a witness. `group` is [`GROUP`] or a variant, and runs on the first.
+fn start_group(lab: &Fixture, group: &str, unit: &str) -> Result<[Container; 3]> {
     let nodes = lab.install(["lb1", "lb2", "witness"])?;
     let [lb1, lb2, witness] = &nodes;
     for director in [lb1, lb2] {
-        director.write("/etc/systemd/system/app.service", SLOW_UNIT)?;
+        director.write("/etc/systemd/system/app.service", unit)?;
         director.bash("mkdir -p /srv/data /srv/mount; echo 0 >/run/fault")?;
-        configure(director, "director", GROUP)?;
+        configure(director, "director", group)?;
     }
-    configure(witness, "witness", GROUP)?;
+    configure(witness, "witness", group)?;
 
     init_cluster(lb1)?;
     join_cluster(lb2, lb1, "director")?;
@@ -119,7 +129,7 @@ fn start_group(lab: &Fixture) -> Result<[Container; 3]> {
 }
 
 fn slow_unit_runs_once(lab: &Fixture) -> Result<()> {
-    let [lb1, lb2, _witness] = start_group(lab)?;
+    let [lb1, lb2, _witness] = start_group(lab, GROUP, SLOW_UNIT)?;
 
     lb2.bash("systemctl enable app; systemctl start --no-block app")?;
     wait_status(
@@ -159,8 +169,22 @@ fn slow_unit_runs_once(lab: &Fixture) -> Result<()> {
     ensure_ordered_move(&lb1, &lb2)
 }
 
+fn extended_stop(lab: &Fixture) -> Result<()> {
+    // The sum of the stop timeouts is then 17 s.
+    let group = GROUP.replace("name = ", "timeout = \"8s\"\nname = ");
+    let [lb1, lb2, _witness] = start_group(lab, &group, EXTENDING_UNIT)?;
+
+    lb1.bash("hamesh vip move web --to lb2")?;
+    ensure_ordered_move(&lb1, &lb2)?;
+
+    // After a fault, the VIP moves at once, and only the start of the resources waits.
+    lb2.bash("echo 1 >/run/fault")?;
+    wait_status(&lb2, &["systemd is still stopping resource app.service"])?;
+    ensure_ordered_move(&lb2, &lb1)
+}
+
 fn failures(lab: &Fixture) -> Result<()> {
-    let [lb1, lb2, _witness] = start_group(lab)?;
+    let [lb1, lb2, _witness] = start_group(lab, GROUP, SLOW_UNIT)?;
     let invocation = || lb1.bash("systemctl show app --value --property=InvocationID");
 
     // Each restart spans several checks. hamesh would cancel its job.

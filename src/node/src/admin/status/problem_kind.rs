@@ -671,12 +671,13 @@ impl ProblemKind {
             Self::Resource(problem) => match problem {
                 ResourceProblem::CheckError(_)
                 | ResourceProblem::RecentFailure { .. }
+                | ResourceProblem::ExtendedStart(_)
                 | ResourceProblem::UnitEnabled(_) => ("resource_error", Warning),
                 ResourceProblem::Yielding(_) => (Problem::RESOURCE_FAILED, Warning),
                 ResourceProblem::Down(_) => (Problem::RESOURCE_FAILED, Critical),
-                ResourceProblem::Stopping(_) | ResourceProblem::Waiting(_) => {
-                    (RESOURCE_NOT_STOPPED, Warning)
-                }
+                ResourceProblem::Stopping(_)
+                | ResourceProblem::ExtendedStop(_)
+                | ResourceProblem::Waiting(_) => (RESOURCE_NOT_STOPPED, Warning),
                 ResourceProblem::NotStopped(_)
                 | ResourceProblem::Abandoned(_)
                 | ResourceProblem::Duplicated(_) => (RESOURCE_NOT_STOPPED, Critical),

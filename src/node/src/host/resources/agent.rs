@@ -137,9 +137,36 @@ pub(super) async fn run(instance: &str, invocation: &Invocation) -> Completion {
     let job = Job::new(command.clone(), limit, Output::Capture);
     let completion = process::run_with(&job, &variables(instance, invocation, limit)).await;
 
+    // The job of a unit continues without `systemctl`, and the unit may have extended its timeout.
+    if let AgentKind::Unit(unit) = &agent.kind
+        && resource.timeout.is_none()
+        && matches!(completion.outcome, process::Outcome::Aborted(_))
+    {
+        let check = check_unit(unit, invocation).await;
+        return Completion {
+            outcome: interpret_aborted_job(operation, &completion, check.outcome),
+            description: check.description.or(description),
+        };
+    }
+
     Completion {
         outcome: interpret(&agent.kind, operation, &completion),
         description,
+    }
+}
+
+/// The outcome of a unit's start or stop, from the `check` that followed the `aborted` command.
+fn interpret_aborted_job(
+    operation: Operation,
+    aborted: &process::Completion,
+    check: Outcome,
+) -> Outcome {
+    match (operation, check) {
+        (Operation::Start, Outcome::Success) | (Operation::Stop, Outcome::NotRunning(_)) => {
+            Outcome::Success
+        }
+        (_, Outcome::Changing(state)) => Outcome::Changing(format!("{aborted}; {state}")),
+        _ => Outcome::Error(ErrorClass::Soft, aborted.to_string()),
     }
 }
 

@@ -27,6 +27,8 @@ pub(super) struct StartBarrier {
     awaited: Option<BTreeMap<String, Evidence>>,
     /// The start of the current survey, which may be in the future.
     survey_at: LeaseInstant,
+    /// [`SILENCE_LIMIT`] after the last reply in which a director may extend a stop.
+    extended_until: LeaseInstant,
     /// Whether the wait had ended at a survey. A reload that raises the stop timeouts then does not
     /// begin it again.
     is_lifted: bool,
@@ -47,13 +49,14 @@ impl StartBarrier {
             since: now,
             awaited: None,
             survey_at: now,
+            extended_until: now,
             is_lifted: false,
         }
     }
 
     /// Whether the resources may start. `stop_limit` is the sum of their stop timeouts.
     pub fn is_open(&self, now: LeaseInstant, stop_limit: Duration) -> bool {
-        self.is_lifted || now.reached(self.since + stop_limit)
+        self.is_lifted || (now.reached(self.since + stop_limit) && now.reached(self.extended_until))
     }
 
     fn is_clear(&self) -> bool {
@@ -79,6 +82,11 @@ impl StartBarrier {
     ) {
         if self.survey(now).as_ref() != Some(survey) {
             return;
+        }
+
+        let is_extended = replies.values().flatten().any(|it| it.may_extend_stop);
+        if is_extended && !self.is_open(now, stop_limit) {
+            self.extended_until = now + SILENCE_LIMIT;
         }
 
         let everyone = || replies.keys().map(|node| (node.clone(), Evidence::Silent));
@@ -125,7 +133,7 @@ impl StartBarrier {
             return Vec::new();
         }
 
-        vec![self.survey_at, self.since + stop_limit]
+        vec![self.survey_at, self.since + stop_limit, self.extended_until]
     }
 
     pub fn problem(&self, now: LeaseInstant, stop_limit: Duration) -> Option<ResourceProblem> {

@@ -5,6 +5,7 @@ use crate::host::privsep::{self, Request, ResourceRequest};
 use hamesh_director::ResourceReport;
 use hamesh_model::InstanceName;
 use std::io;
+use std::pin::pin;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -63,8 +64,20 @@ async fn request_stop(statuses: &watch::Receiver<Statuses>, request: ResourceReq
         return;
     }
 
+    let is_node_stopping = matches!(request, ResourceRequest::Stop);
     let request = Request::Resources(request);
-    if timeout(limit, privsep::call::<()>(&request)).await.is_err() {
-        tracing::warn!(?limit, "continuing although resources are still stopping");
+    let mut reply = pin!(privsep::call::<()>(&request));
+
+    while timeout(limit, &mut reply).await.is_err() {
+        let is_extended = statuses.borrow().values().any(|it| it.may_extend_stop);
+        if !is_extended || !privsep::is_supervisor_responsive() {
+            tracing::warn!(?limit, "continuing although resources are still stopping");
+            return;
+        }
+
+        // Each report extends the stop timeout of hamesh's own unit by more than `limit`.
+        if is_node_stopping {
+            tokio::spawn(privsep::call::<()>(&Request::Stopping));
+        }
     }
 }

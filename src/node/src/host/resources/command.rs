@@ -52,7 +52,8 @@ pub(super) enum Outcome {
     Success,
     /// A check has found that the resource does not run.
     NotRunning(String),
-    /// A check has found that the resource is starting or stopping.
+    /// A check has found that the resource is starting or stopping. A unit is also checked when its
+    /// start or stop has timed out.
     Changing(String),
     /// A check could not reach the system that has the answer.
     Inconclusive(String),
@@ -80,6 +81,9 @@ pub(super) struct Description {
     pub restart_count: u32,
     /// Whether systemd has a job that starts or stops the unit.
     pub has_job: bool,
+    /// Whether that job is running under a finite timeout of systemd, which the unit can extend
+    /// with `EXTEND_TIMEOUT_USEC`; see systemd.service(5).
+    pub has_timed_job: bool,
 }
 
 /// The time limit of `operation`: that of the operator, or else that in the `description`.

@@ -589,6 +589,21 @@ impl Group {
         may_run_own || is_stopping_shared
     }
 
+    /// Whether a command is working towards the stop of the resources, of which one may extend its
+    /// timeout. This includes the stops after that one, which it has delayed.
+    fn may_extend_stop(&self) -> bool {
+        self.running.is_some()
+            && !self.has_finished_stops()
+            && self.listed().iter().any(Resource::may_extend_stop)
+    }
+
+    /// Whether this group may extend the stop of a resource of `group`, which may be itself.
+    pub fn may_extend_stop_of(&self, group: &Self) -> bool {
+        !self.goal.is_run()
+            && self.may_extend_stop()
+            && group.definitions().any(|config| self.has_active(config))
+    }
+
     /// The index of the resource `name`, if it is checked in its current state.
     fn find_checked(&self, name: &str) -> Option<usize> {
         let index = self.listed().iter().position(|it| it.config.name == name)?;
@@ -670,6 +685,7 @@ impl Group {
             && self.goal == Goal::Stop
             && let Some(last) = self.listed().iter().rfind(|it| it.is_active())
             && last.failed_stop.is_none()
+            && last.extended.is_none()
         {
             problems.push(ResourceProblem::Stopping(last.config.name.clone()));
         }
@@ -698,6 +714,7 @@ impl Group {
             priority_limit: self.priority_limit(now),
             stopped_token,
             stop_limit: self.stop_limit(),
+            may_extend_stop: self.may_extend_stop(),
             surveys,
         }
     }

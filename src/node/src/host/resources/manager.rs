@@ -242,6 +242,7 @@ impl Manager {
                 check: None,
                 // There is nothing to start.
                 phase: Phase::Running,
+                may_extend_stop: false,
             });
         };
 
@@ -254,6 +255,7 @@ impl Manager {
             may_run: group.may_run(self.groups.values()),
             check: resource.and_then(|name| group.check_result(name)),
             phase: group.phase(),
+            may_extend_stop: self.groups.values().any(|it| it.may_extend_stop_of(group)),
         })
     }
 

@@ -39,6 +39,7 @@ const UNKNOWN: PeerResources = PeerResources {
     may_run: true,
     check: None,
     phase: Phase::Standby,
+    may_extend_stop: false,
 };
 
 /// The instances whose resources the other director of a pair had not stopped when a takeover

@@ -58,6 +58,8 @@ pub(super) struct Resource {
     pub needs_repeated_start: bool,
     /// Whether it has been seen running since it last stopped.
     pub has_run: bool,
+    /// The start or stop that is being repeated, because the unit has extended its timeout.
+    pub extended: Option<Operation>,
     /// Set while the last check has had no result.
     check_error: Option<CheckError>,
     history: ErrorHistory,
@@ -141,6 +143,7 @@ impl Resource {
             is_check_requested: false,
             needs_repeated_start: false,
             has_run: false,
+            extended: None,
             check_error: None,
             history: ErrorHistory::default(),
             restart_count: None,
@@ -161,15 +164,20 @@ impl Resource {
         self.description = completion.description.or(self.description);
         self.is_check_requested = false;
         self.needs_repeated_start = false;
+        self.extended = None;
         if operation.is_check() {
             self.history.record(now, &completion.outcome);
         }
+
+        let is_extended =
+            matches!(completion.outcome, Outcome::Changing(_)) && self.has_timed_job();
 
         match operation {
             // The outcome of a repeated start says no more than that of the next check.
             Operation::Start if self.state == ResourceState::Started => {
                 self.due = now + self.config.interval;
             }
+            Operation::Start | Operation::Stop if is_extended => self.extend(now, operation),
             Operation::Start => self.finish_start(now, completion.outcome),
             Operation::Stop => self.finish_stop(now, completion.outcome, is_holder),
             Operation::Check => return self.finish_check(now, completion.outcome),
@@ -178,6 +186,13 @@ impl Resource {
             }
         }
         Consequence::None
+    }
+
+    /// Makes `operation` due again, without a failure. `systemctl` then waits for the same job.
+    fn extend(&mut self, now: LeaseInstant, operation: Operation) {
+        self.extended = Some(operation);
+        self.state = ResourceState::Failed;
+        self.due = now;
     }
 
     fn finish_start(&mut self, now: LeaseInstant, outcome: Outcome) {
@@ -276,15 +291,16 @@ impl Resource {
         Consequence::Restart
     }
 
-    /// Allows a job such as `systemctl restart` the time for a stop and a start. A unit without a
-    /// job has crashed, and so has one that systemd restarts by itself.
+    /// Allows a job such as `systemctl restart` the time for a stop and a start, and their
+    /// extensions. A unit has crashed if it has no job, or if systemd restarts it by itself.
     fn wait_for_job(&mut self, now: LeaseInstant, cause: &str) {
         let has_job = self.description.is_some_and(|it| it.has_job);
         let has_crashed = self.update_restart_count();
         let since = *self.job_since.get_or_insert(now);
         let deadline = since + self.time_limit(Operation::Stop) + self.time_limit(Operation::Start);
+        let is_overdue = now.reached(deadline) && !self.has_timed_job();
 
-        if !has_job || has_crashed || now.reached(deadline) {
+        if !has_job || has_crashed || is_overdue {
             self.fail_check(now, ErrorClass::Soft, cause);
         }
     }
@@ -384,6 +400,7 @@ impl Resource {
     /// Replaces the state by one that no command has determined: `Unknown` or `Shared`.
     pub fn reset(&mut self, now: LeaseInstant, state: ResourceState) {
         self.state = state;
+        self.extended = None;
         self.due = now;
         self.needs_stop = false;
         self.failed_stop = None;
@@ -396,6 +413,7 @@ impl Resource {
     pub fn change_role(&mut self, now: LeaseInstant, is_holder: bool) {
         self.is_check_requested = false;
         self.needs_repeated_start = false;
+        self.extended = None;
         self.has_died = false;
         self.blame = Blame::None;
         if is_holder {
@@ -605,6 +623,19 @@ impl Resource {
         self.state == ResourceState::Unknown && self.check_error.is_none()
     }
 
+    /// Whether systemd limits the unit's current job, and the operator has set no other limit.
+    fn has_timed_job(&self) -> bool {
+        self.config.timeout.is_none() && self.description.is_some_and(|it| it.has_timed_job)
+    }
+
+    /// Whether a stop may outlast its [time limit](Self::time_limit). A new supervisor has no
+    /// description until its first command has ended.
+    pub fn may_extend_stop(&self) -> bool {
+        matches!(self.config.agent.kind, AgentKind::Unit(_))
+            && self.config.timeout.is_none()
+            && self.description.is_none_or(|it| it.stop_timeout.is_some())
+    }
+
     pub fn time_limit(&self, operation: Operation) -> Duration {
         time_limit(&self.config, self.description, operation)
     }
@@ -640,6 +671,14 @@ impl Resource {
         if let Some(error) = &self.check_error {
             problems.push(ResourceProblem::CheckError(self.failure(&error.message)));
         }
+        if let Some(operation) = self.extended {
+            let name = self.config.name.clone();
+            problems.push(if operation == Operation::Start {
+                ResourceProblem::ExtendedStart(name)
+            } else {
+                ResourceProblem::ExtendedStop(name)
+            });
+        }
         if let AgentKind::Unit(unit) = &self.config.agent.kind
             && self.description.is_some_and(|it| it.is_enabled)
         {
@@ -668,9 +707,15 @@ impl Resource {
         let check_error = self.check_error.as_ref().map(|error| &error.message);
         let last_error = self.failures.as_ref().map(|it| &it.last_error);
 
+        // An extended command has not failed, although it leaves the resource in the same state.
+        let state = match self.extended {
+            Some(_) => ResourceState::Unknown,
+            None => self.state,
+        };
+
         ResourceStatus {
             name: self.config.name.clone(),
-            state: self.state,
+            state,
             error: check_error.or(last_error).cloned(),
             failures: self.failures.as_ref().map_or(0, |it| it.count),
         }

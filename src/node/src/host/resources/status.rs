@@ -31,6 +31,8 @@ pub struct GroupStatus {
     pub stopped_token: Option<u64>,
     /// The sum of the stop timeouts.
     pub stop_limit: Duration,
+    /// Whether the stops are making progress, and may take longer than `stop_limit`.
+    pub may_extend_stop: bool,
     /// The surveys whose replies are outstanding. A new daemon therefore repeats them.
     pub surveys: Vec<Survey>,
 }
@@ -95,6 +97,10 @@ pub enum ResourceProblem {
     Abandoned(ResourceFailure),
     #[error("resource {0} is still stopping here, although this node is not the holder")]
     Stopping(String),
+    #[error("systemd is still starting resource {0}, which has extended its timeout")]
+    ExtendedStart(String),
+    #[error("systemd is still stopping resource {0}, which has extended its timeout")]
+    ExtendedStop(String),
     #[error("its resources do not start until they have stopped on {0}")]
     Waiting(String),
     #[error("its resources may run twice, because they have not stopped on {0} in time")]
@@ -132,9 +138,12 @@ impl ResourceProblem {
             Self::NotStopped(failure) | Self::Abandoned(failure) => {
                 format!("cannot stop resource {}", failure.resource)
             }
-            Self::Stopping(_) | Self::Waiting(_) | Self::Duplicated(_) | Self::UnitEnabled(_) => {
-                self.to_string()
-            }
+            Self::Stopping(_)
+            | Self::ExtendedStart(_)
+            | Self::ExtendedStop(_)
+            | Self::Waiting(_)
+            | Self::Duplicated(_)
+            | Self::UnitEnabled(_) => self.to_string(),
         }
     }
 
@@ -150,6 +159,9 @@ impl ResourceProblem {
             Self::NotStopped(_) => "Stop it by hand, or power that node off".to_owned(),
             Self::Abandoned(_) => "Stop it by hand, and then run `hamesh reload` there".to_owned(),
             Self::Stopping(_) => "See `journalctl -u hamesh` there".to_owned(),
+            Self::ExtendedStart(_) | Self::ExtendedStop(_) => {
+                "hamesh waits for it. See `systemctl list-jobs` there".to_owned()
+            }
             Self::Waiting(nodes) => format!("See `journalctl -u hamesh` on {nodes}"),
             Self::Duplicated(nodes) => format!(
                 "Stop them on {nodes}. If hamesh does not run there, then run `hamesh reload` on \

@@ -131,7 +131,7 @@ impl Resources {
     }
 
     /// Waits until the resources that must not run have stopped, or a stop has failed. Each command
-    /// has a time limit.
+    /// has a time limit, which only a unit can extend.
     pub async fn wait_for_stops(&self) {
         self.wait_for(|manager| manager.has_finished_stops().then_some(()))
             .await;
@@ -279,7 +279,11 @@ async fn run_and_log(
     let resource = &invocation.resource.name;
     let token = invocation.token;
     let has_job = completion.description.is_some_and(|it| it.has_job);
+    let has_timed_job = completion.description.is_some_and(|it| it.has_timed_job);
     match (invocation.operation, &completion.outcome) {
+        (Operation::Start | Operation::Stop, Outcome::Changing(_)) if has_timed_job => {
+            tracing::info!(%instance, resource, "waiting for a unit beyond its timeout");
+        }
         (Operation::Check, Outcome::Changing(state)) if has_job => {
             tracing::info!(%instance, resource, state, "waiting for the job of a unit");
         }

@@ -52,13 +52,24 @@ impl<'a> UnitProperties<'a> {
     }
 
     pub fn description(&self) -> Description {
+        let start_timeout = self.timeout("TimeoutStartUSec");
+        let stop_timeout = self.timeout("TimeoutStopUSec");
+
+        // No timeout of this unit applies while its job waits for other units.
+        let current_timeout = match self.get("ActiveState") {
+            "activating" => start_timeout,
+            "deactivating" => stop_timeout,
+            _ => None,
+        };
+
         Description {
-            start_timeout: self.timeout("TimeoutStartUSec"),
+            start_timeout,
             check_timeout: None,
-            stop_timeout: self.timeout("TimeoutStopUSec"),
+            stop_timeout,
             is_enabled: self.get("UnitFileState") == "enabled",
             restart_count: self.get("NRestarts").parse().unwrap_or_default(),
             has_job: self.has_job(),
+            has_timed_job: self.has_job() && current_timeout.is_some(),
         }
     }
 
@@ -103,6 +114,20 @@ mod tests {
 
         let deleted = outcome("LoadState=not-found\nActiveState=active");
         assert_eq!(deleted, Outcome::Success);
+    }
+
+    #[test]
+    fn job_is_timed_only_while_a_finite_timeout_applies() {
+        for (state, is_timed) in [
+            ("ActiveState=deactivating\nJob=12", true),
+            ("ActiveState=deactivating\nJob=", false),
+            ("ActiveState=activating\nJob=12", false),
+            ("ActiveState=active\nJob=12", false),
+        ] {
+            let output = format!("{state}\nTimeoutStartUSec=infinity\nTimeoutStopUSec=4s");
+            let description = UnitProperties::parse(&output).description();
+            assert_eq!(description.has_timed_job, is_timed, "{state}");
+        }
     }
 
     #[test]

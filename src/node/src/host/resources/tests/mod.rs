@@ -676,6 +676,133 @@ mod jobs {
     }
 }
 
+mod extended_timeouts {
+    use super::*;
+
+    /// The unit's own timeouts, with their margin.
+    const LIMIT: Duration = Duration::from_secs(9);
+
+    /// Two directors, of which the first runs `fs`, and `db` without an explicit `timeout`.
+    fn site() -> Site {
+        let mut site = Site::serving(2, &["fs", "db"]);
+        site.reload(&vip(WEB, 1, &["fs", "db"]).replace("'db', timeout = '5s'", "'db'"));
+        for node in &mut site.nodes {
+            node.description.start_timeout = Some(LIMIT);
+            node.description.stop_timeout = Some(LIMIT);
+        }
+        site.run(10);
+        site
+    }
+
+    /// Makes `command` time out on `node` while systemd is still at work.
+    fn extend(site: &mut Site, node: usize, command: &'static str) {
+        let node = &mut site.nodes[node];
+        let changing = Outcome::Changing("timed out".to_owned());
+        node.failing.insert(command.to_owned(), changing);
+        node.durations.insert(command, LIMIT);
+        node.description.has_job = true;
+        node.description.has_timed_job = true;
+    }
+
+    fn has_start(commands: &[String]) -> bool {
+        commands.iter().any(|command| command.contains("start"))
+    }
+
+    #[test]
+    fn extended_stop_delays_the_new_holder_until_all_resources_have_stopped() {
+        let mut site = site();
+        extend(&mut site, LB1, "stop db");
+        site.nodes[LB1].durations.insert("stop fs", seconds(4));
+        site.grant(WEB, LB2);
+
+        assert!(!has_start(&site.run(60)));
+        let extended = ResourceProblem::ExtendedStop("db".to_owned());
+        assert_eq!(site.status(LB1).problems, [extended]);
+        let waiting = ResourceProblem::Waiting("lb1".to_owned());
+        assert_eq!(site.status(LB2).problems, [waiting]);
+
+        // The stop of `db` ends at 63 s, and that of `fs` at 67 s.
+        site.nodes[LB1].failing.clear();
+        assert_eq!(site.run(6), ["lb1 stop fs"]);
+        assert_eq!(site.run(2), ["lb2 start fs", "lb2 start db"]);
+        assert_eq!(site.problems(LB1), NOTHING);
+    }
+
+    #[test]
+    fn extended_stop_keeps_a_move_waiting() {
+        let mut site = site();
+        extend(&mut site, LB1, "stop db");
+        let pauses = site.nodes[LB1].manager.pause(&[WEB.to_owned()]);
+
+        site.run(60);
+        assert_eq!(site.nodes[LB1].manager.pause_result(&pauses), None);
+        assert!(site.status(LB1).may_extend_stop);
+
+        site.nodes[LB1].failing.clear();
+        site.run(LIMIT.as_secs());
+        assert_eq!(site.nodes[LB1].manager.pause_result(&pauses), Some(Ok(())));
+    }
+
+    #[test]
+    fn unreachable_former_holder_extends_no_further() {
+        let mut site = site();
+        extend(&mut site, LB1, "stop db");
+        site.grant(WEB, LB2);
+        assert!(!has_start(&site.run(60)));
+
+        site.restart_daemon(LB1, seconds(1000));
+        assert!(has_start(&site.run(SILENCE_LIMIT.as_secs())));
+    }
+
+    #[test]
+    fn explicit_timeout_is_not_extended() {
+        let mut site = Site::serving(2, &["db"]);
+        extend(&mut site, LB1, "stop db");
+        site.grant(WEB, LB2);
+
+        assert!(has_start(&site.run(6)));
+        site.run(4);
+        assert!(site.nodes[LB1].manager.has_failed_stop());
+    }
+
+    #[test]
+    fn stop_without_a_timed_job_is_not_extended() {
+        let mut site = site();
+        extend(&mut site, LB1, "stop db");
+        site.nodes[LB1].description.has_timed_job = false;
+        site.grant(WEB, LB2);
+
+        let stop_limit = site.status(LB2).stop_limit;
+        assert!(has_start(&site.run(stop_limit.as_secs())));
+    }
+
+    #[test]
+    fn extended_start_is_no_failure() {
+        let mut site = site();
+        extend(&mut site, LB2, "start db");
+        site.grant(WEB, LB2);
+        site.run(1);
+
+        assert!(!has_stop(&site.run(60)));
+        assert_eq!(site.phase(LB2), Phase::Starting);
+        let extended = ResourceProblem::ExtendedStart("db".to_owned());
+        assert_eq!(site.status(LB2).problems, [extended]);
+
+        site.nodes[LB2].failing.clear();
+        start_by_hand(&mut site, LB2, "db");
+        site.run(LIMIT.as_secs());
+        assert_eq!(site.phase(LB2), Phase::Running);
+        assert_eq!(site.problems(LB2), NOTHING);
+    }
+
+    #[test]
+    fn extended_restart_by_an_operator_is_no_failure() {
+        let mut site = site();
+        extend(&mut site, LB1, "check db");
+        assert_eq!(site.run(100), NOTHING);
+    }
+}
+
 mod reloads {
     use super::*;
 
