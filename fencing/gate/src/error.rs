@@ -6,6 +6,9 @@ use std::net::IpAddr;
 /// The NFLOG group that serves as the lock of a network namespace.
 pub(super) const LOCK_GROUP: u16 = 7112;
 
+/// The most devices that Linux attaches to one chain, which is one less than `NFT_NETDEVICE_MAX`.
+pub const MAX_CHAIN_DEVICES: usize = 255;
+
 /// Why a gate operation failed. The gate is unchanged unless the variant states otherwise.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the error messages describe the fields")]
@@ -40,6 +43,12 @@ pub enum GateError {
     /// Only guarded addresses can be held.
     #[error("cannot open the gate for {0}: it is not a configured VIP")]
     Unguarded(IpAddr),
+    /// A chain would have more than [`MAX_CHAIN_DEVICES`].
+    #[error(
+        "Linux attaches the gate to at most {MAX_CHAIN_DEVICES} interfaces and virtual MAC \
+         devices. Use fewer interfaces, or `virtual_mac` in fewer VIP groups"
+    )]
+    TooManyDevices,
     /// The kernel rejected a transaction. `request` describes the first rejected part.
     #[error("the kernel rejected {request}: {cause}")]
     Rejected { request: String, cause: io::Error },

@@ -60,7 +60,7 @@ pub use clock::lease_now;
 pub use config::{GateConfig, ServiceEndpoint, VirtualMac};
 pub use conntrack::delete_nat_mappings;
 pub use dump::{is_mesh_untracked, unfenced_flowtables};
-pub use error::GateError;
+pub use error::{GateError, MAX_CHAIN_DEVICES};
 pub use handle::{Gate, LockedRuleset};
 pub use kube_proxy::find_service_addresses;
 pub use owner::OwnerSocket;

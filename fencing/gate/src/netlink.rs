@@ -110,14 +110,17 @@ impl CommitError {
                     errno: Errno::INVAL,
                 });
 
+                // Only a list of devices can cause this error, whose text is "File too large".
+                let cause = match errno {
+                    Errno::FBIG => io::Error::other(GateError::TooManyDevices),
+                    _ => errno.into(),
+                };
+
                 let request = match requests.get(index) {
                     Some(request) => request.to_string(),
                     None => "the nftables transaction".into(),
                 };
-                GateError::Rejected {
-                    request,
-                    cause: errno.into(),
-                }
+                GateError::Rejected { request, cause }
             }
         }
     }

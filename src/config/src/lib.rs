@@ -16,6 +16,7 @@ mod convert;
 mod diagnostic;
 pub mod diff;
 mod format;
+mod gate_devices;
 mod host;
 mod interfaces;
 mod keepalived;

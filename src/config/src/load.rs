@@ -6,6 +6,7 @@
 
 use super::diagnostic::{ConfigErrors, Diagnostic, ParseContext, Span, Spanned};
 use super::format::FileFormat;
+use super::gate_devices::ListedNodes;
 use super::keepalived;
 use super::local_servers::{BlockedServer, find_blocked_for_any_node, find_blocked_servers};
 use super::raw::{RawConfig, RawNode};
@@ -273,6 +274,8 @@ pub struct CheckReport {
     pub blocked_servers: Vec<BlockedServer>,
     /// The services for which this host would then be a real server.
     pub local_services: Vec<LocalService>,
+    /// The highest [`Config::count_gate_devices`] of a node with this file.
+    pub gate_devices: usize,
 }
 
 /// Validates a `hamesh.toml`, `cluster.toml` or `keepalived.conf`.
@@ -292,6 +295,7 @@ pub fn check(path: &Path, config_id: Option<&str>) -> Result<CheckReport, Config
             return Ok(CheckReport {
                 blocked_servers: find_blocked_servers(&config),
                 local_services: config.local_services().copied().collect(),
+                gate_devices: config.count_gate_devices(),
                 warnings: config.warnings,
                 lease: config.lease,
                 sets_lease: true,
@@ -302,6 +306,7 @@ pub fn check(path: &Path, config_id: Option<&str>) -> Result<CheckReport, Config
         FileFormat::Cluster => select_node(toml::parse_cluster(&file, &cx), None, &cx),
         FileFormat::Keepalived => keepalived::parse(&file, config_id, &cx),
     };
+    let listed_nodes = ListedNodes::new(&raw);
     let validated = validate(raw, None, &[], &cx);
 
     let mut resources = Vec::new();
@@ -326,6 +331,7 @@ pub fn check(path: &Path, config_id: Option<&str>) -> Result<CheckReport, Config
             vrrp_gap,
             resources,
             local_services,
+            gate_devices: listed_nodes.count_gate_devices(&validated.instances),
             blocked_servers: find_blocked_for_any_node(&validated.instances, &validated.services),
         })
     })

@@ -12,7 +12,7 @@ use hamesh_config::{
     ResourceConfig, ServiceConfig,
 };
 use hamesh_fencing::pace::tolerated_gap;
-use hamesh_gate::{Gate, GateError};
+use hamesh_gate::{Gate, GateError, MAX_CHAIN_DEVICES};
 use hamesh_kernel::process::check_runnable;
 use hamesh_node::admin::status::problem_kind::forwarding_problem;
 use hamesh_node::host::resources::{AgentFlaw, find_flaw, find_ocf_flaw};
@@ -147,6 +147,18 @@ fn check(file: &Path, id: Option<&str>, strict: bool) -> Result<(), Failure> {
     // The daemon runs such a file, because its other servers work.
     if check_host && let Some(server) = report.blocked_servers.first() {
         return Err(server.with_advice().into());
+    }
+
+    // The daemon runs such a file on a kernel that has no egress hook, or that omits missing
+    // interfaces, so an upgrade must not fail here.
+    if check_host && report.gate_devices > MAX_CHAIN_DEVICES {
+        return Err(format!(
+            "{} needs {} network devices, but {}",
+            file.display(),
+            report.gate_devices,
+            GateError::TooManyDevices
+        )
+        .into());
     }
 
     if strict && !warnings.is_empty() {
@@ -363,6 +375,7 @@ mod tests {
                 vrrp_gap: Some(Duration::from_secs(6)),
                 resources: Vec::new(),
                 blocked_servers: Vec::new(),
+                gate_devices: 0,
                 local_services: Vec::new(),
             };
             describe_timing(&report).join(" ")

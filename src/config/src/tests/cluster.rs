@@ -600,6 +600,23 @@ fn virtual_mac_gets_unique_interface() {
 }
 
 #[test]
+fn gate_devices_are_counted_for_the_node_that_needs_most() {
+    let mut text = String::new();
+    for (vrid, node) in [(1, "lb1"), (2, "lb2"), (3, "lb2")] {
+        text += &format!(
+            "[vip.g{vrid}]\ninterface = 'eth0'\nvrid = {vrid}\naddresses = ['10.1.{vrid}.1']\n\
+             virtual_mac = true\npriority = {{ {node} = 100 }}\n"
+        );
+    }
+
+    let files = [("hamesh.toml", NODE), ("cluster.toml", &text)];
+    for (file, count) in [("hamesh.toml", 2), ("cluster.toml", 3)] {
+        let (report, _) = in_temp_dir(&files, |dir| check(&dir.join(file), None));
+        assert_eq!(report.unwrap().gate_devices, count, "{file}");
+    }
+}
+
+#[test]
 fn invalid_ipv6_instance_is_reported() {
     let cases = [
         (

@@ -2,6 +2,7 @@
 
 use super::error::FailoverError;
 use hamesh_config::{Config, InstanceConfig};
+use hamesh_gate::{GateError, MAX_CHAIN_DEVICES};
 use hamesh_kernel::address::{Addresses, AssignedAddress};
 use hamesh_kernel::link::{self, Links};
 use hamesh_kernel::ownership::Origin;
@@ -14,16 +15,28 @@ use std::net::IpAddr;
 
 /// Fails if a VIP or a virtual MAC device that `new` adds to `old` already exists on this host.
 ///
-/// The gate selects by address and by device name, so it would block the existing one.
+/// The gate selects by address and by device name, so it would block the existing one. Also fails
+/// if `new` is the first to need more devices than the gate takes.
 pub async fn check_nothing_is_taken(old: &Config, new: &Config) -> Result<(), FailoverError> {
     // A witness has no gate.
     if new.node.role != Role::Director {
         return Ok(());
     }
 
+    check_device_count(old, new)?;
+
     let (links, addresses) = link::connect().map_err(FailoverError::netlink)?;
     check_new_devices(old, new, &links).await?;
     check_new_addresses(old, new, &addresses).await
+}
+
+/// A node that already runs above the limit has a kernel that attaches fewer devices.
+fn check_device_count(old: &Config, new: &Config) -> Result<(), GateError> {
+    let fits = |config: &Config| config.count_gate_devices() <= MAX_CHAIN_DEVICES;
+    if fits(old) && !fits(new) {
+        return Err(GateError::TooManyDevices);
+    }
+    Ok(())
 }
 
 async fn check_new_devices(old: &Config, new: &Config, links: &Links) -> Result<(), FailoverError> {
@@ -214,5 +227,24 @@ mod tests {
         assert_eq!(left_by_keepalived(&[own, copy], &vips, true), [copy.vip]);
         assert_eq!(left_by_keepalived(&[copy], &vips, false), [copy.vip]);
         assert_eq!(left_by_keepalived(&[copy], &vips, true), []);
+    }
+
+    #[test]
+    fn only_the_change_that_crosses_the_device_limit_is_refused() {
+        let with_virtual_macs = |count: u8| {
+            let groups = (1..=count).map(|vrid| {
+                format!(
+                    "[vip.g{vrid}]\ninterface = 'eth0'\nvrid = {vrid}\n\
+                     addresses = ['10.1.{vrid}.1']\nvirtual_mac = true"
+                )
+            });
+            resolve_config(&groups.collect::<Vec<_>>().join("\n"))
+        };
+        let at_limit = with_virtual_macs(254);
+        let above_limit = with_virtual_macs(255);
+
+        check_device_count(&with_virtual_macs(1), &at_limit).unwrap();
+        check_device_count(&at_limit, &above_limit).unwrap_err();
+        check_device_count(&above_limit, &above_limit).unwrap();
     }
 }
