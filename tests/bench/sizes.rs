@@ -139,7 +139,11 @@ fn perform(host: &Host, operation: &str, service: &str) -> Result<String> {
         "SERVICE" => service.into(),
         _ => OsString::from(word),
     });
-    host.output(Path::new(HAMESH), &Vec::from_iter(arguments), STEP_TIMEOUT)
+    host.output(
+        Path::new(HAMESH),
+        &arguments.collect::<Vec<_>>(),
+        STEP_TIMEOUT,
+    )
 }
 
 fn get(host: &Host, path: &str) -> Result<String> {

@@ -460,7 +460,7 @@ fn format_is_detected_from_contents() {
         ("vrrp_instance a { state MASTER }\n", FileFormat::Keepalived),
         ("$X=5\n", FileFormat::Keepalived),
     ] {
-        let file = crate::SourceFile::decode(std::path::Path::new("file"), text.as_bytes());
+        let file = SourceFile::decode(Path::new("file"), text.as_bytes());
         assert_eq!(FileFormat::detect(&file), expected, "{text}");
     }
 }

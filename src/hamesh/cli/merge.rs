@@ -13,7 +13,6 @@ use hamesh_model::text::quote_path;
 use hamesh_node::admin::api::command::AdminCommand;
 use hamesh_node::admin::api::revisions::MemberConfigs;
 use hamesh_node::host::allow_list::{AllowList, list_items};
-use std::fs;
 use std::path::Path;
 use toml_edit::DocumentMut;
 
@@ -218,8 +217,8 @@ mod tests {
         let node = "[node]\nname = 'lb1'\nlisten = '10.0.0.11:7112'\nkeepalived_config = 'k.conf'";
         let conf = "vrrp_instance web {\ninterface eth0\nvirtual_router_id 1\n\
                     notify_master \"/bin/true own\"\nvirtual_ipaddress {\n10.0.0.1\n}\n}\n";
-        fs::write(&node_file, node).unwrap();
-        fs::write(dir.path().join("k.conf"), conf).unwrap();
+        std::fs::write(&node_file, node).unwrap();
+        std::fs::write(dir.path().join("k.conf"), conf).unwrap();
 
         let config = hamesh_config::load(&node_file).unwrap();
         let is_accepted = |text| {

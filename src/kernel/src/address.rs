@@ -564,7 +564,7 @@ pub fn is_local(address: IpAddr) -> bool {
 
 /// Returns those of `addresses` that no interface has. Blocks while it lists all addresses of the
 /// host.
-pub fn find_unassigned(addresses: impl Iterator<Item = IpAddr>) -> std::io::Result<Vec<IpAddr>> {
+pub fn find_unassigned(addresses: impl Iterator<Item = IpAddr>) -> io::Result<Vec<IpAddr>> {
     let assigned: BTreeSet<_> = getifaddrs()?
         .filter_map(|entry| {
             let address = entry.address?;

@@ -1,7 +1,7 @@
 //! Tests against the running kernel, each in its own network namespaces.
 
 use super::address::{Addresses, AssignedAddress};
-use super::link::{LinkChange, LinkMonitor, Links, connect};
+use super::link::{LinkChange, LinkMonitor, Links, connect, explain_alternative_name};
 use super::ownership::Origin;
 use super::routing::Routes;
 use super::sysctl::promote_secondaries;
@@ -1051,7 +1051,7 @@ fn link_with_a_latin_1_alias_is_looked_up_and_monitored() {
             .status();
         assert!(status.unwrap().success());
 
-        let (links, _) = link::connect().unwrap();
+        let (links, _) = connect().unwrap();
         let eth0 = links.get("eth0", &[]).await.unwrap().unwrap();
         assert!(eth0.up && eth0.mac.is_some());
 
@@ -1070,7 +1070,7 @@ fn link_with_a_latin_1_alias_is_looked_up_and_monitored() {
 fn dormant_link_is_down() {
     with_veth_pair(async |_| {
         ip("link set eth0 mode dormant state dormant");
-        let (links, _) = link::connect().unwrap();
+        let (links, _) = connect().unwrap();
         assert!(!links.get("eth0", &[]).await.unwrap().unwrap().up);
     });
 }
@@ -1080,10 +1080,10 @@ fn dormant_link_is_down() {
 fn alternative_name_is_explained() {
     with_veth_pair(async |_| {
         ip("link property add dev eth0 altname uplink");
-        let explanation = link::explain_alternative_name("uplink").unwrap();
+        let explanation = explain_alternative_name("uplink").unwrap();
         assert!(explanation.ends_with("configure eth0 instead"));
-        assert_eq!(link::explain_alternative_name("eth0"), None);
-        assert_eq!(link::explain_alternative_name("eth9"), None);
+        assert_eq!(explain_alternative_name("eth0"), None);
+        assert_eq!(explain_alternative_name("eth9"), None);
     });
 }
 
@@ -1091,7 +1091,7 @@ fn alternative_name_is_explained() {
 #[ignore = "needs network namespaces"]
 fn list_of_addresses_is_complete_while_others_are_deleted() {
     with_veth_pair(async |_| {
-        let (links, addresses) = link::connect().unwrap();
+        let (links, addresses) = connect().unwrap();
         let eth0 = links.get("eth0", &[]).await.unwrap().unwrap().interface;
         let vip = |host| Vip::new([0xfd09, 0, 0, 0, 0, 0, 0, host].into(), 128);
         let vips: Vec<_> = (1..=1200).map(vip).collect();
@@ -1099,7 +1099,7 @@ fn list_of_addresses_is_complete_while_others_are_deleted() {
 
         // The kernel lists the newest address first, so each deletion shifts the kept ones.
         let (kept, deleted) = vips.split_at(1100);
-        let (_, other_client) = link::connect().unwrap();
+        let (_, other_client) = connect().unwrap();
         other_client.adopt(&eth0, deleted.iter().copied());
         let delete = async {
             for vip in deleted {

@@ -69,6 +69,10 @@ fn expected_series(bed: &Testbed) -> Result<BTreeMap<String, f64>> {
                 count as f64,
             );
         }
+        series.insert(
+            format!("hamesh_service_servers{{{service_label},state=\"drained\"}}"),
+            service.server_counts.drained as f64,
+        );
         for server in service.servers {
             let labels = format!("{service_label},server=\"{}\"", server.address);
             series.insert(

@@ -167,8 +167,7 @@ fn last_usable_server_needs_force(dir: &Path) -> Result<()> {
     }
 
     service(&bed, LB3, "drain web 10.9.0.2:80 --force --wait")?;
-    let status = bed.cluster.command(LB3, &["status"])?;
-    ensure_contains(&status, &["CRITICAL", "0 of 2 are down, 2 drained"])?;
+    super::wait_warning(&bed, LB3, "0 of 2 are down, 2 drained")?;
 
     for verb in ["drain", "remove", "disable"] {
         service(&bed, LB1, "reset web")?;

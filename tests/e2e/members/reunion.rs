@@ -109,7 +109,7 @@ fn change_without_standby(pair: &mut Pair) -> Result<()> {
 
     pair.apply_priority(LB1, 120)?;
     for command in [
-        "service disable shop 10.9.0.1:80",
+        "service disable shop 10.9.0.1:80 --force",
         "service add shop 10.9.0.2:80",
         "node drain lb2 --force",
     ] {

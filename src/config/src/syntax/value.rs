@@ -57,7 +57,7 @@ pub fn is_ipv6_link_local(ip: IpAddr) -> bool {
 /// An address on an interface. Two uses of an address conflict if these values are equal.
 ///
 /// A link-local address may be used once on each interface, and any other address once on a host.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ScopedAddress<'a> {
     ip: IpAddr,
     /// The interface, if the address is link-local.

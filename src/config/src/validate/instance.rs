@@ -326,7 +326,7 @@ fn check_host_route(instance: &RawInstance, address: &Spanned<VipEntry>, cx: &Pa
 }
 
 /// The first instance that has each address, and its entry there.
-type FirstUses<'a> = BTreeMap<ScopedAddress, (&'a RawInstance, &'a Spanned<VipEntry>)>;
+type FirstUses<'a> = BTreeMap<ScopedAddress<'a>, (&'a RawInstance, &'a Spanned<VipEntry>)>;
 
 /// Checks that each VIP is unique, and that the VIPs fit into one advertisement.
 fn check_addresses<'a>(

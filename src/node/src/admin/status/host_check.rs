@@ -8,10 +8,10 @@ use hamesh_kernel::timer::Timer;
 use hamesh_kernel::{link, thread};
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
+use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use std::{fs, io};
 use tokio::sync::watch;
 
 const KEEPALIVED_CONF: &str = "/etc/keepalived/keepalived.conf";

@@ -25,10 +25,7 @@ enum MailError {
         cause: lettre::address::AddressError,
     },
     #[error("cannot read password file {path}: {cause}")]
-    PasswordFile {
-        path: PathBuf,
-        cause: std::io::Error,
-    },
+    PasswordFile { path: PathBuf, cause: io::Error },
     #[error(transparent)]
     Message(#[from] lettre::error::Error),
     #[error(transparent)]
