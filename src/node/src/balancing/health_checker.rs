@@ -35,7 +35,7 @@ use std::time::Duration;
 use std::{io, mem};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{JoinError, JoinSet, yield_now};
-use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, timeout};
 
 /// How long [`HealthChecker::shutdown`] waits for the thread.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -216,6 +216,22 @@ impl HealthChecker {
     }
 }
 
+/// Leaves half of the thread's time to the checks while the cluster's state or facts keep changing.
+///
+/// An input that is always ready would keep the thread from starting and polling any attempt.
+struct InputPause {
+    end: Instant,
+}
+
+impl InputPause {
+    /// Runs `work`, and then pauses for as long as it took.
+    async fn follow(&mut self, work: impl Future<Output = ()>) {
+        let start = Instant::now();
+        work.await;
+        self.end = Instant::now() + start.elapsed();
+    }
+}
+
 /// The state of the thread: turns its inputs into events, and performs the monitor's actions.
 struct Driver {
     handles: HealthHandles,
@@ -247,10 +263,13 @@ impl Driver {
         self.update_watchdog();
         self.apply_cluster_state(&mut facts).await;
 
+        let mut pause = InputPause { end: Instant::now() };
         loop {
             let delay = lock(&self.monitor)
                 .next_deadline()
                 .map(|deadline| lease_now().wait_time(deadline));
+            let has_attempts = !self.due.is_empty() || !self.attempts.is_empty();
+            let is_paused = has_attempts && Instant::now() < pause.end;
 
             tokio::select! {
                 Some(result) = self.attempts.join_next() => {
@@ -262,10 +281,13 @@ impl Driver {
                 () = yield_now(), if !self.due.is_empty() => self.start_attempts(),
                 // Without services, the facts of other nodes are of no use and must not wake the
                 // thread.
-                Ok(()) = facts.changed(), if !self.config.services.is_empty() => {
-                    self.apply_facts(&mut facts).await;
+                Ok(()) = facts.changed(), if !is_paused && !self.config.services.is_empty() => {
+                    pause.follow(self.apply_facts(&mut facts)).await;
                 }
-                Ok(()) = self.handles.view.changed() => self.apply_cluster_state(&mut facts).await,
+                Ok(()) = self.handles.view.changed(), if !is_paused => {
+                    pause.follow(self.apply_cluster_state(&mut facts)).await;
+                }
+                () = sleep_until(pause.end), if is_paused => {}
                 Ok(()) = self.handles.config.changed() => self.apply_cluster_state(&mut facts).await,
                 Ok(()) = self.handles.bfd.changed() => self.apply_bfd_state().await,
                 _ = watchdog_timer.tick(), if !self.config.services.is_empty() => {

@@ -32,6 +32,8 @@ use tokio::time::{Instant, sleep};
 /// The pause after a failed lookup or proposal.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The shortest time between two publications of the results of the lookups.
+const PUBLICATION_INTERVAL: Duration = Duration::from_millis(100);
 /// How often the drains are compared with their timeouts and with the health of their services.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -108,6 +110,19 @@ impl PoolTask {
         tokio::select! {
             () = self.follow_names() => {}
             () = self.finish_drains() => {}
+            () = self.publish_results() => {}
+        }
+    }
+
+    /// Gossips the changes of [`Self::results`]. The fact has all names, so it is not encoded again
+    /// for each of them.
+    async fn publish_results(&self) {
+        let mut results = self.results.subscribe();
+        results.mark_changed();
+
+        while results.changed().await.is_ok() {
+            LOOKUPS.publish(&self.inputs.cluster.gossip, &results.borrow_and_update());
+            sleep(PUBLICATION_INTERVAL).await;
         }
     }
 }
@@ -197,7 +212,6 @@ impl PoolTask {
             problems.retain(|(service, name), _| results.contains_key(&fact_key(service, name)));
         });
         if results != previous {
-            LOOKUPS.publish(&self.inputs.cluster.gossip, &results);
             self.results.send_replace(results);
         }
     }
@@ -367,12 +381,8 @@ impl PoolTask {
 
     fn record_result(&self, name: &FollowedName<'_>, problem: Option<LookupProblem>) {
         let works = !matches!(problem, Some(LookupProblem::Failed(_)));
-        let has_changed = self
-            .results
+        self.results
             .send_if_modified(|results| results.insert(name.key(), works) != Some(works));
-        if has_changed {
-            LOOKUPS.publish(&self.inputs.cluster.gossip, &self.results.borrow());
-        }
 
         let key = (name.service.to_owned(), name.name.clone());
         self.problems.send_modify(|problems| match problem {
