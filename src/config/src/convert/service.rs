@@ -28,7 +28,8 @@ pub(super) fn service(config: &ServiceConfig) -> Table {
     let forwarding = service_forwarding(config);
     let sorry_server = config.sorry_server.map(|(address, _)| address);
     let shared_checks = shared_checks(&config.servers);
-    let is_unchecked = config.servers.iter().all(|server| server.checks.is_empty());
+    let is_unchecked =
+        config.servers.is_empty() || config.servers.iter().any(|it| it.checks.is_empty());
     let servers = config
         .servers
         .iter()

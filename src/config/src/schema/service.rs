@@ -43,7 +43,8 @@ pub struct ServiceConfig {
     ///
     /// `None` for a `virtual_server` of keepalived, in which only the real servers have checks.
     pub server_defaults: Option<RealServerConfig>,
-    /// Whether a TOML service has no `check` key, not even in a server. `check = []` is such a key.
+    /// Whether a TOML service has no `check` key, and either no server or one without that key.
+    /// `check = []` is such a key.
     pub omits_check: bool,
     /// The servers that an operator has added at run time. Never set by a file.
     pub added: Vec<SocketAddr>,

@@ -53,13 +53,13 @@ pub fn read_service(name: Spanned<String>, section: &Section<'_>) -> RawService 
     }
 
     let mut config = read_service_options(section, flags, &defaults);
-    config.omits_check = section.get("check").is_none();
+    let mut has_server_without_check = server_tables.is_empty();
 
     let mut servers = Vec::new();
     let mut named_servers = Vec::new();
     for table in server_tables {
         let entry = table.read_table(|table| {
-            config.omits_check &= table.get("check").is_none();
+            has_server_without_check |= table.get("check").is_none();
             read_server(table, &defaults)
         });
 
@@ -69,6 +69,8 @@ pub fn read_service(name: Spanned<String>, section: &Section<'_>) -> RawService 
             None => {}
         }
     }
+    config.omits_check = has_server_without_check && section.get("check").is_none();
+
     let servers = dedup_servers(servers.into_iter(), Diagnostic::error, section.cx);
     let default_scheduler = section.get("scheduler").is_none();
 

@@ -204,7 +204,7 @@ fn assess_return(directors: &[DirectorProgress]) -> Step {
         .filter_map(|director| match director.phase {
             None => Some(describe_error(director, "cannot be queried")),
             Some(ServerPhase::Untested | ServerPhase::Down) => {
-                Some(describe_error(director, "waits for its check to pass"))
+                Some(describe_error(director, "has no passed check of the server"))
             }
             Some(ServerPhase::InUse) if director.has_weight => None,
             Some(ServerPhase::Idle) => None,

@@ -68,8 +68,7 @@ fn handshake_error(error: io::Error) -> CheckError {
     let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
     if cause.is_some_and(is_ca_used_as_server) {
         return CheckError::failed(
-            "TLS: the server's certificate is marked as a CA, and so cannot be its own `ca`. \
-             Create it with `-addext basicConstraints=critical,CA:FALSE`, or have a CA sign it",
+            "TLS: a certificate with CA:TRUE cannot be its own `ca`; issue it with CA:FALSE",
         );
     }
 

@@ -240,7 +240,9 @@ impl HealthMonitor {
                 input.admin_override.map(describe_override)
             },
             explanation: match Authority::of(service.config) {
-                _ if input.is_untested => "added or enabled; waiting for a new check".to_owned(),
+                _ if input.is_untested && !server.config.is_removed() => {
+                    "added or enabled; waiting for a new check".to_owned()
+                }
                 Authority::Majority => self.explain_majority(server),
                 Authority::Local => self.explain_local(server, &results),
             },

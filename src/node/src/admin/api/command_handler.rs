@@ -143,8 +143,8 @@ pub enum AdminError {
     )]
     LastServerAdded { service: String, server: SocketAddr },
     #[error(
-        "another command has just taken the other servers of {service}, so the change of {server} \
-         was undone. See `hamesh service show`"
+        "this and a simultaneous command would leave {service} without a usable server, so the \
+         change of {server} was undone. See `hamesh service show`"
     )]
     LastServerRestored { service: String, server: SocketAddr },
     #[error(

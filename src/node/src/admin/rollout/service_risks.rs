@@ -15,7 +15,7 @@ pub(super) fn find_service_risks(old: &Config, new: &Config) -> BTreeSet<String>
         let renamed = || by_listen.get(&service.listen).copied();
         let running = old.services.get(name).or_else(renamed);
 
-        if service.omits_check && running.is_none_or(has_check) {
+        if service.omits_check && running.is_none_or(is_fully_checked) {
             let method = match service.protocol {
                 Protocol::Tcp => "tcp",
                 Protocol::Udp => "udp",
@@ -38,10 +38,9 @@ pub(super) fn find_service_risks(old: &Config, new: &Config) -> BTreeSet<String>
     risks
 }
 
-fn has_check(service: &ServiceConfig) -> bool {
-    service
-        .server_settings()
-        .any(|server| !server.checks.is_empty())
+fn is_fully_checked(service: &ServiceConfig) -> bool {
+    let mut servers = service.server_settings();
+    !service.omits_check && servers.any(|server| !server.checks.is_empty())
 }
 
 #[cfg(test)]
@@ -80,6 +79,15 @@ mod tests {
 
         let checked = service("web", "weight = 1", CHECKED);
         assert!(find_risks(&checked, &unchecked).contains("has no `check`"));
+    }
+
+    #[test]
+    fn one_server_without_a_check_is_a_risk_when_introduced() {
+        let checked = service("web", CHECKED, "");
+        let mixed = checked.replace("server = [", "server = [{ address = '[fd05::2]:80' }, ");
+
+        assert!(find_risks(&checked, &mixed).contains("has no `check`"));
+        assert_eq!(find_risks(&mixed, &mixed), "");
     }
 
     #[test]

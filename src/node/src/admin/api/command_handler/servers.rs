@@ -94,9 +94,9 @@ impl CommandHandler {
         let config = self.config.borrow().clone();
         match config.services.get(name) {
             Some(service) if self.has_external_master(service).await => format!(
-                "{output}, but only on hamesh's directors\nWarning: keepalived or another router \
-                 outside the cluster serves the VIP now, and is not affected. Make the change \
-                 there too; `hamesh status` names it"
+                "{output}\nWarning: only hamesh's directors have this change. keepalived or another \
+                 router outside the cluster serves the VIP now. Make the change there too; \
+                 `hamesh status` names it"
             ),
             Some(_) | None => output,
         }
@@ -168,7 +168,8 @@ impl CommandHandler {
         };
 
         self.change_pool(name, change).await?;
-        Ok(format!("server {address} was added to {name}"))
+        let output = format!("server {address} was added to {name}");
+        Ok(self.qualify(name, output).await)
     }
 
     pub(super) async fn remove_server(
@@ -262,7 +263,17 @@ impl CommandHandler {
         }
 
         self.change_pool(name, PoolChange::Reset).await?;
-        Ok(format!("{name} has its configured servers again"))
+
+        let output = format!("{name} has its configured servers again");
+        let state = self.cluster.state();
+        let mut overridden = state.server_overrides.keys();
+        if !overridden.any(|(service, _)| service == name) {
+            return Ok(output);
+        }
+        Ok(format!(
+            "{output}\nWarning: its drains and weights stay in effect. End them with \
+             `hamesh service enable`"
+        ))
     }
 
     fn approval_key(&self) -> Result<ApprovalKey, AdminError> {
