@@ -116,7 +116,7 @@ pub struct Diagnostic {
     /// Whether the problem is a block that is still open at the end of the input.
     is_unclosed_block: bool,
     /// The number of further places with the same warning.
-    repetitions: usize,
+    pub(crate) repetitions: usize,
     /// The line and the column, once parsing has ended. Finding them scans the file.
     position: Option<(usize, usize)>,
 }
@@ -184,7 +184,8 @@ impl Diagnostic {
         )
     }
 
-    fn title(&self) -> String {
+    /// The message, with the number of its places if there are several.
+    pub(crate) fn title(&self) -> String {
         match self.repetitions {
             0 => self.message.clone(),
             others => format!("{} (in {} places)", self.message, others + 1),

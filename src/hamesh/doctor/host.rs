@@ -55,7 +55,7 @@ pub fn check_interfaces(config: &Config) -> Vec<Finding> {
     }
 
     for (interface, vips) in &vips_by_interface {
-        if let Some(cause) = hamesh_kernel::link::explain_alternative_name(interface) {
+        if let Some(cause) = hamesh_kernel::sysctl::explain_alternative_name(interface) {
             findings.push(Finding::failed(
                 cause,
                 "Edit the file, and run `hamesh reload`",

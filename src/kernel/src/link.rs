@@ -20,7 +20,6 @@ use netlink_packet_route::tc::{TcHandle, TcMessage};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use netlink_sys::AsyncSocket;
 use netlink_sys::protocols::NETLINK_ROUTE;
-use nix::net::if_::{if_indextoname, if_nametoindex};
 use rtnetlink::proto::new_connection;
 use rtnetlink::{LinkMacVlan, LinkUnspec, MulticastGroup};
 use socket2::{SockFilter, SockRef};
@@ -36,20 +35,6 @@ pub struct Links(Netlink);
 pub fn connect() -> io::Result<(Links, Addresses)> {
     let netlink = Netlink::connect()?;
     Ok((Links(netlink.clone()), Addresses::new(netlink)))
-}
-
-/// Describes the mistake if `name` is only an alternative name of an interface. /proc/sys and
-/// nftables know an interface by its primary name.
-pub fn explain_alternative_name(name: &str) -> Option<String> {
-    let primary = if_indextoname(if_nametoindex(name).ok()?).ok()?;
-    let primary = primary.to_string_lossy();
-
-    // The kernel also resolves an address label such as `eth0:1`.
-    (primary != name && !name.contains(':')).then(|| {
-        format!(
-            "{name} is an alternative name of the interface {primary}; configure {primary} instead"
-        )
-    })
 }
 
 impl Links {

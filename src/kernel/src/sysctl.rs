@@ -1,9 +1,9 @@
 //! The sysctl settings that VIPs need. Errors include the equivalent `sysctl -w` command.
 
 use super::error::KernelError;
-use super::link::explain_alternative_name;
 use hamesh_model::text::quote;
 use hamesh_state::command::Family;
+use nix::net::if_::{if_indextoname, if_nametoindex};
 use std::fs;
 use std::io;
 
@@ -23,6 +23,20 @@ pub fn promote_secondaries(interface: &str) -> Result<(), KernelError> {
     result.map_err(|error| match explain_alternative_name(interface) {
         Some(cause) => KernelError::new("prepare the interface", io::Error::other(cause)),
         None => error,
+    })
+}
+
+/// Describes the mistake if `name` is only an alternative name of an interface. /proc/sys and
+/// nftables know an interface by its primary name.
+pub fn explain_alternative_name(name: &str) -> Option<String> {
+    let primary = if_indextoname(if_nametoindex(name).ok()?).ok()?;
+    let primary = primary.to_string_lossy();
+
+    // The kernel also resolves an address label such as `eth0:1`.
+    (primary != name && !name.contains(':')).then(|| {
+        format!(
+            "{name} is an alternative name of the interface {primary}; configure {primary} instead"
+        )
     })
 }
 

@@ -1,10 +1,10 @@
 //! Tests against the running kernel, each in its own network namespaces.
 
 use super::address::{Addresses, AssignedAddress};
-use super::link::{LinkChange, LinkMonitor, Links, connect, explain_alternative_name};
+use super::link::{LinkChange, LinkMonitor, Links, connect};
 use super::ownership::Origin;
 use super::routing::Routes;
-use super::sysctl::promote_secondaries;
+use super::sysctl::{explain_alternative_name, promote_secondaries};
 use hamesh_model::address::{AddressAttributes, Interface, Label, Vip};
 use hamesh_model::route::{
     Bounds, MAIN_TABLE, METRICS, MarkSelector, NextHop, Realms, Route, RouteAction, Routing, Rule,

@@ -172,10 +172,10 @@ pub fn secret_files(config: &Config) -> BTreeMap<String, Vec<u8>> {
 /// `net_namespace` if the file sets it.
 fn render_header(path: &Path, warnings: &[Diagnostic], namespace: Option<&str>) -> String {
     let mut header = comment_line(&format!("Converted from {}.", path.display()));
-    for Diagnostic { span, message, .. } in warnings {
-        let (line, column) = span.line_column();
-        let file = span.file.path.display();
-        header += &comment_line(&format!("{file}:{line}:{column}: {message}"));
+    for warning in warnings {
+        let (line, column) = warning.span.line_column();
+        let file = warning.span.file.path.display();
+        header += &comment_line(&format!("{file}:{line}:{column}: {}", warning.title()));
     }
 
     if let Some(name) = namespace {

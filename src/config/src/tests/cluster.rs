@@ -790,7 +790,7 @@ fn name_with_a_control_character_is_rejected() {
 #[test]
 fn name_with_the_syntax_of_a_shell_is_accepted() {
     let config = load_cluster(&format!(
-        "{WEB}[service.'-web shop; echo $(id)']\nlisten = '203.0.113.10:80'\n"
+        "{WEB}[service.'-web shop; echo $(id)']\nlisten = '203.0.113.10:80'\nforwarding = 'nat'\n"
     ));
     assert!(config.services.contains_key("-web shop; echo $(id)"));
 }

@@ -677,7 +677,7 @@ fn mistakes_that_keepalived_tolerates_are_warnings() {
 
 #[test]
 fn error_in_a_repeated_line_is_reported_once() {
-    let report = errors("~SEQ(N, 5000) vrrp_instanc ${N}\n");
+    let report = errors("~SEQ(N, 5000) vrrp_instanc ${N}\nglobal_defs {\n}\n");
     assert_eq!(
         report,
         "k.conf:1:15: warning: unknown keyword `vrrp_instanc`; the line is ignored / did you mean `vrrp_instance`?\n"

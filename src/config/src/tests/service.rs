@@ -122,7 +122,6 @@ fn invalid_values_are_corrected_only_in_keepalived_format() {
             "`hysteresis` is reduced from 3 to 2, as in keepalived",
             "a `url` without `path` is ignored, as in keepalived",
             "server `10.1.0.1:80` is listed twice; the first is used, as in keepalived",
-            "a `url` without `path` is ignored, as in keepalived",
         ]
     );
     let (services, warnings) = load_keepalived(

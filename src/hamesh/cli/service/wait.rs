@@ -203,9 +203,10 @@ fn assess_return(directors: &[DirectorProgress]) -> Step {
         .iter()
         .filter_map(|director| match director.phase {
             None => Some(describe_error(director, "cannot be queried")),
-            Some(ServerPhase::Untested | ServerPhase::Down) => {
-                Some(describe_error(director, "has no passed check of the server"))
-            }
+            Some(ServerPhase::Untested | ServerPhase::Down) => Some(describe_error(
+                director,
+                "has no passed check of the server",
+            )),
             Some(ServerPhase::InUse) if director.has_weight => None,
             Some(ServerPhase::Idle) => None,
             Some(ServerPhase::Drained | ServerPhase::InUse) => {

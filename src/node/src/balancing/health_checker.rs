@@ -263,7 +263,9 @@ impl Driver {
         self.update_watchdog();
         self.apply_cluster_state(&mut facts).await;
 
-        let mut pause = InputPause { end: Instant::now() };
+        let mut pause = InputPause {
+            end: Instant::now(),
+        };
         loop {
             let delay = lock(&self.monitor)
                 .next_deadline()

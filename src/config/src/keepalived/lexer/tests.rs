@@ -148,23 +148,26 @@ fn sequences_and_lists_repeat_the_rest_of_the_line() {
 
 #[test]
 fn recursive_or_malformed_input_is_reported_at_its_source() {
+    let too_large = |place: &str, name: &str| {
+        [format!(
+            "{place}: the expansion of `{name}` is recursive or too large: a line takes 1000 \
+             substitutions, 65536 characters and 32 levels"
+        )]
+    };
     assert_eq!(
         diagnostics("$A=${A}\n a ${A}"),
-        ["k.conf:2:4: the expansion of `A` is recursive or too large"]
+        too_large("k.conf:2:4", "A")
     );
     assert_eq!(
         diagnostics("$A= \\\n $A \\\n b\n$A"),
-        ["k.conf:4:1: the expansion of `A` is recursive or too large"]
+        too_large("k.conf:4:1", "A")
     );
     assert_eq!(
         diagnostics("$A= \\\n ~SEQ(N,3) $A \\\n b\n$A"),
-        ["k.conf:4:1: the expansion of `A` is recursive or too large"]
+        too_large("k.conf:4:1", "A")
     );
     let bomb = "$A=${B}${B}${B}${B}\n$B=${C}${C}${C}${C}\n$C=${D}${D}${D}${D}\n$D=${E}${E}${E}${E}\n$E=${F}${F}${F}${F}\n$F=x\na ${A}";
-    assert_eq!(
-        diagnostics(bomb),
-        ["k.conf:7:3: the expansion of `F` is recursive or too large"]
-    );
+    assert_eq!(diagnostics(bomb), too_large("k.conf:7:3", "F"));
     assert_eq!(
         diagnostics("~SEQ(A,1,0,9) a"),
         ["k.conf:1:1: invalid sequence or list; the line is ignored"]
@@ -365,7 +368,7 @@ fn includes_follow_keepalived_path_and_check_rules() {
     }
     assert_eq!(
         read("include deep0").1,
-        ["deep31:1:1: includes are nested too deeply"]
+        ["deep31:1:1: includes are nested too deeply, beyond 32 levels"]
     );
     // Each file includes the next one twice, which gives a billion lines without recursion.
     assert!(

@@ -70,12 +70,14 @@ fn load_uses(settings: &str, command: &str) -> (Vec<ScriptCommand>, String) {
     (commands, warnings(&config))
 }
 
+/// One line for each place that has a warning, with the line number of the first equal one.
 fn warnings(config: &Config) -> String {
-    config
-        .warnings
-        .iter()
-        .map(|warning| format!("{}: {}\n", warning.span.line_column().0, warning.message))
-        .collect()
+    let mut lines = String::new();
+    for warning in &config.warnings {
+        let line = format!("{}: {}\n", warning.span.line_column().0, warning.message);
+        lines += &line.repeat(warning.repetitions + 1);
+    }
+    lines
 }
 
 fn tracking(before: &str, after: &str) -> String {
@@ -314,7 +316,7 @@ fn conversion_keeps_a_missing_script_only_on_request() {
 
     let text = convert(false);
     assert!(!text.contains("command = "), "{text}");
-    assert_eq!(text.matches("--keep-scripts").count(), 5, "{text}");
+    assert!(text.contains("--keep-scripts (in 5 places)"), "{text}");
 
     let text = convert(true);
     assert_eq!(

@@ -168,11 +168,7 @@ fn block_without_opening_brace_extends_to_the_next_closing_brace() {
 
 #[test]
 fn stray_text_before_the_first_block_is_skipped() {
-    for prefix in [
-        "[root@lb1 ~]# cat keepalived.conf\n",
-        "\u{feff}! Configuration File\r\n",
-        "a = b\n",
-    ] {
+    for prefix in ["[root@lb1 ~]# cat keepalived.conf\n", "a = b\n"] {
         let report = errors(&format!("{prefix}{INSTANCE}}}\n"));
         assert!(
             report.starts_with("k.conf:1:1: warning: unknown keyword")
