@@ -21,8 +21,12 @@ pub const REACHABLE_WINDOW: Duration = Duration::from_secs(1);
 const RECHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// A follower counts as caught up while it lacks at most this many log entries.
 const MAX_LAG: u64 = 100;
-/// A voter that is unavailable for this long is replaced, if another node is ready.
-const REPLACE_AFTER: Duration = Duration::from_secs(30);
+/// The shortest absence after which a voter is replaced, if another node is ready. A restart in
+/// place takes less time.
+const MIN_REPLACEMENT_DELAY: Duration = Duration::from_secs(5);
+/// The absence must also last this many leases, so that a tolerated pause changes no voter, and
+/// the failover of the voter's groups comes first.
+const REPLACEMENT_DELAY_LEASES: u32 = 2;
 /// One of three voters loses its vote after being unavailable for this long, even without a
 /// replacement. A reboot takes less time.
 const ABSENCE_TIMEOUT: Duration = Duration::from_mins(10);
@@ -184,6 +188,19 @@ impl ClusterSnapshot {
         } else {
             ACTION_DELAY
         }
+    }
+
+    /// How long a voter must be unavailable before a ready node takes its vote.
+    ///
+    /// A needless replacement costs one membership change. It never leaves fewer than three voters.
+    fn replacement_delay(&self) -> Duration {
+        let sessions = self.view.state.sessions.values();
+        let longest_lease = sessions.map(|session| session.ttl).max();
+
+        let leases = longest_lease
+            .unwrap_or_default()
+            .saturating_mul(REPLACEMENT_DELAY_LEASES);
+        leases.max(MIN_REPLACEMENT_DELAY)
     }
 
     /// Returns the next step towards the `target` voters.
@@ -548,7 +565,7 @@ impl Planner {
     ) -> Option<BTreeSet<NodeId>> {
         let nodes = Availability {
             ready: cluster.ready_to_vote(),
-            failed: self.unavailable_for(now, REPLACE_AFTER),
+            failed: self.unavailable_for(now, cluster.replacement_delay()),
             absent: self.unavailable_for(now, ABSENCE_TIMEOUT),
         };
 
@@ -787,7 +804,7 @@ pub(super) mod tests {
         };
         assert_eq!(
             first_action(&cluster),
-            Some((at(30_250), Action::ChangeVoters(nodes(&[1, 2, 4]))))
+            Some((at(5_250), Action::ChangeVoters(nodes(&[1, 2, 4]))))
         );
     }
 
@@ -970,5 +987,39 @@ pub(super) mod tests {
             follow(&mut planner, &mut now, &mut pair),
             Action::ChangeVoters(nodes(&[1]))
         );
+    }
+
+    #[test]
+    fn spare_gets_the_vote_after_five_seconds_or_two_leases() {
+        for (lease_secs, due) in [(1, 5_250), (4, 8_250)] {
+            let mut cluster = cluster(4, &[1, 2, 3]);
+            for session in Arc::make_mut(&mut cluster.view.state).sessions.values_mut() {
+                session.ttl = Duration::from_secs(lease_secs);
+            }
+            disconnect(&mut cluster, 3);
+
+            assert_eq!(
+                first_action(&cluster),
+                Some((at(due), Action::ChangeVoters(nodes(&[1, 2, 4]))))
+            );
+        }
+    }
+
+    #[test]
+    fn repeated_short_absences_change_no_voter() {
+        let healthy = cluster(4, &[1, 2, 3]);
+        let mut degraded = healthy.clone();
+        disconnect(&mut degraded, 3);
+
+        let mut planner = Planner::default();
+        for second in 0..60 {
+            let cluster = if second % 5 == 4 { &healthy } else { &degraded };
+            assert_eq!(planner.poll_action(at(second * 1000), cluster), None);
+        }
+    }
+
+    #[test]
+    fn replaced_voter_returns_as_a_learner() {
+        assert_eq!(first_action(&cluster(4, &[1, 2, 4])), None);
     }
 }
