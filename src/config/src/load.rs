@@ -184,6 +184,11 @@ impl<'a> Loader<'a> {
         self.cluster_source(ClusterSource::OptionalFile)
     }
 
+    /// Uses `text` for `cluster.toml`, whatever that file contains.
+    pub fn draft_cluster_file(self, text: &'a str) -> Self {
+        self.cluster_source(ClusterSource::Text(text))
+    }
+
     /// Selects the origin of the text of `cluster.toml`.
     pub(super) fn cluster_source(mut self, source: ClusterSource<'a>) -> Self {
         self.cluster_source = source;

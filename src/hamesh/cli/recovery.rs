@@ -27,6 +27,7 @@ use hamesh_node::process::daemon::data_dir::DataDir;
 use hamesh_raft::{Store, store};
 use hamesh_state::codec::{FormatLevel, SUSPENSION_LEVEL};
 use hamesh_state::command::Role;
+use hamesh_vrrp::neighbour::format_mac;
 use hamesh_vrrp::router::StateKind;
 use std::collections::BTreeSet;
 use std::io::{self, Write};
@@ -375,6 +376,9 @@ pub struct RestoreArgs {
     config: ConfigOption,
     #[command(flatten)]
     epoch: EpochOptions,
+    /// Proceed even if another host seems to serve a VIP, or the LAN cannot be probed.
+    #[arg(long)]
+    force: bool,
 }
 
 impl RestoreArgs {
@@ -382,11 +386,7 @@ impl RestoreArgs {
         let backup = Backup::read(&self.file)?;
         let path = self.config.path.as_path();
         let has_node_file = path.exists();
-        let mut loader = Loader::new(path).allow_missing_cluster_file();
-        if !has_node_file {
-            loader = loader.draft(&backup.node_config.text);
-        }
-        let config = loader.load()?;
+        let config = restored_loader(path, &backup).load()?;
 
         let node = &config.node;
         DataDir::enter(&node.data_dir, |data_dir| {
@@ -418,6 +418,11 @@ impl RestoreArgs {
         println!("waiting {} s for the last leases to end", wait.as_secs());
         thread::sleep(wait);
 
+        // By now, a killed node has stopped answering, and a survivor has taken over.
+        if !self.force {
+            ensure_vips_unserved(path, &backup, &config)?;
+        }
+
         // Existing configuration files take precedence over those in the backup.
         if !has_node_file {
             files::write_with_mode(path, &backup.node_config.text, backup.node_config.mode)?;
@@ -442,4 +447,58 @@ impl RestoreArgs {
         );
         Ok(())
     }
+}
+
+/// Returns a loader for the `hamesh.toml` at `path`, or for that of `backup` if the file is missing.
+fn restored_loader<'a>(path: &'a Path, backup: &'a Backup) -> Loader<'a> {
+    let loader = Loader::new(path).allow_missing_cluster_file();
+    if path.exists() {
+        loader
+    } else {
+        loader.draft(&backup.node_config.text)
+    }
+}
+
+/// Fails if another host serves a VIP of `backup`, or of `local`, the configuration at `path`.
+///
+/// A surviving member would follow the restored node, and undo every change since the backup.
+fn ensure_vips_unserved(path: &Path, backup: &Backup, local: &Config) -> Result<(), Failure> {
+    netns::enter(local.net_namespace.as_deref())?;
+    ensure_no_other_owner(local)?;
+
+    let Some(saved) = &backup.cluster_config else {
+        return Ok(());
+    };
+    if local.cluster_text() == Some(saved.text.as_str()) {
+        return Ok(());
+    }
+
+    let config = restored_loader(path, backup)
+        .draft_cluster_file(&saved.text)
+        .load()
+        .map_err(unprobed)?;
+    ensure_no_other_owner(&config)
+}
+
+fn ensure_no_other_owner(config: &Config) -> Result<(), Failure> {
+    warn_of_host_routes(config);
+    let Some((address, mac)) = lan::find_used_vip(config).map_err(unprobed)? else {
+        return Ok(());
+    };
+
+    let obstacle = format!(
+        "the host with the MAC address {} serves {address}, and nothing was changed",
+        format_mac(mac)
+    );
+    Err(refused(obstacle).with_advice(
+        "If it is a member, add this host with `hamesh join`. A restore would undo every change \
+         since the backup. If it is keepalived or proxy ARP, add --force.",
+    ))
+}
+
+fn unprobed(cause: impl std::fmt::Display) -> Failure {
+    refused(format!(
+        "cannot check whether another host serves the backup's VIPs: {cause:#}"
+    ))
+    .with_advice("Nothing was changed. Correct that, or add --force if no member runs.")
 }

@@ -480,6 +480,21 @@ fn unsafe_recovery_is_refused(dir: &Path) -> Result<()> {
     bed.ensure_keeps_vip("lb1", start)
 }
 
+/// Rebuilds lb2, and restores its `backup` while another director serves.
+fn ensure_restore_is_refused_beside_a_survivor(cluster: &Cluster, backup: &str) -> Result<()> {
+    fs::remove_dir_all(cluster.data_dir(LB2))?;
+    fs::create_dir(cluster.data_dir(LB2))?;
+    ensure_fails(
+        cluster.command(LB2, &["restore", backup, "--yes"]),
+        &[REFUSED, "hamesh join", "--force"],
+    )?;
+    ensure!(
+        !cluster.data_dir(LB2).join("node.toml").exists(),
+        "the refused restore has created an identity"
+    );
+    Ok(())
+}
+
 fn old_backup_keeps_tokens_increasing(dir: &Path) -> Result<()> {
     let mut test = TokenBed::start(dir)?;
     let path = dir.join("backup");
@@ -508,7 +523,10 @@ fn old_backup_keeps_tokens_increasing(dir: &Path) -> Result<()> {
     )?;
     cluster.command(LB1, &["vip", "move", "web", "--to", "lb3"])?;
     test.wait_serving(LB3)?;
-    test.kill(&[LB1, LB2, LB3, WITNESS])?;
+    test.kill(&[LB2])?;
+    ensure_restore_is_refused_beside_a_survivor(&test.bed.cluster, file)?;
+
+    test.kill(&[LB1, LB3, WITNESS])?;
     test.bed
         .cluster
         .command(LB3, &["backup", &format!("{file}-stopped")])?;
