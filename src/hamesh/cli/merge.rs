@@ -7,8 +7,8 @@ use super::options::ConfigOption;
 use super::upgrade::reload;
 use crate::setup::files;
 use anyhow::Context;
-use hamesh_config::{Config, Merged, keepalived_files};
-use hamesh_kernel::files::{PRIVATE_MODE, PUBLIC_MODE, mode_of_copy, write_atomically};
+use hamesh_config::{Config, Merged};
+use hamesh_kernel::files::{PRIVATE_MODE, write_atomically};
 use hamesh_model::text::quote_path;
 use hamesh_node::admin::api::command::AdminCommand;
 use hamesh_node::admin::api::revisions::MemberConfigs;
@@ -77,7 +77,7 @@ fn install(client: &Client, node_file: &Path) -> Result<(), Failure> {
         let merged = merge_members(members)?;
         ensure_no_differences(&merged, &cluster_file)?;
         ensure_nothing_is_added(&merged, &config, node_file)?;
-        files::write_with_mode(&cluster_file, &merged.text, mode_of_sources(node_file)?)?;
+        files::write_cluster_file(&cluster_file, &merged.text)?;
     }
     for (name, secret) in hamesh_config::secret_files(&config) {
         write_atomically(&node_file.with_file_name(name), &secret, PRIVATE_MODE)?;
@@ -176,22 +176,6 @@ fn ensure_nothing_is_added(merged: &Merged, own: &Config, node_file: &Path) -> R
         quote_path(&cluster_file)
     );
     Err(Failure::new(ErrorCode::Refused, message))
-}
-
-/// The mode for a `cluster.toml` that no more users can read than each of keepalived's files. Its
-/// owner may write it, as `hamesh config apply` requires.
-fn mode_of_sources(node_file: &Path) -> anyhow::Result<u32> {
-    let source = files::configured_keepalived(node_file)?;
-    let source = source.context("hamesh.toml names no keepalived.conf")?;
-
-    let mut mode = PUBLIC_MODE;
-    for file in keepalived_files(&source.path, source.id.as_deref()) {
-        // The list also has the patterns of `include`.
-        if file.exists() {
-            mode &= mode_of_copy(&file);
-        }
-    }
-    Ok(mode | PRIVATE_MODE)
 }
 
 /// Returns the `text` of a `hamesh.toml` with `cluster` in place of the keys for keepalived.

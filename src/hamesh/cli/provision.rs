@@ -3,13 +3,12 @@
 use super::client::Client;
 use super::exit::{ErrorCode, Failure};
 use super::output::{PLAIN, paint};
-use crate::setup::files;
 use crate::setup::migration::Record;
 use crate::setup::readiness::{self, Faults};
 use crate::setup::systemd::Unit;
+use crate::setup::{files, witness_file};
 use anyhow::{Context, bail, ensure};
 use hamesh_config::{Config, Disk, FileSource, NodeConfig, privileged_items};
-use hamesh_kernel::files::PUBLIC_MODE;
 use hamesh_kernel::netns;
 use hamesh_mesh::join::{self, FileCopy, JoinError, JoinToken, Joined, Joiner};
 use hamesh_mesh::pki::identity::{Identity, IdentityError, ensure_not_member};
@@ -29,8 +28,6 @@ use tokio::runtime::Builder;
 const DEFAULT_CLUSTER_NAME: &str = "hamesh";
 /// The subdirectory of the data directory that receives an identity which its cluster has refused.
 const ARCHIVE_NAME: &str = "refused-identity";
-/// The permission bit that lets every user read a file.
-const READABLE_BY_OTHERS: u32 = 0o004;
 /// The lifetime of the tokens that [`create_token`] creates.
 pub const TOKEN_TTL: Duration = Duration::from_hours(1);
 /// The time that a node may need to become ready, in addition to its VRRP elections.
@@ -221,7 +218,7 @@ pub fn join_cluster(
     lease_port: LeasePort,
 ) -> Result<Joined, Failure> {
     netns::enter(config.net_namespace.as_deref())?;
-    let missing_file = find_missing_cluster_file(config);
+    let missing_file = find_file_to_copy(config);
     if let Some(directory) = missing_file.and_then(Path::parent) {
         fs::create_dir_all(directory)
             .with_context(|| format!("cannot create {}", directory.display()))?;
@@ -246,6 +243,7 @@ pub fn join_cluster(
         record.cluster_name, record.name, record.id, record.role
     );
     if let Some(file) = &config.cluster_file
+        && missing_file.is_none()
         && let Some(text) = &file.text
         && token
             .config_hash
@@ -275,6 +273,11 @@ pub fn find_missing_cluster_file(config: &Config) -> Option<&Path> {
     file.text.is_none().then_some(file.path.as_path())
 }
 
+/// Returns the path of `cluster.toml` if a join must copy the cluster's text.
+fn find_file_to_copy(config: &Config) -> Option<&Path> {
+    find_missing_cluster_file(config).or_else(|| witness_file::find_placeholder(config))
+}
+
 /// Writes the `copy` of the cluster's file to `path`, and prints what root on this host thereby
 /// allows.
 fn save_cluster_file(
@@ -282,7 +285,7 @@ fn save_cluster_file(
     path: &Path,
     copy: Option<&FileCopy>,
 ) -> anyhow::Result<()> {
-    let Some(FileCopy { text, mode }) = copy else {
+    let Some(FileCopy { text, .. }) = copy else {
         // Only a witness gets an empty file. A director would silently serve nothing.
         return match node.role {
             Role::Witness => files::write(path, ""),
@@ -294,12 +297,17 @@ fn save_cluster_file(
         "the cluster's configuration was not copied, because it has errors. Check that all nodes \
          have the same version, or put a cluster.toml in place, and join with a new token",
     )?;
-    files::write_with_mode(path, text, mode & PUBLIC_MODE)?;
-    println!("copied the cluster's configuration to {}", path.display());
-
-    if node.role == Role::Witness && mode & READABLE_BY_OTHERS == 0 {
-        println!("warning: that file is private. Give it to the user who runs the witness");
-    }
+    let written = match node.role {
+        Role::Director => {
+            files::write_cluster_file(path, text)?;
+            path.to_owned()
+        }
+        Role::Witness => witness_file::write(node, path, text)?,
+    };
+    println!(
+        "copied the cluster's configuration to {}",
+        written.display()
+    );
 
     if node.role == Role::Director && !items.is_empty() {
         println!("with that file, hamesh will:{}", list_items(&items));
@@ -329,7 +337,7 @@ fn joiner(config: &Config, data_dir: &DataDir, lease_port: LeasePort) -> Joiner 
 
     Joiner {
         data_dir: data_dir.path().to_owned(),
-        missing_cluster_file: find_missing_cluster_file(config).map(Path::to_owned),
+        missing_cluster_file: find_file_to_copy(config).map(Path::to_owned),
         name,
         role,
         rack,

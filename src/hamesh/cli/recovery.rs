@@ -431,7 +431,7 @@ impl RestoreArgs {
             && file.text.is_none()
             && let Some(saved) = &backup.cluster_config
         {
-            files::write_with_mode(&file.path, &saved.text, saved.mode)?;
+            files::write_cluster_file(&file.path, &saved.text)?;
         }
 
         let epoch = DataDir::enter(&node.data_dir, |data_dir| {

@@ -178,7 +178,7 @@ impl InitArgs {
         }
 
         if let Some(draft) = draft {
-            files::write(draft.path, &draft.text)?;
+            files::write_cluster_file(draft.path, &draft.text)?;
         }
         file.derive_lease(is_member)?;
         file.save()?;

@@ -10,7 +10,7 @@ use hamesh_config::{
     AUTO_INTERFACE, Config, InstanceConfig, LeaseProfile, Loader, TrackTarget, longest_vrrp_gap,
     trusted_path,
 };
-use hamesh_kernel::files::{PUBLIC_MODE, write_atomically};
+use hamesh_kernel::files::{PRIVATE_MODE, PUBLIC_MODE, write_atomically};
 use hamesh_mesh::join::JoinToken;
 use ipnet::IpNet;
 use std::fs;
@@ -224,6 +224,12 @@ pub fn configured_keepalived(node_file: &Path) -> Result<Option<KeepalivedSource
 /// an unprivileged witness must.
 pub fn write(path: &Path, text: &str) -> Result<()> {
     write_with_mode(path, text, PUBLIC_MODE)
+}
+
+/// Like [`write()`], for a `cluster.toml`. Only its owner can read it, because it can hold
+/// passwords.
+pub fn write_cluster_file(path: &Path, text: &str) -> Result<()> {
+    write_with_mode(path, text, PRIVATE_MODE)
 }
 
 /// Like [`write()`], for a copy of a file that had the permission bits `mode`.

@@ -13,3 +13,4 @@ pub mod script_security;
 pub mod stand_in;
 pub mod systemd;
 pub mod witness;
+pub mod witness_file;

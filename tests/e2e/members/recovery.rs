@@ -543,6 +543,14 @@ fn old_backup_keeps_tokens_increasing(dir: &Path) -> Result<()> {
             .iter()
             .try_for_each(fs::remove_file)?;
         cluster.command(LB2, &["restore", file, "--yes"])?;
+        ensure!(
+            fs::metadata(cluster.cluster_file(LB2))?
+                .permissions()
+                .mode()
+                & 0o077
+                == 0,
+            "other users can read the restored cluster.toml"
+        );
         // This is the state after a crash just before the last step.
         fs::remove_file(cluster.data_dir(LB2).join("node.toml"))?;
         cluster.command(LB2, &["restore", file, "--yes", "--exclude", "lb3"])?;

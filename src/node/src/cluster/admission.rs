@@ -6,7 +6,7 @@ use super::proposer::Proposer;
 use super::rpc::RpcError;
 use futures_util::future::BoxFuture;
 use hamesh_config::Config;
-use hamesh_kernel::files::{PRIVATE_MODE, mode_of_copy};
+use hamesh_kernel::files::PRIVATE_MODE;
 use hamesh_mesh::join::{FileCopy, JoinToken, Registrar};
 use hamesh_mesh::pki::authority::{Authority, KeyHash};
 use hamesh_mesh::pki::identity::Identity;
@@ -19,7 +19,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 /// The time limit for committing a join, and again for applying it on this node.
@@ -156,16 +155,10 @@ impl Registrar for Admission {
     }
 
     fn cluster_file(&self) -> BoxFuture<'_, FileCopy> {
-        let text = self.cluster_toml();
-        let config = self.config.borrow().clone();
-        let find_mode = move || Some(mode_of_copy(&config.cluster_file.as_ref()?.path));
-
-        Box::pin(async move {
-            let mode = spawn_blocking(find_mode).await.unwrap_or_default();
-            FileCopy {
-                text,
-                mode: mode.unwrap_or(PRIVATE_MODE),
-            }
-        })
+        let copy = FileCopy {
+            text: self.cluster_toml(),
+            mode: PRIVATE_MODE,
+        };
+        Box::pin(std::future::ready(copy))
     }
 }

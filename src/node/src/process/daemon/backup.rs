@@ -7,7 +7,7 @@ use crate::process::daemon::data_dir::DataDir;
 use crate::process::daemon::recovery::{LastState, store_new_log};
 use anyhow::{Context, Result, bail, ensure};
 use hamesh_config::{Config, Disk, FileSource, trusted_path};
-use hamesh_kernel::files::{mode_of_copy, read_limited, write_atomically};
+use hamesh_kernel::files::{PRIVATE_MODE, mode_of_copy, read_limited, write_atomically};
 use hamesh_mesh::pki::identity::{self, FILE_MODE, FILES, Identity, RECORD_FILE};
 use hamesh_raft::Store;
 use hamesh_state::command::ClusterEpoch;
@@ -99,7 +99,7 @@ impl Backup {
 
         let cluster_config = config.cluster_file.as_ref().map(|file| SavedFile {
             text: file.text.clone().unwrap_or_default(),
-            mode: mode_of_copy(&file.path),
+            mode: PRIVATE_MODE,
         });
         Ok(Self {
             format: FORMAT,

@@ -1,7 +1,7 @@
 //! The files that the supervisor creates or replaces for the daemon. All functions block.
 
 use hamesh_config::{Config, FileInit, trusted_path};
-use hamesh_kernel::files::write_atomically;
+use hamesh_kernel::files::{PRIVATE_MODE, write_atomically};
 use hamesh_model::digest::digest_of;
 use hamesh_state::command::Role;
 use nix::unistd::Group;
@@ -20,6 +20,8 @@ const OWNER_AND_GROUP_MODE: u32 = 0o660;
 const OWNER_ONLY_MODE: u32 = 0o600;
 /// The read, write and execute bits of a mode.
 const PERMISSION_BITS: u32 = 0o777;
+/// The bits of a mode that apply to every user.
+const OTHERS_BITS: u32 = 0o007;
 /// The name of a copy of `cluster.toml` has this extension, followed by a digest.
 const COPY_EXTENSION: &str = "replaced-";
 /// The number of copies that are kept. The daemon can request any number.
@@ -97,20 +99,20 @@ pub fn find_writable_cluster_file(config: &Config) -> io::Result<PathBuf> {
     Ok(target)
 }
 
-/// Atomically replaces `cluster.toml` with `text`, and preserves its mode and owner.
+/// Atomically replaces `cluster.toml` with `text`, and preserves its owner.
 ///
 /// With `keeps_copy`, the previous contents are first saved beside it.
 pub fn replace_cluster_file(config: &Config, text: &str, keeps_copy: bool) -> io::Result<()> {
     let target = find_writable_cluster_file(config)?;
     let metadata = target.metadata()?;
-    let mode = metadata.mode() & PERMISSION_BITS;
+    let mode = restrict_mode(metadata.mode());
 
     if keeps_copy {
         let previous = fs::read(&target)?;
         let digest = digest_of(&hamesh_model::text::decode(&previous));
         let copy = target.with_added_extension(format!("{COPY_EXTENSION}{}", digest.abbreviated()));
         remove_old_copies(&target)?;
-        write_atomically(&copy, &previous, mode)?;
+        write_atomically(&copy, &previous, PRIVATE_MODE)?;
         tracing::warn!(copy = %copy.display(), "replacing a locally edited cluster.toml");
     }
 
@@ -118,6 +120,17 @@ pub fn replace_cluster_file(config: &Config, text: &str, keeps_copy: bool) -> io
     // The file is complete even if its owner cannot be restored.
     chown(&target, Some(metadata.uid()), Some(metadata.gid())).ok();
     Ok(())
+}
+
+/// Returns the mode for the replacement of a `cluster.toml`, which can hold passwords.
+///
+/// A mode that already excludes other users is the operator's choice, and may admit a group.
+fn restrict_mode(previous: u32) -> u32 {
+    if previous & OTHERS_BITS == 0 {
+        previous & PERMISSION_BITS
+    } else {
+        PRIVATE_MODE
+    }
 }
 
 /// Removes the oldest copies of `cluster_file`, so that there is room for one more.
@@ -225,5 +238,12 @@ mod tests {
         assert!(bind_admin_socket(&socket.join("below-a-socket")).is_err());
         drop(bound);
         assert!(!socket.exists());
+    }
+
+    #[test]
+    fn replaced_cluster_file_is_not_readable_by_other_users() {
+        for (previous, expected) in [(0o100_644, 0o600), (0o100_600, 0o600), (0o100_640, 0o640)] {
+            assert_eq!(restrict_mode(previous), expected);
+        }
     }
 }
