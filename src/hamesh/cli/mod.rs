@@ -44,6 +44,7 @@ use clap::{CommandFactory, FromArgMatches, Parser};
 use hamesh_balancer::lvs::IpvsMode;
 use hamesh_node::host::keepalived::STAND_IN_COMMAND;
 use hamesh_node::process::{daemon, supervisor};
+use std::ffi::OsString;
 use std::process::ExitCode;
 
 /// Failover for virtual IPs and load balancers: VRRP on the LAN, fenced by quorum leases.
@@ -244,7 +245,10 @@ impl IpvsOption {
 
 /// Runs the command given in the process arguments.
 pub fn main() -> ExitCode {
-    execute(parse_arguments()).unwrap_or_else(exit::Failure::report)
+    let arguments: Vec<_> = std::env::args_os().collect();
+    token::erase_from_command_line(&arguments);
+
+    execute(parse_arguments(arguments)).unwrap_or_else(exit::Failure::report)
 }
 
 /// The definition of the whole command line.
@@ -253,8 +257,8 @@ fn definition() -> clap::Command {
 }
 
 /// Parses the process arguments. Exits after `--help` or a usage error.
-fn parse_arguments() -> Command {
-    let matches = definition().try_get_matches();
+fn parse_arguments(arguments: Vec<OsString>) -> Command {
+    let matches = definition().try_get_matches_from(arguments);
     let command = matches.and_then(|matches| Command::from_arg_matches(&matches));
     command.unwrap_or_else(|error| help::add_hint(error).exit())
 }

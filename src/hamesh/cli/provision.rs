@@ -47,7 +47,7 @@ pub enum LeasePort {
 #[group(id = "join_token", multiple = false)]
 pub struct TokenOption {
     /// The join token, or `-` to read it from standard input. Other users can see an argument in
-    /// `ps`.
+    /// `ps` for a moment.
     token: Option<String>,
     /// Read the join token from a file.
     #[arg(long, value_name = "FILE")]

@@ -5,15 +5,21 @@ use super::options::{DaemonOptions, QueryOptions};
 use super::output::{PLAIN, format_local_time, print};
 use super::table::styled_table;
 use clap::{Args, Subcommand, ValueEnum};
+use hamesh_kernel::command_line::erase_arguments;
 use hamesh_mesh::join::{JoinToken, JoinTokenError};
 use hamesh_node::admin::api::command::AdminCommand;
 use hamesh_node::admin::api::routes::TokenList;
 use hamesh_state::command::Role;
+use std::ffi::OsString;
 use std::num::NonZeroU16;
 use std::time::Duration;
 
 /// The length of a token ID in hexadecimal digits. A whole token is much longer.
 const ID_LEN: usize = 16;
+/// The commands that accept a token as an argument. None of them reads its arguments again.
+const COMMANDS_WITH_TOKEN: [&str; 3] = ["join", "migrate", "token"];
+/// The start of a token. An argument can have other text before it.
+const TOKEN_START: &str = "hm1.";
 
 #[derive(Args)]
 #[command(args_conflicts_with_subcommands = true)]
@@ -83,6 +89,21 @@ impl TokenArgs {
                 client.execute(&AdminCommand::RevokeToken { id })
             }
         }
+    }
+}
+
+/// Hides a token among this process's `arguments` from `ps`.
+pub fn erase_from_command_line(arguments: &[OsString]) {
+    let accepts_token = arguments
+        .get(1)
+        .is_some_and(|command| COMMANDS_WITH_TOKEN.iter().any(|name| command == name));
+    if !accepts_token {
+        return;
+    }
+
+    let has_token = |argument: &[u8]| String::from_utf8_lossy(argument).contains(TOKEN_START);
+    if let Err(error) = erase_arguments(has_token) {
+        eprintln!("warning: cannot hide a token in the command line from other users: {error}");
     }
 }
 
