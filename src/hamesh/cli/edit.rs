@@ -137,8 +137,8 @@ impl Edit<'_> {
             ..self.options.change(new)
         };
 
-        let plan = self.client.post("/v1/config", &change, APPLY_TIMEOUT)?;
-        review_plan(plan, new, self.options)?;
+        let mut plan = self.client.post("/v1/config", &change, APPLY_TIMEOUT)?;
+        review_plan(&mut plan, new, self.options)?;
         Ok(change)
     }
 }

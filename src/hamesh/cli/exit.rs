@@ -81,6 +81,10 @@ impl Failure {
         self.code
     }
 
+    pub fn message(&self) -> &str {
+        &self.message
+    }
+
     pub fn into_message(self) -> String {
         self.message
     }

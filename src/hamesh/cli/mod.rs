@@ -7,6 +7,7 @@
 //! command is its line in `hamesh --help`, and should fit into 65 columns.
 
 mod allow;
+mod apply_report;
 mod client;
 mod config;
 mod doctor;

@@ -8,6 +8,7 @@ use hamesh_node::cluster::history::Severity;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use std::io::{self, ErrorKind, Write};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 pub const PLAIN: Style = Style::new();
 pub const HEADING: Style = Style::new().bold();
@@ -15,6 +16,9 @@ pub const DIM: Style = Style::new().dimmed();
 pub const GOOD: Style = AnsiColor::Green.on_default();
 pub const WARNING: Style = AnsiColor::Yellow.on_default();
 pub const BAD: Style = AnsiColor::Red.on_default().bold();
+
+/// Whether [`print()`] writes to standard error.
+static IS_DIVERTED: AtomicBool = AtomicBool::new(false);
 
 pub fn health_style(health: Health) -> Style {
     match health {
@@ -59,9 +63,24 @@ pub enum Pipe {
 
 /// Prints `text` and a newline.
 pub fn print(text: &str) -> io::Result<Pipe> {
-    match anstream::stdout().write_all(format!("{text}\n").as_bytes()) {
+    let line = format!("{text}\n");
+    let written = if IS_DIVERTED.load(Ordering::Relaxed) {
+        anstream::stderr().write_all(line.as_bytes())
+    } else {
+        anstream::stdout().write_all(line.as_bytes())
+    };
+
+    match written {
         Ok(()) => Ok(Pipe::Open),
         Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(Pipe::Closed),
         Err(error) => Err(error),
     }
+}
+
+/// Runs `work`, and sends its [`print()`]s to standard error. That leaves standard output to JSON.
+pub fn divert_to_stderr<T>(work: impl FnOnce() -> T) -> T {
+    IS_DIVERTED.store(true, Ordering::Relaxed);
+    let result = work();
+    IS_DIVERTED.store(false, Ordering::Relaxed);
+    result
 }

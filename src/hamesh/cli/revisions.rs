@@ -4,10 +4,11 @@
 //! state `Pending`, until the cluster or the operator confirms it or rolls it back.
 
 use super::allow::{DaemonText, NewText, allow_until_failure, find_allow_list};
+use super::apply_report::ApplyReport;
 use super::client::Client;
 use super::exit::{ErrorCode, Failure};
 use super::options::{DaemonOptions, QueryOptions};
-use super::output::{BAD, GOOD, PLAIN, WARNING, format_local_time, paint, print};
+use super::output::{BAD, GOOD, PLAIN, WARNING, divert_to_stderr, format_local_time, paint, print};
 use super::table::styled_table;
 use crate::setup::files::CLUSTER_FILE;
 use anstyle::Style;
@@ -56,6 +57,7 @@ pub enum RevisionCommand {
     /// run, this host needs it too.
     #[command(after_help = "Examples:
   hamesh config apply new.toml --dry-run
+  hamesh config apply new.toml --dry-run --json
   hamesh config apply new.toml
   hamesh config apply new.toml --confirm-within 5m")]
     Apply {
@@ -63,6 +65,9 @@ pub enum RevisionCommand {
         file: PathBuf,
         #[command(flatten)]
         options: ApplyOptions,
+        /// Print the result as JSON, and the progress on standard error.
+        #[arg(long)]
+        json: bool,
     },
     /// Keep the revision that was applied with --confirm-within.
     #[command(after_help = "Examples:\n  hamesh config confirm")]
@@ -124,7 +129,16 @@ impl ApplyOptions {
 impl RevisionCommand {
     pub fn run(self) -> Result<(), Failure> {
         match self {
-            Self::Apply { file, options } => apply_file(&file, &options),
+            Self::Apply {
+                file,
+                options,
+                json: true,
+            } => apply_file_as_json(&file, &options),
+            Self::Apply {
+                file,
+                options,
+                json: false,
+            } => apply_file(&file, &options, &mut ApplyReport::default()),
             Self::Confirm { daemon } => confirm_last(&daemon.client()?),
             Self::Rollback { revision, options } => roll_back(revision, &options),
             Self::Show { revision, daemon } => show(revision, &daemon),
@@ -167,24 +181,59 @@ pub fn local_allow_list(daemon: &DaemonOptions) -> Result<Option<AllowList>, Fai
     daemon.node_file().map_or(Ok(None), find_allow_list)
 }
 
+/// As [`apply_file`], but prints one JSON object, also after a failure.
+fn apply_file_as_json(file: &Path, options: &ApplyOptions) -> Result<(), Failure> {
+    let mut report = ApplyReport {
+        dry_run: options.dry_run,
+        ..ApplyReport::default()
+    };
+    let result = divert_to_stderr(|| apply_file(file, options, &mut report));
+
+    if let Some(number) = report.revision {
+        report.state = fetch_state(&options.daemon, number);
+    }
+    if let Err(failure) = &result {
+        report.failure = Some(failure.message().to_owned());
+    }
+
+    print(&serde_json::to_string_pretty(&report)?)?;
+    result
+}
+
+/// Returns the state of revision `number`, or `None` if the daemon does not report it.
+fn fetch_state(daemon: &DaemonOptions, number: u64) -> Option<RevisionState> {
+    let list = fetch_revisions(&daemon.client().ok()?).ok()?;
+    let entry = list.iter().find(|entry| entry.number == number)?;
+    Some(entry.state)
+}
+
 /// Applies an operator's `file`, whose commands and files this host thereby allows.
-fn apply_file(file: &Path, options: &ApplyOptions) -> Result<(), Failure> {
+fn apply_file(
+    file: &Path,
+    options: &ApplyOptions,
+    report: &mut ApplyReport,
+) -> Result<(), Failure> {
     let new = NewText::read(file)?;
     let client = options.daemon.client()?;
     let list = local_allow_list(&options.daemon)?;
     let Some(list) = list.filter(|_| !options.dry_run) else {
-        return apply(&client, &new, options);
+        return apply(&client, &new, options, report);
     };
 
     let items = new.find_new_items(&list)?;
     if !items.is_empty() {
-        println!("{} makes hamesh:{}", new.label, list_items(&items));
+        print(&format!(
+            "{} makes hamesh:{}",
+            new.label,
+            list_items(&items)
+        ))?;
     }
 
     let revision = allow_until_failure(&list, &items, || {
-        print_plan(&client, &new, options)?;
+        print_plan(&client, &new, options, report)?;
         start_trial(&client, options.change(&new))
     })?;
+    report.revision = Some(revision);
     wait_for_trial(&client, revision)
 }
 
@@ -222,25 +271,41 @@ pub fn fetch_running(client: &Client, list: Option<&AllowList>) -> Result<Daemon
 }
 
 /// Prints the plan for `new` and, if that is acceptable, applies it and waits for the trial.
-fn apply(client: &Client, new: &NewText, options: &ApplyOptions) -> Result<(), Failure> {
-    print_plan(client, new, options)?;
+fn apply(
+    client: &Client,
+    new: &NewText,
+    options: &ApplyOptions,
+    report: &mut ApplyReport,
+) -> Result<(), Failure> {
+    print_plan(client, new, options, report)?;
     if options.dry_run {
         return Ok(());
     }
 
     let revision = start_trial(client, options.change(new))?;
+    report.revision = Some(revision);
     wait_for_trial(client, revision)
 }
 
 /// Prints the differences and the effects of `new`. Fails unless they are acceptable.
-fn print_plan(client: &Client, new: &NewText, options: &ApplyOptions) -> Result<(), Failure> {
-    let plan: Plan = client.post("/v1/config", &options.change(new), APPLY_TIMEOUT)?;
+fn print_plan(
+    client: &Client,
+    new: &NewText,
+    options: &ApplyOptions,
+    report: &mut ApplyReport,
+) -> Result<(), Failure> {
+    let mut plan: Plan = client.post("/v1/config", &options.change(new), APPLY_TIMEOUT)?;
     print_diff(&plan.running, new)?;
-    review_plan(plan, new, options)
+
+    let verdict = review_plan(&mut plan, new, options);
+    report.record_plan(&plan, &new.text);
+    verdict
 }
 
 /// Prints the effects and problems of `new`. Fails unless they are acceptable.
-pub fn review_plan(mut plan: Plan, new: &NewText, options: &ApplyOptions) -> Result<(), Failure> {
+///
+/// The messages in `plan` name the operator's file afterwards.
+pub fn review_plan(plan: &mut Plan, new: &NewText, options: &ApplyOptions) -> Result<(), Failure> {
     let list = local_allow_list(&options.daemon)?;
     let cluster_file = list
         .as_ref()
@@ -248,7 +313,7 @@ pub fn review_plan(mut plan: Plan, new: &NewText, options: &ApplyOptions) -> Res
     for message in plan.errors.iter_mut().chain(&mut plan.warnings) {
         *message = new.relabel(message, cluster_file);
     }
-    print_forecast(&plan)?;
+    print_forecast(plan)?;
 
     if plan.is_acceptable(options.force) {
         return Ok(());
@@ -408,7 +473,8 @@ fn roll_back(revision: Option<u64>, options: &ApplyOptions) -> Result<(), Failur
     }
 
     let label = format!("revision {number}");
-    apply(&client, &NewText { text, label }, options)
+    let new = NewText { text, label };
+    apply(&client, &new, options, &mut ApplyReport::default())
 }
 
 /// Returns `text` with the `[lease]` section of `running`, or without one if `running` has none.

@@ -35,6 +35,9 @@ type VipChecks<'a> = BTreeMap<&'a String, Vec<(NodeId, &'a VipCheck)>>;
 pub struct Plan {
     /// The text that this node runs.
     pub running: String,
+    /// The reachable directors that run another text than the new one.
+    #[serde(default)]
+    pub differing_directors: Vec<String>,
     /// The changes on each director, and the VIPs that would move.
     pub effects: Vec<String>,
     /// Losses of redundancy and possible mistakes.
@@ -63,6 +66,12 @@ impl Plan {
             }
 
             let name = &member.name;
+            if let Some(Ok(check)) = checks.get(node)
+                && !check.is_running
+            {
+                plan.differing_directors.push(name.clone());
+            }
+
             match checks.get(node) {
                 None => plan.warnings.push(format!(
                     "{name} is unreachable, and installs the file when it returns"
