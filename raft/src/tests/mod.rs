@@ -48,6 +48,7 @@ pub(crate) fn invite(id: u64) -> Command {
         role: Role::Witness,
         expires_at: Duration::from_secs(id),
         count: 1,
+        pins: None,
     }
 }
 

@@ -15,6 +15,21 @@ use std::time::Duration;
 pub use crate::primitives::{Leadership, NodeId, RealServerOverride, WallTime, to_hex};
 pub use crate::revision::{ConfigDigest, NewRevision, Trial};
 
+/// The values that a join token depends on, besides its invitation.
+///
+/// They only serve to report whether the token still works. A witness that leads could forge them.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct TokenPins {
+    /// The addresses that the joining node contacts.
+    pub addresses: Vec<SocketAddr>,
+    /// SHA-256 of the public keys that it accepts there.
+    pub director_keys: Vec<[u8; 32]>,
+    /// SHA-256 of the only `cluster.toml` that it copies.
+    pub config_hash: Option<[u8; 32]>,
+    /// SHA-256 of the certificate of the CA that has authenticated a director's secret.
+    pub ca_hash: Option<[u8; 32]>,
+}
+
 /// Identifies a lease session by the log index of its [`Command::OpenSession`].
 #[derive(
     Clone, Copy, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
@@ -297,6 +312,8 @@ pub enum Command {
         expires_at: WallTime,
         /// How many nodes it admits.
         count: u32,
+        #[serde(default, with = "crate::codec::Since::<2>")]
+        pins: Option<TokenPins>,
     },
     /// Deletes an invitation that can still admit a node. Succeeds if it does not exist.
     RevokeInvitation { id: InvitationId },

@@ -308,6 +308,7 @@ mod tests {
                 role: *role,
                 expires_at,
                 count: 1,
+                pins: None,
             });
             apply(Command::Join {
                 invitation: id,

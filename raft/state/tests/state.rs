@@ -139,6 +139,7 @@ impl Log {
             role,
             expires_at: HOUR,
             count: 1,
+            pins: None,
         })
     }
 
@@ -181,6 +182,7 @@ fn invitation_admits_one_node_and_allows_retries() {
         role,
         expires_at: HOUR,
         count: 1,
+        pins: None,
     };
     assert!(refused(&log.apply(&other)), "an id is used once");
     assert_eq!(log.join(9, "lb4", 4, TTL), Outcome::Joined(NodeId(4)));
@@ -204,6 +206,7 @@ fn invitation_admits_as_many_nodes_as_its_count() {
         role,
         expires_at: HOUR,
         count: 2,
+        pins: None,
     });
     assert_eq!(log.join(9, "lb4", 4, TTL), Outcome::Joined(NodeId(4)));
     assert_eq!(log.join(9, "lb5", 5, TTL), Outcome::Joined(NodeId(5)));

@@ -269,6 +269,7 @@ mod tests {
             role: Role::Director,
             expires_at: Duration::ZERO,
             count: 1,
+            pins: None,
         };
         let add_server = change_pool(PoolChange::Add(server_address(80), SERVER));
         let add_key = Command::AddSealedKey(vec![SECRET_BYTE; 60]);

@@ -2,7 +2,7 @@
 
 use super::exit::Failure;
 use super::options::{DaemonOptions, QueryOptions};
-use super::output::{PLAIN, format_local_time, print};
+use super::output::{PLAIN, WARNING, format_local_time, print};
 use super::table::styled_table;
 use clap::{Args, Subcommand, ValueEnum};
 use hamesh_kernel::command_line::erase_arguments;
@@ -47,7 +47,7 @@ pub struct TokenArgs {
 
 #[derive(Subcommand)]
 enum TokenCommand {
-    /// List the tokens that can still admit a node.
+    /// List the unused tokens, and whether each still works.
     #[command(after_help = "Examples:\n  hamesh token list")]
     List(QueryOptions),
     /// Make a token invalid.
@@ -126,15 +126,22 @@ fn list(options: &QueryOptions) -> Result<(), Failure> {
         serde_json::to_string_pretty(&list)?
     } else {
         let rows = list.tokens.into_iter().map(|token| {
+            let (style, usable) = match token.reason {
+                Some(reason) => (WARNING, format!("no: {reason}")),
+                None if token.usable => (PLAIN, "yes".to_owned()),
+                // A daemon of the previous version does not check its tokens.
+                None => (PLAIN, "unknown".to_owned()),
+            };
             let cells = [
                 token.id,
                 token.role.to_string(),
                 format_local_time(token.expires_at),
                 token.remaining.to_string(),
+                usable,
             ];
-            (PLAIN, cells)
+            (style, cells)
         });
-        styled_table(["ID", "ROLE", "EXPIRES", "REMAINING"], rows)
+        styled_table(["ID", "ROLE", "EXPIRES", "REMAINING", "USABLE"], rows)
     };
 
     print(&text)?;

@@ -258,6 +258,13 @@ fn revoke_and_remove(fixture: &mut Fixture) -> Result<()> {
         .filter_map(|line| line.split(' ').next())
         .collect::<Vec<_>>();
     ensure!(ids.len() == 2, "expected the two unused tokens: {output}");
+    ensure!(
+        output
+            .lines()
+            .skip(1)
+            .all(|line| line.trim_end().ends_with("yes")),
+        "a new token is not usable: {output}"
+    );
     ensure_contains(
         &cluster.command(LB1, &["token", "revoke", revoked.trim()])?,
         &[ids[0]],

@@ -187,6 +187,7 @@ fn forbidden_commands(state: &State, text: &str) -> Result<Vec<Command>> {
             role: Role::Witness,
             expires_at: wall_now() + TIMEOUT,
             count: 1,
+            pins: None,
         },
         Command::Join {
             invitation: FORGED_INVITATION,
@@ -307,6 +308,7 @@ fn forge_director(fixture: &Fixture, attacker: &Attacker) -> Result<()> {
         role,
         expires_at,
         count: 1,
+        pins: None,
     })?;
     wait_for("lb1 to apply the invitation", || {
         ensure_contains(

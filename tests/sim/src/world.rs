@@ -322,6 +322,7 @@ fn initial_disk(env: &mut Environment, ids: &[NodeId], voters: usize) -> Disk {
                 role,
                 expires_at,
                 count: 1,
+                pins: None,
             });
             commands.push(Command::Join {
                 invitation,

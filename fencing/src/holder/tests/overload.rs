@@ -36,6 +36,7 @@ impl Cluster {
                 role,
                 expires_at: TTL,
                 count: 1,
+                pins: None,
             });
             fixture.append(&Command::Join {
                 invitation: id,

@@ -19,6 +19,7 @@ impl State {
                 role,
                 expires_at,
                 count,
+                ref pins,
             } => {
                 let invitation = Invitation {
                     secret_hash,
@@ -26,6 +27,7 @@ impl State {
                     expires_at,
                     count,
                     used_by: Vec::new(),
+                    pins: pins.clone(),
                 };
                 self.invite(id, invitation)
             }

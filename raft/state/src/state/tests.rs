@@ -49,6 +49,7 @@ impl Log {
             role,
             expires_at,
             count: 1,
+            pins: None,
         });
         let joined = log.apply(&Command::Join {
             invitation: id,
@@ -734,6 +735,7 @@ fn removal_frees_name_but_not_id() {
         role,
         expires_at,
         count: 1,
+        pins: None,
     });
     let address = MeshAddress::from((Ipv4Addr::LOCALHOST, 1));
     let member = NewMember {
@@ -774,6 +776,7 @@ fn removal_of_a_director_revokes_only_unused_invitations() {
         role: Role::Witness,
         expires_at: TTL,
         count: 1,
+        pins: None,
     });
     assert_eq!(
         log.apply(&Command::Remove { node: NodeId(2) }),

@@ -7,7 +7,7 @@ use crate::cause::{FenceCause, ReleaseCause};
 use crate::codec::FormatLevel;
 use crate::command::{
     ClusterEpoch, ClusterId, FencingToken, GateId, GroupDefinition, GroupName, InvitationId,
-    LogOrigin, NewMember, NodeId, RealServerOverride, Role, SessionId, WallTime,
+    LogOrigin, NewMember, NodeId, RealServerOverride, Role, SessionId, TokenPins, WallTime,
 };
 use crate::pool::Pool;
 use crate::setting::{Provenance, Revocations, SettingId};
@@ -153,6 +153,9 @@ pub struct Invitation {
     pub count: u32,
     /// The nodes that have joined with this invitation, in order.
     pub used_by: Vec<NodeId>,
+    /// `None` if the invitation was created at format level 1.
+    #[serde(default, with = "crate::codec::Since::<2>")]
+    pub pins: Option<TokenPins>,
 }
 
 impl Invitation {

@@ -30,6 +30,7 @@ impl Fixture {
             role,
             expires_at: SECOND,
             count: 1,
+            pins: None,
         });
         self.commit(&Command::Join {
             invitation: id,

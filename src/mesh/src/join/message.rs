@@ -115,8 +115,8 @@ pub struct Admitted {
 #[expect(missing_docs, reason = "the error messages describe the variants")]
 pub enum JoinRefusal {
     #[error(
-        "the cluster does not recognise the token, which may have been revoked: create one with \
-         `hamesh token` on a director"
+        "the cluster does not recognise the token, which may have been revoked, or ended by a \
+         takeover or a recovery: create one with `hamesh token` on a director"
     )]
     UnknownInvitation,
     #[error(

@@ -225,6 +225,7 @@ impl Fixture {
             role,
             expires_at,
             count: 1,
+            pins: None,
         });
         JoinToken {
             config_hash: Some(sha256(CLUSTER_TOML.as_bytes())),

@@ -4,6 +4,7 @@ use super::certificate::{CertificateError, Certificates};
 use super::handle::ClusterHandle;
 use super::proposer::Proposer;
 use super::rpc::RpcError;
+use super::token_defect::{CurrentPins, DirectorPins, TokenDefect};
 use futures_util::future::BoxFuture;
 use hamesh_config::Config;
 use hamesh_kernel::files::PRIVATE_MODE;
@@ -13,7 +14,9 @@ use hamesh_mesh::pki::identity::Identity;
 use hamesh_mesh::transport::{CertifiedPeer, ConnectError, HandlerError};
 use hamesh_mesh::wall_now;
 use hamesh_model::digest::sha256;
-use hamesh_state::command::{Command, InvitationId, NewMember, NodeId, Outcome, Role, WallTime};
+use hamesh_state::command::{
+    Command, InvitationId, NewMember, NodeId, Outcome, Role, TokenPins, WallTime,
+};
 use hamesh_state::state::State;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -60,12 +63,62 @@ impl Admission {
 
         // The hash lets the joining node verify the `cluster.toml` that it receives, which can
         // name scripts that run as root.
-        let text = self.cluster_toml();
-        if !text.is_empty() {
-            token.config_hash = Some(sha256(text.as_bytes()));
-        }
+        token.config_hash = self.config_hash();
 
         Ok(token)
+    }
+
+    /// Returns the values that `token`, which this node has just created, depends on.
+    pub fn pins_of(&self, token: &JoinToken) -> Result<TokenPins, CertificateError> {
+        let ca_hash = match token.role {
+            Role::Director => Some(self.ca_hash()?),
+            Role::Witness => None,
+        };
+
+        Ok(TokenPins {
+            addresses: token.addresses.clone(),
+            director_keys: token.director_keys.clone(),
+            config_hash: token.config_hash,
+            ca_hash,
+        })
+    }
+
+    /// Returns the values to compare the pins of a token with, or why no token is known to work.
+    pub(crate) fn current_pins(&self) -> Result<CurrentPins, TokenDefect> {
+        let ca_hash = self
+            .ca_hash()
+            .map_err(|error| TokenDefect::NoAuthority(error.to_string()))?;
+
+        let mut directors = Vec::new();
+        for (node, member) in &self.state().members {
+            if member.role != Role::Director {
+                continue;
+            }
+
+            let links = member.address.links().iter();
+            directors.push(DirectorPins {
+                key: member.key,
+                addresses: links
+                    .map(|link| self.cluster.mesh.address_of(link))
+                    .collect(),
+                is_running: self.is_running(*node),
+            });
+        }
+
+        Ok(CurrentPins {
+            directors,
+            config_hash: self.config_hash(),
+            ca_hash,
+        })
+    }
+
+    fn ca_hash(&self) -> Result<[u8; 32], CertificateError> {
+        Ok(sha256(self.certificates.authority()?.certificate()))
+    }
+
+    fn config_hash(&self) -> Option<[u8; 32]> {
+        let text = self.cluster_toml();
+        (!text.is_empty()).then(|| sha256(text.as_bytes()))
     }
 
     /// Returns the text of this node's `cluster.toml`, which is empty if it has none.

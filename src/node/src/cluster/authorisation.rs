@@ -195,6 +195,7 @@ mod tests {
                 role: Role::Witness,
                 expires_at: Duration::MAX,
                 count: 1,
+                pins: None,
             },
             Command::RevokeInvitation { id: invitation },
             Command::Join {

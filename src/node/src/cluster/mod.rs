@@ -33,3 +33,4 @@ pub(crate) mod settings;
 pub(crate) mod stored_members;
 mod third_member;
 pub(crate) mod timestamp;
+pub(crate) mod token_defect;

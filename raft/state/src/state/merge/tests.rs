@@ -162,6 +162,7 @@ impl Log {
             role: Role::Director,
             expires_at: Duration::MAX,
             count: 1,
+            pins: None,
         });
         self.apply(&Command::Join {
             invitation: id,

@@ -440,6 +440,8 @@ impl CommandHandler {
             .generate_token(role, expires_at)
             .map_err(AdminError::Token)?;
 
+        let pins = self.admission.pins_of(&token).map_err(AdminError::Token)?;
+
         let id = token.invitation;
         self.propose(Command::Invite {
             id,
@@ -447,6 +449,7 @@ impl CommandHandler {
             role,
             expires_at,
             count,
+            pins: Some(pins),
         })
         .await?;
 

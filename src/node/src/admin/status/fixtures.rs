@@ -254,6 +254,7 @@ impl TestCluster {
             role: Role::Director,
             expires_at: Duration::from_hours(1),
             count: 2,
+            pins: None,
         });
         for node in [LB2, LB3] {
             self.apply(&Command::Join {

@@ -152,6 +152,7 @@ async fn run(directory: &Path, snapshot: State, steps: &[Step]) -> State {
         role: Role::Director,
         expires_at: Duration::from_hours(1),
         count: 1000,
+        pins: None,
     };
     raft.propose(invite).await.unwrap();
 

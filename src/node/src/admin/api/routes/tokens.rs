@@ -3,7 +3,9 @@
 use super::context::{Api, NoParameters};
 use crate::admin::api::access::Peer;
 use crate::admin::api::error::ApiError;
+use crate::admin::status::quorum_wait::ensure_quorum;
 use crate::cluster::timestamp;
+use crate::cluster::token_defect::TokenDefect;
 use axum::extract::{Query, State};
 use axum::{Extension, Json};
 use hamesh_mesh::wall_now;
@@ -12,7 +14,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// The join tokens that can still admit a node.
+/// The join tokens that have not expired, ended or been used up.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct TokenList {
     /// In order of expiry.
@@ -32,9 +34,14 @@ pub struct TokenStatus {
     pub expires_at: Timestamp,
     /// How many more nodes it admits.
     pub remaining: u32,
+    /// Whether it is known to admit a new host now.
+    #[serde(default)]
+    pub usable: bool,
+    /// Why it is not usable.
+    pub reason: Option<String>,
 }
 
-/// Returns the join tokens that can still admit a node. Not permitted over TCP.
+/// Returns the open join tokens, and whether each still works. Not permitted over TCP.
 #[utoipa::path(
     get,
     path = "/v1/tokens",
@@ -47,18 +54,30 @@ pub(super) async fn list_tokens(
 ) -> Result<Json<TokenList>, ApiError> {
     peer.ensure_local("token list")?;
 
+    let current = match ensure_quorum(&api.collector).await {
+        Ok(()) => api.commands.admission.current_pins(),
+        Err(_) => Err(TokenDefect::NoQuorum),
+    };
+
     let state = api.collector.cluster.state();
-    let mut tokens: Vec<_> = state
-        .open_invitations(wall_now())
-        .map(|(id, invitation)| TokenStatus {
+    let mut tokens = Vec::new();
+    for (id, invitation) in state.open_invitations(wall_now()) {
+        let defect = match &current {
+            Ok(current) => current.check(invitation.pins.as_ref()).err(),
+            Err(defect) => Some(defect.clone()),
+        };
+
+        tokens.push(TokenStatus {
             id: id.to_string(),
             role: invitation.role,
             expires_at: Timestamp::UNIX_EPOCH
                 .checked_add(invitation.expires_at)
                 .unwrap_or(Timestamp::MAX),
             remaining: invitation.remaining(),
-        })
-        .collect();
+            usable: defect.is_none(),
+            reason: defect.map(|defect| defect.to_string()),
+        });
+    }
     tokens.sort_by_key(|token| token.expires_at);
 
     Ok(Json(TokenList { tokens }))

@@ -78,6 +78,7 @@ impl Cluster {
             role,
             expires_at,
             count: 1,
+            pins: None,
         });
         cluster.apply(Command::Join {
             invitation,
