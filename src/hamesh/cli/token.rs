@@ -2,18 +2,24 @@
 
 use super::exit::Failure;
 use super::options::{DaemonOptions, QueryOptions};
-use super::output::{PLAIN, format_local_time, print};
+use super::output::{PLAIN, WARNING, format_local_time, print};
 use super::table::styled_table;
 use clap::{Args, Subcommand, ValueEnum};
+use hamesh_kernel::command_line::erase_arguments;
 use hamesh_mesh::join::{JoinToken, JoinTokenError};
 use hamesh_node::admin::api::command::AdminCommand;
 use hamesh_node::admin::api::routes::TokenList;
 use hamesh_state::command::Role;
+use std::ffi::OsString;
 use std::num::NonZeroU16;
 use std::time::Duration;
 
 /// The length of a token ID in hexadecimal digits. A whole token is much longer.
 const ID_LEN: usize = 16;
+/// The commands that accept a token as an argument. None of them reads its arguments again.
+const COMMANDS_WITH_TOKEN: [&str; 3] = ["join", "migrate", "token"];
+/// The start of a token. An argument can have other text before it.
+const TOKEN_START: &str = "hm1.";
 
 #[derive(Args)]
 #[command(args_conflicts_with_subcommands = true)]
@@ -41,7 +47,7 @@ pub struct TokenArgs {
 
 #[derive(Subcommand)]
 enum TokenCommand {
-    /// List the tokens that can still admit a node.
+    /// List the unused tokens, and whether each still works.
     #[command(after_help = "Examples:\n  hamesh token list")]
     List(QueryOptions),
     /// Make a token invalid.
@@ -86,6 +92,21 @@ impl TokenArgs {
     }
 }
 
+/// Hides a token among this process's `arguments` from `ps`.
+pub fn erase_from_command_line(arguments: &[OsString]) {
+    let accepts_token = arguments
+        .get(1)
+        .is_some_and(|command| COMMANDS_WITH_TOKEN.iter().any(|name| command == name));
+    if !accepts_token {
+        return;
+    }
+
+    let has_token = |argument: &[u8]| String::from_utf8_lossy(argument).contains(TOKEN_START);
+    if let Err(error) = erase_arguments(has_token) {
+        eprintln!("warning: cannot hide a token in the command line from other users: {error}");
+    }
+}
+
 /// Returns the ID in `text`, which is either an ID or a whole token.
 ///
 /// A damaged token is an error. If it were sent as an ID, the daemon would record its secret
@@ -105,15 +126,22 @@ fn list(options: &QueryOptions) -> Result<(), Failure> {
         serde_json::to_string_pretty(&list)?
     } else {
         let rows = list.tokens.into_iter().map(|token| {
+            let (style, usable) = match token.reason {
+                Some(reason) => (WARNING, format!("no: {reason}")),
+                None if token.usable => (PLAIN, "yes".to_owned()),
+                // A daemon of the previous version does not check its tokens.
+                None => (PLAIN, "unknown".to_owned()),
+            };
             let cells = [
                 token.id,
                 token.role.to_string(),
                 format_local_time(token.expires_at),
                 token.remaining.to_string(),
+                usable,
             ];
-            (PLAIN, cells)
+            (style, cells)
         });
-        styled_table(["ID", "ROLE", "EXPIRES", "REMAINING"], rows)
+        styled_table(["ID", "ROLE", "EXPIRES", "REMAINING", "USABLE"], rows)
     };
 
     print(&text)?;
