@@ -15,3 +15,20 @@ hamesh_rack: ""
 
 # Further options of `hamesh init` and `hamesh join`, such as [--address, 10.0.0.11].
 hamesh_setup_options: []
+
+# How two hosts survive the failure of either: tie-breaker, tie-breaker=ADDRESS, power-fencing or none.
+# Required if the group has exactly two hosts, and ignored otherwise.
+hamesh_pair: ""
+
+# This host's options of `hamesh pair power-fencing`, such as [--agent, /usr/sbin/fence_ipmilan, --option, ip=10.0.9.12].
+# Used only while power fencing is not in force.
+hamesh_fencing_options: []
+
+# admin.listen, such as 0.0.0.0:9746, or false for no listener. If empty, the setting is not changed.
+hamesh_admin_listen: ""
+
+# Whether to pass --force to `hamesh config apply`.
+hamesh_force: false
+
+# How often to repeat the final health check before the run fails, at intervals of 2 s.
+hamesh_health_retries: 30

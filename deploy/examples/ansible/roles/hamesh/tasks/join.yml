@@ -1,22 +1,13 @@
-- name: Find the members
-  ansible.builtin.set_fact:
-    hamesh_members: >-
-      {{ ansible_play_hosts | map('extract', hostvars) | selectattr('hamesh_identity.stat.exists')
-         | map(attribute='inventory_hostname') | list }}
-    hamesh_witnesses: >-
-      {{ ansible_play_hosts | map('extract', hostvars) | selectattr('hamesh_role', 'defined')
-         | selectattr('hamesh_role', 'eq', 'witness') | map(attribute='inventory_hostname') | list }}
-
 # A node that is excluded or unreachable can be a member. A second cluster would serve the same VIPs.
 - name: Check that no cluster exists elsewhere
   ansible.builtin.assert:
-    that: hamesh_members or groups[hamesh_group] | difference(ansible_play_hosts) | length == 0
+    that: hamesh_members or groups[hamesh_group] | difference(ansible_play_batch) | length == 0
     fail_msg: No member is in this run. Include a member, or all hosts of the group to create the cluster.
     quiet: true
 
 - name: Check that a director can issue join tokens
   ansible.builtin.assert:
-    that: (hamesh_members or ansible_play_hosts) | difference(hamesh_witnesses) | length > 0
+    that: (hamesh_members or ansible_play_batch) | difference(hamesh_witnesses) | length > 0
     fail_msg: A witness cannot issue join tokens. Include a director that is a member.
     quiet: true
 
@@ -24,10 +15,21 @@
   ansible.builtin.set_fact:
     hamesh_issuer: "{{ (hamesh_members or groups[hamesh_group]) | reject('in', hamesh_witnesses) | first }}"
 
+- name: Write the first cluster.toml
+  ansible.builtin.template:
+    src: "{{ hamesh_cluster_template }}"
+    dest: /etc/hamesh/cluster.toml
+    # The arguments of scripts and the parameters of agents can be secrets.
+    mode: "0600"
+    validate: hamesh config check %s
+  when: hamesh_role == 'director'
+  any_errors_fatal: true
+
 # no_log keeps the join tokens out of Ansible's output and the nodes' journals.
 - name: Create or join the cluster
   vars:
     hamesh_options: "{{ hamesh_setup_options + (['--rack=' ~ hamesh_rack] if hamesh_rack not in ['', none] else []) }}"
+  when: not ansible_check_mode
   block:
     - name: Create the cluster
       ansible.builtin.command:
