@@ -1,12 +1,15 @@
 //! The Ansible role, run by `ansible-playbook` on this machine.
 
-use super::{Fixture, ensure_clean_removal, renumber, wait_three_voters};
+use super::{
+    Fixture, add_gateway, ensure_clean_removal, ensure_pair_survives_power_loss, renumber,
+    wait_address, wait_three_voters,
+};
 use crate::host_checks::NetworkState;
 use crate::package::fixture::run;
 use crate::recipe;
-use anyhow::{Context, Result, ensure};
+use crate::testbed::ensure_contains;
+use anyhow::{Context, Result, bail, ensure};
 use hamesh_lab::container::Container;
-use hamesh_lab::wait::wait_for;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
@@ -14,6 +17,17 @@ use std::process::Command;
 
 /// A file of the package `python3-apt`, which Ansible's `apt` module needs.
 pub const PYTHON_APT: &str = "/usr/lib/python3/dist-packages/apt/__init__.py";
+
+const CLUSTER_FILE: &str = "/etc/hamesh/cluster.toml";
+
+const PAIR_INVENTORY: &str = "\
+hamesh:
+  hosts:
+    lb1:
+    lb2:
+  vars:
+    hamesh_pair: tie-breaker
+";
 
 /// Replaces ssh, so that the tests need no SSH server. The last two arguments are the host and the
 /// command.
@@ -25,21 +39,10 @@ pub fn role(lab: &Fixture) -> Result<()> {
     let nodes = lab.boot(["lb1", "lb2", "lb3"])?;
     let [lb1, lb2, lb3] = &nodes;
     renumber(lab, &nodes)?;
-    for node in &nodes {
-        // The `apt` module would parse the machine's package lists in every run, which is slow.
-        node.bash("rm -f /var/lib/apt/lists/*Packages*")?;
-    }
     let before = NetworkState::record(lb1)?;
     let playbook = Playbook::prepare(lab, &nodes)?;
 
-    let error = playbook
-        .run("--limit lb2")
-        .err()
-        .context("a partial run created a cluster")?;
-    ensure!(
-        format!("{error:#}").contains("No member is in this run"),
-        "{error:#}"
-    );
+    playbook.ensure_failure("--limit lb2", "No member is in this run")?;
 
     let output = playbook.run("-vvv")?;
     wait_three_voters(lb1)?;
@@ -61,11 +64,7 @@ pub fn role(lab: &Fixture) -> Result<()> {
         );
     }
 
-    let output = playbook.run("")?;
-    ensure!(
-        output.matches(" changed=0 ").count() == nodes.len(),
-        "the second run changed a node:\n{output}"
-    );
+    ensure_unchanged(&playbook.run("")?, &nodes)?;
 
     let incarnation = lb1.status()?.incarnation("lb1")?;
     playbook.edit_configuration("10.0.0.100/24\"", "10.0.0.100/24\", \"10.0.0.101/24\"")?;
@@ -77,23 +76,165 @@ pub fn role(lab: &Fixture) -> Result<()> {
     );
 
     playbook.edit_configuration("vrid", "vird")?;
+    playbook.ensure_failure("", "vird")?;
     ensure!(
-        playbook.run("--limit lb2").is_err(),
-        "an invalid configuration was accepted"
-    );
-    ensure!(
-        !lb2.read("/etc/hamesh/cluster.toml")?.contains("vird"),
+        !lb2.read(CLUSTER_FILE)?.contains("vird"),
         "an invalid configuration was installed"
     );
 
     ensure_clean_removal(lb1, &before)
 }
 
-fn wait_address(node: &Container, address: &str) -> Result<()> {
-    wait_for(&format!("{address} on {}", node.name()), || {
-        node.bash(&format!("ip address | grep -F {address}"))
-            .map(drop)
-    })
+pub fn pair_survives_power_loss(lab: &Fixture) -> Result<()> {
+    let (mut nodes, playbook) = set_up_pair(lab)?;
+    ensure_unchanged(&playbook.run("")?, &nodes)?;
+    ensure_pair_survives_power_loss(&mut nodes)
+}
+
+pub fn bad_change_leaves_vip_served(lab: &Fixture) -> Result<()> {
+    let (nodes, playbook) = set_up_pair(lab)?;
+    let original = nodes[0].read(CLUSTER_FILE)?;
+
+    playbook.edit_configuration("haproxy", "haprxy")?;
+    playbook.ensure_failure("", "haprxy")?;
+
+    ensure_configuration(&nodes, &original)?;
+    nodes[0].bash("hamesh status --wait=30s --check")?;
+    wait_address(&nodes[0], "10.0.0.100/24")
+}
+
+pub fn change_without_a_director_is_refused(lab: &Fixture) -> Result<()> {
+    let (nodes, playbook) = set_up_pair(lab)?;
+    let original = nodes[0].read(CLUSTER_FILE)?;
+    playbook.run("--limit lb2")?;
+
+    // The script needs the approval of both directors.
+    playbook.track_script("/usr/bin/true")?;
+    playbook.ensure_failure("--limit lb2", "omits a director")?;
+    playbook.write("inventory.yml", &PAIR_INVENTORY.replace("    lb2:\n", ""))?;
+    playbook.ensure_failure("", "omits a director")?;
+
+    playbook.write("inventory.yml", PAIR_INVENTORY)?;
+    let output = playbook.run("--check --diff")?;
+    ensure_contains(&output, &["+track = [{ script"])?;
+    ensure_configuration(&nodes, &original)?;
+
+    playbook.run("")?;
+    let changed = fs::read_to_string(playbook.dir.join("cluster.toml"))?;
+    ensure_configuration(&nodes, &changed)
+}
+
+pub fn lost_health_fails_the_run(lab: &Fixture) -> Result<()> {
+    let (nodes, playbook) = set_up_pair(lab)?;
+
+    // Only lb1 passes the new tracker, so the VIP loses its standby.
+    nodes[0].write("/etc/ready", "")?;
+    playbook.track_script("/usr/bin/test -e /etc/ready")?;
+    playbook.ensure_failure("", "--force")?;
+    playbook.ensure_failure(
+        "-e hamesh_force=true -e hamesh_health_retries=1",
+        "less healthy than expected",
+    )?;
+
+    // The next run loses no health, but the pair still lacks its standby.
+    playbook.ensure_failure("-e hamesh_health_retries=1", "would not survive a crash:")?;
+    wait_address(&nodes[0], "10.0.0.100/24")
+}
+
+pub fn sets_admin_listen(lab: &Fixture) -> Result<()> {
+    let (nodes, playbook) = set_up_pair(lab)?;
+
+    for port in [9746, 9800] {
+        playbook.run(&format!("-e hamesh_admin_listen=0.0.0.0:{port}"))?;
+        for address in ["10.0.0.11", "10.0.0.12"] {
+            lab.client().bash(&format!(
+                "curl -fsS --noproxy '*' -o /dev/null http://{address}:{port}/metrics"
+            ))?;
+        }
+    }
+
+    // Neither node has this address.
+    playbook.ensure_failure(
+        "-e hamesh_admin_listen=10.0.0.99:9746",
+        "Cannot set admin.listen",
+    )?;
+    nodes[0].bash("hamesh status --wait=30s --check")?;
+    let output = playbook.run("-e hamesh_admin_listen=0.0.0.0:9800")?;
+    ensure_unchanged(&output, &nodes)
+}
+
+pub fn check_mode_passes_on_new_hosts(lab: &Fixture) -> Result<()> {
+    let nodes = lab.boot(["lb1", "lb2", "lb3"])?;
+    let playbook = Playbook::prepare(lab, &nodes)?;
+    let options = "--check --diff -e hamesh_admin_listen=0.0.0.0:9746";
+
+    playbook.run(options)?;
+    playbook.write("inventory.yml", PAIR_INVENTORY)?;
+    playbook.run(options)?;
+    ensure_untouched(&nodes)
+}
+
+pub fn pair_without_choice_is_refused(lab: &Fixture) -> Result<()> {
+    let nodes = lab.boot(["lb1", "lb2"])?;
+    let playbook = Playbook::prepare(lab, &nodes)?;
+    playbook.write("inventory.yml", "hamesh: { hosts: { lb1: {}, lb2: {} } }")?;
+
+    playbook.ensure_failure("", "set hamesh_pair")?;
+    playbook.ensure_failure("-e hamesh_pair=witness", "set hamesh_pair")?;
+    playbook.ensure_failure("-e hamesh_pair=power-fencing", "Set hamesh_fencing_options")?;
+    ensure_untouched(&nodes)?;
+
+    renumber(lab, &nodes)?;
+    playbook.run("-e hamesh_pair=none")?;
+    wait_address(&nodes[0], "10.0.0.100/24")
+}
+
+/// Runs the role on two new hosts. The VIP tracks HAProxy, and the gateway is the tie-breaker.
+fn set_up_pair(lab: &Fixture) -> Result<([Container; 2], Playbook)> {
+    let nodes = lab.boot(["lb1", "lb2"])?;
+    renumber(lab, &nodes)?;
+    add_gateway(lab, &nodes)?;
+    for node in &nodes {
+        node.bash("systemctl start haproxy")?;
+    }
+
+    let playbook = Playbook::prepare(lab, &nodes)?;
+    playbook.write("inventory.yml", PAIR_INVENTORY)?;
+    playbook.edit_configuration("priority", "track = [{ process = \"haproxy\" }]\npriority")?;
+    playbook.run("")?;
+    Ok((nodes, playbook))
+}
+
+fn ensure_unchanged(output: &str, nodes: &[Container]) -> Result<()> {
+    ensure!(
+        output.matches(" changed=0 ").count() == nodes.len(),
+        "the repeated run changed a node:\n{output}"
+    );
+    Ok(())
+}
+
+fn ensure_untouched(nodes: &[Container]) -> Result<()> {
+    for node in nodes {
+        node.bash("test ! -e /var/cache/hamesh.deb; test ! -e /etc/hamesh")?;
+    }
+    Ok(())
+}
+
+/// Checks that all `nodes` run `expected`, and have it in a file that other users cannot read.
+fn ensure_configuration(nodes: &[Container], expected: &str) -> Result<()> {
+    for node in nodes {
+        for text in [node.read(CLUSTER_FILE)?, node.bash("hamesh config show")?] {
+            ensure!(text == expected, "{} has:\n{text}", node.name());
+        }
+
+        let mode = node.bash(&format!("stat --format=%a {CLUSTER_FILE}"))?;
+        ensure!(
+            matches!(mode.trim(), "600" | "640"),
+            "cluster.toml on {} has mode {mode}",
+            node.name()
+        );
+    }
+    Ok(())
 }
 
 /// A working copy of the recipe.
@@ -112,6 +253,8 @@ impl Playbook {
         fs::write(dir.join("transport"), TRANSPORT)?;
         fs::set_permissions(dir.join("transport"), Permissions::from_mode(0o755))?;
         for node in nodes {
+            // The `apt` module would parse the machine's package lists in every run, which is slow.
+            node.bash("rm -f /var/lib/apt/lists/*Packages*")?;
             fs::write(
                 dir.join(format!("{}.pid", node.name())),
                 node.pid()?.to_string(),
@@ -120,12 +263,33 @@ impl Playbook {
         Ok(Self { dir })
     }
 
+    fn write(&self, name: &str, text: &str) -> Result<()> {
+        Ok(fs::write(self.dir.join(name), text)?)
+    }
+
     fn edit_configuration(&self, from: &str, to: &str) -> Result<()> {
         let path = self.dir.join("cluster.toml");
         Ok(fs::write(
             &path,
             fs::read_to_string(&path)?.replace(from, to),
         )?)
+    }
+
+    /// Adds `command` to the trackers of the pair's VIP. Its words are separated by spaces.
+    fn track_script(&self, command: &str) -> Result<()> {
+        self.edit_configuration("track = [", "track = [{ script = 'ready' }, ")?;
+
+        let words: Vec<_> = command.split(' ').collect();
+        let section = format!("[track_script.ready]\ncommand = {words:?}\n\n[vip.main]");
+        self.edit_configuration("[vip.main]", &section)
+    }
+
+    /// Checks that a run with `options` fails, and prints `phrase`.
+    fn ensure_failure(&self, options: &str, phrase: &str) -> Result<()> {
+        match self.run(options) {
+            Ok(output) => bail!("the run with `{options}` succeeded:\n{output}"),
+            Err(error) => ensure_contains(&format!("{error:#}"), &[phrase]),
+        }
     }
 
     /// Runs the page's command with further `options`, and returns its output.

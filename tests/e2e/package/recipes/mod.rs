@@ -2,6 +2,7 @@
 //! installs. The recipe for LVS needs IPVS, and is tested in `vm`.
 
 mod ansible;
+mod cloud_init;
 mod elastic_ip;
 mod firewall;
 mod mariadb;
@@ -17,6 +18,8 @@ use anyhow::{Context, Result, ensure};
 use hamesh_lab::container::Container;
 use hamesh_lab::wait::wait_for;
 use std::net::Ipv4Addr;
+
+const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 1);
 
 pub fn cases() -> Vec<TestCase> {
     vec![
@@ -68,6 +71,46 @@ pub fn cases() -> Vec<TestCase> {
         .needs(&["bgpd", "bird", "nft"]),
         case("recipe_ansible_second_run_changes_nothing", ansible::role)
             .needs(&["ansible-playbook", ansible::PYTHON_APT]),
+        case(
+            "recipe_ansible_pair_survives_power_loss",
+            ansible::pair_survives_power_loss,
+        )
+        .needs(&["ansible-playbook", ansible::PYTHON_APT, "haproxy"]),
+        case(
+            "recipe_ansible_bad_change_leaves_vip_served",
+            ansible::bad_change_leaves_vip_served,
+        )
+        .needs(&["ansible-playbook", ansible::PYTHON_APT, "haproxy"]),
+        case(
+            "recipe_ansible_change_without_a_director_is_refused",
+            ansible::change_without_a_director_is_refused,
+        )
+        .needs(&["ansible-playbook", ansible::PYTHON_APT, "haproxy"]),
+        case(
+            "recipe_ansible_lost_health_fails_the_run",
+            ansible::lost_health_fails_the_run,
+        )
+        .needs(&["ansible-playbook", ansible::PYTHON_APT, "haproxy"]),
+        case(
+            "recipe_ansible_sets_admin_listen",
+            ansible::sets_admin_listen,
+        )
+        .needs(&["ansible-playbook", ansible::PYTHON_APT, "haproxy", "curl"]),
+        case(
+            "recipe_ansible_check_mode_passes_on_new_hosts",
+            ansible::check_mode_passes_on_new_hosts,
+        )
+        .needs(&["ansible-playbook", ansible::PYTHON_APT]),
+        case(
+            "recipe_ansible_pair_without_choice_is_refused",
+            ansible::pair_without_choice_is_refused,
+        )
+        .needs(&["ansible-playbook", ansible::PYTHON_APT]),
+        case(
+            "recipe_cloud_init_pair_survives_power_loss",
+            cloud_init::pair_survives_power_loss,
+        )
+        .needs(&[cloud_init::PACKAGE, "haproxy", "openssl"]),
     ]
 }
 
@@ -81,6 +124,36 @@ fn renumber(lab: &Fixture, nodes: &[Container]) -> Result<()> {
     }
     lab.client()
         .add_address("eth0", Ipv4Addr::new(10, 0, 0, 250), 24)
+}
+
+/// Makes the client the gateway of `nodes`, so that it can be their tie-breaker.
+fn add_gateway(lab: &Fixture, nodes: &[Container]) -> Result<()> {
+    for node in nodes {
+        node.bash(&format!("ip route replace default via {GATEWAY}"))?;
+    }
+    lab.client().add_address("eth0", GATEWAY, 24)
+}
+
+/// Cuts the power of the director that holds the VIP, and waits until the other one serves it.
+fn ensure_pair_survives_power_loss([first, second]: &mut [Container; 2]) -> Result<()> {
+    let status = first.status()?;
+    let holder = status.vips.first().and_then(|vip| vip.holder.as_deref());
+    let holder = holder.context("the VIP has no holder")?;
+    let (holder, standby) = if holder == first.name() {
+        (first, second)
+    } else {
+        (second, first)
+    };
+
+    holder.power_off()?;
+    wait_address(standby, "10.0.0.100/24")
+}
+
+fn wait_address(node: &Container, address: &str) -> Result<()> {
+    wait_for(&format!("{address} on {}", node.name()), || {
+        node.bash(&format!("ip address | grep -F {address}"))
+            .map(drop)
+    })
 }
 
 /// Runs the commands under `heading` in the installed recipe's directory, after the shell

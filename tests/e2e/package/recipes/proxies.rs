@@ -1,6 +1,6 @@
 //! The recipes for HAProxy and nginx.
 
-use super::{Fixture, create_cluster, ensure_clean_removal, renumber, run_section};
+use super::{Fixture, GATEWAY, create_cluster, ensure_clean_removal, renumber, run_section};
 use crate::host_checks::NetworkState;
 use crate::package::setup::{ensure_exit, next_command};
 use crate::recipe::{VIP, WEB_SERVERS};
@@ -10,7 +10,6 @@ use hamesh_lab::container::Container;
 use hamesh_lab::wait::wait_for;
 use std::net::Ipv4Addr;
 
-const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 1);
 const SECOND_VIP: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 101);
 
 pub fn haproxy(lab: &Fixture) -> Result<()> {
