@@ -30,6 +30,9 @@ pub const FIRST_LEVEL: FormatLevel = 1;
 /// From this level on, a forced recovery suspends the tie-breaker instead of removing it.
 pub const SUSPENSION_LEVEL: FormatLevel = 2;
 
+/// The level of [`Revoke`](crate::command::Command::Revoke), which a join by secret depends on.
+pub const REVOCATION_LEVEL: FormatLevel = 2;
+
 /// The levels at which this build can be a member of a cluster.
 pub const LEVELS: LevelRange = LevelRange {
     oldest: 1,

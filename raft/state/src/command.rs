@@ -477,6 +477,9 @@ pub enum Command {
     AddSealedKey(Vec<u8>),
     /// Adds a part of the log that a rejoining director is about to give up.
     Merge(Box<Merge>),
+    /// Excludes a secret, or the name of a removed member, from joins by secret for good. The value
+    /// is a SHA-256 digest of either.
+    Revoke(#[serde(deserialize_with = "crate::codec::Since::<2>::require")] [u8; 32]),
 }
 
 /// The candidacy for one group in a [`Command::DeclareCandidacy`].

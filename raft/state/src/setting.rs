@@ -90,7 +90,8 @@ pub struct Provenance {
 /// The keys and members that the cluster refuses for good. Both sets only grow.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Revocations {
-    /// The keys that have been replaced, and those of removed members.
+    /// The keys that have been replaced, those of removed members, and the digests of
+    /// [`Command::Revoke`](crate::command::Command::Revoke).
     pub keys: BTreeSet<KeyHash>,
     /// The removed members, each with its last key. Two logs can give one ID to different nodes.
     pub members: BTreeSet<(NodeId, KeyHash)>,

@@ -121,6 +121,10 @@ impl State {
                 Ok(Outcome::Done)
             }
             Command::Merge(merge) => self.merge(merge, index),
+            Command::Revoke(digest) => {
+                self.revoke(*digest);
+                Ok(Outcome::Done)
+            }
         };
 
         if result.is_ok() {

@@ -82,6 +82,15 @@ impl State {
         members.map(|(_, key)| *key).collect()
     }
 
+    /// Whether [`Command::Revoke`](crate::command::Command::Revoke) has revoked `digest`.
+    pub fn is_revoked(&self, digest: &KeyHash) -> bool {
+        self.revocations.keys.contains(digest)
+    }
+
+    pub(super) fn revoke(&mut self, digest: KeyHash) {
+        Arc::make_mut(&mut self.revocations).keys.insert(digest);
+    }
+
     /// Looks up a member by name.
     pub fn member_named(&self, name: &str) -> Option<NodeId> {
         self.members

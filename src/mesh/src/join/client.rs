@@ -4,6 +4,7 @@
 //! its mesh addresses, so that the director can check its reachability. A failed join leaves only
 //! `node.key`, which a retry reuses.
 
+use super::listener::{CLOSE_TIMEOUT, DONE, ListenError, Listener};
 use super::message::{Admitted, FileCopy, JoinRefusal, JoinRequest, JoinResponse, JoinStep};
 use super::token::JoinToken;
 use crate::clock::wall_now;
@@ -16,16 +17,13 @@ use crate::pki::tls::{self, TlsError};
 use crate::transport::frame::{self, JOIN_KIND, JOIN_RESPONSE_LIMIT};
 use crate::transport::path_test::{test_path, unspecified_for};
 use crate::transport::quic::{self, describe};
-use crate::transport::{
-    ConnectFailure, ConnectionTiming, FailureCause, LinkBindError, bind_links, lease_address,
-};
+use crate::transport::{ConnectFailure, ConnectionTiming, FailureCause, lease_address};
 use hamesh_model::digest::sha256;
 use hamesh_state::address::MeshAddress;
 use hamesh_state::codec::{FIRST_LEVEL, HANDSHAKE, LEVELS};
 use hamesh_state::command::{NodeId, Role};
-use quinn::{Connection, ConnectionError, Endpoint, EndpointConfig, TokioRuntime, VarInt};
+use quinn::{Connection, ConnectionError, Endpoint};
 use std::collections::{BTreeMap, VecDeque};
-use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -42,13 +40,6 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 const FETCH_ATTEMPTS: usize = 4;
 /// The TLS server name for a director. It is not verified, because the token pins the key.
 const SERVER_NAME: &str = "member.hamesh.internal";
-/// The close code after a completed request or dial-back.
-const DONE: VarInt = VarInt::from_u32(0);
-/// How long a closing endpoint waits for its peers to be notified.
-const CLOSE_TIMEOUT: Duration = Duration::from_millis(200);
-/// How many times [`DialBackListener::close`] checks whether its port is free.
-const PORT_RELEASE_CHECKS: usize = 50;
-const PORT_RELEASE_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The settings of the joining node.
 #[derive(Clone, Debug)]
@@ -128,15 +119,8 @@ pub enum JoinError {
         .0.display()
     )]
     ConfigUnavailable(PathBuf),
-    #[error(
-        "cannot listen on {address}/udp: {source}: check --address or `listen` in [node], and \
-         stop any running hamesh. The address must be on a local interface; behind NAT, put the \
-         public address in `advertise`"
-    )]
-    Listen {
-        address: SocketAddr,
-        source: io::Error,
-    },
+    #[error(transparent)]
+    Listen(#[from] ListenError),
     #[error(transparent)]
     Identity(#[from] IdentityError),
     #[error(transparent)]
@@ -174,10 +158,13 @@ pub async fn join(token: &JoinToken, joiner: &Joiner) -> Result<Joined, JoinErro
     }
 
     let key = load_or_create_key(&joiner.data_dir)?;
-    let missing_file = joiner.missing_cluster_file.as_deref();
 
     let listeners = open_listeners(joiner, &key)?;
-    let result = fetch_config_and_request_admission(token, joiner, &key, missing_file).await;
+    let exchange = async {
+        let config = fetch_cluster_file(token, joiner).await?;
+        Ok::<_, JoinError>((config, request_admission(token, joiner, &key).await?))
+    };
+    let result = exchange.await;
 
     // The ports must be released after a failure too.
     for listener in listeners {
@@ -203,21 +190,17 @@ pub async fn join(token: &JoinToken, joiner: &Joiner) -> Result<Joined, JoinErro
     })
 }
 
-/// Fetches cluster.toml if it is missing and the token has its hash, and then requests admission.
-/// Returns the fetched file and the director's reply.
-async fn fetch_config_and_request_admission(
+/// Fetches cluster.toml if it is missing and the token has its hash, without using up the token.
+pub async fn fetch_cluster_file(
     token: &JoinToken,
     joiner: &Joiner,
-    key: &PrivateKey,
-    missing_file: Option<&Path>,
-) -> Result<(Option<FileCopy>, DirectorReply<Admitted>), JoinError> {
-    let config = match (missing_file, token.config_hash) {
-        (Some(file), Some(hash)) => Some(fetch_config(token, joiner, key, file, hash).await?),
-        (None, _) | (_, None) => None,
+) -> Result<Option<FileCopy>, JoinError> {
+    let (Some(file), Some(hash)) = (&joiner.missing_cluster_file, token.config_hash) else {
+        return Ok(None);
     };
 
-    let reply = request_admission(token, joiner, key).await?;
-    Ok((config, reply))
+    let key = load_or_create_key(&joiner.data_dir)?;
+    Ok(Some(fetch_config(token, joiner, &key, file, hash).await?))
 }
 
 /// Fetches the cluster.toml that has the SHA-256 `hash`. `file` is its local path, for errors.
@@ -491,76 +474,16 @@ async fn connect(
 
 /// Listens for the director's dial-back on each mesh address, and on each lease address if
 /// requested.
-fn open_listeners(joiner: &Joiner, key: &PrivateKey) -> Result<Vec<DialBackListener>, JoinError> {
+fn open_listeners(joiner: &Joiner, key: &PrivateKey) -> Result<Vec<Listener>, ListenError> {
     let mut address_sets: Vec<Vec<_>> = vec![joiner.address.listen().collect()];
     if joiner.dial_back_lease_port {
         address_sets.push(joiner.address.listen().map(lease_address).collect());
     }
 
-    let mut listeners = Vec::new();
-    for addresses in address_sets {
-        let sockets = bind_links(&addresses)
-            .map_err(|LinkBindError { address, source }| JoinError::Listen { address, source })?;
-        for (socket, address) in sockets.into_iter().zip(addresses) {
-            listeners.push(DialBackListener::open(socket, address, key)?);
-        }
-    }
-
-    Ok(listeners)
-}
-
-/// Accepts the director's dial-back on one of this node's addresses.
-struct DialBackListener {
-    endpoint: Endpoint,
-    address: SocketAddr,
-}
-
-impl DialBackListener {
-    /// Starts to accept connections on `socket`, which is bound to `address`.
-    fn open(
-        socket: std::net::UdpSocket,
-        address: SocketAddr,
-        key: &PrivateKey,
-    ) -> Result<Self, JoinError> {
-        let server = tls::joiner_server(key, quic::transport_config(&ConnectionTiming::MESH)?)?;
-        let endpoint = Endpoint::new(
-            EndpointConfig::default(),
-            Some(server),
-            socket,
-            Arc::new(TokioRuntime),
-        )
-        .map_err(|source| JoinError::Listen { address, source })?;
-
-        // A completed handshake is the whole dial-back. The director then closes the connection.
-        let accepting = endpoint.clone();
-        tokio::spawn(async move {
-            while let Some(incoming) = accepting.accept().await {
-                tokio::spawn(async move {
-                    if let Ok(connection) = incoming.await {
-                        connection.closed().await;
-                    }
-                });
-            }
-        });
-
-        Ok(Self { endpoint, address })
-    }
-
-    /// Closes the endpoint and waits until the daemon could bind the address, because quinn
-    /// releases its socket asynchronously.
-    async fn close(self) {
-        let Self { endpoint, address } = self;
-        endpoint.close(DONE, b"done");
-        timeout(CLOSE_TIMEOUT, endpoint.wait_idle()).await.ok();
-        drop(endpoint);
-
-        for _ in 0..PORT_RELEASE_CHECKS {
-            let is_in_use = std::net::UdpSocket::bind(address)
-                .is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse);
-            if !is_in_use {
-                return;
-            }
-            sleep(PORT_RELEASE_INTERVAL).await;
-        }
-    }
+    // A completed handshake is the whole dial-back. The director then closes the connection.
+    let serve = async |connection: Connection| drop(connection.closed().await);
+    address_sets
+        .iter()
+        .map(|addresses| Listener::open(addresses, key, tls::ALPN_DIAL_BACK, serve))
+        .collect()
 }

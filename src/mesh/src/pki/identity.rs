@@ -218,10 +218,18 @@ impl Identity {
         name: &str,
         cluster_name: &str,
     ) -> Result<Self, IdentityError> {
+        Self::bootstrap_with_id(data_dir, name, generate_cluster_id()?, cluster_name)
+    }
+
+    /// As [`Self::bootstrap`], with an ID from [`generate_cluster_id`].
+    pub fn bootstrap_with_id(
+        data_dir: &Path,
+        name: &str,
+        cluster: ClusterId,
+        cluster_name: &str,
+    ) -> Result<Self, IdentityError> {
         ensure_not_member(data_dir)?;
 
-        let cluster = random::bytes().map_err(AuthorityError::Random)?;
-        let cluster = ClusterId(u128::from_be_bytes(cluster));
         let id = NodeId(1);
         let role = Role::Director;
         let epoch = ClusterEpoch::FIRST;
@@ -496,6 +504,21 @@ pub fn load_or_create_key(data_dir: &Path) -> Result<PrivateKey, IdentityError> 
     create_private_directory(data_dir).map_err(file_error("create", data_dir))?;
     write_atomically(&path, key.to_pem().as_bytes(), FILE_MODE)?;
     Ok(key)
+}
+
+/// Gives a node that is not a member a new key. The cluster revokes the old one if this node replaces
+/// the member that its own interrupted join has added.
+pub fn renew_key(data_dir: &Path) -> Result<(), IdentityError> {
+    ensure_not_member(data_dir)?;
+
+    let pem = PrivateKey::generate()?.to_pem();
+    Ok(write_atomically(&data_dir.join(NODE_KEY_FILE), pem.as_bytes(), FILE_MODE)?)
+}
+
+/// Returns the random ID for a new cluster.
+pub fn generate_cluster_id() -> Result<ClusterId, AuthorityError> {
+    let bytes = random::bytes().map_err(AuthorityError::Random)?;
+    Ok(ClusterId(u128::from_be_bytes(bytes)))
 }
 
 /// Fails if `data_dir` already contains an identity.

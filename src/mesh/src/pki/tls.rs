@@ -29,6 +29,8 @@ pub(crate) const ALPN_MEMBER: &[u8] = b"hamesh/1";
 pub(crate) const ALPN_LEASE: &[u8] = b"hamesh-lease/1";
 /// A single join request from a client without a certificate.
 pub(crate) const ALPN_JOIN: &[u8] = b"hamesh-join/1";
+/// A single request between two hosts that prove a shared secret to each other.
+pub(crate) const ALPN_SECRET: &[u8] = b"hamesh-secret/1";
 /// A director's check that a joining node is reachable.
 pub(crate) const ALPN_DIAL_BACK: &[u8] = b"hamesh-back/1";
 
@@ -89,13 +91,14 @@ pub(crate) fn client(
 /// The server configuration of a joining node, with a self-signed certificate.
 pub(crate) fn joiner_server(
     key: &PrivateKey,
+    alpn: &[u8],
     transport: TransportConfig,
 ) -> Result<quinn::ServerConfig, TlsError> {
     let config = rustls::ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .with_no_client_auth()
         .with_single_cert(vec![key.self_signed("hamesh joiner")?], key.der())?;
-    quic_server(config, &[ALPN_DIAL_BACK], transport)
+    quic_server(config, &[alpn], transport)
 }
 
 /// The configuration of an anonymous client that accepts only a server with one of `keys`.
@@ -118,6 +121,14 @@ pub(crate) fn join_client(
 ) -> Result<quinn::ClientConfig, TlsError> {
     let verifier = ServerVerifier::Director { cluster, keys };
     anonymous_client(verifier, ALPN_JOIN, transport)
+}
+
+/// The configuration of a client that accepts any server. The caller must send nothing but its proof
+/// of the secret until it has verified that of the server.
+pub(crate) fn secret_client(
+    transport: Arc<TransportConfig>,
+) -> Result<quinn::ClientConfig, TlsError> {
+    anonymous_client(ServerVerifier::Deferred, ALPN_SECRET, transport)
 }
 
 fn anonymous_client(
@@ -145,6 +156,8 @@ enum ServerVerifier {
         cluster: ClusterId,
         keys: Vec<KeyHash>,
     },
+    /// Accepts any certificate, and leaves the authentication to the application protocol.
+    Deferred,
 }
 
 /// Whether `certificate` is for one of `keys`, or for a key that replaces one of them.
@@ -184,6 +197,7 @@ impl ServerCertVerifier for ServerVerifier {
                 )?;
                 verify_server_name(&certificate, name)?;
             }
+            Self::Deferred => {}
             Self::Pinned(keys) | Self::Director { keys, .. }
                 if is_pinned(keys, end_entity, endorsements) => {}
             Self::Director { cluster, .. } if node_of(end_entity, *cluster).is_ok() => {

@@ -877,11 +877,7 @@ impl ConnectionManager {
     /// the membership handshake.
     async fn accept_connection(&self, incoming: quinn::Incoming) -> Result<Accepted, ConnectError> {
         let connection = incoming.accept()?.await?;
-        let protocol = connection
-            .handshake_data()
-            .and_then(|data| data.downcast::<quinn::crypto::rustls::HandshakeData>().ok())
-            .and_then(|data| data.protocol);
-        if protocol.as_deref() != self.options.alpn.first().copied() {
+        if quic::protocol(&connection).as_deref() != self.options.alpn.first().copied() {
             return Ok(Accepted::NonMember(connection));
         }
 

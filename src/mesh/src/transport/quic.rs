@@ -146,3 +146,11 @@ pub(crate) fn describe(error: &ConnectionError) -> String {
         | ConnectionError::CidsExhausted => error.to_string(),
     }
 }
+
+/// The ALPN protocol that `connection` has negotiated.
+pub(crate) fn protocol(connection: &quinn::Connection) -> Option<Vec<u8>> {
+    let data = connection.handshake_data()?;
+    data.downcast::<quinn::crypto::rustls::HandshakeData>()
+        .ok()?
+        .protocol
+}

@@ -50,6 +50,10 @@ pub trait MeshHandler: Send + Sync + 'static {
     fn handle_message(&self, from: NodeId, kind: MessageKind, body: Vec<u8>);
     /// Responds to a join request from an unauthenticated client.
     fn handle_join(&self, from: SocketAddr, body: Vec<u8>) -> BoxFuture<'static, Vec<u8>>;
+    /// Serves the connection of a host that wants to join with a secret. The default drops it.
+    fn handle_applicant(&self, _connection: Connection) -> BoxFuture<'static, ()> {
+        Box::pin(async {})
+    }
 }
 
 /// An error from [`Mesh::call`].
@@ -161,7 +165,7 @@ impl Mesh {
     ) -> Result<Self, BindError> {
         let options = EndpointOptions {
             label: "mesh",
-            alpn: &[tls::ALPN_MEMBER, tls::ALPN_JOIN],
+            alpn: &[tls::ALPN_MEMBER, tls::ALPN_JOIN, tls::ALPN_SECRET],
             timing,
             transport: quic::transport_config,
             address: |listen| listen,
@@ -614,7 +618,11 @@ impl ConnectionHandler for StreamHandler {
                 return;
             };
 
-            serve_join(&connection, &*handler, &join_slots).await;
+            if quic::protocol(&connection).as_deref() == Some(tls::ALPN_SECRET) {
+                handler.handle_applicant(connection).await;
+            } else {
+                serve_join(&connection, &*handler, &join_slots).await;
+            }
         })
     }
 }

@@ -82,6 +82,7 @@ pub(super) fn is_authorised(
         | Command::SetTieBreaker { .. }
         | Command::ChangePool { .. }
         | Command::AddSealedKey(_)
+        | Command::Revoke(_)
         | Command::Merge(_) => is_director,
         // The leader ends a trial, even if it is a witness.
         Command::EndTrial { .. } => origin == leader || is_director,
@@ -224,6 +225,7 @@ mod tests {
             },
             Command::SetTieBreaker { address: None },
             Command::AddSealedKey(Vec::new()),
+            Command::Revoke([0; 32]),
             Command::EndTrial {
                 revision: 1,
                 failure: None,

@@ -1,0 +1,255 @@
+//! The operator's secret, the keys that derive from it, and the proof of their possession.
+
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use hamesh_kernel::files::{PRIVATE_MODE, write_atomically};
+use hamesh_model::text::name_misleading;
+use hamesh_state::command::{Role, to_hex};
+use ring::hmac;
+use serde::{Deserialize, Serialize};
+use std::path::Path;
+use std::{fs, io};
+
+/// The least number of characters. A client sends its proof to any server, which can then try
+/// secrets offline.
+const MIN_LENGTH: usize = 32;
+const WITNESS_PREFIX: &str = "witness.";
+/// The file in the data directory that has a director's key.
+const FILE_NAME: &str = "join.secret";
+/// The number of bytes of the digest that form the ID.
+const ID_LEN: usize = 8;
+
+type KeyBytes = [u8; 32];
+/// The `tls-exporter` channel binding of a connection (RFC 9266).
+pub(super) type ChannelBinding = [u8; 32];
+
+/// The keys of one secret. The witnesses' key derives from the directors', but not the reverse.
+#[derive(Clone)]
+pub struct ClusterSecret {
+    /// `None` on a witness.
+    director: Option<KeyBytes>,
+    witness: KeyBytes,
+}
+
+/// An error from [`ClusterSecret::parse`]. No message quotes the secret.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the error messages describe the variants")]
+pub enum SecretError {
+    #[error(
+        "the secret has {0} characters, and needs at least {MIN_LENGTH}. Create one with \
+         `openssl rand -hex 32`"
+    )]
+    TooShort(usize),
+    #[error("the secret contains {0}. Copy it again; it may have only printable ASCII characters")]
+    Character(String),
+    #[error(
+        "the witness's secret is damaged. Print it again with `hamesh token --role witness \
+         --secret-file FILE`"
+    )]
+    DamagedWitnessSecret,
+}
+
+/// The sender of a [`Proof`]. It keeps a server from returning the client's proof as its own.
+#[derive(Clone, Copy)]
+pub(super) enum Side {
+    Client,
+    Server,
+}
+
+/// An HMAC-SHA256 of the side and the channel binding, under each key that the sender has.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Proof {
+    director: Option<[u8; 32]>,
+    witness: [u8; 32],
+}
+
+impl ClusterSecret {
+    /// Parses the contents of a secret file. White space is ignored, because tools wrap long lines.
+    pub fn parse(text: &str) -> Result<Self, SecretError> {
+        let text: String = text.split_ascii_whitespace().collect();
+        if let Some(found) = text.chars().find(|it| !it.is_ascii_graphic()) {
+            let name = name_misleading(found).unwrap_or_else(|| "another character".to_owned());
+            return Err(SecretError::Character(name));
+        }
+
+        if let Some(encoded) = text.strip_prefix(WITNESS_PREFIX) {
+            let bytes = URL_SAFE_NO_PAD.decode(encoded).unwrap_or_default();
+            let witness = bytes
+                .try_into()
+                .map_err(|_| SecretError::DamagedWitnessSecret)?;
+            return Ok(Self {
+                director: None,
+                witness,
+            });
+        }
+
+        if text.len() < MIN_LENGTH {
+            return Err(SecretError::TooShort(text.len()));
+        }
+        Ok(Self::of_director(sign(text.as_bytes(), b"hamesh director")))
+    }
+
+    fn of_director(key: KeyBytes) -> Self {
+        Self {
+            director: Some(key),
+            witness: sign(&key, b"hamesh witness"),
+        }
+    }
+
+    /// The role of the host that has this secret.
+    pub fn role(&self) -> Role {
+        match self.director {
+            Some(_) => Role::Director,
+            None => Role::Witness,
+        }
+    }
+
+    /// The contents of a witness's secret file.
+    pub fn witness_text(&self) -> String {
+        format!("{WITNESS_PREFIX}{}", URL_SAFE_NO_PAD.encode(self.witness))
+    }
+
+    /// The value under which the cluster revokes this secret, for both roles. It is public.
+    pub fn digest(&self) -> [u8; 32] {
+        sign(&self.witness, b"hamesh digest")
+    }
+
+    /// The name of this secret in `hamesh token list`.
+    pub fn id(&self) -> String {
+        to_hex(&self.digest()[..ID_LEN])
+    }
+
+    /// Stores a director's key, so that its daemon admits hosts. A witness stores nothing.
+    pub fn store(&self, data_dir: &Path) -> io::Result<()> {
+        match &self.director {
+            Some(key) => write_atomically(&data_dir.join(FILE_NAME), key, PRIVATE_MODE),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the secret that [`Self::store`] has written, if it is readable.
+    pub fn load(data_dir: &Path) -> Option<Self> {
+        let bytes = fs::read(data_dir.join(FILE_NAME)).ok()?;
+        Some(Self::of_director(bytes.try_into().ok()?))
+    }
+
+    pub(super) fn prove(&self, side: Side, binding: &ChannelBinding) -> Proof {
+        let message = proof_message(side, binding);
+        Proof {
+            director: self.director.map(|key| sign(&key, &message)),
+            witness: sign(&self.witness, &message),
+        }
+    }
+
+    /// Returns the highest role whose key both hosts have, or `None` if `proof` is wrong.
+    pub(super) fn verify(
+        &self,
+        proof: &Proof,
+        side: Side,
+        binding: &ChannelBinding,
+    ) -> Option<Role> {
+        let (role, key, tag) = match (&self.director, &proof.director) {
+            (Some(key), Some(tag)) => (Role::Director, key, tag),
+            (None, _) | (_, None) => (Role::Witness, &self.witness, &proof.witness),
+        };
+
+        let key = hmac::Key::new(hmac::HMAC_SHA256, key);
+        hmac::verify(&key, &proof_message(side, binding), tag).ok()?;
+        Some(role)
+    }
+}
+
+fn proof_message(side: Side, binding: &ChannelBinding) -> Vec<u8> {
+    let label: &[u8] = match side {
+        Side::Client => b"hamesh client",
+        Side::Server => b"hamesh server",
+    };
+    [label, binding].concat()
+}
+
+fn sign(key: &[u8], message: &[u8]) -> [u8; 32] {
+    let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), message);
+
+    let mut bytes = [0; 32];
+    bytes.copy_from_slice(tag.as_ref());
+    bytes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TEXT: &str = "0123456789abcdef0123456789abcdef";
+    const BINDING: ChannelBinding = [1; 32];
+
+    fn director() -> ClusterSecret {
+        ClusterSecret::parse(TEXT).unwrap()
+    }
+
+    fn witness() -> ClusterSecret {
+        ClusterSecret::parse(&director().witness_text()).unwrap()
+    }
+
+    fn verify(verifier: &ClusterSecret, proof: &Proof) -> Option<Role> {
+        verifier.verify(proof, Side::Client, &BINDING)
+    }
+
+    #[test]
+    fn derivation_is_stable_across_releases() {
+        assert_eq!(director().id(), "079ae49998145ae5");
+        assert_eq!(witness().id(), director().id());
+        assert_eq!(
+            director().witness_text(),
+            "witness.d7z5WKi-0OPWp3dFNfbwHs4j6n2LlSRiFSR7ikYugF8"
+        );
+    }
+
+    #[test]
+    fn line_breaks_do_not_change_the_secret() {
+        let wrapped = format!(" {}\r\n{}\r\n", &TEXT[..20], &TEXT[20..]);
+        assert_eq!(ClusterSecret::parse(&wrapped).unwrap().id(), director().id());
+    }
+
+    #[test]
+    fn short_or_damaged_secret_is_refused() {
+        let error = |text: &str| ClusterSecret::parse(text).err().unwrap();
+
+        assert_eq!(error(&TEXT[1..]), SecretError::TooShort(31));
+        assert!(error(&format!("{TEXT}\u{a0}")).to_string().contains("U+00A0"));
+        assert_eq!(
+            error(&director().witness_text()[..40]),
+            SecretError::DamagedWitnessSecret
+        );
+    }
+
+    #[test]
+    fn proof_is_valid_only_for_its_secret_side_and_connection() {
+        let proof = director().prove(Side::Client, &BINDING);
+        assert_eq!(verify(&director(), &proof), Some(Role::Director));
+
+        let other = ClusterSecret::parse(&TEXT.to_uppercase()).unwrap();
+        assert_eq!(verify(&other, &proof), None);
+        assert_eq!(director().verify(&proof, Side::Server, &BINDING), None);
+        assert_eq!(director().verify(&proof, Side::Client, &[2; 32]), None);
+    }
+
+    #[test]
+    fn witness_secret_proves_only_a_witness() {
+        let mut proof = witness().prove(Side::Client, &BINDING);
+        assert_eq!(verify(&director(), &proof), Some(Role::Witness));
+
+        proof.director = Some(proof.witness);
+        assert_eq!(verify(&director(), &proof), None);
+    }
+
+    #[test]
+    fn only_a_director_stores_its_secret() {
+        let directory = tempfile::tempdir().unwrap();
+        witness().store(directory.path()).unwrap();
+        assert!(ClusterSecret::load(directory.path()).is_none());
+
+        director().store(directory.path()).unwrap();
+        let stored = ClusterSecret::load(directory.path()).unwrap();
+        assert_eq!(stored.director, director().director);
+    }
+}
