@@ -15,6 +15,8 @@ use std::process::ExitCode;
 pub enum ErrorCode {
     /// Any failure without a more specific code.
     Failed = TRANSIENT_EXIT_CODE,
+    /// The options contradict each other or this host. clap uses the same code.
+    Usage = 2,
     /// The daemon does not run, or does not respond.
     DaemonUnreachable = 3,
     /// The command needs a quorum, which this node does not have.

@@ -22,6 +22,7 @@ use hamesh_config::{Config, NodeConfig};
 use hamesh_kernel::netns;
 use hamesh_kernel::socket::LanSearch;
 use hamesh_mesh::join::JoinToken;
+use hamesh_mesh::pki::identity::generate_cluster_id;
 use hamesh_node::admin::api::command::AdminCommand;
 use hamesh_node::admin::rollout::Plan;
 use hamesh_node::admin::status::report::{NodeStatus, Status};
@@ -141,7 +142,7 @@ impl MigrateArgs {
         if let Some(token) = join_token {
             provision::join_cluster(config, token, LeasePort::Require)?;
         } else if creates_cluster {
-            provision::create_cluster(&config.node, self.name.as_deref())?;
+            provision::create_cluster(&config.node, self.name.as_deref(), generate_cluster_id()?)?;
         }
 
         // The record of an earlier attempt describes the original state, so it is kept.

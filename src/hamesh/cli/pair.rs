@@ -208,7 +208,7 @@ fn reload(client: &Client, path: &Path) -> Result<(), Failure> {
 }
 
 /// Whether the cluster consists of exactly two directors.
-fn is_pair(status: &Status) -> bool {
+pub fn is_pair(status: &Status) -> bool {
     status.nodes.len() == 2 && status.nodes.iter().all(|node| node.role == Role::Director)
 }
 

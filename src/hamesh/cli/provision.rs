@@ -10,7 +10,8 @@ use crate::setup::{files, witness_file};
 use anyhow::{Context, bail, ensure};
 use hamesh_config::{Config, Disk, FileSource, NodeConfig, privileged_items};
 use hamesh_kernel::netns;
-use hamesh_mesh::join::{self, FileCopy, JoinError, JoinToken, Joined, Joiner};
+use hamesh_mesh::join::secret::Promise;
+use hamesh_mesh::join::{self, JoinError, JoinToken, Joined, Joiner};
 use hamesh_mesh::pki::identity::{Identity, IdentityError, ensure_not_member};
 use hamesh_model::digest::sha256;
 use hamesh_node::admin::api::command::AdminCommand;
@@ -18,7 +19,7 @@ use hamesh_node::admin::status::connection::join_advice;
 use hamesh_node::admin::status::report::{Status, VipState, VipStatus};
 use hamesh_node::host::allow_list::list_items;
 use hamesh_node::process::daemon::data_dir::DataDir;
-use hamesh_state::command::Role;
+use hamesh_state::command::{ClusterId, Role};
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -191,8 +192,20 @@ fn reset_advice(node: &NodeConfig) -> anyhow::Result<String> {
     ))
 }
 
+/// Fails if this host has promised a founder to join another cluster than `cluster`.
+fn check_promise(node: &NodeConfig, cluster: ClusterId) -> Result<(), Failure> {
+    match DataDir::enter(&node.data_dir, |data_dir| Promise::load(data_dir.path()))? {
+        Some(promise) if promise.cluster != cluster => Err(Failure::new(
+            ErrorCode::Refused,
+            format!("this host {promise}"),
+        )),
+        Some(_) | None => Ok(()),
+    }
+}
+
 /// Creates the CA of a new cluster and this node's identity.
-pub fn create_cluster(node: &NodeConfig, name: Option<&str>) -> Result<(), Failure> {
+pub fn create_cluster(node: &NodeConfig, name: Option<&str>, id: ClusterId) -> Result<(), Failure> {
+    check_promise(node, id)?;
     if node.role == Role::Witness {
         let reason = "a witness cannot create a cluster, because it must not have the CA key. \
                       Run `hamesh init` on a director, and join this node with a token from \
@@ -204,7 +217,12 @@ pub fn create_cluster(node: &NodeConfig, name: Option<&str>) -> Result<(), Failu
     DataDir::enter(&node.data_dir, |data_dir| {
         // The identity comes last, because it marks the command as complete.
         data_dir.request_bootstrap()?;
-        anyhow::Ok(Identity::bootstrap(data_dir.path(), &node.name, name)?)
+        anyhow::Ok(Identity::bootstrap_with_id(
+            data_dir.path(),
+            &node.name,
+            id,
+            name,
+        )?)
     })?;
 
     println!("created cluster {name}; this node is {}", node.name);
@@ -218,23 +236,33 @@ pub fn join_cluster(
     lease_port: LeasePort,
 ) -> Result<Joined, Failure> {
     netns::enter(config.net_namespace.as_deref())?;
-    let missing_file = find_file_to_copy(config);
-    if let Some(directory) = missing_file.and_then(Path::parent) {
+    check_promise(&config.node, token.cluster)?;
+    if let Some(directory) = find_file_to_copy(config).and_then(Path::parent) {
         fs::create_dir_all(directory)
             .with_context(|| format!("cannot create {}", directory.display()))?;
     }
 
     let joined = DataDir::enter(&config.node.data_dir, |data_dir| {
         let joiner = joiner(config, data_dir, lease_port);
-        block_on(join::join(token, &joiner))
+        block_on(join::join(token, &joiner))?.map_err(join_failure)
     })?;
+
+    complete_join(config, token, &joined)?;
+    Ok(joined)
+}
+
+/// Stores the identity and any `cluster.toml` of a node that the cluster has admitted.
+pub fn complete_join(config: &Config, token: &JoinToken, joined: &Joined) -> Result<(), Failure> {
+    let missing_file = find_file_to_copy(config);
 
     // The identity comes last, because it marks the command as complete.
     if let Some(path) = missing_file {
-        save_cluster_file(&config.node, path, joined.cluster_file.as_ref())?;
+        let text = joined.cluster_file.as_ref().map(|copy| copy.text.as_str());
+        save_cluster_file(&config.node, path, text)?;
     }
     DataDir::enter(&config.node.data_dir, |data_dir| {
-        anyhow::Ok(joined.install(data_dir.path())?)
+        joined.install(data_dir.path())?;
+        anyhow::Ok(Promise::discard(data_dir.path())?)
     })?;
 
     let record = &joined.record;
@@ -264,7 +292,7 @@ pub fn join_cluster(
         );
     }
 
-    Ok(joined)
+    Ok(())
 }
 
 /// Returns the path of `cluster.toml` if the configuration names one that does not exist yet.
@@ -278,14 +306,10 @@ fn find_file_to_copy(config: &Config) -> Option<&Path> {
     find_missing_cluster_file(config).or_else(|| witness_file::find_placeholder(config))
 }
 
-/// Writes the `copy` of the cluster's file to `path`, and prints what root on this host thereby
+/// Writes the `text` of the cluster's file to `path`, and prints what root on this host thereby
 /// allows.
-fn save_cluster_file(
-    node: &NodeConfig,
-    path: &Path,
-    copy: Option<&FileCopy>,
-) -> anyhow::Result<()> {
-    let Some(FileCopy { text, .. }) = copy else {
+pub fn save_cluster_file(node: &NodeConfig, path: &Path, text: Option<&str>) -> anyhow::Result<()> {
+    let Some(text) = text else {
         // Only a witness gets an empty file. A director would silently serve nothing.
         return match node.role {
             Role::Witness => files::write(path, ""),
@@ -321,12 +345,12 @@ fn save_cluster_file(
 pub fn would_form_bare_pair(config: &Config, token: &JoinToken) -> Result<bool, Failure> {
     DataDir::enter(&config.node.data_dir, |data_dir| {
         let joiner = joiner(config, data_dir, LeasePort::Skip);
-        block_on(join::would_form_bare_pair(token, &joiner))
+        block_on(join::would_form_bare_pair(token, &joiner))?.map_err(join_failure)
     })
 }
 
 /// Describes this node for the join protocol.
-fn joiner(config: &Config, data_dir: &DataDir, lease_port: LeasePort) -> Joiner {
+pub fn joiner(config: &Config, data_dir: &DataDir, lease_port: LeasePort) -> Joiner {
     let NodeConfig {
         name,
         role,
@@ -347,12 +371,12 @@ fn joiner(config: &Config, data_dir: &DataDir, lease_port: LeasePort) -> Joiner 
 }
 
 /// Runs an exchange of the join protocol.
-fn block_on<T>(exchange: impl Future<Output = Result<T, JoinError>>) -> Result<T, Failure> {
+pub fn block_on<T>(exchange: impl Future<Output = T>) -> io::Result<T> {
     let runtime = Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(exchange).map_err(join_failure)
+    Ok(runtime.block_on(exchange))
 }
 
-fn join_failure(error: JoinError) -> Failure {
+pub fn join_failure(error: JoinError) -> Failure {
     if let JoinError::Unreachable(failures) = &error {
         let advice = join_advice(failures);
         return Failure::new(ErrorCode::Failed, format!("{error}\n{advice}"));

@@ -5,45 +5,34 @@
 //! lets `hamesh run` take the same steps in a container.
 
 use super::client::Client;
-use super::exit::Failure;
+use super::drafts::{ClusterOptions, check_unassigned, check_vips_unused, draft_node_file};
+use super::exit::{ErrorCode, Failure};
 use super::pair::{self, Choice};
 use super::provision::{self, LeasePort, TokenOption, check_membership, find_missing_cluster_file};
-use crate::setup::files::{self, CLUSTER_FILE, NODE_FILE, NodeFile, VipSource};
+use super::secret_join::{SecretJoin, SecretOptions};
+use crate::setup::files::{self, NODE_FILE, NodeFile};
 use crate::setup::host::{Host, Overrides};
-use crate::setup::lan;
 use crate::setup::readiness::Faults;
 use crate::setup::systemd::{self, HAMESH, Unit};
 use crate::setup::witness::WitnessInstance;
-use anyhow::{Context, anyhow, bail, ensure};
+use anyhow::{Context, ensure};
 use clap::Args;
-use hamesh_config::{ClusterConfig, Config, Disk, Loader, NodeConfig};
-use hamesh_kernel::netns;
-use hamesh_kernel::process::find_processes;
+use hamesh_config::{Config, Loader};
 use hamesh_mesh::join::JoinToken;
-use hamesh_model::address::has_broadcast;
-use hamesh_model::link::LOOPBACK;
+use hamesh_mesh::pki::identity::generate_cluster_id;
 use hamesh_model::text::quote_path;
 use hamesh_node::admin::status::report::Status;
 use hamesh_node::process::daemon::data_dir::DataDir;
 use hamesh_state::command::Role;
-use hamesh_vrrp::neighbour::format_mac;
-use ipnet::IpNet;
 use std::env;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// Stands in for the node's address in a configuration that is resolved only for its VIPs.
-const UNUSED_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 1);
 /// The environment variable with the token for a [`FirstStart`].
 const TOKEN_VARIABLE: &str = "HAMESH_JOIN_TOKEN";
 const ADD_NODE_ADVICE: &str =
     "to add a node, run `hamesh token` here and `hamesh join TOKEN` on that node";
-const VIP_IN_USE_ADVICE: &str = "Nothing was changed.
-If a cluster serves it, run `hamesh token` on one of its directors, and `hamesh join TOKEN` here.
-If keepalived serves it, run `hamesh migrate`. Otherwise choose an unused address.
-`hamesh init --config FILE` skips this check, but a second cluster gives the VIP two owners";
 
 #[derive(Args)]
 struct NodeOptions {
@@ -55,92 +44,22 @@ struct NodeOptions {
 }
 
 #[derive(Args)]
+#[command(mut_arg("vips", |arg| arg.conflicts_with("config")))]
 #[command(after_help = "Examples:
   hamesh init --vip 192.0.2.10/24 --track haproxy
   hamesh init --vip 192.0.2.10/24 --interface bond0 --node-name lb1 --address 10.0.0.11
   hamesh init --name edge    # with the existing files in /etc/hamesh")]
 pub struct InitArgs {
-    /// A virtual IP address for the cluster to serve. May be repeated.
-    #[arg(long = "vip", value_name = "IP/PREFIX", value_parser = parse_vip)]
-    #[arg(conflicts_with = "config")]
-    vips: Vec<IpNet>,
-    /// The VRRP router ID, which must be unique on the LAN. Defaults to the last byte of the VIP.
-    #[arg(long, value_parser = clap::value_parser!(u8).range(1..), requires = "vips")]
-    vrid: Option<u8>,
-    /// The display name of the cluster. Defaults to `hamesh`.
-    #[arg(long, value_name = "CLUSTER")]
-    name: Option<String>,
-    /// Prefer the nodes whose Kubernetes API server on this port is ready.
-    #[arg(long, value_name = "PORT", requires = "vips")]
-    kubernetes_port: Option<u16>,
-    /// Serve the VIPs only on nodes that run this process. May be repeated.
-    #[arg(long = "track", value_name = "PROCESS", requires = "vips")]
-    processes: Vec<String>,
+    #[command(flatten)]
+    cluster: ClusterOptions,
     #[command(flatten)]
     node: NodeOptions,
-}
-
-/// Parses the value of `--vip`. An address without a prefix length gets /32 or /128.
-pub fn parse_vip(text: &str) -> Result<IpNet, &'static str> {
-    let vip = text
-        .parse()
-        .or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
-    let vip = vip.map_err(|_| "expected an address such as 192.0.2.10/24 or 2001:db8::10/64")?;
-
-    if has_broadcast(vip) && [vip.network(), vip.broadcast()].contains(&vip.addr()) {
-        return Err("expected a host address, not the network or broadcast address of the subnet");
-    }
-
-    Ok(vip)
-}
-
-/// Fails if one of `vips` is assigned to this host. A real server may have it on `lo`.
-fn check_unassigned(host: &Host, vips: impl IntoIterator<Item = IpAddr>) -> anyhow::Result<()> {
-    for vip in vips {
-        ensure!(
-            host.interface_with(vip).is_none_or(|name| name == LOOPBACK),
-            "{vip} is already assigned to this host. {VIP_IN_USE_ADVICE}"
-        );
-    }
-    Ok(())
-}
-
-/// Fails if a VRRP VIP of `config` is in use, here or on its LAN. A host that has lost its identity
-/// would otherwise found a second cluster.
-fn check_vips_unused(config: &Config) -> anyhow::Result<()> {
-    netns::enter(config.net_namespace.as_deref())?;
-
-    let instances = config.instances.values().filter(|it| it.uses_vrrp());
-    let vips = instances.flat_map(|instance| instance.definition().addresses);
-    check_unassigned(&Host::inspect(&[]), vips)?;
-
-    let user = lan::find_used_vip(config).map_err(|error| {
-        anyhow!("{error:#}. Correct that, or skip this check with `hamesh init --config FILE`")
-    })?;
-    match user {
-        Some((vip, mac)) => bail!(
-            "{vip} is in use by the host with the MAC address {}. {VIP_IN_USE_ADVICE}",
-            format_mac(mac)
-        ),
-        None => Ok(()),
-    }
-}
-
-/// Fails unless the tracker of `process` would pass on this host.
-fn check_running(process: &str) -> anyhow::Result<()> {
-    let matches = find_processes(process, None).context("cannot list the processes")?;
-    ensure!(
-        !matches.is_empty(),
-        "no process named {process} is running, so this host would not serve the VIP. Start it, or \
-         pass a name from `ps -e` to --track. Nothing was changed"
-    );
-    Ok(())
 }
 
 impl InitArgs {
     pub fn run(self) -> Result<(), Failure> {
         if let Some(path) = &self.node.config {
-            return init_with_config(path, self.name.as_deref());
+            return init_with_config(path, self.cluster.name.as_deref());
         }
 
         provision::require_root()?;
@@ -156,18 +75,21 @@ impl InitArgs {
 
     /// Writes the configuration files and creates the cluster, unless they exist.
     fn create_files(&self, host: &Host) -> Result<Config, Failure> {
-        let name = self.name.as_deref();
-        let vips: Vec<_> = self.vips.iter().map(IpNet::addr).collect();
+        let name = self.cluster.name.as_deref();
+        let vips = self.cluster.addresses();
 
         let mut file = match NodeFile::load(&self.node.overrides)? {
             Some(file) => file,
             None => {
                 // Detection would otherwise fail for lack of an address that is not a VIP.
                 check_unassigned(host, vips.iter().copied())?;
-                draft_node_file(host, &self.node.overrides, None, &vips)?
+                draft_node_file(host, &self.node.overrides, Role::Director, None, &vips)?
             }
         };
-        let draft = self.draft_cluster_file(host, &file.config)?;
+        let draft = self.cluster.draft_cluster_file(host, &file.config)?;
+        if draft.is_some() {
+            self.cluster.check_processes()?;
+        }
         provision::print_node(&file.config.node);
 
         let is_member = check_membership(&file.config.node, None, name)?;
@@ -183,62 +105,11 @@ impl InitArgs {
         file.derive_lease(is_member)?;
         file.save()?;
         if !is_member {
-            provision::create_cluster(&file.config.node, name)?;
+            provision::create_cluster(&file.config.node, name, generate_cluster_id()?)?;
         }
 
         Ok(file.config)
     }
-
-    /// Drafts a `cluster.toml` for the requested VIPs.
-    ///
-    /// Returns `None` if there is already a configuration, which must then have these VIPs.
-    fn draft_cluster_file<'a>(
-        &self,
-        host: &Host,
-        config: &'a Config,
-    ) -> anyhow::Result<Option<ClusterFileDraft<'a>>> {
-        let Some(path) = find_missing_cluster_file(config) else {
-            files::check_vips(config, &self.vips, self.vrid, &self.processes)?;
-            return Ok(None);
-        };
-        ensure!(
-            !self.vips.is_empty(),
-            "there is no VIP to serve. Pass one with --vip, or create {}",
-            path.display()
-        );
-
-        for process in &self.processes {
-            check_running(process)?;
-        }
-
-        let addresses: Vec<_> = self.vips.iter().map(IpNet::addr).collect();
-        let text =
-            files::cluster_toml(&self.vips, self.vrid, self.kubernetes_port, &self.processes);
-        let interface = config
-            .node
-            .interface
-            .as_deref()
-            .or_else(|| host.interface_for(&addresses));
-        let interface = interface.with_context(|| {
-            format!("no subnet contains the VIP. Set `interface` in {NODE_FILE}")
-        })?;
-
-        // Validate the draft before anything is written.
-        let node = NodeConfig {
-            interface: Some(interface.to_owned()),
-            ..config.node.clone()
-        };
-        let config = ClusterConfig::from_toml(&text)?.resolve(&node)?;
-        Ok(Some(ClusterFileDraft { path, text, config }))
-    }
-}
-
-/// A `cluster.toml` that has yet to be written.
-struct ClusterFileDraft<'a> {
-    path: &'a Path,
-    text: String,
-    /// The configuration that `text` gives this node.
-    config: Config,
 }
 
 /// Creates a token on the running node, and prints the command for the second director.
@@ -265,7 +136,7 @@ fn init_with_config(path: &Path, name: Option<&str>) -> Result<(), Failure> {
         file.save()?;
 
         let node = &file.config.node;
-        provision::create_cluster(node, name)?;
+        provision::create_cluster(node, name, generate_cluster_id()?)?;
         println!("its CA and identity are in {}", node.data_dir.display());
     }
 
@@ -276,34 +147,73 @@ fn init_with_config(path: &Path, name: Option<&str>) -> Result<(), Failure> {
 
 #[derive(Args)]
 #[command(
-    mut_group("join_token", |group| group.required(true)),
+    mut_group("join_token", |group| group.arg("secret_file").required(true)),
+    mut_group("ClusterOptions", |group| group.conflicts_with_all(["token", "token_file"])),
+    mut_arg("vips", |arg| arg.conflicts_with("config")),
     after_help = "Examples:
   hamesh join TOKEN
   hamesh join TOKEN --pair tie-breaker
   hamesh join --token-file /root/token --node-name lb2
   hamesh join TOKEN --instance shop    # one of several witnesses on this host
-  ssh lb1 hamesh token | hamesh join -"
+  ssh lb1 hamesh token | hamesh join -
+  hamesh join --secret-file /root/secret --peers 10.0.0.11,10.0.0.12 --pair tie-breaker \
+  --vip 10.0.0.100/24 --track haproxy    # the same on every host"
 )]
 pub struct JoinArgs {
     #[command(flatten)]
     token: TokenOption,
+    #[command(flatten)]
+    secret: SecretOptions,
     /// Run a witness as hamesh-witness@NAME. That is the default if this host is already in another
     /// cluster.
-    #[arg(long, value_name = "NAME", conflicts_with = "config")]
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["config", "secret_file"])]
     instance: Option<WitnessInstance>,
     /// How two directors survive a failure: witness, tie-breaker, tie-breaker=ADDRESS,
     /// power-fencing or none.
-    #[arg(long, value_name = "CHOICE", conflicts_with_all = ["config", "instance"])]
+    #[arg(long, value_name = "CHOICE", conflicts_with = "instance")]
     pair: Option<Choice>,
     #[command(flatten)]
     node: NodeOptions,
+    #[command(flatten, next_help_heading = "A cluster that a join by secret founds")]
+    cluster: ClusterOptions,
 }
 
 impl JoinArgs {
     pub fn run(self) -> Result<(), Failure> {
-        let token = self.token.read()?.context("no join token was given")?;
+        match self.token.read()? {
+            Some(token) => self.join_with_token(&token),
+            None => self.join_with_secret(),
+        }
+    }
+
+    fn join_with_secret(self) -> Result<(), Failure> {
+        let node_file = self.node.config.as_deref();
+        if node_file.is_none() {
+            provision::require_root()?;
+        }
+
+        let overrides = self.node.overrides;
+        let join = SecretJoin::new(self.secret, self.cluster, self.pair, overrides, node_file)?;
+        let config = join.become_member()?;
+        if let Some(path) = node_file {
+            println!("\nnext: hamesh run --config {}", quote_path(path));
+            return Ok(());
+        }
+
+        match start_service(config.node.role)? {
+            Some(_) => join.confirm(&config),
+            None => Ok(()),
+        }
+    }
+
+    fn join_with_token(self, token: &JoinToken) -> Result<(), Failure> {
         if let Some(path) = &self.node.config {
-            return join_with_config(path, &token);
+            if self.pair.is_some() {
+                let reason = "--pair needs a running daemon, which --config does not start. Omit it, \
+                              and run `hamesh pair` afterwards";
+                return Err(Failure::new(ErrorCode::Usage, reason));
+            }
+            return join_with_config(path, token);
         }
 
         provision::require_root()?;
@@ -318,12 +228,12 @@ impl JoinArgs {
         if let Some(instance) = instance
             && (is_requested || token.role == Role::Witness)
         {
-            return join_as_instance(&instance, &host, overrides, &token);
+            return join_as_instance(&instance, &host, overrides, token);
         }
 
         let mut choice = self.pair;
-        let file = join_with_detection(&host, overrides, &token, |config| {
-            if choice.is_none() && pair::can_ask() && is_choice_needed(config, &token)? {
+        let file = join_with_detection(&host, overrides, token, |config| {
+            if choice.is_none() && pair::can_ask() && is_choice_needed(config, token)? {
                 choice = Some(pair::ask()?);
             }
             Ok(())
@@ -360,7 +270,7 @@ fn join_with_detection(
 ) -> Result<NodeFile, Failure> {
     let load = || match NodeFile::load(overrides)? {
         Some(file) => Ok(file),
-        None => draft_node_file(host, overrides, Some(token), &[]),
+        None => draft_node_file(host, overrides, token.role, Some(token), &[]),
     };
     let mut file = load()?;
     let is_member = check_membership(&file.config.node, Some(token), None)?;
@@ -389,17 +299,18 @@ fn join_with_detection(
 /// The options of `hamesh run` that set up a node which is not a member yet, and are ignored later.
 #[derive(Args)]
 #[command(next_help_heading = "First start")]
+#[command(mut_arg("vips", |arg| arg.conflicts_with_all(["token_file", "path"])))]
 pub struct FirstStart {
     /// Join with the token in this file. The variable HAMESH_JOIN_TOKEN can hold it instead.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", conflicts_with = "secret_file")]
     token_file: Option<PathBuf>,
-    /// Create a cluster for this virtual IP address. May be repeated.
-    #[arg(long = "vip", value_name = "IP/PREFIX", value_parser = parse_vip)]
-    #[arg(conflicts_with_all = ["token_file", "path"])]
-    vips: Vec<IpNet>,
-    /// Prefer the nodes whose Kubernetes API server on this port is ready.
-    #[arg(long, value_name = "PORT", requires = "vips")]
-    kubernetes_port: Option<u16>,
+    #[command(flatten)]
+    secret: SecretOptions,
+    /// How two directors that join by secret survive a failure; see `hamesh join`.
+    #[arg(long, value_name = "CHOICE", requires = "secret_file")]
+    pair: Option<Choice>,
+    #[command(flatten)]
+    cluster: ClusterOptions,
     #[command(flatten)]
     overrides: Overrides,
 }
@@ -425,19 +336,27 @@ impl FirstStart {
     }
 
     fn become_member(self, node_file: &Path) -> Result<(), Failure> {
+        if self.secret.is_given() {
+            let custom_file = (node_file != Path::new(NODE_FILE)).then_some(node_file);
+            let join = SecretJoin::new(
+                self.secret,
+                self.cluster,
+                self.pair,
+                self.overrides,
+                custom_file,
+            )?;
+            return join.prepare_start();
+        }
+
         let token = TokenOption::new(env::var(TOKEN_VARIABLE).ok(), self.token_file);
-        let is_requested = token.is_given() || !self.vips.is_empty();
+        let is_requested = token.is_given() || !self.cluster.vips.is_empty();
         if !is_requested || is_member(node_file) {
             return Ok(());
         }
 
-        if !self.vips.is_empty() {
+        if !self.cluster.vips.is_empty() {
             let init = InitArgs {
-                vips: self.vips,
-                vrid: None,
-                name: None,
-                kubernetes_port: self.kubernetes_port,
-                processes: Vec::new(),
+                cluster: self.cluster,
                 node: NodeOptions {
                     overrides: self.overrides,
                     config: None,
@@ -563,40 +482,6 @@ fn check_cluster_file_available(config: &Config, token: &JoinToken) -> anyhow::R
         path.display()
     );
     Ok(())
-}
-
-/// Generates `hamesh.toml` for the VIPs in an existing `cluster.toml`, or else for `new_vips`.
-fn draft_node_file(
-    host: &Host,
-    overrides: &Overrides,
-    token: Option<&JoinToken>,
-    new_vips: &[IpAddr],
-) -> anyhow::Result<NodeFile> {
-    if let Some(name) = &overrides.interface {
-        nix::net::if_::if_nametoindex(name.as_str())
-            .with_context(|| format!("cannot use the interface {name}"))?;
-    }
-
-    // Resolve the file as a witness, which sees all VIPs and depends on no interface. Errors are
-    // ignored here, because drafting the node file reports them.
-    let observer = NodeConfig {
-        role: Role::Witness,
-        ..NodeConfig::new("witness", UNUSED_ADDRESS)
-    };
-    let existing = ClusterConfig::parse(Disk, Path::new(CLUSTER_FILE))
-        .and_then(|cluster| cluster.resolve(&observer));
-    let vips = match existing {
-        Ok(config) => config.vips().into_iter().collect(),
-        Err(_) => new_vips.to_vec(),
-    };
-
-    let source = if token.is_some_and(|token| token.role == Role::Witness) {
-        VipSource::None
-    } else {
-        VipSource::ClusterFile
-    };
-    let detected = host.detect_links(overrides, &vips, token)?;
-    NodeFile::draft(&detected, source)
 }
 
 /// Adapts `hamesh.service` to `role`, and starts it with [`start_unit`].

@@ -1,8 +1,9 @@
 //! `hamesh token`: creates, lists and revokes join tokens.
 
-use super::exit::Failure;
+use super::exit::{ErrorCode, Failure};
 use super::options::{DaemonOptions, QueryOptions};
 use super::output::{PLAIN, WARNING, format_local_time, print};
+use super::secret_join::read_secret;
 use super::table::styled_table;
 use clap::{Args, Subcommand, ValueEnum};
 use hamesh_kernel::command_line::erase_arguments;
@@ -12,6 +13,7 @@ use hamesh_node::admin::api::routes::TokenList;
 use hamesh_state::command::Role;
 use std::ffi::OsString;
 use std::num::NonZeroU16;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// The length of a token ID in hexadecimal digits. A whole token is much longer.
@@ -27,6 +29,7 @@ const TOKEN_START: &str = "hm1.";
   hamesh token
   hamesh token --role witness --ttl 10m
   hamesh token --count 10 --ttl 1d
+  hamesh token --role witness --secret-file /root/secret
   hamesh token list")]
 pub struct TokenArgs {
     #[command(subcommand)]
@@ -43,6 +46,10 @@ pub struct TokenArgs {
     /// How many nodes the token admits [default: 1].
     #[arg(long, value_name = "NUMBER")]
     count: Option<NonZeroU16>,
+    /// Print the secret for witnesses that derives from the directors' secret in this file. Needs no
+    /// cluster.
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["ttl", "count"])]
+    secret_file: Option<PathBuf>,
 }
 
 #[derive(Subcommand)]
@@ -50,7 +57,7 @@ enum TokenCommand {
     /// List the unused tokens, and whether each still works.
     #[command(after_help = "Examples:\n  hamesh token list")]
     List(QueryOptions),
-    /// Make a token invalid.
+    /// Make a token or the secret invalid.
     #[command(after_help = "Examples:\n  hamesh token revoke 5f0c2a9d41e7b386")]
     Revoke {
         /// An ID from `hamesh token list`, or the token itself.
@@ -73,6 +80,10 @@ impl TokenArgs {
             RoleArg::Witness => Role::Witness,
         };
 
+        if let Some(path) = &self.secret_file {
+            return print_witness_secret(path, role);
+        }
+
         match self.command {
             None => {
                 let command = AdminCommand::CreateToken {
@@ -90,6 +101,17 @@ impl TokenArgs {
             }
         }
     }
+}
+
+fn print_witness_secret(path: &Path, role: Role) -> Result<(), Failure> {
+    if role != Role::Witness {
+        let reason =
+            "directors use the secret file itself. For that of a witness, add --role witness";
+        return Err(Failure::new(ErrorCode::Usage, reason));
+    }
+
+    print(&read_secret(path)?.witness_text())?;
+    Ok(())
 }
 
 /// Hides a token among this process's `arguments` from `ps`.
@@ -141,7 +163,11 @@ fn list(options: &QueryOptions) -> Result<(), Failure> {
             ];
             (style, cells)
         });
-        styled_table(["ID", "ROLE", "EXPIRES", "REMAINING", "USABLE"], rows)
+        let table = styled_table(["ID", "ROLE", "EXPIRES", "REMAINING", "USABLE"], rows);
+        match list.secret {
+            Some(id) => format!("{table}\n\nThis director also admits hosts with the secret {id}"),
+            None => table,
+        }
     };
 
     print(&text)?;

@@ -90,6 +90,12 @@ impl Host {
         }
     }
 
+    /// Makes the detection select `address`, at which the other nodes expect this host.
+    pub fn select(&mut self, address: IpAddr) {
+        self.route_source = Some(address);
+        self.is_joining = true;
+    }
+
     /// Returns the interface that has `address`.
     pub fn interface_with(&self, address: IpAddr) -> Option<&str> {
         self.addresses

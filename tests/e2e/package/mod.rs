@@ -11,6 +11,7 @@ mod migration;
 mod recipes;
 mod resources;
 mod schemas;
+mod secret;
 mod setup;
 mod snmp;
 mod stand_in;
@@ -31,6 +32,7 @@ pub fn cases() -> Vec<TestCase> {
         contents::cases(),
         maintenance::cases(),
         migration::cases(),
+        secret::cases(),
         setup::cases(),
         recipes::cases(),
         resources::cases(),

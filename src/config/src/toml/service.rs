@@ -53,7 +53,7 @@ pub fn read_service(name: Spanned<String>, section: &Section<'_>) -> RawService 
     }
 
     let mut config = read_service_options(section, flags, &defaults);
-    let mut has_server_without_check = server_tables.is_empty();
+    let mut has_server_without_check = server_tables.len() == 0;
 
     let mut servers = Vec::new();
     let mut named_servers = Vec::new();

@@ -53,7 +53,7 @@ impl Listener {
 
         let mut endpoints = Vec::new();
         for (socket, &address) in sockets.into_iter().zip(addresses) {
-            let transport = quic::transport_config(&ConnectionTiming::MESH).map_err(TlsError::from)?;
+            let transport = quic::transport_config(&ConnectionTiming::MESH)?;
             let server = tls::joiner_server(key, alpn, transport)?;
             let runtime = Arc::new(TokioRuntime);
             let endpoint = Endpoint::new(EndpointConfig::default(), Some(server), socket, runtime)

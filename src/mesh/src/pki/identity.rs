@@ -512,7 +512,11 @@ pub fn renew_key(data_dir: &Path) -> Result<(), IdentityError> {
     ensure_not_member(data_dir)?;
 
     let pem = PrivateKey::generate()?.to_pem();
-    Ok(write_atomically(&data_dir.join(NODE_KEY_FILE), pem.as_bytes(), FILE_MODE)?)
+    Ok(write_atomically(
+        &data_dir.join(NODE_KEY_FILE),
+        pem.as_bytes(),
+        FILE_MODE,
+    )?)
 }
 
 /// Returns the random ID for a new cluster.

@@ -546,7 +546,7 @@ async fn unreachable_or_incompatible_joiner_is_refused() {
     };
     let silent = address();
     let transport = quic::transport_config(&TEST_TIMING).unwrap();
-    let server = tls::joiner_server(&other, transport).unwrap();
+    let server = tls::joiner_server(&other, tls::ALPN_DIAL_BACK, transport).unwrap();
     let wrong = quinn::Endpoint::server(server, address()).unwrap();
     let accepting = wrong.clone();
     tokio::spawn(async move {

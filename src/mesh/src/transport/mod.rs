@@ -34,6 +34,7 @@ pub use manager::ConnectError;
 pub use path_test::test_path;
 pub use ports::lease_address;
 pub use quic::{BindMode, SocketSource, bind_socket};
+pub use quinn::Connection;
 pub use resolver::resolve;
 pub use rpc::{CallError, CertifiedPeer, HandlerError, Mesh, MeshHandler};
 pub use socket::{BindError, LinkBindError, bind_links};

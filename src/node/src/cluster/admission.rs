@@ -25,7 +25,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 /// The time limit for committing a join, and again for applying it on this node.
-const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum number of directors that a token lists. Each adds about 50 characters, and 10 more
 /// for each further link.
 const MAX_TOKEN_DIRECTORS: usize = 3;
@@ -41,11 +41,30 @@ pub struct Admission {
 }
 
 impl Admission {
-    /// Creates a token with which a node can join in `role`. This node must be a director.
-    ///
-    /// The token lists the addresses and keys of some directors for the new node to contact. It
-    /// becomes valid once its [`Command::Invite`] is committed.
-    pub fn generate_token(
+    /// Creates a token with which `count` nodes can join in `role`, and the command that makes it
+    /// valid. This node must be a director.
+    pub fn prepare_invitation(
+        &self,
+        role: Role,
+        ttl: Duration,
+        count: u32,
+    ) -> Result<(JoinToken, Command), CertificateError> {
+        let expires_at = wall_now() + ttl;
+        let token = self.generate_token(role, expires_at)?;
+
+        let command = Command::Invite {
+            id: token.invitation,
+            secret_hash: token.secret_hash(),
+            role,
+            expires_at,
+            count,
+            pins: Some(self.pins_of(&token)?),
+        };
+        Ok((token, command))
+    }
+
+    /// The token lists the addresses and keys of some directors for the new node to contact.
+    fn generate_token(
         &self,
         role: Role,
         expires_at: WallTime,
@@ -69,7 +88,7 @@ impl Admission {
     }
 
     /// Returns the values that `token`, which this node has just created, depends on.
-    pub fn pins_of(&self, token: &JoinToken) -> Result<TokenPins, CertificateError> {
+    fn pins_of(&self, token: &JoinToken) -> Result<TokenPins, CertificateError> {
         let ca_hash = match token.role {
             Role::Director => Some(self.ca_hash()?),
             Role::Witness => None,

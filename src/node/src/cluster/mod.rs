@@ -6,6 +6,7 @@
 //! dispatches on the receiving node.
 
 pub(crate) mod admission;
+mod applicants;
 mod authorisation;
 pub(crate) mod ca_rotation;
 pub(crate) mod certificate;

@@ -65,6 +65,18 @@ pub async fn bootstrap(
     propose_until(raft, command, |state| state.cluster.is_some()).await
 }
 
+/// Makes the fencing tokens of a new cluster begin at the clock. It is safe to repeat this.
+pub async fn begin_tokens_at_clock(raft: &Raft) -> Result<(), ProposeError> {
+    let command = Command::AdvanceEpoch {
+        epoch: ClusterEpoch {
+            counter: ClusterEpoch::FIRST.counter,
+            ..ClusterEpoch::FIRST.next(0, wall_now())
+        },
+        foreign_token: FencingToken(0),
+    };
+    propose_until(raft, command, |state| state.is_superseded(FencingToken(0))).await
+}
+
 /// Proposes `command` to the local Raft node until `is_applied` holds for the state.
 ///
 /// This node must be the only voter. The proposal is repeated while it has not elected itself yet.

@@ -14,7 +14,7 @@ use super::rpc::{
     SignCertificate, StoreCommitIndex,
 };
 use futures_util::future::BoxFuture;
-use hamesh_mesh::transport::{HandlerError, MeshHandler, MessageKind};
+use hamesh_mesh::transport::{Connection, HandlerError, MeshHandler, MessageKind};
 use hamesh_mesh::{join, peers};
 use hamesh_state::codec::WIRE;
 use hamesh_state::command::NodeId;
@@ -81,6 +81,15 @@ impl MeshHandler for RpcServer {
             match handlers {
                 Some(handlers) => join::handle_request(&body, &handlers.admission).await,
                 None => join::not_ready(&RpcError::Starting.to_string()),
+            }
+        })
+    }
+
+    fn handle_applicant(&self, connection: Connection) -> BoxFuture<'static, ()> {
+        let handlers = self.0.get().cloned();
+        Box::pin(async move {
+            if let Some(handlers) = handlers {
+                join::secret::serve(&connection, &handlers.admission).await;
             }
         })
     }

@@ -13,7 +13,7 @@ use crate::process::daemon::format_check;
 use crate::process::daemon::restart::RESTARTED_VARIABLE;
 use hamesh_fencing::message::Message;
 use hamesh_fencing::record::LeaseRecord;
-use hamesh_mesh::join::{JoinRequest, JoinResponse, JoinToken};
+use hamesh_mesh::join::{JoinRequest, JoinResponse, JoinToken, secret};
 use hamesh_mesh::transport::{Hello, handshake};
 use hamesh_raft::{RaftRequest, RaftResponse};
 use hamesh_state::LogFault;
@@ -150,6 +150,8 @@ fn handshake_format_matches_golden_file() {
             ("join request", section::<JoinRequest>),
             ("join response", section::<JoinResponse>),
             ("join token", token_section),
+            ("secret request", section::<secret::Request>),
+            ("secret response", section::<secret::Response>),
         ],
     );
 }

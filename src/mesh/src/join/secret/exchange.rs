@@ -109,7 +109,11 @@ async fn answer(
     write(&mut send, &secret.prove(Side::Server, &binding)).await?;
 
     let request = read(&mut recv).await?;
-    write(&mut send, &responder.respond(&secret, proven, request).await).await?;
+    write(
+        &mut send,
+        &responder.respond(&secret, proven, request).await,
+    )
+    .await?;
 
     // Closing first would discard the response.
     connection.closed().await;
@@ -123,7 +127,8 @@ pub(super) async fn call(
     address: SocketAddr,
     request: &Request,
 ) -> Result<(Role, Response), ExchangeError> {
-    let (endpoint, connecting) = start_connection(address).map_err(|_| ExchangeError::Unreachable)?;
+    let (endpoint, connecting) =
+        start_connection(address).map_err(|_| ExchangeError::Unreachable)?;
     let connection = match timeout(CONNECT_TIMEOUT, connecting).await {
         Ok(Ok(connection)) => connection,
         Ok(Err(ConnectionError::TimedOut)) | Err(_) => return Err(ExchangeError::Unreachable),

@@ -207,7 +207,10 @@ mod tests {
     #[test]
     fn line_breaks_do_not_change_the_secret() {
         let wrapped = format!(" {}\r\n{}\r\n", &TEXT[..20], &TEXT[20..]);
-        assert_eq!(ClusterSecret::parse(&wrapped).unwrap().id(), director().id());
+        assert_eq!(
+            ClusterSecret::parse(&wrapped).unwrap().id(),
+            director().id()
+        );
     }
 
     #[test]
@@ -215,7 +218,11 @@ mod tests {
         let error = |text: &str| ClusterSecret::parse(text).err().unwrap();
 
         assert_eq!(error(&TEXT[1..]), SecretError::TooShort(31));
-        assert!(error(&format!("{TEXT}\u{a0}")).to_string().contains("U+00A0"));
+        assert!(
+            error(&format!("{TEXT}\u{a0}"))
+                .to_string()
+                .contains("U+00A0")
+        );
         assert_eq!(
             error(&director().witness_text()[..40]),
             SecretError::DamagedWitnessSecret

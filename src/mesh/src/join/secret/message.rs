@@ -32,8 +32,7 @@ pub enum Request {
 }
 
 /// The response to a [`Request`].
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(Debug))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Response {
     /// The responder's state.
     Standing(Standing),

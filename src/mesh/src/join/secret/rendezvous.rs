@@ -144,7 +144,12 @@ fn listen(link: &LinkAddress, host: &Arc<Host>) -> Result<Listener, MeetingError
     };
 
     let key = PrivateKey::generate()?;
-    Ok(Listener::open(&[link.listen], &key, tls::ALPN_SECRET, serve)?)
+    Ok(Listener::open(
+        &[link.listen],
+        &key,
+        tls::ALPN_SECRET,
+        serve,
+    )?)
 }
 
 impl Rendezvous<'_> {

@@ -32,6 +32,7 @@ use crate::failover::TieBreakerError;
 use crate::host::resources::{longest_stop, prepare_move, query_phase};
 use axum::http::StatusCode;
 use hamesh_config::{Config, UnusableServer, VipMode};
+use hamesh_mesh::join::secret::name_digest;
 use hamesh_mesh::wall_now;
 use hamesh_model::InstanceName;
 use hamesh_model::ipvs::MAX_WEIGHT;
@@ -40,6 +41,7 @@ use hamesh_model::text::quote_operand;
 use hamesh_raft::RaftStatus;
 use hamesh_state::ClusterView;
 use hamesh_state::codec::LEVELS;
+use hamesh_state::codec::REVOCATION_LEVEL;
 use hamesh_state::command::{Command, GroupName, InvitationId, NodeId, Role, public_name};
 use hamesh_state::pool::PoolFull;
 use hamesh_state::state::State;
@@ -434,24 +436,12 @@ impl CommandHandler {
             return Err(AdminError::TtlOutOfRange(ttl));
         }
 
-        let expires_at = wall_now() + ttl;
-        let token = self
+        let (token, command) = self
             .admission
-            .generate_token(role, expires_at)
+            .prepare_invitation(role, ttl, count)
             .map_err(AdminError::Token)?;
-
-        let pins = self.admission.pins_of(&token).map_err(AdminError::Token)?;
-
         let id = token.invitation;
-        self.propose(Command::Invite {
-            id,
-            secret_hash: token.secret_hash(),
-            role,
-            expires_at,
-            count,
-            pins: Some(pins),
-        })
-        .await?;
+        self.propose(command).await?;
 
         // A joining node contacts this node first, so the invitation must have been applied here.
         self.wait_until(|view, _| view.state.invitations.contains_key(&id))
@@ -460,8 +450,15 @@ impl CommandHandler {
         Ok(token.encode())
     }
 
-    /// Revokes the join token whose ID is `text`, unless it has been used up.
+    /// Revokes the secret or the join token whose ID is `text`, unless that has been used up.
     async fn revoke_token(&self, text: &str) -> Result<String, AdminError> {
+        if let Some(secret) = self.admission.load_secret().await
+            && secret.id() == text
+        {
+            self.revoke(secret.digest()).await?;
+            return Ok(format!("the secret {text} was revoked on all directors"));
+        }
+
         let state = self.cluster.state();
         let Some((&id, invitation)) = state
             .invitations
@@ -483,6 +480,14 @@ impl CommandHandler {
 
         self.revoke_invitation(id).await?;
         Ok(format!("join token {id} was revoked"))
+    }
+
+    /// Excludes a secret or a name from joins by secret.
+    async fn revoke(&self, digest: [u8; 32]) -> Result<(), ProposalError> {
+        self.propose(Command::Revoke(digest)).await?;
+        self.wait_until(|view, _| view.state.is_revoked(&digest))
+            .await;
+        Ok(())
     }
 
     async fn revoke_invitation(&self, id: InvitationId) -> Result<(), ProposalError> {
@@ -943,6 +948,11 @@ impl CommandHandler {
         let has_takeovers = self.cluster.state().chosen_tie_breaker().is_some()
             || self.config.borrow().power_fencing.is_some();
         let could_serve_alone = is_director && has_takeovers;
+
+        // This comes first, because it has no effect while the name belongs to a member.
+        if self.cluster.state().format_level() >= REVOCATION_LEVEL {
+            self.revoke(name_digest(&name)).await?;
+        }
 
         let result = self.propose(Command::Remove { node }).await;
         // A retry is refused if the first attempt succeeded and its reply was lost.

@@ -199,6 +199,13 @@ impl Cluster {
         registration::bootstrap(&self.handle.raft, &self.identity, config)
             .await
             .context("cannot bootstrap the cluster")?;
+
+        if data_dir.has(Marker::ClockTokens) {
+            registration::begin_tokens_at_clock(&self.handle.raft)
+                .await
+                .context("cannot bootstrap the cluster")?;
+            data_dir.remove(Marker::ClockTokens)?;
+        }
         data_dir.remove(Marker::Bootstrap)
     }
 

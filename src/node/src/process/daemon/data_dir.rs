@@ -14,6 +14,7 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::fs::{self, File};
 use std::io;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 /// A corrupt Raft log is kept under this name.
@@ -32,7 +33,8 @@ const MARKER_MODE: u32 = 0o600;
 /// | `.probe` | Exists for an instant, to test the directory | `hamesh_raft::store` |
 /// | `raft.redb.damaged` | The last corrupt log | This type |
 /// | `bootstrap`, `recover`, `refused`, `leave` | See `Marker` | This type |
-/// | `out-of-service` | See `Marker` | This type |
+/// | `out-of-service`, `clock-tokens`, `tie-breaker` | See `Marker` | This type |
+/// | `join.secret`, `promise` | The state of a join by secret | `hamesh_mesh::join::secret` |
 /// | `power-fencing.json` | The state of power fencing | `cluster::power_fencing` |
 /// | `events.jsonl` | The event history | `cluster::history` |
 /// | `revisions.json`, `cluster-*.toml` | The replicated configuration | `admin::rollout` |
@@ -50,6 +52,10 @@ pub struct DataDir {
 pub(super) enum Marker {
     /// Exists from `hamesh init` until the first log entries are written.
     Bootstrap,
+    /// Accompanies [`Self::Bootstrap`] if the fencing tokens must begin at the clock.
+    ClockTokens,
+    /// Exists until a new pair has its tie-breaker. Contains the address, unless that is the default.
+    TieBreaker,
     /// Requests a forced recovery. Contains the names of the members to exclude, one per line.
     Recover,
     /// Contains the reason for a permanent refusal of this directory, for example as a clone.
@@ -65,6 +71,8 @@ impl Marker {
     fn file_name(self) -> &'static str {
         match self {
             Self::Bootstrap => "bootstrap",
+            Self::ClockTokens => "clock-tokens",
+            Self::TieBreaker => "tie-breaker",
             Self::Recover => "recover",
             Self::Refused => "refused",
             Self::Leave => "leave",
@@ -168,6 +176,43 @@ impl DataDir {
             .with_context(|| format!("cannot create {}", self.path.display()))?;
 
         Ok(self.write(Marker::Bootstrap, "")?)
+    }
+
+    /// Makes the fencing tokens of the new cluster begin at the clock. They then exceed those of an
+    /// earlier cluster on the same hosts.
+    pub fn request_clock_tokens(&self) -> io::Result<()> {
+        self.write(Marker::ClockTokens, "")
+    }
+
+    /// Makes the daemon set a tie-breaker once the second director has joined. An `address` of `None`
+    /// selects the gateway.
+    pub fn request_tie_breaker(&self, address: Option<IpAddr>) -> io::Result<()> {
+        let text = address.map(|address| address.to_string());
+        self.write(Marker::TieBreaker, &text.unwrap_or_default())
+    }
+
+    /// Passes the address of [`Self::request_tie_breaker`] to `adopt`, and then ends the request.
+    pub(super) async fn finish_tie_breaker_request(&self, adopt: impl AsyncFnOnce(Option<IpAddr>)) {
+        let Ok(text) = read_limited(&self.path_of(Marker::TieBreaker)) else {
+            return;
+        };
+
+        adopt(text.parse().ok()).await;
+        if let Err(error) = self.remove_durably(Marker::TieBreaker) {
+            tracing::warn!(%error, "cannot end the request for a tie-breaker");
+        }
+    }
+
+    /// Creates the directory, and keeps other commands from joining in it while the file is open.
+    pub fn lock_for_join(&self) -> Result<File> {
+        let path = self.path.display();
+        create_private_directory(&self.path).with_context(|| format!("cannot create {path}"))?;
+
+        let directory = File::open(&self.path).with_context(|| format!("cannot open {path}"))?;
+        directory.try_lock().map_err(|_| {
+            anyhow!("another command is joining this host. Wait for it, or stop it")
+        })?;
+        Ok(directory)
     }
 
     /// Whether `node` must write the first log entries of a new cluster.

@@ -225,7 +225,11 @@ impl Site {
             }
         }
 
-        let members: Vec<_> = self.hosts.values().filter(|it| it.cluster.is_some()).collect();
+        let members: Vec<_> = self
+            .hosts
+            .values()
+            .filter(|it| it.cluster.is_some())
+            .collect();
         let lacks_director = matches!(&members[..], [only] if only.role == Role::Witness);
         assert!(
             members.len() == self.hosts.len() || lacks_director,

@@ -32,7 +32,9 @@ fn member(proven: Role, cluster: ClusterId) -> Report {
 }
 
 fn survey<const N: usize>(results: [(u8, Result<Report, ExchangeError>); N]) -> Survey {
-    results.map(|(number, result)| (host(number), result)).into()
+    results
+        .map(|(number, result)| (host(number), result))
+        .into()
 }
 
 fn promise_to(founder: u8) -> Promise {

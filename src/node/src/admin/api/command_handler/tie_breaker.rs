@@ -17,10 +17,14 @@ use tokio::time::sleep;
 
 /// Outlasts all attempts of a rehearsal with the longest lease.
 const REHEARSAL_TIMEOUT: Duration = Duration::from_secs(22);
-/// How often the leader checks whether a suspended tie-breaker can be tested.
+/// How often a director checks whether a tie-breaker that is not in force can be tested.
 const RESUMPTION_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The time from a failed test of a suspended tie-breaker to the next.
 const RESUMPTION_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// The number of failed tests after which a new pair stays without its tie-breaker. Later attempts
+/// could overrule `hamesh pair none`.
+const ADOPTION_ATTEMPTS: usize = 4;
+const ADOPTION_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 impl CommandHandler {
     /// Makes `requested` the tie-breaker, or the default choice if it is `None`.
@@ -130,6 +134,50 @@ impl CommandHandler {
     }
 }
 
+/// The tie-breaker of a pair that is founded with a secret.
+impl CommandHandler {
+    /// Runs [`Self::set_tie_breaker`] once the second director is connected, unless an operator has
+    /// made a choice by then.
+    pub async fn adopt_tie_breaker(&self, requested: Option<IpAddr>) {
+        let mut failures = 0;
+        while failures < ADOPTION_ATTEMPTS {
+            let mut views = self.cluster.raft.view();
+            let has_peer = views.wait_for(|view| view.state.members.len() > 1);
+            if has_peer.await.is_err() {
+                return;
+            }
+
+            let snapshot = self.collector.snapshot().await;
+            let is_chosen = snapshot.state.chosen_tie_breaker().is_some()
+                || snapshot.config.power_fencing.is_some();
+            let Some(peer) = snapshot
+                .state
+                .peer_of(snapshot.local)
+                .filter(|_| !is_chosen)
+            else {
+                return;
+            };
+            if !can_rehearse_with(&snapshot, peer) {
+                sleep(RESUMPTION_POLL_INTERVAL).await;
+                continue;
+            }
+
+            let force = false;
+            let Err(error) = self.set_tie_breaker(requested, force).await else {
+                store_on_directors(&self.cluster).await;
+                return;
+            };
+            tracing::warn!(%error, "cannot set the tie-breaker of the new pair");
+            failures += 1;
+            sleep(ADOPTION_RETRY_INTERVAL).await;
+        }
+    }
+}
+
+fn can_rehearse_with(snapshot: &Snapshot, peer: NodeId) -> bool {
+    snapshot.participants.nodes.contains(&peer) && snapshot.failover.lease_peers.contains(&peer)
+}
+
 /// The return of the tie-breaker after a forced recovery.
 impl CommandHandler {
     /// Puts a suspended tie-breaker back in force once both directors have passed a rehearsal.
@@ -157,9 +205,7 @@ impl CommandHandler {
         };
 
         let is_leader = self.cluster.raft.status().borrow().leading.is_some();
-        let is_connected = snapshot.participants.nodes.contains(&peer)
-            && snapshot.failover.lease_peers.contains(&peer);
-        if !is_leader || !is_connected {
+        if !is_leader || !can_rehearse_with(&snapshot, peer) {
             return Ok(());
         }
 

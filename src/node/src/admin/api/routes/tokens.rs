@@ -19,6 +19,8 @@ use utoipa::ToSchema;
 pub struct TokenList {
     /// In order of expiry.
     pub tokens: Vec<TokenStatus>,
+    /// The ID of the secret with which this director admits hosts, unless that is revoked.
+    pub secret: Option<String>,
 }
 
 /// A join token, without its secret.
@@ -80,5 +82,10 @@ pub(super) async fn list_tokens(
     }
     tokens.sort_by_key(|token| token.expires_at);
 
-    Ok(Json(TokenList { tokens }))
+    let stored = api.commands.admission.load_secret().await;
+    let secret = stored
+        .filter(|secret| !state.is_revoked(&secret.digest()))
+        .map(|secret| secret.id());
+
+    Ok(Json(TokenList { tokens, secret }))
 }
