@@ -175,10 +175,10 @@ fn recipes_are_valid_and_match_their_pages() -> Result<()> {
 }
 
 /// Checks that `cluster.toml` loads, that the page shows it unchanged if at all, and that the page
-/// links to every file.
+/// links to every file. A recipe without that file lets `hamesh join` generate it.
 fn check_recipe(loader: &ExampleLoader, directory: &Path) -> Result<()> {
     let page = Page::read(&directory.join("README.md"))?;
-    let cluster = fs::read_to_string(directory.join("cluster.toml"))?;
+    let cluster = fs::read_to_string(directory.join("cluster.toml")).unwrap_or_default();
     loader.load_file(FileKind::Cluster, &cluster)?;
     for block in page
         .blocks

@@ -157,8 +157,8 @@ fn forms_and_repairs_a_pair(lab: &Fixture) -> Result<()> {
 
     // The lowest host would found the cluster again if it took silence for absence.
     let cluster = cluster_of(&lb2);
-    lb1.set_plugged(false);
     rebuild(&mut lb1)?;
+    lb1.set_plugged(false);
     lab.wait_owner("lb2")?;
     start(&lb1, &command)?;
     wait_output(&lb1, &format!("{}:7112 does not respond", lb2.address()))?;
@@ -310,12 +310,12 @@ fn survives_random_faults(lab: &Fixture) -> Result<()> {
     for _ in 0..12 {
         let index = random.usize(..nodes.len());
         let node = &mut nodes[index];
-        node.set_plugged(random.bool());
         if index == 2 && random.bool() {
             rebuild(node)?;
         } else {
             power_cycle(node)?;
         }
+        node.set_plugged(random.bool());
         start(node, &command)?;
 
         holds_for(Duration::from_millis(random.u64(..2500)), || {

@@ -325,11 +325,10 @@ fn conversion_keeps_a_missing_script_only_on_request() {
         5,
         "{text}"
     );
-    assert_eq!(
-        text.matches("keepalived ignores this script here, but in cluster.toml it fails")
-            .count(),
-        5,
-        "{text}"
-    );
+    let is_warning = |line: &str| {
+        line.contains("keepalived ignores this script here, but in cluster.toml it fails")
+            && line.ends_with("(in 5 places)")
+    };
+    assert!(text.lines().any(is_warning), "{text}");
     assert!(text.contains("run one after another"), "{text}");
 }

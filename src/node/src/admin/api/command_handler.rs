@@ -7,8 +7,6 @@ mod last_server;
 mod servers;
 mod tie_breaker;
 
-pub(super) use servers::find_service;
-
 use super::command::{AdminCommand, CommandResponse};
 use super::error::NotFound;
 use crate::admin::rollout::Rollout;

@@ -7,6 +7,7 @@ use axum::body::to_bytes;
 use axum::http::StatusCode;
 use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE, WWW_AUTHENTICATE};
 use axum::response::{IntoResponse, Response};
+use hamesh_config::{Config, ServiceConfig};
 use hamesh_model::text::list_first;
 use serde::{Deserialize, Serialize};
 use std::fmt::Display;
@@ -111,4 +112,12 @@ pub(super) async fn convert_rejection(response: Response) -> Response {
     head.headers.remove(CONTENT_TYPE);
     head.headers.remove(CONTENT_LENGTH);
     (head, Json(ErrorResponse { error })).into_response()
+}
+
+pub(super) fn find_service<'a>(
+    config: &'a Config,
+    name: &str,
+) -> Result<&'a ServiceConfig, NotFound> {
+    let service = config.services.get(name);
+    service.ok_or_else(|| NotFound::new("service", name, config.services.keys()))
 }

@@ -2,12 +2,12 @@
 
 use super::{AdminError, CommandHandler};
 use crate::admin::api::command::PoolServer;
-use crate::admin::api::error::NotFound;
+use crate::admin::api::error::{NotFound, find_service};
 use crate::cluster::history::Problem;
 use crate::cluster::proposer::ProposalError;
 use hamesh_balancer::health::stops_connections;
 use hamesh_balancer::pools::ApprovalKey;
-use hamesh_config::{Config, RealServerConfig, ServiceConfig};
+use hamesh_config::{RealServerConfig, ServiceConfig};
 use hamesh_model::ipvs::MAX_WEIGHT;
 use hamesh_raft::RaftStatus;
 use hamesh_state::ClusterView;
@@ -305,14 +305,6 @@ impl CommandHandler {
             .ok();
         Ok(())
     }
-}
-
-pub(in crate::admin::api) fn find_service<'a>(
-    config: &'a Config,
-    name: &str,
-) -> Result<&'a ServiceConfig, NotFound> {
-    let service = config.services.get(name);
-    service.ok_or_else(|| NotFound::new("service", name, config.services.keys()))
 }
 
 /// Checks that the `service` called `name` can use `server`, and returns its entry for the pool.
