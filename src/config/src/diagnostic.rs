@@ -552,15 +552,40 @@ impl ParseContext {
         }
     }
 
-    /// Reports a fault if `text`, the value of `key`, had undecodable bytes.
-    pub fn require_decodable(&self, key: &str, text: &str, span: &Span) {
-        if !is_damaged(text) {
-            return;
+    /// Reports a fault if `text`, the value of `key`, had undecodable bytes, and a warning if it has a
+    /// character that only looks like ASCII, or is invisible.
+    pub fn check_exact_text(&self, key: &str, text: &str, span: &Span) {
+        // Without backticks, the messages are not redacted.
+        if is_damaged(text) {
+            let fault = Diagnostic::fault(span, format!("the value of {key} {UNDECODABLE}"));
+            self.report_fault(fault);
+        } else if let Some(name) = text
+            .chars()
+            .filter(|it| !it.is_ascii())
+            .find_map(name_misleading)
+        {
+            self.warn(span, format!("the value of {key} contains {name}"));
         }
+    }
 
-        // Without backticks, the message is not redacted.
-        let fault = Diagnostic::fault(span, format!("the value of {key} {UNDECODABLE}"));
-        self.report_fault(fault);
+    /// Reports a fault, and returns false, if a carriage return alone ends a line of `file`.
+    /// keepalived would read the following lines as a part of that one.
+    pub fn require_line_feeds(&self, file: &Arc<SourceFile>) -> bool {
+        let Some(index) = file
+            .text
+            .lines()
+            .position(|line| line.trim().contains('\r'))
+        else {
+            return true;
+        };
+
+        let message = format!(
+            "in line {}, the lines end with a carriage return only",
+            index + 1
+        );
+        let fault = Diagnostic::fault(&Span::whole_file(file), message);
+        self.report_fault(fault.help("save the file with Unix or Windows line ends"));
+        false
     }
 
     /// Reports a [`Severity::Fault`]. A conversion would make it permanent, and so fails.

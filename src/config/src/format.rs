@@ -23,7 +23,7 @@ impl FileFormat {
 
         let mut lines = file
             .text
-            .lines()
+            .split(['\n', '\r'])
             .map(str::trim)
             .filter(|line| !line.is_empty() && !line.starts_with(['#', '!']));
         let Some(first) = lines.clone().next() else {

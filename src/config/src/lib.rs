@@ -12,6 +12,7 @@
 //! Every stage continues after an error, so all errors are reported at once, each with its file,
 //! line and column. Files are read through a [`FileSource`].
 
+mod check;
 mod convert;
 mod diagnostic;
 pub mod diff;
@@ -37,6 +38,7 @@ mod toml;
 pub mod trusted_path;
 mod validate;
 
+pub use check::{CheckReport, check};
 pub use convert::{
     ConvertOptions, Merged, convert, convert_loaded, find_changes, merge, secret_files,
 };
@@ -45,8 +47,7 @@ pub use host::missing_interfaces;
 pub use interfaces::{AUTO_INTERFACE, InterfaceAddress, find_interface};
 pub use keepalived::{DumpOptions, keepalived_files, parse_umask};
 pub use load::{
-    CheckReport, ClusterConfig, Loader, check, load, load_node_settings, locate_cluster_file,
-    witness_copy,
+    ClusterConfig, Loader, load, load_node_settings, locate_cluster_file, witness_copy,
 };
 pub use local_servers::{BlockedServer, find_blocked_servers};
 pub use privileged::privileged_items;

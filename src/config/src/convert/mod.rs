@@ -21,7 +21,7 @@ use super::schema::{
     BfdConfig, Config, InstanceConfig, IpvsConfig, LeaseProfile, NotifyConfig, ServiceConfig,
     StaticConfig, SyncGroup, TrackScript, UpDownDelays, longest_vrrp_gap,
 };
-use super::source::Disk;
+use super::snapshot::ConfigSnapshot;
 use super::validate::validate;
 use changes::{
     describe_advertisements, describe_first_failure, describe_rename, describe_timers,
@@ -82,7 +82,7 @@ struct Parts<'a> {
 /// # Errors
 /// The file cannot be read, is not a `keepalived.conf`, or is invalid.
 pub fn convert(path: &Path, options: ConvertOptions<'_>) -> Result<String, ConfigErrors> {
-    let mut cx = ParseContext::with_script_scan(Disk);
+    let mut cx = ParseContext::with_script_scan(ConfigSnapshot::new(path, None));
     cx.is_converting = true;
     cx.keeps_unusable_scripts = options.keeps_scripts;
 

@@ -3,6 +3,7 @@
 use super::lexer::Word;
 use crate::diagnostic::{Diagnostic, ParseContext};
 use Handling::{Ignored, Misplaced, Rejected};
+use hamesh_model::text::name_misleading;
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
@@ -161,6 +162,13 @@ pub(super) fn report_unexpected(word: &Word, expected: &[KeywordSet], cx: &Parse
         Some((Misplaced, help)) => cx.report(error("is not valid here").help(*help)),
         Some((Rejected, help)) => {
             cx.without_recovery(|| cx.report(error("is not supported").help(*help)));
+        }
+        // A keyword that looks right must not be skipped, possibly with its whole block.
+        None if keyword.chars().any(|it| name_misleading(it).is_some()) => {
+            cx.report_fault(Diagnostic::fault(
+                span,
+                format!("unknown keyword `{keyword}`"),
+            ));
         }
         None => cx.report(describe_unknown(word, expected, cx)),
     }

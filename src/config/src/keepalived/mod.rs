@@ -78,9 +78,7 @@ pub(super) fn parse(
 /// Reports a file that has contents, of which nothing would take effect.
 fn check_understood(file: &Arc<SourceFile>, statements: &[Statement], cx: &ParseContext) {
     let span = Span::whole_file(file);
-    if file.text.trim_end().contains('\r') && !file.text.trim_end().contains('\n') {
-        let fault = Diagnostic::fault(&span, "the lines end with a carriage return only");
-        cx.report_fault(fault.help("save the file with Unix or Windows line ends"));
+    if !cx.require_line_feeds(file) {
         return;
     }
 

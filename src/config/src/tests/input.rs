@@ -168,3 +168,37 @@ fn include_finds_all_matches_among_many_other_files() {
     // The list also has the file itself and the pattern.
     assert_eq!(crate::keepalived_files(&path, None).len(), 102);
 }
+
+#[test]
+fn concatenated_file_loses_no_instance_silently() {
+    let second = KEEPALIVED.replace("web", "mail").replace('1', "2");
+
+    let with_carriage_returns = format!("# mail\n{second}").replace('\n', "\r");
+    let text = refusal("k.conf", format!("{KEEPALIVED}{with_carriage_returns}"));
+    assert_contains(
+        &text,
+        "in line 8, the lines end with a carriage return only",
+    );
+
+    let text = refusal("k.conf", format!("{KEEPALIVED}\u{feff}{second}"));
+    assert_contains(&text, "U+FEFF");
+}
+
+#[test]
+fn invisible_character_in_a_value_or_a_node_name_is_a_warning() {
+    let password = "authentication {\n auth_type PASS\n auth_pass geheim\u{a0}\n}\n  interface";
+    let files = [
+        ("k.conf", KEEPALIVED.replace("interface", password)),
+        ("cluster.toml", CLUSTER.replace("eth0", "eth0\u{200b}")),
+        (
+            "cluster.toml",
+            format!("{CLUSTER}priority = {{ \"lb1\u{200b}\" = 9 }}"),
+        ),
+    ];
+
+    for (name, text) in files {
+        let report = check_file(name, text).unwrap();
+        let warnings: String = report.warnings.iter().map(Diagnostic::summary).collect();
+        assert_contains(&warnings, "contains a");
+    }
+}

@@ -10,6 +10,7 @@ use crate::schema::{DEFAULT_ADVERT_INTERVAL, DEFAULT_PRIORITY, VipEntry, VipMode
 use crate::syntax::{self, HMAC_MODES, HMAC_WINDOW_SECS, MAX_DELAY, MAX_GARP_REFRESH};
 use hamesh_model::link::LOOPBACK;
 use hamesh_model::route::Routing;
+use hamesh_model::text::name_misleading;
 use hamesh_state::command::Family;
 use hamesh_vrrp::checksum::ChecksumMode;
 use hamesh_vrrp::timing::{Garp, Timing};
@@ -454,7 +455,18 @@ fn read_password(section: &Section<'_>, version: Version) -> Option<Auth> {
         return None;
     }
 
-    let message = match syntax::read_secret(&path.value, section.cx) {
+    let password = syntax::read_secret(&path.value, section.cx);
+    if let Some(name) = password
+        .iter()
+        .flat_map(|it| it.chars())
+        .find_map(name_misleading)
+    {
+        section
+            .cx
+            .warn(&path.span, format!("the password contains {name}"));
+    }
+
+    let message = match password {
         Err(error) => format!("cannot read the password: {error}"),
         Ok(password) if password.is_empty() => "the password is empty".to_owned(),
         Ok(password) if password.len() > Password::MAX_LEN => {

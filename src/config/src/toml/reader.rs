@@ -345,10 +345,14 @@ impl<'a> Value<'a> {
 
     /// Reads each value of a table with arbitrary keys.
     pub fn read_map<T>(self, read: impl Fn(Self) -> Option<T>) -> BTreeMap<String, T> {
+        let cx = self.cx;
         self.entries()
             .into_iter()
             .flatten()
-            .filter_map(|(key, value)| Some((key.value, read(value)?)))
+            .filter_map(|(key, value)| {
+                cx.check_exact_text("this name", &key.value, &key.span);
+                Some((key.value, read(value)?))
+            })
             .collect()
     }
 
@@ -391,7 +395,7 @@ impl<'a> Value<'a> {
     pub fn string(self) -> Option<Spanned<String>> {
         let text = self.value.as_str().or_else(|| self.expected("a string"))?;
         if !LABEL_KEYS.contains(&self.name.as_str()) {
-            self.cx.require_decodable(&self.name, text, &self.span);
+            self.cx.check_exact_text(&self.name, text, &self.span);
         }
 
         self.accept(text.to_owned())

@@ -103,6 +103,7 @@ pub(super) fn read_matching(
     for path in paths {
         match cx.read(&path) {
             Ok(file) => {
+                cx.require_line_feeds(&file);
                 cx.record_include(&path, !file.text.trim().is_empty());
                 files.push(file);
             }

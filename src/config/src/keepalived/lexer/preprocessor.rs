@@ -431,7 +431,7 @@ impl Preprocessor<'_> {
     /// Pushes the files that the directive `KEYWORD PATTERN` on `line` includes.
     fn include_files(&mut self, line: &Line, keyword: &str, pattern: &str, checks: IncludeChecks) {
         let span = line.span(&line.text);
-        self.cx.require_decodable(keyword, pattern, &span);
+        self.cx.check_exact_text(keyword, pattern, &span);
 
         if pattern.starts_with(['"', '\'']) {
             let message = format!(

@@ -101,7 +101,7 @@ pub(super) fn tokenize(line: &Line, cx: &ParseContext) -> Vec<Token> {
             if let Some(word) = &word
                 && (quoting == Quoting::Shell || EXACT_KEYWORDS.contains(&head.value.as_str()))
             {
-                cx.require_decodable(&head.value, &word.value, &word.span);
+                cx.check_exact_text(&head.value, &word.value, &word.span);
             }
             arguments.extend(word);
         } else {

@@ -123,6 +123,8 @@ pub(super) struct VirtualAddresses {
     pub advertised_only: Vec<IpAddr>,
     /// The addresses with the option `use_vmac`, each with its `dev`.
     use_vmac: BTreeSet<(IpAddr, String)>,
+    /// All addresses so far, so that only a repeated one needs a search.
+    seen: BTreeSet<IpAddr>,
 }
 
 impl VirtualAddresses {
@@ -194,7 +196,8 @@ impl VirtualAddresses {
             ScopedAddress::new(earlier.addr(), earlier.options.device.as_ref().or(primary))
                 == scoped
         };
-        if let Some(earlier) = self.entries().find(is_duplicate) {
+        let is_repeated = !self.seen.insert(ip);
+        if is_repeated && let Some(earlier) = self.entries().find(is_duplicate) {
             let error = Diagnostic::error(span, format!("`{ip}` is listed twice"));
             if let (Some(earlier_device), Some(device)) = (&earlier.options.device, &options.device)
                 && earlier_device != device

@@ -818,7 +818,10 @@ impl ProblemKind {
             Self::Host(finding) => &finding.advice(),
             Self::CaRotationIncomplete => "Run `hamesh ca rotate` on a director",
             Self::NoHolder | Self::NoStandby | Self::NotAnnounced | Self::SingleAnnouncer => {
-                &format!("{EXPLAIN_COMMAND} {vip}` gives the reason for each node")
+                &format!(
+                    "{EXPLAIN_COMMAND} {}` gives the reason for each node",
+                    quote_operand(vip)
+                )
             }
             Self::OmittedByPeer(peer) => &format!(
                 "Restore the connection to {peer}. If that node must join again, stop hamesh there, \
