@@ -22,6 +22,7 @@ use std::path::Path;
 const UNUSED_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 1);
 const VIP_IN_USE_ADVICE: &str = "Nothing was changed.
 If a cluster serves it, run `hamesh token` on one of its directors, and `hamesh join TOKEN` here.
+With a secret, add that director to --peers instead.
 If keepalived serves it, run `hamesh migrate`. Otherwise choose an unused address.
 `hamesh init --config FILE` skips this check, but a second cluster gives the VIP two owners";
 
@@ -110,6 +111,11 @@ impl ClusterOptions {
         Ok(())
     }
 
+    /// Fails unless `config` has the VIPs and trackers of these options.
+    pub fn check_existing(&self, config: &Config) -> anyhow::Result<()> {
+        files::check_vips(config, &self.vips, self.vrid, &self.processes)
+    }
+
     /// Drafts a `cluster.toml` for the requested VIPs.
     ///
     /// Returns `None` if there is already a configuration, which must then have these VIPs.
@@ -119,7 +125,7 @@ impl ClusterOptions {
         config: &'a Config,
     ) -> anyhow::Result<Option<ClusterFileDraft<'a>>> {
         let Some(path) = find_missing_cluster_file(config) else {
-            files::check_vips(config, &self.vips, self.vrid, &self.processes)?;
+            self.check_existing(config)?;
             return Ok(None);
         };
         ensure!(

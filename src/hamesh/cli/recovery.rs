@@ -27,6 +27,7 @@ use hamesh_node::process::daemon::data_dir::DataDir;
 use hamesh_raft::{Store, store};
 use hamesh_state::codec::{FormatLevel, SUSPENSION_LEVEL};
 use hamesh_state::command::Role;
+use hamesh_state::state::State;
 use hamesh_vrrp::neighbour::format_mac;
 use hamesh_vrrp::router::StateKind;
 use std::collections::BTreeSet;
@@ -420,7 +421,7 @@ impl RestoreArgs {
 
         // By now, a killed node has stopped answering, and a survivor has taken over.
         if !self.force {
-            ensure_vips_unserved(path, &backup, &config)?;
+            ensure_vips_unserved(path, &backup, &state, &config)?;
         }
 
         // Existing configuration files take precedence over those in the backup.
@@ -462,9 +463,16 @@ fn restored_loader<'a>(path: &'a Path, backup: &'a Backup) -> Loader<'a> {
 /// Fails if another host serves a VIP of `backup`, or of `local`, the configuration at `path`.
 ///
 /// A surviving member would follow the restored node, and undo every change since the backup.
-fn ensure_vips_unserved(path: &Path, backup: &Backup, local: &Config) -> Result<(), Failure> {
+fn ensure_vips_unserved(
+    path: &Path,
+    backup: &Backup,
+    state: &State,
+    local: &Config,
+) -> Result<(), Failure> {
     netns::enter(local.net_namespace.as_deref())?;
-    ensure_no_other_owner(local)?;
+    let links = state.members.values().flat_map(|it| it.address.listen());
+    let members: Vec<_> = links.map(|link| link.ip()).collect();
+    ensure_no_other_owner(local, &members)?;
 
     let Some(saved) = &backup.cluster_config else {
         return Ok(());
@@ -477,13 +485,17 @@ fn ensure_vips_unserved(path: &Path, backup: &Backup, local: &Config) -> Result<
         .draft_cluster_file(&saved.text)
         .load()
         .map_err(unprobed)?;
-    ensure_no_other_owner(&config)
+    ensure_no_other_owner(&config, &members)
 }
 
-fn ensure_no_other_owner(config: &Config) -> Result<(), Failure> {
+fn ensure_no_other_owner(config: &Config, members: &[IpAddr]) -> Result<(), Failure> {
     warn_of_host_routes(config);
     let Some((address, mac)) = lan::find_used_vip(config).map_err(unprobed)? else {
-        return Ok(());
+        // Silence proves nothing on a host that is cut off.
+        return match lan::find_disconnection(config, members).map_err(unprobed)? {
+            Some(obstacle) => Err(unprobed(obstacle)),
+            None => Ok(()),
+        };
     };
 
     let obstacle = format!(

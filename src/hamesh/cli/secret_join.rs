@@ -250,7 +250,12 @@ impl<'a> SecretJoin<'a> {
             return Err(Failure::new(ErrorCode::Refused, reason));
         }
 
-        Ok(self.store_secret(&config.node.data_dir)?)
+        self.store_secret(&config.node.data_dir)?;
+        ensure_secret_is_valid(config)?;
+        if config.node.role == Role::Director {
+            println!("it admits hosts with the secret {}", self.secret.id());
+        }
+        Ok(())
     }
 }
 
@@ -322,6 +327,13 @@ impl SecretJoin<'_> {
         file.save()?;
         self.store_secret(&file.config.node.data_dir)?;
         provision::complete_join(&file.config, token, &joined)?;
+
+        let is_director = file.config.node.role == Role::Director;
+        if is_director && self.cluster.check_existing(&file.config).is_err() {
+            println!(
+                "note: the cluster's configuration applies, and differs from --vip or --track"
+            );
+        }
         Ok(Attempt::Done)
     }
 
@@ -394,8 +406,8 @@ impl SecretJoin<'_> {
         if let Some(draft) = self.cluster.draft_cluster_file(&self.host, config)? {
             files::write_cluster_file(draft.path, &draft.text)?;
         }
-        let advice = "This host starts with the file for --vip. It installs the cluster's once you \
-                      run `hamesh config allow FILE` here";
+        let advice = "This host starts with the file for --vip. To give it the cluster's, run \
+                      `hamesh config allow FILE` and `hamesh config apply FILE` here";
         println!("{}", paint(PLAIN, format!("warning: {cause}\n{advice}")));
         Ok(())
     }
@@ -408,11 +420,7 @@ impl SecretJoin<'_> {
         if config.node.role == Role::Witness {
             return Ok(());
         }
-        if list_tokens(config)?.secret.is_none() {
-            let reason = "the secret has been revoked, so this director admits no host with it. \
-                          Repeat the command with a new one";
-            return Err(Failure::new(ErrorCode::Refused, reason));
-        }
+        ensure_secret_is_valid(config)?;
 
         let client = Client::new(config.admin.socket.clone());
         match self.pair {
@@ -453,6 +461,18 @@ impl SecretJoin<'_> {
 
 fn list_tokens(config: &Config) -> Result<TokenList, Failure> {
     Client::new(config.admin.socket.clone()).get("/v1/tokens")
+}
+
+/// Fails if the daemon of a director runs, and refuses the secret that it has stored.
+fn ensure_secret_is_valid(config: &Config) -> Result<(), Failure> {
+    let is_refused = list_tokens(config).is_ok_and(|list| list.secret.is_none());
+    if !is_refused || config.node.role == Role::Witness {
+        return Ok(());
+    }
+
+    let reason = "the secret has been revoked, so this director admits no host with it. Repeat the \
+                  command with a new one";
+    Err(Failure::new(ErrorCode::Refused, reason))
 }
 
 fn check_peers(listed: &[SocketAddr]) -> Result<BTreeSet<SocketAddr>, Failure> {

@@ -480,13 +480,24 @@ fn unsafe_recovery_is_refused(dir: &Path) -> Result<()> {
     bed.ensure_keeps_vip("lb1", start)
 }
 
-/// Rebuilds lb2, and restores its `backup` while another director serves.
-fn ensure_restore_is_refused_beside_a_survivor(cluster: &Cluster, backup: &str) -> Result<()> {
+/// Rebuilds lb2, and restores its `backup` while another director serves, also with lb2 cut off.
+fn ensure_restore_is_refused_beside_a_survivor(test: &TokenBed, backup: &str) -> Result<()> {
+    let (cluster, topology) = (&test.bed.cluster, &test.bed.topology);
     fs::remove_dir_all(cluster.data_dir(LB2))?;
     fs::create_dir(cluster.data_dir(LB2))?;
     ensure_fails(
         cluster.command(LB2, &["restore", backup, "--yes"]),
         &[REFUSED, "hamesh join", "--force"],
+    )?;
+
+    let _lan_cut = topology.lan.cut(
+        &[topology.directors[LB2].lan],
+        &topology.lan_ports_except(LB2, &[]),
+        FrameFilter::Any,
+    );
+    ensure_fails(
+        cluster.command(LB2, &["restore", backup, "--yes"]),
+        &[REFUSED, "no known host responds", "--force"],
     )?;
     ensure!(
         !cluster.data_dir(LB2).join("node.toml").exists(),
@@ -524,7 +535,7 @@ fn old_backup_keeps_tokens_increasing(dir: &Path) -> Result<()> {
     cluster.command(LB1, &["vip", "move", "web", "--to", "lb3"])?;
     test.wait_serving(LB3)?;
     test.kill(&[LB2])?;
-    ensure_restore_is_refused_beside_a_survivor(&test.bed.cluster, file)?;
+    ensure_restore_is_refused_beside_a_survivor(&test, file)?;
 
     test.kill(&[LB1, LB3, WITNESS])?;
     test.bed

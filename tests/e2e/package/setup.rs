@@ -237,7 +237,7 @@ fn repeated_setup_changes_nothing(lab: &Fixture) -> Result<()> {
         &other,
         other_init,
         0,
-        &["`hamesh pair`", "  hamesh join hm1."],
+        &["--pair tie-breaker", "  hamesh join hm1."],
     )?;
     let foreign_join = next_command(&other, other_init)?;
 
