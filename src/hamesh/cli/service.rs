@@ -1,5 +1,6 @@
 //! `hamesh service`: shows the virtual services, and changes their real servers.
 
+mod server_args;
 mod wait;
 
 use super::exit::{ErrorCode, Failure};
@@ -12,6 +13,7 @@ use hamesh_model::text::quote_operand;
 use hamesh_node::admin::api::command::{AdminCommand, PoolServer};
 use hamesh_node::admin::api::error::NotFound;
 use hamesh_state::command::RealServerOverride;
+use server_args::ServerArgs;
 use std::net::SocketAddr;
 use wait::{Goal, WaitOption};
 
@@ -88,16 +90,6 @@ pub enum ServiceCommand {
         #[command(flatten)]
         wait: WaitOption,
     },
-}
-
-#[derive(clap::Args)]
-pub struct ServerArgs {
-    /// The service, as in `[service.NAME]`.
-    service: String,
-    /// The address and port of the real server.
-    server: SocketAddr,
-    #[command(flatten)]
-    daemon: DaemonOptions,
 }
 
 /// The arguments of a command that can stop the connections to a server.

@@ -82,7 +82,7 @@ fn invalid_requests(fixture: &mut Fixture) -> Result<()> {
             "no VIP group",
         ),
         (r#"{"remove_node":{"node":""}}"#.to_owned(), 404, "no node"),
-        (" ".repeat((64 << 10) + 1), 413, "length limit"),
+        (" ".repeat((256 << 10) + 1), 413, "256 KiB"),
     ] {
         let mut connection = AdminConnection::open(&fixture.cluster.socket(LB1))?;
         let (code, text) = connection.request("POST", "/v1/commands", &body)?;

@@ -155,6 +155,14 @@ pub(super) fn report_unexpected(word: &Word, expected: &[KeywordSet], cx: &Parse
     } = word;
     let error = |problem: &str| Diagnostic::error(span, format!("`{keyword}` {problem}"));
 
+    // A keyword that looks right must not be skipped unnoticed, possibly with its whole block.
+    if let Some(character) = keyword.chars().find_map(name_misleading) {
+        let message = format!("unknown keyword `{keyword}`; the line is ignored");
+        let help = format!("it contains {character}; type it again");
+        cx.report_fault(Diagnostic::fault(span, message).help(help));
+        return;
+    }
+
     match BY_KEYWORD.get(keyword.as_str()) {
         Some((Ignored, help)) => {
             cx.report(Diagnostic::warning(span, format!("`{keyword}` has no effect")).help(*help));
@@ -162,13 +170,6 @@ pub(super) fn report_unexpected(word: &Word, expected: &[KeywordSet], cx: &Parse
         Some((Misplaced, help)) => cx.report(error("is not valid here").help(*help)),
         Some((Rejected, help)) => {
             cx.without_recovery(|| cx.report(error("is not supported").help(*help)));
-        }
-        // A keyword that looks right must not be skipped, possibly with its whole block.
-        None if keyword.chars().any(|it| name_misleading(it).is_some()) => {
-            cx.report_fault(Diagnostic::fault(
-                span,
-                format!("unknown keyword `{keyword}`"),
-            ));
         }
         None => cx.report(describe_unknown(word, expected, cx)),
     }

@@ -1,6 +1,6 @@
 //! `--wait` of `service drain` and `service enable`: polls the directors that forward the service.
 
-use super::ServerArgs;
+use super::server_args::ServerArgs;
 use crate::cli::client::encode;
 use crate::cli::exit::{ErrorCode, Failure};
 use crate::cli::output::{PLAIN, paint, print};
