@@ -31,10 +31,11 @@ use chitchat::{
     VersionedValue, spawn_chitchat,
 };
 use hamesh_state::command::NodeId;
+use hamesh_state::mutex::lock;
 use liveness::{Neighbours, Newcomers, find_reachable};
 use schedule::Schedule;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{sleep, sleep_until};
@@ -269,7 +270,7 @@ impl Shared {
     }
 
     fn pending(&self) -> MutexGuard<'_, Pending> {
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.pending)
     }
 }
 

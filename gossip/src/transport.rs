@@ -4,9 +4,10 @@ use async_trait::async_trait;
 use chitchat::transport::{Socket, Transport};
 use chitchat::{ChitchatId, ChitchatMessage, Deserializable, Serializable};
 use hamesh_state::command::NodeId;
+use hamesh_state::mutex::lock;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv6Addr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, mpsc, watch};
 
@@ -57,7 +58,7 @@ pub(crate) struct SocketState {
 
 impl SocketMonitor {
     pub(crate) fn state(&self) -> MutexGuard<'_, SocketState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 }
 
@@ -158,7 +159,7 @@ where
 #[async_trait]
 impl Transport for TransportAdapter {
     async fn open(&self, _listen: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
-        let socket = self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let socket = lock(&self.0).take();
         let socket = socket.ok_or_else(|| anyhow::anyhow!("socket already opened"))?;
         Ok(Box::new(socket))
     }

@@ -26,10 +26,11 @@ use hamesh_state::entry::LogId;
 use hamesh_state::followers::Followers;
 use hamesh_state::leader_contact::LeaderContact;
 use hamesh_state::membership::Membership;
+use hamesh_state::mutex::lock;
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 use std::collections::BTreeSet;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, watch};
 use tokio::time::sleep_until;
@@ -226,7 +227,7 @@ impl Election {
     }
 
     fn contacts(&self) -> MutexGuard<'_, Contacts> {
-        self.contacts.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.contacts)
     }
 }
 

@@ -3,8 +3,9 @@
 use crate::observer::LogObserver;
 use hamesh_state::entry::{EntryPayload, LogEntry, LogId, Snapshot};
 use hamesh_state::membership::Membership;
+use hamesh_state::mutex::lock;
 use hamesh_state::{ClusterView, LogStatus};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use tokio::sync::watch;
 
 /// Reports changes to the observer, one at a time.
@@ -162,7 +163,7 @@ impl LogNotifier {
 
     fn inner(&self) -> MutexGuard<'_, Inner> {
         // Keep reporting after a panic in the observer.
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.inner)
     }
 }
 

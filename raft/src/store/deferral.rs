@@ -7,9 +7,10 @@
 
 use super::database::FlushCallback;
 use super::error::StoreError;
+use hamesh_state::mutex::lock;
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use tokio::sync::watch;
 
 /// Tracks the writes that Raft waits for, and decides when they count as complete.
@@ -112,7 +113,7 @@ impl Deferral {
     }
 
     fn writes(&self) -> MutexGuard<'_, PendingWrites> {
-        self.writes.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.writes)
     }
 }
 

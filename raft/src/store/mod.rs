@@ -22,10 +22,11 @@ use hamesh_state::disk::DiskHealth;
 use hamesh_state::entry::{EntryPayload, LogEntry, LogId, Snapshot, Vote};
 use hamesh_state::log_status::{FollowerLog, LogFault, LogStatus};
 use hamesh_state::membership::Membership;
+use hamesh_state::mutex::lock;
 use hamesh_state::state::State;
 use std::ops::{Bound, RangeBounds};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Instant, SystemTime};
 use writer::{Progress, Writer};
 
@@ -579,10 +580,7 @@ impl Store {
 
     fn contents(&self) -> MutexGuard<'_, Contents> {
         // No code under this lock can panic half-way through a change.
-        self.inner
-            .contents
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        lock(&self.inner.contents)
     }
 }
 

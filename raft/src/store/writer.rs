@@ -10,12 +10,13 @@ use super::file::Medium;
 use hamesh_state::codec::FormatLevel;
 use hamesh_state::command::Leadership;
 use hamesh_state::disk::{DISK_TEST_INTERVAL, DiskMonitor};
+use hamesh_state::mutex::lock;
 use redb::Database;
 use std::collections::VecDeque;
 use std::io;
 use std::path::PathBuf;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
@@ -163,10 +164,6 @@ impl Drop for Writer {
         self.queue(vec![Write::Close(Box::new(drop))]);
         self.join();
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The state of the thread.

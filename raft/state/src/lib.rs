@@ -21,6 +21,7 @@ pub mod leader_contact;
 pub mod log_choice;
 pub mod log_status;
 pub mod membership;
+pub mod mutex;
 pub mod paths;
 pub mod pool;
 mod primitives;

@@ -16,13 +16,14 @@ use super::sections::leases_differ;
 use super::source::{Disk, FileKind, FileSource, SourceFile};
 use hamesh_model::serial_error::SerialError;
 use hamesh_state::codec::{decode_unversioned, encode_unversioned};
+use hamesh_state::mutex::lock;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 /// The files and host properties behind one configuration. Clones share them.
 #[derive(Clone, Serialize, Deserialize)]
@@ -151,7 +152,7 @@ impl ConfigSnapshot {
 
     /// Returns the encoded result of each [`FileSource::read`].
     fn recorded_reads(&self) -> Vec<(PathBuf, Arc<[u8]>)> {
-        let results = self.results.lock().unwrap_or_else(PoisonError::into_inner);
+        let results = lock(&self.results);
 
         let mut reads = Vec::new();
         for (query, result) in results.iter() {
@@ -169,7 +170,7 @@ impl ConfigSnapshot {
         query: Query,
         look_up: impl FnOnce() -> T,
     ) -> T {
-        let mut results = self.results.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut results = lock(&self.results);
         if let Some(bytes) = results.get(&query)
             && let Ok(result) = decode_unversioned(bytes)
         {

@@ -3,9 +3,10 @@
 use rustix::time::{ClockId, clock_gettime};
 use std::io;
 use std::mem::ManuallyDrop;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::runtime::{Builder, Handle};
+
+pub use hamesh_state::mutex::lock;
 
 /// Runs `task` on a new thread with its own single-threaded runtime. Both end when the task does.
 pub fn spawn<F: Future<Output = ()>>(
@@ -32,9 +33,4 @@ pub fn cpu_time() -> Duration {
     clock_gettime(ClockId::ThreadCPUTime)
         .try_into()
         .unwrap_or_default()
-}
-
-/// Locks `mutex`, ignoring poisoning.
-pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

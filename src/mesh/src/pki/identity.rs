@@ -23,6 +23,7 @@ use super::credentials::Credentials;
 use super::parsed::ParsedCredentials;
 use hamesh_kernel::files::{create_private_directory, read_limited, write_atomically};
 use hamesh_kernel::random;
+use hamesh_kernel::thread::lock;
 use hamesh_model::digest::sha256;
 use hamesh_state::address::MeshAddress;
 use hamesh_state::command::{ClusterEpoch, ClusterId, LogOrigin, NodeId, Role, to_hex};
@@ -302,7 +303,7 @@ impl Identity {
         data_dir: &Path,
         change: impl FnOnce(&mut Credentials) -> Result<(), E>,
     ) -> Result<(), E> {
-        let _updating = self.updating.lock().unwrap_or_else(PoisonError::into_inner);
+        let _updating = lock(&self.updating);
 
         let old = self.credentials();
         let mut new = Credentials::clone(&old);

@@ -25,6 +25,7 @@ use crate::pki::identity::{Identity, Peer};
 use crate::pki::tls::{self, TlsError};
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, join_all};
+use hamesh_kernel::thread::lock;
 use hamesh_state::address::{DialAddress, MeshAddress};
 use hamesh_state::codec::{FormatLevel, LEVELS};
 use hamesh_state::command::NodeId;
@@ -33,7 +34,7 @@ use hamesh_state::paths::ResolvedNames;
 use quinn::{Connection, Endpoint, TransportConfig, VarInt};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::AbortHandle;
@@ -579,7 +580,7 @@ impl ConnectionManager {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     fn hello(&self) -> Hello {

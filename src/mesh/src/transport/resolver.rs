@@ -1,11 +1,12 @@
 //! Resolves the host names that members advertise, and keeps the results up to date.
 
+use hamesh_kernel::thread::lock;
 use hamesh_state::address::{DialAddress, LinkAddress};
 use hamesh_state::paths::ResolvedNames;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
@@ -29,7 +30,7 @@ impl Resolver {
         links: impl IntoIterator<Item = &'a LinkAddress>,
         runtime: &Handle,
     ) {
-        let mut tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut tasks = lock(&self.tasks);
         let named: Vec<_> = links
             .into_iter()
             .filter(|link| link.advertise.socket_address().is_none())
