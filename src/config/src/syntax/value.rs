@@ -5,6 +5,7 @@
 
 use crate::diagnostic::{Diagnostic, ParseContext, Span, Spanned};
 use crate::schema::BFD_IDLE_TX;
+use data_encoding::HEXLOWER_PERMISSIVE;
 use hamesh_model::ipvs::Granularity;
 use hamesh_model::text::escape_controls;
 use ipnet::IpNet;
@@ -133,15 +134,7 @@ pub fn lookup<T: Copy>(table: &[(&str, T)], name: &str) -> Option<T> {
 
 /// Decodes pairs of hexadecimal digits. Returns `None` for an odd length or any other character.
 pub(super) fn decode_hex(text: &str) -> Option<Vec<u8>> {
-    let mut bytes = Vec::new();
-    let mut digits = text.chars();
-    while let Some(first) = digits.next() {
-        let high = first.to_digit(16)?;
-        let low = digits.next()?.to_digit(16)?;
-        bytes.push(u8::try_from(high << 4 | low).ok()?);
-    }
-
-    Some(bytes)
+    HEXLOWER_PERMISSIVE.decode(text.as_bytes()).ok()
 }
 
 /// Parses a duration such as `200ms` or `1h`.

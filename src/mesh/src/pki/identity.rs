@@ -21,6 +21,7 @@ use super::authority::{
 };
 use super::credentials::Credentials;
 use super::parsed::ParsedCredentials;
+use data_encoding::HEXLOWER_PERMISSIVE;
 use hamesh_kernel::files::{create_private_directory, read_limited, write_atomically};
 use hamesh_kernel::random;
 use hamesh_kernel::thread::lock;
@@ -732,20 +733,12 @@ impl MemberEntry {
 
     /// Returns the member, or `None` if its key is not 64 hexadecimal digits.
     fn parse(&self) -> Option<(NodeId, Peer)> {
-        let mut key = KeyHash::default();
-        if self.key.len() != 2 * key.len() {
-            return None;
-        }
-
-        for (index, byte) in key.iter_mut().enumerate() {
-            *byte = u8::from_str_radix(self.key.get(index * 2..index * 2 + 2)?, 16).ok()?;
-        }
-
+        let key = HEXLOWER_PERMISSIVE.decode(self.key.as_bytes()).ok()?;
         let peer = Peer {
             name: self.name.clone(),
             role: self.role,
             address: self.address.clone(),
-            key,
+            key: KeyHash::try_from(key).ok()?,
             incarnation: self.incarnation,
         };
         Some((NodeId(self.id), peer))

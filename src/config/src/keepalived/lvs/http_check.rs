@@ -10,8 +10,12 @@ use crate::syntax::{
     HTTP_VERSIONS, check_http_path, parse_body_pattern, parse_digest, parse_status_range,
 };
 use http::uri::PathAndQuery;
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use std::ops::RangeInclusive;
 use std::time::Duration;
+
+/// The ASCII characters that an HTTP path cannot contain.
+const INVALID_IN_PATH: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'<').add(b'>').add(b'`');
 
 const DEFAULT_RETRY_DELAY: Duration = Duration::from_secs(3);
 /// The status codes that pass if a `url` has no `status_code`.
@@ -200,10 +204,7 @@ fn origin_form(path: Word, cx: &ParseContext) -> Word {
         None => path.value.strip_prefix('/').unwrap_or(&path.value),
     };
 
-    let converted = format!(
-        "/{}",
-        relative.bytes().map(encode_path_byte).collect::<String>()
-    );
+    let converted = format!("/{}", utf8_percent_encode(relative, INVALID_IN_PATH));
 
     cx.warn(
         &path.span,
@@ -213,15 +214,6 @@ fn origin_form(path: Word, cx: &ParseContext) -> Word {
         ),
     );
     path.map(|_| converted)
-}
-
-/// Percent-encodes `byte` if a path cannot contain it.
-fn encode_path_byte(byte: u8) -> String {
-    if byte.is_ascii_graphic() && !b"\"<>`".contains(&byte) {
-        char::from(byte).to_string()
-    } else {
-        format!("%{byte:02X}")
-    }
 }
 
 fn parse_status(word: &Word, cx: &ParseContext) -> Option<RangeInclusive<u16>> {
