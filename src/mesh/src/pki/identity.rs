@@ -701,7 +701,6 @@ impl RecordFile {
 /// The format of `members.toml`.
 #[derive(Serialize, Deserialize)]
 struct MembersFile {
-    #[serde(default)]
     member: Vec<MemberEntry>,
 }
 
@@ -710,7 +709,6 @@ struct MembersFile {
 #[serde(deny_unknown_fields)]
 struct MemberEntry {
     id: u64,
-    #[serde(default)]
     name: String,
     role: Role,
     address: MeshAddress,
