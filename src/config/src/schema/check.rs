@@ -1,6 +1,7 @@
 //! Health checks of real servers.
 
 use super::notify::ScriptCommand;
+use super::order::order_by_sort_key;
 use super::tls::TlsConfig;
 use regex::bytes::{Regex, RegexBuilder};
 use std::net::IpAddr;
@@ -13,7 +14,7 @@ use std::time::Duration;
 pub(crate) const MAX_REPLY_LENGTH: u16 = 65_507;
 
 /// A method, its schedule, and the rules that turn its results into up or down.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Check {
     /// The test to perform.
     pub method: CheckMethod,
@@ -52,7 +53,7 @@ impl Check {
 }
 
 /// The meaning of a check's timers, which depends on the format of its file.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TimerRules {
     /// An interval begins at the start of an attempt.
     Native,
@@ -62,7 +63,7 @@ pub enum TimerRules {
 }
 
 /// The test that a check performs.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum CheckMethod {
     /// Opens a TCP connection.
     Tcp,
@@ -175,8 +176,30 @@ pub struct HttpCheck {
     pub tls: Option<TlsConfig>,
 }
 
+impl HttpCheck {
+    fn sort_key(&self) -> impl Ord {
+        let Self {
+            path,
+            host,
+            version,
+            status,
+            digest,
+            regex,
+            no_regex,
+            tls,
+        } = self;
+        let status: Vec<_> = status
+            .iter()
+            .map(|range| (range.start(), range.end()))
+            .collect();
+        (path, host, version, status, digest, regex, no_regex, tls)
+    }
+}
+
+order_by_sort_key!(HttpCheck);
+
 /// A version of HTTP.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum HttpVersion {
     /// HTTP/1.0, without `Connection: close`.
     Http10,
@@ -207,6 +230,10 @@ impl BodyPattern {
     pub fn as_str(&self) -> &str {
         self.0.as_str()
     }
+
+    fn sort_key(&self) -> &str {
+        self.as_str()
+    }
 }
 
 impl PartialEq for BodyPattern {
@@ -217,6 +244,8 @@ impl PartialEq for BodyPattern {
 
 impl Eq for BodyPattern {}
 
+order_by_sort_key!(BodyPattern);
+
 /// The requirements on the reply to a UDP check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UdpReply {
@@ -226,8 +255,16 @@ pub struct UdpReply {
     pub length: RangeInclusive<u16>,
 }
 
+impl UdpReply {
+    fn sort_key(&self) -> impl Ord {
+        (&self.prefix, self.length.start(), self.length.end())
+    }
+}
+
+order_by_sort_key!(UdpReply);
+
 /// A DNS record type (RFC 1035 section 3.2.2, RFC 3596, RFC 4034).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u16)]
 #[expect(missing_docs, reason = "the variants are standard DNS mnemonics")]
 pub enum DnsRecordType {
@@ -243,7 +280,7 @@ pub enum DnsRecordType {
 }
 
 /// The socket options of a check.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ConnectOptions {
     /// Replaces the server's address as the destination.
     pub address: Option<IpAddr>,
@@ -263,7 +300,7 @@ pub struct ConnectOptions {
 
 /// Reduces a server's weight after [`Check::fall`] consecutive slow responses, until
 /// [`Check::rise`] fast ones.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SlowPolicy {
     /// A response is slow if it takes longer than this.
     pub threshold: Duration,
@@ -273,7 +310,7 @@ pub struct SlowPolicy {
 }
 
 /// Marks a server down if too many recent attempts failed, consecutively or not.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LossPolicy {
     /// The number of recent attempts to consider, 2 to 100. The policy has no effect until that
     /// many attempts have run.

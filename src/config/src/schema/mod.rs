@@ -7,6 +7,7 @@ mod instance;
 mod lease;
 mod node;
 mod notify;
+mod order;
 mod power_fencing;
 mod resource;
 mod root;

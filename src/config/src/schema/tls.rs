@@ -1,5 +1,6 @@
 //! The TLS settings, certificates and keys of HTTPS checks and the API.
 
+use super::order::order_by_sort_key;
 use crate::source::FileSource;
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::sign::CertifiedKey;
@@ -19,7 +20,7 @@ pub fn crypto_provider() -> Arc<CryptoProvider> {
 }
 
 /// The TLS settings of a check.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TlsConfig {
     /// The name for SNI and certificate verification. With `None`, no SNI is sent, and the
     /// certificate is verified against the IP address.
@@ -31,7 +32,7 @@ pub struct TlsConfig {
 }
 
 /// Paths of PEM files.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TlsFiles {
     /// The trusted CA certificates. With `None`, the server's certificate is not verified.
     pub ca: Option<PathBuf>,
@@ -46,6 +47,23 @@ pub struct TlsMaterial {
     pub roots: Option<Vec<CertificateDer<'static>>>,
     /// The client certificate chain and its private key.
     pub client: Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>,
+}
+
+impl TlsMaterial {
+    fn sort_key(&self) -> impl Ord {
+        let roots = self.roots.as_deref().map(der_bytes);
+        let client = self
+            .client
+            .as_ref()
+            .map(|(chain, key)| (der_bytes(chain), key.secret_der()));
+        (roots, client)
+    }
+}
+
+order_by_sort_key!(TlsMaterial);
+
+fn der_bytes<'a>(certificates: &'a [CertificateDer<'static>]) -> Vec<&'a [u8]> {
+    certificates.iter().map(AsRef::as_ref).collect()
 }
 
 /// An error from [`TlsConfig::load`].

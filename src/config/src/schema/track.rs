@@ -3,7 +3,6 @@
 use super::check::{Check, CheckMethod};
 use super::notify::ScriptCommand;
 use derive_more::Display;
-use std::cmp::Ordering;
 use std::fmt;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -79,30 +78,12 @@ pub enum TrackTarget {
 }
 
 /// A network check that each director runs for itself. Its results are not shared.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TrackCheck {
     /// The destination. The port is 0 for a ping.
     pub address: SocketAddr,
     /// The method and its schedule. `retry_interval`, `warmup`, `slow` and `loss` do not apply.
     pub check: Check,
-}
-
-/// An arbitrary but consistent order, for use as a map key. It compares the `Debug` output, because
-/// regular expressions and TLS settings do not implement `Ord`.
-impl Ord for TrackCheck {
-    fn cmp(&self, other: &Self) -> Ordering {
-        if self == other {
-            Ordering::Equal
-        } else {
-            format!("{self:?}").cmp(&format!("{other:?}"))
-        }
-    }
-}
-
-impl PartialOrd for TrackCheck {
-    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
-        Some(self.cmp(other))
-    }
 }
 
 impl fmt::Display for TrackCheck {
