@@ -38,7 +38,7 @@ pub mod trusted_path;
 mod validate;
 
 pub use convert::{
-    ConvertOptions, Merged, convert, convert_loaded, find_changes, merge, secret_files,
+    ConvertOptions, Merged, conversion_changes, convert, convert_loaded, merge, secret_files,
 };
 pub use diagnostic::{ConfigErrors, Diagnostic, Severity, Span};
 pub use host::missing_interfaces;

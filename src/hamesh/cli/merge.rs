@@ -96,7 +96,7 @@ fn install(client: &Client, node_file: &Path) -> Result<(), Failure> {
         )));
     }
 
-    for change in hamesh_config::find_changes(&hamesh_config::convert_loaded(&config)) {
+    for change in hamesh_config::conversion_changes(&config) {
         eprintln!("warning: {change}");
     }
     println!(

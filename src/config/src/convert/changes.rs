@@ -1,21 +1,6 @@
 //! Describes the behaviour of a `keepalived.conf` that no TOML key preserves.
-//!
-//! Each change is one comment line. A merge collects these lines from the directors' conversions.
 
 use crate::schema::{InstanceConfig, InstanceNotify, RealServerConfig, ServiceConfig};
-use hamesh_model::text::escape_controls;
-use std::fmt::Display;
-
-/// Starts each line that describes a change.
-const PREFIX: &str = "# CHANGED: ";
-
-/// Formats `changes` as the comment that [`find_changes`] reads.
-pub(super) fn render_changes(changes: impl IntoIterator<Item = impl Display>) -> String {
-    let lines = changes
-        .into_iter()
-        .map(|change| format!("{PREFIX}{}\n", escape_controls(&change.to_string())));
-    lines.collect()
-}
 
 /// Describes the new `name` of an instance or sync group, if its notifications had another one.
 pub(super) fn describe_rename(name: &str, notify: &InstanceNotify) -> Option<String> {
@@ -69,9 +54,4 @@ pub(super) fn describe_timers(service: &ServiceConfig) -> Option<String> {
     let change = "the intervals of checks count from the start of an attempt instead of its end, \
                   and `connect_timeout` limits only the connection";
     Some(change.to_owned())
-}
-
-/// Returns the descriptions of the changes in the converted `text`.
-pub fn find_changes(text: &str) -> impl Iterator<Item = &str> {
-    text.lines().filter_map(|line| line.strip_prefix(PREFIX))
 }

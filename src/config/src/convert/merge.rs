@@ -3,9 +3,8 @@
 //! Priorities, sources and static entries are written per node, and so only need to be collected.
 //! Unicast peers are united. Any other setting must be equal wherever it appears.
 
-use super::changes::{find_changes, render_changes};
-use super::notify::script_notice;
-use super::table::{comment_line, quote_key};
+use super::document::{Document, comment_line, read_changes, render_changes};
+use super::table::{self, ToToml};
 use std::collections::{BTreeMap, BTreeSet};
 use toml::{Table, Value};
 
@@ -24,14 +23,16 @@ pub struct Merged {
 /// The value of one setting on each director that runs its section, by node name.
 type Variants<'a> = BTreeMap<&'a str, Option<&'a Value>>;
 
-/// Merges results of `convert_loaded`, by node name.
+/// Merges the results of `convert_loaded` that the directors have sent, by node name.
 ///
 /// # Errors
 /// One of the texts is not TOML.
 pub fn merge(texts: &BTreeMap<String, String>) -> Result<Merged, toml::de::Error> {
     let mut files = BTreeMap::new();
+    let mut changes = BTreeSet::new();
     for (node, text) in texts {
         files.insert(node.as_str(), Value::Table(text.parse()?));
+        changes.extend(read_changes(text));
     }
 
     let roots = files.iter().map(|(node, file)| (*node, Some(file)));
@@ -47,12 +48,10 @@ pub fn merge(texts: &BTreeMap<String, String>) -> Result<Merged, toml::de::Error
         text += &comment_line(&format!("CHECK: {difference}"));
     }
 
-    let changes: BTreeSet<_> = texts.values().flat_map(|text| find_changes(text)).collect();
+    let document = to_document(&merged);
     text += &render_changes(changes);
-
-    let body = render(&merged);
-    text += script_notice(&body);
-    text += &body;
+    text += document.script_notice();
+    text += &document.to_string();
 
     Ok(Merged { text, differences })
 }
@@ -150,37 +149,54 @@ fn describe_difference(path: &[&str], variants: &Variants<'_>) -> String {
     )
 }
 
-fn render(file: &Table) -> String {
-    let mut text = String::new();
+fn to_document(file: &Table) -> Document {
+    let mut document = Document::default();
     for (kind, entries) in file {
         if UNNAMED_SECTIONS.contains(&kind.as_str()) {
-            text += &render_section(kind, entries);
+            document.add(kind, to_section(entries));
             continue;
         }
 
         for (name, section) in entries.as_table().into_iter().flatten() {
-            text += &render_section(&format!("{kind}.{}", quote_key(name)), section);
+            document.add_named(kind, name, to_section(section));
         }
     }
 
-    text
+    document
 }
 
-/// Writes a section with inline tables. A list of several tables has one on each line.
-fn render_section(header: &str, section: &Value) -> String {
-    let mut text = format!("\n[{header}]\n");
+/// A list of several tables has one on each line.
+fn to_section(section: &Value) -> table::Table {
+    let mut table = table::Table::default();
     for (key, value) in section.as_table().into_iter().flatten() {
-        let value = match value.as_array() {
+        table = match value.as_array() {
             Some(rows) if rows.len() > 1 && rows.iter().all(Value::is_table) => {
-                let rows: String = rows.iter().map(|row| format!("    {row},\n")).collect();
-                format!("[\n{rows}]")
+                table.rows(key, rows.iter())
             }
-            Some(_) | None => value.to_string(),
+            Some(_) | None => table.set(key, value),
         };
-        text += &format!("{} = {value}\n", quote_key(key));
     }
 
-    text
+    table
+}
+
+impl ToToml for Value {
+    fn to_toml(&self) -> Option<toml_edit::Value> {
+        match self {
+            Self::String(text) => Some(text.into()),
+            Self::Integer(number) => Some((*number).into()),
+            Self::Float(number) => Some((*number).into()),
+            Self::Boolean(flag) => Some((*flag).into()),
+            Self::Datetime(time) => Some((*time).into()),
+            Self::Array(items) => items.to_toml(),
+            Self::Table(entries) => {
+                let entries = entries
+                    .iter()
+                    .filter_map(|(key, value)| Some((key, value.to_toml()?)));
+                Some(entries.collect())
+            }
+        }
+    }
 }
 
 #[cfg(test)]

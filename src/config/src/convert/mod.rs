@@ -3,11 +3,12 @@
 //! The file is parsed and validated as usual, and the validated configuration is then written out,
 //! without the keys that have their default value.
 //!
-//! [`table`] is the TOML builder. [`vrrp`], [`service`] and [`notify`] use it to build one table
-//! for each part of the configuration, and [`render_body`] joins these tables. `merge` combines the
-//! results of several hosts.
+//! [`vrrp`], [`service`] and [`notify`] build one [`table`] for each part of the configuration.
+//! [`document`] collects these tables, and prints them. `merge` combines the results of several
+//! hosts.
 
 mod changes;
+pub(crate) mod document;
 mod merge;
 mod notify;
 mod service;
@@ -23,17 +24,14 @@ use super::schema::{
 };
 use super::source::Disk;
 use super::validate::validate;
-use changes::{
-    describe_advertisements, describe_first_failure, describe_rename, describe_timers,
-    render_changes,
-};
+use changes::{describe_advertisements, describe_first_failure, describe_rename, describe_timers};
+use document::{Document, comment_line, render_changes};
 use hamesh_state::command::to_hex;
 use hamesh_vrrp::Auth;
 use std::collections::BTreeMap;
 use std::path::Path;
-use table::{Table, comment_line};
+use table::Table;
 
-pub use changes::find_changes;
 pub use merge::{Merged, merge};
 
 /// The comment that lists the edits which the operator must make to the output.
@@ -73,6 +71,23 @@ struct Parts<'a> {
     interface_delays: &'a BTreeMap<String, UpDownDelays>,
     statics: &'a StaticConfig,
     ipvs: &'a IpvsConfig,
+}
+
+impl<'a> Parts<'a> {
+    fn of_loaded(config: &'a Config) -> Self {
+        Self {
+            lease: config.lease,
+            notify: &config.notify,
+            instances: &config.instances,
+            sync_groups: &config.sync_groups,
+            scripts: &config.scripts,
+            bfd: &config.bfd,
+            services: &config.services,
+            interface_delays: &config.interface_delays,
+            statics: &config.statics,
+            ipvs: &config.ipvs,
+        }
+    }
 }
 
 /// Returns the text of a `cluster.toml`, with the parser's warnings as comments.
@@ -121,12 +136,13 @@ pub fn convert(path: &Path, options: ConvertOptions<'_>) -> Result<String, Confi
     };
 
     cx.finish(|warnings| {
-        let body = render_body(&parts, &node, "");
+        let document = build_document(&parts, &node, "");
 
         let mut output = render_header(path, &warnings, namespace.as_deref());
         output += INSTRUCTIONS;
-        output += notify::script_notice(&body);
-        output += &body;
+        output += document.script_notice();
+        output += &render_changes(list_changes(&parts));
+        output += &document.to_string();
 
         Some(output)
     })
@@ -134,19 +150,14 @@ pub fn convert(path: &Path, options: ConvertOptions<'_>) -> Result<String, Confi
 
 /// Returns the sections of a `cluster.toml` for `config`, which comes from a `keepalived.conf`.
 pub fn convert_loaded(config: &Config) -> String {
-    let parts = Parts {
-        lease: config.lease,
-        notify: &config.notify,
-        instances: &config.instances,
-        sync_groups: &config.sync_groups,
-        scripts: &config.scripts,
-        bfd: &config.bfd,
-        services: &config.services,
-        interface_delays: &config.interface_delays,
-        statics: &config.statics,
-        ipvs: &config.ipvs,
-    };
-    render_body(&parts, &config.node.name, MERGED_SECRET_PREFIX)
+    let parts = Parts::of_loaded(config);
+    let document = build_document(&parts, &config.node.name, MERGED_SECRET_PREFIX);
+    render_changes(list_changes(&parts)) + &document.to_string()
+}
+
+/// Describes the changes of behaviour that the conversion of `config` causes.
+pub fn conversion_changes(config: &Config) -> Vec<String> {
+    list_changes(&Parts::of_loaded(config))
 }
 
 /// Returns the contents of the password and key files that the conversion of `config` names.
@@ -188,43 +199,42 @@ fn render_header(path: &Path, warnings: &[Diagnostic], namespace: Option<&str>) 
     header
 }
 
-/// Returns all sections of the `cluster.toml`, after the comment on changed behaviour. Per-node
-/// values are written for `node`, and the names of password and key files start with
-/// `secret_prefix`.
-fn render_body(parts: &Parts<'_>, node: &str, secret_prefix: &str) -> String {
+/// Builds all sections of the `cluster.toml`. Per-node values are written for `node`, and the names
+/// of password and key files start with `secret_prefix`.
+fn build_document(parts: &Parts<'_>, node: &str, secret_prefix: &str) -> Document {
     let lease = Table::default().set_unless("ttl", parts.lease.ttl, LeaseProfile::default().ttl);
-    let mut body = render_changes(list_changes(parts));
-    body += &lease.section(&["lease"]);
-    body += &notify::global(parts.notify).section(&["notify"]);
+    let mut document = Document::default();
+    document.add("lease", lease);
+    document.add("notify", notify::global(parts.notify));
 
     for (name, instance) in parts.instances {
         let secret_stem = format!("{secret_prefix}{name}");
-        body += &vrrp::instance(instance, node, &secret_stem).section(&["vip", name]);
+        document.add_named("vip", name, vrrp::instance(instance, node, &secret_stem));
     }
     for (name, group) in parts.sync_groups {
-        body += &vrrp::sync_group(group).section(&["sync", name]);
+        document.add_named("sync", name, vrrp::sync_group(group));
     }
 
     for (name, script) in parts.scripts {
-        body += &vrrp::track_script(script).section(&["track_script", name]);
+        document.add_named("track_script", name, vrrp::track_script(script));
     }
     for (name, session) in parts.bfd {
-        body += &vrrp::bfd(session, node).section(&["bfd", name]);
+        document.add_named("bfd", name, vrrp::bfd(session, node));
     }
 
     for (name, service) in parts.services {
-        body += &service::service(service).section(&["service", name]);
+        document.add_named("service", name, service::service(service));
     }
 
     for (name, delays) in parts.interface_delays {
         let table =
             Table::with("down_delay", delays.down).set_unless("up_delay", delays.up, delays.down);
-        body += &table.section(&["interface", name]);
+        document.add_named("interface", name, table);
     }
-    body += &vrrp::statics(parts.statics).section(&["static", node]);
-    body += &service::ipvs(parts.ipvs).section(&["ipvs"]);
+    document.add_named("static", node, vrrp::statics(parts.statics));
+    document.add("ipvs", service::ipvs(parts.ipvs));
 
-    body
+    document
 }
 
 /// Describes the changes of behaviour that the conversion of `parts` causes.

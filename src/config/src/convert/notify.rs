@@ -7,23 +7,6 @@ use crate::schema::{
 };
 use crate::syntax::{FIFO_TOPICS, NOTIFY_TRIGGERS};
 
-/// Scripts run under different rules when they are defined in TOML (see `ScriptRules`).
-const SCRIPT_DIFFERENCES: &str = "\
-# Scripts follow stricter rules than in keepalived.conf:
-# - the notify scripts of one VIP group, service or server run one after another;
-# - a track script that cannot be run counts as failed;
-# - root runs no script that another user can change.
-";
-
-/// Returns the comment on scripts for the converted text `body`, or nothing if it has no script.
-pub(super) fn script_notice(body: &str) -> &'static str {
-    if body.contains("command = [") {
-        SCRIPT_DIFFERENCES
-    } else {
-        ""
-    }
-}
-
 /// The `[notify]` section.
 pub(super) fn global(config: &NotifyConfig) -> Table {
     let lifecycle = |script: &LifecycleScript| {
@@ -32,7 +15,7 @@ pub(super) fn global(config: &NotifyConfig) -> Table {
 
     Table::default()
         .set_unless("timeout", config.timeout, NotifyConfig::default().timeout)
-        .optional("fifo", array(&config.fifos, fifo))
+        .optional_tables("fifo", array(&config.fifos, fifo))
         .optional("fifo_on_reload", config.fifo_on_reload)
         .set("startup", config.startup.as_ref().map(lifecycle))
         .set("shutdown", config.shutdown.as_ref().map(lifecycle))

@@ -15,6 +15,7 @@ use crate::toml::defaults;
 use hamesh_model::ipvs::{Checksum, Forwarding, Granularity, ServiceKey, Tunnel};
 use hamesh_state::command::to_hex;
 use std::ops::RangeInclusive;
+use toml_edit::Value;
 
 /// A `[service.NAME]` section.
 pub(super) fn service(config: &ServiceConfig) -> Table {
@@ -140,7 +141,7 @@ fn real_server(
 }
 
 impl ToToml for Forwarding {
-    fn to_toml(&self) -> Option<String> {
+    fn to_toml(&self) -> Option<Value> {
         let (kind, port, checksum) = match *self {
             Self::Tunnel(Tunnel::Gue { port, checksum }) => ("gue", Some(port), checksum),
             Self::Tunnel(Tunnel::Gre { checksum }) => ("gre", None, checksum),
@@ -303,6 +304,6 @@ pub(super) fn ipvs(config: &IpvsConfig) -> Table {
         .optional("udp", timeouts.udp);
 
     Table::with("sync", sync)
-        .optional("timeouts", timeouts)
+        .optional_table("timeouts", timeouts)
         .optional("flush", *flush)
 }

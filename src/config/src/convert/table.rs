@@ -1,23 +1,21 @@
-//! A TOML table builder.
-//!
-//! Unlike the `toml` serialiser, it keeps nested tables inline and supports comments.
+//! A builder for the tables of a converted file.
 
-use hamesh_model::text::escape_controls;
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU32;
 use std::path::PathBuf;
 use std::time::Duration;
-use toml_writer::{ToTomlKey, ToTomlValue, TomlKeyBuilder, TomlStringBuilder};
+use toml_edit::{Array, Value};
+use toml_writer::{ToTomlValue, TomlStringBuilder};
 
 /// A value that can be written as TOML.
 pub(super) trait ToToml {
-    /// Returns the TOML text, or `None` to omit the key.
-    fn to_toml(&self) -> Option<String>;
+    /// Returns the TOML value, or `None` to omit the key.
+    fn to_toml(&self) -> Option<Value>;
 }
 
-/// Entries of the form `key = value`, in insertion order.
-#[derive(Default, PartialEq)]
-pub(super) struct Table(Vec<String>);
+/// Keys and values, in insertion order. A nested table is inline.
+#[derive(Default)]
+pub(super) struct Table(pub toml_edit::Table);
 
 impl Table {
     /// Creates a table with one entry, or an empty table if `value` is `None`.
@@ -28,7 +26,7 @@ impl Table {
     /// Adds an entry, unless `value` is `None`.
     pub fn set(mut self, key: &str, value: impl ToToml) -> Self {
         if let Some(value) = value.to_toml() {
-            self.0.push(format!("{} = {value}", quote_key(key)));
+            self.0.insert(key, value.into());
         }
         self
     }
@@ -45,6 +43,16 @@ impl Table {
     /// Adds an entry, unless `value` is false, zero or empty.
     pub fn optional<T: ToToml + PartialEq + Default>(self, key: &str, value: T) -> Self {
         self.set_unless(key, value, T::default())
+    }
+
+    /// Adds a nested table, unless it is empty.
+    pub fn optional_table(self, key: &str, table: Self) -> Self {
+        self.set(key, (!table.0.is_empty()).then_some(table))
+    }
+
+    /// Adds an array of tables, unless it is empty.
+    pub fn optional_tables(self, key: &str, tables: Vec<Self>) -> Self {
+        self.set(key, (!tables.is_empty()).then_some(tables))
     }
 
     /// Adds the name under which `choices` lists `value`, unless `value` equals `default`.
@@ -68,35 +76,30 @@ impl Table {
     }
 
     /// Adds an array with one element per line.
-    pub fn rows(mut self, key: &str, rows: impl Iterator<Item = Self>) -> Self {
-        let rows: String = rows
-            .filter_map(|row| row.to_toml())
-            .map(|row| format!("    {row},\n"))
-            .collect();
-        self.0.push(format!("{key} = [\n{rows}]"));
+    pub fn rows(mut self, key: &str, rows: impl Iterator<Item = impl ToToml>) -> Self {
+        let mut array = Array::new();
+        for row in rows.filter_map(|row| row.to_toml()) {
+            array.push_formatted(row.decorated("\n    ", ""));
+        }
+        array.set_trailing_comma(true);
+        array.set_trailing("\n");
+
+        self.0.insert(key, toml_edit::value(array));
         self
     }
 
-    /// Adds a comment line. The table must be written with [`Table::section`].
-    pub fn comment(mut self, text: &str) -> Self {
-        self.0.push(format!("# {text}"));
+    /// Adds a comment line above the entry `key`. It appears only if the table is a section.
+    pub fn comment(mut self, key: &str, text: &str) -> Self {
+        if let Some(mut key) = self.0.key_mut(key) {
+            key.leaf_decor_mut().set_prefix(format!("# {text}\n"));
+        }
         self
     }
 
-    /// Adds all entries of `other` at the end.
+    /// Adds all entries of `other` at the end, without their comments.
     pub fn append(mut self, other: Self) -> Self {
         self.0.extend(other.0);
         self
-    }
-
-    /// Writes the table under a `[dotted.header]`. An empty table produces no text.
-    pub fn section(&self, header: &[&str]) -> String {
-        if self.0.is_empty() {
-            return String::new();
-        }
-
-        let header: Vec<_> = header.iter().copied().map(quote_key).collect();
-        format!("\n[{}]\n{}\n", header.join("."), self.0.join("\n"))
     }
 }
 
@@ -113,85 +116,55 @@ pub(super) fn name_of<T: PartialEq>(choices: &[(&'static str, T)], value: T) -> 
         .map_or("", |(name, _)| name)
 }
 
-/// Writes a string on one line, so that no part of it can be taken for a comment line.
-fn quote(text: impl ToString) -> String {
+/// Returns a string that stays on one line, so that no part of it can be taken for a comment line.
+fn one_line_string(text: impl ToString) -> Option<Value> {
     let text = text.to_string();
-    let builder = TomlStringBuilder::new(&text);
-    if text.contains('\n') {
-        builder.as_basic().to_toml_value()
-    } else {
-        builder.as_default().to_toml_value()
+    if !text.contains('\n') {
+        return Some(text.into());
     }
-}
 
-/// Quotes `key`, unless TOML allows it as a bare key.
-pub(super) fn quote_key(key: &str) -> String {
-    TomlKeyBuilder::new(key).as_default().to_toml_key()
-}
-
-/// Returns a comment of one line. TOML allows no control character in it.
-pub(super) fn comment_line(text: &str) -> String {
-    format!("# {}\n", escape_controls(text))
+    // toml_edit accepts another notation than its default only from its parser.
+    let quoted = TomlStringBuilder::new(&text).as_basic().to_toml_value();
+    quoted.parse().ok()
 }
 
 /// Implements [`ToToml`] for each listed type with the function after the arrow.
 macro_rules! to_toml_with {
     ($($type:ty),+ => $format:expr) => {$(
         impl ToToml for $type {
-            fn to_toml(&self) -> Option<String> {
-                Some($format(self))
+            fn to_toml(&self) -> Option<Value> {
+                $format(self)
             }
         }
     )+};
 }
 
-to_toml_with!(bool, u8, u16, u32, i16, i32, i64, NonZeroU32 => ToString::to_string);
-to_toml_with!(&str, String, IpAddr, SocketAddr => quote);
-to_toml_with!(PathBuf => |path: &Self| quote(path.display()));
-to_toml_with!(Duration => |duration: &Self| quote(humantime::format_duration(*duration)));
+to_toml_with!(bool => |flag: &Self| Some((*flag).into()));
+to_toml_with!(u8, u16, u32, i16, i32, i64 => |number: &Self| Some(integer(*number)));
+to_toml_with!(NonZeroU32 => |number: &Self| Some(integer(number.get())));
+to_toml_with!(&str, String, IpAddr, SocketAddr => one_line_string);
+to_toml_with!(PathBuf => |path: &Self| one_line_string(path.display()));
+to_toml_with!(Duration => |time: &Self| one_line_string(humantime::format_duration(*time)));
+to_toml_with!(Table => |table: &Self| Some(table.0.clone().into_inline_table().into()));
 
-impl ToToml for Table {
-    fn to_toml(&self) -> Option<String> {
-        if self.0.is_empty() {
-            return Some("{}".to_owned());
-        }
-
-        Some(format!("{{ {} }}", self.0.join(", ")))
-    }
+fn integer(number: impl Into<i64>) -> Value {
+    Value::from(number.into())
 }
 
 impl<T: ToToml> ToToml for Vec<T> {
-    fn to_toml(&self) -> Option<String> {
-        let items: Vec<_> = self.iter().filter_map(T::to_toml).collect();
-        Some(format!("[{}]", items.join(", ")))
+    fn to_toml(&self) -> Option<Value> {
+        Some(self.iter().filter_map(T::to_toml).collect())
     }
 }
 
 impl<T: ToToml> ToToml for Option<T> {
-    fn to_toml(&self) -> Option<String> {
+    fn to_toml(&self) -> Option<Value> {
         self.as_ref()?.to_toml()
     }
 }
 
 impl<T: ToToml> ToToml for &T {
-    fn to_toml(&self) -> Option<String> {
+    fn to_toml(&self) -> Option<Value> {
         T::to_toml(self)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn any_text_is_read_back_from_one_line() {
-        for text in ["a.b", "a'b\"c", "a\\b", "a\n# CHANGED: b", "\x1b\x7f", ""] {
-            let entry = format!("{} = {}\n", quote_key(text), quote(text));
-            let document = comment_line(text) + &entry;
-            assert_eq!(document.lines().count(), 2, "{document}");
-
-            let table: toml::Table = document.parse().unwrap();
-            assert_eq!(table[text].as_str(), Some(text));
-        }
     }
 }

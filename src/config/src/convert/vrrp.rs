@@ -8,13 +8,14 @@ use crate::schema::{
 };
 use crate::syntax::{ARGUMENT_MATCHES, HMAC_MODES, default_hmac_window};
 use crate::toml::defaults;
+use hamesh_model::address::AddressAttributes;
 use hamesh_model::route::Routing;
 use hamesh_vrrp::checksum::ChecksumMode;
 use hamesh_vrrp::timing::{Garp, Timing};
 use hamesh_vrrp::unicast::{Peer, Unicast};
 use hamesh_vrrp::{Auth, LegacyPeers, Version, hmac::Mode};
 use ipnet::IpNet;
-use std::net::IpAddr;
+use toml_edit::Value;
 
 /// A `[vip.NAME]` section. Per-node values are written for `node`, and the names of password and
 /// key files start with `secret_stem`.
@@ -26,7 +27,7 @@ pub(super) fn instance(config: &InstanceConfig, node: &str, secret_stem: &str) -
     };
     let checksum = (config.checksum == ChecksumMode::Plain).then_some("plain");
 
-    Table::with("interface", &config.interface)
+    let table = Table::with("interface", &config.interface)
         .set("vrid", config.vrid)
         .set_unless("version", config.version.number(), Version::V3.number())
         .set_unless(
@@ -36,49 +37,29 @@ pub(super) fn instance(config: &InstanceConfig, node: &str, secret_stem: &str) -
         )
         .set("addresses", array(&config.addresses, format_vip))
         .optional("excluded_addresses", array(&config.excluded, format_vip))
-        .optional("priority", Table::with(node, config.priority))
+        .optional_table("priority", Table::with(node, config.priority))
         .set_unless("accept", config.accept, true)
         .optional("nopreempt", config.nopreempt)
         .set("checksum", checksum)
         .set("virtual_mac", &config.virtual_mac)
         .optional("vmac_xmit_base", config.vmac_xmit_base)
         .set_unless("track_primary", config.track_primary, true)
-        .optional("notify", notify::instance(&config.notify))
+        .optional_table("notify", notify::instance(&config.notify))
         .set("legacy_peers", legacy_peers)
-        .optional("source", Table::with(node, config.source))
+        .optional_table("source", Table::with(node, config.source))
         .set_unless("track_src_ip", config.track_src_ip, true)
         .set("unicast", config.unicast.as_ref().map(unicast))
         .set("multicast", config.multicast)
         .append(timing(&config.timing))
         .set("garp_group", &config.garp_group)
         .append(routing(&config.routing))
-        .optional("track", array(&config.track, track))
-        .append(authentication(secret_stem, config))
+        .optional_tables("track", array(&config.track, track));
+
+    add_authentication(table, secret_stem, config)
 }
 
 /// Formats an address of an instance together with its options.
 fn format_vip(VipEntry { net, options }: &VipEntry) -> String {
-    format_address(*net, options.attributes.peer, &format_options(options))
-}
-
-/// Formats an address and its already formatted `options` as ip-address(8) does.
-///
-/// With a `peer`, the prefix length moves to the peer: `10.0.0.1 peer 10.0.0.2/24`.
-fn format_address(address: IpNet, peer: Option<IpAddr>, options: &str) -> String {
-    let Some(peer) = peer else {
-        return format!("{address}{options}");
-    };
-
-    let options = options.replacen(
-        &format!(" peer {peer}"),
-        &format!(" peer {peer}/{}", address.prefix_len()),
-        1,
-    );
-    format!("{}{options}", address.addr())
-}
-
-/// Formats the words that follow an address, each with a leading space.
-fn format_options(options: &AddressOptions) -> String {
     let AddressOptions {
         device,
         parent,
@@ -96,13 +77,32 @@ fn format_options(options: &AddressOptions) -> String {
         .unwrap_or_default();
     let no_track = if *untracked { " no_track" } else { "" };
 
-    format!("{device}{parent}{attributes}{no_track}")
+    format_address(*net, &(device + &parent), attributes) + no_track
 }
 
-/// The `authentication` key, after a comment for the operator.
+/// Formats an address as ip-address(8) does. `device` is empty, or starts with ` dev`.
+///
+/// With a peer, the prefix length moves to the peer: `10.0.0.1 peer 10.0.0.2/24`.
+fn format_address(net: IpNet, device: &str, attributes: &AddressAttributes) -> String {
+    let Some(peer) = attributes.peer else {
+        return format!("{net}{device}{attributes}");
+    };
+
+    let others = AddressAttributes {
+        peer: None,
+        ..*attributes
+    };
+    format!(
+        "{}{device} peer {peer}/{}{others}",
+        net.addr(),
+        net.prefix_len()
+    )
+}
+
+/// Adds the `authentication` key, after a comment for the operator.
 ///
 /// Secrets are replaced by the names of files to create, so that the output contains none.
-fn authentication(stem: &str, config: &InstanceConfig) -> Table {
+fn add_authentication(table: Table, stem: &str, config: &InstanceConfig) -> Table {
     let (secret, value) = match (&config.hmac, &config.auth) {
         (Some(hmac), _) => {
             let mut files = Table::default();
@@ -122,13 +122,13 @@ fn authentication(stem: &str, config: &InstanceConfig) -> Table {
         }
         (None, Auth::Pass(_)) => ("auth_pass", Table::with("pass_file", password_file(stem))),
         (None, Auth::Ah(_)) => ("auth_pass", Table::with("ah_file", password_file(stem))),
-        (None, Auth::None) => return Table::default(),
+        (None, Auth::None) => return table,
     };
 
     let instruction = format!("Write {secret} to the file named below, with mode 0600.");
-    Table::default()
-        .comment(&instruction)
+    table
         .set("authentication", value)
+        .comment("authentication", &instruction)
 }
 
 pub(super) fn password_file(stem: &str) -> String {
@@ -154,7 +154,7 @@ fn unicast(config: &Unicast) -> Table {
 
 /// A peer without limits on the TTL is written as its address.
 impl ToToml for Peer {
-    fn to_toml(&self) -> Option<String> {
+    fn to_toml(&self) -> Option<Value> {
         let default = Self::from(self.address);
         if *self == default {
             return self.address.to_toml();
@@ -185,7 +185,7 @@ fn timing(timing: &Timing) -> Table {
             default.higher_prio_send_advert,
         )
         .optional("lower_prio_no_advert", timing.lower_prio_no_advert)
-        .optional("garp", garp(timing.garp))
+        .optional_table("garp", garp(timing.garp))
 }
 
 /// The value of `garp`, which controls gratuitous ARP.
@@ -262,7 +262,7 @@ fn tracked_process(process: &TrackProcess) -> Table {
 ///
 /// It has no `track` key, because validation has copied those entries into the instances.
 pub(super) fn sync_group(group: &SyncGroup) -> Table {
-    Table::with("vips", &group.instances).optional("notify", notify::instance(&group.notify))
+    Table::with("vips", &group.instances).optional_table("notify", notify::instance(&group.notify))
 }
 
 /// A `[track_script.NAME]` section.
@@ -285,7 +285,7 @@ pub(super) fn bfd(session: &BfdConfig, node: &str) -> Table {
     let default_max_hops = defaults::bfd_max_hops(session.multihop);
 
     Table::with("neighbour", format!("{}{zone}", session.neighbour))
-        .optional("source", Table::with(node, session.source))
+        .optional_table("source", Table::with(node, session.source))
         .set_unless("min_tx", session.min_tx, defaults::BFD_INTERVAL)
         .set_unless("min_rx", session.min_rx, defaults::BFD_INTERVAL)
         .set_unless("idle_tx", session.idle_tx, BFD_IDLE_TX)
@@ -302,8 +302,8 @@ pub(super) fn statics(config: &StaticConfig) -> Table {
     for (interface, vips) in &config.addresses {
         for vip in vips {
             let address = IpNet::new_assert(vip.address, vip.prefix_len);
-            let options = format!(" dev {interface}{}", vip.attributes);
-            addresses.push(format_address(address, vip.attributes.peer, &options));
+            let device = format!(" dev {interface}");
+            addresses.push(format_address(address, &device, &vip.attributes));
         }
     }
 
@@ -316,5 +316,5 @@ pub(super) fn statics(config: &StaticConfig) -> Table {
     Table::default()
         .optional("addresses", addresses)
         .append(routing(&config.routing))
-        .optional("files", files)
+        .optional_tables("files", files)
 }

@@ -1,6 +1,7 @@
 //! Conversion from `keepalived.conf` to `cluster.toml`.
 
 use super::*;
+use crate::convert::document::read_changes;
 
 /// Configurations that together use the supported keepalived features.
 const EXAMPLES: &[&str] = &[
@@ -349,12 +350,15 @@ fn tolerated_mistakes_become_comments() {
 /// Returns the changes that `config convert` reports for `text`, which `config merge` must repeat.
 fn reported_changes(text: &str) -> Vec<String> {
     let conversion = Conversion::new(text);
-    let changes: Vec<_> = find_changes(&conversion.text).map(str::to_owned).collect();
+    let changes: Vec<_> = read_changes(&conversion.text).map(str::to_owned).collect();
 
-    let exported = convert_loaded(&conversion.load_example());
+    let config = conversion.load_example();
+    assert_eq!(conversion_changes(&config), changes);
+
+    let exported = convert_loaded(&config);
     let texts = ["lb1", "lb2"].map(|node| (node.to_owned(), exported.clone()));
     let merged = merge(&texts.into()).unwrap();
-    assert_eq!(find_changes(&merged.text).collect::<Vec<_>>(), changes);
+    assert_eq!(read_changes(&merged.text).collect::<Vec<_>>(), changes);
 
     changes
 }
