@@ -163,6 +163,15 @@ pub fn rank<Id>(
     ranked.collect()
 }
 
+/// Whether only their node IDs decide between two directors.
+pub fn is_tie<Id>(first: &Director<Id>, second: &Director<Id>) -> bool {
+    let rank = Rank {
+        node: second.node,
+        ..Rank::of(first)
+    };
+    rank == Rank::of(second)
+}
+
 /// The sort key of a director. The fields are in order of precedence, and the lowest rank is best.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {

@@ -397,23 +397,26 @@ impl Plan {
     }
 }
 
+/// Describes `node` to the placement rule. The forecast assumes a healthy LAN and no recent failures.
+fn forecast_director(state: &State, node: NodeId, check: &VipCheck) -> Director<()> {
+    Director {
+        id: (),
+        node,
+        priority: check.priority,
+        preempt: !check.nopreempt,
+        is_pinned: state.is_pinned(&check.group, node),
+        is_drained: state.is_drained(node),
+        is_held_down: false,
+        reachability: Some(LanReachability::Holder),
+    }
+}
+
 /// The director that the placement rule would choose once all `directors` run the checked text.
 fn next_holder(state: &State, directors: &[(NodeId, &VipCheck)]) -> Option<NodeId> {
     let mut holder = None;
     let mut standbys = Vec::new();
     for (node, check) in directors.iter().filter(|(_, check)| check.is_eligible()) {
-        // The forecast assumes a healthy LAN and no recent failures.
-        let director = Director {
-            id: (),
-            node: *node,
-            priority: check.priority,
-            preempt: !check.nopreempt,
-            is_pinned: state.is_pinned(&check.group, *node),
-            is_drained: state.is_drained(*node),
-            is_held_down: false,
-            reachability: Some(LanReachability::Holder),
-        };
-
+        let director = forecast_director(state, *node, check);
         if check.is_served && holder.is_none() {
             holder = Some(director);
         } else if !director.is_drained {
@@ -430,21 +433,23 @@ fn next_holder(state: &State, directors: &[(NodeId, &VipCheck)]) -> Option<NodeI
     successor.or(holder).map(|director| director.node)
 }
 
-/// The directors with the pin and the priority of `best`, which is one of them. A VIP without a
-/// holder starts on the one whose VRRP timer expires first, and the others do not preempt it.
+/// The directors that tie with `best`, which is one of them. A VIP without a holder starts on the
+/// one whose VRRP timer expires first, and the others do not preempt it.
 fn equal_directors(state: &State, directors: &[(NodeId, &VipCheck)], best: NodeId) -> Vec<NodeId> {
-    let mut ranks = BTreeMap::new();
+    let mut candidates = BTreeMap::new();
     for (node, check) in directors {
         if check.is_eligible() && !state.is_drained(*node) {
-            let is_pinned = state.is_pinned(&check.group, *node);
-            ranks.insert(*node, (is_pinned, check.priority));
+            candidates.insert(*node, forecast_director(state, *node, check));
         }
     }
 
-    let nodes = ranks.keys().copied();
-    nodes
-        .filter(|node| ranks.get(node) == ranks.get(&best))
-        .collect()
+    let Some(best) = candidates.get(&best) else {
+        return Vec::new();
+    };
+    let tied = candidates
+        .values()
+        .filter(|other| placement::is_tie(best, other));
+    tied.map(|director| director.node).collect()
 }
 
 fn loses_priority(check: &VipCheck) -> bool {
