@@ -4,7 +4,7 @@
 //! its mesh addresses, so that the director can check its reachability. A failed join leaves only
 //! `node.key`, which a retry reuses.
 
-use super::listener::{CLOSE_TIMEOUT, DONE, ListenError, Listener};
+use super::listener::{CLOSE_TIMEOUT, ListenError, Listener};
 use super::message::{Admitted, FileCopy, JoinRefusal, JoinRequest, JoinResponse, JoinStep};
 use super::token::JoinToken;
 use crate::clock::wall_now;
@@ -14,6 +14,7 @@ use crate::pki::identity::{
     IdentityError, NodeRecord, Peer, ensure_not_member, install, load_or_create_key,
 };
 use crate::pki::tls::{self, TlsError};
+use crate::transport::close::CloseReason;
 use crate::transport::frame::{self, JOIN_KIND, JOIN_RESPONSE_LIMIT};
 use crate::transport::path_test::{test_path, unspecified_for};
 use crate::transport::quic::{self, describe};
@@ -417,7 +418,7 @@ async fn send_request(
     let result = timeout(RESPONSE_TIMEOUT, exchange).await;
 
     let closed = connection.close_reason().map(|reason| describe(&reason));
-    connection.close(DONE, b"done");
+    CloseReason::JoinDone.close(&connection);
     timeout(CLOSE_TIMEOUT, endpoint.wait_idle()).await.ok();
 
     let lost = |reason: String| JoinError::ResponseLost { address, reason };

@@ -2,16 +2,15 @@
 
 use crate::pki::authority::PrivateKey;
 use crate::pki::tls::{self, TlsError};
+use crate::transport::close::CloseReason;
 use crate::transport::{ConnectionTiming, LinkBindError, bind_links, quic};
-use quinn::{Connection, Endpoint, EndpointConfig, TokioRuntime, VarInt};
+use quinn::{Connection, Endpoint, EndpointConfig, TokioRuntime};
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
-/// The close code after a completed request or dial-back.
-pub(super) const DONE: VarInt = VarInt::from_u32(0);
 /// How long a closing endpoint waits for its peers to be notified.
 pub(super) const CLOSE_TIMEOUT: Duration = Duration::from_millis(200);
 /// Further clients are ignored while this many are connected.
@@ -70,7 +69,7 @@ impl Listener {
     /// releases a socket asynchronously.
     pub(super) async fn close(self) {
         for (endpoint, address) in self.0 {
-            endpoint.close(DONE, b"done");
+            CloseReason::JoinDone.close_all(&endpoint);
             timeout(CLOSE_TIMEOUT, endpoint.wait_idle()).await.ok();
             drop(endpoint);
             wait_for_release(address).await;

@@ -1,8 +1,9 @@
 //! Derives a [`FailureCause`] from the errors of QUIC, TLS and the membership handshake.
 
+use super::close::CloseReason;
 use super::failure::FailureCause;
 use super::handshake::{HandshakeError, HandshakeRefusal};
-use super::quic::{STOP_REASON, describe};
+use super::quic::describe;
 use quinn::{ConnectionError, TransportErrorCode};
 use rustls::AlertDescription;
 
@@ -45,9 +46,9 @@ impl FailureCause {
                 Some(Self::PortClosed)
             }
             ConnectionError::ConnectionClosed(close) => Self::of_peer_alert(close.error_code),
-            ConnectionError::ApplicationClosed(close) => {
-                (close.reason == STOP_REASON).then_some(Self::PortClosed)
-            }
+            ConnectionError::ApplicationClosed(_) => CloseReason::Stopping
+                .caused(error)
+                .then_some(Self::PortClosed),
             ConnectionError::Reset
             | ConnectionError::LocallyClosed
             | ConnectionError::CidsExhausted => None,

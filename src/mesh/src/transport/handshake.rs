@@ -7,6 +7,7 @@
 //! [`initiate`] and [`accept`] exchange these messages. [`Admission`] decides whether a peer is
 //! accepted, from its [`PeerCertificate`] and its [`Hello`].
 
+use super::close::CloseReason;
 use super::frame::{self, FrameError};
 use super::quic::describe;
 use crate::pki::authority::{AuthorityError, KeyHash, key_hash, node_of, role_of};
@@ -18,7 +19,7 @@ use hamesh_state::command::{ClusterId, NodeId, Role};
 use hamesh_state::log_choice::{Listing, LogSummary};
 use hamesh_state::membership::VoterSummary;
 use hamesh_state::{LogFault, LogStatus};
-use quinn::{Connection, RecvStream, VarInt};
+use quinn::{Connection, RecvStream};
 use rustls_pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -462,9 +463,6 @@ pub enum HandshakeError {
     Malformed(#[from] DecodeError),
 }
 
-/// The close code after a refusal.
-pub const REFUSED: VarInt = VarInt::from_u32(1);
-
 /// Runs the client side and returns the server's [`Hello`], which `admit` must accept.
 pub async fn initiate(
     connection: &Connection,
@@ -479,7 +477,7 @@ pub async fn initiate(
         Response::Refused(reason) => return Err(HandshakeError::RefusedByPeer(reason)),
     };
     if let Err(reason) = admit(&hello) {
-        connection.close(REFUSED, reason.to_string().as_bytes());
+        CloseReason::Refused(reason.to_string()).close(connection);
         return Err(HandshakeError::Refused(reason));
     }
 
@@ -497,7 +495,7 @@ pub async fn accept<F: Future<Output = Result<(), HandshakeRefusal>>>(
     let received = read(&mut recv, HELLO).await;
     if let Err(error @ HandshakeError::Malformed(_)) = &received {
         // A peer of another version cannot decode a response, but it can report the close reason.
-        connection.close(REFUSED, error.to_string().as_bytes());
+        CloseReason::Refused(error.to_string()).close(connection);
     }
     let hello: Hello = received?;
 
@@ -508,7 +506,7 @@ pub async fn accept<F: Future<Output = Result<(), HandshakeRefusal>>>(
         // Closing would discard the unsent response. The client closes once it has read it.
         let closed = tokio::time::timeout(REFUSAL_TIMEOUT, connection.closed()).await;
         if closed.is_err() {
-            connection.close(REFUSED, reason.to_string().as_bytes());
+            CloseReason::Refused(reason.to_string()).close(connection);
         }
         return Err(HandshakeError::Refused(reason));
     }

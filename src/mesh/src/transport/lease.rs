@@ -4,11 +4,12 @@
 //! unsent ones. Datagrams may be lost, duplicated or delayed. A lost connection does not prove that
 //! the peer has failed.
 
+use super::close::CloseReason;
 use super::connectivity::{ConnectionTiming, PeerConnectivity};
 use super::manager::{ConnectionHandler, ConnectionManager, Direction, EndpointOptions};
 use super::ports::lease_address;
+use super::quic;
 use super::socket::BindError;
-use super::{handshake, quic};
 use crate::pki::identity::{Identity, Peer};
 use crate::pki::tls::{self, TlsError};
 use bytes::Bytes;
@@ -201,7 +202,7 @@ impl ConnectionHandler for DatagramHandler {
     }
 
     fn handle_non_member(&self, connection: Connection) -> BoxFuture<'static, ()> {
-        connection.close(handshake::REFUSED, b"unsupported protocol");
+        CloseReason::UnsupportedProtocol.close(&connection);
         Box::pin(std::future::ready(()))
     }
 }

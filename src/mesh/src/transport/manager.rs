@@ -10,6 +10,7 @@
 //! A *clone* is a second process with a member's key, for example from a copied disk. An *alias* is
 //! the one address under which QUIC knows a member with several links; see [`PathTable`].
 
+use super::close::CloseReason;
 use super::connectivity::{ConnectionInfo, ConnectionTiming, PeerConnectivity};
 use super::failure::{ConnectFailure, FailureCause};
 use super::handshake::{
@@ -17,7 +18,7 @@ use super::handshake::{
     PeerRefusal, RefusedPeer,
 };
 use super::path_test::test_path;
-use super::quic::{self, IDENTIFIED_REASON, STOP_REASON, describe};
+use super::quic::{self, describe};
 use super::runtime::QuicRuntime;
 use super::socket::{BindError, RedundantSocket, SharedPaths};
 use crate::pki::authority::{KeyHash, node_name};
@@ -31,7 +32,7 @@ use hamesh_state::codec::{FormatLevel, LEVELS};
 use hamesh_state::command::NodeId;
 use hamesh_state::paths::PathTable;
 use hamesh_state::paths::ResolvedNames;
-use quinn::{Connection, Endpoint, TransportConfig, VarInt};
+use quinn::{Connection, Endpoint, TransportConfig};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -251,10 +252,6 @@ impl Dialer {
     }
 }
 
-/// The close code for a connection that is no longer needed.
-const SHUTDOWN: VarInt = VarInt::from_u32(0);
-/// The close code for a connection that a newer one replaces.
-const SUPERSEDED: VarInt = VarInt::from_u32(3);
 /// How long [`ConnectionManager::close`] waits for the peers to be notified.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The maximum number of concurrent incoming handshakes.
@@ -393,10 +390,7 @@ impl ConnectionManager {
 
         let connections = [state.outgoing.remove(&node), state.incoming.remove(&node)];
         for connection in connections.into_iter().flatten() {
-            connection.close(
-                handshake::REFUSED,
-                b"no longer a member with this address and key",
-            );
+            CloseReason::MemberChanged.close(&connection);
         }
     }
 
@@ -456,7 +450,7 @@ impl ConnectionManager {
         let previous = std::mem::replace(&mut state.admission.log, log);
         if previous.summary.origin != log.summary.origin {
             for connection in state.outgoing.values().chain(state.incoming.values()) {
-                close_for_other_log(connection);
+                CloseReason::OtherLog.close(connection);
             }
         }
 
@@ -531,7 +525,7 @@ impl ConnectionManager {
             dialer.task.abort();
         }
 
-        self.endpoint.close(SHUTDOWN, STOP_REASON);
+        CloseReason::Stopping.close_all(&self.endpoint);
         let drained = timeout(CLOSE_TIMEOUT, self.endpoint.wait_idle()).await;
         if drained.is_err() {
             tracing::debug!(
@@ -750,7 +744,7 @@ impl ConnectionManager {
                 return None;
             }
             if !state.has_same_log(hello) {
-                close_for_other_log(&connection);
+                CloseReason::OtherLog.close(&connection);
             }
             state.outgoing.insert(node, connection.clone());
         }
@@ -763,10 +757,7 @@ impl ConnectionManager {
         let reason = connection.closed().await;
 
         if let Some(dialer) = self.state().dialers.get_mut(&node) {
-            dialer.stopped = matches!(
-                &reason,
-                quinn::ConnectionError::ApplicationClosed(close) if close.reason == STOP_REASON
-            );
+            dialer.stopped = CloseReason::Stopping.caused(&reason);
         }
         self.state().outgoing.remove(&node);
         self.set_connection(node, Direction::Outgoing, None);
@@ -885,7 +876,7 @@ impl ConnectionManager {
         let certificate = match PeerCertificate::of(&connection, self.identity.record.cluster) {
             Ok(certificate) => certificate,
             Err(reason) => {
-                connection.close(handshake::REFUSED, reason.to_string().as_bytes());
+                CloseReason::Refused(reason.to_string()).close(&connection);
                 return Err(HandshakeError::Refused(reason).into());
             }
         };
@@ -902,10 +893,9 @@ impl ConnectionManager {
             .borrow()
             .get(&certificate.node)
             .is_some_and(PeerConnectivity::is_up);
-        let was_identification = matches!(
-            connection.close_reason(),
-            Some(quinn::ConnectionError::ApplicationClosed(close)) if close.reason == IDENTIFIED_REASON
-        );
+        let was_identification = connection
+            .close_reason()
+            .is_some_and(|error| CloseReason::Identified.caused(&error));
         if let Err(error) = &result
             && !connected
             && !was_identification
@@ -940,11 +930,11 @@ impl ConnectionManager {
                 .get(&node)
                 .filter(|dialer| certificate.has_key(dialer.key))
             else {
-                connection.close(handshake::REFUSED, b"no longer a member");
+                CloseReason::MemberRemoved.close(&connection);
                 return;
             };
             if !state.has_same_log(hello) {
-                close_for_other_log(&connection);
+                CloseReason::OtherLog.close(&connection);
                 return;
             }
 
@@ -952,7 +942,7 @@ impl ConnectionManager {
                 dialer.retry_now.notify_one();
             }
             if let Some(old) = state.incoming.insert(node, connection.clone()) {
-                old.close(SUPERSEDED, b"superseded by a newer connection");
+                CloseReason::NewerConnection.close(&old);
             }
             self.close_outgoing_if_restarted(&state, node, hello.incarnation);
         }
@@ -982,7 +972,7 @@ impl ConnectionManager {
         if outgoing.is_some_and(|info| info.incarnation < incarnation)
             && let Some(old) = state.outgoing.get(&node)
         {
-            old.close(SUPERSEDED, b"superseded by a restart");
+            CloseReason::PeerRestarted.close(old);
         }
     }
 }
@@ -1201,7 +1191,7 @@ impl ConnectionManager {
         let connection = timeout(attempt.timeout, connecting).await.ok()?.ok()?;
 
         let certificate = PeerCertificate::of(&connection, cluster).ok();
-        connection.close(SHUTDOWN, IDENTIFIED_REASON);
+        CloseReason::Identified.close(&connection);
         certificate
     }
 
@@ -1353,10 +1343,6 @@ fn configure_attempts(
     }
 
     Ok(attempts)
-}
-
-fn close_for_other_log(connection: &Connection) {
-    connection.close(SUPERSEDED, b"the node has begun another log");
 }
 
 /// Sends a packet that the peer must acknowledge. quinn has no call for a ping, so this opens an

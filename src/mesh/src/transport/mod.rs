@@ -9,6 +9,7 @@
 //! cannot connect, `classify` and `path_test` determine the reason.
 
 pub(super) mod classify;
+pub(super) mod close;
 mod connectivity;
 mod failure;
 pub(super) mod frame;

@@ -14,10 +14,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The close reason by which a peer recognises a clean stop.
-pub(super) const STOP_REASON: &[u8] = b"this node is stopping";
-/// The close reason of a connection that only had to show which node has an address.
-pub(super) const IDENTIFIED_REASON: &[u8] = b"identified";
 /// The receive window in bytes, until the peer is known to be a member.
 const UNAUTHENTICATED_WINDOW: VarInt = VarInt::from_u32(64 << 10);
 /// The receive window of a member's connection, in bytes.

@@ -3,6 +3,7 @@
 //! [`Mesh`] sends on the connections that this node has dialed. `StreamHandler` reads the streams
 //! of incoming connections, and passes their contents to the application's [`MeshHandler`].
 
+use super::close::CloseReason;
 use super::connectivity::{ConnectionTiming, PeerConnectivity};
 use super::failure::ConnectFailure;
 use super::frame::{
@@ -122,10 +123,6 @@ const SINGLE_PACKET_SIZE: usize = 1100;
 /// The TLS server name of a dial-back. The joining node is authenticated by its pinned key.
 const JOINER_SERVER_NAME: &str = "joiner.hamesh.internal";
 
-/// The close code after a completed join request or dial-back.
-const DONE: VarInt = VarInt::from_u32(0);
-/// The close code for a non-member's connection that receives no response.
-const REJECTED: VarInt = VarInt::from_u32(4);
 /// The reset code for the stream of a cancelled call.
 const CANCELLED: VarInt = VarInt::from_u32(3);
 
@@ -468,7 +465,7 @@ impl Mesh {
         let endpoint = &self.manager.endpoint;
         let connecting = endpoint.connect_with(client, address, JOINER_SERVER_NAME)?;
         let connection = timeout(DIAL_BACK_TIMEOUT, connecting).await??;
-        connection.close(DONE, b"done");
+        CloseReason::JoinDone.close(&connection);
         Ok(())
     }
 }
@@ -614,7 +611,7 @@ impl ConnectionHandler for StreamHandler {
 
         Box::pin(async move {
             let Ok(_slot) = non_member_slots.try_acquire() else {
-                connection.close(REJECTED, b"too many unauthenticated connections, try again");
+                CloseReason::TooManyNonMembers.close(&connection);
                 return;
             };
 
@@ -703,11 +700,11 @@ async fn serve_join(connection: &Connection, handler: &dyn MeshHandler, join_slo
     let (mut send, body) = match request {
         Ok(Ok(request)) => request,
         Ok(Err(error)) => {
-            connection.close(REJECTED, error.to_string().as_bytes());
+            CloseReason::JoinFailed(error.to_string()).close(connection);
             return;
         }
         Err(_) => {
-            connection.close(REJECTED, b"no join request in time");
+            CloseReason::NoJoinRequest.close(connection);
             return;
         }
     };
@@ -721,9 +718,9 @@ async fn serve_join(connection: &Connection, handler: &dyn MeshHandler, join_slo
         write_join_response(&mut send, &response).await
     };
     match timeout(JOIN_TIMEOUT, responding).await {
-        Ok(Ok(())) => connection.close(DONE, b"done"),
-        Ok(Err(error)) => connection.close(REJECTED, error.to_string().as_bytes()),
-        Err(_) => connection.close(REJECTED, b"the join took too long"),
+        Ok(Ok(())) => CloseReason::JoinDone.close(connection),
+        Ok(Err(error)) => CloseReason::JoinFailed(error.to_string()).close(connection),
+        Err(_) => CloseReason::JoinTimedOut.close(connection),
     }
 }
 

@@ -12,15 +12,16 @@
 
 use super::key::{ChannelBinding, ClusterSecret, Proof, Side};
 use super::message::{Request, Response};
-use crate::join::listener::{CLOSE_TIMEOUT, DONE};
+use crate::join::listener::CLOSE_TIMEOUT;
 use crate::pki::tls;
+use crate::transport::close::CloseReason;
 use crate::transport::frame::{self, JOIN_KIND, JOIN_REQUEST_LIMIT};
 use crate::transport::path_test::unspecified_for;
 use crate::transport::{ConnectionTiming, HandlerError, quic};
 use futures_util::future::BoxFuture;
 use hamesh_state::codec::{FIRST_LEVEL, HANDSHAKE};
 use hamesh_state::command::Role;
-use quinn::{Connection, ConnectionError, Endpoint, RecvStream, SendStream, VarInt};
+use quinn::{Connection, ConnectionError, Endpoint, RecvStream, SendStream};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::net::SocketAddr;
@@ -36,11 +37,6 @@ const PROOF_TIMEOUT: Duration = Duration::from_secs(2);
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(15);
 /// The TLS server name. It is not verified.
 const SERVER_NAME: &str = "peer.hamesh.internal";
-
-/// The close code for a wrong proof.
-const OTHER_SECRET: VarInt = VarInt::from_u32(16);
-/// The close code of a member that has no secret.
-const NO_SECRET: VarInt = VarInt::from_u32(17);
 
 /// The server's side: an applicant, or the daemon of a member.
 pub trait Responder: Send + Sync {
@@ -75,23 +71,23 @@ pub enum ExchangeError {
 
 /// Serves the one request of `connection`, and closes it.
 pub async fn serve(connection: &Connection, responder: &dyn Responder) {
-    let code = match timeout(EXCHANGE_TIMEOUT, answer(connection, responder)).await {
-        Ok(Ok(code)) => code,
+    let reason = match timeout(EXCHANGE_TIMEOUT, answer(connection, responder)).await {
+        Ok(Ok(reason)) => reason,
         Ok(Err(error)) => {
             let address = connection.remote_address();
             tracing::debug!(%address, %error, "cannot serve a join by secret");
-            DONE
+            CloseReason::ExchangeEnded
         }
-        Err(_) => DONE,
+        Err(_) => CloseReason::ExchangeEnded,
     };
-    connection.close(code, b"");
+    reason.close(connection);
 }
 
-/// Runs the server's steps, and returns the close code.
+/// Runs the server's steps, and returns the close reason.
 async fn answer(
     connection: &Connection,
     responder: &dyn Responder,
-) -> Result<VarInt, HandlerError> {
+) -> Result<CloseReason, HandlerError> {
     let first_message = async {
         let (send, mut recv) = connection.accept_bi().await?;
         let proof: Proof = read(&mut recv).await?;
@@ -100,11 +96,11 @@ async fn answer(
     let (mut send, mut recv, proof) = timeout(PROOF_TIMEOUT, first_message).await??;
 
     let Some(secret) = responder.secret().await else {
-        return Ok(NO_SECRET);
+        return Ok(CloseReason::NoSecret);
     };
     let binding = export_binding(connection)?;
     let Some(proven) = secret.verify(&proof, Side::Client, &binding) else {
-        return Ok(OTHER_SECRET);
+        return Ok(CloseReason::OtherSecret);
     };
     write(&mut send, &secret.prove(Side::Server, &binding)).await?;
 
@@ -117,7 +113,7 @@ async fn answer(
 
     // Closing first would discard the response.
     connection.closed().await;
-    Ok(DONE)
+    Ok(CloseReason::ExchangeEnded)
 }
 
 /// Sends `request` to `address`. Returns the highest role whose key both hosts have, and the
@@ -141,7 +137,7 @@ pub(super) async fn call(
         Ok(Err(_)) | Err(_) => Err(explain_closure(&connection)),
     };
 
-    connection.close(DONE, b"");
+    CloseReason::ExchangeEnded.close(&connection);
     timeout(CLOSE_TIMEOUT, endpoint.wait_idle()).await.ok();
     result
 }
@@ -173,14 +169,10 @@ async fn send_request(
 }
 
 fn explain_closure(connection: &Connection) -> ExchangeError {
-    let Some(ConnectionError::ApplicationClosed(close)) = connection.close_reason() else {
-        return ExchangeError::Interrupted;
-    };
-
-    match close.error_code {
-        OTHER_SECRET => ExchangeError::OtherSecret,
-        NO_SECRET => ExchangeError::NoSecret,
-        _ => ExchangeError::Interrupted,
+    match connection.close_reason() {
+        Some(error) if CloseReason::OtherSecret.caused(&error) => ExchangeError::OtherSecret,
+        Some(error) if CloseReason::NoSecret.caused(&error) => ExchangeError::NoSecret,
+        Some(_) | None => ExchangeError::Interrupted,
     }
 }
 
