@@ -47,6 +47,11 @@ struct Check<Body = fn(&Path) -> Result<()>> {
     body: Body,
 }
 
+/// Ends a check that the guest's kernel cannot run. The text names the missing prerequisite.
+#[derive(Debug, thiserror::Error)]
+#[error("needs {0}")]
+struct NotRun(&'static str);
+
 /// Lists checks, each named after its function.
 macro_rules! checks {
     ($($body:path),+ $(,)?) => { &[$(Check { name: stringify!($body), body: $body }),+] };
@@ -111,6 +116,7 @@ const FULL_BOOTS: &[Boot] = &[
         checks: checks![
             traffic::nat_balances_sctp,
             schedulers::each_scheduler_follows_its_policy,
+            schedulers::twos_uses_both_servers,
             schedulers::thresholds_limit_connections,
             schedulers::persistence_granularity_groups_clients,
             schedulers::one_packet_schedules_each_datagram,
@@ -309,6 +315,14 @@ pub fn guest_main() -> Result<()> {
 fn run_and_report(name: &str, body: impl FnOnce() -> Result<()>) -> Result<()> {
     let start = Instant::now();
     let result = body();
+    if let Err(error) = &result
+        && error.is::<NotRun>()
+    {
+        // `tests/run` repeats this line if .config/nextest.toml shows the output of the test case.
+        println!("NOT RUN: {name}: {error}");
+        return Ok(());
+    }
+
     println!(
         "{name}: {} ({:.1} s)",
         if result.is_ok() { "ok" } else { "FAILED" },

@@ -1,5 +1,6 @@
 //! The gate on a kernel without nf_tables, and when another process replaces the rule set.
 
+use super::NotRun;
 use super::daemon::Daemon;
 use super::network::{Network, SECOND_DIRECTOR, SERVER_NAMES, TcpServer, V4, VIP, nft, parse_ip};
 use super::node::{config_with_services, config_without_services};
@@ -83,9 +84,7 @@ fn check_flushed_gate_is_restored(network: &Network, daemon: &Daemon) -> Result<
 
 /// A renewal repairs the gate too. Without a quorum there is none, so only the periodic check can.
 pub fn flushed_gate_is_restored_without_a_renewal(dir: &Path) -> Result<()> {
-    if is_gate_protected() {
-        return Ok(());
-    }
+    ensure!(!is_gate_protected(), NotRun("a guest older than Linux 6.9"));
 
     let network = Network::for_nat(dir)?;
     let mut voter = Daemon::bootstrap(&network.director, "", &config_without_services())?;

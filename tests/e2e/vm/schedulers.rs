@@ -1,6 +1,7 @@
 //! The effect of schedulers, weights, thresholds, persistence and one-packet scheduling on real
 //! connections.
 
+use super::NotRun;
 use super::network::{
     CLIENT, Connection, Network, SERVER_NAMES, SERVERS, V4, V6, VIP, add_addresses, ip,
     mark_packets, parse_ip, service_addr, socket_addr,
@@ -167,7 +168,6 @@ pub fn each_scheduler_follows_its_policy(dir: &Path) -> Result<()> {
     add_client_addresses(&network)?;
     check_weighted_round_robin(&network)?;
     check_least_connections(&network)?;
-    check_two_random_choices(&network)?;
     check_failover_and_overflow(&network)?;
     check_destination_hashing(&network)?;
     check_locality(&network)?;
@@ -228,12 +228,13 @@ fn check_least_connections(network: &Network) -> Result<()> {
     Ok(())
 }
 
-fn check_two_random_choices(network: &Network) -> Result<()> {
-    if network.director.bash("modprobe -q ip_vs_twos").is_err() {
-        println!("skipping the twos scheduler: this kernel has no ip_vs_twos");
-        return Ok(());
-    }
-    let mut service = TestService::on_vip(network, nat_service("twos", [1, 1]))?;
+pub fn twos_uses_both_servers(dir: &Path) -> Result<()> {
+    let network = Network::for_nat(dir)?;
+    let has_module = network.director.bash("modprobe -q ip_vs_twos").is_ok();
+    ensure!(has_module, NotRun("a guest with ip_vs_twos"));
+
+    add_addresses(&network.director, "eth0", &VIP)?;
+    let mut service = TestService::on_vip(&network, nat_service("twos", [1, 1]))?;
     service.open(64)?;
     let counts = service.open_counts();
     ensure!(
