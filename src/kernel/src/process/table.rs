@@ -39,7 +39,8 @@ pub fn find_processes(name: &str, among: Option<&[u32]>) -> io::Result<Vec<Found
     Ok(pids.into_iter().filter_map(find).collect())
 }
 
-fn list_pids() -> io::Result<Vec<u32>> {
+/// Returns the IDs of all processes.
+pub fn list_pids() -> io::Result<Vec<u32>> {
     let mut pids = Vec::new();
     for entry in fs::read_dir("/proc")? {
         if let Ok(pid) = entry?.file_name().to_string_lossy().parse() {

@@ -3,7 +3,7 @@
 
 use anyhow::{Result, bail};
 use hamesh_config::{Config, keepalived_files};
-use hamesh_kernel::process::network_namespace;
+use hamesh_kernel::process::{list_pids, network_namespace};
 use rustix::thread::CapabilitySet;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -264,17 +264,17 @@ fn main_processes() -> Vec<Process> {
 }
 
 fn list_processes() -> Vec<Process> {
-    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    entries
-        .filter_map(|entry| read_keepalived_process(&entry.path()))
+    let pids = list_pids().unwrap_or_default();
+    pids.into_iter()
+        .filter_map(read_keepalived_process)
         .collect()
 }
 
-/// Reads a `directory` of `/proc`, if it is that of a keepalived.
+/// Reads the process `pid` from `/proc`, if it is a keepalived.
 ///
 /// Any user can choose the name of a process, so only one that could take a VIP counts.
-fn read_keepalived_process(directory: &Path) -> Option<Process> {
-    let pid = directory.file_name()?.to_str()?.parse().ok()?;
+fn read_keepalived_process(pid: u32) -> Option<Process> {
+    let directory = Path::new("/proc").join(pid.to_string());
 
     let command_line = fs::read_to_string(directory.join("cmdline")).ok()?;
     let arguments: Vec<_> = command_line
@@ -298,9 +298,9 @@ fn read_keepalived_process(directory: &Path) -> Option<Process> {
     let capabilities = u64::from_str_radix(field("CapEff:")?, 16).ok()?;
     let is_privileged = CapabilitySet::from_bits_retain(capabilities)
         .contains(CapabilitySet::NET_ADMIN)
-        && is_in_this_user_namespace(directory)
+        && is_in_this_user_namespace(&directory)
         && !is_set_user_id(field("Uid:")?);
-    if !is_privileged || runs_other_program(directory) {
+    if !is_privileged || runs_other_program(&directory) {
         return None;
     }
 
@@ -428,7 +428,7 @@ mod tests {
             let mut stdout = child.stdout.take().unwrap();
             stdout.read_exact(&mut [0]).unwrap();
 
-            let process = read_keepalived_process(Path::new(&format!("/proc/{}", child.id())));
+            let process = read_keepalived_process(child.id());
             child.wait().unwrap();
             process.is_some()
         };
