@@ -19,7 +19,7 @@ use super::sets::{self, Elements, Resources, Scope, Set};
 use super::table::{KernelFeatures, Table};
 use super::usage::{Tagging, Usage};
 use super::wall_clock::{WallClock, read_clocks};
-use hamesh_fencing::arming::Arming;
+use hamesh_fencing::arming::{Arming, Step};
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_state::command::{GateId, GroupDefinition};
 use netlink_packet_netfilter::nftables::NfTablesMessageType;
@@ -340,6 +340,10 @@ impl Gate {
             self.deadline = deadline_before;
         }
 
+        debug_assert!(
+            !self.arming.accepts_frames(),
+            "closing removes the rules for frames"
+        );
         result
     }
 
@@ -372,8 +376,8 @@ impl Gate {
     /// Covers the flowtables that other programs have added, and removes the tagging hooks once no
     /// address is idle.
     ///
-    /// Call this after each [`Gate::arm`]. Most of the lease remains then, and a failover does not
-    /// wait for the change.
+    /// This is safe at any time. The best time is after each [`Gate::arm`]: most of the lease
+    /// remains then, and a failover does not wait for the change.
     pub fn adapt(&mut self) -> Result<(), GateError> {
         let has_outdated_devices = self
             .devices
@@ -608,6 +612,10 @@ impl Gate {
         if let Some(deadline) = self.deadline
             && let Some(step) = self.arming.start(read_clocks(), deadline)
         {
+            debug_assert!(
+                matches!(step, Step::Replace(_)),
+                "the new set has no slots to extend"
+            );
             return self.finish_arming(step, deadline);
         }
 

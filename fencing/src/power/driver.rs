@@ -155,6 +155,8 @@ impl Driver {
             Event::Stored(record) => self.stored = record,
             Event::Changed | Event::Answered { .. } | Event::Missed { .. } => {}
         }
+
+        debug_assert!(self.has_current_log(inputs));
         if let Some(active) = &mut self.active {
             active.handle(&inputs.view.state, self.node, event);
         }
@@ -205,6 +207,13 @@ impl Driver {
         });
     }
 
+    /// Whether the state machine, if it runs, has the log of `inputs`.
+    fn has_current_log(&self, inputs: Inputs<'_>) -> bool {
+        let log = PairLog::new(inputs.view, self.node, self.latest_epoch, inputs.wall_time);
+        self.fencing()
+            .is_none_or(|fencing| Some(fencing.log) == log)
+    }
+
     /// Returns the node called `name`, if it and this node are the two directors of a pair.
     ///
     /// Returns `None` if the cluster has a tie-breaker, which replaces power fencing on both nodes.
@@ -219,6 +228,8 @@ impl Driver {
 
     /// Returns the reply to a heartbeat, unless the peer must not be allowed to serve.
     fn answer(&mut self, inputs: Inputs<'_>) -> Option<Answer> {
+        debug_assert!(self.has_current_log(inputs));
+
         // The next process would still act on a stored confirmation.
         if self.stored.is_some_and(|it| it.stage == Stage::PeerOff) {
             return None;

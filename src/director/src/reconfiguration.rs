@@ -200,6 +200,8 @@ impl Reconfiguration {
     /// Takes the next step. Call this only while the holder has no queued events, so that the
     /// holder's claims are up to date.
     pub(super) fn poll(&mut self, parts: &mut Parts<'_>) {
+        debug_assert!(!parts.cx.has_holder_events());
+
         if parts.cx.take_expired(&mut self.update_local_routes_at) {
             let addresses = localnode_addresses(parts.instances.config());
             self.local_routes_update = Some(parts.cx.start(Operation::SetLocalRoutes(addresses)));
