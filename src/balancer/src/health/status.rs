@@ -33,11 +33,9 @@ pub struct ServiceStatus {
     /// The weight of the sorry server while it is in the pool.
     pub sorry_server_weight: Option<u32>,
     /// The servers that an operator has added at run time.
-    #[serde(default)]
     #[schema(value_type = Vec<String>)]
     pub added: Vec<SocketAddr>,
     /// The servers that an operator has removed, although the configuration or DNS lists them.
-    #[serde(default)]
     #[schema(value_type = Vec<String>)]
     pub removed: Vec<SocketAddr>,
     /// Counts all real servers, however many `servers` lists.
@@ -209,7 +207,6 @@ pub struct ServerStatus {
     pub admin_override: Option<String>,
     /// `backup` or `dropped by DNS`, for a server that is used only while no other is healthy.
     /// Ends in ` (in use)` during that time.
-    #[serde(default)]
     pub fallback: Option<String>,
     /// Explains which directors' results determine `state`.
     pub explanation: String,

@@ -13,7 +13,6 @@ pub struct Progress {
     /// The last confirmed revision that the node has installed, or 0.
     pub installed: u64,
     /// The digest of that revision.
-    #[serde(default)]
     pub digest: Option<ConfigDigest>,
     /// Saved before a pending revision is installed, and cleared once its result has been applied.
     pub undo: Option<Undo>,

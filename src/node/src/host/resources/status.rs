@@ -56,7 +56,6 @@ pub struct ResourceStatus {
     /// The error of the last check, or else the last failure that has not expired.
     pub error: Option<String>,
     /// The failures on this node as the holder, until they expire or are cleared.
-    #[serde(default)]
     pub failures: u32,
 }
 
