@@ -6,6 +6,7 @@ use super::event_loop::{Command, Commands, EventLoop, FailoverStatus, StatusOrde
 use super::executor::{Executor, LinkStateUpdate, Outputs};
 use super::lease_service::LeaseInputs;
 use super::probe_targets::Scanner;
+use super::resume::NoOtherMaster;
 use super::resume::prepare_host;
 use crate::cluster::facts::{LINK_STATES, peer_links};
 use crate::host::privsep::{self, ReportWriter};
@@ -47,6 +48,7 @@ const MAX_PEER_LINKS_PAUSE: Duration = Duration::from_millis(200);
 ///
 /// Call this before anything slow, such as opening the Raft log.
 pub async fn recover(
+    _: &NoOtherMaster,
     config: Arc<Config>,
     lvs: Lvs,
     reports: ReportWriter,

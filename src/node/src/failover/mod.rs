@@ -43,6 +43,6 @@ pub use foreign::check_nothing_is_taken;
 pub use gate_driver::GateStatus;
 pub use handle::{Failover, recover};
 pub use lease_service::LeaseInputs;
-pub use resume::{check_no_other_master, has_lease_record, lease_record_file};
+pub use resume::{NoOtherMaster, check_no_other_master, has_lease_record, lease_record_file};
 pub use static_network::StaticNetwork;
 pub use tie_breaker_choice::{MemberAddresses, TieBreakerError, choose_tie_breaker, defect_advice};

@@ -26,7 +26,7 @@ use hamesh_model::address::{Interface, format_addresses};
 use hamesh_model::link::Link;
 use hamesh_model::route::Routing;
 use hamesh_state::codec::{FormatLevel, RECORD};
-use hamesh_state::command::GateId;
+use hamesh_state::command::{GateId, Role};
 use hamesh_vrrp::address_lists::AddressLists;
 use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 use std::collections::{BTreeMap, BTreeSet};
@@ -55,12 +55,14 @@ pub(super) struct OpenLink {
     pub(super) sockets: LinkSockets,
 }
 
+/// Shows that [`check_no_other_master`] has passed. The lease thread cannot start without it,
+/// because that thread changes the host and opens VRRP sockets, which would mislead the check.
+pub struct NoOtherMaster(());
+
 /// Refuses to start a director that would take VIPs away from a keepalived on the same host.
-///
-/// Must be called before hamesh changes the host or opens a VRRP socket of its own.
-pub async fn check_no_other_master(config: &Config) -> Result<(), FailoverError> {
-    if !has_vrrp_socket() {
-        return Ok(());
+pub async fn check_no_other_master(config: &Config) -> Result<NoOtherMaster, FailoverError> {
+    if config.node.role != Role::Director || !has_vrrp_socket() {
+        return Ok(NoOtherMaster(()));
     }
 
     let (_, addresses) = link::connect().map_err(FailoverError::netlink)?;
@@ -70,7 +72,7 @@ pub async fn check_no_other_master(config: &Config) -> Result<(), FailoverError>
             return Err(FailoverError::OtherMaster(address.vip));
         }
     }
-    Ok(())
+    Ok(NoOtherMaster(()))
 }
 
 /// True if any process in this network namespace has a raw VRRP socket.

@@ -197,11 +197,9 @@ async fn run_node(
     let new_log = NewLog::begin(&config, sleep).await?;
     let identity = Arc::new(data_dir::load_identity(&config.node)?);
 
-    let is_director = config.node.role == Role::Director;
-    if is_director {
-        failover::check_no_other_master(&config).await?;
-    }
+    let no_other_master = failover::check_no_other_master(&config).await?;
 
+    let is_director = config.node.role == Role::Director;
     if is_director && needs_startup_script(&config, previous_failure) {
         tokio::select! {
             () = notify::run_lifecycle_script("startup", config.notify.startup.as_ref()) => {}
@@ -219,6 +217,7 @@ async fn run_node(
     let origin = Origin {
         previous_failure,
         new_log,
+        no_other_master,
     };
     let start = Daemon::start(config, listen, identity, origin, ipvs, reports, hangup);
     let mut daemon = match start.await? {
@@ -263,6 +262,7 @@ fn start_mode() -> StartMode {
 struct Origin {
     previous_failure: Option<DaemonFailure>,
     new_log: Option<NewLog>,
+    no_other_master: failover::NoOtherMaster,
 }
 
 /// The components that take part in a shutdown.
@@ -316,8 +316,15 @@ impl Daemon {
         // an open gate.
         let mode = start_mode();
         let in_service = DataDir::new(&initial.node.data_dir).is_in_service();
-        let recovered =
-            failover::recover(initial.clone(), lvs.clone(), reports, mode, in_service).await?;
+        let recovered = failover::recover(
+            &origin.no_other_master,
+            initial.clone(),
+            lvs.clone(),
+            reports,
+            mode,
+            in_service,
+        )
+        .await?;
         let could_restore_vip = vip_check(recovered.handle(), config.clone());
 
         ports::release_unused(&initial).await;
