@@ -159,10 +159,13 @@ impl Resources {
 
     /// Calls `condition` after each poll of the manager, until it returns a value.
     async fn wait_for<T>(&self, condition: impl Fn(&Manager) -> Option<T>) -> T {
+        // The future sees every poll after its creation, even before it is awaited.
+        let mut next_poll = self.polled.notified();
         self.input.notify_one();
+
         loop {
-            // The supervisor has one thread, so no poll can occur before this call.
-            self.polled.notified().await;
+            next_poll.await;
+            next_poll = self.polled.notified();
             if let Some(value) = condition(&lock(&self.manager)) {
                 return value;
             }
