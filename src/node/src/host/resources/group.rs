@@ -46,10 +46,17 @@ pub(super) enum Action {
     SaveToken(Option<u64>),
 }
 
-/// A command for the resource at an index.
+/// The place of a resource in its group.
+#[derive(Clone, Copy, Debug)]
+enum Place {
+    Listed(usize),
+    Leftover(usize),
+}
+
+/// A command for one resource.
 #[derive(Clone, Copy, Debug)]
 struct Step {
-    index: usize,
+    place: Place,
     operation: Operation,
 }
 
@@ -63,17 +70,16 @@ pub(super) struct Group {
     is_exclusive: bool,
     configured: Vec<ResourceConfig>,
     /// The resources in effect. They follow `configured` once the changed ones have stopped.
-    resources: Vec<Resource>,
-    /// The number of removed resources at the end of `resources`. They have failed to stop, and
-    /// delay no other.
-    leftover_count: usize,
+    listed: Vec<Resource>,
+    /// The removed resources that have failed to stop. They delay no other.
+    leftovers: Vec<Resource>,
     /// The old definitions of changed resources that failed to stop. They are reported until the
     /// next reload, and not retried.
     abandoned: Vec<ResourceFailure>,
     running: Option<Step>,
-    /// The first of the resources that restart although they work. A failed stop ends this.
+    /// The first of the listed resources that restart although they work. A failed stop ends this.
     restart_from: Option<usize>,
-    /// The first resource that another group of this node is about to stop for a repair.
+    /// The first listed resource that another group of this node is about to stop for a repair.
     shared_repair: Option<usize>,
     /// The stop timeouts of the groups that share a resource with this one.
     shared_stop_limit: Duration,
@@ -90,8 +96,8 @@ impl Group {
             token,
             is_exclusive: true,
             configured: Vec::new(),
-            resources: Vec::new(),
-            leftover_count: 0,
+            listed: Vec::new(),
+            leftovers: Vec::new(),
             abandoned: Vec::new(),
             running: None,
             restart_from: None,
@@ -107,7 +113,8 @@ impl Group {
         self.is_exclusive = is_exclusive;
         self.abandoned.clear();
 
-        for (resource, config) in self.resources.iter_mut().zip(&self.configured) {
+        let resources = self.listed.iter_mut().chain(&mut self.leftovers);
+        for (resource, config) in resources.zip(&self.configured) {
             if resource.is_defined_by(config) {
                 resource.config.clone_from(config);
             }
@@ -118,14 +125,14 @@ impl Group {
             barrier.clear_failures();
         }
 
-        if self.resources.is_empty() {
+        if self.has_no_resources() {
             self.adopt_configured();
         }
     }
 
     /// Forgets the failures of all resources.
     pub fn clear_failures(&mut self) {
-        for resource in &mut self.resources {
+        for resource in self.resources_mut() {
             resource.clear_failures();
         }
     }
@@ -139,11 +146,7 @@ impl Group {
         // A previous supervisor may have left them running, starting or stopping.
         let was_holder = self.token.is_some() && (previous == Goal::Undecided || previous.is_run());
         if was_holder && !goal.is_run() {
-            for resource in self
-                .resources
-                .iter_mut()
-                .filter(|it| it.awaits_inspection())
-            {
+            for resource in self.resources_mut().filter(|it| it.awaits_inspection()) {
                 resource.state = ResourceState::Failed;
             }
         }
@@ -152,7 +155,7 @@ impl Group {
         }
 
         self.cancel(actions);
-        for resource in &mut self.resources {
+        for resource in self.resources_mut() {
             resource.change_role(now, goal.is_run());
         }
 
@@ -174,24 +177,31 @@ impl Group {
         };
 
         if step.operation == Operation::Start {
-            self.resources[step.index].state = ResourceState::Failed;
+            self.resource_mut(step.place).state = ResourceState::Failed;
         }
         actions.push(Action::Cancel);
     }
 
     /// Records the result of the running command.
     pub fn finish(&mut self, now: LeaseInstant, completion: Completion) {
-        let Some(Step { index, operation }) = self.running.take() else {
+        let Some(Step { place, operation }) = self.running.take() else {
             return;
         };
 
-        // A removed resource is no reason to yield the VIP.
-        let is_holder = self.goal.is_run() && index < self.listed().len();
-        match self.resources[index].finish(now, operation, completion, is_holder) {
+        let Place::Listed(index) = place else {
+            // A removed resource is no reason to yield the VIP, and no other depends on it.
+            let is_holder = false;
+            self.resource_mut(place)
+                .finish(now, operation, completion, is_holder);
+            return;
+        };
+
+        let is_holder = self.goal.is_run();
+        match self.listed[index].finish(now, operation, completion, is_holder) {
             Consequence::None => {}
             Consequence::Restart => self.restart_from = Some(index + 1),
             Consequence::Inspect => {
-                for later in &mut self.resources[index + 1..] {
+                for later in self.resources_mut().skip(index + 1) {
                     if later.state == ResourceState::Stopped {
                         later.reset(now, ResourceState::Unknown);
                     }
@@ -206,7 +216,7 @@ impl Group {
         if let Some(barrier) = &mut self.barrier {
             barrier.on_replies(now, survey, replies, stop_limit);
         }
-        for resource in &mut self.resources {
+        for resource in self.resources_mut() {
             resource.on_replies(now, survey, replies);
         }
     }
@@ -216,10 +226,10 @@ impl Group {
     /// A check that has failed is not repeated, because it may be calling a throttled API.
     pub fn request_check(&mut self, name: &str) {
         if let Some(index) = self.find_checked(name)
-            && self.resources[index].check_error().is_none()
+            && self.listed[index].check_error().is_none()
         {
-            self.resources[index].is_check_requested = true;
-            self.resources[index].due = LeaseInstant::default();
+            self.listed[index].is_check_requested = true;
+            self.listed[index].due = LeaseInstant::default();
         }
     }
 }
@@ -229,7 +239,7 @@ impl Group {
     /// Adds the actions that are due. `others` must include each group of this node that
     /// [overlaps](Self::overlaps) with this one.
     pub fn poll(&mut self, now: LeaseInstant, others: &[&Self], actions: &mut Vec<Action>) {
-        for resource in &mut self.resources {
+        for resource in self.resources_mut() {
             resource.expire_failures(now);
         }
         self.observe(others);
@@ -253,7 +263,7 @@ impl Group {
         let Some(step) = self.next_stop(now).or_else(|| self.next_due(now)) else {
             return;
         };
-        let resource = &self.resources[step.index];
+        let resource = self.resource(step.place);
         let is_blocking = |other: &&Self| {
             other.is_busy(&resource.config)
                 || (step.operation == Operation::Stop && other.has_dependant(&resource.config))
@@ -262,13 +272,13 @@ impl Group {
             return;
         }
 
-        self.running = Some(step);
         actions.push(Action::Run(Box::new(Invocation {
             resource: resource.config.clone(),
             operation: step.operation,
             token: self.token,
             description: resource.description,
         })));
+        self.running = Some(step);
     }
 
     /// Records how the `others` affect this group through the resources that they share with it.
@@ -277,7 +287,7 @@ impl Group {
             let mut others = others.iter();
             others.any(|other| other.is_repairing(&resource.config))
         };
-        self.shared_repair = self.listed().iter().position(is_repaired);
+        self.shared_repair = self.listed.iter().position(is_repaired);
 
         let shares_resource = |other: &&&Self| {
             let mut own = self.configured.iter();
@@ -288,14 +298,9 @@ impl Group {
         self.shared_stop_limit = limits.fold(Duration::ZERO, Duration::saturating_add);
     }
 
-    /// The resources in effect, without the leftovers.
-    fn listed(&self) -> &[Resource] {
-        &self.resources[..self.resources.len() - self.leftover_count]
-    }
-
     /// The number of resources, from the first, that a reload has left unchanged.
     fn unchanged_count(&self) -> usize {
-        let pairs = self.listed().iter().zip(&self.configured);
+        let pairs = self.listed.iter().zip(&self.configured);
         pairs
             .take_while(|(resource, config)| resource.is_defined_by(config))
             .count()
@@ -309,7 +314,7 @@ impl Group {
 
         let is_down =
             |resource: &Resource| resource.needs_stop || resource.state == ResourceState::Stopped;
-        let first_down = self.listed().iter().position(is_down);
+        let first_down = self.listed.iter().position(is_down);
         let limits = [first_down, self.restart_from, self.shared_repair]
             .into_iter()
             .flatten();
@@ -319,13 +324,13 @@ impl Group {
     /// The index of the last resource that must not run, and is not known to be stopped.
     fn last_unwanted(&self) -> Option<usize> {
         let may_run = |resource: &Resource| resource.is_active() || resource.awaits_inspection();
-        let last = self.listed().iter().rposition(may_run)?;
+        let last = self.listed.iter().rposition(may_run)?;
         (last >= self.kept_count()).then_some(last)
     }
 
     /// Whether each resource that must not run has stopped, or waits behind a failed stop.
     pub fn has_finished_stops(&self) -> bool {
-        let has_failed = |index: usize| self.resources[index].failed_stop.is_some();
+        let has_failed = |index: usize| self.listed[index].failed_stop.is_some();
         self.goal == Goal::Undecided || self.last_unwanted().is_none_or(has_failed)
     }
 
@@ -336,7 +341,7 @@ impl Group {
         let is_holder = self.goal.is_run();
 
         let kept = self.kept_count();
-        for (index, resource) in self.resources.iter_mut().enumerate() {
+        for (index, resource) in self.resources_mut().enumerate() {
             if resource.state == ResourceState::Shared && (index < kept || !is_used(resource)) {
                 resource.reset(now, ResourceState::Unknown);
             } else if !is_holder && !resource.is_active() && is_used(resource) {
@@ -346,7 +351,7 @@ impl Group {
 
         // A resource is given up only in its turn, because those after it still depend on it.
         while let Some(index) = self.last_unwanted() {
-            let resource = &mut self.resources[index];
+            let resource = &mut self.listed[index];
             let is_repair = is_holder && resource.needs_stop;
             if is_repair || !is_used(resource) {
                 break;
@@ -363,7 +368,7 @@ impl Group {
         }
 
         let kept = self.kept_count();
-        for resource in &mut self.resources[..kept] {
+        for resource in &mut self.listed[..kept] {
             if resource.failed_stop.is_some() {
                 resource.reset(now, ResourceState::Unknown);
             }
@@ -376,14 +381,14 @@ impl Group {
     /// the operator's remedy for it.
     fn has_stopped_changed(&self) -> bool {
         let unchanged = self.unchanged_count();
-        if unchanged == self.listed().len() && unchanged == self.configured.len() {
+        if unchanged == self.listed.len() && unchanged == self.configured.len() {
             return false;
         }
 
         let Some(index) = self.last_unwanted().filter(|index| *index >= unchanged) else {
             return true;
         };
-        let resource = &self.resources[index];
+        let resource = &self.listed[index];
         let is_configured = self.configured.iter().any(|it| resource.is_defined_by(it));
         resource.failed_stop.is_some() && !is_configured
     }
@@ -391,9 +396,10 @@ impl Group {
     /// Puts the configured resources into effect.
     fn adopt_configured(&mut self) {
         let unchanged = self.unchanged_count();
-        let mut replaced = self.resources.split_off(unchanged);
+        let mut replaced = self.listed.split_off(unchanged);
+        replaced.append(&mut self.leftovers);
         let added = self.configured[unchanged..].iter().cloned();
-        self.resources.extend(added.map(Resource::new));
+        self.listed.extend(added.map(Resource::new));
 
         // A late stop of a changed resource could stop its successor, and so is not retried.
         let is_configured = |name: &str| self.configured.iter().any(|config| config.name == name);
@@ -402,24 +408,25 @@ impl Group {
         self.abandoned
             .extend(changed.filter_map(|it| it.stop_failure()));
 
-        self.leftover_count = replaced.len();
-        self.resources.append(&mut replaced);
+        self.leftovers = replaced;
     }
 
     /// Selects the last resource that must not run, unless it waits for a retry.
     fn next_stop(&mut self, now: LeaseInstant) -> Option<Step> {
-        while self.leftover_count > 0 && self.resources.pop_if(|it| !it.is_active()).is_some() {
-            self.leftover_count -= 1;
-        }
+        let last_leftover = self.leftovers.iter().rposition(Resource::is_active);
+        self.leftovers
+            .truncate(last_leftover.map_or(0, |index| index + 1));
 
-        let last_leftover = (self.leftover_count > 0).then(|| self.resources.len() - 1);
-        let mut candidates = self.last_unwanted().into_iter().chain(last_leftover);
-        let index = candidates.find(|index| {
-            let failed_stop = self.resources[*index].failed_stop.as_ref();
+        let candidates = [
+            self.last_unwanted().map(Place::Listed),
+            last_leftover.map(Place::Leftover),
+        ];
+        let place = candidates.into_iter().flatten().find(|place| {
+            let failed_stop = self.resource(*place).failed_stop.as_ref();
             failed_stop.is_none_or(|stop| now.reached(stop.retry_at))
         })?;
 
-        let resource = &self.resources[index];
+        let resource = self.resource(place);
         let precedes_retry = resource
             .failed_stop
             .as_ref()
@@ -429,7 +436,7 @@ impl Group {
         } else {
             Operation::Inspect
         };
-        Some(Step { index, operation })
+        Some(Step { place, operation })
     }
 
     /// Selects the start or check that has been due for longest.
@@ -441,10 +448,11 @@ impl Group {
                 None if self.may_start(now, index) => Operation::Start,
                 None => return None,
             };
-            Some(Step { index, operation })
+            let place = Place::Listed(index);
+            Some(Step { place, operation })
         });
 
-        let due = |step: &Step| self.resources[step.index].due;
+        let due = |step: &Step| self.resource(step.place).due;
         steps
             .filter(|step| now.reached(due(step)))
             .min_by_key(|step| Reverse(now.since(due(step))))
@@ -452,7 +460,7 @@ impl Group {
 
     /// The kind of check that the resource at `index` receives in its state, if any.
     fn check_operation(&self, index: usize) -> Option<Operation> {
-        let resource = &self.resources[index];
+        let resource = &self.listed[index];
         match (self.goal, resource.state) {
             (Goal::Run(_), ResourceState::Started) if index < self.kept_count() => {
                 Some(Operation::Check)
@@ -470,8 +478,8 @@ impl Group {
     /// Whether the resource at `index` is the next one to start, and nothing delays that.
     fn may_start(&self, now: LeaseInstant, index: usize) -> bool {
         let is_started = |resource: &Resource| resource.state == ResourceState::Started;
-        let resource = &self.resources[index];
-        let is_next = !is_started(resource) && self.resources[..index].iter().all(is_started);
+        let resource = &self.listed[index];
+        let is_next = !is_started(resource) && self.listed[..index].iter().all(is_started);
 
         self.goal.is_run()
             && is_next
@@ -483,7 +491,7 @@ impl Group {
     }
 
     fn may_repeat_start(&self, now: LeaseInstant, index: usize) -> bool {
-        self.resources[index].needs_repeated_start && self.is_barrier_open(now)
+        self.listed[index].needs_repeated_start && self.is_barrier_open(now)
     }
 
     fn is_barrier_open(&self, now: LeaseInstant) -> bool {
@@ -493,7 +501,7 @@ impl Group {
 
     /// When [`Self::poll`] must next be called. Valid after a poll.
     pub fn next_deadline(&self, now: LeaseInstant) -> Option<LeaseInstant> {
-        let mut timers: Vec<_> = self.resources.iter().flat_map(Resource::timers).collect();
+        let mut timers: Vec<_> = self.resources().flat_map(Resource::timers).collect();
         if let Some(barrier) = &self.barrier {
             timers.extend(barrier.timers(self.stop_limit()));
         }
@@ -501,6 +509,35 @@ impl Group {
         // A command that is overdue waits for an input.
         timers.retain(|timer| !now.reached(*timer));
         timers.into_iter().reduce(LeaseInstant::earlier)
+    }
+}
+
+/// Access to the listed resources and the leftovers alike.
+impl Group {
+    fn resources(&self) -> impl Iterator<Item = &Resource> {
+        self.listed.iter().chain(&self.leftovers)
+    }
+
+    fn resources_mut(&mut self) -> impl Iterator<Item = &mut Resource> {
+        self.listed.iter_mut().chain(&mut self.leftovers)
+    }
+
+    fn has_no_resources(&self) -> bool {
+        self.listed.is_empty() && self.leftovers.is_empty()
+    }
+
+    fn resource(&self, place: Place) -> &Resource {
+        match place {
+            Place::Listed(index) => &self.listed[index],
+            Place::Leftover(index) => &self.leftovers[index],
+        }
+    }
+
+    fn resource_mut(&mut self, place: Place) -> &mut Resource {
+        match place {
+            Place::Listed(index) => &mut self.listed[index],
+            Place::Leftover(index) => &mut self.leftovers[index],
+        }
     }
 }
 
@@ -519,7 +556,7 @@ impl Group {
     /// The state that an operator's move waits for.
     pub fn phase(&self) -> Phase {
         let is_holder = self.goal.is_run();
-        for resource in self.listed() {
+        for resource in &self.listed {
             if let Some(problem) = resource.failure_problem(is_holder)
                 && let Some(failure) = problem.repeated_failure()
             {
@@ -527,7 +564,7 @@ impl Group {
             }
         }
 
-        let kept = &self.resources[..self.kept_count()];
+        let kept = &self.listed[..self.kept_count()];
         let are_started = kept.len() == self.configured.len()
             && kept.iter().all(|it| it.state == ResourceState::Started);
         match self.goal {
@@ -540,7 +577,7 @@ impl Group {
 
     /// The configured resources, and those in effect.
     fn definitions(&self) -> impl Iterator<Item = &ResourceConfig> {
-        let in_effect = self.resources.iter().map(|resource| &resource.config);
+        let in_effect = self.resources().map(|resource| &resource.config);
         self.configured.iter().chain(in_effect)
     }
 
@@ -552,18 +589,18 @@ impl Group {
     }
 
     fn has_active(&self, config: &ResourceConfig) -> bool {
-        let mut active = self.resources.iter().filter(|it| it.is_active());
+        let mut active = self.resources().filter(|it| it.is_active());
         active.any(|own| own.config.is_same_as(config))
     }
 
     fn is_repairing(&self, config: &ResourceConfig) -> bool {
-        let mut failed = self.listed().iter().filter(|it| it.needs_stop);
+        let mut failed = self.listed.iter().filter(|it| it.needs_stop);
         self.goal.is_run() && failed.any(|own| own.config.is_same_as(config))
     }
 
     /// Whether a resource after `config` may run.
     fn has_dependant(&self, config: &ResourceConfig) -> bool {
-        let listed = self.listed().iter();
+        let listed = self.listed.iter();
         let from_shared = listed.skip_while(|own| !own.config.is_same_as(config));
         from_shared.skip(1).any(Resource::is_active)
     }
@@ -571,7 +608,7 @@ impl Group {
     /// Whether this group is running a command for `config`.
     fn is_busy(&self, config: &ResourceConfig) -> bool {
         self.running
-            .is_some_and(|step| self.resources[step.index].config.is_same_as(config))
+            .is_some_and(|step| self.resource(step.place).config.is_same_as(config))
     }
 
     /// Whether a new holder must wait for this node. `groups` are all groups of this node.
@@ -594,7 +631,7 @@ impl Group {
     fn may_extend_stop(&self) -> bool {
         self.running.is_some()
             && !self.has_finished_stops()
-            && self.listed().iter().any(Resource::may_extend_stop)
+            && self.listed.iter().any(Resource::may_extend_stop)
     }
 
     /// Whether this group may extend the stop of a resource of `group`, which may be itself.
@@ -606,30 +643,30 @@ impl Group {
 
     /// The index of the resource `name`, if it is checked in its current state.
     fn find_checked(&self, name: &str) -> Option<usize> {
-        let index = self.listed().iter().position(|it| it.config.name == name)?;
+        let index = self.listed.iter().position(|it| it.config.name == name)?;
         self.check_operation(index).map(|_| index)
     }
 
     /// Whether a check that [`Self::request_check`] has scheduled is outstanding.
     pub fn is_checking(&self, name: &str) -> bool {
         self.find_checked(name)
-            .is_some_and(|index| self.resources[index].is_check_requested)
+            .is_some_and(|index| self.listed[index].is_check_requested)
     }
 
     /// The result of the recent checks of the resource `name`.
     pub fn check_result(&self, name: &str) -> Option<CheckResult> {
-        let resource = &self.resources[self.find_checked(name)?];
+        let resource = &self.listed[self.find_checked(name)?];
         Some(resource.recent_result())
     }
 
     /// The failed stop behind which the resources that must not run are waiting.
     pub fn stop_failure(&self) -> Option<ResourceFailure> {
-        self.resources[self.last_unwanted()?].stop_failure()
+        self.listed[self.last_unwanted()?].stop_failure()
     }
 
     /// Whether any resource waits for another attempt to stop it.
     pub fn has_failed_stop(&self) -> bool {
-        self.resources.iter().any(|it| it.failed_stop.is_some())
+        self.resources().any(|it| it.failed_stop.is_some())
     }
 
     /// The sum of the stop timeouts. A shared resource also waits for those of its other groups.
@@ -638,14 +675,14 @@ impl Group {
     }
 
     fn own_stop_limit(&self) -> Duration {
-        let resources = self.listed().iter();
+        let resources = self.listed.iter();
         let limits = resources.map(|resource| resource.time_limit(Operation::Stop));
         limits.fold(Duration::ZERO, Duration::saturating_add)
     }
 
     /// Whether a reload has removed all resources, and they have stopped.
     pub fn is_empty(&self) -> bool {
-        self.configured.is_empty() && (self.resources.is_empty() || self.goal == Goal::Undecided)
+        self.configured.is_empty() && (self.has_no_resources() || self.goal == Goal::Undecided)
     }
 
     /// The highest priority for the lease, if the resources would probably fail on this node.
@@ -657,7 +694,7 @@ impl Group {
             None => false,
         };
 
-        let listed = self.listed();
+        let listed = &self.listed;
         if self.goal == Goal::Stop && listed.iter().enumerate().any(has_check_error) {
             return Some(YIELDING_PRIORITY);
         }
@@ -668,8 +705,8 @@ impl Group {
     fn problems(&self, now: LeaseInstant) -> Vec<ResourceProblem> {
         let abandoned = self.abandoned.iter().cloned();
         let mut problems: Vec<_> = abandoned.map(ResourceProblem::Abandoned).collect();
-        for (index, resource) in self.resources.iter().enumerate() {
-            let is_listed = index < self.listed().len();
+        for (index, resource) in self.resources().enumerate() {
+            let is_listed = index < self.listed.len();
             let has_other_holder = is_listed && self.is_exclusive && self.goal == Goal::Stop;
             match resource.stop_failure() {
                 Some(failure) if has_other_holder => {
@@ -683,7 +720,7 @@ impl Group {
 
         if self.is_exclusive
             && self.goal == Goal::Stop
-            && let Some(last) = self.listed().iter().rfind(|it| it.is_active())
+            && let Some(last) = self.listed.iter().rfind(|it| it.is_active())
             && last.failed_stop.is_none()
             && last.extended.is_none()
         {
@@ -701,15 +738,11 @@ impl Group {
             Goal::Undecided | Goal::Run(_) | Goal::HandOver(_) | Goal::Stop => None,
         };
 
-        let mut surveys: Vec<_> = self
-            .resources
-            .iter()
-            .filter_map(|it| it.survey(now))
-            .collect();
+        let mut surveys: Vec<_> = self.resources().filter_map(|it| it.survey(now)).collect();
         surveys.extend(self.barrier.as_ref().and_then(|it| it.survey(now)));
 
         GroupStatus {
-            resources: self.resources.iter().map(Resource::status).collect(),
+            resources: self.resources().map(Resource::status).collect(),
             problems: self.problems(now),
             priority_limit: self.priority_limit(now),
             stopped_token,
