@@ -210,7 +210,7 @@ fn stop_and_leave(data_dir: &Path) -> Result<bool> {
     DataDir::enter(data_dir, DataDir::request_leave)?;
     let stopped = HAMESH.stop();
 
-    let was_removed = DataDir::enter(data_dir, |entered| anyhow::Ok(entered.finish_leave()));
+    let was_removed = DataDir::enter(data_dir, DataDir::finish_leave);
     stopped.and(was_removed)
 }
 

@@ -245,10 +245,15 @@ impl DataDir {
     }
 
     /// Ends the request of [`Self::request_leave`], and returns whether the node was removed.
-    pub fn finish_leave(&self) -> bool {
-        let was_removed = !self.has(Marker::Leave);
-        self.remove(Marker::Leave).ok();
-        was_removed
+    ///
+    /// After an error, the request still applies to the next stop.
+    pub fn finish_leave(&self) -> Result<bool> {
+        if !self.has(Marker::Leave) {
+            return Ok(true);
+        }
+
+        self.remove(Marker::Leave)?;
+        Ok(false)
     }
 
     /// Records that the cluster has refused this directory permanently, and returns the error
@@ -407,5 +412,18 @@ mod tests {
 
         fs::write(dir.path().join(RECORD_FILE), "").unwrap();
         assert!(!data_dir.lacks_identity());
+    }
+
+    #[test]
+    fn request_to_leave_that_cannot_be_removed_is_an_error() {
+        let dir = tempfile::tempdir().unwrap();
+        let data_dir = DataDir::new(dir.path());
+        data_dir.request_leave().unwrap();
+        assert!(!data_dir.finish_leave().unwrap());
+        assert!(data_dir.finish_leave().unwrap());
+
+        fs::create_dir(data_dir.path_of(Marker::Leave)).unwrap();
+        let error = data_dir.finish_leave().unwrap_err();
+        assert!(error.to_string().contains("cannot remove"), "{error}");
     }
 }

@@ -607,7 +607,9 @@ impl Daemon {
         match deregister(&self.cluster.handle, &self.cluster.proposer).await {
             Ok(()) => {
                 tracing::info!("left the cluster");
-                data_dir.remove(Marker::Leave).ok();
+                if let Err(error) = data_dir.remove(Marker::Leave) {
+                    tracing::error!(error = %format_args!("{error:#}"), "cannot record that this node has left");
+                }
             }
             Err(error) => tracing::warn!(%error, "cannot leave the cluster"),
         }
