@@ -157,7 +157,7 @@ fn serve_admin(
 /// connection is closed.
 fn bind_admin(socket: &Path) -> Result<(UnixListener, SupervisorConnection), ListenError> {
     let bind = || {
-        let (descriptor, connection) = privsep::request_descriptor(&Request::BindAdminSocket)?;
+        let (descriptor, connection) = privsep::request_descriptor(Request::BindAdminSocket)?;
         let listener = std::os::unix::net::UnixListener::from(descriptor);
         listener.set_nonblocking(true)?;
         Ok((UnixListener::from_std(listener)?, connection))

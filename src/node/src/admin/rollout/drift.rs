@@ -49,7 +49,7 @@ async fn watch_files(rollout: &Rollout) {
             Ok(()) = rejected.changed() => if !*rejected.borrow() { continue },
         }
 
-        let edited = privsep::call(&Request::FindEditedFile)
+        let edited = privsep::call(Request::FindEditedFile)
             .await
             .unwrap_or_default();
         rollout

@@ -122,7 +122,7 @@ pub async fn check_writable(config: &Config) -> Result<(), StoreError> {
         .as_ref()
         .ok_or(StoreError::NoClusterFile)?;
 
-    privsep::call(&Request::CheckClusterFile)
+    privsep::call(Request::CheckClusterFile)
         .await
         .map_err(|error| StoreError::Replace(file.path.clone(), error))
 }
@@ -170,13 +170,12 @@ fn replace_cluster_file(
     // A file that matches no revision was edited locally. Keep a copy, so the edit is not lost.
     let digest = digest_of(&previous);
     let keeps_copy = revisions.iter().all(|revision| revision.digest != digest);
-    let request = Request::WriteClusterFile {
+    let request = |reply| Request::WriteClusterFile {
         text: text.to_owned(),
         keeps_copy,
+        reply,
     };
-    privsep::call_blocking::<()>(&request)
-        .map(drop)
-        .map_err(|error| StoreError::Replace(file.path.clone(), error))
+    privsep::call_blocking(request).map_err(|error| StoreError::Replace(file.path.clone(), error))
 }
 
 /// Reads the `cluster.toml` that is about to be replaced, and decodes it as the configuration

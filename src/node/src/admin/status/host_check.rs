@@ -188,7 +188,7 @@ pub fn mentioned_vips(text: &str, vips: &BTreeSet<IpAddr>) -> BTreeSet<IpAddr> {
 }
 
 async fn is_keepalived_running() -> bool {
-    let reply = privsep::call(&Request::FindKeepalived).await;
+    let reply = privsep::call(Request::FindKeepalived).await;
     reply.unwrap_or(false)
 }
 

@@ -3,7 +3,7 @@
 //! The daemon sends its notices to the supervisor, which runs the scripts and writes to the FIFOs.
 //! The supervisor hands mail back to the daemon, so that SMTP replies are not parsed as root.
 
-use crate::host::privsep::{self, Connection, Request};
+use crate::host::privsep::{self, Connection, Reply, Request};
 use hamesh_balancer::ServiceChange;
 use hamesh_config::Config;
 use hamesh_model::event::{Event, EventKind, Subject};
@@ -27,10 +27,12 @@ pub enum Notice {
     Event(Event),
     /// A service or real server has changed.
     Service(ServiceChange),
-    /// The last notice. The reply follows when the queued scripts have run.
+    /// The last notice.
     Finish {
         /// Whether to notify STOP first.
         is_stopped: bool,
+        /// Follows when the queued scripts have run.
+        reply: Reply<()>,
     },
 }
 
@@ -39,10 +41,14 @@ pub enum Notice {
 pub struct NotifyClient(mpsc::Sender<QueuedNotice>);
 
 #[derive(Debug)]
-struct QueuedNotice {
-    notice: Notice,
-    /// Set for the last notice, and signalled when the supervisor has replied to it.
-    done: Option<oneshot::Sender<()>>,
+enum QueuedNotice {
+    Next(Notice),
+    /// Becomes a [`Notice::Finish`].
+    Last {
+        is_stopped: bool,
+        /// Signalled when the supervisor has replied.
+        done: oneshot::Sender<()>,
+    },
 }
 
 impl NotifyClient {
@@ -53,7 +59,7 @@ impl NotifyClient {
     )]
     pub async fn connect(node: &str) -> io::Result<Self> {
         let mut connection = privsep::connect().await?;
-        connection.call::<()>(&Request::Notifications).await?;
+        connection.call(Request::Notifications).await?;
 
         let (sender, notices) = mpsc::channel(QUEUE_CAPACITY);
         tokio::spawn(forward_notices(notices, connection));
@@ -92,21 +98,18 @@ impl NotifyClient {
 
     /// Ends the notifications, and waits a few seconds for the queued scripts.
     pub async fn finish(&self) {
-        self.send_last(Notice::Finish { is_stopped: false }).await;
+        self.send_last(false).await;
     }
 
     /// Like [`Self::finish`], but first reports STOP for all instances and sync groups.
     pub async fn finish_with_stop(&self) {
-        self.send_last(Notice::Finish { is_stopped: true }).await;
+        self.send_last(true).await;
     }
 
     /// Sends the last notice, and waits for the supervisor's reply.
-    async fn send_last(&self, notice: Notice) {
+    async fn send_last(&self, is_stopped: bool) {
         let (done, finished) = oneshot::channel();
-        let last = QueuedNotice {
-            notice,
-            done: Some(done),
-        };
+        let last = QueuedNotice::Last { is_stopped, done };
         let finish = async {
             if self.0.send(last).await.is_err() {
                 return false;
@@ -120,8 +123,7 @@ impl NotifyClient {
     }
 
     async fn send(&self, notice: Notice) {
-        let queued = QueuedNotice { notice, done: None };
-        if self.0.send(queued).await.is_err() {
+        if self.0.send(QueuedNotice::Next(notice)).await.is_err() {
             tracing::warn!("notification dropped: notifications have ended");
         }
     }
@@ -132,14 +134,16 @@ async fn forward_notices(
     mut notices: mpsc::Receiver<QueuedNotice>,
     mut connection: Connection,
 ) -> io::Result<()> {
-    while let Some(QueuedNotice { notice, done }) = notices.recv().await {
-        if let Some(done) = done {
-            connection.call::<()>(&notice).await?;
-            done.send(()).ok();
-            break;
+    while let Some(queued) = notices.recv().await {
+        match queued {
+            QueuedNotice::Next(notice) => connection.send(&notice).await?,
+            QueuedNotice::Last { is_stopped, done } => {
+                let finish = |reply| Notice::Finish { is_stopped, reply };
+                connection.call(finish).await?;
+                done.send(()).ok();
+                break;
+            }
         }
-
-        connection.send(&notice).await?;
     }
 
     Ok(())

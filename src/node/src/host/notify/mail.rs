@@ -1,7 +1,6 @@
 //! Delivers mail notifications by SMTP, optionally with STARTTLS and authentication.
 
-use super::notifier::Mail;
-use crate::host::privsep::{self, Request};
+use crate::host::privsep::{self, Mail, Request};
 use hamesh_config::{MailConfig, MailLogin};
 use hamesh_model::text::decode_secret;
 use lettre::message::header::{ContentType, HeaderName, HeaderValue};
@@ -37,7 +36,7 @@ enum MailError {
 /// Fetches mail from the supervisor and sends it, one message at a time. A failure is logged and
 /// not retried.
 pub(super) async fn deliver_all(node: String) {
-    while let Ok((config, mail)) = privsep::call::<(MailConfig, Mail)>(&Request::NextMail).await {
+    while let Ok((config, mail)) = privsep::call(Request::NextMail).await {
         let result = timeout(config.timeout, send(&config, &node, &mail, None)).await;
         if let Err(error) = result.unwrap_or(Err(MailError::Timeout)) {
             tracing::warn!(

@@ -24,6 +24,5 @@ pub mod transition_log;
 pub use client::{Notice, NotifyClient};
 pub use fifo::{Fifo, FifoError, open_fifos};
 pub use leases::LeaseTracker;
-pub use notifier::Mail;
 pub use scripts::run_lifecycle_script;
 pub use task::{FinishReason, NotifyHandle};

@@ -5,10 +5,10 @@
 //! state is always delivered.
 
 use super::leases::RequiredLease;
+use crate::host::privsep::Mail;
 use hamesh_balancer::ServiceChange;
 use hamesh_config::{FifoTopic, InstanceNotify, NotifyConfig, NotifyTrigger, ScriptCommand};
 use hamesh_model::event::{Event, EventKind, Subject};
-use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 
 /// The most scripts that wait in one queue.
@@ -62,15 +62,6 @@ pub(super) struct ScriptRun {
     pub token: Option<u64>,
     /// The script must not start after this lease has ended.
     pub lease: Option<RequiredLease>,
-}
-
-/// A notification by mail.
-#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Mail {
-    /// Starts with the configured prefix.
-    pub subject: String,
-    /// Plain text.
-    pub body: String,
 }
 
 /// The settings of one instance or sync group, and its latest notifications.

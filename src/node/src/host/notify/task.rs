@@ -2,9 +2,10 @@
 
 use super::fifo::Fifo;
 use super::leases::{LeaseTracker, RequiredLease};
-use super::notifier::{Action, Input, Mail, Notifier};
+use super::notifier::{Action, Input, Notifier};
 use super::scripts::{STOP_GRACE, ScriptRunner};
 use super::transition_log;
+use crate::host::privsep::Mail;
 use hamesh_balancer::ServiceChange;
 use hamesh_config::{Config, FifoTopic, InstanceNotify, MailConfig};
 use hamesh_kernel::process::{self, RunningCommand};

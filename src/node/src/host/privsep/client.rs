@@ -1,6 +1,8 @@
 //! Functions with which the daemon sends requests to its supervisor.
 
-use super::connection::{Connection, encode, read_reply, receive_descriptor, send_descriptor};
+use super::connection::{
+    Connection, Reply, encode, read_reply, receive_descriptor, send_descriptor,
+};
 use super::port::{Port, Protocol};
 use super::protocol::Request;
 use hamesh_balancer::HostAccess;
@@ -14,6 +16,7 @@ use serde::de::DeserializeOwned;
 use socket2::Socket;
 use std::fs::File;
 use std::io::{self, ErrorKind, Write};
+use std::marker::PhantomData;
 use std::net::{SocketAddr, UdpSocket};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
@@ -68,26 +71,35 @@ pub async fn connect() -> io::Result<Connection> {
 }
 
 /// Sends a request and waits for its reply, without a time limit.
-pub async fn call<T: DeserializeOwned>(request: &Request) -> io::Result<T> {
+pub async fn call<T: DeserializeOwned>(request: impl FnOnce(Reply<T>) -> Request) -> io::Result<T> {
     connect().await?.call(request).await
 }
 
-/// Like [`call`], but blocks. Also returns the connection.
-pub fn call_blocking<T: DeserializeOwned>(request: &Request) -> io::Result<(T, UnixStream)> {
+/// Like [`call`], but blocks.
+pub fn call_blocking<T: DeserializeOwned>(
+    request: impl FnOnce(Reply<T>) -> Request,
+) -> io::Result<T> {
+    read_reply(&send_blocking(&request(Reply(PhantomData)))?)
+}
+
+/// Like [`call_blocking`], for a file descriptor. Also returns the connection.
+pub fn request_descriptor(
+    request: impl FnOnce(Reply<OwnedFd>) -> Request,
+) -> io::Result<(OwnedFd, UnixStream)> {
+    let connection = send_blocking(&request(Reply(PhantomData)))?;
+    read_reply::<()>(&connection)?;
+    let descriptor = receive_descriptor(connection.as_fd())?;
+    Ok((descriptor, connection))
+}
+
+/// Opens a connection, and sends `request` on it.
+fn send_blocking(request: &Request) -> io::Result<UnixStream> {
     let (mut daemon_end, supervisor_end) = UnixStream::pair()?;
     send_descriptor(supervisor()?, supervisor_end.as_fd(), SendFlags::empty())?;
     drop(supervisor_end);
 
     daemon_end.write_all(&encode(request)?)?;
-    let reply = read_reply(&daemon_end)?;
-    Ok((reply, daemon_end))
-}
-
-/// Like [`call_blocking`], for a request whose reply is a file descriptor.
-pub fn request_descriptor(request: &Request) -> io::Result<(OwnedFd, UnixStream)> {
-    let ((), connection) = call_blocking(request)?;
-    let descriptor = receive_descriptor(connection.as_fd())?;
-    Ok((descriptor, connection))
+    Ok(daemon_end)
 }
 
 /// Runs a configured script until it exits or exceeds its time limit. Dropping the future kills the
@@ -102,7 +114,7 @@ pub async fn run_script(job: Job) -> Completion {
         .time_limit
         .saturating_mul(2)
         .saturating_add(SCRIPT_REPLY_MARGIN);
-    match timeout(reply_limit, call(&Request::Run(job))).await {
+    match timeout(reply_limit, call(|reply| Request::Run(job, reply))).await {
         Ok(Ok(completion)) => completion,
         Ok(Err(error)) => Completion::not_started(error),
         Err(_) => Completion::not_started("the supervisor does not respond"),
@@ -114,7 +126,8 @@ pub async fn run_script(job: Job) -> Completion {
 pub fn open_file(path: &Path) -> io::Result<File> {
     match hamesh_kernel::files::open_regular(path) {
         Err(error) if error.kind() == ErrorKind::PermissionDenied && is_supervised() => {
-            let (descriptor, _) = request_descriptor(&Request::OpenFile(path.to_owned()))?;
+            let (descriptor, _) =
+                request_descriptor(|reply| Request::OpenFile(path.to_owned(), reply))?;
             Ok(descriptor.into())
         }
         result => result,
@@ -128,7 +141,7 @@ pub fn bind_port(port: Port) -> io::Result<Socket> {
         return port.bind();
     }
 
-    let (descriptor, _) = request_descriptor(&Request::BindPort(port))?;
+    let (descriptor, _) = request_descriptor(|reply| Request::BindPort(port, reply))?;
     Ok(descriptor.into())
 }
 
@@ -144,7 +157,7 @@ pub fn request_gate_socket() -> io::Result<Option<OwnerSocket>> {
         return Ok(None);
     }
 
-    match request_descriptor(&Request::GateSocket) {
+    match request_descriptor(Request::GateSocket) {
         Ok((descriptor, _)) => OwnerSocket::from_descriptor(descriptor).map(Some),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error),
@@ -166,12 +179,11 @@ fn find_processes(name: &str, among: Option<&[u32]>) -> io::Result<Vec<FoundProc
         }
     }
 
-    let request = Request::FindProcesses {
+    call_blocking(|reply| Request::FindProcesses {
         name: name.to_owned(),
         among: among.map(Vec::from),
-    };
-    let (found, _) = call_blocking(&request)?;
-    Ok(found)
+        reply,
+    })
 }
 
 /// Gives checks their access to the host through the supervisor.
@@ -197,9 +209,11 @@ impl HostAccess for SupervisedAccess {
 pub fn enable_realtime(priority: i32) {
     let thread = rustix::thread::gettid().as_raw_nonzero().get();
     let result = match realtime::schedule(thread, priority) {
-        Err(_) if is_supervised() => {
-            call_blocking::<()>(&Request::Realtime { thread, priority }).map(drop)
-        }
+        Err(_) if is_supervised() => call_blocking(|reply| Request::Realtime {
+            thread,
+            priority,
+            reply,
+        }),
         result => result,
     };
     if let Err(error) = result {

@@ -7,9 +7,10 @@ use rustix::net::{
     AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
     SendAncillaryMessage, SendFlags, SocketFlags, SocketType, recvmsg, sendmsg, socketpair,
 };
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use std::io::{self, ErrorKind, IoSlice, IoSliceMut, Read};
+use std::marker::PhantomData;
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream as BlockingStream;
@@ -22,6 +23,13 @@ pub const MAX_REQUEST_BYTES: u32 = 4 << 20;
 
 /// The bytes that the messages of all open connections may have together in the supervisor.
 static RECEIVE_BUDGET: Semaphore = Semaphore::const_new(32 << 20);
+
+/// The field of a message that gives the type of its reply. It has no bytes on the wire.
+///
+/// Only a call creates one, and the reply consumes it, so both processes use the same `T`. A
+/// `Reply<OwnedFd>` stands for a file descriptor.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Reply<T>(pub(super) PhantomData<fn() -> T>);
 
 /// The supervisor's end of the socket over which connections arrive.
 #[derive(Debug)]
@@ -107,26 +115,47 @@ impl Connection {
         decode(&body)
     }
 
-    /// Sends a message and waits for the [reply](Self::reply).
-    pub async fn call<T: DeserializeOwned>(&mut self, message: &impl Serialize) -> io::Result<T> {
-        self.send(message).await?;
+    /// Sends the result of `message`, and waits for the [reply](Self::reply).
+    pub async fn call<T: DeserializeOwned, M: Serialize>(
+        &mut self,
+        message: impl FnOnce(Reply<T>) -> M,
+    ) -> io::Result<T> {
+        self.send(&message(Reply(PhantomData))).await?;
         Ok(self.receive::<Result<T, SerialError>>().await??)
     }
 
+    /// Like [`Self::call`], but does not receive the descriptor of the reply.
+    #[cfg(test)]
+    pub async fn call_for_descriptor<M: Serialize>(
+        &mut self,
+        message: impl FnOnce(Reply<OwnedFd>) -> M,
+    ) -> io::Result<()> {
+        self.call(|_| message(Reply(PhantomData))).await
+    }
+
     /// Answers the last message.
-    pub async fn reply<T: Serialize>(&mut self, result: io::Result<T>) -> io::Result<()> {
+    pub async fn reply<T: Serialize>(
+        &mut self,
+        _: Reply<T>,
+        result: io::Result<T>,
+    ) -> io::Result<()> {
         self.send(&result.map_err(|error| SerialError::from(&error)))
             .await
     }
 
     /// Answers the last message with a file descriptor.
-    pub async fn reply_with_descriptor(&mut self, result: io::Result<OwnedFd>) -> io::Result<()> {
+    pub async fn reply_with_descriptor(
+        &mut self,
+        _: Reply<OwnedFd>,
+        result: io::Result<OwnedFd>,
+    ) -> io::Result<()> {
+        let status = Reply::<()>(PhantomData);
         match result {
             Ok(descriptor) => {
-                self.reply(Ok(())).await?;
+                self.reply(status, Ok(())).await?;
                 send_descriptor(self.stream.as_fd(), descriptor.as_fd(), SendFlags::empty())
             }
-            Err(error) => self.reply::<()>(Err(error)).await,
+            Err(error) => self.reply(status, Err(error)).await,
         }
     }
 

@@ -31,7 +31,7 @@ static WRITER: OnceLock<HeartbeatWriter> = OnceLock::new();
 /// Obtains the pipe from the supervisor, which blocks. The returned future sends heartbeats until
 /// the supervisor closes the pipe.
 pub fn connect_heartbeats() -> io::Result<impl Future<Output = ()>> {
-    let (descriptor, _) = request_descriptor(&Request::Heartbeats)?;
+    let (descriptor, _) = request_descriptor(Request::Heartbeats)?;
     let writer = WRITER.get_or_init(|| HeartbeatWriter(descriptor.into()));
 
     Ok(async move {

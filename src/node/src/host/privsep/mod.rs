@@ -6,6 +6,9 @@
 //! thread can make them, and closing the connection cancels one. Both processes run the same
 //! binary, so the protocol has no version.
 //!
+//! Each request has a [`Reply`] field with the type of its reply. A caller passes the request's
+//! constructor: `call(Request::Ready)`, or `call(|reply| Request::Run(job, reply))`.
+//!
 //! In a process without a supervisor, such as a benchmark, scripts and files are accessed directly.
 
 mod client;
@@ -23,12 +26,12 @@ pub use client::{
 };
 pub use confinement::{Confinement, as_owner_of, confine, reachable_path, restore_paths};
 pub use connection::{
-    Connection, Listener, MAX_REQUEST_BYTES, bundle, send_with_descriptor, unbundle,
+    Connection, Listener, MAX_REQUEST_BYTES, Reply, bundle, send_with_descriptor, unbundle,
 };
 pub use heartbeats::{HeartbeatReader, connect_heartbeats, is_supervisor_responsive};
 pub use port::{Port, Protocol};
 pub use protocol::{
-    DaemonFailure, EditedFile, FailedCheck, LoadReply, NotAllowed, PrivilegedTests, ReloadStep,
-    Request, ResourceRequest, Startup,
+    DaemonFailure, EditedFile, FailedCheck, LoadReply, Mail, NotAllowed, PrivilegedTests,
+    ReloadStep, Request, ResourceRequest, Startup,
 };
 pub use reports::{MASTER_HEARTBEAT_INTERVAL, Report, ReportReader, ReportWriter};

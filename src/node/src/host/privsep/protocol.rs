@@ -5,134 +5,146 @@
 //! can replace that configuration, but only with a text whose scripts and files root has
 //! [allowed](crate::host::allow_list).
 
+use super::connection::Reply;
 use super::port::Port;
-use hamesh_config::{ConfigSnapshot, FileEdit};
-use hamesh_kernel::process::Job;
+use hamesh_config::{ConfigSnapshot, FileEdit, MailConfig};
+use hamesh_kernel::process::{Completion, FoundProcess, Job};
 use hamesh_model::InstanceName;
-use hamesh_model::resource::{GetResources, PrepareMove, Survey, SurveyReplies};
+use hamesh_model::resource::{GetResources, PeerResources, PrepareMove, Survey, SurveyReplies};
 use hamesh_state::codec::FormatLevel;
 use hamesh_state::command::Role;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
+use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 
-/// The first message on a connection. The reply is an `io::Result` of `()`, unless another type is
-/// given.
-#[derive(Debug, Serialize, Deserialize)]
+/// The first message on a connection. Any request can fail with an `io::Error`.
+#[derive(Serialize, Deserialize)]
 pub enum Request {
-    /// Returns the [`Startup`] parameters of the daemon.
-    Start,
+    /// Returns the parameters of the daemon.
+    Start(Reply<Startup>),
     /// Passes a socket for the lease thread's [`Report`](super::Report)s. Each byte that follows on
     /// the connection wakes the supervisor. During a restart in place, the supervisor first ends
     /// the previous daemon.
-    Reports,
+    Reports(Reply<OwnedFd>),
     /// Starts notifications and initializes the tracked files. The connection then carries notices.
-    Notifications,
+    Notifications(Reply<()>),
     /// Waits for a notification that is to be sent by mail, and returns it with the mail settings.
-    NextMail,
+    NextMail(Reply<(MailConfig, Mail)>),
     /// Passes a pipe for the heartbeats which show that Raft and the mesh are making progress.
-    Heartbeats,
+    Heartbeats(Reply<OwnedFd>),
     /// The node participates in the cluster, or has stopped waiting for a quorum.
-    Ready,
+    Ready(Reply<()>),
     /// The daemon has begun to stop.
-    Stopping,
+    Stopping(Reply<()>),
     /// The daemon is about to exit with this error.
-    Failed(String),
-    /// Reads the configuration and returns a [`LoadReply`]. [`ReloadStep`]s may follow.
+    Failed(String, Reply<()>),
+    /// Reads the configuration. [`ReloadStep`]s may follow.
     LoadConfig {
         /// Replaces the contents of `cluster.toml`.
         cluster_text: Option<String>,
+        reply: Reply<LoadReply>,
     },
-    /// Returns a configuration file whose last change is not in effect, as `Option<EditedFile>`.
-    FindEditedFile,
+    /// Returns a configuration file whose last change is not in effect.
+    FindEditedFile(Reply<Option<EditedFile>>),
     /// Fails unless `cluster.toml` may be replaced.
-    CheckClusterFile,
+    CheckClusterFile(Reply<()>),
     /// Replaces `cluster.toml`.
     WriteClusterFile {
         /// The new contents.
         text: String,
         /// Whether to save the previous file beside it.
         keeps_copy: bool,
+        reply: Reply<()>,
     },
-    /// Runs a configured script, and returns its
-    /// [`Completion`](hamesh_kernel::process::Completion).
-    Run(Job),
+    /// Runs a configured script.
+    Run(Job, Reply<Completion>),
     /// Returns the result of [`find_processes`](hamesh_kernel::process::find_processes).
     FindProcesses {
         /// The name of the processes.
         name: String,
         /// The process IDs to read, or `None` for all.
         among: Option<Vec<u32>>,
+        reply: Reply<Vec<FoundProcess>>,
     },
-    /// Returns whether keepalived runs in this network namespace, as `bool`.
-    FindKeepalived,
+    /// Returns whether keepalived runs in this network namespace.
+    FindKeepalived(Reply<bool>),
     /// Concerns the resources of this node's VIPs.
     Resources(ResourceRequest),
     /// Passes a read-only descriptor for a configured file.
-    OpenFile(PathBuf),
+    OpenFile(PathBuf, Reply<OwnedFd>),
     /// Passes a descriptor for `node.watchdog`, which starts its timer.
-    OpenWatchdog,
+    OpenWatchdog(Reply<OwnedFd>),
     /// Passes the gate's [`OwnerSocket`](hamesh_gate::OwnerSocket). Fails with `ENOENT` if the
     /// supervisor has none.
-    GateSocket,
+    GateSocket(Reply<OwnedFd>),
     /// Passes a listener for `admin.socket`. The socket is removed when the connection is closed.
-    BindAdminSocket,
+    BindAdminSocket(Reply<OwnedFd>),
     /// Passes a socket that stays bound when the daemon exits, and that the next daemon receives
     /// too.
-    BindPort(Port),
+    BindPort(Port, Reply<OwnedFd>),
     /// Closes the supervisor's sockets for all ports other than these.
-    RetainPorts(Vec<Port>),
+    RetainPorts(Vec<Port>, Reply<()>),
     /// Gives one of the daemon's threads real-time scheduling.
     Realtime {
         /// As returned by `gettid(2)`.
         thread: i32,
         /// For `SCHED_FIFO`.
         priority: i32,
+        reply: Reply<()>,
     },
-    /// Runs `hamesh config check` with the binary on disk, which must support this level. Returns
-    /// a [`FailedCheck`], or `None` if the check succeeds.
-    CheckUpgrade(FormatLevel),
+    /// Runs `hamesh config check` with the binary on disk, which must support this level.
+    CheckUpgrade(FormatLevel, Reply<Option<FailedCheck>>),
     /// Makes the supervisor execute the binary on disk. The daemon then waits to be killed.
-    RestartInPlace,
+    RestartInPlace(Reply<()>),
 }
 
 /// A request about [resources](crate::host::resources).
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Serialize, Deserialize)]
 pub enum ResourceRequest {
     /// Has no reply. The connection then carries the
     /// [`Statuses`](crate::host::resources::Statuses), at once and after each change.
     Follow,
     /// Stops all resources permanently, and replies when that is done.
-    Stop,
+    Stop(Reply<()>),
     /// Stops the resources that the files on disk have changed or removed, and replies when that is
     /// done.
-    StopChanged,
+    StopChanged(Reply<()>),
     /// Performs a step of an operator's move. Paused resources start again when the connection is
     /// closed, unless the VIP has moved.
-    Move(PrepareMove),
-    /// Returns the [`PeerResources`](hamesh_model::resource::PeerResources) for another director.
-    Query(GetResources),
+    Move(PrepareMove, Reply<()>),
+    /// Answers the query of another director.
+    Query(GetResources, Reply<PeerResources>),
     /// Ends a survey that the status of `instance` has listed.
     Replies {
         instance: InstanceName,
         survey: Survey,
         replies: SurveyReplies,
+        reply: Reply<()>,
     },
 }
 
 /// An operation on the configuration that [`Request::LoadConfig`] has read.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Serialize, Deserialize)]
 pub enum ReloadStep {
     /// Fails unless the new `admin.socket` can be bound.
-    CheckAdminSocket,
-    /// Runs these tracking scripts once, and checks that the new resources are installed. Returns
-    /// a [`PrivilegedTests`].
-    Preflight(BTreeSet<String>),
+    CheckAdminSocket(Reply<()>),
+    /// Runs these tracking scripts once, and checks that the new resources are installed.
+    Preflight(BTreeSet<String>, Reply<PrivilegedTests>),
     /// Opens the FIFOs of the new configuration. This is the last step that can fail.
-    Prepare,
+    Prepare(Reply<()>),
     /// Puts the new configuration into effect.
-    Commit,
+    Commit(Reply<()>),
+}
+
+/// A notification by mail.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Mail {
+    /// Starts with the configured prefix.
+    pub subject: String,
+    /// Plain text.
+    pub body: String,
 }
 
 /// The reply to [`Request::LoadConfig`].

@@ -67,7 +67,7 @@ impl ReportWriter {
     /// Opens the stream to the supervisor. Blocks until any previous daemon of this
     /// node has exited.
     pub fn connect() -> io::Result<Self> {
-        let (socket, waker) = request_descriptor(&Request::Reports)?;
+        let (socket, waker) = request_descriptor(Request::Reports)?;
         // A witness lacks the capability, but reports little besides heartbeats.
         set_socket_send_buffer_size_force(&socket, SOCKET_BUFFER_BYTES).ok();
         Self::new(socket.into(), waker)

@@ -1,7 +1,7 @@
 //! The daemon's requests about the resources of its own node.
 
 use super::status::{Statuses, longest_stop};
-use crate::host::privsep::{self, Request, ResourceRequest};
+use crate::host::privsep::{self, Reply, Request, ResourceRequest};
 use hamesh_director::ResourceReport;
 use hamesh_model::InstanceName;
 use std::io;
@@ -47,27 +47,32 @@ fn summarize(statuses: &Statuses, instance: &str) -> ResourceReport {
 
 /// Stops all resources, before this node hands over its VIPs at a stop.
 pub async fn stop_resources(statuses: &watch::Receiver<Statuses>) {
-    request_stop(statuses, ResourceRequest::Stop).await;
+    // Each report extends the stop timeout of hamesh's own unit by more than the longest stop.
+    let extend_unit_timeout = || {
+        tokio::spawn(privsep::call(Request::Stopping));
+    };
+    request_stop(statuses, ResourceRequest::Stop, extend_unit_timeout).await;
 }
 
 /// Stops the resources that the files on disk have changed or removed, before a restart in place.
 /// The next supervisor would not know their commands.
 pub async fn stop_changed_resources(statuses: &watch::Receiver<Statuses>) {
-    request_stop(statuses, ResourceRequest::StopChanged).await;
+    request_stop(statuses, ResourceRequest::StopChanged, || {}).await;
 }
 
 /// Sends `request`, and waits for the reply for as long as the resources may take to stop. Sends
-/// nothing if there are no resources.
-async fn request_stop(statuses: &watch::Receiver<Statuses>, request: ResourceRequest) {
+/// nothing if there are no resources. Calls `on_extension` whenever a resource prolongs the wait.
+async fn request_stop(
+    statuses: &watch::Receiver<Statuses>,
+    request: fn(Reply<()>) -> ResourceRequest,
+    on_extension: fn(),
+) {
     let limit = longest_stop(&statuses.borrow());
     if limit.is_zero() {
         return;
     }
 
-    let is_node_stopping = matches!(request, ResourceRequest::Stop);
-    let request = Request::Resources(request);
-    let mut reply = pin!(privsep::call::<()>(&request));
-
+    let mut reply = pin!(privsep::call(|reply| Request::Resources(request(reply))));
     while timeout(limit, &mut reply).await.is_err() {
         let is_extended = statuses.borrow().values().any(|it| it.may_extend_stop);
         if !is_extended || !privsep::is_supervisor_responsive() {
@@ -75,9 +80,6 @@ async fn request_stop(statuses: &watch::Receiver<Statuses>, request: ResourceReq
             return;
         }
 
-        // Each report extends the stop timeout of hamesh's own unit by more than `limit`.
-        if is_node_stopping {
-            tokio::spawn(privsep::call::<()>(&Request::Stopping));
-        }
+        on_extension();
     }
 }

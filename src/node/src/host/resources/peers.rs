@@ -186,12 +186,16 @@ async fn run_survey(
     let results = join_all(calls).await.into_iter();
     let replies = results.map(|result| deposed.latest_reply(&instance, reply_of(result)));
 
-    let request = Request::Resources(ResourceRequest::Replies {
-        replies: directors.into_values().zip(replies).collect(),
-        instance,
-        survey,
-    });
-    if let Err(error) = privsep::call::<()>(&request).await {
+    let replies = directors.into_values().zip(replies).collect();
+    let request = |reply| {
+        Request::Resources(ResourceRequest::Replies {
+            replies,
+            instance,
+            survey,
+            reply,
+        })
+    };
+    if let Err(error) = privsep::call(request).await {
         tracing::error!(%error, "cannot pass the replies about resources to the supervisor");
     }
 }
@@ -218,8 +222,7 @@ pub fn serve_peers(delegates: &Delegates) {
 
 async fn query_supervisor(query: GetResources) -> Result<PeerResources, HandlerError> {
     let needs_check = query.check.is_some();
-    let request = Request::Resources(ResourceRequest::Query(query));
-    let reply = privsep::call(&request);
+    let reply = privsep::call(|reply| Request::Resources(ResourceRequest::Query(query, reply)));
 
     if needs_check {
         Ok(reply.await?)
@@ -293,9 +296,9 @@ pub async fn prepare_move(
 async fn prepare_locally(request: PrepareMove) -> io::Result<()> {
     let mut connection = privsep::connect().await?;
     let is_pause = request.step == MoveStep::Pause;
-    let request = Request::Resources(ResourceRequest::Move(request));
+    let request = |reply| Request::Resources(ResourceRequest::Move(request, reply));
     tokio::select! {
-        result = connection.call::<()>(&request) => result?,
+        result = connection.call(request) => result?,
         // A move is the remedy for this fault.
         () = wait_for_hung_supervisor() => return Ok(()),
     }

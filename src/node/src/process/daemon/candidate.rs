@@ -5,7 +5,7 @@
 
 use super::listen_address::ListenAddress;
 use crate::host::privsep::{
-    self, Connection, LoadReply, NotAllowed, PrivilegedTests, ReloadStep, Request,
+    self, Connection, NotAllowed, PrivilegedTests, ReloadStep, Reply, Request,
 };
 use hamesh_config::{Config, ConfigErrors, ConfigSnapshot};
 use hamesh_kernel::main_thread;
@@ -36,8 +36,11 @@ impl Candidate {
     /// contents of `cluster.toml`.
     pub async fn load(cluster_text: Option<String>) -> Result<Self, LoadError> {
         let mut connection = privsep::connect().await?;
-        let request = Request::LoadConfig { cluster_text };
-        let snapshot = connection.call::<LoadReply>(&request).await??;
+        let request = |reply| Request::LoadConfig {
+            cluster_text,
+            reply,
+        };
+        let snapshot = connection.call(request).await??;
 
         let mut config = main_thread::run(move || parse_snapshot(&snapshot)).await??;
         ListenAddress::apply(&mut config).await;
@@ -45,8 +48,8 @@ impl Candidate {
     }
 
     /// Makes the supervisor perform `step` with this configuration.
-    pub async fn perform(&mut self, step: ReloadStep) -> io::Result<()> {
-        self.connection.call(&step).await
+    pub async fn perform(&mut self, step: fn(Reply<()>) -> ReloadStep) -> io::Result<()> {
+        self.connection.call(step).await
     }
 
     /// Makes the supervisor run the tracking `scripts` once, and check the new resources.
@@ -54,7 +57,8 @@ impl Candidate {
         &mut self,
         scripts: BTreeSet<String>,
     ) -> io::Result<PrivilegedTests> {
-        self.connection.call(&ReloadStep::Preflight(scripts)).await
+        let step = |reply| ReloadStep::Preflight(scripts, reply);
+        self.connection.call(step).await
     }
 }
 

@@ -71,8 +71,8 @@ pub fn run(ipvs: IpvsMode) -> Result<(), DaemonError> {
     let result = run_process(ipvs)
         .map_err(|error| DaemonError::from(error).map_message(privsep::restore_paths));
     if let Err(error) = &result {
-        let report = Request::Failed(error.to_string());
-        privsep::call_blocking::<()>(&report).ok();
+        // This only sets the unit's status. The caller writes the error to the log in any case.
+        privsep::call_blocking(|reply| Request::Failed(error.to_string(), reply)).ok();
     }
 
     result
@@ -85,7 +85,7 @@ fn run_process(ipvs: IpvsMode) -> Result<()> {
     // Executing /proc/self/exe has named the process `exe`.
     rustix::thread::set_name(c"hamesh-daemon")?;
 
-    let (startup, _) = privsep::call_blocking::<Startup>(&Request::Start)?;
+    let startup = privsep::call_blocking(Request::Start)?;
     let confinement = give_up_privileges(&startup)?;
     let config = parse_snapshot(&startup.config)?;
     let previous_failure = startup.previous_failure;
@@ -158,7 +158,7 @@ fn run_confined(
 
 /// Makes the supervisor replace both processes. Returns only if the request fails.
 fn restart_in_place() -> Result<()> {
-    privsep::call_blocking::<()>(&Request::RestartInPlace)?;
+    privsep::call_blocking(Request::RestartInPlace)?;
 
     // The next supervisor kills this process when its own daemon is about to take over.
     loop {
@@ -552,7 +552,7 @@ impl Daemon {
     /// Stops on a signal, after a successor has had time to take over the VIPs.
     async fn stop_on_request(mut self) {
         tracing::info!("stopping");
-        tokio::spawn(privsep::call::<()>(&Request::Stopping));
+        tokio::spawn(privsep::call(Request::Stopping));
         self.monitor_task.abort();
         self.history_task.history().record_stop(None);
 
@@ -960,7 +960,7 @@ async fn wait_for_raft_failure(cluster: &ClusterHandle, failover: &Failover) -> 
 /// Makes the supervisor open the watchdog `device`, which starts its timer.
 fn open_watchdog(device: &Path) -> Result<Watchdog> {
     let (descriptor, _) =
-        privsep::request_descriptor(&Request::OpenWatchdog).with_context(|| {
+        privsep::request_descriptor(Request::OpenWatchdog).with_context(|| {
             format!(
                 "cannot open the watchdog {} (its driver must be loaded and the device unused)",
                 device.display()

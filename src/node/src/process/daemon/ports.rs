@@ -7,8 +7,8 @@ use hamesh_mesh::transport::{BindMode, lease_address};
 
 /// Makes the supervisor close every port that `config` does not have. A failure is only logged.
 pub async fn release_unused(config: &Config) {
-    let request = Request::RetainPorts(list_ports(config));
-    if let Err(error) = privsep::call::<()>(&request).await {
+    let request = |reply| Request::RetainPorts(list_ports(config), reply);
+    if let Err(error) = privsep::call(request).await {
         tracing::warn!(%error, "cannot release the ports of the previous configuration");
     }
 }

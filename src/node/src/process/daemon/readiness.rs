@@ -31,7 +31,7 @@ pub async fn report_ready(
         tracing::warn!("started without a quorum; see `hamesh status`");
     }
 
-    if let Err(error) = privsep::call::<()>(&Request::Ready).await {
+    if let Err(error) = privsep::call(Request::Ready).await {
         tracing::error!(%error, "cannot report readiness; check NOTIFY_SOCKET");
     }
 }

@@ -185,8 +185,8 @@ async fn accept_request(
 
 /// Checks that the binary and the configuration on disk would start and resume this node's leases.
 async fn validate(reloader: &Reloader) -> Result<(), RestartError> {
-    let check = Request::CheckUpgrade(reloader.cluster.raft.stored_format_level());
-    let failure: Option<FailedCheck> = privsep::call(&check).await?;
+    let level = reloader.cluster.raft.stored_format_level();
+    let failure = privsep::call(|reply| Request::CheckUpgrade(level, reply)).await?;
     if let Some(failure) = failure {
         return Err(failure.into());
     }

@@ -11,13 +11,13 @@ use crate::host::keepalived::{self, find_ignored_edit};
 use crate::host::notify::{Fifo, FinishReason, Notice, open_fifos};
 use crate::host::privsep::{
     Connection, DaemonFailure, EditedFile, HeartbeatReader, Listener, LoadReply, MAX_REQUEST_BYTES,
-    NotAllowed, PrivilegedTests, ReloadStep, ReportReader, Request, Startup,
+    NotAllowed, PrivilegedTests, ReloadStep, Reply, ReportReader, Request, Startup,
 };
 use crate::host::resources::find_start_error;
 use futures_util::future::join_all;
 use hamesh_balancer::ServiceChange;
 use hamesh_config::{Config, ConfigSnapshot, trusted_path};
-use hamesh_kernel::process::{Job, Output};
+use hamesh_kernel::process::{Completion, Job, Output};
 use hamesh_kernel::realtime::{self, LEASE_THREAD_PRIORITY};
 use hamesh_kernel::thread::lock;
 use hamesh_kernel::{memory, process};
@@ -26,6 +26,7 @@ use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, ErrorKind};
+use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::sync::Arc;
 use tokio::sync::{Mutex, Notify};
@@ -88,51 +89,60 @@ impl Server {
         let state = &self.state;
 
         match connection.receive_up_to(MAX_REQUEST_BYTES).await? {
-            Request::Start => release_memory_after(connection.reply(Ok(self.startup()))).await,
-            Request::Reports => self.serve_reports(connection).await,
-            Request::Notifications => self.serve_notices(connection).await,
-            Request::NextMail => tokio::select! {
-                Some(mail) = state.next_mail() => connection.reply(Ok(mail)).await,
+            Request::Start(reply) => {
+                release_memory_after(connection.reply(reply, Ok(self.startup()))).await
+            }
+            Request::Reports(reply) => self.serve_reports(connection, reply).await,
+            Request::Notifications(reply) => self.serve_notices(connection, reply).await,
+            Request::NextMail(reply) => tokio::select! {
+                Some(mail) = state.next_mail() => connection.reply(reply, Ok(mail)).await,
                 () = connection.closed() => Ok(()),
             },
-            Request::Heartbeats => self.serve_heartbeats(connection).await,
+            Request::Heartbeats(reply) => self.serve_heartbeats(connection, reply).await,
 
-            Request::Ready => {
+            Request::Ready(reply) => {
                 lock(&state.monitor).on_ready();
-                reply_blocking(connection, systemd::report_ready).await
+                reply_blocking(connection, reply, systemd::report_ready).await
             }
-            Request::Stopping => {
+            Request::Stopping(reply) => {
                 let stop_limit = state.resources.stop_limit();
-                reply_blocking(connection, move || systemd::report_stopping(stop_limit)).await
+                reply_blocking(connection, reply, move || {
+                    systemd::report_stopping(stop_limit)
+                })
+                .await
             }
-            Request::Failed(error) => {
-                reply_blocking(connection, move || systemd::report_failure(&error)).await
+            Request::Failed(error, reply) => {
+                reply_blocking(connection, reply, move || systemd::report_failure(&error)).await
             }
 
-            Request::LoadConfig { cluster_text } => {
-                release_memory_after(self.serve_reload(connection, cluster_text)).await
-            }
-            Request::FindEditedFile => self.serve_edited_file(connection).await,
-            Request::CheckClusterFile => {
+            Request::LoadConfig {
+                cluster_text,
+                reply,
+            } => release_memory_after(self.serve_reload(connection, reply, cluster_text)).await,
+            Request::FindEditedFile(reply) => self.serve_edited_file(connection, reply).await,
+            Request::CheckClusterFile(reply) => {
                 let config = state.config();
                 let check = move || files::find_writable_cluster_file(&config).map(drop);
-                reply_blocking(connection, check).await
+                reply_blocking(connection, reply, check).await
             }
-            Request::WriteClusterFile { text, keeps_copy } => {
+            Request::WriteClusterFile {
+                text,
+                keeps_copy,
+                reply,
+            } => {
                 let result = release_memory_after(self.store_revision(text, keeps_copy)).await;
-                connection.reply(result).await
+                connection.reply(reply, result).await
             }
 
-            Request::Run(job) => self.serve_script(connection, &job).await,
-            Request::FindProcesses { name, among } => {
+            Request::Run(job, reply) => self.serve_script(connection, reply, &job).await,
+            Request::FindProcesses { name, among, reply } => {
                 let find = move || process::find_processes(&name, among.as_deref());
-                reply_blocking(connection, find).await
+                reply_blocking(connection, reply, find).await
             }
-            Request::FindKeepalived => {
-                reply_blocking(
-                    connection,
-                    || Ok(keepalived::is_running_in_this_namespace()),
-                )
+            Request::FindKeepalived(reply) => {
+                reply_blocking(connection, reply, || {
+                    Ok(keepalived::is_running_in_this_namespace())
+                })
                 .await
             }
 
@@ -140,46 +150,52 @@ impl Server {
                 resource_requests::serve(state, connection, request).await
             }
 
-            Request::OpenFile(path) => {
+            Request::OpenFile(path, reply) => {
                 let permission = state.authorize_file(&path);
                 let open = move || permission.and_then(|()| files::open_for_daemon(&path));
-                reply_with_file(connection, open).await
+                reply_with_file(connection, reply, open).await
             }
-            Request::OpenWatchdog => {
+            Request::OpenWatchdog(reply) => {
                 let config = state.config();
-                reply_with_file(connection, move || open_watchdog(&config)).await
+                reply_with_file(connection, reply, move || open_watchdog(&config)).await
             }
-            Request::GateSocket => {
+            Request::GateSocket(reply) => {
                 let copy = match &state.gate_socket {
                     Some(socket) => socket.copy_descriptor(),
                     None => Err(io::Error::from_raw_os_error(libc::ENOENT)),
                 };
-                connection.reply_with_descriptor(copy).await
+                connection.reply_with_descriptor(reply, copy).await
             }
 
-            Request::BindAdminSocket => self.serve_admin_socket(connection).await,
-            Request::BindPort(port) => {
+            Request::BindAdminSocket(reply) => self.serve_admin_socket(connection, reply).await,
+            Request::BindPort(port, reply) => {
                 let ports = state.ports.clone();
                 let socket = blocking(move || ports.bind(port)).await;
-                connection.reply_with_descriptor(socket).await
+                connection.reply_with_descriptor(reply, socket).await
             }
-            Request::RetainPorts(needed) => {
+            Request::RetainPorts(needed, reply) => {
                 let ports = state.ports.clone();
                 spawn_blocking(move || ports.retain(&needed)).await?;
-                connection.reply(Ok(())).await
+                connection.reply(reply, Ok(())).await
             }
 
-            Request::Realtime { thread, priority } => {
+            Request::Realtime {
+                thread,
+                priority,
+                reply,
+            } => {
                 connection
-                    .reply(self.schedule_realtime(thread, priority))
+                    .reply(reply, self.schedule_realtime(thread, priority))
                     .await
             }
 
-            Request::CheckUpgrade(level) => {
-                connection.reply(upgrade::check(state, level).await).await
+            Request::CheckUpgrade(level, reply) => {
+                connection
+                    .reply(reply, upgrade::check(state, level).await)
+                    .await
             }
-            Request::RestartInPlace => {
-                connection.reply(Ok(())).await?;
+            Request::RestartInPlace(reply) => {
+                connection.reply(reply, Ok(())).await?;
                 self.restart_requested.notify_one();
                 Ok(())
             }
@@ -206,26 +222,42 @@ impl Server {
     }
 
     /// Passes the socket for the lease thread's reports, and then serves its wake-ups.
-    async fn serve_reports(&self, mut connection: Connection) -> io::Result<()> {
+    async fn serve_reports(
+        &self,
+        mut connection: Connection,
+        reply: Reply<OwnedFd>,
+    ) -> io::Result<()> {
         self.predecessor.end(&self.state).await;
 
         let inbox = &self.state.inbox;
         let (reader, daemon_end) = ReportReader::new()?;
         inbox.attach_reports(reader);
-        connection.reply_with_descriptor(Ok(daemon_end)).await?;
+        connection
+            .reply_with_descriptor(reply, Ok(daemon_end))
+            .await?;
 
         inbox.forward_wakeups(connection.into_stream()).await
     }
 
     /// Passes the pipe for the heartbeats of the daemon's tokio runtime.
-    async fn serve_heartbeats(&self, mut connection: Connection) -> io::Result<()> {
+    async fn serve_heartbeats(
+        &self,
+        mut connection: Connection,
+        reply: Reply<OwnedFd>,
+    ) -> io::Result<()> {
         let (reader, daemon_end) = HeartbeatReader::new()?;
         self.state.inbox.attach_heartbeats(reader);
-        connection.reply_with_descriptor(Ok(daemon_end)).await
+        connection
+            .reply_with_descriptor(reply, Ok(daemon_end))
+            .await
     }
 
     /// Replies with a configuration file whose last change is not in effect, if there is one.
-    async fn serve_edited_file(&self, connection: Connection) -> io::Result<()> {
+    async fn serve_edited_file(
+        &self,
+        connection: Connection,
+        reply: Reply<Option<EditedFile>>,
+    ) -> io::Result<()> {
         let snapshot = self.state.loaded().snapshot.clone();
         let config = self.state.config();
         let node_file = self.state.node_file.clone();
@@ -237,7 +269,7 @@ impl Server {
                 None => find_ignored_edit(&node_file, &config).map(EditedFile::Ignored),
             })
         };
-        reply_blocking(connection, find).await
+        reply_blocking(connection, reply, find).await
     }
 
     /// Gives `thread` real-time scheduling, with at most the priority of the lease thread.
@@ -250,41 +282,50 @@ impl Server {
     }
 
     /// Runs a configured script. The daemon can kill it by closing `connection`.
-    async fn serve_script(&self, mut connection: Connection, job: &Job) -> io::Result<()> {
+    async fn serve_script(
+        &self,
+        mut connection: Connection,
+        reply: Reply<Completion>,
+        job: &Job,
+    ) -> io::Result<()> {
         if let Err(error) = self.state.authorize_command(&job.command) {
             tracing::error!(
                 command = %job.command,
                 "the daemon requested a script that is not configured"
             );
-            return connection.reply::<()>(Err(error)).await;
+            return connection.reply(reply, Err(error)).await;
         }
 
         tokio::select! {
             biased;
             () = connection.closed() => Ok(()),
-            completion = process::run(job) => connection.reply(Ok(completion)).await,
+            completion = process::run(job) => connection.reply(reply, Ok(completion)).await,
         }
     }
 
     /// Binds the admin socket for the daemon, and removes it when the daemon closes `connection`.
-    async fn serve_admin_socket(&self, mut connection: Connection) -> io::Result<()> {
+    async fn serve_admin_socket(
+        &self,
+        mut connection: Connection,
+        reply: Reply<OwnedFd>,
+    ) -> io::Result<()> {
         let path = self.state.config().admin.socket.clone();
         // Dropping the guard removes the socket file, so it must live until this function returns.
         let (listener, _file_guard) = match blocking(move || files::bind_admin_socket(&path)).await
         {
             Ok(bound) => bound,
-            Err(error) => return connection.reply::<()>(Err(error)).await,
+            Err(error) => return connection.reply_with_descriptor(reply, Err(error)).await,
         };
 
         connection
-            .reply_with_descriptor(Ok(listener.into()))
+            .reply_with_descriptor(reply, Ok(listener.into()))
             .await?;
         connection.closed().await;
         Ok(())
     }
 
     /// Starts the notification thread, and forwards the daemon's notices to it.
-    async fn serve_notices(&self, mut connection: Connection) -> io::Result<()> {
+    async fn serve_notices(&self, mut connection: Connection, reply: Reply<()>) -> io::Result<()> {
         let state = &self.state;
 
         // After a crash, the thread is still running, and the tracked files keep their values.
@@ -292,20 +333,22 @@ impl Server {
             let config = state.config();
             spawn_blocking(move || files::initialize_tracked_files(&config, None)).await?;
         }
-        connection.reply(state.start_notifier().await).await?;
+        connection
+            .reply(reply, state.start_notifier().await)
+            .await?;
 
         loop {
             match connection.receive_up_to(MAX_NOTICE_BYTES).await? {
                 Notice::Event(event) => state.notify(event),
                 Notice::Service(change) => self.notify_service_change(change).await,
-                Notice::Finish { is_stopped } => {
+                Notice::Finish { is_stopped, reply } => {
                     let reason = if is_stopped {
                         FinishReason::Stop
                     } else {
                         FinishReason::Restart
                     };
                     state.finish_notifier(reason).await;
-                    return connection.reply(Ok(())).await;
+                    return connection.reply(reply, Ok(())).await;
                 }
             }
         }
@@ -330,14 +373,15 @@ impl Server {
     async fn serve_reload(
         &self,
         mut connection: Connection,
+        reply: Reply<LoadReply>,
         cluster_text: Option<String>,
     ) -> io::Result<()> {
         let exclusive = PARSER.lock().await;
         let running = self.state.loaded();
         let revision = match self.admit_revision(cluster_text).await {
             Ok(Ok(revision)) => revision,
-            Ok(Err(refusal)) => return connection.reply(Ok(LoadReply::Err(refusal))).await,
-            Err(error) => return connection.reply::<()>(Err(error)).await,
+            Ok(Err(refusal)) => return connection.reply(reply, Ok(LoadReply::Err(refusal))).await,
+            Err(error) => return connection.reply(reply, Err(error)).await,
         };
 
         let snapshot = match &revision {
@@ -355,11 +399,11 @@ impl Server {
         };
         let valid_config = match blocking(load).await {
             Ok(valid_config) => valid_config,
-            Err(error) => return connection.reply::<()>(Err(error)).await,
+            Err(error) => return connection.reply(reply, Err(error)).await,
         };
         drop(exclusive);
 
-        connection.reply(Ok(LoadReply::Ok(snapshot))).await?;
+        connection.reply(reply, Ok(LoadReply::Ok(snapshot))).await?;
         let loaded = valid_config.ok_or(ErrorKind::InvalidInput)?;
 
         self.serve_reload_steps(connection, running, loaded, revision)
@@ -404,33 +448,40 @@ impl Server {
         loop {
             let config = loaded.config.clone();
             let step = connection.receive_up_to(MAX_REQUEST_BYTES).await?;
-            if let Err(error) = self
-                .check_still_valid(&previous, &loaded, revision.clone())
-                .await
-            {
-                return connection.reply::<()>(Err(error)).await;
+            let validity = self.check_still_valid(&previous, &loaded, revision.clone());
+            if let Err(error) = validity.await {
+                return match step {
+                    ReloadStep::Preflight(_, reply) => connection.reply(reply, Err(error)).await,
+                    ReloadStep::CheckAdminSocket(reply)
+                    | ReloadStep::Prepare(reply)
+                    | ReloadStep::Commit(reply) => connection.reply(reply, Err(error)).await,
+                };
             }
 
-            let result = match step {
-                ReloadStep::CheckAdminSocket if config.admin.socket == running.admin.socket => {
-                    Ok(())
+            match step {
+                ReloadStep::CheckAdminSocket(reply)
+                    if config.admin.socket == running.admin.socket =>
+                {
+                    connection.reply(reply, Ok(())).await?;
                 }
-                ReloadStep::CheckAdminSocket => {
-                    blocking(move || files::bind_admin_socket(&config.admin.socket).map(drop)).await
+                ReloadStep::CheckAdminSocket(reply) => {
+                    let bind = move || files::bind_admin_socket(&config.admin.socket).map(drop);
+                    connection.reply(reply, blocking(bind).await).await?;
                 }
-                ReloadStep::Preflight(scripts) => {
+                ReloadStep::Preflight(scripts, reply) => {
                     let tests = run_preflight(running.clone(), config, &scripts).await;
-                    connection.reply(Ok(tests)).await?;
-                    continue;
+                    connection.reply(reply, Ok(tests)).await?;
                 }
-                ReloadStep::Prepare => match prepare_commit(config, revision.clone()).await {
-                    Ok(opened) => {
-                        fifos = opened;
-                        Ok(())
+                ReloadStep::Prepare(reply) => {
+                    match prepare_commit(config, revision.clone()).await {
+                        Ok(opened) => {
+                            fifos = opened;
+                            connection.reply(reply, Ok(())).await?;
+                        }
+                        Err(error) => connection.reply(reply, Err(error)).await?,
                     }
-                    Err(error) => Err(error),
-                },
-                ReloadStep::Commit => {
+                }
+                ReloadStep::Commit(reply) => {
                     if config.node.role == Role::Director {
                         spawn_blocking(move || {
                             files::initialize_tracked_files(&config, Some(&running));
@@ -439,10 +490,9 @@ impl Server {
                     }
 
                     self.state.activate(loaded, fifos).await;
-                    return connection.reply(Ok(())).await;
+                    return connection.reply(reply, Ok(())).await;
                 }
-            };
-            connection.reply(result).await?;
+            }
         }
     }
 
@@ -573,19 +623,23 @@ async fn release_memory_after<T>(request: impl Future<Output = T>) -> T {
 /// Runs `work` on a blocking thread, and replies with its result.
 async fn reply_blocking<T: Serialize + Send + Sync + 'static>(
     mut connection: Connection,
+    reply: Reply<T>,
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<()> {
     let result = blocking(work).await;
-    connection.reply(result).await
+    connection.reply(reply, result).await
 }
 
 /// Runs `open` on a blocking thread, and passes the file's descriptor to the daemon.
 async fn reply_with_file(
     mut connection: Connection,
+    reply: Reply<OwnedFd>,
     open: impl FnOnce() -> io::Result<File> + Send + 'static,
 ) -> io::Result<()> {
     let file = blocking(open).await;
-    connection.reply_with_descriptor(file.map(Into::into)).await
+    connection
+        .reply_with_descriptor(reply, file.map(Into::into))
+        .await
 }
 
 /// Runs `work` on a blocking thread, so that a slow disk or user database cannot delay the
@@ -605,7 +659,6 @@ mod tests {
     use crate::testing::resolve_config;
     use hamesh_config::{Disk, ScriptCommand, locate_cluster_file};
     use hamesh_gate::lease_now;
-    use hamesh_kernel::process::Completion;
     use hamesh_testing::TIMEOUT;
     use serde::de::DeserializeOwned;
     use std::fs;
@@ -708,19 +761,30 @@ mod tests {
             Connection::new(own).unwrap()
         }
 
-        async fn call<T: DeserializeOwned>(&self, request: Request) -> io::Result<T> {
-            self.connect().call(&request).await
+        async fn call<T: DeserializeOwned>(
+            &self,
+            request: impl FnOnce(Reply<T>) -> Request,
+        ) -> io::Result<T> {
+            self.connect().call(request).await
+        }
+
+        async fn open(&self, name: &str) -> io::Result<()> {
+            let request = |reply| Request::OpenFile(self.path(name), reply);
+            self.connect().call_for_descriptor(request).await
         }
 
         /// Puts `text`, or else the file, into effect.
         async fn reload(&self, text: Option<&str>) -> Result<(), NotAllowed> {
             let cluster_text = text.map(|text| self.expand(text));
             let mut connection = self.connect();
-            let request = Request::LoadConfig { cluster_text };
-            connection.call::<LoadReply>(&request).await.unwrap()?;
+            let request = |reply| Request::LoadConfig {
+                cluster_text,
+                reply,
+            };
+            connection.call(request).await.unwrap()?;
 
             for step in [ReloadStep::Prepare, ReloadStep::Commit] {
-                connection.call::<()>(&step).await.unwrap();
+                connection.call(step).await.unwrap();
             }
             Ok(())
         }
@@ -728,8 +792,12 @@ mod tests {
         async fn store(&self, text: &str) -> io::Result<()> {
             let text = self.expand(text);
             let keeps_copy = false;
-            self.call(Request::WriteClusterFile { text, keeps_copy })
-                .await
+            self.call(|reply| Request::WriteClusterFile {
+                text,
+                keeps_copy,
+                reply,
+            })
+            .await
         }
 
         /// Installs `text` as a rollout does.
@@ -755,24 +823,28 @@ mod tests {
         let touch = |file: &str| {
             let path = supervisor.path(file).display().to_string();
             let command = ScriptCommand::new(["touch".to_owned(), path]);
-            Request::Run(Job::new(command, TIMEOUT, Output::Discard))
+            let job = Job::new(command, TIMEOUT, Output::Discard);
+            supervisor.call(|reply| Request::Run(job, reply))
         };
-        let open = |file| Request::OpenFile(supervisor.path(file));
 
-        let completion: Completion = supervisor.call(touch("configured")).await.unwrap();
+        let completion = touch("configured").await.unwrap();
         completion.into_result().unwrap();
-        supervisor.call::<()>(open("cluster.toml")).await.unwrap();
+        supervisor.open("cluster.toml").await.unwrap();
 
-        let foreign_thread = Request::Realtime {
+        let foreign_thread = |reply| Request::Realtime {
             thread: 1,
             priority: 1,
+            reply,
         };
-        for (request, expected) in [
-            (touch("injected"), "the supervisor refused"),
-            (open("hamesh.toml"), "the supervisor refused"),
-            (foreign_thread, "No such file"),
+        for (result, expected) in [
+            (touch("injected").await.map(drop), "the supervisor refused"),
+            (
+                supervisor.open("hamesh.toml").await,
+                "the supervisor refused",
+            ),
+            (supervisor.call(foreign_thread).await, "No such file"),
         ] {
-            let error = supervisor.call::<()>(request).await.unwrap_err();
+            let error = result.unwrap_err();
             assert!(error.to_string().contains(expected), "{error}");
         }
         assert!(supervisor.path("configured").exists() && !supervisor.path("injected").exists());
@@ -785,16 +857,19 @@ mod tests {
 
         let mut connection = supervisor.connect();
         let cluster_text = Some(format!("{VIP}priority = 7"));
-        let request = Request::LoadConfig { cluster_text };
-        let loaded = connection.call::<LoadReply>(&request).await.unwrap();
+        let request = |reply| Request::LoadConfig {
+            cluster_text,
+            reply,
+        };
+        let loaded = connection.call(request).await.unwrap();
         assert!(loaded.is_ok());
 
         supervisor.reload(None).await.unwrap();
         let step = ReloadStep::Prepare;
-        connection.call::<()>(&step).await.unwrap();
+        connection.call(step).await.unwrap();
 
         supervisor.install(&format!("{VIP}priority = 8")).await;
-        let error = connection.call::<()>(&step).await.unwrap_err();
+        let error = connection.call(step).await.unwrap_err();
         assert!(error.to_string().contains("meanwhile"), "{error}");
     }
 
@@ -879,8 +954,11 @@ mod tests {
         let supervisor = Supervisor::start(VIP);
         let load = async |cluster_text| {
             let mut connection = supervisor.connect();
-            let request = Request::LoadConfig { cluster_text };
-            let reply: LoadReply = connection.call(&request).await.unwrap();
+            let request = |reply| Request::LoadConfig {
+                cluster_text,
+                reply,
+            };
+            let reply = connection.call(request).await.unwrap();
             assert!(reply.is_ok());
             connection
         };
@@ -888,21 +966,21 @@ mod tests {
         supervisor.allow(&with_script);
         let mut revision = load(Some(with_script.clone())).await;
         fs::remove_file(supervisor.path("allowed.toml")).unwrap();
-        revision.call::<()>(&ReloadStep::Commit).await.unwrap_err();
+        revision.call(ReloadStep::Commit).await.unwrap_err();
 
         fs::write(supervisor.path("cluster.toml"), &with_script).unwrap();
         let mut old_file = load(None).await;
         fs::write(supervisor.path("cluster.toml"), VIP).unwrap();
         supervisor.reload(None).await.unwrap();
-        old_file.call::<()>(&ReloadStep::Commit).await.unwrap_err();
+        old_file.call(ReloadStep::Commit).await.unwrap_err();
     }
 
     #[tokio::test]
     async fn oversized_request_is_not_read() {
         let supervisor = Supervisor::start(VIP);
-        let request = Request::Failed("x".repeat(MAX_REQUEST_BYTES as usize));
+        let request = |reply| Request::Failed("x".repeat(MAX_REQUEST_BYTES as usize), reply);
 
-        let error = supervisor.connect().send(&request).await.unwrap_err();
+        let error = supervisor.call(request).await.unwrap_err();
         let kinds = [ErrorKind::BrokenPipe, ErrorKind::ConnectionReset];
         assert!(kinds.contains(&error.kind()), "{error}");
     }
@@ -916,8 +994,7 @@ mod tests {
         chown(supervisor.path("data"), Some(daemon.as_raw()), None).unwrap();
         symlink("../hamesh.toml", supervisor.path("data/file")).unwrap();
 
-        let request = Request::OpenFile(supervisor.path("data/file"));
-        let error = supervisor.call::<()>(request).await.unwrap_err();
+        let error = supervisor.open("data/file").await.unwrap_err();
         assert!(error.to_string().contains("does not trust"), "{error}");
     }
 
@@ -926,7 +1003,7 @@ mod tests {
     async fn tracked_file_shows_no_other_file_as_root() {
         let supervisor = Supervisor::start(&format!("{VIP}track = [{{ file = 'DIR/app/file' }}]"));
         let path = |name| supervisor.path(name);
-        let open = || supervisor.call::<()>(Request::OpenFile(path("app/file")));
+        let open = || supervisor.open("app/file");
         let give_to_user = |name| lchown(path(name), Some(4321), None).unwrap();
 
         fs::create_dir(path("app")).unwrap();

@@ -1,7 +1,7 @@
 //! Serves the daemon's requests about resources.
 
 use super::state::{LoadedConfig, State};
-use crate::host::privsep::{Connection, ResourceRequest};
+use crate::host::privsep::{Connection, Reply, ResourceRequest};
 use hamesh_config::ConfigSnapshot;
 use hamesh_model::InstanceName;
 use hamesh_model::resource::{MoveStep, PrepareMove};
@@ -15,33 +15,36 @@ pub async fn serve(
 ) -> io::Result<()> {
     match request {
         ResourceRequest::Follow => send_statuses(state, connection).await,
-        ResourceRequest::Stop => {
+        ResourceRequest::Stop(reply) => {
             state.resources.stop().await;
-            connection.reply(Ok(())).await
+            connection.reply(reply, Ok(())).await
         }
-        ResourceRequest::StopChanged => connection.reply(stop_changed(state).await).await,
-        ResourceRequest::Move(PrepareMove { step, instances }) => match step {
+        ResourceRequest::StopChanged(reply) => {
+            connection.reply(reply, stop_changed(state).await).await
+        }
+        ResourceRequest::Move(PrepareMove { step, instances }, reply) => match step {
             MoveStep::CheckInstalled => {
                 let result = state.resources.check_installed(&instances).await;
-                connection.reply(result).await
+                connection.reply(reply, result).await
             }
-            MoveStep::Pause => pause(state, connection, &instances).await,
+            MoveStep::Pause => pause(state, connection, reply, &instances).await,
             MoveStep::ClearFailures => {
                 state.resources.clear_failures(&instances);
-                connection.reply(Ok(())).await
+                connection.reply(reply, Ok(())).await
             }
         },
-        ResourceRequest::Query(query) => {
-            let reply = state.resources.query(&query).await;
-            connection.reply(Ok(reply)).await
+        ResourceRequest::Query(query, reply) => {
+            let resources = state.resources.query(&query).await;
+            connection.reply(reply, Ok(resources)).await
         }
         ResourceRequest::Replies {
             instance,
             survey,
             replies,
+            reply,
         } => {
             state.resources.on_replies(&instance, &survey, &replies);
-            connection.reply(Ok(())).await
+            connection.reply(reply, Ok(())).await
         }
     }
 }
@@ -73,15 +76,16 @@ async fn stop_changed(state: &State) -> io::Result<()> {
 async fn pause(
     state: &State,
     mut connection: Connection,
+    reply: Reply<()>,
     instances: &[InstanceName],
 ) -> io::Result<()> {
     let pause = state.resources.pause(instances);
     if let Err(failure) = pause.wait().await {
         let error = io::Error::other(failure.to_string());
-        return connection.reply::<()>(Err(error)).await;
+        return connection.reply(reply, Err(error)).await;
     }
 
-    connection.reply(Ok(())).await?;
+    connection.reply(reply, Ok(())).await?;
     connection.closed().await;
     Ok(())
 }

@@ -7,8 +7,8 @@ use super::inbox::Inbox;
 use super::monitor::{Delivery, Monitor};
 use super::policy::Policy;
 use super::ports::Ports;
-use crate::host::notify::{Fifo, FinishReason, LeaseTracker, Mail, NotifyHandle};
-use crate::host::privsep::Report;
+use crate::host::notify::{Fifo, FinishReason, LeaseTracker, NotifyHandle};
+use crate::host::privsep::{Mail, Report};
 use crate::host::resources::Resources;
 use hamesh_config::{
     Config, ConfigErrors, ConfigSnapshot, MailConfig, NotifyConfig, ScriptCommand,
