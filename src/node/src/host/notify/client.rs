@@ -62,7 +62,11 @@ impl NotifyClient {
         connection.call(Request::Notifications).await?;
 
         let (sender, notices) = mpsc::channel(QUEUE_CAPACITY);
-        tokio::spawn(forward_notices(notices, connection));
+        tokio::spawn(async move {
+            if let Err(error) = forward_notices(notices, connection).await {
+                tracing::warn!(%error, "cannot send notifications to the supervisor");
+            }
+        });
 
         #[cfg(feature = "mail")]
         {

@@ -102,6 +102,16 @@ fn send_blocking(request: &Request) -> io::Result<UnixStream> {
     Ok(daemon_end)
 }
 
+/// Reports in the background that the daemon is stopping. Each report extends the stop timeout of
+/// hamesh's unit by more than the resources may take to stop.
+pub fn report_stopping() {
+    tokio::spawn(async {
+        if let Err(error) = call(Request::Stopping).await {
+            tracing::warn!(%error, "cannot report the stop to the supervisor");
+        }
+    });
+}
+
 /// Runs a configured script until it exits or exceeds its time limit. Dropping the future kills the
 /// script.
 pub async fn run_script(job: Job) -> Completion {

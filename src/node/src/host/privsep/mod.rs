@@ -21,8 +21,8 @@ mod reports;
 
 pub use client::{
     SupervisedAccess, attach, bind_port, bind_quic_port, call, call_blocking, connect,
-    enable_realtime, open_file, request_descriptor, request_gate_socket, run_script,
-    supervisor_user,
+    enable_realtime, open_file, report_stopping, request_descriptor, request_gate_socket,
+    run_script, supervisor_user,
 };
 pub use confinement::{Confinement, as_owner_of, confine, reachable_path, restore_paths};
 pub use connection::{

@@ -56,6 +56,8 @@ pub struct ReportWriter {
     waker: UnixStream,
     /// Bytes for which the socket had no room.
     backlog: VecDeque<u8>,
+    /// Whether the last write has failed. Only the first of a series of failures is logged.
+    has_failed: bool,
     last_heartbeat: LeaseInstant,
     /// The end of the lease, as last reported.
     lease_end: LeaseInstant,
@@ -80,6 +82,7 @@ impl ReportWriter {
             socket,
             waker,
             backlog: VecDeque::new(),
+            has_failed: false,
             last_heartbeat: LeaseInstant::default(),
             lease_end: LeaseInstant::default(),
             masters: BTreeSet::new(),
@@ -95,7 +98,10 @@ impl ReportWriter {
 
         let must_wake = self.is_urgent(report) || !self.backlog.is_empty();
         self.record(report);
-        self.backlog.extend(encode(report).unwrap_or_default());
+        match encode(report) {
+            Ok(bytes) => self.backlog.extend(bytes),
+            Err(error) => tracing::error!(%error, "cannot encode a report to the supervisor"),
+        }
         self.flush();
 
         if must_wake {
@@ -159,10 +165,18 @@ impl ReportWriter {
             match self.socket.write(self.backlog.as_slices().0) {
                 Ok(count) => {
                     self.backlog.drain(..count);
+                    self.has_failed = false;
                 }
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return,
-                // The supervisor is restarting in place, and this process is about to be replaced.
-                Err(_) => self.backlog.clear(),
+                Err(error) => {
+                    // Normally the supervisor is restarting in place, and this process is about to
+                    // be replaced.
+                    if !self.has_failed {
+                        tracing::info!(%error, "the supervisor no longer receives reports");
+                    }
+                    self.has_failed = true;
+                    self.backlog.clear();
+                }
             }
         }
     }
@@ -194,26 +208,35 @@ impl ReportReader {
         Ok((reader, daemon_end.into()))
     }
 
-    /// Passes every report that has arrived to `deliver`.
+    /// Passes every report that has arrived to `deliver`. Logs the number of those that are too
+    /// long or malformed.
     pub fn read(&mut self, mut deliver: impl FnMut(Report)) {
         // This normally ends with `WouldBlock`. The limit exceeds what the socket can hold.
         let mut available = (&self.socket).take(2 * SOCKET_BUFFER_BYTES as u64);
         available.read_to_end(&mut self.partial).ok();
 
+        let mut discarded: usize = 0;
         let mut rest = self.partial.as_slice();
         while let Some((body, tail)) = split_message(rest) {
             if body.len() <= MAX_REPORT_BYTES
                 && let Ok(report) = decode(body)
             {
                 deliver(report);
+            } else {
+                discarded += 1;
             }
             rest = tail;
         }
 
         if rest.len() > MAX_REPORT_BYTES {
             rest = &[];
+            discarded += 1;
         }
         self.partial = rest.to_vec();
+
+        if discarded > 0 {
+            tracing::error!(count = discarded, "invalid reports of the daemon discarded");
+        }
     }
 }
 
@@ -287,6 +310,32 @@ mod tests {
             stream.reader.read(|_| count += 1);
             assert_eq!(count, 1, "{report:?}");
         }
+    }
+
+    /// Returns the lines that `work` logs at the default level.
+    fn capture_log(work: impl FnOnce()) -> String {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let subscriber = tracing_subscriber::fmt()
+            .with_ansi(false)
+            .with_writer(file.reopen().unwrap());
+        tracing::subscriber::with_default(subscriber.finish(), work);
+        std::fs::read_to_string(file.path()).unwrap()
+    }
+
+    #[test]
+    fn invalid_reports_are_logged_and_the_next_is_delivered() {
+        let mut stream = Stream::new();
+        let long_name = Subject::Instance("x".repeat(MAX_REPORT_BYTES));
+        stream
+            .writer
+            .send(&Report::Lease(LeaseEvent::Released(long_name)));
+        stream.writer.backlog.extend(encode(&u32::MAX).unwrap());
+        stream.writer.send(&renewal(1000));
+
+        let mut count = 0;
+        let log = capture_log(|| stream.reader.read(|_| count += 1));
+        assert_eq!(count, 1);
+        assert!(log.contains("discarded count=2"), "{log}");
     }
 
     #[test]

@@ -47,11 +47,7 @@ fn summarize(statuses: &Statuses, instance: &str) -> ResourceReport {
 
 /// Stops all resources, before this node hands over its VIPs at a stop.
 pub async fn stop_resources(statuses: &watch::Receiver<Statuses>) {
-    // Each report extends the stop timeout of hamesh's own unit by more than the longest stop.
-    let extend_unit_timeout = || {
-        tokio::spawn(privsep::call(Request::Stopping));
-    };
-    request_stop(statuses, ResourceRequest::Stop, extend_unit_timeout).await;
+    request_stop(statuses, ResourceRequest::Stop, privsep::report_stopping).await;
 }
 
 /// Stops the resources that the files on disk have changed or removed, before a restart in place.
@@ -73,7 +69,14 @@ async fn request_stop(
     }
 
     let mut reply = pin!(privsep::call(|reply| Request::Resources(request(reply))));
-    while timeout(limit, &mut reply).await.is_err() {
+    loop {
+        if let Ok(result) = timeout(limit, &mut reply).await {
+            if let Err(error) = result {
+                tracing::warn!(%error, "cannot stop the resources");
+            }
+            return;
+        }
+
         let is_extended = statuses.borrow().values().any(|it| it.may_extend_stop);
         if !is_extended || !privsep::is_supervisor_responsive() {
             tracing::warn!(?limit, "continuing although resources are still stopping");

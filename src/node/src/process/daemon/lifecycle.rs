@@ -552,7 +552,7 @@ impl Daemon {
     /// Stops on a signal, after a successor has had time to take over the VIPs.
     async fn stop_on_request(mut self) {
         tracing::info!("stopping");
-        tokio::spawn(privsep::call(Request::Stopping));
+        privsep::report_stopping();
         self.monitor_task.abort();
         self.history_task.history().record_stop(None);
 
