@@ -460,7 +460,9 @@ impl PoolTask {
             .propose(command, PROPOSAL_TIMEOUT)
             .await;
         if let Err(error) = result {
-            tracing::debug!(service, %error, "cannot change the server pool");
+            self.inputs
+                .proposer
+                .log_failure("change a server pool", &error);
         }
     }
 }

@@ -19,7 +19,7 @@ use hamesh_state::command::{
     Command, GroupName, Handover, Leadership, NodeId, Outcome, Role, SessionId,
 };
 use hamesh_state::state::State;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -43,6 +43,8 @@ const HOLDER_PROPOSAL_TIMEOUT: Duration = Duration::from_millis(500);
 /// The time limit for a command of the grantor. It can be long enough for a slow disk, because a
 /// lost leadership fails the proposal immediately.
 const GRANTOR_PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The shortest time between two lines in the default log about the failures of one purpose.
+const FAILURE_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A command from the lease thread.
 #[derive(serde::Serialize)]
@@ -76,16 +78,55 @@ pub enum ProposalError {
     Rpc(#[from] RpcError),
 }
 
+/// Limits the log lines about the failed proposals of one purpose.
+#[derive(Default)]
+struct FailureLog {
+    logged_at: Option<Instant>,
+    /// The failures since then.
+    count: u64,
+}
+
+impl FailureLog {
+    /// Counts a failure. If a line is due, returns the number of failures since the last line.
+    fn record(&mut self, now: Instant) -> Option<u64> {
+        self.count += 1;
+        if self
+            .logged_at
+            .is_some_and(|time| now < time + FAILURE_LOG_INTERVAL)
+        {
+            return None;
+        }
+
+        self.logged_at = Some(now);
+        Some(std::mem::take(&mut self.count))
+    }
+}
+
 /// A cloneable handle that proposes commands, whether or not this node is the leader.
 #[derive(Clone)]
 pub struct Proposer {
     cluster: ClusterHandle,
     grantor: Arc<Mutex<Grantor>>,
+    failure_logs: Arc<Mutex<BTreeMap<&'static str, FailureLog>>>,
 }
 
 impl Proposer {
     pub fn new(cluster: ClusterHandle, grantor: Arc<Mutex<Grantor>>) -> Self {
-        Self { cluster, grantor }
+        Self {
+            cluster,
+            grantor,
+            failure_logs: Arc::default(),
+        }
+    }
+
+    /// Logs a failed proposal that the caller repeats or can do without. The default log has one
+    /// line per `purpose` and minute, because every attempt fails during an election.
+    pub fn log_failure(&self, purpose: &'static str, error: &ProposalError) {
+        let mut logs = lock(&self.failure_logs);
+        match logs.entry(purpose).or_default().record(Instant::now()) {
+            Some(failures) => tracing::info!(%purpose, failures, %error, "proposal failed"),
+            None => tracing::debug!(%purpose, %error, "proposal failed"),
+        }
     }
 
     /// Waits until the leader has applied `command`, and retries failed attempts for `retry_for`.
@@ -225,7 +266,13 @@ impl Proposer {
         };
 
         if let Err(error) = result.unwrap_or(Err(ProposalError::Timeout)) {
-            tracing::debug!(?command, %error, "proposal failed");
+            tracing::debug!(?command, "command of the lease thread failed");
+            let purpose = if leadership.is_some() {
+                "grant or end leases"
+            } else {
+                "request or release leases"
+            };
+            self.log_failure(purpose, &error);
         }
     }
 
@@ -499,6 +546,16 @@ mod tests {
     use super::*;
     use hamesh_state::cause::FenceCause;
     use tokio::sync::oneshot;
+
+    #[test]
+    fn repeated_failures_are_counted_in_the_next_log_line() {
+        let start = Instant::now();
+        let mut log = FailureLog::default();
+
+        assert_eq!(log.record(start), Some(1));
+        assert_eq!(log.record(start + RETRY_INTERVAL), None);
+        assert_eq!(log.record(start + FAILURE_LOG_INTERVAL), Some(2));
+    }
 
     #[tokio::test]
     async fn duplicate_proposal_is_dropped_until_the_first_completes() {

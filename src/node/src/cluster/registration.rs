@@ -126,7 +126,7 @@ pub async fn register(
                     tracing::warn!(%error, "registration refused; retrying");
                 }
             }
-            Err(error) => tracing::debug!(%error, "registration failed; retrying"),
+            Err(error) => proposer.log_failure("register", &error),
         }
     }
 
@@ -148,7 +148,7 @@ pub async fn register_key(raft: &Raft, proposer: &Proposer, node: NodeId, key: K
         match proposer.propose(command, PROPOSAL_TIMEOUT).await {
             // A refusal means that a later rotation has revoked the key.
             Ok(_) | Err(ProposalError::Refused(_)) => return,
-            Err(error) => tracing::debug!(%error, "cannot register the key; retrying"),
+            Err(error) => proposer.log_failure("register the key", &error),
         }
     }
 }
@@ -173,7 +173,8 @@ pub async fn request_demotion(
             Ok(Outcome::Rejoining(index, leadership)) => {
                 return Demotion { index, leadership };
             }
-            result => tracing::debug!(?result, "not demoted yet; retrying"),
+            Ok(outcome) => tracing::debug!(?outcome, "not demoted yet; retrying"),
+            Err(error) => proposer.log_failure("rejoin", &error),
         }
         sleep(DEMOTION_POLL_INTERVAL).await;
     }

@@ -120,7 +120,11 @@ impl MembershipManager {
         };
         let proposer = proposer.clone();
         let retry_for = Duration::ZERO;
-        tokio::spawn(async move { proposer.propose(command, retry_for).await.is_ok() });
+        tokio::spawn(async move {
+            if let Err(error) = proposer.propose(command, retry_for).await {
+                proposer.log_failure("announce the stop", &error);
+            }
+        });
     }
 
     /// Transfers leadership to another voter, if this node is the leader.

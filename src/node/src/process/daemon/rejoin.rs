@@ -272,7 +272,7 @@ impl RefusalHandler {
 
         let latest = self.mesh.log().summary.epoch.later(rival);
         if let Err(error) = advance_epoch(proposer, latest, rival.first_token).await {
-            tracing::debug!(%error, "cannot advance the epoch");
+            proposer.log_failure("advance the epoch", &error);
         }
     }
 }
@@ -493,7 +493,7 @@ impl RefusalHandler {
                 Step::RaiseTokens(command) => {
                     match proposer.propose(command, PROPOSAL_TIMEOUT).await {
                         Ok(_) | Err(ProposalError::Refused(_)) => rejoin.on_tokens_raised(),
-                        Err(error) => tracing::debug!(%error, "cannot advance the epoch; retrying"),
+                        Err(error) => proposer.log_failure("advance the epoch", &error),
                     }
                 }
                 Step::RequestDemotion => {

@@ -133,14 +133,10 @@ impl EpochChanges<'_> {
                 })
                 .await;
 
-            match self
-                .cluster
-                .proposer
-                .propose(command, PROPOSAL_TIMEOUT)
-                .await
-            {
+            let proposer = &self.cluster.proposer;
+            match proposer.propose(command, PROPOSAL_TIMEOUT).await {
                 Ok(_) => tracing::info!("advanced the epoch, because neither director was serving"),
-                Err(error) => tracing::debug!(%error, "cannot advance the epoch"),
+                Err(error) => proposer.log_failure("advance the epoch", &error),
             }
             sleep(RETRY_INTERVAL).await;
         }
