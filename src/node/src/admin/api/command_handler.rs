@@ -9,12 +9,11 @@ mod in_service;
 mod last_server;
 mod members;
 mod restarts;
-mod servers;
+pub(super) mod servers;
 mod tie_breaker;
 mod vips;
 
 pub use error::AdminError;
-pub(super) use servers::find_service;
 
 use super::command::{AdminCommand, CommandResponse};
 use super::error::NotFound;

@@ -1,7 +1,7 @@
 //! The route that shows the progress of a real server's drain or return.
 
 use super::context::{Api, NoParameters};
-use crate::admin::api::command_handler::find_service;
+use crate::admin::api::command_handler::servers::find_service;
 use crate::admin::api::error::{ApiError, NotFound};
 use crate::admin::status::forwarders;
 use crate::cluster::rpc::{GetServer, ServerReport};
