@@ -71,8 +71,8 @@ pub fn run(ipvs: IpvsMode) -> Result<(), DaemonError> {
     let result = run_process(ipvs)
         .map_err(|error| DaemonError::from(error).map_message(privsep::restore_paths));
     if let Err(error) = &result {
-        let report = Request::Failed(error.to_string());
-        privsep::call_blocking::<()>(&report).ok();
+        // This only sets the unit's status. The caller writes the error to the log in any case.
+        privsep::call_blocking(|reply| Request::Failed(error.to_string(), reply)).ok();
     }
 
     result
@@ -85,7 +85,7 @@ fn run_process(ipvs: IpvsMode) -> Result<()> {
     // Executing /proc/self/exe has named the process `exe`.
     rustix::thread::set_name(c"hamesh-daemon")?;
 
-    let (startup, _) = privsep::call_blocking::<Startup>(&Request::Start)?;
+    let startup = privsep::call_blocking(Request::Start)?;
     let confinement = give_up_privileges(&startup)?;
     let config = parse_snapshot(&startup.config)?;
     let previous_failure = startup.previous_failure;
@@ -158,7 +158,7 @@ fn run_confined(
 
 /// Makes the supervisor replace both processes. Returns only if the request fails.
 fn restart_in_place() -> Result<()> {
-    privsep::call_blocking::<()>(&Request::RestartInPlace)?;
+    privsep::call_blocking(Request::RestartInPlace)?;
 
     // The next supervisor kills this process when its own daemon is about to take over.
     loop {
@@ -197,11 +197,9 @@ async fn run_node(
     let new_log = NewLog::begin(&config, sleep).await?;
     let identity = Arc::new(data_dir::load_identity(&config.node)?);
 
-    let is_director = config.node.role == Role::Director;
-    if is_director {
-        failover::check_no_other_master(&config).await?;
-    }
+    let no_other_master = failover::check_no_other_master(&config).await?;
 
+    let is_director = config.node.role == Role::Director;
     if is_director && needs_startup_script(&config, previous_failure) {
         tokio::select! {
             () = notify::run_lifecycle_script("startup", config.notify.startup.as_ref()) => {}
@@ -219,6 +217,7 @@ async fn run_node(
     let origin = Origin {
         previous_failure,
         new_log,
+        no_other_master,
     };
     let start = Daemon::start(config, listen, identity, origin, ipvs, reports, hangup);
     let mut daemon = match start.await? {
@@ -263,6 +262,7 @@ fn start_mode() -> StartMode {
 struct Origin {
     previous_failure: Option<DaemonFailure>,
     new_log: Option<NewLog>,
+    no_other_master: failover::NoOtherMaster,
 }
 
 /// The components that take part in a shutdown.
@@ -316,8 +316,15 @@ impl Daemon {
         // an open gate.
         let mode = start_mode();
         let in_service = DataDir::new(&initial.node.data_dir).is_in_service();
-        let recovered =
-            failover::recover(initial.clone(), lvs.clone(), reports, mode, in_service).await?;
+        let recovered = failover::recover(
+            &origin.no_other_master,
+            initial.clone(),
+            lvs.clone(),
+            reports,
+            mode,
+            in_service,
+        )
+        .await?;
         let could_restore_vip = vip_check(recovered.handle(), config.clone());
 
         ports::release_unused(&initial).await;
@@ -545,7 +552,7 @@ impl Daemon {
     /// Stops on a signal, after a successor has had time to take over the VIPs.
     async fn stop_on_request(mut self) {
         tracing::info!("stopping");
-        tokio::spawn(privsep::call::<()>(&Request::Stopping));
+        privsep::report_stopping();
         self.monitor_task.abort();
         self.history_task.history().record_stop(None);
 
@@ -600,7 +607,9 @@ impl Daemon {
         match deregister(&self.cluster.handle, &self.cluster.proposer).await {
             Ok(()) => {
                 tracing::info!("left the cluster");
-                data_dir.remove(Marker::Leave).ok();
+                if let Err(error) = data_dir.remove(Marker::Leave) {
+                    tracing::error!(error = %format_args!("{error:#}"), "cannot record that this node has left");
+                }
             }
             Err(error) => tracing::warn!(%error, "cannot leave the cluster"),
         }
@@ -951,7 +960,7 @@ async fn wait_for_raft_failure(cluster: &ClusterHandle, failover: &Failover) -> 
 /// Makes the supervisor open the watchdog `device`, which starts its timer.
 fn open_watchdog(device: &Path) -> Result<Watchdog> {
     let (descriptor, _) =
-        privsep::request_descriptor(&Request::OpenWatchdog).with_context(|| {
+        privsep::request_descriptor(Request::OpenWatchdog).with_context(|| {
             format!(
                 "cannot open the watchdog {} (its driver must be loaded and the device unused)",
                 device.display()
