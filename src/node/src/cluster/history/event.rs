@@ -217,6 +217,14 @@ impl Transfer {
             lease: None,
         }
     }
+
+    pub(super) fn with_gap(self, outage_ms: Option<u64>, unknown_ms: Option<u64>) -> Self {
+        Self {
+            outage_ms,
+            unknown_ms,
+            ..self
+        }
+    }
 }
 
 /// Why the holder of a lease changed.
@@ -297,7 +305,12 @@ impl NewEvent {
         };
         let (vip, subject) = anycast.unwrap_or((group, group));
 
-        let message = describe_change(&transfer, mode, vip);
+        let change = describe_change(&transfer, mode, vip);
+        let message = match describe_gap(&transfer) {
+            Some(gap) => format!("{change}; {gap}"),
+            None => change,
+        };
+
         let Self(event) = Self::new(EventKind::Vip, code, severity, subject, message);
         Self(Event {
             transfer: Some(Transfer {
@@ -316,27 +329,6 @@ impl NewEvent {
         })
     }
 
-    /// Sets [`Transfer::outage_ms`] and [`Transfer::unknown_ms`], and states them in the message.
-    pub(super) fn with_gap(mut self, outage_ms: Option<u64>, unknown_ms: Option<u64>) -> Self {
-        let Some(transfer) = &mut self.0.transfer else {
-            return self;
-        };
-        transfer.outage_ms = outage_ms;
-        transfer.unknown_ms = unknown_ms;
-
-        let remark = match (outage_ms.map(format_ms), unknown_ms.map(format_ms)) {
-            (Some(outage), Some(unknown)) => {
-                format!("down for at least {outage}, and unknown for {unknown} before that")
-            }
-            (None, Some(unknown)) => format!("its service is unknown for the last {unknown}"),
-            // Without a next holder, the outage has not ended.
-            (Some(outage), None) if transfer.to.is_some() => format!("down for up to {outage}"),
-            (_, None) => return self,
-        };
-        self.0.message = single_line(&format!("{}; {remark}", self.0.message));
-        self
-    }
-
     /// Marks the event as [`Event::internal`].
     pub fn internal(self) -> Self {
         Self(Event {
@@ -351,6 +343,22 @@ impl NewEvent {
             time: timestamp::truncate(time, Unit::Millisecond),
             ..self.0
         })
+    }
+}
+
+/// States [`Transfer::outage_ms`] and [`Transfer::unknown_ms`].
+fn describe_gap(transfer: &Transfer) -> Option<String> {
+    let outage = transfer.outage_ms.map(format_ms);
+    let unknown = transfer.unknown_ms.map(format_ms);
+
+    match (outage, unknown) {
+        (Some(outage), Some(unknown)) => Some(format!(
+            "down for at least {outage}, and unknown for {unknown} before that"
+        )),
+        (None, Some(unknown)) => Some(format!("its service is unknown for the last {unknown}")),
+        // Without a next holder, the outage has not ended.
+        (Some(outage), None) if transfer.to.is_some() => Some(format!("down for up to {outage}")),
+        (_, None) => None,
     }
 }
 

@@ -150,8 +150,8 @@ impl InterruptionTracker {
                         is_inherited,
                     } if now.reached(confirmed_at) => {
                         let unknown_ms = self.unknown_ms(since).filter(|_| is_inherited);
-                        let event = lease.describe_interruption(is_inherited);
-                        events.push(event.with_gap(None, unknown_ms).at(since));
+                        let event = lease.describe_interruption(is_inherited, unknown_ms);
+                        events.push(event.at(since));
                         ServingState::Interrupted
                     }
                     ServingState::New
@@ -176,8 +176,7 @@ impl InterruptionTracker {
         match previous {
             ServingState::Interrupted => Some(lease.describe_resumption()),
             ServingState::Uncertain { is_inherited, .. } if is_inherited && self.follows_crash => {
-                let event = lease.describe_crash_recovery();
-                Some(event.with_gap(None, self.unknown_ms(time)))
+                Some(lease.describe_crash_recovery(self.unknown_ms(time)))
             }
             ServingState::New | ServingState::Served(_) | ServingState::Uncertain { .. } => None,
         }
@@ -217,7 +216,7 @@ impl OwnLease<'_> {
         self.describe(RESUMED, Severity::Info, transfer)
     }
 
-    fn describe_crash_recovery(&self) -> NewEvent {
+    fn describe_crash_recovery(&self, unknown_ms: Option<u64>) -> NewEvent {
         let node = self.node;
         let reason = if self.is_valid {
             format!(
@@ -235,10 +234,14 @@ impl OwnLease<'_> {
             TransferCause::Restarted,
             reason,
         );
-        self.describe(RESUMED, Severity::Warning, transfer)
+        self.describe(
+            RESUMED,
+            Severity::Warning,
+            transfer.with_gap(None, unknown_ms),
+        )
     }
 
-    fn describe_interruption(&self, is_inherited: bool) -> NewEvent {
+    fn describe_interruption(&self, is_inherited: bool, unknown_ms: Option<u64>) -> NewEvent {
         let node = self.node;
         let (cause, reason) = match (is_inherited, self.is_valid) {
             (true, true) => (TransferCause::Restarted, "restarted and does not serve yet"),
@@ -268,7 +271,7 @@ impl OwnLease<'_> {
             cause,
             format!("{node} {reason}"),
         );
-        self.describe(code, severity, transfer)
+        self.describe(code, severity, transfer.with_gap(None, unknown_ms))
     }
 
     fn describe(&self, code: &str, severity: Severity, transfer: Transfer) -> NewEvent {

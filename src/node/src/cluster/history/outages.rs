@@ -199,12 +199,12 @@ impl ObservedGrant {
         }
 
         self.is_reported = true;
-        let event = describe_outage(group, evidence).with_gap(None, self.last.unknown_ms());
+        let event = describe_outage(group, evidence, self.last.unknown_ms());
         Some(event.at(self.last.silent_since))
     }
 }
 
-fn describe_outage(group: &str, evidence: &Evidence) -> NewEvent {
+fn describe_outage(group: &str, evidence: &Evidence, unknown_ms: Option<u64>) -> NewEvent {
     let holder = &evidence.holder;
     let transfer = Transfer::new(
         Some(holder.clone()),
@@ -220,7 +220,7 @@ fn describe_outage(group: &str, evidence: &Evidence) -> NewEvent {
         Severity::Critical,
         group,
         VipMode::Vrrp,
-        transfer,
+        transfer.with_gap(None, unknown_ms),
     )
 }
 

@@ -247,14 +247,15 @@ impl HolderChange {
         }
 
         let (code, severity) = self.classify(cause, mode);
-        let transfer = Transfer::new(from, to, latest.token.0, cause, reason);
-        let mut event = NewEvent::transfer(code, severity, &self.group, mode, transfer);
+        let mut transfer = Transfer::new(from, to, latest.token.0, cause, reason);
 
         let last_service = own_evidence.or_else(|| self.previous.as_ref()?.evidence);
         let time = self.served_again_at(last_service);
         if let Some(last) = last_service.filter(|_| self.has_holder_failed()) {
-            event = event.with_gap(gap_ms(last.silent_since, time), last.unknown_ms());
+            transfer = transfer.with_gap(gap_ms(last.silent_since, time), last.unknown_ms());
         }
+
+        let event = NewEvent::transfer(code, severity, &self.group, mode, transfer);
         Some(event.with_vips(vips).at(time))
     }
 
