@@ -241,6 +241,8 @@ pub struct Status {
     pub ignored: u64,
     /// When another router last advertised as MASTER, unless it has resigned since.
     pub advertised_at: Option<LeaseInstant>,
+    /// The source address of the last advertisement from another router.
+    pub advertised_by: Option<IpAddr>,
     /// The most recent external MASTER.
     pub external_master: Option<ExternalMaster>,
 }

@@ -40,6 +40,8 @@ pub struct Router {
     startup_deadline: LeaseInstant,
     /// See [`Status::advertised_at`].
     advertised_at: Option<LeaseInstant>,
+    /// See [`Status::advertised_by`].
+    advertised_by: Option<IpAddr>,
     /// When the router began to listen for a MASTER. It has missed no advertisement since then.
     listening_since: LeaseInstant,
     preempt_delay: PreemptDelay,
@@ -113,6 +115,7 @@ impl Router {
             state: State::Init,
             startup_deadline: LeaseInstant::default(),
             advertised_at: None,
+            advertised_by: None,
             listening_since: LeaseInstant::default(),
             preempt_delay: PreemptDelay::NotStarted,
             observed_interval: Duration::ZERO,
@@ -155,13 +158,14 @@ impl Router {
 
     /// Processes an event and returns the actions to perform, in order.
     pub fn handle(&mut self, now: LeaseInstant, event: Event) -> Vec<Action> {
-        if let Event::AdvertisementReceived { advert, .. }
+        if let Event::AdvertisementReceived { advert, source, .. }
         | Event::IncompatibleAdvertisement {
             advert: IncompatibleAdvert { advert, .. },
-            ..
+            source,
         } = &event
         {
             self.advertised_at = (advert.priority > 0).then_some(now);
+            self.advertised_by = Some(*source);
         }
 
         let before = self.requested_preemption();
@@ -247,6 +251,7 @@ impl Router {
             received,
             ignored,
             advertised_at,
+            advertised_by,
             external_master,
             ..
         } = *self;
@@ -265,6 +270,7 @@ impl Router {
             received,
             ignored,
             advertised_at,
+            advertised_by,
             external_master,
         }
     }

@@ -6,9 +6,11 @@ use crate::cluster::history::Evidence;
 use crate::cluster::leases::lease_mode;
 use hamesh_config::VipMode;
 use hamesh_fencing::clock::LeaseInstant;
-use hamesh_state::command::GroupName;
+use hamesh_state::command::{GroupName, NodeId, SessionId};
+use hamesh_vrrp::router::StateKind;
 use jiff::Timestamp;
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 /// Collects the evidence about each group that has a holder. `now` and `time` are the same instant.
 pub(super) fn sample_evidence(
@@ -42,25 +44,119 @@ pub(super) fn find_evidence(
     let director = &snapshot.failover.director;
     let vips = snapshot.config.instances_of(group);
     let vip = vips.first().map_or(group, String::as_str);
-    let served_at = match director.instances.get(vip) {
-        Some(own) if own.gate_open => director.lease_remaining.map(|remaining| time + remaining),
-        Some(own) => own.vrrp.advertised_at.map(|at| time - now.since(at)),
-        None => None,
-    };
-
-    let links = snapshot.links.get(&session.node).into_iter().flatten();
-    let silence = links.filter_map(|link| link.silence).min();
-    let silence = silence.filter(|_| snapshot.reports_session(session.node, grant.sid));
 
     let has_quorum = snapshot.has_quorum();
-    Some(Evidence {
+    let mut evidence = Evidence {
         token: grant.token.0,
         holder: state.node_name(session.node),
-        served_at,
-        heard_at: silence.map(|silence| time - silence),
+        node: session.node,
+        sid: grant.sid,
+        ttl: session.ttl,
+        served_at: None,
+        serving_since: None,
+        replaced_at: None,
+        heard_at: find_last_packet(snapshot, session.node, grant.sid, time),
+        is_absent: snapshot.is_absent(session.node),
+        has_quorum,
         is_down: session.is_fenced() || (!has_quorum && is_evidently_down(snapshot, vip)),
         is_unattended: !has_quorum
             && !session.is_fenced()
             && !snapshot.reachable.contains(&session.node),
-    })
+    };
+
+    // A witness has only the mesh.
+    let Some(own) = director.instances.get(vip) else {
+        return Some(evidence);
+    };
+
+    let advertised_at = own.vrrp.advertised_at.map(|at| time - now.since(at));
+    let sender = own.vrrp.advertised_by;
+    if own.gate_open && session.node == snapshot.local {
+        evidence.served_at = director.lease_remaining.map(|remaining| time + remaining);
+        if own.vrrp.state.kind() == StateKind::Master {
+            evidence.serving_since = Some(Timestamp::UNIX_EPOCH + own.last_transition);
+        }
+    } else if sender.is_some_and(|source| is_other_director(snapshot, vip, session.node, source)) {
+        evidence.replaced_at = advertised_at;
+    } else {
+        evidence.served_at = advertised_at;
+        evidence.serving_since = advertised_at;
+    }
+    Some(evidence)
+}
+
+/// When the last packet arrived on the mesh from the process of `node` that has the session `sid`.
+/// `time` is the time of the snapshot.
+pub(super) fn find_last_packet(
+    snapshot: &Snapshot,
+    node: NodeId,
+    sid: SessionId,
+    time: Timestamp,
+) -> Option<Timestamp> {
+    if !snapshot.reports_session(node, sid) {
+        return None;
+    }
+
+    let links = snapshot.links.get(&node)?;
+    let silence = links.iter().filter_map(|link| link.silence).min()?;
+    Some(time - silence)
+}
+
+/// Whether the advertisements for `vip` from `source` are those of a director other than `holder`.
+fn is_other_director(snapshot: &Snapshot, vip: &str, holder: NodeId, source: IpAddr) -> bool {
+    let has_source = |node: NodeId| {
+        let link = snapshot.peer_links().get(vip, node);
+        link.is_some_and(|link| link.address == Some(source))
+    };
+
+    !has_source(holder) && snapshot.state.members.keys().copied().any(has_source)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::admin::status::fixtures::{LB2, LB3, TestCluster, VIP};
+    use hamesh_state::paths::LinkState;
+    use std::time::Duration;
+
+    #[test]
+    fn advertisement_of_the_heir_is_not_taken_for_that_of_the_holder() {
+        let [holder, heir, unknown] = [2, 3, 9].map(|host| IpAddr::from([203, 0, 113, host]));
+        let mut cluster = TestCluster::with_holder(LB2);
+        cluster.report_source(LB3, heir);
+        let is_other = |cluster: &TestCluster| {
+            [holder, heir, unknown]
+                .map(|source| is_other_director(&cluster.snapshot(), VIP, LB2, source))
+        };
+
+        // Gossip omits the address of a holder that has failed.
+        assert_eq!(is_other(&cluster), [false, true, false]);
+        cluster.report_source(LB2, holder);
+        assert_eq!(is_other(&cluster), [false, true, false]);
+    }
+
+    #[test]
+    fn node_without_advertisements_has_the_last_packet_of_the_holders_process() {
+        let time = Timestamp::UNIX_EPOCH;
+        let silence = Duration::from_secs(2);
+        let last_sign = |cluster: &TestCluster| {
+            let mut snapshot = cluster.snapshot();
+            let link = LinkState {
+                address: "10.0.0.12:7112".parse().unwrap(),
+                up: true,
+                silence: Some(silence),
+            };
+            snapshot.links.insert(LB2, vec![link]);
+
+            let evidence = find_evidence(&snapshot, VIP, LeaseInstant::default(), time);
+            evidence.unwrap().last_sign()
+        };
+
+        let mut cluster = TestCluster::with_holder(LB2);
+        cluster.report_session(LB2, cluster.session(LB2));
+        assert_eq!(last_sign(&cluster), Some(time - silence));
+
+        cluster.restart(LB2);
+        assert_eq!(last_sign(&cluster), None);
+    }
 }

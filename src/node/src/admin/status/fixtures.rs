@@ -20,7 +20,7 @@ use hamesh_state::command::{
 use hamesh_state::membership::Membership;
 use hamesh_state::state::State;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -185,6 +185,17 @@ impl TestCluster {
             "interface": "eth0",
             "up": true,
             "reachability": reachability,
+        });
+        self.publish(node, &format!("lan/{VIP}"), &link.to_string());
+    }
+
+    /// Makes `node` report the source address of its advertisements for [`VIP`].
+    pub(super) fn report_source(&mut self, node: NodeId, source: IpAddr) {
+        let link = serde_json::json!({
+            "interface": "eth0",
+            "up": true,
+            "address": source,
+            "reachability": LanReachability::Holder,
         });
         self.publish(node, &format!("lan/{VIP}"), &link.to_string());
     }

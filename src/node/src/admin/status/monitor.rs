@@ -4,7 +4,7 @@
 //! the history, and [`LagTracker`] selects the members that are reported as lagging.
 
 use super::ending::Ending;
-use super::evidence::sample_evidence;
+use super::evidence::{find_last_packet, sample_evidence};
 use super::problem_kind::{Occurrence, ProblemKind, ProblemSet};
 use super::snapshot::Snapshot;
 use crate::admin::status::collector::StatusCollector;
@@ -109,11 +109,12 @@ pub async fn run(collector: Arc<StatusCollector>, follows_crash: bool) {
         }
 
         let evidence = sample_evidence(&snapshot, now, time);
-        let findings = outages.update(time, evidence, |group| snapshot.config.instances_of(group));
-        history.add_ended_grants(findings.ended_grants);
-        for event in findings.events {
-            history.record(event);
-        }
+        history.record_findings(outages.update(
+            time,
+            evidence,
+            |node, sid| find_last_packet(&snapshot, node, sid, time),
+            |group| snapshot.config.instances_of(group),
+        ));
 
         if snapshot
             .state

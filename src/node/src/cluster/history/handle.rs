@@ -5,7 +5,7 @@
 
 use super::event::{Event, EventFilter, EventKind, NewEvent, Severity};
 use super::log::{EventLog, Record, Version, VersionVector};
-use super::outages::LastService;
+use super::outages::{Findings, LastService};
 use super::problem::Problem;
 use hamesh_kernel::thread::lock;
 use hamesh_model::text::single_line;
@@ -24,8 +24,8 @@ const RESTARTING: &str = "node_restarting";
 /// The number of replaced reports to keep for each node. They are needed only until a transfer is
 /// recorded, which takes about two seconds.
 const MAX_REPLACED_REPORTS: usize = 8;
-/// One transfer can end the grants of a holder and of its heir.
-const MAX_ENDED_GRANTS: usize = 2;
+/// One transfer can end the grants of a holder and of its heir, and begin a third.
+const MAX_OBSERVED_GRANTS: usize = 3;
 
 /// The current problems of a node, as it sends them to its peers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -59,8 +59,8 @@ struct State {
     reports: BTreeMap<NodeId, Arc<ProblemReport>>,
     /// The previous reports of each node, newest first.
     replaced_reports: BTreeMap<NodeId, VecDeque<ReplacedReport>>,
-    /// The last grants of each group that have ended, newest first.
-    ended_grants: BTreeMap<GroupName, Vec<LastService>>,
+    /// This node's evidence about the last grants of each group, newest first.
+    observed_grants: BTreeMap<GroupName, Vec<LastService>>,
 }
 
 struct ReplacedReport {
@@ -107,7 +107,7 @@ impl History {
                 },
                 reports: BTreeMap::new(),
                 replaced_reports: BTreeMap::new(),
-                ended_grants: BTreeMap::new(),
+                observed_grants: BTreeMap::new(),
             }),
         }))
     }
@@ -162,20 +162,27 @@ impl History {
         self.read_log(|log| log.last_transfer(group).cloned())
     }
 
-    /// Stores until when grants that have just ended were served, for the events of their transfers.
-    pub fn add_ended_grants(&self, grants: Vec<(GroupName, LastService)>) {
+    /// Records the events of `findings`, and stores its evidence for the events of the transfers.
+    pub fn record_findings(&self, findings: Findings) {
+        for event in findings.events {
+            self.record(event);
+        }
+
         let mut state = lock(&self.0.state);
-        for (group, last_service) in grants {
-            let ended = state.ended_grants.entry(group).or_default();
-            ended.insert(0, last_service);
-            ended.truncate(MAX_ENDED_GRANTS);
+        for (group, last_service) in findings.grants {
+            let observed = state.observed_grants.entry(group).or_default();
+            observed.retain(|known| known.token != last_service.token);
+            observed.insert(0, last_service);
+            observed.truncate(MAX_OBSERVED_GRANTS);
         }
     }
 
-    /// The last evidence of service under the last grants of `group` that have ended.
-    pub(super) fn ended_grants(&self, group: &str) -> Vec<LastService> {
+    /// The last evidence of service under the last grants of `group`. That includes the current
+    /// one, because a transfer can be due before the next sample.
+    pub(super) fn observed_grants(&self, group: &str) -> Vec<LastService> {
         let state = lock(&self.0.state);
-        state.ended_grants.get(group).cloned().unwrap_or_default()
+        let observed = state.observed_grants.get(group);
+        observed.cloned().unwrap_or_default()
     }
 
     /// Calls `read` with the log, while holding the lock.

@@ -9,13 +9,16 @@
 
 use super::event::{INTERRUPTED, NewEvent, RESUMED, Severity, Transfer, TransferCause};
 use hamesh_config::VipMode;
-use hamesh_state::command::GroupName;
+use hamesh_state::command::{GroupName, NodeId, SessionId};
 use jiff::{SignedDuration, Timestamp};
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 /// A silence counts for at most this long while the node itself may be the one that is cut off. A
 /// router with the default interval declares its MASTER down before that.
 const MAX_UNCONFIRMED_SILENCE: SignedDuration = SignedDuration::from_secs(5);
+/// With a long lease, a silence counts for the lease and this time, which a failover may need.
+const FAILOVER_MARGIN: Duration = Duration::from_secs(2);
 /// A shorter outage is left to the event of its failover.
 const CONFIRMATION_TIME: SignedDuration = SignedDuration::from_secs(4);
 /// A shorter time without a sign of the holder is no evidence of an outage.
@@ -28,10 +31,24 @@ pub struct Evidence {
     pub token: u64,
     /// The name of the holder.
     pub holder: String,
+    /// The holder.
+    pub node: NodeId,
+    /// The session that has the grant.
+    pub sid: SessionId,
+    /// The duration of that session's lease.
+    pub ttl: Duration,
     /// Until when this node has seen the VIPs served: by an advertisement, or by its own lease.
     pub served_at: Option<Timestamp>,
+    /// A time at which the holder already served: that of an advertisement, or of this node's claim.
+    pub serving_since: Option<Timestamp>,
+    /// When another director last advertised the VIPs. An heir does so before the log names it.
+    pub replaced_at: Option<Timestamp>,
     /// When the last packet arrived on the mesh from the peer's process that has the grant.
     pub heard_at: Option<Timestamp>,
+    /// Whether the holder is connected on neither port.
+    pub is_absent: bool,
+    /// Whether the replicated state is current.
+    pub has_quorum: bool,
     /// Whether the VIPs are known to be down.
     pub is_down: bool,
     /// Whether neither the holder nor a quorum is there to record an outage.
@@ -42,6 +59,11 @@ impl Evidence {
     /// The latest time at which the holder seemed to serve.
     pub fn last_sign(&self) -> Option<Timestamp> {
         self.served_at.max(self.heard_at)
+    }
+
+    /// The longest silence that counts as an outage without further evidence.
+    fn max_silence(&self) -> Duration {
+        (self.ttl + FAILOVER_MARGIN).max(MAX_UNCONFIRMED_SILENCE.unsigned_abs())
     }
 }
 
@@ -58,6 +80,15 @@ pub struct LastService {
 }
 
 impl LastService {
+    pub(super) fn new(token: u64, seen_at: Timestamp, silent_since: Timestamp) -> Self {
+        Self {
+            token,
+            seen_at,
+            silent_since,
+            replaced_at: None,
+        }
+    }
+
     fn record_sign(&mut self, time: Timestamp) {
         self.seen_at = self.seen_at.max(time);
         self.record_blindness(time);
@@ -66,6 +97,13 @@ impl LastService {
     /// Notes that this node may have missed the holder's signs until `time`.
     fn record_blindness(&mut self, time: Timestamp) {
         self.silent_since = self.silent_since.max(time);
+    }
+
+    /// Notes that another holder served at `time`. An earlier time than the last sign is ignored.
+    fn record_replacement(&mut self, time: Timestamp) {
+        if time > self.seen_at {
+            self.replaced_at = Some(self.replaced_at.map_or(time, |known| known.min(time)));
+        }
     }
 
     /// See [`Transfer::unknown_ms`].
@@ -84,6 +122,10 @@ pub(super) fn gap_ms(start: Timestamp, end: Timestamp) -> Option<u64> {
 #[derive(Clone, Copy)]
 struct ObservedGrant {
     last: LastService,
+    node: NodeId,
+    sid: SessionId,
+    /// Whether the holder was connected at the previous sample, without a pause of this node since.
+    was_connected: bool,
     /// Whether this node has recorded an outage that has not ended.
     is_reported: bool,
 }
@@ -93,8 +135,8 @@ struct ObservedGrant {
 pub struct Findings {
     /// The outages that have begun or ended.
     pub events: Vec<NewEvent>,
-    /// The grants that have ended since the previous sample.
-    pub ended_grants: Vec<(GroupName, LastService)>,
+    /// The grants that have ended since the previous sample, and then the current ones.
+    pub grants: Vec<(GroupName, LastService)>,
 }
 
 /// Turns successive samples into [`Findings`].
@@ -121,12 +163,15 @@ impl OutageTracker {
         self.previous_run = None;
     }
 
-    /// Takes the evidence at `time` for each group that has a holder. `vips_of` lists the VIPs of a
-    /// group.
+    /// Takes the evidence at `time` for each group that has a holder.
+    ///
+    /// `last_packet_of` returns [`Evidence::heard_at`] for a session whose grant has ended, and
+    /// `vips_of` lists the VIPs of a group.
     pub fn update(
         &mut self,
         time: Timestamp,
         sample: BTreeMap<GroupName, Evidence>,
+        last_packet_of: impl Fn(NodeId, SessionId) -> Option<Timestamp>,
         vips_of: impl Fn(&str) -> Vec<String>,
     ) -> Findings {
         let mut previous = std::mem::take(&mut self.grants);
@@ -135,45 +180,49 @@ impl OutageTracker {
             // This node was paused.
             for grant in previous.values_mut().filter(|grant| !grant.is_reported) {
                 grant.last.record_blindness(time);
+                grant.was_connected = false;
             }
         }
 
         let granted_at = self.previous_run.unwrap_or(time).min(time);
 
         let mut findings = Findings::default();
+        for (group, mut grant) in previous {
+            let next = sample.get(&group);
+            if next.is_some_and(|next| next.token == grant.last.token) {
+                self.grants.insert(group, grant);
+            } else {
+                grant.end(time, last_packet_of(grant.node, grant.sid), next);
+                findings.grants.push((group, grant.last));
+            }
+        }
+
         for (group, evidence) in sample {
-            let token = evidence.token;
-            let mut grant = match previous.get(&group) {
-                Some(&known) if known.last.token == token => {
-                    previous.remove(&group);
-                    known
-                }
-                Some(_) | None => ObservedGrant {
-                    last: LastService {
-                        token,
-                        seen_at: granted_at,
-                        silent_since: time,
-                        replaced_at: None,
-                    },
-                    is_reported: false,
-                },
-            };
+            let grant = self
+                .grants
+                .entry(group.clone())
+                .or_insert_with(|| ObservedGrant::new(&evidence, granted_at, time));
 
             if let Some(event) = grant.update(time, &group, &evidence) {
                 findings.events.push(event.with_vips(vips_of(&group)));
             }
-            self.grants.insert(group, grant);
-        }
-
-        for (group, mut grant) in previous {
-            grant.last.replaced_at = self.grants.contains_key(&group).then_some(time);
-            findings.ended_grants.push((group, grant.last));
+            findings.grants.push((group, grant.last));
         }
         findings
     }
 }
 
 impl ObservedGrant {
+    fn new(evidence: &Evidence, granted_at: Timestamp, time: Timestamp) -> Self {
+        Self {
+            last: LastService::new(evidence.token, granted_at, time),
+            node: evidence.node,
+            sid: evidence.sid,
+            was_connected: false,
+            is_reported: false,
+        }
+    }
+
     /// Returns an event if an unattended outage has begun or ended.
     fn update(&mut self, time: Timestamp, group: &str, evidence: &Evidence) -> Option<NewEvent> {
         // A holder that is back on the mesh does not serve yet, so only the LAN ends the outage.
@@ -186,11 +235,9 @@ impl ObservedGrant {
             return Some(describe_resumption(group, evidence).at(served_at));
         }
 
-        if let Some(sign) = evidence.last_sign() {
-            self.last.record_sign(sign);
-        }
+        self.record_signs(evidence);
         if !evidence.is_down {
-            self.last.record_blindness(time - MAX_UNCONFIRMED_SILENCE);
+            self.last.record_blindness(time - evidence.max_silence());
         }
 
         let is_lasting = time - self.last.silent_since >= CONFIRMATION_TIME;
@@ -201,6 +248,48 @@ impl ObservedGrant {
         self.is_reported = true;
         let event = describe_outage(group, evidence, self.last.unknown_ms());
         Some(event.at(self.last.silent_since))
+    }
+
+    fn record_signs(&mut self, evidence: &Evidence) {
+        if let Some(served_at) = evidence.served_at {
+            self.last.record_sign(served_at);
+            self.last.replaced_at.take_if(|at| *at < served_at);
+        }
+        if let Some(replaced_at) = evidence.replaced_at {
+            self.last.record_replacement(replaced_at);
+        }
+
+        // A packet from a holder that has no connection is the handshake of its next process.
+        if self.was_connected || !evidence.is_absent {
+            self.record_packet(evidence.heard_at);
+        }
+        self.was_connected = !evidence.is_absent;
+    }
+
+    /// Counts a packet on the mesh as a sign of service, unless the holder has been replaced. A
+    /// frozen holder sends packets again before it notices that.
+    fn record_packet(&mut self, heard_at: Option<Timestamp>) {
+        if let Some(heard_at) = heard_at
+            && self.last.replaced_at.is_none_or(|at| heard_at < at)
+        {
+            self.last.record_sign(heard_at);
+        }
+    }
+
+    /// Completes the evidence of a grant that has ended by `time`. `next` describes its successor.
+    fn end(&mut self, time: Timestamp, heard_at: Option<Timestamp>, next: Option<&Evidence>) {
+        if let Some(since) = next.and_then(|next| next.serving_since) {
+            self.last.record_replacement(since);
+        }
+
+        // A short lease can end between two samples.
+        if self.was_connected && !self.is_reported {
+            self.record_packet(heard_at);
+        }
+
+        if next.is_some() {
+            self.last.replaced_at.get_or_insert(time);
+        }
     }
 }
 
@@ -250,8 +339,15 @@ mod tests {
         Evidence {
             token: 7,
             holder: "lb1".to_owned(),
+            node: NodeId(1),
+            sid: SessionId(1),
+            ttl: Duration::from_secs(1),
             served_at: Some(at(1)),
+            serving_since: None,
+            replaced_at: None,
             heard_at: None,
+            is_absent: false,
+            has_quorum: false,
             is_down,
             is_unattended: true,
         }
@@ -266,7 +362,7 @@ mod tests {
         let mut events = Vec::new();
         for second in seconds {
             let sample = [("web".to_owned(), evidence.clone())].into();
-            let findings = tracker.update(at(second), sample, |_| Vec::new());
+            let findings = tracker.update(at(second), sample, |_, _| None, |_| Vec::new());
             for NewEvent(event) in findings.events {
                 events.push((event.time.as_second(), event.code));
             }
@@ -276,9 +372,124 @@ mod tests {
 
     /// Ends the grant at `second`. Returns the seconds at which its service and the unknown time end.
     fn end_grant(tracker: &mut OutageTracker, second: i64) -> (i64, i64) {
-        let findings = tracker.update(at(second), BTreeMap::new(), |_| Vec::new());
-        let (_, last) = findings.ended_grants[0];
+        let findings = tracker.update(at(second), BTreeMap::new(), |_, _| None, |_| Vec::new());
+        let (_, last) = findings.grants[0];
         (last.seen_at.as_second(), last.silent_since.as_second())
+    }
+
+    /// Shows the heir as the holder at `second`. Returns the seconds of the outage's start and end.
+    fn promote_heir(
+        tracker: &mut OutageTracker,
+        second: i64,
+        serving_since: Option<i64>,
+        last_packet: Option<i64>,
+    ) -> (i64, i64) {
+        let heir = Evidence {
+            token: 8,
+            serving_since: serving_since.map(at),
+            ..silent(false)
+        };
+        let sample = [("web".to_owned(), heir)].into();
+        let last_packet_of = |_, _| last_packet.map(at);
+        let findings = tracker.update(at(second), sample, last_packet_of, |_| Vec::new());
+
+        let (_, last) = findings.grants[0];
+        let replaced_at = last.replaced_at.unwrap();
+        (last.silent_since.as_second(), replaced_at.as_second())
+    }
+
+    /// The heir has advertised at `second`, and the state still names lb1.
+    fn replaced(second: i64) -> Evidence {
+        Evidence {
+            served_at: None,
+            replaced_at: Some(at(second)),
+            ..silent(false)
+        }
+    }
+
+    /// Only the mesh shows lb1, as on a witness or for a routed VIP.
+    fn heard(second: i64) -> Evidence {
+        Evidence {
+            served_at: None,
+            heard_at: Some(at(second)),
+            ..silent(false)
+        }
+    }
+
+    #[test]
+    fn first_advertisement_of_the_heir_ends_the_outage_before_the_log_does() {
+        let tracker = &mut OutageTracker::new(None);
+        observe(tracker, 0..3, &silent(false));
+        observe(tracker, [3], &replaced(3));
+        observe(tracker, [4], &replaced(4));
+        assert_eq!(promote_heir(tracker, 5, Some(5), None), (1, 3));
+    }
+
+    #[test]
+    fn outage_ends_with_the_claim_of_the_heir_and_not_with_the_next_sample() {
+        let tracker = &mut OutageTracker::new(None);
+        observe(tracker, 0..3, &silent(false));
+        assert_eq!(promote_heir(tracker, 4, Some(3), None), (1, 3));
+    }
+
+    #[test]
+    fn advertisement_of_another_director_is_no_replacement_if_the_holder_continues() {
+        let tracker = &mut OutageTracker::new(None);
+        observe(tracker, [0], &replaced(-1));
+        observe(tracker, [1], &replaced(1));
+        let serving = Evidence {
+            served_at: Some(at(2)),
+            ..silent(false)
+        };
+        observe(tracker, 2..5, &serving);
+        assert_eq!(promote_heir(tracker, 5, None, None), (2, 5));
+    }
+
+    #[test]
+    fn packets_of_a_thawed_holder_do_not_erase_its_outage() {
+        let tracker = &mut OutageTracker::new(None);
+        observe(tracker, 0..3, &silent(false));
+        observe(tracker, [3], &replaced(3));
+        observe(tracker, [4], &heard(4));
+        assert_eq!(promote_heir(tracker, 5, None, Some(5)), (1, 3));
+    }
+
+    #[test]
+    fn outage_between_two_samples_begins_with_the_last_packet() {
+        let tracker = &mut OutageTracker::new(None);
+        observe(tracker, [0], &heard(0));
+        assert_eq!(promote_heir(tracker, 2, None, Some(1)), (1, 2));
+    }
+
+    #[test]
+    fn handshake_of_the_holders_next_process_is_no_service() {
+        let absent = |second| Evidence {
+            is_absent: true,
+            ..heard(second)
+        };
+        let tracker = &mut OutageTracker::new(None);
+        observe(tracker, [0], &heard(0));
+        observe(tracker, [2], &absent(1));
+        observe(tracker, [4], &absent(4));
+        assert_eq!(promote_heir(tracker, 5, None, Some(4)), (1, 5));
+    }
+
+    #[test]
+    fn failover_after_a_long_lease_has_no_unknown_time() {
+        let evidence = Evidence {
+            ttl: Duration::from_secs(20),
+            ..silent(false)
+        };
+        let tracker = &mut OutageTracker::new(None);
+        observe(tracker, 0..=21, &evidence);
+        assert_eq!(end_grant(tracker, 22), (1, 1));
+    }
+
+    #[test]
+    fn evidence_is_available_before_a_sample_shows_the_end_of_the_grant() {
+        let sample = [("web".to_owned(), silent(false))].into();
+        let findings = OutageTracker::new(None).update(at(1), sample, |_, _| None, |_| Vec::new());
+        assert_eq!(findings.grants[0].1.seen_at, at(1));
     }
 
     #[test]
@@ -321,7 +532,7 @@ mod tests {
             served_at: None,
             ..silent(false)
         };
-        tracker.update(at(49), BTreeMap::new(), |_| Vec::new());
+        tracker.update(at(49), BTreeMap::new(), |_, _| None, |_| Vec::new());
         observe(tracker, 50..53, &no_sign);
         assert_eq!(end_grant(tracker, 53), (10, 50));
 

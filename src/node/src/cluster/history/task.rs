@@ -385,8 +385,9 @@ impl Recorder {
             let reports = self
                 .history
                 .reports_since(holder, change.released_at() - REPORT_WINDOW);
-            let ended_grants = self.history.ended_grants(&change.group);
-            let Some(event) = change.into_event(self.cluster.node, vips, &reports, &ended_grants)
+            let observed_grants = self.history.observed_grants(&change.group);
+            let Some(event) =
+                change.into_event(self.cluster.node, vips, &reports, &observed_grants)
             else {
                 continue;
             };

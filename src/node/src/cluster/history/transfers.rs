@@ -172,12 +172,11 @@ impl HolderChange {
             holder,
             token,
             cause: self.after.release_cause(&self.group, FencingToken(token)),
-            evidence: Some(LastService {
+            evidence: Some(LastService::new(
                 token,
-                seen_at: known.time.min(self.time),
-                silent_since: self.time,
-                replaced_at: None,
-            }),
+                known.time.min(self.time),
+                self.time,
+            )),
         });
     }
 
@@ -202,13 +201,13 @@ impl HolderChange {
 
     /// Describes the change. `vips` are the VIPs that the group's lease covers. `reports` are those
     /// of the previous holder from about the time of the release, newest first. `local` is
-    /// this node, and `ended_grants` its evidence about the last grants that have ended.
+    /// this node, and `observed_grants` its evidence about the last grants.
     pub(super) fn into_event(
         self,
         local: NodeId,
         vips: Vec<String>,
         reports: &[Arc<ProblemReport>],
-        ended_grants: &[LastService],
+        observed_grants: &[LastService],
     ) -> Option<NewEvent> {
         let old = self.before.holder(&self.group);
         let new = self.after.holder(&self.group);
@@ -216,7 +215,7 @@ impl HolderChange {
         let mode = lease_mode(&self.group, &latest.definition);
 
         let own_evidence = self.previous.as_ref().and_then(|previous| {
-            let mut grants = ended_grants.iter().copied();
+            let mut grants = observed_grants.iter().copied();
             grants.find(|last| last.token == previous.token)
         });
 
