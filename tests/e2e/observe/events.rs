@@ -330,15 +330,18 @@ fn crash_of_all_nodes(dir: &Path) -> Result<()> {
     for node in [LB2, LB3, WITNESS] {
         bed.cluster.start(node, &[])?;
     }
-    expect_event(
-        &bed,
-        LB2,
-        &["web lb1 -> none: lb1 restarted and cannot renew its lease"],
-    )?;
 
-    // Any director may receive the next grant, including lb1.
+    // Any director may receive the next grant, including lb1. A move makes the interruption a
+    // detail, because it states the whole outage.
     wait_for("the end of the outage", || {
-        let events = vip_events(&bed, LB2)?;
+        let events = bed
+            .cluster
+            .command(LB2, &["events", "--vip", "web", "--verbose"])?;
+        ensure_contains(
+            &events,
+            &["web lb1 -> none: lb1 restarted and cannot renew its lease"],
+        )?;
+
         let since_outage = events.rsplit("cannot renew its lease").next();
         let has_ended = since_outage.is_some_and(|text| !holders(text).is_empty());
         ensure!(has_ended, "the events are:\n{events}");

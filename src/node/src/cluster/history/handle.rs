@@ -3,14 +3,14 @@
 //! It consists of the event log and the latest [`ProblemReport`] of each node. A few replaced
 //! reports are kept too, because the cause of a failover is looked up shortly after it happened.
 
-use super::event::{Event, EventFilter, EventKind, NewEvent, Severity};
+use super::event::{Event, EventFilter, EventKind, INTERRUPTED, NewEvent, Severity};
 use super::log::{EventLog, Record, Version, VersionVector};
 use super::outages::{Findings, LastService};
 use super::problem::Problem;
 use hamesh_kernel::thread::lock;
 use hamesh_model::text::single_line;
 use hamesh_state::command::{GroupName, NodeId};
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
@@ -20,6 +20,12 @@ use tokio::sync::watch;
 const STARTED: &str = "node_started";
 const STOPPING: &str = "node_stopping";
 const RESTARTING: &str = "node_restarting";
+// The codes of the events that begin and end a time without a quorum.
+const QUORUM_LOST: [&str; 2] = ["no_quorum", "waiting_for_peer"];
+const QUORUM_REGAINED: [&str; 2] = ["no_quorum_resolved", "waiting_for_peer_resolved"];
+
+/// A process that reports the lack of a quorum this soon after its start has never had one.
+const QUORUM_START_TIME: SignedDuration = SignedDuration::from_secs(10);
 
 /// The number of replaced reports to keep for each node. They are needed only until a transfer is
 /// recorded, which takes about two seconds.
@@ -165,7 +171,9 @@ impl History {
     /// Records the events of `findings`, and stores its evidence for the events of the transfers.
     pub fn record_findings(&self, findings: Findings) {
         for event in findings.events {
-            self.record(event);
+            if !self.repeats_interruption(&event.0) {
+                self.record(event);
+            }
         }
 
         let mut state = lock(&self.0.state);
@@ -175,6 +183,28 @@ impl History {
             observed.insert(0, last_service);
             observed.truncate(MAX_OBSERVED_GRANTS);
         }
+    }
+
+    /// Whether `event` reports an outage that another node, or a previous process, has recorded.
+    fn repeats_interruption(&self, event: &Event) -> bool {
+        let token = |event: &Event| event.transfer.as_ref().map(|transfer| transfer.token);
+        let is_same_outage = |known: Arc<Event>| {
+            known.code == INTERRUPTED && token(&known) == token(event) && known.time <= event.time
+        };
+
+        event.code == INTERRUPTED
+            && self
+                .last_transfer(event.lease())
+                .is_some_and(is_same_outage)
+    }
+
+    /// The recorded outages of `group` that no holder has ended.
+    pub(super) fn open_interruptions(&self, group: &str) -> Vec<LastService> {
+        self.read_log(|log| {
+            log.open_interruptions(group)
+                .filter_map(|event| LastService::from_event(event))
+                .collect()
+        })
     }
 
     /// The last evidence of service under the last grants of `group`. That includes the current
@@ -259,6 +289,33 @@ impl History {
         }
 
         has_crashed
+    }
+
+    /// Until when the previous processes knew the holders: the end of `previous_run`, or the start
+    /// of the time without a quorum in which it ended.
+    pub fn last_quorum(&self, previous_run: Timestamp) -> Timestamp {
+        let incarnation = lock(&self.0.state).version.incarnation;
+        let is_previous = |record: &&Record| {
+            record.origin == self.0.node && record.version.incarnation < incarnation
+        };
+
+        self.read_log(|log| {
+            let mut lost_at = None;
+            for Record { event, .. } in log.after(0).rev().filter(is_previous) {
+                let code = event.code.as_str();
+                let follows_event =
+                    |at: Timestamp| at.duration_since(event.time) < QUORUM_START_TIME;
+                let had_quorum = code == STARTED && !lost_at.is_some_and(follows_event);
+
+                if had_quorum || QUORUM_REGAINED.contains(&code) {
+                    break;
+                }
+                if QUORUM_LOST.contains(&code) {
+                    lost_at = Some(event.time);
+                }
+            }
+            lost_at.map_or(previous_run, |at| at.min(previous_run))
+        })
     }
 
     /// Whether `node` has recorded a stop since its last start.
@@ -419,6 +476,8 @@ fn sanitize_event(event: &mut Event) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cluster::history::event::{LOST, RESUMED, Transfer, TransferCause};
+    use hamesh_config::VipMode;
 
     const LB1: NodeId = NodeId(1);
 
@@ -437,6 +496,55 @@ mod tests {
             .unwrap()
             .message
             .contains("after a crash")
+    }
+
+    fn at(seconds: i64) -> Timestamp {
+        Timestamp::UNIX_EPOCH + SignedDuration::from_secs(seconds)
+    }
+
+    /// Returns the last second with a quorum, after processes that have recorded these codes at
+    /// these seconds. The last one ran until second 100.
+    fn last_quorum(events: &[(&str, i64)]) -> i64 {
+        let previous = History::detached(LB1, "lb1");
+        for &(code, second) in events {
+            let event = previous.own_event(code, Severity::Info, String::new());
+            previous.record(event.at(at(second)));
+        }
+        restart(&previous, 2).last_quorum(at(100)).as_second()
+    }
+
+    #[test]
+    fn run_without_a_quorum_is_no_evidence_of_service() {
+        let outage = [(STARTED, 0), (QUORUM_LOST[0], 30)];
+        let after_outage = |later: &[(&str, i64)]| last_quorum(&[&outage, later].concat());
+
+        assert_eq!(after_outage(&[]), 30);
+        assert_eq!(after_outage(&[(STARTED, 50), (QUORUM_LOST[0], 51)]), 30);
+        assert_eq!(after_outage(&[(STARTED, 50), (QUORUM_LOST[0], 80)]), 80);
+        assert_eq!(after_outage(&[(STARTED, 50)]), 100);
+        assert_eq!(after_outage(&[(QUORUM_REGAINED[0], 40)]), 100);
+    }
+
+    #[test]
+    fn outage_is_recorded_once_and_stays_open_until_a_holder_serves() {
+        let history = History::detached(LB1, "lb1");
+        let open_after = |code, second| {
+            let transfer = Transfer::new(None, None, 7, TransferCause::LeaseExpired, String::new());
+            let event = NewEvent::transfer(code, Severity::Info, "web", VipMode::Vrrp, transfer);
+            history.record_findings(Findings {
+                events: vec![event.at(at(second))],
+                grants: Vec::new(),
+            });
+
+            let open = history.open_interruptions("web").into_iter();
+            Vec::from_iter(open.map(|last| last.silent_since.as_second()))
+        };
+
+        assert_eq!(open_after(INTERRUPTED, 1), [1]);
+        assert_eq!(open_after(INTERRUPTED, 35), [1]);
+        assert!(open_after(RESUMED, 40).is_empty());
+        assert_eq!(open_after(INTERRUPTED, 50), [50]);
+        assert_eq!(open_after(LOST, 60), [50]);
     }
 
     #[test]

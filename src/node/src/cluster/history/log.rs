@@ -4,7 +4,9 @@
 //! identifies it throughout the cluster. Its sequence number is assigned by each log, in the
 //! order of arrival.
 
-use super::event::{Event, EventFilter, EventKind, TransferPhase, TransferPosition};
+use super::event::{
+    Event, EventFilter, EventKind, INTERRUPTED, LOST, TransferPhase, TransferPosition,
+};
 use hamesh_state::command::NodeId;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
@@ -188,12 +190,24 @@ impl EventLog {
 
     /// The latest known change of the holder of `group`, whenever it arrived.
     pub(super) fn last_transfer(&self, group: &str) -> Option<&Arc<Event>> {
-        let last_possible = TransferKey {
+        self.transfers_of(group).next()
+    }
+
+    /// The interruptions of `group` that no holder has ended, newest first.
+    pub(super) fn open_interruptions(&self, group: &str) -> impl Iterator<Item = &Arc<Event>> {
+        self.transfers_of(group)
+            .skip_while(|event| event.code == LOST)
+            .take_while(|event| event.code == INTERRUPTED)
+    }
+
+    /// The transfers of `group`, newest first.
+    fn transfers_of(&self, group: &str) -> impl Iterator<Item = &Arc<Event>> + use<'_> {
+        let key = |position| TransferKey {
             lease: group.to_owned(),
-            position: (u64::MAX, TransferPhase::Ended),
+            position,
         };
-        let (key, event) = self.transfers.range(..=last_possible).next_back()?;
-        (key.lease == group).then_some(event)
+        let all = key((0, TransferPhase::Granted))..=key((u64::MAX, TransferPhase::Ended));
+        self.transfers.range(all).rev().map(|(_, event)| event)
     }
 }
 

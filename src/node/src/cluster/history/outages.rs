@@ -5,9 +5,10 @@
 //! outage in the event of the failover. If no failover comes, the node records the outage itself.
 //!
 //! While this node is off, paused or possibly cut off, the lack of a sign proves nothing. That time
-//! counts neither as service nor as an outage, but as unknown.
+//! counts neither as service nor as an outage, but as unknown. A restart loses the evidence, so the
+//! event of a failover also considers the outages that the history has recorded.
 
-use super::event::{INTERRUPTED, NewEvent, RESUMED, Severity, Transfer, TransferCause};
+use super::event::{Event, INTERRUPTED, NewEvent, RESUMED, Severity, Transfer, TransferCause};
 use hamesh_config::VipMode;
 use hamesh_state::command::{GroupName, NodeId, SessionId};
 use jiff::{SignedDuration, Timestamp};
@@ -21,6 +22,8 @@ const MAX_UNCONFIRMED_SILENCE: SignedDuration = SignedDuration::from_secs(5);
 const FAILOVER_MARGIN: Duration = Duration::from_secs(2);
 /// A shorter outage is left to the event of its failover.
 const CONFIRMATION_TIME: SignedDuration = SignedDuration::from_secs(4);
+/// Two nodes can date the same end of service this far apart.
+const MAX_DISAGREEMENT: SignedDuration = SignedDuration::from_secs(1);
 /// A shorter time without a sign of the holder is no evidence of an outage.
 const MIN_GAP_MS: u64 = 100;
 
@@ -77,6 +80,10 @@ pub struct LastService {
     pub(super) silent_since: Timestamp,
     /// When this node first saw another holder. An heir serves before the log records the move.
     pub(super) replaced_at: Option<Timestamp>,
+    /// Until when the VIPs were certainly served. A packet on the mesh alone does not prove that.
+    pub(super) proven_at: Option<Timestamp>,
+    /// Whether the holder has shown any sign under this grant. The log also promotes a dead heir.
+    pub(super) has_sign: bool,
 }
 
 impl LastService {
@@ -86,6 +93,33 @@ impl LastService {
             seen_at,
             silent_since,
             replaced_at: None,
+            proven_at: None,
+            has_sign: false,
+        }
+    }
+
+    /// The end of the service according to `event`, a transfer without a next holder.
+    pub(super) fn from_event(event: &Event) -> Option<Self> {
+        let transfer = event.transfer.as_ref()?;
+        let outage = Duration::from_millis(transfer.outage_ms.unwrap_or(0));
+        let unknown = Duration::from_millis(transfer.unknown_ms.unwrap_or(0));
+
+        let silent_since = event.time.checked_sub(outage).ok()?;
+        let seen_at = silent_since.checked_sub(unknown).ok()?;
+        Some(Self::new(transfer.token, seen_at, silent_since))
+    }
+
+    /// Moves the start of the outage back to that of `recorded`, unless this node has seen the VIPs
+    /// served since.
+    pub(super) fn extend_to(&mut self, recorded: &Self) {
+        let has_resumed = self
+            .proven_at
+            .is_some_and(|at| at.duration_since(recorded.silent_since) > MAX_DISAGREEMENT);
+
+        if recorded.token == self.token && recorded.silent_since < self.silent_since && !has_resumed
+        {
+            self.seen_at = recorded.seen_at;
+            self.silent_since = recorded.silent_since;
         }
     }
 
@@ -126,6 +160,8 @@ struct ObservedGrant {
     sid: SessionId,
     /// Whether the holder was connected at the previous sample, without a pause of this node since.
     was_connected: bool,
+    /// The last sample without a quorum, or else the first.
+    quorum_since: Timestamp,
     /// Whether this node has recorded an outage that has not ended.
     is_reported: bool,
 }
@@ -148,7 +184,7 @@ pub struct OutageTracker {
 }
 
 impl OutageTracker {
-    /// `previous_run` is the last evidence that the previous process was running. It is also the
+    /// `previous_run` is the last time at which the previous process knew the holders. It is the
     /// last evidence of each grant that appears before [`Self::on_caught_up`].
     pub fn new(previous_run: Option<Timestamp>) -> Self {
         Self {
@@ -219,12 +255,15 @@ impl ObservedGrant {
             node: evidence.node,
             sid: evidence.sid,
             was_connected: false,
+            quorum_since: time,
             is_reported: false,
         }
     }
 
     /// Returns an event if an unattended outage has begun or ended.
     fn update(&mut self, time: Timestamp, group: &str, evidence: &Evidence) -> Option<NewEvent> {
+        self.record_proof(time, evidence);
+
         // A holder that is back on the mesh does not serve yet, so only the LAN ends the outage.
         if self.is_reported {
             let served_at = evidence
@@ -248,6 +287,19 @@ impl ObservedGrant {
         self.is_reported = true;
         let event = describe_outage(group, evidence, self.last.unknown_ms());
         Some(event.at(self.last.silent_since))
+    }
+
+    /// Updates [`LastService::proven_at`] and [`LastService::has_sign`].
+    fn record_proof(&mut self, time: Timestamp, evidence: &Evidence) {
+        self.last.has_sign |= evidence.last_sign() > Some(time - evidence.ttl);
+        self.last.proven_at = self.last.proven_at.max(evidence.served_at);
+
+        // A quorum soon ends the grant of a holder that does not renew its lease.
+        if !evidence.has_quorum {
+            self.quorum_since = time;
+        } else if !evidence.is_down && time - evidence.max_silence() > self.quorum_since {
+            self.last.proven_at = self.last.proven_at.max(evidence.heard_at);
+        }
     }
 
     fn record_signs(&mut self, evidence: &Evidence) {
@@ -490,6 +542,34 @@ mod tests {
         let sample = [("web".to_owned(), silent(false))].into();
         let findings = OutageTracker::new(None).update(at(1), sample, |_, _| None, |_| Vec::new());
         assert_eq!(findings.grants[0].1.seen_at, at(1));
+    }
+
+    #[test]
+    fn packets_prove_service_only_after_a_lasting_quorum() {
+        let proven_at = |has_quorum, until| {
+            let mut tracker = OutageTracker::new(None);
+            for second in 0..=until {
+                let evidence = Evidence {
+                    has_quorum,
+                    ..heard(second)
+                };
+                observe(&mut tracker, [second], &evidence);
+            }
+            tracker.grants["web"].last.proven_at
+        };
+
+        assert_eq!(proven_at(false, 10), None);
+        assert_eq!(proven_at(true, 3), None);
+        assert_eq!(proven_at(true, 10), Some(at(10)));
+    }
+
+    #[test]
+    fn holder_that_was_silent_for_a_lease_before_its_grant_has_no_sign() {
+        for (last_packet, has_sign) in [(1, false), (60, true)] {
+            let mut tracker = OutageTracker::new(None);
+            observe(&mut tracker, [60], &heard(last_packet));
+            assert_eq!(tracker.grants["web"].last.has_sign, has_sign);
+        }
     }
 
     #[test]

@@ -344,12 +344,15 @@ impl Recorder {
         }
     }
 
-    /// Removes and returns the oldest `count` pending changes, except those that await a grant.
+    /// Removes and returns the oldest `count` pending changes, except those that may continue.
     fn take_due_changes(&mut self, count: usize) -> Vec<HolderChange> {
         let now = Timestamp::now();
-        self.pending
-            .extract_if(..count, |change| !change.awaits_grant(now))
-            .collect()
+        let is_due = |change: &mut HolderChange| {
+            let observed_grants = self.history.observed_grants(&change.group);
+            !change.awaits_grant(now)
+                && !change.awaits_heir(now, &self.view.state, &observed_grants)
+        };
+        self.pending.extract_if(..count, is_due).collect()
     }
 
     /// Logs `changes`, and records those that the history lacks.
@@ -364,6 +367,7 @@ impl Recorder {
             if let Some(known) = &known {
                 change.continue_from(known);
             }
+            change.add_interruptions(self.history.open_interruptions(&change.group));
 
             // This node may not have the group in its configuration, so fall back on the instances
             // that the directors gossip, and then on the group's name.

@@ -4,7 +4,7 @@
 //! which tracker failed. A change therefore stays pending for a short time, in which the holder's
 //! report can arrive. A release and the grant that follows also become one event.
 
-use super::event::{Event, LOST, MOVED, NewEvent, Severity, Transfer, TransferCause};
+use super::event::{Event, INTERRUPTED, LOST, MOVED, NewEvent, Severity, Transfer, TransferCause};
 use super::handle::ProblemReport;
 use super::outages::{LastService, gap_ms};
 use super::problem::Problem;
@@ -21,6 +21,8 @@ use std::time::Duration;
 /// How long a release by a takeover waits for its grant. A director that has just booted first
 /// listens for a MASTER.
 const TAKEOVER_GRANT_TIMEOUT: SignedDuration = SignedDuration::from_secs(5);
+/// The leader removes a dead heir at most this long after the end of its lease.
+const HEIR_REMOVAL_TIME: SignedDuration = SignedDuration::from_secs(5);
 /// A lease that returns later than this was not lost to a mere gap.
 const REGAIN_TIMEOUT: SignedDuration = SignedDuration::from_secs(10);
 
@@ -35,6 +37,10 @@ pub(super) struct HolderChange {
     is_takeover: bool,
     /// The node whose lease has just expired. If it regains the group, the event advises a longer one.
     lost_by: Option<String>,
+    /// The failure that has left the group without a holder, if an earlier event describes it.
+    failure: Option<LastService>,
+    /// The outages that the history has recorded, and that no holder has ended.
+    interruptions: Vec<LastService>,
     /// The last state with the previous holder.
     before: Arc<State>,
     /// The first state with the next holder. Until there is one, the first without the previous.
@@ -93,6 +99,8 @@ pub(super) fn find_changes(
             previous,
             is_takeover: is_takeover(before, after),
             lost_by: None,
+            failure: None,
+            interruptions: Vec::new(),
             before: before.clone(),
             after: after.clone(),
         });
@@ -150,8 +158,13 @@ impl HolderChange {
         let Some(transfer) = known.transfer.clone() else {
             return;
         };
-        let Transfer { to, token, .. } = transfer;
+        let has_gap = transfer.outage_ms.or(transfer.unknown_ms).is_some();
         let is_recent_loss = known.code == LOST && self.time - known.time < REGAIN_TIMEOUT;
+        if known.code == INTERRUPTED || (is_recent_loss && has_gap) {
+            self.failure = LastService::from_event(known);
+        }
+
+        let Transfer { to, token, .. } = transfer;
         if is_recent_loss && transfer.cause == TransferCause::LeaseExpired {
             self.lost_by = transfer.from;
         }
@@ -180,6 +193,11 @@ impl HolderChange {
         });
     }
 
+    /// Adds the recorded outages that this change ends. They may be older than this process.
+    pub(super) fn add_interruptions(&mut self, interruptions: Vec<LastService>) {
+        self.interruptions = interruptions;
+    }
+
     /// Counts a failed tracker as a stop if the holder `is_stopping`. A poweroff stops the tracked
     /// service together with hamesh.
     pub(super) fn attribute_to_stop(&mut self, is_stopping: impl FnOnce() -> bool) {
@@ -197,6 +215,30 @@ impl HolderChange {
         self.is_takeover
             && self.after.holder(&self.group).is_none()
             && (SignedDuration::ZERO..TAKEOVER_GRANT_TIMEOUT).contains(&waited)
+    }
+
+    /// Whether the next holder is an heir that has shown no sign by `time`, and still has its grant
+    /// in the `current` state. If it has died with the holder, its removal continues this change.
+    pub(super) fn awaits_heir(
+        &self,
+        time: Timestamp,
+        current: &State,
+        observed_grants: &[LastService],
+    ) -> bool {
+        let Some(heir) = self.after.holder(&self.group) else {
+            return false;
+        };
+        let Some(session) = current.sessions.get(&heir.sid) else {
+            return false;
+        };
+
+        let holder = current.holder(&self.group);
+        let is_holder = holder.is_some_and(|holder| holder.token == heir.token);
+        let has_sign = observed_grants
+            .iter()
+            .any(|last| last.token == heir.token.0 && last.has_sign);
+        let is_recent = (self.time..self.time + session.ttl + HEIR_REMOVAL_TIME).contains(&time);
+        heir.is_inherited() && is_holder && !has_sign && is_recent
     }
 
     /// Describes the change. `vips` are the VIPs that the group's lease covers. `reports` are those
@@ -219,6 +261,8 @@ impl HolderChange {
             grants.find(|last| last.token == previous.token)
         });
 
+        let last_service = self.find_last_service(own_evidence, mode);
+
         let to = new.map(|grant| self.after.session_owner(grant.sid));
         let (cause, mut reason) = match &self.previous {
             Some(previous) => {
@@ -230,7 +274,8 @@ impl HolderChange {
                 };
                 if self.is_takeover {
                     let peer = self.after.peer_of(local).unwrap_or(local);
-                    release.describe_takeover(&self.after.node_name(peer), own_evidence)
+                    let evidence = own_evidence.and(last_service);
+                    release.describe_takeover(&self.after.node_name(peer), evidence)
                 } else {
                     release.describe(previous.cause)
                 }
@@ -248,7 +293,6 @@ impl HolderChange {
         let (code, severity) = self.classify(cause, mode);
         let mut transfer = Transfer::new(from, to, latest.token.0, cause, reason);
 
-        let last_service = own_evidence.or_else(|| self.previous.as_ref()?.evidence);
         let time = self.served_again_at(last_service);
         if let Some(last) = last_service.filter(|_| self.has_holder_failed()) {
             transfer = transfer.with_gap(gap_ms(last.silent_since, time), last.unknown_ms());
@@ -256,6 +300,30 @@ impl HolderChange {
 
         let event = NewEvent::transfer(code, severity, &self.group, mode, transfer);
         Some(event.with_vips(vips).at(time))
+    }
+
+    /// Combines this node's evidence about the end of the previous service with the history.
+    fn find_last_service(
+        &self,
+        own_evidence: Option<LastService>,
+        mode: VipMode,
+    ) -> Option<LastService> {
+        // The interruption of one director's announcement says nothing about the others.
+        if mode == VipMode::Anycast {
+            return self.previous.as_ref()?.evidence;
+        }
+
+        let mut last = match &self.previous {
+            Some(previous) => {
+                let recorded = self.failure.filter(|last| last.token == previous.token);
+                own_evidence.or(previous.evidence).or(recorded)?
+            }
+            None => self.failure?,
+        };
+        for interruption in &self.interruptions {
+            last.extend_to(interruption);
+        }
+        Some(last)
     }
 
     /// The time of the change. An heir may have served long before the disks stored its promotion.
@@ -272,10 +340,13 @@ impl HolderChange {
 
     /// Whether the previous holder's service has ended at some time before its grant.
     fn has_holder_failed(&self) -> bool {
-        let cause = self.previous.as_ref().and_then(|previous| previous.cause);
+        let Some(previous) = &self.previous else {
+            return self.failure.is_some();
+        };
+
         self.is_takeover
             || matches!(
-                cause,
+                previous.cause,
                 Some(ReleaseCause::Fenced(_) | ReleaseCause::Restarted)
             )
     }

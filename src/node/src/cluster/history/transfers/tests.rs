@@ -267,6 +267,12 @@ impl Cluster {
         cluster
     }
 
+    /// The evidence about the current grant.
+    fn service_until(&self, seen_at: Timestamp, silent_since: Timestamp) -> LastService {
+        let token = self.state.holder("web").unwrap().token.0;
+        LastService::new(token, seen_at, silent_since)
+    }
+
     fn expire_silent(&mut self, node: NodeId) {
         let sid = self.session(node);
         let cause = FenceCause::Idle;
@@ -302,10 +308,8 @@ fn outage_during_a_transfer_ends_when_the_heir_serves() {
 fn assert_outage_ends_when_the_heir_serves(mut cluster: Cluster) {
     let replaced_at = cluster.time + SignedDuration::from_secs(1);
     cluster.last_service = Some(LastService {
-        token: cluster.state.holder("web").unwrap().token.0,
-        seen_at: cluster.time,
-        silent_since: cluster.time,
         replaced_at: Some(replaced_at),
+        ..cluster.service_until(cluster.time, cluster.time)
     });
 
     cluster.time += SignedDuration::from_secs(20);
@@ -386,18 +390,81 @@ fn node_that_has_missed_a_holder_continues_from_the_history() {
 #[test]
 fn time_without_evidence_is_reported_as_unknown() {
     let mut cluster = Cluster::new();
-    cluster.last_service = Some(LastService {
-        token: cluster.state.holder("web").unwrap().token.0,
-        seen_at: cluster.time,
-        silent_since: cluster.time + SignedDuration::from_secs(70),
-        replaced_at: None,
-    });
+    cluster.last_service =
+        Some(cluster.service_until(cluster.time, cluster.time + SignedDuration::from_secs(70)));
 
     cluster.time += SignedDuration::from_secs(72);
     cluster.expire_silent(LB1);
     let expected = "lb1 -> none: no renewal from lb1 reached a quorum; down for at least 2.0 s, \
                     and unknown for 1m 10s before that";
     assert_eq!(cluster.messages(), [expected]);
+}
+
+/// The history has an outage from second 0. This node was off from second 35 to 45, and has seen
+/// the VIP served at the second `proven_at`. The failover is at second 60.
+fn fail_over_after_restart(proven_at: Option<i64>) -> Vec<String> {
+    let at = |second| Timestamp::UNIX_EPOCH + SignedDuration::from_secs(second);
+    let mut cluster = Cluster::with_heir();
+    let recorded = vec![cluster.service_until(at(0), at(0))];
+    cluster.last_service = Some(LastService {
+        proven_at: proven_at.map(at),
+        ..cluster.service_until(at(35), at(45))
+    });
+
+    cluster.time = at(60);
+    cluster.expire_silent(LB1);
+    cluster.pending[0].add_interruptions(recorded);
+    cluster.messages()
+}
+
+#[test]
+fn outage_that_began_before_a_restart_is_reported_in_full() {
+    assert_eq!(
+        fail_over_after_restart(None),
+        ["lb1 -> lb2: no renewal from lb1 reached a quorum; down for up to 1m"]
+    );
+}
+
+#[test]
+fn recorded_outage_is_ignored_if_the_vip_was_served_since() {
+    let messages = fail_over_after_restart(Some(35));
+    assert!(messages[0].ends_with("down for at least 15.0 s, and unknown for 10.0 s before that"));
+}
+
+#[test]
+fn grant_soon_after_a_failure_has_the_whole_outage() {
+    for (seconds, outage_ms) in [(1, Some(3000)), (60, None)] {
+        let mut cluster = Cluster::new();
+        cluster.last_service = Some(cluster.service_until(cluster.time, cluster.time));
+        cluster.time += SignedDuration::from_secs(2);
+        cluster.expire_silent(LB1);
+        let loss = cluster.events().remove(0);
+
+        cluster.time += SignedDuration::from_secs(seconds);
+        cluster.grant(LB2);
+        cluster.pending[0].continue_from(&loss);
+        let transfer = cluster.events().remove(0).transfer.unwrap();
+        assert_eq!(transfer.outage_ms, outage_ms);
+    }
+}
+
+#[test]
+fn promotion_waits_for_a_sign_of_the_heir_for_a_limited_time() {
+    let mut cluster = Cluster::with_heir();
+    cluster.expire_silent(LB1);
+    let silent = cluster.service_until(cluster.time, cluster.time);
+    let alive = LastService {
+        has_sign: true,
+        ..silent
+    };
+    let is_waiting = |seconds, heir| {
+        let time = cluster.time + SignedDuration::from_secs(seconds);
+        cluster.pending[0].awaits_heir(time, &cluster.state, &[heir])
+    };
+
+    assert!(is_waiting(1, silent));
+    assert!(!is_waiting(1, alive));
+    assert!(!is_waiting(60, silent));
 }
 
 #[test]
@@ -453,12 +520,7 @@ fn tracker_failure_during_a_stop_is_a_stop() {
 /// The messages of a takeover by lb2, which was off for `unknown` before it noticed a silence.
 fn take_over(unknown: SignedDuration) -> Vec<String> {
     let mut cluster = Cluster::new();
-    cluster.last_service = Some(LastService {
-        token: cluster.state.holder("web").unwrap().token.0,
-        seen_at: cluster.time - unknown,
-        silent_since: cluster.time,
-        replaced_at: None,
-    });
+    cluster.last_service = Some(cluster.service_until(cluster.time - unknown, cluster.time));
 
     cluster.time += SignedDuration::from_secs(2);
     let before = cluster.state.clone();
