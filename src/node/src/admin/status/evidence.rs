@@ -70,17 +70,23 @@ pub(super) fn find_evidence(
     };
 
     let advertised_at = own.vrrp.advertised_at.map(|at| time - now.since(at));
-    let sender = own.vrrp.advertised_by;
+    let source = own.vrrp.advertised_by;
+    let sender = source.and_then(|source| find_sender(snapshot, vip, session.node, source));
     if own.gate_open && session.node == snapshot.local {
         evidence.served_at = director.lease_remaining.map(|remaining| time + remaining);
         if own.vrrp.state.kind() == StateKind::Master {
             evidence.serving_since = Some(Timestamp::UNIX_EPOCH + own.last_transition);
         }
-    } else if sender.is_some_and(|source| is_other_director(snapshot, vip, session.node, source)) {
-        evidence.replaced_at = advertised_at;
     } else {
-        evidence.served_at = advertised_at;
-        evidence.serving_since = advertised_at;
+        match sender {
+            Some(node) if node == session.node => {
+                evidence.served_at = advertised_at;
+                evidence.serving_since = advertised_at;
+            }
+            Some(_) => evidence.replaced_at = advertised_at,
+            // Gossip omits a failed director, which may be this holder or the previous one.
+            None => evidence.served_at = advertised_at,
+        }
     }
     Some(evidence)
 }
@@ -102,14 +108,15 @@ pub(super) fn find_last_packet(
     Some(time - silence)
 }
 
-/// Whether the advertisements for `vip` from `source` are those of a director other than `holder`.
-fn is_other_director(snapshot: &Snapshot, vip: &str, holder: NodeId, source: IpAddr) -> bool {
-    let has_source = |node: NodeId| {
-        let link = snapshot.peer_links().get(vip, node);
+/// The live director that advertises `vip` from `source`. If several do, `holder` is preferred.
+fn find_sender(snapshot: &Snapshot, vip: &str, holder: NodeId, source: IpAddr) -> Option<NodeId> {
+    let has_source = |node: &NodeId| {
+        let link = snapshot.peer_links().get(vip, *node);
         link.is_some_and(|link| link.address == Some(source))
     };
 
-    !has_source(holder) && snapshot.state.members.keys().copied().any(has_source)
+    let members = snapshot.state.members.keys().copied();
+    std::iter::once(holder).chain(members).find(has_source)
 }
 
 #[cfg(test)]
@@ -124,15 +131,14 @@ mod tests {
         let [holder, heir, unknown] = [2, 3, 9].map(|host| IpAddr::from([203, 0, 113, host]));
         let mut cluster = TestCluster::with_holder(LB2);
         cluster.report_source(LB3, heir);
-        let is_other = |cluster: &TestCluster| {
-            [holder, heir, unknown]
-                .map(|source| is_other_director(&cluster.snapshot(), VIP, LB2, source))
+        let senders = |cluster: &TestCluster| {
+            [holder, heir, unknown].map(|source| find_sender(&cluster.snapshot(), VIP, LB2, source))
         };
 
         // Gossip omits the address of a holder that has failed.
-        assert_eq!(is_other(&cluster), [false, true, false]);
+        assert_eq!(senders(&cluster), [None, Some(LB3), None]);
         cluster.report_source(LB2, holder);
-        assert_eq!(is_other(&cluster), [false, true, false]);
+        assert_eq!(senders(&cluster), [Some(LB2), Some(LB3), None]);
     }
 
     #[test]
