@@ -266,9 +266,9 @@ impl ObservedGrant {
 
         // A holder that is back on the mesh does not serve yet, so only the LAN ends the outage.
         if self.is_reported {
-            let served_at = evidence
-                .served_at
-                .filter(|at| *at > self.last.silent_since)?;
+            // The time of one advertisement varies slightly between samples.
+            let is_new = |at: &Timestamp| gap_ms(self.last.silent_since, *at).is_some();
+            let served_at = evidence.served_at.filter(is_new)?;
             self.last.record_sign(served_at);
             self.is_reported = false;
             return Some(describe_resumption(group, evidence).at(served_at));
@@ -586,6 +586,7 @@ mod tests {
         assert_eq!(events, [(1, INTERRUPTED.to_owned())]);
 
         let mut evidence = silent(false);
+        evidence.served_at = Some(at(1) + SignedDuration::from_millis(2));
         evidence.heard_at = Some(at(50));
         assert_eq!(observe(tracker, [50], &evidence), []);
 
