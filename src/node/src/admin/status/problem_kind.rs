@@ -1027,7 +1027,7 @@ impl ProblemKind {
                 cause: TakeoverObstacle::WaitIncomplete,
                 ..
             }
-            | Self::HolderRestarted(_) => "That takes a few seconds",
+            | Self::HolderRestarted(_) => "That takes up to one lease duration and a few seconds",
             Self::PoweringOff(peer) => &format!(
                 "If the agent keeps failing, make sure that {peer} is off and run `hamesh recover`"
             ),
