@@ -79,6 +79,8 @@ pub struct StatusCollector {
     pub serving_heirs: Mutex<ServingHeirs>,
     /// The last evidence that the previous process was running.
     pub previous_run: Option<Timestamp>,
+    /// See [`History::last_quorum`].
+    pub last_quorum: Option<Timestamp>,
 }
 
 impl StatusCollector {
@@ -735,7 +737,7 @@ impl<'a> StatusBuilder<'a> {
     fn last_seen(&self, vip: &str) -> Option<Timestamp> {
         let group = self.snapshot.group_of(vip);
         let evidence = find_evidence(self.snapshot, &group, lease_now(), Timestamp::now())?;
-        evidence.last_sign().or(self.collector.previous_run)
+        evidence.last_sign().or(self.collector.last_quorum)
     }
 
     fn vip_health(&self, vip: &str) -> Health {

@@ -69,8 +69,7 @@ pub async fn run(collector: Arc<StatusCollector>, follows_crash: bool) {
     let mut known_problems = ProblemTracker::default();
     let mut interruptions =
         InterruptionTracker::new(history.node_name(), follows_crash, collector.previous_run);
-    let last_quorum = collector.previous_run.map(|end| history.last_quorum(end));
-    let mut outages = OutageTracker::new(last_quorum);
+    let mut outages = OutageTracker::new(collector.last_quorum);
     let mut lag = LagTracker::default();
     // Peers treat a missing list as an empty one.
     let mut published_inherited = Some(GroupTokens::new());

@@ -537,7 +537,8 @@ mod tests {
             });
 
             let open = history.open_interruptions("web").into_iter();
-            Vec::from_iter(open.map(|last| last.silent_since.as_second()))
+            open.map(|last| last.silent_since.as_second())
+                .collect::<Vec<_>>()
         };
 
         assert_eq!(open_after(INTERRUPTED, 1), [1]);

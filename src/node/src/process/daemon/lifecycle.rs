@@ -763,6 +763,9 @@ impl Wiring<'_> {
             effective: EffectiveConfig::new(cluster.identity.clone()).into(),
             serving_heirs: Default::default(),
             previous_run: cluster.previous_run,
+            last_quorum: cluster
+                .previous_run
+                .map(|end| self.history.last_quorum(end)),
             failover: self.failover.clone(),
             lvs: self.lvs.clone(),
             health: checks.health.clone(),
