@@ -3,6 +3,7 @@
 mod clones;
 mod dynamic_quorum;
 mod new_addresses;
+mod outages;
 mod pair_upgrade;
 mod power_fencing;
 mod random_pair;
@@ -138,6 +139,7 @@ pub fn cases() -> Vec<TestCase> {
     cases.extend(clones::cases());
     cases.extend(dynamic_quorum::cases());
     cases.extend(new_addresses::cases());
+    cases.extend(outages::cases());
     cases.extend(power_fencing::cases());
     cases.extend(recovery::cases());
     cases.extend(rejoin::cases());
