@@ -41,6 +41,21 @@ impl Api {
         &self.collector.history
     }
 
+    /// Returns the name of the service that a segment of a path refers to.
+    ///
+    /// A `~` can stand for the `/` in a name such as `10.0.0.1:80/tcp`, because reverse proxies
+    /// decode or reject `%2F`.
+    pub(super) fn resolve_service_name(&self, segment: String) -> String {
+        let config = self.config();
+        if config.services.contains_key(&segment) {
+            return segment;
+        }
+
+        let mut names = config.services.keys();
+        let found = names.find(|name| name.replace('/', "~") == segment);
+        found.cloned().unwrap_or(segment)
+    }
+
     /// Checks that this node or another has a VIP called `name`, without building a whole status.
     pub(super) fn ensure_vip_exists(&self, name: &str) -> Result<(), NotFound> {
         let config = self.config();

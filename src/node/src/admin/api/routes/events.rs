@@ -169,9 +169,10 @@ pub(super) async fn stream_events(
     // Send an ID first, so that a client that reconnects before its first event misses nothing.
     let messages = stream::iter([Ok(sse::Event::default().id(start.to_string()))]).chain(events);
     let messages = messages.take_until(connection.wait_for_shutdown());
-    Ok(Sse::new(messages)
-        .keep_alive(KeepAlive::new().interval(KEEP_ALIVE_INTERVAL))
-        .into_response())
+    let response = Sse::new(messages).keep_alive(KeepAlive::new().interval(KEEP_ALIVE_INTERVAL));
+
+    // By default, nginx holds a response back until its buffer is full.
+    Ok(([("x-accel-buffering", "no")], response).into_response())
 }
 
 /// Streams the events that match `filter`, and also returns the sequence number after which

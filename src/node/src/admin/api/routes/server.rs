@@ -96,6 +96,7 @@ pub(super) async fn get_server(
     Path((name, server)): Path<(String, String)>,
     _: Query<NoParameters>,
 ) -> Result<Json<ServerProgress>, ApiError> {
+    let name = api.resolve_service_name(name);
     let state = api.collector.cluster.state();
     let config = api.collector.effective_config(&state);
     let service = find_service(&config, &name)?;

@@ -88,6 +88,7 @@ pub(super) async fn get_service(
     }): Query<ServiceParameters>,
     uri: Uri,
 ) -> Result<Response, ApiError> {
+    let name = api.resolve_service_name(name);
     let config = api.config();
     let limit = limit.unwrap_or(DEFAULT_PAGE_SIZE);
     if limit > MAX_PAGE_SIZE {

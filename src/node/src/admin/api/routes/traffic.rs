@@ -41,6 +41,7 @@ pub(super) async fn get_traffic(
     Path(name): Path<String>,
     _: Query<NoParameters>,
 ) -> Result<Json<ServiceTraffic>, ApiError> {
+    let name = api.resolve_service_name(name);
     let config = api.config();
     let state = api.collector.cluster.state();
     let service = config

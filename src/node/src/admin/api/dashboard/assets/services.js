@@ -52,13 +52,13 @@ export const servicesPage = {
 
 export const servicePage = {
   requests: ({ name, query }) => ({
-    servers: buildUrl(["v1", "services", name], {
+    servers: buildUrl(servicePath(name), {
       offset: pageOffset(query),
       limit: PAGE_SIZE,
       state: query.state,
       search: query.search?.trim(),
     }),
-    traffic: buildUrl(["v1", "services", name, "traffic"]),
+    traffic: buildUrl([...servicePath(name), "traffic"]),
   }),
 
   render({ status, name, query, resources }) {
@@ -107,6 +107,11 @@ export const servicePage = {
     ];
   },
 };
+
+/** Reverse proxies decode or reject an escaped slash, so the API accepts a tilde in its place. */
+function servicePath(name) {
+  return ["v1", "services", name.replaceAll("/", "~")];
+}
 
 export function hasServices(status) {
   return status.services.length > 0;
