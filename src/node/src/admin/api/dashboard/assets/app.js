@@ -1,7 +1,7 @@
 // The entry point: selects the page, and draws the header and the banners around it.
 //
-// A page is `{ requests(route), render(context) }`. `requests` returns the URLs to load, by name. The context has the
-// route's `name` and `query`, the `status`, the `now` of that status in milliseconds, and the polled `resources`.
+// A page is `{ requests(route), render(context) }`. `requests` returns the resources to load, by name. The context has
+// the route's `name` and `query`, the `status`, the `now` of that status in milliseconds, and the polled `resources`.
 
 import { nodeTime } from "./api.js";
 import { configurationPage, revisionPage } from "./configuration.js";
@@ -51,7 +51,7 @@ function navigate() {
 
 function draw() {
   const { data: status, time: now } = live.status;
-  const isStale = status !== null && live.isStale;
+  const isStale = status !== null && live.status.isStale;
   const health = status && !isStale ? HEALTH[status.health] : UNKNOWN;
   document.title = status ? `${isStale ? "Stale" : health.label} · ${status.cluster.name} · hamesh` : "hamesh";
   const content = status
@@ -98,7 +98,7 @@ function banner(status, isStale) {
 }
 
 addEventListener("hashchange", navigate);
-// The data can become stale without any response arriving.
-setInterval(() => !document.hidden && live.isStale && draw(), CLOCK_INTERVAL_MS);
+// The header counts the age of stale data.
+setInterval(() => !document.hidden && live.status.isStale && draw(), CLOCK_INTERVAL_MS);
 navigate();
 live.poll();

@@ -2,7 +2,7 @@
 
 import { buildUrl } from "./api.js";
 import { h } from "./dom.js";
-import { formatTime } from "./format.js";
+import { latestEventUrl } from "./events.js";
 import { href, setQuery } from "./route.js";
 import { currentToken, saveToken, tokenField, tokenSetupHelp } from "./token.js";
 import { badge, callout, note, pageTitle, paged, section, table, timestamp, whenLoaded } from "./widgets.js";
@@ -48,9 +48,10 @@ export const revisionPage = {
 
 /** A `revision` of null stands for the running text. */
 function configurationRequests(revision) {
+  const updates = revision === null ? { versionUrl: latestEventUrl() } : { isConstant: true };
   return {
     revisions: "v1/config/revisions",
-    text: { url: buildUrl(["v1", "config"], { revision }), token: currentToken() },
+    text: { url: buildUrl(["v1", "config"], { revision }), token: currentToken(), ...updates },
   };
 }
 
@@ -75,10 +76,8 @@ function textSection(title, resource, command) {
   if (status === 401) return section("text", title, null, tokenForm(resource));
   if (status === 403 && resource.token === "") return section("text", title, null, shellHelp(command));
 
-  const controls = [
-    resource.time > 0 && h("span.muted", `Read at ${formatTime(resource.time)}`),
-    h("button", { onclick: reloadText }, "Refresh"),
-  ];
+  // After a lost connection, only the user can have the token sent again.
+  const controls = h("button", { onclick: reloadText }, "Refresh");
   const content = ({ text }) =>
     text ? h("pre.file", text) : note("This node has no cluster.toml. It may run a keepalived.conf instead.");
   return section("text", title, controls, whenLoaded(resource, content));

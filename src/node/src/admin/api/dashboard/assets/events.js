@@ -33,9 +33,7 @@ const KINDS = [
 const SEVERITIES = ["info", "warning", "critical"];
 
 export const eventsPage = {
-  requests: ({ query }) => ({
-    events: buildUrl(["v1", "events"], { kind: query.kind, vip: query.vip, limit: MAX_EVENTS }),
-  }),
+  requests: ({ query }) => ({ events: eventsRequest({ kind: query.kind, vip: query.vip }, MAX_EVENTS) }),
 
   render({ query, resources }) {
     const controls = [
@@ -65,6 +63,15 @@ export const eventsPage = {
     return [pageTitle("Events"), section("events", title, controls, whenLoaded(resources.events, list))];
   },
 };
+
+/** A list can be long, so it is requested again only after a new event that matches `filter`. */
+export function eventsRequest(filter, limit) {
+  return { url: buildUrl(["v1", "events"], { ...filter, limit }), versionUrl: latestEventUrl(filter) };
+}
+
+export function latestEventUrl(filter = {}) {
+  return buildUrl(["v1", "events"], { ...filter, verbose: true, limit: 1 });
+}
 
 /** An event that is further in the future than this was recorded under a wrong clock. */
 const MAX_FUTURE_OFFSET_MS = 60_000;

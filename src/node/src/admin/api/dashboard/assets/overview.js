@@ -8,14 +8,14 @@ import { isDown, isExposed } from "./placement.js";
 import { causes, problemSection } from "./problems.js";
 import { href } from "./route.js";
 import { serviceTable, sortServices } from "./services.js";
-import { timeline, transfersUrl } from "./timeline.js";
+import { timeline, transfersRequest } from "./timeline.js";
 import { sortVips, vipTable } from "./vips.js";
 import { HEALTH, UNKNOWN, icon, section, timestamp, whenLoaded } from "./widgets.js";
 
 const PREVIEW_ROWS = 6;
 
 export const overviewPage = {
-  requests: () => ({ transfers: transfersUrl() }),
+  requests: () => ({ transfers: transfersRequest() }),
 
   render(context) {
     const { status, query, resources } = context;

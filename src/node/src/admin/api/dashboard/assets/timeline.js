@@ -1,8 +1,7 @@
 // The ownership timeline: one bar per lease, divided into the periods between its transfers.
 
-import { buildUrl } from "./api.js";
 import { h } from "./dom.js";
-import { inOrderOfTime } from "./events.js";
+import { eventsRequest, inOrderOfTime } from "./events.js";
 import { formatDuration, formatTime } from "./format.js";
 import { isAnycast } from "./placement.js";
 import {
@@ -34,7 +33,7 @@ const RANGES = [
 ];
 
 export const timelinePage = {
-  requests: () => ({ transfers: transfersUrl() }),
+  requests: () => ({ transfers: transfersRequest() }),
 
   render(context) {
     const { status, query, resources } = context;
@@ -45,8 +44,8 @@ export const timelinePage = {
   },
 };
 
-export function transfersUrl(vip) {
-  return buildUrl(["v1", "events"], { kind: "vip", vip, limit: MAX_EVENTS });
+export function transfersRequest(vip) {
+  return eventsRequest({ kind: "vip", vip }, MAX_EVENTS);
 }
 
 export function rangeSelect(query) {

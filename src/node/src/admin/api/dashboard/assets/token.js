@@ -4,6 +4,7 @@ import { h } from "./dom.js";
 
 let savedToken = "";
 let isSentWithPolls = false;
+let notifySaved = () => {};
 
 /** The token that was saved last. It is kept only in memory, until the page is reloaded. */
 export function currentToken() {
@@ -13,6 +14,12 @@ export function currentToken() {
 export function saveToken(token) {
   savedToken = token.trim();
   isSentWithPolls = true;
+  notifySaved();
+}
+
+/** Sets the function that is called each time the user has sent the token. */
+export function onTokenSaved(listener) {
+  notifySaved = listener;
 }
 
 /** The token for requests that repeat by themselves, or an empty string. */

@@ -9,7 +9,7 @@ import { holders, isAnycast, isDown, isExposed } from "./placement.js";
 import { problemSection } from "./problems.js";
 import { href } from "./route.js";
 import { serviceTable, sortServices } from "./services.js";
-import { rangeSelect, timeline, transfersUrl } from "./timeline.js";
+import { rangeSelect, timeline, transfersRequest } from "./timeline.js";
 import { resourceSection, trackerTable } from "./trackers.js";
 import {
   HEALTH,
@@ -77,7 +77,7 @@ export const vipsPage = {
 };
 
 export const vipPage = {
-  requests: ({ name }) => ({ explanation: buildUrl(["v1", "vips", name]), transfers: transfersUrl(name) }),
+  requests: ({ name }) => ({ explanation: buildUrl(["v1", "vips", name]), transfers: transfersRequest(name) }),
 
   render(context) {
     const { status, name, query, resources } = context;

@@ -109,12 +109,14 @@ export function table(headers, rows, emptyText) {
   return h("div.scroll", h("table", h("thead", h("tr", head)), h("tbody", rows)));
 }
 
-/** Calls `show` with the data of `resource`, once it has any. */
-export function whenLoaded(resource, show) {
-  const error =
-    resource.error && h("p.note.error", icon("warning"), `Cannot load this data: ${resource.error.message}`);
-  if (resource.error?.status === 404) return [error];
-  return [error, resource.data ? show(resource.data) : !error && note("Loading…")];
+/** Calls `show` with the data of `resource`, once it has any. Stale data is marked as such. */
+export function whenLoaded({ data, error, isStale, time }, show) {
+  const warn = (text) => h("p.note.outdated", icon("warning"), text);
+  const failure = error && `Cannot load this data: ${error.message}`;
+  if (!data || error?.status === 404) return [error ? warn(failure) : note("Loading…")];
+
+  const age = `Not updated since ${formatTime(time)}.`;
+  return [isStale && warn(error ? `${age} ${failure}` : age), show(data)];
 }
 
 export function searchBox(query, label) {

@@ -1,0 +1,77 @@
+// A response of the API, and how current it is.
+
+import { get, nodeTime } from "./api.js";
+import { pollingToken, saveToken } from "./token.js";
+
+export const POLL_INTERVAL_MS = 2000;
+/** Data is stale if no response has replaced or confirmed it for this long. */
+export const STALE_AFTER_MS = POLL_INTERVAL_MS + 4000;
+const ACCESS_DENIED = [401, 403];
+
+/** A URL that is requested repeatedly. After an error, `data` keeps the last successful response. */
+export class Resource {
+  data = null;
+  error = null;
+  /** When `data` was last known to be current, on the node's clock. */
+  time = 0;
+  isLoading = false;
+  /** The same as `time`, on the browser's clock. */
+  #confirmed = 0;
+  /** The response of `versionUrl` before `data` was requested, and the token, which affects the text in `data`. */
+  #version = null;
+
+  /**
+   * Only `url` is required. A long response can have a `versionUrl`, and is then requested only if the short response
+   * of that URL has changed. With `isConstant`, it is requested until it has loaded. `token` is an API token that the
+   * user sends with the first request.
+   */
+  constructor({ url, versionUrl, isConstant = false, token = null }) {
+    Object.assign(this, { url, versionUrl, isConstant, token });
+  }
+
+  get isStale() {
+    if (this.isConstant && this.data) return false;
+    return this.error !== null || Math.abs(Date.now() - this.#confirmed) > STALE_AFTER_MS;
+  }
+
+  /** Shows the response of `previous` until this resource has its own. */
+  inherit(previous) {
+    Object.assign(this, { data: previous.data, error: previous.error, time: previous.time });
+    this.#confirmed = previous.#confirmed;
+  }
+
+  /** Sends the first request. */
+  async load() {
+    await this.#request(() => this.token ?? pollingToken());
+    // The daemon checks the token before it can find that a revision is missing.
+    if (this.token && (!this.error || this.error.status === 404)) saveToken(this.token);
+  }
+
+  /** Repeats the request. Returns false if that is unnecessary or not permitted, or if one is still in progress. */
+  async poll() {
+    if (this.isLoading || (this.isConstant && this.data && !this.error)) return false;
+    if (this.token !== null && (!pollingToken() || ACCESS_DENIED.includes(this.error?.status))) return false;
+
+    await this.#request(pollingToken);
+    return true;
+  }
+
+  /** `getToken` is called just before the token is sent, because the daemon can stop between two requests. */
+  async #request(getToken) {
+    this.isLoading = true;
+    try {
+      const latest = this.versionUrl && (await get(this.versionUrl));
+      const token = getToken();
+      const version = JSON.stringify([latest, token]);
+      if (!latest || this.error || version !== this.#version) this.data = await get(this.url, token);
+
+      this.#version = version;
+      this.error = null;
+      this.time = nodeTime();
+      this.#confirmed = Date.now();
+    } catch (error) {
+      this.error = error;
+    }
+    this.isLoading = false;
+  }
+}
