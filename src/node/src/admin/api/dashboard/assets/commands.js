@@ -3,7 +3,7 @@
 import { get, sendCommand } from "./api.js";
 import { h, render } from "./dom.js";
 import { formatCount, formatList } from "./format.js";
-import { isAnycast } from "./placement.js";
+import { describePlacement, isAnycast } from "./placement.js";
 import { currentToken, saveToken, tokenField, tokenSetupHelp } from "./token.js";
 import { callout } from "./widgets.js";
 
@@ -32,7 +32,7 @@ export function confirmMove(vip, status) {
     title: `Move ${vip.name}`,
     action: "Move",
     text: [
-      vip.holder && `${vip.name} is on ${vip.holder}.`,
+      `${vip.name} ${describePlacement(vip)}.`,
       "It stays pinned to the selected node until you unpin it or that node loses it.",
       vip.sync && `The rest of sync group ${vip.sync} moves with it.`,
     ],

@@ -10,7 +10,7 @@ import { href } from "./route.js";
 import { serviceTable, sortServices } from "./services.js";
 import { timeline, transfersRequest } from "./timeline.js";
 import { sortVips, vipTable } from "./vips.js";
-import { HEALTH, UNKNOWN, icon, section, timestamp, whenLoaded } from "./widgets.js";
+import { HEALTH, UNKNOWN, icon, section, timestamp, vipLinks, whenLoaded, worstFirst } from "./widgets.js";
 
 const PREVIEW_ROWS = 6;
 
@@ -38,7 +38,7 @@ export const overviewPage = {
           "services",
           "Services",
           linkToRest("services", services, "service"),
-          serviceTable(sortServices(services).slice(0, PREVIEW_ROWS)),
+          serviceTable(sortServices(services, status).slice(0, PREVIEW_ROWS), status),
         ),
       section(
         "timeline",
@@ -55,7 +55,10 @@ export const overviewPage = {
 
 function latestTransfer(events) {
   const latest = inOrderOfTime(events.filter((event) => event.transfer)).at(-1)?.event;
-  return latest && h("p.note.message", "Latest transfer, ", timestamp(latest.time), `: ${latest.message}`);
+  if (!latest) return null;
+
+  const { vips, time, message } = latest;
+  return h("p.note.message", "Latest transfer, of ", vipLinks(vips), " at ", timestamp(time), `: ${message}`);
 }
 
 function headline({ status, isStale }) {
@@ -67,9 +70,9 @@ function headline({ status, isStale }) {
   return h("div.panel.headline", { class: tone }, icon(tone), content);
 }
 
-/** The most urgent problem that lowers the health. */
+/** The first of the most severe problems, which determine the health. The daemon lists causes first. */
 function describeCause(problems) {
-  const { node, vips, message } = problems.find((problem) => problem.severity !== "info");
+  const [{ node, vips, message }] = worstFirst(problems, (problem) => problem.severity);
   const subject = node ?? (vips.length > 1 ? formatCount(vips.length, "VIP") : vips[0]);
   return `Cause: ${subject ? `${subject}: ` : ""}${message}.`;
 }

@@ -2,12 +2,13 @@
 
 import { buildUrl } from "./api.js";
 import { h } from "./dom.js";
-import { formatCount, formatList, formatNumber } from "./format.js";
-import { holders } from "./placement.js";
+import { formatCount, formatNumber } from "./format.js";
+import { describePlacement, isDown } from "./placement.js";
 import { href } from "./route.js";
 import { trafficGraphs } from "./traffic.js";
 import {
   PAGE_SIZE,
+  UNKNOWN,
   badge,
   facts,
   filterSelect,
@@ -34,8 +35,11 @@ const SERVER_STATES = {
 
 export const servicesPage = {
   render({ status, query }) {
+    if (isWitness(status)) return [pageTitle("Services"), witnessNote(status)];
+
     const isMatch = (service) =>
-      matchesSearch(query, [service.name, service.listen, service.vip]) && (!query.health || hasProblem(service));
+      matchesSearch(query, [service.name, service.listen, service.vip]) &&
+      (!query.health || hasProblem(service, status));
     const controls = [
       searchBox(query, "Search name, address or VIP"),
       filterSelect(query, "health", "Health", [
@@ -43,10 +47,11 @@ export const servicesPage = {
         ["problems", "With problems"],
       ]),
     ];
-    const services = sortServices(status.services.filter(isMatch));
+    const services = sortServices(status.services.filter(isMatch), status);
     const title = `${formatNumber(services.length)} of ${formatNumber(status.services.length)}`;
-    const content = hasServices(status) ? paged(services, query, serviceTable) : note("No service is configured.");
-    return [pageTitle("Services"), witnessNote(status), section("services", title, controls, content)];
+    const list = (page) => serviceTable(page, status);
+    const content = hasServices(status) ? paged(services, query, list) : note("No service is configured.");
+    return [pageTitle("Services"), section("services", title, controls, content)];
   },
 };
 
@@ -62,6 +67,8 @@ export const servicePage = {
   }),
 
   render({ status, name, query, resources }) {
+    if (isWitness(status)) return [pageTitle(name), witnessNote(status)];
+
     const service = status.services.find((service) => service.name === name);
     if (!service) {
       return [
@@ -78,20 +85,14 @@ export const servicePage = {
       filterSelect(query, "state", "State", [["", "Any state"], ...states]),
     ];
     const servers = (page) => [healthMatrix(page.service.servers, status), pager(pageOffset(query), page.matched)];
-    const holder = formatList(status.vips.filter((vip) => vip.name === service.vip).flatMap(holders));
+    const vip = findVip(service, status);
     return [
-      pageTitle(name, badge(serviceState(service))),
-      witnessNote(status),
+      pageTitle(name, badge(serviceState(service, status))),
       h(
         "div.panel",
         facts([
           ["Listens on", h("span.mono", `${service.listen} ${service.protocol}`)],
-          [
-            "VIP",
-            service.vip
-              ? [vipLink(service.vip), holder ? ` on ${holder}` : ", no holder"]
-              : "none; runs on every director",
-          ],
+          ["VIP", vip ? [vipLink(vip.name), " ", describePlacement(vip)] : "none; runs on every director"],
           ["Scheduler", service.scheduler],
           ["Real servers", serverCounts(service)],
           service.sorry_server_weight !== null && ["Sorry server", h("span.bad", "in use")],
@@ -117,17 +118,17 @@ export function hasServices(status) {
   return status.services.length > 0;
 }
 
-export function sortServices(services) {
-  return worstFirst(services, (service) => serviceState(service).tone.replace("unknown", "ok"));
+export function sortServices(services, status) {
+  return worstFirst(services, (service) => serviceState(service, status).tone.replace("unknown", "ok"));
 }
 
-export function serviceTable(services) {
+export function serviceTable(services, status) {
   const row = (service) =>
     h(
       "tr",
       { key: service.name },
       h("th", { scope: "row" }, h("a", { href: href(["services", service.name]) }, service.name)),
-      h("td.bare", badge(serviceState(service))),
+      h("td.bare", badge(serviceState(service, status))),
       h("td", serverCounts(service)),
       h("td.mono.line", `${service.listen} ${service.protocol}`),
       h("td", service.vip ? vipLink(service.vip) : "–"),
@@ -137,13 +138,27 @@ export function serviceTable(services) {
   return table(headers, services.map(row), "No service matches the filters.");
 }
 
-function hasProblem(service) {
-  return !service.quorum || service.server_counts.down > 0;
+/** The VIPs of each status, by name. A search for each of thousands of services would be slow. */
+const vipIndexes = new WeakMap();
+
+function findVip(service, status) {
+  if (!vipIndexes.has(status)) vipIndexes.set(status, new Map(status.vips.map((vip) => [vip.name, vip])));
+  return vipIndexes.get(status).get(service.vip);
 }
 
-function serviceState({ quorum, server_counts: { up, down, unknown, drained } }) {
+function hasProblem(service, status) {
+  const state = serviceState(service, status);
+  return state === UNKNOWN || ["warning", "critical"].includes(state.tone);
+}
+
+/** Healthy servers are of no use to clients unless a director forwards to them. */
+function serviceState(service, status) {
+  const { up, down, unknown, drained } = service.server_counts;
+  const vip = findVip(service, status);
   if (down > 0 && up + unknown + drained === 0) return { tone: "critical", label: "All down" };
-  if (!quorum) return { tone: "critical", label: "Below quorum" };
+  if (!service.quorum) return { tone: "critical", label: "Below quorum" };
+  if (vip && isDown(vip)) return { tone: "critical", label: "VIP down" };
+  if (vip ? vip.served === null : !status.cluster.quorum) return UNKNOWN;
   if (down > 0) return { tone: "warning", label: "Degraded" };
   return up > 0 ? { tone: "ok", label: "Healthy" } : { tone: "unknown", label: "Unchecked" };
 }
@@ -155,10 +170,12 @@ function serverCounts({ server_counts: counts }) {
   return h("span.counts", h("span.meter", { "aria-hidden": "true" }, parts), text || formatCount(0, "server"));
 }
 
+function isWitness(status) {
+  return status.nodes.some((node) => node.name === status.node && node.role === "witness");
+}
+
 function witnessNote(status) {
-  const isWitness = status.nodes.some((node) => node.name === status.node && node.role === "witness");
-  const text = `${status.node} is a witness and runs no health checks. Open the dashboard of a director.`;
-  return isWitness && h("div.panel", note(text));
+  return h("div.panel", note(`${status.node} is a witness and has no services. Open the dashboard of a director.`));
 }
 
 function healthMatrix(servers, status) {
@@ -166,7 +183,8 @@ function healthMatrix(servers, status) {
   const hasConnections = servers.some((server) => server.connections);
   const result = (server, director) => {
     const observation = server.observations.find((observation) => observation.director === director.name);
-    if (!observation) return h("td.muted", { key: director.name }, director.reachable ? "no result" : "unreachable");
+    if (!director.reachable) return h("td.muted", { key: director.name }, "unreachable");
+    if (!observation) return h("td.muted", { key: director.name }, "no result");
     const reason = observation.reason && h("p.message", observation.reason);
     return h(
       "td.result",

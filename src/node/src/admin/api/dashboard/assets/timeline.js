@@ -3,7 +3,7 @@
 import { h } from "./dom.js";
 import { eventsRequest, inOrderOfTime } from "./events.js";
 import { formatDuration, formatTime } from "./format.js";
-import { isAnycast } from "./placement.js";
+import { holders, isAnycast } from "./placement.js";
 import {
   filterSelect,
   matchesSearch,
@@ -74,10 +74,11 @@ export function timeline({ status, query, now }, vips, events, { maxRows } = {})
 
   const labelOf = (node) => (node === UNKNOWN ? "unknown" : (node ?? "no holder"));
 
-  const track = (lease) => {
+  const track = (lease, vip) => {
     const { director } = lease;
     const periods = holdingPeriods(lease, oldest, end).filter((period) => period.end >= start);
-    if (director && !status.cluster.quorum && periods.at(-1)?.holder) periods.at(-1).isUnconfirmed = true;
+    const latest = periods.at(-1);
+    if (latest?.holder && latest.holder !== UNKNOWN) latest.isUnconfirmed = !isServing(latest.holder, vip, status);
     // One director's withdrawal of an anycast VIP is no outage.
     const withdrawn = { label: `${director} withdrawn`, colour: "withdrawn" };
     const look = (node) => (director && !node ? withdrawn : { label: labelOf(node), colour: colourOf(node) });
@@ -85,7 +86,7 @@ export function timeline({ status, query, now }, vips, events, { maxRows } = {})
     return h("div.track", { key: director ?? "" }, bars);
   };
   const row = (vip) => {
-    const tracks = h("div.tracks", leasesOf(vip, byVip.get(vip.name)).map(track));
+    const tracks = h("div.tracks", leasesOf(vip, byVip.get(vip.name)).map((lease) => track(lease, vip)));
     return h("div.timeline-row", { key: vip.name, "data-vip": vip.name }, vipLink(vip.name), tracks);
   };
   const ticks = [0, 0.25, 0.5, 0.75, 1].map((fraction) => h("span", formatTime(start + fraction * (end - start))));
@@ -98,6 +99,11 @@ export function timeline({ status, query, now }, vips, events, { maxRows } = {})
   const lastMoved = new Map(vips.map((vip) => [vip, byVip.get(vip.name).at(-1)?.time ?? 0]));
   const sorted = [...vips].sort((a, b) => lastMoved.get(b) - lastMoved.get(a));
   return maxRows ? chart(sorted.slice(0, maxRows)) : paged(sorted, query, chart, { size: ROWS_PER_PAGE });
+}
+
+/** The history can lag behind the status, and has no event for a failure while there is no quorum. */
+function isServing(node, vip, status) {
+  return vip.served && holders(vip).includes(node) && (status.cluster.quorum || !isAnycast(vip));
 }
 
 /**

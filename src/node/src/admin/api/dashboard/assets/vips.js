@@ -84,7 +84,7 @@ export const vipPage = {
     const vip = status.vips.find((vip) => vip.name === name);
     if (!vip)
       return [pageTitle(name), note("There is no such VIP. ", h("a", { href: href(["vips"]) }, "Show all VIPs"))];
-    const services = sortServices(status.services.filter((service) => service.vip === name));
+    const services = sortServices(status.services.filter((service) => service.vip === name), status);
     const ownership = ({ events }) => timeline(context, [vip], events);
     const events = (explanation) => eventTable(newestFirst(explanation.events));
     return [
@@ -107,7 +107,7 @@ export const vipPage = {
           "services",
           "Services",
           services.length > PAGE_SIZE && h("a", { href: href(["services"], { search: name }) }, "All services"),
-          serviceTable(services.slice(0, PAGE_SIZE)),
+          serviceTable(services.slice(0, PAGE_SIZE), status),
         ),
       section(
         "events",
