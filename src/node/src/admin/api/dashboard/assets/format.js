@@ -6,6 +6,7 @@ const DURATION_UNITS = [
   [86_400, "d"],
   [3600, "h"],
   [60, "min"],
+  [1, "s"],
 ];
 const SI_PREFIXES = ["", "k", "M", "G", "T"];
 const numberFormat = new Intl.NumberFormat("en");
@@ -37,11 +38,21 @@ export function formatRate(value, unit) {
   return `${Number((value / 1000 ** exponent).toPrecision(3))} ${SI_PREFIXES[exponent]}${unit}`.trim();
 }
 
-/** Rounds down to the largest unit, as in "3 min". */
-export function formatDuration(milliseconds) {
-  const seconds = Math.max(milliseconds, 0) / 1000;
-  const [size, unit] = DURATION_UNITS.find(([size]) => seconds >= size) ?? [1, "s"];
-  return `${Math.floor(seconds / size)} ${unit}`;
+/** "40 ms", "2.4 s", "45 s", or the two largest units, as in "1 min 59 s". */
+export function formatDuration(duration) {
+  const milliseconds = Math.round(Math.max(duration, 0));
+  if (milliseconds < 100) return `${milliseconds} ms`;
+  if (milliseconds < 10_000) return `${Math.round(milliseconds / 100) / 10} s`;
+
+  const seconds = Math.round(milliseconds / 1000);
+  const index = DURATION_UNITS.findIndex(([size]) => seconds >= size);
+  const [size, unit] = DURATION_UNITS[index];
+  const text = `${Math.floor(seconds / size)} ${unit}`;
+  if (size === 1) return text;
+
+  const [restSize, restUnit] = DURATION_UNITS[index + 1];
+  const rest = Math.floor((seconds % size) / restSize);
+  return rest > 0 ? `${text} ${rest} ${restUnit}` : text;
 }
 
 /** "00:41:32", preceded by the date unless that is today. `time` is in RFC 3339 format or in milliseconds. */

@@ -8,7 +8,7 @@ import { isDown, isExposed } from "./placement.js";
 import { causes, problemSection } from "./problems.js";
 import { href } from "./route.js";
 import { serviceTable, sortServices } from "./services.js";
-import { timeline, transfersRequest } from "./timeline.js";
+import { timeline, transfersRequest, zoomOutButton } from "./timeline.js";
 import { sortVips, vipTable } from "./vips.js";
 import { HEALTH, UNKNOWN, icon, section, timestamp, vipLinks, whenLoaded, worstFirst } from "./widgets.js";
 
@@ -43,7 +43,7 @@ export const overviewPage = {
       section(
         "timeline",
         "Timeline",
-        link("timeline", "Full timeline"),
+        [zoomOutButton(query), link("timeline", "Full timeline")],
         whenLoaded(resources.transfers, ({ events }) => [
           timeline(context, vips, events, { maxRows: PREVIEW_ROWS }),
           latestTransfer(events),

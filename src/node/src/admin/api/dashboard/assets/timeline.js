@@ -2,8 +2,9 @@
 
 import { h } from "./dom.js";
 import { eventsRequest, inOrderOfTime } from "./events.js";
-import { formatDuration, formatTime } from "./format.js";
+import { formatCount, formatDuration, formatList, formatNumber, formatTime } from "./format.js";
 import { holders, isAnycast } from "./placement.js";
+import { currentRoute, setQuery } from "./route.js";
 import {
   filterSelect,
   matchesSearch,
@@ -18,7 +19,8 @@ import {
 
 const MAX_EVENTS = 5000;
 const ROWS_PER_PAGE = 25;
-const MAX_PERIODS_PER_ROW = 60;
+/** In a row with more periods, neighbours share a bar if together they are shorter than one part in this many. */
+const BARS_PER_ROW = 60;
 const MIN_RANGE_MS = 10_000;
 /** The number of `.node-N` classes in the style sheet. */
 const NODE_COLOURS = 6;
@@ -49,7 +51,19 @@ export function transfersRequest(vip) {
 }
 
 export function rangeSelect(query) {
-  return filterSelect(query, "range", "Time range", RANGES);
+  return zoomOutButton(query) ?? filterSelect(query, "range", "Time range", RANGES);
+}
+
+/** Returns null unless the user has zoomed in. */
+export function zoomOutButton(query) {
+  return zoomedRange(query) && h("button", { onclick: () => setQuery({ from: null, to: null }) }, "Zoom out");
+}
+
+/** Returns `{ start, end }` if the user has zoomed in on a shared bar. */
+function zoomedRange(query) {
+  const start = Number(query.from);
+  const end = Number(query.to);
+  return start < end ? { start, end } : null;
 }
 
 /** Shows the first `maxRows` of `vips`, or all of them in pages. */
@@ -63,8 +77,9 @@ export function timeline({ status, query, now }, vips, events, { maxRows } = {})
     for (const name of event.vips) byVip.get(name)?.push(event);
   }
   const oldest = lastEvidence(transfers[0]);
-  const end = Math.max(now, transfers.at(-1).time);
-  const start = end - (Number(query.range) * 1000 || Math.max(end - oldest, MIN_RANGE_MS));
+  const present = Math.max(now, transfers.at(-1).time);
+  const length = Number(query.range) * 1000 || Math.max(present - oldest, MIN_RANGE_MS);
+  const { start, end } = zoomedRange(query) ?? { start: present - length, end: present };
   const directors = status.nodes.filter((node) => node.role === "director").map((node) => node.name);
   const colourOf = (node) => {
     if (node === null) return "vacant";
@@ -76,13 +91,16 @@ export function timeline({ status, query, now }, vips, events, { maxRows } = {})
 
   const track = (lease, vip) => {
     const { director } = lease;
-    const periods = holdingPeriods(lease, oldest, end).filter((period) => period.end >= start);
+    const periods = holdingPeriods(lease, oldest, present);
     const latest = periods.at(-1);
     if (latest?.holder && latest.holder !== UNKNOWN) latest.isUnconfirmed = !isServing(latest.holder, vip, status);
     // One director's withdrawal of an anycast VIP is no outage.
     const withdrawn = { label: `${director} withdrawn`, colour: "withdrawn" };
     const look = (node) => (director && !node ? withdrawn : { label: labelOf(node), colour: colourOf(node) });
-    const bars = periods.slice(-MAX_PERIODS_PER_ROW).map((period) => bar(period, start, end, look(period.holder)));
+    const visible = periods.filter((period) => period.end >= start && period.start <= end);
+    const bars = groupShortPeriods(visible, end - start).map((group) =>
+      group.length > 1 ? sharedBar(group, start, end, look) : periodBar(group[0], start, end, look(group[0].holder)),
+    );
     return h("div.track", { key: director ?? "" }, bars);
   };
   const row = (vip) => {
@@ -98,7 +116,10 @@ export function timeline({ status, query, now }, vips, events, { maxRows } = {})
 
   const lastMoved = new Map(vips.map((vip) => [vip, byVip.get(vip.name).at(-1)?.time ?? 0]));
   const sorted = [...vips].sort((a, b) => lastMoved.get(b) - lastMoved.get(a));
-  return maxRows ? chart(sorted.slice(0, maxRows)) : paged(sorted, query, chart, { size: ROWS_PER_PAGE });
+  return [
+    maxRows ? chart(sorted.slice(0, maxRows)) : paged(sorted, query, chart, { size: ROWS_PER_PAGE }),
+    events.length === MAX_EVENTS && note(`The timeline covers the latest ${formatNumber(MAX_EVENTS)} VIP events.`),
+  ];
 }
 
 /** The history can lag behind the status, and has no event for a failure while there is no quorum. */
@@ -160,24 +181,67 @@ function lastEvidence({ time, transfer }) {
   return time - (transfer.outage_ms ?? 0) - (transfer.unknown_ms ?? 0);
 }
 
-function bar(period, start, end, { label, colour }) {
-  const percent = (time) => (100 * (Math.max(time, start) - start)) / (end - start);
-  const [left, right] = [percent(period.start), percent(period.end)];
-  const holder = label + (period.isUnconfirmed ? " (last known)" : "");
-  const title = `${holder} from ${formatTime(period.start)}, for ${formatDuration(period.end - period.start)}`;
-  const cause = period.event?.message ?? "The start of this period is not in the history.";
+/** Returns the periods of each bar. The last period always has its own. `range` is the row's length in milliseconds. */
+function groupShortPeriods(periods, range) {
+  if (periods.length <= BARS_PER_ROW) return periods.map((period) => [period]);
+
+  const groups = [];
+  for (const period of periods.slice(0, -1)) {
+    const group = groups.at(-1);
+    if (group && period.end - group[0].start <= range / BARS_PER_ROW) group.push(period);
+    else groups.push([period]);
+  }
+  return [...groups, periods.slice(-1)];
+}
+
+function periodBar(period, start, end, { label, colour }) {
+  const name = label + (period.isUnconfirmed ? " (last known)" : "");
+  const detail = period.event?.message ?? "The start of this period is not in the history.";
+  return bar({ ...period, name, colour, detail }, start, end);
+}
+
+/** One bar for several short periods. It zooms in on them when it is activated. */
+function sharedBar(periods, start, end, look) {
+  const span = { key: `from ${periods[0].key}`, start: periods[0].start, end: periods.at(-1).end };
+  const labels = new Set(periods.map((period) => look(period.holder).label));
+  const outages = periods.filter((period) => look(period.holder).colour === "vacant");
+  const downtime = outages.reduce((total, period) => total + period.end - period.start, 0);
+
+  const sentences = [
+    `${formatList([...labels], NODE_COLOURS)}.`,
+    outages.length > 0 && `${formatCount(outages.length, "outage")}, ${formatDuration(downtime)} in total.`,
+    "Click or press Enter to zoom in.",
+  ];
+  const appearance = {
+    name: formatCount(periods.length, "period"),
+    colour: outages.length > 0 ? "shared interrupted" : "shared",
+    detail: sentences.filter(Boolean).join(" "),
+  };
+  const onclick = () => setQuery({ from: span.start, to: span.end + 1, page: currentRoute().query.page });
+  return bar({ ...span, ...appearance, onclick }, start, end);
+}
+
+function bar({ key = "initial", name, colour, detail, onclick, ...span }, start, end) {
+  const percent = (time) => (100 * (Math.min(Math.max(time, start), end) - start)) / (end - start);
+  const [left, right] = [percent(span.start), percent(span.end)];
+  const title = `${name} from ${formatTime(span.start)}, for ${formatDuration(span.end - span.start)}`;
+  const onkeydown = ({ key, target }) => {
+    if (key === "Escape") target.blur();
+    if (key === "Enter") onclick?.();
+  };
   return h(
     "div.period",
     {
-      key: period.key ?? "initial",
+      key,
       class: `${colour} ${left > 50 ? "late" : "early"}`,
       style: { left: `min(${left}%, 100% - var(--min-width))`, width: `${right - left}%` },
       tabindex: 0,
-      role: "img",
-      "aria-label": `${title}. ${cause}`,
-      onkeydown: (event) => event.key === "Escape" && event.target.blur(),
+      role: onclick ? "button" : "img",
+      "aria-label": `${title}. ${detail}`,
+      onclick,
+      onkeydown,
     },
-    h("div.name", h("span", holder)),
-    h("div.tooltip", h("strong", title), h("p.message", cause)),
+    h("div.name", h("span", name)),
+    h("div.tooltip", h("strong", title), h("p.message", detail)),
   );
 }
