@@ -45,6 +45,7 @@ const ASSETS: &[Asset] = &[
     asset!("commands.js"),
     asset!("configuration.js"),
     asset!("details.js"),
+    asset!("dialog.js"),
     asset!("dom.js"),
     asset!("events.js"),
     asset!("format.js"),

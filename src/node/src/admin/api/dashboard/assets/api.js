@@ -8,11 +8,12 @@ const MIN_CLOCK_OFFSET_MS = 3000;
 
 let clockOffsetMs = 0;
 
-/** A failed request. `status` is the HTTP status, or 0 if there was no response. */
+/** A failed request. `status` is the HTTP status, or 0 if there was no response. A proxy can respond too. */
 export class ApiError extends Error {
-  constructor(message, status) {
+  constructor(message, status, { isFromDaemon = false } = {}) {
     super(message);
     this.status = status;
+    this.isFromDaemon = isFromDaemon;
   }
 }
 
@@ -67,6 +68,8 @@ async function request(url, timeoutMs, options) {
   } catch {
     throw new ApiError(`HTTP status ${response.status}, and the response is not JSON`, response.status);
   }
-  if (!response.ok) throw new ApiError(body.error ?? `HTTP status ${response.status}`, response.status);
-  return body;
+  if (response.ok) return body;
+
+  const isFromDaemon = typeof body?.error === "string";
+  throw new ApiError(isFromDaemon ? body.error : `HTTP status ${response.status}`, response.status, { isFromDaemon });
 }

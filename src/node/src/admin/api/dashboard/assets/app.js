@@ -6,6 +6,7 @@
 import { nodeTime } from "./api.js";
 import { configurationPage, revisionPage } from "./configuration.js";
 import { detailsPage } from "./details.js";
+import { updateDialog } from "./dialog.js";
 import { h, render } from "./dom.js";
 import { eventsPage } from "./events.js";
 import { formatDuration, formatList, formatTime } from "./format.js";
@@ -62,6 +63,7 @@ function draw() {
     h("div.top", header(status, health, isStale), h("div", { id: "banner", role: "alert" }, banner(status, isStale))),
     h("main", { key: `${route.page}/${route.name}`, class: isStale && "stale" }, content),
   );
+  updateDialog(status, isStale);
 }
 
 function header(status, health, isStale) {

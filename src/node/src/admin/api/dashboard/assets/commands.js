@@ -1,15 +1,22 @@
-// The operator's commands, and the dialog that confirms them.
+// The operator's commands, as requests for the dialog.
 
-import { get, sendCommand } from "./api.js";
-import { h, render } from "./dom.js";
+import { openDialog } from "./dialog.js";
 import { formatCount, formatList } from "./format.js";
 import { describePlacement, isAnycast } from "./placement.js";
-import { currentToken, saveToken, tokenField, tokenSetupHelp } from "./token.js";
-import { callout } from "./widgets.js";
 
-const dialog = document.getElementById("command");
-/** The open dialog. A response to an earlier one must not replace it. */
-let current = null;
+export const confirmMove = confirmer("vips", describeMove);
+export const confirmUnpin = confirmer("vips", describeUnpin);
+export const confirmDrain = confirmer("nodes", describeDrain);
+export const confirmUndrain = confirmer("nodes", describeUndrain);
+
+/** Returns a function that opens the dialog for a VIP or node. `list` is the field of the status that contains it. */
+function confirmer(list, describe) {
+  return ({ name }) =>
+    openDialog((status) => {
+      const subject = status[list].find((item) => item.name === name);
+      return subject ? describe(subject, status) : null;
+    });
+}
 
 /** The name of a VIP group needs no quotes in a shell, but may start with `-`. */
 function formatVipCommand(verb, name, ...options) {
@@ -17,7 +24,7 @@ function formatVipCommand(verb, name, ...options) {
   return `hamesh vip ${verb} ${words.join(" ")}`;
 }
 
-export function confirmMove(vip, status) {
+function describeMove(vip, status) {
   const others = status.nodes
     .filter((node) => node.role === "director" && node.name !== vip.holder)
     .map((node) => node.name);
@@ -28,7 +35,7 @@ export function confirmMove(vip, status) {
       .filter((name) => !vip.standbys.includes(name))
       .map((name) => ({ value: name, label: `${name} (${obstacle(name)})` })),
   ];
-  openDialog({
+  return {
     title: `Move ${vip.name}`,
     action: "Move",
     text: [
@@ -40,133 +47,53 @@ export function confirmMove(vip, status) {
     choices,
     command: (to) => ({ move_vip: { vip: vip.name, to } }),
     cli: (to) => formatVipCommand("move", vip.name, "--to", to ?? "NODE"),
-  });
+  };
 }
 
-export function confirmUnpin(vip) {
-  openDialog({
+function describeUnpin(vip) {
+  return {
     title: `Unpin ${vip.name}`,
     action: "Unpin",
-    text: [`Priorities apply again, so ${vip.name} may move from ${vip.pinned} to a node with a higher priority.`],
+    text: [
+      `${vip.name} ${describePlacement(vip)}.`,
+      vip.pinned ? "Priorities apply again, so it may move to a node with a higher priority." : "It is not pinned.",
+    ],
     command: () => ({ unpin_vip: { vip: vip.name } }),
     cli: () => formatVipCommand("unpin", vip.name),
-  });
+  };
 }
 
-export function confirmDrain(node, status) {
+function describeDrain(node, status) {
   const names = (vips) => formatList(vips.map((vip) => vip.name));
+  const force = node.drain_risk !== null;
   const held = status.vips.filter((vip) => vip.holder === node.name);
   const announced = status.vips.filter((vip) => isAnycast(vip) && vip.announced_by.includes(node.name));
-  openDialog({
+  return {
     title: `Drain ${node.name}`,
     action: "Drain",
     text: [
       held.length > 0 && `${formatCount(held.length, "VIP")} will move to other nodes: ${names(held)}.`,
       announced.length > 0 && `${node.name} will withdraw ${names(announced)}.`,
       held.length + announced.length === 0 && `${node.name} serves no VIP.`,
+      node.drained && `${node.name} is drained already.`,
       `${node.name} stays drained until you undrain it.`,
     ],
-    warning: node.drain_risk && `This will be refused, because ${node.drain_risk}.`,
-    command: () => ({ drain_node: { node: node.name } }),
-    cli: () => `hamesh node drain ${node.name}`,
-  });
+    warning: !status.cluster.quorum && `${status.node} has no quorum, so the drain is likely to fail.`,
+    risk: force && `It is not safe to take ${node.name} out of service: ${node.drain_risk}.`,
+    command: () => ({ drain_node: { node: node.name, force } }),
+    cli: () => `hamesh node drain ${node.name}${force ? " --force" : ""}`,
+  };
 }
 
-export function confirmUndrain(node) {
-  openDialog({
+function describeUndrain(node) {
+  return {
     title: `Undrain ${node.name}`,
     action: "Undrain",
-    text: [`${node.name} returns to service. VIPs for which it has the highest priority may move to it.`],
+    text: [
+      node.drained ? `${node.name} returns to service.` : `${node.name} is not drained.`,
+      "VIPs for which it has the highest priority may move to it.",
+    ],
     command: () => ({ undrain_node: { node: node.name } }),
     cli: () => `hamesh node undrain ${node.name}`,
-  });
-}
-
-async function openDialog(request) {
-  const state = { request, choice: request.choices?.[0]?.value, token: currentToken() };
-  current = state;
-  draw(state);
-  dialog.showModal();
-  try {
-    state.access = await get("v1/access");
-  } catch (error) {
-    state.error = `Cannot reach the daemon: ${error.message}.`;
-  }
-  draw(state);
-}
-
-async function submit(state) {
-  if (state.isPending || state.output) return;
-  Object.assign(state, { isPending: true, error: null });
-  draw(state);
-  try {
-    state.output = await sendCommand(state.request.command(state.choice), state.token.trim());
-    saveToken(state.token);
-  } catch (error) {
-    const advice = error.status === 0 ? ". The command may still take effect; check the events" : "";
-    state.error = `${state.request.action} failed: ${error.message}${advice}`;
-  }
-  state.isPending = false;
-  draw(state);
-  if (state === current && state.output) dialog.querySelector("button").focus();
-}
-
-function draw(state) {
-  if (state !== current) return;
-  const { request, access, output, error, isPending } = state;
-  const canSend = access?.write || access?.token_accepted;
-  const onsubmit = (event) => {
-    event.preventDefault();
-    if (canSend) submit(state);
   };
-  const oninput = (event) => (state.token = event.target.value);
-  render(
-    dialog,
-    h(
-      "form",
-      { onsubmit },
-      h("h2", { id: "command-title" }, request.title),
-      !output && [
-        h("p", request.text.filter(Boolean).join(" ")),
-        request.warning && callout("warning", request.warning),
-        request.choices && targetField(state),
-        canSend && !access.write && tokenField({ value: state.token, oninput }),
-        access && !canSend && readOnlyHelp(state),
-      ],
-      h("div", { role: "status" }, error && callout("critical", error), output && callout("ok", output)),
-      h(
-        "div.buttons",
-        h(
-          "button",
-          { type: "button", onclick: () => dialog.close() },
-          canSend && !output && !isPending ? "Cancel" : "Close",
-        ),
-        canSend &&
-          !output &&
-          h(
-            "button.primary",
-            { type: "submit", "aria-disabled": String(!!isPending) },
-            isPending ? "Waiting…" : request.action,
-          ),
-      ),
-    ),
-  );
-}
-
-function targetField(state) {
-  const onchange = (event) => {
-    state.choice = event.target.value;
-    draw(state);
-  };
-  const options = state.request.choices.map(({ value, label }) => h("option", { value }, label));
-  return h("label", "Move to", h("select", { required: true, value: state.choice ?? "", onchange }, options));
-}
-
-function readOnlyHelp({ request, choice }) {
-  return h(
-    "div.help",
-    h("p", h("strong", "This listener is read-only. "), "Run the command as root on a director:"),
-    h("pre", request.cli(choice)),
-    tokenSetupHelp("allow changes from the dashboard"),
-  );
 }

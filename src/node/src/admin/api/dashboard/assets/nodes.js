@@ -31,7 +31,7 @@ export function nodeTable(status) {
       h("td.unlabelled", node.role),
       hasRacks && h("td.rack.unlabelled", node.rack, node.rack_kind === "subnet" && tag("subnet")),
       h("td.mono.unlabelled", node.address),
-      h("td.actions", drainButton(node, status)),
+      h("td.actions", drainButton(node)),
     );
   const headers = ["Node", "State", "VIPs", "Role", hasRacks && "Rack", "Address", h("span.hidden", "Actions")];
   return table(headers, status.nodes.map(row), "This node has not received the list of members yet.");
@@ -57,7 +57,7 @@ function servedVips(node, status) {
   return h("a", { href: href(["vips"], { holder: node.name }) }, label);
 }
 
-function drainButton(node, status) {
+function drainButton(node) {
   const [action, confirm] = node.drained ? ["Undrain", confirmUndrain] : ["Drain", confirmDrain];
-  return h("button", { "aria-label": `${action} ${node.name}`, onclick: () => confirm(node, status) }, `${action}…`);
+  return h("button", { "aria-label": `${action} ${node.name}`, onclick: () => confirm(node) }, `${action}…`);
 }

@@ -88,7 +88,7 @@ export const vipPage = {
     const ownership = ({ events }) => timeline(context, [vip], events);
     const events = (explanation) => eventTable(newestFirst(explanation.events));
     return [
-      pageTitle(name, healthBadge(vip), h("div.controls", actions(vip, status))),
+      pageTitle(name, healthBadge(vip), h("div.controls", actions(vip))),
       section(
         "explanation",
         "Placement",
@@ -136,7 +136,7 @@ export function vipTable(vips, status) {
       h("td.holder", servedBy(vip)),
       h("td", formatList(vip.standbys) || (isAnycast(vip) ? "–" : h("span.bad", "none"))),
       h("td.outlook", nextFailure(vip)),
-      h("td.actions", actions(vip, status)),
+      h("td.actions", actions(vip)),
     );
   const headers = ["VIP", "Address", "Health", "Served by", "Standbys", "Next failure"];
   return table(
@@ -171,10 +171,10 @@ function nextFailure(vip) {
   return h("span.finding.warning", icon("warning"), text);
 }
 
-function actions(vip, status) {
+function actions(vip) {
   if (isAnycast(vip)) return [];
   const button = (label, confirm) =>
-    h("button", { "aria-label": `${label} ${vip.name}`, onclick: () => confirm(vip, status) }, `${label}…`);
+    h("button", { "aria-label": `${label} ${vip.name}`, onclick: () => confirm(vip) }, `${label}…`);
   return [vip.pinned && button("Unpin", confirmUnpin), button("Move", confirmMove)];
 }
 
