@@ -21,6 +21,11 @@ export function h(selector, ...children) {
   return { tag, key, props, children: flatten(children) };
 }
 
+/** Whether any text in `children` or their descendants contains `phrase`. */
+export function containsText(children, phrase) {
+  return children.some((child) => child.text?.includes(phrase) || containsText(child.children ?? [], phrase));
+}
+
 /** Makes `children` the content of `parent`. */
 export function render(parent, ...children) {
   const focused = document.activeElement;

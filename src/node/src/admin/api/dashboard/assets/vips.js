@@ -134,7 +134,7 @@ export function vipTable(vips, status) {
       h("td.mono.line", formatList(vip.addresses, 2)),
       h("td.bare", healthBadge(vip)),
       h("td.holder", servedBy(vip)),
-      h("td", formatList(vip.standbys) || (isAnycast(vip) ? "–" : h("span.bad", "none"))),
+      h("td.standbys", formatList(vip.standbys) || (isAnycast(vip) ? "–" : h("span.bad", "none"))),
       h("td.outlook", nextFailure(vip)),
       h("td.actions", actions(vip)),
     );

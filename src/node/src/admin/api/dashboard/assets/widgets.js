@@ -1,11 +1,13 @@
 // Elements that several pages use.
 
-import { h } from "./dom.js";
+import { containsText, h } from "./dom.js";
 import { formatNumber, formatTime } from "./format.js";
 import { href, setQuery } from "./route.js";
 
 export const PAGE_SIZE = 50;
 const MAX_VIP_LINKS = 3;
+/** The daemon sends this instead of private text, unless the request has the API token. */
+const HIDDEN_TEXT = "⟦hidden⟧";
 
 /** Each tone has its own shape as well as its own colour. The paths fit a 16 by 16 box. */
 const ICONS = {
@@ -75,7 +77,17 @@ export function vipLinks(names) {
 /** `id` names the section within its page. `controls` appear beside the title. */
 export function section(id, title, controls, ...content) {
   const heading = h("div.heading", h("h2", title), h("div.controls", controls));
-  return h("section.panel", { id, key: id, "aria-label": title }, heading, ...content);
+  const hasHiddenText = containsText(h("div", content).children, HIDDEN_TEXT);
+  return h("section.panel", { id, key: id, "aria-label": title }, heading, content, hasHiddenText && revealHelp());
+}
+
+function revealHelp() {
+  return h(
+    "p.note.reveal",
+    `${HIDDEN_TEXT} stands for text that can contain secrets, such as the output of a script. To show it, `,
+    h("a", { href: href(["configuration"]) }, "send the API token"),
+    " and come back, or use the command line on the node.",
+  );
 }
 
 export function pageTitle(title, ...extras) {
