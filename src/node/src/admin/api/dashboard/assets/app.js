@@ -43,6 +43,8 @@ function navigate() {
   page = (route.name && tab.detail) || tab.list;
   const isSamePage = previous?.page === route.page && previous?.name === route.name;
   live.watch(page.requests?.(route) ?? {}, { keepData: isSamePage });
+  // The status must not be older than the resources beside it.
+  if (!isSamePage) live.poll();
   draw();
   if (previous && !isSamePage) {
     scrollTo(0, 0);
@@ -103,4 +105,3 @@ addEventListener("hashchange", navigate);
 // The header counts the age of stale data.
 setInterval(() => !document.hidden && live.status.isStale && draw(), CLOCK_INTERVAL_MS);
 navigate();
-live.poll();
