@@ -17,6 +17,11 @@ pub const PROGRAMS: [&str; 2] = ["chromium", "chromedriver"];
 pub const ENTER: &str = "\u{e007}";
 pub const ESCAPE: &str = "\u{e00c}";
 
+/// chromedriver's default options that would spare hidden tabs the usual delays.
+const NO_THROTTLING: [&str; 2] = [
+    "disable-background-timer-throttling",
+    "disable-backgrounding-occluded-windows",
+];
 const DRIVER_PORT: u16 = 9515;
 /// The key of an element reference (WebDriver, section 12).
 const ELEMENT_KEY: &str = "element-6066-11e4-a52e-4f735466cecf";
@@ -50,7 +55,7 @@ impl Browser {
             "--window-size=1280,1100",
         ];
         let capabilities = json!({
-            "goog:chromeOptions": { "args": arguments },
+            "goog:chromeOptions": { "args": arguments, "excludeSwitches": NO_THROTTLING },
             "goog:loggingPrefs": { "browser": "ALL", "performance": "ALL" },
         });
         let reply = request(
@@ -74,6 +79,32 @@ impl Browser {
 
     pub fn open(&self, url: &str) -> Result<()> {
         self.post("/url", &json!({ "url": url })).map(drop)
+    }
+
+    /// Switches to a new tab, which hides the previous one.
+    pub fn open_tab(&self, url: &str) -> Result<()> {
+        let tab = self.post("/window/new", &json!({ "type": "tab" }))?;
+        self.post("/window", &json!({ "handle": tab["handle"] }))?;
+        self.open(url)
+    }
+
+    /// Returns the titles of the tabs whose URL starts with `prefix`. No tab becomes visible.
+    pub fn tab_titles(&self, prefix: &str) -> Result<Vec<String>> {
+        let reply = self.devtools("Target.getTargets", &json!({}))?;
+        let targets = reply["targetInfos"].as_array().context("no targets")?;
+        let has_prefix = |url: &str| url.starts_with(prefix);
+        Ok(targets
+            .iter()
+            .filter(|target| target["url"].as_str().is_some_and(has_prefix))
+            .filter_map(|target| target["title"].as_str())
+            .map(str::to_owned)
+            .collect())
+    }
+
+    /// Stops the scripts of the current tab, as a browser does to save energy.
+    pub fn suspend_tab(&self) -> Result<()> {
+        self.devtools("Page.setWebLifecycleState", &json!({ "state": "frozen" }))
+            .map(drop)
     }
 
     /// Returns the value of a JavaScript expression.

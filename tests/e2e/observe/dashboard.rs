@@ -19,9 +19,9 @@ use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-const TOKEN: &str = "correct-horse-battery-staple";
+pub(super) const TOKEN: &str = "correct-horse-battery-staple";
 const SCRIPT_OUTPUT: &str = "<img src=//example.org/x onerror=alert(1)> <b>disk full</b>";
-const TRACKER_AND_SERVICE: &str = r#"track = [{ script = "check" }]
+pub(super) const TRACKER_AND_SERVICE: &str = r#"track = [{ script = "check" }]
 
 [track_script.check]
 command = ["/bin/sh", "-c", "! cat /run/fail"]
@@ -61,7 +61,7 @@ const INTERNAL_TERMS: &str = "\
         .join(' ')
         .match(/raft|leader|voter|token|gate/gi)";
 /// Lists the elements that extend beyond the window, or that scroll or clip their content sideways.
-const OVERFLOWING_ELEMENTS: &str = "\
+pub(super) const OVERFLOWING_ELEMENTS: &str = "\
     [...document.querySelectorAll('body *:not(.hidden, .period *, input, select)')]
         .filter((e) => e.checkVisibility())
         .filter((e) => e.getBoundingClientRect().right > innerWidth || e.scrollWidth > e.clientWidth + 1)
@@ -80,10 +80,10 @@ const LABEL_VISIBILITIES: &str = "\
         return text.right > box.right + 1 ? 'part' : 'all';
     }))]";
 
-const HOLDER: &str = "tr[data-vip=web] .holder";
+pub(super) const HOLDER: &str = "tr[data-vip=web] .holder";
 const NEXT_FAILURE: &str = "tr[data-vip=web] .outlook";
-const CONFIRM: &str = "dialog button[type=submit]";
-const TOKEN_FIELD: &str = "dialog input[type=password]";
+pub(super) const CONFIRM: &str = "dialog button[type=submit]";
+pub(super) const TOKEN_FIELD: &str = "dialog input[type=password]";
 const SEARCH: &str = "input[type=search]";
 
 pub fn cases() -> Vec<TestCase> {
@@ -662,7 +662,7 @@ fn pages_a_large_configuration(dir: &Path) -> Result<()> {
 
 /// Starts a real server. Its backlog holds the connections of all TCP checks, so it need not accept
 /// them.
-fn listen(host: &Host, port: u16) -> Result<Socket> {
+pub(super) fn listen(host: &Host, port: u16) -> Result<Socket> {
     let socket = host
         .netns()
         .run(|| Ok(Socket::new(Domain::IPV4, Type::STREAM, None)?))?;
@@ -675,7 +675,7 @@ fn base_url() -> String {
     format!("http://{METRICS_ADDRESS}/")
 }
 
-fn open_dashboard(host: &Host, page: &str) -> Result<Browser> {
+pub(super) fn open_dashboard(host: &Host, page: &str) -> Result<Browser> {
     let browser = Browser::start(host)?;
     // The browser's own start page is not part of the test.
     browser.open("about:blank")?;
@@ -686,13 +686,13 @@ fn open_dashboard(host: &Host, page: &str) -> Result<Browser> {
 }
 
 /// Enters the token on the configuration page. The other pages then show the output of scripts.
-fn enter_token(browser: &Browser) -> Result<()> {
+pub(super) fn enter_token(browser: &Browser) -> Result<()> {
     browser.fill("#text input", &format!("{TOKEN}{ENTER}"))?;
     browser.wait_text("#text pre", &["[vip.web]"])
 }
 
 /// Waits until the timeline shows `phrases` when its latest period has the keyboard focus.
-fn wait_latest_period(browser: &Browser, phrases: &[&str]) -> Result<()> {
+pub(super) fn wait_latest_period(browser: &Browser, phrases: &[&str]) -> Result<()> {
     let labels = phrases
         .iter()
         .map(|phrase| format!("[aria-label*='{phrase}']"))

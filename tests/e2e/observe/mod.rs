@@ -1,13 +1,15 @@
 //! What operators see: events, status, the HTTP API, the dashboard, metrics and logs.
 
 mod api;
-mod browser;
+pub mod browser;
 mod dashboard;
+mod dashboard_nginx;
 pub mod demo;
 mod doctor;
 mod events;
 mod host_routes;
 mod logs;
+pub mod nginx;
 mod prometheus;
 mod service;
 mod shell;
@@ -19,6 +21,7 @@ pub fn cases() -> Vec<TestCase> {
     let topics = [
         api::cases(),
         dashboard::cases(),
+        dashboard_nginx::cases(),
         demo::cases(),
         doctor::cases(),
         events::cases(),

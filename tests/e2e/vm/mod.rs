@@ -11,6 +11,7 @@
 mod anycast;
 mod clocks;
 pub mod daemon;
+mod dashboard;
 mod deployment;
 mod failed_server;
 mod interfaces;
@@ -204,6 +205,12 @@ const FULL_BOOTS: &[Boot] = &[
         vm: GUEST,
         programs: &["ip", "sysctl", "nginx"],
         checks: checks![recipe::direct_routing_balances_and_fails_over],
+    },
+    Boot {
+        name: "vm::dashboard_graphs_real_traffic",
+        vm: GUEST,
+        programs: &["ip", "nginx", "chromium", "chromedriver"],
+        checks: checks![dashboard::graphs_follow_the_traffic],
     },
     Boot {
         name: "vm::demo_balances_requests",
