@@ -1,11 +1,12 @@
 // The entry point: selects the page, and draws the header and the banners around it.
 //
-// A page is `{ requests(route), render(context) }`. `requests` returns the URLs to load, by name. The context has the
-// route's `name` and `query`, the `status`, the `now` of that status in milliseconds, and the polled `resources`.
+// A page is `{ requests(route), render(context) }`. `requests` returns the resources to load, by name. The context has
+// the route's `name` and `query`, the `status`, the `now` of that status in milliseconds, and the polled `resources`.
 
 import { nodeTime } from "./api.js";
 import { configurationPage, revisionPage } from "./configuration.js";
 import { detailsPage } from "./details.js";
+import { updateDialog } from "./dialog.js";
 import { h, render } from "./dom.js";
 import { eventsPage } from "./events.js";
 import { formatDuration, formatList, formatTime } from "./format.js";
@@ -42,6 +43,8 @@ function navigate() {
   page = (route.name && tab.detail) || tab.list;
   const isSamePage = previous?.page === route.page && previous?.name === route.name;
   live.watch(page.requests?.(route) ?? {}, { keepData: isSamePage });
+  // The status must not be older than the resources beside it.
+  if (!isSamePage) live.poll();
   draw();
   if (previous && !isSamePage) {
     scrollTo(0, 0);
@@ -51,7 +54,7 @@ function navigate() {
 
 function draw() {
   const { data: status, time: now } = live.status;
-  const isStale = status !== null && live.isStale;
+  const isStale = status !== null && live.status.isStale;
   const health = status && !isStale ? HEALTH[status.health] : UNKNOWN;
   document.title = status ? `${isStale ? "Stale" : health.label} · ${status.cluster.name} · hamesh` : "hamesh";
   const content = status
@@ -62,6 +65,7 @@ function draw() {
     h("div.top", header(status, health, isStale), h("div", { id: "banner", role: "alert" }, banner(status, isStale))),
     h("main", { key: `${route.page}/${route.name}`, class: isStale && "stale" }, content),
   );
+  updateDialog(status, isStale);
 }
 
 function header(status, health, isStale) {
@@ -98,7 +102,6 @@ function banner(status, isStale) {
 }
 
 addEventListener("hashchange", navigate);
-// The data can become stale without any response arriving.
-setInterval(() => !document.hidden && live.isStale && draw(), CLOCK_INTERVAL_MS);
+// The header counts the age of stale data.
+setInterval(() => !document.hidden && live.status.isStale && draw(), CLOCK_INTERVAL_MS);
 navigate();
-live.poll();

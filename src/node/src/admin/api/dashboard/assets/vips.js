@@ -9,7 +9,7 @@ import { holders, isAnycast, isDown, isExposed } from "./placement.js";
 import { problemSection } from "./problems.js";
 import { href } from "./route.js";
 import { serviceTable, sortServices } from "./services.js";
-import { rangeSelect, timeline, transfersUrl } from "./timeline.js";
+import { rangeSelect, timeline, transfersRequest } from "./timeline.js";
 import { resourceSection, trackerTable } from "./trackers.js";
 import {
   HEALTH,
@@ -77,18 +77,18 @@ export const vipsPage = {
 };
 
 export const vipPage = {
-  requests: ({ name }) => ({ explanation: buildUrl(["v1", "vips", name]), transfers: transfersUrl(name) }),
+  requests: ({ name }) => ({ explanation: buildUrl(["v1", "vips", name]), transfers: transfersRequest(name) }),
 
   render(context) {
     const { status, name, query, resources } = context;
     const vip = status.vips.find((vip) => vip.name === name);
     if (!vip)
       return [pageTitle(name), note("There is no such VIP. ", h("a", { href: href(["vips"]) }, "Show all VIPs"))];
-    const services = sortServices(status.services.filter((service) => service.vip === name));
+    const services = sortServices(status.services.filter((service) => service.vip === name), status);
     const ownership = ({ events }) => timeline(context, [vip], events);
     const events = (explanation) => eventTable(newestFirst(explanation.events));
     return [
-      pageTitle(name, healthBadge(vip), h("div.controls", actions(vip, status))),
+      pageTitle(name, healthBadge(vip), h("div.controls", actions(vip))),
       section(
         "explanation",
         "Placement",
@@ -107,7 +107,7 @@ export const vipPage = {
           "services",
           "Services",
           services.length > PAGE_SIZE && h("a", { href: href(["services"], { search: name }) }, "All services"),
-          serviceTable(services.slice(0, PAGE_SIZE)),
+          serviceTable(services.slice(0, PAGE_SIZE), status),
         ),
       section(
         "events",
@@ -134,9 +134,9 @@ export function vipTable(vips, status) {
       h("td.mono.line", formatList(vip.addresses, 2)),
       h("td.bare", healthBadge(vip)),
       h("td.holder", servedBy(vip)),
-      h("td", formatList(vip.standbys) || (isAnycast(vip) ? "–" : h("span.bad", "none"))),
+      h("td.standbys", formatList(vip.standbys) || (isAnycast(vip) ? "–" : h("span.bad", "none"))),
       h("td.outlook", nextFailure(vip)),
-      h("td.actions", actions(vip, status)),
+      h("td.actions", actions(vip)),
     );
   const headers = ["VIP", "Address", "Health", "Served by", "Standbys", "Next failure"];
   return table(
@@ -171,10 +171,10 @@ function nextFailure(vip) {
   return h("span.finding.warning", icon("warning"), text);
 }
 
-function actions(vip, status) {
+function actions(vip) {
   if (isAnycast(vip)) return [];
   const button = (label, confirm) =>
-    h("button", { "aria-label": `${label} ${vip.name}`, onclick: () => confirm(vip, status) }, `${label}…`);
+    h("button", { "aria-label": `${label} ${vip.name}`, onclick: () => confirm(vip) }, `${label}…`);
   return [vip.pinned && button("Unpin", confirmUnpin), button("Move", confirmMove)];
 }
 
