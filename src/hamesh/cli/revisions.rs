@@ -20,8 +20,8 @@ use hamesh_node::admin::api::revisions::{
 };
 use hamesh_node::admin::rollout::{Change, Plan};
 use hamesh_node::admin::status::problem_kind::INCOMPATIBLE_ROUTER;
-use hamesh_node::cluster::history::Problem;
 use hamesh_node::host::allow_list::{AllowList, list_items};
+use hamesh_node::problem::Problem;
 use similar::TextDiff;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

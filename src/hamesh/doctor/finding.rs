@@ -2,7 +2,7 @@
 
 use derive_more::Display;
 use hamesh_model::text::list_first;
-use hamesh_node::cluster::history::Problem;
+use hamesh_node::problem::Problem;
 use serde::Serialize;
 
 /// The fix for a finding that has no more specific one.

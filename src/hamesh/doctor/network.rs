@@ -9,7 +9,7 @@ use hamesh_node::admin::status::connection;
 use hamesh_node::admin::status::problem_kind::LINK_DOWN;
 use hamesh_node::admin::status::report::{NodeStatus, Status};
 use hamesh_node::admin::status::survey::Survey;
-use hamesh_node::cluster::history::Problem;
+use hamesh_node::problem::Problem;
 use jiff::SignedDuration;
 use std::io;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};

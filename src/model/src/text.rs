@@ -70,6 +70,19 @@ pub fn list_first(shown: usize, items: impl IntoIterator<Item: ToString>) -> Str
     }
 }
 
+/// Lists up to three names, or else two and the number of the others.
+pub fn summarize_names(names: &[String]) -> String {
+    const MAX_ITEMS: usize = 3;
+
+    // The number of omitted names takes the place of the last item.
+    let listed = if names.len() > MAX_ITEMS {
+        MAX_ITEMS - 1
+    } else {
+        MAX_ITEMS
+    };
+    list_first(listed, names)
+}
+
 /// Makes text from a script, a server or another node safe to print on a terminal.
 ///
 /// Control characters become spaces, and a text longer than 1,000 characters ends in `…`.

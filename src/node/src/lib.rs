@@ -14,6 +14,7 @@ pub mod failover;
 #[cfg(test)]
 mod golden_tests;
 pub mod host;
+pub mod problem;
 #[expect(missing_docs, reason = "public only for the commands")]
 pub mod process;
 #[cfg(test)]

@@ -11,7 +11,7 @@ use super::exit::{ErrorCode, Failure};
 use super::options::QueryOptions;
 use super::output::{self, BAD, Pipe, paint};
 use hamesh_node::admin::status::report::{Health, Status};
-use hamesh_node::cluster::history::{Problem, Severity};
+use hamesh_node::problem::{Problem, Severity};
 use std::io::{IsTerminal, stdout};
 use std::process::ExitCode;
 use std::thread::sleep;

@@ -8,13 +8,13 @@ use crate::cli::table::{or_dash, styled_table, yes_no};
 use anstyle::Style;
 use hamesh_balancer::health::ServiceStatus;
 use hamesh_config::VipMode;
-use hamesh_model::text::single_line;
+use hamesh_model::text::{single_line, summarize_names};
 use hamesh_node::admin::status::report::{
     ClusterFormats, ClusterStatus, Guarantee, Health, NodeState, NodeStatus, QuorumObstacle,
     RackKind, Status, VipStatus,
 };
 use hamesh_node::checks::bfd::SessionStatus;
-use hamesh_node::cluster::history::{Problem, summarize_names};
+use hamesh_node::problem::Problem;
 use hamesh_state::command::Role;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

@@ -5,7 +5,7 @@ use super::harm::{Baseline, find_faults};
 use super::inputs::RolloutInputs;
 use super::preflight::new_scripts;
 use super::store::{Store, check_restorable, check_writable};
-use crate::cluster::history::{EventKind, NewEvent, Severity, summarize_names};
+use crate::cluster::history::{EventKind, NewEvent, Severity};
 use crate::cluster::rpc::{
     self, Call, CheckText, ExportedConfig, GetRunningText, GetStoredText, RolloutReply,
     RolloutRequest, StageText,
@@ -18,6 +18,7 @@ use hamesh_director::rollout::message::{NodeCheck, RunningText, TrialReport};
 use hamesh_director::rollout::reconciler::Reconciler;
 use hamesh_kernel::thread::lock;
 use hamesh_mesh::transport::HandlerError;
+use hamesh_model::text::summarize_names;
 use hamesh_state::command::{NodeId, Role};
 use hamesh_state::state::State;
 use std::collections::BTreeSet;

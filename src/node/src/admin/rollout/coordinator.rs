@@ -5,7 +5,7 @@
 
 use super::context::Rollout;
 use super::plan::{Checks, Plan, define_trial};
-use crate::cluster::history::{Severity, summarize_names};
+use crate::cluster::history::Severity;
 use crate::cluster::proposer::ProposalError;
 use crate::cluster::rpc::{
     Call, CheckText, ExportConfig, ExportedConfig, GetStoredText, GetTrialReport, RolloutReply,
@@ -17,6 +17,7 @@ use hamesh_director::rollout::trial::{Condition, Reports};
 use hamesh_mesh::transport::HandlerError;
 use hamesh_mesh::wall_now;
 use hamesh_model::digest::digest_of;
+use hamesh_model::text::summarize_names;
 use hamesh_state::command::{Command, ConfigDigest, NewRevision, NodeId, Role, Trial};
 use hamesh_state::setting::SettingId;
 use hamesh_state::state::{CommandError, RevisionStatus, Revisions};

@@ -7,7 +7,7 @@ use super::problem_kind::{
 };
 use super::report::{NodeState, QuorumObstacle};
 use super::snapshot::Snapshot;
-use crate::cluster::history::{Problem, Severity};
+use crate::problem::{Problem, Severity};
 use hamesh_config::VipMode;
 use hamesh_director::InstanceStatus;
 use hamesh_fencing::placement::LanReachability;

@@ -2,8 +2,8 @@
 
 use super::problem_kind::{ProblemKind, ProblemSet};
 use super::snapshot::{MeshStatus, Snapshot};
-use crate::cluster::history::Problem;
 use crate::failover::FailoverStatus;
+use crate::problem::Problem;
 use hamesh_config::{ClusterConfig, Config, NodeConfig};
 use hamesh_fencing::placement::LanReachability;
 use hamesh_fencing::tie_breaker;

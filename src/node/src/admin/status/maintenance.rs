@@ -2,8 +2,9 @@
 
 use crate::admin::status::report::{ClusterStatus, NodeStatus, QuorumObstacle, Status, VipStatus};
 use crate::admin::status::snapshot::Snapshot;
-use crate::cluster::history::{Problem, summarize_names};
+use crate::problem::Problem;
 use hamesh_config::VipMode;
+use hamesh_model::text::summarize_names;
 use hamesh_state::command::{NodeId, Role};
 
 /// A small cluster has a single voter, which hands its vote to another director when it is drained.

@@ -11,15 +11,16 @@ use crate::admin::status::collector::StatusCollector;
 use crate::cluster::facts::{GroupTokens, INHERITED, LAGGING, SESSION};
 use crate::cluster::handle::ClusterHandle;
 use crate::cluster::history::{
-    EventKind, HeldGroup, InterruptionTracker, LeaseSample, NewEvent, OutageTracker, Problem,
-    Severity, summarize_names,
+    EventKind, HeldGroup, InterruptionTracker, LeaseSample, NewEvent, OutageTracker,
 };
 use crate::cluster::leases::{has_other_holder, lease_mode};
 use crate::failover::Failover;
+use crate::problem::{Problem, Severity};
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::pace::tolerated_gap;
 use hamesh_gate::lease_now;
 use hamesh_kernel::timer::Timer;
+use hamesh_model::text::summarize_names;
 use hamesh_state::LogFault;
 use hamesh_state::command::{NodeId, SessionId};
 use jiff::Timestamp;

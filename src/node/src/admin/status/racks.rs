@@ -5,7 +5,7 @@ use super::redundancy::{Redundancy, Survivors};
 use super::report::{Guarantee, RackKind};
 use super::snapshot::Snapshot;
 use super::standing::Standings;
-use crate::cluster::history::Problem;
+use crate::problem::Problem;
 use hamesh_state::command::{NodeId, Role};
 use hamesh_state::voters::MIN_REDUNDANT_VOTERS;
 use std::collections::{BTreeMap, BTreeSet};

@@ -5,7 +5,7 @@ use super::problem_kind::{
 };
 use super::report::Guarantee;
 use super::snapshot::Snapshot;
-use crate::cluster::history::Problem;
+use crate::problem::Problem;
 use hamesh_state::command::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -4,10 +4,10 @@
 use crate::balancing::CheckDurations;
 use crate::checks::bfd::SessionStatus;
 use crate::checks::track::TrackStatus;
-use crate::cluster::history::{Problem, Severity};
 use crate::cluster::timestamp;
 use crate::failover::FailoverStatus;
 use crate::host::resources::ResourceStatus;
+use crate::problem::{Problem, Severity};
 use derive_more::Display;
 use hamesh_balancer::health::ServiceStatus;
 use hamesh_config::{DEFAULT_RACK, VipMode};

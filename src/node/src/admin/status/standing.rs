@@ -2,7 +2,7 @@
 
 use super::problem_kind::{DISK_FAILED, DISK_SLOW};
 use super::snapshot::Snapshot;
-use crate::cluster::history::Problem;
+use crate::problem::Problem;
 use hamesh_config::VipMode;
 use hamesh_fencing::placement::{self, Director, LanFailover, Reason};
 use hamesh_state::cause::ReleaseCause;

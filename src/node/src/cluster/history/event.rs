@@ -1,6 +1,7 @@
 //! The entries of the history. Their JSON field names are a stable interface.
 
 use crate::cluster::timestamp;
+use crate::problem::Severity;
 use derive_more::Display;
 use hamesh_config::VipMode;
 use hamesh_model::text::single_line;
@@ -152,21 +153,6 @@ pub enum EventKind {
     Command,
     /// Another problem on a node began or ended.
     Problem,
-}
-
-/// How much attention an event or a problem needs.
-#[derive(
-    Clone, Copy, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema,
-)]
-#[serde(rename_all = "lowercase")]
-#[display(rename_all = "lowercase")]
-pub enum Severity {
-    /// Service and redundancy are unaffected.
-    Info,
-    /// Something has failed, or one more failure would cause an outage.
-    Warning,
-    /// Clients are not served, or two hosts may serve one VIP.
-    Critical,
 }
 
 /// A change of the holder of a lease.

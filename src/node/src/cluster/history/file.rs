@@ -134,7 +134,8 @@ fn write_records(file: &File, records: &[Record]) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::history::event::{EventFilter, EventKind, NewEvent, Severity};
+    use crate::cluster::history::event::{EventFilter, EventKind, NewEvent};
+    use crate::problem::Severity;
     use hamesh_state::command::NodeId;
     use std::fs;
 

@@ -3,10 +3,10 @@
 //! It consists of the event log and the latest [`ProblemReport`] of each node. A few replaced
 //! reports are kept too, because the cause of a failover is looked up shortly after it happened.
 
-use super::event::{Event, EventFilter, EventKind, NewEvent, Severity};
+use super::event::{Event, EventFilter, EventKind, NewEvent};
 use super::log::{EventLog, Record, Version, VersionVector};
 use super::outages::LastService;
-use super::problem::Problem;
+use crate::problem::{Problem, Severity};
 use hamesh_kernel::thread::lock;
 use hamesh_model::text::single_line;
 use hamesh_state::command::{GroupName, NodeId};

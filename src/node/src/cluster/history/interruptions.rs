@@ -5,9 +5,10 @@
 //! stops or resumes serving one.
 
 use super::event::{
-    ANNOUNCEMENT_INTERRUPTED, INTERRUPTED, NewEvent, RESUMED, Severity, Transfer, TransferCause,
+    ANNOUNCEMENT_INTERRUPTED, INTERRUPTED, NewEvent, RESUMED, Transfer, TransferCause,
 };
 use super::outages::gap_ms;
+use crate::problem::Severity;
 use hamesh_config::VipMode;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_state::command::GroupName;

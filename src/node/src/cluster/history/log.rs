@@ -214,8 +214,9 @@ fn transfer_key(event: &Event) -> Option<TransferKey> {
 pub(super) mod tests {
     use super::*;
     use crate::cluster::history::event::{
-        INTERRUPTED, LOST, MOVED, NewEvent, Severity, Transfer, TransferCause,
+        INTERRUPTED, LOST, MOVED, NewEvent, Transfer, TransferCause,
     };
+    use crate::problem::Severity;
     use hamesh_config::VipMode;
     use jiff::{SignedDuration, Timestamp};
 

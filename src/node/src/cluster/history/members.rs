@@ -1,6 +1,7 @@
 //! Describes changes of the members and voters.
 
-use super::event::{EventKind, NewEvent, Severity};
+use super::event::{EventKind, NewEvent};
+use crate::problem::Severity;
 use hamesh_state::ClusterView;
 
 /// Returns an event for each node that joined, left, or gained or lost its vote between `before`

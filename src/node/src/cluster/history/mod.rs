@@ -22,18 +22,15 @@ mod interruptions;
 mod log;
 mod members;
 mod outages;
-mod problem;
 mod replication;
 mod task;
 mod transfers;
 
-pub use event::{
-    Event, EventFilter, EventKind, NewEvent, Severity, Transfer, TransferCause, sort_by_time,
-};
+pub use crate::problem::Severity;
+pub use event::{Event, EventFilter, EventKind, NewEvent, Transfer, TransferCause, sort_by_time};
 pub use handle::History;
 pub use interruptions::{HeldGroup, InterruptionTracker, LeaseSample};
 pub use outages::{Evidence, OutageTracker};
-pub use problem::{Problem, summarize_names};
 #[cfg(test)]
 pub(crate) use replication::Message;
 pub use task::{HistoryInputs, HistoryTask};

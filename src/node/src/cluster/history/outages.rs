@@ -7,7 +7,8 @@
 //! While this node is off, paused or possibly cut off, the lack of a sign proves nothing. That time
 //! counts neither as service nor as an outage, but as unknown.
 
-use super::event::{INTERRUPTED, NewEvent, RESUMED, Severity, Transfer, TransferCause};
+use super::event::{INTERRUPTED, NewEvent, RESUMED, Transfer, TransferCause};
+use crate::problem::Severity;
 use hamesh_config::VipMode;
 use hamesh_state::command::GroupName;
 use jiff::{SignedDuration, Timestamp};

@@ -279,9 +279,10 @@ fn take_bytes<'a, T: Clone + Serialize + 'a>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::history::event::{EventFilter, EventKind, NewEvent, Severity};
+    use crate::cluster::history::event::{EventFilter, EventKind, NewEvent};
     use crate::cluster::history::log::tests::record;
-    use crate::cluster::history::problem::Problem;
+    use crate::problem::Problem;
+    use crate::problem::Severity;
     use futures_util::FutureExt;
     use hamesh_state::codec::LEVELS;
     use std::cell::Cell;

@@ -1,17 +1,17 @@
 //! The history thread: it records changes of the replicated state, stores the history and
 //! replicates it.
 
-use super::event::{Event, EventKind, NewEvent, Severity, Transfer};
+use super::event::{Event, EventKind, NewEvent, Transfer};
 use super::file::HistoryFile;
 use super::handle::History;
 use super::members::membership_events;
-use super::problem::Problem;
 use super::replication::Replicator;
 use super::transfers::{HolderChange, find_changes, is_takeover};
 use crate::cluster::delegate::Delegates;
 use crate::cluster::facts::peer_links;
 use crate::cluster::handle::ClusterHandle;
 use crate::cluster::lost_changes::find_lost_changes;
+use crate::problem::{Problem, Severity};
 use hamesh_config::Config;
 use hamesh_gossip::live_facts;
 use hamesh_kernel::thread::{self, lock};

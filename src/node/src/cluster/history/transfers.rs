@@ -4,11 +4,11 @@
 //! which tracker failed. A change therefore stays pending for a short time, in which the holder's
 //! report can arrive. A release and the grant that follows also become one event.
 
-use super::event::{Event, LOST, MOVED, NewEvent, Severity, Transfer, TransferCause};
+use super::event::{Event, LOST, MOVED, NewEvent, Transfer, TransferCause};
 use super::handle::ProblemReport;
 use super::outages::{LastService, gap_ms};
-use super::problem::Problem;
 use crate::cluster::leases::{has_other_holder, lease_mode};
+use crate::problem::{Problem, Severity};
 use hamesh_config::VipMode;
 use hamesh_state::cause::{Fault, FenceCause, ReleaseCause};
 use hamesh_state::command::{FencingToken, GroupName, NodeId};

@@ -3,8 +3,8 @@
 use super::{AdminError, CommandHandler};
 use crate::admin::api::command::PoolServer;
 use crate::admin::api::error::NotFound;
-use crate::cluster::history::Problem;
 use crate::cluster::proposer::ProposalError;
+use crate::problem::Problem;
 use hamesh_balancer::health::stops_connections;
 use hamesh_balancer::pools::ApprovalKey;
 use hamesh_config::{Config, RealServerConfig, ServiceConfig};

@@ -11,7 +11,7 @@ use crate::admin::status::problem_kind::{
     TOO_FEW_VOTERS, WAITING_FOR_PEER,
 };
 use crate::admin::status::snapshot::Snapshot;
-use crate::cluster::history::{Problem, Severity};
+use crate::problem::{Problem, Severity};
 use hamesh_state::voters::MIN_REDUNDANT_VOTERS;
 use std::cmp::Reverse;
 use std::collections::BTreeSet;

@@ -7,7 +7,7 @@ use crate::admin::status::fixtures::{LB1, LB2, LB3, TestCluster, VIP, failure, s
 use crate::admin::status::problem_kind::{ProblemKind, ProblemSet};
 use crate::admin::status::snapshot::Snapshot;
 use crate::admin::status::standing::Standings;
-use crate::cluster::history::{Problem, Severity};
+use crate::problem::{Problem, Severity};
 use hamesh_fencing::tie_breaker;
 use hamesh_mesh::transport::FailureCause;
 use hamesh_state::command::{Command, GroupDefinition, Role, SessionId};

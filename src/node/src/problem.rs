@@ -1,11 +1,27 @@
 //! Conditions that currently need an operator's attention.
+//!
+//! `admin::status` detects them. The history records them, and exchanges them with the peers.
 
-use super::event::Severity;
-use hamesh_model::text::list_first;
-use hamesh_model::text::single_line;
+use derive_more::Display;
+use hamesh_model::text::{single_line, summarize_names};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use utoipa::ToSchema;
+
+/// How much attention an event or a problem needs.
+#[derive(
+    Clone, Copy, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema,
+)]
+#[serde(rename_all = "lowercase")]
+#[display(rename_all = "lowercase")]
+pub enum Severity {
+    /// Service and redundancy are unaffected.
+    Info,
+    /// Something has failed, or one more failure would cause an outage.
+    Warning,
+    /// Clients are not served, or two hosts may serve one VIP.
+    Critical,
+}
 
 /// A condition that lasts until it is fixed. `Display` gives one line with all fields.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -100,7 +116,7 @@ impl Problem {
     }
 
     /// Attributes a received problem to its sender, and makes its texts safe to print.
-    pub(super) fn received_from(self, node: &str) -> Self {
+    pub(crate) fn received_from(self, node: &str) -> Self {
         Self {
             code: single_line(&self.code),
             subcode: self.subcode.as_deref().map(single_line),
@@ -116,7 +132,7 @@ impl Problem {
 
 #[cfg(test)]
 impl Problem {
-    pub(super) fn example() -> Self {
+    pub(crate) fn example() -> Self {
         Self {
             code: Self::TRACKER_DOWN.to_owned(),
             subcode: None,
@@ -141,17 +157,4 @@ impl fmt::Display for Problem {
 
         Ok(())
     }
-}
-
-/// Lists up to three names, or else two and the number of the others.
-pub fn summarize_names(names: &[String]) -> String {
-    const MAX_ITEMS: usize = 3;
-
-    // The number of omitted names takes the place of the last item.
-    let listed = if names.len() > MAX_ITEMS {
-        MAX_ITEMS - 1
-    } else {
-        MAX_ITEMS
-    };
-    list_first(listed, names)
 }
