@@ -12,8 +12,8 @@ use super::upgrade;
 use crate::setup::power_fencing::{self, Agent};
 use hamesh_node::admin::api::command::AdminCommand;
 use hamesh_node::admin::api::command_handler::AdminError;
-use hamesh_node::admin::status::problem_kind::TIE_BREAKER_NOT_READY;
 use hamesh_node::admin::status::report::{Guarantee, Status};
+use hamesh_node::problem::ProblemCode;
 use hamesh_state::command::Role;
 use std::io::{self, IsTerminal, Write};
 use std::net::IpAddr;
@@ -116,7 +116,7 @@ fn show_choice(client: &Client) -> Result<(), Failure> {
     };
     println!("{} ({owners})", guarantee_line(&status.cluster));
     for problem in &status.problems {
-        if problem.code == TIE_BREAKER_NOT_READY {
+        if problem.code == ProblemCode::TieBreakerNotReady {
             println!("warning: {}", problem.message);
         }
     }

@@ -19,9 +19,8 @@ use hamesh_node::admin::api::revisions::{
     ConfigText, Decision, RevisionEntry, RevisionList, RevisionState,
 };
 use hamesh_node::admin::rollout::{Change, Plan};
-use hamesh_node::admin::status::problem_kind::INCOMPATIBLE_ROUTER;
 use hamesh_node::host::allow_list::{AllowList, list_items};
-use hamesh_node::problem::Problem;
+use hamesh_node::problem::{Problem, ProblemCode};
 use similar::TextDiff;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -420,7 +419,7 @@ fn print_incompatible_routers(client: &Client) -> Result<(), Failure> {
 
     let mut warnings = BTreeSet::new();
     for problem in status.problems {
-        if problem.code == INCOMPATIBLE_ROUTER {
+        if problem.code == ProblemCode::IncompatibleRouter {
             let advice = problem.advice.clone().unwrap_or_default();
             // Each director reports the same router.
             let problem = Problem {

@@ -9,9 +9,10 @@ use hamesh_kernel::address::find_unassigned;
 use hamesh_kernel::files::read_limited;
 use hamesh_model::text::quote;
 use hamesh_node::admin::status::host_check;
-use hamesh_node::admin::status::problem_kind::{ASSIGN_ADDRESS, DISK_FAILED, DISK_SLOW, MAKE_ROOM};
+use hamesh_node::admin::status::problem_kind::{ASSIGN_ADDRESS, MAKE_ROOM};
 use hamesh_node::admin::status::report::Status;
 use hamesh_node::host::keepalived::Keepalived;
+use hamesh_node::problem::ProblemCode;
 use hamesh_node::process::daemon::listen_address;
 use hamesh_state::address::MeshAddress;
 use hamesh_state::command::Role;
@@ -144,8 +145,8 @@ pub fn check_disk(data_dir: &Path, status: Option<&Status>) -> Finding {
 /// Returns the daemon's report of a failed or slow local disk. Only the daemon measures writes.
 fn reported_disk_problem(status: &Status) -> Option<Finding> {
     let outcomes = [
-        (DISK_FAILED, Outcome::Failed),
-        (DISK_SLOW, Outcome::Warning),
+        (ProblemCode::DiskFailed, Outcome::Failed),
+        (ProblemCode::DiskSlow, Outcome::Warning),
     ];
     for (code, outcome) in outcomes {
         for problem in &status.problems {

@@ -6,10 +6,9 @@
 use super::finding::{Finding, Outcome, abbreviate, or_ok};
 use hamesh_mesh::transport::{ConnectFailure, FailureCause, lease_address, test_path};
 use hamesh_node::admin::status::connection;
-use hamesh_node::admin::status::problem_kind::LINK_DOWN;
 use hamesh_node::admin::status::report::{NodeStatus, Status};
 use hamesh_node::admin::status::survey::Survey;
-use hamesh_node::problem::Problem;
+use hamesh_node::problem::{Problem, ProblemCode};
 use jiff::SignedDuration;
 use std::io;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
@@ -72,7 +71,7 @@ fn report_connections(status: &Status) -> Vec<Finding> {
 
 /// Converts `problem` to a finding, with a command if a firewall is the likely cause.
 fn report_connection(status: &Status, problem: &Problem) -> Finding {
-    if problem.code == LINK_DOWN {
+    if problem.code == ProblemCode::LinkDown {
         return Finding::of_problem(Outcome::Warning, problem);
     }
 

@@ -4,11 +4,10 @@
 //! instance has received. The check repeats the survey, and expects the standbys' counts to rise.
 
 use super::finding::{Finding, Outcome, abbreviate, or_ok};
-use hamesh_node::admin::status::problem_kind::CONFIG_DRIFT;
 use hamesh_node::admin::status::report::Status;
 use hamesh_node::admin::status::survey::Survey;
 use hamesh_node::cluster::report::InstanceReport;
-use hamesh_node::problem::Problem;
+use hamesh_node::problem::{Problem, ProblemCode};
 use hamesh_vrrp::PROTOCOL;
 use std::collections::BTreeMap;
 use std::thread::sleep;
@@ -67,7 +66,7 @@ impl AdvertPath<'_> {
     /// Returns the daemon's report that the standby defines the VIP differently than the holder.
     fn find_mismatch<'s>(&self, status: &'s Status) -> Option<&'s Problem> {
         status.problems.iter().find(|problem| {
-            problem.code == CONFIG_DRIFT
+            problem.code == ProblemCode::ConfigDrift
                 && problem.node.as_deref() == Some(self.standby)
                 && problem.concerns(self.vip)
         })

@@ -23,14 +23,120 @@ pub enum Severity {
     Critical,
 }
 
+/// The type of a problem. Conditions that share a cause and a remedy share a code.
+///
+/// The names are stable, because they appear in JSON, events and metrics.
+#[derive(Clone, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[display(rename_all = "snake_case")]
+#[expect(missing_docs, reason = "the manual describes each code")]
+pub enum ProblemCode {
+    AddressConflict,
+    AdvertsDiscarded,
+    ArpProxy,
+    CaRotationNeeded,
+    ChangeLost,
+    ChecksBlocked,
+    CloneRefused,
+    ConfigBehind,
+    ConfigDrift,
+    ConfigNotApplied,
+    ConfigPending,
+    ConfigWarning,
+    CriticalRack,
+    DiskFailed,
+    DiskNearlyFull,
+    DiskSlow,
+    ExternalMaster,
+    ForeignMaster,
+    FormerDirector,
+    ForwardingDisabled,
+    GateDisabled,
+    HolderUnreachable,
+    HostSetting,
+    IdentityMismatch,
+    IncompatibleRouter,
+    InterfaceDown,
+    IpvsDisabled,
+    KeepalivedRunning,
+    KernelError,
+    LeasePortBlocked,
+    LinkDown,
+    ListenAddressMissing,
+    LookupFailed,
+    NoHolder,
+    NoPriority,
+    NoQuorum,
+    NoStandby,
+    NodeLagging,
+    NodeUnreachable,
+    OffLan,
+    OldKernel,
+    OtherRole,
+    OutOfService,
+    PathDegraded,
+    PowerFencingNotReady,
+    RaftStopped,
+    Rejoining,
+    ResourceError,
+    ResourceFailed,
+    ResourceNotStopped,
+    ServersDown,
+    ServersIgnored,
+    SupervisorUnresponsive,
+    TieBreakerNotReady,
+    TieBreakerRisk,
+    TokensAhead,
+    TooFewVoters,
+    TrackerDown,
+    TrackerPending,
+    UnidentifiedMaster,
+    UpgradeIncomplete,
+    WaitingForPeer,
+    /// A value from a later version, which is kept and shown.
+    #[serde(untagged)]
+    #[display("{_0}")]
+    Unknown(String),
+}
+
+/// The defect behind [`ProblemCode::TieBreakerNotReady`].
+#[derive(Clone, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[display(rename_all = "snake_case")]
+#[expect(missing_docs, reason = "`Defect` has the same variants")]
+pub enum Subcode {
+    Silent,
+    OnDirector,
+    Gaps,
+    Slow,
+    BeaconsLost,
+    /// A value from a later version, which is kept and shown.
+    #[serde(untagged)]
+    #[display("{_0}")]
+    Unknown(String),
+}
+
+/// A condition that shares its code with others, and on which other nodes act.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Condition {
+    /// The node reaches no quorum on the lease port.
+    NoLeaseQuorum,
+    /// The tie-breaker has no known defect, but has not passed its test either.
+    TieBreakerUntested,
+    /// The node hosts the tie-breaker, so its peer would lose both at once.
+    TieBreakerOnDirector,
+}
+
 /// A condition that lasts until it is fixed. `Display` gives one line with all fields.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Problem {
     /// Identifies the type of problem, such as `no_standby`.
-    pub code: String,
+    #[schema(value_type = String)]
+    pub code: ProblemCode,
     /// Distinguishes the conditions that share `code`, if other nodes act on the difference.
     #[serde(default)]
-    pub subcode: Option<String>,
+    #[schema(value_type = Option<String>)]
+    pub subcode: Option<Subcode>,
     /// How much attention the problem needs.
     pub severity: Severity,
     /// The node that has the problem, or null if it concerns the cluster.
@@ -52,51 +158,33 @@ pub struct Problem {
 }
 
 impl Problem {
-    /// The code of a tracker that causes FAULT or lowers a priority.
-    pub const TRACKER_DOWN: &str = "tracker_down";
-    /// The code of a change to addresses, the gate or IPVS that has failed.
-    pub const KERNEL_ERROR: &str = "kernel_error";
-    /// The code of a director that cannot serve a service whose servers pass on another one.
-    pub const PATH_DEGRADED: &str = "path_degraded";
-    /// The message of [`Self::PATH_DEGRADED`].
-    pub const PATH_DEGRADED_MESSAGE: &str = "cannot use real servers that other directors can use";
-    /// The code of a resource that keeps failing on a director.
-    pub const RESOURCE_FAILED: &str = "resource_failed";
-    /// The code of a node that cannot install the current revision.
-    pub const CONFIG_BEHIND: &str = "config_behind";
-    /// The code of a router outside the cluster that is MASTER of a VIP without a holder.
-    pub const EXTERNAL_MASTER: &str = "external_master";
-    /// The code of a router outside the cluster that is MASTER of a VIP with a holder.
-    pub const FOREIGN_MASTER: &str = "foreign_master";
-    /// The code of a member that is connected on the mesh port, but not on the lease port.
-    pub const LEASE_PORT_BLOCKED: &str = "lease_port_blocked";
-    /// The code of a member to which the node has no mesh connection.
-    pub const NODE_UNREACHABLE: &str = "node_unreachable";
-    /// The code of an operator's change that has lost against a concurrent one.
-    pub const CHANGE_LOST: &str = "change_lost";
-    /// The code of a node that is drained, or whose keepalived.service is stopped.
-    pub const OUT_OF_SERVICE: &str = "out_of_service";
-
     /// Whether the problem lists `vip`.
     pub fn concerns(&self, vip: &str) -> bool {
         self.vips.iter().any(|name| name == vip)
     }
 
-    /// Whether `node` reaches no quorum on the lease port. The problems that name the members to
-    /// which that port is blocked have the same code.
-    pub fn prevents_renewal(&self) -> bool {
-        self.code == Self::LEASE_PORT_BLOCKED && self.peers.is_empty()
+    /// Whether the problem reports `condition`.
+    pub fn is(&self, condition: Condition) -> bool {
+        match condition {
+            Condition::NoLeaseQuorum => {
+                self.code == ProblemCode::LeasePortBlocked && self.peers.is_empty()
+            }
+            Condition::TieBreakerUntested => {
+                self.code == ProblemCode::TieBreakerNotReady && self.subcode.is_none()
+            }
+            Condition::TieBreakerOnDirector => self.subcode == Some(Subcode::OnDirector),
+        }
     }
 
     /// Whether `node` can hold `vips`, but may not serve their clients. That usually lowers its
     /// priority.
     pub fn lowers_priority(&self) -> bool {
         let codes = [
-            Self::TRACKER_DOWN,
-            Self::PATH_DEGRADED,
-            Self::RESOURCE_FAILED,
+            ProblemCode::TrackerDown,
+            ProblemCode::PathDegraded,
+            ProblemCode::ResourceFailed,
         ];
-        !self.fault && codes.contains(&&*self.code)
+        !self.fault && codes.contains(&self.code)
     }
 
     /// The message, preceded by the node and the VIPs.
@@ -116,10 +204,15 @@ impl Problem {
     }
 
     /// Attributes a received problem to its sender, and makes its texts safe to print.
-    pub(crate) fn received_from(self, node: &str) -> Self {
+    pub(crate) fn received_from(mut self, node: &str) -> Self {
+        if let ProblemCode::Unknown(code) = &mut self.code {
+            *code = single_line(code);
+        }
+        if let Some(Subcode::Unknown(subcode)) = &mut self.subcode {
+            *subcode = single_line(subcode);
+        }
+
         Self {
-            code: single_line(&self.code),
-            subcode: self.subcode.as_deref().map(single_line),
             node: Some(node.to_owned()),
             vips: self.vips.iter().map(|vip| single_line(vip)).collect(),
             peers: self.peers.iter().map(|peer| single_line(peer)).collect(),
@@ -134,7 +227,7 @@ impl Problem {
 impl Problem {
     pub(crate) fn example() -> Self {
         Self {
-            code: Self::TRACKER_DOWN.to_owned(),
+            code: ProblemCode::TrackerDown,
             subcode: None,
             severity: Severity::Warning,
             node: None,
@@ -156,5 +249,32 @@ impl fmt::Display for Problem {
         }
 
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn known_code_has_the_same_name_in_json_and_in_text() {
+        let code: ProblemCode = serde_json::from_value(json!("ca_rotation_needed")).unwrap();
+        assert_eq!(code, ProblemCode::CaRotationNeeded);
+        assert_eq!(json!(code), json!("ca_rotation_needed"));
+        assert_eq!(code.to_string(), "ca_rotation_needed");
+    }
+
+    #[test]
+    fn unknown_code_of_a_peer_is_kept_and_shown() {
+        let mut sent = json!(Problem::example());
+        sent["code"] = json!("fan_failed\n");
+        sent["subcode"] = json!("rear");
+
+        let problem: Problem = serde_json::from_value(sent).unwrap();
+        let problem = problem.received_from("lb2");
+        assert_eq!(problem.code.to_string(), "fan_failed");
+        assert_eq!(json!(problem)["code"], "fan_failed");
+        assert_eq!(json!(problem)["subcode"], "rear");
     }
 }

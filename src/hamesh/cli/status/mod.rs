@@ -11,7 +11,7 @@ use super::exit::{ErrorCode, Failure};
 use super::options::QueryOptions;
 use super::output::{self, BAD, Pipe, paint};
 use hamesh_node::admin::status::report::{Health, Status};
-use hamesh_node::problem::{Problem, Severity};
+use hamesh_node::problem::{Problem, ProblemCode, Severity};
 use std::io::{IsTerminal, stdout};
 use std::process::ExitCode;
 use std::thread::sleep;
@@ -151,7 +151,7 @@ impl StatusArgs {
 
         // A drain is only a notice, but often the cause of the others.
         let is_obstacle = |problem: &&Problem| {
-            problem.severity > Severity::Info || problem.code == Problem::OUT_OF_SERVICE
+            problem.severity > Severity::Info || problem.code == ProblemCode::OutOfService
         };
         let obstacles = status
             .problems

@@ -619,6 +619,7 @@ fn bfd_table(sessions: &[SessionStatus]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use hamesh_node::problem::ProblemCode;
     use hamesh_testing::status::healthy_trio;
 
     /// The lines below the header, for a VIP with `count` addresses.
@@ -644,7 +645,7 @@ mod tests {
         let second_line = |node: &str| {
             let mut status: Status = healthy_trio();
             let problem = serde_json::json!({
-                "code": Problem::TRACKER_DOWN, "severity": "warning", "node": node,
+                "code": ProblemCode::TrackerDown, "severity": "warning", "node": node,
                 "vips": ["web"], "fault": false, "message": "script haproxy is down",
             });
             status.problems = vec![serde_json::from_value(problem).unwrap()];

@@ -29,7 +29,7 @@ use crate::cluster::proposer::{ProposalError, Proposer};
 use crate::cluster::rpc::RpcError;
 use crate::failover::TieBreakerError;
 use crate::host::resources::{longest_stop, prepare_move, query_phase};
-use crate::problem::Problem;
+use crate::problem::ProblemCode;
 use axum::http::StatusCode;
 use hamesh_config::{Config, UnusableServer, VipMode};
 use hamesh_mesh::join::secret::name_digest;
@@ -1120,7 +1120,7 @@ fn is_left_to_external_master(status: &Status, group: &str) -> bool {
     // A witness receives no advertisements, but has the problems of the directors.
     vacant.any(|vip| {
         let mut problems = status.problems.iter();
-        problems.any(|it| it.code == Problem::EXTERNAL_MASTER && it.concerns(&vip.name))
+        problems.any(|it| it.code == ProblemCode::ExternalMaster && it.concerns(&vip.name))
     })
 }
 

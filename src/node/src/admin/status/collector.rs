@@ -10,9 +10,7 @@ use super::explain::{Explanation, explain};
 use super::heirs::ServingHeirs;
 use super::host_check::HostFinding;
 use super::maintenance::check_drain;
-use super::problem_kind::{
-    NO_HOLDER, NO_QUORUM, ProblemKind, ProblemSet, TakeoverObstacle, forwarding_problem,
-};
+use super::problem_kind::{ProblemKind, ProblemSet, TakeoverObstacle, forwarding_problem};
 use super::racks::RackLosses;
 use super::redundancy::Redundancy;
 use super::snapshot::{MeshStatus, Snapshot};
@@ -33,7 +31,7 @@ use crate::cluster::power_fencing::task::PowerHandle;
 use crate::failover::{Failover, FailoverStatus, GateStatus};
 use crate::host::privsep::{self, EditedFile};
 use crate::host::resources::Statuses;
-use crate::problem::{Problem, Severity};
+use crate::problem::{Problem, ProblemCode, Severity};
 use hamesh_balancer::health::{HealthMonitor, NodeNames, ServerQuery, ServicePage, ServiceStatus};
 use hamesh_balancer::lvs::Lvs;
 use hamesh_balancer::pools::EffectiveConfig;
@@ -152,7 +150,7 @@ impl StatusCollector {
         let unserved = self
             .collect_problems(&snapshot, &[])
             .into_iter()
-            .find(|problem| problem.code == NO_HOLDER);
+            .find(|problem| problem.code == ProblemCode::NoHolder);
         match unserved {
             Some(problem) => Err(problem.to_string()),
             None => Ok(()),
@@ -387,7 +385,7 @@ impl StatusCollector {
 
             for mut problem in self.history.problems_of(*peer) {
                 // A peer's lack of a quorum is not critical: the side that has one still serves.
-                if problem.code == NO_QUORUM {
+                if problem.code == ProblemCode::NoQuorum {
                     problem.severity = Severity::Warning;
                 }
                 problems.push(problem);
@@ -724,7 +722,7 @@ impl<'a> StatusBuilder<'a> {
 
         let is_down = self
             .problems_of(vip)
-            .any(|problem| problem.code == NO_HOLDER);
+            .any(|problem| problem.code == ProblemCode::NoHolder);
         if is_down || !has_holder_or_master {
             return Some(false);
         }

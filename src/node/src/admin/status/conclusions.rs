@@ -1,13 +1,10 @@
 //! Draws the conclusions of the status from a snapshot and the problems of all nodes.
 
 use super::connection::{self, End};
-use super::problem_kind::{
-    DISK_FAILED, NO_QUORUM, NODE_LAGGING, POWER_FENCING_NOT_READY, RAFT_STOPPED, REJOINING,
-    TIE_BREAKER_NOT_READY, TOO_FEW_VOTERS, TakeoverObstacle, WAITING_FOR_PEER,
-};
+use super::problem_kind::TakeoverObstacle;
 use super::report::{NodeState, QuorumObstacle};
 use super::snapshot::Snapshot;
-use crate::problem::{Problem, Severity};
+use crate::problem::{Problem, ProblemCode, Severity};
 use hamesh_config::VipMode;
 use hamesh_director::InstanceStatus;
 use hamesh_fencing::placement::LanReachability;
@@ -23,24 +20,24 @@ use std::time::Duration;
 const ADVERT_TIMEOUT_INTERVALS: u32 = 3;
 
 /// The codes with which a node reports its own [`QuorumObstacle`].
-const OBSTACLE_CODES: [&str; 4] = [
-    NO_QUORUM,
-    WAITING_FOR_PEER,
-    REJOINING,
-    Problem::LEASE_PORT_BLOCKED,
+const OBSTACLE_CODES: [ProblemCode; 4] = [
+    ProblemCode::NoQuorum,
+    ProblemCode::WaitingForPeer,
+    ProblemCode::Rejoining,
+    ProblemCode::LeasePortBlocked,
 ];
 
 /// The codes of the problems that can leave a quorum unable to survive the next failure.
-const WEAKNESS_CODES: [&str; 9] = [
-    TOO_FEW_VOTERS,
-    Problem::NODE_UNREACHABLE,
-    Problem::LEASE_PORT_BLOCKED,
-    NODE_LAGGING,
-    RAFT_STOPPED,
-    REJOINING,
-    DISK_FAILED,
-    TIE_BREAKER_NOT_READY,
-    POWER_FENCING_NOT_READY,
+const WEAKNESS_CODES: [ProblemCode; 9] = [
+    ProblemCode::TooFewVoters,
+    ProblemCode::NodeUnreachable,
+    ProblemCode::LeasePortBlocked,
+    ProblemCode::NodeLagging,
+    ProblemCode::RaftStopped,
+    ProblemCode::Rejoining,
+    ProblemCode::DiskFailed,
+    ProblemCode::TieBreakerNotReady,
+    ProblemCode::PowerFencingNotReady,
 ];
 
 /// Returns the first of `problems` that explains why the local node has no quorum, or else why
@@ -51,12 +48,12 @@ pub(super) fn find_quorum_problem<'a>(
 ) -> Option<&'a Problem> {
     let mut problems = problems.iter();
     if snapshot.quorum_obstacle().is_none() {
-        return problems.find(|problem| WEAKNESS_CODES.contains(&&*problem.code));
+        return problems.find(|problem| WEAKNESS_CODES.contains(&problem.code));
     }
 
     let local = &snapshot.config.node.name;
     problems.find(|problem| {
-        problem.node.as_ref() == Some(local) && OBSTACLE_CODES.contains(&&*problem.code)
+        problem.node.as_ref() == Some(local) && OBSTACLE_CODES.contains(&problem.code)
     })
 }
 

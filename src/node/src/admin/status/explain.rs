@@ -8,7 +8,7 @@ use crate::admin::status::report::{Health, VipStatus};
 use crate::cluster::history::{Event, EventFilter, History, TransferCause, sort_by_time};
 use crate::cluster::timestamp;
 use crate::host::resources::ResourceStatus;
-use crate::problem::Problem;
+use crate::problem::{Problem, ProblemCode};
 use hamesh_config::VipMode;
 use hamesh_fencing::placement::Reason;
 use hamesh_state::cause::ReleaseCause;
@@ -186,7 +186,7 @@ impl Explainer<'_> {
             let external = self
                 .problems
                 .iter()
-                .find(|problem| problem.code == Problem::EXTERNAL_MASTER);
+                .find(|problem| problem.code == ProblemCode::ExternalMaster);
             return match external {
                 Some(external) => external.message.clone(),
                 None if self.vip.standbys.is_empty() => "no director is able to hold it".to_owned(),

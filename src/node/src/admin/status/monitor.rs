@@ -15,7 +15,7 @@ use crate::cluster::history::{
 };
 use crate::cluster::leases::{has_other_holder, lease_mode};
 use crate::failover::Failover;
-use crate::problem::{Problem, Severity};
+use crate::problem::{Problem, ProblemCode, Severity};
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::pace::tolerated_gap;
 use hamesh_gate::lease_now;
@@ -369,7 +369,7 @@ impl ProblemTracker {
 /// How long a problem must last to become an event.
 fn confirmation_time(occurrence: &Occurrence) -> Duration {
     let Occurrence { kind, problem } = occurrence;
-    if problem.fault || problem.code == Problem::TRACKER_DOWN {
+    if problem.fault || problem.code == ProblemCode::TrackerDown {
         Duration::ZERO
     } else if matches!(
         kind,
@@ -399,7 +399,7 @@ fn confirmation_time(occurrence: &Occurrence) -> Duration {
 /// Most informational problems are permanent properties of the host, and would be repeated at every
 /// start. An expired lease, a rejected reload and a refused upgrade have events of their own.
 fn is_notable(Occurrence { kind, problem }: &Occurrence) -> bool {
-    (problem.severity > Severity::Info || problem.code == Problem::EXTERNAL_MASTER)
+    (problem.severity > Severity::Info || problem.code == ProblemCode::ExternalMaster)
         && !matches!(
             kind,
             ProblemKind::LeaseExpired | ProblemKind::ReloadRejected | ProblemKind::UpgradeRefused
@@ -419,7 +419,7 @@ fn describe_start(node: &str, problem: &Problem) -> NewEvent {
 
     NewEvent::new(
         kind_of(problem),
-        &problem.code,
+        &problem.code.to_string(),
         problem.severity,
         node,
         message,
@@ -427,10 +427,14 @@ fn describe_start(node: &str, problem: &Problem) -> NewEvent {
     .with_vips(problem.vips.clone())
 }
 
+#[expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "the other codes have no kind of their own"
+)]
 fn kind_of(problem: &Problem) -> EventKind {
-    match problem.code.as_str() {
-        Problem::TRACKER_DOWN => EventKind::Tracker,
-        Problem::NODE_UNREACHABLE => EventKind::Node,
+    match problem.code {
+        ProblemCode::TrackerDown => EventKind::Tracker,
+        ProblemCode::NodeUnreachable => EventKind::Node,
         _ => EventKind::Problem,
     }
 }

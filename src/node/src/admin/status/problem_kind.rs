@@ -11,7 +11,7 @@ use crate::cluster::lost_changes::LostChange;
 use crate::failover::defect_advice;
 use crate::host::keepalived::IGNORED_EDIT_ADVICE;
 use crate::host::resources::ResourceProblem;
-use crate::problem::{Problem, Severity};
+use crate::problem::{Problem, ProblemCode, Severity, Subcode};
 use hamesh_config::diff::LEASE_ADVICE;
 use hamesh_config::{Config, Diagnostic, is_command_line, mismatch_advice};
 use hamesh_director::{ClaimError, DirectorProblem, HostError};
@@ -50,48 +50,6 @@ const STOP_KEEPALIVED: &str = "`systemctl disable --now keepalived`";
 
 /// The start of the advice that an explanation omits, because it refers to that explanation.
 pub(super) const EXPLAIN_COMMAND: &str = "`hamesh explain";
-
-/// The code of a node that cannot write its Raft log.
-pub const DISK_FAILED: &str = "disk_failed";
-/// The code of a node whose disk delays planned moves and commands.
-pub const DISK_SLOW: &str = "disk_slow";
-/// The code of nodes whose configurations differ.
-pub const CONFIG_DRIFT: &str = "config_drift";
-/// The code of a VIP group that leaves its VIPs to a router with other VRRP settings.
-pub const INCOMPATIBLE_ROUTER: &str = "incompatible_router";
-/// The code of a healthy node that a tracker with `role` keeps in FAULT.
-pub(super) const OTHER_ROLE: &str = "other_role";
-/// The code of a node without a quorum.
-pub(super) const NO_QUORUM: &str = "no_quorum";
-/// The code of a VIP that nobody serves.
-pub(super) const NO_HOLDER: &str = "no_holder";
-/// The code of a node that does not follow the Raft log.
-pub(super) const NODE_LAGGING: &str = "node_lagging";
-/// The code of a cluster that cannot lose a voter.
-pub(super) const TOO_FEW_VOTERS: &str = "too_few_voters";
-/// The code of a node that does not vote, because its log is damaged or reverted.
-pub(super) const REJOINING: &str = "rejoining";
-/// The code of a node whose clock is behind the fencing tokens.
-pub(super) const TOKENS_AHEAD: &str = "tokens_ahead";
-/// The code of a redundant link that has failed.
-pub const LINK_DOWN: &str = "link_down";
-/// The code of a node whose Raft task has failed.
-pub(super) const RAFT_STOPPED: &str = "raft_stopped";
-/// The code of a holder that cannot confirm that the other directors have stopped a resource.
-const RESOURCE_NOT_STOPPED: &str = "resource_not_stopped";
-/// The code of a node with an interface that is down or missing.
-pub(super) const INTERFACE_DOWN: &str = "interface_down";
-/// The code of a standby that receives no advertisements or probe replies from the holder.
-pub(super) const HOLDER_UNREACHABLE: &str = "holder_unreachable";
-/// The code of a director of a pair that does not serve without its peer.
-pub(super) const WAITING_FOR_PEER: &str = "waiting_for_peer";
-/// The code of a director of a pair that could not take over with its tie-breaker.
-/// The code of a tie-breaker that is chosen, but would not allow a takeover.
-pub const TIE_BREAKER_NOT_READY: &str = "tie_breaker_not_ready";
-/// The subcode of [`TIE_BREAKER_NOT_READY`] from a director that hosts the tie-breaker.
-pub(super) const ON_DIRECTOR: &str = "on_director";
-/// The code of a director of a pair that could not power off its peer.
-pub(super) const POWER_FENCING_NOT_READY: &str = "power_fencing_not_ready";
 
 /// Something that is wrong, with the details for its message. Nodes are identified by name.
 ///
@@ -440,7 +398,7 @@ pub enum ProblemKind {
     TrackerPending(String),
     #[error("bfd {0} does not monitor its path, because the neighbour has shut the session down")]
     BfdShutDown(String),
-    #[error("{}", Problem::PATH_DEGRADED_MESSAGE)]
+    #[error("cannot use real servers that other directors can use")]
     PathDegraded,
     #[error("is out of service, because keepalived.service is stopped")]
     OutOfService,
@@ -599,7 +557,7 @@ impl ProblemKind {
     /// Returns the problem's code and severity. The codes are stable, and listed in the manual.
     ///
     /// Kinds that share a cause and a remedy share a code.
-    fn code_and_severity(&self) -> (&'static str, Severity) {
+    fn code_and_severity(&self) -> (ProblemCode, Severity) {
         use Severity::{Critical, Info, Warning};
         match self {
             // The quorum.
@@ -609,47 +567,48 @@ impl ProblemKind {
             | Self::SoleVoterAbsent { .. }
             | Self::NoMeshAddress
             | Self::AddressChanged
-            | Self::LeaseExpired => (NO_QUORUM, Critical),
+            | Self::LeaseExpired => (ProblemCode::NoQuorum, Critical),
             Self::TooFewVoters { .. } | Self::NoFailureMargin { .. } | Self::NoFailover { .. } => {
-                (TOO_FEW_VOTERS, Warning)
+                (ProblemCode::TooFewVoters, Warning)
             }
-            Self::CriticalRack { is_declared, .. } => {
-                ("critical_rack", if *is_declared { Warning } else { Info })
-            }
-            Self::RaftStopped { .. } => (RAFT_STOPPED, Warning),
-            Self::NodeLagging(_) => (NODE_LAGGING, Warning),
-            Self::Rejoining(_) => (REJOINING, Warning),
+            Self::CriticalRack { is_declared, .. } => (
+                ProblemCode::CriticalRack,
+                if *is_declared { Warning } else { Info },
+            ),
+            Self::RaftStopped { .. } => (ProblemCode::RaftStopped, Warning),
+            Self::NodeLagging(_) => (ProblemCode::NodeLagging, Warning),
+            Self::Rejoining(_) => (ProblemCode::Rejoining, Warning),
 
             // Pairs.
             Self::NoTakeover {
                 cause: TakeoverObstacle::PeerServing { .. },
                 ..
-            } => (WAITING_FOR_PEER, Warning),
+            } => (ProblemCode::WaitingForPeer, Warning),
             Self::WaitingForPeer { .. } | Self::NoTakeover { .. } | Self::PoweringOff(_) => {
-                (WAITING_FOR_PEER, Critical)
+                (ProblemCode::WaitingForPeer, Critical)
             }
             Self::TieBreakerDefect { .. }
             | Self::TieBreakerUntested(_)
-            | Self::TieBreakerSuspended(_) => (TIE_BREAKER_NOT_READY, Warning),
-            Self::FormerDirector(_) => ("former_director", Warning),
-            Self::TieBreakerRisk { .. } => ("tie_breaker_risk", Info),
+            | Self::TieBreakerSuspended(_) => (ProblemCode::TieBreakerNotReady, Warning),
+            Self::FormerDirector(_) => (ProblemCode::FormerDirector, Warning),
+            Self::TieBreakerRisk { .. } => (ProblemCode::TieBreakerRisk, Info),
             Self::PowerFencingFailed(_)
             | Self::PeerWithoutPowerFencing(_)
-            | Self::AgentUnverified(_) => (POWER_FENCING_NOT_READY, Warning),
+            | Self::AgentUnverified(_) => (ProblemCode::PowerFencingNotReady, Warning),
 
             // Connections and identities.
             Self::NodeUnreachable { .. } | Self::Unreachable { .. } => {
-                (Problem::NODE_UNREACHABLE, Warning)
+                (ProblemCode::NodeUnreachable, Warning)
             }
             Self::LeasePortBlocked { .. } | Self::NoLeaseQuorum { .. } => {
-                (Problem::LEASE_PORT_BLOCKED, Warning)
+                (ProblemCode::LeasePortBlocked, Warning)
             }
-            Self::LinkDown { .. } => (LINK_DOWN, Warning),
-            Self::ListenAddressMissing(_) => ("listen_address_missing", Warning),
-            Self::CloneRefused { .. } => ("clone_refused", Warning),
-            Self::RoleMismatch(_) => ("identity_mismatch", Warning),
-            Self::TokensAhead(_) => (TOKENS_AHEAD, Info),
-            Self::CaRotationIncomplete => ("ca_rotation_needed", Warning),
+            Self::LinkDown { .. } => (ProblemCode::LinkDown, Warning),
+            Self::ListenAddressMissing(_) => (ProblemCode::ListenAddressMissing, Warning),
+            Self::CloneRefused { .. } => (ProblemCode::CloneRefused, Warning),
+            Self::RoleMismatch(_) => (ProblemCode::IdentityMismatch, Warning),
+            Self::TokensAhead(_) => (ProblemCode::TokensAhead, Info),
+            Self::CaRotationIncomplete => (ProblemCode::CaRotationNeeded, Warning),
 
             // VIPs.
             Self::NoHolder
@@ -659,100 +618,106 @@ impl ProblemKind {
             | Self::HolderRestarted(_)
             | Self::OmittedByPeer(_)
             | Self::AddressesUnserved { .. }
-            | Self::NotAnnounced => (NO_HOLDER, Critical),
+            | Self::NotAnnounced => (ProblemCode::NoHolder, Critical),
             Self::NoStandby | Self::UnknownStandby | Self::SingleAnnouncer => {
-                ("no_standby", Warning)
+                (ProblemCode::NoStandby, Warning)
             }
-            Self::Drained(_) | Self::OutOfService => (Problem::OUT_OF_SERVICE, Info),
-            Self::Tracker(_) => (Problem::TRACKER_DOWN, Warning),
-            Self::OtherRole(_) => (OTHER_ROLE, Info),
-            Self::TrackerPending(_) => ("tracker_pending", Info),
-            Self::BfdShutDown(_) => ("tracker_pending", Warning),
+            Self::Drained(_) | Self::OutOfService => (ProblemCode::OutOfService, Info),
+            Self::Tracker(_) => (ProblemCode::TrackerDown, Warning),
+            Self::OtherRole(_) => (ProblemCode::OtherRole, Info),
+            Self::TrackerPending(_) => (ProblemCode::TrackerPending, Info),
+            Self::BfdShutDown(_) => (ProblemCode::TrackerPending, Warning),
             Self::Resource(problem) => match problem {
                 ResourceProblem::CheckError(_)
                 | ResourceProblem::RecentFailure { .. }
                 | ResourceProblem::ExtendedStart(_)
-                | ResourceProblem::UnitEnabled(_) => ("resource_error", Warning),
-                ResourceProblem::Yielding(_) => (Problem::RESOURCE_FAILED, Warning),
-                ResourceProblem::Down(_) => (Problem::RESOURCE_FAILED, Critical),
+                | ResourceProblem::UnitEnabled(_) => (ProblemCode::ResourceError, Warning),
+                ResourceProblem::Yielding(_) => (ProblemCode::ResourceFailed, Warning),
+                ResourceProblem::Down(_) => (ProblemCode::ResourceFailed, Critical),
                 ResourceProblem::Stopping(_)
                 | ResourceProblem::ExtendedStop(_)
-                | ResourceProblem::Waiting(_) => (RESOURCE_NOT_STOPPED, Warning),
+                | ResourceProblem::Waiting(_) => (ProblemCode::ResourceNotStopped, Warning),
                 ResourceProblem::NotStopped(_)
                 | ResourceProblem::Abandoned(_)
-                | ResourceProblem::Duplicated(_) => (RESOURCE_NOT_STOPPED, Critical),
+                | ResourceProblem::Duplicated(_) => (ProblemCode::ResourceNotStopped, Critical),
             },
 
             // The LAN.
             Self::InterfaceDown { .. }
             | Self::InterfaceMissing(_)
             | Self::InterfaceUnusable { .. }
-            | Self::SecondaryInterfaceDown(_) => (INTERFACE_DOWN, Warning),
-            Self::OffLan { .. } => ("off_lan", Warning),
-            Self::NoAdverts(_) | Self::HolderUnreachable { .. } => (HOLDER_UNREACHABLE, Warning),
-            Self::AdvertsDiscarded { .. } => ("adverts_discarded", Warning),
-            Self::IncompatibleRouter { .. } => (INCOMPATIBLE_ROUTER, Warning),
-            Self::AddressConflict { .. } | Self::AnswersWithoutLease { .. } => {
-                ("address_conflict", Critical)
+            | Self::SecondaryInterfaceDown(_) => (ProblemCode::InterfaceDown, Warning),
+            Self::OffLan { .. } => (ProblemCode::OffLan, Warning),
+            Self::NoAdverts(_) | Self::HolderUnreachable { .. } => {
+                (ProblemCode::HolderUnreachable, Warning)
             }
-            Self::ArpProxy(_) => ("arp_proxy", Info),
-            Self::OutdatedArpEntry(_) => ("arp_proxy", Warning),
+            Self::AdvertsDiscarded { .. } => (ProblemCode::AdvertsDiscarded, Warning),
+            Self::IncompatibleRouter { .. } => (ProblemCode::IncompatibleRouter, Warning),
+            Self::AddressConflict { .. } | Self::AnswersWithoutLease { .. } => {
+                (ProblemCode::AddressConflict, Critical)
+            }
+            Self::ArpProxy(_) => (ProblemCode::ArpProxy, Info),
+            Self::OutdatedArpEntry(_) => (ProblemCode::ArpProxy, Warning),
             Self::ExternalMaster {
                 has_holder: true, ..
-            } => (Problem::FOREIGN_MASTER, Warning),
+            } => (ProblemCode::ForeignMaster, Warning),
             Self::ExternalMaster {
                 has_holder: false, ..
-            } => (Problem::EXTERNAL_MASTER, Info),
+            } => (ProblemCode::ExternalMaster, Info),
             Self::ExternalDirector(_) | Self::KeepalivedOnMember { .. } => {
-                (Problem::EXTERNAL_MASTER, Warning)
+                (ProblemCode::ExternalMaster, Warning)
             }
-            Self::UnidentifiedMaster { .. } => ("unidentified_master", Info),
+            Self::UnidentifiedMaster { .. } => (ProblemCode::UnidentifiedMaster, Info),
 
             // Services.
-            Self::ServiceDown { .. } => ("servers_down", Critical),
-            Self::ServersDown { .. } => ("servers_down", Warning),
-            Self::PathDegraded => (Problem::PATH_DEGRADED, Warning),
-            Self::LookupFailed { .. } | Self::LookupDiffers { .. } => ("lookup_failed", Warning),
-            Self::ServersIgnored { .. } => ("servers_ignored", Warning),
-            Self::ChecksBlocked(_) => ("checks_blocked", Warning),
-            Self::ForwardingDisabled(_) => ("forwarding_disabled", Warning),
-            Self::IpvsDisabled => ("ipvs_disabled", Info),
+            Self::ServiceDown { .. } => (ProblemCode::ServersDown, Critical),
+            Self::ServersDown { .. } => (ProblemCode::ServersDown, Warning),
+            Self::PathDegraded => (ProblemCode::PathDegraded, Warning),
+            Self::LookupFailed { .. } | Self::LookupDiffers { .. } => {
+                (ProblemCode::LookupFailed, Warning)
+            }
+            Self::ServersIgnored { .. } => (ProblemCode::ServersIgnored, Warning),
+            Self::ChecksBlocked(_) => (ProblemCode::ChecksBlocked, Warning),
+            Self::ForwardingDisabled(_) => (ProblemCode::ForwardingDisabled, Warning),
+            Self::IpvsDisabled => (ProblemCode::IpvsDisabled, Info),
 
             // Configurations and versions.
             Self::ConfigDrift { .. }
             | Self::FileDrift { .. }
             | Self::NameMismatch { .. }
             | Self::DefinitionMismatch { .. }
-            | Self::Director(DirectorProblem::AddressInUse { .. }) => (CONFIG_DRIFT, Warning),
+            | Self::Director(DirectorProblem::AddressInUse { .. }) => {
+                (ProblemCode::ConfigDrift, Warning)
+            }
             Self::NotReloaded(_)
             | Self::LeaseEdited(_)
             | Self::EditIgnored(_)
-            | Self::ReloadRejected => ("config_not_applied", Warning),
-            Self::RevisionBehind(_) => (Problem::CONFIG_BEHIND, Warning),
-            Self::RevisionPending(_) => ("config_pending", Info),
-            Self::ChangeLost(_) => (Problem::CHANGE_LOST, Warning),
-            Self::Config(_) | Self::PowerFencingInactive(_) => ("config_warning", Info),
-            Self::NoPriority => ("no_priority", Warning),
+            | Self::ReloadRejected => (ProblemCode::ConfigNotApplied, Warning),
+            Self::RevisionBehind(_) => (ProblemCode::ConfigBehind, Warning),
+            Self::RevisionPending(_) => (ProblemCode::ConfigPending, Info),
+            Self::ChangeLost(_) => (ProblemCode::ChangeLost, Warning),
+            Self::Config(_) | Self::PowerFencingInactive(_) => (ProblemCode::ConfigWarning, Info),
+            Self::NoPriority => (ProblemCode::NoPriority, Warning),
             Self::FormatUnsupported { .. } | Self::UpgradeRefused => {
-                ("upgrade_incomplete", Warning)
+                (ProblemCode::UpgradeIncomplete, Warning)
             }
-            Self::UpgradeNotFinalized { .. } => ("upgrade_incomplete", Info),
+            Self::UpgradeNotFinalized { .. } => (ProblemCode::UpgradeIncomplete, Info),
 
             // The host.
-            Self::DiskFailed(_) | Self::DataDirUnwritable(_) => (DISK_FAILED, Warning),
-            Self::DiskSlow(_) => (DISK_SLOW, Warning),
-            Self::DiskNearlyFull => ("disk_nearly_full", Warning),
-            Self::SupervisorUnresponsive => ("supervisor_unresponsive", Warning),
+            Self::DiskFailed(_) | Self::DataDirUnwritable(_) => (ProblemCode::DiskFailed, Warning),
+            Self::DiskSlow(_) => (ProblemCode::DiskSlow, Warning),
+            Self::DiskNearlyFull => (ProblemCode::DiskNearlyFull, Warning),
+            Self::SupervisorUnresponsive => (ProblemCode::SupervisorUnresponsive, Warning),
             Self::ClaimFailed(_) | Self::RemovalFailed | Self::Director(_) | Self::Ipvs(_) => {
-                (Problem::KERNEL_ERROR, Warning)
+                (ProblemCode::KernelError, Warning)
             }
-            Self::GateDisabled => ("gate_disabled", Warning),
-            Self::GateFlushable | Self::AnnouncementsNotGated => ("old_kernel", Info),
-            Self::Host(HostFinding::KeepalivedRunning) => ("keepalived_running", Warning),
+            Self::GateDisabled => (ProblemCode::GateDisabled, Warning),
+            Self::GateFlushable | Self::AnnouncementsNotGated => (ProblemCode::OldKernel, Info),
+            Self::Host(HostFinding::KeepalivedRunning) => (ProblemCode::KeepalivedRunning, Warning),
             Self::Host(HostFinding::KubernetesService { .. } | HostFinding::BlockedServer(_)) => {
-                ("host_setting", Warning)
+                (ProblemCode::HostSetting, Warning)
             }
-            Self::Host(_) => ("host_setting", Info),
+            Self::Host(_) => (ProblemCode::HostSetting, Info),
         }
     }
 
@@ -1117,17 +1082,17 @@ impl ProblemKind {
     }
 
     /// See [`Problem::subcode`].
-    fn subcode(&self) -> Option<&'static str> {
+    fn subcode(&self) -> Option<Subcode> {
         let Self::TieBreakerDefect { defect, .. } = self else {
             return None;
         };
 
         Some(match defect {
-            Defect::Silent => "silent",
-            Defect::OnDirector => ON_DIRECTOR,
-            Defect::Gaps => "gaps",
-            Defect::Slow => "slow",
-            Defect::BeaconsLost => "beacons_lost",
+            Defect::Silent => Subcode::Silent,
+            Defect::OnDirector => Subcode::OnDirector,
+            Defect::Gaps => Subcode::Gaps,
+            Defect::Slow => Subcode::Slow,
+            Defect::BeaconsLost => Subcode::BeaconsLost,
         })
     }
 
@@ -1344,8 +1309,8 @@ impl ProblemSet {
             .map(move |(key, ProblemEntry { kind, vips })| {
                 let (code, severity) = kind.code_and_severity();
                 Problem {
-                    code: code.to_owned(),
-                    subcode: kind.subcode().map(str::to_owned),
+                    code,
+                    subcode: kind.subcode(),
                     severity,
                     node: kind.subject().or(node).map(str::to_owned),
                     vips: vips.iter().cloned().collect(),

@@ -1,11 +1,8 @@
 //! Finds the nodes and racks whose failure would take a VIP down.
 
-use super::problem_kind::{
-    DISK_FAILED, ON_DIRECTOR, POWER_FENCING_NOT_READY, TIE_BREAKER_NOT_READY,
-};
 use super::report::Guarantee;
 use super::snapshot::Snapshot;
-use crate::problem::Problem;
+use crate::problem::{Condition, Problem, ProblemCode};
 use hamesh_state::command::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -37,12 +34,13 @@ impl Redundancy {
 
     /// As [`Self::new`], if each untested tie-breaker passed its test. `None` if there is none.
     pub(super) fn if_tested(snapshot: &Snapshot, problems: &[Problem]) -> Option<Self> {
-        if !problems.iter().any(is_tie_breaker_untested) {
+        let is_untested = |problem: &Problem| problem.is(Condition::TieBreakerUntested);
+        if !problems.iter().any(is_untested) {
             return None;
         }
 
         let mut others = problems.to_vec();
-        others.retain(|problem| !is_tie_breaker_untested(problem));
+        others.retain(|problem| !is_untested(problem));
         Some(Self::new(snapshot, &others))
     }
 
@@ -162,8 +160,7 @@ fn connected_members(snapshot: &Snapshot, node: NodeId, problems: &[Problem]) ->
     let mut connected = &snapshot.reachable & &snapshot.participants.nodes;
 
     for problem in problems {
-        let code = problem.code.as_str();
-        if ![Problem::NODE_UNREACHABLE, Problem::LEASE_PORT_BLOCKED].contains(&code) {
+        if ![ProblemCode::NodeUnreachable, ProblemCode::LeasePortBlocked].contains(&problem.code) {
             continue;
         }
 
@@ -193,34 +190,31 @@ fn connected_members(snapshot: &Snapshot, node: NodeId, problems: &[Problem]) ->
 fn continues_alone(snapshot: &Snapshot, failed: NodeId, problems: &[Problem]) -> Option<bool> {
     let survivor = snapshot.state.peer_of(failed)?;
     let name = snapshot.state.node_name(survivor);
-    let has_problem = |code: &str| {
+    let has_problem = |code: ProblemCode| {
         problems
             .iter()
             .any(|problem| problem.code == code && problem.node.as_ref() == Some(&name))
     };
 
+    let is_on_director = problems
+        .iter()
+        .any(|it| it.is(Condition::TieBreakerOnDirector));
     let is_running = snapshot.reachable.contains(&survivor);
     match snapshot.guarantee() {
         Guarantee::Quorum => None,
-        Guarantee::TieBreaker if problems.iter().any(is_tie_breaker_on_director) => Some(false),
-        Guarantee::TieBreaker if !is_running || has_problem(TIE_BREAKER_NOT_READY) => Some(false),
+        Guarantee::TieBreaker if is_on_director => Some(false),
+        Guarantee::TieBreaker if !is_running || has_problem(ProblemCode::TieBreakerNotReady) => {
+            Some(false)
+        }
         // A takeover would serve from memory, but its log could never be stored.
-        Guarantee::TieBreaker | Guarantee::PowerFencing if has_problem(DISK_FAILED) => None,
+        Guarantee::TieBreaker | Guarantee::PowerFencing if has_problem(ProblemCode::DiskFailed) => {
+            None
+        }
         Guarantee::TieBreaker => Some(true),
         Guarantee::PowerFencing => {
-            (is_running && !has_problem(POWER_FENCING_NOT_READY)).then_some(true)
+            (is_running && !has_problem(ProblemCode::PowerFencingNotReady)).then_some(true)
         }
     }
-}
-
-/// A known defect has a subcode.
-fn is_tie_breaker_untested(problem: &Problem) -> bool {
-    problem.code == TIE_BREAKER_NOT_READY && problem.subcode.is_none()
-}
-
-/// Only the director that hosts the tie-breaker can report that, but the other one would lose it.
-fn is_tie_breaker_on_director(problem: &Problem) -> bool {
-    problem.code == TIE_BREAKER_NOT_READY && problem.subcode.as_deref() == Some(ON_DIRECTOR)
 }
 
 #[cfg(test)]

@@ -1,8 +1,7 @@
 //! Whether each member could take over a VIP.
 
-use super::problem_kind::{DISK_FAILED, DISK_SLOW};
 use super::snapshot::Snapshot;
-use crate::problem::Problem;
+use crate::problem::{Condition, Problem, ProblemCode};
 use hamesh_config::VipMode;
 use hamesh_fencing::placement::{self, Director, LanFailover, Reason};
 use hamesh_state::cause::ReleaseCause;
@@ -107,7 +106,7 @@ impl<'a> Standings<'a> {
 
         let blocked = problems
             .iter()
-            .filter(|problem| problem.prevents_renewal())
+            .filter(|problem| problem.is(Condition::NoLeaseQuorum))
             .filter_map(|problem| Some((problem.node.as_deref()?, &*problem.message)))
             .collect();
 
@@ -375,7 +374,7 @@ impl<'a> Standings<'a> {
 fn find_stalling_voters(snapshot: &Snapshot, problems: &[Problem]) -> BTreeSet<NodeId> {
     let slow: BTreeSet<_> = problems
         .iter()
-        .filter(|problem| [DISK_SLOW, DISK_FAILED].contains(&&*problem.code))
+        .filter(|problem| [ProblemCode::DiskSlow, ProblemCode::DiskFailed].contains(&problem.code))
         .filter_map(|problem| snapshot.state.member_named(problem.node.as_ref()?))
         .collect();
 

@@ -11,7 +11,7 @@ use crate::cluster::delegate::Delegates;
 use crate::cluster::facts::peer_links;
 use crate::cluster::handle::ClusterHandle;
 use crate::cluster::lost_changes::find_lost_changes;
-use crate::problem::{Problem, Severity};
+use crate::problem::{ProblemCode, Severity};
 use hamesh_config::Config;
 use hamesh_gossip::live_facts;
 use hamesh_kernel::thread::{self, lock};
@@ -335,7 +335,7 @@ impl Recorder {
             if !known.contains(&change) {
                 self.history.record(NewEvent::new(
                     EventKind::Config,
-                    Problem::CHANGE_LOST,
+                    &ProblemCode::ChangeLost.to_string(),
                     Severity::Warning,
                     "cluster",
                     change.to_string(),

@@ -8,7 +8,7 @@ use super::event::{Event, LOST, MOVED, NewEvent, Transfer, TransferCause};
 use super::handle::ProblemReport;
 use super::outages::{LastService, gap_ms};
 use crate::cluster::leases::{has_other_holder, lease_mode};
-use crate::problem::{Problem, Severity};
+use crate::problem::{Problem, ProblemCode, Severity};
 use hamesh_config::VipMode;
 use hamesh_state::cause::{Fault, FenceCause, ReleaseCause};
 use hamesh_state::command::{FencingToken, GroupName, NodeId};
@@ -365,7 +365,7 @@ impl Release<'_> {
                 format!("keepalived.service has stopped on {holder}"),
             ),
             ReleaseCause::Fault(fault) => (TransferCause::Fault, self.describe_fault(fault)),
-            ReleaseCause::ClaimFailed => match self.find_problem(Problem::KERNEL_ERROR) {
+            ReleaseCause::ClaimFailed => match self.find_problem(ProblemCode::KernelError) {
                 Some(failure) => (
                     TransferCause::Fault,
                     format!("{holder} {}", failure.message),
@@ -437,15 +437,18 @@ impl Release<'_> {
     /// Why the holder has lowered its priority to 0.
     fn describe_yield(&self) -> (TransferCause, String) {
         let holder = self.holder;
-        if let Some(path) = self.find_problem(Problem::PATH_DEGRADED) {
+        if let Some(path) = self.find_problem(ProblemCode::PathDegraded) {
             let text = format!("{holder} {}", path.message);
             return (TransferCause::PathDegraded, text);
         }
-        if let Some(resource) = self.find_problem(Problem::RESOURCE_FAILED) {
+        if let Some(resource) = self.find_problem(ProblemCode::ResourceFailed) {
             let text = format!("on {holder}, {}", resource.message);
             return (TransferCause::Fault, text);
         }
-        if let Some(behind) = self.problems().find(|it| it.code == Problem::CONFIG_BEHIND) {
+        if let Some(behind) = self
+            .problems()
+            .find(|it| it.code == ProblemCode::ConfigBehind)
+        {
             let text = format!("{holder} {}", behind.message);
             return (TransferCause::Released, text);
         }
@@ -459,7 +462,7 @@ impl Release<'_> {
         let next = self.next.unwrap_or("another director");
         let comparison = format!("{next} has priority {high}, higher than {low} on {holder}");
 
-        match self.find_problem(Problem::TRACKER_DOWN) {
+        match self.find_problem(ProblemCode::TrackerDown) {
             Some(tracker) => format!("{comparison}. On {holder}, {}", tracker.message),
             None => comparison,
         }
@@ -483,7 +486,7 @@ impl Release<'_> {
         let failure = format!("{} could not renew its lease in time", self.holder);
         let blocked_port = self
             .problems()
-            .find(|problem| problem.code == Problem::LEASE_PORT_BLOCKED);
+            .find(|problem| problem.code == ProblemCode::LeasePortBlocked);
 
         match blocked_port {
             Some(problem) => format!("{failure}: it {}", problem.message),
@@ -492,7 +495,7 @@ impl Release<'_> {
     }
 
     /// The newest problem with this `code` that concerns one of the VIPs.
-    fn find_problem(&self, code: &str) -> Option<&Problem> {
+    fn find_problem(&self, code: ProblemCode) -> Option<&Problem> {
         self.problems_of_vips().find(|problem| problem.code == code)
     }
 

@@ -4,7 +4,7 @@ use super::{AdminError, CommandHandler};
 use crate::admin::api::command::PoolServer;
 use crate::admin::api::error::NotFound;
 use crate::cluster::proposer::ProposalError;
-use crate::problem::Problem;
+use crate::problem::ProblemCode;
 use hamesh_balancer::health::stops_connections;
 use hamesh_balancer::pools::ApprovalKey;
 use hamesh_config::{Config, RealServerConfig, ServiceConfig};
@@ -114,9 +114,9 @@ impl CommandHandler {
             .iter()
             .any(|it| it.name == *vip && it.holder.is_some());
         let code = if is_held {
-            Problem::FOREIGN_MASTER
+            ProblemCode::ForeignMaster
         } else {
-            Problem::EXTERNAL_MASTER
+            ProblemCode::ExternalMaster
         };
 
         let mut problems = status.problems.iter();

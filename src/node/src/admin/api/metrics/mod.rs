@@ -96,7 +96,7 @@ fn add_cluster(page: &mut Page, status: &Status) {
     for problem in &status.problems {
         let node = problem.node.as_deref().unwrap_or_default();
         *counts
-            .entry((&problem.code, problem.severity, node))
+            .entry((problem.code.to_string(), problem.severity, node))
             .or_default() += 1;
     }
     let mut problems = page.gauge(
@@ -105,7 +105,7 @@ fn add_cluster(page: &mut Page, status: &Status) {
         "Number of current problems.",
     );
     for ((code, severity, node), count) in counts {
-        problems.add([code, &severity, &node], count);
+        problems.add([&code, &severity, &node], count);
     }
 
     page.gauge("hamesh_quorum", [], "1 if this node reaches a quorum.")

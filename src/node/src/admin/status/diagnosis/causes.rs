@@ -5,23 +5,19 @@
 
 use super::cluster::is_last_voter;
 use super::local::find_local_fault;
-use crate::admin::status::problem_kind::{
-    CONFIG_DRIFT, DISK_FAILED, HOLDER_UNREACHABLE, INTERFACE_DOWN, LocalFault, NO_QUORUM,
-    NODE_LAGGING, ProblemKind, ProblemSet, RAFT_STOPPED, TIE_BREAKER_NOT_READY, TOKENS_AHEAD,
-    TOO_FEW_VOTERS, WAITING_FOR_PEER,
-};
+use crate::admin::status::problem_kind::{LocalFault, ProblemKind, ProblemSet};
 use crate::admin::status::snapshot::Snapshot;
-use crate::problem::{Problem, Severity};
+use crate::problem::{Problem, ProblemCode, Severity};
 use hamesh_state::voters::MIN_REDUNDANT_VOTERS;
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 /// The code of a cause, and that of its consequence for the same node and VIPs.
-const EXPLAINS: [(&str, &str); 4] = [
-    (CONFIG_DRIFT, HOLDER_UNREACHABLE),
-    (INTERFACE_DOWN, HOLDER_UNREACHABLE),
-    (DISK_FAILED, NODE_LAGGING),
-    (RAFT_STOPPED, NODE_LAGGING),
+const EXPLAINS: [(ProblemCode, ProblemCode); 4] = [
+    (ProblemCode::ConfigDrift, ProblemCode::HolderUnreachable),
+    (ProblemCode::InterfaceDown, ProblemCode::HolderUnreachable),
+    (ProblemCode::DiskFailed, ProblemCode::NodeLagging),
+    (ProblemCode::RaftStopped, ProblemCode::NodeLagging),
 ];
 
 /// Assigns `problems` to the nodes that have them, marks the consequences, and sorts the list.
@@ -69,7 +65,7 @@ fn merge_unreachable(snapshot: &Snapshot, local: &str, problems: &mut Vec<Proble
     let mut merged = ProblemSet::default();
     for (id, member) in &snapshot.state.members {
         let is_report = |problem: &Problem| {
-            problem.code == Problem::NODE_UNREACHABLE && problem.peers == [member.name.as_str()]
+            problem.code == ProblemCode::NodeUnreachable && problem.peers == [member.name.as_str()]
         };
         let reporters: Vec<_> = problems
             .iter()
@@ -120,15 +116,15 @@ fn mark_other_ends(local: &str, problems: &mut [Problem]) {
 
 /// Marks the peer's report about the tie-breaker as a consequence if this node reports the same.
 fn mark_repeated_tie_breaker(local: &str, problems: &mut [Problem]) {
-    let own = problems
-        .iter()
-        .find(|problem| problem.code == TIE_BREAKER_NOT_READY && !is_remote(problem, local));
+    let own = problems.iter().find(|problem| {
+        problem.code == ProblemCode::TieBreakerNotReady && !is_remote(problem, local)
+    });
     let Some(subcode) = own.map(|own| own.subcode.clone()) else {
         return;
     };
 
     for problem in problems {
-        let is_same = problem.code == TIE_BREAKER_NOT_READY && problem.subcode == subcode;
+        let is_same = problem.code == ProblemCode::TieBreakerNotReady && problem.subcode == subcode;
         problem.consequence |= is_same && is_remote(problem, local);
     }
 }
@@ -165,7 +161,7 @@ fn is_explained_by(problem: &Problem, causes: &[Problem]) -> bool {
 fn mark_drift_behind_revision(problems: &mut [Problem]) {
     let behind: BTreeSet<_> = problems
         .iter()
-        .filter(|problem| problem.code == Problem::CONFIG_BEHIND)
+        .filter(|problem| problem.code == ProblemCode::ConfigBehind)
         .filter_map(|problem| problem.node.clone())
         .collect();
 
@@ -174,11 +170,15 @@ fn mark_drift_behind_revision(problems: &mut [Problem]) {
             Some(node) => behind.contains(node),
             None => !behind.is_empty(),
         };
-        problem.consequence |= problem.code == CONFIG_DRIFT && is_explained;
+        problem.consequence |= problem.code == ProblemCode::ConfigDrift && is_explained;
     }
 }
 
 /// An unreachable member sends no advertisements, and cannot get a vote.
+#[expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "the other codes are no symptoms"
+)]
 fn mark_symptoms_of_lost_members(snapshot: &Snapshot, problems: &mut [Problem]) {
     let members = snapshot.state.members.len();
     let has_lost_holder = |vip: &String| {
@@ -189,11 +189,13 @@ fn mark_symptoms_of_lost_members(snapshot: &Snapshot, problems: &mut [Problem]) 
     };
 
     for problem in problems {
-        let is_symptom = match problem.code.as_str() {
-            HOLDER_UNREACHABLE => problem.vips.iter().all(has_lost_holder),
+        let is_symptom = match problem.code {
+            ProblemCode::HolderUnreachable => problem.vips.iter().all(has_lost_holder),
             // The operator must see which host has to return first.
-            TOO_FEW_VOTERS if is_last_voter(snapshot) => false,
-            TOO_FEW_VOTERS => members >= MIN_REDUNDANT_VOTERS && snapshot.reachable.len() < members,
+            ProblemCode::TooFewVoters if is_last_voter(snapshot) => false,
+            ProblemCode::TooFewVoters => {
+                members >= MIN_REDUNDANT_VOTERS && snapshot.reachable.len() < members
+            }
             _ => false,
         };
         problem.consequence |= is_symptom;
@@ -201,18 +203,22 @@ fn mark_symptoms_of_lost_members(snapshot: &Snapshot, problems: &mut [Problem]) 
 }
 
 /// A node that is cut off by a `fault` of its own must not blame its peers or the tie-breaker.
+#[expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "the other codes are no symptoms"
+)]
 fn mark_symptoms_of_local_fault(fault: &LocalFault, problems: &mut [Problem]) {
     // The problem of a lost quorum states the fault. A node that has the only vote lacks it.
     let is_stated = problems
         .iter()
-        .any(|problem| problem.code == NO_QUORUM && !problem.consequence);
+        .any(|problem| problem.code == ProblemCode::NoQuorum && !problem.consequence);
     let is_link_down = matches!(fault, LocalFault::InterfaceDown(_));
 
     for problem in problems {
-        let is_symptom = match problem.code.as_str() {
-            Problem::NODE_UNREACHABLE | WAITING_FOR_PEER => is_stated || is_link_down,
-            TIE_BREAKER_NOT_READY => is_link_down,
-            INTERFACE_DOWN => is_stated && is_link_down,
+        let is_symptom = match problem.code {
+            ProblemCode::NodeUnreachable | ProblemCode::WaitingForPeer => is_stated || is_link_down,
+            ProblemCode::TieBreakerNotReady => is_link_down,
+            ProblemCode::InterfaceDown => is_stated && is_link_down,
             _ => false,
         };
         problem.consequence |= is_symptom;
@@ -241,7 +247,9 @@ fn keep_health_explained(problems: &mut [Problem]) {
 /// A clock that is behind the fencing tokens needs a correction if that of another node is not.
 /// Otherwise the clock that was ahead has been corrected, and only time ends the problem.
 fn warn_of_differing_clocks(snapshot: &Snapshot, problems: &mut [Problem]) {
-    let reports = problems.iter_mut().filter(|it| it.code == TOKENS_AHEAD);
+    let reports = problems
+        .iter_mut()
+        .filter(|it| it.code == ProblemCode::TokensAhead);
     let reports: Vec<_> = reports.collect();
 
     if reports.len() < snapshot.reachable.len() {

@@ -1,13 +1,13 @@
 //! Finds the problems of the cluster, its VIPs and its services. Every node derives them itself.
 
-use crate::admin::status::problem_kind::{OTHER_ROLE, ProblemKind, ProblemSet};
+use crate::admin::status::problem_kind::{ProblemKind, ProblemSet};
 use crate::admin::status::report::Guarantee;
 use crate::admin::status::snapshot::Snapshot;
 use crate::admin::status::standing::{RankedMember, Standing, Standings};
 use crate::cluster::facts::RAFT_ERROR;
 use crate::cluster::lost_changes::find_lost_changes;
 use crate::cluster::settings::Drift;
-use crate::problem::Problem;
+use crate::problem::{Problem, ProblemCode};
 use hamesh_balancer::health::ServiceStatus;
 use hamesh_config::VipMode;
 use hamesh_director::InterfaceStatus;
@@ -159,7 +159,7 @@ pub fn check_vips(
 
     let served_externally: BTreeSet<_> = node_problems
         .iter()
-        .filter(|problem| problem.code == Problem::EXTERNAL_MASTER)
+        .filter(|problem| problem.code == ProblemCode::ExternalMaster)
         .flat_map(|problem| &problem.vips)
         .map(String::as_str)
         .collect();
@@ -234,7 +234,7 @@ fn has_standby_in_other_role(vip: &str, node_problems: &[Problem]) -> bool {
         .filter(|problem| problem.fault && problem.concerns(vip));
     let has_other_fault = |node: &Option<String>| {
         let mut faults = faults.clone();
-        faults.any(|fault| fault.node == *node && fault.code != OTHER_ROLE)
+        faults.any(|fault| fault.node == *node && fault.code != ProblemCode::OtherRole)
     };
 
     faults.clone().any(|fault| !has_other_fault(&fault.node))

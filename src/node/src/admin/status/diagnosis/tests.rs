@@ -7,7 +7,7 @@ use crate::admin::status::fixtures::{LB1, LB2, LB3, TestCluster, VIP, failure, s
 use crate::admin::status::problem_kind::{ProblemKind, ProblemSet};
 use crate::admin::status::snapshot::Snapshot;
 use crate::admin::status::standing::Standings;
-use crate::problem::{Problem, Severity};
+use crate::problem::{Condition, Problem, ProblemCode, Severity};
 use hamesh_fencing::tie_breaker;
 use hamesh_mesh::transport::FailureCause;
 use hamesh_state::command::{Command, GroupDefinition, Role, SessionId};
@@ -32,12 +32,15 @@ fn diagnose(snapshot: &Snapshot) -> Vec<Problem> {
     );
     problems.extend(cluster.problems(None));
 
-    problems.sort_by_key(|problem| problem.code.clone());
+    problems.sort_by_key(|problem| problem.code.to_string());
     problems
 }
 
-fn codes(problems: &[Problem]) -> Vec<&str> {
-    problems.iter().map(|problem| &*problem.code).collect()
+fn codes(problems: &[Problem]) -> Vec<String> {
+    problems
+        .iter()
+        .map(|problem| problem.code.to_string())
+        .collect()
 }
 
 #[test]
@@ -66,7 +69,7 @@ fn last_voter_reports_that_it_must_return_first() {
 
     let mut problems = diagnose(&snapshot);
     arrange(&snapshot, "lb1", &mut problems);
-    problems.retain(|problem| problem.code == "too_few_voters" && !problem.consequence);
+    problems.retain(|problem| problem.code == ProblemCode::TooFewVoters && !problem.consequence);
     assert!(
         problems[0]
             .message
@@ -84,7 +87,7 @@ fn last_voter_need_not_return_first_while_its_witness_runs() {
     state.members.get_mut(&LB3).unwrap().role = Role::Witness;
 
     let problems = diagnose(&snapshot);
-    assert!(codes(&problems).contains(&"too_few_voters"));
+    assert!(codes(&problems).contains(&"too_few_voters".to_owned()));
     assert!(!format!("{problems:?}").contains("must return first"));
 }
 
@@ -198,7 +201,7 @@ fn lease_port_blocked_to_all_peers_ends_the_lease_quorum() {
         problems[0].message,
         "cannot reach the lease port of lb2, lb3"
     );
-    assert!(!problems[0].prevents_renewal() && problems[1].prevents_renewal());
+    assert!(!problems[0].is(Condition::NoLeaseQuorum) && problems[1].is(Condition::NoLeaseQuorum));
 }
 
 #[test]
@@ -208,7 +211,10 @@ fn holder_without_lease_quorum_does_not_count_as_serving() {
     cluster.block_lease_port(LB3);
 
     let problems = diagnose(&cluster.snapshot());
-    assert!(codes(&problems).contains(&"no_holder"), "{problems:?}");
+    assert!(
+        codes(&problems).contains(&"no_holder".to_owned()),
+        "{problems:?}"
+    );
 }
 
 #[test]

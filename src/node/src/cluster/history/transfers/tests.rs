@@ -207,13 +207,12 @@ impl Cluster {
         self.release(cause);
     }
 
-    fn report(&mut self, code: &str, vip: &str, fault: bool, message: &str) {
-        let (code, vips, message) = (code.to_owned(), vec![vip.to_owned()], message.to_owned());
+    fn report(&mut self, code: ProblemCode, vip: &str, fault: bool, message: &str) {
         let problem = Problem {
             code,
-            vips,
+            vips: vec![vip.to_owned()],
             fault,
-            message,
+            message: message.to_owned(),
             ..Problem::example()
         };
         self.report.problems.push(problem);
@@ -494,7 +493,7 @@ fn takeover_after_a_boot_claims_no_failure_of_the_peer() {
 #[test]
 fn expired_lease_names_the_holder_despite_its_outdated_report() {
     let mut cluster = Cluster::new();
-    cluster.report(Problem::TRACKER_DOWN, "web", false, "script old is down");
+    cluster.report(ProblemCode::TrackerDown, "web", false, "script old is down");
     let sid = cluster.session(LB1);
     cluster.apply(Command::Fence {
         sid,
@@ -514,9 +513,9 @@ fn expired_lease_names_the_holder_despite_its_outdated_report() {
 #[test]
 fn release_and_grant_become_one_event_with_the_fault() {
     let mut cluster = Cluster::new();
-    cluster.report(Problem::TRACKER_DOWN, "db", true, "script other is down");
+    cluster.report(ProblemCode::TrackerDown, "db", true, "script other is down");
     cluster.report(
-        Problem::TRACKER_DOWN,
+        ProblemCode::TrackerDown,
         "web",
         true,
         "process haproxy is down",
@@ -566,7 +565,12 @@ fn quick_succession_of_holders_gives_one_event_each() {
 #[test]
 fn preemption_names_the_priorities_and_the_tracker() {
     let mut cluster = Cluster::new();
-    cluster.report(Problem::TRACKER_DOWN, "web", false, "script load is down");
+    cluster.report(
+        ProblemCode::TrackerDown,
+        "web",
+        false,
+        "script load is down",
+    );
     cluster.campaign(LB1, 50);
     cluster.transfer_to_lb2(ReleaseCause::Preempted {
         holder: 50,
@@ -610,9 +614,9 @@ fn unrelated_problems_do_not_change_the_cause() {
 
     for (recorded, expected) in cases {
         let mut cluster = Cluster::new();
-        cluster.report(Problem::TRACKER_DOWN, "web", true, "script x is down");
-        cluster.report(Problem::FOREIGN_MASTER, "web", false, "");
-        cluster.report(Problem::PATH_DEGRADED, "web", false, "");
+        cluster.report(ProblemCode::TrackerDown, "web", true, "script x is down");
+        cluster.report(ProblemCode::ForeignMaster, "web", false, "");
+        cluster.report(ProblemCode::PathDegraded, "web", false, "");
         cluster.transfer_to_lb2(recorded);
         assert_eq!(cluster.cause(), expected);
     }
@@ -625,7 +629,7 @@ fn priority_zero_is_a_degraded_path_only_if_the_holder_reports_one() {
     assert_eq!(cluster.cause(), TransferCause::Released);
 
     let mut cluster = Cluster::new();
-    cluster.report(Problem::PATH_DEGRADED, "web", false, "");
+    cluster.report(ProblemCode::PathDegraded, "web", false, "");
     cluster.transfer_to_lb2(ReleaseCause::PriorityZero);
     assert_eq!(cluster.cause(), TransferCause::PathDegraded);
 }
@@ -634,7 +638,7 @@ fn priority_zero_is_a_degraded_path_only_if_the_holder_reports_one() {
 fn handover_of_an_outdated_holder_names_its_revision() {
     let mut cluster = Cluster::new();
     let message = "cannot install configuration revision 5";
-    cluster.report(Problem::CONFIG_BEHIND, "web", false, message);
+    cluster.report(ProblemCode::ConfigBehind, "web", false, message);
     cluster.report.problems[0].vips.clear();
     cluster.transfer_to_lb2(ReleaseCause::PriorityZero);
     assert_eq!(cluster.messages(), [format!("lb1 -> lb2: lb1 {message}")]);
@@ -680,7 +684,7 @@ fn ended_session_is_a_stop_unless_a_new_one_replaces_it() {
 fn new_session_of_the_same_process_names_the_blocked_lease_port() {
     let mut cluster = Cluster::new();
     cluster.report(
-        Problem::LEASE_PORT_BLOCKED,
+        ProblemCode::LeasePortBlocked,
         "",
         false,
         "cannot reach the lease port of lb2",
@@ -775,7 +779,7 @@ fn anycast_withdrawal_is_an_outage_only_on_the_last_director() {
         summary(&mut cluster),
         "info vip_withdrawn: lb2 withdrew web: an operator drained lb2"
     );
-    cluster.report(Problem::TRACKER_DOWN, "web", true, "script bgp is down");
+    cluster.report(ProblemCode::TrackerDown, "web", true, "script bgp is down");
     cluster.withdraw(LB1, TRACKER_FAULT);
     assert_eq!(
         summary(&mut cluster),
