@@ -14,7 +14,7 @@ use hamesh_config::{
 use hamesh_fencing::pace::tolerated_gap;
 use hamesh_gate::{Gate, GateError, MAX_CHAIN_DEVICES};
 use hamesh_kernel::process::check_runnable;
-use hamesh_node::admin::status::problem_kind::forwarding_problem;
+use hamesh_node::admin::status::catalogue::forwarding_problem;
 use hamesh_node::host::resources::{AgentFlaw, find_flaw, find_ocf_flaw};
 use hamesh_node::process::daemon::format_check::is_upgrade_check;
 use hamesh_state::command::Role;

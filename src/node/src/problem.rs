@@ -155,9 +155,29 @@ pub struct Problem {
     pub message: String,
     /// The next step for the operator.
     pub advice: Option<String>,
+    /// Whether `advice` only refers to `hamesh explain`. Such problems are not sent to peers.
+    #[serde(skip)]
+    pub advises_explain: bool,
 }
 
 impl Problem {
+    /// A problem of the cluster that concerns no particular VIP, without advice.
+    pub fn new(severity: Severity, code: ProblemCode, message: String) -> Self {
+        Self {
+            code,
+            subcode: None,
+            severity,
+            node: None,
+            vips: Vec::new(),
+            fault: false,
+            peers: Vec::new(),
+            consequence: false,
+            message,
+            advice: None,
+            advises_explain: false,
+        }
+    }
+
     /// Whether the problem lists `vip`.
     pub fn concerns(&self, vip: &str) -> bool {
         self.vips.iter().any(|name| name == vip)
@@ -226,18 +246,8 @@ impl Problem {
 #[cfg(test)]
 impl Problem {
     pub(crate) fn example() -> Self {
-        Self {
-            code: ProblemCode::TrackerDown,
-            subcode: None,
-            severity: Severity::Warning,
-            node: None,
-            vips: Vec::new(),
-            fault: false,
-            peers: Vec::new(),
-            consequence: false,
-            message: "script check is down".to_owned(),
-            advice: None,
-        }
+        let message = "script check is down".to_owned();
+        Self::new(Severity::Warning, ProblemCode::TrackerDown, message)
     }
 }
 

@@ -20,7 +20,7 @@ use crate::setup::stand_in::{PID_FILE, remove_runtime_files};
 use crate::setup::systemd::{self, HAMESH, KEEPALIVED};
 use hamesh_config::AdminConfig;
 use hamesh_node::admin::api::command::AdminCommand;
-use hamesh_node::admin::status::problem_kind::ProblemKind;
+use hamesh_node::admin::status::catalogue;
 use hamesh_node::host::keepalived::{IGNORED_EDIT_ADVICE, find_ignored_edit};
 use hamesh_node::process::daemon::data_dir::DataDir;
 use hamesh_node::process::supervisor::report_ready;
@@ -146,7 +146,7 @@ fn ensure_no_ignored_edit() -> Result<(), Failure> {
     let config = hamesh_config::load(NODE_FILE.as_ref())?;
     match find_ignored_edit(NODE_FILE.as_ref(), &config) {
         Some(file) => {
-            let failure = Failure::new(ErrorCode::Refused, ProblemKind::EditIgnored(file));
+            let failure = Failure::new(ErrorCode::Refused, catalogue::edit_ignored(&file));
             Err(failure.with_advice(IGNORED_EDIT_ADVICE))
         }
         None => Ok(()),

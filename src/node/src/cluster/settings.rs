@@ -23,6 +23,31 @@ const MAX_LISTED_ADDRESSES: usize = 255;
 /// The nodes that use each value of a setting.
 pub type NodesByValue = BTreeMap<String, Vec<NodeId>>;
 
+/// The published setting that has the lease's duration.
+const LEASE_TTL: &str = "lease.ttl";
+
+/// Distinguishes the settings that `hamesh config apply` cannot change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SettingKind {
+    /// `lease.ttl` or `lease.profile`. Both are published as the resulting duration.
+    LeaseDuration,
+    /// The whole of `[lease]`, in a file with too many settings to digest each one.
+    LeaseSection,
+    /// A setting outside `[lease]`.
+    Other,
+}
+
+impl SettingKind {
+    /// Classifies a setting by its dotted name.
+    pub fn of(name: &str) -> Self {
+        match name {
+            LEASE_TTL | "lease.profile" => Self::LeaseDuration,
+            "lease" => Self::LeaseSection,
+            _ => Self::Other,
+        }
+    }
+}
+
 /// The differences between the running configurations. Settings have dotted names.
 pub struct Drift {
     /// The differing settings whose values are published.
@@ -48,10 +73,9 @@ impl Drift {
         let mut file_settings = BTreeSet::new();
         for (name, digest) in files.keys().copied().flatten() {
             let differs = files.keys().any(|other| other.get(name) != Some(digest));
-            let published = if name == "lease.profile" {
-                "lease.ttl"
-            } else {
-                name
+            let published = match SettingKind::of(name) {
+                SettingKind::LeaseDuration => LEASE_TTL,
+                SettingKind::LeaseSection | SettingKind::Other => name,
             };
             if differs && !values.contains_key(published) {
                 file_settings.insert(name.clone());

@@ -3,6 +3,7 @@
 //! [`StatusCollector`] takes a [`Snapshot`] and gathers the problems of all nodes.
 //! [`StatusBuilder`] then turns both into the entries for the cluster, each node and each VIP.
 
+use super::catalogue::{self, ProblemSet, TakeoverObstacle, forwarding_problem};
 use super::conclusions;
 use super::diagnosis::{causes, cluster, local};
 use super::evidence::find_evidence;
@@ -10,7 +11,6 @@ use super::explain::{Explanation, explain};
 use super::heirs::ServingHeirs;
 use super::host_check::HostFinding;
 use super::maintenance::check_drain;
-use super::problem_kind::{ProblemKind, ProblemSet, TakeoverObstacle, forwarding_problem};
 use super::racks::RackLosses;
 use super::redundancy::Redundancy;
 use super::snapshot::{MeshStatus, Snapshot};
@@ -285,7 +285,7 @@ impl StatusCollector {
         local::check_pools(snapshot, &effective, lookup_problems, &mut problems);
 
         let blocked = self.health.as_ref().and_then(HealthChecker::blocked_reason);
-        problems.extend(blocked.map(ProblemKind::ChecksBlocked));
+        problems.extend(blocked.map(catalogue::checks_blocked));
 
         local::check_clones(snapshot, self.cluster.mesh.recent_clones(), &mut problems);
 
@@ -301,28 +301,28 @@ impl StatusCollector {
         } = self.rollout.borrow().clone();
         problems.extend(match edited_file {
             Some(EditedFile::NotReloaded(edit)) if edit.changes_lease => {
-                Some(ProblemKind::LeaseEdited(edit.path))
+                Some(catalogue::lease_edited(&edit.path))
             }
-            _ if *self.reload_rejected.borrow() => Some(ProblemKind::ReloadRejected),
-            Some(EditedFile::NotReloaded(edit)) => Some(ProblemKind::NotReloaded(edit.path)),
-            Some(EditedFile::Ignored(path)) => Some(ProblemKind::EditIgnored(path)),
+            _ if *self.reload_rejected.borrow() => Some(catalogue::reload_rejected()),
+            Some(EditedFile::NotReloaded(edit)) => Some(catalogue::not_reloaded(&edit.path)),
+            Some(EditedFile::Ignored(path)) => Some(catalogue::edit_ignored(&path)),
             None => None,
         });
-        problems.extend(behind.map(ProblemKind::RevisionBehind));
+        problems.extend(behind.map(catalogue::revision_behind));
 
         if *self.upgrade_refused.borrow() {
-            problems.add(ProblemKind::UpgradeRefused);
+            problems.add(catalogue::upgrade_refused());
         }
         if !privsep::is_supervisor_responsive() {
-            problems.add(ProblemKind::SupervisorUnresponsive);
+            problems.add(catalogue::supervisor_unresponsive());
         }
 
         let ipvs = self.lvs.status();
-        problems.extend(ipvs.service_error.map(ProblemKind::Ipvs));
-        problems.extend(ipvs.settings_error.map(ProblemKind::Ipvs));
+        problems.extend(ipvs.service_error.as_deref().map(catalogue::ipvs));
+        problems.extend(ipvs.settings_error.as_deref().map(catalogue::ipvs));
 
         for finding in self.host_findings.borrow().iter() {
-            problems.add(ProblemKind::Host(finding.clone()));
+            problems.add(catalogue::host_finding(finding));
         }
 
         problems
@@ -358,17 +358,17 @@ impl StatusCollector {
         }) = snapshot.failover.gate
         {
             if !persistent {
-                problems.add(ProblemKind::GateFlushable);
+                problems.add(catalogue::gate_flushable());
             }
             if !fences_packet_sockets {
-                problems.add(ProblemKind::AnnouncementsNotGated);
+                problems.add(catalogue::announcements_not_gated());
             }
         }
         if self.lvs.is_disabled() {
-            problems.add(ProblemKind::IpvsDisabled);
+            problems.add(catalogue::ipvs_disabled());
         }
         for warning in &snapshot.config.warnings {
-            problems.add(ProblemKind::Config(warning.clone()));
+            problems.add(catalogue::config_warning(warning));
         }
 
         problems

@@ -1,7 +1,7 @@
 //! Draws the conclusions of the status from a snapshot and the problems of all nodes.
 
+use super::catalogue::TakeoverObstacle;
 use super::connection::{self, End};
-use super::problem_kind::TakeoverObstacle;
 use super::report::{NodeState, QuorumObstacle};
 use super::snapshot::Snapshot;
 use crate::problem::{Problem, ProblemCode, Severity};
@@ -255,13 +255,13 @@ fn are_other_directors_stopped(snapshot: &Snapshot) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::admin::status::catalogue::{self, Occurrence, ProblemSet};
     use crate::admin::status::fixtures::{LB1, LB2, LB3, TestCluster, VIP};
-    use crate::admin::status::problem_kind::{ProblemKind, ProblemSet};
     use hamesh_fencing::tie_breaker::{self, Stage};
 
-    fn problems_of(node: &str, kind: ProblemKind) -> Vec<Problem> {
+    fn problems_of(node: &str, found: Occurrence) -> Vec<Problem> {
         let mut problems = ProblemSet::default();
-        problems.add(kind);
+        problems.add(found);
         problems.problems(Some(node)).collect()
     }
 
@@ -281,7 +281,7 @@ mod tests {
     #[test]
     fn warning_degrades_only_its_node() {
         let snapshot = TestCluster::with_holder(LB2).snapshot();
-        let problems = problems_of("lb2", ProblemKind::DiskNearlyFull);
+        let problems = problems_of("lb2", catalogue::disk_nearly_full());
 
         assert_eq!(node_state(&snapshot, LB1, &problems), NodeState::Up);
         assert_eq!(node_state(&snapshot, LB2, &problems), NodeState::Degraded);
@@ -309,9 +309,9 @@ mod tests {
         let mut cluster = TestCluster::with_holder(LB2);
         cluster.leader = None;
         let problems = [
-            problems_of("lb1", ProblemKind::DiskNearlyFull),
-            problems_of("lb2", ProblemKind::NoLeader),
-            problems_of("lb1", ProblemKind::NoLeader),
+            problems_of("lb1", catalogue::disk_nearly_full()),
+            problems_of("lb2", catalogue::no_leader()),
+            problems_of("lb1", catalogue::no_leader()),
         ]
         .concat();
 

@@ -3,12 +3,13 @@
 //! The diagnosis omits a problem that a worse one explains, or whose subject is gone. Its absence
 //! is therefore no evidence of a recovery.
 
-use super::problem_kind::{Occurrence, ProblemKind};
+use super::catalogue::{Occurrence, Subject};
 use super::snapshot::Snapshot;
 use crate::checks::track::{TrackState, TrackStatus};
+use crate::problem::ProblemCode;
 use hamesh_config::InstanceConfig;
 use hamesh_director::InterfaceStatus;
-use hamesh_fencing::tie_breaker::{self, Defect};
+use hamesh_fencing::tie_breaker;
 use hamesh_state::command::NodeId;
 use std::net::IpAddr;
 
@@ -27,10 +28,6 @@ impl Ending {
     /// Determines why `occurrence` is no longer reported, by testing its condition in `snapshot`.
     ///
     /// `tracks_of` returns the trackers of a VIP.
-    #[expect(
-        clippy::wildcard_enum_match_arm,
-        reason = "no other problem hides the remaining ones"
-    )]
     pub(super) fn find(
         occurrence: &Occurrence,
         snapshot: &Snapshot,
@@ -42,31 +39,27 @@ impl Ending {
             return Self::Obsolete;
         }
 
-        match &occurrence.kind {
-            ProblemKind::NoLeader
-            | ProblemKind::NoQuorum { .. }
-            | ProblemKind::CutOff(_)
-            | ProblemKind::SoleVoterAbsent { .. }
-            | ProblemKind::NoMeshAddress
-            | ProblemKind::AddressChanged
-            | ProblemKind::NoAdverts(_) => Self::resolved_if(snapshot.has_quorum()),
-            ProblemKind::NoLeaseQuorum { .. } => {
+        match (&occurrence.problem.code, &occurrence.subject) {
+            (ProblemCode::NoQuorum | ProblemCode::HolderUnreachable, _) => {
+                Self::resolved_if(snapshot.has_quorum())
+            }
+            (ProblemCode::LeasePortBlocked, Subject::Lease) => {
                 Self::resolved_if(snapshot.quorum_obstacle().is_none())
             }
-            ProblemKind::WaitingForPeer { .. } | ProblemKind::NoTakeover { .. } => {
+            (ProblemCode::WaitingForPeer, Subject::Peer(_)) => {
                 Self::resolved_if(!snapshot.waits_for_peer())
             }
-            ProblemKind::NodeUnreachable { node, .. } => {
+            (ProblemCode::NodeUnreachable, Subject::Peer(node)) => {
                 Self::of_members(snapshot, std::slice::from_ref(node), |node| {
                     snapshot.reachable.contains(&node)
                 })
             }
-            ProblemKind::LeasePortBlocked { nodes, .. } => {
+            (ProblemCode::LeasePortBlocked, Subject::Peers(nodes)) => {
                 Self::of_members(snapshot, nodes, |node| {
                     snapshot.failover.lease_peers.contains(&node)
                 })
             }
-            ProblemKind::LinkDown { number, nodes, .. } => {
+            (_, Subject::Link { number, nodes }) => {
                 Self::of_members(snapshot, nodes, |node| {
                     let links = snapshot.links.get(&node);
                     // Links are numbered from 1.
@@ -74,28 +67,28 @@ impl Ending {
                     link.is_some_and(|link| link.up)
                 })
             }
-            ProblemKind::TieBreakerDefect {
-                address,
-                defect: Defect::Silent,
-            } => Self::of_tie_breaker(snapshot, *address, |status| status.is_answering),
-            ProblemKind::TieBreakerDefect { address, .. }
-            | ProblemKind::TieBreakerUntested(address)
-            | ProblemKind::TieBreakerSuspended(address) => {
+            (_, Subject::TieBreaker(address)) => {
+                Self::of_tie_breaker(snapshot, *address, |status| status.is_answering)
+            }
+            (_, Subject::Rehearsal(address) | Subject::FirstRehearsal(address)) => {
                 Self::of_tie_breaker(snapshot, *address, |status| {
                     matches!(status.last_rehearsal, Some(Ok(_)))
                 })
             }
-            ProblemKind::InterfaceDown { name, family } => Self::of_interface(snapshot, |config| {
-                config.interface == *name && config.family == *family
-            }),
-            ProblemKind::Tracker(failed) => {
+            (_, Subject::PrimaryInterface { name, family }) => {
+                Self::of_interface(snapshot, |config| {
+                    config.interface == *name && config.family == *family
+                })
+            }
+            (_, Subject::Tracker(object)) => {
                 // The diagnosis reports every failing tracker, so any result is a recovery.
                 let mut tracks = vips.iter().flat_map(|vip| tracks_of(vip));
-                match tracks.find(|track| track.object == failed.object) {
+                match tracks.find(|track| track.object == *object) {
                     Some(track) => Self::resolved_if(track.state != TrackState::Unknown),
                     None => Self::Obsolete,
                 }
             }
+            // No other problem hides the remaining ones.
             _ => Self::Resolved,
         }
     }
@@ -148,26 +141,22 @@ impl Ending {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::admin::status::catalogue::{self, ProblemSet};
     use crate::admin::status::fixtures::{LB2, LB3, TestCluster, VIP, failure};
-    use crate::admin::status::problem_kind::ProblemSet;
     use hamesh_mesh::transport::FailureCause;
 
-    fn occurrence(kind: ProblemKind, vips: &[&str]) -> Occurrence {
+    fn occurrence(found: Occurrence, vips: &[&str]) -> Occurrence {
         let mut problems = ProblemSet::default();
-        problems.add_for(vips.iter().copied().map(str::to_owned), kind);
-        problems.by_summary().next().unwrap()
+        problems.add_for(vips.iter().copied().map(str::to_owned), found);
+        problems.occurrences().next().unwrap()
     }
 
-    fn ending(cluster: &TestCluster, kind: ProblemKind) -> Ending {
-        Ending::find(&occurrence(kind, &[]), &cluster.snapshot(), |_| Vec::new())
+    fn ending(cluster: &TestCluster, found: Occurrence) -> Ending {
+        Ending::find(&occurrence(found, &[]), &cluster.snapshot(), |_| Vec::new())
     }
 
-    fn unreachable(node: &str) -> ProblemKind {
-        ProblemKind::NodeUnreachable {
-            node: node.to_owned(),
-            failure: failure(FailureCause::TimedOut),
-            is_joining: false,
-        }
+    fn unreachable(node: &str) -> Occurrence {
+        catalogue::node_unreachable(node, &failure(FailureCause::TimedOut), false)
     }
 
     #[test]
@@ -177,25 +166,22 @@ mod tests {
         isolated.disconnect(LB2);
         isolated.disconnect(LB3);
 
-        for kind in [
-            ProblemKind::NoLeader,
-            ProblemKind::NoAdverts("lb2".to_owned()),
-            ProblemKind::NoLeaseQuorum { port: 7113 },
-            ProblemKind::LeasePortBlocked {
-                nodes: vec!["lb2".to_owned()],
-                port: 7113,
-            },
+        for found in [
+            catalogue::no_leader(),
+            catalogue::no_adverts("lb2".to_owned()),
+            catalogue::no_lease_quorum(7113),
+            catalogue::lease_port_blocked(vec!["lb2".to_owned()], 7113),
             unreachable("lb2"),
         ] {
-            assert_eq!(ending(&isolated, kind.clone()), Ending::Hidden);
-            assert_eq!(ending(&healthy, kind), Ending::Resolved);
+            assert_eq!(ending(&isolated, found.clone()), Ending::Hidden);
+            assert_eq!(ending(&healthy, found), Ending::Resolved);
         }
     }
 
     #[test]
     fn removed_member_or_tie_breaker_has_not_recovered() {
         let cluster = TestCluster::with_holder(LB2);
-        let tie_breaker = ProblemKind::TieBreakerUntested([10, 0, 0, 1].into());
+        let tie_breaker = catalogue::tie_breaker_untested([10, 0, 0, 1].into());
         assert_eq!(ending(&cluster, unreachable("lb4")), Ending::Obsolete);
         assert_eq!(ending(&cluster, tie_breaker), Ending::Obsolete);
     }
@@ -212,7 +198,7 @@ mod tests {
         };
         let snapshot = TestCluster::with_holder(LB2).snapshot();
         let ending = |vip: &str, state: Option<TrackState>| {
-            let failed = occurrence(ProblemKind::Tracker(script(TrackState::Down)), &[vip]);
+            let failed = occurrence(catalogue::tracker(script(TrackState::Down)), &[vip]);
             Ending::find(&failed, &snapshot, |_| {
                 state.into_iter().map(script).collect()
             })

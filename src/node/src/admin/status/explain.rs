@@ -1,7 +1,6 @@
 //! The answer of `hamesh explain`: who holds a VIP and why, and why the other nodes do not.
 
 use super::conclusions::find_quorum_problem;
-use super::problem_kind::EXPLAIN_COMMAND;
 use super::snapshot::Snapshot;
 use super::standing::{RankedMember, Standing, Standings};
 use crate::admin::status::report::{Health, VipStatus};
@@ -92,9 +91,9 @@ pub(super) fn explain(
         .find(|member| vip.holder.as_deref() == Some(member.name));
     let mut problems = select_problems(snapshot, &vip, problems);
     for problem in &mut problems {
-        problem
-            .advice
-            .take_if(|advice| advice.starts_with(EXPLAIN_COMMAND));
+        if problem.advises_explain {
+            problem.advice = None;
+        }
     }
 
     let explainer = Explainer {
@@ -322,8 +321,8 @@ impl Explainer<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::admin::status::catalogue::{self, ProblemSet};
     use crate::admin::status::fixtures::{LB1, LB2, LB3, TestCluster, VIP};
-    use crate::admin::status::problem_kind::{ProblemKind, ProblemSet};
     use crate::admin::status::report::{GateState, VipState};
     use hamesh_state::command::Command;
 
@@ -385,7 +384,7 @@ mod tests {
     fn problem_of_a_node_is_shown_if_it_prevents_the_failover() {
         let snapshot = TestCluster::tie_breaker_pair().snapshot();
         let mut report = ProblemSet::default();
-        report.add(ProblemKind::DataDirUnwritable("denied".to_owned()));
+        report.add(catalogue::data_dir_unwritable("denied"));
         let problems: Vec<_> = report.problems(Some("lb2")).collect();
 
         let mut vip = vip_status(None);

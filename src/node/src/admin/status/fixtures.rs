@@ -1,6 +1,6 @@
 //! Builds a [`Snapshot`] for unit tests.
 
-use super::problem_kind::{ProblemKind, ProblemSet};
+use super::catalogue::{self, ProblemSet};
 use super::snapshot::{MeshStatus, Snapshot};
 use crate::failover::FailoverStatus;
 use crate::problem::Problem;
@@ -292,7 +292,7 @@ impl TestCluster {
 /// The problems that these nodes report if their disks are slow.
 pub(super) fn slow_disks(nodes: &[&str]) -> Vec<Problem> {
     let mut report = ProblemSet::default();
-    report.add(ProblemKind::DiskSlow(Duration::from_secs(2)));
+    report.add(catalogue::disk_slow(Duration::from_secs(2)));
 
     let mut problems = Vec::new();
     for node in nodes {

@@ -1,12 +1,13 @@
 //! Collects the state of this node and its peers, and finds their problems.
 //!
 //! `collector` takes a `snapshot` of the daemon's components. `diagnosis` searches it for the
-//! problems that `problem_kind` lists, and the result is the status defined in `report`. `monitor`
+//! problems that `catalogue` lists, and the result is the status defined in `report`. `monitor`
 //! repeats the diagnosis in the background, and records when each problem begins and ends.
 //!
 //! The status contains every conclusion and all advice. `hamesh status`, `doctor`, `explain` and
 //! the dashboard only format them, so that they cannot disagree.
 
+pub mod catalogue;
 pub(crate) mod collector;
 mod conclusions;
 pub mod connection;
@@ -23,7 +24,6 @@ pub mod host_check;
 pub(crate) mod maintenance;
 pub(crate) mod monitor;
 mod pair;
-pub mod problem_kind;
 pub mod quorum_wait;
 mod racks;
 pub mod recovery;

@@ -3,9 +3,9 @@
 //! [`run`] takes the samples. [`ProblemTracker`] turns the differences between them into events for
 //! the history, and [`LagTracker`] selects the members that are reported as lagging.
 
+use super::catalogue::{Occurrence, ProblemSet, Recording};
 use super::ending::Ending;
 use super::evidence::sample_evidence;
-use super::problem_kind::{Occurrence, ProblemKind, ProblemSet};
 use super::snapshot::Snapshot;
 use crate::admin::status::collector::StatusCollector;
 use crate::cluster::facts::{GroupTokens, INHERITED, LAGGING, SESSION};
@@ -21,7 +21,6 @@ use hamesh_fencing::pace::tolerated_gap;
 use hamesh_gate::lease_now;
 use hamesh_kernel::timer::Timer;
 use hamesh_model::text::summarize_names;
-use hamesh_state::LogFault;
 use hamesh_state::command::{NodeId, SessionId};
 use jiff::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
@@ -285,7 +284,7 @@ impl LagTracker {
 /// Turns successive sets of problems into events, without I/O.
 #[derive(Default)]
 struct ProblemTracker {
-    /// The problems that have not ended, by [`ProblemKind::summary`].
+    /// The problems that have not ended, by their summary.
     active: BTreeMap<String, ActiveProblem>,
 }
 
@@ -314,12 +313,7 @@ impl ProblemTracker {
         let mut previous = std::mem::take(&mut self.active);
         let mut events = Vec::new();
 
-        for occurrence in problems.by_summary() {
-            if !is_notable(&occurrence) {
-                continue;
-            }
-
-            let summary = occurrence.kind.summary();
+        for (summary, occurrence) in select_notable(problems) {
             let deadline = now + confirmation_time(&occurrence);
             let mut active = match previous.remove(&summary) {
                 Some(old) => ActiveProblem {
@@ -348,7 +342,7 @@ impl ProblemTracker {
             }
 
             let message = match find_ending(&old.occurrence) {
-                Ending::Resolved => old.occurrence.kind.resolution(),
+                Ending::Resolved => old.occurrence.describe_resolution(),
                 Ending::Obsolete => format!("no longer checks for this problem: {summary}"),
                 Ending::Hidden => {
                     self.active.insert(summary, old);
@@ -368,42 +362,41 @@ impl ProblemTracker {
 
 /// How long a problem must last to become an event.
 fn confirmation_time(occurrence: &Occurrence) -> Duration {
-    let Occurrence { kind, problem } = occurrence;
+    let problem = &occurrence.problem;
     if problem.fault || problem.code == ProblemCode::TrackerDown {
-        Duration::ZERO
-    } else if matches!(
-        kind,
-        ProblemKind::NodeUnreachable {
-            is_joining: true,
-            ..
-        }
-    ) {
-        FIRST_START_TIME
-    } else if matches!(
-        kind,
-        ProblemKind::SoleVoterAbsent { .. }
-            | ProblemKind::WaitingForPeer { .. }
-            | ProblemKind::NoTakeover { .. }
-            | ProblemKind::PoweringOff(_)
-            | ProblemKind::TieBreakerUntested(_)
-            | ProblemKind::Rejoining(LogFault::Superseded)
-    ) {
-        TAKEOVER_TIME
-    } else {
-        CONFIRMATION_TIME
+        return Duration::ZERO;
+    }
+
+    match occurrence.recording {
+        Recording::Normal | Recording::Never => CONFIRMATION_TIME,
+        Recording::Joining => FIRST_START_TIME,
+        Recording::Takeover => TAKEOVER_TIME,
     }
 }
 
-/// Whether a problem belongs in the history.
-///
+/// Returns the problems that belong in the history, each once. If one script causes FAULT for one
+/// VIP and lowers the priority of another, the FAULT is returned.
+fn select_notable(problems: &ProblemSet) -> BTreeMap<String, Occurrence> {
+    let mut selected = BTreeMap::<_, Occurrence>::new();
+    for occurrence in problems.occurrences().filter(is_notable) {
+        let summary = occurrence.summarize().to_owned();
+        let is_preferred = selected
+            .get(&summary)
+            .is_none_or(|known| occurrence.problem.fault && !known.problem.fault);
+        if is_preferred {
+            selected.insert(summary, occurrence);
+        }
+    }
+
+    selected
+}
+
 /// Most informational problems are permanent properties of the host, and would be repeated at every
-/// start. An expired lease, a rejected reload and a refused upgrade have events of their own.
-fn is_notable(Occurrence { kind, problem }: &Occurrence) -> bool {
+/// start.
+fn is_notable(occurrence: &Occurrence) -> bool {
+    let problem = &occurrence.problem;
     (problem.severity > Severity::Info || problem.code == ProblemCode::ExternalMaster)
-        && !matches!(
-            kind,
-            ProblemKind::LeaseExpired | ProblemKind::ReloadRejected | ProblemKind::UpgradeRefused
-        )
+        && occurrence.recording != Recording::Never
 }
 
 /// Builds the event for the start of `problem` on `node`.
@@ -429,7 +422,7 @@ fn describe_start(node: &str, problem: &Problem) -> NewEvent {
 
 #[expect(
     clippy::wildcard_enum_match_arm,
-    reason = "the other codes have no kind of their own"
+    reason = "the other codes have no found of their own"
 )]
 fn kind_of(problem: &Problem) -> EventKind {
     match problem.code {
@@ -442,6 +435,7 @@ fn kind_of(problem: &Problem) -> EventKind {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::admin::status::catalogue;
     use crate::admin::status::fixtures::failure;
     use crate::checks::track::{TrackState, TrackStatus};
     use crate::cluster::history::{EventFilter, History};
@@ -449,14 +443,14 @@ mod tests {
 
     /// Feeds one sample per entry, with its time in milliseconds. Returns the messages of all
     /// events.
-    fn messages<const N: usize>(samples: [(u64, Vec<(ProblemKind, &str)>); N]) -> Vec<String> {
+    fn messages<const N: usize>(samples: [(u64, Vec<(Occurrence, &str)>); N]) -> Vec<String> {
         messages_with(Ending::Resolved, samples)
     }
 
     /// Like [`messages`], with `ending` as the reason for each problem that disappears.
     fn messages_with<const N: usize>(
         ending: Ending,
-        samples: [(u64, Vec<(ProblemKind, &str)>); N],
+        samples: [(u64, Vec<(Occurrence, &str)>); N],
     ) -> Vec<String> {
         let (history, mut tracker) = (
             History::detached(NodeId(1), "lb1"),
@@ -464,8 +458,8 @@ mod tests {
         );
         for (milliseconds, sample) in samples {
             let mut problems = ProblemSet::default();
-            for (kind, vips) in sample {
-                problems.add_for(vips.split_whitespace().map(str::to_owned), kind);
+            for (found, vips) in sample {
+                problems.add_for(vips.split_whitespace().map(str::to_owned), found);
             }
             let now = LeaseInstant::default() + Duration::from_millis(milliseconds);
             for event in tracker.update(now, Timestamp::now(), "lb1", &problems, |_| ending) {
@@ -479,29 +473,24 @@ mod tests {
             .collect()
     }
 
-    fn unreachable(is_joining: bool) -> Vec<(ProblemKind, &'static str)> {
-        let node = "lb2".to_owned();
+    fn unreachable(is_joining: bool) -> Vec<(Occurrence, &'static str)> {
         vec![(
-            ProblemKind::NodeUnreachable {
-                node,
-                failure: failure(FailureCause::TimedOut),
-                is_joining,
-            },
+            catalogue::node_unreachable("lb2", &failure(FailureCause::TimedOut), is_joining),
             "",
         )]
     }
 
-    fn lost() -> Vec<(ProblemKind, &'static str)> {
+    fn lost() -> Vec<(Occurrence, &'static str)> {
         unreachable(false)
     }
 
-    fn joining() -> Vec<(ProblemKind, &'static str)> {
+    fn joining() -> Vec<(Occurrence, &'static str)> {
         unreachable(true)
     }
 
-    fn script(output: &str) -> ProblemKind {
+    fn script(output: &str) -> Occurrence {
         let (object, reason) = ("script check".to_owned(), Some(output.to_owned()));
-        ProblemKind::Tracker(TrackStatus {
+        catalogue::tracker(TrackStatus {
             object,
             state: TrackState::Down,
             priority_delta: 0,

@@ -1,6 +1,6 @@
 //! Finds the racks whose loss would end the quorum or take a VIP down.
 
-use super::problem_kind::{ProblemKind, ProblemSet, RackRemedy};
+use super::catalogue::{self, ProblemSet, RackRemedy};
 use super::redundancy::{Redundancy, Survivors};
 use super::report::{Guarantee, RackKind};
 use super::snapshot::Snapshot;
@@ -121,11 +121,7 @@ impl<'a> RackLosses<'a> {
     /// effect. Another problem then gives the advice.
     pub(super) fn add_problems(&self, problems: &mut ProblemSet) {
         for (rack, loss) in &self.losses {
-            let problem = |remedy| ProblemKind::CriticalRack {
-                rack: (*rack).to_owned(),
-                is_declared: loss.is_declared,
-                remedy,
-            };
+            let problem = |remedy| catalogue::critical_rack(rack, loss.is_declared, remedy);
 
             if loss.survivors.has_quorum {
                 for vip in &loss.redundant_vips {
@@ -205,7 +201,7 @@ mod tests {
     #[test]
     fn impaired_standbys_count_only_if_the_holder_is_impaired_too() {
         let mut report = ProblemSet::default();
-        report.add_for([VIP.to_owned()], ProblemKind::PathDegraded);
+        report.add_for([VIP.to_owned()], catalogue::path_degraded());
         let snapshot = with_racks(trio(), &["a", "b", "c"]);
         let critical_racks = |nodes: &[&str]| {
             let problems: Vec<_> = nodes

@@ -220,8 +220,8 @@ fn continues_alone(snapshot: &Snapshot, failed: NodeId, problems: &[Problem]) ->
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::admin::status::catalogue::{self, ProblemSet};
     use crate::admin::status::fixtures::{LB1, LB2, LB3, TestCluster};
-    use crate::admin::status::problem_kind::{ProblemKind, ProblemSet};
     use hamesh_fencing::tie_breaker::Defect;
 
     fn single_points(snapshot: &Snapshot, holders: &[NodeId], standbys: &[NodeId]) -> Vec<NodeId> {
@@ -262,7 +262,7 @@ mod tests {
         assert_eq!(quorum_points(&snapshot, &[]), [].into());
 
         let mut report = ProblemSet::default();
-        report.add(ProblemKind::TieBreakerUntested([10, 0, 0, 1].into()));
+        report.add(catalogue::tie_breaker_untested([10, 0, 0, 1].into()));
         let problems: Vec<_> = report.problems(Some("lb2")).collect();
         assert_eq!(quorum_points(&snapshot, &problems), [LB1].into());
 
@@ -279,10 +279,10 @@ mod tests {
     #[test]
     fn director_that_hosts_the_tie_breaker_is_critical() {
         let mut report = ProblemSet::default();
-        report.add(ProblemKind::TieBreakerDefect {
-            address: [10, 0, 0, 1].into(),
-            defect: Defect::OnDirector,
-        });
+        report.add(catalogue::tie_breaker_defect(
+            [10, 0, 0, 1].into(),
+            Defect::OnDirector,
+        ));
         let problems: Vec<_> = report.problems(Some("lb1")).collect();
 
         let redundancy = Redundancy::new(&TestCluster::tie_breaker_pair().snapshot(), &problems);
@@ -300,7 +300,7 @@ mod tests {
     fn standby_that_cannot_create_a_file_makes_the_voter_of_a_pair_critical() {
         let snapshot = TestCluster::tie_breaker_pair().snapshot();
         let mut report = ProblemSet::default();
-        report.add(ProblemKind::DataDirUnwritable("denied".to_owned()));
+        report.add(catalogue::data_dir_unwritable("denied"));
 
         for (unwritable, expected) in [("lb1", [].into()), ("lb2", [LB1].into())] {
             let problems: Vec<_> = report.problems(Some(unwritable)).collect();
@@ -315,10 +315,7 @@ mod tests {
     #[test]
     fn broken_path_between_the_standbys_makes_the_holder_critical() {
         let mut report = ProblemSet::default();
-        report.add(ProblemKind::LeasePortBlocked {
-            nodes: vec!["lb3".to_owned()],
-            port: 7113,
-        });
+        report.add(catalogue::lease_port_blocked(vec!["lb3".to_owned()], 7113));
         let problems: Vec<_> = report.problems(Some("lb2")).collect();
 
         let redundancy = Redundancy::new(&TestCluster::with_holder(LB1).snapshot(), &problems);

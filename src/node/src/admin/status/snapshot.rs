@@ -1,7 +1,7 @@
 //! One consistent copy of the inputs of the status, the problems and the explanations.
 
+use crate::admin::status::catalogue::TakeoverObstacle;
 use crate::admin::status::pair;
-use crate::admin::status::problem_kind::TakeoverObstacle;
 use crate::admin::status::report::{Guarantee, PairState, QuorumObstacle};
 use crate::cluster::facts::{LAGGING, SESSION, peer_links};
 use crate::cluster::formats::{SupportedLevels, supported_levels};

@@ -387,8 +387,8 @@ fn find_stalling_voters(snapshot: &Snapshot, problems: &[Problem]) -> BTreeSet<N
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::admin::status::catalogue::{self, ProblemSet};
     use crate::admin::status::fixtures::{LB1, LB2, LB3, TestCluster, VIP, slow_disks};
-    use crate::admin::status::problem_kind::{ProblemKind, ProblemSet};
     use crate::checks::track::{TrackState, TrackStatus};
     use hamesh_fencing::placement::LanReachability;
     use hamesh_state::command::{Command, Declaration, HeirChoice};
@@ -462,7 +462,7 @@ mod tests {
     fn failing_weighted_tracker_casts_doubt_only_on_a_node_that_would_serve() {
         let snapshot = TestCluster::with_holder(LB2).snapshot();
         let is_doubtful = |node| {
-            let tracker = ProblemKind::Tracker(TrackStatus {
+            let tracker = catalogue::tracker(TrackStatus {
                 object: "script haproxy".to_owned(),
                 state: TrackState::Down,
                 priority_delta: 0,

@@ -8,7 +8,7 @@ use super::candidate::{Candidate, LoadError};
 use super::ports;
 use crate::admin::api::command_handler::{ReloadOutcome, ReloadRequest};
 use crate::admin::rollout::{Checked, NewFault, Reload, ServedChanges, new_scripts};
-use crate::admin::status::problem_kind::summarize_warning;
+use crate::admin::status::catalogue::summarize_warning;
 use crate::checks::bfd::{Bfd, BfdError};
 use crate::cluster::handle::ClusterHandle;
 use crate::cluster::history::{EventKind, History, NewEvent, Severity};

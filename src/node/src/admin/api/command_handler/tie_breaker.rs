@@ -1,7 +1,7 @@
 //! Chooses, removes and resumes the tie-breaker of a pair.
 
 use super::{AdminError, CommandHandler};
-use crate::admin::status::problem_kind::ProblemKind;
+use crate::admin::status::catalogue;
 use crate::admin::status::quorum_wait::wait_for_quorum;
 use crate::admin::status::snapshot::Snapshot;
 use crate::cluster::durability::store_on_directors;
@@ -57,7 +57,7 @@ impl CommandHandler {
         };
         let mut output = format!("{address} is the tie-breaker{condition}");
         if let Some(risk) = risk {
-            output += &format!("\nNote: {}", ProblemKind::TieBreakerRisk { address, risk });
+            output += &format!("\nNote: {}", catalogue::tie_breaker_risk(address, risk));
         }
         Ok(output)
     }

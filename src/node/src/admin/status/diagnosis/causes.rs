@@ -5,7 +5,7 @@
 
 use super::cluster::is_last_voter;
 use super::local::find_local_fault;
-use crate::admin::status::problem_kind::{LocalFault, ProblemKind, ProblemSet};
+use crate::admin::status::catalogue::{self, LocalFault, ProblemSet};
 use crate::admin::status::snapshot::Snapshot;
 use crate::problem::{Problem, ProblemCode, Severity};
 use hamesh_state::voters::MIN_REDUNDANT_VOTERS;
@@ -77,12 +77,13 @@ fn merge_unreachable(snapshot: &Snapshot, local: &str, problems: &mut Vec<Proble
         }
 
         problems.retain(|problem| !is_report(problem));
-        merged.add(ProblemKind::Unreachable {
-            node: member.name.clone(),
-            is_partial: reporters.len() < snapshot.reachable.len(),
+        let is_partial = reporters.len() < snapshot.reachable.len();
+        merged.add(catalogue::unreachable(
+            &member.name,
             reporters,
-            failure: snapshot.failure_of(*id, member),
-        });
+            is_partial,
+            &snapshot.failure_of(*id, member),
+        ));
     }
 
     problems.extend(merged.problems(None));

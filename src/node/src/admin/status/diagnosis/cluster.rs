@@ -1,6 +1,6 @@
 //! Finds the problems of the cluster, its VIPs and its services. Every node derives them itself.
 
-use crate::admin::status::problem_kind::{ProblemKind, ProblemSet};
+use crate::admin::status::catalogue::{self, Occurrence, ProblemSet};
 use crate::admin::status::report::Guarantee;
 use crate::admin::status::snapshot::Snapshot;
 use crate::admin::status::standing::{RankedMember, Standing, Standings};
@@ -23,21 +23,18 @@ pub fn check_cluster(snapshot: &Snapshot, problems: &mut ProblemSet) {
     let Snapshot { state, facts, .. } = snapshot;
     for (node, facts) in facts {
         if let Some(cause) = RAFT_ERROR.read(&facts.values) {
-            problems.add(ProblemKind::RaftStopped {
-                node: state.node_name(*node),
-                cause: cause.clone(),
-            });
+            problems.add(catalogue::raft_stopped(&state.node_name(*node), cause));
         }
     }
 
     check_voters(snapshot, problems);
     for member in state.members.values().filter(|member| member.drained) {
-        problems.add(ProblemKind::Drained(member.name.clone()));
+        problems.add(catalogue::drained(&member.name));
     }
 
     check_drift(snapshot, problems);
     if let Some((revision, _)) = state.revisions.pending() {
-        problems.add(ProblemKind::RevisionPending(revision.number));
+        problems.add(catalogue::revision_pending(revision.number));
     }
 
     check_lost_changes(snapshot, problems);
@@ -48,7 +45,7 @@ fn check_lost_changes(snapshot: &Snapshot, problems: &mut ProblemSet) {
     let is_configured = |service: &String| snapshot.config.services.contains_key(service);
     for change in find_lost_changes(&snapshot.state) {
         if change.service.as_ref().is_none_or(is_configured) {
-            problems.add(ProblemKind::ChangeLost(change));
+            problems.add(catalogue::change_lost(change));
         }
     }
 }
@@ -65,7 +62,7 @@ fn check_upgrade(snapshot: &Snapshot, problems: &mut ProblemSet) {
     let upgraded = snapshot.node_names(upgraded);
     // A node that has just joined has not applied the cluster's level yet.
     if !upgraded.is_empty() && state.members.contains_key(&snapshot.local) {
-        problems.add(ProblemKind::UpgradeNotFinalized { level, upgraded });
+        problems.add(catalogue::upgrade_not_finalized(level, &upgraded));
     }
 }
 
@@ -77,27 +74,24 @@ fn check_drift(snapshot: &Snapshot, problems: &mut ProblemSet) {
             .into_iter()
             .map(|(value, nodes)| (value, snapshot.node_names(&nodes)))
             .collect();
-        problems.add(ProblemKind::ConfigDrift {
-            setting,
-            nodes_by_value,
-        });
+        problems.add(catalogue::config_drift(&setting, &nodes_by_value));
     }
 
     let settings = drift.file_settings;
     if !settings.is_empty() {
-        let groups = drift
+        let groups: Vec<_> = drift
             .file_groups
             .iter()
             .map(|nodes| snapshot.node_names(nodes).join(", "))
             .collect();
-        problems.add(ProblemKind::FileDrift { settings, groups });
+        problems.add(catalogue::file_drift(&settings, &groups));
     }
 }
 
 /// Adds the members that lag, and the reasons why the quorum would not survive the next failure.
 pub(super) fn check_voters(snapshot: &Snapshot, problems: &mut ProblemSet) {
     for node in snapshot.node_names(&snapshot.lagging) {
-        problems.add(ProblemKind::NodeLagging(node));
+        problems.add(catalogue::node_lagging(&node));
     }
 
     if snapshot.voters.len() < MIN_REDUNDANT_VOTERS {
@@ -105,13 +99,13 @@ pub(super) fn check_voters(snapshot: &Snapshot, problems: &mut ProblemSet) {
         if let Some(address) = state.suspended_tie_breaker
             && state.is_pair()
         {
-            problems.add(ProblemKind::TieBreakerSuspended(address));
+            problems.add(catalogue::tie_breaker_suspended(address));
         } else if snapshot.guarantee() == Guarantee::Quorum && !snapshot.is_first_migrated() {
-            problems.add(ProblemKind::TooFewVoters {
-                members: state.members.len(),
-                is_pair: state.is_pair(),
-                last_voter: is_last_voter(snapshot).then(|| state.node_name(snapshot.local)),
-            });
+            problems.add(catalogue::too_few_voters(
+                state.members.len(),
+                state.is_pair(),
+                is_last_voter(snapshot).then(|| state.node_name(snapshot.local)),
+            ));
         }
         return;
     }
@@ -123,8 +117,8 @@ pub(super) fn check_voters(snapshot: &Snapshot, problems: &mut ProblemSet) {
 
     let unusable = snapshot.node_names(&snapshot.unusable_voters());
     match snapshot.failure_margin() {
-        None => problems.add(ProblemKind::NoFailover { unusable }),
-        Some(0) if !unusable.is_empty() => problems.add(ProblemKind::NoFailureMargin { unusable }),
+        None => problems.add(catalogue::no_failover(&unusable)),
+        Some(0) if !unusable.is_empty() => problems.add(catalogue::no_failure_margin(&unusable)),
         Some(_) => {}
     }
 }
@@ -168,17 +162,25 @@ pub fn check_vips(
         let ranking = standings.rank(vip);
 
         let has_external_master = served_externally.contains(vip);
-        match find_holder_problem(snapshot, standings, vip, &ranking, has_external_master) {
-            Some(ProblemKind::NoStandby) if has_standby_in_other_role(vip, node_problems) => {}
-            Some(kind) if is_explained_by_nodes(&ranking) => problems.add_consequence(vip, kind),
-            Some(kind) => problems.add_for([vip.to_owned()], kind),
+        match find_holder_problem(
+            snapshot,
+            standings,
+            vip,
+            &ranking,
+            node_problems,
+            has_external_master,
+        ) {
+            Some(found) if is_explained_by_nodes(&ranking) => {
+                problems.add_for([vip.to_owned()], found.consequence());
+            }
+            Some(found) => problems.add_for([vip.to_owned()], found),
             None => {}
         }
 
         check_standbys(snapshot, vip, &ranking, problems);
 
-        if let Some(kind) = find_name_mismatch(snapshot, vip) {
-            problems.add_for([vip.to_owned()], kind);
+        if let Some(found) = find_name_mismatch(snapshot, vip) {
+            problems.add_for([vip.to_owned()], found);
         }
     }
 }
@@ -196,8 +198,8 @@ fn check_standbys(
     };
 
     for member in ranking {
-        if let Some(kind) = find_standby_problem(snapshot, vip, member, grant) {
-            problems.add_for([vip.to_owned()], kind);
+        if let Some(found) = find_standby_problem(snapshot, vip, member, grant) {
+            problems.add_for([vip.to_owned()], found);
         }
     }
 }
@@ -246,15 +248,16 @@ fn find_holder_problem(
     standings: &Standings<'_>,
     vip: &str,
     ranking: &[RankedMember<'_>],
+    node_problems: &[Problem],
     has_external_master: bool,
-) -> Option<ProblemKind> {
+) -> Option<Occurrence> {
     let holders = snapshot.holders(vip);
     let mode = snapshot.mode_of(vip);
 
     if holders.is_empty() && !has_external_master {
         return Some(match mode {
-            VipMode::Anycast => ProblemKind::NotAnnounced,
-            VipMode::Vrrp | VipMode::Routed => ProblemKind::NoHolder,
+            VipMode::Anycast => catalogue::not_announced(vip),
+            VipMode::Vrrp | VipMode::Routed => catalogue::no_holder(vip),
         });
     }
 
@@ -262,37 +265,39 @@ fn find_holder_problem(
     if let [holder] = &snapshot.node_names(&holders)[..]
         && standings.cannot_renew(holder)
     {
-        return Some(ProblemKind::HolderCannotRenew(holder.clone()));
+        return Some(catalogue::holder_cannot_renew(holder));
     }
 
     if snapshot.failure_margin().is_none()
         && let [holder] = holders[..]
         && snapshot.is_absent(holder)
     {
-        return Some(ProblemKind::FailoverLacksVoters {
-            holder: snapshot.state.node_name(holder),
-            unusable: snapshot.node_names(&snapshot.unusable_voters()),
-        });
+        return Some(catalogue::failover_lacks_voters(
+            &snapshot.state.node_name(holder),
+            &snapshot.node_names(&snapshot.unusable_voters()),
+        ));
     }
 
     if let [holder] = holders[..]
         && standings.waits_for_disks(vip, holder, ranking)
     {
-        return Some(ProblemKind::FailoverAwaitsDisks {
-            holder: snapshot.state.node_name(holder),
-            slow: snapshot.node_names(standings.stalling_voters()),
-        });
+        return Some(catalogue::failover_awaits_disks(
+            &snapshot.state.node_name(holder),
+            &snapshot.node_names(standings.stalling_voters()),
+        ));
     }
 
     if !has_external_master && snapshot.has_running_holder(vip) == Some(false) {
-        return Some(ProblemKind::HolderRestarted(snapshot.node_names(&holders)));
+        return Some(catalogue::holder_restarted(&snapshot.node_names(&holders)));
     }
 
     if holders.len() <= 1 && !ranking.iter().any(|member| member.is_standby()) {
+        let has_other_role = has_standby_in_other_role(vip, node_problems);
         return Some(match mode {
-            VipMode::Anycast => ProblemKind::SingleAnnouncer,
-            VipMode::Vrrp if snapshot.is_first_migrated() => ProblemKind::UnknownStandby,
-            VipMode::Vrrp | VipMode::Routed => ProblemKind::NoStandby,
+            VipMode::Anycast => catalogue::single_announcer(vip),
+            VipMode::Vrrp if snapshot.is_first_migrated() => catalogue::unknown_standby(),
+            VipMode::Vrrp | VipMode::Routed if has_other_role => return None,
+            VipMode::Vrrp | VipMode::Routed => catalogue::no_standby(vip),
         });
     }
 
@@ -305,15 +310,15 @@ fn find_standby_problem(
     vip: &str,
     member: &RankedMember<'_>,
     grant: &Grant,
-) -> Option<ProblemKind> {
+) -> Option<Occurrence> {
     if matches!(member.standing, Standing::DefinitionMismatch { .. })
         && let Some(candidate) = member.candidate
     {
-        return Some(ProblemKind::DefinitionMismatch {
-            node: member.name.to_owned(),
-            candidate: candidate.definition.clone(),
-            holder: grant.definition.clone(),
-        });
+        return Some(catalogue::definition_mismatch(
+            member.name,
+            &candidate.definition,
+            &grant.definition,
+        ));
     }
 
     // The directors probe the holder that their log names.
@@ -329,16 +334,17 @@ fn find_standby_problem(
         return None;
     }
 
-    Some(ProblemKind::HolderUnreachable {
-        holder: snapshot.state.session_owner(grant.sid),
-        standby: member.name.to_owned(),
-        interface: link.interface.clone(),
-        isolated: link.reachability == LanReachability::Isolated,
-    })
+    Some(catalogue::holder_unreachable(
+        vip,
+        &snapshot.state.session_owner(grant.sid),
+        member.name,
+        &link.interface,
+        link.reachability == LanReachability::Isolated,
+    ))
 }
 
 /// Finds the first address of `vip` that is held under a name that this node does not know.
-fn find_name_mismatch(snapshot: &Snapshot, vip: &str) -> Option<ProblemKind> {
+fn find_name_mismatch(snapshot: &Snapshot, vip: &str) -> Option<Occurrence> {
     let addresses = snapshot.config.instances.get(vip)?.definition().addresses;
     for address in addresses {
         let Some(remote) = snapshot.group_holding(address) else {
@@ -348,11 +354,11 @@ fn find_name_mismatch(snapshot: &Snapshot, vip: &str) -> Option<ProblemKind> {
         let is_known =
             public_name(remote) == vip || !snapshot.config.instances_of(remote).is_empty();
         if !is_known && let Some(grant) = snapshot.state.holder(remote) {
-            return Some(ProblemKind::NameMismatch {
-                remote: public_name(remote).to_owned(),
-                holder: snapshot.state.session_owner(grant.sid),
+            return Some(catalogue::name_mismatch(
+                public_name(remote),
+                &snapshot.state.session_owner(grant.sid),
                 address,
-            });
+            ));
         }
     }
 
@@ -377,29 +383,18 @@ pub fn check_services(snapshot: &Snapshot, services: &[ServiceStatus], problems:
             continue;
         }
 
-        let name = service.name.clone();
         let down = service.server_counts.down;
         let drained = service.server_counts.drained;
         let total = service.server_counts.total();
         if !service.quorum {
             problems.add_for(
                 service.vip.clone(),
-                ProblemKind::ServiceDown {
-                    service: name,
-                    down,
-                    drained,
-                    total,
-                },
+                catalogue::service_down(&service.name, down, drained, total),
             );
         } else if down > 0 {
             problems.add_for(
                 service.vip.clone(),
-                ProblemKind::ServersDown {
-                    service: name,
-                    down,
-                    drained,
-                    total,
-                },
+                catalogue::servers_down(&service.name, down, drained, total),
             );
         }
     }

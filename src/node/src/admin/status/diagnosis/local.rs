@@ -1,8 +1,8 @@
 //! Finds the problems of the local node, which are also sent to its peers.
 
+use crate::admin::status::catalogue::{self, LocalFault, Occurrence, ProblemSet, TakeoverObstacle};
 use crate::admin::status::conclusions::{find_unidentified_directors, is_omitted_by_peer};
 use crate::admin::status::connection;
-use crate::admin::status::problem_kind::{LocalFault, ProblemKind, ProblemSet, TakeoverObstacle};
 use crate::admin::status::report::{Guarantee, QuorumObstacle};
 use crate::admin::status::snapshot::{PACKET_WARNING_DURATION, Snapshot};
 use crate::balancing::pool_task::{LookupProblem, LookupProblems};
@@ -41,17 +41,17 @@ pub fn check_connections(snapshot: &Snapshot, problems: &mut ProblemSet) {
         missing
             .iter()
             .copied()
-            .map(ProblemKind::ListenAddressMissing),
+            .map(catalogue::listen_address_missing),
     );
     if !snapshot.has_quorum() && missing.len() == snapshot.config.node.address.listen().count() {
         // Without any address of its own, the node would report every peer as unreachable.
-        problems.add(ProblemKind::NoMeshAddress);
+        problems.add(catalogue::no_mesh_address());
         return;
     }
 
     if is_alone_at_new_address(snapshot) {
         // The peers have probably moved too, so the failures at their old addresses would mislead.
-        problems.add(ProblemKind::AddressChanged);
+        problems.add(catalogue::address_changed());
         return;
     }
 
@@ -74,22 +74,22 @@ fn is_alone_at_new_address(snapshot: &Snapshot) -> bool {
 }
 
 /// Returns the most specific reason why the local node has no quorum.
-fn diagnose_missing_quorum(snapshot: &Snapshot) -> Option<ProblemKind> {
+fn diagnose_missing_quorum(snapshot: &Snapshot) -> Option<Occurrence> {
     let problem = match snapshot.quorum_obstacle()? {
-        QuorumObstacle::Rejoining => return snapshot.log_fault.map(ProblemKind::Rejoining),
+        QuorumObstacle::Rejoining => return snapshot.log_fault.map(catalogue::rejoining),
         // `check_lease_port` reports this.
         QuorumObstacle::LeasePortBlocked => return None,
         // The checks of power fencing and of the tie-breaker report this.
         QuorumObstacle::WaitingForPeer => None,
         QuorumObstacle::VotersMissing => Some(describe_missing_voters(snapshot)),
-        QuorumObstacle::NoLeader => Some(ProblemKind::NoLeader),
+        QuorumObstacle::NoLeader => Some(catalogue::no_leader()),
     };
 
-    let local_fault = find_local_fault(snapshot).map(ProblemKind::CutOff);
+    let local_fault = find_local_fault(snapshot).map(catalogue::cut_off);
     local_fault.or(problem)
 }
 
-fn describe_missing_voters(snapshot: &Snapshot) -> ProblemKind {
+fn describe_missing_voters(snapshot: &Snapshot) -> Occurrence {
     let Snapshot {
         state,
         voters,
@@ -100,17 +100,17 @@ fn describe_missing_voters(snapshot: &Snapshot) -> ProblemKind {
     } = snapshot;
 
     match participants.absent_sole_voter {
-        Some(voter) => ProblemKind::SoleVoterAbsent {
-            voter: state.node_name(voter),
-            has_fence_agent: snapshot.guarantee() == Guarantee::PowerFencing,
-        },
+        Some(voter) => {
+            let has_fence_agent = snapshot.guarantee() == Guarantee::PowerFencing;
+            catalogue::sole_voter_absent(&state.node_name(voter), has_fence_agent)
+        }
         None => {
             let rejoining = reachable - &participants.nodes;
-            ProblemKind::NoQuorum {
-                voters: voters.len(),
-                unreachable: snapshot.node_names(voters.difference(reachable)),
-                lagging: snapshot.node_names(voters.intersection(&(lagging | &rejoining))),
-            }
+            catalogue::no_quorum(
+                voters.len(),
+                &snapshot.node_names(voters.difference(reachable)),
+                &snapshot.node_names(voters.intersection(&(lagging | &rejoining))),
+            )
         }
     }
 }
@@ -125,22 +125,22 @@ fn check_members(snapshot: &Snapshot, problems: &mut ProblemSet) {
     };
     for (node, member) in &state.members {
         if !snapshot.reachable.contains(node) {
-            problems.add(ProblemKind::NodeUnreachable {
-                node: member.name.clone(),
-                failure: snapshot.failure_of(*node, member),
-                is_joining: is_joining(node) || is_joining(&snapshot.local),
-            });
+            problems.add(catalogue::node_unreachable(
+                &member.name,
+                &snapshot.failure_of(*node, member),
+                is_joining(node) || is_joining(&snapshot.local),
+            ));
         }
     }
 
     let level = state.format_level();
     for (node, &supported) in &snapshot.levels {
         if supported.newest < level {
-            problems.add(ProblemKind::FormatUnsupported {
-                node: state.node_name(*node),
+            problems.add(catalogue::format_unsupported(
+                state.node_name(*node),
                 level,
                 supported,
-            });
+            ));
         }
     }
 }
@@ -153,13 +153,13 @@ fn check_lease_port(snapshot: &Snapshot, problems: &mut ProblemSet) {
     }
 
     let port = lease_address(snapshot.config.node.address.first().listen).port();
-    problems.add(ProblemKind::LeasePortBlocked {
-        nodes: snapshot.node_names(&blocked),
+    problems.add(catalogue::lease_port_blocked(
+        snapshot.node_names(&blocked),
         port,
-    });
+    ));
 
     if snapshot.quorum_obstacle() == Some(QuorumObstacle::LeasePortBlocked) {
-        problems.add(ProblemKind::NoLeaseQuorum { port });
+        problems.add(catalogue::no_lease_quorum(port));
     }
 }
 
@@ -172,11 +172,7 @@ fn check_links(snapshot: &Snapshot, problems: &mut ProblemSet) {
             .filter(|node| is_redundant_link_down(snapshot, **node, index));
         let nodes = snapshot.node_names(affected);
         if !nodes.is_empty() {
-            problems.add(ProblemKind::LinkDown {
-                number: index + 1,
-                address,
-                nodes,
-            });
+            problems.add(catalogue::link_down(index + 1, address, nodes));
         }
     }
 }
@@ -251,15 +247,15 @@ fn missing_listen_addresses(snapshot: &Snapshot) -> Vec<IpAddr> {
 /// Adds the problems of the local node's disk.
 pub fn check_disk(disk: DiskHealth, problems: &mut ProblemSet) {
     if disk.space.is_some_and(|space| space.is_nearly_full()) {
-        problems.add(ProblemKind::DiskNearlyFull);
+        problems.add(catalogue::disk_nearly_full());
     }
 
     if let Some(fault) = disk.fault {
-        problems.add(ProblemKind::DiskFailed(fault));
+        problems.add(catalogue::disk_failed(fault));
     } else if let Some(error) = disk.directory_error {
-        problems.add(ProblemKind::DataDirUnwritable(error));
+        problems.add(catalogue::data_dir_unwritable(&error));
     } else if disk.is_slow() {
-        problems.add(ProblemKind::DiskSlow(disk.write_time));
+        problems.add(catalogue::disk_slow(disk.write_time));
     }
 }
 
@@ -270,31 +266,28 @@ pub fn check_power_fencing(snapshot: &Snapshot, problems: &mut ProblemSet) {
     };
 
     if let Some(error) = &snapshot.power.error {
-        problems.add(ProblemKind::PowerFencingFailed(error.clone()));
+        problems.add(catalogue::power_fencing_failed(error));
     }
 
-    let peer = || settings.peer.clone();
+    let peer = &settings.peer;
     let Some(record) = snapshot.power.record else {
-        problems.add(ProblemKind::PowerFencingInactive(peer()));
+        problems.add(catalogue::power_fencing_inactive(peer));
         return;
     };
 
     match record.stage {
         // The peer is probably running, so a recovery would be the wrong advice.
         Stage::Booted if is_alone_at_new_address(snapshot) => {}
-        Stage::Booted => problems.add(ProblemKind::WaitingForPeer {
-            peer: peer(),
-            is_ready: record.is_ready(),
-        }),
+        Stage::Booted => problems.add(catalogue::waiting_for_peer(peer, record.is_ready())),
         Stage::PeerOff if !snapshot.power.is_waiting => {}
         Stage::PoweringOff { .. } | Stage::PeerOff => {
-            problems.add(ProblemKind::PoweringOff(peer()));
+            problems.add(catalogue::powering_off(peer));
         }
         Stage::Cleared if !record.peer_waits => {
-            problems.add(ProblemKind::PeerWithoutPowerFencing(peer()));
+            problems.add(catalogue::peer_without_power_fencing(peer));
         }
         Stage::Cleared if !record.agent_verified => {
-            problems.add(ProblemKind::AgentUnverified(peer()));
+            problems.add(catalogue::agent_unverified(peer));
         }
         Stage::Cleared => {}
     }
@@ -309,7 +302,7 @@ pub fn check_tie_breaker(snapshot: &Snapshot, problems: &mut ProblemSet) {
         ..
     } = snapshot;
     if let Some(mac) = failover.former_director {
-        problems.add(ProblemKind::FormerDirector(format_mac(mac)));
+        problems.add(catalogue::former_director(&format_mac(mac)));
     }
 
     let Some(status) = failover.tie_breaker else {
@@ -328,11 +321,11 @@ pub fn check_tie_breaker(snapshot: &Snapshot, problems: &mut ProblemSet) {
         status.last_rehearsal
     };
     match result {
-        Some(Err(defect)) => problems.add(ProblemKind::TieBreakerDefect { address, defect }),
-        Some(Ok(Some(risk))) => problems.add(ProblemKind::TieBreakerRisk { address, risk }),
+        Some(Err(defect)) => problems.add(catalogue::tie_breaker_defect(address, defect)),
+        Some(Ok(Some(risk))) => problems.add(catalogue::tie_breaker_risk(address, risk)),
         // A rehearsal needs the peer, whose absence is a problem of its own.
         None if status.stage == tie_breaker::Stage::Connected => {
-            problems.add(ProblemKind::TieBreakerUntested(address));
+            problems.add(catalogue::tie_breaker_untested(address));
         }
         Some(Ok(None)) | None => {}
     }
@@ -344,17 +337,17 @@ pub fn check_tie_breaker(snapshot: &Snapshot, problems: &mut ProblemSet) {
         && !is_explained(cause)
     {
         let failure = snapshot.last_error(peer);
-        problems.add(ProblemKind::NoTakeover {
-            peer: state.node_name(peer),
+        problems.add(catalogue::no_takeover(
+            &state.node_name(peer),
             cause,
-            is_refused: failure.is_some_and(|failure| failure.cause.is_about_credentials()),
-        });
+            failure.is_some_and(|failure| failure.cause.is_about_credentials()),
+        ));
     }
 
     for vip in failover.director.instances.keys() {
         if is_omitted_by_peer(snapshot, vip) {
-            let kind = ProblemKind::OmittedByPeer(state.node_name(peer));
-            problems.add_for([vip.clone()], kind);
+            let found = catalogue::omitted_by_peer(&state.node_name(peer));
+            problems.add_for([vip.clone()], found);
         }
     }
 }
@@ -366,20 +359,20 @@ pub fn check_tokens(snapshot: &Snapshot, now: WallTime, problems: &mut ProblemSe
     if let Some(cluster) = &snapshot.state.cluster
         && cluster.epoch.is_ahead_of(now)
     {
-        problems.add(ProblemKind::TokensAhead(cluster.epoch.start_time()));
+        problems.add(catalogue::tokens_ahead(cluster.epoch.start_time()));
     }
 }
 
 /// Adds the problems with the local node's certificate and membership.
 pub fn check_identity(snapshot: &Snapshot, identity: &Identity, problems: &mut ProblemSet) {
     if identity.credentials().is_rotating_ca() {
-        problems.add(ProblemKind::CaRotationIncomplete);
+        problems.add(catalogue::ca_rotation_incomplete());
     }
 
     if let Some(member) = snapshot.state.members.get(&snapshot.local)
         && member.role != snapshot.config.node.role
     {
-        problems.add(ProblemKind::RoleMismatch(member.role));
+        problems.add(catalogue::role_mismatch(member.role));
     }
 }
 
@@ -396,10 +389,10 @@ pub fn check_clones(
                 && member.address.listen().any(|own| own == address)
         });
         if !has_joined {
-            problems.add(ProblemKind::CloneRefused {
-                node: snapshot.state.node_name(node),
+            problems.add(catalogue::clone_refused(
+                &snapshot.state.node_name(node),
                 address,
-            });
+            ));
         }
     }
 }
@@ -407,17 +400,17 @@ pub fn check_clones(
 /// Adds the problems of the local node's gate and VRRP instances.
 pub fn check_director(snapshot: &Snapshot, trackers: &TrackHandle, problems: &mut ProblemSet) {
     if matches!(snapshot.failover.gate, Some(GateStatus::Disabled)) {
-        problems.add(ProblemKind::GateDisabled);
+        problems.add(catalogue::gate_disabled());
     }
     if has_no_priority(&snapshot.config) {
-        problems.add(ProblemKind::NoPriority);
+        problems.add(catalogue::no_priority());
     }
 
     // A stopped keepalived has no problems with its instances either.
     let director = &snapshot.failover.director;
     if director.is_out_of_service {
         let instances = director.instances.keys().cloned();
-        problems.add_for(instances, ProblemKind::OutOfService);
+        problems.add_for(instances, catalogue::out_of_service());
         return;
     }
 
@@ -426,27 +419,27 @@ pub fn check_director(snapshot: &Snapshot, trackers: &TrackHandle, problems: &mu
             DirectorProblem::ClaimFailed(group, error) => {
                 problems.add_for(
                     snapshot.config.instances_of(group),
-                    ProblemKind::ClaimFailed(error.clone()),
+                    catalogue::claim_failed(error),
                 );
             }
             DirectorProblem::AddressesRejected { instance, .. } => {
-                problems.add_for([instance.clone()], ProblemKind::Director(problem.clone()));
+                problems.add_for([instance.clone()], catalogue::director_problem(problem));
             }
             DirectorProblem::ArmFailed(_) | DirectorProblem::AddressInUse { .. } => {
-                problems.add(ProblemKind::Director(problem.clone()));
+                problems.add(catalogue::director_problem(problem));
             }
         }
     }
 
     for (name, instance) in &director.instances {
-        for kind in instance_problems(snapshot, trackers, name, instance) {
+        for found in instance_problems(snapshot, trackers, name, instance) {
             // A fault of one instance affects its whole sync group.
-            let affected = if kind.is_fault() {
+            let affected = if found.problem.fault {
                 snapshot.config.instances_of(&snapshot.group_of(name))
             } else {
                 vec![name.clone()]
             };
-            problems.add_for(affected, kind);
+            problems.add_for(affected, found);
         }
     }
 }
@@ -463,7 +456,7 @@ fn has_no_priority(config: &Config) -> bool {
 /// Adds the BFD sessions that count as up only because their neighbour has shut them down.
 pub fn check_bfd(sessions: &[SessionStatus], problems: &mut ProblemSet) {
     for session in sessions.iter().filter(|it| it.has_outdated_result()) {
-        problems.add(ProblemKind::BfdShutDown(session.name.clone()));
+        problems.add(catalogue::bfd_shut_down(&session.name));
     }
 }
 
@@ -471,7 +464,7 @@ pub fn check_bfd(sessions: &[SessionStatus], problems: &mut ProblemSet) {
 pub fn check_resources(statuses: &Statuses, problems: &mut ProblemSet) {
     for (instance, status) in statuses {
         for problem in &status.problems {
-            problems.add_for([instance.clone()], ProblemKind::Resource(problem.clone()));
+            problems.add_for([instance.clone()], catalogue::resource(problem));
         }
     }
 }
@@ -485,17 +478,13 @@ pub fn check_pools(
 ) {
     for ((service, name), problem) in lookup_problems {
         problems.add(match problem {
-            LookupProblem::Failed(cause) => ProblemKind::LookupFailed {
+            LookupProblem::Failed(cause) => catalogue::lookup_failed(service, name, &cause),
+            LookupProblem::Differs { proposer, servers } => catalogue::lookup_differs(
                 service,
                 name,
-                cause,
-            },
-            LookupProblem::Differs { proposer, servers } => ProblemKind::LookupDiffers {
-                service,
-                name,
-                proposer: snapshot.state.node_name(proposer),
-                servers: list_first(MAX_LISTED_SERVERS, servers),
-            },
+                &snapshot.state.node_name(proposer),
+                &list_first(MAX_LISTED_SERVERS, servers),
+            ),
         });
     }
 
@@ -511,10 +500,10 @@ pub fn check_pools(
         ignored.retain(|server| !pool.excluded.contains(server));
 
         if !ignored.is_empty() {
-            problems.add(ProblemKind::ServersIgnored {
-                service: name.clone(),
-                servers: list_first(MAX_LISTED_SERVERS, ignored),
-            });
+            problems.add(catalogue::servers_ignored(
+                name,
+                &list_first(MAX_LISTED_SERVERS, ignored),
+            ));
         }
     }
 }
@@ -525,7 +514,7 @@ fn instance_problems(
     trackers: &TrackHandle,
     name: &str,
     instance: &InstanceStatus,
-) -> Vec<ProblemKind> {
+) -> Vec<Occurrence> {
     let now = lease_now();
     let holder = snapshot.state.holder_node(&snapshot.group_of(name));
     let mut problems = Vec::new();
@@ -533,7 +522,7 @@ fn instance_problems(
     // The end of a lease cannot be committed without a quorum, so the state still names this node
     // as the holder. Only this problem records when service stopped.
     if !snapshot.has_quorum() && !instance.gate_open && holder == Some(snapshot.local) {
-        problems.push(ProblemKind::LeaseExpired);
+        problems.push(catalogue::lease_expired());
     }
 
     check_interfaces(snapshot, name, instance, &mut problems);
@@ -546,14 +535,14 @@ fn instance_problems(
         && instance.misses_adverts(snapshot.config.lease.ttl, interval)
         && snapshot.mode_of(name) == VipMode::Vrrp
     {
-        problems.push(ProblemKind::NoAdverts(snapshot.state.node_name(holder)));
+        problems.push(catalogue::no_adverts(snapshot.state.node_name(holder)));
     }
 
     if instance.path_degraded {
-        problems.push(ProblemKind::PathDegraded);
+        problems.push(catalogue::path_degraded());
     }
     if instance.failed_removals > 0 {
-        problems.push(ProblemKind::RemovalFailed);
+        problems.push(catalogue::removal_failed());
     }
 
     check_packets(snapshot, name, instance, now, &mut problems);
@@ -565,39 +554,35 @@ fn check_interfaces(
     snapshot: &Snapshot,
     name: &str,
     instance: &InstanceStatus,
-    problems: &mut Vec<ProblemKind>,
+    problems: &mut Vec<Occurrence>,
 ) {
     let errors = &instance.interface_errors;
     for (name, error) in errors {
-        problems.push(ProblemKind::InterfaceUnusable {
-            name: name.clone(),
-            error: error.clone(),
-        });
+        problems.push(catalogue::interface_unusable(name.clone(), error));
     }
 
     if let Some(config) = snapshot.config.instances.get(name) {
         let primary = config.interface.clone();
         if let Some(peer) = instance.off_lan {
-            problems.push(ProblemKind::OffLan {
-                interface: primary.clone(),
-                peer: snapshot.state.node_name(peer),
-            });
+            problems.push(catalogue::off_lan(
+                primary.clone(),
+                &snapshot.state.node_name(peer),
+            ));
         }
 
         match instance.interface {
             InterfaceStatus::Up => {}
-            InterfaceStatus::Down => problems.push(ProblemKind::InterfaceDown {
-                name: primary,
-                family: config.family,
-            }),
+            InterfaceStatus::Down => {
+                problems.push(catalogue::interface_down(primary, config.family));
+            }
             InterfaceStatus::Absent if errors.contains_key(&primary) => {}
-            InterfaceStatus::Absent => problems.push(ProblemKind::InterfaceMissing(primary)),
+            InterfaceStatus::Absent => problems.push(catalogue::interface_missing(primary)),
         }
     }
 
     for interface in &instance.unavailable_interfaces {
         if !errors.contains_key(interface) {
-            problems.push(ProblemKind::SecondaryInterfaceDown(interface.clone()));
+            problems.push(catalogue::secondary_interface_down(interface.clone()));
         }
     }
 }
@@ -607,23 +592,23 @@ fn check_trackers(
     trackers: &TrackHandle,
     name: &str,
     instance: &InstanceStatus,
-    problems: &mut Vec<ProblemKind>,
+    problems: &mut Vec<Occurrence>,
 ) {
     for track in trackers.status(name) {
         if track.failing {
-            problems.push(ProblemKind::Tracker(track));
+            problems.push(catalogue::tracker(track));
         } else if track.fault {
-            problems.push(ProblemKind::OtherRole(track.object));
+            problems.push(catalogue::other_role(&track.object));
         } else if track.state == TrackState::Unknown
             && instance.vrrp.state.kind() == StateKind::Fault
         {
-            problems.push(ProblemKind::TrackerPending(track.object));
+            problems.push(catalogue::tracker_pending(&track.object));
         }
     }
 
     if instance.services_pending {
-        problems.push(ProblemKind::TrackerPending(
-            "the health check of the real servers".to_owned(),
+        problems.push(catalogue::tracker_pending(
+            "the health check of the real servers",
         ));
     }
 }
@@ -634,38 +619,29 @@ fn check_packets(
     name: &str,
     instance: &InstanceStatus,
     now: LeaseInstant,
-    problems: &mut Vec<ProblemKind>,
+    problems: &mut Vec<Occurrence>,
 ) {
     let discards = instance
         .recent_discards
         .within(now, PACKET_WARNING_DURATION);
     for (sender, reason) in discards {
-        problems.push(ProblemKind::AdvertsDiscarded {
-            sender,
-            reason: *reason,
-        });
+        problems.push(catalogue::adverts_discarded(sender, *reason));
     }
 
     if let Some(master) = instance.vrrp.followed_router()
         && let Some(mismatch) = master.mismatch
     {
-        problems.push(ProblemKind::IncompatibleRouter {
-            sender: master.source,
-            mismatch,
-        });
+        problems.push(catalogue::incompatible_router(master.source, mismatch));
     }
 
     if let Some(conflict) = instance.conflict
         && conflict.is_confirmed
         && now.since(conflict.last_seen) < PACKET_WARNING_DURATION
     {
-        problems.push(ProblemKind::AddressConflict {
-            mac: conflict.mac,
-            address: conflict.address,
-        });
+        problems.push(catalogue::address_conflict(conflict.mac, conflict.address));
     }
 
-    problems.extend(instance.proxy.map(ProblemKind::ArpProxy));
+    problems.extend(instance.proxy.map(catalogue::arp_proxy));
 
     check_absent_members(snapshot, instance, now, problems);
 
@@ -677,11 +653,11 @@ fn check_packets(
     for (sender, master) in senders {
         let members = find_unidentified_directors(snapshot, name);
         if !members.is_empty() {
-            problems.push(ProblemKind::UnidentifiedMaster {
+            problems.push(catalogue::unidentified_master(
                 sender,
-                priority: master.priority,
-                members,
-            });
+                master.priority,
+                &members,
+            ));
             continue;
         }
 
@@ -689,27 +665,27 @@ fn check_packets(
             continue;
         }
 
-        problems.push(ProblemKind::ExternalMaster {
+        problems.push(catalogue::external_master(
             sender,
-            priority: master.priority,
+            master.priority,
             has_holder,
-            accepted: master.accepted,
-        });
+            master.accepted,
+        ));
         if let Some(node) = find_member_host(snapshot, instance, sender) {
-            problems.push(ProblemKind::KeepalivedOnMember { node, sender });
+            problems.push(catalogue::keepalived_on_member(node, sender));
         }
 
         let is_followed = instance.vrrp.state.followed_master() == Some(sender);
         if !has_holder && is_followed && !instance.unadvertised.is_empty() {
-            problems.push(ProblemKind::AddressesUnserved {
-                master: sender,
-                addresses: list_first(MAX_LISTED_ADDRESSES, &instance.unadvertised),
-            });
+            problems.push(catalogue::addresses_unserved(
+                sender,
+                &list_first(MAX_LISTED_ADDRESSES, &instance.unadvertised),
+            ));
         }
 
         let config = snapshot.config.instances.get(name);
         if !has_holder && config.is_some_and(|config| config.is_real_server()) {
-            problems.push(ProblemKind::ExternalDirector(sender));
+            problems.push(catalogue::external_director(sender));
         }
     }
 }
@@ -719,7 +695,7 @@ fn check_absent_members(
     snapshot: &Snapshot,
     instance: &InstanceStatus,
     now: LeaseInstant,
-    problems: &mut Vec<ProblemKind>,
+    problems: &mut Vec<Occurrence>,
 ) {
     let is_recent = |time| now.since(time) < PACKET_WARNING_DURATION;
 
@@ -732,7 +708,7 @@ fn check_absent_members(
 
 /// Explains a reply for a VIP with the MAC address of `node`. Only a host that is up can have sent
 /// it.
-fn diagnose_responder(snapshot: &Snapshot, node: NodeId) -> Option<ProblemKind> {
+fn diagnose_responder(snapshot: &Snapshot, node: NodeId) -> Option<Occurrence> {
     if !snapshot.is_absent(node) {
         return None;
     }
@@ -740,9 +716,9 @@ fn diagnose_responder(snapshot: &Snapshot, node: NodeId) -> Option<ProblemKind> 
     let name = snapshot.state.members.get(&node)?.name.clone();
     let cause = &snapshot.last_error(node)?.cause;
     if matches!(cause, FailureCause::PortClosed | FailureCause::Dropped) {
-        Some(ProblemKind::AnswersWithoutLease { node: name })
+        Some(catalogue::answers_without_lease(name))
     } else {
-        Some(ProblemKind::OutdatedArpEntry(name))
+        Some(catalogue::outdated_arp_entry(name))
     }
 }
 
@@ -778,6 +754,7 @@ fn find_member_host(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::admin::status::catalogue::Recording;
     use crate::admin::status::fixtures::{LB1, LB2, LB3, TestCluster, VIP};
 
     #[test]
@@ -833,14 +810,7 @@ mod tests {
         let is_joining = |snapshot: &Snapshot| {
             let mut problems = ProblemSet::default();
             check_members(snapshot, &mut problems);
-            let kind = problems.by_summary().next().unwrap().kind;
-            matches!(
-                kind,
-                ProblemKind::NodeUnreachable {
-                    is_joining: true,
-                    ..
-                }
-            )
+            problems.occurrences().next().unwrap().recording == Recording::Joining
         };
         let mut cluster = TestCluster::with_holder(LB2);
         cluster.disconnect(LB3);

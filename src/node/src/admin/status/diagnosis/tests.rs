@@ -3,8 +3,8 @@
 use super::causes::arrange;
 use super::cluster::{check_vips, check_voters};
 use super::local::{check_connections, check_power_fencing, check_tie_breaker};
+use crate::admin::status::catalogue::{self, Occurrence, ProblemSet};
 use crate::admin::status::fixtures::{LB1, LB2, LB3, TestCluster, VIP, failure, slow_disks};
-use crate::admin::status::problem_kind::{ProblemKind, ProblemSet};
 use crate::admin::status::snapshot::Snapshot;
 use crate::admin::status::standing::Standings;
 use crate::problem::{Condition, Problem, ProblemCode, Severity};
@@ -321,11 +321,11 @@ fn slow_disks_stall_the_failover_only_if_a_quorum_needs_them() {
 }
 
 /// The lines of `hamesh status`, after the peers have sent the problems in `received`.
-fn listed_causes(snapshot: &Snapshot, received: Vec<(&str, ProblemKind)>) -> Vec<String> {
+fn listed_causes(snapshot: &Snapshot, received: Vec<(&str, Occurrence)>) -> Vec<String> {
     let mut problems = diagnose(snapshot);
-    for (node, kind) in received {
+    for (node, found) in received {
         let mut report = ProblemSet::default();
-        report.add(kind);
+        report.add(found);
         problems.extend(report.problems(Some(node)));
     }
     arrange(snapshot, "lb1", &mut problems);
@@ -334,12 +334,8 @@ fn listed_causes(snapshot: &Snapshot, received: Vec<(&str, ProblemKind)>) -> Vec
     causes.map(Problem::to_string).collect()
 }
 
-fn cannot_reach(node: &str) -> ProblemKind {
-    ProblemKind::NodeUnreachable {
-        node: node.to_owned(),
-        failure: failure(FailureCause::TimedOut),
-        is_joining: false,
-    }
+fn cannot_reach(node: &str) -> Occurrence {
+    catalogue::node_unreachable(node, &failure(FailureCause::TimedOut), false)
 }
 
 #[test]
@@ -404,14 +400,13 @@ fn broken_path_between_two_peers_is_one_problem() {
 fn blocked_port_belongs_to_the_node_that_lost_most_peers() {
     let mut cluster = TestCluster::with_holder(LB2);
     cluster.block_lease_port(LB3);
-    let blocked = |nodes: &[&str]| ProblemKind::LeasePortBlocked {
-        nodes: nodes.iter().copied().map(str::to_owned).collect(),
-        port: 7113,
+    let blocked = |nodes: &[&str]| {
+        catalogue::lease_port_blocked(nodes.iter().copied().map(str::to_owned).collect(), 7113)
     };
     let received = vec![
         ("lb2", blocked(&["lb3"])),
         ("lb3", blocked(&["lb1", "lb2"])),
-        ("lb3", ProblemKind::NoLeaseQuorum { port: 7113 }),
+        ("lb3", catalogue::no_lease_quorum(7113)),
     ];
 
     assert_eq!(
@@ -433,8 +428,8 @@ fn local_cause_comes_first_and_lack_of_standbys_is_listed_beside_drains() {
     assert!(causes[0].contains("no standby"), "{causes:?}");
 
     let received = vec![
-        ("lb2", ProblemKind::PoweringOff("lb3".to_owned())),
-        ("lb1", ProblemKind::DiskNearlyFull),
+        ("lb2", catalogue::powering_off("lb3")),
+        ("lb1", catalogue::disk_nearly_full()),
     ];
     let causes = listed_causes(&cluster.snapshot(), received);
     assert!(causes[0].starts_with("lb1: "), "{causes:?}");
@@ -444,19 +439,19 @@ fn local_cause_comes_first_and_lack_of_standbys_is_listed_beside_drains() {
 fn other_vrid_explains_the_missing_advertisements_of_that_vip_only() {
     let snapshot = TestCluster::with_holder(LB2).snapshot();
     let holder = snapshot.config.instances[VIP].definition();
-    let mismatch = ProblemKind::DefinitionMismatch {
-        node: "lb3".to_owned(),
-        candidate: GroupDefinition {
+    let mismatch = catalogue::definition_mismatch(
+        "lb3",
+        &GroupDefinition {
             vrid: 2,
             ..holder.clone()
         },
-        holder,
-    };
+        &holder,
+    );
 
     let causes_without_adverts = |vip: &str| {
         let mut report = ProblemSet::default();
         report.add_for([VIP.to_owned()], mismatch.clone());
-        report.add_for([vip.to_owned()], ProblemKind::NoAdverts("lb2".to_owned()));
+        report.add_for([vip.to_owned()], catalogue::no_adverts("lb2".to_owned()));
         let mut problems: Vec<_> = report.problems(Some("lb3")).collect();
         arrange(&snapshot, "lb1", &mut problems);
         problems.retain(|problem| !problem.consequence);
@@ -470,14 +465,14 @@ fn other_vrid_explains_the_missing_advertisements_of_that_vip_only() {
 #[test]
 fn node_that_cannot_install_the_revision_explains_the_drift() {
     let snapshot = TestCluster::with_holder(LB2).snapshot();
-    let causes_beside_drift = |kind: ProblemKind| {
+    let causes_beside_drift = |found: Occurrence| {
         let mut cluster = ProblemSet::default();
-        cluster.add(ProblemKind::FileDrift {
-            settings: ["vip.web.notify".to_owned()].into(),
-            groups: vec!["lb1, lb2".to_owned(), "lb3".to_owned()],
-        });
+        cluster.add(catalogue::file_drift(
+            &["vip.web.notify".to_owned()].into(),
+            &["lb1, lb2".to_owned(), "lb3".to_owned()],
+        ));
         let mut node = ProblemSet::default();
-        node.add(kind);
+        node.add(found);
 
         let mut problems: Vec<_> = cluster.problems(None).collect();
         problems.extend(node.problems(Some("lb3")));
@@ -486,9 +481,9 @@ fn node_that_cannot_install_the_revision_explains_the_drift() {
         codes(&problems).join(" ")
     };
 
-    let behind = ProblemKind::RevisionBehind("not allowed".to_owned());
+    let behind = catalogue::revision_behind("not allowed".to_owned());
     assert_eq!(causes_beside_drift(behind), "config_behind");
-    assert!(causes_beside_drift(ProblemKind::ReloadRejected).contains("config_drift"));
+    assert!(causes_beside_drift(catalogue::reload_rejected()).contains("config_drift"));
 }
 
 #[test]
@@ -496,7 +491,7 @@ fn tie_breaker_that_is_silent_for_both_directors_is_one_problem() {
     let snapshot = TestCluster::with_holder(LB2).snapshot();
     let address = [10, 0, 0, 1].into();
     let defect = tie_breaker::Defect::Silent;
-    let silent = |node| (node, ProblemKind::TieBreakerDefect { address, defect });
+    let silent = |node| (node, catalogue::tie_breaker_defect(address, defect));
 
     let causes = listed_causes(&snapshot, vec![silent("lb1"), silent("lb2")]);
     assert_eq!(causes.len(), 1, "{causes:?}");
@@ -517,7 +512,7 @@ fn cut_off(cause: &FailureCause) -> Snapshot {
 #[test]
 fn local_firewall_does_not_hide_an_interface_that_is_down() {
     let snapshot = cut_off(&FailureCause::BlockedLocally);
-    let down = ProblemKind::SecondaryInterfaceDown("eth2".to_owned());
+    let down = catalogue::secondary_interface_down("eth2".to_owned());
 
     let causes = listed_causes(&snapshot, vec![("lb1", down)]);
     assert_eq!(causes.len(), 2, "{causes:?}");
@@ -560,7 +555,7 @@ fn tokens_ahead_is_a_warning_only_if_the_clocks_differ() {
     let snapshot = TestCluster::with_holder(LB2).snapshot();
     let severity = |nodes: &[&str]| {
         let mut report = ProblemSet::default();
-        report.add(ProblemKind::TokensAhead(Duration::ZERO));
+        report.add(catalogue::tokens_ahead(Duration::ZERO));
         let reports = nodes.iter().flat_map(|node| report.problems(Some(node)));
 
         let mut problems = reports.collect();
@@ -612,11 +607,7 @@ fn member_with_another_ca_is_not_blamed_even_if_a_third_node_agrees() {
     let causes = listed_causes(&cluster.snapshot(), Vec::new()).concat();
     assert!(causes.contains("One of them has missed"), "{causes}");
 
-    let report = ProblemKind::NodeUnreachable {
-        node: "lb2".to_owned(),
-        failure: failure(FailureCause::OtherCa),
-        is_joining: false,
-    };
+    let report = catalogue::node_unreachable("lb2", &failure(FailureCause::OtherCa), false);
     let causes = listed_causes(&cluster.snapshot(), vec![("lb3", report)]).concat();
     assert!(causes.contains("One of them has missed"), "{causes}");
 }
