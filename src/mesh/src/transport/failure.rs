@@ -18,6 +18,9 @@ pub struct ConnectFailure {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the error messages describe the variants")]
 pub enum FailureCause {
+    /// The first attempt to connect has not ended yet.
+    #[error("still connecting")]
+    Pending,
     /// The attempt to connect timed out, and no path test has found the reason yet.
     #[error("timed out")]
     TimedOut,

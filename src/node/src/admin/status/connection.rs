@@ -31,7 +31,7 @@ pub fn advice(failure: &ConnectFailure) -> String {
     };
 
     let advice = match &failure.cause {
-        FailureCause::TimedOut | FailureCause::Silent => &format!(
+        FailureCause::Pending | FailureCause::TimedOut | FailureCause::Silent => &format!(
             "Check its power and its network cable. If the host is up, allow {ports} in its \
              firewall"
         ),

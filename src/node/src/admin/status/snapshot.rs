@@ -328,7 +328,7 @@ impl Snapshot {
         self.connectivity.get(&node)?.last_error.as_ref()
     }
 
-    /// Like [`Self::last_error`] for `member`, but a timeout until an attempt has ended.
+    /// Like [`Self::last_error`] for `member`, but also before an attempt has ended.
     pub(super) fn failure_of(&self, node: NodeId, member: &Member) -> ConnectFailure {
         // While `hamesh join` runs, the member's port offers only the protocol of its address test.
         let is_from_join = |failure: &ConnectFailure| {
@@ -343,7 +343,7 @@ impl Snapshot {
             Some(failure) => failure.clone(),
             None => ConnectFailure {
                 address: member.address.first().listen.to_string(),
-                cause: FailureCause::TimedOut,
+                cause: FailureCause::Pending,
             },
         }
     }

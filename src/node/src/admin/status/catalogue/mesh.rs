@@ -51,7 +51,10 @@ pub fn unreachable(
 
 /// Returns `: CAUSE`, or nothing while the cause is unknown.
 fn format_cause(failure: &ConnectFailure) -> String {
-    if failure.cause == FailureCause::TimedOut {
+    if matches!(
+        failure.cause,
+        FailureCause::Pending | FailureCause::TimedOut
+    ) {
         String::new()
     } else {
         format!(": {}", failure.cause)
