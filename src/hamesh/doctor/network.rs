@@ -266,6 +266,7 @@ mod tests {
         let problem = json!({
             "code": "node_unreachable", "severity": "warning", "node": "lb3", "peers": ["lb1"],
             "vips": [], "fault": false, "message": "is unreachable", "advice": "Check it",
+            "consequence": false,
         });
         let mut status: Status = healthy_trio();
         status.nodes[2].reachable = false;

@@ -55,6 +55,7 @@ mod tests {
         let problem = json!({
             "code": "node_unreachable", "severity": "warning", "node": "lb2", "vips": [],
             "fault": false, "message": "is unreachable", "advice": "Check its power",
+            "peers": [], "consequence": false,
         });
         cluster.quorum_problem = Some(serde_json::from_value(problem).unwrap());
         cluster.single_points_of_failure = vec!["lb1".to_owned()];

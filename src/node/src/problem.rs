@@ -134,7 +134,6 @@ pub struct Problem {
     #[schema(value_type = String)]
     pub code: ProblemCode,
     /// Distinguishes the conditions that share `code`, if other nodes act on the difference.
-    #[serde(default)]
     #[schema(value_type = Option<String>)]
     pub subcode: Option<Subcode>,
     /// How much attention the problem needs.
@@ -146,10 +145,8 @@ pub struct Problem {
     /// Whether the problem puts `vips` into FAULT on `node`.
     pub fault: bool,
     /// The members to which `node` has no connection, if that is the problem.
-    #[serde(default)]
     pub peers: Vec<String>,
     /// Whether another listed problem explains this one. It then ends with that problem.
-    #[serde(default)]
     pub consequence: bool,
     /// The condition, such as `process haproxy is down`.
     pub message: String,

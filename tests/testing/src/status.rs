@@ -30,13 +30,16 @@ fn trio() -> Value {
         json!({
             "name": name, "id": 1, "role": "director", "rack": "a", "address": "10.0.0.1:7112",
             "reachable": true, "lease_port_reachable": true, "voter": true, "drained": false,
-            "interfaces": [], "faults": [], "incarnation": 1,
+            "interfaces": [], "faults": [], "incarnation": 1, "state": "up", "rack_kind": "named",
+            "links": [], "lagging": false, "denies_membership": false,
         })
     });
     let vip = json!({
         "name": "web", "state": "BACKUP", "holder": "lb2", "gate": "closed", "addresses": [],
         "served": true, "track": [], "health": "ok", "standbys": ["lb1", "lb3"], "faults": [],
         "candidates": [{ "node": "lb1", "priority": 100, "losses": 0, "hold_down_ms": 0 }],
+        "mode": "vrrp", "announced_by": [], "resources": [], "single_points_of_failure": [],
+        "critical_racks": [],
     });
 
     json!({
@@ -44,7 +47,8 @@ fn trio() -> Value {
         "vips": [vip], "services": [], "bfd": [], "warnings": [], "health": "ok", "problems": [],
         "cluster": {
             "name": "", "id": "", "epoch": 1, "quorum": true, "failure_margin": 1, "term": 1,
-            "applied": 1,
+            "applied": 1, "single_points_of_failure": [], "critical_racks": [],
+            "guarantee": "quorum", "formats": { "level": 0, "log": 0, "lease_record": 0 },
         },
     })
 }

@@ -647,6 +647,7 @@ mod tests {
             let problem = serde_json::json!({
                 "code": ProblemCode::TrackerDown, "severity": "warning", "node": node,
                 "vips": ["web"], "fault": false, "message": "script haproxy is down",
+                "peers": [], "consequence": false,
             });
             status.problems = vec![serde_json::from_value(problem).unwrap()];
             status.vips[0].survives_next_failure = Some(false);

@@ -23,14 +23,12 @@ const RECENT_EVENTS: usize = 10;
 pub struct Explanation {
     pub vip: String,
     /// `vrrp`, `routed` or `anycast`.
-    #[serde(default)]
     #[schema(value_type = String)]
     pub mode: VipMode,
     pub health: Health,
     /// Always null for an anycast VIP.
     pub holder: Option<String>,
     /// The nodes that announce it as a host route. Always empty for a VRRP VIP.
-    #[serde(default)]
     pub announced_by: Vec<String>,
     /// The holder's fencing token. For an anycast VIP, that of the local node.
     pub token: Option<u64>,
@@ -44,7 +42,6 @@ pub struct Explanation {
     /// All members: the holders, the standbys in takeover order, then the others.
     pub nodes: Vec<NodeExplanation>,
     /// The resources on the local node, in the order in which they start.
-    #[serde(default)]
     pub resources: Vec<ResourceStatus>,
     /// The current problems that list this VIP, or that would prevent its failover.
     pub problems: Vec<Problem>,

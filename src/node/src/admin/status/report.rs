@@ -87,29 +87,24 @@ pub struct ClusterStatus {
     pub failure_margin: Option<usize>,
     /// The nodes whose failure would end the quorum, allowing for a tie-breaker or power fencing.
     /// Empty while there is a `quorum_obstacle`.
-    #[serde(default)]
     pub single_points_of_failure: Vec<String>,
     /// Whether the quorum and the served VIPs would survive the loss of any one rack. Null if all
     /// directors share a rack, and while there is a `quorum_obstacle`.
     pub survives_rack_loss: Option<bool>,
     /// The racks whose loss they would not survive.
-    #[serde(default)]
     pub critical_racks: Vec<String>,
     /// The entry of `problems` that explains `quorum_obstacle` or `single_points_of_failure`.
     pub quorum_problem: Option<Problem>,
-    #[serde(default)]
     pub guarantee: Guarantee,
     /// Null unless the local node's pair uses a tie-breaker or power fencing.
     pub pair: Option<PairState>,
     /// The chosen tie-breaker. It is in force only in a pair.
-    #[serde(default)]
     #[schema(value_type = Option<String>)]
     pub tie_breaker: Option<IpAddr>,
     pub leader: Option<String>,
     pub term: u64,
     /// The index of the last log entry that the local node has applied.
     pub applied: u64,
-    #[serde(default)]
     pub formats: ClusterFormats,
 }
 
@@ -145,11 +140,10 @@ pub enum PairState {
 }
 
 /// The mechanism that keeps two nodes from serving one VIP.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Guarantee {
     /// A node serves only with a majority of the voters.
-    #[default]
     Quorum,
     /// A director of a pair takes over once the other one is off.
     PowerFencing,
@@ -159,7 +153,7 @@ pub enum Guarantee {
 }
 
 /// The formats of the files that all nodes write.
-#[derive(Default, Serialize, Deserialize, ToSchema)]
+#[derive(Serialize, Deserialize, ToSchema)]
 pub struct ClusterFormats {
     /// Increases with `hamesh upgrade --finalize`. Every member must support it.
     pub level: u8,
@@ -184,20 +178,17 @@ pub struct NodeFormats {
 pub struct NodeStatus {
     pub name: String,
     pub id: u64,
-    #[serde(default)]
     pub state: NodeState,
     /// `director` or `witness`.
     #[schema(value_type = String)]
     pub role: Role,
     pub rack: String,
-    #[serde(default)]
     pub rack_kind: RackKind,
     /// The mesh address on the first link, as seen from the local node.
     #[schema(value_type = String)]
     pub address: SocketAddr,
     /// The links between the local node and this one, in the order of `node.listen`. Empty for the
     /// local node.
-    #[serde(default)]
     pub links: Vec<LinkStatus>,
     /// Whether it is connected to the local node in both directions.
     pub reachable: bool,
@@ -205,7 +196,6 @@ pub struct NodeStatus {
     pub lease_port_reachable: bool,
     /// Whether it is reachable, but does not follow the Raft log. It then cannot help with a
     /// failover.
-    #[serde(default)]
     pub lagging: bool,
     pub voter: bool,
     pub drained: bool,
@@ -214,7 +204,6 @@ pub struct NodeStatus {
     /// The node whose firewall makes it unreachable, if a path test has found one.
     pub blocked_by: Option<String>,
     /// Whether it is unreachable because it does not list the local node as a member.
-    #[serde(default)]
     pub denies_membership: bool,
     /// Why `hamesh node drain` would refuse to take it out of service.
     pub drain_risk: Option<String>,
@@ -231,11 +220,10 @@ pub struct NodeStatus {
 }
 
 /// The origin of a node's `rack`. It is displayed as the noun before that label.
-#[derive(Clone, Copy, Debug, Default, Display, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Copy, Debug, Display, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum RackKind {
     /// The operator has chosen it.
-    #[default]
     #[display("rack")]
     Named,
     /// It is the subnet of the node's address, which need not be one rack.
@@ -259,7 +247,7 @@ impl RackKind {
 }
 
 /// The most serious condition of a member.
-#[derive(Clone, Copy, Debug, Default, Display, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Copy, Debug, Display, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 #[display(rename_all = "lowercase")]
 pub enum NodeState {
@@ -275,7 +263,6 @@ pub enum NodeState {
     Drained,
     /// It has some other problem.
     Degraded,
-    #[default]
     Up,
 }
 
@@ -296,7 +283,6 @@ pub struct LinkStatus {
 pub struct VipStatus {
     pub name: String,
     /// `vrrp`, `routed` or `anycast`.
-    #[serde(default)]
     #[schema(value_type = String)]
     pub mode: VipMode,
     /// The sync group whose lease it shares.
@@ -308,7 +294,6 @@ pub struct VipStatus {
     /// Always null for an anycast VIP.
     pub holder: Option<String>,
     /// The nodes that announce it as a host route, ordered by name. Always empty for a VRRP VIP.
-    #[serde(default)]
     pub announced_by: Vec<String>,
     /// The router outside the cluster that the local node follows, or cannot preempt.
     #[schema(value_type = Option<String>)]
@@ -336,7 +321,6 @@ pub struct VipStatus {
     /// The trackers on the local node.
     pub track: Vec<TrackStatus>,
     /// The resources on the local node, in the order in which they start.
-    #[serde(default)]
     pub resources: Vec<ResourceStatus>,
     /// Highest priority first.
     pub candidates: Vec<CandidateStatus>,
@@ -351,11 +335,9 @@ pub struct VipStatus {
     pub survives_next_failure: Option<bool>,
     /// The nodes whose failure would take it down. Empty unless `survives_next_failure` is false,
     /// and also if survival is only doubtful, as with a failing weighted tracker on the standby.
-    #[serde(default)]
     pub single_points_of_failure: Vec<String>,
     /// The named racks whose loss would take it down, if the directors are in several. Empty if it
     /// has `single_points_of_failure`.
-    #[serde(default)]
     pub critical_racks: Vec<String>,
     /// The reachable nodes on which it is in FAULT.
     pub faults: Vec<FaultStatus>,
