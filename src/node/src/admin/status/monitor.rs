@@ -513,6 +513,47 @@ mod tests {
     }
 
     #[test]
+    fn problem_whose_error_text_changes_gives_no_event() {
+        let conditions: [fn(&str) -> Occurrence; 4] = [
+            catalogue::power_fencing_failed,
+            catalogue::data_dir_unwritable,
+            |error| catalogue::revision_behind(error.to_owned()),
+            |servers| catalogue::servers_ignored("web", servers),
+        ];
+
+        for condition in conditions {
+            let sample = |text| vec![(condition(text), "")];
+            let samples = [
+                (0, sample("first")),
+                (1000, sample("first")),
+                (2000, sample("second")),
+                (4000, sample("second")),
+            ];
+            assert_eq!(messages(samples), [condition("first").to_string()]);
+        }
+    }
+
+    #[test]
+    fn problems_with_one_code_and_different_subjects_end_separately() {
+        let ignored = |service| (catalogue::servers_ignored(service, "10.0.0.1:80"), "");
+        let both = || vec![ignored("db"), ignored("web")];
+
+        let messages = messages([(0, both()), (1000, both()), (2000, vec![ignored("web")])]);
+        assert_eq!(messages.len(), 3);
+        assert!(messages[2].starts_with("no longer has this problem: service.db"));
+    }
+
+    #[test]
+    fn rejected_reload_does_not_resolve_the_edit() {
+        let edited = || vec![(catalogue::not_reloaded("cluster.toml".as_ref()), "")];
+        let rejected = vec![(catalogue::reload_rejected(), "")];
+        assert_eq!(
+            messages([(0, edited()), (1000, edited()), (2000, rejected)]),
+            ["cluster.toml was edited but not reloaded"]
+        );
+    }
+
+    #[test]
     fn returning_member_is_reported_as_lagging_only_after_it_could_catch_up() {
         let (mut tracker, member) = (LagTracker::default(), BTreeSet::from([NodeId(2)]));
         let at = |seconds| LeaseInstant::default() + Duration::from_secs(seconds);
