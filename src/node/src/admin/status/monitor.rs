@@ -3,7 +3,7 @@
 //! [`run`] takes the samples. [`ProblemTracker`] turns the differences between them into events for
 //! the history, and [`LagTracker`] selects the members that are reported as lagging.
 
-use super::catalogue::{Occurrence, ProblemSet, Recording};
+use super::catalogue::{Occurrence, ProblemId, ProblemSet, Recording};
 use super::ending::Ending;
 use super::evidence::sample_evidence;
 use super::snapshot::Snapshot;
@@ -284,8 +284,8 @@ impl LagTracker {
 /// Turns successive sets of problems into events, without I/O.
 #[derive(Default)]
 struct ProblemTracker {
-    /// The problems that have not ended, by their summary.
-    active: BTreeMap<String, ActiveProblem>,
+    /// The problems that have not ended.
+    active: BTreeMap<ProblemId, ActiveProblem>,
 }
 
 struct ActiveProblem {
@@ -313,9 +313,9 @@ impl ProblemTracker {
         let mut previous = std::mem::take(&mut self.active);
         let mut events = Vec::new();
 
-        for (summary, occurrence) in select_notable(problems) {
+        for (id, occurrence) in select_notable(problems) {
             let deadline = now + confirmation_time(&occurrence);
-            let mut active = match previous.remove(&summary) {
+            let mut active = match previous.remove(&id) {
                 Some(old) => ActiveProblem {
                     occurrence,
                     first_seen: old.first_seen,
@@ -332,20 +332,29 @@ impl ProblemTracker {
                 active.record_at = None;
                 events.push(describe_start(node, &active.occurrence.problem).at(active.first_seen));
             }
-            self.active.insert(summary, active);
+            self.active.insert(id, active);
         }
 
-        for (summary, old) in previous {
+        for (id, old) in previous {
             // A problem whose start was never recorded ends silently.
             if old.record_at.is_some() {
                 continue;
             }
 
-            let message = match find_ending(&old.occurrence) {
+            // The problem may continue in a form that is not notable.
+            let ending = if problems.occurrences().any(|current| current.id() == id) {
+                Ending::Hidden
+            } else {
+                find_ending(&old.occurrence)
+            };
+            let message = match ending {
                 Ending::Resolved => old.occurrence.describe_resolution(),
-                Ending::Obsolete => format!("no longer checks for this problem: {summary}"),
+                Ending::Obsolete => {
+                    let summary = old.occurrence.summarize();
+                    format!("no longer checks for this problem: {summary}")
+                }
                 Ending::Hidden => {
-                    self.active.insert(summary, old);
+                    self.active.insert(id, old);
                     continue;
                 }
             };
@@ -376,15 +385,15 @@ fn confirmation_time(occurrence: &Occurrence) -> Duration {
 
 /// Returns the problems that belong in the history, each once. If one script causes FAULT for one
 /// VIP and lowers the priority of another, the FAULT is returned.
-fn select_notable(problems: &ProblemSet) -> BTreeMap<String, Occurrence> {
+fn select_notable(problems: &ProblemSet) -> BTreeMap<ProblemId, Occurrence> {
     let mut selected = BTreeMap::<_, Occurrence>::new();
     for occurrence in problems.occurrences().filter(is_notable) {
-        let summary = occurrence.summarize().to_owned();
+        let id = occurrence.id();
         let is_preferred = selected
-            .get(&summary)
+            .get(&id)
             .is_none_or(|known| occurrence.problem.fault && !known.problem.fault);
         if is_preferred {
-            selected.insert(summary, occurrence);
+            selected.insert(id, occurrence);
         }
     }
 

@@ -19,7 +19,7 @@ pub use host::*;
 pub use lan::*;
 pub use mesh::*;
 pub use occurrence::Occurrence;
-pub(super) use occurrence::{Recording, Subject};
+pub(super) use occurrence::{ProblemId, Recording, Subject};
 pub use pair::*;
 pub use quorum::*;
 pub use service::*;

@@ -16,6 +16,13 @@ pub struct Occurrence {
     resolution: Option<String>,
 }
 
+/// Identifies one of a node's problems for as long as it lasts.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct ProblemId {
+    code: ProblemCode,
+    subject: Subject,
+}
+
 /// The object that has a problem. It distinguishes a node's problems that share a code, and
 /// contains nothing that changes while the problem lasts.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -169,6 +176,13 @@ impl Occurrence {
     pub(super) fn resolution(mut self, resolution: impl Into<String>) -> Self {
         self.resolution = Some(resolution.into());
         self
+    }
+
+    pub(crate) fn id(&self) -> ProblemId {
+        ProblemId {
+            code: self.problem.code.clone(),
+            subject: self.subject.clone(),
+        }
     }
 
     pub(crate) fn summarize(&self) -> &str {
