@@ -27,6 +27,7 @@ use hamesh_state::pool::ServerList;
 use hamesh_vrrp::neighbour::format_mac;
 use hamesh_vrrp::router::StateKind;
 use std::collections::{BTreeMap, BTreeSet};
+use std::mem::discriminant;
 use std::net::{IpAddr, SocketAddr};
 
 /// The most real servers that one message names.
@@ -212,7 +213,11 @@ pub(super) fn find_local_fault(snapshot: &Snapshot) -> Option<LocalFault> {
     }
 
     let first = *failures.first()?;
-    let is_shared = failures.iter().all(|other| other.cause == first.cause);
+    // The details of one cause, such as the text of a refusal, can differ between the peers.
+    let cause = discriminant(&first.cause);
+    let is_shared = failures
+        .iter()
+        .all(|other| discriminant(&other.cause) == cause);
     if !is_shared || !connection::is_local(&first.cause, failures.len()) {
         return None;
     }
@@ -768,6 +773,17 @@ mod tests {
         assert!(matches!(
             find_local_fault(&cluster.snapshot()),
             Some(LocalFault::Removed)
+        ));
+    }
+
+    #[test]
+    fn key_that_all_peers_refuse_in_different_words_is_a_local_fault() {
+        let mut cluster = TestCluster::with_holder(LB2);
+        cluster.fail(LB2, FailureCause::OwnKeyRefused("revoked".to_owned()));
+        cluster.fail(LB3, FailureCause::OwnKeyRefused("mismatch".to_owned()));
+        assert!(matches!(
+            find_local_fault(&cluster.snapshot()),
+            Some(LocalFault::OutdatedCredentials)
         ));
     }
 
