@@ -8,13 +8,13 @@ use crate::cli::table::{or_dash, styled_table, yes_no};
 use anstyle::Style;
 use hamesh_balancer::health::ServiceStatus;
 use hamesh_config::VipMode;
-use hamesh_model::text::single_line;
+use hamesh_model::text::{single_line, summarize_names};
 use hamesh_node::admin::status::report::{
     ClusterFormats, ClusterStatus, Guarantee, Health, NodeState, NodeStatus, QuorumObstacle,
     RackKind, Status, VipStatus,
 };
 use hamesh_node::checks::bfd::SessionStatus;
-use hamesh_node::cluster::history::{Problem, summarize_names};
+use hamesh_node::problem::Problem;
 use hamesh_state::command::Role;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -619,6 +619,7 @@ fn bfd_table(sessions: &[SessionStatus]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use hamesh_node::problem::ProblemCode;
     use hamesh_testing::status::healthy_trio;
 
     /// The lines below the header, for a VIP with `count` addresses.
@@ -644,8 +645,9 @@ mod tests {
         let second_line = |node: &str| {
             let mut status: Status = healthy_trio();
             let problem = serde_json::json!({
-                "code": Problem::TRACKER_DOWN, "severity": "warning", "node": node,
+                "code": ProblemCode::TrackerDown, "severity": "warning", "node": node,
                 "vips": ["web"], "fault": false, "message": "script haproxy is down",
+                "peers": [], "consequence": false,
             });
             status.problems = vec![serde_json::from_value(problem).unwrap()];
             status.vips[0].survives_next_failure = Some(false);

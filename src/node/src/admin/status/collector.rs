@@ -3,6 +3,7 @@
 //! [`StatusCollector`] takes a [`Snapshot`] and gathers the problems of all nodes.
 //! [`StatusBuilder`] then turns both into the entries for the cluster, each node and each VIP.
 
+use super::catalogue::{self, ProblemSet, TakeoverObstacle, forwarding_problem};
 use super::conclusions;
 use super::diagnosis::{causes, cluster, local};
 use super::evidence::find_evidence;
@@ -10,9 +11,6 @@ use super::explain::{Explanation, explain};
 use super::heirs::ServingHeirs;
 use super::host_check::HostFinding;
 use super::maintenance::check_drain;
-use super::problem_kind::{
-    NO_HOLDER, NO_QUORUM, ProblemKind, ProblemSet, TakeoverObstacle, forwarding_problem,
-};
 use super::racks::RackLosses;
 use super::redundancy::Redundancy;
 use super::snapshot::{MeshStatus, Snapshot};
@@ -28,11 +26,12 @@ use crate::checks::bfd::SessionStatus;
 use crate::checks::track::TrackHandle;
 use crate::cluster::facts::{INHERITED, LINK_STATES, VERSION};
 use crate::cluster::handle::ClusterHandle;
-use crate::cluster::history::{History, Problem, Severity};
+use crate::cluster::history::History;
 use crate::cluster::power_fencing::task::PowerHandle;
 use crate::failover::{Failover, FailoverStatus, GateStatus};
 use crate::host::privsep::{self, EditedFile};
 use crate::host::resources::Statuses;
+use crate::problem::{Problem, ProblemCode, Severity};
 use hamesh_balancer::health::{HealthMonitor, NodeNames, ServerQuery, ServicePage, ServiceStatus};
 use hamesh_balancer::lvs::Lvs;
 use hamesh_balancer::pools::EffectiveConfig;
@@ -153,7 +152,7 @@ impl StatusCollector {
         let unserved = self
             .collect_problems(&snapshot, &[])
             .into_iter()
-            .find(|problem| problem.code == NO_HOLDER);
+            .find(|problem| problem.code == ProblemCode::NoHolder);
         match unserved {
             Some(problem) => Err(problem.to_string()),
             None => Ok(()),
@@ -288,7 +287,7 @@ impl StatusCollector {
         local::check_pools(snapshot, &effective, lookup_problems, &mut problems);
 
         let blocked = self.health.as_ref().and_then(HealthChecker::blocked_reason);
-        problems.extend(blocked.map(ProblemKind::ChecksBlocked));
+        problems.extend(blocked.map(catalogue::checks_blocked));
 
         local::check_clones(snapshot, self.cluster.mesh.recent_clones(), &mut problems);
 
@@ -304,28 +303,28 @@ impl StatusCollector {
         } = self.rollout.borrow().clone();
         problems.extend(match edited_file {
             Some(EditedFile::NotReloaded(edit)) if edit.changes_lease => {
-                Some(ProblemKind::LeaseEdited(edit.path))
+                Some(catalogue::lease_edited(&edit.path))
             }
-            _ if *self.reload_rejected.borrow() => Some(ProblemKind::ReloadRejected),
-            Some(EditedFile::NotReloaded(edit)) => Some(ProblemKind::NotReloaded(edit.path)),
-            Some(EditedFile::Ignored(path)) => Some(ProblemKind::EditIgnored(path)),
+            _ if *self.reload_rejected.borrow() => Some(catalogue::reload_rejected()),
+            Some(EditedFile::NotReloaded(edit)) => Some(catalogue::not_reloaded(&edit.path)),
+            Some(EditedFile::Ignored(path)) => Some(catalogue::edit_ignored(&path)),
             None => None,
         });
-        problems.extend(behind.map(ProblemKind::RevisionBehind));
+        problems.extend(behind.map(catalogue::revision_behind));
 
         if *self.upgrade_refused.borrow() {
-            problems.add(ProblemKind::UpgradeRefused);
+            problems.add(catalogue::upgrade_refused());
         }
         if !privsep::is_supervisor_responsive() {
-            problems.add(ProblemKind::SupervisorUnresponsive);
+            problems.add(catalogue::supervisor_unresponsive());
         }
 
         let ipvs = self.lvs.status();
-        problems.extend(ipvs.service_error.map(ProblemKind::Ipvs));
-        problems.extend(ipvs.settings_error.map(ProblemKind::Ipvs));
+        problems.extend(ipvs.service_error.as_deref().map(catalogue::ipvs));
+        problems.extend(ipvs.settings_error.as_deref().map(catalogue::ipvs));
 
         for finding in self.host_findings.borrow().iter() {
-            problems.add(ProblemKind::Host(finding.clone()));
+            problems.add(catalogue::host_finding(finding));
         }
 
         problems
@@ -361,17 +360,17 @@ impl StatusCollector {
         }) = snapshot.failover.gate
         {
             if !persistent {
-                problems.add(ProblemKind::GateFlushable);
+                problems.add(catalogue::gate_flushable());
             }
             if !fences_packet_sockets {
-                problems.add(ProblemKind::AnnouncementsNotGated);
+                problems.add(catalogue::announcements_not_gated());
             }
         }
         if self.lvs.is_disabled() {
-            problems.add(ProblemKind::IpvsDisabled);
+            problems.add(catalogue::ipvs_disabled());
         }
         for warning in &snapshot.config.warnings {
-            problems.add(ProblemKind::Config(warning.clone()));
+            problems.add(catalogue::config_warning(warning));
         }
 
         problems
@@ -388,7 +387,7 @@ impl StatusCollector {
 
             for mut problem in self.history.problems_of(*peer) {
                 // A peer's lack of a quorum is not critical: the side that has one still serves.
-                if problem.code == NO_QUORUM {
+                if problem.code == ProblemCode::NoQuorum {
                     problem.severity = Severity::Warning;
                 }
                 problems.push(problem);
@@ -725,7 +724,7 @@ impl<'a> StatusBuilder<'a> {
 
         let is_down = self
             .problems_of(vip)
-            .any(|problem| problem.code == NO_HOLDER);
+            .any(|problem| problem.code == ProblemCode::NoHolder);
         if is_down || !has_holder_or_master {
             return Some(false);
         }

@@ -1,13 +1,10 @@
 //! Draws the conclusions of the status from a snapshot and the problems of all nodes.
 
+use super::catalogue::TakeoverObstacle;
 use super::connection::{self, End};
-use super::problem_kind::{
-    DISK_FAILED, NO_QUORUM, NODE_LAGGING, POWER_FENCING_NOT_READY, RAFT_STOPPED, REJOINING,
-    TIE_BREAKER_NOT_READY, TOO_FEW_VOTERS, TakeoverObstacle, WAITING_FOR_PEER,
-};
 use super::report::{NodeState, QuorumObstacle};
 use super::snapshot::Snapshot;
-use crate::cluster::history::{Problem, Severity};
+use crate::problem::{Problem, ProblemCode, Severity};
 use hamesh_config::VipMode;
 use hamesh_director::InstanceStatus;
 use hamesh_fencing::placement::LanReachability;
@@ -23,24 +20,24 @@ use std::time::Duration;
 const ADVERT_TIMEOUT_INTERVALS: u32 = 3;
 
 /// The codes with which a node reports its own [`QuorumObstacle`].
-const OBSTACLE_CODES: [&str; 4] = [
-    NO_QUORUM,
-    WAITING_FOR_PEER,
-    REJOINING,
-    Problem::LEASE_PORT_BLOCKED,
+const OBSTACLE_CODES: [ProblemCode; 4] = [
+    ProblemCode::NoQuorum,
+    ProblemCode::WaitingForPeer,
+    ProblemCode::Rejoining,
+    ProblemCode::LeasePortBlocked,
 ];
 
 /// The codes of the problems that can leave a quorum unable to survive the next failure.
-const WEAKNESS_CODES: [&str; 9] = [
-    TOO_FEW_VOTERS,
-    Problem::NODE_UNREACHABLE,
-    Problem::LEASE_PORT_BLOCKED,
-    NODE_LAGGING,
-    RAFT_STOPPED,
-    REJOINING,
-    DISK_FAILED,
-    TIE_BREAKER_NOT_READY,
-    POWER_FENCING_NOT_READY,
+const WEAKNESS_CODES: [ProblemCode; 9] = [
+    ProblemCode::TooFewVoters,
+    ProblemCode::NodeUnreachable,
+    ProblemCode::LeasePortBlocked,
+    ProblemCode::NodeLagging,
+    ProblemCode::RaftStopped,
+    ProblemCode::Rejoining,
+    ProblemCode::DiskFailed,
+    ProblemCode::TieBreakerNotReady,
+    ProblemCode::PowerFencingNotReady,
 ];
 
 /// Returns the first of `problems` that explains why the local node has no quorum, or else why
@@ -51,12 +48,12 @@ pub(super) fn find_quorum_problem<'a>(
 ) -> Option<&'a Problem> {
     let mut problems = problems.iter();
     if snapshot.quorum_obstacle().is_none() {
-        return problems.find(|problem| WEAKNESS_CODES.contains(&&*problem.code));
+        return problems.find(|problem| WEAKNESS_CODES.contains(&problem.code));
     }
 
     let local = &snapshot.config.node.name;
     problems.find(|problem| {
-        problem.node.as_ref() == Some(local) && OBSTACLE_CODES.contains(&&*problem.code)
+        problem.node.as_ref() == Some(local) && OBSTACLE_CODES.contains(&problem.code)
     })
 }
 
@@ -258,13 +255,13 @@ fn are_other_directors_stopped(snapshot: &Snapshot) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::admin::status::catalogue::{self, Occurrence, ProblemSet};
     use crate::admin::status::fixtures::{LB1, LB2, LB3, TestCluster, VIP};
-    use crate::admin::status::problem_kind::{ProblemKind, ProblemSet};
     use hamesh_fencing::tie_breaker::{self, Stage};
 
-    fn problems_of(node: &str, kind: ProblemKind) -> Vec<Problem> {
+    fn problems_of(node: &str, found: Occurrence) -> Vec<Problem> {
         let mut problems = ProblemSet::default();
-        problems.add(kind);
+        problems.add(found);
         problems.problems(Some(node)).collect()
     }
 
@@ -284,7 +281,7 @@ mod tests {
     #[test]
     fn warning_degrades_only_its_node() {
         let snapshot = TestCluster::with_holder(LB2).snapshot();
-        let problems = problems_of("lb2", ProblemKind::DiskNearlyFull);
+        let problems = problems_of("lb2", catalogue::disk_nearly_full());
 
         assert_eq!(node_state(&snapshot, LB1, &problems), NodeState::Up);
         assert_eq!(node_state(&snapshot, LB2, &problems), NodeState::Degraded);
@@ -312,9 +309,9 @@ mod tests {
         let mut cluster = TestCluster::with_holder(LB2);
         cluster.leader = None;
         let problems = [
-            problems_of("lb1", ProblemKind::DiskNearlyFull),
-            problems_of("lb2", ProblemKind::NoLeader),
-            problems_of("lb1", ProblemKind::NoLeader),
+            problems_of("lb1", catalogue::disk_nearly_full()),
+            problems_of("lb2", catalogue::no_leader()),
+            problems_of("lb1", catalogue::no_leader()),
         ]
         .concat();
 

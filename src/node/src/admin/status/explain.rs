@@ -1,13 +1,13 @@
 //! The answer of `hamesh explain`: who holds a VIP and why, and why the other nodes do not.
 
 use super::conclusions::find_quorum_problem;
-use super::problem_kind::EXPLAIN_COMMAND;
 use super::snapshot::Snapshot;
 use super::standing::{RankedMember, Standing, Standings};
 use crate::admin::status::report::{Health, VipStatus};
-use crate::cluster::history::{Event, EventFilter, History, Problem, TransferCause, sort_by_time};
+use crate::cluster::history::{Event, EventFilter, History, TransferCause, sort_by_time};
 use crate::cluster::timestamp;
 use crate::host::resources::ResourceStatus;
+use crate::problem::{Problem, ProblemCode};
 use hamesh_config::VipMode;
 use hamesh_fencing::placement::Reason;
 use hamesh_state::cause::ReleaseCause;
@@ -23,14 +23,12 @@ const RECENT_EVENTS: usize = 10;
 pub struct Explanation {
     pub vip: String,
     /// `vrrp`, `routed` or `anycast`.
-    #[serde(default)]
     #[schema(value_type = String)]
     pub mode: VipMode,
     pub health: Health,
     /// Always null for an anycast VIP.
     pub holder: Option<String>,
     /// The nodes that announce it as a host route. Always empty for a VRRP VIP.
-    #[serde(default)]
     pub announced_by: Vec<String>,
     /// The holder's fencing token. For an anycast VIP, that of the local node.
     pub token: Option<u64>,
@@ -44,7 +42,6 @@ pub struct Explanation {
     /// All members: the holders, the standbys in takeover order, then the others.
     pub nodes: Vec<NodeExplanation>,
     /// The resources on the local node, in the order in which they start.
-    #[serde(default)]
     pub resources: Vec<ResourceStatus>,
     /// The current problems that list this VIP, or that would prevent its failover.
     pub problems: Vec<Problem>,
@@ -91,9 +88,9 @@ pub(super) fn explain(
         .find(|member| vip.holder.as_deref() == Some(member.name));
     let mut problems = select_problems(snapshot, &vip, problems);
     for problem in &mut problems {
-        problem
-            .advice
-            .take_if(|advice| advice.starts_with(EXPLAIN_COMMAND));
+        if problem.advises_explain {
+            problem.advice = None;
+        }
     }
 
     let explainer = Explainer {
@@ -185,7 +182,7 @@ impl Explainer<'_> {
             let external = self
                 .problems
                 .iter()
-                .find(|problem| problem.code == Problem::EXTERNAL_MASTER);
+                .find(|problem| problem.code == ProblemCode::ExternalMaster);
             return match external {
                 Some(external) => external.message.clone(),
                 None if self.vip.standbys.is_empty() => "no director is able to hold it".to_owned(),
@@ -321,8 +318,8 @@ impl Explainer<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::admin::status::catalogue::{self, ProblemSet};
     use crate::admin::status::fixtures::{LB1, LB2, LB3, TestCluster, VIP};
-    use crate::admin::status::problem_kind::{ProblemKind, ProblemSet};
     use crate::admin::status::report::{GateState, VipState};
     use hamesh_state::command::Command;
 
@@ -384,7 +381,7 @@ mod tests {
     fn problem_of_a_node_is_shown_if_it_prevents_the_failover() {
         let snapshot = TestCluster::tie_breaker_pair().snapshot();
         let mut report = ProblemSet::default();
-        report.add(ProblemKind::DataDirUnwritable("denied".to_owned()));
+        report.add(catalogue::data_dir_unwritable("denied"));
         let problems: Vec<_> = report.problems(Some("lb2")).collect();
 
         let mut vip = vip_status(None);

@@ -3,24 +3,24 @@
 //! [`run`] takes the samples. [`ProblemTracker`] turns the differences between them into events for
 //! the history, and [`LagTracker`] selects the members that are reported as lagging.
 
+use super::catalogue::{Occurrence, ProblemId, ProblemSet, Recording};
 use super::ending::Ending;
 use super::evidence::{find_last_packet, sample_evidence};
-use super::problem_kind::{Occurrence, ProblemKind, ProblemSet};
 use super::snapshot::Snapshot;
 use crate::admin::status::collector::StatusCollector;
 use crate::cluster::facts::{GroupTokens, INHERITED, LAGGING, SESSION};
 use crate::cluster::handle::ClusterHandle;
 use crate::cluster::history::{
-    EventKind, HeldGroup, InterruptionTracker, LeaseSample, NewEvent, OutageTracker, Problem,
-    Severity, summarize_names,
+    EventKind, HeldGroup, InterruptionTracker, LeaseSample, NewEvent, OutageTracker,
 };
 use crate::cluster::leases::{has_other_holder, lease_mode};
 use crate::failover::Failover;
+use crate::problem::{Problem, ProblemCode, Severity};
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::pace::tolerated_gap;
 use hamesh_gate::lease_now;
 use hamesh_kernel::timer::Timer;
-use hamesh_state::LogFault;
+use hamesh_model::text::summarize_names;
 use hamesh_state::command::{NodeId, SessionId};
 use jiff::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
@@ -285,8 +285,8 @@ impl LagTracker {
 /// Turns successive sets of problems into events, without I/O.
 #[derive(Default)]
 struct ProblemTracker {
-    /// The problems that have not ended, by [`ProblemKind::summary`].
-    active: BTreeMap<String, ActiveProblem>,
+    /// The problems that have not ended.
+    active: BTreeMap<ProblemId, ActiveProblem>,
 }
 
 struct ActiveProblem {
@@ -314,14 +314,9 @@ impl ProblemTracker {
         let mut previous = std::mem::take(&mut self.active);
         let mut events = Vec::new();
 
-        for occurrence in problems.by_summary() {
-            if !is_notable(&occurrence) {
-                continue;
-            }
-
-            let summary = occurrence.kind.summary();
+        for (id, occurrence) in select_notable(problems) {
             let deadline = now + confirmation_time(&occurrence);
-            let mut active = match previous.remove(&summary) {
+            let mut active = match previous.remove(&id) {
                 Some(old) => ActiveProblem {
                     occurrence,
                     first_seen: old.first_seen,
@@ -338,20 +333,29 @@ impl ProblemTracker {
                 active.record_at = None;
                 events.push(describe_start(node, &active.occurrence.problem).at(active.first_seen));
             }
-            self.active.insert(summary, active);
+            self.active.insert(id, active);
         }
 
-        for (summary, old) in previous {
+        for (id, old) in previous {
             // A problem whose start was never recorded ends silently.
             if old.record_at.is_some() {
                 continue;
             }
 
-            let message = match find_ending(&old.occurrence) {
-                Ending::Resolved => old.occurrence.kind.resolution(),
-                Ending::Obsolete => format!("no longer checks for this problem: {summary}"),
+            // The problem may continue in a form that is not notable.
+            let ending = if problems.occurrences().any(|current| current.id() == id) {
+                Ending::Hidden
+            } else {
+                find_ending(&old.occurrence)
+            };
+            let message = match ending {
+                Ending::Resolved => old.occurrence.describe_resolution(),
+                Ending::Obsolete => {
+                    let summary = old.occurrence.summarize();
+                    format!("no longer checks for this problem: {summary}")
+                }
                 Ending::Hidden => {
-                    self.active.insert(summary, old);
+                    self.active.insert(id, old);
                     continue;
                 }
             };
@@ -368,42 +372,41 @@ impl ProblemTracker {
 
 /// How long a problem must last to become an event.
 fn confirmation_time(occurrence: &Occurrence) -> Duration {
-    let Occurrence { kind, problem } = occurrence;
-    if problem.fault || problem.code == Problem::TRACKER_DOWN {
-        Duration::ZERO
-    } else if matches!(
-        kind,
-        ProblemKind::NodeUnreachable {
-            is_joining: true,
-            ..
-        }
-    ) {
-        FIRST_START_TIME
-    } else if matches!(
-        kind,
-        ProblemKind::SoleVoterAbsent { .. }
-            | ProblemKind::WaitingForPeer { .. }
-            | ProblemKind::NoTakeover { .. }
-            | ProblemKind::PoweringOff(_)
-            | ProblemKind::TieBreakerUntested(_)
-            | ProblemKind::Rejoining(LogFault::Superseded)
-    ) {
-        TAKEOVER_TIME
-    } else {
-        CONFIRMATION_TIME
+    let problem = &occurrence.problem;
+    if problem.fault || problem.code == ProblemCode::TrackerDown {
+        return Duration::ZERO;
+    }
+
+    match occurrence.recording {
+        Recording::Normal | Recording::Never => CONFIRMATION_TIME,
+        Recording::Joining => FIRST_START_TIME,
+        Recording::Takeover => TAKEOVER_TIME,
     }
 }
 
-/// Whether a problem belongs in the history.
-///
+/// Returns the problems that belong in the history, each once. If one script causes FAULT for one
+/// VIP and lowers the priority of another, the FAULT is returned.
+fn select_notable(problems: &ProblemSet) -> BTreeMap<ProblemId, Occurrence> {
+    let mut selected = BTreeMap::<_, Occurrence>::new();
+    for occurrence in problems.occurrences().filter(is_notable) {
+        let id = occurrence.id();
+        let is_preferred = selected
+            .get(&id)
+            .is_none_or(|known| occurrence.problem.fault && !known.problem.fault);
+        if is_preferred {
+            selected.insert(id, occurrence);
+        }
+    }
+
+    selected
+}
+
 /// Most informational problems are permanent properties of the host, and would be repeated at every
-/// start. An expired lease, a rejected reload and a refused upgrade have events of their own.
-fn is_notable(Occurrence { kind, problem }: &Occurrence) -> bool {
-    (problem.severity > Severity::Info || problem.code == Problem::EXTERNAL_MASTER)
-        && !matches!(
-            kind,
-            ProblemKind::LeaseExpired | ProblemKind::ReloadRejected | ProblemKind::UpgradeRefused
-        )
+/// start.
+fn is_notable(occurrence: &Occurrence) -> bool {
+    let problem = &occurrence.problem;
+    (problem.severity > Severity::Info || problem.code == ProblemCode::ExternalMaster)
+        && occurrence.recording != Recording::Never
 }
 
 /// Builds the event for the start of `problem` on `node`.
@@ -419,7 +422,7 @@ fn describe_start(node: &str, problem: &Problem) -> NewEvent {
 
     NewEvent::new(
         kind_of(problem),
-        &problem.code,
+        &problem.code.to_string(),
         problem.severity,
         node,
         message,
@@ -427,10 +430,14 @@ fn describe_start(node: &str, problem: &Problem) -> NewEvent {
     .with_vips(problem.vips.clone())
 }
 
+#[expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "the other codes have no found of their own"
+)]
 fn kind_of(problem: &Problem) -> EventKind {
-    match problem.code.as_str() {
-        Problem::TRACKER_DOWN => EventKind::Tracker,
-        Problem::NODE_UNREACHABLE => EventKind::Node,
+    match problem.code {
+        ProblemCode::TrackerDown => EventKind::Tracker,
+        ProblemCode::NodeUnreachable => EventKind::Node,
         _ => EventKind::Problem,
     }
 }
@@ -438,6 +445,7 @@ fn kind_of(problem: &Problem) -> EventKind {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::admin::status::catalogue;
     use crate::admin::status::fixtures::failure;
     use crate::checks::track::{TrackState, TrackStatus};
     use crate::cluster::history::{EventFilter, History};
@@ -445,14 +453,14 @@ mod tests {
 
     /// Feeds one sample per entry, with its time in milliseconds. Returns the messages of all
     /// events.
-    fn messages<const N: usize>(samples: [(u64, Vec<(ProblemKind, &str)>); N]) -> Vec<String> {
+    fn messages<const N: usize>(samples: [(u64, Vec<(Occurrence, &str)>); N]) -> Vec<String> {
         messages_with(Ending::Resolved, samples)
     }
 
     /// Like [`messages`], with `ending` as the reason for each problem that disappears.
     fn messages_with<const N: usize>(
         ending: Ending,
-        samples: [(u64, Vec<(ProblemKind, &str)>); N],
+        samples: [(u64, Vec<(Occurrence, &str)>); N],
     ) -> Vec<String> {
         let (history, mut tracker) = (
             History::detached(NodeId(1), "lb1"),
@@ -460,8 +468,8 @@ mod tests {
         );
         for (milliseconds, sample) in samples {
             let mut problems = ProblemSet::default();
-            for (kind, vips) in sample {
-                problems.add_for(vips.split_whitespace().map(str::to_owned), kind);
+            for (found, vips) in sample {
+                problems.add_for(vips.split_whitespace().map(str::to_owned), found);
             }
             let now = LeaseInstant::default() + Duration::from_millis(milliseconds);
             for event in tracker.update(now, Timestamp::now(), "lb1", &problems, |_| ending) {
@@ -475,29 +483,24 @@ mod tests {
             .collect()
     }
 
-    fn unreachable(is_joining: bool) -> Vec<(ProblemKind, &'static str)> {
-        let node = "lb2".to_owned();
+    fn unreachable(is_joining: bool) -> Vec<(Occurrence, &'static str)> {
         vec![(
-            ProblemKind::NodeUnreachable {
-                node,
-                failure: failure(FailureCause::TimedOut),
-                is_joining,
-            },
+            catalogue::node_unreachable("lb2", &failure(FailureCause::TimedOut), is_joining),
             "",
         )]
     }
 
-    fn lost() -> Vec<(ProblemKind, &'static str)> {
+    fn lost() -> Vec<(Occurrence, &'static str)> {
         unreachable(false)
     }
 
-    fn joining() -> Vec<(ProblemKind, &'static str)> {
+    fn joining() -> Vec<(Occurrence, &'static str)> {
         unreachable(true)
     }
 
-    fn script(output: &str) -> ProblemKind {
+    fn script(output: &str) -> Occurrence {
         let (object, reason) = ("script check".to_owned(), Some(output.to_owned()));
-        ProblemKind::Tracker(TrackStatus {
+        catalogue::tracker(TrackStatus {
             object,
             state: TrackState::Down,
             priority_delta: 0,
@@ -516,6 +519,47 @@ mod tests {
                 "entered FAULT for db, web: script check is down (try 1)",
                 "script check is no longer down"
             ]
+        );
+    }
+
+    #[test]
+    fn problem_whose_error_text_changes_gives_no_event() {
+        let conditions: [fn(&str) -> Occurrence; 4] = [
+            catalogue::power_fencing_failed,
+            catalogue::data_dir_unwritable,
+            |error| catalogue::revision_behind(error.to_owned()),
+            |servers| catalogue::servers_ignored("web", servers),
+        ];
+
+        for condition in conditions {
+            let sample = |text| vec![(condition(text), "")];
+            let samples = [
+                (0, sample("first")),
+                (1000, sample("first")),
+                (2000, sample("second")),
+                (4000, sample("second")),
+            ];
+            assert_eq!(messages(samples), [condition("first").to_string()]);
+        }
+    }
+
+    #[test]
+    fn problems_with_one_code_and_different_subjects_end_separately() {
+        let ignored = |service| (catalogue::servers_ignored(service, "10.0.0.1:80"), "");
+        let both = || vec![ignored("db"), ignored("web")];
+
+        let messages = messages([(0, both()), (1000, both()), (2000, vec![ignored("web")])]);
+        assert_eq!(messages.len(), 3);
+        assert!(messages[2].starts_with("no longer has this problem: service.db"));
+    }
+
+    #[test]
+    fn rejected_reload_does_not_resolve_the_edit() {
+        let edited = || vec![(catalogue::not_reloaded("cluster.toml".as_ref()), "")];
+        let rejected = vec![(catalogue::reload_rejected(), "")];
+        assert_eq!(
+            messages([(0, edited()), (1000, edited()), (2000, rejected)]),
+            ["cluster.toml was edited but not reloaded"]
         );
     }
 

@@ -1,11 +1,8 @@
 //! Finds the nodes and racks whose failure would take a VIP down.
 
-use super::problem_kind::{
-    DISK_FAILED, ON_DIRECTOR, POWER_FENCING_NOT_READY, TIE_BREAKER_NOT_READY,
-};
 use super::report::Guarantee;
 use super::snapshot::Snapshot;
-use crate::cluster::history::Problem;
+use crate::problem::{Condition, Problem, ProblemCode};
 use hamesh_state::command::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -37,12 +34,13 @@ impl Redundancy {
 
     /// As [`Self::new`], if each untested tie-breaker passed its test. `None` if there is none.
     pub(super) fn if_tested(snapshot: &Snapshot, problems: &[Problem]) -> Option<Self> {
-        if !problems.iter().any(is_tie_breaker_untested) {
+        let is_untested = |problem: &Problem| problem.is(Condition::TieBreakerUntested);
+        if !problems.iter().any(is_untested) {
             return None;
         }
 
         let mut others = problems.to_vec();
-        others.retain(|problem| !is_tie_breaker_untested(problem));
+        others.retain(|problem| !is_untested(problem));
         Some(Self::new(snapshot, &others))
     }
 
@@ -162,8 +160,7 @@ fn connected_members(snapshot: &Snapshot, node: NodeId, problems: &[Problem]) ->
     let mut connected = &snapshot.reachable & &snapshot.participants.nodes;
 
     for problem in problems {
-        let code = problem.code.as_str();
-        if ![Problem::NODE_UNREACHABLE, Problem::LEASE_PORT_BLOCKED].contains(&code) {
+        if ![ProblemCode::NodeUnreachable, ProblemCode::LeasePortBlocked].contains(&problem.code) {
             continue;
         }
 
@@ -193,41 +190,38 @@ fn connected_members(snapshot: &Snapshot, node: NodeId, problems: &[Problem]) ->
 fn continues_alone(snapshot: &Snapshot, failed: NodeId, problems: &[Problem]) -> Option<bool> {
     let survivor = snapshot.state.peer_of(failed)?;
     let name = snapshot.state.node_name(survivor);
-    let has_problem = |code: &str| {
+    let has_problem = |code: ProblemCode| {
         problems
             .iter()
             .any(|problem| problem.code == code && problem.node.as_ref() == Some(&name))
     };
 
+    let is_on_director = problems
+        .iter()
+        .any(|it| it.is(Condition::TieBreakerOnDirector));
     let is_running = snapshot.reachable.contains(&survivor);
     match snapshot.guarantee() {
         Guarantee::Quorum => None,
-        Guarantee::TieBreaker if problems.iter().any(is_tie_breaker_on_director) => Some(false),
-        Guarantee::TieBreaker if !is_running || has_problem(TIE_BREAKER_NOT_READY) => Some(false),
+        Guarantee::TieBreaker if is_on_director => Some(false),
+        Guarantee::TieBreaker if !is_running || has_problem(ProblemCode::TieBreakerNotReady) => {
+            Some(false)
+        }
         // A takeover would serve from memory, but its log could never be stored.
-        Guarantee::TieBreaker | Guarantee::PowerFencing if has_problem(DISK_FAILED) => None,
+        Guarantee::TieBreaker | Guarantee::PowerFencing if has_problem(ProblemCode::DiskFailed) => {
+            None
+        }
         Guarantee::TieBreaker => Some(true),
         Guarantee::PowerFencing => {
-            (is_running && !has_problem(POWER_FENCING_NOT_READY)).then_some(true)
+            (is_running && !has_problem(ProblemCode::PowerFencingNotReady)).then_some(true)
         }
     }
-}
-
-/// A known defect has a subcode.
-fn is_tie_breaker_untested(problem: &Problem) -> bool {
-    problem.code == TIE_BREAKER_NOT_READY && problem.subcode.is_none()
-}
-
-/// Only the director that hosts the tie-breaker can report that, but the other one would lose it.
-fn is_tie_breaker_on_director(problem: &Problem) -> bool {
-    problem.code == TIE_BREAKER_NOT_READY && problem.subcode.as_deref() == Some(ON_DIRECTOR)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::admin::status::catalogue::{self, ProblemSet};
     use crate::admin::status::fixtures::{LB1, LB2, LB3, TestCluster};
-    use crate::admin::status::problem_kind::{ProblemKind, ProblemSet};
     use hamesh_fencing::tie_breaker::Defect;
 
     fn single_points(snapshot: &Snapshot, holders: &[NodeId], standbys: &[NodeId]) -> Vec<NodeId> {
@@ -268,7 +262,7 @@ mod tests {
         assert_eq!(quorum_points(&snapshot, &[]), [].into());
 
         let mut report = ProblemSet::default();
-        report.add(ProblemKind::TieBreakerUntested([10, 0, 0, 1].into()));
+        report.add(catalogue::tie_breaker_untested([10, 0, 0, 1].into()));
         let problems: Vec<_> = report.problems(Some("lb2")).collect();
         assert_eq!(quorum_points(&snapshot, &problems), [LB1].into());
 
@@ -285,10 +279,10 @@ mod tests {
     #[test]
     fn director_that_hosts_the_tie_breaker_is_critical() {
         let mut report = ProblemSet::default();
-        report.add(ProblemKind::TieBreakerDefect {
-            address: [10, 0, 0, 1].into(),
-            defect: Defect::OnDirector,
-        });
+        report.add(catalogue::tie_breaker_defect(
+            [10, 0, 0, 1].into(),
+            Defect::OnDirector,
+        ));
         let problems: Vec<_> = report.problems(Some("lb1")).collect();
 
         let redundancy = Redundancy::new(&TestCluster::tie_breaker_pair().snapshot(), &problems);
@@ -306,7 +300,7 @@ mod tests {
     fn standby_that_cannot_create_a_file_makes_the_voter_of_a_pair_critical() {
         let snapshot = TestCluster::tie_breaker_pair().snapshot();
         let mut report = ProblemSet::default();
-        report.add(ProblemKind::DataDirUnwritable("denied".to_owned()));
+        report.add(catalogue::data_dir_unwritable("denied"));
 
         for (unwritable, expected) in [("lb1", [].into()), ("lb2", [LB1].into())] {
             let problems: Vec<_> = report.problems(Some(unwritable)).collect();
@@ -321,10 +315,7 @@ mod tests {
     #[test]
     fn broken_path_between_the_standbys_makes_the_holder_critical() {
         let mut report = ProblemSet::default();
-        report.add(ProblemKind::LeasePortBlocked {
-            nodes: vec!["lb3".to_owned()],
-            port: 7113,
-        });
+        report.add(catalogue::lease_port_blocked(vec!["lb3".to_owned()], 7113));
         let problems: Vec<_> = report.problems(Some("lb2")).collect();
 
         let redundancy = Redundancy::new(&TestCluster::with_holder(LB1).snapshot(), &problems);

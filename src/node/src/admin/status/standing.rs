@@ -1,8 +1,7 @@
 //! Whether each member could take over a VIP.
 
-use super::problem_kind::{DISK_FAILED, DISK_SLOW};
 use super::snapshot::Snapshot;
-use crate::cluster::history::Problem;
+use crate::problem::{Condition, Problem, ProblemCode};
 use hamesh_config::VipMode;
 use hamesh_fencing::placement::{self, Director, LanFailover, Reason};
 use hamesh_state::cause::ReleaseCause;
@@ -107,7 +106,7 @@ impl<'a> Standings<'a> {
 
         let blocked = problems
             .iter()
-            .filter(|problem| problem.prevents_renewal())
+            .filter(|problem| problem.is(Condition::NoLeaseQuorum))
             .filter_map(|problem| Some((problem.node.as_deref()?, &*problem.message)))
             .collect();
 
@@ -375,7 +374,7 @@ impl<'a> Standings<'a> {
 fn find_stalling_voters(snapshot: &Snapshot, problems: &[Problem]) -> BTreeSet<NodeId> {
     let slow: BTreeSet<_> = problems
         .iter()
-        .filter(|problem| [DISK_SLOW, DISK_FAILED].contains(&&*problem.code))
+        .filter(|problem| [ProblemCode::DiskSlow, ProblemCode::DiskFailed].contains(&problem.code))
         .filter_map(|problem| snapshot.state.member_named(problem.node.as_ref()?))
         .collect();
 
@@ -388,8 +387,8 @@ fn find_stalling_voters(snapshot: &Snapshot, problems: &[Problem]) -> BTreeSet<N
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::admin::status::catalogue::{self, ProblemSet};
     use crate::admin::status::fixtures::{LB1, LB2, LB3, TestCluster, VIP, slow_disks};
-    use crate::admin::status::problem_kind::{ProblemKind, ProblemSet};
     use crate::checks::track::{TrackState, TrackStatus};
     use hamesh_fencing::placement::LanReachability;
     use hamesh_state::command::{Command, Declaration, HeirChoice};
@@ -463,7 +462,7 @@ mod tests {
     fn failing_weighted_tracker_casts_doubt_only_on_a_node_that_would_serve() {
         let snapshot = TestCluster::with_holder(LB2).snapshot();
         let is_doubtful = |node| {
-            let tracker = ProblemKind::Tracker(TrackStatus {
+            let tracker = catalogue::tracker(TrackStatus {
                 object: "script haproxy".to_owned(),
                 state: TrackState::Down,
                 priority_delta: 0,

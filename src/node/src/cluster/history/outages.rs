@@ -8,7 +8,8 @@
 //! counts neither as service nor as an outage, but as unknown. A restart loses the evidence, so the
 //! event of a failover also considers the outages that the history has recorded.
 
-use super::event::{Event, INTERRUPTED, NewEvent, RESUMED, Severity, Transfer, TransferCause};
+use super::event::{Event, INTERRUPTED, NewEvent, RESUMED, Transfer, TransferCause};
+use crate::problem::Severity;
 use hamesh_config::VipMode;
 use hamesh_state::command::{GroupName, NodeId, SessionId};
 use jiff::{SignedDuration, Timestamp};

@@ -4,7 +4,7 @@ use super::error::MAX_TOKEN_TTL_HOURS;
 use super::{AdminError, CommandHandler};
 use crate::admin::api::error::NotFound;
 use crate::cluster::ca_rotation;
-use crate::cluster::history::summarize_names;
+use hamesh_model::text::summarize_names;
 use crate::cluster::proposer::ProposalError;
 use hamesh_mesh::wall_now;
 use hamesh_state::command::{Command, InvitationId, Role};

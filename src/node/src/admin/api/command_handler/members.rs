@@ -4,7 +4,7 @@ use super::{AdminError, CommandHandler};
 use crate::admin::status::maintenance::{Risk, check_drain, check_peer_has_stopped, check_removal};
 use crate::admin::status::quorum_wait::ensure_quorum;
 use crate::admin::status::report::Status;
-use crate::cluster::history::summarize_names;
+use hamesh_model::text::summarize_names;
 use crate::cluster::proposer::ProposalError;
 use hamesh_mesh::join::secret::name_digest;
 use hamesh_raft::RaftStatus;

@@ -3,7 +3,7 @@
 use super::{AdminError, CommandHandler};
 use crate::admin::api::error::NotFound;
 use crate::admin::status::report::Status;
-use crate::cluster::history::Problem;
+use crate::problem::ProblemCode;
 use crate::cluster::rpc::RpcError;
 use crate::host::resources::{prepare_move, query_phase};
 use hamesh_config::VipMode;
@@ -253,7 +253,7 @@ fn is_left_to_external_master(status: &Status, group: &str) -> bool {
     // A witness receives no advertisements, but has the problems of the directors.
     vacant.any(|vip| {
         let mut problems = status.problems.iter();
-        problems.any(|it| it.code == Problem::EXTERNAL_MASTER && it.concerns(&vip.name))
+        problems.any(|it| it.code == ProblemCode::ExternalMaster && it.concerns(&vip.name))
     })
 }
 
