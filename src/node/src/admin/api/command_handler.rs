@@ -9,7 +9,7 @@ mod in_service;
 mod last_server;
 mod members;
 mod restarts;
-pub(super) mod servers;
+mod servers;
 mod tie_breaker;
 mod vips;
 

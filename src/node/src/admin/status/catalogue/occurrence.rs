@@ -2,6 +2,7 @@
 
 use crate::admin::status::host_check::HostFinding;
 use crate::problem::{Problem, ProblemCode, Severity, Subcode};
+use hamesh_model::text::quote_operand;
 use hamesh_state::command::Family;
 use std::net::IpAddr;
 
@@ -123,7 +124,8 @@ impl Occurrence {
     pub(super) fn advise_explain(mut self, vip: &str) -> Self {
         self.problem.advises_explain = true;
         self.advice(format!(
-            "`hamesh explain {vip}` gives the reason for each node"
+            "`hamesh explain {}` gives the reason for each node",
+            quote_operand(vip)
         ))
     }
 
