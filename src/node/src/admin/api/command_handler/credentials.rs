@@ -4,9 +4,9 @@ use super::error::MAX_TOKEN_TTL_HOURS;
 use super::{AdminError, CommandHandler};
 use crate::admin::api::error::NotFound;
 use crate::cluster::ca_rotation;
-use hamesh_model::text::summarize_names;
 use crate::cluster::proposer::ProposalError;
 use hamesh_mesh::wall_now;
+use hamesh_model::text::summarize_names;
 use hamesh_state::command::{Command, InvitationId, Role};
 use std::time::Duration;
 

@@ -3,9 +3,9 @@
 use super::{AdminError, CommandHandler};
 use crate::admin::api::error::NotFound;
 use crate::admin::status::report::Status;
-use crate::problem::ProblemCode;
 use crate::cluster::rpc::RpcError;
 use crate::host::resources::{prepare_move, query_phase};
+use crate::problem::ProblemCode;
 use hamesh_config::VipMode;
 use hamesh_model::InstanceName;
 use hamesh_model::resource::{MoveStep, Phase};
