@@ -5,7 +5,7 @@
 //! host, because hamesh closes its gate when one nftables update takes more than about 1% of the
 //! lease.
 //!
-//! To run a single check: `tests/lab/vm boot --virtual-time target/debug/deps/e2e-HASH
+//! To run a single check: `src/lab/vm boot --virtual-time target/debug/deps/e2e-HASH
 //! MODULE::CHECK`.
 
 mod anycast;

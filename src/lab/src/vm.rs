@@ -1,5 +1,5 @@
 //! Runs the current executable in an emulated machine, for tests and benchmarks that need a kernel
-//! of their own: to use IPVS, load modules, set the clock or suspend. The script `tests/lab/vm`
+//! of their own: to use IPVS, load modules, set the clock or suspend. The script `src/lab/vm`
 //! starts QEMU.
 
 use anyhow::{Context, Result, ensure};
@@ -33,7 +33,7 @@ impl Vm {
     /// standard output.
     ///
     /// # Errors
-    /// `tests/lab/vm fetch` has not been run, the guest does not boot, or the executable fails.
+    /// `src/lab/vm fetch` has not been run, the guest does not boot, or the executable fails.
     pub fn run_current_exe(&self, arguments: &[&str]) -> Result<()> {
         let status = self
             .command(arguments)?
@@ -62,7 +62,7 @@ impl Vm {
     }
 }
 
-/// Whether this process runs in a guest that `tests/lab/vm` booted.
+/// Whether this process runs in a guest that `src/lab/vm` booted.
 #[must_use]
 pub fn is_guest() -> bool {
     fs::read_to_string("/proc/cmdline")
