@@ -78,7 +78,7 @@ use super::sets::{
 use super::table::{KernelFeatures, Table};
 use super::usage::{Tagging, Usage};
 use hamesh_fencing::arming::{Layout, REFRESHED_SLOTS};
-use hamesh_state::command::Family;
+use hamesh_state::address::Family;
 use netlink_packet_netfilter::nftables::{Expressions, MetaKey};
 use std::ops::RangeInclusive;
 

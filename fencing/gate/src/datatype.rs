@@ -2,7 +2,7 @@
 //! ruleset that it can parse again. The numbers are those of libnftnl's `udata.h` and nft's
 //! `datatype.h` and `expression.h`.
 
-use hamesh_state::command::Family;
+use hamesh_state::address::Family;
 
 /// The type of a set key, or of one part of a concatenated key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -6,7 +6,7 @@
 //!
 //! Offsets and lengths are in bytes.
 
-use hamesh_state::command::Family;
+use hamesh_state::address::Family;
 use netlink_packet_core::DefaultNla;
 use netlink_packet_netfilter::nftables::*;
 use std::time::Duration;

@@ -6,7 +6,7 @@
 use super::dump::parse_elements;
 use super::netlink::NftSocket;
 use super::sets;
-use hamesh_state::command::Family;
+use hamesh_state::address::Family;
 use netlink_packet_netfilter::NetfilterProtoFamily;
 use netlink_packet_netfilter::nftables::*;
 use std::collections::BTreeSet;

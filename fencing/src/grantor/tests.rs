@@ -8,11 +8,10 @@ mod reachability;
 mod stalled;
 
 use super::*;
-use hamesh_state::address::MeshAddress;
+use hamesh_state::address::{Family, MeshAddress};
 use hamesh_state::cause::{FenceCause, ReleaseCause};
 use hamesh_state::command::{
-    ClusterEpoch, ClusterId, Family, GateId, GroupDefinition, Handover, InvitationId, NewMember,
-    Role,
+    ClusterEpoch, ClusterId, GateId, GroupDefinition, Handover, InvitationId, NewMember, Role,
 };
 use std::net::Ipv4Addr;
 

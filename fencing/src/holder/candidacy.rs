@@ -128,7 +128,8 @@ impl Candidacy {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use hamesh_state::command::{Family, GroupDefinition};
+    use hamesh_state::address::Family;
+    use hamesh_state::command::GroupDefinition;
 
     fn at(millis: u64) -> LeaseInstant {
         LeaseInstant::default() + Duration::from_millis(millis)

@@ -2,7 +2,7 @@
 //!
 //! [`crate::state::State::apply`] defines the effect of each command.
 
-use crate::address::MeshAddress;
+use crate::address::{Family, MeshAddress};
 use crate::cause::{FenceCause, ReleaseCause};
 use crate::codec::FormatLevel;
 use crate::pool::PoolChange;
@@ -178,31 +178,6 @@ pub enum Role {
     Director,
     /// Votes but holds no VIPs, and needs no privileges.
     Witness,
-}
-
-/// An IP address family.
-#[derive(
-    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
-)]
-pub enum Family {
-    /// IPv4.
-    #[default]
-    V4,
-    /// IPv6.
-    V6,
-}
-
-impl Family {
-    /// Both families.
-    pub const ALL: [Self; 2] = [Self::V4, Self::V6];
-
-    /// Returns the family of `address`.
-    pub const fn of(address: IpAddr) -> Self {
-        match address {
-            IpAddr::V4(_) => Self::V4,
-            IpAddr::V6(_) => Self::V6,
-        }
-    }
 }
 
 /// The virtual router and addresses of a VIP group, as configured on one node.

@@ -263,10 +263,11 @@ pub fn learner_reason(state: &State, voters: &BTreeSet<NodeId>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::address::Family;
     use crate::command::Role::{Director, Witness};
     use crate::command::{
-        ClusterEpoch, ClusterId, Command, Declaration, Family, GateId, GroupDefinition,
-        InvitationId, Leadership, NewMember, Outcome, SessionId,
+        ClusterEpoch, ClusterId, Command, Declaration, GateId, GroupDefinition, InvitationId,
+        Leadership, NewMember, Outcome, SessionId,
     };
     use crate::state::Session;
     use std::iter::repeat_n;

@@ -1,11 +1,11 @@
 //! Invariants of the replicated state under arbitrary, delayed and duplicate commands: a group has
 //! at most one holder, its tokens only increase, and no address is held in two groups.
 
-use hamesh_state::address::MeshAddress;
+use hamesh_state::address::{Family, MeshAddress};
 use hamesh_state::cause::{FenceCause, ReleaseCause};
 use hamesh_state::codec;
 use hamesh_state::command::{
-    ClusterEpoch, ClusterId, Command, Declaration, Family, FencingToken, GateId, GroupDefinition,
+    ClusterEpoch, ClusterId, Command, Declaration, FencingToken, GateId, GroupDefinition,
     GroupName, Handover, HeirChoice, InvitationId, Leadership, NewMember, NodeId, Outcome, Release,
     Role, SessionId,
 };

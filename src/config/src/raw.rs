@@ -13,7 +13,8 @@ use super::schema::{
 };
 use hamesh_model::ipvs::{Forwarding, ServiceKey};
 use hamesh_model::route::Routing;
-use hamesh_state::command::{Family, GroupName, Role};
+use hamesh_state::address::Family;
+use hamesh_state::command::{GroupName, Role};
 use hamesh_vrrp::checksum::ChecksumMode;
 use hamesh_vrrp::timing::Timing;
 use hamesh_vrrp::unicast::Unicast;

@@ -4,7 +4,8 @@
 use super::diagnostic::ParseContext;
 use super::format::FileFormat;
 use super::*;
-use hamesh_state::command::{Family, GroupDefinition, Role};
+use hamesh_state::address::Family;
+use hamesh_state::command::{GroupDefinition, Role};
 use hamesh_vrrp::checksum::ChecksumMode;
 use hamesh_vrrp::hmac::Mode;
 use hamesh_vrrp::{Auth, LegacyPeers, Password, Version};

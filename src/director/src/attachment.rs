@@ -6,7 +6,7 @@ use super::status::InterfaceStatus;
 use hamesh_config::InstanceConfig;
 use hamesh_model::address::Mac;
 use hamesh_model::link::Link;
-use hamesh_state::command::Family;
+use hamesh_state::address::Family;
 use std::net::IpAddr;
 
 /// How an instance is attached to the network. The value is recomputed after each link change.

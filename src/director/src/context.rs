@@ -141,8 +141,9 @@ impl Context {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use hamesh_state::address::Family;
     use hamesh_state::cause::ReleaseCause;
-    use hamesh_state::command::{Family, GroupDefinition};
+    use hamesh_state::command::GroupDefinition;
     use hamesh_state::state::Candidate;
     use holder::Event::{Campaign, Resign, Tick};
 

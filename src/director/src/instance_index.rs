@@ -3,7 +3,8 @@
 use super::instance::Instance;
 use hamesh_config::InstanceConfig;
 use hamesh_model::InstanceName;
-use hamesh_state::command::{Family, GroupName};
+use hamesh_state::address::Family;
+use hamesh_state::command::GroupName;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 

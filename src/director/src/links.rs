@@ -14,7 +14,7 @@ use hamesh_config::{Config, InstanceConfig, TrackTarget};
 use hamesh_fencing::clock::{LeaseInstant, earliest};
 use hamesh_model::address::Interface;
 use hamesh_model::link::Link;
-use hamesh_state::command::Family;
+use hamesh_state::address::Family;
 use hamesh_vrrp::Auth;
 use std::collections::BTreeMap;
 use std::time::Duration;

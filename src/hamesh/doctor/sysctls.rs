@@ -6,7 +6,7 @@ use crate::setup::host::source_address;
 use hamesh_config::{Config, Disk, FileSource, InstanceConfig, InterfaceAddress};
 use hamesh_model::text::quote;
 use hamesh_node::admin::status::catalogue::unforwarded_services;
-use hamesh_state::command::Family;
+use hamesh_state::address::Family;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::net::{IpAddr, SocketAddr};

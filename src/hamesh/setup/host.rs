@@ -6,7 +6,7 @@ use hamesh_config::{Disk, FileSource, InterfaceAddress, find_interface};
 use hamesh_kernel::socket::LanSearch;
 use hamesh_mesh::join::JoinToken;
 use hamesh_model::address::Mac;
-use hamesh_state::command::Family;
+use hamesh_state::address::Family;
 use nix::ifaddrs::getifaddrs;
 use nix::net::if_::InterfaceFlags;
 use std::io;

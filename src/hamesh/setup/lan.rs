@@ -8,7 +8,7 @@ use hamesh_kernel::neighbour::NeighbourTables;
 use hamesh_kernel::socket::LanSearch;
 use hamesh_model::address::Mac;
 use hamesh_model::link::{LOOPBACK, Link};
-use hamesh_state::command::Family;
+use hamesh_state::address::Family;
 use hamesh_vrrp::neighbour::format_mac;
 use nix::ifaddrs::getifaddrs;
 use nix::net::if_::InterfaceFlags;

@@ -9,7 +9,7 @@ use super::ownership::{Origin, STATIC_PROTOCOL, VIP_PROTOCOL};
 use super::thread::lock;
 use futures_util::future::join_all;
 use hamesh_model::address::{AddressAttributes, AddressIdentity, Interface, Vip};
-use hamesh_state::command::Family;
+use hamesh_state::address::Family;
 use ipnet::IpNet;
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
 use netlink_packet_route::RouteNetlinkMessage;

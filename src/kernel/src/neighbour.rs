@@ -3,7 +3,7 @@
 use super::error::KernelError;
 use super::link::Links;
 use hamesh_model::address::Mac;
-use hamesh_state::command::Family;
+use hamesh_state::address::Family;
 use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkMessage};
 use netlink_packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,

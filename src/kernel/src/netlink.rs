@@ -7,7 +7,7 @@ pub(super) use message::Message;
 use super::error::KernelError;
 use super::thread::lock;
 use futures_util::StreamExt;
-use hamesh_state::command::Family;
+use hamesh_state::address::Family;
 use netlink_packet_core::{
     NLM_F_ACK, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST, NetlinkHeader, NetlinkMessage,
     NetlinkPayload,

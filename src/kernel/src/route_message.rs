@@ -4,7 +4,7 @@ use super::error::KernelError;
 use super::link::Links;
 use super::netlink::{ROUTE_PROTOCOL, address_family};
 use hamesh_model::route::{Bounds, METRICS, MarkSelector, Realms, Route, RouteAction, Rule};
-use hamesh_state::command::Family;
+use hamesh_state::address::Family;
 use netlink_packet_core::{DefaultNla, Nla};
 use netlink_packet_route::IpProtocol;
 use netlink_packet_route::route::{

@@ -8,7 +8,7 @@ use super::route_message::{
     encode_route, encode_rule, route_destination, route_matches, rule_matches, rule_priority,
 };
 use hamesh_model::route::{LOCAL_TABLE, Route, Routing, Rule};
-use hamesh_state::command::Family;
+use hamesh_state::address::Family;
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::route::{RouteAttribute, RouteMessage, RouteScope};

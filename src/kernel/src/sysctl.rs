@@ -2,7 +2,7 @@
 
 use super::error::KernelError;
 use hamesh_model::text::quote;
-use hamesh_state::command::Family;
+use hamesh_state::address::Family;
 use nix::net::if_::{if_indextoname, if_nametoindex};
 use std::fs;
 use std::io;

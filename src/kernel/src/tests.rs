@@ -9,7 +9,7 @@ use hamesh_model::address::{AddressAttributes, Interface, Label, Vip};
 use hamesh_model::route::{
     Bounds, MAIN_TABLE, METRICS, MarkSelector, NextHop, Realms, Route, RouteAction, Routing, Rule,
 };
-use hamesh_state::command::Family;
+use hamesh_state::address::Family;
 use hamesh_testing::veth::{LONG_LIFETIME, ip, ip_output, with_veth_pair};
 use hamesh_testing::wait_until;
 use std::net::{IpAddr, Ipv4Addr};

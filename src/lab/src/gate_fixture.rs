@@ -8,7 +8,8 @@ use anyhow::{Context, Result, bail, ensure};
 use etherparse::ArpOperation;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_gate::{Gate, GateConfig, GateError};
-use hamesh_state::command::{Family, GateId, GroupDefinition};
+use hamesh_state::address::Family;
+use hamesh_state::command::{GateId, GroupDefinition};
 use nix::ifaddrs::getifaddrs;
 use nix::sys::signal::{Signal, kill};
 use nix::sys::socket::{

@@ -1,7 +1,7 @@
 //! The state of a network interface.
 
 use super::address::{Interface, Mac, NO_PREFIX_ROUTE, Vip};
-use hamesh_state::command::Family;
+use hamesh_state::address::Family;
 use ipnet::IpNet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 

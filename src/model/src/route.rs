@@ -2,7 +2,7 @@
 
 use super::link::LOOPBACK;
 use derive_more::Display;
-use hamesh_state::command::Family;
+use hamesh_state::address::Family;
 use ipnet::IpNet;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -2,7 +2,7 @@
 #![cfg(test)]
 
 use hamesh_model::ipvs::*;
-use hamesh_state::command::Family;
+use hamesh_state::address::Family;
 use hamesh_testing::ipvs::{endpoint, server, table};
 use proptest::collection::btree_map;
 use proptest::prelude::*;

@@ -12,7 +12,7 @@ use super::address_lists;
 use super::checksum::{self, ChecksumMode};
 use super::protocol::{Auth, TTL, Version};
 use super::unicast::Unicast;
-use hamesh_state::command::Family;
+use hamesh_state::address::Family;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 use thiserror::Error;

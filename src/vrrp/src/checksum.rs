@@ -93,7 +93,7 @@ fn add(a: u16, b: u16) -> u16 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use hamesh_state::command::Family;
+    use hamesh_state::address::Family;
 
     #[test]
     fn sum_matches_rfc_1071_example() {

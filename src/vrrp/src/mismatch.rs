@@ -5,7 +5,7 @@
 
 use super::advert::{Advert, AdvertCodec, HEADER_LEN, IpHeader};
 use super::protocol::{Auth, Password, Version};
-use hamesh_state::command::Family;
+use hamesh_state::address::Family;
 use std::time::Duration;
 
 /// The settings of another router that differ from the local ones. At least one field is set.

@@ -1,6 +1,6 @@
 //! Protocol constants, and the settings that several VRRP modules share.
 
-use hamesh_state::command::Family;
+use hamesh_state::address::Family;
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 

@@ -9,7 +9,7 @@ use super::router::{Action, Event, Parameters, Router, State};
 use super::timing::Timing;
 use super::{Auth, LegacyPeers, Password, Version, multicast_group};
 use hamesh_fencing::clock::LeaseInstant;
-use hamesh_state::command::Family;
+use hamesh_state::address::Family;
 use std::net::IpAddr;
 use std::time::Duration;
 

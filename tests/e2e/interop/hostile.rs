@@ -14,7 +14,7 @@ use hamesh_lab::topology::{PRIORITIES, RouterAddresses, Topology, router_address
 use hamesh_lab::variant::{Auth, VrrpVariant};
 use hamesh_lab::wait::{wait_for, wait_until};
 use hamesh_lab::{LAN_NIC, VRID};
-use hamesh_state::command::Family;
+use hamesh_state::address::Family;
 use hamesh_vrrp::advert::AdvertCodec;
 use hamesh_vrrp::ah::AhAuthenticator;
 use hamesh_vrrp::checksum::{self, ChecksumMode};

@@ -12,7 +12,7 @@ use hamesh_lab::metrics::{METRICS_ADDRESS, http_get};
 use hamesh_lab::status::Status;
 use hamesh_lab::wait::{TIMEOUT, wait_for, wait_until};
 use hamesh_model::ipvs::{Scope, ServiceKey};
-use hamesh_state::command::Family;
+use hamesh_state::address::Family;
 use nix::sys::signal::Signal;
 use serde::de::DeserializeOwned;
 use std::ffi::OsString;

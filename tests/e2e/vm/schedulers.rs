@@ -15,7 +15,7 @@ use hamesh_lab::wait::wait_for;
 use hamesh_model::ipvs::{
     Connections, Forwarding, Granularity, Protocol, Scope, Service, ServiceKey, Table,
 };
-use hamesh_state::command::Family;
+use hamesh_state::address::Family;
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::atomic::{AtomicU16, Ordering};

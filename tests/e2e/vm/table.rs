@@ -9,7 +9,7 @@ use hamesh_model::ipvs::{
     Change, Checksum, Endpoint, Forwarding, Granularity, Persistence, Protocol, RealServer, Scope,
     Service, ServiceKey, Settings, Table, Tunnel, diff,
 };
-use hamesh_state::command::Family;
+use hamesh_state::address::Family;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::num::NonZeroU32;
 use std::path::Path;

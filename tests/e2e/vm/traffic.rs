@@ -14,7 +14,7 @@ use hamesh_model::ipvs::{
     Checksum, Forwarding, Granularity, Persistence, Protocol, RealServer, Service, ServiceKey,
     Table, Tunnel,
 };
-use hamesh_state::command::Family;
+use hamesh_state::address::Family;
 use socket2::{Domain, Socket, Type};
 use std::io::Read;
 use std::net::SocketAddr;

@@ -10,10 +10,9 @@ use hamesh_mesh::join::JoinToken;
 use hamesh_mesh::pki::authority::{self, Authority, PrivateKey};
 use hamesh_model::ipvs::Scope;
 use hamesh_node::checks::bfd::packet as bfd;
+use hamesh_state::address::Family;
 use hamesh_state::codec::{LEVELS, LOG, RECORD, WIRE};
-use hamesh_state::command::{
-    Command, Family, FencingToken, GateId, Leadership, NodeId, Role, SessionId,
-};
+use hamesh_state::command::{Command, FencingToken, GateId, Leadership, NodeId, Role, SessionId};
 use hamesh_state::membership::Membership;
 use hamesh_state::state::State;
 use hamesh_state::{EntryPayload, LogEntry};

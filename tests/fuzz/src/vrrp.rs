@@ -1,6 +1,6 @@
 //! Router settings shared by the VRRP targets and their seeds.
 
-use hamesh_state::command::Family;
+use hamesh_state::address::Family;
 use hamesh_vrrp::advert::{AdvertCodec, IpHeader};
 use hamesh_vrrp::ah::AhAuthenticator;
 use hamesh_vrrp::checksum::{self, ChecksumMode};

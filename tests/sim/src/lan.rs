@@ -5,7 +5,8 @@ use crate::event::{ExecutorEvent, Packet};
 use crate::settings::INTERFACES;
 use hamesh_director::{LanId, LanScan, NeighbourPacket};
 use hamesh_model::address::Mac;
-use hamesh_state::command::{Family, NodeId};
+use hamesh_state::address::Family;
+use hamesh_state::command::NodeId;
 use std::net::{IpAddr, Ipv4Addr};
 
 /// A node has the same address on every LAN.

@@ -4,7 +4,7 @@ use hamesh_model::ipvs::{
     Checksum, Endpoint, Forwarding, Granularity, MAX_WEIGHT, Persistence, Protocol, RealServer,
     SchedulerFlags, Service, ServiceKey, Settings, Table, Tunnel,
 };
-use hamesh_state::command::Family;
+use hamesh_state::address::Family;
 use proptest::collection::btree_map;
 use proptest::prelude::*;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};

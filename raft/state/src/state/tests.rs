@@ -1,8 +1,8 @@
 use super::*;
-use crate::address::MeshAddress;
+use crate::address::{Family, MeshAddress};
 use crate::cause::{FenceCause, ReleaseCause};
 use crate::command::{
-    ClusterEpoch, ClusterId, Command, ConfigDigest, Declaration, Family, FencingToken, GateId,
+    ClusterEpoch, ClusterId, Command, ConfigDigest, Declaration, FencingToken, GateId,
     GroupDefinition, Handover, HeirChoice, InvitationId, Leadership, LogOrigin, NewMember,
     NewRevision, NodeId, Outcome, Release, Role, SessionId, Trial,
 };

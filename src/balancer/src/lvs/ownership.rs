@@ -140,7 +140,7 @@ mod tests {
     use super::*;
     use crate::testing::resolve_config;
     use hamesh_model::ipvs::{Endpoint, Protocol};
-    use hamesh_state::command::Family;
+    use hamesh_state::address::Family;
     use std::net::IpAddr;
     use std::num::NonZeroU32;
 

@@ -2,7 +2,7 @@
 
 use futures_util::future::{join_all, try_join_all};
 use hamesh_config::ServerName;
-use hamesh_state::command::Family;
+use hamesh_state::address::Family;
 use hickory_resolver::config::{ResolverConfig, ResolverOpts};
 use hickory_resolver::net::runtime::TokioRuntimeProvider;
 use hickory_resolver::net::{DnsError, NetError};

@@ -8,7 +8,7 @@ use crate::raw::{RawConfig, RawInstance, RawService};
 use crate::schema::{InstanceNotify, VipEntry};
 use crate::syntax::{MAX_GROUP_NAME_LEN, is_group_name_char};
 use hamesh_model::ipvs::{Forwarding, ServiceKey};
-use hamesh_state::command::Family;
+use hamesh_state::address::Family;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 

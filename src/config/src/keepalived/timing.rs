@@ -8,7 +8,7 @@ use super::lexer::Statement;
 use super::value::{self, flag};
 use crate::diagnostic::{ParseContext, Spanned};
 use crate::syntax::{MAX_DELAY, MAX_GARP_REFRESH, limit_duration};
-use hamesh_state::command::Family;
+use hamesh_state::address::Family;
 use hamesh_vrrp::timing::{Garp, Timing};
 use std::time::Duration;
 

@@ -6,7 +6,7 @@ use super::server_name::ServerName;
 use hamesh_model::ipvs::{
     Forwarding, Granularity, Protocol, SchedulerFlags, ServiceGroup, ServiceKey,
 };
-use hamesh_state::command::Family;
+use hamesh_state::address::Family;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;

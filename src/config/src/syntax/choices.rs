@@ -2,7 +2,7 @@
 
 use crate::schema::{ArgumentMatch, DnsRecordType, FifoTopic, HttpVersion, NotifyTrigger};
 use hamesh_model::ipvs::{Checksum, Forwarding, SchedulerFlags, Tunnel};
-use hamesh_state::command::Family;
+use hamesh_state::address::Family;
 use hamesh_vrrp::hmac::Mode;
 
 /// Address families, as `ip` names them.

@@ -9,7 +9,7 @@ use hamesh_model::route::{
     Bounds, MAIN_TABLE, METRICS, MarkSelector, NextHop, PREFERENCES, Realms, Route, RouteAction,
     Rule,
 };
-use hamesh_state::command::Family;
+use hamesh_state::address::Family;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use std::net::IpAddr;
 use std::path::Path;

@@ -11,7 +11,7 @@ use crate::syntax::{self, HMAC_MODES, HMAC_WINDOW_SECS, MAX_DELAY, MAX_GARP_REFR
 use hamesh_model::link::LOOPBACK;
 use hamesh_model::route::Routing;
 use hamesh_model::text::name_misleading;
-use hamesh_state::command::Family;
+use hamesh_state::address::Family;
 use hamesh_vrrp::checksum::ChecksumMode;
 use hamesh_vrrp::timing::{Garp, Timing};
 use hamesh_vrrp::unicast::{Peer, Unicast};

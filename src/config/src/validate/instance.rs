@@ -7,7 +7,7 @@ use crate::syntax::{
     MAX_GROUP_NAME_LEN, ScopedAddress, check_interface_name, is_advert_group, is_group_name_char,
     is_ipv6_link_local,
 };
-use hamesh_state::command::Family;
+use hamesh_state::address::Family;
 use hamesh_vrrp::Version;
 use hamesh_vrrp::advert::MAX_ADDRESSES;
 use ipnet::IpNet;

@@ -8,7 +8,7 @@ use crate::schema::{
     Check, RealServerConfig, ServerName, ServiceConfig, UnusableServer, VipMode, check_server_port,
 };
 use hamesh_model::ipvs::{Forwarding, Granularity, Protocol, ServiceKey};
-use hamesh_state::command::Family;
+use hamesh_state::address::Family;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 

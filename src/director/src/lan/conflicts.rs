@@ -22,7 +22,7 @@ use crate::instances::Instances;
 use hamesh_fencing::clock::{LeaseInstant, earliest};
 use hamesh_model::InstanceName;
 use hamesh_model::address::Mac;
-use hamesh_state::command::Family;
+use hamesh_state::address::Family;
 use hamesh_vrrp::lan::budget::{Priority, ProbeRequest};
 use hamesh_vrrp::lan::conflict::{Conflict, ConflictDetector, PROBE_PERIOD};
 use hamesh_vrrp::lan::deadline::Deadline;

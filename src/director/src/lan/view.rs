@@ -7,7 +7,7 @@ use crate::instance::Instance;
 use crate::instances::Instances;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_model::address::Mac;
-use hamesh_state::command::Family;
+use hamesh_state::address::Family;
 use std::net::IpAddr;
 
 /// A director's connection to one LAN.

@@ -602,7 +602,8 @@ impl Planner {
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
-    use hamesh_state::command::{Family, FencingToken, GateId, GroupDefinition, SessionId};
+    use hamesh_state::address::Family;
+    use hamesh_state::command::{FencingToken, GateId, GroupDefinition, SessionId};
     use hamesh_state::state::{Grant, Group, Session, State};
     use serde_json::json;
     use std::sync::Arc;

@@ -11,7 +11,7 @@ use hamesh_model::ipvs::{
     Change, Endpoint, Forwarding, MAGLEV, MaglevEntry, MaglevLayout, RealServer, Scope,
     ServerStats, Service, ServiceKey, ServiceStats, Settings, Table,
 };
-use hamesh_state::command::Family;
+use hamesh_state::address::Family;
 use std::net::{IpAddr, Ipv4Addr};
 use std::num::NonZeroU32;
 

@@ -9,7 +9,7 @@ use hamesh_model::ipvs::{
     Change, Checksum, Connections, Endpoint, Forwarding, Granularity, Persistence, Protocol,
     RealServer, SchedulerFlags, ServiceKey, Settings, Traffic, Tunnel,
 };
-use hamesh_state::command::Family;
+use hamesh_state::address::Family;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::num::NonZeroU32;

@@ -12,7 +12,7 @@
 use super::sync_daemon::SyncDaemon;
 use crate::error::KernelError;
 use hamesh_model::ipvs::{Endpoint, Forwarding, Protocol, Service, ServiceKey, Table};
-use hamesh_state::command::Family;
+use hamesh_state::address::Family;
 use socket2::{Domain, Socket, Type};
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};

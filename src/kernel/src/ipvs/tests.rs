@@ -67,7 +67,7 @@ proptest! {
             writer.finish()
         };
         codec::decode_service(&reply(1)).ok();
-        codec::decode_server(&reply(2), hamesh_state::command::Family::V4).ok();
+        codec::decode_server(&reply(2), hamesh_state::address::Family::V4).ok();
         codec::decode_sync_daemon(&reply(3)).ok();
         codec::decode_service(&bytes).ok();
     }

@@ -5,7 +5,7 @@
 
 use super::sys;
 use hamesh_model::address::Mac;
-use hamesh_state::command::Family;
+use hamesh_state::address::Family;
 use hamesh_vrrp::lan::beacon;
 use hamesh_vrrp::neighbour::{NeighbourMessage, Tag};
 use hamesh_vrrp::{arp, ndp};

@@ -3,7 +3,7 @@
 use super::neighbour::{Frames, NeighbourSocket, mac_address};
 use hamesh_fencing::tie_breaker;
 use hamesh_model::address::Mac;
-use hamesh_state::command::Family;
+use hamesh_state::address::Family;
 use hamesh_vrrp::lan::proxy::ProxyTest;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};

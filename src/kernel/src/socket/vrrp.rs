@@ -3,7 +3,7 @@
 use super::packet_info::{self, PacketInfo};
 use super::sys;
 use hamesh_model::address::Interface;
-use hamesh_state::command::Family;
+use hamesh_state::address::Family;
 use hamesh_vrrp::{PROTOCOL, TTL, ah, multicast_group};
 use nix::sys::socket::{setsockopt, sockopt};
 use rustix::net::sockopt::{

@@ -2,7 +2,7 @@
 
 use crate::InstanceName;
 use derive_more::Display;
-use hamesh_state::command::Family;
+use hamesh_state::address::Family;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};

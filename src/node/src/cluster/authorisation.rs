@@ -98,10 +98,11 @@ pub(super) fn is_authorised(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use hamesh_state::address::Family;
     use hamesh_state::batch::MAX_BATCH_BYTES;
     use hamesh_state::cause::ReleaseCause;
     use hamesh_state::command::{
-        Family, FencingToken, GateId, GroupDefinition, InvitationId, NewMember, RealServerOverride,
+        FencingToken, GateId, GroupDefinition, InvitationId, NewMember, RealServerOverride,
     };
     use hamesh_state::pool::PoolChange;
     use hamesh_state::state::State;

@@ -8,7 +8,7 @@ use hamesh_kernel::socket::{Encapsulation, Frames, NeighbourSocket, VrrpSocket, 
 use hamesh_kernel::sysctl;
 use hamesh_kernel::thread::lock;
 use hamesh_model::address::Interface;
-use hamesh_state::command::Family;
+use hamesh_state::address::Family;
 use hamesh_vrrp::neighbour::NeighbourMessage;
 use std::collections::BTreeMap;
 use std::io;

@@ -6,7 +6,7 @@ use hamesh_kernel::link;
 use hamesh_kernel::neighbour::NeighbourTables;
 use hamesh_kernel::socket::LanSearch;
 use hamesh_model::address::Mac;
-use hamesh_state::command::Family;
+use hamesh_state::address::Family;
 use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;

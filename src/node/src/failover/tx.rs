@@ -4,7 +4,7 @@ use super::sockets::{LinkSockets, TimedSocket};
 use hamesh_director::{Advertisement, Announcement, LanPort, Redirection};
 use hamesh_kernel::socket::VrrpSocket;
 use hamesh_model::address::Mac;
-use hamesh_state::command::Family;
+use hamesh_state::address::Family;
 use hamesh_vrrp::advert::IpHeader;
 use hamesh_vrrp::lan::reachability::Probe;
 use hamesh_vrrp::neighbour::Tag;

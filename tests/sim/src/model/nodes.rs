@@ -4,8 +4,9 @@ use hamesh_fencing::clock::{LeaseInstant, MAX_CLOSE_DELAY, promise_duration};
 use hamesh_fencing::holder::{self, Holder, Identity, LeaseTiming};
 use hamesh_fencing::record::LeaseRecord;
 use hamesh_fencing::voter::{self, Voter};
+use hamesh_state::address::Family;
 use hamesh_state::command::{
-    Command, Family, FencingToken, GateId, GroupDefinition, Leadership, NodeId, SessionId,
+    Command, FencingToken, GateId, GroupDefinition, Leadership, NodeId, SessionId,
 };
 use hamesh_state::membership::Membership;
 use hamesh_state::state::{Candidate, State};

@@ -8,7 +8,7 @@ use crate::health::fixtures;
 use RealServerOverride::{Disable, Drain, Weight};
 use TargetState::{Down, Up};
 use hamesh_config::{CheckMethod, ScriptCommand};
-use hamesh_state::command::Family;
+use hamesh_state::address::Family;
 use std::net::IpAddr;
 
 const SERVICE_NAME: &str = "web/tcp";

@@ -13,7 +13,7 @@ use super::lexer::{Statement, with_keyword};
 use super::timing::{self, TimingOptions};
 use super::value;
 use crate::diagnostic::{ParseContext, Spanned};
-use hamesh_state::command::Family;
+use hamesh_state::address::Family;
 use hamesh_vrrp::Version;
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -7,7 +7,7 @@ use crate::keepalived::lexer::{Statement, Word, with_keyword};
 use crate::keepalived::value;
 use crate::raw::{Mark, RawConfig, RawInstance};
 use crate::syntax::{FAMILIES, parse_prefix};
-use hamesh_state::command::Family;
+use hamesh_state::address::Family;
 use ipnet::{IpAddrRange, Ipv4AddrRange, Ipv6AddrRange};
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;

@@ -13,7 +13,7 @@ use crate::raw::{RawConfig, RawService, dedup_servers, single_port};
 use crate::schema::{RealServerConfig, ServiceConfig};
 use crate::syntax::{FAMILIES, PERSISTENCE_ENGINES, SCHEDULER_FLAGS, parse_granularity};
 use hamesh_model::ipvs::{Forwarding, Granularity, MAX_WEIGHT, Protocol, SCHEDULERS};
-use hamesh_state::command::Family;
+use hamesh_state::address::Family;
 use std::net::SocketAddr;
 use std::time::Duration;
 

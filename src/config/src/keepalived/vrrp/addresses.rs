@@ -8,7 +8,7 @@ use crate::keepalived::value;
 use crate::schema::VipEntry;
 use crate::syntax::{AddressLine, ScopedAddress, check_interface_name, parse_address};
 use hamesh_model::address::Label;
-use hamesh_state::command::Family;
+use hamesh_state::address::Family;
 use hamesh_vrrp::advert::MAX_ADDRESSES;
 use ipnet::IpNet;
 use std::collections::BTreeSet;

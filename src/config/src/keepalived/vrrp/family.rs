@@ -1,7 +1,7 @@
 //! The address family of an instance.
 
 use crate::diagnostic::{Diagnostic, ParseContext, Span, Spanned};
-use hamesh_state::command::Family;
+use hamesh_state::address::Family;
 use std::net::IpAddr;
 
 /// The address family of a `vrrp_instance`, while the block is being parsed.

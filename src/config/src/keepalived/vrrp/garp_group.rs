@@ -6,7 +6,7 @@ use crate::keepalived::keywords::{KeywordSet, report_unexpected};
 use crate::keepalived::lexer::{Statement, Word, with_keyword};
 use crate::keepalived::{timing, value};
 use crate::raw::RawInstance;
-use hamesh_state::command::Family;
+use hamesh_state::address::Family;
 use std::collections::BTreeSet;
 use std::time::Duration;
 

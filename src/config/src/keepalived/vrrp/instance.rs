@@ -22,7 +22,7 @@ use crate::schema::{
     DEFAULT_ADVERT_INTERVAL, DEFAULT_PRIORITY, InstanceNotify, Track, TrackTarget, VipMode,
 };
 use hamesh_model::route::Routing;
-use hamesh_state::command::Family;
+use hamesh_state::address::Family;
 use hamesh_vrrp::checksum::ChecksumMode;
 use hamesh_vrrp::{Auth, LegacyPeers, OWNER_PRIORITY, Version};
 use std::collections::{BTreeMap, BTreeSet};

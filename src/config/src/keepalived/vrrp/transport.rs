@@ -6,7 +6,7 @@ use crate::keepalived::globals::Globals;
 use crate::keepalived::keywords::KeywordSet;
 use crate::keepalived::lexer::Statement;
 use crate::keepalived::value;
-use hamesh_state::command::Family;
+use hamesh_state::address::Family;
 use hamesh_vrrp::unicast::{Peer, Unicast};
 use hamesh_vrrp::{TTL, multicast_group};
 use std::net::IpAddr;

@@ -5,7 +5,7 @@ use crate::keepalived::globals::Globals;
 use crate::keepalived::lexer::{Statement, Word};
 use crate::raw::RawInstance;
 use crate::syntax::is_interface_name;
-use hamesh_state::command::Family;
+use hamesh_state::address::Family;
 use std::collections::{BTreeMap, BTreeSet};
 
 const DEFAULT_PREFIX: &str = "vrrp";

@@ -22,7 +22,7 @@ use hamesh_config::{
 use hamesh_kernel::link;
 use hamesh_model::address::Mac;
 use hamesh_model::link::Link;
-use hamesh_state::command::Family;
+use hamesh_state::address::Family;
 use hamesh_state::pool::Pool;
 use hamesh_state::state::State;
 use std::collections::{BTreeMap, BTreeSet};

@@ -11,7 +11,8 @@ use hamesh_balancer::pools::{AnswerHistory, ApprovalKey, CheckedAnswer, ServerFi
 use hamesh_config::{Config, NamedServers, ServiceConfig};
 use hamesh_gossip::live_facts;
 use hamesh_kernel::address::find_unassigned;
-use hamesh_state::command::{Family, NodeId, Role};
+use hamesh_state::address::Family;
+use hamesh_state::command::{NodeId, Role};
 use hamesh_state::pool::{
     ListedServer, MAX_LISTED_SERVERS, PoolChange, PoolFull, ServerList, Source,
 };

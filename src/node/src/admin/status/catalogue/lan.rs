@@ -6,7 +6,7 @@ use hamesh_config::mismatch_advice;
 use hamesh_director::HostError;
 use hamesh_model::address::Mac;
 use hamesh_model::text::quote_arguments;
-use hamesh_state::command::Family;
+use hamesh_state::address::Family;
 use hamesh_vrrp::advert::Discard;
 use hamesh_vrrp::mismatch::Mismatch;
 use hamesh_vrrp::neighbour::format_mac;

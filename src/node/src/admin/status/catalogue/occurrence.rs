@@ -3,7 +3,7 @@
 use crate::admin::status::host_check::HostFinding;
 use crate::problem::{Problem, ProblemCode, Severity, Subcode};
 use hamesh_model::text::quote_operand;
-use hamesh_state::command::Family;
+use hamesh_state::address::Family;
 use std::net::IpAddr;
 
 /// A [`Problem`] that this node has found. `Display` gives its message.

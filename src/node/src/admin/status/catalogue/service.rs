@@ -5,7 +5,8 @@ use crate::problem::ProblemCode;
 use hamesh_config::Config;
 use hamesh_kernel::{KernelError, sysctl};
 use hamesh_model::text::{quote_operand, summarize_names};
-use hamesh_state::command::{Family, Role};
+use hamesh_state::address::Family;
+use hamesh_state::command::Role;
 
 pub fn service_down(service: &str, down: usize, drained: usize, total: usize) -> Occurrence {
     let message = format!(

@@ -3,10 +3,10 @@
 
 use super::*;
 use crate::cluster::history::event::{Event, TransferPhase};
+use hamesh_state::address::Family;
 use hamesh_state::command::{
-    ClusterEpoch, ClusterId, Command, Declaration, Family, GateId, GroupDefinition, Handover,
-    HeirChoice, InvitationId, Leadership, NewMember, Outcome, Release, Role, SessionId,
-    anycast_group,
+    ClusterEpoch, ClusterId, Command, Declaration, GateId, GroupDefinition, Handover, HeirChoice,
+    InvitationId, Leadership, NewMember, Outcome, Release, Role, SessionId, anycast_group,
 };
 use std::time::Duration;
 
