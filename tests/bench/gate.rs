@@ -6,8 +6,8 @@
 //! trial also flushes the rule set. A trial is inconclusive if the client itself was delayed.
 
 use anyhow::{Context, Result, ensure};
-use hamesh_gate::lease_now;
 use hamesh_gate::{Gate, GateConfig};
+use hamesh_kernel::clock::lease_now;
 use hamesh_kernel::realtime;
 use hamesh_lab::gate_fixture::GateFixture;
 use hamesh_lab::host::Netns;

@@ -26,13 +26,9 @@
 //! Limits: another process can change the tables before Linux 6.9 ([`Gate::is_intact`]), and on any
 //! kernel once their [`OwnerSocket`] is closed. [`unfenced_flowtables`], XDP and tc programs bypass
 //! the gate. So do packet sockets before Linux 5.16.
-//!
-//! This crate also has the other system calls of the lease protocol: [`lease_now`] and
-//! [`RecordFile`].
 
 mod arming;
 mod chains;
-mod clock;
 mod config;
 mod conntrack;
 mod datatype;
@@ -47,7 +43,6 @@ mod kube_proxy;
 mod lock;
 mod netlink;
 mod owner;
-mod record_file;
 mod requests;
 mod sets;
 mod table;
@@ -56,7 +51,6 @@ mod tests;
 mod usage;
 mod wall_clock;
 
-pub use clock::lease_now;
 pub use config::{GateConfig, ServiceEndpoint, VirtualMac};
 pub use conntrack::delete_nat_mappings;
 pub use dump::{is_mesh_untracked, unfenced_flowtables};
@@ -64,5 +58,4 @@ pub use error::{GateError, MAX_CHAIN_DEVICES};
 pub use handle::{Gate, LockedRuleset};
 pub use kube_proxy::find_service_addresses;
 pub use owner::OwnerSocket;
-pub use record_file::RecordFile;
 pub use table::TABLE_NAME;

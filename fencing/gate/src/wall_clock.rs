@@ -1,9 +1,9 @@
 //! Reads the wall clock and detects when it is stepped. It is the only absolute clock that nftables
 //! rules can use.
 
-use super::clock::lease_now;
 use super::error::GateError;
 use hamesh_fencing::arming::Readings;
+use hamesh_kernel::clock::lease_now;
 use rustix::io::Errno;
 use rustix::time::{
     ClockId, Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, clock_gettime,

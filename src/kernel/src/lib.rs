@@ -1,7 +1,8 @@
 //! Wrappers around Linux interfaces: netlink, IPVS, sockets, namespaces, sysctl, files, child
-//! processes, scheduling, timers, memory and the watchdog.
+//! processes, scheduling, timers, memory, the watchdog, the lease clocks and the lease record.
 
 pub mod address;
+pub mod clock;
 pub mod command_line;
 mod error;
 pub mod files;
@@ -17,6 +18,7 @@ pub mod ownership;
 pub mod process;
 pub mod random;
 pub mod realtime;
+pub mod record_file;
 mod route_message;
 pub mod routing;
 pub mod socket;

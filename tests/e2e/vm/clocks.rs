@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use hamesh_fencing::clock::LeaseInstant;
-use hamesh_gate::lease_now;
+use hamesh_kernel::clock::lease_now;
 use hamesh_lab::VIP;
 use hamesh_lab::gate_fixture::GateFixture;
 use hamesh_lab::wait::wait_for;

@@ -26,6 +26,7 @@ use super::wall_clock::{WallClock, read_clocks};
 use super::*;
 use hamesh_fencing::arming::{Arming, Plan, Readings, Step};
 use hamesh_fencing::clock::LeaseInstant;
+use hamesh_kernel::clock::lease_now;
 use hamesh_state::address::Family;
 use hamesh_state::command::{GateId, GroupDefinition};
 use lab::*;

@@ -1,7 +1,7 @@
 //! Reports changes of the Raft log to the lease voter.
 
 use hamesh_fencing::voter::{Event, Voter};
-use hamesh_gate::lease_now;
+use hamesh_kernel::clock::lease_now;
 use hamesh_kernel::thread::lock;
 use hamesh_raft::LogObserver;
 use hamesh_state::ClusterView;

@@ -4,9 +4,9 @@ use super::fault_injection::kill_point;
 use hamesh_config::{Config, InstanceConfig, ServiceConfig};
 use hamesh_director::{FenceOp, Hold, HostError};
 use hamesh_fencing::clock::LeaseInstant;
-use hamesh_gate::{
-    Gate, GateConfig, GateError, RecordFile, ServiceEndpoint, VirtualMac, lease_now,
-};
+use hamesh_gate::{Gate, GateConfig, GateError, ServiceEndpoint, VirtualMac};
+use hamesh_kernel::clock::lease_now;
+use hamesh_kernel::record_file::RecordFile;
 use hamesh_kernel::socket::register_descriptor;
 use hamesh_mesh::transport::lease_address;
 use hamesh_model::ipvs::ServiceKey;

@@ -9,7 +9,7 @@ use hamesh_fencing::holder::STANDBY_ROUND;
 use hamesh_fencing::message::Message;
 use hamesh_fencing::tie_breaker::driver::PeerContact;
 use hamesh_fencing::voter::{self, Voter};
-use hamesh_gate::lease_now;
+use hamesh_kernel::clock::lease_now;
 use hamesh_kernel::thread::lock;
 use hamesh_mesh::pki::identity::Identity;
 use hamesh_mesh::transport::{

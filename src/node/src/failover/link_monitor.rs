@@ -3,7 +3,7 @@
 use crate::checks::track::debounce::Debounce;
 use futures_util::FutureExt;
 use hamesh_director::LinkWatchSet;
-use hamesh_gate::lease_now;
+use hamesh_kernel::clock::lease_now;
 use hamesh_kernel::link::{LinkChange, LinkMonitor, Links};
 use hamesh_model::link::Link;
 use std::collections::{BTreeMap, BTreeSet};

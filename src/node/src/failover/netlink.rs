@@ -12,8 +12,8 @@ use hamesh_director::{
     SuspectedConflict,
 };
 use hamesh_fencing::clock::LeaseInstant;
-use hamesh_gate::lease_now;
 use hamesh_kernel::address::{Addresses, AssignedAddress};
+use hamesh_kernel::clock::lease_now;
 use hamesh_kernel::link::{self, LinkMonitor, Links};
 use hamesh_kernel::ownership::Origin;
 use hamesh_kernel::routing::Routes;

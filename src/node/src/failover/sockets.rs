@@ -3,7 +3,7 @@
 use super::error::FailoverError;
 use hamesh_director::LinkSpec;
 use hamesh_fencing::clock::LeaseInstant;
-use hamesh_gate::lease_now;
+use hamesh_kernel::clock::lease_now;
 use hamesh_kernel::socket::{Encapsulation, Frames, NeighbourSocket, VrrpSocket, mac_address};
 use hamesh_kernel::sysctl;
 use hamesh_kernel::thread::lock;

@@ -37,7 +37,7 @@ use hamesh_balancer::lvs::Lvs;
 use hamesh_balancer::pools::EffectiveConfig;
 use hamesh_config::{Config, InstanceConfig, VipMode};
 use hamesh_director::{InstanceStatus, PeerLinkState};
-use hamesh_gate::lease_now;
+use hamesh_kernel::clock::lease_now;
 use hamesh_kernel::thread::lock;
 use hamesh_mesh::pki::identity::Identity;
 use hamesh_state::codec::{LEVELS, LOG, RECORD, WIRE};

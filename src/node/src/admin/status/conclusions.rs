@@ -8,7 +8,7 @@ use crate::problem::{Problem, ProblemCode, Severity};
 use hamesh_config::VipMode;
 use hamesh_director::InstanceStatus;
 use hamesh_fencing::placement::LanReachability;
-use hamesh_gate::lease_now;
+use hamesh_kernel::clock::lease_now;
 use hamesh_mesh::transport::FailureCause;
 use hamesh_state::command::{NodeId, Role};
 use hamesh_vrrp::router::{State as RouterState, StateKind};

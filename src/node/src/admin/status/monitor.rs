@@ -18,7 +18,7 @@ use crate::failover::Failover;
 use crate::problem::{Problem, ProblemCode, Severity};
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::pace::tolerated_gap;
-use hamesh_gate::lease_now;
+use hamesh_kernel::clock::lease_now;
 use hamesh_kernel::timer::Timer;
 use hamesh_model::text::summarize_names;
 use hamesh_state::command::{NodeId, SessionId};

@@ -7,7 +7,7 @@ use crate::cluster::timestamp;
 use futures_util::future::join_all;
 use hamesh_config::{Config, Disk, FileSource, InstanceConfig, InterfaceAddress};
 use hamesh_director::{DirectorStatus, InstanceStatus};
-use hamesh_gate::lease_now;
+use hamesh_kernel::clock::lease_now;
 use hamesh_mesh::transport::HandlerError;
 use hamesh_state::address::Family;
 use hamesh_state::command::NodeId;

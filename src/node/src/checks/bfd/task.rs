@@ -4,7 +4,7 @@ use super::session_table::{Datagram, SessionStatus, SessionTable, Transmit};
 use super::socket::{RxSocket, TxSocket, listen_address};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use hamesh_config::BfdConfig;
-use hamesh_gate::lease_now;
+use hamesh_kernel::clock::lease_now;
 use hamesh_kernel::thread;
 use nix::net::if_::if_indextoname;
 use std::collections::{BTreeMap, BTreeSet};

@@ -8,7 +8,7 @@ use crate::host::privsep::{self, SupervisedAccess};
 use hamesh_balancer::health::CheckResult;
 use hamesh_balancer::health::check::{self, local};
 use hamesh_config::{Config, TrackCheck, TrackScript, TrackTarget};
-use hamesh_gate::lease_now;
+use hamesh_kernel::clock::lease_now;
 use hamesh_kernel::process::{Job, Output};
 use hamesh_kernel::thread;
 use hamesh_model::InstanceName;

@@ -9,7 +9,7 @@ use crate::cluster::proposer::Proposer;
 use hamesh_director::membership::departure::{Departure, DepartureStep, successor_deadline};
 use hamesh_director::membership::planner::{Action, ClusterSnapshot, Planner, REACHABLE_WINDOW};
 use hamesh_fencing::clock::LeaseInstant;
-use hamesh_gate::lease_now;
+use hamesh_kernel::clock::lease_now;
 use hamesh_mesh::transport::PeerConnectivity;
 use hamesh_raft::{Raft, RaftStatus, ReplicationStatus};
 use hamesh_state::ClusterView;

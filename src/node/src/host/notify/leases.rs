@@ -5,7 +5,7 @@
 //! [`LeaseEvent`]s are read before each check.
 
 use hamesh_fencing::clock::LeaseInstant;
-use hamesh_gate::lease_now;
+use hamesh_kernel::clock::lease_now;
 use hamesh_kernel::thread::lock;
 use hamesh_model::event::{LeaseEvent, Subject};
 use std::collections::BTreeMap;

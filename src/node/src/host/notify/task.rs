@@ -273,7 +273,7 @@ mod tests {
     use crate::testing::resolve_config;
     use hamesh_config::{Loader, MemoryFiles};
     use hamesh_fencing::clock::LeaseInstant;
-    use hamesh_gate::lease_now;
+    use hamesh_kernel::clock::lease_now;
     use hamesh_model::event::{EventKind, LeaseEvent};
     use hamesh_testing::{TIMEOUT, wait_until};
     use std::fs;

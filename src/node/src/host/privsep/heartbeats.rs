@@ -7,7 +7,7 @@ use super::client::request_descriptor;
 use super::connection::{decode, encode, split_message};
 use super::protocol::Request;
 use hamesh_fencing::clock::LeaseInstant;
-use hamesh_gate::lease_now;
+use hamesh_kernel::clock::lease_now;
 use rustix::io::{ioctl_fionbio, ioctl_fionread};
 use std::io::{self, ErrorKind, PipeReader, PipeWriter, Read, Write};
 use std::os::fd::OwnedFd;

@@ -6,7 +6,7 @@ use super::group::Action;
 use super::manager::{Manager, Pauses};
 use super::status::{ResourceFailure, Statuses, longest_stop};
 use hamesh_config::Config;
-use hamesh_gate::lease_now;
+use hamesh_kernel::clock::lease_now;
 use hamesh_kernel::thread::lock;
 use hamesh_model::InstanceName;
 use hamesh_model::event::{Event, LeaseEvent};

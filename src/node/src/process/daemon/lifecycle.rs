@@ -42,7 +42,7 @@ use hamesh_balancer::lvs::{IpvsMode, Lvs};
 use hamesh_balancer::pools::EffectiveConfig;
 use hamesh_config::Config;
 use hamesh_director::StartMode;
-use hamesh_gate::lease_now;
+use hamesh_kernel::clock::lease_now;
 use hamesh_kernel::watchdog::Watchdog;
 use hamesh_kernel::{main_thread, memory, thread};
 use hamesh_mesh::pki::identity::{Identity, IdentityError};

@@ -22,7 +22,7 @@ use hamesh_config::ConfigSnapshot;
 use hamesh_config::diff::{DisruptiveChange, disruptive_change};
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_gate::GateError;
-use hamesh_gate::lease_now;
+use hamesh_kernel::clock::lease_now;
 use hamesh_kernel::thread::lock;
 use hamesh_kernel::timer::Timer;
 use hamesh_kernel::{memory, netns};

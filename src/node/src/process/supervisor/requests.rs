@@ -658,7 +658,7 @@ mod tests {
     use crate::process::supervisor::ports::Ports;
     use crate::testing::resolve_config;
     use hamesh_config::{Disk, ScriptCommand, locate_cluster_file};
-    use hamesh_gate::lease_now;
+    use hamesh_kernel::clock::lease_now;
     use hamesh_testing::TIMEOUT;
     use serde::de::DeserializeOwned;
     use std::fs;

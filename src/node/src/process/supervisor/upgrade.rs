@@ -10,7 +10,9 @@ use crate::process::daemon::format_check;
 use crate::process::daemon::restart::RESTARTED_VARIABLE;
 use hamesh_config::Config;
 use hamesh_fencing::record::LeaseRecord;
-use hamesh_gate::{RecordFile, lease_now};
+use hamesh_kernel::clock::lease_now;
+use hamesh_kernel::record_file::RecordFile;
+
 use hamesh_kernel::thread::lock;
 use hamesh_kernel::{inherit, netns};
 use hamesh_model::event::{Event, EventKind, Subject};
