@@ -26,7 +26,7 @@ use hamesh_mesh::pki::identity::generate_cluster_id;
 use hamesh_node::admin::api::command::AdminCommand;
 use hamesh_node::admin::rollout::Plan;
 use hamesh_node::admin::status::report::{NodeStatus, Status};
-use hamesh_node::failover::{MemberAddresses, choose_tie_breaker};
+use hamesh_node::admin::tie_breaker_choice::{MemberAddresses, choose_tie_breaker};
 use hamesh_node::host::keepalived::Keepalived;
 use hamesh_state::command::Role;
 use nix::sys::signal::{SigSet, Signal};

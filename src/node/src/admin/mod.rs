@@ -3,3 +3,4 @@
 pub mod api;
 pub mod rollout;
 pub mod status;
+pub mod tie_breaker_choice;

@@ -33,7 +33,6 @@ mod rx;
 mod sockets;
 mod static_network;
 mod tie_breaker;
-mod tie_breaker_choice;
 mod tx;
 
 pub use cleanup::{remove_claims, remove_gate};
@@ -45,4 +44,3 @@ pub use handle::{Failover, recover};
 pub use lease_service::LeaseInputs;
 pub use resume::{NoOtherMaster, check_no_other_master, has_lease_record, lease_record_file};
 pub use static_network::StaticNetwork;
-pub use tie_breaker_choice::{MemberAddresses, TieBreakerError, choose_tie_breaker, defect_advice};

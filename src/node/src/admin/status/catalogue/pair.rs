@@ -2,7 +2,7 @@
 
 use super::lan::stop_keepalived_advice;
 use super::occurrence::{Occurrence, Recording, Subject};
-use crate::failover::defect_advice;
+use crate::admin::tie_breaker_choice::defect_advice;
 use crate::problem::{ProblemCode, Severity, Subcode};
 use hamesh_fencing::tie_breaker::{Defect, SplitRisk};
 use std::net::IpAddr;
