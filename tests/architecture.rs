@@ -120,7 +120,7 @@ const CORE: [&str; 5] = [
     "src/director/src",
 ];
 /// The source directories of the other product crates.
-const SHELL: [&str; 9] = [
+const SHELL: [&str; 11] = [
     "raft/src",
     "gossip/src",
     "fencing/gate/src",
@@ -129,6 +129,8 @@ const SHELL: [&str; 9] = [
     "src/mesh/src",
     "src/balancer/src",
     "src/node/src",
+    "src/admin/src",
+    "src/process/src",
     "src/hamesh",
 ];
 
@@ -140,30 +142,36 @@ fn files_have_no_import_cycles() {
     }
 }
 
+/// Cargo orders the crates, but not the modules within one.
 #[test]
 fn modules_import_only_the_rows_below_them_in_the_readme() {
-    let (_, table) = include_str!("../src/README.md")
-        .split_once("## The modules of")
-        .unwrap();
-    // A group's own files have the row of the group.
-    let row = |module: &[String]| {
-        let find = |path: &[String]| table.find(&format!("\n| `{}` |", path.join("/")));
-        let row = module
-            .get(..2)
-            .and_then(find)
-            .or_else(|| find(&module[..1]));
-        row.unwrap_or_else(|| panic!("{} is not in the table", module.join("/")))
-    };
+    let readme = include_str!("../src/README.md");
+    for directory in [
+        "src/hamesh",
+        "src/process/src",
+        "src/admin/src",
+        "src/node/src",
+    ] {
+        let (_, table) = readme.split_once(&format!("### `{directory}`")).unwrap();
+        // A group's own files have the row of the group.
+        let row = |module: &[String]| {
+            let find = |path: &[String]| table.find(&format!("\n| `{}` |", path.join("/")));
+            let row = module
+                .get(..2)
+                .and_then(find)
+                .or_else(|| find(&module[..1]));
+            row.unwrap_or_else(|| panic!("{directory}: {} is not in the table", module.join("/")))
+        };
 
-    let graphs = ["src/hamesh", "src/node/src"].map(import_graph);
-    for (module, imports) in graphs.into_iter().flatten() {
-        for imported in imports.iter().filter(|imported| !imported.is_empty()) {
-            assert!(
-                module.is_empty() || row(imported) >= row(&module),
-                "{} imports {}",
-                module.join("::"),
-                imported.join("::")
-            );
+        for (module, imports) in import_graph(directory) {
+            for imported in imports.iter().filter(|imported| !imported.is_empty()) {
+                assert!(
+                    module.is_empty() || row(imported) >= row(&module),
+                    "{directory}: {} imports {}",
+                    module.join("::"),
+                    imported.join("::")
+                );
+            }
         }
     }
 }

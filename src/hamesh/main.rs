@@ -1,4 +1,4 @@
-//! The `hamesh` binary: the commands that an operator runs. `hamesh run` starts [`hamesh_node`].
+//! The `hamesh` binary: the commands that an operator runs. `hamesh run` starts [`hamesh_process`].
 
 mod cli;
 mod doctor;

@@ -1,7 +1,7 @@
 //! The output of `hamesh config apply --json`.
 
-use hamesh_node::admin::api::revisions::RevisionState;
-use hamesh_node::admin::rollout::Plan;
+use hamesh_admin::api::revisions::RevisionState;
+use hamesh_admin::rollout::Plan;
 use serde::Serialize;
 
 /// The result of applying a file. The field names are a stable interface.

@@ -4,11 +4,11 @@
 
 use super::exit::{ErrorCode, Failure};
 use super::output::{PLAIN, paint};
+use hamesh_admin::api::command::{AdminCommand, CommandResponse};
+use hamesh_admin::api::error::ErrorResponse;
+use hamesh_admin::status::report::Status;
 use hamesh_config::MAX_LEASE_TTL;
-use hamesh_node::admin::api::command::{AdminCommand, CommandResponse};
-use hamesh_node::admin::api::error::ErrorResponse;
-use hamesh_node::admin::status::report::Status;
-use hamesh_node::process::daemon::data_dir::DataDir;
+use hamesh_process::daemon::data_dir::DataDir;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::{Bytes, Incoming};
 use hyper::client::conn::http1::handshake;

@@ -7,6 +7,7 @@ use super::edit;
 use super::exit::{ErrorCode, Failure};
 use super::merge::MergeArgs;
 use super::revisions::{ApplyOptions, RevisionCommand};
+use hamesh_admin::status::catalogue::forwarding_problem;
 use hamesh_config::{
     AgentKind, CheckMethod, CheckReport, Config, ConvertOptions, LeaseProfile, LocalService,
     ResourceConfig, ServiceConfig,
@@ -14,9 +15,8 @@ use hamesh_config::{
 use hamesh_fencing::pace::tolerated_gap;
 use hamesh_gate::{Gate, GateError, MAX_CHAIN_DEVICES};
 use hamesh_kernel::process::check_runnable;
-use hamesh_node::admin::status::catalogue::forwarding_problem;
 use hamesh_node::host::resources::{AgentFlaw, find_flaw, find_ocf_flaw};
-use hamesh_node::process::daemon::format_check::is_upgrade_check;
+use hamesh_process::daemon::format_check::is_upgrade_check;
 use hamesh_state::command::Role;
 use std::collections::BTreeSet;
 use std::net::IpAddr;

@@ -11,11 +11,11 @@ use super::revisions::{
     APPLY_TIMEOUT, ApplyOptions, fetch_running, local_allow_list, print_diff, refused, review_plan,
     start_trial, wait_for_trial,
 };
+use hamesh_admin::rollout::Change;
 use hamesh_config::trusted_path;
 use hamesh_kernel::files::{PRIVATE_MODE, write_atomically};
 use hamesh_model::digest::sha256;
 use hamesh_model::text::quote_path;
-use hamesh_node::admin::rollout::Change;
 use hamesh_node::host::allow_list::AllowList;
 use hamesh_state::command::ConfigDigest;
 use jiff::Timestamp;

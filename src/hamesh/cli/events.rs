@@ -3,8 +3,8 @@
 use super::client::{Client, encode};
 use super::exit::{ErrorCode, Failure};
 use super::options::DaemonOptions;
+use hamesh_admin::api::routes::EventList;
 use hamesh_config::parse_duration;
-use hamesh_node::admin::api::routes::EventList;
 use hamesh_node::cluster::history::{Event, sort_by_time};
 use jiff::civil::{Date, DateTime, Time};
 use jiff::tz::AmbiguousOffset;

@@ -1,9 +1,9 @@
 //! Exit codes, and the error type of all commands.
 
 use super::output::{PLAIN, paint};
-use hamesh_node::process::daemon::format_check::REFUSAL_EXIT_CODE;
-use hamesh_node::process::daemon::logging::print_fatal_error;
-use hamesh_node::process::daemon::{DaemonError, TRANSIENT_EXIT_CODE};
+use hamesh_process::daemon::format_check::REFUSAL_EXIT_CODE;
+use hamesh_process::daemon::logging::print_fatal_error;
+use hamesh_process::daemon::{DaemonError, TRANSIENT_EXIT_CODE};
 use std::fmt::Display;
 use std::process::ExitCode;
 

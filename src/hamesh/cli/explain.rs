@@ -8,9 +8,9 @@ use super::output::{
 };
 use super::status::{RESPONSE_TIMEOUT, problem_list};
 use super::table::{or_dash, styled_table};
+use hamesh_admin::status::explain::{Explanation, NodeStanding};
 use hamesh_config::VipMode;
 use hamesh_model::text::list_first;
-use hamesh_node::admin::status::explain::{Explanation, NodeStanding};
 use std::net::IpAddr;
 
 /// The most VIPs that an error names.

@@ -7,7 +7,7 @@ use super::exit::{ErrorCode, Failure};
 use super::options::ConfigOption;
 use super::output::{PLAIN, paint};
 use hamesh_config::load_node_settings;
-use hamesh_node::process::daemon::data_dir::DataDir;
+use hamesh_process::daemon::data_dir::DataDir;
 use hamesh_raft::{Store, StoreError};
 use hamesh_state::command::{FencingToken, GroupName, NodeId, Outcome};
 use hamesh_state::entry::{EntryPayload, LogEntry};

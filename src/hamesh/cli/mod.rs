@@ -46,7 +46,7 @@ mod vip;
 use clap::{CommandFactory, FromArgMatches, Parser};
 use hamesh_balancer::lvs::IpvsMode;
 use hamesh_node::host::keepalived::STAND_IN_COMMAND;
-use hamesh_node::process::{daemon, supervisor};
+use hamesh_process::{daemon, supervisor};
 use std::ffi::OsString;
 use std::process::ExitCode;
 

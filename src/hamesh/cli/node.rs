@@ -3,7 +3,7 @@
 use super::exit::{ErrorCode, Failure};
 use super::options::DaemonOptions;
 use crate::setup::host::parse_address;
-use hamesh_node::admin::api::command::AdminCommand;
+use hamesh_admin::api::command::AdminCommand;
 use std::net::SocketAddr;
 
 #[derive(clap::Subcommand)]

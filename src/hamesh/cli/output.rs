@@ -3,7 +3,7 @@
 //! Styles apply only on a terminal, and follow `NO_COLOR` and `CLICOLOR_FORCE`.
 
 use anstyle::{AnsiColor, Style};
-use hamesh_node::admin::status::report::Health;
+use hamesh_admin::status::report::Health;
 use hamesh_node::cluster::history::Severity;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;

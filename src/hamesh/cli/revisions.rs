@@ -12,13 +12,13 @@ use super::output::{BAD, GOOD, PLAIN, WARNING, divert_to_stderr, format_local_ti
 use super::table::styled_table;
 use crate::setup::files::CLUSTER_FILE;
 use anstyle::Style;
-use hamesh_config::sections::leases_differ;
-use hamesh_config::{parse_duration, redact_lines};
-use hamesh_node::admin::api::command::CommandResponse;
-use hamesh_node::admin::api::revisions::{
+use hamesh_admin::api::command::CommandResponse;
+use hamesh_admin::api::revisions::{
     ConfigText, Decision, RevisionEntry, RevisionList, RevisionState,
 };
-use hamesh_node::admin::rollout::{Change, Plan};
+use hamesh_admin::rollout::{Change, Plan};
+use hamesh_config::sections::leases_differ;
+use hamesh_config::{parse_duration, redact_lines};
 use hamesh_node::host::allow_list::{AllowList, list_items};
 use hamesh_node::problem::{Problem, ProblemCode};
 use similar::TextDiff;

@@ -13,6 +13,8 @@ use super::provision::{self, LeasePort, block_on, check_membership, find_missing
 use crate::setup::files::{self, NODE_FILE, NodeFile};
 use crate::setup::host::{DEFAULT_PORT, Host, Overrides, parse_address};
 use anyhow::Context;
+use hamesh_admin::api::routes::TokenList;
+use hamesh_admin::status::report::Guarantee;
 use hamesh_config::{Config, Disk, FileSource, Loader};
 use hamesh_kernel::netns;
 use hamesh_mesh::join::secret::{
@@ -21,10 +23,8 @@ use hamesh_mesh::join::secret::{
 };
 use hamesh_mesh::join::{self, JoinError, JoinRefusal, JoinToken, Joiner};
 use hamesh_mesh::pki::identity::{generate_cluster_id, renew_key};
-use hamesh_node::admin::api::routes::TokenList;
-use hamesh_node::admin::status::report::Guarantee;
 use hamesh_node::host::allow_list::{AllowList, list_items};
-use hamesh_node::process::daemon::data_dir::DataDir;
+use hamesh_process::daemon::data_dir::DataDir;
 use hamesh_state::command::Role;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;

@@ -3,9 +3,7 @@
 use super::client::Client;
 use super::exit::Failure;
 use super::options::DaemonOptions;
-use hamesh_node::admin::api::routes::{
-    RouterAddress, RouterEntry, RouterGroup, RouterList, RouterState,
-};
+use hamesh_admin::api::routes::{RouterAddress, RouterEntry, RouterGroup, RouterList, RouterState};
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, Write};
 use std::net::IpAddr;

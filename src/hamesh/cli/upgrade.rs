@@ -6,9 +6,9 @@ use super::client::Client;
 use super::exit::{ErrorCode, Failure};
 use super::options::DaemonOptions;
 use super::output::{PLAIN, paint};
+use hamesh_admin::api::command::AdminCommand;
+use hamesh_admin::status::report::Status;
 use hamesh_model::text::single_line;
-use hamesh_node::admin::api::command::AdminCommand;
-use hamesh_node::admin::status::report::Status;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 

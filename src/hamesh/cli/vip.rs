@@ -2,7 +2,7 @@
 
 use super::exit::Failure;
 use super::options::DaemonOptions;
-use hamesh_node::admin::api::command::AdminCommand;
+use hamesh_admin::api::command::AdminCommand;
 
 #[derive(clap::Subcommand)]
 pub enum VipCommand {

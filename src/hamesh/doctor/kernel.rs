@@ -1,10 +1,10 @@
 //! Checks that the kernel has the modules that the configuration needs.
 
 use super::finding::{Finding, or_ok};
+use hamesh_admin::status::report::{GateState, Status};
 use hamesh_config::{Config, InstanceConfig};
 use hamesh_gate::Gate;
 use hamesh_kernel::ipvs::Ipvs;
-use hamesh_node::admin::status::report::{GateState, Status};
 use nix::net::if_::if_nametoindex;
 use std::collections::BTreeSet;
 use std::fs;

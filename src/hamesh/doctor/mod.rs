@@ -19,10 +19,10 @@ mod vrrp;
 pub use finding::{Check, Finding, Outcome};
 
 use finding::SEE_STATUS;
+use hamesh_admin::status::report::{Health, Status};
+use hamesh_admin::status::survey::Survey;
 use hamesh_config::Config;
 use hamesh_kernel::netns;
-use hamesh_node::admin::status::report::{Health, Status};
-use hamesh_node::admin::status::survey::Survey;
 use hamesh_state::command::Role;
 use std::collections::BTreeMap;
 

@@ -4,10 +4,10 @@
 //! for the faults that break no connection yet.
 
 use super::finding::{Finding, Outcome, abbreviate, or_ok};
+use hamesh_admin::status::connection;
+use hamesh_admin::status::report::{NodeStatus, Status};
+use hamesh_admin::status::survey::Survey;
 use hamesh_mesh::transport::{ConnectFailure, FailureCause, lease_address, test_path};
-use hamesh_node::admin::status::connection;
-use hamesh_node::admin::status::report::{NodeStatus, Status};
-use hamesh_node::admin::status::survey::Survey;
 use hamesh_node::problem::{Problem, ProblemCode};
 use jiff::SignedDuration;
 use std::io;

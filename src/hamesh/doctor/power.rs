@@ -1,9 +1,9 @@
 //! Checks that the fence agent can read the power state of the peer. Nothing is powered off.
 
 use super::finding::Finding;
+use hamesh_admin::status::report::Status;
 use hamesh_config::PowerFencingConfig;
 use hamesh_fencing::power::Power;
-use hamesh_node::admin::status::report::Status;
 use hamesh_node::cluster::power_fencing::agent;
 use tokio::runtime::Builder;
 

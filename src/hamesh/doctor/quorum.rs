@@ -1,7 +1,7 @@
 //! Reports whether the quorum survives the next failure, according to the daemon.
 
 use super::finding::{Finding, Outcome, SEE_STATUS};
-use hamesh_node::admin::status::report::{ClusterStatus, Guarantee};
+use hamesh_admin::status::report::{ClusterStatus, Guarantee};
 
 pub fn check(cluster: &ClusterStatus) -> Vec<Finding> {
     if cluster.quorum_obstacle.is_some() {
@@ -42,7 +42,7 @@ fn explain(cluster: &ClusterStatus, outcome: Outcome, message: &str) -> Finding 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use hamesh_node::admin::status::report::Status;
+    use hamesh_admin::status::report::Status;
     use hamesh_testing::status::healthy_trio;
     use serde_json::json;
 

@@ -3,10 +3,10 @@
 
 use super::finding::{Finding, abbreviate, or_ok};
 use crate::setup::script_security::restrict_to_root;
+use hamesh_admin::status::report::Status;
 use hamesh_config::program::{Program, find_program};
 use hamesh_config::{Config, ProgramError, ScriptCommand, ScriptOrigin};
 use hamesh_model::text::{quote, quote_path};
-use hamesh_node::admin::status::report::Status;
 use nix::unistd::Uid;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;

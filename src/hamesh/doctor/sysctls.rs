@@ -3,9 +3,9 @@
 
 use super::finding::{Finding, abbreviate, or_ok};
 use crate::setup::host::source_address;
+use hamesh_admin::status::catalogue::unforwarded_services;
 use hamesh_config::{Config, Disk, FileSource, InstanceConfig, InterfaceAddress};
 use hamesh_model::text::quote;
-use hamesh_node::admin::status::catalogue::unforwarded_services;
 use hamesh_state::address::Family;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

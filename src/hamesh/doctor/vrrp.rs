@@ -4,8 +4,8 @@
 //! instance has received. The check repeats the survey, and expects the standbys' counts to rise.
 
 use super::finding::{Finding, Outcome, abbreviate, or_ok};
-use hamesh_node::admin::status::report::Status;
-use hamesh_node::admin::status::survey::Survey;
+use hamesh_admin::status::report::Status;
+use hamesh_admin::status::survey::Survey;
 use hamesh_node::cluster::report::InstanceReport;
 use hamesh_node::problem::{Problem, ProblemCode};
 use hamesh_vrrp::PROTOCOL;

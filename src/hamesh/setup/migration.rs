@@ -16,7 +16,7 @@ use hamesh_kernel::ipvs::Ipvs;
 use hamesh_mesh::transport::lease_address;
 use hamesh_node::failover;
 use hamesh_node::host::keepalived::Keepalived;
-use hamesh_node::process::daemon::data_dir::DataDir;
+use hamesh_process::daemon::data_dir::DataDir;
 use nix::net::if_::if_nametoindex;
 use serde::{Deserialize, Serialize};
 use std::net::UdpSocket;

@@ -1,7 +1,7 @@
 //! Decides from its status whether a node that has just started is ready.
 
+use hamesh_admin::status::report::{Status, VipState, VipStatus};
 use hamesh_config::{Config, InstanceConfig, VipMode};
-use hamesh_node::admin::status::report::{Status, VipState, VipStatus};
 use hamesh_node::checks::track::TrackState;
 use hamesh_state::voters::ideal_count;
 use hamesh_vrrp::router::StateKind;

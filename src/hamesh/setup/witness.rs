@@ -7,7 +7,7 @@ use anyhow::{Context, Result};
 use hamesh_config::Loader;
 use hamesh_mesh::pki::identity::Identity;
 use hamesh_mesh::transport::{bind_links, lease_address};
-use hamesh_node::process::daemon::data_dir::DataDir;
+use hamesh_process::daemon::data_dir::DataDir;
 use hamesh_state::command::ClusterId;
 use std::collections::BTreeSet;
 use std::fs;

@@ -8,7 +8,7 @@ use super::files;
 use anyhow::{Context, Result};
 use hamesh_config::{Config, NodeConfig, witness_copy};
 use hamesh_kernel::files::{PRIVATE_MODE, write_atomically};
-use hamesh_node::process::daemon::data_dir::DataDir;
+use hamesh_process::daemon::data_dir::DataDir;
 use hamesh_state::command::Role;
 use std::path::{Path, PathBuf};
 

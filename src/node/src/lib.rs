@@ -1,21 +1,14 @@
-//! A running hamesh node: the supervisor, the daemon and its API.
+//! A running hamesh node: failover, load balancing, checks and cluster membership.
 //!
 //! This crate connects the state machines of the other crates to the kernel and the network.
-//! `src/README.md` describes the architecture. It exists for the `hamesh` binary and its tests, and
-//! has no stable API.
+//! `hamesh-admin` reports on it, and `hamesh-process` starts it. `src/README.md` describes the
+//! architecture.
 
-#[expect(missing_docs, reason = "public only for the commands")]
-pub mod admin;
+#![expect(missing_docs, reason = "an internal crate, with no stable API")]
+
 pub mod balancing;
 pub mod checks;
 pub mod cluster;
-#[expect(missing_docs, reason = "public only for the commands")]
 pub mod failover;
-#[cfg(test)]
-mod golden_tests;
 pub mod host;
 pub mod problem;
-#[expect(missing_docs, reason = "public only for the commands")]
-pub mod process;
-#[cfg(test)]
-mod testing;

@@ -1,6 +1,6 @@
 //! Conditions that currently need an operator's attention.
 //!
-//! `admin::status` detects them. The history records them, and exchanges them with the peers.
+//! `hamesh-admin` detects them. The history records them, and exchanges them with the peers.
 
 use derive_more::Display;
 use hamesh_model::text::{single_line, summarize_names};
@@ -29,7 +29,6 @@ pub enum Severity {
 #[derive(Clone, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[display(rename_all = "snake_case")]
-#[expect(missing_docs, reason = "the manual describes each code")]
 pub enum ProblemCode {
     AddressConflict,
     AdvertsDiscarded,
@@ -103,7 +102,6 @@ pub enum ProblemCode {
 #[derive(Clone, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[display(rename_all = "snake_case")]
-#[expect(missing_docs, reason = "`Defect` has the same variants")]
 pub enum Subcode {
     Silent,
     OnDirector,

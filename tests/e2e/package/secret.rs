@@ -5,10 +5,10 @@ use super::setup::ensure_exit;
 use crate::harness::{TestCase, report_latency};
 use crate::testbed::ensure_contains;
 use anyhow::{Context, Result, ensure};
+use hamesh_admin::status::report::{Guarantee, Status};
 use hamesh_lab::container::Container;
 use hamesh_lab::wait::{holds_for, wait_for};
 use hamesh_lab::{PREFIX, VIP};
-use hamesh_node::admin::status::report::{Guarantee, Status};
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 

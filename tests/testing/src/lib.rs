@@ -1,5 +1,6 @@
 //! Helpers shared by the unit tests of several crates.
 
+mod config;
 pub mod golden;
 pub mod ipvs;
 mod property;
@@ -7,6 +8,7 @@ pub mod status;
 pub mod veth;
 mod wait;
 
+pub use config::resolve_config;
 pub use property::proptest_config;
 pub use wait::{TIMEOUT, wait_until};
 

@@ -3,8 +3,8 @@
 //! Those are mehdy/keepalived-exporter and gen2brain/keepalived_exporter. The first recognises the
 //! lines of the text files by their indentation.
 
+use hamesh_admin::api::routes::{RouterAddress, RouterEntry, RouterList, RouterState};
 use hamesh_model::text::single_line;
-use hamesh_node::admin::api::routes::{RouterAddress, RouterEntry, RouterList, RouterState};
 use hamesh_vrrp::statistics::Counter;
 use serde::Serialize;
 use std::collections::BTreeMap;

@@ -5,7 +5,7 @@ use super::signals::{DumpRequest, DumpRequests};
 use crate::cli::client::Client;
 use crate::cli::exit::Failure;
 use crate::setup::dump_files::{Dump, DumpFiles};
-use hamesh_node::admin::api::routes::RouterList;
+use hamesh_admin::api::routes::RouterList;
 use hamesh_vrrp::statistics::Statistics;
 use std::collections::BTreeMap;
 use std::path::PathBuf;

@@ -2,10 +2,10 @@
 
 use crate::cli::client::Client;
 use anyhow::Result;
+use hamesh_admin::api::routes::{RouterList, RouterState};
 use hamesh_config::AdminConfig;
 use hamesh_model::event::{EventKind, Subject};
 use hamesh_model::text::single_line;
-use hamesh_node::admin::api::routes::{RouterList, RouterState};
 use hamesh_node::host::keepalived::Keepalived;
 use hamesh_node::host::notify::transition_log;
 use std::collections::BTreeMap;

@@ -10,7 +10,7 @@ use super::client::Client;
 use super::exit::{ErrorCode, Failure};
 use super::options::QueryOptions;
 use super::output::{self, BAD, Pipe, paint};
-use hamesh_node::admin::status::report::{Health, Status};
+use hamesh_admin::status::report::{Health, Status};
 use hamesh_node::problem::{Problem, ProblemCode, Severity};
 use std::io::{IsTerminal, stdout};
 use std::process::ExitCode;

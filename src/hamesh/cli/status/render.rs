@@ -6,13 +6,13 @@
 use crate::cli::output::{BAD, HEADING, PLAIN, WARNING, health_style, paint, severity_style};
 use crate::cli::table::{or_dash, styled_table, yes_no};
 use anstyle::Style;
-use hamesh_balancer::health::ServiceStatus;
-use hamesh_config::VipMode;
-use hamesh_model::text::{single_line, summarize_names};
-use hamesh_node::admin::status::report::{
+use hamesh_admin::status::report::{
     ClusterFormats, ClusterStatus, Guarantee, Health, NodeState, NodeStatus, QuorumObstacle,
     RackKind, Status, VipStatus,
 };
+use hamesh_balancer::health::ServiceStatus;
+use hamesh_config::VipMode;
+use hamesh_model::text::{single_line, summarize_names};
 use hamesh_node::checks::bfd::SessionStatus;
 use hamesh_node::problem::Problem;
 use hamesh_state::command::Role;

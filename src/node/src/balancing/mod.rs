@@ -7,7 +7,7 @@
 //! `pool_task` looks up the DNS names of the services, and proposes the changes to their pools.
 
 mod health_checker;
-pub(crate) mod pool_task;
+pub mod pool_task;
 mod watchdog;
 
 pub use health_checker::{CheckDurations, HealthChecker, HealthHandles};

@@ -103,7 +103,7 @@ impl Admission {
     }
 
     /// Returns the values to compare the pins of a token with, or why no token is known to work.
-    pub(crate) fn current_pins(&self) -> Result<CurrentPins, TokenDefect> {
+    pub fn current_pins(&self) -> Result<CurrentPins, TokenDefect> {
         let ca_hash = self
             .ca_hash()
             .map_err(|error| TokenDefect::NoAuthority(error.to_string()))?;

@@ -17,7 +17,7 @@ const TOKEN_TTL: Duration = Duration::from_mins(2);
 
 impl Admission {
     /// Reads the secret that `hamesh join` has stored on this director, even if it is revoked.
-    pub(crate) async fn load_secret(&self) -> Option<ClusterSecret> {
+    pub async fn load_secret(&self) -> Option<ClusterSecret> {
         let data_dir = self.config.borrow().node.data_dir.clone();
         spawn_blocking(move || ClusterSecret::load(&data_dir))
             .await

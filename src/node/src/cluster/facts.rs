@@ -19,7 +19,6 @@ macro_rules! registry {
     ($($(#[$doc:meta])* $name:ident: $kind:ident<$value:ty> = $key:literal;)*) => {
         $($(#[$doc])* pub const $name: $kind<$value> = $kind::new($key);)*
 
-        #[cfg(test)]
         pub fn visit_kinds(visitor: &mut impl KindVisitor) {
             $(visitor.visit::<$value>($key);)*
         }
@@ -67,7 +66,6 @@ pub type LookupResults = BTreeMap<String, bool>;
 pub type Settings = BTreeMap<String, String>;
 
 /// Receives the value type and the key or prefix of each kind of fact.
-#[cfg(test)]
 pub trait KindVisitor {
     fn visit<T: serde::Serialize + serde::de::DeserializeOwned>(&mut self, key: &'static str);
 }

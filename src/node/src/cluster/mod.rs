@@ -5,33 +5,33 @@
 //! replicated state through `proposer`, and send the requests in `rpc`, which `rpc_server`
 //! dispatches on the receiving node.
 
-pub(crate) mod admission;
+pub mod admission;
 mod applicants;
 mod authorisation;
-pub(crate) mod ca_rotation;
-pub(crate) mod certificate;
-pub(crate) mod delegate;
-pub(crate) mod durability;
-pub(crate) mod facts;
-pub(crate) mod formats;
-pub(crate) mod handle;
+pub mod ca_rotation;
+pub mod certificate;
+pub mod delegate;
+pub mod durability;
+pub mod facts;
+pub mod formats;
+pub mod handle;
 pub mod history;
-pub(crate) mod leases;
-pub(crate) mod log_observer;
-pub(crate) mod lost_changes;
-pub(crate) mod membership;
+pub mod leases;
+pub mod log_observer;
+pub mod lost_changes;
+pub mod membership;
 pub mod power_fencing;
-pub(crate) mod proposer;
-pub(crate) mod quorum;
-pub(crate) mod refusals;
-pub(crate) mod registration;
+pub mod proposer;
+pub mod quorum;
+pub mod refusals;
+pub mod registration;
 pub mod report;
 // Public for the end-to-end test of a hostile witness.
 #[doc(hidden)]
 pub mod rpc;
-pub(crate) mod rpc_server;
-pub(crate) mod settings;
-pub(crate) mod stored_members;
+pub mod rpc_server;
+pub mod settings;
+pub mod stored_members;
 mod third_member;
-pub(crate) mod timestamp;
-pub(crate) mod token_defect;
+pub mod timestamp;
+pub mod token_defect;

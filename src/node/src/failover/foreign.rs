@@ -151,7 +151,7 @@ pub(super) fn left_by_keepalived(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::resolve_config;
+    use hamesh_testing::resolve_config;
     use hamesh_testing::veth::{ip, with_veth_pair};
 
     #[test]

@@ -17,7 +17,7 @@ mod cpu_budget;
 mod error;
 mod event_loop;
 mod executor;
-pub(crate) mod fault_injection;
+pub mod fault_injection;
 mod firewall_test;
 mod foreign;
 mod gate_driver;

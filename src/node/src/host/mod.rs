@@ -4,5 +4,5 @@
 pub mod allow_list;
 pub mod keepalived;
 pub mod notify;
-pub(crate) mod privsep;
+pub mod privsep;
 pub mod resources;

@@ -1,5 +1,5 @@
 //! Runs one node's real [`Reconciler`] and [`TrialTimer`], in place of the I/O code in
-//! `src/node/src/admin/rollout`.
+//! `src/admin/src/rollout`.
 //!
 //! A poll performs at most one operation, so the process can be paused or killed between any two.
 

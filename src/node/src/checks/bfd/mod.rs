@@ -17,5 +17,5 @@ mod tests;
 
 pub use packet::State;
 pub use session_table::SessionStatus;
-pub(crate) use socket::listen_address;
+pub use socket::listen_address;
 pub use task::{Bfd, BfdError, BfdSetup};

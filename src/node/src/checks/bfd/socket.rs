@@ -26,7 +26,7 @@ const MAX_BIND_ATTEMPTS: usize = 64;
 const TRAFFIC_CLASS: u32 = 0xc0;
 
 /// The wildcard address and port on which the packets of a session arrive.
-pub(crate) fn listen_address(config: &BfdConfig) -> SocketAddr {
+pub fn listen_address(config: &BfdConfig) -> SocketAddr {
     let ip = if config.neighbour.is_ipv4() {
         Ipv4Addr::UNSPECIFIED.into()
     } else {

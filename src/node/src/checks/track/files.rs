@@ -48,7 +48,7 @@ const LOCAL_FILE_SYSTEMS: [FsType; 5] = [
 
 /// The reason why a tracked file has no usable value.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum FileError {
+pub enum FileError {
     #[error("cannot read the file, using 0: {0}")]
     Read(#[from] io::Error),
     /// The text is not quoted, because the status has more readers than the file.
@@ -228,7 +228,7 @@ fn add_watch(inotify: &OwnedFd, path: &Path, flags: WatchFlags) -> io::Result<()
 }
 
 /// Reads the integer at the start of the file. A missing file yields 0, and an empty one `None`.
-pub(crate) fn read_value(path: &Path) -> Result<Option<i64>, FileError> {
+pub fn read_value(path: &Path) -> Result<Option<i64>, FileError> {
     let file = match privsep::open_file(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Some(0)),
         result => result?,

@@ -14,7 +14,7 @@ mod task;
 mod tests;
 mod tracker;
 
-pub(crate) use files::read_value;
+pub use files::read_value;
 pub use task::{TrackHandle, TrackInputs, start};
 pub use tracker::{ScriptStatus, TrackState, TrackStatus};
-pub(crate) use tracker::{effective_priority, priority_delta};
+pub use tracker::{effective_priority, priority_delta};

@@ -1,6 +1,5 @@
 use super::TrackInputs;
 use super::tracker::*;
-use crate::testing::resolve_config;
 use hamesh_balancer::health::check::CheckError;
 use hamesh_config::{
     ArgumentMatch, InstanceConfig, ScriptCommand, Track, TrackProcess, TrackScript, TrackTarget,
@@ -10,6 +9,7 @@ use hamesh_fencing::clock::LeaseInstant;
 use hamesh_model::InstanceName;
 use hamesh_model::track::TrackEffect;
 use hamesh_testing::TIMEOUT;
+use hamesh_testing::resolve_config;
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 use std::time::Duration;

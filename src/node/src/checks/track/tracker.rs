@@ -87,7 +87,7 @@ pub enum TrackState {
 
 impl TrackState {
     /// The state of an object other than a file.
-    pub(crate) fn up_if(up: bool) -> Self {
+    pub fn up_if(up: bool) -> Self {
         if up { Self::Up } else { Self::Down }
     }
 }
@@ -629,7 +629,7 @@ fn would_gain_in_opposite_state(track: &Track, state: TrackState) -> bool {
 
 /// Adds the trackers' `delta` to the configured priority `base`. The address owner's priority never
 /// changes, and any other stays in the range of a backup router (RFC 9568 section 5.2.4).
-pub(crate) fn effective_priority(base: u8, delta: i64) -> u8 {
+pub fn effective_priority(base: u8, delta: i64) -> u8 {
     if base == OWNER_PRIORITY {
         return base;
     }
@@ -640,7 +640,7 @@ pub(crate) fn effective_priority(base: u8, delta: i64) -> u8 {
 
 /// The amount that `track` adds to the priority while its object is in `state`, or `None` for
 /// FAULT.
-pub(crate) fn priority_delta(track: &Track, state: TrackState) -> Option<i64> {
+pub fn priority_delta(track: &Track, state: TrackState) -> Option<i64> {
     let is_healthy = match state {
         TrackState::Unknown => return Some(0),
         TrackState::Up => true,

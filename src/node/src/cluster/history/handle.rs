@@ -93,8 +93,7 @@ impl State {
 }
 
 impl History {
-    /// Creates an empty history that is neither stored nor replicated.
-    #[cfg(test)]
+    /// Creates an empty history that is neither stored nor replicated, for tests.
     pub fn detached(node: NodeId, name: &str) -> Self {
         Self::new(node, name, 1, EventLog::default())
     }

@@ -31,6 +31,5 @@ pub use event::{Event, EventFilter, EventKind, NewEvent, Transfer, TransferCause
 pub use handle::History;
 pub use interruptions::{HeldGroup, InterruptionTracker, LeaseSample};
 pub use outages::{Evidence, OutageTracker};
-#[cfg(test)]
-pub(crate) use replication::Message;
+pub use replication::Message;
 pub use task::{HistoryInputs, HistoryTask};

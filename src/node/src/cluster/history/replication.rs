@@ -35,7 +35,7 @@ type Connections = BTreeMap<NodeId, Option<ConnectionInfo>>;
 
 /// A request or a reply, encoded as JSON so that later versions can add fields.
 #[derive(Default, Serialize, Deserialize)]
-pub(crate) struct Message {
+pub struct Message {
     /// The sender's version vector.
     seen: VersionVector,
     /// Records that the recipient lacks. The first request has none, because the recipient's vector

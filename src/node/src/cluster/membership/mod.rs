@@ -4,7 +4,7 @@
 //! [`relocation`] supplies the addresses that members have not been able to register yet, and
 //! [`discovery`] searches for them.
 
-pub(crate) mod discovery;
-pub(crate) mod manager;
-pub(crate) mod peer_list;
-pub(crate) mod relocation;
+pub mod discovery;
+pub mod manager;
+pub mod peer_list;
+pub mod relocation;

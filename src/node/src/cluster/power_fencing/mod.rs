@@ -4,7 +4,6 @@
 //! off before it takes over. [`task`] acts on the decisions, [`agent`] runs the program that
 //! switches the power, and [`record`] keeps the state across restarts.
 
-#[expect(missing_docs, reason = "public only for the commands")]
 pub mod agent;
-pub(crate) mod record;
-pub(crate) mod task;
+pub mod record;
+pub mod task;

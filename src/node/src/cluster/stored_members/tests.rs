@@ -135,7 +135,7 @@ async fn run(directory: &Path, snapshot: State, steps: &[Step]) -> State {
         .replace(snapshot, store.last_index() + 1, LOCAL)
         .unwrap();
 
-    let timing = crate::testing::resolve_config("").lease.raft;
+    let timing = hamesh_testing::resolve_config("").lease.raft;
     let isolated = Arc::new(Isolated);
     let raft = Raft::start(LOCAL, store, timing, isolated.clone(), isolated)
         .await

@@ -270,11 +270,11 @@ impl NotifyTask {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::resolve_config;
     use hamesh_config::{Loader, MemoryFiles};
     use hamesh_fencing::clock::LeaseInstant;
     use hamesh_kernel::clock::lease_now;
     use hamesh_model::event::{EventKind, LeaseEvent};
+    use hamesh_testing::resolve_config;
     use hamesh_testing::{TIMEOUT, wait_until};
     use std::fs;
     use std::io::{BufRead, BufReader};

@@ -85,7 +85,7 @@ fn with_configured_name(config: &Config, subject: &Subject) -> Subject {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::resolve_config;
+    use hamesh_testing::resolve_config;
     use std::io::{BufRead, BufReader};
 
     #[test]

@@ -124,8 +124,7 @@ impl Connection {
         Ok(self.receive::<Result<T, SerialError>>().await??)
     }
 
-    /// Like [`Self::call`], but does not receive the descriptor of the reply.
-    #[cfg(test)]
+    /// Like [`Self::call`], but does not receive the descriptor of the reply. For tests.
     pub async fn call_for_descriptor<M: Serialize>(
         &mut self,
         message: impl FnOnce(Reply<OwnedFd>) -> M,

@@ -78,7 +78,6 @@ pub enum ResourceState {
 
 /// A condition of an instance's resources that an operator should know about.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum ResourceProblem {
     #[error("{0}")]
     CheckError(ResourceFailure),

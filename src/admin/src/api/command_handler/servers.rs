@@ -1,0 +1,338 @@
+//! Adds, removes and overrides the real servers of a service.
+
+use super::{AdminError, CommandHandler};
+use crate::api::command::PoolServer;
+use crate::api::error::{NotFound, find_service};
+use hamesh_balancer::health::stops_connections;
+use hamesh_balancer::pools::ApprovalKey;
+use hamesh_config::{RealServerConfig, ServiceConfig};
+use hamesh_model::ipvs::MAX_WEIGHT;
+use hamesh_node::cluster::proposer::ProposalError;
+use hamesh_node::problem::ProblemCode;
+use hamesh_raft::RaftStatus;
+use hamesh_state::ClusterView;
+use hamesh_state::command::{Command, RealServerOverride};
+use hamesh_state::pool::{
+    ListedServer, MAX_LISTED_SERVERS, Pool, PoolChange, PoolFull, ServerList,
+};
+use std::net::SocketAddr;
+use std::time::Duration;
+use tokio::time::timeout;
+
+/// How long a committed change of a server may take to reach this node.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Overrides.
+impl CommandHandler {
+    /// Overrides the weight or state of a real server. A `setting` of `None` clears the override.
+    pub(super) async fn override_server(
+        &self,
+        service: &str,
+        server: SocketAddr,
+        setting: Option<RealServerOverride>,
+        force: bool,
+    ) -> Result<String, AdminError> {
+        let effect = match setting {
+            Some(RealServerOverride::Weight(weight)) if weight > MAX_WEIGHT => {
+                return Err(AdminError::WeightOutOfRange(weight));
+            }
+            Some(RealServerOverride::Weight(weight)) => &format!("has weight {weight}"),
+            Some(RealServerOverride::Drain) => "receives no new connections",
+            Some(RealServerOverride::Disable) => "is disabled",
+            None => "is enabled",
+        };
+
+        if self.find_server(service, server)?.is_removed() && setting.is_none() {
+            return Err(AdminError::ServerRemoved(server));
+        }
+
+        let alternatives = if setting.is_some_and(stops_connections) && !force {
+            self.require_alternatives(service, server).await?
+        } else {
+            None
+        };
+
+        let key = (service.to_owned(), server);
+        let previous = self.cluster.state().server_overrides.get(&key).copied();
+        self.set_override(service, server, setting).await?;
+
+        if let Some(alternatives) = alternatives
+            && let Err(error) = self.confirm_alternatives(&alternatives)
+        {
+            self.set_override(service, server, previous).await?;
+            return Err(error);
+        }
+
+        let output = format!("server {server} of {service} {effect}");
+        Ok(self.qualify(service, output).await)
+    }
+
+    /// Commits an override, and waits until this node has applied it.
+    async fn set_override(
+        &self,
+        service: &str,
+        server: SocketAddr,
+        setting: Option<RealServerOverride>,
+    ) -> Result<(), ProposalError> {
+        self.propose(Command::OverrideRealServer {
+            service: service.to_owned(),
+            server,
+            setting,
+        })
+        .await?;
+
+        // If a later change has already replaced it, the wait ends with the timeout.
+        let key = (service.to_owned(), server);
+        let applied =
+            self.wait_until(|view, _| view.state.server_overrides.get(&key) == setting.as_ref());
+        timeout(APPLY_TIMEOUT, applied).await.ok();
+        Ok(())
+    }
+
+    /// Adds a warning to `output` if a router outside the cluster serves the service `name`.
+    async fn qualify(&self, name: &str, output: String) -> String {
+        let config = self.config.borrow().clone();
+        match config.services.get(name) {
+            Some(service) if self.has_external_master(service).await => format!(
+                "{output}\nWarning: only hamesh's directors have this change. keepalived or another \
+                 router outside the cluster serves the VIP now. Make the change there too; \
+                 `hamesh status` names it"
+            ),
+            Some(_) | None => output,
+        }
+    }
+
+    /// Whether a router outside the cluster is MASTER for the VIP of `service`.
+    pub(in crate::api) async fn has_external_master(&self, service: &ServiceConfig) -> bool {
+        let Some(vip) = &service.vip else {
+            return false;
+        };
+
+        let status = self.collector.collect().await;
+        let is_held = status
+            .vips
+            .iter()
+            .any(|it| it.name == *vip && it.holder.is_some());
+        let code = if is_held {
+            ProblemCode::ForeignMaster
+        } else {
+            ProblemCode::ExternalMaster
+        };
+
+        let mut problems = status.problems.iter();
+        problems.any(|problem| problem.code == code && problem.concerns(vip))
+    }
+
+    /// Finds a `server` that the configuration or the pool gives the service `name`.
+    fn find_server(&self, name: &str, server: SocketAddr) -> Result<RealServerConfig, NotFound> {
+        let config = self.collector.effective_config(&self.cluster.state());
+        let service = find_service(&config, name)?;
+        if let Some(found) = service.servers.iter().find(|it| it.address == server) {
+            return Ok(found.clone());
+        }
+
+        let addresses = service.servers.iter().map(|known| known.address);
+        Err(NotFound::new("server", server, addresses))
+    }
+}
+
+/// Server pools.
+impl CommandHandler {
+    pub(super) async fn add_server(
+        &self,
+        name: &str,
+        server: PoolServer,
+    ) -> Result<String, AdminError> {
+        let config = self.config.borrow().clone();
+        let service = find_service(&config, name)?;
+        let entry = approve_server(&self.approval_key()?, name, service, server)?;
+
+        let address = server.address;
+        if server.weight == Some(0) && self.require_alternatives(name, address).await.is_err() {
+            return Err(AdminError::LastServerAdded {
+                service: name.to_owned(),
+                server: address,
+            });
+        }
+
+        // A removed server that returns keeps following the configuration or DNS.
+        let is_restored = server.weight.is_none()
+            && self.cluster.state().pools.get(name).is_some_and(|pool| {
+                pool.excluded.contains(&address)
+                    && (service.has_server(address) || pool.is_listed(address))
+            });
+        let change = if is_restored {
+            PoolChange::Restore(address)
+        } else {
+            PoolChange::Add(address, entry)
+        };
+
+        self.change_pool(name, change).await?;
+        let output = format!("server {address} was added to {name}");
+        Ok(self.qualify(name, output).await)
+    }
+
+    pub(super) async fn remove_server(
+        &self,
+        name: &str,
+        server: SocketAddr,
+        force: bool,
+    ) -> Result<String, AdminError> {
+        let config = self.config.borrow().clone();
+        let service = find_service(&config, name)?;
+        if service.server_defaults.is_none() {
+            return Err(AdminError::FixedPool);
+        }
+
+        // `find_server` would miss a server that is excluded already, or that the directors ignore.
+        let state = self.cluster.state();
+        let pool = state.pools.get(name);
+        let is_configured = service.has_server(server);
+        let is_listed = pool.is_some_and(|pool| pool.is_listed(server));
+        if !is_configured && !is_listed {
+            self.find_server(name, server)?;
+        }
+
+        let alternatives = if force {
+            None
+        } else {
+            self.require_alternatives(name, server).await?
+        };
+
+        let change = PoolChange::Remove {
+            server,
+            is_configured,
+        };
+        self.change_pool(name, change).await?;
+
+        if let Some(alternatives) = alternatives
+            && let Err(error) = self.confirm_alternatives(&alternatives)
+        {
+            let undo = match pool.and_then(|pool| pool.operator_list().remove(&server)) {
+                Some(entry) => PoolChange::Add(server, entry),
+                None => PoolChange::Restore(server),
+            };
+            self.change_pool(name, undo).await?;
+            return Err(error);
+        }
+
+        let output = format!("server {server} was removed from {name}; its connections may finish");
+        Ok(self.qualify(name, output).await)
+    }
+
+    pub(super) async fn replace_servers(
+        &self,
+        name: &str,
+        servers: &[PoolServer],
+    ) -> Result<String, AdminError> {
+        let config = self.config.borrow().clone();
+        let service = find_service(&config, name)?;
+        let key = self.approval_key()?;
+        if service.server_defaults.is_none() {
+            return Err(AdminError::FixedPool);
+        }
+        if let Some(named) = service.named_servers.first() {
+            return Err(AdminError::PoolFollowsDns(named.name.to_string()));
+        }
+        if servers.len() > MAX_LISTED_SERVERS {
+            return Err(PoolFull.into());
+        }
+
+        let mut list = ServerList::new();
+        for &server in servers {
+            let entry = approve_server(&key, name, service, server)?;
+            let previous = list.insert(server.address, entry);
+            if previous.is_some() {
+                return Err(AdminError::RepeatedServer(server.address));
+            }
+        }
+
+        let configured = service.servers.iter().map(|server| server.address);
+        let change = PoolChange::Replace {
+            servers: list,
+            configured: configured.collect(),
+        };
+        self.change_pool(name, change).await?;
+        Ok(format!("servers of {name}: {}", servers.len()))
+    }
+
+    pub(super) async fn reset_servers(&self, name: &str) -> Result<String, AdminError> {
+        // The pool of a service outlasts its removal from the configuration.
+        if !self.cluster.state().pools.contains_key(name) {
+            find_service(&self.config.borrow(), name)?;
+        }
+
+        self.change_pool(name, PoolChange::Reset).await?;
+
+        let output = format!("{name} has its configured servers again");
+        let state = self.cluster.state();
+        let mut overridden = state.server_overrides.keys();
+        if !overridden.any(|(service, _)| service == name) {
+            return Ok(output);
+        }
+        Ok(format!(
+            "{output}\nWarning: its drains and weights stay in effect. End them with \
+             `hamesh service enable`"
+        ))
+    }
+
+    fn approval_key(&self) -> Result<ApprovalKey, AdminError> {
+        let key = ApprovalKey::of(&self.admission.identity, &self.cluster.state());
+        key.ok_or(AdminError::NoCaKey)
+    }
+
+    /// Commits `change`, and waits until this node has applied it.
+    async fn change_pool(&self, service: &str, change: PoolChange) -> Result<(), AdminError> {
+        let command = Command::ChangePool {
+            service: service.to_owned(),
+            change: change.clone(),
+        };
+        match self.propose(command).await {
+            Ok(()) => {}
+            Err(refusal @ ProposalError::Refused(_)) => return Err(refusal.into()),
+            Err(error) => return Err(AdminError::PoolChangeUnconfirmed(error)),
+        }
+
+        // The change has been applied once repeating it has no effect. If a later change has
+        // already undone it, the wait ends with the timeout.
+        let is_applied = |view: &ClusterView, _: &RaftStatus| {
+            let pool = view.state.pools.get(service).cloned().unwrap_or_default();
+            let mut changed = Pool::clone(&pool);
+            changed.apply(&change, view.applied).is_ok() && changed == *pool
+        };
+        timeout(APPLY_TIMEOUT, self.wait_until(is_applied))
+            .await
+            .ok();
+        Ok(())
+    }
+}
+
+/// Checks that the `service` called `name` can use `server`, and returns its entry for the pool.
+fn approve_server(
+    key: &ApprovalKey,
+    name: &str,
+    service: &ServiceConfig,
+    PoolServer { address, weight }: PoolServer,
+) -> Result<ListedServer, AdminError> {
+    let defaults = service.server_defaults.as_ref();
+    let forwarding = defaults.ok_or(AdminError::FixedPool)?.forwarding;
+
+    // A configured server keeps its own settings.
+    if !service.has_server(address)
+        && let Err(cause) = service.check_server(address, forwarding)
+    {
+        return Err(AdminError::UnusableServer(address, cause));
+    }
+    if let Some(weight) = weight
+        && weight > MAX_WEIGHT
+    {
+        return Err(AdminError::WeightOutOfRange(weight));
+    }
+
+    let approval = key.approve(name, address);
+    Ok(ListedServer {
+        weight,
+        priority: 0,
+        approval,
+    })
+}

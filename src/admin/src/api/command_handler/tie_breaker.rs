@@ -1,0 +1,243 @@
+//! Chooses, removes and resumes the tie-breaker of a pair.
+
+use super::{AdminError, CommandHandler};
+use crate::status::catalogue;
+use crate::status::quorum_wait::wait_for_quorum;
+use crate::status::snapshot::Snapshot;
+use crate::tie_breaker_choice::{MemberAddresses, TieBreakerError, choose_tie_breaker};
+use hamesh_fencing::tie_breaker::SplitRisk;
+use hamesh_node::cluster::durability::store_on_directors;
+use hamesh_node::cluster::rpc::{self, RehearseTieBreaker};
+use hamesh_state::command::{Command, NodeId};
+use hamesh_state::setting::SettingId;
+use hamesh_state::state::State;
+use std::net::IpAddr;
+use std::time::Duration;
+use tokio::time::sleep;
+
+/// Outlasts all attempts of a rehearsal with the longest lease.
+const REHEARSAL_TIMEOUT: Duration = Duration::from_secs(22);
+/// How often a director checks whether a tie-breaker that is not in force can be tested.
+const RESUMPTION_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The time from a failed test of a suspended tie-breaker to the next.
+const RESUMPTION_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// The number of failed tests after which a new pair stays without its tie-breaker. Later attempts
+/// could overrule `hamesh pair none`.
+const ADOPTION_ATTEMPTS: usize = 4;
+const ADOPTION_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+impl CommandHandler {
+    /// Makes `requested` the tie-breaker, or the default choice if it is `None`.
+    pub(super) async fn set_tie_breaker(
+        &self,
+        requested: Option<IpAddr>,
+        force: bool,
+    ) -> Result<String, AdminError> {
+        let snapshot = self.collector.snapshot().await;
+        let members = collect_member_addresses(&snapshot);
+        let new_search =
+            |interface: &str, source| self.collector.failover.search(interface, source);
+        let address = choose_tie_breaker(&snapshot.config, requested, &members, new_search).await?;
+
+        // Without a connected peer, the status shows the result once there is one.
+        let is_connected = |peer: &NodeId| {
+            let has_lease_port = snapshot.failover.lease_peers.contains(peer);
+            snapshot.participants.nodes.contains(peer) && (has_lease_port || !force)
+        };
+        let risk = match snapshot.state.peer_of(snapshot.local).filter(is_connected) {
+            Some(peer) => self.rehearse_tie_breaker(&snapshot, peer, address).await?,
+            None => None,
+        };
+        self.replace_tie_breaker(Some(address), force).await?;
+
+        let condition = if self.cluster.state().is_pair() {
+            ""
+        } else {
+            ", but has no effect until the cluster has exactly two members, both directors"
+        };
+        let mut output = format!("{address} is the tie-breaker{condition}");
+        if let Some(risk) = risk {
+            output += &format!("\nNote: {}", catalogue::tie_breaker_risk(address, risk));
+        }
+        Ok(output)
+    }
+
+    /// Rehearses a takeover with `address` on both directors at once, and returns any risk.
+    async fn rehearse_tie_breaker(
+        &self,
+        snapshot: &Snapshot,
+        peer: NodeId,
+        address: IpAddr,
+    ) -> Result<Option<SplitRisk>, TieBreakerError> {
+        let request = RehearseTieBreaker(address);
+        let (local, remote) = tokio::join!(
+            self.collector.failover.rehearse_tie_breaker(address),
+            rpc::call(&self.cluster.mesh, peer, request, REHEARSAL_TIMEOUT),
+        );
+        let results = [
+            (
+                snapshot.local,
+                local.map_err(|_| "the test was interrupted".to_owned()),
+            ),
+            (peer, remote.map_err(|error| error.to_string())),
+        ];
+
+        let mut risk = None;
+        for (node, result) in results {
+            let node = snapshot.state.node_name(node);
+            match result {
+                Ok(Ok(found)) => risk = risk.or(found),
+                Ok(Err(defect)) => {
+                    return Err(TieBreakerError::Defective {
+                        node,
+                        address,
+                        defect,
+                    });
+                }
+                Err(cause) => {
+                    return Err(TieBreakerError::Untested {
+                        node,
+                        address,
+                        cause,
+                    });
+                }
+            }
+        }
+        Ok(risk)
+    }
+
+    /// Commits the tie-breaker `address`, or removes the tie-breaker if it is `None`.
+    pub(super) async fn replace_tie_breaker(
+        &self,
+        address: Option<IpAddr>,
+        force: bool,
+    ) -> Result<(), AdminError> {
+        let snapshot = self.collector.snapshot().await;
+        let is_disputed = snapshot.state.has_lost_setting(&SettingId::TieBreaker);
+        let is_set =
+            |state: &State| state.tie_breaker == address && state.suspended_tie_breaker.is_none();
+        if is_set(&snapshot.state) && self.cluster.is_state_stored() && !is_disputed {
+            return Ok(());
+        }
+
+        wait_for_quorum(&self.collector).await?;
+        if let Some(peer) = snapshot.state.peer_of(snapshot.local)
+            && !snapshot.participants.nodes.contains(&peer)
+            && !force
+        {
+            return Err(AdminError::PeerUnreachable(snapshot.state.node_name(peer)));
+        }
+
+        self.propose(Command::SetTieBreaker { address }).await?;
+        self.wait_until(|view, _| is_set(&view.state)).await;
+        Ok(())
+    }
+}
+
+/// The tie-breaker of a pair that is founded with a secret.
+impl CommandHandler {
+    /// Runs [`Self::set_tie_breaker`] once the second director is connected, unless an operator has
+    /// made a choice by then.
+    pub async fn adopt_tie_breaker(&self, requested: Option<IpAddr>) {
+        let mut failures = 0;
+        while failures < ADOPTION_ATTEMPTS {
+            let mut views = self.cluster.raft.view();
+            let has_peer = views.wait_for(|view| view.state.members.len() > 1);
+            if has_peer.await.is_err() {
+                return;
+            }
+
+            let snapshot = self.collector.snapshot().await;
+            let is_chosen = snapshot.state.chosen_tie_breaker().is_some()
+                || snapshot.config.power_fencing.is_some();
+            let Some(peer) = snapshot
+                .state
+                .peer_of(snapshot.local)
+                .filter(|_| !is_chosen)
+            else {
+                return;
+            };
+            if !can_rehearse_with(&snapshot, peer) {
+                sleep(RESUMPTION_POLL_INTERVAL).await;
+                continue;
+            }
+
+            let force = false;
+            let Err(error) = self.set_tie_breaker(requested, force).await else {
+                store_on_directors(&self.cluster).await;
+                return;
+            };
+            tracing::warn!(%error, "cannot set the tie-breaker of the new pair");
+            failures += 1;
+            sleep(ADOPTION_RETRY_INTERVAL).await;
+        }
+    }
+}
+
+fn can_rehearse_with(snapshot: &Snapshot, peer: NodeId) -> bool {
+    snapshot.participants.nodes.contains(&peer) && snapshot.failover.lease_peers.contains(&peer)
+}
+
+/// The return of the tie-breaker after a forced recovery.
+impl CommandHandler {
+    /// Puts a suspended tie-breaker back in force once both directors have passed a rehearsal.
+    pub async fn resume_tie_breaker(&self) {
+        let mut views = self.cluster.raft.view();
+        let is_due = |state: &State| state.suspended_tie_breaker.is_some() && state.is_pair();
+
+        while views.wait_for(|view| is_due(&view.state)).await.is_ok() {
+            if let Err(error) = self.try_resumption().await {
+                tracing::warn!(%error, "the tie-breaker stays suspended");
+                sleep(RESUMPTION_RETRY_INTERVAL).await;
+            }
+            sleep(RESUMPTION_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Does nothing unless this node leads, and its peer is connected.
+    async fn try_resumption(&self) -> Result<(), AdminError> {
+        let snapshot = self.collector.snapshot().await;
+        let Some(address) = snapshot.state.suspended_tie_breaker else {
+            return Ok(());
+        };
+        let Some(peer) = snapshot.state.peer_of(snapshot.local) else {
+            return Ok(());
+        };
+
+        let is_leader = self.cluster.raft.status().borrow().leading.is_some();
+        if !is_leader || !can_rehearse_with(&snapshot, peer) {
+            return Ok(());
+        }
+
+        self.rehearse_tie_breaker(&snapshot, peer, address).await?;
+
+        // An operator may have made another choice during the rehearsal.
+        if self.cluster.state().suspended_tie_breaker == Some(address) {
+            let force = false;
+            self.replace_tie_breaker(Some(address), force).await?;
+            store_on_directors(&self.cluster).await;
+            tracing::info!(%address, "the tie-breaker is in force again");
+        }
+        Ok(())
+    }
+}
+
+/// Collects the members' own IP and MAC addresses, which cannot serve as a tie-breaker.
+fn collect_member_addresses(snapshot: &Snapshot) -> MemberAddresses {
+    let mut members = MemberAddresses::default();
+    for member in snapshot.state.members.values() {
+        members
+            .ips
+            .extend(member.address.listen().map(|listen| listen.ip()));
+    }
+
+    for peers in snapshot.peer_links().instances.values() {
+        for link in peers.values() {
+            members.ips.extend(link.address);
+            members.ips.extend(link.probe_address);
+            members.macs.extend(link.mac);
+        }
+    }
+
+    members
+}

@@ -1,0 +1,247 @@
+//! Detects the harm that a pending revision does on this director.
+//!
+//! The problems found here do not go away by waiting. [`Baseline`] finds new address conflicts, and
+//! failed services and resources. [`find_faults`] finds the instances that this director cannot
+//! serve.
+
+use super::inputs::RolloutInputs;
+use hamesh_balancer::health::ServiceStatus;
+use hamesh_config::{Config, ResourceConfig, TrackTarget, missing_interfaces};
+use hamesh_director::DirectorStatus;
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_gossip::live_facts;
+use hamesh_kernel::clock::lease_now;
+use hamesh_model::InstanceName;
+use hamesh_model::address::Mac;
+use hamesh_node::checks::track::TrackHandle;
+use hamesh_node::cluster::facts::peer_links;
+use hamesh_vrrp::neighbour::format_mac;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+/// The state of a director before it installed a pending revision.
+///
+/// Problems that the director already had are not blamed on the revision.
+pub struct Baseline {
+    taken_at: LeaseInstant,
+    /// The VIPs of the previous configuration.
+    vips: BTreeSet<IpAddr>,
+    /// The services that had enough healthy real servers.
+    working_services: BTreeSet<String>,
+    /// The resources of the previous configuration.
+    resources: BTreeMap<InstanceName, Vec<ResourceConfig>>,
+    /// The instances with a resource that already kept failing.
+    failing: BTreeSet<InstanceName>,
+}
+
+impl Baseline {
+    /// Records the current state.
+    pub fn take(inputs: &RolloutInputs) -> Self {
+        let working = services(inputs)
+            .into_iter()
+            .filter(|service| service.quorum);
+
+        let config = inputs.config.borrow().clone();
+        let instances = config.instances.iter();
+        let resources = instances.map(|(name, it)| (name.clone(), it.resources.clone()));
+
+        let mut statuses = inputs.resources.borrow().clone();
+        statuses.retain(|_, status| status.repeated_failure().is_some());
+
+        Self {
+            taken_at: lease_now(),
+            working_services: working.map(|service| service.name).collect(),
+            vips: config.vips(),
+            resources: resources.collect(),
+            failing: statuses.into_keys().collect(),
+        }
+    }
+
+    /// Describes a critical problem that has begun since the baseline.
+    pub fn find_critical_problem(
+        &self,
+        inputs: &RolloutInputs,
+        director: &DirectorStatus,
+    ) -> Option<String> {
+        let config = inputs.config.borrow().clone();
+        self.find_conflict(inputs, director)
+            .or_else(|| self.find_failed_service(inputs, &config, director))
+            .or_else(|| self.find_failed_resource(inputs, &config))
+    }
+
+    /// Describes a resource that keeps failing since the revision has changed its group's list.
+    fn find_failed_resource(&self, inputs: &RolloutInputs, config: &Config) -> Option<String> {
+        let statuses = inputs.resources.borrow();
+        for (name, instance) in &config.instances {
+            let is_changed = self.resources.get(name) != Some(&instance.resources);
+            if is_changed
+                && !self.failing.contains(name)
+                && let Some(status) = statuses.get(name)
+                && let Some(failure) = status.repeated_failure()
+            {
+                return Some(format!("vip.{name} keeps failing with {failure}"));
+            }
+        }
+
+        None
+    }
+
+    /// Describes a host outside the cluster that uses a VIP which the revision has added.
+    fn find_conflict(&self, inputs: &RolloutInputs, director: &DirectorStatus) -> Option<String> {
+        let now = lease_now();
+        for instance in director.instances.values() {
+            let Some(conflict) = instance.conflict else {
+                continue;
+            };
+
+            let is_new =
+                conflict.last_seen.reached(self.taken_at) && !self.vips.contains(&conflict.address);
+            // An external MASTER, such as keepalived, answers for the address until it has yielded.
+            let has_other_router = instance
+                .external_masters
+                .within(now, now.since(self.taken_at))
+                .next()
+                .is_some();
+            if !is_new || has_other_router || is_director_mac(inputs, conflict.mac) {
+                continue;
+            }
+
+            let mac = format_mac(conflict.mac);
+            return Some(format!(
+                "the host with MAC {mac} also uses {}",
+                conflict.address
+            ));
+        }
+
+        None
+    }
+
+    /// Describes a service that this director serves, and that has lost its quorum of real servers
+    /// since the baseline.
+    fn find_failed_service(
+        &self,
+        inputs: &RolloutInputs,
+        config: &Config,
+        director: &DirectorStatus,
+    ) -> Option<String> {
+        let failed = services(inputs).into_iter().find(|service| {
+            self.has_lost_quorum(service)
+                && is_served(service, director)
+                && !service_starts_down(config, &service.name)
+        })?;
+
+        Some(format!(
+            "service.{} has too few healthy real servers",
+            failed.name
+        ))
+    }
+
+    /// Whether `service` worked at the baseline, and now has too many servers that are down.
+    fn has_lost_quorum(&self, service: &ServiceStatus) -> bool {
+        self.working_services.contains(&service.name)
+            && !service.quorum
+            && service.server_counts.down > 0
+    }
+}
+
+/// Whether this director serves `service`. Every director serves a service that has no VIP.
+fn is_served(service: &ServiceStatus, director: &DirectorStatus) -> bool {
+    let Some(vip) = &service.vip else {
+        return true;
+    };
+
+    let instance = director.instances.get(vip);
+    instance.is_some_and(|instance| instance.gate_open)
+}
+
+/// Whether the service `name` has a server with `alpha`, which is down until its checks have
+/// passed. Also true for a service that is no longer configured.
+fn service_starts_down(config: &Config, name: &str) -> bool {
+    let service = config.services.get(name);
+    service.is_none_or(|service| service.server_settings().any(|server| server.alpha))
+}
+
+fn services(inputs: &RolloutInputs) -> Vec<ServiceStatus> {
+    match &inputs.health {
+        Some(health) => health.status(),
+        None => Vec::new(),
+    }
+}
+
+/// Whether `mac` belongs to another director.
+///
+/// For a new instance, a member is reported as a conflicting host until gossip has delivered its
+/// link state for that instance. This function therefore searches the links of all instances.
+fn is_director_mac(inputs: &RolloutInputs, mac: Mac) -> bool {
+    let facts = live_facts(&inputs.cluster.gossip.facts().borrow());
+    let links = peer_links(&facts);
+
+    links
+        .instances
+        .values()
+        .flat_map(BTreeMap::values)
+        .any(|link| link.mac == Some(mac))
+}
+
+/// Returns the instances that this director cannot serve, each with the reason.
+///
+/// An instance that only waits for the first results of a script is not included.
+pub fn find_faults(config: &Config, trackers: &TrackHandle) -> BTreeMap<InstanceName, String> {
+    // A fault of one instance affects its whole sync group.
+    let mut faults = BTreeMap::new();
+    for (name, interface) in missing_interfaces(config) {
+        faults.insert(
+            config.group_of(name),
+            format!("interface {interface} does not exist"),
+        );
+    }
+
+    for (name, instance) in &config.instances {
+        if instance.priority.is_none() {
+            faults.insert(config.group_of(name), "it has no priority".to_owned());
+        }
+
+        for (track, status) in instance.track.iter().zip(trackers.status(name)) {
+            if status.fault && !tracker_starts_down(config, &track.target) {
+                faults.insert(
+                    config.group_of(name),
+                    format!("{} is {}", status.object, status.state),
+                );
+            }
+        }
+    }
+
+    config
+        .instances
+        .keys()
+        .filter_map(|name| Some((name.clone(), faults.get(config.group_of(name))?.clone())))
+        .collect()
+}
+
+/// Whether `target` is a script with `init_fail`, which is down until it has run.
+fn tracker_starts_down(config: &Config, target: &TrackTarget) -> bool {
+    let TrackTarget::Script(name) = target else {
+        return false;
+    };
+
+    let script = config.scripts.get(name);
+    script.is_some_and(|script| script.init_fail)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use hamesh_testing::resolve_config;
+
+    #[test]
+    fn service_starts_down_if_its_dns_name_has_alpha() {
+        for alpha in [false, true] {
+            let config = resolve_config(&format!(
+                "[service.web]\nlisten = '203.0.113.10:80'\nforwarding = 'direct'\n\
+                 check = {{ tcp = {{}} }}\n\
+                 server = [{{ address = 'app.example.com:80', alpha = {alpha} }}]"
+            ));
+            assert_eq!(service_starts_down(&config, "web"), alpha);
+        }
+    }
+}

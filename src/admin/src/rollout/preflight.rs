@@ -1,0 +1,494 @@
+//! Predicts whether a new configuration would work on this director, before it is installed.
+//!
+//! The preflight has three independent parts, whose results `check` combines:
+//!
+//! - [`test_trackers`] tests each tracked object that the configuration adds.
+//! - [`test_services`] checks the real servers of new and replaced services.
+//! - [`find_address_users`] looks for hosts on the LAN that already use a new address.
+//!
+//! Throughout, `old` is the running configuration and `new` is the proposed one.
+
+use futures_util::future::join_all;
+use hamesh_balancer::health::check;
+use hamesh_balancer::health::check::local::match_processes;
+use hamesh_balancer::health::{CheckResult, Target};
+use hamesh_config::{
+    Check, Config, Disk, FileSource, InstanceConfig, InterfaceAddress, RealServerConfig,
+    ServiceConfig, Track, TrackTarget, VipEntry, find_interface,
+};
+use hamesh_kernel::link;
+use hamesh_model::address::Mac;
+use hamesh_model::link::Link;
+use hamesh_node::checks::track::{TrackState, read_value};
+use hamesh_node::failover::Failover;
+use hamesh_node::host::privsep::SupervisedAccess;
+use hamesh_state::address::Family;
+use hamesh_state::pool::Pool;
+use hamesh_state::state::State;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, timeout};
+
+/// The time limit for one script or check. A slower one counts as neither success nor failure.
+pub const PREFLIGHT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The most services that one preflight tests, which bounds the number of open sockets.
+const MAX_SERVICES: usize = 32;
+/// The most real servers that are tested for each service.
+const MAX_SERVERS_PER_SERVICE: usize = 8;
+
+/// The outcome of a script or check. The error is the reason for its failure.
+pub type Outcome = Result<(), String>;
+
+/// The result of testing a tracked object that does not run yet.
+#[derive(Debug)]
+pub struct TestedTracker {
+    pub state: TrackState,
+    /// Describes the state, for the case that it causes FAULT.
+    pub reason: String,
+}
+
+impl From<Outcome> for TestedTracker {
+    fn from(outcome: Outcome) -> Self {
+        Self {
+            state: TrackState::up_if(outcome.is_ok()),
+            reason: outcome
+                .err()
+                .unwrap_or_else(|| "a tracker with `reverse` is up".to_owned()),
+        }
+    }
+}
+
+/// The tracked objects whose state could be predicted.
+pub type TestedTrackers<'a> = Vec<(&'a TrackTarget, TestedTracker)>;
+
+/// Returns the index of `track` among the tracks of the running `instance`.
+///
+/// Returns `None` if `new` adds the track or redefines its script, so that it has no result yet.
+pub fn running_position(
+    old: &Config,
+    new: &Config,
+    instance: &str,
+    track: &Track,
+) -> Option<usize> {
+    if let TrackTarget::Script(name) = &track.target
+        && old.scripts.get(name) != new.scripts.get(name)
+    {
+        return None;
+    }
+
+    old.local_instance(instance)?
+        .track
+        .iter()
+        .position(|known| known == track)
+}
+
+/// Returns the objects that this node tracks under `new`, and that have no result yet.
+fn new_targets<'a>(old: &Config, new: &'a Config) -> Vec<&'a TrackTarget> {
+    let mut targets = Vec::new();
+    for (name, instance) in &new.instances {
+        // This node takes no part in an instance for which it has no priority.
+        if instance.priority.is_none() {
+            continue;
+        }
+
+        for track in &instance.track {
+            if running_position(old, new, name, track).is_none() {
+                targets.push(&track.target);
+            }
+        }
+    }
+
+    // Several instances can track the same object.
+    targets.sort();
+    targets.dedup();
+    targets
+}
+
+/// Returns the names of the tracking scripts that have no result yet.
+///
+/// Only the supervisor can run them. Their outcomes are then passed to [`test_trackers`].
+pub fn new_scripts(old: &Config, new: &Config) -> BTreeSet<String> {
+    let mut names = BTreeSet::new();
+    for target in new_targets(old, new) {
+        if let TrackTarget::Script(name) = target {
+            names.insert(name.clone());
+        }
+    }
+    names
+}
+
+/// Tests each tracked object that `new` adds once, and omits those without a conclusive result.
+///
+/// `scripts` holds the outcomes of the [`new_scripts`], which have already run.
+pub async fn test_trackers<'a>(
+    old: &Config,
+    new: &'a Config,
+    scripts: &BTreeMap<String, Outcome>,
+) -> TestedTrackers<'a> {
+    let tests = new_targets(old, new)
+        .into_iter()
+        .map(async |target| Some((target, test_tracker(new, target, scripts).await?)));
+    join_all(tests).await.into_iter().flatten().collect()
+}
+
+/// Tests one tracked object. Returns `None` if a single attempt cannot predict its state.
+pub async fn test_tracker(
+    new: &Config,
+    target: &TrackTarget,
+    scripts: &BTreeMap<String, Outcome>,
+) -> Option<TestedTracker> {
+    let outcome = match target {
+        TrackTarget::Interface(name) => Err(test_interface(name, |link| link.up).await?),
+        TrackTarget::Script(name) => {
+            let outcome = scripts.get(name)?.clone();
+            outcome.map_err(|reason| format!("script {name} fails: {reason}"))
+        }
+        TrackTarget::Process(process) => {
+            let pids = match_processes(SupervisedAccess, process, &[]).await.ok()?;
+            if pids.len() >= process.min_count as usize {
+                return None;
+            }
+            Err(format!("process {process} is not running"))
+        }
+        TrackTarget::Check(tracked) => {
+            let outcome = run_check(tracked.address, &tracked.check).await?;
+            outcome.map_err(|reason| format!("check {tracked} fails: {reason}"))
+        }
+        TrackTarget::File(path) => return test_file(new, path).await,
+        TrackTarget::Bfd(_) | TrackTarget::Service(_) => return None,
+    };
+
+    Some(outcome.into())
+}
+
+/// Describes the interface `name` if it is missing, or if `is_usable` rejects it. Returns `None`
+/// otherwise, also if the kernel cannot be queried.
+pub async fn test_interface(name: &str, is_usable: impl FnOnce(&Link) -> bool) -> Option<String> {
+    let (links, _) = link::connect().ok()?;
+    let state = match links.get(name, &[]).await.ok()? {
+        None => "does not exist",
+        Some(link) if is_usable(&link) => return None,
+        Some(link) if link.up => "has no source address for advertisements",
+        Some(_) => "is down",
+    };
+
+    Some(format!("interface {name} {state}"))
+}
+
+/// Predicts the value of a tracked file. The supervisor opens no file for a proposed configuration,
+/// so the result is `None` if only root can read it.
+async fn test_file(new: &Config, path: &Path) -> Option<TestedTracker> {
+    let init = new.statics.files.get(path).copied();
+    let file = path.to_owned();
+    let read = spawn_blocking(move || match init {
+        Some(init) if init.overwrite || !file.exists() => Some(init.initial_value.into()),
+        Some(_) | None => read_value(&file).ok()?,
+    });
+    let value = timeout(PREFLIGHT_TIMEOUT, read).await.ok()?.ok()??;
+
+    Some(TestedTracker {
+        state: TrackState::Value(value),
+        reason: format!("file {} is {value}", path.display()),
+    })
+}
+
+/// Checks `address` once. Returns `None` if the check could not run or took too long.
+async fn run_check(address: SocketAddr, check: &Check) -> Option<Outcome> {
+    let finished = timeout(
+        PREFLIGHT_TIMEOUT,
+        check::run(SupervisedAccess, address, check),
+    )
+    .await
+    .ok()?;
+
+    match finished.result {
+        CheckResult::Up(_) => Some(Ok(())),
+        CheckResult::Down(reason) => Some(Err(reason)),
+        CheckResult::Skipped(_) => None,
+    }
+}
+
+/// Tests the services that keep none of their running real servers with the same checks.
+///
+/// Returns the services whose tested servers all fail, by name, each with its first failure.
+pub async fn test_services(old: &Config, new: &Config, state: &State) -> BTreeMap<String, String> {
+    let changed: Vec<_> = new
+        .services
+        .iter()
+        .filter(|(name, service)| {
+            let pool = state.pools.get(*name).map(Arc::as_ref);
+            needs_test(old, new, name, service, pool)
+        })
+        .take(MAX_SERVICES)
+        .collect();
+
+    let failures = join_all(
+        changed
+            .iter()
+            .map(|(_, service)| find_service_failure(service)),
+    )
+    .await;
+
+    let mut failing = BTreeMap::new();
+    for ((name, _), failure) in changed.into_iter().zip(failures) {
+        if let Some(reason) = failure {
+            failing.insert(name.clone(), reason);
+        }
+    }
+    failing
+}
+
+/// Whether `service` would run on this node, and could be left without a real server.
+fn needs_test(
+    old: &Config,
+    new: &Config,
+    name: &str,
+    service: &ServiceConfig,
+    pool: Option<&Pool>,
+) -> bool {
+    let is_local = service
+        .vip
+        .as_ref()
+        .is_none_or(|vip| new.local_instance(vip).is_some());
+    let keeps_server = old
+        .services
+        .get(name)
+        .is_some_and(|running| has_common_server(running, service));
+
+    // Servers from DNS or `service add` are not tested, and may be healthy even if all others fail.
+    let has_other_servers =
+        !service.named_servers.is_empty() || pool.is_some_and(|pool| pool.added().next().is_some());
+
+    // With `min_up`, failed servers stay in the pool.
+    is_local && !keeps_server && !has_other_servers && service.min_up == 0
+}
+
+/// Whether both versions of a service have a real server with the same address and checks.
+fn has_common_server(old: &ServiceConfig, new: &ServiceConfig) -> bool {
+    let running: BTreeMap<_, _> = old
+        .servers
+        .iter()
+        .map(|server| (server.address, &server.checks))
+        .collect();
+
+    new.servers
+        .iter()
+        .any(|server| running.get(&server.address) == Some(&&server.checks))
+}
+
+/// Returns the failure of the first real server, if all tested servers of `service` fail.
+async fn find_service_failure(service: &ServiceConfig) -> Option<String> {
+    let servers = service.servers.iter().take(MAX_SERVERS_PER_SERVICE);
+    let results = join_all(servers.map(find_server_failure)).await;
+
+    // A server that passes has the result `None`, which ends the collection.
+    let failures = results.into_iter().collect::<Option<Vec<_>>>()?;
+    failures.into_iter().next()
+}
+
+/// Runs the network checks of `server`, and returns the first failure.
+async fn find_server_failure(server: &RealServerConfig) -> Option<String> {
+    let mut checks = Vec::new();
+    for check in server.checks.iter() {
+        if check.method.uses_network() {
+            let address = Target::new(server.address, Arc::new(check.clone())).address;
+            checks.push(run_check(address, check));
+        }
+    }
+
+    let outcomes = join_all(checks).await;
+    let reason = outcomes.into_iter().flatten().find_map(Result::err)?;
+    Some(format!("{}: {reason}", server.address))
+}
+
+/// Finds other hosts on this director's LANs that already use an address which `new` adds.
+///
+/// Returns the MAC address of each such host. Addresses that the cluster holds are not probed.
+pub async fn find_address_users(
+    old: &Config,
+    new: &Config,
+    state: &State,
+    failover: &Failover,
+) -> BTreeMap<IpAddr, Mac> {
+    let mut known = old.vips();
+    known.extend(static_addresses(old).iter().map(|entry| entry.address));
+    known.extend(state.held_addresses().into_keys());
+
+    let mut lans = BTreeMap::<Lan, BTreeSet<IpAddr>>::new();
+    for LanAddress { interface, address } in lan_addresses(new) {
+        if !known.contains(&address) {
+            let lan = Lan {
+                interface,
+                family: Family::of(address),
+            };
+            lans.entry(lan).or_default().insert(address);
+        }
+    }
+
+    // The LANs may share a port, so simultaneous searches would be no faster. The deadline only
+    // limits the number of LANs. A search has its own, so that a late one still covers its LAN.
+    let deadline = Instant::now() + PREFLIGHT_TIMEOUT;
+    let mut users = BTreeMap::new();
+    for (lan, addresses) in lans {
+        if Instant::now() >= deadline {
+            break;
+        }
+        let found = probe_lan(failover, lan, addresses).await;
+        users.extend(found.unwrap_or_default());
+    }
+    users
+}
+
+/// The scope of one ARP or neighbour discovery probe.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Lan {
+    interface: String,
+    family: Family,
+}
+
+/// A configured address, and the interface on whose LAN another host could use it.
+struct LanAddress {
+    interface: String,
+    address: IpAddr,
+}
+
+/// Returns the static addresses, and the VIPs of the instances that this node takes part in.
+fn lan_addresses(config: &Config) -> Vec<LanAddress> {
+    let host_addresses = Disk.interface_addresses();
+
+    let mut addresses = static_addresses(config);
+    for instance in config.instances.values() {
+        if instance.priority.is_none() {
+            continue;
+        }
+
+        for entry in instance.entries() {
+            if let Some(interface) = lan_interface(instance, entry, &host_addresses) {
+                addresses.push(LanAddress {
+                    interface: interface.to_owned(),
+                    address: entry.addr(),
+                });
+            }
+        }
+    }
+
+    addresses
+}
+
+fn static_addresses(config: &Config) -> Vec<LanAddress> {
+    let mut addresses = Vec::new();
+    for (interface, vips) in &config.statics.addresses {
+        addresses.extend(vips.iter().map(|vip| LanAddress {
+            interface: interface.clone(),
+            address: vip.address,
+        }));
+    }
+    addresses
+}
+
+/// The interface on whose LAN another host could use the address of `entry`.
+fn lan_interface<'a>(
+    instance: &'a InstanceConfig,
+    entry: &'a VipEntry,
+    host_addresses: &'a [InterfaceAddress],
+) -> Option<&'a str> {
+    if !instance.uses_vrrp() {
+        return find_interface(host_addresses, &[entry.addr()]);
+    }
+
+    Some(instance.lan_interface_of(entry))
+}
+
+/// Probes `lan` for `addresses`, and returns the MAC address of each host that uses one.
+///
+/// Returns `None` if the interface is unusable, which the plan reports separately.
+async fn probe_lan(
+    failover: &Failover,
+    lan: Lan,
+    addresses: BTreeSet<IpAddr>,
+) -> Option<BTreeMap<IpAddr, Mac>> {
+    let first = *addresses.first()?;
+    let source = probe_source(&lan, first).await?;
+
+    let search = failover.search(&lan.interface, source);
+    let task = spawn_blocking(move || search.find_users(&addresses));
+    match task.await {
+        Ok(Ok(users)) => Some(users),
+        Ok(Err(_)) | Err(_) => None,
+    }
+}
+
+/// Chooses the source address of a probe for `target`.
+async fn probe_source(lan: &Lan, target: IpAddr) -> Option<IpAddr> {
+    let (links, _) = link::connect().ok()?;
+    let Ok(Some(link)) = links.get(&lan.interface, &[]).await else {
+        return None;
+    };
+    link.probe_source(target)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use hamesh_config::FileInit;
+    use hamesh_state::pool::{Approval, ListedServer, ServerList, Source};
+    use hamesh_testing::resolve_config;
+
+    /// Whether the preflight tests a new service that has two servers: 10.0.5.1:80 and `address`.
+    fn is_tested(address: &str, pool: Option<&Pool>) -> bool {
+        let old = resolve_config("");
+        let new = resolve_config(&format!(
+            "[service.web]\nlisten = '203.0.113.10:80'\nforwarding = 'direct'\n\
+             check = {{ tcp = {{}} }}\n\
+             server = [{{ address = '10.0.5.1:80' }}, {{ address = '{address}' }}]"
+        ));
+        needs_test(&old, &new, "web", &new.services["web"], pool)
+    }
+
+    #[tokio::test]
+    async fn new_tracked_file_is_read_unless_the_configuration_overwrites_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("state");
+        let state_under = async |config: &Config| test_file(config, &path).await.unwrap().state;
+
+        let mut config = Config::clone(&resolve_config(""));
+        assert_eq!(state_under(&config).await, TrackState::Value(0));
+
+        std::fs::write(&path, "1").unwrap();
+        assert_eq!(state_under(&config).await, TrackState::Value(1));
+
+        for (overwrite, expected) in [(false, 1), (true, 2)] {
+            let init = FileInit {
+                initial_value: 2,
+                overwrite,
+            };
+            config.statics.files.insert(path.clone(), init);
+            assert_eq!(state_under(&config).await, TrackState::Value(expected));
+        }
+    }
+
+    #[test]
+    fn service_with_a_dns_name_is_not_judged_by_its_other_servers() {
+        assert!(is_tested("10.0.5.2:80", None));
+        assert!(!is_tested("app.example.com:80", None));
+    }
+
+    #[test]
+    fn service_with_an_added_server_is_not_judged_by_its_other_servers() {
+        let mut pool = Pool::default();
+        assert!(is_tested("10.0.5.2:80", Some(&pool)));
+
+        let server = ListedServer {
+            weight: None,
+            priority: 0,
+            approval: Approval::default(),
+        };
+        let added = ServerList::from([("10.0.5.3:80".parse().unwrap(), server)]);
+        pool.lists.insert(Source::Operator, added);
+        assert!(!is_tested("10.0.5.2:80", Some(&pool)));
+    }
+}

@@ -1,0 +1,181 @@
+//! VIPs without a holder or a standby, and the reasons why a director does not serve them.
+
+use super::occurrence::{Occurrence, Subject};
+use super::pair::WAIT;
+use hamesh_node::checks::track::{TrackState, TrackStatus};
+use hamesh_node::host::resources::ResourceProblem;
+use hamesh_node::problem::{ProblemCode, Severity};
+
+pub fn no_holder(vip: &str) -> Occurrence {
+    Occurrence::critical(ProblemCode::NoHolder, "no holder").advise_explain(vip)
+}
+
+pub fn not_announced(vip: &str) -> Occurrence {
+    Occurrence::critical(ProblemCode::NoHolder, "no director announces it").advise_explain(vip)
+}
+
+pub fn failover_lacks_voters(holder: &str, unusable: &[String]) -> Occurrence {
+    let message = format!(
+        "its holder {holder} is unreachable, and too few voters are in service for a failover"
+    );
+    Occurrence::critical(ProblemCode::NoHolder, message).advice(format!(
+        "Start or repair one of {}. If that is not possible, run `hamesh recover` on one \
+         director",
+        unusable.join(", ")
+    ))
+}
+
+pub fn failover_awaits_disks(holder: &str, slow: &[String]) -> Occurrence {
+    let message =
+        format!("its holder {holder} does not serve it, and the failover waits for the disks");
+    Occurrence::critical(ProblemCode::NoHolder, message)
+        .advice(format!("Check the storage of {}", slow.join(", ")))
+}
+
+pub fn holder_cannot_renew(holder: &str) -> Occurrence {
+    let message =
+        format!("its holder {holder} does not serve it, because it cannot renew the lease");
+    Occurrence::critical(ProblemCode::NoHolder, message).consequence()
+}
+
+pub fn holder_restarted(holders: &[String]) -> Occurrence {
+    let message = format!(
+        "no holder until the lease ends that {} had before a restart",
+        holders.join(", ")
+    );
+    Occurrence::critical(ProblemCode::NoHolder, message).advice(WAIT)
+}
+
+pub fn omitted_by_peer(peer: &str) -> Occurrence {
+    let message = format!("no holder: {peer} serves alone, and advertises only other VIPs");
+    Occurrence::critical(ProblemCode::NoHolder, message)
+        .advice(format!(
+            "Restore the connection to {peer}. If that node must join again, stop hamesh there, \
+             and this node takes over"
+        ))
+        .about(Subject::Peer(peer.to_owned()))
+}
+
+pub fn no_standby(vip: &str) -> Occurrence {
+    Occurrence::warning(ProblemCode::NoStandby, "no standby can take over").advise_explain(vip)
+}
+
+pub fn single_announcer(vip: &str) -> Occurrence {
+    Occurrence::warning(ProblemCode::NoStandby, "only one director announces it")
+        .advise_explain(vip)
+}
+
+pub fn unknown_standby() -> Occurrence {
+    let message = "only keepalived on another host could take over, and hamesh cannot test that";
+    Occurrence::warning(ProblemCode::NoStandby, message)
+        .advice("Migrate that host with `hamesh token` and `hamesh migrate`")
+}
+
+pub fn drained(node: &str) -> Occurrence {
+    Occurrence::info(ProblemCode::OutOfService, "is drained")
+        .advice(format!(
+            "Run `hamesh node undrain {node}` to return it to service"
+        ))
+        .on_node(node)
+}
+
+pub fn out_of_service() -> Occurrence {
+    let message = "is out of service, because keepalived.service is stopped";
+    Occurrence::info(ProblemCode::OutOfService, message)
+        .advice("Run `systemctl start keepalived` there")
+        .fault()
+}
+
+pub fn no_priority() -> Occurrence {
+    let message = "can hold no VIP, because no `priority` table lists it";
+    Occurrence::warning(ProblemCode::NoPriority, message)
+        .advice("Give it a priority, or let it join as a witness instead")
+}
+
+pub fn tracker(status: TrackStatus) -> Occurrence {
+    let TrackStatus { object, state, .. } = &status;
+    let mut message = format!("{object} is {state}");
+    if let Some(reason) = &status.reason {
+        message += &format!(" ({reason})");
+    }
+    if status.priority_delta < 0 {
+        message += &format!(", priority {}", status.priority_delta);
+    }
+
+    let mut occurrence = Occurrence::warning(ProblemCode::TrackerDown, message)
+        .about(Subject::Tracker(object.clone()));
+    if status.fault {
+        occurrence = occurrence.advice("Start or repair it there").fault();
+    }
+
+    if matches!(state, TrackState::Value(_)) {
+        occurrence
+            .summary(format!("{object} has a failing value"))
+            .resolution(format!("{object} no longer has a failing value"))
+    } else {
+        occurrence
+            .summary(format!("{object} is {state}"))
+            .resolution(format!("{object} is no longer {state}"))
+    }
+}
+
+pub fn other_role(tracker: &str) -> Occurrence {
+    let message = format!("does not have the role that {tracker} tests");
+    Occurrence::info(ProblemCode::OtherRole, message).fault()
+}
+
+pub fn tracker_pending(tracker: &str) -> Occurrence {
+    let message = format!("{tracker} has no result yet");
+    Occurrence::info(ProblemCode::TrackerPending, message).fault()
+}
+
+pub fn bfd_shut_down(session: &str) -> Occurrence {
+    let message = format!(
+        "bfd {session} does not monitor its path, because the neighbour has shut the session down"
+    );
+    Occurrence::warning(ProblemCode::TrackerPending, message)
+        .advice(
+            "Enable it on the neighbour. It counts as up until this node restarts or is \
+             upgraded, and then as down, which can cause FAULT",
+        )
+        .about(Subject::BfdSession(session.to_owned()))
+}
+
+pub fn resource(problem: &ResourceProblem) -> Occurrence {
+    use ProblemCode::{ResourceError, ResourceFailed, ResourceNotStopped};
+    use Severity::{Critical, Warning};
+
+    let (severity, code) = match problem {
+        ResourceProblem::CheckError(_)
+        | ResourceProblem::RecentFailure { .. }
+        | ResourceProblem::ExtendedStart(_)
+        | ResourceProblem::UnitEnabled(_) => (Warning, ResourceError),
+        ResourceProblem::Yielding(_) => (Warning, ResourceFailed),
+        ResourceProblem::Down(_) => (Critical, ResourceFailed),
+        ResourceProblem::Stopping(_)
+        | ResourceProblem::ExtendedStop(_)
+        | ResourceProblem::Waiting(_) => (Warning, ResourceNotStopped),
+        ResourceProblem::NotStopped(_)
+        | ResourceProblem::Abandoned(_)
+        | ResourceProblem::Duplicated(_) => (Critical, ResourceNotStopped),
+    };
+    let subject = match problem {
+        ResourceProblem::RecentFailure { failure, .. }
+        | ResourceProblem::Yielding(failure)
+        | ResourceProblem::Down(failure)
+        | ResourceProblem::NotStopped(failure)
+        | ResourceProblem::Abandoned(failure) => Subject::Resource(failure.resource.clone()),
+        ResourceProblem::CheckError(failure) => Subject::ResourceCheck(failure.resource.clone()),
+        ResourceProblem::Stopping(name)
+        | ResourceProblem::ExtendedStart(name)
+        | ResourceProblem::ExtendedStop(name) => Subject::ResourceJob(name.clone()),
+        ResourceProblem::UnitEnabled(unit) => Subject::Unit(unit.clone()),
+        ResourceProblem::Waiting(_) => Subject::ResourceBarrier,
+        ResourceProblem::Duplicated(_) => Subject::Node,
+    };
+
+    Occurrence::new(severity, code, problem.to_string())
+        .advice(problem.advice())
+        .about(subject)
+        .summary(problem.summary())
+}
