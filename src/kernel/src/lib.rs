@@ -2,6 +2,7 @@
 //! processes, scheduling, timers, memory and the watchdog.
 
 pub mod address;
+mod bpf;
 pub mod command_line;
 mod error;
 pub mod files;

@@ -6,6 +6,7 @@ use super::error::KernelError;
 use super::netlink::{Message, Netlink, ROUTE_PROTOCOL};
 use super::ownership::{self, Origin, VIP_PROTOCOL};
 use super::sysctl;
+use crate::bpf::{ACCEPT, DROP, JUMP_IF_EQUAL, LOAD_U8, LOAD_U16, RETURN};
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
 use hamesh_model::address::{Interface, Mac, Vip};
@@ -443,20 +444,12 @@ impl LinkMonitor {
 /// A routing daemon can change a million routes at once. Their notifications would occupy the
 /// real-time netlink thread and overflow the socket.
 fn notification_filter() -> [SockFilter; 8] {
-    // Classic BPF opcodes. Loads are big-endian, but the netlink header is in host byte order.
-    const LOAD_U16: u16 = 0x28;
-    const LOAD_U8: u16 = 0x30;
-    const JUMP_IF_EQUAL: u16 = 0x15;
-    const RETURN: u16 = 0x06;
     /// The offset of `nlmsg_type`.
     const MESSAGE_TYPE: u32 = 4;
     /// The offset of `rtm_protocol`.
     const PROTOCOL: u32 = 21;
-    // A filter returns the number of bytes to keep.
-    const ACCEPT: u32 = u32::MAX;
-    const DROP: u32 = 0;
 
-    // The two numbers of a jump are the instructions to skip if equal and if not equal.
+    // Loads are big-endian, but the netlink header is in host byte order.
     [
         // Drop new routes and rules.
         SockFilter::new(LOAD_U16, 0, 0, MESSAGE_TYPE),

@@ -4,6 +4,7 @@
 //! [`ndp`] build. It also sends and receives the frames of [`beacon`].
 
 use super::sys;
+use crate::bpf::{ACCEPT, DROP, JUMP_IF_EQUAL, JUMP_IF_SET, LOAD_U8, RETURN};
 use hamesh_model::address::Mac;
 use hamesh_state::command::Family;
 use hamesh_vrrp::lan::beacon;
@@ -220,13 +221,6 @@ fn link_address(interface: &str) -> io::Result<Option<LinkAddr>> {
 ///
 /// An IPv6 socket would otherwise also receive all load-balanced traffic.
 fn filter(family: Family, frames: Frames) -> Vec<SockFilter> {
-    // The opcodes `BPF_LD | BPF_B | BPF_ABS`, `BPF_JMP | BPF_JEQ | BPF_K`,
-    // `BPF_JMP | BPF_JSET | BPF_K` and `BPF_RET | BPF_K`.
-    const LOAD_BYTE: u16 = 0x30;
-    const JUMP_IF_EQUAL: u16 = 0x15;
-    const JUMP_IF_SET: u16 = 0x45;
-    const RETURN: u16 = 0x06;
-
     // Offsets in an Ethernet frame without IPv6 extension headers.
     const DESTINATION_MAC_OFFSET: u32 = 0;
     const ARP_OPERATION_LOW_BYTE_OFFSET: u32 = 21;
@@ -236,24 +230,18 @@ fn filter(family: Family, frames: Frames) -> Vec<SockFilter> {
     /// Marks a broadcast or multicast MAC address, in its first byte.
     const GROUP_BIT: u32 = 1;
 
-    // A program returns the number of bytes to deliver.
-    const ACCEPT: u32 = u32::MAX;
-    const DROP: u32 = 0;
-
-    // The arguments are the opcode, the number of instructions that a jump skips if its comparison
-    // is true and if it is false, and the operand. A request continues with the common part, and a
-    // reply jumps to `other_action`.
+    // A request continues with the common part, and a reply jumps to `other_action`.
     let mut program = match family {
         Family::V4 => vec![
-            SockFilter::new(LOAD_BYTE, 0, 0, ARP_OPERATION_LOW_BYTE_OFFSET),
+            SockFilter::new(LOAD_U8, 0, 0, ARP_OPERATION_LOW_BYTE_OFFSET),
             SockFilter::new(JUMP_IF_EQUAL, 0, 3, libc::ARPOP_REQUEST.into()),
         ],
         Family::V6 => vec![
             // Drop the frame unless it is ICMPv6.
-            SockFilter::new(LOAD_BYTE, 0, 0, NEXT_HEADER_OFFSET),
+            SockFilter::new(LOAD_U8, 0, 0, NEXT_HEADER_OFFSET),
             SockFilter::new(JUMP_IF_EQUAL, 0, 7, ndp::PROTOCOL.into()),
             // Drop it unless it is an advertisement or a solicitation.
-            SockFilter::new(LOAD_BYTE, 0, 0, ICMP_TYPE_OFFSET),
+            SockFilter::new(LOAD_U8, 0, 0, ICMP_TYPE_OFFSET),
             SockFilter::new(JUMP_IF_EQUAL, 4, 0, ndp::ADVERTISEMENT.into()),
             SockFilter::new(JUMP_IF_EQUAL, 0, 4, ndp::SOLICITATION.into()),
         ],
@@ -264,7 +252,7 @@ fn filter(family: Family, frames: Frames) -> Vec<SockFilter> {
         Frames::UnicastRequests => (ACCEPT, DROP),
     };
     program.extend([
-        SockFilter::new(LOAD_BYTE, 0, 0, DESTINATION_MAC_OFFSET),
+        SockFilter::new(LOAD_U8, 0, 0, DESTINATION_MAC_OFFSET),
         SockFilter::new(JUMP_IF_SET, 1, 0, GROUP_BIT),
         SockFilter::new(RETURN, 0, 0, unicast_request_action),
         SockFilter::new(RETURN, 0, 0, other_action),

@@ -2,6 +2,9 @@
 
 use super::packet_info::{self, PacketInfo};
 use super::sys;
+use crate::bpf::{
+    ACCEPT, DROP, JUMP_IF_EQUAL, LOAD_IP_HEADER_LEN, LOAD_U8_AFTER_IP_HEADER, RETURN,
+};
 use hamesh_model::address::Interface;
 use hamesh_state::command::Family;
 use hamesh_vrrp::{PROTOCOL, TTL, ah, multicast_group};
@@ -261,15 +264,6 @@ impl VrrpSocket {
 
 /// A socket filter for IPv4 that drops the AH packets of other protocols, such as an IPsec tunnel.
 fn vrrp_in_ah_filter() -> [SockFilter; 5] {
-    // Classic BPF opcodes.
-    const LOAD_IP_HEADER_LEN: u16 = 0xb1;
-    const LOAD_U8_AFTER_IP_HEADER: u16 = 0x50;
-    const JUMP_IF_EQUAL: u16 = 0x15;
-    const RETURN: u16 = 0x06;
-    // A filter returns the number of bytes to keep.
-    const ACCEPT: u32 = u32::MAX;
-    const DROP: u32 = 0;
-
     // The authentication header begins with the protocol that follows it.
     [
         SockFilter::new(LOAD_IP_HEADER_LEN, 0, 0, 0),
