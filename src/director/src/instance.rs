@@ -26,7 +26,7 @@ use hamesh_model::link::Link;
 use hamesh_model::route::{Route, Routing};
 use hamesh_model::track::{PathState, TrackEffect};
 use hamesh_state::cause::Fault;
-use hamesh_state::command::{Family, FencingToken, GroupDefinition, NodeId};
+use hamesh_state::command::{FencingToken, GroupDefinition, NodeId};
 use hamesh_vrrp::OWNER_PRIORITY;
 use hamesh_vrrp::address_lists::{AddressLists, are_disjoint};
 use hamesh_vrrp::advert::{Advert, Discard};
@@ -35,7 +35,7 @@ use hamesh_vrrp::mismatch::IncompatibleAdvert;
 use hamesh_vrrp::router::{self, BackupState, ExternalMaster, Parameters, Router, State};
 use hamesh_vrrp::statistics::{Counter, Statistics};
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 use std::time::Duration;
 
 /// The priority that is advertised while this director reaches too few real servers.
@@ -1224,8 +1224,5 @@ fn notification_kind(state: State) -> Option<EventKind> {
 /// A missing `source` becomes the unspecified address. That address is never sent, because an
 /// instance without a source is in FAULT.
 fn router_parameters(config: &InstanceConfig, source: Option<IpAddr>) -> Option<Parameters> {
-    config.router_parameters(source.unwrap_or(match config.family {
-        Family::V4 => Ipv4Addr::UNSPECIFIED.into(),
-        Family::V6 => Ipv6Addr::UNSPECIFIED.into(),
-    }))
+    config.router_parameters(source.unwrap_or(config.family.unspecified()))
 }

@@ -10,7 +10,7 @@ use hamesh_state::command::Family;
 use nix::ifaddrs::getifaddrs;
 use nix::net::if_::InterfaceFlags;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::path::Path;
 
 /// The mesh port of a node whose address is detected, or given without a port.
@@ -318,12 +318,7 @@ fn is_wired(interface: &str) -> bool {
 /// The address from which this host would send to `peer`, or `None` if it has no route. Connecting
 /// a UDP socket finds that out without sending a packet.
 pub fn source_address(peer: SocketAddr) -> Option<IpAddr> {
-    let any: IpAddr = if peer.is_ipv4() {
-        Ipv4Addr::UNSPECIFIED.into()
-    } else {
-        Ipv6Addr::UNSPECIFIED.into()
-    };
-
+    let any = Family::of(peer.ip()).unspecified();
     let socket = UdpSocket::bind((any, 0)).ok()?;
     socket.connect(peer).ok()?;
     Some(socket.local_addr().ok()?.ip())

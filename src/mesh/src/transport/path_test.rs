@@ -6,9 +6,10 @@
 
 use super::failure::FailureCause;
 use hamesh_kernel::neighbour::is_arp_unanswered;
+use hamesh_state::command::Family;
 use nix::errno::Errno;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 use tokio::net::{TcpSocket, UdpSocket};
 use tokio::time::timeout;
@@ -74,10 +75,7 @@ pub async fn test_path(source: Option<IpAddr>, peer: SocketAddr) -> FailureCause
 
 /// The wildcard address in the family of `peer`.
 pub(crate) fn unspecified_for(peer: SocketAddr) -> IpAddr {
-    match peer {
-        SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
-        SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
-    }
+    Family::of(peer.ip()).unspecified()
 }
 
 async fn test_port(source: SocketAddr, peer: SocketAddr) -> io::Result<FailureCause> {

@@ -2,10 +2,11 @@
 
 use super::error::CheckError;
 use hamesh_config::{Check, ConnectOptions};
+use hamesh_state::command::Family;
 use nix::sys::socket::{setsockopt, sockopt};
 use socket2::{Domain, SockRef, Socket, Type};
 use std::io::{Error, ErrorKind};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::task::yield_now;
@@ -142,9 +143,6 @@ pub(super) fn set_interface_and_mark(
 
 /// The configured source, or the wildcard address of the destination's family.
 pub(super) fn source_address(destination: IpAddr, options: &ConnectOptions) -> SocketAddr {
-    let any = match destination {
-        IpAddr::V4(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
-        IpAddr::V6(_) => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
-    };
+    let any = Family::of(destination).unspecified();
     SocketAddr::new(options.source.unwrap_or(any), options.source_port)
 }

@@ -5,11 +5,12 @@ use super::session_table::same_endpoints;
 use crate::host::privsep::{self, Port};
 use hamesh_config::BfdConfig;
 use hamesh_kernel::socket::packet_info::{self, PacketInfo};
+use hamesh_state::command::Family;
 use nix::net::if_::if_nametoindex;
 use nix::sys::socket::{setsockopt, sockopt};
 use socket2::{Domain, Protocol, Socket, Type};
 use std::io::{self, ErrorKind};
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use tokio::io::Interest;
 use tokio::net::UdpSocket;
@@ -27,11 +28,7 @@ const TRAFFIC_CLASS: u32 = 0xc0;
 
 /// The wildcard address and port on which the packets of a session arrive.
 pub(crate) fn listen_address(config: &BfdConfig) -> SocketAddr {
-    let ip = if config.neighbour.is_ipv4() {
-        Ipv4Addr::UNSPECIFIED.into()
-    } else {
-        Ipv6Addr::UNSPECIFIED.into()
-    };
+    let ip = Family::of(config.neighbour).unspecified();
     let port = if config.multihop {
         MULTIHOP_PORT
     } else {
