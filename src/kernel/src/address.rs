@@ -19,6 +19,7 @@ use netlink_packet_route::address::{
 };
 use nix::ifaddrs::getifaddrs;
 use nix::net::if_::if_indextoname;
+use nix::sys::socket::SockaddrStorage;
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv6Addr, UdpSocket};
@@ -562,15 +563,19 @@ pub fn is_local(address: IpAddr) -> bool {
     find_source().is_ok_and(|used| used.ip() == address)
 }
 
+/// Returns the IP address of a socket address, or `None` for another family.
+pub fn ip_address(address: SockaddrStorage) -> Option<IpAddr> {
+    match address.as_sockaddr_in() {
+        Some(ipv4) => Some(ipv4.ip().into()),
+        None => Some(address.as_sockaddr_in6()?.ip().into()),
+    }
+}
+
 /// Returns those of `addresses` that no interface has. Blocks while it lists all addresses of the
 /// host.
 pub fn find_unassigned(addresses: impl Iterator<Item = IpAddr>) -> io::Result<Vec<IpAddr>> {
     let assigned: BTreeSet<_> = getifaddrs()?
-        .filter_map(|entry| {
-            let address = entry.address?;
-            let v4 = address.as_sockaddr_in().map(|v4| IpAddr::from(v4.ip()));
-            v4.or_else(|| address.as_sockaddr_in6().map(|v6| v6.ip().into()))
-        })
+        .filter_map(|entry| ip_address(entry.address?))
         .collect();
 
     // The whole loopback prefix is local.

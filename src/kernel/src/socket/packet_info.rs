@@ -1,5 +1,6 @@
 //! Receives a datagram together with its destination address, interface and TTL.
 
+use crate::address::ip_address;
 use nix::sys::socket::{ControlMessageOwned, MsgFlags, SockaddrStorage, recvmsg};
 use std::io::{self, IoSliceMut};
 use std::net::IpAddr;
@@ -51,7 +52,7 @@ pub fn receive(socket: &impl AsRawFd, buffer: &mut [u8]) -> io::Result<Option<Pa
         }
     }
 
-    let Some(source) = message.address.as_ref().and_then(ip_address) else {
+    let Some(source) = message.address.and_then(ip_address) else {
         return Ok(None);
     };
     let Some(destination) = destination else {
@@ -68,11 +69,4 @@ pub fn receive(socket: &impl AsRawFd, buffer: &mut [u8]) -> io::Result<Option<Pa
         interface,
         length: message.bytes,
     }))
-}
-
-fn ip_address(address: &SockaddrStorage) -> Option<IpAddr> {
-    match address.as_sockaddr_in() {
-        Some(ipv4) => Some(IpAddr::V4(ipv4.ip())),
-        None => Some(IpAddr::V6(address.as_sockaddr_in6()?.ip())),
-    }
 }

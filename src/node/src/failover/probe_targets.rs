@@ -11,6 +11,7 @@ use crate::cluster::facts::{ADDRESSES, HostsByLan, LAN_HOSTS, LINK_STATES};
 use hamesh_config::Config;
 use hamesh_director::{LanId, LanScan, PortId, PortMap};
 use hamesh_gossip::{Facts, Gossip};
+use hamesh_kernel::address::ip_address;
 use hamesh_kernel::link;
 use hamesh_kernel::neighbour::{NeighbourEntry, NeighbourTables};
 use hamesh_kernel::socket::sample_unicast_traffic;
@@ -21,7 +22,6 @@ use hamesh_state::command::{Family, NodeId, Role};
 use hamesh_vrrp::lan::reachability::ProbeTargets;
 use ipnet::IpNet;
 use nix::ifaddrs::{InterfaceAddress, getifaddrs};
-use nix::sys::socket::SockaddrStorage;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
@@ -485,13 +485,6 @@ fn own_addresses() -> io::Result<Vec<OwnAddress>> {
         }
     }
     Ok(addresses)
-}
-
-fn ip_address(address: SockaddrStorage) -> Option<IpAddr> {
-    match address.as_sockaddr_in() {
-        Some(ipv4) => Some(ipv4.ip().into()),
-        None => Some(address.as_sockaddr_in6()?.ip().into()),
-    }
 }
 
 fn is_link_local(address: IpAddr) -> bool {
