@@ -1,5 +1,6 @@
 //! The network addresses of a member: one for each redundant link.
 
+use derive_more::Display;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -106,12 +107,13 @@ impl LinkAddress {
 
 /// An IP address or a host name, with a port: `10.0.0.11:7112`, `[fd00::11]:7112` or
 /// `lb1.example.com:7112`.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum DialAddress {
     /// An IP address and port.
     Ip(SocketAddr),
     /// A host name and port.
+    #[display("{_0}:{_1}")]
     Name(String, u16),
 }
 
@@ -179,15 +181,6 @@ impl TryFrom<String> for DialAddress {
 impl From<DialAddress> for String {
     fn from(address: DialAddress) -> Self {
         address.to_string()
-    }
-}
-
-impl fmt::Display for DialAddress {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Ip(address) => address.fmt(f),
-            Self::Name(host, port) => write!(f, "{host}:{port}"),
-        }
     }
 }
 

@@ -8,12 +8,12 @@
 use super::interfaces::{self, InterfaceAddress};
 use super::schema::{Config, InstanceConfig, LocalService, ServiceConfig, VipMode};
 use super::source::FileSource;
+use derive_more::Display;
 use hamesh_model::InstanceName;
 use hamesh_model::address::Mac;
 use hamesh_model::ipvs::{Forwarding, Protocol, ServiceKey};
 use hamesh_state::command::{Family, Role};
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::net::IpAddr;
 
 /// A persistent TCP service on this port also balances the data connections, on other ports.
@@ -23,7 +23,11 @@ type Instances = BTreeMap<InstanceName, InstanceConfig>;
 type Services = BTreeMap<String, ServiceConfig>;
 
 /// A real server on this director that receives no traffic while another director holds the VIP.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, Display, PartialEq, Eq, PartialOrd, Ord)]
+#[display(
+    "the real server {address} is on this director, whose gate drops the packets for \
+     vip.{instance} while another director holds it"
+)]
 pub struct BlockedServer {
     address: IpAddr,
     instance: InstanceName,
@@ -40,19 +44,6 @@ enum Obstacle {
     /// The server or the address has appeared since the configuration was loaded.
     NotImplied,
     NoPriority,
-}
-
-impl fmt::Display for BlockedServer {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self {
-            address, instance, ..
-        } = self;
-        write!(
-            f,
-            "the real server {address} is on this director, whose gate drops the packets for \
-             vip.{instance} while another director holds it"
-        )
-    }
 }
 
 impl BlockedServer {

@@ -1,8 +1,8 @@
 //! Holds the result of a conversion or a merge, and prints it.
 
 use super::table::Table;
+use derive_more::Display;
 use hamesh_model::text::escape_controls;
-use std::fmt;
 use toml_edit::visit::{Visit, visit_table_like_kv};
 use toml_edit::{DocumentMut, Item};
 
@@ -18,7 +18,7 @@ const SCRIPT_DIFFERENCES: &str = "\
 ";
 
 /// The sections of a `cluster.toml`, in insertion order.
-#[derive(Default)]
+#[derive(Default, Display)]
 pub(super) struct Document(DocumentMut);
 
 impl Document {
@@ -49,12 +49,6 @@ impl Document {
         } else {
             ""
         }
-    }
-}
-
-impl fmt::Display for Document {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
     }
 }
 

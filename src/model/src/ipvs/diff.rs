@@ -3,23 +3,29 @@
 use super::table::{
     Endpoint, MAGLEV, MaglevEntry, MaglevLayout, RealServer, Service, ServiceKey, Settings, Table,
 };
+use derive_more::Display;
 use std::collections::BTreeMap;
-use std::fmt;
 
 /// One command to the kernel.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Display, PartialEq, Eq)]
 pub enum Change {
     /// Adds a service without servers.
+    #[display("add service {_0} with scheduler {}", _1.scheduler)]
     AddService(ServiceKey, Settings),
     /// Updates a service, keeping its servers and connections.
+    #[display("change service {_0} to scheduler {}", _1.scheduler)]
     SetService(ServiceKey, Settings),
     /// Removes a service and its servers.
+    #[display("remove service {_0}")]
     RemoveService(ServiceKey),
     /// Adds a server to a service.
+    #[display("add server {_1} to {_0} with weight {}", _2.weight)]
     AddServer(ServiceKey, Endpoint, RealServer),
     /// Updates a server, keeping its connections.
+    #[display("change server {_1} of {_0} to weight {}", _2.weight)]
     SetServer(ServiceKey, Endpoint, RealServer),
     /// Removes a server. Its connections are no longer forwarded.
+    #[display("remove server {_1} of {_0}")]
     RemoveServer(ServiceKey, Endpoint),
 }
 
@@ -74,37 +80,6 @@ impl Change {
                     layout.remove(*endpoint);
                 }
             }
-        }
-    }
-}
-
-impl fmt::Display for Change {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::AddService(key, settings) => {
-                write!(f, "add service {key} with scheduler {}", settings.scheduler)
-            }
-            Self::SetService(key, settings) => write!(
-                f,
-                "change service {key} to scheduler {}",
-                settings.scheduler
-            ),
-            Self::RemoveService(key) => write!(f, "remove service {key}"),
-            Self::AddServer(key, endpoint, server) => {
-                write!(
-                    f,
-                    "add server {endpoint} to {key} with weight {}",
-                    server.weight
-                )
-            }
-            Self::SetServer(key, endpoint, server) => {
-                write!(
-                    f,
-                    "change server {endpoint} of {key} to weight {}",
-                    server.weight
-                )
-            }
-            Self::RemoveServer(key, endpoint) => write!(f, "remove server {endpoint} of {key}"),
         }
     }
 }
