@@ -1,6 +1,6 @@
 //! The addresses of the host's interfaces, and the selection of a VIP's interface from them.
 
-use hamesh_model::address::Mac;
+use hamesh_model::address::{Mac, is_ipv6_link_local};
 use ipnet::IpNet;
 use nix::sys::socket::SockaddrStorage;
 use serde::{Deserialize, Serialize};
@@ -78,8 +78,7 @@ fn to_ip(address: SockaddrStorage) -> Option<IpAddr> {
 }
 
 fn is_routable(ip: IpAddr) -> bool {
-    let is_link_local = matches!(ip, IpAddr::V6(v6) if v6.is_unicast_link_local());
-    !ip.is_loopback() && !is_link_local
+    !ip.is_loopback() && !is_ipv6_link_local(ip)
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use super::schema::{Config, InstanceConfig, LocalService, ServiceConfig, VipMode
 use super::source::FileSource;
 use derive_more::Display;
 use hamesh_model::InstanceName;
-use hamesh_model::address::Mac;
+use hamesh_model::address::{Mac, is_ipv6_link_local};
 use hamesh_model::ipvs::{Forwarding, Protocol, ServiceKey};
 use hamesh_state::command::{Family, Role};
 use std::collections::{BTreeMap, BTreeSet};
@@ -232,9 +232,8 @@ fn find_balanced(
             ServiceKey::Address(..) => {}
             ServiceKey::Mark(_, family) => {
                 for (&vip, name) in vips {
-                    let is_link_local = matches!(vip, IpAddr::V6(ip) if ip.is_unicast_link_local());
                     if Family::of(vip) == family
-                        && !is_link_local
+                        && !is_ipv6_link_local(vip)
                         && may_be_marked(service, instances, name)
                     {
                         balanced.push(LocalService {

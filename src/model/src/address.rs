@@ -20,6 +20,11 @@ pub fn has_broadcast(net: IpNet) -> bool {
     net.addr().is_ipv4() && net.prefix_len() < 31
 }
 
+/// Whether `ip` is in `fe80::/10`.
+pub fn is_ipv6_link_local(ip: IpAddr) -> bool {
+    matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local())
+}
+
 /// An address to assign to an interface.
 #[derive(Clone, Copy, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[display("{address}/{prefix_len}")]

@@ -5,7 +5,7 @@ use super::resource::ResourceConfig;
 use super::track::Track;
 use derive_more::Display;
 use hamesh_model::InstanceName;
-use hamesh_model::address::{AddressAttributes, Mac, Vip};
+use hamesh_model::address::{AddressAttributes, Mac, Vip, is_ipv6_link_local};
 use hamesh_model::ipvs::Protocol;
 use hamesh_model::route::Routing;
 use hamesh_state::command::{Family, GroupDefinition, GroupName, Zone};
@@ -152,8 +152,7 @@ pub struct LocalService {
 impl InstanceConfig {
     /// Whether `host` is link-local, or in the subnet of a VIP on the primary interface.
     pub fn is_beside_vips(&self, host: IpAddr) -> bool {
-        let is_link_local = matches!(host, IpAddr::V6(host) if host.is_unicast_link_local());
-        is_link_local
+        is_ipv6_link_local(host)
             || self
                 .addresses_on(&self.interface)
                 .any(|vip| vip.network().contains(&host))

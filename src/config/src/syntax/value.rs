@@ -6,6 +6,7 @@
 use crate::diagnostic::{Diagnostic, ParseContext, Span, Spanned};
 use crate::schema::BFD_IDLE_TX;
 use data_encoding::HEXLOWER_PERMISSIVE;
+use hamesh_model::address::is_ipv6_link_local;
 use hamesh_model::ipvs::Granularity;
 use hamesh_model::text::escape_controls;
 use ipnet::IpNet;
@@ -48,11 +49,6 @@ pub fn parse_prefix(text: &str) -> Option<IpNet> {
 
     let address: IpAddr = text.parse().ok()?;
     Some(IpNet::from(address))
-}
-
-/// Whether `ip` is in `fe80::/10`.
-pub fn is_ipv6_link_local(ip: IpAddr) -> bool {
-    matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local())
 }
 
 /// An address on an interface. Two uses of an address conflict if these values are equal.

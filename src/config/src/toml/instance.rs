@@ -8,6 +8,7 @@ use crate::diagnostic::{Diagnostic, ParseContext, Spanned};
 use crate::raw::{NodeOverrides, RawInstance, RawSyncGroup};
 use crate::schema::{DEFAULT_ADVERT_INTERVAL, DEFAULT_PRIORITY, VipEntry, VipMode};
 use crate::syntax::{self, HMAC_MODES, HMAC_WINDOW_SECS, MAX_DELAY, MAX_GARP_REFRESH};
+use hamesh_model::address::is_ipv6_link_local;
 use hamesh_model::link::LOOPBACK;
 use hamesh_model::route::Routing;
 use hamesh_model::text::name_misleading;
@@ -356,7 +357,7 @@ fn read_legacy_peer(
     let expected = match multicast_family {
         Some(Family::V4) if !peer.is_ipv4() => "IPv4 address",
         // RFC 9568 section 5.1.2.1.
-        Some(Family::V6) if !syntax::is_ipv6_link_local(peer) => "link-local IPv6 address",
+        Some(Family::V6) if !is_ipv6_link_local(peer) => "link-local IPv6 address",
         Some(_) | None => return Some(peer),
     };
 

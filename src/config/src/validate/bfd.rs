@@ -3,7 +3,8 @@
 use crate::diagnostic::{ParseContext, Spanned};
 use crate::raw::RawBfd;
 use crate::schema::{ANY_HOPS, BfdConfig};
-use crate::syntax::{is_interface_name, is_ipv6_link_local};
+use crate::syntax::is_interface_name;
+use hamesh_model::address::is_ipv6_link_local;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 

@@ -5,8 +5,8 @@ use crate::raw::RawInstance;
 use crate::schema::{VipEntry, VipMode};
 use crate::syntax::{
     MAX_GROUP_NAME_LEN, ScopedAddress, check_interface_name, is_advert_group, is_group_name_char,
-    is_ipv6_link_local,
 };
+use hamesh_model::address::is_ipv6_link_local;
 use hamesh_state::command::Family;
 use hamesh_vrrp::Version;
 use hamesh_vrrp::advert::MAX_ADDRESSES;

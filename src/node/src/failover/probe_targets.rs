@@ -17,7 +17,7 @@ use hamesh_kernel::neighbour::{NeighbourEntry, NeighbourTables};
 use hamesh_kernel::socket::sample_unicast_traffic;
 use hamesh_kernel::timer::Timer;
 use hamesh_model::InstanceName;
-use hamesh_model::address::Mac;
+use hamesh_model::address::{Mac, is_ipv6_link_local};
 use hamesh_state::command::{Family, NodeId, Role};
 use hamesh_vrrp::lan::reachability::ProbeTargets;
 use ipnet::IpNet;
@@ -408,7 +408,7 @@ impl Freshness {
             return Self::Reachable;
         }
         Self::Stale {
-            is_link_local: entry.address.is_some_and(is_link_local),
+            is_link_local: entry.address.is_some_and(is_ipv6_link_local),
             age: entry.age,
         }
     }
@@ -480,15 +480,11 @@ impl OwnAddress {
 fn own_addresses() -> io::Result<Vec<OwnAddress>> {
     let mut addresses = Vec::new();
     for own in getifaddrs()?.filter_map(OwnAddress::from_entry) {
-        if !own.address.is_loopback() && !is_link_local(own.address) {
+        if !own.address.is_loopback() && !is_ipv6_link_local(own.address) {
             addresses.push(own);
         }
     }
     Ok(addresses)
-}
-
-fn is_link_local(address: IpAddr) -> bool {
-    matches!(address, IpAddr::V6(address) if address.is_unicast_link_local())
 }
 
 #[cfg(test)]
