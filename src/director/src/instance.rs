@@ -36,7 +36,7 @@ use hamesh_vrrp::mismatch::IncompatibleAdvert;
 use hamesh_vrrp::router::{self, BackupState, ExternalMaster, Parameters, Router, State};
 use hamesh_vrrp::statistics::{Counter, Statistics};
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 use std::time::Duration;
 
 /// The priority that is advertised while this director reaches too few real servers.
@@ -1225,8 +1225,5 @@ fn notification_kind(state: State) -> Option<EventKind> {
 /// A missing `source` becomes the unspecified address. That address is never sent, because an
 /// instance without a source is in FAULT.
 fn router_parameters(config: &InstanceConfig, source: Option<IpAddr>) -> Option<Parameters> {
-    config.router_parameters(source.unwrap_or(match config.family {
-        Family::V4 => Ipv4Addr::UNSPECIFIED.into(),
-        Family::V6 => Ipv6Addr::UNSPECIFIED.into(),
-    }))
+    config.router_parameters(source.unwrap_or(config.family.unspecified()))
 }

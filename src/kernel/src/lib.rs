@@ -2,6 +2,7 @@
 //! processes, scheduling, timers, memory, the watchdog, the lease clocks and the lease record.
 
 pub mod address;
+mod bpf;
 pub mod clock;
 pub mod command_line;
 mod error;

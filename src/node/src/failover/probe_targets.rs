@@ -11,18 +11,18 @@ use crate::cluster::facts::{ADDRESSES, HostsByLan, LAN_HOSTS, LINK_STATES};
 use hamesh_config::Config;
 use hamesh_director::{LanId, LanScan, PortId, PortMap};
 use hamesh_gossip::{Facts, Gossip};
+use hamesh_kernel::address::ip_address;
 use hamesh_kernel::link;
 use hamesh_kernel::neighbour::{NeighbourEntry, NeighbourTables};
 use hamesh_kernel::socket::sample_unicast_traffic;
 use hamesh_kernel::timer::Timer;
 use hamesh_model::InstanceName;
-use hamesh_model::address::Mac;
+use hamesh_model::address::{Mac, is_ipv6_link_local};
 use hamesh_state::address::Family;
 use hamesh_state::command::{NodeId, Role};
 use hamesh_vrrp::lan::reachability::ProbeTargets;
 use ipnet::IpNet;
 use nix::ifaddrs::{InterfaceAddress, getifaddrs};
-use nix::sys::socket::SockaddrStorage;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
@@ -409,7 +409,7 @@ impl Freshness {
             return Self::Reachable;
         }
         Self::Stale {
-            is_link_local: entry.address.is_some_and(is_link_local),
+            is_link_local: entry.address.is_some_and(is_ipv6_link_local),
             age: entry.age,
         }
     }
@@ -481,22 +481,11 @@ impl OwnAddress {
 fn own_addresses() -> io::Result<Vec<OwnAddress>> {
     let mut addresses = Vec::new();
     for own in getifaddrs()?.filter_map(OwnAddress::from_entry) {
-        if !own.address.is_loopback() && !is_link_local(own.address) {
+        if !own.address.is_loopback() && !is_ipv6_link_local(own.address) {
             addresses.push(own);
         }
     }
     Ok(addresses)
-}
-
-fn ip_address(address: SockaddrStorage) -> Option<IpAddr> {
-    match address.as_sockaddr_in() {
-        Some(ipv4) => Some(ipv4.ip().into()),
-        None => Some(address.as_sockaddr_in6()?.ip().into()),
-    }
-}
-
-fn is_link_local(address: IpAddr) -> bool {
-    matches!(address, IpAddr::V6(address) if address.is_unicast_link_local())
 }
 
 #[cfg(test)]
