@@ -25,7 +25,6 @@ use hamesh_model::event::{Event, EventKind, Subject};
 use hamesh_model::link::Link;
 use hamesh_model::route::{Route, Routing};
 use hamesh_model::track::{PathState, TrackEffect};
-use hamesh_state::address::Family;
 use hamesh_state::cause::Fault;
 use hamesh_state::command::{FencingToken, GroupDefinition, NodeId};
 use hamesh_vrrp::OWNER_PRIORITY;
