@@ -6,13 +6,14 @@
 //! trial also flushes the rule set. A trial is inconclusive if the client itself was delayed.
 
 use anyhow::{Context, Result, ensure};
-use hamesh_gate::lease_now;
 use hamesh_gate::{Gate, GateConfig};
+use hamesh_kernel::clock::lease_now;
 use hamesh_kernel::realtime;
 use hamesh_lab::gate_fixture::GateFixture;
 use hamesh_lab::host::Netns;
 use hamesh_lab::{VIP, VIP6};
-use hamesh_state::command::{Family, GateId, GroupDefinition};
+use hamesh_state::address::Family;
+use hamesh_state::command::{GateId, GroupDefinition};
 use rtnetlink::LinkVeth;
 use rustix::time::{ClockId, clock_gettime};
 use std::net::{IpAddr, Ipv6Addr};

@@ -1,9 +1,43 @@
-//! The network addresses of a member: one for each redundant link.
+//! IP address families, and the network addresses of a member: one for each redundant link.
 
+use derive_more::Display;
 use serde::{Deserialize, Serialize};
 use std::fmt;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::str::FromStr;
+
+/// An IP address family.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
+pub enum Family {
+    /// IPv4.
+    #[default]
+    V4,
+    /// IPv6.
+    V6,
+}
+
+impl Family {
+    /// Both families.
+    pub const ALL: [Self; 2] = [Self::V4, Self::V6];
+
+    /// Returns the family of `address`.
+    pub const fn of(address: IpAddr) -> Self {
+        match address {
+            IpAddr::V4(_) => Self::V4,
+            IpAddr::V6(_) => Self::V6,
+        }
+    }
+
+    /// Returns the wildcard address, `0.0.0.0` or `::`.
+    pub const fn unspecified(self) -> IpAddr {
+        match self {
+            Self::V4 => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
+            Self::V6 => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
+        }
+    }
+}
 
 /// The maximum number of links of a node. Each link carries a copy of all mesh traffic.
 pub const MAX_LINKS: usize = 4;
@@ -106,12 +140,13 @@ impl LinkAddress {
 
 /// An IP address or a host name, with a port: `10.0.0.11:7112`, `[fd00::11]:7112` or
 /// `lb1.example.com:7112`.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum DialAddress {
     /// An IP address and port.
     Ip(SocketAddr),
     /// A host name and port.
+    #[display("{_0}:{_1}")]
     Name(String, u16),
 }
 
@@ -179,15 +214,6 @@ impl TryFrom<String> for DialAddress {
 impl From<DialAddress> for String {
     fn from(address: DialAddress) -> Self {
         address.to_string()
-    }
-}
-
-impl fmt::Display for DialAddress {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Ip(address) => address.fmt(f),
-            Self::Name(host, port) => write!(f, "{host}:{port}"),
-        }
     }
 }
 

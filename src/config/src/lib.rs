@@ -40,7 +40,7 @@ mod validate;
 
 pub use check::{CheckReport, check};
 pub use convert::{
-    ConvertOptions, Merged, convert, convert_loaded, find_changes, merge, secret_files,
+    ConvertOptions, Merged, conversion_changes, convert, convert_loaded, merge, secret_files,
 };
 pub use diagnostic::{ConfigErrors, Diagnostic, Severity, Span};
 pub use host::missing_interfaces;

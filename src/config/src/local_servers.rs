@@ -8,12 +8,13 @@
 use super::interfaces::{self, InterfaceAddress};
 use super::schema::{Config, InstanceConfig, LocalService, ServiceConfig, VipMode};
 use super::source::FileSource;
+use derive_more::Display;
 use hamesh_model::InstanceName;
-use hamesh_model::address::Mac;
+use hamesh_model::address::{Mac, is_ipv6_link_local};
 use hamesh_model::ipvs::{Forwarding, Protocol, ServiceKey};
-use hamesh_state::command::{Family, Role};
+use hamesh_state::address::Family;
+use hamesh_state::command::Role;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::net::IpAddr;
 
 /// A persistent TCP service on this port also balances the data connections, on other ports.
@@ -23,7 +24,11 @@ type Instances = BTreeMap<InstanceName, InstanceConfig>;
 type Services = BTreeMap<String, ServiceConfig>;
 
 /// A real server on this director that receives no traffic while another director holds the VIP.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, Display, PartialEq, Eq, PartialOrd, Ord)]
+#[display(
+    "the real server {address} is on this director, whose gate drops the packets for \
+     vip.{instance} while another director holds it"
+)]
 pub struct BlockedServer {
     address: IpAddr,
     instance: InstanceName,
@@ -40,19 +45,6 @@ enum Obstacle {
     /// The server or the address has appeared since the configuration was loaded.
     NotImplied,
     NoPriority,
-}
-
-impl fmt::Display for BlockedServer {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self {
-            address, instance, ..
-        } = self;
-        write!(
-            f,
-            "the real server {address} is on this director, whose gate drops the packets for \
-             vip.{instance} while another director holds it"
-        )
-    }
 }
 
 impl BlockedServer {
@@ -241,9 +233,8 @@ fn find_balanced(
             ServiceKey::Address(..) => {}
             ServiceKey::Mark(_, family) => {
                 for (&vip, name) in vips {
-                    let is_link_local = matches!(vip, IpAddr::V6(ip) if ip.is_unicast_link_local());
                     if Family::of(vip) == family
-                        && !is_link_local
+                        && !is_ipv6_link_local(vip)
                         && may_be_marked(service, instances, name)
                     {
                         balanced.push(LocalService {

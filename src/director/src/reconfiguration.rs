@@ -22,7 +22,8 @@ use hamesh_fencing::clock::{LeaseInstant, earliest};
 use hamesh_fencing::holder::Holder;
 use hamesh_model::InstanceName;
 use hamesh_model::address::format_addresses;
-use hamesh_state::command::{Family, GroupDefinition};
+use hamesh_state::address::Family;
+use hamesh_state::command::GroupDefinition;
 use hamesh_state::state::State;
 use std::cell::LazyCell;
 use std::collections::{BTreeSet, VecDeque};
@@ -200,6 +201,8 @@ impl Reconfiguration {
     /// Takes the next step. Call this only while the holder has no queued events, so that the
     /// holder's claims are up to date.
     pub(super) fn poll(&mut self, parts: &mut Parts<'_>) {
+        debug_assert!(!parts.cx.has_holder_events());
+
         if parts.cx.take_expired(&mut self.update_local_routes_at) {
             let addresses = localnode_addresses(parts.instances.config());
             self.local_routes_update = Some(parts.cx.start(Operation::SetLocalRoutes(addresses)));

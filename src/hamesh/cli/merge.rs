@@ -7,11 +7,11 @@ use super::options::ConfigOption;
 use super::upgrade::reload;
 use crate::setup::files;
 use anyhow::Context;
+use hamesh_admin::api::command::AdminCommand;
+use hamesh_admin::api::revisions::MemberConfigs;
 use hamesh_config::{Config, Merged};
 use hamesh_kernel::files::{PRIVATE_MODE, write_atomically};
 use hamesh_model::text::quote_path;
-use hamesh_node::admin::api::command::AdminCommand;
-use hamesh_node::admin::api::revisions::MemberConfigs;
 use hamesh_node::host::allow_list::{AllowList, list_items};
 use std::path::Path;
 use toml_edit::DocumentMut;
@@ -96,7 +96,7 @@ fn install(client: &Client, node_file: &Path) -> Result<(), Failure> {
         )));
     }
 
-    for change in hamesh_config::find_changes(&hamesh_config::convert_loaded(&config)) {
+    for change in hamesh_config::conversion_changes(&config) {
         eprintln!("warning: {change}");
     }
     println!(

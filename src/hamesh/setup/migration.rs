@@ -16,7 +16,7 @@ use hamesh_kernel::ipvs::Ipvs;
 use hamesh_mesh::transport::lease_address;
 use hamesh_node::failover;
 use hamesh_node::host::keepalived::Keepalived;
-use hamesh_node::process::daemon::data_dir::DataDir;
+use hamesh_process::daemon::data_dir::DataDir;
 use nix::net::if_::if_nametoindex;
 use serde::{Deserialize, Serialize};
 use std::net::UdpSocket;
@@ -210,7 +210,7 @@ fn stop_and_leave(data_dir: &Path) -> Result<bool> {
     DataDir::enter(data_dir, DataDir::request_leave)?;
     let stopped = HAMESH.stop();
 
-    let was_removed = DataDir::enter(data_dir, |entered| anyhow::Ok(entered.finish_leave()));
+    let was_removed = DataDir::enter(data_dir, DataDir::finish_leave);
     stopped.and(was_removed)
 }
 

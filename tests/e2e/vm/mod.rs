@@ -5,12 +5,13 @@
 //! host, because hamesh closes its gate when one nftables update takes more than about 1% of the
 //! lease.
 //!
-//! To run a single check: `tests/lab/vm boot --virtual-time target/debug/deps/e2e-HASH
+//! To run a single check: `src/lab/vm boot --virtual-time target/debug/deps/e2e-HASH
 //! MODULE::CHECK`.
 
 mod anycast;
 mod clocks;
 pub mod daemon;
+mod dashboard;
 mod deployment;
 mod failed_server;
 mod interfaces;
@@ -46,6 +47,11 @@ struct Check<Body = fn(&Path) -> Result<()>> {
     name: &'static str,
     body: Body,
 }
+
+/// Ends a check that the guest's kernel cannot run. The text names the missing prerequisite.
+#[derive(Debug, thiserror::Error)]
+#[error("needs {0}")]
+struct NotRun(&'static str);
 
 /// Lists checks, each named after its function.
 macro_rules! checks {
@@ -111,6 +117,7 @@ const FULL_BOOTS: &[Boot] = &[
         checks: checks![
             traffic::nat_balances_sctp,
             schedulers::each_scheduler_follows_its_policy,
+            schedulers::twos_uses_both_servers,
             schedulers::thresholds_limit_connections,
             schedulers::persistence_granularity_groups_clients,
             schedulers::one_packet_schedules_each_datagram,
@@ -204,6 +211,12 @@ const FULL_BOOTS: &[Boot] = &[
         vm: GUEST,
         programs: &["ip", "sysctl", "nginx"],
         checks: checks![recipe::direct_routing_balances_and_fails_over],
+    },
+    Boot {
+        name: "vm::dashboard_graphs_real_traffic",
+        vm: GUEST,
+        programs: &["ip", "nginx", "chromium", "chromedriver"],
+        checks: checks![dashboard::graphs_follow_the_traffic],
     },
     Boot {
         name: "vm::demo_balances_requests",
@@ -309,6 +322,14 @@ pub fn guest_main() -> Result<()> {
 fn run_and_report(name: &str, body: impl FnOnce() -> Result<()>) -> Result<()> {
     let start = Instant::now();
     let result = body();
+    if let Err(error) = &result
+        && error.is::<NotRun>()
+    {
+        // `tests/run` repeats this line if .config/nextest.toml shows the output of the test case.
+        println!("NOT RUN: {name}: {error}");
+        return Ok(());
+    }
+
     println!(
         "{name}: {} ({:.1} s)",
         if result.is_ok() { "ok" } else { "FAILED" },

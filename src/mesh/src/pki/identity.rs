@@ -21,8 +21,10 @@ use super::authority::{
 };
 use super::credentials::Credentials;
 use super::parsed::ParsedCredentials;
+use data_encoding::HEXLOWER_PERMISSIVE;
 use hamesh_kernel::files::{create_private_directory, read_limited, write_atomically};
 use hamesh_kernel::random;
+use hamesh_kernel::thread::lock;
 use hamesh_model::digest::sha256;
 use hamesh_state::address::MeshAddress;
 use hamesh_state::command::{ClusterEpoch, ClusterId, LogOrigin, NodeId, Role, to_hex};
@@ -302,7 +304,7 @@ impl Identity {
         data_dir: &Path,
         change: impl FnOnce(&mut Credentials) -> Result<(), E>,
     ) -> Result<(), E> {
-        let _updating = self.updating.lock().unwrap_or_else(PoisonError::into_inner);
+        let _updating = lock(&self.updating);
 
         let old = self.credentials();
         let mut new = Credentials::clone(&old);
@@ -699,7 +701,6 @@ impl RecordFile {
 /// The format of `members.toml`.
 #[derive(Serialize, Deserialize)]
 struct MembersFile {
-    #[serde(default)]
     member: Vec<MemberEntry>,
 }
 
@@ -708,7 +709,6 @@ struct MembersFile {
 #[serde(deny_unknown_fields)]
 struct MemberEntry {
     id: u64,
-    #[serde(default)]
     name: String,
     role: Role,
     address: MeshAddress,
@@ -731,20 +731,12 @@ impl MemberEntry {
 
     /// Returns the member, or `None` if its key is not 64 hexadecimal digits.
     fn parse(&self) -> Option<(NodeId, Peer)> {
-        let mut key = KeyHash::default();
-        if self.key.len() != 2 * key.len() {
-            return None;
-        }
-
-        for (index, byte) in key.iter_mut().enumerate() {
-            *byte = u8::from_str_radix(self.key.get(index * 2..index * 2 + 2)?, 16).ok()?;
-        }
-
+        let key = HEXLOWER_PERMISSIVE.decode(self.key.as_bytes()).ok()?;
         let peer = Peer {
             name: self.name.clone(),
             role: self.role,
             address: self.address.clone(),
-            key,
+            key: KeyHash::try_from(key).ok()?,
             incarnation: self.incarnation,
         };
         Some((NodeId(self.id), peer))

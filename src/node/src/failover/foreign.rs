@@ -7,7 +7,8 @@ use hamesh_kernel::address::{Addresses, AssignedAddress};
 use hamesh_kernel::link::{self, Links};
 use hamesh_kernel::ownership::Origin;
 use hamesh_model::address::Vip;
-use hamesh_state::command::{Family, Role};
+use hamesh_state::address::Family;
+use hamesh_state::command::Role;
 use ipnet::IpNet;
 use nix::net::if_::if_indextoname;
 use std::collections::BTreeSet;
@@ -150,7 +151,7 @@ pub(super) fn left_by_keepalived(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::resolve_config;
+    use hamesh_testing::resolve_config;
     use hamesh_testing::veth::{ip, with_veth_pair};
 
     #[test]

@@ -6,6 +6,7 @@ use super::event_loop::{Command, Commands, EventLoop, FailoverStatus, StatusOrde
 use super::executor::{Executor, LinkStateUpdate, Outputs};
 use super::lease_service::LeaseInputs;
 use super::probe_targets::Scanner;
+use super::resume::NoOtherMaster;
 use super::resume::prepare_host;
 use crate::cluster::facts::{LINK_STATES, peer_links};
 use crate::host::privsep::{self, ReportWriter};
@@ -14,8 +15,9 @@ use hamesh_config::Config;
 use hamesh_director::{Event, KnownRevision, PeerLinks, ResourceReport, StartMode};
 use hamesh_fencing::pair::EpochChange;
 use hamesh_fencing::tie_breaker::RehearsalResult;
-use hamesh_gate::{Gate, lease_now};
+use hamesh_gate::Gate;
 use hamesh_gossip::{Gossip, live_facts};
+use hamesh_kernel::clock::lease_now;
 use hamesh_kernel::realtime;
 use hamesh_kernel::socket::LanSearch;
 use hamesh_kernel::watchdog::Watchdog;
@@ -47,6 +49,7 @@ const MAX_PEER_LINKS_PAUSE: Duration = Duration::from_millis(200);
 ///
 /// Call this before anything slow, such as opening the Raft log.
 pub async fn recover(
+    _: &NoOtherMaster,
     config: Arc<Config>,
     lvs: Lvs,
     reports: ReportWriter,

@@ -3,12 +3,12 @@
 use super::error::FailoverError;
 use hamesh_director::LinkSpec;
 use hamesh_fencing::clock::LeaseInstant;
-use hamesh_gate::lease_now;
+use hamesh_kernel::clock::lease_now;
 use hamesh_kernel::socket::{Encapsulation, Frames, NeighbourSocket, VrrpSocket, mac_address};
 use hamesh_kernel::sysctl;
 use hamesh_kernel::thread::lock;
 use hamesh_model::address::Interface;
-use hamesh_state::command::Family;
+use hamesh_state::address::Family;
 use hamesh_vrrp::neighbour::NeighbourMessage;
 use std::collections::BTreeMap;
 use std::io;

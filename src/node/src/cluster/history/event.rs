@@ -1,6 +1,7 @@
 //! The entries of the history. Their JSON field names are a stable interface.
 
 use crate::cluster::timestamp;
+use crate::problem::Severity;
 use derive_more::Display;
 use hamesh_config::VipMode;
 use hamesh_model::text::single_line;
@@ -154,21 +155,6 @@ pub enum EventKind {
     Problem,
 }
 
-/// How much attention an event or a problem needs.
-#[derive(
-    Clone, Copy, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema,
-)]
-#[serde(rename_all = "lowercase")]
-#[display(rename_all = "lowercase")]
-pub enum Severity {
-    /// Service and redundancy are unaffected.
-    Info,
-    /// Something has failed, or one more failure would cause an outage.
-    Warning,
-    /// Clients are not served, or two hosts may serve one VIP.
-    Critical,
-}
-
 /// A change of the holder of a lease.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Transfer {
@@ -215,6 +201,14 @@ impl Transfer {
             outage_ms: None,
             unknown_ms: None,
             lease: None,
+        }
+    }
+
+    pub(super) fn with_gap(self, outage_ms: Option<u64>, unknown_ms: Option<u64>) -> Self {
+        Self {
+            outage_ms,
+            unknown_ms,
+            ..self
         }
     }
 }
@@ -297,7 +291,12 @@ impl NewEvent {
         };
         let (vip, subject) = anycast.unwrap_or((group, group));
 
-        let message = describe_change(&transfer, mode, vip);
+        let change = describe_change(&transfer, mode, vip);
+        let message = match describe_gap(&transfer) {
+            Some(gap) => format!("{change}; {gap}"),
+            None => change,
+        };
+
         let Self(event) = Self::new(EventKind::Vip, code, severity, subject, message);
         Self(Event {
             transfer: Some(Transfer {
@@ -316,27 +315,6 @@ impl NewEvent {
         })
     }
 
-    /// Sets [`Transfer::outage_ms`] and [`Transfer::unknown_ms`], and states them in the message.
-    pub(super) fn with_gap(mut self, outage_ms: Option<u64>, unknown_ms: Option<u64>) -> Self {
-        let Some(transfer) = &mut self.0.transfer else {
-            return self;
-        };
-        transfer.outage_ms = outage_ms;
-        transfer.unknown_ms = unknown_ms;
-
-        let remark = match (outage_ms.map(format_ms), unknown_ms.map(format_ms)) {
-            (Some(outage), Some(unknown)) => {
-                format!("down for at least {outage}, and unknown for {unknown} before that")
-            }
-            (None, Some(unknown)) => format!("its service is unknown for the last {unknown}"),
-            // Without a next holder, the outage has not ended.
-            (Some(outage), None) if transfer.to.is_some() => format!("down for up to {outage}"),
-            (_, None) => return self,
-        };
-        self.0.message = single_line(&format!("{}; {remark}", self.0.message));
-        self
-    }
-
     /// Marks the event as [`Event::internal`].
     pub fn internal(self) -> Self {
         Self(Event {
@@ -351,6 +329,22 @@ impl NewEvent {
             time: timestamp::truncate(time, Unit::Millisecond),
             ..self.0
         })
+    }
+}
+
+/// States [`Transfer::outage_ms`] and [`Transfer::unknown_ms`].
+fn describe_gap(transfer: &Transfer) -> Option<String> {
+    let outage = transfer.outage_ms.map(format_ms);
+    let unknown = transfer.unknown_ms.map(format_ms);
+
+    match (outage, unknown) {
+        (Some(outage), Some(unknown)) => Some(format!(
+            "down for at least {outage}, and unknown for {unknown} before that"
+        )),
+        (None, Some(unknown)) => Some(format!("its service is unknown for the last {unknown}")),
+        // Without a next holder, the outage has not ended.
+        (Some(outage), None) if transfer.to.is_some() => Some(format!("down for up to {outage}")),
+        (_, None) => None,
     }
 }
 

@@ -35,7 +35,7 @@ type Connections = BTreeMap<NodeId, Option<ConnectionInfo>>;
 
 /// A request or a reply, encoded as JSON so that later versions can add fields.
 #[derive(Default, Serialize, Deserialize)]
-pub(crate) struct Message {
+pub struct Message {
     /// The sender's version vector.
     seen: VersionVector,
     /// Records that the recipient lacks. The first request has none, because the recipient's vector
@@ -279,9 +279,10 @@ fn take_bytes<'a, T: Clone + Serialize + 'a>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::history::event::{EventFilter, EventKind, NewEvent, Severity};
+    use crate::cluster::history::event::{EventFilter, EventKind, NewEvent};
     use crate::cluster::history::log::tests::record;
-    use crate::cluster::history::problem::Problem;
+    use crate::problem::Problem;
+    use crate::problem::Severity;
     use futures_util::FutureExt;
     use hamesh_state::codec::LEVELS;
     use std::cell::Cell;

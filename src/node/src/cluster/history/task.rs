@@ -1,17 +1,17 @@
 //! The history thread: it records changes of the replicated state, stores the history and
 //! replicates it.
 
-use super::event::{Event, EventKind, NewEvent, Severity, Transfer};
+use super::event::{Event, EventKind, NewEvent, Transfer};
 use super::file::HistoryFile;
 use super::handle::History;
 use super::members::membership_events;
-use super::problem::Problem;
 use super::replication::Replicator;
 use super::transfers::{HolderChange, find_changes, is_takeover};
 use crate::cluster::delegate::Delegates;
 use crate::cluster::facts::peer_links;
 use crate::cluster::handle::ClusterHandle;
 use crate::cluster::lost_changes::find_lost_changes;
+use crate::problem::{ProblemCode, Severity};
 use hamesh_config::Config;
 use hamesh_gossip::live_facts;
 use hamesh_kernel::thread::{self, lock};
@@ -335,7 +335,7 @@ impl Recorder {
             if !known.contains(&change) {
                 self.history.record(NewEvent::new(
                     EventKind::Config,
-                    Problem::CHANGE_LOST,
+                    &ProblemCode::ChangeLost.to_string(),
                     Severity::Warning,
                     "cluster",
                     change.to_string(),
@@ -344,12 +344,15 @@ impl Recorder {
         }
     }
 
-    /// Removes and returns the oldest `count` pending changes, except those that await a grant.
+    /// Removes and returns the oldest `count` pending changes, except those that may continue.
     fn take_due_changes(&mut self, count: usize) -> Vec<HolderChange> {
         let now = Timestamp::now();
-        self.pending
-            .extract_if(..count, |change| !change.awaits_grant(now))
-            .collect()
+        let is_due = |change: &mut HolderChange| {
+            let observed_grants = self.history.observed_grants(&change.group);
+            !change.awaits_grant(now)
+                && !change.awaits_heir(now, &self.view.state, &observed_grants)
+        };
+        self.pending.extract_if(..count, is_due).collect()
     }
 
     /// Logs `changes`, and records those that the history lacks.
@@ -364,6 +367,7 @@ impl Recorder {
             if let Some(known) = &known {
                 change.continue_from(known);
             }
+            change.add_interruptions(self.history.open_interruptions(&change.group));
 
             // This node may not have the group in its configuration, so fall back on the instances
             // that the directors gossip, and then on the group's name.
@@ -385,8 +389,9 @@ impl Recorder {
             let reports = self
                 .history
                 .reports_since(holder, change.released_at() - REPORT_WINDOW);
-            let ended_grants = self.history.ended_grants(&change.group);
-            let Some(event) = change.into_event(self.cluster.node, vips, &reports, &ended_grants)
+            let observed_grants = self.history.observed_grants(&change.group);
+            let Some(event) =
+                change.into_event(self.cluster.node, vips, &reports, &observed_grants)
             else {
                 continue;
             };

@@ -9,7 +9,7 @@ use crate::cluster::proposer::Proposer;
 use hamesh_director::membership::departure::{Departure, DepartureStep, successor_deadline};
 use hamesh_director::membership::planner::{Action, ClusterSnapshot, Planner, REACHABLE_WINDOW};
 use hamesh_fencing::clock::LeaseInstant;
-use hamesh_gate::lease_now;
+use hamesh_kernel::clock::lease_now;
 use hamesh_mesh::transport::PeerConnectivity;
 use hamesh_raft::{Raft, RaftStatus, ReplicationStatus};
 use hamesh_state::ClusterView;
@@ -120,7 +120,11 @@ impl MembershipManager {
         };
         let proposer = proposer.clone();
         let retry_for = Duration::ZERO;
-        tokio::spawn(async move { proposer.propose(command, retry_for).await.is_ok() });
+        tokio::spawn(async move {
+            if let Err(error) = proposer.propose(command, retry_for).await {
+                proposer.log_failure("announce the stop", &error);
+            }
+        });
     }
 
     /// Transfers leadership to another voter, if this node is the leader.

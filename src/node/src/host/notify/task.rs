@@ -2,9 +2,10 @@
 
 use super::fifo::Fifo;
 use super::leases::{LeaseTracker, RequiredLease};
-use super::notifier::{Action, Input, Mail, Notifier};
+use super::notifier::{Action, Input, Notifier};
 use super::scripts::{STOP_GRACE, ScriptRunner};
 use super::transition_log;
+use crate::host::privsep::Mail;
 use hamesh_balancer::ServiceChange;
 use hamesh_config::{Config, FifoTopic, InstanceNotify, MailConfig};
 use hamesh_kernel::process::{self, RunningCommand};
@@ -269,11 +270,11 @@ impl NotifyTask {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::resolve_config;
     use hamesh_config::{Loader, MemoryFiles};
     use hamesh_fencing::clock::LeaseInstant;
-    use hamesh_gate::lease_now;
+    use hamesh_kernel::clock::lease_now;
     use hamesh_model::event::{EventKind, LeaseEvent};
+    use hamesh_testing::resolve_config;
     use hamesh_testing::{TIMEOUT, wait_until};
     use std::fs;
     use std::io::{BufRead, BufReader};

@@ -7,7 +7,7 @@ use super::client::request_descriptor;
 use super::connection::{decode, encode, split_message};
 use super::protocol::Request;
 use hamesh_fencing::clock::LeaseInstant;
-use hamesh_gate::lease_now;
+use hamesh_kernel::clock::lease_now;
 use rustix::io::{ioctl_fionbio, ioctl_fionread};
 use std::io::{self, ErrorKind, PipeReader, PipeWriter, Read, Write};
 use std::os::fd::OwnedFd;
@@ -31,7 +31,7 @@ static WRITER: OnceLock<HeartbeatWriter> = OnceLock::new();
 /// Obtains the pipe from the supervisor, which blocks. The returned future sends heartbeats until
 /// the supervisor closes the pipe.
 pub fn connect_heartbeats() -> io::Result<impl Future<Output = ()>> {
-    let (descriptor, _) = request_descriptor(&Request::Heartbeats)?;
+    let (descriptor, _) = request_descriptor(Request::Heartbeats)?;
     let writer = WRITER.get_or_init(|| HeartbeatWriter(descriptor.into()));
 
     Ok(async move {

@@ -56,7 +56,6 @@ pub struct ResourceStatus {
     /// The error of the last check, or else the last failure that has not expired.
     pub error: Option<String>,
     /// The failures on this node as the holder, until they expire or are cleared.
-    #[serde(default)]
     pub failures: u32,
 }
 
@@ -79,7 +78,6 @@ pub enum ResourceState {
 
 /// A condition of an instance's resources that an operator should know about.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum ResourceProblem {
     #[error("{0}")]
     CheckError(ResourceFailure),

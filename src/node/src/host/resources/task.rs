@@ -6,7 +6,7 @@ use super::group::Action;
 use super::manager::{Manager, Pauses};
 use super::status::{ResourceFailure, Statuses, longest_stop};
 use hamesh_config::Config;
-use hamesh_gate::lease_now;
+use hamesh_kernel::clock::lease_now;
 use hamesh_kernel::thread::lock;
 use hamesh_model::InstanceName;
 use hamesh_model::event::{Event, LeaseEvent};
@@ -159,10 +159,13 @@ impl Resources {
 
     /// Calls `condition` after each poll of the manager, until it returns a value.
     async fn wait_for<T>(&self, condition: impl Fn(&Manager) -> Option<T>) -> T {
+        // The future sees every poll after its creation, even before it is awaited.
+        let mut next_poll = self.polled.notified();
         self.input.notify_one();
+
         loop {
-            // The supervisor has one thread, so no poll can occur before this call.
-            self.polled.notified().await;
+            next_poll.await;
+            next_poll = self.polled.notified();
             if let Some(value) = condition(&lock(&self.manager)) {
                 return value;
             }

@@ -3,10 +3,10 @@
 
 use super::*;
 use crate::cluster::history::event::{Event, TransferPhase};
+use hamesh_state::address::Family;
 use hamesh_state::command::{
-    ClusterEpoch, ClusterId, Command, Declaration, Family, GateId, GroupDefinition, Handover,
-    HeirChoice, InvitationId, Leadership, NewMember, Outcome, Release, Role, SessionId,
-    anycast_group,
+    ClusterEpoch, ClusterId, Command, Declaration, GateId, GroupDefinition, Handover, HeirChoice,
+    InvitationId, Leadership, NewMember, Outcome, Release, Role, SessionId, anycast_group,
 };
 use std::time::Duration;
 
@@ -207,13 +207,12 @@ impl Cluster {
         self.release(cause);
     }
 
-    fn report(&mut self, code: &str, vip: &str, fault: bool, message: &str) {
-        let (code, vips, message) = (code.to_owned(), vec![vip.to_owned()], message.to_owned());
+    fn report(&mut self, code: ProblemCode, vip: &str, fault: bool, message: &str) {
         let problem = Problem {
             code,
-            vips,
+            vips: vec![vip.to_owned()],
             fault,
-            message,
+            message: message.to_owned(),
             ..Problem::example()
         };
         self.report.problems.push(problem);
@@ -267,6 +266,12 @@ impl Cluster {
         cluster
     }
 
+    /// The evidence about the current grant.
+    fn service_until(&self, seen_at: Timestamp, silent_since: Timestamp) -> LastService {
+        let token = self.state.holder("web").unwrap().token.0;
+        LastService::new(token, seen_at, silent_since)
+    }
+
     fn expire_silent(&mut self, node: NodeId) {
         let sid = self.session(node);
         let cause = FenceCause::Idle;
@@ -302,10 +307,8 @@ fn outage_during_a_transfer_ends_when_the_heir_serves() {
 fn assert_outage_ends_when_the_heir_serves(mut cluster: Cluster) {
     let replaced_at = cluster.time + SignedDuration::from_secs(1);
     cluster.last_service = Some(LastService {
-        token: cluster.state.holder("web").unwrap().token.0,
-        seen_at: cluster.time,
-        silent_since: cluster.time,
         replaced_at: Some(replaced_at),
+        ..cluster.service_until(cluster.time, cluster.time)
     });
 
     cluster.time += SignedDuration::from_secs(20);
@@ -386,18 +389,81 @@ fn node_that_has_missed_a_holder_continues_from_the_history() {
 #[test]
 fn time_without_evidence_is_reported_as_unknown() {
     let mut cluster = Cluster::new();
-    cluster.last_service = Some(LastService {
-        token: cluster.state.holder("web").unwrap().token.0,
-        seen_at: cluster.time,
-        silent_since: cluster.time + SignedDuration::from_secs(70),
-        replaced_at: None,
-    });
+    cluster.last_service =
+        Some(cluster.service_until(cluster.time, cluster.time + SignedDuration::from_secs(70)));
 
     cluster.time += SignedDuration::from_secs(72);
     cluster.expire_silent(LB1);
     let expected = "lb1 -> none: no renewal from lb1 reached a quorum; down for at least 2.0 s, \
                     and unknown for 1m 10s before that";
     assert_eq!(cluster.messages(), [expected]);
+}
+
+/// The history has an outage from second 0. This node was off from second 35 to 45, and has seen
+/// the VIP served at the second `proven_at`. The failover is at second 60.
+fn fail_over_after_restart(proven_at: Option<i64>) -> Vec<String> {
+    let at = |second| Timestamp::UNIX_EPOCH + SignedDuration::from_secs(second);
+    let mut cluster = Cluster::with_heir();
+    let recorded = vec![cluster.service_until(at(0), at(0))];
+    cluster.last_service = Some(LastService {
+        proven_at: proven_at.map(at),
+        ..cluster.service_until(at(35), at(45))
+    });
+
+    cluster.time = at(60);
+    cluster.expire_silent(LB1);
+    cluster.pending[0].add_interruptions(recorded);
+    cluster.messages()
+}
+
+#[test]
+fn outage_that_began_before_a_restart_is_reported_in_full() {
+    assert_eq!(
+        fail_over_after_restart(None),
+        ["lb1 -> lb2: no renewal from lb1 reached a quorum; down for up to 1m"]
+    );
+}
+
+#[test]
+fn recorded_outage_is_ignored_if_the_vip_was_served_since() {
+    let messages = fail_over_after_restart(Some(35));
+    assert!(messages[0].ends_with("down for at least 15.0 s, and unknown for 10.0 s before that"));
+}
+
+#[test]
+fn grant_soon_after_a_failure_has_the_whole_outage() {
+    for (seconds, outage_ms) in [(1, Some(3000)), (60, None)] {
+        let mut cluster = Cluster::new();
+        cluster.last_service = Some(cluster.service_until(cluster.time, cluster.time));
+        cluster.time += SignedDuration::from_secs(2);
+        cluster.expire_silent(LB1);
+        let loss = cluster.events().remove(0);
+
+        cluster.time += SignedDuration::from_secs(seconds);
+        cluster.grant(LB2);
+        cluster.pending[0].continue_from(&loss);
+        let transfer = cluster.events().remove(0).transfer.unwrap();
+        assert_eq!(transfer.outage_ms, outage_ms);
+    }
+}
+
+#[test]
+fn promotion_waits_for_a_sign_of_the_heir_for_a_limited_time() {
+    let mut cluster = Cluster::with_heir();
+    cluster.expire_silent(LB1);
+    let silent = cluster.service_until(cluster.time, cluster.time);
+    let alive = LastService {
+        has_sign: true,
+        ..silent
+    };
+    let is_waiting = |seconds, heir| {
+        let time = cluster.time + SignedDuration::from_secs(seconds);
+        cluster.pending[0].awaits_heir(time, &cluster.state, &[heir])
+    };
+
+    assert!(is_waiting(1, silent));
+    assert!(!is_waiting(1, alive));
+    assert!(!is_waiting(60, silent));
 }
 
 #[test]
@@ -453,12 +519,7 @@ fn tracker_failure_during_a_stop_is_a_stop() {
 /// The messages of a takeover by lb2, which was off for `unknown` before it noticed a silence.
 fn take_over(unknown: SignedDuration) -> Vec<String> {
     let mut cluster = Cluster::new();
-    cluster.last_service = Some(LastService {
-        token: cluster.state.holder("web").unwrap().token.0,
-        seen_at: cluster.time - unknown,
-        silent_since: cluster.time,
-        replaced_at: None,
-    });
+    cluster.last_service = Some(cluster.service_until(cluster.time - unknown, cluster.time));
 
     cluster.time += SignedDuration::from_secs(2);
     let before = cluster.state.clone();
@@ -494,7 +555,7 @@ fn takeover_after_a_boot_claims_no_failure_of_the_peer() {
 #[test]
 fn expired_lease_names_the_holder_despite_its_outdated_report() {
     let mut cluster = Cluster::new();
-    cluster.report(Problem::TRACKER_DOWN, "web", false, "script old is down");
+    cluster.report(ProblemCode::TrackerDown, "web", false, "script old is down");
     let sid = cluster.session(LB1);
     cluster.apply(Command::Fence {
         sid,
@@ -514,9 +575,9 @@ fn expired_lease_names_the_holder_despite_its_outdated_report() {
 #[test]
 fn release_and_grant_become_one_event_with_the_fault() {
     let mut cluster = Cluster::new();
-    cluster.report(Problem::TRACKER_DOWN, "db", true, "script other is down");
+    cluster.report(ProblemCode::TrackerDown, "db", true, "script other is down");
     cluster.report(
-        Problem::TRACKER_DOWN,
+        ProblemCode::TrackerDown,
         "web",
         true,
         "process haproxy is down",
@@ -566,7 +627,12 @@ fn quick_succession_of_holders_gives_one_event_each() {
 #[test]
 fn preemption_names_the_priorities_and_the_tracker() {
     let mut cluster = Cluster::new();
-    cluster.report(Problem::TRACKER_DOWN, "web", false, "script load is down");
+    cluster.report(
+        ProblemCode::TrackerDown,
+        "web",
+        false,
+        "script load is down",
+    );
     cluster.campaign(LB1, 50);
     cluster.transfer_to_lb2(ReleaseCause::Preempted {
         holder: 50,
@@ -610,9 +676,9 @@ fn unrelated_problems_do_not_change_the_cause() {
 
     for (recorded, expected) in cases {
         let mut cluster = Cluster::new();
-        cluster.report(Problem::TRACKER_DOWN, "web", true, "script x is down");
-        cluster.report(Problem::FOREIGN_MASTER, "web", false, "");
-        cluster.report(Problem::PATH_DEGRADED, "web", false, "");
+        cluster.report(ProblemCode::TrackerDown, "web", true, "script x is down");
+        cluster.report(ProblemCode::ForeignMaster, "web", false, "");
+        cluster.report(ProblemCode::PathDegraded, "web", false, "");
         cluster.transfer_to_lb2(recorded);
         assert_eq!(cluster.cause(), expected);
     }
@@ -625,7 +691,7 @@ fn priority_zero_is_a_degraded_path_only_if_the_holder_reports_one() {
     assert_eq!(cluster.cause(), TransferCause::Released);
 
     let mut cluster = Cluster::new();
-    cluster.report(Problem::PATH_DEGRADED, "web", false, "");
+    cluster.report(ProblemCode::PathDegraded, "web", false, "");
     cluster.transfer_to_lb2(ReleaseCause::PriorityZero);
     assert_eq!(cluster.cause(), TransferCause::PathDegraded);
 }
@@ -634,7 +700,7 @@ fn priority_zero_is_a_degraded_path_only_if_the_holder_reports_one() {
 fn handover_of_an_outdated_holder_names_its_revision() {
     let mut cluster = Cluster::new();
     let message = "cannot install configuration revision 5";
-    cluster.report(Problem::CONFIG_BEHIND, "web", false, message);
+    cluster.report(ProblemCode::ConfigBehind, "web", false, message);
     cluster.report.problems[0].vips.clear();
     cluster.transfer_to_lb2(ReleaseCause::PriorityZero);
     assert_eq!(cluster.messages(), [format!("lb1 -> lb2: lb1 {message}")]);
@@ -680,7 +746,7 @@ fn ended_session_is_a_stop_unless_a_new_one_replaces_it() {
 fn new_session_of_the_same_process_names_the_blocked_lease_port() {
     let mut cluster = Cluster::new();
     cluster.report(
-        Problem::LEASE_PORT_BLOCKED,
+        ProblemCode::LeasePortBlocked,
         "",
         false,
         "cannot reach the lease port of lb2",
@@ -775,7 +841,7 @@ fn anycast_withdrawal_is_an_outage_only_on_the_last_director() {
         summary(&mut cluster),
         "info vip_withdrawn: lb2 withdrew web: an operator drained lb2"
     );
-    cluster.report(Problem::TRACKER_DOWN, "web", true, "script bgp is down");
+    cluster.report(ProblemCode::TrackerDown, "web", true, "script bgp is down");
     cluster.withdraw(LB1, TRACKER_FAULT);
     assert_eq!(
         summary(&mut cluster),

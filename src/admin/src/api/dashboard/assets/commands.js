@@ -1,0 +1,99 @@
+// The operator's commands, as requests for the dialog.
+
+import { openDialog } from "./dialog.js";
+import { formatCount, formatList } from "./format.js";
+import { describePlacement, isAnycast } from "./placement.js";
+
+export const confirmMove = confirmer("vips", describeMove);
+export const confirmUnpin = confirmer("vips", describeUnpin);
+export const confirmDrain = confirmer("nodes", describeDrain);
+export const confirmUndrain = confirmer("nodes", describeUndrain);
+
+/** Returns a function that opens the dialog for a VIP or node. `list` is the field of the status that contains it. */
+function confirmer(list, describe) {
+  return ({ name }) =>
+    openDialog((status) => {
+      const subject = status[list].find((item) => item.name === name);
+      return subject ? describe(subject, status) : null;
+    });
+}
+
+/** The name of a VIP group needs no quotes in a shell, but may start with `-`. */
+function formatVipCommand(verb, name, ...options) {
+  const words = name.startsWith("-") ? [...options, "--", name] : [name, ...options];
+  return `hamesh vip ${verb} ${words.join(" ")}`;
+}
+
+function describeMove(vip, status) {
+  const others = status.nodes
+    .filter((node) => node.role === "director" && node.name !== vip.holder)
+    .map((node) => node.name);
+  const obstacle = (name) => vip.faults.find((fault) => fault.node === name)?.reason ?? "not a standby";
+  const choices = [
+    ...vip.standbys.map((name) => ({ value: name, label: name })),
+    ...others
+      .filter((name) => !vip.standbys.includes(name))
+      .map((name) => ({ value: name, label: `${name} (${obstacle(name)})` })),
+  ];
+  return {
+    title: `Move ${vip.name}`,
+    action: "Move",
+    text: [
+      `${vip.name} ${describePlacement(vip)}.`,
+      "It stays pinned to the selected node until you unpin it or that node loses it.",
+      vip.sync && `The rest of sync group ${vip.sync} moves with it.`,
+    ],
+    warning: vip.standbys.length === 0 && `${vip.name} has no standby, so the move is likely to be refused.`,
+    choices,
+    command: (to) => ({ move_vip: { vip: vip.name, to } }),
+    cli: (to) => formatVipCommand("move", vip.name, "--to", to ?? "NODE"),
+  };
+}
+
+function describeUnpin(vip) {
+  return {
+    title: `Unpin ${vip.name}`,
+    action: "Unpin",
+    text: [
+      `${vip.name} ${describePlacement(vip)}.`,
+      vip.pinned ? "Priorities apply again, so it may move to a node with a higher priority." : "It is not pinned.",
+    ],
+    command: () => ({ unpin_vip: { vip: vip.name } }),
+    cli: () => formatVipCommand("unpin", vip.name),
+  };
+}
+
+function describeDrain(node, status) {
+  const names = (vips) => formatList(vips.map((vip) => vip.name));
+  const force = node.drain_risk !== null;
+  const held = status.vips.filter((vip) => vip.holder === node.name);
+  const announced = status.vips.filter((vip) => isAnycast(vip) && vip.announced_by.includes(node.name));
+  return {
+    title: `Drain ${node.name}`,
+    action: "Drain",
+    text: [
+      held.length > 0 && `${formatCount(held.length, "VIP")} will move to other nodes: ${names(held)}.`,
+      announced.length > 0 && `${node.name} will withdraw ${names(announced)}.`,
+      held.length + announced.length === 0 && `${node.name} serves no VIP.`,
+      node.drained && `${node.name} is drained already.`,
+      `${node.name} stays drained until you undrain it.`,
+    ],
+    warning: !status.cluster.quorum && `${status.node} has no quorum, so the drain is likely to fail.`,
+    risk: force && `It is not safe to take ${node.name} out of service: ${node.drain_risk}.`,
+    command: () => ({ drain_node: { node: node.name, force } }),
+    cli: () => `hamesh node drain ${node.name}${force ? " --force" : ""}`,
+  };
+}
+
+function describeUndrain(node) {
+  return {
+    title: `Undrain ${node.name}`,
+    action: "Undrain",
+    text: [
+      node.drained ? `${node.name} returns to service.` : `${node.name} is not drained.`,
+      "VIPs for which it has the highest priority may move to it.",
+    ],
+    command: () => ({ undrain_node: { node: node.name } }),
+    cli: () => `hamesh node undrain ${node.name}`,
+  };
+}

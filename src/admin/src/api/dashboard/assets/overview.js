@@ -1,0 +1,104 @@
+// The first page: who serves each VIP and whether it survives the next failure, then the problems and the nodes.
+
+import { h } from "./dom.js";
+import { inOrderOfTime } from "./events.js";
+import { formatCount, formatNumber } from "./format.js";
+import { nodeTable, rackOutlook } from "./nodes.js";
+import { isDown, isExposed } from "./placement.js";
+import { causes, problemSection } from "./problems.js";
+import { href } from "./route.js";
+import { serviceTable, sortServices } from "./services.js";
+import { timeline, transfersRequest, zoomOutButton } from "./timeline.js";
+import { sortVips, vipTable } from "./vips.js";
+import { HEALTH, UNKNOWN, icon, section, timestamp, vipLinks, whenLoaded, worstFirst } from "./widgets.js";
+
+const PREVIEW_ROWS = 6;
+
+export const overviewPage = {
+  requests: () => ({ transfers: transfersRequest() }),
+
+  render(context) {
+    const { status, query, resources } = context;
+    const { vips, services } = status;
+    const link = (page, text) => h("a", { href: href([page]) }, text);
+    const linkToRest = (page, items, noun) =>
+      items.length > PREVIEW_ROWS && link(page, `All ${formatCount(items.length, noun)}`);
+    return [
+      headline(context),
+      section(
+        "vips",
+        "VIPs",
+        linkToRest("vips", vips, "VIP"),
+        vipTable(sortVips(vips).slice(0, PREVIEW_ROWS), status),
+      ),
+      problemSection(causes(status.problems), query),
+      section("nodes", "Nodes", rackOutlook(status.cluster), nodeTable(status)),
+      services.length > 0 &&
+        section(
+          "services",
+          "Services",
+          linkToRest("services", services, "service"),
+          serviceTable(sortServices(services, status).slice(0, PREVIEW_ROWS), status),
+        ),
+      section(
+        "timeline",
+        "Timeline",
+        [zoomOutButton(query), link("timeline", "Full timeline")],
+        whenLoaded(resources.transfers, ({ events }) => [
+          timeline(context, vips, events, { maxRows: PREVIEW_ROWS }),
+          latestTransfer(events),
+        ]),
+      ),
+    ];
+  },
+};
+
+function latestTransfer(events) {
+  const latest = inOrderOfTime(events.filter((event) => event.transfer)).at(-1)?.event;
+  if (!latest) return null;
+
+  const { vips, time, message } = latest;
+  return h("p.note.message", "Latest transfer, of ", vipLinks(vips), " at ", timestamp(time), `: ${message}`);
+}
+
+function headline({ status, isStale }) {
+  const health = HEALTH[status.health];
+  const { tone, label } = isStale ? UNKNOWN : health;
+  const text = isStale ? `Last known: ${health.label}.` : summarizeVips(status);
+  const cause = !isStale && status.health !== "ok" && describeCause(status.problems);
+  const content = h("div", h("h1", { tabindex: -1 }, label), cause && h("p", cause), h("p", text));
+  return h("div.panel.headline", { class: tone }, icon(tone), content);
+}
+
+/** The first of the most severe problems, which determine the health. The daemon lists causes first. */
+function describeCause(problems) {
+  const [{ node, vips, message }] = worstFirst(problems, (problem) => problem.severity);
+  const subject = node ?? (vips.length > 1 ? formatCount(vips.length, "VIP") : vips[0]);
+  return `Cause: ${subject ? `${subject}: ` : ""}${message}.`;
+}
+
+/** Covers all VIPs, also those for which the table has no room. */
+function summarizeVips({ node, health, cluster, vips }) {
+  if (vips.length === 0) return "No VIP is configured.";
+
+  const down = vips.filter(isDown);
+  if (!cluster.quorum && down.length === 0) {
+    return `The VIPs may be down: ${node} cannot determine whether another node serves them.`;
+  }
+
+  const exposed = vips.filter(isExposed);
+  const present = down.length > 0 ? stateOf(down, vips, "down") : stateOf(vips, vips, "served");
+  if (health === "critical" && down.length === 0) return `${present}, but there is a critical problem.`;
+  if (exposed.length === vips.length) return `${present}, but the next failure can cause an outage.`;
+  if (exposed.length === 1) return `${present}. The next failure can take down ${exposed[0].name}.`;
+  if (exposed.length > 1) return `${present}. The next failure can take down ${formatCount(exposed.length, "VIP")}.`;
+  if (vips.some((vip) => vip.survives_next_failure === null)) return `${present}.`;
+  return `${present}, and would survive the failure of any one node.`;
+}
+
+/** "web is down", "2 of 5 VIPs are down", "All 5 VIPs are served". */
+function stateOf(some, all, state) {
+  if (some.length === 1) return `${some[0].name} is ${state}`;
+  if (some.length < all.length) return `${formatNumber(some.length)} of ${formatCount(all.length, "VIP")} are ${state}`;
+  return `${all.length === 2 ? "Both" : `All ${formatNumber(all.length)}`} VIPs are ${state}`;
+}

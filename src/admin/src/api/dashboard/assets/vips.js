@@ -1,0 +1,213 @@
+// The list of VIPs, and the page that explains one VIP.
+
+import { buildUrl } from "./api.js";
+import { confirmMove, confirmUnpin } from "./commands.js";
+import { h } from "./dom.js";
+import { eventTable, newestFirst } from "./events.js";
+import { formatAlternatives, formatList, formatNumber } from "./format.js";
+import { holders, isAnycast, isDown, isExposed } from "./placement.js";
+import { problemSection } from "./problems.js";
+import { href } from "./route.js";
+import { serviceTable, sortServices } from "./services.js";
+import { rangeSelect, timeline, transfersRequest } from "./timeline.js";
+import { resourceSection, trackerTable } from "./trackers.js";
+import {
+  HEALTH,
+  PAGE_SIZE,
+  badge,
+  facts,
+  filterSelect,
+  icon,
+  matchesSearch,
+  note,
+  pageTitle,
+  paged,
+  searchBox,
+  section,
+  servingBadge,
+  table,
+  tag,
+  timestamp,
+  vipLink,
+  whenLoaded,
+  worstFirst,
+} from "./widgets.js";
+
+const MAX_LISTED_HOLDERS = 4;
+const STANDINGS = {
+  standby: { tone: "unknown", label: "Standby" },
+  ineligible: { tone: "warning", label: "Ineligible" },
+};
+
+/** The overview has everything that a list of VIPs would show about a single one. */
+export function hasSeveralVips(status) {
+  return status.vips.length > 1;
+}
+
+export const vipsPage = {
+  render({ status, query }) {
+    const isMatch = (vip) =>
+      matchesSearch(query, [vip.name, vip.sync, vip.mode, ...vip.addresses]) &&
+      (!query.holder || holders(vip).includes(query.holder)) &&
+      (!query.health || vip.health !== "ok" || isExposed(vip));
+    const directors = status.nodes.filter((node) => node.role === "director");
+    const controls = [
+      searchBox(query, "Search name or address"),
+      filterSelect(query, "holder", "Served by", [
+        ["", "Any node"],
+        ...directors.map(({ name }) => [name, `Served by ${name}`]),
+      ]),
+      filterSelect(query, "health", "Health", [
+        ["", "Any health"],
+        ["problems", "With problems"],
+      ]),
+    ];
+    const vips = sortVips(status.vips.filter(isMatch));
+    const title = `${formatNumber(vips.length)} of ${formatNumber(status.vips.length)}`;
+    return [
+      pageTitle("VIPs"),
+      section(
+        "vips",
+        title,
+        controls,
+        paged(vips, query, (page) => vipTable(page, status)),
+      ),
+    ];
+  },
+};
+
+export const vipPage = {
+  requests: ({ name }) => ({ explanation: buildUrl(["v1", "vips", name]), transfers: transfersRequest(name) }),
+
+  render(context) {
+    const { status, name, query, resources } = context;
+    const vip = status.vips.find((vip) => vip.name === name);
+    if (!vip)
+      return [pageTitle(name), note("There is no such VIP. ", h("a", { href: href(["vips"]) }, "Show all VIPs"))];
+    const services = sortServices(status.services.filter((service) => service.vip === name), status);
+    const ownership = ({ events }) => timeline(context, [vip], events);
+    const events = (explanation) => eventTable(newestFirst(explanation.events));
+    return [
+      pageTitle(name, healthBadge(vip), h("div.controls", actions(vip))),
+      section(
+        "explanation",
+        "Placement",
+        null,
+        whenLoaded(resources.explanation, (data) => explain(data, vip, status)),
+      ),
+      problemSection(
+        status.problems.filter((problem) => problem.vips.includes(name)),
+        query,
+      ),
+      section("timeline", "Timeline", rangeSelect(query), whenLoaded(resources.transfers, ownership)),
+      vip.track.length > 0 && section("trackers", `Trackers on ${status.node}`, null, trackerTable([vip], query)),
+      resourceSection([vip], status, query),
+      services.length > 0 &&
+        section(
+          "services",
+          "Services",
+          services.length > PAGE_SIZE && h("a", { href: href(["services"], { search: name }) }, "All services"),
+          serviceTable(services.slice(0, PAGE_SIZE), status),
+        ),
+      section(
+        "events",
+        "Latest events",
+        h("a", { href: href(["events"], { vip: name }) }, "All events"),
+        whenLoaded(resources.explanation, events),
+      ),
+    ];
+  },
+};
+
+/** VIPs that are down come first, then the others by health. Within each, those at risk come first. */
+export function sortVips(vips) {
+  const urgentFirst = [...vips].sort((a, b) => a.served - b.served || isExposed(b) - isExposed(a));
+  return worstFirst(urgentFirst, (vip) => HEALTH[vip.health].tone);
+}
+
+export function vipTable(vips, status) {
+  const row = (vip) =>
+    h(
+      "tr",
+      { key: vip.name, "data-vip": vip.name },
+      h("th", { scope: "row" }, vipLink(vip.name), vip.mode !== "vrrp" && tag(vip.mode)),
+      h("td.mono.line", formatList(vip.addresses, 2)),
+      h("td.bare", healthBadge(vip)),
+      h("td.holder", servedBy(vip)),
+      h("td.standbys", formatList(vip.standbys) || (isAnycast(vip) ? "–" : h("span.bad", "none"))),
+      h("td.outlook", nextFailure(vip)),
+      h("td.actions", actions(vip)),
+    );
+  const headers = ["VIP", "Address", "Health", "Served by", "Standbys", "Next failure"];
+  return table(
+    [...headers, h("span.hidden", "Actions")],
+    vips.map(row),
+    status.vips.length > 0 ? "No VIP matches the filters." : "No VIP is configured.",
+  );
+}
+
+function healthBadge(vip) {
+  if (isDown(vip)) return badge({ tone: "critical", label: "Down" });
+  if (vip.health === "ok" && isExposed(vip)) return badge({ tone: "warning", label: "At risk" });
+  return badge(HEALTH[vip.health]);
+}
+
+function servedBy(vip) {
+  const pin = vip.pinned && tag(vip.pinned === vip.holder ? "pinned" : `pinned to ${vip.pinned}`);
+  const names = formatList(holders(vip), MAX_LISTED_HOLDERS);
+  if (vip.external_master && (!names || vip.served === null)) return [`${vip.external_master} (external)`, pin];
+  if (!names) return [h("span.bad", "none"), pin];
+  if (vip.served === null) return [names, tag("last known"), pin];
+  return [vip.served ? servingBadge(names) : [names, tag("not serving")], pin];
+}
+
+function nextFailure(vip) {
+  if (vip.served === null) return "unknown";
+  if (vip.survives_next_failure === null) return "–";
+  if (!isExposed(vip)) return h("span.finding.ok", icon("ok"), "Survived");
+
+  const causes = [...vip.single_points_of_failure, ...vip.critical_racks.map((rack) => `rack ${rack}`)];
+  const text = causes.length > 0 ? `Outage if ${formatAlternatives(causes)} fails` : "Doubtful";
+  return h("span.finding.warning", icon("warning"), text);
+}
+
+function actions(vip) {
+  if (isAnycast(vip)) return [];
+  const button = (label, confirm) =>
+    h("button", { "aria-label": `${label} ${vip.name}`, onclick: () => confirm(vip) }, `${label}…`);
+  return [vip.pinned && button("Unpin", confirmUnpin), button("Move", confirmMove)];
+}
+
+function explain(explanation, vip, status) {
+  const isWitness = (name) => status.nodes.some((node) => node.name === name && node.role === "witness");
+  const standingBadge = (node, standing) => {
+    if (isWitness(node)) return badge({ tone: "unknown", label: "Witness" });
+    if (standing !== "holder") return badge(STANDINGS[standing]);
+    if (vip.served === null) return badge({ tone: "unknown", label: "Last served" });
+    if (isDown(vip)) return badge({ tone: "critical", label: "Not serving" });
+    return servingBadge(isAnycast(vip) ? "Announces" : "Serves");
+  };
+  const row = ({ node, standing, priority, reason }) =>
+    h(
+      "tr",
+      { key: node },
+      h("th", { scope: "row" }, node),
+      h("td.bare", standingBadge(node, standing)),
+      h("td", priority ?? "–"),
+      h("td.wide.message", reason),
+    );
+  return [
+    h("p.lead.message", `${explanation.reason}.`),
+    facts([
+      ["Served by", servedBy(vip)],
+      ["Since", explanation.since ? timestamp(explanation.since) : "–"],
+      !isAnycast(vip) && ["Next in line", explanation.successor ?? h("span.bad", "none")],
+      ["Next failure", nextFailure(vip)],
+      ["Addresses", h("span.mono", formatList(vip.addresses, 20))],
+      ["Mode", vip.mode],
+      vip.mode === "vrrp" && ["VRID", vip.vrid ?? "–"],
+      vip.sync && ["Sync group", vip.sync],
+    ]),
+    table(["Node", "Standing", "Priority", "Reason"], explanation.nodes.map(row), "No node is a candidate."),
+  ];
+}
