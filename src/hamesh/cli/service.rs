@@ -14,7 +14,6 @@ use hamesh_model::ipvs::{MAX_WEIGHT, Traffic};
 use hamesh_model::text::quote_operand;
 use hamesh_state::command::RealServerOverride;
 use server_args::ServerArgs;
-use std::net::SocketAddr;
 use wait::{Goal, WaitOption};
 
 #[derive(clap::Subcommand)]
