@@ -119,6 +119,11 @@ fn stays_current_in_many_hidden_tabs(dir: &Path) -> Result<()> {
 
     let mut bed = Testbed::form(network(dir)?, &base_config(VrrpVariant::V3))?;
     let (browser, _nginx) = start_browser(&bed, LB3)?;
+    // An edited hamesh.toml would degrade the cluster.
+    for node in [LB1, LB2, WITNESS] {
+        bed.cluster.command(node, &["reload"])?;
+    }
+
     let wait_titles = |state: &str, count: usize| {
         wait_for(&format!("{count} tabs with the title {state}"), || {
             let titles = browser.tab_titles(URL)?;
@@ -244,12 +249,6 @@ fn timeline_reaches_the_first_transfer(dir: &Path) -> Result<()> {
 
     let bed = Testbed::form(network(dir)?, &base_config(VrrpVariant::V3))?;
     for target in ["lb2", "lb3", "lb1"].into_iter().cycle().take(MOVES) {
-        wait_for(&format!("{target} to be a standby"), || {
-            let status = bed.status_json(LB1)?;
-            let standbys = status["vips"][0]["standbys"].as_array();
-            ensure!(standbys.is_some_and(|nodes| nodes.contains(&json!(target))));
-            Ok(())
-        })?;
         bed.cluster
             .command(LB1, &["vip", "move", "web", "--to", target])?;
     }

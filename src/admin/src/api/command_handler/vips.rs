@@ -16,8 +16,10 @@ use hamesh_state::command::{Command, GroupName, NodeId, public_name};
 use hamesh_state::state::State;
 use std::collections::BTreeSet;
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
+/// How long a move waits for its target to be a candidate.
+const CANDIDACY_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often the target of a move is queried until its resources run.
 const START_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -28,6 +30,12 @@ impl CommandHandler {
         let node = self.find_node(to)?;
         let group = self.find_group(&vip)?;
         let instances = self.instances_with_resources(|moving| *moving == group);
+
+        // A director that has just released the group needs a moment to become a candidate again.
+        let candidacy = self.wait_until(|view, _| {
+            !view.state.has_session(node) || view.state.candidate_on(&group, node).is_some()
+        });
+        timeout(CANDIDACY_TIMEOUT, candidacy).await.ok();
 
         // The leader explains why it refuses a pin, but has no record of external routers.
         if self.cluster.state().check_pin(&group, node).is_ok() {
