@@ -344,7 +344,7 @@ impl Admission {
     /// moment, so that alone is no evidence of a removal.
     fn refusal_of_excluded(&self, certificate: PeerCertificate) -> HandshakeRefusal {
         if self.removed_keys.contains(&certificate.keys.current) {
-            HandshakeRefusal::RevokedKey(format!("node {}", certificate.node))
+            HandshakeRefusal::RevokedKey("a former member".into())
         } else {
             HandshakeRefusal::Unknown
         }
@@ -816,7 +816,10 @@ mod tests {
 
         admission.removed_keys = [certificate(3, 3).keys.current].into();
         let result = admission.admit(certificate(3, 3), &removed);
-        assert_eq!(result, Err(HandshakeRefusal::RevokedKey("node n3".into())));
+        assert_eq!(
+            result,
+            Err(HandshakeRefusal::RevokedKey("a former member".into()))
+        );
     }
 
     #[test]

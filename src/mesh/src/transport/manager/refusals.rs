@@ -95,7 +95,10 @@ impl ConnectionManager {
         }
 
         // An unknown node is not logged: it is usually a new member that is not yet listed here.
-        if *reason != HandshakeRefusal::Unknown {
+        let is_removed = self.state().admission.removed_keys.contains(&keys.current);
+        if is_removed {
+            tracing::warn!(%address, "refused a connection from a removed node; stop hamesh there");
+        } else if *reason != HandshakeRefusal::Unknown {
             tracing::warn!(
                 node = %self.node_name(node),
                 %address,
