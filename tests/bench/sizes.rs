@@ -18,6 +18,7 @@ use std::fmt::Write;
 use std::fs;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
+use std::thread::sleep;
 use std::time::Instant;
 
 const FACTORS: [u32; 3] = [1, 10, 100];
@@ -25,6 +26,9 @@ const FACTORS: [u32; 3] = [1, 10, 100];
 const INSTANCES: u32 = 2;
 const SERVERS_PER_SERVICE: u32 = 50;
 const SAMPLES: usize = 5;
+/// The pause after a sample, in units of its time. The API delays requests that use more than a
+/// quarter of a CPU.
+const PAUSE_FACTOR: u32 = 4;
 
 /// `FILE` is the keepalived.conf, and `NODE` is hamesh.toml. A leading `/` marks a route.
 const OPERATIONS: &[&str] = &[
@@ -117,7 +121,9 @@ fn measure(dir: &Path, factor: u32, server_line: &str) -> Result<Vec<f64>> {
         for _ in 0..SAMPLES {
             let start = Instant::now();
             perform(&host, operation, service.unwrap_or_default())?;
-            samples.push(start.elapsed().as_secs_f64() * 1000.0);
+            let elapsed = start.elapsed();
+            samples.push(elapsed.as_secs_f64() * 1000.0);
+            sleep(elapsed * PAUSE_FACTOR);
         }
         medians.push(statistics::median(samples));
     }

@@ -641,6 +641,7 @@ fn pages_a_large_configuration(dir: &Path) -> Result<()> {
     check_page("events", ".pager", &["1–50 of"])?;
 
     browser.click("nav a[href='#/vips']")?;
+    browser.wait_text("#vips", &["1–50 of 1,000"])?;
     browser.click(".pager button:last-child")?;
     check_page("vips", "#vips", &["vip050", "51–100 of 1,000"])?;
     browser.fill(SEARCH, "10.80.3.250")?;
@@ -653,6 +654,7 @@ fn pages_a_large_configuration(dir: &Path) -> Result<()> {
         &["service999", "36 down"],
     )?;
     browser.click("a[href='#/services/service000']")?;
+    browser.wait_text("#servers", &["1–50 of 1,037"])?;
     browser.click(".pager button:last-child")?;
     check_page("servers", "#servers", &["127.0.0.2:51", "51–100 of 1,037"])?;
     browser.fill(SEARCH, ":1037")?;
