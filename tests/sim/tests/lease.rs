@@ -21,8 +21,8 @@ fn short_simulation_finds_no_violation() {
 
 #[test]
 fn manual_lists_exactly_the_limits_of_a_pair() {
-    let page = include_str!("../../../deploy/docs/how-to/pairs.md");
-    let (_, section) = page.split_once("# Limits\n").unwrap();
+    let page = include_str!("../../../deploy/docs/reference/limits.md");
+    let (_, section) = page.split_once("# Outages of a pair\n").unwrap();
     let lines = section.lines().skip_while(|line| !line.starts_with("|---"));
     let cases: Vec<_> = lines
         .skip(1)
