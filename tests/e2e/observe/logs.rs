@@ -121,11 +121,16 @@ fn faults_are_logged_plainly(dir: &Path) -> Result<()> {
     errors
         .iter()
         .try_for_each(|error| ensure_plain(&format!("{error:#}")))?;
-    for node in NODES {
+    for node in [LB1, LB2, WITNESS] {
         ensure_plain(&bed.cluster.status(node)?.warnings.join("\n"))?;
         bed.cluster.stop(node)?;
         ensure_plain(&read_log(&bed, node)?)?;
     }
+
+    // A removed node stops by itself.
+    wait_logged(&bed, LB3, "revoked")?;
+    ensure_plain(&read_log(&bed, LB3)?)?;
+
     let raft_log = bed.cluster.command(LB1, &["log"])?;
     ensure_contains(
         &raft_log,
