@@ -121,7 +121,7 @@ fn faults_are_logged_plainly(dir: &Path) -> Result<()> {
     errors
         .iter()
         .try_for_each(|error| ensure_plain(&format!("{error:#}")))?;
-    for node in [LB1, LB2, WITNESS] {
+    for node in [WITNESS, LB2, LB1] {
         ensure_plain(&bed.cluster.status(node)?.warnings.join("\n"))?;
         bed.cluster.stop(node)?;
         ensure_plain(&read_log(&bed, node)?)?;
