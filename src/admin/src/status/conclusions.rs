@@ -346,4 +346,23 @@ mod tests {
         assert!(!is_conclusive(FailureCause::Silent, waiting(true, true)));
         assert!(!is_conclusive(FailureCause::Silent, waiting(false, false)));
     }
+
+    #[test]
+    fn node_that_reaches_no_host_claims_no_outage() {
+        for (reachability, is_conclusive) in [
+            (LanReachability::Isolated, false),
+            (LanReachability::ReceivesOnly, false),
+            (LanReachability::Unknown, false),
+            (LanReachability::SomeHosts, true),
+        ] {
+            let mut cluster = TestCluster::with_holder(LB2);
+            cluster.fail(LB2, FailureCause::Silent);
+            cluster.fail(LB3, FailureCause::Silent);
+            cluster.report_lan(LB1, reachability);
+            assert_eq!(
+                is_silence_conclusive(&cluster.snapshot(), VIP),
+                is_conclusive
+            );
+        }
+    }
 }

@@ -50,6 +50,7 @@ pub(super) fn find_evidence(
         token: grant.token.0,
         holder: state.node_name(session.node),
         node: session.node,
+        is_local: session.node == snapshot.local,
         sid: grant.sid,
         ttl: session.ttl,
         served_at: None,

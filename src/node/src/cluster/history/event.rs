@@ -24,6 +24,9 @@ pub(super) const LOST: &str = "vip_lost";
 pub(super) const MOVED: &str = "vip_moved";
 /// The event code for a holder that serves again under the same fencing token.
 pub(super) const RESUMED: &str = "vip_resumed";
+/// The event code with which a holder disproves another node's [`INTERRUPTED`]. Both events have the
+/// same token and time.
+pub(super) const RETRACTED: &str = "vip_interruption_retracted";
 
 /// A change in the cluster. It reads as one line: time, subject and message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -66,8 +69,8 @@ pub(super) type TransferPosition = (u64, TransferPhase);
 pub(super) enum TransferPhase {
     /// The lease was granted to a new holder.
     Granted,
-    /// The holder stopped or resumed serving at this time. Only the holder records these events, so
-    /// the times come from one clock.
+    /// The holder stopped or resumed serving at this time. The holder records these events, or a
+    /// survivor that has no quorum.
     Held(Timestamp),
     /// The lease ended without a new holder.
     Ended,
@@ -87,11 +90,20 @@ impl Event {
         let transfer = self.transfer.as_ref()?;
         let phase = match (self.code.as_str(), &transfer.to) {
             (INTERRUPTED | ANNOUNCEMENT_INTERRUPTED | RESUMED, _) => TransferPhase::Held(self.time),
+            (RETRACTED, _) => return None,
             (_, Some(_)) => TransferPhase::Granted,
             (_, None) => TransferPhase::Ended,
         };
 
         Some((transfer.token, phase))
+    }
+
+    /// Whether a node other than the holder has recorded this interruption or resumption.
+    pub(super) fn is_from_observer(&self) -> bool {
+        self.transfer.as_ref().is_some_and(|transfer| {
+            let holder = transfer.to.as_ref().or(transfer.from.as_ref());
+            holder.is_some_and(|holder| *holder != self.node)
+        })
     }
 
     /// Whether this reports the silence of a holder whose grant `release` had already ended. Nodes

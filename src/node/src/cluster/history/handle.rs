@@ -80,6 +80,22 @@ impl State {
         self.version
     }
 
+    /// Returns a retraction for each outage during which this node, called `name`, has served.
+    fn find_retractions(&self, name: &str) -> Vec<NewEvent> {
+        let mut retractions = Vec::new();
+        for (group, grants) in &self.observed_grants {
+            for grant in grants {
+                let Some(service) = grant.own_service else {
+                    continue;
+                };
+                for interruption in self.log.observed_interruptions(group, grant.token) {
+                    retractions.extend(service.retract(&interruption, name));
+                }
+            }
+        }
+        retractions
+    }
+
     fn replace_report(&mut self, node: NodeId, report: ProblemReport) {
         if let Some(previous) = self.reports.insert(node, Arc::new(report)) {
             let replaced = self.replaced_reports.entry(node).or_default();
@@ -168,6 +184,7 @@ impl History {
     }
 
     /// Records the events of `findings`, and stores its evidence for the events of the transfers.
+    /// Retracts the outages that this evidence disproves.
     pub fn record_findings(&self, findings: Findings) {
         for event in findings.events {
             if !self.repeats_interruption(&event.0) {
@@ -181,6 +198,12 @@ impl History {
             observed.retain(|known| known.token != last_service.token);
             observed.insert(0, last_service);
             observed.truncate(MAX_OBSERVED_GRANTS);
+        }
+
+        let retractions = state.find_retractions(&self.0.name);
+        drop(state);
+        for retraction in retractions {
+            self.record(retraction);
         }
     }
 
@@ -476,6 +499,7 @@ fn sanitize_event(event: &mut Event) {
 mod tests {
     use super::*;
     use crate::cluster::history::event::{LOST, RESUMED, Transfer, TransferCause};
+    use crate::cluster::history::outages::ServicePeriod;
     use hamesh_config::VipMode;
 
     const LB1: NodeId = NodeId(1);
@@ -604,5 +628,52 @@ mod tests {
         assert_eq!(report(1, 5, 1), 1);
         assert_eq!(report(1, 4, 0), 1);
         assert_eq!(report(2, 0, 0), 0);
+    }
+
+    /// lb2 records an outage of lb1 from second 10 to 17, and lb1 has served from the second `start`
+    /// to `end`. Returns the number of events that lb2 then lists, without and with the details.
+    fn count_events_after_service(start: i64, end: i64) -> [usize; 2] {
+        let holder = History::detached(LB1, "lb1");
+        let observer = History::detached(NodeId(2), "lb2");
+        let send = |from: &History, to: &History| {
+            to.merge(from.read_log(|log| log.after(0).cloned().collect()));
+        };
+
+        let lb1 = || Some("lb1".to_owned());
+        for (code, from, to, second) in [(INTERRUPTED, lb1(), None, 10), (RESUMED, None, lb1(), 17)]
+        {
+            let transfer = Transfer::new(from, to, 7, TransferCause::LeaseExpired, String::new());
+            let event = NewEvent::transfer(code, Severity::Info, "web", VipMode::Vrrp, transfer);
+            observer.record(event.at(at(second)));
+            send(&observer, &holder);
+
+            let service = LastService {
+                own_service: Some(ServicePeriod {
+                    start: at(start),
+                    end: at(end),
+                }),
+                ..LastService::new(7, at(end), at(end))
+            };
+            holder.record_findings(Findings {
+                events: Vec::new(),
+                grants: vec![("web".to_owned(), service)],
+            });
+            send(&holder, &observer);
+        }
+
+        [false, true].map(|verbose| {
+            let filter = EventFilter {
+                verbose,
+                ..EventFilter::default()
+            };
+            observer.query(&filter).len()
+        })
+    }
+
+    #[test]
+    fn holder_retracts_an_outage_once_and_only_if_it_has_served_throughout() {
+        assert_eq!(count_events_after_service(0, 20), [0, 3]);
+        assert_eq!(count_events_after_service(17, 30), [2, 2]);
+        assert_eq!(count_events_after_service(0, 11), [2, 2]);
     }
 }

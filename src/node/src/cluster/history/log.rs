@@ -5,11 +5,12 @@
 //! order of arrival.
 
 use super::event::{
-    Event, EventFilter, EventKind, INTERRUPTED, LOST, TransferPhase, TransferPosition,
+    Event, EventFilter, EventKind, INTERRUPTED, LOST, RESUMED, RETRACTED, TransferPhase,
+    TransferPosition,
 };
 use hamesh_state::command::NodeId;
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 
@@ -57,6 +58,8 @@ pub(super) struct EventLog {
     by_kind: BTreeMap<EventKind, VecDeque<u64>>,
     /// The retained transfers. Several nodes can record the same one, and only the first is kept.
     transfers: BTreeMap<TransferKey, Arc<Event>>,
+    /// The interruptions that their holder has disproved.
+    retracted: BTreeSet<TransferKey>,
     /// Covers every record received, including evicted records and duplicate transfers.
     seen: VersionVector,
 }
@@ -100,6 +103,7 @@ impl EventLog {
         if let Some(key) = transfer_key(&record.event) {
             self.transfers.insert(key, record.event.clone());
         }
+        self.retracted.extend(retracted_key(&record.event));
         self.records.insert(sequence, record);
 
         let sequences = self.by_kind.entry(kind).or_default();
@@ -125,6 +129,9 @@ impl EventLog {
 
         if let Some(key) = transfer_key(&oldest.event) {
             self.transfers.remove(&key);
+        }
+        if let Some(key) = retracted_key(&oldest.event) {
+            self.retracted.remove(&key);
         }
     }
 
@@ -181,11 +188,34 @@ impl EventLog {
             return event.internal;
         };
 
+        if self.is_disproved(&key, event) {
+            return true;
+        }
+
         let later = self.transfers.range((Excluded(&key), Unbounded));
         later
             .take_while(|(later, _)| later.lease == key.lease)
             .take(MAX_COVERED_TRANSFERS)
             .any(|(_, later)| event.is_covered_by(later) || event.is_explained_by(later))
+    }
+
+    /// Whether `event`, which has `key`, begins or ends an outage that the holder has disproved.
+    fn is_disproved(&self, key: &TransferKey, event: &Event) -> bool {
+        if event.code != RESUMED || !event.is_from_observer() {
+            return self.retracted.contains(key);
+        }
+
+        let mut earlier = self.transfers.range(..key).rev();
+        let start = earlier.find(|(_, earlier)| earlier.code != RESUMED);
+        start.is_some_and(|(start, _)| start.lease == key.lease && self.retracted.contains(start))
+    }
+
+    /// The interruptions of `group` under `token` that observers have recorded, and that stand.
+    pub(super) fn observed_interruptions(&self, group: &str, token: u64) -> Vec<Arc<Event>> {
+        self.transfers_in(group, token, token)
+            .filter(|event| event.code == INTERRUPTED && event.is_from_observer())
+            .cloned()
+            .collect()
     }
 
     /// The latest known change of the holder of `group`, whenever it arrived.
@@ -202,12 +232,27 @@ impl EventLog {
 
     /// The transfers of `group`, newest first.
     fn transfers_of(&self, group: &str) -> impl Iterator<Item = &Arc<Event>> + use<'_> {
+        self.transfers_in(group, 0, u64::MAX)
+    }
+
+    /// The transfers of `group` from the token `first` to `last`, newest first. Disproved ones are
+    /// omitted.
+    fn transfers_in(
+        &self,
+        group: &str,
+        first: u64,
+        last: u64,
+    ) -> impl Iterator<Item = &Arc<Event>> + use<'_> {
         let key = |position| TransferKey {
             lease: group.to_owned(),
             position,
         };
-        let all = key((0, TransferPhase::Granted))..=key((u64::MAX, TransferPhase::Ended));
-        self.transfers.range(all).rev().map(|(_, event)| event)
+        let all = key((first, TransferPhase::Granted))..=key((last, TransferPhase::Ended));
+        self.transfers
+            .range(all)
+            .rev()
+            .filter(|(key, event)| !self.is_disproved(key, event))
+            .map(|(_, event)| event)
     }
 }
 
@@ -221,6 +266,15 @@ fn transfer_key(event: &Event) -> Option<TransferKey> {
     Some(TransferKey {
         lease: event.lease().to_owned(),
         position,
+    })
+}
+
+/// The key of the interruption that `event` disproves, if it is a retraction.
+fn retracted_key(event: &Event) -> Option<TransferKey> {
+    let transfer = event.transfer.as_ref()?;
+    (event.code == RETRACTED).then(|| TransferKey {
+        lease: event.lease().to_owned(),
+        position: (transfer.token, TransferPhase::Held(event.time)),
     })
 }
 

@@ -7,8 +7,11 @@
 //! While this node is off, paused or possibly cut off, the lack of a sign proves nothing. That time
 //! counts neither as service nor as an outage, but as unknown. A restart loses the evidence, so the
 //! event of a failover also considers the outages that the history has recorded.
+//!
+//! A node that reaches its gateway but no director cannot distinguish their failure from a
+//! partition. The holder therefore retracts each outage during which it has served with a quorum.
 
-use super::event::{Event, INTERRUPTED, NewEvent, RESUMED, Transfer, TransferCause};
+use super::event::{Event, INTERRUPTED, NewEvent, RESUMED, RETRACTED, Transfer, TransferCause};
 use crate::problem::Severity;
 use hamesh_config::VipMode;
 use hamesh_state::command::{GroupName, NodeId, SessionId};
@@ -23,6 +26,8 @@ const MAX_UNCONFIRMED_SILENCE: SignedDuration = SignedDuration::from_secs(5);
 const FAILOVER_MARGIN: Duration = Duration::from_secs(2);
 /// A shorter outage is left to the event of its failover.
 const CONFIRMATION_TIME: SignedDuration = SignedDuration::from_secs(4);
+/// A [`ServicePeriod`] outlasts an election of this length, but no outage that is recorded.
+const MAX_PROOF_INTERVAL: SignedDuration = SignedDuration::from_secs(3);
 /// Two nodes can date the same end of service this far apart.
 const MAX_DISAGREEMENT: SignedDuration = SignedDuration::from_secs(1);
 /// A shorter time without a sign of the holder is no evidence of an outage.
@@ -37,6 +42,8 @@ pub struct Evidence {
     pub holder: String,
     /// The holder.
     pub node: NodeId,
+    /// Whether the holder is this node.
+    pub is_local: bool,
     /// The session that has the grant.
     pub sid: SessionId,
     /// The duration of that session's lease.
@@ -85,6 +92,42 @@ pub struct LastService {
     pub(super) proven_at: Option<Timestamp>,
     /// Whether the holder has shown any sign under this grant. The log also promotes a dead heir.
     pub(super) has_sign: bool,
+    /// The latest unbroken service, if the holder is this node.
+    pub(super) own_service: Option<ServicePeriod>,
+}
+
+/// A time in which this node has served as MASTER, with a valid lease and a quorum.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct ServicePeriod {
+    pub(super) start: Timestamp,
+    pub(super) end: Timestamp,
+}
+
+impl ServicePeriod {
+    /// Returns the retraction of `interruption`, if this period covers the silence that has
+    /// confirmed it. `holder` is the name of this node.
+    pub(super) fn retract(&self, interruption: &Event, holder: &str) -> Option<NewEvent> {
+        let time = interruption.time;
+        if time < self.start || self.end.duration_since(time) < CONFIRMATION_TIME {
+            return None;
+        }
+
+        let transfer = Transfer::new(
+            Some(holder.to_owned()),
+            Some(holder.to_owned()),
+            interruption.transfer.as_ref()?.token,
+            TransferCause::Available,
+            format!("there was no outage, and {} was cut off", interruption.node),
+        );
+        let group = interruption.lease();
+        let event = NewEvent::transfer(RETRACTED, Severity::Info, group, VipMode::Vrrp, transfer);
+        Some(
+            event
+                .with_vips(interruption.vips.clone())
+                .internal()
+                .at(time),
+        )
+    }
 }
 
 impl LastService {
@@ -96,6 +139,7 @@ impl LastService {
             replaced_at: None,
             proven_at: None,
             has_sign: false,
+            own_service: None,
         }
     }
 
@@ -264,6 +308,7 @@ impl ObservedGrant {
     /// Returns an event if an unattended outage has begun or ended.
     fn update(&mut self, time: Timestamp, group: &str, evidence: &Evidence) -> Option<NewEvent> {
         self.record_proof(time, evidence);
+        self.record_own_service(time, evidence);
 
         // A holder that is back on the mesh does not serve yet, so only the LAN ends the outage.
         if self.is_reported {
@@ -301,6 +346,25 @@ impl ObservedGrant {
         } else if !evidence.is_down && time - evidence.max_silence() > self.quorum_since {
             self.last.proven_at = self.last.proven_at.max(evidence.heard_at);
         }
+    }
+
+    /// Extends [`LastService::own_service`] to `time`, or begins it again after a break.
+    fn record_own_service(&mut self, time: Timestamp, evidence: &Evidence) {
+        let Some(claimed_at) = evidence.serving_since else {
+            return;
+        };
+        let has_lease = evidence.is_local && evidence.served_at > Some(time);
+        if !has_lease || !evidence.has_quorum {
+            return;
+        }
+
+        let start = match self.last.own_service {
+            Some(period) if time.duration_since(period.end) <= MAX_PROOF_INTERVAL => {
+                period.start.max(claimed_at)
+            }
+            Some(_) | None => time,
+        };
+        self.last.own_service = Some(ServicePeriod { start, end: time });
     }
 
     fn record_signs(&mut self, evidence: &Evidence) {
@@ -393,6 +457,7 @@ mod tests {
             token: 7,
             holder: "lb1".to_owned(),
             node: NodeId(1),
+            is_local: false,
             sid: SessionId(1),
             ttl: Duration::from_secs(1),
             served_at: Some(at(1)),
@@ -621,5 +686,28 @@ mod tests {
         tracker.on_caught_up();
         observe(tracker, [54], &no_sign);
         assert_eq!(end_grant(tracker, 55), (54, 54));
+    }
+
+    #[test]
+    fn own_service_outlasts_an_election_but_no_longer_lack_of_a_quorum() {
+        let start = |is_local, without_quorum: std::ops::Range<i64>| {
+            let mut tracker = OutageTracker::new(None);
+            for second in 0..20 {
+                let evidence = Evidence {
+                    is_local,
+                    served_at: Some(at(second + 1)),
+                    serving_since: Some(at(0)),
+                    has_quorum: !without_quorum.contains(&second),
+                    ..silent(false)
+                };
+                observe(&mut tracker, [second], &evidence);
+            }
+            let period = tracker.grants["web"].last.own_service;
+            period.map(|period| period.start.as_second())
+        };
+
+        assert_eq!(start(true, 5..7), Some(0));
+        assert_eq!(start(true, 5..10), Some(10));
+        assert_eq!(start(false, 5..7), None);
     }
 }
