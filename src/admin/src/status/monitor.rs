@@ -66,6 +66,10 @@ pub async fn run(collector: Arc<StatusCollector>, follows_crash: bool) {
     let mut connectivity = mesh.connectivity();
     let mut interfaces = failover.interface_states();
 
+    if follows_crash && let Some(end) = collector.previous_run {
+        history.record_previous_run(end);
+    }
+
     let mut known_problems = ProblemTracker::default();
     let mut interruptions =
         InterruptionTracker::new(history.node_name(), follows_crash, collector.previous_run);

@@ -20,6 +20,8 @@ use tokio::sync::watch;
 const STARTED: &str = "node_started";
 const STOPPING: &str = "node_stopping";
 const RESTARTING: &str = "node_restarting";
+/// The code of the event with which a process dates the end of a crashed predecessor.
+const LAST_SEEN: &str = "node_last_seen";
 // The codes of the events that begin and end a time without a quorum.
 const QUORUM_LOST: [&str; 2] = ["no_quorum", "waiting_for_peer"];
 const QUORUM_REGAINED: [&str; 2] = ["no_quorum_resolved", "waiting_for_peer_resolved"];
@@ -313,8 +315,16 @@ impl History {
         has_crashed
     }
 
+    /// Records that a crashed process ran until `end`. The next start overwrites the evidence of that.
+    pub fn record_previous_run(&self, end: Timestamp) {
+        let message = "was last known to run before its crash".to_owned();
+        let event = self.own_event(LAST_SEEN, Severity::Info, message);
+        self.record(event.internal().at(end));
+    }
+
     /// Until when the previous processes knew the holders: the end of `previous_run`, or the start
-    /// of the time without a quorum in which it ended.
+    /// of the time without a quorum in which it ended. That time includes the gap before each process
+    /// that never had a quorum.
     pub fn last_quorum(&self, previous_run: Timestamp) -> Timestamp {
         let incarnation = lock(&self.0.state).version.incarnation;
         let is_previous = |record: &&Record| {
@@ -323,6 +333,8 @@ impl History {
 
         self.read_log(|log| {
             let mut lost_at = None;
+            let mut predecessor_end = None;
+            let mut gap_start = None;
             for Record { event, .. } in log.after(0).rev().filter(is_previous) {
                 let code = event.code.as_str();
                 let follows_event =
@@ -332,11 +344,18 @@ impl History {
                 if had_quorum || QUORUM_REGAINED.contains(&code) {
                     break;
                 }
-                if QUORUM_LOST.contains(&code) {
-                    lost_at = Some(event.time);
+                match code {
+                    LAST_SEEN => predecessor_end = Some(event.time),
+                    STARTED => gap_start = predecessor_end.take().or(Some(event.time)),
+                    STOPPING | RESTARTING if gap_start.is_some() => gap_start = Some(event.time),
+                    _ if QUORUM_LOST.contains(&code) => lost_at = Some(event.time),
+                    _ => {}
                 }
             }
-            lost_at.map_or(previous_run, |at| at.min(previous_run))
+            lost_at
+                .into_iter()
+                .chain(gap_start)
+                .fold(previous_run, Timestamp::min)
         })
     }
 
@@ -675,5 +694,21 @@ mod tests {
         assert_eq!(count_events_after_service(0, 20), [0, 3]);
         assert_eq!(count_events_after_service(17, 30), [2, 2]);
         assert_eq!(count_events_after_service(0, 11), [2, 2]);
+    }
+
+    #[test]
+    fn time_before_a_run_without_a_quorum_is_no_evidence_of_service() {
+        let lost = QUORUM_LOST[0];
+        let crash = [(STARTED, 0), (STARTED, 50), (LAST_SEEN, 38), (lost, 50)];
+        assert_eq!(last_quorum(&crash), 38);
+
+        let second_crash = [(STARTED, 70), (LAST_SEEN, 54), (lost, 70)];
+        assert_eq!(last_quorum(&[&crash[..], &second_crash[..]].concat()), 38);
+
+        let stop = [(STARTED, 0), (STOPPING, 20), (STARTED, 50), (lost, 50)];
+        assert_eq!(last_quorum(&stop), 20);
+
+        let with_quorum = [(STARTED, 0), (STARTED, 50), (LAST_SEEN, 38)];
+        assert_eq!(last_quorum(&with_quorum), 100);
     }
 }
