@@ -277,7 +277,7 @@ impl HolderChange {
                     let evidence = own_evidence.and(last_service);
                     release.describe_takeover(&self.after.node_name(peer), evidence)
                 } else {
-                    release.describe(previous.cause)
+                    release.describe(self.correct_cause(previous.cause, own_evidence))
                 }
             }
             None => describe_first_grant(to.as_deref()?, mode),
@@ -300,6 +300,25 @@ impl HolderChange {
 
         let event = NewEvent::transfer(code, severity, &self.group, mode, transfer);
         Some(event.with_vips(vips).at(time))
+    }
+
+    /// Counts a holder as failed, and not as lagging, if it has been silent for a whole lease. A new
+    /// leader can fence a dead holder for either reason.
+    fn correct_cause(
+        &self,
+        cause: Option<ReleaseCause>,
+        evidence: Option<LastService>,
+    ) -> Option<ReleaseCause> {
+        let grant = self.before.holder(&self.group);
+        let session = grant.and_then(|grant| self.before.sessions.get(&grant.sid));
+        let is_silent = evidence
+            .zip(session)
+            .is_some_and(|(last, session)| last.seen_at + session.ttl <= self.released_at);
+
+        if is_silent && cause == Some(ReleaseCause::Fenced(FenceCause::Lagging)) {
+            return Some(ReleaseCause::Fenced(FenceCause::Idle));
+        }
+        cause
     }
 
     /// Combines this node's evidence about the end of the previous service with the history.

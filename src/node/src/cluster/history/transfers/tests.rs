@@ -864,3 +864,25 @@ fn anycast_withdrawal_is_an_outage_only_on_the_last_director() {
         "warning vip_withdrawn: lb1 withdrew web: no renewal from lb1 reached a quorum"
     );
 }
+
+#[test]
+fn silent_holder_is_not_reported_as_lagging() {
+    for (silence, reason) in [
+        (0, "lb1 did not act on a grant"),
+        (20, "no renewal from lb1"),
+    ] {
+        let mut cluster = Cluster::new();
+        cluster.last_service = Some(cluster.service_until(cluster.time, cluster.time));
+        cluster.time += SignedDuration::from_secs(silence);
+
+        let sid = cluster.session(LB1);
+        let cause = FenceCause::Lagging;
+        cluster.apply(Command::Fence { sid, cause });
+        cluster.apply(Command::Expire {
+            sid,
+            measured_by: Leadership::default(),
+            grants: cluster.to(LB2),
+        });
+        assert!(cluster.messages()[0].contains(reason));
+    }
+}
