@@ -365,6 +365,11 @@ impl History {
         last.is_some_and(|event| event.code == STOPPING)
     }
 
+    /// When `node` last started, stopped or restarted.
+    pub(super) fn restarted_at(&self, node: NodeId) -> Option<Timestamp> {
+        self.last_lifecycle_event(node).map(|event| event.time)
+    }
+
     /// The latest start, stop or restart that `node` has recorded.
     fn last_lifecycle_event(&self, node: NodeId) -> Option<Arc<Event>> {
         self.read_log(|log| {

@@ -361,6 +361,7 @@ impl Recorder {
         let facts = self.cluster.gossip.facts().borrow().clone();
         let links = LazyCell::new(|| peer_links(&live_facts(&facts)));
         let mut stopping_holders = HashMap::new();
+        let mut restarts = HashMap::new();
 
         for mut change in changes {
             let known = self.history.last_transfer(&change.group);
@@ -368,6 +369,11 @@ impl Recorder {
                 change.continue_from(known);
             }
             change.add_interruptions(self.history.open_interruptions(&change.group));
+            change.add_restart(|node| {
+                *restarts
+                    .entry(node)
+                    .or_insert_with(|| self.history.restarted_at(node))
+            });
 
             // This node may not have the group in its configuration, so fall back on the instances
             // that the directors gossip, and then on the group's name.

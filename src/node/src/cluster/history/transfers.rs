@@ -37,6 +37,8 @@ pub(super) struct HolderChange {
     is_takeover: bool,
     /// The node whose lease has just expired. If it regains the group, the event advises a longer one.
     lost_by: Option<String>,
+    /// When the next holder last started or stopped.
+    restarted_at: Option<Timestamp>,
     /// The failure that has left the group without a holder, if an earlier event describes it.
     failure: Option<LastService>,
     /// The outages that the history has recorded, and that no holder has ended.
@@ -99,6 +101,7 @@ pub(super) fn find_changes(
             previous,
             is_takeover: is_takeover(before, after),
             lost_by: None,
+            restarted_at: None,
             failure: None,
             interruptions: Vec::new(),
             before: before.clone(),
@@ -198,6 +201,11 @@ impl HolderChange {
         self.interruptions = interruptions;
     }
 
+    /// Adds the time at which the next holder last started or stopped, which `time_of` returns.
+    pub(super) fn add_restart(&mut self, time_of: impl FnOnce(NodeId) -> Option<Timestamp>) {
+        self.restarted_at = self.after.holder_node(&self.group).and_then(time_of);
+    }
+
     /// Counts a failed tracker as a stop if the holder `is_stopping`. A poweroff stops the tracked
     /// service together with hamesh.
     pub(super) fn attribute_to_stop(&mut self, is_stopping: impl FnOnce() -> bool) {
@@ -286,7 +294,7 @@ impl HolderChange {
         let from = self.previous.as_ref().map(|it| it.holder.clone());
         let has_expired = cause == TransferCause::LeaseExpired && !self.is_takeover;
         let lost_by = if has_expired { &from } else { &self.lost_by };
-        if to.is_some() && to == *lost_by {
+        if to.is_some() && to == *lost_by && !self.follows_restart(last_service) {
             reason += " (if such gaps recur, use a longer lease)";
         }
 
@@ -319,6 +327,13 @@ impl HolderChange {
             return Some(ReleaseCause::Fenced(FenceCause::Idle));
         }
         cause
+    }
+
+    /// Whether the next holder has restarted during the gap, which a longer lease would not prevent.
+    fn follows_restart(&self, last_service: Option<LastService>) -> bool {
+        let recently = self.released_at - REGAIN_TIMEOUT;
+        let gap_start = last_service.map_or(recently, |last| last.seen_at);
+        self.restarted_at.is_some_and(|at| at >= gap_start)
     }
 
     /// Combines this node's evidence about the end of the previous service with the history.

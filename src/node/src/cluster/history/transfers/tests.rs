@@ -886,3 +886,20 @@ fn silent_holder_is_not_reported_as_lagging() {
         assert!(cluster.messages()[0].contains(reason));
     }
 }
+
+#[test]
+fn holder_that_returns_from_a_crash_gets_no_advice_about_the_lease() {
+    for (started_at, has_advice) in [(-60, true), (5, false)] {
+        let mut cluster = Cluster::new();
+        let started_at = cluster.time + SignedDuration::from_secs(started_at);
+        cluster.expire_silent(LB1);
+        let loss = cluster.events().remove(0);
+
+        cluster.time += SignedDuration::from_secs(8);
+        cluster.start(LB1, 2);
+        cluster.elect_lb1();
+        cluster.pending[0].continue_from(&loss);
+        cluster.pending[0].add_restart(|_| Some(started_at));
+        assert_eq!(cluster.messages()[0].contains("longer lease"), has_advice);
+    }
+}
