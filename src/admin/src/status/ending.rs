@@ -50,17 +50,15 @@ impl Ending {
                 Self::resolved_if(!snapshot.waits_for_peer())
             }
             (ProblemCode::NodeUnreachable, Subject::Peer(node)) => {
-                Self::of_members(snapshot, std::slice::from_ref(node), |node| {
-                    snapshot.reachable.contains(&node)
-                })
+                Self::of_member(snapshot, node, |node| snapshot.reachable.contains(&node))
             }
-            (ProblemCode::LeasePortBlocked, Subject::Peers(nodes)) => {
-                Self::of_members(snapshot, nodes, |node| {
+            (ProblemCode::LeasePortBlocked, Subject::Peer(node)) => {
+                Self::of_member(snapshot, node, |node| {
                     snapshot.failover.lease_peers.contains(&node)
                 })
             }
-            (_, Subject::Link { number, nodes }) => {
-                Self::of_members(snapshot, nodes, |node| {
+            (_, Subject::Link { number, node }) => {
+                Self::of_member(snapshot, node, |node| {
                     let links = snapshot.links.get(&node);
                     // Links are numbered from 1.
                     let link = links.and_then(|links| links.get(number - 1));
@@ -93,13 +91,10 @@ impl Ending {
         }
     }
 
-    /// The ending of a problem with the connections to the members `names`. It is resolved once
-    /// `is_up` holds for all of them.
-    fn of_members(snapshot: &Snapshot, names: &[String], is_up: impl Fn(NodeId) -> bool) -> Self {
-        let state = &snapshot.state;
-        let nodes: Option<Vec<_>> = names.iter().map(|name| state.member_named(name)).collect();
-        match nodes {
-            Some(nodes) => Self::resolved_if(nodes.into_iter().all(is_up)),
+    /// The ending of a problem with the connection to the member `name`.
+    fn of_member(snapshot: &Snapshot, name: &str, is_up: impl Fn(NodeId) -> bool) -> Self {
+        match snapshot.state.member_named(name) {
+            Some(node) => Self::resolved_if(is_up(node)),
             None => Self::Obsolete,
         }
     }
@@ -148,7 +143,12 @@ mod tests {
     fn occurrence(found: Occurrence, vips: &[&str]) -> Occurrence {
         let mut problems = ProblemSet::default();
         problems.add_for(vips.iter().copied().map(str::to_owned), found);
-        problems.occurrences().next().unwrap()
+        problems
+            .occurrences()
+            .next()
+            .unwrap()
+            .into_parts()
+            .remove(0)
     }
 
     fn ending(cluster: &TestCluster, found: Occurrence) -> Ending {

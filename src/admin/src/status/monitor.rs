@@ -392,7 +392,11 @@ fn confirmation_time(occurrence: &Occurrence) -> Duration {
 /// VIP and lowers the priority of another, the FAULT is returned.
 fn select_notable(problems: &ProblemSet) -> BTreeMap<ProblemId, Occurrence> {
     let mut selected = BTreeMap::<_, Occurrence>::new();
-    for occurrence in problems.occurrences().filter(is_notable) {
+    for occurrence in problems
+        .occurrences()
+        .flat_map(Occurrence::into_parts)
+        .filter(is_notable)
+    {
         let id = occurrence.id();
         let is_preferred = selected
             .get(&id)
@@ -641,6 +645,30 @@ mod tests {
             [
                 "cannot reach lb2",
                 "no longer checks for this problem: cannot reach lb2"
+            ]
+        );
+    }
+
+    #[test]
+    fn problem_with_several_peers_begins_and_ends_once_for_each() {
+        let blocked = |nodes: &str| {
+            let nodes = nodes.split(' ').map(str::to_owned).collect();
+            vec![(catalogue::lease_port_blocked(nodes, 7113), "")]
+        };
+        let samples = [
+            (0, blocked("lb2")),
+            (1000, blocked("lb2 lb3")),
+            (2000, blocked("lb2 lb3")),
+            (3000, blocked("lb3")),
+            (4000, vec![]),
+        ];
+        assert_eq!(
+            messages(samples),
+            [
+                "cannot reach the lease port of lb2",
+                "cannot reach the lease port of lb3",
+                "reaches the lease port of lb2 again",
+                "reaches the lease port of lb3 again"
             ]
         );
     }

@@ -62,15 +62,20 @@ fn format_cause(failure: &ConnectFailure) -> String {
 }
 
 pub fn lease_port_blocked(nodes: Vec<String>, port: u16) -> Occurrence {
-    let names = nodes.join(", ");
-    let message = format!("cannot reach the lease port of {names}");
-    Occurrence::warning(ProblemCode::LeasePortBlocked, message)
-        .advice(format!("Open UDP {port} in both directions"))
-        .about(Subject::Peers(nodes.clone()))
+    let describe = |names: &str| {
+        let message = format!("cannot reach the lease port of {names}");
+        Occurrence::warning(ProblemCode::LeasePortBlocked, message)
+            .advice(format!("Open UDP {port} in both directions"))
+    };
+    let describe_part = |node: &String| {
+        describe(node)
+            .about(Subject::Peer(node.clone()))
+            .resolution(format!("reaches the lease port of {node} again"))
+    };
+
+    describe(&nodes.join(", "))
+        .parts(nodes.iter().map(describe_part).collect())
         .peers(nodes)
-        .resolution(format!(
-            "no longer lacks a connection to the lease port of {names}"
-        ))
 }
 
 pub fn no_lease_quorum(port: u16) -> Occurrence {
@@ -82,23 +87,29 @@ pub fn no_lease_quorum(port: u16) -> Occurrence {
 }
 
 pub fn link_down(number: usize, address: SocketAddr, nodes: Vec<String>) -> Occurrence {
-    let message = format!(
-        "receives nothing from {} on link {number} ({})",
-        nodes.join(", "),
-        address.ip()
-    );
-    Occurrence::warning(ProblemCode::LinkDown, message)
-        .advice(format!(
+    let describe = |names: &str| {
+        let message = format!(
+            "receives nothing from {names} on link {number} ({})",
+            address.ip()
+        );
+        Occurrence::warning(ProblemCode::LinkDown, message).advice(format!(
             "Check that network, and that UDP {} and {} are open on it",
             address.port(),
             lease_address(address).port()
         ))
-        .resolution(format!(
-            "link {number} is no longer down for {}",
-            nodes.join(", ")
-        ))
-        .peers(nodes.clone())
-        .about(Subject::Link { number, nodes })
+    };
+    let describe_part = |node: &String| {
+        describe(node)
+            .about(Subject::Link {
+                number,
+                node: node.clone(),
+            })
+            .resolution(format!("reaches {node} on link {number} again"))
+    };
+
+    describe(&nodes.join(", "))
+        .parts(nodes.iter().map(describe_part).collect())
+        .peers(nodes)
 }
 
 pub fn listen_address_missing(address: IpAddr) -> Occurrence {

@@ -15,6 +15,8 @@ pub struct Occurrence {
     pub(crate) recording: Recording,
     summary: Option<String>,
     resolution: Option<String>,
+    /// The problem for each single peer, if the message lists peers.
+    parts: Vec<Self>,
 }
 
 /// Identifies one of a node's problems for as long as it lasts.
@@ -39,11 +41,10 @@ pub(crate) enum Subject {
     Ipvs,
 
     Peer(String),
-    Peers(Vec<String>),
-    /// The redundant link `number`, from 1, to `nodes`.
+    /// The redundant link `number`, from 1, to `node`.
     Link {
         number: usize,
-        nodes: Vec<String>,
+        node: String,
     },
     FenceAgent,
     TieBreaker(IpAddr),
@@ -100,6 +101,7 @@ impl Occurrence {
             recording: Recording::Normal,
             summary: None,
             resolution: None,
+            parts: Vec::new(),
         }
     }
 
@@ -178,6 +180,21 @@ impl Occurrence {
     pub(super) fn resolution(mut self, resolution: impl Into<String>) -> Self {
         self.resolution = Some(resolution.into());
         self
+    }
+
+    /// Sets the problems that the history records instead of this one.
+    pub(super) fn parts(mut self, parts: Vec<Self>) -> Self {
+        self.parts = parts;
+        self
+    }
+
+    /// Splits a problem with several peers, because it begins and ends for each of them separately.
+    pub(crate) fn into_parts(self) -> Vec<Self> {
+        if self.parts.is_empty() {
+            vec![self]
+        } else {
+            self.parts
+        }
     }
 
     pub(crate) fn id(&self) -> ProblemId {
