@@ -3,7 +3,7 @@
 //! The diagnosis omits a problem that a worse one explains, or whose subject is gone. Its absence
 //! is therefore no evidence of a recovery.
 
-use super::catalogue::{Occurrence, Subject};
+use super::catalogue::{Occurrence, ProblemSet, Subject};
 use super::snapshot::Snapshot;
 use hamesh_config::InstanceConfig;
 use hamesh_director::InterfaceStatus;
@@ -27,10 +27,11 @@ pub(super) enum Ending {
 impl Ending {
     /// Determines why `occurrence` is no longer reported, by testing its condition in `snapshot`.
     ///
-    /// `tracks_of` returns the trackers of a VIP.
+    /// `current` are the problems that are still reported, and `tracks_of` returns the trackers of a VIP.
     pub(super) fn find(
         occurrence: &Occurrence,
         snapshot: &Snapshot,
+        current: &ProblemSet,
         tracks_of: impl Fn(&str) -> Vec<TrackStatus>,
     ) -> Self {
         let vips = &occurrence.problem.vips;
@@ -42,6 +43,10 @@ impl Ending {
         match (&occurrence.problem.code, &occurrence.subject) {
             (ProblemCode::NoQuorum | ProblemCode::HolderUnreachable, _) => {
                 Self::resolved_if(snapshot.has_quorum())
+            }
+            (ProblemCode::DiskSlow, _) | (ProblemCode::DiskFailed, Subject::DataDirectory) => {
+                let mut current = current.occurrences();
+                Self::resolved_if(!current.any(|it| it.problem.code == ProblemCode::DiskFailed))
             }
             (ProblemCode::LeasePortBlocked, Subject::Lease) => {
                 Self::resolved_if(snapshot.quorum_obstacle().is_none())
@@ -86,8 +91,70 @@ impl Ending {
                     None => Self::Obsolete,
                 }
             }
-            // No other problem hides the remaining ones.
-            _ => Self::Resolved,
+            // No other problem hides the remaining ones. A new code needs that decision too.
+            (
+                ProblemCode::AddressConflict
+                | ProblemCode::AdvertsDiscarded
+                | ProblemCode::ArpProxy
+                | ProblemCode::CaRotationNeeded
+                | ProblemCode::ChangeLost
+                | ProblemCode::ChecksBlocked
+                | ProblemCode::CloneRefused
+                | ProblemCode::ConfigBehind
+                | ProblemCode::ConfigDrift
+                | ProblemCode::ConfigNotApplied
+                | ProblemCode::ConfigPending
+                | ProblemCode::ConfigWarning
+                | ProblemCode::CriticalRack
+                | ProblemCode::DiskFailed
+                | ProblemCode::DiskNearlyFull
+                | ProblemCode::ExternalMaster
+                | ProblemCode::ForeignMaster
+                | ProblemCode::FormerDirector
+                | ProblemCode::ForwardingDisabled
+                | ProblemCode::GateDisabled
+                | ProblemCode::HostSetting
+                | ProblemCode::IdentityMismatch
+                | ProblemCode::IncompatibleRouter
+                | ProblemCode::InterfaceDown
+                | ProblemCode::IpvsDisabled
+                | ProblemCode::KeepalivedRunning
+                | ProblemCode::KernelError
+                | ProblemCode::LeasePortBlocked
+                | ProblemCode::LinkDown
+                | ProblemCode::ListenAddressMissing
+                | ProblemCode::LookupFailed
+                | ProblemCode::NoHolder
+                | ProblemCode::NoPriority
+                | ProblemCode::NoStandby
+                | ProblemCode::NodeLagging
+                | ProblemCode::NodeUnreachable
+                | ProblemCode::OffLan
+                | ProblemCode::OldKernel
+                | ProblemCode::OtherRole
+                | ProblemCode::OutOfService
+                | ProblemCode::PathDegraded
+                | ProblemCode::PowerFencingNotReady
+                | ProblemCode::RaftStopped
+                | ProblemCode::Rejoining
+                | ProblemCode::ResourceError
+                | ProblemCode::ResourceFailed
+                | ProblemCode::ResourceNotStopped
+                | ProblemCode::ServersDown
+                | ProblemCode::ServersIgnored
+                | ProblemCode::SupervisorUnresponsive
+                | ProblemCode::TieBreakerNotReady
+                | ProblemCode::TieBreakerRisk
+                | ProblemCode::TokensAhead
+                | ProblemCode::TooFewVoters
+                | ProblemCode::TrackerDown
+                | ProblemCode::TrackerPending
+                | ProblemCode::UnidentifiedMaster
+                | ProblemCode::UpgradeIncomplete
+                | ProblemCode::WaitingForPeer
+                | ProblemCode::Unknown(_),
+                _,
+            ) => Self::Resolved,
         }
     }
 
@@ -136,7 +203,7 @@ impl Ending {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::status::catalogue::{self, ProblemSet};
+    use crate::status::catalogue;
     use crate::status::fixtures::{LB2, LB3, TestCluster, VIP, failure};
     use hamesh_mesh::transport::FailureCause;
 
@@ -152,7 +219,12 @@ mod tests {
     }
 
     fn ending(cluster: &TestCluster, found: Occurrence) -> Ending {
-        Ending::find(&occurrence(found, &[]), &cluster.snapshot(), |_| Vec::new())
+        Ending::find(
+            &occurrence(found, &[]),
+            &cluster.snapshot(),
+            &ProblemSet::default(),
+            |_| Vec::new(),
+        )
     }
 
     fn unreachable(node: &str) -> Occurrence {
@@ -199,7 +271,7 @@ mod tests {
         let snapshot = TestCluster::with_holder(LB2).snapshot();
         let ending = |vip: &str, state: Option<TrackState>| {
             let failed = occurrence(catalogue::tracker(script(TrackState::Down)), &[vip]);
-            Ending::find(&failed, &snapshot, |_| {
+            Ending::find(&failed, &snapshot, &ProblemSet::default(), |_| {
                 state.into_iter().map(script).collect()
             })
         };
@@ -208,5 +280,17 @@ mod tests {
         assert_eq!(ending(VIP, Some(TrackState::Unknown)), Ending::Hidden);
         assert_eq!(ending(VIP, None), Ending::Obsolete);
         assert_eq!(ending("removed", Some(TrackState::Up)), Ending::Obsolete);
+    }
+
+    #[test]
+    fn disk_problem_does_not_end_while_a_worse_one_hides_it() {
+        let snapshot = TestCluster::with_holder(LB2).snapshot();
+        let slow = catalogue::disk_slow(std::time::Duration::from_secs(2));
+        let ending = |current: &ProblemSet| Ending::find(&slow, &snapshot, current, |_| Vec::new());
+
+        let mut current = ProblemSet::default();
+        assert_eq!(ending(&current), Ending::Resolved);
+        current.add(catalogue::data_dir_unwritable("permission denied"));
+        assert_eq!(ending(&current), Ending::Hidden);
     }
 }

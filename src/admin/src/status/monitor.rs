@@ -103,7 +103,9 @@ pub async fn run(collector: Arc<StatusCollector>, follows_crash: bool) {
         SESSION.publish_if_changed(gossip, &director.session, &mut published_session);
 
         let find_ending = |occurrence: &Occurrence| {
-            Ending::find(occurrence, &snapshot, |vip| collector.trackers.status(vip))
+            Ending::find(occurrence, &snapshot, &problems, |vip| {
+                collector.trackers.status(vip)
+            })
         };
         for event in known_problems.update(now, time, history.node_name(), &problems, find_ending) {
             history.record(event);
@@ -440,7 +442,7 @@ fn describe_start(node: &str, problem: &Problem) -> NewEvent {
 
 #[expect(
     clippy::wildcard_enum_match_arm,
-    reason = "the other codes have no found of their own"
+    reason = "the other codes have no event kind of their own"
 )]
 fn kind_of(problem: &Problem) -> EventKind {
     match problem.code {
