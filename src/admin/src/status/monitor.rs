@@ -66,6 +66,10 @@ pub async fn run(collector: Arc<StatusCollector>, follows_crash: bool) {
     let mut connectivity = mesh.connectivity();
     let mut interfaces = failover.interface_states();
 
+    if follows_crash && let Some(end) = collector.previous_run {
+        history.record_previous_run(end);
+    }
+
     let mut known_problems = ProblemTracker::default();
     let mut interruptions =
         InterruptionTracker::new(history.node_name(), follows_crash, collector.previous_run);
@@ -99,7 +103,9 @@ pub async fn run(collector: Arc<StatusCollector>, follows_crash: bool) {
         SESSION.publish_if_changed(gossip, &director.session, &mut published_session);
 
         let find_ending = |occurrence: &Occurrence| {
-            Ending::find(occurrence, &snapshot, |vip| collector.trackers.status(vip))
+            Ending::find(occurrence, &snapshot, &problems, |vip| {
+                collector.trackers.status(vip)
+            })
         };
         for event in known_problems.update(now, time, history.node_name(), &problems, find_ending) {
             history.record(event);
@@ -388,7 +394,11 @@ fn confirmation_time(occurrence: &Occurrence) -> Duration {
 /// VIP and lowers the priority of another, the FAULT is returned.
 fn select_notable(problems: &ProblemSet) -> BTreeMap<ProblemId, Occurrence> {
     let mut selected = BTreeMap::<_, Occurrence>::new();
-    for occurrence in problems.occurrences().filter(is_notable) {
+    for occurrence in problems
+        .occurrences()
+        .flat_map(Occurrence::into_parts)
+        .filter(is_notable)
+    {
         let id = occurrence.id();
         let is_preferred = selected
             .get(&id)
@@ -432,7 +442,7 @@ fn describe_start(node: &str, problem: &Problem) -> NewEvent {
 
 #[expect(
     clippy::wildcard_enum_match_arm,
-    reason = "the other codes have no found of their own"
+    reason = "the other codes have no event kind of their own"
 )]
 fn kind_of(problem: &Problem) -> EventKind {
     match problem.code {
@@ -637,6 +647,30 @@ mod tests {
             [
                 "cannot reach lb2",
                 "no longer checks for this problem: cannot reach lb2"
+            ]
+        );
+    }
+
+    #[test]
+    fn problem_with_several_peers_begins_and_ends_once_for_each() {
+        let blocked = |nodes: &str| {
+            let nodes = nodes.split(' ').map(str::to_owned).collect();
+            vec![(catalogue::lease_port_blocked(nodes, 7113), "")]
+        };
+        let samples = [
+            (0, blocked("lb2")),
+            (1000, blocked("lb2 lb3")),
+            (2000, blocked("lb2 lb3")),
+            (3000, blocked("lb3")),
+            (4000, vec![]),
+        ];
+        assert_eq!(
+            messages(samples),
+            [
+                "cannot reach the lease port of lb2",
+                "cannot reach the lease port of lb3",
+                "reaches the lease port of lb2 again",
+                "reaches the lease port of lb3 again"
             ]
         );
     }

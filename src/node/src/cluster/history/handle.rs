@@ -20,6 +20,8 @@ use tokio::sync::watch;
 const STARTED: &str = "node_started";
 const STOPPING: &str = "node_stopping";
 const RESTARTING: &str = "node_restarting";
+/// The code of the event with which a process dates the end of a crashed predecessor.
+const LAST_SEEN: &str = "node_last_seen";
 // The codes of the events that begin and end a time without a quorum.
 const QUORUM_LOST: [&str; 2] = ["no_quorum", "waiting_for_peer"];
 const QUORUM_REGAINED: [&str; 2] = ["no_quorum_resolved", "waiting_for_peer_resolved"];
@@ -78,6 +80,22 @@ impl State {
     fn next_version(&mut self) -> Version {
         self.version.number += 1;
         self.version
+    }
+
+    /// Returns a retraction for each outage during which this node, called `name`, has served.
+    fn find_retractions(&self, name: &str) -> Vec<NewEvent> {
+        let mut retractions = Vec::new();
+        for (group, grants) in &self.observed_grants {
+            for grant in grants {
+                let Some(service) = grant.own_service else {
+                    continue;
+                };
+                for interruption in self.log.observed_interruptions(group, grant.token) {
+                    retractions.extend(service.retract(&interruption, name));
+                }
+            }
+        }
+        retractions
     }
 
     fn replace_report(&mut self, node: NodeId, report: ProblemReport) {
@@ -168,6 +186,7 @@ impl History {
     }
 
     /// Records the events of `findings`, and stores its evidence for the events of the transfers.
+    /// Retracts the outages that this evidence disproves.
     pub fn record_findings(&self, findings: Findings) {
         for event in findings.events {
             if !self.repeats_interruption(&event.0) {
@@ -181,6 +200,12 @@ impl History {
             observed.retain(|known| known.token != last_service.token);
             observed.insert(0, last_service);
             observed.truncate(MAX_OBSERVED_GRANTS);
+        }
+
+        let retractions = state.find_retractions(&self.0.name);
+        drop(state);
+        for retraction in retractions {
+            self.record(retraction);
         }
     }
 
@@ -290,8 +315,16 @@ impl History {
         has_crashed
     }
 
+    /// Records that a crashed process ran until `end`. The next start overwrites the evidence of that.
+    pub fn record_previous_run(&self, end: Timestamp) {
+        let message = "was last known to run before its crash".to_owned();
+        let event = self.own_event(LAST_SEEN, Severity::Info, message);
+        self.record(event.internal().at(end));
+    }
+
     /// Until when the previous processes knew the holders: the end of `previous_run`, or the start
-    /// of the time without a quorum in which it ended.
+    /// of the time without a quorum in which it ended. That time includes the gap before each process
+    /// that never had a quorum.
     pub fn last_quorum(&self, previous_run: Timestamp) -> Timestamp {
         let incarnation = lock(&self.0.state).version.incarnation;
         let is_previous = |record: &&Record| {
@@ -300,6 +333,8 @@ impl History {
 
         self.read_log(|log| {
             let mut lost_at = None;
+            let mut predecessor_end = None;
+            let mut gap_start = None;
             for Record { event, .. } in log.after(0).rev().filter(is_previous) {
                 let code = event.code.as_str();
                 let follows_event =
@@ -309,11 +344,18 @@ impl History {
                 if had_quorum || QUORUM_REGAINED.contains(&code) {
                     break;
                 }
-                if QUORUM_LOST.contains(&code) {
-                    lost_at = Some(event.time);
+                match code {
+                    LAST_SEEN => predecessor_end = Some(event.time),
+                    STARTED => gap_start = predecessor_end.take().or(Some(event.time)),
+                    STOPPING | RESTARTING if gap_start.is_some() => gap_start = Some(event.time),
+                    _ if QUORUM_LOST.contains(&code) => lost_at = Some(event.time),
+                    _ => {}
                 }
             }
-            lost_at.map_or(previous_run, |at| at.min(previous_run))
+            lost_at
+                .into_iter()
+                .chain(gap_start)
+                .fold(previous_run, Timestamp::min)
         })
     }
 
@@ -321,6 +363,11 @@ impl History {
     pub(super) fn is_stopping(&self, node: NodeId) -> bool {
         let last = self.last_lifecycle_event(node);
         last.is_some_and(|event| event.code == STOPPING)
+    }
+
+    /// When `node` last started, stopped or restarted.
+    pub(super) fn restarted_at(&self, node: NodeId) -> Option<Timestamp> {
+        self.last_lifecycle_event(node).map(|event| event.time)
     }
 
     /// The latest start, stop or restart that `node` has recorded.
@@ -476,6 +523,7 @@ fn sanitize_event(event: &mut Event) {
 mod tests {
     use super::*;
     use crate::cluster::history::event::{LOST, RESUMED, Transfer, TransferCause};
+    use crate::cluster::history::outages::ServicePeriod;
     use hamesh_config::VipMode;
 
     const LB1: NodeId = NodeId(1);
@@ -604,5 +652,68 @@ mod tests {
         assert_eq!(report(1, 5, 1), 1);
         assert_eq!(report(1, 4, 0), 1);
         assert_eq!(report(2, 0, 0), 0);
+    }
+
+    /// lb2 records an outage of lb1 from second 10 to 17, and lb1 has served from the second `start`
+    /// to `end`. Returns the number of events that lb2 then lists, without and with the details.
+    fn count_events_after_service(start: i64, end: i64) -> [usize; 2] {
+        let holder = History::detached(LB1, "lb1");
+        let observer = History::detached(NodeId(2), "lb2");
+        let send = |from: &History, to: &History| {
+            to.merge(from.read_log(|log| log.after(0).cloned().collect()));
+        };
+
+        let lb1 = || Some("lb1".to_owned());
+        for (code, from, to, second) in [(INTERRUPTED, lb1(), None, 10), (RESUMED, None, lb1(), 17)]
+        {
+            let transfer = Transfer::new(from, to, 7, TransferCause::LeaseExpired, String::new());
+            let event = NewEvent::transfer(code, Severity::Info, "web", VipMode::Vrrp, transfer);
+            observer.record(event.at(at(second)));
+            send(&observer, &holder);
+
+            let service = LastService {
+                own_service: Some(ServicePeriod {
+                    start: at(start),
+                    end: at(end),
+                }),
+                ..LastService::new(7, at(end), at(end))
+            };
+            holder.record_findings(Findings {
+                events: Vec::new(),
+                grants: vec![("web".to_owned(), service)],
+            });
+            send(&holder, &observer);
+        }
+
+        [false, true].map(|verbose| {
+            let filter = EventFilter {
+                verbose,
+                ..EventFilter::default()
+            };
+            observer.query(&filter).len()
+        })
+    }
+
+    #[test]
+    fn holder_retracts_an_outage_once_and_only_if_it_has_served_throughout() {
+        assert_eq!(count_events_after_service(0, 20), [0, 3]);
+        assert_eq!(count_events_after_service(17, 30), [2, 2]);
+        assert_eq!(count_events_after_service(0, 11), [2, 2]);
+    }
+
+    #[test]
+    fn time_before_a_run_without_a_quorum_is_no_evidence_of_service() {
+        let lost = QUORUM_LOST[0];
+        let crash = [(STARTED, 0), (STARTED, 50), (LAST_SEEN, 38), (lost, 50)];
+        assert_eq!(last_quorum(&crash), 38);
+
+        let second_crash = [(STARTED, 70), (LAST_SEEN, 54), (lost, 70)];
+        assert_eq!(last_quorum(&[&crash[..], &second_crash[..]].concat()), 38);
+
+        let stop = [(STARTED, 0), (STOPPING, 20), (STARTED, 50), (lost, 50)];
+        assert_eq!(last_quorum(&stop), 20);
+
+        let with_quorum = [(STARTED, 0), (STARTED, 50), (LAST_SEEN, 38)];
+        assert_eq!(last_quorum(&with_quorum), 100);
     }
 }
