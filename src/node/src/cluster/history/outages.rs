@@ -155,13 +155,13 @@ impl LastService {
     }
 
     /// Moves the start of the outage back to that of `recorded`, unless this node has seen the VIPs
-    /// served since.
+    /// served since. `recorded` can concern an earlier grant, because the log also promotes a dead heir.
     pub(super) fn extend_to(&mut self, recorded: &Self) {
         let has_resumed = self
             .proven_at
             .is_some_and(|at| at.duration_since(recorded.silent_since) > MAX_DISAGREEMENT);
 
-        if recorded.token == self.token && recorded.silent_since < self.silent_since && !has_resumed
+        if recorded.token <= self.token && recorded.silent_since < self.silent_since && !has_resumed
         {
             self.seen_at = recorded.seen_at;
             self.silent_since = recorded.silent_since;
@@ -709,5 +709,21 @@ mod tests {
         assert_eq!(start(true, 5..7), Some(0));
         assert_eq!(start(true, 5..10), Some(10));
         assert_eq!(start(false, 5..7), None);
+    }
+
+    #[test]
+    fn recorded_outage_continues_under_the_grant_of_a_dead_heir() {
+        let recorded = LastService::new(7, at(10), at(10));
+
+        let mut dead_heir = LastService::new(8, at(9), at(40));
+        dead_heir.extend_to(&recorded);
+        assert_eq!(dead_heir.silent_since, at(10));
+
+        let mut serving_heir = LastService {
+            proven_at: Some(at(30)),
+            ..LastService::new(8, at(30), at(30))
+        };
+        serving_heir.extend_to(&recorded);
+        assert_eq!(serving_heir.silent_since, at(30));
     }
 }
