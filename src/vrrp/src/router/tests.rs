@@ -10,6 +10,7 @@ use super::Action::{
 use super::*;
 use crate::LegacyPeers;
 use proptest::prelude::*;
+use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 const LOCAL: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 77, 0, 12));
@@ -694,8 +695,17 @@ proptest! {
     ) {
         let mut router = Router::new(parameters);
         let (mut now, mut requested, mut held) = (0, false, false);
+        let mut announced = BTreeSet::new();
+        let mut longest_timeout = (router.parameters.interval * 13).max(Duration::from_secs(60));
         for (elapsed, event) in events {
             now += elapsed;
+            // Only an interval that its sender has repeated can lift the limit.
+            if let Event::AdvertisementReceived { advert, source, .. } = &event
+                && !announced.insert((*source, advert.interval))
+            {
+                longest_timeout = longest_timeout.max(advert.interval * 4);
+            }
+
             let before = router.status();
             // Model the caller's view of the lease.
             held = (held || event == Event::Granted) && event != Event::Revoked;
@@ -721,8 +731,7 @@ proptest! {
             prop_assert!(held || !is_master, "MASTER without a lease");
             prop_assert!(is_master || !held, "lease held outside MASTER");
             if let Some(deadline) = router.next_deadline() {
-                let longest = router.parameters.interval * 13;
-                prop_assert!(at(now).until(deadline) <= longest.max(Duration::from_secs(60)), "deadline too far ahead");
+                prop_assert!(at(now).until(deadline) <= longest_timeout, "deadline too far ahead");
             }
         }
     }
