@@ -70,7 +70,7 @@ jobs:
       - uses: Swatinem/rust-cache@v2
         with:
           key: ${{ strategy.job-index }}
-      - run: date -u +HAMESH_TEST_SEED=%Y%m%d | tee -a "$GITHUB_ENV"
+      - run: date -u +HAMESH_TEST_SEED=%Y%m%d%nPROPTEST_RNG_SEED=%Y%m%d | tee -a "$GITHUB_ENV"
       - run: ${{ matrix.environment }} tests/run ${{ matrix.command }}
       - if: failure()
         uses: actions/upload-artifact@v4
