@@ -11,6 +11,7 @@ use hamesh_config::{Config, TrackCheck, TrackScript, TrackTarget};
 use hamesh_kernel::clock::lease_now;
 use hamesh_kernel::process::{Job, Output};
 use hamesh_kernel::thread;
+use hamesh_kernel::timer::Timer;
 use hamesh_model::InstanceName;
 use hamesh_model::track::TrackEffect;
 use std::collections::BTreeMap;
@@ -18,7 +19,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, Id, JoinError, JoinSet};
-use tokio::time::sleep;
 
 /// The connections of the tracking thread to the rest of the daemon.
 pub struct TrackInputs {
@@ -114,6 +114,7 @@ impl TrackTask {
         let mut files = self.watch_targets();
         self.handle(Event::Tick);
 
+        let mut timer = Timer::default();
         loop {
             let timeout = self
                 .tracker
@@ -141,7 +142,7 @@ impl TrackTask {
                     self.reconfigure();
                     files = self.watch_targets();
                 }
-                () = sleep(timeout.unwrap_or_default()), if timeout.is_some() => {
+                () = timer.sleep(timeout.unwrap_or_default()), if timeout.is_some() => {
                     self.handle(Event::Tick);
                 }
             }
