@@ -136,7 +136,7 @@ pub fn forwarding_problem(config: &Config) -> Option<Occurrence> {
 
 /// The names of the services that use NAT in `family`, if IP forwarding is off for it.
 pub fn unforwarded_services(config: &Config, family: Family) -> Vec<String> {
-    if sysctl::is_forwarding_enabled(family) {
+    if config.services.is_empty() || sysctl::is_forwarding_enabled(family) {
         return Vec::new();
     }
 
