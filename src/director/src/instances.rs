@@ -27,6 +27,7 @@ use hamesh_state::command::{FencingToken, GroupName, NodeId, split_anycast_group
 use hamesh_state::state::{Candidate, State};
 use hamesh_vrrp::address_lists::AddressLists;
 use hamesh_vrrp::{advert, router};
+use indexmap::IndexMap;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -48,7 +49,8 @@ pub(super) struct Instances {
     /// The latest configuration. During a reload, instances keep their previous one until their
     /// lease allows the change.
     config: Arc<Config>,
-    instances: BTreeMap<InstanceName, Instance>,
+    /// Sorted by name. Every advertisement needs a lookup, and the boxes keep insertions cheap.
+    instances: IndexMap<InstanceName, Box<Instance>>,
     index: InstanceIndex,
     timers: TimerQueue,
     /// Instances that must not request their lease until they have been reconfigured.
@@ -94,7 +96,7 @@ impl Instances {
         in_service: bool,
         mut saved_lists: BTreeMap<InstanceName, AddressLists>,
     ) -> Self {
-        let mut instances = BTreeMap::new();
+        let mut instances = IndexMap::new();
         for name in config.instances.keys() {
             let inherited = Inherited {
                 resumed: is_resumed(config.group_of(name)),
@@ -104,7 +106,7 @@ impl Instances {
                 replaced: None,
             };
             if let Some(instance) = Instance::new(cx, name, &config, links, inherited) {
-                instances.insert(name.clone(), instance);
+                instances.insert_sorted(name.clone(), Box::new(instance));
             }
         }
 
@@ -144,11 +146,11 @@ impl Instances {
     }
 
     pub(super) fn get(&self, name: &str) -> Option<&Instance> {
-        self.instances.get(name)
+        self.instances.get(name).map(Box::as_ref)
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &Instance> {
-        self.instances.values()
+        self.instances.values().map(Box::as_ref)
     }
 
     pub(super) fn in_group(&self, group: &str) -> impl Iterator<Item = &Instance> + use<'_> {
@@ -791,7 +793,7 @@ impl Instances {
     /// Creates, replaces or deletes an instance according to the configuration.
     /// [`Self::finish_update`] must follow.
     pub(super) fn replace(&mut self, cx: &mut Context, name: &str, links: &Links) {
-        let replaced = self.instances.remove(name);
+        let replaced = self.instances.shift_remove(name).map(|old| *old);
         self.timers.set(name, None);
         if let Some(old) = &replaced {
             self.index.remove(old);
@@ -816,7 +818,8 @@ impl Instances {
         };
         if let Some(instance) = Instance::new(cx, name, &self.config, links, inherited) {
             self.index.insert(&instance);
-            self.instances.insert(name.to_owned(), instance);
+            self.instances
+                .insert_sorted(name.to_owned(), Box::new(instance));
         }
     }
 

@@ -4,6 +4,7 @@ use hamesh_fencing::placement::LanReachability;
 use hamesh_model::InstanceName;
 use hamesh_model::address::Mac;
 use hamesh_state::command::{GroupName, NodeId};
+use indexmap::IndexMap;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -47,15 +48,23 @@ impl PeerLinkState {
 /// The link states of all directors, including this one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PeerLinks {
-    /// Indexed by instance name and director.
-    pub instances: BTreeMap<InstanceName, BTreeMap<NodeId, PeerLinkState>>,
+    /// Sorted by instance name. Every received advertisement needs a lookup.
+    pub instances: IndexMap<InstanceName, BTreeMap<NodeId, PeerLinkState>>,
 }
 
 impl PeerLinks {
     /// Sets the link state that `node` reports for `instance`.
     pub fn insert(&mut self, instance: &str, node: NodeId, state: PeerLinkState) {
-        let states = self.instances.entry(instance.to_owned()).or_default();
-        states.insert(node, state);
+        self.states_mut(instance).insert(node, state);
+    }
+
+    /// The link states of `instance`, which is added if it is new.
+    fn states_mut(&mut self, instance: &str) -> &mut BTreeMap<NodeId, PeerLinkState> {
+        if !self.instances.contains_key(instance) {
+            self.instances
+                .insert_sorted(instance.to_owned(), BTreeMap::new());
+        }
+        &mut self.instances[instance]
     }
 
     /// Returns each director's reachability by group, for the grantor. A sync group can span
@@ -136,7 +145,7 @@ impl PeerLinks {
     /// recognised as a member's.
     pub(super) fn with_addresses_from(mut self, previous: &Self) -> Self {
         for (instance, states) in &previous.instances {
-            let current = self.instances.entry(instance.clone()).or_default();
+            let current = self.states_mut(instance);
             for (node, old) in states {
                 let down = || PeerLinkState {
                     up: false,
