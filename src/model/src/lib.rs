@@ -9,6 +9,7 @@ pub mod ipvs;
 pub mod link;
 pub mod private_text;
 pub mod resource;
+pub mod resource_status;
 pub mod route;
 pub mod serial_error;
 pub mod text;

@@ -11,6 +11,7 @@ use hamesh_director::rollout::message::{NodeCheck, RunningText, TrialReport};
 use hamesh_director::rollout::reconciler::Reconciler;
 use hamesh_kernel::thread::lock;
 use hamesh_mesh::transport::HandlerError;
+use hamesh_model::resource_status::longest_stop;
 use hamesh_model::text::summarize_names;
 use hamesh_node::cluster::history::{EventKind, NewEvent, Severity};
 use hamesh_node::cluster::rpc::{
@@ -18,7 +19,6 @@ use hamesh_node::cluster::rpc::{
     RolloutRequest, StageText,
 };
 use hamesh_node::host::privsep::NotAllowed;
-use hamesh_node::host::resources::longest_stop;
 use hamesh_state::command::{NodeId, Role};
 use hamesh_state::state::State;
 use std::collections::BTreeSet;

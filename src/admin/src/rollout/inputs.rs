@@ -3,6 +3,7 @@
 use futures_util::future::BoxFuture;
 use hamesh_config::Config;
 use hamesh_mesh::transport::HandlerError;
+use hamesh_model::resource_status::Statuses;
 use hamesh_node::balancing::HealthChecker;
 use hamesh_node::checks::track::TrackHandle;
 use hamesh_node::cluster::handle::ClusterHandle;
@@ -10,7 +11,6 @@ use hamesh_node::cluster::history::History;
 use hamesh_node::cluster::proposer::Proposer;
 use hamesh_node::failover::Failover;
 use hamesh_node::host::privsep::{EditedFile, PrivilegedTests};
-use hamesh_node::host::resources::Statuses;
 use std::sync::Arc;
 use tokio::sync::{Mutex, watch};
 

@@ -4,12 +4,12 @@
 use derive_more::Display;
 use hamesh_balancer::health::ServiceStatus;
 use hamesh_config::{DEFAULT_RACK, VipMode};
+use hamesh_model::resource_status::ResourceStatus;
 use hamesh_node::balancing::CheckDurations;
 use hamesh_node::checks::bfd::SessionStatus;
 use hamesh_node::checks::track::TrackStatus;
 use hamesh_node::cluster::timestamp;
 use hamesh_node::failover::FailoverStatus;
-use hamesh_node::host::resources::ResourceStatus;
 use hamesh_node::problem::{Problem, Severity};
 use hamesh_state::command::Role;
 use hamesh_state::disk::DiskHealth;

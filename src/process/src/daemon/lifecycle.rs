@@ -31,6 +31,7 @@ use hamesh_kernel::clock::lease_now;
 use hamesh_kernel::watchdog::Watchdog;
 use hamesh_kernel::{main_thread, memory, thread};
 use hamesh_mesh::pki::identity::{Identity, IdentityError};
+use hamesh_model::resource_status::Statuses;
 use hamesh_node::balancing::pool_task::{self, LookupProblems, PoolInputs};
 use hamesh_node::balancing::{HealthChecker, HealthHandles};
 use hamesh_node::checks::bfd::Bfd;
@@ -47,7 +48,7 @@ use hamesh_node::host::notify::{self, NotifyClient};
 use hamesh_node::host::privsep::{
     self, Confinement, DaemonFailure, ReportWriter, Request, Startup,
 };
-use hamesh_node::host::resources::{self, Statuses};
+use hamesh_node::host::resources;
 use hamesh_state::command::Role;
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;

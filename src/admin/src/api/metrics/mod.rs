@@ -12,8 +12,8 @@ use hamesh_balancer::health::{ServerCounts, ServerState, ServerStatus, ServiceSt
 use hamesh_config::VipMode;
 use hamesh_director::InstanceStatus;
 use hamesh_model::ipvs::{Connections, Traffic};
+use hamesh_model::resource_status::ResourceState;
 use hamesh_node::checks::track::TrackStatus;
-use hamesh_node::host::resources::ResourceState;
 use hamesh_state::command::Role;
 use hamesh_vrrp::router::StateKind;
 use std::collections::{BTreeMap, BTreeSet};

@@ -2,8 +2,8 @@
 
 use super::occurrence::{Occurrence, Subject};
 use super::pair::WAIT;
+use hamesh_model::resource_status::ResourceProblem;
 use hamesh_node::checks::track::{TrackState, TrackStatus};
-use hamesh_node::host::resources::ResourceProblem;
 use hamesh_node::problem::{ProblemCode, Severity};
 
 pub fn no_holder(vip: &str) -> Occurrence {

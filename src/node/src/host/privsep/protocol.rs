@@ -104,7 +104,7 @@ pub enum Request {
 #[derive(Serialize, Deserialize)]
 pub enum ResourceRequest {
     /// Has no reply. The connection then carries the
-    /// [`Statuses`](crate::host::resources::Statuses), at once and after each change.
+    /// [`Statuses`](hamesh_model::resource_status::Statuses), at once and after each change.
     Follow,
     /// Stops all resources permanently, and replies when that is done.
     Stop(Reply<()>),

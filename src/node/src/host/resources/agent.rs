@@ -5,10 +5,10 @@ use super::command::{
     Completion, Description, ErrorClass, Invocation, Operation, Outcome, time_limit,
 };
 use super::ocf;
-use super::status::{ResourceFailure, ResourceProblem};
 use super::unit::UnitProperties;
 use hamesh_config::{Agent, AgentKind, ResourceConfig, ScriptCommand};
 use hamesh_kernel::process::{self, Job, Output};
+use hamesh_model::resource_status::{ResourceFailure, ResourceProblem};
 use hamesh_model::text::quote_operand;
 use std::fs;
 use std::process::Command;

@@ -1,8 +1,8 @@
 //! Delays the first start on a new holder until no other director may run the resources.
 
-use super::status::ResourceProblem;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_model::resource::{Survey, SurveyReplies};
+use hamesh_model::resource_status::ResourceProblem;
 use std::collections::BTreeMap;
 use std::time::Duration;
 

@@ -1,9 +1,9 @@
 //! The daemon's requests about the resources of its own node.
 
-use super::status::{Statuses, longest_stop};
 use crate::host::privsep::{self, Reply, Request, ResourceRequest};
 use hamesh_director::ResourceReport;
 use hamesh_model::InstanceName;
+use hamesh_model::resource_status::{Statuses, longest_stop};
 use std::io;
 use std::pin::pin;
 use tokio::sync::watch;

@@ -8,10 +8,10 @@
 use super::barrier::StartBarrier;
 use super::command::{Completion, ErrorClass, Invocation, Operation};
 use super::resource::{Consequence, Resource, YIELDING_PRIORITY};
-use super::status::{GroupStatus, ResourceFailure, ResourceProblem, ResourceState};
 use hamesh_config::ResourceConfig;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_model::resource::{CheckResult, Phase, Survey, SurveyReplies};
+use hamesh_model::resource_status::{GroupStatus, ResourceFailure, ResourceProblem, ResourceState};
 use std::cmp::Reverse;
 use std::time::Duration;
 

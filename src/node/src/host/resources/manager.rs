@@ -4,12 +4,12 @@
 
 use super::command::Completion;
 use super::group::{Action, Goal, Group};
-use super::status::{ResourceFailure, Statuses};
 use hamesh_config::{Config, ResourceConfig, VipMode};
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_model::InstanceName;
 use hamesh_model::event::{Event, EventKind, LeaseEvent, Subject};
 use hamesh_model::resource::{GetResources, PeerResources, Phase, Survey, SurveyReplies};
+use hamesh_model::resource_status::{ResourceFailure, Statuses};
 use std::collections::BTreeMap;
 
 /// The token of an anycast group that is served without a lease, and so has no deadline.

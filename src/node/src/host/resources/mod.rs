@@ -27,7 +27,6 @@ mod manager;
 mod ocf;
 mod peers;
 mod resource;
-mod status;
 mod task;
 #[cfg(test)]
 mod tests;
@@ -37,8 +36,4 @@ pub use agent::{AgentFlaw, find_flaw, find_ocf_flaw, find_start_error};
 pub use client::{follow_resources, stop_changed_resources, stop_resources};
 pub use peers::{DeposedPeer, prepare_move, query_phase, serve_peers, survey_peers};
 pub use resource::FAILURE_THRESHOLD;
-pub use status::{
-    GroupStatus, ResourceFailure, ResourceProblem, ResourceState, ResourceStatus, Statuses,
-    longest_stop,
-};
 pub use task::Resources;

@@ -1,7 +1,6 @@
 //! The requests about resources between directors. The daemons pass them from one supervisor to
 //! another.
 
-use super::status::Statuses;
 use crate::cluster::delegate::Delegates;
 use crate::cluster::handle::ClusterHandle;
 use crate::cluster::rpc::{self, RpcError};
@@ -13,6 +12,7 @@ use hamesh_kernel::thread::lock;
 use hamesh_mesh::transport::{CallError, HandlerError};
 use hamesh_model::InstanceName;
 use hamesh_model::resource::{GetResources, MoveStep, PeerResources, Phase, PrepareMove, Survey};
+use hamesh_model::resource_status::Statuses;
 use hamesh_state::command::{NodeId, Role};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};

@@ -14,10 +14,12 @@
 use super::barrier::{SILENCE_LIMIT, SURVEY_INTERVAL};
 use super::command::{Completion, Description, ErrorClass, Operation, Outcome, time_limit};
 use super::history::ErrorHistory;
-use super::status::{ResourceFailure, ResourceProblem, ResourceState, ResourceStatus};
 use hamesh_config::{AgentKind, ResourceConfig};
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_model::resource::{CheckResult, Survey, SurveyReplies};
+use hamesh_model::resource_status::{
+    ResourceFailure, ResourceProblem, ResourceState, ResourceStatus,
+};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 

@@ -6,8 +6,8 @@ mod site;
 use super::barrier::SILENCE_LIMIT;
 use super::command::{ErrorClass, Outcome};
 use super::resource::{FAILURE_TIMEOUT, SECOND_CHANCE_DELAY};
-use super::status::{ResourceProblem, ResourceState};
 use hamesh_model::resource::Phase;
+use hamesh_model::resource_status::{ResourceProblem, ResourceState};
 use site::{Site, WEB, vip};
 use std::time::Duration;
 

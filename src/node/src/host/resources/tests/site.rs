@@ -5,12 +5,12 @@ use crate::host::resources::command::{
 };
 use crate::host::resources::group::Action;
 use crate::host::resources::manager::Manager;
-use crate::host::resources::status::{GroupStatus, ResourceFailure, ResourceProblem};
 use hamesh_config::Config;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_model::InstanceName;
 use hamesh_model::event::{Event, EventKind, LeaseEvent, Subject};
 use hamesh_model::resource::{GetResources, Phase, Survey, SurveyReplies};
+use hamesh_model::resource_status::{GroupStatus, ResourceFailure, ResourceProblem};
 use hamesh_testing::resolve_config;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;

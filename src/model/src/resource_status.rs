@@ -1,9 +1,9 @@
-//! The state of the resources, as the supervisor reports it to the daemon.
+//! The state of a node's resources, as the supervisor reports it to the daemon.
 
+use crate::InstanceName;
+use crate::resource::Survey;
+use crate::text::quote_operand;
 use derive_more::Display;
-use hamesh_model::InstanceName;
-use hamesh_model::resource::Survey;
-use hamesh_model::text::quote_operand;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -78,6 +78,7 @@ pub enum ResourceState {
 
 /// A condition of an instance's resources that an operator should know about.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum ResourceProblem {
     #[error("{0}")]
     CheckError(ResourceFailure),
@@ -117,7 +118,7 @@ fn describe_count(count: u32) -> String {
 
 impl ResourceProblem {
     /// The last failure, if the problem is that a resource keeps failing.
-    pub(super) fn repeated_failure(&self) -> Option<&ResourceFailure> {
+    pub fn repeated_failure(&self) -> Option<&ResourceFailure> {
         let (Self::Yielding(failure) | Self::Down(failure)) = self else {
             return None;
         };
