@@ -4,7 +4,8 @@ use super::state::{LoadedConfig, State};
 use hamesh_config::ConfigSnapshot;
 use hamesh_model::InstanceName;
 use hamesh_model::resource::{MoveStep, PrepareMove};
-use hamesh_node::host::privsep::{Connection, Reply, ResourceRequest};
+use hamesh_model::resource_status::Statuses;
+use hamesh_node::host::privsep::{Connection, Reply, ResourceRequest, Updates};
 use std::io::{self, ErrorKind};
 use tokio::task::spawn_blocking;
 
@@ -14,7 +15,7 @@ pub async fn serve(
     request: ResourceRequest,
 ) -> io::Result<()> {
     match request {
-        ResourceRequest::Follow => send_statuses(state, connection).await,
+        ResourceRequest::Follow(updates) => send_statuses(state, connection, updates).await,
         ResourceRequest::Stop(reply) => {
             state.resources.stop().await;
             connection.reply(reply, Ok(())).await
@@ -50,13 +51,17 @@ pub async fn serve(
 }
 
 /// Sends the statuses of the resources, and each change of them.
-async fn send_statuses(state: &State, mut connection: Connection) -> io::Result<()> {
+async fn send_statuses(
+    state: &State,
+    mut connection: Connection,
+    updates: Updates<Statuses>,
+) -> io::Result<()> {
     let mut statuses = state.resources.statuses();
     statuses.mark_changed();
 
     while statuses.changed().await.is_ok() {
         let current = statuses.borrow_and_update().clone();
-        connection.send(&current).await?;
+        connection.send_update(&updates, &current).await?;
     }
     Ok(())
 }

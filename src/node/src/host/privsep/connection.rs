@@ -31,6 +31,10 @@ static RECEIVE_BUDGET: Semaphore = Semaphore::const_new(32 << 20);
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Reply<T>(pub(super) PhantomData<fn() -> T>);
 
+/// Like [`Reply`], for a request that is followed by any number of messages of the supervisor.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Updates<T>(PhantomData<fn() -> T>);
+
 /// The supervisor's end of the socket over which connections arrive.
 #[derive(Debug)]
 pub struct Listener(UnixStream);
@@ -83,7 +87,7 @@ impl Connection {
     }
 
     /// Waits for one message of the supervisor.
-    pub async fn receive<T: DeserializeOwned>(&mut self) -> io::Result<T> {
+    async fn receive<T: DeserializeOwned>(&mut self) -> io::Result<T> {
         let length = self.stream.read_u32_le().await.map_err(explain_closure)?;
         self.read_body(length).await
     }
@@ -156,6 +160,29 @@ impl Connection {
             }
             Err(error) => self.reply(status, Err(error)).await,
         }
+    }
+
+    /// Sends the result of `message`, and returns the argument for [`Self::receive_update`].
+    pub async fn subscribe<T, M: Serialize>(
+        &mut self,
+        message: impl FnOnce(Updates<T>) -> M,
+    ) -> io::Result<Updates<T>> {
+        self.send(&message(Updates(PhantomData))).await?;
+        Ok(Updates(PhantomData))
+    }
+
+    /// Sends one update to the subscriber.
+    pub async fn send_update<T: Serialize>(
+        &mut self,
+        _: &Updates<T>,
+        update: &T,
+    ) -> io::Result<()> {
+        self.send(update).await
+    }
+
+    /// Waits for the next update.
+    pub async fn receive_update<T: DeserializeOwned>(&mut self, _: &Updates<T>) -> io::Result<T> {
+        self.receive().await
     }
 
     /// Returns when the other process closes the connection or sends anything.

@@ -26,7 +26,7 @@ pub use client::{
 };
 pub use confinement::{Confinement, as_owner_of, confine, reachable_path, restore_paths};
 pub use connection::{
-    Connection, Listener, MAX_REQUEST_BYTES, Reply, bundle, send_with_descriptor, unbundle,
+    Connection, Listener, MAX_REQUEST_BYTES, Reply, Updates, bundle, send_with_descriptor, unbundle,
 };
 pub use heartbeats::{HeartbeatReader, connect_heartbeats, is_supervisor_responsive};
 pub use port::{Port, Protocol};

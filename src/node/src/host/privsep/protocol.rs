@@ -5,12 +5,13 @@
 //! can replace that configuration, but only with a text whose scripts and files root has
 //! [allowed](crate::host::allow_list).
 
-use super::connection::Reply;
+use super::connection::{Reply, Updates};
 use super::port::Port;
 use hamesh_config::{ConfigSnapshot, FileEdit, MailConfig};
 use hamesh_kernel::process::{Completion, FoundProcess, Job};
 use hamesh_model::InstanceName;
 use hamesh_model::resource::{GetResources, PeerResources, PrepareMove, Survey, SurveyReplies};
+use hamesh_model::resource_status::Statuses;
 use hamesh_state::codec::FormatLevel;
 use hamesh_state::command::Role;
 use serde::{Deserialize, Serialize};
@@ -103,9 +104,8 @@ pub enum Request {
 /// A request about [resources](crate::host::resources).
 #[derive(Serialize, Deserialize)]
 pub enum ResourceRequest {
-    /// Has no reply. The connection then carries the
-    /// [`Statuses`](hamesh_model::resource_status::Statuses), at once and after each change.
-    Follow,
+    /// Sends the statuses, at once and after each change.
+    Follow(Updates<Statuses>),
     /// Stops all resources permanently, and replies when that is done.
     Stop(Reply<()>),
     /// Stops the resources that the files on disk have changed or removed, and replies when that is

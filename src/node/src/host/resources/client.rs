@@ -14,12 +14,12 @@ pub async fn follow_resources(
     report: impl Fn(InstanceName, ResourceReport) + Send + 'static,
 ) -> io::Result<watch::Receiver<Statuses>> {
     let mut connection = privsep::connect().await?;
-    let request = Request::Resources(ResourceRequest::Follow);
-    connection.send(&request).await?;
+    let request = |updates| Request::Resources(ResourceRequest::Follow(updates));
+    let updates = connection.subscribe(request).await?;
 
     let (sender, receiver) = watch::channel(Statuses::new());
     tokio::spawn(async move {
-        while let Ok(statuses) = connection.receive::<Statuses>().await {
+        while let Ok(statuses) = connection.receive_update(&updates).await {
             let previous = sender.send_replace(statuses.clone());
             for instance in previous.keys().chain(statuses.keys()) {
                 let current = summarize(&statuses, instance);
