@@ -195,9 +195,9 @@ impl EventLoop {
         }
 
         self.leases.poll_timer(lease_now());
-        self.reports.poll(lease_now());
+        let mut reports = self.reports.poll(lease_now());
         if let Some(executor) = &mut self.executor {
-            executor.run_slice(&mut self.leases, &mut self.reports);
+            executor.run_slice(&mut self.leases, &mut reports);
         }
 
         if !self.is_gate_stuck()

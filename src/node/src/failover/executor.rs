@@ -17,7 +17,7 @@ use super::rx::PacketQueues;
 use super::sockets::LinkSockets;
 use super::tie_breaker::{Parts, TieBreakerIo};
 use super::tx::Transmitter;
-use crate::host::privsep::{Report, ReportWriter};
+use crate::host::privsep::{Report, ReportSender};
 use hamesh_balancer::lvs::Lvs;
 use hamesh_config::Config;
 use hamesh_director::{
@@ -355,13 +355,13 @@ impl Executor {
     }
 
     /// Runs the director for at most one time slice, and then the tie-breaker.
-    pub(super) fn run_slice(&mut self, leases: &mut LeaseService, reports: &mut ReportWriter) {
+    pub(super) fn run_slice(&mut self, leases: &mut LeaseService, reports: &mut ReportSender<'_>) {
         self.run_director(leases, reports);
         self.with_tie_breaker(leases, TieBreakerIo::poll);
     }
 
     /// Feeds the queued inputs to the director, and performs its actions for up to one time slice.
-    fn run_director(&mut self, leases: &mut LeaseService, reports: &mut ReportWriter) {
+    fn run_director(&mut self, leases: &mut LeaseService, reports: &mut ReportSender<'_>) {
         while let Ok(response) = self.responses.try_recv() {
             self.handle_response(response);
         }
@@ -402,7 +402,7 @@ impl Executor {
         mut now: LeaseInstant,
         end: LeaseInstant,
         leases: &mut LeaseService,
-        reports: &mut ReportWriter,
+        reports: &mut ReportSender<'_>,
     ) {
         let mut unix_time = wall_now();
         let mut adverts = 0;
@@ -446,7 +446,12 @@ impl Executor {
 
 /// The director's actions.
 impl Executor {
-    fn perform(&mut self, action: Action, leases: &mut LeaseService, reports: &mut ReportWriter) {
+    fn perform(
+        &mut self,
+        action: Action,
+        leases: &mut LeaseService,
+        reports: &mut ReportSender<'_>,
+    ) {
         // Batched advertisements must leave before a later action, such as closing the gate.
         if !matches!(action, Action::Advertise(_) | Action::Announce(_)) {
             self.transmitter.flush();

@@ -34,4 +34,4 @@ pub use protocol::{
     DaemonFailure, EditedFile, FailedCheck, LoadReply, Mail, NotAllowed, PrivilegedTests,
     ReloadStep, Request, ResourceRequest, Startup,
 };
-pub use reports::{MASTER_HEARTBEAT_INTERVAL, Report, ReportReader, ReportWriter};
+pub use reports::{MASTER_HEARTBEAT_INTERVAL, Report, ReportReader, ReportSender, ReportWriter};

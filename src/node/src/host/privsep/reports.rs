@@ -89,8 +89,7 @@ impl ReportWriter {
         })
     }
 
-    /// Writes a report, or queues it if the supervisor is behind.
-    pub fn send(&mut self, report: &Report) {
+    fn send(&mut self, report: &Report) {
         if matches!(report, Report::Event(_)) && self.backlog.len() > MAX_BACKLOG_BYTES {
             tracing::error!("notification dropped: the supervisor does not respond");
             return;
@@ -111,9 +110,7 @@ impl ReportWriter {
 
     /// Retries queued reports, and sends a heartbeat. Call it whenever the thread wakes, and at the
     /// latest after [`Self::timeout`].
-    ///
-    /// Call it before [`Self::send`], because a new MASTER needs a recent heartbeat.
-    pub fn poll(&mut self, now: LeaseInstant) {
+    pub fn poll(&mut self, now: LeaseInstant) -> ReportSender<'_> {
         if !self.backlog.is_empty() {
             self.flush();
             self.wake_supervisor();
@@ -122,6 +119,8 @@ impl ReportWriter {
         if self.backlog.is_empty() && now.reached(self.last_heartbeat + MIN_HEARTBEAT_INTERVAL) {
             self.send(&Report::Heartbeat(now));
         }
+
+        ReportSender(self)
     }
 
     /// The time until [`Self::poll`] must be called.
@@ -184,6 +183,17 @@ impl ReportWriter {
     fn wake_supervisor(&mut self) {
         // If the socket is full, its unread bytes wake the supervisor.
         self.waker.write_all(&[0]).ok();
+    }
+}
+
+/// Sends the reports of one pass of the event loop. Only [`ReportWriter::poll`] creates one, because
+/// a new MASTER needs a recent heartbeat.
+pub struct ReportSender<'a>(&'a mut ReportWriter);
+
+impl ReportSender<'_> {
+    /// Writes a report, or queues it if the supervisor is behind.
+    pub fn send(&mut self, report: &Report) {
+        self.0.send(report);
     }
 }
 
