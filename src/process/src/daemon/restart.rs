@@ -45,11 +45,8 @@ const WRITE_BUDGET_DIVISOR: u32 = 2;
 /// Why a restart has been rejected. The daemon then keeps running.
 #[derive(Debug, thiserror::Error)]
 pub enum RestartError {
-    #[error("`hamesh config check` failed ({status}): {stderr}")]
-    CheckFailed { status: String, stderr: String },
-    /// The new binary's message about the cluster's format level.
-    #[error("{0}")]
-    FormatRefused(String),
+    #[error(transparent)]
+    Check(#[from] FailedCheck),
     #[error(transparent)]
     Load(#[from] LoadError),
     #[error(transparent)]
@@ -100,23 +97,10 @@ impl RestartError {
     /// It omits the output of `hamesh config check`, which quotes the configuration and may
     /// therefore contain a password.
     fn summary(&self) -> String {
-        if let Self::CheckFailed { status, .. } = self {
+        if let Self::Check(FailedCheck::Other { status, .. }) = self {
             format!("`hamesh config check` failed ({status}); run it to see the errors")
         } else {
             self.to_string()
-        }
-    }
-}
-
-impl From<FailedCheck> for RestartError {
-    fn from(check: FailedCheck) -> Self {
-        if check.refuses_format {
-            return Self::FormatRefused(check.stderr.trim_start_matches("hamesh: ").to_owned());
-        }
-
-        Self::CheckFailed {
-            status: check.status,
-            stderr: check.stderr,
         }
     }
 }

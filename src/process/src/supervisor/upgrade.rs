@@ -70,11 +70,15 @@ pub async fn check(state: &State, level: FormatLevel) -> io::Result<Option<Faile
         return Ok(None);
     }
 
-    Ok(Some(FailedCheck {
-        refuses_format: output.status.code() == Some(format_check::REFUSAL_EXIT_CODE.into()),
-        status: output.status.to_string(),
-        stderr: String::from_utf8_lossy(&output.stderr).trim().to_owned(),
-    }))
+    let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+    if output.status.code() == Some(format_check::REFUSAL_EXIT_CODE.into()) {
+        // The binary is another version, and only its output names the levels that it supports.
+        let message = stderr.trim_start_matches("hamesh: ").to_owned();
+        return Ok(Some(FailedCheck::FormatRefused(message)));
+    }
+
+    let status = output.status.to_string();
+    Ok(Some(FailedCheck::Other { status, stderr }))
 }
 
 /// Executes the binary on disk with the original arguments. Returns only on failure.

@@ -202,12 +202,12 @@ pub enum EditedFile {
 }
 
 /// The reply to [`Request::CheckUpgrade`] if `hamesh config check` has failed.
-#[derive(Serialize, Deserialize)]
-pub struct FailedCheck {
-    /// Whether the binary does not support the format level. `stderr` then quotes no file.
-    pub refuses_format: bool,
-    /// The exit status, as text.
-    pub status: String,
-    /// The error output, which can quote the configuration.
-    pub stderr: String,
+#[derive(Debug, Serialize, Deserialize, thiserror::Error)]
+pub enum FailedCheck {
+    /// The binary does not support the format level. Its message quotes no file.
+    #[error("{0}")]
+    FormatRefused(String),
+    /// Any other failure. `stderr` can quote the configuration.
+    #[error("`hamesh config check` failed ({status}): {stderr}")]
+    Other { status: String, stderr: String },
 }
