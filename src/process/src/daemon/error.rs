@@ -4,6 +4,7 @@ use hamesh_config::ConfigErrors;
 use hamesh_gate::GateError;
 use hamesh_mesh::pki::identity::IdentityError;
 use hamesh_node::failover::FailoverError;
+use hamesh_node::host::privsep::display_with_paths;
 use hamesh_raft::StoreError;
 use std::io::ErrorKind::PermissionDenied;
 
@@ -14,27 +15,14 @@ pub const TRANSIENT_EXIT_CODE: u8 = 1;
 #[derive(Debug, thiserror::Error)]
 pub enum DaemonError {
     /// The cluster does not accept this node.
-    #[error("the cluster refused this node: {0}")]
+    #[error("the cluster refused this node: {}", display_with_paths(.0))]
     Refused(String),
     /// The configuration, the data directory or the host must be changed before the daemon can run.
-    #[error("{0:#}")]
+    #[error("{}", display_with_paths(.0))]
     Unusable(anyhow::Error),
     /// Another start may succeed.
-    #[error("{0:#}")]
+    #[error("{}", display_with_paths(.0))]
     Transient(anyhow::Error),
-}
-
-impl DaemonError {
-    /// Rewrites the message with `map`, and keeps the kind of error.
-    pub(super) fn map_message(self, map: fn(String) -> String) -> Self {
-        match self {
-            Self::Refused(reason) => Self::Refused(map(reason)),
-            Self::Unusable(error) => Self::Unusable(anyhow::Error::msg(map(format!("{error:#}")))),
-            Self::Transient(error) => {
-                Self::Transient(anyhow::Error::msg(map(format!("{error:#}"))))
-            }
-        }
-    }
 }
 
 impl From<anyhow::Error> for DaemonError {

@@ -71,8 +71,7 @@ const HELD_VIP_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Runs the daemon, as a child of the supervisor, until it is stopped or fails. A restart in place
 /// does not return.
 pub fn run(ipvs: IpvsMode) -> Result<(), DaemonError> {
-    let result = run_process(ipvs)
-        .map_err(|error| DaemonError::from(error).map_message(privsep::restore_paths));
+    let result = run_process(ipvs).map_err(DaemonError::from);
     if let Err(error) = &result {
         // This only sets the unit's status. The caller writes the error to the log in any case.
         privsep::call_blocking(|reply| Request::Failed(error.to_string(), reply)).ok();

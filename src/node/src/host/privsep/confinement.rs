@@ -15,6 +15,7 @@ use rustix::thread::{
     set_capabilities, set_keep_capabilities, set_no_new_privs, set_thread_groups,
     set_thread_res_gid, set_thread_res_uid,
 };
+use std::fmt::Display;
 use std::fs::DirBuilder;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::DirBuilderExt;
@@ -362,8 +363,11 @@ pub fn reachable_path(path: &Path) -> PathBuf {
     path.to_owned()
 }
 
-/// Replaces the results of [`reachable_path`] in a message by the configured paths.
-pub fn restore_paths(mut message: String) -> String {
+/// Formats `error` and its causes, with the configured path for each result of [`reachable_path`].
+///
+/// The crates that open the files know only that result, and name it in their errors.
+pub fn display_with_paths(error: impl Display) -> String {
+    let mut message = format!("{error:#}");
     for directory in hidden_directories() {
         message = message.replace(&directory.alias(), &directory.path.to_string_lossy());
     }

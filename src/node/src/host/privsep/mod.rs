@@ -24,7 +24,7 @@ pub use client::{
     enable_realtime, open_file, report_stopping, request_descriptor, request_gate_socket,
     run_script, supervisor_user,
 };
-pub use confinement::{Confinement, as_owner_of, confine, reachable_path, restore_paths};
+pub use confinement::{Confinement, as_owner_of, confine, display_with_paths, reachable_path};
 pub use connection::{
     Connection, Listener, MAX_REQUEST_BYTES, Reply, Updates, bundle, send_with_descriptor, unbundle,
 };
