@@ -36,10 +36,7 @@ pub fn check(config: &PowerFencingConfig, status: Option<&Status>) -> Finding {
             format!("{agent} reports {peer} as off"),
             format!("Power on {peer}"),
         ),
-        Err(error) if error.output().is_empty() => Finding::failed(error, CHECK_OPTIONS),
-        Err(error) => Finding::failed(
-            format!("{error}, output: {}", error.output()),
-            CHECK_OPTIONS,
-        ),
+        Err(error) if error.output.is_empty() => Finding::failed(error, CHECK_OPTIONS),
+        Err(error) => Finding::failed(format!("{error}, output: {}", error.output), CHECK_OPTIONS),
     }
 }

@@ -143,7 +143,7 @@ impl Completion {
 }
 
 /// How a command has ended.
-#[derive(Debug, Display, Serialize, Deserialize)]
+#[derive(Debug, Display, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
     /// It has exited with this code.
     #[display("exit status: {_0}")]

@@ -21,41 +21,38 @@ const TRUNCATION_MARK: char = '…';
 
 /// A failed run of the agent. The message is safe to show to any user.
 #[derive(Debug, thiserror::Error)]
-pub enum AgentError {
+#[error("{fault}")]
+pub struct AgentError {
+    pub fault: AgentFault,
+    /// The end of the agent's output, with the configured secrets masked. It is not part of the
+    /// message, and may only be logged or shown to root.
+    pub output: String,
+}
+
+/// The way in which a run of the agent has failed.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum AgentFault {
     /// The agent could not be run, or its exit code does not indicate success.
     #[error("{command} failed for action={action}: {cause}")]
     Failed {
         command: String,
         action: &'static str,
         cause: Outcome,
-        /// The end of the agent's output, with the configured secrets masked. It is not part of the
-        /// message, and may only be logged or shown to root.
-        output: String,
     },
-    /// The agent has the exit code for "off", which a syntax error has too, but not the output.
+    /// This command has the exit code for "off", which a syntax error has too, but not the output.
     #[error(
-        "{command} exits with {OFF_EXIT_CODE} for action=status, but does not print \
-         `{OFF_OUTPUT}`. Both are required for a machine that is off"
+        "{0} exits with {OFF_EXIT_CODE} for action=status, but does not print `{OFF_OUTPUT}`. \
+         Both are required for a machine that is off"
     )]
-    OffUnconfirmed {
-        command: String,
-        /// As in [`Self::Failed`].
-        output: String,
-    },
+    OffUnconfirmed(String),
     /// This command succeeded for `action=off`, but `action=status` then reported power on.
     #[error("{0} reports success, but the power is still on")]
     StillOn(String),
+    #[error("the agent reports the running peer as off")]
+    RunningPeerOff,
 }
 
 impl AgentError {
-    /// The agent's output with the secrets masked, or an empty string if none was kept.
-    pub fn output(&self) -> &str {
-        match self {
-            Self::Failed { output, .. } | Self::OffUnconfirmed { output, .. } => output,
-            Self::StillOn(_) => "",
-        }
-    }
-
     /// Describes a failed run of `script`, and masks the secrets of `config` in its output.
     fn new(
         config: &PowerFencingConfig,
@@ -63,12 +60,13 @@ impl AgentError {
         action: &'static str,
         failure: Completion,
     ) -> Self {
-        let output = redact(failure.output.expose(), &config.secrets);
-        Self::Failed {
-            command: script.command.to_string(),
-            action,
-            cause: failure.outcome,
-            output,
+        Self {
+            output: redact(failure.output.expose(), &config.secrets),
+            fault: AgentFault::Failed {
+                command: script.command.to_string(),
+                action,
+                cause: failure.outcome,
+            },
         }
     }
 }
@@ -79,8 +77,8 @@ pub async fn read_power(config: &PowerFencingConfig) -> Result<Power, AgentError
     match completion.outcome {
         Outcome::Exited(0) => Ok(Power::On),
         Outcome::Exited(OFF_EXIT_CODE) if completion.output.contains(OFF_OUTPUT) => Ok(Power::Off),
-        Outcome::Exited(OFF_EXIT_CODE) => Err(AgentError::OffUnconfirmed {
-            command: config.status.command.to_string(),
+        Outcome::Exited(OFF_EXIT_CODE) => Err(AgentError {
+            fault: AgentFault::OffUnconfirmed(config.status.command.to_string()),
             output: redact(completion.output.expose(), &config.secrets),
         }),
         Outcome::Exited(_) | Outcome::Aborted(_) | Outcome::NotStarted(_) => Err(AgentError::new(
@@ -105,7 +103,10 @@ pub async fn power_off(config: &PowerFencingConfig) -> Result<(), AgentError> {
         Ok(Power::On) | Err(_) if has_failed => {
             Err(AgentError::new(config, &config.off, "off", completion))
         }
-        Ok(Power::On) => Err(AgentError::StillOn(config.off.command.to_string())),
+        Ok(Power::On) => Err(AgentError {
+            fault: AgentFault::StillOn(config.off.command.to_string()),
+            output: String::new(),
+        }),
         Err(error) => Err(error),
     }
 }
@@ -186,8 +187,11 @@ mod tests {
             Power::Off
         );
         assert!(matches!(
-            read_power(&agent("syntax error (")).await,
-            Err(AgentError::OffUnconfirmed { .. })
+            read_power(&agent("syntax error ("))
+                .await
+                .unwrap_err()
+                .fault,
+            AgentFault::OffUnconfirmed(_)
         ));
         assert!(
             read_power(&agent("echo Status: OFF; exit 1"))
@@ -195,8 +199,8 @@ mod tests {
                 .is_err()
         );
         assert!(matches!(
-            power_off(&agent("exit 0")).await,
-            Err(AgentError::StillOn(_))
+            power_off(&agent("exit 0")).await.unwrap_err().fault,
+            AgentFault::StillOn(_)
         ));
     }
 
@@ -212,9 +216,9 @@ mod tests {
                 config.off.timeout = Duration::from_millis(50);
             }
 
-            match power_off(&config).await {
+            match power_off(&config).await.map_err(|error| error.fault) {
                 Ok(()) => None,
-                Err(AgentError::Failed { action, .. }) => Some(action),
+                Err(AgentFault::Failed { action, .. }) => Some(action),
                 Err(error) => panic!("{error}"),
             }
         };
@@ -228,11 +232,21 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn runs_that_differ_only_in_their_output_have_the_same_fault() {
+        let config = agent("echo $$; exit 1");
+        let first = read_power(&config).await.unwrap_err();
+        let second = read_power(&config).await.unwrap_err();
+
+        assert_ne!(first.output, second.output);
+        assert_eq!(first.fault, second.fault);
+    }
+
+    #[tokio::test]
     async fn secrets_are_removed_from_the_output() {
         let error = read_power(&agent("echo unknown: pasword=open sesame; exit 1"))
             .await
             .unwrap_err();
-        assert_eq!(error.output(), "unknown: *** ***");
+        assert_eq!(error.output, "unknown: *** ***");
         assert_eq!(redact("… same is wrong", &agent("").secrets), "is wrong");
     }
 }

@@ -1,7 +1,7 @@
 //! Performs the actions of power fencing's [`Driver`]: exchanges heartbeats with the peer, runs the
 //! fence agent, and stores the [`Record`].
 
-use super::agent::{self, AgentError};
+use super::agent::{self, AgentError, AgentFault};
 use super::record::RecordFiles;
 use crate::cluster::handle::ClusterHandle;
 use crate::cluster::rpc::{self, Heartbeat};
@@ -76,7 +76,7 @@ impl PowerHandle {
             store_error: None,
             reply: None,
             agent: None,
-            agent_error: None,
+            agent_fault: None,
         };
         tokio::spawn(task.run(queue));
 
@@ -129,8 +129,8 @@ struct PowerTask {
     /// Receives the answer to the heartbeat that is being handled.
     reply: Option<oneshot::Sender<Answer>>,
     agent: Option<AgentRun>,
-    /// The error of the agent's last run, if that failed.
-    agent_error: Option<String>,
+    /// The fault of the agent's last run, if that failed.
+    agent_fault: Option<AgentFault>,
 }
 
 /// The handle to a task that copies the record to the data directory.
@@ -292,31 +292,33 @@ impl PowerTask {
     /// Logs the agent's `result` if it is news, and returns the power state in it.
     fn finish_agent(&mut self, result: Result<Power, AgentError>) -> Option<Power> {
         let task = self.agent.take().map(|run| run.task);
-        let previous = self.agent_error.take();
+        let previous = self.agent_fault.take();
+        let power = result.as_ref().ok().copied();
 
-        match &result {
+        match result {
             Ok(Power::Off) if task == Some(AgentTask::Test) => {
-                self.agent_error = Some("the agent reports the running peer as off".to_owned());
+                self.agent_fault = Some(AgentFault::RunningPeerOff);
             }
             Ok(Power::Off) => tracing::warn!("fence agent confirms that the peer is off"),
             Ok(Power::On) => {}
-            Err(error) => {
-                self.agent_error = Some(error.to_string());
-                if self.agent_error != previous {
-                    tracing::error!(%error, output = error.output(), "fence agent failed");
+            Err(AgentError { fault, output }) => {
+                if previous.as_ref() != Some(&fault) {
+                    tracing::error!(error = %fault, output, "fence agent failed");
                 }
+                self.agent_fault = Some(fault);
             }
         }
-        result.ok()
+        power
     }
 
     fn publish(&mut self) {
         if self.driver.peer().is_none() {
-            self.agent_error = None;
+            self.agent_fault = None;
         }
 
         let disk_error = self.durable.exists.borrow().clone().err();
-        let error = self.store_error.clone().or(self.agent_error.clone());
+        let agent_error = self.agent_fault.as_ref().map(ToString::to_string);
+        let error = self.store_error.clone().or(agent_error);
         let status = PowerStatus {
             record: self.driver.record(),
             error: error.or(disk_error),
