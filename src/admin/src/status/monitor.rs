@@ -368,7 +368,13 @@ impl ProblemTracker {
 
             let problem = old.occurrence.problem;
             let code = format!("{}_resolved", problem.code);
-            let event = NewEvent::new(kind_of(&problem), &code, Severity::Info, node, message);
+            let event = NewEvent::new(
+                kind_of(&problem),
+                code.as_str(),
+                Severity::Info,
+                node,
+                message,
+            );
             events.push(event.with_vips(problem.vips).at(time));
         }
 
@@ -432,7 +438,7 @@ fn describe_start(node: &str, problem: &Problem) -> NewEvent {
 
     NewEvent::new(
         kind_of(problem),
-        &problem.code.to_string(),
+        problem.code.to_string().as_str(),
         problem.severity,
         node,
         message,

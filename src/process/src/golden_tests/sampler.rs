@@ -126,7 +126,7 @@ impl<'de> Deserializer<'de> for &mut Sampler {
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         self.next_number("str");
         match (self.structure, self.field) {
-            ("Problem", "code" | "subcode") => visitor.visit_str("unknown"),
+            ("Problem" | "Event", "code" | "subcode") => visitor.visit_str("unknown"),
             ("TrackStatus", "state") => visitor.visit_str("up"),
             (_, "state") => visitor.visit_str("MASTER"),
             _ => Err(de::Error::custom("the sampler does not support this type")),

@@ -7,6 +7,7 @@ use hamesh_config::VipMode;
 use hamesh_model::text::single_line;
 use hamesh_state::command::{GroupName, split_anycast_group};
 use jiff::{SignedDuration, Timestamp, Unit};
+use serde::de::value::{self, StrDeserializer};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,19 +15,6 @@ use utoipa::ToSchema;
 
 /// An event that is further in the future than this was recorded under a wrong clock.
 const MAX_FUTURE_OFFSET: SignedDuration = SignedDuration::from_mins(1);
-/// The event code for a holder that stopped serving while the replicated state could not change.
-pub(super) const INTERRUPTED: &str = "vip_interrupted";
-/// Like [`INTERRUPTED`], for one of several directors that announce an anycast VIP.
-pub(super) const ANNOUNCEMENT_INTERRUPTED: &str = "announcement_interrupted";
-/// The event code for a lease that has ended without a next holder.
-pub(super) const LOST: &str = "vip_lost";
-/// The event code for a lease that has passed from one holder to the next.
-pub(super) const MOVED: &str = "vip_moved";
-/// The event code for a holder that serves again under the same fencing token.
-pub(super) const RESUMED: &str = "vip_resumed";
-/// The event code with which a holder disproves another node's [`INTERRUPTED`]. Both events have the
-/// same token and time.
-pub(super) const RETRACTED: &str = "vip_interruption_retracted";
 
 /// A change in the cluster. It reads as one line: time, subject and message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -42,7 +30,8 @@ pub struct Event {
     /// The category.
     pub kind: EventKind,
     /// Identifies the type of event, such as `vip_moved` or `tracker_down`.
-    pub code: String,
+    #[schema(value_type = String)]
+    pub code: EventCode,
     /// How much attention the event needs.
     pub severity: Severity,
     /// The name of a VIP, sync group, node or service.
@@ -57,6 +46,48 @@ pub struct Event {
     /// events are listed only on request.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub internal: bool,
+}
+
+/// The type of an event. The names are stable, because they appear in JSON.
+#[derive(Clone, Debug, Display, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[display(rename_all = "snake_case")]
+pub enum EventCode {
+    NodeStarted,
+    NodeStopping,
+    NodeRestarting,
+    /// A process dates the end of a crashed predecessor.
+    NodeLastSeen,
+    NoQuorum,
+    NoQuorumResolved,
+    WaitingForPeer,
+    WaitingForPeerResolved,
+    VipAcquired,
+    VipAnnounced,
+    VipWithdrawn,
+    /// A lease has passed from one holder to the next.
+    VipMoved,
+    /// A lease has ended without a next holder.
+    VipLost,
+    /// A holder stopped serving while the replicated state could not change.
+    VipInterrupted,
+    /// The same, for one of several directors that announce an anycast VIP.
+    AnnouncementInterrupted,
+    /// A holder serves again under the same fencing token.
+    VipResumed,
+    /// A holder disproves another node's `VipInterrupted`. Both have the same token and time.
+    VipInterruptionRetracted,
+    /// A code that is only stored and shown. It may come from a later version.
+    #[serde(untagged)]
+    #[display("{_0}")]
+    Other(String),
+}
+
+impl From<&str> for EventCode {
+    fn from(name: &str) -> Self {
+        Self::deserialize(StrDeserializer::<value::Error>::new(name))
+            .unwrap_or_else(|_| Self::Other(name.to_owned()))
+    }
 }
 
 /// The fencing token and the phase of a transfer, which order the transfers of one lease.
@@ -88,9 +119,14 @@ impl Event {
     /// The position among the transfers of the same lease, or `None` if this is not a transfer.
     pub(super) fn transfer_position(&self) -> Option<TransferPosition> {
         let transfer = self.transfer.as_ref()?;
-        let phase = match (self.code.as_str(), &transfer.to) {
-            (INTERRUPTED | ANNOUNCEMENT_INTERRUPTED | RESUMED, _) => TransferPhase::Held(self.time),
-            (RETRACTED, _) => return None,
+        let phase = match (&self.code, &transfer.to) {
+            (
+                EventCode::VipInterrupted
+                | EventCode::AnnouncementInterrupted
+                | EventCode::VipResumed,
+                _,
+            ) => TransferPhase::Held(self.time),
+            (EventCode::VipInterruptionRetracted, _) => return None,
             (_, Some(_)) => TransferPhase::Granted,
             (_, None) => TransferPhase::Ended,
         };
@@ -111,8 +147,8 @@ impl Event {
     pub(super) fn is_explained_by(&self, release: &Self) -> bool {
         let token = |event: &Self| event.transfer.as_ref().map(|transfer| transfer.token);
 
-        self.code == INTERRUPTED
-            && release.code == LOST
+        self.code == EventCode::VipInterrupted
+            && release.code == EventCode::VipLost
             && token(self) == token(release)
             && release.time <= self.time
     }
@@ -130,14 +166,14 @@ impl Event {
         };
 
         let age_ms = u64::try_from((failover.time - self.time).as_millis()).unwrap_or(0);
-        if failover.code != MOVED || age_ms > later.outage_ms.unwrap_or(0) {
+        if failover.code != EventCode::VipMoved || age_ms > later.outage_ms.unwrap_or(0) {
             return false;
         }
 
         let is_abandoned_move = later.outage_ms.is_some()
             && later.from.as_ref() == Some(&self.node)
             && own.to != later.from;
-        is_abandoned_move || matches!(self.code.as_str(), INTERRUPTED | LOST)
+        is_abandoned_move || matches!(self.code, EventCode::VipInterrupted | EventCode::VipLost)
     }
 }
 
@@ -266,7 +302,7 @@ impl NewEvent {
     /// Describes something that happens now. The texts are cut and stripped of control characters.
     pub fn new(
         kind: EventKind,
-        code: &str,
+        code: impl Into<EventCode>,
         severity: Severity,
         subject: &str,
         message: impl AsRef<str>,
@@ -276,7 +312,7 @@ impl NewEvent {
             time: timestamp::truncate(Timestamp::now(), Unit::Millisecond),
             node: String::new(),
             kind,
-            code: code.to_owned(),
+            code: code.into(),
             severity,
             subject: single_line(subject),
             message: single_line(message.as_ref()),
@@ -290,7 +326,7 @@ impl NewEvent {
     ///
     /// The subject is the group, or for an anycast VIP the director, as in `lb2 announces web`.
     pub(super) fn transfer(
-        code: &str,
+        code: EventCode,
         severity: Severity,
         group: &str,
         mode: VipMode,
@@ -452,6 +488,56 @@ pub fn sort_by_time(events: &mut Vec<Arc<Event>>, now: Timestamp) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::problem::ProblemCode;
+
+    #[test]
+    fn code_keeps_its_name_in_text_and_json() {
+        for (name, code) in [
+            ("node_started", EventCode::NodeStarted),
+            ("node_stopping", EventCode::NodeStopping),
+            ("node_restarting", EventCode::NodeRestarting),
+            ("node_last_seen", EventCode::NodeLastSeen),
+            ("no_quorum_resolved", EventCode::NoQuorumResolved),
+            (
+                "waiting_for_peer_resolved",
+                EventCode::WaitingForPeerResolved,
+            ),
+            ("vip_acquired", EventCode::VipAcquired),
+            ("vip_announced", EventCode::VipAnnounced),
+            ("vip_withdrawn", EventCode::VipWithdrawn),
+            ("vip_moved", EventCode::VipMoved),
+            ("vip_lost", EventCode::VipLost),
+            ("vip_interrupted", EventCode::VipInterrupted),
+            (
+                "announcement_interrupted",
+                EventCode::AnnouncementInterrupted,
+            ),
+            ("vip_resumed", EventCode::VipResumed),
+            (
+                "vip_interruption_retracted",
+                EventCode::VipInterruptionRetracted,
+            ),
+            (
+                "from_the_future",
+                EventCode::Other("from_the_future".to_owned()),
+            ),
+        ] {
+            assert_eq!(EventCode::from(name), code);
+            assert_eq!(code.to_string(), name);
+            assert_eq!(serde_json::to_value(&code).unwrap(), name);
+        }
+    }
+
+    #[test]
+    fn problems_of_the_quorum_have_typed_event_codes() {
+        let event_code = |problem: ProblemCode| EventCode::from(problem.to_string().as_str());
+
+        assert_eq!(event_code(ProblemCode::NoQuorum), EventCode::NoQuorum);
+        assert_eq!(
+            event_code(ProblemCode::WaitingForPeer),
+            EventCode::WaitingForPeer
+        );
+    }
 
     #[test]
     fn event_from_the_future_keeps_its_place_of_arrival() {

@@ -3,7 +3,7 @@
 //! It consists of the event log and the latest [`ProblemReport`] of each node. A few replaced
 //! reports are kept too, because the cause of a failover is looked up shortly after it happened.
 
-use super::event::{Event, EventFilter, EventKind, INTERRUPTED, NewEvent};
+use super::event::{Event, EventCode, EventFilter, EventKind, NewEvent};
 use super::log::{EventLog, Record, Version, VersionVector};
 use super::outages::{Findings, LastService};
 use crate::problem::{Problem, Severity};
@@ -15,16 +15,6 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
 use tokio::sync::watch;
-
-// The codes of the events that begin and end a process.
-const STARTED: &str = "node_started";
-const STOPPING: &str = "node_stopping";
-const RESTARTING: &str = "node_restarting";
-/// The code of the event with which a process dates the end of a crashed predecessor.
-const LAST_SEEN: &str = "node_last_seen";
-// The codes of the events that begin and end a time without a quorum.
-const QUORUM_LOST: [&str; 2] = ["no_quorum", "waiting_for_peer"];
-const QUORUM_REGAINED: [&str; 2] = ["no_quorum_resolved", "waiting_for_peer_resolved"];
 
 /// A process that reports the lack of a quorum this soon after its start has never had one.
 const QUORUM_START_TIME: SignedDuration = SignedDuration::from_secs(10);
@@ -213,10 +203,12 @@ impl History {
     fn repeats_interruption(&self, event: &Event) -> bool {
         let token = |event: &Event| event.transfer.as_ref().map(|transfer| transfer.token);
         let is_same_outage = |known: Arc<Event>| {
-            known.code == INTERRUPTED && token(&known) == token(event) && known.time <= event.time
+            known.code == EventCode::VipInterrupted
+                && token(&known) == token(event)
+                && known.time <= event.time
         };
 
-        event.code == INTERRUPTED
+        event.code == EventCode::VipInterrupted
             && self
                 .last_transfer(event.lease())
                 .is_some_and(is_same_outage)
@@ -289,7 +281,9 @@ impl History {
     /// ended without recording a stop or a restart.
     pub(super) fn record_start(&self, follows_hang: bool) -> bool {
         let last = self.last_lifecycle_event(self.0.node);
-        let has_crashed = last.as_ref().is_some_and(|last| last.code == STARTED);
+        let has_crashed = last
+            .as_ref()
+            .is_some_and(|last| last.code == EventCode::NodeStarted);
 
         let (severity, remark) = if follows_hang {
             (
@@ -302,7 +296,7 @@ impl History {
             (Severity::Info, "")
         };
         let message = format!("started{remark} (version {})", env!("CARGO_PKG_VERSION"));
-        let event = self.own_event(STARTED, severity, message);
+        let event = self.own_event(EventCode::NodeStarted, severity, message);
 
         let completes_internal_restart =
             severity == Severity::Info && last.is_some_and(|last| last.internal);
@@ -318,7 +312,7 @@ impl History {
     /// Records that a crashed process ran until `end`. The next start overwrites the evidence of that.
     pub fn record_previous_run(&self, end: Timestamp) {
         let message = "was last known to run before its crash".to_owned();
-        let event = self.own_event(LAST_SEEN, Severity::Info, message);
+        let event = self.own_event(EventCode::NodeLastSeen, Severity::Info, message);
         self.record(event.internal().at(end));
     }
 
@@ -326,6 +320,8 @@ impl History {
     /// of the time without a quorum in which it ended. That time includes the gap before each process
     /// that never had a quorum.
     pub fn last_quorum(&self, previous_run: Timestamp) -> Timestamp {
+        use EventCode::*;
+
         let incarnation = lock(&self.0.state).version.incarnation;
         let is_previous = |record: &&Record| {
             record.origin == self.0.node && record.version.incarnation < incarnation
@@ -336,20 +332,27 @@ impl History {
             let mut predecessor_end = None;
             let mut gap_start = None;
             for Record { event, .. } in log.after(0).rev().filter(is_previous) {
-                let code = event.code.as_str();
                 let follows_event =
                     |at: Timestamp| at.duration_since(event.time) < QUORUM_START_TIME;
-                let had_quorum = code == STARTED && !lost_at.is_some_and(follows_event);
 
-                if had_quorum || QUORUM_REGAINED.contains(&code) {
-                    break;
-                }
-                match code {
-                    LAST_SEEN => predecessor_end = Some(event.time),
-                    STARTED => gap_start = predecessor_end.take().or(Some(event.time)),
-                    STOPPING | RESTARTING if gap_start.is_some() => gap_start = Some(event.time),
-                    _ if QUORUM_LOST.contains(&code) => lost_at = Some(event.time),
-                    _ => {}
+                match event.code {
+                    NoQuorumResolved | WaitingForPeerResolved => break,
+                    NoQuorum | WaitingForPeer => lost_at = Some(event.time),
+                    NodeLastSeen => predecessor_end = Some(event.time),
+                    // This process has had a quorum.
+                    NodeStarted if !lost_at.is_some_and(follows_event) => break,
+                    NodeStarted => gap_start = predecessor_end.take().or(Some(event.time)),
+                    NodeStopping | NodeRestarting => gap_start = gap_start.and(Some(event.time)),
+                    VipAcquired
+                    | VipAnnounced
+                    | VipWithdrawn
+                    | VipMoved
+                    | VipLost
+                    | VipInterrupted
+                    | AnnouncementInterrupted
+                    | VipResumed
+                    | VipInterruptionRetracted
+                    | Other(_) => {}
                 }
             }
             lost_at
@@ -362,7 +365,7 @@ impl History {
     /// Whether `node` has recorded a stop since its last start.
     pub(super) fn is_stopping(&self, node: NodeId) -> bool {
         let last = self.last_lifecycle_event(node);
-        last.is_some_and(|event| event.code == STOPPING)
+        last.is_some_and(|event| event.code == EventCode::NodeStopping)
     }
 
     /// When `node` last started, stopped or restarted.
@@ -374,8 +377,11 @@ impl History {
     fn last_lifecycle_event(&self, node: NodeId) -> Option<Arc<Event>> {
         self.read_log(|log| {
             for record in log.after(0).rev() {
-                let code = record.event.code.as_str();
-                if record.origin == node && matches!(code, STARTED | STOPPING | RESTARTING) {
+                let is_lifecycle = matches!(
+                    record.event.code,
+                    EventCode::NodeStarted | EventCode::NodeStopping | EventCode::NodeRestarting
+                );
+                if record.origin == node && is_lifecycle {
                     return Some(record.event.clone());
                 }
             }
@@ -394,24 +400,24 @@ impl History {
             ),
             None => (Severity::Info, "is stopping".to_owned()),
         };
-        self.record(self.own_event(STOPPING, severity, message));
+        self.record(self.own_event(EventCode::NodeStopping, severity, message));
     }
 
     /// Records that the daemon is about to replace its process and keep its VIPs.
     pub fn record_restart(&self) {
         let message = "is restarting in place".to_owned();
-        self.record(self.own_event(RESTARTING, Severity::Info, message));
+        self.record(self.own_event(EventCode::NodeRestarting, Severity::Info, message));
     }
 
     /// Records that the daemon is about to replace its process as a step of rejoining the cluster.
     pub fn record_restart_to_rejoin(&self) {
         let message = "is restarting to rejoin the cluster".to_owned();
-        let event = self.own_event(RESTARTING, Severity::Info, message);
+        let event = self.own_event(EventCode::NodeRestarting, Severity::Info, message);
         self.record(event.internal());
     }
 
     /// Creates an event whose subject is this node.
-    fn own_event(&self, code: &str, severity: Severity, message: String) -> NewEvent {
+    fn own_event(&self, code: EventCode, severity: Severity, message: String) -> NewEvent {
         NewEvent::new(EventKind::Node, code, severity, &self.0.name, message)
     }
 }
@@ -506,10 +512,13 @@ fn sanitize_event(event: &mut Event) {
         transfer,
         ..
     } = event;
-    for text in [node, code, subject, message].into_iter().chain(vips) {
+    for text in [node, subject, message].into_iter().chain(vips) {
         *text = single_line(text);
     }
 
+    if let EventCode::Other(code) = code {
+        *code = single_line(code);
+    }
     if let Some(transfer) = transfer {
         let names = [&mut transfer.from, &mut transfer.to, &mut transfer.lease];
         for name in names.into_iter().flatten() {
@@ -522,7 +531,7 @@ fn sanitize_event(event: &mut Event) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::history::event::{LOST, RESUMED, Transfer, TransferCause};
+    use crate::cluster::history::event::{Transfer, TransferCause};
     use crate::cluster::history::outages::ServicePeriod;
     use hamesh_config::VipMode;
 
@@ -551,9 +560,9 @@ mod tests {
 
     /// Returns the last second with a quorum, after processes that have recorded these codes at
     /// these seconds. The last one ran until second 100.
-    fn last_quorum(events: &[(&str, i64)]) -> i64 {
+    fn last_quorum(events: &[(EventCode, i64)]) -> i64 {
         let previous = History::detached(LB1, "lb1");
-        for &(code, second) in events {
+        for (code, second) in events.iter().cloned() {
             let event = previous.own_event(code, Severity::Info, String::new());
             previous.record(event.at(at(second)));
         }
@@ -562,14 +571,20 @@ mod tests {
 
     #[test]
     fn run_without_a_quorum_is_no_evidence_of_service() {
-        let outage = [(STARTED, 0), (QUORUM_LOST[0], 30)];
-        let after_outage = |later: &[(&str, i64)]| last_quorum(&[&outage, later].concat());
+        let outage = [(EventCode::NodeStarted, 0), (EventCode::NoQuorum, 30)];
+        let after_outage = |later: &[(EventCode, i64)]| last_quorum(&[&outage, later].concat());
 
         assert_eq!(after_outage(&[]), 30);
-        assert_eq!(after_outage(&[(STARTED, 50), (QUORUM_LOST[0], 51)]), 30);
-        assert_eq!(after_outage(&[(STARTED, 50), (QUORUM_LOST[0], 80)]), 80);
-        assert_eq!(after_outage(&[(STARTED, 50)]), 100);
-        assert_eq!(after_outage(&[(QUORUM_REGAINED[0], 40)]), 100);
+        assert_eq!(
+            after_outage(&[(EventCode::NodeStarted, 50), (EventCode::NoQuorum, 51)]),
+            30
+        );
+        assert_eq!(
+            after_outage(&[(EventCode::NodeStarted, 50), (EventCode::NoQuorum, 80)]),
+            80
+        );
+        assert_eq!(after_outage(&[(EventCode::NodeStarted, 50)]), 100);
+        assert_eq!(after_outage(&[(EventCode::NoQuorumResolved, 40)]), 100);
     }
 
     #[test]
@@ -588,11 +603,11 @@ mod tests {
                 .collect::<Vec<_>>()
         };
 
-        assert_eq!(open_after(INTERRUPTED, 1), [1]);
-        assert_eq!(open_after(INTERRUPTED, 35), [1]);
-        assert!(open_after(RESUMED, 40).is_empty());
-        assert_eq!(open_after(INTERRUPTED, 50), [50]);
-        assert_eq!(open_after(LOST, 60), [50]);
+        assert_eq!(open_after(EventCode::VipInterrupted, 1), [1]);
+        assert_eq!(open_after(EventCode::VipInterrupted, 35), [1]);
+        assert!(open_after(EventCode::VipResumed, 40).is_empty());
+        assert_eq!(open_after(EventCode::VipInterrupted, 50), [50]);
+        assert_eq!(open_after(EventCode::VipLost, 60), [50]);
     }
 
     #[test]
@@ -664,8 +679,10 @@ mod tests {
         };
 
         let lb1 = || Some("lb1".to_owned());
-        for (code, from, to, second) in [(INTERRUPTED, lb1(), None, 10), (RESUMED, None, lb1(), 17)]
-        {
+        for (code, from, to, second) in [
+            (EventCode::VipInterrupted, lb1(), None, 10),
+            (EventCode::VipResumed, None, lb1(), 17),
+        ] {
             let transfer = Transfer::new(from, to, 7, TransferCause::LeaseExpired, String::new());
             let event = NewEvent::transfer(code, Severity::Info, "web", VipMode::Vrrp, transfer);
             observer.record(event.at(at(second)));
@@ -703,17 +720,34 @@ mod tests {
 
     #[test]
     fn time_before_a_run_without_a_quorum_is_no_evidence_of_service() {
-        let lost = QUORUM_LOST[0];
-        let crash = [(STARTED, 0), (STARTED, 50), (LAST_SEEN, 38), (lost, 50)];
+        let crash = [
+            (EventCode::NodeStarted, 0),
+            (EventCode::NodeStarted, 50),
+            (EventCode::NodeLastSeen, 38),
+            (EventCode::NoQuorum, 50),
+        ];
         assert_eq!(last_quorum(&crash), 38);
 
-        let second_crash = [(STARTED, 70), (LAST_SEEN, 54), (lost, 70)];
+        let second_crash = [
+            (EventCode::NodeStarted, 70),
+            (EventCode::NodeLastSeen, 54),
+            (EventCode::NoQuorum, 70),
+        ];
         assert_eq!(last_quorum(&[&crash[..], &second_crash[..]].concat()), 38);
 
-        let stop = [(STARTED, 0), (STOPPING, 20), (STARTED, 50), (lost, 50)];
+        let stop = [
+            (EventCode::NodeStarted, 0),
+            (EventCode::NodeStopping, 20),
+            (EventCode::NodeStarted, 50),
+            (EventCode::NoQuorum, 50),
+        ];
         assert_eq!(last_quorum(&stop), 20);
 
-        let with_quorum = [(STARTED, 0), (STARTED, 50), (LAST_SEEN, 38)];
+        let with_quorum = [
+            (EventCode::NodeStarted, 0),
+            (EventCode::NodeStarted, 50),
+            (EventCode::NodeLastSeen, 38),
+        ];
         assert_eq!(last_quorum(&with_quorum), 100);
     }
 }

@@ -4,9 +4,7 @@
 //! change of holder. The holder therefore samples its own leases, and records an event when it
 //! stops or resumes serving one.
 
-use super::event::{
-    ANNOUNCEMENT_INTERRUPTED, INTERRUPTED, NewEvent, RESUMED, Transfer, TransferCause,
-};
+use super::event::{EventCode, NewEvent, Transfer, TransferCause};
 use super::outages::gap_ms;
 use crate::problem::Severity;
 use hamesh_config::VipMode;
@@ -214,7 +212,7 @@ impl OwnLease<'_> {
             TransferCause::Available,
             reason,
         );
-        self.describe(RESUMED, Severity::Info, transfer)
+        self.describe(EventCode::VipResumed, Severity::Info, transfer)
     }
 
     fn describe_crash_recovery(&self, unknown_ms: Option<u64>) -> NewEvent {
@@ -236,7 +234,7 @@ impl OwnLease<'_> {
             reason,
         );
         self.describe(
-            RESUMED,
+            EventCode::VipResumed,
             Severity::Warning,
             transfer.with_gap(None, unknown_ms),
         )
@@ -260,9 +258,9 @@ impl OwnLease<'_> {
             ),
         };
         let (code, severity) = if self.held.has_other_holder {
-            (ANNOUNCEMENT_INTERRUPTED, Severity::Warning)
+            (EventCode::AnnouncementInterrupted, Severity::Warning)
         } else {
-            (INTERRUPTED, Severity::Critical)
+            (EventCode::VipInterrupted, Severity::Critical)
         };
 
         let transfer = Transfer::new(
@@ -275,7 +273,7 @@ impl OwnLease<'_> {
         self.describe(code, severity, transfer.with_gap(None, unknown_ms))
     }
 
-    fn describe(&self, code: &str, severity: Severity, transfer: Transfer) -> NewEvent {
+    fn describe(&self, code: EventCode, severity: Severity, transfer: Transfer) -> NewEvent {
         NewEvent::transfer(code, severity, self.group, self.held.mode, transfer)
             .with_vips(self.held.vips.iter().cloned())
     }
@@ -371,15 +369,18 @@ mod tests {
     fn lost_quorum_interrupts_an_anycast_vip_only_on_its_last_director() {
         let samples = [(0, None), (1, OPEN), (5, CLOSED), (6, CLOSED), (8, OPEN)];
         for (has_other_holder, expected) in [
-            (true, (ANNOUNCEMENT_INTERRUPTED, Severity::Warning)),
-            (false, (INTERRUPTED, Severity::Critical)),
+            (
+                true,
+                (EventCode::AnnouncementInterrupted, Severity::Warning),
+            ),
+            (false, (EventCode::VipInterrupted, Severity::Critical)),
         ] {
             let [withdrawn, resumed] =
                 &track(false, VipMode::Anycast, has_other_holder, &samples)[..]
             else {
                 unreachable!("expected exactly two events")
             };
-            assert_eq!((&*withdrawn.code, withdrawn.severity), expected);
+            assert_eq!((withdrawn.code.clone(), withdrawn.severity), expected);
             assert!(
                 withdrawn.message.starts_with("withdrew web: "),
                 "{withdrawn:?}"

@@ -4,10 +4,7 @@
 //! identifies it throughout the cluster. Its sequence number is assigned by each log, in the
 //! order of arrival.
 
-use super::event::{
-    Event, EventFilter, EventKind, INTERRUPTED, LOST, RESUMED, RETRACTED, TransferPhase,
-    TransferPosition,
-};
+use super::event::{Event, EventCode, EventFilter, EventKind, TransferPhase, TransferPosition};
 use hamesh_state::command::NodeId;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -201,19 +198,19 @@ impl EventLog {
 
     /// Whether `event`, which has `key`, begins or ends an outage that the holder has disproved.
     fn is_disproved(&self, key: &TransferKey, event: &Event) -> bool {
-        if event.code != RESUMED || !event.is_from_observer() {
+        if event.code != EventCode::VipResumed || !event.is_from_observer() {
             return self.retracted.contains(key);
         }
 
         let mut earlier = self.transfers.range(..key).rev();
-        let start = earlier.find(|(_, earlier)| earlier.code != RESUMED);
+        let start = earlier.find(|(_, earlier)| earlier.code != EventCode::VipResumed);
         start.is_some_and(|(start, _)| start.lease == key.lease && self.retracted.contains(start))
     }
 
     /// The interruptions of `group` under `token` that observers have recorded, and that stand.
     pub(super) fn observed_interruptions(&self, group: &str, token: u64) -> Vec<Arc<Event>> {
         self.transfers_in(group, token, token)
-            .filter(|event| event.code == INTERRUPTED && event.is_from_observer())
+            .filter(|event| event.code == EventCode::VipInterrupted && event.is_from_observer())
             .cloned()
             .collect()
     }
@@ -226,8 +223,8 @@ impl EventLog {
     /// The interruptions of `group` that no holder has ended, newest first.
     pub(super) fn open_interruptions(&self, group: &str) -> impl Iterator<Item = &Arc<Event>> {
         self.transfers_of(group)
-            .skip_while(|event| event.code == LOST)
-            .take_while(|event| event.code == INTERRUPTED)
+            .skip_while(|event| event.code == EventCode::VipLost)
+            .take_while(|event| event.code == EventCode::VipInterrupted)
     }
 
     /// The transfers of `group`, newest first.
@@ -272,7 +269,7 @@ fn transfer_key(event: &Event) -> Option<TransferKey> {
 /// The key of the interruption that `event` disproves, if it is a retraction.
 fn retracted_key(event: &Event) -> Option<TransferKey> {
     let transfer = event.transfer.as_ref()?;
-    (event.code == RETRACTED).then(|| TransferKey {
+    (event.code == EventCode::VipInterruptionRetracted).then(|| TransferKey {
         lease: event.lease().to_owned(),
         position: (transfer.token, TransferPhase::Held(event.time)),
     })
@@ -281,9 +278,7 @@ fn retracted_key(event: &Event) -> Option<TransferKey> {
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
-    use crate::cluster::history::event::{
-        INTERRUPTED, LOST, MOVED, NewEvent, Transfer, TransferCause,
-    };
+    use crate::cluster::history::event::{NewEvent, Transfer, TransferCause};
     use crate::problem::Severity;
     use hamesh_config::VipMode;
     use jiff::{SignedDuration, Timestamp};
@@ -337,16 +332,16 @@ pub(super) mod tests {
 
         // lb1 records all events. It fails at second 8, just after its last grant.
         let events = [
-            transfer(INTERRUPTED, None, 1, 1, None),
-            transfer(MOVED, Some("lb1"), 2, 8, None),
-            transfer(MOVED, Some("lb2"), 100, 10, Some(2000)),
-            transfer(INTERRUPTED, None, 2, 9, None),
-            transfer(MOVED, Some("lb2"), 3, 9, None),
-            transfer(LOST, None, 3, 60, None),
+            transfer(EventCode::VipInterrupted, None, 1, 1, None),
+            transfer(EventCode::VipMoved, Some("lb1"), 2, 8, None),
+            transfer(EventCode::VipMoved, Some("lb2"), 100, 10, Some(2000)),
+            transfer(EventCode::VipInterrupted, None, 2, 9, None),
+            transfer(EventCode::VipMoved, Some("lb2"), 3, 9, None),
+            transfer(EventCode::VipLost, None, 3, 60, None),
             // The first outage precedes the release, and the second is noticed after it.
-            transfer(INTERRUPTED, None, 200, 70, None),
-            transfer(LOST, None, 200, 80, None),
-            transfer(INTERRUPTED, None, 200, 90, None),
+            transfer(EventCode::VipInterrupted, None, 200, 70, None),
+            transfer(EventCode::VipLost, None, 200, 80, None),
+            transfer(EventCode::VipInterrupted, None, 200, 90, None),
             NewEvent::new(EventKind::Node, "test", Severity::Info, "lb1", "").internal(),
         ];
 

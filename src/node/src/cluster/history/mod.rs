@@ -27,7 +27,9 @@ mod task;
 mod transfers;
 
 pub use crate::problem::Severity;
-pub use event::{Event, EventFilter, EventKind, NewEvent, Transfer, TransferCause, sort_by_time};
+pub use event::{
+    Event, EventCode, EventFilter, EventKind, NewEvent, Transfer, TransferCause, sort_by_time,
+};
 pub use handle::History;
 pub use interruptions::{HeldGroup, InterruptionTracker, LeaseSample};
 pub use outages::{Evidence, OutageTracker};

@@ -11,7 +11,7 @@
 //! A node that reaches its gateway but no director cannot distinguish their failure from a
 //! partition. The holder therefore retracts each outage during which it has served with a quorum.
 
-use super::event::{Event, INTERRUPTED, NewEvent, RESUMED, RETRACTED, Transfer, TransferCause};
+use super::event::{Event, EventCode, NewEvent, Transfer, TransferCause};
 use crate::problem::Severity;
 use hamesh_config::VipMode;
 use hamesh_state::command::{GroupName, NodeId, SessionId};
@@ -120,7 +120,13 @@ impl ServicePeriod {
             format!("there was no outage, and {} was cut off", interruption.node),
         );
         let group = interruption.lease();
-        let event = NewEvent::transfer(RETRACTED, Severity::Info, group, VipMode::Vrrp, transfer);
+        let event = NewEvent::transfer(
+            EventCode::VipInterruptionRetracted,
+            Severity::Info,
+            group,
+            VipMode::Vrrp,
+            transfer,
+        );
         Some(
             event
                 .with_vips(interruption.vips.clone())
@@ -422,7 +428,7 @@ fn describe_outage(group: &str, evidence: &Evidence, unknown_ms: Option<u64>) ->
 
     // Only advertisements give evidence of an outage without a quorum.
     NewEvent::transfer(
-        INTERRUPTED,
+        EventCode::VipInterrupted,
         Severity::Critical,
         group,
         VipMode::Vrrp,
@@ -440,7 +446,13 @@ fn describe_resumption(group: &str, evidence: &Evidence) -> NewEvent {
         "its advertisements have resumed".to_owned(),
     );
 
-    NewEvent::transfer(RESUMED, Severity::Info, group, VipMode::Vrrp, transfer)
+    NewEvent::transfer(
+        EventCode::VipResumed,
+        Severity::Info,
+        group,
+        VipMode::Vrrp,
+        transfer,
+    )
 }
 
 #[cfg(test)]
@@ -476,7 +488,7 @@ mod tests {
         tracker: &mut OutageTracker,
         seconds: impl IntoIterator<Item = i64>,
         evidence: &Evidence,
-    ) -> Vec<(i64, String)> {
+    ) -> Vec<(i64, EventCode)> {
         let mut events = Vec::new();
         for second in seconds {
             let sample = [("web".to_owned(), evidence.clone())].into();
@@ -649,7 +661,7 @@ mod tests {
     fn lasting_outage_is_recorded_once_and_ends_with_an_advertisement() {
         let tracker = &mut OutageTracker::new(None);
         let events = observe(tracker, 0..50, &silent(true));
-        assert_eq!(events, [(1, INTERRUPTED.to_owned())]);
+        assert_eq!(events, [(1, EventCode::VipInterrupted)]);
 
         let mut evidence = silent(false);
         evidence.served_at = Some(at(1) + SignedDuration::from_millis(2));
@@ -658,7 +670,7 @@ mod tests {
 
         evidence.served_at = Some(at(51));
         let events = observe(tracker, 51..53, &evidence);
-        assert_eq!(events, [(51, RESUMED.to_owned())]);
+        assert_eq!(events, [(51, EventCode::VipResumed)]);
     }
 
     #[test]

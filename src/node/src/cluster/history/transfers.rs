@@ -4,7 +4,7 @@
 //! which tracker failed. A change therefore stays pending for a short time, in which the holder's
 //! report can arrive. A release and the grant that follows also become one event.
 
-use super::event::{Event, INTERRUPTED, LOST, MOVED, NewEvent, Transfer, TransferCause};
+use super::event::{Event, EventCode, NewEvent, Transfer, TransferCause};
 use super::handle::ProblemReport;
 use super::outages::{LastService, gap_ms};
 use crate::cluster::leases::{has_other_holder, lease_mode};
@@ -162,8 +162,9 @@ impl HolderChange {
             return;
         };
         let has_gap = transfer.outage_ms.or(transfer.unknown_ms).is_some();
-        let is_recent_loss = known.code == LOST && self.time - known.time < REGAIN_TIMEOUT;
-        if known.code == INTERRUPTED || (is_recent_loss && has_gap) {
+        let is_recent_loss =
+            known.code == EventCode::VipLost && self.time - known.time < REGAIN_TIMEOUT;
+        if known.code == EventCode::VipInterrupted || (is_recent_loss && has_gap) {
             self.failure = LastService::from_event(known);
         }
 
@@ -386,7 +387,7 @@ impl HolderChange {
     }
 
     /// Returns the code and the severity of the event.
-    fn classify(&self, cause: TransferCause, mode: VipMode) -> (&'static str, Severity) {
+    fn classify(&self, cause: TransferCause, mode: VipMode) -> (EventCode, Severity) {
         let without_outage = if is_failure(cause) {
             Severity::Warning
         } else {
@@ -395,23 +396,23 @@ impl HolderChange {
 
         if self.after.holder(&self.group).is_some() {
             return if mode == VipMode::Anycast {
-                ("vip_announced", without_outage)
+                (EventCode::VipAnnounced, without_outage)
             } else if self.previous.is_some() {
-                (MOVED, without_outage)
+                (EventCode::VipMoved, without_outage)
             } else {
-                ("vip_acquired", Severity::Info)
+                (EventCode::VipAcquired, Severity::Info)
             };
         }
 
         if has_other_holder(&self.after, &self.group) {
-            ("vip_withdrawn", without_outage)
+            (EventCode::VipWithdrawn, without_outage)
         } else if matches!(
             cause,
             TransferCause::ExternalRouter | TransferCause::Reloaded
         ) {
-            (LOST, Severity::Warning)
+            (EventCode::VipLost, Severity::Warning)
         } else {
-            (LOST, Severity::Critical)
+            (EventCode::VipLost, Severity::Critical)
         }
     }
 }
