@@ -55,6 +55,7 @@ pub fn render(status: &Status, detail: Detail) -> String {
 
     let mut problems = status.problems.clone();
     problems.retain(|problem| detail.verbose || !problem.consequence);
+    problems.sort_by_key(|problem| Reverse(problem.severity));
     if !problems.is_empty() {
         sections.push(problem_list(&problems, limit));
     }
@@ -619,7 +620,7 @@ fn bfd_table(sessions: &[SessionStatus]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use hamesh_node::problem::ProblemCode;
+    use hamesh_node::problem::{ProblemCode, Severity};
     use hamesh_testing::status::healthy_trio;
 
     /// The lines below the header, for a VIP with `count` addresses.
@@ -659,6 +660,25 @@ mod tests {
 
         assert!(second_line("lb2").contains("lb2 holds web, but may not serve its clients"));
         assert_eq!(second_line("lb1"), "");
+    }
+
+    #[test]
+    fn problems_are_listed_worst_first_and_otherwise_in_the_daemons_order() {
+        let problem = |severity, message: &str| {
+            Problem::new(severity, ProblemCode::HostSetting, message.to_owned())
+        };
+        let mut status: Status = healthy_trio();
+        status.problems = vec![
+            problem(Severity::Info, "fourth"),
+            problem(Severity::Warning, "second"),
+            problem(Severity::Critical, "first"),
+            problem(Severity::Warning, "third"),
+        ];
+
+        let text = render(&status, Detail::default());
+        let (_, list) = text.split_once("PROBLEMS").unwrap();
+        let positions = ["first", "second", "third", "fourth"].map(|it| list.find(it).unwrap());
+        assert!(positions.is_sorted(), "{text}");
     }
 
     #[test]

@@ -1,7 +1,7 @@
 // The list of current problems.
 
 import { h } from "./dom.js";
-import { icon, paged, section, tag, vipLinks } from "./widgets.js";
+import { icon, paged, section, tag, vipLinks, worstFirst } from "./widgets.js";
 
 const PAGING = { size: 8, parameter: "problems" };
 
@@ -10,11 +10,12 @@ export function causes(problems) {
   return problems.filter((problem) => !problem.consequence);
 }
 
-/** Keeps the daemon's order, which is also that of `hamesh status`. Returns null if there are no problems. */
+/** Lists the worst first, as `hamesh status` does. Returns null if there are no problems. */
 export function problemSection(problems, query, title = "Problems") {
   if (problems.length === 0) return null;
+  const sorted = worstFirst(problems, (problem) => problem.severity);
   const list = (page) => h("ul.problems", page.map(problemItem));
-  return section("problems", title, null, paged(problems, query, list, PAGING));
+  return section("problems", title, null, paged(sorted, query, list, PAGING));
 }
 
 function problemItem({ code, severity, node, vips, fault, consequence, message, advice }) {
