@@ -11,7 +11,12 @@ use std::process::Command;
 type Module = Vec<String>;
 type ImportGraph = BTreeMap<Module, BTreeSet<Module>>;
 
-fn read_modules(directory: &Path, parent: &[String], sources: &mut BTreeMap<Module, String>) {
+fn read_crate(directory: &str) -> BTreeMap<Module, String> {
+    read_modules(&Path::new(env!("CARGO_MANIFEST_DIR")).join(directory), &[])
+}
+
+fn read_modules(directory: &Path, parent: &[String]) -> BTreeMap<Module, String> {
+    let mut sources = BTreeMap::new();
     for path in fs::read_dir(directory)
         .unwrap()
         .map(|entry| entry.unwrap().path())
@@ -22,12 +27,13 @@ fn read_modules(directory: &Path, parent: &[String], sources: &mut BTreeMap<Modu
         if name.ends_with("tests") || ["testing", "main"].contains(&name) {
             continue;
         } else if path.is_dir() {
-            read_modules(&path, &module, sources);
+            sources.extend(read_modules(&path, &module));
         } else if path.extension().is_some_and(|extension| extension == "rs") {
             let text = fs::read_to_string(&path).unwrap();
             sources.insert(module, text.split("mod tests {").next().unwrap().to_owned());
         }
     }
+    sources
 }
 
 /// Returns the paths with at least two segments, after expanding `a::{b, c}`.
@@ -58,12 +64,7 @@ fn paths<'a>(tokens: impl Iterator<Item = &'a str>) -> Vec<Vec<&'a str>> {
 }
 
 fn import_graph(directory: &str) -> ImportGraph {
-    let mut sources = BTreeMap::new();
-    read_modules(
-        &Path::new(env!("CARGO_MANIFEST_DIR")).join(directory),
-        &[],
-        &mut sources,
-    );
+    let sources = read_crate(directory);
     let token = Regex::new(r#"//.*|pub\(in .*?\)|'\\?"'|"(?s:\\.|[^"\\])*"|::|\w+|\S"#).unwrap();
     let resolve = |importer: &Module, path: Vec<&str>| {
         let mut module = importer.clone();
@@ -183,13 +184,7 @@ fn core_uses_no_io_of_the_standard_library() {
     let io = Regex::new(io).unwrap();
 
     for directory in CORE {
-        let mut sources = BTreeMap::new();
-        read_modules(
-            &Path::new(env!("CARGO_MANIFEST_DIR")).join(directory),
-            &[],
-            &mut sources,
-        );
-        for (module, text) in sources {
+        for (module, text) in read_crate(directory) {
             assert_eq!(io.find(&text), None, "{directory}: {module:?}");
         }
     }
