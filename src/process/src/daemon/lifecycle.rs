@@ -31,6 +31,7 @@ use hamesh_kernel::clock::lease_now;
 use hamesh_kernel::watchdog::Watchdog;
 use hamesh_kernel::{main_thread, memory, thread};
 use hamesh_mesh::pki::identity::{Identity, IdentityError};
+use hamesh_model::resource_status::Statuses;
 use hamesh_node::balancing::pool_task::{self, LookupProblems, PoolInputs};
 use hamesh_node::balancing::{HealthChecker, HealthHandles};
 use hamesh_node::checks::bfd::Bfd;
@@ -47,7 +48,7 @@ use hamesh_node::host::notify::{self, NotifyClient};
 use hamesh_node::host::privsep::{
     self, Confinement, DaemonFailure, ReportWriter, Request, Startup,
 };
-use hamesh_node::host::resources::{self, Statuses};
+use hamesh_node::host::resources;
 use hamesh_state::command::Role;
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
@@ -70,8 +71,7 @@ const HELD_VIP_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Runs the daemon, as a child of the supervisor, until it is stopped or fails. A restart in place
 /// does not return.
 pub fn run(ipvs: IpvsMode) -> Result<(), DaemonError> {
-    let result = run_process(ipvs)
-        .map_err(|error| DaemonError::from(error).map_message(privsep::restore_paths));
+    let result = run_process(ipvs).map_err(DaemonError::from);
     if let Err(error) = &result {
         // This only sets the unit's status. The caller writes the error to the log in any case.
         privsep::call_blocking(|reply| Request::Failed(error.to_string(), reply)).ok();

@@ -24,9 +24,9 @@ pub use client::{
     enable_realtime, open_file, report_stopping, request_descriptor, request_gate_socket,
     run_script, supervisor_user,
 };
-pub use confinement::{Confinement, as_owner_of, confine, reachable_path, restore_paths};
+pub use confinement::{Confinement, as_owner_of, confine, display_with_paths, reachable_path};
 pub use connection::{
-    Connection, Listener, MAX_REQUEST_BYTES, Reply, bundle, send_with_descriptor, unbundle,
+    Connection, Listener, MAX_REQUEST_BYTES, Reply, Updates, bundle, send_with_descriptor, unbundle,
 };
 pub use heartbeats::{HeartbeatReader, connect_heartbeats, is_supervisor_responsive};
 pub use port::{Port, Protocol};
@@ -34,4 +34,4 @@ pub use protocol::{
     DaemonFailure, EditedFile, FailedCheck, LoadReply, Mail, NotAllowed, PrivilegedTests,
     ReloadStep, Request, ResourceRequest, Startup,
 };
-pub use reports::{MASTER_HEARTBEAT_INTERVAL, Report, ReportReader, ReportWriter};
+pub use reports::{MASTER_HEARTBEAT_INTERVAL, Report, ReportReader, ReportSender, ReportWriter};

@@ -5,12 +5,13 @@
 //! can replace that configuration, but only with a text whose scripts and files root has
 //! [allowed](crate::host::allow_list).
 
-use super::connection::Reply;
+use super::connection::{Reply, Updates};
 use super::port::Port;
 use hamesh_config::{ConfigSnapshot, FileEdit, MailConfig};
 use hamesh_kernel::process::{Completion, FoundProcess, Job};
 use hamesh_model::InstanceName;
 use hamesh_model::resource::{GetResources, PeerResources, PrepareMove, Survey, SurveyReplies};
+use hamesh_model::resource_status::Statuses;
 use hamesh_state::codec::FormatLevel;
 use hamesh_state::command::Role;
 use serde::{Deserialize, Serialize};
@@ -103,9 +104,8 @@ pub enum Request {
 /// A request about [resources](crate::host::resources).
 #[derive(Serialize, Deserialize)]
 pub enum ResourceRequest {
-    /// Has no reply. The connection then carries the
-    /// [`Statuses`](crate::host::resources::Statuses), at once and after each change.
-    Follow,
+    /// Sends the statuses, at once and after each change.
+    Follow(Updates<Statuses>),
     /// Stops all resources permanently, and replies when that is done.
     Stop(Reply<()>),
     /// Stops the resources that the files on disk have changed or removed, and replies when that is
@@ -202,12 +202,12 @@ pub enum EditedFile {
 }
 
 /// The reply to [`Request::CheckUpgrade`] if `hamesh config check` has failed.
-#[derive(Serialize, Deserialize)]
-pub struct FailedCheck {
-    /// Whether the binary does not support the format level. `stderr` then quotes no file.
-    pub refuses_format: bool,
-    /// The exit status, as text.
-    pub status: String,
-    /// The error output, which can quote the configuration.
-    pub stderr: String,
+#[derive(Debug, Serialize, Deserialize, thiserror::Error)]
+pub enum FailedCheck {
+    /// The binary does not support the format level. Its message quotes no file.
+    #[error("{0}")]
+    FormatRefused(String),
+    /// Any other failure. `stderr` can quote the configuration.
+    #[error("`hamesh config check` failed ({status}): {stderr}")]
+    Other { status: String, stderr: String },
 }

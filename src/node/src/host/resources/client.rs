@@ -1,9 +1,9 @@
 //! The daemon's requests about the resources of its own node.
 
-use super::status::{Statuses, longest_stop};
 use crate::host::privsep::{self, Reply, Request, ResourceRequest};
 use hamesh_director::ResourceReport;
 use hamesh_model::InstanceName;
+use hamesh_model::resource_status::{Statuses, longest_stop};
 use std::io;
 use std::pin::pin;
 use tokio::sync::watch;
@@ -14,12 +14,12 @@ pub async fn follow_resources(
     report: impl Fn(InstanceName, ResourceReport) + Send + 'static,
 ) -> io::Result<watch::Receiver<Statuses>> {
     let mut connection = privsep::connect().await?;
-    let request = Request::Resources(ResourceRequest::Follow);
-    connection.send(&request).await?;
+    let request = |updates| Request::Resources(ResourceRequest::Follow(updates));
+    let updates = connection.subscribe(request).await?;
 
     let (sender, receiver) = watch::channel(Statuses::new());
     tokio::spawn(async move {
-        while let Ok(statuses) = connection.receive::<Statuses>().await {
+        while let Ok(statuses) = connection.receive_update(&updates).await {
             let previous = sender.send_replace(statuses.clone());
             for instance in previous.keys().chain(statuses.keys()) {
                 let current = summarize(&statuses, instance);
