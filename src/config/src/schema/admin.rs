@@ -2,7 +2,6 @@
 
 use hamesh_model::digest::sha256;
 use rustls::sign::CertifiedKey;
-use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -44,7 +43,8 @@ impl Default for AdminConfig {
 }
 
 /// A bearer token (RFC 6750). Only its SHA-256 hash is kept.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, derive_more::Debug, PartialEq, Eq)]
+#[debug("ApiToken(..)")]
 pub struct ApiToken([u8; 32]);
 
 impl ApiToken {
@@ -63,12 +63,6 @@ impl ApiToken {
     /// Whether `presented` is this token. The comparison takes constant time.
     pub fn matches(&self, presented: &str) -> bool {
         self.0.ct_eq(&sha256(presented.as_bytes())).into()
-    }
-}
-
-impl fmt::Debug for ApiToken {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("ApiToken").finish_non_exhaustive()
     }
 }
 

@@ -55,21 +55,15 @@ pub enum AgentKind {
 }
 
 /// An OCF agent and its parameters.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, derive_more::Debug, PartialEq, Eq)]
+#[debug("ocf:{provider}:{name}")]
 pub struct OcfAgent {
     /// The directory of the agent, such as `heartbeat`.
     pub provider: String,
     /// The file name of the agent, such as `awseip`.
     pub name: String,
-    /// The instance parameters. They may contain secrets.
+    /// The instance parameters. They may contain secrets, so `Debug` omits them.
     pub parameters: BTreeMap<String, String>,
-}
-
-/// Omits the parameters, which may contain secrets.
-impl std::fmt::Debug for OcfAgent {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "ocf:{}:{}", self.provider, self.name)
-    }
 }
 
 impl Agent {

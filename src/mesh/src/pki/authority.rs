@@ -22,7 +22,6 @@ use rustls_pki_types::{
     CertificateDer, CertificateSigningRequestDer, PrivateKeyDer, PrivatePkcs8KeyDer,
 };
 use serde::{Deserialize, Serialize};
-use std::fmt;
 use x509_parser::extensions::GeneralName;
 use x509_parser::parse_x509_certificate;
 
@@ -60,6 +59,8 @@ pub enum AuthorityError {
 }
 
 /// The Ed25519 private key of a node or of the CA.
+#[derive(derive_more::Debug)]
+#[debug("PrivateKey(..)")]
 pub struct PrivateKey(KeyPair);
 
 impl PrivateKey {
@@ -112,26 +113,15 @@ impl PrivateKey {
     }
 }
 
-impl fmt::Debug for PrivateKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("PrivateKey(..)")
-    }
-}
-
 /// The CA's private key in PEM format, in a message to a director.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, derive_more::Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[debug("ExportedKey(..)")]
 pub struct ExportedKey(String);
 
 impl ExportedKey {
     /// Parses the key.
     pub fn import(&self) -> Result<PrivateKey, AuthorityError> {
         PrivateKey::from_pem(&self.0)
-    }
-}
-
-impl fmt::Debug for ExportedKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("ExportedKey(..)")
     }
 }
 

@@ -1,15 +1,15 @@
 //! Virtual services, real servers and their statistics.
 
 use crate::InstanceName;
-use derive_more::Display;
+use derive_more::{AddAssign, Display};
 use hamesh_state::address::Family;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::num::NonZeroU32;
-use std::ops::AddAssign;
 use std::sync::Arc;
 use std::time::Duration;
+use utoipa::ToSchema;
 
 /// The schedulers in Linux. Each is a kernel module named `ip_vs_NAME`.
 pub const SCHEDULERS: [&str; 14] = [
@@ -410,7 +410,9 @@ pub enum Checksum {
 }
 
 /// Counters since a service or server was added. The kernel updates them every two seconds.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, AddAssign, Serialize, Deserialize, ToSchema,
+)]
 pub struct Traffic {
     /// Connections scheduled.
     pub connections: u64,
@@ -424,18 +426,10 @@ pub struct Traffic {
     pub bytes_out: u64,
 }
 
-impl AddAssign for Traffic {
-    fn add_assign(&mut self, other: Self) {
-        self.connections += other.connections;
-        self.packets_in += other.packets_in;
-        self.packets_out += other.packets_out;
-        self.bytes_in += other.bytes_in;
-        self.bytes_out += other.bytes_out;
-    }
-}
-
 /// The current connections of a real server.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, AddAssign, Serialize, Deserialize, ToSchema,
+)]
 pub struct Connections {
     /// Established.
     pub active: u32,
@@ -445,16 +439,8 @@ pub struct Connections {
     pub persistent: u32,
 }
 
-impl AddAssign for Connections {
-    fn add_assign(&mut self, other: Self) {
-        self.active += other.active;
-        self.inactive += other.inactive;
-        self.persistent += other.persistent;
-    }
-}
-
 /// The counters of one configured service on one node, summed over its addresses and marks.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ServiceCounters {
     /// When the node read the counters from the kernel, in milliseconds since the Unix epoch.
     pub read_at_ms: u64,

@@ -1,16 +1,23 @@
 //! An applicant's promise to a founder, and the file that keeps it across a restart.
 
+use derive_more::Display;
 use hamesh_kernel::files::{PRIVATE_MODE, read_limited, write_atomically};
 use hamesh_state::command::ClusterId;
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 use std::path::Path;
-use std::{fmt, fs, io};
+use std::{fs, io};
 
 const FILE_NAME: &str = "promise";
 
 /// The promise to found no cluster, and to join none but the founder's.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+///
+/// `Display` continues the name of the host that has made the promise.
+#[derive(Clone, Copy, Debug, Display, PartialEq, Eq, Serialize, Deserialize)]
+#[display(
+    "has promised to join only the cluster of {founder}. If that host has none, and is not about \
+     to found one, delete the file `{FILE_NAME}` in the data directory"
+)]
 pub struct Promise {
     /// The listed address of the founder.
     pub founder: SocketAddr,
@@ -55,18 +62,6 @@ impl Promise {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             result => result,
         }
-    }
-}
-
-/// Continues the name of the host that has made the promise.
-impl fmt::Display for Promise {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            formatter,
-            "has promised to join only the cluster of {}. If that host has none, and is not about \
-             to found one, delete the file `{FILE_NAME}` in the data directory",
-            self.founder
-        )
     }
 }
 
