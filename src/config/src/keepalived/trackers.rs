@@ -570,7 +570,7 @@ fn parse_bfd(
     };
 
     let repeats = |other: &&RawBfd| {
-        other.name.value == name.value || has_same_endpoints(&other.config, &session)
+        other.name.value == name.value || other.config.endpoints() == session.endpoints()
     };
     if let Some(first) = config.bfd.iter().find(repeats) {
         let message = format!(
@@ -591,13 +591,6 @@ fn parse_bfd(
         weight: options.weight,
     };
     Some((name.value, tracker))
-}
-
-fn has_same_endpoints(a: &BfdConfig, b: &BfdConfig) -> bool {
-    a.neighbour == b.neighbour
-        && a.interface == b.interface
-        && a.source == b.source
-        && a.multihop == b.multihop
 }
 
 /// Parses decimal milliseconds.

@@ -37,3 +37,25 @@ pub struct BfdConfig {
     /// Whether to use multihop BFD (RFC 5883).
     pub multihop: bool,
 }
+
+impl BfdConfig {
+    /// Returns the settings that distinguish this session from others. A reload keeps a session
+    /// whose endpoints are unchanged.
+    pub fn endpoints(&self) -> BfdEndpoints<'_> {
+        BfdEndpoints {
+            neighbour: self.neighbour,
+            interface: self.interface.as_deref(),
+            source: self.source,
+            multihop: self.multihop,
+        }
+    }
+}
+
+/// The path that a BFD session monitors.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct BfdEndpoints<'a> {
+    neighbour: IpAddr,
+    interface: Option<&'a str>,
+    source: Option<IpAddr>,
+    multihop: bool,
+}

@@ -6,16 +6,6 @@ use crate::schema::{ANY_HOPS, BfdConfig};
 use crate::syntax::is_interface_name;
 use hamesh_model::address::is_ipv6_link_local;
 use std::collections::BTreeMap;
-use std::net::IpAddr;
-
-/// The settings that distinguish one session from another.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct Endpoints<'a> {
-    neighbour: IpAddr,
-    interface: Option<&'a str>,
-    source: Option<IpAddr>,
-    multihop: bool,
-}
 
 /// Checks each session, rejects sessions with the same endpoints, and returns them by name.
 pub fn validate(sessions: Vec<RawBfd>, cx: &ParseContext) -> BTreeMap<String, BfdConfig> {
@@ -32,14 +22,7 @@ pub fn validate(sessions: Vec<RawBfd>, cx: &ParseContext) -> BTreeMap<String, Bf
             continue;
         }
 
-        let endpoints = Endpoints {
-            neighbour: config.neighbour,
-            interface: config.interface.as_deref(),
-            source: config.source,
-            multihop: config.multihop,
-        };
-        let duplicate = names_by_endpoints.insert(endpoints, name);
-        if let Some(other) = duplicate {
+        if let Some(other) = names_by_endpoints.insert(config.endpoints(), name) {
             error(&format!(
                 "`{other}` has the same endpoints; use one session for both"
             ));

@@ -115,7 +115,7 @@ impl SessionTable {
         let removed = self.sessions.extract_if(.., |name, session| {
             configs
                 .get(name)
-                .is_none_or(|new| !same_endpoints(session.config(), new))
+                .is_none_or(|new| new.endpoints() != session.config().endpoints())
         });
 
         let mut transmits = Vec::new();
@@ -226,12 +226,4 @@ impl SessionTable {
             }
         }
     }
-}
-
-/// Whether two configurations describe the same path, so that a reload can keep the session.
-pub(super) fn same_endpoints(old: &BfdConfig, new: &BfdConfig) -> bool {
-    old.neighbour == new.neighbour
-        && old.source == new.source
-        && old.interface == new.interface
-        && old.multihop == new.multihop
 }

@@ -1,7 +1,6 @@
 //! The UDP sockets for BFD: one receiving socket per port and address family, and one sending
 //! socket per session.
 
-use super::session_table::same_endpoints;
 use crate::host::privsep::{self, Port};
 use hamesh_config::BfdConfig;
 use hamesh_kernel::socket::packet_info::{self, PacketInfo};
@@ -106,7 +105,7 @@ impl TxSocket {
 
     /// Applies new settings, keeping the source port if the endpoints are unchanged.
     pub fn reconfigure(&mut self, config: &BfdConfig) {
-        if !same_endpoints(&self.config, config) {
+        if config.endpoints() != self.config.endpoints() {
             *self = Self::new(config);
             return;
         }
