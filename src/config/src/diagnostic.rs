@@ -53,6 +53,14 @@ impl Span {
         }
     }
 
+    /// Returns `value` with this location.
+    pub(super) fn attach<T>(&self, value: T) -> Spanned<T> {
+        Spanned {
+            value,
+            span: self.clone(),
+        }
+    }
+
     pub(super) fn start(&self) -> Option<usize> {
         self.range.as_ref().map(|range| range.start)
     }
@@ -279,10 +287,7 @@ impl Diagnostic {
     /// Adds a second labelled location, such as an earlier definition.
     pub(super) fn related(self, span: &Span, label: impl Into<String>) -> Self {
         Self {
-            related: Some(Spanned {
-                value: label.into(),
-                span: span.clone(),
-            }),
+            related: Some(span.attach(label.into())),
             ..self
         }
     }

@@ -57,11 +57,7 @@ impl ClusterConfig {
         let cx = ParseContext::new(MemoryFiles::default());
         // The node was not read from a file, so diagnostics have no line to point to.
         let span = Span::whole_file(&Arc::new(SourceFile::decode(Path::new("hamesh.toml"), &[])));
-        let with_span = |value| Spanned {
-            value,
-            span: span.clone(),
-        };
-        let listen: Vec<_> = node.address.listen().map(with_span).collect();
+        let listen: Vec<_> = node.address.listen().map(|at| span.attach(at)).collect();
 
         self.clone()
             .into_config(Some(node.clone()), AdminConfig::default(), &listen, cx)
@@ -103,29 +99,14 @@ impl ClusterConfig {
 
         cx.finish(|warnings| {
             Some(Config {
-                node: node?,
                 admin,
-                power_fencing: None,
-                lease: validated.lease,
-                instances: validated.instances,
-                sync_groups: validated.sync_groups,
-                file_order: validated.file_order,
-                initial_masters: validated.initial_masters,
-                services: validated.services,
-                scripts: validated.scripts,
-                bfd: validated.bfd,
-                interface_delays: validated.interface_delays,
-                statics: validated.statics,
-                notify: validated.notify,
-                health: validated.health,
-                ipvs: validated.ipvs,
                 net_namespace,
                 router_id,
                 dynamic_interfaces,
                 cluster_file: self.file,
-                uses_keepalived_conf: false,
                 included,
                 warnings,
+                ..validated.into_config(node?)
             })
         })
     }

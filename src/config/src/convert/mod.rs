@@ -18,10 +18,7 @@ mod vrrp;
 use super::diagnostic::{ConfigErrors, Diagnostic, ParseContext, Span};
 use super::format::FileFormat;
 use super::keepalived;
-use super::schema::{
-    BfdConfig, Config, InstanceConfig, IpvsConfig, LeaseProfile, NotifyConfig, ServiceConfig,
-    StaticConfig, SyncGroup, TrackScript, UpDownDelays, longest_vrrp_gap,
-};
+use super::schema::{Config, LeaseProfile, NodeConfig, longest_vrrp_gap};
 use super::snapshot::ConfigSnapshot;
 use super::validate::validate;
 use changes::{describe_advertisements, describe_first_failure, describe_rename, describe_timers};
@@ -29,6 +26,7 @@ use document::{Document, comment_line, render_changes};
 use hamesh_state::command::to_hex;
 use hamesh_vrrp::Auth;
 use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
 use std::path::Path;
 use table::Table;
 
@@ -57,37 +55,6 @@ pub struct ConvertOptions<'a> {
     pub config_id: Option<&'a str>,
     /// Whether to keep the scripts that keepalived ignores because they cannot run on this host.
     pub keeps_scripts: bool,
-}
-
-/// The parts of a configuration that a conversion writes, in the order of their sections.
-struct Parts<'a> {
-    lease: LeaseProfile,
-    notify: &'a NotifyConfig,
-    instances: &'a BTreeMap<String, InstanceConfig>,
-    sync_groups: &'a BTreeMap<String, SyncGroup>,
-    scripts: &'a BTreeMap<String, TrackScript>,
-    bfd: &'a BTreeMap<String, BfdConfig>,
-    services: &'a BTreeMap<String, ServiceConfig>,
-    interface_delays: &'a BTreeMap<String, UpDownDelays>,
-    statics: &'a StaticConfig,
-    ipvs: &'a IpvsConfig,
-}
-
-impl<'a> Parts<'a> {
-    fn of_loaded(config: &'a Config) -> Self {
-        Self {
-            lease: config.lease,
-            notify: &config.notify,
-            instances: &config.instances,
-            sync_groups: &config.sync_groups,
-            scripts: &config.scripts,
-            bfd: &config.bfd,
-            services: &config.services,
-            interface_delays: &config.interface_delays,
-            statics: &config.statics,
-            ipvs: &config.ipvs,
-        }
-    }
 }
 
 /// Returns the text of a `cluster.toml`, with the parser's warnings as comments.
@@ -120,28 +87,18 @@ pub fn convert(path: &Path, options: ConvertOptions<'_>) -> Result<String, Confi
 
     let raw = keepalived::parse(&file, options.config_id, &cx);
     let namespace = raw.net_namespace.clone();
-    let config = validate(raw, None, &[], &cx);
-
-    let parts = Parts {
-        lease: LeaseProfile::for_vrrp_gap(longest_vrrp_gap(&config.instances)),
-        notify: &config.notify,
-        instances: &config.instances,
-        sync_groups: &config.sync_groups,
-        scripts: &config.scripts,
-        bfd: &config.bfd,
-        services: &config.services,
-        interface_delays: &config.interface_delays,
-        statics: &config.statics,
-        ipvs: &config.ipvs,
-    };
+    // A `keepalived.conf` has no mesh address, and the output does not need one.
+    let node = NodeConfig::new(&node, (Ipv4Addr::UNSPECIFIED, 0).into());
+    let mut config = validate(raw, None, &[], &cx).into_config(node);
+    config.lease = LeaseProfile::for_vrrp_gap(longest_vrrp_gap(&config.instances));
 
     cx.finish(|warnings| {
-        let document = build_document(&parts, &node, "");
+        let document = build_document(&config, "");
 
         let mut output = render_header(path, &warnings, namespace.as_deref());
         output += INSTRUCTIONS;
         output += document.script_notice();
-        output += &render_changes(list_changes(&parts));
+        output += &render_changes(conversion_changes(&config));
         output += &document.to_string();
 
         Some(output)
@@ -150,14 +107,25 @@ pub fn convert(path: &Path, options: ConvertOptions<'_>) -> Result<String, Confi
 
 /// Returns the sections of a `cluster.toml` for `config`, which comes from a `keepalived.conf`.
 pub fn convert_loaded(config: &Config) -> String {
-    let parts = Parts::of_loaded(config);
-    let document = build_document(&parts, &config.node.name, MERGED_SECRET_PREFIX);
-    render_changes(list_changes(&parts)) + &document.to_string()
+    let document = build_document(config, MERGED_SECRET_PREFIX);
+    render_changes(conversion_changes(config)) + &document.to_string()
 }
 
 /// Describes the changes of behaviour that the conversion of `config` causes.
 pub fn conversion_changes(config: &Config) -> Vec<String> {
-    list_changes(&Parts::of_loaded(config))
+    let mut changes = Vec::new();
+    for (name, instance) in &config.instances {
+        changes.extend(describe_rename(name, &instance.notify));
+        changes.extend(describe_advertisements(name, instance));
+    }
+    for (name, group) in &config.sync_groups {
+        changes.extend(describe_rename(name, &group.notify));
+    }
+    for (name, service) in &config.services {
+        changes.extend(describe_first_failure(name, service));
+    }
+    changes.extend(config.services.values().find_map(describe_timers));
+    changes
 }
 
 /// Returns the contents of the password and key files that the conversion of `config` names.
@@ -199,57 +167,41 @@ fn render_header(path: &Path, warnings: &[Diagnostic], namespace: Option<&str>) 
     header
 }
 
-/// Builds all sections of the `cluster.toml`. Per-node values are written for `node`, and the names
-/// of password and key files start with `secret_prefix`.
-fn build_document(parts: &Parts<'_>, node: &str, secret_prefix: &str) -> Document {
-    let lease = Table::default().set_unless("ttl", parts.lease.ttl, LeaseProfile::default().ttl);
+/// Builds all sections of the `cluster.toml`. Per-node values are written for the node of `config`,
+/// and the names of password and key files start with `secret_prefix`.
+fn build_document(config: &Config, secret_prefix: &str) -> Document {
+    let node = &config.node.name;
+    let lease = Table::default().set_unless("ttl", config.lease.ttl, LeaseProfile::default().ttl);
     let mut document = Document::default();
     document.add("lease", lease);
-    document.add("notify", notify::global(parts.notify));
+    document.add("notify", notify::global(&config.notify));
 
-    for (name, instance) in parts.instances {
+    for (name, instance) in &config.instances {
         let secret_stem = format!("{secret_prefix}{name}");
         document.add_named("vip", name, vrrp::instance(instance, node, &secret_stem));
     }
-    for (name, group) in parts.sync_groups {
+    for (name, group) in &config.sync_groups {
         document.add_named("sync", name, vrrp::sync_group(group));
     }
 
-    for (name, script) in parts.scripts {
+    for (name, script) in &config.scripts {
         document.add_named("track_script", name, vrrp::track_script(script));
     }
-    for (name, session) in parts.bfd {
+    for (name, session) in &config.bfd {
         document.add_named("bfd", name, vrrp::bfd(session, node));
     }
 
-    for (name, service) in parts.services {
+    for (name, service) in &config.services {
         document.add_named("service", name, service::service(service));
     }
 
-    for (name, delays) in parts.interface_delays {
+    for (name, delays) in &config.interface_delays {
         let table =
             Table::with("down_delay", delays.down).set_unless("up_delay", delays.up, delays.down);
         document.add_named("interface", name, table);
     }
-    document.add_named("static", node, vrrp::statics(parts.statics));
-    document.add("ipvs", service::ipvs(parts.ipvs));
+    document.add_named("static", node, vrrp::statics(&config.statics));
+    document.add("ipvs", service::ipvs(&config.ipvs));
 
     document
-}
-
-/// Describes the changes of behaviour that the conversion of `parts` causes.
-fn list_changes(parts: &Parts<'_>) -> Vec<String> {
-    let mut changes = Vec::new();
-    for (name, instance) in parts.instances {
-        changes.extend(describe_rename(name, &instance.notify));
-        changes.extend(describe_advertisements(name, instance));
-    }
-    for (name, group) in parts.sync_groups {
-        changes.extend(describe_rename(name, &group.notify));
-    }
-    for (name, service) in parts.services {
-        changes.extend(describe_first_failure(name, service));
-    }
-    changes.extend(parts.services.values().find_map(describe_timers));
-    changes
 }

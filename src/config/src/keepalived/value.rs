@@ -71,10 +71,7 @@ pub(super) fn parse_with<T>(
         return cx.fail(&word.span, message);
     };
 
-    Some(Spanned {
-        value,
-        span: word.span,
-    })
+    Some(word.span.attach(value))
 }
 
 /// Like [`parse_with`], using `FromStr`.
@@ -148,10 +145,7 @@ pub(super) fn spanned_number<T: FromStr + Ord + Display>(
 ) -> Option<Spanned<T>> {
     let word = argument(line, cx)?;
     let value = leading_number(&word, &format!("`{}`", line.keyword()), range, cx)?;
-    Some(Spanned {
-        value,
-        span: word.span,
-    })
+    Some(word.span.attach(value))
 }
 
 /// Like [`spanned_number`], without the position.
@@ -274,10 +268,7 @@ pub(super) fn host_address(
         );
     }
 
-    Some(Spanned {
-        value,
-        span: span.clone(),
-    })
+    Some(span.attach(value))
 }
 
 /// Applies [`host_address`] to the first argument.

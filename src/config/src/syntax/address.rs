@@ -99,11 +99,7 @@ pub fn parse_address(
         }
     }
 
-    let address = Spanned {
-        value: address?,
-        span: line.span.clone(),
-    };
-    Some((address, options))
+    Some((line.span.attach(address?), options))
 }
 
 /// Parses a static address, which stays assigned regardless of any lease.

@@ -10,7 +10,7 @@ use hamesh_model::route::{
     Rule,
 };
 use hamesh_state::address::Family;
-use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+use ipnet::IpNet;
 use std::net::IpAddr;
 use std::path::Path;
 use std::str::FromStr;
@@ -629,9 +629,5 @@ fn parse_network(word: &Spanned<String>, family: Family, cx: &ParseContext) -> O
 
 /// Returns `0.0.0.0/0` or `::/0`.
 fn default_prefix(family: Family) -> IpNet {
-    if family == Family::V4 {
-        Ipv4Net::default().into()
-    } else {
-        Ipv6Net::default().into()
-    }
+    IpNet::new_assert(family.unspecified(), 0)
 }

@@ -88,10 +88,7 @@ fn read_tls_files(section: &Section<'_>) -> Option<Spanned<(PathBuf, PathBuf)>> 
     let certificate = section.required("certificate").and_then(Value::path);
     let key = section.required("key").and_then(Value::path);
 
-    Some(Spanned {
-        value: (certificate?.value, key?.value),
-        span: section.span.clone(),
-    })
+    Some(section.span.attach((certificate?.value, key?.value)))
 }
 
 /// Reads the token, the certificate and the key.

@@ -232,10 +232,7 @@ fn read_vrid(section: &Section<'_>, name: &Spanned<String>, mode: VipMode) -> Op
 
 /// Wraps a value that is not written in the file. Errors about it point at the section's `name`.
 fn implied<T>(value: T, name: &Spanned<String>) -> Spanned<T> {
-    Spanned {
-        value,
-        span: name.span.clone(),
-    }
+    name.span.attach(value)
 }
 
 /// Reads `priority`: one number for all nodes, or a table by node name.
@@ -377,10 +374,7 @@ fn read_unicast(section: &Section<'_>) -> Option<Spanned<Unicast>> {
     unicast.check_source = check_source.unwrap_or(unicast.check_source);
     unicast.ttl = ttl.unwrap_or(unicast.ttl);
 
-    Some(Spanned {
-        value: unicast,
-        span: section.span.clone(),
-    })
+    Some(section.span.attach(unicast))
 }
 
 /// Reads `"10.0.0.12"` or `{ address = "10.0.0.12", min_ttl = 250 }`.

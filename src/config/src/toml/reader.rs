@@ -248,10 +248,7 @@ impl<'a> Section<'a> {
     fn entries(&self) -> Vec<(Spanned<String>, Value<'a>)> {
         let mut entries = Vec::new();
         for (key, value) in self.table {
-            let name = Spanned {
-                value: key.get_ref().to_string(),
-                span: Span::at(&self.span.file, key.span()),
-            };
+            let name = Span::at(&self.span.file, key.span()).attach(key.get_ref().to_string());
             entries.push((name, self.child(key.get_ref(), value)));
         }
 
@@ -426,10 +423,7 @@ impl<'a> Value<'a> {
     /// the [`PrivilegedItem`].
     pub fn output_path(self) -> Option<Spanned<PathBuf>> {
         let Spanned { value, span } = self.string()?;
-        Some(Spanned {
-            value: span.file.resolve(&value),
-            span,
-        })
+        Some(span.attach(span.file.resolve(&value)))
     }
 
     /// Splits a string at whitespace. A blank string yields one empty word, so that its parser
@@ -441,10 +435,7 @@ impl<'a> Value<'a> {
             words.push("");
         }
 
-        let with_span = |word: &str| Spanned {
-            value: word.to_owned(),
-            span: span.clone(),
-        };
+        let with_span = |word: &str| span.attach(word.to_owned());
         Some(words.into_iter().map(with_span).collect())
     }
 
@@ -498,11 +489,21 @@ impl<'a> Value<'a> {
 
     /// Parses a string with [`FromStr`]. `description` and `example` appear in the error.
     pub fn parse<T: FromStr>(self, description: &str, example: &str) -> Option<Spanned<T>> {
+        self.parse_with(description, example, |text| text.parse().ok())
+    }
+
+    /// Like [`Self::parse`], with a function that returns `None` for an invalid string.
+    pub fn parse_with<T>(
+        self,
+        description: &str,
+        example: &str,
+        parse: impl FnOnce(&str) -> Option<T>,
+    ) -> Option<Spanned<T>> {
         let text = self
             .value
             .as_str()
             .or_else(|| self.expected(&format!("{description} such as \"{example}\"")))?;
-        if let Ok(value) = text.parse() {
+        if let Some(value) = parse(text) {
             return self.accept(value);
         }
 
@@ -548,9 +549,6 @@ impl<'a> Value<'a> {
 
     /// Returns `value` as the result of an accessor, with this value's location.
     fn accept<T>(self, value: T) -> Option<Spanned<T>> {
-        Some(Spanned {
-            value,
-            span: self.span,
-        })
+        Some(self.span.attach(value))
     }
 }

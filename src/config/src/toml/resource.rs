@@ -5,6 +5,7 @@ use super::reader::{Section, Value};
 use crate::diagnostic::Diagnostic;
 use crate::privileged_item::PrivilegedItem;
 use crate::schema::{Agent, AgentKind, OcfAgent, ResourceConfig};
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
@@ -86,14 +87,15 @@ fn record_agent(resource: &ResourceConfig, section: &Section<'_>) {
 
 /// Reads a name, which OCF agents use in the names of their state files.
 fn read_name(value: Value<'_>) -> Option<String> {
-    let name = value.parse::<PlainName>("a name of letters, digits, `-`, `_` and `.`", "eip")?;
-    Some(name.value.0)
+    let description = "a name of letters, digits, `-`, `_` and `.`";
+    let name = value.parse_with(description, "eip", parse_plain_name)?;
+    Some(name.value)
 }
 
 fn read_unit(value: Value<'_>) -> Option<(String, Agent)> {
-    let UnitName(unit) = value.parse("a unit name", "haproxy.service")?.value;
-    let agent = Agent::unit(&unit);
-    Some((unit, agent))
+    let unit = value.parse_with("a unit name", "haproxy.service", parse_unit_name)?;
+    let agent = Agent::unit(&unit.value);
+    Some((unit.value, agent))
 }
 
 /// Reads `ocf = "[ocf:][PROVIDER:]AGENT"` and its `parameters`.
@@ -101,13 +103,12 @@ fn read_ocf(value: Value<'_>, section: &Section<'_>) -> Option<(String, Agent)> 
     let parameters = section.get("parameters");
     let parameters = parameters.map(|table| table.read_map(Value::scalar_text));
 
-    let AgentName { provider, name } = value.parse("an OCF agent", "heartbeat:awseip")?.value;
+    let agent = value.parse_with("an OCF agent", "heartbeat:awseip", parse_ocf_agent)?;
     let ocf = OcfAgent {
-        provider,
-        name: name.clone(),
         parameters: parameters.unwrap_or_default(),
+        ..agent.value
     };
-    Some((name, Agent::ocf(ocf)))
+    Some((ocf.name.clone(), Agent::ocf(ocf)))
 }
 
 /// Reads `start`, `check`, `stop` and `user`. The default name is that of the first program.
@@ -129,47 +130,27 @@ fn read_commands(section: &Section<'_>) -> Option<(String, Agent)> {
     Some((program.to_string_lossy().into_owned(), agent))
 }
 
-/// A name that is safe as a part of a path.
-struct PlainName(String);
-
-impl std::str::FromStr for PlainName {
-    type Err = ();
-
-    fn from_str(text: &str) -> Result<Self, ()> {
-        let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
-        let is_valid = !text.is_empty() && !text.starts_with('.') && text.chars().all(is_plain);
-        is_valid.then(|| Self(text.to_owned())).ok_or(())
-    }
+/// Accepts a name that is safe as a part of a path.
+fn parse_plain_name(text: &str) -> Option<String> {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+    let is_valid = !text.is_empty() && !text.starts_with('.') && text.chars().all(is_plain);
+    is_valid.then(|| text.to_owned())
 }
 
-/// The name of one systemd unit, which is not a pattern; see systemd.unit(5).
-struct UnitName(String);
-
-impl std::str::FromStr for UnitName {
-    type Err = ();
-
-    fn from_str(text: &str) -> Result<Self, ()> {
-        let is_allowed = |c: char| c.is_ascii_alphanumeric() || ":-_.\\@".contains(c);
-        let is_valid = !text.is_empty() && text.chars().all(is_allowed);
-        is_valid.then(|| Self(text.to_owned())).ok_or(())
-    }
+/// Accepts the name of one systemd unit, which is not a pattern; see systemd.unit(5).
+fn parse_unit_name(text: &str) -> Option<String> {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || ":-_.\\@".contains(c);
+    let is_valid = !text.is_empty() && text.chars().all(is_allowed);
+    is_valid.then(|| text.to_owned())
 }
 
-/// An OCF agent in Pacemaker's notation.
-struct AgentName {
-    provider: String,
-    name: String,
-}
-
-impl std::str::FromStr for AgentName {
-    type Err = ();
-
-    fn from_str(text: &str) -> Result<Self, ()> {
-        let text = text.strip_prefix("ocf:").unwrap_or(text);
-        let (provider, name) = text.split_once(':').unwrap_or((DEFAULT_PROVIDER, text));
-        Ok(Self {
-            provider: provider.parse::<PlainName>()?.0,
-            name: name.parse::<PlainName>()?.0,
-        })
-    }
+/// Parses an OCF agent in Pacemaker's notation. The result has no parameters.
+fn parse_ocf_agent(text: &str) -> Option<OcfAgent> {
+    let text = text.strip_prefix("ocf:").unwrap_or(text);
+    let (provider, name) = text.split_once(':').unwrap_or((DEFAULT_PROVIDER, text));
+    Some(OcfAgent {
+        provider: parse_plain_name(provider)?,
+        name: parse_plain_name(name)?,
+        parameters: BTreeMap::new(),
+    })
 }

@@ -179,13 +179,8 @@ fn read_listen(section: &Section<'_>) -> Vec<Spanned<SocketAddr>> {
 fn read_marks(value: Value<'_>) -> Vec<Spanned<Mark>> {
     let read_mark = |value: Value<'_>, family| {
         let mark = value.integer(1..=u32::MAX)?;
-        Some(Spanned {
-            value: Mark {
-                number: NonZeroU32::new(mark.value)?,
-                family,
-            },
-            span: mark.span,
-        })
+        let number = NonZeroU32::new(mark.value)?;
+        Some(mark.span.attach(Mark { number, family }))
     };
 
     if !value.is_table() {
@@ -259,17 +254,13 @@ fn read_server(section: &Section<'_>, defaults: &RealServerConfig) -> Option<Ser
 
     let Spanned { value, span } = address?;
     Some(match value {
-        ServerAddress::Socket(address) => ServerEntry::Address(Spanned {
-            value: RealServerConfig {
-                address,
-                ..settings
-            },
-            span,
-        }),
-        ServerAddress::Name(name) => ServerEntry::Name(Spanned {
-            value: NamedServers { name, settings },
-            span,
-        }),
+        ServerAddress::Socket(address) => ServerEntry::Address(span.attach(RealServerConfig {
+            address,
+            ..settings
+        })),
+        ServerAddress::Name(name) => {
+            ServerEntry::Name(span.attach(NamedServers { name, settings }))
+        }
     })
 }
 

@@ -10,8 +10,9 @@ use super::diagnostic::{Diagnostic, ParseContext, Spanned};
 use super::local_servers::add_local_services;
 use super::raw::{RawConfig, RawInstance, RawNode};
 use super::schema::{
-    BfdConfig, FileOrder, HealthConfig, InstanceConfig, IpvsConfig, LeaseProfile, NotifyConfig,
-    ServiceConfig, StaticConfig, SyncGroup, TrackScript, UpDownDelays, VipMode,
+    AdminConfig, BfdConfig, Config, FileOrder, HealthConfig, InstanceConfig, IpvsConfig,
+    LeaseProfile, NodeConfig, NotifyConfig, ServiceConfig, StaticConfig, SyncGroup, TrackScript,
+    UpDownDelays, VipMode,
 };
 use hamesh_model::InstanceName;
 use hamesh_state::command::{GroupName, Role};
@@ -35,6 +36,37 @@ pub struct Validated {
     pub statics: StaticConfig,
     pub notify: NotifyConfig,
     pub ipvs: IpvsConfig,
+}
+
+impl Validated {
+    /// Returns the configuration of `node`. The remaining fields have their defaults.
+    pub fn into_config(self, node: NodeConfig) -> Config {
+        Config {
+            node,
+            admin: AdminConfig::default(),
+            power_fencing: None,
+            lease: self.lease,
+            instances: self.instances,
+            sync_groups: self.sync_groups,
+            file_order: self.file_order,
+            initial_masters: self.initial_masters,
+            services: self.services,
+            scripts: self.scripts,
+            bfd: self.bfd,
+            interface_delays: self.interface_delays,
+            statics: self.statics,
+            notify: self.notify,
+            health: self.health,
+            ipvs: self.ipvs,
+            net_namespace: None,
+            router_id: None,
+            dynamic_interfaces: false,
+            cluster_file: None,
+            uses_keepalived_conf: false,
+            included: BTreeMap::new(),
+            warnings: Vec::new(),
+        }
+    }
 }
 
 /// Checks `raw`, reports all problems to `cx`, and converts it to schema types.

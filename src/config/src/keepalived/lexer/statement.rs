@@ -37,10 +37,7 @@ impl Statement {
 
     /// Attaches the position of the first word to `value`.
     pub fn spanned<T>(&self, value: T) -> Spanned<T> {
-        Spanned {
-            value,
-            span: self.span().clone(),
-        }
+        self.span().attach(value)
     }
 
     /// The first word and the arguments.

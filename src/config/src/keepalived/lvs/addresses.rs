@@ -90,10 +90,7 @@ fn lists_all(members: &[Word], instances: &[RawInstance]) -> bool {
 
 fn parse_mark(word: &Word, family: Option<Family>, cx: &ParseContext) -> Option<Spanned<Mark>> {
     let number = value::parse_word(word, "a non-zero firewall mark", cx)?;
-    Some(Spanned {
-        value: Mark { number, family },
-        span: word.span.clone(),
-    })
+    Some(word.span.attach(Mark { number, family }))
 }
 
 /// Returns all `virtual_server_group` blocks by name.

@@ -15,10 +15,7 @@ impl InstanceFamily {
     /// Returns whether `ip` has the family of the instance, and reports an error if it does not.
     /// The first call sets the family.
     pub fn admit(&mut self, ip: IpAddr, span: &Span, cx: &ParseContext) -> bool {
-        let first = self.0.get_or_insert_with(|| Spanned {
-            value: Family::of(ip),
-            span: span.clone(),
-        });
+        let first = self.0.get_or_insert_with(|| span.attach(Family::of(ip)));
         if first.value == Family::of(ip) {
             return true;
         }

@@ -153,10 +153,7 @@ impl TransportOptions {
             check_source,
             ttl: self.unicast_ttl.unwrap_or(TTL),
         };
-        Some(Spanned {
-            value: unicast,
-            span: self.unicast_peer?,
-        })
+        Some(self.unicast_peer?.attach(unicast))
     }
 }
 
