@@ -36,7 +36,7 @@ use std::fs;
 use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::{Arc, Mutex};
 
 const NODE_KEY_FILE: &str = "node.key";
 const CA_KEY_FILE: &str = "ca.key";
@@ -157,7 +157,7 @@ impl NodeRecord {
 pub struct Identity {
     /// The contents of `node.toml`.
     pub record: NodeRecord,
-    credentials: RwLock<ActiveCredentials>,
+    credentials: Mutex<ActiveCredentials>,
     /// Serialises updates. A handshake never waits for this lock, which is held during disk writes.
     updating: Mutex<()>,
 }
@@ -261,7 +261,7 @@ impl Identity {
         let parsed = ParsedCredentials::new(&credentials);
         Self {
             record,
-            credentials: RwLock::new(ActiveCredentials {
+            credentials: Mutex::new(ActiveCredentials {
                 credentials: Arc::new(credentials),
                 parsed,
             }),
@@ -279,20 +279,12 @@ impl Identity {
 
     /// Returns the current keys and certificates.
     pub fn credentials(&self) -> Arc<Credentials> {
-        self.credentials
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .credentials
-            .clone()
+        lock(&self.credentials).credentials.clone()
     }
 
     /// Returns the current credentials for a handshake.
     pub(super) fn parsed_credentials(&self) -> Result<ParsedCredentials, rustls::Error> {
-        self.credentials
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .parsed
-            .clone()
+        lock(&self.credentials).parsed.clone()
     }
 
     /// Changes, validates and stores the credentials, and uses them for future handshakes. Blocks
@@ -318,11 +310,7 @@ impl Identity {
         let parsed = ParsedCredentials::new(&new).map_err(unusable)?;
 
         write_credentials(data_dir, Some(&old), &new)?;
-        let mut active = self
-            .credentials
-            .write()
-            .unwrap_or_else(PoisonError::into_inner);
-        *active = ActiveCredentials {
+        *lock(&self.credentials) = ActiveCredentials {
             credentials: Arc::new(new),
             parsed: Ok(parsed),
         };
