@@ -181,6 +181,18 @@ pub enum JoinRefusal {
     },
 }
 
+impl JoinRefusal {
+    pub(super) fn not_ready(reason: impl ToString) -> Self {
+        let reason = reason.to_string();
+        Self::NotReady { reason }
+    }
+
+    pub(super) fn bad_request(reason: impl ToString) -> Self {
+        let reason = reason.to_string();
+        Self::BadRequest { reason }
+    }
+}
+
 fn format_seconds(duration: Duration) -> humantime::FormattedDuration {
     humantime::format_duration(Duration::from_secs(duration.as_secs()))
 }

@@ -60,18 +60,14 @@ pub trait Registrar: Send + Sync {
 pub async fn handle_request(body: &[u8], registrar: &dyn Registrar) -> Vec<u8> {
     let response = match HANDSHAKE.decode::<JoinRequest>(body, JOIN_REQUEST_LIMIT) {
         Ok(request) => admit(&request, registrar).await,
-        Err(error) => JoinResponse::Refused(JoinRefusal::BadRequest {
-            reason: error.to_string(),
-        }),
+        Err(error) => JoinResponse::Refused(JoinRefusal::bad_request(error)),
     };
     HANDSHAKE.encode(FIRST_LEVEL, &response)
 }
 
 /// Returns the encoded response of a member that cannot handle joins yet.
 pub fn not_ready(reason: &str) -> Vec<u8> {
-    let refusal = JoinRefusal::NotReady {
-        reason: reason.to_owned(),
-    };
+    let refusal = JoinRefusal::not_ready(reason);
     HANDSHAKE.encode(FIRST_LEVEL, &JoinResponse::Refused(refusal))
 }
 
@@ -154,9 +150,7 @@ fn validate_request(
         return Err(JoinRefusal::UnknownInvitation);
     }
 
-    let key = request_key_hash(&request.csr).map_err(|error| JoinRefusal::BadRequest {
-        reason: error.to_string(),
-    })?;
+    let key = request_key_hash(&request.csr).map_err(JoinRefusal::bad_request)?;
 
     let now = registrar.now();
     let is_retry = state.admitted_with(invitation, key).is_some();
@@ -220,9 +214,9 @@ fn remaining_members(state: &State, replaced: Option<NodeId>) -> Vec<&Member> {
 fn check_name(request: &JoinRequest, others: &[&Member]) -> Result<(), JoinRefusal> {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
     if !(1..=MAX_NAME_LEN).contains(&request.name.len()) || !request.name.chars().all(is_allowed) {
-        return Err(JoinRefusal::BadRequest {
-            reason: "a node name has 1 to 63 letters, digits, `-`, `_` or `.`".into(),
-        });
+        return Err(JoinRefusal::bad_request(
+            "a node name has 1 to 63 letters, digits, `-`, `_` or `.`",
+        ));
     }
 
     if let Some(member) = others.iter().find(|member| member.name == request.name) {
@@ -252,7 +246,7 @@ fn check_addresses(request: &JoinRequest, others: &[&Member]) -> Result<(), Join
         // The highest port is excluded because the lease endpoint uses the next one.
         if is_unspecified || matches!(address.port(), 0 | u16::MAX) {
             let reason = format!("{address} is not a specific address with a port from 1 to 65534");
-            return Err(JoinRefusal::BadRequest { reason });
+            return Err(JoinRefusal::bad_request(reason));
         }
 
         let owner = others
@@ -284,11 +278,7 @@ fn format_names<'a>(state: &State, nodes: impl IntoIterator<Item = &'a NodeId>) 
 
 /// Returns the CA, or a refusal if this node cannot admit others.
 fn require_authority(registrar: &dyn Registrar) -> Result<Arc<Authority>, JoinRefusal> {
-    registrar
-        .authority()
-        .map_err(|error| JoinRefusal::NotReady {
-            reason: error.to_string(),
-        })
+    registrar.authority().map_err(JoinRefusal::not_ready)
 }
 
 /// Validates the request, commits the new member, and signs its certificate.
@@ -320,22 +310,19 @@ async fn add_member(
     let node = registrar
         .propose(request.invitation, member, now)
         .await
-        .map_err(|error| JoinRefusal::NotReady {
-            reason: error.to_string(),
-        })?;
+        .map_err(JoinRefusal::not_ready)?;
 
     // Get the CA again: a rotation that began meanwhile would not include the new member.
     let authority = require_authority(registrar)?;
     let certificate = authority
         .sign(&request.csr, node, request.role)
-        .map_err(|error| JoinRefusal::BadRequest {
-            reason: error.to_string(),
-        })?;
+        .map_err(JoinRefusal::bad_request)?;
 
     let state = registrar.state();
-    let cluster = state.cluster.clone().ok_or_else(|| JoinRefusal::NotReady {
-        reason: "it is still being created".into(),
-    })?;
+    let cluster = state
+        .cluster
+        .clone()
+        .ok_or_else(|| JoinRefusal::not_ready("it is still being created"))?;
     Ok(Admitted {
         node,
         certificate: certificate.to_vec(),

@@ -8,6 +8,7 @@ use hamesh_mesh::join::secret::{
 };
 use hamesh_mesh::transport::HandlerError;
 use hamesh_state::command::Role;
+use hamesh_state::state::State;
 use std::time::Duration;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
@@ -32,14 +33,8 @@ impl Admission {
         role: Role,
     ) -> Result<Response, Refusal> {
         let is_running = |node| self.proposer.is_running(node);
-        check_applicant(
-            &self.cluster.state(),
-            secret,
-            proven,
-            name,
-            role,
-            is_running,
-        )?;
+        let check = |state: &State| check_applicant(state, secret, proven, name, role, is_running);
+        check(&self.cluster.state())?;
 
         let token = self
             .commit_invitation(role)
@@ -47,14 +42,7 @@ impl Admission {
             .map_err(|error| Refusal::NotReady(error.to_string()))?;
 
         // Only now is the state known to be current.
-        check_applicant(
-            &self.cluster.state(),
-            secret,
-            proven,
-            name,
-            role,
-            is_running,
-        )?;
+        check(&self.cluster.state())?;
 
         tracing::info!(node = ?name, %role, token = %token.invitation, "host proved the secret");
         Ok(Response::Invited(token.encode()))
