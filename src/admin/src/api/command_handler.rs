@@ -149,7 +149,7 @@ impl CommandHandler {
             let name = state.node_name(node);
             format!("\nNote: {name} has not confirmed the change, and may start without it")
         });
-        notes.collect::<Vec<_>>().concat()
+        notes.collect()
     }
 
     async fn dispatch(&self, command: AdminCommand) -> Result<CommandResponse, AdminError> {

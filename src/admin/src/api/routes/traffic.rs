@@ -1,7 +1,7 @@
 //! The route that reads the IPVS counters of a service from the nodes that serve it.
 
 use super::context::{Api, NoParameters};
-use crate::api::error::{ApiError, NotFound};
+use crate::api::error::{ApiError, find_service};
 use crate::status::forwarders;
 use axum::Json;
 use axum::extract::{Path, Query, State};
@@ -44,10 +44,7 @@ pub(super) async fn get_traffic(
     let name = api.resolve_service_name(name);
     let config = api.config();
     let state = api.collector.cluster.state();
-    let service = config
-        .services
-        .get(&name)
-        .ok_or_else(|| NotFound::new("service", &name, config.services.keys()))?;
+    let service = find_service(&config, &name)?;
 
     let serving = forwarders::find(&config, &state, service);
     let requests = serving
