@@ -4,6 +4,7 @@
 
 use super::exit::{ErrorCode, Failure};
 use super::output::{PLAIN, paint};
+use crate::setup::runtime::block_on;
 use hamesh_admin::api::command::{AdminCommand, CommandResponse};
 use hamesh_admin::api::error::ErrorResponse;
 use hamesh_admin::status::report::Status;
@@ -27,7 +28,6 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tokio::net::UnixStream;
-use tokio::runtime::Builder;
 use tokio::time::{sleep, timeout};
 
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
@@ -150,8 +150,7 @@ impl Client {
         path: &str,
         mut receive: impl FnMut(Option<T>) -> ControlFlow<B>,
     ) -> Result<B, Failure> {
-        let runtime = Builder::new_current_thread().enable_all().build()?;
-        runtime.block_on(async {
+        block_on(async {
             let response = self.send(Method::GET, path, Vec::new());
             let mut body = self.within(self.timeout, response).await?;
             let mut line = Vec::new();
@@ -178,7 +177,7 @@ impl Client {
             }
 
             Err(self.disconnected("the stream has ended"))
-        })
+        })?
     }
 }
 
@@ -192,10 +191,7 @@ impl Client {
         limit: Duration,
     ) -> Result<T, Failure> {
         let exchange = async { self.read_body(self.send(method, path, body).await?).await };
-        let body = Builder::new_current_thread()
-            .enable_all()
-            .build()?
-            .block_on(self.within(limit, exchange))?;
+        let body = block_on(self.within(limit, exchange))??;
         Ok(serde_json::from_slice(&body)?)
     }
 

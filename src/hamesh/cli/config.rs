@@ -4,7 +4,7 @@
 
 use super::allow::AllowArgs;
 use super::edit;
-use super::exit::{ErrorCode, Failure};
+use super::exit::Failure;
 use super::merge::MergeArgs;
 use super::revisions::{ApplyOptions, RevisionCommand};
 use hamesh_admin::status::catalogue::forwarding_problem;
@@ -115,8 +115,7 @@ impl ConfigCommand {
 fn check(file: &Path, id: Option<&str>, strict: bool) -> Result<(), Failure> {
     // The daemon runs this command to validate an upgrade. It ignores warnings, so the slow host
     // checks are skipped in that case.
-    let check_host =
-        !is_upgrade_check().map_err(|error| Failure::new(ErrorCode::Refused, error))?;
+    let check_host = !is_upgrade_check().map_err(Failure::refused)?;
     let report = hamesh_config::check(file, id)?;
     let mut warnings: Vec<_> = report.warnings.iter().map(ToString::to_string).collect();
 

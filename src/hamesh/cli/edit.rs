@@ -8,7 +8,7 @@ use super::client::Client;
 use super::exit::{ErrorCode, Failure};
 use super::output::{WARNING, paint, print};
 use super::revisions::{
-    APPLY_TIMEOUT, ApplyOptions, fetch_running, local_allow_list, print_diff, refused, review_plan,
+    APPLY_TIMEOUT, ApplyOptions, fetch_running, local_allow_list, print_diff, review_plan,
     start_trial, wait_for_trial,
 };
 use hamesh_admin::rollout::Change;
@@ -35,7 +35,7 @@ pub fn run(options: &ApplyOptions) -> Result<(), Failure> {
     let list = local_allow_list(&options.daemon)?;
     let base = fetch_running(&client, list.as_ref())?.text;
     let (Some(list), Some(node_file)) = (list, options.daemon.node_file()) else {
-        return Err(refused(
+        return Err(Failure::refused(
             "run this command as root on a director, without --socket",
         ));
     };
@@ -151,7 +151,7 @@ fn confirm(question: &str) -> Result<(), Failure> {
 
     match answer.trim().to_lowercase().as_str() {
         "y" | "yes" => Ok(()),
-        _ => Err(refused("the change was cancelled")),
+        _ => Err(Failure::refused("the change was cancelled")),
     }
 }
 

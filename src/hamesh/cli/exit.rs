@@ -58,6 +58,10 @@ impl Failure {
         }
     }
 
+    pub fn refused(message: impl Display) -> Self {
+        Self::new(ErrorCode::Refused, message)
+    }
+
     /// Converts the error with which the daemon or its supervisor has stopped.
     pub fn from_daemon(error: DaemonError) -> Self {
         let code = match error {

@@ -2,7 +2,7 @@
 
 use super::allow::DaemonText;
 use super::client::Client;
-use super::exit::{ErrorCode, Failure};
+use super::exit::Failure;
 use super::options::ConfigOption;
 use super::upgrade::reload;
 use crate::setup::files;
@@ -83,8 +83,7 @@ fn install(client: &Client, node_file: &Path) -> Result<(), Failure> {
         write_atomically(&node_file.with_file_name(name), &secret, PRIVATE_MODE)?;
     }
 
-    let original = hamesh_kernel::files::read_limited(node_file)
-        .with_context(|| format!("cannot read {}", node_file.display()))?;
+    let original = files::read(node_file)?;
     files::rewrite(node_file, &use_cluster_file(&original)?)?;
     if let Err(failure) = reload(client, &AdminCommand::Reload) {
         files::rewrite(node_file, &original)?;
@@ -117,7 +116,7 @@ fn ensure_convertible(config: &Config) -> Result<(), Failure> {
     };
 
     let message = format!("cannot switch this node, because {obstacle}");
-    Err(Failure::new(ErrorCode::Refused, message))
+    Err(Failure::refused(message))
 }
 
 /// Fails unless the daemon runs `config`. A merge uses the running configurations, so it would lose
@@ -128,8 +127,7 @@ fn ensure_reloaded(members: &MemberConfigs, config: &Config) -> Result<(), Failu
         return Ok(());
     }
 
-    Err(Failure::new(
-        ErrorCode::Refused,
+    Err(Failure::refused(
         "keepalived.conf was edited but not reloaded, and nothing was changed. Run `hamesh \
          reload`, or undo the edit",
     ))
@@ -146,7 +144,7 @@ fn ensure_no_differences(merged: &Merged, cluster_file: &Path) -> Result<(), Fai
         merged.differences.join("\n  "),
         quote_path(cluster_file)
     );
-    Err(Failure::new(ErrorCode::Refused, message))
+    Err(Failure::refused(message))
 }
 
 /// Finds the items of `merged` that this host's `own` configuration lacks.
@@ -175,7 +173,7 @@ fn ensure_nothing_is_added(merged: &Merged, own: &Config, node_file: &Path) -> R
         list_items(&added),
         quote_path(&cluster_file)
     );
-    Err(Failure::new(ErrorCode::Refused, message))
+    Err(Failure::refused(message))
 }
 
 /// Returns the `text` of a `hamesh.toml` with `cluster` in place of the keys for keepalived.

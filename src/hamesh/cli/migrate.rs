@@ -5,7 +5,7 @@
 //! hamesh. If hamesh does not become ready, the host returns to keepalived.
 
 use super::client::Client;
-use super::exit::{ErrorCode, Failure};
+use super::exit::Failure;
 use super::migration_plan::{print_differences, print_plan, print_trial};
 use super::pair::{self, Choice};
 use super::provision::{self, LeasePort, TokenOption};
@@ -15,6 +15,7 @@ use crate::setup::files::{self, NODE_FILE, NodeFile, VipSource};
 use crate::setup::host::{DEFAULT_PORT, Detected, Host, Overrides};
 use crate::setup::migration::{self, Departure, Record};
 use crate::setup::readiness::{Faults, election_time};
+use crate::setup::runtime::block_on;
 use crate::setup::systemd::{self, HAMESH, KEEPALIVED};
 use crate::setup::{script_security, stand_in};
 use anyhow::{Context, ensure};
@@ -33,7 +34,6 @@ use nix::sys::signal::{SigSet, Signal};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::thread;
-use tokio::runtime::Builder;
 
 /// Stands in for the node's address in a configuration that is loaded for its other values.
 const PLACEHOLDER_ADDRESS: SocketAddr =
@@ -187,7 +187,7 @@ impl MigrateArgs {
             "cannot migrate this host, and nothing was changed:\n  {}",
             blockers.join("\n  ")
         );
-        Err(Failure::new(ErrorCode::Refused, message))
+        Err(Failure::refused(message))
     }
 
     /// Performs the last steps again on a host where hamesh has already replaced keepalived.
@@ -370,9 +370,8 @@ fn check_tie_breaker(
         ..MemberAddresses::default()
     };
 
-    let runtime = Builder::new_current_thread().enable_all().build()?;
     let choice = choose_tie_breaker(config, address, &members, LanSearch::new);
-    match runtime.block_on(choice) {
+    match block_on(choice)? {
         Ok(_) => Ok(()),
         Err(error) => Err(refuse_pair(format!(
             "{error}. Pass the choice as --pair tie-breaker=ADDRESS or --pair witness"
@@ -381,8 +380,7 @@ fn check_tie_breaker(
 }
 
 fn refuse_pair(reason: String) -> Failure {
-    Failure::new(ErrorCode::Refused, reason)
-        .with_advice("keepalived is untouched, and nothing was changed")
+    Failure::refused(reason).with_advice("keepalived is untouched, and nothing was changed")
 }
 
 /// Stops keepalived and starts hamesh. Returns to keepalived unless the node becomes ready.
@@ -483,7 +481,7 @@ fn roll_back(force: bool) -> Result<(), Failure> {
                  changed:\n{errors}\nCorrect the file. To roll back regardless, run `systemctl \
                  stop hamesh` and this command again"
             );
-            return Err(Failure::new(ErrorCode::Refused, message));
+            return Err(Failure::refused(message));
         }
         Err(_) => None,
     };
@@ -527,7 +525,7 @@ fn load_merged_config(path: &Path, force: bool) -> Result<Option<Config>, Failur
                 "cannot compare keepalived.conf with this node's configuration, so nothing was \
                  changed:\n{errors}\nCorrect the file, or add --force"
             );
-            Err(Failure::new(ErrorCode::Refused, message))
+            Err(Failure::refused(message))
         }
         Ok(_) | Err(_) => Ok(None),
     }
@@ -562,8 +560,7 @@ fn check_return(
         return Ok(());
     }
 
-    Err(Failure::new(
-        ErrorCode::Refused,
+    Err(Failure::refused(
         "nothing was changed. Update keepalived.conf, or accept the risks with --force",
     ))
 }

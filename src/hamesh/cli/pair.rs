@@ -4,7 +4,7 @@
 //! needs a witness, a tie-breaker or power fencing.
 
 use super::client::Client;
-use super::exit::{ErrorCode, Failure};
+use super::exit::Failure;
 use super::options::ConfigOption;
 use super::provision::create_token;
 use super::status::guarantee_line;
@@ -147,8 +147,7 @@ fn enable_power_fencing(agent: &Agent, options: &ChangeOptions) -> Result<(), Fa
     let peer = match status.nodes.iter().find(|node| node.name != status.node) {
         Some(peer) if is_pair(&status) => &peer.name,
         _ => {
-            return Err(Failure::new(
-                ErrorCode::Refused,
+            return Err(Failure::refused(
                 "power fencing needs a cluster of exactly two directors",
             ));
         }
@@ -190,8 +189,7 @@ fn remove_choice(options: &ChangeOptions) -> Result<(), Failure> {
 /// Fails if the other director of a pair is unreachable, unless `--force` was given.
 fn ensure_connected(status: &Status, options: &ChangeOptions) -> Result<(), Failure> {
     match status.nodes.iter().find(|node| !node.reachable) {
-        Some(peer) if is_pair(status) && !options.force => Err(Failure::new(
-            ErrorCode::Refused,
+        Some(peer) if is_pair(status) && !options.force => Err(Failure::refused(
             AdminError::PeerUnreachable(peer.name.clone()),
         )),
         _ => Ok(()),
@@ -239,7 +237,7 @@ pub fn ask() -> Result<Choice, Failure> {
         let mut answer = String::new();
         if io::stdin().read_line(&mut answer)? == 0 {
             let reason = "no choice was made, and nothing was changed. Pass one with --pair";
-            return Err(Failure::new(ErrorCode::Refused, reason));
+            return Err(Failure::refused(reason));
         }
         match answer.trim().parse() {
             Ok(choice) => return Ok(choice),

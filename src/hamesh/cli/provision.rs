@@ -5,6 +5,7 @@ use super::exit::{ErrorCode, Failure};
 use super::output::{PLAIN, paint};
 use crate::setup::migration::Record;
 use crate::setup::readiness::{self, Faults};
+use crate::setup::runtime::block_on;
 use crate::setup::systemd::Unit;
 use crate::setup::{files, witness_file};
 use anyhow::{Context, bail, ensure};
@@ -24,7 +25,6 @@ use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use std::{fs, io, thread};
-use tokio::runtime::Builder;
 
 const DEFAULT_CLUSTER_NAME: &str = "hamesh";
 /// The subdirectory of the data directory that receives an identity which its cluster has refused.
@@ -195,10 +195,9 @@ fn reset_advice(node: &NodeConfig) -> anyhow::Result<String> {
 /// Fails if this host has promised a founder to join another cluster than `cluster`.
 fn check_promise(node: &NodeConfig, cluster: ClusterId) -> Result<(), Failure> {
     match DataDir::enter(&node.data_dir, |data_dir| Promise::load(data_dir.path()))? {
-        Some(promise) if promise.cluster != cluster => Err(Failure::new(
-            ErrorCode::Refused,
-            format!("this host {promise}"),
-        )),
+        Some(promise) if promise.cluster != cluster => {
+            Err(Failure::refused(format!("this host {promise}")))
+        }
         Some(_) | None => Ok(()),
     }
 }
@@ -210,7 +209,7 @@ pub fn create_cluster(node: &NodeConfig, name: Option<&str>, id: ClusterId) -> R
         let reason = "a witness cannot create a cluster, because it must not have the CA key. \
                       Run `hamesh init` on a director, and join this node with a token from \
                       `hamesh token --role witness`";
-        return Err(Failure::new(ErrorCode::Refused, reason));
+        return Err(Failure::refused(reason));
     }
 
     let name = name.unwrap_or(DEFAULT_CLUSTER_NAME);
@@ -368,12 +367,6 @@ pub fn joiner(config: &Config, data_dir: &DataDir, lease_port: LeasePort) -> Joi
         address,
         dial_back_lease_port: lease_port == LeasePort::Require,
     }
-}
-
-/// Runs an exchange of the join protocol.
-pub fn block_on<T>(exchange: impl Future<Output = T>) -> io::Result<T> {
-    let runtime = Builder::new_current_thread().enable_all().build()?;
-    Ok(runtime.block_on(exchange))
 }
 
 pub fn join_failure(error: JoinError) -> Failure {

@@ -100,8 +100,7 @@ impl EpochOptions {
         if answer.trim() == "yes" {
             return Ok(());
         }
-        Err(Failure::new(
-            ErrorCode::Refused,
+        Err(Failure::refused(
             "not confirmed, and nothing was changed. In a script, pass --yes",
         ))
     }
@@ -212,7 +211,7 @@ fn report_recovery(config: &Config) {
 }
 
 fn refused(reason: impl std::fmt::Display) -> Failure {
-    Failure::new(ErrorCode::Refused, format!("recovery refused: {reason}"))
+    Failure::refused(format!("recovery refused: {reason}"))
 }
 
 /// Whether the node that reported `status` has a quorum and is the only voter.
@@ -338,8 +337,7 @@ impl BackupArgs {
     pub fn run(self) -> Result<(), Failure> {
         let config = hamesh_config::load(self.config.existing_path()?)?;
         if config.node.role == Role::Witness {
-            return Err(Failure::new(
-                ErrorCode::Refused,
+            return Err(Failure::refused(
                 "a witness cannot restore the service. Back up a director",
             ));
         }
@@ -390,8 +388,7 @@ impl RestoreArgs {
 
         let node = &config.node;
         DataDir::enter(&node.data_dir, |data_dir| {
-            ensure_not_member(data_dir.path())
-                .map_err(|error| Failure::new(ErrorCode::Refused, error))
+            ensure_not_member(data_dir.path()).map_err(Failure::refused)
         })?;
         if node.name != backup.node || node.role != Role::Director {
             let file = path.display();

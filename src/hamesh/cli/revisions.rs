@@ -161,7 +161,7 @@ fn confirm_last(client: &Client) -> Result<(), Failure> {
     let mut list = fetch_revisions(client)?;
     list.retain(|entry| entry.state != RevisionState::Lost);
     let Some(last) = list.last() else {
-        return Err(refused("no configuration has been applied"));
+        return Err(Failure::refused("no configuration has been applied"));
     };
 
     // A returning director's revision gets a higher number than the trial that it ends.
@@ -260,11 +260,12 @@ pub fn fetch_running(client: &Client, list: Option<&AllowList>) -> Result<Daemon
             "this node runs no cluster.toml. Edit its keepalived.conf and run `hamesh reload`, or \
              switch to a cluster.toml with `hamesh config merge`. On a witness, use a director",
         )),
-        Some(_) if !running.new_items.is_empty() => Err(refused(&running.describe_new_items())
-            .with_advice(
+        Some(_) if !running.new_items.is_empty() => {
+            Err(Failure::refused(running.describe_new_items()).with_advice(
                 "If you have edited cluster.toml, run `hamesh reload`. Otherwise the daemon may be \
                  compromised",
-            )),
+            ))
+        }
         Some(_) | None => Ok(running),
     }
 }
@@ -322,7 +323,7 @@ pub fn review_plan(plan: &mut Plan, new: &NewText, options: &ApplyOptions) -> Re
     } else {
         "Resolve the errors above"
     };
-    Err(refused(&format!("nothing was changed. {advice}")))
+    Err(Failure::refused(format!("nothing was changed. {advice}")))
 }
 
 /// Commits `change`, and returns the number of its revision.
@@ -456,7 +457,7 @@ fn roll_back(revision: Option<u64>, options: &ApplyOptions) -> Result<(), Failur
         }
         (None, [.., previous, last]) if last.state == RevisionState::Confirmed => previous.number,
         (None, _) => {
-            return Err(refused(
+            return Err(Failure::refused(
                 "there is nothing to undo. Name a revision from `hamesh config history`",
             ));
         }
@@ -468,7 +469,7 @@ fn roll_back(revision: Option<u64>, options: &ApplyOptions) -> Result<(), Failur
         print(&format!(
             "revision {number} has another [lease]; the running one is kept"
         ))?;
-        text = copy_lease(&running, &text).map_err(|error| refused(error.message()))?;
+        text = copy_lease(&running, &text).map_err(|error| Failure::refused(error.message()))?;
     }
 
     let label = format!("revision {number}");
@@ -517,10 +518,6 @@ fn fetch_text(client: &Client, revision: Option<u64>) -> Result<String, Failure>
         .unwrap_or_default();
     let config: ConfigText = client.get(&format!("/v1/config{query}"))?;
     Ok(config.text)
-}
-
-pub fn refused(message: &str) -> Failure {
-    Failure::new(ErrorCode::Refused, message)
 }
 
 /// Waits until the directors have undone the revision of `entry`, and returns why it has failed.

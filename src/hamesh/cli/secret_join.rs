@@ -9,9 +9,10 @@ use super::drafts::{ClusterOptions, check_vips_unused, draft_node_file};
 use super::exit::{ErrorCode, Failure};
 use super::output::{PLAIN, paint};
 use super::pair::{self, Choice};
-use super::provision::{self, LeasePort, block_on, check_membership, find_missing_cluster_file};
+use super::provision::{self, LeasePort, check_membership, find_missing_cluster_file};
 use crate::setup::files::{self, NODE_FILE, NodeFile};
 use crate::setup::host::{DEFAULT_PORT, Host, Overrides, parse_address};
+use crate::setup::runtime::block_on;
 use anyhow::Context;
 use hamesh_admin::api::routes::TokenList;
 use hamesh_admin::status::report::Guarantee;
@@ -141,7 +142,7 @@ impl<'a> SecretJoin<'a> {
 
         let _lock = DataDir::enter(&node.data_dir, DataDir::lock_for_join)?;
         if let Some(refusal) = DataDir::find_refusal(&node.data_dir) {
-            return Err(Failure::new(ErrorCode::Refused, refusal));
+            return Err(Failure::refused(refusal));
         }
         if check_membership(node, None, None)? {
             self.update_secret(&file.config)?;
@@ -224,9 +225,7 @@ impl<'a> SecretJoin<'a> {
             block_on(meet_peers(&rendezvous, data_dir.path(), report))
         })?;
         result.map_err(|error| match error {
-            MeetingError::Disagreement(_) | MeetingError::Refused(..) => {
-                Failure::new(ErrorCode::Refused, error)
-            }
+            MeetingError::Disagreement(_) | MeetingError::Refused(..) => Failure::refused(error),
             MeetingError::Listen(_) | MeetingError::Key(_) | MeetingError::Io(_) => error.into(),
         })
     }
@@ -247,7 +246,7 @@ impl<'a> SecretJoin<'a> {
                 "this director has another secret. To change it, run `hamesh token revoke {id}`, \
                  and then this command on every director. Nothing was changed"
             );
-            return Err(Failure::new(ErrorCode::Refused, reason));
+            return Err(Failure::refused(reason));
         }
 
         self.store_secret(&config.node.data_dir)?;
@@ -400,7 +399,7 @@ impl SecretJoin<'_> {
         );
         if self.cluster.vips.is_empty() {
             let reason = format!("{cause}\nPut your cluster.toml in place, and repeat the command");
-            return Err(Failure::new(ErrorCode::Refused, reason));
+            return Err(Failure::refused(reason));
         }
 
         if let Some(draft) = self.cluster.draft_cluster_file(&self.host, config)? {
@@ -472,7 +471,7 @@ fn ensure_secret_is_valid(config: &Config) -> Result<(), Failure> {
 
     let reason = "the secret has been revoked, so this director admits no host with it. Repeat the \
                   command with a new one";
-    Err(Failure::new(ErrorCode::Refused, reason))
+    Err(Failure::refused(reason))
 }
 
 fn check_peers(listed: &[SocketAddr]) -> Result<BTreeSet<SocketAddr>, Failure> {

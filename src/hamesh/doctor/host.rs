@@ -1,6 +1,7 @@
 //! Checks the host's interfaces and disk, and looks for other software that interferes with hamesh.
 
 use super::finding::{Finding, Outcome, abbreviate, or_ok};
+use crate::setup::runtime::block_on;
 use crate::setup::stand_in;
 use crate::setup::systemd::KEEPALIVED;
 use hamesh_admin::status::catalogue::{ASSIGN_ADDRESS, MAKE_ROOM};
@@ -25,7 +26,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::net::{IpAddr, UdpSocket};
 use std::path::Path;
-use tokio::runtime::Builder;
 
 const MIB: u64 = 1 << 20;
 /// Less free space is a failure. The Raft log reserves 8 MiB, and more as it grows.
@@ -81,8 +81,7 @@ pub fn check_interfaces(config: &Config) -> Vec<Finding> {
 
 /// Returns the addresses on which the daemon listens, or would listen after a start.
 fn find_mesh_address(config: &Config) -> anyhow::Result<MeshAddress> {
-    let runtime = Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(listen_address::find_current(config))
+    block_on(listen_address::find_current(config))?
 }
 
 /// Returns a failure for each listen address that cannot be bound, or is on no interface.
@@ -216,10 +215,8 @@ pub fn check_fencing(config: &Config) -> Vec<Finding> {
     }
 
     let mut found = BTreeSet::new();
-    let runtime = Builder::new_current_thread().enable_all().build();
-    let result = runtime
-        .map_err(Into::into)
-        .and_then(|runtime| runtime.block_on(host_check::check(config, &mut found)));
+    let result =
+        block_on(host_check::check(config, &mut found)).unwrap_or_else(|error| Err(error.into()));
 
     let mut findings: Vec<_> = found
         .iter()

@@ -4,6 +4,8 @@
 //! for the faults that break no connection yet.
 
 use super::finding::{Finding, Outcome, abbreviate, or_ok};
+use crate::setup::runtime::block_on;
+use futures_util::future::join_all;
 use hamesh_admin::status::connection;
 use hamesh_admin::status::report::{NodeStatus, Status};
 use hamesh_admin::status::survey::Survey;
@@ -132,19 +134,10 @@ fn test_peers(status: &Status, local: &NodeStatus) -> io::Result<Vec<Finding>> {
 
 /// Tests all `paths` at once, and returns the results in the same order.
 fn test_all(paths: &[LinkPath<'_>]) -> io::Result<Vec<FailureCause>> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()?;
-    let tasks: Vec<_> = paths
+    let tests = paths
         .iter()
-        .map(|path| runtime.spawn(test_path(path.source, path.destination)))
-        .collect();
-
-    let mut causes = Vec::new();
-    for task in tasks {
-        causes.push(runtime.block_on(task)?);
-    }
-    Ok(causes)
+        .map(|path| test_path(path.source, path.destination));
+    block_on(join_all(tests))
 }
 
 /// The addresses of one link to `node`.

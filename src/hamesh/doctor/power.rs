@@ -1,19 +1,19 @@
 //! Checks that the fence agent can read the power state of the peer. Nothing is powered off.
 
 use super::finding::Finding;
+use crate::setup::runtime::block_on;
 use hamesh_admin::status::report::Status;
 use hamesh_config::PowerFencingConfig;
 use hamesh_fencing::power::Power;
 use hamesh_node::cluster::power_fencing::agent;
-use tokio::runtime::Builder;
 
 /// The fix for an agent that fails or reports the wrong state.
 const CHECK_OPTIONS: &str = "Correct [power_fencing] in hamesh.toml, and run `hamesh reload`";
 
 /// Runs the agent, and compares its result with the peer's reachability in `status`.
 pub fn check(config: &PowerFencingConfig, status: Option<&Status>) -> Finding {
-    let runtime = match Builder::new_current_thread().enable_all().build() {
-        Ok(runtime) => runtime,
+    let power = match block_on(agent::read_power(config)) {
+        Ok(power) => power,
         Err(error) => return Finding::skipped(error),
     };
 
@@ -26,7 +26,7 @@ pub fn check(config: &PowerFencingConfig, status: Option<&Status>) -> Finding {
             .any(|node| node.name == *peer && node.reachable)
     });
 
-    match runtime.block_on(agent::read_power(config)) {
+    match power {
         Ok(Power::On) => Finding::ok(format!("{agent} reports {peer} as on")),
         Ok(Power::Off) if is_running => Finding::failed(
             format!("{agent} reports {peer} as off, but it is running"),

@@ -1,6 +1,7 @@
 //! Runs the network checks of a `keepalived.conf` once, before hamesh replaces keepalived.
 
 use super::host::Host;
+use super::runtime::block_on;
 use futures_util::{StreamExt, stream};
 use hamesh_balancer::DirectAccess;
 use hamesh_balancer::health::{CheckResult, Target, check};
@@ -12,7 +13,6 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use tokio::runtime::Builder;
 
 /// Keeps the sockets well below the usual limit of 1,024 descriptors.
 const MAX_CONCURRENT_CHECKS: usize = 64;
@@ -40,8 +40,7 @@ impl CheckTrial {
         let host = Host::inspect(&[]);
         let is_held = |address| host.interface_with(address).is_some();
 
-        let runtime = Builder::new_current_thread().enable_all().build()?;
-        Ok(runtime.block_on(Self::compare(config, table.as_ref(), is_held)))
+        block_on(Self::compare(config, table.as_ref(), is_held))
     }
 
     /// Without a `table`, every server counts as used. `is_held` selects this host's addresses.

@@ -10,7 +10,7 @@ use hamesh_config::{
     AUTO_INTERFACE, Config, InstanceConfig, LeaseProfile, Loader, TrackTarget, longest_vrrp_gap,
     trusted_path,
 };
-use hamesh_kernel::files::{PRIVATE_MODE, PUBLIC_MODE, write_atomically};
+use hamesh_kernel::files::{PRIVATE_MODE, PUBLIC_MODE, read_limited, write_atomically};
 use hamesh_mesh::join::JoinToken;
 use ipnet::IpNet;
 use std::fs;
@@ -168,8 +168,7 @@ impl NodeFile {
     fn read_text(&self) -> Result<String> {
         match &self.contents {
             Contents::Draft(text) | Contents::Edited(text) => Ok(text.clone()),
-            Contents::Saved => hamesh_kernel::files::read_limited(&self.path)
-                .with_context(|| format!("cannot read {}", self.path.display())),
+            Contents::Saved => read(&self.path),
         }
     }
 
@@ -207,9 +206,7 @@ pub struct KeepalivedSource {
 /// Returns `keepalived_config` and `keepalived_id` of the existing `node_file`, if it uses a
 /// `keepalived.conf`.
 pub fn configured_keepalived(node_file: &Path) -> Result<Option<KeepalivedSource>> {
-    let file: toml::Table = hamesh_kernel::files::read_limited(node_file)
-        .with_context(|| format!("cannot read {}", node_file.display()))?
-        .parse()?;
+    let file: toml::Table = read(node_file)?.parse()?;
     let value = |key| file.get("node")?.get(key)?.as_str();
 
     let Some(path) = value("keepalived_config") else {
@@ -242,6 +239,11 @@ pub fn write_with_mode(path: &Path, text: &str, mode: u32) -> Result<()> {
     let path = trusted_path::resolve_new(path)
         .with_context(|| format!("cannot write {}", path.display()))?;
     Ok(write_atomically(&path, text.as_bytes(), mode)?)
+}
+
+/// Reads a configuration file. An error names its path.
+pub fn read(path: &Path) -> Result<String> {
+    read_limited(path).with_context(|| format!("cannot read {}", path.display()))
 }
 
 /// Replaces the contents of the file at `path`, and keeps its mode.

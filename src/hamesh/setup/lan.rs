@@ -1,6 +1,7 @@
 //! Examines the LANs of the VIPs, before this host creates a cluster or continues one alone.
 
 use super::host::Host;
+use super::runtime::block_on;
 use anyhow::{Context, Result, ensure};
 use hamesh_config::{Config, VipMode};
 use hamesh_kernel::link;
@@ -14,7 +15,6 @@ use nix::ifaddrs::getifaddrs;
 use nix::net::if_::InterfaceFlags;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use tokio::runtime::Builder;
 
 /// The most hosts to probe on one LAN.
 const MAX_NEIGHBOURS: usize = 64;
@@ -83,11 +83,10 @@ fn has_carrier(interface: &str) -> Result<bool> {
 }
 
 fn read_neighbour_tables() -> Result<NeighbourTables> {
-    let runtime = Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(async {
+    block_on(async {
         let (links, _) = link::connect()?;
         Ok(NeighbourTables::read(&links).await?)
-    })
+    })?
 }
 
 /// The hosts to probe on `interface`: its gateways, the `members`, and its cached neighbours.
@@ -204,9 +203,8 @@ fn find_user(interface: &str, vips: &[IpAddr]) -> Result<Option<(IpAddr, Mac)>> 
 }
 
 fn read_link(interface: &str) -> Result<Option<Link>> {
-    let runtime = Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(async {
+    block_on(async {
         let (links, _) = link::connect()?;
         Ok(links.get(interface, &[]).await?)
-    })
+    })?
 }

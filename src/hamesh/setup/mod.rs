@@ -9,6 +9,7 @@ pub mod lan;
 pub mod migration;
 pub mod power_fencing;
 pub mod readiness;
+pub mod runtime;
 pub mod script_security;
 pub mod stand_in;
 pub mod systemd;

@@ -1,5 +1,6 @@
 //! Writes or removes `[power_fencing]` in `hamesh.toml`. The rest of the file stays as it is.
 
+use super::files;
 use anyhow::{Context, Result};
 use hamesh_config::Loader;
 use hamesh_kernel::files::write_atomically;
@@ -62,8 +63,7 @@ pub fn disable(path: &Path) -> Result<bool> {
 /// Applies `change` to the file, and keeps its owner and mode. Returns whether the text has
 /// changed. Fails without writing if the result is not a valid configuration.
 fn edit(path: &Path, change: impl FnOnce(&mut DocumentMut)) -> Result<bool> {
-    let before = hamesh_kernel::files::read_limited(path)
-        .with_context(|| format!("cannot read {}", path.display()))?;
+    let before = files::read(path)?;
     let mut document: DocumentMut = before
         .parse()
         .with_context(|| format!("cannot parse {}", path.display()))?;

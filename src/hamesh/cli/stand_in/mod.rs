@@ -146,7 +146,7 @@ fn ensure_no_ignored_edit() -> Result<(), Failure> {
     let config = hamesh_config::load(NODE_FILE.as_ref())?;
     match find_ignored_edit(NODE_FILE.as_ref(), &config) {
         Some(file) => {
-            let failure = Failure::new(ErrorCode::Refused, catalogue::edit_ignored(&file));
+            let failure = Failure::refused(catalogue::edit_ignored(&file));
             Err(failure.with_advice(IGNORED_EDIT_ADVICE))
         }
         None => Ok(()),
