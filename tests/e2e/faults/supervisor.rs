@@ -217,22 +217,25 @@ fn fail_during_upgrade(fixture: &mut Fixture) -> Result<()> {
     })
 }
 
-/// The restart uses the configuration in effect, so a half-edited file does not prevent it.
-/// Lets one system call of the netlink thread fail, as it can when memory is short.
+/// Lets one system call of the netlink thread fail, as it can when memory is short, and waits for
+/// the next one.
 fn fail_netlink_request(fixture: &mut Fixture) -> Result<()> {
     fixture.expect_undisturbed(|fixture| {
-        fixture.cluster.restart_with(LB1, |cluster| {
-            let daemon = cluster.process(LB1)?.daemon_id()?;
-            let script = format!(
-                "thread=$(grep -lx netlink /proc/{daemon}/task/*/comm | cut -d / -f 5)
-                 strace --trace=sendto --inject=sendto:error=ENOBUFS:when=1 --attach=$thread"
-            );
-            cluster.host(LB1).bash(&script).map(drop)
-        })?;
+        let daemon = fixture.cluster.process(LB1)?.daemon_id()?;
+        let script = format!(
+            "thread=$(grep -lx netlink /proc/{daemon}/task/*/comm | cut -d / -f 5)
+             grep -m 1 -A 1 INJECTED <(exec strace --trace=sendto --attach=$thread \
+                 --inject=sendto:error=ENOBUFS:when=1 2>&1)"
+        );
+        fixture.cluster.host(LB1).bash(&script)?;
+
+        // Together, these outlast the lifetime of the address.
+        fixture.expect_owner_stays(LB1)?;
         fixture.expect_owner_stays(LB1)
     })
 }
 
+/// The restart uses the configuration in effect, so a half-edited file does not prevent it.
 fn resume(fixture: &mut Fixture) -> Result<()> {
     wait_last_call(fixture, "MASTER", fixture.grant(LB1)?.token)?;
     let before = calls(fixture).matches("BACKUP").count();
