@@ -111,9 +111,13 @@ fn flood_changes_nothing(
 }
 
 /// Without `legacy_peers` every router is trusted, so only the invalid packets must have no effect.
+/// Those of version 2 are valid, because hamesh leaves the VIP to such a router.
 fn trusted_peer_is_still_validated(dir: &Path) -> Result<()> {
+    const IP_HEADER_LEN: usize = 20;
+    let is_version_2 = |forgery: &Forgery| forgery.packet[IP_HEADER_LEN] >> 4 == 2;
+
     let mut forgeries = Forger::new(V3).catalogue(V3);
-    forgeries.retain(|forgery| forgery.counter != VALID);
+    forgeries.retain(|forgery| forgery.counter != VALID && !is_version_2(forgery));
     flood_changes_nothing(dir, V3, "", &forgeries)
 }
 
