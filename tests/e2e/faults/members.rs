@@ -5,7 +5,7 @@ use super::fixture::{Fixture, LB1, LB2, LB3, harmless_scenario, heal};
 use crate::harness::TestCase;
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::cluster::WITNESS;
-use hamesh_lab::wait::{wait_for, wait_until};
+use hamesh_lab::wait::{TIMEOUT, wait_for, wait_until};
 use std::{fs, thread};
 
 /// Enough for two snapshots, 1,000 entries apart. The leader keeps only 500 entries before its
@@ -82,19 +82,11 @@ fn remove_and_rejoin(fixture: &mut Fixture) -> Result<()> {
                     .all(|node| node.name != "lb2" && node.voter)
         })?;
     heal(partition)?;
-    let status = fixture
-        .cluster
-        .wait(LB2, "a refused connection", |status| {
-            status.nodes.iter().any(|node| {
-                node.reason
-                    .as_ref()
-                    .is_some_and(|reason| reason.contains("is not a member"))
-            })
-        })?;
-    let fenced = !status.cluster.quorum && status.vip().is_none_or(|vip| vip.gate != "open");
+    let exit = fixture.cluster.process_mut(LB2)?.wait(TIMEOUT)?;
+    let log = fs::read_to_string(fixture.cluster.log(LB2))?;
     ensure!(
-        fenced,
-        "the removed node reports a quorum or an open gate: {status:?}"
+        exit.is_some_and(|status| !status.success()) && log.contains("was removed or replaced"),
+        "the removed node has not stopped with the cause: {exit:?}"
     );
     fixture.cluster.kill(LB2)?;
     fs::remove_dir_all(fixture.cluster.data_dir(LB2))?;
