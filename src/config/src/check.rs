@@ -32,7 +32,7 @@ pub struct CheckReport {
     pub blocked_servers: Vec<BlockedServer>,
     /// The services for which this host would then be a real server.
     pub local_services: Vec<LocalService>,
-    /// The highest [`Config::count_gate_devices`] of a node with this file.
+    /// The highest number of devices that the gate of a node with this file attaches to.
     pub gate_devices: usize,
 }
 
