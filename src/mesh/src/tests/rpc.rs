@@ -419,6 +419,28 @@ async fn removed_member_is_disconnected() {
 }
 
 #[tokio::test]
+async fn revoked_key_of_removed_member_confirms_its_removal() {
+    let mut cluster = TestCluster::new(7, 2);
+    let (one, _) = node(&cluster, 1);
+    let (two, _) = node(&cluster, 2);
+    wait_for_peers(two.connectivity(), "connected", all_connected).await;
+
+    let removed = cluster.members.remove(&NodeId(2)).unwrap();
+    one.set_log(LocalLog {
+        last_node: NodeId(2),
+        ..LocalLog::new(&cluster.identities[&NodeId(1)].record)
+    });
+    one.set_removed_keys([removed.key].into());
+    one.set_members(cluster.members.clone());
+
+    timeout(TIMEOUT, two.refused_as_non_member()).await.unwrap();
+    let refusal = two.refused_by().borrow()[&NodeId(1)].reason.clone();
+    assert!(matches!(refusal, HandshakeRefusal::RevokedKey(_)));
+    one.close().await;
+    two.close().await;
+}
+
+#[tokio::test]
 async fn format_version_mismatch_is_reported() {
     let cluster = TestCluster::new(19, 2);
     let (mesh, echo) = node(&cluster, 1);

@@ -393,7 +393,8 @@ impl Mesh {
         self.manager.refused.subscribe()
     }
 
-    /// Waits until a member refuses a connection because this node is not in its member list.
+    /// Waits until a member refuses a connection because this node is not in its member list, or
+    /// because its key is revoked.
     pub async fn refused_as_non_member(&self) {
         self.manager.refused_as_non_member.notified().await;
     }

@@ -116,7 +116,11 @@ impl ConnectionManager {
         certificate: PeerCertificate,
         reason: &HandshakeRefusal,
     ) {
-        if *reason == HandshakeRefusal::Unknown {
+        // A peer that has applied this node's removal has also revoked its key.
+        if matches!(
+            reason,
+            HandshakeRefusal::Unknown | HandshakeRefusal::RevokedKey(_)
+        ) {
             self.refused_as_non_member.notify_waiters();
         }
 
