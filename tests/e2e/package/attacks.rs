@@ -78,10 +78,10 @@ fn redirect_root(lab: &Fixture) -> Result<()> {
     let as_daemon = |script: &str| as_user("hamesh", &format!("cd /var/lib/hamesh; {script}"));
     let join = || anyhow::Ok(format!("hamesh join {}", lb1.bash("hamesh token")?.trim()));
     init(&lb1)?;
-    lb1.bash("chmod 400 /etc/hamesh/cluster.toml")?;
+    lb1.bash("chmod 644 /etc/hamesh/cluster.toml")?;
     lb2.bash(&join()?)?;
     let mode = "stat --format %a /etc/hamesh/cluster.toml";
-    ensure_exit(&lb2, mode, 0, &["400"])?;
+    ensure_exit(&lb2, mode, 0, &["600"])?;
 
     for command in ["hamesh token", "hamesh reload", "hamesh config show"] {
         ensure_exit(&lb2, &as_daemon(command), NOT_PERMITTED, &["as root"])?;

@@ -350,7 +350,7 @@ fn pair_with_nopreempt_is_migrated_master_first(lab: &Fixture) -> Result<()> {
 
 fn lease_for_slow_timers_is_adopted_and_kept(lab: &Fixture) -> Result<()> {
     const WAIT_OK: &str = "hamesh status --wait=50s --check";
-    const SLOW_LEASE: &str = "The lease is 3.6s";
+    const SLOW_LEASE: &str = "The lease is 3.4s";
 
     let [lb1, lb2] = lab.install(["lb1", "lb2"])?;
     let conf = |election: &str, timer: &str| keepalived_conf(&format!("{election}\n{timer}"));
@@ -362,7 +362,7 @@ fn lease_for_slow_timers_is_adopted_and_kept(lab: &Fixture) -> Result<()> {
     )?;
     let ensure_slow_lease = |node: &Container| {
         let check = "hamesh config check /etc/hamesh/hamesh.toml";
-        ensure_exit(node, check, 0, &[SLOW_LEASE, "3.2s"])?;
+        ensure_exit(node, check, 0, &[SLOW_LEASE, "up to 3s"])?;
         ensure_exit(node, WAIT_OK, 0, &[])
     };
 

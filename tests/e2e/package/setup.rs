@@ -411,8 +411,7 @@ fn failed_join_names_its_cause_and_can_be_retried(lab: &Fixture) -> Result<()> {
         &witness,
         join,
         1,
-        &["has been removed", "move /var/lib/hamesh away"],
+        &["was removed or replaced", "run the command again"],
     )?;
-    witness.bash("systemctl stop hamesh; mv /var/lib/hamesh /root/former")?;
-    ensure_exit(&witness, join, 0, &["witness is ready"])
+    ensure_exit(&witness, join, 0, &["former identity", "witness is ready"])
 }
