@@ -9,7 +9,7 @@ use std::process::{ExitCode, abort, exit};
 
 fn main() -> ExitCode {
     // A panic on any thread aborts, so that a partly failed daemon cannot keep a VIP.
-    // `panic = "abort"` alone would not cover the profiles that tests and benchmarks use.
+    // `panic = "abort"` alone would not cover the profile that the tests use.
     let default_hook = panic::take_hook();
     panic::set_hook(Box::new(move |info| {
         // Exits quietly if the output is piped into a program such as `head`.
