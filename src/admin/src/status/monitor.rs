@@ -16,7 +16,7 @@ use hamesh_model::text::summarize_names;
 use hamesh_node::cluster::facts::{GroupTokens, INHERITED, LAGGING, SESSION};
 use hamesh_node::cluster::handle::ClusterHandle;
 use hamesh_node::cluster::history::{
-    EventKind, HeldGroup, InterruptionTracker, LeaseSample, NewEvent, OutageTracker,
+    EventCode, EventKind, HeldGroup, InterruptionTracker, LeaseSample, NewEvent, OutageTracker,
 };
 use hamesh_node::cluster::leases::{has_other_holder, lease_mode};
 use hamesh_node::failover::Failover;
@@ -367,10 +367,9 @@ impl ProblemTracker {
             };
 
             let problem = old.occurrence.problem;
-            let code = format!("{}_resolved", problem.code);
             let event = NewEvent::new(
                 kind_of(&problem),
-                code.as_str(),
+                EventCode::resolved(&problem.code),
                 Severity::Info,
                 node,
                 message,
@@ -438,7 +437,7 @@ fn describe_start(node: &str, problem: &Problem) -> NewEvent {
 
     NewEvent::new(
         kind_of(problem),
-        problem.code.to_string().as_str(),
+        &problem.code,
         problem.severity,
         node,
         message,

@@ -1,7 +1,7 @@
 //! The entries of the history. Their JSON field names are a stable interface.
 
 use crate::cluster::timestamp;
-use crate::problem::Severity;
+use crate::problem::{ProblemCode, Severity};
 use derive_more::Display;
 use hamesh_config::VipMode;
 use hamesh_model::text::single_line;
@@ -81,6 +81,20 @@ pub enum EventCode {
     #[serde(untagged)]
     #[display("{_0}")]
     Other(String),
+}
+
+impl EventCode {
+    /// The code for the end of `problem`.
+    pub fn resolved(problem: &ProblemCode) -> Self {
+        Self::from(format!("{problem}_resolved").as_str())
+    }
+}
+
+/// The start of a problem has the problem's own code.
+impl From<&ProblemCode> for EventCode {
+    fn from(problem: &ProblemCode) -> Self {
+        Self::from(problem.to_string().as_str())
+    }
 }
 
 impl From<&str> for EventCode {
@@ -530,13 +544,21 @@ mod tests {
 
     #[test]
     fn problems_of_the_quorum_have_typed_event_codes() {
-        let event_code = |problem: ProblemCode| EventCode::from(problem.to_string().as_str());
-
-        assert_eq!(event_code(ProblemCode::NoQuorum), EventCode::NoQuorum);
-        assert_eq!(
-            event_code(ProblemCode::WaitingForPeer),
-            EventCode::WaitingForPeer
-        );
+        for (problem, start, end) in [
+            (
+                ProblemCode::NoQuorum,
+                EventCode::NoQuorum,
+                EventCode::NoQuorumResolved,
+            ),
+            (
+                ProblemCode::WaitingForPeer,
+                EventCode::WaitingForPeer,
+                EventCode::WaitingForPeerResolved,
+            ),
+        ] {
+            assert_eq!(EventCode::from(&problem), start);
+            assert_eq!(EventCode::resolved(&problem), end);
+        }
     }
 
     #[test]

@@ -335,7 +335,7 @@ impl Recorder {
             if !known.contains(&change) {
                 self.history.record(NewEvent::new(
                     EventKind::Config,
-                    ProblemCode::ChangeLost.to_string().as_str(),
+                    &ProblemCode::ChangeLost,
                     Severity::Warning,
                     "cluster",
                     change.to_string(),
