@@ -41,19 +41,40 @@ pub enum Counter {
     PriZeroSent,
 }
 
-/// The values of the counters. One that is absent is 0.
+impl Counter {
+    /// All counters, in the order of their declaration.
+    const ALL: [Self; 14] = [
+        Self::AdvertRcvd,
+        Self::AdvertSent,
+        Self::BecomeMaster,
+        Self::ReleaseMaster,
+        Self::PacketLenErr,
+        Self::AdvertIntervalErr,
+        Self::IpTtlErr,
+        Self::InvalidTypeRcvd,
+        Self::AddrListErr,
+        Self::InvalidAuthtype,
+        Self::AuthtypeMismatch,
+        Self::AuthFailure,
+        Self::PriZeroRcvd,
+        Self::PriZeroSent,
+    ];
+}
+
+/// The values of the counters. They are serialised as a map, which omits those that are 0.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Statistics(BTreeMap<Counter, u64>);
+#[serde(from = "BTreeMap<Counter, u64>", into = "BTreeMap<Counter, u64>")]
+pub struct Statistics([u64; Counter::ALL.len()]);
 
 impl Statistics {
     /// The value of `counter`.
     pub fn get(&self, counter: Counter) -> u64 {
-        self.0.get(&counter).copied().unwrap_or(0)
+        self.0[counter as usize]
     }
 
     /// Adds one to `counter`.
     pub fn count(&mut self, counter: Counter) {
-        *self.0.entry(counter).or_default() += 1;
+        self.0[counter as usize] += 1;
     }
 
     /// Counts a discarded packet, if the table has a counter for `reason`.
@@ -88,10 +109,36 @@ impl Statistics {
     /// Returns the increase of each counter since `earlier`.
     #[must_use]
     pub fn since(&self, earlier: &Self) -> Self {
-        let mut increase = self.clone();
-        for (counter, value) in &mut increase.0 {
-            *value = value.saturating_sub(earlier.get(*counter));
+        Self(Counter::ALL.map(|counter| self.get(counter).saturating_sub(earlier.get(counter))))
+    }
+}
+
+impl From<BTreeMap<Counter, u64>> for Statistics {
+    fn from(values: BTreeMap<Counter, u64>) -> Self {
+        Self(Counter::ALL.map(|counter| values.get(&counter).copied().unwrap_or(0)))
+    }
+}
+
+impl From<Statistics> for BTreeMap<Counter, u64> {
+    fn from(statistics: Statistics) -> Self {
+        let values = Counter::ALL.into_iter().zip(statistics.0);
+        values.filter(|(_, value)| *value > 0).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_counter_is_serialised_under_its_own_name() {
+        for counter in Counter::ALL {
+            let mut statistics = Statistics::default();
+            statistics.count(counter);
+
+            let values = BTreeMap::from(statistics.clone());
+            assert_eq!(values, BTreeMap::from([(counter, 1)]));
+            assert_eq!(Statistics::from(values), statistics);
         }
-        increase
     }
 }
