@@ -4,6 +4,7 @@ use super::conclusions::is_evidently_down;
 use super::snapshot::Snapshot;
 use hamesh_config::VipMode;
 use hamesh_fencing::clock::LeaseInstant;
+use hamesh_node::cluster::facts::LINK_STATES;
 use hamesh_node::cluster::history::Evidence;
 use hamesh_node::cluster::leases::lease_mode;
 use hamesh_state::command::{GroupName, NodeId, SessionId};
@@ -112,7 +113,9 @@ pub(super) fn find_last_packet(
 /// The live director that advertises `vip` from `source`. If several do, `holder` is preferred.
 fn find_sender(snapshot: &Snapshot, vip: &str, holder: NodeId, source: IpAddr) -> Option<NodeId> {
     let has_source = |node: &NodeId| {
-        let link = snapshot.peer_links().get(vip, *node);
+        // `Snapshot::peer_links` would copy the links of all instances and directors.
+        let facts = snapshot.facts.get(node).filter(|facts| facts.alive);
+        let link = facts.and_then(|facts| LINK_STATES.read(&facts.values, vip));
         link.is_some_and(|link| link.address == Some(source))
     };
 

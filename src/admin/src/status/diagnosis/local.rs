@@ -526,7 +526,7 @@ fn instance_problems(
 
     // The end of a lease cannot be committed without a quorum, so the state still names this node
     // as the holder. Only this problem records when service stopped.
-    if !snapshot.has_quorum() && !instance.gate_open && holder == Some(snapshot.local) {
+    if !instance.gate_open && holder == Some(snapshot.local) && !snapshot.has_quorum() {
         problems.push(catalogue::lease_expired());
     }
 
@@ -536,8 +536,8 @@ fn instance_problems(
     let interval = snapshot.advert_interval(name);
     if let Some(holder) = holder
         && holder != snapshot.local
-        && snapshot.has_quorum()
         && instance.misses_adverts(snapshot.config.lease.ttl, interval)
+        && snapshot.has_quorum()
         && snapshot.mode_of(name) == VipMode::Vrrp
     {
         problems.push(catalogue::no_adverts(snapshot.state.node_name(holder)));
@@ -650,8 +650,6 @@ fn check_packets(
 
     check_absent_members(snapshot, instance, now, problems);
 
-    let has_holder =
-        snapshot.has_quorum() && snapshot.state.holder(&snapshot.group_of(name)).is_some();
     let senders = instance
         .external_masters
         .within(now, PACKET_WARNING_DURATION);
@@ -666,6 +664,8 @@ fn check_packets(
             continue;
         }
 
+        let has_holder =
+            snapshot.has_quorum() && snapshot.state.holder(&snapshot.group_of(name)).is_some();
         if has_holder && instance.has_replaced(master, snapshot.advert_interval(name)) {
             continue;
         }
