@@ -1,5 +1,6 @@
 //! Grows a cluster with one VIP by joins, and measures its idle cost and its failover at each size.
 
+use crate::lan::count_sent_datagrams;
 use anyhow::{Context, Result};
 use hamesh_lab::bridge::Bridge;
 use hamesh_lab::client::EchoServer;
@@ -120,12 +121,11 @@ impl Site {
         })
     }
 
-    /// The UDP datagrams that each node has sent, including those that await an ARP reply.
+    /// The UDP datagrams that each node has sent.
     fn sent_packets(&self) -> Result<Vec<f64>> {
         let mut counts = Vec::new();
         for (host, _) in &self.bridge.hosts[..self.size] {
-            let out_datagrams = host.bash("awk '/^Udp: [0-9]/ { print $5 }' /proc/net/snmp")?;
-            counts.push(out_datagrams.trim().parse()?);
+            counts.push(count_sent_datagrams(host)? as f64);
         }
         Ok(counts)
     }

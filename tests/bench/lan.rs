@@ -100,3 +100,9 @@ pub fn with_profile(cluster_toml: &str, profile: &str) -> String {
         &format!("profile = \"{profile}\""),
     )
 }
+
+/// The UDP datagrams that `host` has sent, including those that await an ARP reply.
+pub fn count_sent_datagrams(host: &Host) -> Result<u64> {
+    let out_datagrams = host.bash("awk '/^Udp: [0-9]/ { print $5 }' /proc/net/snmp")?;
+    Ok(out_datagrams.trim().parse()?)
+}

@@ -1,9 +1,9 @@
 //! What other programs and hosts notice of an idle pair with one VIP and the default lease: address
-//! events, broadcasts and disk writes. These are counts, so both programs run at the same time.
+//! events, packets and disk writes. These are counts, so both programs run at the same time.
 
 use super::figure::{Figure, Target};
 use super::idle::{HOLDER, SETTLE_TIME, STANDBY, TIE_BREAKER};
-use crate::lan::Lan;
+use crate::lan::{Lan, count_sent_datagrams};
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::cluster::cluster_toml;
 use hamesh_lab::disk::LoopDisk;
@@ -49,6 +49,7 @@ struct Site {
 struct Counts {
     address_events: u64,
     loopback_frames: u64,
+    mesh_packets: u64,
     /// In the order of [`KINDS`].
     broadcasts: [u64; KINDS.len()],
     dropped_by_gateway: u64,
@@ -76,6 +77,7 @@ pub fn measure(dir: &Path) -> Result<Vec<Figure>> {
     let mut figures = vec![
         rate("the holder's address events", &|it| it.address_events).target(ADDRESS_EVENT_TARGET),
         rate("the holder's frames on `lo`", &|it| it.loopback_frames),
+        rate("mesh packets from the holder", &|it| it.mesh_packets),
     ];
     for (index, (kind, _)) in KINDS.into_iter().enumerate() {
         figures.push(rate(kind, &|it| it.broadcasts[index]));
@@ -152,6 +154,7 @@ impl Site {
 
         let written_bytes = disk.sync_and_count_written_bytes()?;
         let loopback_frames = read_rx_counter(holder, "lo", "packets")?;
+        let mesh_packets = count_sent_datagrams(holder)?;
         let dropped = read_rx_counter(&self.gateway, LAN_NIC, "dropped")?;
         let ip = find_program("ip").context("ip is not installed")?;
         let arguments = ["-oneline", "monitor", "address"].map(OsString::from);
@@ -163,6 +166,7 @@ impl Site {
         let counts = Counts {
             address_events: events.lines().count() as u64,
             loopback_frames: read_rx_counter(holder, "lo", "packets")? - loopback_frames,
+            mesh_packets: count_sent_datagrams(holder)? - mesh_packets,
             broadcasts,
             dropped_by_gateway: read_rx_counter(&self.gateway, LAN_NIC, "dropped")? - dropped,
             written_bytes: disk.sync_and_count_written_bytes()? - written_bytes,
