@@ -18,7 +18,7 @@ jobs:
     timeout-minutes: 60
     container:
       # Debian 12, with the oldest supported Rust.
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # The tests create namespaces and mount file systems.
       options: --privileged
     steps:
@@ -46,7 +46,7 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 300
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged
     strategy:
       fail-fast: false
@@ -87,7 +87,7 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 180
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged
       # The Kubernetes machines keep the upper layers of their overlays here, which cannot be on the container's own overlay.
       volumes: [/tmp]
@@ -116,7 +116,7 @@ jobs:
   advisories:
     runs-on: ubuntu-latest
     timeout-minutes: 15
-    container: rust:1.95-bookworm
+    container: rust:1.100-bookworm
     steps:
       - uses: actions/checkout@v4
       - run: tests/run advisories

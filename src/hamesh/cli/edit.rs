@@ -80,7 +80,7 @@ impl Edit<'_> {
             draft.open_editor()?;
             match self.apply(&draft.read()?) {
                 Err(failure) if self.can_retry_after(&failure) => {
-                    failure.report();
+                    failure.print();
                     confirm("Edit the text again?")?;
                 }
                 result => return result,

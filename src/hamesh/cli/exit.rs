@@ -95,16 +95,20 @@ impl Failure {
         self.message
     }
 
-    /// Prints the message, and returns the exit code. The message can quote an untrusted daemon, so
-    /// it loses its control characters.
+    /// Prints the message, and returns the exit code.
     pub fn report(self) -> ExitCode {
+        self.print();
+        self.code.into()
+    }
+
+    /// Prints the message. It can quote an untrusted daemon, so it loses its control characters.
+    pub fn print(&self) {
         let message = paint(PLAIN, format!("hamesh: {}", self.message));
         if self.from_daemon {
             print_fatal_error(&message);
         } else {
             eprintln!("{message}");
         }
-        self.code.into()
     }
 }
 

@@ -88,7 +88,7 @@ enum Input {
     LinkDown,
     LinkUp,
     Stop,
-    Announce,
+    AnnounceAgain,
     /// A member is MASTER.
     Member(Sender),
     /// A member is MASTER with a higher priority than the external router that this one follows.
@@ -341,7 +341,7 @@ impl Router {
             Event::LinkDown => Input::LinkDown,
             Event::LinkUp => Input::LinkUp,
             Event::Stop => Input::Stop,
-            Event::Announce => Input::Announce,
+            Event::Announce => Input::AnnounceAgain,
             Event::LastingConflict(since) => {
                 self.listen_for_silenced_router(now, since);
                 Input::Ignored
@@ -543,20 +543,9 @@ impl Router {
             ),
             Resume => (State::Claiming, vec![RequestLease]),
             Granted => self.reject_grant(),
-            Tick
-            | Revoked
-            | LinkDown
-            | LinkUp
-            | Stop
-            | Input::Announce
-            | Member(_)
-            | MemberPreempted(_)
-            | HolderConfirmed
-            | MemberResigned(_)
-            | Higher(_)
-            | Lower(_)
-            | Resigned(_)
-            | Ignored => self.unchanged(),
+            Tick | Revoked | LinkDown | LinkUp | Stop | AnnounceAgain | Member(_)
+            | MemberPreempted(_) | HolderConfirmed | MemberResigned(_) | Higher(_) | Lower(_)
+            | Resigned(_) | Ignored => self.unchanged(),
         }
     }
 
@@ -616,7 +605,7 @@ impl Router {
                 vec![],
             ),
 
-            Start | Resume | Revoked | LinkUp | Input::Announce | Ignored => self.unchanged(),
+            Start | Resume | Revoked | LinkUp | AnnounceAgain | Ignored => self.unchanged(),
         }
     }
 
@@ -637,16 +626,8 @@ impl Router {
             }
             Lower(_) if self.preempts() => self.unchanged(),
             Higher(sender) | Lower(sender) => (self.follow(now, sender), vec![WithdrawRequest]),
-            Start
-            | Resume
-            | Tick
-            | Revoked
-            | LinkUp
-            | Input::Announce
-            | HolderConfirmed
-            | MemberResigned(_)
-            | Resigned(_)
-            | Ignored => self.unchanged(),
+            Start | Resume | Tick | Revoked | LinkUp | AnnounceAgain | HolderConfirmed
+            | MemberResigned(_) | Resigned(_) | Ignored => self.unchanged(),
         }
     }
 
@@ -656,7 +637,7 @@ impl Router {
         match input {
             Tick => self.send_due(now, schedule),
             Lower(_) => self.respond_to_lower(now, schedule),
-            Input::Announce => self.announce_again(now, schedule),
+            AnnounceAgain => self.announce_again(now, schedule),
             Resigned(_) | MemberResigned(_) => self.respond_to_resign(now, schedule),
 
             // Like keepalived, yield without priority 0, to which the new MASTER would respond.
@@ -703,20 +684,9 @@ impl Router {
                 },
                 vec![SendPriorityZero],
             ),
-            Start
-            | Resume
-            | Tick
-            | Revoked
-            | LinkDown
-            | Input::Announce
-            | Member(_)
-            | MemberPreempted(_)
-            | HolderConfirmed
-            | MemberResigned(_)
-            | Higher(_)
-            | Lower(_)
-            | Resigned(_)
-            | Ignored => self.unchanged(),
+            Start | Resume | Tick | Revoked | LinkDown | AnnounceAgain | Member(_)
+            | MemberPreempted(_) | HolderConfirmed | MemberResigned(_) | Higher(_) | Lower(_)
+            | Resigned(_) | Ignored => self.unchanged(),
         }
     }
 }

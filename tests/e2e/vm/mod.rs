@@ -5,8 +5,8 @@
 //! host, because hamesh closes its gate when one nftables update takes more than about 1% of the
 //! lease.
 //!
-//! To run a single check: `src/lab/vm boot --virtual-time target/debug/deps/e2e-HASH
-//! MODULE::CHECK`.
+//! To run a single check: `src/lab/vm boot --virtual-time PROGRAM MODULE::CHECK`. `PROGRAM` is the
+//! `e2e` binary below `target/debug/build/hamesh/`.
 
 mod anycast;
 mod clocks;

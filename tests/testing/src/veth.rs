@@ -1,5 +1,4 @@
 //! A pair of network namespaces for tests against the running kernel.
-#![expect(clippy::unwrap_used, reason = "a panic fails the calling test")]
 
 use crate::wait::{TIMEOUT, wait_until};
 use nix::sched::{CloneFlags, setns, unshare};

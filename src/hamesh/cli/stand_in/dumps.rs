@@ -29,7 +29,7 @@ pub fn serve(requests: DumpRequests, socket: PathBuf, locate: fn() -> DumpFiles)
 
     for request in requests {
         if let Err(failure) = dumper.dump(request) {
-            failure.report();
+            failure.print();
         }
     }
 }

@@ -121,7 +121,7 @@ fn run(node: &Node) -> Result<(), Failure> {
     // The start must succeed. A role restarts the unit on every host, and a failed unit is out of
     // service.
     if let Err(failure) = ensure_no_ignored_edit() {
-        failure.report();
+        failure.print();
     }
 
     let dump_requests = signals::DumpRequests::open()?;
@@ -156,7 +156,7 @@ fn ensure_no_ignored_edit() -> Result<(), Failure> {
 fn reload_on_signal() {
     while signals::wait_for_hangup().is_ok() {
         if let Err(failure) = Node::load().and_then(|node| reload(&node)) {
-            failure.report();
+            failure.print();
         }
     }
 }

@@ -212,8 +212,9 @@ impl Packet {
             self.multiplier,
             UNAUTHENTICATED_LEN,
         ]);
-        for (field, word) in bytes[4..20].chunks_exact_mut(4).zip(words) {
-            field.copy_from_slice(&word.to_be_bytes());
+        let (fields, _) = bytes[4..20].as_chunks_mut();
+        for (field, word) in fields.iter_mut().zip(words) {
+            *field = word.to_be_bytes();
         }
 
         bytes
