@@ -227,7 +227,7 @@ fn measure_updates() -> Result<()> {
             netns.netlink(|handle| async move {
                 handle
                     .link()
-                    .add(LinkVeth::new(name, &format!("{name}x")).build())
+                    .add(LinkVeth::new(name, format!("{name}x")).build())
                     .execute()
                     .await?;
                 Ok(())

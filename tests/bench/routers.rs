@@ -133,7 +133,7 @@ pub fn vip_count(host: &Host) -> Result<usize> {
 /// Uses netlink directly, because `ip` also dumps the links and then blocks while addresses are
 /// being added.
 pub async fn list_vips(handle: &Handle) -> Result<Vec<AddressMessage>> {
-    let all: Vec<_> = handle.address().get().execute().try_collect().await?;
+    let all: Vec<_> = handle.address().dump().execute().try_collect().await?;
     Ok(all
         .into_iter()
         .filter(|message| message.header.prefix_len == 32)

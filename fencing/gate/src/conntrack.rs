@@ -1,10 +1,11 @@
 //! Deletes the NAT mappings of VIPs.
 
 use super::netlink::{deserialize, encode, is_errno, request, split_messages};
+use libc::NETLINK_NETFILTER;
 use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP, NetlinkPayload, Nla};
 use netlink_packet_netfilter::conntrack::{ConntrackAttribute, ConntrackMessage, IPTuple, Tuple};
 use netlink_packet_netfilter::{NetfilterMessage, NetfilterMessageInner, NetfilterProtoFamily};
-use netlink_sys::{Socket, protocols::NETLINK_NETFILTER};
+use netlink_sys::Socket;
 use rustix::io::Errno;
 use std::collections::BTreeSet;
 use std::io;

@@ -10,10 +10,11 @@
 
 use super::error::{GateError, LOCK_GROUP};
 use super::netlink::{encode, request};
+use libc::NETLINK_NETFILTER;
 use netlink_packet_core::NLM_F_ACK;
 use netlink_packet_netfilter::NetfilterProtoFamily;
 use netlink_packet_netfilter::nflog::{ConfigCmd, ULogMessage};
-use netlink_sys::{Socket, protocols::NETLINK_NETFILTER};
+use netlink_sys::Socket;
 use std::io::ErrorKind;
 
 /// Holds the lock until it is dropped.

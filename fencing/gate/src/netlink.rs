@@ -6,6 +6,7 @@
 
 use super::error::GateError;
 use super::table::{TABLE_NAME, Table};
+use libc::NETLINK_NETFILTER;
 use netlink_packet_core::{
     NLM_F_ACK, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST, NetlinkBuffer, NetlinkMessage,
     NetlinkPayload,
@@ -17,7 +18,7 @@ use netlink_packet_netfilter::none::ControlMessage;
 use netlink_packet_netfilter::{
     NetfilterHeader, NetfilterMessage, NetfilterMessageInner, NetfilterProtoFamily,
 };
-use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_NETFILTER};
+use netlink_sys::{Socket, SocketAddr};
 use rustix::io::Errno;
 use rustix::net::netdevice::name_to_index;
 use rustix::net::netlink::SocketAddrNetlink;
@@ -179,11 +180,11 @@ impl NftSocket {
     }
 
     fn open() -> io::Result<Self> {
-        let mut socket = Socket::new(NETLINK_NETFILTER)?;
+        let socket = Socket::new(NETLINK_NETFILTER)?;
         let port = socket.bind_auto()?.port_number();
         let kernel = SocketAddr::new(0, 0);
         socket.connect(&kernel)?;
-        socket.set_non_blocking(true)?;
+        socket.set_nonblocking(true)?;
         // Error replies omit the request, so that they cannot overflow the receive queue.
         socket.set_cap_ack(true)?;
 

@@ -14,8 +14,8 @@ use ipnet::IpNet;
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::address::{
-    AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage, AddressProtocol,
-    AddressScope, CacheInfo,
+    AddressAttribute, AddressCacheInfo, AddressFlags, AddressHeaderFlags, AddressMessage,
+    AddressProtocol, AddressScope,
 };
 use nix::ifaddrs::getifaddrs;
 use nix::net::if_::if_indextoname;
@@ -431,7 +431,7 @@ fn base_message(index: u32, vip: Vip) -> AddressMessage {
     message.header.scope = AddressScope::from(vip.attributes.scope);
     message.header.index = index;
     // Behind a closed gate, duplicate address detection would take a second and receive nothing.
-    message.header.flags = AddressHeaderFlags::Nodad;
+    message.header.flags = AddressHeaderFlags::NoDad;
 
     let peer = vip.attributes.peer.unwrap_or(vip.address);
     message.attributes = vec![
@@ -447,7 +447,7 @@ fn add_message(
     index: u32,
     vip: Vip,
     protocol: u8,
-    lifetimes: Option<CacheInfo>,
+    lifetimes: Option<AddressCacheInfo>,
 ) -> RouteNetlinkMessage {
     let AddressAttributes {
         label,
@@ -455,7 +455,7 @@ fn add_message(
         flags,
         ..
     } = vip.attributes;
-    let flags = AddressFlags::Nodad | AddressFlags::from_bits_retain(flags);
+    let flags = AddressFlags::NoDad | AddressFlags::from_bits_retain(flags);
 
     let mut message = base_message(index, vip);
     let attributes = &mut message.attributes;
@@ -474,8 +474,8 @@ fn lifetime_seconds(ttl: Duration) -> u32 {
     u32::try_from(rounded_up + 1).unwrap_or(MAX_FINITE_LIFETIME)
 }
 
-fn lifetimes(valid_seconds: u32, preferred_seconds: u32) -> CacheInfo {
-    let mut info = CacheInfo::default();
+fn lifetimes(valid_seconds: u32, preferred_seconds: u32) -> AddressCacheInfo {
+    let mut info = AddressCacheInfo::default();
     info.ifa_valid = valid_seconds;
     info.ifa_preferred = preferred_seconds;
     info
@@ -503,7 +503,7 @@ fn parse_address(message: &AddressMessage) -> Option<AssignedAddress> {
         peer,
         ..AddressAttributes::default()
     };
-    let unusable = AddressHeaderFlags::Tentative | AddressHeaderFlags::Dadfailed;
+    let unusable = AddressHeaderFlags::Tentative | AddressHeaderFlags::DadFailed;
 
     Some(AssignedAddress {
         vip: Vip {

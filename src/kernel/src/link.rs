@@ -3,15 +3,15 @@
 
 use super::address::Addresses;
 use super::error::KernelError;
-use super::netlink::{Message, Netlink, ROUTE_PROTOCOL};
+use super::netlink::{Message, Netlink, ROUTE_PROTOCOL, into_io_error};
 use super::ownership::{self, Origin, VIP_PROTOCOL};
 use super::sysctl;
 use crate::bpf::{ACCEPT, DROP, JUMP_IF_EQUAL, LOAD_U8, LOAD_U16, RETURN};
 use futures_util::StreamExt;
-use futures_util::stream::BoxStream;
 use hamesh_model::address::{Interface, Mac, Vip};
 use hamesh_model::link::Link;
-use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NetlinkMessage, NetlinkPayload};
+use libc::NETLINK_ROUTE;
+use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NetlinkPayload};
 use netlink_packet_route::link::{
     InfoData, InfoMacVlan, LinkAttribute, LinkFlags, LinkInfo, LinkMessage, LinkXdp, MacVlanMode,
     XdpAttached,
@@ -20,8 +20,7 @@ use netlink_packet_route::rule::RuleAttribute;
 use netlink_packet_route::tc::{TcHandle, TcMessage};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use netlink_sys::AsyncSocket;
-use netlink_sys::protocols::NETLINK_ROUTE;
-use rtnetlink::proto::new_connection;
+use rtnetlink::proto::{NetlinkUnsolicitedStream, new_connection};
 use rtnetlink::{LinkMacVlan, LinkUnspec, MulticastGroup};
 use socket2::{SockFilter, SockRef};
 use std::fs;
@@ -138,8 +137,8 @@ impl Links {
     }
 
     async fn set_attribute(&self, index: u32, attribute: LinkAttribute) -> io::Result<()> {
-        let message = LinkUnspec::new_with_index(index)
-            .append_extra_attribute(attribute)
+        let message = LinkUnspec::new_with_ifindex(index)
+            .append_attribute(attribute)
             .build();
         self.0
             .execute(RouteNetlinkMessage::NewLink(message), 0)
@@ -148,7 +147,7 @@ impl Links {
 
     /// Brings an interface up.
     pub async fn set_up(&self, interface: &Interface) -> Result<(), KernelError> {
-        let up = LinkUnspec::new_with_index(interface.index).up().build();
+        let up = LinkUnspec::new_with_ifindex(interface.index).up().build();
         let operation = format!("bring {} up", interface.name);
         self.0
             .request(RouteNetlinkMessage::NewLink(up), 0, operation)
@@ -186,7 +185,7 @@ impl Links {
     }
 
     async fn delete(&self, link: &LinkMessage) -> io::Result<()> {
-        let message = LinkUnspec::new_with_index(link.header.index).build();
+        let message = LinkUnspec::new_with_ifindex(link.header.index).build();
         match self
             .0
             .execute(RouteNetlinkMessage::DelLink(message), 0)
@@ -214,11 +213,8 @@ impl Links {
         }
 
         let mut query = TcMessage::with_index(link.header.index.cast_signed());
-        query.header.parent = TcHandle {
-            major: TcHandle::CLSACT.major,
-            minor: TcHandle::MIN_INGRESS,
-        };
-        let request = RouteNetlinkMessage::GetTrafficFilter(query);
+        query.header.parent = TcHandle::new(TcHandle::CLSACT.major, TcHandle::MIN_INGRESS);
+        let request = RouteNetlinkMessage::GetFilter(query);
         match self.0.dump(request, Some).await {
             // The kernel has no tc.
             Err(error) if error.raw_os_error() == Some(libc::EOPNOTSUPP) => Ok(false),
@@ -387,7 +383,7 @@ pub enum LinkChange {
 
 /// A subscription to netlink notifications about interfaces, addresses, routes and rules.
 pub struct LinkMonitor {
-    messages: BoxStream<'static, NetlinkMessage<Message>>,
+    messages: NetlinkUnsolicitedStream<Message>,
 }
 
 impl LinkMonitor {
@@ -400,25 +396,23 @@ impl LinkMonitor {
             Link, Ipv4Ifaddr, Ipv6Ifaddr, Ipv4Route, Ipv6Route, Ipv4Rule, Ipv6Rule,
         ];
 
-        let (mut connection, _, messages) = new_connection(NETLINK_ROUTE)?;
-        let socket = connection.socket_mut().socket_mut();
-        SockRef::from(&*socket).attach_filter(&notification_filter())?;
+        let (connection, _, messages) = new_connection(NETLINK_ROUTE).map_err(into_io_error)?;
+        let socket = connection.socket_ref().socket_ref();
+        SockRef::from(socket).attach_filter(&notification_filter())?;
         socket.bind_auto()?;
         for group in groups {
             socket.add_membership(group as u32)?;
         }
         tokio::spawn(connection);
 
-        Ok(Self {
-            messages: messages.map(|(message, _)| message).boxed(),
-        })
+        Ok(Self { messages })
     }
 
     /// Waits for the next change. Returns `None` if the subscription has failed and cannot be
     /// renewed. The next call tries again.
     pub async fn next(&mut self) -> Option<LinkChange> {
         loop {
-            let Some(message) = self.messages.next().await else {
+            let Some(Ok((message, _))) = self.messages.next().await else {
                 *self = Self::start().ok()?;
                 return Some(LinkChange::Overrun);
             };

@@ -145,7 +145,7 @@ fn parse_device(link: &LinkMessage) -> Device {
     let has_parent = (has_kind(link, InfoKind::Vlan) || is_macvlan) && !other_namespace;
 
     let mut device = Device {
-        uses_arp: !link.header.flags.contains(LinkFlags::Noarp),
+        uses_arp: !link.header.flags.contains(LinkFlags::NoArp),
         is_macvlan,
         is_virtual_port: has_kind(link, InfoKind::Veth) || has_kind(link, InfoKind::Tun),
         ..Device::default()

@@ -8,15 +8,15 @@ use super::error::KernelError;
 use super::thread::lock;
 use futures_util::StreamExt;
 use hamesh_state::address::Family;
+use libc::NETLINK_ROUTE;
 use netlink_packet_core::{
     NLM_F_ACK, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST, NetlinkHeader, NetlinkMessage,
     NetlinkPayload,
 };
 use netlink_packet_route::route::RouteProtocol;
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
-use netlink_sys::protocols::NETLINK_ROUTE;
-use netlink_sys::{AsyncSocket, SocketAddr};
-use rtnetlink::proto::{ConnectionHandle, new_connection};
+use netlink_sys::SocketAddr;
+use rtnetlink::proto::{ConnectionHandle, NetlinkProtoError, new_connection};
 use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -135,7 +135,7 @@ impl Netlink {
                 Ok(replies) => replies,
                 Err(_) => {
                     *handle = open(self.is_strict)?;
-                    handle.request(request, kernel).map_err(io::Error::other)?
+                    handle.request(request, kernel).map_err(into_io_error)?
                 }
             }
         };
@@ -147,8 +147,9 @@ impl Netlink {
                 *lock(&self.handle) = open(self.is_strict)?;
                 return Err(io::ErrorKind::TimedOut.into());
             };
-            let reply =
-                reply.ok_or_else(|| io::Error::other("the netlink connection has failed"))?;
+            let reply = reply
+                .ok_or_else(|| io::Error::other("the netlink connection has failed"))?
+                .map_err(into_io_error)?;
 
             if reply.header.flags & NLM_F_DUMP_INTR != 0 {
                 consistency = Consistency::Interrupted;
@@ -158,7 +159,7 @@ impl Netlink {
                     receive(message);
                     continue;
                 }
-                NetlinkPayload::Error(error) => error.code.map_or(0, i32::from),
+                NetlinkPayload::Error(error) => error.code,
                 NetlinkPayload::Done(_) => 0,
                 NetlinkPayload::Overrun(_) => -libc::ENOBUFS,
                 NetlinkPayload::InnerMessage(_) | NetlinkPayload::Noop | _ => continue,
@@ -173,10 +174,9 @@ impl Netlink {
 }
 
 fn open(is_strict: bool) -> io::Result<ConnectionHandle<Message>> {
-    let (mut connection, handle, _) = new_connection(NETLINK_ROUTE)?;
+    let (mut connection, handle, _) = new_connection(NETLINK_ROUTE).map_err(into_io_error)?;
     if is_strict {
-        let socket = connection.socket_mut().socket_mut();
-        socket.set_netlink_get_strict_chk(true)?;
+        connection.set_netlink_strict_chk(true)?;
     }
 
     // Without the final message, a failed connection would look like a success.
@@ -184,6 +184,15 @@ fn open(is_strict: bool) -> io::Result<ConnectionHandle<Message>> {
     connection.set_forward_done(true);
     tokio::spawn(connection);
     Ok(handle)
+}
+
+/// Keeps the error number of a failed socket call, by which callers select their advice.
+pub(super) fn into_io_error(error: NetlinkProtoError) -> io::Error {
+    if let NetlinkProtoError::SocketIo(error) = error {
+        error
+    } else {
+        io::Error::other(error)
+    }
 }
 
 pub(super) fn address_family(family: Family) -> AddressFamily {

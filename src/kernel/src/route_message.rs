@@ -5,11 +5,12 @@ use super::link::Links;
 use super::netlink::{ROUTE_PROTOCOL, address_family};
 use hamesh_model::route::{Bounds, METRICS, MarkSelector, Realms, Route, RouteAction, Rule};
 use hamesh_state::address::Family;
-use netlink_packet_core::{DefaultNla, Nla};
+use netlink_packet_core::DefaultNla;
 use netlink_packet_route::IpProtocol;
 use netlink_packet_route::route::{
-    RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteMetric, RouteNextHop,
-    RouteNextHopFlags, RoutePreference, RouteRealm, RouteScope, RouteType,
+    RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteMetric,
+    RouteMetricLock, RouteNextHop, RouteNextHopAttribute, RouteNextHopFlags, RoutePreference,
+    RouteRealm, RouteScope, RouteType,
 };
 use netlink_packet_route::rule::{
     RuleAction, RuleAttribute, RuleFlags, RuleMessage, RulePortRange, RuleUidRange,
@@ -91,7 +92,7 @@ fn fill_route_header(header: &mut RouteHeader, route: &Route) {
         RouteAction::Local => RouteType::Local,
     };
     header.scope = route_scope(route);
-    header.flags.set(RouteFlags::Onlink, route.onlink);
+    header.flags.set(RouteFlags::OnLink, route.onlink);
 }
 
 /// Returns the configured scope of `route`, or else derives one as `ip route` does.
@@ -124,14 +125,15 @@ async fn encode_hops(
         let mut next = RouteNextHop::default();
         // The kernel stores the weight minus one.
         next.hops = u8::try_from(hop.weight.saturating_sub(1)).unwrap_or(u8::MAX);
-        next.flags.set(RouteNextHopFlags::Onlink, hop.onlink);
+        next.flags.set(RouteNextHopFlags::OnLink, hop.onlink);
 
         if let Some(via) = hop.via {
-            next.attributes.push(RouteAttribute::Gateway(via.into()));
+            next.attributes
+                .push(RouteNextHopAttribute::Gateway(via.into()));
         }
         if let Some(realms) = hop.realms {
             next.attributes
-                .push(RouteAttribute::Realm(encode_realms(realms)));
+                .push(RouteNextHopAttribute::Realm(encode_realms(realms)));
         }
         if let Some(device) = &hop.device {
             next.interface_index = interface_index(links, device, operation).await?;
@@ -154,16 +156,16 @@ fn encode_metrics(route: &Route) -> Vec<RouteMetric> {
     }
 
     // `RTAX_LOCK` is a bit mask, in which each metric has the bit of its number.
-    let mut locks = 0;
+    let mut locks = RouteMetricLock::empty();
     for &index in &route.locked {
         if let Some(metric) = METRICS.get(index) {
-            locks |= 1 << metric.number;
+            locks |= RouteMetricLock::from_bits_retain(1 << metric.number);
         }
     }
     if route.congestion_locked {
-        locks |= 1 << RouteMetric::CcAlgo(String::new()).kind();
+        locks |= RouteMetricLock::CcAlgo;
     }
-    if locks != 0 {
+    if !locks.is_empty() {
         metrics.push(RouteMetric::Lock(locks));
     }
 
@@ -172,10 +174,7 @@ fn encode_metrics(route: &Route) -> Vec<RouteMetric> {
 }
 
 fn encode_realms(Realms { from, to }: Realms) -> RouteRealm {
-    RouteRealm {
-        source: from,
-        destination: to,
-    }
+    RouteRealm::new(from, to)
 }
 
 /// Looks up the index of the interface `device`. Fails with `ENODEV` if it does not exist.
@@ -253,7 +252,7 @@ pub(super) fn encode_rule(rule: &Rule) -> RuleMessage {
     message.header.tos = rule.tos;
     message.header.action = match rule.action {
         RouteAction::Forward | RouteAction::Throw | RouteAction::Local => RuleAction::ToTable,
-        RouteAction::Blackhole => RuleAction::Blackhole,
+        RouteAction::Blackhole => RuleAction::BlackHole,
         RouteAction::Unreachable => RuleAction::Unreachable,
         RouteAction::Prohibit => RuleAction::Prohibit,
         RouteAction::Goto(_) => RuleAction::Goto,
@@ -299,10 +298,10 @@ fn push_selectors(rule: &Rule, attributes: &mut Vec<RuleAttribute>) {
     if let Some(MarkSelector { mark, mask }) = rule.mark {
         attributes.extend([RuleAttribute::FwMark(mark), RuleAttribute::FwMask(mask)]);
     }
-    attributes.extend(rule.iif.clone().map(RuleAttribute::Iifname));
-    attributes.extend(rule.oif.clone().map(RuleAttribute::Oifname));
+    attributes.extend(rule.iif.clone().map(RuleAttribute::IifName));
+    attributes.extend(rule.oif.clone().map(RuleAttribute::OifName));
 
-    let ports = |Bounds { start, end }| RulePortRange { start, end };
+    let ports = |Bounds { start, end }| RulePortRange::new(start, end);
     if let Some(number) = rule.protocol {
         attributes.push(RuleAttribute::IpProtocol(IpProtocol::from(number)));
     }
@@ -314,11 +313,11 @@ fn push_selectors(rule: &Rule, attributes: &mut Vec<RuleAttribute>) {
     }
 
     if let Some(Bounds { start, end }) = rule.users {
-        attributes.push(RuleAttribute::UidRange(RuleUidRange { start, end }));
+        attributes.push(RuleAttribute::UidRange(RuleUidRange::new(start, end)));
     }
     attributes.extend(rule.tunnel.map(RuleAttribute::TunId));
     if rule.l3mdev {
-        attributes.push(RuleAttribute::L3MDev(true));
+        attributes.push(RuleAttribute::L3MDev);
     }
 }
 

@@ -89,7 +89,7 @@ impl Routes {
             result => result?,
         };
         // In a deletion, this matches any scope.
-        message.header.scope = RouteScope::NoWhere;
+        message.header.scope = RouteScope::Nowhere;
 
         let message = RouteNetlinkMessage::DelRoute(message);
         self.delete(message, operation).await

@@ -104,24 +104,26 @@ impl GateFixture {
     pub fn start(vip: IpAddr) -> Result<Self> {
         let (director, client) = (Netns::new()?, Netns::new()?);
         let target = director.as_raw_fd();
+
         client.netlink(|handle| async move {
             handle
                 .link()
                 .add(LinkVeth::new(LAN_NIC, "far").build())
                 .execute()
                 .await?;
-            let far = LinkUnspec::new_with_index(link_index(&handle, "far").await?)
+            let far = LinkUnspec::new_with_ifindex(link_index(&handle, "far").await?)
                 .name(LAN_NIC)
                 .setns_by_fd(target);
             handle.link().change(far.build()).execute().await?;
             let near = link_index(&handle, LAN_NIC).await?;
             handle
                 .link()
-                .change(LinkUnspec::new_with_index(near).up().build())
+                .change(LinkUnspec::new_with_ifindex(near).up().build())
                 .execute()
                 .await?;
             Ok(())
         })?;
+
         director.run(|| {
             Ok(std::fs::write(
                 "/proc/sys/net/ipv6/conf/eth0/accept_dad",
@@ -132,7 +134,7 @@ impl GateFixture {
             let near = link_index(&handle, LAN_NIC).await?;
             handle
                 .link()
-                .change(LinkUnspec::new_with_index(near).up().build())
+                .change(LinkUnspec::new_with_ifindex(near).up().build())
                 .execute()
                 .await?;
             let prefix = if vip.is_ipv4() {
@@ -140,14 +142,16 @@ impl GateFixture {
             } else {
                 super::PREFIX6
             };
-            handle.address().add(near, vip, prefix).execute().await?;
+            handle.address().add_ip(near, vip, prefix).execute().await?;
             Ok(())
         })?;
+
         let (socket, mac) = client.run(|| client_socket(vip))?;
         let probe = match vip {
             IpAddr::V4(vip) => frame::arp_request(mac, CLIENT_IPV4, vip),
             IpAddr::V6(vip) => frame::neighbour_solicitation(mac, CLIENT_IPV6, vip),
         };
+
         let mut process = director.run(|| {
             let mut command = Command::new(current_exe()?);
             command
@@ -158,6 +162,7 @@ impl GateFixture {
         })?;
         let stdin = process.stdin.take().context("the child has no stdin")?;
         let stdout = BufReader::new(process.stdout.take().context("the child has no stdout")?);
+
         let mut fixture = Self {
             director,
             vip,

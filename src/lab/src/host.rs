@@ -6,6 +6,7 @@ use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use rtnetlink::packet_route::address::AddressAttribute;
 use rtnetlink::{Handle, LinkUnspec, LinkVeth};
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
@@ -40,7 +41,7 @@ impl Netns {
             let lo = link_index(&handle, "lo").await?;
             handle
                 .link()
-                .change(LinkUnspec::new_with_index(lo).up().build())
+                .change(LinkUnspec::new_with_ifindex(lo).up().build())
                 .execute()
                 .await?;
             Ok(())
@@ -113,7 +114,7 @@ fn check_panic<T>(result: thread::Result<T>) -> Result<T> {
 /// The link does not exist.
 pub async fn link_index(handle: &Handle, name: &str) -> Result<u32> {
     use futures_util::TryStreamExt;
-    let mut found = handle.link().get().match_name(name.to_owned()).execute();
+    let mut found = handle.link().dump().match_name(name).execute();
     let link = found
         .try_next()
         .await
@@ -191,7 +192,7 @@ impl Host {
                 .add(LinkVeth::new(interface, "peer").build())
                 .execute()
                 .await?;
-            let far_end = LinkUnspec::new_with_index(link_index(&handle, "peer").await?);
+            let far_end = LinkUnspec::new_with_ifindex(link_index(&handle, "peer").await?);
             let moved = far_end
                 .name(peer_interface.to_owned())
                 .setns_by_fd(peer.netns.as_raw_fd());
@@ -215,12 +216,12 @@ impl Host {
             let index = link_index(&handle, interface).await?;
             handle
                 .address()
-                .add(index, address, prefix)
+                .add_ip(index, address, prefix)
                 .execute()
                 .await?;
             handle
                 .link()
-                .change(LinkUnspec::new_with_index(index).up().build())
+                .change(LinkUnspec::new_with_ifindex(index).up().build())
                 .execute()
                 .await?;
             Ok(())
@@ -236,12 +237,14 @@ impl Host {
         let address = address.into();
         self.netns.netlink(|handle| async move {
             let index = link_index(&handle, interface).await?;
-            let query = handle
-                .address()
-                .get()
-                .set_link_index_filter(index)
-                .set_address_filter(address);
-            let found: Vec<_> = query.execute().try_collect().await?;
+            let query = handle.address().dump().match_ifindex(index);
+            let mut found: Vec<_> = query.execute().try_collect().await?;
+            found.retain(|message| {
+                message
+                    .attributes
+                    .contains(&AddressAttribute::Address(address))
+            });
+
             let present = !found.is_empty();
             for message in found {
                 handle.address().del(message).execute().await?;
@@ -256,7 +259,7 @@ impl Host {
     /// A netlink request fails.
     pub fn set_link_up(&self, interface: &str, up: bool) -> Result<()> {
         self.netns.netlink(|handle| async move {
-            let link = LinkUnspec::new_with_index(link_index(&handle, interface).await?);
+            let link = LinkUnspec::new_with_ifindex(link_index(&handle, interface).await?);
             handle
                 .link()
                 .change(if up { link.up() } else { link.down() }.build())

@@ -186,7 +186,7 @@ impl Switch {
                     .execute()
                     .await
                     .context("creating a veth pair")?;
-                let moved = LinkUnspec::new_with_index(link_index(&handle, far).await?)
+                let moved = LinkUnspec::new_with_ifindex(link_index(&handle, far).await?)
                     .name(interface)
                     .address(mac.to_vec())
                     .setns_by_fd(target);
@@ -218,7 +218,7 @@ impl Switch {
         netns.netlink(|handle| async move {
             handle
                 .link()
-                .change(LinkUnspec::new_with_index(index).up().build())
+                .change(LinkUnspec::new_with_ifindex(index).up().build())
                 .execute()
                 .await?;
             Ok(())
@@ -247,7 +247,7 @@ impl Switch {
     pub fn set_carrier(&self, port: Port, carrier: bool) -> Result<()> {
         lock(&self.netns).netlink(|handle| async move {
             let link =
-                LinkUnspec::new_with_index(link_index(&handle, &format!("p{}", port.0)).await?);
+                LinkUnspec::new_with_ifindex(link_index(&handle, &format!("p{}", port.0)).await?);
             handle
                 .link()
                 .change(if carrier { link.up() } else { link.down() }.build())

@@ -8,9 +8,9 @@ use crate::harness::{kernel_version, report_latency};
 use anyhow::{Context, Result, anyhow, ensure};
 use hamesh_lab::host::Host;
 use hamesh_lab::wait::{TIMEOUT, holds_for};
+use libc::{NETLINK_NETFILTER, NETLINK_ROUTE};
 use netlink_packet_core::NetlinkBuffer;
 use netlink_sys::Socket;
-use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
 use socket2::SockRef;
 use std::fs;
 use std::net::IpAddr;
@@ -150,7 +150,7 @@ pub fn start_without_nf_tables_fails(dir: &Path) -> Result<()> {
     );
 
     // Events also reveal an address that was removed again before the exit.
-    address_events.set_non_blocking(true)?;
+    address_events.set_nonblocking(true)?;
     while let Ok((event, _)) = address_events.recv_from_full() {
         for vip in VIP.map(parse_ip) {
             let added = match vip {
@@ -190,7 +190,7 @@ fn wait_tables_recreated(events: &Socket) -> Result<Duration> {
             .recv_from_full()
             .context("waiting for the gate to be deleted and restored")?;
         let mut rest = datagram.as_slice();
-        while let Ok(message) = NetlinkBuffer::new_checked(rest) {
+        while let Ok(message) = NetlinkBuffer::new(rest) {
             rest = rest
                 .get(usize::try_from(message.length())?.next_multiple_of(4)..)
                 .unwrap_or_default();
@@ -213,8 +213,8 @@ fn wait_tables_recreated(events: &Socket) -> Result<Duration> {
 }
 
 /// Opens a socket that receives the events of netlink multicast `groups` on a host.
-fn subscribe(host: &Host, protocol: isize, groups: &[u32]) -> Result<Socket> {
-    let mut socket = host.netns().run(|| Ok(Socket::new(protocol)?))?;
+fn subscribe(host: &Host, protocol: i32, groups: &[u32]) -> Result<Socket> {
+    let socket = host.netns().run(|| Ok(Socket::new(protocol)?))?;
     socket.bind_auto()?;
     groups
         .iter()

@@ -107,7 +107,7 @@ fn process_without_the_lock_leaves_the_replies_of_its_holder() {
 
 #[test]
 fn other_descriptors_are_not_taken_for_the_socket() {
-    let route = netlink_sys::Socket::new(netlink_sys::protocols::NETLINK_ROUTE).unwrap();
+    let route = netlink_sys::Socket::new(libc::NETLINK_ROUTE).unwrap();
     let route = std::os::fd::AsFd::as_fd(&route).try_clone_to_owned();
     assert!(OwnerSocket::from_descriptor(route.unwrap()).is_err());
     assert!(OwnerSocket::from_descriptor(tempfile::tempfile().unwrap().into()).is_err());

@@ -4,13 +4,13 @@
 //! therefore always available immediately, and the socket is never polled.
 
 use super::attribute::{Attributes, Writer};
+use libc::NETLINK_GENERIC;
 use netlink_packet_core::{
-    NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkDeserializable, NetlinkHeader, NetlinkMessage,
-    NetlinkPayload, NetlinkSerializable,
+    DecodeError, EmitWriter, Emitable, EncodeError, NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST,
+    NetlinkDeserializable, NetlinkHeader, NetlinkMessage, NetlinkMessagePayload, NetlinkPayload,
 };
-use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_GENERIC};
+use netlink_sys::{Socket, SocketAddr};
 use rustix::net::sockopt;
-use std::convert::Infallible;
 use std::io;
 
 // The controller family; see `include/uapi/linux/genetlink.h`.
@@ -51,25 +51,22 @@ pub(super) struct Rejection {
 /// The size of `struct genlmsghdr`.
 const HEADER_LEN: usize = 4;
 
-impl NetlinkSerializable for Message {
+impl NetlinkMessagePayload for Message {
     fn message_type(&self) -> u16 {
         self.family
     }
+}
 
-    fn buffer_len(&self) -> usize {
-        HEADER_LEN + self.attributes.len()
-    }
-
-    fn serialize(&self, buffer: &mut [u8]) {
-        buffer[..HEADER_LEN].copy_from_slice(&[self.command, self.version, 0, 0]);
-        buffer[HEADER_LEN..].copy_from_slice(&self.attributes);
+impl Emitable for Message {
+    fn emit_value(&self, out: &mut EmitWriter<'_>) -> Result<(), EncodeError> {
+        out.append(&[self.command, self.version, 0, 0]);
+        out.append(&self.attributes);
+        Ok(())
     }
 }
 
 impl NetlinkDeserializable for Message {
-    type Error = Infallible;
-
-    fn deserialize(header: &NetlinkHeader, payload: &[u8]) -> Result<Self, Infallible> {
+    fn deserialize(header: &NetlinkHeader, payload: &[u8]) -> Result<Self, DecodeError> {
         let (start, attributes) = payload.split_at(HEADER_LEN.min(payload.len()));
         let [command, version] = start.first_chunk().copied().unwrap_or_default();
         Ok(Self {
@@ -83,10 +80,10 @@ impl NetlinkDeserializable for Message {
 
 /// Opens a non-blocking generic netlink socket with buffers for a whole batch.
 fn connect_to_kernel() -> io::Result<Socket> {
-    let mut socket = Socket::new(NETLINK_GENERIC)?;
+    let socket = Socket::new(NETLINK_GENERIC)?;
     socket.bind_auto()?;
     socket.connect(&SocketAddr::new(0, 0))?;
-    socket.set_non_blocking(true)?;
+    socket.set_nonblocking(true)?;
     // Error replies omit the request, so that they fit in the receive buffer.
     socket.set_cap_ack(true)?;
 
@@ -145,7 +142,7 @@ impl GenlSocket {
         for (index, request) in requests.into_iter().enumerate() {
             // The kernel always reports errors, so only the last request needs an acknowledgement.
             let ack = if index + 1 == count { NLM_F_ACK } else { 0 };
-            self.append_request(&mut bytes, request.command, request.attributes, ack);
+            self.append_request(&mut bytes, request.command, request.attributes, ack)?;
         }
         self.socket.send(&bytes, 0)?;
 
@@ -158,8 +155,8 @@ impl GenlSocket {
                 continue;
             };
             is_last_answered |= index + 1 == count;
-            if let Some(code) = error.code {
-                let error = io::Error::from_raw_os_error(-code.get());
+            if !error.is_ack() {
+                let error = error.to_io();
                 rejections.push(Rejection { index, error });
             }
         }
@@ -197,7 +194,7 @@ impl GenlSocket {
     /// Sends one request, and returns all its replies or the first error among them.
     fn request(&mut self, command: u8, attributes: Writer, flags: u16) -> io::Result<Vec<Message>> {
         let mut bytes = Vec::new();
-        self.append_request(&mut bytes, command, attributes, flags);
+        self.append_request(&mut bytes, command, attributes, flags)?;
         self.socket.send(&bytes, 0)?;
 
         let mut messages = Vec::new();
@@ -205,8 +202,8 @@ impl GenlSocket {
             match reply.payload {
                 NetlinkPayload::InnerMessage(message) => messages.push(message),
                 NetlinkPayload::Error(error) => {
-                    if let Some(code) = error.code {
-                        return Err(io::Error::from_raw_os_error(-code.get()));
+                    if !error.is_ack() {
+                        return Err(error.to_io());
                     }
                 }
                 NetlinkPayload::Overrun(_) => {
@@ -220,7 +217,13 @@ impl GenlSocket {
     }
 
     /// Serializes a request with the next sequence number to the end of `bytes`.
-    fn append_request(&mut self, bytes: &mut Vec<u8>, command: u8, attributes: Writer, flags: u16) {
+    fn append_request(
+        &mut self,
+        bytes: &mut Vec<u8>,
+        command: u8,
+        attributes: Writer,
+        flags: u16,
+    ) -> io::Result<()> {
         self.sequence = self.sequence.wrapping_add(1);
         let message = Message {
             family: self.family_id,
@@ -229,17 +232,10 @@ impl GenlSocket {
             attributes: attributes.finish(),
         };
 
-        let mut message = NetlinkMessage::new(
-            NetlinkHeader::default(),
-            NetlinkPayload::InnerMessage(message),
-        );
-        message.header.flags = NLM_F_REQUEST | flags;
-        message.header.sequence_number = self.sequence;
-        message.finalize();
-
-        let start = bytes.len();
-        bytes.resize(start + message.buffer_len(), 0);
-        message.serialize(&mut bytes[start..]);
+        let header = NetlinkHeader::new(NLM_F_REQUEST | flags, self.sequence, 0);
+        NetlinkMessage::new(header, NetlinkPayload::InnerMessage(message))
+            .emit(bytes)
+            .map_err(io::Error::other)
     }
 
     /// Reads until the receive queue is empty.

@@ -4,22 +4,17 @@
 //! a structure that a newer kernel has extended.
 
 use netlink_packet_core::{
-    NetlinkDeserializable, NetlinkHeader, NetlinkSerializable, NlasIterator,
+    DecodeError, DefaultNla, EmitWriter, Emitable, EncodeError, NetlinkDeserializable,
+    NetlinkHeader, NetlinkMessagePayload, Nla, NlasIterator,
 };
 use netlink_packet_route::RouteNetlinkMessage;
-use std::convert::Infallible;
-
-/// Each attribute starts at a multiple of this many bytes.
-const ATTRIBUTE_ALIGNMENT: usize = 4;
 
 /// A request or a reply. `None` is a reply whose header cannot be decoded.
 #[derive(Clone, Debug)]
 pub(crate) struct Message(pub Option<RouteNetlinkMessage>);
 
 impl NetlinkDeserializable for Message {
-    type Error = Infallible;
-
-    fn deserialize(header: &NetlinkHeader, payload: &[u8]) -> Result<Self, Infallible> {
+    fn deserialize(header: &NetlinkHeader, payload: &[u8]) -> Result<Self, DecodeError> {
         let complete = RouteNetlinkMessage::deserialize(header, payload).ok();
         Ok(Self(
             complete.or_else(|| decode_valid_attributes(header, payload)),
@@ -27,18 +22,19 @@ impl NetlinkDeserializable for Message {
     }
 }
 
-impl NetlinkSerializable for Message {
+impl NetlinkMessagePayload for Message {
     fn message_type(&self) -> u16 {
-        self.0.as_ref().map_or(0, NetlinkSerializable::message_type)
+        self.0
+            .as_ref()
+            .map_or(0, NetlinkMessagePayload::message_type)
     }
+}
 
-    fn buffer_len(&self) -> usize {
-        self.0.as_ref().map_or(0, NetlinkSerializable::buffer_len)
-    }
-
-    fn serialize(&self, buffer: &mut [u8]) {
-        if let Some(message) = &self.0 {
-            message.serialize(buffer);
+impl Emitable for Message {
+    fn emit_value(&self, out: &mut EmitWriter<'_>) -> Result<(), EncodeError> {
+        match &self.0 {
+            Some(message) => message.emit_value(out),
+            None => Ok(()),
         }
     }
 }
@@ -48,11 +44,10 @@ fn decode_valid_attributes(header: &NetlinkHeader, payload: &[u8]) -> Option<Rou
     let (fixed, attributes) = payload.split_at_checked(fixed_length(header.message_type)?)?;
     let mut kept = fixed.to_vec();
 
-    for attribute in NlasIterator::new(attributes).map_while(Result::ok) {
-        let length = usize::from(attribute.length());
+    for attribute in NlasIterator::new(attributes).ok()? {
         let start = kept.len();
-        kept.extend(attribute.into_inner().get(..length)?);
-        kept.resize(kept.len().next_multiple_of(ATTRIBUTE_ALIGNMENT), 0);
+        let copy = DefaultNla::new(attribute.kind(), attribute.value().to_vec());
+        copy.emit(&mut kept).ok()?;
 
         if RouteNetlinkMessage::deserialize(header, &kept).is_err() {
             kept.truncate(start);
