@@ -522,11 +522,6 @@ impl Raft {
         self.store.format_level()
     }
 
-    /// Like [`Self::stored_format_level`], but without the writes that a crash would lose.
-    pub fn flushed_format_level(&self) -> FormatLevel {
-        self.store.flushed_format_level()
-    }
-
     /// Watches the applied state and the membership.
     pub fn view(&self) -> watch::Receiver<ClusterView> {
         self.notifier.views()

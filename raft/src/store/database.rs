@@ -4,7 +4,7 @@
 //! transaction that raises it converts all records, so a later build need not read older versions.
 
 use super::error::StoreError;
-use hamesh_state::codec::{self, DecodeError, FIRST_LEVEL, FormatLevel, LEVELS};
+use hamesh_state::codec::{self, DecodeError, FIRST_LEVEL, FormatLevel, STORED_LEVELS};
 use hamesh_state::entry::{LogEntry, LogId, Snapshot, Vote};
 use hamesh_state::log_status::LogFault;
 use redb::backends::FileBackend;
@@ -242,7 +242,7 @@ fn raise_level(
         .iter()
         .filter_map(Write::required_level)
         .chain(stored)
-        .fold(LEVELS.oldest, Ord::max);
+        .fold(FIRST_LEVEL, Ord::max);
 
     if stored != Some(level) {
         convert(log, meta, level)?;
@@ -366,7 +366,7 @@ pub(super) fn load(database: &Database, path: &Path) -> Result<Contents, StoreEr
     let level = read_level(&meta)
         .map_err(|error| corrupt_file(&error))?
         .unwrap_or(FIRST_LEVEL);
-    if !LEVELS.contains(level) {
+    if !STORED_LEVELS.contains(level) {
         return Err(StoreError::UnsupportedVersion {
             path: path.to_owned(),
             found: level,

@@ -1,6 +1,6 @@
 //! Errors of the Raft store.
 
-use hamesh_state::codec::{FormatLevel, LEVELS};
+use hamesh_state::codec::{FormatLevel, STORED_LEVELS};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -27,7 +27,7 @@ pub enum StoreError {
     },
     /// The file is intact, but has an unsupported format. It is left unchanged.
     #[error(
-        "{} has format level {found}, but this binary supports {LEVELS}; \
+        "{} has format level {found}, but this binary supports {STORED_LEVELS}; \
          run the version of hamesh that wrote it, or \
          move the data directory away and run `hamesh join` to join as a new node",
         path.display()

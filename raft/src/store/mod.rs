@@ -82,7 +82,6 @@ impl Store {
 
         let progress = Progress {
             flushed_vote: contents.vote.map(|vote| vote.leadership),
-            flushed_level: contents.level,
             ..Progress::default()
         };
         let writer = Writer::start(medium, database, path.clone(), progress)?;
@@ -246,11 +245,6 @@ impl Store {
     /// can open the file.
     pub fn format_level(&self) -> FormatLevel {
         self.contents().level
-    }
-
-    /// Like [`Self::format_level`], but without the writes that a crash would lose.
-    pub(crate) fn flushed_format_level(&self) -> FormatLevel {
-        self.inner.writer.progress().flushed_level
     }
 
     /// Returns when the file was last written before it was opened, or `None` if it is new.

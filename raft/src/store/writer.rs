@@ -7,7 +7,6 @@
 use super::database::{CommitUpdate, FlushCallback, Write, commit};
 use super::error::StoreError;
 use super::file::Medium;
-use hamesh_state::codec::FormatLevel;
 use hamesh_state::command::Leadership;
 use hamesh_state::disk::{DISK_TEST_INTERVAL, DiskMonitor};
 use hamesh_state::mutex::lock;
@@ -47,8 +46,6 @@ pub(super) struct Progress {
     pub unflushed_appends: VecDeque<u64>,
     /// The leadership of the vote on the disk.
     pub flushed_vote: Option<Leadership>,
-    /// The format level of the file on the disk.
-    pub flushed_level: FormatLevel,
     /// When this process last finished flushing a vote.
     pub voted_at: Option<Instant>,
 }
@@ -58,10 +55,6 @@ impl Progress {
     fn record_flush(&mut self, write: &Write) {
         if write.first_index().is_some() {
             self.unflushed_appends.pop_front();
-        }
-
-        if let Some(level) = write.required_level() {
-            self.flushed_level = self.flushed_level.max(level);
         }
 
         if let Write::Vote(vote, _) = write {

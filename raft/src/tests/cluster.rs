@@ -558,7 +558,7 @@ async fn follower_does_not_store_a_level_that_it_lacks() {
             "{result:?}"
         );
     }
-    assert_eq!(members[1].raft.stored_format_level(), LEVELS.oldest);
+    assert_eq!(members[1].raft.stored_format_level(), codec::FIRST_LEVEL);
 }
 
 /// Upgrades the nodes to an incompatible version one by one, the leader last.

@@ -33,21 +33,27 @@ pub const SUSPENSION_LEVEL: FormatLevel = 2;
 /// The level of [`Revoke`](crate::command::Command::Revoke), which a join by secret depends on.
 pub const REVOCATION_LEVEL: FormatLevel = 2;
 
-/// The levels at which this build can be a member of a cluster.
+/// The levels at which this build can communicate with other members.
 pub const LEVELS: LevelRange = LevelRange {
-    oldest: 1,
-    newest: 2,
+    oldest: 2,
+    newest: 3,
+};
+
+/// The levels of the data directories and backups that this build opens.
+pub const STORED_LEVELS: LevelRange = LevelRange {
+    oldest: FIRST_LEVEL,
+    newest: LEVELS.newest,
 };
 
 /// Messages between members: Raft RPCs, requests and lease datagrams.
 pub const WIRE: Format = Format {
     name: "wire",
-    versions: &[1, 2],
+    versions: &[2, 3],
 };
 /// The Raft log and its snapshot, and the state in a backup.
 pub const LOG: Format = Format {
     name: "log",
-    versions: &[1, 2],
+    versions: &[1, 2, 3],
 };
 /// The lease record, and the other files in `/run` that pass from one process to the next.
 pub const RECORD: Format = Format {
@@ -335,7 +341,8 @@ mod tests {
             );
             assert!(format.versions.last() <= Some(&LEVELS.newest), "{format:?}");
         }
-        for level in LEVELS.oldest..=LEVELS.newest {
+        assert_eq!(LOG.versions[0], STORED_LEVELS.oldest);
+        for level in STORED_LEVELS.oldest..=STORED_LEVELS.newest {
             assert!(
                 WIRE.version_at(level) >= LOG.version_at(level),
                 "Raft RPCs carry log entries"

@@ -3,7 +3,6 @@
 
 use crate::InstanceName;
 use hamesh_fencing::clock::LeaseInstant;
-use hamesh_state::codec::Since;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -28,7 +27,6 @@ pub struct PeerResources {
     pub phase: Phase,
     /// Whether the director's stops are making progress, and include a unit that may extend its
     /// timeout. The new holder then waits beyond the stop timeouts.
-    #[serde(with = "Since::<2>")]
     pub may_extend_stop: bool,
 }
 

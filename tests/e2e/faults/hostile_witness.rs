@@ -30,7 +30,7 @@ use hamesh_node::cluster::rpc::{
     StoreCommitIndex,
 };
 use hamesh_raft::{LogObserver, Raft, Store};
-use hamesh_state::codec::{FIRST_LEVEL, WIRE};
+use hamesh_state::codec::{FIRST_LEVEL, LEVELS, WIRE};
 use hamesh_state::command::{
     Command, InvitationId, NewMember, NewRevision, NodeId, Outcome, RealServerOverride, Role, Trial,
 };
@@ -542,7 +542,7 @@ impl MeshHandler for Handler {
             };
             let running = RolloutReply::Running(RunningText { text, installed: 0 });
             let response: Response = Ok(Reply::Rollout(Box::new(running)));
-            Ok(WIRE.encode(FIRST_LEVEL, &response))
+            Ok(WIRE.encode(LEVELS.oldest, &response))
         })
     }
 

@@ -1,16 +1,11 @@
 //! The wait that counts from the peer's last sign.
 
 use super::*;
-use hamesh_state::codec::FIRST_LEVEL;
 
 /// The time from the peer's last answer to the takeover.
-fn takeover_time(
-    own_level: FormatLevel,
-    peer_level: FormatLevel,
-    blind_time: Duration,
-) -> Duration {
+fn takeover_time(level: FormatLevel, blind_time: Duration) -> Duration {
     let mut standby = Director::booted(Conditions {
-        stored_level: own_level,
+        level,
         ..ready(first_log(NonVoter))
     });
     let last_sign = standby.now;
@@ -18,7 +13,7 @@ fn takeover_time(
         ping: ping(last_sign),
         has_mandate: true,
         blind_time,
-        stored_level: peer_level,
+        stored_level: level,
     };
     standby.machine.on_pong(last_sign, pong);
 
@@ -29,26 +24,20 @@ fn takeover_time(
 #[test]
 fn wait_counts_from_the_last_sign_only_while_the_peer_is_blind() {
     let wait = short_wait(TTL, TTL);
-    let time = takeover_time(SHORT_WAIT_LEVEL, SHORT_WAIT_LEVEL, TTL / 3);
+    let time = takeover_time(SHORT_WAIT_LEVEL, TTL / 3);
     assert!((wait..wait + PROBE_INTERVAL).contains(&time), "{time:?}");
 
     for blind_time in [PEER_TIMEOUT, Duration::ZERO] {
-        let time = takeover_time(SHORT_WAIT_LEVEL, SHORT_WAIT_LEVEL, blind_time);
+        let time = takeover_time(SHORT_WAIT_LEVEL, blind_time);
         assert!(time >= wait + PEER_TIMEOUT + MAX_ROUND_TRIP, "{time:?}");
     }
 }
 
 #[test]
-fn wait_is_long_until_both_directors_have_stored_the_level() {
-    for (own, peer) in [
-        (SHORT_WAIT_LEVEL, 0),
-        (SHORT_WAIT_LEVEL, FIRST_LEVEL),
-        (FIRST_LEVEL, SHORT_WAIT_LEVEL),
-    ] {
-        let time = takeover_time(own, peer, TTL / 3);
-        let shortest = long_wait(TTL) + PEER_TIMEOUT + MAX_ROUND_TRIP;
-        assert!(time >= shortest, "{own} {peer} {time:?}");
-    }
+fn wait_is_long_at_the_first_format_level() {
+    let time = takeover_time(FIRST_LEVEL, TTL / 3);
+    let shortest = long_wait(TTL) + PEER_TIMEOUT + MAX_ROUND_TRIP;
+    assert!(time >= shortest, "{time:?}");
 }
 
 #[test]

@@ -644,7 +644,7 @@ fn conversion_keeps_all_records() {
     }
 
     for_each_record(dir.path(), |record| {
-        assert_eq!(record[0], LOG.version_at(LEVELS.oldest));
+        assert_eq!(record[0], LOG.version_at(FIRST_LEVEL));
     });
 }
 
@@ -667,7 +667,7 @@ fn file_without_level_is_refused_by_the_version_of_its_records() {
 fn uncommitted_raise_keeps_older_build_from_opening_the_file() {
     let dir = tempfile::tempdir().unwrap();
     let (store, next) = (Store::open(dir.path()).unwrap(), LEVELS.newest + 1);
-    assert_eq!(store.format_level(), LEVELS.oldest);
+    assert_eq!(store.format_level(), FIRST_LEVEL);
     let raise = LogEntry {
         payload: EntryPayload::Command(Command::RaiseFormatLevel(next).into()),
         ..entry(0)

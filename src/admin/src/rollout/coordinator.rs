@@ -309,8 +309,7 @@ impl Rollout {
         let state = self.state();
         let mut names = Vec::new();
         for (node, reply) in replies {
-            let is_settled =
-                reply.is_ok_and(|report| report.settled.is_none_or(|number| number >= revision));
+            let is_settled = reply.is_ok_and(|report| report.settled >= Some(revision));
             if !is_settled {
                 names.push(state.node_name(node));
             }

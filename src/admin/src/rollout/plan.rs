@@ -36,7 +36,6 @@ pub struct Plan {
     /// The text that this node runs.
     pub running: String,
     /// The reachable directors that run another text than the new one.
-    #[serde(default)]
     pub differing_directors: Vec<String>,
     /// The changes on each director, and the VIPs that would move.
     pub effects: Vec<String>,

@@ -64,8 +64,6 @@ pub async fn read_server(
         if node == cluster.node {
             let report = report_server(collector.clone(), node, request.clone()).await;
             report.map_err(|error| error.to_string())
-        } else if cluster.mesh.format_level(node) < GetServer::LEVEL {
-            Err("it is unreachable, or runs an older version".to_owned())
         } else {
             call(collector, node, request.clone()).await
         }

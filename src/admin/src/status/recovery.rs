@@ -5,7 +5,7 @@ use super::snapshot::Snapshot;
 use crate::status::collector::StatusCollector;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use hamesh_state::codec::{LEVELS, LOG};
+use hamesh_state::codec::{LOG, STORED_LEVELS};
 use hamesh_state::command::Role;
 use hamesh_state::state::State;
 use std::time::Duration;
@@ -89,8 +89,8 @@ pub fn import_state(text: &str) -> anyhow::Result<(u64, State)> {
     let (index, state): (u64, State) = LOG.decode(&STANDARD.decode(text)?, text.len())?;
     let level = state.format_level();
     anyhow::ensure!(
-        LEVELS.contains(level),
-        "it has format level {level}, but this binary supports {LEVELS}"
+        STORED_LEVELS.contains(level),
+        "it has format level {level}, but this binary supports {STORED_LEVELS}"
     );
 
     Ok((index, state))

@@ -102,7 +102,6 @@ pub struct ServerCounts {
     /// There is no check or no result.
     pub unknown: usize,
     /// An operator has drained or disabled the server, whatever its checks find.
-    #[serde(default)]
     pub drained: usize,
 }
 

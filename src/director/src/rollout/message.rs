@@ -8,7 +8,6 @@ use super::progress::Progress;
 use crate::{DirectorStatus, InstanceStatus};
 use hamesh_model::address::Mac;
 use hamesh_model::digest::digest_of;
-use hamesh_state::codec::Since;
 use hamesh_state::command::{ConfigDigest, GroupName};
 use hamesh_vrrp::router::StateKind;
 use serde::{Deserialize, Serialize};
@@ -46,10 +45,8 @@ pub struct NodeCheck {
     pub detection_time: Duration,
     /// Describes each external router to which the director would have to leave a VIP, because
     /// their VRRP settings differ.
-    #[serde(with = "Since::<2>")]
     pub incompatible_routers: BTreeSet<String>,
     /// Describes each fault that the text would introduce into a service.
-    #[serde(with = "Since::<2>")]
     pub service_risks: BTreeSet<String>,
 }
 
@@ -132,8 +129,7 @@ pub struct TrialReport {
     pub faults: BTreeMap<String, String>,
     /// A critical problem that the director did not have before the revision.
     pub critical: Option<String>,
-    /// See [`Progress::settled_revision`]. `None` from a build of format level 1.
-    #[serde(with = "Since::<2>")]
+    /// See [`Progress::settled_revision`].
     pub settled: Option<u64>,
 }
 

@@ -17,7 +17,7 @@ use crate::transport::resolver::resolve;
 use crate::transport::{ConnectError, HandlerError};
 use futures_util::future::BoxFuture;
 use hamesh_model::digest::sha256;
-use hamesh_state::codec::{FIRST_LEVEL, HANDSHAKE};
+use hamesh_state::codec::{FIRST_LEVEL, HANDSHAKE, LEVELS};
 use hamesh_state::command::{InvitationId, NewMember, NodeId, Role, WallTime};
 use hamesh_state::state::{Member, State};
 use std::net::SocketAddr;
@@ -180,7 +180,10 @@ fn validate_request(
         return Err(JoinRefusal::UnknownInvitation);
     }
 
-    if !request.levels.contains(state.format_level()) {
+    if !request
+        .levels
+        .contains(state.format_level().max(LEVELS.oldest))
+    {
         return Err(JoinRefusal::UnsupportedLevel {
             level: state.format_level(),
             supported: request.levels,

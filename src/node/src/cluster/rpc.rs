@@ -15,7 +15,7 @@ use hamesh_mesh::transport::{CallError, Mesh, MessageKind};
 use hamesh_model::ipvs::ServiceCounters;
 use hamesh_model::resource::{GetResources, PeerResources, PrepareMove};
 use hamesh_state::address::MeshAddress;
-use hamesh_state::codec::{DecodeError, FormatLevel, Since, WIRE};
+use hamesh_state::codec::{DecodeError, WIRE};
 use hamesh_state::command::{Command, ConfigDigest, NodeId, Outcome};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -119,7 +119,6 @@ requests! {
     Resources(GetResources) -> PeerResources,
     Move(PrepareMove) -> (),
     Store(StoreCommitIndex) -> (),
-    #[serde(deserialize_with = "Since::<2>::require")]
     Server(GetServer) -> ServerReport,
 }
 
@@ -225,11 +224,6 @@ pub struct GetCounters(pub String);
 pub struct GetServer {
     pub service: String,
     pub server: SocketAddr,
-}
-
-impl GetServer {
-    /// The first format level that has this request.
-    pub const LEVEL: FormatLevel = 2;
 }
 
 /// The reply to [`GetServer`].

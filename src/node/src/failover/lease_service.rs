@@ -182,11 +182,6 @@ impl LeaseService {
         self.inputs.cluster.other_epoch()
     }
 
-    /// See [`hamesh_raft::Raft::flushed_format_level`].
-    pub(super) fn flushed_format_level(&self) -> FormatLevel {
-        self.inputs.cluster.raft.flushed_format_level()
-    }
-
     /// Passes a new replicated state to the lease port and the grantor.
     pub(super) fn apply(&mut self, view: &ClusterView) {
         self.select_peers(view);

@@ -6,8 +6,7 @@
 use hamesh_state::codec::{FormatLevel, LEVELS};
 use std::env;
 
-/// The environment variable that passes [`hamesh_raft::Raft::stored_format_level`] to the new
-/// binary's `config check`.
+/// The environment variable that passes the daemon's level to the new binary's `config check`.
 pub const VARIABLE: &str = "HAMESH_FORMAT_VERSION";
 
 /// The exit code of `config check` after a [`FormatError`], and after no other error. Other
@@ -25,8 +24,8 @@ pub enum FormatError {
     )]
     BinaryTooOld(FormatLevel),
     #[error(
-        "the cluster uses format level {0}, but this binary supports {LEVELS}. Upgrade one \
-         release at a time, and run `hamesh upgrade --finalize` after each"
+        "the cluster uses format level {0}, but this binary supports {LEVELS}. Install the \
+         previous release on every node, run `hamesh upgrade --finalize`, and then upgrade again"
     )]
     BinaryTooNew(FormatLevel),
     #[error("{VARIABLE} is `{0}`, which is not a format level")]

@@ -22,6 +22,7 @@ use hamesh_node::cluster::history::Severity;
 use hamesh_node::failover::FailoverError;
 use hamesh_node::host::privsep::{self, FailedCheck, ReloadStep, Request};
 use hamesh_state::address::{DialAddress, MeshAddress};
+use hamesh_state::codec::LEVELS;
 use hamesh_state::command::{GroupName, Role};
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -169,7 +170,9 @@ async fn accept_request(
 
 /// Checks that the binary and the configuration on disk would start and resume this node's leases.
 async fn validate(reloader: &Reloader) -> Result<(), RestartError> {
-    let level = reloader.cluster.raft.stored_format_level();
+    // With older data, this process still communicates at a level that its own binary supports.
+    let stored_level = reloader.cluster.raft.stored_format_level();
+    let level = stored_level.max(LEVELS.oldest);
     let failure = privsep::call(|reply| Request::CheckUpgrade(level, reply)).await?;
     if let Some(failure) = failure {
         return Err(failure.into());

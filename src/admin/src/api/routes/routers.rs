@@ -28,10 +28,8 @@ pub struct RouterList {
     /// The sync groups whose first instance has a priority on this node.
     pub sync_groups: Vec<RouterGroup>,
     /// The scripts that these instances track, by name.
-    #[serde(default)]
     pub scripts: Vec<ScriptStatus>,
     /// The number of the daemon's start. Each start resets the statistics.
-    #[serde(default)]
     pub incarnation: u64,
 }
 
@@ -58,18 +56,15 @@ pub struct RouterEntry {
     /// The primary interface, if `interface` is a virtual MAC device.
     pub parent: Option<String>,
     /// Whether advertisements are sent from `parent`.
-    #[serde(default)]
     pub vmac_xmit_base: bool,
     /// The advertised addresses, followed by the excluded ones.
     pub addresses: Vec<RouterAddress>,
     /// The whole seconds before the second burst of gratuitous ARP.
-    #[serde(default)]
     pub garp_delay_secs: u64,
     /// The last change of `state`, or else the start of the daemon.
-    #[serde(default, serialize_with = "timestamp::serialize")]
+    #[serde(serialize_with = "timestamp::serialize")]
     pub last_transition: Timestamp,
     /// The counters of RFC 2787 that are not 0, with keepalived's names, such as `advert_sent`.
-    #[serde(default)]
     #[schema(value_type = BTreeMap<String, u64>)]
     pub statistics: Statistics,
 }
@@ -90,7 +85,6 @@ pub struct RouterAddress {
     #[schema(value_type = Option<String>)]
     pub broadcast: Option<Ipv4Addr>,
     /// The scope: 0 is global, 253 link and 254 host.
-    #[serde(default)]
     pub scope: u8,
     /// The `label` of an IPv4 address.
     pub label: Option<String>,

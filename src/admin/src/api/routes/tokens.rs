@@ -37,7 +37,6 @@ pub struct TokenStatus {
     /// How many more nodes it admits.
     pub remaining: u32,
     /// Whether it is known to admit a new host now.
-    #[serde(default)]
     pub usable: bool,
     /// Why it is not usable.
     pub reason: Option<String>,
