@@ -22,6 +22,7 @@ pub fn first_member() -> [Command; 2] {
             name: "c".to_owned(),
             epoch: ClusterEpoch::FIRST,
             first_member,
+            tie_breaker: None,
         },
         Command::Register {
             node: NodeId(1),

@@ -104,6 +104,7 @@ impl Fixture {
                 name: "c".to_owned(),
                 epoch,
                 first_member: member,
+                tie_breaker: None,
             });
         } else {
             let (id, expires_at) = (InvitationId(node), Duration::from_secs(9));

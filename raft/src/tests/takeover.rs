@@ -32,6 +32,7 @@ async fn pair() -> (Arc<TestNetwork>, Vec<TestNode>, [FaultyDisk; 2]) {
             address: ([192, 0, 2, 1], 7112).into(),
             key: [0; 32],
         },
+        tie_breaker: None,
     };
     let index = voter.raft.propose(bootstrap).await.unwrap().index;
     learner.wait_for_view(|view| view.applied >= index).await;

@@ -246,6 +246,22 @@ impl GroupDefinition {
 #[display("{_0:016x}")]
 pub struct InvitationId(pub u64);
 
+/// The host that an operator wants to make the tie-breaker.
+#[derive(Clone, Copy, Debug, Display, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum TieBreakerChoice {
+    /// The gateway of the directors.
+    #[display("at the gateway")]
+    Gateway,
+    /// The host with this address.
+    Address(IpAddr),
+}
+
+impl From<Option<IpAddr>> for TieBreakerChoice {
+    fn from(address: Option<IpAddr>) -> Self {
+        address.map_or(Self::Gateway, Self::Address)
+    }
+}
+
 /// A node that is being added to the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct NewMember {
@@ -276,6 +292,9 @@ pub enum Command {
         epoch: ClusterEpoch,
         /// Receives node ID 1.
         first_member: NewMember,
+        /// See [`crate::state::State::pending_tie_breaker`].
+        #[serde(default, with = "crate::codec::Since::<3>")]
+        tie_breaker: Option<TieBreakerChoice>,
     },
     /// Creates an invitation.
     Invite {

@@ -299,6 +299,7 @@ mod tests {
                     name: "c".to_owned(),
                     epoch,
                     first_member: member,
+                    tie_breaker: None,
                 });
                 continue;
             }

@@ -112,6 +112,7 @@ impl Log {
             name: "c".to_owned(),
             epoch,
             first_member,
+            tie_breaker: None,
         });
         for (node, name, key) in [(2, "lb2", 2), (3, "lb3", 3)] {
             log.invite(node);

@@ -7,6 +7,7 @@ use hamesh_kernel::neighbour::NeighbourTables;
 use hamesh_kernel::socket::LanSearch;
 use hamesh_model::address::Mac;
 use hamesh_state::address::Family;
+use hamesh_state::command::TieBreakerChoice;
 use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;
@@ -84,7 +85,7 @@ pub struct MemberAddresses {
 /// `new_search` has the arguments of [`LanSearch::new`].
 pub async fn choose_tie_breaker(
     config: &Config,
-    requested: Option<IpAddr>,
+    choice: TieBreakerChoice,
     members: &MemberAddresses,
     new_search: impl FnOnce(&str, IpAddr) -> LanSearch,
 ) -> Result<IpAddr, TieBreakerError> {
@@ -98,9 +99,9 @@ pub async fn choose_tie_breaker(
     }
 
     let vips = config.vips();
-    let address = match requested {
-        Some(address) => address,
-        None => find_gateway(&instances, &vips).await?,
+    let address = match choice {
+        TieBreakerChoice::Address(address) => address,
+        TieBreakerChoice::Gateway => find_gateway(&instances, &vips).await?,
     };
 
     let own_addresses = spawn_blocking(|| Disk.interface_addresses())

@@ -142,7 +142,12 @@ impl MigrateArgs {
         if let Some(token) = join_token {
             provision::join_cluster(config, token, LeasePort::Require)?;
         } else if creates_cluster {
-            provision::create_cluster(&config.node, self.name.as_deref(), generate_cluster_id()?)?;
+            provision::create_cluster(
+                &config.node,
+                self.name.as_deref(),
+                generate_cluster_id()?,
+                None,
+            )?;
         }
 
         // The record of an earlier attempt describes the original state, so it is kept.
@@ -370,7 +375,7 @@ fn check_tie_breaker(
         ..MemberAddresses::default()
     };
 
-    let choice = choose_tie_breaker(config, address, &members, LanSearch::new);
+    let choice = choose_tie_breaker(config, address.into(), &members, LanSearch::new);
     match block_on(choice)? {
         Ok(_) => Ok(()),
         Err(error) => Err(refuse_pair(format!(

@@ -20,7 +20,7 @@ use hamesh_mesh::pki::identity::{Identity, IdentityError, ensure_not_member};
 use hamesh_model::digest::sha256;
 use hamesh_node::host::allow_list::list_items;
 use hamesh_process::daemon::data_dir::DataDir;
-use hamesh_state::command::{ClusterId, Role};
+use hamesh_state::command::{ClusterId, Role, TieBreakerChoice};
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -203,7 +203,12 @@ fn check_promise(node: &NodeConfig, cluster: ClusterId) -> Result<(), Failure> {
 }
 
 /// Creates the CA of a new cluster and this node's identity.
-pub fn create_cluster(node: &NodeConfig, name: Option<&str>, id: ClusterId) -> Result<(), Failure> {
+pub fn create_cluster(
+    node: &NodeConfig,
+    name: Option<&str>,
+    id: ClusterId,
+    tie_breaker: Option<TieBreakerChoice>,
+) -> Result<(), Failure> {
     check_promise(node, id)?;
     if node.role == Role::Witness {
         let reason = "a witness cannot create a cluster, because it must not have the CA key. \
@@ -215,7 +220,7 @@ pub fn create_cluster(node: &NodeConfig, name: Option<&str>, id: ClusterId) -> R
     let name = name.unwrap_or(DEFAULT_CLUSTER_NAME);
     DataDir::enter(&node.data_dir, |data_dir| {
         // The identity comes last, because it marks the command as complete.
-        data_dir.request_bootstrap()?;
+        data_dir.request_bootstrap(tie_breaker)?;
         anyhow::Ok(Identity::bootstrap_with_id(
             data_dir.path(),
             &node.name,

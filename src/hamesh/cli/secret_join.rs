@@ -284,14 +284,13 @@ impl SecretJoin<'_> {
 
         let node = &file.config.node;
         self.store_secret(&node.data_dir)?;
-        DataDir::enter(&node.data_dir, |data_dir| {
-            if let (Some(Choice::TieBreaker(address)), 2) = (self.pair, self.peers.len()) {
-                data_dir.request_tie_breaker(address)?;
-            }
-            data_dir.request_clock_tokens()
-        })?;
+        DataDir::enter(&node.data_dir, DataDir::request_clock_tokens)?;
 
-        provision::create_cluster(node, self.cluster.name.as_deref(), id)?;
+        let tie_breaker = match self.pair {
+            Some(Choice::TieBreaker(address)) if self.peers.len() == 2 => Some(address.into()),
+            Some(_) | None => None,
+        };
+        provision::create_cluster(node, self.cluster.name.as_deref(), id, tie_breaker)?;
         Ok(Attempt::Done)
     }
 }

@@ -105,7 +105,7 @@ impl InitArgs {
         file.derive_lease(is_member)?;
         file.save()?;
         if !is_member {
-            provision::create_cluster(&file.config.node, name, generate_cluster_id()?)?;
+            provision::create_cluster(&file.config.node, name, generate_cluster_id()?, None)?;
         }
 
         Ok(file.config)
@@ -136,7 +136,7 @@ fn init_with_config(path: &Path, name: Option<&str>) -> Result<(), Failure> {
         file.save()?;
 
         let node = &file.config.node;
-        provision::create_cluster(node, name, generate_cluster_id()?)?;
+        provision::create_cluster(node, name, generate_cluster_id()?, None)?;
         println!("its CA and identity are in {}", node.data_dir.display());
     }
 

@@ -313,6 +313,7 @@ fn initial_disk(env: &mut Environment, ids: &[NodeId], voters: usize) -> Disk {
                 name: "sim".to_owned(),
                 epoch,
                 first_member: member,
+                tie_breaker: None,
             });
         } else {
             let (invitation, expires_at) = (InvitationId(id.0), Duration::from_secs(1));

@@ -12,7 +12,8 @@ impl State {
                 name,
                 epoch,
                 first_member,
-            } => self.bootstrap(*cluster, name, *epoch, first_member),
+                tie_breaker,
+            } => self.bootstrap(*cluster, name, *epoch, first_member, *tie_breaker),
             &Command::Invite {
                 id,
                 secret_hash,

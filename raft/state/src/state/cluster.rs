@@ -4,7 +4,9 @@ use super::error::{CommandError, Result};
 use super::releases::Releases;
 use super::types::{Cluster, State};
 use crate::codec::{FIRST_LEVEL, FormatLevel, SUSPENSION_LEVEL};
-use crate::command::{ClusterEpoch, ClusterId, FencingToken, NewMember, NodeId, Outcome};
+use crate::command::{
+    ClusterEpoch, ClusterId, FencingToken, NewMember, NodeId, Outcome, TieBreakerChoice,
+};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// No epoch begins above this, so that tokens cannot overflow.
@@ -115,6 +117,7 @@ impl State {
         name: &str,
         epoch: ClusterEpoch,
         first_member: &NewMember,
+        tie_breaker: Option<TieBreakerChoice>,
     ) -> Result {
         if let Some(cluster) = &self.cluster {
             return Err(CommandError::ClusterExists {
@@ -123,6 +126,7 @@ impl State {
         }
 
         self.cluster = Some(Cluster::new(id, name.to_owned(), epoch));
+        self.founding_tie_breaker = tie_breaker;
         Ok(Outcome::Joined(self.add_member(first_member)))
     }
 

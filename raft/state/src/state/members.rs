@@ -3,7 +3,7 @@
 use super::error::{CommandError, Result};
 use super::types::{Member, State};
 use crate::address::MeshAddress;
-use crate::command::{Leadership, NewMember, NodeId, Outcome, Role};
+use crate::command::{Leadership, NewMember, NodeId, Outcome, Role, TieBreakerChoice};
 use crate::setting::{KeyHash, SettingId};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -66,12 +66,25 @@ impl State {
         self.is_pair().then_some(address)
     }
 
-    /// The operator's choice of a tie-breaker, even if it is suspended or has no effect.
+    /// The address of the tie-breaker, even if it is suspended or has no effect.
     pub fn chosen_tie_breaker(&self) -> Option<IpAddr> {
         self.tie_breaker.or(self.suspended_tie_breaker)
     }
 
+    /// The tie-breaker that comes into force once both directors of a pair have tested it. It was
+    /// chosen at the founding, or a recovery has suspended it.
+    pub fn pending_tie_breaker(&self) -> Option<TieBreakerChoice> {
+        let suspended = self.suspended_tie_breaker.map(TieBreakerChoice::Address);
+        suspended.or(self.founding_tie_breaker)
+    }
+
+    /// Whether a tie-breaker is set or pending.
+    pub fn has_tie_breaker(&self) -> bool {
+        self.tie_breaker.is_some() || self.pending_tie_breaker().is_some()
+    }
+
     pub(super) fn set_tie_breaker(&mut self, address: Option<IpAddr>) {
+        self.founding_tie_breaker = None;
         self.tie_breaker = address;
         self.suspended_tie_breaker = None;
     }

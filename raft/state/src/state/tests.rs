@@ -41,6 +41,7 @@ impl Log {
             name: "c".to_owned(),
             epoch,
             first_member: member("lb1"),
+            tie_breaker: None,
         });
         let (id, role, expires_at) = (InvitationId(1), Role::Director, Duration::from_secs(9));
         log.apply(&Command::Invite {
@@ -1281,4 +1282,18 @@ fn recovery_suspends_the_tie_breaker_until_the_next_choice() {
 
     state.set_tie_breaker(None);
     assert_eq!(state.chosen_tie_breaker(), None);
+}
+
+#[test]
+fn founding_choice_is_pending_until_the_next_choice() {
+    let epoch = ClusterEpoch::FIRST.next(100, Duration::ZERO);
+    let mut log = Log::new();
+    log.state.founding_tie_breaker = Some(crate::command::TieBreakerChoice::Gateway);
+    assert_eq!(log.state.active_tie_breaker(), None);
+
+    let recovered = log.state.recovered(NodeId(2), &[].into(), epoch).unwrap();
+    assert!(recovered.pending_tie_breaker().is_some());
+
+    log.apply(&Command::SetTieBreaker { address: None });
+    assert!(!log.state.has_tie_breaker());
 }

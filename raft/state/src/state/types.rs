@@ -7,7 +7,8 @@ use crate::cause::{FenceCause, ReleaseCause};
 use crate::codec::FormatLevel;
 use crate::command::{
     ClusterEpoch, ClusterId, FencingToken, GateId, GroupDefinition, GroupName, InvitationId,
-    LogOrigin, NewMember, NodeId, RealServerOverride, Role, SessionId, TokenPins, WallTime,
+    LogOrigin, NewMember, NodeId, RealServerOverride, Role, SessionId, TieBreakerChoice, TokenPins,
+    WallTime,
 };
 use crate::pool::Pool;
 use crate::setting::{Provenance, Revocations, SettingId};
@@ -47,6 +48,9 @@ pub struct State {
     /// tested it.
     #[serde(default, with = "crate::codec::Since::<2>")]
     pub suspended_tie_breaker: Option<IpAddr>,
+    /// The tie-breaker that was chosen at the founding, until the first [`Command::SetTieBreaker`].
+    #[serde(default, with = "crate::codec::Since::<3>")]
+    pub(super) founding_tie_breaker: Option<TieBreakerChoice>,
     /// The settings that an operator has ever changed.
     pub(super) provenance: Arc<BTreeMap<SettingId, Provenance>>,
     pub(super) revocations: Arc<Revocations>,

@@ -256,6 +256,7 @@ impl TestCluster {
             name: "test".to_owned(),
             epoch: ClusterEpoch::FIRST,
             first_member: new_member(LB1),
+            tie_breaker: None,
         });
 
         let invitation = InvitationId(1);

@@ -129,7 +129,7 @@ fn would_form_bare_pair(request: &JoinRequest, state: &State) -> bool {
     let mut roles: Vec<_> = others.map(|member| member.role).collect();
     roles.push(request.role);
 
-    roles == [Role::Director; 2] && state.chosen_tie_breaker().is_none()
+    roles == [Role::Director; 2] && !state.has_tie_breaker()
 }
 
 /// Checks the invitation, and then the name and addresses of the requesting node. Returns the hash
@@ -336,7 +336,7 @@ async fn add_member(
         log_origin: cluster.log_origin,
         epoch: cluster.epoch,
         members: peers(&state),
-        has_tie_breaker: state.chosen_tie_breaker().is_some(),
+        has_tie_breaker: state.has_tie_breaker(),
         is_replacement: namesake.is_some_and(|previous| previous != node),
     })
 }

@@ -182,6 +182,7 @@ impl Fixture {
             name: "edge".into(),
             epoch: cluster.epoch,
             first_member: director("lb1", listen, key),
+            tie_breaker: None,
         });
         let mesh = Mesh::bind(
             &listen.into(),

@@ -88,6 +88,7 @@ mod tests {
             name: String::new(),
             epoch: ClusterEpoch::FIRST,
             first_member,
+            tie_breaker: None,
         };
         let mut state = State::default();
         state.apply(1, Leadership::default(), &bootstrap);

@@ -16,7 +16,9 @@ use hamesh_raft::{BootstrapError, ProposeError, Raft};
 use hamesh_state::ClusterView;
 use hamesh_state::address::MeshAddress;
 use hamesh_state::codec::LEVELS;
-use hamesh_state::command::{ClusterEpoch, Command, FencingToken, NewMember, NodeId, Outcome};
+use hamesh_state::command::{
+    ClusterEpoch, Command, FencingToken, NewMember, NodeId, Outcome, TieBreakerChoice,
+};
 use hamesh_state::rejoin::Demotion;
 use hamesh_state::state::State;
 use std::time::Duration;
@@ -38,6 +40,7 @@ pub async fn bootstrap(
     raft: &Raft,
     identity: &Identity,
     config: &NodeConfig,
+    tie_breaker: Option<TieBreakerChoice>,
 ) -> Result<(), ProposeError> {
     if let Err(BootstrapError::Stopped(error)) = raft.bootstrap().await {
         return Err(error.into());
@@ -55,6 +58,7 @@ pub async fn bootstrap(
             address: config.address.clone(),
             key: identity.credentials().key.hash(),
         },
+        tie_breaker,
     };
 
     // The format level comes first, because it determines which fields later entries can store.

@@ -23,7 +23,7 @@ pub(super) fn find_affected_peer(
     let Command::Join { member, .. } = command else {
         return None;
     };
-    if state.chosen_tie_breaker().is_none() || state.member_named(&member.name).is_some() {
+    if !state.has_tie_breaker() || state.member_named(&member.name).is_some() {
         return None;
     }
 

@@ -196,7 +196,8 @@ impl Cluster {
             return Ok(());
         }
 
-        registration::bootstrap(&self.handle.raft, &self.identity, config)
+        let tie_breaker = data_dir.founding_tie_breaker()?;
+        registration::bootstrap(&self.handle.raft, &self.identity, config, tie_breaker)
             .await
             .context("cannot bootstrap the cluster")?;
 

@@ -8,13 +8,12 @@ use hamesh_mesh::pki::identity::{Identity, NodeRecord, RECORD_FILE, read_members
 use hamesh_node::host::privsep;
 use hamesh_raft::{Store, StoreError, store};
 use hamesh_state::LogFault;
-use hamesh_state::command::NodeId;
+use hamesh_state::command::{NodeId, TieBreakerChoice};
 use hamesh_state::state::State;
 use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::fs::{self, File};
 use std::io;
-use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 /// A corrupt Raft log is kept under this name.
@@ -33,7 +32,7 @@ const MARKER_MODE: u32 = 0o600;
 /// | `.probe` | Exists for an instant, to test the directory | `hamesh_raft::store` |
 /// | `raft.redb.damaged` | The last corrupt log | This type |
 /// | `bootstrap`, `recover`, `refused`, `leave` | See `Marker` | This type |
-/// | `out-of-service`, `clock-tokens`, `tie-breaker` | See `Marker` | This type |
+/// | `out-of-service`, `clock-tokens` | See `Marker` | This type |
 /// | `join.secret`, `promise` | The state of a join by secret | `hamesh_mesh::join::secret` |
 /// | `power-fencing.json` | The state of power fencing | `hamesh_node::cluster::power_fencing` |
 /// | `events.jsonl` | The event history | `hamesh_node::cluster::history` |
@@ -50,12 +49,11 @@ pub struct DataDir {
 /// A file that passes a decision to another process.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Marker {
-    /// Exists from `hamesh init` until the first log entries are written.
+    /// Exists from `hamesh init` until the first log entries are written. Contains their
+    /// [`TieBreakerChoice`] as JSON, if there is one.
     Bootstrap,
     /// Accompanies [`Self::Bootstrap`] if the fencing tokens must begin at the clock.
     ClockTokens,
-    /// Exists until a new pair has its tie-breaker. Contains the address, unless that is the default.
-    TieBreaker,
     /// Requests a forced recovery. Contains the names of the members to exclude, one per line.
     Recover,
     /// Contains the reason for a permanent refusal of this directory, for example as a clone.
@@ -72,7 +70,6 @@ impl Marker {
         match self {
             Self::Bootstrap => "bootstrap",
             Self::ClockTokens => "clock-tokens",
-            Self::TieBreaker => "tie-breaker",
             Self::Recover => "recover",
             Self::Refused => "refused",
             Self::Leave => "leave",
@@ -171,36 +168,33 @@ impl DataDir {
     }
 
     /// Makes the next start create a new cluster.
-    pub fn request_bootstrap(&self) -> Result<()> {
+    pub fn request_bootstrap(&self, tie_breaker: Option<TieBreakerChoice>) -> Result<()> {
         create_private_directory(&self.path)
             .with_context(|| format!("cannot create {}", self.path.display()))?;
 
-        Ok(self.write(Marker::Bootstrap, "")?)
+        let text = tie_breaker
+            .as_ref()
+            .map(serde_json::to_string)
+            .transpose()?;
+        Ok(self.write(Marker::Bootstrap, &text.unwrap_or_default())?)
+    }
+
+    /// Returns the argument of [`Self::request_bootstrap`].
+    pub(super) fn founding_tie_breaker(&self) -> Result<Option<TieBreakerChoice>> {
+        let marker = self.path_of(Marker::Bootstrap);
+        let context = || format!("cannot read {}", marker.display());
+
+        let text = read_limited(&marker).with_context(context)?;
+        if text.is_empty() {
+            return Ok(None);
+        }
+        serde_json::from_str(&text).with_context(context)
     }
 
     /// Makes the fencing tokens of the new cluster begin at the clock. They then exceed those of an
     /// earlier cluster on the same hosts.
     pub fn request_clock_tokens(&self) -> io::Result<()> {
         self.write(Marker::ClockTokens, "")
-    }
-
-    /// Makes the daemon set a tie-breaker once the second director has joined. An `address` of `None`
-    /// selects the gateway.
-    pub fn request_tie_breaker(&self, address: Option<IpAddr>) -> io::Result<()> {
-        let text = address.map(|address| address.to_string());
-        self.write(Marker::TieBreaker, &text.unwrap_or_default())
-    }
-
-    /// Passes the address of [`Self::request_tie_breaker`] to `adopt`, and then ends the request.
-    pub(super) async fn finish_tie_breaker_request(&self, adopt: impl AsyncFnOnce(Option<IpAddr>)) {
-        let Ok(text) = read_limited(&self.path_of(Marker::TieBreaker)) else {
-            return;
-        };
-
-        adopt(text.parse().ok()).await;
-        if let Err(error) = self.remove_durably(Marker::TieBreaker) {
-            tracing::warn!(%error, "cannot end the request for a tie-breaker");
-        }
     }
 
     /// Creates the directory, and keeps other commands from joining in it while the file is open.

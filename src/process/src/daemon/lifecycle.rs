@@ -395,18 +395,12 @@ impl Daemon {
         let membership_task = tokio::spawn(membership.clone().run());
         let lease_thread_exit = tokio::spawn(lease_thread_exit);
         let address_change = admin_thread.spawn(listen.wait_for_change(config.clone()));
-        let data_dir = DataDir::new(&initial.node.data_dir);
         let reload_task = admin_thread.spawn(async move {
-            let tie_breaker = async {
-                let adopt = async |address| commands.adopt_tie_breaker(address).await;
-                data_dir.finish_tie_breaker_request(adopt).await;
-                commands.resume_tie_breaker().await;
-            };
             tokio::join!(
                 reload_loop,
                 hangup_loop,
                 rollout::run(&rollout),
-                tie_breaker
+                commands.set_pending_tie_breakers()
             );
         });
 

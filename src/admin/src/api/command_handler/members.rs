@@ -123,8 +123,8 @@ impl CommandHandler {
         }
 
         let is_director = self.cluster.state().has_role(node, Role::Director);
-        let has_takeovers = self.cluster.state().chosen_tie_breaker().is_some()
-            || self.config.borrow().power_fencing.is_some();
+        let has_takeovers =
+            self.cluster.state().has_tie_breaker() || self.config.borrow().power_fencing.is_some();
         let could_serve_alone = is_director && has_takeovers;
 
         // This comes first, because it has no effect while the name belongs to a member.

@@ -8,7 +8,7 @@ use crate::tie_breaker_choice::{MemberAddresses, TieBreakerError, choose_tie_bre
 use hamesh_fencing::tie_breaker::SplitRisk;
 use hamesh_node::cluster::durability::store_on_directors;
 use hamesh_node::cluster::rpc::{self, RehearseTieBreaker};
-use hamesh_state::command::{Command, NodeId};
+use hamesh_state::command::{Command, NodeId, TieBreakerChoice};
 use hamesh_state::setting::SettingId;
 use hamesh_state::state::State;
 use std::net::IpAddr;
@@ -17,14 +17,10 @@ use tokio::time::sleep;
 
 /// Outlasts all attempts of a rehearsal with the longest lease.
 const REHEARSAL_TIMEOUT: Duration = Duration::from_secs(22);
-/// How often a director checks whether a tie-breaker that is not in force can be tested.
-const RESUMPTION_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The time from a failed test of a suspended tie-breaker to the next.
-const RESUMPTION_RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// The number of failed tests after which a new pair stays without its tie-breaker. Later attempts
-/// could overrule `hamesh pair none`.
-const ADOPTION_ATTEMPTS: usize = 4;
-const ADOPTION_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// How often a director checks whether a pending tie-breaker can be tested.
+const PENDING_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The time from a failed test of a pending tie-breaker to the next.
+const PENDING_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 impl CommandHandler {
     /// Makes `requested` the tie-breaker, or the default choice if it is `None`.
@@ -34,10 +30,7 @@ impl CommandHandler {
         force: bool,
     ) -> Result<String, AdminError> {
         let snapshot = self.collector.snapshot().await;
-        let members = collect_member_addresses(&snapshot);
-        let new_search =
-            |interface: &str, source| self.collector.failover.search(interface, source);
-        let address = choose_tie_breaker(&snapshot.config, requested, &members, new_search).await?;
+        let address = self.find_tie_breaker(&snapshot, requested.into()).await?;
 
         // Without a connected peer, the status shows the result once there is one.
         let is_connected = |peer: &NodeId| {
@@ -60,6 +53,18 @@ impl CommandHandler {
             output += &format!("\nNote: {}", catalogue::tie_breaker_risk(address, risk));
         }
         Ok(output)
+    }
+
+    /// Returns the address of `choice`, if that host qualifies and answers.
+    async fn find_tie_breaker(
+        &self,
+        snapshot: &Snapshot,
+        choice: TieBreakerChoice,
+    ) -> Result<IpAddr, TieBreakerError> {
+        let members = collect_member_addresses(snapshot);
+        let new_search =
+            |interface: &str, source| self.collector.failover.search(interface, source);
+        choose_tie_breaker(&snapshot.config, choice, &members, new_search).await
     }
 
     /// Rehearses a takeover with `address` on both directors at once, and returns any risk.
@@ -115,7 +120,7 @@ impl CommandHandler {
         let snapshot = self.collector.snapshot().await;
         let is_disputed = snapshot.state.has_lost_setting(&SettingId::TieBreaker);
         let is_set =
-            |state: &State| state.tie_breaker == address && state.suspended_tie_breaker.is_none();
+            |state: &State| state.tie_breaker == address && state.pending_tie_breaker().is_none();
         if is_set(&snapshot.state) && self.cluster.is_state_stored() && !is_disputed {
             return Ok(());
         }
@@ -134,70 +139,27 @@ impl CommandHandler {
     }
 }
 
-/// The tie-breaker of a pair that is founded with a secret.
+/// The tie-breaker of a pair that has just been founded or recovered.
 impl CommandHandler {
-    /// Runs [`Self::set_tie_breaker`] once the second director is connected, unless an operator has
-    /// made a choice by then.
-    pub async fn adopt_tie_breaker(&self, requested: Option<IpAddr>) {
-        let mut failures = 0;
-        while failures < ADOPTION_ATTEMPTS {
-            let mut views = self.cluster.raft.view();
-            let has_peer = views.wait_for(|view| view.state.members.len() > 1);
-            if has_peer.await.is_err() {
-                return;
-            }
-
-            let snapshot = self.collector.snapshot().await;
-            let is_chosen = snapshot.state.chosen_tie_breaker().is_some()
-                || snapshot.config.power_fencing.is_some();
-            let Some(peer) = snapshot
-                .state
-                .peer_of(snapshot.local)
-                .filter(|_| !is_chosen)
-            else {
-                return;
-            };
-            if !can_rehearse_with(&snapshot, peer) {
-                sleep(RESUMPTION_POLL_INTERVAL).await;
-                continue;
-            }
-
-            let force = false;
-            let Err(error) = self.set_tie_breaker(requested, force).await else {
-                store_on_directors(&self.cluster).await;
-                return;
-            };
-            tracing::warn!(%error, "cannot set the tie-breaker of the new pair");
-            failures += 1;
-            sleep(ADOPTION_RETRY_INTERVAL).await;
-        }
-    }
-}
-
-fn can_rehearse_with(snapshot: &Snapshot, peer: NodeId) -> bool {
-    snapshot.participants.nodes.contains(&peer) && snapshot.failover.lease_peers.contains(&peer)
-}
-
-/// The return of the tie-breaker after a forced recovery.
-impl CommandHandler {
-    /// Puts a suspended tie-breaker back in force once both directors have passed a rehearsal.
-    pub async fn resume_tie_breaker(&self) {
+    /// Puts each [`State::pending_tie_breaker`] into force once both directors have passed a
+    /// rehearsal. Returns when Raft has stopped.
+    pub async fn set_pending_tie_breakers(&self) {
         let mut views = self.cluster.raft.view();
-        let is_due = |state: &State| state.suspended_tie_breaker.is_some() && state.is_pair();
+        let is_due = |state: &State| state.pending_tie_breaker().is_some() && state.is_pair();
 
         while views.wait_for(|view| is_due(&view.state)).await.is_ok() {
-            if let Err(error) = self.try_resumption().await {
-                tracing::warn!(%error, "the tie-breaker stays suspended");
-                sleep(RESUMPTION_RETRY_INTERVAL).await;
+            if let Err(error) = self.try_pending_tie_breaker().await {
+                tracing::warn!(%error, "the tie-breaker is not in force yet");
+                sleep(PENDING_RETRY_INTERVAL).await;
             }
-            sleep(RESUMPTION_POLL_INTERVAL).await;
+            sleep(PENDING_POLL_INTERVAL).await;
         }
     }
 
     /// Does nothing unless this node leads, and its peer is connected.
-    async fn try_resumption(&self) -> Result<(), AdminError> {
+    async fn try_pending_tie_breaker(&self) -> Result<(), AdminError> {
         let snapshot = self.collector.snapshot().await;
-        let Some(address) = snapshot.state.suspended_tie_breaker else {
+        let Some(choice) = snapshot.state.pending_tie_breaker() else {
             return Ok(());
         };
         let Some(peer) = snapshot.state.peer_of(snapshot.local) else {
@@ -209,17 +171,27 @@ impl CommandHandler {
             return Ok(());
         }
 
+        let address = match snapshot.state.suspended_tie_breaker {
+            Some(address) => address,
+            // A tie-breaker would turn power fencing off.
+            None if snapshot.config.power_fencing.is_some() => return Ok(()),
+            None => self.find_tie_breaker(&snapshot, choice).await?,
+        };
         self.rehearse_tie_breaker(&snapshot, peer, address).await?;
 
         // An operator may have made another choice during the rehearsal.
-        if self.cluster.state().suspended_tie_breaker == Some(address) {
+        if self.cluster.state().pending_tie_breaker() == Some(choice) {
             let force = false;
             self.replace_tie_breaker(Some(address), force).await?;
             store_on_directors(&self.cluster).await;
-            tracing::info!(%address, "the tie-breaker is in force again");
+            tracing::info!(%address, "the tie-breaker is in force");
         }
         Ok(())
     }
+}
+
+fn can_rehearse_with(snapshot: &Snapshot, peer: NodeId) -> bool {
+    snapshot.participants.nodes.contains(&peer) && snapshot.failover.lease_peers.contains(&peer)
 }
 
 /// Collects the members' own IP and MAC addresses, which cannot serve as a tie-breaker.

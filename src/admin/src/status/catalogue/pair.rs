@@ -5,6 +5,8 @@ use super::occurrence::{Occurrence, Recording, Subject};
 use crate::tie_breaker_choice::defect_advice;
 use hamesh_fencing::tie_breaker::{Defect, SplitRisk};
 use hamesh_node::problem::{ProblemCode, Severity, Subcode};
+use hamesh_state::command::TieBreakerChoice;
+use std::fmt::Display;
 use std::net::IpAddr;
 
 /// Why a director with a tie-breaker does not take over from its peer.
@@ -127,20 +129,25 @@ pub fn tie_breaker_untested(address: IpAddr) -> Occurrence {
         .recording(Recording::Takeover)
 }
 
-pub fn tie_breaker_suspended(address: IpAddr) -> Occurrence {
+/// `is_suspended` is false for a tie-breaker that has never been in force.
+pub fn tie_breaker_pending(choice: TieBreakerChoice, is_suspended: bool) -> Occurrence {
+    let state = if is_suspended {
+        "is suspended after a recovery"
+    } else {
+        "has not passed its first test"
+    };
     let message = format!(
-        "the tie-breaker {address} is suspended after a recovery, so the failure of the only \
-         voter takes all VIPs down"
+        "the tie-breaker {choice} {state}, so the failure of the only voter takes all VIPs down"
     );
-    tie_breaker_not_ready(address, message).advice(
-        "It returns by itself once both directors are connected and have tested it. If it \
-         is gone, choose again with `hamesh pair`",
+    tie_breaker_not_ready(choice, message).advice(
+        "It comes into force by itself once both directors are connected and have tested it. \
+         `hamesh pair tie-breaker [ADDRESS]` shows why a test fails, or chooses another host",
     )
 }
 
-fn tie_breaker_not_ready(address: IpAddr, message: String) -> Occurrence {
+fn tie_breaker_not_ready(host: impl Display, message: String) -> Occurrence {
     Occurrence::warning(ProblemCode::TieBreakerNotReady, message)
-        .resolution(format!("the tie-breaker {address} has passed its test"))
+        .resolution(format!("the tie-breaker {host} has passed its test"))
 }
 
 pub fn tie_breaker_risk(address: IpAddr, risk: SplitRisk) -> Occurrence {

@@ -96,10 +96,12 @@ pub(super) fn check_voters(snapshot: &Snapshot, problems: &mut ProblemSet) {
 
     if snapshot.voters.len() < MIN_REDUNDANT_VOTERS {
         let state = &snapshot.state;
-        if let Some(address) = state.suspended_tie_breaker
+        if let Some(choice) = state.pending_tie_breaker()
             && state.is_pair()
+            && snapshot.guarantee() == Guarantee::Quorum
         {
-            problems.add(catalogue::tie_breaker_suspended(address));
+            let is_suspended = state.suspended_tie_breaker.is_some();
+            problems.add(catalogue::tie_breaker_pending(choice, is_suspended));
         } else if snapshot.guarantee() == Guarantee::Quorum && !snapshot.is_first_migrated() {
             problems.add(catalogue::too_few_voters(
                 state.members.len(),

@@ -67,6 +67,7 @@ mod tests {
                 address: SocketAddr::from(([10, 0, 0, 1], 7112)).into(),
                 key: [1; 32],
             },
+            tie_breaker: None,
         };
         let mut commands = vec![Command::RaiseFormatLevel(REVOCATION_LEVEL), bootstrap];
         commands.extend(digests.iter().copied().map(Command::Revoke));

@@ -70,6 +70,7 @@ impl Cluster {
             name: String::new(),
             epoch,
             first_member,
+            tie_breaker: None,
         });
         let (role, expires_at) = (Role::Director, Duration::MAX);
         cluster.apply(Command::Invite {
