@@ -102,6 +102,8 @@ pub struct ServerCounts {
     /// There is no check or no result.
     pub unknown: usize,
     /// An operator has drained or disabled the server, whatever its checks find.
+    // `hamesh upgrade` must read the status of a daemon of format level 1 in order to refuse it.
+    #[serde(default)]
     pub drained: usize,
 }
 
