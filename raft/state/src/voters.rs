@@ -39,13 +39,16 @@ pub fn next(
     let member_voters = voters & &members;
     let mut kept = &member_voters - &nodes.failed;
 
-    // A stopped voter could make another rack critical, which nodes in three racks can prevent.
+    // A stopped voter leaves the quorum one failure from its end, which a spare can prevent. It
+    // could also make another rack critical, which nodes in three racks can prevent.
     let mut candidates = &nodes.ready & &members;
     let racks: BTreeSet<_> = candidates
         .iter()
         .map(|node| &state.members[node].rack)
         .collect();
-    if racks.len() >= MIN_REDUNDANT_VOTERS {
+    let has_spare = !candidates.is_subset(voters);
+    let is_single_stop = voters.difference(&candidates).count() == 1;
+    if (has_spare && is_single_stop) || racks.len() >= MIN_REDUNDANT_VOTERS {
         kept.retain(|node| *node == leader || !state.members[node].stopping);
     }
 
@@ -584,7 +587,33 @@ mod tests {
     }
 
     #[test]
-    fn stopped_voter_is_replaced_at_once_only_if_three_racks_remain() {
+    fn spare_replaces_a_stopped_voter_at_once_unless_another_stops_too() {
+        let stop = |state: &mut State, node| {
+            state.members.get_mut(&NodeId(node)).unwrap().stopping = true;
+        };
+
+        let mut four = running(&[Director; 4]);
+        assert_eq!(next(&four, &[1, 2, 3], &ready(&[1, 2, 4]), 1), None);
+        stop(&mut four, 3);
+        assert_eq!(next(&four, &[1, 2, 3], &ready(&[1, 2]), 1), None);
+        assert_eq!(
+            next(&four, &[1, 2, 3], &ready(&[1, 2, 4]), 1),
+            Some(set(&[1, 2, 4]))
+        );
+
+        let mut six = running(&[Director; 6]);
+        let voters = [1, 2, 3, 4, 5];
+        stop(&mut six, 5);
+        assert_eq!(
+            next(&six, &voters, &ready(&[1, 2, 3, 4, 6]), 1),
+            Some(set(&[1, 2, 3, 4, 6]))
+        );
+        stop(&mut six, 4);
+        assert_eq!(next(&six, &voters, &ready(&[1, 2, 3, 6]), 1), None);
+    }
+
+    #[test]
+    fn without_a_spare_a_stopped_voter_is_replaced_at_once_only_if_three_racks_remain() {
         let mut state = state(&["a", "a", "b", "b", "c"].map(|rack| (rack, Director)));
         let voters = [1, 2, 3, 4, 5];
         assert_eq!(next(&state, &voters, &ready(&[1, 2, 3, 5]), 1), None);
