@@ -36,11 +36,30 @@ pub struct Beacon {
     pub(super) epoch: u8,
     /// Whether the sender is the only voter, and so has every committed entry.
     pub(super) is_sole_voter: bool,
-    /// Whether the sender has the lower node ID, which decides if all else is equal.
+    /// Whether the sender has the lower node ID in its pair.
     pub(super) has_lower_id: bool,
 }
 
+/// The host that has sent a [`Beacon`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Sender {
+    /// Whether its MAC address is known to belong to a member.
+    pub is_on_director: bool,
+    /// Whether its MAC address is greater than this node's, which decides between equal beacons.
+    pub has_greater_mac: bool,
+}
+
 impl Beacon {
+    /// The answer of a cluster to the beacons of a former director. No beacon is greater.
+    pub const VETO: Self = Self {
+        fitness: Fitness::Overdue,
+        has_mandate: true,
+        has_current_log: true,
+        epoch: u8::MAX,
+        is_sole_voter: true,
+        has_lower_id: true,
+    };
+
     /// Always set in the flags byte.
     const MARKER: u8 = 0x80;
     const FITNESS_SHIFT: u8 = 4;

@@ -104,6 +104,7 @@ pub const REQUIRED_EVENTS: &[&str] = &[
     "pair: director unplugged",
     "pair: first snapshot stored",
     "pair: forced recovery",
+    "pair: former director returns",
     "pair: gap of the switch",
     "pair: lost change reported",
     "pair: new log stored",

@@ -147,6 +147,7 @@ fn run_pair(mut env: Environment, mechanism: Mechanism) -> World {
     liveness::pair::run(&mut world);
     if mechanism == Mechanism::TieBreaker {
         liveness::switch_gap::run(&mut world);
+        liveness::replacement::run(&mut world);
     }
     world
 }

@@ -10,6 +10,7 @@ use crate::kernel::Kernel;
 use crate::log::{Disk, Snapshot};
 use crate::networks::Networks;
 use crate::node::Node;
+use crate::pair::FormerDirector;
 use crate::settings::Settings;
 use crate::version::Version;
 use hamesh_state::codec::LEVELS;
@@ -28,6 +29,8 @@ type DeferredFault = Box<dyn FnOnce(&mut World)>;
 pub struct World {
     pub env: Environment,
     pub nodes: Vec<Node>,
+    /// A replaced director of a pair, which still runs.
+    pub former: Option<FormerDirector>,
     /// The groups of the baseline configuration.
     pub groups: Vec<GroupName>,
     pub checks: Checks,
@@ -71,6 +74,7 @@ impl World {
         });
         Self {
             nodes: nodes.collect(),
+            former: None,
             groups: env.baseline.groups(),
             env,
             checks: Checks::default(),
@@ -132,8 +136,18 @@ impl World {
                     fault(self);
                 }
             }
+            Event::Former(event) => {
+                if let Some(former) = &mut self.former {
+                    former.handle(env, event);
+                }
+            }
         }
+
         self.checks.run(&mut self.env, &self.nodes);
+        if self.is_former_serving() && self.env.observed.any_gate_open {
+            let violation = "single owner: a former director serves beside a member";
+            self.env.fail(violation.to_owned());
+        }
         true
     }
 
@@ -187,6 +201,11 @@ impl World {
         let members = &self.checks.committed.members;
         let rack = |id| members.get(&id).map(|member| &member.rack);
         self.ids_where(|node| rack(node.id()) == rack(id))
+    }
+
+    pub fn is_former_serving(&self) -> bool {
+        let former = self.former.as_ref();
+        former.is_some_and(|former| former.serves(&self.env))
     }
 
     /// The nodes with an open gate.

@@ -1,4 +1,4 @@
-//! Directors that must give way: behind their own firewall, or after their replacement.
+//! Directors that must give way behind their own firewall.
 
 use super::*;
 
@@ -10,7 +10,7 @@ fn exchange(pair: &mut [Director; 2], is_blocked: [bool; 2]) -> [Stage; 2] {
         pair[own].run(1, |machine, now| {
             machine.on_firewall_test(now, !is_blocked[own]);
             if let Some(beacon) = beacon {
-                machine.on_beacon(now, beacon);
+                machine.on_beacon(now, beacon, PEER);
             }
             answer(machine, now);
         })
@@ -46,57 +46,4 @@ fn nothing_moves_if_both_are_blocked_and_unblocked_at_about_the_same_time() {
             assert!(pair[0].may_promise(), "{is_blocked:?}");
         }
     }
-}
-
-#[test]
-fn director_that_never_connected_loses_to_the_standby_but_serves_alone() {
-    // All else favours the former director.
-    let mut former = Director::booted(ready(first_log(SoleVoter)));
-    former.machine.on_peer_sign(former.now);
-    let standby = Director::connected(ready(PairLog {
-        has_lower_id: false,
-        ..first_log(NonVoter)
-    }));
-
-    let mut pair = [former, standby];
-    for _ in 0..LONG {
-        assert_eq!(exchange(&mut pair, [false; 2])[0], Stage::Waiting);
-    }
-    assert!(pair[1].machine.is_taking_over());
-    assert_eq!(pair[0].run(LONG, answer), Stage::TakingOver);
-}
-
-#[test]
-fn connected_voter_displaces_a_former_director_that_serves() {
-    let mut former = Director::booted(ready(first_log(NonVoter)));
-    while former.run(1, answer) != Stage::TakingOver {}
-    former
-        .machine
-        .set_conditions(ready(new_log(LogStatus::Intact)));
-
-    let mut voter = Director::connected(ready(PairLog {
-        is_peer_granted: true,
-        ..first_log(SoleVoter)
-    }));
-    for _ in 0..LONG * 3 {
-        let stage = voter.run(1, |machine, now| {
-            if let Some(beacon) = former.beacon {
-                machine.on_former_director(now);
-                machine.on_beacon(now, beacon);
-            }
-            pong(machine, now, true);
-            answer(machine, now);
-        });
-        assert_eq!(stage, Stage::Connected);
-
-        former.run(1, |machine, now| {
-            if let Some(beacon) = voter.beacon {
-                machine.on_beacon(now, beacon);
-            }
-            answer(machine, now);
-        });
-    }
-
-    assert!(voter.may_promise());
-    assert_eq!(former.machine.mandate, None);
 }

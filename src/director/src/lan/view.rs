@@ -42,6 +42,13 @@ impl<'a> LanView<'a> {
         self.vrrp_instances().filter(has_host).find_map(port_of)
     }
 
+    /// Returns the port of `interface`, if a VRRP instance runs on it.
+    pub fn port_named(self, interface: &str) -> Option<LanPort> {
+        self.vrrp_instances()
+            .filter(|instance| instance.config().interface == interface)
+            .find_map(port_of)
+    }
+
     /// Whether `mac` is the source address of this director's own probes.
     pub fn is_own_mac(self, mac: Mac) -> bool {
         self.vrrp_instances()

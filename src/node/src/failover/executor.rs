@@ -627,7 +627,7 @@ fn lease_timing(config: &Config) -> LeaseTiming {
 /// Passes a received packet to the director. The tie-breaker also gets ARP and NDP packets.
 fn deliver(director: &mut Director, tie_breaker: &mut TieBreakerIo, packet: Event) {
     if let Event::Neighbour(packet) = &packet {
-        tie_breaker.on_neighbour(director.lan_view(), packet);
+        tie_breaker.on_neighbour(director, packet);
     }
     director.handle_event(packet);
 }

@@ -7,6 +7,7 @@ pub mod pair;
 pub mod pair_incident;
 pub mod persistent;
 pub mod recovery;
+pub mod replacement;
 pub mod status;
 pub mod switch_gap;
 pub mod tolerated_gap;

@@ -1,9 +1,11 @@
 //! The part of a process that a director of a pair runs. Connects the real tie-breaker or the real
 //! power fencing to the replica, and performs the takeovers and the reunions.
 
+mod former_director;
 mod power;
 mod tie_breaker;
 
+pub use former_director::FormerDirector;
 pub use power::AGENT_TIME;
 pub use tie_breaker::GATEWAY;
 
@@ -185,8 +187,8 @@ impl PairDirector {
             (PairEvent::Hello(other, _), _) => self.on_hello(cx, other),
             (PairEvent::ChangeEpoch(change), _) => self.change_epoch(cx, inputs, change),
             (PairEvent::Store, _) => self.store_next_part(cx, inputs),
-            (PairEvent::Beacon(beacon), Driver::TieBreaker(driver)) => {
-                driver.on_beacon(now, beacon);
+            (PairEvent::Beacon(tag, sender), Driver::TieBreaker(driver)) => {
+                driver.on_beacon(cx, inputs, tag, sender);
             }
             (PairEvent::GatewayAnswer(sent_at), Driver::TieBreaker(driver)) => {
                 driver.on_answer(inputs, sent_at);
@@ -194,7 +196,7 @@ impl PairDirector {
             (PairEvent::AgentExit(run), Driver::PowerFencing(driver)) => {
                 driver.on_agent_exit(cx, inputs, run);
             }
-            (PairEvent::Beacon(_) | PairEvent::GatewayAnswer(_) | PairEvent::AgentExit(_), _) => {}
+            (PairEvent::Beacon(..) | PairEvent::GatewayAnswer(_) | PairEvent::AgentExit(_), _) => {}
         }
     }
 
