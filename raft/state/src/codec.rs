@@ -33,6 +33,9 @@ pub const SUSPENSION_LEVEL: FormatLevel = 2;
 /// The level of [`Revoke`](crate::command::Command::Revoke), which a join by secret depends on.
 pub const REVOCATION_LEVEL: FormatLevel = 2;
 
+/// From this level on, the tie-breaker may be on a LAN where VRRP does not run.
+pub const TIE_BREAKER_LAN_LEVEL: FormatLevel = 3;
+
 /// The levels at which this build can communicate with other members.
 pub const LEVELS: LevelRange = LevelRange {
     oldest: 2,

@@ -19,6 +19,14 @@ pub struct InterfaceAddress {
     pub address: IpNet,
 }
 
+impl InterfaceAddress {
+    /// Whether the subnet has room for only two hosts, as that of a cable to a router does.
+    pub fn is_point_to_point(&self) -> bool {
+        const HOST_BITS: u8 = 2;
+        self.address.max_prefix_len() - self.address.prefix_len() <= HOST_BITS
+    }
+}
+
 /// Returns the first interface whose subnet contains one of `vips`.
 ///
 /// The VIPs themselves are skipped, so that the result does not depend on where they are assigned.

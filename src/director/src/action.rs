@@ -261,14 +261,23 @@ pub struct LinkSpec {
     /// Set if this is a virtual MAC device that hamesh creates. The sockets of such a
     /// device only send.
     pub vmac: Option<VmacSpec>,
-    /// The families that need an ARP or NDP socket.
+    /// The families of its VIPs and its VRRP instances.
     pub families: BTreeSet<Family>,
+    /// The families of the [tie-breakers](crate::LanScan::tie_breaker_lans) on its LAN.
+    pub tie_breaker_families: BTreeSet<Family>,
     /// The multicast groups of its VRRP instances. Each of their families needs a VRRP socket.
     pub multicast_groups: BTreeSet<IpAddr>,
     /// True if an instance uses the IPsec authentication header.
     pub ah: bool,
     /// True if ARP must be restricted to the interface's own addresses.
     pub localnode: bool,
+}
+
+impl LinkSpec {
+    /// The families that need an ARP or NDP socket.
+    pub fn neighbour_families(&self) -> impl Iterator<Item = Family> {
+        self.families.union(&self.tie_breaker_families).copied()
+    }
 }
 
 /// The settings of a virtual MAC device.

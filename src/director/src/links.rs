@@ -17,6 +17,7 @@ use hamesh_model::link::Link;
 use hamesh_state::address::Family;
 use hamesh_vrrp::Auth;
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::time::Duration;
 
 /// The delay before a failed step is repeated.
@@ -26,6 +27,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Default)]
 pub(super) struct Links {
     entries: BTreeMap<String, Entry>,
+    /// See [`crate::LanScan::tie_breaker_lans`].
+    pub(super) tie_breaker_lans: BTreeMap<IpAddr, String>,
     /// The interfaces that the link monitor currently watches.
     watched: LinkWatchSet,
     /// True if the gate is still attached to an interface that has been removed.
@@ -183,6 +186,14 @@ impl Links {
         for (name, spec) in specs_of(running) {
             if spec.vmac.is_some() {
                 specs.insert(name, spec);
+            }
+        }
+
+        for (host, name) in &self.tie_breaker_lans {
+            let spec = specs.entry(name.clone()).or_default();
+            // Another spec would replace the sockets of the interface.
+            if !spec.families.contains(&Family::of(*host)) {
+                spec.tie_breaker_families.insert(Family::of(*host));
             }
         }
 

@@ -534,7 +534,7 @@ impl Reconfiguration {
     }
 
     /// Requires the interfaces of the current configuration, and of the other one during a reload.
-    fn require_links(&self, parts: &mut Parts<'_>) {
+    pub(super) fn require_links(&self, parts: &mut Parts<'_>) {
         let current = parts.instances.config();
         let configs: &[&Config] = match &self.stage {
             Stage::Idle => &[current],

@@ -6,7 +6,7 @@
 
 use super::client::Client;
 use super::exit::Failure;
-use super::migration_plan::{print_differences, print_plan, print_trial};
+use super::migration_plan::{print_differences, print_plan, print_tie_breaker, print_trial};
 use super::pair::{self, Choice};
 use super::provision::{self, LeasePort, TokenOption};
 use super::revisions::print_forecast;
@@ -17,20 +17,22 @@ use crate::setup::migration::{self, Departure, Record};
 use crate::setup::readiness::{Faults, election_time};
 use crate::setup::runtime::block_on;
 use crate::setup::systemd::{self, HAMESH, KEEPALIVED};
-use crate::setup::{script_security, stand_in};
+use crate::setup::{keepalived_links, script_security, stand_in};
 use anyhow::{Context, ensure};
 use hamesh_admin::api::command::AdminCommand;
 use hamesh_admin::rollout::Plan;
 use hamesh_admin::status::report::{NodeStatus, Status};
-use hamesh_admin::tie_breaker_choice::{MemberAddresses, choose_tie_breaker};
+use hamesh_admin::tie_breaker_choice::{ClusterFacts, Selection};
 use hamesh_config::{Config, NodeConfig};
 use hamesh_kernel::netns;
 use hamesh_kernel::socket::LanSearch;
 use hamesh_mesh::join::JoinToken;
 use hamesh_mesh::pki::identity::generate_cluster_id;
 use hamesh_node::host::keepalived::Keepalived;
-use hamesh_state::command::Role;
+use hamesh_state::codec::LEVELS;
+use hamesh_state::command::{Role, TieBreakerChoice};
 use nix::sys::signal::{SigSet, Signal};
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::thread;
@@ -126,19 +128,26 @@ impl MigrateArgs {
 
         let creates_cluster = token.is_none() && !is_member;
         print_plan(&keepalived, config, creates_cluster);
+        if creates_cluster {
+            self.plan_tie_breaker(config)?;
+        }
         if self.dry_run {
             print_differences(config);
         }
         let trial = CheckTrial::run(&keepalived, config)?;
         print_trial(&trial);
         self.ensure_no_blockers(&keepalived, config, &trial)?;
+
+        let join_token = if is_member { None } else { token.as_ref() };
+        if let Some(Choice::TieBreaker(address)) = self.pair {
+            check_tie_breaker(config, address.into(), join_token)?;
+        }
         if self.dry_run {
             println!("this host can be migrated; nothing was changed");
             return Ok(());
         }
 
-        let join_token = if is_member { None } else { token.as_ref() };
-        self.check_pair_choice(config, join_token)?;
+        self.ensure_pair_choice(config, join_token)?;
         if let Some(token) = join_token {
             provision::join_cluster(config, token, LeasePort::Require)?;
         } else if creates_cluster {
@@ -211,16 +220,26 @@ impl MigrateArgs {
         self.finish(config, &status)
     }
 
-    /// Validates `--pair` before anything is changed.
-    ///
-    /// A requested tie-breaker must be usable. A second director must make a choice, because a pair
-    /// without one is less available than under keepalived. `token` is `None` unless this node is
-    /// about to join.
-    fn check_pair_choice(&self, config: &Config, token: Option<&JoinToken>) -> Result<(), Failure> {
-        if let Some(Choice::TieBreaker(address)) = self.pair {
-            return check_tie_breaker(config, address, token);
-        }
+    /// Prints the tie-breaker that the second host would try, unless `--pair` excludes that.
+    fn plan_tie_breaker(&self, config: &Config) -> Result<(), Failure> {
+        let choice = match self.pair {
+            Some(Choice::TieBreaker(address)) => address.into(),
+            None => TieBreakerChoice::Gateway,
+            Some(Choice::Witness | Choice::PowerFencing | Choice::None) => return Ok(()),
+        };
 
+        let cluster = assume_cluster(config, None);
+        print_tie_breaker(&block_on(Selection::find(config, choice, &cluster))?);
+        Ok(())
+    }
+
+    /// Fails if this host would be the second director without `--pair`, because such a pair is less
+    /// available than under keepalived. `token` is `None` unless this node is about to join.
+    fn ensure_pair_choice(
+        &self,
+        config: &Config,
+        token: Option<&JoinToken>,
+    ) -> Result<(), Failure> {
         if self.pair.is_none()
             && let Some(token) = token
             && config.power_fencing.is_none()
@@ -302,30 +321,8 @@ impl MigrateArgs {
         let config = load_keepalived_conf(keepalived)?;
         netns::enter(config.net_namespace.as_deref())?;
 
-        // The node's own address must not be a VIP or a static address, because these disappear
-        // while neither daemon runs.
-        let statics = config
-            .statics
-            .addresses
-            .values()
-            .flatten()
-            .map(|vip| vip.address);
-        let transient: Vec<_> = config.vips().into_iter().chain(statics).collect();
-
-        let first_interface = || {
-            config
-                .instances
-                .values()
-                .next()
-                .map(|instance| instance.interface.clone())
-        };
-        let overrides = Overrides {
-            interface: self.overrides.interface.clone().or_else(first_interface),
-            ..self.overrides.clone()
-        };
-
         let host = Host::inspect(token.map_or(&[], |token| &token.addresses));
-        let detected = host.detect_links(&overrides, &transient, token)?;
+        let detected = keepalived_links::detect(host, &config, &self.overrides, token)?;
         NodeFile::draft(&detected, vip_source(keepalived))
     }
 }
@@ -359,29 +356,35 @@ fn load_keepalived_conf(keepalived: &Keepalived) -> anyhow::Result<Config> {
     Ok(NodeFile::draft(&placeholder, vip_source(keepalived))?.config)
 }
 
-/// Checks that `address`, or else the gateway, can serve as the tie-breaker.
+/// The facts for the choice of a tie-breaker that this host knows before it is a member. The daemon
+/// repeats the checks with the cluster's state.
+fn assume_cluster(config: &Config, token: Option<&JoinToken>) -> ClusterFacts {
+    let members = token.iter().flat_map(|token| &token.addresses);
+    ClusterFacts {
+        ips: members.map(SocketAddr::ip).collect(),
+        macs: BTreeSet::new(),
+        has_redundant_links: config.node.address.links().len() > 1,
+        level: LEVELS.newest,
+    }
+}
+
+/// Checks that `choice` qualifies as the tie-breaker, and answers.
 fn check_tie_breaker(
     config: &Config,
-    address: Option<IpAddr>,
+    choice: TieBreakerChoice,
     token: Option<&JoinToken>,
 ) -> Result<(), Failure> {
-    let ips = token
-        .iter()
-        .flat_map(|token| &token.addresses)
-        .map(SocketAddr::ip)
-        .collect();
-    let members = MemberAddresses {
-        ips,
-        ..MemberAddresses::default()
-    };
+    let cluster = assume_cluster(config, token);
+    let result = block_on(async {
+        let selection = Selection::find(config, choice, &cluster).await?;
+        selection.verify(&cluster, LanSearch::new).await
+    })?;
 
-    let choice = choose_tie_breaker(config, address.into(), &members, LanSearch::new);
-    match block_on(choice)? {
-        Ok(_) => Ok(()),
-        Err(error) => Err(refuse_pair(format!(
+    result.map(drop).map_err(|error| {
+        refuse_pair(format!(
             "{error}. Pass the choice as --pair tie-breaker=ADDRESS or --pair witness"
-        ))),
-    }
+        ))
+    })
 }
 
 fn refuse_pair(reason: String) -> Failure {

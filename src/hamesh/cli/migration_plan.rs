@@ -4,8 +4,10 @@ use super::provision;
 use crate::setup::check_trial::CheckTrial;
 use crate::setup::dump_files::{Dump, DumpFiles};
 use crate::setup::host::Host;
+use crate::setup::keepalived_links::may_be_direct_cable;
 use crate::setup::readiness::election_time;
 use crate::setup::stand_in::PID_FILE;
+use hamesh_admin::tie_breaker_choice::{Selection, TieBreakerError};
 use hamesh_config::{Config, LeaseProfile, longest_vrrp_gap};
 use hamesh_mesh::transport::lease_address;
 use hamesh_node::host::keepalived::Keepalived;
@@ -68,9 +70,34 @@ pub fn print_plan(keepalived: &Keepalived, config: &Config, creates_cluster: boo
     for warning in super::config::host_warnings(config) {
         println!("warning: {warning}");
     }
+    print_tracked_cables(&host, config);
 
     print_consequences(config, creates_cluster, &held);
     print_monitoring(keepalived);
+}
+
+/// Warns of the instances that enter FAULT together with their peer.
+fn print_tracked_cables(host: &Host, config: &Config) {
+    for (name, instance) in &config.instances {
+        let interface = &instance.interface;
+        if instance.track_primary && may_be_direct_cable(host, config, interface) {
+            println!(
+                "warning: if {interface} is a direct cable, it loses its carrier when the other host \
+                 loses its power, and {name} then enters FAULT instead of taking over. Add \
+                 `dont_track_primary` to {name} on both hosts"
+            );
+        }
+    }
+}
+
+/// Prints the tie-breaker that a pair would try, or why it has none.
+pub fn print_tie_breaker(selection: &Result<Selection, TieBreakerError>) {
+    match selection {
+        Ok(Selection {
+            address, interface, ..
+        }) => println!("A pair would try {address} on {interface} as its tie-breaker.\n"),
+        Err(error) => println!("No tie-breaker qualifies for a pair: {error}.\n"),
+    }
 }
 
 /// Prints how hamesh differs from keepalived on any host.

@@ -18,8 +18,6 @@ pub const DEFAULT_PORT: u16 = 7112;
 /// A documentation address (RFC 5737), which normally matches only the default route.
 const DISTANT_PEER: SocketAddr =
     SocketAddr::new(IpAddr::V4(Ipv4Addr::new(203, 0, 113, 254)), DEFAULT_PORT);
-/// A subnet with at most this many host bits connects one host to its router, and is not a rack.
-const POINT_TO_POINT_HOST_BITS: u8 = 2;
 
 /// Values that replace the detected ones. The doc comments are the `--help` texts.
 #[derive(Clone, Default, clap::Args)]
@@ -58,6 +56,8 @@ pub struct Host {
     route_source: Option<IpAddr>,
     /// Whether the node joins an existing cluster, rather than being its first node.
     is_joining: bool,
+    /// The interface that the second link prefers.
+    shared_interface: Option<String>,
 }
 
 /// The result of [`Host::detect`].
@@ -87,7 +87,24 @@ impl Host {
             addresses: Disk.interface_addresses(),
             route_source: peers.iter().find_map(|peer| source_address(*peer)),
             is_joining: !members.is_empty(),
+            shared_interface: None,
         }
+    }
+
+    /// Makes the detection prefer `interface` for the second link, because the other hosts share it.
+    pub fn assume_shared(&mut self, interface: &str) {
+        self.shared_interface = Some(interface.to_owned());
+    }
+
+    /// The addresses of `interface`.
+    pub fn addresses_on(&self, interface: &str) -> impl Iterator<Item = &InterfaceAddress> {
+        let addresses = self.addresses.iter();
+        addresses.filter(move |own| own.interface == interface)
+    }
+
+    /// The interface of the route to the cluster, or for the first node that of the default route.
+    pub fn routed_interface(&self) -> Option<&str> {
+        self.interface_with(self.route_source?)
     }
 
     /// Makes the detection select `address`, at which the other nodes expect this host.
@@ -119,11 +136,7 @@ impl Host {
         targets: &[IpAddr],
     ) -> io::Result<Option<(IpAddr, Mac)>> {
         for family in Family::ALL {
-            let mut own = self
-                .addresses
-                .iter()
-                .filter(|own| own.interface == interface)
-                .map(|own| own.address.addr());
+            let mut own = self.addresses_on(interface).map(|own| own.address.addr());
             let Some(source) = own.find(|own| Family::of(*own) == family) else {
                 continue;
             };
@@ -182,11 +195,9 @@ impl Host {
 
     /// Returns the subnet of this host's `address`, unless it has no room for another node.
     fn default_rack(&self, address: IpAddr) -> Option<String> {
-        let mut subnets = self.addresses.iter().map(|own| own.address);
-        let subnet = subnets.find(|subnet| subnet.addr() == address)?.trunc();
-
-        let host_bits = subnet.max_prefix_len() - subnet.prefix_len();
-        (host_bits > POINT_TO_POINT_HOST_BITS).then(|| subnet.to_string())
+        let mut addresses = self.addresses.iter();
+        let own = addresses.find(|own| own.address.addr() == address)?;
+        (!own.is_point_to_point()).then(|| own.address.trunc().to_string())
     }
 
     /// As [`Self::detect`], with a second mesh link if the host has one and the address was not
@@ -221,8 +232,13 @@ impl Host {
     ) -> Option<&InterfaceAddress> {
         let mut candidates = self.other_networks(first, vips);
         let Some(token) = token else {
+            let is_shared =
+                |own: &InterfaceAddress| Some(&own.interface) == self.shared_interface.as_ref();
+            let is_internal =
+                |own: &InterfaceAddress| is_private(own.address.addr()) && is_wired(&own.interface);
             return candidates
-                .find(|own| is_private(own.address.addr()) && is_wired(&own.interface));
+                .filter(|own| is_shared(own) || is_internal(own))
+                .min_by_key(|own| !is_shared(own));
         };
 
         let director = token.second_link()?;
@@ -339,7 +355,7 @@ fn node_name(host_name: &str) -> Result<String> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
 
     const ADDRESSES: [(&str, &str); 5] = [
@@ -351,16 +367,24 @@ mod tests {
     ];
 
     fn host(route_source: Option<&str>, is_joining: bool) -> Host {
-        let addresses = ADDRESSES.map(|(name, address)| InterfaceAddress {
-            interface: name.into(),
+        Host {
+            is_joining,
+            ..host_with(&ADDRESSES, route_source)
+        }
+    }
+
+    /// A first node whose `addresses` are given with their interfaces.
+    pub fn host_with(addresses: &[(&str, &str)], route_source: Option<&str>) -> Host {
+        let addresses = addresses.iter().map(|(name, address)| InterfaceAddress {
+            interface: (*name).into(),
             address: address.parse().unwrap(),
         });
-        let route_source = route_source.map(|source| source.parse().unwrap());
         Host {
             name: "LB_1".into(),
-            addresses: addresses.into(),
-            route_source,
-            is_joining,
+            addresses: addresses.collect(),
+            route_source: route_source.map(|source| source.parse().unwrap()),
+            is_joining: false,
+            shared_interface: None,
         }
     }
 

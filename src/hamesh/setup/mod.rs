@@ -5,6 +5,7 @@ pub mod check_trial;
 pub mod dump_files;
 pub mod files;
 pub mod host;
+pub mod keepalived_links;
 pub mod lan;
 pub mod migration;
 pub mod power_fencing;

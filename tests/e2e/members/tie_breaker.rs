@@ -242,7 +242,7 @@ impl Pair {
         Self::with_config(dir, variant, &(short_lease_config(variant) + sections))
     }
 
-    fn with_config(dir: &Path, variant: VrrpVariant, config: &str) -> Result<Self> {
+    pub(super) fn with_config(dir: &Path, variant: VrrpVariant, config: &str) -> Result<Self> {
         Self::with_build(dir, variant, config, hamesh())
     }
 
@@ -253,6 +253,11 @@ impl Pair {
         build: &Path,
     ) -> Result<Self> {
         let topology = Topology::with_vip(dir, 1, variant.vip(), PROBE_INTERVAL)?;
+        Self::on_network(topology, config, build)
+    }
+
+    pub(super) fn on_network(topology: Topology, config: &str, build: &Path) -> Result<Self> {
+        let is_ipv6 = topology.vip().is_ipv6();
         let mut bed = Testbed::new(topology, "lb1", |net| {
             let mut cluster = Cluster::configure(net, hamesh(), config)?;
             if config.contains("[service.") {
@@ -267,7 +272,7 @@ impl Pair {
         bed.cluster.join(LB2, &mut |_| {})?;
         wait_candidates(&bed, LB2, &["lb1", "lb2"])?;
 
-        let gateway = router_addresses(variant.ipv6).peer;
+        let gateway = router_addresses(is_ipv6).peer;
         ensure_fails(
             bed.cluster.command(LB2, &["pair", "tie-breaker"]),
             &["no gateway", "use a witness"],
@@ -1025,10 +1030,8 @@ fn choice_is_checked_and_can_be_changed(pair: &mut Pair) -> Result<()> {
         (Ipv4Addr::new(10, 77, 0, 12), "belongs to the cluster"),
         (Ipv4Addr::new(10, 77, 0, 98), "belongs to the cluster"),
         (Ipv4Addr::new(10, 77, 0, 99), "does not answer"),
-        (
-            Ipv4Addr::new(192, 0, 2, 1),
-            "not on the LAN where VRRP runs (IPv4 on eth0). Choose a host there, or use a witness",
-        ),
+        (Ipv4Addr::new(10, 78, 0, 14), "mesh links on two networks"),
+        (Ipv4Addr::new(192, 0, 2, 1), "is on no LAN of this node"),
     ] {
         ensure_fails(
             choose(pair, &["tie-breaker", &address.to_string()]),

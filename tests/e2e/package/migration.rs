@@ -4,7 +4,7 @@ use super::fixture::{Fixture, case};
 use super::setup::{ensure_exit, next_command};
 use crate::harness::{TestCase, report_latency};
 use crate::host_checks::{NetworkState, ensure_sole_owner};
-use crate::testbed::ensure_contains;
+use crate::testbed::{ensure_contains, ip};
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::container::Container;
 use hamesh_lab::tcp_client::TcpClient;
@@ -27,6 +27,10 @@ pub fn cases() -> Vec<TestCase> {
         case(
             "pair_with_nopreempt_is_migrated_master_first",
             pair_with_nopreempt_is_migrated_master_first,
+        ),
+        case(
+            "pair_on_a_direct_cable_gets_a_failover",
+            pair_on_a_direct_cable_gets_a_failover,
         ),
         case(
             "lease_for_slow_timers_is_adopted_and_kept",
@@ -183,6 +187,60 @@ fn ensure_local_servers_are_reported(node: &Container, conf: &str) -> Result<()>
     ];
     ensure_exit(node, "hamesh migrate --dry-run", 7, &phrases)?;
     node.write(KEEPALIVED_CONF, conf)
+}
+
+/// VRRP runs on a veth pair between the hosts, and the VIP is on the LAN.
+fn pair_on_a_direct_cable_gets_a_failover(lab: &Fixture) -> Result<()> {
+    let [lb1, lb2, witness] = lab.install(["lb1", "lb2", "witness"])?;
+    let cable = format!(
+        "link add cable type veth peer name cable netns {}",
+        lb2.pid()?
+    );
+    ip(lb1.host()?, &cable)?;
+    for (node, number) in [(&lb1, 1), (&lb2, 2)] {
+        node.bash(&format!(
+            "ip address add 192.168.9.{number}/24 dev cable; ip link set cable up"
+        ))?;
+    }
+
+    let vip = format!("{VIP}/{PREFIX}");
+    let on_cable = |election: &str| {
+        keepalived_conf(election)
+            .replace("interface eth0", "interface cable")
+            .replace(&vip, &format!("{vip} dev eth0"))
+    };
+
+    lb1.write(KEEPALIVED_CONF, on_cable("priority 101"))?;
+    write_check(&lb1, "true")?;
+    let phrases = ["No tie-breaker qualifies", "`dont_track_primary`"];
+    ensure_exit(&lb1, "hamesh migrate --dry-run", 0, &phrases)?;
+    let dry_run = "hamesh migrate --dry-run --pair tie-breaker";
+    ensure_exit(&lb1, dry_run, 7, &["has no gateway"])?;
+
+    let [master, backup] =
+        [101, 100].map(|priority| on_cable(&format!("priority {priority}\ndont_track_primary")));
+    let client = start_pair(lab, [(&lb1, &master), (&lb2, &backup)])?;
+    for node in [&lb1, &lb2] {
+        node.bash("ip route add default via 10.77.0.250")?;
+    }
+    ensure_exit(&lb1, dry_run, 0, &["would try 10.77.0.250 on eth0"])?;
+
+    let migrate = next_command(&lb2, "hamesh migrate")?;
+    lb1.bash(&format!("{migrate} --pair tie-breaker"))?;
+    for node in [&lb1, &lb2] {
+        node.bash("hamesh status --wait --check")?;
+        let links = format!("listen = [\"{}:7112\", \"192.168.9.", node.address());
+        ensure_contains(&node.bash("cat /etc/hamesh/hamesh.toml")?, &[&links])?;
+    }
+
+    lb1.bash("ip link set cable down; ip link set eth0 down")?;
+    client.wait_reply_from("lb2")?;
+    lb1.bash("ip link set cable up; ip link set eth0 up")?;
+    client.wait_reply_from("lb1")?;
+
+    lb1.bash("hamesh status --wait --check")?;
+    witness.bash(&next_command(&lb1, "hamesh pair witness")?)?;
+    witness.bash("hamesh status --wait --check").map(drop)
 }
 
 fn pair_with_witness_is_migrated_backup_first(lab: &Fixture) -> Result<()> {

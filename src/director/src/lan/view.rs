@@ -5,6 +5,7 @@
 use super::peers::Peers;
 use crate::instance::Instance;
 use crate::instances::Instances;
+use crate::links::Links;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_model::address::Mac;
 use hamesh_state::address::Family;
@@ -25,11 +26,13 @@ pub struct LanPort {
 #[derive(Clone, Copy)]
 pub struct LanView<'a> {
     pub(crate) instances: &'a Instances,
+    pub(crate) links: &'a Links,
     pub(crate) peers: &'a Peers,
 }
 
 impl<'a> LanView<'a> {
-    /// Returns the port through which `host` can be probed, if it is on the LAN of a VRRP instance.
+    /// Returns the port through which `host` can be probed. The LAN of a VRRP instance takes
+    /// precedence over the [one that a scan has found](crate::LanScan::tie_breaker_lans).
     ///
     /// A link-local host is assumed to be on the first IPv6 LAN.
     pub fn port_to(self, host: IpAddr) -> Option<LanPort> {
@@ -39,26 +42,38 @@ impl<'a> LanView<'a> {
                 config.is_beside_vips(host) || instance.attachment().link.is_in_subnet(host);
             config.family == Family::of(host) && is_on_link
         };
-        self.vrrp_instances().filter(has_host).find_map(port_of)
+        let on_vrrp_lan = self.vrrp_instances().filter(has_host).find_map(port_of);
+        on_vrrp_lan.or_else(|| self.scanned_port_to(host))
     }
 
-    /// Returns the port of `interface`, if a VRRP instance runs on it.
-    pub fn port_named(self, interface: &str) -> Option<LanPort> {
-        self.vrrp_instances()
-            .filter(|instance| instance.config().interface == interface)
-            .find_map(port_of)
+    fn scanned_port_to(self, host: IpAddr) -> Option<LanPort> {
+        let interface = self.links.tie_breaker_lans.get(&host)?;
+        let link = self.links.usable(interface)?;
+        Some(LanPort {
+            interface: interface.clone(),
+            mac: link.mac?,
+            source: link.probe_source(host)?,
+        })
+    }
+
+    /// The MAC address of `interface`, if this director has sockets on it.
+    pub fn mac_of(self, interface: &str) -> Option<Mac> {
+        self.links.usable(interface)?.mac
     }
 
     /// Whether `mac` is the source address of this director's own probes.
     pub fn is_own_mac(self, mac: Mac) -> bool {
-        self.vrrp_instances()
-            .any(|instance| instance.attachment().link.mac == Some(mac))
+        let has_mac = |instance: &Instance| instance.attachment().link.mac == Some(mac);
+        let mut scanned = self.links.tie_breaker_lans.values();
+        self.vrrp_instances().any(has_mac) || scanned.any(|name| self.mac_of(name) == Some(mac))
     }
 
     /// Whether `mac` belongs to the peer, to this machine, or to one of its guests.
     pub fn is_director_mac(self, mac: Mac) -> bool {
         let has_mac = |instance| self.peers.director_macs(instance).any(|known| known == mac);
-        self.peers.is_local_mac(mac) || self.vrrp_instances().any(has_mac)
+        self.peers.is_local_mac(mac)
+            || self.peers.is_scanned_mac(mac)
+            || self.vrrp_instances().any(has_mac)
     }
 
     /// The time of the peer's last advertisement. While its address is unknown, any router may be

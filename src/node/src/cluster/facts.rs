@@ -9,6 +9,7 @@ use hamesh_director::{PeerLinkState, PeerLinks};
 use hamesh_gossip::Facts;
 use hamesh_gossip::fact::{Fact, FactMap};
 use hamesh_model::InstanceName;
+use hamesh_model::address::Mac;
 use hamesh_state::command::{FencingToken, GroupName, NodeId, SessionId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -38,6 +39,8 @@ registry! {
     SESSION: Fact<Option<SessionId>> = "session";
     /// The node's own addresses, for the directors to probe.
     ADDRESSES: Fact<AddressList> = "addresses";
+    /// The MAC addresses of a director's own interfaces.
+    MACS: Fact<MacSet> = "macs";
     /// The hosts that a director knows on its LANs, for the other directors to probe.
     LAN_HOSTS: Fact<HostsByLan> = "lan-hosts";
     /// A director's connection to the LAN of each instance.
@@ -56,6 +59,7 @@ registry! {
 pub type MemberSet = BTreeSet<NodeId>;
 pub type GroupSet = BTreeSet<GroupName>;
 pub type GroupTokens = BTreeMap<GroupName, FencingToken>;
+pub type MacSet = BTreeSet<Mac>;
 pub type AddressList = Vec<IpAddr>;
 /// Hosts by LAN. A LAN is identified by the name of one of its instances, because interface names
 /// can differ between nodes.

@@ -38,7 +38,7 @@ use hamesh_mesh::wall_now;
 use hamesh_model::InstanceName;
 use hamesh_model::address::Mac;
 use hamesh_state::ClusterView;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -71,6 +71,8 @@ pub(super) struct Outputs {
     pub(super) interface_states: watch::Sender<BTreeMap<String, bool>>,
     /// Requests a new scan for LAN hosts to probe.
     pub(super) scan_requests: Arc<Notify>,
+    /// The tie-breakers whose LAN the scans must find.
+    pub(super) tie_breakers: watch::Sender<BTreeSet<IpAddr>>,
     /// The epoch to begin, while the tie-breaker lets this node take over from its peer.
     pub(super) epoch_change: watch::Sender<Option<EpochChange>>,
 }
@@ -131,7 +133,12 @@ impl Executor {
             .map_err(FailoverError::io("start the netlink thread"))?;
 
         let off_lan = off_lan_file::open(&config.node.data_dir);
-        let tie_breaker = TieBreakerIo::new(inputs, &config, outputs.epoch_change.clone());
+        let tie_breaker = TieBreakerIo::new(
+            inputs,
+            &config,
+            outputs.epoch_change.clone(),
+            outputs.tie_breakers.clone(),
+        );
 
         let gate = host.gate.as_ref();
         let setup = Setup {

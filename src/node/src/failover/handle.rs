@@ -63,6 +63,7 @@ pub async fn recover(
     let lease_peers = watch::Sender::default();
     let epoch_change = watch::Sender::default();
     let scan_requests = Arc::default();
+    let (tie_breaker_sender, tie_breakers) = watch::channel(BTreeSet::new());
 
     let failover = Failover {
         epoch_change: epoch_change.subscribe(),
@@ -77,6 +78,7 @@ pub async fn recover(
         link_states: link_state_sender,
         interface_states,
         scan_requests: Arc::clone(&scan_requests),
+        tie_breakers: tie_breaker_sender,
         epoch_change,
     };
 
@@ -100,6 +102,7 @@ pub async fn recover(
             exit,
             link_states,
             scan_requests,
+            tie_breakers,
         }),
         // The thread has ended before the host was prepared.
         Err(_) => Err(exit.await.unwrap_or(FailoverError::Stopped)),
@@ -189,6 +192,7 @@ pub struct Recovered {
     exit: oneshot::Receiver<FailoverError>,
     link_states: mpsc::UnboundedReceiver<LinkStateUpdate>,
     scan_requests: Arc<Notify>,
+    tie_breakers: watch::Receiver<BTreeSet<IpAddr>>,
 }
 
 impl Recovered {
@@ -205,6 +209,7 @@ impl Recovered {
             inputs.cluster.node,
             inputs.config.clone(),
             inputs.cluster.gossip.clone(),
+            self.tie_breakers,
         );
         tokio::spawn(scanner.run(self.scan_requests, move |scan| {
             // The result is not needed before the next probe.

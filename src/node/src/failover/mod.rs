@@ -33,6 +33,7 @@ mod rx;
 mod sockets;
 mod static_network;
 mod tie_breaker;
+pub mod tie_breaker_lan;
 mod tx;
 
 pub use cleanup::{remove_claims, remove_gate};

@@ -4,14 +4,14 @@
 //! gateways and neighbours in this node's kernel tables, the hosts that other directors have found
 //! in theirs, and the other nodes' addresses. Each node publishes its findings and its addresses by
 //! gossip. A scan also finds the port of each interface, and on request tests which ports receive
-//! other packets. All of this runs outside the lease thread.
+//! other packets. It also finds the LAN of a tie-breaker. All of this runs outside the lease thread.
 
 use super::error::FailoverError;
-use crate::cluster::facts::{ADDRESSES, HostsByLan, LAN_HOSTS, LINK_STATES};
-use hamesh_config::Config;
+use super::tie_breaker_lan::{LanKind, find_lan};
+use crate::cluster::facts::{ADDRESSES, HostsByLan, LAN_HOSTS, LINK_STATES, MACS};
+use hamesh_config::{Config, Disk, FileSource, InterfaceAddress};
 use hamesh_director::{LanId, LanScan, PortId, PortMap};
 use hamesh_gossip::{Facts, Gossip};
-use hamesh_kernel::address::ip_address;
 use hamesh_kernel::link;
 use hamesh_kernel::neighbour::{NeighbourEntry, NeighbourTables};
 use hamesh_kernel::socket::sample_unicast_traffic;
@@ -21,8 +21,6 @@ use hamesh_model::address::{Mac, is_ipv6_link_local};
 use hamesh_state::address::Family;
 use hamesh_state::command::{NodeId, Role};
 use hamesh_vrrp::lan::reachability::ProbeTargets;
-use ipnet::IpNet;
-use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
@@ -38,6 +36,8 @@ const MIN_SCAN_INTERVAL: Duration = Duration::from_millis(200);
 const IDLE_SCAN_INTERVAL: Duration = Duration::from_secs(5);
 /// The most addresses in one list that is published by gossip.
 const MAX_SHARED_ADDRESSES: usize = 16;
+/// The most MAC addresses that a director publishes by gossip.
+const MAX_SHARED_MACS: usize = 64;
 /// The most hosts to probe on one LAN.
 const MAX_TARGETS: usize = 48;
 /// The most devices that the kernel stacks on each other (`MAX_NEST_DEV`).
@@ -48,16 +48,24 @@ pub(super) struct Scanner {
     node: NodeId,
     config: watch::Receiver<Arc<Config>>,
     gossip: Gossip,
+    /// The hosts that are, or may become, the tie-breaker.
+    tie_breakers: watch::Receiver<BTreeSet<IpAddr>>,
     /// The indices of the virtual bridge ports that lead to the LAN; see [`local_macs`].
     uplinks: BTreeSet<u32>,
 }
 
 impl Scanner {
-    pub(super) fn new(node: NodeId, config: watch::Receiver<Arc<Config>>, gossip: Gossip) -> Self {
+    pub(super) fn new(
+        node: NodeId,
+        config: watch::Receiver<Arc<Config>>,
+        gossip: Gossip,
+        tie_breakers: watch::Receiver<BTreeSet<IpAddr>>,
+    ) -> Self {
         Self {
             node,
             config,
             gossip,
+            tie_breakers,
             uplinks: BTreeSet::new(),
         }
     }
@@ -84,6 +92,7 @@ impl Scanner {
             let earliest_scan = Instant::now() + MIN_SCAN_INTERVAL;
             is_requested = tokio::select! {
                 () = requests.notified() => true,
+                Ok(()) = self.tie_breakers.changed() => false,
                 () = timer.sleep(IDLE_SCAN_INTERVAL) => false,
             };
             if is_requested {
@@ -96,10 +105,9 @@ impl Scanner {
     async fn scan(&mut self, samples_traffic: bool) -> Result<LanScan, FailoverError> {
         let config = self.config.borrow().clone();
         let vips = config.vips();
-        let own_addresses = spawn_blocking(own_addresses)
+        let own_addresses = spawn_blocking(|| Disk.interface_addresses())
             .await
             .map_err(io::Error::from)
-            .flatten()
             .map_err(FailoverError::io("list the host's addresses"))?;
         let host = LocalHost {
             config: &config,
@@ -116,11 +124,16 @@ impl Scanner {
         let tables = NeighbourTables::read(&links).await?;
         self.uplinks
             .retain(|port| tables.devices.contains_key(port));
+        let peers = PeerFacts::read(&self.gossip, self.node);
+        let tie_breaker_lans = self.find_tie_breaker_lans(&host);
         let mut scan = LanScan {
-            targets: self.scan_lans(&host, &tables),
-            ports: PortMap(find_ports(&config, &tables)),
+            targets: self.scan_lans(&host, &tables, &peers),
+            ports: PortMap(find_ports(&config, &tie_breaker_lans, &tables)),
             receiving: BTreeSet::new(),
+            director_macs: self.find_director_macs(&tie_breaker_lans, &tables, &peers),
+            tie_breaker_lans,
         };
+        MACS.publish(&self.gossip, &host.shared_macs(&tables));
 
         if samples_traffic {
             scan.receiving = find_receiving_ports(&scan, &tables).await;
@@ -128,13 +141,45 @@ impl Scanner {
         Ok(scan)
     }
 
+    /// See [`LanScan::tie_breaker_lans`].
+    fn find_tie_breaker_lans(&mut self, host: &LocalHost<'_>) -> BTreeMap<IpAddr, String> {
+        let mut interfaces = BTreeMap::new();
+        for &address in self.tie_breakers.borrow_and_update().iter() {
+            if let Some(lan) = find_lan(host.config, &host.addresses, address)
+                && lan.kind != LanKind::Vrrp
+            {
+                interfaces.insert(address, lan.interface.to_owned());
+            }
+        }
+        interfaces
+    }
+
+    /// See [`LanScan::director_macs`].
+    fn find_director_macs(
+        &mut self,
+        lans: &BTreeMap<IpAddr, String>,
+        tables: &NeighbourTables,
+        peers: &PeerFacts,
+    ) -> BTreeSet<Mac> {
+        let remote = peers.all_macs();
+        let mut macs = BTreeSet::new();
+        for index in lans
+            .values()
+            .filter_map(|name| find_arp_device(tables, name))
+        {
+            macs.extend(local_macs(tables, index, &remote, &mut self.uplinks));
+            macs.extend(&remote);
+        }
+        macs
+    }
+
     /// Selects the hosts to probe on each LAN, and publishes those that this node found itself.
     fn scan_lans(
         &mut self,
         host: &LocalHost<'_>,
         tables: &NeighbourTables,
+        peers: &PeerFacts,
     ) -> BTreeMap<LanId, ProbeTargets> {
-        let peers = PeerFacts::read(&self.gossip, self.node);
         let mut shared = HostsByLan::new();
         let mut targets = BTreeMap::new();
 
@@ -176,21 +221,47 @@ struct LocalHost<'a> {
     config: &'a Config,
     /// All configured VIPs, whichever node holds them.
     vips: BTreeSet<IpAddr>,
-    addresses: Vec<OwnAddress>,
+    addresses: Vec<InterfaceAddress>,
 }
 
 impl LocalHost<'_> {
     /// The addresses of this machine that the other nodes may probe.
     fn shared_addresses(&self) -> Vec<IpAddr> {
-        let addresses = self.addresses.iter().map(|own| own.address).collect();
+        let addresses = self
+            .addresses
+            .iter()
+            .map(|own| own.address.addr())
+            .collect();
         interleave(&[addresses], MAX_SHARED_ADDRESSES, |address| {
             !self.vips.contains(address)
         })
     }
 
+    /// The MAC addresses of the interfaces through which this machine could reach a tie-breaker.
+    fn shared_macs(&self, tables: &NeighbourTables) -> BTreeSet<Mac> {
+        let instances = self.config.instances.values();
+        let with_vips = instances.flat_map(|instance| instance.required_interfaces());
+        let with_addresses = self
+            .addresses
+            .iter()
+            .filter(|own| !self.vips.contains(&own.address.addr()))
+            .map(|own| own.interface.as_str());
+        let names: BTreeSet<_> = with_vips.chain(with_addresses).collect();
+
+        let devices = tables.devices.values();
+        devices
+            .filter(|device| names.contains(device.name.as_str()))
+            .filter_map(|device| device.mac)
+            .take(MAX_SHARED_MACS)
+            .collect()
+    }
+
     /// Whether `address` has the given family, and is neither a VIP nor an address of this machine.
     fn can_probe(&self, address: IpAddr, family: Family) -> bool {
-        let is_own = self.addresses.iter().any(|own| own.address == address);
+        let is_own = self
+            .addresses
+            .iter()
+            .any(|own| own.address.addr() == address);
         Family::of(address) == family && !self.vips.contains(&address) && !is_own
     }
 }
@@ -220,6 +291,12 @@ impl PeerFacts {
         macs
     }
 
+    /// The MACs of the other directors on all their LANs.
+    fn all_macs(&self) -> BTreeSet<Mac> {
+        let sets = self.0.iter().filter_map(|facts| MACS.read(facts));
+        sets.flatten().copied().collect()
+    }
+
     /// The lists of hosts that the other directors know on a LAN.
     fn host_lists(&self, config: &Config, LanId { interface, family }: &LanId) -> Vec<Vec<IpAddr>> {
         let shared = self.0.iter().filter_map(|facts| LAN_HOSTS.read(facts));
@@ -237,20 +314,24 @@ impl PeerFacts {
     }
 
     /// The addresses of the other nodes that are in a subnet of `interface`.
-    fn addresses_on(&self, interface: &str, own_addresses: &[OwnAddress]) -> Vec<IpAddr> {
+    fn addresses_on(&self, interface: &str, own_addresses: &[InterfaceAddress]) -> Vec<IpAddr> {
         let is_on_link = |host: &IpAddr| {
             own_addresses
                 .iter()
-                .any(|own| own.interface == interface && own.subnet.contains(host))
+                .any(|own| own.interface == interface && own.address.contains(host))
         };
         let lists = self.0.iter().filter_map(|facts| ADDRESSES.read(facts));
         lists.flatten().copied().filter(is_on_link).collect()
     }
 }
 
-/// The port of each interface through which an instance probes or announces.
-fn find_ports(config: &Config, tables: &NeighbourTables) -> BTreeMap<String, PortId> {
-    let mut names = BTreeSet::new();
+/// The port of each interface through which this node probes or announces.
+fn find_ports(
+    config: &Config,
+    tie_breaker_lans: &BTreeMap<IpAddr, String>,
+    tables: &NeighbourTables,
+) -> BTreeMap<String, PortId> {
+    let mut names: BTreeSet<_> = tie_breaker_lans.values().map(String::as_str).collect();
     let mut macvlans = BTreeSet::new();
     for instance in config.instances.values() {
         names.insert(instance.interface.as_str());
@@ -455,37 +536,6 @@ fn local_macs(
         .filter_map(|device| device.mac)
         .chain(guests)
         .collect()
-}
-
-/// An IP address on one of this machine's interfaces.
-struct OwnAddress {
-    interface: String,
-    address: IpAddr,
-    subnet: IpNet,
-}
-
-impl OwnAddress {
-    /// Returns `None` unless `entry` has an IP address and a valid netmask.
-    fn from_entry(entry: InterfaceAddress) -> Option<Self> {
-        let address = ip_address(entry.address?)?;
-        let netmask = ip_address(entry.netmask?)?;
-        Some(Self {
-            interface: entry.interface_name,
-            address,
-            subnet: IpNet::with_netmask(address, netmask).ok()?,
-        })
-    }
-}
-
-/// Lists this machine's addresses, except loopback and link-local ones, which identify no LAN.
-fn own_addresses() -> io::Result<Vec<OwnAddress>> {
-    let mut addresses = Vec::new();
-    for own in getifaddrs()?.filter_map(OwnAddress::from_entry) {
-        if !own.address.is_loopback() && !is_ipv6_link_local(own.address) {
-            addresses.push(own);
-        }
-    }
-    Ok(addresses)
 }
 
 #[cfg(test)]

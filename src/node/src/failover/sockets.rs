@@ -95,7 +95,7 @@ impl LinkSockets {
         sockets.open_vrrp(interface, spec)?;
 
         // A layer 3 tunnel carries no ARP, NDP or beacon frames.
-        if !spec.families.is_empty()
+        if spec.neighbour_families().next().is_some()
             && mac_address(name)
                 .map_err(FailoverError::io(format!("read the MAC address of {name}")))?
                 .is_some()
@@ -124,7 +124,7 @@ impl LinkSockets {
     }
 
     fn open_packet_sockets(&mut self, name: &str, spec: &LinkSpec) -> Result<(), FailoverError> {
-        for &family in &spec.families {
+        for family in spec.neighbour_families() {
             let open = |frames| {
                 NeighbourSocket::open(name, family, frames).map_err(FailoverError::io(format!(
                     "open an ARP or NDP socket on {name}"

@@ -193,12 +193,12 @@ impl Transmitter {
     }
 
     /// Broadcasts `tag` in a beacon frame.
-    pub(super) fn beacon(&self, port: &LanPort, tag: Tag) {
-        if let Some(sockets) = self.sockets.get(&port.interface)
+    pub(super) fn beacon(&self, interface: &str, mac: Mac, tag: Tag) {
+        if let Some(sockets) = self.sockets.get(interface)
             && let Some(timed) = &sockets.beacon
-            && let Err(error) = timed.socket.send_beacon(port.mac, tag)
+            && let Err(error) = timed.socket.send_beacon(mac, tag)
         {
-            tracing::debug!(interface = port.interface, %error, "beacon not sent");
+            tracing::debug!(interface, %error, "beacon not sent");
         }
     }
 

@@ -4,13 +4,15 @@ use super::{AdminError, CommandHandler};
 use crate::status::catalogue;
 use crate::status::quorum_wait::wait_for_quorum;
 use crate::status::snapshot::Snapshot;
-use crate::tie_breaker_choice::{MemberAddresses, TieBreakerError, choose_tie_breaker};
+use crate::tie_breaker_choice::{ClusterFacts, Selection, TieBreakerError};
 use hamesh_fencing::tie_breaker::SplitRisk;
 use hamesh_node::cluster::durability::store_on_directors;
+use hamesh_node::cluster::facts::MACS;
 use hamesh_node::cluster::rpc::{self, RehearseTieBreaker};
-use hamesh_state::command::{Command, NodeId, TieBreakerChoice};
+use hamesh_state::command::{Command, NodeId, Role, TieBreakerChoice};
 use hamesh_state::setting::SettingId;
 use hamesh_state::state::State;
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -61,10 +63,12 @@ impl CommandHandler {
         snapshot: &Snapshot,
         choice: TieBreakerChoice,
     ) -> Result<IpAddr, TieBreakerError> {
-        let members = collect_member_addresses(snapshot);
+        let cluster = collect_facts(snapshot);
+        let selection = Selection::find(&snapshot.config, choice, &cluster).await?;
+
         let new_search =
             |interface: &str, source| self.collector.failover.search(interface, source);
-        choose_tie_breaker(&snapshot.config, choice, &members, new_search).await
+        selection.verify(&cluster, new_search).await
     }
 
     /// Rehearses a takeover with `address` on both directors at once, and returns any risk.
@@ -194,22 +198,34 @@ fn can_rehearse_with(snapshot: &Snapshot, peer: NodeId) -> bool {
     snapshot.participants.nodes.contains(&peer) && snapshot.failover.lease_peers.contains(&peer)
 }
 
-/// Collects the members' own IP and MAC addresses, which cannot serve as a tie-breaker.
-fn collect_member_addresses(snapshot: &Snapshot) -> MemberAddresses {
-    let mut members = MemberAddresses::default();
+fn collect_facts(snapshot: &Snapshot) -> ClusterFacts {
+    let mut cluster = ClusterFacts {
+        ips: BTreeSet::new(),
+        macs: BTreeSet::new(),
+        has_redundant_links: true,
+        level: snapshot.state.format_level(),
+    };
+
     for member in snapshot.state.members.values() {
-        members
-            .ips
-            .extend(member.address.listen().map(|listen| listen.ip()));
+        let addresses = member.address.listen().map(|listen| listen.ip());
+        cluster.ips.extend(addresses);
+        if member.role == Role::Director && member.address.links().len() == 1 {
+            cluster.has_redundant_links = false;
+        }
     }
 
     for peers in snapshot.peer_links().instances.values() {
         for link in peers.values() {
-            members.ips.extend(link.address);
-            members.ips.extend(link.probe_address);
-            members.macs.extend(link.mac);
+            cluster.ips.extend(link.address);
+            cluster.ips.extend(link.probe_address);
+            cluster.macs.extend(link.mac);
         }
     }
+    for facts in snapshot.facts.values() {
+        cluster
+            .macs
+            .extend(MACS.read(&facts.values).into_iter().flatten());
+    }
 
-    members
+    cluster
 }
