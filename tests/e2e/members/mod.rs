@@ -2,7 +2,9 @@
 
 mod clones;
 mod dynamic_quorum;
+mod former_director;
 mod new_addresses;
+mod other_lans;
 mod outages;
 mod pair_upgrade;
 mod power_fencing;
@@ -146,6 +148,8 @@ pub fn cases() -> Vec<TestCase> {
     cases.extend(tie_breaker::cases());
     cases.extend(pair_upgrade::cases());
     cases.extend(repairs::cases());
+    cases.extend(former_director::cases());
+    cases.extend(other_lans::cases());
     cases.extend(reunion::cases());
     cases.extend(switches::cases());
     cases.extend(random_pair::cases());

@@ -3,17 +3,14 @@
 use super::tie_breaker::Pair;
 use super::voters;
 use crate::harness::TestCase;
-use crate::testbed::{FAILOVER_WINDOW, LB1, LB2, LB3, ensure_contains, ensure_fails};
-use anyhow::{Context, Result, ensure};
-use hamesh_lab::cluster::edit;
+use crate::testbed::{LB1, LB2, LB3, ensure_contains, ensure_fails};
+use anyhow::{Result, ensure};
 use hamesh_lab::disk::{Flush, set_flush};
 use hamesh_lab::variant::VrrpVariant;
-use hamesh_lab::wait::{TIMEOUT, holds_for, wait_for};
+use hamesh_lab::wait::wait_for;
 use std::fs;
 use std::path::Path;
 use std::time::Instant;
-
-const FORMER_DIRECTOR: &str = "replaced or removed still runs";
 
 pub(super) fn cases() -> Vec<TestCase> {
     let case = |name: &str, body: fn(&mut Pair) -> Result<()>| {
@@ -27,27 +24,21 @@ pub(super) fn cases() -> Vec<TestCase> {
         case("tie_breaker_returns_after_a_recovery", tie_breaker_returns),
         case("new_name_needs_a_removal_first", new_name_needs_a_removal),
         case("third_member_needs_both_disks", join_needs_both_disks).needs(&["cc"]),
-        case("replaced_director_stops", replaced_director_stops),
-        case("unreachable_former_director_loses", former_director_loses),
-        case(
-            "serving_former_director_gives_way",
-            former_director_gives_way,
-        ),
     ]
 }
 
-fn read_log(pair: &Pair, node: usize) -> Result<String> {
+pub(super) fn read_log(pair: &Pair, node: usize) -> Result<String> {
     Ok(fs::read_to_string(pair.bed.cluster.log(node))?)
 }
 
-fn wait_status(pair: &Pair, node: usize, phrases: &[&str]) -> Result<()> {
+pub(super) fn wait_status(pair: &Pair, node: usize, phrases: &[&str]) -> Result<()> {
     wait_for("the status", || {
         ensure_contains(&pair.bed.cluster.status_text(node, &[])?, phrases)
     })
 }
 
 /// Waits until `standby` and lb1 are healthy.
-fn wait_protected_by(pair: &Pair, standby: usize) -> Result<()> {
+pub(super) fn wait_protected_by(pair: &Pair, standby: usize) -> Result<()> {
     for node in [LB1, standby] {
         wait_status(pair, node, &[": OK", "guarantee: tie-breaker"])?;
     }
@@ -118,68 +109,4 @@ fn join_needs_both_disks(pair: &mut Pair) -> Result<()> {
     let has_three_voters = |status: &_| voters(status).len() == 3;
     pair.bed.cluster.wait(LB1, "3 voters", has_three_voters)?;
     pair.bed.ensure_keeps_vip("lb1", start)
-}
-
-/// Cuts the power of lb2, and joins the third host under that name.
-fn replace_standby(pair: &mut Pair) -> Result<()> {
-    pair.cut_power(LB2)?;
-    let file = pair.bed.cluster.config_file(LB3);
-    let text = fs::read_to_string(&file)?;
-    fs::write(&file, edit(&text, "name = \"lb3\"", "name = \"lb2\""))?;
-
-    wait_for("the replacement", || {
-        pair.bed.cluster.join(LB3, &mut |_| {})
-    })?;
-    wait_protected_by(pair, LB3)
-}
-
-fn replaced_director_stops(pair: &mut Pair) -> Result<()> {
-    replace_standby(pair)?;
-
-    pair.bed.cluster.start(LB2, &[])?;
-    let exit = pair.bed.cluster.process_mut(LB2)?.wait(TIMEOUT)?;
-    let exit = exit.context("the former lb2 keeps running")?;
-    ensure!(exit.code() == Some(7), "{exit}");
-    ensure_contains(&read_log(pair, LB2)?, &["is revoked", "`hamesh join`"])?;
-
-    pair.cut_power(LB1)?;
-    pair.wait_serving(LB3)?;
-    pair.bed.ensure_never_two_owners()
-}
-
-fn former_director_loses(pair: &mut Pair) -> Result<()> {
-    replace_standby(pair)?;
-    pair.run(LB1, "ca rotate")?;
-    wait_protected_by(pair, LB3)?;
-
-    pair.bed.cluster.start(LB2, &[])?;
-    wait_status(pair, LB1, &["DEGRADED", FORMER_DIRECTOR])?;
-
-    pair.cut_power(LB1)?;
-    pair.wait_serving(LB3)?;
-    pair.bed.ensure_keeps_vip("lb3", Instant::now())?;
-    pair.bed.ensure_never_two_owners()
-}
-
-/// The former director boots while both real ones are off.
-fn former_director_gives_way(pair: &mut Pair) -> Result<()> {
-    replace_standby(pair)?;
-    pair.run(LB1, "ca rotate")?;
-    wait_protected_by(pair, LB3)?;
-    for node in [LB3, LB1] {
-        pair.cut_power(node)?;
-    }
-    pair.bed.cluster.start(LB2, &[])?;
-    pair.wait_serving(LB2)?;
-
-    for node in [LB1, LB3] {
-        pair.bed.cluster.start(node, &[])?;
-    }
-    pair.bed.topology.wait_owner("lb1")?;
-    wait_status(pair, LB3, &["DEGRADED", FORMER_DIRECTOR])?;
-    holds_for(FAILOVER_WINDOW * 2, || {
-        let owners = pair.bed.topology.observer.owners();
-        ensure!(owners.iter().all(|name| name != "lb2"), "{owners:?}");
-        Ok(())
-    })
 }
