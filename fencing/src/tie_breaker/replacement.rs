@@ -56,40 +56,81 @@ impl Evidence {
 }
 
 /// A member's knowledge of the beacons that come from no other member.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug)]
 pub(super) struct ForeignBeacons {
-    /// The end of this node's veto.
-    veto_until: LeaseInstant,
+    started_at: LeaseInstant,
+    /// The end of this node's last veto.
+    veto_until: Option<LeaseInstant>,
     /// The arrival time of the last beacon with a mandate.
     mandate_at: Option<LeaseInstant>,
-    /// The pair does not serve before this time.
-    suspended_until: LeaseInstant,
+    reunion: Option<Reunion>,
+}
+
+/// The connection of a pair in which both mandates had lapsed.
+#[derive(Clone, Copy, Debug)]
+struct Reunion {
+    at: LeaseInstant,
+    /// Until this time, the beacon of a former director may have yet to arrive.
+    listen_until: LeaseInstant,
+    /// Whether another director had a mandate by then.
+    has_found_mandate: bool,
 }
 
 impl ForeignBeacons {
-    pub(super) fn record(&mut self, now: LeaseInstant, beacon: Beacon, is_connected: bool) {
-        if beacon.has_mandate {
-            self.mandate_at = Some(now);
-        }
-        // The MAC address of an absent peer may be unknown, so the sender could be the peer.
-        if is_connected {
-            self.veto_until = now + VETO_DURATION;
+    pub(super) fn new(now: LeaseInstant) -> Self {
+        Self {
+            started_at: now,
+            veto_until: None,
+            mandate_at: None,
+            reunion: None,
         }
     }
 
-    /// Notes that the pair has connected after both mandates had lapsed. `wait` outlasts a mandate.
-    pub(super) fn on_reunion(&mut self, now: LeaseInstant, wait: Duration) {
-        if self.mandate_at.is_some_and(|time| now.since(time) < wait) {
-            self.suspended_until = now + MAX_ANSWER_GAP + wait;
+    pub(super) fn record(&mut self, now: LeaseInstant, beacon: Beacon, is_connected: bool) {
+        // The MAC address of an absent peer may be unknown, so the sender could be the peer.
+        if is_connected {
+            self.veto_until = Some(now + VETO_DURATION);
         }
+        if !beacon.has_mandate {
+            return;
+        }
+
+        self.mandate_at = Some(now);
+        if let Some(reunion) = &mut self.reunion {
+            reunion.has_found_mandate |= !now.reached(reunion.listen_until);
+        }
+    }
+
+    /// Notes that the pair has connected without a mandate. `wait` outlasts one.
+    pub(super) fn on_reunion(&mut self, now: LeaseInstant, wait: Duration) {
+        // Listening prolongs an outage, so a running process does it only beside a former director.
+        let listen_from = if self.veto_until.is_some() {
+            now
+        } else {
+            self.started_at
+        };
+
+        self.reunion = Some(Reunion {
+            at: now,
+            listen_until: listen_from + MAX_ANSWER_GAP,
+            has_found_mandate: self.mandate_at.is_some_and(|time| now.since(time) < wait),
+        });
     }
 
     pub(super) fn needs_veto(self, now: LeaseInstant) -> bool {
-        !now.reached(self.veto_until)
+        self.veto_until.is_some_and(|end| !now.reached(end))
     }
 
     /// Whether a former director may still serve under a mandate from before the reunion.
-    pub(super) fn may_still_serve(self, now: LeaseInstant) -> bool {
-        !now.reached(self.suspended_until)
+    pub(super) fn may_still_serve(self, now: LeaseInstant, wait: Duration) -> bool {
+        let Some(reunion) = self.reunion else {
+            return false;
+        };
+
+        if reunion.has_found_mandate {
+            !now.reached(reunion.at + MAX_ANSWER_GAP + wait)
+        } else {
+            !now.reached(reunion.listen_until)
+        }
     }
 }

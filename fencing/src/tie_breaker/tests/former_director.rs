@@ -106,7 +106,7 @@ fn director_that_has_received_a_mandate_loses_to_the_standby_but_serves_alone() 
 fn vetoed_director_waits_longer_and_gives_way_to_a_member_that_boots() {
     let mut former = unplugged(SoleVoter);
     former.run_beside(2, Beacon::VETO);
-    assert_eq!(former.run(LONG * 2, answer), Stage::Waiting);
+    assert_eq!(former.run(LONG + 4, answer), Stage::Waiting);
     take_over(&mut former);
 
     let member = Director::booted(ready(first_log(NonVoter)));
@@ -182,7 +182,7 @@ fn reunited_pair_outwaits_a_foreign_mandate_once() {
         })
     };
 
-    assert_eq!(rounds_until_advance(PEER), Some(0));
+    assert!(PROBE_INTERVAL * rounds_until_advance(PEER).unwrap() < MAX_ANSWER_GAP);
     let delay = PROBE_INTERVAL * rounds_until_advance(STRANGER).unwrap();
     assert!(delay >= mandate_duration(TTL) + MAX_ANSWER_GAP, "{delay:?}");
 }
