@@ -57,7 +57,7 @@ fn tie_breaker_returns(pair: &mut Pair) -> Result<()> {
     pair.wait_serving(LB1)?;
     wait_for("a failed test", || {
         let logs = read_log(pair, LB1)? + &read_log(pair, LB2)?;
-        ensure_contains(&logs, &["the tie-breaker stays suspended"])
+        ensure_contains(&logs, &["the tie-breaker is not in force yet"])
     })?;
     wait_status(pair, LB1, &["DEGRADED", "degraded", "is suspended"])?;
 
