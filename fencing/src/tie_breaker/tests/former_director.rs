@@ -186,3 +186,14 @@ fn reunited_pair_outwaits_a_foreign_mandate_once() {
     let delay = PROBE_INTERVAL * rounds_until_advance(STRANGER).unwrap();
     assert!(delay >= mandate_duration(TTL) + MAX_ANSWER_GAP, "{delay:?}");
 }
+
+#[test]
+fn vetoed_director_shows_its_mandate_before_it_gives_way() {
+    let mut director = unplugged(NonVoter);
+    director.run_beside(1, Beacon::VETO);
+    take_over(&mut director);
+
+    director.run_beside(1, WAITING_PEER);
+    director.run(4, answer);
+    assert!(director.beacon.is_some_and(|beacon| beacon.has_mandate));
+}
