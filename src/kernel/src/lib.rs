@@ -24,6 +24,7 @@ mod route_message;
 pub mod routing;
 pub mod socket;
 pub mod sysctl;
+pub mod tcp;
 #[cfg(test)]
 mod tests;
 pub mod thread;
