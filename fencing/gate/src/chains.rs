@@ -206,7 +206,7 @@ pub(super) fn chains(
 
     match table {
         Table::Arp => chains.extend(arp_base_chains()),
-        Table::Inet => chains.extend(inet_base_chains(usage, tagging)),
+        Table::Inet => chains.extend(inet_base_chains(features, usage, tagging)),
         Table::Netdev => {}
     }
 
@@ -217,7 +217,7 @@ pub(super) fn chains(
 fn regular_chains(table: Table, features: KernelFeatures) -> Vec<Chain> {
     let mut chains: Vec<_> = Field::fenced_in(table)
         .iter()
-        .map(|field| field.fence_chain(table))
+        .map(|field| field.fence_chain(table, features))
         .collect();
 
     if table != Table::Arp {
@@ -327,18 +327,15 @@ impl Field {
 
     /// The chain that [`Self::fence`] jumps to. It drops the packet unless the field is held and
     /// the lease is valid.
-    fn fence_chain(self, table: Table) -> Chain {
-        let mut rules = match self {
-            Self::Source(family) => vec![accept_from_localnode(table, family)],
+    fn fence_chain(self, table: Table, features: KernelFeatures) -> Chain {
+        let rules = match self {
+            Self::Source(family) => source_rules(table, family, features),
             Self::InputDevice
             | Self::OutputDevice
             | Self::ArpSender
             | Self::ArpTarget
-            | Self::Destination(_) => Vec::new(),
+            | Self::Destination(_) => vec![self.drop_unless_held(table), jump(LEASE)],
         };
-
-        rules.push(self.drop_unless_held(table));
-        rules.push(jump(LEASE));
 
         regular(self.chain_name(), rules)
     }
@@ -351,16 +348,19 @@ impl Field {
         ]
     }
 
-    /// Drops the packet if this field has a link-local VIP whose zone on `interface` is idle.
-    fn fence_zone(self, table: Table, interface: MetaKey) -> Rule {
+    /// Matches if this field has a link-local VIP whose zone on `interface` is idle.
+    fn is_in_idle_zone(self, table: Table, interface: MetaKey) -> Rule {
         let zone = || rule![self.load(table), append_meta(Family::V6, interface)];
         rule![
             zone(),
             is_in(Set::Zones(Scope::Guarded).name()),
             zone(),
             is_not_in(Set::Zones(Scope::Held).name()),
-            drop_packet()
         ]
+    }
+
+    fn fence_zone(self, table: Table, interface: MetaKey) -> Rule {
+        rule![self.is_in_idle_zone(table, interface), drop_packet()]
     }
 
     /// Stores the [`DESTINATION_TAG`] of the VIP in this field.
@@ -397,6 +397,36 @@ fn is_family(table: Table, family: Family) -> Rule {
         let protocol = by_family(family, NFPROTO_IPV4, NFPROTO_IPV6);
         rule![meta(MetaKey::Nfproto), equal(&[protocol])]
     }
+}
+
+/// The rules for packets from a VIP. They require the lease, except for the replies of a local real
+/// server and for resets.
+fn source_rules(table: Table, family: Family, features: KernelFeatures) -> Vec<Rule> {
+    let is_held = Field::Source(family).is(table, Scope::Held);
+    let mut rules = vec![
+        accept_from_localnode(table, family),
+        rule![is_held, goto(LEASE)],
+    ];
+
+    // The `netdev` table sees the packets of a TCP socket only if it cannot skip routed ones.
+    if table == Table::Inet || !features.route_match {
+        rules.push(accept_own_reset(features));
+    }
+    rules.push(drop_packet());
+
+    rules
+}
+
+/// Accepts a TCP reset of a local socket, which ends a connection of the former holder.
+///
+/// The reset of a firewall's `reject` has no socket. It could end a connection of the new holder.
+fn accept_own_reset(features: KernelFeatures) -> Rule {
+    let socket_key = if features.socket_class {
+        MetaKey::Cgroup
+    } else {
+        MetaKey::SocketUserId
+    };
+    rule![is_tcp_reset(), has_meta(socket_key), accept()]
 }
 
 /// Accepts a packet that another director's IPVS has forwarded to this host as a real server.
@@ -581,7 +611,11 @@ fn arp_base_chains() -> [Chain; 2] {
 /// The base chains of the `inet` table that have rules.
 ///
 /// The chains for [`Tagging::On`] include all those for [`Tagging::Off`].
-pub(super) fn inet_base_chains(usage: &Usage, tagging: Tagging) -> Vec<Chain> {
+pub(super) fn inet_base_chains(
+    features: KernelFeatures,
+    usage: &Usage,
+    tagging: Tagging,
+) -> Vec<Chain> {
     const PREROUTING: u32 = 0;
     const INPUT: u32 = 1;
     const FORWARD: u32 = 2;
@@ -601,7 +635,12 @@ pub(super) fn inet_base_chains(usage: &Usage, tagging: Tagging) -> Vec<Chain> {
     let mut chains = vec![
         base("prerouting", PREROUTING, FIRST, prerouting),
         base("input", INPUT, BEFORE_IPVS, input_rules(usage, tagging)),
-        base("output", OUTPUT, FIRST, output_rules(usage, tagging)),
+        base(
+            "output",
+            OUTPUT,
+            FIRST,
+            output_rules(features, usage, tagging),
+        ),
         base("local_clients", OUTPUT, BEFORE_LOCAL_IPVS, fence_services()),
         base("postrouting", POSTROUTING, LAST, postrouting_rules(tagging)),
     ];
@@ -708,7 +747,7 @@ fn tagging_input_rules(usage: &Usage) -> Vec<Rule> {
 }
 
 /// The rules for packets that this host has just sent.
-fn output_rules(usage: &Usage, tagging: Tagging) -> Vec<Rule> {
+fn output_rules(features: KernelFeatures, usage: &Usage, tagging: Tagging) -> Vec<Rule> {
     let mut rules = Vec::new();
 
     // A packet that is already tagged has been redirected by IPVS. With a running daemon that is a
@@ -718,7 +757,11 @@ fn output_rules(usage: &Usage, tagging: Tagging) -> Vec<Rule> {
         rules.push(rule![has_tag(DESTINATION_TAG), set_tag(NO_TAG), accept()]);
     }
 
-    rules.push(Field::Source(Family::V6).fence_zone(Table::Inet, MetaKey::Oifname));
+    let source = Field::Source(Family::V6);
+    let is_from_idle_zone = source.is_in_idle_zone(Table::Inet, MetaKey::Oifname);
+    rules.push(rule![is_from_idle_zone, accept_own_reset(features)]);
+    rules.push(source.fence_zone(Table::Inet, MetaKey::Oifname));
+
     rules.push(fence_announcements());
     if let Some(ports) = &usage.mesh_ports {
         rules.extend(Family::ALL.map(|family| rule![is_from_mesh(family, ports), jump(TAG_MESH)]));
@@ -788,13 +831,11 @@ fn fence_services() -> Vec<Rule> {
 /// The chain [`EGRESS`], which fences the frames that local packet sockets send.
 pub(super) fn egress_chain(features: KernelFeatures) -> Chain {
     let table = Table::Netdev;
-    // The comparison is always true, but loading the key fails for a packet that lacks it.
-    let has = |key| rule![meta(key), at_least(&[0; 4])];
 
     let mut rules = Vec::new();
     if features.route_match {
         // A packet with a route has passed the inet table.
-        rules.push(rule![has(MetaKey::Rtclassid), leave_chain()]);
+        rules.push(rule![has_meta(MetaKey::Rtclassid), leave_chain()]);
     }
     rules.push(Field::OutputDevice.fence(table));
 
@@ -808,7 +849,7 @@ pub(super) fn egress_chain(features: KernelFeatures) -> Chain {
         Field::Source(Family::V6).fence_zone(table, MetaKey::Oifname),
         fence_announcements(),
     ]);
-    rules.extend(local.map(|fence| rule![has(MetaKey::SocketUserId), fence]));
+    rules.extend(local.map(|fence| rule![has_meta(MetaKey::SocketUserId), fence]));
 
     base(EGRESS, NETDEV_EGRESS, LAST, rules)
 }

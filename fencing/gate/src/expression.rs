@@ -217,6 +217,27 @@ pub(super) fn has_protocol(protocol: u8) -> Part {
     [meta(MetaKey::L4Proto), equal(&[protocol])].concat()
 }
 
+/// Matches a TCP segment with the RST flag (RFC 9293 section 3.1).
+pub(super) fn is_tcp_reset() -> Part {
+    const TCP: u8 = 6;
+    const FLAGS_OFFSET: u32 = 13;
+    const RST: u8 = 0x04;
+
+    let flags = transport(FLAGS_OFFSET, 1);
+    [
+        has_protocol(TCP),
+        flags,
+        bitwise(1, &[RST], &[0]),
+        not_equal(&[0]),
+    ]
+    .concat()
+}
+
+/// Matches the packets for which the 32-bit `key` can be loaded.
+pub(super) fn has_meta(key: MetaKey) -> Part {
+    [meta(key), at_least(&[0; 4])].concat()
+}
+
 pub(super) fn has_icmp_type(kind: u8) -> Part {
     const ICMP: u8 = 1;
     [has_protocol(ICMP), transport(0, 1), equal(&[kind])].concat()

@@ -357,7 +357,12 @@ impl Gate {
             return self.commit_change(&requests);
         }
 
-        requests.extend(requests::rewrite_hooks(&self.usage, Tagging::On, &[]));
+        requests.extend(requests::rewrite_hooks(
+            self.features,
+            &self.usage,
+            Tagging::On,
+            &[],
+        ));
         self.commit_change(&requests)?;
 
         self.tagging = Tagging::On;
@@ -397,7 +402,8 @@ impl Gate {
 
     fn stop_tagging(&mut self) -> Result<(), GateError> {
         let old_hooks = dump::base_chains(&mut self.socket, Table::Inet).map_err(read_error)?;
-        let requests = requests::rewrite_hooks(&self.usage, Tagging::Off, &old_hooks);
+        let requests =
+            requests::rewrite_hooks(self.features, &self.usage, Tagging::Off, &old_hooks);
 
         let result = self.commit_change(&requests);
         if !matches!(result, Err(GateError::Rejected { .. })) {
@@ -912,12 +918,22 @@ impl LockedRuleset {
         else {
             return Ok(());
         };
-        self.take_ownership(id, KernelFeatures::all(persistent))?;
+        let features = KernelFeatures {
+            // Only the resets of a running daemon need it.
+            socket_class: false,
+            ..KernelFeatures::all(persistent)
+        };
+        self.take_ownership(id, features)?;
 
         // Without a configuration, the chains get the rules for all sets except the mesh's, which
         // only a daemon needs.
         let mut requests = close_requests();
-        requests.extend(requests::rewrite_hooks(&Usage::default(), Tagging::On, &[]));
+        requests.extend(requests::rewrite_hooks(
+            features,
+            &Usage::default(),
+            Tagging::On,
+            &[],
+        ));
         self.socket.commit(&requests)
     }
 
@@ -1041,6 +1057,11 @@ pub(super) fn fallback_features(
             Errno::OPNOTSUPP => fallback.egress = false,
             _ => {}
         },
+        (NfTablesMessageType::NewRule, Table::Inet)
+            if *errno == Errno::OPNOTSUPP && features.socket_class =>
+        {
+            fallback.socket_class = false;
+        }
         (NfTablesMessageType::NewRule, Table::Inet) if is_unsupported => fallback.notrack = false,
         (NfTablesMessageType::NewRule, Table::Netdev) if is_unsupported => {
             fallback.route_match = false;

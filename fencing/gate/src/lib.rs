@@ -21,7 +21,8 @@
 //! For a VIP that is not held, the gate passes traffic to and from the holder, including routed and
 //! bridged traffic. For a held VIP whose lease has ended, it drops that traffic too. It always
 //! passes the packets that other directors forward to a local real server
-//! ([`GateConfig::local_services`]). `chains.rs` explains the rules.
+//! ([`GateConfig::local_services`]). Once a VIP is released, it also passes the TCP resets of local
+//! sockets, except on a virtual MAC device. `chains.rs` explains the rules.
 //!
 //! Limits: another process can change the tables before Linux 6.9 ([`Gate::is_intact`]), and on any
 //! kernel once their [`OwnerSocket`] is closed. [`unfenced_flowtables`], XDP and tc programs bypass

@@ -105,8 +105,13 @@ pub(super) fn replace_chains(
 
 /// Rewrites the base chains of the `inet` table, and deletes those `old_hooks` that are no longer
 /// needed.
-pub(super) fn rewrite_hooks(usage: &Usage, tagging: Tagging, old_hooks: &[String]) -> Vec<Request> {
-    let chains = chains::inet_base_chains(usage, tagging);
+pub(super) fn rewrite_hooks(
+    features: KernelFeatures,
+    usage: &Usage,
+    tagging: Tagging,
+    old_hooks: &[String],
+) -> Vec<Request> {
+    let chains = chains::inet_base_chains(features, usage, tagging);
     replace_chains(Table::Inet, &chains, old_hooks, Vec::new())
 }
 

@@ -45,6 +45,9 @@ pub(super) struct KernelFeatures {
     /// `CONFIG_IP_ROUTE_CLASSID`: the egress chain can skip routed packets, which the `inet` table
     /// has checked.
     pub(super) route_match: bool,
+    /// `CONFIG_CGROUP_NET_CLASSID`: a rule can match the packets of a socket that no process has
+    /// open, because it was closed or has not been accepted yet.
+    pub(super) socket_class: bool,
 }
 
 impl KernelFeatures {
@@ -56,6 +59,7 @@ impl KernelFeatures {
             missing_interfaces: true,
             notrack: true,
             route_match: true,
+            socket_class: true,
         }
     }
 }

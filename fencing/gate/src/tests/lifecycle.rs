@@ -422,6 +422,13 @@ fn feature_is_disabled_only_if_kernel_lacks_it() {
         })
     );
     assert_eq!(
+        fallback(rule, Errno::OPNOTSUPP),
+        Some(KernelFeatures {
+            socket_class: false,
+            ..all
+        })
+    );
+    assert_eq!(
         fallback(egress_rule, Errno::OPNOTSUPP),
         Some(KernelFeatures {
             route_match: false,

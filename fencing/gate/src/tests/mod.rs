@@ -11,6 +11,7 @@ mod layout;
 mod lifecycle;
 mod localnode;
 mod owner;
+mod resets;
 mod tagging;
 mod virtual_mac;
 mod xdp;

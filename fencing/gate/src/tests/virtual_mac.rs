@@ -3,11 +3,11 @@
 use super::*;
 
 const MAC: &str = "00:00:5e:00:01:33";
-const MAC_BYTES: [u8; 6] = [0, 0, 0x5e, 0, 1, 0x33];
-const DEVICE: &str = "vrrp.51";
+pub(super) const MAC_BYTES: [u8; 6] = [0, 0, 0x5e, 0, 1, 0x33];
+pub(super) const DEVICE: &str = "vrrp.51";
 
 /// The VIP on a macvlan of the director's `eth0`, and nowhere else.
-fn lan() -> Lan {
+pub(super) fn lan() -> Lan {
     let lan = Lan::new();
     // By default, eth1 would answer ARP for the VIP with its own MAC.
     lan.director.ip("link set eth1 down");
@@ -38,7 +38,7 @@ fn vmac_config() -> GateConfig {
     }
 }
 
-fn gate(lan: &Lan) -> Gate {
+pub(super) fn gate(lan: &Lan) -> Gate {
     lan.director
         .run(|| acquire().install(ID, &groups(), &vmac_config()).unwrap())
 }
