@@ -21,7 +21,7 @@ use hamesh_vrrp::advert::IpHeader;
 use hamesh_vrrp::lan::reachability::Probe;
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -174,9 +174,13 @@ pub enum Operation {
     RemoveAddresses(AddressSet),
     /// Extend the lifetime of these addresses in the background, for as long as the lease is valid.
     RefreshAddresses(Vec<Placement>, Duration),
+    /// Exclude these addresses from the refresh in progress.
+    StopRefresh(Vec<Placement>),
     /// Add any of these addresses and routes that are missing, with this lifetime, unless the lease
     /// has expired.
     RestoreAddresses(AddressSet, Duration),
+    /// Abort TCP connections. This must not delay any other operation. A failure is not reported.
+    ResetConnections(Reset),
     /// Replace the local routes that make this host a real server for other directors.
     SetLocalRoutes(Vec<IpAddr>),
     /// Create a virtual MAC device, unless it exists. A new device is down.
@@ -192,6 +196,29 @@ pub enum Operation {
     DeleteVmac(String),
     /// Open or replace the sockets on an interface. A virtual MAC device is also brought up.
     OpenLink(Interface, LinkSpec),
+}
+
+/// The TCP connections of an [`Operation::ResetConnections`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Reset {
+    /// Which of the connections of `vips` are meant.
+    pub scope: ResetScope,
+    /// The addresses, each with the index of its interface.
+    pub vips: BTreeSet<(IpAddr, u32)>,
+    /// The endpoints of the IPVS services, whose connections can survive a move. Port 0 stands for
+    /// all ports.
+    pub spared: BTreeSet<SocketAddr>,
+}
+
+/// The part of a VIP's connections that one [`Reset`] ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ResetScope {
+    /// On the former holder: those with other hosts.
+    RemoteClients,
+    /// On the former holder, after the address has gone: all that remain, with both their ends.
+    Remaining,
+    /// On the new holder: those that its own programs had opened to the former holder.
+    StaleClients,
 }
 
 /// Why a [`FenceOp`] or an [`Operation`] failed. The director only reports the cause.
@@ -238,6 +265,14 @@ pub struct Placement {
     pub interface: Interface,
     /// The addresses.
     pub vips: Vec<Vip>,
+}
+
+impl Placement {
+    /// Each address, with the index of the interface.
+    pub(super) fn indexed_vips(&self) -> impl Iterator<Item = (IpAddr, u32)> {
+        let vips = self.vips.iter();
+        vips.map(|vip| (vip.address, self.interface.index))
+    }
 }
 
 /// Addresses, and the routes and rules that depend on them.

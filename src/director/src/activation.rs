@@ -4,7 +4,7 @@
 //! claim:    (lease record) -> IPVS services -> addresses -> open the gate
 //!           -> advertise and announce
 //! release:  close the gate -> IPVS services -> priority-0 advertisement
-//!           -> (lease record, Release) -> addresses
+//!           -> (lease record, Release) -> resets of TCP connections -> addresses
 //! ```
 //!
 //! The holder performs the steps in parentheses. Only the gate decides whether a VIP answers, so it

@@ -2,7 +2,7 @@
 //!
 //! Addresses have a finite lifetime and are refreshed while the lease is renewed, so they expire
 //! after a crash. Removal happens behind the closed gate. A handover therefore does not wait for
-//! it, and a failed removal is simply retried.
+//! it, and a failed removal is simply retried. It can also be delayed for the [resets](super::resets).
 
 use super::action::{AddressSet, HostError, HostProgress, Operation, OperationId, Placement};
 use super::context::Context;
@@ -11,6 +11,7 @@ use hamesh_fencing::clock::{LeaseInstant, earliest};
 use hamesh_model::InstanceName;
 use hamesh_model::address::{AddressIdentity, Interface, Vip};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::net::IpAddr;
 use std::time::Duration;
 
 /// The time between two refreshes of addresses whose lifetime is one lease. This is safe with any
@@ -47,6 +48,10 @@ pub(super) struct Addresses {
     /// The installed instances whose addresses are announced as routes. Such addresses attract
     /// traffic until they expire, so their lifetime must stay short.
     announced: BTreeSet<InstanceName>,
+    /// The addresses of each released instance that stay until [`Self::remove_kept`].
+    kept: BTreeMap<InstanceName, Vec<Placement>>,
+    /// The kept addresses that a refresh in progress may still include.
+    newly_kept: Vec<Placement>,
     /// The removals that start once fewer than [`MAX_CONCURRENT_REMOVALS`] are running.
     queued_removals: VecDeque<Removal>,
     running_removals: BTreeMap<OperationId, Removal>,
@@ -120,6 +125,8 @@ impl Addresses {
             installed: BTreeMap::new(),
             in_use: AddressCounts::default(),
             announced: BTreeSet::new(),
+            kept: BTreeMap::new(),
+            newly_kept: Vec::new(),
             queued_removals: VecDeque::new(),
             running_removals: BTreeMap::new(),
             retries: Vec::new(),
@@ -170,6 +177,42 @@ impl Addresses {
             self.in_use.remove(&set);
             self.queue_removal(name, set);
         }
+    }
+
+    /// As [`Self::remove`], but leaves the addresses on the host. They are never added or refreshed
+    /// again.
+    pub(super) fn keep(&mut self, name: &str) {
+        let Some(mut set) = self.installed.remove(name) else {
+            return;
+        };
+        self.in_use.remove(&set);
+
+        let placements = std::mem::take(&mut set.placements);
+        self.newly_kept.extend_from_slice(&placements);
+        self.kept.insert(name.to_owned(), placements);
+        self.queue_removal(name, set);
+    }
+
+    /// Queues the removal of the addresses that [`Self::keep`] has left, if there are any.
+    pub(super) fn remove_kept(&mut self, name: &str) {
+        if let Some(placements) = self.kept.remove(name) {
+            let set = AddressSet {
+                placements,
+                routing: Vec::new(),
+            };
+            self.queue_removal(name, set);
+        }
+    }
+
+    /// The addresses that should be on the host, each with the index of its interface.
+    pub(super) fn installed_vips(&self) -> impl Iterator<Item = (IpAddr, u32)> {
+        let placements = self.installed.values().flat_map(|set| &set.placements);
+        placements.flat_map(Placement::indexed_vips)
+    }
+
+    /// Whether any address waits for [`Self::remove_kept`].
+    pub(super) fn has_kept(&self) -> bool {
+        !self.kept.is_empty()
     }
 
     /// Applies a changed configuration or attachment, if the instance is installed. New addresses
@@ -339,6 +382,15 @@ impl Addresses {
             self.start_restore(cx);
         }
 
+        if !self.newly_kept.is_empty() {
+            let mut kept = AddressSet {
+                placements: std::mem::take(&mut self.newly_kept),
+                routing: Vec::new(),
+            };
+            self.subtract_installed(&mut kept);
+            cx.start(Operation::StopRefresh(kept.placements));
+        }
+
         self.start_removals(cx);
     }
 
@@ -431,10 +483,15 @@ impl Addresses {
             .chain(retries)
     }
 
+    /// Whether a removal has yet to succeed or to fail for the first time.
+    pub(super) fn is_removing(&self) -> bool {
+        // A removal that succeeds is dropped, so one without an error has no result yet.
+        self.removals().any(|removal| removal.error.is_none())
+    }
+
     /// The progress of all removals. Routes that remain do not count as a failure.
     pub(super) fn removal_progress(&self) -> HostProgress {
-        // A removal that succeeds is dropped, so one without an error has no result yet.
-        if self.removals().any(|removal| removal.error.is_none()) {
+        if self.is_removing() || self.has_kept() {
             return HostProgress::Pending;
         }
 

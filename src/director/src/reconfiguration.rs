@@ -184,6 +184,11 @@ impl Reconfiguration {
         });
     }
 
+    /// Whether a reload is waiting or in progress.
+    pub(super) fn is_active(&self) -> bool {
+        !self.requests.is_empty() || !matches!(self.stage, Stage::Idle)
+    }
+
     /// Rejects all requests and abandons the reload in progress.
     pub(super) fn stop(&mut self, cx: &mut Context) {
         for _ in std::mem::take(self).requests {

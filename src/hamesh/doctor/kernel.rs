@@ -5,6 +5,7 @@ use hamesh_admin::status::report::{GateState, Status};
 use hamesh_config::{Config, InstanceConfig};
 use hamesh_gate::Gate;
 use hamesh_kernel::ipvs::Ipvs;
+use hamesh_kernel::tcp::TcpSockets;
 use nix::net::if_::if_nametoindex;
 use std::collections::BTreeSet;
 use std::fs;
@@ -23,7 +24,14 @@ struct Feature {
 /// Reports each required module that is missing, or whose presence is unknown.
 pub fn check(config: &Config, status: Option<&Status>) -> Vec<Finding> {
     let features = list_features(config, status, &Modules::read());
-    let findings = features.iter().filter_map(diagnose_feature).collect();
+    let mut findings: Vec<_> = features.iter().filter_map(diagnose_feature).collect();
+    if !config.instances.is_empty() && !TcpSockets::can_destroy() {
+        findings.push(Finding::warning(
+            "this kernel cannot abort TCP sockets, so after a move their clients wait for their own \
+             timeout",
+            "Install the module tcp_diag, or boot a kernel built with CONFIG_INET_DIAG_DESTROY",
+        ));
+    }
 
     let modules: Vec<_> = features
         .iter()

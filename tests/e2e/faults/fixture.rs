@@ -386,12 +386,17 @@ impl Fixture {
 
     /// Reloads each director with [`default_config`] plus a tracked file of its own.
     pub fn add_trackers(&self) -> Result<()> {
+        self.add_trackers_to(&default_config())
+    }
+
+    /// Like [`Fixture::add_trackers`], for a `config` that ends within the VIP's section.
+    pub fn add_trackers_to(&self, config: &str) -> Result<()> {
         for director in [LB3, LB2, LB1] {
             let track = format!(
                 "track = [{{ file = \"{}\", weight = 1 }}]\n",
                 self.tracked_file(director).display()
             );
-            self.reload(director, &(default_config() + &track))?;
+            self.reload(director, &format!("{config}{track}"))?;
         }
         self.wait_healthy()
     }

@@ -21,6 +21,7 @@ mod process;
 mod random;
 mod reload;
 mod requests;
+mod resets;
 mod resources;
 mod rollout;
 mod scripts;
@@ -50,6 +51,7 @@ pub fn cases() -> Vec<TestCase> {
         random::cases(),
         reload::cases(),
         requests::cases(),
+        resets::cases(),
         resources::cases(),
         rollout::cases(),
         stalled::cases(),

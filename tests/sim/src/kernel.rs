@@ -180,7 +180,9 @@ impl Kernel {
     pub fn perform(&mut self, now: Time, operation: &Operation) -> Result<(), HostError> {
         match operation {
             Operation::EnableServices(groups) => self.services.extend(groups.iter().cloned()),
-            Operation::ReplayConnections(_) => {}
+            Operation::ReplayConnections(_)
+            | Operation::StopRefresh(_)
+            | Operation::ResetConnections(_) => {}
             Operation::ShutDownIpvs => self.services.clear(),
             Operation::AddAddresses(set, lifetime) | Operation::RestoreAddresses(set, lifetime) => {
                 self.add_addresses(&set.placements, now + *lifetime)?;

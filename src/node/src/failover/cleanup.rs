@@ -26,7 +26,7 @@ pub(super) fn remove_own_gate(gate: Gate) -> Result<(), FailoverError> {
 
     let guarded: Vec<_> = gate.shut_down()?.into_iter().collect();
     if !guarded.is_empty() {
-        tracing::warn!(
+        tracing::info!(
             addresses = %format_addresses(&guarded),
             "this host stays a real server behind a closed gate; run `hamesh remove-gate` before \
              starting keepalived here"

@@ -148,6 +148,7 @@ impl Executor {
             resumed: host.resumed,
             open_definitions: gate.map(|gate| gate.held().to_vec()).unwrap_or_default(),
             persistent_gate: gate.is_some_and(Gate::is_persistent),
+            can_reset_connections: host.can_reset_connections,
             links: host.links.iter().map(|open| open.link.clone()).collect(),
             failed_links: host.failed_links,
             address_lists: host.address_list_file.read(),
@@ -570,7 +571,9 @@ impl Executor {
             }
             Operation::RemoveAddresses(_)
             | Operation::RefreshAddresses(..)
+            | Operation::StopRefresh(_)
             | Operation::RestoreAddresses(..)
+            | Operation::ResetConnections(_)
             | Operation::SetLocalRoutes(_)
             | Operation::CreateVmac { .. }
             | Operation::DeleteVmac(_) => self.netlink.send(Request::Perform(id, operation)),

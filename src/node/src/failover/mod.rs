@@ -27,6 +27,7 @@ mod link_monitor;
 mod netlink;
 mod off_lan_file;
 mod probe_targets;
+mod resets;
 mod resume;
 mod ruleset;
 mod rx;

@@ -1,11 +1,11 @@
 //! The netlink thread: performs the director's address, route and device operations in order.
 //!
 //! Refreshing thousands of addresses takes longer than a claim may wait, so a refresh advances only
-//! while no other request is queued.
+//! while no other request is queued. For the same reason, connections are reset on another thread.
 
 use super::error::FailoverError;
-use super::link_monitor;
 use super::sockets::LinkSockets;
+use super::{link_monitor, resets};
 use crate::host::privsep;
 use hamesh_director::{
     AddressSet, Event, HostError, LinkWatchSet, Operation, OperationId, Placement,
@@ -27,6 +27,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
+use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout_at};
 
 /// The pause before a failed refresh is repeated. The next regular one could come too late.
@@ -221,6 +222,14 @@ impl Worker {
             };
 
             match request {
+                Some(Request::Perform(id, Operation::ResetConnections(reset))) => {
+                    let responses = self.responses.clone();
+                    spawn_blocking(move || {
+                        resets::perform(&reset);
+                        let completed = Event::Completed(id, Ok(()));
+                        responses.send(Response::Event(completed)).ok();
+                    });
+                }
                 Some(Request::Perform(id, operation)) => {
                     let is_refresh = matches!(operation, Operation::RefreshAddresses(..));
                     let result = self.perform(id, operation).await.map_err(HostError::new);
@@ -289,6 +298,11 @@ impl Worker {
             Operation::RefreshAddresses(placements, lifetime) => {
                 self.refresh.restart(placements, lifetime);
             }
+            Operation::StopRefresh(placements) => {
+                for placement in &placements {
+                    self.refresh.exclude(placement);
+                }
+            }
             Operation::RestoreAddresses(..) if !self.is_lease_valid() => {}
             Operation::RestoreAddresses(set, lifetime) => {
                 for placement in &set.placements {
@@ -322,8 +336,9 @@ impl Worker {
                     })
                     .ok();
             }
-            // The executor sends these to the IPVS thread.
+            // These run on other threads.
             Operation::EnableServices(_)
+            | Operation::ResetConnections(_)
             | Operation::ReplayConnections(_)
             | Operation::ShutDownIpvs => {}
         }

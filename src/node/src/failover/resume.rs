@@ -22,6 +22,7 @@ use hamesh_kernel::link::{self, Links};
 use hamesh_kernel::ownership::Origin;
 use hamesh_kernel::record_file::RecordFile;
 use hamesh_kernel::routing::Routes;
+use hamesh_kernel::tcp::TcpSockets;
 use hamesh_model::InstanceName;
 use hamesh_model::address::{Interface, format_addresses};
 use hamesh_model::link::Link;
@@ -48,6 +49,7 @@ pub(super) struct PreparedHost {
     pub(super) links: Vec<OpenLink>,
     /// The interfaces whose sockets could not be opened.
     pub(super) failed_links: Vec<(Link, HostError)>,
+    pub(super) can_reset_connections: bool,
 }
 
 /// A configured interface that exists, and its sockets.
@@ -182,6 +184,7 @@ pub(super) async fn prepare_host(
         address_list_file: AddressListFile(runtime_directory(config).join("address-lists")),
         links: open_links,
         failed_links,
+        can_reset_connections: TcpSockets::can_destroy(),
     })
 }
 

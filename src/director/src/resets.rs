@@ -1,0 +1,321 @@
+//! Resets the TCP connections that a move has cut, so that no client waits for the former holder.
+//!
+//! ```text
+//! former holder:  release -> another node takes the group -> reset the connections with other hosts
+//!                 -> remove the addresses -> reset the remaining connections
+//! new holder:     claim -> reset its own connections to the former holder
+//! ```
+//!
+//! The kernel sends an IPv4 reset only from an assigned address, so the VRRP addresses are *kept*
+//! behind the closed gate meanwhile. A local client that was reset during that time would connect to
+//! the kept address again. The move waits for none of these steps.
+
+use super::action::{Hold, Operation, OperationId, Placement, Reset, ResetScope};
+use super::addresses::Addresses;
+use super::context::Context;
+use super::instance::Instance;
+use super::instances::Instances;
+use hamesh_config::Config;
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_model::InstanceName;
+use hamesh_model::ipvs::{Protocol, ServiceKey};
+use hamesh_state::command::{FencingToken, GroupName, NodeId};
+use hamesh_state::state::State;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+/// The time between two steps. It lets the new holder announce the VIPs before their clients
+/// reconnect, because a lost SYN is repeated only after 1 s.
+const STEP_INTERVAL: Duration = Duration::from_millis(50);
+/// How long an address is kept at most. It is gone within 2 s.
+const KEEP_LIMIT: Duration = Duration::from_millis(1800);
+/// How long a stopping director waits for another node to take a group.
+const STOP_LIMIT: Duration = Duration::from_millis(300);
+
+/// The resets that are pending or running.
+#[derive(Default)]
+pub(super) struct Resets {
+    /// Whether the kernel can abort a socket. Otherwise nothing is kept or reset.
+    is_supported: bool,
+    released: BTreeMap<GroupName, Released>,
+    /// The instances that this director has just taken from another node.
+    claimed: Vec<InstanceName>,
+    /// The running reset of [`ResetScope::StaleClients`].
+    claim_reset: Option<OperationId>,
+    next_step: Option<LeaseInstant>,
+}
+
+/// A group whose connections may still be on this host.
+struct Released {
+    at: LeaseInstant,
+    token: FencingToken,
+    vips: BTreeSet<(IpAddr, u32)>,
+    /// The instances whose addresses are kept.
+    kept: Vec<InstanceName>,
+    stage: Stage,
+}
+
+/// The steps after a release, in order.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    /// No other node has taken the group. The connections survive if the lease returns.
+    Unclaimed,
+    Taken,
+    ResettingRemoteClients(OperationId),
+    RemovingAddresses,
+    ResettingRemaining(OperationId),
+}
+
+/// The parts of the director that a step reads and changes.
+pub(super) struct Parts<'a> {
+    pub(super) cx: &'a mut Context,
+    pub(super) instances: &'a Instances,
+    pub(super) addresses: &'a mut Addresses,
+    pub(super) cluster: &'a State,
+    pub(super) node: NodeId,
+    pub(super) is_stopping: bool,
+}
+
+impl Resets {
+    pub(super) fn new(is_supported: bool) -> Self {
+        Self {
+            is_supported,
+            ..Self::default()
+        }
+    }
+
+    /// Handles a closed group, before its addresses are removed. If `may_keep`, those stay.
+    pub(super) fn on_released(&mut self, parts: &mut Parts<'_>, hold: &Hold, may_keep: bool) {
+        let instances = || parts.instances.in_group(&hold.group);
+        if !self.is_supported || instances().any(is_anycast) {
+            return;
+        }
+
+        // A routed address would keep attracting traffic.
+        let mut kept = Vec::new();
+        for instance in instances().filter(|it| may_keep && it.config().uses_vrrp()) {
+            parts.addresses.keep(instance.name());
+            kept.push(instance.name().clone());
+        }
+
+        let released = Released {
+            at: parts.cx.now(),
+            token: hold.token,
+            vips: instances().flat_map(vips_of).collect(),
+            kept,
+            stage: Stage::Unclaimed,
+        };
+        if let Some(mut earlier) = self.released.insert(hold.group.clone(), released) {
+            earlier.remove_kept(parts.addresses);
+        }
+        self.schedule_step(parts.cx);
+    }
+
+    /// Ends the steps for a group that this director claims. `is_open` is true if it serves already.
+    pub(super) fn on_claim(&mut self, parts: &mut Parts<'_>, group: &str, is_open: bool) {
+        let mut has_returned = is_open;
+        if let Some(mut released) = self.released.remove(group) {
+            has_returned |= released.stage == Stage::Unclaimed;
+            released.remove_kept(parts.addresses);
+        }
+
+        if self.is_supported && !has_returned {
+            let instances = parts.instances.in_group(group).filter(|it| !is_anycast(it));
+            self.claimed.extend(instances.map(|it| it.name().clone()));
+        }
+    }
+
+    /// Removes all kept addresses, so that none conflicts with a new configuration.
+    pub(super) fn on_reload(&mut self, addresses: &mut Addresses) {
+        for released in self.released.values_mut() {
+            released.remove_kept(addresses);
+        }
+    }
+
+    /// Makes the director check soon whether another node has taken a group.
+    pub(super) fn schedule_step(&mut self, cx: &Context) {
+        if !self.released.is_empty() {
+            self.next_step.get_or_insert(cx.now() + STEP_INTERVAL);
+        }
+    }
+
+    /// Advances the groups that wait for the operation `id`.
+    pub(super) fn on_completed(&mut self, addresses: &mut Addresses, id: OperationId) {
+        self.claim_reset.take_if(|running| *running == id);
+
+        self.released.retain(|_, released| {
+            if released.stage == Stage::ResettingRemoteClients(id) {
+                released.remove_kept(addresses);
+                released.stage = Stage::RemovingAddresses;
+            }
+            released.stage != Stage::ResettingRemaining(id)
+        });
+    }
+
+    /// Whether a step is outstanding for which the process must keep running.
+    pub(super) fn is_busy(&self) -> bool {
+        self.released.values().any(Released::is_busy)
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<LeaseInstant> {
+        self.next_step
+    }
+
+    /// Starts the resets that are due. Each one covers many groups, because it lists all sockets.
+    pub(super) fn poll(&mut self, parts: &mut Parts<'_>) {
+        if self.claim_reset.is_none() && !self.claimed.is_empty() {
+            self.claim_reset = Some(self.reset_stale_clients(parts));
+        }
+        if !parts.cx.take_expired(&mut self.next_step) {
+            return;
+        }
+
+        if !parts.addresses.is_removing() {
+            let next = Stage::ResettingRemaining;
+            self.reset(parts, Stage::RemovingAddresses, ResetScope::Remaining, next);
+        }
+        let next = Stage::ResettingRemoteClients;
+        self.reset(parts, Stage::Taken, ResetScope::RemoteClients, next);
+
+        for (group, released) in &mut self.released {
+            if released.stage == Stage::Unclaimed && released.is_taken(parts, group) {
+                released.stage = Stage::Taken;
+            }
+            if released.has_reached_limit(parts) {
+                released.remove_kept(parts.addresses);
+            }
+        }
+
+        if self.is_busy() {
+            self.schedule_step(parts.cx);
+        }
+    }
+
+    /// Starts a reset of `scope` for the groups at `stage`, and moves them to the `next` one.
+    fn reset(
+        &mut self,
+        parts: &mut Parts<'_>,
+        stage: Stage,
+        scope: ResetScope,
+        next: fn(OperationId) -> Stage,
+    ) {
+        let groups = self.released.values_mut();
+        let due: Vec<_> = groups.filter(|released| released.stage == stage).collect();
+        if due.is_empty() {
+            return;
+        }
+
+        // A reload may have moved an address to a group that this director serves.
+        let mut vips: BTreeSet<_> = due.iter().flat_map(|it| it.vips.iter().copied()).collect();
+        for served in parts.addresses.installed_vips() {
+            vips.remove(&served);
+        }
+
+        let id = start_reset(parts, scope, vips);
+        for released in due {
+            released.stage = next(id);
+        }
+    }
+
+    fn reset_stale_clients(&mut self, parts: &mut Parts<'_>) -> OperationId {
+        // A connection to any port may belong to the service of a firewall mark.
+        let with_marks = instances_with_marks(parts.instances.config());
+        let names = self.claimed.drain(..);
+        let vips = names
+            .filter(|name| !with_marks.contains(name))
+            .filter_map(|name| parts.instances.get(&name))
+            .flat_map(vips_of)
+            .collect();
+
+        start_reset(parts, ResetScope::StaleClients, vips)
+    }
+}
+
+impl Released {
+    fn is_busy(&self) -> bool {
+        self.stage != Stage::Unclaimed || !self.kept.is_empty()
+    }
+
+    /// Whether another node holds `group`. The log lacks that if the disks stall, the mesh is cut,
+    /// or the node is no member.
+    fn is_taken(&self, parts: &Parts<'_>, group: &str) -> bool {
+        let is_later = parts
+            .cluster
+            .holder(group)
+            .is_some_and(|grant| grant.token > self.token);
+        let is_granted = is_later && parts.cluster.holder_node(group) != Some(parts.node);
+
+        let instances = parts.instances.in_group(group);
+        let mut adverts = instances.filter_map(Instance::last_remote_advert);
+        is_granted || adverts.any(|time| time.reached(self.at))
+    }
+
+    /// Whether the addresses must not be kept any longer.
+    fn has_reached_limit(&self, parts: &Parts<'_>) -> bool {
+        let limit = if parts.is_stopping && self.stage == Stage::Unclaimed {
+            STOP_LIMIT
+        } else {
+            KEEP_LIMIT
+        };
+        parts.cx.now().reached(self.at + limit)
+    }
+
+    fn remove_kept(&mut self, addresses: &mut Addresses) {
+        for name in self.kept.drain(..) {
+            addresses.remove_kept(&name);
+        }
+    }
+}
+
+/// Whether all directors serve `instance`, so that none takes it from another.
+fn is_anycast(instance: &Instance) -> bool {
+    instance.config().anycast_group.is_some()
+}
+
+fn vips_of(instance: &Instance) -> Vec<(IpAddr, u32)> {
+    let placements = instance.attachment().placements();
+    placements
+        .iter()
+        .flat_map(Placement::indexed_vips)
+        .collect()
+}
+
+fn start_reset(
+    parts: &mut Parts<'_>,
+    scope: ResetScope,
+    vips: BTreeSet<(IpAddr, u32)>,
+) -> OperationId {
+    parts.cx.start(Operation::ResetConnections(Reset {
+        scope,
+        vips,
+        spared: list_service_endpoints(parts.instances.config()),
+    }))
+}
+
+/// See [`Reset::spared`].
+fn list_service_endpoints(config: &Config) -> BTreeSet<SocketAddr> {
+    let mut endpoints = BTreeSet::new();
+    for key in config.services.values().flat_map(|service| &service.listen) {
+        if let ServiceKey::Address(Protocol::Tcp, endpoint) = key {
+            endpoints.insert(SocketAddr::new(endpoint.ip, endpoint.port));
+        }
+    }
+
+    // The service of a firewall mark has no endpoint of its own.
+    for service in config.local_services() {
+        if service.protocol.is_none() {
+            endpoints.insert(SocketAddr::new(service.vip, service.port));
+        }
+    }
+    endpoints
+}
+
+fn instances_with_marks(config: &Config) -> BTreeSet<&InstanceName> {
+    let is_mark = |key: &ServiceKey| matches!(key, ServiceKey::Mark(..));
+    let services = config.services.values();
+    services
+        .filter(|service| service.listen.iter().any(is_mark))
+        .filter_map(|service| service.vip.as_ref())
+        .collect()
+}

@@ -1,0 +1,165 @@
+//! Selects and aborts the TCP sockets of a [`Reset`].
+
+use hamesh_director::{Reset, ResetScope};
+use hamesh_kernel::tcp::{TcpSocket, TcpSockets};
+use hamesh_model::address::is_ipv6_link_local;
+use std::collections::HashSet;
+use std::io;
+use std::net::SocketAddr;
+use std::thread::sleep;
+use std::time::Duration;
+
+/// The time in which a claim completes. A client that reconnects sooner would lose its SYN.
+const CLAIM_TIME: Duration = Duration::from_millis(50);
+
+/// Performs `reset`, and logs the result. This blocks for about 30 µs per connection.
+pub(super) fn perform(reset: &Reset) {
+    match abort_sockets(reset) {
+        Ok(0) => {}
+        Ok(count) => tracing::info!(count, scope = ?reset.scope, "TCP connections reset"),
+        Err(error) => tracing::warn!(%error, "cannot reset the TCP connections of moved VIPs"),
+    }
+}
+
+fn abort_sockets(reset: &Reset) -> io::Result<usize> {
+    let mut kernel = TcpSockets::open()?;
+    let sockets = kernel.list()?;
+    let mut selected = select(reset, &sockets);
+
+    // The first list may lack the other end of a connection that has just been opened.
+    if reset.scope == ResetScope::StaleClients && !selected.is_empty() {
+        sleep(CLAIM_TIME);
+        let later = Connections::new(&kernel.list()?);
+        selected.retain(|socket| !later.has_other_end(socket));
+    }
+
+    for socket in &selected {
+        kernel.destroy(socket)?;
+    }
+    Ok(selected.len())
+}
+
+/// Returns those of the host's `sockets` that `reset` ends.
+fn select<'a>(reset: &Reset, sockets: &'a [TcpSocket]) -> Vec<&'a TcpSocket> {
+    let connections = Connections::new(sockets);
+    let is_selected = |socket: &&TcpSocket| {
+        if is_spared(reset, socket.local) || is_spared(reset, socket.peer) {
+            return false;
+        }
+
+        let is_on_vip = is_vip(reset, socket.local, socket.interface);
+        let is_to_vip = is_vip(reset, socket.peer, socket.interface);
+        let is_internal = || connections.has_other_end(socket);
+        match reset.scope {
+            ResetScope::RemoteClients => is_on_vip && !is_to_vip && !is_internal(),
+            ResetScope::Remaining => {
+                is_on_vip || (is_to_vip && socket.is_receiving && is_internal())
+            }
+            ResetScope::StaleClients => is_to_vip && socket.is_receiving && !is_internal(),
+        }
+    };
+    sockets.iter().filter(is_selected).collect()
+}
+
+/// Whether `endpoint` of a socket on `interface` has one of the VIPs.
+fn is_vip(reset: &Reset, endpoint: SocketAddr, interface: u32) -> bool {
+    let ip = endpoint.ip();
+    if is_ipv6_link_local(ip) {
+        reset.vips.contains(&(ip, interface))
+    } else {
+        reset.vips.range((ip, 0)..=(ip, u32::MAX)).next().is_some()
+    }
+}
+
+fn is_spared(reset: &Reset, endpoint: SocketAddr) -> bool {
+    let all_ports = SocketAddr::new(endpoint.ip(), 0);
+    reset.spared.contains(&endpoint) || reset.spared.contains(&all_ports)
+}
+
+/// The local and the peer address of each socket.
+struct Connections(HashSet<(SocketAddr, SocketAddr)>);
+
+impl Connections {
+    fn new(sockets: &[TcpSocket]) -> Self {
+        Self(sockets.iter().map(|it| (it.local, it.peer)).collect())
+    }
+
+    /// Whether the peer of `socket` is on this host too.
+    fn has_other_end(&self, socket: &TcpSocket) -> bool {
+        self.0.contains(&(socket.peer, socket.local))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The host has 10.0.0.1, the VIP is 10.0.0.100, and its port 443 is a service.
+    const SOCKETS: [(&str, &str, &str); 9] = [
+        ("server", "10.0.0.100:80", "10.0.0.7:1"),
+        ("localnode", "10.0.0.100:443", "10.0.0.7:2"),
+        ("other address", "10.0.0.1:80", "10.0.0.7:3"),
+        ("local server", "10.0.0.100:80", "10.0.0.1:4"),
+        ("local client", "10.0.0.1:4", "10.0.0.100:80"),
+        ("client from the VIP", "10.0.0.100:5", "10.0.0.100:80"),
+        ("client of another host", "10.0.0.1:6", "10.0.0.100:80"),
+        ("client of the service", "10.0.0.1:7", "10.0.0.100:443"),
+        ("outgoing", "10.0.0.100:8", "10.0.0.9:5432"),
+    ];
+
+    fn socket(local: &str, peer: &str) -> TcpSocket {
+        TcpSocket::new(local.parse().unwrap(), peer.parse().unwrap())
+    }
+
+    fn reset(scope: ResetScope, vip: &str) -> Reset {
+        Reset {
+            scope,
+            vips: [(vip.parse().unwrap(), 2)].into(),
+            spared: ["10.0.0.100:443".parse().unwrap()].into(),
+        }
+    }
+
+    fn selected(scope: ResetScope) -> Vec<&'static str> {
+        let sockets = SOCKETS.map(|(_, local, peer)| socket(local, peer));
+        let selected = select(&reset(scope, "10.0.0.100"), &sockets);
+
+        let named = SOCKETS.iter().zip(&sockets);
+        let matching = named.filter(|(_, socket)| selected.contains(socket));
+        matching.map(|((name, ..), _)| *name).collect()
+    }
+
+    #[test]
+    fn local_clients_are_reset_only_after_the_removal() {
+        assert_eq!(selected(ResetScope::RemoteClients), ["server", "outgoing"]);
+        assert_eq!(
+            selected(ResetScope::Remaining),
+            [
+                "server",
+                "local server",
+                "local client",
+                "client from the VIP",
+                "outgoing"
+            ]
+        );
+    }
+
+    #[test]
+    fn new_holder_resets_only_clients_without_a_local_server() {
+        assert_eq!(
+            selected(ResetScope::StaleClients),
+            ["client from the VIP", "client of another host"]
+        );
+    }
+
+    #[test]
+    fn link_local_vip_matches_only_on_its_interface() {
+        let sockets = [2, 3].map(|interface| {
+            let mut socket = socket("[fe80::1]:22", "[fe80::7]:1");
+            socket.interface = interface;
+            socket
+        });
+
+        let reset = reset(ResetScope::RemoteClients, "fe80::1");
+        assert_eq!(select(&reset, &sockets), [&sockets[0]]);
+    }
+}
