@@ -1,6 +1,7 @@
 //! Checks the host's interfaces and disk, and looks for other software that interferes with hamesh.
 
 use super::finding::{Finding, Outcome, abbreviate, or_ok};
+use super::firewall;
 use crate::setup::runtime::block_on;
 use crate::setup::stand_in;
 use crate::setup::systemd::KEEPALIVED;
@@ -225,6 +226,7 @@ pub fn check_fencing(config: &Config) -> Vec<Finding> {
     if let Err(error) = result {
         findings.push(Finding::skipped(error));
     }
+    findings.extend(firewall::check(config));
 
     or_ok(findings, "no host setting bypasses the gate")
 }

@@ -6,6 +6,7 @@
 //! state.
 
 mod finding;
+mod firewall;
 mod host;
 mod kernel;
 mod network;

@@ -4,6 +4,7 @@ mod accept_mode;
 mod expiry;
 mod firewall;
 mod frames;
+mod host_firewall;
 mod ipv4;
 mod ipv6;
 mod lab;
