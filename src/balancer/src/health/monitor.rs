@@ -6,6 +6,7 @@
 //! services. It combines the local and the peers' results into a verdict for each target, and
 //! passes the verdicts to each service's [`ServicePolicy`], which returns the IPVS entries.
 
+mod absent_directors;
 mod path_evidence;
 mod reports;
 mod retests;
@@ -30,7 +31,7 @@ use hamesh_model::track::PathState;
 use hamesh_state::command::{GroupName, NodeId, RealServerOverride};
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 use std::{iter, mem};
@@ -142,6 +143,8 @@ pub struct HealthMonitor {
     /// The administrator's overrides, by service name and then by real server.
     overrides: BTreeMap<String, BTreeMap<SocketAddr, RealServerOverride>>,
     untested: UntestedServers,
+    /// The name of each director that is not connected, under each of its addresses.
+    absent_directors: BTreeMap<IpAddr, String>,
     evaluation: EvaluationState,
     publication: Publication,
     /// The services last passed to IPVS. `None` until the configuration has been evaluated.
@@ -344,6 +347,7 @@ impl HealthMonitor {
             path_report: PathReport::default(),
             overrides: BTreeMap::new(),
             untested: UntestedServers::default(),
+            absent_directors: BTreeMap::new(),
             evaluation: EvaluationState {
                 is_needed: true,
                 changed: Changed::everything(&catalog),
@@ -1207,6 +1211,7 @@ impl HealthMonitor {
             weight: combine_weights(configured, &weights),
             admin_override: self.find_override(service, server),
             is_untested: self.untested.contains(service.name, server.config.address),
+            is_director_absent: self.find_absent_director(service, server).is_some(),
         }
     }
 

@@ -32,6 +32,8 @@ pub(super) struct ServerInput {
     pub(super) admin_override: Option<RealServerOverride>,
     /// Whether the server was added or enabled, and its checks have no result from since then.
     pub(super) is_untested: bool,
+    /// Whether the server is on another director, which is not connected.
+    pub(super) is_director_absent: bool,
 }
 
 impl ServerInput {
@@ -93,8 +95,10 @@ struct ServerHistory {
     failed_since: Option<Duration>,
     /// Whether the service uses the servers of another tier.
     is_standing_by: bool,
-    /// Whether the server is untested, and the tested ones suffice.
-    awaits_test: bool,
+    /// Whether the server has stayed healthy and enabled since its director was last connected.
+    is_admitted: bool,
+    /// Whether the server is [unproven](Self::is_unproven), and the others suffice.
+    is_delayed: bool,
     /// Whether the server was in the table at the previous evaluation, and so may have connections.
     was_in_table: bool,
 }
@@ -139,6 +143,27 @@ impl ServerHistory {
             // `alpha`.
             needs_notification: changed || (is_first_result && (server.alpha || !up)),
         }
+    }
+
+    /// Records whether the server may stay in use if its director disconnects.
+    fn update_admission(&mut self, input: &ServerInput) {
+        let is_stopped = input.admin_override.is_some_and(stops_connections);
+        if !self.up || is_stopped {
+            self.is_admitted = false;
+        } else if !input.is_director_absent {
+            self.is_admitted = true;
+        }
+    }
+
+    /// Whether the server would enter service on a director that is not connected. Its checks can
+    /// pass although it discards the clients' packets, because only hamesh gives it the VIP's route.
+    fn awaits_director(&self, input: &ServerInput) -> bool {
+        input.is_director_absent && !self.is_admitted
+    }
+
+    /// Whether the server is used only if the service would fail without it.
+    fn is_unproven(&self, input: &ServerInput) -> bool {
+        input.is_untested || self.awaits_director(input)
     }
 
     /// Records the start or the end of a drain. Its end begins a slow start.
@@ -241,7 +266,7 @@ impl Pool {
                 return;
             }
             0
-        } else if history.awaits_test {
+        } else if history.is_delayed {
             if !history.was_in_table && !server.inhibit_on_failure {
                 return;
             }
@@ -357,6 +382,7 @@ impl ServicePolicy {
                 up,
                 reported_up: up,
                 was_in_table: entry.is_some(),
+                is_admitted: entry.is_some_and(|entry| entry.weight > 0),
                 // The table does not show whether a server that stands by is down.
                 has_result: up || server.tier() == Tier::PRIMARY,
                 ..ServerHistory::default()
@@ -412,6 +438,14 @@ impl ServicePolicy {
         matches!(self.servers.get(server), Some(Some(history)) if !history.up)
     }
 
+    /// Whether the server at this position is healthy and enabled, but waits for its director.
+    pub(super) fn awaits_director(&self, server: usize, input: &ServerInput) -> bool {
+        let Some(Some(history)) = self.servers.get(server) else {
+            return false;
+        };
+        history.up && input.is_eligible() && history.awaits_director(input)
+    }
+
     /// Evaluates the service. `inputs` are in the order of `service.servers`.
     pub(super) fn evaluate(
         &mut self,
@@ -425,12 +459,12 @@ impl ServicePolicy {
             changed_servers,
         } = self.update_servers(now, name, service, inputs);
 
-        // Untested servers are used only if the service would fail without them.
-        let mut selection = self.select_tier(service, inputs, |input| !input.is_untested);
-        let delays_untested =
+        let is_proven = |history: &ServerHistory, input: &ServerInput| !history.is_unproven(input);
+        let mut selection = self.select_tier(service, inputs, is_proven);
+        let delays_unproven =
             selection.weight >= self.required_weight(service).max(1) && !selection.fails_open;
-        if !delays_untested {
-            selection = self.select_tier(service, inputs, |_| true);
+        if !delays_unproven {
+            selection = self.select_tier(service, inputs, |_, _| true);
         }
 
         let Selection {
@@ -447,13 +481,13 @@ impl ServicePolicy {
         {
             let Some(history) = history else { continue };
             history.is_standing_by = server.tier() != self.tier;
-            history.awaits_test = input.is_untested && delays_untested;
+            history.is_delayed = history.is_unproven(input) && delays_unproven;
             let failed = !history.up && (history.is_standing_by || !fails_open);
             history.failed_since = failed.then(|| history.failed_since.unwrap_or(now));
 
             let is_drained = input.admin_override == Some(RealServerOverride::Drain);
             let is_leaving = server.is_dropped() && (history.is_standing_by || failed);
-            let keeps_draining = history.awaits_test && history.draining_since.is_some();
+            let keeps_draining = history.is_delayed && history.draining_since.is_some();
             history.update_drain(now, is_drained || is_leaving || keeps_draining);
 
             pool.add_server(now, service, server, input, history, use_sorry_server);
@@ -476,11 +510,12 @@ impl ServicePolicy {
         &self,
         service: &ServiceConfig,
         inputs: &[ServerInput],
-        is_included: fn(&ServerInput) -> bool,
+        is_included: fn(&ServerHistory, &ServerInput) -> bool,
     ) -> Selection {
         let mut available = Vec::new();
-        for (index, (server, input)) in service.servers.iter().zip(inputs).enumerate() {
-            if is_included(input) && !input.is_withdrawn() && !self.is_down(index) {
+        for ((server, input), history) in service.servers.iter().zip(inputs).zip(&self.servers) {
+            let Some(history) = history else { continue };
+            if is_included(history, input) && !input.is_withdrawn() && history.up {
                 available.push((server.tier(), input));
             }
         }
@@ -539,6 +574,7 @@ impl ServicePolicy {
             let history = self.servers[index].get_or_insert(initial);
 
             let update = history.update_health(now, server, input);
+            history.update_admission(input);
             if update.is_transition {
                 changed_servers.insert(index);
             }

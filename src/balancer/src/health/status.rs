@@ -6,7 +6,7 @@ use hamesh_gossip::observation::TargetState;
 use hamesh_model::ipvs::{Connections, ServiceKey, TableStats, Traffic};
 use hamesh_state::command::{NodeId, RealServerOverride};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use utoipa::ToSchema;
 
@@ -38,6 +38,10 @@ pub struct ServiceStatus {
     /// The servers that an operator has removed, although the configuration or DNS lists them.
     #[schema(value_type = Vec<String>)]
     pub removed: Vec<SocketAddr>,
+    /// The directors whose real servers enter service only once they are connected.
+    // `hamesh upgrade` reads the status of an older daemon.
+    #[serde(default)]
+    pub awaited_directors: BTreeSet<String>,
     /// Counts all real servers, however many `servers` lists.
     pub server_counts: ServerCounts,
     /// The real servers that were requested. The full status has all of them, in configuration
@@ -86,6 +90,7 @@ impl ServiceStatus {
             sorry_server_weight,
             added: service.added.clone(),
             removed: service.removed.clone(),
+            awaited_directors: BTreeSet::new(),
             server_counts,
             servers,
         }
@@ -149,7 +154,8 @@ pub struct ServerUse {
 pub enum ServerPhase {
     /// It is drained, disabled or removed.
     Drained,
-    /// It was added or enabled, and its checks have no result from since then.
+    /// It was added or enabled, and its checks have no result from since then. Or it is on a
+    /// director that has yet to connect.
     Untested,
     /// A check fails.
     Down,
@@ -271,6 +277,11 @@ pub(super) fn describe_fallback(server: &RealServerConfig, is_in_use: bool) -> O
 
     let suffix = if is_in_use { " (in use)" } else { "" };
     Some(format!("{kind}{suffix}"))
+}
+
+/// Explains why a server on `director` has not entered service.
+pub(super) fn describe_wait(director: &str) -> String {
+    format!("waiting until hamesh on {director} is connected")
 }
 
 /// Returns the text for [`ServerStatus::admin_override`].

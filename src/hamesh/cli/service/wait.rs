@@ -191,9 +191,9 @@ fn describe_connections(director: &DirectorProgress) -> Option<String> {
 
     match (active, persistent) {
         (0, 0) => None,
-        (_, 0) => Some(format!("{node} has active connections: {active}")),
+        (_, 0) => Some(format!("{node} forwards active connections: {active}")),
         _ => Some(format!(
-            "{node} has active connections: {active}, persistent clients: {persistent}"
+            "{node} forwards active connections: {active}, persistent clients: {persistent}"
         )),
     }
 }
@@ -203,10 +203,9 @@ fn assess_return(directors: &[DirectorProgress]) -> Step {
         .iter()
         .filter_map(|director| match director.phase {
             None => Some(describe_error(director, "cannot be queried")),
-            Some(ServerPhase::Untested | ServerPhase::Down) => Some(describe_error(
-                director,
-                "has no passed check of the server",
-            )),
+            Some(ServerPhase::Untested | ServerPhase::Down) => {
+                Some(describe_error(director, "has not accepted the server"))
+            }
             Some(ServerPhase::InUse) if director.has_weight => None,
             Some(ServerPhase::Idle) => None,
             Some(ServerPhase::Drained | ServerPhase::InUse) => {
@@ -311,7 +310,7 @@ mod tests {
             draining("lb2", 0, 1),
         ] {
             let step = wait.poll(0, &[draining("lb1", 0, 0), busy]);
-            assert!(matches!(step, Step::Pending(text) if text.starts_with("lb2 has")));
+            assert!(matches!(step, Step::Pending(text) if text.starts_with("lb2 ")));
         }
 
         let idle = [draining("lb1", 0, 0), draining("lb2", 0, 0)];

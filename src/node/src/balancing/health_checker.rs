@@ -3,7 +3,7 @@
 
 use super::watchdog::{ARM_INTERVAL, STALL_TIMEOUT, Watchdog};
 use crate::checks::bfd::SessionStatus;
-use crate::cluster::facts::LOWERED_GROUPS;
+use crate::cluster::facts::{LOWERED_GROUPS, director_addresses};
 use crate::cluster::history::{EventKind, History, NewEvent, Severity};
 use crate::cluster::leases::anycast_holders;
 use crate::host::notify::NotifyClient;
@@ -389,8 +389,34 @@ impl Driver {
         self.forget_stopped_checks();
     }
 
+    /// Passes the directors that are not connected to the monitor.
+    fn apply_connections(&self, facts: &FactsReceiver) {
+        let state = self.handles.view.borrow().state.clone();
+        let nodes = facts.borrow().clone();
+        // Gossip notices a clean stop only after the log does.
+        let is_connected = |node| {
+            let is_alive = nodes.get(&node).is_some_and(|it| it.alive);
+            node == self.handles.node || (is_alive && state.has_session(node))
+        };
+
+        // Several hosts can have the same address, such as that of a container bridge.
+        let addresses = director_addresses(&state, &nodes).into_iter();
+        let (present, absent): (Vec<_>, Vec<_>) = addresses.partition(|it| is_connected(it.1));
+        let mut names: BTreeMap<_, _> = absent
+            .into_iter()
+            .map(|(address, node)| (address, state.members[&node].name.clone()))
+            .collect();
+        for (address, _) in present {
+            names.remove(&address);
+        }
+
+        lock(&self.monitor).set_absent_directors(names);
+    }
+
     async fn apply_facts(&mut self, facts: &mut FactsReceiver) {
         let live = live_facts(&facts.borrow_and_update());
+        self.apply_connections(facts);
+
         let lowered = live
             .iter()
             .filter_map(|(node, facts)| Some((*node, LOWERED_GROUPS.read(facts)?.clone())));
@@ -404,6 +430,7 @@ impl Driver {
         // A borrow of the view blocks Raft, so it must end before this thread waits for the
         // monitor's lock.
         let state = self.handles.view.borrow_and_update().state.clone();
+        self.apply_connections(facts);
         self.apply_config(&state, facts).await;
         let config = self.config.clone();
 

@@ -6,11 +6,12 @@
 //! Gossip itself uses the key `neighbours` and the prefix `part/`.
 
 use hamesh_director::{PeerLinkState, PeerLinks};
-use hamesh_gossip::Facts;
 use hamesh_gossip::fact::{Fact, FactMap};
+use hamesh_gossip::{Facts, NodeFacts};
 use hamesh_model::InstanceName;
 use hamesh_model::address::Mac;
-use hamesh_state::command::{FencingToken, GroupName, NodeId, SessionId};
+use hamesh_state::command::{FencingToken, GroupName, NodeId, Role, SessionId};
+use hamesh_state::state::State;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -84,6 +85,25 @@ pub fn peer_links(nodes: &BTreeMap<NodeId, Arc<Facts>>) -> PeerLinks {
     }
 
     links
+}
+
+/// Lists the mesh addresses of each director, and the other addresses that it has last gossiped,
+/// even if it is absent now.
+pub fn director_addresses(
+    state: &State,
+    nodes: &BTreeMap<NodeId, NodeFacts>,
+) -> Vec<(IpAddr, NodeId)> {
+    let mut addresses = Vec::new();
+    for (node, member) in &state.members {
+        if member.role == Role::Director {
+            let gossiped = nodes.get(node).and_then(|it| ADDRESSES.read(&it.values));
+            let mesh = member.address.listen().map(|address| address.ip());
+            let own = gossiped.into_iter().flatten().copied().chain(mesh);
+            addresses.extend(own.map(|address| (address, *node)));
+        }
+    }
+
+    addresses
 }
 
 #[cfg(test)]

@@ -33,6 +33,16 @@ pub fn servers_down(service: &str, down: usize, drained: usize, total: usize) ->
     Occurrence::warning(ProblemCode::ServersDown, message).advice(show_servers_advice(service))
 }
 
+pub fn server_awaits_director(service: &str, director: &str) -> Occurrence {
+    let message = format!(
+        "service.{service} waits until {director} is connected before it uses the real server there"
+    );
+    Occurrence::warning(ProblemCode::ServersDown, message).advice(format!(
+        "Start hamesh on {director}. Until then, the server is used only if the service would fail \
+         without it"
+    ))
+}
+
 fn show_servers_advice(service: &str) -> String {
     format!(
         "`hamesh service show {}` lists the servers and their failed checks",

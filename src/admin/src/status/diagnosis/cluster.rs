@@ -399,5 +399,10 @@ pub fn check_services(snapshot: &Snapshot, services: &[ServiceStatus], problems:
                 catalogue::servers_down(&service.name, down, drained, total),
             );
         }
+
+        for director in &service.awaited_directors {
+            let problem = catalogue::server_awaits_director(&service.name, director);
+            problems.add_for(service.vip.clone(), problem);
+        }
     }
 }

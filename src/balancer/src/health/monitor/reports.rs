@@ -7,6 +7,7 @@ use crate::health::policy::is_withdrawal;
 use crate::health::status::{
     NodeNames, ObservationStatus, ServerCounts, ServerPhase, ServerQuery, ServerState,
     ServerStatus, ServerUse, ServicePage, ServiceStatus, describe_fallback, describe_override,
+    describe_wait,
 };
 use crate::health::verdict::{Tally, combine_states, combine_weights};
 use hamesh_config::ServiceConfig;
@@ -122,9 +123,13 @@ impl HealthMonitor {
         usable.truncate(MAX_ALTERNATIVES);
 
         let mut checks = server.targets.iter().filter_map(|it| self.local_check(*it));
+        let reason = match self.find_awaited_director(service, server) {
+            Some(director) => Some(describe_wait(director)),
+            None => checks.find_map(CheckState::last_error).map(str::to_owned),
+        };
         Some(ServerUse {
             phase: self.server_phase(service, server),
-            reason: checks.find_map(CheckState::last_error).map(str::to_owned),
+            reason,
             is_usable,
             alternatives: usable,
         })
@@ -138,7 +143,7 @@ impl HealthMonitor {
             let address = server.config.address;
             let input = self.server_input(service, server);
             let is_down = self.policies[service.index].is_down(server.index);
-            if input.is_eligible() && !input.is_untested && !is_down {
+            if input.is_eligible() && !self.is_waiting(service, server) && !is_down {
                 healthy.push(address);
             } else if self.effective_weight(service.config, address) > Some(0) {
                 in_use.push(address);
@@ -148,13 +153,19 @@ impl HealthMonitor {
         if healthy.is_empty() { in_use } else { healthy }
     }
 
+    /// Whether `server` waits for a new check or for its director.
+    fn is_waiting(&self, service: ServiceEntry<'_>, server: ServerEntry<'_>) -> bool {
+        self.untested.contains(service.name, server.config.address)
+            || self.find_awaited_director(service, server).is_some()
+    }
+
     fn server_phase(&self, service: ServiceEntry<'_>, server: ServerEntry<'_>) -> ServerPhase {
         let input = self.server_input(service, server);
         let is_down = self.policies[service.index].is_down(server.index);
 
         if input.is_withdrawn() {
             ServerPhase::Drained
-        } else if input.is_untested {
+        } else if self.is_waiting(service, server) {
             ServerPhase::Untested
         } else if is_down {
             ServerPhase::Down
@@ -186,7 +197,7 @@ impl HealthMonitor {
             .sorry_server
             .and_then(|(address, _)| self.effective_weight(config, address));
 
-        ServiceStatus::new(
+        let mut status = ServiceStatus::new(
             name,
             config,
             self.policies[index].has_quorum(),
@@ -194,7 +205,12 @@ impl HealthMonitor {
             counts,
             servers,
             stats,
-        )
+        );
+        for server in service.servers() {
+            let director = self.find_awaited_director(service, server);
+            status.awaited_directors.extend(director.map(str::to_owned));
+        }
+        status
     }
 
     fn server_status(
@@ -243,6 +259,9 @@ impl HealthMonitor {
                 _ if input.is_untested && !server.config.is_removed() => {
                     "added or enabled; waiting for a new check".to_owned()
                 }
+                _ if let Some(director) = self.find_awaited_director(service, server) => {
+                    describe_wait(director)
+                }
                 Authority::Majority => self.explain_majority(server),
                 Authority::Local => self.explain_local(server, &results),
             },
@@ -272,7 +291,7 @@ impl HealthMonitor {
 
     /// The state to display. A server without a result is down if its service treats it as down.
     fn server_state(&self, service: ServiceEntry<'_>, server: ServerEntry<'_>) -> ServerState {
-        if self.untested.contains(service.name, server.config.address) {
+        if self.is_waiting(service, server) {
             return ServerState::Unknown;
         }
 

@@ -1,5 +1,6 @@
 //! Runs several monitors with lossless gossip against simulated real servers.
 
+mod absent_directors;
 mod anycast;
 mod incremental;
 mod inherited;

@@ -57,6 +57,7 @@ impl Fixture {
                 weight: server.weight,
                 admin_override: self.admin_override.filter(|_| number == 1),
                 is_untested: false,
+                is_director_absent: false,
             });
         }
 
@@ -114,6 +115,7 @@ fn input(state: Option<TargetState>, admin_override: Option<RealServerOverride>)
         state,
         weight: 1,
         is_untested: false,
+        is_director_absent: false,
         admin_override,
     }
 }
@@ -474,6 +476,7 @@ fn anycast_layout_is_unchanged_by_failures_and_drains() {
             weight,
             admin_override,
             is_untested: false,
+            is_director_absent: false,
         });
         let evaluation = Fixture::new(service.clone()).evaluate_inputs(&inputs);
         assert_eq!(format_pool(&evaluation), pool);

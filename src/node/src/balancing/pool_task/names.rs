@@ -5,14 +5,14 @@
 //! compare that list with their own, and report a difference that lasts.
 
 use super::{LookupProblem, PoolTask, RETRY_INTERVAL, fact_key};
-use crate::cluster::facts::{ADDRESSES, LOOKUPS};
+use crate::cluster::facts::{LOOKUPS, director_addresses};
 use futures_util::future::join_all;
 use hamesh_balancer::pools::{AnswerHistory, ApprovalKey, CheckedAnswer, ServerFilter, dns};
 use hamesh_config::{Config, NamedServers, ServiceConfig};
 use hamesh_gossip::live_facts;
 use hamesh_kernel::address::find_unassigned;
 use hamesh_state::address::Family;
-use hamesh_state::command::{NodeId, Role};
+use hamesh_state::command::NodeId;
 use hamesh_state::pool::{
     ListedServer, MAX_LISTED_SERVERS, PoolChange, PoolFull, ServerList, Source,
 };
@@ -185,22 +185,11 @@ impl PoolTask {
         ))
     }
 
-    /// Returns the mesh addresses of all directors, and the other addresses that they have last
-    /// gossiped, even if they are absent now.
     fn list_director_addresses(&self) -> BTreeSet<IpAddr> {
         let cluster = &self.inputs.cluster;
         let nodes = cluster.gossip.facts().borrow().clone();
-
-        let mut addresses = BTreeSet::new();
-        for (node, member) in &cluster.state().members {
-            if member.role == Role::Director {
-                let gossiped = nodes.get(node).and_then(|it| ADDRESSES.read(&it.values));
-                addresses.extend(gossiped.into_iter().flatten());
-                addresses.extend(member.address.listen().map(|address| address.ip()));
-            }
-        }
-
-        addresses
+        let addresses = director_addresses(&cluster.state(), &nodes);
+        addresses.into_iter().map(|(address, _)| address).collect()
     }
 
     /// Proposes the list that follows from `answer`, unless that is left to another director.

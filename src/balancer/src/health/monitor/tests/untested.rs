@@ -4,29 +4,29 @@ use super::*;
 use crate::health::{ServerCounts, ServerPhase, ServerUse};
 use RealServerOverride::{Disable, Drain, Weight};
 
-const HOLDER: NodeId = NodeId(1);
-const ALL_UP: &dyn Fn(NodeId, u8) -> bool = &|_, _| true;
-const SECOND_DOWN: &dyn Fn(NodeId, u8) -> bool = &|_, server| server != 2;
+pub(super) const HOLDER: NodeId = NodeId(1);
+pub(super) const ALL_UP: &dyn Fn(NodeId, u8) -> bool = &|_, _| true;
+pub(super) const SECOND_DOWN: &dyn Fn(NodeId, u8) -> bool = &|_, server| server != 2;
 
-fn address(server: u8) -> SocketAddr {
+pub(super) fn address(server: u8) -> SocketAddr {
     ([10, 0, 5, server], 80).into()
 }
 
 /// As [`services`], but from a `cluster.toml`.
-fn toml_services(servers: u8) -> BTreeMap<String, ServiceConfig> {
+pub(super) fn toml_services(servers: u8) -> BTreeMap<String, ServiceConfig> {
     let mut services = services(servers, 0);
     services.get_mut("web").unwrap().server_defaults = Some(RealServerConfig::default());
     services
 }
 
-fn running(services: &BTreeMap<String, ServiceConfig>) -> Cluster {
+pub(super) fn running(services: &BTreeMap<String, ServiceConfig>) -> Cluster {
     let mut cluster = Cluster::with_services(1, services);
     cluster.run_for(3 * SECOND, ALL_UP);
     cluster
 }
 
 impl Cluster {
-    fn set_overrides(
+    pub(super) fn set_overrides(
         &mut self,
         settings: &[(u8, RealServerOverride)],
         responds: &dyn Fn(NodeId, u8) -> bool,
@@ -41,7 +41,7 @@ impl Cluster {
         self.monitors[&HOLDER].status(&BTreeMap::new())[0].server_counts
     }
 
-    fn server_use(&self, server: u8) -> ServerUse {
+    pub(super) fn server_use(&self, server: u8) -> ServerUse {
         let monitor = &self.monitors[&HOLDER];
         monitor.server_use("web", address(server)).unwrap()
     }
