@@ -15,6 +15,7 @@ mod dashboard;
 mod deployment;
 mod failed_server;
 mod interfaces;
+mod maintenance;
 mod migration;
 pub mod network;
 mod nftables;
@@ -211,6 +212,12 @@ const FULL_BOOTS: &[Boot] = &[
         vm: GUEST,
         programs: &["ip", "sysctl", "nginx"],
         checks: checks![recipe::direct_routing_balances_and_fails_over],
+    },
+    Boot {
+        name: "vm::maintenance_recipe_loses_no_request",
+        vm: GUEST,
+        programs: &["ip", "nginx", "haproxy"],
+        checks: checks![maintenance::both_hosts_reboot_without_a_lost_request],
     },
     Boot {
         name: "vm::dashboard_graphs_real_traffic",
