@@ -132,7 +132,7 @@ fn play(situation: &Situation) -> Option<Comparison> {
     let summary = match &result {
         Ok(comparison) => format!(
             "{}\n    hamesh: {}\n    keepalived: {}",
-            comparison.rating(situation.exception),
+            comparison.rating(situation),
             comparison.hamesh,
             comparison.keepalived,
         ),
@@ -152,15 +152,15 @@ fn compare(situation: &Situation, dir: &Path) -> Result<Comparison> {
         in_parallel(|| create(Program::Hamesh), || create(Program::Keepalived))?;
 
     let measured = in_parallel(
-        || hamesh.measure(situation.play),
-        || keepalived.measure(situation.play),
+        || hamesh.measure(situation),
+        || keepalived.measure(situation),
     )?;
     let comparison = Comparison {
         hamesh: measured.0,
         keepalived: measured.1,
     };
 
-    if comparison.rating(situation.exception) == Rating::Missed {
+    if comparison.rating(situation) == Rating::Missed {
         let saved = save_logs(&site_dir(Program::Hamesh), situation.name)?;
         println!(
             "hamesh's logs of {} are kept in {}",

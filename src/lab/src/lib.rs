@@ -23,6 +23,7 @@ pub mod metrics;
 pub mod neighbours;
 pub mod observer;
 mod pcap;
+pub mod push_stream;
 pub mod racks;
 pub mod ruleset;
 pub mod sandbox;

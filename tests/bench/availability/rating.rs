@@ -1,5 +1,6 @@
 //! The measurements of one situation, and the rule that judges them.
 
+use super::situations::{MoveKind, Situation};
 use derive_more::Display;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -15,6 +16,9 @@ const SLOW_COLD_START_TIME: Duration = Duration::from_secs(35);
 /// lease plus 3 s.
 const BAD_DISK_OUTAGE: Duration = Duration::from_millis(5400);
 
+/// The longest wait of an open connection in a handover.
+const HANDOVER_WAIT: Duration = Duration::from_secs(1);
+
 /// Replaces a time that only reflects the length of the fault.
 const UNTIL_FAULT_END: &str = "until the fault ends";
 
@@ -25,6 +29,21 @@ pub struct Disruption {
     pub transitions: usize,
     /// Whether a busy TCP connection to the holder was reset.
     pub is_reset: bool,
+}
+
+/// The longest time without a byte for a client that only receives, and reconnects after a reset.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct Wait {
+    pub longest: Duration,
+    /// False if the client still waited when the measurement ended.
+    pub has_ended: bool,
+}
+
+impl fmt::Display for Wait {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let prefix = if self.has_ended { "" } else { "over " };
+        write!(formatter, "{prefix}{}", seconds(self.longest))
+    }
 }
 
 /// The result of one program in one situation.
@@ -43,6 +62,8 @@ pub struct Measurement {
     pub two_owners_until_fault_end: bool,
     /// Measured only for gaps and pauses.
     pub disruption: Option<Disruption>,
+    /// Measured only with [`Situation::move_kind`].
+    pub wait: Option<Wait>,
     /// How often another director began to answer.
     pub takeovers: usize,
     /// Failed commands and unrequested exits, each as a clause.
@@ -124,16 +145,21 @@ pub struct Comparison {
 
 impl Comparison {
     /// An exception excuses an outage only for as long as its cause lasted.
-    pub fn rating(&self, exception: Option<Exception>) -> Rating {
+    pub fn rating(&self, situation: &Situation) -> Rating {
+        let waits_too_long = self
+            .hamesh
+            .wait
+            .is_some_and(|it| it.longest > HANDOVER_WAIT);
         if !self.hamesh.two_owners.is_zero()
             || self.hamesh.still_down
             || self.has_excess_disruption()
+            || (waits_too_long && situation.move_kind == Some(MoveKind::Handover))
         {
             return Rating::Missed;
         }
 
         let excess = self.excess();
-        match exception {
+        match situation.exception {
             _ if excess <= TOLERANCE => Rating::Met,
             Some(Exception::MajorityUnreachable(time)) if excess <= time + MAJORITY_RETURN_TIME => {
                 Rating::MajorityUnreachable

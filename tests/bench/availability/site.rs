@@ -5,8 +5,8 @@
 
 use super::config::{Config, SCRIPT, TIE_BREAKER};
 use super::daemons::{Daemons, power_file, reload_keepalived};
-use super::rating::{Disruption, Measurement};
-use super::situations::Play;
+use super::rating::{Disruption, Measurement, Wait};
+use super::situations::Situation;
 use crate::program::Program;
 use crate::tracked_process;
 use anyhow::{Context, Result, ensure};
@@ -15,6 +15,7 @@ use hamesh_lab::client::EchoServer;
 use hamesh_lab::cluster::{self, Cluster};
 use hamesh_lab::disk::{LoopDisk, SmallDisk};
 use hamesh_lab::host::{Host, Process};
+use hamesh_lab::push_stream::PushStream;
 use hamesh_lab::switch::Port;
 use hamesh_lab::topology::Topology;
 use hamesh_lab::wait::wait_for;
@@ -76,6 +77,8 @@ pub struct Site {
     fault_end: Option<Instant>,
     /// Open with [`Config::measures_disruption`].
     connection: Option<BusyConnection>,
+    /// Open with [`Situation::move_kind`].
+    stream: Option<PushStream>,
     /// One for each director with [`Config::tracks_process`].
     tracked: Vec<Process>,
 }
@@ -112,6 +115,7 @@ impl Site {
             incidents: Vec::new(),
             fault_end: None,
             connection: None,
+            stream: None,
             tracked: Vec::new(),
         };
         if config.tracks_process {
@@ -180,10 +184,18 @@ impl Site {
     }
 
     /// Plays a situation, and waits for the service to return.
-    pub fn measure(&mut self, play: Play) -> Result<Measurement> {
+    pub fn measure(&mut self, situation: &Situation) -> Result<Measurement> {
+        if situation.move_kind.is_some() {
+            let client = self.topology.clients[0].0.host();
+            let directors = [LB1, LB2].map(|node| self.host(node));
+            self.stream = Some(PushStream::open(client, &directors, VIP.into())?);
+            self.wait(STABLE_TIME)?;
+        }
+
         self.wait_until_between_adverts()?;
         let from = Instant::now();
-        play(self).with_context(|| format!("playing the situation on {}", self.program))?;
+        (situation.play)(self)
+            .with_context(|| format!("playing the situation on {}", self.program))?;
         let is_served = self.wait_for_recovery()?;
         let to = Instant::now();
 
@@ -194,6 +206,10 @@ impl Site {
             two_owners: self.topology.observer.overlap(from, to, |_| true),
             two_owners_until_fault_end: self.had_two_owners_at_fault_end(),
             disruption: self.disruption()?,
+            wait: self.stream.as_ref().map(|stream| Wait {
+                longest: stream.longest_wait(),
+                has_ended: !stream.is_waiting(),
+            }),
             takeovers: self.count_takeovers(from, to),
             incidents: self.incidents.clone(),
         })
@@ -481,6 +497,9 @@ impl Site {
 
         // These do not survive a reboot.
         let host = self.host(node);
+        if let Some(stream) = &self.stream {
+            stream.forget_connections(host);
+        }
         host.remove_address(LAN_NIC, VIP)?;
         host.bash("nft flush ruleset; rm -f /run/*.pid")?;
         if let Some(cluster) = self.cluster().filter(|cluster| node < cluster.size()) {

@@ -29,12 +29,22 @@ const SILENT_PORT_WAIT: &str =
 /// The steps of a situation. They begin with lb1 as the stable holder.
 pub type Play = fn(&mut Site) -> Result<()>;
 
+/// Why the VIP leaves its holder, in a situation whose clients keep a connection open.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum MoveKind {
+    /// The holder releases it: a planned move or a FAULT.
+    Handover,
+    Crash,
+}
+
 pub struct Situation {
     pub name: &'static str,
     pub description: &'static str,
     pub play: Play,
     pub config: Config,
     pub exception: Option<Exception>,
+    /// Set if the situation measures the wait of an open connection.
+    pub move_kind: Option<MoveKind>,
     /// Whether the steps would disturb a situation that is played at the same time.
     pub is_cpu_bound: bool,
     /// Published if the row misses, as complete sentences.
@@ -49,6 +59,7 @@ impl Situation {
             play,
             config: Config::DEFAULT,
             exception: None,
+            move_kind: None,
             is_cpu_bound: false,
             cause_of_miss: None,
         }
@@ -67,6 +78,13 @@ impl Situation {
 
     const fn majority_unreachable(self, time: Duration) -> Self {
         self.exception(Exception::MajorityUnreachable(time))
+    }
+
+    const fn with_waiting_client(self, kind: MoveKind) -> Self {
+        Self {
+            move_kind: Some(kind),
+            ..self
+        }
     }
 
     const fn cpu_bound(self) -> Self {

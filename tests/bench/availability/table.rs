@@ -15,7 +15,7 @@ pub struct Row {
 
 impl Row {
     fn rating(&self) -> Rating {
-        self.comparison.rating(self.situation.exception)
+        self.comparison.rating(self.situation)
     }
 
     /// Whether neither program had an outage or two owners.
@@ -64,6 +64,15 @@ impl Row {
         ])
     }
 
+    fn wait_cells(&self, situation: String) -> Option<[String; 3]> {
+        let Comparison { hamesh, keepalived } = &self.comparison;
+        Some([
+            situation,
+            hamesh.wait?.to_string(),
+            keepalived.wait?.to_string(),
+        ])
+    }
+
     /// A known cause explains a longer outage, but not a second owner or an outage without an end.
     fn cause_of_miss(&self) -> &'static str {
         let hamesh = &self.comparison.hamesh;
@@ -108,6 +117,8 @@ const DISRUPTION_HEADER: [&str; 5] = [
     "keepalived",
 ];
 
+const WAIT_HEADER: [&str; 3] = ["Open connection", "Longest wait: hamesh", "keepalived"];
+
 pub fn print(rows: &[Row]) {
     let cells = rows
         .iter()
@@ -117,9 +128,16 @@ pub fn print(rows: &[Row]) {
     let disruptions = rows
         .iter()
         .filter_map(|row| row.disruption_cells(row.situation.name.to_owned()));
-    let table = report::terminal_table(DISRUPTION_HEADER, disruptions);
-    if !table.is_empty() {
-        println!("{table}\n");
+    let waits = rows
+        .iter()
+        .filter_map(|row| row.wait_cells(row.situation.name.to_owned()));
+    for table in [
+        report::terminal_table(DISRUPTION_HEADER, disruptions),
+        report::terminal_table(WAIT_HEADER, waits),
+    ] {
+        if !table.is_empty() {
+            println!("{table}\n");
+        }
     }
 
     println!("{}\n{}", summarise(rows), list_remarks(rows));
@@ -156,8 +174,14 @@ pub fn publish(measured: Vec<Row>) -> Result<()> {
     let disruptions = others
         .iter()
         .filter_map(|row| row.disruption_cells(format!("`{}`", row.situation.name)));
+    let waits = rows.iter().filter_map(|row| {
+        let Situation {
+            name, description, ..
+        } = row.situation;
+        row.wait_cells(format!("`{name}`: {description}"))
+    });
     let section = format!(
-        "{}\n{}\n{}\n{}\n{}\n{}{}",
+        "{}\n{}\n{}\n{}\n{}\n{}\n{}{}",
         summarise(&rows),
         report::markdown_table(HEADER, cells),
         list_names(
@@ -169,6 +193,7 @@ pub fn publish(measured: Vec<Row>) -> Result<()> {
             "gaps and pauses, neither had a transition or reset a connection"
         ),
         report::markdown_table(DISRUPTION_HEADER, disruptions),
+        report::markdown_table(WAIT_HEADER, waits),
         list_remarks(&rows),
         report::describe_runs(runs.into_iter()),
     );

@@ -2,7 +2,7 @@
 
 use super::super::config::Config;
 use super::super::site::{LB1, LB2, Site, WITNESS};
-use super::{FAULT_DURATION, Situation};
+use super::{FAULT_DURATION, MoveKind, Situation};
 use anyhow::{Result, ensure};
 use hamesh_lab::frame::FrameFilter;
 use hamesh_lab::switch::Impairment;
@@ -64,6 +64,7 @@ pub const SITUATIONS: &[Situation] = &[
         "a tracked file reports a failure on the holder",
         fail_tracker,
     )
+    .with_waiting_client(MoveKind::Handover)
     .config(WITH_TRACKED_FILE),
 ];
 

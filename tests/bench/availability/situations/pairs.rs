@@ -10,7 +10,9 @@ use super::network::{
     lose_lan_carrier, lose_packets, split_lan, unplug,
 };
 use super::processes::{crash, freeze, kill_holder, power_cut, stop};
-use super::{FAULT_DURATION, PROCESS_POLL, Play, SILENT_PORT_WAIT, Situation, TIE_BREAKER_WAIT};
+use super::{
+    FAULT_DURATION, MoveKind, PROCESS_POLL, Play, SILENT_PORT_WAIT, Situation, TIE_BREAKER_WAIT,
+};
 use anyhow::Result;
 use hamesh_lab::disk::Flush;
 use std::fs;
@@ -26,12 +28,14 @@ pub const SITUATIONS: &[Situation] = &[
         "tie-one-net-stop",
         "tie-breaker, one network; the holder is stopped",
         |site| stop(site, LB1),
-    ),
+    )
+    .with_waiting_client(MoveKind::Handover),
     one_network(
         "tie-one-net-crash",
         "tie-breaker, one network; the holder loses power",
         |site| crash(site, &[LB1]),
     )
+    .with_waiting_client(MoveKind::Crash)
     .cause_of_miss(TIE_BREAKER_WAIT),
     one_network(
         "tie-one-net-kill",
@@ -95,7 +99,8 @@ pub const SITUATIONS: &[Situation] = &[
         "tie-holder-stop",
         "tie-breaker; the holder is stopped",
         |site| stop(site, LB1),
-    ),
+    )
+    .with_waiting_client(MoveKind::Handover),
     tie_breaker(
         "tie-holder-crash",
         "tie-breaker; the holder loses power",

@@ -1,7 +1,7 @@
 //! Daemons that stop, die or hang, and machines that lose power.
 
 use super::super::site::{LB1, LB2, NODES, Site, WITNESS};
-use super::{FAULT_DURATION, Situation};
+use super::{FAULT_DURATION, MoveKind, Situation};
 use anyhow::Result;
 use std::time::Duration;
 
@@ -11,15 +11,18 @@ const RESTART_SPACING: Duration = Duration::from_secs(4);
 pub const SITUATIONS: &[Situation] = &[
     Situation::new("holder-stop", "the holder is stopped", |site| {
         stop(site, LB1)
-    }),
+    })
+    .with_waiting_client(MoveKind::Handover),
     Situation::new("holder-restart", "the holder is restarted", |site| {
         site.restart(LB1)
-    }),
+    })
+    .with_waiting_client(MoveKind::Handover),
     Situation::new(
         "holder-upgrade",
         "`hamesh upgrade`, or a restart of keepalived",
         |site| site.upgrade(LB1),
-    ),
+    )
+    .with_waiting_client(MoveKind::Handover),
     Situation::new("holder-crash", "the holder loses power", |site| {
         crash(site, &[LB1])
     }),
@@ -55,7 +58,8 @@ pub const SITUATIONS: &[Situation] = &[
         "rolling-restart",
         "all nodes are restarted in turn",
         restart_in_turn,
-    ),
+    )
+    .with_waiting_client(MoveKind::Handover),
     Situation::new("power-cut", "all nodes lose power", power_cut),
     Situation::new(
         "two-crashes",
