@@ -741,7 +741,7 @@ impl<'a> StatusBuilder<'a> {
 
     fn vip_health(&self, vip: &str) -> Health {
         let health = Health::of(self.problems_of(vip));
-        if self.snapshot.has_quorum() && self.snapshot.is_unprotected_pair() {
+        if self.snapshot.has_quorum() && self.redundancy.lacks_failover() {
             health.max(Health::Degraded)
         } else if self.snapshot.has_quorum() {
             health

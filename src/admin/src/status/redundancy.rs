@@ -54,6 +54,11 @@ impl Redundancy {
             .collect()
     }
 
+    /// Whether the cluster has several members, and the failure of one would end its quorum.
+    pub(super) fn lacks_failover(&self) -> bool {
+        self.survivors.len() > 1 && !self.single_points_of_quorum().is_empty()
+    }
+
     /// Returns the single points of failure of a VIP. Only an anycast VIP has several `holders`.
     pub(super) fn single_points_of_failure(
         &self,
@@ -223,6 +228,8 @@ mod tests {
     use crate::status::catalogue::{self, ProblemSet};
     use crate::status::fixtures::{LB1, LB2, LB3, TestCluster};
     use hamesh_fencing::tie_breaker::Defect;
+    use hamesh_state::command::Command;
+    use std::sync::Arc;
 
     fn single_points(snapshot: &Snapshot, holders: &[NodeId], standbys: &[NodeId]) -> Vec<NodeId> {
         let nodes = Redundancy::new(snapshot, &[]).single_points_of_failure(holders, standbys);
@@ -244,6 +251,34 @@ mod tests {
         let snapshot = cluster.snapshot();
         assert_eq!(single_points(&snapshot, &[LB2], &[LB1]), [LB1, LB2]);
         assert_eq!(single_points(&snapshot, &[], &[LB1]), []);
+    }
+
+    #[test]
+    fn failover_is_lacking_whenever_one_failure_ends_the_quorum() {
+        let lacks_failover =
+            |cluster: &TestCluster| Redundancy::new(&cluster.snapshot(), &[]).lacks_failover();
+
+        let mut trio = TestCluster::with_holder(LB1);
+        assert!(!lacks_failover(&trio));
+        trio.disconnect(LB3);
+        assert!(lacks_failover(&trio), "two of three voters run");
+        trio.voters = [LB1].into();
+        assert!(lacks_failover(&trio), "the third member has no vote");
+
+        let mut pair = TestCluster::tie_breaker_pair();
+        assert!(!lacks_failover(&pair));
+        pair.apply(&Command::SetTieBreaker { address: None });
+        assert!(lacks_failover(&pair), "the pair has no tie-breaker");
+    }
+
+    #[test]
+    fn single_member_has_no_failover_to_lack() {
+        let mut snapshot = TestCluster::with_holder(LB1).snapshot();
+        let state = Arc::make_mut(&mut snapshot.state);
+        state.members.retain(|node, _| *node == LB1);
+        snapshot.reachable = [LB1].into();
+
+        assert!(!Redundancy::new(&snapshot, &[]).lacks_failover());
     }
 
     #[test]

@@ -273,9 +273,10 @@ impl Snapshot {
         }
     }
 
-    /// Whether the cluster is a pair that does not survive the failure of its voter.
-    pub(super) fn is_unprotected_pair(&self) -> bool {
-        self.state.is_pair() && self.guarantee() == Guarantee::Quorum
+    /// The members that this node does not reach.
+    pub(super) fn absent_members(&self) -> Vec<String> {
+        let members = self.state.members.keys();
+        self.node_names(members.filter(|node| !self.reachable.contains(node)))
     }
 
     /// Whether this node is the only director, and has replaced a keepalived. The other hosts then

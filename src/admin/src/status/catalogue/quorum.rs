@@ -157,31 +157,60 @@ pub fn node_lagging(node: &str) -> Occurrence {
         .on_node(node)
 }
 
+/// The step after which a cluster would survive the failure of a voter.
+pub enum VoterRemedy {
+    ProtectPair,
+    AddMember,
+    /// All members are connected, but some have no vote yet.
+    AwaitPromotion,
+    /// These members are unreachable.
+    ReturnOrRemove(Vec<String>),
+}
+
 /// `last_voter` is this node, if it has the only vote while a member is away, and would keep it.
-pub fn too_few_voters(members: usize, is_pair: bool, last_voter: Option<String>) -> Occurrence {
+pub fn too_few_voters(remedy: VoterRemedy, last_voter: Option<String>) -> Occurrence {
     let mut message =
         "fewer than 3 voters: the failure of one voter takes all VIPs down".to_owned();
     if let Some(voter) = last_voter {
         message += &format!(". {voter} has the only vote, and must return first after a shutdown");
     }
 
-    let advice = match members {
-        _ if is_pair => "Choose a witness, a tie-breaker or power fencing with `hamesh pair`",
-        ..3 => "Add a director or a witness with `hamesh token` and `hamesh join`",
-        3.. => {
-            "The other members get a vote once they are reachable and have caught up. Run \
-             `hamesh node remove` for one that is gone, because a tie-breaker or power \
-             fencing works only with exactly two members"
+    let advice = match remedy {
+        VoterRemedy::ProtectPair => {
+            "Choose a witness, a tie-breaker or power fencing with `hamesh pair`"
         }
+        VoterRemedy::AddMember => {
+            "Add a director or a witness with `hamesh token` and `hamesh join`"
+        }
+        VoterRemedy::AwaitPromotion => {
+            "The other members get a vote once they have caught up, and are reachable on both ports"
+        }
+        VoterRemedy::ReturnOrRemove(absent) => &advise_return(&absent, &absent),
     };
     Occurrence::warning(ProblemCode::TooFewVoters, message).advice(advice)
 }
 
-pub fn no_failure_margin(unusable: &[String]) -> Occurrence {
+/// `absent` are the unreachable members, which need not be among the `unusable` voters.
+pub fn no_failure_margin(unusable: &[String], absent: &[String]) -> Occurrence {
     let message = "one more failure of a voter takes all VIPs down";
-    Occurrence::warning(ProblemCode::TooFewVoters, message)
-        .advice(format!("Bring {} back into service", unusable.join(", ")))
-        .consequence()
+    Occurrence::warning(ProblemCode::TooFewVoters, message).advice(advise_return(unusable, absent))
+}
+
+fn advise_return(unusable: &[String], absent: &[String]) -> String {
+    let repair = format!("Bring {} back into service", unusable.join(", "));
+    if absent.is_empty() {
+        return repair;
+    }
+
+    let commands: Vec<_> = absent
+        .iter()
+        .map(|node| format!("`hamesh node remove {node}`"))
+        .collect();
+    format!(
+        "{repair}. Remove each member that is gone for good, with {}. A tie-breaker or power \
+         fencing works only with exactly two members",
+        commands.join(" and ")
+    )
 }
 
 pub fn no_failover(unusable: &[String]) -> Occurrence {

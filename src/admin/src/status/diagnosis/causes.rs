@@ -3,12 +3,10 @@
 //! One fault shows on several nodes and in several checks. These functions assign it to the node
 //! that has it, and mark its other symptoms as consequences.
 
-use super::cluster::is_last_voter;
 use super::local::find_local_fault;
 use crate::status::catalogue::{self, LocalFault, ProblemSet};
 use crate::status::snapshot::Snapshot;
 use hamesh_node::problem::{Problem, ProblemCode, Severity};
-use hamesh_state::voters::MIN_REDUNDANT_VOTERS;
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
@@ -175,13 +173,8 @@ fn mark_drift_behind_revision(problems: &mut [Problem]) {
     }
 }
 
-/// An unreachable member sends no advertisements, and cannot get a vote.
-#[expect(
-    clippy::wildcard_enum_match_arm,
-    reason = "the other codes are no symptoms"
-)]
+/// An unreachable member sends no advertisements.
 fn mark_symptoms_of_lost_members(snapshot: &Snapshot, problems: &mut [Problem]) {
-    let members = snapshot.state.members.len();
     let has_lost_holder = |vip: &String| {
         let holders = snapshot.holders(vip);
         holders
@@ -190,16 +183,8 @@ fn mark_symptoms_of_lost_members(snapshot: &Snapshot, problems: &mut [Problem]) 
     };
 
     for problem in problems {
-        let is_symptom = match problem.code {
-            ProblemCode::HolderUnreachable => problem.vips.iter().all(has_lost_holder),
-            // The operator must see which host has to return first.
-            ProblemCode::TooFewVoters if is_last_voter(snapshot) => false,
-            ProblemCode::TooFewVoters => {
-                members >= MIN_REDUNDANT_VOTERS && snapshot.reachable.len() < members
-            }
-            _ => false,
-        };
-        problem.consequence |= is_symptom;
+        problem.consequence |= problem.code == ProblemCode::HolderUnreachable
+            && problem.vips.iter().all(has_lost_holder);
     }
 }
 

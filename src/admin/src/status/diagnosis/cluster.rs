@@ -1,6 +1,6 @@
 //! Finds the problems of the cluster, its VIPs and its services. Every node derives them itself.
 
-use crate::status::catalogue::{self, Occurrence, ProblemSet};
+use crate::status::catalogue::{self, Occurrence, ProblemSet, VoterRemedy};
 use crate::status::report::Guarantee;
 use crate::status::snapshot::Snapshot;
 use crate::status::standing::{RankedMember, Standing, Standings};
@@ -104,8 +104,7 @@ pub(super) fn check_voters(snapshot: &Snapshot, problems: &mut ProblemSet) {
             problems.add(catalogue::tie_breaker_pending(choice, is_suspended));
         } else if snapshot.guarantee() == Guarantee::Quorum && !snapshot.is_first_migrated() {
             problems.add(catalogue::too_few_voters(
-                state.members.len(),
-                state.is_pair(),
+                choose_voter_remedy(snapshot),
                 is_last_voter(snapshot).then(|| state.node_name(snapshot.local)),
             ));
         }
@@ -120,13 +119,36 @@ pub(super) fn check_voters(snapshot: &Snapshot, problems: &mut ProblemSet) {
     let unusable = snapshot.node_names(&snapshot.unusable_voters());
     match snapshot.failure_margin() {
         None => problems.add(catalogue::no_failover(&unusable)),
-        Some(0) if !unusable.is_empty() => problems.add(catalogue::no_failure_margin(&unusable)),
+        Some(0) if !unusable.is_empty() => {
+            let found = catalogue::no_failure_margin(&unusable, &snapshot.absent_members());
+
+            // The problems of those voters do not show that a removal would restore the failover.
+            let is_pair_left = snapshot.reachable.len() == 2;
+            if is_pair_left && snapshot.state.chosen_tie_breaker().is_some() {
+                problems.add(found);
+            } else {
+                problems.add(found.consequence());
+            }
+        }
         Some(_) => {}
     }
 }
 
+fn choose_voter_remedy(snapshot: &Snapshot) -> VoterRemedy {
+    let absent = snapshot.absent_members();
+    if snapshot.state.is_pair() {
+        VoterRemedy::ProtectPair
+    } else if snapshot.state.members.len() < MIN_REDUNDANT_VOTERS {
+        VoterRemedy::AddMember
+    } else if absent.is_empty() {
+        VoterRemedy::AwaitPromotion
+    } else {
+        VoterRemedy::ReturnOrRemove(absent)
+    }
+}
+
 /// Whether this node has the only vote while a member is away, and would keep it when it stops.
-pub(super) fn is_last_voter(snapshot: &Snapshot) -> bool {
+fn is_last_voter(snapshot: &Snapshot) -> bool {
     let Snapshot {
         state,
         voters,

@@ -59,6 +59,40 @@ fn unreachable_voter_ends_the_failure_margin() {
     assert_eq!(problems[0].message, "cannot reach lb3");
 }
 
+/// The advice of `too_few_voters`, unless `hamesh status` hides that problem as a consequence.
+fn listed_voter_advice(cluster: &TestCluster) -> Option<String> {
+    let snapshot = cluster.snapshot();
+    let mut problems = diagnose(&snapshot);
+    arrange(&snapshot, "lb1", &mut problems);
+
+    problems.retain(|problem| problem.code == ProblemCode::TooFewVoters && !problem.consequence);
+    problems.pop()?.advice
+}
+
+#[test]
+fn absent_member_without_a_vote_is_named_for_removal() {
+    let mut cluster = TestCluster::with_holder(LB2);
+    cluster.voters = [LB2].into();
+    let advice = listed_voter_advice(&cluster).unwrap();
+    assert!(!advice.contains("remove"), "{advice}");
+
+    cluster.disconnect(LB3);
+    let advice = listed_voter_advice(&cluster).unwrap();
+    assert!(advice.contains("`hamesh node remove lb3`"), "{advice}");
+}
+
+#[test]
+fn absent_voter_is_named_for_removal_if_a_tie_breaker_would_replace_it() {
+    let mut cluster = TestCluster::with_holder(LB2);
+    cluster.disconnect(LB3);
+    assert_eq!(listed_voter_advice(&cluster), None);
+
+    let mut snapshot = cluster.snapshot();
+    Arc::make_mut(&mut snapshot.state).tie_breaker = Some([203, 0, 113, 1].into());
+    let advice = listed_causes(&snapshot, Vec::new()).concat();
+    assert!(advice.contains("one more failure"), "{advice}");
+}
+
 #[test]
 fn last_voter_reports_that_it_must_return_first() {
     let mut cluster = TestCluster::with_holder(LB1);
