@@ -46,6 +46,7 @@ enum Query {
     /// The path and the limit in bytes.
     ReadStart(OsString, usize),
     Kind(OsString),
+    Exposed(OsString),
     List(OsString),
     Canonical(OsString),
     HostName,
@@ -241,6 +242,10 @@ impl FileSource for ConfigSnapshot {
 
     fn kind(&self, path: &Path) -> Option<FileKind> {
         self.cached(Query::Kind(path.into()), || Disk.kind(path))
+    }
+
+    fn is_exposed(&self, path: &Path) -> bool {
+        self.cached(Query::Exposed(path.into()), || Disk.is_exposed(path))
     }
 
     fn list(&self, directory: &Path) -> Vec<OsString> {

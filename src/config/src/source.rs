@@ -5,7 +5,7 @@
 
 use super::interfaces::{self, InterfaceAddress};
 use super::program::{Program, ProgramError};
-use super::trusted_path::{open, resolve, resolve_unwritable};
+use super::trusted_path::{is_on_read_only_mount, open, resolve, resolve_unwritable};
 use hamesh_model::text;
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
@@ -20,6 +20,8 @@ use std::path::{Component, Path, PathBuf};
 const MAX_FILE_BYTES: u64 = 64 << 20;
 /// The execute permissions of owner, group and others.
 const EXECUTE_BITS: u32 = 0o111;
+/// The permission bits that let the group and other users read a file.
+const FOREIGN_READ_BITS: u32 = 0o044;
 
 /// Provides the parsers with files, and with the host properties that a configuration can use.
 pub trait FileSource {
@@ -38,6 +40,14 @@ pub trait FileSource {
 
     /// Returns the type of a file, or `None` if it does not exist. Follows symbolic links.
     fn kind(&self, path: &Path) -> Option<FileKind>;
+
+    /// Whether the file at `path` exposes a secret, because its group or all users may read it.
+    ///
+    /// A file on a read-only mount is exempt. Container runtimes present secrets that way, with a
+    /// mode that the container cannot change.
+    fn is_exposed(&self, _path: &Path) -> bool {
+        false
+    }
 
     /// Lists the names in a directory, in any order. An unreadable directory counts as empty.
     fn list(&self, directory: &Path) -> Vec<OsString>;
@@ -129,6 +139,16 @@ impl FileSource for Disk {
         };
 
         Some(kind)
+    }
+
+    fn is_exposed(&self, path: &Path) -> bool {
+        let Ok(metadata) = path.metadata() else {
+            return false;
+        };
+
+        metadata.is_file()
+            && metadata.permissions().mode() & FOREIGN_READ_BITS != 0
+            && !is_on_read_only_mount(path)
     }
 
     fn list(&self, directory: &Path) -> Vec<OsString> {

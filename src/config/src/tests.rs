@@ -12,6 +12,7 @@ use hamesh_vrrp::{Auth, LegacyPeers, Password, Version};
 use ipnet::IpNet;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,7 +36,9 @@ type Files<'a> = &'a [(&'a str, &'a str)];
 fn in_temp_dir<T>(files: Files<'_>, read: impl FnOnce(&Path) -> T) -> (T, String) {
     let dir = tempfile::tempdir().unwrap();
     for (name, text) in files {
-        std::fs::write(dir.path().join(name), text).unwrap();
+        let path = dir.path().join(name);
+        std::fs::write(&path, text).unwrap();
+        std::fs::set_permissions(&path, PermissionsExt::from_mode(0o600)).unwrap();
     }
     (read(dir.path()), format!("{}/", dir.path().display()))
 }

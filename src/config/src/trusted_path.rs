@@ -334,7 +334,7 @@ fn check_link_owner(link: &Path, metadata: &Metadata, target: &Path) -> Result<(
     Ok(())
 }
 
-fn is_on_read_only_mount(path: &Path) -> bool {
+pub(crate) fn is_on_read_only_mount(path: &Path) -> bool {
     statvfs(path).is_ok_and(|mount| mount.f_flag.contains(StatVfsMountFlags::RDONLY))
 }
 

@@ -74,6 +74,27 @@ fn token_must_be_long_and_match_exactly() {
 }
 
 #[test]
+fn token_that_other_users_can_read_is_used_with_a_warning() {
+    let node = node("token_file = 'token'");
+    let files = [
+        ("hamesh.toml", &*node),
+        ("cluster.toml", WEB),
+        ("token", TOKEN),
+    ];
+
+    in_temp_dir(&files, |dir| {
+        for (mode, is_exposed) in [(0o600, false), (0o640, true), (0o604, true)] {
+            std::fs::set_permissions(dir.join("token"), PermissionsExt::from_mode(mode)).unwrap();
+            let config = load(&dir.join("hamesh.toml")).unwrap();
+
+            let is_reported = |it: &Diagnostic| it.summary().contains("chmod 600");
+            assert_eq!(config.warnings.iter().any(is_reported), is_exposed);
+            assert!(config.admin.token.is_some());
+        }
+    });
+}
+
+#[test]
 fn command_line_does_not_need_the_credentials() {
     let node = node("token_file = 'missing'\ntls = { certificate = 'missing', key = 'missing' }");
     in_temp_dir(&[("hamesh.toml", &node)], |dir| {

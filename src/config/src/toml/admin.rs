@@ -110,6 +110,15 @@ pub fn load_credentials(admin: RawAdmin, cx: &ParseContext) -> AdminConfig {
 
 /// Reads the API token from the file at `path`.
 fn read_token(path: &Spanned<PathBuf>, cx: &ParseContext) -> Option<ApiToken> {
+    if cx.files.is_exposed(&path.value) {
+        let message = "other users can read the token, and command the cluster with it";
+        let help = format!(
+            "run `chmod 600 {}`, and replace the token",
+            path.value.display()
+        );
+        cx.report(Diagnostic::warning(&path.span, message).help(help));
+    }
+
     let message = match read_secret(&path.value, cx).map(|text| ApiToken::new(&text)) {
         Ok(Some(token)) => return Some(token),
         Ok(None) => format!(

@@ -11,6 +11,7 @@ use hamesh_lab::wait::TIMEOUT;
 use std::fs;
 use std::io::{Read, Write};
 use std::net::TcpStream;
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 pub const TOKEN: &str = "c2VjcmV0LWFwaS10b2tlbg";
@@ -33,7 +34,9 @@ pub fn edit_node_file(bed: &Testbed, from: &str, to: &str) -> Result<()> {
 
 /// Makes lb1 accept [`TOKEN`].
 pub fn enable_token(bed: &Testbed) -> Result<()> {
-    fs::write(bed.host(LB1).dir().join("api.key"), format!("{TOKEN}\n"))?;
+    let file = bed.host(LB1).dir().join("api.key");
+    fs::write(&file, format!("{TOKEN}\n"))?;
+    fs::set_permissions(&file, PermissionsExt::from_mode(0o600))?;
     edit_node_file(bed, "[admin]", "[admin]\ntoken_file = 'api.key'")?;
     bed.cluster.command(LB1, &["reload"]).map(drop)
 }
