@@ -317,7 +317,30 @@ fn verify_admission(
 /// Queries a director whether this join would leave a cluster of two directors without a
 /// tie-breaker. Stores nothing, and the token stays valid.
 pub async fn would_form_bare_pair(token: &JoinToken, joiner: &Joiner) -> Result<bool, JoinError> {
-    let request = new_request(token, joiner, &PrivateKey::generate()?, JoinStep::Preview)?;
+    preview(token, joiner, &PrivateKey::generate()?).await
+}
+
+/// Whether a director confirms that the member with `key` was removed or replaced. The token stays
+/// valid.
+///
+/// A director rejects a preview with such a key as a bad request. A preview with a new key shows
+/// that the request has no other fault.
+pub async fn was_removed(token: &JoinToken, joiner: &Joiner, key: &PrivateKey) -> bool {
+    let is_bad_request = async |key| match preview(token, joiner, key).await {
+        Err(JoinError::Refused(JoinRefusal::BadRequest { .. })) => Some(true),
+        Ok(_) | Err(JoinError::Refused(_)) => Some(false),
+        Err(_) => None,
+    };
+    let Ok(new_key) = PrivateKey::generate() else {
+        return false;
+    };
+
+    is_bad_request(key).await == Some(true) && is_bad_request(&new_key).await == Some(false)
+}
+
+/// Sends [`JoinStep::Preview`], and returns whether the join would form a bare pair.
+async fn preview(token: &JoinToken, joiner: &Joiner, key: &PrivateKey) -> Result<bool, JoinError> {
+    let request = new_request(token, joiner, key, JoinStep::Preview)?;
     let accept = |response| {
         if let JoinResponse::Preview { is_bare_pair } = response {
             Some(is_bare_pair)

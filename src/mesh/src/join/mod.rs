@@ -11,7 +11,9 @@ pub mod secret;
 mod server;
 mod token;
 
-pub use client::{JoinError, Joined, Joiner, fetch_cluster_file, join, would_form_bare_pair};
+pub use client::{
+    JoinError, Joined, Joiner, fetch_cluster_file, join, was_removed, would_form_bare_pair,
+};
 pub use listener::ListenError;
 pub use message::{Admitted, FileCopy, JoinRefusal, JoinRequest, JoinResponse, JoinStep};
 pub use server::{Registrar, admit, handle_request, not_ready};

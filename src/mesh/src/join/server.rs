@@ -33,6 +33,8 @@ pub trait Registrar: Send + Sync {
     fn state(&self) -> Arc<State>;
     /// Whether the member `node` is this node, or is connected to it.
     fn is_running(&self, node: NodeId) -> bool;
+    /// Describes the lack of a quorum, with the next step. `None` if this node has a quorum.
+    fn explain_lost_quorum(&self) -> Option<String>;
     /// Reads the wall clock.
     fn now(&self) -> WallTime;
     /// See [`crate::transport::Mesh::dial_back`].
@@ -152,6 +154,13 @@ fn validate_request(
 
     let key = request_key_hash(&request.csr).map_err(JoinRefusal::bad_request)?;
 
+    // See `client::was_removed`.
+    if request.step == JoinStep::Preview && state.removed_keys().contains(&key) {
+        return Err(JoinRefusal::bad_request(
+            "the key is that of a former member",
+        ));
+    }
+
     let now = registrar.now();
     let is_retry = state.admitted_with(invitation, key).is_some();
     if !is_retry && invitation.remaining() == 0 {
@@ -191,6 +200,14 @@ fn validate_request(
     }
 
     if !is_retry {
+        // Without a quorum, the session of a failed member never ends.
+        let namesake = state.member_named(&request.name);
+        if namesake.is_some_and(|node| state.has_session(node) && !registrar.is_running(node))
+            && let Some(reason) = registrar.explain_lost_quorum()
+        {
+            return Err(JoinRefusal::NotReady { reason });
+        }
+
         // A reinstalled machine may take the name and addresses of a stopped member.
         let replaced = state
             .replaceable_member(&request.name, request.role)
@@ -313,7 +330,10 @@ async fn add_member(
     let node = registrar
         .propose(request.invitation, member, now)
         .await
-        .map_err(JoinRefusal::not_ready)?;
+        .map_err(|error| match registrar.explain_lost_quorum() {
+            Some(reason) => JoinRefusal::NotReady { reason },
+            None => JoinRefusal::not_ready(error),
+        })?;
 
     // Get the CA again: a rotation that began meanwhile would not include the new member.
     let authority = require_authority(registrar)?;

@@ -74,6 +74,10 @@ impl Registrar for FakeRegistrar {
         node == NodeId(1)
     }
 
+    fn explain_lost_quorum(&self) -> Option<String> {
+        None
+    }
+
     fn now(&self) -> WallTime {
         wall_now() + self.state.lock().unwrap().clock_ahead
     }
@@ -279,6 +283,32 @@ fn files(dir: &Path) -> Vec<String> {
     entries
         .map(|entry| entry.unwrap().file_name().into_string().unwrap())
         .collect()
+}
+
+#[tokio::test]
+async fn only_the_key_of_a_former_member_is_reported_as_removed() {
+    let fixture = Fixture::new(29);
+    let mut joiner = fixture.joiner("lb2");
+    let used = fixture.invite(Role::Director);
+    let node = join(&used, &joiner).await.unwrap().record.id;
+    let key = Identity::load(&joiner.data_dir)
+        .unwrap()
+        .credentials()
+        .key
+        .clone();
+
+    let unused = fixture.invite(Role::Director);
+    assert!(!was_removed(&used, &joiner, &key).await);
+    assert!(!was_removed(&unused, &joiner, &key).await);
+
+    joiner.name = "an invalid name".into();
+    assert!(!was_removed(&unused, &joiner, &key).await);
+
+    joiner.name = "lb2".into();
+    fixture.registrar.apply(&Command::Remove { node });
+    let token = fixture.invite(Role::Director);
+    assert!(was_removed(&token, &joiner, &key).await);
+    fixture.close().await;
 }
 
 #[tokio::test]

@@ -3,6 +3,7 @@
 use super::certificate::{CertificateError, Certificates};
 use super::handle::ClusterHandle;
 use super::proposer::Proposer;
+use super::quorum::Participants;
 use super::rpc::RpcError;
 use super::token_defect::{CurrentPins, DirectorPins, TokenDefect};
 use futures_util::future::BoxFuture;
@@ -183,6 +184,24 @@ impl Registrar for Admission {
 
     fn is_running(&self, node: NodeId) -> bool {
         self.proposer.is_running(node)
+    }
+
+    fn explain_lost_quorum(&self) -> Option<String> {
+        let ClusterHandle {
+            node, raft, mesh, ..
+        } = &self.cluster;
+        let membership = raft.view().borrow().effective.clone();
+        let log_fault = mesh.log().fault;
+        let peers = mesh.connectivity().borrow().clone();
+        if Participants::new(*node, log_fault, membership, &peers).have_majority() {
+            return None;
+        }
+
+        let name = &self.identity.record.name;
+        Some(format!(
+            "{name} has no quorum. If that lasts, start the members that `hamesh status` lists as \
+             unreachable there. If they are gone for good, run `hamesh recover` on {name}"
+        ))
     }
 
     fn now(&self) -> WallTime {

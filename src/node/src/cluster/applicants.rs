@@ -2,10 +2,10 @@
 
 use super::admission::{Admission, QUORUM_TIMEOUT};
 use futures_util::future::BoxFuture;
-use hamesh_mesh::join::JoinToken;
 use hamesh_mesh::join::secret::{
     ClusterSecret, Refusal, Request, Responder, Response, Standing, check_applicant,
 };
+use hamesh_mesh::join::{JoinToken, Registrar};
 use hamesh_mesh::transport::HandlerError;
 use hamesh_state::command::Role;
 use hamesh_state::state::State;
@@ -32,6 +32,11 @@ impl Admission {
         name: &str,
         role: Role,
     ) -> Result<Response, Refusal> {
+        // Without a quorum, the state may lack the format level, or list a session that has ended.
+        if let Some(reason) = self.explain_lost_quorum() {
+            return Err(Refusal::NotReady(reason));
+        }
+
         let is_running = |node| self.proposer.is_running(node);
         let check = |state: &State| check_applicant(state, secret, proven, name, role, is_running);
         check(&self.cluster.state())?;

@@ -34,8 +34,8 @@ pub(super) fn find_affected_peer(
 pub(super) fn describe_absence(peer: &str) -> String {
     format!(
         "{peer} is unreachable, and a third member would end the pair's tie-breaker. If this node \
-         replaces {peer}, run `hamesh node remove {peer}` on the other director. Otherwise start \
-         {peer}"
+         replaces {peer}, run `hamesh node remove {peer}` on the other director, with --force \
+         unless {peer} was shut down. Otherwise start {peer}"
     )
 }
 

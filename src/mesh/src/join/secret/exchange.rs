@@ -64,7 +64,9 @@ pub enum ExchangeError {
     #[error("has another secret. Compare the secret files")]
     OtherSecret,
     #[error(
-        "is a member of a cluster, but has no secret. If it is a director, run this command there"
+        "is a member of a cluster, but has no secret. If it is a director, run this command there. \
+         If it is the witness of a former cluster whose directors are all gone, run `systemctl \
+         stop hamesh` there, erase its data directory, and repeat its `hamesh join`"
     )]
     NoSecret,
 }

@@ -23,8 +23,11 @@ pub fn check_applicant(
     role: Role,
     is_running: impl Fn(NodeId) -> bool,
 ) -> Result<(), Refusal> {
+    if state.cluster.is_none() {
+        return Err(Refusal::NotReady("it is starting".to_owned()));
+    }
     if state.format_level() < REVOCATION_LEVEL {
-        let reason = "it is starting, or needs `hamesh upgrade --finalize`";
+        let reason = "its cluster needs `hamesh upgrade --finalize`";
         return Err(Refusal::NotReady(reason.to_owned()));
     }
     if state.is_revoked(&secret.digest()) {
@@ -100,6 +103,12 @@ mod tests {
         let state = cluster(&[name_digest("lb1"), name_digest("lb2")]);
         assert_eq!(check(&state, "lb2"), Err(Refusal::Removed("lb2".into())));
         assert_eq!(check(&state, "lb1"), Ok(()));
+    }
+
+    #[test]
+    fn director_without_a_log_does_not_ask_for_an_upgrade() {
+        let refusal = Refusal::NotReady("it is starting".into());
+        assert_eq!(check(&State::default(), "lb1"), Err(refusal));
     }
 
     #[test]
