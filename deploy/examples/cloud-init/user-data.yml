@@ -1,12 +1,9 @@
 #cloud-config
-write_files:
-  - path: /root/hamesh.secret
-    permissions: "0600"
-    # hamesh refuses this placeholder, because it is too short.
-    content: |
-      @SECRET@
-
 runcmd:
-  - >-
-    hamesh join --secret-file /root/hamesh.secret --peers 10.0.0.11,10.0.0.12
-    --pair tie-breaker --vip 10.0.0.100/24 --track haproxy
+  - |
+    set -e
+    (umask 077; touch /root/hamesh.secret)
+    curl --fail --silent --show-error --retry 10 --retry-connrefused --cert /etc/ssl/private/host.pem \
+      --output /root/hamesh.secret https://secrets.example.org/hamesh
+    hamesh join --secret-file /root/hamesh.secret --peers 10.0.0.11,10.0.0.12 \
+      --pair tie-breaker --vip 10.0.0.100/24 --track haproxy

@@ -1,6 +1,7 @@
 //! The user-data for cloud-init, run by Debian's cloud-init in containers.
 
 use super::{Fixture, add_gateway, ensure_pair_survives_power_loss, renumber, run_section};
+use crate::testbed::ensure_contains;
 use anyhow::{Result, ensure};
 use hamesh_lab::container::Container;
 use hamesh_lab::wait::wait_for;
@@ -27,26 +28,64 @@ cloud_final_modules: [scripts-user]
 const STAGES: &str = "cloud-init init --local; cloud-init init; \
     cloud-init modules --mode=config; cloud-init modules --mode=final";
 
+/// The file that the secret store serves, on the first host.
+const STORED_SECRET: &str = "/root/store/hamesh";
+
 pub fn pair_survives_power_loss(lab: &Fixture) -> Result<()> {
-    let mut nodes = lab.install(["lb1", "lb2"])?;
-    renumber(lab, &nodes)?;
-    add_gateway(lab, &nodes)?;
-    run_section(&nodes[0], "cloud-init", "Create the user-data", "")?;
+    let mut nodes = prepare_hosts(lab)?;
+    let user_data = start_secret_store(&nodes[0])?;
+    nodes[0].bash(&format!("openssl rand -hex 32 >{STORED_SECRET}"))?;
+
+    form_cluster(&nodes, &user_data, &nodes[0].read(STORED_SECRET)?)?;
+    ensure_pair_survives_power_loss(&mut nodes)
+}
+
+pub fn failed_fetch_stops_the_boot(lab: &Fixture) -> Result<()> {
+    let [store, node] = prepare_hosts(lab)?;
+    start_first_boot(&node, &start_secret_store(&store)?)?;
+
+    let output = wait_first_boot(&node)?;
+    ensure!(
+        output.contains("404") && !output.contains("hamesh: "),
+        "{output}"
+    );
+    ensure_contains(&node.try_bash("cloud-init status")?.stdout, &["error"])
+}
+
+pub fn secret_in_user_data_forms_a_pair(lab: &Fixture) -> Result<()> {
+    let nodes = prepare_hosts(lab)?;
+    run_section(&nodes[0], "cloud-init", "Without a secret store", "")?;
+
     let user_data = nodes[0].read(&format!("{RECIPE_DIR}/user-data"))?;
     let secret = nodes[0].read(&format!("{RECIPE_DIR}/secret"))?;
+    form_cluster(&nodes, &user_data, &secret)
+}
 
-    for node in &nodes {
-        prepare_image(node, &user_data)?;
-        node.bash(&format!(
-            "cloud-init schema --config-file {SEED_DIR}/user-data
-             systemd-run --unit=first-boot --remain-after-exit sh -ec '{STAGES}'"
-        ))?;
+fn prepare_hosts(lab: &Fixture) -> Result<[Container; 2]> {
+    let nodes = lab.install(["lb1", "lb2"])?;
+    renumber(lab, &nodes)?;
+    add_gateway(lab, &nodes)?;
+    Ok(nodes)
+}
+
+/// Starts a web server on the first host, and returns the recipe's user-data with its URL.
+fn start_secret_store(first: &Container) -> Result<String> {
+    first.bash(
+        "mkdir /root/store
+         systemd-run --unit=store /usr/bin/python3 -m http.server --directory /root/store 8000",
+    )?;
+
+    let user_data = first.read(&format!("{RECIPE_DIR}/user-data.yml"))?;
+    Ok(user_data.replace("https://secrets.example.org", "http://10.0.0.11:8000"))
+}
+
+fn form_cluster(nodes: &[Container], user_data: &str, secret: &str) -> Result<()> {
+    for node in nodes {
+        start_first_boot(node, user_data)?;
     }
 
-    for node in &nodes {
-        wait_for(&format!("cloud-init to finish on {}", node.name()), || {
-            node.bash("cat /var/log/cloud-init-output.log; test -e /run/cloud-init/result.json")
-        })?;
+    for node in nodes {
+        wait_first_boot(node)?;
         run_section(node, "cloud-init", "Check", "")?;
 
         let logs = node.bash("cat /var/log/cloud-init*.log; journalctl --all")?;
@@ -56,8 +95,23 @@ pub fn pair_survives_power_loss(lab: &Fixture) -> Result<()> {
             node.name()
         );
     }
+    Ok(())
+}
 
-    ensure_pair_survives_power_loss(&mut nodes)
+fn start_first_boot(node: &Container, user_data: &str) -> Result<()> {
+    prepare_image(node, user_data)?;
+    node.bash(&format!(
+        "cloud-init schema --config-file {SEED_DIR}/user-data
+         systemd-run --unit=first-boot --remain-after-exit sh -ec '{STAGES}'"
+    ))
+    .map(drop)
+}
+
+/// Returns the output of the user-data's commands.
+fn wait_first_boot(node: &Container) -> Result<String> {
+    wait_for(&format!("cloud-init to finish on {}", node.name()), || {
+        node.bash("cat /var/log/cloud-init-output.log; test -e /run/cloud-init/result.json")
+    })
 }
 
 /// Starts HAProxy, unpacks cloud-init, and writes its seed.

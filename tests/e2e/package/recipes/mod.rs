@@ -110,6 +110,16 @@ pub fn cases() -> Vec<TestCase> {
             "recipe_cloud_init_pair_survives_power_loss",
             cloud_init::pair_survives_power_loss,
         )
+        .needs(&[cloud_init::PACKAGE, "haproxy", "openssl", "curl"]),
+        case(
+            "recipe_cloud_init_stops_if_the_fetch_fails",
+            cloud_init::failed_fetch_stops_the_boot,
+        )
+        .needs(&[cloud_init::PACKAGE, "haproxy", "curl"]),
+        case(
+            "recipe_cloud_init_with_the_secret_in_its_user_data",
+            cloud_init::secret_in_user_data_forms_a_pair,
+        )
         .needs(&[cloud_init::PACKAGE, "haproxy", "openssl"]),
     ]
 }
