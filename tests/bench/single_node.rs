@@ -38,7 +38,12 @@ pub fn init(host: &Host) -> Result<()> {
          keepalived_config = \"{dir}/keepalived.conf\"\n[admin]\nsocket = \"{dir}/run/hamesh.sock\"\n"
     );
     fs::write(&config, text)?;
-    let args: [OsString; 3] = ["init".into(), "--config".into(), config.into_os_string()];
+    let args: [OsString; 4] = [
+        "init".into(),
+        "--force".into(),
+        "--config".into(),
+        config.into_os_string(),
+    ];
     host.output(Path::new(HAMESH), &args, STEP_TIMEOUT)?;
     Ok(())
 }

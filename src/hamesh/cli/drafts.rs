@@ -1,30 +1,20 @@
-//! Drafts the configuration files of a new node from its options, and tests the VIPs of a new
-//! cluster.
+//! Drafts the configuration files of a new node from its options.
 
 use super::provision::find_missing_cluster_file;
 use crate::setup::files::{self, CLUSTER_FILE, NODE_FILE, NodeFile, VipSource};
 use crate::setup::host::{Host, Overrides};
-use crate::setup::lan;
-use anyhow::{Context, anyhow, bail, ensure};
+use anyhow::{Context, ensure};
 use hamesh_config::{ClusterConfig, Config, Disk, NodeConfig};
-use hamesh_kernel::netns;
 use hamesh_kernel::process::find_processes;
 use hamesh_mesh::join::JoinToken;
 use hamesh_model::address::has_broadcast;
-use hamesh_model::link::LOOPBACK;
 use hamesh_state::command::Role;
-use hamesh_vrrp::neighbour::format_mac;
 use ipnet::IpNet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 
 /// Stands in for the node's address in a configuration that is resolved only for its VIPs.
 const UNUSED_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 1);
-const VIP_IN_USE_ADVICE: &str = "Nothing was changed.
-If a cluster serves it, run `hamesh token` on one of its directors, and `hamesh join TOKEN` here.
-With a secret, add that director to --peers instead.
-If keepalived serves it, run `hamesh migrate`. Otherwise choose an unused address.
-`hamesh init --config FILE` skips this check, but a second cluster gives the VIP two owners";
 
 /// The options that describe a new cluster.
 #[derive(clap::Args)]
@@ -58,38 +48,6 @@ pub fn parse_vip(text: &str) -> Result<IpNet, &'static str> {
     }
 
     Ok(vip)
-}
-
-/// Fails if one of `vips` is assigned to this host. A real server may have it on `lo`.
-pub fn check_unassigned(host: &Host, vips: impl IntoIterator<Item = IpAddr>) -> anyhow::Result<()> {
-    for vip in vips {
-        ensure!(
-            host.interface_with(vip).is_none_or(|name| name == LOOPBACK),
-            "{vip} is already assigned to this host. {VIP_IN_USE_ADVICE}"
-        );
-    }
-    Ok(())
-}
-
-/// Fails if a VRRP VIP of `config` is in use, here or on its LAN. A host that has lost its identity
-/// would otherwise found a second cluster.
-pub fn check_vips_unused(config: &Config) -> anyhow::Result<()> {
-    netns::enter(config.net_namespace.as_deref())?;
-
-    let instances = config.instances.values().filter(|it| it.uses_vrrp());
-    let vips = instances.flat_map(|instance| instance.definition().addresses);
-    check_unassigned(&Host::inspect(&[]), vips)?;
-
-    let user = lan::find_used_vip(config).map_err(|error| {
-        anyhow!("{error:#}. Correct that, or skip this check with `hamesh init --config FILE`")
-    })?;
-    match user {
-        Some((vip, mac)) => bail!(
-            "{vip} is in use by the host with the MAC address {}. {VIP_IN_USE_ADVICE}",
-            format_mac(mac)
-        ),
-        None => Ok(()),
-    }
 }
 
 impl ClusterOptions {

@@ -5,6 +5,7 @@
 
 use super::client::Client;
 use super::exit::Failure;
+use super::majority;
 use super::options::ConfigOption;
 use super::provision::create_token;
 use super::status::guarantee_line;
@@ -305,7 +306,12 @@ impl Choice {
                         "hamesh is running, but the failure of the only voter takes all VIPs down. \
                          Choose again with `hamesh pair`",
                     )
-                })
+                })?;
+
+                if client.summary()?.nodes.len() > 2 {
+                    majority::confirm_failover(client)?;
+                }
+                Ok(())
             }
             Self::PowerFencing => {
                 println!(

@@ -2,6 +2,7 @@
 
 use super::client::Client;
 use super::exit::{ErrorCode, Failure};
+use super::namesake::outwait_namesake;
 use super::output::{PLAIN, paint};
 use crate::setup::migration::Record;
 use crate::setup::readiness::{self, Faults};
@@ -115,11 +116,7 @@ pub fn check_membership(
     cluster_name: Option<&str>,
 ) -> Result<bool, Failure> {
     if token.is_some() && DataDir::find_refusal(&node.data_dir).is_some() {
-        DataDir::enter(&node.data_dir, |data_dir| data_dir.archive(ARCHIVE_NAME))?;
-        println!(
-            "the cluster has refused this node; its former identity is now in {}",
-            node.data_dir.join(ARCHIVE_NAME).display()
-        );
+        archive_identity(node)?;
         return Ok(false);
     }
 
@@ -141,6 +138,16 @@ pub fn check_membership(
 
     let advice = reset_advice(node)?;
     Err(format!("{conflict}, but this node is {membership}. Nothing was changed.\n{advice}").into())
+}
+
+/// Sets aside an identity that its cluster no longer accepts.
+pub fn archive_identity(node: &NodeConfig) -> Result<(), Failure> {
+    DataDir::enter(&node.data_dir, |data_dir| data_dir.archive(ARCHIVE_NAME))?;
+    println!(
+        "this node is no longer a member; its former identity is now in {}",
+        node.data_dir.join(ARCHIVE_NAME).display()
+    );
+    Ok(())
 }
 
 /// Whether the data directory of `node` contains an identity, or cannot be examined.
@@ -248,7 +255,8 @@ pub fn join_cluster(
 
     let joined = DataDir::enter(&config.node.data_dir, |data_dir| {
         let joiner = joiner(config, data_dir, lease_port);
-        block_on(join::join(token, &joiner))?.map_err(join_failure)
+        let exchange = async || join::join(token, &joiner).await;
+        block_on(outwait_namesake(token, exchange))?.map_err(join_failure)
     })?;
 
     complete_join(config, token, &joined)?;
@@ -349,7 +357,8 @@ pub fn save_cluster_file(node: &NodeConfig, path: &Path, text: Option<&str>) -> 
 pub fn would_form_bare_pair(config: &Config, token: &JoinToken) -> Result<bool, Failure> {
     DataDir::enter(&config.node.data_dir, |data_dir| {
         let joiner = joiner(config, data_dir, LeasePort::Skip);
-        block_on(join::would_form_bare_pair(token, &joiner))?.map_err(join_failure)
+        let exchange = async || join::would_form_bare_pair(token, &joiner).await;
+        block_on(outwait_namesake(token, exchange))?.map_err(join_failure)
     })
 }
 

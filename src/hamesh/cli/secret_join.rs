@@ -5,18 +5,22 @@
 //! last, so that the command can be repeated after a crash at any point.
 
 use super::client::Client;
-use super::drafts::{ClusterOptions, check_vips_unused, draft_node_file};
+use super::drafts::{ClusterOptions, draft_node_file};
 use super::exit::{ErrorCode, Failure};
+use super::majority;
+use super::namesake::outwait_namesake;
 use super::output::{PLAIN, paint};
 use super::pair::{self, Choice};
 use super::provision::{self, LeasePort, check_membership, find_missing_cluster_file};
+use super::secret_file::SecretFile;
 use crate::setup::files::{self, NODE_FILE, NodeFile};
 use crate::setup::host::{DEFAULT_PORT, Host, Overrides, parse_address};
 use crate::setup::runtime::block_on;
+use crate::setup::vip_check::{REQUIRED_SILENCE, VipCheck, VipObstacle, VipWatch};
 use anyhow::Context;
 use hamesh_admin::api::routes::TokenList;
 use hamesh_admin::status::report::Guarantee;
-use hamesh_config::{Config, Disk, FileSource, Loader};
+use hamesh_config::{Config, Loader};
 use hamesh_kernel::netns;
 use hamesh_mesh::join::secret::{
     Candidacy, ClusterSecret, Meeting, MeetingError, Obstacle, Rendezvous, collect_promises,
@@ -32,6 +36,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
+use tokio::time::timeout;
 
 /// The most hosts that `--peers` can list.
 const MAX_PEERS: usize = 32;
@@ -59,17 +64,9 @@ impl SecretOptions {
     }
 }
 
-/// Reads and parses a secret file.
-pub fn read_secret(path: &Path) -> anyhow::Result<ClusterSecret> {
-    let text = Disk
-        .read_to_string(path)
-        .with_context(|| format!("cannot read {}", path.display()))?;
-    ClusterSecret::parse(&text).with_context(|| format!("cannot use {}", path.display()))
-}
-
 /// One command that joins by secret.
 pub struct SecretJoin<'a> {
-    secret: ClusterSecret,
+    secret_file: SecretFile,
     peers: BTreeSet<SocketAddr>,
     cluster: ClusterOptions,
     pair: Option<Choice>,
@@ -94,7 +91,7 @@ impl<'a> SecretJoin<'a> {
         mut overrides: Overrides,
         node_file: Option<&'a Path>,
     ) -> Result<Self, Failure> {
-        let secret = read_secret(&options.secret_file.context("no secret was given")?)?;
+        let secret_file = SecretFile::read(&options.secret_file.context("no secret was given")?)?;
         let peers = check_peers(&options.peers)?;
 
         let mut host = Host::inspect(&options.peers);
@@ -107,7 +104,7 @@ impl<'a> SecretJoin<'a> {
         }
 
         Ok(Self {
-            secret,
+            secret_file,
             peers,
             cluster,
             pair,
@@ -123,17 +120,19 @@ impl<'a> SecretJoin<'a> {
         match hamesh_config::load_node_settings(node_file) {
             // The daemon reports a refused identity or a faulty file, and can often start anyway.
             Ok((node, _)) if provision::has_identity(&node) => {
-                if let Err(error) = self.store_secret(&node.data_dir) {
-                    eprintln!("warning: {error:#}");
+                if let Err(failure) = self.replace_secret(&node.data_dir) {
+                    eprintln!("warning: {}", failure.message());
                 }
                 Ok(())
             }
-            Ok(_) | Err(_) => self.become_member().map(drop),
+            Ok(_) | Err(_) => self.become_member(None).map(drop),
         }
     }
 
     /// Waits until this host is a member, and returns its configuration.
-    pub fn become_member(&self) -> Result<Config, Failure> {
+    ///
+    /// `vip_timeout` limits the wait from the moment at which this host finds a VIP in use.
+    pub fn become_member(&self, vip_timeout: Option<Duration>) -> Result<Config, Failure> {
         let file = self.load_node_file(None)?;
         let node = &file.config.node;
         netns::enter(file.config.net_namespace.as_deref())?;
@@ -152,10 +151,13 @@ impl<'a> SecretJoin<'a> {
 
         provision::ensure_node_can_serve(&file.config)?;
         let mut progress = Progress::default();
+        let mut vip_watch = None;
         loop {
-            let attempt = match self.meet_peers(&file.config, &mut progress)? {
+            let meeting =
+                self.meet_peers(&file.config, vip_watch.as_ref(), vip_timeout, &mut progress)?;
+            let attempt = match meeting {
                 Meeting::Invited(token) => self.join(&token, &mut progress)?,
-                Meeting::Candidate(candidacy) => self.found(&candidacy)?,
+                Meeting::Candidate(candidacy) => self.found(&candidacy, &mut vip_watch)?,
             };
 
             match attempt {
@@ -164,6 +166,10 @@ impl<'a> SecretJoin<'a> {
             }
             sleep(RETRY_INTERVAL);
         }
+    }
+
+    fn secret(&self) -> &ClusterSecret {
+        &self.secret_file.secret
     }
 
     /// Loads or drafts `hamesh.toml`. A `token` selects the second link of a draft.
@@ -180,7 +186,7 @@ impl<'a> SecretJoin<'a> {
         draft_node_file(
             &self.host,
             &self.overrides,
-            self.secret.role(),
+            self.secret().role(),
             token,
             &vips,
         )
@@ -188,7 +194,7 @@ impl<'a> SecretJoin<'a> {
 
     fn rendezvous<'b>(&'b self, config: &'b Config) -> Rendezvous<'b> {
         Rendezvous {
-            secret: &self.secret,
+            secret: self.secret(),
             peers: &self.peers,
             name: &config.node.name,
             address: &config.node.address,
@@ -197,7 +203,7 @@ impl<'a> SecretJoin<'a> {
 
     fn check_options(&self, config: &Config) -> Result<(), Failure> {
         let is_listed = self.rendezvous(config).find_own_entry().is_some();
-        let reason = match (config.node.role, self.secret.role(), self.peers.len()) {
+        let reason = match (config.node.role, self.secret().role(), self.peers.len()) {
             (Role::Director, Role::Witness, _) => {
                 "this host is configured as a director, but has the secret of a witness"
             }
@@ -217,13 +223,34 @@ impl<'a> SecretJoin<'a> {
         Err(Failure::new(ErrorCode::Usage, reason))
     }
 
-    fn meet_peers(&self, config: &Config, progress: &mut Progress) -> Result<Meeting, Failure> {
+    fn meet_peers(
+        &self,
+        config: &Config,
+        vip_watch: Option<&VipWatch>,
+        vip_timeout: Option<Duration>,
+        progress: &mut Progress,
+    ) -> Result<Meeting, Failure> {
         let rendezvous = self.rendezvous(config);
-        let report = |obstacles: &[Obstacle]| progress.show(obstacles);
+        let report = |obstacles: &[Obstacle]| match obstacles {
+            [Obstacle::VipInUse] => progress.show(explain_vip_wait(vip_watch)),
+            _ => progress.show(obstacles),
+        };
+        let remaining = match (vip_watch, vip_timeout) {
+            (Some(watch), Some(limit)) => limit.saturating_sub(watch.elapsed()),
+            (None, _) | (_, None) => Duration::MAX,
+        };
 
         let result = DataDir::enter(&config.node.data_dir, |data_dir| {
-            block_on(meet_peers(&rendezvous, data_dir.path(), report))
+            let is_vip_in_use = || explain_vip_wait(vip_watch).is_some();
+            let meeting = meet_peers(&rendezvous, data_dir.path(), is_vip_in_use, report);
+            block_on(async { timeout(remaining, meeting).await })
         })?;
+        let Ok(result) = result else {
+            let limit = humantime::format_duration(vip_timeout.unwrap_or_default());
+            let reasons = progress.0.join("\n");
+            return Err(format!("gave up after {limit} without a cluster: {reasons}").into());
+        };
+
         result.map_err(|error| match error {
             MeetingError::Disagreement(_) | MeetingError::Refused(..) => Failure::refused(error),
             MeetingError::Listen(_) | MeetingError::Key(_) | MeetingError::Io(_) => error.into(),
@@ -231,8 +258,20 @@ impl<'a> SecretJoin<'a> {
     }
 
     fn store_secret(&self, data_dir: &Path) -> anyhow::Result<()> {
-        DataDir::enter(data_dir, |data_dir| self.secret.store(data_dir.path()))
+        DataDir::enter(data_dir, |data_dir| self.secret().store(data_dir.path()))
             .context("cannot store the secret")
+    }
+
+    /// Stores the secret on a member. A defect of its file is tolerated only if nothing changes.
+    fn replace_secret(&self, data_dir: &Path) -> Result<(), Failure> {
+        let load = |data_dir: &DataDir| anyhow::Ok(ClusterSecret::load(data_dir.path()));
+        let stored = DataDir::enter(data_dir, load)?;
+
+        let is_same = stored.is_some_and(|stored| stored.id() == self.secret().id());
+        if !is_same && self.secret().role() == Role::Director {
+            self.secret_file.ensure_adoptable()?;
+        }
+        Ok(self.store_secret(data_dir)?)
     }
 
     /// Gives a member this secret, unless its daemon accepts another one.
@@ -240,7 +279,7 @@ impl<'a> SecretJoin<'a> {
         if let Ok(TokenList {
             secret: Some(id), ..
         }) = list_tokens(config)
-            && id != self.secret.id()
+            && id != self.secret().id()
         {
             let reason = format!(
                 "this director has another secret. To change it, run `hamesh token revoke {id}`, \
@@ -249,10 +288,10 @@ impl<'a> SecretJoin<'a> {
             return Err(Failure::refused(reason));
         }
 
-        self.store_secret(&config.node.data_dir)?;
+        self.replace_secret(&config.node.data_dir)?;
         ensure_secret_is_valid(config)?;
         if config.node.role == Role::Director {
-            println!("it admits hosts with the secret {}", self.secret.id());
+            println!("it admits hosts with the secret {}", self.secret().id());
         }
         Ok(())
     }
@@ -260,7 +299,13 @@ impl<'a> SecretJoin<'a> {
 
 /// Founding.
 impl SecretJoin<'_> {
-    fn found(&self, candidacy: &Candidacy) -> Result<Attempt, Failure> {
+    fn found(
+        &self,
+        candidacy: &Candidacy,
+        vip_watch: &mut Option<VipWatch>,
+    ) -> Result<Attempt, Failure> {
+        self.secret_file.ensure_adoptable()?;
+
         let mut file = self.load_node_file(None)?;
         let draft = self.cluster.draft_cluster_file(&self.host, &file.config)?;
         if draft.is_some() {
@@ -269,10 +314,16 @@ impl SecretJoin<'_> {
 
         // A failed test leaves no host bound by a promise.
         provision::ensure_no_faults(&file.config)?;
-        check_vips_unused(draft.as_ref().map_or(&file.config, |draft| &draft.config))?;
+        if vip_watch.is_none() {
+            let config = draft.as_ref().map_or(&file.config, |draft| &draft.config);
+            *vip_watch = self.check_vips(config)?;
+        }
+        if let Some(reason) = explain_vip_wait(vip_watch.as_ref()) {
+            return Ok(Attempt::Postponed(reason));
+        }
 
         let id = generate_cluster_id()?;
-        if let Err(obstacle) = block_on(collect_promises(&self.secret, candidacy, id))? {
+        if let Err(obstacle) = block_on(collect_promises(self.secret(), candidacy, id))? {
             return Ok(Attempt::Postponed(obstacle.to_string()));
         }
 
@@ -293,6 +344,19 @@ impl SecretJoin<'_> {
         provision::create_cluster(node, self.cluster.name.as_deref(), id, tie_breaker)?;
         Ok(Attempt::Done)
     }
+
+    /// Probes the VIPs once, and begins to wait if that does not show them to be unused.
+    fn check_vips(&self, config: &Config) -> Result<Option<VipWatch>, Failure> {
+        let others = self.peers.iter().map(SocketAddr::ip);
+        let others = others.filter(|peer| self.host.interface_with(*peer).is_none());
+        let mut check = VipCheck::new(config.clone(), others.collect())?;
+
+        match check.run_round() {
+            Ok(()) => Ok(None),
+            Err(error @ VipObstacle::Untested(_)) => Err(error.into()),
+            Err(obstacle) => Ok(Some(VipWatch::start(check, &obstacle))),
+        }
+    }
 }
 
 /// Joining.
@@ -305,7 +369,7 @@ impl SecretJoin<'_> {
 
         if let Some(path) = find_missing_cluster_file(&config) {
             let fetch = async |joiner: &Joiner| join::fetch_cluster_file(token, joiner).await;
-            match self.run_exchange(&config, progress, fetch)? {
+            match self.run_exchange(&config, token, progress, fetch)? {
                 Ok(copy) => self.save_cluster_file(&config, path, copy.map(|copy| copy.text))?,
                 Err(error) => return postpone(error),
             }
@@ -316,7 +380,7 @@ impl SecretJoin<'_> {
         provision::ensure_node_can_serve(&file.config)?;
 
         let admit = async |joiner: &Joiner| join::join(token, joiner).await;
-        let joined = match self.run_exchange(&file.config, progress, admit)? {
+        let joined = match self.run_exchange(&file.config, token, progress, admit)? {
             Ok(joined) => joined,
             Err(error) => return postpone(error),
         };
@@ -339,6 +403,7 @@ impl SecretJoin<'_> {
     fn run_exchange<T: Send>(
         &self,
         config: &Config,
+        token: &JoinToken,
         progress: &mut Progress,
         exchange: impl AsyncFn(&Joiner) -> Result<T, JoinError> + Sync,
     ) -> Result<Result<T, JoinError>, Failure> {
@@ -349,7 +414,8 @@ impl SecretJoin<'_> {
 
         loop {
             let result = DataDir::enter(&config.node.data_dir, |data_dir| {
-                block_on(exchange(&provision::joiner(config, data_dir, lease_port)))
+                let joiner = provision::joiner(config, data_dir, lease_port);
+                block_on(outwait_namesake(token, async || exchange(&joiner).await))
             })?;
             let Err(JoinError::Refused(JoinRefusal::NotReady { reason })) = result else {
                 return Ok(result);
@@ -413,7 +479,7 @@ impl SecretJoin<'_> {
 
 /// The steps after the start of the daemon.
 impl SecretJoin<'_> {
-    /// Fails if the daemon refuses the secret, or if the pair does not get its tie-breaker.
+    /// Fails if the daemon refuses the secret, or if `--pair tie-breaker` gives no failover.
     pub fn confirm(&self, config: &Config) -> Result<(), Failure> {
         if config.node.role == Role::Witness {
             return Ok(());
@@ -438,8 +504,10 @@ impl SecretJoin<'_> {
         let mut progress = Progress::default();
         loop {
             let status = client.summary()?;
-            let is_larger = status.nodes.len().max(self.peers.len()) > 2;
-            if is_larger || status.cluster.guarantee != Guarantee::Quorum {
+            if status.nodes.len() > 2 {
+                return majority::confirm_failover(client);
+            }
+            if self.peers.len() > 2 || status.cluster.guarantee != Guarantee::Quorum {
                 return Ok(());
             }
 
@@ -455,6 +523,16 @@ impl SecretJoin<'_> {
             sleep(POLL_INTERVAL);
         }
     }
+}
+
+/// Describes why this host may not found the cluster now. `None` if it may.
+fn explain_vip_wait(watch: Option<&VipWatch>) -> Option<String> {
+    let obstacle = watch?.obstacle()?;
+    Some(format!(
+        "{obstacle}. This host founds a cluster once the VIPs have been silent for \
+         {REQUIRED_SILENCE:?}. To join the cluster that serves them, add one of its directors to \
+         --peers. If keepalived serves them, run `hamesh migrate`"
+    ))
 }
 
 fn list_tokens(config: &Config) -> Result<TokenList, Failure> {

@@ -5,15 +5,17 @@
 //! lets `hamesh run` take the same steps in a container.
 
 use super::client::Client;
-use super::drafts::{ClusterOptions, check_unassigned, check_vips_unused, draft_node_file};
+use super::drafts::{ClusterOptions, draft_node_file};
 use super::exit::{ErrorCode, Failure};
 use super::pair::{self, Choice};
 use super::provision::{self, LeasePort, TokenOption, check_membership, find_missing_cluster_file};
+use super::removed_node;
 use super::secret_join::{SecretJoin, SecretOptions};
 use crate::setup::files::{self, NODE_FILE, NodeFile};
 use crate::setup::host::{Host, Overrides};
 use crate::setup::readiness::Faults;
 use crate::setup::systemd::{self, HAMESH, Unit};
+use crate::setup::vip_check::{VipCheck, VipObstacle, find_assigned};
 use crate::setup::witness::WitnessInstance;
 use anyhow::{Context, ensure};
 use clap::Args;
@@ -28,17 +30,24 @@ use std::env;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
 /// The environment variable with the token for a [`FirstStart`].
 const TOKEN_VARIABLE: &str = "HAMESH_JOIN_TOKEN";
+/// How long `hamesh join` waits to found a cluster once it has found a VIP in use.
+const VIP_TIMEOUT: Duration = Duration::from_mins(10);
 const ADD_NODE_ADVICE: &str =
     "to add a node, run `hamesh token` here and `hamesh join TOKEN` on that node";
+const VIP_IN_USE_ADVICE: &str = "No cluster was created.
+If a cluster serves it, run `hamesh token` on one of its directors, and `hamesh join TOKEN` here.
+If keepalived serves it, run `hamesh migrate`. Otherwise choose an unused address.
+`hamesh init --force` skips this check, but a second cluster gives the VIP two owners";
 
 #[derive(Args)]
 struct NodeOptions {
     #[command(flatten)]
     overrides: Overrides,
-    /// Use this node configuration. Do not generate files, probe the VIPs or start the service.
+    /// Use this node configuration. Do not generate files or start the service.
     #[arg(long, value_name = "FILE", conflicts_with = "Overrides")]
     config: Option<PathBuf>,
 }
@@ -54,12 +63,15 @@ pub struct InitArgs {
     cluster: ClusterOptions,
     #[command(flatten)]
     node: NodeOptions,
+    /// Do not check that the VIPs are unused. A second cluster gives them two owners.
+    #[arg(long)]
+    force: bool,
 }
 
 impl InitArgs {
     pub fn run(self) -> Result<(), Failure> {
         if let Some(path) = &self.node.config {
-            return init_with_config(path, self.cluster.name.as_deref());
+            return init_with_config(path, self.cluster.name.as_deref(), self.force);
         }
 
         provision::require_root()?;
@@ -82,7 +94,11 @@ impl InitArgs {
             Some(file) => file,
             None => {
                 // Detection would otherwise fail for lack of an address that is not a VIP.
-                check_unassigned(host, vips.iter().copied())?;
+                if !self.force
+                    && let Some(vip) = find_assigned(host, vips.iter().copied())
+                {
+                    return Err(vip_failure(&VipObstacle::Assigned(vip)));
+                }
                 draft_node_file(host, &self.node.overrides, Role::Director, None, &vips)?
             }
         };
@@ -96,7 +112,10 @@ impl InitArgs {
         if !is_member {
             provision::ensure_no_faults(&file.config)?;
             provision::ensure_node_can_serve(&file.config)?;
-            check_vips_unused(draft.as_ref().map_or(&file.config, |draft| &draft.config))?;
+        }
+        if !is_member && !self.force {
+            let config = draft.as_ref().map_or(&file.config, |draft| &draft.config);
+            check_vips(config).map_err(|obstacle| vip_failure(&obstacle))?;
         }
 
         if let Some(draft) = draft {
@@ -110,6 +129,23 @@ impl InitArgs {
 
         Ok(file.config)
     }
+}
+
+/// A host that has lost its identity would found a second cluster without this check.
+fn check_vips(config: &Config) -> Result<(), VipObstacle> {
+    VipCheck::new(config.clone(), Vec::new())?.complete()
+}
+
+fn vip_failure(obstacle: &VipObstacle) -> Failure {
+    let advice = match obstacle {
+        VipObstacle::Assigned(_) | VipObstacle::Answered(..) | VipObstacle::RecentlyUsed => {
+            VIP_IN_USE_ADVICE
+        }
+        VipObstacle::Disconnected(_) | VipObstacle::Untested(_) => {
+            "`hamesh init --force` skips this check"
+        }
+    };
+    format!("{obstacle}. {advice}").into()
 }
 
 /// Creates a token on the running node, and prints the command for the second director.
@@ -128,10 +164,15 @@ fn print_join_command(config: &Config) -> Result<(), Failure> {
 
 /// Implements `hamesh init --config`, which creates the cluster's CA and the node's identity, but
 /// does not start the service.
-fn init_with_config(path: &Path, name: Option<&str>) -> Result<(), Failure> {
+fn init_with_config(path: &Path, name: Option<&str>, force: bool) -> Result<(), Failure> {
     let mut file = NodeFile::existing(path.to_owned(), hamesh_config::load(path)?);
     if !check_membership(&file.config.node, None, name)? {
         provision::ensure_no_faults(&file.config)?;
+        // With a `keepalived.conf`, keepalived on another host normally serves the VIPs.
+        if !force && !file.config.uses_keepalived_conf {
+            check_vips_before_start(&file.config)?;
+        }
+
         file.derive_lease(false)?;
         file.save()?;
 
@@ -142,6 +183,20 @@ fn init_with_config(path: &Path, name: Option<&str>) -> Result<(), Failure> {
 
     println!("\nnext: hamesh run --config {}", quote_path(path));
     println!("{ADD_NODE_ADVICE}");
+    Ok(())
+}
+
+/// As [`check_vips`], for a command that may lack the daemon's privileges and network.
+fn check_vips_before_start(config: &Config) -> Result<(), Failure> {
+    match check_vips(config) {
+        Ok(()) => {}
+        Err(obstacle @ VipObstacle::Assigned(_)) => eprintln!("warning: {obstacle}"),
+        Err(obstacle @ VipObstacle::Untested(_)) => eprintln!(
+            "warning: {obstacle}. If another cluster serves the VIPs, they get two owners; join \
+             that cluster instead"
+        ),
+        Err(obstacle) => return Err(vip_failure(&obstacle)),
+    }
     Ok(())
 }
 
@@ -194,7 +249,7 @@ impl JoinArgs {
 
         let overrides = self.node.overrides;
         let join = SecretJoin::new(self.secret, self.cluster, self.pair, overrides, node_file)?;
-        let config = join.become_member()?;
+        let config = join.become_member(Some(VIP_TIMEOUT))?;
         if let Some(path) = node_file {
             println!("\nnext: hamesh run --config {}", quote_path(path));
             return Ok(());
@@ -273,6 +328,7 @@ fn join_with_detection(
         None => draft_node_file(host, overrides, token.role, Some(token), &[]),
     };
     let mut file = load()?;
+    removed_node::discard_identity(&file.config, token, Some(HAMESH))?;
     let is_member = check_membership(&file.config.node, Some(token), None)?;
     if !is_member {
         check_cluster_file_available(&file.config, token)?;
@@ -361,6 +417,7 @@ impl FirstStart {
                     overrides: self.overrides,
                     config: None,
                 },
+                force: false,
             };
             return init.create_files(&Host::inspect(&[])).map(drop);
         }
@@ -403,6 +460,8 @@ fn join_as_instance(
         Some(file) => file,
         None => instance.draft(&host.detect(overrides, &[])?)?,
     };
+    let unit = instance.unit();
+    removed_node::discard_identity(&file.config, token, Some(Unit(&unit)))?;
     let is_member = check_membership(&file.config.node, Some(token), None)?;
     if !is_member {
         provision::join_cluster(&file.config, token, LeasePort::Require)?;
@@ -412,7 +471,6 @@ fn join_as_instance(
     file.adopt_lease(token, is_member)?;
     file.save()?;
 
-    let unit = instance.unit();
     if start_unit(Unit(&unit), &instance.file())?.is_some() {
         println!(
             "\nThis witness runs as {unit}. To reach it, add `--config {}` to a command.",
@@ -425,6 +483,7 @@ fn join_as_instance(
 /// Implements `hamesh join --config`, which obtains an identity but does not start the service.
 fn join_with_config(path: &Path, token: &JoinToken) -> Result<(), Failure> {
     let config = Loader::new(path).allow_missing_cluster_file().load()?;
+    removed_node::discard_identity(&config, token, None)?;
     if !check_membership(&config.node, Some(token), None)? {
         let joined = provision::join_cluster(&config, token, LeasePort::Skip)?;
         if joined.cluster_file.is_none()

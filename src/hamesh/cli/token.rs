@@ -3,7 +3,7 @@
 use super::exit::{ErrorCode, Failure};
 use super::options::{DaemonOptions, QueryOptions};
 use super::output::{PLAIN, WARNING, format_local_time, print};
-use super::secret_join::read_secret;
+use super::secret_file::SecretFile;
 use super::table::styled_table;
 use clap::{Args, Subcommand, ValueEnum};
 use hamesh_admin::api::command::AdminCommand;
@@ -110,7 +110,7 @@ fn print_witness_secret(path: &Path, role: Role) -> Result<(), Failure> {
         return Err(Failure::new(ErrorCode::Usage, reason));
     }
 
-    print(&read_secret(path)?.witness_text())?;
+    print(&SecretFile::read(path)?.secret.witness_text())?;
     Ok(())
 }
 

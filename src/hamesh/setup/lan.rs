@@ -41,17 +41,28 @@ pub enum LanObstacle {
 ///
 /// Takes up to 5 s per interface and address family, and needs `CAP_NET_RAW`.
 pub fn find_disconnection(config: &Config, members: &[IpAddr]) -> Result<Option<LanObstacle>> {
-    let tables = read_neighbour_tables()?;
-    let host = Host::inspect(&[]);
-    let vips = config.vips();
-
     let instances = config
         .instances
         .values()
         .filter(|instance| instance.priority.is_some());
-    let interfaces: BTreeSet<_> = instances
-        .map(|instance| instance.interface.as_str())
-        .collect();
+    let interfaces = instances.map(|instance| instance.interface.as_str());
+    find_disconnected_interface(interfaces.collect(), config, members)
+}
+
+/// As [`find_disconnection`], for the interfaces that [`find_used_vip`] probes.
+pub fn find_disconnected_lan(config: &Config, members: &[IpAddr]) -> Result<Option<LanObstacle>> {
+    let interfaces = vips_by_lan(config).into_keys().map(|(name, _)| name);
+    find_disconnected_interface(interfaces.collect(), config, members)
+}
+
+fn find_disconnected_interface(
+    interfaces: BTreeSet<&str>,
+    config: &Config,
+    members: &[IpAddr],
+) -> Result<Option<LanObstacle>> {
+    let tables = read_neighbour_tables()?;
+    let host = Host::inspect(&[]);
+    let vips = config.vips();
 
     for interface in interfaces {
         if !has_carrier(interface)? {
@@ -158,15 +169,7 @@ pub fn find_other_owner(config: &Config) -> Result<Option<LanObstacle>> {
 /// Prints a warning for each interface that is missing or has no MAC address. Takes 0.2 to 0.6 s
 /// per unused VIP, and needs `CAP_NET_RAW`.
 pub fn find_used_vip(config: &Config) -> Result<Option<(IpAddr, Mac)>> {
-    let mut lans = BTreeMap::<_, Vec<_>>::new();
-    for instance in config.instances.values().filter(|it| it.uses_vrrp()) {
-        for entry in instance.entries() {
-            let lan = (instance.lan_interface_of(entry), Family::of(entry.addr()));
-            lans.entry(lan).or_default().push(entry.addr());
-        }
-    }
-
-    for ((interface, _), vips) in lans {
+    for ((interface, _), vips) in vips_by_lan(config) {
         let user = find_user(interface, &vips)
             .with_context(|| format!("cannot probe {interface} for the VIPs"))?;
         if user.is_some() {
@@ -174,6 +177,18 @@ pub fn find_used_vip(config: &Config) -> Result<Option<(IpAddr, Mac)>> {
         }
     }
     Ok(None)
+}
+
+/// Groups the VRRP VIPs of `config` by their interface and family.
+fn vips_by_lan(config: &Config) -> BTreeMap<(&str, Family), Vec<IpAddr>> {
+    let mut lans = BTreeMap::<_, Vec<_>>::new();
+    for instance in config.instances.values().filter(|it| it.uses_vrrp()) {
+        for entry in instance.entries() {
+            let lan = (instance.lan_interface_of(entry), Family::of(entry.addr()));
+            lans.entry(lan).or_default().push(entry.addr());
+        }
+    }
+    lans
 }
 
 /// As [`find_used_vip`], for one or more `vips` of one family.

@@ -14,5 +14,6 @@ pub mod runtime;
 pub mod script_security;
 pub mod stand_in;
 pub mod systemd;
+pub mod vip_check;
 pub mod witness;
 pub mod witness_file;

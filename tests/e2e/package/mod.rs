@@ -8,6 +8,7 @@ mod edit;
 mod fixture;
 mod maintenance;
 mod migration;
+mod provisioning;
 mod recipes;
 mod resources;
 mod schemas;
@@ -33,6 +34,7 @@ pub fn cases() -> Vec<TestCase> {
         maintenance::cases(),
         migration::cases(),
         secret::cases(),
+        provisioning::cases(),
         setup::cases(),
         recipes::cases(),
         resources::cases(),

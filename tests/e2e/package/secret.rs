@@ -12,13 +12,13 @@ use hamesh_lab::{PREFIX, VIP};
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-const SECRET: &str = "5d0c1a7e9b3f4c62a8e07d915f2b6c34";
-const OTHER_SECRET: &str = "e61f08b2c47d93a5e61f08b2c47d93a5";
-const SECRET_FILE: &str = "/root/secret";
+pub(super) const SECRET: &str = "5d0c1a7e9b3f4c62a8e07d915f2b6c34";
+pub(super) const OTHER_SECRET: &str = "e61f08b2c47d93a5e61f08b2c47d93a5";
+pub(super) const SECRET_FILE: &str = "/root/secret";
 /// The transient unit in which the command runs.
 const UNIT: &str = "provision";
 /// The exit code of a refusal.
-const REFUSED: i32 = 7;
+pub(super) const REFUSED: i32 = 7;
 
 pub fn cases() -> Vec<TestCase> {
     vec![
@@ -39,13 +39,21 @@ pub fn cases() -> Vec<TestCase> {
 }
 
 /// Boots hosts that have the package, the secret and a gateway.
-fn prepare<const N: usize>(lab: &Fixture, names: [&str; N]) -> Result<[Container; N]> {
+pub(super) fn prepare<const N: usize>(lab: &Fixture, names: [&str; N]) -> Result<[Container; N]> {
     let nodes = lab.install(names)?;
     for node in &nodes {
-        node.write(SECRET_FILE, SECRET)?;
+        node.bash(&format!("umask 077; echo {SECRET} >{SECRET_FILE}"))?;
         add_gateway(node)?;
     }
     Ok(nodes)
+}
+
+/// Replaces the directors' secret on `node` with that of the witnesses.
+pub(super) fn write_witness_secret(node: &Container) -> Result<()> {
+    let derived = node.bash(&format!(
+        "hamesh token --role witness --secret-file {SECRET_FILE}"
+    ))?;
+    node.write(SECRET_FILE, derived)
 }
 
 fn add_gateway(node: &Container) -> Result<()> {
@@ -54,7 +62,7 @@ fn add_gateway(node: &Container) -> Result<()> {
 }
 
 /// The options that list `peers`.
-fn options(peers: &[&Container]) -> String {
+pub(super) fn options(peers: &[&Container]) -> String {
     let addresses: Vec<_> = peers.iter().map(|it| it.address().to_string()).collect();
     let pair = if peers.len() == 2 {
         "--pair tie-breaker"
@@ -67,12 +75,12 @@ fn options(peers: &[&Container]) -> String {
     )
 }
 
-fn join_command(peers: &[&Container]) -> String {
+pub(super) fn join_command(peers: &[&Container]) -> String {
     format!("hamesh join {}", options(peers))
 }
 
 /// Starts `command` in the background, in place of an earlier one.
-fn start(node: &Container, command: &str) -> Result<()> {
+pub(super) fn start(node: &Container, command: &str) -> Result<()> {
     node.bash(&format!(
         "systemctl stop {UNIT} || true
          systemctl reset-failed
@@ -81,14 +89,14 @@ fn start(node: &Container, command: &str) -> Result<()> {
     .map(drop)
 }
 
-fn wait_output(node: &Container, text: &str) -> Result<()> {
+pub(super) fn wait_output(node: &Container, text: &str) -> Result<()> {
     wait_for(&format!("{text:?} on {}", node.name()), || {
         ensure_contains(&node.journal(UNIT)?, &[text])
     })
 }
 
 /// Waits until the command of [`start`] has succeeded.
-fn wait_success(node: &Container) -> Result<()> {
+pub(super) fn wait_success(node: &Container) -> Result<()> {
     wait_for(&format!("the command to end on {}", node.name()), || {
         let state = node.bash(&format!("systemctl show --value -p SubState {UNIT}"))?;
         ensure!(state.trim() == "exited", "{state}{}", node.journal(UNIT)?);
@@ -97,7 +105,7 @@ fn wait_success(node: &Container) -> Result<()> {
 }
 
 /// Cuts the power, and boots the host again without any file that hamesh has written.
-fn rebuild(node: &mut Container) -> Result<()> {
+pub(super) fn rebuild(node: &mut Container) -> Result<()> {
     node.bash(&format!(
         "systemctl disable hamesh
          systemctl kill --signal=KILL {UNIT} || true
@@ -114,7 +122,7 @@ fn power_cycle(node: &mut Container) -> Result<()> {
 }
 
 /// The ID of the cluster whose identity `node` has.
-fn cluster_of(node: &Container) -> Option<String> {
+pub(super) fn cluster_of(node: &Container) -> Option<String> {
     let record: toml::Table = node.read("/var/lib/hamesh/node.toml").ok()?.parse().ok()?;
     Some(record.get("cluster")?.as_str()?.to_owned())
 }
@@ -125,7 +133,7 @@ fn ensure_tie_breaker(node: &Container) -> Result<()> {
     Ok(())
 }
 
-fn wait_healthy(node: &Container) -> Result<()> {
+pub(super) fn wait_healthy(node: &Container) -> Result<()> {
     node.bash("hamesh status --wait --check").map(drop)
 }
 
@@ -195,7 +203,7 @@ fn forms_three_directors(lab: &Fixture) -> Result<()> {
 
     let longer = join_command(&[&lb1, &lb2, &lb3, &lb4]);
     let namesake = format!("{longer} --node-name lb2");
-    ensure_exit(&lb4, &namesake, REFUSED, &["lb2", "as running"])?;
+    ensure_exit(&lb4, &namesake, REFUSED, &["lb2", "which is running"])?;
     ensure_exit(&lb4, &longer, 0, &["nodes in the cluster: 4"])?;
 
     rebuild(&mut lb3)?;
@@ -232,10 +240,7 @@ fn errors_name_their_cause(lab: &Fixture) -> Result<()> {
 fn witness_and_change(lab: &Fixture) -> Result<()> {
     let [witness, lb1, mut lb2] = prepare(lab, ["witness", "lb1", "lb2"])?;
     let command = join_command(&[&witness, &lb1, &lb2]);
-    let derived = lb1.bash(&format!(
-        "hamesh token --role witness --secret-file {SECRET_FILE}"
-    ))?;
-    witness.write(SECRET_FILE, derived)?;
+    write_witness_secret(&witness)?;
 
     for node in [&witness, &lb1, &lb2] {
         start(node, &command)?;

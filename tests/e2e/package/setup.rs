@@ -32,6 +32,14 @@ pub fn cases() -> Vec<TestCase> {
             rebuilt_host_founds_no_second_cluster,
         ),
         case(
+            "init_with_config_checks_the_vips",
+            init_with_config_checks_the_vips,
+        ),
+        case(
+            "removed_node_joins_with_one_command_after_ca_rotation",
+            removed_node_joins_after_ca_rotation,
+        ),
+        case(
             "failed_join_names_its_cause_and_can_be_retried",
             failed_join_names_its_cause_and_can_be_retried,
         )
@@ -336,7 +344,7 @@ fn rebuilt_host_founds_no_second_cluster(lab: &Fixture) -> Result<()> {
     for addresses in lists {
         rebuilt.write("/etc/hamesh/cluster.toml", group("main", 1, &addresses))?;
         let refusal = format!("{} is in use by", addresses[addresses.len() - 1]);
-        let messages = [&refusal, "hamesh join", "hamesh migrate", "init --config"];
+        let messages = [&refusal, "hamesh join", "hamesh migrate", "init --force"];
         ensure_exit(&rebuilt, "hamesh init", 1, &messages)?;
     }
 
@@ -350,6 +358,67 @@ fn rebuilt_host_founds_no_second_cluster(lab: &Fixture) -> Result<()> {
     ensure_exit(&rebuilt, &join, 0, &["lb2 is ready"])?;
     for member in [&survivor, &rebuilt] {
         ensure_exit(member, "hamesh init", 0, &["already a member"])?;
+    }
+    Ok(())
+}
+
+fn init_with_config_checks_the_vips(lab: &Fixture) -> Result<()> {
+    const INIT: &str = "hamesh init --config /etc/hamesh/hamesh.toml";
+
+    let [node, owner] = lab.install(["lb1", "owner"])?;
+    owner.bash(&format!("ip address add {VIP}/{PREFIX} dev {LAN_NIC}"))?;
+    configure(&node, "director", "")?;
+    let init_anew = |command: &str, code, messages: &[&str]| {
+        node.bash("rm -rf /var/lib/hamesh")?;
+        ensure_exit(&node, command, code, messages)
+    };
+
+    init_anew(&format!("{INIT} --force"), 0, &["created cluster"])?;
+    let unprivileged = format!("setpriv --bounding-set=-net_raw {INIT}");
+    init_anew(&unprivileged, 0, &["warning: cannot probe", "created"])?;
+    init_anew(INIT, 1, &["is in use by", "init --force"])?;
+
+    // The next command runs during a failover, which ends before the VIP has been silent for long.
+    owner.bash(&format!("ip address del {VIP}/{PREFIX} dev {LAN_NIC}"))?;
+    node.bash(&format!(
+        "ip route add default via {}; systemd-run --unit=init {INIT}",
+        owner.address()
+    ))?;
+    let wait_output = |text| wait_for(text, || ensure_contains(&node.journal("init")?, &[text]));
+    wait_output("must stay silent")?;
+    owner.bash(&format!("ip address add {VIP}/{PREFIX} dev {LAN_NIC}"))?;
+    wait_output("is in use by")?;
+
+    node.bash("sed -i 's/^cluster = .*/keepalived_config = \"k.conf\"/' /etc/hamesh/hamesh.toml")?;
+    let instance = format!(
+        "vrrp_instance main {{\ninterface {LAN_NIC}\nvirtual_router_id 1\n\
+         virtual_ipaddress {{\n{VIP}/{PREFIX}\n}}\n}}\n"
+    );
+    node.write("/etc/hamesh/k.conf", instance)?;
+    ensure_exit(&node, INIT, 0, &["created cluster"])
+}
+
+fn removed_node_joins_after_ca_rotation(lab: &Fixture) -> Result<()> {
+    const JOIN: &str = "hamesh join --token-file /root/token";
+
+    let [lb1, lb2] = lab.install(["lb1", "lb2"])?;
+    let write_token = || lb2.write("/root/token", lb1.bash("hamesh token")?);
+    lb1.bash(&init())?;
+    write_token()?;
+    lb2.bash(JOIN)?;
+
+    // A stopped member keeps its identity, also with a token that it could use.
+    lb2.bash("systemctl stop hamesh")?;
+    write_token()?;
+    ensure_exit(&lb2, JOIN, 0, &["already a member"])?;
+
+    for before_join in ["true", "systemctl start hamesh"] {
+        lb2.bash("systemctl stop hamesh")?;
+        lb1.bash("hamesh node remove lb2; hamesh ca rotate")?;
+        write_token()?;
+
+        lb2.bash(before_join)?;
+        ensure_exit(&lb2, JOIN, 0, &["former identity", "lb2 is ready"])?;
     }
     Ok(())
 }
@@ -407,11 +476,5 @@ fn failed_join_names_its_cause_and_can_be_retried(lab: &Fixture) -> Result<()> {
     witness.bash("systemctl stop hamesh")?;
     lb1.bash("hamesh node remove witness")?;
     witness.write("/root/token", lb1.bash("hamesh token --role witness")?)?;
-    ensure_exit(
-        &witness,
-        join,
-        1,
-        &["was removed or replaced", "run the command again"],
-    )?;
     ensure_exit(&witness, join, 0, &["former identity", "witness is ready"])
 }

@@ -104,7 +104,7 @@ impl Daemon {
     pub fn bootstrap(director: &Host, node_options: &str, cluster_toml: &str) -> Result<Self> {
         let mut daemon = Self::configure(director, DIRECTOR[V4], node_options)?;
         daemon.write_cluster_toml(cluster_toml)?;
-        daemon.command(&["init"])?;
+        daemon.command(&["init", "--force"])?;
         daemon.start()?;
         Ok(daemon)
     }

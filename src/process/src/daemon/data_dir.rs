@@ -14,6 +14,7 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::fs::{self, File};
 use std::io;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 /// A corrupt Raft log is kept under this name.
@@ -32,7 +33,7 @@ const MARKER_MODE: u32 = 0o600;
 /// | `.probe` | Exists for an instant, to test the directory | `hamesh_raft::store` |
 /// | `raft.redb.damaged` | The last corrupt log | This type |
 /// | `bootstrap`, `recover`, `refused`, `leave` | See `Marker` | This type |
-/// | `out-of-service`, `clock-tokens` | See `Marker` | This type |
+/// | `out-of-service`, `clock-tokens`, `used-vips` | See `Marker` | This type |
 /// | `join.secret`, `promise` | The state of a join by secret | `hamesh_mesh::join::secret` |
 /// | `power-fencing.json` | The state of power fencing | `hamesh_node::cluster::power_fencing` |
 /// | `events.jsonl` | The event history | `hamesh_node::cluster::history` |
@@ -63,6 +64,8 @@ pub(super) enum Marker {
     Leave,
     /// Exists while `keepalived.service` is stopped on a migrated host.
     OutOfService,
+    /// Lists the VIPs that were in use when this host tried to create a cluster, one per line.
+    UsedVips,
 }
 
 impl Marker {
@@ -74,6 +77,7 @@ impl Marker {
             Self::Refused => "refused",
             Self::Leave => "leave",
             Self::OutOfService => "out-of-service",
+            Self::UsedVips => "used-vips",
         }
     }
 }
@@ -207,6 +211,27 @@ impl DataDir {
             anyhow!("another command is joining this host. Wait for it, or stop it")
         })?;
         Ok(directory)
+    }
+
+    /// Returns the addresses that [`Self::store_used_vips`] has written.
+    pub fn used_vips(&self) -> Result<BTreeSet<IpAddr>> {
+        if !self.has(Marker::UsedVips) {
+            return Ok(BTreeSet::new());
+        }
+
+        let marker = self.path_of(Marker::UsedVips);
+        let text =
+            read_limited(&marker).with_context(|| format!("cannot read {}", marker.display()))?;
+        Ok(text.lines().filter_map(|line| line.parse().ok()).collect())
+    }
+
+    /// Creates the directory, and records that another cluster may serve `vips`.
+    pub fn store_used_vips(&self, vips: &BTreeSet<IpAddr>) -> Result<()> {
+        create_private_directory(&self.path)
+            .with_context(|| format!("cannot create {}", self.path.display()))?;
+
+        let text: String = vips.iter().map(|vip| format!("{vip}\n")).collect();
+        Ok(self.write(Marker::UsedVips, &text)?)
     }
 
     /// Whether `node` must write the first log entries of a new cluster.

@@ -72,8 +72,13 @@ pub enum Obstacle {
     Refused(SocketAddr, Refusal),
     #[error("{0}")]
     Disagreement(Disagreement),
-    #[error("{0} has yet to found the cluster")]
+    #[error(
+        "{0} has yet to found the cluster. If this lasts, see its output: it waits while a VIP is \
+         in use"
+    )]
     Founder(SocketAddr),
+    #[error("a VIP may be in use")]
+    VipInUse,
     #[error("no listed host is in a cluster, and this host cannot found one, as it is not listed")]
     Unlisted,
     #[error("no listed director is in a cluster yet")]
@@ -112,6 +117,8 @@ pub(super) struct Applicant {
     /// `None` once the run has ended.
     run: Option<RunId>,
     promise: Option<Promise>,
+    /// Whether another cluster may serve a VIP.
+    is_vip_in_use: bool,
     /// How many further surveys may find a disagreement.
     patience: u32,
 }
@@ -131,8 +138,14 @@ impl Applicant {
             peers,
             run: Some(run),
             promise,
+            is_vip_in_use: false,
             patience: 0,
         }
+    }
+
+    /// While a VIP is in use, this host stays an applicant instead of becoming a candidate.
+    pub(super) fn set_vip_in_use(&mut self, is_in_use: bool) {
+        self.is_vip_in_use = is_in_use;
     }
 
     /// Responds to a survey.
@@ -286,6 +299,7 @@ impl Applicant {
 
         match self.promise {
             Some(promise) => Err(Obstacle::Promised(promise)),
+            None if self.is_vip_in_use => Err(Obstacle::VipInUse),
             None => Ok(own),
         }
     }

@@ -1,7 +1,8 @@
 //! The operator's secret, the keys that derive from it, and the proof of their possession.
 
-use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
+use base64::{Engine, alphabet};
 use hamesh_kernel::files::{PRIVATE_MODE, write_atomically};
 use hamesh_model::text::name_misleading;
 use hamesh_state::command::{Role, to_hex};
@@ -87,6 +88,23 @@ impl ClusterSecret {
             return Err(SecretError::TooShort(text.len()));
         }
         Ok(Self::of_director(sign(text.as_bytes(), b"hamesh director")))
+    }
+
+    /// Whether `text`, which [`Self::parse`] accepts, has the form of a generated secret: hexadecimal,
+    /// or base64 with either alphabet of RFC 4648. An error page or an unrendered template has not.
+    pub fn is_well_formed(text: &str) -> bool {
+        let text: String = text.split(['\r', '\n']).map(str::trim_ascii).collect();
+        if text.starts_with(WITNESS_PREFIX) || text.bytes().all(|it| it.is_ascii_hexdigit()) {
+            return true;
+        }
+
+        // Generators omit the padding, or cut their output to a given length.
+        let config = GeneralPurposeConfig::new()
+            .with_decode_padding_mode(DecodePaddingMode::Indifferent)
+            .with_decode_allow_trailing_bits(true);
+        [alphabet::STANDARD, alphabet::URL_SAFE]
+            .iter()
+            .any(|alphabet| GeneralPurpose::new(alphabet, config).decode(&text).is_ok())
     }
 
     fn of_director(key: KeyBytes) -> Self {
@@ -211,6 +229,40 @@ mod tests {
             ClusterSecret::parse(&wrapped).unwrap().id(),
             director().id()
         );
+    }
+
+    #[test]
+    fn output_of_generators_is_well_formed() {
+        let wrapped = format!("{}\r{}==\r\n", "a+/9".repeat(16), "Zz".repeat(11));
+        let texts = [
+            format!("{TEXT}\n"),
+            format!(" {}A \n\n", TEXT.to_uppercase()),
+            "a-_9".repeat(10) + "xyz",
+            "f81d4fae-7dec-11d0-a765-00a0c91e6bf6".to_owned(),
+            director().witness_text(),
+            wrapped,
+        ];
+        for text in texts {
+            assert!(ClusterSecret::is_well_formed(&text), "{text}");
+        }
+    }
+
+    #[test]
+    fn error_page_or_template_is_usable_but_not_well_formed() {
+        let texts = [
+            "<html>\n<title>404 Not Found</title>\n</html>\n",
+            r#"{"errors":["missing client token"]}"#,
+            "${random_password.hamesh_secret.result}",
+            "{{ hamesh_cluster_secret_from_the_vault }}",
+            "Access denied for this role on that resource",
+            "/run/secrets/hamesh-cluster-secret-file",
+            &format!("SECRET={TEXT}"),
+            &format!("{TEXT}  -"),
+        ];
+        for text in texts {
+            assert!(ClusterSecret::parse(text).is_ok(), "{text}");
+            assert!(!ClusterSecret::is_well_formed(text), "{text}");
+        }
     }
 
     #[test]

@@ -71,11 +71,12 @@ struct Host {
 
 /// Waits until this host has an invitation or may found the cluster, for as long as that takes.
 ///
-/// `report` receives the obstacles after each survey. The caller must hold the lock of `data_dir`,
-/// which must have no identity.
+/// This host becomes no candidate while `is_vip_in_use`. `report` receives the obstacles after each
+/// survey. The caller must hold the lock of `data_dir`, which must have no identity.
 pub async fn meet_peers(
     rendezvous: &Rendezvous<'_>,
     data_dir: &Path,
+    is_vip_in_use: impl Fn() -> bool,
     report: impl FnMut(&[Obstacle]),
 ) -> Result<Meeting, MeetingError> {
     let listed = rendezvous.find_own_entry();
@@ -93,7 +94,7 @@ pub async fn meet_peers(
     });
 
     let listener = listed.map(|(_, link)| listen(link, &host)).transpose()?;
-    let result = rendezvous.run_surveys(&host, report).await;
+    let result = rendezvous.run_surveys(&host, is_vip_in_use, report).await;
     if let Some(listener) = listener {
         listener.close().await;
     }
@@ -168,10 +169,12 @@ impl Rendezvous<'_> {
     async fn run_surveys(
         &self,
         host: &Host,
+        is_vip_in_use: impl Fn() -> bool,
         mut report: impl FnMut(&[Obstacle]),
     ) -> Result<Meeting, MeetingError> {
         loop {
             let survey = self.survey().await;
+            lock(&host.applicant).set_vip_in_use(is_vip_in_use());
             let decision = lock(&host.applicant).decide(&survey);
 
             let mut obstacles = Vec::new();
@@ -183,7 +186,7 @@ impl Rendezvous<'_> {
                     for director in directors {
                         match self.request_invitation(host, director).await {
                             Ok(token) => return Ok(Meeting::Invited(Box::new(token))),
-                            Err(Obstacle::Refused(_, refusal)) if self.is_final(&refusal) => {
+                            Err(Obstacle::Refused(_, refusal)) if is_final(&refusal) => {
                                 return Err(MeetingError::Refused(director, refusal));
                             }
                             Err(obstacle) => obstacles.push(obstacle),
@@ -217,9 +220,26 @@ impl Rendezvous<'_> {
         host: &Host,
         director: SocketAddr,
     ) -> Result<JoinToken, Obstacle> {
+        let token = match self.request_token(director, self.name).await {
+            // The member may have failed a moment ago. The join waits for its lease to end, and only
+            // a token states how long that takes. A token is not bound to a name.
+            Err(Obstacle::Refused(_, Refusal::NameInUse { address, .. }))
+                if address.first() != self.address.first() =>
+            {
+                self.request_token(director, "").await?
+            }
+            result => result?,
+        };
+
+        let accepted = lock(&host.applicant).accept_invitation(director, token.cluster);
+        accepted.map_err(Obstacle::Promised)?;
+        Ok(token)
+    }
+
+    async fn request_token(&self, director: SocketAddr, name: &str) -> Result<JoinToken, Obstacle> {
         let role = self.secret.role();
         let request = Request::Invite {
-            name: self.name.to_owned(),
+            name: name.to_owned(),
             role,
         };
 
@@ -227,22 +247,18 @@ impl Rendezvous<'_> {
             Ok((proven, Response::Invited(text))) if proven == role => text,
             other => return Err(explain_failure(director, other)),
         };
-        let token = JoinToken::parse(&text)
-            .map_err(|error| Obstacle::Refused(director, Refusal::NotReady(error.to_string())))?;
-
-        let accepted = lock(&host.applicant).accept_invitation(director, token.cluster);
-        accepted.map_err(Obstacle::Promised)?;
-        Ok(token)
+        JoinToken::parse(&text)
+            .map_err(|error| Obstacle::Refused(director, Refusal::NotReady(error.to_string())))
     }
+}
 
-    /// Whether waiting cannot end `refusal`.
-    fn is_final(&self, refusal: &Refusal) -> bool {
-        match refusal {
-            Refusal::Outdated | Refusal::Promised(_) | Refusal::NotReady(_) => false,
-            // This host was rebuilt so quickly that the cluster has yet to notice its absence.
-            Refusal::NameInUse { address, .. } => address.first() != self.address.first(),
-            Refusal::WitnessSecret | Refusal::Revoked | Refusal::Removed(_) => true,
-        }
+/// Whether waiting cannot end `refusal`.
+fn is_final(refusal: &Refusal) -> bool {
+    match refusal {
+        Refusal::Outdated | Refusal::Promised(_) | Refusal::NotReady(_) => false,
+        // This host has the member's address, so the cluster has yet to notice a rebuild.
+        Refusal::NameInUse { .. } => false,
+        Refusal::WitnessSecret | Refusal::Revoked | Refusal::Removed(_) => true,
     }
 }
 
@@ -313,7 +329,7 @@ mod tests {
                 name: "lb",
                 address: &self.address.into(),
             };
-            meet_peers(&rendezvous, self.data_dir.path(), |_| {}).await
+            meet_peers(&rendezvous, self.data_dir.path(), || false, |_| {}).await
         }
     }
 

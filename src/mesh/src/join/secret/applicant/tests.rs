@@ -69,6 +69,23 @@ fn host_without_a_response_prevents_founding() {
 }
 
 #[test]
+fn founder_stays_an_applicant_while_a_vip_is_in_use() {
+    let mut founder = director(1, &[1, 2], None);
+    let founding = survey([(2, Ok(waiting(Role::Director, &[1, 2])))]);
+
+    founder.set_vip_in_use(true);
+    let decision = founder.decide(&founding);
+    assert_eq!(decision, Decision::Wait(vec![Obstacle::VipInUse]));
+    assert!(founder.standing().is_ok());
+
+    let joined = survey([(2, Ok(member(Role::Director, CLUSTER)))]);
+    assert_eq!(founder.decide(&joined), Decision::Apply(vec![host(2)]));
+
+    founder.set_vip_in_use(false);
+    assert!(matches!(founder.decide(&founding), Decision::Found(_)));
+}
+
+#[test]
 fn unlisted_host_does_not_found() {
     let other = Ok(waiting(Role::Director, &[2, 3]));
     let decision = director(1, &[2, 3], None).decide(&survey([(2, other.clone()), (3, other)]));
