@@ -181,6 +181,15 @@ impl Container {
     /// # Errors
     /// The container is powered off, or the shutdown or the boot exceeds [`TIMEOUT`].
     pub fn reboot(&mut self) -> Result<()> {
+        self.shut_down()?;
+        self.power_on()
+    }
+
+    /// Shuts systemd down in order.
+    ///
+    /// # Errors
+    /// The container is powered off, or the shutdown exceeds [`TIMEOUT`].
+    pub fn shut_down(&mut self) -> Result<()> {
         // The shutdown may kill this command.
         self.try_bash("systemctl --no-block start poweroff.target")?;
         if let Some(system) = &mut self.system {
@@ -190,7 +199,7 @@ impl Container {
 
         self.set_plugged(false);
         self.system = None;
-        self.power_on()
+        Ok(())
     }
 
     /// Connects or disconnects the LAN port. The interface keeps its carrier.

@@ -1,5 +1,6 @@
 //! The routine tasks of the manual, with its commands and its output, under traffic.
 
+mod new_names;
 mod page;
 pub mod racks;
 mod site;
@@ -88,6 +89,14 @@ pub fn cases() -> Vec<TestCase> {
             "tasks::vip_that_an_outdated_image_lacks_is_critical",
             vip_that_an_outdated_image_lacks_is_critical,
         )
+        .needs(&["haproxy"]),
+        case("tasks::new_names_are_added_first", |lab| {
+            new_names::replacement_is_followed(lab, "New hosts first")
+        })
+        .needs(&["haproxy"]),
+        case("tasks::old_names_are_removed_first", |lab| {
+            new_names::replacement_is_followed(lab, "Old host first")
+        })
         .needs(&["haproxy"]),
     ]
 }

@@ -27,6 +27,7 @@ impl Terminals {
 
         let printed = match command.as_str() {
             "reboot" => host.reboot().map(|()| String::new())?,
+            "poweroff" => host.shut_down().map(|()| String::new())?,
             "hamesh config edit" => edit_configuration(host, task)?,
             _ => host.bash(&format!("cd /root; exec 2>&1; {command}"))?,
         };
