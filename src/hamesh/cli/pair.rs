@@ -51,8 +51,7 @@ enum PairCommand {
         #[command(flatten)]
         config: ConfigOption,
     },
-    /// Let a director serve alone while a host on the LAN where VRRP runs answers. Applies to both
-    /// directors.
+    /// Let a director serve alone while a host on the LAN answers. Applies to both directors.
     #[command(
         after_help = "Examples:\n  hamesh pair tie-breaker\n  hamesh pair tie-breaker 192.0.2.2"
     )]

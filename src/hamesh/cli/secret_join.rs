@@ -513,7 +513,9 @@ impl SecretJoin<'_> {
 
             if Instant::now() >= deadline {
                 if pair::is_pair(&status) {
-                    return choice.apply(client);
+                    return choice.apply(client).map_err(|failure| {
+                        failure.with_advice("The directors keep trying the founder's choice")
+                    });
                 }
                 println!("The pair gets its tie-breaker when the second director has joined.");
                 return Ok(());

@@ -150,9 +150,7 @@ fn list(options: &QueryOptions) -> Result<(), Failure> {
         let rows = list.tokens.into_iter().map(|token| {
             let (style, usable) = match token.reason {
                 Some(reason) => (WARNING, format!("no: {reason}")),
-                None if token.usable => (PLAIN, "yes".to_owned()),
-                // A daemon of the previous version does not check its tokens.
-                None => (PLAIN, "unknown".to_owned()),
+                None => (PLAIN, "yes".to_owned()),
             };
             let cells = [
                 token.id,
