@@ -9,6 +9,7 @@ use super::exit::Failure;
 use super::migration_plan::{print_differences, print_plan, print_tie_breaker, print_trial};
 use super::pair::{self, Choice};
 use super::provision::{self, LeasePort, TokenOption};
+use super::removed_node;
 use super::revisions::print_forecast;
 use crate::setup::check_trial::CheckTrial;
 use crate::setup::files::{self, NODE_FILE, NodeFile, VipSource};
@@ -114,6 +115,11 @@ impl MigrateArgs {
         file.scan_scripts()?;
         netns::enter(file.config.net_namespace.as_deref())?;
 
+        if let Some(token) = &token
+            && !self.dry_run
+        {
+            removed_node::discard_identity(&file.config, token, Some(HAMESH))?;
+        }
         let is_member =
             provision::check_membership(&file.config.node, token.as_ref(), self.name.as_deref())?;
         match &token {
