@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// The longest outage after a loss of power with a tie-breaker, in addition to the lease duration.
-const TIE_BREAKER_TIME: Duration = Duration::from_millis(1_600);
+const TIE_BREAKER_TIME: Duration = Duration::from_millis(1_650);
 /// The same with power fencing, in addition to the agent's run. A director does not power off a
 /// peer that has advertised within two intervals.
 const POWER_FENCING_TIME: Duration = Duration::from_millis(2_000);
