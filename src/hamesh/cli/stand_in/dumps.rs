@@ -147,6 +147,8 @@ mod tests {
                 "name": "web", "vrid": 1, "interface": "eth0", "addresses": [],
                 "state": "MASTER", "initial_state": "MASTER", "wanted_state": "MASTER",
                 "base_priority": 100, "effective_priority": 100,
+                "vmac_xmit_base": false, "garp_delay_secs": 5,
+                "last_transition": "2026-01-01T00:00:00Z",
                 "statistics": { "advert_sent": total },
             });
             let mut routers = RouterList {
