@@ -13,6 +13,10 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 /// An Ethernet address.
 pub type Mac = [u8; 6];
 
+/// A port of one switch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct Port(pub(crate) usize);
+
 const BROADCAST: Mac = [0xff; 6];
 const DSCP_CS6: u8 = 48;
 

@@ -1,10 +1,9 @@
 //! The ways in which switches interfere with ARP and neighbour discovery.
 
 use super::client::Worker;
-use super::frame::{self, Mac, NeighbourKind, NeighbourPacket};
+use super::frame::{self, Mac, NeighbourKind, NeighbourPacket, Port};
 use super::gate_fixture::client_socket;
 use super::host::Host;
-use super::switch::Port;
 use anyhow::Result;
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr};

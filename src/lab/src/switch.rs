@@ -26,9 +26,7 @@ use std::time::{Duration, Instant};
 
 const ETHER_TYPE_OFFSET: usize = 12;
 
-/// A port of one switch.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Port(usize);
+pub use super::frame::Port;
 
 /// A monitor inside the switch. Frames that it receives and sends bypass all faults.
 pub trait Tap: Send {
