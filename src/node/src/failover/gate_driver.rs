@@ -1,20 +1,20 @@
 //! Applies [`FenceOp`]s to the gate and the lease record, and keeps the gate intact between them.
 
 use super::fault_injection::kill_point;
-use hamesh_config::{Config, InstanceConfig, ServiceConfig};
+use super::gate_config::gate_config;
+use hamesh_config::Config;
 use hamesh_director::{FenceOp, Hold, HostError};
 use hamesh_fencing::clock::LeaseInstant;
-use hamesh_gate::{Gate, GateConfig, GateError, ServiceEndpoint, VirtualMac};
+use hamesh_gate::{Gate, GateError};
 use hamesh_kernel::clock::lease_now;
 use hamesh_kernel::record_file::RecordFile;
 use hamesh_kernel::socket::register_descriptor;
-use hamesh_mesh::transport::lease_address;
-use hamesh_model::ipvs::ServiceKey;
 use hamesh_state::codec::FormatLevel;
 use hamesh_state::command::GroupDefinition;
 use std::cell::OnceCell;
-use std::collections::{BTreeSet, HashSet};
+use std::collections::HashSet;
 use std::io;
+use std::mem;
 use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 use std::time::Duration;
@@ -40,14 +40,21 @@ pub enum GateStatus {
 
 /// Owns the gate and the lease record on the lease thread.
 pub(super) struct GateDriver {
-    /// `None` after a clean stop, or if fault injection has disabled the gate.
-    monitored: Option<MonitoredGate>,
+    gate: GateSlot,
     status: GateStatus,
     record: RecordFile,
     /// The deadline of the last successful [`FenceOp::Arm`].
     armed_until: LeaseInstant,
     /// Keeps a lasting failure of [`Gate::adapt`] from being logged at every renewal.
     has_failed_to_adapt: bool,
+}
+
+enum GateSlot {
+    Monitored(Box<MonitoredGate>),
+    /// Fault injection has disabled the gate.
+    Disabled,
+    /// A clean stop has taken the gate.
+    Taken,
 }
 
 /// A gate, and the sources of the external changes that can break it.
@@ -71,8 +78,13 @@ impl GateDriver {
             None => GateStatus::Disabled,
         };
 
+        let gate = match gate {
+            Some(gate) => GateSlot::Monitored(Box::new(MonitoredGate::new(gate)?)),
+            None => GateSlot::Disabled,
+        };
+
         Ok(Self {
-            monitored: gate.map(MonitoredGate::new).transpose()?,
+            gate,
             status,
             record,
             armed_until: LeaseInstant::default(),
@@ -151,7 +163,7 @@ impl GateDriver {
         })?;
         self.armed_until = deadline;
         // Arming has checked the gate.
-        if let Some(monitored) = &mut self.monitored
+        if let GateSlot::Monitored(monitored) = &mut self.gate
             && let Some(check_at) = &mut monitored.check_at
         {
             *check_at = Instant::now() + CHECK_INTERVAL;
@@ -181,7 +193,7 @@ impl GateDriver {
         &mut self,
         change: impl FnOnce(&mut Gate) -> Result<(), GateError>,
     ) -> Result<(), HostError> {
-        let Some(monitored) = &mut self.monitored else {
+        let GateSlot::Monitored(monitored) = &mut self.gate else {
             return Ok(());
         };
 
@@ -194,30 +206,34 @@ impl GateDriver {
     /// The gate alone does not suffice. It cannot filter these packets before Linux 5.16, and it
     /// passes a delayed one for an address that has left the configuration meanwhile.
     pub(super) fn may_announce(&self, address: IpAddr) -> bool {
-        match &self.monitored {
-            Some(monitored) => {
+        match &self.gate {
+            GateSlot::Monitored(monitored) => {
                 let held = monitored.held_addresses();
                 is_open(held, self.armed_until, lease_now(), address)
             }
-            None => self.status == GateStatus::Disabled,
+            GateSlot::Disabled => true,
+            GateSlot::Taken => false,
         }
     }
 
     pub(super) fn take_gate(&mut self) -> Option<Gate> {
-        self.monitored.take().map(|monitored| monitored.gate)
+        match mem::replace(&mut self.gate, GateSlot::Taken) {
+            GateSlot::Monitored(monitored) => Some(monitored.gate),
+            GateSlot::Disabled | GateSlot::Taken => None,
+        }
     }
 
     /// Waits for a step of the wall clock or the next check of the gate, and handles it. Cancel safe.
     pub(super) async fn maintain(&mut self) {
-        let Some(MonitoredGate {
+        let GateSlot::Monitored(monitored) = &mut self.gate else {
+            return std::future::pending().await;
+        };
+        let MonitoredGate {
             gate,
             clock_step,
             check_at,
             ..
-        }) = &mut self.monitored
-        else {
-            return std::future::pending().await;
-        };
+        } = &mut **monitored;
 
         tokio::select! {
             Ok(mut ready) = clock_step.readable() => {
@@ -286,105 +302,6 @@ fn definitions(holds: &[Hold]) -> Vec<GroupDefinition> {
         .iter()
         .flat_map(|hold| hold.definitions.clone())
         .collect()
-}
-
-/// The interfaces, endpoints and marks that the gate needs in order to guard all of `configs`.
-pub(super) fn gate_config(configs: &[&Config]) -> GateConfig {
-    let instances = || configs.iter().flat_map(|config| config.instances.values());
-    let vrrp_interfaces: BTreeSet<_> = instances()
-        .filter(|instance| instance.uses_vrrp())
-        .flat_map(InstanceConfig::required_interfaces)
-        .collect();
-    let virtual_macs = instances()
-        .filter(|instance| instance.priority.is_some())
-        .flat_map(|instance| {
-            instance.macvlans().into_iter().map(|device| VirtualMac {
-                instance: instance.definition(),
-                device: device.name.to_owned(),
-            })
-        });
-    let mesh_endpoints = configs
-        .iter()
-        .flat_map(|config| config.node.address.listen())
-        .flat_map(|mesh| [mesh, lease_address(mesh)]);
-
-    let mut service_marks = BTreeSet::new();
-    let mut service_endpoints = BTreeSet::new();
-    for service in configs.iter().flat_map(|config| leased_services(config)) {
-        for key in &service.listen {
-            match *key {
-                ServiceKey::Mark(mark, _) => {
-                    service_marks.insert(mark.get());
-                }
-                ServiceKey::Address(protocol, endpoint) if service.vip.is_none() => {
-                    service_endpoints.insert(ServiceEndpoint {
-                        protocol: protocol as u8,
-                        address: (endpoint.ip, endpoint.port).into(),
-                    });
-                }
-                // The rules for its VIP cover this service.
-                ServiceKey::Address(..) => {}
-            }
-        }
-    }
-
-    GateConfig {
-        mesh_endpoints: mesh_endpoints.collect(),
-        service_marks,
-        service_endpoints,
-        local_services: local_endpoints(configs),
-        vrrp_interfaces: vrrp_interfaces.into_iter().map(str::to_owned).collect(),
-        virtual_macs: virtual_macs.collect(),
-        exempt_addresses: exempt_addresses(instances()),
-    }
-}
-
-/// The services of `configs` for which this host is a real server.
-fn local_endpoints(configs: &[&Config]) -> BTreeSet<ServiceEndpoint> {
-    /// TCP, UDP, ESP, AH and SCTP.
-    const IPVS_PROTOCOLS: &[u8] = &[6, 17, 50, 51, 132];
-
-    let mut endpoints = BTreeSet::new();
-    for service in configs.iter().flat_map(|config| config.local_services()) {
-        let address = (service.vip, service.port).into();
-        let protocols = match service.protocol {
-            Some(protocol) => &[protocol as u8],
-            None => IPVS_PROTOCOLS,
-        };
-        for &protocol in protocols {
-            endpoints.insert(ServiceEndpoint { protocol, address });
-        }
-    }
-    endpoints
-}
-
-/// The services of `config`, except those whose instance serves without a quorum.
-fn leased_services(config: &Config) -> impl Iterator<Item = &ServiceConfig> {
-    config.services.values().filter(|service| {
-        let instance = service
-            .vip
-            .as_ref()
-            .and_then(|vip| config.instances.get(vip));
-        !instance.is_some_and(|instance| instance.serves_without_quorum)
-    })
-}
-
-/// The addresses that the gate passes without a lease, because their instance needs no quorum.
-///
-/// During a reload, an address stays fenced if either configuration needs a lease for it.
-fn exempt_addresses<'a>(instances: impl Iterator<Item = &'a InstanceConfig>) -> BTreeSet<IpAddr> {
-    let mut exempt = BTreeSet::new();
-    let mut fenced = BTreeSet::new();
-    for instance in instances {
-        let addresses = if instance.serves_without_quorum {
-            &mut exempt
-        } else {
-            &mut fenced
-        };
-        addresses.extend(instance.definition().addresses);
-    }
-
-    &exempt - &fenced
 }
 
 #[cfg(test)]

@@ -20,6 +20,7 @@ mod executor;
 pub mod fault_injection;
 mod firewall_test;
 mod foreign;
+mod gate_config;
 mod gate_driver;
 mod handle;
 mod lease_service;

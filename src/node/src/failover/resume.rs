@@ -7,7 +7,7 @@
 
 use super::error::FailoverError;
 use super::foreign::left_by_keepalived;
-use super::gate_driver::gate_config;
+use super::gate_config::gate_config;
 use super::ruleset::lock_ruleset;
 use super::sockets::LinkSockets;
 use super::{fault_injection, static_network};
