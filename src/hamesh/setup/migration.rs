@@ -5,7 +5,8 @@
 //! which is below 1 s with VRRPv2 or 1 s advertisements. That router must already be BACKUP, so
 //! each direction ends with a wait for the new daemon.
 
-use super::files::{self, NODE_FILE};
+use super::files::{self, NODE_FILE, NodeFile, VipSource};
+use super::host::{DEFAULT_PORT, Detected};
 use super::readiness::election_time;
 use super::stand_in;
 use super::systemd::{HAMESH, KEEPALIVED};
@@ -18,8 +19,9 @@ use hamesh_node::failover;
 use hamesh_node::host::keepalived::Keepalived;
 use hamesh_process::daemon::data_dir::DataDir;
 use nix::net::if_::if_nametoindex;
+use nix::sys::signal::{SigSet, Signal};
 use serde::{Deserialize, Serialize};
-use std::net::UdpSocket;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::{fs, io, thread};
 
@@ -27,6 +29,10 @@ use std::{fs, io, thread};
 const RECORD_FILE: &str = "/etc/hamesh/migration.toml";
 /// The subdirectory of the data directory that receives the node's files in a rollback.
 const ARCHIVE_NAME: &str = "rolled-back";
+
+/// Stands in for the node's address in a configuration that is loaded for its other values.
+pub const PLACEHOLDER_ADDRESS: SocketAddr =
+    SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), DEFAULT_PORT);
 
 /// The state that a rollback restores. It is kept until the rollback is complete.
 #[derive(Serialize, Deserialize)]
@@ -147,6 +153,33 @@ fn port_blockers(config: &Config) -> Vec<String> {
         }
     }
     reasons
+}
+
+pub fn vip_source(keepalived: &Keepalived) -> VipSource<'_> {
+    VipSource::Keepalived {
+        path: &keepalived.config_file,
+        id: keepalived.config_id.as_deref(),
+    }
+}
+
+/// Loads keepalived's file for a node with placeholder settings.
+pub fn load_keepalived_conf(keepalived: &Keepalived) -> Result<Config> {
+    let placeholder = Detected {
+        name: "node".into(),
+        listen: PLACEHOLDER_ADDRESS,
+        second_link: None,
+        interface: String::new(),
+        rack: None,
+    };
+    Ok(NodeFile::draft(&placeholder, vip_source(keepalived))?.config)
+}
+
+/// Blocks the signals that would terminate this command.
+///
+/// Ctrl-C, or the loss of an SSH session to a VIP, could otherwise leave the host
+/// without either daemon.
+pub fn defer_interruptions() -> nix::Result<()> {
+    SigSet::from_iter([Signal::SIGINT, Signal::SIGHUP, Signal::SIGTERM]).thread_block()
 }
 
 /// Stops keepalived and starts hamesh. Until [`commit`], a reboot returns the host to keepalived.
