@@ -192,9 +192,15 @@ fn drain(client: &Client, node: &str) -> Result<(), Failure> {
         return Ok(());
     };
 
-    client.execute(&AdminCommand::UndrainNode {
+    let undrain = AdminCommand::UndrainNode {
         node: node.to_owned(),
-    })?;
+    };
+    if let Err(error) = client.execute(&undrain) {
+        return Err(failure.with_advice(&format!(
+            "The undrain failed too: {}. Run `hamesh node undrain {node}`",
+            error.message()
+        )));
+    }
     Err(failure.with_advice(
         "Nothing was changed. Roll back the other directors first, or accept an outage of a few \
          seconds: run `systemctl stop hamesh` and this command again",
