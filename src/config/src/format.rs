@@ -3,6 +3,9 @@
 use super::keepalived::is_top_level_block;
 use super::source::SourceFile;
 
+/// The error for a file that [is blank](FileFormat::is_blank).
+pub const BLANK_FILE: &str = "the file is empty, or has only comments";
+
 /// The kinds of configuration file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FileFormat {
@@ -21,11 +24,7 @@ impl FileFormat {
         let extension = file.path.extension();
         let is_toml = extension.is_some_and(|it| it.eq_ignore_ascii_case("toml"));
 
-        let mut lines = file
-            .text
-            .split(['\n', '\r'])
-            .map(str::trim)
-            .filter(|line| !line.is_empty() && !line.starts_with(['#', '!']));
+        let mut lines = list_settings(file);
         let Some(first) = lines.clone().next() else {
             return Self::Node;
         };
@@ -42,6 +41,17 @@ impl FileFormat {
             Self::Cluster
         }
     }
+
+    /// Whether `file` has nothing but comments.
+    pub fn is_blank(file: &SourceFile) -> bool {
+        list_settings(file).next().is_none()
+    }
+}
+
+/// The lines of `file` that are neither empty nor comments.
+fn list_settings(file: &SourceFile) -> impl Iterator<Item = &str> + Clone {
+    let lines = file.text.split(['\n', '\r']).map(str::trim);
+    lines.filter(|line| !line.is_empty() && !line.starts_with(['#', '!']))
 }
 
 fn starts_keepalived_block(line: &str) -> bool {

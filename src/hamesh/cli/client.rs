@@ -223,7 +223,7 @@ impl Client {
             StatusCode::SERVICE_UNAVAILABLE => ErrorCode::NoQuorum,
             StatusCode::FORBIDDEN => ErrorCode::NotPermitted,
             StatusCode::NOT_FOUND => ErrorCode::NotFound,
-            StatusCode::CONFLICT => ErrorCode::Refused,
+            StatusCode::CONFLICT | StatusCode::PAYLOAD_TOO_LARGE => ErrorCode::Refused,
             _ => ErrorCode::Failed,
         };
 

@@ -16,7 +16,7 @@ mod table;
 mod vrrp;
 
 use super::diagnostic::{ConfigErrors, Diagnostic, ParseContext, Span};
-use super::format::FileFormat;
+use super::format::{BLANK_FILE, FileFormat};
 use super::keepalived;
 use super::schema::{Config, LeaseProfile, NodeConfig, longest_vrrp_gap};
 use super::snapshot::ConfigSnapshot;
@@ -71,6 +71,10 @@ pub fn convert(path: &Path, options: ConvertOptions<'_>) -> Result<String, Confi
     let Some(file) = cx.open(path) else {
         return cx.finish(|_| None);
     };
+    if FileFormat::is_blank(&file) {
+        cx.error(&Span::whole_file(&file), BLANK_FILE);
+        return cx.finish(|_| None);
+    }
     if FileFormat::detect(&file) != FileFormat::Keepalived {
         let error = Diagnostic::error(
             &Span::whole_file(&file),

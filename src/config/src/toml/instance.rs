@@ -461,6 +461,14 @@ fn read_password(section: &Section<'_>, version: Version) -> Option<Auth> {
             .warn(&path.span, format!("the password contains {name}"));
     }
 
+    if password
+        .as_ref()
+        .is_ok_and(|it| it.contains(char::is_whitespace))
+    {
+        let message = "the password has a space or several lines, which are a part of it";
+        section.cx.warn(&path.span, message);
+    }
+
     let message = match password {
         Err(error) => format!("cannot read the password: {error}"),
         Ok(password) if password.is_empty() => "the password is empty".to_owned(),

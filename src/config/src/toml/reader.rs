@@ -19,6 +19,9 @@ use toml::de::{DeTable, DeValue};
 
 /// The size of the largest TOML file. Parsing needs up to 30 times as much memory.
 const MAX_DOCUMENT_BYTES: usize = 16 << 20;
+/// Bounds the parser's memory. It counts the characters `,`, `=` and `[`, one of which precedes each
+/// value.
+const MAX_VALUES: usize = 2_000_000;
 /// The keys whose text only people read.
 const LABEL_KEYS: [&str; 2] = ["node.rack", "notify.mail.from"];
 
@@ -41,6 +44,12 @@ pub fn read_document<T>(
             "the file exceeds the limit of {} MiB",
             MAX_DOCUMENT_BYTES >> 20
         );
+        return cx.fail(&Span::whole_file(file), message);
+    }
+
+    let is_separator = |byte: &u8| b",=[".contains(byte);
+    if file.text.bytes().filter(is_separator).count() > MAX_VALUES {
+        let message = format!("the file exceeds the limit of {MAX_VALUES} values");
         return cx.fail(&Span::whole_file(file), message);
     }
 
