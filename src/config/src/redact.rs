@@ -26,6 +26,8 @@ const COMMAND_KEYWORDS: [&str; 6] = [
     "startup_script",
     "shutdown_script",
 ];
+/// The shortest secret that is searched for outside the quoted words of a message.
+const MIN_SEARCHED_BYTES: usize = 6;
 /// The keys that lead to the parameters of an agent. Other keys may precede them.
 const PARAMETERS_PATH: [&str; 2] = ["resources", "parameters"];
 
@@ -134,15 +136,28 @@ pub fn redact_lines(text: &str, range: Range<usize>) -> String {
     redacted
 }
 
-/// Hides the words that `message` quotes in backticks, if `span` of `text` touches a secret.
+/// Hides each secret that `span` of `text` touches, wherever `message` has it.
 pub(super) fn redact_message(message: String, text: &str, span: &Range<usize>) -> String {
-    if !message.contains('`') {
+    let mut secrets = find_secrets(text, enclosing_lines(text, span));
+    secrets.retain(|secret| secret.start < span.end && span.start < secret.end);
+    if secrets.is_empty() {
         return message;
     }
 
-    let secrets = find_secrets(text, enclosing_lines(text, span));
-    let overlaps = |secret: &Range<usize>| secret.start < span.end && span.start < secret.end;
-    if !secrets.iter().any(overlaps) {
+    let mut message = hide_quoted(message);
+    for secret in secrets {
+        let secret = text[secret].trim_matches(['"', '\'']);
+        // A shorter one would also match parts of the message's own words, and so be revealed.
+        if secret.len() >= MIN_SEARCHED_BYTES && !is_public(secret) {
+            message = message.replace(secret, "***");
+        }
+    }
+    message
+}
+
+/// Hides the words that `message` quotes in backticks, which can be parts of a secret.
+fn hide_quoted(message: String) -> String {
+    if !message.contains('`') {
         return message;
     }
 

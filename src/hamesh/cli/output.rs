@@ -4,6 +4,7 @@
 
 use anstyle::{AnsiColor, Style};
 use hamesh_admin::status::report::Health;
+use hamesh_model::private_text::remove_marks;
 use hamesh_node::cluster::history::Severity;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
@@ -41,9 +42,7 @@ pub fn severity_style(severity: Severity) -> Style {
 /// Control characters other than newlines become spaces, because `text` can contain the output of a
 /// script on another node.
 pub fn paint(style: Style, text: impl ToString) -> String {
-    let text = text
-        .to_string()
-        .replace(|c: char| c.is_control() && c != '\n', " ");
+    let text = remove_marks(&text.to_string()).replace(|c: char| c.is_control() && c != '\n', " ");
     format!("{style}{text}{style:#}")
 }
 

@@ -3,6 +3,7 @@
 use super::output::{HEADING, paint};
 use anstyle::Style;
 use comfy_table::{Table, presets};
+use hamesh_model::private_text::remove_marks;
 use hamesh_model::text::single_line;
 
 /// Renders a table without borders, with one line and one style per row.
@@ -15,7 +16,7 @@ pub fn styled_table<const N: usize>(
 
     let mut styles = vec![HEADING];
     for (style, cells) in rows {
-        table.add_row(cells.map(|cell| single_line(&cell)));
+        table.add_row(cells.map(|cell| single_line(&remove_marks(&cell))));
         styles.push(style);
     }
 

@@ -63,6 +63,17 @@ impl fmt::Debug for PrivateText {
     }
 }
 
+/// Whether `text` has a character of the mark.
+pub fn has_mark(text: &str) -> bool {
+    text.contains(OPENING_BRACKET) || text.contains(CLOSING_BRACKET)
+}
+
+/// Removes the marks, but not the text between them, for a reader who may see that.
+pub fn remove_marks(text: &str) -> String {
+    text.replace(OPENING_BRACKET, "")
+        .replace(CLOSING_BRACKET, "")
+}
+
 /// The syntax of a filtered document. It determines the end of a truncated [`PrivateText`].
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Syntax {

@@ -44,7 +44,7 @@ fn unsafe_and_contradictory_settings_are_rejected() {
         ),
         (
             node("secret_files = { password = 'missing' }"),
-            "cannot read missing",
+            "cannot read ***",
         ),
         (node("timeout = '0s'"), "zero"),
         (

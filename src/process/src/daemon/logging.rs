@@ -4,6 +4,7 @@
 //! The thread that logs an event formats it, and [`EventWriter`] queues it. The log thread writes
 //! the queue through [`LossReporter`], which adds a line if events were dropped.
 
+use hamesh_model::private_text::remove_marks;
 use hamesh_model::text::escape_controls;
 use jiff::Timestamp;
 use std::env;
@@ -204,7 +205,7 @@ impl Write for EventWriter {
 /// Escapes the control characters of a text record, and marks its further lines. A field can then
 /// neither control a terminal nor pass for a record of its own.
 fn escape_record(record: &str) -> String {
-    let lines: Vec<_> = record.lines().map(escape_controls).collect();
+    let lines: Vec<_> = remove_marks(record).lines().map(escape_controls).collect();
     lines.join(CONTINUATION) + "\n"
 }
 
