@@ -4,6 +4,7 @@
 //! so that one run finds all problems. [`ParseContext::finish`] then returns either the result with
 //! its warnings, or the [`ConfigErrors`].
 
+use super::finding::Code;
 use super::privileged_item::PrivilegedItem;
 use super::redact::{enclosing_lines, redact_lines, redact_message};
 use super::source::{FileKind, FileSource, MemoryFiles, SourceFile};
@@ -119,8 +120,8 @@ pub struct Diagnostic {
     pub(super) help: Option<String>,
     /// A second labelled location, such as an earlier definition.
     related: Option<Spanned<String>>,
-    /// See [`Self::blocks_migration`].
-    blocks_migration: bool,
+    /// Set if a command may refuse the configuration because of this warning.
+    code: Option<Code>,
     /// Whether the problem is a block that is still open at the end of the input.
     is_unclosed_block: bool,
     /// The number of further places with the same warning.
@@ -138,7 +139,7 @@ impl Diagnostic {
             label: None,
             help: None,
             related: None,
-            blocks_migration: false,
+            code: None,
             is_unclosed_block: false,
             repetitions: 0,
             position: None,
@@ -148,6 +149,7 @@ impl Diagnostic {
     pub(super) fn fault(span: &Span, message: impl Into<String>) -> Self {
         Self {
             severity: Severity::Fault,
+            code: Some(Code::MisreadText),
             ..Self::error(span, message)
         }
     }
@@ -164,11 +166,19 @@ impl Diagnostic {
         }
     }
 
-    /// Whether this is a warning about a script that would stop working under hamesh.
-    ///
-    /// The help text shows what to use instead.
-    pub fn blocks_migration(&self) -> bool {
-        self.blocks_migration
+    /// The code of the finding that this warning is, if it is one.
+    pub fn code(&self) -> Option<Code> {
+        self.code
+    }
+
+    /// Identifies the place by its text, which stays the same when other lines change. That text
+    /// can be a secret.
+    pub fn subject(&self) -> String {
+        let file = &self.span.file;
+        match &self.span.range {
+            Some(range) => file.text[range.clone()].to_owned(),
+            None => file.path.display().to_string(),
+        }
     }
 
     /// Returns `FILE:LINE:COLUMN: MESSAGE; HELP`. Unlike `Display`, it quotes no line.
@@ -226,10 +236,10 @@ impl Diagnostic {
         self
     }
 
-    /// Marks a warning as one that [blocks migration](Self::blocks_migration).
+    /// Marks a warning about a script that would stop working under hamesh.
     pub(super) fn blocking_migration(self) -> Self {
         Self {
-            blocks_migration: true,
+            code: Some(Code::UnportableScript),
             ..self
         }
     }
@@ -478,16 +488,22 @@ impl ParseContext {
     // Reading files.
 
     pub fn read(&self, path: &Path) -> io::Result<Arc<SourceFile>> {
+        self.check_total_size()?;
+        let bytes = self.files.read(path)?;
+
+        self.bytes_read.update(|total| total + bytes.len());
+        self.check_total_size()?;
+        Ok(Arc::new(SourceFile::decode(path, &bytes)))
+    }
+
+    fn check_total_size(&self) -> io::Result<()> {
         if self.bytes_read.get() > MAX_TOTAL_BYTES {
             let limit = MAX_TOTAL_BYTES >> 20;
             return Err(io::Error::other(format!(
                 "the files exceed {limit} MiB in total"
             )));
         }
-
-        let bytes = self.files.read(path)?;
-        self.bytes_read.update(|total| total + bytes.len());
-        Ok(Arc::new(SourceFile::decode(path, &bytes)))
+        Ok(())
     }
 
     /// Reads up to `limit` bytes of a script. Returns `None` for a binary, or anything but a
@@ -560,7 +576,6 @@ impl ParseContext {
     /// Reports a fault if `text`, the value of `key`, had undecodable bytes, and a warning if it has a
     /// character that only looks like ASCII, or is invisible.
     pub fn check_exact_text(&self, key: &str, text: &str, span: &Span) {
-        // Without backticks, the messages are not redacted.
         if is_damaged(text) {
             let fault = Diagnostic::fault(span, format!("the value of {key} {UNDECODABLE}"));
             self.report_fault(fault);
@@ -632,6 +647,19 @@ impl ParseContext {
     /// the innermost applies.
     pub fn recover<T>(&self, fallback: impl Into<String>, parse: impl FnOnce() -> T) -> T {
         self.with_fallback(Some(fallback.into()), parse)
+    }
+
+    /// Runs `parse`, which reads an address. If that fails, its warnings become findings.
+    pub fn read_address<T>(&self, parse: impl FnOnce() -> Option<T>) -> Option<T> {
+        let first = self.diagnostics.borrow().len();
+        let address = parse();
+
+        if address.is_none() {
+            for diagnostic in &mut self.diagnostics.borrow_mut()[first..] {
+                diagnostic.code.get_or_insert(Code::UnreadableAddress);
+            }
+        }
+        address
     }
 
     /// Runs `parse`, whose errors remain errors even within [`Self::recover`].
@@ -722,6 +750,7 @@ fn merge_equal(warnings: Vec<Diagnostic>) -> Vec<Diagnostic> {
         let key = (
             warning.message.clone(),
             warning.help.clone(),
+            warning.code.map(|_| warning.subject()),
             truncated_file,
         );
 
@@ -743,7 +772,7 @@ fn shorten(diagnostics: Vec<Diagnostic>, mut omitted: usize) -> Vec<Diagnostic> 
     for diagnostic in diagnostics {
         let kind = (
             diagnostic.severity,
-            diagnostic.blocks_migration,
+            diagnostic.code,
             diagnostic.severity == Severity::Warning && diagnostic.suggests_truncation(),
         );
         let count = counts.entry(kind).or_default();

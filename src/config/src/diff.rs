@@ -8,13 +8,11 @@ use super::diagnostic::Diagnostic;
 use super::schema::Config;
 use super::source::SourceFile;
 use std::collections::BTreeMap;
+use std::fmt;
 use std::path::Path;
 
 /// A summary lists at most this many names of one kind. Beyond that it gives a count.
 const MAX_LISTED_NAMES: usize = 8;
-
-/// The [`summary`] of two configurations that are equal.
-pub const NO_CHANGES: &str = "no changes";
 
 /// The procedure for changing `[lease]`. It works on every node, whether or not that holds a VIP.
 pub const LEASE_ADVICE: &str = "Set the same [lease] on each node: in cluster.toml, or as `ttl` in \
@@ -135,17 +133,6 @@ pub fn truncation<'a>(old: &Config, new: &'a Config) -> Option<&'a Diagnostic> {
     })
 }
 
-/// Finds a [fault](Diagnostic::is_fault) that `new` has in a file, and `old` has not.
-pub fn new_fault<'a>(old: &Config, new: &'a Config) -> Option<&'a Diagnostic> {
-    let is_known = |fault: &Diagnostic| {
-        let mut known = old.warnings.iter();
-        known.any(|it| it.message == fault.message && it.span.file.path == fault.span.file.path)
-    };
-
-    let mut faults = new.warnings.iter().filter(|warning| warning.is_fault());
-    faults.find(|fault| !is_known(fault))
-}
-
 fn truncation_warnings(config: &Config) -> impl Iterator<Item = &Diagnostic> {
     config
         .warnings
@@ -177,8 +164,27 @@ pub fn sync_group_changed(old: &Config, new: &Config, instance: &str) -> bool {
     sync_group(old) != sync_group(new)
 }
 
-/// Describes the reloadable changes, for example as `vip.web added, [notify] changed`.
-pub fn summary(old: &Config, new: &Config) -> String {
+/// The reloadable changes. `Display` gives a text such as `vip.web added, [notify] changed`.
+pub struct Changes(Vec<String>);
+
+impl Changes {
+    /// Whether the configurations are equal.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+impl fmt::Display for Changes {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.is_empty() {
+            return f.write_str("no changes");
+        }
+        f.write_str(&self.0.join(", "))
+    }
+}
+
+/// Lists the reloadable changes.
+pub fn summary(old: &Config, new: &Config) -> Changes {
     let sections = changed_names([
         ("[admin]", old.admin != new.admin),
         ("[power_fencing]", old.power_fencing != new.power_fencing),
@@ -201,12 +207,7 @@ pub fn summary(old: &Config, new: &Config) -> String {
             .collect(),
     ]
     .concat();
-
-    if changes.is_empty() {
-        NO_CHANGES.to_owned()
-    } else {
-        changes.join(", ")
-    }
+    Changes(changes)
 }
 
 /// Describes the added, changed and removed `[table.NAME]` sections.
@@ -293,7 +294,7 @@ mod tests {
         );
         assert_eq!(disruptive_change(&old, &new), None);
         assert_eq!(
-            summary(&old, &new),
+            summary(&old, &new).to_string(),
             "vip.web changed, sync.all added, interface.eth0 added"
         );
         assert!(sync_group_changed(&old, &new, "web") && !sync_group_changed(&new, &new, "web"));

@@ -16,6 +16,7 @@ mod check;
 mod convert;
 mod diagnostic;
 pub mod diff;
+pub mod finding;
 mod format;
 mod gate_devices;
 mod host;
@@ -56,7 +57,9 @@ pub use program::ProgramError;
 pub use redact::{is_command_line, redact_cluster_file, redact_lines};
 pub use schema::*;
 pub use snapshot::{ConfigSnapshot, FileEdit};
-pub use source::{Disk, FileKind, FileSource, MemoryFiles, SourceFile, read_standard_input};
+pub use source::{
+    Disk, FileKind, FileSource, MemoryFiles, SourceFile, read_mail_password, read_standard_input,
+};
 pub use syntax::parse_duration;
 pub use toml::mismatch_advice;
 

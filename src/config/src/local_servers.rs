@@ -48,9 +48,9 @@ enum Obstacle {
 }
 
 impl BlockedServer {
-    /// The problem, followed by [`Self::advice`].
-    pub fn with_advice(&self) -> String {
-        format!("{self}. {}", self.advice())
+    /// The server's address.
+    pub fn address(&self) -> IpAddr {
+        self.address
     }
 
     /// The next step for the operator.

@@ -299,3 +299,18 @@ impl SourceFile {
         self.path.parent().unwrap_or(Path::new("")).join(path)
     }
 }
+
+/// Decodes the contents of the `file` of a mail password. Fails if they exceed the limit or are not text.
+pub fn read_mail_password(file: impl Read) -> io::Result<String> {
+    const MAX_PASSWORD_BYTES: u64 = 65_536;
+
+    let mut bytes = Vec::new();
+    file.take(MAX_PASSWORD_BYTES + 1).read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > MAX_PASSWORD_BYTES {
+        return Err(io::Error::other(format!(
+            "it exceeds the limit of {MAX_PASSWORD_BYTES} bytes"
+        )));
+    }
+
+    text::decode_secret(&bytes).map_err(io::Error::other)
+}

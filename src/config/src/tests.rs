@@ -68,7 +68,7 @@ fn load_conf(text: &str) -> Config {
 fn diagnostics(files: Files<'_>) -> String {
     let (result, dir) = in_temp_dir(files, |dir| check(&dir.join(files[0].0), None));
     let output = match result {
-        Ok(report) => report.warnings,
+        Ok(report) => report.config.warnings,
         Err(errors) => errors.iter().cloned().collect(),
     };
     let mut text = String::new();
@@ -155,7 +155,7 @@ fn deploy_examples_are_valid() {
     assert_eq!(config.instances, BTreeMap::from([("web".to_owned(), web)]));
     assert_eq!(config.warnings, []);
     let report = check(&deploy.join("cluster.toml"), None).unwrap();
-    assert_eq!(report.warnings, []);
+    assert_eq!(report.config.warnings, []);
 }
 
 #[test]
@@ -373,7 +373,7 @@ fn syntax_errors_have_locations() {
     );
     assert_eq!(
         diagnostics(&[("hamesh.toml", "")]),
-        "hamesh.toml:1:1: section [node] is missing\n"
+        "hamesh.toml:1:1: the file is empty, or has only comments\n"
     );
 }
 

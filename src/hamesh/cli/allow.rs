@@ -6,12 +6,12 @@
 use super::exit::{ErrorCode, Failure};
 use super::options::ConfigOption;
 use crate::setup::files::CLUSTER_FILE;
+use hamesh_admin::assessment::find_unrunnable;
 use hamesh_config::{
-    Config, ConfigErrors, ConfigSnapshot, Disk, FileSource, locate_cluster_file, privileged_items,
+    ConfigErrors, ConfigSnapshot, Disk, FileSource, locate_cluster_file, privileged_items,
 };
-use hamesh_kernel::process::check_runnable;
+use hamesh_model::private_text::remove_marks;
 use hamesh_node::host::allow_list::{AllowList, Items, list_items};
-use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -37,7 +37,8 @@ impl AllowArgs {
         let config = snapshot
             .load_privileged()
             .map_err(|errors| new.explain_invalid(&errors, &list))?;
-        for error in find_unrunnable(&config) {
+        for finding in find_unrunnable(&config) {
+            let error = remove_marks(&finding.message);
             eprintln!("warning: {error}. Correct that on this host before the file is applied");
         }
 
@@ -139,17 +140,6 @@ pub fn revoke(list: &AllowList, items: &Items) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Returns why this host could not start some scripts of `config`.
-fn find_unrunnable(config: &Config) -> BTreeSet<String> {
-    let mut errors = BTreeSet::new();
-    for script in config.all_scripts() {
-        if let Err(error) = check_runnable(script.command) {
-            errors.insert(error.to_string());
-        }
-    }
-    errors
-}
-
 /// A `cluster.toml` from a daemon, which may be compromised or may have it from another director.
 pub struct DaemonText {
     pub text: String,
@@ -205,7 +195,6 @@ pub fn explain(error: io::Error) -> Failure {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use hamesh_config::{ClusterConfig, NodeConfig};
 
     const SCRIPT: &str = "[notify]\nstartup = { command = ['/missing/program'] }";
 
@@ -216,19 +205,5 @@ mod tests {
 
         let text = DaemonText::examine(SCRIPT.to_owned(), None).ok().unwrap();
         assert!(text.describe_new_items().contains("/missing/program"));
-    }
-
-    #[test]
-    fn program_that_this_host_lacks_is_reported() {
-        let node = NodeConfig::new("lb1", ([10, 0, 0, 1], 7112).into());
-        let cluster = ClusterConfig::from_toml(SCRIPT).unwrap();
-
-        let errors = find_unrunnable(&cluster.resolve(&node).unwrap());
-        assert!(
-            errors
-                .first()
-                .unwrap()
-                .starts_with("cannot run /missing/program")
-        );
     }
 }

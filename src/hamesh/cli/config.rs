@@ -7,15 +7,13 @@ use super::edit;
 use super::exit::Failure;
 use super::merge::MergeArgs;
 use super::revisions::{ApplyOptions, RevisionCommand};
+use hamesh_admin::assessment::assess_file;
 use hamesh_admin::status::catalogue::forwarding_problem;
-use hamesh_config::{
-    AgentKind, CheckMethod, CheckReport, Config, ConvertOptions, LeaseProfile, LocalService,
-    ResourceConfig, ServiceConfig,
-};
+use hamesh_config::finding::{Assessor, Finding};
+use hamesh_config::{CheckReport, Config, ConvertOptions, LeaseProfile, LocalService};
 use hamesh_fencing::pace::tolerated_gap;
-use hamesh_gate::{Gate, GateError, MAX_CHAIN_DEVICES};
-use hamesh_kernel::process::check_runnable;
-use hamesh_node::host::resources::{AgentFlaw, find_flaw, find_ocf_flaw};
+use hamesh_gate::{Gate, GateError};
+use hamesh_model::private_text::remove_marks;
 use hamesh_process::daemon::format_check::is_upgrade_check;
 use hamesh_state::command::Role;
 use std::collections::BTreeSet;
@@ -117,58 +115,34 @@ fn check(file: &Path, id: Option<&str>, strict: bool) -> Result<(), Failure> {
     // checks are skipped in that case.
     let check_host = !is_upgrade_check().map_err(Failure::refused)?;
     let report = hamesh_config::check(file, id)?;
-    let mut warnings: Vec<_> = report.warnings.iter().map(ToString::to_string).collect();
+    let config = &report.config;
 
-    // Only a hamesh.toml passes `load`, and is compared with this host. Other files may be meant
-    // for another host.
-    if check_host
-        && let Ok(config) = hamesh_config::load(file)
-        && config.node.role == Role::Director
-    {
-        for warning in host_warnings(&config) {
-            warnings.push(format!("warning: {warning}"));
-        }
+    let findings = if check_host {
+        assess_file(&report)
+    } else {
+        Vec::new()
+    };
+    let decision = Assessor::Check.decide(findings, false);
+
+    let mut warnings: Vec<_> = config.warnings.iter().map(ToString::to_string).collect();
+    warnings.extend(describe_warnings(&decision.warnings));
+    if check_host && report.is_node_file && config.node.role == Role::Director {
+        warnings.extend(host_warnings(config));
     }
-
-    // An agent calls the same tools on every host.
-    for (name, resource) in &report.resources {
-        if matches!(resource.agent.kind, AgentKind::Ocf(_))
-            && let Some(flaw) = find_ocf_flaw(&resource.agent)
-        {
-            warnings.push(format!("warning: {}", describe_flaw(name, resource, &flaw)));
-        }
-    }
-
     for warning in &warnings {
-        println!("{warning}");
+        println!("{}", remove_marks(warning));
     }
 
-    // The daemon runs such a file, because its other parts work.
-    if check_host && report.warnings.iter().any(|warning| warning.is_fault()) {
-        return Err(format!("{} has errors", file.display()).into());
-    }
-    if check_host && let Some(server) = report.blocked_servers.first() {
-        return Err(server.with_advice().into());
-    }
-
-    // The daemon runs such a file on a kernel that has no egress hook, or that omits missing
-    // interfaces, so an upgrade must not fail here.
-    if check_host && report.gate_devices > MAX_CHAIN_DEVICES {
-        return Err(format!(
-            "{} needs {} network devices, but {}",
-            file.display(),
-            report.gate_devices,
-            GateError::TooManyDevices
-        )
-        .into());
-    }
-
-    if strict && !warnings.is_empty() {
-        return Err(format!(
-            "{} has warnings, which --strict treats as errors",
-            file.display()
-        )
-        .into());
+    match decision.errors.first() {
+        Some(error) if error.code.is_from_parser() => {
+            return Err(format!("{} has errors", file.display()).into());
+        }
+        Some(error) => return Err(error.to_string().into()),
+        None if strict && !warnings.is_empty() => {
+            let file = file.display();
+            return Err(format!("{file} has warnings, which --strict treats as errors").into());
+        }
+        None => {}
     }
 
     if check_host && !report.local_services.is_empty() {
@@ -240,142 +214,38 @@ pub fn describe_gaps(lease: LeaseProfile, vrrp_gap: Option<Duration>) -> Vec<Str
     lines
 }
 
-/// Finds the parts of `config` that will not work on this host, such as missing
-/// interfaces or scripts.
+/// Formats `findings`, except those that are printed with an excerpt of the file.
+pub fn describe_warnings(findings: &[Finding]) -> impl Iterator<Item = String> {
+    let others = findings.iter().filter(|it| !it.code.is_from_parser());
+    others.map(|finding| remove_marks(&format!("warning: {finding}")))
+}
+
+/// Describes what the kernel of this host lacks for `config`.
 pub fn host_warnings(config: &Config) -> Vec<String> {
-    let mut warnings = Vec::new();
-    for (name, interface) in hamesh_config::missing_interfaces(config) {
-        warnings.push(format!(
-            "vip.{name} will be in FAULT: interface {interface} does not exist"
-        ));
-    }
-
-    for (name, script) in &config.scripts {
-        if let Err(error) = check_runnable(&script.command) {
-            warnings.push(format!("track_script.{name} will fail: {error}"));
-        }
-    }
-
-    warnings.extend(resource_warnings(config));
-
-    if let Some(fencing) = &config.power_fencing
-        && let Err(error) = check_runnable(&fencing.off.command)
-    {
-        warnings.push(format!("power_fencing.agent will fail: {error}"));
-    }
-
-    for (name, service) in &config.services {
-        for error in check_script_errors(service) {
-            warnings.push(format!(
-                "service.{name} has a check script that cannot run: {error}"
-            ));
-        }
-    }
-
-    warnings.extend(forwarding_problem(config).map(|warning| warning.to_string()));
+    let mut warnings =
+        Vec::from_iter(forwarding_problem(config).map(|it| format!("warning: {it}")));
 
     // An unprivileged user cannot query nf_tables, and gets no warning.
     if matches!(Gate::is_supported(), Ok(false)) {
-        warnings.push(GateError::NoNfTables.to_string());
+        warnings.push(format!("warning: {}", GateError::NoNfTables));
     }
-
     warnings
-}
-
-/// Describes each resource of this node that is not installed, or may not work as expected.
-fn resource_warnings(config: &Config) -> Vec<String> {
-    let mut warnings = Vec::new();
-    let mut earlier: Vec<(&str, &ResourceConfig)> = Vec::new();
-    for name in config.instances.keys() {
-        let Some(instance) = config.local_instance(name) else {
-            continue;
-        };
-
-        for resource in &instance.resources {
-            if let Some(flaw) = find_flaw(&resource.agent) {
-                warnings.push(describe_flaw(name, resource, &flaw));
-            }
-
-            if !resource.agent.names_its_object()
-                && let Some((other, _)) = earlier.iter().find(|(_, it)| it.is_same_as(resource))
-            {
-                let subject = describe_resource(name, resource);
-                warnings.push(format!(
-                    "{subject} is the same as in vip.{other}, and so keeps running while a node \
-                     holds either. If they are separate, give one of them another `name`"
-                ));
-            }
-            earlier.push((name, resource));
-        }
-    }
-
-    warnings
-}
-
-fn describe_flaw(vip: &str, resource: &ResourceConfig, flaw: &AgentFlaw) -> String {
-    let subject = describe_resource(vip, resource);
-    match flaw {
-        AgentFlaw::Unusable(error) => format!("{subject} will fail: {error}"),
-        AgentFlaw::Hazard(hazard) => format!("{subject}: {hazard}"),
-    }
-}
-
-fn describe_resource(vip: &str, resource: &ResourceConfig) -> String {
-    format!("resource {} of vip.{vip}", resource.name)
-}
-
-/// Returns the distinct reasons why the check scripts of `service` cannot run.
-fn check_script_errors(service: &ServiceConfig) -> BTreeSet<String> {
-    let mut errors = BTreeSet::new();
-    for server in service.server_settings() {
-        for check in server.checks.iter() {
-            if let CheckMethod::Script { command, .. } = &check.method
-                && let Err(error) = check_runnable(command)
-            {
-                errors.insert(error.to_string());
-            }
-        }
-    }
-
-    errors
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use hamesh_config::{Loader, MemoryFiles};
-
-    const NODE: &str = "[node]\nname = 'lb1'\nlisten = '10.0.0.11:7112'\ncluster = 'cluster.toml'";
-
-    /// The warnings on lb1 about a missing OCF agent, for a VIP that only `candidate` may hold.
-    fn agent_warnings(candidate: &str) -> Vec<String> {
-        let cluster = format!(
-            "[vip.web]\ninterface = 'lo'\nvrid = 1\naddresses = ['10.0.0.100/24']\n\
-             priority = {{ {candidate} = 100 }}\nresources = [{{ ocf = 'none:missing' }}]"
-        );
-        let files = MemoryFiles::from_iter([
-            ("/etc/hamesh/hamesh.toml", NODE),
-            ("/etc/hamesh/cluster.toml", cluster.as_str()),
-        ]);
-        let config = Loader::new(Path::new("/etc/hamesh/hamesh.toml"))
-            .files(files)
-            .load()
-            .unwrap();
-
-        let mut warnings = host_warnings(&config);
-        warnings.retain(|warning| warning.starts_with("resource "));
-        warnings
-    }
+    use hamesh_testing::resolve_config;
 
     #[test]
     fn check_names_the_tolerated_gap() {
         let describe = |sets_lease| {
             let report = CheckReport {
-                warnings: Vec::new(),
+                config: Config::clone(&resolve_config("")),
+                is_node_file: sets_lease,
                 lease: LeaseProfile::default(),
                 sets_lease,
                 vrrp_gap: Some(Duration::from_secs(6)),
-                resources: Vec::new(),
                 blocked_servers: Vec::new(),
                 gate_devices: 0,
                 local_services: Vec::new(),
@@ -390,14 +260,5 @@ mod tests {
 
         assert!(!configured.contains("check hamesh.toml"));
         assert!(describe(false).contains("check hamesh.toml"));
-    }
-
-    #[test]
-    fn missing_resource_agent_causes_a_warning_only_on_a_candidate() {
-        let expected = "resource missing of vip.web will fail: cannot run \
-                        /usr/lib/ocf/resource.d/none/missing: No such file or directory \
-                        (os error 2)";
-        assert_eq!(agent_warnings("lb1"), [expected]);
-        assert_eq!(agent_warnings("lb2"), Vec::<String>::new());
     }
 }

@@ -96,6 +96,9 @@ fn examine(file: &Path) -> Findings {
     };
     findings.insert(Check::Daemon, vec![daemon_finding]);
 
+    if let Some(config) = &config {
+        doctor::add_assessment(config, &mut findings);
+    }
     findings
 }
 
@@ -108,7 +111,8 @@ fn load_config(file: &Path) -> (Option<Config>, Vec<Finding>) {
     };
 
     let mut findings = Vec::new();
-    for warning in &config.warnings {
+    // The assessment has the warnings with a code.
+    for warning in config.warnings.iter().filter(|it| it.code().is_none()) {
         findings.push(Finding::warning(
             warning.summary(),
             "Edit the file, and run `hamesh reload`",

@@ -21,11 +21,13 @@ use crate::setup::migration::{
 use crate::setup::readiness::{Faults, election_time};
 use crate::setup::runtime::block_on;
 use crate::setup::systemd::{self, HAMESH, KEEPALIVED};
-use crate::setup::{keepalived_links, script_security, stand_in};
+use crate::setup::{keepalived_links, stand_in};
 use anyhow::ensure;
+use hamesh_admin::assessment::assess;
 use hamesh_admin::status::report::Status;
 use hamesh_admin::tie_breaker_choice::{ClusterFacts, Selection};
 use hamesh_config::Config;
+use hamesh_config::finding::{Assessor, Decision};
 use hamesh_kernel::netns;
 use hamesh_kernel::socket::LanSearch;
 use hamesh_mesh::join::JoinToken;
@@ -128,7 +130,8 @@ impl MigrateArgs {
         }
 
         let creates_cluster = token.is_none() && !is_member;
-        print_plan(&keepalived, config, creates_cluster);
+        let decision = Assessor::Migrate.decide(assess(config, Assessor::Migrate), self.force);
+        print_plan(&keepalived, config, &decision.warnings, creates_cluster);
         if creates_cluster {
             self.plan_tie_breaker(config)?;
         }
@@ -137,7 +140,7 @@ impl MigrateArgs {
         }
         let trial = CheckTrial::run(&keepalived, config)?;
         print_trial(&trial);
-        self.ensure_no_blockers(&keepalived, config, &trial)?;
+        self.ensure_no_blockers(&keepalived, config, &decision, &trial)?;
 
         let join_token = if is_member { None } else { token.as_ref() };
         if let Some(Choice::TieBreaker(address)) = self.pair {
@@ -179,14 +182,18 @@ impl MigrateArgs {
         &self,
         keepalived: &Keepalived,
         config: &Config,
+        decision: &Decision,
         trial: &CheckTrial,
     ) -> Result<(), Failure> {
-        let mut blockers = migration::config_blockers(keepalived, config);
+        let errors = decision.errors.iter().map(ToString::to_string);
+        let risks = decision
+            .risks
+            .iter()
+            .map(|risk| format!("{risk}. Or add --force"));
+        let mut blockers: Vec<_> = errors.chain(risks).collect();
+        blockers.extend(migration::config_blockers(keepalived, config));
         blockers.extend(migration::host_blockers(keepalived, config));
 
-        if !self.force {
-            blockers.extend(script_security::find_blockers(config));
-        }
         if !self.force && !trial.dropped.is_empty() {
             blockers.push(format!(
                 "hamesh would drop {} of the real servers that keepalived uses, as shown above. \

@@ -1,5 +1,6 @@
 //! Prints what `hamesh migrate` will do to this host, and what will differ afterwards.
 
+use super::config::{describe_warnings, host_warnings};
 use super::provision;
 use crate::setup::check_trial::CheckTrial;
 use crate::setup::dump_files::{Dump, DumpFiles};
@@ -8,6 +9,7 @@ use crate::setup::keepalived_links::may_be_direct_cable;
 use crate::setup::readiness::election_time;
 use crate::setup::stand_in::PID_FILE;
 use hamesh_admin::tie_breaker_choice::{Selection, TieBreakerError};
+use hamesh_config::finding::Finding;
 use hamesh_config::{Config, LeaseProfile, longest_vrrp_gap};
 use hamesh_mesh::transport::lease_address;
 use hamesh_node::host::keepalived::Keepalived;
@@ -25,7 +27,12 @@ pub fn print_trial(trial: &CheckTrial) {
 }
 
 /// Prints what will be migrated, the warnings, and the effects on this host.
-pub fn print_plan(keepalived: &Keepalived, config: &Config, creates_cluster: bool) {
+pub fn print_plan(
+    keepalived: &Keepalived,
+    config: &Config,
+    warnings: &[Finding],
+    creates_cluster: bool,
+) {
     let id = keepalived
         .config_id
         .as_ref()
@@ -67,8 +74,8 @@ pub fn print_plan(keepalived: &Keepalived, config: &Config, creates_cluster: boo
     for warning in &config.warnings {
         println!("{warning}");
     }
-    for warning in super::config::host_warnings(config) {
-        println!("warning: {warning}");
+    for warning in describe_warnings(warnings).chain(host_warnings(config)) {
+        println!("{warning}");
     }
     print_tracked_cables(&host, config);
 

@@ -11,14 +11,17 @@ use crate::setup::systemd::Unit;
 use crate::setup::{files, witness_file};
 use anyhow::{Context, bail, ensure};
 use hamesh_admin::api::command::AdminCommand;
+use hamesh_admin::assessment::assess;
 use hamesh_admin::status::connection::join_advice;
 use hamesh_admin::status::report::{Status, VipState, VipStatus};
+use hamesh_config::finding::Assessor;
 use hamesh_config::{Config, Disk, FileSource, NodeConfig, privileged_items};
 use hamesh_kernel::netns;
 use hamesh_mesh::join::secret::Promise;
 use hamesh_mesh::join::{self, JoinError, JoinToken, Joined, Joiner};
 use hamesh_mesh::pki::identity::{Identity, IdentityError, ensure_not_member};
 use hamesh_model::digest::sha256;
+use hamesh_model::private_text::remove_marks;
 use hamesh_node::host::allow_list::list_items;
 use hamesh_process::daemon::data_dir::DataDir;
 use hamesh_state::command::{ClusterId, Role, TieBreakerChoice};
@@ -86,12 +89,19 @@ impl TokenOption {
     }
 }
 
-/// Fails if `config` has a fault with which only an existing node may start.
-pub fn ensure_no_faults(config: &Config) -> Result<(), Failure> {
-    match config.warnings.iter().find(|warning| warning.is_fault()) {
-        Some(fault) => Err(fault.summary().into()),
-        None => Ok(()),
+/// Assesses the configuration of a new cluster, and prints the warnings.
+pub fn ensure_no_faults(config: &Config, force: bool) -> Result<(), Failure> {
+    // keepalived would run such a file.
+    let force = force || config.uses_keepalived_conf;
+    let decision = Assessor::Init.decide(assess(config, Assessor::Init), force);
+    if let Some(reason) = decision.refusal("hamesh init --force") {
+        return Err(reason.into());
     }
+
+    for warning in decision.warnings {
+        eprintln!("warning: {}", remove_marks(&warning.to_string()));
+    }
+    Ok(())
 }
 
 pub fn require_root() -> Result<(), Failure> {

@@ -313,7 +313,9 @@ impl SecretJoin<'_> {
         }
 
         // A failed test leaves no host bound by a promise.
-        provision::ensure_no_faults(&file.config)?;
+        // This is also a start, which accepts every risk.
+        let force = true;
+        provision::ensure_no_faults(&file.config, force)?;
         if vip_watch.is_none() {
             let config = draft.as_ref().map_or(&file.config, |draft| &draft.config);
             *vip_watch = self.check_vips(config)?;

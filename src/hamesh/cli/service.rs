@@ -51,6 +51,9 @@ pub enum ServiceCommand {
     Reset {
         /// The service, as in `[service.NAME]`.
         service: String,
+        /// Do it even if the service would have no usable server.
+        #[arg(long)]
+        force: bool,
         #[command(flatten)]
         daemon: DaemonOptions,
     },
@@ -108,9 +111,13 @@ impl ServiceCommand {
             Self::Show { name, options } => show(&name, &options),
             Self::Add { server, weight } => server.add(weight),
             Self::Remove(server) => server.remove(),
-            Self::Reset { service, daemon } => daemon
+            Self::Reset {
+                service,
+                force,
+                daemon,
+            } => daemon
                 .client()?
-                .execute(&AdminCommand::ResetServers { service }),
+                .execute(&AdminCommand::ResetServers { service, force }),
             Self::Weight { server, weight } => server.apply(RealServerOverride::Weight(weight)),
             Self::Drain { server, wait } => {
                 server.apply(RealServerOverride::Drain)?;

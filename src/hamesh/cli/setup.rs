@@ -110,7 +110,7 @@ impl InitArgs {
 
         let is_member = check_membership(&file.config.node, None, name)?;
         if !is_member {
-            provision::ensure_no_faults(&file.config)?;
+            provision::ensure_no_faults(&file.config, self.force)?;
             provision::ensure_node_can_serve(&file.config)?;
         }
         if !is_member && !self.force {
@@ -167,7 +167,7 @@ fn print_join_command(config: &Config) -> Result<(), Failure> {
 fn init_with_config(path: &Path, name: Option<&str>, force: bool) -> Result<(), Failure> {
     let mut file = NodeFile::existing(path.to_owned(), hamesh_config::load(path)?);
     if !check_membership(&file.config.node, None, name)? {
-        provision::ensure_no_faults(&file.config)?;
+        provision::ensure_no_faults(&file.config, force)?;
         // With a `keepalived.conf`, keepalived on another host normally serves the VIPs.
         if !force && !file.config.uses_keepalived_conf {
             check_vips_before_start(&file.config)?;

@@ -1,9 +1,14 @@
 //! The results of `hamesh doctor`. Their JSON field names and values are a stable interface.
 
 use derive_more::Display;
+use hamesh_model::private_text::remove_marks;
 use hamesh_model::text::list_first;
 use hamesh_node::problem::Problem;
 use serde::Serialize;
+use std::collections::BTreeMap;
+
+/// The findings of each check, in the order of the output.
+pub type Findings = BTreeMap<Check, Vec<Finding>>;
 
 /// The fix for a finding that has no more specific one.
 pub const SEE_STATUS: &str = "Run `hamesh status` to list all problems";
@@ -60,7 +65,7 @@ impl Finding {
     pub fn ok(message: impl ToString) -> Self {
         Self {
             outcome: Outcome::Ok,
-            message: message.to_string(),
+            message: remove_marks(&message.to_string()),
             fix: None,
             command: None,
         }

@@ -12,18 +12,14 @@ use hamesh_config::Config;
 use hamesh_gate::Gate;
 use hamesh_kernel::address::find_unassigned;
 use hamesh_kernel::files::read_limited;
-use hamesh_model::text::quote;
 use hamesh_node::host::keepalived::Keepalived;
 use hamesh_node::problem::ProblemCode;
 use hamesh_process::daemon::listen_address;
 use hamesh_state::address::MeshAddress;
-use hamesh_state::command::Role;
 use hamesh_state::disk::DiskSpace;
-use nix::ifaddrs::getifaddrs;
-use nix::net::if_::{InterfaceFlags, if_nametoindex};
 use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 use nix::sys::statvfs::FsFlags;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs;
 use std::net::{IpAddr, UdpSocket};
 use std::path::Path;
@@ -32,51 +28,18 @@ const MIB: u64 = 1 << 20;
 /// Less free space is a failure. The Raft log reserves 8 MiB, and more as it grows.
 const MIN_FREE_BYTES: u64 = 16 * MIB;
 
-/// Checks the node's listen addresses, and the interfaces that its VIPs require.
+/// Checks the node's listen addresses. The assessment adds the interfaces that its VIPs require.
 pub fn check_interfaces(config: &Config) -> Vec<Finding> {
     let mesh_address = find_mesh_address(config).unwrap_or_else(|_| config.node.address.clone());
-    let mut findings = check_listen_addresses(&mesh_address);
+    let findings = check_listen_addresses(&mesh_address);
 
-    let flags: BTreeMap<_, _> = match getifaddrs() {
-        Ok(entries) => entries
-            .map(|entry| (entry.interface_name, entry.flags))
-            .collect(),
-        Err(error) => {
-            findings.push(Finding::skipped(format!(
-                "cannot list the interfaces: {error}"
-            )));
-            return findings;
-        }
-    };
-
-    let mut vips_by_interface: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    if config.node.role == Role::Director {
-        for (vip, interface) in config.required_interfaces() {
-            vips_by_interface.entry(interface).or_default().push(vip);
-        }
-    }
-
-    for (interface, vips) in &vips_by_interface {
-        if let Some(cause) = hamesh_kernel::sysctl::explain_alternative_name(interface) {
-            findings.push(Finding::failed(
-                cause,
-                "Edit the file, and run `hamesh reload`",
-            ));
-            continue;
-        }
-        findings.extend(check_link(interface, flags.get(*interface).copied(), vips));
-    }
-
+    let required = config.required_interfaces().into_iter();
+    let interfaces: BTreeSet<_> = required.map(|(_, interface)| interface).collect();
     let listen: Vec<_> = mesh_address
         .listen()
         .map(|address| address.ip().to_string())
         .collect();
-    let checked = abbreviate(
-        listen
-            .iter()
-            .map(String::as_str)
-            .chain(vips_by_interface.into_keys()),
-    );
+    let checked = abbreviate(listen.iter().map(String::as_str).chain(interfaces));
     or_ok(findings, format!("up: {checked}"))
 }
 
@@ -106,32 +69,6 @@ fn check_listen_addresses(mesh_address: &MeshAddress) -> Vec<Finding> {
     }
 
     findings
-}
-
-/// Returns a failure if `interface`, which `vips` require, is missing, down or without carrier.
-///
-/// `flags` is `None` if the kernel lists no interface of that name.
-fn check_link(interface: &str, flags: Option<InterfaceFlags>, vips: &[&str]) -> Option<Finding> {
-    let failed =
-        |state, fix| Finding::failed(format!("{interface} {state} ({})", abbreviate(vips)), fix);
-
-    match flags {
-        // The name may be an alternative name of an interface, which the list does not include.
-        None if if_nametoindex(interface).is_ok() => None,
-        None => Some(failed(
-            "does not exist",
-            "Create it, or correct the name in the configuration",
-        )),
-        Some(flags) if !flags.contains(InterfaceFlags::IFF_UP) => {
-            let command = format!("ip link set dev {} up", quote(interface));
-            Some(failed("is down", "Set it up").with_command(command))
-        }
-        Some(flags) if !flags.contains(InterfaceFlags::IFF_RUNNING) => Some(failed(
-            "has no carrier",
-            "Check its cable and its switch port",
-        )),
-        Some(_) => None,
-    }
 }
 
 /// Checks the file system of `data_dir`. A disk problem in the daemon's `status` takes precedence.

@@ -5,6 +5,7 @@
 //! stopped. No check changes a setting or runs a script. The fence agent is run to read the power
 //! state.
 
+mod assessment;
 mod finding;
 mod firewall;
 mod host;
@@ -17,7 +18,8 @@ mod scripts;
 mod sysctls;
 mod vrrp;
 
-pub use finding::{Check, Finding, Outcome};
+pub use assessment::add_assessment;
+pub use finding::{Check, Finding, Findings, Outcome};
 
 use finding::SEE_STATUS;
 use hamesh_admin::status::report::{Health, Status};
@@ -25,7 +27,6 @@ use hamesh_admin::status::survey::Survey;
 use hamesh_config::Config;
 use hamesh_kernel::netns;
 use hamesh_state::command::Role;
-use std::collections::BTreeMap;
 
 /// The host checks that must run in the daemon's network namespace.
 const NAMESPACE_CHECKS: [Check; 5] = [
@@ -35,9 +36,6 @@ const NAMESPACE_CHECKS: [Check; 5] = [
     Check::Fencing,
     Check::Keepalived,
 ];
-
-/// The findings of each check, in the order of the output.
-pub type Findings = BTreeMap<Check, Vec<Finding>>;
 
 /// Checks the cluster, as seen by the daemon that reported `status`.
 ///

@@ -11,14 +11,13 @@ use super::readiness::election_time;
 use super::stand_in;
 use super::systemd::{HAMESH, KEEPALIVED};
 use anyhow::{Context, Result};
-use hamesh_config::{Config, Diagnostic, NodeConfig, find_blocked_servers};
+use hamesh_config::{Config, NodeConfig};
 use hamesh_gate::{Gate, GateError};
 use hamesh_kernel::ipvs::Ipvs;
 use hamesh_mesh::transport::lease_address;
 use hamesh_node::failover;
 use hamesh_node::host::keepalived::Keepalived;
 use hamesh_process::daemon::data_dir::DataDir;
-use nix::net::if_::if_nametoindex;
 use nix::sys::signal::{SigSet, Signal};
 use serde::{Deserialize, Serialize};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
@@ -62,17 +61,9 @@ impl Record {
 }
 
 /// Returns the reasons why hamesh would not do what `keepalived` does with `config`.
-///
-/// `config` must have the warnings of [`files::NodeFile::scan_scripts`].
 pub fn config_blockers(keepalived: &Keepalived, config: &Config) -> Vec<String> {
     let mut reasons = Vec::new();
 
-    if config.warnings.iter().any(Diagnostic::blocks_migration) {
-        reasons.push("a script would stop working under hamesh. Change it as shown above");
-    }
-    if config.warnings.iter().any(Diagnostic::is_fault) {
-        reasons.push("hamesh would misread a part of the file. Correct the error above");
-    }
     if keepalived.vrrp_only && !config.services.is_empty() {
         reasons.push(
             "keepalived runs with --vrrp, but hamesh would also run the virtual servers. Remove \
@@ -118,19 +109,6 @@ pub fn host_blockers(keepalived: &Keepalived, config: &Config) -> Vec<String> {
             "the file has virtual servers, but the kernel's IPVS is not loaded. Run `modprobe ip_vs`"
                 .to_owned(),
         );
-    }
-
-    for (name, instance) in &config.instances {
-        if if_nametoindex(instance.interface.as_str()).is_err() {
-            reasons.push(format!(
-                "the interface {} of vip.{name} does not exist",
-                instance.interface
-            ));
-        }
-    }
-
-    for server in find_blocked_servers(config) {
-        reasons.push(server.with_advice());
     }
 
     // A running hamesh has bound the ports itself.

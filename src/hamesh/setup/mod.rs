@@ -11,7 +11,6 @@ pub mod migration;
 pub mod power_fencing;
 pub mod readiness;
 pub mod runtime;
-pub mod script_security;
 pub mod stand_in;
 pub mod systemd;
 pub mod vip_check;

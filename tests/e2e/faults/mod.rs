@@ -5,6 +5,7 @@ mod admin;
 mod cgroup;
 mod credentials;
 mod disk;
+mod findings;
 mod fixture;
 mod flood;
 mod flushes;
@@ -36,6 +37,7 @@ pub fn cases() -> Vec<TestCase> {
     let groups = [
         credentials::cases(),
         disk::cases(),
+        findings::cases(),
         flood::cases(),
         flushes::cases(),
         gaps::cases(),

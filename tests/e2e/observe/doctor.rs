@@ -157,7 +157,7 @@ fn passes_a_healthy_cluster(dir: &Path) -> Result<()> {
 /// Configures lb1 with the VIP group's extra `lines`, and starts no daemon.
 fn configure_host(topology: &Topology, lines: &str) -> Result<Cluster> {
     let cluster = Cluster::configure(topology, hamesh(), &(base_config(VrrpVariant::V3) + lines))?;
-    cluster.command(LB1, &["init"])?;
+    cluster.command(LB1, &["init", "--force"])?;
     Ok(cluster)
 }
 

@@ -117,13 +117,21 @@ pub enum AdminCommand {
         #[serde(default)]
         force: bool,
     },
-    /// Makes `servers` the real servers of a service, in one step. All others drain.
+    /// Makes `servers` the real servers of a service, in one step. All others drain. Without
+    /// `force`, the service must keep a usable server.
     ReplaceServers {
         service: String,
         servers: Vec<PoolServer>,
+        #[serde(default)]
+        force: bool,
     },
-    /// Undoes all additions and removals of a service's real servers.
-    ResetServers { service: String },
+    /// Undoes all additions and removals of a service's real servers. Without `force`, the service
+    /// must keep a usable server.
+    ResetServers {
+        service: String,
+        #[serde(default)]
+        force: bool,
+    },
     /// Starts or stops this director's VIPs and services on behalf of `keepalived.service`. Not
     /// permitted over TCP.
     SetInService {
@@ -329,7 +337,9 @@ impl fmt::Display for AdminCommand {
             Self::ReplaceServers { service, .. } => {
                 write!(f, "replace_servers {}", quote_operand(service))
             }
-            Self::ResetServers { service } => write!(f, "service reset {}", quote_operand(service)),
+            Self::ResetServers { service, .. } => {
+                write!(f, "service reset {}", quote_operand(service))
+            }
             Self::SetInService { cause: Some(_), .. } => write!(f, "stand-in stopped"),
             Self::SetInService { in_service, .. } => {
                 let verb = if *in_service { "start" } else { "stop" };

@@ -22,6 +22,8 @@ use crate::status::collector::StatusCollector;
 use crate::status::quorum_wait::{ensure_not_deposed, ensure_quorum, wait_for_quorum};
 use crate::status::recovery;
 use hamesh_config::Config;
+use hamesh_config::diff::Changes;
+use hamesh_config::finding::Finding;
 use hamesh_model::resource_status::longest_stop;
 use hamesh_node::cluster::admission::Admission;
 use hamesh_node::cluster::durability::store_on_directors;
@@ -55,8 +57,11 @@ pub struct ReloadRequest {
 
 /// The result of a reload whose files are valid.
 pub enum ReloadOutcome {
-    /// The files are in effect. The text summarises the changes.
-    Applied(String),
+    /// The files are in effect.
+    Applied {
+        changes: Changes,
+        warnings: Vec<Finding>,
+    },
     /// Nothing has changed yet, because the settings that the text lists need a restart in place.
     NeedsRestart(String),
 }
@@ -200,10 +205,14 @@ impl CommandHandler {
                 server,
                 force,
             } => self.remove_server(&service, server, force).await,
-            AdminCommand::ReplaceServers { service, servers } => {
-                self.replace_servers(&service, &servers).await
+            AdminCommand::ReplaceServers {
+                service,
+                servers,
+                force,
+            } => self.replace_servers(&service, &servers, force).await,
+            AdminCommand::ResetServers { service, force } => {
+                self.reset_servers(&service, force).await
             }
-            AdminCommand::ResetServers { service } => self.reset_servers(&service).await,
             AdminCommand::SetInService {
                 in_service: true, ..
             } => Ok(self.enter_service()),

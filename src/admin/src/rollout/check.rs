@@ -3,66 +3,75 @@
 //! [`check_node`] combines the results of the `preflight` with the state of the running instances.
 //! Throughout, `old` is the running configuration and `new` is the proposed one.
 
-use super::external_routers::find_incompatible_routers;
-use super::inputs::Checked;
-use super::preflight::{
+use super::inputs::{Checked, RolloutInputs};
+use crate::assessment::external_routers::find_incompatible_routers;
+use crate::assessment::outages::{Served, find_interruptions, master_down_time};
+use crate::assessment::preflight::{
     TestedTrackers, find_address_users, running_position, test_services, test_trackers,
 };
-use super::service_risks::find_service_risks;
-use hamesh_config::{
-    BlockedServer, Config, Disk, FileSource, InstanceConfig, InterfaceAddress, TrackTarget, diff,
-    find_blocked_servers, missing_interfaces,
-};
+use crate::assessment::{Director, assess_change};
+use hamesh_config::finding::{Assessor, Code, Finding};
+use hamesh_config::{Config, TrackTarget, diff, missing_interfaces};
 use hamesh_director::rollout::message::{NodeCheck, ServiceFailure, VipCheck};
-use hamesh_director::{DirectorStatus, InstanceChange};
 use hamesh_node::checks::track::{TrackHandle, effective_priority, priority_delta};
-use hamesh_node::failover::Failover;
 use hamesh_node::host::resources::FAILURE_THRESHOLD;
 use hamesh_state::state::State;
-use hamesh_vrrp::OWNER_PRIORITY;
 use hamesh_vrrp::router::StateKind;
-use ipnet::IpNet;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::spawn_blocking;
 
 /// How many times the lease's TTL is allowed for the old lease to expire.
 const LEASE_EXPIRY_TTLS: u32 = 2;
 
-/// Predicts what installing `checked` would change on this director.
-///
-/// `director` and `trackers` describe the running configuration, `old`.
+/// Predicts what installing `checked` in place of `old` would change on this director.
 pub async fn check_node(
-    old: &Config,
+    old: &Arc<Config>,
     checked: &Checked,
     state: &State,
-    director: &DirectorStatus,
-    trackers: &TrackHandle,
-    failover: &Failover,
+    inputs: &RolloutInputs,
 ) -> NodeCheck {
-    let new = &*checked.config;
-    let (outcomes, service_errors, in_use, host_addresses) = tokio::join!(
+    let RolloutInputs {
+        failover,
+        trackers,
+        health,
+        ..
+    } = inputs;
+    let director = &failover.status().await.director;
+
+    let new = &checked.config;
+    let configs = [old.clone(), new.clone()];
+    let (outcomes, service_errors, in_use, introduced) = tokio::join!(
         test_trackers(old, new, &checked.tests.scripts),
         test_services(old, new, state),
         find_address_users(old, new, state, failover),
-        spawn_blocking(|| Disk.interface_addresses())
+        spawn_blocking(move || assess_change(&configs[0], &configs[1], Assessor::Apply))
     );
 
-    let incompatible_routers =
-        find_incompatible_routers(new, director, |address| in_use.contains_key(&address)).await;
+    let open = director.instances.iter().filter(|(_, it)| it.gate_open);
+    let served = open.filter_map(|(name, _)| Some((name.as_str(), old.instances.get(name)?)));
+    let running = Director {
+        config: old,
+        served: served.collect(),
+        state,
+        failover,
+        health: health.as_ref(),
+    };
+    let served = &running.served;
+    let served_addresses = addresses_of(served);
 
-    // The instances whose VIPs this director serves now.
-    let served: BTreeMap<_, _> = director
-        .instances
-        .iter()
-        .filter(|(_, instance)| instance.gate_open)
-        .filter_map(|(name, _)| Some((name.as_str(), old.instances.get(name)?)))
-        .collect();
-    let served_addresses = addresses_of(&served);
+    let mut findings = introduced.unwrap_or_default();
+    findings.extend_from_slice(&checked.tests.findings);
+    findings.extend(running.find_lost_services(new));
+    findings.extend(find_incompatible_routers(new, director, |it| in_use.contains_key(&it)).await);
+    let decision = Assessor::Apply.decide(findings, false);
+    let (file_risks, host_risks): (Vec<_>, Vec<_>) =
+        decision.risks.iter().partition(|it| is_about_file(it));
 
     let failing_services = service_errors.into_iter().map(|(name, reason)| {
-        let is_served = is_service_served(old, &served, &name);
+        let is_served = running.serves(&name);
         (name, ServiceFailure { is_served, reason })
     });
 
@@ -76,10 +85,6 @@ pub async fn check_node(
         vip.had_fault = running.is_some_and(|it| it.vrrp.state.kind() == StateKind::Fault);
     }
 
-    let mut host_risks = describe_blocked_servers(old, new);
-    let host_addresses = host_addresses.unwrap_or_default();
-    host_risks.extend(describe_short_prefixes(old, new, &host_addresses));
-
     let added_sync_groups = new
         .sync_groups
         .keys()
@@ -88,27 +93,44 @@ pub async fn check_node(
     NodeCheck {
         is_running: old.cluster_text() == new.cluster_text(),
         in_use,
-        incompatible_routers,
+        warnings: decision.warnings.iter().map(ToString::to_string).collect(),
         failing_services: failing_services.collect(),
         overridden_services: find_overridden_services(old, new, state),
-        service_risks: find_service_risks(old, new),
-        host_risks,
+        file_risks: file_risks.iter().map(ToString::to_string).collect(),
+        host_risks: host_risks.iter().map(ToString::to_string).collect(),
         added_sync_groups: added_sync_groups.cloned().collect(),
         takeover_time: takeover_time(old, new),
         detection_time: detection_time(old, new),
         vips,
-        ..check_outages(old, &served, new)
+        ..check_outages(old, served, new)
     }
 }
 
+/// Whether `finding` is the same on every director.
+fn is_about_file(finding: &Finding) -> bool {
+    [
+        Code::UncheckedService,
+        Code::UnsynchronisableServer,
+        Code::CheckOfOwnAddress,
+        Code::ReservedCharacter,
+    ]
+    .contains(&finding.code)
+}
+
 /// Fills in only the changes, and the `served` addresses that `new` drops or interrupts.
-pub fn check_outages(
-    old: &Config,
-    served: &BTreeMap<&str, &InstanceConfig>,
-    new: &Config,
-) -> NodeCheck {
+pub fn check_outages(old: &Config, served: &Served<'_>, new: &Config) -> NodeCheck {
+    let changes = diff::summary(old, new);
+    let changes = if changes.is_empty()
+        && old.cluster_text() != new.cluster_text()
+        && new.cluster_file.is_some()
+    {
+        "installs the file; its own settings stay the same".to_owned()
+    } else {
+        changes.to_string()
+    };
+
     NodeCheck {
-        changes: diff::summary(old, new),
+        changes,
         dropped: addresses_of(served)
             .difference(&new.vips())
             .copied()
@@ -118,51 +140,11 @@ pub fn check_outages(
     }
 }
 
-fn addresses_of(instances: &BTreeMap<&str, &InstanceConfig>) -> BTreeSet<IpAddr> {
+fn addresses_of(instances: &Served<'_>) -> BTreeSet<IpAddr> {
     instances
         .values()
         .flat_map(|instance| instance.definition().addresses)
         .collect()
-}
-
-/// Describes each real server on this director whose packets the gate would begin to drop.
-fn describe_blocked_servers(old: &Config, new: &Config) -> Vec<String> {
-    let known = find_blocked_servers(old);
-
-    let mut added = find_blocked_servers(new);
-    added.retain(|server| !known.contains(server));
-    added.iter().map(BlockedServer::with_advice).collect()
-}
-
-/// Describes each new VIP whose subnet is larger than one of `host_addresses` within it. The holder
-/// would stop using its gateway for the rest of that subnet.
-fn describe_short_prefixes(
-    old: &Config,
-    new: &Config,
-    host_addresses: &[InterfaceAddress],
-) -> Vec<String> {
-    let nets_of = |config: &Config| -> BTreeSet<IpNet> {
-        let local = config.instances.values().filter(|it| it.priority.is_some());
-        local.flat_map(InstanceConfig::all_addresses).collect()
-    };
-
-    let mut risks = Vec::new();
-    for net in nets_of(new).difference(&nets_of(old)) {
-        let is_narrower = |own: &&InterfaceAddress| {
-            let lengths = net.prefix_len() + 1..net.max_prefix_len();
-            net.contains(&own.address) && lengths.contains(&own.address.prefix_len())
-        };
-        if let Some(own) = host_addresses.iter().find(is_narrower) {
-            risks.push(format!(
-                "{net} would put all of {} on the LAN, but {} has the subnet {}. Check the prefix \
-                 length",
-                net.trunc(),
-                own.interface,
-                own.address.trunc()
-            ));
-        }
-    }
-    risks
 }
 
 /// See [`NodeCheck::overridden_services`]. A new service inherits the pool of a former namesake.
@@ -182,17 +164,6 @@ fn find_overridden_services(old: &Config, new: &Config, state: &State) -> Vec<St
     }
 
     overridden
-}
-
-/// Whether the service `name` exists in `old`, and has no VIP or one that is `served`.
-fn is_service_served(old: &Config, served: &BTreeMap<&str, &InstanceConfig>, name: &str) -> bool {
-    let Some(service) = old.services.get(name) else {
-        return false;
-    };
-    service
-        .vip
-        .as_deref()
-        .is_none_or(|vip| served.contains_key(vip))
 }
 
 /// Predicts the priority or FAULT of each instance.
@@ -288,88 +259,6 @@ fn predict_trackers(
     effect
 }
 
-/// Finds the `served` addresses that `new` keeps, but under a new lease. See
-/// [`NodeCheck::interrupted`].
-fn find_interruptions(
-    old: &Config,
-    served: &BTreeMap<&str, &InstanceConfig>,
-    new: &Config,
-) -> BTreeMap<IpAddr, Duration> {
-    let delays = lease_delays(old, served, new);
-
-    let mut old_groups = BTreeMap::new();
-    for (name, instance) in served {
-        for net in instance.all_addresses() {
-            old_groups.insert(net.addr(), instance.group_name(name));
-        }
-    }
-
-    let mut interrupted = BTreeMap::new();
-    for (name, instance) in &new.instances {
-        let group = instance.group_name(name);
-        for address in instance.definition().addresses {
-            let Some(old_group) = old_groups.get(&address) else {
-                continue;
-            };
-
-            if let Some(delay) = delays.get(group) {
-                interrupted.insert(address, *delay);
-            } else if *old_group != group {
-                interrupted.insert(address, Duration::ZERO);
-            }
-        }
-    }
-
-    interrupted
-}
-
-/// Returns the groups that need a new lease, each with the time until it can request one.
-///
-/// One instance that needs a new lease interrupts its whole group.
-fn lease_delays<'a>(
-    old: &Config,
-    served: &BTreeMap<&str, &InstanceConfig>,
-    new: &'a Config,
-) -> BTreeMap<&'a str, Duration> {
-    let mut delays = BTreeMap::<&str, Duration>::new();
-    for (name, instance) in &new.instances {
-        let change = served
-            .get(name.as_str())
-            .map(|running| InstanceChange::between(running, instance));
-        let delay = match change {
-            Some(InstanceChange::Unchanged | InstanceChange::InPlace | InstanceChange::Amend) => {
-                continue;
-            }
-            Some(InstanceChange::Readdress) => Duration::ZERO,
-            None if old.instances.contains_key(name) => Duration::ZERO,
-            Some(InstanceChange::Replace) | None => listening_time(instance),
-        };
-
-        let longest = delays.entry(instance.group_name(name)).or_default();
-        *longest = delay.max(*longest);
-    }
-
-    delays
-}
-
-/// How long a new router waits for an external MASTER before it requests the lease, without the
-/// skew time.
-fn listening_time(instance: &InstanceConfig) -> Duration {
-    if !instance.uses_vrrp()
-        || instance.legacy_peers.is_empty()
-        || instance.priority == Some(OWNER_PRIORITY)
-    {
-        return Duration::ZERO;
-    }
-
-    master_down_time(instance)
-}
-
-/// The Master_Down_Interval of RFC 9568 section 6.1, without the skew time.
-fn master_down_time(instance: &InstanceConfig) -> Duration {
-    instance.interval * u32::from(instance.timing.down_timer_adverts)
-}
-
 /// Estimates the longest time until the VIPs are served again after `new` is installed.
 ///
 /// A new instance waits for a MASTER, and the old lease may have to expire first.
@@ -435,24 +324,6 @@ mod tests {
     }
 
     #[test]
-    fn new_prefix_is_a_risk_if_it_is_shorter_than_that_of_the_lan() {
-        let config = |length| resolve_config(&vip("a", 1, &[1]).replace("/24", length));
-        let count = |old, new, own: &str| {
-            let own = InterfaceAddress {
-                interface: "eth0".to_owned(),
-                address: own.parse().unwrap(),
-            };
-            describe_short_prefixes(&config(old), &config(new), &[own]).len()
-        };
-
-        assert_eq!(count("/24", "/4", "10.7.0.11/24"), 1);
-        assert_eq!(count("/4", "/4", "10.7.0.11/24"), 0);
-        assert_eq!(count("/32", "/24", "10.7.0.11/24"), 0);
-        assert_eq!(count("/32", "/24", "10.7.0.11/32"), 0);
-        assert_eq!(count("/24", "/16", "192.0.2.11/24"), 0);
-    }
-
-    #[test]
     fn takeover_time_covers_the_longest_master_down_interval() {
         let slow = vip("slow", 1, &[1]) + "advertisement_interval = '2s'\n";
         let tolerant = vip("tolerant", 2, &[2]) + "down_timer_adverts = 10\n";
@@ -461,27 +332,5 @@ mod tests {
             takeover_time(&config, &config),
             Duration::from_secs(10) + config.lease.ttl * LEASE_EXPIRY_TTLS
         );
-    }
-
-    #[test]
-    fn address_is_interrupted_only_if_it_needs_a_new_lease() {
-        let old = resolve_config(&(vip("a", 1, &[1, 2]) + &vip("b", 2, &[3])));
-        let served = BTreeMap::from([("a", &old.instances["a"])]);
-        for (text, expected) in [
-            (vip("a", 1, &[1, 4]) + "priority = 7", vec![]),
-            (vip("a", 9, &[1]), vec![(1, 3)]),
-            (vip("renamed", 1, &[1, 2]), vec![(1, 3), (2, 3)]),
-            (vip("renamed", 1, &[1]) + "legacy_peers = []", vec![(1, 0)]),
-            (vip("a", 1, &[1]) + &vip("b", 2, &[2, 3]), vec![(2, 0)]),
-        ] {
-            let expected = expected
-                .into_iter()
-                .map(|(host, secs)| ([10, 7, 0, host].into(), Duration::from_secs(secs)));
-            assert_eq!(
-                find_interruptions(&old, &served, &resolve_config(&text)),
-                expected.collect(),
-                "{text}"
-            );
-        }
     }
 }

@@ -3,8 +3,8 @@
 use super::check::check_node;
 use super::harm::{Baseline, find_faults};
 use super::inputs::RolloutInputs;
-use super::preflight::new_scripts;
 use super::store::{Store, check_restorable, check_writable};
+use crate::assessment::new_scripts;
 use hamesh_config::Config;
 use hamesh_director::KnownRevision;
 use hamesh_director::rollout::message::{NodeCheck, RunningText, TrialReport};
@@ -154,13 +154,7 @@ impl Rollout {
         };
         self.record_tested_scripts(&new_scripts(&old, &new.config), &requester);
 
-        let RolloutInputs {
-            failover, trackers, ..
-        } = &self.inputs;
-        let status = failover.status().await;
-
-        let state = self.state();
-        let mut check = check_node(&old, &new, &state, &status.director, trackers, failover).await;
+        let mut check = check_node(&old, &new, &self.state(), &self.inputs).await;
 
         // Only the supervisor knows the timeouts of units and agents.
         check.takeover_time += longest_stop(&self.inputs.resources.borrow());

@@ -1,7 +1,7 @@
 //! Puts one `cluster.toml` into effect on all nodes, and rolls it back if it does harm.
 //!
-//! 1. `coordinator` has every reachable director validate the text (`check`) and try its new checks
-//!    and addresses (`preflight`). It combines the results (`plan`).
+//! 1. `coordinator` has every reachable director validate the text and run the
+//!    [assessment](crate::assessment) (`check`). It combines the results (`plan`).
 //! 2. It sends the text to these directors, and commits its digest as a pending revision.
 //! 3. On each node, `installer` reloads the text and writes it to `cluster.toml`, as `reconciler`
 //!    decides.
@@ -15,14 +15,10 @@ mod check;
 mod context;
 mod coordinator;
 mod drift;
-mod external_routers;
 mod harm;
 mod inputs;
 mod installer;
-mod new_faults;
 mod plan;
-mod preflight;
-mod service_risks;
 mod store;
 mod trial_runner;
 
@@ -30,9 +26,7 @@ pub use context::Rollout;
 pub use coordinator::Change;
 pub(crate) use coordinator::{MAX_TEXT_BYTES, RolloutError};
 pub use inputs::{Checked, LocalStatus, Reload, RolloutInputs};
-pub use new_faults::{NewFault, ServedChanges};
 pub use plan::Plan;
-pub use preflight::{Outcome, PREFLIGHT_TIMEOUT, new_scripts};
 pub use store::Store;
 
 /// Installs and supervises revisions, and watches for drift. Runs until it is dropped.

@@ -1,15 +1,17 @@
 //! Combines the directors' checks of a text into a forecast for the cluster, without I/O.
 
 use super::check::check_outages;
-use hamesh_config::diff::NO_CHANGES;
+use crate::assessment::outages::{
+    describe_address_user, describe_dropped, describe_failing_service, describe_interruptions,
+};
+use hamesh_config::finding::{Assessor, Code, Finding};
 use hamesh_config::{Config, InstanceConfig, VipEntry};
 use hamesh_director::rollout::message::{NodeCheck, VipCheck};
 use hamesh_fencing::placement::{self, Director, LanFailover, LanReachability, Reason};
-use hamesh_model::text::{list_first, quote_operand};
+use hamesh_model::text::quote_operand;
 use hamesh_state::command::{NodeId, Role, Trial, split_anycast_group};
 use hamesh_state::state::State;
 use hamesh_vrrp::Version;
-use hamesh_vrrp::neighbour::format_mac;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -22,7 +24,6 @@ const INSTALL_TIME: Duration = Duration::from_secs(5);
 const MIN_SETTLE_TIME: Duration = Duration::from_secs(5);
 /// A slower tracker does not prolong the trial.
 const MAX_DETECTION_TIME: Duration = Duration::from_mins(1);
-const MAX_LISTED_ADDRESSES: usize = 8;
 
 /// The check of each reachable director, or its reason for rejecting the text.
 pub type Checks = BTreeMap<NodeId, Result<NodeCheck, String>>;
@@ -76,11 +77,6 @@ impl Plan {
                     "{name} is unreachable, and installs the file when it returns"
                 )),
                 Some(Err(error)) => plan.errors.push(format!("{name}: {error}")),
-                Some(Ok(check)) if check.changes == NO_CHANGES && !check.is_running => {
-                    plan.effects.push(format!(
-                        "{name}: installs the file; its own settings stay the same"
-                    ));
-                }
                 Some(Ok(check)) => plan.effects.push(format!("{name}: {}", check.changes)),
             }
         }
@@ -158,54 +154,31 @@ impl Plan {
         self.errors.is_empty() && (force || self.risks.is_empty())
     }
 
+    /// Adds each of `findings` to the list that its verdict selects.
+    fn add(&mut self, findings: impl IntoIterator<Item = Finding>) {
+        let decision = Assessor::Apply.decide(findings.into_iter().collect(), false);
+        for (list, findings) in [
+            (&mut self.errors, decision.errors),
+            (&mut self.risks, decision.risks),
+            (&mut self.warnings, decision.warnings),
+        ] {
+            list.extend(findings.iter().map(ToString::to_string));
+        }
+    }
+
     fn forecast_conflicts(&mut self, checks: &Checks) {
         let in_use: BTreeMap<_, _> = successful_checks(checks)
-            .flat_map(|(_, check)| &check.in_use)
+            .flat_map(|(_, check)| check.in_use.clone())
             .collect();
-
-        for (address, mac) in in_use {
-            self.risks.push(format!(
-                "{address} is in use by the host with the MAC address {}",
-                format_mac(*mac)
-            ));
-        }
-
-        let routers: BTreeSet<_> = successful_checks(checks)
-            .flat_map(|(_, check)| &check.incompatible_routers)
-            .collect();
-        self.warnings.extend(routers.into_iter().cloned());
+        self.add(in_use.into_iter().map(describe_address_user));
     }
 
     fn forecast_outages(&mut self, checks: &[&NodeCheck]) {
-        let dropped: BTreeSet<_> = checks.iter().flat_map(|check| &check.dropped).collect();
-        if !dropped.is_empty() {
-            self.risks.push(format!(
-                "{} would no longer be served",
-                list_first(MAX_LISTED_ADDRESSES, dropped)
-            ));
-        }
+        let dropped = checks.iter().flat_map(|check| check.dropped.clone());
+        self.add(describe_dropped(&dropped.collect()));
 
-        let mut by_seconds = BTreeMap::<u64, BTreeSet<&IpAddr>>::new();
-        for (address, delay) in checks.iter().flat_map(|check| &check.interrupted) {
-            by_seconds
-                .entry(delay.as_secs())
-                .or_default()
-                .insert(address);
-        }
-
-        for (seconds, addresses) in by_seconds {
-            let addresses = list_first(MAX_LISTED_ADDRESSES, addresses);
-            if seconds == 0 {
-                self.warnings.push(format!(
-                    "{addresses} would be down briefly, until a new lease is granted"
-                ));
-            } else {
-                self.risks.push(format!(
-                    "{addresses} would be down for about {seconds} s. To avoid that, keep the \
-                     name, `vrid`, `interface` and `virtual_mac` of the VIP group"
-                ));
-            }
-        }
+        let interrupted = checks.iter().flat_map(|check| check.interrupted.clone());
+        self.add(describe_interruptions(interrupted));
     }
 
     fn forecast_services(&mut self, state: &State, checks: &Checks) {
@@ -220,29 +193,29 @@ impl Plan {
             ));
         }
 
-        let risks: BTreeSet<_> = successful_checks(checks)
-            .flat_map(|(_, check)| &check.service_risks)
-            .collect();
-        self.risks.extend(risks.into_iter().cloned());
-
         for (node, check) in successful_checks(checks) {
             for (name, failure) in &check.failing_services {
                 let director = state.node_name(node);
-                let message = format!(
-                    "service.{name} would have no healthy server on {director}: {}",
-                    failure.reason
-                );
-                self.add_unserved(failure.is_served, message);
+                let finding = describe_failing_service(name, &director, &failure.reason);
+                if failure.is_served {
+                    self.add([finding]);
+                } else {
+                    self.warnings.push(finding.message);
+                }
             }
         }
     }
 
+    /// Adds the findings that the directors have sorted by their verdicts themselves.
     fn forecast_hosts(&mut self, state: &State, checks: &Checks) {
+        let mut file_risks = successful_checks(checks).map(|(_, check)| &check.file_risks);
+        let first = file_risks.find(|risks| !risks.is_empty());
+        self.risks.extend(first.into_iter().flatten().cloned());
+
         for (node, check) in successful_checks(checks) {
-            for risk in &check.host_risks {
-                self.risks
-                    .push(format!("{}: {risk}", state.node_name(node)));
-            }
+            let on_node = |text| format!("{}: {text}", state.node_name(node));
+            self.risks.extend(check.host_risks.iter().map(on_node));
+            self.warnings.extend(check.warnings.iter().map(on_node));
         }
     }
 
@@ -250,8 +223,8 @@ impl Plan {
         for (node, check) in directors {
             let name = state.node_name(*node);
             if let Some(fault) = &check.fault {
-                self.warnings
-                    .push(format!("vip.{vip} would be in FAULT on {name}: {fault}"));
+                let message = format!("vip.{vip} would be in FAULT on {name}: {fault}");
+                self.add([Finding::new(Code::EntersFault, vip, message)]);
             } else if loses_priority(check) {
                 self.warnings
                     .push(format!("{name} could no longer hold vip.{vip}"));

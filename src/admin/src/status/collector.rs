@@ -23,6 +23,7 @@ use crate::status::report::{
 use hamesh_balancer::health::{HealthMonitor, NodeNames, ServerQuery, ServicePage, ServiceStatus};
 use hamesh_balancer::lvs::Lvs;
 use hamesh_balancer::pools::EffectiveConfig;
+use hamesh_config::finding::Assessor;
 use hamesh_config::{Config, InstanceConfig, VipMode};
 use hamesh_director::{InstanceStatus, PeerLinkState};
 use hamesh_kernel::clock::lease_now;
@@ -370,7 +371,13 @@ impl StatusCollector {
             problems.add(catalogue::ipvs_disabled());
         }
         for warning in &snapshot.config.warnings {
-            problems.add(catalogue::config_warning(warning));
+            // The host findings have the others.
+            if !warning
+                .code()
+                .is_some_and(|code| Assessor::Status.tests(code))
+            {
+                problems.add(catalogue::config_warning(warning));
+            }
         }
 
         problems

@@ -1,6 +1,8 @@
 //! Detects host settings that bypass the gate or conflict with it.
 
-use hamesh_config::{BlockedServer, Config, InstanceConfig, find_blocked_servers};
+use crate::assessment::assess;
+use hamesh_config::finding::{Assessor, Finding};
+use hamesh_config::{Config, InstanceConfig};
 use hamesh_gate::{TABLE_NAME, find_service_addresses, is_mesh_untracked, unfenced_flowtables};
 use hamesh_kernel::address::Addresses;
 use hamesh_kernel::timer::Timer;
@@ -65,8 +67,8 @@ pub enum HostFinding {
          Service while another node holds it"
     )]
     KubernetesService { vip: IpAddr },
-    #[error("{0}")]
-    BlockedServer(BlockedServer),
+    #[error("{}", .0.message)]
+    Configuration(Finding),
     #[error("keepalived runs beside hamesh, so a VIP can have two owners")]
     KeepalivedRunning,
     #[error("cannot check this host for settings that bypass fencing: {cause}")]
@@ -110,7 +112,12 @@ impl HostFinding {
                  serve an ingress on a VIP"
                     .to_owned()
             }
-            Self::BlockedServer(server) => server.advice(),
+            Self::Configuration(finding) => {
+                let advice = finding.advice.as_deref();
+                advice
+                    .unwrap_or("Correct the file, and run `hamesh reload`")
+                    .to_owned()
+            }
             Self::KeepalivedRunning => {
                 "Stop that process, and run `hamesh migrate` so that keepalived.service controls \
                  hamesh instead"
@@ -134,7 +141,8 @@ async fn run(config: watch::Receiver<Arc<Config>>, output: watch::Sender<BTreeSe
     while !output.is_closed() {
         let start = Instant::now();
         let current = config.borrow().clone();
-        let mut findings = BTreeSet::new();
+        let assessed = assess(&current, Assessor::Status).into_iter();
+        let mut findings = assessed.map(HostFinding::Configuration).collect();
         if let Err(error) = check(&current, &mut findings).await {
             findings.insert(HostFinding::CheckFailed {
                 cause: error.to_string(),
@@ -148,7 +156,7 @@ async fn run(config: watch::Receiver<Arc<Config>>, output: watch::Sender<BTreeSe
 
         let previous = output.send_replace(findings.clone());
         for finding in findings.difference(&previous) {
-            tracing::warn!(%finding, advice = %finding.advice(), "host setting affects fencing");
+            tracing::warn!(%finding, advice = %finding.advice(), "a setting needs attention");
         }
 
         let pause = (start.elapsed() * IDLE_RATIO).clamp(MIN_INTERVAL, MAX_INTERVAL);
@@ -199,9 +207,6 @@ pub async fn check(
     config: &Config,
     findings: &mut BTreeSet<HostFinding>,
 ) -> Result<(), Box<dyn Error + Send + Sync>> {
-    let blocked_servers = find_blocked_servers(config).into_iter();
-    findings.extend(blocked_servers.map(HostFinding::BlockedServer));
-
     let (links, addresses) = link::connect()?;
 
     let is_saved = |file: &&str| {

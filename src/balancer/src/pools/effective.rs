@@ -13,6 +13,11 @@ use std::sync::Arc;
 /// The pools by service name.
 type Pools = BTreeMap<String, Arc<Pool>>;
 
+/// Returns `config` with the servers that `pools` add and remove, without verifying their approvals.
+pub fn preview_pools(config: &Arc<Config>, pools: &BTreeMap<String, Arc<Pool>>) -> Arc<Config> {
+    apply_pools(config, pools, &[])
+}
+
 /// Returns `config` with the servers that `pools` add and remove. Draining servers are included.
 ///
 /// A listed server must have the approval of one of `keys`. Only a node without the CA key, such as

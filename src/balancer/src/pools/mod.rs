@@ -17,4 +17,4 @@ mod effective;
 pub use answers::{AnswerHistory, CheckedAnswer, ServerFilter};
 pub use approval::ApprovalKey;
 pub use drains::DrainTimers;
-pub use effective::EffectiveConfig;
+pub use effective::{EffectiveConfig, preview_pools};

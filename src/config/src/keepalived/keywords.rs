@@ -364,7 +364,7 @@ mod tests {
         let file = dir.path().join("k.conf");
         std::fs::write(&file, format!("! a keepalived.conf\n{text}")).unwrap();
         match check(&file, None) {
-            Ok(report) => report.warnings,
+            Ok(report) => report.config.warnings,
             Err(errors) => errors.iter().cloned().collect(),
         }
     }

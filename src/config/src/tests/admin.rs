@@ -124,7 +124,7 @@ fn diagnostic_reveals_no_password() {
         );
         let (result, _) = in_temp_dir(&[("k.conf", &text)], |dir| check(&dir.join("k.conf"), None));
         let found = match result {
-            Ok(report) => report.warnings,
+            Ok(report) => report.config.warnings,
             Err(errors) => errors.iter().cloned().collect(),
         };
         assert!(

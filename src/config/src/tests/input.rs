@@ -20,7 +20,7 @@ fn refusal(name: &str, contents: impl AsRef<[u8]>) -> String {
     match check_file(name, contents) {
         Err(errors) => errors.summary(),
         Ok(report) => {
-            let faults = report.warnings.iter().filter(|it| it.is_fault());
+            let faults = report.config.warnings.iter().filter(|it| it.is_fault());
             faults.map(Diagnostic::summary).collect()
         }
     }
@@ -45,7 +45,7 @@ fn files_of_windows_editors_are_read_like_clean_ones() {
 
         for bytes in [text.into_bytes(), utf_16] {
             let report = check_file(name, bytes).unwrap();
-            assert_eq!(report.warnings, []);
+            assert_eq!(report.config.warnings, []);
             assert!(report.vrrp_gap.is_some(), "{name} has no instance");
         }
     }
@@ -77,10 +77,10 @@ fn undecodable_bytes_are_refused_in_passwords_commands_and_paths() {
 fn undecodable_bytes_are_harmless_elsewhere() {
     let text = format!("# B~ro\nglobal_defs {{\nrouter_id B~ro\n}}\n{KEEPALIVED}");
     let report = check_file("keepalived.conf", latin_1(&text)).unwrap();
-    assert_eq!(report.warnings, []);
+    assert_eq!(report.config.warnings, []);
 
     let report = check_file("cluster.toml", latin_1(&format!("# B~ro\n{CLUSTER}")));
-    assert_eq!(report.unwrap().warnings, []);
+    assert_eq!(report.unwrap().config.warnings, []);
 }
 
 #[test]
@@ -122,7 +122,7 @@ fn equal_warnings_are_listed_once_and_others_are_counted() {
     let with_lines = |line: fn(u32) -> String| {
         let lines: String = (0..300).map(line).collect();
         let text = format!("global_defs {{\n{lines}}}\n{KEEPALIVED}");
-        check_file("keepalived.conf", text).unwrap().warnings
+        check_file("keepalived.conf", text).unwrap().config.warnings
     };
 
     let equal = with_lines(|_| "colour blue\n".to_owned());
@@ -146,7 +146,11 @@ fn input_past_a_limit_is_refused_with_the_number() {
             "1000 substitutions",
         ),
         ("a.conf", braces, "10000 paths"),
-        ("a.toml", "#".repeat(17 << 20), "16 MiB"),
+        (
+            "a.toml",
+            "[a]\n".to_owned() + &"#".repeat(17 << 20),
+            "16 MiB",
+        ),
     ] {
         assert_contains(&refusal(name, text), number);
     }
@@ -198,7 +202,12 @@ fn invisible_character_in_a_value_or_a_node_name_is_a_warning() {
 
     for (name, text) in files {
         let report = check_file(name, text).unwrap();
-        let warnings: String = report.warnings.iter().map(Diagnostic::summary).collect();
+        let warnings: String = report
+            .config
+            .warnings
+            .iter()
+            .map(Diagnostic::summary)
+            .collect();
         assert_contains(&warnings, "contains a");
     }
 }

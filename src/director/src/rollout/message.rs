@@ -35,7 +35,7 @@ pub struct NodeCheck {
     pub failing_services: BTreeMap<String, ServiceFailure>,
     /// The services whose servers are changed both by the new text and by an operator at run time.
     pub overridden_services: Vec<String>,
-    /// Describes each harm that the text would do to other traffic of this host.
+    /// Describes each finding on this host that needs `--force`.
     pub host_risks: Vec<String>,
     /// The sync groups that the new text adds.
     pub added_sync_groups: Vec<GroupName>,
@@ -43,11 +43,12 @@ pub struct NodeCheck {
     pub takeover_time: Duration,
     /// The longest time in which a tracker detects a failure.
     pub detection_time: Duration,
-    /// Describes each external router to which the director would have to leave a VIP, because
-    /// their VRRP settings differ.
-    pub incompatible_routers: BTreeSet<String>,
-    /// Describes each fault that the text would introduce into a service.
-    pub service_risks: BTreeSet<String>,
+    /// Describes each finding that only warns.
+    #[serde(rename = "incompatible_routers")]
+    pub warnings: BTreeSet<String>,
+    /// Describes each finding that needs `--force`, and does not depend on the host.
+    #[serde(rename = "service_risks")]
+    pub file_risks: BTreeSet<String>,
 }
 
 /// A service of a new text that would have no healthy server.

@@ -15,7 +15,7 @@ use hamesh_balancer::health::{
 };
 use hamesh_balancer::lvs::Lvs;
 use hamesh_balancer::pools::EffectiveConfig;
-use hamesh_config::{Config, VipMode};
+use hamesh_config::{Config, ServiceConfig, VipMode};
 use hamesh_fencing::placement::Director;
 use hamesh_gossip::observation::{TargetId, WeightAdjustment};
 use hamesh_gossip::{Gossip, NodeFacts, live_facts};
@@ -178,6 +178,22 @@ impl HealthChecker {
     /// See [`HealthMonitor::needed_servers`].
     pub fn needed_servers(&self, name: &str) -> BTreeSet<SocketAddr> {
         lock(&self.monitor).needed_servers(name)
+    }
+
+    /// See [`HealthMonitor::down_servers`].
+    pub fn down_servers(&self, name: &str) -> BTreeSet<SocketAddr> {
+        lock(&self.monitor).down_servers(name)
+    }
+
+    /// Whether IPVS has an active connection of `service` on this director.
+    pub fn has_connections(&self, service: &ServiceConfig) -> bool {
+        let stats = self.lvs.status().stats;
+        let mut tables = service.listen.iter().filter_map(|key| stats.get(key));
+        tables.any(|table| {
+            let servers = service.servers.iter();
+            let mut counters = servers.filter_map(|it| table.server(it.address.into()));
+            counters.any(|it| it.connections.active > 0)
+        })
     }
 
     /// See [`HealthMonitor::server_use`].

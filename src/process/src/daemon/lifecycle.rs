@@ -366,7 +366,7 @@ impl Daemon {
         };
 
         let static_network = is_director.then(|| StaticNetwork::start(&initial.statics));
-        let reloader = wiring.create_reloader(config_sender, bfd, static_network);
+        let reloader = wiring.create_reloader(config_sender, bfd, &checks, static_network);
 
         let (rollout_sender, rollout_status) = watch::channel(LocalStatus::default());
         let collector = wiring.create_collector(&checks, &reloader, rollout_status);
@@ -852,6 +852,7 @@ impl Wiring<'_> {
         &self,
         config: watch::Sender<Arc<Config>>,
         bfd: Bfd,
+        checks: &Checks,
         static_network: Option<StaticNetwork>,
     ) -> Arc<Reloader> {
         Arc::new(Reloader {
@@ -862,6 +863,7 @@ impl Wiring<'_> {
             failover: self.failover.clone(),
             lvs: self.lvs.clone(),
             bfd,
+            health: checks.health.clone(),
             history: self.history.clone(),
             exclusive: Mutex::new(()),
             static_network: Mutex::new(static_network),

@@ -8,22 +8,25 @@ use super::candidate::{Candidate, LoadError};
 use super::ports;
 use futures_util::future::BoxFuture;
 use hamesh_admin::api::command_handler::{ReloadOutcome, ReloadRequest};
-use hamesh_admin::rollout::{Checked, NewFault, Reload, ServedChanges, new_scripts};
-use hamesh_admin::status::catalogue::summarize_warning;
+use hamesh_admin::assessment::{
+    Director, ServedChanges, assess_change, find_misreadings, new_scripts,
+};
+use hamesh_admin::rollout::{Checked, Reload};
 use hamesh_balancer::lvs::{Lvs, LvsError, find_taken_service};
-use hamesh_config::diff::{self, DisruptiveChange};
-use hamesh_config::{Config, Diagnostic};
+use hamesh_config::Config;
+use hamesh_config::diff::{self, Changes, DisruptiveChange};
+use hamesh_config::finding::{Assessor, Code, Finding};
 use hamesh_mesh::transport::HandlerError;
+use hamesh_node::balancing::HealthChecker;
 use hamesh_node::checks::bfd::{Bfd, BfdError};
 use hamesh_node::cluster::handle::ClusterHandle;
 use hamesh_node::cluster::history::{EventKind, History, NewEvent, Severity};
 use hamesh_node::cluster::settings::publish_config;
 use hamesh_node::failover::{self, Failover, FailoverError, StaticNetwork};
-use hamesh_node::host::privsep::{PrivilegedTests, ReloadStep};
+use hamesh_node::host::privsep::ReloadStep;
 use hamesh_state::command::{GroupName, Role};
 use std::collections::BTreeSet;
 use std::io;
-use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::sync::{Mutex, mpsc, watch};
 use tokio::task::{JoinError, spawn_blocking};
@@ -34,32 +37,14 @@ enum ReloadError {
     Load(#[from] LoadError),
     #[error(transparent)]
     Disruptive(#[from] DisruptiveChange),
-    #[error("the new configuration has no VIP group; to give up all VIPs, drain or stop this node")]
-    NoGroups,
-    #[error(
-        "the new configuration has no VIP group and no service; to remove all services, stop \
-         this node"
-    )]
-    NoServices,
-    #[error(
-        "{0} is empty or missing and may be truncated; put a comment line in it if this is \
-         intended"
-    )]
-    EmptiedFile(PathBuf),
-    #[error(
-        "the file may be truncated; correct this problem and reload again:\n{}",
-        summarize_warning(.0)
-    )]
-    Truncated(Box<Diagnostic>),
-    #[error("{}", summarize_warning(.0))]
-    Misread(Box<Diagnostic>),
     #[error(
         "the sync group of vip.{0} cannot change while this node holds it; restart hamesh to \
          apply the change"
     )]
     HeldSyncGroup(GroupName),
-    #[error(transparent)]
-    Fault(#[from] NewFault),
+    /// The verdict on a finding.
+    #[error("{0}")]
+    Refused(String),
     #[error(transparent)]
     Supervisor(#[from] io::Error),
     #[error(transparent)]
@@ -95,6 +80,8 @@ pub struct Reloader {
     pub failover: Failover,
     pub lvs: Lvs,
     pub bfd: Bfd,
+    /// `None` on a witness.
+    pub health: Option<HealthChecker>,
     pub history: History,
     /// Held for the whole of a reload, so that an operator's reload and a rollout never overlap.
     pub exclusive: Mutex<()>,
@@ -123,11 +110,11 @@ impl Reloader {
             Ok(ReloadOutcome::NeedsRestart(settings)) => {
                 tracing::info!(settings, "the reload needs a restart in place");
             }
-            Ok(ReloadOutcome::Applied(changes)) => {
-                tracing::info!(changes, "configuration reloaded");
+            Ok(ReloadOutcome::Applied { changes, .. }) => {
+                tracing::info!(changes = changes.to_string(), "configuration reloaded");
 
                 // Each start of keepalived.service reloads. Only the command is then recorded.
-                if changes != diff::NO_CHANGES {
+                if !changes.is_empty() {
                     let message = format!("reloaded its configuration: {changes}");
                     self.record("config_reloaded", Severity::Info, message);
                 }
@@ -157,28 +144,38 @@ impl Reloader {
         ));
     }
 
-    /// Puts the files on disk into effect, unless they need a restart in place. `force` accepts a
-    /// FAULT of a served group.
+    /// Puts the files on disk into effect, unless they need a restart in place. `force` accepts
+    /// the risks.
     async fn reload(&self, force: bool) -> Result<ReloadOutcome, ReloadError> {
         let _exclusive = self.exclusive.lock().await;
 
         let mut transition = self.load(None).await?;
         transition.check_complete()?;
-        if !force {
-            self.check_no_new_fault(&mut transition).await?;
-        }
+        let restarted = match self.validate(&transition).await {
+            Ok(()) => None,
+            Err(ReloadError::Disruptive(DisruptiveChange::Restart(settings))) => Some(settings),
+            Err(error) => return Err(error),
+        };
 
-        match self.validate(&transition).await {
-            Ok(()) => Ok(ReloadOutcome::Applied(self.activate(transition).await?)),
-            Err(ReloadError::Disruptive(DisruptiveChange::Restart(settings))) => {
-                Ok(ReloadOutcome::NeedsRestart(settings.join(", ")))
-            }
-            Err(error) => Err(error),
-        }
+        let assessor = if transition.candidate.config.uses_keepalived_conf {
+            Assessor::KeepalivedReload
+        } else {
+            Assessor::Reload
+        };
+        let findings = self.assess(&mut transition, assessor, force).await?;
+        let warnings = enforce(assessor, findings, force)?;
+
+        Ok(match restarted {
+            Some(settings) => ReloadOutcome::NeedsRestart(settings.join(", ")),
+            None => ReloadOutcome::Applied {
+                changes: self.activate(transition).await?,
+                warnings,
+            },
+        })
     }
 
     /// Puts the candidate into effect in both processes, and returns a summary of the changes.
-    async fn activate(&self, transition: Transition) -> Result<String, ReloadError> {
+    async fn activate(&self, transition: Transition) -> Result<Changes, ReloadError> {
         let Transition { old, mut candidate } = transition;
         let new = candidate.config.clone();
 
@@ -261,23 +258,53 @@ impl Reloader {
         Ok(())
     }
 
-    /// Fails if `transition` would put a group that this node serves into FAULT.
-    async fn check_no_new_fault(&self, transition: &mut Transition) -> Result<(), ReloadError> {
-        let Transition { old, candidate } = transition;
+    /// Runs the tests of an operator's reload. `force` omits those that need the network or run a
+    /// script, which could only delay it.
+    async fn assess(
+        &self,
+        Transition { old, candidate }: &mut Transition,
+        assessor: Assessor,
+        force: bool,
+    ) -> Result<Vec<Finding>, ReloadError> {
         let new = candidate.config.clone();
-        let changes = ServedChanges::between(old, &new, &self.held_instances(old).await);
+        let configs = [old.clone(), new.clone()];
+        let mut findings =
+            spawn_blocking(move || assess_change(&configs[0], &configs[1], assessor)).await?;
+        if force || new.node.role != Role::Director {
+            return Ok(findings);
+        }
 
-        let scripts = changes.scripts();
-        let tests = if scripts.is_empty() {
-            PrivilegedTests::default()
-        } else {
-            candidate.run_preflight(scripts).await?
+        let held = self.held_instances(old).await;
+        let changes = ServedChanges::between(old, &new, &held);
+        let test_host = async {
+            let mut tests = candidate.run_preflight(changes.scripts()).await?;
+            let fault = changes.find_fault(&tests).await;
+            tests.findings.extend(fault);
+            io::Result::Ok(tests.findings)
         };
 
-        match changes.find_fault(&tests.scripts).await {
-            Some(fault) => Err(fault.into()),
-            None => Ok(()),
-        }
+        let director = Director {
+            config: old,
+            served: held
+                .iter()
+                .map(|it| (it.as_str(), &old.instances[it]))
+                .collect(),
+            state: &self.cluster.state(),
+            failover: &self.failover,
+            health: self.health.as_ref(),
+        };
+        let test_traffic = async {
+            if assessor.tests(Code::NoHealthyServer) {
+                director.predict_outages(&new).await
+            } else {
+                Vec::new()
+            }
+        };
+
+        let (on_host, outages) = tokio::join!(test_host, test_traffic);
+        findings.extend(on_host?);
+        findings.extend(outages);
+        Ok(findings)
     }
 
     /// Fails if a file other than `cluster.toml` appears to be partly written.
@@ -375,7 +402,7 @@ impl Reload for Reloader {
 
             let changes = self.activate(transition).await?;
             self.rejected.send_replace(false);
-            Ok(changes)
+            Ok(changes.to_string())
         })
     }
 }
@@ -396,25 +423,21 @@ impl Transition {
 
     /// Rejects a candidate that appears to come from partly written or misread files.
     fn check_complete(&self) -> Result<(), ReloadError> {
-        let old = &self.old;
-        let new = &self.candidate.config;
+        let findings = find_misreadings(&self.old, &self.candidate.config);
+        let force = true;
+        enforce(Assessor::Apply, findings, force).map(drop)
+    }
+}
 
-        if let Some(path) = diff::emptied_file(old, new) {
-            return Err(ReloadError::EmptiedFile(path.to_owned()));
-        }
-        if let Some(warning) = diff::truncation(old, new) {
-            return Err(ReloadError::Truncated(Box::new(warning.clone())));
-        }
-        if let Some(fault) = diff::new_fault(old, new) {
-            return Err(ReloadError::Misread(Box::new(fault.clone())));
-        }
-        if new.instances.is_empty() && !old.instances.is_empty() {
-            return Err(ReloadError::NoGroups);
-        }
-        if new.instances.is_empty() && new.services.is_empty() && !old.services.is_empty() {
-            return Err(ReloadError::NoServices);
-        }
-
-        Ok(())
+/// Fails if `assessor` refuses one of `findings`. Otherwise returns those that warn.
+fn enforce(
+    assessor: Assessor,
+    findings: Vec<Finding>,
+    force: bool,
+) -> Result<Vec<Finding>, ReloadError> {
+    let decision = assessor.decide(findings, force);
+    match decision.refusal("hamesh reload --force") {
+        Some(reason) => Err(ReloadError::Refused(reason)),
+        None => Ok(decision.warnings),
     }
 }

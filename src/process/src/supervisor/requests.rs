@@ -7,7 +7,7 @@ use super::revisions::{self, Revision};
 use super::state::{LoadedConfig, State};
 use super::{files, resource_requests, systemd, upgrade};
 use futures_util::future::join_all;
-use hamesh_admin::rollout::{Outcome, PREFLIGHT_TIMEOUT};
+use hamesh_admin::assessment::{Outcome, PREFLIGHT_TIMEOUT, find_new_unrunnable};
 use hamesh_balancer::ServiceChange;
 use hamesh_config::{Config, ConfigSnapshot, trusted_path};
 use hamesh_kernel::process::{Completion, Job, Output};
@@ -548,23 +548,21 @@ async fn run_preflight(
         return PrivilegedTests::default();
     }
 
-    let resources = spawn_blocking({
+    let programs = spawn_blocking({
         let new = new.clone();
-        move || find_resource_faults(&running, &new)
+        move || PrivilegedTests {
+            scripts: BTreeMap::new(),
+            resource_faults: find_resource_faults(&running, &new),
+            findings: find_new_unrunnable(&running, &new),
+        }
     });
-    let (scripts, resources) = tokio::join!(
+    let (scripts, programs) = tokio::join!(
         run_track_scripts(&new, scripts),
-        timeout(PREFLIGHT_TIMEOUT, resources)
+        timeout(PREFLIGHT_TIMEOUT, programs)
     );
 
-    let resource_faults = match resources {
-        Ok(Ok(faults)) => faults,
-        Ok(Err(_)) | Err(_) => BTreeMap::new(),
-    };
-    PrivilegedTests {
-        scripts,
-        resource_faults,
-    }
+    let tests = programs.ok().and_then(Result::ok).unwrap_or_default();
+    PrivilegedTests { scripts, ..tests }
 }
 
 /// Describes the resources that `new` adds on this node and that are not installed, by instance.

@@ -71,6 +71,11 @@ pub enum AdminError {
     )]
     LastServerRestored { service: String, server: SocketAddr },
     #[error(
+        "{0} would be left without a usable server, so its clients would be refused. To do it \
+         anyway, use --force"
+    )]
+    NoUsableServer(String),
+    #[error(
         "no quorum has confirmed the change: {0}. It may still take effect, and is safe to repeat"
     )]
     PoolChangeUnconfirmed(ProposalError),
@@ -180,6 +185,7 @@ impl AdminError {
             | Self::ServerRemoved(_)
             | Self::LastServer { .. }
             | Self::LastServerAdded { .. }
+            | Self::NoUsableServer(_)
             | Self::LastServerRestored { .. }
             | Self::Recovery(_)
             | Self::TieBreaker(_)

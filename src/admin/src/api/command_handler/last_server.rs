@@ -5,20 +5,15 @@
 //! racing change that precedes it. The later of two commands thus always sees both.
 
 use super::{AdminError, CommandHandler};
+use crate::assessment::last_server::Alternatives;
 use crate::status::forwarders;
-use hamesh_balancer::health::stops_connections;
-use hamesh_config::{Config, ServiceConfig, TrackTarget};
+use hamesh_balancer::pools::preview_pools;
 use hamesh_node::cluster::rpc::GetServer;
+use hamesh_state::pool::PoolChange;
 use hamesh_state::state::State;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-
-/// The servers that can take the clients of a usable server.
-pub(super) struct Alternatives {
-    service: String,
-    server: SocketAddr,
-    others: BTreeSet<SocketAddr>,
-}
+use std::sync::Arc;
 
 impl CommandHandler {
     /// Fails if `server` is the last usable one of the service `name`. Returns `None` if the service
@@ -44,14 +39,38 @@ impl CommandHandler {
         &self,
         alternatives: &Alternatives,
     ) -> Result<(), AdminError> {
-        if self.can_serve(alternatives) {
+        match alternatives.leaving {
+            Some(server) if !self.can_serve(alternatives) => Err(AdminError::LastServerRestored {
+                service: alternatives.service.clone(),
+                server,
+            }),
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    /// Fails if `change` would leave the service `name` without a usable server.
+    pub(super) fn require_usable_pool(
+        &self,
+        name: &str,
+        change: &PoolChange,
+    ) -> Result<(), AdminError> {
+        let state = self.cluster.state();
+        let mut changed = State::clone(&state);
+        let pool = changed.pools.entry(name.to_owned()).or_default();
+        // The proposal reports a pool that is full.
+        if Arc::make_mut(pool).apply(change, 0).is_err() {
             return Ok(());
         }
 
-        Err(AdminError::LastServerRestored {
-            service: alternatives.service.clone(),
-            server: alternatives.server,
-        })
+        let config = self.config.borrow().clone();
+        let [old, new] = [&*state, &changed].map(|it| preview_pools(&config, &it.pools));
+        let health = self.collector.health.as_ref();
+        let down = health.map(|it| it.down_servers(name)).unwrap_or_default();
+
+        if Alternatives::are_lost(name, down, (&old, &state), (&new, &changed)) {
+            return Err(AdminError::NoUsableServer(name.to_owned()));
+        }
+        Ok(())
     }
 
     /// Queries the directors that forward the service, because a standby may not reach its servers.
@@ -76,60 +95,26 @@ impl CommandHandler {
             return None;
         }
 
-        let others = decisions.into_iter().flat_map(|it| it.alternatives);
+        let usable: BTreeSet<_> = decisions
+            .into_iter()
+            .flat_map(|it| it.alternatives)
+            .collect();
+        let effective = self.collector.effective_config(&self.cluster.state());
+        let servers = effective
+            .services
+            .get(name)?
+            .servers
+            .iter()
+            .map(|it| it.address);
         Some(Alternatives {
             service: request.service,
-            server,
-            others: others.collect(),
+            leaving: Some(server),
+            unusable: servers.filter(|it| !usable.contains(it)).collect(),
         })
     }
 
     fn can_serve(&self, alternatives: &Alternatives) -> bool {
         let state = self.cluster.state();
-        alternatives.can_serve(&self.collector.effective_config(&state), &state)
-    }
-}
-
-impl Alternatives {
-    /// Whether the service works without the server. `config` must have the pools of `state`.
-    fn can_serve(&self, config: &Config, state: &State) -> bool {
-        let Some(service) = config.services.get(&self.service) else {
-            return true;
-        };
-
-        let enabled = self.list_other_enabled_servers(service, state);
-        // `min_up` prefers failed servers to the sorry server.
-        let uses_sorry_server =
-            service.sorry_server.is_some() && (service.min_up == 0 || enabled.is_empty());
-
-        !enabled.is_disjoint(&self.others) || uses_sorry_server || self.is_tracked(config)
-    }
-
-    fn list_other_enabled_servers(
-        &self,
-        service: &ServiceConfig,
-        state: &State,
-    ) -> BTreeSet<SocketAddr> {
-        let mut enabled = BTreeSet::new();
-        for server in &service.servers {
-            let key = (self.service.clone(), server.address);
-            let setting = state.server_overrides.get(&key).copied();
-            if !server.is_removed() && !setting.is_some_and(stops_connections) {
-                enabled.insert(server.address);
-            }
-        }
-
-        enabled.remove(&self.server);
-        enabled
-    }
-
-    /// Whether a group withdraws its route when the service fails, so that another site takes over.
-    fn is_tracked(&self, config: &Config) -> bool {
-        let target = TrackTarget::Service(self.service.clone());
-        let mut tracks = config
-            .instances
-            .values()
-            .flat_map(|instance| &instance.track);
-        tracks.any(|track| track.target == target)
+        alternatives.can_serve((&self.collector.effective_config(&state), &state))
     }
 }

@@ -26,8 +26,12 @@ impl CommandHandler {
             .map_err(AdminError::ReloadRejected)?;
 
         match outcome {
-            ReloadOutcome::Applied(changes) => {
-                Ok(CommandResponse::completed(format!("reloaded: {changes}")))
+            ReloadOutcome::Applied { changes, warnings } => {
+                let mut output = format!("reloaded: {changes}");
+                for warning in warnings {
+                    output += &format!("\nwarning: {warning}");
+                }
+                Ok(CommandResponse::completed(output))
             }
             ReloadOutcome::NeedsRestart(settings) => {
                 self.restart(RestartPurpose::Reload).await?;

@@ -224,6 +224,7 @@ impl CommandHandler {
         &self,
         name: &str,
         servers: &[PoolServer],
+        force: bool,
     ) -> Result<String, AdminError> {
         let config = self.config.borrow().clone();
         let service = find_service(&config, name)?;
@@ -252,16 +253,26 @@ impl CommandHandler {
             servers: list,
             configured: configured.collect(),
         };
+        if !force {
+            self.require_usable_pool(name, &change)?;
+        }
         self.change_pool(name, change).await?;
         Ok(format!("servers of {name}: {}", servers.len()))
     }
 
-    pub(super) async fn reset_servers(&self, name: &str) -> Result<String, AdminError> {
+    pub(super) async fn reset_servers(
+        &self,
+        name: &str,
+        force: bool,
+    ) -> Result<String, AdminError> {
         // The pool of a service outlasts its removal from the configuration.
         if !self.cluster.state().pools.contains_key(name) {
             find_service(&self.config.borrow(), name)?;
         }
 
+        if !force {
+            self.require_usable_pool(name, &PoolChange::Reset)?;
+        }
         self.change_pool(name, PoolChange::Reset).await?;
 
         let output = format!("{name} has its configured servers again");

@@ -149,7 +149,7 @@ fn describe(
         AdminCommand::OverrideServer { service, .. }
         | AdminCommand::AddServer { service, .. }
         | AdminCommand::RemoveServer { service, .. }
-        | AdminCommand::ResetServers { service }
+        | AdminCommand::ResetServers { service, .. }
         | AdminCommand::ReplaceServers { service, .. } => {
             let vip = config
                 .services

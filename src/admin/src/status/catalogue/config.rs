@@ -1,9 +1,9 @@
 //! Problems with the configuration files, their revisions, and upgrades.
 
 use super::occurrence::{Occurrence, Recording, Subject};
+use crate::assessment::summarize_warning;
+use hamesh_config::Diagnostic;
 use hamesh_config::diff::LEASE_ADVICE;
-use hamesh_config::{Diagnostic, is_command_line};
-use hamesh_model::private_text::PrivateText;
 use hamesh_model::text::list_first;
 use hamesh_node::cluster::lost_changes::LostChange;
 use hamesh_node::cluster::settings::SettingKind;
@@ -125,19 +125,6 @@ pub fn edit_ignored(path: &Path) -> Occurrence {
 
 pub fn config_warning(warning: &Diagnostic) -> Occurrence {
     Occurrence::info(ProblemCode::ConfigWarning, summarize_warning(warning))
-}
-
-/// Returns the summary of `warning`. A message that may quote the arguments of a script is marked
-/// as private.
-pub fn summarize_warning(warning: &Diagnostic) -> String {
-    let mut warning = warning.clone();
-    if let Some(range) = &warning.span.range
-        && is_command_line(&warning.span.file.text, range)
-    {
-        warning.message = PrivateText::new(warning.message).to_string();
-    }
-
-    warning.summary()
 }
 
 pub fn revision_pending(number: u64) -> Occurrence {

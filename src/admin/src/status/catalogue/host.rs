@@ -2,6 +2,7 @@
 
 use super::occurrence::{Occurrence, Subject};
 use crate::status::host_check::HostFinding;
+use hamesh_config::finding::Code;
 use hamesh_director::{ClaimError, DirectorProblem};
 use hamesh_node::problem::{ProblemCode, Severity};
 use hamesh_state::disk::DiskFault;
@@ -98,10 +99,12 @@ pub fn announcements_not_gated() -> Occurrence {
 pub fn host_finding(finding: &HostFinding) -> Occurrence {
     let blocks_traffic = matches!(
         finding,
-        HostFinding::KubernetesService { .. } | HostFinding::BlockedServer(_)
+        HostFinding::KubernetesService { .. } | HostFinding::Configuration(_)
     );
     let (severity, code) = if *finding == HostFinding::KeepalivedRunning {
         (Severity::Warning, ProblemCode::KeepalivedRunning)
+    } else if matches!(finding, HostFinding::Configuration(it) if it.code != Code::BlockedServer) {
+        (Severity::Warning, ProblemCode::ConfigWarning)
     } else if blocks_traffic {
         (Severity::Warning, ProblemCode::HostSetting)
     } else {

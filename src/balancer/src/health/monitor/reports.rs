@@ -15,7 +15,7 @@ use hamesh_gossip::observation::{Observation, ObservedWeight, TargetState};
 use hamesh_model::ipvs::TableStats;
 use hamesh_state::command::NodeId;
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 /// The most servers in [`ServerUse::alternatives`]. As many commands would have to race to use up
@@ -133,6 +133,17 @@ impl HealthMonitor {
             is_usable,
             alternatives: usable,
         })
+    }
+
+    /// Lists the servers of the service `name` that have failed their checks.
+    pub fn down_servers(&self, name: &str) -> BTreeSet<SocketAddr> {
+        let Some(service) = self.catalog.find_service(name) else {
+            return BTreeSet::new();
+        };
+
+        let policy = &self.policies[service.index];
+        let down = service.servers().filter(|it| policy.is_down(it.index));
+        down.map(|server| server.config.address).collect()
     }
 
     /// Lists the healthy servers of all tiers. Without any, lists those that are in use regardless.

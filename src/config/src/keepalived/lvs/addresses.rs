@@ -179,8 +179,10 @@ fn parse_range_line(
     let range = line.keyword();
     let Some(ips) = expand_range(range) else {
         let error = Diagnostic::error(line.span(), format!("invalid address range `{range}`"));
-        cx.report(error.help("use the form 10.0.0.3-10 or 10.0.0.8/29"));
-        return Err(RangeError::Invalid);
+        let error = error.help("use the form 10.0.0.3-10 or 10.0.0.8/29");
+        return cx
+            .read_address(|| cx.reject(error))
+            .ok_or(RangeError::Invalid);
     };
     if ips.len() > MAX_RANGE_SIZE {
         let message = format!("`{range}` has more than {MAX_RANGE_SIZE} addresses");
@@ -190,7 +192,9 @@ fn parse_range_line(
     }
 
     let port = match line.arguments.first() {
-        Some(word) => value::port(word, cx).ok_or(RangeError::Invalid)?,
+        Some(word) => cx
+            .read_address(|| value::port(word, cx))
+            .ok_or(RangeError::Invalid)?,
         None => 0,
     };
 

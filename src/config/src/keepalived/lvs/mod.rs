@@ -39,7 +39,7 @@ pub(super) fn parse(
     let mut services = Vec::new();
     for block in with_keyword(statements, "virtual_server") {
         let addresses = cx.recover(BLOCK_IGNORED, || {
-            ServiceAddresses::parse(block, &groups, cx)
+            cx.read_address(|| ServiceAddresses::parse(block, &groups, cx))
         });
         let Some(addresses) = addresses else {
             continue;

@@ -68,7 +68,9 @@ pub(super) fn parse(
     definitions: &Definitions<'_>,
     cx: &ParseContext,
 ) -> Option<Spanned<RealServerConfig>> {
-    let address = cx.recover(value::BLOCK_IGNORED, || value::endpoint(block, cx))?;
+    let address = cx.recover(value::BLOCK_IGNORED, || {
+        cx.read_address(|| value::endpoint(block, cx))
+    })?;
     let globals = definitions.globals;
     settings.server.mail = globals.notify.real_server_alert();
 

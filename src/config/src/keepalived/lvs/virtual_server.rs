@@ -235,7 +235,8 @@ impl ServiceOptions {
             "quorum_up" => config.quorum_up = globals.scripts.parse_notify(line, cx),
             "quorum_down" => config.quorum_down = globals.scripts.parse_notify(line, cx),
             "sorry_server" => {
-                self.sorry_server = value::endpoint(line, cx).or(self.sorry_server.take());
+                let address = cx.read_address(|| value::endpoint(line, cx));
+                self.sorry_server = address.or(self.sorry_server.take());
             }
             "sorry_server_lvs_method" => self.sorry_server_method = parse_forwarding(line, cx),
             "sorry_server_inhibit" => config.sorry_server_inhibit = true,

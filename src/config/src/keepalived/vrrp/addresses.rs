@@ -139,7 +139,8 @@ impl VirtualAddresses {
     ) {
         let is_advertised = list.keyword() == "virtual_ipaddress";
         for line in list.children() {
-            let Some((address, words)) = split_address(&line.words(), cx) else {
+            let Some((address, words)) = cx.read_address(|| split_address(&line.words(), cx))
+            else {
                 continue;
             };
             let ip = address.value.addr();

@@ -1,18 +1,16 @@
 //! Delivers mail notifications by SMTP, optionally with STARTTLS and authentication.
 
 use crate::host::privsep::{self, Mail, Request};
+use hamesh_config::read_mail_password;
 use hamesh_config::{MailConfig, MailLogin};
-use hamesh_model::text::decode_secret;
 use lettre::message::header::{ContentType, HeaderName, HeaderValue};
 use lettre::transport::smtp::authentication::Credentials;
 use lettre::transport::smtp::client::{Certificate, Tls, TlsParameters};
 use lettre::transport::smtp::extension::ClientId;
 use lettre::{Address, AsyncSmtpTransport, AsyncTransport, Message, Tokio1Executor};
-use std::io::{self, Read};
+use std::io;
 use std::path::PathBuf;
 use tokio::time::timeout;
-
-const MAX_PASSWORD_BYTES: u64 = 65_536;
 
 #[derive(Debug, thiserror::Error)]
 enum MailError {
@@ -91,18 +89,7 @@ fn build_transport(
 }
 
 fn read_credentials(login: &MailLogin) -> Result<Credentials, MailError> {
-    let read = || {
-        let mut bytes = Vec::new();
-        let file = privsep::open_file(&login.password_file)?;
-        file.take(MAX_PASSWORD_BYTES + 1).read_to_end(&mut bytes)?;
-        if bytes.len() as u64 > MAX_PASSWORD_BYTES {
-            return Err(io::Error::other(format!(
-                "it exceeds the limit of {MAX_PASSWORD_BYTES} bytes"
-            )));
-        }
-
-        decode_secret(&bytes).map_err(io::Error::other)
-    };
+    let read = || read_mail_password(privsep::open_file(&login.password_file)?);
     let password = read().map_err(|cause| MailError::PasswordFile {
         path: login.password_file.clone(),
         cause,

@@ -7,6 +7,7 @@
 
 use super::connection::{Reply, Updates};
 use super::port::Port;
+use hamesh_config::finding::Finding;
 use hamesh_config::{ConfigSnapshot, FileEdit, MailConfig};
 use hamesh_kernel::process::{Completion, FoundProcess, Job};
 use hamesh_model::InstanceName;
@@ -190,6 +191,8 @@ pub struct PrivilegedTests {
     pub scripts: BTreeMap<String, Result<(), String>>,
     /// Why a new resource could not start, by the name of its instance.
     pub resource_faults: BTreeMap<String, String>,
+    /// The findings about scripts that the new configuration introduces.
+    pub findings: Vec<Finding>,
 }
 
 /// The reply to [`Request::FindEditedFile`].

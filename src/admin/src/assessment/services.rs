@@ -1,51 +1,41 @@
-//! Finds the faults that a new configuration introduces into its services.
-//!
-//! A service that already runs with such a fault does not prevent other changes.
+//! Finds the services whose servers would not get their connections as intended.
 
-use hamesh_config::{Config, ServiceConfig, UnusableServer};
+use hamesh_config::finding::{Code, Finding};
+use hamesh_config::{Config, UnusableServer};
 use hamesh_model::ipvs::Protocol;
-use std::collections::{BTreeMap, BTreeSet};
 
-/// Describes each fault that a service has in `new`, and not in `old`.
-pub(super) fn find_service_risks(old: &Config, new: &Config) -> BTreeSet<String> {
-    let by_listen: BTreeMap<_, _> = old.services.values().map(|it| (&it.listen, it)).collect();
+pub(super) fn find_risks(config: &Config) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for (name, service) in &config.services {
+        // A service that is renamed keeps its address.
+        let Some(subject) = service.listen.first() else {
+            continue;
+        };
 
-    let mut risks = BTreeSet::new();
-    for (name, service) in &new.services {
-        let renamed = || by_listen.get(&service.listen).copied();
-        let running = old.services.get(name).or_else(renamed);
-
-        if service.omits_check && running.is_none_or(is_fully_checked) {
+        if service.omits_check {
             let method = match service.protocol {
                 Protocol::Tcp => "tcp",
                 Protocol::Udp => "udp",
                 Protocol::Sctp => "ping",
             };
-            risks.insert(format!(
-                "service.{name} has no `check`, so a dead server would keep its clients. Add \
-                 `check = {{ {method} = {{}} }}`, or `check = []` for none"
-            ));
+            let message =
+                format!("service.{name} has no `check`, so a dead server would keep its clients");
+            let advice = format!("Add `check = {{ {method} = {{}} }}`, or `check = []` for none");
+            findings.push(Finding::new(Code::UncheckedService, subject, message).advice(advice));
         }
 
-        if let Some(server) = service.find_unsynchronisable_server()
-            && running.is_none_or(|running| running.find_unsynchronisable_server().is_none())
-        {
+        if let Some(server) = service.find_unsynchronisable_server() {
             let cause = UnusableServer::SynchronisedFamily;
-            risks.insert(format!("service.{name} cannot use {server}: {cause}"));
+            let message = format!("service.{name} cannot use {server}: {cause}");
+            findings.push(Finding::new(Code::UnsynchronisableServer, subject, message));
         }
     }
-
-    risks
-}
-
-fn is_fully_checked(service: &ServiceConfig) -> bool {
-    let mut servers = service.server_settings();
-    !service.omits_check && servers.any(|server| !server.checks.is_empty())
+    findings
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use hamesh_config::finding::introduced;
     use hamesh_config::{ClusterConfig, NodeConfig};
 
     const CHECKED: &str = "check = { tcp = {} }";
@@ -66,7 +56,8 @@ mod tests {
                 .resolve(&node)
                 .unwrap()
         });
-        Vec::from_iter(find_service_risks(&old, &new)).join("\n")
+        let findings = introduced(&super::find_risks(&old), super::find_risks(&new));
+        findings.iter().map(ToString::to_string).collect()
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Predicts whether a new configuration would work on this director, before it is installed.
 //!
-//! The preflight has three independent parts, whose results `check` combines:
+//! The preflight has three independent parts:
 //!
 //! - [`test_trackers`] tests each tracked object that the configuration adds.
 //! - [`test_services`] checks the real servers of new and replaced services.

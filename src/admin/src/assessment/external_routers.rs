@@ -4,6 +4,7 @@
 //! module therefore receives one advertisement itself.
 
 use futures_util::future::join_all;
+use hamesh_config::finding::{Code, Finding};
 use hamesh_config::{Config, InstanceConfig, mismatch_advice};
 use hamesh_director::DirectorStatus;
 use hamesh_kernel::socket::{Encapsulation, VrrpSocket};
@@ -11,7 +12,6 @@ use hamesh_model::address::Interface;
 use hamesh_vrrp::advert::{self, IpHeader};
 use hamesh_vrrp::mismatch::Mismatch;
 use nix::net::if_::if_nametoindex;
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -30,7 +30,7 @@ pub async fn find_incompatible_routers(
     new: &Config,
     director: &DirectorStatus,
     in_use: impl Fn(IpAddr) -> bool,
-) -> BTreeSet<String> {
+) -> Vec<Finding> {
     let may_have_router = |name: &str, instance: &InstanceConfig| {
         let running = director.instances.get(name);
         running.is_some_and(|status| status.vrrp.state.followed_master().is_some())
@@ -48,11 +48,12 @@ pub async fn find_incompatible_routers(
         .take(MAX_INSTANCES)
         .map(async |(name, instance)| {
             let (router, mismatch) = timeout(LISTEN_TIMEOUT, listen(instance)).await.ok()??;
-            Some(format!(
+            let message = format!(
                 "vip.{name} would stay BACKUP, because the external router {router} has other \
                  VRRP settings. To agree with it, {}",
                 mismatch_advice(mismatch)
-            ))
+            );
+            Some(Finding::new(Code::IncompatibleRouter, name, message))
         });
 
     join_all(searches).await.into_iter().flatten().collect()

@@ -3,6 +3,7 @@
 //! keepalived runs such a script unless its file has `enable_script_security`, and so does hamesh.
 //! Only a migration refuses it, because at a start that would take the VIPs of all hosts down.
 
+use hamesh_config::finding::{Code, Finding};
 use hamesh_config::program::{find_program, find_user};
 use hamesh_config::{Config, ScriptCommand, trusted_path};
 use hamesh_model::text::quote_path;
@@ -19,30 +20,29 @@ const WRAPPERS: [&str; 9] = [
     "timeout", "env", "nice", "ionice", "chrt", "taskset", "flock", "nohup", "setsid",
 ];
 
-/// Returns a reason to refuse the migration for each script of root that another user can change.
-pub fn find_blockers(config: &Config) -> Vec<String> {
+/// Finds each file that root runs, and that another user can change.
+pub(super) fn find_insecure(config: &Config) -> Vec<Finding> {
     // Thousands of real servers can share one script.
     let scripts = config.all_scripts();
     let commands: BTreeSet<_> = scripts.iter().map(|script| script.command).collect();
     let files: BTreeSet<_> = commands.into_iter().flat_map(files_run_as_root).collect();
 
-    let mut reasons = Vec::new();
+    let mut findings = Vec::new();
     for file in files {
         let parts = Vec::from_iter(trusted_path::find_untrusted_parts(&file));
         if !parts.is_empty() {
-            reasons.push(format!(
-                "root runs {}, but another user can change it. Move it, set its `user`, add \
-                 --force, or run:\n    {}",
-                file.display(),
-                restrict_to_root(&parts)
-            ));
+            let name = file.display();
+            let message = format!("root runs {name}, but another user can change it");
+            let finding = Finding::new(Code::InsecureScript, name, message)
+                .advice("Move it, set its `user`, or let only root change it");
+            findings.push(finding.command(restrict_to_root(&parts)));
         }
     }
-    reasons
+    findings
 }
 
 /// The shell command after which only root can change `paths`.
-pub fn restrict_to_root(paths: &[PathBuf]) -> String {
+pub(super) fn restrict_to_root(paths: &[PathBuf]) -> String {
     let words: Vec<_> = paths.iter().map(quote_path).collect();
     // Without this option, chown changes the target of a link.
     let option = if paths.iter().any(|path| path.is_symlink()) {
@@ -61,7 +61,12 @@ fn files_run_as_root(command: &ScriptCommand) -> Vec<PathBuf> {
         return Vec::new();
     }
 
-    find_executed_files(&command.argv)
+    // With that protection, hamesh refuses to start the program itself, which is the last file.
+    let mut files = find_executed_files(&command.argv);
+    if command.rules.protects_root() {
+        files.pop();
+    }
+    files
 }
 
 fn find_executed_files(argv: &[String]) -> Vec<PathBuf> {
@@ -125,7 +130,7 @@ mod tests {
             fs::write(path("k.conf"), conf).unwrap();
             let node =
                 "[node]\nname = 'a'\nlisten = '192.0.2.1:7112'\nkeepalived_config = 'k.conf'";
-            find_blockers(
+            find_insecure(
                 &Loader::new(&path("hamesh.toml"))
                     .draft(node)
                     .load()
@@ -133,16 +138,16 @@ mod tests {
             )
         };
 
-        assert_eq!(blockers(r#""SCRIPT" nobody"#), [""; 0]);
-        assert_eq!(blockers(r#""/bin/echo SCRIPT" root"#), [""; 0]);
+        assert_eq!(blockers(r#""SCRIPT" nobody"#), []);
+        assert_eq!(blockers(r#""/bin/echo SCRIPT" root"#), []);
         let reasons = blockers(r#""SCRIPT" root"#);
         assert_eq!(blockers(r#""/bin/sh -e SCRIPT" root"#), reasons);
         assert_eq!(blockers(r#""/bin/timeout 5 sh SCRIPT" root"#), reasons);
 
-        let command = reasons[0].lines().last().unwrap();
+        let command = reasons[0].command.as_ref().unwrap();
         let status = Command::new("sh").args(["-c", command]).status().unwrap();
         assert!(status.success(), "{command}");
-        assert_eq!(blockers(r#""SCRIPT" root"#), [""; 0]);
+        assert_eq!(blockers(r#""SCRIPT" root"#), []);
         Program::resolve(script.to_str().unwrap(), None, true).unwrap();
     }
 }

@@ -3,29 +3,21 @@
 //! A reload has no trial and no rollback, and configuration management may run it on all hosts at
 //! once. The holder therefore cannot rely on a standby, and must refuse a typing error itself.
 
-use super::preflight::{Outcome, running_position, test_interface, test_tracker};
+use super::preflight::{running_position, test_interface, test_tracker};
 use futures_util::future::join_all;
+use hamesh_config::finding::{Code, Finding};
 use hamesh_config::{Config, InstanceConfig, Track, TrackTarget};
 use hamesh_director::{InterfaceStatus, predict_interface_status};
 use hamesh_model::InstanceName;
 use hamesh_model::link::Link;
 use hamesh_node::checks::track::priority_delta;
+use hamesh_node::host::privsep::PrivilegedTests;
 use std::collections::{BTreeMap, BTreeSet};
-
-/// A FAULT that a new configuration would cause.
-#[derive(Debug, thiserror::Error)]
-#[error(
-    "this node serves vip.{instance}, which would enter FAULT: {reason}. Correct the file, or use \
-     `hamesh reload --force`"
-)]
-pub struct NewFault {
-    instance: InstanceName,
-    reason: String,
-}
 
 /// The interfaces and trackers that a new configuration gives to the served instances.
 pub struct ServedChanges<'a> {
     new: &'a Config,
+    instances: Vec<&'a str>,
     /// Each interface, with the name of its instance.
     interfaces: Vec<(&'a str, &'a str)>,
     /// Each tracker, with the name of its instance.
@@ -37,6 +29,7 @@ impl<'a> ServedChanges<'a> {
     pub fn between(old: &Config, new: &'a Config, served: &[InstanceName]) -> Self {
         let mut changes = Self {
             new,
+            instances: Vec::new(),
             interfaces: Vec::new(),
             tracks: Vec::new(),
         };
@@ -58,6 +51,7 @@ impl<'a> ServedChanges<'a> {
             if let Some(predecessor) = predecessor
                 && instance.priority.is_some()
             {
+                changes.instances.push(name);
                 changes.add_instance(old, predecessor, name, instance);
             }
         }
@@ -118,12 +112,18 @@ impl<'a> ServedChanges<'a> {
         names
     }
 
-    /// Tests each interface and tracker once, and returns the first that would cause FAULT.
-    pub async fn find_fault(&self, scripts: &BTreeMap<String, Outcome>) -> Option<NewFault> {
-        let fault = |name: &str, reason| NewFault {
-            instance: name.to_owned(),
-            reason,
+    /// Tests each resource, interface and tracker once, and returns the first that would cause FAULT.
+    pub async fn find_fault(&self, tests: &PrivilegedTests) -> Option<Finding> {
+        let fault = |name: &str, reason: String| {
+            let message = format!("this node serves vip.{name}, which would enter FAULT: {reason}");
+            Finding::new(Code::EntersFault, name, message)
         };
+
+        for &name in &self.instances {
+            if let Some(reason) = tests.resource_faults.get(name) {
+                return Some(fault(name, reason.clone()));
+            }
+        }
 
         for &(name, interface) in &self.interfaces {
             let is_usable = |link: &Link| self.is_usable(name, link);
@@ -132,12 +132,12 @@ impl<'a> ServedChanges<'a> {
             }
         }
 
-        let tests = self.tracks.iter().map(async |&(name, track)| {
-            let tested = test_tracker(self.new, &track.target, scripts).await?;
+        let results = self.tracks.iter().map(async |&(name, track)| {
+            let tested = test_tracker(self.new, &track.target, &tests.scripts).await?;
             let is_fault = priority_delta(track, tested.state).is_none();
             is_fault.then(|| fault(name, tested.reason))
         });
-        join_all(tests).await.into_iter().flatten().next()
+        join_all(results).await.into_iter().flatten().next()
     }
 
     /// Whether the instance `name` could use `link`.
@@ -171,7 +171,12 @@ mod tests {
 
         let scripts = changes.scripts().into_iter();
         let outcomes = scripts.map(|name| (name, Err("exit 1".to_owned())));
-        Some(changes.find_fault(&outcomes.collect()).await?.reason)
+        let tests = PrivilegedTests {
+            scripts: outcomes.collect(),
+            ..PrivilegedTests::default()
+        };
+        let message = changes.find_fault(&tests).await?.message;
+        Some(message.split_once("FAULT: ")?.1.to_owned())
     }
 
     #[tokio::test]

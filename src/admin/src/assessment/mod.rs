@@ -1,0 +1,103 @@
+//! The tests of a configuration, behind every command that asks whether one will work.
+//!
+//! Each test returns [`Finding`]s. The table in [`hamesh_config::finding`] states what a command
+//! does with them, and so which tests it runs. A test that cannot be completed finds nothing.
+//!
+//! | Function | Tests |
+//! |---|---|
+//! | [`assess`] | One configuration: its `text`, its `services`, the `host` and the `scripts` |
+//! | [`assess_change`] | What a new configuration introduces, and whether a file is incomplete |
+//! | [`Director::predict_outages`] | The effect of a change on the traffic of a running director |
+
+pub(crate) mod external_routers;
+mod host;
+pub(crate) mod last_server;
+mod new_faults;
+pub(crate) mod outages;
+pub(crate) mod preflight;
+mod script_security;
+mod scripts;
+mod services;
+mod text;
+
+pub use new_faults::ServedChanges;
+pub use outages::Director;
+pub use preflight::{Outcome, PREFLIGHT_TIMEOUT, new_scripts};
+pub use scripts::{find_new_unrunnable, find_unrunnable};
+pub use text::{find_misreadings, summarize_warning};
+
+use hamesh_config::finding::{Assessor, Code, Finding, introduced};
+use hamesh_config::{CheckReport, Config};
+use hamesh_state::command::Role;
+
+/// Runs the tests of `assessor` on the configuration of this host. This blocks.
+pub fn assess(config: &Config, assessor: Assessor) -> Vec<Finding> {
+    let mut findings = text::find_misread(config);
+    findings.extend(assess_settings(config, assessor));
+
+    if config.node.role == Role::Director {
+        if assessor.tests(Code::ScriptCannotRun) {
+            findings.extend(find_unrunnable(config));
+        }
+        if assessor.tests(Code::InsecureScript) {
+            findings.extend(script_security::find_insecure(config));
+        }
+    }
+
+    findings.retain(|finding| assessor.tests(finding.code));
+    findings
+}
+
+/// Like [`assess`] for `hamesh config check`. Only a `hamesh.toml` is compared with this host,
+/// because another file may be meant for another one.
+pub fn assess_file(report: &CheckReport) -> Vec<Finding> {
+    let config = &report.config;
+    if report.is_node_file {
+        return assess(config, Assessor::Check);
+    }
+
+    let mut findings = text::find_misread(config);
+    findings.extend(text::find_mistakes(config));
+    findings.extend(host::check_gate_size(report.gate_devices));
+    findings.extend(report.blocked_servers.iter().map(host::describe_blocked));
+    findings.extend(host::find_ocf_flaws(config));
+    findings
+}
+
+/// Returns the findings of `assessor` that `new` introduces. This blocks.
+///
+/// The scripts are left to [`find_new_unrunnable`], because only root can test all of them.
+pub fn assess_change(old: &Config, new: &Config, assessor: Assessor) -> Vec<Finding> {
+    let mut findings = find_misreadings(old, new);
+
+    let current = assess_settings(new, assessor);
+    if !current.is_empty() {
+        findings.extend(introduced(&assess_settings(old, assessor), current));
+    }
+
+    findings.retain(|finding| assessor.tests(finding.code));
+    findings
+}
+
+/// The tests that need neither the file's text nor root.
+fn assess_settings(config: &Config, assessor: Assessor) -> Vec<Finding> {
+    type Test = fn(&Config) -> Vec<Finding>;
+    /// Each test, with the code that decides whether it runs.
+    const DIRECTOR_TESTS: [(Code, Test); 7] = [
+        (Code::UnsynchronisableServer, services::find_risks),
+        (Code::TooManyDevices, host::find_too_many_devices),
+        (Code::MissingInterface, host::find_unusable_interfaces),
+        (Code::UnusableResource, host::find_resource_flaws),
+        (Code::UnreadableMailPassword, host::check_mail_password),
+        (Code::BlockedServer, host::find_blocked),
+        (Code::ShortPrefix, host::find_short_prefixes),
+    ];
+
+    let mut findings = text::find_mistakes(config);
+    for (code, test) in DIRECTOR_TESTS {
+        if config.node.role == Role::Director && assessor.tests(code) {
+            findings.extend(test(config));
+        }
+    }
+    findings
+}

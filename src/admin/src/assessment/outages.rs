@@ -1,0 +1,260 @@
+//! Predicts which of a running director's clients a new configuration would cut off.
+
+use super::last_server::Alternatives;
+use super::preflight::{find_address_users, test_services};
+use hamesh_balancer::pools::preview_pools;
+use hamesh_config::finding::{Code, Finding};
+use hamesh_config::{Config, InstanceConfig};
+use hamesh_director::InstanceChange;
+use hamesh_model::address::Mac;
+use hamesh_model::text::list_first;
+use hamesh_node::balancing::HealthChecker;
+use hamesh_node::failover::Failover;
+use hamesh_state::state::State;
+use hamesh_vrrp::OWNER_PRIORITY;
+use hamesh_vrrp::neighbour::format_mac;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+const MAX_LISTED_ADDRESSES: usize = 8;
+
+/// The instances whose VIPs a director serves, by name.
+pub type Served<'a> = BTreeMap<&'a str, &'a InstanceConfig>;
+
+/// A running director.
+pub struct Director<'a> {
+    pub config: &'a Arc<Config>,
+    pub served: Served<'a>,
+    pub state: &'a State,
+    pub failover: &'a Failover,
+    pub health: Option<&'a HealthChecker>,
+}
+
+impl Director<'_> {
+    /// Runs the tests of `config apply` that predict an outage, and need no other node.
+    pub async fn predict_outages(&self, new: &Arc<Config>) -> Vec<Finding> {
+        let old = self.config;
+        let (failing, in_use) = tokio::join!(
+            test_services(old, new, self.state),
+            find_address_users(old, new, self.state, self.failover),
+        );
+
+        let mut findings = self.find_lost_services(new);
+        for (name, reason) in failing.iter().filter(|(name, _)| self.serves(name)) {
+            findings.push(describe_failing_service(name, &old.node.name, reason));
+        }
+        findings.extend(in_use.into_iter().map(describe_address_user));
+        findings.extend(describe_interruptions(find_interruptions(
+            old,
+            &self.served,
+            new,
+        )));
+        findings
+    }
+
+    /// Whether the service `name` runs, and has no VIP or one that this director serves.
+    pub(crate) fn serves(&self, name: &str) -> bool {
+        let Some(service) = self.config.services.get(name) else {
+            return false;
+        };
+        let vip = service.vip.as_deref();
+        vip.is_none_or(|vip| self.served.contains_key(vip))
+    }
+
+    /// Finds the served services that would lose their last usable server, or be deleted although
+    /// they have connections.
+    pub(crate) fn find_lost_services(&self, new: &Arc<Config>) -> Vec<Finding> {
+        let Some(health) = self.health else {
+            return Vec::new();
+        };
+        let [before, after] = [self.config, new].map(|it| preview_pools(it, &self.state.pools));
+        let kept: BTreeSet<_> = new.services.values().flat_map(|it| &it.listen).collect();
+
+        let mut findings = Vec::new();
+        for (name, service) in &before.services {
+            if !self.serves(name) || after.services.get(name) == Some(service) {
+                continue;
+            }
+
+            let is_deleted = !service.listen.iter().any(|key| kept.contains(key));
+            if is_deleted && health.has_connections(service) {
+                let message = format!("service.{name} has connections, and would be deleted");
+                findings.push(Finding::new(Code::DroppedService, name, message));
+            }
+
+            let (old, new) = ((&*before, self.state), (&*after, self.state));
+            if Alternatives::are_lost(name, health.down_servers(name), old, new) {
+                let message = format!(
+                    "service.{name} would lose its last usable server, so its clients would be refused"
+                );
+                findings.push(Finding::new(Code::LastServer, name, message));
+            }
+        }
+        findings
+    }
+}
+
+pub(crate) fn describe_failing_service(name: &str, director: &str, reason: &str) -> Finding {
+    let message = format!("service.{name} would have no healthy server on {director}: {reason}");
+    Finding::new(Code::NoHealthyServer, name, message)
+}
+
+pub(crate) fn describe_address_user((address, mac): (IpAddr, Mac)) -> Finding {
+    let mac = format_mac(mac);
+    let message = format!("{address} is in use by the host with the MAC address {mac}");
+    Finding::new(Code::AddressInUse, address, message)
+}
+
+pub(crate) fn describe_dropped(addresses: &BTreeSet<IpAddr>) -> Option<Finding> {
+    let list = list_first(MAX_LISTED_ADDRESSES, addresses);
+    let message = format!("{list} would no longer be served");
+    (!addresses.is_empty()).then(|| Finding::new(Code::DroppedAddress, list, message))
+}
+
+/// Groups the results of [`find_interruptions`] by their duration.
+pub(crate) fn describe_interruptions(
+    delays: impl IntoIterator<Item = (IpAddr, Duration)>,
+) -> Vec<Finding> {
+    let mut by_seconds = BTreeMap::<u64, BTreeSet<IpAddr>>::new();
+    for (address, delay) in delays {
+        by_seconds
+            .entry(delay.as_secs())
+            .or_default()
+            .insert(address);
+    }
+
+    let mut findings = Vec::new();
+    for (seconds, addresses) in by_seconds {
+        let list = list_first(MAX_LISTED_ADDRESSES, addresses);
+        findings.push(if seconds == 0 {
+            let message = format!("{list} would be down briefly, until a new lease is granted");
+            Finding::new(Code::BriefInterruption, list, message)
+        } else {
+            let message = format!("{list} would be down for about {seconds} s");
+            Finding::new(Code::LongInterruption, list, message).advice(
+                "To avoid that, keep the name, `vrid`, `interface` and `virtual_mac` of the VIP group",
+            )
+        });
+    }
+    findings
+}
+
+/// Finds the `served` addresses that `new` keeps, but under a new lease. Each has the time that its
+/// new router listens for a MASTER before it requests that lease.
+pub(crate) fn find_interruptions(
+    old: &Config,
+    served: &Served<'_>,
+    new: &Config,
+) -> BTreeMap<IpAddr, Duration> {
+    let delays = lease_delays(old, served, new);
+
+    let mut old_groups = BTreeMap::new();
+    for (name, instance) in served {
+        for net in instance.all_addresses() {
+            old_groups.insert(net.addr(), instance.group_name(name));
+        }
+    }
+
+    let mut interrupted = BTreeMap::new();
+    for (name, instance) in &new.instances {
+        let group = instance.group_name(name);
+        for address in instance.definition().addresses {
+            let Some(old_group) = old_groups.get(&address) else {
+                continue;
+            };
+
+            if let Some(delay) = delays.get(group) {
+                interrupted.insert(address, *delay);
+            } else if *old_group != group {
+                interrupted.insert(address, Duration::ZERO);
+            }
+        }
+    }
+
+    interrupted
+}
+
+/// Returns the groups that need a new lease, each with the time until it can request one.
+///
+/// One instance that needs a new lease interrupts its whole group.
+fn lease_delays<'a>(
+    old: &Config,
+    served: &Served<'_>,
+    new: &'a Config,
+) -> BTreeMap<&'a str, Duration> {
+    let mut delays = BTreeMap::<&str, Duration>::new();
+    for (name, instance) in &new.instances {
+        let change = served
+            .get(name.as_str())
+            .map(|running| InstanceChange::between(running, instance));
+        let delay = match change {
+            Some(InstanceChange::Unchanged | InstanceChange::InPlace | InstanceChange::Amend) => {
+                continue;
+            }
+            Some(InstanceChange::Readdress) => Duration::ZERO,
+            None if old.instances.contains_key(name) => Duration::ZERO,
+            Some(InstanceChange::Replace) | None => listening_time(instance),
+        };
+
+        let longest = delays.entry(instance.group_name(name)).or_default();
+        *longest = delay.max(*longest);
+    }
+
+    delays
+}
+
+/// How long a new router waits for an external MASTER before it requests the lease, without the
+/// skew time.
+fn listening_time(instance: &InstanceConfig) -> Duration {
+    if !instance.uses_vrrp()
+        || instance.legacy_peers.is_empty()
+        || instance.priority == Some(OWNER_PRIORITY)
+    {
+        return Duration::ZERO;
+    }
+
+    master_down_time(instance)
+}
+
+/// The Master_Down_Interval of RFC 9568 section 6.1, without the skew time.
+pub(crate) fn master_down_time(instance: &InstanceConfig) -> Duration {
+    instance.interval * u32::from(instance.timing.down_timer_adverts)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use hamesh_testing::resolve_config;
+
+    fn vip(name: &str, vrid: u8, hosts: &[u8]) -> String {
+        let addresses = hosts
+            .iter()
+            .map(|host| format!("10.7.0.{host}/24"))
+            .collect::<Vec<_>>();
+        format!("[vip.{name}]\ninterface = 'eth0'\nvrid = {vrid}\naddresses = {addresses:?}\n")
+    }
+
+    #[test]
+    fn address_is_interrupted_only_if_it_needs_a_new_lease() {
+        let old = resolve_config(&(vip("a", 1, &[1, 2]) + &vip("b", 2, &[3])));
+        let served = BTreeMap::from([("a", &old.instances["a"])]);
+        for (text, expected) in [
+            (vip("a", 1, &[1, 4]) + "priority = 7", vec![]),
+            (vip("a", 9, &[1]), vec![(1, 3)]),
+            (vip("renamed", 1, &[1, 2]), vec![(1, 3), (2, 3)]),
+            (vip("renamed", 1, &[1]) + "legacy_peers = []", vec![(1, 0)]),
+            (vip("a", 1, &[1]) + &vip("b", 2, &[2, 3]), vec![(2, 0)]),
+        ] {
+            let expected = expected
+                .into_iter()
+                .map(|(host, secs)| ([10, 7, 0, host].into(), Duration::from_secs(secs)));
+            assert_eq!(
+                find_interruptions(&old, &served, &resolve_config(&text)),
+                expected.collect(),
+                "{text}"
+            );
+        }
+    }
+}
