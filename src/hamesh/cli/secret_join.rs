@@ -16,7 +16,7 @@ use super::secret_file::SecretFile;
 use crate::setup::files::{self, NODE_FILE, NodeFile};
 use crate::setup::host::{DEFAULT_PORT, Host, Overrides, parse_address};
 use crate::setup::runtime::block_on;
-use crate::setup::vip_check::{REQUIRED_SILENCE, VipCheck, VipObstacle, VipWatch};
+use crate::setup::vip_check::{VipCheck, VipObstacle, VipWatch};
 use anyhow::Context;
 use hamesh_admin::api::routes::TokenList;
 use hamesh_admin::status::report::Guarantee;
@@ -150,6 +150,8 @@ impl<'a> SecretJoin<'a> {
         }
 
         provision::ensure_node_can_serve(&file.config)?;
+        self.record_used_vips(&file.config);
+
         let mut progress = Progress::default();
         let mut vip_watch = None;
         loop {
@@ -347,6 +349,18 @@ impl SecretJoin<'_> {
         Ok(Attempt::Done)
     }
 
+    /// Probes the VIPs before the wait for the peers, which may end during another cluster's failover.
+    /// [`Self::found`] reports any error.
+    fn record_used_vips(&self, config: &Config) {
+        let may_found = self.rendezvous(config).find_own_entry().is_some();
+        if may_found && let Ok(draft) = self.cluster.draft_cluster_file(&self.host, config) {
+            let config = draft.as_ref().map_or(config, |draft| &draft.config);
+            if let Ok(mut check) = VipCheck::new(config.clone(), Vec::new()) {
+                check.run_round().ok();
+            }
+        }
+    }
+
     /// Probes the VIPs once, and begins to wait if that does not show them to be unused.
     fn check_vips(&self, config: &Config) -> Result<Option<VipWatch>, Failure> {
         let others = self.peers.iter().map(SocketAddr::ip);
@@ -533,9 +547,8 @@ impl SecretJoin<'_> {
 fn explain_vip_wait(watch: Option<&VipWatch>) -> Option<String> {
     let obstacle = watch?.obstacle()?;
     Some(format!(
-        "{obstacle}. This host founds a cluster once the VIPs have been silent for \
-         {REQUIRED_SILENCE:?}. To join the cluster that serves them, add one of its directors to \
-         --peers. If keepalived serves them, run `hamesh migrate`"
+        "{obstacle}. This host founds no cluster meanwhile. To join the cluster that serves the \
+         VIPs, add one of its directors to --peers. If keepalived serves them, run `hamesh migrate`"
     ))
 }
 

@@ -21,7 +21,7 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 /// Longer than a failover with the default timers of hamesh or keepalived, and a repeated one.
-pub const REQUIRED_SILENCE: Duration = Duration::from_secs(15);
+const REQUIRED_SILENCE: Duration = Duration::from_secs(15);
 /// The most silence that one round of probes shows. This process may have been paused before it.
 const MAX_SILENCE_PER_ROUND: Duration = Duration::from_secs(5);
 /// The pause between two rounds of probes.

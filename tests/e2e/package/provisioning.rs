@@ -22,6 +22,10 @@ const FAILOVER: Duration = Duration::from_secs(4);
 pub fn cases() -> Vec<TestCase> {
     vec![
         case("secret_founder_outwaits_a_failover", outwaits_a_failover),
+        case(
+            "secret_founder_probes_before_its_peer_responds",
+            probes_before_its_peer_responds,
+        ),
         case("secret_join_names_a_lost_quorum", names_a_lost_quorum),
         case("secret_join_names_a_former_witness", names_a_former_witness),
         case("secret_join_outwaits_a_namesake", outwaits_a_namesake),
@@ -46,6 +50,20 @@ fn ensure_no_cluster_for(duration: Duration, founder: &Container) -> Result<()> 
         ensure!(cluster_of(founder).is_none(), "a cluster was founded");
         Ok(())
     })
+}
+
+fn probes_before_its_peer_responds(lab: &Fixture) -> Result<()> {
+    let [lb1, lb2, old] = prepare(lab, ["lb1", "lb2", "old"])?;
+    let command = format!("hamesh run {}", options(&[&lb1, &lb2]));
+    old.bash(&format!("ip address add {VIP}/{PREFIX} dev {LAN_NIC}"))?;
+
+    start(&lb1, &command)?;
+    wait_output(&lb1, "does not respond")?;
+
+    old.set_plugged(false);
+    start(&lb2, &command)?;
+    wait_output(&lb1, "must stay silent")?;
+    ensure_no_cluster_for(FAILOVER, &lb1)
 }
 
 fn outwaits_a_failover(lab: &Fixture) -> Result<()> {
