@@ -72,6 +72,7 @@ table! {
     MissingInterface:        Warn   Refuse Skip   Refuse  Skip   Skip       Skip   Skip;
     MissingOtherInterface:   Warn   Refuse Skip   Warn    Skip   Skip       Skip   Skip;
     InterfaceDown:           Skip   Refuse Skip   Skip    Skip   Skip       Skip   Skip;
+    TrackedCable:            Warn   Warn   Skip   Skip    Skip   Skip       Skip   Warn;
     ScriptCannotRun:         Warn   Refuse Force  Warn    Force  Warn       Force  Warn;
     ScriptNotTested:         Skip   Warn   Skip   Skip    Skip   Skip       Skip   Skip;
     InsecureScript:          Skip   Warn   Skip   Force   Skip   Skip       Skip   Skip;

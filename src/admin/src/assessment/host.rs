@@ -72,6 +72,42 @@ pub(super) fn find_unusable_interfaces(config: &Config) -> Vec<Finding> {
     findings
 }
 
+pub(super) fn find_tracked_cables(config: &Config) -> Vec<Finding> {
+    compare_cables(config, &Disk.interface_addresses())
+}
+
+/// Finds each instance that tracks a link on which the only other host is its VRRP peer.
+fn compare_cables(config: &Config, host_addresses: &[InterfaceAddress]) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for (name, instance) in &config.instances {
+        let interface = &instance.interface;
+        let mut on_link = host_addresses
+            .iter()
+            .filter(|it| it.interface == *interface);
+        let is_cable = |own: &InterfaceAddress| {
+            // A cloud gives its hosts addresses without a subnet.
+            let has_subnet = own.address.prefix_len() < own.address.max_prefix_len();
+            let mut peers = instance.unicast.iter().flat_map(|unicast| &unicast.peers);
+            has_subnet
+                && own.is_point_to_point()
+                && peers.all(|it| own.address.contains(&it.address))
+        };
+
+        let is_tracked =
+            instance.priority.is_some() && instance.uses_vrrp() && instance.track_primary;
+        if is_tracked && on_link.any(is_cable) {
+            let message = format!(
+                "if {interface} is a direct cable, it loses its carrier with the other host's power, \
+                 and vip.{name} enters FAULT instead of taking over"
+            );
+            let advice =
+                "Set `track_primary = false`, or `dont_track_primary` in a keepalived.conf";
+            findings.push(Finding::new(Code::TrackedCable, name, message).advice(advice));
+        }
+    }
+    findings
+}
+
 pub(super) fn find_too_many_devices(config: &Config) -> Vec<Finding> {
     Vec::from_iter(check_gate_size(config.count_gate_devices()))
 }
@@ -223,6 +259,26 @@ mod tests {
         assert_eq!(count(24, "10.7.0.11/24"), 0);
         assert_eq!(count(24, "10.7.0.11/32"), 0);
         assert_eq!(count(16, "192.0.2.11/24"), 0);
+    }
+
+    #[test]
+    fn tracked_link_for_two_hosts_is_taken_for_a_cable() {
+        let count = |keys, own: &str| {
+            let own = InterfaceAddress {
+                interface: "lo".to_owned(),
+                address: own.parse().unwrap(),
+            };
+            compare_cables(&config(24, keys), &[own]).len()
+        };
+
+        assert_eq!(count("", "192.0.2.1/30"), 1);
+        assert_eq!(count("track_primary = false", "192.0.2.1/30"), 0);
+        assert_eq!(
+            count("unicast = { peers = ['192.0.2.9'] }", "192.0.2.1/30"),
+            0
+        );
+        assert_eq!(count("", "192.0.2.1/24"), 0);
+        assert_eq!(count("", "192.0.2.1/32"), 0);
     }
 
     #[test]

@@ -83,10 +83,11 @@ pub fn assess_change(old: &Config, new: &Config, assessor: Assessor) -> Vec<Find
 fn assess_settings(config: &Config, assessor: Assessor) -> Vec<Finding> {
     type Test = fn(&Config) -> Vec<Finding>;
     /// Each test, with the code that decides whether it runs.
-    const DIRECTOR_TESTS: [(Code, Test); 7] = [
+    const DIRECTOR_TESTS: [(Code, Test); 8] = [
         (Code::UnsynchronisableServer, services::find_risks),
         (Code::TooManyDevices, host::find_too_many_devices),
         (Code::MissingInterface, host::find_unusable_interfaces),
+        (Code::TrackedCable, host::find_tracked_cables),
         (Code::UnusableResource, host::find_resource_flaws),
         (Code::UnreadableMailPassword, host::check_mail_password),
         (Code::BlockedServer, host::find_blocked),
