@@ -130,7 +130,11 @@ pub(super) fn describe_blocked(server: &BlockedServer) -> Finding {
 }
 
 pub(super) fn find_short_prefixes(config: &Config) -> Vec<Finding> {
-    compare_prefixes(config, &Disk.interface_addresses())
+    // A VIP that this host holds still has its former prefix length.
+    let vips = config.vips();
+    let mut own = Disk.interface_addresses();
+    own.retain(|it| !vips.contains(&it.address.addr()));
+    compare_prefixes(config, &own)
 }
 
 /// Finds each VIP whose subnet is larger than one of `host_addresses` within it. The holder would
