@@ -174,8 +174,8 @@ pub enum Operation {
     RemoveAddresses(AddressSet),
     /// Extend the lifetime of these addresses in the background, for as long as the lease is valid.
     RefreshAddresses(Vec<Placement>, Duration),
-    /// Exclude these addresses from the refresh in progress.
-    StopRefresh(Vec<Placement>),
+    /// Stop refreshing these addresses, and let any other route to their subnets take precedence.
+    RetireAddresses(Vec<Placement>),
     /// Add any of these addresses and routes that are missing, with this lifetime, unless the lease
     /// has expired.
     RestoreAddresses(AddressSet, Duration),

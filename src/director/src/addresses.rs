@@ -50,7 +50,7 @@ pub(super) struct Addresses {
     announced: BTreeSet<InstanceName>,
     /// The addresses of each released instance that stay until [`Self::remove_kept`].
     kept: BTreeMap<InstanceName, Vec<Placement>>,
-    /// The kept addresses that a refresh in progress may still include.
+    /// The kept addresses that have yet to be retired.
     newly_kept: Vec<Placement>,
     /// The removals that start once fewer than [`MAX_CONCURRENT_REMOVALS`] are running.
     queued_removals: VecDeque<Removal>,
@@ -181,15 +181,33 @@ impl Addresses {
 
     /// As [`Self::remove`], but leaves the addresses on the host. They are never added or refreshed
     /// again.
-    pub(super) fn keep(&mut self, name: &str) {
+    pub(super) fn keep(&mut self, instance: &Instance) {
+        let name = instance.name();
         let Some(mut set) = self.installed.remove(name) else {
             return;
         };
         self.in_use.remove(&set);
 
-        let placements = std::mem::take(&mut set.placements);
-        self.newly_kept.extend_from_slice(&placements);
-        self.kept.insert(name.to_owned(), placements);
+        // The closed gate drops all that is routed through a virtual MAC device. The route of an
+        // IPv6 address cannot be retired, and its resets do not need the address.
+        let mut kept = Vec::new();
+        for placement in &mut set.placements {
+            let is_virtual = instance
+                .config()
+                .macvlan_parent(&placement.interface.name)
+                .is_some();
+            let is_kept = |vip: &mut Vip| vip.address.is_ipv4() || !is_virtual;
+            kept.push(Placement {
+                interface: placement.interface.clone(),
+                vips: placement.vips.extract_if(.., is_kept).collect(),
+            });
+        }
+        set.placements
+            .retain(|placement| !placement.vips.is_empty());
+        kept.retain(|placement| !placement.vips.is_empty());
+
+        self.newly_kept.extend_from_slice(&kept);
+        self.kept.insert(name.clone(), kept);
         self.queue_removal(name, set);
     }
 
@@ -388,7 +406,7 @@ impl Addresses {
                 routing: Vec::new(),
             };
             self.subtract_installed(&mut kept);
-            cx.start(Operation::StopRefresh(kept.placements));
+            cx.start(Operation::RetireAddresses(kept.placements));
         }
 
         self.start_removals(cx);

@@ -95,7 +95,7 @@ impl Resets {
         // A routed address would keep attracting traffic.
         let mut kept = Vec::new();
         for instance in instances().filter(|it| may_keep && it.config().uses_vrrp()) {
-            parts.addresses.keep(instance.name());
+            parts.addresses.keep(instance);
             kept.push(instance.name().clone());
         }
 

@@ -203,6 +203,40 @@ impl Addresses {
         Ok(())
     }
 
+    /// Gives the route to the subnet of each IPv4 address the lowest priority, and the address a
+    /// lifetime of two seconds. [`Self::set`] undoes that. An address that is missing stays so.
+    pub async fn retire(&self, vips: &[(&Interface, Vip)]) -> Result<(), KernelError> {
+        const LIFETIME_SECONDS: u32 = 2;
+
+        let has_route = |vip: &Vip| vip.address.is_ipv4() && vip.prefix_len < 32;
+        let mut vips = vips.to_vec();
+        vips.retain(|(_, vip)| has_route(vip));
+        if vips.is_empty() {
+            return Ok(());
+        }
+
+        let marked = self
+            .list_all()
+            .await?
+            .filter(|(_, it)| it.origin.is_own_vip());
+        let present: BTreeSet<_> = marked.map(|(index, it)| (index, it.vip.address)).collect();
+        vips.retain(|(interface, vip)| present.contains(&(interface.index, vip.address)));
+
+        let requests = vips.iter().map(|(interface, vip)| {
+            let lifetimes = Some(lifetimes(LIFETIME_SECONDS, LIFETIME_SECONDS));
+            let mut message = add_message(interface.index, *vip, VIP_PROTOCOL, lifetimes);
+            if let RouteNetlinkMessage::NewAddress(address) = &mut message {
+                address
+                    .attributes
+                    .push(AddressAttribute::RoutePriority(u32::MAX));
+            }
+
+            let operation = format!("lower the priority of the route of {vip}");
+            self.netlink.request(message, NLM_F_REPLACE, operation)
+        });
+        join_all(requests).await.into_iter().collect()
+    }
+
     /// Makes this client treat `vips` as its own, even if another program added them.
     pub fn adopt(&self, interface: &Interface, vips: impl IntoIterator<Item = Vip>) {
         lock(&self.own).extend(vips.into_iter().map(|vip| AddressKey::new(interface, &vip)));

@@ -204,7 +204,11 @@ fn thousands_of_connections(fixture: &mut Fixture) -> Result<()> {
     fixture.unpin_vip()
 }
 
+/// With a metric, the route of the VIP's subnet through the virtual MAC device is the preferred one.
 fn virtual_mac(fixture: &mut Fixture) -> Result<()> {
+    let with_metric = format!("ip address replace 10.77.0.11/24 dev {LAN_NIC} metric 100");
+    fixture.host(LB1).bash(&with_metric)?;
+
     let connections = connect_all(fixture, LB1, &[VIP.into()])?;
     let move_vip = |it: &mut Fixture| command(it, &["vip", "move", GROUP, "--to", "lb2"]);
     expect_resets(fixture, &connections, "a move", move_vip)?;

@@ -181,7 +181,7 @@ impl Kernel {
         match operation {
             Operation::EnableServices(groups) => self.services.extend(groups.iter().cloned()),
             Operation::ReplayConnections(_)
-            | Operation::StopRefresh(_)
+            | Operation::RetireAddresses(_)
             | Operation::ResetConnections(_) => {}
             Operation::ShutDownIpvs => self.services.clear(),
             Operation::AddAddresses(set, lifetime) | Operation::RestoreAddresses(set, lifetime) => {

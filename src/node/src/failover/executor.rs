@@ -571,7 +571,7 @@ impl Executor {
             }
             Operation::RemoveAddresses(_)
             | Operation::RefreshAddresses(..)
-            | Operation::StopRefresh(_)
+            | Operation::RetireAddresses(_)
             | Operation::RestoreAddresses(..)
             | Operation::ResetConnections(_)
             | Operation::SetLocalRoutes(_)

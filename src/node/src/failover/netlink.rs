@@ -298,10 +298,18 @@ impl Worker {
             Operation::RefreshAddresses(placements, lifetime) => {
                 self.refresh.restart(placements, lifetime);
             }
-            Operation::StopRefresh(placements) => {
+            Operation::RetireAddresses(placements) => {
+                let mut vips = Vec::new();
                 for placement in &placements {
                     self.refresh.exclude(placement);
+                    vips.extend(
+                        placement
+                            .vips
+                            .iter()
+                            .map(|vip| (&placement.interface, *vip)),
+                    );
                 }
+                self.addresses.retire(&vips).await?;
             }
             Operation::RestoreAddresses(..) if !self.is_lease_valid() => {}
             Operation::RestoreAddresses(set, lifetime) => {
