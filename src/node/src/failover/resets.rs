@@ -3,6 +3,7 @@
 use hamesh_director::{Reset, ResetScope};
 use hamesh_kernel::tcp::{TcpSocket, TcpSockets};
 use hamesh_model::address::is_ipv6_link_local;
+use hamesh_model::text::list_first;
 use std::collections::HashSet;
 use std::io;
 use std::net::SocketAddr;
@@ -11,12 +12,16 @@ use std::time::Duration;
 
 /// The time in which a claim completes. A client that reconnects sooner would lose its SYN.
 const CLAIM_TIME: Duration = Duration::from_millis(50);
+const MAX_LOGGED_VIPS: usize = 4;
 
 /// Performs `reset`, and logs the result. This blocks for about 30 µs per connection.
 pub(super) fn perform(reset: &Reset) {
     match abort_sockets(reset) {
         Ok(0) => {}
-        Ok(count) => tracing::info!(count, scope = ?reset.scope, "TCP connections reset"),
+        Ok(count) => {
+            let vips = list_first(MAX_LOGGED_VIPS, reset.vips.iter().map(|(vip, _)| vip));
+            tracing::info!(count, vips, "TCP connections reset");
+        }
         Err(error) => tracing::warn!(%error, "cannot reset the TCP connections of moved VIPs"),
     }
 }
