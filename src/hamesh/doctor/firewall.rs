@@ -20,7 +20,7 @@ pub fn check(config: &Config) -> Vec<Finding> {
         match find_fin_dropper(traffic) {
             Ok(None) => {}
             Ok(Some(chain)) => {
-                let services = affected.entry((chain.table, chain.name)).or_default();
+                let services = affected.entry(chain.to_string()).or_default();
                 services.insert(traffic.service);
             }
             Err(error) => {
@@ -31,16 +31,19 @@ pub fn check(config: &Config) -> Vec<Finding> {
         }
     }
 
-    let findings = affected.into_iter().map(|((table, chain), services)| {
-        Finding::warning(
-            format!(
-                "the chain {chain} of the firewall table {table} drops the clients' FINs for {} as \
-                 invalid, so closed connections stay open on the servers, and a drain does not end",
-                abbreviate(services)
-            ),
-            "Accept that port in any connection state, before the rule for invalid packets. With \
-             direct routing, this host sees only one direction of a connection",
-        )
+    let findings = affected.into_iter().map(|(chain, services)| {
+        let message = format!(
+            "the firewall chain `{chain}` drops the clients' FINs for {} as invalid, so closed \
+             connections stay open on the servers, and a drain does not end",
+            abbreviate(&services)
+        );
+        let ports: BTreeSet<_> = services.iter().map(|it| it.port().to_string()).collect();
+        let fix = format!(
+            "Begin that chain with `tcp dport {{ {} }} accept`. With direct routing, this host sees \
+             only one direction of a connection",
+            Vec::from_iter(ports).join(", ")
+        );
+        Finding::warning(message, fix)
     });
     findings.collect()
 }

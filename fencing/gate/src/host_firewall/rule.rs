@@ -5,6 +5,7 @@ use crate::netlink::NftSocket;
 use crate::sets;
 use netlink_packet_netfilter::NetfilterProtoFamily;
 use netlink_packet_netfilter::nftables::*;
+use std::fmt;
 use std::io;
 use std::net::SocketAddr;
 use std::ops::ControlFlow::{self, Break, Continue};
@@ -28,6 +29,20 @@ pub struct HostChain {
     pub table: String,
     /// The name of the chain.
     pub name: String,
+}
+
+impl fmt::Display for HostChain {
+    /// As in the commands of `nft`.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let family = if self.family == NetfilterProtoFamily::IPv4 {
+            "ip"
+        } else if self.family == NetfilterProtoFamily::IPv6 {
+            "ip6"
+        } else {
+            "inet"
+        };
+        write!(f, "{family} {} {}", self.table, self.name)
+    }
 }
 
 /// A client's packet on an open connection.
@@ -179,6 +194,8 @@ fn run_expression(
         "match" => packet
             .matches_extension(data)?
             .then_some(Continue(register)),
+        "fib" => load_address_type(data).map(Continue),
+        "limit" => is_below_limit(data).then_some(Continue(register)),
         "counter" | "log" => Some(Continue(register)),
         "immediate" => parse_verdict(data.get(IMMEDIATE_DATA)?).map(Break),
         "reject" => Some(Break(Outcome::Drop)),
@@ -190,6 +207,23 @@ fn run_expression(
         },
         _ => None,
     }
+}
+
+/// Evaluates `fib daddr type`, as on the holder.
+fn load_address_type(fib: Attributes<'_>) -> Option<Vec<u8>> {
+    const RESULT: u16 = 2;
+    const FLAGS: u16 = 3;
+    const ADDRESS_TYPE: u32 = 3;
+    const DESTINATION: u32 = 2;
+
+    let is_known = fib.number(RESULT)? == ADDRESS_TYPE && fib.number(FLAGS)? & DESTINATION != 0;
+    is_known.then(|| u32::from(libc::RTN_LOCAL).to_ne_bytes().into())
+}
+
+/// Whether `limit` matches the packets below its rate, and not those `over` it.
+fn is_below_limit(limit: Attributes<'_>) -> bool {
+    const FLAGS: u16 = 5;
+    limit.number(FLAGS).unwrap_or(0) == 0
 }
 
 fn apply_mask(bitwise: Attributes<'_>, register: &[u8]) -> Option<Vec<u8>> {

@@ -5,7 +5,7 @@ use super::*;
 use crate::{ClientTraffic, find_fin_dropper};
 
 /// The rules of an input chain with the policy `drop`, and the chain that drops the FINs.
-const CASES: [(&str, Option<&str>); 12] = [
+const CASES: [(&str, Option<&str>); 15] = [
     ("ct state invalid drop; tcp dport 80 accept", Some("input")),
     ("tcp dport 80 accept; ct state invalid drop", None),
     ("tcp dport { 80, 443 } accept; ct state invalid drop", None),
@@ -34,6 +34,18 @@ const CASES: [(&str, Option<&str>); 12] = [
     (
         "ip daddr 10.0.0.0/8 accept; ip6 daddr fd00::/8 accept; goto strict",
         None,
+    ),
+    (
+        "tcp dport 80 ct state new limit rate 100/second accept",
+        Some("input"),
+    ),
+    (
+        "fib daddr type local tcp dport 80 accept; ct state invalid drop",
+        None,
+    ),
+    (
+        "fib daddr type local ct state invalid drop; accept",
+        Some("input"),
     ),
     // The port is closed, which is another fault.
     ("tcp dport 22 accept", None),
