@@ -609,7 +609,8 @@ fn pages_a_large_configuration(dir: &Path) -> Result<()> {
     }
     config += "check = { tcp = {}, interval = \"2s\", fall = 1 }\n";
     let cluster = Cluster::configure(&topology, hamesh(), &config)?;
-    cluster.command(LB1, &["init"])?;
+    // Probing 1,000 VIPs would take 200 s.
+    cluster.command(LB1, &["init", "--force"])?;
     let arguments = [
         "run".into(),
         "--no-ipvs".into(),
