@@ -9,6 +9,7 @@ use hamesh_director::InstanceChange;
 use hamesh_model::address::Mac;
 use hamesh_model::text::list_first;
 use hamesh_node::balancing::HealthChecker;
+use hamesh_node::cluster::handle::ClusterHandle;
 use hamesh_node::failover::Failover;
 use hamesh_state::state::State;
 use hamesh_vrrp::OWNER_PRIORITY;
@@ -34,12 +35,21 @@ pub struct Director<'a> {
 
 impl Director<'_> {
     /// Runs the tests of `config apply` that predict an outage, and need no other node.
-    pub async fn predict_outages(&self, new: &Arc<Config>) -> Vec<Finding> {
+    pub async fn predict_outages(
+        &self,
+        new: &Arc<Config>,
+        cluster: &ClusterHandle,
+    ) -> Vec<Finding> {
         let old = self.config;
-        let (failing, in_use) = tokio::join!(
+        let (failing, mut in_use) = tokio::join!(
             test_services(old, new, self.state),
             find_address_users(old, new, self.state, self.failover),
         );
+
+        // A member that has reloaded first may have taken a new address during the probes.
+        let state = cluster.state();
+        let held = state.held_addresses();
+        in_use.retain(|address, _| !held.contains_key(address));
 
         let mut findings = self.find_lost_services(new);
         for (name, reason) in failing.iter().filter(|(name, _)| self.serves(name)) {

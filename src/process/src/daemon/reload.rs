@@ -295,7 +295,7 @@ impl Reloader {
         };
         let test_traffic = async {
             if assessor.tests(Code::NoHealthyServer) {
-                director.predict_outages(&new).await
+                director.predict_outages(&new, &self.cluster).await
             } else {
                 Vec::new()
             }
