@@ -42,7 +42,7 @@ impl Director<'_> {
     ) -> Vec<Finding> {
         let old = self.config;
         let (failing, mut in_use) = tokio::join!(
-            test_services(old, new, self.state),
+            test_services(old, new, self.state, self.health),
             find_address_users(old, new, self.state, self.failover),
         );
 

@@ -19,6 +19,7 @@ use hamesh_config::{
 use hamesh_kernel::link;
 use hamesh_model::address::Mac;
 use hamesh_model::link::Link;
+use hamesh_node::balancing::HealthChecker;
 use hamesh_node::checks::track::{TrackState, read_value};
 use hamesh_node::failover::Failover;
 use hamesh_node::host::privsep::SupervisedAccess;
@@ -212,16 +213,23 @@ async fn run_check(address: SocketAddr, check: &Check) -> Option<Outcome> {
     }
 }
 
-/// Tests the services that keep none of their running real servers with the same checks.
+/// Tests the services that keep none of their working real servers with the same checks.
 ///
 /// Returns the services whose tested servers all fail, by name, each with its first failure.
-pub async fn test_services(old: &Config, new: &Config, state: &State) -> BTreeMap<String, String> {
+pub async fn test_services(
+    old: &Config,
+    new: &Config,
+    state: &State,
+    health: Option<&HealthChecker>,
+) -> BTreeMap<String, String> {
     let changed: Vec<_> = new
         .services
         .iter()
         .filter(|(name, service)| {
             let pool = state.pools.get(*name).map(Arc::as_ref);
-            needs_test(old, new, name, service, pool)
+            let is_changed = old.services.get(*name) != Some(service);
+            let down = || health.map(|it| it.down_servers(name)).unwrap_or_default();
+            is_changed && needs_test(old, new, name, pool, &down())
         })
         .take(MAX_SERVICES)
         .collect();
@@ -242,14 +250,15 @@ pub async fn test_services(old: &Config, new: &Config, state: &State) -> BTreeMa
     failing
 }
 
-/// Whether `service` would run on this node, and could be left without a real server.
+/// Whether the service `name` would run on this node, and could be left without a real server.
 fn needs_test(
     old: &Config,
     new: &Config,
     name: &str,
-    service: &ServiceConfig,
     pool: Option<&Pool>,
+    down: &BTreeSet<SocketAddr>,
 ) -> bool {
+    let service = &new.services[name];
     let is_local = service
         .vip
         .as_ref()
@@ -257,7 +266,7 @@ fn needs_test(
     let keeps_server = old
         .services
         .get(name)
-        .is_some_and(|running| has_common_server(running, service));
+        .is_some_and(|running| has_common_server(running, service, down));
 
     // Servers from DNS or `service add` are not tested, and may be healthy even if all others fail.
     let has_other_servers =
@@ -268,10 +277,17 @@ fn needs_test(
 }
 
 /// Whether both versions of a service have a real server with the same address and checks.
-fn has_common_server(old: &ServiceConfig, new: &ServiceConfig) -> bool {
+/// One that is `down` counts only if all are, because the change then has nothing to lose.
+fn has_common_server(
+    old: &ServiceConfig,
+    new: &ServiceConfig,
+    down: &BTreeSet<SocketAddr>,
+) -> bool {
+    let are_all_down = old.servers.iter().all(|it| down.contains(&it.address));
     let running: BTreeMap<_, _> = old
         .servers
         .iter()
+        .filter(|server| are_all_down || !down.contains(&server.address))
         .map(|server| (server.address, &server.checks))
         .collect();
 
@@ -446,7 +462,21 @@ mod tests {
              check = {{ tcp = {{}} }}\n\
              server = [{{ address = '10.0.5.1:80' }}, {{ address = '{address}' }}]"
         ));
-        needs_test(&old, &new, "web", &new.services["web"], pool)
+        needs_test(&old, &new, "web", pool, &BTreeSet::new())
+    }
+
+    #[test]
+    fn service_is_tested_if_it_keeps_only_a_server_that_is_down() {
+        let text = "[service.web]\nlisten = '203.0.113.10:80'\nforwarding = 'nat'\n\
+            check = { tcp = {} }\nserver = [{ address = '10.0.5.1:80' }, { address = '10.0.5.2:80' }]";
+        let old = resolve_config(text);
+        let new = resolve_config(&text.replace("5.1:80", "5.1:81"));
+
+        for (hosts, expected) in [(&[][..], false), (&[2], true), (&[1, 2], false)] {
+            let down = hosts.iter().map(|&host| ([10, 0, 5, host], 80).into());
+            let is_tested = needs_test(&old, &new, "web", None, &down.collect());
+            assert_eq!(is_tested, expected, "{hosts:?}");
+        }
     }
 
     #[tokio::test]

@@ -45,7 +45,7 @@ pub async fn check_node(
     let configs = [old.clone(), new.clone()];
     let (outcomes, service_errors, in_use, introduced) = tokio::join!(
         test_trackers(old, new, &checked.tests.scripts),
-        test_services(old, new, state),
+        test_services(old, new, state, health.as_ref()),
         find_address_users(old, new, state, failover),
         spawn_blocking(move || assess_change(&configs[0], &configs[1], Assessor::Apply))
     );
