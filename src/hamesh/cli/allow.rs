@@ -6,7 +6,7 @@
 use super::exit::{ErrorCode, Failure};
 use super::options::ConfigOption;
 use crate::setup::files::CLUSTER_FILE;
-use hamesh_admin::assessment::find_unrunnable;
+use hamesh_admin::assessment::Programs;
 use hamesh_config::{
     ConfigErrors, ConfigSnapshot, Disk, FileSource, locate_cluster_file, privileged_items,
 };
@@ -37,7 +37,7 @@ impl AllowArgs {
         let config = snapshot
             .load_privileged()
             .map_err(|errors| new.explain_invalid(&errors, &list))?;
-        for finding in find_unrunnable(&config) {
+        for finding in Programs::of(&config).find_unrunnable() {
             let error = remove_marks(&finding.message);
             eprintln!("warning: {error}. Correct that on this host before the file is applied");
         }

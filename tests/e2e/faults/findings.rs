@@ -9,6 +9,9 @@ use hamesh_lab::cluster::edit;
 use hamesh_lab::{VIP, VRID};
 
 const MISSING_SCRIPT: &str = "notify = { master = { command = ['/missing/script'] } }\n";
+const SERVICE_WITH_MISSING_SCRIPT: &str = "[service.web]\nlisten = '10.77.0.100:80'\n\
+    forwarding = 'nat'\nserver = [{ address = '10.77.0.32:80' }]\n\
+    quorum_down = { command = ['/missing/script'] }\n";
 /// The address of the first client.
 const USED_ADDRESS: &str = "10.77.0.31/24";
 
@@ -35,6 +38,10 @@ fn new_faults_need_force(fixture: &mut Fixture) -> Result<()> {
             config.clone() + MISSING_SCRIPT,
             "cannot run /missing/script",
         ),
+        (
+            config.clone() + SERVICE_WITH_MISSING_SCRIPT,
+            "cannot run /missing/script",
+        ),
         (config.clone() + &own_address_check(), "its own address"),
         (
             config.clone() + &extra_group(1, &[USED_ADDRESS], "lb1 = 100"),
@@ -56,7 +63,7 @@ fn new_faults_need_force(fixture: &mut Fixture) -> Result<()> {
         }
 
         // A script would first have to be allowed on the other directors.
-        for (text, phrase) in &cases[1..] {
+        for (text, phrase) in &cases[2..] {
             apply(fixture, LB1, text, &[], REFUSED, &[phrase, "--force"])?;
         }
         Ok(())

@@ -23,7 +23,7 @@ mod text;
 pub use new_faults::ServedChanges;
 pub use outages::Director;
 pub use preflight::{Outcome, PREFLIGHT_TIMEOUT, new_scripts};
-pub use scripts::{find_new_unrunnable, find_unrunnable};
+pub use scripts::Programs;
 pub use text::{find_misreadings, summarize_warning};
 
 use hamesh_config::finding::{Assessor, Code, Finding, introduced};
@@ -37,7 +37,7 @@ pub fn assess(config: &Config, assessor: Assessor) -> Vec<Finding> {
 
     if config.node.role == Role::Director {
         if assessor.tests(Code::ScriptCannotRun) {
-            findings.extend(find_unrunnable(config));
+            findings.extend(Programs::of(config).find_unrunnable());
         }
         if assessor.tests(Code::InsecureScript) {
             findings.extend(script_security::find_insecure(config));
@@ -66,7 +66,7 @@ pub fn assess_file(report: &CheckReport) -> Vec<Finding> {
 
 /// Returns the findings of `assessor` that `new` introduces. This blocks.
 ///
-/// The scripts are left to [`find_new_unrunnable`], because only root can test all of them.
+/// The scripts are left to [`Programs`], because only root can test all of them.
 pub fn assess_change(old: &Config, new: &Config, assessor: Assessor) -> Vec<Finding> {
     let mut findings = find_misreadings(old, new);
 

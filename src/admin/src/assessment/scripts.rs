@@ -18,45 +18,54 @@ const MAX_INTERPRETER_LINE: u64 = 256;
 
 /// A program, and the settings that decide whether it can start.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct Invocation<'a> {
-    name: &'a str,
-    user: Option<&'a str>,
+struct Invocation {
+    name: String,
+    user: Option<String>,
     /// Whether the program is refused if it runs as root and other users can change it.
     protects_root: bool,
 }
 
-/// Tests each distinct program once. This blocks.
-pub fn find_unrunnable(config: &Config) -> Vec<Finding> {
-    // Thousands of real servers can share one program.
-    let mut programs: BTreeMap<_, BTreeSet<String>> = BTreeMap::new();
-    for script in config.all_scripts() {
-        let command = script.command;
-        if let Some(name) = command.argv.first()
-            && let Some(section) = find_local_section(config, script.origin)
-        {
-            let invocation = Invocation {
-                name,
-                user: command.user.as_deref(),
-                protects_root: command.rules.protects_root(),
-            };
-            programs.entry(invocation).or_default().insert(section);
+/// The programs that a director would run, each with the sections that name it. Thousands of real
+/// servers can share one.
+pub struct Programs(BTreeMap<Invocation, BTreeSet<String>>);
+
+impl Programs {
+    /// Lists the programs of `config`.
+    pub fn of(config: &Config) -> Self {
+        let mut programs: BTreeMap<_, BTreeSet<String>> = BTreeMap::new();
+        for script in config.all_scripts() {
+            let command = script.command;
+            if let Some(name) = command.argv.first()
+                && let Some(section) = find_local_section(config, script.origin)
+            {
+                let invocation = Invocation {
+                    name: name.clone(),
+                    user: command.user.clone(),
+                    protects_root: command.rules.protects_root(),
+                };
+                programs.entry(invocation).or_default().insert(section);
+            }
         }
+        Self(programs)
     }
 
-    let mut findings = Vec::new();
-    for (program, sections) in &programs {
-        if let Err(mut finding) = program.check() {
-            let sections = list_first(MAX_LISTED_SECTIONS, sections);
-            finding.message = format!("{sections}: {}", finding.message);
-            findings.push(finding);
+    /// Tests each program once. This blocks.
+    pub fn find_unrunnable(&self) -> Vec<Finding> {
+        let mut findings = Vec::new();
+        for (program, sections) in &self.0 {
+            if let Err(mut finding) = program.check() {
+                let sections = list_first(MAX_LISTED_SECTIONS, sections);
+                finding.message = format!("{sections}: {}", finding.message);
+                findings.push(finding);
+            }
         }
+        findings
     }
-    findings
-}
 
-/// The results of [`find_unrunnable`] that `new` introduces.
-pub fn find_new_unrunnable(old: &Config, new: &Config) -> Vec<Finding> {
-    introduced(&find_unrunnable(old), find_unrunnable(new))
+    /// The results of [`Self::find_unrunnable`] that `running` lacks.
+    pub fn find_new_unrunnable(&self, running: &Self) -> Vec<Finding> {
+        introduced(&running.find_unrunnable(), self.find_unrunnable())
+    }
 }
 
 /// Names the section of a script, unless this node never runs it.
@@ -83,9 +92,9 @@ fn find_local_section(config: &Config, origin: ScriptOrigin<'_>) -> Option<Strin
     }
 }
 
-impl Invocation<'_> {
+impl Invocation {
     fn check(&self) -> Result<(), Finding> {
-        let name = self.name;
+        let name = self.name.as_str();
         let is_root = Uid::effective().is_root();
         // Another user has neither the daemon's PATH nor its access to directories.
         if !is_root && !is_visible(name) {
@@ -93,7 +102,7 @@ impl Invocation<'_> {
         }
 
         // The daemon starts scripts as root by default, so another user tests for root.
-        let user = self.user.or((!is_root).then_some("root"));
+        let user = self.user.as_deref().or((!is_root).then_some("root"));
         let program = Program::resolve(name, user, self.protects_root)
             .and_then(|program| program.check_executable().map(|()| program))
             .map_err(|error| self.explain(&error))?;
@@ -101,11 +110,11 @@ impl Invocation<'_> {
     }
 
     fn failure(&self, message: impl ToString, advice: &str) -> Finding {
-        Finding::new(Code::ScriptCannotRun, self.name, message).advice(advice)
+        Finding::new(Code::ScriptCannotRun, &self.name, message).advice(advice)
     }
 
     fn untested(&self, reason: impl ToString) -> Finding {
-        Finding::new(Code::ScriptNotTested, self.name, reason)
+        Finding::new(Code::ScriptNotTested, &self.name, reason)
     }
 
     fn explain(&self, error: &ProgramError) -> Finding {
@@ -196,21 +205,20 @@ fn is_visible(name: &str) -> bool {
 mod tests {
     use super::*;
     use hamesh_testing::resolve_config;
-    use std::sync::Arc;
 
-    fn config(priority: &str, script: &str) -> Arc<Config> {
-        resolve_config(&format!(
+    fn programs(priority: &str, script: &str) -> Programs {
+        Programs::of(&resolve_config(&format!(
             "[vip.web]\ninterface = 'lo'\nvrid = 1\naddresses = ['10.7.0.1/24']\n\
              priority = {priority}\nnotify = {{ master = {{ command = ['{script}'] }} }}"
-        ))
+        )))
     }
 
     #[test]
     fn missing_notify_script_is_found_where_it_would_run_and_only_once() {
-        let old = config("100", "/bin/true");
-        let new = config("100", "/missing/program");
+        let old = programs("100", "/bin/true");
+        let new = programs("100", "/missing/program");
 
-        let findings = find_new_unrunnable(&old, &new);
+        let findings = new.find_new_unrunnable(&old);
         assert_eq!(findings.len(), 1, "{findings:?}");
         assert!(
             findings[0]
@@ -218,13 +226,10 @@ mod tests {
                 .starts_with("vip.web: cannot run /missing/program")
         );
 
-        assert_eq!(
-            find_new_unrunnable(&new, &config("50", "/missing/program")),
-            []
-        );
-        assert_eq!(
-            find_unrunnable(&config("{ other = 100 }", "/missing/program")),
-            []
-        );
+        let later = programs("50", "/missing/program");
+        assert_eq!(later.find_new_unrunnable(&new), []);
+
+        let elsewhere = programs("{ other = 100 }", "/missing/program");
+        assert_eq!(elsewhere.find_unrunnable(), []);
     }
 }

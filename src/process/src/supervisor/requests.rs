@@ -7,7 +7,7 @@ use super::revisions::{self, Revision};
 use super::state::{LoadedConfig, State};
 use super::{files, resource_requests, systemd, upgrade};
 use futures_util::future::join_all;
-use hamesh_admin::assessment::{Outcome, PREFLIGHT_TIMEOUT, find_new_unrunnable};
+use hamesh_admin::assessment::{Outcome, PREFLIGHT_TIMEOUT};
 use hamesh_balancer::ServiceChange;
 use hamesh_config::{Config, ConfigSnapshot, trusted_path};
 use hamesh_kernel::process::{Completion, Job, Output};
@@ -469,7 +469,7 @@ impl Server {
                     connection.reply(reply, blocking(bind).await).await?;
                 }
                 ReloadStep::Preflight(scripts, reply) => {
-                    let tests = run_preflight(running.clone(), config, &scripts).await;
+                    let tests = run_preflight(&previous, &loaded, &scripts).await;
                     connection.reply(reply, Ok(tests)).await?;
                 }
                 ReloadStep::Prepare(reply) => {
@@ -540,24 +540,25 @@ async fn prepare_commit(
 
 /// Performs the tests of the configuration `new` that need root. A witness has none.
 async fn run_preflight(
-    running: Arc<Config>,
-    new: Arc<Config>,
+    running: &LoadedConfig,
+    new: &LoadedConfig,
     scripts: &BTreeSet<String>,
 ) -> PrivilegedTests {
-    if new.node.role != Role::Director {
+    if new.config.node.role != Role::Director {
         return PrivilegedTests::default();
     }
 
     let programs = spawn_blocking({
-        let new = new.clone();
+        let [old_programs, programs] = [running, new].map(|it| it.programs.clone());
+        let [running, new] = [running, new].map(|it| it.config.clone());
         move || PrivilegedTests {
             scripts: BTreeMap::new(),
             resource_faults: find_resource_faults(&running, &new),
-            findings: find_new_unrunnable(&running, &new),
+            findings: programs.find_new_unrunnable(&old_programs),
         }
     });
     let (scripts, programs) = tokio::join!(
-        run_track_scripts(&new, scripts),
+        run_track_scripts(&new.config, scripts),
         timeout(PREFLIGHT_TIMEOUT, programs)
     );
 

@@ -7,6 +7,7 @@ use super::inbox::Inbox;
 use super::monitor::{Delivery, Monitor};
 use super::policy::Policy;
 use super::ports::Ports;
+use hamesh_admin::assessment::Programs;
 use hamesh_config::{
     Config, ConfigErrors, ConfigSnapshot, MailConfig, NotifyConfig, ScriptCommand,
 };
@@ -38,6 +39,8 @@ pub struct LoadedConfig {
     pub config: Arc<Config>,
     /// The scripts and files that the complete configuration names.
     policy: Arc<Policy>,
+    /// The programs of the complete configuration, for the tests of a reload.
+    pub programs: Arc<Programs>,
 }
 
 impl LoadedConfig {
@@ -56,8 +59,9 @@ impl LoadedConfig {
     }
 
     fn new(snapshot: ConfigSnapshot, mut config: Config) -> Self {
-        // The policy includes the scripts of services, so it is derived before they are dropped.
+        // Both include the scripts of services, so they are derived before those are dropped.
         let policy = Arc::new(Policy::new(&config));
+        let programs = Arc::new(Programs::of(&config));
         config.services.clear();
         config.warnings.clear();
 
@@ -71,6 +75,7 @@ impl LoadedConfig {
             snapshot,
             config: Arc::new(config),
             policy,
+            programs,
         }
     }
 }
