@@ -171,6 +171,11 @@ impl Diagnostic {
         self.code
     }
 
+    /// The number of further places with the same warning.
+    pub fn repetitions(&self) -> usize {
+        self.repetitions
+    }
+
     /// Identifies the place by its text, which stays the same when other lines change. That text
     /// can be a secret.
     pub fn subject(&self) -> String {
@@ -234,6 +239,11 @@ impl Diagnostic {
 
         self.position = Some(self.span.line_column());
         self
+    }
+
+    /// Makes a warning a finding, unless `code` is `None`.
+    pub(super) fn with_code(self, code: Option<Code>) -> Self {
+        Self { code, ..self }
     }
 
     /// Marks a warning about a script that would stop working under hamesh.

@@ -63,6 +63,7 @@ table! {
     MisreadText:             Refuse Warn   Refuse Refuse  Refuse Refuse     Refuse Skip;
     UnportableScript:        Warn   Warn   Skip   Refuse  Skip   Skip       Skip   Skip;
     UnreadableAddress:       Warn   Warn   Warn   Warn    Skip   Warn       Warn   Warn;
+    IgnoredScript:           Warn   Warn   Warn   Warn    Skip   Warn       Warn   Warn;
     ReservedCharacter:       Warn   Warn   Force  Warn    Force  Warn       Force  Skip;
     CheckOfOwnAddress:       Warn   Refuse Force  Warn    Force  Force      Force  Warn;
     UncheckedService:        Skip   Skip   Skip   Skip    Skip   Skip       Force  Skip;
@@ -102,6 +103,7 @@ impl Code {
             Self::MisreadText,
             Self::UnportableScript,
             Self::UnreadableAddress,
+            Self::IgnoredScript,
         ]
         .contains(&self)
     }

@@ -63,7 +63,8 @@ pub struct InitArgs {
     cluster: ClusterOptions,
     #[command(flatten)]
     node: NodeOptions,
-    /// Do not check that the VIPs are unused. A second cluster gives them two owners.
+    /// Accept the risks of the file, and do not check that the VIPs are unused. A second cluster
+    /// gives them two owners.
     #[arg(long)]
     force: bool,
 }

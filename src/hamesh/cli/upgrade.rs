@@ -26,7 +26,7 @@ pub enum RestartGoal {
 
 #[derive(clap::Args)]
 pub struct ReloadOptions {
-    /// Reload even if a VIP group that this node serves would enter FAULT.
+    /// Reload although a test predicts a fault or an outage.
     #[arg(long)]
     force: bool,
     #[command(flatten)]

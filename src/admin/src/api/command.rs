@@ -34,7 +34,7 @@ pub enum AdminCommand {
     RotateCa,
     /// Reloads this node's configuration, with a restart in place if a change needs one.
     Reload,
-    /// Like `reload`, even if a group that this node serves would enter FAULT.
+    /// Like `reload`, although a test predicts a fault or an outage.
     ForceReload,
     /// Restarts this node's daemon in place, with the binary on disk. The response precedes the
     /// restart. Not permitted over TCP.

@@ -50,7 +50,7 @@ const BASE_COMPLETION_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Requests a reload from the daemon.
 pub struct ReloadRequest {
-    /// Whether a group that this node serves may enter FAULT.
+    /// Whether to accept a predicted fault or outage.
     pub force: bool,
     pub reply: oneshot::Sender<Result<ReloadOutcome, Box<dyn Error + Send + Sync>>>,
 }

@@ -22,14 +22,25 @@ pub fn summarize_warning(warning: &Diagnostic) -> String {
 pub(super) fn find_misread(config: &Config) -> Vec<Finding> {
     let warnings = config.warnings.iter();
     warnings
-        .filter_map(|it| {
-            Some(Finding::new(
-                it.code()?,
-                it.subject(),
-                summarize_warning(it),
-            ))
-        })
+        .filter_map(|it| describe_occurrence(it, it.repetitions()))
         .collect()
+}
+
+/// The results of [`find_misread`] that `new` introduces. Another place with the same text is new.
+fn find_newly_misread(old: &Config, new: &Config) -> Vec<Finding> {
+    let mut known = Vec::new();
+    for warning in &old.warnings {
+        let indices = 0..=warning.repetitions();
+        known.extend(indices.map_while(|index| describe_occurrence(warning, index)));
+    }
+    introduced(&known, find_misread(new))
+}
+
+/// `index` distinguishes the places that a merged `warning` stands for.
+fn describe_occurrence(warning: &Diagnostic, index: usize) -> Option<Finding> {
+    let code = warning.code()?;
+    let subject = format!("{index} {}", warning.subject());
+    Some(Finding::new(code, subject, summarize_warning(warning)))
 }
 
 /// Returns the signs that `new` comes from a partly written or misread file.
@@ -39,13 +50,16 @@ pub fn find_misreadings(old: &Config, new: &Config) -> Vec<Finding> {
         Finding::new(Code::IncompleteFile, "", message)
     }));
 
-    for finding in introduced(&find_misread(old), find_misread(new)) {
-        if finding.code == Code::UnreadableAddress && removes_an_address(old, new) {
-            let message = format!("{}, and a running address is removed", finding.message);
-            findings.push(Finding::new(Code::MistypedAddress, "", message));
-        }
-        findings.push(finding);
+    let misread = find_newly_misread(old, new);
+    if let Some(unreadable) = misread.iter().find(|it| it.code == Code::UnreadableAddress)
+        && let Some(removed) = find_removed(old, new)
+    {
+        let cause = &unreadable.message;
+        let message = format!("{removed} would be removed, probably by a typing error: {cause}");
+        findings.push(Finding::new(Code::MistypedAddress, "", message));
     }
+
+    findings.extend(misread);
     findings
 }
 
@@ -77,8 +91,18 @@ fn explain_incomplete(old: &Config, new: &Config) -> Option<String> {
     Some(message.to_owned())
 }
 
-/// Whether `new` lacks a VIP, a service's address, or a real server that `old` has.
-fn removes_an_address(old: &Config, new: &Config) -> bool {
+/// Names an address, a service or a real server that `old` has and `new` lacks.
+fn find_removed(old: &Config, new: &Config) -> Option<String> {
+    let list_addresses = |config: &Config| {
+        let mut addresses = config.vips();
+        let statics = config.statics.addresses.values().flatten();
+        addresses.extend(statics.map(|it| it.address));
+        addresses
+    };
+    if let Some(address) = list_addresses(old).difference(&list_addresses(new)).next() {
+        return Some(address.to_string());
+    }
+
     let list_servers = |config: &Config| {
         let mut servers = BTreeSet::new();
         for service in config.services.values() {
@@ -90,8 +114,10 @@ fn removes_an_address(old: &Config, new: &Config) -> bool {
         }
         servers
     };
-
-    !old.vips().is_subset(&new.vips()) || !list_servers(old).is_subset(&list_servers(new))
+    match list_servers(old).difference(&list_servers(new)).next()? {
+        (key, None) => Some(format!("the service {key}")),
+        (_, Some(server)) => Some(format!("the server {server}")),
+    }
 }
 
 /// Finds the settings that are valid, but cannot be intended.
@@ -122,7 +148,7 @@ fn find_checks_of_own_address(config: &Config) -> Vec<Finding> {
                 continue;
             };
 
-            let address = check.address.ip();
+            let address = check.address.ip().to_canonical();
             let group = config.instances_of(config.group_of(name));
             let mut own = group
                 .iter()
@@ -168,6 +194,7 @@ mod tests {
         for (address, mistyped) in [
             ("10.7.0.2/24", "10.7.0,2/24"),
             ("10.7.0.2/24", "/24"),
+            ("10.7.0.2/24", "fd00::2/64"),
             ("10.7.0.2/24", "\u{a0}10.7.0.2/24"),
             ("real_server 10.7.0.9", "real_server 10.7.0..9"),
             ("virtual_server 10.7.0.1", "virtual_server 10.7.0.l"),
@@ -186,6 +213,31 @@ mod tests {
             find_codes(INSTANCE, &INSTANCE.replace("10.7.0.2/24", "")),
             []
         );
+    }
+
+    #[test]
+    fn known_typing_error_does_not_hide_an_equal_one() {
+        let once = INSTANCE.replace("10.7.0.2/24", "10.7.0.2/24\n/24");
+        let twice = once.replace("10.7.0.2/24", "/24");
+
+        assert!(find_codes(&once, &twice).contains(&Code::MistypedAddress));
+        assert_eq!(find_codes(&twice, &once), []);
+    }
+
+    #[test]
+    fn static_address_can_be_mistyped() {
+        let old = format!("{INSTANCE}static_ipaddress {{\n10.7.0.6/24 dev lo\n}}\n");
+        let new = old.replace("10.7.0.6", "10.7.0.o");
+        assert!(find_codes(&old, &new).contains(&Code::MistypedAddress));
+    }
+
+    #[test]
+    fn missing_script_is_a_finding_unless_it_is_for_tracking() {
+        let notify = INSTANCE.replace("interface lo", "interface lo\nnotify_master /missing/a");
+        assert_eq!(find_codes(INSTANCE, &notify), [Code::IgnoredScript]);
+
+        let tracking = format!("vrrp_script a {{\nscript /missing/a\n}}\n{INSTANCE}");
+        assert_eq!(find_codes(INSTANCE, &tracking), []);
     }
 
     #[test]

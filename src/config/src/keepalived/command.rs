@@ -5,6 +5,7 @@
 
 use super::lexer::{Statement, Word, decode_escape, with_keyword};
 use crate::diagnostic::{Diagnostic, ParseContext, Span};
+use crate::finding::Code;
 use crate::program::ProgramError;
 use crate::schema::{ScriptCommand, ScriptRules};
 use std::cell::RefCell;
@@ -386,12 +387,14 @@ fn check_on_host(
         return Some(command);
     }
 
+    // Sites name tracking scripts that exist only on some of their hosts.
+    let code = (line.keyword() != "script").then_some(Code::IgnoredScript);
     if interpreter.is_err() {
         let mut message = format!("the script is ignored, as in keepalived: {problem}");
         if cx.is_converting {
             message += &format!("; `{command}` is left out, unless you pass --keep-scripts");
         }
-        cx.warn(span, message);
+        cx.report(Diagnostic::warning(span, message).with_code(code));
         return None;
     }
 
@@ -399,7 +402,7 @@ fn check_on_host(
     // a positive weight.
     let message =
         format!("the script does not run and counts as successful, as in keepalived: {problem}");
-    cx.warn(span, message);
+    cx.report(Diagnostic::warning(span, message).with_code(code));
     command.argv = vec!["/bin/true".to_owned()];
     Some(command)
 }

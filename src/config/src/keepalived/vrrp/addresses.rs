@@ -146,11 +146,9 @@ impl VirtualAddresses {
             let ip = address.value.addr();
 
             // Only excluded addresses may be of the other family.
-            if is_advertised {
-                let has_right_family = family.admit(ip, line.span(), cx);
-                if !has_right_family {
-                    continue;
-                }
+            let admit = || family.admit(ip, line.span(), cx).then_some(ip);
+            if is_advertised && cx.read_address(admit).is_none() {
+                continue;
             }
 
             match self.parse_new_address(&address, &words, primary, cx) {

@@ -164,7 +164,7 @@ fn static_address(
     default_interface: &str,
     cx: &ParseContext,
 ) -> Option<(String, Vip)> {
-    let (address, mut options) = split_address(words, cx)?;
+    let (address, mut options) = cx.read_address(|| split_address(words, cx))?;
     options.retain(|word| word.value != "use_vmac");
 
     cx.recover("it is ignored", || {
