@@ -1,5 +1,6 @@
 //! Reads `cluster.toml` as plain TOML, without validating it or selecting a node.
 
+use crate::toml::limits::find_exceeded_limit;
 use hamesh_model::digest::digest_of;
 use std::collections::{BTreeMap, BTreeSet};
 use toml::{Table, Value};
@@ -13,7 +14,7 @@ const MAX_DEPTH: usize = 3;
 /// If there are more than `limit` settings, whole sections are digested instead. The result is
 /// empty if `text` is not valid TOML.
 pub fn setting_digests(text: &str, limit: usize) -> BTreeMap<String, String> {
-    let root = text.parse::<Table>().unwrap_or_default();
+    let root = parse(text).unwrap_or_default();
     let mut settings: Vec<_> = root
         .iter()
         .map(|(name, value)| (name.clone(), value))
@@ -37,6 +38,14 @@ pub fn setting_digests(text: &str, limit: usize) -> BTreeMap<String, String> {
         .collect()
 }
 
+/// Returns `None` if `text` is invalid, or too large to parse.
+fn parse(text: &str) -> Option<Table> {
+    if find_exceeded_limit(text).is_some() {
+        return None;
+    }
+    text.parse().ok()
+}
+
 /// Returns the entries of a table under their dotted names, and any other value unchanged.
 fn expand<'a>(name: &str, value: &'a Value) -> Vec<(String, &'a Value)> {
     match value.as_table() {
@@ -55,15 +64,15 @@ pub fn has_lease_section(text: &str) -> bool {
 
 /// Whether both texts are valid TOML, and differ in their `[lease]` sections.
 pub fn leases_differ(old: &str, new: &str) -> bool {
-    match (old.parse::<Table>(), new.parse::<Table>()) {
-        (Ok(old), Ok(new)) => old.get("lease") != new.get("lease"),
+    match (parse(old), parse(new)) {
+        (Some(old), Some(new)) => old.get("lease") != new.get("lease"),
         _ => false,
     }
 }
 
 /// Returns the names of the `[vip.NAME]` sections.
 pub fn vip_names(text: &str) -> BTreeSet<String> {
-    let root = text.parse::<Table>().unwrap_or_default();
+    let root = parse(text).unwrap_or_default();
     let Some(vips) = root.get("vip").and_then(Value::as_table) else {
         return BTreeSet::new();
     };
@@ -73,7 +82,7 @@ pub fn vip_names(text: &str) -> BTreeSet<String> {
 
 /// Returns the node names in all `priority` tables, as pairs of VIP group and node.
 pub fn priority_names(text: &str) -> Vec<(String, String)> {
-    let root = text.parse::<Table>().unwrap_or_default();
+    let root = parse(text).unwrap_or_default();
     let Some(vips) = root.get("vip").and_then(Value::as_table) else {
         return Vec::new();
     };

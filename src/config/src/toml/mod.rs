@@ -11,6 +11,7 @@ mod check;
 mod cluster;
 pub mod defaults;
 mod instance;
+pub mod limits;
 mod mismatch;
 mod node;
 mod notify;

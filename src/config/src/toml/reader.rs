@@ -3,6 +3,7 @@
 //! An accessor reports an invalid value and returns `None`. A [`Section`] records the keys that
 //! were looked up, so that it can reject all others.
 
+use super::limits::find_exceeded_limit;
 use crate::diagnostic::{Diagnostic, ParseContext, Span, Spanned};
 use crate::privileged_item::PrivilegedItem;
 use crate::source::SourceFile;
@@ -17,11 +18,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use toml::de::{DeTable, DeValue};
 
-/// The size of the largest TOML file. Parsing needs up to 30 times as much memory.
-const MAX_DOCUMENT_BYTES: usize = 16 << 20;
-/// Bounds the parser's memory. It counts the characters `,`, `=` and `[`, one of which precedes each
-/// value.
-const MAX_VALUES: usize = 2_000_000;
 /// The keys whose text only people read.
 const LABEL_KEYS: [&str; 2] = ["node.rack", "notify.mail.from"];
 
@@ -39,17 +35,8 @@ pub fn read_document<T>(
     cx: &ParseContext,
     read: impl FnOnce(&Section<'_>) -> T,
 ) -> Option<T> {
-    if file.text.len() > MAX_DOCUMENT_BYTES {
-        let message = format!(
-            "the file exceeds the limit of {} MiB",
-            MAX_DOCUMENT_BYTES >> 20
-        );
-        return cx.fail(&Span::whole_file(file), message);
-    }
-
-    let is_separator = |byte: &u8| b",=[".contains(byte);
-    if file.text.bytes().filter(is_separator).count() > MAX_VALUES {
-        let message = format!("the file exceeds the limit of {MAX_VALUES} values");
+    if let Some(limit) = find_exceeded_limit(&file.text) {
+        let message = format!("the file exceeds the limit of {limit}");
         return cx.fail(&Span::whole_file(file), message);
     }
 
