@@ -232,15 +232,6 @@ mod tests {
     }
 
     #[test]
-    fn missing_script_is_a_finding_unless_it_is_for_tracking() {
-        let notify = INSTANCE.replace("interface lo", "interface lo\nnotify_master /missing/a");
-        assert_eq!(find_codes(INSTANCE, &notify), [Code::IgnoredScript]);
-
-        let tracking = format!("vrrp_script a {{\nscript /missing/a\n}}\n{INSTANCE}");
-        assert_eq!(find_codes(INSTANCE, &tracking), []);
-    }
-
-    #[test]
     fn second_undecodable_password_is_new_but_a_moved_one_is_not() {
         let instance = |id: u8| {
             format!(

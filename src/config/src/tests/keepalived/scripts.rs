@@ -2,6 +2,7 @@
 //! ignored.
 
 use super::*;
+use crate::finding::Code;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use tempfile::TempDir;
@@ -301,6 +302,18 @@ fn missing_empty_and_late_definitions_are_not_tracked() {
 }
 
 #[test]
+fn missing_script_is_a_finding_unless_it_is_for_tracking() {
+    let config = load_conf(&ALL_USES.replace("COMMAND", "/etc/keepalived/absent.sh"));
+
+    let findings = config
+        .warnings
+        .iter()
+        .filter(|it| it.code() == Some(Code::IgnoredScript));
+    let places: usize = findings.map(|it| it.repetitions() + 1).sum();
+    assert_eq!(places, 4, "{}", warnings(&config));
+}
+
+#[test]
 fn conversion_keeps_a_missing_script_only_on_request() {
     let conf = ALL_USES.replace("COMMAND", "/etc/keepalived/absent.sh");
     let convert = |keeps_scripts| {
@@ -316,7 +329,8 @@ fn conversion_keeps_a_missing_script_only_on_request() {
 
     let text = convert(false);
     assert!(!text.contains("command = "), "{text}");
-    assert!(text.contains("--keep-scripts (in 5 places)"), "{text}");
+    assert_eq!(text.matches("--keep-scripts").count(), 2, "{text}");
+    assert!(text.contains("--keep-scripts (in 4 places)"), "{text}");
 
     let text = convert(true);
     assert_eq!(
