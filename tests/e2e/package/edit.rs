@@ -25,7 +25,8 @@ class Handler(http.server.BaseHTTPRequestHandler):
         change = json.loads(self.rfile.read(int(self.headers["content-length"])))
         if "conceal" in change["text"]:
             return self.reply(409, error="busy\x1b[8m")
-        self.reply(running=change["text"], effects=[], warnings=[], risks=[], errors=[])
+        lists = ["differing_directors", "effects", "warnings", "risks", "errors"]
+        self.reply(running=change["text"], **dict.fromkeys(lists, []))
 
     def reply(self, code=200, **fields):
         body = json.dumps(fields).encode()
