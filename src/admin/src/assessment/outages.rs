@@ -234,11 +234,11 @@ pub(crate) fn master_down_time(instance: &InstanceConfig) -> Duration {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
     use hamesh_testing::resolve_config;
 
-    fn vip(name: &str, vrid: u8, hosts: &[u8]) -> String {
+    pub(crate) fn vip(name: &str, vrid: u8, hosts: &[u8]) -> String {
         let addresses = hosts
             .iter()
             .map(|host| format!("10.7.0.{host}/24"))

@@ -313,15 +313,8 @@ fn detection_time(old: &Config, new: &Config) -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::assessment::outages::tests::vip;
     use hamesh_testing::resolve_config;
-
-    fn vip(name: &str, vrid: u8, hosts: &[u8]) -> String {
-        let addresses = hosts
-            .iter()
-            .map(|host| format!("10.7.0.{host}/24"))
-            .collect::<Vec<_>>();
-        format!("[vip.{name}]\ninterface = 'eth0'\nvrid = {vrid}\naddresses = {addresses:?}\n")
-    }
 
     #[test]
     fn takeover_time_covers_the_longest_master_down_interval() {
