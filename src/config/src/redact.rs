@@ -14,8 +14,16 @@ const PUBLIC_WORDS: &str = "authentication auth_type auth_pass PASS AH auth_hmac
                             active_key anti_replay time monotonic time_window mode enforce \
                             permissive receive-only";
 /// The keywords that are followed by a password, each with an optional final `s`. The list covers
-/// common misspellings of `auth_pass`, and the keys that an operator might try in TOML.
-const PASSWORD_KEYWORDS: [&str; 5] = ["auth_pas", "auth-pas", "authpas", "password", "passwd"];
+/// common misspellings of `auth_pass`, and the options of fence agents that hold credentials.
+const PASSWORD_KEYWORDS: [&str; 7] = [
+    "auth_pas",
+    "auth-pas",
+    "authpas",
+    "password",
+    "passwd",
+    "snmp_priv_passwd",
+    "community",
+];
 /// The keywords of `keepalived.conf` that are followed by a command. So are those that start with
 /// `notify`, and those that end in `_notify_fifo_script`.
 const COMMAND_KEYWORDS: [&str; 6] = [
@@ -28,6 +36,7 @@ const COMMAND_KEYWORDS: [&str; 6] = [
 ];
 /// The shortest secret that is searched for outside the quoted words of a message.
 const MIN_SEARCHED_BYTES: usize = 6;
+const QUOTES: [char; 2] = ['"', '\''];
 /// The keys that lead to the parameters of an agent. Other keys may precede them.
 const PARAMETERS_PATH: [&str; 2] = ["resources", "parameters"];
 
@@ -146,7 +155,7 @@ pub(super) fn redact_message(message: String, text: &str, span: &Range<usize>) -
 
     let mut message = hide_quoted(message);
     for secret in secrets {
-        let secret = text[secret].trim_matches(['"', '\'']);
+        let secret = text[secret].trim_end_matches([',', '}']).trim_matches(QUOTES);
         // A shorter one would also match parts of the message's own words, and so be revealed.
         if secret.len() >= MIN_SEARCHED_BYTES && !is_public(secret) {
             message = message.replace(secret, "***");
@@ -283,7 +292,8 @@ fn is_public(word: &str) -> bool {
 /// Whether `word` is one of [`PASSWORD_KEYWORDS`], ignoring case and a prefix such as `{` or `#`.
 fn is_password_keyword(word: &str) -> bool {
     let word = word
-        .rsplit(['{', '.', '#', '!', '$'])
+        .trim_end_matches(QUOTES)
+        .rsplit(['{', '.', ',', '#', '!', '$', '"', '\''])
         .next()
         .unwrap_or(word)
         .to_ascii_lowercase();

@@ -44,7 +44,7 @@ fn unsafe_and_contradictory_settings_are_rejected() {
         ),
         (
             node("secret_files = { password = 'missing' }"),
-            "cannot read ***",
+            "cannot read the secret",
         ),
         (node("timeout = '0s'"), "zero"),
         (
@@ -58,5 +58,23 @@ fn unsafe_and_contradictory_settings_are_rejected() {
     ] {
         let found = diagnostics(&[("hamesh.toml", &node), ("cluster.toml", WEB)]);
         assert!(found.contains(error), "{error}: {found}");
+    }
+}
+
+#[test]
+fn misplaced_password_is_not_printed() {
+    for setting in [
+        "options = 'password=k9x'",
+        "options = \"ip=bmc,passwd=k9x\"",
+        "options = ['password=k9x']",
+        "options = { 'password' = 'k9x' }",
+        "options = {ip='bmc',community='k9x'}",
+        "secret_files={password='k9x'}",
+    ] {
+        let files = [("hamesh.toml", &*node(setting)), ("cluster.toml", WEB)];
+        let (result, _) = in_temp_dir(&files, |dir| check(&dir.join("hamesh.toml"), None));
+
+        let printed = result.unwrap_err().to_string();
+        assert!(!printed.contains("k9x"), "{printed}");
     }
 }

@@ -162,7 +162,11 @@ fn load_secret(file: Spanned<PathBuf>, cx: &ParseContext) -> Option<String> {
     let Spanned { value: path, span } = file;
     match read_secret(&path, cx) {
         Ok(value) => require_single_line(Spanned { value, span }, cx),
-        Err(error) => cx.fail(&span, format!("cannot read {}: {error}", path.display())),
+        Err(error) => {
+            // The path is not quoted, because it may be the secret itself.
+            let error = Diagnostic::error(&span, format!("cannot read the secret: {error}"));
+            cx.reject(error.help("give the path of a file that contains the secret"))
+        }
     }
 }
 
