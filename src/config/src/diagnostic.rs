@@ -665,11 +665,28 @@ impl ParseContext {
         let address = parse();
 
         if address.is_none() {
-            for diagnostic in &mut self.diagnostics.borrow_mut()[first..] {
-                diagnostic.code.get_or_insert(Code::UnreadableAddress);
-            }
+            self.mark_unreadable(first);
         }
         address
+    }
+
+    /// Runs `parse`, which reads the port or prefix length `text`. A letter ends such a number, as
+    /// in `8O`, and so changes the address. The warnings then become findings.
+    pub fn read_address_number<T>(&self, text: &str, parse: impl FnOnce() -> T) -> T {
+        let first = self.diagnostics.borrow().len();
+        let number = parse();
+
+        if text.contains(char::is_alphabetic) {
+            self.mark_unreadable(first);
+        }
+        number
+    }
+
+    /// Turns the diagnostics from the index `first` on into findings.
+    fn mark_unreadable(&self, first: usize) {
+        for diagnostic in &mut self.diagnostics.borrow_mut()[first..] {
+            diagnostic.code.get_or_insert(Code::UnreadableAddress);
+        }
     }
 
     /// Runs `parse`, whose errors remain errors even within [`Self::recover`].

@@ -216,6 +216,15 @@ mod tests {
     }
 
     #[test]
+    fn letter_in_a_port_or_prefix_length_is_a_finding() {
+        let prefix = INSTANCE.replace("10.7.0.2/24", "10.7.0.2/2O");
+        assert_eq!(find_codes(INSTANCE, &prefix), [Code::UnreadableAddress]);
+
+        let port = INSTANCE.replace("10.7.0.1 80", "10.7.0.1 8O");
+        assert!(find_codes(INSTANCE, &port).contains(&Code::MistypedAddress));
+    }
+
+    #[test]
     fn known_typing_error_does_not_hide_an_equal_one() {
         let once = INSTANCE.replace("10.7.0.2/24", "10.7.0.2/24\n/24");
         let twice = once.replace("10.7.0.2/24", "/24");

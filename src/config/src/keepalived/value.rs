@@ -294,7 +294,9 @@ pub(super) fn port(word: &Word, cx: &ParseContext) -> Option<u16> {
     // Text without digits is also read as 0, so accept 0 only if it is written out.
     let is_zero = word.value.bytes().all(|byte| byte == b'0');
     let min = u16::from(!is_zero);
-    leading_number(word, "the port", min..=u16::MAX, cx)
+    cx.read_address_number(&word.value, || {
+        leading_number(word, "the port", min..=u16::MAX, cx)
+    })
 }
 
 /// Parses `IP [PORT]`. The port defaults to 0.

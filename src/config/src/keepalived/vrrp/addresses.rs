@@ -95,9 +95,8 @@ fn parse_prefix(word: &Word, cx: &ParseContext) -> Option<IpNet> {
     let max = host.max_prefix_len();
     let length = length.and_then(|length| {
         let length = word.clone().map(|_| length.to_owned());
-        cx.recover(format!("{max} is used"), || {
-            value::leading_number(&length, "the prefix length", 1..=max, cx)
-        })
+        let parse = || value::leading_number(&length, "the prefix length", 1..=max, cx);
+        cx.read_address_number(&length.value, || cx.recover(format!("{max} is used"), parse))
     });
 
     IpNet::new(host.addr(), length.unwrap_or(max)).ok()
