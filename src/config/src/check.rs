@@ -1,18 +1,20 @@
 //! Validates a file of any format by itself, for `hamesh config check`.
 
-use super::diagnostic::{ConfigErrors, ParseContext, Span};
+use super::diagnostic::{ConfigErrors, Diagnostic, ParseContext, Span};
 use super::format::{BLANK_FILE, FileFormat};
 use super::gate_devices::ListedNodes;
 use super::load::Loader;
 use super::local_servers::{BlockedServer, find_blocked_for_any_node, find_blocked_servers};
-use super::schema::{Config, LeaseProfile, LocalService, NodeConfig, longest_vrrp_gap};
+use super::schema::{ClusterFile, Config, LeaseProfile, LocalService, NodeConfig, longest_vrrp_gap};
 use super::sections::has_lease_section;
 use super::select_node::select_node;
 use super::snapshot::ConfigSnapshot;
+use super::source::SourceFile;
 use super::validate::validate;
 use super::{keepalived, toml};
 use std::net::Ipv4Addr;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// The findings of [`check`] about a valid file.
@@ -56,7 +58,8 @@ pub fn check(path: &Path, config_id: Option<&str>) -> Result<CheckReport, Config
     let format = FileFormat::detect(&file);
     let raw = match format {
         FileFormat::Node => {
-            let config = Loader::new(path).files(files).scan_scripts().load()?;
+            let mut config = Loader::new(path).files(files).scan_scripts().load()?;
+            config.warnings.extend(warn_if_cluster_file_is_empty(&config));
             return Ok(CheckReport {
                 blocked_servers: find_blocked_servers(&config),
                 local_services: config.local_services().copied().collect(),
@@ -101,4 +104,36 @@ pub fn check(path: &Path, config_id: Option<&str>) -> Result<CheckReport, Config
             },
         })
     })
+}
+
+fn warn_if_cluster_file_is_empty(config: &Config) -> Option<Diagnostic> {
+    let ClusterFile { path, text } = config.cluster_file.as_ref()?;
+    if !text.as_ref()?.trim().is_empty() {
+        return None;
+    }
+
+    let span = Span::whole_file(&Arc::new(SourceFile::decode(path, &[])));
+    let warning = Diagnostic::warning(&span, "the file is empty and may be truncated");
+    Some(warning.help("add a comment line if this is intended"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::fs;
+
+    #[test]
+    fn empty_cluster_file_of_a_node_gets_a_warning() {
+        let directory = tempfile::tempdir().unwrap();
+        let node = directory.path().join("hamesh.toml");
+        let settings = "[node]\nname = 'lb1'\nlisten = '10.0.0.1:7880'\ncluster = 'cluster.toml'";
+        fs::write(&node, settings).unwrap();
+
+        for (text, is_reported) in [("\n", true), ("# no VIP yet\n", false)] {
+            fs::write(directory.path().join("cluster.toml"), text).unwrap();
+            let warnings = check(&node, None).unwrap().config.warnings;
+            let has_warning = warnings.iter().any(|it| it.message.contains("is empty"));
+            assert_eq!(has_warning, is_reported, "{warnings:?}");
+        }
+    }
 }
