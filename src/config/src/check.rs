@@ -5,7 +5,9 @@ use super::format::{BLANK_FILE, FileFormat};
 use super::gate_devices::ListedNodes;
 use super::load::Loader;
 use super::local_servers::{BlockedServer, find_blocked_for_any_node, find_blocked_servers};
-use super::schema::{ClusterFile, Config, LeaseProfile, LocalService, NodeConfig, longest_vrrp_gap};
+use super::schema::{
+    ClusterFile, Config, LeaseProfile, LocalService, NodeConfig, longest_vrrp_gap,
+};
 use super::sections::has_lease_section;
 use super::select_node::select_node;
 use super::snapshot::ConfigSnapshot;
@@ -59,7 +61,9 @@ pub fn check(path: &Path, config_id: Option<&str>) -> Result<CheckReport, Config
     let raw = match format {
         FileFormat::Node => {
             let mut config = Loader::new(path).files(files).scan_scripts().load()?;
-            config.warnings.extend(warn_if_cluster_file_is_empty(&config));
+            config
+                .warnings
+                .extend(warn_if_cluster_file_is_empty(&config));
             return Ok(CheckReport {
                 blocked_servers: find_blocked_servers(&config),
                 local_services: config.local_services().copied().collect(),

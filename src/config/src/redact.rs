@@ -155,7 +155,9 @@ pub(super) fn redact_message(message: String, text: &str, span: &Range<usize>) -
 
     let mut message = hide_quoted(message);
     for secret in secrets {
-        let secret = text[secret].trim_end_matches([',', '}']).trim_matches(QUOTES);
+        let secret = text[secret]
+            .trim_end_matches([',', '}'])
+            .trim_matches(QUOTES);
         // A shorter one would also match parts of the message's own words, and so be revealed.
         if secret.len() >= MIN_SEARCHED_BYTES && !is_public(secret) {
             message = message.replace(secret, "***");

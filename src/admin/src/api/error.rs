@@ -1,6 +1,5 @@
 //! The error responses of the API.
 
-use super::http::MAX_BODY_BYTES;
 use crate::rollout::MAX_TEXT_BYTES;
 use axum::Json;
 use axum::body::to_bytes;
@@ -13,6 +12,8 @@ use serde::{Deserialize, Serialize};
 use std::fmt::Display;
 use utoipa::ToSchema;
 
+/// A list of 1,000 servers with IPv6 addresses and weights fits, even if it is indented.
+pub(super) const MAX_BODY_BYTES: usize = 256 << 10;
 /// The most alternatives that a [`NotFound`] error lists.
 const MAX_LISTED_NAMES: usize = 20;
 

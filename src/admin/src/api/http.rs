@@ -4,10 +4,13 @@
 //! handler that legitimately takes long, such as an event stream, protects its connection with an
 //! [`Exemption`].
 
+use super::error::{ApiError, MAX_BODY_BYTES};
 use super::slots::{ClientId, Limits, SlotTable, Usage};
 use axum::Router;
 use axum::body::HttpBody;
-use axum::extract::DefaultBodyLimit;
+use axum::extract::{DefaultBodyLimit, Request};
+use axum::http::StatusCode;
+use axum::middleware::map_request;
 use axum::serve::Listener;
 use hamesh_kernel::thread;
 use hyper::body::Incoming;
@@ -24,8 +27,8 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 const MAX_HEADER_BYTES: usize = 16 << 10;
-/// A list of 1,000 servers with IPv6 addresses and weights fits, even if it is indented.
-pub(super) const MAX_BODY_BYTES: usize = 256 << 10;
+/// hyper rejects longer headers itself, with an empty response.
+const MAX_BUFFERED_BYTES: usize = 4 * MAX_HEADER_BYTES;
 /// The shortest pause in accepting connections. The timer has a resolution of 1 ms.
 const MIN_ACCEPT_PAUSE: Duration = Duration::from_millis(2);
 /// The longest pause in accepting connections, so that other work on the thread delays no client.
@@ -105,7 +108,9 @@ impl HttpServer {
         F: Future<Output = io::Result<(Box<dyn Transport>, P)>> + Send + 'static,
     {
         let (shutdown, signal) = watch::channel(());
-        let router = router.layer(DefaultBodyLimit::max(MAX_BODY_BYTES));
+        let router = router
+            .layer(DefaultBodyLimit::max(MAX_BODY_BYTES))
+            .layer(map_request(limit_headers));
 
         let serve_connection = move |stream, address, connection| {
             let handshake = handshake(stream, address);
@@ -167,6 +172,24 @@ async fn accept<L: ClientListener, F: Future<Output = io::Result<()>> + Send + '
     slots.detach();
 }
 
+/// Rejects a request whose path and headers exceed [`MAX_HEADER_BYTES`].
+async fn limit_headers(request: Request) -> Result<Request, ApiError> {
+    let target = request.uri().path_and_query();
+    let mut bytes = target.map_or(0, |target| target.as_str().len());
+    for (name, value) in request.headers() {
+        bytes += name.as_str().len() + value.len();
+    }
+
+    if bytes > MAX_HEADER_BYTES {
+        let limit = MAX_HEADER_BYTES >> 10;
+        return Err(ApiError::new(
+            StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE,
+            format!("the headers exceed the limit of {limit} KiB; send fewer cookies"),
+        ));
+    }
+    Ok(request)
+}
+
 /// Drives the connection `served` until it ends, or until it times out without an exemption.
 async fn limit_lifetime(
     served: impl Future<Output = io::Result<()>>,
@@ -215,7 +238,7 @@ async fn serve(
 
     let http = http1::Builder::new()
         .keep_alive(limits.single_request_timeout.is_none())
-        .max_buf_size(MAX_HEADER_BYTES)
+        .max_buf_size(MAX_BUFFERED_BYTES)
         .serve_connection(TokioIo::new(stream), service);
     let mut http = pin!(http);
 
@@ -328,6 +351,17 @@ mod tests {
         // An eviction can reset the connection.
         result.expect("the connection is still open").ok();
         response
+    }
+
+    #[tokio::test]
+    async fn long_headers_are_refused_with_their_limit() {
+        let server = TestServer::start(LIMITS);
+        let cookie = "x".repeat(MAX_HEADER_BYTES);
+        let stream = server.send(&format!("GET /health HTTP/1.0\r\ncookie: {cookie}\r\n\r\n"));
+
+        let response = read_until_closed(stream).await;
+        assert!(response.starts_with("HTTP/1.0 431"), "{response}");
+        assert!(response.contains("16 KiB"), "{response}");
     }
 
     #[tokio::test]

@@ -96,7 +96,9 @@ fn parse_prefix(word: &Word, cx: &ParseContext) -> Option<IpNet> {
     let length = length.and_then(|length| {
         let length = word.clone().map(|_| length.to_owned());
         let parse = || value::leading_number(&length, "the prefix length", 1..=max, cx);
-        cx.read_address_number(&length.value, || cx.recover(format!("{max} is used"), parse))
+        cx.read_address_number(&length.value, || {
+            cx.recover(format!("{max} is used"), parse)
+        })
     });
 
     IpNet::new(host.addr(), length.unwrap_or(max)).ok()
