@@ -1,7 +1,7 @@
 //! Hides private text, such as the output of scripts, in the responses to anonymous clients.
 //!
 //! A [`PrivateText`](hamesh_model::private_text::PrivateText) can be part of any message, from any
-//! node. The filter is therefore applied to the whole body, and covers every route and every field.
+//! node. The filter is therefore applied to the whole body, and covers every field.
 
 use axum::body::{Body, Bytes, HttpBody, to_bytes};
 use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE};
@@ -21,8 +21,17 @@ impl PublicLength {
     }
 }
 
+/// Exempts a response from the filter, as its extension. The body has names but no messages, and a
+/// bracket in a name must not cut it short.
+#[derive(Clone, Copy)]
+pub(super) struct WithoutMessages;
+
 /// Hides each private text in the body of `response`.
 pub(super) async fn hide_private_text(response: Response) -> Response {
+    if response.extensions().get::<WithoutMessages>().is_some() {
+        return response;
+    }
+
     let (mut head, body) = response.into_parts();
     let content_type = head.headers.get(CONTENT_TYPE);
     let content_type = content_type.and_then(|value| value.to_str().ok());
@@ -100,6 +109,13 @@ mod tests {
                 assert_eq!(read_filtered(response).await, expected, "{size}");
             }
         }
+    }
+
+    #[tokio::test]
+    async fn bracket_in_a_name_leaves_a_metric_whole() {
+        let line = "hamesh_vip_served{vip=\"a⟦b\"} 1\n";
+        let response = (axum::Extension(WithoutMessages), line);
+        assert_eq!(read_filtered(response).await, line);
     }
 
     #[tokio::test]

@@ -8,6 +8,7 @@
 use super::context::{Api, NoParameters};
 use crate::api::error::{ApiError, NotFound};
 use crate::api::metrics;
+use crate::api::privacy::WithoutMessages;
 use crate::status::explain::Explanation;
 use crate::status::full::FullStatus;
 use crate::status::report::Status;
@@ -159,11 +160,11 @@ pub(super) async fn get_metrics(
         let listings = api.collector.list_servers(services);
         Ok(metrics::render(&status, listings).into())
     };
-    api.listings
-        .respond(
-            "metrics".to_owned(),
-            "text/plain; version=0.0.4; charset=utf-8",
-            render,
-        )
-        .await
+    let content_type = "text/plain; version=0.0.4; charset=utf-8";
+    let listings = &api.listings;
+    let mut response = listings
+        .respond("metrics".to_owned(), content_type, render)
+        .await?;
+    response.extensions_mut().insert(WithoutMessages);
+    Ok(response)
 }
