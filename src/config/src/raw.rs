@@ -8,8 +8,8 @@ use super::diagnostic::{Diagnostic, ParseContext, Span, Spanned};
 use super::schema::{
     AddressOptions, AdminConfig, BfdConfig, HealthConfig, InstanceConfig, InstanceNotify,
     IpvsConfig, LeaseProfile, NamedServers, NodeConfig, NotifyConfig, RealServerConfig,
-    ResourceConfig, ServiceConfig, StaticConfig, Track, TrackScript, TrackTarget, UpDownDelays,
-    VipEntry, VipMode, common_port,
+    ResourceConfig, ServiceConfig, StaticConfig, Track, TrackCheck, TrackScript, TrackTarget,
+    UpDownDelays, VipEntry, VipMode, common_port,
 };
 use hamesh_model::ipvs::{Forwarding, ServiceKey};
 use hamesh_model::route::Routing;
@@ -198,6 +198,7 @@ pub struct RawInstance {
     pub timing: Timing,
     pub garp_group: Option<String>,
     pub track: Vec<Track>,
+    pub client_checks: Vec<Spanned<TrackCheck>>,
     pub notify: InstanceNotify,
     pub routing: Routing,
     pub resources: Vec<ResourceConfig>,
@@ -351,6 +352,7 @@ impl RawInstance {
             timing: self.timing,
             garp_group: self.garp_group,
             track: self.track,
+            client_checks: self.client_checks.into_iter().map(|it| it.value).collect(),
             notify: self.notify,
             routing: self.routing,
             resources: self.resources,

@@ -148,6 +148,7 @@ fn deploy_examples_are_valid() {
         routing: hamesh_model::route::Routing::default(),
         sync_group: None,
         resources: Vec::new(),
+        client_checks: Vec::new(),
         zoned_addresses: std::collections::BTreeSet::new(),
         serves_without_quorum: false,
         is_from_keepalived: false,
@@ -471,6 +472,7 @@ fn format_is_detected_from_contents() {
 
 mod admin;
 mod bfd;
+mod client_checks;
 mod cluster;
 mod convert;
 mod in_memory;

@@ -2,7 +2,7 @@
 
 use super::notify::InstanceNotify;
 use super::resource::ResourceConfig;
-use super::track::Track;
+use super::track::{Track, TrackCheck};
 use derive_more::Display;
 use hamesh_model::InstanceName;
 use hamesh_model::address::{AddressAttributes, Mac, Vip, is_ipv6_link_local};
@@ -120,6 +120,8 @@ pub struct InstanceConfig {
 
     /// The conditions that change the priority or cause FAULT.
     pub track: Vec<Track>,
+    /// The checks that the other directors run against the VIPs. They move no VIP.
+    pub client_checks: Vec<TrackCheck>,
     /// Notifications about state changes.
     pub notify: InstanceNotify,
     /// Routes and rules that are installed on the MASTER.

@@ -3,6 +3,7 @@
 use super::check::Check;
 use super::notify::ScriptCommand;
 use super::server_name::ServerName;
+use super::track::TrackCheck;
 use hamesh_model::ipvs::{
     Forwarding, Granularity, Protocol, SchedulerFlags, ServiceGroup, ServiceKey,
 };
@@ -90,6 +91,18 @@ pub struct ServiceConfig {
 }
 
 impl ServiceConfig {
+    /// Whether the service may receive the connections of `check`, a client check of `instance`.
+    pub fn receives(&self, instance: &str, check: &TrackCheck) -> bool {
+        let destination = check.address;
+        let matches = |key: &ServiceKey| match key {
+            ServiceKey::Address(_, own) => {
+                own.ip == destination.ip() && [0, destination.port()].contains(&own.port)
+            }
+            ServiceKey::Mark(..) => self.vip.as_deref() == Some(instance),
+        };
+        check.check.method.uses_port() && self.listen.iter().any(matches)
+    }
+
     /// Whether a real server of this address family is reached by NAT, which needs IP forwarding.
     pub fn uses_nat(&self, family: Family) -> bool {
         // Only a tunnel leads to another address family than that of the service.

@@ -77,7 +77,7 @@ pub enum TrackTarget {
     Service(String),
 }
 
-/// A network check that each director runs for itself. Its results are not shared.
+/// A network check with a fixed destination: a tracked check, or a client check.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TrackCheck {
     /// The destination. The port is 0 for a ping.

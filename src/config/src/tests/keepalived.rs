@@ -121,6 +121,7 @@ vrrp_instance VI_2 {
         routing: hamesh_model::route::Routing::default(),
         sync_group: None,
         resources: Vec::new(),
+        client_checks: Vec::new(),
         zoned_addresses: std::collections::BTreeSet::new(),
         serves_without_quorum: false,
         is_from_keepalived: true,

@@ -95,7 +95,7 @@ fn invalid_track_entries_are_rejected() {
         (
             "",
             "{ check = { process = { name = \"x\" } } }",
-            "a tracked check needs a network protocol",
+            "this check needs a network protocol",
         ),
         (
             "",

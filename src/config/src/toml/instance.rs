@@ -3,7 +3,7 @@
 use super::notify::read_instance_notify;
 use super::reader::{PerNode, Section, Value};
 use super::resource::read_resources;
-use super::track::read_track_list;
+use super::track::{read_client_checks, read_track_list};
 use crate::diagnostic::{Diagnostic, ParseContext, Spanned};
 use crate::raw::{NodeOverrides, RawInstance, RawSyncGroup};
 use crate::schema::{DEFAULT_ADVERT_INTERVAL, DEFAULT_PRIORITY, VipEntry, VipMode};
@@ -85,6 +85,9 @@ pub fn read_instance(name: Spanned<String>, section: &Section<'_>) -> RawInstanc
         .first()
         .map(|first| Family::of(first.value.addr()));
 
+    let entries = addresses.iter().chain(&excluded);
+    let vips: Vec<_> = entries.map(|entry| entry.value.addr()).collect();
+
     let authentication = section
         .read_table("authentication", |table| {
             read_authentication(table, version, interval.value)
@@ -136,6 +139,7 @@ pub fn read_instance(name: Spanned<String>, section: &Section<'_>) -> RawInstanc
         timing: read_timing(section),
         garp_group: section.string("garp_group"),
         track: read_track_list(section),
+        client_checks: read_client_checks(section, &vips),
         notify,
         routing: read_routing(section),
         resources: read_resources(section),

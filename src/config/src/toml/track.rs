@@ -1,16 +1,16 @@
-//! Reads `track` lists, `[track_script.NAME]` and `[interface.NAME]`.
+//! Reads `track` and `client_check` lists, `[track_script.NAME]` and `[interface.NAME]`.
 
 use super::check::read_check;
 use super::defaults;
 use super::notify::{read_command, read_script_duration};
 use super::reader::{Section, Value};
-use crate::diagnostic::Diagnostic;
+use crate::diagnostic::{Diagnostic, Spanned};
 use crate::schema::{
     CheckMethod, MAX_INTERFACE_DELAY, Track, TrackCheck, TrackProcess, TrackScript, TrackTarget,
     UpDownDelays,
 };
 use crate::syntax::ARGUMENT_MATCHES;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 /// The largest absolute weight of a `track` entry, as in keepalived.
 const MAX_WEIGHT: i16 = 253;
@@ -86,7 +86,9 @@ fn read_track(section: &Section<'_>) -> Option<Track> {
     let reverse = section.flag("reverse");
     let is_role = section.flag("role");
 
-    let check = section.read_table("check", read_track_check);
+    let check = section.read_table("check", |table| {
+        read_network_check(table, Ipv4Addr::LOCALHOST.into())
+    });
     let targets = [
         section.string("interface").map(TrackTarget::Interface),
         section
@@ -95,7 +97,7 @@ fn read_track(section: &Section<'_>) -> Option<Track> {
         file.map(TrackTarget::File),
         section.reference("bfd", "bfd").map(TrackTarget::Bfd),
         read_process(section).map(TrackTarget::Process),
-        check.map(TrackTarget::Check),
+        check.map(|check| TrackTarget::Check(Box::new(check))),
         section.string("service").map(TrackTarget::Service),
     ];
 
@@ -128,8 +130,37 @@ fn read_weight(section: &Section<'_>, max: i16) -> Option<i16> {
     section.integer("weight", -max..=max)
 }
 
-/// Reads a health check that uses the network. It connects to this host by default.
-fn read_track_check(section: &Section<'_>) -> Option<Box<TrackCheck>> {
+/// Reads the `client_check` key of a group with the addresses `vips`. A check connects to the first
+/// of them by default.
+pub fn read_client_checks(parent: &Section<'_>, vips: &[IpAddr]) -> Vec<Spanned<TrackCheck>> {
+    let first = vips
+        .first()
+        .copied()
+        .unwrap_or(Ipv4Addr::UNSPECIFIED.into());
+
+    let mut checks = Vec::new();
+    for item in parent.list("client_check") {
+        let span = item.span.clone();
+        let Some(check) = item.read_table(|table| read_network_check(table, first)) else {
+            continue;
+        };
+
+        let address = check.address.ip();
+        if vips.is_empty() {
+            parent.cx.error(&span, "a client check needs a VIP");
+        } else if !vips.contains(&address) {
+            let error = Diagnostic::error(&span, format!("{address} is no VIP of this group"));
+            let help = format!("omit `address` to check {first}");
+            parent.cx.report(error.help(help));
+        }
+        checks.push(span.attach(check));
+    }
+
+    checks
+}
+
+/// Reads a health check that uses the network, and has no real server.
+fn read_network_check(section: &Section<'_>, default_address: IpAddr) -> Option<TrackCheck> {
     for key in ["retry_interval", "warmup", "slow", "loss"] {
         if let Some(value) = section.get(key) {
             section.cx.error(
@@ -144,22 +175,25 @@ fn read_track_check(section: &Section<'_>) -> Option<Box<TrackCheck>> {
         section.required("port")?;
         check.connect.port?
     } else if check.method == CheckMethod::Ping {
-        section.required("address")?;
+        // This host always answers.
+        if default_address.is_loopback() {
+            section.required("address")?;
+        }
         // ICMP has no ports.
         0
     } else {
         let error = Diagnostic::error(
             &section.span,
-            "a tracked check needs a network protocol, such as `http` or `tcp`",
+            "this check needs a network protocol, such as `http` or `tcp`",
         );
         return section
             .cx
             .reject(error.help("`track` has its own keys `script`, `file`, `process` and `bfd`"));
     };
 
-    let ip = check.connect.address.unwrap_or(Ipv4Addr::LOCALHOST.into());
+    let ip = check.connect.address.unwrap_or(default_address);
     let address = SocketAddr::new(ip, port);
-    Some(Box::new(TrackCheck { address, check }))
+    Some(TrackCheck { address, check })
 }
 
 /// Reads a tracked process, and the keys that are only valid with `process`.

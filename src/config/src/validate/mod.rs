@@ -110,6 +110,7 @@ pub fn validate(
     let services = service::validate(raw.services, &raw.instances, listen, cx);
     for instance in &raw.instances {
         anycast_service::check_tracked_services(instance, &services, cx);
+        check_client_checks(instance, &services, cx);
     }
 
     let mut instances = raw
@@ -260,6 +261,26 @@ fn check_synchronised_persistence(raw: &RawConfig, cx: &ParseContext) {
             let message = "a failover sends the persistent clients of this mark to other servers";
             let help = "give the servers port 0, and their checks a port of their own";
             cx.report(Diagnostic::warning(server.span, message).help(help));
+        }
+    }
+}
+
+/// Rejects a client check of a persistent service. It would renew its own template for ever, so a
+/// drain of its server could not end.
+fn check_client_checks(
+    instance: &RawInstance,
+    services: &BTreeMap<String, ServiceConfig>,
+    cx: &ParseContext,
+) {
+    for check in &instance.client_checks {
+        let persistent = services.iter().find(|(_, service)| {
+            service.persistence.is_some() && service.receives(&instance.name.value, &check.value)
+        });
+        if let Some((name, _)) = persistent {
+            let message =
+                format!("a client check would block each drain of the persistent service `{name}`");
+            let help = "remove the check, or check a port without persistence";
+            cx.report(Diagnostic::error(&check.span, message).help(help));
         }
     }
 }

@@ -409,6 +409,7 @@ impl InstanceOptions {
             notify: self.notify,
             routing: self.routing,
             resources: Vec::new(),
+            client_checks: Vec::new(),
             sync_group: None,
             zoned_addresses: BTreeSet::new(),
             serves_without_quorum: false,
