@@ -1,7 +1,8 @@
-//! Checks that decide which priority a director has.
+//! The checks that a director runs, other than those of real servers.
 //!
 //! [`track`] follows the objects that change a director's priority, such as the state of a [`bfd`]
-//! session. The checks of real servers are in [`hamesh_balancer::health`], and can also use BFD.
+//! session. [`clients`] tests the VIPs of the other directors. The checks of real servers are in [`hamesh_balancer::health`], and can also use BFD.
 
 pub mod bfd;
+pub mod clients;
 pub mod track;

@@ -5,6 +5,7 @@
 //! publish further facts in compact encodings of their own; see [`hamesh_gossip::observation`].
 //! Gossip itself uses the key `neighbours` and the prefix `part/`.
 
+use super::client_report::ClientReport;
 use hamesh_director::{PeerLinkState, PeerLinks};
 use hamesh_gossip::fact::{Fact, FactMap};
 use hamesh_gossip::{Facts, NodeFacts};
@@ -55,6 +56,8 @@ registry! {
     /// The groups in which a tracker has lowered a director's priority. A director without
     /// services reports none.
     LOWERED_GROUPS: Fact<GroupSet> = "lowered";
+    /// A director's client checks of each instance that another director holds.
+    CLIENT_REPORTS: FactMap<ClientReport> = "clients/";
 }
 
 pub type MemberSet = BTreeSet<NodeId>;

@@ -10,6 +10,7 @@ mod applicants;
 mod authorisation;
 pub mod ca_rotation;
 pub mod certificate;
+pub mod client_report;
 pub mod delegate;
 pub mod durability;
 pub mod facts;

@@ -35,6 +35,7 @@ use hamesh_model::resource_status::Statuses;
 use hamesh_node::balancing::pool_task::{self, LookupProblems, PoolInputs};
 use hamesh_node::balancing::{HealthChecker, HealthHandles};
 use hamesh_node::checks::bfd::Bfd;
+use hamesh_node::checks::clients;
 use hamesh_node::checks::track::{self, TrackHandle, TrackInputs};
 use hamesh_node::cluster::facts::{LOWERED_GROUPS, RAFT_ERROR};
 use hamesh_node::cluster::handle::ClusterHandle;
@@ -668,6 +669,9 @@ impl Wiring<'_> {
         let (quorums_sender, quorums) = watch::channel(BTreeMap::new());
         let health = self.start_health_checker(bfd, notify, quorums_sender)?;
         let trackers = self.start_trackers(bfd, quorums)?;
+
+        clients::start(health.effective_config(), self.cluster.handle.clone())
+            .context("cannot start the thread of the client checks")?;
 
         let (findings_sender, host_findings) = watch::channel(BTreeSet::new());
         host_check::start(health.effective_config(), findings_sender)
