@@ -33,6 +33,34 @@ tests:
               summary: "No node serves the VIP web."
               description: "Run `hamesh explain web`."
 
+  - name: a client check is critical only if it fails everywhere
+    interval: 1m
+    input_series:
+      - series: 'hamesh_client_check_up{job="hamesh", instance="lb1", vip="web", director="lb2", check="tcp"}'
+        values: 1 0 0 0 0
+      - series: 'hamesh_client_check_up{job="hamesh", instance="lb1", vip="web", director="lb3", check="tcp"}'
+        values: 1 1 1 0 0
+      - series: 'hamesh_vip_health{job="hamesh", instance="lb1", vip="web"}'
+        values: 0 1 1 2 2
+    alert_rule_test:
+      - alertname: HameshClientCheckFailed
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: { job: hamesh, vip: web, director: lb2, check: tcp, severity: warning }
+            exp_annotations:
+              summary: "The client check tcp of the VIP web fails from lb2."
+              description: "Run `hamesh status` for the cause."
+      - alertname: HameshClientsNotServed
+        eval_time: 2m
+        exp_alerts: []
+      - alertname: HameshClientsNotServed
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: { job: hamesh, vip: web, check: tcp, severity: critical }
+            exp_annotations:
+              summary: "The VIP web has a holder, but fails the client check tcp."
+              description: "Run `hamesh status` for the cause."
+
   - name: split brain alerts at once
     interval: 1m
     input_series:

@@ -12,6 +12,26 @@ groups:
           summary: No node serves the VIP {{ $labels.vip }}.
           description: Run `hamesh explain {{ $labels.vip }}`.
 
+      - alert: HameshClientCheckFailed
+        expr: min by (job, vip, director, check) (hamesh_client_check_up) == 0
+        for: 30s
+        labels:
+          severity: warning
+        annotations:
+          summary: The client check {{ $labels.check }} of the VIP {{ $labels.vip }} fails from {{ $labels.director }}.
+          description: Run `hamesh status` for the cause.
+
+      - alert: HameshClientsNotServed
+        expr: |
+          max by (job, vip, check) (hamesh_client_check_up) == 0
+            and on (job, vip) hamesh_vip_health == 2
+        for: 30s
+        labels:
+          severity: critical
+        annotations:
+          summary: The VIP {{ $labels.vip }} has a holder, but fails the client check {{ $labels.check }}.
+          description: Run `hamesh status` for the cause.
+
       - alert: HameshAddressConflict
         expr: increase(hamesh_vip_conflicts_total[5m]) > 0
         labels:

@@ -36,6 +36,7 @@ pub enum ProblemCode {
     CaRotationNeeded,
     ChangeLost,
     ChecksBlocked,
+    ClientCheckFailed,
     CloneRefused,
     ConfigBehind,
     ConfigDrift,
@@ -191,10 +192,10 @@ impl Problem {
         }
     }
 
-    /// Whether `node` can hold `vips`, but may not serve their clients. That usually lowers its
-    /// priority.
-    pub fn lowers_priority(&self) -> bool {
+    /// Whether `node` can hold `vips`, but may not serve their clients.
+    pub fn impairs_service(&self) -> bool {
         let codes = [
+            ProblemCode::ClientCheckFailed,
             ProblemCode::TrackerDown,
             ProblemCode::PathDegraded,
             ProblemCode::ResourceFailed,

@@ -4,6 +4,7 @@
 //! [`StatusBuilder`] then turns both into the entries for the cluster, each node and each VIP.
 
 use super::catalogue::{self, ProblemSet, TakeoverObstacle, forwarding_problem};
+use super::clients::ClientTests;
 use super::conclusions;
 use super::diagnosis::{causes, cluster, local};
 use super::evidence::find_evidence;
@@ -336,6 +337,10 @@ impl StatusCollector {
         let mut problems = self.collect_own_problems(snapshot);
         self.add_peer_problems(snapshot, &mut problems);
 
+        let mut failed_checks = ProblemSet::default();
+        cluster::check_clients(snapshot, snapshot.vip_names(), &mut failed_checks);
+        problems.extend(failed_checks.problems(None));
+
         let standings = Standings::new(snapshot, &problems);
         let mut cluster_wide = ProblemSet::default();
         cluster::check_cluster(snapshot, &mut cluster_wide);
@@ -647,6 +652,7 @@ impl<'a> StatusBuilder<'a> {
             announced_by,
             external_master,
             served,
+            clients: ClientTests::of(snapshot, name).status(),
             last_seen: if served == Some(true) {
                 None
             } else {

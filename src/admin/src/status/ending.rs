@@ -4,6 +4,8 @@
 //! is therefore no evidence of a recovery.
 
 use super::catalogue::{Occurrence, ProblemSet, Subject};
+use super::clients::ClientTests;
+use super::report::ClientState;
 use super::snapshot::Snapshot;
 use hamesh_config::InstanceConfig;
 use hamesh_director::InterfaceStatus;
@@ -91,6 +93,7 @@ impl Ending {
                     None => Self::Obsolete,
                 }
             }
+            (ProblemCode::ClientCheckFailed, _) => Self::of_client_check(snapshot, vips),
             // No other problem hides the remaining ones. A new code needs that decision too.
             (
                 ProblemCode::AddressConflict
@@ -155,6 +158,19 @@ impl Ending {
                 | ProblemCode::Unknown(_),
                 _,
             ) => Self::Resolved,
+        }
+    }
+
+    /// A failed client check is resolved only when it passes, also if its VIP has moved.
+    fn of_client_check(snapshot: &Snapshot, vips: &[String]) -> Self {
+        let states = vips
+            .iter()
+            .map(|vip| ClientTests::of(snapshot, vip).state());
+        match states.max() {
+            _ if !snapshot.has_quorum() => Self::Hidden,
+            Some(ClientState::Ok) => Self::Resolved,
+            Some(ClientState::Pending | ClientState::Failing) => Self::Hidden,
+            Some(ClientState::NotTested) | None => Self::Obsolete,
         }
     }
 

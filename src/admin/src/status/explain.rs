@@ -243,7 +243,7 @@ impl Explainer<'_> {
         };
 
         for problem in self.problems {
-            if problem.node.as_deref() == Some(member.name) && problem.lowers_priority() {
+            if problem.node.as_deref() == Some(member.name) && problem.impairs_service() {
                 reason.push_str("; ");
                 reason.push_str(&problem.message);
             }
@@ -334,6 +334,7 @@ mod tests {
             announced_by: Vec::new(),
             external_master: None,
             served: None,
+            clients: Default::default(),
             last_seen: None,
             pinned: pinned.map(str::to_owned),
             token: None,

@@ -8,6 +8,7 @@
 //! the dashboard only format them, so that they cannot disagree.
 
 pub mod catalogue;
+pub(crate) mod clients;
 pub mod collector;
 mod conclusions;
 pub mod connection;

@@ -4,6 +4,7 @@
 //! the history, and [`LagTracker`] selects the members that are reported as lagging.
 
 use super::catalogue::{Occurrence, ProblemId, ProblemSet, Recording};
+use super::diagnosis::cluster::check_clients;
 use super::ending::Ending;
 use super::evidence::{find_last_packet, sample_evidence};
 use super::snapshot::Snapshot;
@@ -87,7 +88,11 @@ pub async fn run(collector: Arc<StatusCollector>, follows_crash: bool) {
             Some(status) => collector.snapshot_with(status),
             None => collector.snapshot().await,
         };
-        let problems = collector.check_node(&snapshot);
+        let mut problems = collector.check_node(&snapshot);
+        let own_problems = problems.problems(Some(history.node_name())).collect();
+        // Every node derives these for its status, and the holder records them.
+        check_clients(&snapshot, list_checked_vips(&snapshot), &mut problems);
+
         let now = lease_now();
         let time = Timestamp::now();
 
@@ -139,7 +144,7 @@ pub async fn run(collector: Arc<StatusCollector>, follows_crash: bool) {
 
         // A reload must be able to free the snapshot's configuration during the sleep.
         drop(snapshot);
-        history.set_problems(problems.problems(Some(history.node_name())).collect());
+        history.set_problems(own_problems);
 
         let earliest_sample = lease_now() + MIN_SAMPLE_INTERVAL;
         failover_status = tokio::select! {
@@ -164,6 +169,16 @@ pub async fn run(collector: Arc<StatusCollector>, follows_crash: bool) {
             history.record(describe_pause(history.node_name(), pause, is_too_long));
         }
     }
+}
+
+/// Lists the VIPs that this node holds, and that have a client check.
+fn list_checked_vips(snapshot: &Snapshot) -> impl Iterator<Item = &str> {
+    let instances = snapshot.config.instances.iter();
+    let checked = instances.filter(|(name, instance)| {
+        !instance.client_checks.is_empty()
+            && snapshot.state.holder_node(instance.group_name(name)) == Some(snapshot.local)
+    });
+    checked.map(|(name, _)| name.as_str())
 }
 
 /// Whether the lease of `session` has ended.
@@ -323,10 +338,21 @@ impl ProblemTracker {
         for (id, occurrence) in select_notable(problems) {
             let deadline = now + confirmation_time(&occurrence);
             let mut active = match previous.remove(&id) {
-                Some(old) => ActiveProblem {
+                Some(old)
+                    if occurrence.problem.severity <= old.occurrence.problem.severity
+                        || old.record_at.is_some() =>
+                {
+                    ActiveProblem {
+                        occurrence,
+                        first_seen: old.first_seen,
+                        record_at: old.record_at.map(|at| at.earlier(deadline)),
+                    }
+                }
+                // A problem that has become more severe is recorded again.
+                Some(_) => ActiveProblem {
                     occurrence,
-                    first_seen: old.first_seen,
-                    record_at: old.record_at.map(|at| at.earlier(deadline)),
+                    first_seen: time,
+                    record_at: Some(now),
                 },
                 None => ActiveProblem {
                     occurrence,
@@ -384,7 +410,10 @@ impl ProblemTracker {
 /// How long a problem must last to become an event.
 fn confirmation_time(occurrence: &Occurrence) -> Duration {
     let problem = &occurrence.problem;
-    if problem.fault || problem.code == ProblemCode::TrackerDown {
+    // A check has already waited for `fall` failures.
+    let is_check =
+        [ProblemCode::TrackerDown, ProblemCode::ClientCheckFailed].contains(&problem.code);
+    if problem.fault || is_check {
         return Duration::ZERO;
     }
 

@@ -302,6 +302,9 @@ pub struct VipStatus {
     /// not. Null while the local node has no quorum, unless it has evidence of an outage. Also
     /// null after a start, until the holder's first report has arrived.
     pub served: Option<bool>,
+    /// Whether its clients get an answer, according to its `client_check`.
+    #[serde(default)]
+    pub clients: ClientStatus,
     /// The local node's last evidence that `holder` served it. Null if `served` is true.
     #[serde(serialize_with = "timestamp::serialize_optional")]
     pub last_seen: Option<Timestamp>,
@@ -360,6 +363,44 @@ impl VipStatus {
     pub fn spare_nodes(&self) -> usize {
         self.holders().len().saturating_sub(1) + self.standbys.len()
     }
+}
+
+/// The results of a VIP's client checks with its current holder.
+#[derive(Default, Serialize, Deserialize, ToSchema)]
+pub struct ClientStatus {
+    /// The most serious state in `checks`.
+    pub state: ClientState,
+    /// The directors on which a check has that state. Empty with `not_tested`.
+    pub tested_by: Vec<String>,
+    /// Why a check fails, or why none runs.
+    pub reason: Option<String>,
+    pub checks: Vec<ClientCheckStatus>,
+}
+
+/// One client check on one director.
+#[derive(Serialize, Deserialize, ToSchema)]
+pub struct ClientCheckStatus {
+    pub director: String,
+    /// The method and the destination, such as `http 10.0.0.100:80/`.
+    pub check: String,
+    pub state: ClientState,
+    /// Why it fails, or cannot run.
+    pub reason: Option<String>,
+}
+
+/// The result of a client check, from the least to the most serious.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema,
+)]
+#[serde(rename_all = "snake_case")]
+pub enum ClientState {
+    /// No director runs it.
+    #[default]
+    NotTested,
+    Ok,
+    /// It has no result with this holder yet.
+    Pending,
+    Failing,
 }
 
 #[derive(Serialize, Deserialize, ToSchema)]

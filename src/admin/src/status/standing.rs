@@ -99,7 +99,7 @@ impl<'a> Standings<'a> {
         }
 
         let mut impaired = BTreeSet::new();
-        for problem in problems.iter().filter(|problem| problem.lowers_priority()) {
+        for problem in problems.iter().filter(|problem| problem.impairs_service()) {
             let node = problem.node.as_deref().unwrap_or_default();
             impaired.extend(problem.vips.iter().map(|vip| (&**vip, node)));
         }

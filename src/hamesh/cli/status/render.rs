@@ -7,8 +7,8 @@ use crate::cli::output::{BAD, HEADING, PLAIN, WARNING, health_style, paint, seve
 use crate::cli::table::{or_dash, styled_table, yes_no};
 use anstyle::Style;
 use hamesh_admin::status::report::{
-    ClusterFormats, ClusterStatus, Guarantee, Health, NodeState, NodeStatus, QuorumObstacle,
-    RackKind, Status, VipStatus,
+    ClientState, ClusterFormats, ClusterStatus, Guarantee, Health, NodeState, NodeStatus,
+    QuorumObstacle, RackKind, Status, VipStatus,
 };
 use hamesh_balancer::health::ServiceStatus;
 use hamesh_config::VipMode;
@@ -128,7 +128,7 @@ fn headline(status: &Status) -> String {
 /// a failing weighted tracker.
 fn impaired_holder_lines(status: &Status) -> String {
     let mut lines = Vec::new();
-    for problem in status.problems.iter().filter(|it| it.lowers_priority()) {
+    for problem in status.problems.iter().filter(|it| it.impairs_service()) {
         let Some(node) = &problem.node else {
             continue;
         };
@@ -368,11 +368,12 @@ fn vip_table(vips: &[&VipStatus], detail: Detail) -> String {
             holder_cell(vip),
             standby_cell(vip, &vip.standbys),
             next_failure_cell(vip),
+            clients_cell(vip),
         ];
         rows.push((vip_style(vip), cells));
 
         for address in addresses {
-            let cells = ["", &address, "", "", "", ""].map(str::to_owned);
+            let cells = ["", &address, "", "", "", "", ""].map(str::to_owned);
             rows.push((vip_style(vip), cells));
         }
     }
@@ -384,6 +385,7 @@ fn vip_table(vips: &[&VipStatus], detail: Detail) -> String {
         "SERVED BY",
         "STANDBYS",
         "NEXT FAILURE",
+        "CLIENTS",
     ];
     styled_table(header, rows.into_iter())
 }
@@ -502,6 +504,17 @@ fn standby_cell(vip: &VipStatus, standbys: &[String]) -> String {
         Some(names) => names,
         None if vip.mode == VipMode::Anycast => "-".to_owned(),
         None => "none".to_owned(),
+    }
+}
+
+/// The CLIENTS cell.
+fn clients_cell(vip: &VipStatus) -> String {
+    let directors = shorten(&vip.clients.tested_by, MAX_STANDBYS).unwrap_or_default();
+    match vip.clients.state {
+        ClientState::NotTested => "not tested".to_owned(),
+        ClientState::Pending => "being tested".to_owned(),
+        ClientState::Ok => format!("ok from {directors}"),
+        ClientState::Failing => format!("FAILING from {directors}"),
     }
 }
 

@@ -5,7 +5,9 @@
 
 mod exposition;
 
-use crate::status::report::{GateState, Health, NodeStatus, Status, VipState, VipStatus};
+use crate::status::report::{
+    ClientState, GateState, Health, NodeStatus, Status, VipState, VipStatus,
+};
 use bytes::Bytes;
 use exposition::Page;
 use hamesh_balancer::health::{ServerCounts, ServerState, ServerStatus, ServiceStatus};
@@ -28,6 +30,7 @@ pub(super) fn render(status: &Status, listings: impl Iterator<Item = ServiceStat
     add_cluster(&mut page, status);
     add_members(&mut page, status);
     add_vips(&mut page, status);
+    add_client_checks(&mut page, status);
     add_failover_durations(&mut page, status);
     add_candidates(&mut page, status);
     add_vrrp_states(&mut page, status);
@@ -170,6 +173,30 @@ fn add_members(page: &mut Page, status: &Status) {
     for node in &status.nodes {
         for (link, number) in node.links.iter().zip(1_usize..) {
             links.add_flag([&node.name, &number], link.up);
+        }
+    }
+}
+
+fn add_client_checks(page: &mut Page, status: &Status) {
+    let mut family = page.gauge(
+        "hamesh_client_check_up",
+        ["vip", "director", "check"],
+        "1 if the client check passes on that director; absent without a result.",
+    );
+    for vip in &status.vips {
+        // Two checks can differ in a setting that their name omits.
+        let mut results = BTreeMap::new();
+        for check in &vip.clients.checks {
+            if matches!(check.state, ClientState::Ok | ClientState::Failing) {
+                let is_up = results
+                    .entry((&check.director, &check.check))
+                    .or_insert(true);
+                *is_up &= check.state == ClientState::Ok;
+            }
+        }
+
+        for ((director, check), is_up) in results {
+            family.add_flag([&vip.name, director, check], is_up);
         }
     }
 }

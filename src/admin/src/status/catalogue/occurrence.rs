@@ -54,6 +54,11 @@ pub(crate) enum Subject {
     FirstRehearsal(IpAddr),
 
     Vip(String),
+    /// The client check at `index` in the list of `vip`.
+    ClientCheck {
+        vip: String,
+        index: usize,
+    },
     Address(IpAddr),
     /// The existence and the settings of an interface.
     Interface(String),

@@ -3,6 +3,7 @@
 use super::occurrence::{Occurrence, Subject};
 use super::pair::WAIT;
 use hamesh_model::resource_status::ResourceProblem;
+use hamesh_model::text::quote_operand;
 use hamesh_node::checks::track::{TrackState, TrackStatus};
 use hamesh_node::problem::{ProblemCode, Severity};
 
@@ -69,6 +70,28 @@ pub fn unknown_standby() -> Occurrence {
     let message = "only keepalived on another host could take over, and hamesh cannot test that";
     Occurrence::warning(ProblemCode::NoStandby, message)
         .advice("Migrate that host with `hamesh token` and `hamesh migrate`")
+}
+
+/// `description` names the check at `index`, the directors and the cause.
+pub fn client_check_failed(
+    severity: Severity,
+    holder: &str,
+    vip: &str,
+    index: usize,
+    description: String,
+) -> Occurrence {
+    let advice = format!(
+        "Check the service, the firewall and `hamesh doctor` on {holder}. The VIP stays there \
+         unless you run `hamesh vip move {} --to NODE`",
+        quote_operand(vip)
+    );
+    let vip = vip.to_owned();
+    Occurrence::new(severity, ProblemCode::ClientCheckFailed, description)
+        .advice(advice)
+        .on_node(holder)
+        .summary(format!("a client check of vip.{vip} fails"))
+        .resolution(format!("the client checks of vip.{vip} pass again"))
+        .about(Subject::ClientCheck { vip, index })
 }
 
 pub fn drained(node: &str) -> Occurrence {

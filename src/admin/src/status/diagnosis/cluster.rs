@@ -1,6 +1,7 @@
 //! Finds the problems of the cluster, its VIPs and its services. Every node derives them itself.
 
 use crate::status::catalogue::{self, Occurrence, ProblemSet, VoterRemedy};
+use crate::status::clients::ClientTests;
 use crate::status::report::Guarantee;
 use crate::status::snapshot::Snapshot;
 use crate::status::standing::{RankedMember, Standing, Standings};
@@ -204,6 +205,19 @@ pub fn check_vips(
         check_standbys(snapshot, vip, &ranking, problems);
 
         if let Some(found) = find_name_mismatch(snapshot, vip) {
+            problems.add_for([vip.to_owned()], found);
+        }
+    }
+}
+
+/// Adds the client checks of `vips` that fail.
+pub fn check_clients<'a>(
+    snapshot: &Snapshot,
+    vips: impl IntoIterator<Item = &'a str>,
+    problems: &mut ProblemSet,
+) {
+    for vip in vips {
+        for found in ClientTests::of(snapshot, vip).problems() {
             problems.add_for([vip.to_owned()], found);
         }
     }
