@@ -3,6 +3,7 @@
 //! Most commands validate their arguments, propose a change to the Raft log, and then wait until
 //! the local state shows the result. Reloads and restarts are passed to the daemon instead.
 
+mod client_checks;
 mod credentials;
 mod error;
 mod in_service;

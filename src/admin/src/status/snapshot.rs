@@ -429,7 +429,7 @@ impl Snapshot {
 
     /// The VIPs that are configured here or on a live director, or that have a lease. Sync groups
     /// are not VIPs.
-    pub(super) fn vip_names(&self) -> BTreeSet<&str> {
+    pub(crate) fn vip_names(&self) -> BTreeSet<&str> {
         let known = self
             .config
             .instances
@@ -497,7 +497,7 @@ impl Snapshot {
     }
 
     /// The name of the lease under which the local node would serve `vip`.
-    pub(super) fn group_of<'a>(&'a self, vip: &'a str) -> Cow<'a, str> {
+    pub(crate) fn group_of<'a>(&'a self, vip: &'a str) -> Cow<'a, str> {
         self.group_on(vip, self.local)
     }
 

@@ -86,6 +86,20 @@ pub struct TrackCheck {
     pub check: Check,
 }
 
+impl TrackCheck {
+    /// The longest time from a fault until `fall` attempts have failed.
+    pub fn detection_time(&self) -> Duration {
+        let Check {
+            interval,
+            timeout,
+            fall,
+            ..
+        } = self.check;
+        let attempts = interval.max(timeout).saturating_mul(fall.into());
+        attempts.saturating_add(timeout)
+    }
+}
+
 impl fmt::Display for TrackCheck {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let address = self.address;

@@ -150,6 +150,11 @@ pub enum AdminError {
         node: String,
         reason: String,
     },
+    #[error(
+        "the move is complete, but clients may not be served: {failures}. Nothing was moved back. \
+         To undo it, run `{undo}`"
+    )]
+    ClientCheckFailed { failures: String, undo: String },
     #[error("timed out moving {vip}: {reason}. See `hamesh status`")]
     MoveTimedOut { vip: GroupName, reason: String },
     #[error("{node} is marked as drained, but {reason}. See `hamesh status`")]
@@ -199,9 +204,10 @@ impl AdminError {
             | Self::Deposed(_)
             | Self::PoolChangeUnconfirmed(_)
             | Self::KeyRotation(_) => StatusCode::SERVICE_UNAVAILABLE,
-            Self::Stopping | Self::StopFailed { .. } | Self::MoveFailed { .. } => {
-                StatusCode::INTERNAL_SERVER_ERROR
-            }
+            Self::Stopping
+            | Self::StopFailed { .. }
+            | Self::MoveFailed { .. }
+            | Self::ClientCheckFailed { .. } => StatusCode::INTERNAL_SERVER_ERROR,
             Self::Relocation(_)
             | Self::MoveTimedOut { .. }
             | Self::DrainTimedOut { .. }

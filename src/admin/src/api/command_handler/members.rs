@@ -24,6 +24,7 @@ impl CommandHandler {
             checked.map_err(|error| self.explain_failed_drain(node, error))?;
         }
 
+        let tested = self.list_tested_vips(|_, holder| holder == node).await;
         let state = self.cluster.state();
         let moving = self.instances_with_resources(|group| can_hand_over(&state, node, group));
         self.stop_resources(node, &moving).await?;
@@ -38,8 +39,10 @@ impl CommandHandler {
             .wait_until(|view, status| is_drain_complete(view, status, node))
             .await;
         if is_drained {
+            let undo = vec![format!("hamesh node undrain {name}")];
+            let verdict = self.verify_move(&tested, undo).await?;
             return Ok(format!(
-                "{name} is drained: it holds no VIP and is not the leader"
+                "{name} is drained: it holds no VIP and is not the leader{verdict}"
             ));
         }
 

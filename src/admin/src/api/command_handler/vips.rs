@@ -24,12 +24,15 @@ const CANDIDACY_TIMEOUT: Duration = Duration::from_secs(2);
 const START_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl CommandHandler {
-    /// Pins the group of `vip` to the node `to`, and waits until that node holds it and runs its
-    /// resources.
+    /// Pins the group of `vip` to the node `to`, and waits until that node holds it, runs its
+    /// resources and passes its client checks.
     pub(super) async fn move_vip(&self, vip: GroupName, to: &str) -> Result<String, AdminError> {
         let node = self.find_node(to)?;
         let group = self.find_group(&vip)?;
         let instances = self.instances_with_resources(|moving| *moving == group);
+
+        let is_moving = |moving: &str, holder| moving == group && holder != node;
+        let tested = self.list_tested_vips(is_moving).await;
 
         // A director that has just released the group needs a moment to become a candidate again.
         let candidacy = self.wait_until(|view, _| {
@@ -55,6 +58,8 @@ impl CommandHandler {
             self.wait_for_resources(&group, node, instance).await?;
         }
 
+        let verdict = self.verify_move(&tested, Vec::new()).await?;
+
         let companions = if group == vip {
             String::new()
         } else {
@@ -62,7 +67,7 @@ impl CommandHandler {
         };
         Ok(format!(
             "{vip} is on {to}{companions}. Priorities and weighted trackers do not move it until \
-             `hamesh vip unpin {}`",
+             `hamesh vip unpin {}`{verdict}",
             quote_operand(&vip)
         ))
     }
