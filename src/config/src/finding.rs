@@ -89,6 +89,7 @@ table! {
     NoHealthyServer:         Skip   Skip   Skip   Skip    Force  Skip       Force  Skip;
     LastServer:              Skip   Skip   Skip   Skip    Force  Skip       Force  Skip;
     AddressInUse:            Skip   Skip   Skip   Skip    Force  Skip       Force  Skip;
+    FailingClientCheck:      Skip   Skip   Skip   Skip    Skip   Skip       Force  Skip;
     LongInterruption:        Skip   Skip   Skip   Skip    Force  Skip       Force  Skip;
     BriefInterruption:       Skip   Skip   Skip   Skip    Skip   Skip       Warn   Skip;
     DroppedAddress:          Skip   Skip   Skip   Skip    Skip   Skip       Force  Skip;

@@ -9,6 +9,7 @@
 //! | [`assess_change`] | What a new configuration introduces, and whether a file is incomplete |
 //! | [`Director::predict_outages`] | The effect of a change on the traffic of a running director |
 
+pub(crate) mod client_checks;
 pub(crate) mod external_routers;
 mod host;
 pub(crate) mod last_server;

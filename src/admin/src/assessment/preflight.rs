@@ -198,7 +198,7 @@ async fn test_file(new: &Config, path: &Path) -> Option<TestedTracker> {
 }
 
 /// Checks `address` once. Returns `None` if the check could not run or took too long.
-async fn run_check(address: SocketAddr, check: &Check) -> Option<Outcome> {
+pub(super) async fn run_check(address: SocketAddr, check: &Check) -> Option<Outcome> {
     let finished = timeout(
         PREFLIGHT_TIMEOUT,
         check::run(SupervisedAccess, address, check),

@@ -4,6 +4,7 @@
 //! Throughout, `old` is the running configuration and `new` is the proposed one.
 
 use super::inputs::{Checked, RolloutInputs};
+use crate::assessment::client_checks::find_failing_client_checks;
 use crate::assessment::external_routers::find_incompatible_routers;
 use crate::assessment::outages::{Served, find_interruptions, master_down_time};
 use crate::assessment::preflight::{
@@ -11,7 +12,7 @@ use crate::assessment::preflight::{
 };
 use crate::assessment::{Director, assess_change};
 use hamesh_config::finding::{Assessor, Code, Finding};
-use hamesh_config::{Config, TrackTarget, diff, missing_interfaces};
+use hamesh_config::{Config, TrackCheck, TrackTarget, diff, missing_interfaces};
 use hamesh_director::rollout::message::{NodeCheck, ServiceFailure, VipCheck};
 use hamesh_node::checks::track::{TrackHandle, effective_priority, priority_delta};
 use hamesh_node::host::resources::FAILURE_THRESHOLD;
@@ -43,10 +44,11 @@ pub async fn check_node(
 
     let new = &checked.config;
     let configs = [old.clone(), new.clone()];
-    let (outcomes, service_errors, in_use, introduced) = tokio::join!(
+    let (outcomes, service_errors, in_use, failing_checks, introduced) = tokio::join!(
         test_trackers(old, new, &checked.tests.scripts),
         test_services(old, new, state, health.as_ref()),
         find_address_users(old, new, state, failover),
+        find_failing_client_checks(old, new, state),
         spawn_blocking(move || assess_change(&configs[0], &configs[1], Assessor::Apply))
     );
 
@@ -64,6 +66,7 @@ pub async fn check_node(
 
     let mut findings = introduced.unwrap_or_default();
     findings.extend_from_slice(&checked.tests.findings);
+    findings.extend(failing_checks);
     findings.extend(running.find_lost_services(new));
     findings.extend(find_incompatible_routers(new, director, |it| in_use.contains_key(&it)).await);
     let decision = Assessor::Apply.decide(findings, false);
@@ -280,7 +283,7 @@ fn takeover_time(old: &Config, new: &Config) -> Duration {
 }
 
 /// The longest time until a script, check or resource that `new` adds or changes has failed often
-/// enough to count as down.
+/// enough to count as down. The client checks of a changed group count too.
 fn detection_time(old: &Config, new: &Config) -> Duration {
     let mut longest = Duration::ZERO;
     for (name, script) in &new.scripts {
@@ -300,6 +303,14 @@ fn detection_time(old: &Config, new: &Config) -> Duration {
             }
         }
 
+        if !instance.client_checks.is_empty() && has_changed(old, new, name) {
+            let times = instance
+                .client_checks
+                .iter()
+                .map(TrackCheck::detection_time);
+            longest = times.fold(longest, Duration::max);
+        }
+
         for resource in &instance.resources {
             if running.is_none_or(|running| !running.resources.contains(resource)) {
                 longest = longest.max(resource.interval.saturating_mul(FAILURE_THRESHOLD));
@@ -308,6 +319,19 @@ fn detection_time(old: &Config, new: &Config) -> Duration {
     }
 
     longest
+}
+
+/// Whether `new` changes the instance `name`, or a service that receives one of its client checks.
+fn has_changed(old: &Config, new: &Config, name: &str) -> bool {
+    let instance = &new.instances[name];
+    let mut services = old.services.iter().chain(&new.services);
+
+    old.instances.get(name) != Some(instance)
+        || services.any(|(key, service)| {
+            let mut checks = instance.client_checks.iter();
+            checks.any(|check| service.receives(name, check))
+                && old.services.get(key) != new.services.get(key)
+        })
 }
 
 #[cfg(test)]

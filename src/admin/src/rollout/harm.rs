@@ -1,20 +1,21 @@
 //! Detects the harm that a pending revision does on this director.
 //!
 //! The problems found here do not go away by waiting. [`Baseline`] finds new address conflicts, and
-//! failed services and resources. [`find_faults`] finds the instances that this director cannot
+//! failed services, resources and client checks. [`find_faults`] finds the instances that this director cannot
 //! serve.
 
 use super::inputs::RolloutInputs;
 use hamesh_balancer::health::ServiceStatus;
-use hamesh_config::{Config, ResourceConfig, TrackTarget, missing_interfaces};
+use hamesh_config::{Config, ResourceConfig, TrackCheck, TrackTarget, missing_interfaces};
 use hamesh_director::DirectorStatus;
 use hamesh_fencing::clock::LeaseInstant;
-use hamesh_gossip::live_facts;
+use hamesh_gossip::{Facts, live_facts};
 use hamesh_kernel::clock::lease_now;
 use hamesh_model::InstanceName;
 use hamesh_model::address::Mac;
 use hamesh_node::checks::track::TrackHandle;
-use hamesh_node::cluster::facts::peer_links;
+use hamesh_node::cluster::client_report::ClientOutcome;
+use hamesh_node::cluster::facts::{CLIENT_REPORTS, peer_links};
 use hamesh_vrrp::neighbour::format_mac;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -32,6 +33,8 @@ pub struct Baseline {
     resources: BTreeMap<InstanceName, Vec<ResourceConfig>>,
     /// The instances with a resource that already kept failing.
     failing: BTreeSet<InstanceName>,
+    /// The client checks that passed on some director, and failed on none.
+    passing_checks: Vec<TrackCheck>,
 }
 
 impl Baseline {
@@ -54,6 +57,7 @@ impl Baseline {
             vips: config.vips(),
             resources: resources.collect(),
             failing: statuses.into_keys().collect(),
+            passing_checks: list_passing_checks(inputs, &config),
         }
     }
 
@@ -67,6 +71,25 @@ impl Baseline {
         self.find_conflict(inputs, director)
             .or_else(|| self.find_failed_service(inputs, &config, director))
             .or_else(|| self.find_failed_resource(inputs, &config))
+            .or_else(|| self.find_failed_check(inputs, &config))
+    }
+
+    /// Describes an unchanged client check that has begun to fail on this director.
+    fn find_failed_check(&self, inputs: &RolloutInputs, config: &Config) -> Option<String> {
+        let facts = inputs.cluster.gossip.facts().borrow().clone();
+        let own = &facts.get(&inputs.cluster.node)?.values;
+
+        for (name, check, outcome) in list_client_outcomes(config, own) {
+            if let ClientOutcome::Failing(reason) = outcome
+                && self.passing_checks.contains(check)
+            {
+                return Some(format!(
+                    "the client check {check} of vip.{name} fails: {reason}"
+                ));
+            }
+        }
+
+        None
     }
 
     /// Describes a resource that keeps failing since the revision has changed its group's list.
@@ -142,6 +165,48 @@ impl Baseline {
             && !service.quorum
             && service.server_counts.down > 0
     }
+}
+
+/// Lists the client checks that pass on some live director, and fail on none.
+fn list_passing_checks(inputs: &RolloutInputs, config: &Config) -> Vec<TrackCheck> {
+    let nodes = live_facts(&inputs.cluster.gossip.facts().borrow());
+
+    let mut passing = Vec::new();
+    let mut failing = Vec::new();
+    for facts in nodes.values() {
+        for (_, check, outcome) in list_client_outcomes(config, facts) {
+            match outcome {
+                ClientOutcome::Passing => passing.push(check.clone()),
+                ClientOutcome::Failing(_) => failing.push(check),
+                ClientOutcome::Pending | ClientOutcome::Skipped(_) => {}
+            }
+        }
+    }
+
+    passing.retain(|check| !failing.contains(&check));
+    passing
+}
+
+/// Lists the client checks of `config` that have an outcome in one director's `facts`, each with the
+/// name of its instance.
+fn list_client_outcomes<'a>(
+    config: &'a Config,
+    facts: &'a Facts,
+) -> Vec<(&'a str, &'a TrackCheck, &'a ClientOutcome)> {
+    let mut outcomes = Vec::new();
+    for (name, report) in CLIENT_REPORTS.read_all(facts) {
+        let Some(instance) = config.instances.get(name) else {
+            continue;
+        };
+
+        for (check, result) in instance.client_checks.iter().zip(&report.checks) {
+            // The report may still describe the previous configuration.
+            if result.name == check.to_string() {
+                outcomes.push((name, check, &result.outcome));
+            }
+        }
+    }
+    outcomes
 }
 
 /// Whether this director serves `service`. Every director serves a service that has no VIP.
