@@ -1,6 +1,7 @@
 //! Drafts the configuration files of a new node from its options.
 
 use super::provision::find_missing_cluster_file;
+use crate::setup::client_check::CheckUrl;
 use crate::setup::files::{self, CLUSTER_FILE, NODE_FILE, NodeFile, VipSource};
 use crate::setup::host::{Host, Overrides};
 use anyhow::{Context, ensure};
@@ -34,6 +35,9 @@ pub struct ClusterOptions {
     /// Serve the VIPs only on nodes that run this process. May be repeated.
     #[arg(long = "track", value_name = "PROCESS", requires = "vips")]
     processes: Vec<String>,
+    /// Let the standbys test the VIP as a client, with an http, https or tcp URL. May be repeated.
+    #[arg(long = "client-check", value_name = "URL", requires = "vips")]
+    client_checks: Vec<CheckUrl>,
 }
 
 /// Parses the value of `--vip`. An address without a prefix length gets /32 or /128.
@@ -69,9 +73,20 @@ impl ClusterOptions {
         Ok(())
     }
 
-    /// Fails unless `config` has the VIPs and trackers of these options.
+    /// Fails unless `config` has the VIPs, trackers and client checks of these options.
     pub fn check_existing(&self, config: &Config) -> anyhow::Result<()> {
-        files::check_vips(config, &self.vips, self.vrid, &self.processes)
+        files::check_vips(config, &self.vips, self.vrid, &self.processes)?;
+
+        for url in &self.client_checks {
+            let mut checks = config.instances.values().flat_map(|it| &it.client_checks);
+            ensure!(
+                checks.any(|check| check.address.port() == url.port()),
+                "the existing configuration has no client check of port {}. Omit the option, or \
+                 add `client_check` with `hamesh config edit`. Nothing was changed",
+                url.port()
+            );
+        }
+        Ok(())
     }
 
     /// Drafts a `cluster.toml` for the requested VIPs.
@@ -93,8 +108,20 @@ impl ClusterOptions {
         );
 
         let addresses = self.addresses();
-        let text =
-            files::cluster_toml(&self.vips, self.vrid, self.kubernetes_port, &self.processes);
+        for address in self.client_checks.iter().filter_map(CheckUrl::address) {
+            ensure!(
+                addresses.contains(&address),
+                "--client-check has the address {address}, which is no VIP. Use one from --vip"
+            );
+        }
+
+        let text = files::cluster_toml(
+            &self.vips,
+            self.vrid,
+            self.kubernetes_port,
+            &self.processes,
+            &self.client_checks,
+        );
         let interface = config
             .node
             .interface

@@ -3,6 +3,7 @@
 //!
 //! An existing file is never replaced. At most, `hamesh.toml` receives the cluster's lease.
 
+use super::client_check::CheckUrl;
 use super::host::{Detected, Overrides};
 use anyhow::{Context, Result, bail, ensure};
 use hamesh_config::sections::has_lease_section;
@@ -298,6 +299,7 @@ pub fn cluster_toml(
     vrid: Option<u8>,
     kubernetes_port: Option<u16>,
     processes: &[String],
+    client_checks: &[CheckUrl],
 ) -> String {
     let mut trackers = Vec::new();
     for process in processes {
@@ -320,6 +322,10 @@ pub fn cluster_toml(
     text += "# VIPs and services. Change it on all nodes with `hamesh config edit`.\n";
     for (name, addresses) in ["main", "main6"].into_iter().zip(families) {
         let vrid = vrid.unwrap_or_else(|| default_vrid(addresses[0].addr()));
+        let hosts: Vec<_> = addresses.iter().map(|net| net.addr()).collect();
+        let checks = client_checks.iter().filter_map(|url| url.to_toml(&hosts));
+        let checks: Vec<_> = checks.collect();
+
         let addresses: Vec<_> = addresses.iter().map(ToString::to_string).collect();
         let addresses = Value::from(addresses);
         text += &format!(
@@ -330,6 +336,9 @@ pub fn cluster_toml(
         );
         if !trackers.is_empty() {
             text += &format!("track = [{}]\n", trackers.join(", "));
+        }
+        if !checks.is_empty() {
+            text += &format!("client_check = [{}]\n", checks.join(", "));
         }
     }
 
@@ -451,7 +460,7 @@ mod tests {
             (NODE_FILE, node_toml(&node, VipSource::ClusterFile)),
             (
                 CLUSTER_FILE,
-                cluster_toml(&nets(vips), vrid, Some(6443), &["haproxy".into()]),
+                cluster_toml(&nets(vips), vrid, Some(6443), &["haproxy".into()], &[]),
             ),
         ];
         Loader::new(Path::new(NODE_FILE))

@@ -2,6 +2,7 @@
 //! `migrate`.
 
 pub mod check_trial;
+pub mod client_check;
 pub mod dump_files;
 pub mod files;
 pub mod host;
