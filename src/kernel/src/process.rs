@@ -12,7 +12,7 @@ mod output;
 mod parent_death;
 mod table;
 
-pub use table::{FoundProcess, find_processes, list_pids, network_namespace};
+pub use table::{FoundProcess, find_processes, find_stopped, list_pids, network_namespace};
 
 use crate::inherit;
 use derive_more::Display;

@@ -76,11 +76,13 @@ pub enum ProblemCode {
     OutOfService,
     PathDegraded,
     PowerFencingNotReady,
+    ProcessStopped,
     RaftStopped,
     Rejoining,
     ResourceError,
     ResourceFailed,
     ResourceNotStopped,
+    ScriptFailed,
     ServersDown,
     ServersIgnored,
     SupervisorUnresponsive,
@@ -198,9 +200,11 @@ impl Problem {
             ProblemCode::ClientCheckFailed,
             ProblemCode::TrackerDown,
             ProblemCode::PathDegraded,
+            ProblemCode::ProcessStopped,
             ProblemCode::ResourceFailed,
+            ProblemCode::ScriptFailed,
         ];
-        !self.fault && codes.contains(&self.code)
+        !self.fault && self.severity > Severity::Info && codes.contains(&self.code)
     }
 
     /// The message, preceded by the node and the VIPs.

@@ -40,6 +40,7 @@ use hamesh_node::cluster::handle::ClusterHandle;
 use hamesh_node::cluster::history::History;
 use hamesh_node::cluster::power_fencing::task::PowerHandle;
 use hamesh_node::failover::{Failover, FailoverStatus, GateStatus};
+use hamesh_node::host::privsep::ScriptFailures;
 use hamesh_node::host::privsep::{self, EditedFile};
 use hamesh_node::problem::{Problem, ProblemCode, Severity};
 use hamesh_state::codec::{LEVELS, LOG, RECORD, WIRE};
@@ -69,6 +70,7 @@ pub struct StatusCollector {
     pub bfd: watch::Receiver<Vec<SessionStatus>>,
     pub host_findings: watch::Receiver<BTreeSet<HostFinding>>,
     pub resources: watch::Receiver<Statuses>,
+    pub script_failures: watch::Receiver<ScriptFailures>,
     pub lookup_problems: watch::Receiver<LookupProblems>,
     /// Whether the last reload failed.
     pub reload_rejected: watch::Receiver<bool>,
@@ -281,6 +283,8 @@ impl StatusCollector {
         local::check_identity(snapshot, &self.identity, &mut problems);
         local::check_tokens(snapshot, hamesh_mesh::wall_now(), &mut problems);
         local::check_director(snapshot, &self.trackers, &mut problems);
+        local::check_processes(snapshot, &self.trackers, &mut problems);
+        local::check_scripts(snapshot, &self.script_failures.borrow(), &mut problems);
         local::check_bfd(&self.bfd.borrow(), &mut problems);
         local::check_resources(&self.resources.borrow(), &mut problems);
 

@@ -138,11 +138,13 @@ impl Ending {
                 | ProblemCode::OutOfService
                 | ProblemCode::PathDegraded
                 | ProblemCode::PowerFencingNotReady
+                | ProblemCode::ProcessStopped
                 | ProblemCode::RaftStopped
                 | ProblemCode::Rejoining
                 | ProblemCode::ResourceError
                 | ProblemCode::ResourceFailed
                 | ProblemCode::ResourceNotStopped
+                | ProblemCode::ScriptFailed
                 | ProblemCode::ServersDown
                 | ProblemCode::ServersIgnored
                 | ProblemCode::SupervisorUnresponsive

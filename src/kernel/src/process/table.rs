@@ -1,10 +1,11 @@
 //! Finds running processes by name, in `/proc`.
 
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// The number of bytes read from a command line, which can be several megabytes long. This is the
 /// kernel's limit for one argument (execve(2)).
@@ -13,6 +14,12 @@ const MAX_CMDLINE_LEN: u64 = 128 * 1024;
 const MAX_COMM_LEN: u64 = 64;
 /// The kernel truncates process names to this length (proc(5)).
 const TRUNCATED_COMM_LEN: usize = 15;
+/// The number of bytes read from `/proc/PID/stat`, which cover the name and the state.
+const MAX_STAT_LEN: u64 = 128;
+/// The state of a process after `SIGSTOP` (proc_pid_stat(5)).
+const STOPPED: u8 = b'T';
+/// The most processes whose state is read. A database can have thousands of children.
+const MAX_STATE_READS: usize = 64;
 /// A scan fails if there are more processes than this, which bounds its duration.
 const MAX_PROCESSES: usize = 100_000;
 
@@ -37,6 +44,33 @@ pub fn find_processes(name: &str, among: Option<&[u32]>) -> io::Result<Vec<Found
         Some(FoundProcess { pid, command_line })
     };
     Ok(pids.into_iter().filter_map(find).collect())
+}
+
+/// Returns the processes called `name` that a signal has stopped, among `pids` and their children.
+///
+/// The children of a proxy are its workers, which a reload replaces.
+pub fn find_stopped(name: &str, pids: &[u32]) -> Vec<u32> {
+    let mut candidates = BTreeSet::new();
+    for &pid in pids.iter().take(MAX_STATE_READS) {
+        let path = format!("/proc/{pid}/task/{pid}/children");
+        let children = fs::read_to_string(path).unwrap_or_default();
+        candidates.insert(pid);
+        candidates.extend(children.split(' ').filter_map(|it| it.parse::<u32>().ok()));
+    }
+
+    let is_stopped = |pid: &u32| {
+        let process = PathBuf::from(format!("/proc/{pid}"));
+        read_state(&process) == Some(STOPPED) && command_line_if_named(&process, name).is_some()
+    };
+    let candidates = candidates.into_iter().take(MAX_STATE_READS);
+    candidates.filter(is_stopped).collect()
+}
+
+/// Returns the letter of the state in `stat`. It follows the name, which can contain parentheses.
+fn read_state(process: &Path) -> Option<u8> {
+    let stat = read_or_empty(&process.join("stat"), MAX_STAT_LEN);
+    let name_end = stat.iter().rposition(|byte| *byte == b')')?;
+    stat.get(name_end + 2).copied()
 }
 
 /// Returns the IDs of all processes.

@@ -45,7 +45,9 @@ use hamesh_node::cluster::power_fencing::task::VipCheck;
 use hamesh_node::cluster::registration::deregister;
 use hamesh_node::cluster::rpc::RehearseTieBreaker;
 use hamesh_node::failover::{self, Failover, FailoverError, StaticNetwork};
+use hamesh_node::host::notify::follow_script_failures;
 use hamesh_node::host::notify::{self, NotifyClient};
+use hamesh_node::host::privsep::ScriptFailures;
 use hamesh_node::host::privsep::{
     self, Confinement, DaemonFailure, ReportWriter, Request, Startup,
 };
@@ -637,6 +639,7 @@ struct Checks {
     trackers: TrackHandle,
     host_findings: watch::Receiver<BTreeSet<HostFinding>>,
     resources: watch::Receiver<Statuses>,
+    script_failures: watch::Receiver<ScriptFailures>,
     lookup_problems: watch::Receiver<LookupProblems>,
 }
 
@@ -648,6 +651,7 @@ impl Checks {
             trackers: TrackHandle::default(),
             host_findings: watch::Sender::default().subscribe(),
             resources: watch::Sender::default().subscribe(),
+            script_failures: watch::Sender::default().subscribe(),
             lookup_problems: watch::Sender::default().subscribe(),
         }
     }
@@ -702,6 +706,7 @@ impl Wiring<'_> {
             trackers,
             host_findings,
             resources,
+            script_failures: follow_script_failures().await?,
             lookup_problems,
         })
     }
@@ -782,6 +787,7 @@ impl Wiring<'_> {
             bfd: reloader.bfd.status(),
             host_findings: checks.host_findings.clone(),
             resources: checks.resources.clone(),
+            script_failures: checks.script_failures.clone(),
             lookup_problems: checks.lookup_problems.clone(),
             reload_rejected: reloader.rejected.subscribe(),
             upgrade_refused: reloader.upgrade_refused.subscribe(),

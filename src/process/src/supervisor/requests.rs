@@ -94,6 +94,10 @@ impl Server {
             }
             Request::Reports(reply) => self.serve_reports(connection, reply).await,
             Request::Notifications(reply) => self.serve_notices(connection, reply).await,
+            Request::FollowScripts(updates) => {
+                let failures = state.script_failures.subscribe();
+                connection.send_updates(updates, failures).await
+            }
             Request::NextMail(reply) => tokio::select! {
                 Some(mail) = state.next_mail() => connection.reply(reply, Ok(mail)).await,
                 () = connection.closed() => Ok(()),

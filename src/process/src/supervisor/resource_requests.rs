@@ -4,8 +4,7 @@ use super::state::{LoadedConfig, State};
 use hamesh_config::ConfigSnapshot;
 use hamesh_model::InstanceName;
 use hamesh_model::resource::{MoveStep, PrepareMove};
-use hamesh_model::resource_status::Statuses;
-use hamesh_node::host::privsep::{Connection, Reply, ResourceRequest, Updates};
+use hamesh_node::host::privsep::{Connection, Reply, ResourceRequest};
 use std::io::{self, ErrorKind};
 use tokio::task::spawn_blocking;
 
@@ -15,7 +14,11 @@ pub async fn serve(
     request: ResourceRequest,
 ) -> io::Result<()> {
     match request {
-        ResourceRequest::Follow(updates) => send_statuses(state, connection, updates).await,
+        ResourceRequest::Follow(updates) => {
+            connection
+                .send_updates(updates, state.resources.statuses())
+                .await
+        }
         ResourceRequest::Stop(reply) => {
             state.resources.stop().await;
             connection.reply(reply, Ok(())).await
@@ -48,22 +51,6 @@ pub async fn serve(
             connection.reply(reply, Ok(())).await
         }
     }
-}
-
-/// Sends the statuses of the resources, and each change of them.
-async fn send_statuses(
-    state: &State,
-    mut connection: Connection,
-    updates: Updates<Statuses>,
-) -> io::Result<()> {
-    let mut statuses = state.resources.statuses();
-    statuses.mark_changed();
-
-    while statuses.changed().await.is_ok() {
-        let current = statuses.borrow_and_update().clone();
-        connection.send_update(&updates, &current).await?;
-    }
-    Ok(())
 }
 
 /// Switches the resources to the files on disk, and waits until the changed ones have stopped.

@@ -16,6 +16,7 @@ use hamesh_kernel::memory;
 use hamesh_kernel::thread::lock;
 use hamesh_model::event::{Event, LeaseEvent};
 use hamesh_node::host::notify::{Fifo, FinishReason, LeaseTracker, NotifyHandle};
+use hamesh_node::host::privsep::ScriptFailures;
 use hamesh_node::host::privsep::{Mail, Report};
 use hamesh_node::host::resources::Resources;
 use hamesh_state::command::Role;
@@ -24,6 +25,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
+use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
 /// Limits the mails that wait for the daemon to send them, for example while it restarts.
@@ -94,6 +96,8 @@ pub struct State {
     pub ports: Arc<Ports>,
     /// Runs the resources of the VIPs that this node holds.
     pub resources: Resources,
+    /// Set by the notification thread.
+    pub script_failures: watch::Sender<ScriptFailures>,
     active: Mutex<ActiveConfig>,
     /// Lets the notification thread check that a lease is still valid before it notifies MASTER.
     leases: LeaseTracker,
@@ -141,6 +145,7 @@ impl State {
             leases,
             notifier: Mutex::new(None),
             mails: MailQueue::new(),
+            script_failures: watch::Sender::default(),
         }
     }
 
@@ -251,6 +256,7 @@ impl State {
                 &state.config(),
                 state.leases.clone(),
                 state.mails.sender.clone(),
+                state.script_failures.clone(),
             )
         };
         let notifier = spawn_blocking(start).await??;

@@ -69,6 +69,9 @@ pub(crate) enum Subject {
     },
     SecondaryInterface(String),
     Tracker(String),
+    Process(String),
+    /// The program of a notify script.
+    Script(String),
     BfdSession(String),
     Service(String),
     Lookup {

@@ -5,6 +5,7 @@ use super::pair::WAIT;
 use hamesh_model::resource_status::ResourceProblem;
 use hamesh_model::text::quote_operand;
 use hamesh_node::checks::track::{TrackState, TrackStatus};
+use hamesh_node::host::privsep::ScriptFailure;
 use hamesh_node::problem::{ProblemCode, Severity};
 
 pub fn no_holder(vip: &str) -> Occurrence {
@@ -140,6 +141,32 @@ pub fn tracker(status: TrackStatus) -> Occurrence {
             .summary(format!("{object} is {state}"))
             .resolution(format!("{object} is no longer {state}"))
     }
+}
+
+pub fn process_stopped(name: &str, pids: &[u32]) -> Occurrence {
+    let pids: Vec<_> = pids.iter().map(ToString::to_string).collect();
+    let message = format!("process {name} is stopped by a signal, and so answers nothing");
+    Occurrence::warning(ProblemCode::ProcessStopped, message)
+        .advice(format!(
+            "Run `kill -CONT {}` there, or restart it",
+            pids.join(" ")
+        ))
+        .about(Subject::Process(name.to_owned()))
+        .resolution(format!("process {name} is no longer stopped"))
+}
+
+pub fn script_failed(failure: &ScriptFailure) -> Occurrence {
+    let ScriptFailure { program, cause, .. } = failure;
+    let severity = if failure.is_ignored_by_keepalived {
+        Severity::Info
+    } else {
+        Severity::Warning
+    };
+
+    let message = format!("the notify script {program} has failed for MASTER: {cause}");
+    Occurrence::new(severity, ProblemCode::ScriptFailed, message)
+        .advice("Repair and run it there. `hamesh reload` then clears this")
+        .about(Subject::Script(program.clone()))
 }
 
 pub fn other_role(tracker: &str) -> Occurrence {

@@ -12,14 +12,17 @@ use hamesh_fencing::power::Stage;
 use hamesh_fencing::tie_breaker::{self, Defect};
 use hamesh_kernel::address::{find_unassigned, is_local};
 use hamesh_kernel::clock::lease_now;
+use hamesh_kernel::process::find_stopped;
 use hamesh_mesh::pki::identity::Identity;
 use hamesh_mesh::transport::{FailureCause, lease_address};
+use hamesh_model::event;
 use hamesh_model::resource_status::Statuses;
 use hamesh_model::text::list_first;
 use hamesh_node::balancing::pool_task::{LookupProblem, LookupProblems};
 use hamesh_node::checks::bfd::SessionStatus;
 use hamesh_node::checks::track::{TrackHandle, TrackState};
 use hamesh_node::failover::GateStatus;
+use hamesh_node::host::privsep::ScriptFailures;
 use hamesh_state::command::WallTime;
 use hamesh_state::command::{NodeId, Role};
 use hamesh_state::disk::DiskHealth;
@@ -445,6 +448,45 @@ pub fn check_director(snapshot: &Snapshot, trackers: &TrackHandle, problems: &mu
                 vec![name.clone()]
             };
             problems.add_for(affected, found);
+        }
+    }
+}
+
+/// Adds the tracked processes that exist, but are stopped. A tracker counts those as running.
+pub fn check_processes(snapshot: &Snapshot, trackers: &TrackHandle, problems: &mut ProblemSet) {
+    // Many instances can track one process.
+    let mut stopped_pids = BTreeMap::new();
+    for instance in snapshot.failover.director.instances.keys() {
+        for (process, pids) in trackers.needed_processes(instance) {
+            let name = process.command[0].clone();
+            let stopped = stopped_pids
+                .entry(process)
+                .or_insert_with(|| find_stopped(&name, &pids));
+
+            if !stopped.is_empty() {
+                problems.add_for(
+                    [instance.clone()],
+                    catalogue::process_stopped(&name, stopped),
+                );
+            }
+        }
+    }
+}
+
+/// Adds the notify scripts that have failed for the VIPs of which this node is still MASTER.
+pub fn check_scripts(snapshot: &Snapshot, failures: &ScriptFailures, problems: &mut ProblemSet) {
+    let is_master = |vip: &String| {
+        let instance = snapshot.failover.director.instances.get(vip);
+        instance.is_some_and(|it| it.vrrp.state.kind() == StateKind::Master)
+    };
+
+    for (subject, failure) in failures {
+        let vips = match subject {
+            event::Subject::Instance(name) => vec![name.clone()],
+            event::Subject::SyncGroup(name) => snapshot.config.instances_of(name),
+        };
+        if vips.iter().any(is_master) {
+            problems.add_for(vips, catalogue::script_failed(failure));
         }
     }
 }

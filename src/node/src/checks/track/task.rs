@@ -7,7 +7,7 @@ use crate::cluster::facts::GroupSet;
 use crate::host::privsep::{self, SupervisedAccess};
 use hamesh_balancer::health::CheckResult;
 use hamesh_balancer::health::check::{self, local};
-use hamesh_config::{Config, TrackCheck, TrackScript, TrackTarget};
+use hamesh_config::{Config, TrackCheck, TrackProcess, TrackScript, TrackTarget};
 use hamesh_kernel::clock::lease_now;
 use hamesh_kernel::process::{Job, Output};
 use hamesh_kernel::thread;
@@ -62,6 +62,11 @@ impl TrackHandle {
     /// The objects that `instance` tracks.
     pub fn status(&self, instance: &str) -> Vec<TrackStatus> {
         self.lock().status(instance)
+    }
+
+    /// The processes that `instance` needs, each with its last known IDs.
+    pub fn needed_processes(&self, instance: &str) -> Vec<(TrackProcess, Vec<u32>)> {
+        self.lock().needed_processes(instance)
     }
 
     /// The scripts that any instance tracks.

@@ -211,6 +211,8 @@ struct TargetState {
     empty_since: Option<LeaseInstant>,
     /// Processes that keep the object up as long as they match. Empty if all must be counted.
     sufficient_pids: Vec<u32>,
+    /// The processes that matched when all were last counted.
+    counted_pids: Vec<u32>,
 }
 
 /// The periodic runs of a script or check.
@@ -426,6 +428,20 @@ impl Tracker {
             .collect()
     }
 
+    /// The processes that `instance` needs, each with its last known IDs.
+    pub fn needed_processes(&self, instance: &str) -> Vec<(TrackProcess, Vec<u32>)> {
+        let tracks = self.instances.get(instance).map(|it| &it.tracks);
+
+        let mut processes = Vec::new();
+        for track in tracks.into_iter().flatten().filter(|track| !track.reverse) {
+            if let TrackTarget::Process(process) = &track.target {
+                let pids = self.targets[&track.target].counted_pids.clone();
+                processes.push((process.clone(), pids));
+            }
+        }
+        processes
+    }
+
     /// The status of each tracked script.
     pub fn scripts(&self) -> Vec<ScriptStatus> {
         let mut scripts = Vec::new();
@@ -542,10 +558,17 @@ impl Tracker {
         };
 
         if let Some(state) = self.targets.get_mut(&TrackTarget::Process(process)) {
+            let is_partial_count = !pids.is_empty() && pids == state.sufficient_pids;
+            let counted_pids = if is_partial_count {
+                std::mem::take(&mut state.counted_pids)
+            } else {
+                pids.to_vec()
+            };
             *state = TargetState {
                 value: TrackState::up_if(up),
                 reason,
                 sufficient_pids,
+                counted_pids,
                 ..TargetState::default()
             };
         }

@@ -3,14 +3,14 @@
 //! The daemon sends its notices to the supervisor, which runs the scripts and writes to the FIFOs.
 //! The supervisor hands mail back to the daemon, so that SMTP replies are not parsed as root.
 
-use crate::host::privsep::{self, Connection, Reply, Request};
+use crate::host::privsep::{self, Connection, Reply, Request, ScriptFailures};
 use hamesh_balancer::ServiceChange;
 use hamesh_config::Config;
 use hamesh_model::event::{Event, EventKind, Subject};
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::time::Duration;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 
 /// The most notices that wait to be sent. It is large because many real servers can fail at once.
@@ -131,6 +131,20 @@ impl NotifyClient {
             tracing::warn!("notification dropped: notifications have ended");
         }
     }
+}
+
+/// Receives the failed notify scripts from the supervisor.
+pub async fn follow_script_failures() -> io::Result<watch::Receiver<ScriptFailures>> {
+    let mut connection = privsep::connect().await?;
+    let updates = connection.subscribe(Request::FollowScripts).await?;
+
+    let (sender, receiver) = watch::channel(ScriptFailures::new());
+    tokio::spawn(async move {
+        while let Ok(failures) = connection.receive_update(&updates).await {
+            sender.send_replace(failures);
+        }
+    });
+    Ok(receiver)
 }
 
 /// Writes the queued notices to `connection`, until the last one has been answered.

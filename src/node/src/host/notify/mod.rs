@@ -21,7 +21,7 @@ mod task;
 mod tests;
 pub mod transition_log;
 
-pub use client::{Notice, NotifyClient};
+pub use client::{Notice, NotifyClient, follow_script_failures};
 pub use fifo::{Fifo, FifoError, open_fifos};
 pub use leases::LeaseTracker;
 pub use scripts::run_lifecycle_script;

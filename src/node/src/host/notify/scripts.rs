@@ -5,10 +5,11 @@
 
 use super::leases::LeaseTracker;
 use super::notifier::{QueueId, ScriptRun};
-use crate::host::privsep;
+use crate::host::privsep::{self, ScriptFailure, ScriptFailures};
 use futures_util::future::join;
 use hamesh_config::{LifecycleScript, ScriptRules};
 use hamesh_kernel::process::{self, Job, Output};
+use hamesh_model::event::Subject;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
@@ -38,6 +39,7 @@ const MAX_CONCURRENT_SCRIPTS: u16 = 4096;
 /// The running notify scripts.
 pub(super) struct ScriptRunner {
     leases: LeaseTracker,
+    failures: watch::Sender<ScriptFailures>,
     /// One task per blocked queue. Each returns its queue when the next script may start.
     tasks: JoinSet<QueueId>,
     /// Set by [`Self::begin_stop`].
@@ -51,9 +53,10 @@ pub(super) struct ScriptRunner {
 }
 
 impl ScriptRunner {
-    pub fn new(leases: LeaseTracker) -> Self {
+    pub fn new(leases: LeaseTracker, failures: watch::Sender<ScriptFailures>) -> Self {
         Self {
             leases,
+            failures,
             tasks: JoinSet::new(),
             stopping: watch::Sender::new(false),
             service_slots: Arc::new(Semaphore::new(MAX_SERVICE_SCRIPTS)),
@@ -78,6 +81,7 @@ impl ScriptRunner {
             queue.clone(),
             run,
             self.leases.clone(),
+            self.failures.clone(),
             self.stopping.subscribe(),
         );
 
@@ -104,6 +108,17 @@ impl ScriptRunner {
                 Err(error) => tracing::error!(%error, "notify script task failed"),
             }
         }
+    }
+
+    /// Forgets the failed script of `subject`, which has changed its state.
+    pub fn clear_failure(&self, subject: &Subject) {
+        self.failures
+            .send_if_modified(|failures| failures.remove(subject).is_some());
+    }
+
+    /// Forgets all failed scripts.
+    pub fn clear_failures(&self) {
+        self.failures.send_replace(ScriptFailures::new());
     }
 
     /// Limits all running and future scripts to [`STOP_GRACE`].
@@ -157,6 +172,7 @@ async fn run_script(
     queue: QueueId,
     run: ScriptRun,
     leases: LeaseTracker,
+    failures: watch::Sender<ScriptFailures>,
     mut stopping: watch::Receiver<bool>,
 ) {
     let ScriptRun {
@@ -188,6 +204,19 @@ async fn run_script(
         }
     };
 
+    let report_failure = |cause: String, is_ignored_by_keepalived| {
+        // Only the scripts of a MASTER need a lease.
+        let Some(lease) = lease else { return };
+        let failure = ScriptFailure {
+            program: command.argv.first().cloned().unwrap_or_default(),
+            cause,
+            is_ignored_by_keepalived,
+        };
+        failures.send_modify(|failures| {
+            failures.insert(lease.subject.clone(), failure);
+        });
+    };
+
     match result {
         Ok(None) => {
             tracing::warn!(
@@ -202,9 +231,11 @@ async fn run_script(
         }
         Ok(Some(status)) => {
             tracing::warn!(subject = %queue, %command, %status, "notify script failed");
+            report_failure(status.to_string(), command.rules != ScriptRules::Native);
         }
         Err(error) => {
             tracing::error!(subject = %queue, %command, %error, "cannot run notify script");
+            report_failure(error.to_string(), false);
         }
     }
 }

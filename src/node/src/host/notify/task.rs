@@ -5,7 +5,7 @@ use super::leases::{LeaseTracker, RequiredLease};
 use super::notifier::{Action, Input, Notifier};
 use super::scripts::{STOP_GRACE, ScriptRunner};
 use super::transition_log;
-use crate::host::privsep::Mail;
+use crate::host::privsep::{Mail, ScriptFailures};
 use hamesh_balancer::ServiceChange;
 use hamesh_config::{Config, FifoTopic, InstanceNotify, MailConfig};
 use hamesh_kernel::process::{self, RunningCommand};
@@ -15,7 +15,7 @@ use hamesh_state::command::GroupName;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 
 /// The most requests that wait for the thread. Thousands of instances can change state at once.
@@ -53,6 +53,7 @@ impl NotifyHandle {
         config: &Arc<Config>,
         leases: LeaseTracker,
         mail_queue: mpsc::Sender<(MailConfig, Mail)>,
+        failures: watch::Sender<ScriptFailures>,
     ) -> io::Result<Self> {
         let open = |fifo| match Fifo::open(fifo) {
             Ok(fifo) => Some(fifo),
@@ -64,7 +65,7 @@ impl NotifyHandle {
         let task = NotifyTask {
             config: config.clone(),
             notifier: Notifier::new(&config.node.name, &config.notify, local_subjects(config)),
-            scripts: ScriptRunner::new(leases.clone()),
+            scripts: ScriptRunner::new(leases.clone(), failures),
             leases,
             fifos: config.notify.fifos.iter().filter_map(open).collect(),
             fifo_readers: Vec::new(),
@@ -185,6 +186,9 @@ impl NotifyTask {
     async fn handle(&mut self, input: Input) {
         if let Input::Vrrp(event) = &input {
             transition_log::write(&self.config, event);
+            if event.kind.is_transition() {
+                self.scripts.clear_failure(&event.subject);
+            }
         }
 
         let actions = self.notifier.handle(input);
@@ -193,6 +197,7 @@ impl NotifyTask {
 
     async fn reload(&mut self, config: Arc<Config>, fifos: Vec<Fifo>) {
         self.config = config;
+        self.scripts.clear_failures();
 
         // Like keepalived, restart the FIFO readers: they may have been edited or have exited.
         process::terminate_all(std::mem::take(&mut self.fifo_readers), STOP_GRACE).await;
@@ -298,6 +303,7 @@ mod tests {
             config,
             LeaseTracker::new(lease_events, || ()),
             mpsc::channel(1).0,
+            watch::Sender::default(),
         )
         .unwrap()
     }

@@ -16,6 +16,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream as BlockingStream;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
 use tokio::net::UnixStream;
+use tokio::sync::watch;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 /// The size limit for a request to the supervisor. It allows for the text of a `cluster.toml`.
@@ -171,13 +172,22 @@ impl Connection {
         Ok(Updates(PhantomData))
     }
 
-    /// Sends one update to the subscriber.
-    pub async fn send_update<T: Serialize>(
+    /// Sends the value of `values` to the subscriber, at once and after each change.
+    pub async fn send_updates<T: Serialize + Clone>(
         &mut self,
-        _: &Updates<T>,
-        update: &T,
+        _: Updates<T>,
+        mut values: watch::Receiver<T>,
     ) -> io::Result<()> {
-        self.send(update).await
+        values.mark_changed();
+        loop {
+            tokio::select! {
+                Ok(()) = values.changed() => {}
+                () = self.closed() => return Ok(()),
+            }
+
+            let current = values.borrow_and_update().clone();
+            self.send(&current).await?;
+        }
     }
 
     /// Waits for the next update.

@@ -32,6 +32,6 @@ pub use heartbeats::{HeartbeatReader, connect_heartbeats, is_supervisor_responsi
 pub use port::{Port, Protocol};
 pub use protocol::{
     DaemonFailure, EditedFile, FailedCheck, LoadReply, Mail, NotAllowed, PrivilegedTests,
-    ReloadStep, Request, ResourceRequest, Startup,
+    ReloadStep, Request, ResourceRequest, ScriptFailure, ScriptFailures, Startup,
 };
 pub use reports::{MASTER_HEARTBEAT_INTERVAL, Report, ReportReader, ReportSender, ReportWriter};

@@ -11,6 +11,7 @@ use hamesh_config::finding::Finding;
 use hamesh_config::{ConfigSnapshot, FileEdit, MailConfig};
 use hamesh_kernel::process::{Completion, FoundProcess, Job};
 use hamesh_model::InstanceName;
+use hamesh_model::event::Subject;
 use hamesh_model::resource::{GetResources, PeerResources, PrepareMove, Survey, SurveyReplies};
 use hamesh_model::resource_status::Statuses;
 use hamesh_state::codec::FormatLevel;
@@ -32,6 +33,8 @@ pub enum Request {
     Reports(Reply<OwnedFd>),
     /// Starts notifications and initializes the tracked files. The connection then carries notices.
     Notifications(Reply<()>),
+    /// Sends the failed notify scripts, at once and after each change.
+    FollowScripts(Updates<ScriptFailures>),
     /// Waits for a notification that is to be sent by mail, and returns it with the mail settings.
     NextMail(Reply<(MailConfig, Mail)>),
     /// Passes a pipe for the heartbeats which show that Raft and the mesh are making progress.
@@ -137,6 +140,21 @@ pub enum ReloadStep {
     Prepare(Reply<()>),
     /// Puts the new configuration into effect.
     Commit(Reply<()>),
+}
+
+/// For each instance and sync group, a notify script that has failed for MASTER since the last
+/// transition or reload.
+pub type ScriptFailures = BTreeMap<Subject, ScriptFailure>;
+
+/// A notify script that could not run, or has exited with an error.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ScriptFailure {
+    /// The program without its arguments, which can be secrets.
+    pub program: String,
+    /// The exit status, or the reason why it could not run.
+    pub cause: String,
+    /// Whether a script of a `keepalived.conf` has run and failed. Many exit with any status.
+    pub is_ignored_by_keepalived: bool,
 }
 
 /// A notification by mail.
