@@ -12,7 +12,7 @@ import { eventsPage } from "./events.js";
 import { formatDuration, formatList, formatTime } from "./format.js";
 import { LiveData } from "./live.js";
 import { overviewPage } from "./overview.js";
-import { isDown } from "./placement.js";
+import { isDown, mayBeDown } from "./placement.js";
 import { currentRoute, href } from "./route.js";
 import { hasServices, servicePage, servicesPage } from "./services.js";
 import { timelinePage } from "./timeline.js";
@@ -32,6 +32,8 @@ const TABS = [
   { path: "details", label: "Details", list: detailsPage },
 ];
 const CLOCK_INTERVAL_MS = 1000;
+/** The most VIPs that one sentence of the banner names. The banner must leave room for the page. */
+const MAX_BANNER_VIPS = 10;
 
 const live = new LiveData(draw);
 let route, tab, page;
@@ -86,19 +88,41 @@ function header(status, health, isStale) {
 }
 
 function banner(status, isStale) {
-  const show = (title, text) => h("p.banner", icon("critical"), h("span", h("strong", title), " ", text));
   const cause = live.status.error?.message ?? "no response";
-  if (!status) return live.status.error && show("Cannot load the status.", `Cause: ${cause}. Retrying.`);
+  if (!status) return live.status.error && bannerLine("Cannot load the status.", `Cause: ${cause}. Retrying.`);
   if (isStale) {
     const time = formatTime(live.status.time);
     const advice = "Retrying. The dashboard of another node may be available.";
-    return show("Stale data.", `The last update from ${status.node} was at ${time} (${cause}). ${advice}`);
+    return bannerLine("Stale data.", `The last update from ${status.node} was at ${time} (${cause}). ${advice}`);
   }
 
-  const down = status.vips.filter(isDown).map((vip) => vip.name);
-  const quorum = status.cluster.quorum ? "" : `${status.node} has no quorum.`;
-  if (down.length > 0) return show(`No node serves ${formatList(down)}.`, quorum);
-  return quorum ? show(quorum, "The VIPs are shown as last known.") : null;
+  return outageBanner(status);
+}
+
+/** Names the VIPs that are or may be down. Returns null if there are none, and this node has a quorum. */
+function outageBanner({ node, cluster, vips }) {
+  const down = vips.filter(isDown);
+  // With a quorum, a VIP is unknown only for a moment after a start.
+  const unknown = cluster.quorum ? [] : vips.filter(mayBeDown);
+
+  const names = (some) => formatList(some.map((vip) => vip.name), MAX_BANNER_VIPS);
+  const findings = [
+    down.length > 0 && `No node serves ${names(down)}.`,
+    unknown.length > 0 && `${names(unknown)} may be down.`,
+  ].filter(Boolean);
+  if (findings.length === 0) return cluster.quorum ? null : bannerLine(`${node} has no quorum.`);
+
+  const pronoun = unknown.length === 1 ? "it" : "them";
+  const consequence = unknown.length > 0 ? `, and cannot determine whether another node serves ${pronoun}` : "";
+  const isShortened = [down, unknown].some((some) => some.length > MAX_BANNER_VIPS);
+  return bannerLine(findings.join(" "), [
+    !cluster.quorum && `${node} has no quorum${consequence}. `,
+    isShortened && h("a", { href: href(["vips"]) }, "Show all VIPs"),
+  ]);
+}
+
+function bannerLine(title, text) {
+  return h("p.banner", icon("critical"), h("span", h("strong", title), " ", text));
 }
 
 addEventListener("hashchange", navigate);

@@ -4,7 +4,7 @@ import { h } from "./dom.js";
 import { inOrderOfTime } from "./events.js";
 import { formatCount, formatNumber } from "./format.js";
 import { nodeTable, rackOutlook } from "./nodes.js";
-import { isDown, isExposed } from "./placement.js";
+import { isDown, isExposed, mayBeDown } from "./placement.js";
 import { causes, problemSection } from "./problems.js";
 import { href } from "./route.js";
 import { serviceTable, sortServices } from "./services.js";
@@ -78,22 +78,29 @@ function describeCause(problems) {
 }
 
 /** Covers all VIPs, also those for which the table has no room. */
-function summarizeVips({ node, health, cluster, vips }) {
+function summarizeVips({ node, health, vips }) {
   if (vips.length === 0) return "No VIP is configured.";
 
   const down = vips.filter(isDown);
-  if (!cluster.quorum && down.length === 0) {
-    return `The VIPs may be down: ${node} cannot determine whether another node serves them.`;
-  }
+  const unknown = vips.filter(mayBeDown);
+  const findings = [
+    down.length > 0 && stateOf(down, vips, "down"),
+    unknown.length > 0 && `${node} cannot determine whether a node serves ${nameVips(unknown.map((vip) => vip.name))}`,
+  ].filter(Boolean);
 
   const exposed = vips.filter(isExposed);
-  const present = down.length > 0 ? stateOf(down, vips, "down") : stateOf(vips, vips, "served");
-  if (health === "critical" && down.length === 0) return `${present}, but there is a critical problem.`;
+  const present = findings.join(". ") || stateOf(vips, vips, "served");
+  if (health === "critical" && findings.length === 0) return `${present}, but there is a critical problem.`;
   if (exposed.length === vips.length) return `${present}, but the next failure can cause an outage.`;
   if (exposed.length === 1) return `${present}. The next failure can take down ${exposed[0].name}.`;
   if (exposed.length > 1) return `${present}. The next failure can take down ${formatCount(exposed.length, "VIP")}.`;
   if (vips.some((vip) => vip.survives_next_failure === null)) return `${present}.`;
   return `${present}, and would survive the failure of any one node.`;
+}
+
+/** "web", "3 VIPs". */
+function nameVips(names) {
+  return names.length === 1 ? names[0] : formatCount(names.length, "VIP");
 }
 
 /** "web is down", "2 of 5 VIPs are down", "All 5 VIPs are served". */

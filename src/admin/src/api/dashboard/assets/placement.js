@@ -29,3 +29,8 @@ export function isExposed(vip) {
 export function isDown(vip) {
   return vip.served === false;
 }
+
+/** Whether this node cannot determine if any node serves `vip`. */
+export function mayBeDown(vip) {
+  return vip.served === null;
+}

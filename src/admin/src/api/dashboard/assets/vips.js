@@ -5,7 +5,7 @@ import { confirmMove, confirmUnpin } from "./commands.js";
 import { h } from "./dom.js";
 import { eventTable, newestFirst } from "./events.js";
 import { formatAlternatives, formatList, formatNumber } from "./format.js";
-import { holders, isAnycast, isDown, isExposed } from "./placement.js";
+import { holders, isAnycast, isDown, isExposed, mayBeDown } from "./placement.js";
 import { problemSection } from "./problems.js";
 import { href } from "./route.js";
 import { serviceTable, sortServices } from "./services.js";
@@ -121,7 +121,8 @@ export const vipPage = {
 
 /** VIPs that are down come first, then the others by health. Within each, those at risk come first. */
 export function sortVips(vips) {
-  const urgentFirst = [...vips].sort((a, b) => a.served - b.served || isExposed(b) - isExposed(a));
+  const compare = (a, b) => isDown(b) - isDown(a) || mayBeDown(b) - mayBeDown(a) || isExposed(b) - isExposed(a);
+  const urgentFirst = [...vips].sort(compare);
   return worstFirst(urgentFirst, (vip) => HEALTH[vip.health].tone);
 }
 
