@@ -119,6 +119,10 @@ pub fn cases() -> Vec<TestCase> {
             marks_stale_data_and_recovers,
         ),
         TestCase::new(
+            "observe::dashboard_of_an_isolated_holder_claims_no_outage",
+            isolated_holder_claims_no_outage,
+        ),
+        TestCase::new(
             "observe::dashboard_pages_a_large_configuration",
             pages_a_large_configuration,
         )
@@ -573,6 +577,19 @@ fn marks_stale_data_and_recovers(dir: &Path) -> Result<()> {
     }
     browser.wait_text(".period.unobserved[aria-label*='unknown for']", &[])?;
     browser.save_screenshots("power-cut")?;
+    ensure_clean(&browser, &["net::ERR_"])
+}
+
+fn isolated_holder_claims_no_outage(dir: &Path) -> Result<()> {
+    let bed = Testbed::form(network(dir)?, &base_config(VrrpVariant::V3))?;
+    let browser = open_dashboard(bed.host(LB1), "")?;
+    wait_latest_period(&browser, &["lb1 from"])?;
+
+    for interface in [LAN_NIC, MESH_NIC] {
+        bed.host(LB1).set_link_up(interface, false)?;
+    }
+    browser.wait_text("#banner", &["web may be down", "lb1 has no quorum"])?;
+    wait_latest_period(&browser, &["unknown from", "lb1 cannot determine"])?;
     ensure_clean(&browser, &["net::ERR_"])
 }
 

@@ -3,7 +3,7 @@
 import { h } from "./dom.js";
 import { eventsRequest, inOrderOfTime } from "./events.js";
 import { formatCount, formatDuration, formatList, formatNumber, formatTime } from "./format.js";
-import { holders, isAnycast } from "./placement.js";
+import { holders, isAnycast, mayBeDown } from "./placement.js";
 import { currentRoute, setQuery } from "./route.js";
 import {
   filterSelect,
@@ -92,8 +92,8 @@ export function timeline({ status, query, now }, vips, events, { maxRows } = {})
   const track = (lease, vip) => {
     const { director } = lease;
     const periods = holdingPeriods(lease, oldest, present);
-    const latest = periods.at(-1);
-    if (latest?.holder && latest.holder !== UNKNOWN) latest.isUnconfirmed = !isServing(latest.holder, vip, status);
+    if (periods.length > 0) periods.push(compareWithStatus(periods.pop(), lease, vip, status));
+
     // One director's withdrawal of an anycast VIP is no outage.
     const withdrawn = { label: `${director} withdrawn`, colour: "withdrawn" };
     const look = (node) => (director && !node ? withdrawn : { label: labelOf(node), colour: colourOf(node) });
@@ -122,7 +122,20 @@ export function timeline({ status, query, now }, vips, events, { maxRows } = {})
   ];
 }
 
-/** The history can lag behind the status, and has no event for a failure while there is no quorum. */
+/**
+ * Returns the latest `period` of a lease without the claims that the status does not support. The history can lag
+ * behind the status, and lacks the events of the other nodes while there is no quorum.
+ */
+function compareWithStatus(period, { director }, vip, status) {
+  if (period.holder === UNKNOWN) return period;
+  if (period.holder !== null) return { ...period, isUnconfirmed: !isServing(period.holder, vip, status) };
+  if (!mayBeDown(vip)) return period;
+  if (director) return { ...period, isUnconfirmed: director !== status.node };
+
+  const message = `${period.event.message}. ${status.node} cannot determine whether another node has taken over.`;
+  return { ...period, holder: UNKNOWN, event: { message } };
+}
+
 function isServing(node, vip, status) {
   return vip.served && holders(vip).includes(node) && (status.cluster.quorum || !isAnycast(vip));
 }
