@@ -590,6 +590,7 @@ fn isolated_holder_claims_no_outage(dir: &Path) -> Result<()> {
     }
     browser.wait_text("#banner", &["web may be down", "lb1 has no quorum"])?;
     wait_latest_period(&browser, &["unknown from", "lb1 cannot determine"])?;
+    browser.wait_text("tr[data-vip=web] .standbys", &["unknown"])?;
     ensure_clean(&browser, &["net::ERR_"])
 }
 

@@ -135,7 +135,7 @@ export function vipTable(vips, status) {
       h("td.mono.line", formatList(vip.addresses, 2)),
       h("td.bare", healthBadge(vip)),
       h("td.holder", servedBy(vip)),
-      h("td.standbys", formatList(vip.standbys) || (isAnycast(vip) ? "–" : h("span.bad", "none"))),
+      h("td.standbys", formatList(vip.standbys) || (isAnycast(vip) ? "–" : noNode(status))),
       h("td.outlook", nextFailure(vip)),
       h("td.actions", actions(vip)),
     );
@@ -157,9 +157,14 @@ function servedBy(vip) {
   const pin = vip.pinned && tag(vip.pinned === vip.holder ? "pinned" : `pinned to ${vip.pinned}`);
   const names = formatList(holders(vip), MAX_LISTED_HOLDERS);
   if (vip.external_master && (!names || vip.served === null)) return [`${vip.external_master} (external)`, pin];
-  if (!names) return [h("span.bad", "none"), pin];
+  if (!names) return [mayBeDown(vip) ? "unknown" : h("span.bad", "none"), pin];
   if (vip.served === null) return [names, tag("last known"), pin];
   return [vip.served ? servingBadge(names) : [names, tag("not serving")], pin];
+}
+
+/** Stands for an empty list of standbys. Without a quorum, this node cannot know those beyond its reach. */
+function noNode(status) {
+  return status.cluster.quorum ? h("span.bad", "none") : "unknown";
 }
 
 function nextFailure(vip) {
@@ -202,7 +207,7 @@ function explain(explanation, vip, status) {
     facts([
       ["Served by", servedBy(vip)],
       ["Since", explanation.since ? timestamp(explanation.since) : "–"],
-      !isAnycast(vip) && ["Next in line", explanation.successor ?? h("span.bad", "none")],
+      !isAnycast(vip) && ["Next in line", explanation.successor ?? noNode(status)],
       ["Next failure", nextFailure(vip)],
       ["Addresses", h("span.mono", formatList(vip.addresses, 20))],
       ["Mode", vip.mode],
