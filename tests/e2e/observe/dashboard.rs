@@ -215,6 +215,10 @@ fn opens_with_the_vips_and_blames_the_failed_node(dir: &Path) -> Result<()> {
     ))?;
     ensure!(is_on_first_screen == true, "the VIP needs scrolling");
 
+    browser.click("[aria-label='Drain lb1']")?;
+    browser.wait_text("dialog", &["No node can take over web", "read-only"])?;
+    browser.click("dialog button")?;
+
     browser.click("nav a[href='#/details']")?;
     browser.wait_text("#cluster", &["Raft leader", "Raft term", "Format level"])?;
     browser.wait_text("#leases tbody tr", &["web", "lb1 200", "closed"])?;

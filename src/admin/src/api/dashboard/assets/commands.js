@@ -64,25 +64,37 @@ function describeUnpin(vip) {
 }
 
 function describeDrain(node, status) {
-  const names = (vips) => formatList(vips.map((vip) => vip.name));
   const force = node.drain_risk !== null;
-  const held = status.vips.filter((vip) => vip.holder === node.name);
-  const announced = status.vips.filter((vip) => isAnycast(vip) && vip.announced_by.includes(node.name));
   return {
     title: `Drain ${node.name}`,
     action: "Drain",
     text: [
-      held.length > 0 && `${formatCount(held.length, "VIP")} will move to other nodes: ${names(held)}.`,
-      announced.length > 0 && `${node.name} will withdraw ${names(announced)}.`,
-      held.length + announced.length === 0 && `${node.name} serves no VIP.`,
+      ...predictDrain(node.name, status),
       node.drained && `${node.name} is drained already.`,
-      `${node.name} stays drained until you undrain it.`,
+      `${node.name} stays drained until you undrain it, even if the command times out.`,
     ],
     warning: !status.cluster.quorum && `${status.node} has no quorum, so the drain is likely to fail.`,
     risk: force && `It is not safe to take ${node.name} out of service: ${node.drain_risk}.`,
     command: () => ({ drain_node: { node: node.name, force } }),
     cli: () => `hamesh node drain ${node.name}${force ? " --force" : ""}`,
   };
+}
+
+/** Returns the sentences about the effect of a drain on the VIPs of the node `name`. */
+function predictDrain(name, status) {
+  if (!status.cluster.quorum) return [`${status.node} cannot determine which VIPs would move.`];
+
+  const names = (vips) => formatList(vips.map((vip) => vip.name));
+  const held = status.vips.filter((vip) => vip.holder === name);
+  const moving = held.filter((vip) => vip.standbys.length > 0);
+  const stranded = held.filter((vip) => vip.standbys.length === 0);
+  const announced = status.vips.filter((vip) => isAnycast(vip) && vip.announced_by.includes(name));
+  return [
+    stranded.length > 0 && `No node can take over ${names(stranded)}, so the drain will fail unless one becomes ready.`,
+    moving.length > 0 && `${formatCount(moving.length, "VIP")} will move to other nodes: ${names(moving)}.`,
+    announced.length > 0 && `${name} will withdraw ${names(announced)}.`,
+    held.length + announced.length === 0 && `${name} serves no VIP.`,
+  ];
 }
 
 function describeUndrain(node) {
