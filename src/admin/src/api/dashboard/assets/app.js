@@ -88,7 +88,7 @@ function header(status, health, isStale) {
 }
 
 function banner(status, isStale) {
-  const cause = live.status.error?.message ?? "no response";
+  const cause = live.status.error?.message ?? (live.status.isSlow ? "slow response" : "no response");
   if (!status) return live.status.error && bannerLine("Cannot load the status.", `Cause: ${cause}. Retrying.`);
   if (isStale) {
     const time = formatTime(live.status.time);

@@ -2,7 +2,7 @@
 //
 // All data is polled. The event stream only makes a poll start early, because a proxy can delay or drop it.
 
-import { POLL_INTERVAL_MS, Resource, STALE_AFTER_MS } from "./resource.js";
+import { POLL_INTERVAL_MS, Resource } from "./resource.js";
 import { EventStream } from "./stream.js";
 import { onTokenSaved } from "./token.js";
 
@@ -74,7 +74,7 @@ export class LiveData {
       this.#stream.close();
     } else {
       clearTimeout(this.#staleTimer);
-      this.#staleTimer = setTimeout(this.#onChange, STALE_AFTER_MS + TIMER_MARGIN_MS);
+      this.#staleTimer = setTimeout(this.#onChange, this.status.remainingMs + TIMER_MARGIN_MS);
     }
     this.#onChange();
   }

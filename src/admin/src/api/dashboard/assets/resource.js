@@ -4,17 +4,21 @@ import { get, nodeTime } from "./api.js";
 import { pollingToken, saveToken } from "./token.js";
 
 export const POLL_INTERVAL_MS = 2000;
-/** Data is stale if no response has replaced or confirmed it for this long. */
-export const STALE_AFTER_MS = POLL_INTERVAL_MS + 4000;
+/** A response that takes longer is stale when it arrives. */
+const MAX_RESPONSE_TIME_MS = 4000;
+/** Data is stale this long after the request that has last replaced or confirmed it. */
+const STALE_AFTER_MS = POLL_INTERVAL_MS + MAX_RESPONSE_TIME_MS;
 const ACCESS_DENIED = [401, 403];
 
 /** A URL that is requested repeatedly. After an error, `data` keeps the last successful response. */
 export class Resource {
   data = null;
   error = null;
-  /** When `data` was last known to be current, on the node's clock. */
+  /** When `data` was last requested, on the node's clock. It is at most that old. */
   time = 0;
   isLoading = false;
+  /** Whether the last successful response took too long. */
+  isSlow = false;
   /** The same as `time`, on the browser's clock. */
   #confirmed = 0;
   /** The response of `versionUrl` before `data` was requested, and the token, which affects the text in `data`. */
@@ -31,12 +35,17 @@ export class Resource {
 
   get isStale() {
     if (this.isConstant && this.data) return false;
-    return this.error !== null || Math.abs(Date.now() - this.#confirmed) > STALE_AFTER_MS;
+    return this.error !== null || this.isSlow || this.remainingMs < 0;
+  }
+
+  /** The time until `data` is too old. */
+  get remainingMs() {
+    return STALE_AFTER_MS - Math.abs(Date.now() - this.#confirmed);
   }
 
   /** Shows the response of `previous` until this resource has its own. */
   inherit(previous) {
-    Object.assign(this, { data: previous.data, error: previous.error, time: previous.time });
+    Object.assign(this, { data: previous.data, error: previous.error, time: previous.time, isSlow: previous.isSlow });
     this.#confirmed = previous.#confirmed;
   }
 
@@ -59,16 +68,19 @@ export class Resource {
   /** `getToken` is called just before the token is sent, because the daemon can stop between two requests. */
   async #request(getToken) {
     this.isLoading = true;
+    const sent = Date.now();
     try {
       const latest = this.versionUrl && (await get(this.versionUrl));
       const token = getToken();
       const version = JSON.stringify([latest, token]);
       if (!latest || this.error || version !== this.#version) this.data = await get(this.url, token);
 
+      const responseTime = Date.now() - sent;
       this.#version = version;
       this.error = null;
-      this.time = nodeTime();
-      this.#confirmed = Date.now();
+      this.isSlow = responseTime > MAX_RESPONSE_TIME_MS;
+      this.time = nodeTime() - responseTime;
+      this.#confirmed = sent;
     } catch (error) {
       this.error = error;
     }
