@@ -564,8 +564,13 @@ fn marks_stale_data_and_recovers(dir: &Path) -> Result<()> {
 
     bed.cluster.kill(LB3)?;
     wait_stale()?;
+    browser.click("[aria-label='Drain lb1']")?;
+    browser.wait_text("dialog", &["Cannot reach the daemon"])?;
     bed.cluster.start(LB3, &[])?;
     wait_live()?;
+    browser.wait_text("dialog", &["read-only"])?;
+    browser.wait_absent("dialog .callout.critical")?;
+    browser.click("dialog button")?;
     bed.cluster
         .command(LB1, &["vip", "move", "web", "--to", "lb2"])?;
     wait_latest_period(&browser, &["lb1 -> lb2"])?;

@@ -20,23 +20,36 @@ const unseenFailures = new Set();
 /** Makes the text of the dialog follow the status. */
 export function updateDialog(status, isStale) {
   cluster = { status, isStale };
-  if (dialog.open) draw(current);
+  if (!dialog.open) return;
+
+  draw(current);
+  if (current.accessError && !isStale) loadAccess(current);
 }
 
 /** `describe` returns the request for a status, or null if its VIP or node no longer exists. */
-export async function openDialog(describe) {
+export function openDialog(describe) {
   const request = describe(cluster.status);
   const state = { describe, request, choice: request.choices?.[0]?.value, token: currentToken() };
   current = state;
   render(dialog);
   draw(state);
   dialog.showModal();
+  loadAccess(state);
+}
 
+/** Finds out whether the listener accepts commands. */
+async function loadAccess(state) {
+  if (state.isLoadingAccess) return;
+
+  state.isLoadingAccess = true;
   try {
     state.access = await get("v1/access");
+    state.accessError = null;
   } catch (error) {
-    state.error = `Cannot reach the daemon: ${error.message}.`;
+    state.accessError = `Cannot reach the daemon: ${error.message}. Retrying.`;
   }
+  state.isLoadingAccess = false;
+
   draw(state);
   if (isShown(state) && document.activeElement.id === "command-title") focusNextStep();
 }
@@ -90,7 +103,8 @@ function draw(state) {
   const described = state.describe(cluster.status);
   state.request = described ?? state.request;
 
-  const { request, access, output, error, isPending } = state;
+  const { request, access, output, isPending } = state;
+  const error = state.error ?? state.accessError;
   const canSend = access?.write || access?.token_accepted;
   const onsubmit = (event) => {
     event.preventDefault();
