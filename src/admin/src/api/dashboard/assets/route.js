@@ -15,9 +15,18 @@ export function href(segments, query) {
 
 /** Changes filters without adding a history entry. Any change other than to `page` returns to the first page. */
 export function setQuery(changes) {
-  const { page, name, query } = currentRoute();
-  history.replaceState(null, "", href(name ? [page, name] : [page], { ...query, page: null, ...changes }));
+  history.replaceState(null, "", hrefWithQuery(changes));
   dispatchEvent(new HashChangeEvent("hashchange"));
+}
+
+/** Like `setQuery`, but the browser's Back button undoes the change. */
+export function pushQuery(changes) {
+  location.hash = hrefWithQuery(changes);
+}
+
+function hrefWithQuery(changes) {
+  const { page, name, query } = currentRoute();
+  return href(name ? [page, name] : [page], { ...query, page: null, ...changes });
 }
 
 function decodeSegment(segment) {

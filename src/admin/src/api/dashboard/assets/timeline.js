@@ -4,7 +4,7 @@ import { h } from "./dom.js";
 import { eventsRequest, inOrderOfTime } from "./events.js";
 import { formatCount, formatDuration, formatList, formatNumber, formatTime } from "./format.js";
 import { holders, isAnycast, mayBeDown } from "./placement.js";
-import { currentRoute, setQuery } from "./route.js";
+import { currentRoute, pushQuery } from "./route.js";
 import {
   filterSelect,
   matchesSearch,
@@ -56,7 +56,7 @@ export function rangeSelect(query) {
 
 /** Returns null unless the user has zoomed in. */
 export function zoomOutButton(query) {
-  return zoomedRange(query) && h("button", { onclick: () => setQuery({ from: null, to: null }) }, "Zoom out");
+  return zoomedRange(query) && h("button", { onclick: () => pushQuery({ from: null, to: null }) }, "Zoom out");
 }
 
 /** Returns `{ start, end }` if the user has zoomed in on a shared bar. */
@@ -230,7 +230,7 @@ function sharedBar(periods, start, end, look) {
     colour: outages.length > 0 ? "shared interrupted" : "shared",
     detail: sentences.filter(Boolean).join(" "),
   };
-  const onclick = () => setQuery({ from: span.start, to: span.end + 1, page: currentRoute().query.page });
+  const onclick = () => pushQuery({ from: span.start, to: span.end + 1, page: currentRoute().query.page });
   return bar({ ...span, ...appearance, onclick }, start, end);
 }
 
