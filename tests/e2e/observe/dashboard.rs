@@ -223,6 +223,9 @@ fn opens_with_the_vips_and_blames_the_failed_node(dir: &Path) -> Result<()> {
     browser.wait_text("#cluster", &["Raft leader", "Raft term", "Format level"])?;
     browser.wait_text("#leases tbody tr", &["web", "lb1 200", "closed"])?;
     browser.wait_text("#problems li", &["no standby"])?;
+
+    browser.open(&format!("{}#/events?kind=bogus", base_url()))?;
+    browser.wait_text("#events tbody tr", &["web"])?;
     ensure_clean(&browser, &[])
 }
 

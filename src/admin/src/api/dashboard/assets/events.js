@@ -7,6 +7,7 @@ import { setQuery } from "./route.js";
 import {
   filterSelect,
   icon,
+  knownOption,
   matchesSearch,
   note,
   pageTitle,
@@ -33,14 +34,16 @@ const KINDS = [
 const SEVERITIES = ["info", "warning", "critical"];
 
 export const eventsPage = {
-  requests: ({ query }) => ({ events: eventsRequest({ kind: query.kind, vip: query.vip }, MAX_EVENTS) }),
+  requests: ({ query }) => ({
+    events: eventsRequest({ kind: knownOption(query.kind, KINDS), vip: query.vip }, MAX_EVENTS),
+  }),
 
   render({ query, resources }) {
     const controls = [
       query.vip &&
         h("button", { onclick: () => setQuery({ vip: null }), title: "Remove this filter" }, `VIP ${query.vip} ×`),
       searchBox(query, "Search events"),
-      filterSelect(query, "kind", "Kind", KINDS),
+      filterSelect({ kind: knownOption(query.kind, KINDS) }, "kind", "Kind", KINDS),
       filterSelect(query, "severity", "Severity", [
         ["", "Any severity"],
         ["warning", "Warning or worse"],

@@ -12,6 +12,7 @@ import {
   badge,
   facts,
   filterSelect,
+  knownOption,
   matchesSearch,
   note,
   pageOffset,
@@ -60,7 +61,7 @@ export const servicePage = {
     servers: buildUrl(servicePath(name), {
       offset: pageOffset(query),
       limit: PAGE_SIZE,
-      state: query.state,
+      state: selectedState(query),
       search: query.search?.trim(),
     }),
     traffic: buildUrl([...servicePath(name), "traffic"]),
@@ -82,7 +83,7 @@ export const servicePage = {
     ]);
     const controls = [
       searchBox(query, "Search address"),
-      filterSelect(query, "state", "State", [["", "Any state"], ...states]),
+      filterSelect({ state: selectedState(query) }, "state", "State", [["", "Any state"], ...states]),
     ];
     const servers = (page) => [healthMatrix(page.service.servers, status), pager(pageOffset(query), page.matched)];
     const vip = findVip(service, status);
@@ -108,6 +109,10 @@ export const servicePage = {
     ];
   },
 };
+
+function selectedState(query) {
+  return knownOption(query.state, Object.entries(SERVER_STATES));
+}
 
 /** Reverse proxies decode or reject an escaped slash, so the API accepts a tilde in its place. */
 function servicePath(name) {

@@ -148,6 +148,11 @@ export function filterSelect(query, name, label, options) {
   return h("select", { name, "aria-label": label, value: query[name] ?? "", onchange }, items);
 }
 
+/** Returns `value` if one of the `options` of a filter has it, and otherwise the empty value, which selects all. */
+export function knownOption(value, options) {
+  return options.some(([known]) => known === value) ? value : "";
+}
+
 /** The index of the first item of the requested page. Each list on a page needs its own query `parameter`. */
 export function pageOffset(query, { size = PAGE_SIZE, parameter = "page" } = {}) {
   return Math.max((Number.parseInt(query[parameter], 10) || 1) - 1, 0) * size;
