@@ -86,13 +86,17 @@ function predictDrain(name, status) {
 
   const names = (vips) => formatList(vips.map((vip) => vip.name));
   const held = status.vips.filter((vip) => vip.holder === name);
-  const moving = held.filter((vip) => vip.standbys.length > 0);
-  const stranded = held.filter((vip) => vip.standbys.length === 0);
   const announced = status.vips.filter((vip) => isAnycast(vip) && vip.announced_by.includes(name));
+  const remaining = status.nodes.filter((node) => node.name !== name && !node.drained).map((node) => node.name);
+
+  // A drained node keeps a VIP that no other node can serve.
+  const moving = held.filter((vip) => vip.standbys.length > 0);
+  const withdrawn = announced.filter((vip) => vip.announced_by.some((node) => remaining.includes(node)));
+  const stranded = [...held, ...announced].filter((vip) => !moving.includes(vip) && !withdrawn.includes(vip));
   return [
     stranded.length > 0 && `No node can take over ${names(stranded)}, so the drain will fail unless one becomes ready.`,
     moving.length > 0 && `${formatCount(moving.length, "VIP")} will move to other nodes: ${names(moving)}.`,
-    announced.length > 0 && `${name} will withdraw ${names(announced)}.`,
+    withdrawn.length > 0 && `${name} will withdraw ${names(withdrawn)}.`,
     held.length + announced.length === 0 && `${name} serves no VIP.`,
   ];
 }
