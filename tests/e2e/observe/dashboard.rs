@@ -353,6 +353,13 @@ fn shows_faults_with_their_causes(dir: &Path) -> Result<()> {
     browser.wait_text("#traffic", &["No counters from lb1", "not programmed"])?;
     browser.save_screenshots("service")?;
 
+    bed.cluster
+        .command(LB1, &["service", "drain", "shop", "10.77.0.15:8002"])?;
+    browser.wait_text("#servers .badge.info", &["drained"])?;
+    browser.wait_absent("#servers .critical, #servers .down")?;
+    browser.open(&format!("{}#/services/shop?state=drained", base_url()))?;
+    browser.wait_text("#servers tbody tr:only-child", &["10.77.0.15:8002"])?;
+
     browser.click("nav a[href='#/trackers']")?;
     browser.wait_text("#trackers tbody tr", &["script check", "Up", "web"])?;
 

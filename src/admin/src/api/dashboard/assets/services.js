@@ -32,7 +32,10 @@ const SERVER_STATES = {
   up: { tone: "ok", label: "up" },
   down: { tone: "critical", label: "down" },
   unknown: { tone: "unknown", label: "unknown" },
+  drained: { tone: "info", label: "drained" },
 };
+/** The values of a server's `override` with which it counts as drained, whatever its checks find. */
+const DRAINING_OVERRIDES = ["drained", "disabled", "removed"];
 
 export const servicesPage = {
   render({ status, query }) {
@@ -169,7 +172,7 @@ function serviceState(service, status) {
 }
 
 function serverCounts({ server_counts: counts }) {
-  const states = [...Object.keys(SERVER_STATES), "drained"].filter((state) => counts[state] > 0);
+  const states = Object.keys(SERVER_STATES).filter((state) => counts[state] > 0);
   const parts = states.map((state) => h("span", { key: state, class: state, style: { flexGrow: counts[state] } }));
   const text = states.map((state) => `${formatNumber(counts[state])} ${state}`).join(", ");
   return h("span.counts", h("span.meter", { "aria-hidden": "true" }, parts), text || formatCount(0, "server"));
@@ -183,6 +186,10 @@ function witnessNote(status) {
   return h("div.panel", note(`${status.node} is a witness and has no services. Open the dashboard of a director.`));
 }
 
+function isDrained(server) {
+  return DRAINING_OVERRIDES.includes(server.override);
+}
+
 function healthMatrix(servers, status) {
   const directors = status.nodes.filter((node) => node.role === "director");
   const hasConnections = servers.some((server) => server.connections);
@@ -190,7 +197,11 @@ function healthMatrix(servers, status) {
     const observation = server.observations.find((observation) => observation.director === director.name);
     if (!director.reachable) return h("td.muted", { key: director.name }, "unreachable");
     if (!observation) return h("td.muted", { key: director.name }, "no result");
+
     const reason = observation.reason && h("p.message", observation.reason);
+    // A drained server is expected to be stopped.
+    if (isDrained(server) && observation.state === "down") return h("td.muted", { key: director.name }, "down", reason);
+
     return h(
       "td.result",
       { key: director.name, class: observation.state },
@@ -199,7 +210,9 @@ function healthMatrix(servers, status) {
     );
   };
   const explanation = (server) =>
-    [server, ...server.observations].some(({ state }) => state !== "up") && h("p.muted", server.explanation);
+    !isDrained(server) &&
+    [server, ...server.observations].some(({ state }) => state !== "up") &&
+    h("p.muted", server.explanation);
   const row = (server) =>
     h(
       "tr",
@@ -207,9 +220,9 @@ function healthMatrix(servers, status) {
       h("th.mono", { scope: "row" }, server.address),
       h(
         "td.bare",
-        badge(SERVER_STATES[server.state]),
+        badge(SERVER_STATES[isDrained(server) ? "drained" : server.state]),
         server.fallback && tag(server.fallback),
-        server.override && tag(server.override),
+        server.override && server.override !== "drained" && tag(server.override),
         explanation(server),
       ),
       directors.map((director) => result(server, director)),
