@@ -194,6 +194,7 @@ fn opens_with_the_vips_and_blames_the_failed_node(dir: &Path) -> Result<()> {
     browser.wait_text("[data-node=lb2]", &["Unreachable"])?;
     browser.wait_text(NEXT_FAILURE, &["Outage if", "lb1"])?;
     browser.wait_text("[data-problem=node_unreachable]", &["lb2: is unreachable"])?;
+    browser.wait_text(".headline", &["Cause: lb2 is unreachable"])?;
     browser.wait_absent("#problems li:not([data-problem=node_unreachable]) > .icon:not(.info)")?;
     ensure!(
         browser.count("[data-problem=node_unreachable]")? == 1,

@@ -13,6 +13,24 @@ import { sortVips, vipTable } from "./vips.js";
 import { HEALTH, UNKNOWN, icon, section, timestamp, vipLinks, whenLoaded, worstFirst } from "./widgets.js";
 
 const PREVIEW_ROWS = 6;
+/** The problems whose messages all begin with a verb, of which the problem's node is the subject. */
+const CODES_WITH_LEADING_VERB = new Set([
+  "ca_rotation_needed",
+  "checks_blocked",
+  "clone_refused",
+  "disk_failed",
+  "incompatible_router",
+  "lease_port_blocked",
+  "link_down",
+  "no_priority",
+  "no_quorum",
+  "node_lagging",
+  "node_unreachable",
+  "path_degraded",
+  "raft_stopped",
+  "rejoining",
+  "waiting_for_peer",
+]);
 
 export const overviewPage = {
   requests: () => ({ transfers: transfersRequest() }),
@@ -72,9 +90,14 @@ function headline({ status, isStale }) {
 
 /** The first of the most severe problems, which determine the health. The daemon lists causes first. */
 function describeCause(problems) {
-  const [{ node, vips, message }] = worstFirst(problems, (problem) => problem.severity);
-  const subject = node ?? (vips.length > 1 ? formatCount(vips.length, "VIP") : vips[0]);
-  return `Cause: ${subject ? `${subject}: ` : ""}${message}.`;
+  const [{ code, node, vips, fault, message }] = worstFirst(problems, (problem) => problem.severity);
+  if (node && CODES_WITH_LEADING_VERB.has(code)) return `Cause: ${node} ${message}.`;
+
+  const forVips = vips.length > 0 ? ` for ${nameVips(vips)}` : "";
+  if (node && fault) return `Cause: ${node} is in FAULT${forVips}: ${message}.`;
+
+  const onNode = node ? ` on ${node}` : "";
+  return `Cause${forVips}${onNode}: ${message}.`;
 }
 
 /** Covers all VIPs, also those for which the table has no room. */
