@@ -170,6 +170,7 @@ fn opens_with_the_vips_and_blames_the_failed_node(dir: &Path) -> Result<()> {
     browser.resize(PHONE_WIDTH, PHONE_HEIGHT)?;
     browser.wait_text(&format!("{HOLDER} .serving"), &["lb1"])?;
     browser.wait_text(NEXT_FAILURE, &["Survived"])?;
+    browser.wait_text("tr[data-vip=web] .clients", &["Not tested"])?;
     browser.wait_text("[data-node=lb1] .serving", &["Serves web"])?;
     ensure!(
         browser.count("#nodes .serving")? == 1,

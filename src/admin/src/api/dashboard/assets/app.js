@@ -12,7 +12,7 @@ import { eventsPage } from "./events.js";
 import { formatDuration, formatList, formatTime } from "./format.js";
 import { LiveData } from "./live.js";
 import { overviewPage } from "./overview.js";
-import { isDown, mayBeDown } from "./placement.js";
+import { isDown, mayBeDown, vipsFailingClients } from "./placement.js";
 import { currentRoute, href } from "./route.js";
 import { hasServices, servicePage, servicesPage } from "./services.js";
 import { timelinePage } from "./timeline.js";
@@ -100,21 +100,24 @@ function banner(status, isStale) {
 }
 
 /** Names the VIPs that are or may be down. Returns null if there are none, and this node has a quorum. */
-function outageBanner({ node, cluster, vips }) {
+function outageBanner(status) {
+  const { node, cluster, vips } = status;
   const down = vips.filter(isDown);
+  const failing = vipsFailingClients(status);
   // With a quorum, a VIP is unknown only for a moment after a start.
   const unknown = cluster.quorum ? [] : vips.filter(mayBeDown);
 
   const names = (some) => formatList(some.map((vip) => vip.name), MAX_BANNER_VIPS);
   const findings = [
     down.length > 0 && `No node serves ${names(down)}.`,
+    failing.length > 0 && `The client check fails for ${names(failing)}.`,
     unknown.length > 0 && `${names(unknown)} may be down.`,
   ].filter(Boolean);
   if (findings.length === 0) return cluster.quorum ? null : bannerLine(`${node} has no quorum.`);
 
   const pronoun = unknown.length === 1 ? "it" : "them";
   const consequence = unknown.length > 0 ? `, and cannot determine whether another node serves ${pronoun}` : "";
-  const isShortened = [down, unknown].some((some) => some.length > MAX_BANNER_VIPS);
+  const isShortened = [down, failing, unknown].some((some) => some.length > MAX_BANNER_VIPS);
   return bannerLine(findings.join(" "), [
     !cluster.quorum && `${node} has no quorum${consequence}. `,
     isShortened && h("a", { href: href(["vips"]) }, "Show all VIPs"),

@@ -4,7 +4,7 @@ import { h } from "./dom.js";
 import { inOrderOfTime } from "./events.js";
 import { formatCount, formatNumber } from "./format.js";
 import { nodeTable, rackOutlook } from "./nodes.js";
-import { isDown, isExposed, mayBeDown } from "./placement.js";
+import { isDown, isExposed, mayBeDown, vipsFailingClients } from "./placement.js";
 import { causes, problemSection } from "./problems.js";
 import { href } from "./route.js";
 import { serviceTable, sortServices } from "./services.js";
@@ -101,23 +101,28 @@ function describeCause(problems) {
 }
 
 /** Covers all VIPs, also those for which the table has no room. */
-function summarizeVips({ node, health, vips }) {
+function summarizeVips(status) {
+  const { node, health, vips } = status;
   if (vips.length === 0) return "No VIP is configured.";
 
   const down = vips.filter(isDown);
-  const unknown = vips.filter(mayBeDown);
+  const failing = vipsFailingClients(status).map((vip) => vip.name);
+  const unknown = vips.filter(mayBeDown).map((vip) => vip.name);
   const findings = [
     down.length > 0 && stateOf(down, vips, "down"),
-    unknown.length > 0 && `${node} cannot determine whether a node serves ${nameVips(unknown.map((vip) => vip.name))}`,
+    failing.length > 0 && `Clients cannot use ${nameVips(failing)}`,
+    unknown.length > 0 && `${node} cannot determine whether a node serves ${nameVips(unknown)}`,
   ].filter(Boolean);
 
   const exposed = vips.filter(isExposed);
   const present = findings.join(". ") || stateOf(vips, vips, "served");
   if (health === "critical" && findings.length === 0) return `${present}, but there is a critical problem.`;
-  if (exposed.length === vips.length) return `${present}, but the next failure can cause an outage.`;
+  if (findings.length === 0 && exposed.length === vips.length) {
+    return `${present}, but the next failure can cause an outage.`;
+  }
   if (exposed.length === 1) return `${present}. The next failure can take down ${exposed[0].name}.`;
   if (exposed.length > 1) return `${present}. The next failure can take down ${formatCount(exposed.length, "VIP")}.`;
-  if (vips.some((vip) => vip.survives_next_failure === null)) return `${present}.`;
+  if (findings.length > 0 || vips.some((vip) => vip.survives_next_failure === null)) return `${present}.`;
   return `${present}, and would survive the failure of any one node.`;
 }
 

@@ -30,6 +30,15 @@ export function isDown(vip) {
   return vip.served === false;
 }
 
+/** The VIPs whose client check fails critically. A node holds them, but clients are not served. */
+export function vipsFailingClients(status) {
+  const failures = status.problems.filter(
+    ({ code, severity }) => code === "client_check_failed" && severity === "critical",
+  );
+  const names = new Set(failures.flatMap((problem) => problem.vips));
+  return status.vips.filter((vip) => names.has(vip.name) && !isDown(vip));
+}
+
 /** Whether this node cannot determine if any node serves `vip`. */
 export function mayBeDown(vip) {
   return vip.served === null;

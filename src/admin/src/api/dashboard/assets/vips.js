@@ -5,7 +5,7 @@ import { confirmMove, confirmUnpin } from "./commands.js";
 import { h } from "./dom.js";
 import { eventTable, newestFirst } from "./events.js";
 import { formatAlternatives, formatList, formatNumber } from "./format.js";
-import { holders, isAnycast, isDown, isExposed, mayBeDown } from "./placement.js";
+import { holders, isAnycast, isDown, isExposed, mayBeDown, vipsFailingClients } from "./placement.js";
 import { problemSection } from "./problems.js";
 import { href } from "./route.js";
 import { serviceTable, sortServices } from "./services.js";
@@ -37,6 +37,12 @@ const MAX_LISTED_HOLDERS = 4;
 const STANDINGS = {
   standby: { tone: "unknown", label: "Standby" },
   ineligible: { tone: "warning", label: "Ineligible" },
+};
+const CLIENT_STATES = {
+  not_tested: { tone: "unknown", label: "Not tested" },
+  pending: { tone: "unknown", label: "Pending" },
+  ok: { tone: "ok", label: "Passing" },
+  failing: { tone: "warning", label: "Failing" },
 };
 
 /** The overview has everything that a list of VIPs would show about a single one. */
@@ -127,6 +133,7 @@ export function sortVips(vips) {
 }
 
 export function vipTable(vips, status) {
+  const failing = vipsFailingClients(status);
   const row = (vip) =>
     h(
       "tr",
@@ -137,9 +144,10 @@ export function vipTable(vips, status) {
       h("td.holder", servedBy(vip)),
       h("td.standbys", formatList(vip.standbys) || (isAnycast(vip) ? "–" : noNode(status))),
       h("td.outlook", nextFailure(vip)),
+      h("td.clients", { title: vip.clients.reason }, clientResult(vip, failing)),
       h("td.actions", actions(vip)),
     );
-  const headers = ["VIP", "Address", "Health", "Served by", "Standbys", "Next failure"];
+  const headers = ["VIP", "Address", "Health", "Served by", "Standbys", "Next failure", "Client check"];
   return table(
     [...headers, h("span.hidden", "Actions")],
     vips.map(row),
@@ -177,6 +185,16 @@ function nextFailure(vip) {
   return h("span.finding.warning", icon("warning"), text);
 }
 
+/** The result of the VIP's client check, and the directors that report it. `failing` are the critical VIPs. */
+function clientResult(vip, failing) {
+  const { state, tested_by: testers } = vip.clients;
+  const { tone, label } = CLIENT_STATES[state];
+  if (state === "not_tested") return h("span.muted", label);
+
+  const result = badge({ tone: failing.includes(vip) ? "critical" : tone, label });
+  return [result, testers.length > 0 && h("p.muted", `from ${formatList(testers)}`)];
+}
+
 function actions(vip) {
   if (isAnycast(vip)) return [];
   const button = (label, confirm) =>
@@ -202,6 +220,7 @@ function explain(explanation, vip, status) {
       h("td", priority ?? "–"),
       h("td.wide.message", reason),
     );
+  const clientReason = vip.clients.reason && h("p.muted.message", vip.clients.reason);
   return [
     h("p.lead.message", `${explanation.reason}.`),
     facts([
@@ -209,6 +228,7 @@ function explain(explanation, vip, status) {
       ["Since", explanation.since ? timestamp(explanation.since) : "–"],
       !isAnycast(vip) && ["Next in line", explanation.successor ?? noNode(status)],
       ["Next failure", nextFailure(vip)],
+      ["Client check", [clientResult(vip, vipsFailingClients(status)), clientReason]],
       ["Addresses", h("span.mono", formatList(vip.addresses, 20))],
       ["Mode", vip.mode],
       vip.mode === "vrrp" && ["VRID", vip.vrid ?? "–"],
