@@ -606,7 +606,8 @@ fn isolated_holder_claims_no_outage(dir: &Path) -> Result<()> {
     let browser = open_dashboard(bed.host(LB1), "")?;
     wait_latest_period(&browser, &["lb1 from"])?;
 
-    for interface in [LAN_NIC, MESH_NIC] {
+    // With the mesh still up, lb1 would hand the VIP over.
+    for interface in [MESH_NIC, LAN_NIC] {
         bed.host(LB1).set_link_up(interface, false)?;
     }
     browser.wait_text("#banner", &["web may be down", "lb1 has no quorum"])?;
