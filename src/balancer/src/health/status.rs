@@ -165,11 +165,33 @@ pub enum ServerPhase {
     InUse,
 }
 
+/// Selects real servers. One that is drained, disabled or removed counts only as `drained`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+#[expect(missing_docs, reason = "the others are those of `ServerState`")]
+pub enum StateFilter {
+    Up,
+    Down,
+    Unknown,
+    Drained,
+}
+
+impl StateFilter {
+    fn state(self) -> Option<ServerState> {
+        match self {
+            Self::Up => Some(ServerState::Up),
+            Self::Down => Some(ServerState::Down),
+            Self::Unknown => Some(ServerState::Unknown),
+            Self::Drained => None,
+        }
+    }
+}
+
 /// Selects one page of the real servers of a service.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ServerQuery {
-    /// Only servers in this state that are neither drained nor disabled.
-    pub state: Option<ServerState>,
+    /// Only these servers.
+    pub state: Option<StateFilter>,
     /// Only servers whose address and port contain this text.
     pub search: String,
     /// The number of matching servers to skip.
@@ -181,7 +203,7 @@ pub struct ServerQuery {
 impl ServerQuery {
     /// Whether a server passes the `state` and `search` filters. The caller applies the paging.
     pub(super) fn matches(&self, address: SocketAddr, state: Option<ServerState>) -> bool {
-        (self.state.is_none() || self.state == state)
+        self.state.is_none_or(|filter| filter.state() == state)
             && (self.search.is_empty() || address.to_string().contains(&self.search))
     }
 }

@@ -15,7 +15,7 @@ use crate::status::report::Status;
 use axum::extract::{Path, Query, State};
 use axum::http::{StatusCode, Uri};
 use axum::response::Response;
-use hamesh_balancer::health::{ServerQuery, ServerState, ServicePage};
+use hamesh_balancer::health::{ServerQuery, ServicePage, StateFilter};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
@@ -62,8 +62,9 @@ pub(super) struct ServiceParameters {
     /// The maximum number of servers to return.
     #[param(default = 100, maximum = 1000)]
     limit: Option<usize>,
-    /// Only servers in this state that are neither drained nor disabled.
-    state: Option<ServerState>,
+    /// Only servers in this state.
+    #[param(inline)]
+    state: Option<StateFilter>,
     /// Only servers whose address and port contain this text.
     search: Option<String>,
 }

@@ -8,6 +8,7 @@ mod sharing;
 mod untested;
 
 use super::*;
+use crate::health::StateFilter;
 use crate::health::fixtures;
 use crate::health::peers::STALLED_KEY;
 use crate::health::status::{
@@ -1038,10 +1039,11 @@ fn page_lists_failed_servers_first_and_counts_all() {
         (hosts.collect::<Vec<_>>().join(" "), matched)
     };
     assert_eq!(page(None, "", 0), ("11 7 1".to_owned(), 12));
+    assert_eq!(page(Some(StateFilter::Drained), "", 0), (String::new(), 0));
     assert_eq!(page(None, "", 10), ("10 12".to_owned(), 12));
     assert_eq!(page(None, "", usize::MAX), (String::new(), 12));
     assert_eq!(
-        page(Some(ServerState::Up), "5.1", 0),
+        page(Some(StateFilter::Up), "5.1", 0),
         ("1 10 12".to_owned(), 3)
     );
     assert_eq!(
