@@ -17,7 +17,7 @@ use super::context::Context;
 use super::groups::merge_definitions;
 use super::instance::Instance;
 use super::instances::Instances;
-use super::status::{ClaimError, DirectorProblem};
+use super::status::{ClaimError, DirectorProblem, GateLapse};
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::holder;
 use hamesh_model::event::{LeaseEvent, Subject};
@@ -42,6 +42,8 @@ pub(super) struct Activations {
     armed_until: LeaseInstant,
     /// Why the last attempt to extend that deadline failed, if it did.
     arm_error: Option<HostError>,
+    /// The last lapse, unless the deadline has passed since.
+    lapse: Option<GateLapse>,
 }
 
 struct FailedClaim {
@@ -349,6 +351,8 @@ impl Activations {
         instances: &Instances,
         groups: &[(GroupName, FencingToken)],
     ) {
+        self.record_lapse(cx.now());
+
         let mut holds = Vec::new();
         for (group, token) in groups {
             self.set_stage(group, *token, Stage::Releasing);
@@ -433,6 +437,11 @@ impl Activations {
             return;
         }
 
+        self.record_lapse(cx.now());
+        if let Some(lapse) = &mut self.lapse {
+            lapse.end.get_or_insert(cx.now());
+        }
+
         self.armed_until = deadline;
         addresses.on_renewed(cx, had_expired);
 
@@ -448,14 +457,51 @@ impl Activations {
 
     /// Closes the whole gate. The caller also releases each group.
     pub(super) fn close_all(&mut self, cx: &mut Context) {
+        self.armed_until = self.armed_until.earlier(cx.now());
+        self.record_lapse(cx.now());
+
         self.armed_until = LeaseInstant::default();
         cx.emit(Action::LeaseChanged(LeaseEvent::ReleasedAll));
         cx.fence(FenceOp::CloseAll);
+    }
+
+    /// Keeps the lapse that is in progress, before its deadline or its groups are forgotten.
+    fn record_lapse(&mut self, now: LeaseInstant) {
+        if let Some(lapse) = self.find_new_lapse(now) {
+            self.lapse = Some(lapse);
+        }
+    }
+
+    /// Returns the lapse that has begun at the gate's deadline, unless it is recorded.
+    fn find_new_lapse(&self, now: LeaseInstant) -> Option<GateLapse> {
+        let start = self.armed_until;
+        let is_recorded = self.lapse.as_ref().is_some_and(|it| it.start == start);
+        if start == LeaseInstant::default() || !now.reached(start) || is_recorded {
+            return None;
+        }
+
+        let served = self
+            .groups
+            .iter()
+            .filter(|(_, it)| it.stage == Stage::Active);
+        let groups: BTreeMap<_, _> = served
+            .map(|(group, it)| (group.clone(), it.token))
+            .collect();
+        (!groups.is_empty()).then_some(GateLapse {
+            start,
+            end: None,
+            groups,
+        })
     }
 }
 
 /// Queries.
 impl Activations {
+    /// See [`DirectorStatus::last_lapse`](crate::DirectorStatus::last_lapse).
+    pub(super) fn last_lapse(&self, now: LeaseInstant) -> Option<GateLapse> {
+        self.find_new_lapse(now).or_else(|| self.lapse.clone())
+    }
+
     /// The groups that are not idle.
     pub(super) fn groups(&self) -> Vec<GroupName> {
         self.groups.keys().cloned().collect()

@@ -27,6 +27,8 @@ pub struct DirectorStatus {
     pub session: Option<SessionId>,
     /// The time until the lease expires, once a quorum has acknowledged it.
     pub lease_remaining: Option<Duration>,
+    /// The last time that the lease has ended while the gate was open.
+    pub last_lapse: Option<GateLapse>,
     /// The groups that this director serves as their heir, while its log names the previous holder.
     pub inherited: BTreeMap<GroupName, FencingToken>,
     /// See `Director::settled_log`.
@@ -59,6 +61,17 @@ impl DirectorStatus {
             is_standby && !is_served && !status.is_isolated
         })
     }
+}
+
+/// A time in which the gate has blocked all served groups, because the lease had ended.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct GateLapse {
+    /// When the gate closed.
+    pub start: LeaseInstant,
+    /// When it was armed again. A group that was released in between needs a new claim as well.
+    pub end: Option<LeaseInstant>,
+    /// The groups that were served until `start`.
+    pub groups: BTreeMap<GroupName, FencingToken>,
 }
 
 /// The time from the previous holder's last packet until this node was MASTER.

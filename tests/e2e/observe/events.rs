@@ -323,7 +323,7 @@ fn crash_of_all_nodes(dir: &Path) -> Result<()> {
         &bed,
         LB1,
         &[
-            "web lb1 -> none: lb1 restarted and cannot renew its lease",
+            "web lb1 -> none: lb1 restarted and could not renew its lease",
             "its service is unknown for the last",
         ],
     )?;
@@ -339,7 +339,7 @@ fn crash_of_all_nodes(dir: &Path) -> Result<()> {
             .command(LB2, &["events", "--vip", "web", "--verbose"])?;
         ensure_contains(
             &events,
-            &["web lb1 -> none: lb1 restarted and cannot renew its lease"],
+            &["web lb1 -> none: lb1 restarted and could not renew its lease"],
         )?;
 
         let since_outage = events.rsplit("cannot renew its lease").next();

@@ -139,7 +139,7 @@ impl Daemon {
         daemon.wait_status("a quorum", |status| status.cluster.quorum)
     }
 
-    /// Drops this node's mesh traffic, so that it can neither renew nor acquire a lease.
+    /// Drops this node's mesh traffic, so that it could neither renew nor acquire a lease.
     pub fn partition(&self) -> Result<()> {
         let script = "nft 'add table inet partition
             add chain inet partition in { type filter hook input priority 0; }

@@ -24,6 +24,7 @@ pub(crate) mod heirs;
 pub mod host_check;
 pub(crate) mod maintenance;
 pub mod monitor;
+mod own_leases;
 mod pair;
 pub mod quorum_wait;
 mod racks;

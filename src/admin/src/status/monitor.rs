@@ -7,6 +7,7 @@ use super::catalogue::{Occurrence, ProblemId, ProblemSet, Recording};
 use super::diagnosis::cluster::check_clients;
 use super::ending::Ending;
 use super::evidence::{find_last_packet, sample_evidence};
+use super::own_leases::sample_leases;
 use super::snapshot::Snapshot;
 use crate::status::collector::StatusCollector;
 use hamesh_fencing::clock::LeaseInstant;
@@ -17,9 +18,8 @@ use hamesh_model::text::summarize_names;
 use hamesh_node::cluster::facts::{GroupTokens, INHERITED, LAGGING, SESSION};
 use hamesh_node::cluster::handle::ClusterHandle;
 use hamesh_node::cluster::history::{
-    EventCode, EventKind, HeldGroup, InterruptionTracker, LeaseSample, NewEvent, OutageTracker,
+    EventCode, EventKind, InterruptionTracker, NewEvent, OutageTracker,
 };
-use hamesh_node::cluster::leases::{has_other_holder, lease_mode};
 use hamesh_node::failover::Failover;
 use hamesh_node::problem::{Problem, ProblemCode, Severity};
 use hamesh_state::command::{NodeId, SessionId};
@@ -218,45 +218,6 @@ fn describe_repair(node: &str) -> NewEvent {
         node,
         "reverted another program's change to IPVS. To drain a server, use `hamesh service drain`",
     )
-}
-
-/// Describes the leases that this node holds, for the detection of service interruptions.
-fn sample_leases(snapshot: &Snapshot) -> LeaseSample {
-    let mut groups = BTreeMap::new();
-    for group in snapshot.state.groups.keys() {
-        if let Some(held) = sample_group(snapshot, group) {
-            groups.insert(group.clone(), held);
-        }
-    }
-
-    LeaseSample {
-        groups,
-        remaining: snapshot
-            .failover
-            .director
-            .lease_remaining
-            .unwrap_or_default(),
-        ttl: snapshot.config.lease.ttl,
-    }
-}
-
-/// Describes `group` if this node holds its lease and runs its instances.
-fn sample_group(snapshot: &Snapshot, group: &str) -> Option<HeldGroup> {
-    let state = &snapshot.state;
-    if state.holder_node(group) != Some(snapshot.local) {
-        return None;
-    }
-
-    let grant = state.holder(group)?;
-    let vips = snapshot.config.instances_of(group);
-    let instance = snapshot.failover.director.instances.get(vips.first()?)?;
-    Some(HeldGroup {
-        token: grant.token.0,
-        is_served: instance.gate_open,
-        mode: lease_mode(group, &grant.definition),
-        has_other_holder: has_other_holder(state, group),
-        vips,
-    })
 }
 
 /// Selects the members that this node reports as lagging, without I/O.

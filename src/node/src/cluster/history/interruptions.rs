@@ -1,8 +1,8 @@
 //! Finds the times at which this node holds a lease but does not serve, without I/O.
 //!
 //! Without a quorum, the end of a lease cannot be committed, so the replicated state shows no
-//! change of holder. The holder therefore samples its own leases, and records an event when it
-//! stops or resumes serving one.
+//! change of holder. The holder therefore records each lapse of its gate, with the times that the
+//! director has noted. Samples of its leases show the other reasons why it does not serve one.
 
 use super::event::{EventCode, NewEvent, Transfer, TransferCause};
 use super::outages::gap_ms;
@@ -14,19 +14,31 @@ use jiff::Timestamp;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// The time for which a lease must be unserved to count as interrupted.
+/// The time for which a valid lease must be released to count as interrupted.
 ///
 /// A planned move closes the gate shortly before the state changes, and must not be reported.
-const CONFIRMATION_TIME: Duration = Duration::from_secs(1);
+const HANDOVER_TIME: Duration = Duration::from_secs(1);
 
 /// The leases that the replicated state assigns to this node, at one instant.
 pub struct LeaseSample {
     /// The leases, by group.
     pub groups: BTreeMap<GroupName, HeldGroup>,
-    /// The time until the leases run out. Zero if they are not valid.
-    pub remaining: Duration,
+    /// Whether they have time remaining.
+    pub is_valid: bool,
+    /// The last time that they have ended while this node served.
+    pub lapse: Option<Lapse>,
     /// The lease duration.
     pub ttl: Duration,
+}
+
+/// A time in which the gate has blocked the VIPs, because the lease had ended.
+pub struct Lapse {
+    /// When the gate closed.
+    pub start: LeaseInstant,
+    /// When it was armed again.
+    pub end: Option<LeaseInstant>,
+    /// The leases that were served until `start`, except those that another node has now.
+    pub groups: BTreeMap<GroupName, HeldGroup>,
 }
 
 /// One lease of this node.
@@ -53,6 +65,10 @@ pub struct InterruptionTracker {
     previous_run: Option<Timestamp>,
     /// The leases in the previous sample. `None` before the first sample.
     leases: Option<BTreeMap<LeaseId, ServingState>>,
+    /// The start of the last lapse that has been recorded.
+    recorded_lapse: Option<LeaseInstant>,
+    /// The last end of a lapse that a sample has shown.
+    seen_end: Option<LeaseInstant>,
 }
 
 /// Identifies one grant of a group's lease.
@@ -67,8 +83,7 @@ struct LeaseId {
 enum ServingState {
     /// The lease was granted, and its VIPs have not been served yet.
     New,
-    /// The VIPs are served, and the lease runs at least until this time.
-    Served(Timestamp),
+    Served,
     /// The VIPs are not served, but no interruption has been reported yet.
     Uncertain {
         /// The time at which the gate may have closed.
@@ -93,6 +108,8 @@ impl InterruptionTracker {
             follows_crash,
             previous_run,
             leases: None,
+            recorded_lapse: None,
+            seen_end: None,
         }
     }
 
@@ -105,9 +122,20 @@ impl InterruptionTracker {
         time: Timestamp,
         sample: LeaseSample,
     ) -> Vec<NewEvent> {
+        let mut events = Vec::new();
+        let mut resumed_at = time;
+        if let Some(lapse) = sample.lapse {
+            if let Some(end) = lapse.end
+                && self.seen_end != Some(end)
+            {
+                self.seen_end = Some(end);
+                resumed_at = time - now.since(end);
+            }
+            events = self.record_lapse(now, time, lapse);
+        }
+
         let previous = self.leases.take();
         let mut leases = BTreeMap::new();
-        let mut events = Vec::new();
 
         for (group, held) in sample.groups {
             let key = LeaseId {
@@ -128,19 +156,19 @@ impl InterruptionTracker {
                 node: &self.node,
                 group: &key.group,
                 held: &held,
-                is_valid: !sample.remaining.is_zero(),
+                is_valid: sample.is_valid,
             };
 
             let next = if held.is_served {
                 if let Some(event) = self.describe_return(&lease, state, time) {
-                    events.push(event.at(time));
+                    events.push(event.at(resumed_at));
                 }
-                ServingState::Served(time + sample.remaining)
+                ServingState::Served
             } else {
                 match state {
-                    ServingState::Served(until) => ServingState::Uncertain {
-                        since: until.min(time),
-                        confirmed_at: now + CONFIRMATION_TIME,
+                    ServingState::Served => ServingState::Uncertain {
+                        since: time,
+                        confirmed_at: now + HANDOVER_TIME,
                         is_inherited: false,
                     },
                     ServingState::Uncertain {
@@ -165,6 +193,32 @@ impl InterruptionTracker {
         events
     }
 
+    /// Returns the interruptions of `lapse`, unless they are recorded or too short so far.
+    fn record_lapse(&mut self, now: LeaseInstant, time: Timestamp, lapse: Lapse) -> Vec<NewEvent> {
+        let start = time - now.since(lapse.start);
+        let end = time - now.since(lapse.end.unwrap_or(now));
+        if self.recorded_lapse == Some(lapse.start) || gap_ms(start, end).is_none() {
+            return Vec::new();
+        }
+        self.recorded_lapse = Some(lapse.start);
+
+        let mut events = Vec::new();
+        for (group, held) in lapse.groups {
+            let lease = OwnLease {
+                node: &self.node,
+                group: &group,
+                held: &held,
+                is_valid: false,
+            };
+            events.push(lease.describe_interruption(false, None).at(start));
+
+            let token = held.token;
+            let leases = self.leases.get_or_insert_default();
+            leases.insert(LeaseId { group, token }, ServingState::Interrupted);
+        }
+        events
+    }
+
     /// Returns the event for a served `lease`, if its `previous` state may have been an outage.
     fn describe_return(
         &self,
@@ -177,7 +231,7 @@ impl InterruptionTracker {
             ServingState::Uncertain { is_inherited, .. } if is_inherited && self.follows_crash => {
                 Some(lease.describe_crash_recovery(self.unknown_ms(time)))
             }
-            ServingState::New | ServingState::Served(_) | ServingState::Uncertain { .. } => None,
+            ServingState::New | ServingState::Served | ServingState::Uncertain { .. } => None,
         }
     }
 
@@ -243,18 +297,21 @@ impl OwnLease<'_> {
     fn describe_interruption(&self, is_inherited: bool, unknown_ms: Option<u64>) -> NewEvent {
         let node = self.node;
         let (cause, reason) = match (is_inherited, self.is_valid) {
-            (true, true) => (TransferCause::Restarted, "restarted and does not serve yet"),
+            (true, true) => (
+                TransferCause::Restarted,
+                "restarted and did not resume serving",
+            ),
             (true, false) => (
                 TransferCause::LeaseExpired,
-                "restarted and cannot renew its lease",
+                "restarted and could not renew its lease",
             ),
             (false, true) => (
                 TransferCause::Released,
-                "stopped serving, and has not handed over its lease yet",
+                "stopped serving, and did not hand over its lease",
             ),
             (false, false) => (
                 TransferCause::LeaseExpired,
-                "stopped serving, and can neither renew nor hand over its lease",
+                "stopped serving, and could neither renew nor hand over its lease",
             ),
         };
         let (code, severity) = if self.held.has_other_holder {
@@ -316,7 +373,6 @@ mod tests {
                     },
                 )
             });
-            let (remaining, ttl) = (Duration::from_secs(1), Duration::from_secs(3));
             let now = LeaseInstant::default() + Duration::from_secs(seconds.into());
             let time = Timestamp::UNIX_EPOCH + SignedDuration::from_secs(seconds.into());
             tracker.update(
@@ -324,8 +380,9 @@ mod tests {
                 time,
                 LeaseSample {
                     groups: group.into_iter().collect(),
-                    remaining,
-                    ttl,
+                    is_valid: true,
+                    lapse: None,
+                    ttl: Duration::from_secs(3),
                 },
             )
         });
@@ -348,8 +405,71 @@ mod tests {
     const OPEN: Option<(u64, bool)> = Some((7, true));
     const CLOSED: Option<(u64, bool)> = Some((7, false));
 
+    /// Returns the times in milliseconds and the codes of the events for a lapse from 2,000 ms to
+    /// `end_ms`. Each sample is a time, and the token that is then served.
+    fn track_lapse(end_ms: u64, samples: &[(u64, Option<u64>)]) -> Vec<(i64, EventCode)> {
+        let at = |ms| LeaseInstant::default() + Duration::from_millis(ms);
+        let groups = |token, is_served| {
+            let held = HeldGroup {
+                token,
+                is_served,
+                mode: VipMode::Vrrp,
+                has_other_holder: false,
+                vips: Vec::new(),
+            };
+            BTreeMap::from([("web".to_owned(), held)])
+        };
+
+        let mut tracker = InterruptionTracker::new("lb1", false, None);
+        let mut events = Vec::new();
+        for &(ms, served) in samples {
+            let lapse = Lapse {
+                start: at(2000),
+                end: (ms >= end_ms).then(|| at(end_ms)),
+                groups: groups(7, false),
+            };
+            let sample = LeaseSample {
+                groups: groups(served.unwrap_or(7), served.is_some()),
+                is_valid: served.is_some(),
+                lapse: (ms >= 2000).then_some(lapse),
+                ttl: VALID,
+            };
+            let time = Timestamp::UNIX_EPOCH + Duration::from_millis(ms);
+            events.extend(tracker.update(at(ms), time, sample));
+        }
+
+        let describe = |NewEvent(event): NewEvent| (event.time.as_millisecond(), event.code);
+        events.into_iter().map(describe).collect()
+    }
+
     #[test]
-    fn lost_quorum_is_dated_to_the_end_of_the_lease() {
+    fn lapse_has_its_exact_times_whenever_the_samples_fall() {
+        let expected = [
+            (2000, EventCode::VipInterrupted),
+            (2300, EventCode::VipResumed),
+        ];
+        for samples in [
+            &[(1900, Some(7)), (2600, Some(7)), (3300, Some(7))][..],
+            &[(1500, Some(7)), (2200, None), (2900, Some(7))],
+            &[(1300, Some(7)), (2010, None), (2700, Some(7))],
+        ] {
+            assert_eq!(track_lapse(2300, samples), expected, "{samples:?}");
+        }
+    }
+
+    #[test]
+    fn lapse_that_ends_with_a_new_grant_leaves_its_end_to_that() {
+        let events = track_lapse(2500, &[(1900, Some(7)), (2600, Some(8))]);
+        assert_eq!(events, [(2000, EventCode::VipInterrupted)]);
+    }
+
+    #[test]
+    fn lapse_of_milliseconds_is_no_outage() {
+        assert_eq!(track_lapse(2020, &[(1900, Some(7)), (2600, Some(7))]), []);
+    }
+
+    #[test]
+    fn release_without_a_handover_is_an_interruption() {
         let samples = [
             (0, None),
             (1, OPEN),
@@ -361,7 +481,7 @@ mod tests {
         ];
         assert_eq!(
             events(false, &samples),
-            [(2, "lb1 -> none".into()), (8, "none -> lb1".into())]
+            [(5, "lb1 -> none".into()), (8, "none -> lb1".into())]
         );
     }
 
@@ -451,7 +571,8 @@ mod tests {
             };
             let sample = LeaseSample {
                 groups: [("web@lb1".into(), held)].into(),
-                remaining,
+                is_valid: !remaining.is_zero(),
+                lapse: None,
                 ttl: VALID,
             };
 
@@ -491,11 +612,11 @@ mod tests {
         };
         assert_eq!(
             stop_with(VALID),
-            ["lb1 stopped serving, and has not handed over its lease yet"]
+            ["lb1 stopped serving, and did not hand over its lease"]
         );
         assert_eq!(
             stop_with(EXPIRED),
-            ["lb1 stopped serving, and can neither renew nor hand over its lease"]
+            ["lb1 stopped serving, and could neither renew nor hand over its lease"]
         );
     }
 }

@@ -31,7 +31,7 @@ pub use event::{
     Event, EventCode, EventFilter, EventKind, NewEvent, Transfer, TransferCause, sort_by_time,
 };
 pub use handle::History;
-pub use interruptions::{HeldGroup, InterruptionTracker, LeaseSample};
+pub use interruptions::{HeldGroup, InterruptionTracker, Lapse, LeaseSample};
 pub use outages::{Evidence, OutageTracker};
 pub use replication::Message;
 pub use task::{HistoryInputs, HistoryTask};

@@ -423,7 +423,7 @@ fn describe_outage(group: &str, evidence: &Evidence, unknown_ms: Option<u64>) ->
         None,
         evidence.token,
         TransferCause::LeaseExpired,
-        format!("{holder} stopped responding, and no node has replaced it"),
+        format!("{holder} stopped responding, and no node replaced it"),
     );
 
     // Only advertisements give evidence of an outage without a quorum.
