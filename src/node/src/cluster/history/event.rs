@@ -16,6 +16,9 @@ use utoipa::ToSchema;
 /// An event that is further in the future than this was recorded under a wrong clock.
 const MAX_FUTURE_OFFSET: SignedDuration = SignedDuration::from_mins(1);
 
+/// An outage of this length has an event of its own. A shorter one is left to that of its failover.
+pub(super) const LASTING_OUTAGE: SignedDuration = SignedDuration::from_secs(4);
+
 /// A change in the cluster. It reads as one line: time, subject and message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Event {
@@ -184,10 +187,14 @@ impl Event {
             return false;
         }
 
+        if self.code == EventCode::VipInterrupted {
+            return failover.time.duration_since(self.time) < LASTING_OUTAGE;
+        }
+
         let is_abandoned_move = later.outage_ms.is_some()
             && later.from.as_ref() == Some(&self.node)
             && own.to != later.from;
-        is_abandoned_move || matches!(self.code, EventCode::VipInterrupted | EventCode::VipLost)
+        is_abandoned_move || self.code == EventCode::VipLost
     }
 }
 

@@ -215,12 +215,8 @@ impl History {
     }
 
     /// The recorded outages of `group` that no holder has ended.
-    pub(super) fn open_interruptions(&self, group: &str) -> Vec<LastService> {
-        self.read_log(|log| {
-            log.open_interruptions(group)
-                .filter_map(|event| LastService::from_event(event))
-                .collect()
-        })
+    pub(super) fn open_interruptions(&self, group: &str) -> Vec<Arc<Event>> {
+        self.read_log(|log| log.open_interruptions(group).cloned().collect())
     }
 
     /// The last evidence of service under the last grants of `group`. That includes the current
@@ -599,8 +595,7 @@ mod tests {
             });
 
             let open = history.open_interruptions("web").into_iter();
-            open.map(|last| last.silent_since.as_second())
-                .collect::<Vec<_>>()
+            open.map(|event| event.time.as_second()).collect::<Vec<_>>()
         };
 
         assert_eq!(open_after(EventCode::VipInterrupted, 1), [1]);

@@ -343,6 +343,9 @@ pub(super) mod tests {
             transfer(EventCode::VipLost, None, 200, 80, None),
             transfer(EventCode::VipInterrupted, None, 200, 90, None),
             NewEvent::new(EventKind::Node, "test", Severity::Info, "lb1", "").internal(),
+            // A lasting outage stays listed, although its failover accounts for it.
+            transfer(EventCode::VipInterrupted, None, 300, 100, None),
+            transfer(EventCode::VipMoved, Some("lb1"), 301, 142, Some(42_000)),
         ];
 
         let mut log = EventLog::default();
@@ -364,8 +367,8 @@ pub(super) mod tests {
                 .map(|event| event.sequence)
                 .collect::<Vec<_>>()
         };
-        assert_eq!(sequences(false), [1, 2, 3, 7, 8]);
-        assert_eq!(sequences(true), [1, 2, 3, 4, 5, 6, 7, 8, 9, 10]);
+        assert_eq!(sequences(false), [1, 2, 3, 7, 8, 11, 12]);
+        assert_eq!(sequences(true), Vec::from_iter(1..=12));
     }
 
     fn messages(log: &EventLog, filter: EventFilter) -> Vec<String> {

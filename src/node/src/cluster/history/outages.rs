@@ -11,7 +11,7 @@
 //! A node that reaches its gateway but no director cannot distinguish their failure from a
 //! partition. The holder therefore retracts each outage during which it has served with a quorum.
 
-use super::event::{Event, EventCode, NewEvent, Transfer, TransferCause};
+use super::event::{Event, EventCode, LASTING_OUTAGE, NewEvent, Transfer, TransferCause};
 use crate::problem::Severity;
 use hamesh_config::VipMode;
 use hamesh_state::command::{GroupName, NodeId, SessionId};
@@ -24,8 +24,6 @@ use std::time::Duration;
 const MAX_UNCONFIRMED_SILENCE: SignedDuration = SignedDuration::from_secs(5);
 /// With a long lease, a silence counts for the lease and this time, which a failover may need.
 const FAILOVER_MARGIN: Duration = Duration::from_secs(2);
-/// A shorter outage is left to the event of its failover.
-const CONFIRMATION_TIME: SignedDuration = SignedDuration::from_secs(4);
 /// A [`ServicePeriod`] outlasts an election of this length, but no outage that is recorded.
 const MAX_PROOF_INTERVAL: SignedDuration = SignedDuration::from_secs(3);
 /// Two nodes can date the same end of service this far apart.
@@ -108,7 +106,7 @@ impl ServicePeriod {
     /// confirmed it. `holder` is the name of this node.
     pub(super) fn retract(&self, interruption: &Event, holder: &str) -> Option<NewEvent> {
         let time = interruption.time;
-        if time < self.start || self.end.duration_since(time) < CONFIRMATION_TIME {
+        if time < self.start || self.end.duration_since(time) < LASTING_OUTAGE {
             return None;
         }
 
@@ -331,7 +329,7 @@ impl ObservedGrant {
             self.last.record_blindness(time - evidence.max_silence());
         }
 
-        let is_lasting = time - self.last.silent_since >= CONFIRMATION_TIME;
+        let is_lasting = time - self.last.silent_since >= LASTING_OUTAGE;
         if !(evidence.is_down && evidence.is_unattended && is_lasting) {
             return None;
         }

@@ -368,7 +368,7 @@ impl Recorder {
             if let Some(known) = &known {
                 change.continue_from(known);
             }
-            change.add_interruptions(self.history.open_interruptions(&change.group));
+            change.add_interruptions(&self.history.open_interruptions(&change.group));
             change.add_restart(|node| {
                 *restarts
                     .entry(node)

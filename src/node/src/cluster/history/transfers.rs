@@ -43,6 +43,8 @@ pub(super) struct HolderChange {
     failure: Option<LastService>,
     /// The outages that the history has recorded, and that no holder has ended.
     interruptions: Vec<LastService>,
+    /// The cause of the first of them, with its text.
+    first_cause: Option<(TransferCause, String)>,
     /// The last state with the previous holder.
     before: Arc<State>,
     /// The first state with the next holder. Until there is one, the first without the previous.
@@ -104,6 +106,7 @@ pub(super) fn find_changes(
             restarted_at: None,
             failure: None,
             interruptions: Vec::new(),
+            first_cause: None,
             before: before.clone(),
             after: after.clone(),
         });
@@ -197,9 +200,14 @@ impl HolderChange {
         });
     }
 
-    /// Adds the recorded outages that this change ends. They may be older than this process.
-    pub(super) fn add_interruptions(&mut self, interruptions: Vec<LastService>) {
-        self.interruptions = interruptions;
+    /// Adds the recorded outages that this change ends, newest first. They may be older than this
+    /// process.
+    pub(super) fn add_interruptions(&mut self, events: &[Arc<Event>]) {
+        let services = events.iter().filter_map(|it| LastService::from_event(it));
+        self.interruptions = services.collect();
+
+        let first = events.last().and_then(|event| event.transfer.as_ref());
+        self.first_cause = first.map(|it| (it.cause, it.reason.clone()));
     }
 
     /// Adds the time at which the next holder last started or stopped, which `time_of` returns.
@@ -273,7 +281,7 @@ impl HolderChange {
         let last_service = self.find_last_service(own_evidence, mode);
 
         let to = new.map(|grant| self.after.session_owner(grant.sid));
-        let (cause, mut reason) = match &self.previous {
+        let (mut cause, mut reason) = match &self.previous {
             Some(previous) => {
                 let release = Release {
                     holder: &previous.holder,
@@ -295,7 +303,12 @@ impl HolderChange {
         let from = self.previous.as_ref().map(|it| it.holder.clone());
         let has_expired = cause == TransferCause::LeaseExpired && !self.is_takeover;
         let lost_by = if has_expired { &from } else { &self.lost_by };
-        if to.is_some() && to == *lost_by && !self.follows_restart(last_service) {
+        if self.ends_long_outage(last_service) {
+            // The log shows only how the lease has ended at last, such as by a restart.
+            if let Some(first) = self.first_cause.clone().filter(|_| !self.is_takeover) {
+                (cause, reason) = first;
+            }
+        } else if to.is_some() && to == *lost_by && !self.follows_restart(last_service) {
             reason += " (if such gaps recur, use a longer lease)";
         }
 
@@ -328,6 +341,12 @@ impl HolderChange {
             return Some(ReleaseCause::Fenced(FenceCause::Idle));
         }
         cause
+    }
+
+    /// Whether the VIPs have been down for longer than any gap that a lease could bridge.
+    fn ends_long_outage(&self, last_service: Option<LastService>) -> bool {
+        self.has_holder_failed()
+            && last_service.is_some_and(|last| self.time - last.silent_since >= REGAIN_TIMEOUT)
     }
 
     /// Whether the next holder has restarted during the gap, which a longer lease would not prevent.

@@ -405,7 +405,16 @@ fn time_without_evidence_is_reported_as_unknown() {
 fn fail_over_after_restart(proven_at: Option<i64>) -> Vec<String> {
     let at = |second| Timestamp::UNIX_EPOCH + SignedDuration::from_secs(second);
     let mut cluster = Cluster::with_heir();
-    let recorded = vec![cluster.service_until(at(0), at(0))];
+    let transfer = Transfer::new(
+        Some("lb1".to_owned()),
+        None,
+        cluster.service_until(at(0), at(0)).token,
+        TransferCause::LeaseExpired,
+        "lb1 stopped responding".to_owned(),
+    );
+    let code = EventCode::VipInterrupted;
+    let NewEvent(recorded) =
+        NewEvent::transfer(code, Severity::Critical, "web", VipMode::Vrrp, transfer).at(at(0));
     cluster.last_service = Some(LastService {
         proven_at: proven_at.map(at),
         ..cluster.service_until(at(35), at(45))
@@ -413,7 +422,7 @@ fn fail_over_after_restart(proven_at: Option<i64>) -> Vec<String> {
 
     cluster.time = at(60);
     cluster.expire_silent(LB1);
-    cluster.pending[0].add_interruptions(recorded);
+    cluster.pending[0].add_interruptions(&[Arc::new(recorded)]);
     cluster.messages()
 }
 
@@ -421,7 +430,7 @@ fn fail_over_after_restart(proven_at: Option<i64>) -> Vec<String> {
 fn outage_that_began_before_a_restart_is_reported_in_full() {
     assert_eq!(
         fail_over_after_restart(None),
-        ["lb1 -> lb2: no renewal from lb1 reached a quorum; down for up to 1m"]
+        ["lb1 -> lb2: lb1 stopped responding; down for up to 1m"]
     );
 }
 
