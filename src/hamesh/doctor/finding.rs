@@ -25,6 +25,7 @@ pub enum Check {
     Network,
     Clocks,
     Vrrp,
+    Clients,
     Routing,
     Interfaces,
     Kernel,

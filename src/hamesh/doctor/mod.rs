@@ -6,6 +6,7 @@
 //! state.
 
 mod assessment;
+mod clients;
 mod finding;
 mod firewall;
 mod host;
@@ -48,9 +49,10 @@ pub fn check_cluster(status: &Status, survey: impl Fn() -> Result<Survey, String
     match survey() {
         Ok(first) => {
             findings.insert(Check::Clocks, network::check_clocks(&status.node, &first));
+            findings.insert(Check::Clients, clients::check(&status.node, &first));
             findings.insert(Check::Vrrp, vrrp::check(status, &first, survey));
         }
-        Err(error) => findings.extend(skip(&[Check::Clocks, Check::Vrrp], &error)),
+        Err(error) => findings.extend(skip(&[Check::Clocks, Check::Clients, Check::Vrrp], &error)),
     }
 
     findings
@@ -64,6 +66,7 @@ pub fn skip_cluster(reason: &str) -> Findings {
             Check::Quorum,
             Check::Network,
             Check::Clocks,
+            Check::Clients,
             Check::Vrrp,
         ],
         reason,

@@ -13,10 +13,11 @@ use hamesh_state::address::Family;
 use hamesh_state::command::NodeId;
 use hamesh_vrrp::Auth;
 use hamesh_vrrp::router::StateKind;
+use ipnet::IpNet;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::spawn_blocking;
@@ -154,12 +155,16 @@ fn instance_report(
         return None;
     }
 
-    let subnets: Vec<_> = host_addresses
+    let own: Vec<_> = host_addresses
         .iter()
         .filter(|own| own.interface == config.interface)
-        .map(|own| own.address.trunc())
-        .filter(|subnet| Family::of(subnet.addr()) == config.family)
+        .map(|own| own.address)
+        .filter(|own| Family::of(own.addr()) == config.family)
         .collect();
+    let subnets: Vec<_> = own.iter().map(IpNet::trunc).collect();
+
+    let mut routes = config.routing.routes.iter();
+    let installs_default_route = routes.any(|route| route.to.prefix_len() == 0);
 
     let discard = status
         .recent_discards
@@ -179,5 +184,19 @@ fn instance_report(
         master: state == StateKind::Master,
         received: status.vrrp.received,
         discarded: discard.map(|(sender, reason)| format!("from {sender}: {reason}")),
+        // A link-local address sorts last.
+        address: own.iter().map(IpNet::addr).min(),
+        has_default_route: (!installs_default_route).then(|| has_default_route(config.family)),
     })
+}
+
+/// Whether the kernel finds a route to an address that no network uses. This sends nothing.
+fn has_default_route(family: Family) -> bool {
+    // The former relays of 6to4 (RFC 7526), and the prefix for benchmarks (RFC 5180).
+    let unused = match family {
+        Family::V4 => IpAddr::from([192, 88, 99, 1]),
+        Family::V6 => IpAddr::from([0x2001, 2, 0, 0, 0, 0, 0, 1]),
+    };
+    let socket = UdpSocket::bind((family.unspecified(), 0));
+    socket.is_ok_and(|socket| socket.connect((unused, 1)).is_ok())
 }

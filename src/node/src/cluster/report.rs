@@ -1,10 +1,12 @@
 //! A member's view of the network, which `hamesh doctor` compares with those of the other members.
 
 use super::timestamp;
+use hamesh_state::codec::Since;
 use ipnet::IpNet;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use utoipa::ToSchema;
 
 /// One node's view of the network.
@@ -39,4 +41,12 @@ pub struct InstanceReport {
     pub received: u64,
     /// Why advertisements were discarded in the last few seconds.
     pub discarded: Option<String>,
+    /// A fixed address of the interface, in the family of the instance.
+    #[serde(default, with = "Since::<3>")]
+    #[schema(value_type = Option<String>)]
+    pub address: Option<IpAddr>,
+    /// Whether the host has a default route in that family. Null if the instance installs one.
+    #[serde(default, with = "Since::<3>")]
+    #[schema(value_type = Option<bool>)]
+    pub has_default_route: Option<bool>,
 }

@@ -23,24 +23,34 @@ const CHECKSUM: Range<usize> = 2..4;
 const ECHOED_OFFSET: usize = 4;
 /// The length of the random payload, which identifies the matching reply.
 const PAYLOAD_LEN: usize = 16;
-/// Holds a reply with any IPv4 header. Longer packets are unrelated, and may be truncated.
-const RECEIVE_BUFFER_LEN: usize = 512;
+/// The longest IPv4 header, which precedes a reply.
+const MAX_IPV4_HEADER_LEN: usize = 60;
 
 /// Sends an echo request to `address`, and waits for the reply. The caller applies the timeout.
 ///
 /// Uses a raw socket, because `net.ipv4.ping_group_range` disables ping sockets by default.
 pub(super) async fn echo(address: IpAddr, options: &ConnectOptions) -> Result<(), CheckError> {
+    echo_with_length(address, options, HEADER_LEN + PAYLOAD_LEN).await
+}
+
+/// Like the ping check, with an ICMP message of `length` bytes, at least 8.
+pub async fn echo_with_length(
+    address: IpAddr,
+    options: &ConnectOptions,
+    length: usize,
+) -> Result<(), CheckError> {
     // `UdpSocket` can drive any connected datagram socket.
     let socket = open(address, options)
         .and_then(|socket| UdpSocket::from_std(socket.into()))
         .map_err(CheckError::skipped)?;
     socket.connect(SocketAddr::new(address, 0)).await?;
 
-    let message = build_request(address);
+    let message = build_request(address, length);
     socket.send(&message).await?;
 
+    // Longer packets are unrelated, and may be truncated.
+    let mut buffer = vec![0; MAX_IPV4_HEADER_LEN + length];
     loop {
-        let mut buffer = [0; RECEIVE_BUFFER_LEN];
         let length = socket.recv(&mut buffer).await?;
         if is_reply(address.is_ipv6(), &message, &buffer[..length]) {
             return Ok(());
@@ -49,8 +59,8 @@ pub(super) async fn echo(address: IpAddr, options: &ConnectOptions) -> Result<()
 }
 
 /// Builds an echo request with random contents, in the address family of `destination`.
-fn build_request(destination: IpAddr) -> [u8; HEADER_LEN + PAYLOAD_LEN] {
-    let mut message = [0; HEADER_LEN + PAYLOAD_LEN];
+fn build_request(destination: IpAddr, length: usize) -> Vec<u8> {
+    let mut message = vec![0; length];
     message[ECHOED_OFFSET..].fill_with(|| fastrand::u8(..));
 
     if destination.is_ipv4() {
