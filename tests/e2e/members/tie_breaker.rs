@@ -901,7 +901,10 @@ fn history_has_the_outage_of_a_blocked_takeover(pair: &mut Pair) -> Result<()> {
     pair.cut_power(LB1)?;
     pair.wait_events(LB2, 1, "web lb1 -> none: lb1 stopped responding")?;
     let status = pair.bed.cluster.status_text(LB2, &[])?;
-    ensure_contains(status.lines().next().unwrap_or_default(), &["web is DOWN"])?;
+    ensure_contains(
+        status.lines().next().unwrap_or_default(),
+        &["web is not reachable from here"],
+    )?;
 
     pair.set_tie_breaker_alive(true);
     pair.wait_events(LB2, 1, "web lb1 -> lb2: lb1 stopped responding; down")?;

@@ -421,7 +421,7 @@ fn shows_faults_with_their_causes(dir: &Path) -> Result<()> {
     browser.wait_text(".period.vacant[aria-label*='lb1 -> lb2']", &[])?;
     bed.cluster.kill(LB2)?;
     bed.cluster.kill(WITNESS)?;
-    browser.wait_text("#banner", &["lb3 has no quorum", "No node serves web"])?;
+    browser.wait_text("#banner", &["lb3 has no quorum", "lb3 cannot reach web"])?;
     browser.wait_text(".headline", &["web is down"])?;
     browser.wait_text("#health", &["Critical"])?;
     browser.wait_text(NEXT_FAILURE, &["–"])?;

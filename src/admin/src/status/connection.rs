@@ -110,6 +110,18 @@ pub fn join_advice(failures: &[ConnectFailure]) -> String {
     lines.join("\n")
 }
 
+/// Whether `cause` is the lack of any response, for which either end can be at fault.
+pub(super) fn is_silence(cause: &FailureCause) -> bool {
+    matches!(
+        cause,
+        FailureCause::Pending
+            | FailureCause::TimedOut
+            | FailureCause::Silent
+            | FailureCause::NoArpReply
+            | FailureCause::HostDown
+    )
+}
+
 /// The end at which an accept rule is missing. `None` unless `cause` is evidence of a firewall.
 pub(super) fn locate_firewall(cause: &FailureCause) -> Option<End> {
     if matches!(cause, FailureCause::Dropped | FailureCause::Rejected) {

@@ -50,7 +50,9 @@ pub fn render(status: &Status, detail: Detail) -> String {
 
     let mut sections = vec![headline(status) + &impaired_holder_lines(status)];
     if !vips.is_empty() {
-        sections.push(vip_table(&vips, detail) + &vip_totals(&status.vips, limit));
+        sections.push(
+            vip_table(&vips, status.cluster.quorum, detail) + &vip_totals(&status.vips, limit),
+        );
     }
 
     let mut problems = status.problems.clone();
@@ -106,10 +108,16 @@ fn headline(status: &Status) -> String {
 
     let down = status.vips.iter().filter(|vip| vip.served == Some(false));
     let down: Vec<_> = down.map(|vip| &vip.name).collect();
+    // Without a quorum, this node may be the one that is cut off.
+    let state = if cluster.quorum {
+        "DOWN"
+    } else {
+        "not reachable from here"
+    };
     match down[..] {
         [] => {}
-        [vip] => parts.push(paint(BAD, format!("{vip} is DOWN"))),
-        _ => parts.push(paint(BAD, format!("{} VIPs are DOWN", down.len()))),
+        [vip] => parts.push(paint(BAD, format!("{vip} is {state}"))),
+        _ => parts.push(paint(BAD, format!("{} VIPs are {state}", down.len()))),
     }
 
     match cluster.quorum_obstacle {
@@ -357,7 +365,7 @@ fn link_table(nodes: &[NodeStatus]) -> String {
 }
 
 /// The table that shows who serves each VIP, and what the next failure would do to it.
-fn vip_table(vips: &[&VipStatus], detail: Detail) -> String {
+fn vip_table(vips: &[&VipStatus], has_quorum: bool, detail: Detail) -> String {
     let mut rows = Vec::new();
     for vip in vips {
         let mut addresses = address_lines(vip, detail).into_iter();
@@ -365,7 +373,7 @@ fn vip_table(vips: &[&VipStatus], detail: Detail) -> String {
             vip_label(vip),
             or_dash(addresses.next()),
             vip.health.to_string(),
-            holder_cell(vip),
+            holder_cell(vip, has_quorum),
             standby_cell(vip, &vip.standbys),
             next_failure_cell(vip),
             clients_cell(vip),
@@ -475,7 +483,7 @@ fn vip_label(vip: &VipStatus) -> String {
 }
 
 /// The SERVED BY cell. Without a quorum, the holder may have changed unnoticed.
-fn holder_cell(vip: &VipStatus) -> String {
+fn holder_cell(vip: &VipStatus, has_quorum: bool) -> String {
     if let Some(router) = vip.external_master
         && (vip.holders().is_empty() || vip.served.is_none())
     {
@@ -487,6 +495,7 @@ fn holder_cell(vip: &VipStatus) -> String {
 
     match vip.served {
         None => return format!("{holders} (last known)"),
+        Some(false) if !has_quorum => return format!("{holders} (not reachable)"),
         Some(false) => return format!("{holders} (not serving)"),
         Some(true) => {}
     }
@@ -641,7 +650,7 @@ mod tests {
         let Status { mut vips, .. } = healthy_trio();
         vips[0].addresses = (1..=count).map(|host| [10, 0, 0, host].into()).collect();
 
-        let table = vip_table(&[&vips[0]], detail);
+        let table = vip_table(&[&vips[0]], true, detail);
         table.lines().skip(1).map(str::to_owned).collect()
     }
 
@@ -652,6 +661,9 @@ mod tests {
 
         status.vips[0].served = Some(false);
         assert!(headline(&status).contains("web is DOWN"));
+
+        status.cluster.quorum = false;
+        assert!(headline(&status).contains("web is not reachable from here"));
     }
 
     #[test]

@@ -49,6 +49,18 @@ pub fn unreachable(
         .peers(reporters)
 }
 
+/// Replaces [`unreachable`] if this node reaches no other host on `interface` either.
+pub fn unreachable_like_others(node: &str, reporters: Vec<String>, interface: &str) -> Occurrence {
+    let message = format!("is unreachable, and no other host on {interface} answers this one");
+    Occurrence::warning(ProblemCode::NodeUnreachable, message)
+        .advice(format!(
+            "Check the cable and the switch port of this host first, because {node} may be \
+             serving. Then check the power of {node}"
+        ))
+        .on_node(node)
+        .peers(reporters)
+}
+
 /// Returns `: CAUSE`, or nothing while the cause is unknown.
 fn format_cause(failure: &ConnectFailure) -> String {
     if matches!(

@@ -5,6 +5,7 @@
 
 use super::local::find_local_fault;
 use crate::status::catalogue::{self, LocalFault, ProblemSet};
+use crate::status::connection;
 use crate::status::snapshot::Snapshot;
 use hamesh_node::problem::{Problem, ProblemCode, Severity};
 use std::cmp::Reverse;
@@ -76,15 +77,31 @@ fn merge_unreachable(snapshot: &Snapshot, local: &str, problems: &mut Vec<Proble
 
         problems.retain(|problem| !is_report(problem));
         let is_partial = reporters.len() < snapshot.reachable.len();
-        merged.add(catalogue::unreachable(
-            &member.name,
-            reporters,
-            is_partial,
-            &snapshot.failure_of(*id, member),
-        ));
+        let failure = snapshot.failure_of(*id, member);
+        merged.add(match find_silent_interface(snapshot) {
+            Some(interface) if connection::is_silence(&failure.cause) => {
+                catalogue::unreachable_like_others(&member.name, reporters, interface)
+            }
+            Some(_) | None => catalogue::unreachable(&member.name, reporters, is_partial, &failure),
+        });
     }
 
     problems.extend(merged.problems(None));
+}
+
+/// Returns a VIP's interface on which no host answers this node, if it reaches no member either.
+fn find_silent_interface(snapshot: &Snapshot) -> Option<&str> {
+    if snapshot.reachable.len() > 1 {
+        return None;
+    }
+
+    let tie_breaker = snapshot.failover.tie_breaker;
+    let mut instances = snapshot.failover.director.instances.iter();
+    let (name, _) = instances.find(|(_, instance)| match tie_breaker {
+        Some(status) => !status.is_answering,
+        None => instance.is_isolated,
+    })?;
+    Some(&snapshot.config.instances.get(name)?.interface)
 }
 
 /// Both ends report a broken connection. Keeps the report of the end that has lost more

@@ -109,7 +109,8 @@ function outageBanner(status) {
 
   const names = (some) => formatList(some.map((vip) => vip.name), MAX_BANNER_VIPS);
   const findings = [
-    down.length > 0 && `No node serves ${names(down)}.`,
+    // Without a quorum, this node may be the one that is cut off.
+    down.length > 0 && (cluster.quorum ? `No node serves ${names(down)}.` : `${node} cannot reach ${names(down)}.`),
     failing.length > 0 && `The client check fails for ${names(failing)}.`,
     unknown.length > 0 && `${names(unknown)} may be down.`,
   ].filter(Boolean);
