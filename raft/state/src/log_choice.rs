@@ -89,7 +89,7 @@ impl LogSummary {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Display)]
 pub enum Listing {
     /// The node is a member, and has its registered key.
-    #[display("one of the two will rejoin the other")]
+    #[display("one of them rejoins by itself, usually within seconds")]
     Member,
     /// The log has assigned the node's ID, but the node is no longer a member.
     #[display("an operator has excluded or removed the refused node")]

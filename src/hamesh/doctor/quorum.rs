@@ -34,7 +34,7 @@ fn explain(cluster: &ClusterStatus, outcome: Outcome, message: &str) -> Finding 
     };
 
     Finding {
-        message: format!("{message}\nCause: {}", problem.description()),
+        message: format!("{message}\n{}", problem.description()),
         ..Finding::of_problem(outcome, problem)
     }
 }
@@ -60,7 +60,7 @@ mod tests {
         cluster.quorum_problem = Some(serde_json::from_value(problem).unwrap());
         cluster.single_points_of_failure = vec!["lb1".to_owned()];
 
-        let message = "the quorum ends if lb1 fails\nCause: lb2: is unreachable";
+        let message = "the quorum ends if lb1 fails\nlb2: is unreachable";
         assert_eq!(
             check(&cluster),
             [Finding::warning(message, "Check its power")]

@@ -419,7 +419,7 @@ fn either_node_survives_the_other(pair: &mut Pair) -> Result<()> {
         let report = doctor(&pair.bed, LB2)?;
         let phrases = [
             "the quorum ends if lb2 fails",
-            "Cause: lb1: is unreachable: nothing listens",
+            "lb1: is unreachable: nothing listens",
         ];
         ensure_contains(&report, &phrases).map(|()| report)
     })?;

@@ -319,7 +319,7 @@ async fn epoch_mismatch_is_reported_on_both_sides() {
             listing: Listing::Member
         }
     );
-    assert!(message.contains("taken over or recovered"), "{message}");
+    assert!(message.contains("have separate logs"), "{message}");
 }
 
 #[tokio::test]

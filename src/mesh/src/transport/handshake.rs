@@ -128,7 +128,7 @@ pub enum HandshakeRefusal {
         expected: ClusterId,
         found: ClusterId,
     },
-    #[error("one node has taken over or recovered without the other: {listing}")]
+    #[error("the two nodes have separate logs since a takeover or a recovery, and {listing}")]
     OtherLog {
         expected: LogSummary,
         found: LogSummary,

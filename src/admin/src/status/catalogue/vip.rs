@@ -104,9 +104,11 @@ pub fn drained(node: &str) -> Occurrence {
 }
 
 pub fn out_of_service() -> Occurrence {
-    let message = "is out of service, because keepalived.service is stopped";
+    let message = "keepalived.service is stopped, or its start has failed";
     Occurrence::info(ProblemCode::OutOfService, message)
-        .advice("Run `systemctl start keepalived` there")
+        .advice(
+            "Run `systemctl start keepalived` there. If that fails, see `journalctl -u keepalived`",
+        )
         .fault()
 }
 
