@@ -495,6 +495,7 @@ fn side_with_the_tie_breaker_serves(pair: &mut Pair) -> Result<()> {
     let dead_port = (pair.block_mesh(), pair.split_lan(LB1, &[]));
     pair.expect_takeover(LB2, "takeover from a dead port")?;
     pair.wait_warning(LB1, "the tie-breaker does not answer")?;
+    pair.wait_warning(LB1, "the switch port of this host first")?;
 
     // With the LAN back but not the mesh, the lapsed voter must wait for its peer.
     let restored = Instant::now();

@@ -42,6 +42,9 @@ pub fn cases() -> Vec<TestCase> {
         )
         .full()
         .needs(&["faketime", "keepalived"]),
+        case("finds_what_only_clients_need", finds_what_only_clients_need)
+            .full()
+            .needs(&["ip", "nft"]),
         case("skips_what_needs_root", skips_what_needs_root)
             .full()
             .needs(&["setpriv"])
@@ -136,6 +139,26 @@ fn wait_healthy(bed: &Testbed, node: usize) -> Result<()> {
     bed.cluster
         .command(node, &["status", "--wait=50s", "--check"])
         .map(drop)
+}
+
+fn finds_what_only_clients_need(dir: &Path) -> Result<()> {
+    let bed = Testbed::form(network(dir)?, &base_config(VrrpVariant::V3))?;
+    wait_healthy(&bed, LB2)?;
+    wait_finding(bed.host(LB2), "clients", "ok", "no default route on lb1")?;
+
+    for director in [LB2, LB3] {
+        ip(bed.host(director), "route add default via 10.77.0.1")?;
+    }
+    wait_finding(bed.host(LB2), "clients", "warning", "lb1 has no default")?;
+    ip(bed.host(LB1), "route add default via 10.77.0.1")?;
+    wait_finding(bed.host(LB2), "clients", "ok", "full MTU")?;
+
+    // As a switch port with an MTU of 1300 does, this drops the packets without an error.
+    let rule = "nft add rule inet filter input meta length gt 1300 drop";
+    bed.host(LB1).bash(&format!("{ADD_FIREWALL}; {rule}"))?;
+    wait_finding(bed.host(LB2), "clients", "failed", "path to lb1")?;
+    wait_finding(bed.host(LB1), "clients", "failed", "1500 bytes")?;
+    show(bed.host(LB1)).map(drop)
 }
 
 fn passes_a_healthy_cluster(dir: &Path) -> Result<()> {

@@ -2,6 +2,7 @@
 
 mod api;
 pub mod browser;
+mod clients;
 mod dashboard;
 mod dashboard_nginx;
 pub mod demo;
@@ -20,6 +21,7 @@ use crate::harness::TestCase;
 pub fn cases() -> Vec<TestCase> {
     let topics = [
         api::cases(),
+        clients::cases(),
         dashboard::cases(),
         dashboard_nginx::cases(),
         demo::cases(),

@@ -41,7 +41,9 @@ impl<'a> Site<'a> {
             lab.install_package(site.host(name)?)?;
         }
 
-        let init = format!("hamesh init --vip {VIP}/{PREFIX} --track haproxy");
+        let init = format!(
+            "hamesh init --vip {VIP}/{PREFIX} --track haproxy --client-check http://{VIP}/"
+        );
         let join = next_command(site.host("lb1")?, &init)?;
         site.host("lb2")?
             .bash(&format!("{join} --pair tie-breaker"))?;
