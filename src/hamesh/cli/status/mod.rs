@@ -10,7 +10,7 @@ use super::client::Client;
 use super::exit::{ErrorCode, Failure};
 use super::options::QueryOptions;
 use super::output::{self, BAD, Pipe, paint};
-use hamesh_admin::status::report::{Health, Status};
+use hamesh_admin::status::report::{ClientState, Health, Status};
 use hamesh_node::problem::{Problem, ProblemCode, Severity};
 use std::io::{IsTerminal, stdout};
 use std::process::ExitCode;
@@ -112,6 +112,20 @@ impl StatusArgs {
         }
     }
 
+    /// Fails while a VIP lacks the report of its holder, or with `--check` a client check's result.
+    fn check_results_are_known(&self, status: &Status) -> Result<(), Failure> {
+        for vip in &status.vips {
+            let name = &vip.name;
+            if vip.served.is_none() {
+                return Err(format!("the holder of vip.{name} has not reported").into());
+            }
+            if self.check && vip.clients.state == ClientState::Pending {
+                return Err(format!("a client check of vip.{name} has no result yet").into());
+            }
+        }
+        Ok(())
+    }
+
     /// Implements `--wait`: polls until the exit code would be 0, for at most `timeout`, and returns
     /// that summary.
     fn wait(&self, client: &Client, timeout: Duration) -> Result<Status, Failure> {
@@ -143,10 +157,7 @@ impl StatusArgs {
     /// unknown.
     fn check_ready(&self, status: &Status) -> Result<(), Failure> {
         let Some(code) = self.error_code(status) else {
-            return match status.vips.iter().find(|vip| vip.served.is_none()) {
-                Some(vip) => Err(format!("the holder of vip.{} has not reported", vip.name).into()),
-                None => Ok(()),
-            };
+            return self.check_results_are_known(status);
         };
 
         // A drain is only a notice, but often the cause of the others.
