@@ -209,6 +209,8 @@ pub(super) struct Evaluation {
 struct Pool {
     servers: BTreeMap<ipvs::Endpoint, ipvs::RealServer>,
     eviction: ipvs::Eviction,
+    /// Whether a server has weight 0, and its clients must get another server.
+    needs_fallback: bool,
     /// The earliest time at which an entry changes without new input.
     deadline: Option<Duration>,
 }
@@ -223,6 +225,7 @@ impl Pool {
         Self {
             servers: BTreeMap::new(),
             eviction,
+            needs_fallback: false,
             deadline: None,
         }
     }
@@ -280,6 +283,10 @@ impl Pool {
             self.ramp_up(now, service, input.full_weight(), history)
         };
 
+        if weight == 0 && !self.admit_idle_server(service, input, history) {
+            return;
+        }
+
         if service.persistence.is_some() {
             let is_unused =
                 server.is_removed() || (history.is_standing_by && !input.is_withdrawn());
@@ -299,6 +306,24 @@ impl Pool {
             lower_threshold: server.lower_threshold,
         };
         self.servers.insert(server.address.into(), entry);
+    }
+
+    /// Returns whether a server with weight 0 stays in the table, and prepares the pool for it.
+    fn admit_idle_server(
+        &mut self,
+        service: &ServiceConfig,
+        input: &ServerInput,
+        history: &ServerHistory,
+    ) -> bool {
+        let is_stopped = input.admin_override.is_some_and(stops_connections);
+        let follows_command = is_stopped || (input.is_untested && history.is_delayed);
+        if service.is_from_keepalived() && !follows_command {
+            return true;
+        }
+
+        self.needs_fallback = true;
+        // The operator has forced the command, to keep the server's connections.
+        !service.lacks_fallback() || is_stopped
     }
 
     /// The end of the [`FLOW_EXPIRY_TIME`] of `server`, if that applies to it.
@@ -345,6 +370,13 @@ impl Pool {
             let entry = ipvs::RealServer::new(forwarding, sorry_server_weight(service));
             self.servers.insert(address.into(), entry);
         } else if service.sorry_server_inhibit {
+            if !service.is_from_keepalived() {
+                if service.lacks_fallback() {
+                    return;
+                }
+                self.needs_fallback = true;
+            }
+
             // The sorry server may also be a regular server, which then keeps its weight.
             self.servers
                 .entry(address.into())
@@ -497,10 +529,10 @@ impl ServicePolicy {
         pool.add_sorry_server(service, use_sorry_server);
 
         Evaluation {
-            table: build_table(service, Arc::new(pool.servers), &pool.eviction),
+            deadline: pool.deadline,
+            table: build_table(service, pool),
             changes,
             changed_servers,
-            deadline: pool.deadline,
         }
     }
 
@@ -714,12 +746,7 @@ fn find_first_tier(service: &ServiceConfig, inputs: &[ServerInput]) -> Tier {
 /// Whether a server with weight 0 would cost connections. A hashing scheduler without a fallback
 /// still maps clients to such a server, and IPVS then refuses them.
 fn refuses_clients_of_idle_servers(service: &ServiceConfig) -> bool {
-    match service.scheduler {
-        "dh" => true,
-        // The first flag is `sh-fallback` or `mh-fallback`.
-        "sh" | ipvs::MAGLEV => !service.flags.first,
-        _ => false,
-    }
+    service.lacks_fallback() || (ipvs::has_fallback_flag(service.scheduler) && !service.flags.first)
 }
 
 /// Builds the notification that a service has gained or lost its quorum. `text` is for the mail.
@@ -822,12 +849,12 @@ fn maglev_layout(
     ipvs::MaglevLayout(entries.collect())
 }
 
-/// Builds one IPVS service for each listen address or mark. All share the same `servers`.
-fn build_table(
-    service: &ServiceConfig,
-    servers: Arc<BTreeMap<ipvs::Endpoint, ipvs::RealServer>>,
-    eviction: &ipvs::Eviction,
-) -> ipvs::Table {
+/// Builds one IPVS service for each listen address or mark. All share the same servers.
+fn build_table(service: &ServiceConfig, pool: Pool) -> ipvs::Table {
+    let mut flags = service.flags;
+    flags.first |= pool.needs_fallback && ipvs::has_fallback_flag(service.scheduler);
+
+    let servers = Arc::new(pool.servers);
     let layout = service.anycast.then(|| maglev_layout(service, &servers));
     let entry = |key: &ipvs::ServiceKey| {
         let granularity = service
@@ -841,7 +868,7 @@ fn build_table(
         });
         let settings = ipvs::Settings {
             scheduler: service.scheduler.to_owned(),
-            flags: service.flags,
+            flags,
             one_packet: service.one_packet,
             persistence,
         };
@@ -850,7 +877,7 @@ fn build_table(
             settings,
             servers: servers.clone(),
             layout: layout.clone(),
-            eviction: eviction.clone(),
+            eviction: pool.eviction.clone(),
         };
         (*key, programmed)
     };

@@ -91,6 +91,16 @@ pub struct ServiceConfig {
 }
 
 impl ServiceConfig {
+    /// Whether a `keepalived.conf` defines the service, which then behaves as under keepalived.
+    pub fn is_from_keepalived(&self) -> bool {
+        self.server_defaults.is_none()
+    }
+
+    /// Whether the scheduler refuses the clients of a server with weight 0, whatever its flags.
+    pub fn lacks_fallback(&self) -> bool {
+        self.scheduler == "dh"
+    }
+
     /// Whether the service may receive the connections of `check`, a client check of `instance`.
     pub fn receives(&self, instance: &str, check: &TrackCheck) -> bool {
         let destination = check.address;

@@ -133,9 +133,10 @@ fn diff_service(
         layout,
         ..
     } = desired;
+    let ends_fallback = current.is_some_and(|it| is_end_of_fallback(&it.settings, settings));
     match current {
         None => changes.push(Change::AddService(key, settings.clone())),
-        Some(current) if current.settings != *settings => {
+        Some(current) if current.settings != *settings && !ends_fallback => {
             changes.push(Change::SetService(key, settings.clone()));
         }
         Some(_) => {}
@@ -163,6 +164,16 @@ fn diff_service(
             changes.push(Change::RemoveServer(key, endpoint));
         }
     }
+
+    // The flag is needed until no server has weight 0.
+    if ends_fallback {
+        changes.push(Change::SetService(key, settings.clone()));
+    }
+}
+
+/// Whether `desired` clears the fallback flag of the same scheduler.
+fn is_end_of_fallback(current: &Settings, desired: &Settings) -> bool {
+    current.scheduler == desired.scheduler && current.flags.first && !desired.flags.first
 }
 
 /// Returns the changes that add and update `servers` so that they end up in `layout`.
@@ -220,4 +231,40 @@ fn arrange_servers(
     }
 
     changes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ipvs::{Forwarding, Protocol, SchedulerFlags};
+
+    #[test]
+    fn fallback_flag_covers_the_whole_time_at_weight_zero() {
+        let endpoint = Endpoint::from(std::net::SocketAddr::from(([10, 0, 0, 1], 80)));
+        let table = |weight| {
+            let settings = Settings {
+                scheduler: "sh".to_owned(),
+                flags: SchedulerFlags {
+                    first: weight == 0,
+                    ..SchedulerFlags::default()
+                },
+                one_packet: false,
+                persistence: None,
+            };
+            let servers = [(endpoint, RealServer::new(Forwarding::Nat, weight))];
+            let key = ServiceKey::Address(Protocol::Tcp, endpoint);
+            Table::from([(key, Service::new(settings, BTreeMap::from(servers)))])
+        };
+
+        let drain = diff(&table(1), &table(0));
+        assert!(matches!(
+            drain[..],
+            [Change::SetService(..), Change::SetServer(..)]
+        ));
+        let enable = diff(&table(0), &table(1));
+        assert!(matches!(
+            enable[..],
+            [Change::SetServer(..), Change::SetService(..)]
+        ));
+    }
 }

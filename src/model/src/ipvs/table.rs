@@ -297,6 +297,12 @@ impl Settings {
     }
 }
 
+/// Whether [`SchedulerFlags::first`] makes `scheduler` skip a server with weight 0. Without it, that
+/// scheduler refuses the clients of such a server.
+pub fn has_fallback_flag(scheduler: &str) -> bool {
+    ["sh", MAGLEV].contains(&scheduler)
+}
+
 /// The flags of `ipvsadm --sched-flags`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SchedulerFlags {

@@ -76,6 +76,11 @@ pub enum AdminError {
     )]
     NoUsableServer(String),
     #[error(
+        "the scheduler dh of {0} would refuse the clients of a server that drains. Use `hamesh \
+         service disable`, which ends its connections. To drain it anyway, add --force"
+    )]
+    NoFallback(String),
+    #[error(
         "no quorum has confirmed the change: {0}. It may still take effect, and is safe to repeat"
     )]
     PoolChangeUnconfirmed(ProposalError),
@@ -191,6 +196,7 @@ impl AdminError {
             | Self::LastServer { .. }
             | Self::LastServerAdded { .. }
             | Self::NoUsableServer(_)
+            | Self::NoFallback(_)
             | Self::LastServerRestored { .. }
             | Self::Recovery(_)
             | Self::TieBreaker(_)

@@ -8,6 +8,7 @@ use super::{AdminError, CommandHandler};
 use crate::assessment::last_server::Alternatives;
 use crate::status::forwarders;
 use hamesh_balancer::pools::preview_pools;
+use hamesh_config::{Config, ServiceConfig};
 use hamesh_node::cluster::rpc::GetServer;
 use hamesh_state::pool::PoolChange;
 use hamesh_state::state::State;
@@ -64,11 +65,28 @@ impl CommandHandler {
 
         let config = self.config.borrow().clone();
         let [old, new] = [&*state, &changed].map(|it| preview_pools(&config, &it.pools));
+        if starts_drain(name, &old, &new) {
+            self.require_fallback(name)?;
+        }
+
         let health = self.collector.health.as_ref();
         let down = health.map(|it| it.down_servers(name)).unwrap_or_default();
 
         if Alternatives::are_lost(name, down, (&old, &state), (&new, &changed)) {
             return Err(AdminError::NoUsableServer(name.to_owned()));
+        }
+        Ok(())
+    }
+
+    /// Fails if the scheduler of the service `name` refuses the clients of a server with weight 0.
+    pub(super) fn require_fallback(&self, name: &str) -> Result<(), AdminError> {
+        let config = self.config.borrow().clone();
+        if config
+            .services
+            .get(name)
+            .is_some_and(ServiceConfig::lacks_fallback)
+        {
+            return Err(AdminError::NoFallback(name.to_owned()));
         }
         Ok(())
     }
@@ -117,4 +135,20 @@ impl CommandHandler {
         let state = self.cluster.state();
         alternatives.can_serve((&self.collector.effective_config(&state), &state))
     }
+}
+
+/// Whether `new` removes a server that the service `name` uses in `old`.
+fn starts_drain(name: &str, old: &Config, new: &Config) -> bool {
+    let list_removed = |config: &Config| -> BTreeSet<_> {
+        let servers = config
+            .services
+            .get(name)
+            .into_iter()
+            .flat_map(|it| &it.servers);
+        servers
+            .filter(|it| it.is_removed())
+            .map(|it| it.address)
+            .collect()
+    };
+    !list_removed(new).is_subset(&list_removed(old))
 }

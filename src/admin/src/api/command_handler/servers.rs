@@ -47,6 +47,9 @@ impl CommandHandler {
         }
 
         let alternatives = if setting.is_some_and(stops_connections) && !force {
+            if setting != Some(RealServerOverride::Disable) {
+                self.require_fallback(service)?;
+            }
             self.require_alternatives(service, server).await?
         } else {
             None
@@ -180,7 +183,7 @@ impl CommandHandler {
     ) -> Result<String, AdminError> {
         let config = self.config.borrow().clone();
         let service = find_service(&config, name)?;
-        if service.server_defaults.is_none() {
+        if service.is_from_keepalived() {
             return Err(AdminError::FixedPool);
         }
 
@@ -196,6 +199,11 @@ impl CommandHandler {
         let alternatives = if force {
             None
         } else {
+            // A disabled server is not in the table.
+            let key = (name.to_owned(), server);
+            if state.server_overrides.get(&key) != Some(&RealServerOverride::Disable) {
+                self.require_fallback(name)?;
+            }
             self.require_alternatives(name, server).await?
         };
 
@@ -229,7 +237,7 @@ impl CommandHandler {
         let config = self.config.borrow().clone();
         let service = find_service(&config, name)?;
         let key = self.approval_key()?;
-        if service.server_defaults.is_none() {
+        if service.is_from_keepalived() {
             return Err(AdminError::FixedPool);
         }
         if let Some(named) = service.named_servers.first() {

@@ -1,6 +1,7 @@
 //! Most tests compare the pool as text: `"1x1 2x50"` is 10.0.5.1 with weight 1 and 10.0.5.2 with
 //! weight 50. Servers are named by the last octet of their address, and the sorry server is 9.
 
+mod hashing;
 mod tiers;
 
 use super::*;
