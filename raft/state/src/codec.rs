@@ -36,6 +36,9 @@ pub const REVOCATION_LEVEL: FormatLevel = 2;
 /// From this level on, the tie-breaker may be on a LAN where VRRP does not run.
 pub const TIE_BREAKER_LAN_LEVEL: FormatLevel = 3;
 
+/// The first level at which a real server can have several overrides.
+pub const SEVERAL_OVERRIDES_LEVEL: FormatLevel = 3;
+
 /// The levels at which this build can communicate with other members.
 pub const LEVELS: LevelRange = LevelRange {
     oldest: 2,

@@ -12,7 +12,8 @@ use serde::{Deserialize, Serialize};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-pub use crate::primitives::{Leadership, NodeId, RealServerOverride, WallTime, to_hex};
+pub use crate::overrides::{RealServerOverride, ServerOverrides};
+pub use crate::primitives::{Leadership, NodeId, WallTime, to_hex};
 pub use crate::revision::{ConfigDigest, NewRevision, Trial};
 
 /// The values that a join token depends on, besides its invitation.
@@ -461,8 +462,8 @@ pub enum Command {
         /// The name of the service in the configuration.
         service: String,
         server: SocketAddr,
-        /// The override, or `None` to clear it.
-        setting: Option<RealServerOverride>,
+        /// Replaces all overrides of the server. `None` clears them.
+        setting: Option<ServerOverrides>,
     },
     /// Adds a pending revision of `cluster.toml`, which the nodes then install.
     StartTrial(Box<NewRevision>),

@@ -22,6 +22,7 @@ pub mod log_choice;
 pub mod log_status;
 pub mod membership;
 pub mod mutex;
+mod overrides;
 pub mod paths;
 pub mod pool;
 mod primitives;

@@ -37,18 +37,6 @@ pub struct Leadership {
 /// Time since the Unix epoch. Used for certificates and invitations, never for leases.
 pub type WallTime = Duration;
 
-/// An operator's override of the configuration of a real server.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum RealServerOverride {
-    /// Replaces the configured weight.
-    Weight(u32),
-    /// Stops new connections and lets existing ones finish.
-    Drain,
-    /// Removes the server immediately.
-    Disable,
-}
-
 /// Formats each byte as two lower-case hexadecimal digits.
 pub fn to_hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()

@@ -3,8 +3,9 @@
 //!
 //! The rules are under "Merging two logs" in `fencing/src/safety.md`.
 
+use crate::overrides::ServerOverrides;
 use crate::pool::ServerList;
-use crate::primitives::{NodeId, RealServerOverride};
+use crate::primitives::NodeId;
 use crate::revision::Revision;
 use crate::version::Version;
 use serde::{Deserialize, Serialize};
@@ -51,7 +52,7 @@ pub enum Setting {
     },
     Overrides {
         service: String,
-        overrides: BTreeMap<SocketAddr, RealServerOverride>,
+        overrides: BTreeMap<SocketAddr, ServerOverrides>,
     },
 }
 

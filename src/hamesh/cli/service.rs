@@ -82,7 +82,7 @@ pub enum ServiceCommand {
     /// Take a server out of the pool immediately, until `enable`.
     #[command(after_help = "Examples:\n  hamesh service disable web 10.0.5.11:80")]
     Disable(WithdrawalArgs),
-    /// Undo `weight`, `drain` or `disable`. The server is used again after its next check.
+    /// Undo `drain`, or else `disable`, or else `weight`. The server is used again after its next check.
     ///
     /// With --wait, returns when it receives connections again.
     #[command(after_help = "Examples:\n  hamesh service enable web 10.0.5.11:80 --wait")]
@@ -99,7 +99,7 @@ pub enum ServiceCommand {
 pub struct WithdrawalArgs {
     #[command(flatten)]
     server: ServerArgs,
-    /// Do it even if the service has no other usable server.
+    /// Do it even if clients would be refused: without another usable server, or with dh.
     #[arg(long)]
     force: bool,
 }

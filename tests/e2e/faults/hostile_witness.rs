@@ -207,7 +207,7 @@ fn forbidden_commands(state: &State, text: &str) -> Result<Vec<Command>> {
         Command::OverrideRealServer {
             service: "web".to_owned(),
             server: ([10, 9, 0, 1], 80).into(),
-            setting: Some(RealServerOverride::Disable),
+            setting: Some(RealServerOverride::Disable.into()),
         },
         Command::CloseSession {
             sid,

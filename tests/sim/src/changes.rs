@@ -3,7 +3,7 @@
 //! The operator sets the weight of one server, each time to a new value. The check does not use the
 //! versions in the state. It records which value each change has overwritten instead.
 
-use hamesh_state::command::{Command, RealServerOverride};
+use hamesh_state::command::{Command, RealServerOverride, ServerOverrides};
 use hamesh_state::setting::{Setting, SettingId};
 use hamesh_state::state::State;
 use std::collections::BTreeSet;
@@ -26,7 +26,7 @@ pub fn set_weight(weight: u32) -> Command {
     Command::OverrideRealServer {
         service: SERVICE.to_owned(),
         server: (Ipv4Addr::LOCALHOST, 80).into(),
-        setting: Some(RealServerOverride::Weight(weight)),
+        setting: Some(RealServerOverride::Weight(weight).into()),
     }
 }
 
@@ -34,7 +34,11 @@ impl Changes {
     /// Records that a leader appends `command` to a log that ends with `latest_state`.
     pub fn on_append(&mut self, command: &Command, latest_state: impl FnOnce() -> State) {
         let Command::OverrideRealServer {
-            setting: Some(RealServerOverride::Weight(weight)),
+            setting:
+                Some(ServerOverrides {
+                    weight: Some(weight),
+                    ..
+                }),
             ..
         } = *command
         else {
@@ -85,7 +89,11 @@ fn weight_of(setting: &Setting) -> Option<u32> {
     let Setting::Overrides { overrides, .. } = setting else {
         return None;
     };
-    let Some(&RealServerOverride::Weight(weight)) = overrides.values().next() else {
+    let Some(&ServerOverrides {
+        weight: Some(weight),
+        ..
+    }) = overrides.values().next()
+    else {
         return None;
     };
     Some(weight)

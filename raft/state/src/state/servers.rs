@@ -4,7 +4,7 @@
 
 use super::error::Result;
 use super::types::State;
-use crate::command::{Outcome, RealServerOverride};
+use crate::command::{Outcome, ServerOverrides};
 use crate::pool::{Pool, PoolChange};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -14,11 +14,17 @@ use std::sync::Arc;
 const MAX_SEALED_KEYS: usize = 16;
 
 impl State {
+    /// Returns the overrides of `server` in `service`.
+    pub fn overrides_of(&self, service: &str, server: SocketAddr) -> ServerOverrides {
+        let overrides = self.server_overrides.get(&(service.to_owned(), server));
+        overrides.copied().unwrap_or_default()
+    }
+
     pub(super) fn override_real_server(
         &mut self,
         service: &str,
         server: SocketAddr,
-        setting: Option<RealServerOverride>,
+        setting: Option<ServerOverrides>,
     ) -> Result {
         let key = (service.to_owned(), server);
         match setting {

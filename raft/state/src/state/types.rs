@@ -7,7 +7,7 @@ use crate::cause::{FenceCause, ReleaseCause};
 use crate::codec::FormatLevel;
 use crate::command::{
     ClusterEpoch, ClusterId, FencingToken, GateId, GroupDefinition, GroupName, InvitationId,
-    LogOrigin, NewMember, NodeId, RealServerOverride, Role, SessionId, TieBreakerChoice, TokenPins,
+    LogOrigin, NewMember, NodeId, Role, ServerOverrides, SessionId, TieBreakerChoice, TokenPins,
     WallTime,
 };
 use crate::pool::Pool;
@@ -35,7 +35,7 @@ pub struct State {
     /// The VIP groups that have a holder or a candidate. Successive states share unchanged groups.
     pub groups: BTreeMap<GroupName, Arc<Group>>,
     /// Operator overrides, by service name and real server address.
-    pub server_overrides: BTreeMap<(String, SocketAddr), RealServerOverride>,
+    pub server_overrides: BTreeMap<(String, SocketAddr), ServerOverrides>,
     /// The changes to the configured real servers, by service name. No pool is empty.
     pub pools: BTreeMap<String, Arc<Pool>>,
     /// The values of the last few [`Command::AddSealedKey`]s, oldest first.

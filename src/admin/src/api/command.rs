@@ -93,8 +93,8 @@ pub enum AdminCommand {
         #[serde(default)]
         force: bool,
     },
-    /// Overrides the configuration of a real server. A null `setting` clears the override. Without
-    /// `force`, the service must keep a usable server.
+    /// Overrides the configuration of a real server. A null `setting` ends a drain, or else `disable`,
+    /// or else the weight. Without `force`, the service must keep a usable server.
     OverrideServer {
         service: String,
         #[schema(value_type = String, example = "10.0.5.11:80")]

@@ -74,8 +74,9 @@ impl Alternatives {
     fn list_enabled_servers(&self, service: &ServiceConfig, state: &State) -> BTreeSet<SocketAddr> {
         let mut enabled = BTreeSet::new();
         for server in &service.servers {
-            let key = (self.service.clone(), server.address);
-            let setting = state.server_overrides.get(&key).copied();
+            let setting = state
+                .overrides_of(&self.service, server.address)
+                .effective();
             let setting = setting.unwrap_or(RealServerOverride::Weight(server.weight));
 
             let is_leaving = server.is_removed() || self.leaving == Some(server.address);
@@ -131,7 +132,7 @@ mod tests {
         let first = ("web".to_owned(), "10.0.5.1:80".parse().unwrap());
         state
             .server_overrides
-            .insert(first, RealServerOverride::Drain);
+            .insert(first, RealServerOverride::Drain.into());
 
         assert!(!is_lost(&state, &RUNNING.replace(FIRST, "")));
     }

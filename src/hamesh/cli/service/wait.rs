@@ -132,6 +132,7 @@ impl Wait {
             (Goal::Drained, true) => self.update_drain(now, &progress.directors),
             (Goal::Drained, false) => Step::Failed("another command has enabled it".to_owned()),
             (Goal::InUse, false) => assess_return(&progress.directors),
+            (Goal::InUse, true) if progress.disabled => Step::Done("is disabled, and not in use"),
             (Goal::InUse, true) => Step::Failed("another command has drained it".to_owned()),
         }
     }
@@ -294,6 +295,7 @@ mod tests {
         fn poll(&mut self, second: u64, directors: &[DirectorProgress]) -> Step {
             let progress = ServerProgress {
                 drained: self.goal == Goal::Drained,
+                disabled: false,
                 external_master: false,
                 directors: directors.to_vec(),
             };

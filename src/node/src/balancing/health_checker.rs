@@ -456,8 +456,9 @@ impl Driver {
             .filter(|group| state.holder_node(group) == Some(self.handles.node))
             .flat_map(|group| config.instances_of(group))
             .collect();
-        self.dispatch(Event::Overrides(state.server_overrides.clone()))
-            .await;
+        let overrides = state.server_overrides.iter();
+        let effective = overrides.filter_map(|(key, all)| Some((key.clone(), all.effective()?)));
+        self.dispatch(Event::Overrides(effective.collect())).await;
         self.dispatch(Event::HeldInstances(held)).await;
 
         let vips = config.services.values().flat_map(|service| &service.vip);

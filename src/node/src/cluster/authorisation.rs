@@ -219,7 +219,7 @@ mod tests {
             Command::OverrideRealServer {
                 service: "web".into(),
                 server: ([10, 0, 5, 11], 80).into(),
-                setting: Some(RealServerOverride::Disable),
+                setting: Some(RealServerOverride::Disable.into()),
             },
             Command::ChangePool {
                 service: "web".into(),

@@ -1,7 +1,7 @@
 //! Describes the changes that have lost when two logs were merged, for the status and the history.
 
 use hamesh_model::text::{list_first, quote_operand};
-use hamesh_state::command::RealServerOverride;
+use hamesh_state::command::ServerOverrides;
 use hamesh_state::setting::Setting;
 use hamesh_state::state::{Revision, State};
 use std::collections::BTreeSet;
@@ -139,18 +139,22 @@ fn list_differences(lost: &Setting, present: &Setting) -> Vec<String> {
     differences
 }
 
-fn describe_override(setting: Option<&RealServerOverride>) -> String {
-    match setting {
-        Some(RealServerOverride::Weight(weight)) => format!("at weight {weight}"),
-        Some(RealServerOverride::Drain) => "drained".to_owned(),
-        Some(RealServerOverride::Disable) => "disabled".to_owned(),
-        None => "enabled".to_owned(),
-    }
+fn describe_override(setting: Option<&ServerOverrides>) -> String {
+    let Some(setting) = setting else {
+        return "enabled".to_owned();
+    };
+
+    let mut words = Vec::new();
+    words.extend(setting.is_disabled.then(|| "disabled".to_owned()));
+    words.extend(setting.is_drained.then(|| "drained".to_owned()));
+    words.extend(setting.weight.map(|weight| format!("at weight {weight}")));
+    words.join(" and ")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use hamesh_state::command::RealServerOverride;
     use hamesh_state::pool::{Approval, ListedServer};
     use std::net::SocketAddr;
 
@@ -163,7 +167,7 @@ mod tests {
         let disabled = |ports: [u16; 2]| Setting::Overrides {
             service: "web".to_owned(),
             overrides: ports
-                .map(|port| (server(port), RealServerOverride::Disable))
+                .map(|port| (server(port), RealServerOverride::Disable.into()))
                 .into(),
         };
 

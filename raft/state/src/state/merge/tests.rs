@@ -96,12 +96,12 @@ impl Log {
         self.apply(&Command::OverrideRealServer {
             service: "web".to_owned(),
             server: server(1),
-            setting: Some(RealServerOverride::Weight(weight)),
+            setting: Some(RealServerOverride::Weight(weight).into()),
         });
     }
 
     fn weight(&self) -> Option<RealServerOverride> {
-        self.state.server_overrides.values().next().copied()
+        self.state.server_overrides.values().next()?.effective()
     }
 
     fn change_pool(&mut self, change: PoolChange) {

@@ -11,7 +11,8 @@ use hamesh_node::cluster::proposer::ProposalError;
 use hamesh_node::problem::ProblemCode;
 use hamesh_raft::RaftStatus;
 use hamesh_state::ClusterView;
-use hamesh_state::command::{Command, RealServerOverride};
+use hamesh_state::codec::SEVERAL_OVERRIDES_LEVEL;
+use hamesh_state::command::{Command, RealServerOverride, ServerOverrides};
 use hamesh_state::pool::{
     ListedServer, MAX_LISTED_SERVERS, Pool, PoolChange, PoolFull, ServerList,
 };
@@ -24,7 +25,7 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Overrides.
 impl CommandHandler {
-    /// Overrides the weight or state of a real server. A `setting` of `None` clears the override.
+    /// Overrides the weight or state of a real server. A `setting` of `None` is `enable`.
     pub(super) async fn override_server(
         &self,
         service: &str,
@@ -32,22 +33,25 @@ impl CommandHandler {
         setting: Option<RealServerOverride>,
         force: bool,
     ) -> Result<String, AdminError> {
-        let effect = match setting {
-            Some(RealServerOverride::Weight(weight)) if weight > MAX_WEIGHT => {
-                return Err(AdminError::WeightOutOfRange(weight));
-            }
-            Some(RealServerOverride::Weight(weight)) => &format!("has weight {weight}"),
-            Some(RealServerOverride::Drain) => "receives no new connections",
-            Some(RealServerOverride::Disable) => "is disabled",
-            None => "is enabled",
-        };
-
+        if let Some(RealServerOverride::Weight(weight)) = setting
+            && weight > MAX_WEIGHT
+        {
+            return Err(AdminError::WeightOutOfRange(weight));
+        }
         if self.find_server(service, server)?.is_removed() && setting.is_none() {
             return Err(AdminError::ServerRemoved(server));
         }
 
+        let state = self.cluster.state();
+        let previous = state.overrides_of(service, server);
+        let next = if state.format_level() >= SEVERAL_OVERRIDES_LEVEL {
+            previous.after(setting)
+        } else {
+            ServerOverrides::default().after(setting)
+        };
+
         let alternatives = if setting.is_some_and(stops_connections) && !force {
-            if setting != Some(RealServerOverride::Disable) {
+            if !next.is_disabled {
                 self.require_fallback(service)?;
             }
             self.require_alternatives(service, server).await?
@@ -55,9 +59,7 @@ impl CommandHandler {
             None
         };
 
-        let key = (service.to_owned(), server);
-        let previous = self.cluster.state().server_overrides.get(&key).copied();
-        self.set_override(service, server, setting).await?;
+        self.set_override(service, server, next).await?;
 
         if let Some(alternatives) = alternatives
             && let Err(error) = self.confirm_alternatives(&alternatives)
@@ -66,28 +68,28 @@ impl CommandHandler {
             return Err(error);
         }
 
+        let effect = describe_effect(setting, next);
         let output = format!("server {server} of {service} {effect}");
         Ok(self.qualify(service, output).await)
     }
 
-    /// Commits an override, and waits until this node has applied it.
+    /// Commits the `overrides` of a server, and waits until this node has applied them.
     async fn set_override(
         &self,
         service: &str,
         server: SocketAddr,
-        setting: Option<RealServerOverride>,
+        overrides: ServerOverrides,
     ) -> Result<(), ProposalError> {
         self.propose(Command::OverrideRealServer {
             service: service.to_owned(),
             server,
-            setting,
+            setting: overrides.effective().map(|_| overrides),
         })
         .await?;
 
         // If a later change has already replaced it, the wait ends with the timeout.
-        let key = (service.to_owned(), server);
         let applied =
-            self.wait_until(|view, _| view.state.server_overrides.get(&key) == setting.as_ref());
+            self.wait_until(|view, _| view.state.overrides_of(service, server) == overrides);
         timeout(APPLY_TIMEOUT, applied).await.ok();
         Ok(())
     }
@@ -170,8 +172,26 @@ impl CommandHandler {
             PoolChange::Add(address, entry)
         };
 
+        self.forget_former_overrides(name, &[address]).await?;
         self.change_pool(name, change).await?;
-        let output = format!("server {address} was added to {name}");
+
+        // The command also ends the drain of a server that has not been removed.
+        let overrides = self.cluster.state().overrides_of(name, address);
+        let kept = ServerOverrides {
+            weight: overrides.weight.filter(|_| server.weight.is_none()),
+            is_drained: false,
+            ..overrides
+        };
+        if kept != overrides {
+            self.set_override(name, address, kept).await?;
+        }
+
+        let note = if kept.is_disabled {
+            ", but stays disabled"
+        } else {
+            ""
+        };
+        let output = format!("server {address} was added to {name}{note}");
         Ok(self.qualify(name, output).await)
     }
 
@@ -200,8 +220,7 @@ impl CommandHandler {
             None
         } else {
             // A disabled server is not in the table.
-            let key = (name.to_owned(), server);
-            if state.server_overrides.get(&key) != Some(&RealServerOverride::Disable) {
+            if !state.overrides_of(name, server).is_disabled {
                 self.require_fallback(name)?;
             }
             self.require_alternatives(name, server).await?
@@ -264,6 +283,9 @@ impl CommandHandler {
         if !force {
             self.require_usable_pool(name, &change)?;
         }
+
+        let addresses: Vec<_> = servers.iter().map(|server| server.address).collect();
+        self.forget_former_overrides(name, &addresses).await?;
         self.change_pool(name, change).await?;
         Ok(format!("servers of {name}: {}", servers.len()))
     }
@@ -295,6 +317,27 @@ impl CommandHandler {
         ))
     }
 
+    /// Clears the overrides that the `added` servers have from an earlier time in the service `name`.
+    async fn forget_former_overrides(
+        &self,
+        name: &str,
+        added: &[SocketAddr],
+    ) -> Result<(), ProposalError> {
+        let state = self.cluster.state();
+        for &server in added {
+            if state.overrides_of(name, server).effective().is_none() {
+                continue;
+            }
+
+            let current = self.find_server(name, server);
+            if !current.is_ok_and(|it| it.departure.is_none()) {
+                self.set_override(name, server, ServerOverrides::default())
+                    .await?;
+            }
+        }
+        Ok(())
+    }
+
     fn approval_key(&self) -> Result<ApprovalKey, AdminError> {
         let key = ApprovalKey::of(&self.admission.identity, &self.cluster.state());
         key.ok_or(AdminError::NoCaKey)
@@ -323,6 +366,26 @@ impl CommandHandler {
             .await
             .ok();
         Ok(())
+    }
+}
+
+/// Describes a server after `request`, which has left it with `overrides`.
+fn describe_effect(request: Option<RealServerOverride>, overrides: ServerOverrides) -> String {
+    use RealServerOverride::{Disable, Drain, Weight};
+
+    match (request, overrides.effective()) {
+        (Some(Weight(weight)), Some(Drain | Disable)) => {
+            format!("gets weight {weight} when it is enabled")
+        }
+        (Some(_), Some(Weight(weight))) => format!("has weight {weight}"),
+        (Some(Disable), _) => "is disabled".to_owned(),
+        (Some(Drain), Some(Disable)) => "is disabled already".to_owned(),
+        (None, Some(Disable)) => {
+            "stays disabled, as before its drain. A second `enable` returns it".to_owned()
+        }
+        (_, Some(Drain)) => "receives no new connections".to_owned(),
+        (None, Some(Weight(weight))) => format!("is enabled, and keeps weight {weight}"),
+        (_, _) => "is enabled".to_owned(),
     }
 }
 

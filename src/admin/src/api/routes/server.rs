@@ -9,7 +9,6 @@ use hamesh_balancer::health::ServerPhase;
 use hamesh_balancer::lvs::ServerReading;
 use hamesh_model::ipvs::{Connections, Protocol};
 use hamesh_node::cluster::rpc::{GetServer, ServerReport};
-use hamesh_state::command::RealServerOverride;
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 use utoipa::ToSchema;
@@ -19,6 +18,9 @@ use utoipa::ToSchema;
 pub struct ServerProgress {
     /// Whether an operator has drained or disabled the server.
     pub drained: bool,
+    /// Whether an operator has disabled it.
+    #[serde(default)]
+    pub disabled: bool,
     /// Whether a router outside the cluster serves the VIP. Its connections are unknown.
     pub external_master: bool,
     /// Empty while the VIP has no holder.
@@ -117,11 +119,10 @@ pub(super) async fn get_server(
     let directors = nodes.iter().zip(reports).map(|(node, report)| {
         DirectorProgress::new(state.node_name(*node), service.protocol, report)
     });
+    let overrides = state.overrides_of(&name, address);
     Ok(Json(ServerProgress {
-        drained: matches!(
-            state.server_overrides.get(&(name, address)),
-            Some(RealServerOverride::Drain | RealServerOverride::Disable)
-        ),
+        drained: overrides.is_drained || overrides.is_disabled,
+        disabled: overrides.is_disabled,
         external_master,
         directors: directors.collect(),
     }))

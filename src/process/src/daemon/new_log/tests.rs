@@ -179,7 +179,7 @@ async fn recovery_during_a_rejoin_keeps_the_state_and_passes_the_followed_epoch(
     let server = ("web".to_owned(), ([10, 0, 0, 80], 80).into());
     state
         .server_overrides
-        .insert(server.clone(), RealServerOverride::Disable);
+        .insert(server.clone(), RealServerOverride::Disable.into());
     let store = Store::open(path).unwrap();
     store.replace(state, 100, LB2).unwrap();
     store.save_fault(LogFault::Superseded).unwrap();
