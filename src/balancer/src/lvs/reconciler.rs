@@ -8,7 +8,7 @@ use super::claims::PendingClaims;
 use super::eviction::Evictor;
 use super::ownership::{Ownership, scope};
 use super::progress::Progress;
-use super::replay::{ReplayRequest, Replayer};
+use super::replay::{ReplayRequest, Replayer, send_closes};
 use super::settings::GlobalSettings;
 use super::tables::{Comparison, Tables};
 use hamesh_config::{Config, IpvsConfig};
@@ -172,6 +172,8 @@ pub(super) struct Reconciler {
     settings: GlobalSettings,
     evictor: Evictor,
     replayer: Replayer,
+    /// The groups that have been disabled since the last reconciliation.
+    released: Vec<ServiceGroup>,
     commands: Receiver<Command>,
     /// Commands received but not yet handled.
     backlog: VecDeque<Command>,
@@ -225,6 +227,7 @@ impl Reconciler {
             settings,
             evictor: Evictor::default(),
             replayer: Replayer::default(),
+            released: Vec::new(),
             commands,
             backlog: VecDeque::new(),
             claims: PendingClaims::default(),
@@ -258,6 +261,7 @@ impl Reconciler {
                     while let Some(command) = self.take_queued_command() {
                         self.handle(command);
                     }
+                    self.hand_over_closes();
                     self.reconcile();
                 }
                 Err(RecvTimeoutError::Timeout) if Instant::now() < next_audit => {
@@ -291,6 +295,27 @@ impl Reconciler {
         }
     }
 
+    /// Informs the next holder of the released groups about the connections that have just closed.
+    fn hand_over_closes(&mut self) {
+        let groups = std::mem::take(&mut self.released);
+        let Some(master) = self.settings.master_daemon() else {
+            return;
+        };
+        let services = self.tables.services_of(&groups);
+        if services.is_empty() {
+            return;
+        }
+
+        // The services that stay still need their messages.
+        if services.len() == self.programmed().len() {
+            self.settings.discard_unsent_messages(&mut self.ipvs);
+        }
+        match self.ipvs.timeouts() {
+            Ok(timeouts) => send_closes(master, services, timeouts.tcp_fin),
+            Err(error) => tracing::warn!(%error, "closed IPVS connections may delay a drain"),
+        }
+    }
+
     fn has_nothing_to_audit(&self) -> bool {
         *self.tables.scope() == Scope::default()
             && self.programmed().is_empty()
@@ -310,7 +335,10 @@ impl Reconciler {
                 self.settings.request_resync();
                 self.claims.add(group, done);
             }
-            Command::Disable(group) => self.tables.disable(&group),
+            Command::Disable(group) => {
+                self.released.push(group.clone());
+                self.tables.disable(&group);
+            }
             Command::ReplayConnections(groups, done) => {
                 if let Some(master) = self.settings.master_daemon() {
                     self.replayer.send(ReplayRequest {

@@ -2,11 +2,15 @@
 //!
 //! Reading a large connection table takes seconds, and must not delay the reconciler.
 
-use hamesh_kernel::ipvs::{SyncDaemon, send_connections};
+use hamesh_kernel::ipvs::{SyncDaemon, send_connections, send_recent_closes};
 use hamesh_model::ipvs::Table;
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::thread::Builder;
+use std::thread::{Builder, sleep};
+use std::time::Duration;
 use tokio::sync::oneshot;
+
+/// When a former holder sends its closed connections again.
+pub(super) const SECOND_PASS_DELAY: Duration = Duration::from_millis(400);
 
 /// A request to send the connections of `services`.
 pub(super) struct ReplayRequest {
@@ -40,6 +44,24 @@ impl Replayer {
         if let Some(sender) = &self.0 {
             sender.send(request).ok();
         }
+    }
+}
+
+/// Starts a thread that sends the connections of `services` which have just closed. The next holder
+/// would count them as established until their timeout.
+pub(super) fn send_closes(master: SyncDaemon, services: Table, fin_timeout: Duration) {
+    let send = move || {
+        // The next holder's resync can undo the first pass, and a stop can prevent the second.
+        for delay in [Duration::ZERO, SECOND_PASS_DELAY] {
+            sleep(delay);
+            if let Err(error) = send_recent_closes(&master, &services, fin_timeout) {
+                tracing::warn!(%error, "closed IPVS connections may delay a drain");
+            }
+        }
+    };
+
+    if let Err(error) = Builder::new().name("ipvs-closes".to_owned()).spawn(send) {
+        tracing::warn!(%error, "cannot start to send the closed IPVS connections");
     }
 }
 

@@ -4,12 +4,13 @@
 //! receives them. After a takeover, a *resync* binds the received connections to the real servers
 //! that have just been added.
 
+use super::replay::SECOND_PASS_DELAY;
 use hamesh_config::{IpvsConfig, IpvsSyncConfig, IpvsTimeouts};
 use hamesh_kernel::KernelError;
 use hamesh_kernel::ipvs::{Ipvs, SyncDaemon, SyncRole, resync_connections};
 use hamesh_model::ipvs::{ServiceGroup, Table};
 use std::collections::BTreeSet;
-use std::thread::{Builder, JoinHandle};
+use std::thread::{Builder, JoinHandle, sleep};
 
 /// The configured timeouts and connection sync, and the state of the sync daemons.
 pub(super) struct GlobalSettings {
@@ -150,6 +151,15 @@ impl GlobalSettings {
         self.apply_timeouts(ipvs).ok();
     }
 
+    /// Discards the messages that the master daemon has not sent yet. They would arrive after newer
+    /// changes on the next holder. The next [`Self::reconcile`] starts the daemon again.
+    pub(super) fn discard_unsent_messages(&mut self, ipvs: &mut Ipvs) {
+        let is_master = |daemon: &SyncDaemon| daemon.role == SyncRole::Master;
+        if self.daemons.iter().any(is_master) && ipvs.stop_sync(SyncRole::Master).is_ok() {
+            self.daemons.retain(|daemon| !is_master(daemon));
+        }
+    }
+
     /// Stops the sync daemons, and keeps them stopped until the next [`Self::configure`].
     pub(super) fn stop_sync(&mut self, ipvs: &mut Ipvs) {
         for daemon in self.daemons.drain(..) {
@@ -199,7 +209,8 @@ fn spawn_resync(running: &[SyncDaemon], table: &Table) -> Option<JoinHandle<()>>
         .ok()
 }
 
-/// Performs a resync, and logs its result.
+/// Performs a resync, and logs its result. The backup daemon then stays for the previous holder's
+/// closed connections.
 fn run_resync(backup: &SyncDaemon, services: &Table) {
     match resync_connections(backup, services) {
         Ok(connections) => tracing::info!(connections, "synchronised IPVS connections taken over"),
@@ -210,6 +221,8 @@ fn run_resync(backup: &SyncDaemon, services: &Table) {
             );
         }
     }
+
+    sleep(SECOND_PASS_DELAY * 2);
 }
 
 /// The sync daemons that should run. A node sends connections while it holds `sync.vip`, and

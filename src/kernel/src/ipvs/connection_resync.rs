@@ -1,13 +1,15 @@
 //! Replays entries of the kernel's connection table as messages of the sync protocol, version 1
 //! (`ip_vs_sync.c`).
 //!
-//! The kernel's own synchronisation has two gaps:
+//! The kernel's own synchronisation has three gaps:
 //!
 //! - It binds a connection when its sync message arrives, but only if the server is in the table,
 //!   and a standby has an empty table. Unbound tunnel connections break, and unbound persistent
 //!   clients move to other servers. [`resync_connections`] binds them after a failover.
 //! - It sends a connection only when packets pass, so a director that starts later never learns of
 //!   an idle one. [`send_connections`] sends them all.
+//! - It collects messages for up to 2 s, and discards them when its daemon stops. A connection that
+//!   has just closed would stay established on the next holder. [`send_recent_closes`] ends it.
 
 use super::sync_daemon::SyncDaemon;
 use crate::error::KernelError;
@@ -61,8 +63,17 @@ const TEMPLATE: u32 = 0x1000;
 const TEMPLATE_NONE: u16 = 0;
 const TEMPLATE_ASSURED: u16 = 1;
 const TCP_ESTABLISHED: u16 = 1;
+const TCP_FIN_WAIT: u16 = 4;
+const TCP_TIME_WAIT: u16 = 5;
+const TCP_CLOSE: u16 = 6;
+const TCP_CLOSE_WAIT: u16 = 7;
+const TCP_LAST_ACK: u16 = 8;
 const SCTP_ESTABLISHED: u16 = 8;
 const UDP_NORMAL: u16 = 0;
+
+/// A close counts as recent for this many seconds. That covers the kernel's delay. The client of an
+/// older one may have used its port again.
+const RECENT_CLOSE_SECS: u32 = 5;
 
 /// The server port of a template that the kernel has invalidated.
 const INVALID_TEMPLATE_PORT: u16 = 0xffff;
@@ -92,6 +103,39 @@ pub fn send_connections(master: &SyncDaemon, services: &Table) -> Result<usize, 
     Ok(count)
 }
 
+/// Like [`send_connections`], for the TCP connections that have just closed. `fin_timeout` is the
+/// kernel's timeout for the state FIN_WAIT.
+pub fn send_recent_closes(
+    master: &SyncDaemon,
+    services: &Table,
+    fin_timeout: Duration,
+) -> Result<usize, KernelError> {
+    let ttl = master.ttl.unwrap_or(LAN_TTL).max(LAN_TTL);
+    let select = |entry: Entry| entry.as_recent_close(services, fin_timeout);
+    replay(master, ttl, select)
+        .map_err(|error| KernelError::new("send the closed IPVS connections", error))
+}
+
+/// Counts the UDP flows to the host `server`, of any service. Blocks.
+pub fn count_udp_flows(server: IpAddr) -> Result<u32, KernelError> {
+    let count = || {
+        let mut flows = 0;
+        for entry in read_entries()? {
+            let entry = entry?;
+            let is_flow = entry.protocol == Some(Protocol::Udp) && !entry.is_template();
+            flows += u32::from(is_flow && entry.server.ip == server);
+        }
+        io::Result::Ok(flows)
+    };
+    count().map_err(|error| KernelError::new("read the IPVS connections", error))
+}
+
+fn read_entries() -> io::Result<impl Iterator<Item = io::Result<Entry>>> {
+    let table = BufReader::new(File::open("/proc/thread-self/net/ip_vs_conn_sync")?);
+    let entries = table.lines().map(|line| Ok(Entry::parse(&line?)));
+    Ok(entries.filter_map(Result::transpose))
+}
+
 /// Passes each entry of the connection table through `select`, sends the results with the settings
 /// of `daemon`, and returns their number.
 fn replay(
@@ -99,13 +143,11 @@ fn replay(
     ttl: u8,
     select: impl Fn(Entry) -> Option<Entry>,
 ) -> io::Result<usize> {
-    let table = BufReader::new(File::open("/proc/thread-self/net/ip_vs_conn_sync")?);
     let mut sender = MessageSender::open(daemon, ttl)?;
 
     let mut count = 0;
-    for line in table.lines() {
-        let entry = Entry::parse(&line?).and_then(&select);
-        if let Some(bytes) = entry.and_then(|entry| entry.encode()) {
+    for entry in read_entries()? {
+        if let Some(bytes) = select(entry?).and_then(|entry| entry.encode()) {
             sender.push(bytes)?;
             count += 1;
         }
@@ -201,7 +243,7 @@ fn encode_message(id: u8, entries: &[Vec<u8>]) -> Vec<u8> {
     [&header, &payload[..]].concat()
 }
 
-/// An established connection, a UDP flow or a persistence template.
+/// A connection, a UDP flow or a persistence template.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Entry {
     /// `None` in the template of a firewall-mark service, which covers all protocols. Its `service`
@@ -228,7 +270,7 @@ struct ServiceMatch<'a> {
 }
 
 impl Entry {
-    /// Parses a line of `ip_vs_conn_sync`. Skips connections that are opening or closing.
+    /// Parses a line of `ip_vs_conn_sync`. Skips connections that are opening.
     fn parse(line: &str) -> Option<Self> {
         let fields: Vec<&str> = line.split_ascii_whitespace().collect();
         let [
@@ -264,11 +306,21 @@ impl Entry {
             (_, "NONE") if is_template => (TEMPLATE, TEMPLATE_NONE),
             (_, "ASSURED") if is_template => (TEMPLATE, TEMPLATE_ASSURED),
             (Some(Protocol::Tcp), "ESTABLISHED") => (0, TCP_ESTABLISHED),
+            (Some(Protocol::Tcp), "FIN_WAIT") => (INACTIVE, TCP_FIN_WAIT),
+            (Some(Protocol::Tcp), "TIME_WAIT") => (INACTIVE, TCP_TIME_WAIT),
+            (Some(Protocol::Tcp), "CLOSE") => (INACTIVE, TCP_CLOSE),
+            (Some(Protocol::Tcp), "CLOSE_WAIT") => (INACTIVE, TCP_CLOSE_WAIT),
+            (Some(Protocol::Tcp), "LAST_ACK") => (INACTIVE, TCP_LAST_ACK),
             (Some(Protocol::Sctp), "ESTABLISHED") => (0, SCTP_ESTABLISHED),
             (Some(Protocol::Udp), "UDP") => (INACTIVE, UDP_NORMAL),
             _ => return None,
         };
-        let timeout = if flags == TEMPLATE { remaining } else { 0 };
+        let is_closing = protocol == Some(Protocol::Tcp) && flags == INACTIVE;
+        let timeout = if flags == TEMPLATE || is_closing {
+            remaining
+        } else {
+            0
+        };
 
         let service = parse_endpoint(service, service_port)?;
         Some(Self {
@@ -286,6 +338,10 @@ impl Entry {
 
     fn is_template(&self) -> bool {
         self.flags & TEMPLATE != 0
+    }
+
+    fn is_closing(&self) -> bool {
+        self.protocol == Some(Protocol::Tcp) && self.flags & INACTIVE != 0
     }
 
     /// Raises a template's timeout to the persistence timeout of `service`. The kernel reuses this
@@ -307,12 +363,42 @@ impl Entry {
         {
             self.extend_template(found.service);
         }
-        self.is_synchronised.then_some(self)
+        (self.is_synchronised && !self.is_closing()).then_some(self)
+    }
+
+    /// Prepares the entry for the other directors, unless it is closing.
+    fn for_other_directors(self, services: &Table) -> Option<Self> {
+        if self.is_closing() {
+            return None;
+        }
+
+        // A backup keeps its own entry if an inactive one names another server. The flow may have
+        // left a failed server.
+        let mut entry = self.complete(services)?;
+        entry.flags &= !INACTIVE;
+        Some(entry)
+    }
+
+    /// Prepares the entry for the other directors, if its connection has just closed.
+    fn as_recent_close(self, services: &Table, fin_timeout: Duration) -> Option<Self> {
+        // The other timeouts are fixed (`tcp_timeouts` in `ip_vs_proto_tcp.c`).
+        let full_timeout = match self.state {
+            TCP_FIN_WAIT => u32::try_from(fin_timeout.as_secs()).ok()?,
+            TCP_TIME_WAIT => 120,
+            TCP_CLOSE_WAIT => 60,
+            TCP_LAST_ACK => 30,
+            _ => 10,
+        };
+        if !self.is_closing() || full_timeout.saturating_sub(self.timeout) > RECENT_CLOSE_SECS {
+            return None;
+        }
+
+        Self { timeout: 0, ..self }.complete(services)
     }
 
     /// Adds the fields that the connection table does not show. Returns `None` if the entry is not
     /// one of `services`.
-    fn for_other_directors(mut self, services: &Table) -> Option<Self> {
+    fn complete(mut self, services: &Table) -> Option<Self> {
         let ServiceMatch {
             key,
             service,
@@ -328,9 +414,6 @@ impl Entry {
             Forwarding::Tunnel(_) => TUNNEL | NO_OUTPUT,
             Forwarding::Other(_) => return None,
         };
-        // A backup keeps its own entry if an inactive one names another server. The flow may have
-        // left a failed server.
-        self.flags &= !INACTIVE;
 
         // The table does not show the key of a persistence engine either.
         let persistence = service.settings.persistence.as_ref();
@@ -571,5 +654,27 @@ mod tests {
             (both.len(), &both[..8]),
             (80, &[0, 51, 0, 80, 2, 1, 0, 0][..])
         );
+    }
+
+    #[test]
+    fn only_a_recent_close_of_a_given_service_is_sent() {
+        let key = ServiceKey::Address(
+            Protocol::Tcp,
+            SocketAddr::from(([10, 5, 0, 100], 80)).into(),
+        );
+        let services = Table::from([(key, persistent_service("10.5.0.13:80", 60))]);
+        let is_sent = |service: &str, state: &str| {
+            let line = format!("TCP 0A060002 A99C {service} 0050 0A05000D 0050 {state}");
+            let entry = Entry::parse(&line).unwrap();
+            let close = entry.as_recent_close(&services, Duration::from_secs(30));
+            close.is_some()
+        };
+
+        assert!(is_sent("0A050064", "FIN_WAIT LOCAL 28"));
+        assert!(is_sent("0A050064", "CLOSE SYNC 9"));
+        assert!(!is_sent("0A050064", "FIN_WAIT LOCAL 20"));
+        assert!(!is_sent("0A050064", "TIME_WAIT LOCAL 100"));
+        assert!(!is_sent("0A050064", "ESTABLISHED LOCAL 899"));
+        assert!(!is_sent("0A050063", "FIN_WAIT LOCAL 28"));
     }
 }

@@ -15,5 +15,7 @@ mod tests;
 
 pub use client::{BATCH_SIZE, Ipvs};
 pub use codec::{ServerEntry, ServiceEntry};
-pub use connection_resync::{resync_connections, send_connections};
+pub use connection_resync::{
+    count_udp_flows, resync_connections, send_connections, send_recent_closes,
+};
 pub use sync_daemon::{SyncDaemon, SyncRole};
