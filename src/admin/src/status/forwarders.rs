@@ -5,11 +5,13 @@ use futures_util::future::join_all;
 use hamesh_balancer::health::ServerPhase;
 use hamesh_balancer::lvs::ServerReading;
 use hamesh_config::{Config, ServiceConfig};
+use hamesh_kernel::ipvs::count_udp_flows;
 use hamesh_mesh::transport::HandlerError;
-use hamesh_model::ipvs::{Connections, ServiceCounters};
+use hamesh_model::ipvs::{Connections, ServiceCounters, ServiceKey};
 use hamesh_node::cluster::rpc::{self, Call, GetCounters, GetServer, ServerReport};
 use hamesh_state::command::{NodeId, Role, anycast_group};
 use hamesh_state::state::State;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
@@ -116,15 +118,42 @@ pub async fn report_server(
     let decision = spawn_blocking(move || health.server_use(&service, server)).await?;
     let decision = decision.ok_or("it lacks the server")?;
 
-    let kernel = if collector.lvs.is_disabled() {
+    let mut kernel = if collector.lvs.is_disabled() {
         ServerReading::Present {
             has_weight: decision.phase == ServerPhase::InUse,
             connections: Connections::default(),
+            packets: 0,
+            idle_timeout: Duration::ZERO,
         }
     } else {
         let reading = timeout(REQUEST_TIMEOUT, collector.lvs.read_server(settings, server));
         reading.await.map_err(|_| "IPVS is not responding")??
     };
 
+    if let ServerReading::Present { connections, .. } = &mut kernel {
+        let flows = count_marked_flows(settings, server, *connections).await?;
+        connections.active += flows;
+        connections.inactive -= flows;
+    }
+
     Ok(ServerReport { decision, kernel })
+}
+
+/// Counts the UDP flows among the inactive `connections` of a firewall mark, which can have any
+/// protocol. That reads the whole connection table, so it waits until nothing else is active.
+async fn count_marked_flows(
+    service: &ServiceConfig,
+    server: SocketAddr,
+    connections: Connections,
+) -> Result<u32, HandlerError> {
+    let has_mark = service
+        .listen
+        .iter()
+        .any(|key| matches!(key, ServiceKey::Mark(..)));
+    if !has_mark || connections.active > 0 || connections.inactive == 0 {
+        return Ok(0);
+    }
+
+    let flows = spawn_blocking(move || count_udp_flows(server.ip())).await??;
+    Ok(flows.min(connections.inactive))
 }

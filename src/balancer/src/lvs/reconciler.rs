@@ -18,6 +18,7 @@ use hamesh_model::ipvs::{
     Change, Connections, DesiredServices, Endpoint, Scope, Service, ServiceGroup, ServiceKey,
     Table, TableStats, diff,
 };
+use hamesh_state::codec::Since;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeSet, VecDeque};
@@ -101,6 +102,12 @@ pub enum ServerReading {
         has_weight: bool,
         /// Its current connections.
         connections: Connections,
+        /// The packets that it has received from clients.
+        #[serde(with = "Since::<3>")]
+        packets: u64,
+        /// How long the kernel keeps an idle connection or flow, at most.
+        #[serde(with = "Since::<3>")]
+        idle_timeout: Duration,
     },
 }
 
@@ -301,7 +308,8 @@ impl Reconciler {
         let Some(master) = self.settings.master_daemon() else {
             return;
         };
-        let services = self.tables.services_of(&groups);
+        let mut services = self.tables.services_of(&groups);
+        services.retain(|key, _| self.programmed().contains_key(key));
         if services.is_empty() {
             return;
         }
@@ -521,7 +529,10 @@ impl Reconciler {
         for entry in &entries {
             connections += entry.connections;
         }
+        let timeouts = self.ipvs.timeouts()?;
         Ok(ServerReading::Present {
+            packets: entries.iter().map(|entry| entry.traffic.packets_in).sum(),
+            idle_timeout: timeouts.tcp.max(timeouts.udp),
             has_weight: entries.iter().any(|entry| entry.server.weight > 0),
             connections,
         })

@@ -7,6 +7,7 @@ use crate::cli::output::{PLAIN, paint, print};
 use hamesh_admin::api::routes::{DirectorProgress, ServerProgress};
 use hamesh_balancer::health::ServerPhase;
 use hamesh_model::ipvs::Connections;
+use humantime::format_duration;
 use std::io::{IsTerminal, stderr};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -17,13 +18,19 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const HANDSHAKE_TIME: Duration = Duration::from_millis(400);
 /// How long the VIP must have no holder before a drain ends. A failover keeps the connections.
 const FAILOVER_TIME: Duration = Duration::from_secs(15);
+/// The shortest default of `--wait`.
+const DEFAULT_TIMEOUT: Duration = Duration::from_mins(10);
+/// The kernel's timers of this length can be a minute late.
+const EXPIRY_MARGIN: Duration = Duration::from_mins(2);
+/// The remaining connections count as idle after this long without a packet.
+const IDLE_TIME: Duration = Duration::from_secs(5);
 
 #[derive(clap::Args)]
 pub struct WaitOption {
-    /// Wait for the effect on all directors, and fail after TIMEOUT (by default 10m).
+    /// Wait for the effect on all directors, and fail after TIMEOUT. By default, a drain outlasts the
+    /// timeout of an idle connection, and `enable` waits for 10m.
     #[arg(long, value_name = "TIMEOUT", num_args = 0..=1, require_equals = true)]
-    #[arg(default_missing_value = "10m")]
-    wait: Option<humantime::Duration>,
+    wait: Option<Option<humantime::Duration>>,
 }
 
 /// The state of the server that ends the wait.
@@ -40,6 +47,8 @@ impl WaitOption {
             return Ok(());
         };
 
+        let timeout = timeout.map(Duration::from);
+
         let client = server.daemon.client()?;
         let address = server.server.to_string();
         let path = format!(
@@ -51,6 +60,7 @@ impl WaitOption {
         let start = Instant::now();
         let mut wait = Wait::new(goal);
         let mut line = ProgressLine::default();
+        let mut has_noted_idle = false;
         loop {
             let step = match client.get(&path) {
                 Ok(progress) => wait.update(start.elapsed(), &progress),
@@ -68,10 +78,18 @@ impl WaitOption {
                     return Ok(());
                 }
                 Step::Failed(cause) => format!("cannot wait for {address}: {cause}"),
-                Step::Pending(obstacle) if start.elapsed() >= *timeout => {
-                    format!("timed out after {timeout}: {obstacle}")
+                Step::Pending(obstacle) if wait.has_timed_out(start.elapsed(), timeout) => {
+                    let waited = Duration::from_secs(start.elapsed().as_secs());
+                    let waited = timeout.unwrap_or(waited);
+                    format!("timed out after {}: {obstacle}", format_duration(waited))
                 }
                 Step::Pending(obstacle) => {
+                    // A log of a script has no progress line.
+                    if wait.is_idle(start.elapsed()) && !has_noted_idle && !stderr().is_terminal() {
+                        has_noted_idle = true;
+                        eprintln!("waiting: {}", paint(PLAIN, &obstacle));
+                    }
+
                     line.show(&format!(
                         "waiting ({} s): {obstacle}",
                         start.elapsed().as_secs()
@@ -112,6 +130,10 @@ struct Wait {
     remaining: Option<String>,
     /// Since when the same directors have had no connections.
     clear: Option<(Duration, Vec<String>)>,
+    /// The server's packets at the latest poll, and since when it has had that number.
+    packets: (u64, Duration),
+    /// See [`DirectorProgress::idle_timeout_secs`]. Zero while it is unknown.
+    idle_timeout: Duration,
 }
 
 impl Wait {
@@ -120,6 +142,43 @@ impl Wait {
             goal,
             remaining: None,
             clear: None,
+            packets: (0, Duration::ZERO),
+            idle_timeout: Duration::ZERO,
+        }
+    }
+
+    /// Whether the drained server has connections, but none of them has had a packet lately.
+    fn is_idle(&self, now: Duration) -> bool {
+        let (_, since) = self.packets;
+        self.remaining.is_some() && !self.idle_timeout.is_zero() && now - since >= IDLE_TIME
+    }
+
+    /// Whether the wait fails at `now`. Without a `timeout`, idle connections get time to expire,
+    /// also if their clients have vanished during the drain.
+    fn has_timed_out(&self, now: Duration, timeout: Option<Duration>) -> bool {
+        if let Some(timeout) = timeout {
+            return now >= timeout;
+        }
+
+        let limit = DEFAULT_TIMEOUT.max(self.idle_timeout + EXPIRY_MARGIN);
+        let (_, last_packet) = self.packets;
+        let start = if self.is_idle(now) {
+            last_packet
+        } else {
+            Duration::ZERO
+        };
+        now >= start + limit
+    }
+
+    fn record_traffic(&mut self, now: Duration, directors: &[DirectorProgress]) {
+        let packets = directors.iter().map(|director| director.packets).sum();
+        if packets != self.packets.0 {
+            self.packets = (packets, now);
+        }
+
+        for director in directors {
+            let timeout = Duration::from_secs(director.idle_timeout_secs);
+            self.idle_timeout = self.idle_timeout.max(timeout);
         }
     }
 
@@ -155,8 +214,15 @@ impl Wait {
         if directors.iter().any(|director| director.phase.is_some()) {
             self.remaining = join(directors.iter().filter_map(describe_connections));
         }
+        self.record_traffic(now, directors);
+
         let obstacles = directors.iter().filter_map(find_drain_obstacle);
-        if let Some(obstacles) = join(obstacles) {
+        if let Some(mut obstacles) = join(obstacles) {
+            if self.is_idle(now) {
+                let timeout = format_duration(self.idle_timeout);
+                obstacles +=
+                    &format!(". All are idle, and expire {timeout} after their last packet");
+            }
             return Step::Pending(obstacles);
         }
 
@@ -284,6 +350,8 @@ mod tests {
                 inactive: 7,
                 persistent,
             }),
+            packets: 0,
+            idle_timeout_secs: 0,
         }
     }
 
@@ -366,5 +434,31 @@ mod tests {
             let step = wait.poll(1, &[director("lb1", phase, 0, 0)]);
             assert!(matches!(step, Step::Done(_)));
         }
+    }
+
+    #[test]
+    fn default_time_outlasts_a_client_that_vanishes_during_the_drain() {
+        let minutes = Duration::from_mins;
+        let with_packets = |packets| {
+            [DirectorProgress {
+                packets,
+                idle_timeout_secs: 900,
+                ..draining("lb1", 1, 0)
+            }]
+        };
+
+        let mut wait = Wait::new(Goal::Drained);
+        let step = wait.poll(300, &with_packets(7));
+        assert!(matches!(step, Step::Pending(text) if !text.contains("idle")));
+        let step = wait.poll(310, &with_packets(7));
+        assert!(matches!(step, Step::Pending(text) if text.contains("idle, and expire 15m after")));
+
+        assert!(!wait.has_timed_out(minutes(21), None));
+        assert!(wait.has_timed_out(minutes(22), None));
+        assert!(wait.has_timed_out(minutes(6), Some(minutes(6))));
+
+        // A client that keeps sending ends the wait.
+        wait.poll(17 * 60, &with_packets(8));
+        assert!(wait.has_timed_out(minutes(17), None));
     }
 }

@@ -7,6 +7,7 @@ use axum::Json;
 use axum::extract::{Path, Query, State};
 use hamesh_balancer::health::ServerPhase;
 use hamesh_balancer::lvs::ServerReading;
+use hamesh_config::ServiceConfig;
 use hamesh_model::ipvs::{Connections, Protocol};
 use hamesh_node::cluster::rpc::{GetServer, ServerReport};
 use serde::{Deserialize, Serialize};
@@ -39,44 +40,60 @@ pub struct DirectorProgress {
     pub has_weight: bool,
     /// Null unless the server is in the IPVS table. UDP flows count as active.
     pub connections: Option<Connections>,
+    /// The packets that the server has received from clients. The kernel may count them late.
+    #[serde(default)]
+    pub packets: u64,
+    /// The longest time for which a client that has vanished stays counted, in seconds.
+    #[serde(default)]
+    pub idle_timeout_secs: u64,
 }
 
 impl DirectorProgress {
-    fn new(node: String, protocol: Protocol, report: Result<ServerReport, String>) -> Self {
+    fn new(node: String, service: &ServiceConfig, report: Result<ServerReport, String>) -> Self {
         let unknown = |error: String| Self {
             node: node.clone(),
             phase: None,
             error: Some(error),
             has_weight: false,
             connections: None,
+            packets: 0,
+            idle_timeout_secs: 0,
         };
 
         let ServerReport { decision, kernel } = match report {
             Ok(report) => report,
             Err(error) => return unknown(error),
         };
-        let (has_weight, mut connections) = match kernel {
-            ServerReading::NotReady => return unknown("it is taking the service over".to_owned()),
-            ServerReading::Absent => (false, None),
-            ServerReading::Present {
-                has_weight,
-                connections,
-            } => (has_weight, Some(connections)),
-        };
-
-        // IPVS counts every UDP flow as inactive, and keeps sending it to a drained server.
-        if protocol == Protocol::Udp
-            && let Some(connections) = &mut connections
-        {
-            connections.active += std::mem::take(&mut connections.inactive);
-        }
-
-        Self {
-            node,
+        let absent = Self {
             phase: Some(decision.phase),
             error: decision.reason,
-            has_weight,
-            connections,
+            ..unknown(String::new())
+        };
+
+        match kernel {
+            ServerReading::NotReady => unknown("it is taking the service over".to_owned()),
+            ServerReading::Absent => absent,
+            ServerReading::Present {
+                has_weight,
+                mut connections,
+                packets,
+                idle_timeout,
+            } => {
+                // IPVS counts every UDP flow as inactive, and keeps sending it to a drained server.
+                if service.protocol == Protocol::Udp {
+                    connections.active += std::mem::take(&mut connections.inactive);
+                }
+
+                // A persistent client outlasts its last connection.
+                let idle_timeout = idle_timeout + service.persistence.unwrap_or_default();
+                Self {
+                    has_weight,
+                    connections: Some(connections),
+                    packets,
+                    idle_timeout_secs: idle_timeout.as_secs(),
+                    ..absent
+                }
+            }
         }
     }
 }
@@ -116,9 +133,10 @@ pub(super) async fn get_server(
     };
     let reports = forwarders::read_server(&api.collector, &nodes, &request).await;
 
-    let directors = nodes.iter().zip(reports).map(|(node, report)| {
-        DirectorProgress::new(state.node_name(*node), service.protocol, report)
-    });
+    let directors = nodes
+        .iter()
+        .zip(reports)
+        .map(|(node, report)| DirectorProgress::new(state.node_name(*node), service, report));
     let overrides = state.overrides_of(&name, address);
     Ok(Json(ServerProgress {
         drained: overrides.is_drained || overrides.is_disabled,
