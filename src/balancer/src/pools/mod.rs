@@ -13,6 +13,7 @@ mod approval;
 pub mod dns;
 mod drains;
 mod effective;
+mod resolver;
 
 pub use answers::{AnswerHistory, CheckedAnswer, ServerFilter};
 pub use approval::ApprovalKey;
