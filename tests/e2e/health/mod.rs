@@ -8,6 +8,7 @@ mod checks;
 mod metrics;
 mod policy;
 pub mod pools;
+mod resolver;
 mod servers;
 mod verdicts;
 
@@ -101,6 +102,7 @@ pub fn cases() -> Vec<TestCase> {
     cases.extend(checks::cases());
     cases.extend(policy::cases());
     cases.extend(pools::cases());
+    cases.extend(resolver::cases());
     cases.extend(verdicts::cases());
     cases
 }

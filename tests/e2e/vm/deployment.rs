@@ -2,16 +2,20 @@
 
 use super::daemon::{Daemon, group_toml, lease_toml, service_toml};
 use super::network::{
-    Connection, Network, PORT, SECOND_DIRECTOR, SERVERS, V4, VIP, service_addr, socket_addr,
+    Connection, Network, PORT, SECOND_DIRECTOR, SERVER_NAMES, SERVERS, V4, VIP, add_addresses,
+    mark_packets, service_addr, socket_addr,
 };
 use crate::harness::hamesh;
 use crate::testbed::{ensure_contains, ensure_fails};
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::host::Process;
 use hamesh_lab::wait::{TIMEOUT, holds_for, wait_for, wait_until};
+use hamesh_model::ipvs::SCHEDULERS;
 use std::fs;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
 
 const MANUAL: &str = include_str!("../../../deploy/docs/how-to/server-pools.md");
 /// The servers in the manual.
@@ -95,6 +99,57 @@ impl Deployment {
         })?;
         network.start_server(server)
     }
+
+    /// Runs the script to its end, and requires that all `clients` are served throughout.
+    fn finish_under_load(mut self, network: &mut Network, clients: &[SocketAddr]) -> Result<()> {
+        for server in 0..SERVERS.len() {
+            let file = self.restart_file(server);
+            serve_until(network, clients, || Ok(file.exists()))?;
+
+            network.stop_server(server);
+            ensure!(!serve_all(network, clients)?.contains(&server));
+            network.start_server(server)?;
+            fs::remove_file(&file)?;
+        }
+
+        serve_until(network, clients, || {
+            let status = self.process.wait(Duration::ZERO)?;
+            ensure!(status.is_none_or(|it| it.success()), "{status:?}");
+            Ok(status.is_some())
+        })
+    }
+}
+
+/// Gives the client enough addresses for a hash to select each server.
+fn add_clients(network: &Network) -> Result<Vec<SocketAddr>> {
+    let addresses: Vec<_> = (10..22).map(|host| format!("10.6.0.{host}")).collect();
+    let addresses: Vec<_> = addresses.iter().map(String::as_str).collect();
+    add_addresses(&network.client, "eth0", &addresses)?;
+    Ok(addresses.iter().map(|ip| socket_addr(ip, 0)).collect())
+}
+
+/// Makes one short connection from each of `clients`, and returns the servers that have replied.
+fn serve_all(network: &Network, clients: &[SocketAddr]) -> Result<Vec<usize>> {
+    let connect = |client: &SocketAddr| network.connect_from(*client, service_addr(V4));
+    clients
+        .iter()
+        .map(|client| connect(client)?.server_index())
+        .collect()
+}
+
+/// Unlike [`wait_for`], fails with the first connection that fails.
+fn serve_until(
+    network: &Network,
+    clients: &[SocketAddr],
+    mut is_done: impl FnMut() -> Result<bool>,
+) -> Result<()> {
+    let start = Instant::now();
+    while !is_done()? {
+        ensure!(start.elapsed() < TIMEOUT, "the script does not proceed");
+        serve_all(network, clients)?;
+        sleep(Duration::from_millis(50));
+    }
+    Ok(())
 }
 
 pub fn rolling_deployment_loses_no_request(dir: &Path) -> Result<()> {
@@ -153,4 +208,107 @@ pub fn unfinished_drain_reports_its_clients(dir: &Path) -> Result<()> {
 
     let enabled = daemon.command(&["service", "enable", "web", &server, "--wait"])?;
     ensure_contains(&enabled, &["receives connections again"])
+}
+
+pub fn no_scheduler_refuses_a_client(dir: &Path) -> Result<()> {
+    let [first, second] = SERVERS.map(|server| server[V4]);
+    let config = |name: &str| cluster_toml("").replace("\"rr\"", &format!("{name:?}"));
+    let mut network = Network::for_direct_routing(dir)?;
+    let clients = add_clients(&network)?;
+    let daemon = Daemon::bootstrap(&network.director, "", &config("rr"))?;
+    daemon.wait_gate_open()?;
+    daemon.command(&["service", "weight", "web", &server_address(1), "2"])?;
+
+    // Debian's kernel lacks `twos`.
+    let is_skipped = |name: &&str| ["dh", "twos"].contains(name);
+    for scheduler in SCHEDULERS.into_iter().filter(|name| !is_skipped(name)) {
+        daemon.reload(&config(scheduler))?;
+        wait_scheduler(&daemon, scheduler)?;
+        wait_for("the weights", || {
+            daemon.check_weights(&[(first, 1), (second, 2)])
+        })?;
+
+        let deployment = Deployment::start(&daemon)?;
+        deployment
+            .finish_under_load(&mut network, &clients)
+            .with_context(|| format!("with {scheduler}"))?;
+    }
+
+    daemon.reload(&config("dh"))?;
+    wait_scheduler(&daemon, "dh")?;
+    let command = |verb| daemon.command(&["service", verb, "web", &server_address(0)]);
+    for verb in ["drain", "remove"] {
+        ensure_fails(command(verb), &["dh", "--force"])?;
+    }
+
+    command("disable")?;
+    wait_for("one server", || daemon.check_weights(&[(second, 2)]))?;
+    serve_all(&network, &clients).map(drop)
+}
+
+fn wait_scheduler(daemon: &Daemon, scheduler: &str) -> Result<()> {
+    wait_for("the scheduler", || {
+        let table = daemon.host.bash("cat /proc/net/ip_vs")?;
+        ensure_contains(&table, &[&format!(":0050 {scheduler} ")])
+    })
+}
+
+pub fn script_leaves_a_disabled_server_disabled(dir: &Path) -> Result<()> {
+    let network = Network::for_direct_routing(dir)?;
+    let daemon = Daemon::bootstrap(&network.director, "", &cluster_toml(""))?;
+    daemon.wait_gate_open()?;
+
+    let server = server_address(0);
+    daemon.command(&["service", "disable", "web", &server])?;
+    daemon.command(&["service", "drain", "web", &server, "--wait"])?;
+    let output = daemon.command(&["service", "enable", "web", &server, "--wait"])?;
+
+    ensure_contains(&output, &["stays disabled"])?;
+    daemon.check_weights(&[(SERVERS[1][V4], 1)])
+}
+
+/// The kernel has not yet sent the last closes when the VIP moves.
+pub fn drain_ends_after_moves_under_load(dir: &Path) -> Result<()> {
+    let network = Network::for_direct_routing(dir)?;
+    let lb1 = Daemon::bootstrap(&network.director, "", &cluster_toml(""))?;
+    let lb2_host = network.add_host("lb2", SECOND_DIRECTOR)?;
+    let mut lb2 = Daemon::configure(&lb2_host, SECOND_DIRECTOR[V4], "")?;
+    lb1.wait_gate_open()?;
+    lb1.join(&mut lb2, "director")?;
+
+    for (target, standby) in [("lb2", &lb2), ("lb1", &lb1), ("lb2", &lb2)] {
+        let mut connections = wait_for("both servers", || {
+            network.connect_to_each_server(service_addr(V4))
+        })?;
+        for connection in &mut connections {
+            connection.wait_synchronized(&standby.host)?;
+        }
+
+        drop(connections);
+        wait_for("the move", || {
+            lb1.command(&["vip", "move", "web", "--to", target])
+        })?;
+    }
+
+    for server in [0, 1].map(server_address) {
+        lb1.command(&["service", "drain", "web", &server, "--wait=20s"])?;
+        lb1.command(&["service", "enable", "web", &server, "--wait"])?;
+    }
+    Ok(())
+}
+
+pub fn drain_counts_the_udp_flows_of_a_mark(dir: &Path) -> Result<()> {
+    let network = Network::for_direct_routing(dir)?;
+    mark_packets(&network.director, &format!("ip daddr {}", VIP[V4]), 7)?;
+    let listen = format!("listen = \"{}\"", service_addr(V4));
+    let config = cluster_toml("").replace(&listen, "mark = 7");
+    let daemon = Daemon::bootstrap(&network.director, "", &config)?;
+    daemon.wait_gate_open()?;
+    wait_for("a connection", || network.probe(service_addr(V4)))?;
+
+    let replies = network.send_datagrams(V4, 4000, 1)?;
+    let index = usize::from(replies[0].0 == SERVER_NAMES[1]);
+    let server = server_address(index);
+    let drain = daemon.command(&["service", "drain", "web", &server, "--wait=9s"]);
+    ensure_fails(drain, &["timed out", "active connections: 1", "idle"])
 }

@@ -162,6 +162,22 @@ const FULL_BOOTS: &[Boot] = &[
         ],
     },
     Boot {
+        name: "vm::deployment_keeps_states_and_counts_clients",
+        vm: GUEST,
+        programs: &["ip", "nft"],
+        checks: checks![
+            deployment::script_leaves_a_disabled_server_disabled,
+            deployment::drain_ends_after_moves_under_load,
+            deployment::drain_counts_the_udp_flows_of_a_mark,
+        ],
+    },
+    Boot {
+        name: "vm::deployment_is_safe_with_every_scheduler",
+        vm: GUEST,
+        programs: &["ip"],
+        checks: checks![deployment::no_scheduler_refuses_a_client],
+    },
+    Boot {
         name: "vm::gate_and_watchdog_fence_a_frozen_node",
         vm: GUEST,
         programs: &["ip", "nft"],
