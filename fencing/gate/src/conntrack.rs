@@ -36,6 +36,9 @@ pub fn delete_nat_mappings(vips: &BTreeSet<IpAddr>) -> io::Result<()> {
                 NetlinkPayload::Error(error) if !is_errno(&error.to_io(), Errno::INVAL) => {
                     return Err(error.to_io());
                 }
+                NetlinkPayload::Done(done) if done.code < 0 => {
+                    return Err(io::Error::from_raw_os_error(-done.code));
+                }
                 NetlinkPayload::Error(_) | NetlinkPayload::Done(_) => return Ok(()),
                 NetlinkPayload::Noop | NetlinkPayload::Overrun(_) | _ => {}
             }

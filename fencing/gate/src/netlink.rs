@@ -503,7 +503,7 @@ pub(super) fn deserialize(message: &[u8]) -> io::Result<NetlinkMessage<Netfilter
     NetlinkMessage::deserialize(message).map_err(io::Error::other)
 }
 
-/// Parses an nf_tables reply. Returns `None` for an acknowledgement or the end of a dump.
+/// Parses an nf_tables reply. Returns `None` for an acknowledgement or the end of a complete dump.
 pub(super) fn parse_message(bytes: &[u8]) -> io::Result<Option<NfTablesMessage>> {
     match deserialize(bytes)?.payload {
         NetlinkPayload::InnerMessage(NetfilterMessage {
@@ -518,6 +518,9 @@ pub(super) fn parse_message(bytes: &[u8]) -> io::Result<Option<NfTablesMessage>>
             None => Ok(None),
         },
         NetlinkPayload::Overrun(_) => Err(io::Error::other("the netlink receive queue overflowed")),
+        NetlinkPayload::Done(done) if done.code < 0 => {
+            Err(io::Error::from_raw_os_error(-done.code))
+        }
         NetlinkPayload::Done(_) | NetlinkPayload::Noop | _ => Ok(None),
     }
 }

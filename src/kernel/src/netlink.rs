@@ -160,7 +160,8 @@ impl Netlink {
                     continue;
                 }
                 NetlinkPayload::Error(error) => error.code,
-                NetlinkPayload::Done(_) => 0,
+                // A dump that has failed ends with the error code.
+                NetlinkPayload::Done(done) => done.code.unwrap_or(0).min(0),
                 NetlinkPayload::Overrun(_) => -libc::ENOBUFS,
                 NetlinkPayload::InnerMessage(_) | NetlinkPayload::Noop | _ => continue,
             };

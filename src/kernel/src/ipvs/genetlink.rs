@@ -209,6 +209,9 @@ impl GenlSocket {
                 NetlinkPayload::Overrun(_) => {
                     return Err(io::Error::other("netlink receive buffer overrun"));
                 }
+                NetlinkPayload::Done(done) if let Some(code @ ..0) = done.code => {
+                    return Err(io::Error::from_raw_os_error(-code));
+                }
                 NetlinkPayload::Done(_) | NetlinkPayload::Noop | _ => {}
             }
         }
