@@ -54,6 +54,13 @@ fn add_node(page: &mut Page, status: &Status) {
     )
     .add([&status.version], 1);
 
+    page.gauge(
+        "hamesh_cluster_info",
+        ["cluster_name", "cluster_id"],
+        "Always 1; the labels identify this node's cluster.",
+    )
+    .add([&status.cluster.name, &status.cluster.id], 1);
+
     let mut info = page.gauge(
         "hamesh_node_info",
         ["node", "role", "rack"],
