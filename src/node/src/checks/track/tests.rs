@@ -275,22 +275,21 @@ fn rise_and_fall_apply_after_first_result() {
 }
 
 #[test]
-fn init_fail_script_starts_down() {
-    let mut tracker = Tracker::new(
-        start(),
-        &instance(100, vec![script_track(0)]),
-        &script(2, 1, true),
-    );
-    assert_eq!(
-        reported(&tracker.handle(start(), Event::Tick)),
-        Some(TrackEffect::Fault)
-    );
+fn init_fail_lowers_the_priority_but_reports_no_fault() {
+    for (weight, first) in [(0, None), (-10, Some(TrackEffect::Priority(90)))] {
+        let mut tracker = Tracker::new(
+            start(),
+            &instance(100, vec![script_track(weight)]),
+            &script(2, 1, true),
+        );
+        assert_eq!(reported(&tracker.handle(start(), Event::Tick)), first);
 
-    // As in keepalived, `rise` does not apply to the first result.
-    assert_eq!(
-        reported(&tracker.handle(start(), script_result(true))),
-        Some(TrackEffect::Priority(100))
-    );
+        // As in keepalived, `rise` does not apply to the first result.
+        assert_eq!(
+            reported(&tracker.handle(start(), script_result(true))),
+            Some(TrackEffect::Priority(100))
+        );
+    }
 }
 
 #[test]
@@ -769,26 +768,4 @@ async fn http_and_tcp_checks_follow_their_server() {
     wait_for(TrackEffect::Priority(100)).await;
     server.abort();
     wait_for(TrackEffect::Fault).await;
-}
-
-#[test]
-fn init_fail_does_not_report_fault_before_other_results() {
-    let both = vec![
-        script_track(0),
-        tracked(TrackTarget::Interface("eth1".to_owned()), 0, false),
-    ];
-    let mut tracker = Tracker::new(start(), &instance(100, both), &script(1, 1, true));
-    assert_eq!(
-        reported(&tracker.handle(start(), Event::Tick)),
-        None,
-        "the failure is only assumed"
-    );
-    assert_eq!(
-        reported(&tracker.handle(start(), script_result(true))),
-        None
-    );
-    assert_eq!(
-        reported(&tracker.handle(start(), link_state("eth1", true))),
-        Some(TrackEffect::Priority(100))
-    );
 }

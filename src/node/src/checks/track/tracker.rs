@@ -149,7 +149,7 @@ impl TrackingInstance {
     /// Computes the combined effect of the tracked objects on this instance.
     ///
     /// An observed FAULT takes precedence. Otherwise this returns `None` while a required first
-    /// result is missing, even if `init_fail` assumes a FAULT.
+    /// result is missing. As in keepalived, `init_fail` lowers a priority, but reports no FAULT.
     #[expect(
         clippy::mutable_key_type,
         reason = "the cache inside a regular expression does not affect the order"
@@ -158,7 +158,6 @@ impl TrackingInstance {
         let mut total_delta = 0;
         let mut incomplete = false;
         let mut provisional = false;
-        let mut assumed_fault = false;
 
         for track in &self.tracks {
             let state = &targets[&track.target];
@@ -175,9 +174,9 @@ impl TrackingInstance {
                     provisional = true;
                 }
                 (TrackState::Unknown, _) => incomplete = true,
+                _ if state.assumed && track.weight == 0 => incomplete = true,
                 (value, _) => match priority_delta(track, value) {
                     Some(delta) => total_delta += delta,
-                    None if state.assumed => assumed_fault = true,
                     None => return Some(TrackEffect::Fault),
                 },
             }
@@ -185,9 +184,6 @@ impl TrackingInstance {
 
         if incomplete {
             return None;
-        }
-        if assumed_fault {
-            return Some(TrackEffect::Fault);
         }
 
         let priority = effective_priority(self.base_priority, total_delta);
