@@ -101,13 +101,9 @@ fn route_scope(route: &Route) -> RouteScope {
         return RouteScope::from(scope);
     }
 
-    let is_direct = route.action == RouteAction::Forward
-        && route.via.is_none()
-        && route.hops.is_empty()
-        && Family::of(route.to.addr()) == Family::V4;
     if route.action == RouteAction::Local {
         RouteScope::Host
-    } else if is_direct {
+    } else if route.is_direct() {
         RouteScope::Link
     } else {
         RouteScope::Universe
@@ -226,6 +222,7 @@ pub(super) fn route_matches(route: &Route, message: &RouteMessage) -> bool {
         && message.header.tos == route.tos
         && same_metric
         && same_gateway
+        && (!route.is_direct() || message.header.scope == route_scope(route))
 }
 
 /// The destination of a route, as `ip route` prints it.

@@ -194,6 +194,14 @@ pub const METRICS: [PathMetric; 15] = [
 pub const PREFERENCES: [(&str, u8); 3] = [("low", 3), ("medium", 0), ("high", 1)];
 
 impl Route {
+    /// Whether this is an IPv4 route that forwards without a gateway.
+    pub fn is_direct(&self) -> bool {
+        self.action == RouteAction::Forward
+            && self.via.is_none()
+            && self.hops.is_empty()
+            && self.to.addr().is_ipv4()
+    }
+
     /// Creates a unicast route in the main table, without a next hop.
     #[must_use]
     pub fn new(to: IpNet) -> Self {

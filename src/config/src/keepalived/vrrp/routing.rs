@@ -13,6 +13,9 @@ use crate::syntax::{
 use hamesh_model::address::Vip;
 use hamesh_model::route::{Route, Routing, Rule};
 
+/// The kernel's `RT_SCOPE_UNIVERSE`.
+const GLOBAL_SCOPE: u8 = 0;
+
 /// The priority of the first rule of each family that has none. Later rules count down from it.
 const FIRST_DEFAULT_PRIORITY: u32 = 16_384;
 /// The interface of a static address that has neither `dev` nor a global `default_interface`.
@@ -80,7 +83,12 @@ fn supported_route(mut words: Vec<Word>, cx: &ParseContext) -> Option<Route> {
         words.drain(index..words.len().min(index + length));
     }
 
-    parse_route(&words, cx)
+    // `ip route` would give such a route the scope `link`.
+    let mut route = parse_route(&words, cx)?;
+    if route.is_direct() {
+        route.scope.get_or_insert(GLOBAL_SCOPE);
+    }
+    Some(route)
 }
 
 /// Parses `virtual_routes` or `virtual_rules`.
