@@ -17,7 +17,7 @@ const REQUIRED_VALUE: &str = "AbcfiprSsu";
 /// Short options that take only the rest of the word as their value.
 const OPTIONAL_VALUE: &str = "gMt";
 /// The long options that matter to hamesh, with their short names.
-const LONG_OPTIONS: [(&str, char); 8] = [
+const LONG_OPTIONS: [(&str, char); 13] = [
     ("use-file", 'f'),
     ("config-id", 'i'),
     ("namespace", 's'),
@@ -26,6 +26,12 @@ const LONG_OPTIONS: [(&str, char); 8] = [
     ("dont-release-vrrp", 'V'),
     ("log-facility", 'S'),
     ("umask", 'u'),
+    ("config-test", 't'),
+    ("genhash", 'T'),
+    ("help", 'h'),
+    ("version", 'v'),
+    // This one has no short name, and also just prints a value.
+    ("signum", 'v'),
 ];
 
 /// A running or stopped keepalived.
@@ -49,6 +55,8 @@ pub struct Keepalived {
     pub log_facility: Option<String>,
     /// `--umask`.
     pub umask: Option<String>,
+    /// The process only prints something or tests a file, and starts no daemon.
+    pub is_query: bool,
 }
 
 impl Keepalived {
@@ -87,6 +95,7 @@ impl Keepalived {
                     'P' => keepalived.vrrp_only = true,
                     'C' => keepalived.checkers_only = true,
                     'V' => keepalived.keeps_vips = true,
+                    't' | 'T' | 'h' | 'v' => keepalived.is_query = true,
                     _ => {}
                 }
             }
@@ -201,5 +210,17 @@ mod tests {
     fn last_assignment_in_the_defaults_file_counts() {
         let text = "DAEMON_ARGS=\"-D\"\nDAEMON_ARGS=\"-f /a.conf\"\n#DAEMON_ARGS=\"-i b\"\n";
         assert_eq!(assigned_words(text, "DAEMON_ARGS="), ["-f", "/a.conf"]);
+    }
+
+    #[test]
+    fn query_is_told_from_a_daemon() {
+        let is_query = |line: &str| Keepalived::parse(line.split(' ').map(str::to_owned)).is_query;
+
+        for line in ["--signum JSON", "--signum=DATA", "-t -f x", "-lv"] {
+            assert!(is_query(line), "{line}");
+        }
+        for line in ["--dont-fork -D", "-f -t", "-i vt", "-fthat"] {
+            assert!(!is_query(line), "{line}");
+        }
     }
 }

@@ -94,6 +94,9 @@ fn read_keepalived_process(pid: u32) -> Option<Process> {
     if Path::new(arguments.first()?).file_name()? != PROGRAM || is_stand_in {
         return None;
     }
+    if Keepalived::parse(arguments.iter().skip(1).cloned()).is_query {
+        return None;
+    }
 
     let status = fs::read_to_string(directory.join("status")).ok()?;
     let field = |name| {
