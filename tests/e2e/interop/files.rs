@@ -171,7 +171,7 @@ pub fn cases() -> Vec<TestCase> {
 }
 
 /// Runs a cluster of only lb1, with `conf` as its keepalived.conf.
-fn start_alone(topology: &Topology, conf: &str) -> Result<Cluster> {
+pub fn start_alone(topology: &Topology, conf: &str) -> Result<Cluster> {
     let mut cluster = Cluster::configure(topology, hamesh(), "")?.without_ipvs();
     let node_file = fs::read_to_string(cluster.config_file(LB1))?
         .replace("cluster = ", "keepalived_config = ")

@@ -16,6 +16,7 @@ mod inside_lan;
 mod lists;
 mod namespace;
 mod options;
+mod start;
 mod sync;
 mod vmac_addr;
 
@@ -29,6 +30,7 @@ pub fn cases() -> Vec<TestCase> {
         incompatible::cases(),
         files::cases(),
         lists::cases(),
+        start::cases(),
         sync::cases(),
         vmac_addr::cases(),
         hostile::cases(),
