@@ -48,6 +48,7 @@ fi
 %license /usr/share/licenses/hamesh
 %doc /usr/share/doc/hamesh
 %dir /etc/hamesh
+%config(noreplace) /etc/needrestart/conf.d/hamesh.conf
 /usr/bin/hamesh
 /usr/lib/systemd/system/*.service
 /usr/lib/sysusers.d/hamesh.conf

@@ -11,6 +11,11 @@ use anyhow::{Context, Result, ensure};
 use hamesh_lab::container::Container;
 use hamesh_lab::tcp_client::TcpClient;
 use hamesh_lab::wait::wait_for;
+use std::path::Path;
+
+/// Debian's package, which `tests/run` downloads.
+const NEEDRESTART: &str = concat!(env!("CARGO_TARGET_TMPDIR"), "/../tools/needrestart.deb");
+const NODE_FILE: &str = "/etc/hamesh/hamesh.toml";
 
 /// The usual shape of a public role: write the file, and restart the unit if that has changed it.
 const ROLE: &str = "
@@ -40,6 +45,12 @@ pub fn cases() -> Vec<TestCase> {
             .needs(&pair_programs)
             .needs(&["ansible-playbook"]),
         case("members_files_are_merged_under_traffic", files_are_merged).needs(&pair_programs),
+        case(
+            "upgrade_with_needrestart_moves_no_vip",
+            upgrade_moves_no_vip,
+        )
+        .needs(&pair_programs)
+        .needs(&[NEEDRESTART]),
     ]
 }
 
@@ -107,16 +118,14 @@ fn unit_controls_node(lab: &Fixture) -> Result<()> {
     let nodes = lb2.status()?.nodes;
     ensure!(nodes.iter().all(|node| node.voter), "{nodes:?}");
 
-    // As with keepalived, a broken file prevents a start, but does not end a running service.
+    // A rejected file neither prevents the return to service, nor ends it.
     let conf = lb1.read(KEEPALIVED_CONF)?;
     let broken = conf.replace("virtual_router_id 51", "");
     lb1.write(KEEPALIVED_CONF, &broken)?;
-    ensure_exit(lb1, "systemctl start keepalived", 1, &[])?;
-    lb1.write(KEEPALIVED_CONF, &conf)?;
     under_traffic(client, "start the unit", "lb1", || {
         lb1.bash("systemctl start keepalived")
     })?;
-    lb1.write(KEEPALIVED_CONF, &broken)?;
+    wait_output(lb1, "hamesh status", &["DEGRADED", "rejected"])?;
     ensure_exit(lb1, "systemctl reload keepalived", 1, &[])?;
     ensure_unit(lb1, "keepalived", "active enabled")?;
 
@@ -155,6 +164,60 @@ fn unit_controls_node(lab: &Fixture) -> Result<()> {
     ensure_exit(lb1, "systemctl start keepalived", 1, &["masked"])?;
     lb1.bash("systemctl restart hamesh; hamesh status --wait=50s --check")?;
     lab.wait_owner("lb1")
+}
+
+fn upgrade_moves_no_vip(lab: &Fixture) -> Result<()> {
+    let site = Site::migrate(lab, ["priority 150", "priority 100"])?;
+    let Site { lb1, client, .. } = &site;
+    lb1.copy(Path::new(NEEDRESTART), "/root/needrestart.deb")?;
+    lb1.bash(
+        "dpkg-deb --fsys-tarfile /root/needrestart.deb | tar -C / --keep-directory-symlink -x",
+    )?;
+
+    let observe = || {
+        let pids = lb1.bash("systemctl show -P MainPID keepalived hamesh; pgrep -x keepalived")?;
+        let log = lb1.bash("journalctl -u keepalived -o cat | grep -i 'entering\\|reload'")?;
+        anyhow::Ok((pids, log, lb1.status()?.vips[0].token))
+    };
+    let before = observe()?;
+    let needrestart = "DEBIAN_FRONTEND=noninteractive needrestart -l -r a";
+
+    // The override covers a process that does not follow.
+    under_traffic(client, "upgrade without the stand-in", "lb1", || {
+        let node_file = lb1.read(NODE_FILE)?;
+        lb1.bash("kill -STOP $(cat /run/keepalived.pid)")?;
+        lab.install_package(lb1)?;
+        lb1.write(NODE_FILE, "typo")?;
+        lb1.bash("kill -CONT $(cat /run/keepalived.pid)")?;
+        wait_output(
+            lb1,
+            "journalctl -u keepalived",
+            &["keeps the previous version"],
+        )?;
+
+        lb1.write(NODE_FILE, node_file)?;
+        ensure_contains(
+            &lb1.bash(&format!("{needrestart} 2>&1"))?,
+            &["deferred", "keepalived"],
+        )
+    })?;
+
+    under_traffic(client, "upgrade without the override", "lb1", || {
+        lab.install_package(lb1)?;
+        lb1.bash(&format!(
+            "rm /etc/needrestart/conf.d/hamesh.conf; {needrestart}"
+        ))
+    })?;
+    lb1.bash("! ls -l /proc/[0-9]*/exe 2>/dev/null | grep 'hamesh (deleted)'")?;
+
+    lb1.bash("kill -USR1 $(cat /run/keepalived.pid)")?;
+    wait_output(lb1, "cat /tmp/keepalived.data", &["VI_1"])?;
+    let after = observe()?;
+    ensure!(after == before, "{before:?} has become {after:?}");
+
+    under_traffic(client, "stop the unit", "lb2", || {
+        lb1.bash("killall keepalived").map(drop)
+    })
 }
 
 fn role_and_script_work(lab: &Fixture) -> Result<()> {

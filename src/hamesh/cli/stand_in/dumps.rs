@@ -1,5 +1,6 @@
 //! Answers the signals that request a dump.
 
+use super::binary::without_replacement;
 use super::dump_formats::{format_data, format_json, format_statistics};
 use super::signals::{DumpRequest, DumpRequests};
 use crate::cli::client::Client;
@@ -28,7 +29,7 @@ pub fn serve(requests: DumpRequests, socket: PathBuf, locate: fn() -> DumpFiles)
     };
 
     for request in requests {
-        if let Err(failure) = dumper.dump(request) {
+        if let Err(failure) = without_replacement(|| dumper.dump(request)) {
             failure.print();
         }
     }

@@ -17,18 +17,31 @@ const SYSLOG_SOCKET: &str = "/dev/log";
 /// The tag of keepalived's VRRP process.
 const TAG: &str = "Keepalived_vrrp";
 
-/// Logs the current states, and starts a thread that logs each later transition.
+/// Whether the log already has the states at the start of this process.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum CurrentStates {
+    New,
+    Logged,
+}
+
+/// Logs the current states if they are new, and starts a thread that logs each later transition.
 ///
 /// hamesh starts before this unit, so a node that is in service has already entered some states.
-pub fn start(admin: &AdminConfig, client: &Client) -> Result<()> {
+pub fn start(admin: &AdminConfig, client: &Client, current: CurrentStates) -> Result<()> {
     let facility = parse_facility(Keepalived::of_unit().log_facility.as_deref());
     let transitions = BufReader::new(transition_log::open_reader(admin)?);
-    let current = current_lines(client.get("/v1/routers").unwrap_or_default());
+    let mut lines = current_lines(client.get("/v1/routers").unwrap_or_default());
+
+    let mut states = LoggedStates::default();
+    if current == CurrentStates::Logged {
+        for line in lines.drain(..) {
+            states.record(&line);
+        }
+    }
 
     thread::spawn(move || {
         let later = transitions.lines().map_while(Result::ok);
-        let mut states = LoggedStates::default();
-        for line in current.into_iter().chain(later) {
+        for line in lines.into_iter().chain(later) {
             if states.record(&line) {
                 log(facility, &single_line(&line));
             }

@@ -6,6 +6,7 @@
 //!
 //! For the site's monitoring, the main process also writes keepalived's `dumps` and its `log`.
 
+mod binary;
 mod dump_formats;
 mod dumps;
 mod log;
@@ -18,17 +19,21 @@ use crate::setup::dump_files::DumpFiles;
 use crate::setup::files::{self, NODE_FILE};
 use crate::setup::stand_in::{PID_FILE, remove_runtime_files};
 use crate::setup::systemd::{self, HAMESH, KEEPALIVED};
+use binary::{InstalledBinary, without_replacement};
 use hamesh_admin::api::command::AdminCommand;
 use hamesh_admin::status::catalogue;
 use hamesh_config::AdminConfig;
 use hamesh_node::host::keepalived::{IGNORED_EDIT_ADVICE, find_ignored_edit};
 use hamesh_process::daemon::data_dir::DataDir;
 use hamesh_process::supervisor::report_ready;
+use std::ffi::CStr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{env, process, thread};
 
-/// How often the main process checks that hamesh still runs.
+/// The name by which scripts find the main process.
+const PROCESS_NAME: &CStr = c"keepalived";
+/// How often the main process checks that hamesh still runs, and with which binary.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The exit code of the main process once hamesh has stopped. Any other exit takes the node out of
 /// service.
@@ -38,6 +43,12 @@ const HAMESH_GONE: ErrorCode = ErrorCode::DaemonUnreachable;
 pub enum StandInCommand {
     /// The main process: loads the configuration, and puts the node into service.
     Run,
+    /// The main process after an upgrade. The previous version runs this, so its arguments must stay.
+    Continue {
+        /// Only tests that it could start.
+        #[arg(long)]
+        test: bool,
+    },
     /// Reloads the configuration.
     Reload,
     /// Takes the node out of service after the main process has ended.
@@ -54,6 +65,8 @@ impl StandInCommand {
         let node = Node::load()?;
         match self {
             Self::Run => run(&node),
+            Self::Continue { test: true } => Ok(()),
+            Self::Continue { test: false } => continue_running(&node),
             Self::Reload => reload(&node),
             Self::Stopped => on_stopped(&node),
             Self::Resume if node.is_in_service()? => Ok(KEEPALIVED.start_later()?),
@@ -106,34 +119,59 @@ impl Node {
     }
 }
 
-/// Represents the daemon until a signal ends this process, or until hamesh has stopped.
+/// Puts the node into service, and represents the daemon.
 fn run(node: &Node) -> Result<(), Failure> {
-    rustix::thread::set_name(c"keepalived")?;
+    rustix::thread::set_name(PROCESS_NAME)?;
+    let binary = InstalledBinary::locate()?;
     remove_runtime_files(&dump_files());
 
-    // Like any start, this accepts a file that causes FAULT.
-    upgrade::reload(&node.client, &AdminCommand::ForceReload)?;
-    if let Err(error) = log::start(&node.admin, &node.client) {
-        eprintln!("warning: transitions will not be logged here: {error:#}");
+    // Like any start, this accepts a file that causes FAULT. A role restarts the unit on every
+    // host, and a failed unit is out of service, so the start must succeed if it can.
+    if let Err(failure) = upgrade::reload(&node.client, &AdminCommand::ForceReload) {
+        if node.client.summary().is_err() {
+            return Err(failure);
+        }
+        failure.print();
+        eprintln!("warning: the node returns to service with its previous configuration");
     }
+    start_log(node, log::CurrentStates::New);
     node.enter_service()?;
 
-    // The start must succeed. A role restarts the unit on every host, and a failed unit is out of
-    // service.
     if let Err(failure) = ensure_no_ignored_edit() {
         failure.print();
     }
 
-    let dump_requests = signals::DumpRequests::open()?;
-    let socket = node.admin.socket.clone();
-    thread::spawn(move || dumps::serve(dump_requests, socket, dump_files));
-    thread::spawn(reload_on_signal);
-
+    handle_signals(node)?;
     files::write(PID_FILE.as_ref(), &format!("{}\n", process::id()))?;
     report_ready()?;
 
-    wait_until_hamesh_stops();
-    Err(Failure::new(HAMESH_GONE, "hamesh.service has stopped"))
+    Err(wait_until_hamesh_stops(binary))
+}
+
+/// Represents the daemon in place of the previous version.
+fn continue_running(node: &Node) -> Result<(), Failure> {
+    rustix::thread::set_name(PROCESS_NAME)?;
+    let binary = InstalledBinary::locate()?;
+
+    handle_signals(node)?;
+    start_log(node, log::CurrentStates::Logged);
+    Err(wait_until_hamesh_stops(binary))
+}
+
+fn start_log(node: &Node, current: log::CurrentStates) {
+    if let Err(error) = log::start(&node.admin, &node.client, current) {
+        eprintln!("warning: transitions will not be logged here: {error:#}");
+    }
+}
+
+/// Starts the threads that write the dumps and reload.
+fn handle_signals(node: &Node) -> Result<(), Failure> {
+    let dump_requests = signals::DumpRequests::open()?;
+    let socket = node.admin.socket.clone();
+
+    thread::spawn(move || dumps::serve(dump_requests, socket, dump_files));
+    thread::spawn(reload_on_signal);
+    Ok(())
 }
 
 fn reload(node: &Node) -> Result<(), Failure> {
@@ -155,7 +193,7 @@ fn ensure_no_ignored_edit() -> Result<(), Failure> {
 
 fn reload_on_signal() {
     while signals::wait_for_hangup().is_ok() {
-        if let Err(failure) = Node::load().and_then(|node| reload(&node)) {
+        if let Err(failure) = without_replacement(|| reload(&Node::load()?)) {
             failure.print();
         }
     }
@@ -167,17 +205,20 @@ fn dump_files() -> DumpFiles {
 }
 
 /// Returns once `hamesh.service` is inactive. A crash or a restart of it does not count.
-fn wait_until_hamesh_stops() {
+fn wait_until_hamesh_stops(mut binary: InstalledBinary) -> Failure {
     while !HAMESH.is_stopped() {
         thread::sleep(POLL_INTERVAL);
 
         if let Some(pid) = HAMESH.main_pid() {
             let process = Path::new("/proc").join(pid.to_string());
             while process.exists() {
+                binary.follow(pid);
                 thread::sleep(POLL_INTERVAL);
             }
         }
     }
+
+    Failure::new(HAMESH_GONE, "hamesh.service has stopped")
 }
 
 fn on_stopped(node: &Node) -> Result<(), Failure> {
