@@ -9,6 +9,7 @@ mod assessment;
 mod clients;
 mod finding;
 mod firewall;
+mod firewall_tool;
 mod host;
 mod kernel;
 mod network;

@@ -1,9 +1,10 @@
 //! Checks the network paths between all pairs of members, and compares their clocks.
 //!
-//! The daemon diagnoses the broken connections. This module adds the nftables commands, and tests
+//! The daemon diagnoses the broken connections. This module adds the firewall commands, and tests
 //! for the faults that break no connection yet.
 
 use super::finding::{Finding, Outcome, abbreviate, or_ok};
+use super::firewall_tool::FirewallTool;
 use crate::setup::runtime::block_on;
 use futures_util::future::join_all;
 use hamesh_admin::status::connection;
@@ -95,10 +96,12 @@ fn report_connection(status: &Status, problem: &Problem) -> Finding {
         return finding;
     };
 
+    let tool = FirewallTool::detect();
+    let ports = node.address.port()..=lease_address(node.address).port();
     let fix = finding
         .fix
-        .map(|fix| format!("{fix}. With nftables, on {hosts}"));
-    Finding { fix, ..finding }.with_command(accept_ports(node))
+        .map(|fix| format!("{fix}. With {tool}, on {hosts}"));
+    Finding { fix, ..finding }.with_command(tool.accept_udp(ports))
 }
 
 /// Tests the links on which the daemon's connections do not show a fault.
@@ -168,16 +171,6 @@ fn link_paths<'a>(local: &NodeStatus, node: &'a NodeStatus) -> Vec<LinkPath<'a>>
     });
 
     [first].into_iter().chain(others).collect()
-}
-
-/// Returns the nftables command that opens the mesh port and the lease port of `node`.
-fn accept_ports(node: &NodeStatus) -> String {
-    let ports = format!(
-        "{}-{}",
-        node.address.port(),
-        lease_address(node.address).port()
-    );
-    format!("nft insert rule inet filter input udp dport {ports} accept")
 }
 
 /// Compares each member's clock with that of the `local` node.
@@ -276,8 +269,10 @@ mod tests {
         );
 
         status.nodes[2].blocked_by = Some("lb3".to_owned());
-        let expected = Finding::failed("lb3: is unreachable", "Check it. With nftables, on lb3")
-            .with_command("nft insert rule inet filter input udp dport 7112-7113 accept");
+        let tool = FirewallTool::detect();
+        let fix = format!("Check it. With {tool}, on lb3");
+        let expected =
+            Finding::failed("lb3: is unreachable", fix).with_command(tool.accept_udp(7112..=7113));
         assert_eq!(report_connections(&status), [expected]);
     }
 }

@@ -4,6 +4,7 @@
 //! instance has received. The check repeats the survey, and expects the standbys' counts to rise.
 
 use super::finding::{Finding, Outcome, abbreviate, or_ok};
+use super::firewall_tool::FirewallTool;
 use hamesh_admin::status::report::Status;
 use hamesh_admin::status::survey::Survey;
 use hamesh_node::cluster::report::InstanceReport;
@@ -152,14 +153,20 @@ impl AdvertPath<'_> {
             "that both are in one VLAN that passes multicast".to_owned()
         };
 
+        // firewalld passes all output.
+        let tool = FirewallTool::detect();
+        let output_rule = match tool {
+            FirewallTool::Nftables => {
+                format!("With nftables, add the rule below to the chain `output` on {holder}. ")
+            }
+            FirewallTool::Firewalld => String::new(),
+        };
+
         let fix = format!(
             "Check {network}. Allow IP protocol {protocol} out of {holder} and into {standby}. \
-             With nftables, add the rule below to the chain `output` on {holder}. \
-             On {standby}, run"
+             {output_rule}On {standby}, run"
         );
-        Finding::failed(message, fix).with_command(format!(
-            "nft insert rule inet filter input meta l4proto {protocol} accept"
-        ))
+        Finding::failed(message, fix).with_command(tool.accept_protocol(protocol))
     }
 }
 
