@@ -6,7 +6,7 @@
 
 use super::finding::Code;
 use super::privileged_item::PrivilegedItem;
-use super::redact::{enclosing_lines, redact_lines, redact_message};
+use super::redact::{enclosing_lines, hide_quoted, redact_lines, redact_message};
 use super::source::{FileKind, FileSource, MemoryFiles, SourceFile};
 use annotate_snippets::{Annotation, AnnotationKind, Level, Origin, Renderer, Snippet};
 use hamesh_model::text::{UNDECODABLE, is_damaged, name_misleading};
@@ -205,6 +205,16 @@ impl Diagnostic {
             self.span.file.path.display(),
             self.title()
         )
+    }
+
+    /// Returns a copy whose summary quotes nothing from the file.
+    #[must_use]
+    pub fn without_quotes(&self) -> Self {
+        Self {
+            message: hide_quoted(self.message.clone()),
+            help: None,
+            ..self.clone()
+        }
     }
 
     /// The message, with the number of its places if there are several.

@@ -167,7 +167,7 @@ pub(super) fn redact_message(message: String, text: &str, span: &Range<usize>) -
 }
 
 /// Hides the words that `message` quotes in backticks, which can be parts of a secret.
-fn hide_quoted(message: String) -> String {
+pub(super) fn hide_quoted(message: String) -> String {
     if !message.contains('`') {
         return message;
     }

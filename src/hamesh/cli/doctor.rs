@@ -1,17 +1,20 @@
 //! `hamesh doctor`: runs the checks of [`crate::doctor`], and prints their findings.
 
+use super::bug_report;
 use super::client::Client;
 use super::exit::{ErrorCode, Failure};
 use super::options::ConfigOption;
 use super::output::{self, BAD, DIM, GOOD, PLAIN, WARNING, paint};
 use super::status::RESPONSE_TIMEOUT;
 use crate::doctor::{self, Check, Finding, Findings, Outcome};
+use hamesh_admin::assessment::summarize_warning;
 use hamesh_admin::status::report::Status;
-use hamesh_config::{Config, ConfigErrors, ConfigSnapshot, Loader};
+use hamesh_config::{Config, ConfigErrors, ConfigSnapshot, Diagnostic, Loader};
+use hamesh_model::private_text::remove_marks;
 use hamesh_process::daemon::data_dir::DataDir;
 use nix::unistd::Uid;
 use serde::Serialize;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 const OUTCOME_WIDTH: usize = 7;
@@ -26,6 +29,27 @@ pub struct DoctorArgs {
     /// Print JSON. Its field names are stable.
     #[arg(long)]
     json: bool,
+    /// Write a bug report to FILE instead: the versions, the findings, the status, the events, the
+    /// configuration, the gate and the addresses. It has no secrets.
+    #[arg(long, value_name = "FILE", conflicts_with = "json")]
+    report: Option<PathBuf>,
+}
+
+/// Who reads the findings.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Audience {
+    Operator,
+    /// The findings must not quote the configuration.
+    Public,
+}
+
+impl Audience {
+    fn summarize(self, diagnostic: &Diagnostic) -> String {
+        match self {
+            Self::Operator => diagnostic.summary(),
+            Self::Public => summarize_warning(&diagnostic.without_quotes()),
+        }
+    }
 }
 
 /// One finding in the output, with the check that produced it.
@@ -44,15 +68,22 @@ struct Daemon {
 
 impl DoctorArgs {
     pub fn run(&self) -> Result<ExitCode, Failure> {
-        let mut rows = Vec::new();
-        for (check, findings) in examine(self.config.existing_path()?) {
-            rows.extend(findings.into_iter().map(|finding| Row { check, finding }));
+        let file = self.config.existing_path()?;
+        if let Some(path) = &self.report {
+            bug_report::write(path, file, &list_rows(examine(file, Audience::Public)))?;
+            output::print(&format!(
+                "wrote {}. It has no secrets, but the names and addresses of your hosts",
+                paint(PLAIN, path.display())
+            ))?;
+            return Ok(ExitCode::SUCCESS);
         }
+
+        let rows = list_rows(examine(file, Audience::Operator));
         let passed = count(&rows, Outcome::Failed) == 0;
 
         let text = if self.json {
             let report = serde_json::json!({ "passed": passed, "findings": rows });
-            serde_json::to_string_pretty(&report)?
+            remove_marks(&serde_json::to_string_pretty(&report)?)
         } else {
             render(&rows)
         };
@@ -66,11 +97,19 @@ impl DoctorArgs {
     }
 }
 
+fn list_rows(findings: Findings) -> Vec<Row> {
+    let mut rows = Vec::new();
+    for (check, findings) in findings {
+        rows.extend(findings.into_iter().map(|finding| Row { check, finding }));
+    }
+    rows
+}
+
 /// Runs all checks for the node configured in `file`.
 ///
 /// The checks that need a valid configuration or a running daemon are skipped without one.
-fn examine(file: &Path) -> Findings {
-    let (config, config_findings) = load_config(file);
+fn examine(file: &Path, audience: Audience) -> Findings {
+    let (config, config_findings) = load_config(file, audience);
     let mut findings = Findings::from([(Check::Configuration, config_findings)]);
 
     let daemon = connect(file);
@@ -103,18 +142,18 @@ fn examine(file: &Path) -> Findings {
 }
 
 /// Loads the configuration if possible, and returns it with the findings about it.
-fn load_config(file: &Path) -> (Option<Config>, Vec<Finding>) {
+fn load_config(file: &Path, audience: Audience) -> (Option<Config>, Vec<Finding>) {
     let files = ConfigSnapshot::new(file, None);
     let config = match Loader::new(file).files(files.clone()).scan_scripts().load() {
         Ok(config) => config,
-        Err(errors) => return (None, vec![diagnose_load_errors(&errors, &files)]),
+        Err(errors) => return (None, vec![diagnose_load_errors(&errors, &files, audience)]),
     };
 
     let mut findings = Vec::new();
     // The assessment has the warnings with a code.
     for warning in config.warnings.iter().filter(|it| it.code().is_none()) {
         findings.push(Finding::warning(
-            warning.summary(),
+            audience.summarize(warning),
             "Edit the file, and run `hamesh reload`",
         ));
     }
@@ -126,14 +165,24 @@ fn load_config(file: &Path) -> (Option<Config>, Vec<Finding>) {
 }
 
 /// Returns the finding for a configuration that failed to load from `files` with `errors`.
-fn diagnose_load_errors(errors: &ConfigErrors, files: &ConfigSnapshot) -> Finding {
+fn diagnose_load_errors(
+    errors: &ConfigErrors,
+    files: &ConfigSnapshot,
+    audience: Audience,
+) -> Finding {
     // Files with passwords and keys are readable only by root.
     if !Uid::effective().is_root() && files.has_denied_read() {
         return Finding::skipped("only root can read all of its files");
     }
 
+    let message = match audience {
+        Audience::Operator => errors.to_string(),
+        Audience::Public => {
+            Vec::from_iter(errors.iter().map(|it| audience.summarize(it))).join("\n")
+        }
+    };
     Finding::failed(
-        errors,
+        message,
         "Correct the file. hamesh cannot restart or reload with it",
     )
 }

@@ -8,6 +8,7 @@
 
 mod allow;
 mod apply_report;
+mod bug_report;
 mod client;
 mod config;
 mod doctor;
@@ -135,6 +136,7 @@ enum Command {
     /// host checks also work while the daemon is stopped. Exits with 1 if a check fails.
     #[command(after_help = "Examples:
   hamesh doctor
+  hamesh doctor --report lb1.json
   hamesh doctor --json | jq '.findings[] | select(.outcome == \"failed\")'")]
     Doctor(doctor::DoctorArgs),
     /// Apply the changes to this node's configuration files.

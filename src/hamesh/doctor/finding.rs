@@ -1,7 +1,6 @@
 //! The results of `hamesh doctor`. Their JSON field names and values are a stable interface.
 
 use derive_more::Display;
-use hamesh_model::private_text::remove_marks;
 use hamesh_model::text::list_first;
 use hamesh_node::problem::Problem;
 use serde::Serialize;
@@ -66,7 +65,7 @@ impl Finding {
     pub fn ok(message: impl ToString) -> Self {
         Self {
             outcome: Outcome::Ok,
-            message: remove_marks(&message.to_string()),
+            message: message.to_string(),
             fix: None,
             command: None,
         }

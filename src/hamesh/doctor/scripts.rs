@@ -3,6 +3,7 @@
 use super::finding::{Finding, or_ok};
 use hamesh_admin::status::report::Status;
 use hamesh_config::Config;
+use hamesh_model::private_text::PrivateText;
 use hamesh_model::text::quote;
 
 /// `status` is `None` if the daemon could not be queried.
@@ -40,7 +41,7 @@ fn failing_trackers(config: &Config, status: &Status) -> Vec<Finding> {
             tracker.reason.as_deref().unwrap_or("no success yet")
         );
         let words: Vec<_> = script.command.argv.iter().map(quote).collect();
-        let command = words.join(" ");
+        let command = PrivateText::new(words.join(" "));
         let fix = format!("Repair the service that it tests. To see its output, run `{command}`");
 
         findings.push(if tracker.fault {

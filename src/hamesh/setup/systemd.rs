@@ -136,7 +136,7 @@ fn systemctl(arguments: &[&str]) -> Result<String> {
 }
 
 /// Runs `program`, and returns its trimmed output. Fails with its error output unless it succeeds.
-fn run(program: &str, arguments: &[&str]) -> Result<String> {
+pub fn run(program: &str, arguments: &[&str]) -> Result<String> {
     // Both services have native units. Synchronising keepalived's SysV links has no effect under
     // systemd, but can fail.
     let output = Command::new(program)

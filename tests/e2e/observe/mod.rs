@@ -2,6 +2,7 @@
 
 mod api;
 pub mod browser;
+mod bug_report;
 mod clients;
 mod dashboard;
 mod dashboard_nginx;
@@ -21,6 +22,7 @@ use crate::harness::TestCase;
 pub fn cases() -> Vec<TestCase> {
     let topics = [
         api::cases(),
+        bug_report::cases(),
         clients::cases(),
         dashboard::cases(),
         dashboard_nginx::cases(),

@@ -3,12 +3,14 @@
 //! New events are appended. Evicted events stay in the file until it has grown enough to be
 //! rewritten from the log in memory.
 
+use super::event::Event;
 use super::handle::History;
 use super::log::{EventLog, Record};
 use hamesh_kernel::files::replace_file;
 use std::fs::{File, OpenOptions};
 use std::io::{self, BufRead, BufReader, BufWriter, Write};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 const FILE_NAME: &str = "events.jsonl";
 /// The file is rewritten when its lines exceed twice the retained events by this number.
@@ -114,6 +116,17 @@ impl HistoryFile {
     pub(super) fn sync(&self) -> io::Result<()> {
         self.appendable.as_ref().map_or(Ok(()), File::sync_data)
     }
+}
+
+/// Reads the events that a daemon has stored in its data `directory`, and skips damaged lines.
+pub fn read_stored_events(directory: &Path) -> io::Result<Vec<Arc<Event>>> {
+    let mut events = Vec::new();
+    for line in BufReader::new(File::open(directory.join(FILE_NAME))?).split(b'\n') {
+        if let Ok(record) = serde_json::from_slice::<Record>(&line?) {
+            events.push(record.event);
+        }
+    }
+    Ok(events)
 }
 
 /// Copies the records with a sequence number above `sequence`, so that no write holds the lock.

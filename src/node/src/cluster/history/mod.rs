@@ -30,6 +30,7 @@ pub use crate::problem::Severity;
 pub use event::{
     Event, EventCode, EventFilter, EventKind, NewEvent, Transfer, TransferCause, sort_by_time,
 };
+pub use file::read_stored_events;
 pub use handle::History;
 pub use interruptions::{HeldGroup, InterruptionTracker, Lapse, LeaseSample};
 pub use outages::{Evidence, OutageTracker};
