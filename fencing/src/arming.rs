@@ -113,6 +113,22 @@ impl Layout {
     }
 }
 
+/// The longest timeout with which the gate closes within the `remaining` lease.
+fn allowed_timeout(remaining: Duration) -> Duration {
+    (remaining * ARMED_PERCENT / 100).saturating_sub(ARM_MARGIN)
+}
+
+/// For how long an arming opens the gate, to within 5 % of the `remaining` lease. This is only for
+/// reports.
+pub fn estimate_open_time(remaining: Duration) -> Duration {
+    let longest_timeout = allowed_timeout(remaining);
+    let layout = Layout { longest_timeout };
+
+    // The timeout is rounded down to a step, and its end to a slot.
+    let rounding = layout.timeout_step() + Duration::from_nanos(layout.slot_width());
+    longest_timeout.saturating_sub(rounding / 2)
+}
+
 /// The slots and the timeout for one deadline, computed from one set of [`Readings`].
 #[derive(Clone, Copy, Debug)]
 pub struct Plan {
@@ -132,7 +148,7 @@ impl Plan {
     /// Keeps `layout` if it has a suitable timeout. Returns `None` if the deadline is too near.
     fn new(now: Readings, deadline: LeaseInstant, layout: Option<Layout>) -> Option<Self> {
         let remaining = now.lease.until(deadline);
-        let allowed = (remaining * ARMED_PERCENT / 100).saturating_sub(ARM_MARGIN);
+        let allowed = allowed_timeout(remaining);
         if allowed < MIN_TIMEOUT {
             return None;
         }

@@ -275,3 +275,17 @@ fn lost_frames_are_rarely_retried_until_they_work_again() {
     assert!(!arming.has_fallen_back());
     assert!(matches!(renew(&mut arming, 200)[..], [Step::Extend(..)]));
 }
+
+#[test]
+fn estimated_open_time_is_within_five_percent() {
+    for lease in [500, 1000, 2400, 2500, 6000, 30_000].map(Duration::from_millis) {
+        for step in 0..50 {
+            let now = at(lease * step / 500);
+            let plan = Plan::new(now, now.lease + lease, None).unwrap();
+
+            let end = Duration::from_nanos(plan.last_slot + plan.layout.slot_width());
+            let error = (now.wall + estimate_open_time(lease)).abs_diff(end);
+            assert!(error <= lease / 20, "{error:?} of {lease:?}");
+        }
+    }
+}

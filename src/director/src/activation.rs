@@ -18,6 +18,7 @@ use super::groups::merge_definitions;
 use super::instance::Instance;
 use super::instances::Instances;
 use super::status::{ClaimError, DirectorProblem, GateLapse};
+use hamesh_fencing::arming::estimate_open_time;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::holder;
 use hamesh_model::event::{LeaseEvent, Subject};
@@ -40,6 +41,8 @@ pub(super) struct Activations {
     failures: BTreeMap<GroupName, FailedClaim>,
     /// The deadline until which the gate passes the traffic of open groups.
     armed_until: LeaseInstant,
+    /// About when the kernel closes the gate, which is some time before that deadline.
+    open_until: LeaseInstant,
     /// Why the last attempt to extend that deadline failed, if it did.
     arm_error: Option<HostError>,
     /// The last lapse, unless the deadline has passed since.
@@ -443,6 +446,7 @@ impl Activations {
         }
 
         self.armed_until = deadline;
+        self.open_until = cx.now() + estimate_open_time(cx.now().until(deadline));
         addresses.on_renewed(cx, had_expired);
 
         if had_expired {
@@ -457,10 +461,11 @@ impl Activations {
 
     /// Closes the whole gate. The caller also releases each group.
     pub(super) fn close_all(&mut self, cx: &mut Context) {
-        self.armed_until = self.armed_until.earlier(cx.now());
+        self.open_until = self.open_until.earlier(cx.now());
         self.record_lapse(cx.now());
 
         self.armed_until = LeaseInstant::default();
+        self.open_until = LeaseInstant::default();
         cx.emit(Action::LeaseChanged(LeaseEvent::ReleasedAll));
         cx.fence(FenceOp::CloseAll);
     }
@@ -472,9 +477,9 @@ impl Activations {
         }
     }
 
-    /// Returns the lapse that has begun at the gate's deadline, unless it is recorded.
+    /// Returns the lapse that has begun when the gate closed, unless it is recorded.
     fn find_new_lapse(&self, now: LeaseInstant) -> Option<GateLapse> {
-        let start = self.armed_until;
+        let start = self.open_until;
         let is_recorded = self.lapse.as_ref().is_some_and(|it| it.start == start);
         if start == LeaseInstant::default() || !now.reached(start) || is_recorded {
             return None;
@@ -499,6 +504,10 @@ impl Activations {
 impl Activations {
     /// See [`DirectorStatus::last_lapse`](crate::DirectorStatus::last_lapse).
     pub(super) fn last_lapse(&self, now: LeaseInstant) -> Option<GateLapse> {
+        // Until the deadline, the groups count as served, and a renewal may still end the lapse.
+        if !now.reached(self.armed_until) {
+            return self.lapse.clone();
+        }
         self.find_new_lapse(now).or_else(|| self.lapse.clone())
     }
 

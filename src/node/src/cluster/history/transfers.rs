@@ -399,6 +399,7 @@ impl HolderChange {
         };
 
         self.is_takeover
+            || !self.interruptions.is_empty()
             || matches!(
                 previous.cause,
                 Some(ReleaseCause::Fenced(_) | ReleaseCause::Restarted)
