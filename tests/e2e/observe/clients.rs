@@ -89,7 +89,8 @@ fn move_to_blocked_standby(dir: &Path) -> Result<()> {
     ensure_result(host, "vip move web --to lb2", 1, &phrases)?;
     ensure_result(host, "status", 1, &["CRITICAL", "lb2 (pinned)", "FAILING"])?;
 
-    ensure_result(host, "vip move web --to lb1", 0, &[])?;
+    ensure_result(host, "vip move web --to lb2", 1, &["Repair the holder"])?;
+    ensure_result(host, "vip move web --to lb1", 0, &["client checks pass"])?;
     ensure_result(host, "vip unpin web", 0, &[])?;
     wait_result(host, "status", 0, &["ok from lb2, lb3"])?;
 
@@ -199,7 +200,7 @@ fn brief_outage(dir: &Path) -> Result<()> {
     let bed = Testbed::form(network(dir)?, &cluster_toml(VrrpVariant::V3, &PRIORITIES))?;
     let topology = &bed.topology;
 
-    for (round, extra_ms) in [300, 600, 1000].into_iter().enumerate() {
+    for (round, extra_ms) in [250, 600, 1000].into_iter().enumerate() {
         for director in DIRECTORS {
             wait_result(bed.host(director), "status --check", 0, &[])?;
         }

@@ -27,6 +27,8 @@ pub(crate) struct ClientTests<'a> {
     snapshot: &'a Snapshot,
     vip: &'a str,
     tests: Vec<Test<'a>>,
+    /// The positions of the checks that have passed on any director, with any holder.
+    pub(crate) proven: BTreeSet<usize>,
 }
 
 /// A check that fails on some directors.
@@ -43,6 +45,7 @@ impl<'a> ClientTests<'a> {
             snapshot,
             vip,
             tests: Vec::new(),
+            proven: BTreeSet::new(),
         };
         // Without a quorum, the holder is unknown.
         if snapshot.has_quorum() {
@@ -60,12 +63,16 @@ impl<'a> ClientTests<'a> {
         let holder = snapshot.state.holder_node(&group);
 
         for (node, facts) in &snapshot.facts {
-            if Some(*node) == holder || !snapshot.reachable.contains(node) {
-                continue;
-            }
             let Some(report) = CLIENT_REPORTS.read(&facts.values, vip) else {
                 continue;
             };
+            let checks = report.checks.iter().enumerate();
+            let passed = checks.filter(|(_, check)| check.has_passed);
+            self.proven.extend(passed.map(|(index, _)| index));
+
+            if Some(*node) == holder || !snapshot.reachable.contains(node) {
+                continue;
+            }
 
             let link = LINK_STATES.read(&facts.values, vip);
             let reaches_holder = link.is_some_and(|link| {
@@ -116,7 +123,8 @@ impl<'a> ClientTests<'a> {
             failing.retain(|test| test.index == index);
             let first = failing.first()?;
 
-            let directors: Vec<_> = failing.iter().map(|it| it.director.clone()).collect();
+            let mut directors: Vec<_> = failing.iter().map(|it| it.director.clone()).collect();
+            directors.sort();
             let description = format!(
                 "client check {} fails from {} ({})",
                 first.name,

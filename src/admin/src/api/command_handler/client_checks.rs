@@ -20,7 +20,7 @@ pub(super) struct TestedVip {
     name: String,
     holder: String,
     was_pinned: bool,
-    /// The positions of the client checks that passed on some director.
+    /// The positions of the client checks that have passed on some director, with any holder.
     passed: BTreeSet<usize>,
 }
 
@@ -59,7 +59,7 @@ impl TestedVip {
 }
 
 impl CommandHandler {
-    /// Lists the VIPs that pass a client check, and whose group and holder `is_moving` selects.
+    /// Lists the VIPs that have passed a client check, and whose group and holder `is_moving` selects.
     pub(super) async fn list_tested_vips(
         &self,
         is_moving: impl Fn(&str, NodeId) -> bool,
@@ -73,7 +73,7 @@ impl CommandHandler {
                 continue;
             };
 
-            let passed = ClientTests::of(&snapshot, name).checks_in(ClientState::Ok);
+            let passed = ClientTests::of(&snapshot, name).proven;
             if is_moving(&group, holder) && !passed.is_empty() {
                 vips.push(TestedVip {
                     name: name.to_owned(),
@@ -89,10 +89,11 @@ impl CommandHandler {
     /// Waits for the client checks of the moved `vips`, and returns a line for the response.
     ///
     /// A failure moves nothing back, because the check may be wrong. Its message gives the commands
-    /// for that, after those in `undo`.
+    /// for that, after those in `undo`. A repeated move to `target` has none.
     pub(super) async fn verify_move(
         &self,
         vips: &[TestedVip],
+        target: Option<&str>,
         mut undo: Vec<String>,
     ) -> Result<String, AdminError> {
         if vips.is_empty() {
@@ -107,22 +108,29 @@ impl CommandHandler {
                 Verification::Unknown => untested.push(vip.name.clone()),
                 Verification::Failed(cause) => {
                     failures.push(format!("vip.{}: {cause}", vip.name));
-                    undo.extend(vip.list_undo_commands());
+                    if target != Some(&vip.holder) {
+                        undo.extend(vip.list_undo_commands());
+                    }
                 }
             }
         }
 
         if !failures.is_empty() {
+            let advice = if undo.is_empty() {
+                "Repair the holder, or move the VIP to another director".to_owned()
+            } else {
+                format!("To undo it, run `{}`", undo.join(" && "))
+            };
             return Err(AdminError::ClientCheckFailed {
                 failures: failures.join("; "),
-                undo: undo.join(" && "),
+                advice,
             });
         }
         Ok(if untested.is_empty() {
-            "\nThe client checks pass with the new holder".to_owned()
+            ".\nThe client checks pass with the new holder".to_owned()
         } else {
             let names = summarize_names(&untested);
-            format!("\nNote: no director has tested vip.{names} with the new holder")
+            format!(".\nNote: no director has tested vip.{names} with the new holder")
         })
     }
 

@@ -157,9 +157,9 @@ pub enum AdminError {
     },
     #[error(
         "the move is complete, but clients may not be served: {failures}. Nothing was moved back. \
-         To undo it, run `{undo}`"
+         {advice}"
     )]
-    ClientCheckFailed { failures: String, undo: String },
+    ClientCheckFailed { failures: String, advice: String },
     #[error("timed out moving {vip}: {reason}. See `hamesh status`")]
     MoveTimedOut { vip: GroupName, reason: String },
     #[error("{node} is marked as drained, but {reason}. See `hamesh status`")]

@@ -40,7 +40,7 @@ impl CommandHandler {
             .await;
         if is_drained {
             let undo = vec![format!("hamesh node undrain {name}")];
-            let verdict = self.verify_move(&tested, undo).await?;
+            let verdict = self.verify_move(&tested, None, undo).await?;
             return Ok(format!(
                 "{name} is drained: it holds no VIP and is not the leader{verdict}"
             ));

@@ -31,8 +31,7 @@ impl CommandHandler {
         let group = self.find_group(&vip)?;
         let instances = self.instances_with_resources(|moving| *moving == group);
 
-        let is_moving = |moving: &str, holder| moving == group && holder != node;
-        let tested = self.list_tested_vips(is_moving).await;
+        let tested = self.list_tested_vips(|moving, _| moving == group).await;
 
         // A director that has just released the group needs a moment to become a candidate again.
         let candidacy = self.wait_until(|view, _| {
@@ -58,7 +57,7 @@ impl CommandHandler {
             self.wait_for_resources(&group, node, instance).await?;
         }
 
-        let verdict = self.verify_move(&tested, Vec::new()).await?;
+        let verdict = self.verify_move(&tested, Some(to), Vec::new()).await?;
 
         let companions = if group == vip {
             String::new()

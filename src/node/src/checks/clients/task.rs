@@ -139,7 +139,7 @@ impl ClientTask {
         }
     }
 
-    /// Lists the checks of the groups that another director holds.
+    /// Lists the checks of the groups that have a holder. The holder only reports its past successes.
     fn list_tests(&self, config: &Config) -> BTreeSet<TestId> {
         let state = self.cluster.state();
         let own_addresses = LazyCell::new(|| Disk.interface_addresses());
@@ -150,17 +150,20 @@ impl ClientTask {
             let Some(grant) = state.holder(group) else {
                 continue;
             };
-            if state.holder_node(group) == Some(self.cluster.node) {
-                continue;
-            }
+            let is_holder = state.holder_node(group) == Some(self.cluster.node);
 
             for (index, check) in instance.client_checks.iter().enumerate() {
+                let obstacle = if is_holder {
+                    Some("it holds the VIP".to_owned())
+                } else {
+                    find_obstacle(config, name, check, &own_addresses)
+                };
                 tests.insert(TestId {
                     instance: name.clone(),
                     index,
                     check: check.clone(),
                     token: grant.token,
-                    obstacle: find_obstacle(config, name, check, &own_addresses),
+                    obstacle,
                 });
             }
         }
