@@ -422,7 +422,7 @@ fn shows_faults_with_their_causes(dir: &Path) -> Result<()> {
     bed.cluster.kill(LB2)?;
     bed.cluster.kill(WITNESS)?;
     browser.wait_text("#banner", &["lb3 has no quorum", "lb3 cannot reach web"])?;
-    browser.wait_text(".headline", &["web is down"])?;
+    browser.wait_text(".headline", &["web is not reachable from lb3"])?;
     browser.wait_text("#health", &["Critical"])?;
     browser.wait_text(NEXT_FAILURE, &["–"])?;
     browser.wait_absent(".serving")?;

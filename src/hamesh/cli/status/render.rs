@@ -374,7 +374,11 @@ fn vip_table(vips: &[&VipStatus], has_quorum: bool, detail: Detail) -> String {
             or_dash(addresses.next()),
             vip.health.to_string(),
             holder_cell(vip, has_quorum),
-            standby_cell(vip, &vip.standbys),
+            if has_quorum || !vip.standbys.is_empty() {
+                standby_cell(vip, &vip.standbys)
+            } else {
+                "unknown".to_owned()
+            },
             next_failure_cell(vip),
             clients_cell(vip),
         ];

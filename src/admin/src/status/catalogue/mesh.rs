@@ -51,7 +51,7 @@ pub fn unreachable(
 
 /// Replaces [`unreachable`] if this node reaches no other host on `interface` either.
 pub fn unreachable_like_others(node: &str, reporters: Vec<String>, interface: &str) -> Occurrence {
-    let message = format!("is unreachable, and no other host on {interface} answers this one");
+    let message = format!("is unreachable, as are all other hosts on {interface}");
     Occurrence::warning(ProblemCode::NodeUnreachable, message)
         .advice(format!(
             "Check the cable and the switch port of this host first, because {node} may be \

@@ -147,7 +147,7 @@ pub fn tracker(status: TrackStatus) -> Occurrence {
 
 pub fn process_stopped(name: &str, pids: &[u32]) -> Occurrence {
     let pids: Vec<_> = pids.iter().map(ToString::to_string).collect();
-    let message = format!("process {name} is stopped by a signal, and so answers nothing");
+    let message = format!("process {name} is stopped by a signal, and cannot serve clients");
     Occurrence::warning(ProblemCode::ProcessStopped, message)
         .advice(format!(
             "Run `kill -CONT {}` there, or restart it",

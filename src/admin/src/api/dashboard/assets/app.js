@@ -116,8 +116,7 @@ function outageBanner(status) {
   ].filter(Boolean);
   if (findings.length === 0) return cluster.quorum ? null : bannerLine(`${node} has no quorum.`);
 
-  const pronoun = unknown.length === 1 ? "it" : "them";
-  const consequence = unknown.length > 0 ? `, and cannot determine whether another node serves ${pronoun}` : "";
+  const consequence = unknown.length > 0 ? `, and cannot determine whether another node serves ${names(unknown)}` : "";
   const isShortened = [down, failing, unknown].some((some) => some.length > MAX_BANNER_VIPS);
   return bannerLine(findings.join(" "), [
     !cluster.quorum && `${node} has no quorum${consequence}. `,

@@ -109,7 +109,7 @@ function summarizeVips(status) {
   const failing = vipsFailingClients(status).map((vip) => vip.name);
   const unknown = vips.filter(mayBeDown).map((vip) => vip.name);
   const findings = [
-    down.length > 0 && stateOf(down, vips, "down"),
+    down.length > 0 && stateOf(down, vips, status.cluster.quorum ? "down" : `not reachable from ${node}`),
     failing.length > 0 && `Clients cannot use ${nameVips(failing)}`,
     unknown.length > 0 && `${node} cannot determine whether a node serves ${nameVips(unknown)}`,
   ].filter(Boolean);

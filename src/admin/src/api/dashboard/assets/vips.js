@@ -94,7 +94,7 @@ export const vipPage = {
     const ownership = ({ events }) => timeline(context, [vip], events);
     const events = (explanation) => eventTable(newestFirst(explanation.events));
     return [
-      pageTitle(name, healthBadge(vip), h("div.controls", actions(vip))),
+      pageTitle(name, healthBadge(vip, status), h("div.controls", actions(vip))),
       section(
         "explanation",
         "Placement",
@@ -140,8 +140,8 @@ export function vipTable(vips, status) {
       { key: vip.name, "data-vip": vip.name },
       h("th", { scope: "row" }, vipLink(vip.name), vip.mode !== "vrrp" && tag(vip.mode)),
       h("td.mono.line", formatList(vip.addresses, 2)),
-      h("td.bare", healthBadge(vip)),
-      h("td.holder", servedBy(vip)),
+      h("td.bare", healthBadge(vip, status)),
+      h("td.holder", servedBy(vip, status)),
       h("td.standbys", formatList(vip.standbys) || (isAnycast(vip) ? "–" : noNode(status))),
       h("td.outlook", nextFailure(vip)),
       h("td.clients", { title: vip.clients.reason }, clientResult(vip, failing)),
@@ -155,19 +155,19 @@ export function vipTable(vips, status) {
   );
 }
 
-function healthBadge(vip) {
-  if (isDown(vip)) return badge({ tone: "critical", label: "Down" });
+function healthBadge(vip, { cluster }) {
+  if (isDown(vip)) return badge({ tone: "critical", label: cluster.quorum ? "Down" : "Not reachable" });
   if (vip.health === "ok" && isExposed(vip)) return badge({ tone: "warning", label: "At risk" });
   return badge(HEALTH[vip.health]);
 }
 
-function servedBy(vip) {
+function servedBy(vip, { cluster }) {
   const pin = vip.pinned && tag(vip.pinned === vip.holder ? "pinned" : `pinned to ${vip.pinned}`);
   const names = formatList(holders(vip), MAX_LISTED_HOLDERS);
   if (vip.external_master && (!names || vip.served === null)) return [`${vip.external_master} (external)`, pin];
   if (!names) return [mayBeDown(vip) ? "unknown" : h("span.bad", "none"), pin];
   if (vip.served === null) return [names, tag("last known"), pin];
-  return [vip.served ? servingBadge(names) : [names, tag("not serving")], pin];
+  return [vip.served ? servingBadge(names) : [names, tag(cluster.quorum ? "not serving" : "not reachable")], pin];
 }
 
 /** Stands for an empty list of standbys. Without a quorum, this node cannot know those beyond its reach. */
@@ -208,7 +208,7 @@ function explain(explanation, vip, status) {
     if (isWitness(node)) return badge({ tone: "unknown", label: "Witness" });
     if (standing !== "holder") return badge(STANDINGS[standing]);
     if (vip.served === null) return badge({ tone: "unknown", label: "Last served" });
-    if (isDown(vip)) return badge({ tone: "critical", label: "Not serving" });
+    if (isDown(vip)) return badge({ tone: "critical", label: status.cluster.quorum ? "Not serving" : "Not reachable" });
     return servingBadge(isAnycast(vip) ? "Announces" : "Serves");
   };
   const row = ({ node, standing, priority, reason }) =>
@@ -224,7 +224,7 @@ function explain(explanation, vip, status) {
   return [
     h("p.lead.message", `${explanation.reason}.`),
     facts([
-      ["Served by", servedBy(vip)],
+      ["Served by", servedBy(vip, status)],
       ["Since", explanation.since ? timestamp(explanation.since) : "–"],
       !isAnycast(vip) && ["Next in line", explanation.successor ?? noNode(status)],
       ["Next failure", nextFailure(vip)],
