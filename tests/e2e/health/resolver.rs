@@ -37,6 +37,12 @@ const CASES: &[(&[&str], &str, &str, Option<&str>)] = &[
     (&[GOOD], "search test", "web.b", Some("10.9.0.2")),
     (&[GOOD], "search a.test", "top", Some("10.9.0.5")),
     (&[GOOD], "search a.test", "web.", None),
+    (
+        &[GOOD],
+        "search a.test\n search b.test\nsearch",
+        "web",
+        Some("10.9.0.1"),
+    ),
     (&[GOOD], "search wild.test a.test", "web", Some("10.9.0.99")),
     (
         &[GOOD],

@@ -80,6 +80,11 @@ pub async fn look_up(name: &ServerName, families: &[Family]) -> Result<Answer, L
 /// makes a name server unnecessary.
 fn find_in_hosts(hosts: &Hosts, host: &Name, families: &[Family]) -> Vec<Record> {
     let mut records = Vec::new();
+    // The C library compares the text, so the final dot prevents a match.
+    if host.is_fqdn() {
+        return records;
+    }
+
     for family in families {
         let query = Query::query(host.clone(), address_type(*family));
         if let Some(lookup) = hosts.lookup_static_host(&query) {

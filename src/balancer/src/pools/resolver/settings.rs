@@ -32,7 +32,13 @@ impl Settings {
     /// Parses the `text` of /etc/resolv.conf on the host `host_name`. Like the C library, this
     /// skips what it cannot read.
     pub(super) fn parse(text: &[u8], host_name: &str) -> Self {
-        let (config, _) = resolv_conf::Config::parse_with_errors(text);
+        let lines = text.split_inclusive(|byte| *byte == b'\n');
+        let text: Vec<u8> = lines
+            .filter(|line| is_setting(line))
+            .flatten()
+            .copied()
+            .collect();
+        let (config, _) = resolv_conf::Config::parse_with_errors(&text);
 
         let listed = config.nameservers.iter().take(MAX_NAME_SERVERS);
         let mut servers: Vec<_> = listed.map(socket_address).collect();
@@ -88,6 +94,15 @@ impl Settings {
     }
 }
 
+/// Whether `line` starts with its keyword, and has a value. The library would accept others too.
+fn is_setting(line: &[u8]) -> bool {
+    let separator = line
+        .trim_ascii_end()
+        .iter()
+        .position(u8::is_ascii_whitespace);
+    separator.is_some_and(|position| position > 0)
+}
+
 /// The zone of an IPv6 server is the name or the index of an interface.
 fn socket_address(server: &ScopedIp) -> SocketAddr {
     match server {
@@ -123,6 +138,7 @@ mod tests {
             ("search a\ndomain b", "web", "web.b. web."),
             ("domain b\nsearch a", "web", "web.a. web."),
             ("search . a", "web", "web. web.a."),
+            ("search a\n search b\nsearch", "web", "web.a. web."),
             ("options bogus", "web", "web.mgmt. web."),
         ] {
             assert_eq!(candidates(text, name), expected, "{text}");
