@@ -221,7 +221,7 @@ impl Wait {
             if self.is_idle(now) {
                 let timeout = format_duration(self.idle_timeout);
                 obstacles +=
-                    &format!(". All are idle, and expire {timeout} after their last packet");
+                    &format!(". All are idle, and expire within {timeout} of their last packet");
             }
             return Step::Pending(obstacles);
         }
@@ -258,6 +258,7 @@ fn describe_connections(director: &DirectorProgress) -> Option<String> {
 
     match (active, persistent) {
         (0, 0) => None,
+        (0, _) => Some(format!("{node} keeps persistent clients: {persistent}")),
         (_, 0) => Some(format!("{node} forwards active connections: {active}")),
         _ => Some(format!(
             "{node} forwards active connections: {active}, persistent clients: {persistent}"
@@ -451,7 +452,9 @@ mod tests {
         let step = wait.poll(300, &with_packets(7));
         assert!(matches!(step, Step::Pending(text) if !text.contains("idle")));
         let step = wait.poll(310, &with_packets(7));
-        assert!(matches!(step, Step::Pending(text) if text.contains("idle, and expire 15m after")));
+        assert!(
+            matches!(step, Step::Pending(text) if text.contains("idle, and expire within 15m"))
+        );
 
         assert!(!wait.has_timed_out(minutes(21), None));
         assert!(wait.has_timed_out(minutes(22), None));

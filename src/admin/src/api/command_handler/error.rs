@@ -76,8 +76,9 @@ pub enum AdminError {
     )]
     NoUsableServer(String),
     #[error(
-        "the scheduler dh of {0} would refuse the clients of a server that drains. Use `hamesh \
-         service disable`, which ends its connections. To drain it anyway, add --force"
+        "the scheduler dh of {0} would refuse the clients of a server that drains, which can be \
+         all clients. Use `hamesh service disable`, which ends its connections. To drain it \
+         anyway, add --force"
     )]
     NoFallback(String),
     #[error(

@@ -68,7 +68,7 @@ impl CommandHandler {
             return Err(error);
         }
 
-        let effect = describe_effect(setting, next);
+        let effect = describe_effect(setting, previous, next);
         let output = format!("server {server} of {service} {effect}");
         Ok(self.qualify(service, output).await)
     }
@@ -369,11 +369,15 @@ impl CommandHandler {
     }
 }
 
-/// Describes a server after `request`, which has left it with `overrides`.
-fn describe_effect(request: Option<RealServerOverride>, overrides: ServerOverrides) -> String {
+/// Describes a server after `request`, which has changed its `previous` overrides to `next`.
+fn describe_effect(
+    request: Option<RealServerOverride>,
+    previous: ServerOverrides,
+    next: ServerOverrides,
+) -> String {
     use RealServerOverride::{Disable, Drain, Weight};
 
-    match (request, overrides.effective()) {
+    match (request, next.effective()) {
         (Some(Weight(weight)), Some(Drain | Disable)) => {
             format!("gets weight {weight} when it is enabled")
         }
@@ -383,8 +387,14 @@ fn describe_effect(request: Option<RealServerOverride>, overrides: ServerOverrid
         (None, Some(Disable)) => {
             "stays disabled, as before its drain. A second `enable` returns it".to_owned()
         }
+        (_, Some(Drain)) if previous.is_drained => {
+            "is drained already. One `enable` ends both drains".to_owned()
+        }
         (_, Some(Drain)) => "receives no new connections".to_owned(),
         (None, Some(Weight(weight))) => format!("is enabled, and keeps weight {weight}"),
+        (_, _) if previous.weight.is_some() => {
+            "is enabled, and has its configured weight again".to_owned()
+        }
         (_, _) => "is enabled".to_owned(),
     }
 }
