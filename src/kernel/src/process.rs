@@ -8,10 +8,12 @@
 //! the caller waits for. All of them first resolve the user and the path on a blocking thread.
 
 mod account;
+mod exit;
 mod output;
 mod parent_death;
 mod table;
 
+pub use exit::wait_for_exit;
 pub use table::{FoundProcess, find_processes, find_stopped, list_pids, network_namespace};
 
 use crate::inherit;

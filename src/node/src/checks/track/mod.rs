@@ -5,10 +5,12 @@
 //! rules for weights.
 //!
 //! `tracker` computes these effects without I/O. `task` is the thread that runs the scripts and
-//! checks for it, and `files` watches the tracked files.
+//! checks for it, `files` watches the tracked files, and `process_timer` paces the counts of
+//! processes.
 
 pub mod debounce;
 mod files;
+mod process_timer;
 mod task;
 #[cfg(test)]
 mod tests;

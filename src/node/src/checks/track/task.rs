@@ -9,12 +9,12 @@ use hamesh_balancer::health::CheckResult;
 use hamesh_balancer::health::check::{self, local};
 use hamesh_config::{Config, TrackCheck, TrackProcess, TrackScript, TrackTarget};
 use hamesh_kernel::clock::lease_now;
-use hamesh_kernel::process::{Job, Output};
+use hamesh_kernel::process::{Job, Output, wait_for_exit};
 use hamesh_kernel::thread;
 use hamesh_kernel::timer::Timer;
 use hamesh_model::InstanceName;
 use hamesh_model::track::TrackEffect;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use tokio::sync::watch;
@@ -97,6 +97,7 @@ pub fn start(mut inputs: TrackInputs) -> std::io::Result<TrackHandle> {
         tracker: handle.clone(),
         tasks: JoinSet::new(),
         runs: BTreeMap::new(),
+        watches: BTreeMap::new(),
     };
     thread::spawn("track", move || task.run())?;
 
@@ -112,6 +113,8 @@ struct TrackTask {
     /// The latest run of each script and check. If a reload has replaced a run, the result of the
     /// old one is ignored.
     runs: BTreeMap<TrackTarget, AbortHandle>,
+    /// The task that waits for the exit of each watched process.
+    watches: BTreeMap<u32, AbortHandle>,
 }
 
 impl TrackTask {
@@ -196,6 +199,7 @@ impl TrackTask {
     fn restart(&mut self) {
         self.tasks = JoinSet::new();
         self.runs.clear();
+        self.watches.clear();
         *self.tracker.lock() = self.inputs.create_tracker();
     }
 
@@ -254,6 +258,7 @@ impl TrackTask {
                         Event::ProcessesMatched(process, pids)
                     });
                 }
+                Action::WatchProcesses(pids) => self.watch_processes(pids),
                 Action::Report(instance, effect) => {
                     self.log_status(&instance);
                     (self.inputs.report)(instance, effect);
@@ -295,6 +300,17 @@ impl TrackTask {
         }
     }
 
+    fn watch_processes(&mut self, pids: BTreeSet<u32>) {
+        for (_, watch) in self.watches.extract_if(.., |pid, _| !pids.contains(pid)) {
+            watch.abort();
+        }
+
+        for pid in pids {
+            let watch = self.watches.entry(pid);
+            watch.or_insert_with(|| self.tasks.spawn(watch_process(pid)));
+        }
+    }
+
     fn log_status(&self, instance: &str) {
         for status in self.tracker.status(instance) {
             tracing::info!(
@@ -306,6 +322,16 @@ impl TrackTask {
                 reason = status.reason,
                 "tracker status"
             );
+        }
+    }
+}
+
+async fn watch_process(pid: u32) -> Event {
+    match wait_for_exit(pid).await {
+        Ok(()) => Event::ProcessExited,
+        Err(error) => {
+            tracing::warn!(pid, %error, "cannot watch a tracked process; polling instead");
+            Event::WatchFailed
         }
     }
 }

@@ -81,7 +81,10 @@ fn bfd_result(up: bool) -> Event {
 fn reported(actions: &[Action]) -> Option<TrackEffect> {
     actions.iter().find_map(|action| match action {
         Action::Report(_, effect) => Some(*effect),
-        Action::RunScript(..) | Action::RunCheck(_) | Action::MatchProcesses(..) => None,
+        Action::RunScript(..)
+        | Action::RunCheck(_)
+        | Action::MatchProcesses(..)
+        | Action::WatchProcesses(_) => None,
     })
 }
 
@@ -462,9 +465,38 @@ fn only_sufficient_processes_are_read_again_unless_their_number_is_limited() {
             Event::ProcessesMatched(process.clone(), Ok(matched)),
         );
 
-        let actions = tracker.handle(start() + Duration::from_secs(1), Event::Tick);
+        let actions = tracker.handle(start() + Duration::from_secs(5), Event::Tick);
         assert_eq!(actions, [Action::MatchProcesses(process, expected)]);
     }
+}
+
+#[test]
+fn exit_of_a_process_only_causes_a_count() {
+    let process = TrackProcess {
+        command: vec!["haproxy".to_owned()],
+        arguments: ArgumentMatch::Any,
+        min_count: 1,
+        max_count: None,
+        delays: UpDownDelays::default(),
+    };
+    let track = vec![tracked(TrackTarget::Process(process.clone()), 0, false)];
+    let mut tracker = Tracker::new(start(), &instance(100, track), &BTreeMap::new());
+    let matched = |pids| Event::ProcessesMatched(process.clone(), Ok(pids));
+
+    tracker.handle(start(), Event::Tick);
+    let actions = tracker.handle(start(), matched(vec![5, 6]));
+    assert!(actions.contains(&Action::WatchProcesses([5].into())));
+
+    let later = start() + Duration::from_secs(1);
+    assert_eq!(tracker.handle(later, Event::Tick), []);
+    assert_eq!(
+        tracker.handle(later, Event::ProcessExited),
+        [Action::MatchProcesses(process.clone(), vec![5])]
+    );
+    assert_eq!(
+        tracker.handle(later, matched(vec![6])),
+        [Action::WatchProcesses([6].into())]
+    );
 }
 
 #[test]

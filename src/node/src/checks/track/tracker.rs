@@ -6,6 +6,7 @@
 
 use super::debounce::Debounce;
 use super::files::FileError;
+use super::process_timer::ProcessTimer;
 use derive_more::Display;
 use hamesh_balancer::health::check::CheckError;
 use hamesh_config::{InstanceConfig, Track, TrackCheck, TrackProcess, TrackScript, TrackTarget};
@@ -14,12 +15,12 @@ use hamesh_model::InstanceName;
 use hamesh_model::track::TrackEffect;
 use hamesh_vrrp::OWNER_PRIORITY;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// The time between two counts of the tracked processes.
-const PROCESS_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The most processes whose exit is watched. Each needs a descriptor.
+const MAX_WATCHED_PROCESSES: usize = 64;
 /// An empty file keeps its previous value for this long, because a writer truncates it first.
 const EMPTY_FILE_GRACE: Duration = Duration::from_secs(5);
 /// The limit on a file's contribution to the priority.
@@ -50,6 +51,10 @@ pub(super) enum Event {
     Service { name: String, has_quorum: bool },
     /// The IDs of the running processes that match.
     ProcessesMatched(TrackProcess, Result<Vec<u32>, CheckError>),
+    /// A watched process has exited.
+    ProcessExited,
+    /// A process cannot be watched.
+    WatchFailed,
     /// [`Tracker::next_deadline`] was reached.
     Tick,
 }
@@ -64,6 +69,8 @@ pub(super) enum Action {
     /// Find the matching processes, then send [`Event::ProcessesMatched`]. If there are IDs and all
     /// of them still match, they suffice as the result.
     MatchProcesses(TrackProcess, Vec<u32>),
+    /// Send [`Event::ProcessExited`] once for each of these processes, and for no others.
+    WatchProcesses(BTreeSet<u32>),
     /// Pass the new effect to the director.
     Report(InstanceName, TrackEffect),
 }
@@ -131,8 +138,9 @@ pub(super) struct Tracker {
     schedules: BTreeMap<TrackTarget, Schedule>,
     /// The key includes all settings, so a reload that changes one starts with a fresh state.
     process_debounce: Debounce<TrackProcess>,
-    /// When the processes are counted next. `None` if no process is tracked.
-    next_process_poll: Option<Duration>,
+    process_timer: ProcessTimer,
+    /// The processes in the last [`Action::WatchProcesses`].
+    watched_pids: BTreeSet<u32>,
 }
 
 /// An instance that tracks at least one object.
@@ -278,7 +286,7 @@ impl Tracker {
         }
     }
 
-    /// Sets up the schedules, the process polling and the initial states of the targets.
+    /// Sets up the schedules, the delays of the processes and the initial states of the targets.
     fn prepare_targets(&mut self, scripts: &BTreeMap<String, TrackScript>) {
         let mut delays = BTreeMap::new();
         for (target, state) in &mut self.targets {
@@ -288,7 +296,6 @@ impl Tracker {
                 | TrackTarget::File(_)
                 | TrackTarget::Service(_) => {}
                 TrackTarget::Process(process) => {
-                    self.next_process_poll = Some(Duration::ZERO);
                     delays.insert(process.clone(), process.delays);
                 }
                 TrackTarget::Script(name) => {
@@ -329,6 +336,9 @@ impl Tracker {
         let previous = std::mem::replace(self, Self::new(self.started, instances, scripts));
         self.process_debounce =
             std::mem::take(&mut self.process_debounce).with_state_of(previous.process_debounce);
+        self.watched_pids = previous.watched_pids;
+        self.process_timer = previous.process_timer;
+        self.process_timer.request_count();
 
         for (target, state) in previous.targets {
             if let Some(new) = self.targets.get_mut(&target) {
@@ -357,7 +367,42 @@ impl Tracker {
 
         let mut actions = self.report_changed_effects();
         self.start_due_checks(now.since(self.started), &mut actions);
+        actions.extend(self.update_watched_processes());
         actions
+    }
+
+    fn list_processes(&self) -> impl Iterator<Item = (&TrackProcess, &TargetState)> {
+        self.targets.iter().filter_map(|(target, state)| {
+            let TrackTarget::Process(process) = target else {
+                return None;
+            };
+            Some((process, state))
+        })
+    }
+
+    /// Watches enough processes that no count can fall below its minimum without an exit of one.
+    fn update_watched_processes(&mut self) -> Option<Action> {
+        let needed = self.list_processes().flat_map(|(process, state)| {
+            state.counted_pids.iter().take(process.min_count as usize)
+        });
+        let pids: BTreeSet<_> = needed.take(MAX_WATCHED_PROCESSES).copied().collect();
+        if pids == self.watched_pids {
+            return None;
+        }
+
+        self.watched_pids.clone_from(&pids);
+        Some(Action::WatchProcesses(pids))
+    }
+
+    /// When the processes are counted next. `None` if no process is tracked.
+    fn next_process_count(&self) -> Option<Duration> {
+        self.list_processes().next()?;
+
+        let is_settled = self.list_processes().all(|(_, state)| {
+            let pids = &state.sufficient_pids;
+            !pids.is_empty() && pids.iter().all(|pid| self.watched_pids.contains(pid))
+        });
+        Some(self.process_timer.next_count(is_settled))
     }
 
     /// Returns a report for each instance whose effect is known and differs from the last report.
@@ -387,13 +432,11 @@ impl Tracker {
             }
         }
 
-        if self.next_process_poll.is_some_and(|due| due <= elapsed) {
-            self.next_process_poll = Some(elapsed + PROCESS_POLL_INTERVAL);
-            for (target, state) in &self.targets {
-                if let TrackTarget::Process(process) = target {
-                    let known = state.sufficient_pids.clone();
-                    actions.push(Action::MatchProcesses(process.clone(), known));
-                }
+        if self.next_process_count().is_some_and(|due| due <= elapsed) {
+            self.process_timer.on_count(elapsed);
+            for (process, state) in self.list_processes() {
+                let known = state.sufficient_pids.clone();
+                actions.push(Action::MatchProcesses(process.clone(), known));
             }
         }
     }
@@ -406,7 +449,7 @@ impl Tracker {
             .filter(|schedule| !schedule.running)
             .map(|schedule| schedule.next_run);
 
-        runs.chain(self.next_process_poll)
+        runs.chain(self.next_process_count())
             .min()
             .map(|offset| self.started + offset)
     }
@@ -494,6 +537,8 @@ impl Tracker {
                     state.reason = Some(error.to_string());
                 }
             }
+            Event::ProcessExited => self.process_timer.on_exit(now.since(self.started)),
+            Event::WatchFailed => self.process_timer.on_watch_failed(),
             Event::Tick => {}
         }
     }
