@@ -5,6 +5,12 @@ tests:
   - name: a VIP is served by any node or by an external router
     interval: 1m
     input_series:
+      - series: 'hamesh_cluster_info{job="hamesh", instance="lb1", cluster_name="edge", cluster_id="a1"}'
+        values: 1x3
+      - series: 'hamesh_cluster_info{job="hamesh", instance="lb2", cluster_name="edge", cluster_id="a1"}'
+        values: 1x3
+      - series: 'hamesh_cluster_info{job="hamesh-other", instance="lb9", cluster_name="other", cluster_id="b2"}'
+        values: 1x3
       - series: 'hamesh_vip_gate_open{job="hamesh", instance="lb1", vip="web"}'
         values: 1 0 0 0 0
       - series: 'hamesh_vip_gate_open{job="hamesh", instance="lb2", vip="web"}'
@@ -28,7 +34,7 @@ tests:
       - alertname: HameshVipNotServed
         eval_time: 3m
         exp_alerts:
-          - exp_labels: { job: hamesh, vip: web, severity: critical }
+          - exp_labels: { job: hamesh, cluster_name: edge, cluster_id: a1, vip: web, severity: critical }
             exp_annotations:
               summary: "No node serves the VIP web."
               description: "Run `hamesh explain web`."
@@ -36,6 +42,8 @@ tests:
   - name: a client check is critical only if it fails everywhere
     interval: 1m
     input_series:
+      - series: 'hamesh_cluster_info{job="hamesh", instance="lb1", cluster_name="edge", cluster_id="a1"}'
+        values: 1x4
       - series: 'hamesh_client_check_up{job="hamesh", instance="lb1", vip="web", director="lb2", check="tcp"}'
         values: 1 0 0 0 0
       - series: 'hamesh_client_check_up{job="hamesh", instance="lb1", vip="web", director="lb3", check="tcp"}'
@@ -56,7 +64,7 @@ tests:
       - alertname: HameshClientsNotServed
         eval_time: 4m
         exp_alerts:
-          - exp_labels: { job: hamesh, vip: web, check: tcp, severity: critical }
+          - exp_labels: { job: hamesh, cluster_name: edge, cluster_id: a1, vip: web, check: tcp, severity: critical }
             exp_annotations:
               summary: "The VIP web has a holder, but fails the client check tcp."
               description: "Run `hamesh status` for the cause."
@@ -81,6 +89,8 @@ tests:
   - name: only a VIP with a holder can lack a standby
     interval: 1m
     input_series:
+      - series: 'hamesh_cluster_info{job="hamesh", instance="lb1", cluster_name="edge", cluster_id="a1"}'
+        values: 1x3
       - series: 'hamesh_vip_standbys{job="hamesh", instance="lb1", vip="web"}'
         values: 1 0x4
       - series: 'hamesh_vip_held{job="hamesh", instance="lb1", vip="web"}'
@@ -96,7 +106,7 @@ tests:
       - alertname: HameshVipNoStandby
         eval_time: 3m
         exp_alerts:
-          - exp_labels: { job: hamesh, vip: web, severity: warning }
+          - exp_labels: { job: hamesh, cluster_name: edge, cluster_id: a1, vip: web, severity: warning }
             exp_annotations:
               summary: "No node could take over the VIP web."
               description: "Run `hamesh explain web`."
@@ -135,6 +145,12 @@ tests:
   - name: moves are summed over the nodes
     interval: 1m
     input_series:
+      - series: 'hamesh_cluster_info{job="hamesh", instance="lb1", cluster_name="edge", cluster_id="a1"}'
+        values: 1x13
+      - series: 'hamesh_cluster_info{job="hamesh", instance="lb2", cluster_name="edge", cluster_id="a1"}'
+        values: 1x13
+      - series: 'hamesh_cluster_info{job="hamesh", instance="lb3", cluster_name="edge", cluster_id="a1"}'
+        values: 1x13
       - series: 'hamesh_vrrp_transitions_total{job="hamesh", instance="lb1", vip="web", state="MASTER"}'
         values: 1x10 2 3 4
       - series: 'hamesh_vrrp_transitions_total{job="hamesh", instance="lb2", vip="web", state="MASTER"}'
@@ -148,7 +164,7 @@ tests:
       - alertname: HameshVipFlapping
         eval_time: 13m
         exp_alerts:
-          - exp_labels: { job: hamesh, vip: web, severity: warning }
+          - exp_labels: { job: hamesh, cluster_name: edge, cluster_id: a1, vip: web, severity: warning }
             exp_annotations:
               summary: "The VIP web has moved more than four times in 10 minutes."
               description: "Run `hamesh events --vip web`."
@@ -156,7 +172,15 @@ tests:
   - name: announcements of an anycast VIP are counted per director
     interval: 1m
     input_series:
+      - series: 'hamesh_cluster_info{job="hamesh", instance="lb1", cluster_name="edge", cluster_id="a1"}'
+        values: 1x13
+      - series: 'hamesh_cluster_info{job="hamesh", instance="lb2", cluster_name="edge", cluster_id="a1"}'
+        values: 1x13
+      - series: 'hamesh_cluster_info{job="hamesh-other", instance="lb9", cluster_name="other", cluster_id="b2"}'
+        values: 1x13
       - series: 'hamesh_vip_info{job="hamesh", instance="lb1", vip="web", mode="anycast"}'
+        values: 1x13
+      - series: 'hamesh_vip_info{job="hamesh", instance="lb2", vip="web", mode="anycast"}'
         values: 1x13
       - series: 'hamesh_vrrp_transitions_total{job="hamesh", instance="lb1", vip="web", state="MASTER"}'
         values: 1x10 2 3 4
@@ -175,7 +199,7 @@ tests:
       - alertname: HameshVipFlapping
         eval_time: 13m
         exp_alerts:
-          - exp_labels: { job: hamesh-other, vip: web, severity: warning }
+          - exp_labels: { job: hamesh-other, cluster_name: other, cluster_id: b2, vip: web, severity: warning }
             exp_annotations:
               summary: "The VIP web has moved more than four times in 10 minutes."
               description: "Run `hamesh events --vip web`."
@@ -202,6 +226,10 @@ tests:
   - name: an isolated node is unreachable, and the others keep the quorum
     interval: 1m
     input_series:
+      - series: 'hamesh_cluster_info{job="hamesh", instance="lb1", cluster_name="edge", cluster_id="a1"}'
+        values: 1x4
+      - series: 'hamesh_cluster_info{job="hamesh", instance="lb3", cluster_name="edge", cluster_id="a1"}'
+        values: 1x4
       - series: 'hamesh_quorum{job="hamesh", instance="lb1"}'
         values: 1 1 1 0 0
       - series: 'hamesh_quorum{job="hamesh", instance="lb3"}'
@@ -224,9 +252,9 @@ tests:
       - alertname: HameshNoQuorum
         eval_time: 4m
         exp_alerts:
-          - exp_labels: { job: hamesh, severity: critical }
+          - exp_labels: { job: hamesh, cluster_name: edge, cluster_id: a1, severity: critical }
             exp_annotations:
-              summary: "No node of hamesh reaches a quorum."
+              summary: "No node of edge reaches a quorum."
               description: "Run `hamesh status`, and start or reconnect the missing voters."
 
   - name: the lease port is blocked only if the mesh port works
@@ -349,12 +377,16 @@ tests:
         exp_alerts:
           - exp_labels: { job: hamesh, severity: warning }
             exp_annotations:
-              summary: "The cluster hamesh has had problems for 15 minutes."
+              summary: "The cluster has had problems for 15 minutes."
               description: "Run `hamesh status`."
 
   - name: real servers fail until the service is down
     interval: 1m
     input_series:
+      - series: 'hamesh_cluster_info{job="hamesh", instance="lb1", cluster_name="edge", cluster_id="a1"}'
+        values: 1x7
+      - series: 'hamesh_cluster_info{job="hamesh", instance="lb2", cluster_name="edge", cluster_id="a1"}'
+        values: 1x7
       - series: 'hamesh_service_servers{job="hamesh", instance="lb1", service="http", state="down"}'
         values: 2x5 3 3
       - series: 'hamesh_service_servers{job="hamesh", instance="lb1", service="http", state="up"}'
@@ -380,7 +412,185 @@ tests:
       - alertname: HameshServiceDown
         eval_time: 7m
         exp_alerts:
-          - exp_labels: { job: hamesh, service: http, severity: critical }
+          - exp_labels: { job: hamesh, cluster_name: edge, cluster_id: a1, service: http, severity: critical }
             exp_annotations:
               summary: "Too few real servers of http are up."
               description: "Run `hamesh service show http`."
+
+  - name: two sites with the same names share a job, and one fails and then dies
+    interval: 1m
+    input_series:
+      - series: 'up{job="hamesh", site="ams", instance="lb1"}'
+        values: 1x23
+      - series: 'hamesh_cluster_info{job="hamesh", site="ams", instance="lb1", cluster_name="hamesh", cluster_id="a1"}'
+        values: 1x23
+      - series: 'hamesh_quorum{job="hamesh", site="ams", instance="lb1"}'
+        values: 1x6
+      - series: 'hamesh_vip_gate_open{job="hamesh", site="ams", instance="lb1", vip="web"}'
+        values: 1x6
+      - series: 'hamesh_vip_external_master{job="hamesh", site="ams", instance="lb1", vip="web"}'
+        values: 0x6
+      - series: 'hamesh_service_quorum{job="hamesh", site="ams", instance="lb1", service="http"}'
+        values: 1x6
+      - series: 'hamesh_node_reachable{job="hamesh", site="ams", instance="lb1", node="lb2"}'
+        values: 0x6
+      - series: 'up{job="hamesh", site="fra", instance="lb1"}'
+        values: 1x2 0x20
+      - series: 'hamesh_cluster_info{job="hamesh", site="fra", instance="lb1", cluster_name="hamesh", cluster_id="b2"}'
+        values: 1x2 stale
+      - series: 'hamesh_quorum{job="hamesh", site="fra", instance="lb1"}'
+        values: 0x2 stale
+      - series: 'hamesh_vip_gate_open{job="hamesh", site="fra", instance="lb1", vip="web"}'
+        values: 0x2 stale
+      - series: 'hamesh_vip_external_master{job="hamesh", site="fra", instance="lb1", vip="web"}'
+        values: 0x2 stale
+      - series: 'hamesh_service_quorum{job="hamesh", site="fra", instance="lb1", service="http"}'
+        values: 0x2 stale
+      - series: 'hamesh_node_reachable{job="hamesh", site="fra", instance="lb1", node="lb2"}'
+        values: 0x2 stale
+    alert_rule_test:
+      - alertname: HameshVipNotServed
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: { job: hamesh, site: fra, cluster_name: hamesh, cluster_id: b2, vip: web, severity: critical }
+            exp_annotations:
+              summary: "No node serves the VIP web."
+              description: "Run `hamesh explain web`."
+      - alertname: HameshNoQuorum
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: { job: hamesh, site: fra, cluster_name: hamesh, cluster_id: b2, severity: critical }
+            exp_annotations:
+              summary: "No node of hamesh reaches a quorum."
+              description: "Run `hamesh status`, and start or reconnect the missing voters."
+      - alertname: HameshServiceDown
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: { job: hamesh, site: fra, cluster_name: hamesh, cluster_id: b2, service: http, severity: critical }
+            exp_annotations:
+              summary: "Too few real servers of http are up."
+              description: "Run `hamesh service show http`."
+      - alertname: HameshNodeUnreachable
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: { job: hamesh, site: ams, node: lb2, severity: warning }
+            exp_annotations:
+              summary: "The member lb2 is unreachable."
+              description: "Run `hamesh doctor`."
+      - alertname: HameshClusterDown
+        eval_time: 2m
+        exp_alerts: []
+      - alertname: HameshClusterDown
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: { job: hamesh, site: fra, cluster_name: hamesh, cluster_id: b2, severity: critical }
+            exp_annotations:
+              summary: "Prometheus cannot scrape any node of the cluster."
+              description: "Test its VIPs from a client, and check the power and the network of its site."
+
+  - name: a standby with a label of its own raises no page, also when it dies
+    interval: 1m
+    input_series:
+      - series: 'up{job="hamesh", host="lb1", instance="lb1"}'
+        values: 1x5
+      - series: 'hamesh_cluster_info{job="hamesh", host="lb1", instance="lb1", cluster_name="edge", cluster_id="a1"}'
+        values: 1x5
+      - series: 'hamesh_quorum{job="hamesh", host="lb1", instance="lb1"}'
+        values: 1x5
+      - series: 'hamesh_vip_gate_open{job="hamesh", host="lb1", instance="lb1", vip="web"}'
+        values: 1x5
+      - series: 'hamesh_vip_external_master{job="hamesh", host="lb1", instance="lb1", vip="web"}'
+        values: 0x5
+      - series: 'up{job="hamesh", host="lb2", instance="lb2"}'
+        values: 1x2 0x2
+      - series: 'hamesh_cluster_info{job="hamesh", host="lb2", instance="lb2", cluster_name="edge", cluster_id="a1"}'
+        values: 1x2 stale
+      - series: 'hamesh_quorum{job="hamesh", host="lb2", instance="lb2"}'
+        values: 0x2 stale
+      - series: 'hamesh_vip_gate_open{job="hamesh", host="lb2", instance="lb2", vip="web"}'
+        values: 0x2 stale
+      - series: 'hamesh_vip_external_master{job="hamesh", host="lb2", instance="lb2", vip="web"}'
+        values: 0x2 stale
+    alert_rule_test:
+      - alertname: HameshVipNotServed
+        eval_time: 2m
+        exp_alerts: []
+      - alertname: HameshNoQuorum
+        eval_time: 2m
+        exp_alerts: []
+      - alertname: HameshClusterDown
+        eval_time: 5m
+        exp_alerts: []
+
+  - name: clusters without a label of their own do not mask each other
+    interval: 1m
+    input_series:
+      - series: 'up{job="hamesh", instance="lb1"}'
+        values: 1x5
+      - series: 'hamesh_cluster_info{job="hamesh", instance="lb1", cluster_name="hamesh", cluster_id="a1"}'
+        values: 1x5
+      - series: 'hamesh_vip_gate_open{job="hamesh", instance="lb1", vip="web"}'
+        values: 1x5
+      - series: 'hamesh_vip_external_master{job="hamesh", instance="lb1", vip="web"}'
+        values: 0x5
+      - series: 'up{job="hamesh", instance="lb9"}'
+        values: 1x2 0x2
+      - series: 'hamesh_cluster_info{job="hamesh", instance="lb9", cluster_name="hamesh", cluster_id="b2"}'
+        values: 1x2 stale
+      - series: 'hamesh_vip_gate_open{job="hamesh", instance="lb9", vip="web"}'
+        values: 0x2 stale
+      - series: 'hamesh_vip_external_master{job="hamesh", instance="lb9", vip="web"}'
+        values: 0x2 stale
+    alert_rule_test:
+      - alertname: HameshVipNotServed
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: { job: hamesh, cluster_name: hamesh, cluster_id: b2, vip: web, severity: critical }
+            exp_annotations:
+              summary: "No node serves the VIP web."
+              description: "Run `hamesh explain web`."
+      - alertname: HameshClusterDown
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: { job: hamesh, cluster_name: hamesh, cluster_id: b2, severity: critical }
+            exp_annotations:
+              summary: "Prometheus cannot scrape any node of the cluster."
+              description: "Test its VIPs from a client, and check the power and the network of its site."
+
+  - name: a site that was never scraped is down, but a single new host is not
+    interval: 1m
+    input_series:
+      - series: 'up{job="hamesh", site="ams", instance="lb1"}'
+        values: 1x2
+      - series: 'up{job="hamesh", site="ams", instance="lb2"}'
+        values: 0x2
+      - series: 'up{job="hamesh", site="fra", instance="lb1"}'
+        values: 0x2
+      - series: 'up{job="hamesh", site="fra", instance="lb2"}'
+        values: 0x2
+      - series: 'up{job="hamesh", site="ams", host="lb3", instance="lb3"}'
+        values: 0x2
+    alert_rule_test:
+      - alertname: HameshClusterDown
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: { job: hamesh, site: fra, severity: critical }
+            exp_annotations:
+              summary: "Prometheus cannot scrape any node of the cluster."
+              description: "Test its VIPs from a client, and check the power and the network of its site."
+
+  - name: a target label cluster_name replaces the name in the metric
+    interval: 1m
+    input_series:
+      - series: 'hamesh_cluster_info{job="hamesh", cluster_name="fra", instance="lb1", exported_cluster_name="hamesh", cluster_id="b2"}'
+        values: 1x2
+      - series: 'hamesh_quorum{job="hamesh", cluster_name="fra", instance="lb1"}'
+        values: 0x2
+    alert_rule_test:
+      - alertname: HameshNoQuorum
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: { job: hamesh, cluster_name: fra, cluster_id: b2, severity: critical }
+            exp_annotations:
+              summary: "No node of fra reaches a quorum."
+              description: "Run `hamesh status`, and start or reconnect the missing voters."

@@ -1,10 +1,55 @@
 # Prometheus alert rules for hamesh. See ../docs/reference/monitoring.md.
-# Scrape every node, with one job per cluster whose name starts with "hamesh".
+# Scrape every node, in jobs whose names start with "hamesh".
+#
+# The rules aggregate with `without` and match with `ignoring`, so that alerts keep the targets' labels.
+# Those labels need not identify a cluster, so a condition on all of its nodes is matched on `cluster_id`.
 groups:
-  - name: hamesh-vips
+  # One group, because its rules are evaluated in order.
+  - name: hamesh
     rules:
+      # The cluster of each target. The rule reads its own result to keep the cluster of a target that is down.
+      - record: instance:hamesh_cluster_info:last
+        expr: |
+          group without (exported_cluster_id, exported_cluster_name) (hamesh_cluster_info)
+            or ignoring (cluster_id, cluster_name) (instance:hamesh_cluster_info:last and ignoring (cluster_id, cluster_name) up)
+
+      - record: instance:hamesh_vip_served:with_cluster
+        expr: |
+          (hamesh_vip_gate_open + hamesh_vip_external_master)
+            * ignoring (vip, cluster_id, cluster_name) group_left (cluster_id, cluster_name) instance:hamesh_cluster_info:last
+
+      - record: instance:hamesh_client_check_up:with_cluster
+        expr: |
+          hamesh_client_check_up
+            * ignoring (vip, director, check, cluster_id, cluster_name) group_left (cluster_id, cluster_name) instance:hamesh_cluster_info:last
+
+      - record: instance:hamesh_vip_standbys:with_cluster
+        expr: |
+          (hamesh_vip_standbys and hamesh_vip_held == 1)
+            * ignoring (vip, cluster_id, cluster_name) group_left (cluster_id, cluster_name) instance:hamesh_cluster_info:last
+
+      - record: instance:hamesh_vip_takeovers_10m:with_cluster
+        expr: |
+          (
+            sum without (state) (increase(hamesh_vrrp_transitions_total{state="MASTER"}[10m]))
+              unless ignoring (mode) last_over_time(hamesh_vip_info{mode="anycast"}[10m])
+          )
+            * ignoring (vip, cluster_id, cluster_name) group_left (cluster_id, cluster_name) instance:hamesh_cluster_info:last
+
+      - record: instance:hamesh_quorum:with_cluster
+        expr: |
+          hamesh_quorum
+            * ignoring (cluster_id, cluster_name) group_left (cluster_id, cluster_name) instance:hamesh_cluster_info:last
+
+      - record: instance:hamesh_service_quorum:with_cluster
+        expr: |
+          hamesh_service_quorum
+            * ignoring (service, cluster_id, cluster_name) group_left (cluster_id, cluster_name) instance:hamesh_cluster_info:last
+
       - alert: HameshVipNotServed
-        expr: max by (job, vip) (hamesh_vip_gate_open + hamesh_vip_external_master) == 0
+        expr: |
+          max without (instance) (instance:hamesh_vip_served:with_cluster) == 0
+            unless on (cluster_id, vip) instance:hamesh_vip_served:with_cluster > 0
         for: 30s
         labels:
           severity: critical
@@ -13,7 +58,7 @@ groups:
           description: Run `hamesh explain {{ $labels.vip }}`.
 
       - alert: HameshClientCheckFailed
-        expr: min by (job, vip, director, check) (hamesh_client_check_up) == 0
+        expr: min without (instance) (hamesh_client_check_up) == 0
         for: 30s
         labels:
           severity: warning
@@ -23,8 +68,9 @@ groups:
 
       - alert: HameshClientsNotServed
         expr: |
-          max by (job, vip, check) (hamesh_client_check_up) == 0
-            and on (job, vip) hamesh_vip_health == 2
+          max without (instance, director) (
+            instance:hamesh_client_check_up:with_cluster and ignoring (director, check, cluster_id, cluster_name) hamesh_vip_health == 2
+          ) unless on (cluster_id, vip, check) instance:hamesh_client_check_up:with_cluster > 0
         for: 30s
         labels:
           severity: critical
@@ -41,7 +87,9 @@ groups:
           description: Run `hamesh status` on {{ $labels.instance }} for its MAC address.
 
       - alert: HameshVipNoStandby
-        expr: max by (job, vip) (hamesh_vip_standbys and hamesh_vip_held == 1) == 0
+        expr: |
+          max without (instance) (instance:hamesh_vip_standbys:with_cluster) == 0
+            unless on (cluster_id, vip) instance:hamesh_vip_standbys:with_cluster > 0
         for: 2m
         labels:
           severity: warning
@@ -72,8 +120,8 @@ groups:
 
       - alert: HameshVipFlapping
         expr: |
-          sum by (job, vip) (increase(hamesh_vrrp_transitions_total{state="MASTER"}[10m])) > 4
-            unless on (job, vip) hamesh_vip_info{mode="anycast"}
+          sum without (instance) (instance:hamesh_vip_takeovers_10m:with_cluster)
+            and on (cluster_id, vip) sum by (cluster_id, vip) (instance:hamesh_vip_takeovers_10m:with_cluster) > 4
         labels:
           severity: warning
         annotations:
@@ -83,8 +131,8 @@ groups:
       # Every director of an anycast VIP enters MASTER, so each is counted separately.
       - alert: HameshAnnouncementFlapping
         expr: |
-          sum by (job, instance, vip) (increase(hamesh_vrrp_transitions_total{state="MASTER"}[10m])) > 4
-            and on (job, vip) hamesh_vip_info{mode="anycast"}
+          sum without (state) (increase(hamesh_vrrp_transitions_total{state="MASTER"}[10m])) > 4
+            and ignoring (mode) hamesh_vip_info{mode="anycast"}
         labels:
           severity: warning
         annotations:
@@ -94,23 +142,40 @@ groups:
       # The limit suits the default lease and advertisement interval. Prometheus 3 stores the bound as "10.0".
       - alert: HameshFailoverSlow
         expr: |
-          sum by (job) (increase(hamesh_failover_duration_seconds_bucket{le="+Inf"}[15m]))
-            > sum by (job) (increase(hamesh_failover_duration_seconds_bucket{le=~"10|10.0"}[15m]))
+          sum without (instance, previous_holder, le) (increase(hamesh_failover_duration_seconds_bucket{le="+Inf"}[15m]))
+            > sum without (instance, previous_holder, le) (increase(hamesh_failover_duration_seconds_bucket{le=~"10|10.0"}[15m]))
         labels:
           severity: warning
         annotations:
           summary: A failover took more than 10 seconds.
           description: Run `hamesh events`.
 
-  - name: hamesh-cluster
-    rules:
-      - alert: HameshNoQuorum
-        expr: max by (job) (hamesh_quorum) == 0
+      # The second part covers a site that has been down since Prometheus started, so its cluster is unknown.
+      # It needs two targets, because a single one may be a new host with a label of its own.
+      - alert: HameshClusterDown
+        expr: |
+          group without (instance) (instance:hamesh_cluster_info:last)
+            unless on (cluster_id) (instance:hamesh_cluster_info:last and ignoring (cluster_id, cluster_name) up == 1)
+            or (
+              count without (instance) (up{job=~"hamesh.*"} unless ignoring (cluster_id, cluster_name) instance:hamesh_cluster_info:last) > 1
+                unless max without (instance) (up{job=~"hamesh.*"}) == 1
+            )
         for: 30s
         labels:
           severity: critical
         annotations:
-          summary: No node of {{ $labels.job }} reaches a quorum.
+          summary: Prometheus cannot scrape any node of the cluster.
+          description: Test its VIPs from a client, and check the power and the network of its site.
+
+      - alert: HameshNoQuorum
+        expr: |
+          max without (instance) (instance:hamesh_quorum:with_cluster) == 0
+            unless on (cluster_id) instance:hamesh_quorum:with_cluster > 0
+        for: 30s
+        labels:
+          severity: critical
+        annotations:
+          summary: No node of {{ $labels.cluster_name }} reaches a quorum.
           description: Run `hamesh status`, and start or reconnect the missing voters.
 
       - alert: HameshNodeDown
@@ -124,7 +189,7 @@ groups:
 
       # An isolated node reports all others as unreachable, so only nodes with a quorum count.
       - alert: HameshNodeUnreachable
-        expr: min by (job, node) (hamesh_node_reachable and on (job, instance) hamesh_quorum == 1) == 0
+        expr: min without (instance) (hamesh_node_reachable and ignoring (node) hamesh_quorum == 1) == 0
         for: 1m
         labels:
           severity: warning
@@ -133,7 +198,7 @@ groups:
           description: Run `hamesh doctor`.
 
       - alert: HameshLeasePortBlocked
-        expr: min by (job, node) (hamesh_node_lease_port_reachable and hamesh_node_reachable == 1) == 0
+        expr: min without (instance) (hamesh_node_lease_port_reachable and hamesh_node_reachable == 1) == 0
         for: 1m
         labels:
           severity: warning
@@ -142,7 +207,7 @@ groups:
           description: Allow the lease port, by default UDP 7113, between all nodes.
 
       - alert: HameshLinkDown
-        expr: min by (job, node, link) (hamesh_node_link_up and ignoring (link) hamesh_node_lease_port_reachable == 1) == 0
+        expr: min without (instance) (hamesh_node_link_up and ignoring (link) hamesh_node_lease_port_reachable == 1) == 0
         for: 1m
         labels:
           severity: warning
@@ -151,7 +216,7 @@ groups:
           description: Run `hamesh status`, and check that network.
 
       - alert: HameshNodeLagging
-        expr: max by (job, node) (hamesh_node_lagging) == 1
+        expr: max without (instance) (hamesh_node_lagging) == 1
         for: 1m
         labels:
           severity: warning
@@ -160,7 +225,7 @@ groups:
           description: Run `hamesh status`.
 
       - alert: HameshDiskProblem
-        expr: max by (job, node, code) (hamesh_problems{code=~"disk_.*"}) > 0
+        expr: max without (instance, severity) (hamesh_problems{code=~"disk_.*"}) > 0
         for: 2m
         labels:
           severity: warning
@@ -179,19 +244,19 @@ groups:
 
       # Covers the problems that have no rule of their own.
       - alert: HameshClusterUnhealthy
-        expr: max by (job) (hamesh_health) > 0
+        expr: max without (instance) (hamesh_health) > 0
         for: 15m
         labels:
           severity: warning
         annotations:
-          summary: The cluster {{ $labels.job }} has had problems for 15 minutes.
+          summary: The cluster has had problems for 15 minutes.
           description: Run `hamesh status`.
 
-  - name: hamesh-services
-    rules:
       - alert: HameshServiceDown
         # One director that has lost its path to the servers does not make the service fail.
-        expr: max by (job, service) (hamesh_service_quorum) == 0
+        expr: |
+          max without (instance) (instance:hamesh_service_quorum:with_cluster) == 0
+            unless on (cluster_id, service) instance:hamesh_service_quorum:with_cluster > 0
         for: 30s
         labels:
           severity: critical
@@ -200,7 +265,7 @@ groups:
           description: Run `hamesh service show {{ $labels.service }}`.
 
       - alert: HameshRealServersDown
-        expr: max by (job, service) (hamesh_service_servers{state="down"}) > 0
+        expr: max without (instance, state) (hamesh_service_servers{state="down"}) > 0
         for: 5m
         labels:
           severity: warning
