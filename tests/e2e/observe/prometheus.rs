@@ -362,7 +362,7 @@ impl Prometheus {
     }
 
     fn ensure_series_exist(&self, query: &str) -> Result<()> {
-        let selector = Regex::new(r"\b(hamesh_\w+|up)\b(\{[^}]*\})?")?;
+        let selector = Regex::new(r"\b((?:instance:)?hamesh_[\w:]+|up)\b(\{[^}]*\})?")?;
         ensure!(selector.is_match(query), "`{query}` selects no series");
         selector
             .find_iter(query)
@@ -380,9 +380,14 @@ impl Prometheus {
 
     /// Every panel must have shown data, with the labels that its legend uses.
     fn check_dashboard(&self) -> Result<()> {
+        let members = self.history("hamesh_cluster_info")?;
+        let cluster_id = members[0]["metric"]["cluster_id"]
+            .as_str()
+            .context("no cluster ID")?;
+
         let mut text = fs::read_to_string(format!("{MONITORING}/grafana-dashboard.json"))?;
         for (variable, value) in [
-            ("$job", "hamesh"),
+            ("$cluster", cluster_id),
             ("$vip", "web"),
             ("$service", "http"),
             ("$__rate_interval", "10s"),
