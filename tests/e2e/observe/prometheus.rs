@@ -31,6 +31,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Continues the VIP's section. The relative path gives each director its own tracked file.
 const TRACKER: &str = "track = [{ file = \"tracked\", weight = 1 }]\n";
+/// Continues the VIP's section. Some alert rules select its results.
+const CLIENT_CHECK: &str = "client_check = [{ ping = {}, interval = '200ms', timeout = '2s' }]\n";
 /// Some alert rules select anycast VIPs, and every selector must match a series.
 const ANYCAST_VIP: &str = "[vip.dns]\nmode = \"anycast\"\naddresses = [\"203.0.113.53/32\"]\n";
 
@@ -152,7 +154,11 @@ fn prometheus_observes_faults(dir: &Path) -> Result<()> {
             .host
             .bash("echo 1 >/proc/sys/net/ipv4/ip_forward")?;
     }
-    let config = base_config(VrrpVariant::V3) + TRACKER + ANYCAST_VIP + &two_server_service("http");
+    let config = base_config(VrrpVariant::V3)
+        + TRACKER
+        + CLIENT_CHECK
+        + ANYCAST_VIP
+        + &two_server_service("http");
     let disk = SmallDisk::mount(&topology.directors[LB3].host.dir().join("data"), 32)?;
     let mut bed = Testbed::new(topology, "lb1", |topology| {
         form_with_public_metrics(topology, &config)
