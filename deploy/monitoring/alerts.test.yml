@@ -142,6 +142,27 @@ tests:
               summary: "The tracked process haproxy is down on lb2."
               description: "Run `hamesh events --vip web`."
 
+  - name: one unplanned move alerts for 10 minutes, and a restart does not
+    interval: 1m
+    input_series:
+      - series: 'hamesh_vip_unplanned_moves_total{job="hamesh", site="ams", instance="lb2", vip="web"}'
+        values: 2 0x12
+      - series: 'hamesh_vip_unplanned_moves_total{job="hamesh", site="fra", instance="lb1", vip="web"}'
+        values: 0 0 stale
+      - series: 'hamesh_vip_unplanned_moves_total{job="hamesh", site="fra", instance="lb2", vip="web"}'
+        values: 0 0 1x11
+    alert_rule_test:
+      - alertname: HameshVipFailedOver
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: { job: hamesh, site: fra, vip: web, severity: warning }
+            exp_annotations:
+              summary: "The VIP web has moved because of a failure."
+              description: "Run `hamesh events --vip web`."
+      - alertname: HameshVipFailedOver
+        eval_time: 12m
+        exp_alerts: []
+
   - name: moves are summed over the nodes
     interval: 1m
     input_series:

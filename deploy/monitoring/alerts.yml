@@ -118,6 +118,14 @@ groups:
           summary: The tracked {{ $labels.tracker }} is down on {{ $labels.instance }}.
           description: Run `hamesh events --vip {{ $labels.vip }}`.
 
+      - alert: HameshVipFailedOver
+        expr: max without (instance) (increase(hamesh_vip_unplanned_moves_total[10m])) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: The VIP {{ $labels.vip }} has moved because of a failure.
+          description: Run `hamesh events --vip {{ $labels.vip }}`.
+
       - alert: HameshVipFlapping
         expr: |
           sum without (instance) (instance:hamesh_vip_takeovers_10m:with_cluster)
