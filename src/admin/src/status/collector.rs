@@ -196,6 +196,7 @@ impl StatusCollector {
     fn collect_metrics(&self, snapshot: &Snapshot) -> LocalMetrics {
         LocalMetrics {
             ipvs_repairs: self.lvs.status().repaired,
+            unplanned_moves: self.history.unplanned_moves(),
             disk: self.cluster.raft.disk_health(),
             reload_rejected: *self.reload_rejected.borrow(),
             check_durations: self

@@ -17,6 +17,7 @@ use hamesh_vrrp::router::StateKind;
 use ipnet::IpNet;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use utoipa::ToSchema;
@@ -451,6 +452,8 @@ pub struct CandidateStatus {
 pub struct LocalMetrics {
     /// How many external changes to the IPVS table have been repaired.
     pub ipvs_repairs: u64,
+    /// The moves that a failure caused, by VIP.
+    pub unplanned_moves: BTreeMap<String, u64>,
     pub disk: DiskHealth,
     pub reload_rejected: bool,
     pub check_durations: CheckDurations,

@@ -218,6 +218,16 @@ fn add_vips(page: &mut Page, status: &Status) {
         info.add([&vip.name, &vip.mode], 1);
     }
 
+    let mut moves = page.counter(
+        "hamesh_vip_unplanned_moves_total",
+        ["vip"],
+        "Moves to another node that a failure caused.",
+    );
+    for vip in &status.vips {
+        let count = status.metrics.unplanned_moves.get(&vip.name);
+        moves.add([&vip.name], count.copied().unwrap_or(0));
+    }
+
     // Adds a gauge with one sample for each VIP for which `value` returns a number.
     let mut per_vip = |name, help, value: &dyn Fn(&VipStatus) -> Option<f64>| {
         let mut family = page.gauge(name, ["vip"], help);

@@ -59,6 +59,8 @@ struct State {
     replaced_reports: BTreeMap<NodeId, VecDeque<ReplacedReport>>,
     /// This node's evidence about the last grants of each group, newest first.
     observed_grants: BTreeMap<GroupName, Vec<LastService>>,
+    /// See [`History::unplanned_moves`].
+    unplanned_moves: BTreeMap<String, u64>,
 }
 
 struct ReplacedReport {
@@ -121,6 +123,7 @@ impl History {
                 reports: BTreeMap::new(),
                 replaced_reports: BTreeMap::new(),
                 observed_grants: BTreeMap::new(),
+                unplanned_moves: BTreeMap::new(),
             }),
         }))
     }
@@ -168,6 +171,19 @@ impl History {
     /// Watches the sequence number of the newest event. It is 0 while the history is empty.
     pub fn subscribe(&self) -> watch::Receiver<u64> {
         self.0.last_sequence.subscribe()
+    }
+
+    /// How many moves of each VIP that a failure caused this process has recorded. It records none
+    /// that it has already received from another node.
+    pub fn unplanned_moves(&self) -> BTreeMap<String, u64> {
+        lock(&self.0.state).unplanned_moves.clone()
+    }
+
+    pub(super) fn count_unplanned_move(&self, vips: &[String]) {
+        let mut state = lock(&self.0.state);
+        for vip in vips {
+            *state.unplanned_moves.entry(vip.clone()).or_default() += 1;
+        }
     }
 
     /// The latest known change of the holder of a VIP or sync group.

@@ -1,12 +1,12 @@
 //! The history thread: it records changes of the replicated state, stores the history and
 //! replicates it.
 
-use super::event::{Event, EventKind, NewEvent, Transfer};
+use super::event::{Event, EventCode, EventKind, NewEvent, Transfer};
 use super::file::HistoryFile;
 use super::handle::History;
 use super::members::membership_events;
 use super::replication::Replicator;
-use super::transfers::{HolderChange, find_changes, is_takeover};
+use super::transfers::{HolderChange, find_changes, is_failure, is_takeover};
 use crate::cluster::delegate::Delegates;
 use crate::cluster::facts::peer_links;
 use crate::cluster::handle::ClusterHandle;
@@ -404,10 +404,19 @@ impl Recorder {
 
             log_transfer(&event.0);
             if known.is_none_or(|known| known.transfer_position() < event.0.transfer_position()) {
+                if is_unplanned_move(&event.0) {
+                    self.history.count_unplanned_move(&event.0.vips);
+                }
                 self.history.record(event);
             }
         }
     }
+}
+
+fn is_unplanned_move(event: &Event) -> bool {
+    let transfer = event.transfer.as_ref();
+    event.code == EventCode::VipMoved
+        && transfer.is_some_and(|it| is_failure(it.cause) && it.from != it.to)
 }
 
 fn log_transfer(event: &Event) {

@@ -635,7 +635,7 @@ impl Release<'_> {
     }
 }
 
-fn is_failure(cause: TransferCause) -> bool {
+pub(super) fn is_failure(cause: TransferCause) -> bool {
     use TransferCause::*;
     match cause {
         LeaseExpired | Restarted | Fault | PathDegraded | LanUnreachable | ExternalRouter
