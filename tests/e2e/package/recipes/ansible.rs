@@ -1,22 +1,33 @@
 //! The Ansible role, run by `ansible-playbook` on this machine.
 
 use super::{
-    Fixture, add_gateway, ensure_clean_removal, ensure_pair_survives_power_loss, renumber,
+    Fixture, GATEWAY, add_gateway, ensure_clean_removal, ensure_pair_survives_power_loss, renumber,
     wait_address, wait_three_voters,
 };
 use crate::host_checks::NetworkState;
 use crate::package::fixture::run;
 use crate::recipe;
 use crate::testbed::ensure_contains;
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use hamesh_lab::container::Container;
+use hamesh_lab::wait::wait_for;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
-use std::path::PathBuf;
-use std::process::Command;
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitStatus};
 
 /// A file of the package `python3-apt`, which Ansible's `apt` module needs.
 pub const PYTHON_APT: &str = "/usr/lib/python3/dist-packages/apt/__init__.py";
+
+/// The names of `ansible-playbook` in Debian's release and in the one that `tests/run` installs.
+pub const DEBIAN_RELEASE: &str = "ansible-playbook";
+pub const LATEST_RELEASE: &str = "ansible-playbook-latest";
+
+/// A part of every password in these tests. No run may print it.
+const SECRET: &str = "s3cret";
+
+/// The options with which Ansible prints the most.
+const VERBOSE: &str = "--diff -vvv";
 
 const CLUSTER_FILE: &str = "/etc/hamesh/cluster.toml";
 
@@ -85,6 +96,112 @@ pub fn role(lab: &Fixture) -> Result<()> {
     ensure_clean_removal(lb1, &before)
 }
 
+/// Creates a pair, replaces a host, changes the configuration and upgrades, each with `program`.
+pub fn pair_is_maintained(lab: &Fixture, program: &'static str) -> Result<()> {
+    let (nodes, mut playbook) = prepare_pair(lab)?;
+    playbook.program = program;
+    relabel_as_older(&playbook.dir.join("hamesh.deb"))?;
+
+    let notify = format!("notify.master = {{ command = ['/usr/bin/true', '{SECRET}-1'] }}\nvrid");
+    playbook.edit_configuration("vrid", &notify)?;
+    ensure_invalid_files_are_refused(&playbook)?;
+    playbook.run(VERBOSE)?;
+    wait_address(&nodes[0], "10.0.0.100/24")?;
+
+    let nodes = replace_second_host(lab, &playbook, nodes)?;
+    change_configuration(&playbook, &nodes)?;
+    upgrade_package(lab, &playbook, &nodes)?;
+    ensure_unchanged(&playbook.run(VERBOSE)?, &nodes)
+}
+
+/// Each mistake is in a line with a password.
+fn ensure_invalid_files_are_refused(playbook: &Playbook) -> Result<()> {
+    for (correct, mistake, phrase) in [
+        ("master", "mastre", "unknown key `vip.main.notify.mastre`"),
+        ("{ command", "{{ command", "has a Jinja error"),
+        ("true', '", "true --password ", "cannot run ***"),
+    ] {
+        playbook.edit_configuration(correct, mistake)?;
+        playbook.ensure_failure(VERBOSE, phrase)?;
+        playbook.edit_configuration(mistake, correct)?;
+    }
+    Ok(())
+}
+
+fn replace_second_host(
+    lab: &Fixture,
+    playbook: &Playbook,
+    [lb1, lb2]: [Container; 2],
+) -> Result<[Container; 2]> {
+    drop(lb2);
+    wait_for("the loss of lb2", || {
+        let status = lb1.bash("hamesh status --verbose")?;
+        ensure_contains(&status, &["lb2: is unreachable", "no standby"])
+    })?;
+    playbook.ensure_failure(
+        "--limit lb1 -e hamesh_health_timeout=1",
+        "would not survive a crash: lb2: is unreachable",
+    )?;
+
+    let [lb2] = lab.boot(["lb2"])?;
+    lb2.bash(&format!(
+        "ip -4 address flush dev eth0; ip address add 10.0.0.12/24 dev eth0
+         ip route replace default via {GATEWAY}; systemctl start haproxy"
+    ))?;
+    playbook.connect(&lb2)?;
+    playbook.run(VERBOSE)?;
+
+    lb2.bash("hamesh status --wait=30s --check")?;
+    Ok([lb1, lb2])
+}
+
+fn change_configuration(playbook: &Playbook, nodes: &[Container]) -> Result<()> {
+    let original = nodes[0].read(CLUSTER_FILE)?;
+    ensure_invalid_files_are_refused(playbook)?;
+
+    // The script fails on both directors, and its output repeats the password.
+    playbook.track_script(&format!("/usr/bin/ls /{SECRET}-2"))?;
+    playbook.run(&format!("--check {VERBOSE}"))?;
+    playbook.ensure_failure(VERBOSE, "Cannot apply cluster.toml")?;
+    ensure_configuration(nodes, &original)?;
+
+    playbook.edit_configuration("/usr/bin/ls", "/usr/bin/echo")?;
+    playbook.run(VERBOSE)?;
+    let changed = fs::read_to_string(playbook.dir.join("cluster.toml"))?;
+    ensure_configuration(nodes, &changed)
+}
+
+fn upgrade_package(lab: &Fixture, playbook: &Playbook, nodes: &[Container]) -> Result<()> {
+    let version = run(Command::new("dpkg-deb")
+        .arg("--field")
+        .arg(lab.deb())
+        .arg("Version"))?;
+    fs::copy(lab.deb(), playbook.dir.join("hamesh.deb"))?;
+    let output = playbook.run(VERBOSE)?;
+
+    for node in nodes {
+        let installed = node.bash("dpkg-query --show --showformat='${Version}' hamesh")?;
+        ensure!(
+            installed.trim() == version.trim(),
+            "{} has version {installed}",
+            node.name()
+        );
+        ensure_contains(&output, &[&format!("{} has restarted", node.name())])?;
+    }
+    wait_address(&nodes[0], "10.0.0.100/24")
+}
+
+/// Gives `deb` the version of a build that precedes every commit.
+fn relabel_as_older(deb: &Path) -> Result<()> {
+    let script = r#"
+        dpkg-deb --raw-extract "$1" "$1.contents"
+        sed -i 's/^\(Version: [^~]*\).*/\1~git0.0/' "$1.contents/DEBIAN/control"
+        dpkg-deb --build -Zgzip -z1 "$1.contents" "$1"
+        rm -r "$1.contents"
+    "#;
+    run(Command::new("sh").args(["-ec", script, "sh"]).arg(deb)).map(drop)
+}
+
 pub fn pair_survives_power_loss(lab: &Fixture) -> Result<()> {
     let (mut nodes, playbook) = set_up_pair(lab)?;
     ensure_unchanged(&playbook.run("")?, &nodes)?;
@@ -116,7 +233,7 @@ pub fn change_without_a_director_is_refused(lab: &Fixture) -> Result<()> {
 
     playbook.write("inventory.yml", PAIR_INVENTORY)?;
     let output = playbook.run("--check --diff")?;
-    ensure_contains(&output, &["+track = [{ script"])?;
+    ensure_contains(&output, &["cluster.toml would change"])?;
     ensure_configuration(&nodes, &original)?;
 
     playbook.run("")?;
@@ -132,12 +249,12 @@ pub fn lost_health_fails_the_run(lab: &Fixture) -> Result<()> {
     playbook.track_script("/usr/bin/test -e /etc/ready")?;
     playbook.ensure_failure("", "--force")?;
     playbook.ensure_failure(
-        "-e hamesh_force=true -e hamesh_health_retries=1",
+        "-e hamesh_force=true -e hamesh_health_timeout=1",
         "less healthy than expected",
     )?;
 
     // The next run loses no health, but the pair still lacks its standby.
-    playbook.ensure_failure("-e hamesh_health_retries=1", "would not survive a crash:")?;
+    playbook.ensure_failure("-e hamesh_health_timeout=1", "would not survive a crash:")?;
     wait_address(&nodes[0], "10.0.0.100/24")
 }
 
@@ -189,8 +306,14 @@ pub fn pair_without_choice_is_refused(lab: &Fixture) -> Result<()> {
     wait_address(&nodes[0], "10.0.0.100/24")
 }
 
-/// Runs the role on two new hosts. The VIP tracks HAProxy, and the gateway is the tie-breaker.
 fn set_up_pair(lab: &Fixture) -> Result<([Container; 2], Playbook)> {
+    let (nodes, playbook) = prepare_pair(lab)?;
+    playbook.run("")?;
+    Ok((nodes, playbook))
+}
+
+/// Boots two new hosts. The VIP tracks HAProxy, and the gateway is the tie-breaker.
+fn prepare_pair(lab: &Fixture) -> Result<([Container; 2], Playbook)> {
     let nodes = lab.boot(["lb1", "lb2"])?;
     renumber(lab, &nodes)?;
     add_gateway(lab, &nodes)?;
@@ -201,7 +324,6 @@ fn set_up_pair(lab: &Fixture) -> Result<([Container; 2], Playbook)> {
     let playbook = Playbook::prepare(lab, &nodes)?;
     playbook.write("inventory.yml", PAIR_INVENTORY)?;
     playbook.edit_configuration("priority", "track = [{ process = \"haproxy\" }]\npriority")?;
-    playbook.run("")?;
     Ok((nodes, playbook))
 }
 
@@ -240,6 +362,7 @@ fn ensure_configuration(nodes: &[Container], expected: &str) -> Result<()> {
 /// A working copy of the recipe.
 struct Playbook {
     dir: PathBuf,
+    program: &'static str,
 }
 
 impl Playbook {
@@ -252,15 +375,22 @@ impl Playbook {
         fs::copy(lab.deb(), dir.join("hamesh.deb"))?;
         fs::write(dir.join("transport"), TRANSPORT)?;
         fs::set_permissions(dir.join("transport"), Permissions::from_mode(0o755))?;
+
+        let playbook = Self {
+            dir,
+            program: DEBIAN_RELEASE,
+        };
         for node in nodes {
-            // The `apt` module would parse the machine's package lists in every run, which is slow.
-            node.bash("rm -f /var/lib/apt/lists/*Packages*")?;
-            fs::write(
-                dir.join(format!("{}.pid", node.name())),
-                node.pid()?.to_string(),
-            )?;
+            playbook.connect(node)?;
         }
-        Ok(Self { dir })
+        Ok(playbook)
+    }
+
+    /// Makes [`TRANSPORT`] reach `node` under its name.
+    fn connect(&self, node: &Container) -> Result<()> {
+        // The `apt` module would parse the machine's package lists in every run, which is slow.
+        node.bash("rm -f /var/lib/apt/lists/*Packages*")?;
+        self.write(&format!("{}.pid", node.name()), &node.pid()?.to_string())
     }
 
     fn write(&self, name: &str, text: &str) -> Result<()> {
@@ -286,19 +416,29 @@ impl Playbook {
 
     /// Checks that a run with `options` fails, and prints `phrase`.
     fn ensure_failure(&self, options: &str, phrase: &str) -> Result<()> {
-        match self.run(options) {
-            Ok(output) => bail!("the run with `{options}` succeeded:\n{output}"),
-            Err(error) => ensure_contains(&format!("{error:#}"), &[phrase]),
-        }
+        let (status, output) = self.execute(options)?;
+        ensure!(
+            !status.success(),
+            "the run with `{options}` succeeded:\n{output}"
+        );
+        ensure_contains(&output, &[phrase])
     }
 
-    /// Runs the page's command with further `options`, and returns its output.
+    /// Checks that a run with `options` succeeds and reports no failure, and returns its output.
     fn run(&self, options: &str) -> Result<String> {
-        let script = format!(
-            "{} {options} 2>&1",
-            recipe::commands("ansible", "Run")?.trim()
+        let (status, output) = self.execute(options)?;
+        ensure!(
+            status.success() && !output.contains("FAILED"),
+            "the run with `{options}` reported a failure, and ended with {status}:\n{output}"
         );
-        run(Command::new("bash")
+        Ok(output)
+    }
+
+    /// Runs the page's command with further `options`. Fails if it prints a password.
+    fn execute(&self, options: &str) -> Result<(ExitStatus, String)> {
+        let command = recipe::commands("ansible", "Run")?.replace(DEBIAN_RELEASE, self.program);
+        let script = format!("{} {options} 2>&1", command.trim());
+        let result = Command::new("bash")
             .args(["-c", &script])
             .current_dir(&self.dir)
             .env("ANSIBLE_HOME", &self.dir)
@@ -306,6 +446,14 @@ impl Playbook {
             .env("ANSIBLE_SSH_TRANSFER_METHOD", "piped")
             .env("ANSIBLE_REMOTE_USER", "root")
             .env("ANSIBLE_PIPELINING", "true")
-            .env("LC_ALL", "C.UTF-8"))
+            .env("LC_ALL", "C.UTF-8")
+            .output()?;
+
+        let output = String::from_utf8_lossy(&result.stdout).into_owned();
+        ensure!(
+            !output.contains(SECRET),
+            "the run with `{options}` printed a password:\n{output}"
+        );
+        Ok((result.status, output))
     }
 }

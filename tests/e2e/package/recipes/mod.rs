@@ -71,6 +71,14 @@ pub fn cases() -> Vec<TestCase> {
         .needs(&["bgpd", "bird", "nft"]),
         case("recipe_ansible_second_run_changes_nothing", ansible::role)
             .needs(&["ansible-playbook", ansible::PYTHON_APT]),
+        case("recipe_ansible_of_debian_maintains_a_pair", |lab| {
+            ansible::pair_is_maintained(lab, ansible::DEBIAN_RELEASE)
+        })
+        .needs(&[ansible::DEBIAN_RELEASE, ansible::PYTHON_APT, "haproxy"]),
+        case("recipe_ansible_latest_release_maintains_a_pair", |lab| {
+            ansible::pair_is_maintained(lab, ansible::LATEST_RELEASE)
+        })
+        .needs(&[ansible::LATEST_RELEASE, ansible::PYTHON_APT, "haproxy"]),
         case(
             "recipe_ansible_pair_survives_power_loss",
             ansible::pair_survives_power_loss,

@@ -30,5 +30,5 @@ hamesh_admin_listen: ""
 # Whether to pass --force to `hamesh config apply`.
 hamesh_force: false
 
-# How often to repeat the final health check before the run fails, at intervals of 2 s.
-hamesh_health_retries: 30
+# The time in seconds that the final health check waits for the cluster to settle.
+hamesh_health_timeout: 60

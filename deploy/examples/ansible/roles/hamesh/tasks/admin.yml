@@ -6,6 +6,8 @@
   no_log: true
 
 - name: Edit and reload hamesh.toml
+  # The options of a fence agent can be secrets.
+  diff: false
   block:
     - name: Add the section [admin]
       ansible.builtin.lineinfile:
@@ -25,6 +27,7 @@
     - name: Reload hamesh # noqa: no-handler
       ansible.builtin.command: hamesh reload
       changed_when: true
+      no_log: true
       throttle: 1
       when: hamesh_listen_edit is changed
 
@@ -34,14 +37,18 @@
       ansible.builtin.copy:
         content: "{{ hamesh_node_file.content | b64decode }}"
         dest: /etc/hamesh/hamesh.toml
+      no_log: true
 
     # The node is degraded until a reload succeeds. The next task reports the original error in any case.
     - name: Reload the restored file
       ansible.builtin.command: hamesh reload
       changed_when: true
       failed_when: false
+      no_log: true
       throttle: 1
 
     - name: Report the rejected address
       ansible.builtin.fail:
-        msg: "Cannot set admin.listen: {{ ansible_failed_result.stderr | default(ansible_failed_result.msg) }}"
+        msg: >-
+          Cannot set admin.listen:
+          {{ ansible_failed_result.stderr | default(ansible_failed_result.msg) | regex_replace(hamesh_private_text, '***') }}

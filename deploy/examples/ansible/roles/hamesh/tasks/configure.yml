@@ -35,6 +35,7 @@
       changed_when: false
       failed_when: hamesh_membership.rc not in [0, 1, 4]
       check_mode: false
+      no_log: true
 
     # The cluster can have directors that the inventory lacks. Node names can differ from inventory names, so they are counted.
     - name: Check that the run includes every director
@@ -57,28 +58,57 @@
 
     - name: Validate cluster.toml
       ansible.builtin.command: hamesh config check {{ hamesh_draft_path }}
+      register: hamesh_check
       changed_when: false
       check_mode: false
+      no_log: true
+      ignore_errors: true
 
+    - name: Fail if cluster.toml is invalid
+      ansible.builtin.fail:
+        msg: |-
+          {{ hamesh_check.stderr | default(hamesh_check.msg) | regex_replace(hamesh_private_text, '***') }}
+          For details, run `hamesh config check {{ hamesh_draft_path }}` on this host.
+      when: hamesh_check is failed
+
+    # A diff would show the secrets.
     - name: Report the change in check mode
-      ansible.builtin.template:
-        src: "{{ hamesh_cluster_template }}"
-        dest: /etc/hamesh/cluster.toml
-        mode: "0600"
+      ansible.builtin.debug:
+        msg: cluster.toml would change
       changed_when: true
       when: ansible_check_mode
 
     - name: Allow the scripts and files of cluster.toml
       ansible.builtin.command: hamesh config allow {{ hamesh_draft_path }}
+      register: hamesh_allow
       changed_when: hamesh_is_outdated
+      no_log: true
+      ignore_errors: true
       when: not ansible_check_mode
+
+    - name: Fail if they cannot be allowed
+      ansible.builtin.fail:
+        msg: "{{ hamesh_allow.stderr | default(hamesh_allow.msg) | regex_replace(hamesh_private_text, '***') }}"
+      when: hamesh_allow is failed
 
     - name: Apply cluster.toml
       ansible.builtin.command:
         argv: "{{ ['hamesh', 'config', 'apply', hamesh_draft_path, '--json'] + (['--force'] if hamesh_force | bool else []) }}"
       register: hamesh_apply
       changed_when: hamesh_apply.rc == 0 and (hamesh_apply.stdout | from_json).changed
+      no_log: true
+      ignore_errors: true
       when: not ansible_check_mode and inventory_hostname == hamesh_member_directors | first
+
+    # Standard error has the diff, so this uses only the report.
+    - name: Fail if cluster.toml was not applied
+      ansible.builtin.fail:
+        msg: "Cannot apply cluster.toml: {{ hamesh_reasons | select | map('regex_replace', hamesh_private_text, '***') | join('; ') }}"
+      vars:
+        hamesh_report: "{{ hamesh_apply.stdout | default('{}', true) | from_json }}"
+        hamesh_reasons: >-
+          {{ hamesh_report.errors + hamesh_report.risks + [hamesh_report.failure] if hamesh_report else [hamesh_apply.msg] }}
+      when: hamesh_apply is failed
 
 - name: Remove the rendered cluster.toml
   ansible.builtin.file:

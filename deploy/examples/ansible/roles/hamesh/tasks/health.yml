@@ -4,10 +4,15 @@
     hamesh_unknown: { health: critical, problems: [], nodes: [], vips: [] }
     hamesh_before: >-
       {{ hamesh_status_before.stdout | from_json if hamesh_status_before.rc | default(3) in [0, 1, 4] else hamesh_unknown }}
+    hamesh_status_after: "{{ hamesh_status_settled if hamesh_status_settled.rc is defined else hamesh_status_first }}"
     hamesh_after: "{{ hamesh_status_after.stdout | from_json }}"
     hamesh_ranks: { ok: 0, degraded: 1, critical: 2 }
     hamesh_problems: "{{ hamesh_after.problems | rejectattr('severity', 'eq', 'info') | list }}"
-    hamesh_summary: "{{ (hamesh_problems | map(attribute='message') | list + ['see `hamesh status`']) | join('; ') }}"
+    hamesh_summary: >-
+      {% for problem in hamesh_problems -%}
+      {{ problem.node ~ ': ' if problem.node else '' }}{{ 'vip.' ~ problem.vips | join(', ') ~ ': ' if problem.vips else '' -}}
+      {{ problem.message | regex_replace(hamesh_private_text, '***') }};
+      {% endfor %}see `hamesh status`
     hamesh_old_codes: "{{ hamesh_before.problems | rejectattr('severity', 'eq', 'info') | map(attribute='code') | list }}"
     hamesh_is_as_healthy: >-
       {{ hamesh_ranks[hamesh_after.health] < hamesh_ranks[hamesh_before.health]
@@ -19,20 +24,32 @@
     hamesh_exposed_vips: >-
       {{ hamesh_after.vips | selectattr('single_points_of_failure') | list
          + hamesh_after.vips | rejectattr('survives_next_failure') | rejectattr('critical_racks') | list }}
+    hamesh_must_survive: "{{ hamesh_has_two_hosts and hamesh_pair != 'none' }}"
     hamesh_survives_as_chosen: >-
-      {{ not hamesh_has_two_hosts or hamesh_pair == 'none'
+      {{ not hamesh_must_survive
          or hamesh_exposed_vips | length == 0
             and hamesh_problems | selectattr('code', 'in', ['tie_breaker_not_ready', 'power_fencing_not_ready']) | list | length == 0 }}
   block:
-    # With failed_when, Ansible does not fail a task that has run out of retries. The next tasks decide.
-    - name: Wait for the cluster to settle
+    - name: Read the status
       ansible.builtin.command: hamesh status --json
-      register: hamesh_status_after
+      register: hamesh_status_first
       changed_when: false
       failed_when: false
-      until: hamesh_status_after.rc in [0, 1, 4] and (hamesh_has_joined or hamesh_is_as_healthy) and hamesh_survives_as_chosen
-      retries: "{{ hamesh_health_retries }}"
-      delay: 2
+      no_log: true
+
+    # hamesh waits instead of Ansible, which prints FAILED for each retry. The next tasks decide.
+    - name: Wait for the cluster to settle
+      ansible.builtin.shell: |
+        hamesh status --wait={{ hamesh_health_timeout | int }}s {{ '--check' if hamesh_waits_for_ok else '' }} >/dev/null 2>&1
+        hamesh status --json
+      vars:
+        hamesh_status_after: "{{ hamesh_status_first }}"
+        hamesh_waits_for_ok: "{{ hamesh_must_survive or hamesh_before.health != 'critical' }}"
+      register: hamesh_status_settled
+      changed_when: false
+      failed_when: false
+      no_log: true
+      when: not (hamesh_status_after.rc in [0, 1, 4] and (hamesh_has_joined or hamesh_is_as_healthy) and hamesh_survives_as_chosen)
 
     - name: Fail if the daemon does not respond
       ansible.builtin.fail:

@@ -1,7 +1,7 @@
 # A node that is excluded or unreachable can be a member. A second cluster would serve the same VIPs.
 - name: Check that no cluster exists elsewhere
   ansible.builtin.assert:
-    that: hamesh_members or groups[hamesh_group] | difference(ansible_play_batch) | length == 0
+    that: hamesh_members | length > 0 or groups[hamesh_group] | difference(ansible_play_batch) | length == 0
     fail_msg: No member is in this run. Include a member, or all hosts of the group to create the cluster.
     quiet: true
 
@@ -22,7 +22,18 @@
     # The arguments of scripts and the parameters of agents can be secrets.
     mode: "0600"
     validate: hamesh config check %s
+  register: hamesh_first_file
+  diff: false
+  no_log: true
+  ignore_errors: true
   when: hamesh_role == 'director'
+
+- name: Fail if the first cluster.toml was not written
+  ansible.builtin.fail:
+    msg: >-
+      Cannot write cluster.toml:
+      {{ hamesh_first_file.stderr | default(hamesh_first_file.msg) | regex_replace(hamesh_private_text, '***') }}
+  when: hamesh_first_file is failed
   any_errors_fatal: true
 
 # no_log keeps the join tokens out of Ansible's output and the nodes' journals.
@@ -40,7 +51,8 @@
 
     - name: Create a join token
       ansible.builtin.command: hamesh token --role {{ hamesh_role }} --ttl 15m
-      delegate_to: "{{ hamesh_issuer }}"
+      # Ansible evaluates this also on the members, which skip the task and have selected no issuer.
+      delegate_to: "{{ hamesh_issuer | default(inventory_hostname) }}"
       register: hamesh_token
       changed_when: true
       no_log: true
@@ -58,4 +70,4 @@
   rescue:
     - name: Report the error that no_log has hidden
       ansible.builtin.fail:
-        msg: "{{ ansible_failed_result.stderr | default(ansible_failed_result.msg) }}"
+        msg: "{{ ansible_failed_result.stderr | default(ansible_failed_result.msg) | regex_replace(hamesh_private_text, '***') }}"

@@ -18,17 +18,33 @@
   when: hamesh_has_two_hosts and hamesh_pair == 'power-fencing'
   any_errors_fatal: true
 
+# Ansible's own error would quote the template with its secrets, even with no_log.
+- name: Check that the template renders
+  ansible.builtin.assert:
+    # Since 2.19, a Jinja error is a marker, which raises the error in other tests than type_debug.
+    that: >-
+      lookup('ansible.builtin.template', hamesh_cluster_template, errors='ignore') | type_debug
+      not in ['NoneType', 'CapturedExceptionMarker']
+    fail_msg: >-
+      {{ hamesh_cluster_template }} is missing or has a Jinja error. To see the error, which can show secrets,
+      add --skip-tags hamesh_template_check.
+    quiet: true
+  when: hamesh_role == 'director'
+  any_errors_fatal: true
+  tags: hamesh_template_check
+
 - name: Check whether the node is a member
   ansible.builtin.stat:
     path: /var/lib/hamesh/node.toml
   register: hamesh_identity
 
-# The exit code reflects the health. A stopped daemon prints no status.
+# The exit code reflects the health. A stopped daemon prints no status. A status can quote the output of a script.
 - name: Record the health before any change
   ansible.builtin.command: hamesh status --json
   register: hamesh_status_before
   changed_when: false
   failed_when: false
+  no_log: true
   when: hamesh_identity.stat.exists
 
 - name: Copy the package

@@ -4,6 +4,7 @@
   changed_when: false
   failed_when: hamesh_pair_status.rc not in [0, 1, 3, 4]
   check_mode: false
+  no_log: true
 
 - name: Change the choice
   vars:
@@ -23,6 +24,15 @@
     - name: Enable power fencing
       ansible.builtin.command:
         argv: "{{ ['hamesh', 'pair', 'power-fencing'] + hamesh_fencing_options }}"
+      register: hamesh_fencing
       changed_when: true
+      # An option of the agent can be a password.
+      no_log: true
+      ignore_errors: true
       throttle: 1
       when: hamesh_guarantee == 'power_fencing' and hamesh_current.cluster.guarantee != 'power_fencing'
+
+    - name: Fail if power fencing was not enabled
+      ansible.builtin.fail:
+        msg: "{{ hamesh_fencing.stderr | default(hamesh_fencing.msg) | regex_replace(hamesh_private_text, '***') }}"
+      when: hamesh_fencing is failed

@@ -14,5 +14,14 @@ hamesh_member_directors: "{{ hamesh_members | reject('in', hamesh_witnesses) | l
 # The rendered template, until `hamesh config apply` installs it.
 hamesh_draft_path: /run/hamesh-ansible.toml
 
+# The parts of an error message that can contain a secret. Tasks with such messages have no_log, and the next task reports the rest.
+hamesh_private_text: >-
+  (?mx)
+  ^[ ]*\d*[ ]\|.*(?:\n[ ]*\d*[ ]\|.*)*                (?# lines of the file)
+  | (?<=^[ ]{2}run[ ]).*                              (?# commands and agents that a host has not allowed)
+  | ⟦[^⟧\n]*⟧?                                        (?# the output of a script)
+  | (?<=cannot[ ]run[ ])[^\s:]+[ ].*(?=:[ ])          (?# a command line that was written as one word)
+  | (?<=:[ ])[^\s:]+[ ].*(?=[ ]not[ ]found[ ]in[ ]PATH)
+
 # The value of cluster.guarantee in `hamesh status --json` for the pair's choice.
 hamesh_guarantee: "{{ hamesh_pair.split('=') | first | replace('-', '_') }}"
