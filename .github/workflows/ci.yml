@@ -70,6 +70,11 @@ jobs:
       - uses: Swatinem/rust-cache@v2
         with:
           key: ${{ strategy.job-index }}
+      # The latest ansible-core needs a newer Python than Debian 12's.
+      - if: startsWith(matrix.command, 'e2e')
+        uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
       - run: date -u +HAMESH_TEST_SEED=%Y%m%d%nPROPTEST_RNG_SEED=%Y%m%d | tee -a "$GITHUB_ENV"
       - run: ${{ matrix.environment }} tests/run ${{ matrix.command }}
       - if: failure()
