@@ -4,8 +4,13 @@ use crate::host::local_output;
 use crate::wait::TIMEOUT;
 use anyhow::{Context, Result, ensure};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use std::env;
 use std::fs;
 use std::path::{Path, PathBuf};
+
+/// The environment variable that names another system's root directory, which the containers then
+/// boot instead of this machine's.
+pub const ROOT_VARIABLE: &str = "HAMESH_TEST_ROOT";
 
 /// Makes a copy of this machine resemble a new installation. It runs in a chroot, so no link leads
 /// outside.
@@ -24,7 +29,8 @@ const RESET_SCRIPT: &str = r#"
     for unit in console-getty systemd-logind; do ln -sf /dev/null /etc/systemd/system/$unit.service; done
 "#;
 
-/// An overlay of `/` whose changes are in a tmpfs. Dropping it discards them.
+/// An overlay of `/` or of [`ROOT_VARIABLE`] whose changes are in a tmpfs. Dropping it discards
+/// them.
 #[derive(Debug)]
 pub struct Disk(PathBuf);
 
@@ -44,8 +50,10 @@ impl Disk {
         for name in ["upper", "work", "root"] {
             fs::create_dir(dir.join(name))?;
         }
+
+        let system = env::var(ROOT_VARIABLE).unwrap_or_else(|_| "/".to_owned());
         let layers = format!(
-            "lowerdir=/,upperdir={0}/upper,workdir={0}/work",
+            "lowerdir={system},upperdir={0}/upper,workdir={0}/work",
             dir.display()
         );
         mount(
@@ -55,7 +63,8 @@ impl Disk {
             MsFlags::empty(),
             Some(layers.as_str()),
         )
-        .context("mounting an overlay of /")?;
+        .with_context(|| format!("mounting an overlay of {system}"))?;
+
         let (root, machine_id) = (
             disk.root().display().to_string(),
             format!("{:032x}", fastrand::u128(1..)),
