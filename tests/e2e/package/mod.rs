@@ -5,6 +5,7 @@ mod attacks;
 mod contents;
 mod dumps;
 mod edit;
+mod firewalld;
 mod fixture;
 mod maintenance;
 mod migration;
@@ -31,6 +32,7 @@ pub fn cases() -> Vec<TestCase> {
         dumps::cases(),
         edit::cases(),
         contents::cases(),
+        firewalld::cases(),
         maintenance::cases(),
         migration::cases(),
         secret::cases(),
