@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Creates minimal Debian 12 systems and runs commands in them. The scripts in this directory source this file.
+# Creates minimal Debian systems and runs commands in them. The scripts in this directory source this file.
 
 here=$(dirname "$(realpath "${BASH_SOURCE[0]}")")
 # shellcheck disable=SC2034 # The other scripts use it.
@@ -51,24 +51,24 @@ end_test() {
     fi
 }
 
-# Prints this machine's apt sources for Debian 12.
+# print_apt_sources CODENAME: prints this machine's apt sources for Debian 12, changed to that release.
 print_apt_sources() {
     # shellcheck disable=SC2016 # apt-get expands the fields.
     apt-get indextargets --format 'deb $(REPO_URI) $(RELEASE) main' 'Created-By: Packages' 'Origin: Debian' 'Component: main' |
-        grep -E ' bookworm(-updates|-security)? main$' | sort -u
+        grep -E ' bookworm(-updates|-security)? main$' | sed "s/ bookworm/ $1/" | sort -u
 }
 
-# create_root DIRECTORY [DEBOOTSTRAP_OPTION...]: like a container image, the system has no package lists.
+# create_root CODENAME DIRECTORY [DEBOOTSTRAP_OPTION...]: like a container image, the system has no package lists.
 create_root() {
-    local root=$1 sources mirror proxy
+    local codename=$1 root=$2 sources mirror proxy
     apt-get -qq update
-    sources=$(print_apt_sources) || die "this machine has no apt source for Debian 12"
-    mirror=$(awk '$3 == "bookworm" { print $2; exit }' <<<"$sources")
+    sources=$(print_apt_sources "$codename") || die "this machine has no apt source for Debian 12"
+    mirror=$(awk -v codename="$codename" '$3 == codename { print $2; exit }' <<<"$sources")
     proxy=$(apt-config dump --format '%v' Acquire::http::Proxy)
 
     # The mounts of an interrupted debootstrap end with its namespace.
     env ${proxy:+http_proxy="$proxy"} unshare --mount \
-        debootstrap --variant minbase "${@:2}" bookworm "$root" "$mirror" >"$root.log" ||
+        debootstrap --variant minbase "${@:3}" "$codename" "$root" "$mirror" >"$root.log" ||
         die "debootstrap failed: $(tail -n 5 "$root.log")"
 
     echo "$sources" >"$root/etc/apt/sources.list"
