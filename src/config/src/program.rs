@@ -38,7 +38,7 @@ pub enum ProgramError {
 
 /// Marks the end of a program's `name` as private if it has a space. It is then usually a whole
 /// command line that was written as one word, and may contain a password.
-fn hide_arguments(name: &str) -> String {
+pub(crate) fn hide_arguments(name: &str) -> String {
     match name.split_once(char::is_whitespace) {
         Some((program, arguments)) => format!("{program} {}", PrivateText::new(arguments)),
         None => name.to_owned(),

@@ -500,7 +500,8 @@ fn describe_start(status: &Status) -> Vec<String> {
         for track in vip.track.iter().filter(|track| track.fault) {
             lines.push(format!(
                 "warning: this node cannot hold vip.{name} while {} is {}",
-                track.object, track.state
+                remove_marks(&track.object),
+                track.state
             ));
         }
     }

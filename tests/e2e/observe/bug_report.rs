@@ -13,7 +13,7 @@ use std::path::Path;
 /// Continues the table of the VIP.
 const TOML_SECRETS: &str = r#"
 # The password was SECRET.
-track = [{ script = "db", weight = -1 }]
+track = [{ script = "db", weight = -1 }, { process = ["db", "-pSECRET"], weight = -1 }]
 client_check = [{ http = { path = "/?key=SECRET", regex = "SECRET" }, port = 80 }]
 notify.master = { command = ["sh", "-c", "echo SECRET; false"] }
 

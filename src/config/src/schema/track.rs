@@ -2,6 +2,7 @@
 
 use super::check::{Check, CheckMethod};
 use super::notify::ScriptCommand;
+use crate::program::hide_arguments;
 use derive_more::Display;
 use std::fmt;
 use std::net::SocketAddr;
@@ -104,10 +105,12 @@ impl fmt::Display for TrackCheck {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let address = self.address;
         match &self.check.method {
-            CheckMethod::Http(http) if http.tls.is_some() => {
-                write!(f, "https {address}{}", http.path)
+            CheckMethod::Http(http) => {
+                // The query can have a key, and this name is public.
+                let (path, _) = http.path.split_once('?').unwrap_or((&http.path, ""));
+                let scheme = if http.tls.is_some() { "https" } else { "http" };
+                write!(f, "{scheme} {address}{path}")
             }
-            CheckMethod::Http(http) => write!(f, "http {address}{}", http.path),
             CheckMethod::Tcp => write!(f, "tcp {address}"),
             CheckMethod::Udp { .. } => write!(f, "udp {address}"),
             CheckMethod::Dns { .. } => write!(f, "dns {address}"),
@@ -140,7 +143,7 @@ pub struct TrackScript {
 
 /// A target that is up while the number of matching processes is within a range.
 #[derive(Clone, Debug, Display, PartialEq, Eq, PartialOrd, Ord)]
-#[display("{}", command.join(" "))]
+#[display("{}", hide_arguments(&command.join(" ")))]
 pub struct TrackProcess {
     /// The process name or the path that it was started with, followed by arguments.
     pub command: Vec<String>,

@@ -14,6 +14,7 @@ use hamesh_balancer::health::{ServerCounts, ServerState, ServerStatus, ServiceSt
 use hamesh_config::VipMode;
 use hamesh_director::InstanceStatus;
 use hamesh_model::ipvs::{Connections, Traffic};
+use hamesh_model::private_text::{PrivacyFilter, Syntax};
 use hamesh_model::resource_status::ResourceState;
 use hamesh_node::checks::track::TrackStatus;
 use hamesh_state::command::Role;
@@ -436,17 +437,18 @@ fn add_trackers(page: &mut Page, status: &Status) {
     let mut trackers = BTreeMap::<_, Vec<_>>::new();
     for vip in &status.vips {
         for track in &vip.track {
-            trackers
-                .entry((&vip.name, &track.object))
-                .or_default()
-                .push(track);
+            // The arguments of a process are private.
+            let public = PrivacyFilter::new(Syntax::Lines).apply(track.object.as_bytes());
+            let name = public.map_or_else(|| track.object.clone(), String::from_utf8_lossy_owned);
+
+            trackers.entry((&vip.name, name)).or_default().push(track);
         }
     }
 
     let mut per_tracker = |name, help, value: fn(&[&TrackStatus]) -> i64| {
         let mut family = page.gauge(name, ["vip", "tracker"], help);
         for ((vip, tracker), tracks) in &trackers {
-            family.add([vip, tracker], value(tracks));
+            family.add([*vip, tracker], value(tracks));
         }
     };
 
