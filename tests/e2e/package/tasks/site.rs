@@ -13,8 +13,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 1);
-const PACKAGE: &str = "/root/hamesh_0.1.0_amd64.deb";
-const NEXT_PACKAGE: &str = "/root/hamesh_0.1.1_amd64.deb";
+const PACKAGE: &str = "/root/hamesh_0.2.0_amd64.deb";
+const NEXT_PACKAGE: &str = "/root/new/hamesh_0.2.1_amd64.deb";
 /// The part of a disk image that matters to hamesh.
 const IMAGE_CONTENTS: &str = "/etc/hamesh /var/lib/hamesh";
 
@@ -56,6 +56,7 @@ impl<'a> Site<'a> {
     pub fn add_host(&mut self, name: &str) -> Result<()> {
         let [host] = self.lab.boot([name])?;
         host.copy(self.lab.deb(), PACKAGE)?;
+        host.bash("mkdir /root/new")?;
         host.copy(&self.next_package, NEXT_PACKAGE)?;
         host.write("/etc/apt/apt.conf.d/yes", "APT::Get::Assume-Yes true;\n")?;
 
@@ -137,7 +138,7 @@ fn relabel_package(deb: &Path) -> Result<PathBuf> {
     let next = deb.with_file_name("next.deb");
     let script = r#"
         dpkg-deb --raw-extract "$1" "$2.contents"
-        sed -i 's/^Version: .*/Version: 0.1.1/' "$2.contents/DEBIAN/control"
+        sed -i 's/^Version: .*/Version: 0.2.1/' "$2.contents/DEBIAN/control"
         dpkg-deb --build -Znone "$2.contents" "$2"
         rm -r "$2.contents"
     "#;
