@@ -4,12 +4,21 @@ import { openDialog } from "./dialog.js";
 import { formatCount, formatList } from "./format.js";
 import { describePlacement, isAnycast } from "./placement.js";
 
+/** @import { CommandRequest } from "./dialog.js" */
+/** @import { Member, Status, Vip } from "./placement.js" */
+
 export const confirmMove = confirmer("vips", describeMove);
 export const confirmUnpin = confirmer("vips", describeUnpin);
 export const confirmDrain = confirmer("nodes", describeDrain);
 export const confirmUndrain = confirmer("nodes", describeUndrain);
 
-/** Returns a function that opens the dialog for a VIP or node. `list` is the field of the status that contains it. */
+/**
+ * Returns a function that opens the dialog for a VIP or node. `list` is the field of the status that contains it.
+ * @template {"vips" | "nodes"} List
+ * @param {List} list
+ * @param {(subject: Status[List][number], status: Status) => CommandRequest} describe
+ * @returns {(subject: { name: string }) => void}
+ */
 function confirmer(list, describe) {
   return ({ name }) =>
     openDialog((status) => {
@@ -18,16 +27,27 @@ function confirmer(list, describe) {
     });
 }
 
-/** The name of a VIP group needs no quotes in a shell, but may start with `-`. */
+/**
+ * The name of a VIP group needs no quotes in a shell, but may start with `-`.
+ * @param {string} verb
+ * @param {string} name
+ * @param {...string} options
+ */
 function formatVipCommand(verb, name, ...options) {
   const words = name.startsWith("-") ? [...options, "--", name] : [name, ...options];
   return `hamesh vip ${verb} ${words.join(" ")}`;
 }
 
+/**
+ * @param {Vip} vip
+ * @param {Status} status
+ * @returns {CommandRequest}
+ */
 function describeMove(vip, status) {
   const others = status.nodes
     .filter((node) => node.role === "director" && node.name !== vip.holder)
     .map((node) => node.name);
+  /** @param {string} name */
   const obstacle = (name) => vip.faults.find((fault) => fault.node === name)?.reason ?? "not a standby";
   const choices = [
     ...vip.standbys.map((name) => ({ value: name, label: name })),
@@ -50,6 +70,10 @@ function describeMove(vip, status) {
   };
 }
 
+/**
+ * @param {Vip} vip
+ * @returns {CommandRequest}
+ */
 function describeUnpin(vip) {
   return {
     title: `Unpin ${vip.name}`,
@@ -63,6 +87,11 @@ function describeUnpin(vip) {
   };
 }
 
+/**
+ * @param {Member} node
+ * @param {Status} status
+ * @returns {CommandRequest}
+ */
 function describeDrain(node, status) {
   const force = node.drain_risk !== null;
   return {
@@ -80,10 +109,15 @@ function describeDrain(node, status) {
   };
 }
 
-/** Returns the sentences about the effect of a drain on the VIPs of the node `name`. */
+/**
+ * Returns the sentences about the effect of a drain on the VIPs of the node `name`.
+ * @param {string} name
+ * @param {Status} status
+ */
 function predictDrain(name, status) {
   if (!status.cluster.quorum) return [`${status.node} cannot determine which VIPs would move.`];
 
+  /** @param {Vip[]} vips */
   const names = (vips) => formatList(vips.map((vip) => vip.name));
   const held = status.vips.filter((vip) => vip.holder === name);
   const announced = status.vips.filter((vip) => isAnycast(vip) && vip.announced_by.includes(name));
@@ -101,6 +135,10 @@ function predictDrain(name, status) {
   ];
 }
 
+/**
+ * @param {Member} node
+ * @returns {CommandRequest}
+ */
 function describeUndrain(node) {
   return {
     title: `Undrain ${node.name}`,

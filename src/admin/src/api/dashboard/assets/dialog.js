@@ -1,34 +1,87 @@
 // The dialog that confirms a command, sends it and shows its result.
-//
-// A request is `{ title, action, text, warning, risk, choices, command(choice), cli(choice) }`. The user must accept
-// a `risk` before the command can be sent.
 
 import { get, sendCommand } from "./api.js";
 import { h, render } from "./dom.js";
 import { currentToken, saveToken, tokenField, tokenSetupHelp } from "./token.js";
 import { callout, icon } from "./widgets.js";
 
-const dialog = document.getElementById("command");
+/** @import { ApiError } from "./api.js" */
+/** @import { Status } from "./placement.js" */
+
+/**
+ * @typedef {object} CommandRequest
+ * @property {string} title
+ * @property {string} action The label of the button that sends the command.
+ * @property {(string | false | null)[]} text Sentences. Only the strings are shown.
+ * @property {string | false} [warning]
+ * @property {string | false} [risk] The user must accept it before the command can be sent.
+ * @property {Choice[]} [choices]
+ * @property {(choice?: string) => AdminCommand} command
+ * @property {(choice?: string) => string} cli The equivalent command line.
+ */
+
+/** @typedef {{ value: string, label: string }} Choice */
+
+/**
+ * @typedef {{ move_vip: { vip: string, to?: string } }
+ *   | { unpin_vip: { vip: string } }
+ *   | { drain_node: { node: string, force: boolean } }
+ *   | { undrain_node: { node: string } }} AdminCommand
+ */
+
+/**
+ * @typedef {object} DialogState
+ * @property {(status: Status) => CommandRequest | null} describe
+ * @property {CommandRequest} request The last result of `describe` that was not null.
+ * @property {string} [choice]
+ * @property {string} token
+ * @property {{ write: boolean, token_accepted: boolean }} [access] The response of `GET /v1/access`.
+ * @property {string | null} [accessError]
+ * @property {boolean} [isLoadingAccess]
+ * @property {boolean} [isPending]
+ * @property {string} [output]
+ * @property {string | null} [error]
+ */
+
+const dialog = /** @type {HTMLDialogElement} */ (document.getElementById("command"));
 const failureList = document.getElementById("failures");
-/** The latest dialog. A response to an earlier one must not replace it. */
+/**
+ * The latest dialog. A response to an earlier one must not replace it.
+ * @type {DialogState | null}
+ */
 let current = null;
-/** The latest `{ status, isStale }`. */
-let cluster = null;
-/** The commands that have failed after their dialog was closed. */
+/**
+ * The latest status, which is null until the first response.
+ * @type {{ status: Status | null, isStale: boolean }}
+ */
+let cluster = { status: null, isStale: false };
+/**
+ * The commands that have failed after their dialog was closed.
+ * @type {Set<DialogState>}
+ */
 const unseenFailures = new Set();
 
-/** Makes the text of the dialog follow the status. */
+/**
+ * Makes the text of the dialog follow the status.
+ * @param {Status | null} status
+ * @param {boolean} isStale
+ */
 export function updateDialog(status, isStale) {
   cluster = { status, isStale };
-  if (!dialog.open) return;
+  if (!current || !dialog.open) return;
 
   draw(current);
   if (current.accessError && !isStale) loadAccess(current);
 }
 
-/** `describe` returns the request for a status, or null if its VIP or node no longer exists. */
+/**
+ * `describe` returns the request for a status, or null if its VIP or node no longer exists.
+ * @param {DialogState["describe"]} describe
+ */
 export function openDialog(describe) {
-  const request = describe(cluster.status);
+  const request = cluster.status && describe(cluster.status);
+  if (!request) return;
+
   const state = { describe, request, choice: request.choices?.[0]?.value, token: currentToken() };
   current = state;
   render(dialog);
@@ -37,7 +90,10 @@ export function openDialog(describe) {
   loadAccess(state);
 }
 
-/** Finds out whether the listener accepts commands. */
+/**
+ * Finds out whether the listener accepts commands.
+ * @param {DialogState} state
+ */
 async function loadAccess(state) {
   if (state.isLoadingAccess) return;
 
@@ -46,14 +102,15 @@ async function loadAccess(state) {
     state.access = await get("v1/access");
     state.accessError = null;
   } catch (error) {
-    state.accessError = `Cannot reach the daemon: ${error.message}. Retrying.`;
+    state.accessError = `Cannot reach the daemon: ${/** @type {ApiError} */ (error).message}. Retrying.`;
   }
   state.isLoadingAccess = false;
 
   draw(state);
-  if (isShown(state) && document.activeElement.id === "command-title") focusNextStep();
+  if (isShown(state) && document.activeElement?.id === "command-title") focusNextStep();
 }
 
+/** @param {DialogState} state */
 function isShown(state) {
   return state === current && dialog.open;
 }
@@ -61,9 +118,10 @@ function isShown(state) {
 /** Enter then confirms, unless a field still needs a value. */
 function focusNextStep() {
   const candidates = ["select", "input:invalid", "button[type=submit]"].map((kind) => dialog.querySelector(kind));
-  candidates.find(Boolean)?.focus();
+  candidates.find((element) => element instanceof HTMLElement)?.focus();
 }
 
+/** @param {DialogState} state */
 async function submit(state) {
   if (state.isPending || state.output) return;
   Object.assign(state, { isPending: true, error: null });
@@ -73,13 +131,14 @@ async function submit(state) {
     state.output = await sendCommand(state.request.command(state.choice), state.token.trim());
     saveToken(state.token);
   } catch (error) {
-    const advice = error.isFromDaemon ? "" : ". The command may still take effect; check the events";
-    state.error = `${state.request.action} failed: ${error.message}${advice}`;
+    const { message, isFromDaemon } = /** @type {ApiError} */ (error);
+    const advice = isFromDaemon ? "" : ". The command may still take effect; check the events";
+    state.error = `${state.request.action} failed: ${message}${advice}`;
   }
   state.isPending = false;
   draw(state);
 
-  if (isShown(state) && state.output) dialog.querySelector("button").focus();
+  if (isShown(state) && state.output) dialog.querySelector("button")?.focus();
   if (!isShown(state) && state.error) {
     unseenFailures.add(state);
     drawFailures();
@@ -87,6 +146,7 @@ async function submit(state) {
 }
 
 function drawFailures() {
+  /** @param {DialogState} state */
   const item = (state) => {
     const onclick = () => {
       unseenFailures.delete(state);
@@ -98,22 +158,28 @@ function drawFailures() {
   render(failureList, [...unseenFailures].map(item));
 }
 
+/** @param {DialogState} state */
 function draw(state) {
-  if (state !== current) return;
+  if (state !== current || !cluster.status) return;
   const described = state.describe(cluster.status);
   state.request = described ?? state.request;
 
   const { request, access, output, isPending } = state;
   const error = state.error ?? state.accessError;
   const canSend = access?.write || access?.token_accepted;
+  /** @param {SubmitEvent} event */
   const onsubmit = (event) => {
     event.preventDefault();
     if (canSend) submit(state);
   };
-  // The key that has opened the dialog must not confirm it too.
+  /**
+   * The key that has opened the dialog must not confirm it too.
+   * @param {KeyboardEvent} event
+   */
   const onkeydown = (event) => {
     if (event.key === "Enter" && event.repeat) event.preventDefault();
   };
+  /** @param {{ target: HTMLInputElement }} event */
   const oninput = (event) => (state.token = event.target.value);
   const isCancellable = canSend && !output && !isPending;
   const action = isPending ? "Waiting…" : request.action;
@@ -128,7 +194,7 @@ function draw(state) {
         described ? h("p", request.text.filter(Boolean).join(" ")) : callout("warning", "It has been removed."),
         request.warning && callout("warning", request.warning),
         request.risk && riskField(state, canSend),
-        request.choices && targetField(state),
+        request.choices && targetField(state, request.choices),
         canSend && !access.write && tokenField({ value: state.token, oninput }),
         access && !canSend && readOnlyHelp(state),
       ],
@@ -142,26 +208,36 @@ function draw(state) {
   );
 }
 
-/** A different risk gets a new checkbox, so it has to be accepted again. */
+/**
+ * A different risk gets a new checkbox, so it has to be accepted again.
+ * @param {DialogState} state
+ * @param {boolean | undefined} canSend
+ */
 function riskField({ request: { risk } }, canSend) {
   const checkbox = h("input", { key: risk, type: "checkbox", required: true });
   return [callout("warning", risk), canSend && h("label.consent", checkbox, "Accept this risk")];
 }
 
-function targetField(state) {
+/**
+ * @param {DialogState} state
+ * @param {Choice[]} offered
+ */
+function targetField(state, offered) {
+  /** @param {{ target: HTMLSelectElement }} event */
   const onchange = (event) => {
     state.choice = event.target.value;
     draw(state);
   };
   // A change of the status must not select another node.
-  const { choice, request } = state;
-  const isListed = !choice || request.choices.some(({ value }) => value === choice);
-  const choices = isListed ? request.choices : [...request.choices, { value: choice, label: choice }];
+  const { choice } = state;
+  const isListed = !choice || offered.some(({ value }) => value === choice);
+  const choices = isListed ? offered : [...offered, { value: choice, label: choice }];
 
   const options = choices.map(({ value, label }) => h("option", { key: value, value }, label));
   return h("label", "Move to", h("select", { required: true, value: choice ?? "", onchange }, options));
 }
 
+/** @param {DialogState} state */
 function readOnlyHelp({ request, choice }) {
   return h(
     "div.help",

@@ -6,6 +6,9 @@ import { POLL_INTERVAL_MS, Resource } from "./resource.js";
 import { EventStream } from "./stream.js";
 import { onTokenSaved } from "./token.js";
 
+/** @import { Status } from "./placement.js" */
+/** @import { ResourceOptions } from "./resource.js" */
+
 const STATUS_URL = "v1/status?servers=false";
 /** Limits the request rate during a burst of events. */
 const MIN_POLL_INTERVAL_MS = 500;
@@ -13,18 +16,27 @@ const MIN_POLL_INTERVAL_MS = 500;
 const TIMER_MARGIN_MS = 100;
 
 export class LiveData {
+  /** @type {Resource<Status>} */
   status = new Resource({ url: STATUS_URL });
-  /** The resources of the current page, by name. */
+  /**
+   * The resources of the current page, by name.
+   * @type {Record<string, Resource<unknown>>}
+   */
   resources = {};
   #onChange;
   #stream = new EventStream(() => this.#schedulePoll(MIN_POLL_INTERVAL_MS));
-  #pollTimer = null;
-  #staleTimer = null;
+  /** @type {number | undefined} */
+  #pollTimer;
+  /** @type {number | undefined} */
+  #staleTimer;
   #lastPoll = 0;
   /** The time between the last poll and the scheduled one. */
   #interval = Infinity;
 
-  /** `onChange` is called after each response, and when the status becomes stale. */
+  /**
+   * `onChange` is called after each response, and when the status becomes stale.
+   * @param {() => void} onChange
+   */
   constructor(onChange) {
     this.#onChange = onChange;
     onTokenSaved(() => this.poll());
@@ -37,6 +49,8 @@ export class LiveData {
   /**
    * Selects the resources, by name. A request is a URL, or the options of a Resource. A request with a token is sent
    * again by each call. With `keepData`, the old response is shown until the new one arrives.
+   * @param {Record<string, string | ResourceOptions>} requests
+   * @param {{ keepData: boolean }} options
    */
   watch(requests, { keepData }) {
     const entries = Object.entries(requests).map(([name, request]) => {
@@ -79,7 +93,10 @@ export class LiveData {
     this.#onChange();
   }
 
-  /** Polls `interval` milliseconds after the last poll, unless an earlier one is scheduled. */
+  /**
+   * Polls `interval` milliseconds after the last poll, unless an earlier one is scheduled.
+   * @param {number} interval
+   */
   #schedulePoll(interval) {
     if (interval >= this.#interval) return;
 

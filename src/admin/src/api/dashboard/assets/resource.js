@@ -3,6 +3,16 @@
 import { get, nodeTime } from "./api.js";
 import { pollingToken, saveToken } from "./token.js";
 
+/** @import { ApiError } from "./api.js" */
+
+/**
+ * @typedef {object} ResourceOptions
+ * @property {string} url
+ * @property {string} [versionUrl] A URL with a short response. `url` is requested only if that response has changed.
+ * @property {boolean} [isConstant] Whether `url` is requested only until it has loaded.
+ * @property {string | null} [token] An API token that the user sends with the first request.
+ */
+
 export const POLL_INTERVAL_MS = 2000;
 /** A response that takes longer is stale when it arrives. */
 const MAX_RESPONSE_TIME_MS = 4000;
@@ -10,9 +20,14 @@ const MAX_RESPONSE_TIME_MS = 4000;
 const STALE_AFTER_MS = POLL_INTERVAL_MS + MAX_RESPONSE_TIME_MS;
 const ACCESS_DENIED = [401, 403];
 
-/** A URL that is requested repeatedly. After an error, `data` keeps the last successful response. */
+/**
+ * A URL that is requested repeatedly. After an error, `data` keeps the last successful response.
+ * @template Data
+ */
 export class Resource {
+  /** @type {Data | null} */
   data = null;
+  /** @type {(Error & { status?: number }) | null} */
   error = null;
   /** When `data` was last requested, on the node's clock. It is at most that old. */
   time = 0;
@@ -21,16 +36,18 @@ export class Resource {
   isSlow = false;
   /** The same as `time`, on the browser's clock. */
   #confirmed = 0;
-  /** The response of `versionUrl` before `data` was requested, and the token, which affects the text in `data`. */
+  /**
+   * The response of `versionUrl` before `data` was requested, and the token, which affects the text in `data`.
+   * @type {string | null}
+   */
   #version = null;
 
-  /**
-   * Only `url` is required. A long response can have a `versionUrl`, and is then requested only if the short response
-   * of that URL has changed. With `isConstant`, it is requested until it has loaded. `token` is an API token that the
-   * user sends with the first request.
-   */
+  /** @param {ResourceOptions} options */
   constructor({ url, versionUrl, isConstant = false, token = null }) {
-    Object.assign(this, { url, versionUrl, isConstant, token });
+    this.url = url;
+    this.versionUrl = versionUrl;
+    this.isConstant = isConstant;
+    this.token = token;
   }
 
   get isStale() {
@@ -43,7 +60,10 @@ export class Resource {
     return STALE_AFTER_MS - Math.abs(Date.now() - this.#confirmed);
   }
 
-  /** Shows the response of `previous` until this resource has its own. */
+  /**
+   * Shows the response of `previous` until this resource has its own.
+   * @param {Resource<Data>} previous
+   */
   inherit(previous) {
     Object.assign(this, { data: previous.data, error: previous.error, time: previous.time, isSlow: previous.isSlow });
     this.#confirmed = previous.#confirmed;
@@ -59,13 +79,16 @@ export class Resource {
   /** Repeats the request. Returns false if that is unnecessary or not permitted, or if one is still in progress. */
   async poll() {
     if (this.isLoading || (this.isConstant && this.data && !this.error)) return false;
-    if (this.token !== null && (!pollingToken() || ACCESS_DENIED.includes(this.error?.status))) return false;
+    if (this.token !== null && (!pollingToken() || ACCESS_DENIED.includes(this.error?.status ?? 0))) return false;
 
     await this.#request(pollingToken);
     return true;
   }
 
-  /** `getToken` is called just before the token is sent, because the daemon can stop between two requests. */
+  /**
+   * `getToken` is called just before the token is sent, because the daemon can stop between two requests.
+   * @param {() => string} getToken
+   */
   async #request(getToken) {
     this.isLoading = true;
     const sent = Date.now();
@@ -82,7 +105,7 @@ export class Resource {
       this.time = nodeTime() - responseTime;
       this.#confirmed = sent;
     } catch (error) {
-      this.error = error;
+      this.error = /** @type {ApiError} */ (error);
     }
     this.isLoading = false;
   }

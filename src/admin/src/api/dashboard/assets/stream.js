@@ -10,14 +10,19 @@ const MAX_STREAMS_PER_BROWSER = 3;
 
 export class EventStream {
   #onEvent;
+  /** @type {EventSource | null} */
   #source = null;
   #id = Math.random();
   #otherTabs = new BroadcastChannel("hamesh event streams");
-  /** The IDs of the tabs whose streams were opened after this one. */
+  /**
+   * The IDs of the tabs whose streams were opened after this one.
+   * @type {Set<number>}
+   */
   #newerStreams = new Set();
   /** Whether the stream was closed in favour of other tabs. It stays closed until the user returns to this tab. */
   #isDisplaced = false;
 
+  /** @param {() => void} onEvent */
   constructor(onEvent) {
     this.#onEvent = onEvent;
     this.#otherTabs.onmessage = (message) => this.#countStream(message.data);
@@ -50,6 +55,7 @@ export class EventStream {
     this.#otherTabs.postMessage({ id: this.#id, isOpen: true });
   }
 
+  /** @param {{ id: number, isOpen: boolean }} announcement */
   #countStream({ id, isOpen }) {
     if (isOpen) this.#newerStreams.add(id);
     else this.#newerStreams.delete(id);
