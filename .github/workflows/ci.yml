@@ -24,6 +24,9 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - uses: Swatinem/rust-cache@v2
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
       - run: .ci/run
       - if: failure()
         uses: actions/upload-artifact@v4
@@ -75,6 +78,10 @@ jobs:
         uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
+      - if: matrix.command == 'lint'
+        uses: actions/setup-node@v6
+        with:
+          node-version: 26
       - run: date -u +HAMESH_TEST_SEED=%Y%m%d%nPROPTEST_RNG_SEED=%Y%m%d | tee -a "$GITHUB_ENV"
       - run: ${{ matrix.environment }} tests/run ${{ matrix.command }}
       - if: failure()
