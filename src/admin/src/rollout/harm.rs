@@ -6,7 +6,7 @@
 
 use super::inputs::RolloutInputs;
 use hamesh_balancer::health::ServiceStatus;
-use hamesh_config::{Config, ResourceConfig, TrackCheck, TrackTarget, missing_interfaces};
+use hamesh_config::{Config, ResourceConfig, TrackCheck, missing_interfaces};
 use hamesh_director::DirectorStatus;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_gossip::{Facts, live_facts};
@@ -266,8 +266,8 @@ pub fn find_faults(config: &Config, trackers: &TrackHandle) -> BTreeMap<Instance
             faults.insert(config.group_of(name), "it has no priority".to_owned());
         }
 
-        for (track, status) in instance.track.iter().zip(trackers.status(name)) {
-            if status.fault && !tracker_starts_down(config, &track.target) {
+        for status in trackers.status(name) {
+            if status.fault {
                 faults.insert(
                     config.group_of(name),
                     format!("{} is {}", status.object, status.state),
@@ -281,16 +281,6 @@ pub fn find_faults(config: &Config, trackers: &TrackHandle) -> BTreeMap<Instance
         .keys()
         .filter_map(|name| Some((name.clone(), faults.get(config.group_of(name))?.clone())))
         .collect()
-}
-
-/// Whether `target` is a script with `init_fail`, which is down until it has run.
-fn tracker_starts_down(config: &Config, target: &TrackTarget) -> bool {
-    let TrackTarget::Script(name) = target else {
-        return false;
-    };
-
-    let script = config.scripts.get(name);
-    script.is_some_and(|script| script.init_fail)
 }
 
 #[cfg(test)]

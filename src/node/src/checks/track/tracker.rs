@@ -157,7 +157,7 @@ impl TrackingInstance {
     /// Computes the combined effect of the tracked objects on this instance.
     ///
     /// An observed FAULT takes precedence. Otherwise this returns `None` while a required first
-    /// result is missing. As in keepalived, `init_fail` lowers a priority, but reports no FAULT.
+    /// result is missing.
     #[expect(
         clippy::mutable_key_type,
         reason = "the cache inside a regular expression does not affect the order"
@@ -168,8 +168,7 @@ impl TrackingInstance {
         let mut provisional = false;
 
         for track in &self.tracks {
-            let state = &targets[&track.target];
-            match (state.value, &track.target) {
+            match (targets[&track.target].value_for(track), &track.target) {
                 // As in keepalived, a weighted script starts without effect, and a weighted BFD
                 // session starts down.
                 (TrackState::Unknown, TrackTarget::Script(_) | TrackTarget::Check(_))
@@ -182,7 +181,6 @@ impl TrackingInstance {
                     provisional = true;
                 }
                 (TrackState::Unknown, _) => incomplete = true,
-                _ if state.assumed && track.weight == 0 => incomplete = true,
                 (value, _) => match priority_delta(track, value) {
                     Some(delta) => total_delta += delta,
                     None => return Some(TrackEffect::Fault),
@@ -217,6 +215,17 @@ struct TargetState {
     sufficient_pids: Vec<u32>,
     /// The processes that matched when all were last counted.
     counted_pids: Vec<u32>,
+}
+
+impl TargetState {
+    /// The state that applies to `track`. `init_fail` has no effect without a weight.
+    fn value_for(&self, track: &Track) -> TrackState {
+        if self.assumed && track.weight == 0 {
+            TrackState::Unknown
+        } else {
+            self.value
+        }
+    }
 }
 
 /// The periodic runs of a script or check.
@@ -498,7 +507,8 @@ impl Tracker {
 
     /// The instances whose priority a tracker has lowered. Trackers with `role` count too.
     pub fn lowered_instances(&self) -> impl Iterator<Item = &InstanceName> {
-        let is_costly = |track: &Track| costs_priority(track, self.targets[&track.target].value);
+        let is_costly =
+            |track: &Track| costs_priority(track, self.targets[&track.target].value_for(track));
         self.instances
             .iter()
             .filter(move |(_, instance)| instance.tracks.iter().any(is_costly))
@@ -657,13 +667,14 @@ fn track_status(track: &Track, state: &TargetState) -> TrackStatus {
         TrackTarget::Service(name) => format!("service {name}"),
     };
 
-    let delta = priority_delta(track, state.value);
+    let value = state.value_for(track);
+    let delta = priority_delta(track, value);
     let is_unreadable = matches!(track.target, TrackTarget::File(_)) && state.reason.is_some();
-    let failing = !track.is_role && (is_unreadable || costs_priority(track, state.value));
+    let failing = !track.is_role && (is_unreadable || costs_priority(track, value));
 
     TrackStatus {
         object,
-        state: state.value,
+        state: value,
         priority_delta: delta.unwrap_or(0),
         fault: delta.is_none(),
         failing,
