@@ -39,6 +39,12 @@ pub enum ProgramError {
 /// Marks the end of a program's `name` as private if it has a space. It is then usually a whole
 /// command line that was written as one word, and may contain a password.
 pub(crate) fn hide_arguments(name: &str) -> String {
+    // A command line can start with a variable, such as `PGPASSWORD`.
+    let first = name.split_whitespace().next().unwrap_or_default();
+    if first.contains('=') {
+        return PrivateText::new(name).to_string();
+    }
+
     match name.split_once(char::is_whitespace) {
         Some((program, arguments)) => format!("{program} {}", PrivateText::new(arguments)),
         None => name.to_owned(),

@@ -7,12 +7,14 @@ use crate::syntax::parse_duration;
 use toml::{Table, Value};
 
 const HIDDEN: &str = "***";
-/// The keys whose strings are names, addresses or choices of hamesh.
-const PUBLIC_KEYS: &str = "address addresses advertise bfd check checksum excluded_addresses \
-    forwarding garp_group interface legacy_peers listen mode multicast name neighbour peer peers \
-    persistence_engine persistence_granularity process profile protocol quorum_loss rack role routes \
-    rules scheduler scheduler_flags script service sorry_server source status topic type version \
-    vip vips virtual_mac";
+/// The keys whose value is a name, an address or a choice of hamesh.
+const NAME_KEYS: &str = "address bfd check checksum forwarding garp_group interface mode multicast \
+    name neighbour peer persistence_engine persistence_granularity process profile protocol \
+    quorum_loss rack role scheduler script service sorry_server source status topic type version \
+    vip virtual_mac";
+/// Likewise, for the keys that can have a list. Any other list may be a command line.
+const LIST_KEYS: &str = "addresses advertise excluded_addresses legacy_peers listen peers routes \
+    rules scheduler_flags vips";
 /// A key that contains one of these has private values of any type.
 const PRIVATE_WORDS: [&str; 8] = [
     "auth",
@@ -46,6 +48,7 @@ fn hide_private_values(key: &str, value: &mut Value) {
             true
         }
         Value::Array(items) => {
+            let key = if is_listed(key, LIST_KEYS) { key } else { "" };
             for item in items {
                 hide_private_values(key, item);
             }
@@ -66,8 +69,12 @@ fn is_public_string(key: &str, text: &str) -> bool {
     let is_route = ["routes", "rules"].contains(&key) || key.ends_with("addresses");
     let is_name = text.chars().all(|c| is_plain(c) || (is_route && c == ' '));
 
-    let is_public_key = PUBLIC_KEYS.split(' ').any(|public| public == key);
+    let is_public_key = is_listed(key, NAME_KEYS) || is_listed(key, LIST_KEYS);
     (is_public_key && is_name) || parse_duration(text).is_ok()
+}
+
+fn is_listed(key: &str, keys: &str) -> bool {
+    keys.split(' ').any(|listed| listed == key)
 }
 
 #[cfg(test)]
@@ -84,7 +91,7 @@ mod tests {
             preempt_delay = '5s'
             pasword = 'SECRET'
             auth_pass = 4711
-            track = [{ script = '/bin/check -p SECRET' }, { script = 'db' }]
+            track = [{ script = '/bin/check -p SECRET' }, { script = 'db' }, { process = ['db', 'SECRET'] }]
             client_check = [{ http = { path = '/?key=SECRET', headers = { name = 'SECRET' } } }]
             notify.master = { command = ['/bin/login', 'SECRET'] }
             resources = [{ ocf = 'a:b', parameters = { name = 'SECRET', pin = 4711 } }]

@@ -44,6 +44,8 @@ struct Report<'a, F> {
 #[derive(Serialize)]
 struct Versions {
     hamesh: &'static str,
+    /// An untagged package names its commit.
+    package: Section<Vec<String>>,
     kernel: Section<Vec<String>>,
     system: Section<Vec<String>>,
 }
@@ -75,6 +77,10 @@ pub fn write(path: &Path, node_file: &Path, findings: &[impl Serialize]) -> Resu
         created: Timestamp::now(),
         versions: Versions {
             hamesh: env!("CARGO_PKG_VERSION"),
+            package: match run_program("dpkg-query", &["--show", "hamesh"]) {
+                Section::Missing { .. } => run_program("rpm", &["--query", "hamesh"]),
+                present @ Section::Present(_) => present,
+            },
             kernel: run_program("uname", &["-srvm"]),
             system: run_program("grep", &["^PRETTY_NAME=", "/etc/os-release"]),
         },
@@ -104,7 +110,14 @@ fn read_events(node_file: &Path) -> Result<Vec<Arc<Event>>, Failure> {
         Ok(EventList { events }) => events,
         Err(_) => {
             let (node, _) = hamesh_config::load_node_settings(node_file).or(Err(NOT_LOADED))?;
-            DataDir::enter(&node.data_dir, |dir| read_stored_events(dir.path()))?
+            DataDir::enter(&node.data_dir, |dir| read_stored_events(dir.path())).map_err(
+                |error| {
+                    format!(
+                        "cannot read the history in {}: {error}",
+                        node.data_dir.display()
+                    )
+                },
+            )?
         }
     };
 

@@ -5,6 +5,7 @@ use crate::setup::runtime::block_on;
 use hamesh_admin::status::report::Status;
 use hamesh_config::PowerFencingConfig;
 use hamesh_fencing::power::Power;
+use hamesh_model::private_text::PrivateText;
 use hamesh_node::cluster::power_fencing::agent;
 
 /// The fix for an agent that fails or reports the wrong state.
@@ -37,6 +38,9 @@ pub fn check(config: &PowerFencingConfig, status: Option<&Status>) -> Finding {
             format!("Power on {peer}"),
         ),
         Err(error) if error.output.is_empty() => Finding::failed(error, CHECK_OPTIONS),
-        Err(error) => Finding::failed(format!("{error}, output: {}", error.output), CHECK_OPTIONS),
+        Err(error) => {
+            let output = PrivateText::new(&error.output);
+            Finding::failed(format!("{error}, output: {output}"), CHECK_OPTIONS)
+        }
     }
 }

@@ -17,6 +17,19 @@ track = [{ script = "db", weight = -1 }, { process = ["db", "-pSECRET"], weight 
 client_check = [{ http = { path = "/?key=SECRET", regex = "SECRET" }, port = 80 }]
 notify.master = { command = ["sh", "-c", "echo SECRET; false"] }
 
+[notify.mail]
+to = ["noc@example.org"]
+server = "127.0.0.1:587"
+starttls = true
+username = "SECRET"
+password_file = "SECRET"
+
+[vip.db]
+interface = "eth0"
+vrid = 52
+addresses = ["10.77.0.101/24"]
+resources = [{ start = ["KEY=SECRET db"], check = ["db", "SECRET"], stop = ["true", "SECRET"] }]
+
 [track_script.db]
 command = ["sh", "-c", "echo SECRET; false"]
 "#;

@@ -7,6 +7,7 @@ use hamesh_config::{
 };
 use hamesh_gate::{GateError, MAX_CHAIN_DEVICES};
 use hamesh_kernel::sysctl::explain_alternative_name;
+use hamesh_model::private_text::PrivateText;
 use hamesh_model::text::{list_first, quote};
 use hamesh_node::host::resources::{AgentFlaw, find_flaw, find_ocf_flaw};
 use ipnet::IpNet;
@@ -168,7 +169,8 @@ pub(super) fn check_mail_password(config: &Config) -> Vec<Finding> {
         return Vec::new();
     };
 
-    let path = login.password_file.display();
+    // The password itself may have been written in place of its file.
+    let path = PrivateText::new(login.password_file.to_string_lossy());
     match File::open(&login.password_file).and_then(read_mail_password) {
         // Only root may be able to read it.
         Err(error) if error.kind() != ErrorKind::PermissionDenied => {

@@ -125,7 +125,8 @@ fn read_commands(section: &Section<'_>) -> Option<(String, Agent)> {
     };
 
     // The name is public, and a command line that is written as one word may have a password.
-    let program = agent.start.argv.first()?.split_whitespace().next()?;
+    let mut words = agent.start.argv.first()?.split_whitespace();
+    let program = words.find(|word| !word.contains('=')).unwrap_or("command");
     let program = Path::new(program).file_name()?;
     Some((program.to_string_lossy().into_owned(), agent))
 }
