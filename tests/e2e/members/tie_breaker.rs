@@ -842,6 +842,7 @@ fn history_has_one_event_per_takeover(pair: &mut Pair) -> Result<()> {
     pair.wait_events(LB2, 2, TAKEOVER)?;
     pair.bed.cluster.thaw(LB1)?;
     pair.wait_events(LB1, 1, "web lb1 -> none")?;
+    pair.wait_events(LB1, 2, "lb1 cannot reach lb2")?;
     drop(mesh);
     pair.wait_protected()?;
 
@@ -909,7 +910,9 @@ fn history_has_the_outage_of_a_blocked_takeover(pair: &mut Pair) -> Result<()> {
 
     pair.set_tie_breaker_alive(true);
     pair.wait_events(LB2, 1, "web lb1 -> lb2: lb1 stopped responding; down")?;
-    pair.wait_events(LB2, 0, "-> none").map(drop)
+
+    // A lasting outage keeps its own event.
+    pair.wait_events(LB2, 1, "-> none").map(drop)
 }
 
 /// lb2 starts after lb1 has stopped, so it does not know the source address of lb1.
