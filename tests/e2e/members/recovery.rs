@@ -577,7 +577,7 @@ fn old_backup_keeps_tokens_increasing(dir: &Path) -> Result<()> {
         )?;
         ensure_fails(
             test.bed.cluster.command(LB3, &["run"]),
-            &[REFUSED, "have separate logs"],
+            &[REFUSED, "were separated by"],
         )?;
         test.bed.cluster.start(LB1, &[])?;
         test.wait_serving(LB1)?;

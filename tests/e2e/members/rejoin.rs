@@ -378,7 +378,7 @@ fn refusals_of_witness_stop_no_director(dir: &Path) -> Result<()> {
     newer.summary.supporters = 3;
     for (log, refusal) in [
         (mesh.log(), "old copy of its disk"),
-        (newer, "have separate logs"),
+        (newer, "were separated by"),
     ] {
         mesh.set_log(log);
         // A director that has just started has no quorum, and is most easily misled.

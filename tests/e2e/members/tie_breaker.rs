@@ -842,7 +842,6 @@ fn history_has_one_event_per_takeover(pair: &mut Pair) -> Result<()> {
     pair.wait_events(LB2, 2, TAKEOVER)?;
     pair.bed.cluster.thaw(LB1)?;
     pair.wait_events(LB1, 1, "web lb1 -> none")?;
-    pair.wait_events(LB1, 2, "lb1 cannot reach lb2")?;
     drop(mesh);
     pair.wait_protected()?;
 

@@ -98,7 +98,7 @@ async fn other_cluster_and_other_epoch_are_refused() {
         peers[&NodeId(1)]
             .last_error
             .as_ref()
-            .is_some_and(|reason| reason.to_string().contains("have separate logs"))
+            .is_some_and(|reason| reason.to_string().contains("were separated by"))
     };
     wait_for_peers(other_epoch_node.connectivity(), "refused", is_refused).await;
     assert!(received.try_recv().is_err());

@@ -319,7 +319,7 @@ async fn epoch_mismatch_is_reported_on_both_sides() {
             listing: Listing::Member
         }
     );
-    assert!(message.contains("have separate logs"), "{message}");
+    assert!(message.contains("were separated by"), "{message}");
 }
 
 #[tokio::test]

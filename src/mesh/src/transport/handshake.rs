@@ -128,7 +128,7 @@ pub enum HandshakeRefusal {
         expected: ClusterId,
         found: ClusterId,
     },
-    #[error("the two nodes have separate logs since a takeover or a recovery, and {listing}")]
+    #[error("the two nodes were separated by a takeover or a recovery, and {listing}")]
     OtherLog {
         expected: LogSummary,
         found: LogSummary,
