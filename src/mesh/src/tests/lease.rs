@@ -53,6 +53,43 @@ async fn datagram_and_reply_are_delivered() {
 }
 
 #[tokio::test(flavor = "current_thread")]
+async fn spaced_datagrams_share_their_acknowledgements() {
+    const COUNT: u64 = 40;
+    /// Longer than quinn's own limit for the delay of an acknowledgement.
+    const SPACING: Duration = Duration::from_millis(40);
+
+    let cluster = TestCluster::new(201, 2);
+    let ((one, _responses), (two, mut requests)) = (node(&cluster, 1), node(&cluster, 2));
+    wait_for_peers(one.connectivity(), "connected", all_connected).await;
+    let count_acks = || one.stats(NodeId(2)).unwrap().frame_rx.acks;
+
+    let before = count_acks();
+    for _ in 0..COUNT {
+        one.send(NodeId(2), Bytes::from_static(b"ping")).unwrap();
+        timeout(TIMEOUT, requests.recv()).await.unwrap().unwrap();
+        tokio::time::sleep(SPACING).await;
+    }
+
+    let acks = count_acks() - before;
+    assert!((1..COUNT / 2).contains(&acks), "{acks} acknowledgements");
+    two.close().await;
+    one.close().await;
+}
+
+#[tokio::test(flavor = "current_thread")]
+async fn accepting_side_keeps_an_idle_connection_alive() {
+    let cluster = TestCluster::new(202, 2);
+    let ((one, _), (two, _)) = (node(&cluster, 1), node(&cluster, 2));
+    wait_for_peers(one.connectivity(), "connected", all_connected).await;
+    let count_pings = || one.stats(NodeId(2)).unwrap().frame_rx.ping;
+
+    let before = count_pings();
+    wait_until("two keep-alives", async || count_pings() >= before + 2).await;
+    two.close().await;
+    one.close().await;
+}
+
+#[tokio::test(flavor = "current_thread")]
 async fn new_datagram_displaces_unsent_ones() {
     let cluster = TestCluster::new(21, 2);
     let ((one, _responses), (two, mut requests)) = (node(&cluster, 1), node(&cluster, 2));
@@ -128,7 +165,7 @@ async fn loss_and_delay_do_not_shrink_the_congestion_window() {
         while responses.try_recv().is_ok() {
             replies += 1;
         }
-        let path = one.path_stats(NodeId(2)).unwrap();
+        let path = one.stats(NodeId(2)).unwrap().path;
         assert_eq!(path.cwnd, 1 << 20, "{path:?}");
         replies >= 20 && path.congestion_events >= 5
     })

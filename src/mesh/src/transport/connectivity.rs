@@ -22,7 +22,7 @@ pub struct ConnectionTiming {
     /// silent for `keepalive`, so it only survives a stall of the peer that is shorter than
     /// `idle_timeout - keepalive`.
     pub idle_timeout: Duration,
-    /// The dialing side sends a keep-alive after this long without a packet. If the keep-alive is
+    /// One side sends a keep-alive after this long without a packet. If the keep-alive is
     /// lost, QUIC retransmits it without waiting for another interval.
     pub keepalive: Duration,
 }

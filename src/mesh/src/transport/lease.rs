@@ -110,6 +110,7 @@ impl LeaseEndpoint {
             transport,
             address: lease_address,
             explains_timeouts: false,
+            has_late_acks: true,
         };
         let handler = Arc::new(DatagramHandler { sender });
         let manager =
@@ -165,8 +166,8 @@ impl LeaseEndpoint {
     }
 
     #[cfg(test)]
-    pub(crate) fn path_stats(&self, to: NodeId) -> Option<quinn::PathStats> {
-        Some(self.manager.outgoing(to)?.stats().path)
+    pub(crate) fn stats(&self, to: NodeId) -> Option<quinn::ConnectionStats> {
+        Some(self.manager.outgoing(to)?.stats())
     }
 }
 
@@ -185,6 +186,11 @@ impl ConnectionHandler for DatagramHandler {
         let sender = self.sender.clone();
         Box::pin(async move {
             while let Ok(bytes) = connection.read_datagram().await {
+                // See `late_acks::reveal_losses`.
+                if bytes.is_empty() {
+                    continue;
+                }
+
                 let datagram = Datagram {
                     from: member,
                     via: ReplyPath(connection.clone()),

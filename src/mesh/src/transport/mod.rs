@@ -16,6 +16,7 @@ pub(super) mod frame;
 // Public for the golden files.
 #[doc(hidden)]
 pub mod handshake;
+mod late_acks;
 mod lease;
 mod manager;
 pub(super) mod path_test;

@@ -167,6 +167,7 @@ impl Mesh {
             transport: quic::transport_config,
             address: |listen| listen,
             explains_timeouts: true,
+            has_late_acks: false,
         };
         let handler = Arc::new(StreamHandler {
             handler,

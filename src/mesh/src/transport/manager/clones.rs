@@ -189,7 +189,8 @@ impl ConnectionManager {
             }
 
             // If the previous process still runs, it acknowledges the packet. If it has restarted,
-            // the new process resets the connection.
+            // the new process resets the connection. On the lease port, the acknowledgement can
+            // take longer than the clone waits. It is then refused on the mesh port.
             if check.previous_acks.is_none() {
                 elicit_response(connection);
             }

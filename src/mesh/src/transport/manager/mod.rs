@@ -24,6 +24,7 @@ use super::handshake::{
     Admission, HandshakeError, HandshakeRefusal, Hello, LocalLog, PeerCertificate, PeerRefusal,
     RefusedPeer,
 };
+use super::late_acks;
 use super::quic::{self, describe};
 use super::runtime::QuicRuntime;
 use super::socket::{BindError, RedundantSocket, SharedPaths};
@@ -114,6 +115,8 @@ pub(super) struct EndpointOptions {
     pub address: fn(SocketAddr) -> SocketAddr,
     /// Whether to test the path to a member that does not respond, in order to report the reason.
     pub explains_timeouts: bool,
+    /// Whether to use [`late_acks`], which suit only datagrams.
+    pub has_late_acks: bool,
 }
 
 /// A QUIC endpoint, and its connections to the other members.
@@ -217,7 +220,11 @@ impl ConnectionManager {
         handler: Arc<dyn ConnectionHandler>,
     ) -> Result<Arc<Self>, BindError> {
         let transport = (options.transport)(&options.timing)?;
-        let server = tls::server(&identity, options.alpn, transport)?;
+        let mut server = tls::server(&identity, options.alpn, transport)?;
+        if options.has_late_acks {
+            let transport = (options.transport)(&options.timing)?;
+            late_acks::offer(&mut server, transport, &options.timing);
+        }
         let attempts = configure_attempts(&identity, &options)?;
 
         let listen: Vec<_> = address.listen().map(options.address).collect();
@@ -515,8 +522,12 @@ fn configure_attempts(
     let mut attempts = Vec::new();
     let mut timing = options.timing;
     while timing.connect_timeout <= options.timing.connect_timeout * MAX_TIMEOUT_FACTOR {
-        let transport = Arc::new((options.transport)(&timing)?);
-        let client = tls::client(identity, alpn, transport)?;
+        let mut transport = (options.transport)(&timing)?;
+        if options.has_late_acks {
+            late_acks::request(&mut transport, &timing);
+        }
+
+        let client = tls::client(identity, alpn, Arc::new(transport))?;
         attempts.push(AttemptConfig {
             timeout: timing.connect_timeout,
             client,

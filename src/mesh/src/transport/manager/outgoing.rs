@@ -7,7 +7,7 @@ use crate::transport::close::CloseReason;
 use crate::transport::connectivity::ConnectionTiming;
 use crate::transport::failure::FailureCause;
 use crate::transport::handshake::{self, HandshakeError, Hello, PeerCertificate};
-use crate::transport::quic;
+use crate::transport::{late_acks, quic};
 use hamesh_state::command::NodeId;
 use quinn::Connection;
 use std::net::SocketAddr;
@@ -132,10 +132,14 @@ impl ConnectionManager {
 
         let certificate =
             PeerCertificate::of(&connection, cluster).map_err(HandshakeError::Refused)?;
-        let result = handshake::initiate(&connection, &self.hello(), |hello| {
+        let own_hello = self.hello();
+        let exchange = handshake::initiate(&connection, &own_hello, |hello| {
             self.check_outgoing(certificate, self.network_address(address), hello)
-        })
-        .await;
+        });
+        let result = tokio::select! {
+            result = exchange => result,
+            never = late_acks::reveal_losses(&connection), if self.options.has_late_acks => never,
+        };
 
         match result {
             Ok(hello) => Ok((connection, hello)),
