@@ -119,12 +119,11 @@ impl Gate {
 
     /// Sends `frames`, and waits until every table has processed them.
     fn extend(&mut self, plan: &Plan, frames: &[Frame]) -> Result<(), GateError> {
+        self.frame_socket()?.send(frames).map_err(send_error)?;
+
         // The present slot is missing if another program has flushed the set.
         let mut slots = vec![plan.present_slot];
-        for frame in frames {
-            self.frame_socket()?.send(frame).map_err(send_error)?;
-            slots.push(frame.new_slot);
-        }
+        slots.extend(frames.iter().map(|frame| frame.new_slot));
 
         while !self.has_slots(&slots).map_err(read_error)? {
             if lease_now().reached(plan.write_limit) {
@@ -138,15 +137,10 @@ impl Gate {
 
     /// Whether every table in use has all `slots`.
     fn has_slots(&mut self, slots: &[Slot]) -> io::Result<bool> {
-        for table in Table::ALL {
-            // Without the egress hook, no packet reaches the `netdev` table.
-            let is_in_use = table != Table::Netdev || self.features.egress;
-            if is_in_use && !dump::has_slots(&mut self.socket, table, slots)? {
-                return Ok(false);
-            }
-        }
-
-        Ok(true)
+        // Without the egress hook, no packet reaches the `netdev` table.
+        let is_in_use = |table: &Table| *table != Table::Netdev || self.features.egress;
+        let tables: Vec<_> = Table::ALL.into_iter().filter(is_in_use).collect();
+        dump::has_slots(&mut self.socket, &tables, slots)
     }
 
     fn frame_socket(&self) -> Result<&FrameSocket, GateError> {

@@ -195,14 +195,17 @@ pub(super) fn is_intact(
     Ok(true)
 }
 
-/// Whether the set of `table` has an unexpired element for each of `slots`.
-pub(super) fn has_slots(socket: &mut NftSocket, table: Table, slots: &[Slot]) -> io::Result<bool> {
+/// Whether the set of each of `tables` has an unexpired element for each of `slots`.
+pub(super) fn has_slots(
+    socket: &mut NftSocket,
+    tables: &[Table],
+    slots: &[Slot],
+) -> io::Result<bool> {
     let keys = slots.iter().map(|slot| vec![requests::slot_key(*slot)]);
     let query = NfTablesMessage::GetSetElement(sets::element_message(Set::Slots, keys.collect()));
 
-    match socket.get_with(table.family(), query, parse_elements) {
-        // The kernel sends one message for each element.
-        Ok(messages) => Ok(messages.len() == slots.len()),
+    match socket.count_objects(tables, &query) {
+        Ok(count) => Ok(count == tables.len() * slots.len()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
         Err(error) => Err(error),
     }

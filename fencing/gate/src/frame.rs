@@ -14,9 +14,11 @@ use hamesh_model::link::LOOPBACK;
 use nix::ifaddrs::getifaddrs;
 use nix::sys::socket::{LinkAddr, bind};
 use rustix::io::Errno;
+use rustix::net::{MMsgHdr, SendAncillaryBuffer, SendFlags, sendmmsg};
 use socket2::{Domain, Socket, Type};
-use std::io;
+use std::io::{self, IoSlice};
 use std::os::fd::AsRawFd;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 pub(super) const ETHERTYPE_IPV4: u16 = 0x0800;
 pub(super) const ETHERTYPE_ARP: u16 = 0x0806;
@@ -40,6 +42,8 @@ const ARP_HEADER: &[u8] = &[3, 4, 8, 0, 6, 4, 0, 0];
 /// A packet socket on `lo` that receives nothing.
 pub(super) struct FrameSocket {
     socket: Socket,
+    /// The socket's `SO_MARK`.
+    mark: AtomicU32,
     /// The user that the socket belongs to.
     pub(super) user: u32,
 }
@@ -52,15 +56,38 @@ impl FrameSocket {
 
         Ok(Self {
             socket,
+            mark: AtomicU32::new(0),
             user: rustix::process::geteuid().as_raw(),
         })
     }
 
-    /// Sends `frame` to all tables. The kernel may process it after this call, or drop it.
-    pub(super) fn send(&self, frame: &Frame) -> io::Result<()> {
-        self.socket.set_mark(frame.mark)?;
-        for bytes in encode(frame) {
-            self.socket.send(&bytes)?;
+    /// Sends `frames`, which have one mark, to all tables. The kernel may process them after this
+    /// call, or drop them.
+    pub(super) fn send(&self, frames: &[Frame]) -> io::Result<()> {
+        let Some(&Frame { mark, .. }) = frames.first() else {
+            return Ok(());
+        };
+        if self.mark.load(Ordering::Relaxed) != mark {
+            self.socket.set_mark(mark)?;
+            self.mark.store(mark, Ordering::Relaxed);
+        }
+
+        let packets: Vec<_> = frames.iter().flat_map(encode).collect();
+        let slices: Vec<_> = packets.iter().map(|it| [IoSlice::new(it)]).collect();
+        let mut controls: Vec<_> = packets
+            .iter()
+            .map(|_| SendAncillaryBuffer::default())
+            .collect();
+        let mut messages: Vec<_> = slices
+            .iter()
+            .zip(&mut controls)
+            .map(|(slices, control)| MMsgHdr::new(slices, control))
+            .collect();
+
+        // After a partial success, the next call returns the error.
+        let mut sent = 0;
+        while sent < messages.len() {
+            sent += sendmmsg(&self.socket, &mut messages[sent..], SendFlags::empty())?;
         }
 
         Ok(())

@@ -19,11 +19,13 @@ use netlink_packet_netfilter::{
     NetfilterHeader, NetfilterMessage, NetfilterMessageInner, NetfilterProtoFamily,
 };
 use netlink_sys::{Socket, SocketAddr};
+use nix::sys::socket::{MsgFlags, MultiHeaders, recvmmsg};
 use rustix::io::Errno;
 use rustix::net::netdevice::name_to_index;
 use rustix::net::netlink::SocketAddrNetlink;
-use rustix::net::{RecvFlags, SendFlags, getsockname, recv, send, sockopt};
-use std::os::fd::{AsFd, OwnedFd};
+use rustix::net::{SendFlags, getsockname, send, sockopt};
+use std::io::IoSliceMut;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::{fmt, io};
 
 pub(super) const NFNL_SUBSYS_NFTABLES: u16 = 10;
@@ -32,6 +34,11 @@ pub(super) const NFTA_DEVICE_NAME: u16 = 1;
 pub(super) const NFTA_DEVICE_PREFIX: u16 = 2;
 /// Enough for a transaction with 100,000 addresses, or for as many error replies.
 const SOCKET_BUFFER_BYTES: usize = 8 << 20;
+/// The kernel's limit for a reply (`NLMSG_GOODSIZE`). It exceeds that only in a dump, and only for a
+/// reader that has offered a larger buffer.
+const MAX_DATAGRAM_BYTES: usize = 8 << 10;
+/// The most datagrams that one call reads. The confirmation of a renewal has about twelve.
+const RECEIVE_BATCH: usize = 16;
 /// A dump is repeated if another process commits during it.
 const MAX_DUMP_ATTEMPTS: usize = 16;
 /// Netlink messages are padded to a multiple of this many bytes (`NLMSG_ALIGNTO`).
@@ -152,6 +159,7 @@ pub(super) struct NftSocket {
     port: u32,
     /// The sequence number of the last message sent.
     sequence: u32,
+    buffers: Vec<[u8; MAX_DATAGRAM_BYTES]>,
 }
 
 impl NftSocket {
@@ -201,6 +209,7 @@ impl NftSocket {
             socket: socket.as_fd().try_clone_to_owned()?,
             port,
             sequence: 0,
+            buffers: vec![[0; _]; RECEIVE_BATCH],
         })
     }
 
@@ -214,6 +223,7 @@ impl NftSocket {
             socket,
             port,
             sequence: 0,
+            buffers: vec![[0; _]; RECEIVE_BATCH],
         };
         socket.discard_replies()?;
         Ok(socket)
@@ -358,22 +368,34 @@ impl NftSocket {
         Err(io::Error::from(io::ErrorKind::Interrupted))
     }
 
-    /// Requests the objects that `query` names. The kernel takes no lock for this.
+    /// Requests the objects that `query` names in each of `tables`, and returns how many the kernel
+    /// has sent. It takes no lock for this.
     ///
     /// # Errors
     /// `NotFound` if one of them does not exist.
-    pub(super) fn get_with<T>(
+    pub(super) fn count_objects(
         &mut self,
-        family: NetfilterProtoFamily,
-        query: NfTablesMessage,
-        parse: impl Fn(&[u8]) -> io::Result<Option<T>>,
-    ) -> io::Result<Vec<T>> {
-        let mut objects = Vec::new();
-        for message in self.query(&encode(family, NO_RESOURCE, query, 0))? {
-            objects.extend(parse(&message)?);
+        tables: &[Table],
+        query: &NfTablesMessage,
+    ) -> io::Result<usize> {
+        let mut bytes = Vec::new();
+        for table in tables {
+            let request = encode(table.family(), NO_RESOURCE, query.clone(), 0);
+            self.append(&mut bytes, &request, 0);
+        }
+        send(&self.socket, &bytes, SendFlags::empty())?;
+
+        let mut count = 0;
+        for message in self.receive_all()? {
+            let kind = NetlinkBuffer::new(&message).message_type();
+            if kind >> u8::BITS == NFNL_SUBSYS_NFTABLES {
+                count += 1;
+            } else {
+                parse_message(&message)?;
+            }
         }
 
-        Ok(objects)
+        Ok(count)
     }
 
     /// Reads the ruleset's generation, a counter of the transactions that have changed anything in
@@ -422,23 +444,28 @@ impl NftSocket {
     fn receive_all(&mut self) -> io::Result<Vec<Vec<u8>>> {
         let mut messages = Vec::new();
         loop {
-            match self.receive_datagram() {
-                Ok(datagram) => messages.extend(split_messages(&datagram)?),
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(messages),
-                Err(error) => return Err(error),
+            match self.receive_batch() {
+                Ok(lengths) => {
+                    for (buffer, length) in self.buffers.iter().zip(lengths) {
+                        let datagram = buffer.get(..length).ok_or(Errno::MSGSIZE)?;
+                        messages.extend(split_messages(datagram)?);
+                    }
+                }
+                Err(nix::Error::EAGAIN) => return Ok(messages),
+                Err(error) => return Err(error.into()),
             }
         }
     }
 
-    fn receive_datagram(&mut self) -> io::Result<Vec<u8>> {
-        let (_, length) = recv(
-            &self.socket,
-            &mut [0; 0],
-            RecvFlags::PEEK | RecvFlags::TRUNC,
-        )?;
-        let mut datagram = vec![0; length];
-        recv(&self.socket, &mut datagram, RecvFlags::empty())?;
-        Ok(datagram)
+    /// Reads one datagram into each of the first buffers, and returns their original lengths.
+    fn receive_batch(&mut self) -> nix::Result<Vec<usize>> {
+        let mut headers = MultiHeaders::<()>::preallocate(self.buffers.len(), None);
+        let buffers = self.buffers.iter_mut();
+        let mut slices: Vec<_> = buffers.map(|buffer| [IoSliceMut::new(buffer)]).collect();
+
+        let socket = self.socket.as_raw_fd();
+        let datagrams = recvmmsg(socket, &mut headers, &mut slices, MsgFlags::MSG_TRUNC, None)?;
+        Ok(datagrams.map(|datagram| datagram.bytes).collect())
     }
 }
 

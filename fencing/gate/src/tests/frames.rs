@@ -29,9 +29,7 @@ fn frame_socket(lan: &Lan) -> FrameSocket {
 }
 
 fn send_all(socket: &FrameSocket, frames: &[Frame]) {
-    for frame in frames {
-        socket.send(frame).unwrap();
-    }
+    socket.send(frames).unwrap();
 }
 
 fn count_slots(gate: &mut Gate) -> usize {
@@ -199,7 +197,9 @@ fn frames_of_another_user_open_nothing_as_root() {
         socket.unwrap()
     });
 
-    let rejected = frames.iter().filter(|frame| forger.send(frame).is_err());
+    let rejected = frames
+        .iter()
+        .filter(|frame| forger.send(&[**frame]).is_err());
     if gate.fences_packet_sockets() {
         assert_eq!(rejected.count(), frames.len());
         assert_eq!(lan.arp_replies(VIP), 0);
