@@ -8,7 +8,8 @@ use hamesh_fencing::record::LeaseRecord;
 use hamesh_state::codec::{FormatLevel, LEVELS, RECORD};
 use rustix::fs::{Mode, OFlags};
 use std::fs::{self, File};
-use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
+use std::io::{self, ErrorKind, Read};
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -18,10 +19,12 @@ const MAX_RECORD_BYTES: usize = 1 << 20;
 type EncodedDeadline = [u8; 16];
 
 /// The file of the lease record. It must be on a file system that a reboot clears, such as `/run`.
-#[derive(Clone, Debug, Hash)]
+#[derive(Debug)]
 pub struct RecordFile {
     path: PathBuf,
     level: FormatLevel,
+    /// The file that received the last deadline.
+    writer: Option<File>,
 }
 
 impl RecordFile {
@@ -31,6 +34,7 @@ impl RecordFile {
         Self {
             path: directory.join("lease-record"),
             level: LEVELS.oldest,
+            writer: None,
         }
     }
 
@@ -109,11 +113,28 @@ impl RecordFile {
     /// # Errors
     /// There is no record, or it could not be changed. Its old deadline then only prevents a
     /// resume.
-    pub fn write_deadline(&self, deadline: LeaseInstant) -> io::Result<()> {
+    pub fn write_deadline(&mut self, deadline: LeaseInstant) -> io::Result<()> {
         let bytes = encode_deadline(deadline);
-        let mut file = self.open(OFlags::WRONLY)?;
-        file.seek(SeekFrom::End(-(bytes.len() as i64)))?;
-        file.write_all(&bytes)
+        let (file, length) = self.take_writer()?;
+        let offset = length.checked_sub(bytes.len() as u64);
+        file.write_all_at(&bytes, offset.ok_or(ErrorKind::UnexpectedEof)?)?;
+
+        self.writer = Some(file);
+        Ok(())
+    }
+
+    /// Returns the open file with its length. Opens it again if it has been removed or replaced.
+    fn take_writer(&mut self) -> io::Result<(File, u64)> {
+        if let Some(file) = self.writer.take() {
+            let metadata = file.metadata()?;
+            if metadata.nlink() > 0 {
+                return Ok((file, metadata.len()));
+            }
+        }
+
+        let file = self.open(OFlags::WRONLY)?;
+        let length = file.metadata()?.len();
+        Ok((file, length))
     }
 
     fn remove(&self) -> io::Result<()> {
@@ -167,7 +188,7 @@ mod tests {
     #[test]
     fn deadline_changes_alone_and_creates_no_record() {
         let directory = tempfile::tempdir().unwrap();
-        let file = RecordFile::in_directory(directory.path());
+        let mut file = RecordFile::in_directory(directory.path());
         let mut record = record();
         file.write_deadline(record.deadline).unwrap_err();
         assert_eq!(file.read().unwrap(), None);
@@ -176,6 +197,24 @@ mod tests {
         record.deadline = record.deadline + Duration::from_nanos(200_000_001);
         file.write_deadline(record.deadline).unwrap();
         assert_eq!(file.read().unwrap(), Some(record));
+    }
+
+    #[test]
+    fn deadline_reaches_a_replaced_record_and_not_a_removed_one() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut file = RecordFile::in_directory(directory.path());
+        let other_process = RecordFile::in_directory(directory.path());
+        let mut record = record();
+
+        for _ in 0..2 {
+            other_process.write(Some(&record)).unwrap();
+            record.deadline = record.deadline + Duration::from_secs(1);
+            file.write_deadline(record.deadline).unwrap();
+            assert_eq!(other_process.read().unwrap().as_ref(), Some(&record));
+        }
+
+        other_process.write(None).unwrap();
+        file.write_deadline(record.deadline).unwrap_err();
     }
 
     #[test]

@@ -5,6 +5,7 @@
 //! while the node is idle use timerfd(2) instead.
 
 use super::socket::register_descriptor;
+use rustix::io::Errno;
 use rustix::time::{
     Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create,
     timerfd_settime,
@@ -12,7 +13,6 @@ use rustix::time::{
 use std::io;
 use std::os::fd::OwnedFd;
 use std::time::Duration;
-use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
 /// A reusable timer on `CLOCK_BOOTTIME`, which counts the time in suspend. It belongs to the tokio
@@ -48,11 +48,16 @@ impl Timer {
         // This also discards the expiry of a cancelled sleep.
         timerfd_settime(descriptor.get_ref(), TimerfdTimerFlags::empty(), &setting)?;
 
-        let read_expiry = |descriptor: &OwnedFd| {
-            rustix::io::read(descriptor, &mut [0; size_of::<u64>()])?;
-            Ok(())
-        };
-        descriptor.async_io(Interest::READABLE, read_expiry).await
+        loop {
+            // The timer expires only once, so the next sleep need not find it empty first.
+            descriptor.readable().await?.clear_ready();
+
+            match rustix::io::read(descriptor.get_ref(), &mut [0; size_of::<u64>()]) {
+                Ok(_) => return Ok(()),
+                Err(Errno::AGAIN) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
     }
 }
 

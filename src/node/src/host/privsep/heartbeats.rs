@@ -8,12 +8,12 @@ use super::connection::{decode, encode, split_message};
 use super::protocol::Request;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_kernel::clock::lease_now;
+use hamesh_kernel::timer::Timer;
 use rustix::io::{ioctl_fionbio, ioctl_fionread};
 use std::io::{self, ErrorKind, PipeReader, PipeWriter, Read, Write};
 use std::os::fd::OwnedFd;
 use std::sync::OnceLock;
 use std::time::Duration;
-use tokio::time::sleep;
 
 /// The time between two heartbeats.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -35,8 +35,9 @@ pub fn connect_heartbeats() -> io::Result<impl Future<Output = ()>> {
     let writer = WRITER.get_or_init(|| HeartbeatWriter(descriptor.into()));
 
     Ok(async move {
+        let mut timer = Timer::default();
         while writer.send(lease_now()).is_ok() {
-            sleep(INTERVAL).await;
+            timer.sleep(INTERVAL).await;
         }
     })
 }
