@@ -249,7 +249,7 @@ impl Store {
 
     /// Returns when the file was last written before it was opened, or `None` if it is new.
     ///
-    /// The disk test writes every 10 s, so the previous process ended soon after this time.
+    /// The disk test writes regularly, so the previous process ended within a minute of this time.
     pub fn previous_write_time(&self) -> Option<SystemTime> {
         self.written_at
     }

@@ -8,7 +8,7 @@ use super::database::{CommitUpdate, FlushCallback, Write, commit};
 use super::error::StoreError;
 use super::file::Medium;
 use hamesh_state::command::Leadership;
-use hamesh_state::disk::{DISK_TEST_INTERVAL, DiskMonitor};
+use hamesh_state::disk::DiskMonitor;
 use hamesh_state::mutex::lock;
 use redb::Database;
 use std::collections::VecDeque;
@@ -176,10 +176,10 @@ struct Worker {
 impl Worker {
     /// Commits batches until the store is closed.
     ///
-    /// Once per [`DISK_TEST_INTERVAL`] it commits even an empty batch, to test the disk.
+    /// Once per [`DiskMonitor::test_interval`] it commits even an empty batch, to test the disk.
     fn run(mut self, writes: &Receiver<Vec<Write>>) {
         self.test_file_system();
-        let mut test_at = Instant::now() + DISK_TEST_INTERVAL;
+        let mut test_at = self.next_test();
 
         loop {
             self.receive(writes, test_at);
@@ -203,10 +203,16 @@ impl Worker {
 
             if is_test_due {
                 self.test_file_system();
-                test_at = Instant::now() + DISK_TEST_INTERVAL;
+                test_at = self.next_test();
+            } else {
+                test_at = test_at.min(self.next_test());
             }
             self.report_flushed();
         }
+    }
+
+    fn next_test(&self) -> Instant {
+        Instant::now() + lock(&self.progress).disk.test_interval()
     }
 
     /// Adds queued writes to the batch.

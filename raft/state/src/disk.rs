@@ -2,8 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-/// The interval between test writes, which reveal a bad disk before a failover depends on it.
-pub const DISK_TEST_INTERVAL: Duration = Duration::from_secs(10);
+/// The interval between test writes, which reveal a bad disk before a failover depends on it. Each
+/// wears a flash card, but a hung disk must be reported within a minute.
+pub const DISK_TEST_INTERVAL: Duration = Duration::from_secs(45);
+/// Replaces [`DISK_TEST_INTERVAL`] while a problem awaits its confirmation or its repair.
+const RETEST_INTERVAL: Duration = Duration::from_secs(10);
 /// A disk is slow if its writes take this long. A failover needs two writes in a row, so they delay
 /// it by almost half a second.
 const SLOW_WRITE: Duration = Duration::from_millis(200);
@@ -101,6 +104,21 @@ impl DiskMonitor {
         self.directory_error = error;
     }
 
+    /// The time from one test to the next.
+    pub fn test_interval(&self) -> Duration {
+        let [_, last_write_time] = self.last_write_times;
+        let is_suspect = last_write_time >= SLOW_WRITE
+            || self.error.is_some()
+            || self.directory_error.is_some()
+            || self.space.is_some_and(DiskSpace::is_nearly_full);
+
+        if is_suspect {
+            RETEST_INTERVAL
+        } else {
+            DISK_TEST_INTERVAL
+        }
+    }
+
     /// Returns the state at `now`.
     pub fn health(&self, now: Instant) -> DiskHealth {
         let pending = self
@@ -172,5 +190,22 @@ mod tests {
         assert!(
             !is_nearly_full(15, 24) && !is_nearly_full(1_000, 1_000_000) && !is_nearly_full(0, 0)
         );
+    }
+
+    #[test]
+    fn hung_disk_is_reported_within_a_minute_and_a_suspect_one_is_tested_sooner() {
+        let (mut monitor, now) = (DiskMonitor::default(), Instant::now());
+        assert!(monitor.test_interval() + HUNG_WRITE < Duration::from_mins(1));
+
+        let intervals = [Duration::ZERO, SLOW_WRITE, Duration::ZERO].map(|write_time| {
+            monitor.write_started(now);
+            monitor.write_ended(now + write_time, None);
+            monitor.test_interval()
+        });
+        let expected = [DISK_TEST_INTERVAL, RETEST_INTERVAL, DISK_TEST_INTERVAL];
+        assert_eq!(intervals, expected);
+
+        monitor.set_directory_error(Some("read-only file system".to_owned()));
+        assert_eq!(monitor.test_interval(), RETEST_INTERVAL);
     }
 }

@@ -11,6 +11,7 @@ use hamesh_lab::switch::Fault;
 use hamesh_lab::topology::PRIORITIES;
 use hamesh_lab::variant::VrrpVariant;
 use hamesh_lab::wait::wait_for;
+use hamesh_state::disk::DISK_TEST_INTERVAL;
 use serde::Deserialize;
 use std::path::Path;
 use std::thread::sleep;
@@ -20,8 +21,8 @@ use std::time::{Duration, Instant};
 const TOLERANCE: Duration = Duration::from_millis(500);
 /// The default lease has ended after this time, and with it the gate of a killed daemon.
 const GATE_LIFETIME: Duration = Duration::from_secs(3);
-/// Each part of the long outage is longer than the time between two disk tests.
-const OUTAGE_PART: Duration = Duration::from_secs(12);
+/// Each part of the long outage contains a disk test.
+const OUTAGE_PART: Duration = DISK_TEST_INTERVAL.saturating_add(Duration::from_secs(2));
 
 pub(super) fn cases() -> Vec<TestCase> {
     let case = |name: &str, body: fn(&Path) -> Result<()>| {

@@ -113,7 +113,7 @@ impl Writer {
 
         let fault = current_fault(env, host);
         if is_test_due {
-            self.test_at = env.now + DISK_TEST_INTERVAL;
+            self.test_at = env.now + self.monitor.test_interval();
             let available = if fault == Some(DiskFault::Full) {
                 0
             } else {

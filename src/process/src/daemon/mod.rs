@@ -15,7 +15,7 @@
 //! | `lease` (real-time) | Director, voter, grantor, lease port, gate, VRRP sockets |
 //! | `netlink` (real-time) | Addresses, routes and devices; link monitoring |
 //! | One tokio worker | Raft, the mesh, gossip, membership |
-//! | `raft-store` | Writes the Raft log, repeats failed writes, and tests the disk every 10 s |
+//! | `raft-store` | Writes the Raft log, repeats failed writes, and tests the disk |
 //! | `checks`, `ipvs` | The health checks of real servers; the IPVS reconciler |
 //! | `track`, `bfd` | The modules of these names |
 //! | `ipvs-resync`, `ipvs-replay` | Replay IPVS connections to the sync daemon and to peers |
