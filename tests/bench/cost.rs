@@ -11,12 +11,15 @@ mod effects;
 mod figure;
 mod guest;
 mod idle;
+mod line;
 mod packets;
+mod paired;
 mod pool;
 mod publish;
 mod routers;
 mod sharing;
 mod table;
+mod traffic;
 
 use crate::report;
 use anyhow::{Result, ensure};
@@ -75,6 +78,8 @@ impl Options {
 enum Row {
     /// CPU time per UDP packet on a MASTER
     Packets,
+    /// CPU time per HTTP request through HAProxy and through IPVS
+    Traffic,
     /// Wake-ups, CPU and memory of an idle holder
     Idle,
     /// Address events, broadcasts and disk writes of an idle pair, during 10 minutes
@@ -104,6 +109,7 @@ impl Row {
     fn measure(self, options: &Options) -> Result<Vec<Figure>> {
         with_fresh_dir(&self.name(), |dir| match self {
             Self::Packets => packets::measure(dir, options.window()),
+            Self::Traffic => traffic::measure(dir, options),
             Self::Idle => idle::measure(dir, options.window()),
             Self::Effects => effects::measure(dir),
             Self::Checks => checks::measure(dir, options),

@@ -27,6 +27,8 @@ const WINDOW: Duration = Duration::from_mins(10);
 const READ_INTERVAL: Duration = Duration::from_secs(1);
 const MINUTES_PER_DAY: f64 = 24.0 * 60.0;
 const ADDRESS_EVENT_TARGET: Target = Target::Value(15.0);
+const MESH_PACKET_TARGET: Target = Target::Value(12.0 * 60.0);
+const WRITE_TARGET: Target = Target::Value(100.0);
 const DROP_TARGET: Target = Target::Value(5.0);
 
 /// The kinds of frames for many hosts. A frame counts as the first kind that it matches.
@@ -77,7 +79,7 @@ pub fn measure(dir: &Path) -> Result<Vec<Figure>> {
     let mut figures = vec![
         rate("the holder's address events", &|it| it.address_events).target(ADDRESS_EVENT_TARGET),
         rate("the holder's frames on `lo`", &|it| it.loopback_frames),
-        rate("mesh packets from the holder", &|it| it.mesh_packets),
+        rate("mesh packets from the holder", &|it| it.mesh_packets).target(MESH_PACKET_TARGET),
     ];
     for (index, (kind, _)) in KINDS.into_iter().enumerate() {
         figures.push(rate(kind, &|it| it.broadcasts[index]));
@@ -89,7 +91,8 @@ pub fn measure(dir: &Path) -> Result<Vec<Figure>> {
             daily_megabytes(&hamesh),
             " MB/day",
         )
-        .keepalived(daily_megabytes(&keepalived)),
+        .keepalived(daily_megabytes(&keepalived))
+        .target(WRITE_TARGET),
     ]);
     Ok(figures)
 }

@@ -20,10 +20,9 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 const WAKEUP_TARGET: Target = Target::Value(40.0);
-/// The tracker and the probes of the tie-breaker have timers of their own.
-const PAIR_WAKEUP_TARGET: Target = Target::Value(60.0);
+const PAIR_WAKEUP_TARGET: Target = Target::Value(25.0);
 const CPU_TARGET: Target = Target::Value(0.68);
-const MEMORY_TARGET: Target = Target::Value(32.0);
+const MEMORY_TARGET: Target = Target::Value(34.0);
 /// Lets the repeated gratuitous ARP of a new MASTER pass, which both programs send after 5 s.
 pub(super) const SETTLE_TIME: Duration = Duration::from_secs(6);
 pub(super) const HOLDER: usize = 0;

@@ -1,24 +1,19 @@
 //! The CPU time per UDP packet on a hamesh MASTER and on a keepalived MASTER.
 //!
 //! A veth pair processes a packet within the sender's system call, up to the receiver's socket. One
-//! thread sends and receives, so its CPU time covers the whole path. Short rounds alternate between
-//! the programs on one CPU, and the result is the median ratio of adjacent rounds. That cancels
-//! changes of the machine's speed.
+//! thread sends and receives, so its CPU time covers the whole path.
 
 use super::figure::{Figure, Target};
+use super::line::{BACKEND, Line};
+use super::paired::{self, Flow, measure_thread};
 use crate::HAMESH;
-use crate::routers::{self, Routers, host_addresses, vip_count};
-use crate::statistics::{median, percentile};
+use crate::routers::{Routers, host_addresses, vip_count};
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::cluster::Cluster;
-use hamesh_lab::host::Host;
-use hamesh_lab::wait::{wait_for, wait_until};
-use rustix::thread::{CpuSet, sched_getcpu, sched_setaffinity};
-use rustix::time::{ClockId, clock_gettime};
+use hamesh_lab::wait::wait_until;
 use std::net::{Ipv4Addr, UdpSocket};
 use std::path::Path;
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 const ONE_VIP: Routers = Routers {
     count: 1,
@@ -31,8 +26,6 @@ const MANY_VIPS: Routers = Routers {
     ..ONE_VIP
 };
 const PRIORITY: u8 = 200;
-/// The addresses of the director and of the server on the link between them.
-const BACKEND: [Ipv4Addr; 2] = [Ipv4Addr::new(10, 99, 0, 1), Ipv4Addr::new(10, 99, 0, 2)];
 const PAYLOAD: [u8; 64] = [0; 64];
 /// Packets that are sent before any is received. They must fit into the socket's receive buffer.
 const BURST: u32 = 32;
@@ -61,45 +54,22 @@ impl Destination {
     }
 }
 
-/// A client, a director and a server in a line.
-struct Network {
-    client: Host,
-    director: Host,
-    server: Host,
+struct UdpFlow {
+    sender: UdpSocket,
+    receiver: UdpSocket,
+    has_replies: bool,
 }
 
-impl Network {
-    fn new(dir: &Path) -> Result<Self> {
-        let (client, director, server) = (
-            Host::new("client", dir)?,
-            Host::new("lb1", dir)?,
-            Host::new("server", dir)?,
-        );
-        routers::connect(&director, &client)?;
-        director.connect("backend", &server, "eth0")?;
-        director.add_address("backend", BACKEND[0], 24)?;
-        server.add_address("eth0", BACKEND[1], 24)?;
-        director.bash("sysctl -qw net.ipv4.ip_forward=1")?;
-        client.bash(&format!(
-            "ip route add default via {}",
-            host_addresses(0)[0]
-        ))?;
-        Ok(Self {
-            client,
-            director,
-            server,
-        })
-    }
-
-    fn open_flow(&self, destination: Destination) -> Result<Flow> {
+impl UdpFlow {
+    fn open(line: &Line, destination: Destination) -> Result<Self> {
         let (host, address) = match destination {
-            Destination::Vip(vip) | Destination::VipWithReply(vip) => (&self.director, vip),
-            Destination::Director => (&self.director, host_addresses(0)[0]),
-            Destination::Server => (&self.server, BACKEND[1]),
+            Destination::Vip(vip) | Destination::VipWithReply(vip) => (&line.director, vip),
+            Destination::Director => (&line.director, host_addresses(0)[0]),
+            Destination::Server => (&line.server, BACKEND[1]),
         };
         let receiver = host.netns().run(|| Ok(UdpSocket::bind((address, 0))?))?;
         receiver.set_read_timeout(Some(RECEIVE_TIMEOUT))?;
-        let sender = self
+        let sender = line
             .client
             .netns()
             .run(|| Ok(UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?))?;
@@ -111,7 +81,7 @@ impl Network {
             receiver.connect(sender.local_addr()?)?;
         }
 
-        Ok(Flow {
+        Ok(Self {
             sender,
             receiver,
             has_replies,
@@ -119,23 +89,18 @@ impl Network {
     }
 }
 
-struct Flow {
-    sender: UdpSocket,
-    receiver: UdpSocket,
-    has_replies: bool,
-}
-
-impl Flow {
-    /// Returns the CPU time per packet in nanoseconds. Fails unless every packet arrives.
+impl Flow for UdpFlow {
     fn run_round(&self) -> Result<f64> {
-        let start = clock_gettime(ClockId::ThreadCPUTime);
-        for _ in 0..BURSTS_PER_ROUND {
-            transfer_burst(&self.sender, &self.receiver)?;
-            if self.has_replies {
-                transfer_burst(&self.receiver, &self.sender)?;
+        let cpu_time = measure_thread(|| {
+            for _ in 0..BURSTS_PER_ROUND {
+                transfer_burst(&self.sender, &self.receiver)?;
+                if self.has_replies {
+                    transfer_burst(&self.receiver, &self.sender)?;
+                }
             }
-        }
-        let cpu_time = Duration::try_from(clock_gettime(ClockId::ThreadCPUTime) - start)?;
+            Ok(())
+        })?;
+
         Ok(cpu_time.as_nanos() as f64 / f64::from(BURSTS_PER_ROUND * BURST))
     }
 }
@@ -164,8 +129,8 @@ pub fn measure(dir: &Path, window: Duration) -> Result<Vec<Figure>> {
 /// `window`.
 fn compare(dir: &Path, routers: Routers, suffix: &str, window: Duration) -> Result<[Figure; 4]> {
     let networks = [
-        Network::new(&dir.join("hamesh"))?,
-        Network::new(&dir.join("keepalived"))?,
+        Line::new(&dir.join("hamesh"))?,
+        Line::new(&dir.join("keepalived"))?,
     ];
     let _keepalived = routers.start_keepalived(&networks[1].director, PRIORITY)?;
     let hosts = [(networks[0].director.clone(), BACKEND[0])];
@@ -184,8 +149,9 @@ fn compare(dir: &Path, routers: Routers, suffix: &str, window: Duration) -> Resu
         })?;
     }
     let measure = |work: &str, destination: Destination| {
-        let rounds = run_pinned(|| alternate(&networks, destination, window / 4))?;
-        let figure = summarise(format!("CPU per UDP packet {work}{suffix}"), &rounds);
+        let work = format!("CPU per UDP packet {work}{suffix}");
+        let open = |line: &Line| UdpFlow::open(line, destination);
+        let figure = paired::compare(work, &networks, window / 4, open)?;
         anyhow::Ok(figure.target(destination.target()))
     };
 
@@ -196,67 +162,4 @@ fn compare(dir: &Path, routers: Routers, suffix: &str, window: Duration) -> Resu
         measure("forwarded", Destination::Server)?,
         measure("to another local address", Destination::Director)?,
     ])
-}
-
-/// Returns pairs of adjacent rounds, with hamesh first.
-fn alternate(
-    networks: &[Network; 2],
-    destination: Destination,
-    duration: Duration,
-) -> Result<Vec<[f64; 2]>> {
-    for network in networks {
-        wait_for("the path to deliver packets", || {
-            network.open_flow(destination)?.run_round()
-        })?;
-    }
-    let end = Instant::now() + duration;
-    let mut rounds = Vec::new();
-    while Instant::now() < end {
-        // New sockets vary the ports and the memory layout, which would otherwise favour one
-        // program throughout.
-        let [hamesh, keepalived] = [
-            networks[0].open_flow(destination)?,
-            networks[1].open_flow(destination)?,
-        ];
-        // This order gives each program the same number of first and second positions.
-        let order = [&hamesh, &keepalived, &keepalived, &hamesh];
-        let [first, second, third, fourth] = order.map(Flow::run_round);
-        rounds.extend([[first?, second?], [fourth?, third?]]);
-    }
-    Ok(rounds)
-}
-
-fn summarise(work: String, rounds: &[[f64; 2]]) -> Figure {
-    let ratios = || {
-        rounds
-            .iter()
-            .map(|[hamesh, keepalived]| hamesh / keepalived)
-    };
-    let [low, ratio, high] = [25, 50, 75].map(|percent| percentile(ratios(), percent));
-    let [hamesh, keepalived] =
-        [0, 1].map(|program| median(rounds.iter().map(|round| round[program])));
-    println!(
-        "{work}: {hamesh:.0} ns against {keepalived:.0} ns; ratio {ratio:.3}, quartiles {low:.3} and {high:.3}, {} rounds",
-        rounds.len()
-    );
-    Figure::new(work, hamesh, " ns")
-        .keepalived(keepalived)
-        .paired_ratio(ratio)
-}
-
-/// Runs `work` on a new thread that stays on one CPU.
-fn run_pinned<T: Send>(work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
-    let pinned = || {
-        let mut cpus = CpuSet::new();
-        cpus.set(sched_getcpu());
-        sched_setaffinity(None, &cpus)?;
-        work()
-    };
-    thread::scope(|scope| {
-        scope
-            .spawn(pinned)
-            .join()
-            .ok()
-            .context("the sender panicked")?
-    })
 }
