@@ -53,7 +53,7 @@ const INBOX_CAPACITY: usize = 256;
 const BATCH_PAUSE_DIVISOR: u32 = 10;
 /// How long a deletion is remembered. A node that is absent for longer receives the full state
 /// again.
-const TOMBSTONE_LIFETIME: Duration = Duration::from_secs(15 * 60);
+const TOMBSTONE_LIFETIME: Duration = Duration::from_mins(15);
 /// chitchat forgets an incarnation after about this many of its periods without a new heartbeat.
 /// Every digest lists it until then, so a high value would let a node in a restart loop saturate a
 /// slow link.

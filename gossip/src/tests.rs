@@ -1,15 +1,16 @@
 //! Runs several nodes on an in-memory network.
 
 use super::*;
+use std::assert_matches;
 use tokio::time::timeout;
 
 /// Messages that wait for longer than a round are dropped, so a shorter one turns load into loss.
 const ROUND: Duration = Duration::from_millis(100);
 /// A period for chitchat's timer with which only the [`Schedule`] starts exchanges.
-const NEVER: Duration = Duration::from_secs(3600);
+const NEVER: Duration = Duration::from_hours(1);
 /// A period with which chitchat soon forgets a node.
 const SHORT_PERIOD: Duration = Duration::from_millis(100);
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 type AllFacts = BTreeMap<NodeId, NodeFacts>;
 
@@ -148,7 +149,7 @@ impl Cluster {
     async fn wait_on(&self, id: u64, description: &str, condition: impl Fn(&AllFacts) -> bool) {
         let mut facts = self.node(id).facts();
         let result = timeout(TIMEOUT, facts.wait_for(condition)).await;
-        assert!(matches!(result, Ok(Ok(_))), "node {id}: {description}");
+        assert_matches!(result, Ok(Ok(_)), "node {id}: {description}");
     }
 
     async fn wait_on_all(&self, description: &str, condition: impl Fn(&AllFacts) -> bool) {

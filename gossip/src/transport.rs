@@ -259,6 +259,7 @@ pub(crate) fn node_at(address: SocketAddr) -> Option<NodeId> {
 )]
 mod tests {
     use super::*;
+    use std::assert_matches;
 
     /// Records the recipient of each message.
     #[derive(Default)]
@@ -297,7 +298,7 @@ mod tests {
         }
 
         let recipients = recorder.0.lock().unwrap();
-        assert!(matches!(recipients[..], [NodeId(3), NodeId(2 | 3)]));
+        assert_matches!(recipients[..], [NodeId(3), NodeId(2 | 3)]);
     }
 
     #[tokio::test]

@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 
 const HOLDER: usize = 0;
 const REQUEST_INTERVAL: Duration = Duration::from_millis(10);
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(300);
+const COMMAND_TIMEOUT: Duration = Duration::from_mins(5);
 /// Lets the transactions of the claim, or the last replies, arrive.
 const SETTLE_TIME: Duration = Duration::from_secs(2);
 const CLIENT: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 200);

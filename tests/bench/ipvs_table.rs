@@ -25,7 +25,7 @@ const SERVICES: u16 = 2_277;
 pub const SERVERS: u32 = 37_205;
 const VIPS: u8 = 20;
 /// Limits the wait for the services to be removed after SIGTERM.
-const REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
+const REMOVAL_TIMEOUT: Duration = Duration::from_mins(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(3);
 /// The number of one-line reloads, of which the median is reported.
 const SMALL_RELOADS: u32 = 3;

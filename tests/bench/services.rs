@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 const SERVERS_PER_SERVICE: u32 = 16;
 /// A check interval that outlasts a benchmark. Such servers are checked once, at
 /// [`FIRST_CHECKS_PER_SECOND`].
-pub const NEVER_AGAIN: Duration = Duration::from_secs(3600);
+pub const NEVER_AGAIN: Duration = Duration::from_hours(1);
 const FIRST_CHECKS_PER_SECOND: u32 = 2_000;
 /// In each host's `/run`.
 const FIFO_NAME: &str = "changes";

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 /// Limits one operation of either program under emulation.
 pub const STEP_TIMEOUT: Duration = Duration::from_secs(400);
-pub const EXIT_TIMEOUT: Duration = Duration::from_secs(120);
+pub const EXIT_TIMEOUT: Duration = Duration::from_mins(2);
 
 /// On a kernel without IPVS, hamesh runs with `--no-ipvs`, and keepalived exits.
 pub fn start(program: Program, host: &Host) -> Result<Process> {

@@ -28,7 +28,7 @@ pub fn run(options: &Options) -> Result<()> {
 }
 
 fn soak(dir: &Path, minutes: u64) -> Result<()> {
-    let duration = Duration::from_secs(minutes * 60);
+    let duration = Duration::from_mins(minutes);
     let mut workload = Workload::start(dir)?;
     let mut series = Series::new(duration);
     println!("{}\n", workload::describe());

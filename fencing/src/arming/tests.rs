@@ -1,11 +1,12 @@
 use super::*;
 use proptest::prelude::*;
+use std::assert_matches;
 use std::collections::BTreeMap;
 
 const MILLISECOND: Duration = Duration::from_millis(1);
 const LEASE: Duration = Duration::from_millis(2400);
 const RENEW_INTERVAL: Duration = Duration::from_millis(200);
-const START: Duration = Duration::from_secs(1_800_000_000);
+const START: Duration = Duration::from_hours(500000);
 
 /// The readings of clocks that agree, `elapsed` after the start.
 fn at(elapsed: Duration) -> Readings {
@@ -37,7 +38,7 @@ fn extending() -> (Arming, Step) {
 
     let now = at(RENEW_INTERVAL * 2);
     let step = arming.start(now, now.lease + LEASE).unwrap();
-    assert!(matches!(&step, Step::Extend(_, frames) if !frames.is_empty()));
+    assert_matches!(&step, Step::Extend(_, frames) if !frames.is_empty());
     (arming, step)
 }
 
@@ -182,19 +183,19 @@ fn unconfirmed_or_late_frames_are_replaced() {
     for (is_confirmed, latency) in [(false, 0), (true, 34)] {
         let (mut arming, step) = extending();
         let next = arming.complete(&step, is_confirmed, at(start + MILLISECOND * latency));
-        assert!(matches!(next, Next::Step(Step::Replace(_))), "{next:?}");
+        assert_matches!(next, Next::Step(Step::Replace(_)));
     }
 
     let (mut arming, step) = extending();
     let next = arming.complete(&step, true, at(start + 33 * MILLISECOND));
-    assert!(matches!(next, Next::Done), "{next:?}");
+    assert_matches!(next, Next::Done);
 }
 
 #[test]
 fn frames_that_are_confirmed_after_the_deadline_disarm_the_gate() {
     let (mut arming, step) = extending();
     let next = arming.complete(&step, true, at(LEASE * 2));
-    assert!(matches!(next, Next::Step(Step::Disarm(_))), "{next:?}");
+    assert_matches!(next, Next::Step(Step::Disarm(_)));
 }
 
 #[test]
@@ -207,12 +208,12 @@ fn slow_replacement_is_undone_and_frames_arm_the_gate_instead() {
     let Next::Step(step @ Step::Disarm(_)) = arming.complete(&step, true, now) else {
         panic!("the replacement was kept");
     };
-    assert!(matches!(arming.complete(&step, true, now), Next::Disarmed));
+    assert_matches!(arming.complete(&step, true, now), Next::Disarmed);
 
     let step = arming.start(now, deadline).unwrap();
-    assert!(matches!(step, Step::AcceptFrames(..)), "{step:?}");
+    assert_matches!(step, Step::AcceptFrames(..));
     let next = arming.complete(&step, true, at(100 * MILLISECOND));
-    assert!(matches!(next, Next::Step(Step::Extend(..))), "{next:?}");
+    assert_matches!(next, Next::Step(Step::Extend(..)));
 }
 
 #[test]
@@ -222,7 +223,7 @@ fn earlier_deadline_replaces_the_set() {
     arming.complete(&step, true, now);
 
     let steps = arm(&mut arming, now, now.lease + (LEASE - 100 * MILLISECOND));
-    assert!(matches!(steps[..], [Step::Replace(_)]), "{steps:?}");
+    assert_matches!(steps[..], [Step::Replace(_)], "{steps:?}");
 }
 
 #[test]
@@ -231,7 +232,7 @@ fn failed_replacement_is_not_extended() {
     let now = at(Duration::ZERO);
     let step = arming.start(now, now.lease + LEASE).unwrap();
     arming.complete(&step, false, now);
-    assert!(matches!(renew(&mut arming, 1)[..], [Step::Replace(_)]));
+    assert_matches!(renew(&mut arming, 1)[..], [Step::Replace(_)]);
 }
 
 #[test]
@@ -240,10 +241,7 @@ fn each_replacement_changes_the_mark_to_a_nonzero_one() {
     let mut marks = Vec::new();
     for round in 0..3 {
         arming.invalidate();
-        assert!(matches!(
-            renew(&mut arming, 2 * round)[..],
-            [Step::Replace(_)]
-        ));
+        assert_matches!(renew(&mut arming, 2 * round)[..], [Step::Replace(_)]);
         let [Step::AcceptFrames(_, mark), Step::Extend(..)] = renew(&mut arming, 2 * round + 1)[..]
         else {
             panic!("no rules for frames were added");
@@ -273,7 +271,7 @@ fn lost_frames_are_rarely_retried_until_they_work_again() {
         renew(&mut arming, count);
     }
     assert!(!arming.has_fallen_back());
-    assert!(matches!(renew(&mut arming, 200)[..], [Step::Extend(..)]));
+    assert_matches!(renew(&mut arming, 200)[..], [Step::Extend(..)]);
 }
 
 #[test]

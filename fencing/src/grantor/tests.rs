@@ -13,6 +13,7 @@ use hamesh_state::cause::{FenceCause, ReleaseCause};
 use hamesh_state::command::{
     ClusterEpoch, ClusterId, GateId, GroupDefinition, Handover, InvitationId, NewMember, Role,
 };
+use std::assert_matches;
 use std::net::Ipv4Addr;
 
 const TTL: Duration = Duration::from_secs(1);
@@ -368,8 +369,9 @@ fn idle_session_is_fenced_after_lease_and_expired_after_promise() {
         cause: FenceCause::Idle,
     });
     let actions = fixture.deliver_state(&voters(1, &[1, 2, 3]));
-    assert!(
-        matches!(actions.as_slice(), [Action::SendQuery(..)]),
+    assert_matches!(
+        actions.as_slice(),
+        [Action::SendQuery(..)],
         "expected an immediate query: {actions:?}"
     );
     assert_eq!(

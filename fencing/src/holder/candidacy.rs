@@ -8,10 +8,10 @@ use hamesh_state::state::Candidate;
 use std::time::Duration;
 
 /// The longest wait after a failed claim before the director becomes a candidate again.
-const MAX_BACKOFF: Duration = Duration::from_secs(60);
+const MAX_BACKOFF: Duration = Duration::from_mins(1);
 /// The longest wait after a failed claim before the director preempts again. It is longer than the
 /// wait to become a candidate, because each failed preemption is an outage.
-pub const MAX_PREEMPTION_BACKOFF: Duration = Duration::from_secs(600);
+pub const MAX_PREEMPTION_BACKOFF: Duration = Duration::from_mins(10);
 /// Keeps the shift that doubles the backoff from overflowing. The result exceeds both limits.
 const MAX_DOUBLINGS: u32 = 12;
 

@@ -6,6 +6,7 @@ use crate::{BootstrapError, MembershipChangeError, ProposeError, ServeError};
 use hamesh_state::codec;
 use hamesh_state::command::{Leadership, Outcome};
 use hamesh_state::{LogFault, LogStatus};
+use std::assert_matches;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn proposal_is_appended_then_applied_on_all_nodes() {
@@ -59,10 +60,10 @@ async fn proposal_is_appended_then_applied_on_all_nodes() {
         .wait_for_replication(|r| r.responsive == ids(&[2, 3]))
         .await;
     assert!(leader.raft.responded_within(NodeId(2), TIMEOUT));
-    assert!(matches!(
+    assert_matches!(
         leader.raft.bootstrap().await,
         Err(BootstrapError::AlreadyBootstrapped)
-    ));
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -133,24 +134,15 @@ async fn voter_changes_use_joint_consensus_and_are_validated() {
         .raft
         .change_voters(ids(&[1]), &memberships[2])
         .await;
-    assert!(
-        matches!(stale, Err(MembershipChangeError::Conflict)),
-        "{stale:?}"
-    );
+    assert_matches!(stale, Err(MembershipChangeError::Conflict));
     let current = members[0].raft.view().borrow().effective.clone();
     let unknown = members[0]
         .raft
         .change_voters(ids(&[1, 2, 9]), &current)
         .await;
-    assert!(
-        matches!(unknown, Err(MembershipChangeError::Invalid(_))),
-        "{unknown:?}"
-    );
+    assert_matches!(unknown, Err(MembershipChangeError::Invalid(_)));
     let empty = members[0].raft.change_voters(ids(&[]), &current).await;
-    assert!(
-        matches!(empty, Err(MembershipChangeError::Invalid(_))),
-        "{empty:?}"
-    );
+    assert_matches!(empty, Err(MembershipChangeError::Invalid(_)));
     members[0]
         .raft
         .change_voters(ids(&[1]), &current)
@@ -163,10 +155,7 @@ async fn voter_changes_use_joint_consensus_and_are_validated() {
         "former voters are learners"
     );
     let voter = members[0].raft.remove_learner(NodeId(1), &current).await;
-    assert!(
-        matches!(voter, Err(MembershipChangeError::Invalid(_))),
-        "{voter:?}"
-    );
+    assert_matches!(voter, Err(MembershipChangeError::Invalid(_)));
     members[0]
         .raft
         .remove_learner(NodeId(3), &current)
@@ -251,19 +240,13 @@ async fn isolated_leader_is_replaced_and_truncates_uncommitted_entries() {
     let applied = leader.raft.propose_under(new, invite(2)).await.unwrap();
     // The old leader has detected the loss of its quorum, but not the new leader.
     let refused = members[0].raft.propose(invite(3)).await;
-    assert!(
-        matches!(refused, Err(ProposeError::NoQuorum)),
-        "{refused:?}"
-    );
+    assert_matches!(refused, Err(ProposeError::NoQuorum));
     network.heal();
     members[0]
         .wait_for_view(|view| view.applied >= applied.index)
         .await;
     let undecided = timeout(TIMEOUT, lost).await.unwrap().unwrap();
-    assert!(
-        matches!(undecided, Err(ProposeError::LeadershipLost)),
-        "{undecided:?}"
-    );
+    assert_matches!(undecided, Err(ProposeError::LeadershipLost));
     assert!(
         members[0]
             .recorder
@@ -274,10 +257,7 @@ async fn isolated_leader_is_replaced_and_truncates_uncommitted_entries() {
     let state = leader.raft.view().borrow().state.clone();
     assert_eq!(members[0].raft.view().borrow().state, state);
     let follower = members[0].raft.propose(invite(4)).await;
-    assert!(
-        matches!(follower, Err(ProposeError::NotLeader(Some(node))) if node == new.node),
-        "{follower:?}"
-    );
+    assert_matches!(follower, Err(ProposeError::NotLeader(Some(node))) if node == new.node);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -301,10 +281,7 @@ async fn proposal_under_old_leadership_fails_after_reelection() {
     let second = members[0].wait_until_leader().await;
     assert!(second > first);
     let refused = members[0].raft.propose_under(first, invite(2)).await;
-    assert!(
-        matches!(refused, Err(ProposeError::NotLeader(_))),
-        "{refused:?}"
-    );
+    assert_matches!(refused, Err(ProposeError::NotLeader(_)));
     let applied = members[0]
         .raft
         .propose_under(second, invite(3))
@@ -422,10 +399,10 @@ async fn restart_reports_unapplied_entries_then_flush_then_state() {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     members.remove(0).stop(&network).await;
-    assert!(matches!(
+    assert_matches!(
         pending.await.unwrap(),
         Err(ProposeError::Stopped(_) | ProposeError::LeadershipLost)
-    ));
+    );
 
     network.isolate(NodeId(1)); // The restarted node must receive no new entries.
     let restarted = start(&network, 1, dir.path()).await;
@@ -485,22 +462,17 @@ async fn forged_or_malformed_request_changes_nothing() {
         )
     };
     let forged = victim.raft.serve(NodeId(2), vote(99, 1)).await;
-    assert!(
-        matches!(
-            forged,
-            Err(ServeError::Refused {
-                from: NodeId(2),
-                ..
-            })
-        ),
-        "{forged:?}"
+    assert_matches!(
+        forged,
+        Err(ServeError::Refused {
+            from: NodeId(2),
+            ..
+        })
     );
     for garbage in [vec![], vec![1], vec![2, 0], vec![1, 77], vec![1; 100]] {
-        assert!(
-            matches!(
-                victim.raft.serve(NodeId(1), garbage.clone()).await,
-                Err(ServeError::Malformed(_))
-            ),
+        assert_matches!(
+            victim.raft.serve(NodeId(1), garbage.clone()).await,
+            Err(ServeError::Malformed(_)),
             "{garbage:?}"
         );
     }
@@ -553,10 +525,7 @@ async fn follower_does_not_store_a_level_that_it_lacks() {
             .raft
             .serve(NodeId(1), codec::WIRE.encode(LEVELS.newest, &request))
             .await;
-        assert!(
-            matches!(result, Err(ServeError::UnsupportedLevel(level)) if level == next),
-            "{result:?}"
-        );
+        assert_matches!(result, Err(ServeError::UnsupportedLevel(level)) if level == next);
     }
     assert_eq!(members[1].raft.stored_format_level(), codec::FIRST_LEVEL);
 }
@@ -624,8 +593,7 @@ async fn oversized_command_is_not_appended() {
         sid: hamesh_state::command::SessionId(1),
         grants: vec![("x".repeat(MAX_COMMAND), hamesh_state::command::SessionId(1))],
     };
-    assert!(
-        matches!(members[0].raft.propose(long).await, Err(ProposeError::TooLong(length)) if length > MAX_COMMAND)
+    assert_matches!(members[0].raft.propose(long).await, Err(ProposeError::TooLong(length)) if length > MAX_COMMAND
     );
     assert_eq!(members[0].raft.replication().borrow().last_log_index, last);
 }
@@ -700,10 +668,10 @@ async fn reverted_follower_abstains_until_it_has_replaced_its_log() {
             transfer: true,
         },
     );
-    assert!(matches!(
+    assert_matches!(
         reverted.raft.serve(NodeId(2), request.clone()).await,
         Err(ServeError::Rejoining)
-    ));
+    );
     reverted.stop(&network).await;
 
     let effective = || leader.raft.view().borrow().effective.clone();

@@ -38,7 +38,7 @@ const TIMING: Timing = Timing {
 };
 
 /// Limits the wait for an event that must happen.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Returns a distinct command for each `id`.
 pub(crate) fn invite(id: u64) -> Command {

@@ -192,7 +192,7 @@ impl FromStr for DialAddress {
 ///
 /// A mistyped IPv4 address is rejected, because its last label is a number (RFC 3696 section 2).
 pub fn is_host_name(text: &str) -> bool {
-    let name = text.strip_suffix('.').unwrap_or(text);
+    let name = text.trim_suffix('.');
     let is_label = |label: &str| {
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
         (1..=MAX_LABEL_LEN).contains(&label.len()) && label.chars().all(is_allowed)

@@ -293,6 +293,7 @@ impl<const LEVEL: FormatLevel> Since<LEVEL> {
 mod tests {
     use super::*;
     use proptest::prelude::*;
+    use std::assert_matches;
 
     type Nested = (String, Vec<(u64, Option<Vec<u8>>)>);
 
@@ -374,7 +375,7 @@ mod tests {
                 format!("unsupported test format version {found}, expected one of [3, 5]")
             );
         }
-        assert!(matches!(TEST.decode::<u8>(&[], 9), Err(DecodeError::Empty)));
+        assert_matches!(TEST.decode::<u8>(&[], 9), Err(DecodeError::Empty));
     }
 
     #[test]
@@ -392,11 +393,9 @@ mod tests {
             TEST.decode::<String>(&bytes, 99).unwrap_err(),
             TEST.decode::<Vec<u8>>(&bytes, 99).unwrap_err(),
         ] {
-            assert!(
-                matches!(
-                    error,
-                    DecodeError::TooLong { .. } | DecodeError::Malformed(_)
-                ),
+            assert_matches!(
+                error,
+                DecodeError::TooLong { .. } | DecodeError::Malformed(_),
                 "{error}"
             );
         }
@@ -407,14 +406,12 @@ mod tests {
         let error = TEST
             .decode::<String>(&TEST.encode(5, &"x".repeat(100)), 50)
             .unwrap_err();
-        assert!(
-            matches!(
-                error,
-                DecodeError::TooLong {
-                    length: 102,
-                    limit: 50
-                }
-            ),
+        assert_matches!(
+            error,
+            DecodeError::TooLong {
+                length: 102,
+                limit: 50
+            },
             "{error}"
         );
     }

@@ -89,7 +89,7 @@ pub struct ClusterEpoch {
 
 impl ClusterEpoch {
     /// A clock that is further behind the tokens counts as wrong.
-    const MAX_CLOCK_LAG: Duration = Duration::from_secs(60);
+    const MAX_CLOCK_LAG: Duration = Duration::from_mins(1);
 
     /// The epoch of a new cluster.
     pub const FIRST: Self = Self {

@@ -140,6 +140,7 @@ mod tests {
     use super::*;
     use crate::command::{ClusterId, NewMember};
     use crate::state::Cluster;
+    use std::assert_matches;
     use std::net::Ipv4Addr;
 
     const LOCAL: NodeId = NodeId(1);
@@ -243,7 +244,7 @@ mod tests {
             rejoin.on_demoted(DEMOTION);
             rejoin.next_step(&pair(), WallTime::ZERO)
         };
-        assert!(matches!(step_of(Role::Director), Step::Merge(_)));
-        assert!(matches!(step_of(Role::Witness), Step::ReplaceLog(_)));
+        assert_matches!(step_of(Role::Director), Step::Merge(_));
+        assert_matches!(step_of(Role::Witness), Step::ReplaceLog(_));
     }
 }

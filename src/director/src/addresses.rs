@@ -29,7 +29,7 @@ const QUIET_REFRESH_INTERVAL: Duration = Duration::from_secs(4);
 /// number of addresses, which saves refreshing thousands of them every few seconds.
 const LIFETIME_PER_ADDRESS: Duration = Duration::from_millis(15);
 /// The limit of the lifetime that [`LIFETIME_PER_ADDRESS`] can add up to.
-const MAX_LIFETIME: Duration = Duration::from_secs(60);
+const MAX_LIFETIME: Duration = Duration::from_mins(1);
 /// The delay before a failed removal is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// The number of removals that run at a time. It limits how long a new claim waits behind them.

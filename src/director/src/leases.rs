@@ -263,7 +263,7 @@ mod tests {
     fn unconfirmed_standby_queries_often_at_first_and_rarely_later() {
         let mut times = vec![Duration::ZERO];
         while let Some(&last) = times.last()
-            && last < Duration::from_secs(60)
+            && last < Duration::from_mins(1)
         {
             times.push(last + query_interval(last));
         }

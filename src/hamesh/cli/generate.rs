@@ -162,7 +162,7 @@ fn render_man_page(man: &Man, command: &Command) -> io::Result<Vec<u8>> {
         .map(ToString::to_string)
         .unwrap_or_default();
     for line in examples.lines().skip_while(|line| *line == "Examples:") {
-        roff.text([roman(line.strip_prefix("  ").unwrap_or(line))]);
+        roff.text([roman(line.trim_prefix("  "))]);
     }
 
     roff.control("fi", []).control("SH", ["SEE ALSO"]);

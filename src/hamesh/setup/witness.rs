@@ -77,7 +77,7 @@ impl WitnessInstance {
 
     /// The inverse of [`Self::file`].
     fn from_file_name(file_name: &str) -> Option<Self> {
-        let name = file_name.strip_prefix("witness-")?.strip_suffix(".toml")?;
+        let name = file_name.strip_circumfix("witness-", ".toml")?;
         name.parse().ok()
     }
 

@@ -28,7 +28,7 @@ const DEVICE_ALIAS: &str = "hamesh";
 
 /// The longest lifetime of an [`Origin::PossibleVip`]. Every VIP has a shorter lifetime, and a DHCP
 /// lease that is being renewed has a longer one.
-const MAX_VIP_LIFETIME: Duration = Duration::from_secs(120);
+const MAX_VIP_LIFETIME: Duration = Duration::from_mins(2);
 
 /// Whether the running kernel stores `IFA_PROTO`, which Linux 5.18 introduced.
 static KERNEL_MARKS_ADDRESSES: LazyLock<bool> = LazyLock::new(|| {

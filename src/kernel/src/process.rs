@@ -481,6 +481,7 @@ mod tests {
     use hamesh_config::program::find_user;
     use hamesh_testing::{TIMEOUT, wait_until};
     use nix::unistd::{Group, Uid, User};
+    use std::assert_matches;
     use std::os::unix::fs::PermissionsExt;
 
     async fn run(script: &Job) -> Result<(), String> {
@@ -679,7 +680,7 @@ mod tests {
     async fn hung_script_is_killed_with_its_children() {
         let (running, child) = start_hung_script("").await;
         let error = running.wait(Duration::from_millis(100)).await.unwrap_err();
-        assert!(matches!(error, ProcessError::Timeout(_)), "{error}");
+        assert_matches!(error, ProcessError::Timeout(_), "{error}");
         wait_for_exit(child).await;
     }
 
@@ -725,7 +726,7 @@ mod tests {
         .unwrap();
         let pid = hung.0.id().unwrap();
         let error = hung.wait(Duration::from_millis(100)).await.unwrap_err();
-        assert!(matches!(error, ProcessError::Timeout(_)), "{error}");
+        assert_matches!(error, ProcessError::Timeout(_), "{error}");
         wait_for_exit(pid).await;
     }
 

@@ -12,6 +12,7 @@ use hamesh_model::route::{
 use hamesh_state::address::Family;
 use hamesh_testing::veth::{LONG_LIFETIME, ip, ip_output, with_veth_pair};
 use hamesh_testing::wait_until;
+use std::assert_matches;
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::{Duration, Instant};
 use tokio::time::timeout;
@@ -94,8 +95,7 @@ fn foreign_address_is_neither_changed_nor_removed() {
             .iter()
             .filter(|found| found.origin == Origin::Vip)
             .collect();
-        assert!(
-            matches!(own[..], [found] if found.vip == vip(10) && found.lifetime > Some(LONG_LIFETIME * 3 / 2))
+        assert_matches!(own[..], [found] if found.vip == vip(10) && found.lifetime > Some(LONG_LIFETIME * 3 / 2)
         );
 
         connect().unwrap().1.remove(&eth0, &vips).await.unwrap();

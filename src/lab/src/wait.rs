@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 /// The limit for anything that must eventually happen. It is far above every expected latency, so
 /// that only a hang reaches it, even on an overloaded machine.
-pub const TIMEOUT: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_mins(1);
 
 const FIRST_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Many conditions start a process, so long waits poll slowly.

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 /// How long an alternate list is advertised, which is the time allowed for a rollout. A peer that
 /// still has the list afterwards starts to advertise, and its list is then recorded again.
-const RETENTION: Duration = Duration::from_secs(24 * 3600);
+const RETENTION: Duration = Duration::from_hours(24);
 /// The maximum number of alternate lists. Each costs one more packet per interval.
 const MAX_ALTERNATES: usize = 4;
 

@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 /// How long a key is suppressed after it has been logged.
-const LOG_WINDOW: Duration = Duration::from_secs(24 * 3600);
+const LOG_WINDOW: Duration = Duration::from_hours(24);
 /// The number of distinct keys logged per [`LOG_WINDOW`].
 const MAX_LOGGED: usize = 16;
 

@@ -10,6 +10,7 @@ use super::timing::Timing;
 use super::{Auth, LegacyPeers, Password, Version, multicast_group};
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_state::address::Family;
+use std::assert_matches;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -114,7 +115,7 @@ fn master() -> Router {
     let mut router = router(100, Version::V3);
     router.handle(at(4_000), Event::Tick);
     router.handle(at(4_000), Event::Granted);
-    assert!(matches!(router.state(), State::Master(_)));
+    assert_matches!(router.state(), State::Master(_));
     router
 }
 
@@ -217,8 +218,9 @@ fn truncated_advert_is_discarded() {
                     ttl: 255,
                 },
             );
-            assert!(
-                matches!(result, Err(Discard::Short(_) | Discard::Length { .. })),
+            assert_matches!(
+                result,
+                Err(Discard::Short(_) | Discard::Length { .. }),
                 "{length} bytes: {result:?}"
             );
         }
@@ -408,7 +410,7 @@ fn owner_starts_as_master() {
 #[test]
 fn non_owner_starts_as_backup() {
     let router = router(100, Version::V3);
-    assert!(matches!(router.state(), State::Backup { .. }));
+    assert_matches!(router.state(), State::Backup { .. });
     assert_eq!(
         router.next_deadline(),
         Some(at(0) + Duration::from_micros(3_609_375))
@@ -543,7 +545,7 @@ fn master_yields_to_higher_priority() {
             Action::ReleaseLease
         ]
     );
-    assert!(matches!(master.status().state, State::Backup { .. }));
+    assert_matches!(master.status().state, State::Backup { .. });
 }
 
 /// RFC 9568 6.4.3.
@@ -565,8 +567,9 @@ fn owner_yields_only_to_another_owner() {
     owner.handle(at(0), Event::Granted);
     for (priority, from) in [(254, 99), (1, 1), (255, 49)] {
         owner.handle(at(9_000), advert(priority, from, SECOND));
-        assert!(
-            matches!(owner.status().state, State::Master(_)),
+        assert_matches!(
+            owner.status().state,
+            State::Master(_),
             "{priority} from {from}"
         );
     }

@@ -69,7 +69,7 @@ impl Default for Garp {
         Self {
             repeat: 5,
             delay,
-            refresh: Duration::from_secs(60),
+            refresh: Duration::from_mins(1),
             refresh_repeat: 1,
             lower_prio_repeat: 5,
             lower_prio_delay: delay,

@@ -14,7 +14,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 /// Limits the wait for one director to own all addresses.
-pub const SETTLE_TIMEOUT: Duration = Duration::from_secs(180);
+pub const SETTLE_TIMEOUT: Duration = Duration::from_mins(3);
 /// The pause between two phases.
 const PHASE_PAUSE: Duration = Duration::from_secs(5);
 /// A new MASTER repeats its gratuitous ARP after 5 s. During a failback, that would look like

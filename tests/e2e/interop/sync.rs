@@ -394,7 +394,7 @@ impl NotifyFifo {
         let states = self
             .pending
             .lines()
-            .filter_map(|line| line.strip_prefix(&prefix)?.strip_suffix(&suffix));
+            .filter_map(|line| line.strip_circumfix(&prefix, &suffix));
         states.map(str::to_owned).collect()
     }
 }

@@ -72,7 +72,7 @@ pub fn healthy_servers_are_never_traded_for_none(dir: &Path) -> Result<()> {
 
     // A backup comes before a dropped server, and a listed server before a backup.
     let backup = format!("{{ address = \"{second}\", backup = true }}");
-    daemon.reload(&cluster_toml(Duration::from_secs(300), &backup))?;
+    daemon.reload(&cluster_toml(Duration::from_mins(5), &backup))?;
     let mut to_second = connect_to(&network, 1)?;
     to_first.ping().context("after the backup took over")?;
 

@@ -71,7 +71,7 @@ pub fn persistent_table(
 ) -> Table {
     let mut table = round_robin_table(Protocol::Tcp, forwarding);
     for (key, service) in &mut table {
-        let (timeout, granularity) = (Duration::from_secs(300), granularity_of(key.family()));
+        let (timeout, granularity) = (Duration::from_mins(5), granularity_of(key.family()));
         service.settings.persistence = Some(Persistence {
             timeout,
             granularity,

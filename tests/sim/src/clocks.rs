@@ -8,7 +8,7 @@ pub type Time = Duration;
 
 pub const MILLION: u32 = 1_000_000;
 /// Large enough for the wall clock to be set back by decades.
-const INITIAL_WALL_TIME: Duration = Duration::from_secs(56 * 365 * 24 * 3600);
+const INITIAL_WALL_TIME: Duration = Duration::from_hours(56 * 365 * 24);
 /// The largest NTP slew in either direction.
 const MAX_SLEW_PPM: u32 = 80_000;
 

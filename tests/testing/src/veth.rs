@@ -88,7 +88,7 @@ pub async fn add_ipv6_address(address: &str) {
 }
 
 /// An address lifetime that outlasts every test.
-pub const LONG_LIFETIME: Duration = Duration::from_secs(600);
+pub const LONG_LIFETIME: Duration = Duration::from_mins(10);
 
 /// Runs `ip`, and returns its output without padding.
 pub fn ip_output(arguments: &str) -> String {

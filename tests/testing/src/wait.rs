@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 /// Limits the wait for an event that must happen.
-pub const TIMEOUT: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Polls `condition` until it is true. Panics after [`TIMEOUT`].
 pub async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> bool) {

@@ -4,6 +4,7 @@ use super::*;
 use hamesh_fencing::clock::MAX_CLOSE_DELAY;
 use nix::sys::signal::Signal::{SIGCONT, SIGSTOP};
 use rustix::time::ClockId;
+use std::assert_matches;
 
 #[test]
 #[ignore = "needs network namespaces"]
@@ -72,15 +73,15 @@ fn arming_too_close_to_deadline_changes_nothing() {
     let lan = Lan::new();
     let mut gate = installed(&lan);
     gate.hold(&web()).unwrap();
-    assert!(matches!(gate.arm(lease_now()), Err(GateError::Late)));
-    assert!(matches!(
+    assert_matches!(gate.arm(lease_now()), Err(GateError::Late));
+    assert_matches!(
         gate.arm(lease_now() + Duration::from_millis(35)),
         Err(GateError::Late)
-    ));
+    );
     assert_eq!(lan.arp_replies(VIP), 0);
     // The error leaves an earlier deadline in effect.
     gate.arm(lease_now() + LONG_LEASE).unwrap();
-    assert!(matches!(gate.arm(lease_now()), Err(GateError::Late)));
+    assert_matches!(gate.arm(lease_now()), Err(GateError::Late));
     assert_eq!(lan.arp_replies(VIP), 3);
 }
 
@@ -93,10 +94,7 @@ fn slow_arming_is_undone() {
     let deadline = lease_now() + 10 * SECOND;
     let step = gate.arming.start(read_clocks(), deadline).unwrap();
     thread::sleep(SECOND / 5);
-    assert!(matches!(
-        gate.finish_arming(step, deadline),
-        Err(GateError::Late)
-    ));
+    assert_matches!(gate.finish_arming(step, deadline), Err(GateError::Late));
     assert_eq!(lan.arp_replies(VIP), 0);
     gate.arm(lease_now() + LONG_LEASE).unwrap();
     assert_eq!(lan.arp_replies(VIP), 3);

@@ -6,6 +6,7 @@ use super::*;
 use crate::frame::{FrameSocket, NEW_SLOT_OFFSET, encode};
 use hamesh_fencing::arming::{Frame, Next, Slot};
 use nix::unistd::{Uid, setfsuid};
+use std::assert_matches;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Empties the gate's set, and returns the step whose frames would arm it for `lease`.
@@ -99,7 +100,7 @@ fn frames_after_a_freeze_open_nothing_beyond_the_deadline() {
     assert_eq!(lan.arp_replies(VIP), 0);
 
     let result = gate.finish_arming(Step::Extend(plan, frames), plan.deadline);
-    assert!(matches!(result, Err(GateError::Late)));
+    assert_matches!(result, Err(GateError::Late));
     assert_eq!(count_slots(&mut gate), 0);
 }
 
@@ -324,7 +325,7 @@ fn transactions_renew_the_gate_while_frames_have_no_effect() {
 #[test]
 #[ignore = "needs network namespaces"]
 fn damage_to_the_slots_or_their_rules_ends_at_the_next_renewal() {
-    const LEASE: Duration = Duration::from_secs(60);
+    const LEASE: Duration = Duration::from_mins(1);
 
     let lan = Lan::new();
     let mut gate = lan.director.run(install_unprotected);

@@ -1,6 +1,7 @@
 //! Fencing of IPv4 and ARP traffic.
 
 use super::*;
+use std::assert_matches;
 
 /// A VRRPv3 advertisement.
 fn advert(vrid: u8, priority: u8) -> Vec<u8> {
@@ -194,10 +195,10 @@ fn amend_replaces_held_addresses() {
         assert_eq!(gate.held(), std::slice::from_ref(after));
     }
     let stray = group(WEB, CLIENT);
-    assert!(matches!(
+    assert_matches!(
         gate.amend(std::slice::from_ref(&one), &[stray]),
         Err(GateError::Unguarded(_))
-    ));
+    );
     assert_eq!((lan.arp_replies(VIP), gate.held()), (3, &[one][..]));
     gate.release(&[both]).unwrap();
     assert_eq!(
@@ -503,8 +504,8 @@ fn open_gate_can_be_reconfigured() {
         (3, 3),
         "the removed address is no longer guarded"
     );
-    assert!(matches!(
+    assert_matches!(
         gate.hold(&[group(API, OTHER_VIP)]),
         Err(GateError::Unguarded(_))
-    ));
+    );
 }

@@ -24,7 +24,7 @@ pub const DIRECTOR: Ipv4Addr = Ipv4Addr::new(10, 9, 0, 1);
 pub const CLIENT: Ipv4Addr = Ipv4Addr::new(10, 9, 0, 100);
 pub const ECHO: u16 = 7;
 /// Limits the wait for an event that must happen.
-pub const TIMEOUT: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_mins(1);
 /// A packet counts as dropped after this time. Only the kernel handles it meanwhile, normally
 /// within the `send` call.
 pub const DROP_WINDOW: Duration = Duration::from_millis(250);

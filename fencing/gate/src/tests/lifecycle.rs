@@ -3,6 +3,7 @@
 use super::*;
 use netlink_packet_netfilter::nftables::NfTablesMessageType;
 use nix::sys::signal::Signal::{SIGCONT, SIGSTOP};
+use std::assert_matches;
 use std::sync::mpsc;
 
 #[test]
@@ -226,10 +227,7 @@ fn one_director_per_network_namespace() {
             .unwrap()
     };
     let gate = host.run(install);
-    assert!(matches!(
-        host.run(|| Gate::acquire().err()),
-        Some(GateError::Locked)
-    ));
+    assert_matches!(host.run(|| Gate::acquire().err()), Some(GateError::Locked));
     drop(other_host.run(install));
     drop(gate);
     drop(host.run(install));
@@ -243,10 +241,10 @@ fn acquire_fails_if_tables_have_another_owner() {
     // Release the lock but keep the tables.
     let lock = std::mem::replace(&mut gate._lock, Host::new().run(|| Lock::take().unwrap()));
     drop(lock);
-    assert!(matches!(
+    assert_matches!(
         host.run(|| acquire_retrying(|error| matches!(error, GateError::Locked)).err()),
         Some(GateError::Owned(_))
-    ));
+    );
 }
 
 #[test]

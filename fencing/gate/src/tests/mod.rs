@@ -43,7 +43,7 @@ const API: u8 = 52;
 const SECOND: Duration = Duration::from_secs(1);
 /// Outlasts every test. Arming may take 1 % of the lease, so a slow machine cannot make it late
 /// either.
-const LONG_LEASE: Duration = Duration::from_secs(3600);
+const LONG_LEASE: Duration = Duration::from_hours(1);
 
 /// The VRID and priority of each advertisement.
 type Adverts = Vec<(u8, u8)>;

@@ -6,6 +6,7 @@ use netlink_packet_core::NLM_F_DUMP;
 use netlink_packet_netfilter::NetfilterProtoFamily;
 use netlink_packet_netfilter::nftables::{GenMessage, NfTablesMessage, RuleMessage};
 use rustix::net::{SendFlags, send, sockopt};
+use std::assert_matches;
 
 fn acquire_with(owner: &OwnerSocket) -> LockedRuleset {
     retry(
@@ -56,10 +57,7 @@ fn kept_socket_protects_the_gate_until_it_is_adopted() {
     assert!(flush.status.success());
     assert_eq!(lan.arp_replies(VIP), 0);
     let stranger = || acquire_retrying(|error| matches!(error, GateError::Locked)).err();
-    assert!(matches!(
-        lan.director.run(stranger),
-        Some(GateError::Owned(_))
-    ));
+    assert_matches!(lan.director.run(stranger), Some(GateError::Owned(_)));
 
     let mut gate = adopt(&lan, owner);
     assert_eq!((gate.id(), gate.held()), (ID, &web()[..]));
@@ -100,7 +98,7 @@ fn process_without_the_lock_leaves_the_replies_of_its_holder() {
     abandon(&owner, generation_request(), 0);
 
     lan.director.run(move || {
-        assert!(matches!(Gate::acquire_with(&owner), Err(GateError::Locked)));
+        assert_matches!(Gate::acquire_with(&owner), Err(GateError::Locked));
         assert!(rustix::io::read(&owner, &mut [0; 256]).is_ok());
     });
 }

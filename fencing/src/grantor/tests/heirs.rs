@@ -1,6 +1,7 @@
 //! The naming and the dismissal of heirs.
 
 use super::*;
+use std::assert_matches;
 
 impl Fixture {
     /// Makes the director at position `heir` the heir of `web`.
@@ -225,10 +226,7 @@ fn move_to_the_heir_needs_no_dismissal() {
     let mut fixture = Fixture::new();
     fixture.name_heir(2);
     fixture.pin(3);
-    assert!(matches!(
-        fixture.scan(100)[..],
-        [Command::PrepareTransfer { .. }]
-    ));
+    assert_matches!(fixture.scan(100)[..], [Command::PrepareTransfer { .. }]);
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! The pace of a session without a grant.
 
 use super::*;
+use std::assert_matches;
 
 /// A candidate for `web`, whose last renewal was sent at `at(5)`.
 fn standby() -> (Fixture, SessionId) {
@@ -80,10 +81,7 @@ fn grant_waits_for_a_renewal_if_the_last_one_is_old() {
     for granted_at in [700, 1100] {
         let (mut fixture, sid) = standby();
         let actions = grant(&mut fixture, at(granted_at), sid);
-        assert!(
-            matches!(actions[..], [Action::SendRenew(..)]),
-            "{actions:?}"
-        );
+        assert_matches!(actions[..], [Action::SendRenew(..)], "{actions:?}");
 
         let actions = acknowledge(&mut fixture, at(granted_at + 1), sid);
         assert_eq!(actions[0], Action::Arm(at(granted_at) + TTL));

@@ -3,6 +3,7 @@ use crate::pair::tests::{LOCAL, PEER, pair_view};
 use crate::power::Readiness;
 use hamesh_state::LogStatus;
 use hamesh_state::state::Member;
+use std::assert_matches;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
@@ -177,10 +178,7 @@ fn agent_is_killed_before_a_heartbeat_is_answered() {
     standby.lose_peer();
 
     let actions = standby.handle(Event::HeartbeatReceived);
-    assert!(matches!(
-        actions[..],
-        [Action::KillAgent, Action::Answer(_), ..]
-    ));
+    assert_matches!(actions[..], [Action::KillAgent, Action::Answer(_), ..]);
 }
 
 #[test]

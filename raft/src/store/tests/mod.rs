@@ -8,6 +8,7 @@ use hamesh_state::cause::FenceCause;
 use hamesh_state::codec::{FIRST_LEVEL, LEVELS, LOG};
 use hamesh_state::command::{Command, Leadership, NodeId, SessionId};
 use hamesh_state::entry::EntryPayload;
+use std::assert_matches;
 use std::os::unix::fs::MetadataExt;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc;
@@ -143,10 +144,7 @@ async fn unusable_log_stays_until_a_snapshot_replaces_it() {
 fn acknowledged_writes_survive_restart() {
     let dir = tempfile::tempdir().unwrap();
     let store = populated_store(dir.path());
-    assert!(matches!(
-        Store::open(dir.path()),
-        Err(StoreError::InUse { .. })
-    ));
+    assert_matches!(Store::open(dir.path()), Err(StoreError::InUse { .. }));
     store.save_incarnation(7).unwrap();
     write_and_wait(|done| store.truncate(30, done)).unwrap();
     let snapshot = Snapshot {
@@ -249,10 +247,7 @@ fn close_rejects_writes_and_releases_lock() {
         .build()
         .unwrap();
     runtime.block_on(store.close());
-    assert!(matches!(
-        store.save_incarnation(1),
-        Err(StoreError::Closed { .. })
-    ));
+    assert_matches!(store.save_incarnation(1), Err(StoreError::Closed { .. }));
     runtime.block_on(store.close());
     assert_eq!(
         Store::open(dir.path()).unwrap().log_bounds().last,
@@ -263,7 +258,7 @@ fn close_rejects_writes_and_releases_lock() {
 fn wait_until(condition: impl Fn() -> bool) {
     let started = Instant::now();
     while !condition() {
-        assert!(started.elapsed() < Duration::from_secs(60), "timed out");
+        assert!(started.elapsed() < Duration::from_mins(1), "timed out");
         std::thread::sleep(Duration::from_millis(5));
     }
 }
@@ -315,10 +310,10 @@ fn failed_disk_fails_a_start_and_does_not_block_a_stop() {
     let disk = FaultyDisk::new();
     let store = disk.store();
     disk.fail_after(0);
-    assert!(matches!(
+    assert_matches!(
         store.save_incarnation(1),
         Err(StoreError::WriteFailed { .. })
-    ));
+    );
 
     let disk = FaultyDisk::new();
     let store = disk.store();
@@ -444,8 +439,7 @@ fn corruption_error_names_file_and_key() {
         drop(populated_store(dir.path()));
         modify_database(dir.path(), change);
         let error = Store::open(dir.path()).unwrap_err();
-        assert!(
-            matches!(&error, StoreError::Corrupt { key: found, .. } if found == key),
+        assert_matches!(&error, StoreError::Corrupt { key: found, .. } if found == key,
             "{key}: {error}"
         );
         let text = error.to_string();
@@ -477,8 +471,9 @@ fn unsupported_version_is_reported_and_left_unchanged() {
         });
         for _ in 0..2 {
             let error = Store::open(dir.path()).unwrap_err();
-            assert!(
-                matches!(error, StoreError::UnsupportedVersion { found: 99, .. }),
+            assert_matches!(
+                error,
+                StoreError::UnsupportedVersion { found: 99, .. },
                 "{error}"
             );
             let text = error.to_string();
@@ -505,8 +500,9 @@ fn truncated_file_is_reported_as_corrupt() {
     {
         std::fs::write(dir.path().join(FILE), &original[..length]).unwrap();
         let error = Store::open(dir.path()).unwrap_err();
-        assert!(
-            matches!(error, StoreError::Corrupt { .. }),
+        assert_matches!(
+            error,
+            StoreError::Corrupt { .. },
             "cut to {length}: {error}"
         );
     }
@@ -657,8 +653,7 @@ fn file_without_level_is_refused_by_the_version_of_its_records() {
     remove_level(dir.path());
 
     let error = Store::open(dir.path()).unwrap_err();
-    assert!(
-        matches!(error, StoreError::UnsupportedVersion { found, .. } if found == next),
+    assert_matches!(error, StoreError::UnsupportedVersion { found, .. } if found == next,
         "{error}"
     );
 }
@@ -676,8 +671,7 @@ fn uncommitted_raise_keeps_older_build_from_opening_the_file() {
     write_and_wait(|done| store.truncate(0, done)).unwrap();
     assert_eq!(store.format_level(), next);
     drop(store);
-    assert!(
-        matches!(Store::open(dir.path()), Err(StoreError::UnsupportedVersion { found, .. }) if found == next)
+    assert_matches!(Store::open(dir.path()), Err(StoreError::UnsupportedVersion { found, .. }) if found == next
     );
 }
 

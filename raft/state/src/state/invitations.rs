@@ -6,7 +6,7 @@ use crate::command::{InvitationId, NewMember, NodeId, Outcome, WallTime};
 use std::time::Duration;
 
 /// A join deletes the invitations that expired longer ago than this.
-const INVITATION_RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
+const INVITATION_RETENTION: Duration = Duration::from_hours(7 * 24);
 
 impl State {
     /// Returns the invitations that can admit a node at `now`.

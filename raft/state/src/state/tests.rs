@@ -6,6 +6,7 @@ use crate::command::{
     GroupDefinition, Handover, HeirChoice, InvitationId, Leadership, LogOrigin, NewMember,
     NewRevision, NodeId, Outcome, Release, Role, SessionId, Trial,
 };
+use std::assert_matches;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -211,7 +212,7 @@ fn named_successor_is_not_replaced() {
         }],
     };
     assert_eq!(log.apply(&transfer(first)), Outcome::Done);
-    assert!(matches!(log.apply(&transfer(second)), Outcome::Refused(_)));
+    assert_matches!(log.apply(&transfer(second)), Outcome::Refused(_));
     assert_eq!(log.state.successor("web").unwrap().sid, first);
 }
 
@@ -335,7 +336,7 @@ fn heir_of_a_fenced_holder_keeps_its_token() {
             cause: ReleaseCause::LanUnreachable,
         }],
     });
-    assert!(matches!(outcome, Outcome::Refused(_)));
+    assert_matches!(outcome, Outcome::Refused(_));
 }
 
 #[test]
@@ -351,7 +352,7 @@ fn amendment_cannot_change_the_addresses_that_an_heir_would_serve() {
 
     let mut changed = grant.definition.clone();
     changed.addresses.clear();
-    assert!(matches!(log.apply(&amend(changed)), Outcome::Refused(_)));
+    assert_matches!(log.apply(&amend(changed)), Outcome::Refused(_));
     assert_eq!(log.apply(&amend(grant.definition.clone())), Outcome::Done);
 }
 
@@ -425,7 +426,7 @@ fn fenced_session_cannot_be_candidate_or_grantee() {
         cause: FenceCause::Idle,
     });
     assert!(!log.state.groups.contains_key("web"));
-    assert!(matches!(log.declare(one, "web", 1), Outcome::Refused(_)));
+    assert_matches!(log.declare(one, "web", 1), Outcome::Refused(_));
     assert!(!log.grant("web", one));
 }
 
@@ -488,10 +489,10 @@ fn batch_skips_invalid_grants() {
             .collect();
         log.apply(&Command::Grant { grants })
     };
-    assert!(matches!(
+    assert_matches!(
         grant(&[("web", unknown), ("none", sid)]),
         Outcome::Refused(_)
-    ));
+    );
     assert_eq!(
         grant(&[
             ("web", sid),
@@ -532,15 +533,13 @@ fn release_to_fenced_session_frees_group_and_withdraws_candidacy() {
     }]);
     assert_eq!(log.apply(&release), Outcome::Done);
     assert_eq!(log.holder("web"), None);
-    assert!(
-        matches!(log.apply(&release), Outcome::Refused(_)),
-        "duplicate"
-    );
+    assert_matches!(log.apply(&release), Outcome::Refused(_), "duplicate");
     assert!(!log.grant("web", one), "the release withdrew the candidacy");
     log.declare(one, "web", 1);
     assert!(log.grant("web", one));
-    assert!(
-        matches!(log.apply(&release), Outcome::Refused(_)),
+    assert_matches!(
+        log.apply(&release),
+        Outcome::Refused(_),
         "the token is outdated"
     );
     assert_eq!(log.holder("web"), Some((one, log.index - 1)));
@@ -629,10 +628,7 @@ fn release_to_self_issues_newer_token() {
     assert_eq!(log.apply(&exchange), Outcome::Done);
     let holder = log.state.holder("web").unwrap();
     assert!(holder.sid == one && holder.token > token && log.state.is_pinned("web", NodeId(1)));
-    assert!(
-        matches!(log.apply(&exchange), Outcome::Refused(_)),
-        "duplicate"
-    );
+    assert_matches!(log.apply(&exchange), Outcome::Refused(_), "duplicate");
 }
 
 #[test]
@@ -708,11 +704,9 @@ fn drained_node_keeps_groups_but_receives_no_grants() {
 #[test]
 fn removal_frees_name_but_not_id() {
     let (mut log, one, two) = holder_and_standby();
-    assert!(
-        matches!(
-            log.apply(&Command::Remove { node: NodeId(2) }),
-            Outcome::Refused(_)
-        ),
+    assert_matches!(
+        log.apply(&Command::Remove { node: NodeId(2) }),
+        Outcome::Refused(_),
         "it has a session"
     );
     log.apply(&Command::CloseSession {
@@ -728,7 +722,7 @@ fn removal_frees_name_but_not_id() {
         log.state.was_removed(NodeId(2)) && !log.state.was_removed(NodeId(3)),
         "ID 3 is not assigned yet"
     );
-    assert!(matches!(log.register(2, 2), Outcome::Refused(_)));
+    assert_matches!(log.register(2, 2), Outcome::Refused(_));
     let (id, role, expires_at) = (InvitationId(2), Role::Director, Duration::from_secs(9));
     log.apply(&Command::Invite {
         id,
@@ -759,11 +753,9 @@ fn removal_frees_name_but_not_id() {
         sid: one,
         grants: vec![],
     });
-    assert!(
-        matches!(
-            log.apply(&Command::Remove { node: NodeId(1) }),
-            Outcome::Refused(_)
-        ),
+    assert_matches!(
+        log.apply(&Command::Remove { node: NodeId(1) }),
+        Outcome::Refused(_),
         "the last member"
     );
 }
@@ -810,8 +802,7 @@ fn amend_keeps_token_and_frees_removed_addresses() {
             definition,
         }
     };
-    assert!(
-        matches!(log.apply(&amend(before.since, &[1, 3])), Outcome::Refused(reason) if reason.contains("vip.mail")),
+    assert_matches!(log.apply(&amend(before.since, &[1, 3])), Outcome::Refused(reason) if reason.contains("vip.mail"),
         "the address is already held"
     );
     assert_eq!(log.apply(&amend(before.since, &[1, 2])), Outcome::Done);
@@ -825,8 +816,9 @@ fn amend_keeps_token_and_frees_removed_addresses() {
         ),
         (one, before.token, log.index, 2)
     );
-    assert!(
-        matches!(log.apply(&amend(before.since, &[1])), Outcome::Refused(_)),
+    assert_matches!(
+        log.apply(&amend(before.since, &[1])),
+        Outcome::Refused(_),
         "delayed: .2 may be open by now"
     );
     log.declare(two, "new", 2);
@@ -843,8 +835,9 @@ fn amend_keeps_token_and_frees_removed_addresses() {
         }],
     });
     assert!(log.state.successor("web").is_some());
-    assert!(
-        matches!(log.apply(&amend(since, &[1, 4])), Outcome::Refused(_)),
+    assert_matches!(
+        log.apply(&amend(since, &[1, 4])),
+        Outcome::Refused(_),
         "a transfer is in progress"
     );
 }
@@ -925,17 +918,20 @@ fn advanced_epoch_raises_later_tokens_once() {
         },
         foreign_token,
     };
-    assert!(
-        matches!(log.apply(&advance(1)), Outcome::Refused(_)),
+    assert_matches!(
+        log.apply(&advance(1)),
+        Outcome::Refused(_),
         "tokens would go back"
     );
-    assert!(
-        matches!(log.apply(&advance(u64::MAX)), Outcome::Refused(_)),
+    assert_matches!(
+        log.apply(&advance(u64::MAX)),
+        Outcome::Refused(_),
         "tokens would overflow"
     );
     assert_eq!(log.apply(&advance(6000)), Outcome::Done);
-    assert!(
-        matches!(log.apply(&advance(7000)), Outcome::Refused(_)),
+    assert_matches!(
+        log.apply(&advance(7000)),
+        Outcome::Refused(_),
         "a second member has met the same log"
     );
     assert!(log.state.is_superseded(old_token));
@@ -967,8 +963,9 @@ fn member_is_rejoining_until_it_registers() {
     assert!(log.state.members[&NodeId(2)].rejoining);
 
     assert_eq!(log.register(2, 6), Outcome::Done);
-    assert!(
-        matches!(log.apply(&rejoin(5)), Outcome::Refused(_)),
+    assert_matches!(
+        log.apply(&rejoin(5)),
+        Outcome::Refused(_),
         "a delayed request must not demote it again"
     );
     assert!(!log.state.members[&NodeId(2)].rejoining);
@@ -976,10 +973,7 @@ fn member_is_rejoining_until_it_registers() {
 
 #[test]
 fn epoch_from_an_old_backup_supersedes_a_later_recovery() {
-    let (now, hour) = (
-        Duration::from_secs(1_800_000_000),
-        Duration::from_secs(3600),
-    );
+    let (now, hour) = (Duration::from_hours(500000), Duration::from_hours(1));
     let recovered = ClusterEpoch::FIRST.next(500, now);
     let last_index = recovered.first_token + 10_000 * hour.as_secs();
     assert!(ClusterEpoch::FIRST.next(20, now + hour).first_token > last_index);
@@ -998,7 +992,7 @@ fn epoch_from_an_old_backup_supersedes_a_later_recovery() {
 
 #[test]
 fn recovery_supersedes_an_overruling_epoch_that_it_has_missed() {
-    let now = Duration::from_secs(1_800_000_000);
+    let now = Duration::from_hours(500000);
     let mistaken = ClusterEpoch::FIRST.next(500, now);
     let recovered = ClusterEpoch::FIRST.next(500, now + Duration::from_secs(2));
 
@@ -1168,7 +1162,7 @@ fn stale_items_do_not_fail_a_batch() {
     };
     assert_eq!(log.apply(&withdrawal), Outcome::Done);
     assert_eq!(log.state.candidate_on("b", NodeId(1)), None);
-    assert!(matches!(log.apply(&withdrawal), Outcome::Refused(_)));
+    assert_matches!(log.apply(&withdrawal), Outcome::Refused(_));
 }
 
 #[test]

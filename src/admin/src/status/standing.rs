@@ -392,6 +392,7 @@ mod tests {
     use hamesh_fencing::placement::LanReachability;
     use hamesh_node::checks::track::{TrackState, TrackStatus};
     use hamesh_state::command::{Command, Declaration, HeirChoice};
+    use std::assert_matches;
     use std::net::IpAddr;
 
     /// The members in the order of their rank, each with its standing and its reason.
@@ -521,7 +522,7 @@ mod tests {
         let problems = slow_disks(&["lb1", "lb2"]);
         let ranking = Standings::new(&snapshot, &problems).rank(VIP);
         assert_eq!(ranking[2].id, LB3);
-        assert!(matches!(ranking[2].standing, Standing::NoSession));
+        assert_matches!(ranking[2].standing, Standing::NoSession);
     }
 
     /// Whether the VIP of the holder `lb2` is down until the disks of `slow_nodes` work.

@@ -26,7 +26,7 @@ const STALL_TIMEOUT: Duration = Duration::from_millis(500);
 const ENABLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a reload waits for the kernel to load its schedulers.
 const LOAD_SCHEDULERS_TIMEOUT: Duration = Duration::from_secs(5);
-const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
+const STARTUP_TIMEOUT: Duration = Duration::from_mins(1);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Whether the daemon programs the kernel's IPVS table.

@@ -20,7 +20,7 @@ const MAX_LOOKUP_INTERVAL: Duration = Duration::from_secs(30);
 /// The time that another director may need to look up a name and commit its list.
 const PUBLICATION_TIME: Duration = Duration::from_secs(10);
 /// The longest difference between two directors that the caches of their resolvers excuse.
-const MAX_CACHE_TIME: Duration = Duration::from_secs(300);
+const MAX_CACHE_TIME: Duration = Duration::from_mins(5);
 /// The lifetime that the resolver gives to the entries of /etc/hosts, which no cache holds.
 const HOSTS_FILE_TTL: Duration = Duration::from_secs(hickory_resolver::MAX_TTL as u64);
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// How long a removed server drains if its service has no `drain_timeout`.
-const DEFAULT_DRAIN_TIME: Duration = Duration::from_secs(300);
+const DEFAULT_DRAIN_TIME: Duration = Duration::from_mins(5);
 
 /// The timers of the draining servers of one service.
 #[derive(Default)]

@@ -11,7 +11,7 @@ use site::Response::{Busy, ConnectTimeout, Healthy, Hung, Reset};
 use site::{Attempt, Layout, Response, Site, Timers};
 use std::time::Duration;
 
-const HOUR: Duration = Duration::from_secs(3600);
+const HOUR: Duration = Duration::from_hours(1);
 /// Longer than any reaction with the [`TIMERS`].
 const PHASE: Duration = Duration::from_secs(90);
 const TIMERS: [Timers; 3] = [

@@ -56,7 +56,7 @@ impl TimingOptions {
         let keyword = line.keyword();
         let timing = &mut self.timing;
 
-        match keyword.strip_prefix("vrrp_").unwrap_or(keyword) {
+        match keyword.trim_prefix("vrrp_") {
             "garp_master_delay" => {
                 self.garp_master_delay =
                     whole_seconds(MAX_DELAY, line, cx).or(self.garp_master_delay);

@@ -111,8 +111,7 @@ pub(super) fn leading_number<T: FromStr + Ord + Display>(
     cx: &ParseContext,
 ) -> Option<T> {
     let rest = text
-        .strip_prefix(['+', '-'])
-        .unwrap_or(text)
+        .trim_prefix(['+', '-'])
         .trim_start_matches(|c: char| c.is_ascii_digit());
     let prefix = &text[..text.len() - rest.len()];
     let has_digits = prefix.ends_with(|c: char| c.is_ascii_digit());

@@ -65,7 +65,7 @@ const WAN: LeaseProfile = LeaseProfile {
 };
 
 /// The maximum lease duration. After a crash, VIPs are unreachable until the lease expires.
-pub const MAX_LEASE_TTL: Duration = Duration::from_secs(60);
+pub const MAX_LEASE_TTL: Duration = Duration::from_mins(1);
 
 /// The longest lease that follows from VRRP timers.
 const MAX_DERIVED_TTL: Duration = Duration::from_secs(8);

@@ -129,7 +129,7 @@ impl Default for NotifyConfig {
             fifos: Vec::new(),
             fifo_on_reload: false,
             mail: None,
-            timeout: Duration::from_secs(60),
+            timeout: Duration::from_mins(1),
             startup: None,
             shutdown: None,
         }

@@ -45,7 +45,7 @@ pub fn parse_reply_pattern(text: &Spanned<String>, cx: &ParseContext) -> Option<
 
 /// Parses the name that a DNS check queries: `.` for the root, or labels separated by dots.
 pub fn parse_domain(text: Spanned<String>, cx: &ParseContext) -> Option<String> {
-    let labels = text.value.strip_suffix('.').unwrap_or(&text.value);
+    let labels = text.value.trim_suffix('.');
     let is_label = |label: &str| {
         (1..=MAX_LABEL_LEN).contains(&label.len())
             && label.bytes().all(|byte| byte.is_ascii_graphic())

@@ -487,7 +487,7 @@ fn granularity_enables_persistence() {
     ));
     assert_eq!(
         services["10.0.0.1:80/tcp"].persistence,
-        Some(Duration::from_secs(360))
+        Some(Duration::from_mins(6))
     );
 }
 

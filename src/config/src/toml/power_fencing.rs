@@ -18,7 +18,7 @@ const DEFAULT_DELAY: Duration = Duration::from_secs(1);
 /// then wait up to 20 s for the power state to change.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The upper limit of `delay` and `timeout`.
-const MAX_DURATION: Duration = Duration::from_secs(600);
+const MAX_DURATION: Duration = Duration::from_mins(10);
 /// The agent options that select the action, which hamesh sets itself. `option` is the old name.
 const RESERVED_OPTIONS: [&str; 2] = ["action", "option"];
 /// The agent options that hold credentials. They are only accepted in `secret_files`.

@@ -147,7 +147,7 @@ fn parse_unit_name(text: &str) -> Option<String> {
 
 /// Parses an OCF agent in Pacemaker's notation. The result has no parameters.
 fn parse_ocf_agent(text: &str) -> Option<OcfAgent> {
-    let text = text.strip_prefix("ocf:").unwrap_or(text);
+    let text = text.trim_prefix("ocf:");
     let (provider, name) = text.split_once(':').unwrap_or((DEFAULT_PROVIDER, text));
     Some(OcfAgent {
         provider: parse_plain_name(provider)?,

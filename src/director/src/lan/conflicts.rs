@@ -42,7 +42,7 @@ const PROXY_REPLY_TIMEOUT: Duration = Duration::from_millis(900);
 /// The result of a proxy test applies for this long.
 const PROXY_TEST_LIFETIME: Duration = Duration::from_secs(30);
 /// A proxy is reported for this long after its last reply.
-const PROXY_REPORT_DURATION: Duration = Duration::from_secs(60);
+const PROXY_REPORT_DURATION: Duration = Duration::from_mins(1);
 /// The most proxies that are recorded for one LAN.
 const MAX_PROXIES: usize = 4;
 

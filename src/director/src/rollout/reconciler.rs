@@ -399,6 +399,7 @@ mod tests {
     use super::*;
     use hamesh_state::command::{Command, Leadership, NewRevision, Trial};
     use hamesh_state::state::State;
+    use std::assert_matches;
 
     /// Revision 1 has the text `new`, and is confirmed.
     fn revisions() -> Revisions {
@@ -494,21 +495,21 @@ mod tests {
             is_registered: true,
             has_quorum: true,
         };
-        assert!(matches!(
+        assert_matches!(
             reconciler.next_task(Duration::ZERO, &node),
             Some(Task::Fetch(_))
-        ));
+        );
         assert_eq!(reconciler.known_revision().number, 0);
 
         reconciler.stage("new".into());
-        assert!(matches!(
+        assert_matches!(
             reconciler.next_task(Duration::ZERO, &node),
             Some(Task::Run(_))
-        ));
-        assert!(matches!(
+        );
+        assert_matches!(
             reconciler.next_task(Duration::ZERO, &node),
             Some(Task::Fetch(_))
-        ));
+        );
         assert_eq!(
             *reconciler.known_revision(),
             KnownRevision {

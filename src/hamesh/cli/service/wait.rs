@@ -337,6 +337,7 @@ impl Drop for ProgressLine {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::assert_matches;
 
     const DRAINED: Step = Step::Done("has no connections left");
 
@@ -381,7 +382,7 @@ mod tests {
             draining("lb2", 0, 1),
         ] {
             let step = wait.poll(0, &[draining("lb1", 0, 0), busy]);
-            assert!(matches!(step, Step::Pending(text) if text.starts_with("lb2 ")));
+            assert_matches!(step, Step::Pending(text) if text.starts_with("lb2 "));
         }
 
         let idle = [draining("lb1", 0, 0), draining("lb2", 0, 0)];
@@ -399,9 +400,9 @@ mod tests {
         };
 
         wait.poll(0, &[draining("lb1", 3, 0)]);
-        assert!(matches!(wait.poll(1, &[]), Step::Pending(_)));
-        assert!(matches!(wait.poll(5, &[]), Step::Pending(_)));
-        assert!(matches!(wait.poll(6, &[taking_over]), Step::Pending(_)));
+        assert_matches!(wait.poll(1, &[]), Step::Pending(_));
+        assert_matches!(wait.poll(5, &[]), Step::Pending(_));
+        assert_matches!(wait.poll(6, &[taking_over]), Step::Pending(_));
         assert_eq!(wait.poll(7, &[draining("lb2", 0, 0)]), Step::Confirming);
     }
 
@@ -415,7 +416,7 @@ mod tests {
         let mut wait = Wait::new(Goal::Drained);
         wait.poll(0, &[draining("lb1", 3, 0)]);
         let step = wait.poll(1, &removed);
-        assert!(matches!(step, Step::Failed(text) if text.ends_with("connections: 3")));
+        assert_matches!(step, Step::Failed(text) if text.ends_with("connections: 3"));
 
         let mut repeated = Wait::new(Goal::Drained);
         repeated.poll(0, &removed);
@@ -429,11 +430,11 @@ mod tests {
             has_weight: true,
             ..director("lb1", ServerPhase::Untested, 0, 0)
         };
-        assert!(matches!(wait.poll(0, &[untested]), Step::Pending(_)));
+        assert_matches!(wait.poll(0, &[untested]), Step::Pending(_));
 
         for phase in [ServerPhase::InUse, ServerPhase::Idle] {
             let step = wait.poll(1, &[director("lb1", phase, 0, 0)]);
-            assert!(matches!(step, Step::Done(_)));
+            assert_matches!(step, Step::Done(_));
         }
     }
 
@@ -450,10 +451,9 @@ mod tests {
 
         let mut wait = Wait::new(Goal::Drained);
         let step = wait.poll(300, &with_packets(7));
-        assert!(matches!(step, Step::Pending(text) if !text.contains("idle")));
+        assert_matches!(step, Step::Pending(text) if !text.contains("idle"));
         let step = wait.poll(310, &with_packets(7));
-        assert!(
-            matches!(step, Step::Pending(text) if text.contains("idle, and expire within 15m"))
+        assert_matches!(step, Step::Pending(text) if text.contains("idle, and expire within 15m")
         );
 
         assert!(!wait.has_timed_out(minutes(21), None));

@@ -735,6 +735,7 @@ impl MemberEntry {
 mod tests {
     use super::*;
     use crate::pki::authority::{node_of, role_of};
+    use std::assert_matches;
 
     #[test]
     fn bootstrapped_identity_loads_unchanged() {
@@ -791,8 +792,9 @@ mod tests {
             fs::write(&path, damaged).unwrap();
             match read_record(dir.path()) {
                 Ok(record) => assert_eq!(record.as_ref(), Some(&created.record), "byte {position}"),
-                Err(error) => assert!(
-                    matches!(error, IdentityError::Corrupt { .. }),
+                Err(error) => assert_matches!(
+                    error,
+                    IdentityError::Corrupt { .. },
                     "byte {position}: {error}"
                 ),
             }
@@ -887,10 +889,10 @@ mod tests {
     fn unfinished_join_keeps_only_the_key() {
         let dir = tempfile::tempdir().unwrap();
         let key = load_or_create_key(dir.path()).unwrap();
-        assert!(matches!(
+        assert_matches!(
             Identity::load(dir.path()),
             Err(IdentityError::NotAMember(_))
-        ));
+        );
         assert_eq!(load_or_create_key(dir.path()).unwrap().hash(), key.hash());
     }
 

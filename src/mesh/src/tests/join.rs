@@ -8,6 +8,7 @@ use hamesh_model::digest::sha256;
 use hamesh_state::codec::{LEVELS, LevelRange};
 use hamesh_state::command::{Command, InvitationId, Leadership, NewMember, Outcome, WallTime};
 use hamesh_state::state::State;
+use std::assert_matches;
 use std::path::Path;
 use std::sync::OnceLock;
 
@@ -215,7 +216,7 @@ impl Fixture {
     fn invite(&self, role: Role) -> JoinToken {
         let (token, expires_at) = (
             self.random_token(role),
-            wall_now() + Duration::from_secs(3600),
+            wall_now() + Duration::from_hours(1),
         );
         let authority = &self.registrar.authority;
         let secret = authority.director_secret(token.invitation, expires_at, token.secret);
@@ -255,11 +256,9 @@ impl Fixture {
         let joined = self.registrar.joined();
         let message = join(token, joiner).await.unwrap_err().to_string();
         assert_eq!(self.registrar.joined(), joined, "{message}");
-        assert!(
-            matches!(
-                Identity::load(&joiner.data_dir),
-                Err(IdentityError::NotAMember(_))
-            ),
+        assert_matches!(
+            Identity::load(&joiner.data_dir),
+            Err(IdentityError::NotAMember(_)),
             "{message}"
         );
         let left: Vec<String> = files(&joiner.data_dir);
@@ -550,7 +549,7 @@ async fn response_for_other_cluster_is_rejected() {
     let error = join(&fixture.invite(Role::Director), &joiner)
         .await
         .unwrap_err();
-    assert!(matches!(error, JoinError::WrongCluster { .. }), "{error}");
+    assert_matches!(error, JoinError::WrongCluster { .. }, "{error}");
     assert_eq!(files(&joiner.data_dir), ["node.key"]);
     fixture.close().await;
 }
@@ -609,12 +608,9 @@ async fn unreachable_or_incompatible_joiner_is_refused() {
         &*fixture.registrar,
     )
     .await;
-    assert!(
-        matches!(
-            response,
-            JoinResponse::Refused(JoinRefusal::UnsupportedLevel { .. })
-        ),
-        "{response:?}"
+    assert_matches!(
+        response,
+        JoinResponse::Refused(JoinRefusal::UnsupportedLevel { .. })
     );
     assert_eq!(fixture.registrar.joined(), 0);
     wrong.close(0u32.into(), b"");
@@ -628,7 +624,7 @@ async fn retry_after_lost_response_keeps_node_id() {
     let token = fixture.invite(Role::Director);
     fixture.registrar.state.lock().unwrap().corrupt_responses = true;
     let lost = join(&token, &joiner).await.unwrap_err();
-    assert!(matches!(lost, JoinError::ResponseLost { .. }), "{lost}");
+    assert_matches!(lost, JoinError::ResponseLost { .. }, "{lost}");
     assert!(
         lost.to_string().contains("run the same command again"),
         "{lost}"
@@ -650,7 +646,7 @@ async fn retry_after_lost_response_keeps_node_id() {
 #[tokio::test]
 async fn invitation_without_the_ca_key_admits_only_a_witness() {
     let fixture = Fixture::new(36);
-    let expires_at = wall_now() + Duration::from_secs(3600);
+    let expires_at = wall_now() + Duration::from_hours(1);
     let forge = |role| fixture.commit(fixture.random_token(role), expires_at);
     let director = fixture.joiner("lb2");
     assert!(

@@ -177,6 +177,6 @@ pub(super) fn all_connected(peers: &BTreeMap<NodeId, PeerConnectivity>) -> bool 
 /// The idle timeout is far longer than [`TIMEOUT`], so it never ends a connection during a test.
 pub(super) const TEST_TIMING: ConnectionTiming = ConnectionTiming {
     connect_timeout: Duration::from_secs(2),
-    idle_timeout: Duration::from_secs(600),
+    idle_timeout: Duration::from_mins(10),
     ..ConnectionTiming::MESH
 };

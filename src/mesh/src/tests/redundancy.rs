@@ -5,6 +5,7 @@ use super::*;
 use crate::transport::{BindError, bind_links};
 use bytes::Bytes;
 use hamesh_state::address::{DialAddress, LinkAddress, MeshAddress};
+use std::assert_matches;
 
 /// An address that no host has (RFC 5737).
 const MISSING: ([u8; 4], u16) = ([203, 0, 113, 201], 7112);
@@ -148,8 +149,7 @@ async fn bind_fails_without_any_local_address_or_with_a_used_port() {
             TEST_TIMING,
             echo.clone(),
         );
-        assert!(
-            matches!(result, Err(BindError::Socket { address, .. }) if address == addresses[1])
+        assert_matches!(result, Err(BindError::Socket { address, .. }) if address == addresses[1]
         );
     }
 }
@@ -178,10 +178,7 @@ async fn member_behind_nat_is_admitted_and_its_clone_is_refused() {
         refusal_of(&clone).is_some()
     })
     .await;
-    assert!(matches!(
-        refusal_of(&clone),
-        Some(HandshakeRefusal::Duplicate { .. })
-    ));
+    assert_matches!(refusal_of(&clone), Some(HandshakeRefusal::Duplicate { .. }));
     assert_eq!(refusal_of(&original), None);
     for mesh in [one, original, clone] {
         mesh.close().await;

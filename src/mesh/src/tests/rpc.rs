@@ -5,6 +5,7 @@ use crate::pki::identity::IdentityError;
 use crate::pki::succession::MAX_ENDORSEMENTS;
 use crate::transport::{CertifiedPeer, LocalLog, frame, handshake};
 use hamesh_state::log_choice::Listing;
+use std::assert_matches;
 use tokio::runtime::Runtime;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -93,10 +94,7 @@ async fn refusal(
     let failed = other
         .call(NodeId(1), MessageKind::Raft, vec![1], TIMEOUT)
         .await;
-    assert!(
-        matches!(failed, Err(CallError::NotConnected { .. })),
-        "{failed:?}"
-    );
+    assert_matches!(failed, Err(CallError::NotConnected { .. }));
     other.send_message(NodeId(1), MessageKind::Gossip, vec![1]);
     let refused = mesh.refused().borrow()[&id].reason.clone();
     assert!(
@@ -176,8 +174,7 @@ async fn failed_call_reports_cause() {
     let remote = call(second, MessageKind::Request, b"fail", TIMEOUT)
         .await
         .unwrap_err();
-    assert!(
-        matches!(&remote, CallError::Remote(reason) if reason == "no such thing"),
+    assert_matches!(&remote, CallError::Remote(reason) if reason == "no such thing",
         "{remote}"
     );
     // A call that times out may never reach the service, so the counts below exclude its kind.
@@ -192,7 +189,7 @@ async fn failed_call_reports_cause() {
     let late = call(second, MessageKind::Raft, b"sleep", SECOND / 10)
         .await
         .unwrap_err();
-    assert!(matches!(late, CallError::Timeout { .. }), "{late}");
+    assert_matches!(late, CallError::Timeout { .. }, "{late}");
     let long = call(
         second,
         MessageKind::Gossip,
@@ -201,7 +198,7 @@ async fn failed_call_reports_cause() {
     )
     .await
     .unwrap_err();
-    assert!(matches!(long, CallError::TooLong { .. }), "{long}");
+    assert_matches!(long, CallError::TooLong { .. }, "{long}");
     assert_eq!(received(), 1);
     wait_for_peers(one.connectivity(), "an error for node 3", |peers| {
         peers[&NodeId(3)].last_error.is_some()
@@ -435,7 +432,7 @@ async fn revoked_key_of_removed_member_confirms_its_removal() {
 
     timeout(TIMEOUT, two.refused_as_non_member()).await.unwrap();
     let refusal = two.refused_by().borrow()[&NodeId(1)].reason.clone();
-    assert!(matches!(refusal, HandshakeRefusal::RevokedKey(_)));
+    assert_matches!(refusal, HandshakeRefusal::RevokedKey(_));
     one.close().await;
     two.close().await;
 }

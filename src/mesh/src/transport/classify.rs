@@ -90,6 +90,7 @@ fn is_alert(code: TransportErrorCode, alert: AlertDescription) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::assert_matches;
 
     #[test]
     fn only_a_refusal_by_the_peer_means_that_this_node_is_no_member() {
@@ -109,8 +110,8 @@ mod tests {
             let own = FailureCause::of_handshake(&HandshakeError::Refused(refusal.clone()));
             let by_peer = FailureCause::of_handshake(&HandshakeError::RefusedByPeer(refusal));
 
-            assert!(matches!(own, FailureCause::PeerKeyRefused(_)));
-            assert!(matches!(by_peer, FailureCause::OwnKeyRefused(_)));
+            assert_matches!(own, FailureCause::PeerKeyRefused(_));
+            assert_matches!(by_peer, FailureCause::OwnKeyRefused(_));
         }
     }
 
@@ -123,7 +124,7 @@ mod tests {
         for cause in [no_protocol, other_quic] {
             let message = cause.to_string();
             assert!(message.contains("another version of hamesh"), "{message}");
-            assert!(matches!(cause, FailureCause::OtherVersion(_)));
+            assert_matches!(cause, FailureCause::OtherVersion(_));
         }
     }
 }

@@ -237,6 +237,7 @@ fn arrange_servers(
 mod tests {
     use super::*;
     use crate::ipvs::{Forwarding, Protocol, SchedulerFlags};
+    use std::assert_matches;
 
     #[test]
     fn fallback_flag_covers_the_whole_time_at_weight_zero() {
@@ -257,14 +258,8 @@ mod tests {
         };
 
         let drain = diff(&table(1), &table(0));
-        assert!(matches!(
-            drain[..],
-            [Change::SetService(..), Change::SetServer(..)]
-        ));
+        assert_matches!(drain[..], [Change::SetService(..), Change::SetServer(..)]);
         let enable = diff(&table(0), &table(1));
-        assert!(matches!(
-            enable[..],
-            [Change::SetServer(..), Change::SetService(..)]
-        ));
+        assert_matches!(enable[..], [Change::SetServer(..), Change::SetService(..)]);
     }
 }

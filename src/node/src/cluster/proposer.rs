@@ -44,7 +44,7 @@ const HOLDER_PROPOSAL_TIMEOUT: Duration = Duration::from_millis(500);
 /// lost leadership fails the proposal immediately.
 const GRANTOR_PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The shortest time between two lines in the default log about the failures of one purpose.
-const FAILURE_LOG_INTERVAL: Duration = Duration::from_secs(60);
+const FAILURE_LOG_INTERVAL: Duration = Duration::from_mins(1);
 
 /// A command from the lease thread.
 #[derive(serde::Serialize)]

@@ -288,6 +288,7 @@ pub enum RpcError {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::assert_matches;
 
     #[test]
     fn reply_to_another_request_is_rejected_even_with_the_same_type() {
@@ -295,6 +296,6 @@ mod tests {
         assert_eq!(own.unwrap(), [1]);
 
         let other = SignCertificate::extract_reply(Reply::RotateCa(vec![1]));
-        assert!(matches!(other, Err(RpcError::UnexpectedMessage)));
+        assert_matches!(other, Err(RpcError::UnexpectedMessage));
     }
 }

@@ -29,7 +29,7 @@ const FILE_MODE: u32 = 0o600;
 const SETTLING_TIME: Duration = Duration::from_millis(250);
 /// How long a start waits for an address. It then fails, so that the next start reads the files
 /// again.
-const ADDRESS_TIMEOUT: Duration = Duration::from_secs(60);
+const ADDRESS_TIMEOUT: Duration = Duration::from_mins(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The address that was last used for an entry of `node.listen`, and its interface.

@@ -316,6 +316,7 @@ pub fn is_restarted_in_place() -> bool {
 mod tests {
     use super::*;
     use hamesh_state::address::LinkAddress;
+    use std::assert_matches;
     use std::net::UdpSocket;
 
     #[tokio::test]
@@ -323,7 +324,7 @@ mod tests {
         let lan = MeshAddress::from(([192, 0, 2, 1], 7112));
         let loopback = MeshAddress::from(([127, 0, 0, 1], 7112));
         let error = check_reachable(&lan, &loopback).await.unwrap_err();
-        assert!(matches!(error, RestartError::Loopback(_)));
+        assert_matches!(error, RestartError::Loopback(_));
         check_reachable(&loopback, &lan).await.unwrap();
 
         // This name fails without a DNS query.
@@ -333,7 +334,7 @@ mod tests {
         }])
         .unwrap();
         let error = check_reachable(&lan, &misnamed).await.unwrap_err();
-        assert!(matches!(error, RestartError::Unresolved(..)));
+        assert_matches!(error, RestartError::Unresolved(..));
         check_reachable(&misnamed, &misnamed).await.unwrap();
     }
 
@@ -345,6 +346,6 @@ mod tests {
 
         check_can_bind(vec![taken], &[taken]).unwrap();
         let error = check_can_bind(vec![taken], &[same_port]).unwrap_err();
-        assert!(matches!(error, RestartError::Bind(address, _) if address == taken));
+        assert_matches!(error, RestartError::Bind(address, _) if address == taken);
     }
 }

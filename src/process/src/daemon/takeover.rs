@@ -88,8 +88,8 @@ impl EpochChanges<'_> {
         takeover
     }
 
-    /// Waits until an unstored log is on disk, and then names it in `node.toml`. Never returns.
-    async fn store_new_log<T>(&self) -> T {
+    /// Waits until an unstored log is on disk, and then names it in `node.toml`.
+    async fn store_new_log(&self) -> ! {
         let handle = &self.cluster.handle;
         if handle.is_state_stored() {
             return pending().await;
@@ -123,8 +123,8 @@ impl EpochChanges<'_> {
         }
     }
 
-    /// Proposes each [`EpochChange::Advance`]. Never returns.
-    async fn advance_on_request<T>(&self) -> T {
+    /// Proposes each [`EpochChange::Advance`].
+    async fn advance_on_request(&self) -> ! {
         loop {
             let command = self
                 .wait_for_request(|change| match change {

@@ -22,7 +22,7 @@ const HOLDER_TIMEOUT: Duration = MASTER_HEARTBEAT_INTERVAL.saturating_mul(3);
 /// In any other case, a daemon is hung after this time without a heartbeat.
 const HANG_TIMEOUT: Duration = Duration::from_secs(10);
 /// Before its first heartbeat, the daemon parses the configuration, which can be large.
-const START_TIMEOUT: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_mins(1);
 /// The longest time between two polls. The daemon considers the supervisor unresponsive if its
 /// heartbeats stay unread for 3 s.
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);

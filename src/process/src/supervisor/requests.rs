@@ -53,10 +53,10 @@ pub struct Server {
 }
 
 impl Server {
-    /// Accepts and serves the daemon's connections, and never returns.
+    /// Accepts and serves the daemon's connections.
     ///
     /// Dropping the future cancels all requests, which kills their scripts.
-    pub async fn run(self: Arc<Self>, listener: Listener) {
+    pub async fn run(self: Arc<Self>, listener: Listener) -> ! {
         let mut handlers = JoinSet::new();
         let mut is_accepting = true;
         loop {

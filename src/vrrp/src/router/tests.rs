@@ -696,7 +696,7 @@ proptest! {
         let mut router = Router::new(parameters);
         let (mut now, mut requested, mut held) = (0, false, false);
         let mut announced = BTreeSet::new();
-        let mut longest_timeout = (router.parameters.interval * 13).max(Duration::from_secs(60));
+        let mut longest_timeout = (router.parameters.interval * 13).max(Duration::from_mins(1));
         for (elapsed, event) in events {
             now += elapsed;
             // Only an interval that its sender has repeated can lift the limit.

@@ -70,10 +70,7 @@ fn word_after<'a>(text: &'a str, label: &str) -> Option<&'a str> {
 /// Parses `'program' 'argument'`, which may be followed by the user.
 fn quoted_command(text: &str) -> String {
     let quoted = before(text, ", uid:gid");
-    let inner = quoted
-        .strip_prefix('\'')
-        .and_then(|rest| rest.strip_suffix('\''))
-        .unwrap_or(quoted);
+    let inner = quoted.strip_circumfix('\'', '\'').unwrap_or(quoted);
     command(&inner.split("' '").collect::<Vec<_>>())
 }
 

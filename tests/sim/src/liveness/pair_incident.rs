@@ -30,7 +30,7 @@ const HEAD_START_TIME: Duration = Duration::from_secs(1);
 /// How long the service is watched after the longest outage could have ended.
 const OBSERVATION_TIME: Duration = Duration::from_secs(3);
 /// Outlasts any incident.
-const FOR_GOOD: Duration = Duration::from_secs(600);
+const FOR_GOOD: Duration = Duration::from_mins(10);
 
 /// The failure or command that the affected director, the victim, undergoes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

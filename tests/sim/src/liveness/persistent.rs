@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// Longer than any schedule.
-const FOREVER: Duration = Duration::from_secs(3600);
+const FOREVER: Duration = Duration::from_hours(1);
 /// The leader ignores LAN reports about a new holder for this long.
 const WARM_UP: Duration = Duration::from_secs(2);
 /// A better candidate waits for this long before a handover is due.

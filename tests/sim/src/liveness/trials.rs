@@ -424,7 +424,7 @@ fn step_holder_clock(world: &mut World) -> Option<()> {
     let holder = random_target(world)?.holder;
     world.env.record(holder, "trial: wall clock stepped");
     let forward = world.env.rng.bool();
-    step_wall_clock(world, holder, forward, Duration::from_secs(365 * 86_400));
+    step_wall_clock(world, holder, forward, Duration::from_hours(365 * 24));
     expect_local_repair(world, "a wall clock step");
     Some(())
 }

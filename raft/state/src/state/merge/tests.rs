@@ -8,6 +8,7 @@ use crate::command::{
 use crate::pool::{Approval, ListedServer, PoolChange};
 use crate::revision::RevisionStatus::{self, Confirmed, Lost};
 use crate::state::Cluster;
+use std::assert_matches;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -351,7 +352,7 @@ fn rotated_key_stays_revoked_whichever_log_continues() {
         log.merge(ended);
 
         for old_key in [2, 20] {
-            assert!(matches!(log.replace_key(LB2, old_key), Outcome::Refused(_)));
+            assert_matches!(log.replace_key(LB2, old_key), Outcome::Refused(_));
         }
         assert_eq!(log.state.members[&LB2].key, [21; 32]);
     }
@@ -418,7 +419,7 @@ fn removed_member_with_a_session_is_refused_until_that_ends() {
 
     stale.merge(&old);
     assert!(stale.state.is_being_removed(LB3));
-    assert!(matches!(stale.replace_key(LB3, 30), Outcome::Refused(_)));
+    assert_matches!(stale.replace_key(LB3, 30), Outcome::Refused(_));
 
     let grants = Vec::new();
     stale.apply(&Command::CloseSession { sid, grants });

@@ -803,6 +803,7 @@ mod tests {
     use super::*;
     use crate::status::catalogue::Recording;
     use crate::status::fixtures::{LB1, LB2, LB3, TestCluster, VIP};
+    use std::assert_matches;
 
     #[test]
     fn node_counts_as_removed_once_a_quorum_denies_its_membership() {
@@ -812,10 +813,10 @@ mod tests {
         assert!(find_local_fault(&cluster.snapshot()).is_none());
 
         cluster.fail(LB3, FailureCause::NotMember);
-        assert!(matches!(
+        assert_matches!(
             find_local_fault(&cluster.snapshot()),
             Some(LocalFault::Removed)
-        ));
+        );
     }
 
     #[test]
@@ -823,10 +824,10 @@ mod tests {
         let mut cluster = TestCluster::with_holder(LB2);
         cluster.fail(LB2, FailureCause::OwnKeyRefused("revoked".to_owned()));
         cluster.fail(LB3, FailureCause::OwnKeyRefused("mismatch".to_owned()));
-        assert!(matches!(
+        assert_matches!(
             find_local_fault(&cluster.snapshot()),
             Some(LocalFault::OutdatedCredentials)
-        ));
+        );
     }
 
     #[test]

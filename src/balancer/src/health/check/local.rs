@@ -117,7 +117,7 @@ pub fn parse_number(text: &str) -> Option<i64> {
     let text = text.trim_start();
     let (sign, digits) = match text.strip_prefix('-') {
         Some(digits) => (-1, digits),
-        None => (1, text.strip_prefix('+').unwrap_or(text)),
+        None => (1, text.trim_prefix('+')),
     };
     let (base, digits) = match digits
         .strip_prefix("0x")
@@ -188,8 +188,7 @@ async fn find_processes(
 fn has_arguments(process: &TrackProcess, command: &[u8]) -> bool {
     let expected: Vec<&[u8]> = process.command[1..].iter().map(String::as_bytes).collect();
     let actual: Vec<&[u8]> = command
-        .strip_suffix(&[0])
-        .unwrap_or(command)
+        .trim_suffix(&[0])
         .split(|byte| *byte == 0)
         .skip(1)
         .collect();
@@ -216,6 +215,7 @@ mod tests {
     use crate::DirectAccess;
     use hamesh_config::UpDownDelays;
     use hamesh_testing::{TIMEOUT, wait_until};
+    use std::assert_matches;
     use std::fs;
 
     fn command(words: &[&str]) -> Vec<String> {
@@ -243,8 +243,9 @@ mod tests {
             false,
         )
         .await;
-        assert!(
-            matches!(missing, Err(CheckError::Skipped(_))),
+        assert_matches!(
+            missing,
+            Err(CheckError::Skipped(_)),
             "expected a skipped check, got {missing:?}"
         );
     }

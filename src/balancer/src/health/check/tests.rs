@@ -9,6 +9,7 @@ use hamesh_config::{
     TimerRules, TlsConfig, TlsFiles, UdpReply,
 };
 use hamesh_testing::TIMEOUT;
+use std::assert_matches;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -936,7 +937,7 @@ async fn body_that_ends_early_fails_only_no_regex_in_toml() {
             ..fixtures::check(forbidding.clone())
         };
         let report = run(DirectAccess, page, &keepalived).await;
-        assert!(matches!(report.result, CheckResult::Up(_)), "{report:?}");
+        assert_matches!(report.result, CheckResult::Up(_), "{report:?}");
     }
 }
 

@@ -196,7 +196,7 @@ fn default_granularity_is_one_address_in_both_families() {
             key(IpAddr::from([203, 0, 113, 10])),
             key(IpAddr::from([0x2001, 0xdb8, 0, 0, 0, 0, 0, 1])),
         ],
-        persistence: Some(Duration::from_secs(60)),
+        persistence: Some(Duration::from_mins(1)),
         ..service()
     });
 
@@ -261,7 +261,7 @@ fn service_without_a_single_address_has_keepalived_name() {
 #[test]
 fn drained_servers_stay_while_sorry_server_is_active() {
     let mut web = Fixture::new(ServiceConfig {
-        drain: Some(Duration::from_secs(60)),
+        drain: Some(Duration::from_mins(1)),
         ..service()
     });
     let all_drained = [input(Some(Up), Some(Drain)); 3];
@@ -276,7 +276,7 @@ fn drained_servers_stay_while_sorry_server_is_active() {
 #[test]
 fn drain_removes_server_after_timeout_and_disable_immediately() {
     let mut web = Fixture::new(ServiceConfig {
-        drain: Some(Duration::from_secs(60)),
+        drain: Some(Duration::from_mins(1)),
         ..service()
     });
     web.evaluate(&[]);
@@ -304,7 +304,7 @@ fn drain_without_timeout_keeps_failed_server_unless_service_is_persistent() {
     assert_eq!(web.evaluate(&[]).deadline, None);
     assert_eq!(web.at(9).pool(&[1]), "1x0 2x2 3x3");
 
-    web.service.persistence = Some(Duration::from_secs(60));
+    web.service.persistence = Some(Duration::from_mins(1));
     assert_eq!(
         web.pool(&[1]),
         "2x2 3x3",
@@ -507,7 +507,7 @@ fn inhibited_udp_server_leaves_the_table_until_its_flows_have_expired() {
 #[test]
 fn persistent_service_distinguishes_failed_from_drained_servers() {
     let service = ServiceConfig {
-        persistence: Some(Duration::from_secs(300)),
+        persistence: Some(Duration::from_mins(5)),
         ..inhibiting_service()
     };
     let healthy = input(Some(Up), None);

@@ -669,7 +669,7 @@ fn parse_definition(text: &[SourceChar]) -> Option<(String, String)> {
 
     let value: String = text[equals + 1..].iter().map(|ch| ch.c).collect();
     let value = value.trim_start_matches([' ', '\t']);
-    Some((name, value.strip_prefix('\n').unwrap_or(value).to_owned()))
+    Some((name, value.trim_prefix('\n').to_owned()))
 }
 
 /// A use of a parameter in a line.

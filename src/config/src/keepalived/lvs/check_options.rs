@@ -11,7 +11,7 @@ use crate::keepalived::value;
 use crate::schema::{Check, CheckMethod, ConnectOptions, TimerRules};
 use std::time::Duration;
 
-const DEFAULT_DELAY_LOOP: Duration = Duration::from_secs(60);
+const DEFAULT_DELAY_LOOP: Duration = Duration::from_mins(1);
 const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const DEFAULT_RETRY_DELAY: Duration = Duration::from_secs(1);
 const DEFAULT_RETRIES: u8 = 1;

@@ -201,7 +201,7 @@ fn origin_form(path: Word, cx: &ParseContext) -> Word {
         .find_map(|scheme| path.value.strip_prefix(scheme));
     let relative = match without_scheme {
         Some(url) => url.split_once('/').map_or("", |(_, relative)| relative),
-        None => path.value.strip_prefix('/').unwrap_or(&path.value),
+        None => path.value.trim_prefix('/'),
     };
 
     let converted = format!("/{}", utf8_percent_encode(relative, INVALID_IN_PATH));

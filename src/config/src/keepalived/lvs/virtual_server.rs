@@ -17,7 +17,7 @@ use hamesh_state::address::Family;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-const DEFAULT_PERSISTENCE: Duration = Duration::from_secs(360);
+const DEFAULT_PERSISTENCE: Duration = Duration::from_mins(6);
 const DEFAULT_SCHEDULER: &str = "wlc";
 /// The largest `persistence_timeout`, 31 days.
 const MAX_PERSISTENCE_SECS: u64 = 2_678_400;

@@ -277,7 +277,7 @@ fn auth_hmac_is_parsed_and_validated() {
     );
     assert_eq!(
         hmac(&format!("{one_key}\ntime_window 300")).window,
-        Some(Duration::from_secs(300))
+        Some(Duration::from_mins(5))
     );
     let (both, warnings) = load_instance(&format!(
         "authentication {{\nauth_type PASS\nauth_pass x\n}}\nauth_hmac {{\n{one_key}\n}}"

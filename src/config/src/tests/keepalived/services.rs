@@ -307,7 +307,7 @@ fn virtual_server_has_keepalived_defaults() {
     let service = &config.services["10.0.0.100:53/udp"];
     assert_eq!(
         (service.scheduler, service.persistence),
-        ("wlc", Some(Duration::from_secs(360)))
+        ("wlc", Some(Duration::from_mins(6)))
     );
     let warnings: Vec<&str> = config
         .warnings

@@ -4,6 +4,7 @@
 use super::*;
 use crate::diff::truncation;
 use hamesh_model::ipvs::Forwarding;
+use std::assert_matches;
 
 const VIP: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 100));
 
@@ -275,8 +276,7 @@ fn http_path_is_converted_to_origin_form() {
         let service = load_service(&format!(
             "real_server 10.1.0.1 80 {{ HTTP_GET {{ url {{ path {path} }} }} }}"
         ));
-        assert!(
-            matches!(&service.servers[0].checks[0].method, CheckMethod::Http(http) if http.path == expected),
+        assert_matches!(&service.servers[0].checks[0].method, CheckMethod::Http(http) if http.path == expected,
             "{path}"
         );
     }

@@ -51,6 +51,7 @@ pub fn check_applicant(
 mod tests {
     use super::*;
     use hamesh_state::command::{ClusterEpoch, ClusterId, Command, Leadership, NewMember};
+    use std::assert_matches;
     use std::net::SocketAddr;
 
     fn secret() -> ClusterSecret {
@@ -115,7 +116,7 @@ mod tests {
     fn running_member_is_not_replaced() {
         let role = Role::Director;
         let result = check_applicant(&cluster(&[]), &secret(), role, "lb1", role, |_| true);
-        assert!(matches!(result, Err(Refusal::NameInUse { .. })));
+        assert_matches!(result, Err(Refusal::NameInUse { .. }));
     }
 
     #[test]

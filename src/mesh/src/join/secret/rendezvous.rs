@@ -302,6 +302,7 @@ impl Responder for Host {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::assert_matches;
     use std::net::UdpSocket;
 
     /// An applicant on the loopback interface.
@@ -362,9 +363,9 @@ mod tests {
             result = first.meet(&second) => result,
             result = second.meet(&first) => result,
         };
-        assert!(matches!(
+        assert_matches!(
             result,
             Err(MeetingError::Disagreement(Disagreement::Secret(_)))
-        ));
+        );
     }
 }

@@ -19,7 +19,7 @@ use tokio::time::{sleep, timeout};
 const CLONE_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 const CLONE_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 /// How long a refused clone is reported. The clone exits, so the report must outlast it.
-const CLONE_REPORT_DURATION: Duration = Duration::from_secs(300);
+const CLONE_REPORT_DURATION: Duration = Duration::from_mins(5);
 
 /// The process behind an incoming connection.
 pub(super) enum Origin {

@@ -105,8 +105,8 @@ impl PoolTask {
         }
     }
 
-    /// Keeps the list of one name up to date, and never returns.
-    async fn follow_name(&self, name: &FollowedName<'_>, history: &mut AnswerHistory) {
+    /// Keeps the list of one name up to date.
+    async fn follow_name(&self, name: &FollowedName<'_>, history: &mut AnswerHistory) -> ! {
         loop {
             let answer = self
                 .look_up(name)

@@ -5,6 +5,7 @@ use hamesh_config::{ANY_HOPS, BfdConfig};
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_testing::wait_until;
 use proptest::prelude::*;
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, UdpSocket};
 use std::time::Duration;
@@ -369,7 +370,7 @@ fn remote_admin_down_keeps_path_up() {
         (status(&sessions).up, status(&sessions).state),
         (Some(true), State::Down)
     );
-    sessions.tick(at(Duration::from_secs(60)));
+    sessions.tick(at(Duration::from_mins(1)));
     assert_eq!(status(&sessions).up, Some(true));
     assert!(status(&sessions).has_outdated_result());
     assert_eq!(
@@ -664,7 +665,7 @@ fn ttl_check_matches_keepalived() {
 #[test]
 fn resume_from_suspend_leaves_no_expired_deadline() {
     let (mut sessions, _) = established();
-    let hour = Duration::from_secs(3600);
+    let hour = Duration::from_hours(1);
     let resumed = LeaseInstant::from_parts(hour, Duration::from_millis(50));
     sessions.tick(resumed);
     assert_eq!(
@@ -728,10 +729,7 @@ fn reload_adds_and_removes_session_and_port() {
         let _peer = veth.on_peer(|| Bfd::start(&session_to(1))).unwrap();
         let bfd = Bfd::start(&BTreeMap::new()).unwrap();
         let other_daemon = UdpSocket::bind("0.0.0.0:3784").unwrap();
-        assert!(matches!(
-            bfd.prepare(&session_to(2)),
-            Err(BfdError::Bind(..))
-        ));
+        assert_matches!(bfd.prepare(&session_to(2)), Err(BfdError::Bind(..)));
         drop(other_daemon);
         wait_until("the port is free", async || {
             bfd.prepare(&session_to(2))

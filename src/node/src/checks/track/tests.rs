@@ -11,6 +11,7 @@ use hamesh_model::track::TrackEffect;
 use hamesh_testing::TIMEOUT;
 use hamesh_testing::resolve_config;
 use proptest::prelude::*;
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
@@ -241,8 +242,9 @@ fn rise_and_fall_apply_after_first_result() {
         &script(2, 3, false),
     );
     let first = tracker.handle(start(), Event::Tick);
-    assert!(
-        matches!(first[..], [Action::RunScript(..)]),
+    assert_matches!(
+        first[..],
+        [Action::RunScript(..)],
         "no report before the first result: {first:?}"
     );
     let healthy = Some(TrackEffect::Priority(100));

@@ -58,8 +58,8 @@ impl MembershipManager {
         }
     }
 
-    /// Adjusts learners, voters and leadership whenever this node is the leader. Never returns.
-    pub async fn run(mut self) {
+    /// Adjusts learners, voters and leadership whenever this node is the leader.
+    pub async fn run(mut self) -> ! {
         let mut planner = Planner::default();
         loop {
             let guard = self.membership_lock.clone().lock_owned().await;

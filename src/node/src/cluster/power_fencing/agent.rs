@@ -153,12 +153,13 @@ fn redact(output: &str, secrets: &[String]) -> String {
 mod tests {
     use super::*;
     use hamesh_config::ScriptCommand;
+    use std::assert_matches;
     use std::time::Duration;
 
     fn agent(script: &str) -> PowerFencingConfig {
         let (command, timeout) = (
             ScriptCommand::new(["/bin/sh", "-c", script]),
-            Duration::from_secs(60),
+            Duration::from_mins(1),
         );
         let status = TrackScript {
             command,
@@ -186,22 +187,22 @@ mod tests {
                 .unwrap(),
             Power::Off
         );
-        assert!(matches!(
+        assert_matches!(
             read_power(&agent("syntax error ("))
                 .await
                 .unwrap_err()
                 .fault,
             AgentFault::OffUnconfirmed(_)
-        ));
+        );
         assert!(
             read_power(&agent("echo Status: OFF; exit 1"))
                 .await
                 .is_err()
         );
-        assert!(matches!(
+        assert_matches!(
             power_off(&agent("exit 0")).await.unwrap_err().fault,
             AgentFault::StillOn(_)
-        ));
+        );
     }
 
     #[tokio::test]

@@ -16,7 +16,7 @@ use tokio::time::sleep;
 /// How often an overdue lease is checked again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 /// How often events are read without a notification, so that they do not pile up in the channel.
-const DRAIN_INTERVAL: Duration = Duration::from_secs(60);
+const DRAIN_INTERVAL: Duration = Duration::from_mins(1);
 
 /// The lease that this node must hold when a notification is delivered.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -143,7 +143,7 @@ mod tests {
     fn lease_is_valid_only_with_its_token_and_before_its_deadline() {
         let at = |millis| LeaseInstant::default() + Duration::from_millis(millis);
         let web = || Subject::Instance("web".to_owned());
-        let suspended = LeaseInstant::from_parts(Duration::from_secs(60), Duration::ZERO);
+        let suspended = LeaseInstant::from_parts(Duration::from_mins(1), Duration::ZERO);
         for (events, now, expected) in [
             (vec![], at(999), Valid),
             (vec![], at(1000), Overdue),

@@ -146,6 +146,7 @@ mod tests {
     use super::*;
     use hamesh_kernel::process;
     use hamesh_model::private_text::PrivateText;
+    use std::assert_matches;
 
     #[test]
     fn metadata_gives_the_longest_timeout_of_each_action() {
@@ -161,7 +162,7 @@ mod tests {
             </actions></resource-agent>"#;
 
         let description = parse_metadata(output).unwrap();
-        assert_eq!(description.start_timeout, Some(Duration::from_secs(120)));
+        assert_eq!(description.start_timeout, Some(Duration::from_mins(2)));
         assert_eq!(description.stop_timeout, Some(Duration::from_secs(90)));
         assert_eq!(description.check_timeout, Some(Duration::from_secs(30)));
         assert_eq!(parse_metadata("usage: db {start|stop}"), None);
@@ -177,12 +178,12 @@ mod tests {
             interpret(NOT_RUNNING, Operation::Check, &completion)
         };
 
-        assert!(matches!(check(""), Outcome::NotRunning(_)));
+        assert_matches!(check(""), Outcome::NotRunning(_));
         for output in [
             "An error occurred (RequestLimitExceeded) when calling the DescribeInstances operation",
             "Could not connect to the endpoint URL: \"https://ec2.example.org/\"",
         ] {
-            assert!(matches!(check(output), Outcome::Error(ErrorClass::Soft, _)));
+            assert_matches!(check(output), Outcome::Error(ErrorClass::Soft, _));
         }
     }
 

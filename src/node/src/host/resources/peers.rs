@@ -32,7 +32,7 @@ const TAKEOVER_QUERY_TIMEOUT: Duration = Duration::from_millis(200);
 /// How long paused resources stay stopped if the move does not follow.
 const PAUSE_DURATION: Duration = Duration::from_secs(10);
 /// The recipient limits a stop or a check by its own timeouts, and a lost connection ends the call.
-const MOVE_CALL_TIMEOUT: Duration = Duration::from_secs(3600);
+const MOVE_CALL_TIMEOUT: Duration = Duration::from_hours(1);
 
 /// The reply for a director that is reachable, but cannot report on its resources.
 const UNKNOWN: PeerResources = PeerResources {

@@ -27,10 +27,10 @@ use std::time::Duration;
 pub const FAILURE_THRESHOLD: u32 = 3;
 /// Failures expire this long after the last one, or after [`FAILURE_THRESHOLD`] check intervals if
 /// that is longer. Pacemaker's `failure-timeout`.
-pub(super) const FAILURE_TIMEOUT: Duration = Duration::from_secs(600);
+pub(super) const FAILURE_TIMEOUT: Duration = Duration::from_mins(10);
 /// This long after its last failure, a node that has given up the VIP ranks above a holder that is
 /// still failing. It exceeds [`RETRY_DELAY`], so a holder whose starts fail never reaches it.
-pub(super) const SECOND_CHANCE_DELAY: Duration = Duration::from_secs(60);
+pub(super) const SECOND_CHANCE_DELAY: Duration = Duration::from_mins(1);
 /// The priority with which a node leaves the VIP to any other director.
 pub(super) const YIELDING_PRIORITY: u8 = 0;
 /// The priority after [`SECOND_CHANCE_DELAY`].

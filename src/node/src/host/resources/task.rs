@@ -172,11 +172,11 @@ impl Resources {
         }
     }
 
-    /// Runs the commands, and never returns.
+    /// Runs the commands.
     ///
     /// `read_reports` must deliver the daemon's pending reports, because a renewal does not wake
     /// the supervisor.
-    pub async fn run(&self, read_reports: impl Fn()) {
+    pub async fn run(&self, read_reports: impl Fn()) -> ! {
         let mut commands = Commands::default();
         loop {
             read_reports();

@@ -88,6 +88,7 @@ impl<'a> UnitProperties<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::assert_matches;
 
     fn outcome(output: &str) -> Outcome {
         UnitProperties::parse(output).outcome("app.service")
@@ -100,17 +101,17 @@ mod tests {
             "ActiveState=inactive\nJob=12",
             "ActiveState=deactivating\nJob=",
         ] {
-            assert!(matches!(outcome(output), Outcome::Changing(_)), "{output}");
+            assert_matches!(outcome(output), Outcome::Changing(_), "{output}");
         }
 
         let stopped = outcome("LoadState=loaded\nActiveState=failed\nJob=");
-        assert!(matches!(stopped, Outcome::NotRunning(_)));
+        assert_matches!(stopped, Outcome::NotRunning(_));
     }
 
     #[test]
     fn missing_unit_is_a_hard_error_unless_it_runs() {
         let missing = outcome("LoadState=not-found\nActiveState=inactive");
-        assert!(matches!(missing, Outcome::Error(ErrorClass::Hard, _)));
+        assert_matches!(missing, Outcome::Error(ErrorClass::Hard, _));
 
         let deleted = outcome("LoadState=not-found\nActiveState=active");
         assert_eq!(deleted, Outcome::Success);

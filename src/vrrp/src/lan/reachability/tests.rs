@@ -3,6 +3,7 @@ use crate::lan::budget::{Packet, PortBudget};
 use LanReachability::{
     AdvertsOnly, Holder, Isolated, Majority, OneWay, ReceivesOnly, SomeHosts, Unknown,
 };
+use std::assert_matches;
 
 const HOLDER: u8 = 1;
 const STANDBY: u8 = 3;
@@ -331,10 +332,10 @@ fn director_that_cannot_send_is_isolated_until_repaired() {
     }
     assert_eq!(director.report_of(0), Isolated);
     let reports = director.run(750, &[HOLDER, CLIENT]);
-    assert!(matches!(
+    assert_matches!(
         reports[..],
         [Isolated, Holder] | [Isolated, Unknown, Holder]
-    ));
+    );
 }
 
 #[test]

@@ -5,6 +5,7 @@ use hamesh_gossip::observation::encode;
 use hamesh_model::ipvs::{Protocol, ServiceKey};
 use hamesh_testing::proptest_config;
 use proptest::prelude::*;
+use std::assert_matches;
 
 const INSTANCES: [&str; 3] = ["web", "mail", "dns"];
 
@@ -223,8 +224,9 @@ fn slow_start_completes_without_other_changes() {
     let mut cluster = Cluster::with_services(1, &services);
     cluster.run_for(5 * SECOND, |_, server| server != 2);
     cluster.run_for(7 * SECOND, |_, _| true);
-    assert!(
-        matches!(cluster.weight(1, 2), Some(30..70)),
+    assert_matches!(
+        cluster.weight(1, 2),
+        Some(30..70),
         "{:?}",
         cluster.weight(1, 2)
     );

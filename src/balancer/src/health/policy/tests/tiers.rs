@@ -113,7 +113,7 @@ fn idle_backup_takes_no_share_of_a_hash_without_fallback() {
 fn persistent_clients_leave_an_idle_or_removed_server() {
     let evict = |change: fn(&mut RealServerConfig), admin_override| {
         let mut service = fixtures::service(2);
-        service.persistence = Some(Duration::from_secs(300));
+        service.persistence = Some(Duration::from_mins(5));
         change(&mut service.servers[0]);
 
         let key = service.listen[0];

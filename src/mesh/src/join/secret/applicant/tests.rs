@@ -1,4 +1,5 @@
 use super::*;
+use std::assert_matches;
 
 const CLUSTER: ClusterId = ClusterId(1);
 const OTHER_CLUSTER: ClusterId = ClusterId(2);
@@ -52,7 +53,7 @@ fn only_the_lowest_director_becomes_a_candidate() {
 
     let mut second = director(2, &peers, None);
     let decision = second.decide(&survey([(1, witness.clone()), (3, other.clone())]));
-    assert!(matches!(decision, Decision::Found(_)), "{decision:?}");
+    assert_matches!(decision, Decision::Found(_));
     assert_eq!(second.standing(), Err(Refusal::Outdated));
 
     let decision = director(3, &peers, None).decide(&survey([(1, witness), (2, other)]));
@@ -82,7 +83,7 @@ fn founder_stays_an_applicant_while_a_vip_is_in_use() {
     assert_eq!(founder.decide(&joined), Decision::Apply(vec![host(2)]));
 
     founder.set_vip_in_use(false);
-    assert!(matches!(founder.decide(&founding), Decision::Found(_)));
+    assert_matches!(founder.decide(&founding), Decision::Found(_));
 }
 
 #[test]
@@ -115,7 +116,7 @@ fn wrong_secret_fails_the_later_host_at_once_and_the_earlier_one_if_it_lasts() {
     let mut earlier = director(1, &[1, 2], None);
     earlier.decide(&survey([(2, Err(ExchangeError::Unreachable))]));
     for _ in 0..TOLERATED_DISAGREEMENTS {
-        assert!(matches!(earlier.decide(&rejected), Decision::Wait(_)));
+        assert_matches!(earlier.decide(&rejected), Decision::Wait(_));
     }
     assert_eq!(earlier.decide(&rejected), failure);
 }
@@ -135,7 +136,7 @@ fn witness_secret_gives_no_power_over_a_director() {
     let mut applicant = director(1, &[1, 2], None);
 
     let decision = applicant.decide(&survey([(2, Ok(member(Role::Witness, CLUSTER)))]));
-    assert!(matches!(decision, Decision::Wait(_)), "{decision:?}");
+    assert_matches!(decision, Decision::Wait(_));
 
     let result = applicant.make_promise(Role::Witness, promise_to(2), RUN);
     assert_eq!(result, Err(Refusal::WitnessSecret));

@@ -8,6 +8,7 @@ use hamesh_state::command::{
     ClusterEpoch, ClusterId, Command, Declaration, GateId, GroupDefinition, Handover, HeirChoice,
     InvitationId, Leadership, NewMember, Outcome, Release, Role, SessionId, anycast_group,
 };
+use std::assert_matches;
 use std::time::Duration;
 
 const LB1: NodeId = NodeId(1);
@@ -558,7 +559,7 @@ fn takeover_is_one_move_with_its_cause_and_its_outage() {
 
 #[test]
 fn takeover_after_a_boot_claims_no_failure_of_the_peer() {
-    let messages = take_over(SignedDuration::from_secs(60));
+    let messages = take_over(SignedDuration::from_mins(1));
     assert!(messages[0].starts_with("lb1 -> lb2: lb1 was absent; "));
 }
 
@@ -785,8 +786,7 @@ fn lost_and_regained_lease_advises_a_longer_one() {
     cluster.elect_lb1();
 
     let messages = cluster.messages();
-    assert!(
-        matches!(&messages[..], [only] if only.contains("use a longer lease")),
+    assert_matches!(&messages[..], [only] if only.contains("use a longer lease"),
         "{messages:?}"
     );
 }

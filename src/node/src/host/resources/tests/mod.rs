@@ -389,6 +389,7 @@ mod moves {
 
 mod repairs {
     use super::*;
+    use std::assert_matches;
 
     const RESTART: [&str; 4] = [
         "lb1 stop app",
@@ -510,7 +511,7 @@ mod repairs {
 
         let status = site.status(LB2);
         assert!(!site.is_last_resort(LB2));
-        assert!(matches!(status.problems[..], [ResourceProblem::Down(_)]));
+        assert_matches!(status.problems[..], [ResourceProblem::Down(_)]);
 
         site.is_throttled = false;
         assert_eq!(site.run(30), ["lb2 start eip"]);
@@ -593,7 +594,7 @@ mod yielding {
         let site = site();
         assert!(site.is_last_resort(LB1));
         assert_eq!(site.problems(LB1), ["resource db keeps failing"]);
-        assert!(matches!(site.phase(LB1), Phase::Failing(_)));
+        assert_matches!(site.phase(LB1), Phase::Failing(_));
     }
 
     #[test]

@@ -21,7 +21,7 @@ pub const WEB: &str = "web";
 /// The time limit of each command.
 pub const TIMEOUT: Duration = Duration::from_secs(5);
 /// Longer than a real lease, so that its end wakes no manager.
-const LEASE: Duration = Duration::from_secs(3600);
+const LEASE: Duration = Duration::from_hours(1);
 /// More rounds without time passing mean that the managers would spin.
 const MAX_ROUNDS: usize = 1000;
 
@@ -447,7 +447,7 @@ impl Site {
         assert_eq!(lease.node, index, "a standby starts a resource");
 
         // A daemon that stays away for a minute stands for an unreachable machine.
-        let horizon = self.now + Duration::from_secs(60);
+        let horizon = self.now + Duration::from_mins(1);
         let has_copy = |(other, node): (usize, &Node)| {
             other != index && !node.started.is_empty() && horizon.reached(node.daemon_starts_at)
         };
