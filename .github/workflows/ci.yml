@@ -43,6 +43,19 @@ jobs:
       - uses: Swatinem/rust-cache@v2
       - run: cargo +stable test --locked
 
+  # The demo starts a cluster of real daemons, and fails if two nodes own the VIP at once or a fault has no recovery.
+  arm64:
+    runs-on: ubuntu-24.04-arm
+    timeout-minutes: 30
+    container:
+      image: rust:1.100-bookworm
+      # The demo creates namespaces.
+      options: --privileged
+    steps:
+      - uses: actions/checkout@v4
+      - uses: Swatinem/rust-cache@v2
+      - run: cargo run --locked -- demo
+
   # The steps of `tests/run full` and the fuzzers, with seeds from the date.
   nightly:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
@@ -114,6 +127,9 @@ jobs:
           init-shell: none
       # The runner's user owns the checkout, so git would refuse to read it as root.
       - run: chown -R root .
+      # Without the target, the test would pass and list arm64 as NOT RUN.
+      - if: matrix.command == 'release'
+        run: rustup target add aarch64-unknown-linux-gnu
       - run: tests/run ${{ matrix.command }}
       - if: failure()
         uses: actions/upload-artifact@v4
