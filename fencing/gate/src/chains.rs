@@ -667,6 +667,10 @@ pub(super) fn inet_base_chains(
 
     omit_unused_rules(&mut chains, Table::Inet, usage);
     chains.retain(|chain| !chain.rules.is_empty());
+    for rule in chains.iter_mut().flat_map(|chain| &mut chain.rules) {
+        usage.inline_sole_vips(rule);
+    }
+
     chains
 }
 

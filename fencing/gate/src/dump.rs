@@ -185,10 +185,13 @@ pub(super) fn is_intact(
         return Ok(false);
     }
 
-    // The sets exist, because the kernel does not delete a set that a rule refers to.
     for expected in sets::in_tables(elements) {
-        if members(socket, expected.table, expected.set)? != *expected.members {
-            return Ok(false);
+        match members(socket, expected.table, expected.set) {
+            Ok(members) if members == *expected.members => {}
+            Ok(_) => return Ok(false),
+            // Another process can delete a set that no rule refers to.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
+            Err(error) => return Err(error),
         }
     }
 

@@ -1,11 +1,12 @@
 //! Records which parts of the gate a host uses, so that packets pay only for those.
 //!
 //! A lookup costs about as much in an empty set as in a full one, and most hosts leave most sets
-//! empty. The `inet` table therefore omits the rules that need an element of an empty set. Its
-//! rules are rewritten in every transaction that changes such a set.
+//! empty. The `inet` table therefore omits the rules that need an element of an empty set, and
+//! compares with the VIP itself if there is only one. Its rules are rewritten in every transaction
+//! that changes such a set.
 
 use super::config::GateConfig;
-use super::expression::is_in;
+use super::expression::{equal, is_in};
 use super::sets::{Elements, Scope, Set};
 use super::table::Table;
 use netlink_packet_netfilter::nftables::Expressions;
@@ -29,6 +30,8 @@ pub(super) struct Usage {
     /// The number of elements in each configured set. The rules assume nothing about a set that is
     /// missing here.
     sizes: BTreeMap<Set, usize>,
+    /// The address in each set of guarded VIPs that has exactly one.
+    sole_vips: BTreeMap<Set, Vec<u8>>,
 }
 
 impl Usage {
@@ -49,6 +52,14 @@ impl Usage {
             if set.scope() != Some(Scope::Held) {
                 self.sizes.insert(*set, members.len());
             }
+
+            self.sole_vips.remove(set);
+            if let Set::Addresses(Scope::Guarded, _) = set
+                && members.len() == 1
+                && let Some(vip) = members.first()
+            {
+                self.sole_vips.insert(*set, vip.clone());
+            }
         }
     }
 
@@ -68,6 +79,17 @@ impl Usage {
             .filter(|(_, size)| **size == 0)
             .flat_map(|(set, _)| is_in(set.name()))
             .collect()
+    }
+
+    /// Replaces each lookup of `rule` in a set with one VIP by a comparison, which the kernel
+    /// evaluates without a call.
+    pub(super) fn inline_sole_vips(&self, rule: &mut Vec<Expressions>) {
+        for (set, vip) in &self.sole_vips {
+            let lookup = is_in(set.name());
+            while let Some(start) = rule.windows(lookup.len()).position(|part| part == lookup) {
+                rule.splice(start..start + lookup.len(), equal(vip));
+            }
+        }
     }
 
     /// The size to declare for a set, or `None` if it is resizable.

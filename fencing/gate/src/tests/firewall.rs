@@ -125,6 +125,42 @@ fn saved_ruleset_loads_at_boot_and_stays_closed() {
 
 #[test]
 #[ignore = "needs network namespaces"]
+fn sole_vip_is_fenced_without_a_lookup() {
+    let lan = Lan::new();
+    let mut gate = installed(&lan);
+    let echoes = || [lan.echoes(VIP), lan.echoes(OTHER_VIP)];
+
+    gate.reconfigure(&web(), &config()).unwrap();
+    assert_eq!(echoes(), [false, true], "idle");
+    gate.hold(&web()).unwrap();
+    gate.adapt().unwrap();
+    assert_eq!(echoes(), [false, true], "held without a lease");
+
+    let chain = lan.director.command("nft", "list chain inet hamesh input");
+    let rules = String::from_utf8(chain.stdout).unwrap();
+    assert!(rules.contains(&format!("{VIP} goto lease")), "{rules}");
+
+    gate.reconfigure(&[group(API, OTHER_VIP)], &config())
+        .unwrap();
+    assert_eq!(echoes(), [true, false], "another sole VIP");
+    gate.reconfigure(&groups(), &config()).unwrap();
+    assert_eq!(echoes(), [false, false], "two VIPs");
+}
+
+#[test]
+#[ignore = "needs network namespaces"]
+fn deleted_set_without_a_rule_is_restored() {
+    let lan = Lan::new();
+    let mut gate = lan.director.run(install_unprotected);
+
+    nft(&lan.director, "delete set inet hamesh vip6");
+    assert!(!gate.is_intact().unwrap());
+    gate.repair().unwrap();
+    assert!(gate.is_intact().unwrap());
+}
+
+#[test]
+#[ignore = "needs network namespaces"]
 fn gate_does_not_enable_connection_tracking() {
     let lan = Lan::new();
     let _gate = populated_gate(&lan);

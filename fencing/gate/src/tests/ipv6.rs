@@ -498,7 +498,7 @@ fn reconfiguration_fences_more_addresses_and_a_new_family() {
             .director
             .command("nft", "list chain inet hamesh input")
             .stdout;
-        String::from_utf8(chain).unwrap().contains("@vip6")
+        String::from_utf8(chain).unwrap().contains("ip6 daddr")
     };
     gate.hold(&web()).unwrap();
     gate.arm(lease_now() + LONG_LEASE).unwrap();
