@@ -99,7 +99,7 @@ pub enum ServiceCommand {
 pub struct WithdrawalArgs {
     #[command(flatten)]
     server: ServerArgs,
-    /// Do it even if clients would be refused: without another usable server, or with dh.
+    /// Do it even if clients would be refused: without another usable server, or in a drain with dh.
     #[arg(long)]
     force: bool,
 }

@@ -92,7 +92,7 @@ fn internal_sections(status: &Status, vips: &[&VipStatus]) -> Vec<String> {
         sections.push(link_table(&status.nodes));
     }
     if !vips.is_empty() {
-        sections.push(lease_table(vips));
+        sections.push(lease_table(vips, status.cluster.quorum));
     }
     sections
 }
@@ -374,11 +374,7 @@ fn vip_table(vips: &[&VipStatus], has_quorum: bool, detail: Detail) -> String {
             or_dash(addresses.next()),
             vip.health.to_string(),
             holder_cell(vip, has_quorum),
-            if has_quorum || !vip.standbys.is_empty() {
-                standby_cell(vip, &vip.standbys)
-            } else {
-                "unknown".to_owned()
-            },
+            standby_cell(vip, &vip.standbys, has_quorum),
             next_failure_cell(vip),
             clients_cell(vip),
         ];
@@ -413,7 +409,7 @@ fn address_lines(vip: &VipStatus, detail: Detail) -> Vec<String> {
 }
 
 /// The table of leases and priorities, with the local node's VRRP state and gate.
-fn lease_table(vips: &[&VipStatus]) -> String {
+fn lease_table(vips: &[&VipStatus], has_quorum: bool) -> String {
     let rows = vips.iter().map(|vip| {
         let with_priorities = |nodes: &[String]| -> Vec<_> {
             nodes.iter().map(|node| with_priority(vip, node)).collect()
@@ -424,7 +420,7 @@ fn lease_table(vips: &[&VipStatus]) -> String {
             vip.name.clone(),
             vip.mode.to_string(),
             holders.unwrap_or_else(|| "none".to_owned()),
-            standby_cell(vip, &with_priorities(&vip.standbys)),
+            standby_cell(vip, &with_priorities(&vip.standbys), has_quorum),
             or_dash(vip.token),
             vip.state.to_string(),
             vip.gate.to_string(),
@@ -512,9 +508,10 @@ fn holder_cell(vip: &VipStatus, has_quorum: bool) -> String {
 }
 
 /// The STANDBYS cell. An anycast VIP needs none.
-fn standby_cell(vip: &VipStatus, standbys: &[String]) -> String {
+fn standby_cell(vip: &VipStatus, standbys: &[String], has_quorum: bool) -> String {
     match shorten(standbys, MAX_STANDBYS) {
         Some(names) => names,
+        None if !has_quorum => "unknown".to_owned(),
         None if vip.mode == VipMode::Anycast => "-".to_owned(),
         None => "none".to_owned(),
     }
