@@ -12,7 +12,7 @@ use hamesh_admin::api::routes::EventList;
 use hamesh_admin::status::report::Status;
 use hamesh_config::{Disk, convert_loaded, locate_cluster_file, read_public_settings};
 use hamesh_gate::TABLE_NAME;
-use hamesh_model::private_text::{PrivacyFilter, Syntax};
+use hamesh_model::private_text::{Syntax, hide_private_text};
 use hamesh_node::cluster::history::{Event, read_stored_events, sort_by_time};
 use hamesh_process::daemon::data_dir::DataDir;
 use jiff::Timestamp;
@@ -73,6 +73,14 @@ impl<T, E: Into<Failure>> From<Result<T, E>> for Section<T> {
 /// daemon's network namespace.
 pub fn write(path: &Path, node_file: &Path, findings: &[impl Serialize]) -> Result<(), Failure> {
     let list_table = |family| run_program("nft", &["list", "table", family, TABLE_NAME]);
+    let (status, events) = match hamesh_config::load_node_settings(node_file) {
+        Ok((node, admin)) => {
+            let client = Client::new(admin.socket).with_timeout(RESPONSE_TIMEOUT);
+            (client.status(), read_events(&client, &node.data_dir))
+        }
+        Err(_) => (Err(NOT_LOADED.into()), Err(NOT_LOADED.into())),
+    };
+
     let report = Report {
         created: Timestamp::now(),
         versions: Versions {
@@ -85,39 +93,27 @@ pub fn write(path: &Path, node_file: &Path, findings: &[impl Serialize]) -> Resu
             system: run_program("grep", &["^PRETTY_NAME=", "/etc/os-release"]),
         },
         findings,
-        status: connect(node_file).and_then(|client| client.status()).into(),
-        events: read_events(node_file).into(),
+        status: status.into(),
+        events: events.into(),
         node_file: read_settings(node_file).into(),
         cluster_file: read_cluster_settings(node_file).into(),
         gate: GATE_FAMILIES.map(|it| (it, list_table(it))).into(),
         addresses: run_program("ip", &["address"]),
     };
 
-    let json = serde_json::to_vec_pretty(&report)?;
-    let public = PrivacyFilter::new(Syntax::Json).apply(&json);
-    fs::write(path, public.unwrap_or(json))
+    let json = serde_json::to_string_pretty(&report)?;
+    fs::write(path, hide_private_text(&json, Syntax::Json))
         .map_err(|error| format!("cannot write {}: {error}", path.display()).into())
 }
 
-fn connect(node_file: &Path) -> Result<Client, Failure> {
-    let (_, admin) = hamesh_config::load_node_settings(node_file).or(Err(NOT_LOADED))?;
-    Ok(Client::new(admin.socket).with_timeout(RESPONSE_TIMEOUT))
-}
-
 /// Returns the newest events of the daemon, or else those in its data directory.
-fn read_events(node_file: &Path) -> Result<Vec<Arc<Event>>, Failure> {
-    let mut events = match connect(node_file)?.get("/v1/events?verbose=true") {
+fn read_events(client: &Client, data_dir: &Path) -> Result<Vec<Arc<Event>>, Failure> {
+    let mut events = match client.get("/v1/events?verbose=true") {
         Ok(EventList { events }) => events,
         Err(_) => {
-            let (node, _) = hamesh_config::load_node_settings(node_file).or(Err(NOT_LOADED))?;
-            DataDir::enter(&node.data_dir, |dir| read_stored_events(dir.path())).map_err(
-                |error| {
-                    format!(
-                        "cannot read the history in {}: {error}",
-                        node.data_dir.display()
-                    )
-                },
-            )?
+            DataDir::enter(data_dir, |dir| read_stored_events(dir.path())).map_err(|error| {
+                format!("cannot read the history in {}: {error}", data_dir.display())
+            })?
         }
     };
 

@@ -83,6 +83,14 @@ pub enum Syntax {
     Lines,
 }
 
+/// Returns the public form of a complete `document`.
+pub fn hide_private_text(document: &str, syntax: Syntax) -> String {
+    match PrivacyFilter::new(syntax).apply(document.as_bytes()) {
+        Some(public) => String::from_utf8_lossy_owned(public),
+        None => document.to_owned(),
+    }
+}
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Position {
     Public,

@@ -14,7 +14,7 @@ use hamesh_balancer::health::{ServerCounts, ServerState, ServerStatus, ServiceSt
 use hamesh_config::VipMode;
 use hamesh_director::InstanceStatus;
 use hamesh_model::ipvs::{Connections, Traffic};
-use hamesh_model::private_text::{PrivacyFilter, Syntax};
+use hamesh_model::private_text::{Syntax, hide_private_text};
 use hamesh_model::resource_status::ResourceState;
 use hamesh_node::checks::track::TrackStatus;
 use hamesh_state::command::Role;
@@ -438,9 +438,7 @@ fn add_trackers(page: &mut Page, status: &Status) {
     for vip in &status.vips {
         for track in &vip.track {
             // The arguments of a process are private.
-            let public = PrivacyFilter::new(Syntax::Lines).apply(track.object.as_bytes());
-            let name = public.map_or_else(|| track.object.clone(), String::from_utf8_lossy_owned);
-
+            let name = hide_private_text(&track.object, Syntax::Lines);
             trackers.entry((&vip.name, name)).or_default().push(track);
         }
     }

@@ -62,19 +62,7 @@ impl HistoryFile {
             .append(true)
             .open(&self.path)?;
 
-        let mut reader = BufReader::new(&file);
-        let mut line = Vec::new();
-        let mut records = Vec::<Record>::new();
-        let mut is_intact = true;
-        while reader.read_until(b'\n', &mut line)? > 0 {
-            match serde_json::from_slice(&line) {
-                Ok(record) => records.push(record),
-                Err(_) => is_intact = false,
-            }
-            is_intact &= line.ends_with(b"\n");
-            line.clear();
-        }
-
+        let (records, is_intact) = read_records(&file)?;
         self.lines = records.len();
         self.appendable = is_intact.then_some(file);
         Ok(EventLog::restore(records))
@@ -120,13 +108,26 @@ impl HistoryFile {
 
 /// Reads the events that a daemon has stored in its data `directory`, and skips damaged lines.
 pub fn read_stored_events(directory: &Path) -> io::Result<Vec<Arc<Event>>> {
-    let mut events = Vec::new();
-    for line in BufReader::new(File::open(directory.join(FILE_NAME))?).split(b'\n') {
-        if let Ok(record) = serde_json::from_slice::<Record>(&line?) {
-            events.push(record.event);
+    let (records, _) = read_records(&File::open(directory.join(FILE_NAME))?)?;
+    Ok(records.into_iter().map(|record| record.event).collect())
+}
+
+/// Returns the valid records of `file`, and whether all its lines are valid and complete.
+fn read_records(file: &File) -> io::Result<(Vec<Record>, bool)> {
+    let mut reader = BufReader::new(file);
+    let mut line = Vec::new();
+    let mut records = Vec::new();
+    let mut is_intact = true;
+    while reader.read_until(b'\n', &mut line)? > 0 {
+        match serde_json::from_slice(&line) {
+            Ok(record) => records.push(record),
+            Err(_) => is_intact = false,
         }
+        is_intact &= line.ends_with(b"\n");
+        line.clear();
     }
-    Ok(events)
+
+    Ok((records, is_intact))
 }
 
 /// Copies the records with a sequence number above `sequence`, so that no write holds the lock.
