@@ -98,7 +98,7 @@ fn process_without_the_lock_leaves_the_replies_of_its_holder() {
     abandon(&owner, generation_request(), 0);
 
     lan.director.run(move || {
-        assert_matches!(Gate::acquire_with(&owner), Err(GateError::Locked));
+        assert!(matches!(Gate::acquire_with(&owner), Err(GateError::Locked)));
         assert!(rustix::io::read(&owner, &mut [0; 256]).is_ok());
     });
 }

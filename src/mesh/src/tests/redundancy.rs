@@ -149,7 +149,9 @@ async fn bind_fails_without_any_local_address_or_with_a_used_port() {
             TEST_TIMING,
             echo.clone(),
         );
-        assert_matches!(result, Err(BindError::Socket { address, .. }) if address == addresses[1]
+        assert!(
+            matches!(result, Err(BindError::Socket { address, .. }) if address == addresses[1]
+            )
         );
     }
 }

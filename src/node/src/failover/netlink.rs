@@ -645,7 +645,6 @@ mod tests {
     use hamesh_model::address::Interface;
     use hamesh_testing::veth::{LONG_LIFETIME, ip, with_veth_pair};
     use hamesh_testing::wait_until;
-    use std::assert_matches;
     use std::net::Ipv4Addr;
     use std::thread;
     use tokio::runtime::Builder;
@@ -700,10 +699,10 @@ mod tests {
         async fn perform(&mut self, operation: Operation) {
             self.netlink
                 .send(Request::Perform(OperationId(0), operation));
-            assert_matches!(
+            assert!(matches!(
                 self.responses.recv().await,
                 Some(Response::Event(Event::Completed(_, Ok(()))))
-            );
+            ));
         }
 
         async fn start_refresh(&mut self, count: u32) {

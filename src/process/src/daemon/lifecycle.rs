@@ -275,7 +275,7 @@ struct Daemon {
     config: watch::Receiver<Arc<Config>>,
     cluster: Cluster,
     membership: MembershipManager,
-    membership_task: JoinHandle<()>,
+    membership_task: JoinHandle<!>,
     failover: Failover,
     /// Completes with the cause if the lease thread exits.
     lease_thread_exit: JoinHandle<FailoverError>,

@@ -92,7 +92,7 @@ impl EpochChanges<'_> {
     async fn store_new_log(&self) -> ! {
         let handle = &self.cluster.handle;
         if handle.is_state_stored() {
-            return pending().await;
+            pending::<!>().await;
         }
 
         self.wait_until_settled().await;

@@ -117,7 +117,7 @@ struct Supervisor {
 struct Daemon {
     process: Child,
     server: Arc<Server>,
-    server_task: JoinHandle<()>,
+    server_task: JoinHandle<!>,
 }
 
 impl Daemon {

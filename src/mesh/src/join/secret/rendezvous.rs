@@ -302,7 +302,6 @@ impl Responder for Host {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::assert_matches;
     use std::net::UdpSocket;
 
     /// An applicant on the loopback interface.
@@ -363,9 +362,9 @@ mod tests {
             result = first.meet(&second) => result,
             result = second.meet(&first) => result,
         };
-        assert_matches!(
+        assert!(matches!(
             result,
             Err(MeetingError::Disagreement(Disagreement::Secret(_)))
-        );
+        ));
     }
 }

@@ -9,6 +9,7 @@ use super::resource::{FAILURE_TIMEOUT, SECOND_CHANCE_DELAY};
 use hamesh_model::resource::Phase;
 use hamesh_model::resource_status::{ResourceProblem, ResourceState};
 use site::{Site, WEB, vip};
+use std::assert_matches;
 use std::time::Duration;
 
 const NOTHING: [&str; 0] = [];
@@ -389,7 +390,6 @@ mod moves {
 
 mod repairs {
     use super::*;
-    use std::assert_matches;
 
     const RESTART: [&str; 4] = [
         "lb1 stop app",
