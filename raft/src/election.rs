@@ -157,7 +157,8 @@ impl Election {
     /// The leader, if it is another node and its lease is valid.
     pub(crate) fn remote_leader(&self) -> Option<NodeId> {
         let leader = self.contacts().leader?;
-        (Instant::now() < leader.lease_end(&self.timing)).then_some(leader.node())
+        let lease_end = leader.lease_end(&self.timing, &self.view.borrow().effective);
+        (Instant::now() < lease_end).then_some(leader.node())
     }
 
     /// Whether this node or another one holds a valid leader lease.
@@ -351,7 +352,8 @@ impl Election {
 
     /// When the lease of the last remote leader ends.
     pub(crate) fn lease_end(&self) -> Option<Instant> {
-        Some(self.contacts().leader?.lease_end(&self.timing))
+        let leader = self.contacts().leader?;
+        Some(leader.lease_end(&self.timing, &self.view.borrow().effective))
     }
 
     fn random_timeout(&self) -> Duration {

@@ -4,12 +4,12 @@
 //! Renewals of VIP leases bypass the log, so a healthy cluster needs no leader most of the time.
 //! The leader is *idle* while nothing has needed it for [`Timing::idle_delay`] and every follower
 //! has confirmed the log, except for a minority that is absent. It then sends a heartbeat only every
-//! [`IDLE_HEARTBEAT_INTERVAL`]. [`crate::leader_contact`] has the followers' side.
+//! [`idle_heartbeat_interval`]. [`crate::leader_contact`] has the followers' side.
 
 use crate::command::{Leadership, NodeId};
 use crate::entry::LogId;
 use crate::membership::Membership;
-use crate::timing::{IDLE_HEARTBEAT_INTERVAL, Timing};
+use crate::timing::{Timing, idle_heartbeat_interval};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
@@ -27,7 +27,8 @@ pub struct Followers {
     /// When the leader was last needed.
     woken_at: Instant,
     last_heartbeat: Option<Instant>,
-    is_idle: bool,
+    /// The time until the next heartbeat, if the leader is idle.
+    idle_interval: Option<Duration>,
     /// The send time of the last request that each follower has accepted. An idle leader advances
     /// it to the next request; see [`Self::contact_end`].
     accepted: BTreeMap<NodeId, Instant>,
@@ -48,7 +49,7 @@ impl Followers {
             elected_at: now,
             woken_at: now,
             last_heartbeat: None,
-            is_idle: false,
+            idle_interval: None,
             accepted: BTreeMap::new(),
             unconfirmed_since: BTreeMap::new(),
             acknowledged: BTreeMap::new(),
@@ -153,8 +154,10 @@ impl Followers {
     /// the next request is sent or due, and may end in the future.
     fn contact_end(&self, follower: NodeId) -> Option<Instant> {
         let accepted = *self.accepted.get(&follower)?;
-        if self.is_idle && !self.unconfirmed_since.contains_key(&follower) {
-            Some(accepted + IDLE_HEARTBEAT_INTERVAL)
+        if let Some(interval) = self.idle_interval
+            && !self.unconfirmed_since.contains_key(&follower)
+        {
+            Some(accepted + interval)
         } else {
             Some(accepted)
         }
@@ -172,7 +175,7 @@ impl Followers {
 impl Followers {
     /// Whether the leader is idle, which its appends must announce.
     pub fn is_idle(&self) -> bool {
-        self.is_idle
+        self.idle_interval.is_some()
     }
 
     /// Returns to the full heartbeat rate, because the leader is needed.
@@ -187,8 +190,10 @@ impl Followers {
             return self.elected_at;
         };
 
-        if self.is_idle && !self.awaits_confirmation(membership) {
-            last + IDLE_HEARTBEAT_INTERVAL
+        if let Some(interval) = self.idle_interval
+            && !self.awaits_confirmation(membership)
+        {
+            last + interval
         } else {
             last + self.timing.heartbeat
         }
@@ -203,7 +208,7 @@ impl Followers {
         if is_needed || self.awaits_confirmation(membership) {
             self.stop_idling(now);
         } else {
-            self.is_idle = true;
+            self.idle_interval = Some(idle_heartbeat_interval(membership));
         }
     }
 
@@ -213,7 +218,7 @@ impl Followers {
             self.end_idle_contact(now, follower);
         }
 
-        self.is_idle = false;
+        self.idle_interval = None;
     }
 
     /// Whether a member that is present, or that the quorum needs, has yet to confirm the committed
@@ -292,12 +297,31 @@ mod tests {
     #[test]
     fn idle_leader_keeps_its_quorum_until_a_heartbeat_is_overdue() {
         let (followers, last) = idle_leader();
-        let due = last + IDLE_HEARTBEAT_INTERVAL;
+        let due = last + idle_heartbeat_interval(&voters(3));
         assert_eq!(followers.next_heartbeat(&voters(3)), due);
 
         let without_quorum = |now| followers.time_without_quorum(now, &voters(3));
         assert_eq!(without_quorum(due), Duration::ZERO);
         assert_eq!(without_quorum(due + SECOND), SECOND);
+    }
+
+    #[test]
+    fn sole_voter_sends_fewer_heartbeats_and_keeps_its_learner_responsive() {
+        let membership = voters(1);
+        let start = Instant::now();
+        let mut followers = Followers::new(LEADERSHIP, TIMING, start);
+
+        let now = start + TIMING.idle_delay();
+        followers.start_heartbeat(now, &membership);
+        followers.request_sent(now, NodeId(2));
+        followers.response_received(now, NodeId(2), true);
+
+        let due = followers.next_heartbeat(&membership);
+        assert!(due > now + idle_heartbeat_interval(&voters(3)));
+        assert!(followers.responsive_until(NodeId(2)) > Some(due));
+
+        followers.wake(now + SECOND);
+        assert!(followers.next_heartbeat(&membership) <= now + SECOND);
     }
 
     #[test]
@@ -339,7 +363,7 @@ mod tests {
         assert_eq!(followers.lagging(now), [NodeId(3)].into());
         assert_eq!(
             followers.next_heartbeat(&voters(3)),
-            now + IDLE_HEARTBEAT_INTERVAL
+            now + idle_heartbeat_interval(&voters(3))
         );
 
         followers.response_received(now, NodeId(3), false);

@@ -5,7 +5,8 @@
 //! and shortens the leader's lease. A leader that responds keeps its role.
 
 use crate::command::NodeId;
-use crate::timing::{IDLE_HEARTBEAT_INTERVAL, Timing};
+use crate::membership::Membership;
+use crate::timing::{Timing, idle_heartbeat_interval};
 use std::time::Instant;
 
 /// The last append that a follower has received from a leader that was not outdated.
@@ -49,13 +50,13 @@ impl LeaderContact {
     }
 
     /// When the leader's lease ends, and the election timeout starts.
-    pub fn lease_end(&self, timing: &Timing) -> Instant {
+    pub fn lease_end(&self, timing: &Timing, membership: &Membership) -> Instant {
         let active_end = self.received_at + timing.election_max;
         if !self.is_idle {
             return active_end;
         }
 
-        let idle_end = active_end + IDLE_HEARTBEAT_INTERVAL;
+        let idle_end = active_end + idle_heartbeat_interval(membership);
         match self.woken_at {
             Some(woken_at) => (woken_at + timing.election_min).clamp(active_end, idle_end),
             None => idle_end,
@@ -83,7 +84,11 @@ mod tests {
             assert_eq!(needs_request, is_idle && index == 0);
         }
 
-        (contact.lease_end(&TIMING) - start).as_millis()
+        let membership = Membership {
+            voter_sets: vec![[1, 2, 3].map(NodeId).into()],
+            ..Membership::default()
+        };
+        (contact.lease_end(&TIMING, &membership) - start).as_millis()
     }
 
     #[test]

@@ -37,5 +37,5 @@ pub mod voters;
 
 pub use entry::{EntryPayload, LogEntry};
 pub use log_status::{LogFault, LogStatus};
-pub use timing::{IDLE_HEARTBEAT_INTERVAL, Timing};
+pub use timing::Timing;
 pub use view::ClusterView;

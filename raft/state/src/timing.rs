@@ -1,12 +1,25 @@
 //! The timeouts of Raft.
 
+use crate::membership::Membership;
 use std::time::Duration;
 
 /// The time between the heartbeats of an idle leader. It is shorter than the mesh's keep-alive
 /// interval, so that the leader's connections need no further packets.
-pub const IDLE_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(800);
+const IDLE_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(800);
+/// The same for the only voter, which no follower can replace. The keep-alives between its
+/// heartbeats cost half as many packets.
+const SOLE_VOTER_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(4800);
 /// A leader becomes idle this many leader leases after it was last needed.
 const LEASES_BEFORE_IDLE: u32 = 4;
+
+/// The time between the heartbeats of an idle leader of `membership`.
+pub(crate) fn idle_heartbeat_interval(membership: &Membership) -> Duration {
+    if membership.voters().len() == 1 {
+        SOLE_VOTER_HEARTBEAT_INTERVAL
+    } else {
+        IDLE_HEARTBEAT_INTERVAL
+    }
+}
 
 /// Raft timeouts, in whole milliseconds. Requires `heartbeat` < `election_min` < `election_max`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -603,7 +603,7 @@ impl Replica {
     /// Starts the election timeout at the end of an idle leader's lease.
     fn wait_for_idle_leader(&mut self, env: &mut Environment) {
         if let Some(leader) = &self.idle_leader {
-            let lease_end = disk::time(leader.lease_end(&self.timing));
+            let lease_end = disk::time(leader.lease_end(&self.timing, &self.raft.membership));
             self.raft.election_at = lease_end + election_timeout(env, self.timing);
         }
     }
