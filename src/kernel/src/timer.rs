@@ -10,8 +10,10 @@ use rustix::time::{
     Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create,
     timerfd_settime,
 };
+use std::future::poll_fn;
 use std::io;
 use std::os::fd::OwnedFd;
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::io::unix::AsyncFd;
 
@@ -34,6 +36,12 @@ impl Timer {
     }
 
     async fn try_sleep(&mut self, duration: Duration) -> io::Result<()> {
+        self.start(duration)?;
+        poll_fn(|cx| self.poll_expiry(cx)).await
+    }
+
+    /// Makes the timer expire after `duration`, and no earlier.
+    pub fn start(&mut self, duration: Duration) -> io::Result<()> {
         let descriptor = match &mut self.descriptor {
             Some(descriptor) => descriptor,
             unset => unset.insert(create_descriptor()?),
@@ -47,15 +55,23 @@ impl Timer {
         };
         // This also discards the expiry of a cancelled sleep.
         timerfd_settime(descriptor.get_ref(), TimerfdTimerFlags::empty(), &setting)?;
+        Ok(())
+    }
+
+    /// Is ready once for each [`Self::start`], when its time has passed.
+    pub fn poll_expiry(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let Some(descriptor) = &self.descriptor else {
+            return Poll::Pending;
+        };
 
         loop {
             // The timer expires only once, so the next sleep need not find it empty first.
-            descriptor.readable().await?.clear_ready();
+            ready!(descriptor.poll_read_ready(cx))?.clear_ready();
 
             match rustix::io::read(descriptor.get_ref(), &mut [0; size_of::<u64>()]) {
-                Ok(_) => return Ok(()),
+                Ok(_) => return Poll::Ready(Ok(())),
                 Err(Errno::AGAIN) => {}
-                Err(error) => return Err(error.into()),
+                Err(error) => return Poll::Ready(Err(error.into())),
             }
         }
     }
