@@ -30,7 +30,7 @@ use std::time::Duration;
 
 /// The usual time between two samples. A sample that is due waits until the lease thread wakes for
 /// another reason. A fault that changes a candidacy triggers a sample at once.
-const SAMPLE_INTERVAL: Duration = Duration::from_millis(750);
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(900);
 /// The longest time between two samples. The monitor then wakes the lease thread.
 const MAX_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// The shortest time between two samples.
