@@ -4,6 +4,7 @@
 mod address_device;
 mod bfd;
 mod hotplug;
+mod proxies;
 
 use crate::harness::{TestCase, report_latency};
 use crate::testbed::{LB1, Testbed, UPLINK, UPLINK_PEER, add_uplink, base_config, ip, network};
@@ -78,6 +79,7 @@ pub fn cases() -> Vec<TestCase> {
     cases.extend(address_device::cases());
     cases.extend(bfd::cases());
     cases.extend(hotplug::cases());
+    cases.extend(proxies::cases());
     cases
 }
 
