@@ -487,7 +487,7 @@ impl Store {
         self.contents().committed
     }
 
-    /// Saves the commit index with the next flush, because a flush of its own would delay every
+    /// Saves the commit index with the next flush, within 10 s. An immediate one would delay every
     /// failover. If a crash loses it, only a leader can send it again.
     pub(crate) fn save_committed(&self, committed: Option<LogId>) {
         let mut contents = self.contents();

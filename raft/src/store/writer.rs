@@ -24,6 +24,9 @@ use tracing::{debug, error, info};
 /// The maximum number of queue items that are added to a transaction at once. This bounds the
 /// latency of the first one.
 const MAX_BATCH: usize = 256;
+/// The longest time that a commit index waits for a flush. A node that boots without a quorum acts
+/// on the entries up to the stored one.
+const MAX_COMMIT_INDEX_DELAY: Duration = Duration::from_secs(10);
 /// The time between two attempts of a failed transaction.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -185,6 +188,9 @@ impl Worker {
             self.receive(writes, test_at);
             let is_test_due = Instant::now() >= test_at;
             if !is_test_due && !self.batch.iter().any(Write::needs_flush) {
+                if self.committed.is_some() {
+                    test_at = test_at.min(Instant::now() + MAX_COMMIT_INDEX_DELAY);
+                }
                 continue;
             }
 
