@@ -180,6 +180,25 @@ impl ClusterSnapshot {
             && current.iter().all(is_intact)
     }
 
+    /// The local node, and the followers that have stored its whole log.
+    fn up_to_date(&self) -> BTreeSet<NodeId> {
+        let followers = self.reachable.iter();
+        let complete = followers.filter(|(_, matched)| **matched >= self.last_log_index);
+        complete.map(|(node, _)| *node).chain([self.node]).collect()
+    }
+
+    /// Whether `action` begins a change of the voters while the log awaits its quorum.
+    ///
+    /// A voter with a stalled disk would not receive the change. Its acknowledgements would then name
+    /// another membership than the leader's, and renew no lease. A stop cannot wait for that disk.
+    fn endangers_leases(&self, action: &Action) -> bool {
+        let effective = &self.view.effective;
+        matches!(action, Action::ChangeVoters(_))
+            && effective.voter_sets.len() == 1
+            && !effective.is_quorum(&self.up_to_date())
+            && !self.is_stop_blocked()
+    }
+
     /// How long an action must stay necessary before it is taken.
     fn action_delay(&self) -> Duration {
         let is_urgent = self.is_stop_blocked() || self.view.effective.voters().len() == 2;
@@ -405,6 +424,12 @@ impl Planner {
             _ => now + self.delay_of(&action, now, cluster),
         };
         if !now.reached(due) {
+            self.pending = Some(PendingAction { action, due });
+            return None;
+        }
+
+        if cluster.endangers_leases(&action) {
+            let due = now + cluster.action_delay();
             self.pending = Some(PendingAction { action, due });
             return None;
         }
@@ -686,6 +711,24 @@ pub(super) mod tests {
             Some((at(250), Action::ChangeVoters(nodes(&[1, 2, 3]))))
         );
         assert_eq!(first_action(&cluster(3, &[1, 2, 3])), None);
+    }
+
+    #[test]
+    fn failed_voter_is_replaced_only_once_a_quorum_has_stored_the_log() {
+        let mut cluster = cluster(4, &[1, 2, 3]);
+        cluster.reachable.remove(&NodeId(3));
+        cluster.mesh_peers.remove(&NodeId(3));
+        cluster.last_log_index = 1;
+        cluster.reachable.insert(NodeId(4), 1);
+
+        let mut planner = Planner::default();
+        for millis in [0, 6000, 7000, 8000] {
+            assert_eq!(planner.poll_action(at(millis), &cluster), None);
+        }
+
+        cluster.reachable.insert(NodeId(2), 1);
+        let replacement = Action::ChangeVoters(nodes(&[1, 2, 4]));
+        assert_eq!(planner.poll_action(at(9000), &cluster), Some(replacement));
     }
 
     #[test]
