@@ -75,16 +75,11 @@ fn converge(world: &mut World, rollouts: &mut Rollouts) -> bool {
     // A new leader starts the trial's tolerance again.
     let deadline = start + RECOVERY_TIMEOUT + world.env.longest_ttl() * 2;
     let mut converged_since = start;
-    // A proposal may still be in flight, or in a log that has not been committed yet.
+    // A proposal may still be in flight.
     while !world.has_failed() && world.env.now < converged_since + SETTLE_TIME {
         rollouts.step(world);
-        let no_leader = || {
-            world
-                .leader()
-                .is_none()
-                .then(|| "there is no leader".to_owned())
-        };
-        let Some(problem) = rollouts.find_problem(world).or_else(no_leader) else {
+        let problem = rollouts.find_problem(world);
+        let Some(problem) = problem.or_else(|| find_log_problem(world)) else {
             continue;
         };
         converged_since = world.env.now;
@@ -96,6 +91,18 @@ fn converge(world: &mut World, rollouts: &mut Rollouts) -> bool {
         }
     }
     !world.has_failed()
+}
+
+/// Why the log could still commit a revision.
+fn find_log_problem(world: &World) -> Option<String> {
+    let leader = world.leader().map(|node| world.node(node));
+    let Some(process) = leader.and_then(|node| node.process.as_ref()) else {
+        return Some("there is no leader".to_owned());
+    };
+
+    let replica = &process.replica;
+    let is_pending = replica.view().applied < replica.raft.last().1;
+    is_pending.then(|| "the leader has uncommitted entries".to_owned())
 }
 
 /// A good revision is confirmed. A bad one is rolled back, and its VIP returns.
