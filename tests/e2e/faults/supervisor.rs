@@ -222,8 +222,9 @@ fn fail_during_upgrade(fixture: &mut Fixture) -> Result<()> {
 fn fail_netlink_request(fixture: &mut Fixture) -> Result<()> {
     fixture.expect_undisturbed(|fixture| {
         let daemon = fixture.cluster.process(LB1)?.daemon_id()?;
+        // A later thread with this name is a helper for blocking work.
         let script = format!(
-            "thread=$(grep -lx netlink /proc/{daemon}/task/*/comm | cut -d / -f 5)
+            "thread=$(grep -lx netlink /proc/{daemon}/task/*/comm | cut -d / -f 5 | sort -n | head -n 1)
              grep -m 1 -A 1 INJECTED <(exec strace --trace=sendto --attach=$thread \
                  --inject=sendto:error=ENOBUFS:when=1 2>&1)"
         );
