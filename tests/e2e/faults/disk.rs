@@ -73,11 +73,29 @@ fn disk_scenario(name: &str, body: impl Scenario) -> TestCase {
 /// Restarts `node` with its data on a new disk, and waits until the cluster is in its initial state
 /// again.
 fn attach_disk(fixture: &mut Fixture, node: usize) -> Result<LoopDisk> {
+    let spare = find_spare(fixture)?;
     fixture.cluster.stop(node)?;
     let disk = LoopDisk::mount(&fixture.cluster.data_dir(node))?;
     fixture.recover()?;
+
+    // The spare has taken the vote of the stopped node, and returns it in the same way.
+    if find_spare(fixture)? != spare {
+        fixture.cluster.stop(spare)?;
+        fixture.recover()?;
+    }
+
     fixture.wait_leader(WITNESS)?;
     Ok(disk)
+}
+
+/// The node that has no vote.
+fn find_spare(fixture: &Fixture) -> Result<usize> {
+    let status = fixture.cluster.status(WITNESS)?;
+    let spare = status.nodes.iter().find(|node| !node.voter);
+    let name = &spare.context("every node votes")?.name;
+
+    let is_named = |node: &usize| fixture.cluster.name(*node) == name;
+    NODES.into_iter().find(is_named).context("an unknown node")
 }
 
 fn attach_disks(fixture: &mut Fixture, nodes: &[usize]) -> Result<Vec<LoopDisk>> {

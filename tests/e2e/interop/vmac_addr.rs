@@ -11,6 +11,7 @@ use hamesh_lab::topology::PRIORITIES;
 use hamesh_lab::variant::VrrpVariant;
 use hamesh_lab::wait::{wait_for, wait_until};
 use hamesh_lab::{PREFIX, VRID};
+use std::fs;
 use std::path::Path;
 use std::time::Instant;
 
@@ -69,7 +70,13 @@ fn follows_reloads(fixture: &mut Fixture, inside: &InsideLan) -> Result<()> {
         (V3, PRIORITIES, None, 0),
         (V3_VMAC, PRIORITIES, None, 0),
     ] {
-        fixture.reload_directors(&cluster_toml(variant, &priorities, extra))?;
+        // A change of `virtual_mac` interrupts the VIPs, so it needs `--force`.
+        let toml = cluster_toml(variant, &priorities, extra);
+        for node in 0..PRIORITIES.len() {
+            fs::write(fixture.cluster.cluster_file(node), &toml)?;
+            fixture.cluster.command(node, &["reload", "--force"])?;
+        }
+
         let host = &fixture.topology.directors[owner].host;
         wait_for("the reloaded addresses and devices", || {
             let addresses = run_on(host, "ip", &["address"])?;

@@ -402,6 +402,7 @@ fn drain_keeps_established_connections(pair: &mut Pair) -> Result<()> {
     connections[0].ping().context("after the drain")?;
 
     lb1.command(&["service", "weight", "web", &target, "5"])?;
+    lb1.command(&["service", "enable", "web", &target])?;
     wait_for("the new weight", || {
         lb1.check_weights(&[(kept, 1), (drained, 5)])
     })?;
@@ -409,8 +410,15 @@ fn drain_keeps_established_connections(pair: &mut Pair) -> Result<()> {
     wait_for("the disabled server to be removed", || {
         lb1.check_weights(&[(kept, 1)])
     })?;
-    lb1.command(&["service", "enable", "web", &target])
-        .map(drop)
+
+    // Each command undoes one override.
+    for weight in [5, 1] {
+        lb1.command(&["service", "enable", "web", &target])?;
+        wait_for("the enabled server", || {
+            lb1.check_weights(&[(kept, 1), (drained, weight)])
+        })?;
+    }
+    Ok(())
 }
 
 /// The three nodes share the guest's clock.
