@@ -131,12 +131,11 @@ fn measure_pair(dir: &Path, window: Duration) -> Result<Usage> {
 }
 
 /// Restarts the holder at the end, because it has issued the join tokens and has been the first
-/// leader.
+/// leader. A stop would give its vote to the fourth node.
 fn form_cluster(lan: &Lan) -> Result<Cluster> {
     let mut cluster = lan.configure_cluster(&cluster_toml(VrrpVariant::V3, &PRIORITIES))?;
     cluster.init_and_join(&mut |_| {})?;
-    cluster.stop(HOLDER)?;
-    cluster.start(HOLDER, &[])?;
+    cluster.restart(HOLDER)?;
     cluster.wait_connected(STANDBY)?;
     Ok(cluster)
 }

@@ -29,6 +29,8 @@ const PORT: u16 = 80;
 /// The clients that have a request outstanding at the same time.
 const CLIENTS: u32 = 16;
 const BURSTS_PER_ROUND: u32 = 8;
+/// A count of instructions hardly varies, and each second of it takes a minute to emulate.
+const GUEST_WINDOW: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// HAProxy forwards both messages unchanged, so their lengths are known.
 const REQUEST: &[u8] = b"GET / HTTP/1.1\r\nhost: example.org\r\n\r\n";
@@ -49,7 +51,12 @@ enum Connections {
 }
 
 pub fn measure(dir: &Path, options: &Options) -> Result<Vec<Figure>> {
-    let compare = |name, forwarding| compare(dir, name, forwarding, options.window());
+    let window = if vm::is_guest() {
+        GUEST_WINDOW
+    } else {
+        options.window()
+    };
+    let compare = |name, forwarding| compare(dir, name, forwarding, window);
 
     let mut figures = Vec::new();
     if !vm::is_guest() {
