@@ -49,7 +49,7 @@ pub fn unreachable(
         .peers(reporters)
 }
 
-/// Replaces [`unreachable`] if this node reaches no other host on `interface` either.
+/// Replaces [`unreachable()`] if this node reaches no other host on `interface` either.
 pub fn unreachable_like_others(node: &str, reporters: Vec<String>, interface: &str) -> Occurrence {
     let message = format!("is unreachable, as are all other hosts on {interface}");
     Occurrence::warning(ProblemCode::NodeUnreachable, message)
