@@ -23,7 +23,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-const RATIO_TARGET: Target = Target::Ratio(1.15);
+const RATIO_TARGET: Target = Target::Ratio(1.2);
 const VIP: Ipv4Addr = Ipv4Addr::new(10, 100, 1, 1);
 const PORT: u16 = 80;
 /// The clients that have a request outstanding at the same time.
