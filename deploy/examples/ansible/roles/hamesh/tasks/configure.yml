@@ -107,7 +107,8 @@
       vars:
         hamesh_report: "{{ hamesh_apply.stdout | default('{}', true) | from_json }}"
         hamesh_reasons: >-
-          {{ hamesh_report.errors + hamesh_report.risks + [hamesh_report.failure] if hamesh_report else [hamesh_apply.msg] }}
+          {{ hamesh_report.errors + hamesh_report.warnings + hamesh_report.risks + [hamesh_report.failure]
+             if hamesh_report else [hamesh_apply.msg] }}
       when: hamesh_apply is failed
 
 - name: Remove the rendered cluster.toml
