@@ -314,7 +314,10 @@ fn fail_disk(
         fixture.expect_owner_stays(LB1)
     })?;
     expect_handover(fixture, trigger)?;
+
+    // The spare was restarted after the mount, so it too keeps the file system in use.
     fixture.cluster.kill(node)?;
+    fixture.cluster.kill(LB3)?;
     disk.remount("rw")
 }
 
