@@ -76,13 +76,16 @@ impl Testbed {
                 Daemons::Keepalived([start(MASTER)?, start(BACKUP)?])
             }
         };
+
+        // The count fails if an address is added during its dump.
         let deadline = Instant::now() + SETTLE_TIMEOUT;
-        while let (count, all) = (vip_count(lan.host(MASTER))?, routers.addresses())
-            && count < all
+        let all = routers.addresses();
+        while let count = vip_count(lan.host(MASTER))
+            && !count.as_ref().is_ok_and(|&count| count >= all)
         {
             ensure!(
                 Instant::now() < deadline,
-                "only {count} of {all} addresses after {SETTLE_TIMEOUT:?}"
+                "expected {all} addresses after {SETTLE_TIMEOUT:?}, counted {count:?}"
             );
             sleep(PHASE_PAUSE / 5);
         }
