@@ -157,14 +157,18 @@ async fn loss_and_delay_do_not_shrink_the_congestion_window() {
     members.get_mut(&NodeId(2)).unwrap().address =
         start_proxy(cluster.address(2), &lossy, &lossy).await.into();
     one.set_peers(members);
-    let up = |peers: &BTreeMap<NodeId, PeerConnectivity>| peers[&NodeId(2)].outgoing.is_some();
-    wait_for_peers(one.connectivity(), "connected over the bad path", up).await;
+
+    // Node 1 has a connection before node 2 ends its handshake. If losses make that handshake time
+    // out, node 1 loses the connection and dials again.
     let mut replies = 0;
     wait_until("datagrams are both lost and answered", async || {
-        one.send(NodeId(2), vec![0; 400].into()).unwrap();
+        if one.send(NodeId(2), vec![0; 400].into()) == Err(SendError::NotConnected) {
+            return false;
+        }
         while responses.try_recv().is_ok() {
             replies += 1;
         }
+
         let path = one.stats(NodeId(2)).unwrap().path;
         assert_eq!(path.cwnd, 1 << 20, "{path:?}");
         replies >= 20 && path.congestion_events >= 5
