@@ -116,7 +116,7 @@ impl Resets {
     pub(super) fn on_claim(&mut self, parts: &mut Parts<'_>, group: &str, is_open: bool) {
         let mut has_returned = is_open;
         if let Some(mut released) = self.released.remove(group) {
-            has_returned |= released.stage == Stage::Unclaimed;
+            has_returned |= released.stage == Stage::Unclaimed && !released.is_taken(parts, group);
             released.remove_kept(parts.addresses);
         }
 
@@ -240,15 +240,22 @@ impl Released {
     /// Whether another node holds `group`. The log lacks that if the disks stall, the mesh is cut,
     /// or the node is no member.
     fn is_taken(&self, parts: &Parts<'_>, group: &str) -> bool {
-        let is_later = parts
-            .cluster
-            .holder(group)
-            .is_some_and(|grant| grant.token > self.token);
-        let is_granted = is_later && parts.cluster.holder_node(group) != Some(parts.node);
-
         let instances = parts.instances.in_group(group);
         let mut adverts = instances.filter_map(Instance::last_remote_advert);
-        is_granted || adverts.any(|time| time.reached(self.at))
+        self.is_taken_in_log(parts, group) || adverts.any(|time| time.reached(self.at))
+    }
+
+    fn is_taken_in_log(&self, parts: &Parts<'_>, group: &str) -> bool {
+        let Some(grant) = parts.cluster.holder(group) else {
+            return false;
+        };
+        if grant.token <= self.token || parts.cluster.holder_node(group) == Some(parts.node) {
+            return false;
+        }
+
+        // The log also promotes an heir whose lease has ended together with the holder's. The leader
+        // names a successor only for a holder that renews its lease.
+        !grant.is_inherited() || parts.cluster.successor(group).is_some()
     }
 
     /// Whether the addresses must not be kept any longer.

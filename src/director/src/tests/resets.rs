@@ -2,6 +2,8 @@
 
 use super::connection_replay::{add_standby, start_move};
 use super::*;
+use hamesh_state::cause::{FenceCause, ReleaseCause};
+use hamesh_state::command::{Handover, HeirChoice};
 use std::net::SocketAddr;
 
 const MILLISECOND: Duration = Duration::from_millis(1);
@@ -30,12 +32,47 @@ fn move_away(test: Fixture) -> Fixture {
 
 /// A holder whose lease has just ended, and that reaches no voter.
 fn lose_lease() -> Fixture {
-    let mut test = Fixture::running(&vip("a", 1, &[1]));
+    cut_off(Fixture::running(&vip("a", 1, &[1])))
+}
+
+fn cut_off(mut test: Fixture) -> Fixture {
     test.is_cut_off = true;
     while test.count("Close") == 0 {
         test.send_and_run(Event::Tick, MILLISECOND);
     }
     test
+}
+
+/// Loses the lease, and applies the entries that promote the heir lb2. Returns the heir's session.
+fn lose_lease_to_heir() -> (Fixture, SessionId) {
+    let (mut test, heir) = add_standby(Fixture::running(&vip("a", 1, &[1])));
+    let holder = test.state.holder("a").unwrap().clone();
+    test.commit(&Command::ChooseHeirs(vec![HeirChoice {
+        group: "a".into(),
+        token: holder.token,
+        heir: Some(heir),
+    }]));
+
+    let mut test = cut_off(test);
+    expire(&mut test, holder.sid);
+    test.send_and_run(Event::Tick, SECOND / 2);
+    assert_eq!(test.state.holder("a").unwrap().sid, heir);
+    (test, heir)
+}
+
+fn expire(test: &mut Fixture, sid: SessionId) {
+    test.commit(&Command::Fence {
+        sid,
+        cause: FenceCause::Idle,
+    });
+    test.commit(&Command::Expire {
+        sid,
+        measured_by: Leadership {
+            term: 1,
+            node: NODE,
+        },
+        grants: Vec::new(),
+    });
 }
 
 #[test]
@@ -85,6 +122,56 @@ fn lease_that_returns_resets_nothing() {
         assert_eq!((test.count("Open"), test.assigned.len()), (1, 1));
         assert_eq!(scopes(&test), []);
     }
+}
+
+#[test]
+fn promotion_of_an_heir_without_a_lease_resets_nothing() {
+    let (mut test, heir) = lose_lease_to_heir();
+    assert_eq!(scopes(&test), []);
+
+    expire(&mut test, heir);
+    test.is_cut_off = false;
+    test.send(Event::Tick);
+    assert_eq!((test.count("Open"), test.assigned.len()), (1, 1));
+    assert_eq!(scopes(&test), []);
+}
+
+#[test]
+fn heir_counts_as_holder_once_it_has_a_successor() {
+    let (mut test, _) = lose_lease_to_heir();
+    test.is_cut_off = false;
+    test.send(Event::Tick);
+
+    test.commit(&Command::ChooseHeirs(vec![HeirChoice {
+        group: "a".into(),
+        token: test.state.holder("a").unwrap().token,
+        heir: Some(test.session()),
+    }]));
+    test.send(Event::Tick);
+    assert_eq!(
+        scopes(&test),
+        [ResetScope::RemoteClients, ResetScope::Remaining]
+    );
+}
+
+#[test]
+fn quick_failback_from_an_heir_resets_stale_clients() {
+    let (mut test, heir) = lose_lease_to_heir();
+    test.is_cut_off = false;
+    test.send(Event::Tick);
+
+    test.commit(&Command::PrepareTransfer {
+        sid: heir,
+        successors: vec![Handover {
+            group: "a".into(),
+            to: test.session(),
+            cause: ReleaseCause::Pinned,
+        }],
+    });
+    let token = test.state.transfer("a").unwrap().token;
+    let from = test.state.holder_node("a").unwrap();
+    test.send(Event::Message(from, Message::TransferReady(token)));
+    assert_eq!(scopes(&test), [ResetScope::StaleClients]);
 }
 
 #[test]
