@@ -88,9 +88,11 @@ fn attach_disk(fixture: &mut Fixture, node: usize) -> Result<LoopDisk> {
     Ok(disk)
 }
 
-/// The node that has no vote.
+/// The node that has no vote. During a change of the voters, both the old and the new ones vote.
 fn find_spare(fixture: &Fixture) -> Result<usize> {
-    let status = fixture.cluster.status(WITNESS)?;
+    let status = fixture.cluster.wait(WITNESS, "a spare", |status| {
+        status.nodes.iter().any(|node| !node.voter)
+    })?;
     let spare = status.nodes.iter().find(|node| !node.voter);
     let name = &spare.context("every node votes")?.name;
 
