@@ -88,7 +88,8 @@ fn attach_disk(fixture: &mut Fixture, node: usize) -> Result<LoopDisk> {
     Ok(disk)
 }
 
-/// The node that has no vote. During a change of the voters, both the old and the new ones vote.
+/// Returns the node that is not a Raft voter. This waits for the end of a membership change,
+/// during which all four nodes are voters.
 fn find_spare(fixture: &Fixture) -> Result<usize> {
     let status = fixture.cluster.wait(WITNESS, "a spare", |status| {
         status.nodes.iter().any(|node| !node.voter)

@@ -43,21 +43,26 @@ fn cut_off(mut test: Fixture) -> Fixture {
     test
 }
 
-/// Loses the lease, and applies the entries that promote the heir lb2. Returns the heir's session.
+/// A director whose lease has ended, and whose log now names its heir, lb2, as the holder.
+/// Also returns lb2's session.
 fn lose_lease_to_heir() -> (Fixture, SessionId) {
     let (mut test, heir) = add_standby(Fixture::running(&vip("a", 1, &[1])));
-    let holder = test.state.holder("a").unwrap().clone();
-    test.commit(&Command::ChooseHeirs(vec![HeirChoice {
-        group: "a".into(),
-        token: holder.token,
-        heir: Some(heir),
-    }]));
+    let holder = test.session();
+    name_heir(&mut test, heir);
 
     let mut test = cut_off(test);
-    expire(&mut test, holder.sid);
+    expire(&mut test, holder);
     test.send_and_run(Event::Tick, SECOND / 2);
     assert_eq!(test.state.holder("a").unwrap().sid, heir);
     (test, heir)
+}
+
+fn name_heir(test: &mut Fixture, heir: SessionId) {
+    test.commit(&Command::ChooseHeirs(vec![HeirChoice {
+        group: "a".into(),
+        token: test.state.holder("a").unwrap().token,
+        heir: Some(heir),
+    }]));
 }
 
 fn expire(test: &mut Fixture, sid: SessionId) {
@@ -142,11 +147,8 @@ fn heir_counts_as_holder_once_it_has_a_successor() {
     test.is_cut_off = false;
     test.send(Event::Tick);
 
-    test.commit(&Command::ChooseHeirs(vec![HeirChoice {
-        group: "a".into(),
-        token: test.state.holder("a").unwrap().token,
-        heir: Some(test.session()),
-    }]));
+    let session = test.session();
+    name_heir(&mut test, session);
     test.send(Event::Tick);
     assert_eq!(
         scopes(&test),
@@ -160,6 +162,7 @@ fn quick_failback_from_an_heir_resets_stale_clients() {
     test.is_cut_off = false;
     test.send(Event::Tick);
 
+    // `Fixture::transfer` would let time pass, so that the other resets came before the claim.
     test.commit(&Command::PrepareTransfer {
         sid: heir,
         successors: vec![Handover {
