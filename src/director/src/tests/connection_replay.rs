@@ -2,7 +2,7 @@
 
 use super::*;
 use hamesh_state::cause::ReleaseCause;
-use hamesh_state::command::{Declaration, Handover};
+use hamesh_state::command::Declaration;
 
 const CONNECTION_SYNC: &str = "[ipvs]\nsync = { interface = 'eth0' }\n";
 
@@ -40,14 +40,7 @@ pub(super) fn start_move(test: &mut Fixture, successor: SessionId) {
 /// As [`start_move`], for any `cause`.
 pub(super) fn start_transfer(test: &mut Fixture, successor: SessionId, cause: ReleaseCause) {
     test.actions.clear();
-    test.commit(&Command::PrepareTransfer {
-        sid: test.session(),
-        successors: vec![Handover {
-            group: "a".into(),
-            to: successor,
-            cause,
-        }],
-    });
+    test.prepare_transfer(test.session(), successor, cause);
     while let Some(action) = test.director.poll_action(test.now, UNIX_TIME) {
         test.actions.push(action.clone());
         test.perform(action);

@@ -76,15 +76,20 @@ impl Fixture {
         self.director.holder().live_session().unwrap()
     }
 
-    pub(super) fn transfer(&mut self, from: SessionId, to: SessionId) -> FencingToken {
+    /// Commits the start of a planned move of the group `a`. No time passes.
+    pub(super) fn prepare_transfer(&mut self, from: SessionId, to: SessionId, cause: ReleaseCause) {
         self.commit(&Command::PrepareTransfer {
             sid: from,
             successors: vec![Handover {
                 group: "a".into(),
                 to,
-                cause: ReleaseCause::Pinned,
+                cause,
             }],
         });
+    }
+
+    pub(super) fn transfer(&mut self, from: SessionId, to: SessionId) -> FencingToken {
+        self.prepare_transfer(from, to, ReleaseCause::Pinned);
         let token = FencingToken(self.index);
         self.send(Event::Tick);
         token

@@ -3,7 +3,7 @@
 use super::connection_replay::{add_standby, start_move};
 use super::*;
 use hamesh_state::cause::{FenceCause, ReleaseCause};
-use hamesh_state::command::{Handover, HeirChoice};
+use hamesh_state::command::HeirChoice;
 use std::net::SocketAddr;
 
 const MILLISECOND: Duration = Duration::from_millis(1);
@@ -43,8 +43,10 @@ fn cut_off(mut test: Fixture) -> Fixture {
     test
 }
 
-/// A director whose lease has ended, and whose log now names its heir, lb2, as the holder.
-/// Also returns lb2's session.
+/// Cuts the holder off until its lease expires. The Raft log then gives the group `a` to the heir:
+/// the standby lb2, which was chosen in advance to take over.
+///
+/// Returns the former holder, still cut off, and the session ID of lb2.
 fn lose_lease_to_heir() -> (Fixture, SessionId) {
     let (mut test, heir) = add_standby(Fixture::running(&vip("a", 1, &[1])));
     let holder = test.session();
@@ -162,15 +164,7 @@ fn quick_failback_from_an_heir_resets_stale_clients() {
     test.is_cut_off = false;
     test.send(Event::Tick);
 
-    // `Fixture::transfer` would let time pass, so that the other resets came before the claim.
-    test.commit(&Command::PrepareTransfer {
-        sid: heir,
-        successors: vec![Handover {
-            group: "a".into(),
-            to: test.session(),
-            cause: ReleaseCause::Pinned,
-        }],
-    });
+    test.prepare_transfer(heir, test.session(), ReleaseCause::Pinned);
     let token = test.state.transfer("a").unwrap().token;
     let from = test.state.holder_node("a").unwrap();
     test.send(Event::Message(from, Message::TransferReady(token)));
