@@ -44,6 +44,9 @@ pub enum Action {
     Propose(Command),
     /// Send these proposals to these voters over the lease port.
     Relay(BTreeSet<NodeId>, Vec<RelayedProposal>),
+    /// The cluster has ended the session although its lease was valid by this node's clocks. Record
+    /// that for the operator.
+    ReportStoppedClocks,
     /// The stop is complete. No group is held, and the session is closed or left to expire.
     Stopped,
 }

@@ -11,6 +11,9 @@ use std::time::Duration;
 /// A member sends the veto for this long after a beacon of a former director.
 const VETO_DURATION: Duration = Duration::from_secs(1);
 
+/// A process that has not found the tie-breaker's LAN after this long stops waiting for it.
+const LAN_SETUP_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// A director's evidence that it has been replaced, from the weakest to the strongest.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Evidence {
@@ -58,7 +61,8 @@ impl Evidence {
 /// A member's knowledge of the beacons that come from no other member.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ForeignBeacons {
-    started_at: LeaseInstant,
+    /// Since when beacons arrive. Until they do, this is the end of the [`LAN_SETUP_TIMEOUT`].
+    listening_since: LeaseInstant,
     /// The end of this node's last veto.
     veto_until: Option<LeaseInstant>,
     /// The arrival time of the last beacon with a mandate.
@@ -70,20 +74,24 @@ pub(super) struct ForeignBeacons {
 #[derive(Clone, Copy, Debug)]
 struct Reunion {
     at: LeaseInstant,
-    /// Until this time, the beacon of a former director may have yet to arrive.
-    listen_until: LeaseInstant,
-    /// Whether another director had a mandate by then.
+    /// Whether the node listens again from `at`, however long it has listened before.
+    restarts_listening: bool,
+    /// Whether another director had a mandate by the [end](ForeignBeacons::listen_until) of that.
     has_found_mandate: bool,
 }
 
 impl ForeignBeacons {
     pub(super) fn new(now: LeaseInstant) -> Self {
         Self {
-            started_at: now,
+            listening_since: now + LAN_SETUP_TIMEOUT,
             veto_until: None,
             mandate_at: None,
             reunion: None,
         }
+    }
+
+    pub(super) fn start_listening(&mut self, now: LeaseInstant) {
+        self.listening_since = self.listening_since.earlier(now);
     }
 
     pub(super) fn record(&mut self, now: LeaseInstant, beacon: Beacon, is_connected: bool) {
@@ -96,23 +104,22 @@ impl ForeignBeacons {
         }
 
         self.mandate_at = Some(now);
-        if let Some(reunion) = &mut self.reunion {
-            reunion.has_found_mandate |= !now.reached(reunion.listen_until);
+        if let Some(reunion) = self.reunion
+            && !now.reached(self.listen_until(reunion))
+        {
+            self.reunion = Some(Reunion {
+                has_found_mandate: true,
+                ..reunion
+            });
         }
     }
 
     /// Notes that the pair has connected without a mandate. `wait` outlasts one.
     pub(super) fn on_reunion(&mut self, now: LeaseInstant, wait: Duration) {
-        // Listening prolongs an outage, so a running process does it only beside a former director.
-        let listen_from = if self.veto_until.is_some() {
-            now
-        } else {
-            self.started_at
-        };
-
         self.reunion = Some(Reunion {
             at: now,
-            listen_until: listen_from + MAX_ANSWER_GAP,
+            // Listening prolongs an outage, so it is repeated only beside a former director.
+            restarts_listening: self.veto_until.is_some(),
             has_found_mandate: self.mandate_at.is_some_and(|time| now.since(time) < wait),
         });
     }
@@ -128,9 +135,21 @@ impl ForeignBeacons {
         };
 
         if reunion.has_found_mandate {
-            !now.reached(reunion.at + MAX_ANSWER_GAP + wait)
+            // The veto needs both the peer and the LAN.
+            let veto_from = reunion.at.later(self.listening_since);
+            !now.reached(veto_from + MAX_ANSWER_GAP + wait)
         } else {
-            !now.reached(reunion.listen_until)
+            !now.reached(self.listen_until(reunion))
         }
+    }
+
+    /// Until this time, the beacon of a former director may have yet to arrive.
+    fn listen_until(self, reunion: Reunion) -> LeaseInstant {
+        let start = if reunion.restarts_listening {
+            reunion.at.later(self.listening_since)
+        } else {
+            self.listening_since
+        };
+        start + MAX_ANSWER_GAP
     }
 }

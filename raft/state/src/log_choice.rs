@@ -74,6 +74,14 @@ impl LogSummary {
         }
     }
 
+    /// The log that the node follows.
+    pub fn followed(self) -> FollowedLog {
+        FollowedLog {
+            origin: self.origin,
+            epoch: self.epoch,
+        }
+    }
+
     /// Whether the node is connected to a quorum.
     pub fn has_quorum(self) -> bool {
         self.supporters > 0
@@ -172,6 +180,8 @@ pub fn count_supporters(
 
 /// Tracks the period after each loss of the quorum in which a node follows no other log. The node
 /// may be part of a majority that is merely reconnecting.
+///
+/// A pair with a tie-breaker has no such period, because its only other member has the other log.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct QuorumGrace {
     had_quorum: bool,
@@ -180,8 +190,8 @@ pub struct QuorumGrace {
 
 impl QuorumGrace {
     /// Records whether the node has a quorum. Call this after each change, and at [`Self::end`].
-    pub fn update(&mut self, now: Instant, has_quorum: bool) {
-        if self.had_quorum && !has_quorum {
+    pub fn update(&mut self, now: Instant, state: &State, has_quorum: bool) {
+        if self.had_quorum && !has_quorum && state.active_tie_breaker().is_none() {
             self.end = Some(now + QUORUM_GRACE);
         }
         self.had_quorum = has_quorum;
@@ -236,14 +246,14 @@ mod tests {
     fn node_that_has_just_lost_its_quorum_follows_nobody() {
         let start = Instant::now();
         let mut grace = QuorumGrace::default();
-        grace.update(start, true);
-        grace.update(start, false);
+        grace.update(start, &State::default(), true);
+        grace.update(start, &State::default(), false);
 
         let is_in_grace = grace.end().is_some();
         let choice = choose(log(0, 0, 0), log(100, 100, 1), Listing::Member, is_in_grace);
         assert_eq!(choice, Keep);
 
-        grace.update(start + QUORUM_GRACE, false);
+        grace.update(start + QUORUM_GRACE, &State::default(), false);
         assert_eq!(grace.end(), None);
     }
 

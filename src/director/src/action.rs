@@ -79,6 +79,8 @@ pub enum Action {
     Notify(event::Event),
     /// Inform the notifier, which delivers MASTER notifications only under a valid lease.
     LeaseChanged(LeaseEvent),
+    /// See [`hamesh_fencing::holder::Action::ReportStoppedClocks`].
+    ReportStoppedClocks,
     /// Store the address lists that each instance advertises or has learned, for the next run.
     SaveAddressLists(BTreeMap<InstanceName, AddressLists>),
     /// Store which LANs this director is not on, for the next run and across a reboot.
@@ -175,7 +177,10 @@ pub enum Operation {
     /// Extend the lifetime of these addresses in the background, for as long as the lease is valid.
     RefreshAddresses(Vec<Placement>, Duration),
     /// Stop refreshing these addresses, and let any other route to their subnets take precedence.
-    RetireAddresses(Vec<Placement>),
+    ///
+    /// With a duration, the IPv4 addresses remain for that long. Otherwise they may expire within
+    /// a second.
+    RetireAddresses(Vec<Placement>, Option<Duration>),
     /// Add any of these addresses and routes that are missing, with this lifetime, unless the lease
     /// has expired.
     RestoreAddresses(AddressSet, Duration),

@@ -50,8 +50,8 @@ pub(super) struct Addresses {
     announced: BTreeSet<InstanceName>,
     /// The addresses of each released instance that stay until [`Self::remove_kept`].
     kept: BTreeMap<InstanceName, Vec<Placement>>,
-    /// The kept addresses that have yet to be retired.
-    newly_kept: Vec<Placement>,
+    /// The kept addresses that have yet to be retired, by the lifetime that they need.
+    newly_kept: BTreeMap<Option<Duration>, Vec<Placement>>,
     /// The removals that start once fewer than [`MAX_CONCURRENT_REMOVALS`] are running.
     queued_removals: VecDeque<Removal>,
     running_removals: BTreeMap<OperationId, Removal>,
@@ -126,7 +126,7 @@ impl Addresses {
             in_use: AddressCounts::default(),
             announced: BTreeSet::new(),
             kept: BTreeMap::new(),
-            newly_kept: Vec::new(),
+            newly_kept: BTreeMap::new(),
             queued_removals: VecDeque::new(),
             running_removals: BTreeMap::new(),
             retries: Vec::new(),
@@ -180,8 +180,8 @@ impl Addresses {
     }
 
     /// As [`Self::remove`], but leaves the addresses on the host. They are never added or refreshed
-    /// again.
-    pub(super) fn keep(&mut self, instance: &Instance) {
+    /// again. For `lifetime`, see [`Operation::RetireAddresses`].
+    pub(super) fn keep(&mut self, instance: &Instance, lifetime: Option<Duration>) {
         let name = instance.name();
         let Some(mut set) = self.installed.remove(name) else {
             return;
@@ -206,7 +206,10 @@ impl Addresses {
             .retain(|placement| !placement.vips.is_empty());
         kept.retain(|placement| !placement.vips.is_empty());
 
-        self.newly_kept.extend_from_slice(&kept);
+        self.newly_kept
+            .entry(lifetime)
+            .or_default()
+            .extend_from_slice(&kept);
         self.kept.insert(name.clone(), kept);
         self.queue_removal(name, set);
     }
@@ -400,13 +403,13 @@ impl Addresses {
             self.start_restore(cx);
         }
 
-        if !self.newly_kept.is_empty() {
+        for (lifetime, placements) in std::mem::take(&mut self.newly_kept) {
             let mut kept = AddressSet {
-                placements: std::mem::take(&mut self.newly_kept),
+                placements,
                 routing: Vec::new(),
             };
             self.subtract_installed(&mut kept);
-            cx.start(Operation::RetireAddresses(kept.placements));
+            cx.start(Operation::RetireAddresses(kept.placements, lifetime));
         }
 
         self.start_removals(cx);

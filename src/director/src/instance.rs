@@ -13,7 +13,7 @@ use super::failover_timer::FailoverTimer;
 use super::groups::local_instances;
 use super::lan::peer_links::PeerLinks;
 use super::links::Links;
-use super::member_hosts::{AbsentAdvert, Sender};
+use super::member_hosts::{AbsentAdvert, AbsentHost, Sender};
 use super::status::{
     AbsentMember, DirectorProblem, FailoverDurations, InstanceStatus, TransitionCounts,
 };
@@ -722,25 +722,21 @@ impl Instance {
         match sender {
             Sender::External => false,
             Sender::Member => true,
-            Sender::Absent {
-                node,
-                has_other_holder,
-            } => {
-                let host = self.record_absent_advert(cx, node, source, advert, has_other_holder);
-                !host.is_some_and(|host| host.is_keepalived())
+            Sender::Absent(host) => {
+                let record = self.record_absent_advert(cx, host, source, advert);
+                !record.is_some_and(|record| record.is_keepalived())
             }
         }
     }
 
-    /// Records an advertisement from the host of the disconnected director `node`, and returns that
-    /// host's record if the advertisement belongs to it.
+    /// Records an advertisement from `host`, and returns that host's record if the advertisement
+    /// belongs to it.
     fn record_absent_advert(
         &mut self,
         cx: &mut Context,
-        node: NodeId,
+        host: AbsentHost,
         source: IpAddr,
         advert: &Advert,
-        has_other_holder: bool,
     ) -> Option<AbsentAdvert> {
         if are_disjoint(&self.definition.addresses, &advert.addresses) {
             return None;
@@ -749,16 +745,18 @@ impl Instance {
         // The further interval covers the skew time of a BACKUP that follows this host.
         let now = cx.now();
         let intervals = u32::from(self.config.timing.down_timer_adverts) + 1;
-        let member = self.received.absent_members.entry(node).or_default();
+        let member = self.received.absent_members.entry(host.node).or_default();
         member
             .advert
             .take_if(|last| now.since(last.received_at) > advert.interval * intervals);
         if advert.priority == RESIGNING_PRIORITY {
+            // The host has stopped answering for the VIPs, and no switch did so in its name.
+            member.replied_at = None;
             return member.advert;
         }
 
         let record = member.advert.get_or_insert(AbsentAdvert::new(now, source));
-        record.record(now, advert.interval, has_other_holder);
+        record.record(now, advert.interval, host);
         let record = *record;
 
         // Both hosts have answered ARP and NDP, so the one that stays must announce the VIPs.
@@ -775,7 +773,14 @@ impl Instance {
         member.replied_at = Some(now);
     }
 
-    /// Drops those replies. They show no fault once this director has given up the VIPs.
+    /// Drops the reply of `node`.
+    pub(super) fn forget_reply_of(&mut self, node: NodeId) {
+        if let Some(member) = self.received.absent_members.get_mut(&node) {
+            member.replied_at = None;
+        }
+    }
+
+    /// Drops all those replies. They show no fault once this director has given up the VIPs.
     fn forget_absent_replies(&mut self) {
         for member in self.received.absent_members.values_mut() {
             member.replied_at = None;

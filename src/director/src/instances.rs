@@ -259,6 +259,13 @@ impl Instances {
         }
     }
 
+    /// Drops the replies of `node`, whose hamesh has turned out to be running.
+    pub(super) fn forget_absent_replies(&mut self, node: NodeId) {
+        for instance in self.instances.values_mut() {
+            instance.forget_reply_of(node);
+        }
+    }
+
     /// Drops the records that each instance made of members before it knew their addresses.
     pub(super) fn forget_misattributed(&mut self, peers: &PeerLinks) {
         for instance in self.instances.values_mut() {
@@ -365,24 +372,31 @@ impl Instances {
         let Some(definition) = lease_definition(&self.config, group) else {
             return;
         };
-        let priorities = self
-            .in_group(group)
-            .map(|instance| instance.candidate_priority(self.resource_report(instance.name())));
-        let Some(priority) = priorities.min() else {
+        let Some(priority) = self.candidate_priority(group) else {
             return;
         };
         let candidate = Candidate {
             definition,
-            priority: if self.yielded.contains(group) {
-                0
-            } else {
-                priority
-            },
+            priority,
             preempt: self.preempts(group),
         };
 
         cx.push_holder_event(holder::Event::Campaign(group.to_owned(), candidate));
         self.update_withdrawal_delay(cx, group);
+    }
+
+    /// The priority with which this director competes for `group`. `None` if it has no instance.
+    pub(super) fn candidate_priority(&self, group: &str) -> Option<u8> {
+        let priorities = self
+            .in_group(group)
+            .map(|instance| instance.candidate_priority(self.resource_report(instance.name())));
+        let lowest = priorities.min()?;
+
+        Some(if self.yielded.contains(group) {
+            0
+        } else {
+            lowest
+        })
     }
 
     /// Whether all routers of `group` are candidates, and nothing suspends its requests.

@@ -81,7 +81,7 @@ impl Iterator for ActionSequence {
                     !failed
                 }
                 CloseGate | Withdraw(_) | Unclaim(..) | WriteRecord(_) | SendRenew(..)
-                | SendClaimed(..) | Stopped => true,
+                | SendClaimed(..) | ReportStoppedClocks | Stopped => true,
             };
             if is_allowed {
                 return Some(action);

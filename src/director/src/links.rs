@@ -16,7 +16,7 @@ use hamesh_model::address::Interface;
 use hamesh_model::link::Link;
 use hamesh_state::address::Family;
 use hamesh_vrrp::Auth;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -27,6 +27,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Default)]
 pub(super) struct Links {
     entries: BTreeMap<String, Entry>,
+    /// See [`crate::LanScan::tie_breakers`].
+    pub(super) scanned_hosts: BTreeSet<IpAddr>,
     /// See [`crate::LanScan::tie_breaker_lans`].
     pub(super) tie_breaker_lans: BTreeMap<IpAddr, String>,
     /// The interfaces that the link monitor currently watches.
@@ -158,6 +160,15 @@ impl Links {
         let entry = self.entries.get(name)?;
         let own = entry.error.as_ref().filter(|_| !entry.usable);
         own.or_else(|| self.failure(&entry.spec.vmac.as_ref()?.parent))
+    }
+
+    /// Whether the interface `name` is being set up, and has neither failed nor turned out to be
+    /// missing.
+    pub(super) fn is_opening(&self, name: &str) -> bool {
+        self.entries.get(name).is_some_and(|entry| {
+            let may_exist = !entry.reported || entry.link.is_some();
+            may_exist && entry.stage != Stage::Open && entry.error.is_none()
+        })
     }
 
     /// The interface, if it exists, is attached to the gate and has sockets.

@@ -9,6 +9,9 @@
 //! The kernel sends an IPv4 reset only from an assigned address, so the VRRP addresses are *kept*
 //! behind the closed gate meanwhile. A local client that was reset during that time would connect to
 //! the kept address again. The move waits for none of these steps.
+//!
+//! A director that has lost its lease, and is going to take the group back, resets nothing. Its idle
+//! connections then continue after the failback.
 
 use super::action::{Hold, Operation, OperationId, Placement, Reset, ResetScope};
 use super::addresses::Addresses;
@@ -32,6 +35,17 @@ const STEP_INTERVAL: Duration = Duration::from_millis(50);
 const KEEP_LIMIT: Duration = Duration::from_millis(1800);
 /// How long a stopping director waits for another node to take a group.
 const STOP_LIMIT: Duration = Duration::from_millis(300);
+/// How long a director that expects a group back may hear its new holder without reaching a member.
+const CONTACT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long it may do so without obtaining a new lease, for example because one port is blocked.
+const LEASE_TIMEOUT: Duration = Duration::from_secs(4);
+/// Replaces [`KEEP_LIMIT`] for those waits, so that the resets after them reach the clients.
+const RETURN_KEEP_LIMIT: Duration = Duration::from_secs(6);
+
+const _: () = assert!(
+    KEEP_LIMIT.as_millis() + LEASE_TIMEOUT.as_millis() + 3 * STEP_INTERVAL.as_millis()
+        < RETURN_KEEP_LIMIT.as_millis()
+);
 
 /// The resets that are pending or running.
 #[derive(Default)]
@@ -53,7 +67,12 @@ struct Released {
     vips: BTreeSet<(IpAddr, u32)>,
     /// The instances whose addresses are kept.
     kept: Vec<InstanceName>,
+    /// How long those are kept at most after another node has taken the group, unless that is
+    /// [`KEEP_LIMIT`].
+    lifetime: Option<Duration>,
     stage: Stage,
+    /// Whether the lease was lost, and this director has been the group's best candidate ever since.
+    expects_return: bool,
 }
 
 /// The steps after a release, in order.
@@ -61,10 +80,27 @@ struct Released {
 enum Stage {
     /// No other node has taken the group. The connections survive if the lease returns.
     Unclaimed,
+    /// Another node took the group at this time, and this director is trying to get it back.
+    Returning(LeaseInstant),
     Taken,
     ResettingRemoteClients(OperationId),
     RemovingAddresses,
     ResettingRemaining(OperationId),
+}
+
+/// How far a director has recovered from the loss of a lease.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Recovery {
+    /// It has lost no lease, or has a new one.
+    Complete,
+    /// It reaches no member.
+    CutOff,
+    /// It reaches a member, but has no new lease yet.
+    Connected,
+    /// It restarts in order to follow the cluster's log.
+    Rejoining,
+    /// It stops for another reason.
+    Abandoned,
 }
 
 /// The parts of the director that a step reads and changes.
@@ -75,6 +111,7 @@ pub(super) struct Parts<'a> {
     pub(super) cluster: &'a State,
     pub(super) node: NodeId,
     pub(super) is_stopping: bool,
+    pub(super) recovery: Recovery,
 }
 
 impl Resets {
@@ -92,10 +129,14 @@ impl Resets {
             return;
         }
 
+        let expects_return =
+            parts.recovery != Recovery::Complete && will_take_back(parts, &hold.group);
+        let lifetime = expects_return.then_some(RETURN_KEEP_LIMIT);
+
         // A routed address would keep attracting traffic.
         let mut kept = Vec::new();
         for instance in instances().filter(|it| may_keep && it.config().uses_vrrp()) {
-            parts.addresses.keep(instance);
+            parts.addresses.keep(instance, lifetime);
             kept.push(instance.name().clone());
         }
 
@@ -104,7 +145,9 @@ impl Resets {
             token: hold.token,
             vips: instances().flat_map(vips_of).collect(),
             kept,
+            lifetime,
             stage: Stage::Unclaimed,
+            expects_return,
         };
         if let Some(mut earlier) = self.released.insert(hold.group.clone(), released) {
             earlier.remove_kept(parts.addresses);
@@ -179,12 +222,18 @@ impl Resets {
         self.reset(parts, Stage::Taken, ResetScope::RemoteClients, next);
 
         for (group, released) in &mut self.released {
-            if released.stage == Stage::Unclaimed && released.is_taken(parts, group) {
-                released.stage = Stage::Taken;
-            }
+            released.expects_return = released.expects_return && will_take_back(parts, group);
+            released.stage = released.next_stage(parts, group);
             if released.has_reached_limit(parts) {
                 released.remove_kept(parts.addresses);
             }
+        }
+
+        let spared = self
+            .released
+            .extract_if(.., |_, it| it.is_spared(parts.recovery));
+        for (_, mut released) in spared {
+            released.remove_kept(parts.addresses);
         }
 
         if self.is_busy() {
@@ -237,6 +286,44 @@ impl Released {
         self.stage != Stage::Unclaimed || !self.kept.is_empty()
     }
 
+    /// The stage after a step. The stages from [`Stage::Taken`] on advance with their operations.
+    fn next_stage(&self, parts: &Parts<'_>, group: &str) -> Stage {
+        let now = parts.cx.now();
+        let taken_at = match self.stage {
+            Stage::Unclaimed if self.is_taken(parts, group) => now,
+            Stage::Returning(taken_at) => taken_at,
+            Stage::Unclaimed
+            | Stage::Taken
+            | Stage::ResettingRemoteClients(_)
+            | Stage::RemovingAddresses
+            | Stage::ResettingRemaining(_) => return self.stage,
+        };
+
+        // Without the addresses, an early reset would end the connections and release no client.
+        let has_timed_out = match parts.recovery {
+            Recovery::CutOff if !self.kept.is_empty() => now.since(taken_at) >= CONTACT_TIMEOUT,
+            Recovery::CutOff | Recovery::Connected => now.since(taken_at) >= LEASE_TIMEOUT,
+            Recovery::Complete | Recovery::Rejoining | Recovery::Abandoned => false,
+        };
+        if self.expects_return && !has_timed_out {
+            Stage::Returning(taken_at)
+        } else {
+            Stage::Taken
+        }
+    }
+
+    /// Whether the group is now certain enough to return, so that its connections need no reset.
+    fn is_spared(&self, recovery: Recovery) -> bool {
+        match self.stage {
+            Stage::Returning(_) => matches!(recovery, Recovery::Complete | Recovery::Rejoining),
+            Stage::Unclaimed => self.expects_return && recovery == Recovery::Rejoining,
+            Stage::Taken
+            | Stage::ResettingRemoteClients(_)
+            | Stage::RemovingAddresses
+            | Stage::ResettingRemaining(_) => false,
+        }
+    }
+
     /// Whether another node holds `group`. The log lacks that if the disks stall, the mesh is cut,
     /// or the node is no member.
     fn is_taken(&self, parts: &Parts<'_>, group: &str) -> bool {
@@ -260,12 +347,15 @@ impl Released {
 
     /// Whether the addresses must not be kept any longer.
     fn has_reached_limit(&self, parts: &Parts<'_>) -> bool {
-        let limit = if parts.is_stopping && self.stage == Stage::Unclaimed {
-            STOP_LIMIT
-        } else {
-            KEEP_LIMIT
-        };
-        parts.cx.now().reached(self.at + limit)
+        parts.cx.now().reached(self.at + self.keep_limit(parts))
+    }
+
+    fn keep_limit(&self, parts: &Parts<'_>) -> Duration {
+        match (self.stage, parts.is_stopping) {
+            (Stage::Unclaimed, true) => STOP_LIMIT,
+            (Stage::Unclaimed, false) => KEEP_LIMIT,
+            (_, _) => self.lifetime.unwrap_or(KEEP_LIMIT),
+        }
     }
 
     fn remove_kept(&mut self, addresses: &mut Addresses) {
@@ -273,6 +363,58 @@ impl Released {
             addresses.remove_kept(&name);
         }
     }
+}
+
+/// Whether this director takes `group` back from any other, as soon as it has a lease again.
+///
+/// The damping of a flapping director only delays that, and is ignored.
+fn will_take_back(parts: &Parts<'_>, group: &str) -> bool {
+    let Parts { cluster, node, .. } = *parts;
+    let instances = || parts.instances.in_group(group);
+
+    let is_ready =
+        |it: &Instance| it.is_available() && it.router().state().followed_master().is_none();
+    if parts.recovery == Recovery::Abandoned
+        || cluster.is_drained(node)
+        || !instances().all(is_ready)
+    {
+        return false;
+    }
+
+    let rivals = list_rivals(cluster, node, group);
+
+    // A takeover in a pair ends all pins.
+    let pinned = cluster.groups.get(group).and_then(|group| group.pinned);
+    if let Some(pinned) = pinned
+        && !cluster.is_pair()
+        && (pinned == node || rivals.contains_key(&pinned))
+    {
+        return pinned == node;
+    }
+
+    // The log has this director's candidacy as a MASTER, which does not show its delay.
+    let priority = parts.instances.candidate_priority(group);
+    instances().all(|it| it.router().preempts_at_once())
+        && rivals.values().all(|rival| Some(*rival) < priority)
+}
+
+/// The priority of each director other than `node` that could keep `group`.
+fn list_rivals(cluster: &State, node: NodeId, group: &str) -> BTreeMap<NodeId, u8> {
+    let mut rivals = BTreeMap::new();
+    for (sid, candidate) in cluster
+        .groups
+        .get(group)
+        .iter()
+        .flat_map(|it| &it.candidates)
+    {
+        if let Some(rival) = cluster.session_node(*sid)
+            && rival != node
+            && !cluster.is_drained(rival)
+        {
+            rivals.insert(rival, candidate.priority);
+        }
+    }
+    rivals
 }
 
 /// Whether all directors serve `instance`, so that none takes it from another.

@@ -203,14 +203,20 @@ impl Addresses {
         Ok(())
     }
 
-    /// Gives the route to the subnet of each IPv4 address the lowest priority, and the address a
-    /// lifetime of two seconds. [`Self::set`] undoes that. An address that is missing stays so.
-    pub async fn retire(&self, vips: &[(&Interface, Vip)]) -> Result<(), KernelError> {
-        const LIFETIME_SECONDS: u32 = 2;
+    /// Gives the route to the subnet of each IPv4 address the lowest priority, and the address the
+    /// `lifetime`. [`Self::set`] undoes that. An address that is missing stays so.
+    ///
+    /// Without a `lifetime`, an address with such a route gets two seconds, and a /32 is unchanged.
+    pub async fn retire(
+        &self,
+        vips: &[(&Interface, Vip)],
+        lifetime: Option<Duration>,
+    ) -> Result<(), KernelError> {
+        const DEFAULT_LIFETIME: Duration = Duration::from_secs(2);
 
-        let has_route = |vip: &Vip| vip.address.is_ipv4() && vip.prefix_len < 32;
+        let needs_change = |vip: &Vip| vip.prefix_len < 32 || lifetime.is_some();
         let mut vips = vips.to_vec();
-        vips.retain(|(_, vip)| has_route(vip));
+        vips.retain(|(_, vip)| vip.address.is_ipv4() && needs_change(vip));
         if vips.is_empty() {
             return Ok(());
         }
@@ -222,8 +228,10 @@ impl Addresses {
         let present: BTreeSet<_> = marked.map(|(index, it)| (index, it.vip.address)).collect();
         vips.retain(|(interface, vip)| present.contains(&(interface.index, vip.address)));
 
+        let seconds = lifetime.unwrap_or(DEFAULT_LIFETIME).as_secs();
+        let seconds = u32::try_from(seconds).unwrap_or(u32::MAX);
         let requests = vips.iter().map(|(interface, vip)| {
-            let lifetimes = Some(lifetimes(LIFETIME_SECONDS, LIFETIME_SECONDS));
+            let lifetimes = Some(lifetimes(seconds, seconds));
             let mut message = add_message(interface.index, *vip, VIP_PROTOCOL, lifetimes);
             if let RouteNetlinkMessage::NewAddress(address) = &mut message {
                 address

@@ -243,6 +243,17 @@ impl Router {
         self.state
     }
 
+    /// Whether the router preempts without a delay, whatever its present state.
+    pub fn preempts_at_once(&self) -> bool {
+        let Parameters {
+            priority,
+            preempt,
+            timing,
+            ..
+        } = &self.parameters;
+        *priority == OWNER_PRIORITY || (*preempt && timing.preempt_delay.is_zero())
+    }
+
     /// The current state and counters.
     pub fn status(&self) -> Status {
         let Self {
@@ -637,8 +648,9 @@ impl Router {
         match input {
             Tick => self.send_due(now, schedule),
             Lower(_) => self.respond_to_lower(now, schedule),
-            AnnounceAgain => self.announce_again(now, schedule),
-            Resigned(_) | MemberResigned(_) => self.respond_to_resign(now, schedule),
+            // A member that resigns now has resumed from a pause, and has answered for the VIPs too.
+            AnnounceAgain | MemberResigned(_) => self.announce_again(now, schedule),
+            Resigned(_) => self.respond_to_resign(now, schedule),
 
             // Like keepalived, yield without priority 0, to which the new MASTER would respond.
             Higher(sender) => {

@@ -69,7 +69,7 @@ impl Checks {
         for (sid, id) in std::mem::take(&mut env.observed.expired) {
             let status = nodes
                 .iter()
-                .find(|node| node.id() == id)
+                .find(|node| node.id() == id && !node.host.may_be_stale(now))
                 .and_then(|node| node.lease_status(now));
             let remaining = status
                 .filter(|status| status.sid == Some(sid))
@@ -112,7 +112,7 @@ impl Checks {
 
     fn check_open_gates(&mut self, env: &mut Environment, nodes: &[Node]) {
         let mut all = Vec::new();
-        for node in nodes {
+        for node in nodes.iter().filter(|node| !node.host.may_be_stale(env.now)) {
             for gate in node.host.gates() {
                 all.extend(
                     gate.open(&node.host.clocks, env.now)

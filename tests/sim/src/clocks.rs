@@ -1,6 +1,7 @@
 //! A machine's clocks, as functions of true time.
 
 use hamesh_fencing::clock::LeaseInstant;
+use std::ops::Range;
 use std::time::Duration;
 
 /// True time since the start of the schedule. No node can read it.
@@ -27,6 +28,8 @@ pub struct Clocks {
     raw_offset: Duration,
     past_suspend_time: Duration,
     suspended_since: Option<Time>,
+    /// The pauses in which a hypervisor has stopped all clocks. The last one may still last.
+    stops: Vec<Range<Time>>,
 }
 
 impl Clocks {
@@ -48,6 +51,7 @@ impl Clocks {
             raw_offset: Duration::from_millis(rng.u64(0..1_000_000)),
             past_suspend_time: Duration::ZERO,
             suspended_since: None,
+            stops: Vec::new(),
         }
     }
 
@@ -118,8 +122,26 @@ impl Clocks {
                 .map_or(Duration::ZERO, |since| now.saturating_sub(since))
     }
 
+    /// Stops all clocks for `period`. Unlike a suspend, that leaves no trace on the machine.
+    pub fn stop(&mut self, period: Range<Time>) {
+        self.stops.push(period);
+    }
+
+    pub fn is_stopped(&self, now: Time) -> bool {
+        self.stops.iter().any(|stop| stop.contains(&now))
+    }
+
+    /// When the clocks have last continued after a stop, or are going to.
+    pub fn resumed_at(&self) -> Option<Time> {
+        Some(self.stops.last()?.end)
+    }
+
     fn awake(&self, now: Time) -> Duration {
-        now.saturating_sub(self.suspend_time(now))
+        let stops = self.stops.iter();
+        let stopped: Duration = stops
+            .map(|stop| now.min(stop.end).saturating_sub(stop.start))
+            .sum();
+        now.saturating_sub(self.suspend_time(now) + stopped)
     }
 }
 

@@ -179,6 +179,8 @@ pub const REQUIRED_EVENTS: &[&str] = &[
     "trial: holder in FAULT while disks stall",
     "trial: holder isolated",
     "trial: holder paused",
+    "trial: holder paused with its clocks",
+    "trial: holder resumed beside its successor",
     "trial: holder reloaded",
     "trial: holder restarted",
     "trial: leader lost",

@@ -244,7 +244,8 @@ impl Gate {
     }
 
     pub fn is_open(&self, clocks: &Clocks, now: Time) -> bool {
-        !self.held.is_empty() && !clocks.is_suspended() && self.is_armed(clocks, now)
+        let is_running = !clocks.is_suspended() && !clocks.is_stopped(now);
+        !self.held.is_empty() && is_running && self.is_armed(clocks, now)
     }
 
     fn is_armed(&self, clocks: &Clocks, now: Time) -> bool {

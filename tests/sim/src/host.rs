@@ -20,6 +20,11 @@ use hamesh_state::command::NodeId;
 use hamesh_state::log_choice::FollowedLog;
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
+
+/// For this long after a stop of its clocks, a host may serve under a lease that has ended. It
+/// covers a renewal that races with the heir's, and the next one.
+const RESUME_GRACE: Duration = Duration::from_millis(500);
 
 pub struct Host {
     pub id: NodeId,
@@ -43,6 +48,10 @@ pub struct Host {
     pub abandoned_gates: Vec<Gate>,
     pub paused_until: Time,
     pub faults: HostFaults,
+    /// How often a process has reported that the clocks have stopped.
+    pub stopped_clock_reports: u32,
+    /// How often a process has reset the connections of a released group's clients.
+    pub client_resets: u32,
     /// Set when another program deletes a device or an address, until the director has had time to
     /// react.
     pub externally_changed: bool,
@@ -59,6 +68,8 @@ pub struct HostFaults {
     pub slow_disk_until: Time,
     pub disk: Option<DiskFault>,
     pub slow_kernel_until: Time,
+    /// How long each process takes to open its socket on the tie-breaker's LAN.
+    pub lan_setup_time: Duration,
     /// Datagrams to the host's own address are lost until then.
     pub firewall_until: Time,
     /// The process is killed after this many more executor steps.
@@ -112,6 +123,8 @@ impl Host {
             abandoned_gates: Vec::new(),
             paused_until: Time::ZERO,
             faults: HostFaults::default(),
+            stopped_clock_reports: 0,
+            client_resets: 0,
             externally_changed: false,
             stored_file: ClusterFile::default(),
             loaded_file: ClusterFile::default(),
@@ -178,6 +191,22 @@ impl Host {
 
     pub fn has_open_gate(&self, now: Time) -> bool {
         self.gates().any(|gate| gate.is_open(&self.clocks, now))
+    }
+
+    /// Whether the clocks have stopped so recently that the lease may outlast its real end.
+    pub fn may_be_stale(&self, now: Time) -> bool {
+        let resumed_at = self.clocks.resumed_at();
+        resumed_at.is_some_and(|time| now < time + RESUME_GRACE)
+    }
+
+    /// Counts a report that the clocks have stopped, and checks that they have.
+    pub fn report_stopped_clocks(&mut self, env: &mut Environment) {
+        self.stopped_clock_reports += 1;
+        env.coverage.add("clock: stop reported");
+        if self.clocks.resumed_at().is_none() {
+            let id = self.id;
+            env.fail(format!("true causes: the clocks of {id} have not stopped"));
+        }
     }
 
     /// Whether clients reach all of the group: its gate is open, and its addresses and services

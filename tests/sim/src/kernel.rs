@@ -177,11 +177,20 @@ impl Kernel {
         })
     }
 
+    /// Lets all addresses last longer by `pause`, in which the clocks stand still.
+    pub fn delay_expiries(&mut self, pause: Duration) {
+        for device in self.devices.values_mut() {
+            for expiry in device.addresses.values_mut() {
+                *expiry += pause;
+            }
+        }
+    }
+
     pub fn perform(&mut self, now: Time, operation: &Operation) -> Result<(), HostError> {
         match operation {
             Operation::EnableServices(groups) => self.services.extend(groups.iter().cloned()),
             Operation::ReplayConnections(_)
-            | Operation::RetireAddresses(_)
+            | Operation::RetireAddresses(..)
             | Operation::ResetConnections(_) => {}
             Operation::ShutDownIpvs => self.services.clear(),
             Operation::AddAddresses(set, lifetime) | Operation::RestoreAddresses(set, lifetime) => {

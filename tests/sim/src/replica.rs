@@ -16,8 +16,7 @@ use hamesh_director::membership::planner::{
 };
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::grantor::{self, Grantor, LogProgress};
-use hamesh_fencing::holder::STANDBY_ROUND;
-use hamesh_fencing::message::Message as LeaseMessage;
+use hamesh_fencing::message::{Message as LeaseMessage, STANDBY_ROUND};
 use hamesh_fencing::placement::LanReachability;
 use hamesh_fencing::voter::{self, Voter};
 use hamesh_state::command::{ClusterEpoch, Command, Handover, Leadership, NodeId, SessionId};

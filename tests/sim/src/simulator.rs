@@ -7,6 +7,7 @@ use crate::parallel::run_on_all_cores;
 use crate::raft::Raft;
 use crate::world::World;
 use crate::{faults, liveness, rollout};
+use hamesh_vrrp::LegacyPeers;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Range;
@@ -129,6 +130,7 @@ fn run(seed: u64, drift_ppm: u32, traced: bool) -> World {
         0 => run_pair(env, Mechanism::PowerFencing),
         10 | 30 => run_pair(env, Mechanism::TieBreaker),
         17 => run_gaps(env),
+        27 => run_stopped_clocks(env),
         _ => run_cluster(env, seed),
     };
 
@@ -163,6 +165,21 @@ fn run_gaps(mut env: Environment) -> World {
 
     let mut world = World::new(env);
     liveness::tolerated_gap::run(&mut world);
+    world
+}
+
+fn run_stopped_clocks(mut env: Environment) -> World {
+    if env.rng.bool() {
+        env.make_pair(Mechanism::TieBreaker);
+    }
+    let ttl = env.pick(&liveness::stopped_clocks::TTLS);
+    env.set_lease(Duration::from_millis(ttl));
+
+    // The default, with which a resumed holder could pass for keepalived.
+    env.baseline.legacy_peers = LegacyPeers::Any;
+
+    let mut world = World::new(env);
+    liveness::stopped_clocks::run(&mut world);
     world
 }
 

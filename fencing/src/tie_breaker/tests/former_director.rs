@@ -197,3 +197,19 @@ fn vetoed_director_shows_its_mandate_before_it_gives_way() {
     director.run(4, answer);
     assert!(director.beacon.is_some_and(|beacon| beacon.has_mandate));
 }
+
+#[test]
+fn started_pair_listens_only_once_it_is_on_the_lan() {
+    let mut voter = Director::joining_lan(ready(first_log(SoleVoter)));
+    let without_mandate = |machine: &mut TieBreaker, now| pong(machine, now, false);
+    voter.run(LONG, without_mandate);
+    assert_eq!(voter.epoch_change(), None);
+
+    voter.machine.start_listening(voter.now);
+    voter.run(1, without_mandate);
+    assert_eq!(voter.epoch_change(), None);
+
+    // The tie-breaker has never answered.
+    voter.run(LONG / 2, without_mandate);
+    assert!(voter.epoch_change().is_some());
+}

@@ -47,6 +47,8 @@ pub enum CommandError {
         incarnation: u64,
         registered: u64,
     },
+    #[error("this process of {0} is registered already")]
+    AlreadyRegistered(String),
     #[error("the key has been revoked")]
     RevokedKey,
     #[error("the cluster's tokens are already higher")]

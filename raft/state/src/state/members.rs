@@ -165,8 +165,11 @@ impl State {
         address: &MeshAddress,
     ) -> Result {
         let member = self.member_mut(node)?;
-        if incarnation <= member.incarnation {
+        if incarnation < member.incarnation {
             return Err(stale_incarnation(member, incarnation));
+        }
+        if incarnation == member.incarnation {
+            return Err(CommandError::AlreadyRegistered(member.name.clone()));
         }
 
         member.incarnation = incarnation;

@@ -174,8 +174,12 @@ fn delayed_or_duplicate_open_is_refused() {
     assert!(log.state.sessions.contains_key(&second));
     assert_eq!(
         log.register(1, 2),
+        Outcome::Refused("this process of lb1 is registered already".to_owned())
+    );
+    assert_eq!(
+        log.register(1, 1),
         Outcome::Refused(
-            "incarnation 2 of lb1 is not newer than the registered 2: its disk is an old copy"
+            "incarnation 1 of lb1 is not newer than the registered 2: its disk is an old copy"
                 .to_owned(),
         )
     );

@@ -271,7 +271,7 @@ mod tests {
     #[test]
     fn removed_member_or_tie_breaker_has_not_recovered() {
         let cluster = TestCluster::with_holder(LB2);
-        let tie_breaker = catalogue::tie_breaker_untested([10, 0, 0, 1].into());
+        let tie_breaker = catalogue::tie_breaker_untested([10, 0, 0, 1].into(), false);
         assert_eq!(ending(&cluster, unreachable("lb4")), Ending::Obsolete);
         assert_eq!(ending(&cluster, tie_breaker), Ending::Obsolete);
     }

@@ -48,6 +48,7 @@ const CATCH_UP_TIME: Duration = Duration::from_secs(3);
 const MIN_PAUSE: Duration = Duration::from_millis(500);
 /// A pause is recorded only if it lasts for one part in this many of the lease's TTL.
 const PAUSE_TTL_DIVISOR: u32 = 2;
+const LONGER_LEASE_ADVICE: &str = " (if such pauses recur, use a longer lease)";
 
 /// Samples the node at least every second and after each relevant change, until the task is aborted.
 ///
@@ -171,6 +172,22 @@ pub async fn run(collector: Arc<StatusCollector>, follows_crash: bool) {
     }
 }
 
+/// Records each pause that this node's clocks have missed, and that [`run`] therefore cannot see.
+pub async fn record_stopped_clocks(collector: Arc<StatusCollector>) {
+    let history = &collector.history;
+    loop {
+        collector.failover.detect_stopped_clocks().await;
+        tracing::warn!("replaced within the lease; the clocks have probably stopped");
+
+        let message = format!(
+            "was replaced for its silence, although by its own clock it had been answered within \
+             the lease. Its clocks have probably stopped, as in a snapshot or a migration of a \
+             virtual machine{LONGER_LEASE_ADVICE}"
+        );
+        history.record(pause_event(history.node_name(), message));
+    }
+}
+
 /// Lists the VIPs that this node holds, and that have a client check.
 fn list_checked_vips(snapshot: &Snapshot) -> impl Iterator<Item = &str> {
     let instances = snapshot.config.instances.iter();
@@ -196,17 +213,20 @@ fn describe_pause(node: &str, pause: Duration, is_too_long: bool) -> NewEvent {
         pause.as_secs_f64()
     );
     if is_too_long {
-        message += " (if such pauses recur, use a longer lease)";
+        message += LONGER_LEASE_ADVICE;
     }
 
-    let event = NewEvent::new(
+    pause_event(node, message).at(Timestamp::now() - pause)
+}
+
+fn pause_event(node: &str, message: String) -> NewEvent {
+    NewEvent::new(
         EventKind::Node,
         "node_paused",
         Severity::Warning,
         node,
         message,
-    );
-    event.at(Timestamp::now() - pause)
+    )
 }
 
 /// Builds the event for the reversal of another program's changes to IPVS. The log has the details.

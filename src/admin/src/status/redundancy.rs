@@ -297,7 +297,7 @@ mod tests {
         assert_eq!(quorum_points(&snapshot, &[]), [].into());
 
         let mut report = ProblemSet::default();
-        report.add(catalogue::tie_breaker_untested([10, 0, 0, 1].into()));
+        report.add(catalogue::tie_breaker_untested([10, 0, 0, 1].into(), false));
         let problems: Vec<_> = report.problems(Some("lb2")).collect();
         assert_eq!(quorum_points(&snapshot, &problems), [LB1].into());
 

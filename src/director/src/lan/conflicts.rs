@@ -204,8 +204,10 @@ impl Conflicts {
             && let Some(node) = links.find_absent_member(instance.name(), mac)
         {
             self.recheck = Some(ProbedAddress::new(instance, address));
-            let name = instance.name().clone();
-            instances.record_absent_reply(cx.now(), &name, node);
+            if !peers.has_resumed(cx.now(), node, instances.config().lease.ttl) {
+                let name = instance.name().clone();
+                instances.record_absent_reply(cx.now(), &name, node);
+            }
             return;
         }
 

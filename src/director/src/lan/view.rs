@@ -36,14 +36,28 @@ impl<'a> LanView<'a> {
     ///
     /// A link-local host is assumed to be on the first IPv6 LAN.
     pub fn port_to(self, host: IpAddr) -> Option<LanPort> {
+        self.vrrp_port_to(host)
+            .or_else(|| self.scanned_port_to(host))
+    }
+
+    /// Whether the LAN of the tie-breaker `host` has yet to be found by a scan, or to get its
+    /// sockets. A LAN that does not exist, or cannot be used, is not waited for.
+    pub fn is_joining_lan_of(self, host: IpAddr) -> bool {
+        let is_pending = match self.links.tie_breaker_lans.get(&host) {
+            Some(interface) => self.links.is_opening(interface),
+            None => !self.links.scanned_hosts.contains(&host),
+        };
+        is_pending && self.vrrp_port_to(host).is_none()
+    }
+
+    fn vrrp_port_to(self, host: IpAddr) -> Option<LanPort> {
         let has_host = |instance: &&Instance| {
             let config = instance.config();
             let is_on_link =
                 config.is_beside_vips(host) || instance.attachment().link.is_in_subnet(host);
             config.family == Family::of(host) && is_on_link
         };
-        let on_vrrp_lan = self.vrrp_instances().filter(has_host).find_map(port_of);
-        on_vrrp_lan.or_else(|| self.scanned_port_to(host))
+        self.vrrp_instances().filter(has_host).find_map(port_of)
     }
 
     fn scanned_port_to(self, host: IpAddr) -> Option<LanPort> {

@@ -12,7 +12,11 @@ fn with_standby(ipvs: &str) -> (Fixture, SessionId) {
 }
 
 /// Adds lb2 as a candidate for the group `a`, which the director under test holds.
-pub(super) fn add_standby(mut test: Fixture) -> (Fixture, SessionId) {
+pub(super) fn add_standby(test: Fixture) -> (Fixture, SessionId) {
+    add_standby_with_priority(test, 50)
+}
+
+pub(super) fn add_standby_with_priority(mut test: Fixture, priority: u8) -> (Fixture, SessionId) {
     let sid = test.add_peer("other");
     let definition = test.state.holder("a").unwrap().definition.clone();
     test.commit(&Command::WithdrawCandidacy {
@@ -24,7 +28,7 @@ pub(super) fn add_standby(mut test: Fixture) -> (Fixture, SessionId) {
         declarations: vec![Declaration {
             group: "a".into(),
             definition,
-            priority: 50,
+            priority,
             preempt: false,
         }],
     });

@@ -76,6 +76,33 @@ fn late_advertisements_move_nothing() {
 }
 
 #[test]
+fn handshake_delays_the_verdict_by_one_lease() {
+    let mut test = survivor("[lease]\nttl = '2s'");
+    assert_eq!(advertise(&mut test, HIGHER, 1), [true]);
+
+    test.director.handle_event(Event::Handshake(PEER));
+    assert_eq!(advertise(&mut test, HIGHER, 3), [true, true, false]);
+}
+
+#[test]
+fn advertisements_of_a_member_that_has_just_resumed_move_nothing() {
+    let mut test = survivor("");
+    for _ in 0..3 {
+        test.send_and_run(advert(HIGHER), SECOND / 10);
+    }
+    assert!(test.status("a").gate_open);
+}
+
+#[test]
+fn resignation_of_a_resumed_member_is_answered_with_an_announcement() {
+    let mut test = survivor("");
+    test.send(gossip(true));
+
+    test.send_and_run(advert(0), SECOND / 2);
+    assert!(test.count("Announce") > 0);
+}
+
+#[test]
 fn connected_member_in_fault_is_no_keepalived() {
     let mut test = survivor("");
     test.send(gossip(false));

@@ -1,12 +1,16 @@
 //! The resets of TCP connections after a release and a claim.
 
-use super::connection_replay::{add_standby, start_move};
+use super::connection_replay::{add_standby, add_standby_with_priority, start_move};
+use super::late_gossip::advert_for;
 use super::*;
 use hamesh_state::cause::{FenceCause, ReleaseCause};
 use hamesh_state::command::HeirChoice;
 use std::net::SocketAddr;
 
 const MILLISECOND: Duration = Duration::from_millis(1);
+/// The priority of the director under test.
+const OWN_PRIORITY: u8 = 100;
+const BOTH_RESETS: [ResetScope; 2] = [ResetScope::RemoteClients, ResetScope::Remaining];
 
 fn resets(test: &Fixture) -> Vec<&Reset> {
     let mut resets = Vec::new();
@@ -48,7 +52,13 @@ fn cut_off(mut test: Fixture) -> Fixture {
 ///
 /// Returns the former holder, still cut off, and the session ID of lb2.
 fn lose_lease_to_heir() -> (Fixture, SessionId) {
-    let (mut test, heir) = add_standby(Fixture::running(&vip("a", 1, &[1])));
+    lose_lease_with("", OWN_PRIORITY)
+}
+
+/// As [`lose_lease_to_heir`], with further `keys` for the group.
+fn lose_lease_with(keys: &str, heir_priority: u8) -> (Fixture, SessionId) {
+    let test = Fixture::running(&(vip("a", 1, &[1]) + keys));
+    let (mut test, heir) = add_standby_with_priority(test, heir_priority);
     let holder = test.session();
     name_heir(&mut test, heir);
 
@@ -143,19 +153,87 @@ fn promotion_of_an_heir_without_a_lease_resets_nothing() {
     assert_eq!(scopes(&test), []);
 }
 
+/// Reconnects the former holder, and makes it the heir of the new one.
+fn become_heir(test: &mut Fixture) {
+    test.is_cut_off = false;
+    test.send(Event::Tick);
+    assert_eq!(scopes(test), []);
+
+    let session = test.session();
+    name_heir(test, session);
+    test.send(Event::Tick);
+}
+
 #[test]
 fn heir_counts_as_holder_once_it_has_a_successor() {
     let (mut test, _) = lose_lease_to_heir();
-    test.is_cut_off = false;
-    test.send(Event::Tick);
+    become_heir(&mut test);
+    assert_eq!(scopes(&test), BOTH_RESETS);
+}
 
-    let session = test.session();
-    name_heir(&mut test, session);
-    test.send(Event::Tick);
-    assert_eq!(
-        scopes(&test),
-        [ResetScope::RemoteClients, ResetScope::Remaining]
-    );
+#[test]
+fn lost_lease_resets_nothing_only_if_the_director_preempts_at_once() {
+    for (keys, heir_priority, expected) in [
+        ("", OWN_PRIORITY - 1, &[][..]),
+        ("", OWN_PRIORITY + 1, &BOTH_RESETS),
+        ("nopreempt = true", OWN_PRIORITY - 1, &BOTH_RESETS),
+        ("preempt_delay = '1s'", OWN_PRIORITY - 1, &BOTH_RESETS),
+    ] {
+        let (mut test, _) = lose_lease_with(keys, heir_priority);
+        become_heir(&mut test);
+        assert_eq!(scopes(&test), expected, "{keys} {heir_priority}");
+    }
+}
+
+/// A holder whose standby has a lower priority, and the address 10.0.0.77.
+fn outranking_holder() -> Fixture {
+    let (mut test, _) = add_standby(Fixture::running(&vip("a", 1, &[1])));
+    test.send(gossip_of_peer(peer_link(address(77), [77; 6])));
+    test
+}
+
+fn advert_of_standby() -> Event {
+    advert_for(&vip("a", 1, &[1]), 77, 255, 50)
+}
+
+#[test]
+fn director_that_hears_the_new_holder_without_a_mesh_resets_from_the_kept_address() {
+    let mut test = outranking_holder();
+    test.send(Event::Peers(PeerLinks::default()));
+    let mut test = cut_off(test);
+
+    test.send_and_run(advert_of_standby(), SECOND * 9 / 10);
+    assert_eq!((scopes(&test).len(), test.assigned.len()), (0, 1));
+
+    test.send_and_run(advert_of_standby(), SECOND / 2);
+    assert_eq!(scopes(&test), BOTH_RESETS);
+    test.assert_order(&["ResetConnections", "RemoveAddresses"]);
+}
+
+#[test]
+fn connected_director_without_a_new_lease_resets_later() {
+    let mut test = cut_off(outranking_holder());
+    test.send_and_run(advert_of_standby(), SECOND * 3);
+    assert_eq!((scopes(&test).len(), test.assigned.len()), (0, 1));
+
+    test.send_and_run(advert_of_standby(), SECOND * 2);
+    assert_eq!(scopes(&test), BOTH_RESETS);
+}
+
+#[test]
+fn restart_to_follow_a_later_log_resets_nothing_but_a_stop_does() {
+    let mut rejoining = outranking_holder();
+    rejoining.is_cut_off = true;
+    rejoining.director.handle_event(Event::Superseded);
+    rejoining.send_and_run(advert_of_standby(), MILLISECOND);
+    rejoining.send(Event::Stop);
+    assert_eq!(rejoining.count("Stopped"), 1);
+    assert_eq!((scopes(&rejoining).len(), rejoining.assigned.len()), (0, 0));
+
+    let mut stopping = cut_off(outranking_holder());
+    stopping.send_and_run(advert_of_standby(), MILLISECOND);
+    stopping.send(Event::Stop);
+    assert_eq!(scopes(&stopping), BOTH_RESETS);
 }
 
 #[test]

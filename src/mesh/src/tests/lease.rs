@@ -2,8 +2,9 @@
 
 use super::link::{EmulatedLink, start_proxy};
 use super::*;
-use crate::transport::{DATAGRAM_LIMIT, Datagram, SendError};
+use crate::transport::{DATAGRAM_LIMIT, Datagram, MemberHandshake, SendError};
 use bytes::Bytes;
+use hamesh_state::log_choice::FollowedLog;
 use tokio::sync::mpsc::Receiver;
 
 fn timing() -> ConnectionTiming {
@@ -205,4 +206,44 @@ async fn clone_of_running_member_cannot_send() {
     for endpoint in [one, original, clone] {
         endpoint.close().await;
     }
+}
+
+#[tokio::test(flavor = "current_thread")]
+async fn refused_handshake_shows_the_other_log_to_both_members() {
+    let cluster = TestCluster::new(203, 2);
+    let bind = |id, epoch: ClusterEpoch| {
+        let identity = cluster.identities[&NodeId(id)].clone();
+        let address = cluster.address(id).into();
+        let (endpoint, _) = LeaseEndpoint::bind(&address, identity, 1, timing()).unwrap();
+
+        let origin = epoch.log_origin();
+        let log = FollowedLog { origin, epoch };
+        endpoint.set_log(log);
+        let handshakes = endpoint.handshakes();
+        (endpoint, log, handshakes)
+    };
+    let later_epoch = ClusterEpoch {
+        counter: 2,
+        first_token: 3,
+    };
+    let (one, first_log, mut handshakes_of_one) = bind(1, ClusterEpoch::FIRST);
+    let (two, later_log, mut handshakes_of_two) = bind(2, later_epoch);
+
+    // Only the first member reaches the other one's port.
+    let mut members = cluster.members.clone();
+    let mut closed_port = cluster.address(1);
+    closed_port.set_port(closed_port.port() + 2);
+    members.get_mut(&NodeId(1)).unwrap().address = closed_port.into();
+    two.set_peers(members);
+    one.set_peers(cluster.members.clone());
+
+    for (handshakes, member, log) in [
+        (&mut handshakes_of_one, NodeId(2), later_log),
+        (&mut handshakes_of_two, NodeId(1), first_log),
+    ] {
+        let handshake = timeout(TIMEOUT, handshakes.recv()).await.unwrap();
+        assert_eq!(handshake, Ok(MemberHandshake { member, log }));
+    }
+    two.close().await;
+    one.close().await;
 }

@@ -16,19 +16,22 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use hamesh_state::address::MeshAddress;
 use hamesh_state::codec::FormatLevel;
-use hamesh_state::command::{LogOrigin, NodeId};
+use hamesh_state::command::NodeId;
+use hamesh_state::log_choice::FollowedLog;
 use quinn::congestion::{Controller, ControllerFactory};
 use quinn::{Connection, TransportConfig};
 use std::any::Any;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{broadcast, mpsc, watch};
 
 /// The maximum payload of a datagram, in bytes.
 pub const DATAGRAM_LIMIT: usize = 512;
 /// The number of received datagrams that can be queued. Further ones are dropped.
 const RECEIVE_QUEUE_CAPACITY: usize = 1024;
+/// The number of handshakes that can be queued. A further one displaces the oldest.
+const HANDSHAKE_QUEUE_CAPACITY: usize = 16;
 /// The fixed congestion window in bytes, far more than lease traffic ever has in flight.
 const CONGESTION_WINDOW: u64 = 1 << 20;
 /// The size of quinn's buffer for received datagrams, in bytes.
@@ -46,6 +49,15 @@ pub struct Datagram {
     pub via: ReplyPath,
     /// The payload.
     pub bytes: Bytes,
+}
+
+/// A handshake with a member. It has failed if the member has another log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MemberHandshake {
+    /// The authenticated member.
+    pub member: NodeId,
+    /// The log that it has presented.
+    pub log: FollowedLog,
 }
 
 /// The connection on which a datagram arrived.
@@ -77,6 +89,7 @@ fn transport(timing: &ConnectionTiming) -> Result<TransportConfig, TlsError> {
 #[derive(Clone)]
 pub struct LeaseEndpoint {
     pub(super) manager: Arc<ConnectionManager>,
+    handler: Arc<DatagramHandler>,
 }
 
 impl LeaseEndpoint {
@@ -112,11 +125,20 @@ impl LeaseEndpoint {
             explains_timeouts: false,
             has_late_acks: true,
         };
-        let handler = Arc::new(DatagramHandler { sender });
-        let manager =
-            ConnectionManager::bind(sockets, address, identity, incarnation, options, handler)?;
+        let handler = Arc::new(DatagramHandler {
+            sender,
+            handshakes: broadcast::Sender::new(HANDSHAKE_QUEUE_CAPACITY),
+        });
+        let manager = ConnectionManager::bind(
+            sockets,
+            address,
+            identity,
+            incarnation,
+            options,
+            handler.clone(),
+        )?;
 
-        Ok((Self { manager }, datagrams))
+        Ok((Self { manager, handler }, datagrams))
     }
 
     /// Sets the nodes to exchange datagrams with.
@@ -124,11 +146,17 @@ impl LeaseEndpoint {
         self.manager.set_members(members);
     }
 
-    /// Sets the log that a peer must follow too. A change closes all connections.
-    pub fn set_log(&self, origin: LogOrigin) {
+    /// Sets the log that a peer must follow too. Another origin closes all connections.
+    pub fn set_log(&self, followed: FollowedLog) {
         let mut log = self.manager.log();
-        log.summary.origin = origin;
+        log.summary.origin = followed.origin;
+        log.summary.epoch = followed.epoch;
         self.manager.set_log(log);
+    }
+
+    /// Subscribes to the handshakes with members, in both directions.
+    pub fn handshakes(&self) -> broadcast::Receiver<MemberHandshake> {
+        self.handler.handshakes.subscribe()
     }
 
     /// Returns the format level for datagrams to a member: the highest that both nodes support.
@@ -171,9 +199,10 @@ impl LeaseEndpoint {
     }
 }
 
-/// Forwards the datagrams of all connections to one queue.
+/// Forwards the datagrams of all connections to one queue, and their handshakes to another.
 struct DatagramHandler {
     sender: mpsc::Sender<Datagram>,
+    handshakes: broadcast::Sender<MemberHandshake>,
 }
 
 impl ConnectionHandler for DatagramHandler {
@@ -210,6 +239,11 @@ impl ConnectionHandler for DatagramHandler {
     fn handle_non_member(&self, connection: Connection) -> BoxFuture<'static, ()> {
         CloseReason::UnsupportedProtocol.close(&connection);
         Box::pin(std::future::ready(()))
+    }
+
+    fn on_handshake(&self, member: NodeId, log: FollowedLog) {
+        // This fails only without a subscriber.
+        self.handshakes.send(MemberHandshake { member, log }).ok();
     }
 }
 

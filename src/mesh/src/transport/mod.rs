@@ -31,7 +31,7 @@ pub use connectivity::{ConnectionInfo, ConnectionTiming, PeerConnectivity};
 pub use failure::{ConnectFailure, FailureCause};
 pub use frame::MessageKind;
 pub use handshake::{HandshakeRefusal, Hello, LocalLog, PeerRefusal, RefusedPeer};
-pub use lease::{DATAGRAM_LIMIT, Datagram, LeaseEndpoint, ReplyPath, SendError};
+pub use lease::{DATAGRAM_LIMIT, Datagram, LeaseEndpoint, MemberHandshake, ReplyPath, SendError};
 pub use manager::ConnectError;
 pub use path_test::test_path;
 pub use ports::lease_address;

@@ -12,7 +12,7 @@ use hamesh_mesh::pki::authority::PrivateKey;
 use hamesh_mesh::pki::incarnation;
 use hamesh_mesh::transport::{HandshakeRefusal, PeerRefusal, RefusedPeer};
 use hamesh_state::command::{ClusterEpoch, NodeId, Role, WallTime};
-use hamesh_state::log_choice::{self, Listing, LogChoice, LogSummary};
+use hamesh_state::log_choice::{self, FollowedLog, Listing, LogChoice, LogSummary};
 use hamesh_state::membership::VoterSummary;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -51,6 +51,15 @@ pub enum Reaction {
 }
 
 impl Reaction {
+    /// The log of [`Self::Follow`].
+    pub fn followed_log(&self) -> Option<FollowedLog> {
+        if let Self::Follow(log) = self {
+            Some(log.followed())
+        } else {
+            None
+        }
+    }
+
     /// The rank among several reactions, of which the lowest is carried out.
     fn precedence(&self) -> u8 {
         match self {

@@ -18,16 +18,19 @@ use hamesh_gate::Gate;
 use hamesh_kernel::clock::lease_now;
 use hamesh_kernel::timer::Timer;
 use hamesh_kernel::watchdog::Watchdog;
-use hamesh_mesh::transport::{ConnectionTiming, Datagram, LeaseEndpoint, PeerConnectivity};
+use hamesh_mesh::transport::{
+    ConnectionTiming, Datagram, LeaseEndpoint, MemberHandshake, PeerConnectivity,
+};
 use hamesh_model::address::Mac;
 use hamesh_raft::{RaftStatus, ReplicationStatus};
 use hamesh_state::ClusterView;
 use hamesh_state::command::{GroupName, NodeId};
+use hamesh_state::log_choice::FollowedLog;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{broadcast, mpsc, oneshot, watch};
 
 /// The loop sleeps this much beyond a deadline, so that close deadlines share a wake-up.
 const TIMER_SLACK: Duration = Duration::from_millis(1);
@@ -36,6 +39,8 @@ const TIMER_SLACK: Duration = Duration::from_millis(1);
 pub(super) enum Command {
     /// Passes an event to the director.
     Event(Event),
+    /// Passes on the log that a member has presented on the mesh port.
+    PeerLog(FollowedLog),
     /// Switches the director to a new configuration.
     Reload(Arc<Config>, oneshot::Sender<Result<(), ReloadError>>),
     Status(oneshot::Sender<FailoverStatus>),
@@ -99,6 +104,7 @@ pub(super) struct EventLoop {
     commands: Commands,
     status_order: Option<StatusOrder>,
     datagrams: mpsc::Receiver<Datagram>,
+    handshakes: broadcast::Receiver<MemberHandshake>,
     /// The replicated state, as far as this node has applied the Raft log.
     view: watch::Receiver<ClusterView>,
     raft_status: watch::Receiver<RaftStatus>,
@@ -133,6 +139,7 @@ impl EventLoop {
 
         Ok(Self {
             lease_connectivity: endpoint.connectivity(),
+            handshakes: endpoint.handshakes(),
             executor,
             reports,
             watchdog: None,
@@ -166,6 +173,7 @@ impl EventLoop {
             let timeout = self.sleep_time(now);
             tokio::select! {
                 biased;
+                Ok(handshake) = self.handshakes.recv() => self.on_handshake(handshake),
                 Some(datagram) = self.datagrams.recv() => self.on_datagram(&datagram),
                 Ok(()) = self.raft_status.changed() => self.on_raft_status(),
                 Ok(()) = self.view.changed(), if now.reached(self.next_view_at) => self.on_view(),
@@ -252,6 +260,17 @@ impl EventLoop {
         }
     }
 
+    fn on_handshake(&mut self, handshake: MemberHandshake) {
+        self.on_peer_log(handshake.log);
+        self.send_to_director(Event::Handshake(handshake.member));
+    }
+
+    fn on_peer_log(&mut self, log: FollowedLog) {
+        if let Some(executor) = &mut self.executor {
+            executor.on_peer_log(&self.leases, log);
+        }
+    }
+
     /// Passes the latest replicated state to the grantor and the director.
     fn on_view(&mut self) {
         let started = lease_now();
@@ -318,6 +337,7 @@ impl EventLoop {
                 }
                 self.send_to_director(event);
             }
+            Command::PeerLog(log) => self.on_peer_log(log),
             Command::Reload(config, reply) => match &mut self.executor {
                 Some(executor) => executor.reload(config, reply),
                 None => drop(reply.send(Ok(()))),

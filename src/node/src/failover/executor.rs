@@ -38,6 +38,7 @@ use hamesh_mesh::wall_now;
 use hamesh_model::InstanceName;
 use hamesh_model::address::Mac;
 use hamesh_state::ClusterView;
+use hamesh_state::log_choice::FollowedLog;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -75,6 +76,8 @@ pub(super) struct Outputs {
     pub(super) tie_breakers: watch::Sender<BTreeSet<IpAddr>>,
     /// The epoch to begin, while the tie-breaker lets this node take over from its peer.
     pub(super) epoch_change: watch::Sender<Option<EpochChange>>,
+    /// Notified after each pause in which this node's clocks have stopped.
+    pub(super) stopped_clocks: Arc<Notify>,
 }
 
 /// A search's request to send one probe.
@@ -234,6 +237,13 @@ impl Executor {
         }
     }
 
+    /// Passes the log that a member has presented in a handshake to the tie-breaker.
+    pub(super) fn on_peer_log(&mut self, leases: &LeaseService, log: FollowedLog) {
+        self.with_tie_breaker(leases, |tie_breaker, parts| {
+            tie_breaker.on_peer_log(parts, log)
+        });
+    }
+
     /// Calls `step` with the tie-breaker and the parts of this thread that it borrows.
     fn with_tie_breaker<T>(
         &mut self,
@@ -245,6 +255,7 @@ impl Executor {
             director: &mut self.director,
             transmitter: &self.transmitter,
             scan_requests: &self.outputs.scan_requests,
+            stopped_clocks: &self.outputs.stopped_clocks,
         };
         step(&mut self.tie_breaker, &mut parts)
     }
@@ -510,6 +521,7 @@ impl Executor {
             Action::AllowRefresh(deadline) => self.netlink.set_lease_deadline(deadline),
             Action::Notify(event) => reports.send(&Report::Event(event)),
             Action::LeaseChanged(event) => reports.send(&Report::Lease(event)),
+            Action::ReportStoppedClocks => self.outputs.stopped_clocks.notify_one(),
             Action::SaveAddressLists(lists) => self
                 .address_list_file
                 .write(self.gate_driver.format_level(), &lists),
@@ -571,7 +583,7 @@ impl Executor {
             }
             Operation::RemoveAddresses(_)
             | Operation::RefreshAddresses(..)
-            | Operation::RetireAddresses(_)
+            | Operation::RetireAddresses(..)
             | Operation::RestoreAddresses(..)
             | Operation::ResetConnections(_)
             | Operation::SetLocalRoutes(_)

@@ -24,6 +24,7 @@ use hamesh_kernel::watchdog::Watchdog;
 use hamesh_model::InstanceName;
 use hamesh_model::track::{PathState, TrackEffect};
 use hamesh_state::command::{NodeId, Role};
+use hamesh_state::log_choice::FollowedLog;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -63,6 +64,7 @@ pub async fn recover(
     let lease_peers = watch::Sender::default();
     let epoch_change = watch::Sender::default();
     let scan_requests = Arc::default();
+    let stopped_clocks = Arc::default();
     let (tie_breaker_sender, tie_breakers) = watch::channel(BTreeSet::new());
 
     let failover = Failover {
@@ -71,6 +73,7 @@ pub async fn recover(
         deferred_commands,
         interface_states: interface_states.subscribe(),
         lease_peers: lease_peers.subscribe(),
+        stopped_clocks: Arc::clone(&stopped_clocks),
         status_cache: Arc::new(Mutex::new(StatusCache::new())),
     };
     let outputs = Outputs {
@@ -80,6 +83,7 @@ pub async fn recover(
         scan_requests: Arc::clone(&scan_requests),
         tie_breakers: tie_breaker_sender,
         epoch_change,
+        stopped_clocks,
     };
 
     let thread = LeaseThread {
@@ -319,6 +323,7 @@ pub struct Failover {
     interface_states: watch::Receiver<BTreeMap<String, bool>>,
     lease_peers: watch::Receiver<BTreeSet<NodeId>>,
     epoch_change: watch::Receiver<Option<EpochChange>>,
+    stopped_clocks: Arc<Notify>,
     status_cache: Arc<Mutex<StatusCache>>,
 }
 
@@ -467,6 +472,21 @@ impl Failover {
     /// Watches the epoch that the tie-breaker requires this node to begin.
     pub fn epoch_change(&self) -> watch::Receiver<Option<EpochChange>> {
         self.epoch_change.clone()
+    }
+
+    /// Waits until the cluster has replaced this node earlier than its clocks allow. Only one task
+    /// may call this.
+    pub async fn detect_stopped_clocks(&self) {
+        self.stopped_clocks.notified().await;
+    }
+
+    /// Ends the lease at once, because this node abandons its log. `successor` is the log that it is
+    /// going to follow, if that is another one.
+    pub fn abandon_lease(&self, successor: Option<FollowedLog>) {
+        if let Some(log) = successor {
+            self.commands.send(Command::PeerLog(log)).ok();
+        }
+        self.send_event(Event::Superseded);
     }
 
     /// Makes the lease thread feed `watchdog` for as long as the thread runs and can close the

@@ -5,8 +5,7 @@ use crate::cluster::proposer::QueuedProposal;
 use hamesh_config::Config;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::grantor::{self, Grantor};
-use hamesh_fencing::holder::STANDBY_ROUND;
-use hamesh_fencing::message::Message;
+use hamesh_fencing::message::{Message, STANDBY_ROUND};
 use hamesh_fencing::tie_breaker::driver::PeerContact;
 use hamesh_fencing::voter::{self, Voter};
 use hamesh_kernel::clock::lease_now;
@@ -18,6 +17,7 @@ use hamesh_mesh::transport::{
 use hamesh_state::ClusterView;
 use hamesh_state::codec::{FormatLevel, WIRE};
 use hamesh_state::command::{ClusterEpoch, Command, GroupName, Leadership, NodeId};
+use hamesh_state::log_choice::FollowedLog;
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex};
@@ -198,7 +198,10 @@ impl LeaseService {
     /// director of a pair take over.
     fn select_peers(&self, view: &ClusterView) {
         if let Some(cluster) = &view.state.cluster {
-            self.endpoint.set_log(cluster.log_origin);
+            self.endpoint.set_log(FollowedLog {
+                origin: cluster.log_origin,
+                epoch: cluster.epoch,
+            });
         }
 
         let peers = if view.log_status.is_usable() {

@@ -298,7 +298,7 @@ impl Worker {
             Operation::RefreshAddresses(placements, lifetime) => {
                 self.refresh.restart(placements, lifetime);
             }
-            Operation::RetireAddresses(placements) => {
+            Operation::RetireAddresses(placements, lifetime) => {
                 let mut vips = Vec::new();
                 for placement in &placements {
                     self.refresh.exclude(placement);
@@ -309,7 +309,7 @@ impl Worker {
                             .map(|vip| (&placement.interface, *vip)),
                     );
                 }
-                self.addresses.retire(&vips).await?;
+                self.addresses.retire(&vips, lifetime).await?;
             }
             Operation::RestoreAddresses(..) if !self.is_lease_valid() => {}
             Operation::RestoreAddresses(set, lifetime) => {

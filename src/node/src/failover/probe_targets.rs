@@ -125,12 +125,14 @@ impl Scanner {
         self.uplinks
             .retain(|port| tables.devices.contains_key(port));
         let peers = PeerFacts::read(&self.gossip, self.node);
-        let tie_breaker_lans = self.find_tie_breaker_lans(&host);
+        let tie_breakers = self.tie_breakers.borrow_and_update().clone();
+        let tie_breaker_lans = find_tie_breaker_lans(&host, &tie_breakers);
         let mut scan = LanScan {
             targets: self.scan_lans(&host, &tables, &peers),
             ports: PortMap(find_ports(&config, &tie_breaker_lans, &tables)),
             receiving: BTreeSet::new(),
             director_macs: self.find_director_macs(&tie_breaker_lans, &tables, &peers),
+            tie_breakers,
             tie_breaker_lans,
         };
         MACS.publish(&self.gossip, &host.shared_macs(&tables));
@@ -139,19 +141,6 @@ impl Scanner {
             scan.receiving = find_receiving_ports(&scan, &tables).await;
         }
         Ok(scan)
-    }
-
-    /// See [`LanScan::tie_breaker_lans`].
-    fn find_tie_breaker_lans(&mut self, host: &LocalHost<'_>) -> BTreeMap<IpAddr, String> {
-        let mut interfaces = BTreeMap::new();
-        for &address in self.tie_breakers.borrow_and_update().iter() {
-            if let Some(lan) = find_lan(host.config, &host.addresses, address)
-                && lan.kind != LanKind::Vrrp
-            {
-                interfaces.insert(address, lan.interface.to_owned());
-            }
-        }
-        interfaces
     }
 
     /// See [`LanScan::director_macs`].
@@ -214,6 +203,22 @@ impl Scanner {
         LAN_HOSTS.publish(&self.gossip, &shared);
         targets
     }
+}
+
+/// See [`LanScan::tie_breaker_lans`].
+fn find_tie_breaker_lans(
+    host: &LocalHost<'_>,
+    tie_breakers: &BTreeSet<IpAddr>,
+) -> BTreeMap<IpAddr, String> {
+    let mut interfaces = BTreeMap::new();
+    for &address in tie_breakers {
+        if let Some(lan) = find_lan(host.config, &host.addresses, address)
+            && lan.kind != LanKind::Vrrp
+        {
+            interfaces.insert(address, lan.interface.to_owned());
+        }
+    }
+    interfaces
 }
 
 /// This machine's configuration and addresses at the start of a scan.

@@ -468,7 +468,7 @@ impl Daemon {
                 () = signals.stop.recv() => break Ok(Exit::Stop),
                 restart = &mut restart_accepted => break Ok(restart),
                 Ok(()) = &mut self.address_change => break Ok(Exit::RestartDaemon),
-                exit = refusals.watch(raft, proposer) => break exit,
+                exit = refusals.watch(raft, proposer, &self.failover) => break exit,
                 log = refusals.enter(raft, proposer, power, &settings, history) => {
                     break Ok(Exit::ReplaceLog(Box::new(log)));
                 }
@@ -807,6 +807,8 @@ impl Wiring<'_> {
         let surveys = &self.cluster.delegates.report;
         surveys.serve(runtime, collector.clone(), survey::respond);
 
+        // This task outlasts the monitor, because a replaced director may restart at once.
+        runtime.spawn(monitor::record_stopped_clocks(collector.clone()));
         runtime.spawn(monitor::run(collector.clone(), history.follows_crash()))
     }
 

@@ -15,7 +15,7 @@ use anyhow::{Result, bail};
 use hamesh_config::NodeConfig;
 use hamesh_kernel::thread::lock;
 use hamesh_mesh::pki::identity::{Identity, Peer, write_record};
-use hamesh_mesh::transport::{HandshakeRefusal, LocalLog, Mesh, PeerConnectivity};
+use hamesh_mesh::transport::{HandshakeRefusal, LocalLog, Mesh, PeerConnectivity, PeerRefusal};
 use hamesh_mesh::wall_now;
 use hamesh_node::cluster::history::{EventKind, History, NewEvent, Severity};
 use hamesh_node::cluster::power_fencing::record::RecordFiles;
@@ -25,11 +25,12 @@ use hamesh_node::cluster::refusals::{LocalNode, Reaction, RefusalJudge, judge_re
 use hamesh_node::cluster::registration::{
     PROPOSAL_TIMEOUT, advance_epoch, register, register_key, request_demotion,
 };
+use hamesh_node::failover::Failover;
 use hamesh_raft::{Raft, Store};
 use hamesh_state::LogFault;
 use hamesh_state::command::{ClusterEpoch, Command, NodeId};
 use hamesh_state::entry::Snapshot;
-use hamesh_state::log_choice::{FollowedLog, LogSummary, QuorumGrace, count_supporters};
+use hamesh_state::log_choice::{LogSummary, QuorumGrace, count_supporters};
 use hamesh_state::membership::{Membership, VoterSummary};
 use hamesh_state::rejoin::{Rejoin, Step, UnusableLog, fault_after_following};
 use hamesh_state::state::State;
@@ -172,7 +173,7 @@ impl RefusalHandler {
                 Ok(()) = refused_peers.changed() => {}
             }
             reaction = self
-                .current_reaction(&mut judge, Situation::default())
+                .current_reaction(&mut judge, &refusals.borrow(), Situation::default())
                 .or(reaction);
         }
 
@@ -211,7 +212,12 @@ impl RefusalHandler {
     /// requires a restart.
     ///
     /// Meanwhile, keeps the log that the node presents in handshakes up to date.
-    pub(super) async fn watch(&self, raft: &Raft, proposer: &Proposer) -> Result<Exit> {
+    pub(super) async fn watch(
+        &self,
+        raft: &Raft,
+        proposer: &Proposer,
+        failover: &Failover,
+    ) -> Result<Exit> {
         let mut views = raft.view();
         let mut connectivity = self.mesh.connectivity();
         let mut refusals = self.mesh.refused_by();
@@ -227,17 +233,21 @@ impl RefusalHandler {
                 return Ok(Exit::AbandonLog);
             }
 
+            // A refusal follows the end of its member's connection. In this order, that member
+            // therefore never counts as a supporter too.
+            let refused_by = refusals.borrow().clone();
             let peers = PeerConnectivity::participating_peers(&connectivity.borrow());
+
             let node = self.identity.record.id;
             let supporters = count_supporters(&view, node, self.incarnation, &peers);
             self.publish_log(&view.state, &view.effective, supporters);
 
-            grace.update(Instant::now().into(), supporters > 0);
+            grace.update(Instant::now().into(), &view.state, supporters > 0);
             let situation = Situation {
                 had_quorum_recently: grace.end().is_some(),
                 has_tie_breaker: view.state.tie_breaker.is_some(),
             };
-            match self.current_reaction(&mut judge, situation) {
+            match self.current_reaction(&mut judge, &refused_by, situation) {
                 Some(Reaction::Overrule(rival)) => {
                     self.overrule(rival, proposer).await;
                     sleep(OVERRULE_RETRY_INTERVAL).await;
@@ -245,6 +255,7 @@ impl RefusalHandler {
                 }
                 Some(reaction) => {
                     if let Some(fault) = self.log_fault_of(&reaction) {
+                        failover.abandon_lease(reaction.followed_log());
                         raft.abandon_log(fault);
                     }
                     return self.store_reaction(reaction).await;
@@ -279,9 +290,14 @@ impl RefusalHandler {
 
 /// Choosing a reaction, and storing it.
 impl RefusalHandler {
-    /// Returns the reaction to the current refusals, both those by the peers and those by this
-    /// node.
-    fn current_reaction(&self, judge: &mut RefusalJudge, situation: Situation) -> Option<Reaction> {
+    /// Returns the reaction to the refusals by the peers, `refused_by`, and to the current ones by
+    /// this node.
+    fn current_reaction(
+        &self,
+        judge: &mut RefusalJudge,
+        refused_by: &BTreeMap<NodeId, PeerRefusal>,
+        situation: Situation,
+    ) -> Option<Reaction> {
         let credentials = self.identity.credentials();
         let local = LocalNode {
             id: self.identity.record.id,
@@ -293,7 +309,7 @@ impl RefusalHandler {
             had_quorum_recently: situation.had_quorum_recently,
         };
 
-        let reaction = judge.judge(local, &self.mesh.refused_by().borrow());
+        let reaction = judge.judge(local, refused_by);
         let refused = self.mesh.refused().borrow().clone();
         let reaction = reaction.or_else(|| judge_refused(local, &refused));
         if reaction.is_none() && situation.has_tie_breaker {
@@ -349,10 +365,7 @@ impl RefusalHandler {
                 }
 
                 let _guard = lock(&self.record_lock);
-                let record = self.identity.record.following(FollowedLog {
-                    origin: log.origin,
-                    epoch: log.epoch,
-                });
+                let record = self.identity.record.following(log.followed());
                 write_record(self.data_dir.path(), &record)?;
             }
             Reaction::Rejoin { known } | Reaction::Renumber { known } => {

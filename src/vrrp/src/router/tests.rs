@@ -164,7 +164,7 @@ stop           | .                | init      | init              | init        
 announce       | .                | .         | .                 | .                 | .                      | .                      | . Advert Announce                 | .         | .
 member         | .                | .         | candidate Request | .                 | .                      | candidate              | .                                 | .         | .
 member higher  | .                | .         | candidate Request | candidate Request | .                      | candidate              | .                                 | .         | .
-member resigns | .                | .         | candidate Request | .                 | .                      | .                      | . Advert                          | .         | .
+member resigns | .                | .         | candidate Request | .                 | .                      | .                      | . Advert Announce                 | .         | .
 higher         | .                | .         | following         | .                 | following Withdraw     | following Withdraw     | following Advert Withdraw Release | .         | .
 equal, above   | .                | .         | following         | .                 | following Withdraw     | following Withdraw     | following Advert Withdraw Release | .         | .
 equal, below   | .                | .         | following         | .                 | following Withdraw     | following Withdraw     | . Advert Announce                 | .         | .

@@ -9,6 +9,7 @@ pub mod persistent;
 pub mod recovery;
 pub mod replacement;
 pub mod status;
+pub mod stopped_clocks;
 pub mod switch_gap;
 pub mod tolerated_gap;
 pub mod trials;

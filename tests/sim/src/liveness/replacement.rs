@@ -71,6 +71,10 @@ fn lose_both_members(world: &mut World, first: NodeId) {
     let second = world.peers_of(first)[0];
     let delay = world.env.millis(0..3_000);
     let delay = world.env.pick(&[Duration::ZERO, delay, FOR_GOOD]);
+    for id in world.ids() {
+        let longest = world.env.pick(&[1, 2_000]);
+        world.host(id).faults.lan_setup_time = world.env.millis(0..longest);
+    }
     world.cut_power(first, downtime);
     world.cut_power(second, downtime + delay);
 

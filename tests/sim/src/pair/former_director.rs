@@ -100,7 +100,7 @@ impl FormerDirector {
                     },
                     own_mac: self.mac,
                 };
-                self.driver.on_tag(now, packet, || Service::Standby);
+                self.driver.on_tag(now, packet, || inputs(env).standing);
             }
             FormerEvent::GatewayAnswer(sent_at) => {
                 self.driver.on_reply(now, gateway_reply(sent_at));
@@ -167,9 +167,11 @@ fn inputs(env: &Environment) -> Inputs {
             fitness: Fitness::Ready,
             service: Service::Standby,
             awaits_grant: false,
+            has_lease: false,
         },
         peer: PeerContact::Absent,
         other_epoch: None,
+        is_joining_lan: false,
         wall_time: env.wall_time(),
     }
 }

@@ -12,7 +12,7 @@ pub use tie_breaker::GATEWAY;
 use crate::clocks::Time;
 use crate::disk;
 use crate::environment::{Environment, Timer};
-use crate::event::{Message, PairEvent, ProcessEvent};
+use crate::event::{ExecutorEvent, Message, PairEvent, ProcessEvent};
 use crate::executor::Context;
 use crate::host::Host;
 use crate::log::Disk;
@@ -25,7 +25,7 @@ use hamesh_fencing::tie_breaker::Mandate;
 use hamesh_fencing::tie_breaker::driver::Filter;
 use hamesh_state::command::{ClusterEpoch, NodeId};
 use hamesh_state::log_choice::{
-    FollowedLog, Listing, LogChoice, LogSummary, QuorumGrace, choose, count_supporters,
+    Listing, LogChoice, LogSummary, QuorumGrace, choose, count_supporters,
 };
 use hamesh_state::rejoin::fault_after_following;
 use power::PowerIo;
@@ -34,6 +34,9 @@ use tie_breaker::TieBreakerIo;
 
 /// How often a director dials a peer that has another log.
 const DIAL_INTERVAL: Duration = Duration::from_millis(250);
+/// A daemon releases its groups before it restarts to follow another log. Here the restart is a kill,
+/// which therefore comes this much later.
+const RELEASE_TIME: Duration = Duration::from_millis(10);
 /// The time between two attempts to carry out an [`EpochChange`].
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -91,6 +94,8 @@ pub struct PairDirector {
     /// The earliest time of the next attempt to change the epoch.
     change_epoch_at: Time,
     taken_over_at: Time,
+    /// The end of the [`RELEASE_TIME`].
+    may_follow_at: Time,
     must_restart: bool,
 }
 
@@ -131,6 +136,7 @@ impl PairDirector {
             dial_at: env.now,
             change_epoch_at: env.now,
             taken_over_at: Time::ZERO,
+            may_follow_at: Time::ZERO,
             must_restart: false,
         }
     }
@@ -184,7 +190,11 @@ impl PairDirector {
             (PairEvent::Timer, _) => self.on_timer(cx, inputs),
             // A handshake that has waited for a paused process does not reach the next one.
             (PairEvent::Hello(_, sent_at), _) if sent_at < self.started_at => {}
-            (PairEvent::Hello(other, _), _) => self.on_hello(cx, other),
+            (PairEvent::Hello(other, _), _) => {
+                self.on_lease_handshake(cx, now, other);
+                self.on_hello(cx, other);
+            }
+            (PairEvent::Refusal(other), _) => self.on_lease_handshake(cx, now, other),
             (PairEvent::ChangeEpoch(change), _) => self.change_epoch(cx, inputs, change),
             (PairEvent::Store, _) => self.store_next_part(cx, inputs),
             (PairEvent::Beacon(tag, sender), Driver::TieBreaker(driver)) => {
@@ -362,7 +372,8 @@ impl PairDirector {
         let view = cx.replica.view();
         let peers = cx.env.connected_peers(cx.host.id);
         let supporters = count_supporters(&view, cx.host.id, cx.host.incarnation, &peers);
-        self.grace.update(disk::instant(cx.env.now), supporters > 0);
+        self.grace
+            .update(disk::instant(cx.env.now), &view.state, supporters > 0);
 
         let followed = cx.host.followed_log.updated(&view.state);
         LogSummary {
@@ -371,12 +382,33 @@ impl PairDirector {
         }
     }
 
+    /// A node with an unusable log has no peers on the lease port.
+    fn on_lease_handshake(&mut self, cx: &mut Context<'_>, now: LeaseInstant, other: LogSummary) {
+        if let Driver::TieBreaker(driver) = &mut self.driver
+            && cx.host.log_status().is_usable()
+        {
+            driver.on_peer_log(now, other.followed());
+            cx.env
+                .notify(cx.host.id, ExecutorEvent::Handshake(self.peer));
+        }
+    }
+
     fn on_hello(&mut self, cx: &mut Context<'_>, other: LogSummary) {
         let local = self.summarize_log(cx);
         if other.origin == local.origin {
             return;
         }
-        self.other_epoch = Some(other.epoch);
+        if !cx.env.is_mesh_cut(cx.host.id, self.peer) {
+            send(cx.env, self.peer, PairEvent::Refusal(local));
+        }
+
+        if self.other_epoch != Some(other.epoch) {
+            self.other_epoch = Some(other.epoch);
+            self.may_follow_at = cx.env.now + RELEASE_TIME;
+        }
+        if cx.env.now < self.may_follow_at {
+            return;
+        }
 
         let is_in_grace = self.grace.end().is_some();
         match choose(local, other, Listing::Member, is_in_grace) {
@@ -404,10 +436,7 @@ impl PairDirector {
         self.must_restart = true;
         let crashes_between_writes = cx.env.fault_occurs(100);
         if !crashes_between_writes {
-            host.followed_log = FollowedLog {
-                origin: other.origin,
-                epoch: other.epoch,
-            };
+            host.followed_log = other.followed();
         }
         host.finish_log_step(cx.env, "pair: other log followed");
     }

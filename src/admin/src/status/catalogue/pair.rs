@@ -118,13 +118,21 @@ pub fn tie_breaker_defect(address: IpAddr, defect: Defect) -> Occurrence {
     }
 }
 
-pub fn tie_breaker_untested(address: IpAddr) -> Occurrence {
+/// The vetoes against a former director take the place of a rehearsal's beacons.
+pub fn tie_breaker_untested(address: IpAddr, has_former_director: bool) -> Occurrence {
     let message = format!("has not tested the tie-breaker {address} yet");
-    tie_breaker_not_ready(address, message)
-        .advice(format!(
+    let advice = if has_former_director {
+        "The test waits while a replaced or removed director runs. Stop hamesh on that host"
+            .to_owned()
+    } else {
+        format!(
             "That takes a few seconds, unless clients send many ARP or NDP requests. If the \
              switch has no limit for those, `hamesh pair tie-breaker {address}` tests it now"
-        ))
+        )
+    };
+
+    tie_breaker_not_ready(address, message)
+        .advice(advice)
         .about(Subject::FirstRehearsal(address))
         .recording(Recording::Takeover)
 }

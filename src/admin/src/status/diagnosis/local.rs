@@ -333,7 +333,10 @@ pub fn check_tie_breaker(snapshot: &Snapshot, problems: &mut ProblemSet) {
         Some(Ok(Some(risk))) => problems.add(catalogue::tie_breaker_risk(address, risk)),
         // A rehearsal needs the peer, whose absence is a problem of its own.
         None if status.stage == tie_breaker::Stage::Connected => {
-            problems.add(catalogue::tie_breaker_untested(address));
+            problems.add(catalogue::tie_breaker_untested(
+                address,
+                failover.former_director.is_some(),
+            ));
         }
         Some(Ok(None)) | None => {}
     }

@@ -36,6 +36,7 @@ use hamesh_kernel::thread::lock;
 use hamesh_state::address::{DialAddress, MeshAddress};
 use hamesh_state::codec::{FormatLevel, LEVELS};
 use hamesh_state::command::NodeId;
+use hamesh_state::log_choice::FollowedLog;
 use hamesh_state::paths::{PathTable, ResolvedNames};
 use quinn::{Connection, Endpoint, TransportConfig};
 use std::collections::{BTreeMap, BTreeSet};
@@ -93,6 +94,8 @@ pub(super) trait ConnectionHandler: Send + Sync + 'static {
     ) -> BoxFuture<'static, ()>;
     /// Serves a connection that negotiated another ALPN protocol. The peer may be unauthenticated.
     fn handle_non_member(&self, connection: Connection) -> BoxFuture<'static, ()>;
+    /// Called when a member has presented `log` in a handshake, even if the logs differ.
+    fn on_handshake(&self, _member: NodeId, _log: FollowedLog) {}
 }
 
 /// Whether this node has dialed a connection or accepted it.

@@ -6,6 +6,7 @@ use crate::transport::handshake::{
     HandshakeRefusal, Hello, PeerCertificate, PeerRefusal, RefusedPeer,
 };
 use hamesh_state::command::NodeId;
+use hamesh_state::log_choice::Listing;
 use std::net::SocketAddr;
 use std::time::Instant;
 
@@ -39,7 +40,7 @@ impl ConnectionManager {
             }
         };
 
-        self.record_admission(certificate, source, &result);
+        self.record_admission(certificate, source, &hello, &result);
         result
     }
 
@@ -51,7 +52,7 @@ impl ConnectionManager {
         hello: &Hello,
     ) -> Result<(), HandshakeRefusal> {
         let result = self.state().admission.admit(certificate, hello);
-        self.record_admission(certificate, address, &result);
+        self.record_admission(certificate, address, hello, &result);
         result
     }
 
@@ -61,9 +62,19 @@ impl ConnectionManager {
         &self,
         certificate: PeerCertificate,
         address: SocketAddr,
+        hello: &Hello,
         result: &Result<(), HandshakeRefusal>,
     ) {
         let PeerCertificate { node, role, keys } = certificate;
+        if let Ok(())
+        | Err(HandshakeRefusal::OtherLog {
+            listing: Listing::Member,
+            ..
+        }) = result
+        {
+            self.handler.on_handshake(node, hello.log.followed());
+        }
+
         let Err(reason) = result else {
             self.refused
                 .send_if_modified(|refused| refused.remove(&node).is_some());
@@ -127,6 +138,10 @@ impl ConnectionManager {
         // Only a member's refusal counts. A removed node still has a valid certificate, but must
         // have no influence on this node.
         let is_member = self.state().admission.is_registered(certificate);
+        if is_member && let HandshakeRefusal::OtherLog { expected, .. } = reason {
+            self.handler.on_handshake(node, expected.followed());
+        }
+
         let refusal = is_member.then(|| PeerRefusal {
             role: certificate.role,
             reason: reason.clone(),
