@@ -19,9 +19,16 @@ mod vm;
 mod vrrp;
 
 use anyhow::Result;
+use hamesh_lab::guest;
+use std::env;
 use std::process::ExitCode;
 
 fn main() -> Result<ExitCode> {
+    if let [_, command, host] = &env::args().collect::<Vec<_>>()[..]
+        && command == guest::SERVER_ARGUMENT
+    {
+        return guest::run_servers(host).map(|()| ExitCode::SUCCESS);
+    }
     if hamesh_lab::vm::is_guest() {
         return vm::guest_main().map(|()| ExitCode::SUCCESS);
     }

@@ -83,30 +83,32 @@ impl Drop for Worker {
 /// Binds a socket of the VIP's address family. It stays in the host's network namespace, whichever
 /// thread uses it.
 pub(crate) fn bind_udp(host: &Host, vip: IpAddr, port: u16) -> Result<UdpSocket> {
-    host.netns().run(|| {
-        let any = match vip {
-            IpAddr::V4(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
-            IpAddr::V6(_) => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
-        };
-        let address = SocketAddr::new(any, port);
-        let socket = Socket::new(Domain::for_address(address), Type::DGRAM, None)?;
-        if vip.is_ipv6() {
-            socket.set_only_v6(true).context("IPV6_V6ONLY")?;
+    host.netns().run(|| bind_udp_locally(vip, port))
+}
+
+fn bind_udp_locally(vip: IpAddr, port: u16) -> Result<UdpSocket> {
+    let any = match vip {
+        IpAddr::V4(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
+        IpAddr::V6(_) => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
+    };
+    let address = SocketAddr::new(any, port);
+    let socket = Socket::new(Domain::for_address(address), Type::DGRAM, None)?;
+    if vip.is_ipv6() {
+        socket.set_only_v6(true).context("IPV6_V6ONLY")?;
+    }
+    socket
+        .bind(&address.into())
+        .context("binding a UDP socket")?;
+    let socket = UdpSocket::from(socket);
+    match vip {
+        IpAddr::V4(_) => {
+            setsockopt(&socket, sockopt::Ipv4PacketInfo, &true).context("IP_PKTINFO")?;
         }
-        socket
-            .bind(&address.into())
-            .context("binding a UDP socket")?;
-        let socket = UdpSocket::from(socket);
-        match vip {
-            IpAddr::V4(_) => {
-                setsockopt(&socket, sockopt::Ipv4PacketInfo, &true).context("IP_PKTINFO")?;
-            }
-            IpAddr::V6(_) => {
-                setsockopt(&socket, sockopt::Ipv6RecvPacketInfo, &true).context("IPV6_PKTINFO")?;
-            }
+        IpAddr::V6(_) => {
+            setsockopt(&socket, sockopt::Ipv6RecvPacketInfo, &true).context("IPV6_PKTINFO")?;
         }
-        Ok(socket)
-    })
+    }
+    Ok(socket)
 }
 
 /// Replies to each datagram with its payload and the host's name, from the address that the
@@ -130,6 +132,14 @@ impl EchoServer {
             echo(socket, &name).ok();
         })?;
         Ok(Self(worker))
+    }
+}
+
+/// Acts as an [`EchoServer`] in the namespace of this thread. Returns only if it cannot listen.
+pub(crate) fn run_echo_server(name: &str, vip: IpAddr) -> Result<()> {
+    let socket = bind_udp_locally(vip, ECHO_PORT)?;
+    loop {
+        echo(&socket, name).ok();
     }
 }
 

@@ -1,5 +1,6 @@
 //! A hamesh cluster in the test network, operated through its command line.
 
+use super::guest::Guest;
 use super::host::{Host, Process, local_output};
 use super::metrics::METRICS_ADDRESS;
 use super::status::Status;
@@ -345,13 +346,8 @@ impl Cluster {
     /// # Errors
     /// It cannot be started.
     pub fn start(&mut self, node: usize, environment: &[(&str, String)]) -> Result<()> {
+        let args = self.run_arguments(node);
         let node = &mut self.nodes[node];
-        let mut args = vec![
-            "run".into(),
-            "--config".into(),
-            node.config().into_os_string(),
-        ];
-        args.extend(self.run_options.iter().map(OsString::from));
         let environment = [&self.environment, environment].concat();
         node.process =
             Some(
@@ -359,6 +355,25 @@ impl Cluster {
                     .start("hamesh", &node.program(&self.program), &args, &environment)?,
             );
         Ok(())
+    }
+
+    /// Stops a node, and continues it in a virtual machine. Commands and the status are then
+    /// available only on the other nodes.
+    ///
+    /// # Errors
+    /// As [`Cluster::stop`] and [`Guest::boot`].
+    pub fn move_into_guest(&mut self, node: usize) -> Result<Guest> {
+        self.stop(node)?;
+
+        let program = self.nodes[node].program(&self.program);
+        Guest::boot(self.host(node), &program, &self.run_arguments(node))
+    }
+
+    fn run_arguments(&self, node: usize) -> Vec<OsString> {
+        let config = self.config_file(node).into_os_string();
+        let mut arguments = vec!["run".into(), "--config".into(), config];
+        arguments.extend(self.run_options.iter().map(OsString::from));
+        arguments
     }
 
     /// The daemon of a node.

@@ -1,5 +1,6 @@
 //! Configures and starts keepalived on a host.
 
+use super::guest::Guest;
 use super::host::{Host, Process, find_program};
 use super::topology::{RouterAddresses, router_addresses};
 use super::variant::{Auth, VrrpVariant};
@@ -128,7 +129,19 @@ pub fn run_with_lvs(host: &Host, program: &Path) -> Result<Process> {
     run(host, program, &[])
 }
 
+/// Like [`run_vrrp_only`], in a virtual machine that replaces the host.
+///
+/// # Errors
+/// As [`Guest::boot`].
+pub fn run_in_guest(host: &Host, program: &Path) -> Result<Guest> {
+    Guest::boot(host, program, &list_arguments(host, &["-P"]))
+}
+
 fn run(host: &Host, program: &Path, options: &[&str]) -> Result<Process> {
+    host.start("keepalived", program, &list_arguments(host, options), &[])
+}
+
+fn list_arguments(host: &Host, options: &[&str]) -> Vec<OsString> {
     let pid_file = |name: &str| host.dir().join("run").join(name).into_os_string();
     let args: [OsString; 11] = [
         // Without a syslog daemon every log line goes to the console, which stalls keepalived.
@@ -144,9 +157,7 @@ fn run(host: &Host, program: &Path, options: &[&str]) -> Result<Process> {
         "-c".into(),
         pid_file("checkers.pid"),
     ];
-    let args: Vec<OsString> = args
-        .into_iter()
+    args.into_iter()
         .chain(options.iter().map(OsString::from))
-        .collect();
-    host.start("keepalived", program, &args, &[])
+        .collect()
 }

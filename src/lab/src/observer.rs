@@ -25,6 +25,10 @@ pub const PROBE_INTERVAL: Duration = Duration::from_millis(2);
 /// sends none.
 const SPAN_MERGE_PROBES: u32 = 10;
 
+/// A host that has been silent while this many probes were sent was paused. Its replies to the queued
+/// probes begin a new span.
+const PAUSE_PROBES: u32 = 100;
+
 /// A period without replies is a gap if it is longer than this many probe intervals.
 const MIN_GAP_INTERVALS: u32 = 3;
 
@@ -55,6 +59,8 @@ pub struct OwnershipSpan {
     pub to: Instant,
     first_probe: u32,
     last_probe: u32,
+    /// The number of the latest probe when the last reply arrived.
+    probe_at_last_reply: u32,
 }
 
 /// An advertisement seen on the wire.
@@ -266,6 +272,7 @@ impl History {
                 let span = &mut self.spans[index];
                 span.to = span.to.max(sent);
                 span.last_probe = span.last_probe.max(probe);
+                span.probe_at_last_reply = self.probe;
             }
             Some(_) | None => {
                 self.latest.insert(host, self.spans.len());
@@ -275,6 +282,7 @@ impl History {
                     to: sent,
                     first_probe: probe,
                     last_probe: probe,
+                    probe_at_last_reply: self.probe,
                 });
             }
         }
@@ -286,7 +294,8 @@ impl History {
         let replaced = self
             .latest_spans()
             .any(|other| span.last_probe < other.first_probe && other.last_probe < probe);
-        probe.saturating_sub(span.last_probe) <= SPAN_MERGE_PROBES && !replaced
+        let was_paused = self.probe.saturating_sub(span.probe_at_last_reply) >= PAUSE_PROBES;
+        probe.saturating_sub(span.last_probe) <= SPAN_MERGE_PROBES && !replaced && !was_paused
     }
 
     fn latest_spans(&self) -> impl Iterator<Item = &OwnershipSpan> {
@@ -525,6 +534,7 @@ mod tests {
             to: base + Duration::from_millis(to),
             first_probe: 0,
             last_probe: 0,
+            probe_at_last_reply: 0,
         }
     }
 

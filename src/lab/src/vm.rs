@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use std::process::Command;
 use std::{env, fs};
 
-const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/vm");
+pub(crate) const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/vm");
 /// The script puts this word on the guest's kernel command line.
 const GUEST_MARKER: &str = "hamesh.vm";
 

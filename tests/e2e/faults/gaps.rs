@@ -31,13 +31,13 @@ any = { command = ["/bin/sh", "-c", "echo $3 >>/run/states", "sh"] }
 
 /// The role of the third host.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Arbiter {
+pub(super) enum Arbiter {
     TieBreaker,
     Witness,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Network {
+pub(super) enum Network {
     Lan,
     Second,
 }
@@ -81,15 +81,15 @@ fn keep_gap(fault: Fault) -> Result<()> {
     Ok(())
 }
 
-struct Site {
+pub(super) struct Site {
     connection: BusyConnection,
-    bed: Testbed,
+    pub(super) bed: Testbed,
     arbiter_lan: Port,
 }
 
 impl Site {
     /// `mesh` is the network that carries the mesh.
-    fn start(dir: &Path, arbiter: Arbiter, mesh: Network) -> Result<Self> {
+    pub(super) fn start(dir: &Path, arbiter: Arbiter, mesh: Network) -> Result<Self> {
         let topology = network(dir)?;
         let arbiter_lan = topology
             .lan
@@ -130,13 +130,18 @@ impl Site {
         })
     }
 
-    /// Runs `fault` on a healthy cluster, and observes it for longer than a failover would take.
-    fn expect_no_transition(&mut self, fault: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
+    pub(super) fn wait_healthy(&self) -> Result<()> {
         for node in [LB1, LB2] {
             self.bed
                 .cluster
                 .command(node, &["status", "--wait=50s", "--check"])?;
         }
+        Ok(())
+    }
+
+    /// Runs `fault` on a healthy cluster, and observes it for longer than a failover would take.
+    fn expect_no_transition(&mut self, fault: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
+        self.wait_healthy()?;
         self.wait_notified(LB1, "MASTER")?;
         self.wait_notified(LB2, "BACKUP")?;
         let before = [LB1, LB2].map(|node| self.notified_states(node));
@@ -194,12 +199,12 @@ impl Site {
         self.bed.cluster.thaw(LB1)
     }
 
-    fn cut_holder(&self, network: Network) -> Fault {
+    pub(super) fn cut_holder(&self, network: Network) -> Fault {
         let (switch, ports) = self.switch(network);
         switch.cut(&[ports[LB1]], &ports, FrameFilter::Any)
     }
 
-    fn cut_switch(&self, network: Network) -> Fault {
+    pub(super) fn cut_switch(&self, network: Network) -> Fault {
         let (switch, ports) = self.switch(network);
         switch.cut(&ports, &ports, FrameFilter::Any)
     }

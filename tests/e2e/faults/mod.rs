@@ -5,6 +5,7 @@ mod admin;
 mod cgroup;
 mod credentials;
 mod disk;
+mod failbacks;
 mod findings;
 mod fixture;
 mod flood;
@@ -37,6 +38,7 @@ pub fn cases() -> Vec<TestCase> {
     let groups = [
         credentials::cases(),
         disk::cases(),
+        failbacks::cases(),
         findings::cases(),
         flood::cases(),
         flushes::cases(),

@@ -82,7 +82,7 @@ fn add_ipv6_addresses(fixture: &Fixture) -> Result<()> {
 }
 
 /// Both ends of a connection whose client waits for a response.
-struct Connection {
+pub(super) struct Connection {
     name: String,
     client: TcpStream,
     server: TcpStream,
@@ -90,7 +90,12 @@ struct Connection {
 
 impl Connection {
     /// Opens `count` connections from `client` to `vip` on `holder`.
-    fn open(client: &Host, holder: &Host, vip: IpAddr, count: usize) -> Result<Vec<Self>> {
+    pub(super) fn open(
+        client: &Host,
+        holder: &Host,
+        vip: IpAddr,
+        count: usize,
+    ) -> Result<Vec<Self>> {
         let name = format!("{} to {vip} on {}", client.name(), holder.name());
         let listener = holder.netns().run(|| Ok(TcpListener::bind((vip, 0))?))?;
         let address = listener.local_addr()?;
@@ -105,7 +110,7 @@ impl Connection {
         client.netns().run(|| (0..count).map(connect).collect())
     }
 
-    fn is_waiting(&self) -> Result<bool> {
+    pub(super) fn is_waiting(&self) -> Result<bool> {
         self.client.set_nonblocking(true)?;
         let result = self.client.peek(&mut [0]);
         Ok(result.is_err_and(|error| error.kind() == ErrorKind::WouldBlock))
@@ -218,7 +223,7 @@ fn virtual_mac(fixture: &mut Fixture) -> Result<()> {
 }
 
 /// Checks that `connections` outlast the time in which a reset could come, and still carry data.
-fn expect_kept(connections: Vec<Connection>) -> Result<()> {
+pub(super) fn expect_kept(connections: Vec<Connection>) -> Result<()> {
     holds_for(Duration::from_secs(3), || {
         for connection in &connections {
             ensure!(connection.is_waiting()?, "{} has ended", connection.name);

@@ -1,41 +1,78 @@
 //! A replaced director of a pair returns, and must not serve beside the members.
 
+use super::other_lans::start_on_a_cable;
 use super::repairs::{read_log, wait_protected_by, wait_status};
 use super::tie_breaker::Pair;
 use crate::harness::TestCase;
-use crate::testbed::{FAILOVER_WINDOW, LB1, LB2, LB3, ensure_contains, short_lease_config};
+use crate::testbed::{FAILOVER_WINDOW, LB1, LB2, LB3, ensure_contains};
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::cluster::{WITNESS, edit};
 use hamesh_lab::variant::VrrpVariant;
 use hamesh_lab::wait::{TIMEOUT, holds_for, wait_for};
 use std::fs;
 use std::path::Path;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 const FORMER_DIRECTOR: &str = "replaced or removed still runs";
 
-pub(super) fn cases() -> Vec<TestCase> {
-    let case = |name: &str, body: fn(&mut Pair) -> Result<()>| {
-        let test = move |dir: &Path| {
-            // VRRP's own election would hide a second owner.
-            let config = short_lease_config(VrrpVariant::V3);
-            let config = edit(&config, "[vip.web]\n", "[vip.web]\nlegacy_peers = []\n");
+type Body = fn(&mut Pair) -> Result<()>;
 
-            let mut pair = Pair::with_config(dir, VrrpVariant::V3, &config)?;
-            body(&mut pair)?;
-            pair.bed.ensure_never_two_owners()
-        };
-        TestCase::new(format!("members::former_director::{name}"), test).full()
-    };
-    vec![
-        case("stops_if_it_reaches_a_member", stops_if_it_reaches_a_member),
-        case("loses_after_a_reboot", loses_after_a_reboot),
-        case("loses_without_a_restart", loses_without_a_restart),
-        case("loses_to_a_larger_cluster", loses_to_a_larger_cluster),
-        case("gives_way_to_one_member", gives_way_to_one_member),
-        case("gives_way_to_the_pair", gives_way_to_the_pair),
-        case("ties_with_its_successor", ties_with_its_successor),
-    ]
+/// With the first, VRRP's own election cannot hide a second owner. With the default, the members
+/// take a former director for an external router.
+const LEGACY_PEERS: [(&str, &str); 2] = [("no_peers", "legacy_peers = []\n"), ("default", "")];
+
+const PAIR_TESTS: [(&str, Body); 7] = [
+    ("stops_if_it_reaches_a_member", stops_if_it_reaches_a_member),
+    ("loses_after_a_reboot", loses_after_a_reboot),
+    ("loses_without_a_restart", loses_without_a_restart),
+    ("loses_to_a_larger_cluster", loses_to_a_larger_cluster),
+    ("gives_way_to_one_member", gives_way_to_one_member),
+    ("gives_way_to_the_pair", gives_way_to_the_pair),
+    ("ties_with_its_successor", ties_with_its_successor),
+];
+
+/// In these, the members return when they are no longer a pair, and so need no wait.
+const QUORUM_TESTS: [(&str, Body); 2] = [
+    ("gives_way_to_a_single_node", gives_way_to_a_single_node),
+    ("gives_way_to_a_quorum", gives_way_to_a_quorum),
+];
+
+pub(super) fn cases() -> Vec<TestCase> {
+    let mut cases = Vec::new();
+    for (setting, keys) in LEGACY_PEERS {
+        let name_of = |test| format!("members::former_director::{setting}::{test}");
+
+        for (test, body) in PAIR_TESTS {
+            let run = move |dir: &Path| run_on_pair(dir, keys, body);
+            cases.push(TestCase::new(name_of(test), run).full());
+        }
+        for (test, body) in QUORUM_TESTS {
+            let run = move |dir: &Path| run_without_preemption(dir, keys, body);
+            cases.push(TestCase::new(name_of(test), run).full());
+        }
+
+        let run = move |dir: &Path| gives_way_on_another_lan(dir, keys);
+        cases.push(TestCase::new(name_of("gives_way_on_another_lan"), run).full());
+    }
+    cases
+}
+
+fn run_on_pair(dir: &Path, keys: &str, body: Body) -> Result<()> {
+    let mut pair = Pair::start(dir, VrrpVariant::V3, keys)?;
+    body(&mut pair)?;
+    pair.bed.ensure_never_two_owners()
+}
+
+/// By default, the members then leave the VIP to the former director until that has resigned.
+/// Otherwise they serve beside it for a moment, which the manual lists as a limit.
+fn run_without_preemption(dir: &Path, keys: &str, body: Body) -> Result<()> {
+    let mut pair = Pair::start(dir, VrrpVariant::V3, &format!("nopreempt = true\n{keys}"))?;
+    body(&mut pair)?;
+
+    if keys.is_empty() {
+        pair.bed.ensure_never_two_owners()?;
+    }
+    Ok(())
 }
 
 /// Joins the third host under the name lb2.
@@ -113,9 +150,9 @@ fn loses_to_a_larger_cluster(pair: &mut Pair) -> Result<()> {
     ensure_successor_takes_over(pair)
 }
 
-/// Cuts the power of both members, until the former director serves.
-fn leave_former_director_alone(pair: &mut Pair) -> Result<()> {
-    for node in [LB3, LB1] {
+/// Cuts the power of all `members`, until the former director serves.
+fn leave_former_director_alone(pair: &mut Pair, members: &[usize]) -> Result<()> {
+    for &node in members {
         pair.cut_power(node)?;
     }
     set_plugged(pair, true);
@@ -125,7 +162,7 @@ fn leave_former_director_alone(pair: &mut Pair) -> Result<()> {
 fn gives_way_to_one_member(pair: &mut Pair) -> Result<()> {
     replace_running_standby(pair)?;
     return_former_director(pair)?;
-    leave_former_director_alone(pair)?;
+    leave_former_director_alone(pair, &[LB3, LB1])?;
 
     pair.bed.cluster.start(LB3, &[])?;
     pair.bed.topology.wait_owner("lb3")?;
@@ -135,7 +172,7 @@ fn gives_way_to_one_member(pair: &mut Pair) -> Result<()> {
 /// The former director has never received a beacon of the pair.
 fn gives_way_to_the_pair(pair: &mut Pair) -> Result<()> {
     replace_running_standby(pair)?;
-    leave_former_director_alone(pair)?;
+    leave_former_director_alone(pair, &[LB3, LB1])?;
 
     for node in [LB1, LB3] {
         pair.bed.cluster.start(node, &[])?;
@@ -147,6 +184,46 @@ fn gives_way_to_the_pair(pair: &mut Pair) -> Result<()> {
         ensure!(owners.iter().all(|name| name != "lb2"), "{owners:?}");
         Ok(())
     })
+}
+
+/// The members open their sockets on the tie-breaker's LAN only after a scan.
+fn gives_way_on_another_lan(dir: &Path, keys: &str) -> Result<()> {
+    let (mut pair, _cable) = start_on_a_cable(dir, keys)?;
+    gives_way_to_the_pair(&mut pair)?;
+    pair.bed.ensure_never_two_owners()
+}
+
+fn gives_way_to_a_single_node(pair: &mut Pair) -> Result<()> {
+    set_plugged(pair, false);
+    wait_for("the removal", || pair.run(LB1, "node remove lb2 --force"))?;
+    pair.run(LB1, "ca rotate")?;
+
+    ensure_members_prevail(pair, &[LB1])
+}
+
+fn gives_way_to_a_quorum(pair: &mut Pair) -> Result<()> {
+    replace_running_standby(pair)?;
+    pair.bed.cluster.join(WITNESS, &mut |_| {})?;
+    wait_status(pair, LB1, &[": OK", "witness"])?;
+
+    ensure_members_prevail(pair, &[WITNESS, LB3, LB1])
+}
+
+/// Cuts the power of `members` until the former director serves. One of them must then replace it.
+fn ensure_members_prevail(pair: &mut Pair, members: &[usize]) -> Result<()> {
+    leave_former_director_alone(pair, members)?;
+    for &node in members {
+        pair.bed.cluster.start(node, &[])?;
+    }
+
+    let owner = wait_for("a member to serve", || {
+        let topology = &pair.bed.topology;
+        let owner = topology.wait_stable_service(FAILOVER_WINDOW, Duration::ZERO)?;
+        ensure!(owner != "lb2", "the former director serves");
+        Ok(owner)
+    })?;
+    pair.bed.ensure_keeps_vip(&owner, Instant::now())?;
+    wait_status(pair, LB1, &["DEGRADED", FORMER_DIRECTOR])
 }
 
 /// The two begin to wait together, with equal beacons.

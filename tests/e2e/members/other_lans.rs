@@ -2,7 +2,9 @@
 
 use super::tie_breaker::Pair;
 use crate::harness::{TestCase, hamesh};
-use crate::testbed::{LB1, LB2, ensure_contains, ensure_fails, ip, network, short_lease_config};
+use crate::testbed::{
+    LB1, LB2, LB3, ensure_contains, ensure_fails, ip, network, short_lease_config,
+};
 use anyhow::Result;
 use hamesh_lab::cluster::{MESH_PORT, edit};
 use hamesh_lab::host::Host;
@@ -57,18 +59,25 @@ fn ensure_either_survives(pair: &mut Pair) -> Result<()> {
     pair.bed.ensure_never_two_owners()
 }
 
-fn on_a_cable(dir: &Path) -> Result<()> {
+/// Starts a pair whose VRRP runs on the returned network, and has further `keys`. The host of lb3
+/// is on that network too.
+pub(super) fn start_on_a_cable(dir: &Path, keys: &str) -> Result<(Pair, Switch)> {
     let topology = network(dir)?;
-    let _cable = add_network(&directors(&topology))?;
+    let [lb1, lb2] = directors(&topology);
+    let cable = add_network(&[lb1, lb2, (&topology.directors[LB3].host, 13)])?;
 
     let config = edit(
-        &short_lease_config(VrrpVariant::V3),
+        &(short_lease_config(VrrpVariant::V3) + keys),
         &format!("interface = \"{LAN_NIC}\""),
         &format!("interface = \"{THIRD_NIC}\"\ntrack_primary = false"),
     );
     let vip = format!("{VIP}/{PREFIX}");
     let config = edit(&config, &vip, &format!("{vip} dev {LAN_NIC}"));
-    let mut pair = Pair::on_network(topology, &config, hamesh())?;
+    Ok((Pair::on_network(topology, &config, hamesh())?, cable))
+}
+
+fn on_a_cable(dir: &Path) -> Result<()> {
+    let (mut pair, _cable) = start_on_a_cable(dir, "")?;
 
     let peer = router_addresses(false).directors[LB2];
     let refusal = pair.run(LB1, &format!("pair tie-breaker {peer}"));

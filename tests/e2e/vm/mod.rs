@@ -21,6 +21,7 @@ pub mod network;
 mod nftables;
 mod node;
 mod pair;
+mod pauses;
 mod pool;
 mod recipe;
 mod schedulers;
@@ -313,6 +314,7 @@ pub fn cases() -> Vec<TestCase> {
         .iter()
         .map(|boot| boot.test_case(|_| Ok(())).full())
         .chain([package_case.full(), DEFAULT_BOOT.test_case(|_| Ok(()))])
+        .chain(pauses::cases())
         .collect()
 }
 
