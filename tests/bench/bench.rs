@@ -31,7 +31,7 @@ use anyhow::Result;
 use clap::{CommandFactory, Parser, Subcommand};
 use hamesh_lab::vm::{self, Vm};
 use hamesh_lab::workdir::with_fresh_dir;
-use hamesh_lab::{gate_fixture, sandbox};
+use hamesh_lab::{gate_fixture, guest, sandbox};
 use rustix::process::{Resource, getrlimit, setrlimit};
 use std::path::Path;
 use std::process::ExitCode;
@@ -88,6 +88,9 @@ enum Benchmark {
     /// Internal: the process that `gate` freezes
     #[command(hide = true, name = gate_fixture::CHILD_ARGUMENT)]
     GateProcess { vip: std::net::IpAddr },
+    /// Internal: the servers in a guest of `availability`
+    #[command(hide = true, name = guest::SERVER_ARGUMENT)]
+    GuestServers { host: String },
 }
 
 fn main() -> Result<ExitCode> {
@@ -111,6 +114,7 @@ fn main() -> Result<ExitCode> {
         Some(Benchmark::IpvsTable) => run_in_vm("ipvs-table", ipvs_table::run)?,
         Some(Benchmark::CheckRate) => run_in_vm("check-rate", check_rate::run)?,
         Some(Benchmark::GateProcess { .. }) => gate_fixture::run_child()?,
+        Some(Benchmark::GuestServers { host }) => guest::run_servers(&host)?,
         None => Options::command().print_help()?,
     }
     Ok(ExitCode::SUCCESS)

@@ -60,6 +60,8 @@ pub struct Config {
     pub addresses: &'static [&'static str],
     /// Whether the mesh shares the LAN with the VIP, instead of having a network of its own.
     pub mesh_on_lan: bool,
+    /// Whether lb1 is a virtual machine with idle connections. It supports no step but a pause.
+    pub holder_is_guest: bool,
     /// Whether each director runs a process that hamesh tracks.
     pub tracks_process: bool,
     pub lease_profile: &'static str,
@@ -85,6 +87,7 @@ impl Config {
         vrid: VRID,
         addresses: &[ADDRESS],
         mesh_on_lan: false,
+        holder_is_guest: false,
         tracks_process: false,
         lease_profile: "default",
         storage: Storage::Shared,

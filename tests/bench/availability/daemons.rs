@@ -6,10 +6,11 @@ use crate::program::Program;
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::cluster::Cluster;
 use hamesh_lab::disk::{LoopDisk, SmallDisk, build_flush_library};
+use hamesh_lab::guest::Guest;
 use hamesh_lab::host::{Host, Process};
 use hamesh_lab::keepalived;
 use hamesh_lab::status::Status;
-use hamesh_lab::wait::wait_for;
+use hamesh_lab::wait::{TIMEOUT, wait_for};
 use nix::sys::signal::Signal;
 use std::fs;
 use std::net::Ipv4Addr;
@@ -104,6 +105,21 @@ impl Daemons {
                     *process = Some(keepalived::run_vrrp_only(host, &keepalived::program()?)?);
                 }
                 Ok(())
+            }
+        }
+    }
+
+    /// Stops the program on `node`, and starts it in a virtual machine that replaces the host.
+    pub fn move_into_guest(&mut self, node: usize) -> Result<Guest> {
+        match self {
+            Self::Hamesh { cluster, .. } => cluster.move_into_guest(node),
+            Self::Keepalived(directors) => {
+                let (host, process) = &mut directors[node];
+                let mut process = process.take().context("keepalived is not running")?;
+                process.signal(Signal::SIGTERM)?;
+                process.wait(TIMEOUT)?;
+
+                keepalived::run_in_guest(host, &keepalived::program()?)
             }
         }
     }

@@ -64,6 +64,9 @@ pub struct Measurement {
     pub disruption: Option<Disruption>,
     /// Measured only with [`Situation::move_kind`].
     pub wait: Option<Wait>,
+    /// The idle connections to a guest that still work at the end.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub working_connections: Option<usize>,
     /// How often another director began to answer.
     pub takeovers: usize,
     /// Failed commands and unrequested exits, each as a clause.
@@ -153,6 +156,7 @@ impl Comparison {
         if !self.hamesh.two_owners.is_zero()
             || self.hamesh.still_down
             || self.has_excess_disruption()
+            || self.hamesh.working_connections < self.keepalived.working_connections
             || (waits_too_long && situation.move_kind == Some(MoveKind::Handover))
         {
             return Rating::Missed;

@@ -14,7 +14,9 @@ use hamesh_lab::busy_connection::BusyConnection;
 use hamesh_lab::client::EchoServer;
 use hamesh_lab::cluster::{self, Cluster};
 use hamesh_lab::disk::{LoopDisk, SmallDisk};
+use hamesh_lab::guest::Guest;
 use hamesh_lab::host::{Host, Process};
+use hamesh_lab::idle_connections::IdleConnections;
 use hamesh_lab::push_stream::PushStream;
 use hamesh_lab::switch::Port;
 use hamesh_lab::topology::Topology;
@@ -79,6 +81,10 @@ pub struct Site {
     connection: Option<BusyConnection>,
     /// Open with [`Situation::move_kind`].
     stream: Option<PushStream>,
+    /// lb1, with [`Config::holder_is_guest`].
+    guest: Option<Guest>,
+    /// Open to that guest.
+    idle_connections: Option<IdleConnections>,
     /// One for each director with [`Config::tracks_process`].
     tracked: Vec<Process>,
 }
@@ -116,6 +122,8 @@ impl Site {
             fault_end: None,
             connection: None,
             stream: None,
+            guest: None,
+            idle_connections: None,
             tracked: Vec::new(),
         };
         if config.tracks_process {
@@ -124,7 +132,22 @@ impl Site {
         if config.measures_disruption {
             site.prepare_disruption()?;
         }
+        if config.holder_is_guest {
+            site.move_holder_into_guest()?;
+        }
         Ok(site)
+    }
+
+    fn move_holder_into_guest(&mut self) -> Result<()> {
+        self.guest = Some(self.daemons.move_into_guest(LB1)?);
+        self.topology.wait_owner(self.host(LB1).name())?;
+        if let Some(cluster) = self.cluster() {
+            cluster.status_text(LB2, &["--wait=30s", "--check"])?;
+        }
+
+        let client = self.topology.clients[0].0.host();
+        self.idle_connections = Some(IdleConnections::open(client, VIP.into())?);
+        Ok(())
     }
 
     /// The directors' files differ from here on, which `hamesh join` would not accept.
@@ -210,6 +233,10 @@ impl Site {
                 longest: stream.longest_wait(),
                 has_ended: !stream.is_waiting(),
             }),
+            working_connections: self
+                .idle_connections
+                .as_ref()
+                .map(IdleConnections::count_working),
             takeovers: self.count_takeovers(from, to),
             incidents: self.incidents.clone(),
         })
@@ -291,6 +318,10 @@ impl Site {
 
     pub fn mesh_port(&self, node: usize) -> Port {
         self.topology.mesh_port(topology_index(node))
+    }
+
+    pub fn guest(&mut self) -> Result<&mut Guest> {
+        self.guest.as_mut().context("the holder is not a guest")
     }
 
     /// `None` for keepalived.

@@ -4,6 +4,7 @@
 mod changes;
 mod disks;
 mod gaps;
+mod guests;
 mod load;
 mod network;
 mod one_network;
@@ -49,6 +50,8 @@ pub struct Situation {
     pub is_cpu_bound: bool,
     /// Published if the row misses, as complete sentences.
     pub cause_of_miss: Option<&'static str>,
+    /// Published instead if hamesh has had two owners.
+    pub cause_of_two_owners: Option<&'static str>,
 }
 
 impl Situation {
@@ -62,6 +65,7 @@ impl Situation {
             move_kind: None,
             is_cpu_bound: false,
             cause_of_miss: None,
+            cause_of_two_owners: None,
         }
     }
 
@@ -100,6 +104,13 @@ impl Situation {
             ..self
         }
     }
+
+    const fn cause_of_two_owners(self, cause: &'static str) -> Self {
+        Self {
+            cause_of_two_owners: Some(cause),
+            ..self
+        }
+    }
 }
 
 /// In the order of the table.
@@ -113,6 +124,7 @@ pub fn all() -> impl Iterator<Item = &'static Situation> {
         one_network::SITUATIONS,
         pairs::SITUATIONS,
         gaps::SITUATIONS,
+        guests::SITUATIONS,
     ]
     .into_iter()
     .flatten()

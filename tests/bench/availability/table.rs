@@ -4,6 +4,7 @@ use super::rating::{Comparison, Measurement, Rating};
 use super::situations::{self, Situation};
 use crate::report;
 use anyhow::Result;
+use hamesh_lab::idle_connections::IdleConnections;
 use std::collections::BTreeMap;
 
 const BENCHMARK: &str = "availability";
@@ -73,13 +74,27 @@ impl Row {
         ])
     }
 
-    /// A known cause explains a longer outage, but not a second owner or an outage without an end.
+    fn idle_cells(&self, situation: String) -> Option<[String; 3]> {
+        let Comparison { hamesh, keepalived } = &self.comparison;
+        let describe = |count: usize| format!("{count} of {}", IdleConnections::COUNT);
+        Some([
+            situation,
+            describe(hamesh.working_connections?),
+            describe(keepalived.working_connections?),
+        ])
+    }
+
+    /// No known cause explains an outage without an end.
     fn cause_of_miss(&self) -> &'static str {
         let hamesh = &self.comparison.hamesh;
-        match self.situation.cause_of_miss {
-            Some(cause) if hamesh.two_owners.is_zero() && !hamesh.still_down => cause,
-            Some(_) | None => "The cause has not been analysed.",
-        }
+        let cause = if hamesh.still_down {
+            None
+        } else if hamesh.two_owners.is_zero() {
+            self.situation.cause_of_miss
+        } else {
+            self.situation.cause_of_two_owners
+        };
+        cause.unwrap_or("The cause has not been analysed.")
     }
 
     fn describe_incidents(&self) -> Option<String> {
@@ -119,6 +134,12 @@ const DISRUPTION_HEADER: [&str; 5] = [
 
 const WAIT_HEADER: [&str; 3] = ["Open connection", "Longest wait: hamesh", "keepalived"];
 
+const IDLE_HEADER: [&str; 3] = [
+    "Paused guest",
+    "Idle connections kept: hamesh",
+    "keepalived",
+];
+
 pub fn print(rows: &[Row]) {
     let cells = rows
         .iter()
@@ -131,8 +152,12 @@ pub fn print(rows: &[Row]) {
     let waits = rows
         .iter()
         .filter_map(|row| row.wait_cells(row.situation.name.to_owned()));
+    let idle = rows
+        .iter()
+        .filter_map(|row| row.idle_cells(row.situation.name.to_owned()));
     for table in [
         report::terminal_table(DISRUPTION_HEADER, disruptions),
+        report::terminal_table(IDLE_HEADER, idle),
         report::terminal_table(WAIT_HEADER, waits),
     ] {
         if !table.is_empty() {
@@ -174,6 +199,9 @@ pub fn publish(measured: Vec<Row>) -> Result<()> {
     let disruptions = others
         .iter()
         .filter_map(|row| row.disruption_cells(format!("`{}`", row.situation.name)));
+    let idle = rows
+        .iter()
+        .filter_map(|row| row.idle_cells(format!("`{}`", row.situation.name)));
     let waits = rows.iter().filter_map(|row| {
         let Situation {
             name, description, ..
@@ -181,7 +209,7 @@ pub fn publish(measured: Vec<Row>) -> Result<()> {
         row.wait_cells(format!("`{name}`: {description}"))
     });
     let section = format!(
-        "{}\n{}\n{}\n{}\n{}\n{}\n{}{}",
+        "{}\n{}\n{}\n{}\n{}\n{}\n{}\n{}{}",
         summarise(&rows),
         report::markdown_table(HEADER, cells),
         list_names(
@@ -193,6 +221,7 @@ pub fn publish(measured: Vec<Row>) -> Result<()> {
             "gaps and pauses, neither had a transition or reset a connection"
         ),
         report::markdown_table(DISRUPTION_HEADER, disruptions),
+        report::markdown_table(IDLE_HEADER, idle),
         report::markdown_table(WAIT_HEADER, waits),
         list_remarks(&rows),
         report::describe_runs(runs.into_iter()),

@@ -7,6 +7,7 @@ use super::{FAULT_DURATION, SILENT_PORT_WAIT, Situation};
 use anyhow::{Result, ensure};
 use hamesh_lab::frame::FrameFilter;
 use hamesh_lab::neighbours::NeighbourFeatures;
+use hamesh_lab::switch::Port;
 use hamesh_lab::{LAN_NIC, PREFIX, VIP};
 use std::net::Ipv4Addr;
 
@@ -155,9 +156,20 @@ fn fail_mesh(site: &mut Site) -> Result<()> {
 }
 
 pub fn split_lan(site: &mut Site) -> Result<()> {
+    let witness = site.lan_port(WITNESS);
+    split_lan_with(site, Some(witness))
+}
+
+/// The host of the tie-breaker stays reachable from both halves, like a redundant gateway.
+pub fn split_lan_around_gateway(site: &mut Site) -> Result<()> {
+    split_lan_with(site, None)
+}
+
+/// Separates lb1 and a client from the other hosts of the topology, and from `far_port`.
+fn split_lan_with(site: &mut Site, far_port: Option<Port>) -> Result<()> {
     let client = site.topology.clients[0].1;
     let mut far_side = site.topology.lan_ports_except(LB1, &[client]);
-    far_side.push(site.lan_port(WITNESS));
+    far_side.extend(far_port);
     let _fault = site
         .topology
         .lan

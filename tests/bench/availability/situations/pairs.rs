@@ -7,7 +7,7 @@ use super::disks::{repair_disks, with_flushes};
 use super::load::{WITH_PROCESS_EVENTS, WITH_TRACKED_FILE, end_tracked_process};
 use super::network::{
     answer_arp_from_table, block_lan_port, block_vrrp, crash_behind_arp_limit, cut_mesh,
-    lose_lan_carrier, lose_packets, split_lan, unplug,
+    lose_lan_carrier, lose_packets, split_lan, split_lan_around_gateway, unplug,
 };
 use super::processes::{crash, freeze, kill_holder, power_cut, stop};
 use super::{
@@ -68,6 +68,15 @@ pub const SITUATIONS: &[Situation] = &[
         "tie-one-net-split",
         "tie-breaker, one network; it splits, with the tie-breaker beside the standby",
         split_lan,
+    ),
+    one_network(
+        "tie-one-net-split-gateway",
+        "tie-breaker, one network; it splits, and a redundant gateway answers in both halves",
+        split_lan_around_gateway,
+    )
+    .cause_of_two_owners(
+        "Each director reaches the tie-breaker and not its peer, so each serves its half. A witness \
+         or a second mesh link prevents that.",
     ),
     one_network(
         "tie-one-net-loss",
