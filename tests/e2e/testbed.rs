@@ -77,7 +77,7 @@ impl Testbed {
 
     /// Deletes the runtime directory of the stopped `node`, as a reboot does.
     pub fn remove_runtime_dir(&self, node: usize) -> Result<()> {
-        let runtime_dir = self.host(node).dir().join("hamesh.state");
+        let runtime_dir = self.cluster.host(node).dir().join("hamesh.state");
         if runtime_dir.exists() {
             fs::remove_dir_all(runtime_dir)?;
         }
