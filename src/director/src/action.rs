@@ -213,6 +213,9 @@ pub struct Reset {
     /// The endpoints of the IPVS services, whose connections can survive a move. Port 0 stands for
     /// all ports.
     pub spared: BTreeSet<SocketAddr>,
+    /// Those of `vips` that a closed gate covers. The kernel sends an IPv4 reset only from an
+    /// assigned address, so one that has expired may be assigned for the duration of the operation.
+    pub gated: BTreeSet<IpAddr>,
 }
 
 /// The part of a VIP's connections that one [`Reset`] ends.

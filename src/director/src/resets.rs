@@ -8,7 +8,8 @@
 //!
 //! The kernel sends an IPv4 reset only from an assigned address, so the VRRP addresses are *kept*
 //! behind the closed gate meanwhile. A local client that was reset during that time would connect to
-//! the kept address again. The move waits for none of these steps.
+//! the kept address again. The move waits for none of these steps. An address that has expired, for
+//! example during a freeze, returns only for the moment of the reset; see [`Reset::gated`].
 //!
 //! A director that has lost its lease, and is going to take the group back, resets nothing. Its idle
 //! connections then continue after the failback.
@@ -67,7 +68,9 @@ struct Released {
     vips: BTreeSet<(IpAddr, u32)>,
     /// The instances whose addresses are kept.
     kept: Vec<InstanceName>,
-    /// How long those are kept at most after another node has taken the group, unless that is
+    /// The addresses that were kept, until a reload may have taken them out of the gate.
+    gated: BTreeSet<IpAddr>,
+    /// How long the addresses are kept at most after another node has taken the group, unless that is
     /// [`KEEP_LIMIT`].
     lifetime: Option<Duration>,
     stage: Stage,
@@ -135,9 +138,11 @@ impl Resets {
 
         // A routed address would keep attracting traffic.
         let mut kept = Vec::new();
+        let mut gated = BTreeSet::new();
         for instance in instances().filter(|it| may_keep && it.config().uses_vrrp()) {
             parts.addresses.keep(instance, lifetime);
             kept.push(instance.name().clone());
+            gated.extend(vips_of(instance).into_iter().map(|(vip, _)| vip));
         }
 
         let released = Released {
@@ -145,6 +150,7 @@ impl Resets {
             token: hold.token,
             vips: instances().flat_map(vips_of).collect(),
             kept,
+            gated,
             lifetime,
             stage: Stage::Unclaimed,
             expects_return,
@@ -173,6 +179,7 @@ impl Resets {
     pub(super) fn on_reload(&mut self, addresses: &mut Addresses) {
         for released in self.released.values_mut() {
             released.remove_kept(addresses);
+            released.gated.clear();
         }
     }
 
@@ -261,7 +268,13 @@ impl Resets {
             vips.remove(&served);
         }
 
-        let id = start_reset(parts, scope, vips);
+        // A stopping director is about to remove its gate.
+        let mut gated = BTreeSet::new();
+        if scope == ResetScope::RemoteClients && !parts.is_stopping {
+            gated.extend(due.iter().flat_map(|it| &it.gated));
+        }
+
+        let id = start_reset(parts, scope, vips, gated);
         for released in due {
             released.stage = next(id);
         }
@@ -277,7 +290,7 @@ impl Resets {
             .flat_map(vips_of)
             .collect();
 
-        start_reset(parts, ResetScope::StaleClients, vips)
+        start_reset(parts, ResetScope::StaleClients, vips, BTreeSet::new())
     }
 }
 
@@ -299,7 +312,7 @@ impl Released {
             | Stage::ResettingRemaining(_) => return self.stage,
         };
 
-        // Without the addresses, an early reset would end the connections and release no client.
+        // Without kept addresses, the group was free for a while, so the whole network may have failed.
         let has_timed_out = match parts.recovery {
             Recovery::CutOff if !self.kept.is_empty() => now.since(taken_at) >= CONTACT_TIMEOUT,
             Recovery::CutOff | Recovery::Connected => now.since(taken_at) >= LEASE_TIMEOUT,
@@ -434,11 +447,13 @@ fn start_reset(
     parts: &mut Parts<'_>,
     scope: ResetScope,
     vips: BTreeSet<(IpAddr, u32)>,
+    gated: BTreeSet<IpAddr>,
 ) -> OperationId {
     parts.cx.start(Operation::ResetConnections(Reset {
         scope,
         vips,
         spared: list_service_endpoints(parts.instances.config()),
+        gated,
     }))
 }
 

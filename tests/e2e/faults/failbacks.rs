@@ -3,7 +3,7 @@
 use super::gaps::{Arbiter, Network, Site};
 use super::resets::{Connection, expect_kept};
 use crate::harness::TestCase;
-use crate::testbed::LB1;
+use crate::testbed::{LB1, ip};
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::VIP;
 use hamesh_lab::wait::wait_for;
@@ -29,6 +29,10 @@ pub fn cases() -> Vec<TestCase> {
             keep_idle_connections(dir, Arbiter::Witness)
         }),
         case("cut_mesh_leaves_no_client_waiting", reset_without_mesh),
+        case(
+            "expired_address_leaves_no_client_waiting",
+            reset_after_expiry,
+        ),
     ]
 }
 
@@ -88,11 +92,39 @@ fn reset_without_mesh(dir: &Path) -> Result<()> {
     let connections = connect(&site)?;
 
     let _cut = site.cut_holder(Network::Second);
+    wait_for_resets(&connections)?;
+    site.bed.topology.wait_owner("lb2")
+}
+
+/// The kernel removes the VIP from a frozen holder, and would send no reset from it.
+fn reset_after_expiry(dir: &Path) -> Result<()> {
+    let mut site = Site::start(dir, Arbiter::Witness, Network::Second)?;
+    site.wait_healthy()?;
+    let connections = connect(&site)?;
+    let wait_for_removal = |site: &Site| {
+        wait_for("the VIP to leave lb1", || {
+            let addresses = ip(site.bed.host(LB1), "address show")?;
+            ensure!(!addresses.contains(&VIP.to_string()), "{addresses}");
+            Ok(())
+        })
+    };
+
+    site.bed.cluster.freeze(LB1)?;
+    let _cut = site.cut_holder(Network::Second);
+    wait_for_removal(&site)?;
+    site.bed.cluster.thaw(LB1)?;
+
+    wait_for_resets(&connections)?;
+    wait_for_removal(&site)?;
+    site.bed.topology.wait_owner("lb2")?;
+    site.bed.ensure_never_two_owners()
+}
+
+fn wait_for_resets(connections: &[Connection]) -> Result<()> {
     wait_for("the resets", || {
-        for connection in &connections {
+        for connection in connections {
             ensure!(!connection.is_waiting()?, "a client still waits");
         }
         Ok(())
-    })?;
-    site.bed.topology.wait_owner("lb2")
+    })
 }

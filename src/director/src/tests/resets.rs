@@ -108,9 +108,11 @@ fn move_resets_remote_clients_before_the_removal_and_the_others_after_it() {
         scope: ResetScope::RemoteClients,
         vips: [(address(1), 2)].into(),
         spared: [SocketAddr::new(address(1), 80)].into(),
+        gated: [address(1)].into(),
     };
     assert_eq!(resets(&test)[0], &reset);
     assert_eq!(resets(&test)[1].scope, ResetScope::Remaining);
+    assert!(resets(&test)[1].gated.is_empty());
 }
 
 #[test]

@@ -224,8 +224,9 @@ impl Worker {
             match request {
                 Some(Request::Perform(id, Operation::ResetConnections(reset))) => {
                     let responses = self.responses.clone();
+                    let addresses = self.addresses.clone();
                     spawn_blocking(move || {
-                        resets::perform(&reset);
+                        resets::perform(&reset, &addresses);
                         let completed = Event::Completed(id, Ok(()));
                         responses.send(Response::Event(completed)).ok();
                     });

@@ -1,22 +1,31 @@
 //! Selects and aborts the TCP sockets of a [`Reset`].
 
 use hamesh_director::{Reset, ResetScope};
+use hamesh_kernel::address::{Addresses, is_local};
 use hamesh_kernel::tcp::{TcpSocket, TcpSockets};
-use hamesh_model::address::is_ipv6_link_local;
+use hamesh_model::address::{Interface, Vip, is_ipv6_link_local};
+use hamesh_model::link::LOOPBACK;
 use hamesh_model::text::list_first;
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::io;
 use std::net::SocketAddr;
 use std::thread::sleep;
 use std::time::Duration;
+use tokio::runtime::Handle;
 
 /// The time in which a claim completes. A client that reconnects sooner would lose its SYN.
 const CLAIM_TIME: Duration = Duration::from_millis(50);
+/// How long an expired VIP returns for its resets, if this process dies before it removes the VIP.
+const SOURCE_LIFETIME: Duration = Duration::from_secs(1);
+/// The same in every network namespace (`LOOPBACK_IFINDEX`).
+const LOOPBACK_INDEX: u32 = 1;
 const MAX_LOGGED_VIPS: usize = 4;
 
 /// Performs `reset`, and logs the result. This blocks for about 30 µs per connection.
-pub(super) fn perform(reset: &Reset) {
-    match abort_sockets(reset) {
+///
+/// Another thread must run the current runtime, which serves `addresses`.
+pub(super) fn perform(reset: &Reset, addresses: &Addresses) {
+    match abort_sockets(reset, addresses) {
         Ok(0) => {}
         Ok(count) => {
             let vips = list_first(MAX_LOGGED_VIPS, reset.vips.iter().map(|(vip, _)| vip));
@@ -26,7 +35,7 @@ pub(super) fn perform(reset: &Reset) {
     }
 }
 
-fn abort_sockets(reset: &Reset) -> io::Result<usize> {
+fn abort_sockets(reset: &Reset, addresses: &Addresses) -> io::Result<usize> {
     let mut kernel = TcpSockets::open()?;
     let sockets = kernel.list()?;
     let mut selected = select(reset, &sockets);
@@ -38,10 +47,37 @@ fn abort_sockets(reset: &Reset) -> io::Result<usize> {
         selected.retain(|socket| !later.has_other_end(socket));
     }
 
-    for socket in &selected {
-        kernel.destroy(socket)?;
+    let expired = list_expired_sources(reset, &selected);
+    let loopback = Interface {
+        index: LOOPBACK_INDEX,
+        name: LOOPBACK.to_owned(),
+    };
+    let runtime = Handle::current();
+    if let Err(error) = runtime.block_on(addresses.set(&loopback, &expired, SOURCE_LIFETIME)) {
+        tracing::warn!(%error, "the clients of an expired VIP get no reset");
     }
-    Ok(selected.len())
+
+    let destroyed = selected.iter().try_for_each(|it| kernel.destroy(it));
+
+    // An address that cannot be removed expires.
+    runtime.block_on(addresses.remove(&loopback, &expired)).ok();
+    destroyed.map(|()| selected.len())
+}
+
+/// Lists the [gated](Reset::gated) IPv4 addresses of `sockets` that this host no longer has. They get
+/// the scope `host`, so that they attract no traffic.
+fn list_expired_sources(reset: &Reset, sockets: &[&TcpSocket]) -> Vec<Vip> {
+    let sources: BTreeSet<_> = sockets.iter().map(|socket| socket.local.ip()).collect();
+
+    let mut expired = Vec::new();
+    for &source in sources.intersection(&reset.gated) {
+        if source.is_ipv4() && !is_local(source) {
+            let mut vip = Vip::new(source, 32);
+            vip.attributes.scope = libc::RT_SCOPE_HOST;
+            expired.push(vip);
+        }
+    }
+    expired
 }
 
 /// Returns those of the host's `sockets` that `reset` ends.
@@ -121,6 +157,7 @@ mod tests {
             scope,
             vips: [(vip.parse().unwrap(), 2)].into(),
             spared: ["10.0.0.100:443".parse().unwrap()].into(),
+            gated: BTreeSet::new(),
         }
     }
 
