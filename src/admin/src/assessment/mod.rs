@@ -11,21 +11,23 @@
 
 pub(crate) mod client_checks;
 pub(crate) mod external_routers;
+mod faults;
 mod host;
 pub(crate) mod last_server;
-mod new_faults;
 pub(crate) mod outages;
 pub(crate) mod preflight;
 mod script_security;
 mod scripts;
 mod services;
 mod text;
+pub(crate) mod trackers;
 
-pub use new_faults::ServedChanges;
+pub use faults::ServedChanges;
 pub use outages::Director;
-pub use preflight::{Outcome, PREFLIGHT_TIMEOUT, new_scripts};
+pub use preflight::{Outcome, PREFLIGHT_TIMEOUT};
 pub use scripts::Programs;
 pub use text::{find_misreadings, summarize_warning};
+pub use trackers::new_scripts;
 
 use hamesh_config::finding::{Assessor, Code, Finding, introduced};
 use hamesh_config::{CheckReport, Config};

@@ -1,8 +1,7 @@
 //! Predicts whether a new configuration would work on this director, before it is installed.
 //!
-//! The preflight has three independent parts:
+//! The preflight has two independent parts:
 //!
-//! - [`test_trackers`] tests each tracked object that the configuration adds.
 //! - [`test_services`] checks the real servers of new and replaced services.
 //! - [`find_address_users`] looks for hosts on the LAN that already use a new address.
 //!
@@ -10,17 +9,14 @@
 
 use futures_util::future::join_all;
 use hamesh_balancer::health::check;
-use hamesh_balancer::health::check::local::match_processes;
 use hamesh_balancer::health::{CheckResult, Target};
 use hamesh_config::{
     Check, Config, Disk, FileSource, InstanceConfig, InterfaceAddress, RealServerConfig,
-    ServiceConfig, Track, TrackTarget, VipEntry, find_interface,
+    ServiceConfig, VipEntry, find_interface,
 };
 use hamesh_kernel::link;
 use hamesh_model::address::Mac;
-use hamesh_model::link::Link;
 use hamesh_node::balancing::HealthChecker;
-use hamesh_node::checks::track::{TrackState, read_value};
 use hamesh_node::failover::Failover;
 use hamesh_node::host::privsep::SupervisedAccess;
 use hamesh_state::address::Family;
@@ -28,7 +24,6 @@ use hamesh_state::pool::Pool;
 use hamesh_state::state::State;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::spawn_blocking;
@@ -43,159 +38,6 @@ const MAX_SERVERS_PER_SERVICE: usize = 8;
 
 /// The outcome of a script or check. The error is the reason for its failure.
 pub type Outcome = Result<(), String>;
-
-/// The result of testing a tracked object that does not run yet.
-#[derive(Debug)]
-pub struct TestedTracker {
-    pub state: TrackState,
-    /// Describes the state, for the case that it causes FAULT.
-    pub reason: String,
-}
-
-impl From<Outcome> for TestedTracker {
-    fn from(outcome: Outcome) -> Self {
-        Self {
-            state: TrackState::up_if(outcome.is_ok()),
-            reason: outcome
-                .err()
-                .unwrap_or_else(|| "a tracker with `reverse` is up".to_owned()),
-        }
-    }
-}
-
-/// The tracked objects whose state could be predicted.
-pub type TestedTrackers<'a> = Vec<(&'a TrackTarget, TestedTracker)>;
-
-/// Returns the index of `track` among the tracks of the running `instance`.
-///
-/// Returns `None` if `new` adds the track or redefines its script, so that it has no result yet.
-pub fn running_position(
-    old: &Config,
-    new: &Config,
-    instance: &str,
-    track: &Track,
-) -> Option<usize> {
-    if let TrackTarget::Script(name) = &track.target
-        && old.scripts.get(name) != new.scripts.get(name)
-    {
-        return None;
-    }
-
-    old.local_instance(instance)?
-        .track
-        .iter()
-        .position(|known| known == track)
-}
-
-/// Returns the objects that this node tracks under `new`, and that have no result yet.
-fn new_targets<'a>(old: &Config, new: &'a Config) -> Vec<&'a TrackTarget> {
-    let mut targets = Vec::new();
-    for (name, instance) in &new.instances {
-        // This node takes no part in an instance for which it has no priority.
-        if instance.priority.is_none() {
-            continue;
-        }
-
-        for track in &instance.track {
-            if running_position(old, new, name, track).is_none() {
-                targets.push(&track.target);
-            }
-        }
-    }
-
-    // Several instances can track the same object.
-    targets.sort();
-    targets.dedup();
-    targets
-}
-
-/// Returns the names of the tracking scripts that have no result yet.
-///
-/// Only the supervisor can run them. Their outcomes are then passed to [`test_trackers`].
-pub fn new_scripts(old: &Config, new: &Config) -> BTreeSet<String> {
-    let mut names = BTreeSet::new();
-    for target in new_targets(old, new) {
-        if let TrackTarget::Script(name) = target {
-            names.insert(name.clone());
-        }
-    }
-    names
-}
-
-/// Tests each tracked object that `new` adds once, and omits those without a conclusive result.
-///
-/// `scripts` holds the outcomes of the [`new_scripts`], which have already run.
-pub async fn test_trackers<'a>(
-    old: &Config,
-    new: &'a Config,
-    scripts: &BTreeMap<String, Outcome>,
-) -> TestedTrackers<'a> {
-    let tests = new_targets(old, new)
-        .into_iter()
-        .map(async |target| Some((target, test_tracker(new, target, scripts).await?)));
-    join_all(tests).await.into_iter().flatten().collect()
-}
-
-/// Tests one tracked object. Returns `None` if a single attempt cannot predict its state.
-pub async fn test_tracker(
-    new: &Config,
-    target: &TrackTarget,
-    scripts: &BTreeMap<String, Outcome>,
-) -> Option<TestedTracker> {
-    let outcome = match target {
-        TrackTarget::Interface(name) => Err(test_interface(name, |link| link.up).await?),
-        TrackTarget::Script(name) => {
-            let outcome = scripts.get(name)?.clone();
-            outcome.map_err(|reason| format!("script {name} fails: {reason}"))
-        }
-        TrackTarget::Process(process) => {
-            let pids = match_processes(SupervisedAccess, process, &[]).await.ok()?;
-            if pids.len() >= process.min_count as usize {
-                return None;
-            }
-            Err(format!("process {process} is not running"))
-        }
-        TrackTarget::Check(tracked) => {
-            let outcome = run_check(tracked.address, &tracked.check).await?;
-            outcome.map_err(|reason| format!("check {tracked} fails: {reason}"))
-        }
-        TrackTarget::File(path) => return test_file(new, path).await,
-        TrackTarget::Bfd(_) | TrackTarget::Service(_) => return None,
-    };
-
-    Some(outcome.into())
-}
-
-/// Describes the interface `name` if it is missing, or if `is_usable` rejects it. Returns `None`
-/// otherwise, also if the kernel cannot be queried.
-pub async fn test_interface(name: &str, is_usable: impl FnOnce(&Link) -> bool) -> Option<String> {
-    let (links, _) = link::connect().ok()?;
-    let state = match links.get(name, &[]).await.ok()? {
-        None => "does not exist",
-        Some(link) if is_usable(&link) => return None,
-        Some(link) if link.up => "has no source address for advertisements",
-        Some(_) => "is down",
-    };
-
-    Some(format!("interface {name} {state}"))
-}
-
-/// Predicts the value of a tracked file. The supervisor opens no file for a proposed configuration,
-/// so the result is `None` if only root can read it.
-async fn test_file(new: &Config, path: &Path) -> Option<TestedTracker> {
-    let init = new.statics.files.get(path).copied();
-    let file = path.to_owned();
-    let read = spawn_blocking(move || match init {
-        Some(init) if init.overwrite || !file.exists() => Some(init.initial_value.into()),
-        Some(_) | None => read_value(&file).ok()?,
-    });
-    let value = timeout(PREFLIGHT_TIMEOUT, read).await.ok()?.ok()??;
-
-    Some(TestedTracker {
-        state: TrackState::Value(value),
-        reason: format!("file {} is {value}", path.display()),
-    })
-}
 
 /// Checks `address` once. Returns `None` if the check could not run or took too long.
 pub(super) async fn run_check(address: SocketAddr, check: &Check) -> Option<Outcome> {
@@ -450,7 +292,6 @@ async fn probe_source(lan: &Lan, target: IpAddr) -> Option<IpAddr> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use hamesh_config::FileInit;
     use hamesh_state::pool::{Approval, ListedServer, ServerList, Source};
     use hamesh_testing::resolve_config;
 
@@ -476,28 +317,6 @@ mod tests {
             let down = hosts.iter().map(|&host| ([10, 0, 5, host], 80).into());
             let is_tested = needs_test(&old, &new, "web", None, &down.collect());
             assert_eq!(is_tested, expected, "{hosts:?}");
-        }
-    }
-
-    #[tokio::test]
-    async fn new_tracked_file_is_read_unless_the_configuration_overwrites_it() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("state");
-        let state_under = async |config: &Config| test_file(config, &path).await.unwrap().state;
-
-        let mut config = Config::clone(&resolve_config(""));
-        assert_eq!(state_under(&config).await, TrackState::Value(0));
-
-        std::fs::write(&path, "1").unwrap();
-        assert_eq!(state_under(&config).await, TrackState::Value(1));
-
-        for (overwrite, expected) in [(false, 1), (true, 2)] {
-            let init = FileInit {
-                initial_value: 2,
-                overwrite,
-            };
-            config.statics.files.insert(path.clone(), init);
-            assert_eq!(state_under(&config).await, TrackState::Value(expected));
         }
     }
 

@@ -7,9 +7,8 @@ use super::inputs::{Checked, RolloutInputs};
 use crate::assessment::client_checks::find_failing_client_checks;
 use crate::assessment::external_routers::find_incompatible_routers;
 use crate::assessment::outages::{Served, find_interruptions, master_down_time};
-use crate::assessment::preflight::{
-    TestedTrackers, find_address_users, running_position, test_services, test_trackers,
-};
+use crate::assessment::preflight::{find_address_users, test_services};
+use crate::assessment::trackers::{TestedTrackers, running_position, test_trackers};
 use crate::assessment::{Director, assess_change};
 use hamesh_config::finding::{Assessor, Code, Finding};
 use hamesh_config::{Config, TrackCheck, TrackTarget, diff, missing_interfaces};

@@ -3,7 +3,7 @@
 //! A reload has no trial and no rollback, and configuration management may run it on all hosts at
 //! once. The holder therefore cannot rely on a standby, and must refuse a typing error itself.
 
-use super::preflight::{running_position, test_interface, test_tracker};
+use super::trackers::{running_position, test_interface, test_tracker};
 use futures_util::future::join_all;
 use hamesh_config::finding::{Code, Finding};
 use hamesh_config::{Config, InstanceConfig, Track, TrackTarget};
