@@ -19,7 +19,6 @@ pub mod diff;
 pub mod finding;
 mod format;
 mod gate_devices;
-mod host;
 mod interfaces;
 mod keepalived;
 mod load;
@@ -45,7 +44,6 @@ pub use convert::{
     ConvertOptions, Merged, conversion_changes, convert, convert_loaded, merge, secret_files,
 };
 pub use diagnostic::{ConfigErrors, Diagnostic, Severity, Span};
-pub use host::missing_interfaces;
 pub use interfaces::{AUTO_INTERFACE, InterfaceAddress, find_interface};
 pub use keepalived::{DumpOptions, keepalived_files, parse_umask};
 pub use load::{

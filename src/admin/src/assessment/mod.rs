@@ -7,6 +7,7 @@
 //! |---|---|
 //! | [`assess`] | One configuration: its `text`, its `services`, the `host` and the `scripts` |
 //! | [`assess_change`] | What a new configuration introduces, and whether a file is incomplete |
+//! | [`Dependencies::predict`] | Whether an instance would enter FAULT |
 //! | [`Director::predict_outages`] | The effect of a change on the traffic of a running director |
 
 pub(crate) mod client_checks;
@@ -20,14 +21,13 @@ mod script_security;
 mod scripts;
 mod services;
 mod text;
-pub(crate) mod trackers;
+mod trackers;
 
-pub use faults::ServedChanges;
+pub use faults::{Dependencies, Prediction};
 pub use outages::Director;
 pub use preflight::{Outcome, PREFLIGHT_TIMEOUT};
 pub use scripts::Programs;
 pub use text::{find_misreadings, summarize_warning};
-pub use trackers::new_scripts;
 
 use hamesh_config::finding::{Assessor, Code, Finding, introduced};
 use hamesh_config::{CheckReport, Config};

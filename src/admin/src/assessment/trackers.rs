@@ -1,14 +1,13 @@
 //! Tests the tracked objects and interfaces that a new configuration adds.
 
 use super::preflight::{Outcome, PREFLIGHT_TIMEOUT, run_check};
-use futures_util::future::join_all;
 use hamesh_balancer::health::check::local::match_processes;
-use hamesh_config::{Config, Track, TrackTarget};
+use hamesh_config::{Config, TrackTarget};
 use hamesh_kernel::link;
 use hamesh_model::link::Link;
 use hamesh_node::checks::track::{TrackState, read_value};
 use hamesh_node::host::privsep::SupervisedAccess;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::Path;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
@@ -32,77 +31,25 @@ impl From<Outcome> for TestedTracker {
     }
 }
 
-/// The tracked objects whose state could be predicted.
-pub type TestedTrackers<'a> = Vec<(&'a TrackTarget, TestedTracker)>;
-
-/// Returns the index of `track` among the tracks of the running `instance`.
-///
-/// Returns `None` if `new` adds the track or redefines its script, so that it has no result yet.
-pub fn running_position(
-    old: &Config,
-    new: &Config,
-    instance: &str,
-    track: &Track,
-) -> Option<usize> {
-    if let TrackTarget::Script(name) = &track.target
-        && old.scripts.get(name) != new.scripts.get(name)
-    {
-        return None;
-    }
-
-    old.local_instance(instance)?
-        .track
-        .iter()
-        .position(|known| known == track)
+/// The present state of an interface.
+pub struct TestedInterface {
+    name: String,
+    /// `None` if the interface does not exist.
+    link: Option<Link>,
 }
 
-/// Returns the objects that this node tracks under `new`, and that have no result yet.
-fn new_targets<'a>(old: &Config, new: &'a Config) -> Vec<&'a TrackTarget> {
-    let mut targets = Vec::new();
-    for (name, instance) in &new.instances {
-        // This node takes no part in an instance for which it has no priority.
-        if instance.priority.is_none() {
-            continue;
-        }
+impl TestedInterface {
+    /// Describes the interface if it is missing, or if `is_usable` rejects it.
+    pub fn find_fault(&self, is_usable: impl FnOnce(&Link) -> bool) -> Option<String> {
+        let state = match &self.link {
+            None => "does not exist",
+            Some(link) if is_usable(link) => return None,
+            Some(link) if link.up => "has no source address for advertisements",
+            Some(_) => "is down",
+        };
 
-        for track in &instance.track {
-            if running_position(old, new, name, track).is_none() {
-                targets.push(&track.target);
-            }
-        }
+        Some(format!("interface {} {state}", self.name))
     }
-
-    // Several instances can track the same object.
-    targets.sort();
-    targets.dedup();
-    targets
-}
-
-/// Returns the names of the tracking scripts that have no result yet.
-///
-/// Only the supervisor can run them. Their outcomes are then passed to [`test_trackers`].
-pub fn new_scripts(old: &Config, new: &Config) -> BTreeSet<String> {
-    let mut names = BTreeSet::new();
-    for target in new_targets(old, new) {
-        if let TrackTarget::Script(name) = target {
-            names.insert(name.clone());
-        }
-    }
-    names
-}
-
-/// Tests each tracked object that `new` adds once, and omits those without a conclusive result.
-///
-/// `scripts` holds the outcomes of the [`new_scripts`], which have already run.
-pub async fn test_trackers<'a>(
-    old: &Config,
-    new: &'a Config,
-    scripts: &BTreeMap<String, Outcome>,
-) -> TestedTrackers<'a> {
-    let tests = new_targets(old, new)
-        .into_iter()
-        .map(async |target| Some((target, test_tracker(new, target, scripts).await?)));
-    join_all(tests).await.into_iter().flatten().collect()
 }
 
 /// Tests one tracked object. Returns `None` if a single attempt cannot predict its state.
@@ -112,7 +59,9 @@ pub async fn test_tracker(
     scripts: &BTreeMap<String, Outcome>,
 ) -> Option<TestedTracker> {
     let outcome = match target {
-        TrackTarget::Interface(name) => Err(test_interface(name, |link| link.up).await?),
+        TrackTarget::Interface(name) => {
+            Err(test_interface(name).await?.find_fault(|link| link.up)?)
+        }
         TrackTarget::Script(name) => {
             let outcome = scripts.get(name)?.clone();
             outcome.map_err(|reason| format!("script {name} fails: {reason}"))
@@ -135,18 +84,14 @@ pub async fn test_tracker(
     Some(outcome.into())
 }
 
-/// Describes the interface `name` if it is missing, or if `is_usable` rejects it. Returns `None`
-/// otherwise, also if the kernel cannot be queried.
-pub async fn test_interface(name: &str, is_usable: impl FnOnce(&Link) -> bool) -> Option<String> {
+/// Reads the interface `name`. Returns `None` if the kernel cannot be queried.
+pub async fn test_interface(name: &str) -> Option<TestedInterface> {
     let (links, _) = link::connect().ok()?;
-    let state = match links.get(name, &[]).await.ok()? {
-        None => "does not exist",
-        Some(link) if is_usable(&link) => return None,
-        Some(link) if link.up => "has no source address for advertisements",
-        Some(_) => "is down",
-    };
-
-    Some(format!("interface {name} {state}"))
+    let link = links.get(name, &[]).await.ok()?;
+    Some(TestedInterface {
+        name: name.to_owned(),
+        link,
+    })
 }
 
 /// Predicts the value of a tracked file. The supervisor opens no file for a proposed configuration,

@@ -8,12 +8,11 @@ use crate::assessment::client_checks::find_failing_client_checks;
 use crate::assessment::external_routers::find_incompatible_routers;
 use crate::assessment::outages::{Served, find_interruptions, master_down_time};
 use crate::assessment::preflight::{find_address_users, test_services};
-use crate::assessment::trackers::{TestedTrackers, running_position, test_trackers};
-use crate::assessment::{Director, assess_change};
+use crate::assessment::{Dependencies, Director, Prediction, assess_change};
 use hamesh_config::finding::{Assessor, Code, Finding};
-use hamesh_config::{Config, TrackCheck, TrackTarget, diff, missing_interfaces};
+use hamesh_config::{Config, TrackCheck, TrackTarget, diff};
 use hamesh_director::rollout::message::{NodeCheck, ServiceFailure, VipCheck};
-use hamesh_node::checks::track::{TrackHandle, effective_priority, priority_delta};
+use hamesh_node::checks::track::effective_priority;
 use hamesh_node::host::resources::FAILURE_THRESHOLD;
 use hamesh_state::state::State;
 use hamesh_vrrp::router::StateKind;
@@ -43,8 +42,9 @@ pub async fn check_node(
 
     let new = &checked.config;
     let configs = [old.clone(), new.clone()];
-    let (outcomes, service_errors, in_use, failing_checks, introduced) = tokio::join!(
-        test_trackers(old, new, &checked.tests.scripts),
+    let dependencies = Dependencies::of(old, new).with_doubtful_interfaces(director);
+    let (prediction, service_errors, in_use, failing_checks, introduced) = tokio::join!(
+        dependencies.predict(&checked.tests, trackers),
         test_services(old, new, state, health.as_ref()),
         find_address_users(old, new, state, failover),
         find_failing_client_checks(old, new, state),
@@ -77,7 +77,7 @@ pub async fn check_node(
         (name, ServiceFailure { is_served, reason })
     });
 
-    let mut vips = check_vips(old, checked, trackers, &outcomes);
+    let mut vips = check_vips(old, new, &prediction);
     for (name, vip) in &mut vips {
         let mut addresses = new.instances[name].all_addresses();
         vip.is_served = served.contains_key(name.as_str())
@@ -168,97 +168,28 @@ fn find_overridden_services(old: &Config, new: &Config, state: &State) -> Vec<St
     overridden
 }
 
-/// Predicts the priority or FAULT of each instance.
+/// Describes the priority or FAULT of each instance of `new`.
 fn check_vips(
     old: &Config,
-    checked: &Checked,
-    trackers: &TrackHandle,
-    outcomes: &TestedTrackers<'_>,
+    new: &Config,
+    prediction: &Prediction<'_>,
 ) -> BTreeMap<String, VipCheck> {
-    let new = &*checked.config;
-
-    // A fault of one instance affects its whole sync group.
-    let mut faults = BTreeMap::new();
-    for (name, reason) in &checked.tests.resource_faults {
-        faults.insert(new.group_of(name), reason.clone());
-    }
-    for (name, interface) in missing_interfaces(new) {
-        faults.insert(
-            new.group_of(name),
-            format!("interface {interface} does not exist"),
-        );
-    }
-
     let mut vips = BTreeMap::new();
     for (name, instance) in &new.instances {
-        let group = instance.group_name(name);
-        let TrackerEffect { delta, fault } = predict_trackers(old, new, name, trackers, outcomes);
-        if let Some(reason) = fault {
-            faults.insert(group, reason);
-        }
-
+        let delta = prediction.priority_delta(name);
         let check = VipCheck {
-            group: group.to_owned(),
+            group: instance.group_name(name).to_owned(),
             had_priority: old.local_instance(name).is_some(),
             priority: instance
                 .priority
                 .map(|base| effective_priority(base, delta)),
             nopreempt: instance.nopreempt,
+            fault: prediction.fault(name).map(str::to_owned),
             ..VipCheck::default()
         };
-
         vips.insert(name.clone(), check);
     }
-
-    for vip in vips.values_mut() {
-        vip.fault = faults.get(vip.group.as_str()).cloned();
-    }
-
     vips
-}
-
-/// The combined effect of an instance's trackers.
-#[derive(Default)]
-struct TrackerEffect {
-    /// The sum of the trackers' priority adjustments. It can be negative.
-    delta: i64,
-    /// The reason of the last tracker that causes FAULT.
-    fault: Option<String>,
-}
-
-/// Predicts the effect of the trackers that the instance `name` has in `new`.
-///
-/// A running tracker contributes its current state, and a new one its entry in `outcomes`.
-fn predict_trackers(
-    old: &Config,
-    new: &Config,
-    name: &str,
-    trackers: &TrackHandle,
-    outcomes: &TestedTrackers<'_>,
-) -> TrackerEffect {
-    let mut effect = TrackerEffect::default();
-    let instance = &new.instances[name];
-    if instance.priority.is_none() {
-        return effect;
-    }
-
-    let statuses = trackers.status(name);
-    for track in &instance.track {
-        let position = running_position(old, new, name, track);
-        if let Some(status) = position.and_then(|index| statuses.get(index)) {
-            effect.delta += status.priority_delta;
-            if status.fault {
-                effect.fault = Some(format!("{} is {}", status.object, status.state));
-            }
-        } else if let Some((_, tested)) = outcomes.iter().find(|(it, _)| **it == track.target) {
-            match priority_delta(track, tested.state) {
-                Some(delta) => effect.delta += delta,
-                None => effect.fault = Some(tested.reason.clone()),
-            }
-        }
-    }
-
-    effect
 }
 
 /// Estimates the longest time until the VIPs are served again after `new` is installed.

@@ -4,7 +4,7 @@ use super::check::check_node;
 use super::harm::{Baseline, find_faults};
 use super::inputs::RolloutInputs;
 use super::store::{Store, check_restorable, check_writable};
-use crate::assessment::new_scripts;
+use crate::assessment::Dependencies;
 use hamesh_config::Config;
 use hamesh_director::KnownRevision;
 use hamesh_director::rollout::message::{NodeCheck, RunningText, TrialReport};
@@ -152,7 +152,8 @@ impl Rollout {
             Ok(new) => new,
             Err(error) => return Err(self.explain_rejection(error, &requester)),
         };
-        self.record_tested_scripts(&new_scripts(&old, &new.config), &requester);
+        let scripts = Dependencies::of(&old, &new.config).scripts();
+        self.record_tested_scripts(&scripts, &requester);
 
         let mut check = check_node(&old, &new, &self.state(), &self.inputs).await;
 
@@ -198,10 +199,11 @@ impl Rollout {
         let attempt = lock(&self.reconciler).attempt();
         let settled = self.settled.load(Ordering::Acquire);
         let status = self.inputs.failover.status().await;
+        let faults = find_faults(&self.config(), &status.director, &self.inputs.trackers).await;
 
         let baseline = lock(&self.baseline);
         TrialReport {
-            faults: find_faults(&self.config(), &self.inputs.trackers),
+            faults,
             critical: baseline
                 .as_ref()
                 .and_then(|before| before.find_critical_problem(&self.inputs, &status.director)),

@@ -5,8 +5,9 @@
 //! serve.
 
 use super::inputs::RolloutInputs;
+use crate::assessment::Dependencies;
 use hamesh_balancer::health::ServiceStatus;
-use hamesh_config::{Config, ResourceConfig, TrackCheck, missing_interfaces};
+use hamesh_config::{Config, ResourceConfig, TrackCheck};
 use hamesh_director::DirectorStatus;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_gossip::{Facts, live_facts};
@@ -16,6 +17,7 @@ use hamesh_model::address::Mac;
 use hamesh_node::checks::track::TrackHandle;
 use hamesh_node::cluster::client_report::ClientOutcome;
 use hamesh_node::cluster::facts::{CLIENT_REPORTS, peer_links};
+use hamesh_node::host::privsep::PrivilegedTests;
 use hamesh_vrrp::neighbour::format_mac;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -251,36 +253,26 @@ fn is_director_mac(inputs: &RolloutInputs, mac: Mac) -> bool {
 /// Returns the instances that this director cannot serve, each with the reason.
 ///
 /// An instance that only waits for the first results of a script is not included.
-pub fn find_faults(config: &Config, trackers: &TrackHandle) -> BTreeMap<InstanceName, String> {
-    // A fault of one instance affects its whole sync group.
+pub async fn find_faults(
+    config: &Config,
+    director: &DirectorStatus,
+    trackers: &TrackHandle,
+) -> BTreeMap<InstanceName, String> {
+    let dependencies = Dependencies::of(config, config).with_doubtful_interfaces(director);
+    let prediction = dependencies
+        .predict(&PrivilegedTests::default(), trackers)
+        .await;
+
     let mut faults = BTreeMap::new();
-    for (name, interface) in missing_interfaces(config) {
-        faults.insert(
-            config.group_of(name),
-            format!("interface {interface} does not exist"),
-        );
-    }
-
-    for (name, instance) in &config.instances {
-        if instance.priority.is_none() {
-            faults.insert(config.group_of(name), "it has no priority".to_owned());
-        }
-
-        for status in trackers.status(name) {
-            if status.fault {
-                faults.insert(
-                    config.group_of(name),
-                    format!("{} is {}", status.object, status.state),
-                );
-            }
+    for name in config.instances.keys() {
+        let group = config.instances_of(config.group_of(name));
+        if group.iter().any(|it| config.local_instance(it).is_none()) {
+            faults.insert(name.clone(), "it has no priority".to_owned());
+        } else if let Some(reason) = prediction.fault(name) {
+            faults.insert(name.clone(), reason.to_owned());
         }
     }
-
-    config
-        .instances
-        .keys()
-        .filter_map(|name| Some((name.clone(), faults.get(config.group_of(name))?.clone())))
-        .collect()
+    faults
 }
 
 #[cfg(test)]

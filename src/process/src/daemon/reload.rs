@@ -8,9 +8,7 @@ use super::candidate::{Candidate, LoadError};
 use super::ports;
 use futures_util::future::BoxFuture;
 use hamesh_admin::api::command_handler::{ReloadOutcome, ReloadRequest};
-use hamesh_admin::assessment::{
-    Director, ServedChanges, assess_change, find_misreadings, new_scripts,
-};
+use hamesh_admin::assessment::{Dependencies, Director, assess_change, find_misreadings};
 use hamesh_admin::rollout::{Checked, Reload};
 use hamesh_balancer::lvs::{Lvs, LvsError, find_taken_service};
 use hamesh_config::Config;
@@ -19,6 +17,7 @@ use hamesh_config::finding::{Assessor, Code, Finding};
 use hamesh_mesh::transport::HandlerError;
 use hamesh_node::balancing::HealthChecker;
 use hamesh_node::checks::bfd::{Bfd, BfdError};
+use hamesh_node::checks::track::TrackHandle;
 use hamesh_node::cluster::handle::ClusterHandle;
 use hamesh_node::cluster::history::{EventKind, History, NewEvent, Severity};
 use hamesh_node::cluster::settings::publish_config;
@@ -275,11 +274,11 @@ impl Reloader {
         }
 
         let held = self.held_instances(old).await;
-        let changes = ServedChanges::between(old, &new, &held);
+        let added = Dependencies::added_to_served(old, &new, &held);
         let test_host = async {
-            let mut tests = candidate.run_preflight(changes.scripts()).await?;
-            let fault = changes.find_fault(&tests).await;
-            tests.findings.extend(fault);
+            let mut tests = candidate.run_preflight(added.scripts()).await?;
+            let prediction = added.predict(&tests, &TrackHandle::default()).await;
+            tests.findings.extend(prediction.describe_served_fault());
             io::Result::Ok(tests.findings)
         };
 
@@ -375,7 +374,7 @@ impl Reload for Reloader {
             transition.check_complete()?;
 
             let Transition { old, mut candidate } = transition;
-            let names = new_scripts(&old, &candidate.config);
+            let names = Dependencies::of(&old, &candidate.config).scripts();
             let tests = candidate.run_preflight(names).await?;
             Ok(Checked {
                 config: candidate.config,
