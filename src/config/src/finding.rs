@@ -121,6 +121,11 @@ impl Assessor {
         self.verdict(code) != Verdict::Skip
     }
 
+    /// Whether a test runs that can find any of `codes`.
+    pub fn tests_any(self, codes: &[Code]) -> bool {
+        codes.iter().any(|&code| self.tests(code))
+    }
+
     /// Sorts `findings` by their verdicts.
     pub fn decide(self, findings: Vec<Finding>, force: bool) -> Decision {
         let mut decision = Decision::default();
@@ -148,22 +153,23 @@ pub struct Decision {
 }
 
 impl Decision {
+    /// Returns the reason to refuse even with `--force`, if there is one.
+    pub fn error(&self) -> Option<String> {
+        join_lines(&self.errors)
+    }
+
     /// Returns the reason to refuse, if there is one. `forced` is the command that overrides a risk.
     pub fn refusal(&self, forced: &str) -> Option<String> {
-        let join = |findings: &[Finding]| {
-            let lines: Vec<_> = findings.iter().map(ToString::to_string).collect();
-            lines.join("\n")
-        };
-
-        if !self.errors.is_empty() {
-            Some(join(&self.errors))
-        } else if !self.risks.is_empty() {
-            let risks = join(&self.risks);
+        self.error().or_else(|| {
+            let risks = join_lines(&self.risks)?;
             Some(format!("{risks}. Correct the file, or use `{forced}`"))
-        } else {
-            None
-        }
+        })
     }
+}
+
+fn join_lines(findings: &[Finding]) -> Option<String> {
+    let lines: Vec<_> = findings.iter().map(ToString::to_string).collect();
+    (!lines.is_empty()).then(|| lines.join("\n"))
 }
 
 /// A reason why a configuration may not work. `Display` gives the message and the advice.

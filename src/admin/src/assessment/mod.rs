@@ -10,21 +10,23 @@
 //! | [`Dependencies::predict`] | Whether an instance would enter FAULT |
 //! | [`Director::predict_outages`] | The effect of a change on the traffic of a running director |
 
-pub(crate) mod client_checks;
-pub(crate) mod external_routers;
+mod client_checks;
+mod external_routers;
 mod faults;
 mod host;
 pub(crate) mod last_server;
 pub(crate) mod outages;
-pub(crate) mod preflight;
+mod preflight;
 mod script_security;
 mod scripts;
 mod services;
+#[cfg(test)]
+mod tests;
 mod text;
 mod trackers;
 
 pub use faults::{Dependencies, Prediction};
-pub use outages::Director;
+pub use outages::{Director, Outages};
 pub use preflight::{Outcome, PREFLIGHT_TIMEOUT};
 pub use scripts::Programs;
 pub use text::{find_misreadings, summarize_warning};
@@ -39,7 +41,7 @@ pub fn assess(config: &Config, assessor: Assessor) -> Vec<Finding> {
     findings.extend(assess_settings(config, assessor));
 
     if config.node.role == Role::Director {
-        if assessor.tests(Code::ScriptCannotRun) {
+        if assessor.tests_any(&[Code::ScriptCannotRun, Code::ScriptNotTested]) {
             findings.extend(Programs::of(config).find_unrunnable());
         }
         if assessor.tests(Code::InsecureScript) {
@@ -85,21 +87,35 @@ pub fn assess_change(old: &Config, new: &Config, assessor: Assessor) -> Vec<Find
 /// The tests that need neither the file's text nor root.
 fn assess_settings(config: &Config, assessor: Assessor) -> Vec<Finding> {
     type Test = fn(&Config) -> Vec<Finding>;
-    /// Each test, with the code that decides whether it runs.
-    const DIRECTOR_TESTS: [(Code, Test); 8] = [
-        (Code::UnsynchronisableServer, services::find_risks),
-        (Code::TooManyDevices, host::find_too_many_devices),
-        (Code::MissingInterface, host::find_unusable_interfaces),
-        (Code::TrackedCable, host::find_tracked_cables),
-        (Code::UnusableResource, host::find_resource_flaws),
-        (Code::UnreadableMailPassword, host::check_mail_password),
-        (Code::BlockedServer, host::find_blocked),
-        (Code::ShortPrefix, host::find_short_prefixes),
+    /// Each test, with the codes that it can find.
+    const DIRECTOR_TESTS: [(&[Code], Test); 9] = [
+        (&[Code::UncheckedService], services::find_unchecked),
+        (
+            &[Code::UnsynchronisableServer],
+            services::find_unsynchronisable,
+        ),
+        (&[Code::TooManyDevices], host::find_too_many_devices),
+        (
+            &[
+                Code::MissingInterface,
+                Code::MissingOtherInterface,
+                Code::InterfaceDown,
+            ],
+            host::find_unusable_interfaces,
+        ),
+        (&[Code::TrackedCable], host::find_tracked_cables),
+        (
+            &[Code::UnusableResource, Code::RiskyResource],
+            host::find_resource_flaws,
+        ),
+        (&[Code::UnreadableMailPassword], host::check_mail_password),
+        (&[Code::BlockedServer], host::find_blocked),
+        (&[Code::ShortPrefix], host::find_short_prefixes),
     ];
 
     let mut findings = text::find_mistakes(config);
-    for (code, test) in DIRECTOR_TESTS {
-        if config.node.role == Role::Director && assessor.tests(code) {
+    for (codes, test) in DIRECTOR_TESTS {
+        if config.node.role == Role::Director && assessor.tests_any(codes) {
             findings.extend(test(config));
         }
     }

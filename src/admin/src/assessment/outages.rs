@@ -1,15 +1,17 @@
 //! Predicts which of a running director's clients a new configuration would cut off.
 
+use super::client_checks::find_failing_client_checks;
+use super::external_routers::find_incompatible_routers;
 use super::last_server::Alternatives;
 use super::preflight::{find_address_users, test_services};
 use hamesh_balancer::pools::preview_pools;
-use hamesh_config::finding::{Code, Finding};
+use hamesh_config::finding::{Assessor, Code, Finding};
 use hamesh_config::{Config, InstanceConfig};
 use hamesh_director::InstanceChange;
+use hamesh_director::rollout::message::ServiceFailure;
 use hamesh_model::address::Mac;
 use hamesh_model::text::list_first;
 use hamesh_node::balancing::HealthChecker;
-use hamesh_node::cluster::handle::ClusterHandle;
 use hamesh_node::failover::Failover;
 use hamesh_state::state::State;
 use hamesh_vrrp::OWNER_PRIORITY;
@@ -33,39 +35,100 @@ pub struct Director<'a> {
     pub health: Option<&'a HealthChecker>,
 }
 
+/// The ways in which a new configuration would cut off clients. `config apply` combines the typed
+/// fields of all directors.
+#[derive(Default)]
+pub struct Outages {
+    /// The services whose tested servers all fail, by name.
+    pub(crate) failing_services: BTreeMap<String, ServiceFailure>,
+    /// The new addresses for which another host answers.
+    pub(crate) in_use: BTreeMap<IpAddr, Mac>,
+    /// The served addresses that the configuration lacks.
+    pub(crate) dropped: BTreeSet<IpAddr>,
+    /// See [`find_interruptions`].
+    pub(crate) interrupted: BTreeMap<IpAddr, Duration>,
+    /// The results of the other tests.
+    pub(crate) findings: Vec<Finding>,
+}
+
+impl Outages {
+    /// Runs those tests of `assessor` that only compare the `served` addresses with `new`.
+    pub(crate) fn of_addresses(
+        old: &Config,
+        served: &Served<'_>,
+        new: &Config,
+        assessor: Assessor,
+    ) -> Self {
+        let mut outages = Self::default();
+        if assessor.tests(Code::DroppedAddress) {
+            outages.dropped = &addresses_of(served) - &new.vips();
+        }
+        if assessor.tests_any(&[Code::LongInterruption, Code::BriefInterruption]) {
+            outages.interrupted = find_interruptions(old, served, new);
+        }
+        outages
+    }
+
+    /// Describes the outages of the one director `node`. `state` is the newest, because a member
+    /// that has reloaded first may have taken a new address during the probes.
+    pub fn into_findings(mut self, node: &str, state: &State) -> Vec<Finding> {
+        let held = state.held_addresses();
+        self.in_use.retain(|address, _| !held.contains_key(address));
+
+        let mut findings = self.findings;
+        for (name, failure) in &self.failing_services {
+            if failure.is_served {
+                findings.push(describe_failing_service(name, node, &failure.reason));
+            }
+        }
+        findings.extend(self.in_use.into_iter().map(describe_address_user));
+        findings.extend(describe_dropped(&self.dropped));
+        findings.extend(describe_interruptions(self.interrupted));
+        findings
+    }
+}
+
 impl Director<'_> {
-    /// Runs the tests of `config apply` that predict an outage, and need no other node.
-    pub async fn predict_outages(
-        &self,
-        new: &Arc<Config>,
-        cluster: &ClusterHandle,
-    ) -> Vec<Finding> {
-        let old = self.config;
-        let (failing, mut in_use) = tokio::join!(
-            test_services(old, new, self.state, self.health),
-            find_address_users(old, new, self.state, self.failover),
+    /// Runs those tests of `assessor` that predict an outage.
+    pub async fn predict_outages(&self, new: &Arc<Config>, assessor: Assessor) -> Outages {
+        let Self {
+            config: old, state, ..
+        } = *self;
+
+        let services = test_services(old, new, state, self.health);
+        let addresses = find_address_users(old, new, state, self.failover);
+        let client_checks = find_failing_client_checks(old, new, state);
+        let (failing, in_use, mut findings) = tokio::join!(
+            run_if(assessor.tests(Code::NoHealthyServer), services),
+            run_if(assessor.tests(Code::AddressInUse), addresses),
+            run_if(assessor.tests(Code::FailingClientCheck), client_checks),
         );
 
-        // A member that has reloaded first may have taken a new address during the probes.
-        let state = cluster.state();
-        let held = state.held_addresses();
-        in_use.retain(|address, _| !held.contains_key(address));
-
-        let mut findings = self.find_lost_services(new);
-        for (name, reason) in failing.iter().filter(|(name, _)| self.serves(name)) {
-            findings.push(describe_failing_service(name, &old.node.name, reason));
+        if assessor.tests_any(&[Code::LastServer, Code::DroppedService]) {
+            findings.extend(self.find_lost_services(new));
         }
-        findings.extend(in_use.into_iter().map(describe_address_user));
-        findings.extend(describe_interruptions(find_interruptions(
-            old,
-            &self.served,
-            new,
-        )));
-        findings
+        if assessor.tests(Code::IncompatibleRouter) {
+            let director = &self.failover.status().await.director;
+            let is_in_use = |address| in_use.contains_key(&address);
+            findings.extend(find_incompatible_routers(new, director, is_in_use).await);
+        }
+
+        let mut failing_services = BTreeMap::new();
+        for (name, reason) in failing {
+            let is_served = self.serves(&name);
+            failing_services.insert(name, ServiceFailure { is_served, reason });
+        }
+
+        Outages {
+            failing_services,
+            in_use,
+            findings,
+            ..Outages::of_addresses(old, &self.served, new, assessor)
+        }
     }
 
     /// Whether the service `name` runs, and has no VIP or one that this director serves.
-    pub(crate) fn serves(&self, name: &str) -> bool {
+    fn serves(&self, name: &str) -> bool {
         let Some(service) = self.config.services.get(name) else {
             return false;
         };
@@ -75,7 +138,7 @@ impl Director<'_> {
 
     /// Finds the served services that would lose their last usable server, or be deleted although
     /// they have connections.
-    pub(crate) fn find_lost_services(&self, new: &Arc<Config>) -> Vec<Finding> {
+    fn find_lost_services(&self, new: &Arc<Config>) -> Vec<Finding> {
         let Some(health) = self.health else {
             return Vec::new();
         };
@@ -104,6 +167,21 @@ impl Director<'_> {
         }
         findings
     }
+}
+
+async fn run_if<T: Default>(is_selected: bool, test: impl Future<Output = T>) -> T {
+    if is_selected {
+        test.await
+    } else {
+        T::default()
+    }
+}
+
+pub(crate) fn addresses_of(instances: &Served<'_>) -> BTreeSet<IpAddr> {
+    instances
+        .values()
+        .flat_map(|instance| instance.definition().addresses)
+        .collect()
 }
 
 pub(crate) fn describe_failing_service(name: &str, director: &str, reason: &str) -> Finding {
@@ -153,7 +231,7 @@ pub(crate) fn describe_interruptions(
 
 /// Finds the `served` addresses that `new` keeps, but under a new lease. Each has the time that its
 /// new router listens for a MASTER before it requests that lease.
-pub(crate) fn find_interruptions(
+fn find_interruptions(
     old: &Config,
     served: &Served<'_>,
     new: &Config,
@@ -236,6 +314,7 @@ pub(crate) fn master_down_time(instance: &InstanceConfig) -> Duration {
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
+    use crate::assessment::tests::assert_cell;
     use hamesh_testing::resolve_config;
 
     pub(crate) fn vip(name: &str, vrid: u8, hosts: &[u8]) -> String {
@@ -244,6 +323,35 @@ pub(crate) mod tests {
             .map(|host| format!("10.7.0.{host}/24"))
             .collect::<Vec<_>>();
         format!("[vip.{name}]\ninterface = 'eth0'\nvrid = {vrid}\naddresses = {addresses:?}\n")
+    }
+
+    #[test]
+    fn each_cell_selects_its_own_test_of_the_addresses() {
+        let old = resolve_config(&vip("a", 1, &[1, 2]));
+        let served = BTreeMap::from([("a", &old.instances["a"])]);
+
+        for (code, text) in [
+            (Code::DroppedAddress, vip("a", 1, &[1])),
+            (Code::LongInterruption, vip("a", 9, &[1, 2])),
+            (
+                Code::BriefInterruption,
+                vip("b", 1, &[1, 2]) + "legacy_peers = []",
+            ),
+        ] {
+            let new = resolve_config(&text);
+            for assessor in [
+                Assessor::Reload,
+                Assessor::KeepalivedReload,
+                Assessor::Apply,
+            ] {
+                let outages = Outages::of_addresses(&old, &served, &new, assessor);
+                assert_cell(
+                    assessor,
+                    code,
+                    outages.into_findings("lb1", &State::default()),
+                );
+            }
+        }
     }
 
     #[test]

@@ -1,17 +1,12 @@
 //! Finds the services whose servers would not get their connections as intended.
 
 use hamesh_config::finding::{Code, Finding};
-use hamesh_config::{Config, UnusableServer};
+use hamesh_config::{Config, ServiceConfig, UnusableServer};
 use hamesh_model::ipvs::Protocol;
 
-pub(super) fn find_risks(config: &Config) -> Vec<Finding> {
+pub(super) fn find_unchecked(config: &Config) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (name, service) in &config.services {
-        // A service that is renamed keeps its address.
-        let Some(subject) = service.listen.first() else {
-            continue;
-        };
-
         if service.omits_check {
             let method = match service.protocol {
                 Protocol::Tcp => "tcp",
@@ -21,20 +16,33 @@ pub(super) fn find_risks(config: &Config) -> Vec<Finding> {
             let message =
                 format!("service.{name} has no `check`, so a dead server would keep its clients");
             let advice = format!("Add `check = {{ {method} = {{}} }}`, or `check = []` for none");
-            findings.push(Finding::new(Code::UncheckedService, subject, message).advice(advice));
-        }
-
-        if let Some(server) = service.find_unsynchronisable_server() {
-            let cause = UnusableServer::SynchronisedFamily;
-            let message = format!("service.{name} cannot use {server}: {cause}");
-            findings.push(Finding::new(Code::UnsynchronisableServer, subject, message));
+            findings.push(describe(Code::UncheckedService, service, message).advice(advice));
         }
     }
     findings
 }
 
+pub(super) fn find_unsynchronisable(config: &Config) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for (name, service) in &config.services {
+        if let Some(server) = service.find_unsynchronisable_server() {
+            let cause = UnusableServer::SynchronisedFamily;
+            let message = format!("service.{name} cannot use {server}: {cause}");
+            findings.push(describe(Code::UnsynchronisableServer, service, message));
+        }
+    }
+    findings
+}
+
+/// The subject is the address of `service`, which it keeps when it is renamed.
+fn describe(code: Code, service: &ServiceConfig, message: String) -> Finding {
+    let subject = service.listen.first().map(ToString::to_string);
+    Finding::new(code, subject.unwrap_or_default(), message)
+}
+
 #[cfg(test)]
 mod tests {
+    use super::*;
     use hamesh_config::finding::introduced;
     use hamesh_config::{ClusterConfig, NodeConfig};
 
@@ -56,7 +64,8 @@ mod tests {
                 .resolve(&node)
                 .unwrap()
         });
-        let findings = introduced(&super::find_risks(&old), super::find_risks(&new));
+        let find = |config| [find_unchecked(config), find_unsynchronisable(config)].concat();
+        let findings = introduced(&find(&old), find(&new));
         findings.iter().map(ToString::to_string).collect()
     }
 

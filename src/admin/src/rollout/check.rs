@@ -1,23 +1,19 @@
 //! Predicts the effect of a new configuration on this director.
 //!
-//! [`check_node`] combines the results of the `preflight` with the state of the running instances.
+//! [`check_node`] combines the results of the `assessment` with the state of the running instances.
 //! Throughout, `old` is the running configuration and `new` is the proposed one.
 
 use super::inputs::{Checked, RolloutInputs};
-use crate::assessment::client_checks::find_failing_client_checks;
-use crate::assessment::external_routers::find_incompatible_routers;
-use crate::assessment::outages::{Served, find_interruptions, master_down_time};
-use crate::assessment::preflight::{find_address_users, test_services};
-use crate::assessment::{Dependencies, Director, Prediction, assess_change};
+use crate::assessment::outages::{addresses_of, master_down_time};
+use crate::assessment::{Dependencies, Director, Outages, Prediction, assess_change};
 use hamesh_config::finding::{Assessor, Code, Finding};
 use hamesh_config::{Config, TrackCheck, TrackTarget, diff};
-use hamesh_director::rollout::message::{NodeCheck, ServiceFailure, VipCheck};
+use hamesh_director::rollout::message::{NodeCheck, VipCheck};
 use hamesh_node::checks::track::effective_priority;
 use hamesh_node::host::resources::FAILURE_THRESHOLD;
 use hamesh_state::state::State;
 use hamesh_vrrp::router::StateKind;
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::spawn_blocking;
@@ -25,66 +21,53 @@ use tokio::task::spawn_blocking;
 /// How many times the lease's TTL is allowed for the old lease to expire.
 const LEASE_EXPIRY_TTLS: u32 = 2;
 
-/// Predicts what installing `checked` in place of `old` would change on this director.
+/// Predicts what installing `checked` in place of `old` would change on this director. The error is
+/// the reason to refuse it even with `--force`.
 pub async fn check_node(
     old: &Arc<Config>,
     checked: &Checked,
     state: &State,
     inputs: &RolloutInputs,
-) -> NodeCheck {
-    let RolloutInputs {
-        failover,
-        trackers,
-        health,
-        ..
-    } = inputs;
-    let director = &failover.status().await.director;
-
-    let new = &checked.config;
-    let configs = [old.clone(), new.clone()];
-    let dependencies = Dependencies::of(old, new).with_doubtful_interfaces(director);
-    let (prediction, service_errors, in_use, failing_checks, introduced) = tokio::join!(
-        dependencies.predict(&checked.tests, trackers),
-        test_services(old, new, state, health.as_ref()),
-        find_address_users(old, new, state, failover),
-        find_failing_client_checks(old, new, state),
-        spawn_blocking(move || assess_change(&configs[0], &configs[1], Assessor::Apply))
-    );
-
+) -> Result<NodeCheck, String> {
+    let director = &inputs.failover.status().await.director;
     let open = director.instances.iter().filter(|(_, it)| it.gate_open);
     let served = open.filter_map(|(name, _)| Some((name.as_str(), old.instances.get(name)?)));
     let running = Director {
         config: old,
         served: served.collect(),
         state,
-        failover,
-        health: health.as_ref(),
+        failover: &inputs.failover,
+        health: inputs.health.as_ref(),
     };
-    let served = &running.served;
-    let served_addresses = addresses_of(served);
+
+    let new = &checked.config;
+    let configs = [old.clone(), new.clone()];
+    let dependencies = Dependencies::of(old, new).with_doubtful_interfaces(director);
+    let (prediction, outages, introduced) = tokio::join!(
+        dependencies.predict(&checked.tests, &inputs.trackers),
+        running.predict_outages(new, Assessor::Apply),
+        spawn_blocking(move || assess_change(&configs[0], &configs[1], Assessor::Apply))
+    );
 
     let mut findings = introduced.unwrap_or_default();
     findings.extend_from_slice(&checked.tests.findings);
-    findings.extend(failing_checks);
-    findings.extend(running.find_lost_services(new));
-    findings.extend(find_incompatible_routers(new, director, |it| in_use.contains_key(&it)).await);
+    findings.extend_from_slice(&outages.findings);
     let decision = Assessor::Apply.decide(findings, false);
+    if let Some(reason) = decision.error() {
+        return Err(reason);
+    }
     let (file_risks, host_risks): (Vec<_>, Vec<_>) =
         decision.risks.iter().partition(|it| is_about_file(it));
 
-    let failing_services = service_errors.into_iter().map(|(name, reason)| {
-        let is_served = running.serves(&name);
-        (name, ServiceFailure { is_served, reason })
-    });
-
+    let served_addresses = addresses_of(&running.served);
     let mut vips = check_vips(old, new, &prediction);
     for (name, vip) in &mut vips {
         let mut addresses = new.instances[name].all_addresses();
-        vip.is_served = served.contains_key(name.as_str())
+        vip.is_served = running.served.contains_key(name.as_str())
             || addresses.any(|net| served_addresses.contains(&net.addr()));
 
-        let running = director.instances.get(name);
-        vip.had_fault = running.is_some_and(|it| it.vrrp.state.kind() == StateKind::Fault);
+        let status = director.instances.get(name);
+        vip.had_fault = status.is_some_and(|it| it.vrrp.state.kind() == StateKind::Fault);
     }
 
     let added_sync_groups = new
@@ -92,11 +75,9 @@ pub async fn check_node(
         .keys()
         .filter(|name| !old.sync_groups.contains_key(*name));
 
-    NodeCheck {
+    Ok(NodeCheck {
         is_running: old.cluster_text() == new.cluster_text(),
-        in_use,
         warnings: decision.warnings.iter().map(ToString::to_string).collect(),
-        failing_services: failing_services.collect(),
         overridden_services: find_overridden_services(old, new, state),
         file_risks: file_risks.iter().map(ToString::to_string).collect(),
         host_risks: host_risks.iter().map(ToString::to_string).collect(),
@@ -104,8 +85,8 @@ pub async fn check_node(
         takeover_time: takeover_time(old, new),
         detection_time: detection_time(old, new),
         vips,
-        ..check_outages(old, served, new)
-    }
+        ..describe_change(old, new, outages)
+    })
 }
 
 /// Whether `finding` is the same on every director.
@@ -119,8 +100,8 @@ fn is_about_file(finding: &Finding) -> bool {
     .contains(&finding.code)
 }
 
-/// Fills in only the changes, and the `served` addresses that `new` drops or interrupts.
-pub fn check_outages(old: &Config, served: &Served<'_>, new: &Config) -> NodeCheck {
+/// Fills in only the summary of the changes, and the typed fields of `outages`.
+pub fn describe_change(old: &Config, new: &Config, outages: Outages) -> NodeCheck {
     let changes = diff::summary(old, new);
     let changes = if changes.is_empty()
         && old.cluster_text() != new.cluster_text()
@@ -133,20 +114,12 @@ pub fn check_outages(old: &Config, served: &Served<'_>, new: &Config) -> NodeChe
 
     NodeCheck {
         changes,
-        dropped: addresses_of(served)
-            .difference(&new.vips())
-            .copied()
-            .collect(),
-        interrupted: find_interruptions(old, served, new),
+        dropped: outages.dropped.into_iter().collect(),
+        interrupted: outages.interrupted,
+        in_use: outages.in_use,
+        failing_services: outages.failing_services,
         ..NodeCheck::default()
     }
-}
-
-fn addresses_of(instances: &Served<'_>) -> BTreeSet<IpAddr> {
-    instances
-        .values()
-        .flat_map(|instance| instance.definition().addresses)
-        .collect()
 }
 
 /// See [`NodeCheck::overridden_services`]. A new service inherits the pool of a former namesake.

@@ -155,7 +155,7 @@ impl Rollout {
         let scripts = Dependencies::of(&old, &new.config).scripts();
         self.record_tested_scripts(&scripts, &requester);
 
-        let mut check = check_node(&old, &new, &self.state(), &self.inputs).await;
+        let mut check = check_node(&old, &new, &self.state(), &self.inputs).await?;
 
         // Only the supervisor knows the timeouts of units and agents.
         check.takeover_time += longest_stop(&self.inputs.resources.borrow());

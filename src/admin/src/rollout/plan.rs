@@ -1,6 +1,7 @@
 //! Combines the directors' checks of a text into a forecast for the cluster, without I/O.
 
-use super::check::check_outages;
+use super::check::describe_change;
+use crate::assessment::Outages;
 use crate::assessment::outages::{
     describe_address_user, describe_dropped, describe_failing_service, describe_interruptions,
 };
@@ -119,7 +120,8 @@ impl Plan {
             .instances
             .keys()
             .filter_map(|name| Some((name.as_str(), old.local_instance(name)?)));
-        let check = check_outages(old, &served.collect(), new);
+        let outages = Outages::of_addresses(old, &served.collect(), new, Assessor::Apply);
+        let check = describe_change(old, new, outages);
 
         let mut plan = Self::default();
         plan.effects

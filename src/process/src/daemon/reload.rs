@@ -149,18 +149,19 @@ impl Reloader {
         let _exclusive = self.exclusive.lock().await;
 
         let mut transition = self.load(None).await?;
-        transition.check_complete()?;
+        let assessor = if transition.candidate.config.uses_keepalived_conf {
+            Assessor::KeepalivedReload
+        } else {
+            Assessor::Reload
+        };
+
+        transition.check_complete(assessor)?;
         let restarted = match self.validate(&transition).await {
             Ok(()) => None,
             Err(ReloadError::Disruptive(DisruptiveChange::Restart(settings))) => Some(settings),
             Err(error) => return Err(error),
         };
 
-        let assessor = if transition.candidate.config.uses_keepalived_conf {
-            Assessor::KeepalivedReload
-        } else {
-            Assessor::Reload
-        };
         let findings = self.assess(&mut transition, assessor, force).await?;
         let warnings = enforce(assessor, findings, force)?;
 
@@ -277,8 +278,10 @@ impl Reloader {
         let added = Dependencies::added_to_served(old, &new, &held);
         let test_host = async {
             let mut tests = candidate.run_preflight(added.scripts()).await?;
-            let prediction = added.predict(&tests, &TrackHandle::default()).await;
-            tests.findings.extend(prediction.describe_served_fault());
+            if assessor.tests(Code::EntersFault) {
+                let prediction = added.predict(&tests, &TrackHandle::default()).await;
+                tests.findings.extend(prediction.describe_served_fault());
+            }
             io::Result::Ok(tests.findings)
         };
 
@@ -292,17 +295,10 @@ impl Reloader {
             failover: &self.failover,
             health: self.health.as_ref(),
         };
-        let test_traffic = async {
-            if assessor.tests(Code::NoHealthyServer) {
-                director.predict_outages(&new, &self.cluster).await
-            } else {
-                Vec::new()
-            }
-        };
 
-        let (on_host, outages) = tokio::join!(test_host, test_traffic);
+        let (on_host, outages) = tokio::join!(test_host, director.predict_outages(&new, assessor));
         findings.extend(on_host?);
-        findings.extend(outages);
+        findings.extend(outages.into_findings(&old.node.name, &self.cluster.state()));
         Ok(findings)
     }
 
@@ -315,7 +311,7 @@ impl Reloader {
         let text = running.cluster_text().unwrap_or_default().to_owned();
 
         match self.load_revision(text).await {
-            Ok(reread) => reread.check_complete(),
+            Ok(reread) => reread.check_complete(Assessor::Apply),
             Err(_) => Ok(()),
         }
     }
@@ -370,10 +366,9 @@ impl Reload for Reloader {
     fn check(&self, text: String) -> BoxFuture<'_, Result<Checked, HandlerError>> {
         Box::pin(async move {
             let loaded = self.load_revision(text).await;
-            let transition = loaded.map_err(ReloadError::into_handler_error)?;
-            transition.check_complete()?;
+            let Transition { old, mut candidate } =
+                loaded.map_err(ReloadError::into_handler_error)?;
 
-            let Transition { old, mut candidate } = transition;
             let names = Dependencies::of(&old, &candidate.config).scripts();
             let tests = candidate.run_preflight(names).await?;
             Ok(Checked {
@@ -421,10 +416,10 @@ impl Transition {
     }
 
     /// Rejects a candidate that appears to come from partly written or misread files.
-    fn check_complete(&self) -> Result<(), ReloadError> {
+    fn check_complete(&self, assessor: Assessor) -> Result<(), ReloadError> {
         let findings = find_misreadings(&self.old, &self.candidate.config);
         let force = true;
-        enforce(Assessor::Apply, findings, force).map(drop)
+        enforce(assessor, findings, force).map(drop)
     }
 }
 
