@@ -19,14 +19,16 @@ pub(crate) struct Alternatives {
 }
 
 impl Alternatives {
-    /// Whether the service `name`, whose servers `down` have failed, works in `old` but not in `new`.
+    /// Whether the service `name`, whose servers `down` have failed, works in `old` but not in `new`,
+    /// where it is called `new_name`.
     pub(crate) fn are_lost(
         name: &str,
+        new_name: &str,
         down: BTreeSet<SocketAddr>,
         old: Deployment<'_>,
         new: Deployment<'_>,
     ) -> bool {
-        let (Some(before), Some(after)) = (old.0.services.get(name), new.0.services.get(name))
+        let (Some(before), Some(after)) = (old.0.services.get(name), new.0.services.get(new_name))
         else {
             return false;
         };
@@ -54,6 +56,8 @@ impl Alternatives {
                 alternatives.unusable.remove(&server.address);
             }
         }
+
+        new_name.clone_into(&mut alternatives.service);
         !alternatives.can_serve(new)
     }
 
@@ -109,7 +113,7 @@ mod tests {
     fn is_lost(state: &State, new: &str) -> bool {
         let down = ["10.0.5.2:80".parse().unwrap()].into();
         let [old, new] = [RUNNING, new].map(resolve_config);
-        Alternatives::are_lost("web", down, (&old, state), (&new, state))
+        Alternatives::are_lost("web", "web", down, (&old, state), (&new, state))
     }
 
     #[test]

@@ -4,9 +4,10 @@ use super::client_checks::find_failing_client_checks;
 use super::external_routers::find_incompatible_routers;
 use super::last_server::Alternatives;
 use super::preflight::{find_address_users, test_services};
+use super::services::ServiceIndex;
 use hamesh_balancer::pools::preview_pools;
 use hamesh_config::finding::{Assessor, Code, Finding};
-use hamesh_config::{Config, InstanceConfig};
+use hamesh_config::{Config, InstanceConfig, ServiceConfig};
 use hamesh_director::InstanceChange;
 use hamesh_director::rollout::message::ServiceFailure;
 use hamesh_model::address::Mac;
@@ -17,7 +18,7 @@ use hamesh_state::state::State;
 use hamesh_vrrp::OWNER_PRIORITY;
 use hamesh_vrrp::neighbour::format_mac;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -114,8 +115,10 @@ impl Director<'_> {
         }
 
         let mut failing_services = BTreeMap::new();
+        let running = ServiceIndex::of(old);
         for (name, reason) in failing {
-            let is_served = self.serves(&name);
+            let predecessors = running.find_counterparts(&name, &new.services[&name]);
+            let is_served = predecessors.iter().any(|it| serves(old, &self.served, it));
             failing_services.insert(name, ServiceFailure { is_served, reason });
         }
 
@@ -127,46 +130,70 @@ impl Director<'_> {
         }
     }
 
-    /// Whether the service `name` runs, and has no VIP or one that this director serves.
-    fn serves(&self, name: &str) -> bool {
-        let Some(service) = self.config.services.get(name) else {
-            return false;
-        };
-        let vip = service.vip.as_deref();
-        vip.is_none_or(|vip| self.served.contains_key(vip))
-    }
-
-    /// Finds the served services that would lose their last usable server, or be deleted although
-    /// they have connections.
     fn find_lost_services(&self, new: &Arc<Config>) -> Vec<Finding> {
         let Some(health) = self.health else {
             return Vec::new();
         };
-        let [before, after] = [self.config, new].map(|it| preview_pools(it, &self.state.pools));
-        let kept: BTreeSet<_> = new.services.values().flat_map(|it| &it.listen).collect();
 
-        let mut findings = Vec::new();
-        for (name, service) in &before.services {
-            if !self.serves(name) || after.services.get(name) == Some(service) {
-                continue;
-            }
+        let describe = |name: &str, service: &ServiceConfig| {
+            serves(self.config, &self.served, name).then(|| ServiceUse {
+                down: health.down_servers(name),
+                has_connections: health.has_connections(service),
+            })
+        };
+        find_lost_services(self.config, new, self.state, describe)
+    }
+}
 
-            let is_deleted = !service.listen.iter().any(|key| kept.contains(key));
-            if is_deleted && health.has_connections(service) {
-                let message = format!("service.{name} has connections, and would be deleted");
-                findings.push(Finding::new(Code::DroppedService, name, message));
-            }
+/// The condition of a service that this director serves.
+struct ServiceUse {
+    /// The servers that have failed their checks.
+    down: BTreeSet<SocketAddr>,
+    has_connections: bool,
+}
 
-            let (old, new) = ((&*before, self.state), (&*after, self.state));
-            if Alternatives::are_lost(name, health.down_servers(name), old, new) {
+/// Whether the service `name` of `config` has no VIP, or a `served` one.
+fn serves(config: &Config, served: &Served<'_>, name: &str) -> bool {
+    let vip = config.services[name].vip.as_deref();
+    vip.is_none_or(|vip| served.contains_key(vip))
+}
+
+/// Finds the services that would lose their last usable server, or be deleted although they have
+/// connections. `describe` returns `None` for a service of `old` that is not served.
+fn find_lost_services(
+    old: &Arc<Config>,
+    new: &Arc<Config>,
+    state: &State,
+    describe: impl Fn(&str, &ServiceConfig) -> Option<ServiceUse>,
+) -> Vec<Finding> {
+    let [before, after] = [old, new].map(|it| preview_pools(it, &state.pools));
+    let successors = ServiceIndex::of(&after);
+
+    let mut findings = Vec::new();
+    for (name, service) in &before.services {
+        if after.services.get(name) == Some(service) {
+            continue;
+        }
+        let Some(usage) = describe(name, service) else {
+            continue;
+        };
+
+        if usage.has_connections && !successors.overlaps(service) {
+            let message = format!("service.{name} has connections, and would be deleted");
+            findings.push(Finding::new(Code::DroppedService, name, message));
+        }
+
+        for successor in successors.find_counterparts(name, service) {
+            let down = usage.down.clone();
+            if Alternatives::are_lost(name, successor, down, (&before, state), (&after, state)) {
                 let message = format!(
-                    "service.{name} would lose its last usable server, so its clients would be refused"
+                    "service.{successor} would lose its last usable server, so its clients would be refused"
                 );
-                findings.push(Finding::new(Code::LastServer, name, message));
+                findings.push(Finding::new(Code::LastServer, successor, message));
             }
         }
-        findings
     }
+    findings
 }
 
 async fn run_if<T: Default>(is_selected: bool, test: impl Future<Output = T>) -> T {
@@ -351,6 +378,41 @@ pub(crate) mod tests {
                     outages.into_findings("lb1", &State::default()),
                 );
             }
+        }
+    }
+
+    #[test]
+    fn service_is_known_by_its_listen_address() {
+        const SERVER: &str = "{ address = '10.0.5.1:80' }";
+        let service = |name: &str, port: u16, servers: &str| {
+            format!(
+                "[service.{name}]\nlisten = '203.0.113.10:{port}'\nforwarding = 'nat'\n\
+                 check = []\nserver = [{servers}]\n"
+            )
+        };
+        let describe = |_: &str, _: &ServiceConfig| {
+            Some(ServiceUse {
+                down: BTreeSet::new(),
+                has_connections: true,
+            })
+        };
+
+        let old = resolve_config(&service("www", 80, SERVER));
+        for (text, expected) in [
+            (service("shop", 80, SERVER), None),
+            (service("www", 80, ""), Some(Code::LastServer)),
+            (service("shop", 80, ""), Some(Code::LastServer)),
+            (
+                service("shop", 80, "") + &service("www", 81, SERVER),
+                Some(Code::LastServer),
+            ),
+            (service("shop", 80, SERVER) + &service("www", 81, ""), None),
+            (service("www", 81, SERVER), Some(Code::DroppedService)),
+        ] {
+            let new = resolve_config(&text);
+            let findings = find_lost_services(&old, &new, &State::default(), describe);
+            let codes: Vec<_> = findings.iter().map(|finding| finding.code).collect();
+            assert_eq!(codes, expected.as_slice(), "{text}");
         }
     }
 

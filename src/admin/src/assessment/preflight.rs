@@ -7,6 +7,7 @@
 //!
 //! Throughout, `old` is the running configuration and `new` is the proposed one.
 
+use super::services::ServiceIndex;
 use futures_util::future::join_all;
 use hamesh_balancer::health::check;
 use hamesh_balancer::health::{CheckResult, Target};
@@ -64,14 +65,22 @@ pub async fn test_services(
     state: &State,
     health: Option<&HealthChecker>,
 ) -> BTreeMap<String, String> {
+    let running = ServiceIndex::of(old);
+    let keeps_server = |name: &str, service: &ServiceConfig| {
+        running.find_counterparts(name, service).iter().any(|&it| {
+            let down = health.map(|health| health.down_servers(it));
+            has_common_server(&old.services[it], service, &down.unwrap_or_default())
+        })
+    };
+
     let changed: Vec<_> = new
         .services
         .iter()
         .filter(|(name, service)| {
             let pool = state.pools.get(*name).map(Arc::as_ref);
-            let is_changed = old.services.get(*name) != Some(service);
-            let down = || health.map(|it| it.down_servers(name)).unwrap_or_default();
-            is_changed && needs_test(old, new, name, pool, &down())
+            old.services.get(*name) != Some(service)
+                && needs_test(new, name, pool)
+                && !keeps_server(name, service)
         })
         .take(MAX_SERVICES)
         .collect();
@@ -93,29 +102,19 @@ pub async fn test_services(
 }
 
 /// Whether the service `name` would run on this node, and could be left without a real server.
-fn needs_test(
-    old: &Config,
-    new: &Config,
-    name: &str,
-    pool: Option<&Pool>,
-    down: &BTreeSet<SocketAddr>,
-) -> bool {
+fn needs_test(new: &Config, name: &str, pool: Option<&Pool>) -> bool {
     let service = &new.services[name];
     let is_local = service
         .vip
         .as_ref()
         .is_none_or(|vip| new.local_instance(vip).is_some());
-    let keeps_server = old
-        .services
-        .get(name)
-        .is_some_and(|running| has_common_server(running, service, down));
 
     // Servers from DNS or `service add` are not tested, and may be healthy even if all others fail.
     let has_other_servers =
         !service.named_servers.is_empty() || pool.is_some_and(|pool| pool.added().next().is_some());
 
     // With `min_up`, failed servers stay in the pool.
-    is_local && !keeps_server && !has_other_servers && service.min_up == 0
+    is_local && !has_other_servers && service.min_up == 0
 }
 
 /// Whether both versions of a service have a real server with the same address and checks.
@@ -297,13 +296,12 @@ mod tests {
 
     /// Whether the preflight tests a new service that has two servers: 10.0.5.1:80 and `address`.
     fn is_tested(address: &str, pool: Option<&Pool>) -> bool {
-        let old = resolve_config("");
         let new = resolve_config(&format!(
             "[service.web]\nlisten = '203.0.113.10:80'\nforwarding = 'direct'\n\
              check = {{ tcp = {{}} }}\n\
              server = [{{ address = '10.0.5.1:80' }}, {{ address = '{address}' }}]"
         ));
-        needs_test(&old, &new, "web", pool, &BTreeSet::new())
+        needs_test(&new, "web", pool)
     }
 
     #[test]
@@ -315,7 +313,8 @@ mod tests {
 
         for (hosts, expected) in [(&[][..], false), (&[2], true), (&[1, 2], false)] {
             let down = hosts.iter().map(|&host| ([10, 0, 5, host], 80).into());
-            let is_tested = needs_test(&old, &new, "web", None, &down.collect());
+            let [old, new] = [&old, &new].map(|config| &config.services["web"]);
+            let is_tested = !has_common_server(old, new, &down.collect());
             assert_eq!(is_tested, expected, "{hosts:?}");
         }
     }

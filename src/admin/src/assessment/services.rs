@@ -1,8 +1,52 @@
-//! Finds the services whose servers would not get their connections as intended.
+//! Identifies services across a change, and finds those whose servers would not get their
+//! connections as intended.
 
 use hamesh_config::finding::{Code, Finding};
 use hamesh_config::{Config, ServiceConfig, UnusableServer};
-use hamesh_model::ipvs::Protocol;
+use hamesh_model::ipvs::{Protocol, ServiceKey};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The services of a configuration by their `listen`, which is how clients know them.
+pub(super) struct ServiceIndex<'a> {
+    config: &'a Config,
+    names: BTreeMap<&'a ServiceKey, &'a str>,
+}
+
+impl<'a> ServiceIndex<'a> {
+    pub(super) fn of(config: &'a Config) -> Self {
+        let mut names = BTreeMap::new();
+        for (name, service) in &config.services {
+            names.extend(service.listen.iter().map(|key| (key, name.as_str())));
+        }
+        Self { config, names }
+    }
+
+    /// Whether any of these services has an address of `service`.
+    pub(super) fn overlaps(&self, service: &ServiceConfig) -> bool {
+        service
+            .listen
+            .iter()
+            .any(|key| self.names.contains_key(key))
+    }
+
+    /// Names the services that correspond to the `service` called `name` in another configuration:
+    /// those with one of its addresses, or else its namesake.
+    pub(super) fn find_counterparts(
+        &self,
+        name: &str,
+        service: &ServiceConfig,
+    ) -> BTreeSet<&'a str> {
+        if self.overlaps(service) {
+            let keys = service.listen.iter();
+            return keys
+                .filter_map(|key| self.names.get(key).copied())
+                .collect();
+        }
+
+        let namesake = self.config.services.get_key_value(name);
+        BTreeSet::from_iter(namesake.map(|(name, _)| name.as_str()))
+    }
+}
 
 pub(super) fn find_unchecked(config: &Config) -> Vec<Finding> {
     let mut findings = Vec::new();

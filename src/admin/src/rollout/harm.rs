@@ -14,6 +14,7 @@ use hamesh_gossip::{Facts, live_facts};
 use hamesh_kernel::clock::lease_now;
 use hamesh_model::InstanceName;
 use hamesh_model::address::Mac;
+use hamesh_model::ipvs::ServiceKey;
 use hamesh_node::checks::track::TrackHandle;
 use hamesh_node::cluster::client_report::ClientOutcome;
 use hamesh_node::cluster::facts::{CLIENT_REPORTS, peer_links};
@@ -31,6 +32,8 @@ pub struct Baseline {
     vips: BTreeSet<IpAddr>,
     /// The services that had enough healthy real servers.
     working_services: BTreeSet<String>,
+    /// The addresses of those services, which a renamed one keeps.
+    working_addresses: BTreeSet<ServiceKey>,
     /// The resources of the previous configuration.
     resources: BTreeMap<InstanceName, Vec<ResourceConfig>>,
     /// The instances with a resource that already kept failing.
@@ -42,11 +45,15 @@ pub struct Baseline {
 impl Baseline {
     /// Records the current state.
     pub fn take(inputs: &RolloutInputs) -> Self {
-        let working = services(inputs)
-            .into_iter()
-            .filter(|service| service.quorum);
-
         let config = inputs.config.borrow().clone();
+
+        let mut working_services = BTreeSet::new();
+        let mut working_addresses = BTreeSet::new();
+        for service in services(inputs).into_iter().filter(|it| it.quorum) {
+            working_addresses.extend(list_addresses(&config, &service.name));
+            working_services.insert(service.name);
+        }
+
         let instances = config.instances.iter();
         let resources = instances.map(|(name, it)| (name.clone(), it.resources.clone()));
 
@@ -55,7 +62,8 @@ impl Baseline {
 
         Self {
             taken_at: lease_now(),
-            working_services: working.map(|service| service.name).collect(),
+            working_services,
+            working_addresses,
             vips: config.vips(),
             resources: resources.collect(),
             failing: statuses.into_keys().collect(),
@@ -150,7 +158,7 @@ impl Baseline {
         director: &DirectorStatus,
     ) -> Option<String> {
         let failed = services(inputs).into_iter().find(|service| {
-            self.has_lost_quorum(service)
+            self.has_lost_quorum(config, service)
                 && is_served(service, director)
                 && !service_starts_down(config, &service.name)
         })?;
@@ -162,11 +170,18 @@ impl Baseline {
     }
 
     /// Whether `service` worked at the baseline, and now has too many servers that are down.
-    fn has_lost_quorum(&self, service: &ServiceStatus) -> bool {
-        self.working_services.contains(&service.name)
-            && !service.quorum
-            && service.server_counts.down > 0
+    fn has_lost_quorum(&self, config: &Config, service: &ServiceStatus) -> bool {
+        let mut addresses = list_addresses(config, &service.name).iter();
+        let has_worked = self.working_services.contains(&service.name)
+            || addresses.any(|key| self.working_addresses.contains(key));
+
+        has_worked && !service.quorum && service.server_counts.down > 0
     }
+}
+
+/// The `listen` of the service `name`, unless `config` no longer has that service.
+fn list_addresses<'a>(config: &'a Config, name: &str) -> &'a [ServiceKey] {
+    config.services.get(name).map_or(&[], |it| &it.listen)
 }
 
 /// Lists the client checks that pass on some live director, and fail on none.

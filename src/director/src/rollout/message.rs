@@ -54,7 +54,7 @@ pub struct NodeCheck {
 /// A service of a new text that would have no healthy server.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ServiceFailure {
-    /// Whether the director now serves a service of this name.
+    /// Whether the director now serves this service, under any name.
     pub is_served: bool,
     /// The first server and the reason why its check fails.
     pub reason: String,

@@ -72,7 +72,7 @@ impl CommandHandler {
         let health = self.collector.health.as_ref();
         let down = health.map(|it| it.down_servers(name)).unwrap_or_default();
 
-        if Alternatives::are_lost(name, down, (&old, &state), (&new, &changed)) {
+        if Alternatives::are_lost(name, name, down, (&old, &state), (&new, &changed)) {
             return Err(AdminError::NoUsableServer(name.to_owned()));
         }
         Ok(())
