@@ -95,6 +95,7 @@ table! {
     DroppedAddress:          Skip   Skip   Skip   Skip    Skip   Skip       Force  Skip;
     DroppedService:          Skip   Skip   Skip   Skip    Skip   Skip       Force  Skip;
     IncompatibleRouter:      Skip   Skip   Skip   Skip    Skip   Skip       Warn   Skip;
+    NoCandidate:             Skip   Skip   Skip   Skip    Force  Force      Skip   Skip;
 }
 
 impl Code {

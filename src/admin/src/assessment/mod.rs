@@ -17,6 +17,7 @@ mod host;
 pub(crate) mod last_server;
 pub(crate) mod outages;
 mod preflight;
+mod priorities;
 mod script_security;
 mod scripts;
 mod services;
@@ -28,6 +29,7 @@ mod trackers;
 pub use faults::{Dependencies, Prediction};
 pub use outages::{Director, Outages};
 pub use preflight::{Outcome, PREFLIGHT_TIMEOUT};
+pub use priorities::find_abandoned_groups;
 pub use scripts::Programs;
 pub use text::{find_misreadings, summarize_warning};
 

@@ -8,7 +8,9 @@ use super::candidate::{Candidate, LoadError};
 use super::ports;
 use futures_util::future::BoxFuture;
 use hamesh_admin::api::command_handler::{ReloadOutcome, ReloadRequest};
-use hamesh_admin::assessment::{Dependencies, Director, assess_change, find_misreadings};
+use hamesh_admin::assessment::{
+    Dependencies, Director, assess_change, find_abandoned_groups, find_misreadings,
+};
 use hamesh_admin::rollout::{Checked, Reload};
 use hamesh_balancer::lvs::{Lvs, LvsError, find_taken_service};
 use hamesh_config::Config;
@@ -270,6 +272,9 @@ impl Reloader {
         let configs = [old.clone(), new.clone()];
         let mut findings =
             spawn_blocking(move || assess_change(&configs[0], &configs[1], assessor)).await?;
+        if assessor.tests(Code::NoCandidate) && new.node.role == Role::Director {
+            findings.extend(find_abandoned_groups(old, &new, &self.cluster.state()));
+        }
         if force || new.node.role != Role::Director {
             return Ok(findings);
         }
