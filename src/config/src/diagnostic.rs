@@ -6,9 +6,10 @@
 
 use super::finding::Code;
 use super::privileged_item::PrivilegedItem;
-use super::redact::{enclosing_lines, hide_quoted, redact_lines, redact_message};
+use super::redact::{enclosing_lines, redact_lines, redact_message};
 use super::source::{FileKind, FileSource, MemoryFiles, SourceFile};
 use annotate_snippets::{Annotation, AnnotationKind, Level, Origin, Renderer, Snippet};
+use hamesh_model::private_text::{PrivateText, remove_marks};
 use hamesh_model::text::{UNDECODABLE, is_damaged, name_misleading};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -186,7 +187,9 @@ impl Diagnostic {
         }
     }
 
-    /// Returns `FILE:LINE:COLUMN: MESSAGE; HELP`. Unlike `Display`, it quotes no line.
+    /// Returns `FILE:LINE:COLUMN: SEVERITY: MESSAGE; HELP`, and a pointer to `config check`. Unlike
+    /// `Display`, it quotes no line. The message and the help are [private](PrivateText), because a
+    /// typing error can put a secret anywhere.
     pub fn summary(&self) -> String {
         let (line, column) = self.position.unwrap_or_else(|| self.span.line_column());
         let position = if self.span.range.is_some() {
@@ -200,21 +203,13 @@ impl Diagnostic {
             None => String::new(),
         };
 
-        format!(
-            "{}{position}: {}{help}",
-            self.span.file.path.display(),
-            self.title()
-        )
-    }
-
-    /// Returns a copy whose summary quotes nothing from the file.
-    #[must_use]
-    pub fn without_quotes(&self) -> Self {
-        Self {
-            message: hide_quoted(self.message.clone()),
-            help: None,
-            ..self.clone()
-        }
+        let path = self.span.file.path.display();
+        let severity = match self.severity {
+            Severity::Error | Severity::Fault => "error",
+            Severity::Warning => "warning",
+        };
+        let text = PrivateText::new(remove_marks(&(self.title() + &help)));
+        format!("{path}{position}: {severity}: {text} (run `hamesh config check` for details)")
     }
 
     /// The message, with the number of its places if there are several.

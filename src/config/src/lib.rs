@@ -54,7 +54,7 @@ pub use privileged::privileged_items;
 pub use privileged_item::PrivilegedItem;
 pub use program::ProgramError;
 pub use public_settings::read_public_settings;
-pub use redact::{is_command_line, redact_cluster_file, redact_lines};
+pub use redact::{redact_cluster_file, redact_lines};
 pub use schema::*;
 pub use snapshot::{ConfigSnapshot, FileEdit};
 pub use source::{

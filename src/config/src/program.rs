@@ -21,11 +21,12 @@ const ANY_EXECUTE: u32 = libc::S_IXUSR | libc::S_IXGRP | libc::S_IXOTH;
 pub enum ProgramError {
     #[error("{} not found in PATH", hide_arguments(.0))]
     NotInPath(String),
-    #[error("unknown user {0}")]
+    #[error("unknown user {}", hide_arguments(.0))]
     UnknownUser(String),
-    #[error("unknown group {0}")]
+    // `USER:GROUP` looks like `USER:PASSWORD`.
+    #[error("unknown group {}", PrivateText::new(.0))]
     UnknownGroup(String),
-    #[error("cannot look up user or group {0}: {1}")]
+    #[error("cannot look up user or group {}: {}", PrivateText::new(.0), .1)]
     Lookup(String, #[serde(with = "serial_error")] io::Error),
     #[error(
         "not run as root: {0} can be changed by other users; make it owned and writable only by \
@@ -38,7 +39,7 @@ pub enum ProgramError {
 
 /// Marks the end of a program's `name` as private if it has a space. It is then usually a whole
 /// command line that was written as one word, and may contain a password.
-pub(crate) fn hide_arguments(name: &str) -> String {
+pub fn hide_arguments(name: &str) -> String {
     // A command line can start with a variable, such as `PGPASSWORD`.
     let first = name.split_whitespace().next().unwrap_or_default();
     if first.contains('=') {
@@ -234,5 +235,11 @@ mod tests {
             let error = result.unwrap_err().to_string();
             assert!(error.contains("missing ⟦-phunter2⟧"), "{error}");
         }
+    }
+
+    #[test]
+    fn password_in_place_of_a_group_is_private() {
+        let error = find_user("root:hunter2").unwrap_err();
+        assert_eq!(error.to_string(), "unknown group ⟦hunter2⟧");
     }
 }

@@ -24,16 +24,6 @@ const PASSWORD_KEYWORDS: [&str; 7] = [
     "snmp_priv_passwd",
     "community",
 ];
-/// The keywords of `keepalived.conf` that are followed by a command. So are those that start with
-/// `notify`, and those that end in `_notify_fifo_script`.
-const COMMAND_KEYWORDS: [&str; 6] = [
-    "script",
-    "misc_path",
-    "quorum_up",
-    "quorum_down",
-    "startup_script",
-    "shutdown_script",
-];
 /// The shortest secret that is searched for outside the quoted words of a message.
 const MIN_SEARCHED_BYTES: usize = 6;
 const QUOTES: [char; 2] = ['"', '\''];
@@ -108,30 +98,6 @@ fn find_commented_values(text: &str) -> Vec<Range<usize>> {
     values
 }
 
-/// Whether the lines at `range` of `text` may contain a command in keepalived's syntax.
-///
-/// A message about such a line can quote an argument of the command.
-pub fn is_command_line(text: &str, range: &Range<usize>) -> bool {
-    let lines = &text[enclosing_lines(text, range)];
-    // A parameter can define a command, or expand to one.
-    if lines.contains('$') {
-        return true;
-    }
-
-    let mut words = lines.split_whitespace().peekable();
-    while let Some(word) = words.next() {
-        let is_keyword = COMMAND_KEYWORDS.contains(&word)
-            || word.starts_with("notify")
-            || word.ends_with("_notify_fifo_script");
-        let is_toml_key = words.peek() == Some(&"=");
-        if is_keyword && !is_toml_key {
-            return true;
-        }
-    }
-
-    false
-}
-
 /// Returns the lines in `range` of `text`, with their secrets hidden.
 ///
 /// Each byte of a secret becomes one asterisk, so that offsets remain valid.
@@ -167,7 +133,7 @@ pub(super) fn redact_message(message: String, text: &str, span: &Range<usize>) -
 }
 
 /// Hides the words that `message` quotes in backticks, which can be parts of a secret.
-pub(super) fn hide_quoted(message: String) -> String {
+fn hide_quoted(message: String) -> String {
     if !message.contains('`') {
         return message;
     }
@@ -339,19 +305,6 @@ mod tests {
             redact_cluster_file("# ===\n[[vip.db.resources]]\nparameters = { a = 'bcd', e = 1 }"),
             "# ===\n[[vip.db.resources]]\nparameters = { a = ***, e = *** }"
         );
-    }
-
-    #[test]
-    fn lines_with_commands_are_recognised() {
-        for (line, expected) in [
-            ("  script /bin/check hunter2", true),
-            ("@lb1 notify_master \"/bin/up >hunter2\"", true),
-            ("$CHECK", true),
-            ("vrrp_script check {", false),
-            ("track = [{ script = 'check' }]", false),
-        ] {
-            assert_eq!(is_command_line(line, &(0..1)), expected, "{line}");
-        }
     }
 
     #[test]

@@ -7,9 +7,8 @@ use super::options::ConfigOption;
 use super::output::{self, BAD, DIM, GOOD, PLAIN, WARNING, paint};
 use super::status::RESPONSE_TIMEOUT;
 use crate::doctor::{self, Check, Finding, Findings, Outcome};
-use hamesh_admin::assessment::summarize_warning;
 use hamesh_admin::status::report::Status;
-use hamesh_config::{Config, ConfigErrors, ConfigSnapshot, Diagnostic, Loader};
+use hamesh_config::{Config, ConfigErrors, ConfigSnapshot, Loader};
 use hamesh_model::private_text::remove_marks;
 use hamesh_process::daemon::data_dir::DataDir;
 use nix::unistd::Uid;
@@ -41,15 +40,6 @@ enum Audience {
     Operator,
     /// The findings must not quote the configuration.
     Public,
-}
-
-impl Audience {
-    fn summarize(self, diagnostic: &Diagnostic) -> String {
-        match self {
-            Self::Operator => diagnostic.summary(),
-            Self::Public => summarize_warning(&diagnostic.without_quotes()),
-        }
-    }
 }
 
 /// One finding in the output, with the check that produced it.
@@ -153,7 +143,7 @@ fn load_config(file: &Path, audience: Audience) -> (Option<Config>, Vec<Finding>
     // The assessment has the warnings with a code.
     for warning in config.warnings.iter().filter(|it| it.code().is_none()) {
         findings.push(Finding::warning(
-            audience.summarize(warning),
+            warning.summary(),
             "Edit the file, and run `hamesh reload`",
         ));
     }
@@ -177,9 +167,7 @@ fn diagnose_load_errors(
 
     let message = match audience {
         Audience::Operator => errors.to_string(),
-        Audience::Public => {
-            Vec::from_iter(errors.iter().map(|it| audience.summarize(it))).join("\n")
-        }
+        Audience::Public => errors.summary(),
     };
     Finding::failed(
         message,

@@ -5,6 +5,7 @@ use super::exit::{ErrorCode, Failure};
 use super::options::DaemonOptions;
 use hamesh_admin::api::routes::EventList;
 use hamesh_config::parse_duration;
+use hamesh_model::private_text::remove_marks;
 use hamesh_node::cluster::history::{Event, sort_by_time};
 use jiff::civil::{Date, DateTime, Time};
 use jiff::tz::AmbiguousOffset;
@@ -150,7 +151,7 @@ pub fn format_event(event: &Event, now: &ZonedDateTime) -> String {
         "{} {} {}",
         format_time(event.time, now),
         event.subject,
-        event.message
+        remove_marks(&event.message)
     )
 }
 

@@ -18,7 +18,7 @@ pub fn check(config: &PowerFencingConfig, status: Option<&Status>) -> Finding {
         Err(error) => return Finding::skipped(error),
     };
 
-    let agent = &config.status.command;
+    let agent = agent::describe(&config.status);
     let peer = &config.peer;
     let is_running = status.is_some_and(|status| {
         status

@@ -715,7 +715,7 @@ mod tests {
         let unknown = script_as("nobody:no-such-group", &["/bin/true"]);
         assert_eq!(
             run(&unknown).await,
-            Err("unknown group no-such-group".to_owned())
+            Err("unknown group ⟦no-such-group⟧".to_owned())
         );
         let hung = start(
             &script_as("nobody", &["/bin/sleep", "600"]).command,

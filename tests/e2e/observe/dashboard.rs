@@ -285,7 +285,7 @@ fn fits_a_phone(dir: &Path) -> Result<()> {
         Ok(())
     };
     browser.wait_text(HOLDER, &["lb2"])?;
-    browser.wait_text("#problems", &["output: ⟦hidden⟧"])?;
+    browser.wait_text("#problems", &["output: [hidden]"])?;
 
     browser.open(&format!("{}#/configuration", base_url()))?;
     browser.wait_text("#text", &["API token"])?;

@@ -198,7 +198,7 @@ fn headline_names_the_worst_problem(dir: &Path) -> Result<()> {
     let (browser, _nginx) = start_browser(&bed, LB3)?;
 
     fs::write(bed.host(LB3).dir().join("run/fail"), "disk full")?;
-    browser.wait_text("#problems li", &["script check", "⟦hidden⟧"])?;
+    browser.wait_text("#problems li", &["script check", "[hidden]"])?;
     browser.wait_text(".headline", &["Critical", "too few healthy real servers"])?;
 
     browser.click("#problems .reveal a")?;

@@ -31,7 +31,7 @@ pub use outages::{Director, Outages};
 pub use preflight::{Outcome, PREFLIGHT_TIMEOUT};
 pub use priorities::find_abandoned_groups;
 pub use scripts::Programs;
-pub use text::{find_misreadings, summarize_warning};
+pub use text::find_misreadings;
 
 use hamesh_config::finding::{Assessor, Code, Finding, introduced};
 use hamesh_config::{CheckReport, Config};

@@ -2,7 +2,7 @@
 
 use super::script_security::restrict_to_root;
 use hamesh_config::finding::{Code, Finding, introduced};
-use hamesh_config::program::{Program, find_program};
+use hamesh_config::program::{Program, find_program, hide_arguments};
 use hamesh_config::{Config, ProgramError, ScriptOrigin, TrackTarget};
 use hamesh_model::text::{list_first, quote_path};
 use nix::unistd::Uid;
@@ -98,7 +98,7 @@ impl Invocation {
         let is_root = Uid::effective().is_root();
         // Another user has neither the daemon's PATH nor its access to directories.
         if !is_root && !is_visible(name) {
-            return Err(self.untested(format!("only root can check {name}")));
+            return Err(self.untested(format!("only root can check {}", hide_arguments(name))));
         }
 
         // The daemon starts scripts as root by default, so another user tests for root.

@@ -1,22 +1,9 @@
 //! The tests that need nothing but the files.
 
 use hamesh_config::finding::{Code, Finding, introduced};
-use hamesh_config::{Config, Diagnostic, TrackTarget, diff, is_command_line};
-use hamesh_model::private_text::{PrivateText, has_mark};
+use hamesh_config::{Config, Diagnostic, TrackTarget, diff};
+use hamesh_model::private_text::has_mark;
 use std::collections::BTreeSet;
-
-/// Returns the summary of `warning`. A message that may quote the arguments of a script is marked
-/// as private.
-pub fn summarize_warning(warning: &Diagnostic) -> String {
-    let mut warning = warning.clone();
-    if let Some(range) = &warning.span.range
-        && is_command_line(&warning.span.file.text, range)
-    {
-        warning.message = PrivateText::new(warning.message).to_string();
-    }
-
-    warning.summary()
-}
 
 /// Lists the parser's warnings that are findings.
 pub(super) fn find_misread(config: &Config) -> Vec<Finding> {
@@ -40,7 +27,7 @@ fn find_newly_misread(old: &Config, new: &Config) -> Vec<Finding> {
 fn describe_occurrence(warning: &Diagnostic, index: usize) -> Option<Finding> {
     let code = warning.code()?;
     let subject = format!("{index} {}", warning.subject());
-    Some(Finding::new(code, subject, summarize_warning(warning)))
+    Some(Finding::new(code, subject, warning.summary()))
 }
 
 /// Returns the signs that `new` comes from a partly written or misread file.
@@ -74,7 +61,7 @@ fn explain_incomplete(old: &Config, new: &Config) -> Option<String> {
     if let Some(warning) = diff::truncation(old, new) {
         return Some(format!(
             "the file may be truncated; correct this problem and reload again:\n{}",
-            summarize_warning(warning)
+            warning.summary()
         ));
     }
 

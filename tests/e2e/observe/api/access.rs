@@ -268,8 +268,8 @@ pub fn secrets(dir: &Path) -> Result<()> {
     ensure_contains(
         &seen,
         &[
-            "keepalived.conf:10:19: only the first 8 bytes",
-            "keepalived.conf:15:22: ⟦hidden⟧",
+            "keepalived.conf:10:19: warning: ⟦hidden⟧",
+            "keepalived.conf:15:22: warning: ⟦hidden⟧ (run `hamesh config check`",
             "the key has 16 bytes",
             "command `token",
         ],

@@ -1,6 +1,8 @@
 //! The web dashboard: static files, embedded in the binary. The entry point is `assets/app.js`.
 
-use axum::Router;
+use super::privacy::WithoutMessages;
+use axum::response::{IntoResponse, Response};
+use axum::{Extension, Router};
 use axum::http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE};
 use axum::routing::get;
 
@@ -69,27 +71,38 @@ const ASSETS: &[Asset] = &[
 /// Serves `/` and `/assets/*`.
 pub(super) fn routes() -> Router {
     let mut router = Router::new();
-    for &Asset {
-        path,
-        media_type,
-        content,
-    } in ASSETS
-    {
-        let headers = [
-            (CONTENT_TYPE, media_type),
-            (CONTENT_SECURITY_POLICY, POLICY),
-        ];
-        router = router.route(path, get(async move || (headers, content)));
+    for asset in ASSETS {
+        router = router.route(asset.path, get(async move || respond(asset)));
     }
 
     router
 }
 
+fn respond(asset: &'static Asset) -> Response {
+    let headers = [
+        (CONTENT_TYPE, asset.media_type),
+        (CONTENT_SECURITY_POLICY, POLICY),
+    ];
+    // The scripts contain the marks of private text, because they remove those.
+    (Extension(WithoutMessages), headers, asset.content).into_response()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::privacy::hide_private_text;
+    use axum::body::to_bytes;
     use regex::Regex;
     use std::collections::BTreeSet;
+
+    #[tokio::test]
+    async fn anonymous_client_gets_each_asset_unchanged() {
+        for asset in ASSETS {
+            let body = hide_private_text(respond(asset)).await.into_body();
+            let body = to_bytes(body, usize::MAX).await.unwrap();
+            assert!(body == asset.content, "{} was changed", asset.path);
+        }
+    }
 
     #[test]
     fn served_assets_are_exactly_those_referenced() {

@@ -1,7 +1,6 @@
 //! Problems with the configuration files, their revisions, and upgrades.
 
 use super::occurrence::{Occurrence, Recording, Subject};
-use crate::assessment::summarize_warning;
 use hamesh_config::Diagnostic;
 use hamesh_config::diff::LEASE_ADVICE;
 use hamesh_model::text::list_first;
@@ -124,7 +123,7 @@ pub fn edit_ignored(path: &Path) -> Occurrence {
 }
 
 pub fn config_warning(warning: &Diagnostic) -> Occurrence {
-    Occurrence::info(ProblemCode::ConfigWarning, summarize_warning(warning))
+    Occurrence::info(ProblemCode::ConfigWarning, warning.summary())
 }
 
 pub fn revision_pending(number: u64) -> Occurrence {

@@ -5,6 +5,7 @@ use crate::status::conclusions::{find_unidentified_directors, is_omitted_by_peer
 use crate::status::connection;
 use crate::status::report::{Guarantee, QuorumObstacle};
 use crate::status::snapshot::{PACKET_WARNING_DURATION, Snapshot};
+use hamesh_config::program::hide_arguments;
 use hamesh_config::{Config, VipMode};
 use hamesh_director::{DirectorProblem, InstanceStatus, InterfaceStatus};
 use hamesh_fencing::clock::LeaseInstant;
@@ -461,7 +462,7 @@ pub fn check_processes(snapshot: &Snapshot, trackers: &TrackHandle, problems: &m
     let mut stopped_pids = BTreeMap::new();
     for instance in snapshot.failover.director.instances.keys() {
         for (process, pids) in trackers.needed_processes(instance) {
-            let name = process.command[0].clone();
+            let name = hide_arguments(&process.command[0]);
             let stopped = stopped_pids
                 .entry(process)
                 .or_insert_with(|| find_stopped(&name, &pids));

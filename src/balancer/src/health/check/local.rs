@@ -2,6 +2,7 @@
 
 use super::error::{CheckError, is_exhaustion};
 use crate::HostAccess;
+use hamesh_config::program::hide_arguments;
 use hamesh_config::{ArgumentMatch, ScriptCommand, TrackProcess};
 use hamesh_gossip::observation::WeightAdjustment;
 use hamesh_kernel::process::{FoundProcess, Job, Outcome, Output};
@@ -138,6 +139,7 @@ pub fn parse_number(text: &str) -> Option<i64> {
 /// Succeeds if a process with this name is running.
 pub(super) async fn process(host: impl HostAccess, name: &str) -> Result<(), CheckError> {
     if find_processes(host, name, None).await?.is_empty() {
+        let name = hide_arguments(name);
         return Err(CheckError::Failed(format!("process {name} is not running")));
     }
     Ok(())

@@ -136,7 +136,7 @@ fn script_that_cannot_be_run_is_ignored_with_a_warning() {
         (
             "script_user nobody no-such-group",
             "/bin/false",
-            "unknown group no-such-group",
+            "unknown group ⟦no-such-group⟧",
         ),
         ("", "\"/bin/false 'unclosed\"", "has no complete command"),
     ] {

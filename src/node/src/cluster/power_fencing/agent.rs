@@ -5,6 +5,7 @@
 //! in its exit code.
 
 use crate::host::privsep;
+use hamesh_config::program::hide_arguments;
 use hamesh_config::{PowerFencingConfig, TrackScript};
 use hamesh_fencing::power::Power;
 use hamesh_kernel::process::{Completion, Job, Outcome, Output};
@@ -63,12 +64,17 @@ impl AgentError {
         Self {
             output: redact(failure.output.expose(), &config.secrets),
             fault: AgentFault::Failed {
-                command: script.command.to_string(),
+                command: describe(script),
                 action,
                 cause: failure.outcome,
             },
         }
     }
+}
+
+/// Names the agent of `script`. Its arguments are private, because they can contain a password.
+pub fn describe(script: &TrackScript) -> String {
+    hide_arguments(&script.command.to_string())
 }
 
 /// Reads the power state of the peer.
@@ -78,7 +84,7 @@ pub async fn read_power(config: &PowerFencingConfig) -> Result<Power, AgentError
         Outcome::Exited(0) => Ok(Power::On),
         Outcome::Exited(OFF_EXIT_CODE) if completion.output.contains(OFF_OUTPUT) => Ok(Power::Off),
         Outcome::Exited(OFF_EXIT_CODE) => Err(AgentError {
-            fault: AgentFault::OffUnconfirmed(config.status.command.to_string()),
+            fault: AgentFault::OffUnconfirmed(describe(&config.status)),
             output: redact(completion.output.expose(), &config.secrets),
         }),
         Outcome::Exited(_) | Outcome::Aborted(_) | Outcome::NotStarted(_) => Err(AgentError::new(
@@ -104,7 +110,7 @@ pub async fn power_off(config: &PowerFencingConfig) -> Result<(), AgentError> {
             Err(AgentError::new(config, &config.off, "off", completion))
         }
         Ok(Power::On) => Err(AgentError {
-            fault: AgentFault::StillOn(config.off.command.to_string()),
+            fault: AgentFault::StillOn(describe(&config.off)),
             output: String::new(),
         }),
         Err(error) => Err(error),

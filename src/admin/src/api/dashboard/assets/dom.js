@@ -4,6 +4,8 @@
 // Strings only ever become text nodes or attribute values, so data cannot inject markup.
 
 const SVG_NAMESPACE = "http://www.w3.org/2000/svg";
+/** Stands for private text, which the daemon omits unless the request has the API token. */
+export const HIDDEN_TEXT = "[hidden]";
 /** The description from which each node was last rendered. */
 const rendered = new WeakMap();
 
@@ -39,9 +41,14 @@ function flatten(children, path = "") {
   return children.flatMap((child, index) => {
     if (child === null || child === undefined || child === false) return [];
     if (Array.isArray(child)) return flatten(child, `${path}${index}/`);
-    if (!child.tag) return [{ id: `${path}${index}`, text: String(child) }];
+    if (!child.tag) return [{ id: `${path}${index}`, text: removeMarks(String(child)) }];
     return [{ ...child, id: `${path}${child.key ?? index} ${child.tag}` }];
   });
+}
+
+/** Removes the brackets with which the API marks private text. */
+function removeMarks(text) {
+  return text.replaceAll("⟦hidden⟧", HIDDEN_TEXT).replaceAll(/[⟦⟧]/g, "");
 }
 
 function updateChildren(parent, children) {
@@ -87,5 +94,5 @@ function setProp(element, name, value) {
   // The Content-Security-Policy forbids the style attribute.
   else if (name === "style") Object.assign(element.style, value);
   else if (value === null || value === undefined || value === false) element.removeAttribute(name);
-  else element.setAttribute(name, value === true ? "" : value);
+  else element.setAttribute(name, value === true ? "" : removeMarks(String(value)));
 }

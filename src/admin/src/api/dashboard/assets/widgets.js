@@ -1,13 +1,11 @@
 // Elements that several pages use.
 
-import { containsText, h } from "./dom.js";
+import { HIDDEN_TEXT, containsText, h } from "./dom.js";
 import { formatNumber, formatTime } from "./format.js";
 import { href, setQuery } from "./route.js";
 
 export const PAGE_SIZE = 50;
 const MAX_VIP_LINKS = 3;
-/** The daemon sends this instead of private text, unless the request has the API token. */
-const HIDDEN_TEXT = "⟦hidden⟧";
 
 /** Each tone has its own shape as well as its own colour. The paths fit a 16 by 16 box. */
 const ICONS = {
