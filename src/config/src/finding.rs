@@ -67,7 +67,7 @@ table! {
     ReservedCharacter:       Warn   Warn   Force  Warn    Force  Warn       Force  Skip;
     CheckOfOwnAddress:       Warn   Refuse Force  Warn    Force  Force      Force  Warn;
     UncheckedService:        Skip   Skip   Skip   Skip    Skip   Skip       Force  Skip;
-    UnsynchronisableServer:  Skip   Skip   Skip   Skip    Force  Skip       Force  Skip;
+    UnsynchronisableServer:  Warn   Warn   Skip   Warn    Force  Warn       Force  Skip;
     TooManyDevices:          Refuse Skip   Skip   Skip    Refuse Refuse     Refuse Skip;
 
     MissingInterface:        Warn   Refuse Skip   Refuse  Skip   Skip       Skip   Skip;
@@ -84,7 +84,7 @@ table! {
     ShortPrefix:             Skip   Skip   Skip   Skip    Force  Skip       Force  Skip;
 
     IncompleteFile:          Skip   Skip   Skip   Skip    Refuse Refuse     Refuse Skip;
-    MistypedAddress:         Skip   Skip   Skip   Skip    Skip   Force      Skip   Skip;
+    AccidentalRemoval:       Skip   Skip   Skip   Skip    Skip   Force      Skip   Skip;
     EntersFault:             Skip   Skip   Skip   Skip    Force  Force      Warn   Skip;
     NoHealthyServer:         Skip   Skip   Skip   Skip    Force  Skip       Force  Skip;
     LastServer:              Skip   Skip   Skip   Skip    Force  Skip       Force  Skip;
@@ -96,6 +96,9 @@ table! {
     DroppedService:          Skip   Skip   Skip   Skip    Skip   Skip       Force  Skip;
     IncompatibleRouter:      Skip   Skip   Skip   Skip    Skip   Skip       Warn   Skip;
     NoCandidate:             Skip   Skip   Skip   Skip    Force  Force      Skip   Skip;
+
+    BrokenBlock:             Warn   Warn   Warn   Warn    Skip   Warn       Skip   Warn;
+    OtherWarning:            Warn   Warn   Skip   Warn    Warn   Warn       Skip   Skip;
 }
 
 impl Code {
@@ -106,6 +109,9 @@ impl Code {
             Self::UnportableScript,
             Self::UnreadableAddress,
             Self::IgnoredScript,
+            Self::UnsynchronisableServer,
+            Self::BrokenBlock,
+            Self::OtherWarning,
         ]
         .contains(&self)
     }
@@ -198,6 +204,16 @@ impl Finding {
             message: message.to_string(),
             advice: None,
             command: None,
+        }
+    }
+
+    /// The line that a command prints if it only warns.
+    pub fn to_warning(&self) -> String {
+        // A parser's message has its severity.
+        if self.code.is_from_parser() {
+            self.to_string()
+        } else {
+            format!("warning: {self}")
         }
     }
 

@@ -217,7 +217,7 @@ pub fn describe_gaps(lease: LeaseProfile, vrrp_gap: Option<Duration>) -> Vec<Str
 /// Formats `findings`, except those that are printed with an excerpt of the file.
 pub fn describe_warnings(findings: &[Finding]) -> impl Iterator<Item = String> {
     let others = findings.iter().filter(|it| !it.code.is_from_parser());
-    others.map(|finding| remove_marks(&format!("warning: {finding}")))
+    others.map(|finding| remove_marks(&finding.to_warning()))
 }
 
 /// Describes what the kernel of this host lacks for `config`.

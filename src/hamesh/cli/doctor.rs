@@ -139,19 +139,9 @@ fn load_config(file: &Path, audience: Audience) -> (Option<Config>, Vec<Finding>
         Err(errors) => return (None, vec![diagnose_load_errors(&errors, &files, audience)]),
     };
 
-    let mut findings = Vec::new();
-    // The assessment has the warnings with a code.
-    for warning in config.warnings.iter().filter(|it| it.code().is_none()) {
-        findings.push(Finding::warning(
-            warning.summary(),
-            "Edit the file, and run `hamesh reload`",
-        ));
-    }
-    if findings.is_empty() {
-        findings.push(Finding::ok(format!("{} is valid", file.display())));
-    }
-
-    (Some(config), findings)
+    // The assessment replaces this with the warnings, if there are any.
+    let finding = Finding::ok(format!("{} is valid", file.display()));
+    (Some(config), vec![finding])
 }
 
 /// Returns the finding for a configuration that failed to load from `files` with `errors`.

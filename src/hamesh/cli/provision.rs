@@ -99,7 +99,7 @@ pub fn ensure_no_faults(config: &Config, force: bool) -> Result<(), Failure> {
     }
 
     for warning in decision.warnings {
-        eprintln!("warning: {}", remove_marks(&warning.to_string()));
+        eprintln!("{}", remove_marks(&warning.to_warning()));
     }
     Ok(())
 }

@@ -57,12 +57,16 @@ pub struct ReloadRequest {
 }
 
 /// The result of a reload whose files are valid.
-pub enum ReloadOutcome {
+pub struct ReloadOutcome {
+    pub effect: ReloadEffect,
+    /// The findings that the running configuration lacks.
+    pub warnings: Vec<Finding>,
+}
+
+/// What a reload has done.
+pub enum ReloadEffect {
     /// The files are in effect.
-    Applied {
-        changes: Changes,
-        warnings: Vec<Finding>,
-    },
+    Applied(Changes),
     /// Nothing has changed yet, because the settings that the text lists need a restart in place.
     NeedsRestart(String),
 }

@@ -90,12 +90,8 @@ pub fn assess_change(old: &Config, new: &Config, assessor: Assessor) -> Vec<Find
 fn assess_settings(config: &Config, assessor: Assessor) -> Vec<Finding> {
     type Test = fn(&Config) -> Vec<Finding>;
     /// Each test, with the codes that it can find.
-    const DIRECTOR_TESTS: [(&[Code], Test); 9] = [
+    const DIRECTOR_TESTS: [(&[Code], Test); 8] = [
         (&[Code::UncheckedService], services::find_unchecked),
-        (
-            &[Code::UnsynchronisableServer],
-            services::find_unsynchronisable,
-        ),
         (&[Code::TooManyDevices], host::find_too_many_devices),
         (
             &[

@@ -1,8 +1,7 @@
-//! Identifies services across a change, and finds those whose servers would not get their
-//! connections as intended.
+//! Identifies services across a change, and finds those without a health check.
 
 use hamesh_config::finding::{Code, Finding};
-use hamesh_config::{Config, ServiceConfig, UnusableServer};
+use hamesh_config::{Config, ServiceConfig};
 use hamesh_model::ipvs::{Protocol, ServiceKey};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -60,28 +59,15 @@ pub(super) fn find_unchecked(config: &Config) -> Vec<Finding> {
             let message =
                 format!("service.{name} has no `check`, so a dead server would keep its clients");
             let advice = format!("Add `check = {{ {method} = {{}} }}`, or `check = []` for none");
-            findings.push(describe(Code::UncheckedService, service, message).advice(advice));
+
+            // A service that is renamed keeps its address.
+            let subject = service.listen.first().map(ToString::to_string);
+            let finding =
+                Finding::new(Code::UncheckedService, subject.unwrap_or_default(), message);
+            findings.push(finding.advice(advice));
         }
     }
     findings
-}
-
-pub(super) fn find_unsynchronisable(config: &Config) -> Vec<Finding> {
-    let mut findings = Vec::new();
-    for (name, service) in &config.services {
-        if let Some(server) = service.find_unsynchronisable_server() {
-            let cause = UnusableServer::SynchronisedFamily;
-            let message = format!("service.{name} cannot use {server}: {cause}");
-            findings.push(describe(Code::UnsynchronisableServer, service, message));
-        }
-    }
-    findings
-}
-
-/// The subject is the address of `service`, which it keeps when it is renamed.
-fn describe(code: Code, service: &ServiceConfig, message: String) -> Finding {
-    let subject = service.listen.first().map(ToString::to_string);
-    Finding::new(code, subject.unwrap_or_default(), message)
 }
 
 #[cfg(test)]
@@ -91,7 +77,6 @@ mod tests {
     use hamesh_config::{ClusterConfig, NodeConfig};
 
     const CHECKED: &str = "check = { tcp = {} }";
-    const SYNC: &str = "[ipvs]\nsync = { interface = 'eth0' }\n";
 
     fn service(name: &str, server_keys: &str, keys: &str) -> String {
         format!(
@@ -108,8 +93,7 @@ mod tests {
                 .resolve(&node)
                 .unwrap()
         });
-        let find = |config| [find_unchecked(config), find_unsynchronisable(config)].concat();
-        let findings = introduced(&find(&old), find(&new));
+        let findings = introduced(&find_unchecked(&old), find_unchecked(&new));
         findings.iter().map(ToString::to_string).collect()
     }
 
@@ -150,14 +134,5 @@ mod tests {
         let old = service("web", "weight = 1", "");
         assert_eq!(find_risks(&old, &service("web", "weight = 2", "")), "");
         assert_eq!(find_risks(&old, &service("shop", "weight = 1", "")), "");
-    }
-
-    #[test]
-    fn sync_with_a_server_of_the_other_family_is_a_risk_when_introduced() {
-        let plain = service("web", "weight = 1", CHECKED);
-        let synchronised = format!("{plain}{SYNC}");
-
-        assert!(find_risks(&plain, &synchronised).contains("cannot use [fd05::1]:80"));
-        assert_eq!(find_risks(&synchronised, &synchronised), "");
     }
 }

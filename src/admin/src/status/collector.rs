@@ -382,10 +382,7 @@ impl StatusCollector {
         }
         for warning in &snapshot.config.warnings {
             // The host findings have the others.
-            if !warning
-                .code()
-                .is_some_and(|code| Assessor::Status.tests(code))
-            {
+            if !Assessor::Status.tests(warning.code()) {
                 problems.add(catalogue::config_warning(warning));
             }
         }

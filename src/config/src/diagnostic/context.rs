@@ -157,6 +157,7 @@ impl ParseContext {
             && let Some(fallback) = self.fallback.borrow().as_ref()
         {
             diagnostic.severity = Severity::Warning;
+            diagnostic.ignores_text = true;
             diagnostic.message = format!("{}; {fallback}", diagnostic.message);
         }
 
@@ -235,6 +236,11 @@ impl ParseContext {
         self.report(Diagnostic::warning(span, message));
     }
 
+    /// Like [`Self::warn`], for text that has no effect.
+    pub fn ignore(&self, span: &Span, message: impl Into<String>) {
+        self.report(Diagnostic::ignored(span, message));
+    }
+
     // Turning errors into warnings.
 
     /// Runs `parse`, and reports its errors as warnings of the form "PROBLEM; FALLBACK". `fallback`
@@ -250,7 +256,7 @@ impl ParseContext {
         let address = parse();
 
         if address.is_none() {
-            self.mark_unreadable(first);
+            self.set_code(first, Code::UnreadableAddress);
         }
         address
     }
@@ -262,15 +268,22 @@ impl ParseContext {
         let number = parse();
 
         if text.contains(char::is_alphabetic) {
-            self.mark_unreadable(first);
+            self.set_code(first, Code::UnreadableAddress);
         }
         number
     }
 
-    /// Turns the diagnostics from the index `first` on into findings.
-    fn mark_unreadable(&self, first: usize) {
+    /// Runs `report`, whose warnings become findings with `code`.
+    pub fn with_code(&self, code: Code, report: impl FnOnce()) {
+        let first = self.diagnostics.borrow().len();
+        report();
+        self.set_code(first, code);
+    }
+
+    /// Gives `code` to the diagnostics from the index `first` on, unless they have one.
+    fn set_code(&self, first: usize, code: Code) {
         for diagnostic in &mut self.diagnostics.borrow_mut()[first..] {
-            diagnostic.code.get_or_insert(Code::UnreadableAddress);
+            diagnostic.code.get_or_insert(code);
         }
     }
 
@@ -380,6 +393,7 @@ fn merge_equal(warnings: Vec<Diagnostic>) -> Vec<Diagnostic> {
 /// refusal depends have a limit of their own, so that they are never crowded out.
 fn shorten(diagnostics: Vec<Diagnostic>, mut omitted: usize) -> Vec<Diagnostic> {
     let mut listed = Vec::new();
+    let mut unlisted = Vec::new();
     let mut counts = BTreeMap::<_, usize>::new();
     for diagnostic in diagnostics {
         let kind = (
@@ -394,6 +408,9 @@ fn shorten(diagnostics: Vec<Diagnostic>, mut omitted: usize) -> Vec<Diagnostic> 
             listed.push(diagnostic.complete());
         } else {
             omitted += diagnostic.repetitions + 1;
+            if diagnostic.ignores_text {
+                unlisted.push(diagnostic);
+            }
         }
     }
 
@@ -402,6 +419,7 @@ fn shorten(diagnostics: Vec<Diagnostic>, mut omitted: usize) -> Vec<Diagnostic> 
     {
         let message = format!("{omitted} more problems are not listed; correct those above first");
         let mut remainder = Diagnostic::warning(&Span::whole_file(&last.span.file), message);
+        remainder.unlisted = unlisted;
         if last.severity == Severity::Error {
             remainder.severity = Severity::Error;
         }

@@ -115,6 +115,10 @@ pub struct Diagnostic {
     code: Option<Code>,
     /// Whether the problem is a block that is still open at the end of the input.
     is_unclosed_block: bool,
+    /// Whether the parser has skipped text, or has found an instance without addresses.
+    ignores_text: bool,
+    /// If this diagnostic only counts the unlisted ones, those of them that ignore text.
+    unlisted: Vec<Self>,
     /// The number of further places with the same warning.
     pub(crate) repetitions: usize,
     /// The line and the column, once parsing has ended. Finding them scans the file.
@@ -132,6 +136,8 @@ impl Diagnostic {
             related: None,
             code: None,
             is_unclosed_block: false,
+            ignores_text: false,
+            unlisted: Vec::new(),
             repetitions: 0,
             position: None,
         }
@@ -157,9 +163,24 @@ impl Diagnostic {
         }
     }
 
-    /// The code of the finding that this warning is, if it is one.
-    pub fn code(&self) -> Option<Code> {
-        self.code
+    /// A warning about text that has no effect.
+    pub(super) fn ignored(span: &Span, message: impl Into<String>) -> Self {
+        Self {
+            ignores_text: true,
+            ..Self::warning(span, message)
+        }
+    }
+
+    /// The code of the finding that this warning is.
+    pub fn code(&self) -> Code {
+        self.code.unwrap_or(Code::OtherWarning)
+    }
+
+    /// Lists the warnings of ignored text that this one is, or that it counts. A typing error that
+    /// removes something has such a warning. [Complete](Self::complete) one before you show it.
+    pub fn list_ignored(&self) -> impl Iterator<Item = &Self> {
+        let own = self.ignores_text.then_some(self);
+        own.into_iter().chain(&self.unlisted)
     }
 
     /// The number of further places with the same warning.
@@ -221,8 +242,14 @@ impl Diagnostic {
         text[start..end].chars().find_map(name_misleading)
     }
 
-    /// Prepares the diagnostic for its readers. These steps are too slow for unlisted ones.
-    fn complete(mut self) -> Self {
+    /// Prepares the diagnostic for its readers, unless that has been done. These steps are too slow
+    /// for all unlisted ones.
+    #[must_use]
+    pub fn complete(mut self) -> Self {
+        if self.position.is_some() {
+            return self;
+        }
+
         if let Some(range) = &self.span.range {
             self.message = redact_message(self.message, &self.span.file.text, range);
         }

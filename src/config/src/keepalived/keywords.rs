@@ -165,7 +165,7 @@ pub(super) fn report_unexpected(word: &Word, expected: &[KeywordSet], cx: &Parse
 
     match BY_KEYWORD.get(keyword.as_str()) {
         Some((Ignored, help)) => {
-            cx.report(Diagnostic::warning(span, format!("`{keyword}` has no effect")).help(*help));
+            cx.report(Diagnostic::ignored(span, format!("`{keyword}` has no effect")).help(*help));
         }
         Some((Misplaced, help)) => cx.report(error("is not valid here").help(*help)),
         Some((Rejected, help)) => {

@@ -29,13 +29,14 @@ mod vrrp;
 pub use dumps::{DumpOptions, parse_umask};
 pub(super) use lexer::is_top_level_block;
 
-use super::diagnostic::{Diagnostic, ParseContext, Span};
+use super::diagnostic::{Diagnostic, ParseContext, Span, find_similar};
+use super::finding::Code;
 use super::raw::RawConfig;
 use super::source::{Disk, SourceFile};
 use super::syntax::check_free_name;
 use globals::Globals;
 use keywords::{KeywordSet, report_unexpected};
-use lexer::{Statement, with_keyword};
+use lexer::{ESSENTIAL_BLOCKS, Statement, with_keyword};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use trackers::Trackers;
@@ -117,7 +118,7 @@ pub fn keepalived_files(path: &Path, config_id: Option<&str>) -> Vec<PathBuf> {
 fn interpret(statements: &[Statement], cx: &ParseContext) -> RawConfig {
     for statement in statements {
         if !KEYWORDS.contains(statement.keyword()) {
-            report_unexpected(&statement.head, &[KEYWORDS], cx);
+            report_stray_line(statement, cx);
         }
     }
 
@@ -147,6 +148,25 @@ fn interpret(statements: &[Statement], cx: &ParseContext) -> RawConfig {
     }
 
     config
+}
+
+/// Reports a top-level line that hamesh does not use. If it was meant to open an essential block,
+/// that whole block is lost.
+fn report_stray_line(line: &Statement, cx: &ParseContext) {
+    let report = || report_unexpected(&line.head, &[KEYWORDS], cx);
+
+    let keyword = line.keyword();
+    let is_misspelt =
+        !ESSENTIAL_BLOCKS.contains(&keyword) && find_similar(keyword, ESSENTIAL_BLOCKS).is_some();
+    let is_split = line.arguments.first().is_some_and(|word| {
+        ESSENTIAL_BLOCKS.contains(&format!("{keyword}_{}", word.value).as_str())
+    });
+
+    if is_misspelt || is_split {
+        cx.with_code(Code::BrokenBlock, report);
+    } else {
+        report();
+    }
 }
 
 /// Rejects control characters in the names that hamesh uses unchanged. The names of instances and

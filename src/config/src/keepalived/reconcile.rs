@@ -240,7 +240,7 @@ pub(super) fn services(parsed: Vec<RawService>, cx: &ParseContext) -> Vec<RawSer
     let mut first_uses = BTreeMap::new();
     for mut service in parsed {
         if service.servers.is_empty() {
-            cx.warn(
+            cx.ignore(
                 &service.name.span,
                 "this virtual server has no `real_server`; it is ignored, as in keepalived",
             );
@@ -251,7 +251,7 @@ pub(super) fn services(parsed: Vec<RawService>, cx: &ParseContext) -> Vec<RawSer
         if mixes_families(&service, &keys) {
             let message = "only tunnels can serve both address families; \
                 the virtual server is ignored, as in keepalived";
-            cx.warn(&service.name.span, message);
+            cx.ignore(&service.name.span, message);
             continue;
         }
 
@@ -358,7 +358,7 @@ fn merge_servers(
         "the shared addresses use only the real servers of the first"
     };
 
-    let warning = Diagnostic::warning(
+    let warning = Diagnostic::ignored(
         &second.name.span,
         format!("duplicate virtual server; {effect}"),
     );

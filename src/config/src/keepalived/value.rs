@@ -40,7 +40,7 @@ pub(super) fn optional_argument(line: &Statement, cx: &ParseContext) -> Option<W
 /// Warns if `line` has more than `count` arguments.
 pub(super) fn ignore_surplus(line: &Statement, count: usize, cx: &ParseContext) {
     if let Some(Word { value, span }) = line.arguments.get(count) {
-        cx.warn(
+        cx.ignore(
             span,
             format!("unexpected `{value}`; the rest of the line is ignored, as in keepalived"),
         );
@@ -127,7 +127,7 @@ pub(super) fn leading_number<T: FromStr + Ord + Display>(
     };
 
     if !has_digits || !rest.is_empty() {
-        cx.warn(
+        cx.ignore(
             span,
             format!("`{text}` is not a whole number; {number} is used, as in keepalived"),
         );
@@ -261,7 +261,7 @@ pub(super) fn host_address(
     };
 
     if host != text {
-        cx.warn(
+        cx.ignore(
             span,
             format!("`{text}` is not a single address; {value} is used, as in keepalived"),
         );
@@ -440,7 +440,7 @@ pub(super) fn missing(keyword: &str, block: &Statement) -> Diagnostic {
 
 /// Warns that `line` is ignored because it repeats `item`.
 pub(super) fn warn_duplicate(line: &Statement, item: &str, cx: &ParseContext) {
-    cx.warn(
+    cx.ignore(
         line.span(),
         format!("duplicate `{item}`; the first is used, as in keepalived"),
     );

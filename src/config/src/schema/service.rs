@@ -150,14 +150,6 @@ impl ServiceConfig {
             || self.listen.iter().all(|key| key.family() == family)
     }
 
-    /// Returns a configured server that IPVS refuses because of connection sync.
-    pub fn find_unsynchronisable_server(&self) -> Option<SocketAddr> {
-        let (address, _) = self.destinations().find(|(address, forwarding)| {
-            !self.reaches_family(Family::of(address.ip()), *forwarding)
-        })?;
-        Some(address)
-    }
-
     /// Checks that the service could use a server at `address` with `forwarding`.
     pub fn check_server(
         &self,

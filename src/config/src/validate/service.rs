@@ -3,6 +3,7 @@
 use super::anycast_service;
 use super::instance::find_instance;
 use crate::diagnostic::{Diagnostic, ParseContext, Spanned};
+use crate::finding::Code;
 use crate::raw::{Destination, RawInstance, RawService, single_port};
 use crate::schema::{
     Check, RealServerConfig, ServerName, ServiceConfig, UnusableServer, VipMode, check_server_port,
@@ -313,7 +314,8 @@ fn check_families(service: &RawService, keys: &[Spanned<ServiceKey>], cx: &Parse
             let message =
                 format!("{difference}, so IPVS refuses it while connections are synchronised");
             let help = "remove the server, or `ipvs.sync` (`lvs_sync_daemon` in keepalived.conf)";
-            cx.report(Diagnostic::warning(span, message).help(help));
+            let warning = Diagnostic::warning(span, message).help(help);
+            cx.report(warning.with_code(Some(Code::UnsynchronisableServer)));
         }
     }
 }

@@ -7,7 +7,7 @@
 use super::candidate::{Candidate, LoadError};
 use super::ports;
 use futures_util::future::BoxFuture;
-use hamesh_admin::api::command_handler::{ReloadOutcome, ReloadRequest};
+use hamesh_admin::api::command_handler::{ReloadEffect, ReloadOutcome, ReloadRequest};
 use hamesh_admin::assessment::{
     Dependencies, Director, assess_change, find_abandoned_groups, find_misreadings,
 };
@@ -106,12 +106,16 @@ impl Reloader {
 
     /// Logs the result of a reload, and adds it to the history.
     fn report_result(&self, result: &Result<ReloadOutcome, ReloadError>) {
-        match result {
+        for warning in result.iter().flat_map(|outcome| &outcome.warnings) {
+            tracing::warn!(%warning, "the reloaded configuration has a new warning");
+        }
+
+        match result.as_ref().map(|outcome| &outcome.effect) {
             // The restart records its own result.
-            Ok(ReloadOutcome::NeedsRestart(settings)) => {
+            Ok(ReloadEffect::NeedsRestart(settings)) => {
                 tracing::info!(settings, "the reload needs a restart in place");
             }
-            Ok(ReloadOutcome::Applied { changes, .. }) => {
+            Ok(ReloadEffect::Applied(changes)) => {
                 tracing::info!(changes = changes.to_string(), "configuration reloaded");
 
                 // Each start of keepalived.service reloads. Only the command is then recorded.
@@ -167,13 +171,11 @@ impl Reloader {
         let findings = self.assess(&mut transition, assessor, force).await?;
         let warnings = enforce(assessor, findings, force)?;
 
-        Ok(match restarted {
-            Some(settings) => ReloadOutcome::NeedsRestart(settings.join(", ")),
-            None => ReloadOutcome::Applied {
-                changes: self.activate(transition).await?,
-                warnings,
-            },
-        })
+        let effect = match restarted {
+            Some(settings) => ReloadEffect::NeedsRestart(settings.join(", ")),
+            None => ReloadEffect::Applied(self.activate(transition).await?),
+        };
+        Ok(ReloadOutcome { effect, warnings })
     }
 
     /// Puts the candidate into effect in both processes, and returns a summary of the changes.

@@ -1,7 +1,7 @@
 //! Reloads, restarts, recovers and upgrades this node.
 
 use super::{
-    AdminError, CommandHandler, ReloadOutcome, ReloadRequest, RestartPurpose, RestartRequest,
+    AdminError, CommandHandler, ReloadEffect, ReloadRequest, RestartPurpose, RestartRequest,
 };
 use crate::api::command::CommandResponse;
 use crate::status::recovery;
@@ -25,17 +25,18 @@ impl CommandHandler {
             .map_err(|_| AdminError::Stopping)?
             .map_err(AdminError::ReloadRejected)?;
 
-        match outcome {
-            ReloadOutcome::Applied { changes, warnings } => {
-                let mut output = format!("reloaded: {changes}");
-                for warning in warnings {
-                    output += &format!("\nwarning: {warning}");
-                }
-                Ok(CommandResponse::completed(output))
-            }
-            ReloadOutcome::NeedsRestart(settings) => {
+        let mut warnings = String::new();
+        for warning in &outcome.warnings {
+            warnings += &format!("\n{}", warning.to_warning());
+        }
+
+        match outcome.effect {
+            ReloadEffect::Applied(changes) => Ok(CommandResponse::completed(format!(
+                "reloaded: {changes}{warnings}"
+            ))),
+            ReloadEffect::NeedsRestart(settings) => {
                 self.restart(RestartPurpose::Reload).await?;
-                let output = format!("restarting in place to change {settings}");
+                let output = format!("restarting in place to change {settings}{warnings}");
                 Ok(CommandResponse::before_restart(&output))
             }
         }

@@ -3,6 +3,9 @@
 //! In keepalived the keyword decides whether a block follows, not the brace. A `{` after any other
 //! keyword is ignored, so its `}` ends the enclosing block.
 
+/// The blocks without which addresses, services or servers are missing.
+pub const ESSENTIAL_BLOCKS: [&str; 3] = ["vrrp_instance", "virtual_server", "real_server"];
+
 /// The contents of a block.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Block {

@@ -161,7 +161,7 @@ fn find_matching(
         if is_required {
             cx.error(span, format!("no file matches `{pattern}`"));
         } else if any_missing {
-            cx.warn(
+            cx.ignore(
                 span,
                 format!("no file matches `{pattern}`; the include is skipped, as in keepalived"),
             );
@@ -200,7 +200,7 @@ fn report_skipped(path: &Path, checks: IncludeChecks, span: &Span, cx: &ParseCon
     let diagnostic = if checks.readable {
         Diagnostic::error(span, message)
     } else {
-        Diagnostic::warning(span, message)
+        Diagnostic::ignored(span, message)
     };
     cx.report(diagnostic);
 }

@@ -14,6 +14,7 @@ mod statement;
 mod tests;
 mod token;
 
+pub(super) use grammar::ESSENTIAL_BLOCKS;
 pub(crate) use grammar::is_top_level_block;
 pub(super) use statement::{Statement, parse, with_keyword};
 pub(super) use token::{Word, decode_escape};

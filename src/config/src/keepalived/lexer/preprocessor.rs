@@ -354,7 +354,7 @@ impl Preprocessor<'_> {
 
         if value.is_none() && !self.reported_names.contains(name) {
             self.reported_names.insert(name.to_owned());
-            self.cx.warn(
+            self.cx.ignore(
                 span,
                 format!("undefined parameter `{name}` is left unexpanded, as in keepalived"),
             );
@@ -368,7 +368,7 @@ impl Preprocessor<'_> {
         let span = line.span(&line.text);
         let Some(close) = find_closing_parenthesis(&line.text) else {
             self.cx
-                .warn(&span, "unclosed parenthesis; the line is ignored");
+                .ignore(&span, "unclosed parenthesis; the line is ignored");
             return;
         };
 
@@ -401,7 +401,7 @@ impl Preprocessor<'_> {
             let help = "use ~SEQ(NAME, START, STEP, END), ~LST(NAME, VALUE, ...) or \
                         ~LST({NAME, ...}, {VALUE, ...}, ...)";
             self.cx
-                .report(Diagnostic::warning(&span, message).help(help));
+                .report(Diagnostic::ignored(&span, message).help(help));
         }
 
         repetition
@@ -439,13 +439,13 @@ impl Preprocessor<'_> {
                  as in keepalived"
             );
             self.cx
-                .report(Diagnostic::warning(&span, message).help("remove the quotes"));
+                .report(Diagnostic::ignored(&span, message).help("remove the quotes"));
             // Lets a reload detect that a previously included file is now skipped.
             let unquoted = span.file.resolve(pattern.trim_matches(['"', '\'']));
             let has_content = false;
             self.cx.record_include(&unquoted, has_content);
         } else if pattern.is_empty() {
-            self.cx.warn(
+            self.cx.ignore(
                 &span,
                 format!("`{keyword}` needs a path; the line is ignored"),
             );

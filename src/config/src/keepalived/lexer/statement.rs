@@ -2,10 +2,11 @@
 //!
 //! Misplaced braces have the same effect as in keepalived.
 
-use super::grammar::{Block, Process, nested_block, top_level_block};
+use super::grammar::{Block, ESSENTIAL_BLOCKS, Process, nested_block, top_level_block};
 use super::preprocessor::Preprocessor;
 use super::token::{Token, Word, tokenize};
 use crate::diagnostic::{Diagnostic, ParseContext, Span, Spanned};
+use crate::finding::Code;
 use crate::source::SourceFile;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -82,6 +83,7 @@ pub fn parse(file: &Arc<SourceFile>, config_id: &str, cx: &ParseContext) -> Vec<
         window: VecDeque::new(),
         window_start: 0,
         position: 0,
+        is_in_essential_block: false,
         cx,
     };
     let statements = parser.parse_file();
@@ -103,7 +105,7 @@ pub fn parse(file: &Arc<SourceFile>, config_id: &str, cx: &ParseContext) -> Vec<
     }
 
     if let Some(span) = open_braces.first() {
-        let warning = Diagnostic::warning(
+        let warning = Diagnostic::ignored(
             span,
             "unclosed block; it includes the rest of the file, as in keepalived",
         );
@@ -120,7 +122,7 @@ fn track_braces(token: &Token, open_braces: &mut Vec<Span>, cx: &ParseContext) {
         Token::Close(span) => {
             let opening = open_braces.pop();
             if opening.is_none() {
-                cx.warn(
+                cx.ignore(
                     span,
                     "unmatched `}`; it is ignored outside a block, as in keepalived",
                 );
@@ -147,6 +149,8 @@ struct Parser<'a, I> {
     window_start: usize,
     /// The index in the file of the next token.
     position: usize,
+    /// Whether the current top-level block is one of [`ESSENTIAL_BLOCKS`].
+    is_in_essential_block: bool,
     cx: &'a ParseContext,
 }
 
@@ -181,6 +185,8 @@ impl<I: Iterator<Item = Token>> Parser<'_, I> {
             if let Token::Words { head, arguments } = token.clone() {
                 let statement = match top_level_block(&head.value) {
                     Some((owner, block)) if owner == process => {
+                        self.is_in_essential_block =
+                            ESSENTIAL_BLOCKS.contains(&head.value.as_str());
                         Some(self.parse_statement(head, arguments, Some(block)))
                     }
                     Some(_) => {
@@ -278,7 +284,7 @@ impl<I: Iterator<Item = Token>> Parser<'_, I> {
             let message = format!(
                 "`{keyword}` has no `{{`; its block extends to the next `}}`, as in keepalived"
             );
-            let mut warning = Diagnostic::warning(span, message).help("put the contents in braces");
+            let mut warning = Diagnostic::ignored(span, message).help("put the contents in braces");
             if self.peek_token().is_none() {
                 warning = warning.unclosed_block();
             }
@@ -299,9 +305,9 @@ impl<I: Iterator<Item = Token>> Parser<'_, I> {
                     let message = format!(
                         "unexpected `{{`; the next `}}` ends `{keyword}`, as in keepalived"
                     );
-                    self.cx.report(
-                        Diagnostic::warning(&brace, message).related(span, "in this block"),
-                    );
+                    let code = self.is_in_essential_block.then_some(Code::BrokenBlock);
+                    let warning = Diagnostic::ignored(&brace, message).with_code(code);
+                    self.cx.report(warning.related(span, "in this block"));
                 }
                 Some(Token::Close(_)) | None => break,
             }

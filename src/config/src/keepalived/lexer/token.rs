@@ -128,7 +128,7 @@ fn scan_word(line: &Line, index: &mut usize, quoting: Quoting, cx: &ParseContext
 
     let span = line.span(&line.text[start..line.text.len().min(*index)]);
     let Some(value) = value else {
-        cx.warn(
+        cx.ignore(
             &span,
             "unclosed quote; the rest of the line is ignored, as in keepalived",
         );

@@ -113,7 +113,7 @@ pub(super) fn parse_groups(
                     "duplicate `virtual_server_group {}`; the first is used, as in keepalived",
                     first.key()
                 );
-                cx.warn(&group.name.span, message);
+                cx.ignore(&group.name.span, message);
             }
         }
     }

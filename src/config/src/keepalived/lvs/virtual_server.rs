@@ -144,7 +144,7 @@ fn parse_servers(
     }
 
     let duplicate = |span: &Span, message: String| {
-        Diagnostic::warning(span, message + "; the first is used, as in keepalived")
+        Diagnostic::ignored(span, message + "; the first is used, as in keepalived")
     };
     dedup_servers(servers.into_iter(), duplicate, cx)
 }
@@ -392,7 +392,7 @@ fn admit_server(
     cx: &ParseContext,
 ) -> bool {
     let ip = server.ip();
-    let warn = |problem: &str| cx.warn(span, format!("`{ip}` {problem}; the server is ignored"));
+    let warn = |problem: &str| cx.ignore(span, format!("`{ip}` {problem}; the server is ignored"));
 
     if ip.is_unspecified() || ip.is_multicast() {
         warn("is not a valid server address");

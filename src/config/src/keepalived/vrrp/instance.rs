@@ -310,7 +310,7 @@ impl InstanceOptions {
                 "`vrrp_instance {}` has no `virtual_ipaddress` to advertise",
                 name.value
             );
-            cx.warn(&name.span, message);
+            cx.ignore(&name.span, message);
         }
     }
 

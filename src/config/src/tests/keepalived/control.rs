@@ -17,7 +17,7 @@ fn findings(command: &str, script: &str) -> Vec<Diagnostic> {
 
 fn findings_in(conf: &str, script: &str) -> Vec<Diagnostic> {
     let mut warnings = scan(conf, script);
-    warnings.retain(|it| it.code() == Some(finding::Code::UnportableScript));
+    warnings.retain(|it| it.code() == finding::Code::UnportableScript);
     warnings
 }
 
@@ -42,7 +42,12 @@ fn ordinary_load_does_not_scan_scripts() {
         .files(files)
         .load()
         .unwrap();
-    assert!(!config.warnings.iter().any(|it| it.code().is_some()));
+    assert!(
+        !config
+            .warnings
+            .iter()
+            .any(|it| it.code() != finding::Code::OtherWarning)
+    );
 }
 
 #[test]

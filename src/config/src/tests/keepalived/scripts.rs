@@ -308,7 +308,7 @@ fn missing_script_is_a_finding_unless_it_is_for_tracking() {
     let findings = config
         .warnings
         .iter()
-        .filter(|it| it.code() == Some(Code::IgnoredScript));
+        .filter(|it| it.code() == Code::IgnoredScript);
     let places: usize = findings.map(|it| it.repetitions() + 1).sum();
     assert_eq!(places, 4, "{}", warnings(&config));
 }

@@ -1,33 +1,56 @@
 //! The tests that need nothing but the files.
 
 use hamesh_config::finding::{Code, Finding, introduced};
-use hamesh_config::{Config, Diagnostic, TrackTarget, diff};
+use hamesh_config::{Config, Diagnostic, InstanceConfig, TrackTarget, diff};
 use hamesh_model::private_text::has_mark;
 use std::collections::BTreeSet;
 
-/// Lists the parser's warnings that are findings.
+/// Lists the parser's warnings as findings.
 pub(super) fn find_misread(config: &Config) -> Vec<Finding> {
     let warnings = config.warnings.iter();
     warnings
-        .filter_map(|it| describe_occurrence(it, it.repetitions()))
+        .map(|it| describe_occurrence(it, it.repetitions()))
         .collect()
 }
 
-/// The results of [`find_misread`] that `new` introduces. Another place with the same text is new.
+/// The results of [`find_misread`] that `new` introduces.
 fn find_newly_misread(old: &Config, new: &Config) -> Vec<Finding> {
     let mut known = Vec::new();
     for warning in &old.warnings {
-        let indices = 0..=warning.repetitions();
-        known.extend(indices.map_while(|index| describe_occurrence(warning, index)));
+        let last = if counts_places(warning) {
+            warning.repetitions()
+        } else {
+            0
+        };
+        known.extend((0..=last).map(|index| describe_occurrence(warning, index)));
     }
     introduced(&known, find_misread(new))
 }
 
+/// Whether `warning` is new at each further place. The others are not, because real files repeat an
+/// obsolete keyword for each server.
+fn counts_places(warning: &Diagnostic) -> bool {
+    warning.code() != Code::OtherWarning
+}
+
 /// `index` distinguishes the places that a merged `warning` stands for.
-fn describe_occurrence(warning: &Diagnostic, index: usize) -> Option<Finding> {
-    let code = warning.code()?;
-    let subject = format!("{index} {}", warning.subject());
-    Some(Finding::new(code, subject, warning.summary()))
+fn describe_occurrence(warning: &Diagnostic, index: usize) -> Finding {
+    let subject = if counts_places(warning) {
+        format!("{index} {}", warning.subject())
+    } else {
+        warning.message.clone()
+    };
+    Finding::new(warning.code(), subject, warning.summary())
+}
+
+/// Describes the first warning of ignored text in `new` that `old` has nowhere.
+fn find_newly_ignored(old: &Config, new: &Config) -> Option<String> {
+    let running = old.warnings.iter().flat_map(Diagnostic::list_ignored);
+    let known: BTreeSet<_> = running.map(|warning| &warning.message).collect();
+
+    let mut ignored = new.warnings.iter().flat_map(Diagnostic::list_ignored);
+    let first = ignored.find(|warning| !known.contains(&warning.message))?;
+    Some(first.clone().complete().summary())
 }
 
 /// Returns the signs that `new` comes from a partly written or misread file.
@@ -38,12 +61,15 @@ pub fn find_misreadings(old: &Config, new: &Config) -> Vec<Finding> {
     }));
 
     let misread = find_newly_misread(old, new);
-    if let Some(unreadable) = misread.iter().find(|it| it.code == Code::UnreadableAddress)
+    let cause = match misread.iter().find(|it| it.code == Code::UnreadableAddress) {
+        Some(unreadable) => Some(unreadable.message.clone()),
+        None => find_newly_ignored(old, new),
+    };
+    if let Some(cause) = cause
         && let Some(removed) = find_removed(old, new)
     {
-        let cause = &unreadable.message;
         let message = format!("{removed} would be removed, probably by a typing error: {cause}");
-        findings.push(Finding::new(Code::MistypedAddress, "", message));
+        findings.push(Finding::new(Code::AccidentalRemoval, "", message));
     }
 
     findings.extend(misread);
@@ -81,7 +107,10 @@ fn explain_incomplete(old: &Config, new: &Config) -> Option<String> {
 /// Names an address, a service or a real server that `old` has and `new` lacks.
 fn find_removed(old: &Config, new: &Config) -> Option<String> {
     let list_addresses = |config: &Config| {
-        let mut addresses = config.vips();
+        let local = config.instances.values().filter(|it| it.priority.is_some());
+        let nets = local.flat_map(InstanceConfig::all_addresses);
+        let mut addresses: BTreeSet<_> = nets.map(|net| net.addr()).collect();
+
         let statics = config.statics.addresses.values().flatten();
         addresses.extend(statics.map(|it| it.address));
         addresses
@@ -154,108 +183,4 @@ fn find_checks_of_own_address(config: &Config) -> Vec<Finding> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use hamesh_config::{Loader, MemoryFiles};
-    use hamesh_testing::resolve_config;
-    use std::path::Path;
-
-    const INSTANCE: &str = "vrrp_instance web {\ninterface lo\nvirtual_router_id 1\n\
-        virtual_ipaddress {\n10.7.0.1/24\n10.7.0.2/24\n}\n}\n\
-        virtual_server 10.7.0.1 80 {\nlvs_method DR\nreal_server 10.7.0.8 80 {\n}\n\
-        real_server 10.7.0.9 80 {\n}\n}\n";
-
-    fn find_codes(old: &str, new: &str) -> Vec<Code> {
-        let [old, new] = [old, new].map(|conf| {
-            let node = "[node]\nname = 'lb1'\nlisten = '192.0.2.1:7112'\nkeepalived_config = 'k'";
-            let files = MemoryFiles::from_iter([("hamesh.toml", node), ("k", conf)]);
-            let loader = Loader::new(Path::new("hamesh.toml")).files(files);
-            loader.load().unwrap()
-        });
-        let findings = find_misreadings(&old, &new);
-        findings.iter().map(|finding| finding.code).collect()
-    }
-
-    #[test]
-    fn unreadable_address_is_a_typing_error_if_it_replaces_a_running_one() {
-        for (address, mistyped) in [
-            ("10.7.0.2/24", "10.7.0,2/24"),
-            ("10.7.0.2/24", "/24"),
-            ("10.7.0.2/24", "fd00::2/64"),
-            ("10.7.0.2/24", "\u{a0}10.7.0.2/24"),
-            ("real_server 10.7.0.9", "real_server 10.7.0..9"),
-            ("virtual_server 10.7.0.1", "virtual_server 10.7.0.l"),
-        ] {
-            let new = INSTANCE.replace(address, mistyped);
-            let codes = find_codes(INSTANCE, &new);
-            assert!(codes.contains(&Code::MistypedAddress), "{mistyped}");
-
-            let known = new.replace("10.7.0.8", "10.7.0.7");
-            assert_eq!(find_codes(&new, &format!("# a line\n{known}")), []);
-        }
-
-        let added = INSTANCE.replace("10.7.0.2/24", "10.7.0.2/24\n10.7.0,3/24");
-        assert_eq!(find_codes(INSTANCE, &added), [Code::UnreadableAddress]);
-        assert_eq!(
-            find_codes(INSTANCE, &INSTANCE.replace("10.7.0.2/24", "")),
-            []
-        );
-    }
-
-    #[test]
-    fn letter_in_a_port_or_prefix_length_is_a_finding() {
-        let prefix = INSTANCE.replace("10.7.0.2/24", "10.7.0.2/2O");
-        assert_eq!(find_codes(INSTANCE, &prefix), [Code::UnreadableAddress]);
-
-        let port = INSTANCE.replace("10.7.0.1 80", "10.7.0.1 8O");
-        assert!(find_codes(INSTANCE, &port).contains(&Code::MistypedAddress));
-    }
-
-    #[test]
-    fn known_typing_error_does_not_hide_an_equal_one() {
-        let once = INSTANCE.replace("10.7.0.2/24", "10.7.0.2/24\n/24");
-        let twice = once.replace("10.7.0.2/24", "/24");
-
-        assert!(find_codes(&once, &twice).contains(&Code::MistypedAddress));
-        assert_eq!(find_codes(&twice, &once), []);
-    }
-
-    #[test]
-    fn static_address_can_be_mistyped() {
-        let old = format!("{INSTANCE}static_ipaddress {{\n10.7.0.6/24 dev lo\n}}\n");
-        let new = old.replace("10.7.0.6", "10.7.0.o");
-        assert!(find_codes(&old, &new).contains(&Code::MistypedAddress));
-    }
-
-    #[test]
-    fn second_undecodable_password_is_new_but_a_moved_one_is_not() {
-        let instance = |id: u8| {
-            format!(
-                "vrrp_instance i{id} {{\ninterface lo\nvirtual_router_id {id}\n\
-                 authentication {{\nauth_type PASS\nauth_pass \u{fffd}{id}\n}}\n\
-                 virtual_ipaddress {{\n10.7.0.{id}/24\n}}\n}}\n"
-            )
-        };
-
-        let both = instance(1) + &instance(2);
-        assert_eq!(find_codes(&instance(1), &both), [Code::MisreadText]);
-        assert_eq!(find_codes(&both, &format!("# a line\n{both}")), []);
-    }
-
-    #[test]
-    fn only_an_unweighted_check_within_the_sync_group_is_a_mistake() {
-        let count = |address: &str, keys: &str, sync: &str| {
-            let config = resolve_config(&format!(
-                "[vip.a]\ninterface = 'lo'\nvrid = 1\naddresses = ['10.7.0.1/24']\n\
-                 track = [{{ check = {{ tcp = {{}}, address = '{address}', port = 80 }}{keys} }}]\n\
-                 [vip.b]\ninterface = 'lo'\nvrid = 2\naddresses = ['10.7.0.2/24']\n{sync}"
-            ));
-            find_mistakes(&config).len()
-        };
-
-        assert_eq!(count("10.7.0.1", "", ""), 1);
-        assert_eq!(count("10.7.0.1", ", weight = -10", ""), 0);
-        assert_eq!(count("10.7.0.2", "", ""), 0);
-        assert_eq!(count("10.7.0.2", "", "[sync.all]\nvips = ['a', 'b']"), 1);
-    }
-}
+mod tests;
