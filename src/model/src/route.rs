@@ -82,6 +82,24 @@ impl Routing {
         routes.chain(rules)
     }
 
+    /// Returns each route and each rule on its own, in the order in which they are added.
+    pub fn split(&self) -> impl Iterator<Item = Self> {
+        let routes = self.routes.iter().map(|route| Self {
+            routes: vec![route.clone()],
+            rules: Vec::new(),
+        });
+        let rules = self.rules.iter().map(|rule| Self {
+            routes: Vec::new(),
+            rules: vec![rule.clone()],
+        });
+        routes.chain(rules)
+    }
+
+    /// Whether this has all routes and rules of `other`.
+    pub fn includes(&self, other: &Self) -> bool {
+        other.without(self).is_empty()
+    }
+
     /// Returns the routes and rules that are not in `other`.
     #[must_use]
     pub fn without(&self, other: &Self) -> Self {

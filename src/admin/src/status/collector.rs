@@ -39,7 +39,7 @@ use hamesh_node::cluster::facts::{INHERITED, LINK_STATES, VERSION};
 use hamesh_node::cluster::handle::ClusterHandle;
 use hamesh_node::cluster::history::History;
 use hamesh_node::cluster::power_fencing::task::PowerHandle;
-use hamesh_node::failover::{Failover, FailoverStatus, GateStatus};
+use hamesh_node::failover::{Failover, FailoverStatus, GateStatus, RejectedEntry};
 use hamesh_node::host::privsep::ScriptFailures;
 use hamesh_node::host::privsep::{self, EditedFile};
 use hamesh_node::problem::{Problem, ProblemCode, Severity};
@@ -72,6 +72,8 @@ pub struct StatusCollector {
     pub resources: watch::Receiver<Statuses>,
     pub script_failures: watch::Receiver<ScriptFailures>,
     pub lookup_problems: watch::Receiver<LookupProblems>,
+    /// The static routes and rules that the kernel keeps rejecting.
+    pub rejected_static_routing: watch::Receiver<Vec<RejectedEntry>>,
     /// Whether the last reload failed.
     pub reload_rejected: watch::Receiver<bool>,
     /// Whether this process has refused an upgrade.
@@ -288,6 +290,10 @@ impl StatusCollector {
         local::check_scripts(snapshot, &self.script_failures.borrow(), &mut problems);
         local::check_bfd(&self.bfd.borrow(), &mut problems);
         local::check_resources(&self.resources.borrow(), &mut problems);
+
+        let mut rejected = self.failover.rejected_routing();
+        rejected.extend_from_slice(&self.rejected_static_routing.borrow());
+        local::check_routing(snapshot, &rejected, &mut problems);
 
         let effective = self.effective_config(&snapshot.state);
         let lookup_problems = self.lookup_problems.borrow().clone();

@@ -13,6 +13,7 @@ use super::lease_service::{LeaseInputs, LeaseRequest, LeaseService, is_due};
 use super::netlink::{Netlink, Request, Response};
 use super::off_lan_file;
 use super::resume::{self, AddressListFile, OpenLink, PreparedHost};
+use super::route_installer::RejectedEntry;
 use super::rx::PacketQueues;
 use super::sockets::LinkSockets;
 use super::tie_breaker::{Parts, TieBreakerIo};
@@ -70,6 +71,8 @@ pub(super) struct Outputs {
     pub(super) link_states: mpsc::UnboundedSender<LinkStateUpdate>,
     /// Whether each watched interface is up.
     pub(super) interface_states: watch::Sender<BTreeMap<String, bool>>,
+    /// The routes and rules of served instances that the kernel keeps rejecting.
+    pub(super) rejected_routing: watch::Sender<Vec<RejectedEntry>>,
     /// Requests a new scan for LAN hosts to probe.
     pub(super) scan_requests: Arc<Notify>,
     /// The tie-breakers whose LAN the scans must find.
@@ -132,8 +135,12 @@ impl Executor {
         outputs: Outputs,
     ) -> Result<Self, FailoverError> {
         let (response_sender, responses) = mpsc::unbounded_channel();
-        let netlink = Netlink::start(response_sender.clone(), outputs.interface_states.clone())
-            .map_err(FailoverError::io("start the netlink thread"))?;
+        let netlink = Netlink::start(
+            response_sender.clone(),
+            outputs.interface_states.clone(),
+            outputs.rejected_routing.clone(),
+        )
+        .map_err(FailoverError::io("start the netlink thread"))?;
 
         let off_lan = off_lan_file::open(&config.node.data_dir);
         let tie_breaker = TieBreakerIo::new(
@@ -240,7 +247,7 @@ impl Executor {
     /// Passes the log that a member has presented in a handshake to the tie-breaker.
     pub(super) fn on_peer_log(&mut self, leases: &LeaseService, log: FollowedLog) {
         self.with_tie_breaker(leases, |tie_breaker, parts| {
-            tie_breaker.on_peer_log(parts, log)
+            tie_breaker.on_peer_log(parts, log);
         });
     }
 

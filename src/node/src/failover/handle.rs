@@ -8,6 +8,7 @@ use super::lease_service::LeaseInputs;
 use super::probe_targets::Scanner;
 use super::resume::NoOtherMaster;
 use super::resume::prepare_host;
+use super::route_installer::RejectedEntry;
 use crate::cluster::facts::{LINK_STATES, peer_links};
 use crate::host::privsep::{self, ReportWriter};
 use hamesh_balancer::lvs::Lvs;
@@ -61,6 +62,7 @@ pub async fn recover(
     let (deferred_commands, deferred) = mpsc::unbounded_channel();
     let (link_state_sender, link_states) = mpsc::unbounded_channel();
     let interface_states = watch::Sender::default();
+    let rejected_routing = watch::Sender::default();
     let lease_peers = watch::Sender::default();
     let epoch_change = watch::Sender::default();
     let scan_requests = Arc::default();
@@ -72,6 +74,7 @@ pub async fn recover(
         commands,
         deferred_commands,
         interface_states: interface_states.subscribe(),
+        rejected_routing: rejected_routing.subscribe(),
         lease_peers: lease_peers.subscribe(),
         stopped_clocks: Arc::clone(&stopped_clocks),
         status_cache: Arc::new(Mutex::new(StatusCache::new())),
@@ -80,6 +83,7 @@ pub async fn recover(
         lvs,
         link_states: link_state_sender,
         interface_states,
+        rejected_routing,
         scan_requests: Arc::clone(&scan_requests),
         tie_breakers: tie_breaker_sender,
         epoch_change,
@@ -321,6 +325,7 @@ pub struct Failover {
     commands: mpsc::UnboundedSender<Command>,
     deferred_commands: mpsc::UnboundedSender<Command>,
     interface_states: watch::Receiver<BTreeMap<String, bool>>,
+    rejected_routing: watch::Receiver<Vec<RejectedEntry>>,
     lease_peers: watch::Receiver<BTreeSet<NodeId>>,
     epoch_change: watch::Receiver<Option<EpochChange>>,
     stopped_clocks: Arc<Notify>,
@@ -436,6 +441,11 @@ impl Failover {
     /// interface is down.
     pub fn interface_states(&self) -> watch::Receiver<BTreeMap<String, bool>> {
         self.interface_states.clone()
+    }
+
+    /// The routes and rules of served instances that the kernel keeps rejecting.
+    pub fn rejected_routing(&self) -> Vec<RejectedEntry> {
+        self.rejected_routing.borrow().clone()
     }
 
     /// The members that are connected on the lease port.

@@ -4,6 +4,7 @@
 //! while no other request is queued. For the same reason, connections are reset on another thread.
 
 use super::error::FailoverError;
+use super::route_installer::{RejectedEntry, RouteInstaller};
 use super::sockets::LinkSockets;
 use super::{link_monitor, resets};
 use crate::host::privsep;
@@ -65,10 +66,12 @@ pub(super) struct Netlink {
 
 impl Netlink {
     /// Starts the thread. It registers new sockets with the caller's runtime, and publishes whether
-    /// each watched interface is up in `interface_states`.
+    /// each watched interface is up in `interface_states`. The kernel's lasting refusals of routes and
+    /// rules appear in `rejected_routing`.
     pub(super) fn start(
         responses: mpsc::UnboundedSender<Response>,
         interface_states: watch::Sender<BTreeMap<String, bool>>,
+        rejected_routing: watch::Sender<Vec<RejectedEntry>>,
     ) -> io::Result<Self> {
         let lease_runtime = Handle::current();
         let (ready, started) = std::sync::mpsc::channel();
@@ -76,7 +79,8 @@ impl Netlink {
         hamesh_kernel::thread::spawn("netlink", move || async move {
             privsep::enable_realtime(realtime::NETLINK_THREAD_PRIORITY);
             let run = async {
-                let (handle, worker) = Worker::new(lease_runtime, responses.clone())?;
+                let (handle, worker) =
+                    Worker::new(lease_runtime, responses.clone(), rejected_routing)?;
                 spawn_link_monitor(&handle.watched, responses, interface_states)?;
 
                 ready.send(Ok(handle)).ok();
@@ -166,6 +170,8 @@ struct Worker {
     lease_runtime: Handle,
     links: Links,
     addresses: Addresses,
+    /// Each refresh retries the rejected routes and rules.
+    routes: RouteInstaller,
     refresh: Refresh,
     /// The addresses that the kernel has rejected, as last reported to the director, each with the
     /// index of the interface. Each refresh retries them.
@@ -183,6 +189,7 @@ impl Worker {
     fn new(
         lease_runtime: Handle,
         responses: mpsc::UnboundedSender<Response>,
+        rejected_routing: watch::Sender<Vec<RejectedEntry>>,
     ) -> io::Result<(Netlink, Self)> {
         let (links, addresses) = link::connect()?;
         let (sender, requests) = mpsc::unbounded_channel();
@@ -200,6 +207,7 @@ impl Worker {
             refresh_results: refresh_sender,
             lease_deadline: handle.lease_deadline.subscribe(),
             lease_runtime,
+            routes: RouteInstaller::new(links.clone(), rejected_routing),
             links,
             addresses,
             refresh: Refresh::default(),
@@ -298,6 +306,9 @@ impl Worker {
             Operation::RemoveAddresses(set) => self.remove_addresses(&set).await?,
             Operation::RefreshAddresses(placements, lifetime) => {
                 self.refresh.restart(placements, lifetime);
+                if self.is_lease_valid() {
+                    self.routes.retry().await;
+                }
             }
             Operation::RetireAddresses(placements, lifetime) => {
                 let mut vips = Vec::new();
@@ -406,6 +417,7 @@ impl Worker {
     async fn remove_addresses(&mut self, set: &AddressSet) -> Result<(), KernelError> {
         let mut result = Ok(());
         for routing in &set.routing {
+            self.routes.forget(routing);
             let removed = Routes::new(self.links.clone()).remove(routing).await;
             result = result.and(removed);
         }
@@ -542,15 +554,9 @@ impl Worker {
         }
     }
 
-    /// Adds the routes and rules of `set`, and logs failures.
-    ///
-    /// A rejected route does not fail the claim. Other directors would probably reject it too,
-    /// leaving the VIP unserved.
-    async fn add_routes(&self, set: &AddressSet) {
+    async fn add_routes(&mut self, set: &AddressSet) {
         for routing in &set.routing {
-            if let Err(error) = Routes::new(self.links.clone()).set(routing).await {
-                tracing::error!(%error, "route or rule not added");
-            }
+            self.routes.add(routing).await;
         }
     }
 }
@@ -673,7 +679,8 @@ mod tests {
     fn with_worker(test: impl AsyncFnOnce(Fixture) + Send + 'static) {
         with_veth_pair(async |_| {
             let (sender, responses) = mpsc::unbounded_channel();
-            let (netlink, worker) = Worker::new(Handle::current(), sender).unwrap();
+            let (netlink, worker) =
+                Worker::new(Handle::current(), sender, watch::Sender::default()).unwrap();
             let eth0 = worker
                 .links
                 .get("eth0", &[])

@@ -1,6 +1,7 @@
 //! Maintains the addresses, routes and rules of `[static]`, which do not depend on a lease.
 
 use super::error::FailoverError;
+use super::route_installer::{RejectedEntry, RouteInstaller};
 use futures_util::FutureExt;
 use hamesh_config::StaticConfig;
 use hamesh_kernel::address::Addresses;
@@ -9,6 +10,7 @@ use hamesh_kernel::routing::Routes;
 use hamesh_model::address::Vip;
 use std::io::{self, ErrorKind};
 use std::time::Duration;
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
@@ -23,14 +25,19 @@ pub struct StaticNetwork {
     config: StaticConfig,
     /// Runs [`maintain`], unless `config` is empty. Dropping the set stops the task.
     task: JoinSet<()>,
+    rejected_routing: watch::Sender<Vec<RejectedEntry>>,
 }
 
 impl StaticNetwork {
-    /// Starts maintaining `config` on the current runtime.
-    pub fn start(config: &StaticConfig) -> Self {
+    /// Starts maintaining `config` on the current runtime. The routes and rules that the kernel keeps
+    /// rejecting appear in `rejected_routing`.
+    pub fn start(
+        config: &StaticConfig,
+        rejected_routing: watch::Sender<Vec<RejectedEntry>>,
+    ) -> Self {
         let mut task = JoinSet::new();
         if !config.is_empty() {
-            let maintain = maintain(config.clone());
+            let maintain = maintain(config.clone(), rejected_routing.clone());
             task.spawn(async {
                 if let Err(error) = maintain.await {
                     tracing::error!(%error, "cannot monitor the static addresses and routes");
@@ -41,6 +48,7 @@ impl StaticNetwork {
         Self {
             config: config.clone(),
             task,
+            rejected_routing,
         }
     }
 
@@ -55,7 +63,9 @@ impl StaticNetwork {
         if let Err(error) = remove_obsolete(&self.config, config).await {
             tracing::error!(%error, "cannot remove a static address or route");
         }
-        *self = Self::start(config);
+
+        self.rejected_routing.send_replace(Vec::new());
+        *self = Self::start(config, self.rejected_routing.clone());
     }
 
     /// Removes all entries that hamesh has added.
@@ -64,8 +74,14 @@ impl StaticNetwork {
     }
 }
 
-/// Adds the entries that are missing, and returns all failures.
-pub(super) async fn add_missing(
+/// Adds the entries that are missing. A [`StaticNetwork`] later retries and reports the failures.
+pub(super) async fn add_missing(config: &StaticConfig, links: &Links, addresses: &Addresses) {
+    add_missing_addresses(config, links, addresses).await;
+    Routes::new(links.clone()).set(&config.routing).await.ok();
+}
+
+/// Adds the addresses that are missing, and returns all failures.
+async fn add_missing_addresses(
     config: &StaticConfig,
     links: &Links,
     addresses: &Addresses,
@@ -75,10 +91,6 @@ pub(super) async fn add_missing(
         if let Err(error) = add_addresses(name, vips, links, addresses).await {
             errors.push(error);
         }
-    }
-
-    if let Err(error) = Routes::new(links.clone()).set(&config.routing).await {
-        errors.push(error.into());
     }
     errors
 }
@@ -101,23 +113,28 @@ async fn add_addresses(
 
 /// Adds the missing entries after each change of the interfaces, until the link monitor fails. An
 /// error that persists is logged only once.
-async fn maintain(config: StaticConfig) -> io::Result<()> {
+async fn maintain(
+    config: StaticConfig,
+    rejected_routing: watch::Sender<Vec<RejectedEntry>>,
+) -> io::Result<()> {
     let mut monitor = LinkMonitor::start()?;
     let (links, addresses) = link::connect()?;
+    let mut routes = RouteInstaller::new(links.clone(), rejected_routing);
     let mut logged = Vec::new();
 
     loop {
-        let errors: Vec<_> = add_missing(&config, &links, &addresses)
+        let errors: Vec<_> = add_missing_addresses(&config, &links, &addresses)
             .await
             .iter()
             .map(ToString::to_string)
             .collect();
         for error in errors.iter().filter(|error| !logged.contains(*error)) {
-            tracing::warn!(%error, "static address or route not added; retrying");
+            tracing::warn!(%error, "static address not added; retrying");
         }
         logged = errors;
+        routes.add(&config.routing).await;
 
-        let limit = if logged.is_empty() {
+        let limit = if logged.is_empty() && !routes.has_rejections() {
             Duration::MAX
         } else {
             RETRY_INTERVAL

@@ -44,7 +44,7 @@ use hamesh_node::cluster::membership::manager::MembershipManager;
 use hamesh_node::cluster::power_fencing::task::VipCheck;
 use hamesh_node::cluster::registration::deregister;
 use hamesh_node::cluster::rpc::RehearseTieBreaker;
-use hamesh_node::failover::{self, Failover, FailoverError, StaticNetwork};
+use hamesh_node::failover::{self, Failover, FailoverError, RejectedEntry, StaticNetwork};
 use hamesh_node::host::notify::follow_script_failures;
 use hamesh_node::host::notify::{self, NotifyClient};
 use hamesh_node::host::privsep::ScriptFailures;
@@ -368,11 +368,14 @@ impl Daemon {
             Checks::for_witness()
         };
 
-        let static_network = is_director.then(|| StaticNetwork::start(&initial.statics));
+        let (static_sender, rejected_static_routing) = watch::channel(Vec::new());
+        let static_network =
+            is_director.then(|| StaticNetwork::start(&initial.statics, static_sender));
         let reloader = wiring.create_reloader(config_sender, bfd, &checks, static_network);
 
         let (rollout_sender, rollout_status) = watch::channel(LocalStatus::default());
-        let collector = wiring.create_collector(&checks, &reloader, rollout_status);
+        let collector =
+            wiring.create_collector(&checks, &reloader, rollout_status, rejected_static_routing);
         let monitor_task = wiring.start_problem_monitor(&history_task, &collector);
         let rollout = wiring
             .load_rollout(&checks, reloader.clone(), rollout_sender)
@@ -768,6 +771,7 @@ impl Wiring<'_> {
         checks: &Checks,
         reloader: &Reloader,
         rollout: watch::Receiver<LocalStatus>,
+        rejected_static_routing: watch::Receiver<Vec<RejectedEntry>>,
     ) -> Arc<StatusCollector> {
         let cluster = self.cluster;
         Arc::new(StatusCollector {
@@ -789,6 +793,7 @@ impl Wiring<'_> {
             resources: checks.resources.clone(),
             script_failures: checks.script_failures.clone(),
             lookup_problems: checks.lookup_problems.clone(),
+            rejected_static_routing,
             reload_rejected: reloader.rejected.subscribe(),
             upgrade_refused: reloader.upgrade_refused.subscribe(),
             rollout,

@@ -79,6 +79,17 @@ pub fn director_problem(problem: &DirectorProblem) -> Occurrence {
     Occurrence::warning(code, problem.to_string()).about(subject)
 }
 
+/// `error` describes the attempt to add one route or rule, and `others` counts the remaining ones.
+pub fn routing_rejected(error: &str, others: usize) -> Occurrence {
+    let message = match others {
+        0 => format!("cannot {error}"),
+        _ => format!("cannot {error}. The kernel also rejects {others} more"),
+    };
+    Occurrence::warning(ProblemCode::KernelError, message)
+        .advice("Correct the entry, or make its gateway reachable. hamesh keeps retrying")
+        .about(Subject::Routing)
+}
+
 pub fn gate_disabled() -> Occurrence {
     let message = "THE GATE IS OFF: its VIPs are not fenced";
     Occurrence::warning(ProblemCode::GateDisabled, message)

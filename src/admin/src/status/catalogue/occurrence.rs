@@ -39,6 +39,8 @@ pub(crate) enum Subject {
     /// The steps that bring a VIP up.
     Claim,
     Ipvs,
+    /// The configured routes and rules.
+    Routing,
 
     Peer(String),
     /// The redundant link `number`, from 1, to `node`.

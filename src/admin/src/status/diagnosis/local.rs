@@ -23,6 +23,7 @@ use hamesh_node::balancing::pool_task::{LookupProblem, LookupProblems};
 use hamesh_node::checks::bfd::SessionStatus;
 use hamesh_node::checks::track::{TrackHandle, TrackState};
 use hamesh_node::failover::GateStatus;
+use hamesh_node::failover::RejectedEntry;
 use hamesh_node::host::privsep::ScriptFailures;
 use hamesh_state::command::WallTime;
 use hamesh_state::command::{NodeId, Role};
@@ -453,6 +454,30 @@ pub fn check_director(snapshot: &Snapshot, trackers: &TrackHandle, problems: &mu
             };
             problems.add_for(affected, found);
         }
+    }
+}
+
+/// Adds one problem for all `rejected` routes and rules.
+pub fn check_routing(snapshot: &Snapshot, rejected: &[RejectedEntry], problems: &mut ProblemSet) {
+    let Some((first, others)) = rejected.split_first() else {
+        return;
+    };
+    let problem = catalogue::routing_rejected(&first.error, others.len());
+
+    let mut affected = Vec::new();
+    for (name, instance) in &snapshot.config.instances {
+        if rejected
+            .iter()
+            .any(|it| instance.routing.includes(&it.entry))
+        {
+            affected.push(name.clone());
+        }
+    }
+
+    if affected.is_empty() {
+        problems.add(problem);
+    } else {
+        problems.add_for(affected, problem);
     }
 }
 
