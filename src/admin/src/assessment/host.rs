@@ -2,11 +2,12 @@
 
 use hamesh_config::finding::{Code, Finding};
 use hamesh_config::{
-    AgentKind, BlockedServer, Config, Disk, FileSource, InstanceConfig, InterfaceAddress,
-    ResourceConfig, find_blocked_servers, read_mail_password,
+    AgentKind, BlockedServer, Config, Disk, FileSource, InterfaceAddress, ResourceConfig,
+    find_blocked_servers, read_mail_password,
 };
 use hamesh_gate::{GateError, MAX_CHAIN_DEVICES};
 use hamesh_kernel::sysctl::explain_alternative_name;
+use hamesh_model::address::is_ipv6_link_local;
 use hamesh_model::private_text::PrivateText;
 use hamesh_model::text::{list_first, quote};
 use hamesh_node::host::resources::{AgentFlaw, find_flaw, find_ocf_flaw};
@@ -79,9 +80,24 @@ pub(super) fn find_tracked_cables(config: &Config) -> Vec<Finding> {
 
 /// Finds each instance that tracks a link on which the only other host is its VRRP peer.
 fn compare_cables(config: &Config, host_addresses: &[InterfaceAddress]) -> Vec<Finding> {
+    // Clients or a wider subnet show that other hosts are on the link.
+    let mut lans = BTreeSet::new();
+    for instance in config.instances.values() {
+        lans.extend(instance.entries().map(|it| instance.lan_interface_of(it)));
+    }
+    for own in host_addresses {
+        if !own.is_point_to_point() && !is_ipv6_link_local(own.address.addr()) {
+            lans.insert(&own.interface);
+        }
+    }
+
     let mut findings = Vec::new();
     for (name, instance) in &config.instances {
         let interface = &instance.interface;
+        if lans.contains(interface.as_str()) {
+            continue;
+        }
+
         let mut on_link = host_addresses
             .iter()
             .filter(|it| it.interface == *interface);
@@ -139,10 +155,18 @@ pub(super) fn find_short_prefixes(config: &Config) -> Vec<Finding> {
 }
 
 /// Finds each VIP whose subnet is larger than one of `host_addresses` within it. The holder would
-/// stop using its gateway for the rest of that subnet.
+/// stop using its gateway for the rest of that subnet, unless it already has that subnet on the LAN.
 fn compare_prefixes(config: &Config, host_addresses: &[InterfaceAddress]) -> Vec<Finding> {
-    let local = config.instances.values().filter(|it| it.priority.is_some());
-    let nets: BTreeSet<IpNet> = local.flat_map(InstanceConfig::all_addresses).collect();
+    let mut nets = BTreeSet::<IpNet>::new();
+    for instance in config.instances.values().filter(|it| it.priority.is_some()) {
+        for entry in instance.entries() {
+            let lan = instance.lan_interface_of(entry);
+            let mut on_lan = host_addresses.iter().filter(|own| own.interface == lan);
+            if !on_lan.any(|own| own.address.contains(&entry.net)) {
+                nets.insert(entry.net);
+            }
+        }
+    }
 
     let mut findings = Vec::new();
     for net in nets {
@@ -251,40 +275,54 @@ mod tests {
         ))
     }
 
+    /// Each of `entries` has the form `INTERFACE ADDRESS/LENGTH`.
+    fn host_addresses(entries: &[&str]) -> Vec<InterfaceAddress> {
+        let pairs = entries.iter().map(|it| it.split_once(' ').unwrap());
+        let addresses = pairs.map(|(interface, address)| InterfaceAddress {
+            interface: interface.to_owned(),
+            address: address.parse().unwrap(),
+        });
+        addresses.collect()
+    }
+
     #[test]
     fn prefix_is_a_risk_if_it_is_shorter_than_that_of_the_lan() {
-        let count = |length, own: &str| {
-            let own = InterfaceAddress {
-                interface: "eth0".to_owned(),
-                address: own.parse().unwrap(),
-            };
-            compare_prefixes(&config(length, ""), &[own]).len()
+        let count = |length, own: &[&str]| {
+            compare_prefixes(&config(length, ""), &host_addresses(own)).len()
         };
 
-        assert_eq!(count(4, "10.7.0.11/24"), 1);
-        assert_eq!(count(24, "10.7.0.11/24"), 0);
-        assert_eq!(count(24, "10.7.0.11/32"), 0);
-        assert_eq!(count(16, "192.0.2.11/24"), 0);
+        assert_eq!(count(4, &["lo 10.7.0.11/24"]), 1);
+        assert_eq!(count(24, &["lo 10.7.0.11/24"]), 0);
+        assert_eq!(count(24, &["lo 10.7.0.11/32"]), 0);
+        assert_eq!(count(16, &["lo 192.0.2.11/24"]), 0);
+
+        assert_eq!(count(16, &["lo 10.7.0.11/16", "virbr0 10.7.122.1/24"]), 0);
+        assert_eq!(count(8, &["lo 10.7.0.11/16", "virbr0 10.7.122.1/24"]), 1);
+        assert_eq!(count(16, &["lo 10.7.0.11/24", "eth1 10.7.1.11/16"]), 1);
     }
 
     #[test]
     fn tracked_link_for_two_hosts_is_taken_for_a_cable() {
-        let count = |keys, own: &str| {
-            let own = InterfaceAddress {
-                interface: "lo".to_owned(),
-                address: own.parse().unwrap(),
-            };
-            compare_cables(&config(24, keys), &[own]).len()
+        const CABLE: &str = "eth1 192.0.2.1/30";
+        let count = |device: &str, keys: &str, own: &[&str]| {
+            let config = resolve_config(&format!(
+                "[vip.web]\ninterface = 'eth1'\nvrid = 1\n\
+                 addresses = ['10.7.0.1/24 dev {device}']\n{keys}"
+            ));
+            compare_cables(&config, &host_addresses(own)).len()
         };
 
-        assert_eq!(count("", "192.0.2.1/30"), 1);
-        assert_eq!(count("track_primary = false", "192.0.2.1/30"), 0);
+        assert_eq!(count("eth0", "", &[CABLE, "eth1 fe80::1/64"]), 1);
+        assert_eq!(count("eth0", "track_primary = false", &[CABLE]), 0);
         assert_eq!(
-            count("unicast = { peers = ['192.0.2.9'] }", "192.0.2.1/30"),
+            count("eth0", "unicast = { peers = ['192.0.2.9'] }", &[CABLE]),
             0
         );
-        assert_eq!(count("", "192.0.2.1/24"), 0);
-        assert_eq!(count("", "192.0.2.1/32"), 0);
+        assert_eq!(count("eth0", "", &["eth1 192.0.2.1/24"]), 0);
+        assert_eq!(count("eth0", "", &["eth1 192.0.2.1/32"]), 0);
+
+        assert_eq!(count("eth0", "", &[CABLE, "eth1 10.8.0.11/24"]), 0);
+        assert_eq!(count("eth1", "", &[CABLE]), 0);
     }
 
     #[test]

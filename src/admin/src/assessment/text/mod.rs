@@ -5,6 +5,9 @@ use hamesh_config::{Config, Diagnostic, InstanceConfig, TrackTarget, diff};
 use hamesh_model::private_text::has_mark;
 use std::collections::BTreeSet;
 
+/// The warning about a misspelt keyword can follow one about its effect on the enclosing block.
+const MAX_QUOTED_WARNINGS: usize = 3;
+
 /// Lists the parser's warnings as findings.
 pub(super) fn find_misread(config: &Config) -> Vec<Finding> {
     let warnings = config.warnings.iter();
@@ -43,14 +46,18 @@ fn describe_occurrence(warning: &Diagnostic, index: usize) -> Finding {
     Finding::new(warning.code(), subject, warning.summary())
 }
 
-/// Describes the first warning of ignored text in `new` that `old` has nowhere.
+/// Describes the first warnings of ignored text in `new` that `old` has nowhere.
 fn find_newly_ignored(old: &Config, new: &Config) -> Option<String> {
     let running = old.warnings.iter().flat_map(Diagnostic::list_ignored);
     let known: BTreeSet<_> = running.map(|warning| &warning.message).collect();
 
-    let mut ignored = new.warnings.iter().flat_map(Diagnostic::list_ignored);
-    let first = ignored.find(|warning| !known.contains(&warning.message))?;
-    Some(first.clone().complete().summary())
+    let ignored = new.warnings.iter().flat_map(Diagnostic::list_ignored);
+    let lines: Vec<_> = ignored
+        .filter(|warning| !known.contains(&warning.message))
+        .take(MAX_QUOTED_WARNINGS)
+        .map(|warning| warning.clone().complete().summary())
+        .collect();
+    (!lines.is_empty()).then(|| lines.join("\n"))
 }
 
 /// Returns the signs that `new` comes from a partly written or misread file.
@@ -68,7 +75,7 @@ pub fn find_misreadings(old: &Config, new: &Config) -> Vec<Finding> {
     if let Some(cause) = cause
         && let Some(removed) = find_removed(old, new)
     {
-        let message = format!("{removed} would be removed, probably by a typing error: {cause}");
+        let message = format!("{removed} would be removed, probably by a typing error:\n{cause}");
         findings.push(Finding::new(Code::AccidentalRemoval, "", message));
     }
 
@@ -159,7 +166,11 @@ pub(super) fn find_mistakes(config: &Config) -> Vec<Finding> {
 fn find_checks_of_own_address(config: &Config) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (name, instance) in &config.instances {
-        for track in instance.track.iter().filter(|track| track.weight == 0) {
+        for track in instance
+            .track
+            .iter()
+            .filter(|track| track.weight == 0 && !track.reverse)
+        {
             let TrackTarget::Check(check) = &track.target else {
                 continue;
             };

@@ -72,6 +72,7 @@ fn unlisted_warning_is_a_typing_error_too() {
 fn only_a_broken_instance_or_virtual_server_degrades_the_status() {
     for (text, mistyped, is_degraded) in [
         ("vrrp_instance", "vrrp_intance", true),
+        ("vrrp_instance", "vrrp instance", true),
         ("virtual_server", "virtaul_server", true),
         ("real_server 10.7.0.9", "realserver 10.7.0.9", true),
         ("virtual_ipaddress", "virtual_ipadress", true),
@@ -253,6 +254,7 @@ fn only_an_unweighted_check_within_the_sync_group_is_a_mistake() {
 
     assert_eq!(count("10.7.0.1", "", ""), 1);
     assert_eq!(count("10.7.0.1", ", weight = -10", ""), 0);
+    assert_eq!(count("10.7.0.1", ", reverse = true", ""), 0);
     assert_eq!(count("10.7.0.2", "", ""), 0);
     assert_eq!(count("10.7.0.2", "", "[sync.all]\nvips = ['a', 'b']"), 1);
 }
