@@ -41,8 +41,8 @@ impl ServerOverrides {
 
     /// Returns the overrides after the command `request`, where `None` is `enable`.
     ///
-    /// `enable` undoes one thing: a drain, or else `disable`, or else the weight. A drain and its
-    /// `enable` therefore leave a server as it was.
+    /// `enable` undoes one thing: a drain, or else `disable`. A drain and its `enable` therefore leave
+    /// a server as it was. It never changes the weight, so it is safe to repeat after a timeout.
     #[must_use]
     pub fn after(mut self, request: Option<RealServerOverride>) -> Self {
         match request {
@@ -53,8 +53,7 @@ impl ServerOverrides {
                 self.is_drained = false;
             }
             None if self.is_drained => self.is_drained = false,
-            None if self.is_disabled => self.is_disabled = false,
-            None => self.weight = None,
+            None => self.is_disabled = false,
         }
         self
     }
@@ -155,9 +154,9 @@ mod tests {
     }
 
     #[test]
-    fn enable_undoes_a_disable_that_ended_a_drain_and_then_the_weight() {
+    fn enable_undoes_a_disable_that_ended_a_drain_but_never_the_weight() {
         let requests = [Some(Weight(5)), Some(Drain), Some(Disable), ENABLE, ENABLE];
         assert_eq!(effect_of(&requests[..4]), Some(Weight(5)));
-        assert_eq!(effect_of(&requests), None);
+        assert_eq!(effect_of(&requests), Some(Weight(5)));
     }
 }

@@ -57,7 +57,7 @@ pub enum ServiceCommand {
         #[command(flatten)]
         daemon: DaemonOptions,
     },
-    /// Override the weight of a server.
+    /// Override the weight of a server. The configured weight ends the override.
     #[command(after_help = "Examples:\n  hamesh service weight web 10.0.5.11:80 5")]
     Weight {
         #[command(flatten)]
@@ -82,7 +82,7 @@ pub enum ServiceCommand {
     /// Take a server out of the pool immediately, until `enable`.
     #[command(after_help = "Examples:\n  hamesh service disable web 10.0.5.11:80")]
     Disable(WithdrawalArgs),
-    /// Undo `drain`, or else `disable`, or else `weight`. The server is used again after its next check.
+    /// Undo `drain`, or else `disable`. The weight stays. The server is used again after its next check.
     ///
     /// With --wait, returns when it receives connections again.
     #[command(after_help = "Examples:\n  hamesh service enable web 10.0.5.11:80 --wait")]

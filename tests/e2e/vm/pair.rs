@@ -411,14 +411,18 @@ fn drain_keeps_established_connections(pair: &mut Pair) -> Result<()> {
         lb1.check_weights(&[(kept, 1)])
     })?;
 
-    // Each command undoes one override.
-    for weight in [5, 1] {
+    // A repeated command changes nothing.
+    for _ in 0..2 {
         lb1.command(&["service", "enable", "web", &target])?;
         wait_for("the enabled server", || {
-            lb1.check_weights(&[(kept, 1), (drained, weight)])
+            lb1.check_weights(&[(kept, 1), (drained, 5)])
         })?;
     }
-    Ok(())
+
+    lb1.command(&["service", "weight", "web", &target, "1"])?;
+    wait_for("the configured weight", || {
+        lb1.check_weights(&[(kept, 1), (drained, 1)])
+    })
 }
 
 /// The three nodes share the guest's clock.

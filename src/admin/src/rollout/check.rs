@@ -141,6 +141,38 @@ fn find_overridden_services(old: &Config, new: &Config, state: &State) -> Vec<St
     overridden
 }
 
+/// Describes the overrides of the servers that `new` adds. They outlast a removal from the file.
+pub fn describe_inherited_overrides(old: &Config, new: &Config, state: &State) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for ((name, server), overrides) in &state.server_overrides {
+        let has_server = |config: &Config| {
+            let service = config.services.get(name);
+            service.is_some_and(|it| it.has_server(*server))
+        };
+        if has_server(old) || !has_server(new) {
+            continue;
+        }
+
+        let subject = format!("the added server {server} of service.{name}");
+        if overrides.is_drained || overrides.is_disabled {
+            let condition = if overrides.is_disabled {
+                "disabled"
+            } else {
+                "drained"
+            };
+            warnings.push(format!(
+                "{subject} stays {condition} until `hamesh service enable`"
+            ));
+        }
+        if let Some(weight) = overrides.weight {
+            warnings.push(format!(
+                "{subject} keeps weight {weight} from `hamesh service weight`"
+            ));
+        }
+    }
+    warnings
+}
+
 /// Describes the priority or FAULT of each instance of `new`.
 fn check_vips(
     old: &Config,
@@ -241,7 +273,35 @@ fn has_changed(old: &Config, new: &Config, name: &str) -> bool {
 mod tests {
     use super::*;
     use crate::assessment::outages::tests::vip;
+    use hamesh_state::command::ServerOverrides;
     use hamesh_testing::resolve_config;
+
+    #[test]
+    fn overrides_are_named_only_for_an_added_server() {
+        let service = |servers: &str| {
+            resolve_config(&format!(
+                "[service.web]\nlisten = '203.0.113.10:80'\nforwarding = 'nat'\nserver = [{servers}]"
+            ))
+        };
+        let empty = service("");
+        let filled = service("{ address = '10.0.5.1:80' }");
+
+        let mut state = State::default();
+        let overrides = ServerOverrides {
+            weight: Some(10),
+            is_drained: true,
+            is_disabled: false,
+        };
+        let server = ("web".to_owned(), "10.0.5.1:80".parse().unwrap());
+        state.server_overrides.insert(server, overrides);
+
+        let warnings = describe_inherited_overrides(&empty, &filled, &state).join("\n");
+        assert!(warnings.contains("stays drained") && warnings.contains("keeps weight 10"));
+        assert_eq!(
+            describe_inherited_overrides(&filled, &filled, &state),
+            [""; 0]
+        );
+    }
 
     #[test]
     fn takeover_time_covers_the_longest_master_down_interval() {

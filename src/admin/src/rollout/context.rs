@@ -1,6 +1,6 @@
 //! [`Rollout`], the state that the rollout tasks share, and its requests to and from other nodes.
 
-use super::check::check_node;
+use super::check::{check_node, describe_inherited_overrides};
 use super::harm::{Baseline, find_faults};
 use super::inputs::RolloutInputs;
 use super::store::{Store, check_restorable, check_writable};
@@ -156,6 +156,12 @@ impl Rollout {
         self.record_tested_scripts(&scripts, &requester);
 
         let mut check = check_node(&old, &new, &self.state(), &self.inputs).await?;
+
+        // All directors have the same overrides, so one of them describes those.
+        if from == self.inputs.cluster.node {
+            let overrides = describe_inherited_overrides(&old, &new.config, &self.state());
+            check.warnings.extend(overrides);
+        }
 
         // Only the supervisor knows the timeouts of units and agents.
         check.takeover_time += longest_stop(&self.inputs.resources.borrow());

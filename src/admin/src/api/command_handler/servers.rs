@@ -7,6 +7,7 @@ use hamesh_balancer::health::stops_connections;
 use hamesh_balancer::pools::ApprovalKey;
 use hamesh_config::{RealServerConfig, ServiceConfig};
 use hamesh_model::ipvs::MAX_WEIGHT;
+use hamesh_model::text::quote_operand;
 use hamesh_node::cluster::proposer::ProposalError;
 use hamesh_node::problem::ProblemCode;
 use hamesh_raft::RaftStatus;
@@ -38,17 +39,21 @@ impl CommandHandler {
         {
             return Err(AdminError::WeightOutOfRange(weight));
         }
-        if self.find_server(service, server)?.is_removed() && setting.is_none() {
+        let configured = self.find_server(service, server)?;
+        if configured.is_removed() && setting.is_none() {
             return Err(AdminError::ServerRemoved(server));
         }
 
         let state = self.cluster.state();
         let previous = state.overrides_of(service, server);
-        let next = if state.format_level() >= SEVERAL_OVERRIDES_LEVEL {
+        let mut next = if state.format_level() >= SEVERAL_OVERRIDES_LEVEL || setting.is_none() {
             previous.after(setting)
         } else {
             ServerOverrides::default().after(setting)
         };
+        if setting == Some(RealServerOverride::Weight(configured.weight)) {
+            next.weight = None;
+        }
 
         let alternatives = if setting.is_some_and(stops_connections) && !force {
             if !next.is_disabled {
@@ -69,7 +74,15 @@ impl CommandHandler {
         }
 
         let effect = describe_effect(setting, previous, next);
-        let output = format!("server {server} of {service} {effect}");
+        let mut output = format!("server {server} of {service} {effect}");
+        if let (None, Some(weight)) = (setting, next.weight) {
+            output += &format!(
+                ". It keeps weight {weight} until `hamesh service weight {} {} {}`",
+                quote_operand(service),
+                quote_operand(&server.to_string()),
+                configured.weight
+            );
+        }
         Ok(self.qualify(service, output).await)
     }
 
@@ -312,8 +325,8 @@ impl CommandHandler {
             return Ok(output);
         }
         Ok(format!(
-            "{output}\nWarning: its drains and weights stay in effect. End them with \
-             `hamesh service enable`"
+            "{output}\nWarning: its drains and weights stay in effect. `hamesh service enable` ends a \
+             drain, and `hamesh service weight` with the configured weight ends that override"
         ))
     }
 
@@ -382,6 +395,7 @@ fn describe_effect(
             format!("gets weight {weight} when it is enabled")
         }
         (Some(_), Some(Weight(weight))) => format!("has weight {weight}"),
+        (Some(Weight(weight)), None) => format!("has its configured weight {weight}"),
         (Some(Disable), _) => "is disabled".to_owned(),
         (Some(Drain), Some(Disable)) => "is disabled already".to_owned(),
         (None, Some(Disable)) => {
@@ -391,10 +405,6 @@ fn describe_effect(
             "is drained already. One `enable` ends both drains".to_owned()
         }
         (_, Some(Drain)) => "receives no new connections".to_owned(),
-        (None, Some(Weight(weight))) => format!("is enabled, and keeps weight {weight}"),
-        (_, _) if previous.weight.is_some() => {
-            "is enabled, and has its configured weight again".to_owned()
-        }
         (_, _) => "is enabled".to_owned(),
     }
 }
