@@ -5,6 +5,10 @@ use anyhow::Context;
 use hamesh_config::{Disk, FileSource};
 use hamesh_mesh::join::secret::ClusterSecret;
 use hamesh_model::text::quote_path;
+use nix::unistd::Uid;
+use std::fs::{File, Permissions};
+use std::io;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 
 /// A secret, and what is wrong with its file.
@@ -15,8 +19,8 @@ pub struct SecretFile {
 }
 
 impl SecretFile {
-    /// Prints a warning for each defect. A cluster may already use the secret, and its hosts must
-    /// remain replaceable.
+    /// Makes the file private if root can, and prints a warning for each remaining defect. A cluster
+    /// may already use the secret, and its hosts must remain replaceable.
     pub fn read(path: &Path) -> anyhow::Result<Self> {
         let name = quote_path(path);
         let text = Disk
@@ -27,10 +31,13 @@ impl SecretFile {
         let mut defects = Vec::new();
         if !ClusterSecret::is_well_formed(&text) {
             defects.push(format!(
-                "{name} is neither hexadecimal nor base64, and may be an error page or a template. \
-                 Check how it was written, or create a secret with `openssl rand -hex 32`"
+                "{name} may be an error page, a template or a placeholder: a secret is hexadecimal or \
+                 base64, and with an underscore it has both upper and lower case. Check how it was written, or create a secret with `openssl rand -hex 32`"
             ));
+        } else if Disk.is_exposed(path) && make_private(path).is_ok() {
+            eprintln!("made {name} private, because the secret lets its readers join the cluster");
         }
+
         if Disk.is_exposed(path) {
             defects.push(format!(
                 "other users can read {name}, and join the cluster with it. Run `chmod 600 {name}`"
@@ -57,11 +64,27 @@ impl SecretFile {
     }
 }
 
+/// Removes the permissions of other users from a regular file of root, if root runs this process.
+///
+/// The target of a symbolic link may be shared with other programs, and stays as it is.
+fn make_private(path: &Path) -> io::Result<()> {
+    let file = File::options()
+        .read(true)
+        .custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK)
+        .open(path)?;
+
+    let metadata = file.metadata()?;
+    if !metadata.is_file() || metadata.uid() != 0 || !Uid::effective().is_root() {
+        return Err(io::ErrorKind::PermissionDenied.into());
+    }
+    file.set_permissions(Permissions::from_mode(metadata.mode() & libc::S_IRWXU))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use std::fs;
-    use std::os::unix::fs::PermissionsExt;
+    use std::os::unix::fs::symlink;
 
     const SECRET: &str = "5d0c1a7e9b3f4c62a8e07d915f2b6c34";
 
@@ -90,10 +113,27 @@ mod tests {
     }
 
     #[test]
-    fn file_that_other_users_can_read_is_not_adoptable() {
+    fn only_root_makes_a_readable_file_adoptable() {
         for mode in [0o644, 0o640, 0o604] {
-            assert!(refusal(&read(SECRET, mode)).unwrap().contains("chmod 600"));
+            let needs_chmod =
+                refusal(&read(SECRET, mode)).is_some_and(|it| it.contains("chmod 600"));
+            assert_eq!(needs_chmod, !Uid::effective().is_root());
         }
+    }
+
+    #[test]
+    fn target_of_a_link_and_a_placeholder_keep_their_mode() {
+        let placeholder = read("REPLACE_WITH_THE_OUTPUT_OF_OPENSSL_RAND", 0o644);
+        assert!(refusal(&placeholder).unwrap().contains("chmod 600"));
+
+        let directory = tempfile::tempdir().unwrap();
+        let [target, link] = ["target", "link"].map(|name| directory.path().join(name));
+        fs::write(&target, SECRET).unwrap();
+        fs::set_permissions(&target, Permissions::from_mode(0o644)).unwrap();
+        symlink(&target, &link).unwrap();
+
+        let linked = SecretFile::read(&link).unwrap();
+        assert!(refusal(&linked).unwrap().contains("chmod 600"));
     }
 
     #[test]

@@ -98,6 +98,12 @@ impl ClusterSecret {
             return true;
         }
 
+        // A placeholder such as `REPLACE_WITH_A_SECRET` is valid base64.
+        let has_both_cases = text.contains(char::is_lowercase) && text.contains(char::is_uppercase);
+        if text.contains('_') && !has_both_cases {
+            return false;
+        }
+
         // Generators omit the padding, or cut their output to a given length.
         let config = GeneralPurposeConfig::new()
             .with_decode_padding_mode(DecodePaddingMode::Indifferent)
@@ -237,7 +243,7 @@ mod tests {
         let texts = [
             format!("{TEXT}\n"),
             format!(" {}A \n\n", TEXT.to_uppercase()),
-            "a-_9".repeat(10) + "xyz",
+            "a-_9".repeat(10) + "xYz",
             "f81d4fae-7dec-11d0-a765-00a0c91e6bf6".to_owned(),
             director().witness_text(),
             wrapped,
@@ -254,6 +260,9 @@ mod tests {
             r#"{"errors":["missing client token"]}"#,
             "${random_password.hamesh_secret.result}",
             "{{ hamesh_cluster_secret_from_the_vault }}",
+            "REPLACE_WITH_THE_OUTPUT_OF_OPENSSL_RAND",
+            "VALUE_SPECIFIED_IN_NO_LOG_PARAMETER",
+            "replace_with_the_output_of_openssl_rand",
             "Access denied for this role on that resource",
             "/run/secrets/hamesh-cluster-secret-file",
             &format!("SECRET={TEXT}"),
