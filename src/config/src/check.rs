@@ -97,7 +97,7 @@ pub fn check(path: &Path, config_id: Option<&str>) -> Result<CheckReport, Config
         Some(CheckReport {
             is_node_file: false,
             lease,
-            sets_lease: has_lease_section(&file.text),
+            sets_lease: format == FileFormat::Cluster && has_lease_section(&file.text),
             vrrp_gap,
             local_services,
             gate_devices: listed_nodes.count_gate_devices(&validated.instances),

@@ -8,6 +8,7 @@ use super::token::{Token, Word, tokenize};
 use crate::diagnostic::{Diagnostic, ParseContext, Span, Spanned};
 use crate::finding::Code;
 use crate::source::SourceFile;
+use std::cell::Cell;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
@@ -69,13 +70,14 @@ pub fn with_keyword<'a>(
 pub fn parse(file: &Arc<SourceFile>, config_id: &str, cx: &ParseContext) -> Vec<Statement> {
     let mut open_braces = Vec::new();
     let tokens = Preprocessor::new(file, config_id, cx).flat_map(|line| tokenize(&line, cx));
-    let mut words = 0;
+    let words = Cell::new(0);
     let tokens = tokens.take_while(|token| {
-        words += match token {
+        let count = match token {
             Token::Words { arguments, .. } => arguments.len() + 1,
             Token::Open(_) | Token::Close(_) => 1,
         };
-        words <= MAX_WORDS
+        words.update(|total| total + count);
+        words.get() <= MAX_WORDS
     });
     let tokens = tokens.inspect(|token| track_braces(token, &mut open_braces, cx));
     let parser = Parser {
@@ -86,7 +88,7 @@ pub fn parse(file: &Arc<SourceFile>, config_id: &str, cx: &ParseContext) -> Vec<
         is_in_essential_block: false,
         cx,
     };
-    let statements = parser.parse_file();
+    let statements = parser.parse_file(&words);
 
     let whole_file = Span::whole_file(file);
     let Some(statements) = statements else {
@@ -96,7 +98,7 @@ pub fn parse(file: &Arc<SourceFile>, config_id: &str, cx: &ParseContext) -> Vec<
         cx.error(&whole_file, message);
         return Vec::new();
     };
-    if words > MAX_WORDS {
+    if words.get() > MAX_WORDS {
         cx.error(
             &whole_file,
             format!("the configuration has more than {MAX_WORDS} words"),
@@ -159,8 +161,9 @@ impl<I: Iterator<Item = Token>> Parser<'_, I> {
     ///
     /// The process that is furthest behind reads next. Statements are therefore found in file
     /// order, and only the tokens of about one block are in memory. Returns `None` if the file
-    /// exceeds [`MAX_STRAY_LINES`].
-    fn parse_file(mut self) -> Option<Vec<Statement>> {
+    /// exceeds [`MAX_STRAY_LINES`]. It builds no statements from a block in which the count of
+    /// `words` exceeds [`MAX_WORDS`], because they would double the memory.
+    fn parse_file(mut self, words: &Cell<usize>) -> Option<Vec<Statement>> {
         let mut cursors =
             [Process::Parent, Process::Vrrp, Process::Checker].map(|process| ProcessCursor {
                 process,
@@ -185,6 +188,11 @@ impl<I: Iterator<Item = Token>> Parser<'_, I> {
             if let Token::Words { head, arguments } = token.clone() {
                 let statement = match top_level_block(&head.value) {
                     Some((owner, block)) if owner == process => {
+                        self.read_block_ahead();
+                        if words.get() > MAX_WORDS {
+                            return Some(Vec::new());
+                        }
+
                         self.is_in_essential_block =
                             ESSENTIAL_BLOCKS.contains(&head.value.as_str());
                         Some(self.parse_statement(head, arguments, Some(block)))
@@ -256,6 +264,13 @@ impl<I: Iterator<Item = Token>> Parser<'_, I> {
                 None => return,
             }
         }
+    }
+
+    /// Loads the tokens of the block that follows, without consuming them.
+    fn read_block_ahead(&mut self) {
+        let start = self.position;
+        self.skip_block();
+        self.position = start;
     }
 
     /// Parses the rest of a statement. `block` is the kind of block that its keyword takes, if any.
