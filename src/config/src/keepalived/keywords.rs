@@ -83,7 +83,7 @@ const UNSUPPORTED: &[(Handling, &str, &str)] = &[
         "a delayed MASTER is fenced when its lease expires"),
     (Ignored, "nat_mask", "it is also obsolete in keepalived"),
     (Ignored,
-        "native_ipv6 debug hashed use_symlink_paths iproute_usr_dir iproute_etc_dir
+        "debug hashed use_symlink_paths iproute_usr_dir iproute_etc_dir
         log_unknown_vrids random_seed lvs_flush_onstop namespace_with_ipsets",
         "it does not apply to hamesh"),
     (Rejected,

@@ -782,6 +782,10 @@ fn instance_may_have_no_address() {
     );
     let ipv6 = load_conf("no_virtual_ipaddress\nunicast_peer {\n2001:db8::2\n}");
     assert_eq!((ipv6.family, ipv6.version), (Family::V6, Version::V3));
+    let native = load_conf("no_virtual_ipaddress\nnative_ipv6");
+    assert_eq!((native.family, native.version), (Family::V6, Version::V3));
+    let contradicted = load_conf("native_ipv6\nvirtual_ipaddress {\n10.0.0.1\n}");
+    assert_eq!(contradicted.family, Family::V4);
     assert_eq!(
         load_conf("virtual_ipaddress {\n}").addresses.len(),
         0,

@@ -6,8 +6,8 @@ use std::net::IpAddr;
 
 /// The address family of a `vrrp_instance`, while the block is being parsed.
 ///
-/// There is no keyword for the family. The first VIP, source, peer or multicast group in the block
-/// sets it, and later addresses must match.
+/// The first VIP, source, peer or multicast group in the block sets it, and later addresses must
+/// match. Without any, `native_ipv6` selects IPv6.
 #[derive(Default)]
 pub(super) struct InstanceFamily(Option<Spanned<Family>>);
 
@@ -27,6 +27,13 @@ impl InstanceFamily {
         let help = "a VIP of the other family belongs in `virtual_ipaddress_excluded`";
         cx.report(error.related(&first.span, "sets the family").help(help));
         false
+    }
+
+    /// Applies the `native_ipv6` at `span`, after all addresses.
+    pub fn prefer_ipv6(&mut self, span: &Span, cx: &ParseContext) {
+        if self.0.get_or_insert_with(|| span.attach(Family::V6)).value == Family::V4 {
+            cx.warn(span, "`native_ipv6` has no effect with IPv4 addresses");
+        }
     }
 
     /// Returns the family, which is IPv4 if no address has set it.

@@ -24,6 +24,7 @@ use crate::schema::{
 use hamesh_model::route::Routing;
 use hamesh_state::address::Family;
 use hamesh_vrrp::checksum::ChecksumMode;
+use hamesh_vrrp::multicast_group;
 use hamesh_vrrp::{Auth, LegacyPeers, OWNER_PRIORITY, Version};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -38,7 +39,7 @@ const SIMPLE_KEYWORDS: KeywordSet = KeywordSet(
     "interface virtual_router_id priority advert_int version preempt nopreempt \
      accept no_accept
      strict_mode owner_ignore_adverts use_vmac use_vmac_addr vmac_xmit_base \
-     dont_track_primary no_virtual_ipaddress
+     dont_track_primary no_virtual_ipaddress native_ipv6
      v3_checksum_as_v2 skip_check_adv_addr lvs_sync_daemon_interface",
 );
 /// Keywords whose repetitions are combined instead of overriding each other.
@@ -99,6 +100,9 @@ pub(super) fn parse(
         }
     }
 
+    if let Some(span) = seen.get("native_ipv6") {
+        options.family.prefer_ipv6(span, cx);
+    }
     if !seen.contains_key("interface") {
         options.interface = options.find_unicast_interface(&name, cx);
     }
@@ -204,8 +208,11 @@ impl InstanceOptions {
             "dont_track_primary" => self.dont_track_primary = true,
             "use_vmac" => self.use_vmac = Some(vmac::parse(line, cx)),
             "use_vmac_addr" => self.use_vmac_addr = true,
-            // hamesh always skips the address check. Other modules read the remaining two keywords.
-            "skip_check_adv_addr" | "lvs_sync_daemon_interface" | "authentication" => {}
+            // hamesh always skips the address check. The remaining keywords are read elsewhere.
+            "skip_check_adv_addr"
+            | "native_ipv6"
+            | "lvs_sync_daemon_interface"
+            | "authentication" => {}
             keyword if transport::KEYWORDS.contains(keyword) => {
                 self.transport.parse_line(line, &mut self.family, cx);
             }
@@ -369,6 +376,12 @@ impl InstanceOptions {
             .and_then(|hmac| cx.without_recovery(|| hmac.build(interval.value, cx)));
         let interval = round_interval(interval, version, cx);
         let lacks_peer = self.transport.lacks_required_peer(cx);
+        let mut multicast = self.transport.multicast_group(globals, family);
+        if family == Family::V6 && self.addresses.is_omitted() && !self.transport.is_unicast() {
+            // Nothing else would show the family, also in a conversion to TOML.
+            multicast.get_or_insert_with(|| name.span.attach(multicast_group(family)));
+        }
+
         let legacy_peers = if ignores_adverts {
             LegacyPeers::Only(Vec::new())
         } else {
@@ -401,7 +414,7 @@ impl InstanceOptions {
             localnode: false,
             source: self.transport.source.clone(),
             track_src_ip: self.transport.tracks_source(),
-            multicast: self.transport.multicast_group(globals, family),
+            multicast,
             unicast: self.transport.into_unicast(globals, cx),
             timing,
             garp_group: None,
