@@ -9,8 +9,11 @@ use hickory_resolver::proto::op::Query;
 use hickory_resolver::proto::rr::rdata::SRV;
 use hickory_resolver::proto::rr::{Name, RData, Record, RecordType};
 use std::collections::BTreeMap;
+use std::fs;
 use std::net::SocketAddr;
 use std::time::Duration;
+
+const HOSTS_FILE: &str = "/etc/hosts";
 
 /// The result of a lookup.
 #[derive(Debug)]
@@ -49,7 +52,7 @@ pub async fn look_up(name: &ServerName, families: &[Family]) -> Result<Answer, L
     match name {
         ServerName::Host { host, port } => {
             let host = Name::from_str_relaxed(host.as_str())?;
-            let hosts = Hosts::from_system().unwrap_or_default();
+            let hosts = parse_hosts(&fs::read(HOSTS_FILE).unwrap_or_default());
             let mut records = find_in_hosts(&hosts, &host, families);
             if records.is_empty() {
                 let resolver = Resolver::from_system()?;
@@ -92,6 +95,15 @@ fn find_in_hosts(hosts: &Hosts, host: &Name, families: &[Family]) -> Vec<Record>
         }
     }
     records
+}
+
+/// Parses the contents of /etc/hosts, whose comments can have any encoding.
+fn parse_hosts(contents: &[u8]) -> Hosts {
+    let mut hosts = Hosts::default();
+    let text = String::from_utf8_lossy(contents);
+    // Only invalid UTF-8 would be an error.
+    hosts.read_hosts_conf(text.as_bytes()).ok();
+    hosts
 }
 
 fn address_type(family: Family) -> RecordType {
@@ -155,8 +167,7 @@ mod tests {
 
     #[test]
     fn entry_in_hosts_for_one_family_is_an_answer() {
-        let mut hosts = Hosts::default();
-        hosts.read_hosts_conf(&b"192.0.2.7 web1\n"[..]).unwrap();
+        let hosts = parse_hosts(b"# M\xfcller\n192.0.2.7 web1 # B\xfcro\n");
         let find = |host: &str| find_in_hosts(&hosts, &host.parse().unwrap(), &Family::ALL);
 
         assert_eq!(find("web1")[0].data.ip_addr(), Some([192, 0, 2, 7].into()));

@@ -32,13 +32,10 @@ impl Settings {
     /// Parses the `text` of /etc/resolv.conf on the host `host_name`. Like the C library, this
     /// skips what it cannot read.
     pub(super) fn parse(text: &[u8], host_name: &str) -> Self {
-        let lines = text.split_inclusive(|byte| *byte == b'\n');
-        let text: Vec<u8> = lines
-            .filter(|line| is_setting(line))
-            .flatten()
-            .copied()
-            .collect();
-        let (config, _) = resolv_conf::Config::parse_with_errors(&text);
+        let text = String::from_utf8_lossy(text);
+        let lines = text.split_inclusive('\n');
+        let text: String = lines.filter(|line| is_setting(line.as_bytes())).collect();
+        let (config, _) = resolv_conf::Config::parse_with_errors(text.as_bytes());
 
         let listed = config.nameservers.iter().take(MAX_NAME_SERVERS);
         let mut servers: Vec<_> = listed.map(socket_address).collect();
@@ -151,5 +148,11 @@ mod tests {
 
         assert_eq!(first("search example.org"), "127.0.0.1:53");
         assert_eq!(first("nameserver fe80::53%lo"), "[fe80::53%1]:53");
+    }
+
+    #[test]
+    fn comment_in_another_encoding_keeps_its_name_server() {
+        let settings = Settings::parse(b"nameserver 192.0.2.53 # B\xfcro\n", "lb1");
+        assert_eq!(settings.servers, ["192.0.2.53:53".parse().unwrap()]);
     }
 }
