@@ -1,6 +1,6 @@
 //! [`ParseContext`], which the parsers read files through and report their problems to.
 
-use super::{ConfigErrors, Diagnostic, Severity, Span};
+use super::message::{ConfigErrors, Diagnostic, Severity, Span};
 use crate::finding::Code;
 use crate::privileged_item::PrivilegedItem;
 use crate::source::{FileKind, FileSource, MemoryFiles, SourceFile};
