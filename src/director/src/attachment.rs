@@ -56,14 +56,14 @@ impl Attachment {
             ports.push(Port {
                 mac: config.virtual_mac().map(|(_, mac)| mac).or(link.mac),
                 forwards_ipv6: link.forwards_ipv6,
-                ..Port::new(config, &config.interface, device, vmac.is_some())
+                ..Port::new(config, &config.interface, device, vmac.and(primary))
             });
         }
 
         for name in config.secondary_interfaces() {
             if let Some(device) = links.usable(name) {
-                let is_vmac = config.macvlan_parent(name).is_some();
-                ports.push(Port::new(config, name, device, is_vmac));
+                let parent = config.macvlan_parent(name).and_then(|it| links.usable(it));
+                ports.push(Port::new(config, name, device, parent));
             }
         }
         ports.retain(|port| !port.placement.vips.is_empty());
@@ -136,14 +136,12 @@ struct Port {
 impl Port {
     /// Places the VIPs that are configured on the interface `name` on `device`.
     ///
-    /// `is_vmac` is true if `device` is a macvlan that hamesh has created.
-    fn new(config: &InstanceConfig, name: &str, device: &Link, is_vmac: bool) -> Self {
-        let vips = config.addresses_on(name).map(|vip| {
-            if is_vmac {
-                vip
-            } else {
-                device.without_duplicate_route(vip)
-            }
+    /// `device` has a `parent` if it is a macvlan that hamesh has created.
+    fn new(config: &InstanceConfig, name: &str, device: &Link, parent: Option<&Link>) -> Self {
+        let has_gateways = config.routing.has_gateway_on(&device.interface.name);
+        let vips = config.addresses_on(name).map(|vip| match parent {
+            Some(parent) => parent.behind_own_route(vip, has_gateways),
+            None => device.without_duplicate_route(vip),
         });
         let placement = Placement {
             interface: device.interface.clone(),

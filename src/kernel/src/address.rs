@@ -232,12 +232,9 @@ impl Addresses {
         let seconds = u32::try_from(seconds).unwrap_or(u32::MAX);
         let requests = vips.iter().map(|(interface, vip)| {
             let lifetimes = Some(lifetimes(seconds, seconds));
-            let mut message = add_message(interface.index, *vip, VIP_PROTOCOL, lifetimes);
-            if let RouteNetlinkMessage::NewAddress(address) = &mut message {
-                address
-                    .attributes
-                    .push(AddressAttribute::RoutePriority(u32::MAX));
-            }
+            let mut retired = *vip;
+            retired.attributes.route_metric = u32::MAX;
+            let message = add_message(interface.index, retired, VIP_PROTOCOL, lifetimes);
 
             let operation = format!("lower the priority of the route of {vip}");
             self.netlink.request(message, NLM_F_REPLACE, operation)
@@ -495,6 +492,7 @@ fn add_message(
         label,
         broadcast,
         flags,
+        route_metric,
         ..
     } = vip.attributes;
     let flags = AddressFlags::NoDad | AddressFlags::from_bits_retain(flags);
@@ -506,6 +504,7 @@ fn add_message(
     attributes.push(AddressAttribute::Protocol(AddressProtocol::Other(protocol)));
     attributes.extend(label.map(|label| AddressAttribute::Label(label.to_string())));
     attributes.extend(broadcast.map(AddressAttribute::Broadcast));
+    attributes.push(AddressAttribute::RoutePriority(route_metric));
 
     RouteNetlinkMessage::NewAddress(message)
 }

@@ -107,6 +107,9 @@ pub struct AddressAttributes {
     /// Whether the kernel may select the address as a source address. With `None`, it may select an
     /// IPv4 VIP but not an IPv6 VIP.
     pub preferred: Option<bool>,
+    /// The metric of the route to the address's network, or 0 for the kernel's default. It is derived
+    /// from the host, and is not part of a configuration.
+    pub route_metric: u32,
 }
 
 /// Uses the syntax of `ip address`, with a space before each option.
@@ -119,6 +122,7 @@ impl fmt::Display for AddressAttributes {
             broadcast,
             flags,
             preferred,
+            route_metric: _,
         } = self;
 
         if let Some(peer) = peer {

@@ -1,12 +1,14 @@
 //! The state of a network interface.
 
-use super::address::{Interface, Mac, NO_PREFIX_ROUTE, Vip};
+use super::address::{Interface, Mac, NO_PREFIX_ROUTE, Vip, is_ipv6_link_local};
 use hamesh_state::address::Family;
 use ipnet::IpNet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 /// The name of the loopback interface.
 pub const LOOPBACK: &str = "lo";
+/// Worse than any metric that a network manager chooses. Only a retired address has a worse one.
+const VIRTUAL_MAC_METRIC: u32 = u32::MAX - 1;
 
 /// A snapshot of a network interface. The address fields exclude VIPs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -83,5 +85,60 @@ impl Link {
             vip.attributes.flags |= NO_PREFIX_ROUTE;
         }
         vip
+    }
+
+    /// Keeps the route of a `vip` on a virtual MAC device from replacing this parent's route to the LAN.
+    ///
+    /// The host's own packets would otherwise leave with the virtual MAC address, and the parent would
+    /// ignore ARP requests for its own address. No metric outweighs a longer prefix, so that route is
+    /// omitted, unless the device `has_gateways` that need it.
+    pub fn behind_own_route(&self, mut vip: Vip, has_gateways: bool) -> Vip {
+        let network = vip.network();
+        let has_route = network.prefix_len() < network.max_prefix_len();
+        if !has_route || is_ipv6_link_local(vip.address) {
+            return vip;
+        }
+
+        for own in &self.networks {
+            if network.contains(own) {
+                vip.attributes.route_metric = VIRTUAL_MAC_METRIC;
+            } else if own.contains(&network) && !has_gateways {
+                vip.attributes.flags |= NO_PREFIX_ROUTE;
+            }
+        }
+        vip
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn route_of_a_virtual_mac_yields_only_to_an_overlapping_lan() {
+        let parent = Link {
+            networks: ["10.0.0.0/24", "fd00::/64", "fe80::/64"]
+                .map(|it| it.parse().unwrap())
+                .into(),
+            ..Link::default()
+        };
+
+        for (vip, has_gateways, expected) in [
+            ("10.0.0.100/24", true, (VIRTUAL_MAC_METRIC, 0)),
+            ("fd00::100/64", false, (VIRTUAL_MAC_METRIC, 0)),
+            ("10.0.0.100/25", false, (0, NO_PREFIX_ROUTE)),
+            ("10.0.0.100/25", true, (0, 0)),
+            ("10.0.0.100/32", false, (0, 0)),
+            ("10.8.0.100/24", false, (0, 0)),
+            ("fe80::100/64", false, (0, 0)),
+        ] {
+            let net: IpNet = vip.parse().unwrap();
+            let attributes = parent.behind_own_route(net.into(), has_gateways).attributes;
+            assert_eq!(
+                (attributes.route_metric, attributes.flags),
+                expected,
+                "{vip}"
+            );
+        }
     }
 }

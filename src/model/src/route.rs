@@ -82,6 +82,15 @@ impl Routing {
         routes.chain(rules)
     }
 
+    /// Whether a route has a gateway on `device`.
+    pub fn has_gateway_on(&self, device: &str) -> bool {
+        self.routes.iter().any(|route| {
+            let hops = route.hops.iter().map(|hop| (&hop.device, hop.via));
+            let mut paths = hops.chain([(&route.device, route.via)]);
+            paths.any(|(name, gateway)| name.as_deref() == Some(device) && gateway.is_some())
+        })
+    }
+
     /// Returns each route and each rule on its own, in the order in which they are added.
     pub fn split(&self) -> impl Iterator<Item = Self> {
         let routes = self.routes.iter().map(|route| Self {

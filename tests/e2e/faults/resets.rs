@@ -209,7 +209,7 @@ fn thousands_of_connections(fixture: &mut Fixture) -> Result<()> {
     fixture.unpin_vip()
 }
 
-/// With a metric, the route of the VIP's subnet through the virtual MAC device is the preferred one.
+/// The resets leave through the parent of the virtual MAC device, even if its route has a metric.
 fn virtual_mac(fixture: &mut Fixture) -> Result<()> {
     let with_metric = format!("ip address replace 10.77.0.11/24 dev {LAN_NIC} metric 100");
     fixture.host(LB1).bash(&with_metric)?;
