@@ -6,7 +6,9 @@ use crate::setup::check_trial::CheckTrial;
 use crate::setup::dump_files::{Dump, DumpFiles};
 use crate::setup::host::Host;
 use crate::setup::keepalived_links::may_be_direct_cable;
+use crate::setup::migration_order::find_displaced_lan;
 use crate::setup::readiness::election_time;
+use crate::setup::runtime::block_on;
 use crate::setup::stand_in::PID_FILE;
 use hamesh_admin::tie_breaker_choice::{Selection, TieBreakerError};
 use hamesh_config::finding::Finding;
@@ -132,6 +134,7 @@ fn print_consequences(config: &Config, creates_cluster: bool, held: &[&str]) {
              from that host."
         );
     }
+    print_order(config);
     print_lease(config);
     print_localnode(config);
 
@@ -157,6 +160,17 @@ fn print_consequences(config: &Config, creates_cluster: bool, held: &[&str]) {
         );
     }
     println!();
+}
+
+/// Prints the order of the hosts, if it differs from the usual one.
+fn print_order(config: &Config) {
+    if let Ok(Some(interface)) = block_on(find_displaced_lan(config)) {
+        println!(
+            "- Migrate the MASTER first. The route of {interface} has a metric, so with `use_vmac`, \
+             the other hosts cannot reach a keepalived MASTER.\n  Each later host must be BACKUP \
+             when you migrate it. With `nopreempt`, restart its keepalived just before."
+        );
+    }
 }
 
 /// Prints the gaps that the lease tolerates, and a shorter lease if the VRRP timers allow one.

@@ -75,7 +75,8 @@ enum Command {
     Join(setup::JoinArgs),
     /// Replace keepalived while the VIPs stay up, or return to it.
     ///
-    /// Migrate one host at a time, in any order. The first host creates the cluster, and the others
+    /// Migrate one host at a time: the standbys first and the MASTER last, unless the dry run says to
+    /// migrate the MASTER first. The first host creates the cluster, and the others
     /// join it with a token. If hamesh does not become ready, the host returns to keepalived.
     Migrate(migrate::MigrateArgs),
     /// Choose how two directors survive the failure of either.

@@ -9,6 +9,7 @@ pub mod host;
 pub mod keepalived_links;
 pub mod lan;
 pub mod migration;
+pub mod migration_order;
 pub mod power_fencing;
 pub mod readiness;
 pub mod runtime;

@@ -7,8 +7,9 @@ use super::netlink::{Netlink, ROUTE_PROTOCOL, address_family};
 use super::route_message::{
     encode_route, encode_rule, route_destination, route_matches, rule_matches, rule_priority,
 };
-use hamesh_model::route::{LOCAL_TABLE, Route, Routing, Rule};
+use hamesh_model::route::{LOCAL_TABLE, MAIN_TABLE, Route, Routing, Rule};
 use hamesh_state::address::Family;
+use ipnet::IpNet;
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::route::{RouteAttribute, RouteMessage, RouteScope};
@@ -245,6 +246,32 @@ impl Routes {
             .await
     }
 
+    /// Returns the best metric of the main table's routes to `network` on the interface `index`.
+    pub async fn find_metric(
+        &self,
+        index: u32,
+        network: IpNet,
+    ) -> Result<Option<u32>, KernelError> {
+        let interface = RouteAttribute::Oif(index);
+        let select = |reply| {
+            let RouteNetlinkMessage::NewRoute(route) = reply else {
+                return None;
+            };
+            let is_wanted = u32::from(route.header.table) == MAIN_TABLE
+                && route.header.destination_prefix_length == network.prefix_len()
+                && has_destination(&route, network.addr())
+                && route.attributes.contains(&interface);
+            is_wanted.then(|| read_metric(&route))
+        };
+
+        let mut query = RouteMessage::default();
+        query.header.address_family = address_family(Family::of(network.addr()));
+        let request = RouteNetlinkMessage::GetRoute(query);
+        let metrics = self.links.netlink().dump(request, select).await;
+        let metrics = metrics.map_err(|error| KernelError::new("list routes", error))?;
+        Ok(metrics.into_iter().min())
+    }
+
     /// Dumps the routes of `family`, and returns those that `keep` accepts.
     ///
     /// Only hamesh's routes are requested, because parsing a full BGP table takes many seconds. The
@@ -271,6 +298,15 @@ impl Routes {
             .await;
         routes.map_err(|error| KernelError::new("list routes", error))
     }
+}
+
+fn read_metric(route: &RouteMessage) -> u32 {
+    for attribute in &route.attributes {
+        if let RouteAttribute::Priority(metric) = attribute {
+            return *metric;
+        }
+    }
+    0
 }
 
 fn has_destination(route: &RouteMessage, address: IpAddr) -> bool {
