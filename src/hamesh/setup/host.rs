@@ -54,6 +54,8 @@ pub struct Host {
     /// The source address of packets to the cluster, or for the first node that of the default
     /// route.
     route_source: Option<IpAddr>,
+    /// The addresses of the cluster's members. Empty for the first node.
+    members: Vec<IpAddr>,
     /// Whether the node joins an existing cluster, rather than being its first node.
     is_joining: bool,
     /// The interface that the second link prefers.
@@ -86,6 +88,7 @@ impl Host {
             name: Disk.short_host_name(),
             addresses: Disk.interface_addresses(),
             route_source: peers.iter().find_map(|peer| source_address(*peer)),
+            members: members.iter().map(SocketAddr::ip).collect(),
             is_joining: !members.is_empty(),
             shared_interface: None,
         }
@@ -266,14 +269,46 @@ impl Host {
         })
     }
 
+    /// Returns the source address of the route, or this host's own address in its place if the
+    /// kernel prefers one of `vips`. It prefers the newest IPv6 address, and any on a virtual MAC.
+    fn find_routed_address(&self, lan: Option<&str>, vips: &[IpAddr]) -> Option<IpAddr> {
+        let source = self.route_source?;
+        if !vips.contains(&source) {
+            return Some(source);
+        }
+
+        let mut fixed: Vec<_> = self.addresses.iter().collect();
+        fixed.retain(|own| {
+            let address = own.address.addr();
+            !vips.contains(&address) && Family::of(address) == Family::of(source)
+        });
+
+        let in_subnet_of = |other: &IpAddr| fixed.iter().find(|own| own.address.contains(other));
+        let on_interface = |name: &str| fixed.iter().find(|own| own.interface == name);
+        let own = self
+            .members
+            .iter()
+            .chain([&source])
+            .find_map(in_subnet_of)
+            .or_else(|| on_interface(self.interface_with(source)?))
+            .or_else(|| on_interface(lan?))?;
+        Some(own.address.addr())
+    }
+
     /// Chooses the node's mesh address. The first node prefers an address on the interface `lan`,
     /// then the source address of the default route, then the host's only address.
     fn select_address(&self, lan: Option<&str>, vips: &[IpAddr]) -> Result<IpAddr> {
-        let routed = self.route_source.filter(|source| !vips.contains(source));
+        let routed = self.find_routed_address(lan, vips);
         if self.is_joining {
-            return routed.context(
+            let source = self.route_source.context(
                 "this host has no route to the cluster. Check its network, or pass --address",
-            );
+            )?;
+            return routed.with_context(|| {
+                format!(
+                    "this host reaches the cluster only from the VIP {source}. Pass an address of \
+                     its own with --address"
+                )
+            });
         }
 
         let fixed: Vec<_> = self
@@ -383,6 +418,7 @@ pub(super) mod tests {
             name: "LB_1".into(),
             addresses: addresses.collect(),
             route_source: route_source.map(|source| source.parse().unwrap()),
+            members: Vec::new(),
             is_joining: false,
             shared_interface: None,
         }
@@ -406,6 +442,49 @@ pub(super) mod tests {
         assert_eq!(
             detect(&host, &Overrides::default(), "10.0.0.100"),
             "lb-1 10.0.0.11:7112 eth1"
+        );
+    }
+
+    #[test]
+    fn joining_node_replaces_a_vip_that_the_kernel_prefers() {
+        let select = |addresses: &[(&str, &str)], vip: &str, member: &str| {
+            let host = Host {
+                members: vec![member.parse().unwrap()],
+                is_joining: true,
+                ..host_with(addresses, Some(vip))
+            };
+            detect(&host, &Overrides::default(), vip)
+        };
+
+        let ipv6 = [
+            ("eth0", "10.0.0.11/24"),
+            ("eth0", "fd00::100/64"),
+            ("eth0", "fd00::11/64"),
+        ];
+        assert_eq!(
+            select(&ipv6, "fd00::100", "fd00::12"),
+            "lb-1 [fd00::11]:7112 eth0"
+        );
+        assert!(select(&ipv6[..2], "fd00::100", "fd00::12").contains("only from the VIP"));
+
+        let on_vmac = [
+            ("eth0", "10.9.0.11/24"),
+            ("eth0", "10.0.0.11/24"),
+            ("vrrp.51", "10.0.0.100/24"),
+        ];
+        assert_eq!(
+            select(&on_vmac, "10.0.0.100", "10.0.0.12"),
+            "lb-1 10.0.0.11:7112 eth0"
+        );
+        assert_eq!(
+            select(&on_vmac, "10.0.0.100", "192.0.2.12"),
+            "lb-1 10.0.0.11:7112 eth0"
+        );
+
+        let other_subnet = [("eth0", "2001:db8::100/64"), ("eth0", "fd00::11/64")];
+        assert_eq!(
+            select(&other_subnet, "2001:db8::100", "fd05::12"),
+            "lb-1 [fd00::11]:7112 eth0"
         );
     }
 
