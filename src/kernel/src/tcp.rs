@@ -26,6 +26,9 @@ const LISTEN: u8 = 10;
 /// One bit for each state of a socket that is part of a connection.
 const CONNECTED_STATES: u32 = 0xfff & !(1 << TIME_WAIT | 1 << CLOSE | 1 << LISTEN);
 
+/// The `idiag_timer` of a time-wait object (`inet_twsk_diag_fill`).
+const TIME_WAIT_TIMER: u8 = 3;
+
 /// Holds the largest datagram of a dump.
 const RECEIVE_BUFFER_SIZE: usize = 32 << 10;
 /// Each message in a datagram starts at a multiple of this many bytes.
@@ -45,6 +48,9 @@ pub struct TcpSocket {
     pub interface: u32,
     /// Whether the connection is established, and the peer has not finished sending.
     pub is_receiving: bool,
+    /// Whether the program has closed the socket, and the kernel keeps only a time-wait object in
+    /// FIN-WAIT-2. It cannot send a reset, and Linux before 6.0 refuses to destroy it.
+    pub is_remnant: bool,
     family: u8,
     /// Its cookie keeps it from matching a later socket with the same addresses.
     id: SocketId,
@@ -58,6 +64,7 @@ impl TcpSocket {
             peer,
             interface: 0,
             is_receiving: true,
+            is_remnant: false,
             family: AF_INET,
             id: [0; _],
         }
@@ -65,7 +72,7 @@ impl TcpSocket {
 
     /// Decodes a `struct inet_diag_msg`.
     fn decode(message: &[u8]) -> Option<Self> {
-        let ([family, state, _timer, _retransmits], rest) = message.split_first_chunk()?;
+        let ([family, state, timer, _retransmits], rest) = message.split_first_chunk()?;
         let id: &SocketId = rest.first_chunk()?;
 
         let (local_port, rest) = id.split_first_chunk()?;
@@ -87,6 +94,7 @@ impl TcpSocket {
             peer: address(peer_ip, peer_port),
             interface: u32::from_ne_bytes(*interface),
             is_receiving: matches!(*state, ESTABLISHED | FIN_WAIT1 | FIN_WAIT2),
+            is_remnant: *timer == TIME_WAIT_TIMER,
             family: *family,
             id: *id,
         })
@@ -135,19 +143,19 @@ impl TcpSockets {
         Ok(sockets)
     }
 
-    /// Sends a reset to the peer of `socket`, whose process gets `ECONNABORTED`. A socket that has
-    /// ended is ignored. Needs `CAP_NET_ADMIN`.
-    pub fn destroy(&mut self, socket: &TcpSocket) -> io::Result<()> {
+    /// Sends a reset to the peer of `socket`, whose process gets `ECONNABORTED`. Returns false if the
+    /// socket has ended. Needs `CAP_NET_ADMIN`.
+    pub fn destroy(&mut self, socket: &TcpSocket) -> io::Result<bool> {
         self.destroy_by_id(socket.family, socket.id)
     }
 
-    fn destroy_by_id(&mut self, family: u8, id: SocketId) -> io::Result<()> {
+    fn destroy_by_id(&mut self, family: u8, id: SocketId) -> io::Result<bool> {
         let request = Request::new(SOCK_DESTROY, family, CONNECTED_STATES, id);
         match self.exchange(request, NLM_F_ACK) {
             Err(error) if matches!(error.raw_os_error(), Some(libc::ENOENT | libc::ESTALE)) => {
-                Ok(())
+                Ok(false)
             }
-            result => result.map(drop),
+            result => result.map(|_| true),
         }
     }
 
@@ -248,9 +256,8 @@ mod tests {
             let server = listed.iter().find(|it| it.local == address).unwrap();
             assert_eq!(server.peer, client.local_addr().unwrap());
 
-            for _ in 0..2 {
-                sockets.destroy(server).unwrap();
-            }
+            assert!(sockets.destroy(server).unwrap());
+            assert!(!sockets.destroy(server).unwrap());
             let error = client.read(&mut [0]).unwrap_err();
             assert_eq!(error.kind(), ErrorKind::ConnectionReset);
         });

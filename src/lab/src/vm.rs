@@ -26,6 +26,9 @@ pub struct Vm {
     pub root_in_memory: bool,
     /// Added to the kernel command line.
     pub kernel_arguments: &'static str,
+    /// The Debian release whose kernel the guest runs. The default is that of `HAMESH_VM_DEBIAN`, or
+    /// else this machine's.
+    pub debian_release: Option<&'static str>,
 }
 
 impl Vm {
@@ -53,6 +56,7 @@ impl Vm {
     pub fn command(&self, arguments: &[&str]) -> Result<Command> {
         let mut command = Command::new(SCRIPT);
         command
+            .envs(self.debian_release.map(|it| ("HAMESH_VM_DEBIAN", it)))
             .args(["boot", "--append", self.kernel_arguments])
             .args(self.virtual_time.then_some("--virtual-time"))
             .args(self.root_in_memory.then_some("--root-in-memory"))

@@ -23,7 +23,7 @@ mod process;
 mod random;
 mod reload;
 mod requests;
-mod resets;
+pub mod resets;
 mod resources;
 mod rollout;
 mod scripts;

@@ -5,13 +5,19 @@ use super::fixture::{
     scenario_with,
 };
 use crate::harness::{TestCase, report_latency};
+use crate::testbed::ensure_contains;
 use anyhow::{Context, Result, ensure};
+use hamesh_lab::cluster::cluster_toml;
 use hamesh_lab::host::Host;
+use hamesh_lab::topology::PRIORITIES;
+use hamesh_lab::variant::VrrpVariant;
 use hamesh_lab::wait::{TIMEOUT, holds_for, wait_for};
 use hamesh_lab::{GROUP, LAN_NIC, PREFIX6, VIP, VIP6};
 use rustix::process::{Resource, getrlimit, setrlimit};
+use std::fs;
 use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, Ipv6Addr, TcpListener, TcpStream};
+use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -41,6 +47,12 @@ pub fn cases() -> Vec<TestCase> {
             each_planned_move,
         )
         .needs(&["nft"]),
+        TestCase::new(
+            "faults::resets::beside_closed_connections",
+            beside_closed_connections,
+        )
+        .needs(&["ip"])
+        .full(),
         case(
             "thousands_of_connections",
             with_ipv6(long_lease_config()),
@@ -187,6 +199,35 @@ fn each_planned_move(fixture: &mut Fixture) -> Result<()> {
         fixture.wait_address(holder, &VIP.to_string(), false)?;
     }
     connect_all(fixture, LB2, &VIPS).map(drop)
+}
+
+/// The server has closed every tenth connection, and its client has not.
+pub fn beside_closed_connections(dir: &Path) -> Result<()> {
+    let config = cluster_toml(VrrpVariant::V3, &PRIORITIES);
+    let mut fixture = Fixture::start(dir, &config)?;
+
+    let mut waiting = Vec::new();
+    let mut half_closed = Vec::new();
+    for _ in 0..10 {
+        let open = |count| Connection::open(client(&fixture), fixture.host(LB1), VIP.into(), count);
+        waiting.extend(open(10)?);
+        half_closed.extend(open(1)?.into_iter().map(|connection| connection.client));
+    }
+    wait_for("the time-wait objects", || {
+        let sockets = fixture.host(LB1).bash("ss -Hnt state fin-wait-2")?;
+        ensure!(sockets.lines().count() == half_closed.len(), "{sockets}");
+        Ok(())
+    })?;
+
+    let move_vip = |it: &mut Fixture| command(it, &["vip", "move", GROUP, "--to", "lb2"]);
+    expect_resets(&mut fixture, &waiting, "a move", move_vip)?;
+    wait_for("the count in the log", || {
+        ensure_contains(
+            &fs::read_to_string(fixture.cluster.log(LB1))?,
+            &["TCP connections reset count=100 "],
+        )
+    })?;
+    fixture.check_single_owner()
 }
 
 fn thousands_of_connections(fixture: &mut Fixture) -> Result<()> {

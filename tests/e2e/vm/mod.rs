@@ -32,6 +32,7 @@ mod tie_breaker;
 mod traffic;
 mod tunnels;
 
+use crate::faults::resets;
 use crate::harness::TestCase;
 use crate::host::paths::{Fault, all_paths_are_fenced};
 use crate::observe::demo;
@@ -74,6 +75,7 @@ const GUEST: Vm = Vm {
     virtual_time: true,
     root_in_memory: false,
     kernel_arguments: "",
+    debian_release: None,
 };
 
 const DEFAULT_BOOT: Boot = Boot {
@@ -264,6 +266,24 @@ const FULL_BOOTS: &[Boot] = &[
             Check {
                 name: "paths::kill",
                 body: |dir| all_paths_are_fenced(dir, Fault::Kill),
+            },
+        ],
+    },
+    Boot {
+        name: "vm::linux_5_10_fences_and_resets",
+        vm: Vm {
+            debian_release: Some("bullseye"),
+            ..GUEST
+        },
+        programs: &["ip", "nft", "ss"],
+        checks: &[
+            Check {
+                name: "paths::freeze",
+                body: |dir| all_paths_are_fenced(dir, Fault::Freeze),
+            },
+            Check {
+                name: "resets::beside_closed_connections",
+                body: resets::beside_closed_connections,
             },
         ],
     },

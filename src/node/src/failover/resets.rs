@@ -25,17 +25,52 @@ const MAX_LOGGED_VIPS: usize = 4;
 ///
 /// Another thread must run the current runtime, which serves `addresses`.
 pub(super) fn perform(reset: &Reset, addresses: &Addresses) {
-    match abort_sockets(reset, addresses) {
-        Ok(0) => {}
-        Ok(count) => {
-            let vips = list_first(MAX_LOGGED_VIPS, reset.vips.iter().map(|(vip, _)| vip));
-            tracing::info!(count, vips, "TCP connections reset");
+    let tally = match abort_sockets(reset, addresses) {
+        Ok(tally) => tally,
+        Err(error) => {
+            tracing::warn!(%error, "cannot reset the TCP connections of moved VIPs");
+            return;
         }
-        Err(error) => tracing::warn!(%error, "cannot reset the TCP connections of moved VIPs"),
+    };
+
+    let vips = || list_first(MAX_LOGGED_VIPS, reset.vips.iter().map(|(vip, _)| vip));
+    if tally.destroyed > 0 {
+        tracing::info!(
+            count = tally.destroyed,
+            vips = vips(),
+            "TCP connections reset"
+        );
+    }
+    if let Some(error) = &tally.last_error {
+        tracing::warn!(count = tally.failed, vips = vips(), %error, "TCP connections not reset");
     }
 }
 
-fn abort_sockets(reset: &Reset, addresses: &Addresses) -> io::Result<usize> {
+/// The results of destroying sockets. Those that had ended are not counted.
+#[derive(Default)]
+struct Tally {
+    destroyed: usize,
+    failed: usize,
+    last_error: Option<io::Error>,
+}
+
+impl FromIterator<io::Result<bool>> for Tally {
+    fn from_iter<I: IntoIterator<Item = io::Result<bool>>>(results: I) -> Self {
+        let mut tally = Self::default();
+        for result in results {
+            match result {
+                Ok(has_existed) => tally.destroyed += usize::from(has_existed),
+                Err(error) => {
+                    tally.failed += 1;
+                    tally.last_error = Some(error);
+                }
+            }
+        }
+        tally
+    }
+}
+
+fn abort_sockets(reset: &Reset, addresses: &Addresses) -> io::Result<Tally> {
     let mut kernel = TcpSockets::open()?;
     let sockets = kernel.list()?;
     let mut selected = select(reset, &sockets);
@@ -57,11 +92,11 @@ fn abort_sockets(reset: &Reset, addresses: &Addresses) -> io::Result<usize> {
         tracing::warn!(%error, "the clients of an expired VIP get no reset");
     }
 
-    let destroyed = selected.iter().try_for_each(|it| kernel.destroy(it));
+    let tally = selected.iter().map(|it| kernel.destroy(it)).collect();
 
     // An address that cannot be removed expires.
     runtime.block_on(addresses.remove(&loopback, &expired)).ok();
-    destroyed.map(|()| selected.len())
+    Ok(tally)
 }
 
 /// Lists the [gated](Reset::gated) IPv4 addresses of `sockets` that this host no longer has. They get
@@ -84,7 +119,7 @@ fn list_expired_sources(reset: &Reset, sockets: &[&TcpSocket]) -> Vec<Vip> {
 fn select<'a>(reset: &Reset, sockets: &'a [TcpSocket]) -> Vec<&'a TcpSocket> {
     let connections = Connections::new(sockets);
     let is_selected = |socket: &&TcpSocket| {
-        if is_spared(reset, socket.local) || is_spared(reset, socket.peer) {
+        if socket.is_remnant || is_spared(reset, socket.local) || is_spared(reset, socket.peer) {
             return false;
         }
 
@@ -191,6 +226,13 @@ mod tests {
             selected(ResetScope::StaleClients),
             ["client from the VIP", "client of another host"]
         );
+    }
+
+    #[test]
+    fn socket_that_cannot_be_destroyed_spares_no_other() {
+        let refusal = Err(io::ErrorKind::Unsupported.into());
+        let tally = Tally::from_iter([Ok(true), refusal, Ok(false), Ok(true)]);
+        assert_eq!((tally.destroyed, tally.failed), (2, 1));
     }
 
     #[test]
