@@ -58,7 +58,7 @@ pub use conntrack::delete_nat_mappings;
 pub use dump::{is_mesh_untracked, unfenced_flowtables};
 pub use error::{GateError, MAX_CHAIN_DEVICES};
 pub use handle::{Gate, LockedRuleset};
-pub use host_firewall::{ClientTraffic, HostChain, find_fin_dropper};
+pub use host_firewall::{ClientTraffic, HostChain, find_fin_dropper, find_translated};
 pub use kube_proxy::find_service_addresses;
 pub use owner::OwnerSocket;
 pub use table::TABLE_NAME;

@@ -215,7 +215,7 @@ fn render(rows: &[Row]) -> String {
             text += &format!("\nFix: {fix}");
         }
         if let Some(command) = &finding.command {
-            text += &format!(":\n  {command}");
+            text += &format!(":\n  {}", command.replace('\n', "\n  "));
         }
 
         let text = paint(PLAIN, text.replace('\n', &format!("\n{:INDENT$}", "")));

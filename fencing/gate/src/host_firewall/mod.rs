@@ -14,6 +14,7 @@ use netlink_packet_netfilter::NetfilterProtoFamily;
 use netlink_packet_netfilter::nftables::*;
 pub use rule::{ClientTraffic, HostChain};
 use rule::{Outcome, Packet};
+use std::collections::BTreeSet;
 use std::io;
 use std::net::SocketAddr;
 
@@ -60,6 +61,52 @@ pub fn find_fin_dropper(traffic: ClientTraffic<'_>) -> io::Result<Option<HostCha
     })
 }
 
+/// Returns those TCP `services` whose connections a REDIRECT or DNAT rule may translate. Such a rule
+/// needs connection tracking.
+///
+/// Each rule is examined on its own, so the result can have too many services.
+///
+/// # Errors
+/// A netlink request failed.
+pub fn find_translated(services: &BTreeSet<SocketAddr>) -> io::Result<BTreeSet<SocketAddr>> {
+    let mut translated = BTreeSet::new();
+    let Some(mut socket) = NftSocket::open_if_supported()? else {
+        return Ok(translated);
+    };
+    let query = NfTablesMessage::GetRule(RuleMessage {
+        attributes: Vec::new(),
+    });
+
+    for family in [
+        NetfilterProtoFamily::Inet,
+        NetfilterProtoFamily::IPv4,
+        NetfilterProtoFamily::IPv6,
+    ] {
+        let rules = dump_attributes(&mut socket, family, &query)?;
+        for &service in services
+            .iter()
+            .filter(|it| families_of(**it).contains(&family))
+        {
+            if rules
+                .iter()
+                .any(|it| rule::may_translate(Attributes(it), service))
+            {
+                translated.insert(service);
+            }
+        }
+    }
+    Ok(translated)
+}
+
+/// The families of the tables that the packets to `service` pass.
+fn families_of(service: SocketAddr) -> [NetfilterProtoFamily; 2] {
+    let own = match service {
+        SocketAddr::V4(_) => NetfilterProtoFamily::IPv4,
+        SocketAddr::V6(_) => NetfilterProtoFamily::IPv6,
+    };
+    [NetfilterProtoFamily::Inet, own]
+}
+
 /// The rule that drops a packet, or the chain's policy if `position` is `None`.
 #[derive(PartialEq, Eq)]
 struct DropSite {
@@ -77,16 +124,12 @@ enum Fate {
 
 /// Lists the filter chains that a packet to `service` passes before IPVS, in order.
 fn list_base_chains(socket: &mut NftSocket, service: SocketAddr) -> io::Result<Vec<BaseChain>> {
-    let own_family = match service {
-        SocketAddr::V4(_) => NetfilterProtoFamily::IPv4,
-        SocketAddr::V6(_) => NetfilterProtoFamily::IPv6,
-    };
     let query = NfTablesMessage::GetChain(ChainMessage {
         attributes: Vec::new(),
     });
 
     let mut chains = Vec::new();
-    for family in [NetfilterProtoFamily::Inet, own_family] {
+    for family in families_of(service) {
         for bytes in dump_attributes(socket, family, &query)? {
             chains.extend(parse_base_chain(family, Attributes(&bytes)));
         }

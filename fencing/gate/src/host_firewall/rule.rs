@@ -11,6 +11,8 @@ use std::net::SocketAddr;
 use std::ops::ControlFlow::{self, Break, Continue};
 
 const TCP: u8 = 6;
+const NETWORK_HEADER: u32 = 1;
+const TRANSPORT_HEADER: u32 = 2;
 
 /// The connections of clients to one TCP service.
 #[derive(Clone, Copy, Debug)]
@@ -76,23 +78,13 @@ impl Packet<'_> {
     }
 
     fn load_payload(&self, payload: Attributes<'_>) -> Option<Vec<u8>> {
-        const BASE: u16 = 2;
-        const OFFSET: u16 = 3;
-        const NETWORK: u32 = 1;
-        const TRANSPORT: u32 = 2;
         const ACK: u8 = 0x10;
 
         let service = self.traffic.service;
-        match (
-            payload.number(BASE)?,
-            payload.number(OFFSET)?,
-            service.is_ipv4(),
-        ) {
-            (NETWORK, 9, true) | (NETWORK, 6, false) => Some(vec![TCP]),
-            (NETWORK, 16, true) | (NETWORK, 24, false) => Some(sets::octets(service.ip())),
-            (TRANSPORT, 2, _) => Some(service.port().to_be_bytes().into()),
-            (TRANSPORT, 13, _) => Some(vec![ACK | u8::from(self.is_fin)]),
-            _ => None,
+        match (locate_payload(payload)?, service.is_ipv4()) {
+            ((NETWORK_HEADER, 9), true) | ((NETWORK_HEADER, 6), false) => Some(vec![TCP]),
+            ((TRANSPORT_HEADER, 13), _) => Some(vec![ACK | u8::from(self.is_fin)]),
+            _ => load_destination(payload, service),
         }
     }
 
@@ -170,6 +162,73 @@ pub(super) fn evaluate(
         }
     }
     Ok(Outcome::NextRule)
+}
+
+/// Whether `rule` may change the destination of the connections to `service`. Unlike [`evaluate`],
+/// this assumes that a condition matches unless it compares their address or port.
+pub(super) fn may_translate(rule: Attributes<'_>, service: SocketAddr) -> bool {
+    const EXPRESSIONS: u16 = 4;
+    const NAME: u16 = 1;
+    const DATA: u16 = 2;
+    const NAT_TYPE: u16 = 1;
+    const TARGET_NAME: u16 = 1;
+
+    let mut register = None;
+    for expression in rule.get(EXPRESSIONS).unwrap_or_default().items() {
+        let data = expression.get(DATA).unwrap_or_default();
+        let value = register.take();
+
+        let matches = match expression.text(NAME).unwrap_or_default() {
+            "redir" => return true,
+            "nat" => return data.number(NAT_TYPE) == Some(libc::NFT_NAT_DNAT.cast_unsigned()),
+            "target" => return matches!(data.text(TARGET_NAME), Some("REDIRECT" | "DNAT")),
+            "payload" => {
+                register = load_destination(data, service);
+                None
+            }
+            "bitwise" => {
+                register = value.and_then(|it| apply_mask(data, &it));
+                None
+            }
+            "cmp" => value.and_then(|it| compare(data, &it)),
+            "range" => value.and_then(|it| is_in_range(data, &it)),
+            "match" => is_in_port_range(data, service.port()),
+            _ => None,
+        };
+        if matches == Some(false) {
+            return false;
+        }
+    }
+    false
+}
+
+/// Evaluates a `payload` expression that reads the destination address or port.
+fn load_destination(payload: Attributes<'_>, service: SocketAddr) -> Option<Vec<u8>> {
+    match (locate_payload(payload)?, service.is_ipv4()) {
+        ((NETWORK_HEADER, 16), true) | ((NETWORK_HEADER, 24), false) => {
+            Some(sets::octets(service.ip()))
+        }
+        ((TRANSPORT_HEADER, 2), _) => Some(service.port().to_be_bytes().into()),
+        _ => None,
+    }
+}
+
+/// The header that a `payload` expression reads, and the offset in it.
+fn locate_payload(payload: Attributes<'_>) -> Option<(u32, u32)> {
+    const BASE: u16 = 2;
+    const OFFSET: u16 = 3;
+    Some((payload.number(BASE)?, payload.number(OFFSET)?))
+}
+
+/// Compares `port` with the destination ports of iptables' match `tcp`, unless that is inverted.
+fn is_in_port_range(extension: Attributes<'_>, port: u16) -> Option<bool> {
+    const NAME: u16 = 1;
+    const INFO: u16 = 3;
+
+    let info = extension.get(INFO)?.0;
+    let field = |offset| Some(u16::from_ne_bytes(*info.get(offset..)?.first_chunk()?));
+    let is_plain = extension.text(NAME)? == "tcp" && *info.get(11)? == 0;
+    is_plain.then_some((field(4)?..=field(6)?).contains(&port))
 }
 
 /// The outcome of a rule, or the register for its next expression. `None` if it does not match.

@@ -2,7 +2,7 @@
 
 use super::firewall::nft;
 use super::*;
-use crate::{ClientTraffic, find_fin_dropper};
+use crate::{ClientTraffic, find_fin_dropper, find_translated};
 
 /// The rules of an input chain with the policy `drop`, and the chain that drops the FINs.
 const CASES: [(&str, Option<&str>); 15] = [
@@ -95,4 +95,38 @@ fn untracked_port_has_no_invalid_packets() {
 
     assert_eq!(find_dropper(&lan, "10.0.0.100:80"), None);
     assert!(find_dropper(&lan, "10.0.0.100:443").is_some());
+}
+
+#[test]
+#[ignore = "needs network namespaces"]
+fn port_counts_as_translated_unless_each_rule_excludes_it() {
+    let lan = Lan::new();
+    let _gate = installed(&lan);
+
+    for (rule, is_translated) in [
+        ("tcp dport 80 redirect", true),
+        (
+            "ether saddr != 02:00:00:00:00:01 ip daddr 10.0.0.100 tcp dport 70-90 redirect",
+            true,
+        ),
+        (
+            "ip saddr 192.0.2.0/24 tcp dport { 80, 443 } dnat ip to 172.17.0.2",
+            true,
+        ),
+        ("tcp dport 8080 redirect", false),
+        ("ip daddr 10.0.1.0/25 dnat ip to 172.17.0.2", false),
+        ("tcp dport 80 accept", false),
+    ] {
+        let table = format!(
+            "add table inet host; delete table inet host; table inet host {{ \
+             chain translate {{ type nat hook prerouting priority dstnat; {rule}; }}; }}"
+        );
+        nft(&lan.director, &table);
+
+        let services = ["10.0.0.100:80".parse().unwrap()].into();
+        let found = lan
+            .director
+            .run(move || find_translated(&services).unwrap());
+        assert_eq!(!found.is_empty(), is_translated, "{rule}");
+    }
 }
