@@ -3,7 +3,7 @@
 //! After a failure, the C library tries the next domain of its search list. A wildcard there would
 //! replace the servers of a pool.
 //!
-//! hickory only exchanges the messages. Its own resolver has another search order, and one timeout
+//! hickory only encodes the messages, and exchanges them over TCP. Its own resolver has another search order, and one timeout
 //! for all servers, which a silent one uses up.
 
 mod settings;
@@ -11,17 +11,18 @@ mod settings;
 mod tests;
 
 use futures_util::future::try_join_all;
+use hamesh_state::address::Family;
 use hickory_resolver::net::runtime::TokioRuntimeProvider;
 use hickory_resolver::net::tcp::TcpClientStream;
-use hickory_resolver::net::udp::UdpClientStream;
 use hickory_resolver::net::xfer::FirstAnswer;
 use hickory_resolver::net::{DnsHandle, NetError};
 use hickory_resolver::proto::ProtoError;
-use hickory_resolver::proto::op::{DnsRequestOptions, Message, Query, ResponseCode};
+use hickory_resolver::proto::op::{DnsRequest, DnsRequestOptions, Message, Query, ResponseCode};
 use hickory_resolver::proto::rr::{Name, Record, RecordType};
 use settings::Settings;
 use std::net::{IpAddr, SocketAddr};
 use std::{fs, io};
+use tokio::net::UdpSocket;
 
 const RESOLV_CONF: &str = "/etc/resolv.conf";
 const HOST_NAME: &str = "/proc/sys/kernel/hostname";
@@ -122,8 +123,7 @@ impl Resolver {
         let mut options = DnsRequestOptions::default();
         let mut reply = self.exchange(server, query, options).await?;
 
-        // These are the replies of a server that lacks EDNS (RFC 6891 section 7).
-        if [ResponseCode::FormErr, ResponseCode::NotImp].contains(&reply.metadata.response_code) {
+        if lacks_edns(&reply) {
             options.use_edns = false;
             reply = self.exchange(server, query, options).await?;
         }
@@ -149,21 +149,49 @@ impl Resolver {
         query: &Query,
         options: DnsRequestOptions,
     ) -> Result<Message, NetError> {
-        // The connections end when this is dropped.
-        let runtime = TokioRuntimeProvider::default();
         let timeout = self.0.timeout;
 
         if !self.0.uses_tcp {
-            let udp = UdpClientStream::builder(server, runtime.clone());
-            let udp = udp.with_timeout(Some(timeout)).exchange();
-            let reply = udp.lookup(query.clone(), options).first_answer().await?;
+            let request = DnsRequest::from_query(query.clone(), options);
+            let exchange = tokio::time::timeout(timeout, exchange_datagrams(server, &request));
+            let reply = exchange.await.map_err(|_| NetError::Timeout)??;
             if !reply.metadata.truncation {
-                return Ok(reply.into_message());
+                return Ok(reply);
             }
         }
 
+        // The connection ends when this is dropped.
+        let runtime = TokioRuntimeProvider::default();
         let tcp = TcpClientStream::exchange(server, None, timeout, None, runtime.clone()).await?;
         let reply = tcp.lookup(query.clone(), options).first_answer().await?;
         Ok(reply.into_message())
+    }
+}
+
+/// Whether `reply` is that of a server without EDNS (RFC 6891 section 7).
+fn lacks_edns(reply: &Message) -> bool {
+    [ResponseCode::FormErr, ResponseCode::NotImp].contains(&reply.metadata.response_code)
+}
+
+/// Sends `request` over UDP, and waits for its reply. hickory's client would discard a reply without
+/// the question, which an old server omits when it rejects EDNS.
+async fn exchange_datagrams(server: SocketAddr, request: &Message) -> Result<Message, NetError> {
+    let socket = UdpSocket::bind((Family::of(server.ip()).unspecified(), 0)).await?;
+    socket.connect(server).await?;
+    socket.send(&request.to_vec()?).await?;
+
+    let mut buffer = vec![0; request.max_payload().into()];
+    loop {
+        let length = socket.recv(&mut buffer).await?;
+        let Ok(reply) = Message::from_vec(&buffer[..length]) else {
+            continue;
+        };
+
+        let is_bare_rejection = reply.queries.is_empty() && lacks_edns(&reply);
+        if reply.metadata.id == request.metadata.id
+            && (reply.queries == request.queries || is_bare_rejection)
+        {
+            return Ok(reply);
+        }
     }
 }

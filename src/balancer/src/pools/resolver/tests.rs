@@ -2,7 +2,6 @@ use super::*;
 use hickory_resolver::proto::rr::RData;
 use hickory_resolver::proto::rr::rdata::A;
 use std::time::Duration;
-use tokio::net::UdpSocket;
 
 /// The behaviour of a simulated name server.
 #[derive(Clone, Copy)]
@@ -11,6 +10,8 @@ enum Server {
     Answers(u8, u64),
     /// Rejects a query with EDNS.
     LacksEdns,
+    /// Also omits the question from that rejection.
+    LacksEdnsAndQuestion,
     Fails(ResponseCode),
     /// Has an address for each name in `wildcard`, and replies with this code for any other.
     HasWildcard(ResponseCode),
@@ -32,8 +33,12 @@ async fn serve(socket: UdpSocket, server: Server) {
             Server::HasWildcard(_) if is_wildcard => (ResponseCode::NoError, 1),
             Server::Silent => continue,
             Server::Fails(code) | Server::HasWildcard(code) => (code, 0),
-            Server::Answers(..) | Server::LacksEdns if !has_edns => (ResponseCode::NoError, 3),
+            _ if !has_edns => (ResponseCode::NoError, 3),
             Server::LacksEdns => (ResponseCode::FormErr, 0),
+            Server::LacksEdnsAndQuestion => {
+                reply.queries.clear();
+                (ResponseCode::FormErr, 0)
+            }
             Server::Answers(count, delay) => {
                 tokio::time::sleep(Duration::from_millis(delay)).await;
                 (ResponseCode::NoError, count)
@@ -83,6 +88,7 @@ async fn query_uses_edns_although_the_system_does_not() {
 #[tokio::test]
 async fn query_is_repeated_without_edns_if_the_server_rejects_it() {
     assert_eq!(count_addresses(&[Server::LacksEdns]).await, 3);
+    assert_eq!(count_addresses(&[Server::LacksEdnsAndQuestion]).await, 3);
 }
 
 #[tokio::test]
