@@ -235,3 +235,23 @@ pub fn ensure_property(node: &Container, name: &str, expected: &str) -> Result<(
     );
     Ok(())
 }
+
+/// Starts and enables an HAProxy that responds on port 80 with the name of its host.
+pub fn serve_host_name(node: &Container) -> Result<()> {
+    let frontend = format!(
+        "frontend name\n mode http\n timeout client 5s\n bind :::80 v4v6\n \
+         http-request return status 200 content-type text/plain string {}\n",
+        node.name()
+    );
+    node.write("/etc/haproxy/haproxy.cfg", frontend)?;
+    node.bash("SYSTEMCTL_SKIP_SYSV=1 systemctl enable --now haproxy")
+        .map(drop)
+}
+
+/// Unpacks a Debian `package` that `tests/run` has downloaded, without running its scripts.
+pub fn unpack(node: &Container, package: &str) -> Result<()> {
+    node.copy(Path::new(package), "/root/unpacked.deb")?;
+    // `dpkg-deb --extract` would replace the link /lib with a directory.
+    node.bash("dpkg-deb --fsys-tarfile /root/unpacked.deb | tar -C / --keep-directory-symlink -x")
+        .map(drop)
+}

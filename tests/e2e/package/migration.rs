@@ -1,6 +1,6 @@
 //! `hamesh migrate` on a pair of hosts that run keepalived and HAProxy.
 
-use super::fixture::{Fixture, case};
+use super::fixture::{Fixture, case, serve_host_name};
 use super::setup::{ensure_exit, next_command};
 use crate::harness::{TestCase, report_latency};
 use crate::host_checks::{NetworkState, ensure_sole_owner};
@@ -9,12 +9,12 @@ use anyhow::{Context, Result, ensure};
 use hamesh_lab::container::Container;
 use hamesh_lab::tcp_client::TcpClient;
 use hamesh_lab::{PREFIX, VIP};
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::time::Instant;
 
 /// The client sends 50 requests per second. Skew_Time is below 1 s, and every VRRP timeout is above
 /// it.
-const MAX_UNANSWERED_REQUESTS: u64 = 50;
+pub const MAX_UNANSWERED_REQUESTS: u64 = 50;
 pub const KEEPALIVED_CONF: &str = "/etc/keepalived/keepalived.conf";
 const ROLLBACK: &str = "hamesh migrate --rollback";
 
@@ -91,21 +91,24 @@ pub fn write_check(node: &Container, body: &str) -> Result<()> {
 
 /// Starts HAProxy, which responds with the host's name, and keepalived.
 fn start_services(node: &Container) -> Result<()> {
-    let response = format!(
-        "http-request return status 200 content-type text/plain string {}",
-        node.name()
-    );
-    let frontend =
-        format!("frontend web\n mode http\n timeout client 5s\n bind :80\n {response}\n");
-    node.write("/etc/haproxy/haproxy.cfg", frontend)?;
+    serve_host_name(node)?;
     write_check(node, "pidof haproxy > /dev/null")?;
-    node.bash("systemctl start haproxy; SYSTEMCTL_SKIP_SYSV=1 systemctl enable --now keepalived")
+    node.bash("SYSTEMCTL_SKIP_SYSV=1 systemctl enable --now keepalived")
         .map(drop)
 }
 
 /// Starts a pair in which lb1 is MASTER, and a client.
 pub fn start_pair(lab: &Fixture, pair: [(&Container, &str); 2]) -> Result<TcpClient> {
-    let client = TcpClient::http(lab.client(), (VIP, 80).into(), "/")?;
+    start_pair_with(lab, VIP.into(), pair)
+}
+
+/// As [`start_pair`], for files with another `vip`.
+pub fn start_pair_with(
+    lab: &Fixture,
+    vip: IpAddr,
+    pair: [(&Container, &str); 2],
+) -> Result<TcpClient> {
+    let client = TcpClient::http(lab.client(), (vip, 80).into(), "/")?;
     for (node, conf) in pair {
         node.write(KEEPALIVED_CONF, conf)?;
         start_services(node)?;
@@ -125,13 +128,24 @@ pub fn under_traffic<T>(
     server: &str,
     step: impl FnOnce() -> Result<T>,
 ) -> Result<T> {
+    under_traffic_within(client, MAX_UNANSWERED_REQUESTS, label, server, step)
+}
+
+/// As [`under_traffic`], with at most `limit` unanswered requests in a row.
+pub fn under_traffic_within<T>(
+    client: &TcpClient,
+    limit: u64,
+    label: &str,
+    server: &str,
+    step: impl FnOnce() -> Result<T>,
+) -> Result<T> {
     let since = Instant::now();
     let result = step()?;
     client.wait_reply_from(server)?;
     report_latency(label, client.longest_gap(since));
     let unanswered = client.most_requests_between_replies(since);
     ensure!(
-        unanswered <= MAX_UNANSWERED_REQUESTS,
+        unanswered <= limit,
         "{label}: {unanswered} requests in a row got no reply"
     );
     Ok(result)

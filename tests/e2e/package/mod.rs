@@ -5,10 +5,11 @@ mod attacks;
 mod contents;
 mod dumps;
 mod edit;
-mod firewalld;
+mod firewalls;
 mod fixture;
 mod maintenance;
 mod migration;
+mod network_managers;
 mod provisioning;
 mod recipes;
 mod resources;
@@ -32,9 +33,10 @@ pub fn cases() -> Vec<TestCase> {
         dumps::cases(),
         edit::cases(),
         contents::cases(),
-        firewalld::cases(),
+        firewalls::cases(),
         maintenance::cases(),
         migration::cases(),
+        network_managers::cases(),
         secret::cases(),
         provisioning::cases(),
         setup::cases(),

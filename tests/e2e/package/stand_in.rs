@@ -1,6 +1,6 @@
 //! A migrated pair with the tools that surround keepalived: its unit, a role and a check script.
 
-use super::fixture::{Fixture, case};
+use super::fixture::{Fixture, case, unpack};
 use super::migration::{
     KEEPALIVED_CONF, ensure_unit, keepalived_conf, start_pair, under_traffic, write_check,
 };
@@ -11,7 +11,6 @@ use anyhow::{Context, Result, ensure};
 use hamesh_lab::container::Container;
 use hamesh_lab::tcp_client::TcpClient;
 use hamesh_lab::wait::wait_for;
-use std::path::Path;
 
 /// Debian's package, which `tests/run` downloads.
 const NEEDRESTART: &str = concat!(env!("CARGO_TARGET_TMPDIR"), "/../tools/needrestart.deb");
@@ -169,10 +168,7 @@ fn unit_controls_node(lab: &Fixture) -> Result<()> {
 fn upgrade_moves_no_vip(lab: &Fixture) -> Result<()> {
     let site = Site::migrate(lab, ["priority 150", "priority 100"])?;
     let Site { lb1, client, .. } = &site;
-    lb1.copy(Path::new(NEEDRESTART), "/root/needrestart.deb")?;
-    lb1.bash(
-        "dpkg-deb --fsys-tarfile /root/needrestart.deb | tar -C / --keep-directory-symlink -x",
-    )?;
+    unpack(lb1, NEEDRESTART)?;
 
     let observe = || {
         let pids = lb1.bash("systemctl show -P MainPID keepalived hamesh; pgrep -x keepalived")?;

@@ -1,11 +1,11 @@
 //! The user-data for cloud-init, run by Debian's cloud-init in containers.
 
 use super::{Fixture, add_gateway, ensure_pair_survives_power_loss, renumber, run_section};
+use crate::package::fixture::unpack;
 use crate::testbed::ensure_contains;
 use anyhow::{Result, ensure};
 use hamesh_lab::container::Container;
 use hamesh_lab::wait::wait_for;
-use std::path::Path;
 
 /// Debian's package, which `tests/run` downloads.
 pub const PACKAGE: &str = concat!(env!("CARGO_TARGET_TMPDIR"), "/../tools/cloud-init.deb");
@@ -116,13 +116,8 @@ fn wait_first_boot(node: &Container) -> Result<String> {
 
 /// Starts HAProxy, unpacks cloud-init, and writes its seed.
 fn prepare_image(node: &Container, user_data: &str) -> Result<()> {
-    node.copy(Path::new(PACKAGE), "/root/cloud-init.deb")?;
-    // `dpkg-deb --extract` would replace the link /lib with a directory.
-    node.bash(
-        "systemctl start haproxy
-         rm -rf /etc/cloud /var/lib/cloud /var/log/cloud-init*
-         dpkg-deb --fsys-tarfile /root/cloud-init.deb | tar -C / --keep-directory-symlink -x",
-    )?;
+    node.bash("systemctl start haproxy; rm -rf /etc/cloud /var/lib/cloud /var/log/cloud-init*")?;
+    unpack(node, PACKAGE)?;
 
     node.write("/etc/cloud/cloud.cfg.d/99-lab.cfg", SETTINGS)?;
     node.write(
