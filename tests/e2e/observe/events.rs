@@ -135,7 +135,7 @@ fn expect_holders(bed: &Testbed, nodes: &[usize], expected: &[&str]) -> Result<(
 }
 
 fn tracker_faults(dir: &Path) -> Result<()> {
-    const REASON: &str = "script app is down (exit status: 7, output: ⟦port 8080 refused⟧)";
+    const REASON: &str = "script app is down (exit status: 7, output: port 8080 refused)";
     let bed = Testbed::form(network(dir)?, &(config() + TRACKERS))?;
     expect_explanation(
         &bed,
@@ -155,7 +155,7 @@ fn tracker_faults(dir: &Path) -> Result<()> {
         &[
             r#""holder": "lb2""#,
             r#""successor": "lb3""#,
-            &format!("FAULT: {REASON}"),
+            "FAULT: script app is down (exit status: 7, output: ⟦port 8080 refused⟧)",
         ],
     )?;
 

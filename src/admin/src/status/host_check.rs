@@ -136,11 +136,14 @@ pub fn start(
     thread::spawn("host-check", move || run(config, output)).map(drop)
 }
 
-async fn run(config: watch::Receiver<Arc<Config>>, output: watch::Sender<BTreeSet<HostFinding>>) {
+async fn run(
+    mut config: watch::Receiver<Arc<Config>>,
+    output: watch::Sender<BTreeSet<HostFinding>>,
+) {
     let mut timer = Timer::default();
     while !output.is_closed() {
         let start = Instant::now();
-        let current = config.borrow().clone();
+        let current = config.borrow_and_update().clone();
         let assessed = assess(&current, Assessor::Status).into_iter();
         let mut findings = assessed.map(HostFinding::Configuration).collect();
         if let Err(error) = check(&current, &mut findings).await {
@@ -160,7 +163,11 @@ async fn run(config: watch::Receiver<Arc<Config>>, output: watch::Sender<BTreeSe
         }
 
         let pause = (start.elapsed() * IDLE_RATIO).clamp(MIN_INTERVAL, MAX_INTERVAL);
-        timer.sleep(pause).await;
+        tokio::select! {
+            () = timer.sleep(pause) => {}
+            // An operator runs `hamesh status` right after a reload.
+            Ok(()) = config.changed() => {}
+        }
     }
 }
 
