@@ -12,7 +12,7 @@ import { eventsPage } from "./events.js";
 import { formatDuration, formatList, formatTime } from "./format.js";
 import { LiveData } from "./live.js";
 import { overviewPage } from "./overview.js";
-import { isDown, mayBeDown, vipsFailingClients } from "./placement.js";
+import { failsClients, isDown, isUnreachable, mayBeDown } from "./placement.js";
 import { currentRoute, href } from "./route.js";
 import { hasServices, servicePage, servicesPage } from "./services.js";
 import { timelinePage } from "./timeline.js";
@@ -103,21 +103,23 @@ function banner(status, isStale) {
 function outageBanner(status) {
   const { node, cluster, vips } = status;
   const down = vips.filter(isDown);
-  const failing = vipsFailingClients(status);
+  const failing = vips.filter(failsClients);
+  const unreachable = vips.filter(isUnreachable);
   // With a quorum, a VIP is unknown only for a moment after a start.
   const unknown = cluster.quorum ? [] : vips.filter(mayBeDown);
 
   const names = (some) => formatList(some.map((vip) => vip.name), MAX_BANNER_VIPS);
   const findings = [
-    // Without a quorum, this node may be the one that is cut off.
-    down.length > 0 && (cluster.quorum ? `No node serves ${names(down)}.` : `${node} cannot reach ${names(down)}.`),
+    down.length > 0 && `No node serves ${names(down)}.`,
     failing.length > 0 && `The client check fails for ${names(failing)}.`,
+    unreachable.length > 0 && `${node} cannot reach ${names(unreachable)}.`,
     unknown.length > 0 && `${names(unknown)} may be down.`,
   ].filter(Boolean);
   if (findings.length === 0) return cluster.quorum ? null : bannerLine(`${node} has no quorum.`);
 
-  const consequence = unknown.length > 0 ? `, and cannot determine whether another node serves ${names(unknown)}` : "";
-  const isShortened = [down, failing, unknown].some((some) => some.length > MAX_BANNER_VIPS);
+  const isUncertain = unreachable.length + unknown.length > 0;
+  const consequence = isUncertain ? ", and may be cut off. Open the dashboard of another node" : "";
+  const isShortened = [down, failing, unreachable, unknown].some((some) => some.length > MAX_BANNER_VIPS);
   return bannerLine(findings.join(" "), [
     !cluster.quorum && `${node} has no quorum${consequence}. `,
     isShortened && h("a", { href: href(["vips"]) }, "Show all VIPs"),

@@ -1,7 +1,7 @@
 // The operator's commands, as requests for the dialog.
 
 import { openDialog } from "./dialog.js";
-import { formatCount, formatList } from "./format.js";
+import { formatAlternatives, formatCount, formatList } from "./format.js";
 import { describePlacement, isAnycast } from "./placement.js";
 
 /** @import { CommandRequest } from "./dialog.js" */
@@ -46,7 +46,8 @@ function formatVipCommand(verb, name, ...options) {
 function describeMove(vip, status) {
   const others = status.nodes
     .filter((node) => node.role === "director" && node.name !== vip.holder)
-    .map((node) => node.name);
+    .map((node) => node.name)
+    .filter((name) => !vip.other_role.includes(name));
   /** @param {string} name */
   const obstacle = (name) => vip.faults.find((fault) => fault.node === name)?.reason ?? "not a standby";
   const choices = [
@@ -62,8 +63,9 @@ function describeMove(vip, status) {
       `${vip.name} ${describePlacement(vip)}.`,
       "It stays pinned to the selected node until you unpin it or that node loses it.",
       vip.sync && `The rest of sync group ${vip.sync} moves with it.`,
+      vip.other_role.length > 0 && `To move it to ${formatAlternatives(vip.other_role)}, switch the role instead.`,
     ],
-    warning: vip.standbys.length === 0 && `${vip.name} has no standby, so the move is likely to be refused.`,
+    warning: vip.standbys.length === 0 && `${vip.name} has no ready standby, so the move is likely to be refused.`,
     choices,
     command: (to) => ({ move_vip: { vip: vip.name, to } }),
     cli: (to) => formatVipCommand("move", vip.name, "--to", to ?? "NODE"),

@@ -3,7 +3,7 @@
 import { confirmDrain, confirmUndrain } from "./commands.js";
 import { h } from "./dom.js";
 import { formatAlternatives, formatCount, formatList } from "./format.js";
-import { holders } from "./placement.js";
+import { holders, isActive } from "./placement.js";
 import { href } from "./route.js";
 import { badge, servingBadge, table, tag } from "./widgets.js";
 
@@ -50,7 +50,7 @@ function servedVips(node, status) {
   const held = status.vips.filter((vip) => holders(vip).includes(node.name));
   if (held.length === 0) return null;
 
-  const served = held.filter((vip) => vip.served);
+  const served = held.filter(isActive);
   const names = (served.length > 0 ? served : held).map((vip) => vip.name);
   const vips = names.length > MAX_NAMED_VIPS ? formatCount(names.length, "VIP") : formatList(names);
   const label = served.length > 0 ? servingBadge(`Serves ${vips}`) : `Last served ${vips}`;

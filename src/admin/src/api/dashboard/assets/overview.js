@@ -4,7 +4,7 @@ import { h } from "./dom.js";
 import { inOrderOfTime } from "./events.js";
 import { formatCount, formatNumber } from "./format.js";
 import { nodeTable, rackOutlook } from "./nodes.js";
-import { isDown, isExposed, mayBeDown, vipsFailingClients } from "./placement.js";
+import { failsClients, hasFailingCheck, isDown, isExposed, isUnreachable, mayBeDown } from "./placement.js";
 import { causes, problemSection } from "./problems.js";
 import { href } from "./route.js";
 import { serviceTable, sortServices } from "./services.js";
@@ -56,7 +56,7 @@ export const overviewPage = {
           "services",
           "Services",
           linkToRest("services", services, "service"),
-          serviceTable(sortServices(services, status).slice(0, PREVIEW_ROWS), status),
+          serviceTable(sortServices(services).slice(0, PREVIEW_ROWS)),
         ),
       section(
         "timeline",
@@ -106,17 +106,24 @@ function summarizeVips(status) {
   if (vips.length === 0) return "No VIP is configured.";
 
   const down = vips.filter(isDown);
-  const failing = vipsFailingClients(status).map((vip) => vip.name);
+  const failing = vips.filter(failsClients).map((vip) => vip.name);
+  const unreachable = vips.filter(isUnreachable);
   const unknown = vips.filter(mayBeDown).map((vip) => vip.name);
   const findings = [
-    down.length > 0 && stateOf(down, vips, status.cluster.quorum ? "down" : `not reachable from ${node}`),
+    down.length > 0 && stateOf(down, vips, "down"),
     failing.length > 0 && `Clients cannot use ${nameVips(failing)}`,
+    unreachable.length > 0 && stateOf(unreachable, vips, `not reachable from ${node}`),
     unknown.length > 0 && `${node} cannot determine whether a node serves ${nameVips(unknown)}`,
   ].filter(Boolean);
 
   const exposed = vips.filter(isExposed);
   const present = findings.join(". ") || stateOf(vips, vips, "served");
   if (health === "critical" && findings.length === 0) return `${present}, but there is a critical problem.`;
+
+  const doubtful = vips.filter(hasFailingCheck).map((vip) => vip.name);
+  if (findings.length === 0 && doubtful.length > 0) {
+    return `${present}, but a client check of ${nameVips(doubtful)} fails on some directors.`;
+  }
   if (findings.length === 0 && exposed.length === vips.length) {
     return `${present}, but the next failure can cause an outage.`;
   }

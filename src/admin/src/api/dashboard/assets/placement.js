@@ -9,7 +9,6 @@ import { formatList } from "./format.js";
  * @property {{ quorum: boolean }} cluster
  * @property {Member[]} nodes
  * @property {Vip[]} vips
- * @property {{ code: string, severity: "info" | "warning" | "critical", vips: string[] }[]} problems
  */
 
 /**
@@ -28,9 +27,11 @@ import { formatList } from "./format.js";
  * @property {string | null} holder
  * @property {string[]} announced_by
  * @property {string | null} external_master
- * @property {boolean | null} served
+ * @property {"served" | "clients_failing" | "down" | "unreachable" | "unknown"} availability
+ * @property {{ state: "not_tested" | "ok" | "pending" | "failing" }} clients
  * @property {string | null} pinned
  * @property {string[]} standbys
+ * @property {string[]} other_role
  * @property {boolean | null} survives_next_failure
  * @property {{ node: string, reason: string }[]} faults
  */
@@ -55,8 +56,10 @@ export function holders(vip) {
 export function describePlacement(vip) {
   const names = formatList(holders(vip));
   if (isDown(vip)) return "is down";
-  if (vip.external_master && (!names || vip.served === null)) return `is on ${vip.external_master} (external)`;
-  if (vip.served) return `is on ${names}`;
+  if (isUnreachable(vip)) return "is not reachable from this node";
+  if (vip.external_master && (!names || mayBeDown(vip))) return `is on ${vip.external_master} (external)`;
+  if (failsClients(vip)) return `is on ${names}, but its client check fails`;
+  if (isActive(vip)) return `is on ${names}`;
   return names ? `may be down, and was last on ${names}` : "may be down";
 }
 
@@ -69,23 +72,40 @@ export function isExposed(vip) {
 }
 
 /**
- * `served` is null if the node cannot determine it.
+ * Whether a node answers for `vip`, whatever its client check finds.
  * @param {Vip} vip
  */
+export function isActive(vip) {
+  return vip.availability === "served" || failsClients(vip);
+}
+
+/** @param {Vip} vip */
 export function isDown(vip) {
-  return vip.served === false;
+  return vip.availability === "down";
 }
 
 /**
- * The VIPs whose client check fails critically. A node holds them, but clients are not served.
- * @param {Status} status
+ * Whether a node holds `vip`, but a client check fails on every director that reaches that node.
+ * @param {Vip} vip
  */
-export function vipsFailingClients(status) {
-  const failures = status.problems.filter(
-    ({ code, severity }) => code === "client_check_failed" && severity === "critical",
-  );
-  const names = new Set(failures.flatMap((problem) => problem.vips));
-  return status.vips.filter((vip) => names.has(vip.name) && !isDown(vip));
+export function failsClients(vip) {
+  return vip.availability === "clients_failing";
+}
+
+/**
+ * Whether a client check fails on any director. Unless `failsClients` applies too, that is only a warning.
+ * @param {Vip} vip
+ */
+export function hasFailingCheck(vip) {
+  return vip.clients.state === "failing";
+}
+
+/**
+ * Whether this node has no quorum and cannot reach `vip`. That is no proof of an outage: this node may be cut off.
+ * @param {Vip} vip
+ */
+export function isUnreachable(vip) {
+  return vip.availability === "unreachable";
 }
 
 /**
@@ -93,5 +113,5 @@ export function vipsFailingClients(status) {
  * @param {Vip} vip
  */
 export function mayBeDown(vip) {
-  return vip.served === null;
+  return vip.availability === "unknown";
 }

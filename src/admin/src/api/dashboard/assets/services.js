@@ -3,7 +3,7 @@
 import { buildUrl } from "./api.js";
 import { h } from "./dom.js";
 import { formatCount, formatNumber } from "./format.js";
-import { describePlacement, isDown } from "./placement.js";
+import { describePlacement } from "./placement.js";
 import { href } from "./route.js";
 import { trafficGraphs } from "./traffic.js";
 import {
@@ -34,6 +34,16 @@ const SERVER_STATES = {
   unknown: { tone: "unknown", label: "unknown" },
   drained: { tone: "info", label: "drained" },
 };
+const SERVICE_STATES = {
+  all_down: { tone: "critical", label: "All down" },
+  below_quorum: { tone: "critical", label: "Below quorum" },
+  vip_down: { tone: "critical", label: "VIP down" },
+  clients_failing: { tone: "critical", label: "Clients failing" },
+  unknown: UNKNOWN,
+  degraded: { tone: "warning", label: "Degraded" },
+  healthy: { tone: "ok", label: "Healthy" },
+  unchecked: { tone: "unknown", label: "Unchecked" },
+};
 /** The values of a server's `override` with which it counts as drained, whatever its checks find. */
 const DRAINING_OVERRIDES = ["drained", "disabled", "removed"];
 
@@ -42,8 +52,7 @@ export const servicesPage = {
     if (isWitness(status)) return [pageTitle("Services"), witnessNote(status)];
 
     const isMatch = (service) =>
-      matchesSearch(query, [service.name, service.listen, service.vip]) &&
-      (!query.health || hasProblem(service, status));
+      matchesSearch(query, [service.name, service.listen, service.vip]) && (!query.health || hasProblem(service));
     const controls = [
       searchBox(query, "Search name, address or VIP"),
       filterSelect(query, "health", "Health", [
@@ -51,10 +60,9 @@ export const servicesPage = {
         ["problems", "With problems"],
       ]),
     ];
-    const services = sortServices(status.services.filter(isMatch), status);
+    const services = sortServices(status.services.filter(isMatch));
     const title = `${formatNumber(services.length)} of ${formatNumber(status.services.length)}`;
-    const list = (page) => serviceTable(page, status);
-    const content = hasServices(status) ? paged(services, query, list) : note("No service is configured.");
+    const content = hasServices(status) ? paged(services, query, serviceTable) : note("No service is configured.");
     return [pageTitle("Services"), section("services", title, controls, content)];
   },
 };
@@ -89,9 +97,9 @@ export const servicePage = {
       filterSelect({ state: selectedState(query) }, "state", "State", [["", "Any state"], ...states]),
     ];
     const servers = (page) => [healthMatrix(page.service.servers, status), pager(pageOffset(query), page.matched)];
-    const vip = findVip(service, status);
+    const vip = status.vips.find((vip) => vip.name === service.vip);
     return [
-      pageTitle(name, badge(serviceState(service, status))),
+      pageTitle(name, badge(SERVICE_STATES[service.state])),
       h(
         "div.panel",
         facts([
@@ -126,17 +134,17 @@ export function hasServices(status) {
   return status.services.length > 0;
 }
 
-export function sortServices(services, status) {
-  return worstFirst(services, (service) => serviceState(service, status).tone.replace("unknown", "ok"));
+export function sortServices(services) {
+  return worstFirst(services, (service) => (hasProblem(service) ? SERVICE_STATES[service.state].tone : "ok"));
 }
 
-export function serviceTable(services, status) {
+export function serviceTable(services) {
   const row = (service) =>
     h(
       "tr",
       { key: service.name },
       h("th", { scope: "row" }, h("a", { href: href(["services", service.name]) }, service.name)),
-      h("td.bare", badge(serviceState(service, status))),
+      h("td.bare", badge(SERVICE_STATES[service.state])),
       h("td", serverCounts(service)),
       h("td.mono.line", `${service.listen} ${service.protocol}`),
       h("td", service.vip ? vipLink(service.vip) : "–"),
@@ -146,29 +154,8 @@ export function serviceTable(services, status) {
   return table(headers, services.map(row), "No service matches the filters.");
 }
 
-/** The VIPs of each status, by name. A search for each of thousands of services would be slow. */
-const vipIndexes = new WeakMap();
-
-function findVip(service, status) {
-  if (!vipIndexes.has(status)) vipIndexes.set(status, new Map(status.vips.map((vip) => [vip.name, vip])));
-  return vipIndexes.get(status).get(service.vip);
-}
-
-function hasProblem(service, status) {
-  const state = serviceState(service, status);
-  return state === UNKNOWN || ["warning", "critical"].includes(state.tone);
-}
-
-/** Healthy servers are of no use to clients unless a director forwards to them. */
-function serviceState(service, status) {
-  const { up, down, unknown, drained } = service.server_counts;
-  const vip = findVip(service, status);
-  if (down > 0 && up + unknown + drained === 0) return { tone: "critical", label: "All down" };
-  if (!service.quorum) return { tone: "critical", label: "Below quorum" };
-  if (vip && isDown(vip)) return { tone: "critical", label: "VIP down" };
-  if (vip ? vip.served === null : !status.cluster.quorum) return UNKNOWN;
-  if (down > 0) return { tone: "warning", label: "Degraded" };
-  return up > 0 ? { tone: "ok", label: "Healthy" } : { tone: "unknown", label: "Unchecked" };
+function hasProblem(service) {
+  return !["healthy", "unchecked"].includes(service.state);
 }
 
 function serverCounts({ server_counts: counts }) {

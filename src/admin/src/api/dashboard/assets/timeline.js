@@ -3,7 +3,7 @@
 import { h } from "./dom.js";
 import { eventsRequest, inOrderOfTime } from "./events.js";
 import { formatCount, formatDuration, formatList, formatNumber, formatTime } from "./format.js";
-import { holders, isAnycast, mayBeDown } from "./placement.js";
+import { holders, isActive, isAnycast, isUnreachable, mayBeDown } from "./placement.js";
 import { currentRoute, pushQuery } from "./route.js";
 import {
   filterSelect,
@@ -129,7 +129,7 @@ export function timeline({ status, query, now }, vips, events, { maxRows } = {})
 function compareWithStatus(period, { director }, vip, status) {
   if (period.holder === UNKNOWN) return period;
   if (period.holder !== null) return { ...period, isUnconfirmed: !isServing(period.holder, vip, status) };
-  if (!mayBeDown(vip)) return period;
+  if (!mayBeDown(vip) && !isUnreachable(vip)) return period;
   if (director) return { ...period, isUnconfirmed: director !== status.node };
 
   const message = `${period.event.message}. ${status.node} cannot determine whether another node has taken over.`;
@@ -137,7 +137,7 @@ function compareWithStatus(period, { director }, vip, status) {
 }
 
 function isServing(node, vip, status) {
-  return vip.served && holders(vip).includes(node) && (status.cluster.quorum || !isAnycast(vip));
+  return isActive(vip) && holders(vip).includes(node) && (status.cluster.quorum || !isAnycast(vip));
 }
 
 /**

@@ -5,7 +5,17 @@ import { confirmMove, confirmUnpin } from "./commands.js";
 import { h } from "./dom.js";
 import { eventTable, newestFirst } from "./events.js";
 import { formatAlternatives, formatList, formatNumber } from "./format.js";
-import { holders, isAnycast, isDown, isExposed, mayBeDown, vipsFailingClients } from "./placement.js";
+import {
+  failsClients,
+  hasFailingCheck,
+  holders,
+  isActive,
+  isAnycast,
+  isDown,
+  isExposed,
+  isUnreachable,
+  mayBeDown,
+} from "./placement.js";
 import { problemSection } from "./problems.js";
 import { href } from "./route.js";
 import { serviceTable, sortServices } from "./services.js";
@@ -38,6 +48,14 @@ const STANDINGS = {
   standby: { tone: "unknown", label: "Standby" },
   ineligible: { tone: "warning", label: "Ineligible" },
 };
+/** The values of `availability` that replace the health of a VIP. */
+const AVAILABILITIES = {
+  down: { tone: "critical", label: "Down" },
+  clients_failing: { tone: "critical", label: "Clients failing" },
+  unreachable: { tone: "unknown", label: "Not reachable" },
+};
+/** Among VIPs of the same health, those that meet an earlier condition are listed first. */
+const URGENT_CONDITIONS = [isDown, failsClients, isUnreachable, mayBeDown, hasFailingCheck, isExposed];
 const CLIENT_STATES = {
   not_tested: { tone: "unknown", label: "Not tested" },
   pending: { tone: "unknown", label: "Pending" },
@@ -90,11 +108,11 @@ export const vipPage = {
     const vip = status.vips.find((vip) => vip.name === name);
     if (!vip)
       return [pageTitle(name), note("There is no such VIP. ", h("a", { href: href(["vips"]) }, "Show all VIPs"))];
-    const services = sortServices(status.services.filter((service) => service.vip === name), status);
+    const services = sortServices(status.services.filter((service) => service.vip === name));
     const ownership = ({ events }) => timeline(context, [vip], events);
     const events = (explanation) => eventTable(newestFirst(explanation.events));
     return [
-      pageTitle(name, healthBadge(vip, status), h("div.controls", actions(vip))),
+      pageTitle(name, healthBadge(vip), h("div.controls", actions(vip))),
       section(
         "explanation",
         "Placement",
@@ -113,7 +131,7 @@ export const vipPage = {
           "services",
           "Services",
           services.length > PAGE_SIZE && h("a", { href: href(["services"], { search: name }) }, "All services"),
-          serviceTable(services.slice(0, PAGE_SIZE), status),
+          serviceTable(services.slice(0, PAGE_SIZE)),
         ),
       section(
         "events",
@@ -125,26 +143,24 @@ export const vipPage = {
   },
 };
 
-/** VIPs that are down come first, then the others by health. Within each, those at risk come first. */
 export function sortVips(vips) {
-  const compare = (a, b) => isDown(b) - isDown(a) || mayBeDown(b) - mayBeDown(a) || isExposed(b) - isExposed(a);
+  const compare = (a, b) => URGENT_CONDITIONS.map((applies) => applies(b) - applies(a)).find(Boolean) ?? 0;
   const urgentFirst = [...vips].sort(compare);
   return worstFirst(urgentFirst, (vip) => HEALTH[vip.health].tone);
 }
 
 export function vipTable(vips, status) {
-  const failing = vipsFailingClients(status);
   const row = (vip) =>
     h(
       "tr",
       { key: vip.name, "data-vip": vip.name },
       h("th", { scope: "row" }, vipLink(vip.name), vip.mode !== "vrrp" && tag(vip.mode)),
       h("td.mono.line", formatList(vip.addresses, 2)),
-      h("td.bare", healthBadge(vip, status)),
-      h("td.holder", servedBy(vip, status)),
-      h("td.standbys", formatList(vip.standbys) || (isAnycast(vip) ? "–" : noNode(status))),
+      h("td.bare", healthBadge(vip)),
+      h("td.holder", servedBy(vip)),
+      h("td.standbys", formatList([...vip.standbys, ...otherRoles(vip)]) || (isAnycast(vip) ? "–" : noNode(status))),
       h("td.outlook", nextFailure(vip)),
-      h("td.clients", { title: vip.clients.reason }, clientResult(vip, failing)),
+      h("td.clients", { title: vip.clients.reason }, clientResult(vip)),
       h("td.actions", actions(vip)),
     );
   const headers = ["VIP", "Address", "Health", "Served by", "Standbys", "Next failure", "Client check"];
@@ -155,19 +171,24 @@ export function vipTable(vips, status) {
   );
 }
 
-function healthBadge(vip, { cluster }) {
-  if (isDown(vip)) return badge({ tone: "critical", label: cluster.quorum ? "Down" : "Not reachable" });
+function healthBadge(vip) {
+  if (vip.availability in AVAILABILITIES) return badge(AVAILABILITIES[vip.availability]);
   if (vip.health === "ok" && isExposed(vip)) return badge({ tone: "warning", label: "At risk" });
   return badge(HEALTH[vip.health]);
 }
 
-function servedBy(vip, { cluster }) {
+function servedBy(vip) {
   const pin = vip.pinned && tag(vip.pinned === vip.holder ? "pinned" : `pinned to ${vip.pinned}`);
   const names = formatList(holders(vip), MAX_LISTED_HOLDERS);
-  if (vip.external_master && (!names || vip.served === null)) return [`${vip.external_master} (external)`, pin];
-  if (!names) return [mayBeDown(vip) ? "unknown" : h("span.bad", "none"), pin];
-  if (vip.served === null) return [names, tag("last known"), pin];
-  return [vip.served ? servingBadge(names) : [names, tag(cluster.quorum ? "not serving" : "not reachable")], pin];
+  if (vip.external_master && (!names || mayBeDown(vip))) return [`${vip.external_master} (external)`, pin];
+  if (!names) return [isDown(vip) ? h("span.bad", "none") : "unknown", pin];
+  if (isActive(vip)) return [servingBadge(names), pin];
+  return [names, tag(isDown(vip) ? "not serving" : "last known"), pin];
+}
+
+/** The directors that take over once they have the VIP's role, such as Patroni's replicas. */
+function otherRoles(vip) {
+  return vip.other_role.map((name) => `${name} (other role)`);
 }
 
 /** Stands for an empty list of standbys. Without a quorum, this node cannot know those beyond its reach. */
@@ -176,7 +197,7 @@ function noNode(status) {
 }
 
 function nextFailure(vip) {
-  if (vip.served === null) return "unknown";
+  if (mayBeDown(vip) || isUnreachable(vip)) return "unknown";
   if (vip.survives_next_failure === null) return "–";
   if (!isExposed(vip)) return h("span.finding.ok", icon("ok"), "Survived");
 
@@ -185,13 +206,13 @@ function nextFailure(vip) {
   return h("span.finding.warning", icon("warning"), text);
 }
 
-/** The result of the VIP's client check, and the directors that report it. `failing` are the critical VIPs. */
-function clientResult(vip, failing) {
+/** The result of the VIP's client check, and the directors that report it. */
+function clientResult(vip) {
   const { state, tested_by: testers } = vip.clients;
   const { tone, label } = CLIENT_STATES[state];
   if (state === "not_tested") return h("span.muted", label);
 
-  const result = badge({ tone: failing.includes(vip) ? "critical" : tone, label });
+  const result = badge({ tone: failsClients(vip) ? "critical" : tone, label });
   return [result, testers.length > 0 && h("p.muted", `from ${formatList(testers)}`)];
 }
 
@@ -206,9 +227,10 @@ function explain(explanation, vip, status) {
   const isWitness = (name) => status.nodes.some((node) => node.name === name && node.role === "witness");
   const standingBadge = (node, standing) => {
     if (isWitness(node)) return badge({ tone: "unknown", label: "Witness" });
+    if (vip.other_role.includes(node)) return badge({ tone: "unknown", label: "Other role" });
     if (standing !== "holder") return badge(STANDINGS[standing]);
-    if (vip.served === null) return badge({ tone: "unknown", label: "Last served" });
-    if (isDown(vip)) return badge({ tone: "critical", label: status.cluster.quorum ? "Not serving" : "Not reachable" });
+    if (isDown(vip)) return badge({ tone: "critical", label: "Not serving" });
+    if (!isActive(vip)) return badge({ tone: "unknown", label: "Last served" });
     return servingBadge(isAnycast(vip) ? "Announces" : "Serves");
   };
   const row = ({ node, standing, priority, reason }) =>
@@ -220,15 +242,16 @@ function explain(explanation, vip, status) {
       h("td", priority ?? "–"),
       h("td.wide.message", reason),
     );
+  const successor = explanation.successor ?? (isExposed(vip) ? "" : formatAlternatives(otherRoles(vip)));
   const clientReason = vip.clients.reason && h("p.muted.message", vip.clients.reason);
   return [
     h("p.lead.message", `${explanation.reason}.`),
     facts([
-      ["Served by", servedBy(vip, status)],
+      ["Served by", servedBy(vip)],
       ["Since", explanation.since ? timestamp(explanation.since) : "–"],
-      !isAnycast(vip) && ["Next in line", explanation.successor ?? noNode(status)],
+      !isAnycast(vip) && ["Next in line", successor || noNode(status)],
       ["Next failure", nextFailure(vip)],
-      ["Client check", [clientResult(vip, vipsFailingClients(status)), clientReason]],
+      ["Client check", [clientResult(vip), clientReason]],
       ["Addresses", h("span.mono", formatList(vip.addresses, 20))],
       ["Mode", vip.mode],
       vip.mode === "vrrp" && ["VRID", vip.vrid ?? "–"],
