@@ -8,9 +8,9 @@ import { failsClients, hasFailingCheck, isDown, isExposed, isUnreachable, mayBeD
 import { causes, problemSection } from "./problems.js";
 import { href } from "./route.js";
 import { serviceTable, sortServices } from "./services.js";
-import { timeline, transfersRequest, zoomOutButton } from "./timeline.js";
+import { historyRequests, timeline, whenHistoryLoaded, zoomOutButton } from "./timeline.js";
 import { sortVips, vipTable } from "./vips.js";
-import { HEALTH, UNKNOWN, icon, section, timestamp, vipLinks, whenLoaded, worstFirst } from "./widgets.js";
+import { HEALTH, UNKNOWN, icon, section, timestamp, vipLinks, worstFirst } from "./widgets.js";
 
 const PREVIEW_ROWS = 6;
 /** The problems whose messages all begin with a verb, of which the problem's node is the subject. */
@@ -33,7 +33,7 @@ const CODES_WITH_LEADING_VERB = new Set([
 ]);
 
 export const overviewPage = {
-  requests: () => ({ transfers: transfersRequest() }),
+  requests: () => historyRequests(),
 
   render(context) {
     const { status, query, resources } = context;
@@ -62,7 +62,7 @@ export const overviewPage = {
         "timeline",
         "Timeline",
         [zoomOutButton(query), link("timeline", "Full timeline")],
-        whenLoaded(resources.transfers, ({ events }) => [
+        whenHistoryLoaded(resources, (events) => [
           timeline(context, vips, events, { maxRows: PREVIEW_ROWS }),
           latestTransfer(events),
         ]),

@@ -1,9 +1,10 @@
-// The ownership timeline: one bar per lease, divided into the periods between its transfers.
+// The ownership timeline: one bar per lease, divided into the periods between its transfers. A VIP whose client
+// check has failed has another bar for those failures.
 
 import { h } from "./dom.js";
 import { eventsRequest, inOrderOfTime } from "./events.js";
 import { formatCount, formatDuration, formatList, formatNumber, formatTime } from "./format.js";
-import { holders, isActive, isAnycast, isUnreachable, mayBeDown } from "./placement.js";
+import { hasFailingCheck, holders, isActive, isAnycast, isUnreachable, mayBeDown } from "./placement.js";
 import { currentRoute, pushQuery } from "./route.js";
 import {
   filterSelect,
@@ -26,6 +27,14 @@ const MIN_RANGE_MS = 10_000;
 const NODE_COLOURS = 6;
 /** The holder of a period for which no node has evidence. */
 const UNKNOWN = Symbol("unknown");
+const CHECK_FAILED = "client_check_failed";
+const CHECK_RESOLVED = "client_check_failed_resolved";
+/** The appearance of a failing client check, by the severity of its event. */
+const CHECK_FAILURES = {
+  critical: { label: "clients failing", colour: "clients-failing" },
+  warning: { label: "client check warning", colour: "check-warning" },
+};
+const OUTAGE_COLOURS = ["vacant", CHECK_FAILURES.critical.colour];
 const RANGES = [
   ["", "All transfers"],
   ["300", "5 minutes"],
@@ -35,19 +44,36 @@ const RANGES = [
 ];
 
 export const timelinePage = {
-  requests: () => ({ transfers: transfersRequest() }),
+  requests: () => historyRequests(),
 
   render(context) {
     const { status, query, resources } = context;
     const vips = status.vips.filter((vip) => matchesSearch(query, [vip.name, ...vip.addresses]));
     const controls = [searchBox(query, "Search name or address"), rangeSelect(query)];
-    const content = whenLoaded(resources.transfers, ({ events }) => timeline(context, vips, events));
-    return [pageTitle("Timeline"), section("timeline", "Most recently moved first", controls, content)];
+    const content = whenHistoryLoaded(resources, (events) => timeline(context, vips, events));
+    return [pageTitle("Timeline"), section("timeline", "Most recently changed first", controls, content)];
   },
 };
 
-export function transfersRequest(vip) {
-  return eventsRequest({ kind: "vip", vip }, MAX_EVENTS);
+/** The resources of a timeline. Without `vip`, they cover all VIPs. */
+export function historyRequests(vip) {
+  return {
+    transfers: eventsRequest({ kind: "vip", vip }, MAX_EVENTS),
+    problems: eventsRequest({ kind: "problem", vip }, MAX_EVENTS),
+  };
+}
+
+/** Calls `show` with the events of `historyRequests`, once all have loaded. */
+export function whenHistoryLoaded({ transfers, problems }, show) {
+  const both = [transfers, problems];
+  const leastCurrent = both.find(({ data }) => !data) ?? both.find(({ isStale }) => isStale) ?? transfers;
+  const limitNote = ({ data }, noun) =>
+    data.events.length === MAX_EVENTS && note(`The timeline covers the latest ${formatNumber(MAX_EVENTS)} ${noun}.`);
+  return whenLoaded(leastCurrent, () => [
+    show(both.flatMap(({ data }) => data.events)),
+    limitNote(transfers, "VIP events"),
+    limitNote(problems, "problem events"),
+  ]);
 }
 
 export function rangeSelect(query) {
@@ -68,14 +94,14 @@ function zoomedRange(query) {
 
 /** Shows the first `maxRows` of `vips`, or all of them in pages. */
 export function timeline({ status, query, now }, vips, events, { maxRows } = {}) {
-  const timed = inOrderOfTime(events.filter((event) => event.transfer));
-  const transfers = timed.map(({ time, event }) => ({ ...event, time }));
+  const select = (isMatch) => inOrderOfTime(events.filter(isMatch)).map(({ time, event }) => ({ ...event, time }));
+  const transfers = select((event) => event.transfer);
+  const checks = select(({ code }) => code === CHECK_FAILED || code === CHECK_RESOLVED);
   if (vips.length === 0) return note("No VIP to show.");
   if (transfers.length === 0) return note("No transfer has been recorded.");
-  const byVip = new Map(vips.map((vip) => [vip.name, []]));
-  for (const event of transfers) {
-    for (const name of event.vips) byVip.get(name)?.push(event);
-  }
+
+  const transfersByVip = groupByVip(transfers, vips);
+  const checksByVip = groupByVip(checks, vips);
   const oldest = lastEvidence(transfers[0]);
   const present = Math.max(now, transfers.at(-1).time);
   const length = Number(query.range) * 1000 || Math.max(present - oldest, MIN_RANGE_MS);
@@ -89,37 +115,86 @@ export function timeline({ status, query, now }, vips, events, { maxRows } = {})
 
   const labelOf = (node) => (node === UNKNOWN ? "unknown" : (node ?? "no holder"));
 
-  const track = (lease, vip) => {
+  const track = (key, periods, look) => {
+    const visible = periods.filter((period) => period.end >= start && period.start <= end);
+    const bars = groupShortPeriods(visible, end - start).map((group) =>
+      group.length > 1 ? sharedBar(group, start, end, look) : periodBar(group[0], start, end, look(group[0])),
+    );
+    return h("div.track", { key }, bars);
+  };
+  const leaseTracks = (lease, vip) => {
     const { director } = lease;
     const periods = holdingPeriods(lease, oldest, present);
     if (periods.length > 0) periods.push(compareWithStatus(periods.pop(), lease, vip, status));
+    const failures = failingPeriods(checksByVip.get(vip.name), periods, vip);
 
     // One director's withdrawal of an anycast VIP is no outage.
     const withdrawn = { label: `${director} withdrawn`, colour: "withdrawn" };
-    const look = (node) => (director && !node ? withdrawn : { label: labelOf(node), colour: colourOf(node) });
-    const visible = periods.filter((period) => period.end >= start && period.start <= end);
-    const bars = groupShortPeriods(visible, end - start).map((group) =>
-      group.length > 1 ? sharedBar(group, start, end, look) : periodBar(group[0], start, end, look(group[0].holder)),
-    );
-    return h("div.track", { key: director ?? "" }, bars);
+    const look = ({ holder }) =>
+      director && !holder ? withdrawn : { label: labelOf(holder), colour: colourOf(holder) };
+    return [
+      track(`lease ${director}`, periods, look),
+      failures.some((period) => period.end >= start && period.start <= end) &&
+        track(`checks ${director}`, failures, ({ event }) => CHECK_FAILURES[event.severity]),
+    ];
   };
   const row = (vip) => {
-    const tracks = h("div.tracks", leasesOf(vip, byVip.get(vip.name)).map((lease) => track(lease, vip)));
+    const leases = leasesOf(vip, transfersByVip.get(vip.name));
+    const tracks = h("div.tracks", leases.flatMap((lease) => leaseTracks(lease, vip)));
     return h("div.timeline-row", { key: vip.name, "data-vip": vip.name }, vipLink(vip.name), tracks);
   };
   const ticks = [0, 0.25, 0.5, 0.75, 1].map((fraction) => h("span", formatTime(start + fraction * (end - start))));
-  const legend = [...directors, null, UNKNOWN].map((node) =>
-    h("li", h("span.swatch", { class: colourOf(node) }), labelOf(node)),
-  );
+  const legend = [
+    ...[...directors, null, UNKNOWN].map((node) => ({ label: labelOf(node), colour: colourOf(node) })),
+    ...(checks.length > 0 ? Object.values(CHECK_FAILURES) : []),
+  ].map(({ label, colour }) => h("li", h("span.swatch", { class: colour }), label));
   const chart = (page) =>
     h("div.timeline", page.map(row), h("div.timeline-row", h("span"), h("div.axis", ticks)), h("ul.legend", legend));
 
-  const lastMoved = new Map(vips.map((vip) => [vip, byVip.get(vip.name).at(-1)?.time ?? 0]));
-  const sorted = [...vips].sort((a, b) => lastMoved.get(b) - lastMoved.get(a));
-  return [
-    maxRows ? chart(sorted.slice(0, maxRows)) : paged(sorted, query, chart, { size: ROWS_PER_PAGE }),
-    events.length === MAX_EVENTS && note(`The timeline covers the latest ${formatNumber(MAX_EVENTS)} VIP events.`),
-  ];
+  const lastEvent = (byVip, vip) => byVip.get(vip.name).at(-1)?.time ?? 0;
+  const lastChange = (vip) => Math.max(lastEvent(transfersByVip, vip), lastEvent(checksByVip, vip));
+  const sorted = vips.toSorted((a, b) => hasFailingCheck(b) - hasFailingCheck(a) || lastChange(b) - lastChange(a));
+  return maxRows ? chart(sorted.slice(0, maxRows)) : paged(sorted, query, chart, { size: ROWS_PER_PAGE });
+}
+
+/** Returns the `events` of each of `vips`, by its name. */
+function groupByVip(events, vips) {
+  const byVip = new Map(vips.map((vip) => [vip.name, []]));
+  for (const event of events) {
+    for (const name of event.vips) byVip.get(name)?.push(event);
+  }
+  return byVip;
+}
+
+/**
+ * Returns `{ start, end, event, key }` for each part of the holding `periods` in which a client check failed.
+ * `checks` are the events of the VIP's client checks, oldest first. The holder records them.
+ */
+function failingPeriods(checks, periods, vip) {
+  return checks.flatMap((event, index) => {
+    if (event.code !== CHECK_FAILED) return [];
+
+    // The warning of a second check does not end a critical failure.
+    const endsFailure = ({ node, severity }) =>
+      node === event.node && !(event.severity === "critical" && severity === "warning");
+    const next = checks.slice(index + 1).find(endsFailure);
+    const until = next?.time ?? Infinity;
+    const parts = periods
+      .filter(({ holder, start, end }) => holder === event.node && end >= event.time && start < until)
+      .map(({ key, start, end }) => ({
+        key: `${event.sequence} in ${key}`,
+        start: Math.max(start, event.time),
+        end: Math.min(end, until),
+        event,
+      }));
+
+    const isUnbroken = next ? next.code === CHECK_RESOLVED : hasFailingCheck(vip) && vip.holder === event.node;
+    if (isUnbroken) return parts;
+
+    // A daemon that restarts records no end, so the event is evidence only for the period in which it was recorded.
+    const isStillHeld = !next && parts[0]?.end === periods.at(-1)?.end;
+    return parts.slice(0, 1).map((part) => (isStillHeld ? { ...part, end: part.start } : part));
+  });
 }
 
 /**
@@ -216,8 +291,8 @@ function periodBar(period, start, end, { label, colour }) {
 /** One bar for several short periods. It zooms in on them when it is activated. */
 function sharedBar(periods, start, end, look) {
   const span = { key: `from ${periods[0].key}`, start: periods[0].start, end: periods.at(-1).end };
-  const labels = new Set(periods.map((period) => look(period.holder).label));
-  const outages = periods.filter((period) => look(period.holder).colour === "vacant");
+  const labels = new Set(periods.map((period) => look(period).label));
+  const outages = periods.filter((period) => OUTAGE_COLOURS.includes(look(period).colour));
   const downtime = outages.reduce((total, period) => total + period.end - period.start, 0);
 
   const sentences = [

@@ -19,7 +19,7 @@ import {
 import { problemSection } from "./problems.js";
 import { href } from "./route.js";
 import { serviceTable, sortServices } from "./services.js";
-import { rangeSelect, timeline, transfersRequest } from "./timeline.js";
+import { historyRequests, rangeSelect, timeline, whenHistoryLoaded } from "./timeline.js";
 import { resourceSection, trackerTable } from "./trackers.js";
 import {
   HEALTH,
@@ -101,7 +101,7 @@ export const vipsPage = {
 };
 
 export const vipPage = {
-  requests: ({ name }) => ({ explanation: buildUrl(["v1", "vips", name]), transfers: transfersRequest(name) }),
+  requests: ({ name }) => ({ explanation: buildUrl(["v1", "vips", name]), ...historyRequests(name) }),
 
   render(context) {
     const { status, name, query, resources } = context;
@@ -109,7 +109,7 @@ export const vipPage = {
     if (!vip)
       return [pageTitle(name), note("There is no such VIP. ", h("a", { href: href(["vips"]) }, "Show all VIPs"))];
     const services = sortServices(status.services.filter((service) => service.vip === name));
-    const ownership = ({ events }) => timeline(context, [vip], events);
+    const ownership = (events) => timeline(context, [vip], events);
     const events = (explanation) => eventTable(newestFirst(explanation.events));
     return [
       pageTitle(name, healthBadge(vip), h("div.controls", actions(vip))),
@@ -123,7 +123,7 @@ export const vipPage = {
         status.problems.filter((problem) => problem.vips.includes(name)),
         query,
       ),
-      section("timeline", "Timeline", rangeSelect(query), whenLoaded(resources.transfers, ownership)),
+      section("timeline", "Timeline", rangeSelect(query), whenHistoryLoaded(resources, ownership)),
       vip.track.length > 0 && section("trackers", `Trackers on ${status.node}`, null, trackerTable([vip], query)),
       resourceSection([vip], status, query),
       services.length > 0 &&
