@@ -8,12 +8,16 @@ const MIN_CLOCK_OFFSET_MS = 3000;
 
 let clockOffsetMs = 0;
 
-/** A failed request. `status` is the HTTP status, or 0 if there was no response. A proxy can respond too. */
+/**
+ * A failed request. `status` is the HTTP status, or 0 if there was no response. A proxy can respond too.
+ * `isApplied` marks a command that has moved a VIP, after which a client check has failed.
+ */
 export class ApiError extends Error {
-  constructor(message, status, { isFromDaemon = false } = {}) {
+  constructor(message, status, { isFromDaemon = false, isApplied = false } = {}) {
     super(message);
     this.status = status;
     this.isFromDaemon = isFromDaemon;
+    this.isApplied = isApplied;
   }
 }
 
@@ -70,6 +74,6 @@ async function request(url, timeoutMs, options) {
   }
   if (response.ok) return body;
 
-  const isFromDaemon = typeof body?.error === "string";
-  throw new ApiError(isFromDaemon ? body.error : `HTTP status ${response.status}`, response.status, { isFromDaemon });
+  if (typeof body?.error !== "string") throw new ApiError(`HTTP status ${response.status}`, response.status);
+  throw new ApiError(body.error, response.status, { isFromDaemon: true, isApplied: body.applied === true });
 }

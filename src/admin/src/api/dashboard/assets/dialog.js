@@ -3,7 +3,7 @@
 import { get, sendCommand } from "./api.js";
 import { h, render } from "./dom.js";
 import { currentToken, saveToken, tokenField, tokenSetupHelp } from "./token.js";
-import { callout, icon } from "./widgets.js";
+import { callout, icon, withCode } from "./widgets.js";
 
 /** @import { ApiError } from "./api.js" */
 /** @import { Status } from "./placement.js" */
@@ -39,9 +39,13 @@ import { callout, icon } from "./widgets.js";
  * @property {string | null} [accessError]
  * @property {boolean} [isLoadingAccess]
  * @property {boolean} [isPending]
+ * @property {boolean} [isApplied] Whether the command has taken effect. It can have an `error` nonetheless.
  * @property {string} [output]
  * @property {string | null} [error]
  */
+
+/** The daemon sends these errors only after it has accepted the token. */
+const AUTHORIZED_FAILURES = [404, 409, 500, 503, 504];
 
 const dialog = /** @type {HTMLDialogElement} */ (document.getElementById("command"));
 const failureList = document.getElementById("failures");
@@ -123,26 +127,39 @@ function focusNextStep() {
 
 /** @param {DialogState} state */
 async function submit(state) {
-  if (state.isPending || state.output) return;
+  if (state.isPending || state.isApplied) return;
   Object.assign(state, { isPending: true, error: null });
   draw(state);
 
   try {
     state.output = await sendCommand(state.request.command(state.choice), state.token.trim());
+    state.isApplied = true;
     saveToken(state.token);
-  } catch (error) {
-    const { message, isFromDaemon } = /** @type {ApiError} */ (error);
-    const advice = isFromDaemon ? "" : ". The command may still take effect; check the events";
-    state.error = `${state.request.action} failed: ${message}${advice}`;
+  } catch (caught) {
+    const error = /** @type {ApiError} */ (caught);
+    state.error = describeFailure(state.request, error);
+    state.isApplied = error.isApplied;
+    if (error.isFromDaemon && AUTHORIZED_FAILURES.includes(error.status)) saveToken(state.token);
   }
   state.isPending = false;
   draw(state);
 
-  if (isShown(state) && state.output) dialog.querySelector("button")?.focus();
+  if (isShown(state) && state.isApplied) dialog.querySelector("button")?.focus();
   if (!isShown(state) && state.error) {
     unseenFailures.add(state);
     drawFailures();
   }
+}
+
+/**
+ * @param {CommandRequest} request
+ * @param {ApiError} error
+ */
+function describeFailure({ action }, { message, isFromDaemon, isApplied }) {
+  if (isApplied) return `The command was carried out, but clients may not be served.\n\nDetails: ${message}`;
+
+  const advice = isFromDaemon ? "" : ". The command may still take effect; check the events";
+  return `${action} failed: ${message}${advice}`;
 }
 
 function drawFailures() {
@@ -152,7 +169,7 @@ function drawFailures() {
       unseenFailures.delete(state);
       drawFailures();
     };
-    const text = h("span.message", h("strong", `${state.request.title}: `), state.error);
+    const text = h("span.message", h("strong", `${state.request.title}: `), withCode(state.error));
     return h("p.banner", icon("critical"), text, h("button", { onclick }, "Dismiss"));
   };
   render(failureList, [...unseenFailures].map(item));
@@ -164,7 +181,7 @@ function draw(state) {
   const described = state.describe(cluster.status);
   state.request = described ?? state.request;
 
-  const { request, access, output, isPending } = state;
+  const { request, access, output, isApplied, isPending } = state;
   const error = state.error ?? state.accessError;
   const canSend = access?.write || access?.token_accepted;
   /** @param {SubmitEvent} event */
@@ -181,15 +198,16 @@ function draw(state) {
   };
   /** @param {{ target: HTMLInputElement }} event */
   const oninput = (event) => (state.token = event.target.value);
-  const isCancellable = canSend && !output && !isPending;
+  const isCancellable = canSend && !isApplied && !isPending;
   const action = isPending ? "Waiting…" : request.action;
+  const submitButton = h("button.primary", { type: "submit", "aria-disabled": String(!!isPending) }, action);
   render(
     dialog,
     h(
       "form",
       { onsubmit, onkeydown },
       h("h2", { id: "command-title", tabindex: -1, autofocus: true }, request.title),
-      !output && [
+      !isApplied && [
         cluster.isStale && callout("warning", "The status is stale, so this text may be out of date."),
         described ? h("p", request.text.filter(Boolean).join(" ")) : callout("warning", "It has been removed."),
         request.warning && callout("warning", request.warning),
@@ -202,7 +220,7 @@ function draw(state) {
       h(
         "div.buttons",
         h("button", { type: "button", onclick: () => dialog.close() }, isCancellable ? "Cancel" : "Close"),
-        canSend && !output && h("button.primary", { type: "submit", "aria-disabled": String(!!isPending) }, action),
+        canSend && !isApplied && submitButton,
       ),
     ),
   );

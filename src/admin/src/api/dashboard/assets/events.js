@@ -18,6 +18,7 @@ import {
   timestamp,
   vipLink,
   whenLoaded,
+  withCode,
 } from "./widgets.js";
 
 const MAX_EVENTS = 2000;
@@ -110,7 +111,7 @@ export function eventTable(events) {
       h("td.bare", timestamp(time)),
       h("td.bare", h("span.kind", icon(severity, severity), kind)),
       h("th", { scope: "row" }, vips.includes(subject) ? vipLink(subject) : subject),
-      h("td.wide.message", message),
+      h("td.wide.message", withCode(message)),
       h("td.actions.muted", node),
     );
   return table(["Time", "Kind", "Subject", "Message", "Recorded by"], events.map(row), "No events.");

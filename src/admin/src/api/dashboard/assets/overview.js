@@ -10,7 +10,7 @@ import { href } from "./route.js";
 import { serviceTable, sortServices } from "./services.js";
 import { historyRequests, timeline, whenHistoryLoaded, zoomOutButton } from "./timeline.js";
 import { sortVips, vipTable } from "./vips.js";
-import { HEALTH, UNKNOWN, icon, section, timestamp, vipLinks, worstFirst } from "./widgets.js";
+import { HEALTH, UNKNOWN, icon, section, timestamp, vipLinks, withCode, worstFirst } from "./widgets.js";
 
 const PREVIEW_ROWS = 6;
 /** The problems whose messages all begin with a verb, of which the problem's node is the subject. */
@@ -84,7 +84,7 @@ function headline({ status, isStale }) {
   const { tone, label } = isStale ? UNKNOWN : health;
   const text = isStale ? `Last known: ${health.label}.` : summarizeVips(status);
   const cause = !isStale && status.health !== "ok" && describeCause(status.problems);
-  const content = h("div", h("h1", { tabindex: -1 }, label), cause && h("p", cause), h("p", text));
+  const content = h("div", h("h1", { tabindex: -1 }, label), cause && h("p", withCode(cause)), h("p", text));
   return h("div.panel.headline", { class: tone }, icon(tone), content);
 }
 

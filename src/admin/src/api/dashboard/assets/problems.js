@@ -1,7 +1,7 @@
 // The list of current problems.
 
 import { h } from "./dom.js";
-import { icon, paged, section, tag, vipLinks, worstFirst } from "./widgets.js";
+import { icon, paged, section, tag, vipLinks, withCode, worstFirst } from "./widgets.js";
 
 const PAGING = { size: 8, parameter: "problems" };
 
@@ -20,20 +20,16 @@ export function problemSection(problems, query, title = "Problems") {
 
 function problemItem({ code, severity, node, vips, fault, consequence, message, advice }) {
   const subject = node ?? (vips.length > 0 && vipLinks(vips));
+  const text = [fault && "FAULT, ", withCode(message)];
   return h(
     "li",
     { key: `${node} ${vips[0]} ${message}`, "data-problem": code },
     icon(severity, severity),
     h(
       "div.message",
-      h("p", subject && h("strong", subject, ": "), fault && "FAULT, ", message, consequence && tag("consequence")),
+      h("p", subject && h("strong", subject, ": "), text, consequence && tag("consequence")),
       advice && h("p.muted", withCode(advice)),
     ),
     node && vips.length > 0 && h("p.affected", "Affects ", vipLinks(vips)),
   );
-}
-
-/** The daemon puts commands in backticks. */
-function withCode(text) {
-  return text.split("`").map((part, index) => (index % 2 === 1 ? h("code", part) : part));
 }

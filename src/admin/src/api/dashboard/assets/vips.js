@@ -40,6 +40,7 @@ import {
   timestamp,
   vipLink,
   whenLoaded,
+  withCode,
   worstFirst,
 } from "./widgets.js";
 
@@ -240,12 +241,12 @@ function explain(explanation, vip, status) {
       h("th", { scope: "row" }, node),
       h("td.bare", standingBadge(node, standing)),
       h("td", priority ?? "–"),
-      h("td.wide.message", reason),
+      h("td.wide.message", withCode(reason)),
     );
   const successor = explanation.successor ?? (isExposed(vip) ? "" : formatAlternatives(otherRoles(vip)));
-  const clientReason = vip.clients.reason && h("p.muted.message", vip.clients.reason);
+  const clientReason = vip.clients.reason && h("p.muted.message", withCode(vip.clients.reason));
   return [
-    h("p.lead.message", `${explanation.reason}.`),
+    h("p.lead.message", withCode(`${explanation.reason}.`)),
     facts([
       ["Served by", servedBy(vip)],
       ["Since", explanation.since ? timestamp(explanation.since) : "–"],

@@ -46,7 +46,12 @@ export function servingBadge(text) {
 }
 
 export function callout(tone, text) {
-  return h("p.callout", { class: tone }, icon(tone), h("span.message", text));
+  return h("p.callout", { class: tone }, icon(tone), h("span.message", withCode(text)));
+}
+
+/** The daemon puts commands in backticks. */
+export function withCode(text) {
+  return text.split(/`([^`\n]+)`/).map((part, index) => (index % 2 === 1 ? h("code", part) : part));
 }
 
 export function tag(text) {
