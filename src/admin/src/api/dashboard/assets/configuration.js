@@ -3,9 +3,21 @@
 import { buildUrl } from "./api.js";
 import { h } from "./dom.js";
 import { latestEventUrl } from "./events.js";
+import { isWitness } from "./placement.js";
 import { href, setQuery } from "./route.js";
 import { currentToken, saveToken, tokenField, tokenSetupHelp } from "./token.js";
-import { badge, callout, note, pageTitle, paged, section, table, timestamp, whenLoaded } from "./widgets.js";
+import {
+  badge,
+  callout,
+  note,
+  pageTitle,
+  paged,
+  section,
+  table,
+  timestamp,
+  whenLoaded,
+  witnessNote,
+} from "./widgets.js";
 
 const REVISIONS_PER_PAGE = 5;
 const REVISION_STATES = {
@@ -21,10 +33,11 @@ export const configurationPage = {
 
   render({ status, query, resources }) {
     const list = ({ revisions }) => paged(revisions.toReversed(), query, revisionTable, { size: REVISIONS_PER_PAGE });
+    const title = isWitness(status) ? "The witness's copy of cluster.toml" : `cluster.toml on ${status.node}`;
     return [
       pageTitle("Configuration"),
-      section("revisions", "Revisions", null, whenLoaded(resources.revisions, list)),
-      textSection(`cluster.toml on ${status.node}`, resources.text, "hamesh config show"),
+      section("revisions", "Revisions", null, whenLoaded(resources.revisions, list), witnessLimit(status)),
+      textSection(title, resources.text, "hamesh config show"),
     ];
   },
 };
@@ -32,7 +45,7 @@ export const configurationPage = {
 export const revisionPage = {
   requests: ({ name }) => configurationRequests(name),
 
-  render({ name, resources }) {
+  render({ status, name, resources }) {
     const entry = ({ revisions }) => {
       const revision = revisions.find(({ number }) => String(number) === name);
       return revision ? revisionTable([revision]) : note("There is no such revision.");
@@ -40,11 +53,16 @@ export const revisionPage = {
     const all = h("a", { href: href(["configuration"]) }, "All revisions");
     return [
       pageTitle("Configuration"),
-      section("revisions", `Revision ${name}`, all, whenLoaded(resources.revisions, entry)),
-      textSection(`cluster.toml of revision ${name}`, resources.text, `hamesh config show ${Number(name)}`),
+      section("revisions", `Revision ${name}`, all, whenLoaded(resources.revisions, entry), witnessLimit(status)),
+      !isWitness(status) &&
+        textSection(`cluster.toml of revision ${name}`, resources.text, `hamesh config show ${Number(name)}`),
     ];
   },
 };
+
+function witnessLimit(status) {
+  return isWitness(status) && witnessNote(status, "read the text of a revision");
+}
 
 /** A `revision` of null stands for the running text. */
 function configurationRequests(revision) {

@@ -3,7 +3,7 @@
 import { confirmDrain, confirmUndrain } from "./commands.js";
 import { h } from "./dom.js";
 import { formatAlternatives, formatCount, formatList } from "./format.js";
-import { holders, isActive } from "./placement.js";
+import { holders, isActive, isWitness } from "./placement.js";
 import { href } from "./route.js";
 import { badge, servingBadge, table, tag } from "./widgets.js";
 
@@ -31,7 +31,7 @@ export function nodeTable(status) {
       h("td.unlabelled", node.role),
       hasRacks && h("td.rack.unlabelled", node.rack, node.rack_kind === "subnet" && tag("subnet")),
       h("td.mono.unlabelled", node.address),
-      h("td.actions", drainButton(node)),
+      h("td.actions", !isWitness(status) && drainButton(node)),
     );
   const headers = ["Node", "State", "VIPs", "Role", hasRacks && "Rack", "Address", h("span.hidden", "Actions")];
   return table(headers, status.nodes.map(row), "This node has not received the list of members yet.");

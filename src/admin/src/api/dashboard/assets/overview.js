@@ -4,13 +4,13 @@ import { h } from "./dom.js";
 import { inOrderOfTime } from "./events.js";
 import { formatCount, formatNumber } from "./format.js";
 import { nodeTable, rackOutlook } from "./nodes.js";
-import { failsClients, hasFailingCheck, isDown, isExposed, isUnreachable, mayBeDown } from "./placement.js";
+import { failsClients, hasFailingCheck, isDown, isExposed, isUnreachable, isWitness, mayBeDown } from "./placement.js";
 import { causes, problemSection } from "./problems.js";
 import { href } from "./route.js";
 import { serviceTable, sortServices } from "./services.js";
 import { historyRequests, timeline, whenHistoryLoaded, zoomOutButton } from "./timeline.js";
 import { sortVips, vipTable } from "./vips.js";
-import { HEALTH, UNKNOWN, icon, section, timestamp, vipLinks, withCode, worstFirst } from "./widgets.js";
+import { HEALTH, UNKNOWN, icon, section, timestamp, vipLinks, withCode, witnessNote, worstFirst } from "./widgets.js";
 
 const PREVIEW_ROWS = 6;
 /** The problems whose messages all begin with a verb, of which the problem's node is the subject. */
@@ -48,6 +48,7 @@ export const overviewPage = {
         "VIPs",
         linkToRest("vips", vips, "VIP"),
         vipTable(sortVips(vips).slice(0, PREVIEW_ROWS), status),
+        isWitness(status) && witnessNote(status, "move a VIP or drain a node"),
       ),
       problemSection(causes(status.problems), query),
       section("nodes", "Nodes", rackOutlook(status.cluster), nodeTable(status)),

@@ -36,6 +36,15 @@ import { formatList } from "./format.js";
  * @property {{ node: string, reason: string }[]} faults
  */
 
+/**
+ * A witness holds no VIPs, runs no checks, and refuses commands.
+ * @param {Status} status
+ * @param {string} name By default, the node that serves the dashboard.
+ */
+export function isWitness(status, name = status.node) {
+  return status.nodes.some((node) => node.name === name && node.role === "witness");
+}
+
 /** @param {Vip} vip */
 export function isAnycast(vip) {
   return vip.mode === "anycast";

@@ -3,7 +3,7 @@
 import { buildUrl } from "./api.js";
 import { h } from "./dom.js";
 import { formatCount, formatNumber } from "./format.js";
-import { describePlacement } from "./placement.js";
+import { describePlacement, isWitness } from "./placement.js";
 import { href } from "./route.js";
 import { trafficGraphs } from "./traffic.js";
 import {
@@ -25,6 +25,7 @@ import {
   tag,
   vipLink,
   whenLoaded,
+  witnessNote,
   worstFirst,
 } from "./widgets.js";
 
@@ -49,7 +50,7 @@ const DRAINING_OVERRIDES = ["drained", "disabled", "removed"];
 
 export const servicesPage = {
   render({ status, query }) {
-    if (isWitness(status)) return [pageTitle("Services"), witnessNote(status)];
+    if (isWitness(status)) return [pageTitle("Services"), witnessPanel(status)];
 
     const isMatch = (service) =>
       matchesSearch(query, [service.name, service.listen, service.vip]) && (!query.health || hasProblem(service));
@@ -79,7 +80,7 @@ export const servicePage = {
   }),
 
   render({ status, name, query, resources }) {
-    if (isWitness(status)) return [pageTitle(name), witnessNote(status)];
+    if (isWitness(status)) return [pageTitle(name), witnessPanel(status)];
 
     const service = status.services.find((service) => service.name === name);
     if (!service) {
@@ -165,12 +166,8 @@ function serverCounts({ server_counts: counts }) {
   return h("span.counts", h("span.meter", { "aria-hidden": "true" }, parts), text || formatCount(0, "server"));
 }
 
-function isWitness(status) {
-  return status.nodes.some((node) => node.name === status.node && node.role === "witness");
-}
-
-function witnessNote(status) {
-  return h("div.panel", note(`${status.node} is a witness and has no services. Open the dashboard of a director.`));
+function witnessPanel(status) {
+  return h("div.panel", witnessNote(status, "see the health of the real servers"));
 }
 
 function isDrained(server) {

@@ -14,6 +14,7 @@ import {
   isDown,
   isExposed,
   isUnreachable,
+  isWitness,
   mayBeDown,
 } from "./placement.js";
 import { problemSection } from "./problems.js";
@@ -41,6 +42,7 @@ import {
   vipLink,
   whenLoaded,
   withCode,
+  witnessNote,
   worstFirst,
 } from "./widgets.js";
 
@@ -113,7 +115,7 @@ export const vipPage = {
     const ownership = (events) => timeline(context, [vip], events);
     const events = (explanation) => eventTable(newestFirst(explanation.events));
     return [
-      pageTitle(name, healthBadge(vip), h("div.controls", actions(vip))),
+      pageTitle(name, healthBadge(vip), h("div.controls", actions(vip, status))),
       section(
         "explanation",
         "Placement",
@@ -162,7 +164,7 @@ export function vipTable(vips, status) {
       h("td.standbys", formatList([...vip.standbys, ...otherRoles(vip)]) || (isAnycast(vip) ? "–" : noNode(status))),
       h("td.outlook", nextFailure(vip)),
       h("td.clients", { title: vip.clients.reason }, clientResult(vip)),
-      h("td.actions", actions(vip)),
+      h("td.actions", actions(vip, status)),
     );
   const headers = ["VIP", "Address", "Health", "Served by", "Standbys", "Next failure", "Client check"];
   return table(
@@ -217,17 +219,16 @@ function clientResult(vip) {
   return [result, testers.length > 0 && h("p.muted", `from ${formatList(testers)}`)];
 }
 
-function actions(vip) {
-  if (isAnycast(vip)) return [];
+function actions(vip, status) {
+  if (isAnycast(vip) || isWitness(status)) return [];
   const button = (label, confirm) =>
     h("button", { "aria-label": `${label} ${vip.name}`, onclick: () => confirm(vip) }, `${label}…`);
   return [vip.pinned && button("Unpin", confirmUnpin), button("Move", confirmMove)];
 }
 
 function explain(explanation, vip, status) {
-  const isWitness = (name) => status.nodes.some((node) => node.name === name && node.role === "witness");
   const standingBadge = (node, standing) => {
-    if (isWitness(node)) return badge({ tone: "unknown", label: "Witness" });
+    if (isWitness(status, node)) return badge({ tone: "unknown", label: "Witness" });
     if (vip.other_role.includes(node)) return badge({ tone: "unknown", label: "Other role" });
     if (standing !== "holder") return badge(STANDINGS[standing]);
     if (isDown(vip)) return badge({ tone: "critical", label: "Not serving" });
@@ -259,5 +260,6 @@ function explain(explanation, vip, status) {
       vip.sync && ["Sync group", vip.sync],
     ]),
     table(["Node", "Standing", "Priority", "Reason"], explanation.nodes.map(row), "No node is a candidate."),
+    isWitness(status) && !isAnycast(vip) && witnessNote(status, "move this VIP"),
   ];
 }

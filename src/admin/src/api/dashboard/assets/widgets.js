@@ -62,6 +62,11 @@ export function note(...content) {
   return h("p.note", ...content);
 }
 
+/** `purpose` completes "To ...". */
+export function witnessNote({ node }, purpose) {
+  return note(`This node, ${node}, is a witness. To ${purpose}, open the dashboard of a director.`);
+}
+
 export function timestamp(time) {
   return h("time", { datetime: time, title: time }, formatTime(time));
 }
