@@ -1,7 +1,7 @@
 // The dialog that confirms a command, sends it and shows its result.
 
 import { get, sendCommand } from "./api.js";
-import { h, render } from "./dom.js";
+import { h, rememberFocus, render } from "./dom.js";
 import { currentToken, saveToken, tokenField, tokenSetupHelp } from "./token.js";
 import { callout, icon, withCode } from "./widgets.js";
 
@@ -88,6 +88,8 @@ export function openDialog(describe) {
 
   const state = { describe, request, choice: request.choices?.[0]?.value, token: currentToken() };
   current = state;
+  // The command can remove the button that has opened the dialog, as Unpin does.
+  dialog.onclose = rememberFocus();
   render(dialog);
   draw(state);
   dialog.showModal();

@@ -4,6 +4,7 @@
 // Strings only ever become text nodes or attribute values, so data cannot inject markup.
 
 const SVG_NAMESPACE = "http://www.w3.org/2000/svg";
+const CONTROLS = "a, button, input, select";
 /** Stands for private text, which the daemon omits unless the request has the API token. */
 export const HIDDEN_TEXT = "[hidden]";
 /** The description from which each node was last rendered. */
@@ -30,10 +31,23 @@ export function containsText(children, phrase) {
 
 /** Makes `children` the content of `parent`. */
 export function render(parent, ...children) {
-  const focused = document.activeElement;
+  const restoreFocus = rememberFocus();
   updateChildren(parent, flatten(children));
-  // An element loses the focus when it is moved within its list.
-  if (focused !== document.activeElement && focused?.isConnected) focused.focus({ preventScroll: true });
+  // An element loses the focus when it is removed, or moved within its list.
+  if (document.activeElement === document.body) restoreFocus();
+}
+
+/** Returns a function that focuses the element that has the focus now, or the nearest control if it is gone. */
+export function rememberFocus() {
+  const focused = document.activeElement;
+  const ancestors = [];
+  for (let element = focused?.parentElement; element; element = element.parentElement) ancestors.push(element);
+
+  return () => {
+    const container = () => ancestors.find((element) => element.isConnected && element.querySelector(CONTROLS));
+    const target = focused?.isConnected ? focused : container()?.querySelector(CONTROLS);
+    target?.focus({ preventScroll: true });
+  };
 }
 
 /** Skipped children keep their position, so that a child that appears does not change the identity of its siblings. */
