@@ -65,19 +65,20 @@ export const overviewPage = {
         [zoomOutButton(query), link("timeline", "Full timeline")],
         whenHistoryLoaded(resources, (events) => [
           timeline(context, vips, events, { maxRows: PREVIEW_ROWS }),
-          latestTransfer(events),
+          latestTransfer(events, status),
         ]),
       ),
     ];
   },
 };
 
-function latestTransfer(events) {
+function latestTransfer(events, status) {
   const latest = inOrderOfTime(events.filter((event) => event.transfer)).at(-1)?.event;
   if (!latest) return null;
 
   const { vips, time, message } = latest;
-  return h("p.note.message", "Latest transfer, of ", vipLinks(vips), " at ", timestamp(time), `: ${message}`);
+  const caveat = !status.cluster.quorum && `. ${status.node} has no quorum, so this may be wrong or out of date`;
+  return h("p.note.message", "Latest transfer, of ", vipLinks(vips), " at ", timestamp(time), `: ${message}`, caveat);
 }
 
 function headline({ status, isStale }) {
