@@ -7,6 +7,7 @@ use crate::harness::{TestCase, hamesh};
 use crate::testbed::{LB1, LB2, LB3, Testbed, base_config, ensure_contains, ip, network};
 use anyhow::{Result, ensure};
 use hamesh_lab::cluster::{Cluster, WITNESS};
+use hamesh_lab::frame::FrameFilter;
 use hamesh_lab::host::Host;
 use hamesh_lab::metrics::METRICS_ADDRESS;
 use hamesh_lab::variant::VrrpVariant;
@@ -52,8 +53,27 @@ stop = ["/bin/rm", "-f", "/run/marker"]
 "#;
 const WIDE_VIP: &str = "customer_portal_frontend_with_a_very_long_name";
 
+/// A client check and a service for web, and a VIP without a standby whose name precedes it.
+const CLIENT_CHECK_CONFIG: &str = r#"
+client_check = [{ ping = {}, interval = "200ms", timeout = "500ms" }]
+
+[service.shop]
+vip = "web"
+listen = "10.77.0.100:80"
+forwarding = "nat"
+server = [{ address = "10.77.0.15:8001" }]
+
+[vip.api]
+interface = "eth0"
+vrid = 60
+addresses = ["10.77.0.101/24"]
+priority = { lb1 = 100 }
+"#;
+
 const PHONE_WIDTH: u32 = 390;
 const PHONE_HEIGHT: u32 = 700;
+/// The least width at which tables are not shown as cards.
+const TABLET_WIDTH: u32 = 1024;
 /// Lists the terms outside the problems that belong on the details page, or is null.
 const INTERNAL_TERMS: &str = "\
     [...document.querySelectorAll('main > :not(#problems)')]
@@ -121,6 +141,19 @@ pub fn cases() -> Vec<TestCase> {
         TestCase::new(
             "observe::dashboard_of_an_isolated_holder_claims_no_outage",
             isolated_holder_claims_no_outage,
+        ),
+        TestCase::new(
+            "observe::dashboard_of_a_cut_off_standby_claims_no_outage",
+            cut_off_standby_claims_no_outage,
+        ),
+        TestCase::new(
+            "observe::dashboard_shows_a_failing_client_check",
+            shows_a_failing_client_check,
+        )
+        .needs(&["nft"]),
+        TestCase::new(
+            "observe::dashboard_of_a_witness_offers_no_commands",
+            witness_offers_no_commands,
         ),
         TestCase::new(
             "observe::dashboard_pages_a_large_configuration",
@@ -321,6 +354,14 @@ fn fits_a_phone(dir: &Path) -> Result<()> {
     }
 
     browser.click("nav a[href='#/']")?;
+    browser.resize(TABLET_WIDTH, PHONE_HEIGHT)?;
+    browser.wait_text("#vips", &[WIDE_VIP])?;
+    let is_cut = browser.evaluate(
+        "[...document.querySelectorAll('#vips .scroll')].some((e) => e.scrollWidth > e.clientWidth)",
+    )?;
+    ensure!(is_cut == false, "the table of VIPs is too wide");
+
+    browser.resize(PHONE_WIDTH, PHONE_HEIGHT)?;
     browser.click(&format!("[aria-label='Move {WIDE_VIP}']"))?;
     browser.wait_text("dialog", &["API token"])?;
     ensure_fits("move")?;
@@ -424,7 +465,7 @@ fn shows_faults_with_their_causes(dir: &Path) -> Result<()> {
     browser.wait_text("#banner", &["lb3 has no quorum", "lb3 cannot reach web"])?;
     browser.wait_text(".headline", &["web is not reachable from lb3"])?;
     browser.wait_text("#health", &["Critical"])?;
-    browser.wait_text(NEXT_FAILURE, &["–"])?;
+    browser.wait_text(NEXT_FAILURE, &["unknown"])?;
     browser.wait_absent(".serving")?;
     browser.save_screenshots("no-quorum")?;
     browser.click("nav a[href='#/details']")?;
@@ -493,6 +534,7 @@ fn sends_only_confirmed_commands(dir: &Path) -> Result<()> {
     confirm("web is on lb3", "lb3")?;
     browser.click("[aria-label='Unpin web']")?;
     confirm("web is unpinned", "lb1")?;
+    browser.wait_text("tr[data-vip=web] button:focus", &["Move"])?;
     browser.click("[aria-label='Drain lb1']")?;
     browser.wait_text("dialog", &["1 VIP will move to other nodes: web"])?;
     confirm("lb1 is drained", "lb2")?;
@@ -616,6 +658,103 @@ fn isolated_holder_claims_no_outage(dir: &Path) -> Result<()> {
     ensure_clean(&browser, &["net::ERR_"])
 }
 
+fn cut_off_standby_claims_no_outage(dir: &Path) -> Result<()> {
+    let config = base_config(VrrpVariant::V3) + CLIENT_CHECK_CONFIG;
+    let bed = Testbed::form_without_ipvs(network(dir)?, &config)?;
+    let browser = open_dashboard(bed.host(LB3), "vips/web")?;
+    wait_latest_period(&browser, &["lb1 from"])?;
+
+    // lb3 still reaches other hosts on the LAN, so the holder seems to have failed.
+    let topology = &bed.topology;
+    let _mesh = topology.mesh.cut(
+        &[topology.mesh_port(LB3)],
+        &topology.mesh_ports_except(LB3),
+        FrameFilter::Any,
+    );
+    let _lan = topology.lan.cut(
+        &[topology.directors[LB3].lan],
+        &[topology.directors[LB1].lan],
+        FrameFilter::Any,
+    );
+    browser.wait_text("#banner", &["lb3 cannot reach web", "may be cut off"])?;
+    browser.wait_text(".title .badge", &["Not reachable"])?;
+    browser.wait_text("#services .badge", &["Unknown"])?;
+    wait_latest_period(&browser, &["unknown from"])?;
+    browser.wait_absent(".period.vacant")?;
+
+    browser.resize(PHONE_WIDTH, PHONE_HEIGHT)?;
+    browser.evaluate("scrollTo(0, document.body.scrollHeight)")?;
+    let is_banner_in_view = browser.evaluate(
+        "scrollY > 0 && document.querySelector('#banner').getBoundingClientRect().top >= 0",
+    )?;
+    ensure!(is_banner_in_view == true, "the banner has scrolled away");
+
+    browser.open(&format!("{}#/services/shop", base_url()))?;
+    browser.wait_text(".facts", &["web is not reachable from this node"])?;
+    topology.wait_owner("lb1")?;
+    ensure_clean(&browser, &["net::ERR_"])
+}
+
+fn shows_a_failing_client_check(dir: &Path) -> Result<()> {
+    const FIRST_VIP: &str = "#vips tbody tr:first-child";
+
+    let config = base_config(VrrpVariant::V3) + CLIENT_CHECK_CONFIG;
+    let bed = Testbed::form_without_ipvs(network(dir)?, &config)?;
+    bed.cluster.set_api_token(TOKEN)?;
+    bed.cluster.command(LB3, &["reload"])?;
+    let browser = open_dashboard(bed.host(LB3), "")?;
+    browser.wait_text("tr[data-vip=web] .clients", &["Passing", "lb2, lb3"])?;
+    browser.wait_text(FIRST_VIP, &["api"])?;
+
+    // A check that fails on one director is a warning.
+    drop_icmp(bed.host(LB3), "echo-reply")?;
+    browser.wait_text(FIRST_VIP, &["web", "Degraded", "Failing", "from lb3"])?;
+    browser.wait_text(".headline", &["fails on some directors"])?;
+    browser.wait_text(".period.check-warning[aria-label*='from lb3']", &[])?;
+    browser.wait_absent("#banner p, .period.clients-failing")?;
+    bed.host(LB3).bash("nft delete table inet filter")?;
+    browser.wait_text("tr[data-vip=web] .clients", &["Passing", "lb2, lb3"])?;
+
+    drop_icmp(bed.host(LB2), "echo-request")?;
+    browser.click("[aria-label='Move web']")?;
+    browser.fill(TOKEN_FIELD, &format!("{TOKEN}{ENTER}"))?;
+    browser.wait_text("dialog .callout", &["was carried out", "may not be served"])?;
+    browser.wait_text("dialog code", &["hamesh vip move web --to lb1"])?;
+    browser.wait_text("dialog button:only-child", &["Close"])?;
+    browser.save_screenshots("failed-verification")?;
+    browser.click("dialog button")?;
+
+    browser.wait_text(FIRST_VIP, &["web", "Clients failing", "lb2"])?;
+    browser.wait_text("#services tbody tr", &["shop", "Clients failing"])?;
+    browser.wait_text(".period.clients-failing[aria-label*='from lb1, lb3']", &[])?;
+    browser.save_screenshots("clients-failing")?;
+
+    // The page has kept the token.
+    browser.click("[aria-label='Unpin web']")?;
+    browser.click(CONFIRM)?;
+    browser.wait_text("dialog .callout.ok", &["web is unpinned"])?;
+    browser.click("dialog button")?;
+    browser.wait_text(HOLDER, &["lb1"])?;
+    browser.wait_absent("#banner p, #services .critical")?;
+    browser.wait_text(".period.clients-failing", &[])?;
+    ensure_clean(&browser, &["net::ERR_", "status of 500"])
+}
+
+fn witness_offers_no_commands(dir: &Path) -> Result<()> {
+    let bed = Testbed::form(network(dir)?, &base_config(VrrpVariant::V3))?;
+    let browser = open_dashboard(bed.cluster.host(WITNESS), "")?;
+
+    for page in ["", "vips/web", "configuration/1"] {
+        browser.open(&format!("{}#/{page}", base_url()))?;
+        browser.wait_text("main", &["is a witness", "dashboard of a director"])?;
+        ensure!(
+            browser.count("main button")? == 0,
+            "the page `{page}` has a button"
+        );
+    }
+    ensure_clean(&browser, &["status of 403"])
+}
+
 /// One node with 1,000 VIPs, each with a service. The first service is large, and the servers of
 /// the last are down.
 fn pages_a_large_configuration(dir: &Path) -> Result<()> {
@@ -712,6 +851,16 @@ pub(super) fn listen(host: &Host, port: u16) -> Result<Socket> {
     socket.bind(&SocketAddr::from(([0, 0, 0, 0], port)).into())?;
     socket.listen(4096)?;
     Ok(socket)
+}
+
+/// Makes the firewall of `host` drop the ICMP messages of one type.
+fn drop_icmp(host: &Host, icmp_type: &str) -> Result<()> {
+    let script = format!(
+        "nft add table inet filter
+        nft add chain inet filter input '{{ type filter hook input priority 0; }}'
+        nft add rule inet filter input icmp type {icmp_type} drop"
+    );
+    host.bash(&script).map(drop)
 }
 
 fn base_url() -> String {
